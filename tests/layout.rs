@@ -1,4 +1,4 @@
-//! Checks the source layout and dependency rules. Most checks ignore comments, strings and test modules.
+//! Checks the rules for the sources that Cargo cannot enforce. Most checks ignore comments, strings and test modules.
 
 #[path = "layout/cycles.rs"]
 mod cycles;
@@ -10,6 +10,7 @@ mod links;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 /// Path prefixes below `src` of the modules that must be deterministic and free of I/O.
 const PURE_MODULES: &[&str] = &[
@@ -125,74 +126,12 @@ const WALL_CLOCK_APIS: [&str; 7] = [
     "CLOCK_REALTIME",
 ];
 
-/// External crates, each with the only path prefix below `src` that may use it.
-const CONFINED_CRATES: [(&str, &str); 15] = [
-    ("openraft", "raft/"),
-    ("sled", "raft/"),
-    ("warp", "store/http/"),
-    ("zbus", "systemd/"),
-    ("reqwest", "client/"),
-    ("hickory_server::resolver", "client/"),
-    ("hickory_server::server", "heartbeat/dns/"),
-    ("minijinja", "heartbeat/render"),
-    ("rustls", "trust/"),
-    ("tokio_rustls", "trust/"),
-    ("rustls_native_certs", "trust/"),
-    ("rcgen", "trust/"),
-    ("aws_lc_rs", "trust/"),
-    ("x509_parser", "trust/"),
-    ("dns_lookup", "trust/"),
-];
-
-/// Each top-level module with the modules that it may depend on, besides `util` and `process`.
-const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
-    (
-        "cli",
-        "agent client clock cluster config daemon dashboard doctor enrollment heartbeat ids lock model notify ops \
-         proto reboot schedule setup status store systemd timeline trust",
-    ),
-    (
-        "dashboard",
-        "client clock cluster config daemon heartbeat ids model ops reboot schedule status store timeline",
-    ),
-    (
-        "agent",
-        "client clock cluster config daemon enrollment heartbeat ids model ops schedule status systemd trust",
-    ),
-    ("notify", "client clock cluster config enrollment heartbeat ids model status systemd timeline"),
-    ("ops", "client clock cluster config heartbeat ids model reboot schedule status"),
-    ("status", "client clock cluster config enrollment heartbeat ids model reboot schedule"),
-    ("reboot", "client clock cluster config daemon ids model schedule systemd"),
-    ("schedule", "client clock cluster ids model"),
-    ("heartbeat", "client clock cluster daemon ids model systemd"),
-    (
-        "doctor",
-        "agent client clock cluster config enrollment ids model ops reboot setup status store systemd",
-    ),
-    (
-        "setup",
-        "agent client clock cluster config daemon enrollment ids lock model ops reboot schedule store systemd trust",
-    ),
-    ("timeline", "client clock cluster ids model"),
-    ("lock", "client ids model"),
-    ("enrollment", "client clock cluster config daemon ids model trust"),
-    ("cluster", "client config ids model"),
-    // The store depends on `client` because a node without data discovers its cluster as a client.
-    ("store", "client clock config daemon format ids keyspace model proto raft trust"),
-    ("raft", "clock format ids keyspace model trust"),
-    ("keyspace", "clock format proto"),
-    // Only tests use this module.
-    ("fuzzing", "cli client config dashboard keyspace model raft reboot schedule store trust"),
-    ("client", "clock config ids model proto trust"),
-    ("daemon", "clock config ids trust"),
-    ("systemd", "ids model"),
-    ("trust", "clock config ids"),
-    ("config", "ids model"),
-    ("model", "ids"),
-    ("proto", ""),
-    ("clock", ""),
-    ("format", ""),
-    ("util", ""),
+/// Libraries that only a part of a crate may use: the crate's directory, the library, and the path prefix of that part.
+const CONFINED_LIBRARIES: [(&str, &str, &str); 4] = [
+    ("store/", "warp", "store/http/"),
+    ("store/", "sled", "store/journal/database.rs"),
+    ("heartbeat/", "hickory_server", "heartbeat/dns/"),
+    ("heartbeat/", "minijinja", "heartbeat/render"),
 ];
 
 /// Doc comments that are rejected because they carry no information.
@@ -242,7 +181,7 @@ fn simulated_code_bypasses_no_seam() {
         }
         let (path, code) = (&source.path, &source.code);
         for name in SEAM_BYPASSES {
-            assert!(!contains_word(code, name), "src/{path} must not name {name}: see src/process.rs");
+            assert!(!contains_word(code, name), "src/{path} must not name {name}: see src/base/process.rs");
         }
         let [spawns, inherits] = [".spawn(", "process::inherit("].map(|call| code.matches(call).count());
         assert_eq!(spawns, inherits, "src/{path} must pass each new task through process::inherit");
@@ -252,16 +191,11 @@ fn simulated_code_bypasses_no_seam() {
 }
 
 #[test]
-fn external_crates_are_confined_to_one_module() {
-    for source in sources() {
-        for (name, prefix) in CONFINED_CRATES {
-            let is_journal_database = name == "sled" && source.path == "store/journal/database.rs";
-            let allowed = source.path.starts_with(prefix) || is_journal_database;
-            assert!(
-                allowed || !contains_word(&source.code, name),
-                "src/{} names {name}: see src/{prefix}",
-                source.path
-            );
+fn libraries_are_confined_to_their_part_of_a_crate() {
+    for Source { path, code, .. } in sources() {
+        for (directory, name, part) in CONFINED_LIBRARIES {
+            let is_forbidden = path.starts_with(directory) && !path.starts_with(part);
+            assert!(!(is_forbidden && contains_word(&code, name)), "src/{path} names {name}: see src/{part}");
         }
     }
 }
@@ -338,28 +272,18 @@ fn all_output_passes_the_control_character_filter() {
     );
 }
 
+/// Cargo unifies features, so one manifest that asks for the hooks would put them into every package.
 #[test]
-fn modules_depend_downwards_only() {
-    for source in sources() {
-        let module = source.path.split(['/', '.']).next().unwrap_or_default();
-        if ["main", "lib", "ids", "process"].contains(&module) {
-            assert!(!source.code.contains("crate::"), "src/{} must use no module", source.path);
-            continue;
-        }
-        let (_, allowed) =
-            ALLOWED_DEPENDENCIES.iter().find(|(name, _)| *name == module).unwrap_or_else(|| {
-                panic!("src/{}: say in this test which modules {module} may use", source.path)
-            });
-        for (position, start) in source.code.match_indices("crate::") {
-            let rest = &source.code[position + start.len()..];
-            let used = rest.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or_default();
-            assert!(
-                used == module || allowed.split(' ').chain(["process", "util"]).any(|it| it == used),
-                "src/{}: {module} must not use {used}",
-                source.path
-            );
-        }
-    }
+fn only_tests_turn_on_the_test_hooks() {
+    let has_hooks = |edges: &str| {
+        let mut cargo = Command::new(env!("CARGO"));
+        cargo.args(["tree", "--frozen", "--workspace", "--format", "{p} {f}", "--edges", edges]);
+        let output = cargo.current_dir(root()).output().expect("cargo starts");
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8_lossy(&output.stdout).contains("test-hooks")
+    };
+    assert!(has_hooks("normal,dev"));
+    assert!(!has_hooks("normal"), "see `cargo tree --edges normal,features --invert muster-base`");
 }
 
 #[test]
@@ -373,9 +297,13 @@ fn files_have_no_dependency_cycles() {
 
 #[test]
 fn one_file_reads_the_wall_clock() {
-    for source in sources().iter().filter(|source| source.path != "clock.rs") {
+    for source in sources().iter().filter(|source| source.path != "base/clock.rs") {
         for api in WALL_CLOCK_APIS {
-            assert!(!source.code.contains(api), "src/{} reads the wall clock: ask src/clock.rs", source.path);
+            assert!(
+                !source.code.contains(api),
+                "src/{} reads the wall clock: ask src/base/clock.rs",
+                source.path
+            );
         }
     }
 }
@@ -465,7 +393,7 @@ fn no_doc_comment_is_a_bare_pronoun() {
     }
 }
 
-/// `contrib/bench` builds the harness without the library, which `cargo bench` would provide.
+/// `contrib/bench` builds the harness without Muster's crates, which `cargo bench` would provide.
 #[test]
 fn the_benchmark_harness_does_not_use_the_library() {
     let directory = root().join("tests/bench");
@@ -474,11 +402,10 @@ fn the_benchmark_harness_does_not_use_the_library() {
     let mut files: Vec<PathBuf> = included.map(|path| directory.join(path)).collect();
     collect_source_files(&directory, &mut files);
     for file in files {
-        assert!(
-            !strip_comments_and_literals(&read(&file)).contains("muster::"),
-            "{} uses the library",
-            file.display()
-        );
+        let code = strip_comments_and_literals(&read(&file));
+        let mut crates = code.split("muster_").skip(1).filter_map(|rest| rest.split("::").next());
+        let is_crate = |name: &str| name.bytes().all(|byte| byte.is_ascii_lowercase());
+        assert!(!crates.any(is_crate), "{} uses a crate of Muster", file.display());
     }
 }
 

@@ -4,11 +4,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::ids::{MachineId, UnitName};
-use crate::model;
-use crate::model::records::conditions::StartPermit;
-use crate::model::records::unit::{AssignmentRecord, DesiredUnitState};
-use crate::model::tree::DirectoryTree;
+use muster_base::ids::{MachineId, UnitName};
+use muster_model as model;
+use muster_model::records::conditions::StartPermit;
+use muster_model::records::unit::{AssignmentRecord, DesiredUnitState};
+use muster_model::tree::DirectoryTree;
 
 use super::steps::{UnitAssignment, UnitRequest};
 
@@ -89,9 +89,10 @@ pub fn parse_assignments(assignments: &DirectoryTree, managed: &BTreeSet<UnitNam
 
 #[cfg(test)]
 mod tests {
+    use muster_model::records::unit::UnitJobType;
+    use muster_model::tree::VersionedValue;
+
     use super::*;
-    use crate::model::records::unit::UnitJobType;
-    use crate::model::tree::VersionedValue;
 
     fn unit() -> UnitName {
         "a.service".parse().unwrap()

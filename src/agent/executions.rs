@@ -11,20 +11,21 @@ use tokio::task::{Id, JoinSet};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::driver::DriverContext;
-use crate::client::{Backoff, Client, DeleteOptions, GetOptions, Mirror, PutOptions};
-use crate::clock::wall_time;
-use crate::cluster::id_claim::MachineIdClaim;
-use crate::ids::MachineId;
-use crate::model::RecordTime;
-use crate::model::records::run::{
+use muster_base::clock::wall_time;
+use muster_base::ids::MachineId;
+use muster_base::process;
+use muster_base::util::error_chain::format_error_chain;
+use muster_client::{Backoff, Client, DeleteOptions, GetOptions, Mirror, PutOptions};
+use muster_cluster::id_claim::MachineIdClaim;
+use muster_model::RecordTime;
+use muster_model::records::run::{
     ExecutionOutcome, ExecutionRecord, RunAssignment, RunId, RunProgress, RunRecord,
     parse_failure_notice_key, parse_run_assignment_key,
 };
-use crate::process;
-use crate::systemd::transient::{self, EXEC_FAILED_EXIT_STATUS, TransientCommand};
-use crate::systemd::{BusError, Systemd};
-use crate::util::error_chain::format_error_chain;
+use muster_systemd::transient::{self, EXEC_FAILED_EXIT_STATUS, TransientCommand};
+use muster_systemd::{BusError, Systemd};
+
+use super::driver::DriverContext;
 
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 const STORE_BACKOFF: Backoff = Backoff::new(RETRY_DELAY, Duration::from_secs(2));

@@ -6,11 +6,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::client::{Client, Mirror};
-use crate::cluster::Snapshot;
-use crate::model::records::update::{UPDATES_DIR, UpdatePhase};
-use crate::ops::{self, OpsError};
-use crate::util::log_throttle::LogThrottle;
+use muster_base::util::log_throttle::LogThrottle;
+use muster_client::{Client, Mirror};
+use muster_cluster::Snapshot;
+use muster_model::records::update::{UPDATES_DIR, UpdatePhase};
+use muster_ops::{self as ops, OpsError};
 
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 

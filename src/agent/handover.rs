@@ -12,13 +12,13 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::client::{Client, GetOptions, Mirror};
-use crate::ids::{MachineId, UnitName};
-use crate::model::options::UnitOptions;
-use crate::model::records::unit::FailedMoves;
-use crate::model::{self, HEARTBEATS_DIR};
-use crate::process;
-use crate::schedule::workloads::updates::ReplicaReport;
+use muster_base::ids::{MachineId, UnitName};
+use muster_base::process;
+use muster_client::{Client, GetOptions, Mirror};
+use muster_model::options::UnitOptions;
+use muster_model::records::unit::FailedMoves;
+use muster_model::{self as model, HEARTBEATS_DIR};
+use muster_schedule::workloads::updates::ReplicaReport;
 
 use super::assignments::UnitMove;
 use super::move_health::{CopyHealth, MoveProgress, MoveVerdict};

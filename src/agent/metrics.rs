@@ -9,9 +9,10 @@ use prometheus::{
     exponential_buckets,
 };
 
+use muster_model::ActiveState;
+use muster_schedule as schedule;
+
 use super::presence::UnitStates;
-use crate::model::ActiveState;
-use crate::schedule;
 
 #[derive(Debug)]
 pub struct AgentMetrics {

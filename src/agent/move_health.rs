@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::model::ActiveState;
-use crate::model::options::update_policy::UpdatePolicy;
-use crate::model::records::unit::UnitState;
+use muster_model::ActiveState;
+use muster_model::options::update_policy::UpdatePolicy;
+use muster_model::records::unit::UnitState;
 
 /// Time for which a new copy must stay healthy. systemd reports a simple service as active even if it exits at once.
 const MIN_HEALTHY_TIME: Duration = Duration::from_secs(3);

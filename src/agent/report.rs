@@ -1,8 +1,8 @@
 //! Constructors for published unit states.
 
-use crate::model::ActiveState;
-use crate::model::records::unit::{FailedMoves, UnitState};
-use crate::systemd::UnitStatus;
+use muster_model::ActiveState;
+use muster_model::records::unit::{FailedMoves, UnitState};
+use muster_systemd::UnitStatus;
 
 use super::steps::UnitRequest;
 

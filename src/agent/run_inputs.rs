@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::bytes::Bytes;
 
-use crate::model::records::run::RunId;
+use muster_model::records::run::RunId;
 
 /// Beyond this number of waiting inputs, the oldest is dropped.
 const MAX_HELD_INPUTS: usize = 32;
@@ -27,7 +27,7 @@ pub(super) fn hold(run: RunId, input: Bytes) {
         inputs.pop_front();
     }
     inputs.push_back((run, expires_at, input));
-    crate::process::spawn(async move {
+    muster_base::process::spawn(async move {
         sleep_until(expires_at).await;
         held().retain(|(_, expiry, _)| *expiry > expires_at);
     });

@@ -10,9 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::UnitName;
-use crate::model::records::unit::UnitJobType;
-use crate::model::records::unit::{AssignmentRecord, DesiredUnitState};
+use muster_base::ids::UnitName;
+use muster_model::records::unit::UnitJobType;
+use muster_model::records::unit::{AssignmentRecord, DesiredUnitState};
 
 /// A request to start, stop, restart or reload a unit. The agent acts on it exactly once, so a unit that is stopped
 /// manually afterwards stays stopped.

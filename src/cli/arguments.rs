@@ -1,11 +1,11 @@
 //! Turns arguments into unit names, with shell-style brace expansion.
 
-use super::Failure;
+use muster_base::ids::{UNIT_SUFFIXES, UnitName};
+use muster_model::nearest::most_similar_word;
+use muster_model::options::UnitPatterns;
+use muster_model::unitfile::quadlet;
 
-use crate::ids::{UNIT_SUFFIXES, UnitName};
-use crate::model::nearest::most_similar_word;
-use crate::model::options::UnitPatterns;
-use crate::model::unitfile::quadlet;
+use super::Failure;
 
 const MAX_EXPANDED_NAMES: usize = 10_000;
 
@@ -76,7 +76,7 @@ pub(super) fn parse_unit_patterns(units: &[String]) -> Result<Vec<String>, Failu
 
 /// Parses an argument as a unit name. Strips the directory and appends `.service` if there is no suffix.
 /// `web.container` names `web.service`, and `app.pod` names `app-pod.service`.
-pub(in crate::cli) fn unit_name(argument: &str) -> Result<UnitName, Failure> {
+pub(crate) fn unit_name(argument: &str) -> Result<UnitName, Failure> {
     let name = argument.rsplit('/').next().unwrap_or_default();
     // Older releases accepted a plain service in a file such as `a.pod`, as `a.pod.service`.
     let is_plain_service = name.ends_with(quadlet::POD_SUFFIX)

@@ -6,14 +6,15 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 
+use muster_client::StoreFault;
+use muster_config::{
+    ClientFragment, ClientSettings, ClientTlsFragment, Config, ConfigSection, DEFAULT_PATHS, HumanDuration,
+};
+use muster_heartbeat::export::ServiceListFormat;
+
 use super::terminal::password;
 use super::terminal::say::{Format, MessageStyle};
 use super::{EX_USAGE, Failure};
-use crate::client::StoreFault;
-use crate::config::{
-    ClientFragment, ClientSettings, ClientTlsFragment, Config, ConfigSection, DEFAULT_PATHS, HumanDuration,
-};
-use crate::heartbeat::export::ServiceListFormat;
 
 /// Flags that every command takes.
 #[derive(Args, Clone, Debug)]

@@ -6,17 +6,17 @@ use std::io::ErrorKind;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 
-use crate::client::{BackupTransferError, ClientError, JournalError, RecordError, StoreFault};
-use crate::config::ConfigError;
-use crate::daemon::logging::LogFilterError;
-use crate::enrollment::EnrollmentError;
-use crate::heartbeat::HeartbeatError;
-use crate::lock::LockSessionError;
-use crate::ops::OpsError;
-use crate::reboot::RebootError;
-use crate::schedule::budget::BudgetError;
-use crate::setup::SetupError;
-use crate::store::backup::file::BackupFileError;
+use muster_client::{BackupTransferError, ClientError, JournalError, RecordError, StoreFault};
+use muster_config::ConfigError;
+use muster_daemon::logging::LogFilterError;
+use muster_enrollment::EnrollmentError;
+use muster_heartbeat::HeartbeatError;
+use muster_lock::LockSessionError;
+use muster_ops::OpsError;
+use muster_reboot::RebootError;
+use muster_schedule::budget::BudgetError;
+use muster_setup::SetupError;
+use muster_store::backup::file::BackupFileError;
 
 /// Exit status for invalid usage or configuration (sysexits.h).
 pub const EX_USAGE: u8 = 64;

@@ -3,11 +3,12 @@
 use std::env;
 use std::path::{Path, PathBuf};
 
-use crate::cli::Failure;
-use crate::ids::UnitName;
+use muster_base::ids::UnitName;
+
+use crate::Failure;
 
 /// A temporary directory with mode 0700, removed on drop.
-pub(in crate::cli) struct PrivateTempDir(PathBuf);
+pub(crate) struct PrivateTempDir(PathBuf);
 
 impl PrivateTempDir {
     pub fn new() -> Result<Self, Failure> {

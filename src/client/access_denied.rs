@@ -5,14 +5,15 @@ use std::sync::Arc;
 use reqwest::Method;
 use url::Url;
 
+use muster_base::util::text::percent_decode;
+use muster_config::ClientSettings;
+use muster_model::journal::JOURNAL_PATH;
+use muster_model::records::secret::SECRETS_PATH;
+use muster_trust as trust;
+
 use super::Client;
 use super::error::ClientError;
 use super::request::{EndpointRequest, HttpReply};
-use crate::config::ClientSettings;
-use crate::model::journal::JOURNAL_PATH;
-use crate::model::records::secret::SECRETS_PATH;
-use crate::trust;
-use crate::util::text::percent_decode;
 
 const KEYS_PATH: &str = "/v2/keys";
 const UNAUTHORIZED: u16 = 401;
@@ -75,7 +76,7 @@ impl Client {
         };
         let (user, advice) = match &self.user_name {
             // A machine authenticates by certificate and has no password.
-            Some(name) if name.starts_with(crate::model::builtin_roles::MACHINE_USER_PREFIX) => (
+            Some(name) if name.starts_with(muster_model::builtin_roles::MACHINE_USER_PREFIX) => (
                 format!("user {name}"),
                 format!(
                     "; check the machine ID with `muster doctor` and the roles with `muster user get {name}`, or \

@@ -3,7 +3,7 @@
 use reqwest::ClientBuilder;
 use tower::util::MapFutureLayer;
 
-use crate::trust;
+use muster_trust as trust;
 
 /// Returns an HTTP client builder with proxies disabled. If `uses_tls` is set, the client reloads changed certificate
 /// files before each new connection.

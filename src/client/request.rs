@@ -13,10 +13,11 @@ use reqwest::{Method, Response};
 use tokio_util::bytes::Bytes;
 use url::Url;
 
+use muster_base::process::SimulatedResponse;
+use muster_trust as trust;
+
 use super::error::{ClientError, EVENT_INDEX_CLEARED, EtcdError, FailedAttempt, FailureKind};
 use super::response::{KeyResponse, WatchEvent};
-use crate::process::SimulatedResponse;
-use crate::trust;
 
 /// An HTTP request without a host, so that it can be sent to any of the store's endpoints.
 #[derive(Clone, Debug)]
@@ -66,7 +67,7 @@ impl EndpointRequest {
         url.set_path(&format!("{}{}", endpoint.path().trim_end_matches('/'), self.path));
         url.set_query(Some(self.query.as_str()).filter(|query| !query.is_empty()));
         self.log_as_curl(&url);
-        if let Some(process) = crate::process::simulated() {
+        if let Some(process) = muster_base::process::simulated() {
             let body = self.form_body.clone().or_else(|| self.json_body.clone()).unwrap_or_default();
             let response = process.send(self.method.clone(), url, body.into_bytes()).await;
             return response.map(to_http_response).map_err(|error| RequestFailure {
@@ -356,8 +357,9 @@ impl Body for DelayedBody {
 
 #[cfg(test)]
 mod tests {
+    use muster_base::util::text::percent_decode;
+
     use super::*;
-    use crate::util::text::percent_decode;
 
     #[test]
     fn key_path_is_percent_encoded() {

@@ -13,7 +13,7 @@ fn client(endpoints: &[&Url], timeout: Duration) -> Client {
         credentials: None,
         on_behalf_of: None,
         api: Default::default(),
-        tls: crate::config::ClientTls::default(),
+        tls: muster_config::ClientTls::default(),
     })
     .expect("a client")
 }
@@ -271,7 +271,7 @@ async fn mirror_backs_off_if_its_watch_keeps_failing() {
     let script = (0..50).flat_map(|_| [listed.clone(), error_reply(400, 401)]);
     let server = ScriptedServer::start(script).await;
     let started = Instant::now();
-    let _mirror = crate::client::Mirror::open(&client(&[&server.url], REQUEST_TIMEOUT), "/d");
+    let _mirror = crate::Mirror::open(&client(&[&server.url], REQUEST_TIMEOUT), "/d");
     let watches = || server.requests().iter().filter(|seen| seen.contains("wait=true")).count();
     while watches() < 5 {
         tokio::time::sleep(Duration::from_millis(5)).await;

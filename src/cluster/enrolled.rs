@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use muster_base::ids::MachineId;
+use muster_client::{Client, ClientError};
+use muster_model::REBOOT_DIR;
+use muster_model::records::certificate::{ADMISSIONS_DIR, REVOCATIONS_DIR};
+use muster_model::records::reboot::parse_rebootd_info_key;
+
 use super::feed::Directories;
 use super::snapshot::Snapshot;
-use crate::client::{Client, ClientError};
-use crate::ids::MachineId;
-use crate::model::REBOOT_DIR;
-use crate::model::records::certificate::{ADMISSIONS_DIR, REVOCATIONS_DIR};
-use crate::model::records::reboot::parse_rebootd_info_key;
 
 /// Machines that have received certificates from the cluster's CA.
 #[derive(Clone, Debug, Default)]

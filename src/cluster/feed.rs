@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 
 use futures_util::future::{select_all, try_join_all};
 
+use muster_client::{ChangeFeed, ChangedMirrorKeys, Client, ClientError, KeyResponse, Mirror};
+use muster_config::ClientApi;
+use muster_model::tree::{DirectoryTree, is_at_or_below};
+
 use super::snapshot::{Changes, Snapshot};
-use crate::client::{ChangeFeed, ChangedMirrorKeys, Client, ClientError, KeyResponse, Mirror};
-use crate::config::ClientApi;
-use crate::model::tree::{DirectoryTree, is_at_or_below};
 
 /// The store directories that a reader wants in its snapshot. They must not overlap.
 #[derive(Clone, Copy, Debug)]

@@ -7,13 +7,13 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use crate::client::{Backoff, Client, ClientError, GetOptions, KeyNode, PutOptions};
-use crate::config::ClientApi;
-use crate::ids::MachineId;
-use crate::model;
-use crate::model::duplicate_id::{DuplicateIdDetector, MachineIdOwner, RegistrationSample, machine_id_owner};
-use crate::model::records::machine::RefusedMachineRecord;
-use crate::util::log_throttle::LogThrottle;
+use muster_base::ids::MachineId;
+use muster_base::util::log_throttle::LogThrottle;
+use muster_client::{Backoff, Client, ClientError, GetOptions, KeyNode, PutOptions};
+use muster_config::ClientApi;
+use muster_model as model;
+use muster_model::duplicate_id::{DuplicateIdDetector, MachineIdOwner, RegistrationSample, machine_id_owner};
+use muster_model::records::machine::RefusedMachineRecord;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);

@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use muster_base::ids::MachineId;
+use muster_client::{Client, ClientError};
+use muster_model::lookup::{self, KnownMachine, MachineLookupError};
+use muster_model::records::machine::MachineInfo;
+use muster_model::{self as model, MACHINE_SETTINGS_DIR, MACHINES_DIR};
+
 use super::enrolled::EnrolledMachines;
 use super::snapshot::machine_infos;
-use crate::client::{Client, ClientError};
-use crate::ids::MachineId;
-use crate::model::lookup::{self, KnownMachine, MachineLookupError};
-use crate::model::records::machine::MachineInfo;
-use crate::model::{self, MACHINE_SETTINGS_DIR, MACHINES_DIR};
 
 /// Number of hexadecimal digits in a standard machine ID (machine-id(5)). Manually configured IDs may have other
 /// lengths.

@@ -6,11 +6,11 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
-use crate::client::{Client, ClientError, DeleteOptions, GetOptions, PutOptions, RecordError};
-use crate::ids::MachineId;
-use crate::model::records::patch::{FrozenPackages, PATCH_DIR, PatchReport, RolloutOrder, RolloutRecords};
-use crate::model::records::reboot::{RebootGroup, RebootRecord, RebootdInfo};
-use crate::model::{Key, MACHINES_DIR, ParseRecordError};
+use muster_base::ids::MachineId;
+use muster_client::{Client, ClientError, DeleteOptions, GetOptions, PutOptions, RecordError};
+use muster_model::records::patch::{FrozenPackages, PATCH_DIR, PatchReport, RolloutOrder, RolloutRecords};
+use muster_model::records::reboot::{RebootGroup, RebootRecord, RebootdInfo};
+use muster_model::{Key, MACHINES_DIR, ParseRecordError};
 
 #[derive(Debug, thiserror::Error)]
 pub enum PatchRecordError {

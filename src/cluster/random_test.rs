@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
+use muster_model::options::resources::ResourceAmounts;
+use muster_model::records::unit::UpdateRequest;
+use muster_model::tree::VersionedValue;
+
 use super::snapshot::{Changes, Snapshot};
 use super::table::set_entry;
-use crate::model::options::resources::ResourceAmounts;
-use crate::model::records::unit::UpdateRequest;
-use crate::model::tree::VersionedValue;
 
 /// A key and its new value; `None` deletes the key.
 pub type Write = (String, Option<String>);

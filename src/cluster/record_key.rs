@@ -1,12 +1,12 @@
 //! Tells from a key which record it holds.
 
-use crate::ids::{AdmissionId, MachineId, SecretName, UnitName};
-use crate::model::records::expectation::{self, ReceiptSource};
-use crate::model::records::heartbeat::{HeartbeatName, parse_heartbeat_key};
-use crate::model::records::notify::ChannelName;
-use crate::model::records::run::{self, RunId, RunKeyKind};
-use crate::model::records::{adoption, budget, certificate, secret, store_nodes, update};
-use crate::model::{self, CA_RECORD_KEY, MachineKey, REBALANCE_REQUEST_KEY, homes};
+use muster_base::ids::{AdmissionId, MachineId, SecretName, UnitName};
+use muster_model::records::expectation::{self, ReceiptSource};
+use muster_model::records::heartbeat::{HeartbeatName, parse_heartbeat_key};
+use muster_model::records::notify::ChannelName;
+use muster_model::records::run::{self, RunId, RunKeyKind};
+use muster_model::records::{adoption, budget, certificate, secret, store_nodes, update};
+use muster_model::{self as model, CA_RECORD_KEY, MachineKey, REBALANCE_REQUEST_KEY, homes};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RecordKey {

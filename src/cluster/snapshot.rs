@@ -4,27 +4,28 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::de::DeserializeOwned;
 
+use muster_base::ids::{AdmissionId, MachineId, SecretName, UnitName};
+use muster_config::{ClientApi, RebootPolicy};
+use muster_model::homes::{Home, MoveRequest};
+use muster_model::images::ImageDigests;
+use muster_model::records::adoption::{AdoptedUnit, AdoptedUnitReport, AdoptionRecord};
+use muster_model::records::budget::{Budget, MaxUnavailable};
+use muster_model::records::certificate::{AdmissionRecord, AuthorityRecord, RevocationRecord};
+use muster_model::records::expectation::{Expectation, Receipt, ReceiptSource};
+use muster_model::records::heartbeat::{HeartbeatName, HeartbeatRecord};
+use muster_model::records::machine::{MachineInfo, MachineSettings, RefusedMachineRecord};
+use muster_model::records::notify::{Channel, ChannelName, DeliveryStatus, Mute};
+use muster_model::records::patch;
+use muster_model::records::reboot::{HandledTriggers, RebootPause, RebootRecord, RebootRequest, RebootdInfo};
+use muster_model::records::run::{ExecutionRecord, RunAssignment, RunId, RunRecord};
+use muster_model::records::secret::SecretRecord;
+use muster_model::records::store_nodes::StoreNodes;
+use muster_model::records::unit::{AssignmentRecord, PlacementRecord, UnitRecord, UnitState};
+use muster_model::records::update::{UpdateProgress, parse_progress_key};
+use muster_model::tree::{VersionedValue, is_at_or_below};
+
 use super::record_key::RecordKey;
 use super::table::{Invalid, Row, Table, set_entry};
-use crate::config::{ClientApi, RebootPolicy};
-use crate::ids::{AdmissionId, MachineId, SecretName, UnitName};
-use crate::model::homes::{Home, MoveRequest};
-use crate::model::images::ImageDigests;
-use crate::model::records::adoption::{AdoptedUnit, AdoptedUnitReport, AdoptionRecord};
-use crate::model::records::budget::{Budget, MaxUnavailable};
-use crate::model::records::certificate::{AdmissionRecord, AuthorityRecord, RevocationRecord};
-use crate::model::records::expectation::{Expectation, Receipt, ReceiptSource};
-use crate::model::records::heartbeat::{HeartbeatName, HeartbeatRecord};
-use crate::model::records::machine::{MachineInfo, MachineSettings, RefusedMachineRecord};
-use crate::model::records::notify::{Channel, ChannelName, DeliveryStatus, Mute};
-use crate::model::records::patch;
-use crate::model::records::reboot::{HandledTriggers, RebootPause, RebootRecord, RebootRequest, RebootdInfo};
-use crate::model::records::run::{ExecutionRecord, RunAssignment, RunId, RunRecord};
-use crate::model::records::secret::SecretRecord;
-use crate::model::records::store_nodes::StoreNodes;
-use crate::model::records::unit::{AssignmentRecord, PlacementRecord, UnitRecord, UnitState};
-use crate::model::records::update::{UpdateProgress, parse_progress_key};
-use crate::model::tree::{VersionedValue, is_at_or_below};
 
 /// The tables of directories that were not read are empty; see [`Self::has_loaded`].
 #[derive(Clone, Debug, Default)]

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
 
-use crate::ids::{MachineId, UnitName};
-use crate::model::Stored;
-use crate::model::tree::VersionedValue;
+use muster_base::ids::{MachineId, UnitName};
+use muster_model::Stored;
+use muster_model::tree::VersionedValue;
 
 /// A record that cannot be parsed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

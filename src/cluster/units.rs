@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use muster_base::ids::UnitName;
+use muster_model::records::unit::{PlacementRecord, UnitRecord};
+use muster_model::records::update::{self, ReplicaCounts, UpdateProgress};
+use muster_model::{groups, replicas, timer_services};
+
 use super::snapshot::{Changes, Snapshot};
 use super::table::set_entry;
-use crate::ids::UnitName;
-use crate::model::records::unit::{PlacementRecord, UnitRecord};
-use crate::model::records::update::{self, ReplicaCounts, UpdateProgress};
-use crate::model::{groups, replicas, timer_services};
 
 /// Adds the replicas of templates to `units`, each in the version that it should run, links timers to their services,
 /// and finds the groups. The results must not be stored. Returns the records of timers and their services without the links.

@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
+use muster_base::ids::{MachineId, UnitName};
+
 use super::address::AddressSelector;
 use super::capacity::{CapacitySettings, PerResourceSetting};
 use super::listen::{ListenUrlWithTls, parse_listen};
@@ -15,7 +17,6 @@ use super::{
     ClientCertAuth, ConfigError, ConfigSection, HumanDuration, ListenerKind, ListenerTlsFragment,
     is_remote_plain_http,
 };
-use crate::ids::{MachineId, UnitName};
 
 /// Policy for moving units to even out the load.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]

@@ -3,8 +3,9 @@
 
 use serde::Deserialize;
 
+use muster_model::options::resources::{Resource, ResourceAmounts, parse_scaled_decimal};
+
 use super::error::ConfigError;
-use crate::model::options::resources::{Resource, ResourceAmounts, parse_scaled_decimal};
 
 /// Scale of reserve shares and overcommit factors, which are stored in thousandths.
 const PER_MILLE_SCALE: u64 = 1000;
@@ -133,7 +134,7 @@ fn parse_reserve(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{AgentFragment, AgentSettings};
+    use crate::{AgentFragment, AgentSettings};
 
     /// Returns the allocatable amounts of a machine with 4 CPUs and 10G.
     fn allocatable(text: &str) -> Option<String> {

@@ -1,4 +1,4 @@
-//! Fuzz target for configuration; see [`crate::fuzzing`].
+//! Fuzz target for configuration; see [`muster_base::fuzzing`].
 
 use std::path::Path;
 

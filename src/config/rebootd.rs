@@ -7,12 +7,13 @@ use jiff::tz::TimeZone;
 use serde::Deserialize;
 use url::Url;
 
+use muster_model::records::reboot::{RebootGroup, RebootMethod};
+use muster_model::time::calendar::CalendarSpec;
+use muster_model::time::window::TimeWindow;
+
 use super::listen::{ListenUrlWithTls, parse_listen};
 use super::lists::{deserialize_command, deserialize_date_list, deserialize_string_list};
 use super::{ConfigError, ConfigSection, HumanDuration, ListenerKind, ListenerTlsFragment};
-use crate::model::records::reboot::{RebootGroup, RebootMethod};
-use crate::model::time::calendar::CalendarSpec;
-use crate::model::time::window::TimeWindow;
 
 /// Files that Debian and SUSE create when a reboot is required.
 pub const DEFAULT_SENTINEL_FILES: [&str; 3] =

@@ -1,4 +1,4 @@
-//! TLS settings of listeners and clients. This module only validates them; [`crate::trust`] reads the files.
+//! TLS settings of listeners and clients. This module only validates them; [`muster_trust`] reads the files.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -6,9 +6,10 @@ use std::time::Duration;
 use serde::Deserialize;
 use url::{Host, Url};
 
+use muster_model::records::certificate::MAX_RENEWAL_GRACE_SECONDS;
+
 use super::lists::deserialize_string_list;
 use super::{ConfigError, HumanDuration, parse_bool};
-use crate::model::records::certificate::MAX_RENEWAL_GRACE_SECONDS;
 
 /// Returns whether `url` uses plain HTTP with a host other than loopback.
 pub fn is_remote_plain_http(url: &Url) -> bool {

@@ -19,9 +19,9 @@ use nix::sys::socket::{
 use nix::unistd::{User, geteuid};
 use sha2::{Digest, Sha256};
 
-use crate::config::ClientSettings;
-use crate::ids::MachineId;
-use crate::util::text::to_hex;
+use muster_base::ids::MachineId;
+use muster_base::util::text::to_hex;
+use muster_config::ClientSettings;
 
 /// Maximum number of attempts to take a service's single-instance lock. Another attempt is made if the lock's holder
 /// cannot be identified, which happens while the holder is starting or exiting.
@@ -152,12 +152,13 @@ fn is_trusted_uid(uid: u32) -> bool {
 mod tests {
     use socket2::{Domain, SockAddr, Socket, Type};
 
+    use muster_config::ClientFragment;
+
     use super::*;
-    use crate::config::ClientFragment;
 
     /// Returns a service name that no concurrent test run uses.
     fn unique_service() -> String {
-        format!("test-{}", crate::util::random::u64().unwrap())
+        format!("test-{}", muster_base::util::random::u64().unwrap())
     }
 
     #[test]

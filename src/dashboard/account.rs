@@ -4,16 +4,17 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::error::ApiError;
-use crate::client::Client;
-use crate::model::builtin_roles::UnitPermissions;
-use crate::model::records::certificate::{ADMISSIONS_DIR, REVOCATIONS_DIR};
-use crate::model::records::reboot::RebootGroup;
-use crate::model::{
+use muster_client::Client;
+use muster_model::builtin_roles::UnitPermissions;
+use muster_model::records::certificate::{ADMISSIONS_DIR, REVOCATIONS_DIR};
+use muster_model::records::reboot::RebootGroup;
+use muster_model::{
     ASSIGNMENTS_DIR, HEARTBEATS_DIR, LOCKSMITH_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR,
     REBOOT_DIR, REFUSED_MACHINES_DIR, SCHEDULER_LEASE_KEY, UNITS_DIR,
 };
-use crate::store::http::dashboard::{DashboardCaller, DelegatedUser, PrivateConnection};
+use muster_store::http::dashboard::{DashboardCaller, DelegatedUser, PrivateConnection};
+
+use super::error::ApiError;
 
 /// Store directories whose contents the dashboard's event stream shows. A user needs read permission on all of them to
 /// open the stream.

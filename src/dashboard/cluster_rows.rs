@@ -2,15 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use muster_base::clock::wall_time;
+use muster_base::ids::{MachineId, UnitName};
+use muster_cluster::set_entry;
+use muster_model::options::resources::ResourceAmounts;
+use muster_model::records::heartbeat::parse_heartbeat_key;
+use muster_status::machines::claimed_amounts;
+use muster_status::problems::{Problem, ProblemKind, unit_problems};
+use muster_status::{self as status, ClusterView, ViewUpdate};
+
 use super::rows::{MachineRow, Table, UnitTableRow, machine_row, unit_row};
-use crate::clock::wall_time;
-use crate::cluster::set_entry;
-use crate::ids::{MachineId, UnitName};
-use crate::model::options::resources::ResourceAmounts;
-use crate::model::records::heartbeat::parse_heartbeat_key;
-use crate::status::machines::claimed_amounts;
-use crate::status::problems::{Problem, ProblemKind, unit_problems};
-use crate::status::{self, ClusterView, ViewUpdate};
 
 /// The rows that may have changed. `None` removes a row.
 pub struct ClusterRows {

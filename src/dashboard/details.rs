@@ -4,35 +4,36 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
+use muster_base::clock::wall_time;
+use muster_base::ids::{MachineId, UnitName};
+use muster_client::{Client, GetOptions, KeyNode};
+use muster_cluster::patch::{PatchRecordError, PatchRecords};
+use muster_cluster::{Directories, Snapshot};
+use muster_heartbeat::expected::expectation_statuses;
+use muster_heartbeat::list::{HeartbeatStatus, list_heartbeats};
+use muster_model::records::certificate::{
+    ADMISSIONS_DIR, AdmissionRecord, REVOCATIONS_DIR, admission_to_revocation_key,
+};
+use muster_model::records::expectation::EXPECTED_DIR;
+use muster_model::records::job::RunStartInfo;
+use muster_model::records::machine::MachineInfo;
+use muster_model::records::reboot::RebootGroup;
+use muster_model::records::unit::{UnitRecord, UnitState};
+use muster_model::unitfile::secret_versions::unpin;
+use muster_model::{self as model, CLUSTER_NAME_KEY, RecordTime, replicas};
+use muster_ops as ops;
+use muster_reboot::records::RebootRecords;
+use muster_reboot::rollout::{RebootForecast, simulate_drain};
+use muster_schedule::budget;
+use muster_status::ClusterView;
+use muster_status::job_status::{is_job, job_state, next_run_text, result_text, run_cause_text};
+use muster_status::patch::PatchStatus;
+use muster_status::secrets::secret_rows;
+use muster_status::update_status::UpdateStatus;
+
 use super::account::Account;
 use super::error::ApiError;
 use super::{ApiCall, ApiResult, json_response};
-use crate::client::{Client, GetOptions, KeyNode};
-use crate::clock::wall_time;
-use crate::cluster::patch::{PatchRecordError, PatchRecords};
-use crate::cluster::{Directories, Snapshot};
-use crate::heartbeat::expected::expectation_statuses;
-use crate::heartbeat::list::{HeartbeatStatus, list_heartbeats};
-use crate::ids::{MachineId, UnitName};
-use crate::model::records::certificate::{
-    ADMISSIONS_DIR, AdmissionRecord, REVOCATIONS_DIR, admission_to_revocation_key,
-};
-use crate::model::records::expectation::EXPECTED_DIR;
-use crate::model::records::job::RunStartInfo;
-use crate::model::records::machine::MachineInfo;
-use crate::model::records::reboot::RebootGroup;
-use crate::model::records::unit::{UnitRecord, UnitState};
-use crate::model::unitfile::secret_versions::unpin;
-use crate::model::{self, CLUSTER_NAME_KEY, RecordTime, replicas};
-use crate::ops;
-use crate::reboot::records::RebootRecords;
-use crate::reboot::rollout::{RebootForecast, simulate_drain};
-use crate::schedule::budget;
-use crate::status::ClusterView;
-use crate::status::job_status::{is_job, job_state, next_run_text, result_text, run_cause_text};
-use crate::status::patch::PatchStatus;
-use crate::status::secrets::secret_rows;
-use crate::status::update_status::UpdateStatus;
 
 /// How far the reboot plan looks ahead, as in `muster reboot plan`.
 const REBOOT_PLAN_LOOKAHEAD: Duration = Duration::from_secs(7 * 86_400);

@@ -5,11 +5,11 @@ use std::fmt::Display;
 use hyper::{Response, StatusCode};
 use serde::Serialize;
 
-use crate::client::ClientError;
-use crate::daemon::http::{self, HttpBody};
-use crate::ops::OpsError;
-use crate::reboot::RebootError;
-use crate::timeline::TimelineError;
+use muster_client::ClientError;
+use muster_daemon::http::{self, HttpBody};
+use muster_ops::OpsError;
+use muster_reboot::RebootError;
+use muster_timeline::TimelineError;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ApiError {

@@ -7,8 +7,9 @@ use hyper::header::{
 use hyper::{Method, Request, Response, StatusCode};
 use tokio_util::bytes::Bytes;
 
+use muster_daemon::http::HttpBody;
+
 use super::error::ApiError;
-use crate::daemon::http::HttpBody;
 
 struct EmbeddedFile {
     path: &'static str,

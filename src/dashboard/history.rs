@@ -5,14 +5,17 @@ use std::time::Duration;
 use serde::Serialize;
 use serde_json::json;
 
+use muster_base::ids::{MachineId, UnitName};
+use muster_client::Client;
+use muster_model::RecordTime;
+use muster_timeline::{
+    self as timeline, EventKind, ExplanationSubject, TimelineEvent, TimelineFeed, TimelineQuery,
+};
+
 use super::error::ApiError;
 use super::rows::EventRow;
 use super::tables::MAX_RECENT_EVENTS;
 use super::{ApiCall, ApiResult, json_response};
-use crate::client::Client;
-use crate::ids::{MachineId, UnitName};
-use crate::model::RecordTime;
-use crate::timeline::{self, EventKind, ExplanationSubject, TimelineEvent, TimelineFeed, TimelineQuery};
 
 const DEFAULT_EVENT_LIMIT: usize = 1000;
 const MAX_EVENTS: usize = 10_000;

@@ -5,12 +5,13 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
+use muster_client::{Client, ClientError, GetOptions, KeyNode};
+use muster_model::journal::JournalQuery;
+use muster_model::records::reboot::RebootGroup;
+use muster_model::tree::is_at_or_below;
+
 use super::account::Account;
 use super::{ApiCall, ApiResult, json_response};
-use crate::client::{Client, ClientError, GetOptions, KeyNode};
-use crate::model::journal::JournalQuery;
-use crate::model::records::reboot::RebootGroup;
-use crate::model::tree::is_at_or_below;
 
 const MAX_LISTED_CHILD_KEYS: usize = 1000;
 const MAX_SEARCH_RESULTS: usize = 200;

@@ -10,25 +10,26 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::bytes::Bytes;
 
+use muster_base::clock::wall_time;
+use muster_client::{Client, Mirror};
+use muster_cluster::{Mirrors, Snapshot};
+use muster_config::ClientSettings;
+use muster_model::records::reboot::{RebootGroup, parse_group_from_key};
+use muster_model::tree::DirectoryTree;
+use muster_model::{LOCKSMITH_DIR, MACHINES_DIR, REBOOT_DIR};
+use muster_reboot::RebootError;
+use muster_reboot::overview::RebootGroupStatus;
+use muster_reboot::records::{RebootRecords, RebootRecordsSnapshot};
+use muster_status::members::has_quorum;
+use muster_status::problems::StoreHealth;
+use muster_status::{ALL_RECORDS, ClusterView, LiveClusterView, ViewUpdate};
+
 use super::account::StoreConnection;
 use super::cluster_rows::ClusterRowBuilder;
 use super::history;
 use super::rows::{self, Table};
 use super::summary::PolledState;
 use super::tables::{DashboardTables, TableUpdate};
-use crate::client::{Client, Mirror};
-use crate::clock::wall_time;
-use crate::cluster::{Mirrors, Snapshot};
-use crate::config::ClientSettings;
-use crate::model::records::reboot::{RebootGroup, parse_group_from_key};
-use crate::model::tree::DirectoryTree;
-use crate::model::{LOCKSMITH_DIR, MACHINES_DIR, REBOOT_DIR};
-use crate::reboot::RebootError;
-use crate::reboot::overview::RebootGroupStatus;
-use crate::reboot::records::{RebootRecords, RebootRecordsSnapshot};
-use crate::status::members::has_quorum;
-use crate::status::problems::StoreHealth;
-use crate::status::{ALL_RECORDS, ClusterView, LiveClusterView, ViewUpdate};
 
 /// Maximum number of updates queued for a dashboard page. A page that falls further behind gets a full snapshot.
 const MAX_QUEUED_DELTAS: usize = 64;

@@ -14,11 +14,12 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 use tokio_util::bytes::Bytes;
 
+use muster_daemon::http::HttpBody;
+
 use super::error::ApiError;
 use super::sessions::TokenHash;
 use super::sign_in::{Session, random_token};
 use super::{ApiCall, ApiResult, MAX_EVENT_STREAMS, MAX_LOG_STREAMS, json_response};
-use crate::daemon::http::HttpBody;
 
 /// Time without a poll after which a stream is closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -4,20 +4,20 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use crate::client::MemberStatuses;
-use crate::ids::{MachineId, UnitName};
-use crate::model::options::resources::ResourceAmounts;
-use crate::model::records::machine::effective_metadata;
-use crate::model::records::unit::{DesiredUnitState, UnitState};
-use crate::model::{RecordTime, replicas};
-use crate::reboot::overview::{MachineRebootStatus, PatchSummary, RebootGroupStatus};
-use crate::status::conditions::condition_state;
-use crate::status::job_status::{is_healthy_job, is_job};
-use crate::status::machines::{machine_needs_attention, machine_note};
-use crate::status::members::MemberRow;
-use crate::status::update_status::{UpdateState, UpdateStatus};
-use crate::status::{ClusterView, UnitRow};
-use crate::timeline::{EventKind, Repeats, Severity, State, TimelineEvent};
+use muster_base::ids::{MachineId, UnitName};
+use muster_client::MemberStatuses;
+use muster_model::options::resources::ResourceAmounts;
+use muster_model::records::machine::effective_metadata;
+use muster_model::records::unit::{DesiredUnitState, UnitState};
+use muster_model::{RecordTime, replicas};
+use muster_reboot::overview::{MachineRebootStatus, PatchSummary, RebootGroupStatus};
+use muster_status::conditions::condition_state;
+use muster_status::job_status::{is_healthy_job, is_job};
+use muster_status::machines::{machine_needs_attention, machine_note};
+use muster_status::members::MemberRow;
+use muster_status::update_status::{UpdateState, UpdateStatus};
+use muster_status::{ClusterView, UnitRow};
+use muster_timeline::{EventKind, Repeats, Severity, State, TimelineEvent};
 
 /// Rows by their id.
 pub type Table<T> = BTreeMap<String, T>;

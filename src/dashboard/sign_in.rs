@@ -9,12 +9,13 @@ use hyper::header::{HeaderValue, SET_COOKIE};
 use serde::Deserialize;
 use serde_json::json;
 
+use muster_store::http::dashboard::DashboardCaller;
+
 use super::account::{Account, DashboardBackend, SignInMethod, UiPermissions};
 use super::error::ApiError;
 use super::request_check::{cookie_name, is_insecure_origin, session_token};
 use super::sessions::{SESSION_LIFETIME, SignInLimit, TokenHash, hash_token};
 use super::{ApiCall, ApiResult, Dashboard, json_response};
-use crate::store::http::dashboard::DashboardCaller;
 
 /// Limit on the part of a user name that is logged after a failed sign-in.
 const MAX_LOGGED_NAME_CHARS: usize = 64;
@@ -49,7 +50,7 @@ impl Session {
 
 pub fn random_token() -> std::io::Result<String> {
     let mut bytes = [0; 32];
-    crate::util::random::fill(&mut bytes)?;
+    muster_base::util::random::fill(&mut bytes)?;
     Ok(URL_SAFE_NO_PAD.encode(bytes))
 }
 

@@ -10,11 +10,12 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{sleep, timeout};
 use tokio_util::bytes::Bytes;
 
+use muster_daemon::http::HttpBody;
+
 use super::error::ApiError;
 use super::live::{LiveClusterState, encode_event};
 use super::sign_in::Session;
 use super::{ApiCall, ApiResult};
-use crate::daemon::http::HttpBody;
 
 /// Interval between ping events. They tell the page that the stream is alive, and a failed write reveals a closed page.
 const PING_INTERVAL: Duration = Duration::from_secs(5);

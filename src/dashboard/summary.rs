@@ -6,9 +6,9 @@ use jiff::Timestamp;
 use serde::{Serialize, Serializer};
 use serde_json::json;
 
-use crate::reboot::overview::RebootGroupStatus;
-use crate::status::ClusterView;
-use crate::status::problems::{
+use muster_reboot::overview::RebootGroupStatus;
+use muster_status::ClusterView;
+use muster_status::problems::{
     Problem, ProblemKind, ProblemSources, ProblemSubject, StoreHealth, cluster_problems, sort_problems,
 };
 

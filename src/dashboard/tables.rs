@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 
 use serde::Serialize;
 
+use muster_cluster::set_entry;
+use muster_status::members::MemberRow;
+
 use super::cluster_rows::ClusterRows;
 use super::rows::{EventRow, MachineCondition, MachineRow, RebootGroupRow, Table, UnitTableRow};
 use super::summary::HealthSummary;
-use crate::cluster::set_entry;
-use crate::status::members::MemberRow;
 
 /// Maximum number of timeline events in one snapshot or delta that is sent to a page.
 pub const MAX_RECENT_EVENTS: usize = 50;
@@ -124,11 +125,12 @@ mod tests {
     use proptest::test_runner::RngSeed;
     use serde_json::{Value, json};
 
+    use muster_cluster::random_test::{apply_writes, some_batches};
+    use muster_cluster::{Changes, Snapshot};
+    use muster_status::{ClusterView, ViewUpdate};
+
     use super::*;
-    use crate::cluster::random_test::{apply_writes, some_batches};
-    use crate::cluster::{Changes, Snapshot};
-    use crate::dashboard::cluster_rows::ClusterRowBuilder;
-    use crate::status::{ClusterView, ViewUpdate};
+    use crate::cluster_rows::ClusterRowBuilder;
 
     fn changed_rows(
         builder: &mut ClusterRowBuilder,

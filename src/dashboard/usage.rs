@@ -7,15 +7,16 @@ use futures_util::future::join_all;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
+use muster_base::ids::{MachineId, UnitName};
+use muster_client::{AgentClient, Client};
+use muster_model::options::resources::{ResourceAmounts, UnitUsage};
+use muster_ops as ops;
+
 use super::details::{read_machine, require_present_machine};
 use super::error::ApiError;
 use super::logs::require_access;
 use super::sign_in::Session;
 use super::{ApiCall, ApiResult, json_response};
-use crate::client::{AgentClient, Client};
-use crate::ids::{MachineId, UnitName};
-use crate::model::options::resources::{ResourceAmounts, UnitUsage};
-use crate::ops;
 
 /// Time that an agent has to report a usage.
 const USAGE_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

@@ -9,18 +9,19 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use url::Url;
 
+use muster_base::clock::wall_time;
+use muster_client::{Client, MemberInfo};
+use muster_cluster::patch::child_names;
+use muster_enrollment::certificates::{indicates_machine_removed, is_rejected_by_members};
+use muster_model::REBOOT_DIR;
+use muster_model::records::patch::PATCH_DIR;
+use muster_model::records::reboot::{RebootGroup, RebootdInfo, parse_group_from_key, parse_rebootd_info_key};
+use muster_status::ClusterView;
+use muster_status::problems::{Problem, abridge, reboot_request_command_line};
+use muster_status::report::fetch;
+use muster_status::report::health::{OverallHealth, assess_health};
+
 use super::{Finding, SettingsSource, placements, records};
-use crate::client::{Client, MemberInfo};
-use crate::clock::wall_time;
-use crate::cluster::patch::child_names;
-use crate::enrollment::certificates::{indicates_machine_removed, is_rejected_by_members};
-use crate::model::REBOOT_DIR;
-use crate::model::records::patch::PATCH_DIR;
-use crate::model::records::reboot::{RebootGroup, RebootdInfo, parse_group_from_key, parse_rebootd_info_key};
-use crate::status::ClusterView;
-use crate::status::problems::{Problem, abridge, reboot_request_command_line};
-use crate::status::report::fetch;
-use crate::status::report::health::{OverallHealth, assess_health};
 
 const NETWORK_CHECK_NAME: &str = "network";
 /// Timeout for probing a host. A host that does not respond in time is reported as down or blocked by a firewall.
@@ -142,7 +143,7 @@ async fn check_member_ports(members: &[MemberInfo]) -> Vec<Finding> {
 
 /// Checks that this machine can connect to the HTTP API of the cluster's agents.
 async fn check_agent_ports(view: &ClusterView) -> Vec<Finding> {
-    let probe_target = |info: &crate::model::records::machine::MachineInfo| {
+    let probe_target = |info: &muster_model::records::machine::MachineInfo| {
         Some((info.hostname.clone(), Url::parse(info.api_url.as_deref()?).ok()?))
     };
     let targets = view.machines.values().filter_map(probe_target).take(MAX_PROBED_AGENTS).collect();

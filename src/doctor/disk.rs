@@ -6,9 +6,10 @@ use std::time::{Duration, Instant};
 
 use nix::sys::statvfs::statvfs;
 
+use muster_config::{StoreFragment, StoreSettings};
+
 use super::Finding;
 use super::SettingsSource;
-use crate::config::{StoreFragment, StoreSettings};
 
 const DISK_CHECK_NAME: &str = "disk";
 const FLUSH_SAMPLE_COUNT: usize = 15;

@@ -4,8 +4,9 @@ use std::os::unix::fs::MetadataExt;
 
 use jiff::Timestamp;
 
+use muster_enrollment::{EnrollmentDir, EnrollmentFile, LocalCertificate};
+
 use super::Finding;
-use crate::enrollment::{EnrollmentDir, EnrollmentFile, LocalCertificate};
 
 const CERTIFICATE_CHECK_NAME: &str = "certificates";
 const KEY_CHECK_NAME: &str = "keys";

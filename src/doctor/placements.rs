@@ -1,11 +1,12 @@
 //! Warns about units that a drain or the loss of one machine would hurt more than expected.
 
+use muster_client::Client;
+use muster_model::records::unit::DesiredUnitState;
+use muster_ops::placement::data_warnings;
+use muster_status::ClusterView;
+use muster_status::placement_notes::templates_on_one_machine;
+
 use super::Finding;
-use crate::client::Client;
-use crate::model::records::unit::DesiredUnitState;
-use crate::ops::placement::data_warnings;
-use crate::status::ClusterView;
-use crate::status::placement_notes::templates_on_one_machine;
 
 const CHECK_NAME: &str = "units";
 const MAX_REPORTED_UNITS: usize = 20;
@@ -22,7 +23,7 @@ pub(super) async fn check_placements(client: &Client) -> Vec<Finding> {
                 "all replicas of {template} run on {machine}; run `muster unit move {prefix}@2 --to MACHINE`"
             )
         }));
-        Ok::<_, crate::ops::OpsError>(warnings)
+        Ok::<_, muster_ops::OpsError>(warnings)
     };
     let mut warnings = match check.await {
         Ok(warnings) => warnings,

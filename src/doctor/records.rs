@@ -3,20 +3,21 @@
 
 use std::collections::BTreeMap;
 
+use muster_base::util::text::strip_controls;
+use muster_client::Client;
+use muster_cluster::{Directories, RecordKey, Snapshot};
+use muster_model::homes::{HOMES_DIR, MOVES_DIR};
+use muster_model::records::adoption::ADOPTED_UNITS_DIR;
+use muster_model::records::budget::BUDGETS_DIR;
+use muster_model::records::patch::PATCH_DIR;
+use muster_model::records::run::RUNS_DIR;
+use muster_model::records::update::UPDATES_DIR;
+use muster_model::tree::is_at_or_below;
+use muster_model::{LEASE_GUARDS_DIR, MACHINE_SETTINGS_DIR, PLACEMENTS_DIR, REBALANCE_DIR, UNITS_DIR};
+use muster_status::ALL_RECORDS;
+use muster_status::invalid_records::{repair_advice, shell_word};
+
 use super::Finding;
-use crate::client::Client;
-use crate::cluster::{Directories, RecordKey, Snapshot};
-use crate::model::homes::{HOMES_DIR, MOVES_DIR};
-use crate::model::records::adoption::ADOPTED_UNITS_DIR;
-use crate::model::records::budget::BUDGETS_DIR;
-use crate::model::records::patch::PATCH_DIR;
-use crate::model::records::run::RUNS_DIR;
-use crate::model::records::update::UPDATES_DIR;
-use crate::model::tree::is_at_or_below;
-use crate::model::{LEASE_GUARDS_DIR, MACHINE_SETTINGS_DIR, PLACEMENTS_DIR, REBALANCE_DIR, UNITS_DIR};
-use crate::status::ALL_RECORDS;
-use crate::status::invalid_records::{repair_advice, shell_word};
-use crate::util::text::strip_controls;
 
 /// Directories in which a foreign key can take the place of a record. An inner directory precedes its parent.
 const RESERVED_DIRS: [&str; 9] = [

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use muster_model::ActiveState;
+use muster_setup::services::{NOTIFY_UNIT, STORE_UNIT, last_error_line};
+use muster_store::StoreNodePhase;
+use muster_systemd::systemctl::active_state;
+use muster_systemd::systemctl::{read_properties, version};
+
 use super::Finding;
-use crate::model::ActiveState;
-use crate::setup::services::{NOTIFY_UNIT, STORE_UNIT, last_error_line};
-use crate::store::StoreNodePhase;
-use crate::systemd::systemctl::active_state;
-use crate::systemd::systemctl::{read_properties, version};
 
 const MIN_SYSTEMD_VERSION: u32 = 252;
 

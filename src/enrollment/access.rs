@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use url::Url;
 
+use muster_config::{ClientSettings, ClientTls, KeyPairFiles};
+use muster_trust::authority::STORE_DNS_NAME;
+
 use super::{EnrollmentDir, EnrollmentFile};
-use crate::config::{ClientSettings, ClientTls, KeyPairFiles};
-use crate::trust::authority::STORE_DNS_NAME;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 

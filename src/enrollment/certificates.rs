@@ -3,16 +3,17 @@
 use futures_util::future::join_all;
 use serde::Serialize;
 
-use super::EnrollmentError;
-use crate::client::{Client, ClientError, PutOptions};
-use crate::clock::wall_time;
-use crate::enrollment::{RotationProgress, RotationStatus};
-use crate::ids::{AdmissionId, MachineId};
-use crate::model::RecordTime;
-use crate::model::records::certificate::{
+use muster_base::clock::wall_time;
+use muster_base::ids::{AdmissionId, MachineId};
+use muster_client::{Client, ClientError, PutOptions};
+use muster_model::RecordTime;
+use muster_model::records::certificate::{
     self, ADMISSION_TTL_SECONDS, ADMISSIONS_DIR, AdmissionRecord, REVOCATION_REASON_REMOVED, REVOCATIONS_DIR,
     RevocationRecord,
 };
+
+use super::EnrollmentError;
+use crate::{RotationProgress, RotationStatus};
 
 pub const MACHINE_REMOVED_MESSAGE: &str = "this machine was removed from its cluster: run `muster leave --force` to clean up, then `muster join` with a new \
  token to rejoin";

@@ -1,7 +1,8 @@
 //! The configuration that `muster init` and `muster join` write.
 
+use muster_trust::authority::STORE_DNS_NAME;
+
 use super::{EnrollmentDir, EnrollmentError, EnrollmentFile};
-use crate::trust::authority::STORE_DNS_NAME;
 
 /// Prefix of the first line of a generated configuration file. It is followed by the CRC-32 of the rest of the file,
 /// which reveals manual edits.
@@ -215,11 +216,12 @@ fn toml_array(texts: &[String]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::config::{
+    use muster_config::{
         AgentFragment, AgentSettings, ClientCertAuth, ClientFragment, ClientSettings, Config, StoreFragment,
         StoreSettings,
     };
+
+    use super::*;
 
     fn write(directory: &EnrollmentDir, role: MachineRole) -> Config {
         let endpoints =

@@ -3,10 +3,10 @@
 use std::io;
 use std::path::PathBuf;
 
-use crate::client::ClientError;
-use crate::trust::TrustError;
-use crate::trust::authority::AuthorityError;
-use crate::trust::fingerprint::Fingerprint;
+use muster_client::ClientError;
+use muster_trust::TrustError;
+use muster_trust::authority::AuthorityError;
+use muster_trust::fingerprint::Fingerprint;
 
 #[derive(Debug, thiserror::Error)]
 pub enum EnrollmentError {

@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use nix::unistd::{Group, User};
 
+use muster_base::util::atomic_file;
+use muster_daemon::instance::DAEMON_USER;
+use muster_trust::authority::{AuthorityError, PrivateKey, is_cluster_ca};
+
 use super::EnrollmentError;
-use crate::daemon::instance::DAEMON_USER;
-use crate::trust::authority::{AuthorityError, PrivateKey, is_cluster_ca};
-use crate::util::atomic_file;
 
 const CONFIG_DIR: &str = "/etc/muster";
 

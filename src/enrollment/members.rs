@@ -6,12 +6,13 @@
 
 use serde::Deserialize;
 
+use muster_client::MemberInfo;
+use muster_model::records::token::DEFAULT_STORE_MEMBER_COUNT;
+
 use super::config::{
     GeneratedConfig, JoiningMemberConfig, MachineRole, has_unedited_config, is_store_loopback_only,
 };
 use super::{EnrollmentDir, EnrollmentError, EnrollmentFile};
-use crate::client::MemberInfo;
-use crate::model::records::token::DEFAULT_STORE_MEMBER_COUNT;
 
 /// The fields that are read from the existing configuration file in order to regenerate it.
 #[derive(Deserialize)]
@@ -64,9 +65,10 @@ pub fn update_endpoints(directory: &EnrollmentDir, members: &[MemberInfo]) -> Re
 
 #[cfg(test)]
 mod tests {
+    use muster_config::{ClientFragment, ClientSettings, Config, StoreFragment, StoreSettings};
+
     use super::*;
-    use crate::config::{ClientFragment, ClientSettings, Config, StoreFragment, StoreSettings};
-    use crate::enrollment::FirstMemberConfig;
+    use crate::FirstMemberConfig;
 
     fn members(hosts: &[&str]) -> Vec<MemberInfo> {
         let member = |host: &&str| MemberInfo {

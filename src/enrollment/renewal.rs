@@ -7,16 +7,17 @@ use std::net::IpAddr;
 use jiff::Timestamp;
 use url::Url;
 
-use super::{EnrollmentDir, EnrollmentError, EnrollmentFile};
-use crate::client::Client;
-use crate::ids::AdmissionId;
-use crate::model::records::certificate::RenewRequest;
-use crate::trust::Certificate;
-use crate::trust::authority::{
+use muster_base::ids::AdmissionId;
+use muster_client::Client;
+use muster_model::records::certificate::RenewRequest;
+use muster_trust::Certificate;
+use muster_trust::authority::{
     CertificateAuthority, CertificateSubject, PrivateKey, SigningRequest, issuer_fingerprint,
     new_admission_id,
 };
-use crate::trust::fingerprint::Fingerprint;
+use muster_trust::fingerprint::Fingerprint;
+
+use super::{EnrollmentDir, EnrollmentError, EnrollmentFile};
 
 const CERTIFICATE_FILES: [EnrollmentFile; 3] =
     [EnrollmentFile::Machine, EnrollmentFile::Store, EnrollmentFile::Root];
@@ -213,8 +214,9 @@ fn sign_renewed_certificate(
 mod tests {
     use std::time::Duration;
 
+    use muster_trust::authority::CERTIFICATE_LIFETIME;
+
     use super::*;
-    use crate::trust::authority::CERTIFICATE_LIFETIME;
 
     fn at(text: &str) -> Timestamp {
         text.parse().unwrap()

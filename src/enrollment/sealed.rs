@@ -9,8 +9,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use muster_trust::authority::{CertificateAuthority, PrivateKey};
+
 use super::{EnrollmentDir, EnrollmentError, EnrollmentFile};
-use crate::trust::authority::{CertificateAuthority, PrivateKey};
 
 const CREDENTIAL_NAME_ARG: &str = "--name=muster-authority.key";
 

@@ -6,11 +6,12 @@ use std::net::IpAddr;
 use jiff::Timestamp;
 use url::Url;
 
+use muster_client::{Client, MemberInfo};
+use muster_model::records::certificate::CaFingerprints;
+use muster_trust::authority::{AuthorityError, PrivateKey, pair_cas_with_keys};
+use muster_trust::fingerprint::Fingerprint;
+
 use super::{EnrollmentDir, EnrollmentError, EnrollmentFile, LocalCertificate, renew};
-use crate::client::{Client, MemberInfo};
-use crate::model::records::certificate::CaFingerprints;
-use crate::trust::authority::{AuthorityError, PrivateKey, pair_cas_with_keys};
-use crate::trust::fingerprint::Fingerprint;
 
 /// Updates the trusted CAs from the store, renews certificates that are due, and reports the result to the store.
 /// Returns the CA certificates as PEM, the signing CA first.

@@ -222,7 +222,7 @@ impl<'de> Deserializer<'de> for FieldDeserializer<'_, 'de> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::format::{MIN_VERSION, Version, is_encoding_older_than, with_encoding_version};
+    use crate::{MIN_VERSION, Version, is_encoding_older_than, with_encoding_version};
 
     const NEXT: Version = Version::new(9, 9);
 
@@ -247,7 +247,7 @@ mod tests {
     struct OldNested {
         url: String,
     }
-    crate::format::extendable!(OldNested);
+    crate::extendable!(OldNested);
 
     /// `Old` as the next version declares it.
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -276,7 +276,7 @@ mod tests {
         #[serde(default, skip_serializing_if = "before_next")]
         weight: u32,
     }
-    crate::format::extendable!(NewNested);
+    crate::extendable!(NewNested);
 
     fn old() -> Old {
         Old::Put { key: "k".into(), seat: OldNested { url: "u".into() } }

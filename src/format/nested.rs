@@ -10,6 +10,7 @@ use super::fields::{DecodeError, FieldDeserializer, decode_with};
 /// Implements `Serialize` and `Deserialize` for a type so that its encoding has a length prefix. The prefix allows
 /// adding fields later, even if the type is nested in another. The type must derive both traits with
 /// `#[serde(remote = "Self")]`, and added fields need `#[serde(default)]`.
+#[macro_export]
 macro_rules! extendable {
     ($type:ty) => {
         impl serde::Serialize for $type {
@@ -20,21 +21,17 @@ macro_rules! extendable {
                         <$type>::serialize(self.0, serializer)
                     }
                 }
-                $crate::format::serialize_length_prefixed(&Inner(self), serializer)
+                $crate::serialize_length_prefixed(&Inner(self), serializer)
             }
         }
 
         impl<'de> serde::Deserialize<'de> for $type {
             fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-                $crate::format::deserialize_length_prefixed(deserializer, |fields| {
-                    <$type>::deserialize(fields)
-                })
+                $crate::deserialize_length_prefixed(deserializer, |fields| <$type>::deserialize(fields))
             }
         }
     };
 }
-
-pub(crate) use extendable;
 
 /// Serializes `value` with a length prefix.
 pub fn serialize_length_prefixed<S: Serializer>(

@@ -73,7 +73,7 @@ pub fn is_encoding_older_than(version: Version) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::format::max_supported_version;
+    use crate::max_supported_version;
 
     #[test]
     fn versions_round_trip_and_sort_numerically() {

@@ -1,6 +1,6 @@
 //! The error type of heartbeat operations.
 
-use crate::client::ClientError;
+use muster_client::ClientError;
 
 #[derive(Debug, thiserror::Error)]
 pub enum HeartbeatError {

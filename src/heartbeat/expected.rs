@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 
 use serde::Serialize;
 
-use crate::client::{Client, ClientError, PutOptions, RecordError};
-use crate::clock::wall_time;
-use crate::cluster::Snapshot;
-use crate::ids::MachineId;
-use crate::model::records::expectation::{Expectation, Receipt, ReceiptSource};
-use crate::model::records::heartbeat::{HeartbeatName, HeartbeatSource, parse_heartbeat_key};
-use crate::model::{MACHINES_DIR, RecordTime};
+use muster_base::clock::wall_time;
+use muster_base::ids::MachineId;
+use muster_client::{Client, ClientError, PutOptions, RecordError};
+use muster_cluster::Snapshot;
+use muster_model::records::expectation::{Expectation, Receipt, ReceiptSource};
+use muster_model::records::heartbeat::{HeartbeatName, HeartbeatSource, parse_heartbeat_key};
+use muster_model::{MACHINES_DIR, RecordTime};
 
 pub async fn write_receipt(
     client: &Client,
@@ -143,9 +143,10 @@ fn judge(
 
 #[cfg(test)]
 mod tests {
+    use muster_model::tree::VersionedValue;
+
     use super::ExpectationState::*;
     use super::*;
-    use crate::model::tree::VersionedValue;
 
     const TIME: &str = "2026-01-31T12:00:00Z";
 

@@ -5,12 +5,13 @@ use std::net::IpAddr;
 
 use serde::Serialize;
 
+use muster_base::ids::MachineId;
+use muster_client::{Client, GetOptions, KeyNode};
+use muster_model::records::heartbeat::{HeartbeatName, HeartbeatRecord, parse_heartbeat_key};
+use muster_model::records::machine::MachineInfo;
+use muster_model::{self as model, HEARTBEATS_DIR, MACHINES_DIR, MachineKey};
+
 use super::HeartbeatError;
-use crate::client::{Client, GetOptions, KeyNode};
-use crate::ids::MachineId;
-use crate::model::records::heartbeat::{HeartbeatName, HeartbeatRecord, parse_heartbeat_key};
-use crate::model::records::machine::MachineInfo;
-use crate::model::{self, HEARTBEATS_DIR, MACHINES_DIR, MachineKey};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct HeartbeatStatus {

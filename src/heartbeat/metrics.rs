@@ -6,13 +6,14 @@ use std::sync::{Arc, Mutex};
 
 use hyper::StatusCode;
 
+use muster_client::Client;
+use muster_daemon::http::{HttpServer, MetricKind, MetricsText, text_response};
+use muster_model::records::heartbeat::HeartbeatCounters;
+
 use super::list::HeartbeatStatus;
 use super::mirror::HeartbeatMirror;
 use super::tracker::{HeartbeatChange, HeartbeatEvent};
 use super::watch::watch;
-use crate::client::Client;
-use crate::daemon::http::{HttpServer, MetricKind, MetricsText, text_response};
-use crate::model::records::heartbeat::HeartbeatCounters;
 
 /// Number of times that a service's heartbeats were lost and recovered since this process started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -127,7 +128,7 @@ fn reported_counters(status: &HeartbeatStatus) -> HeartbeatCounters {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::heartbeat::list::parse_heartbeat_status;
+    use crate::list::parse_heartbeat_status;
 
     #[test]
     fn lost_service_is_exported_with_zero_alive() {

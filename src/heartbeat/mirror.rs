@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use muster_client::{ChangeFeed, ChangedMirrorKeys, Client, Mirror};
+use muster_cluster::machine_infos;
+use muster_model::records::heartbeat::parse_heartbeat_key;
+use muster_model::tree::DirectoryTree;
+use muster_model::{self as model, HEARTBEATS_DIR, MACHINES_DIR, MachineKey};
+
 use super::list::{HeartbeatStatus, build_heartbeat_list, parse_heartbeat_status};
-use crate::client::{ChangeFeed, ChangedMirrorKeys, Client, Mirror};
-use crate::cluster::machine_infos;
-use crate::model::records::heartbeat::parse_heartbeat_key;
-use crate::model::tree::DirectoryTree;
-use crate::model::{self, HEARTBEATS_DIR, MACHINES_DIR, MachineKey};
 
 pub struct HeartbeatMirror {
     heartbeats: Mirror,

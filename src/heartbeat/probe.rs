@@ -9,15 +9,15 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::client::probe;
-use crate::clock::wall_time;
-use crate::ids::UnitName;
-use crate::model::RecordTime;
-use crate::model::options::heartbeat::{CheckAccount, CheckOptions, HealthCheck};
-use crate::model::records::health::FailingCheck;
-use crate::process;
-use crate::systemd::transient::{self, TransientOptions, TransientUnitOutcome};
-use crate::systemd::{Systemd, systemctl};
+use muster_base::clock::wall_time;
+use muster_base::ids::UnitName;
+use muster_base::process;
+use muster_client::probe;
+use muster_model::RecordTime;
+use muster_model::options::heartbeat::{CheckAccount, CheckOptions, HealthCheck};
+use muster_model::records::health::FailingCheck;
+use muster_systemd::transient::{self, TransientOptions, TransientUnitOutcome};
+use muster_systemd::{Systemd, systemctl};
 
 /// Limit on a check and on its result in the description of a failure, which the agent publishes.
 const MAX_DESCRIPTION_CHARS: usize = 200;
@@ -258,7 +258,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_check_that_panics_counts_as_failed() {
-        let fake = crate::systemd::fake::FakeSystemd::default();
+        let fake = muster_systemd::fake::FakeSystemd::default();
         fake.panic_once("read_notify_state");
         let checker = HealthChecker {
             systemd: Some((Systemd::new(fake), "a.service".parse().unwrap())),

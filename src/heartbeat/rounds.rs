@@ -7,22 +7,23 @@ use futures_util::future::select_all;
 use tokio::sync::broadcast::{self, error::RecvError};
 use tokio::time::{Instant, sleep_until};
 
-use super::probe::HealthMonitor;
-use crate::ids::UnitName;
-use crate::systemd::{Systemd, UnitChange};
+use muster_base::ids::UnitName;
+use muster_systemd::{Systemd, UnitChange};
 
-pub(crate) trait HeartbeatLoop {
+use super::probe::HealthMonitor;
+
+pub trait HeartbeatLoop {
     /// Brings the heartbeat keys up to date. Returns the time by which this method must be called again.
-    async fn update_heartbeats(&mut self) -> Instant;
+    fn update_heartbeats(&mut self) -> impl Future<Output = Instant>;
 
     /// Waits until the heartbeat keys may need an update, for example because a health check changed. Implementations
     /// need not watch systemd units, because the caller does. Must be cancel-safe.
-    async fn changed(&mut self);
+    fn changed(&mut self) -> impl Future<Output = ()>;
 }
 
 /// Updates the heartbeat keys whenever a refresh is due or one of `units` changes state. Runs until the future is
 /// dropped.
-pub(crate) async fn run_heartbeat_loop(
+pub async fn run_heartbeat_loop(
     heartbeat_loop: &mut impl HeartbeatLoop,
     systemd: &Systemd,
     units: &[UnitName],
@@ -39,7 +40,7 @@ pub(crate) async fn run_heartbeat_loop(
 }
 
 /// Waits until one of the health monitors reports a change. Waits forever if `monitors` is empty.
-pub(crate) async fn wait_for_any_health_change(monitors: Vec<&mut HealthMonitor>) {
+pub async fn wait_for_any_health_change(monitors: Vec<&mut HealthMonitor>) {
     if monitors.is_empty() {
         return std::future::pending().await;
     }

@@ -6,15 +6,16 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::HeartbeatError;
-use super::expected::report_to_expectations;
-use crate::client::{Client, GetOptions, PutOptions};
-use crate::clock::wall_time;
-use crate::ids::MachineId;
-use crate::model::records::heartbeat::{
+use muster_base::clock::wall_time;
+use muster_base::ids::MachineId;
+use muster_client::{Client, GetOptions, PutOptions};
+use muster_model::records::heartbeat::{
     HeartbeatCounters, HeartbeatName, HeartbeatRecord, HeartbeatSource, ServiceInfo, heartbeat_key,
 };
-use crate::model::{RecordTime, machine_info_key};
+use muster_model::{RecordTime, machine_info_key};
+
+use super::HeartbeatError;
+use super::expected::report_to_expectations;
 
 const MAX_CREATE_ATTEMPTS: u32 = 5;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::model::records::heartbeat::HeartbeatCounters;
+use muster_model::records::heartbeat::HeartbeatCounters;
 
 /// Minimum time between updates of the counters and status text in a heartbeat record. Each update is a store write that
 /// wakes all watchers.

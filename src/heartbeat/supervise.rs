@@ -4,14 +4,15 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use muster_base::ids::UnitName;
+use muster_base::util::log_throttle::LogThrottle;
+use muster_model::ActiveState;
+use muster_systemd::{BusError, Systemd, UnitStatus};
+
 use super::probe::HealthMonitor;
 use super::rounds::{HeartbeatLoop, run_heartbeat_loop};
 use super::sender::{HeartbeatOutcome, HeartbeatSender};
 use super::statistics::HeartbeatStatistics;
-use crate::ids::UnitName;
-use crate::model::ActiveState;
-use crate::systemd::{BusError, Systemd, UnitStatus};
-use crate::util::log_throttle::LogThrottle;
 
 /// Timeout for the last heartbeat update before the process exits. It must be long enough for two store requests,
 /// because creating a heartbeat key takes two.

@@ -5,8 +5,8 @@ use std::fmt;
 
 use serde::Serialize;
 
-use crate::ids::MachineId;
-use crate::model::records::heartbeat::{HeartbeatName, parse_heartbeat_key};
+use muster_base::ids::MachineId;
+use muster_model::records::heartbeat::{HeartbeatName, parse_heartbeat_key};
 
 /// Maximum number of lost heartbeats to remember. A limit is needed because some never come back.
 const MAX_TRACKED_LOST_HEARTBEATS: usize = 100_000;

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
+use muster_base::util::log_throttle::LogThrottle;
+use muster_client::{Backoff, Client, ClientError, KeyNode};
+use muster_model::records::heartbeat::{HeartbeatName, HeartbeatRecord, ServiceInfo, parse_heartbeat_key};
+use muster_model::{HEARTBEATS_DIR, MACHINES_DIR};
+
 use super::list;
 use super::tracker::{HeartbeatChange, HeartbeatTracker};
-use crate::client::{Backoff, Client, ClientError, KeyNode};
-use crate::model::records::heartbeat::{HeartbeatName, HeartbeatRecord, ServiceInfo, parse_heartbeat_key};
-use crate::model::{HEARTBEATS_DIR, MACHINES_DIR};
-use crate::util::log_throttle::LogThrottle;
 
 const WATCH_RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(2));
 

@@ -1,8 +1,9 @@
 //! Encoding of the commands in one Raft log entry: the version needed to read them (16 bits, little endian), then one
-//! record per command (see [`crate::format`]).
+//! record per command (see [`muster_format`]).
+
+use muster_format::{DecodeError, Version, max_supported_version, record, with_encoding_version};
 
 use super::Command;
-use crate::format::{DecodeError, Version, max_supported_version, record, with_encoding_version};
 
 const VERSION_PREFIX_BYTES: usize = 2;
 
@@ -77,7 +78,7 @@ pub fn decode(bytes: &[u8]) -> Result<Vec<Command>, BatchError> {
     while !rest.is_empty() {
         let (record, after) =
             record::split(rest).ok_or_else(|| BatchError::Damaged("a command is truncated".into()))?;
-        let command: Command = crate::format::decode(record)?;
+        let command: Command = muster_format::decode(record)?;
         if command.min_version() > version {
             let since = command.min_version();
             return Err(BatchError::Damaged(format!(
@@ -99,9 +100,10 @@ fn split_version(bytes: &[u8]) -> Result<(Version, &[u8]), BatchError> {
 
 #[cfg(test)]
 mod tests {
+    use muster_format::CURRENT_VERSION;
+
     use super::*;
-    use crate::format::CURRENT_VERSION;
-    use crate::keyspace::{Key, WriteContent};
+    use crate::{Key, WriteContent};
 
     const LATER: Version = Version::new(9, 9);
 
@@ -136,7 +138,7 @@ mod tests {
     #[cfg(feature = "test-hooks")]
     #[test]
     fn next_version_command_requires_the_next_version() {
-        use crate::format::SIMULATED_NEXT_VERSION;
+        use muster_format::SIMULATED_NEXT_VERSION;
         let remark = [Command::Remark { id: 1, text: "x".into() }];
         let early =
             BatchError::ClusterVersionTooLow { needed: SIMULATED_NEXT_VERSION, cluster: CURRENT_VERSION };

@@ -1,4 +1,4 @@
-//! The replicated commands. Their encoding is the Raft log's schema (see [`crate::format`] and [`super::batch`]).
+//! The replicated commands. Their encoding is the Raft log's schema (see [`muster_format`] and [`super::batch`]).
 //!
 //! Append a new command at the end of the enum and give its version in [`Command::min_version`]. Append a new field at
 //! the end of its command. Never change a struct nested in a command; add a field to the command instead. The auth and
@@ -8,10 +8,11 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use muster_format::{MIN_VERSION, VERSION_0_2, Version};
+
 use super::auth::AuthCommand;
 use super::v3::V3Command;
 use super::{Blob, Key, RestoreStep, Ttl};
-use crate::format::{MIN_VERSION, VERSION_0_2, Version};
 
 /// Conditions that a key must meet for a compare-and-swap or compare-and-delete. This struct is stored in the Raft log,
 /// so its encoding must not change.
@@ -91,7 +92,7 @@ pub enum Command {
         version: Version,
         /// Dummy field that upgrade tests use to simulate a newer Muster version.
         #[cfg(feature = "test-hooks")]
-        #[serde(default, skip_serializing_if = "crate::format::is_encoding_before_next_version")]
+        #[serde(default, skip_serializing_if = "muster_format::is_encoding_before_next_version")]
         remark: Option<String>,
     },
     Auth(Box<AuthCommand>),
@@ -176,7 +177,7 @@ impl Command {
     pub fn min_version(&self) -> Version {
         match self {
             #[cfg(feature = "test-hooks")]
-            Self::Remark { .. } => crate::format::SIMULATED_NEXT_VERSION,
+            Self::Remark { .. } => muster_format::SIMULATED_NEXT_VERSION,
             Self::V3(_) | Self::Author { .. } => VERSION_0_2,
             _ => MIN_VERSION,
         }

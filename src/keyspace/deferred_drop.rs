@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use super::backup::StagedRestore;
-use crate::keyspace::v2::history::EventChunks;
-use crate::keyspace::v2::tree::Deadlines;
-use crate::keyspace::v3::V3State;
-use crate::keyspace::{KeyTree, TreeNode};
+use crate::v2::history::EventChunks;
+use crate::v2::tree::Deadlines;
+use crate::v3::V3State;
+use crate::{KeyTree, TreeNode};
 
 /// Minimum number of deleted tree nodes that are worth freeing on another thread. Smaller deletions are freed
 /// immediately.
@@ -24,28 +24,23 @@ pub struct DeferredDrops {
 impl DeferredDrops {
     /// Queues a key tree that a backup restore has replaced, to be freed on another thread. Its expiry index and event
     /// history are queued with it.
-    pub(in crate::keyspace) fn push_tree(
-        &mut self,
-        tree: KeyTree,
-        deadlines: Deadlines,
-        history: EventChunks,
-    ) {
+    pub(crate) fn push_tree(&mut self, tree: KeyTree, deadlines: Deadlines, history: EventChunks) {
         self.trees.push((tree, deadlines, history));
     }
 
     /// Queues the data of an aborted backup restore, to be freed on another thread.
-    pub(in crate::keyspace) fn push_aborted_restore(&mut self, staging: Option<StagedRestore>) {
+    pub(crate) fn push_aborted_restore(&mut self, staging: Option<StagedRestore>) {
         self.aborted_restores.extend(staging);
     }
 
     /// Queues deleted keys to be freed on another thread. Fewer than [`MIN_NODES_FOR_DEFERRED_DROP`] keys are freed
     /// immediately.
-    pub(in crate::keyspace) fn nodes(&mut self, nodes: Vec<Arc<TreeNode>>) {
+    pub(crate) fn nodes(&mut self, nodes: Vec<Arc<TreeNode>>) {
         self.nodes.extend(Some(nodes).filter(|nodes| nodes.len() >= MIN_NODES_FOR_DEFERRED_DROP));
     }
 
     /// Queues v3 data that a backup restore has replaced, to be freed on another thread.
-    pub(in crate::keyspace) fn push_v3(&mut self, states: [V3State; 2]) {
+    pub(crate) fn push_v3(&mut self, states: [V3State; 2]) {
         self.v3_states.extend(states);
     }
 

@@ -1,17 +1,18 @@
-//! Fuzz targets for commands and backups; see [`crate::fuzzing`].
+//! Fuzz targets for commands and backups; see [`muster_base::fuzzing`].
 
 use serde::de::IgnoredAny;
 use sha2::{Digest, Sha256};
 use tokio_util::bytes::Bytes;
+
+use muster_base::clock::{LogEntryTimestamp, NANOS_PER_SECOND};
+use muster_base::fuzzing::split_into_chunks;
+use muster_format::{self as format, CURRENT_VERSION, MIN_VERSION};
 
 use super::backup::frame::FrameHeader;
 use super::backup::{
     BackupEncoder, BackupError, BackupInfo, BackupReader, BackupSummary, RESTORABLE_STORE_INDEX_LIMIT,
 };
 use super::{AppliedChange, Command, HistoryState, Key, Keyspace, KeyspaceRecord, batch};
-use crate::clock::{LogEntryTimestamp, NANOS_PER_SECOND};
-use crate::format::{self, CURRENT_VERSION, MIN_VERSION};
-use crate::fuzzing::split_into_chunks;
 
 /// History length, short enough that events get dropped.
 const HISTORY_EVENTS: u64 = 5;

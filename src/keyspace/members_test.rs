@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::collection::vec;
 use proptest::prelude::*;
 
+use muster_format::MIN_VERSION;
+
 use super::*;
-use crate::format::MIN_VERSION;
 
 #[derive(Clone, Debug)]
 enum MemberOp {

@@ -6,8 +6,9 @@ use std::collections::BTreeMap;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
+use muster_base::clock::NANOS_PER_SECOND;
+
 use super::*;
-use crate::clock::NANOS_PER_SECOND;
 
 /// A wall clock reading in 2026, in nanoseconds.
 const WALL_NANOS: i64 = 1_790_000_000 * NANOS_PER_SECOND;

@@ -4,14 +4,15 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use muster_base::clock::LogEntryTimestamp;
+use muster_format::Version;
+
 use super::auth::AuthState;
 use super::v3::V3Record;
 use super::{
     Blob, CompletedRestore, KeyspaceEvent, MemberAttributeMap, MemberList, OperationCounters,
     StagedRestoreHeader, TreeNode,
 };
-use crate::clock::LogEntryTimestamp;
-use crate::format::Version;
 
 /// Snapshot record that stores where the event history begins and which backup restore was completed last.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,7 +28,7 @@ pub struct HistoryState {
     pub backup_clock: Option<i64>,
 }
 
-/// One record of a snapshot or backup, encoded as in [`crate::format`]. Append new variants and fields at the end.
+/// One record of a snapshot or backup, encoded as in [`muster_format`]. Append new variants and fields at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KeyspaceRecord {
     /// Store index, time and member attributes. Always the first record.

@@ -2,6 +2,10 @@
 
 use std::sync::Arc;
 
+use muster_base::clock::LogEntryTimestamp;
+use muster_format as format;
+use muster_format::Version;
+
 use super::auth::AuthState;
 use super::backup::BackupError;
 use super::backup::StagedRestore;
@@ -10,9 +14,6 @@ use super::{
     Blob, HistoryLimits, HistoryState, Key, KeyTree, Keyspace, KeyspaceHistory, KeyspaceRecord,
     MemberAttributeMap, MemberList, OperationCounters, StagedRestoreHeader, TreeNode,
 };
-use crate::clock::LogEntryTimestamp;
-use crate::format;
-use crate::format::Version;
 
 /// An immutable copy of the keyspace that shares unchanged data with the live one.
 #[derive(Clone, Debug)]

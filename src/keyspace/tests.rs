@@ -1,6 +1,7 @@
+use muster_base::clock::NANOS_PER_SECOND;
+use muster_format::{self as format, MIN_VERSION};
+
 use super::*;
-use crate::clock::NANOS_PER_SECOND;
-use crate::format::{self, MIN_VERSION};
 
 /// A wall clock reading in 2026.
 const WALL_NANOS: i64 = 1_790_000_000 * NANOS_PER_SECOND;

@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::MachineId;
-use crate::model::RecordTime;
+use muster_base::ids::MachineId;
+use muster_model::RecordTime;
 
 /// Describes a process that holds or waits for a lock. It is stored under `/muster/locks/NAME/`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

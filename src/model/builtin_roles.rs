@@ -6,6 +6,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use muster_base::ids::MachineId;
+
 use super::FLAGS_DIR;
 use super::homes::MOVES_DIR;
 use super::records::patch::PATCH_DIR;
@@ -15,11 +17,10 @@ use super::{
     MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, REBALANCE_DIR, REBALANCE_REQUEST_KEY, REBOOT_DIR,
     REFUSED_MACHINES_DIR, REVOCATIONS_DIR, SCHEDULER_LEASE_KEY, UNIT_FILES_DIR, UNITS_DIR,
 };
-use crate::ids::MachineId;
-use crate::model::records::budget::BUDGETS_DIR;
-use crate::model::records::expectation::{EXPECTED_DIR, RECEIPTS_DIR};
-use crate::model::records::notify::{MUTES_DIR, NOTIFY_DIR, NOTIFY_LEASE_KEY};
-use crate::model::records::run::RUNS_DIR;
+use crate::records::budget::BUDGETS_DIR;
+use crate::records::expectation::{EXPECTED_DIR, RECEIPTS_DIR};
+use crate::records::notify::{MUTES_DIR, NOTIFY_DIR, NOTIFY_LEASE_KEY};
+use crate::records::run::RUNS_DIR;
 
 /// Prefix of a machine's user and role name, followed by the machine id.
 pub const MACHINE_USER_PREFIX: &str = "machine:";
@@ -288,8 +289,8 @@ pub fn role_description(role: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model;
-    use crate::model::records::reboot::RebootGroup;
+    use crate as model;
+    use crate::records::reboot::RebootGroup;
 
     fn id() -> MachineId {
         "8cd4acaff41c4de68c0a81e5d0070daa".parse().unwrap()

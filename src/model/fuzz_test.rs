@@ -1,4 +1,6 @@
-//! Fuzz target for unit files; see [`crate::fuzzing`].
+//! Fuzz target for unit files; see [`muster_base::fuzzing`].
+
+use muster_base::ids::UnitName;
 
 use super::options::conditions::{Condition, CopySpecifiers};
 use super::options::credentials::{CredentialOptions, LocalPath, attach_files};
@@ -8,7 +10,6 @@ use super::records::notify::ChannelUrl;
 use super::unitfile::command_line::{join, split};
 use super::unitfile::quadlet::{self, QuadletFiles};
 use super::unitfile::{UnitFileEntry, drop_ins, parse, warnings};
-use crate::ids::UnitName;
 
 /// The first line is the unit's name, the rest its text.
 pub fn unit_file(bytes: &[u8]) {

@@ -6,10 +6,11 @@
 
 use std::collections::BTreeMap;
 
+use muster_base::ids::UnitName;
+
 use super::options::UnitOptions;
 use super::options::ties::UnitGroup;
 use super::records::unit::{DesiredUnitState, PartitionPolicy, UnitRecord};
-use crate::ids::UnitName;
 
 type Units = BTreeMap<UnitName, UnitRecord>;
 
@@ -170,7 +171,7 @@ impl<'a> UnitSets<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::replicas;
+    use crate::replicas;
 
     /// Links started units, each given as a name and a file with `; ` for a line break.
     fn linked(files: &[(&str, &str)]) -> Units {

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{MachineId, UnitName};
+use muster_base::ids::{MachineId, UnitName};
 
 /// Directory of the [`Home`] records. It is inside the placements directory, so one watch sees both in order.
 pub const HOMES_DIR: &str = "/muster/schedule/homes";

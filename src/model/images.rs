@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use muster_base::ids::UnitName;
+
 use super::Key;
-use crate::ids::UnitName;
 
 /// Inside the placements directory, which all machines may write.
 pub const IMAGES_DIR: &str = "/muster/schedule/images";

@@ -4,7 +4,7 @@
 //! An id prefix needs four digits, because a short number such as `2` is probably not meant as an id. A host name prefix
 //! must end at a label boundary: `m1` matches `m1.example.org` but never `m10`.
 
-use crate::ids::MachineId;
+use muster_base::ids::MachineId;
 
 /// Maximum number of machines named in an error message.
 const MAX_LISTED_MACHINES: usize = 10;

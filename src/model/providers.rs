@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::ids::UnitName;
-use crate::model::options::conditions::ConditionSubject;
-use crate::model::records::unit::UnitRecord;
+use muster_base::ids::UnitName;
+
+use crate::options::conditions::ConditionSubject;
+use crate::records::unit::UnitRecord;
 
 /// Units by the names that conditions use for them.
 #[derive(Default)]

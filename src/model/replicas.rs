@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::ids::UnitName;
+use muster_base::ids::UnitName;
 
 use super::options::MAX_REPLICAS;
 use super::records::unit::{UnitRecord, UnitVersion};

@@ -3,9 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use muster_base::ids::UnitName;
+
 use super::options::UnitOptions;
 use super::records::unit::{DesiredUnitState, PartitionPolicy, UnitRecord};
-use crate::ids::UnitName;
 
 /// Returns the timers that are loaded or started, each with the service that it starts.
 pub fn timers_with_services(

@@ -7,17 +7,18 @@ use futures_util::future::join_all;
 use jiff::tz::TimeZone;
 use tokio::time::timeout;
 
+use muster_base::clock::wall_time;
+use muster_base::ids::{MachineId, UnitName};
+use muster_client::{AgentClient, Client};
+use muster_config::ClientSettings;
+use muster_model::records::machine::MachineInfo;
+use muster_model::{CLUSTER_NAME_KEY, Key, machine_info_key};
+use muster_status::logs::{LogQuery, read_history};
+use muster_status::problems::{Problem, ProblemKind, ProblemSubject};
+use muster_timeline::{self as timeline, EventKind, ExplanationSubject, TimelineEvent, TimelineQuery};
+
 use super::ledger::Batch;
 use super::message::{Details, Message};
-use crate::client::{AgentClient, Client};
-use crate::clock::wall_time;
-use crate::config::ClientSettings;
-use crate::ids::{MachineId, UnitName};
-use crate::model::records::machine::MachineInfo;
-use crate::model::{CLUSTER_NAME_KEY, Key, machine_info_key};
-use crate::status::logs::{LogQuery, read_history};
-use crate::status::problems::{Problem, ProblemKind, ProblemSubject};
-use crate::timeline::{self, EventKind, ExplanationSubject, TimelineEvent, TimelineQuery};
 
 /// Time after which a message goes out without a detail.
 const DETAIL_TIMEOUT: Duration = Duration::from_secs(5);

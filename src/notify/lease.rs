@@ -5,9 +5,9 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use crate::client::{Client, ClientError, DeleteOptions, GetOptions, PutOptions};
-use crate::enrollment::certificates::is_rejected_by_members;
-use crate::model::records::notify::{NOTIFY_LEASE_KEY, SENDER_ALIVE_KEY, SENDER_ALIVE_TTL_SECONDS};
+use muster_client::{Client, ClientError, DeleteOptions, GetOptions, PutOptions};
+use muster_enrollment::certificates::is_rejected_by_members;
+use muster_model::records::notify::{NOTIFY_LEASE_KEY, SENDER_ALIVE_KEY, SENDER_ALIVE_TTL_SECONDS};
 
 pub(super) const LEASE_TTL: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_secs(3);

@@ -5,13 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use muster_base::ids::UnitName;
+use muster_base::util::text::to_hex;
+use muster_model::RecordTime;
+use muster_model::options::UnitPatterns;
+use muster_model::records::notify::{Channel, ChannelContent, ChannelFormat, ChannelName, Mute, MuteScope};
+use muster_status::problems::{Problem, ProblemSubject};
+
 use super::pacing::{Timing, has_elapsed};
-use crate::ids::UnitName;
-use crate::model::RecordTime;
-use crate::model::options::UnitPatterns;
-use crate::model::records::notify::{Channel, ChannelContent, ChannelFormat, ChannelName, Mute, MuteScope};
-use crate::status::problems::{Problem, ProblemSubject};
-use crate::util::text::to_hex;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -6,13 +6,14 @@ use jiff::{Timestamp, Zoned};
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use muster_base::util::text::strip_controls_per_line;
+use muster_client::webhook::WebhookRequest;
+use muster_model::RecordTime;
+use muster_model::records::notify::ChannelFormat;
+use muster_status::format_duration;
+use muster_status::problems::{Problem, ProblemKind, ProblemSubject};
+
 use super::ledger::{Batch, Incident, Topic};
-use crate::client::webhook::WebhookRequest;
-use crate::model::RecordTime;
-use crate::model::records::notify::ChannelFormat;
-use crate::status::format_duration;
-use crate::status::problems::{Problem, ProblemKind, ProblemSubject};
-use crate::util::text::strip_controls_per_line;
 
 /// Discord counts 2,000 characters, which are at least as many bytes.
 const MAX_DISCORD_BYTES: usize = 2000;

@@ -2,18 +2,19 @@
 
 use std::collections::BTreeMap;
 
+use muster_base::clock::wall_time;
+use muster_client::Client;
+use muster_cluster::patch::PatchRecords;
+use muster_cluster::{RecordKey, Snapshot};
+use muster_heartbeat::expected::{ExpectationStatus, expectation_statuses};
+use muster_model::REBOOT_DIR;
+use muster_model::records::notify::Mute;
+use muster_model::records::reboot::{RebootGroup, RebootPhase, parse_group_from_key};
+use muster_status::report::ReportPart;
+use muster_status::report::live::StatusWatcher;
+
 use super::ledger::Topic;
 use super::tracker::{Observation, Presence, Sighting};
-use crate::client::Client;
-use crate::clock::wall_time;
-use crate::cluster::patch::PatchRecords;
-use crate::cluster::{RecordKey, Snapshot};
-use crate::heartbeat::expected::{ExpectationStatus, expectation_statuses};
-use crate::model::REBOOT_DIR;
-use crate::model::records::notify::Mute;
-use crate::model::records::reboot::{RebootGroup, RebootPhase, parse_group_from_key};
-use crate::status::report::ReportPart;
-use crate::status::report::live::StatusWatcher;
 
 pub(super) struct ClusterReading {
     pub observation: Observation,

@@ -6,18 +6,19 @@ use std::path::Path;
 
 use tokio::task::JoinSet;
 
+use muster_client::webhook::{self, WebhookError, WebhookRequest};
+use muster_client::{Client, ClientError};
+use muster_cluster::Snapshot;
+use muster_config::ClientSettings;
+use muster_model::RecordTime;
+use muster_model::records::notify::{
+    Channel, ChannelFormat, ChannelName, ChannelUrl, DeliveryStatus, MAX_URL_BYTES, Mute, TestResult,
+};
+
 use super::details::{DEFAULT_CLUSTER_NAME, build_message, read_cluster_name};
 use super::ledger::{Batch, Ledger};
 use super::message::Message;
 use super::pacing::{MIN_REQUEST_GAP_SECONDS, Timing, has_rested, may_attempt, record_attempt};
-use crate::client::webhook::{self, WebhookError, WebhookRequest};
-use crate::client::{Client, ClientError};
-use crate::cluster::Snapshot;
-use crate::config::ClientSettings;
-use crate::model::RecordTime;
-use crate::model::records::notify::{
-    Channel, ChannelFormat, ChannelName, ChannelUrl, DeliveryStatus, MAX_URL_BYTES, Mute, TestResult,
-};
 
 enum Payload {
     Message(Batch),

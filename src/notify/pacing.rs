@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::client::webhook::WebhookError;
-use crate::model::RecordTime;
-use crate::model::records::notify::{DeliveryError, DeliveryRetry, DeliveryStatus};
+use muster_client::webhook::WebhookError;
+use muster_model::RecordTime;
+use muster_model::records::notify::{DeliveryError, DeliveryRetry, DeliveryStatus};
 
 /// Limit on a receiver's `Retry-After`.
 const MAX_RETRY_AFTER_SECONDS: u64 = 86_400;

@@ -11,6 +11,23 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+use muster_base::clock::wall_time;
+use muster_base::ids::MachineId;
+use muster_base::process::random_u64;
+use muster_base::util::log_throttle::LogThrottle;
+use muster_client::{Client, ClientError, PutOptions};
+use muster_cluster::{Directories, Snapshot, SnapshotFeed};
+use muster_config::ClientSettings;
+use muster_heartbeat::expected::{ExpectationStatus, expectation_statuses};
+use muster_model::records::expectation::EXPECTED_DIR;
+use muster_model::records::notify::{NOTIFY_DIR, OUTAGES_DIR, SENT_KEY, SenderLease};
+use muster_model::records::reboot::RebootGroup;
+use muster_model::tree::VersionedValue;
+use muster_model::{Key, RecordTime};
+use muster_status::problems::{Problem, ProblemKind, ProblemSubject};
+use muster_status::report::live::StatusWatcher;
+use muster_systemd as systemd;
+
 use super::lease::{self, LeaseState};
 use super::ledger::{Batch, Ledger};
 use super::observe::{mutes_of, read_cluster};
@@ -18,22 +35,6 @@ use super::outbox::{Attempt, Outbox};
 use super::pacing::Timing;
 use super::timers::{may_have_lost_beat, needs_renewal, restart_timers};
 use super::tracker::{Observation, Tracker};
-use crate::client::{Client, ClientError, PutOptions};
-use crate::clock::wall_time;
-use crate::cluster::{Directories, Snapshot, SnapshotFeed};
-use crate::config::ClientSettings;
-use crate::heartbeat::expected::{ExpectationStatus, expectation_statuses};
-use crate::ids::MachineId;
-use crate::model::records::expectation::EXPECTED_DIR;
-use crate::model::records::notify::{NOTIFY_DIR, OUTAGES_DIR, SENT_KEY, SenderLease};
-use crate::model::records::reboot::RebootGroup;
-use crate::model::tree::VersionedValue;
-use crate::model::{Key, RecordTime};
-use crate::process::random_u64;
-use crate::status::problems::{Problem, ProblemKind, ProblemSubject};
-use crate::status::report::live::StatusWatcher;
-use crate::systemd;
-use crate::util::log_throttle::LogThrottle;
 
 const DIRECTORIES: Directories<'static> =
     Directories { required: &[NOTIFY_DIR, EXPECTED_DIR], optional: &[] };

@@ -6,14 +6,15 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use serde_json::Value;
 
+use muster_client::webhook::WebhookError;
+use muster_model::RecordTime;
+use muster_model::records::notify::{Channel, ChannelFormat, DeliveryStatus, Mute, MuteScope};
+use muster_status::problems::{Problem, ProblemKind, ProblemSeverity, ProblemSubject};
+
 use super::ledger::{Ledger, Topic};
 use super::message::{Details, Message};
 use super::pacing::{Timing, may_attempt, record_attempt};
 use super::tracker::{MAX_INCIDENTS, Observation, Presence, Sighting, Tracker};
-use crate::client::webhook::WebhookError;
-use crate::model::RecordTime;
-use crate::model::records::notify::{Channel, ChannelFormat, DeliveryStatus, Mute, MuteScope};
-use crate::status::problems::{Problem, ProblemKind, ProblemSeverity, ProblemSubject};
 
 fn time(second: i64) -> RecordTime {
     RecordTime::new(Timestamp::from_second(second).unwrap())

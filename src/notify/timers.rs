@@ -1,10 +1,11 @@
 //! Restarts the timers of expected heartbeats for beats that leave no receipt.
 
+use muster_client::Client;
+use muster_heartbeat::expected::{ExpectationStatus, write_receipt};
+use muster_model::RecordTime;
+use muster_model::records::expectation::ReceiptSource;
+
 use super::pacing::has_elapsed;
-use crate::client::Client;
-use crate::heartbeat::expected::{ExpectationStatus, write_receipt};
-use crate::model::RecordTime;
-use crate::model::records::expectation::ReceiptSource;
 
 /// Limit on the interval at which a heartbeat that stays alive restarts its timer.
 const MAX_RENEWAL_SECONDS: u32 = 60;

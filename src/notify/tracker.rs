@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use muster_model::RecordTime;
+use muster_status::problems::{Problem, ProblemKind, ProblemSubject};
+
 use super::ledger::{Incident, Ledger, Topic};
 use super::pacing::{Timing, has_elapsed};
-use crate::model::RecordTime;
-use crate::status::problems::{Problem, ProblemKind, ProblemSubject};
 
 /// Limit on the ledger, which must fit in one key. Further problems wait for room, the worst first.
 pub(super) const MAX_INCIDENTS: usize = 1500;

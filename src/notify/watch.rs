@@ -6,22 +6,23 @@ use std::convert::Infallible;
 
 use tokio::time::sleep;
 
+use muster_base::clock::wall_time;
+use muster_client::webhook::WebhookError;
+use muster_client::{Client, ClientError};
+use muster_cluster::Snapshot;
+use muster_config::ClientSettings;
+use muster_model::RecordTime;
+use muster_model::records::expectation::EXPECTED_DIR;
+use muster_model::records::notify::{Channel, ChannelContent, ChannelName, DeliveryStatus, NOTIFY_DIR};
+use muster_model::records::reboot::RebootGroup;
+use muster_status::report::live::StatusWatcher;
+
 use super::details::{DEFAULT_CLUSTER_NAME, build_message, read_cluster_name};
 use super::ledger::Ledger;
 use super::message::Message;
 use super::observe::read_cluster;
 use super::pacing::{Timing, may_attempt, record_attempt};
 use super::tracker::Tracker;
-use crate::client::webhook::WebhookError;
-use crate::client::{Client, ClientError};
-use crate::clock::wall_time;
-use crate::cluster::Snapshot;
-use crate::config::ClientSettings;
-use crate::model::RecordTime;
-use crate::model::records::expectation::EXPECTED_DIR;
-use crate::model::records::notify::{Channel, ChannelContent, ChannelName, DeliveryStatus, NOTIFY_DIR};
-use crate::model::records::reboot::RebootGroup;
-use crate::status::report::live::StatusWatcher;
 
 /// Calls `deliver` with each message that a channel with `content` would get, and retries if it returns false.
 pub async fn watch<E: From<ClientError>>(

@@ -4,17 +4,18 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::OpsError;
-use super::budget::require_budget_name;
-use crate::client::{Client, ClientError, DeleteOptions, PutOptions};
-use crate::cluster::Snapshot;
-use crate::ids::{MachineId, UnitName};
-use crate::model;
-use crate::model::records::adoption::{
+use muster_base::ids::{MachineId, UnitName};
+use muster_client::{Client, ClientError, DeleteOptions, PutOptions};
+use muster_cluster::Snapshot;
+use muster_model as model;
+use muster_model::records::adoption::{
     self, ADOPTED_UNITS_DIR, AdoptedUnit, AdoptionRecord, MAX_ADOPTED_UNITS_PER_MACHINE,
 };
-use crate::model::tree::VersionedValue;
-use crate::status::ClusterView;
+use muster_model::tree::VersionedValue;
+use muster_status::ClusterView;
+
+use super::OpsError;
+use super::budget::require_budget_name;
 
 /// Time to wait for an agent to report the state of a newly adopted unit.
 const STATE_REPORT_TIMEOUT: Duration = Duration::from_secs(30);

@@ -2,16 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::OpsError;
-use crate::client::{Client, ClientError, Swap};
-use crate::ids::UnitName;
-use crate::model::records::budget::{self, Budget, MaxUnavailable};
-use crate::model::tree::VersionedValue;
-use crate::schedule::ClusterState;
-use crate::schedule::budget::{
+use muster_base::ids::UnitName;
+use muster_client::{Client, ClientError, Swap};
+use muster_model::records::budget::{self, Budget, MaxUnavailable};
+use muster_model::tree::VersionedValue;
+use muster_schedule::ClusterState;
+use muster_schedule::budget::{
     BudgetError, budget_members, budget_slots_for_stop, check_slots, is_unit_running, newly_covered_machines,
     parse_budget, read_budgets, read_cluster,
 };
+
+use super::OpsError;
 
 pub(super) fn require_budget_name(name: &str) -> Result<(), OpsError> {
     let invalid =

@@ -2,21 +2,22 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::error::OpsError;
-use crate::client::{Client, ClientError};
-use crate::cluster::{Snapshot, expand_units};
-use crate::ids::UnitName;
-use crate::model::options::conditions::{
+use muster_base::ids::UnitName;
+use muster_client::{Client, ClientError};
+use muster_cluster::{Snapshot, expand_units};
+use muster_model::options::conditions::{
     ConditionOptions, ConditionSubject, CopySpecifiers, MAX_KEY_WATCHES, grant_command, watch_root,
 };
-use crate::model::providers::Providers;
-use crate::model::records::unit::UnitRecord;
-use crate::model::tree::DirectoryTree;
-use crate::model::{
+use muster_model::providers::Providers;
+use muster_model::records::unit::UnitRecord;
+use muster_model::tree::DirectoryTree;
+use muster_model::{
     HEARTBEATS_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, UNITS_DIR, timer_services,
 };
-use crate::schedule::ClusterState;
-use crate::schedule::conditions::{ConditionFacts, Heartbeats, KeyValues, MachineReports, ReportTrust};
+use muster_schedule::ClusterState;
+use muster_schedule::conditions::{ConditionFacts, Heartbeats, KeyValues, MachineReports, ReportTrust};
+
+use super::error::OpsError;
 
 /// Units with the records that a plan gives them.
 pub type SubmittedUnits<'a> = [(&'a UnitName, &'a UnitRecord)];

@@ -6,10 +6,11 @@ use std::time::Duration;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
+use muster_client::{Client, GetOptions, MemberStatus};
+use muster_model::erasure::{ERASURE_REPORTS_DIR, ERASURE_REQUESTS_DIR, ErasureReport, ErasureRequest};
+use muster_model::journal::{JournalChange, JournalQuery};
+
 use super::OpsError;
-use crate::client::{Client, GetOptions, MemberStatus};
-use crate::model::erasure::{ERASURE_REPORTS_DIR, ERASURE_REQUESTS_DIR, ErasureReport, ErasureRequest};
-use crate::model::journal::{JournalChange, JournalQuery};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 

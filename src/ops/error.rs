@@ -1,10 +1,10 @@
 //! The reasons for which a change is refused or fails. Front ends map the variants to their statuses.
 
-use crate::client::{ClientError, RecordError};
-use crate::ids::UnitName;
-use crate::model::ParseRecordError;
-use crate::model::unitfile::UnitFileError;
-use crate::schedule::budget::BudgetError;
+use muster_base::ids::UnitName;
+use muster_client::{ClientError, RecordError};
+use muster_model::ParseRecordError;
+use muster_model::unitfile::UnitFileError;
+use muster_schedule::budget::BudgetError;
 
 #[derive(Debug, thiserror::Error)]
 pub enum OpsError {

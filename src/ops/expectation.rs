@@ -5,19 +5,20 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use url::Url;
 
-use super::OpsError;
-use crate::client::{Client, RecordError};
-use crate::clock::wall_time;
-use crate::cluster::patch::child_names;
-use crate::config::ClientApi;
-use crate::heartbeat::expected::write_receipt;
-use crate::model::RecordTime;
-use crate::model::records::expectation::{
+use muster_base::clock::wall_time;
+use muster_base::util::random;
+use muster_client::{Client, RecordError};
+use muster_cluster::patch::child_names;
+use muster_config::ClientApi;
+use muster_heartbeat::expected::write_receipt;
+use muster_model::RecordTime;
+use muster_model::records::expectation::{
     EXPECTED_DIR, Expectation, PING_PATH, ReceiptSource, TOKEN_RANDOM_BYTES, hash_ping_token, ping_token,
     receipts_dir,
 };
-use crate::model::records::heartbeat::HeartbeatName;
-use crate::util::random;
+use muster_model::records::heartbeat::HeartbeatName;
+
+use super::OpsError;
 
 const MAX_EXPECTATIONS: usize = 1000;
 const MAX_PERIOD_SECONDS: u32 = 366 * 86_400;

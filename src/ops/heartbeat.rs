@@ -1,9 +1,10 @@
 //! Removes heartbeats before their TTL ends.
 
+use muster_base::ids::MachineId;
+use muster_client::Client;
+use muster_model::records::heartbeat::{HeartbeatName, heartbeat_key};
+
 use super::OpsError;
-use crate::client::Client;
-use crate::ids::MachineId;
-use crate::model::records::heartbeat::{HeartbeatName, heartbeat_key};
 
 /// Deletes a heartbeat that `muster heartbeat` has sent, so that watchers see it as stopped.
 pub async fn remove(client: &Client, name: &HeartbeatName, machine: &MachineId) -> Result<(), OpsError> {

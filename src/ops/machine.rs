@@ -2,14 +2,15 @@
 
 use std::collections::BTreeMap;
 
+use muster_base::clock::wall_time;
+use muster_base::ids::{MachineId, UnitName};
+use muster_client::{Client, ClientError, PutOptions};
+use muster_cluster::machine_infos;
+use muster_model::records::machine::{MachineInfo, MachineSettings};
+use muster_model::{self as model, Key, REBALANCE_REQUEST_KEY, RecordTime};
+use muster_schedule::ClusterState;
+
 use super::OpsError;
-use crate::client::{Client, ClientError, PutOptions};
-use crate::clock::wall_time;
-use crate::cluster::machine_infos;
-use crate::ids::{MachineId, UnitName};
-use crate::model::records::machine::{MachineInfo, MachineSettings};
-use crate::model::{self, Key, REBALANCE_REQUEST_KEY, RecordTime};
-use crate::schedule::ClusterState;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MachineChange {

@@ -3,18 +3,19 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::expectation::whole_seconds;
-use super::{OpsError, current_user_at_host};
-use crate::client::{Client, PutOptions};
-use crate::clock::wall_time;
-use crate::cluster::Snapshot;
-use crate::model::records::notify::{
+use muster_base::clock::wall_time;
+use muster_base::process::random_u64;
+use muster_client::{Client, PutOptions};
+use muster_cluster::Snapshot;
+use muster_model::records::notify::{
     CHANNELS_DIR, Channel, ChannelContent, ChannelFormat, ChannelName, ChannelUrl, MUTES_DIR, Mute,
     MuteScope, SENDER_ALIVE_KEY, SENDER_ALIVE_TTL_SECONDS,
 };
-use crate::model::records::secret::{SecretValue, SetSecretRequest};
-use crate::model::{Key, RecordTime};
-use crate::process::random_u64;
+use muster_model::records::secret::{SecretValue, SetSecretRequest};
+use muster_model::{Key, RecordTime};
+
+use super::expectation::whole_seconds;
+use super::{OpsError, current_user_at_host};
 
 const MAX_CHANNELS: usize = 16;
 const MAX_MUTES: usize = 1000;

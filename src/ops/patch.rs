@@ -5,21 +5,21 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-use crate::clock::wall_time;
-use crate::cluster::patch::{PatchMember, PatchRecordError, PatchRecords, ROLE_ADVICE};
-use crate::ids::MachineId;
-use crate::model::records::budget::MaxUnavailable;
-use crate::model::records::machine::SchedulerLease;
-use crate::model::records::patch::{
+use muster_base::clock::wall_time;
+use muster_base::ids::MachineId;
+use muster_cluster::patch::{PatchMember, PatchRecordError, PatchRecords, ROLE_ADVICE};
+use muster_model::records::budget::MaxUnavailable;
+use muster_model::records::machine::SchedulerLease;
+use muster_model::records::patch::{
     DesiredRolloutState, PATCH_DIR, PatchSchedule, RolloutOptions, RolloutOrder, RolloutProgress,
     RolloutRecords, RolloutStage,
 };
-use crate::model::records::reboot::{RebootGroup, RebootSchedule};
-use crate::model::time::calendar::CalendarSpec;
-use crate::model::{RecordTime, SCHEDULER_LEASE_KEY};
-use crate::reboot::RebootError;
-use crate::reboot::lock::RebootLock;
-use crate::schedule::budget;
+use muster_model::records::reboot::{RebootGroup, RebootSchedule};
+use muster_model::time::calendar::CalendarSpec;
+use muster_model::{RecordTime, SCHEDULER_LEASE_KEY};
+use muster_reboot::RebootError;
+use muster_reboot::lock::RebootLock;
+use muster_schedule::budget;
 
 /// Options as an operator gives them. Missing ones are the defaults, or those of the plan that is started.
 #[derive(Clone, Debug, Default)]

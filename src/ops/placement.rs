@@ -2,21 +2,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::concurrent::run_concurrently;
+use muster_client::{Client, PutOptions};
+use muster_model::groups::group_members;
+use muster_model::homes::{MoveRequest, move_key};
+use muster_model::options::local_data::local_data_setting;
+use muster_model::records::unit::{DesiredUnitState, UnitRecord};
+use muster_model::replicas;
+use muster_schedule::budget::{BudgetError, budget_slots_for_stop, check_slots};
+use muster_schedule::planner::homes::home_of;
+use muster_schedule::{ClusterState, plan};
+use muster_status::placement_notes::may_leave_data_behind;
+
 use super::machine::require_current_agents;
 use super::preview::load_cluster;
 use super::{OpsError, read_record, read_stored_unit_file};
-use crate::client::{Client, PutOptions};
-use crate::ids::{MachineId, UnitName};
-use crate::model::groups::group_members;
-use crate::model::homes::{MoveRequest, move_key};
-use crate::model::options::local_data::local_data_setting;
-use crate::model::records::unit::{DesiredUnitState, UnitRecord};
-use crate::model::replicas;
-use crate::schedule::budget::{BudgetError, budget_slots_for_stop, check_slots};
-use crate::schedule::planner::homes::home_of;
-use crate::schedule::{ClusterState, plan};
-use crate::status::placement_notes::may_leave_data_behind;
-use crate::util::concurrent::run_concurrently;
 
 /// Limit on the unit files that one search for local data reads.
 const MAX_EXAMINED_FILES: usize = 2000;
@@ -188,8 +189,9 @@ pub async fn submitted_requirements(
 
 #[cfg(test)]
 mod tests {
+    use muster_model::homes::Home;
+
     use super::*;
-    use crate::model::homes::Home;
 
     #[test]
     fn a_replica_that_was_scaled_away_still_has_its_data_at_home() {

@@ -1,11 +1,11 @@
 //! Dry runs: applies a change to a copy of the cluster state and runs the scheduler's planner on that copy.
 
-use crate::client::{Client, ClientError};
-use crate::cluster::Snapshot;
-use crate::ids::{MachineId, UnitName};
-use crate::model::records::budget::BUDGETS_DIR;
-use crate::model::unitfile;
-use crate::schedule::{ClusterState, PlacementAction, budget, forecast};
+use muster_base::ids::{MachineId, UnitName};
+use muster_client::{Client, ClientError};
+use muster_cluster::Snapshot;
+use muster_model::records::budget::BUDGETS_DIR;
+use muster_model::unitfile;
+use muster_schedule::{ClusterState, PlacementAction, budget, forecast};
 
 const PLAN_ID_DIGITS: usize = 8;
 
@@ -86,10 +86,11 @@ pub fn plan_id(description: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use muster_model::options::UnitOptions;
+    use muster_model::records::unit::UnitRecord;
+    use muster_schedule::MachineState;
+
     use super::*;
-    use crate::model::options::UnitOptions;
-    use crate::model::records::unit::UnitRecord;
-    use crate::schedule::MachineState;
 
     fn compare(cluster: &ClusterState, change: impl FnOnce(&mut ClusterState)) -> PlanPreview {
         PlanPreview::new(cluster, &actions_caused_by_change(cluster, change))

@@ -2,17 +2,18 @@
 
 use std::collections::BTreeMap;
 
-use super::OpsError;
-use crate::client::Client;
-use crate::clock::wall_time;
-use crate::ids::MachineId;
-use crate::model::records::reboot::{
+use muster_base::clock::wall_time;
+use muster_base::ids::MachineId;
+use muster_client::Client;
+use muster_model::records::reboot::{
     RebootGroup, RebootPhase, RebootRequest, parse_group_from_key, parse_rebootd_info_key,
 };
-use crate::model::{REBOOT_DIR, RecordTime};
-use crate::reboot::RebootError;
-use crate::reboot::lock::RebootLock;
-use crate::reboot::records::RebootRecords;
+use muster_model::{REBOOT_DIR, RecordTime};
+use muster_reboot::RebootError;
+use muster_reboot::lock::RebootLock;
+use muster_reboot::records::RebootRecords;
+
+use super::OpsError;
 
 /// Returns the machines outside `group`, each with its own reboot group. A machine is inside `group` if it is
 /// registered there or holds that group's reboot lock.

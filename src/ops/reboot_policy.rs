@@ -1,11 +1,11 @@
 //! Reads, sets and removes a reboot group's policy.
 
-use crate::client::{Client, ClientError, PutOptions};
-use crate::cluster::patch::ROLE_ADVICE;
-use crate::config::{Config, ConfigError, RebootPolicy, RebootdFragment, RebootdSettings, SettingsListing};
-use crate::model::records::reboot::RebootGroup;
-use crate::reboot::RebootError;
-use crate::reboot::lock::RebootLock;
+use muster_client::{Client, ClientError, PutOptions};
+use muster_cluster::patch::ROLE_ADVICE;
+use muster_config::{Config, ConfigError, RebootPolicy, RebootdFragment, RebootdSettings, SettingsListing};
+use muster_model::records::reboot::RebootGroup;
+use muster_reboot::RebootError;
+use muster_reboot::lock::RebootLock;
 
 #[derive(Debug, thiserror::Error)]
 pub enum RebootPolicyError {

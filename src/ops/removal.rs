@@ -5,20 +5,22 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use muster_base::ids::{MachineId, UnitName};
+use muster_client::{Client, ClientError};
+use muster_cluster::EnrolledMachines;
+use muster_model::options::partition;
+use muster_model::records::patch::PATCH_DIR;
+use muster_model::records::store_nodes::{STORE_NODES_KEY, StoreNodeEntry, StoreNodes};
+use muster_model::records::unit::{AssignmentRecord, DesiredUnitState};
+use muster_model::{
+    self as model, ASSIGNMENTS_DIR, HEARTBEATS_DIR, Key, MACHINES_DIR, REBOOT_DIR, REFUSED_MACHINES_DIR,
+    builtin_roles,
+};
+use muster_reboot::cleanup;
+use muster_schedule::budget;
+
 use super::OpsError;
 use super::adoption::release_adopted_units;
-use crate::client::{Client, ClientError};
-use crate::cluster::EnrolledMachines;
-use crate::ids::{MachineId, UnitName};
-use crate::model::options::partition;
-use crate::model::records::patch::PATCH_DIR;
-use crate::model::records::store_nodes::{STORE_NODES_KEY, StoreNodeEntry, StoreNodes};
-use crate::model::records::unit::{AssignmentRecord, DesiredUnitState};
-use crate::model::{
-    self, ASSIGNMENTS_DIR, HEARTBEATS_DIR, Key, MACHINES_DIR, REBOOT_DIR, REFUSED_MACHINES_DIR, builtin_roles,
-};
-use crate::reboot::cleanup;
-use crate::schedule::budget;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 

@@ -6,21 +6,22 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tokio_util::bytes::Bytes;
 
+use muster_base::clock::wall_time;
+use muster_base::ids::MachineId;
+use muster_base::util::concurrent::run_concurrently;
+use muster_client::{AgentClient, Client, DeleteOptions, PutOptions};
+use muster_config::ClientSettings;
+use muster_model::records::budget::{self, MaxUnavailable};
+use muster_model::records::machine::effective_metadata;
+use muster_model::records::run::{RUN_INPUT_ROUTE, RUN_TTL_SECONDS, RunId, RunProgress, RunRecord};
+use muster_model::tree::DirectoryTree;
+use muster_model::{Key, RecordTime, machine_info_key};
+use muster_schedule::budget as books;
+use muster_status::ClusterView;
+
 use super::OpsError;
 use super::machine::parse_metadata_pair;
 use super::unit::history::current_user_at_host;
-use crate::client::{AgentClient, Client, DeleteOptions, PutOptions};
-use crate::clock::wall_time;
-use crate::config::ClientSettings;
-use crate::ids::MachineId;
-use crate::model::records::budget::{self, MaxUnavailable};
-use crate::model::records::machine::effective_metadata;
-use crate::model::records::run::{RUN_INPUT_ROUTE, RUN_TTL_SECONDS, RunId, RunProgress, RunRecord};
-use crate::model::tree::DirectoryTree;
-use crate::model::{Key, RecordTime, machine_info_key};
-use crate::schedule::budget as books;
-use crate::status::ClusterView;
-use crate::util::concurrent::run_concurrently;
 
 /// Maximum time that a retry of `muster run` waits for the previous attempt to end. It applies to machines that went
 /// offline during that attempt and have reconnected.
@@ -95,7 +96,7 @@ pub async fn create_run(client: &Client, args: &NewRun) -> Result<RunId, OpsErro
         require_budget_covers_machines(client, name, &machines).await?;
     }
     let id = RunId::new(
-        crate::util::random::u32()
+        muster_base::util::random::u32()
             .map_err(|error| OpsError::Refused(format!("cannot generate a random run ID: {error}")))?,
     );
     if let Some(input) = &args.input {
@@ -203,7 +204,7 @@ pub async fn retry_unsuccessful_machines(
     notify: fn(&str),
 ) -> Result<(), OpsError> {
     let (progress, tree) = wait_for_previous_attempt(client, id).await?;
-    let unsuccessful = |outcome: &crate::model::records::run::ExecutionOutcome| !outcome.is_success();
+    let unsuccessful = |outcome: &muster_model::records::run::ExecutionOutcome| !outcome.is_success();
     let to_retry = progress.executions.iter().filter(|(machine, execution)| {
         // Skip machines that went offline during the run, because the command may still be running there.
         execution.outcome.as_ref().is_some_and(unsuccessful)

@@ -1,5 +1,20 @@
 //! Sets a secret and updates its units. Each step is derived from the store, so repeating an interrupted change finishes it.
 
+use muster_base::ids::{SecretName, UnitName};
+use muster_client::Client;
+use muster_cluster::MachineLookup;
+use muster_model::records::secret::{
+    SecretSelection, SetSecretRequest, SetSecretResponse, is_reserved, versions_in_use,
+};
+use muster_model::records::unit::{DesiredUnitState, UnitRecord};
+use muster_model::records::update::stable_version;
+use muster_model::{lookup, replicas};
+use muster_schedule::ClusterState;
+use muster_schedule::budget::{budget_slots_for_stop, read_budgets, reserve_slots};
+use muster_schedule::planner::constraints::unmet_machine_constraint;
+use muster_status::ClusterView;
+use muster_status::update_status::{UpdateState, UpdateStatus};
+
 use super::budget::budget_excess;
 use super::machine::{is_metadata_key, parse_metadata_pair};
 use super::unit::pinning::check_values;
@@ -8,20 +23,6 @@ use super::{
     ChangeOrigin, ChangeRequest, OpsError, Plan, Replaces, UnitCommand, UnitEffect, current_revision,
     read_stored_unit_file, require_record,
 };
-use crate::client::Client;
-use crate::cluster::MachineLookup;
-use crate::ids::{SecretName, UnitName};
-use crate::model::records::secret::{
-    SecretSelection, SetSecretRequest, SetSecretResponse, is_reserved, versions_in_use,
-};
-use crate::model::records::unit::{DesiredUnitState, UnitRecord};
-use crate::model::records::update::stable_version;
-use crate::model::{lookup, replicas};
-use crate::schedule::ClusterState;
-use crate::schedule::budget::{budget_slots_for_stop, read_budgets, reserve_slots};
-use crate::schedule::planner::constraints::unmet_machine_constraint;
-use crate::status::ClusterView;
-use crate::status::update_status::{UpdateState, UpdateStatus};
 
 /// Resolves `KEY=VALUE` pairs and the names of machines.
 pub async fn resolve_selection(

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 
 use tokio::sync::watch;
 
-use crate::format::{MIN_VERSION, Version, max_supported_version};
+use muster_format::{MIN_VERSION, Version, max_supported_version};
 
 /// The cluster version known to this member. All clones refer to the same value.
 #[derive(Clone, Debug)]

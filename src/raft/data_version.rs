@@ -7,8 +7,8 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::format::{FileFormatError, FileHeader, MIN_VERSION, Version};
-use crate::util::atomic_file::{self, DEFAULT_MODE};
+use muster_base::util::atomic_file::{self, DEFAULT_MODE};
+use muster_format::{FileFormatError, FileHeader, MIN_VERSION, Version};
 
 const FILE_NAME: &str = "version";
 

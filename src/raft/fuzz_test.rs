@@ -1,6 +1,8 @@
-//! Fuzz targets for disk and peer input; see [`crate::fuzzing`].
+//! Fuzz targets for disk and peer input; see [`muster_base::fuzzing`].
 
 use std::collections::BTreeMap;
+
+use muster_format::FileFormatError;
 
 use super::data_version;
 use super::log::fuzz_test::watermark;
@@ -8,7 +10,6 @@ use super::membership::bootstrap_decision::BootstrapProposal;
 use super::membership::join_record::JoinRecord;
 use super::metadata_store::{MemberIdentity, decode_value};
 use super::peer::identity::RejectionReason;
-use crate::format::FileFormatError;
 
 pub use super::log::fuzz_test::log_segment;
 pub use super::peer::fuzz_test::{hello as peer_hello, message as peer_message};

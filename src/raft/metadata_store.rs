@@ -8,11 +8,11 @@ use std::path::Path;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::clock::wall_nanos;
-use crate::format;
+use muster_base::clock::wall_nanos;
+use muster_format as format;
 
 /// Format version, stored as the first byte of each value. The rest of the value is encoded so that the oldest supported
-/// Muster version can read it (see [`crate::format`]).
+/// Muster version can read it (see [`muster_format`]).
 const FORMAT_VERSION: u8 = 1;
 
 const START_EPOCH_KEY: &str = "run";
@@ -66,7 +66,7 @@ impl MetadataStore {
         let earlier = self.last_start_epoch()?.max(applied);
         // Add a random amount, so that two copies of one data directory get different epochs even if the wall clock is
         // behind.
-        let next = earlier + 1 + crate::raft::random_id()? % MAX_START_EPOCH_INCREMENT;
+        let next = earlier + 1 + crate::random_id()? % MAX_START_EPOCH_INCREMENT;
         let start_epoch = u64::try_from(wall_nanos()).unwrap_or_default().max(next);
         self.write(START_EPOCH_KEY, &start_epoch)?;
         Ok(start_epoch)

@@ -10,6 +10,8 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, RaftError};
 use tokio_util::bytes::Bytes;
 
+use muster_base::clock::{LogEntryTimestamp, wall_nanos};
+
 use super::leader::read_index::UnconfirmedRead;
 use super::leader::ticker::HousekeepingTimer;
 use super::leader::timeouts::RaftTimeouts;
@@ -33,7 +35,6 @@ use super::statistics::RaftStatistics;
 use super::storage::{IDENTITY_KEY, Storage};
 use super::tasks::NodeTasks;
 use super::types::{BatchId, Peer, Proposal, RaftVote};
-use crate::clock::{LogEntryTimestamp, wall_nanos};
 
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -231,7 +232,7 @@ impl RaftNode {
     /// Advances the cluster clock, which measures TTLs, and returns its value in nanoseconds. The clock pauses while the
     /// leader has no quorum, because clients cannot refresh their keys then.
     ///
-    /// The leader must call this at least once per [`crate::clock::MAX_CLOCK_STEP`], or the clock runs slow.
+    /// The leader must call this at least once per [`muster_base::clock::MAX_CLOCK_STEP`], or the clock runs slow.
     pub fn advance_clock(&self) -> i64 {
         let has_quorum = self.quorum_ack_age() < self.timeouts().ttl_clock_pause_threshold();
         let (mut clock, now) = (self.state.clock(), Instant::now());
@@ -501,13 +502,14 @@ fn leader_unreachable_result(was_sent: bool, error: io::Error) -> Result<PeerRes
 
 #[cfg(test)]
 mod tests {
+    use muster_format::MIN_VERSION;
+    use muster_keyspace::auth::AuthState;
+    use muster_keyspace::{Command, batch};
+
     use super::*;
-    use crate::format::MIN_VERSION;
-    use crate::keyspace::auth::AuthState;
-    use crate::keyspace::{Command, batch};
-    use crate::raft::node_test::start_single_node;
-    use crate::raft::offline::data_dir::NoopObserver;
-    use crate::raft::state::machine::AppliedBatch;
+    use crate::node_test::start_single_node;
+    use crate::offline::data_dir::NoopObserver;
+    use crate::state::machine::AppliedBatch;
 
     /// An observer that panics in the apply task.
     struct PanickingObserver;
@@ -517,7 +519,7 @@ mod tests {
             panic!("on purpose");
         }
 
-        fn on_state_replaced(&self, _: Arc<AuthState>, _: u64, _: crate::keyspace::v3::V3Announcement) {}
+        fn on_state_replaced(&self, _: Arc<AuthState>, _: u64, _: muster_keyspace::v3::V3Announcement) {}
     }
 
     async fn expire(node: &RaftNode, limit: Duration) -> Result<(), NodeError> {

@@ -5,6 +5,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_keyspace::HistoryLimits;
+
 use super::membership::join_record::JoinRecord;
 use super::metadata_store::MemberIdentity;
 use super::node::RaftNode;
@@ -13,7 +15,6 @@ use super::settings::RaftSettings;
 use super::state::machine::ApplyObserver;
 use super::storage::Storage;
 use super::types::Peer;
-use crate::keyspace::HistoryLimits;
 
 pub fn test_raft_settings() -> RaftSettings {
     RaftSettings {

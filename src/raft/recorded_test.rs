@@ -20,6 +20,13 @@ use serde::de::DeserializeOwned;
 use tokio_util::bytes::Bytes;
 use tokio_util::codec::FramedRead;
 
+use muster_base::clock::{LogEntryTimestamp, NANOS_PER_SECOND};
+use muster_format::{self as format, DecodeError, MIN_VERSION, VERSION_0_2, Version, with_encoding_version};
+use muster_keyspace::auth::{AuthCommand, PasswordHash, Permissions, StoredRole};
+use muster_keyspace::{
+    Blob, Command, CompareCondition, Key, Keyspace, KeyspaceRecord, RestoreStep, Ttl, WriteContent, batch,
+};
+
 use super::membership::bootstrap_decision::{BootstrapProposal, BootstrapState, DataDirStatus};
 use super::membership::progress::{MemberProgress, ReplicationProgress};
 use super::peer::handshake::{HandshakeRequest, HandshakeResponse, PREFACE, check_preface};
@@ -27,12 +34,6 @@ use super::peer::identity::{PeerIdentity, PeerRejection, RejectionReason};
 use super::peer::wire::{self, BootstrapInfo, ClusterInfo, PeerRequest, PeerResponse};
 use super::recorded_v3_test as v3;
 use super::types::{BatchId, CommittedLeader, Peer, Proposal, RaftEntry, RaftLogId, RaftVote};
-use crate::clock::{LogEntryTimestamp, NANOS_PER_SECOND};
-use crate::format::{self, DecodeError, MIN_VERSION, VERSION_0_2, Version, with_encoding_version};
-use crate::keyspace::auth::{AuthCommand, PasswordHash, Permissions, StoredRole};
-use crate::keyspace::{
-    Blob, Command, CompareCondition, Key, Keyspace, KeyspaceRecord, RestoreStep, Ttl, WriteContent, batch,
-};
 
 const RECORDED_VERSION: Version = Version::new(0, 1);
 
@@ -51,7 +52,7 @@ fn split_name(name: &str) -> (Version, &str) {
 
 fn path(name: &str) -> PathBuf {
     let (version, name) = split_name(name);
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("tests/data/{version}/{name}.txt"))
+    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("../../tests/data/{version}/{name}.txt"))
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -226,9 +227,9 @@ fn records() -> Vec<KeyspaceRecord> {
     }
     restore_steps()[..2].iter().for_each(|step| apply(&Command::Restore(step.clone()), 3));
     let mut records: Vec<KeyspaceRecord> = keyspace.snapshot().records().collect();
-    records.push(KeyspaceRecord::Past(crate::keyspace::HistoryState {
+    records.push(KeyspaceRecord::Past(muster_keyspace::HistoryState {
         last_dropped_index: 4,
-        last_restore: Some(crate::keyspace::CompletedRestore { id: 9, index: 8 }),
+        last_restore: Some(muster_keyspace::CompletedRestore { id: 9, index: 8 }),
         backup_clock: Some(6),
     }));
     records

@@ -1,11 +1,11 @@
 //! The commands and records that version 0.2 added, for the format compatibility tests in `recorded_test`.
 
-use crate::clock::{LogEntryTimestamp, NANOS_PER_SECOND};
-use crate::keyspace::auth::PasswordHash;
-use crate::keyspace::v3::auth::{TokenKey, V3AuthCommand, V3Permission, V3Principal};
-use crate::keyspace::v3::{V3Command, V3Record, V3Request};
-use crate::keyspace::{Command, Keyspace, KeyspaceRecord};
-use crate::proto::{
+use muster_base::clock::{LogEntryTimestamp, NANOS_PER_SECOND};
+use muster_keyspace::auth::PasswordHash;
+use muster_keyspace::v3::auth::{TokenKey, V3AuthCommand, V3Permission, V3Principal};
+use muster_keyspace::v3::{V3Command, V3Record, V3Request};
+use muster_keyspace::{Command, Keyspace, KeyspaceRecord};
+use muster_proto::{
     AlarmAction, AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest,
     LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest, RequestOp, TxnOperation, TxnRequest,
 };

@@ -7,16 +7,17 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
+use muster_base::ids::AdmissionId;
+use muster_keyspace::Key;
+use muster_model::records::certificate::{
+    AuthorityRecord, CA_RECORD_KEY, REVOCATIONS_DIR, parse_admission_key,
+};
+use muster_trust::Certificate;
+use muster_trust::authority::TrustedAuthorities;
+
 use super::leader::ticker::HousekeepingTimer;
 use super::peer::dial::Dialer;
 use super::state::machine::StateMachine;
-use crate::ids::AdmissionId;
-use crate::keyspace::Key;
-use crate::model::records::certificate::{
-    AuthorityRecord, CA_RECORD_KEY, REVOCATIONS_DIR, parse_admission_key,
-};
-use crate::trust::Certificate;
-use crate::trust::authority::TrustedAuthorities;
 
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use openraft::{Config, SnapshotPolicy};
 
+use muster_keyspace::HistoryLimits;
+
 use super::peer::dial::Dialer;
-use crate::keyspace::HistoryLimits;
 
 /// Maximum number of entries to keep in the log after a snapshot has covered them. They let a slightly lagging follower
 /// catch up without a snapshot.

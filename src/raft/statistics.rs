@@ -8,10 +8,11 @@ use std::time::{Duration, Instant};
 use jiff::Timestamp;
 use openraft::async_runtime::WatchReceiver;
 
+use muster_base::clock::wall_time;
+
 use super::latency::{FollowerLatency, MessageRates};
 use super::metrics::RaftLayerMetrics;
 use super::state::machine::Raft;
-use crate::clock::wall_time;
 
 /// AppendEntries counts and rates, follower latencies, and leader contact times.
 #[derive(Debug)]

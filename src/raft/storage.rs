@@ -8,6 +8,8 @@ use std::sync::Arc;
 
 use nix::sys::statvfs::statvfs;
 
+use muster_format::Version;
+
 use super::data_version;
 use super::log::store::{LogStore, SEGMENT_BYTES};
 use super::membership::join_record;
@@ -18,7 +20,6 @@ use super::peer::identity::RejectionReason;
 use super::state::snapshot;
 use super::state::snapshot::SnapshotDir;
 use super::types::Peer;
-use crate::format::Version;
 
 pub(super) const IDENTITY_KEY: &str = "identity";
 
@@ -168,8 +169,8 @@ pub(super) fn create_dir_durably(data_dir: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::node_test::start_single_node;
-    use crate::raft::offline::data_dir::NoopObserver;
+    use crate::node_test::start_single_node;
+    use crate::offline::data_dir::NoopObserver;
 
     #[tokio::test]
     async fn locked_data_directory_is_left_untouched() {

@@ -7,7 +7,7 @@ use openraft::{LogId, StoredMembership, Vote};
 use serde::{Deserialize, Serialize};
 use tokio_util::bytes::Bytes;
 
-use crate::clock::LogEntryTimestamp;
+use muster_base::clock::LogEntryTimestamp;
 
 openraft::declare_raft_types!(
     /// Muster's type parameters for openraft.
@@ -36,7 +36,7 @@ pub struct Peer {
     pub peer_urls: Vec<String>,
 }
 
-crate::format::extendable!(Peer);
+muster_format::extendable!(Peer);
 
 /// Unique id of a batch of commands, which lets a retried batch be applied only once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -59,8 +59,8 @@ pub struct Proposal {
     pub proposed_at: LogEntryTimestamp,
     #[serde(rename = "ticket")]
     pub batch_id: BatchId,
-    /// The encoded commands (see [`crate::keyspace::batch`]).
-    #[serde(with = "crate::format::byte_string")]
+    /// The encoded commands (see [`muster_keyspace::batch`]).
+    #[serde(with = "muster_format::byte_string")]
     pub commands: Bytes,
 }
 

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-use crate::ids::MachineId;
-use crate::model::records::reboot::{RebootBlocker, RebootMethod, RebootPhase, RebootRecord};
-use crate::reboot::forecast::RebootCandidate;
-use crate::reboot::overview::{MachineRebootStatus, RebootGroupStatus};
-use crate::reboot::records::WithStoreIndex;
+use muster_base::ids::MachineId;
+use muster_model::records::reboot::{RebootBlocker, RebootMethod, RebootPhase, RebootRecord};
+
+use crate::forecast::RebootCandidate;
+use crate::overview::{MachineRebootStatus, RebootGroupStatus};
+use crate::records::WithStoreIndex;
 
 /// Extra time that a rebooting machine gets, on top of its usual reboot duration, before it counts as overdue.
 const REBOOT_GRACE_PERIOD: Duration = Duration::from_secs(30);
@@ -120,10 +121,11 @@ fn failure_reason(status: &MachineRebootStatus) -> &str {
 
 #[cfg(test)]
 mod tests {
+    use muster_model::RecordTime;
+    use muster_model::records::reboot::RebootGroup;
+
     use super::*;
-    use crate::model::RecordTime;
-    use crate::model::records::reboot::RebootGroup;
-    use crate::reboot::policy::semaphore::RebootSemaphore;
+    use crate::policy::semaphore::RebootSemaphore;
 
     fn record(phase: RebootPhase, waits_for: Option<&str>) -> RebootRecord {
         let start = RecordTime::new(Timestamp::UNIX_EPOCH);
@@ -205,7 +207,7 @@ mod tests {
 
     #[test]
     fn the_quorum_blocks_only_if_no_running_reboot_will_restore_it() {
-        let reworded = ("too few voters", Some(crate::model::records::reboot::BlockerKind::Quorum));
+        let reworded = ("too few voters", Some(muster_model::records::reboot::BlockerKind::Quorum));
         for (text, blocker_kind) in
             [reworded, ("the store would lose its quorum: 1 of 3", None), ("budget db: full", None)]
         {

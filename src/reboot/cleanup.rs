@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use muster_base::ids::MachineId;
+use muster_client::{Client, DeleteOptions};
+use muster_model::REBOOT_DIR;
+use muster_model::records::reboot::{RebootGroup, parse_group_from_key};
+
 use super::RebootError;
 use super::lock::RebootLock;
-use crate::client::{Client, DeleteOptions};
-use crate::ids::MachineId;
-use crate::model::REBOOT_DIR;
-use crate::model::records::reboot::{RebootGroup, parse_group_from_key};
 
 /// Deletes a machine's reboot records and releases the reboot locks that it holds, in every reboot group.
 pub async fn remove_machine(client: &Client, id: &MachineId) -> Result<(), RebootError> {

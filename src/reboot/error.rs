@@ -1,14 +1,15 @@
 //! Errors of the reboot coordinator.
 
+use muster_base::util::error_chain::format_error_chain;
+use muster_client::{ClientError, RecordError};
+use muster_cluster::id_claim::DuplicateMachineId;
+use muster_cluster::patch::PatchRecordError;
+use muster_model::ParseRecordError;
+use muster_model::records::reboot::RebootGroup;
+use muster_systemd::BusError;
+
 use super::policy::lifecycle::InvalidTransition;
 use super::policy::semaphore::SemaphoreError;
-use crate::client::{ClientError, RecordError};
-use crate::cluster::id_claim::DuplicateMachineId;
-use crate::cluster::patch::PatchRecordError;
-use crate::model::ParseRecordError;
-use crate::model::records::reboot::RebootGroup;
-use crate::systemd::BusError;
-use crate::util::error_chain::format_error_chain;
 
 #[derive(Debug, thiserror::Error)]
 pub enum RebootError {

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-use crate::ids::MachineId;
-use crate::model::RecordTime;
-use crate::model::time::calendar::CalendarSpec;
-use crate::model::time::window::{self, TimeWindow};
+use muster_base::ids::MachineId;
+use muster_model::RecordTime;
+use muster_model::time::calendar::CalendarSpec;
+use muster_model::time::window::{self, TimeWindow};
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct RebootCandidate {

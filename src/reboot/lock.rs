@@ -1,12 +1,13 @@
 //! Stores the reboot semaphore. Quorum reads and compare-and-swap ensure that no slot is granted twice.
 
+use muster_base::ids::MachineId;
+use muster_client::{Client, GetOptions, PutOptions, Swap};
+use muster_model::records::reboot::RebootGroup;
+use muster_model::tree::VersionedValue;
+
 use super::RebootError;
 use super::policy::semaphore::{RebootSemaphore, SemaphoreChange};
 use super::records::RebootRecords;
-use crate::client::{Client, GetOptions, PutOptions, Swap};
-use crate::ids::MachineId;
-use crate::model::records::reboot::RebootGroup;
-use crate::model::tree::VersionedValue;
 
 /// A group's reboot lock; cheap to clone.
 #[derive(Clone, Debug)]

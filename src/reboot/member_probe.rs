@@ -8,9 +8,10 @@ use futures_util::future::join_all;
 use tokio::net::TcpStream;
 use url::{Host, Url};
 
+use muster_client::{Client, ClientError, GetOptions, MemberInfo};
+use muster_model::records::reboot::RebootGroup;
+
 use super::policy::health::StoreMemberHealth;
-use crate::client::{Client, ClientError, GetOptions, MemberInfo};
-use crate::model::records::reboot::RebootGroup;
 
 /// Timeout for probing one store member. A slower member counts as unhealthy. A probe over a new TLS connection needs
 /// five round trips, which take 2 s at the highest supported latency.

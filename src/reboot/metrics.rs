@@ -2,9 +2,10 @@
 
 use jiff::Timestamp;
 
+use muster_base::ids::MachineId;
+use muster_daemon::http::{MetricKind, MetricsText};
+
 use super::overview::RebootGroupStatus;
-use crate::daemon::http::{MetricKind, MetricsText};
-use crate::ids::MachineId;
 
 /// Renders the Prometheus metrics of a reboot group and of the local machine.
 pub fn render(

@@ -5,19 +5,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use muster_base::ids::MachineId;
+use muster_client::{Client, GetOptions};
+use muster_cluster::patch::{PatchRecordError, PatchRecords};
+use muster_model::records::patch::RolloutProgress;
+use muster_model::records::reboot::{
+    HandledTriggers, PendingManualReboot, PolicyStatus, RebootGroup, RebootPhase, RebootRecord,
+    RebootRequest, RebootdInfo,
+};
+use muster_model::{MACHINES_DIR, RecordTime};
+
 use super::RebootError;
 use super::lock::RebootLock;
 use super::policy::semaphore::RebootSemaphore;
 use super::records::{RebootRecords, WithStoreIndex};
-use crate::client::{Client, GetOptions};
-use crate::cluster::patch::{PatchRecordError, PatchRecords};
-use crate::ids::MachineId;
-use crate::model::records::patch::RolloutProgress;
-use crate::model::records::reboot::{
-    HandledTriggers, PendingManualReboot, PolicyStatus, RebootGroup, RebootPhase, RebootRecord,
-    RebootRequest, RebootdInfo,
-};
-use crate::model::{MACHINES_DIR, RecordTime};
 
 /// Phase name that is displayed for a machine that holds the reboot lock without rebooting, as after `muster reboot
 /// lock`.

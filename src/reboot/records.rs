@@ -5,16 +5,17 @@ use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
 
-use super::RebootError;
-use crate::client::{Client, DeleteOptions, GetOptions, KeyNode, KeyResponse, PutOptions};
-use crate::ids::MachineId;
-use crate::model::records::budget::MaxUnavailable;
-use crate::model::records::reboot::{
+use muster_base::ids::MachineId;
+use muster_client::{Client, DeleteOptions, GetOptions, KeyNode, KeyResponse, PutOptions};
+use muster_model::records::budget::MaxUnavailable;
+use muster_model::records::reboot::{
     HandledTriggers, RebootGroup, RebootPause, RebootRecord, RebootRequest, RebootdInfo,
     parse_group_from_key, parse_rebootd_info_key,
 };
-use crate::model::tree::{DirectoryTree, VersionedValue};
-use crate::model::{MACHINES_DIR, REBOOT_DIR, machine_info_key};
+use muster_model::tree::{DirectoryTree, VersionedValue};
+use muster_model::{MACHINES_DIR, REBOOT_DIR, machine_info_key};
+
+use super::RebootError;
 
 /// A record and the store index at which it was last modified.
 pub type WithStoreIndex<T> = (T, u64);

@@ -5,20 +5,21 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
+use muster_base::clock::wall_time;
+use muster_base::ids::MachineId;
+use muster_client::Client;
+use muster_model::records::machine::MachineInfo;
+use muster_model::records::reboot::{RebootPhase, RebootdInfo};
+use muster_model::{MACHINES_DIR, RecordTime};
+use muster_schedule::{ClusterState, PlacementAction, plan};
+
 use super::blockers::{RebootBlockers, RebootGroupSnapshot};
-use crate::client::Client;
-use crate::clock::wall_time;
-use crate::ids::MachineId;
-use crate::model::records::machine::MachineInfo;
-use crate::model::records::reboot::{RebootPhase, RebootdInfo};
-use crate::model::{MACHINES_DIR, RecordTime};
-use crate::reboot::RebootError;
-use crate::reboot::forecast::{PlannedReboot, RebootCandidate, forecast};
-use crate::reboot::member_probe::{member_ids_at_addresses, probe_voters};
-use crate::reboot::overview::RebootGroupStatus;
-use crate::reboot::policy::health;
-use crate::reboot::records::{RebootRecords, WithStoreIndex, raw_machine_infos};
-use crate::schedule::{ClusterState, PlacementAction, plan};
+use crate::RebootError;
+use crate::forecast::{PlannedReboot, RebootCandidate, forecast};
+use crate::member_probe::{member_ids_at_addresses, probe_voters};
+use crate::overview::RebootGroupStatus;
+use crate::policy::health;
+use crate::records::{RebootRecords, WithStoreIndex, raw_machine_infos};
 
 /// Reboot duration that the forecast assumes for a machine with no earlier reboot on record.
 const DEFAULT_REBOOT_DURATION: Duration = Duration::from_secs(120);

@@ -1,12 +1,13 @@
 //! Releases a machine's slot of the reboot lock at a user's request.
 
+use muster_base::ids::MachineId;
+use muster_model::records::reboot::RebootPhase;
+
 use super::RebootError;
 use super::lock::RebootLock;
 use super::policy::health;
 use super::policy::semaphore::{RebootSemaphore, SemaphoreChange};
 use super::records::RebootRecords;
-use crate::ids::MachineId;
-use crate::model::records::reboot::RebootPhase;
 
 pub struct ReleasedSlot {
     pub semaphore: RebootSemaphore,

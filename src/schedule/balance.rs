@@ -4,11 +4,12 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
+use muster_base::ids::{MachineId, UnitName};
+use muster_model::records::unit::{DesiredUnitState, PartitionPolicy};
+
 use super::cluster::ClusterState;
 use super::plan::{PlacementAction, plan};
 use super::planner::Planner;
-use crate::ids::{MachineId, UnitName};
-use crate::model::records::unit::{DesiredUnitState, PartitionPolicy};
 
 /// Returns the next move that improves the balance, if any.
 pub fn next_move(cluster: &ClusterState) -> Option<PlacementAction> {
@@ -164,9 +165,10 @@ pub(super) fn starting_or_moving_units(cluster: &ClusterState) -> Vec<UnitName> 
 
 #[cfg(test)]
 mod tests {
+    use muster_model::records::unit::{PlacementRecord, UnitRecord};
+
     use super::super::cluster::MachineState;
     use super::*;
-    use crate::model::records::unit::{PlacementRecord, UnitRecord};
 
     /// Builds machines with the given numbers of running units.
     fn cluster(loads: &[(&str, usize)]) -> ClusterState {

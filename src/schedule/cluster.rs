@@ -3,21 +3,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::secret_access::{SecretAccess, SecretRecords};
-use crate::cluster::{Changes, Row, Snapshot, expand_units, set_entry};
-use crate::ids::{MachineId, UnitName};
-use crate::model::ActiveState;
-use crate::model::homes::Home;
-use crate::model::options::resources::ResourceAmounts;
-use crate::model::records::adoption::AdoptedUnit;
-use crate::model::records::budget::{BUDGETS_DIR, Budget};
-use crate::model::records::conditions::WaitKind;
-use crate::model::records::machine::{self, MachineInfo, MachineSettings};
-use crate::model::records::reboot::{RebootPhase, RebootRecord};
-use crate::model::records::unit::{
+use muster_base::ids::{MachineId, UnitName};
+use muster_cluster::{Changes, Row, Snapshot, expand_units, set_entry};
+use muster_model::ActiveState;
+use muster_model::homes::Home;
+use muster_model::options::resources::ResourceAmounts;
+use muster_model::records::adoption::AdoptedUnit;
+use muster_model::records::budget::{BUDGETS_DIR, Budget};
+use muster_model::records::conditions::WaitKind;
+use muster_model::records::machine::{self, MachineInfo, MachineSettings};
+use muster_model::records::reboot::{RebootPhase, RebootRecord};
+use muster_model::records::unit::{
     AssignmentRecord, DesiredUnitState, FailedMoves, PlacementRecord, UnitRecord, UnitState,
 };
-use crate::model::records::update::{self, UpdateProgress};
+use muster_model::records::update::{self, UpdateProgress};
+
+use super::secret_access::{SecretAccess, SecretRecords};
 
 /// Snapshot of machines, units, placements and assignments.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -2,20 +2,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::cluster::ClusterState;
-use super::engine::writer::ModifiedIndexByKey;
-use crate::client::Client;
-use crate::cluster::{Directories, Mirrors, Snapshot, SnapshotFeed, set_entry};
-use crate::ids::{MachineId, UnitName};
-use crate::model::records::budget::BUDGETS_DIR;
-use crate::model::records::patch::ReturnRequest;
-use crate::model::records::reboot;
-use crate::model::records::run::{RUNS_DIR, RunId, RunProgress, parse_run_assignment_key};
-use crate::model::timer_services::timers_with_services;
-use crate::model::{
+use muster_base::ids::{MachineId, UnitName};
+use muster_client::Client;
+use muster_cluster::{Directories, Mirrors, Snapshot, SnapshotFeed, set_entry};
+use muster_model::records::budget::BUDGETS_DIR;
+use muster_model::records::patch::ReturnRequest;
+use muster_model::records::reboot;
+use muster_model::records::run::{RUNS_DIR, RunId, RunProgress, parse_run_assignment_key};
+use muster_model::timer_services::timers_with_services;
+use muster_model::{
     ASSIGNMENTS_DIR, LEASE_GUARDS_DIR, LOCKSMITH_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR,
     REBALANCE_DIR, REBALANCE_REQUEST_KEY, REBOOT_DIR, UNITS_DIR,
 };
+
+use super::cluster::ClusterState;
+use super::engine::writer::ModifiedIndexByKey;
 
 const DIRECTORIES: Directories<'static> = Directories {
     required: &[UNITS_DIR, PLACEMENTS_DIR, MACHINES_DIR, ASSIGNMENTS_DIR, MACHINE_SETTINGS_DIR],

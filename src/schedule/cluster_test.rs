@@ -4,11 +4,12 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use serde::de::DeserializeOwned;
 
+use muster_cluster::random_test::{apply_writes, some_batches};
+use muster_model::records::reboot;
+use muster_model::tree::VersionedValue;
+use muster_model::{self as model, MachineKey, replicas, timer_services};
+
 use super::*;
-use crate::cluster::random_test::{apply_writes, some_batches};
-use crate::model::records::reboot;
-use crate::model::tree::VersionedValue;
-use crate::model::{self, MachineKey, replicas, timer_services};
 
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]

@@ -6,17 +6,18 @@ use std::time::Duration;
 use futures_util::future::select_all;
 use tokio::time::{Instant, sleep, timeout};
 
+use muster_client::{ChangeFeed, ChangedMirrorKeys, Client, ClientError, GetOptions, Mirror};
+use muster_cluster::{Directories, Snapshot, SnapshotFeed};
+use muster_model::options::conditions::{Condition, ConditionSubject};
+use muster_model::records::conditions::WaitKind;
+use muster_model::tree::DirectoryTree;
+use muster_model::{HEARTBEATS_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, UNITS_DIR};
+
 use super::cluster::ClusterState;
 use super::conditions::{
     ConditionChanges, ConditionFacts, Heartbeats, KeyValues, MachineReports, ReportTrust, Verdict,
 };
 use super::first_seen::FirstSeenTracker;
-use crate::client::{ChangeFeed, ChangedMirrorKeys, Client, ClientError, GetOptions, Mirror};
-use crate::cluster::{Directories, Snapshot, SnapshotFeed};
-use crate::model::options::conditions::{Condition, ConditionSubject};
-use crate::model::records::conditions::WaitKind;
-use crate::model::tree::DirectoryTree;
-use crate::model::{HEARTBEATS_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, UNITS_DIR};
 
 /// Interval at which a [`ConditionWatch`] checks that the store still answers.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);

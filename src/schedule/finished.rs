@@ -6,10 +6,11 @@
 
 use std::collections::BTreeSet;
 
+use muster_base::ids::{MachineId, UnitName};
+use muster_model::records::unit::DesiredUnitState;
+use muster_model::unitfile::trigger::is_trigger_unit;
+
 use super::cluster::ClusterState;
-use crate::ids::{MachineId, UnitName};
-use crate::model::records::unit::DesiredUnitState;
-use crate::model::unitfile::trigger::is_trigger_unit;
 
 /// Returns the units that are in a group, have a `MachineOf=` or are named in one.
 pub(super) fn colocated_units(cluster: &ClusterState) -> BTreeSet<&UnitName> {

@@ -1,24 +1,25 @@
-//! Fuzz target for stored records; see [`crate::fuzzing`]. Any holder of a machine key can write the engine's input.
+//! Fuzz target for stored records; see [`muster_base::fuzzing`]. Any holder of a machine key can write the engine's input.
 
 use std::fmt::Debug;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::assignments;
-use super::cluster::ClusterState;
-use super::plan::plan;
-use crate::cluster::Snapshot;
-use crate::model::records::certificate::{
+use muster_cluster::Snapshot;
+use muster_model::records::certificate::{
     ADMISSIONS_DIR, AdmissionRecord, AuthorityRecord, JoinRequest, REVOCATIONS_DIR, RenewRequest,
     RevocationRecord,
 };
-use crate::model::records::heartbeat::HeartbeatRecord;
-use crate::model::records::machine::{MachineInfo, MachineSettings, SchedulerLease};
-use crate::model::records::reboot::{HandledTriggers, RebootRecord, RebootRequest};
-use crate::model::records::token::JoinToken;
-use crate::model::records::unit::{AssignmentRecord, PlacementRecord, UnitRecord, UnitState};
-use crate::model::{MACHINE_SETTINGS_DIR, PLACEMENTS_DIR, UNITS_DIR};
+use muster_model::records::heartbeat::HeartbeatRecord;
+use muster_model::records::machine::{MachineInfo, MachineSettings, SchedulerLease};
+use muster_model::records::reboot::{HandledTriggers, RebootRecord, RebootRequest};
+use muster_model::records::token::JoinToken;
+use muster_model::records::unit::{AssignmentRecord, PlacementRecord, UnitRecord, UnitState};
+use muster_model::{MACHINE_SETTINGS_DIR, PLACEMENTS_DIR, UNITS_DIR};
+
+use super::assignments;
+use super::cluster::ClusterState;
+use super::plan::plan;
 
 /// Takes lines of the form `KEY VALUE`.
 pub fn record(input: &[u8]) {

@@ -6,10 +6,10 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::ids::{MachineId, UnitName};
-use crate::model::options::resources::{ResourceAmounts, ResourceOptions};
-use crate::model::options::{UnitOptions, UnitPatterns};
-use crate::model::records::unit::DesiredUnitState;
+use muster_base::ids::{MachineId, UnitName};
+use muster_model::options::resources::{ResourceAmounts, ResourceOptions};
+use muster_model::options::{UnitOptions, UnitPatterns};
+use muster_model::records::unit::DesiredUnitState;
 
 use super::cluster::ClusterState;
 use super::plan::PlacementAction;
@@ -289,7 +289,7 @@ impl IncrementalPlanner {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::schedule::{MachineState, plan};
+    use crate::{MachineState, plan};
 
     fn unit(name: &str) -> UnitName {
         name.parse().unwrap()

@@ -4,15 +4,16 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
+use muster_base::ids::{MachineId, UnitName};
+use muster_model::options::resources::ResourceAmounts;
+use muster_model::records::conditions::ConditionState;
+use muster_model::records::unit::{PlacementRecord, Preemption};
+
 use super::cluster::ClusterState;
 use super::conditions;
 use super::finished::has_unfinished_dependent;
 use super::plan::PlacementAction;
 use super::workloads::{jobs, updates};
-use crate::ids::{MachineId, UnitName};
-use crate::model::options::resources::ResourceAmounts;
-use crate::model::records::conditions::ConditionState;
-use crate::model::records::unit::{PlacementRecord, Preemption};
 
 /// Appends the next steps of scheduled jobs to `actions`. Call this before `actions` is written to the store. Returns
 /// the time after which the jobs must be planned again.

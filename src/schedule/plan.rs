@@ -9,10 +9,10 @@ use std::cell::LazyCell;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::ids::{MachineId, UnitName};
-use crate::model::options::failure::FailureHistory;
-use crate::model::options::resources::ResourceAmounts;
-use crate::model::records::unit::{DesiredUnitState, Preemption};
+use muster_base::ids::{MachineId, UnitName};
+use muster_model::options::failure::FailureHistory;
+use muster_model::options::resources::ResourceAmounts;
+use muster_model::records::unit::{DesiredUnitState, Preemption};
 
 use super::cluster::ClusterState;
 use super::conditions::ConditionStep;

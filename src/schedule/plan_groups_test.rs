@@ -1,9 +1,10 @@
 //! Tests of groups, sticky units and the spreading of replicas.
 
+use muster_model::options::resources::ResourceAmounts;
+
 use super::*;
-use crate::model::options::resources::ResourceAmounts;
-use crate::schedule::assignments::plan_assignments;
-use crate::schedule::balance::plan_all_moves;
+use crate::assignments::plan_assignments;
+use crate::balance::plan_all_moves;
 
 const WEB: &str = "[Unit]; Requires=db.service";
 const STICKY: &str = "[X-Muster]; Sticky=yes";
@@ -23,7 +24,7 @@ fn settle(cluster: &mut ClusterState) -> Vec<String> {
         let (new_homes, moved) =
             (homes::plan_homes(cluster, &placements), homes::handled_moves(cluster, &placements));
         for (unit, home) in new_homes {
-            crate::cluster::set_entry(&mut cluster.homes, &unit, home);
+            muster_cluster::set_entry(&mut cluster.homes, &unit, home);
         }
         cluster.moves.retain(|unit, _| !moved.contains(unit));
         let generation = cluster.placements.values().map(|it| it.generation).max().unwrap_or(0) + 1;
@@ -234,7 +235,7 @@ fn the_forecast_of_a_move_includes_followers() {
     start(&mut cluster, "log.service", "[X-Fleet]; MachineOf=db.service");
     assert_eq!(settle(&mut cluster), ["db m1", "log m1"]);
     cluster.moves.insert(unit("db.service"), machine("m2"));
-    let actions = crate::schedule::forecast(&cluster);
+    let actions = crate::forecast(&cluster);
     assert_eq!(planned_placements(&actions), [("db.service", "m2"), ("log.service", "m2")]);
 }
 

@@ -3,11 +3,12 @@
 use proptest::prelude::*;
 use proptest::test_runner::FileFailurePersistence;
 
+use muster_model::groups::group_members;
+use muster_model::options::resources::{Resource, ResourceAmounts, ResourceOptions};
+use muster_model::options::ties::Ties;
+
 use super::*;
-use crate::model::groups::group_members;
-use crate::model::options::resources::{Resource, ResourceAmounts, ResourceOptions};
-use crate::model::options::ties::Ties;
-use crate::schedule::planner::claims::total_claims_per_machine;
+use crate::planner::claims::total_claims_per_machine;
 
 const UNITS: [&str; 8] = [
     "a.service",
@@ -193,7 +194,7 @@ proptest! {
             cluster.units.insert(unit(&format!("new{number}.service")), launched(UnitOptions { resources, ..UnitOptions::default() }));
         }
         let mut seen = BTreeSet::new();
-        for action in crate::schedule::forecast(&cluster) {
+        for action in crate::forecast(&cluster) {
             let PlacementAction::Preempt { unit, preemption, .. } = action else { continue };
             let [victim, winner] = [&unit, &preemption.by].map(|unit| &cluster.units[unit].options);
             prop_assert!(winner.resources.preempt && winner.resources.priority > victim.resources.priority);

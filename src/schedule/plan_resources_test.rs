@@ -1,11 +1,12 @@
 //! Example-based tests of claims, priorities and preemption.
 
+use muster_model::RecordTime;
+use muster_model::options::resources::ResourceAmounts;
+
 use super::*;
-use crate::model::RecordTime;
-use crate::model::options::resources::ResourceAmounts;
-use crate::schedule::assignments::plan_assignments;
-use crate::schedule::budget::updates;
-use crate::schedule::{balance, forecast};
+use crate::assignments::plan_assignments;
+use crate::budget::updates;
+use crate::{balance, forecast};
 
 /// Builds machines m1, m2, … with the given GiB of allocatable memory. 0 stands for an agent that announces nothing.
 fn machines(sizes: &[u64]) -> ClusterState {

@@ -2,15 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::*;
-use crate::model::options::{UnitOptions, UnitPatterns};
-use crate::model::records::unit::{
+use muster_model::options::{UnitOptions, UnitPatterns};
+use muster_model::records::unit::{
     DesiredUnitState, PartitionPolicy, PlacementRecord, UnitJobType, UnitRecord,
 };
-use crate::schedule::cluster::MachineState;
-use crate::schedule::incremental::IncrementalPlanner;
-use crate::schedule::placement::placement_record;
-use crate::schedule::planner::constraints;
+
+use super::*;
+use crate::cluster::MachineState;
+use crate::incremental::IncrementalPlanner;
+use crate::placement::placement_record;
+use crate::planner::constraints;
 
 #[path = "plan_groups_test.rs"]
 mod groups;
@@ -432,7 +433,7 @@ fn a_finished_job_moves_with_its_timer_and_stays_finished() {
                 (vec![(leader, "m2"), (follower, "m2")], 2)
             );
             for action in actions {
-                let (unit, record) = crate::schedule::placement::placement_record(action, &cluster, 6, "");
+                let (unit, record) = crate::placement::placement_record(action, &cluster, 6, "");
                 cluster.placements.insert(unit, record.unwrap());
             }
             assert!(cluster.is_finished(&unit("job.service")));
@@ -457,7 +458,7 @@ fn a_unit_avoids_a_machine_that_has_refused_it() {
             .insert(unit(name), PlacementRecord { failures: failures.clone(), ..placed("m2", 5) });
         cluster.running.insert(unit(name), [machine("m2")].into());
     }
-    assert_eq!(crate::schedule::balance::next_move(&cluster), None);
+    assert_eq!(crate::balance::next_move(&cluster), None);
     cluster.machines.remove(&machine("m2"));
     cluster.machines.insert(machine("m3"), MachineState::default());
     assert_eq!(planned_placements(&plan(&cluster)), [("a.service", "m3"), ("b.service", "m3")]);

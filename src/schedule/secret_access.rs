@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::ids::{MachineId, SecretName};
-use crate::model::records::secret::SecretRecord;
+use muster_base::ids::{MachineId, SecretName};
+use muster_model::records::secret::SecretRecord;
 
 pub type SecretRecords = Arc<BTreeMap<SecretName, SecretRecord>>;
 

@@ -3,22 +3,23 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::tokens::revoke_all_tokens;
-use super::{Progress, SetupError, failed, require_root, usage};
-use crate::client::Client;
-use crate::clock::wall_time;
-use crate::enrollment::certificates::put_certificate_record;
-use crate::enrollment::{
+use muster_base::clock::wall_time;
+use muster_base::ids::AdmissionId;
+use muster_client::Client;
+use muster_enrollment::certificates::put_certificate_record;
+use muster_enrollment::{
     CaRotation, CertificateHolder, EnrollmentDir, EnrollmentError, EnrollmentFile, RotationProgress,
     RotationStatus, fetch_ca_keys, fingerprint_strings,
 };
-use crate::ids::AdmissionId;
-use crate::model::lookup::{self, KnownMachine};
-use crate::model::records::certificate::{self, AdmissionRecord, CaFingerprints};
-use crate::model::{RecordTime, builtin_roles};
-use crate::trust::authority::{
+use muster_model::lookup::{self, KnownMachine};
+use muster_model::records::certificate::{self, AdmissionRecord, CaFingerprints};
+use muster_model::{RecordTime, builtin_roles};
+use muster_trust::authority::{
     CERTIFICATE_LIFETIME, CertificateSubject, PrivateKey, SigningRequest, is_cluster_ca, new_admission_id,
 };
+
+use super::tokens::revoke_all_tokens;
+use super::{Progress, SetupError, failed, require_root, usage};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 

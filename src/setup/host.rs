@@ -2,10 +2,11 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs};
 
+use muster_agent::presence::facts;
+use muster_base::ids::MachineId;
+use muster_trust::token::TokenAddress;
+
 use super::{SetupError, failed, usage};
-use crate::agent::presence::facts;
-use crate::ids::MachineId;
-use crate::trust::token::TokenAddress;
 
 /// Destination addresses used to look up this machine's default route. They are reserved for documentation (RFC 5737,
 /// RFC 3849).
@@ -25,7 +26,7 @@ impl LocalMachine {
     /// the machine ID cannot be read.
     pub fn detect() -> Result<Self, SetupError> {
         let to_error =
-            |error: facts::FactsError| failed(crate::util::error_chain::format_error_chain(&error));
+            |error: facts::FactsError| failed(muster_base::util::error_chain::format_error_chain(&error));
         let id = facts::machine_id().map_err(to_error)?;
         let name = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok());
         Ok(Self {
@@ -56,7 +57,7 @@ impl LocalMachine {
     fn default_address(&self) -> Result<IpAddr, SetupError> {
         let route_source = ROUTE_PROBE_ADDRESSES
             .into_iter()
-            .find_map(|address| crate::process::source_address_for((address, 9).into()))
+            .find_map(|address| muster_base::process::source_address_for((address, 9).into()))
             .filter(|address| self.addresses.contains(address));
         match (route_source.as_ref(), self.addresses.as_slice()) {
             (Some(address), _) | (None, [address]) => Ok(*address),
@@ -134,7 +135,7 @@ mod tests {
 
     #[test]
     fn only_an_address_of_this_machine_can_be_listened_on() {
-        for address in crate::agent::presence::facts::routable_addresses() {
+        for address in muster_agent::presence::facts::routable_addresses() {
             assert!(require_local_address(&address).is_ok(), "{address}");
         }
         for own in ["127.0.0.1", "[::1]", "localhost"] {

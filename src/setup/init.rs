@@ -4,28 +4,29 @@ use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 
-use super::services::{LocalServices, STORE_UNIT};
-use super::tokens::{NewToken, TokenSpec, create_token};
-use super::{MachineSetup, SetupError, failed, parse_urls};
-use crate::client::{Client, ClientError, PutOptions};
-use crate::clock::wall_time;
-use crate::enrollment::certificates::put_certificate_record;
-use crate::enrollment::{
+use muster_base::clock::wall_time;
+use muster_base::ids::AdmissionId;
+use muster_client::{Client, ClientError, PutOptions};
+use muster_enrollment::certificates::put_certificate_record;
+use muster_enrollment::{
     EnrollmentDir, EnrollmentFile, FirstMemberConfig, GeneratedConfig, LocalCertificate, MachineRole,
     has_unedited_config, is_store_loopback_only,
 };
-use crate::ids::AdmissionId;
-use crate::model::records::certificate::{
+use muster_model::records::certificate::{
     self, AdmissionRecord, AuthorityRecord, CA_RECORD_KEY, CaFingerprints,
 };
-use crate::model::records::store_nodes::{STORE_NODES_KEY, StoreNodeEntry, StoreNodes};
-use crate::model::records::token::JoinRole;
-use crate::model::{RecordTime, builtin_roles};
-use crate::trust::authority::{
+use muster_model::records::store_nodes::{STORE_NODES_KEY, StoreNodeEntry, StoreNodes};
+use muster_model::records::token::JoinRole;
+use muster_model::{RecordTime, builtin_roles};
+use muster_trust::authority::{
     CERTIFICATE_LIFETIME, CertificateAuthority, CertificateSubject, PrivateKey, SigningRequest,
     new_admission_id,
 };
-use crate::trust::fingerprint::Fingerprint;
+use muster_trust::fingerprint::Fingerprint;
+
+use super::services::{LocalServices, STORE_UNIT};
+use super::tokens::{NewToken, TokenSpec, create_token};
+use super::{MachineSetup, SetupError, failed, parse_urls};
 
 /// Time allowed for the store to respond after systemd has started `muster-store.service`.
 const STORE_START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -277,7 +278,7 @@ fn find_admission(installed: &[LocalCertificate]) -> Option<AdmissionId> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::setup::host::LocalMachine;
+    use crate::host::LocalMachine;
 
     fn setup(directory: &EnrollmentDir, address: &str) -> MachineSetup {
         MachineSetup {

@@ -4,20 +4,21 @@ use std::time::{Duration, Instant};
 
 use url::Url;
 
-use super::services::{LocalServices, STORE_UNIT};
-use super::{MachineSetup, SetupError, failed, parse_urls, promotion};
-use crate::client::{Client, ClientError};
-use crate::clock::wall_time;
-use crate::enrollment::certificates::{MACHINE_REMOVED_MESSAGE, indicates_machine_removed};
-use crate::enrollment::{
+use muster_base::clock::wall_time;
+use muster_client::{Client, ClientError};
+use muster_enrollment::certificates::{MACHINE_REMOVED_MESSAGE, indicates_machine_removed};
+use muster_enrollment::{
     EnrollmentDir, EnrollmentFile, GeneratedConfig, JoiningMemberConfig, MachineRole, has_unedited_config,
     insecure_client_settings, update_endpoints,
 };
-use crate::model::RecordTime;
-use crate::model::records::certificate::{CertificateRequests, JoinRequest, JoinResponse};
-use crate::trust::authority::PrivateKey;
-use crate::trust::fingerprint::Fingerprint;
-use crate::trust::token::ParsedJoinToken;
+use muster_model::RecordTime;
+use muster_model::records::certificate::{CertificateRequests, JoinRequest, JoinResponse};
+use muster_trust::authority::PrivateKey;
+use muster_trust::fingerprint::Fingerprint;
+use muster_trust::token::ParsedJoinToken;
+
+use super::services::{LocalServices, STORE_UNIT};
+use super::{MachineSetup, SetupError, failed, parse_urls, promotion};
 
 /// Time for which a failed join request is retried. It must outlast a brief cluster outage. It must also outlast the
 /// old registration of a machine that has just rebooted, which blocks the join for up to 10 seconds.

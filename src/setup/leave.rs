@@ -7,22 +7,23 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use url::Url;
 
+use muster_agent::fencing::cluster_watchdog;
+use muster_agent::units::files::AgentFiles;
+use muster_agent::units::saved_units;
+use muster_base::ids::{MachineId, UnitName};
+use muster_client::{Client, ClientError, DeleteOptions, MemberInfo};
+use muster_config::{AgentSettings, StoreFragment, StoreSettings};
+use muster_enrollment::certificates::{MACHINE_REMOVED_MESSAGE, indicates_machine_removed};
+use muster_enrollment::{EnrollmentDir, EnrollmentFile, STORE_DATA_DIR, has_unedited_config};
+use muster_model as model;
+use muster_ops as ops;
+use muster_reboot::cleanup;
+use muster_schedule::budget;
+
 use super::host::LocalMachine;
 use super::services::{DAEMON_UNITS, LocalServices, NOTIFY_UNIT, STORE_UNIT};
 use super::{Progress, SetupError, failed, parse_urls};
-use crate::agent::fencing::cluster_watchdog;
-use crate::agent::units::files::AgentFiles;
-use crate::agent::units::saved_units;
-use crate::client::{Client, ClientError, DeleteOptions, MemberInfo};
-use crate::config::{AgentSettings, StoreFragment, StoreSettings};
-use crate::enrollment::certificates::{MACHINE_REMOVED_MESSAGE, indicates_machine_removed};
-use crate::enrollment::{EnrollmentDir, EnrollmentFile, STORE_DATA_DIR, has_unedited_config};
-use crate::ids::{MachineId, UnitName};
-use crate::model;
-use crate::ops;
-use crate::reboot::cleanup;
-use crate::schedule::budget;
-use crate::setup::machine_id::MachineIdChange;
+use crate::machine_id::MachineIdChange;
 
 const NOT_IN_CLUSTER_MESSAGE: &str =
     "this machine was not added to a cluster with `muster init` or `muster join`";

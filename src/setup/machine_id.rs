@@ -1,13 +1,14 @@
 //! Detects that `/etc/machine-id` no longer matches the certificate that `muster init` or `muster join` obtained.
 
+use muster_agent::presence::facts;
+use muster_base::ids::MachineId;
+use muster_config::ClientSettings;
+use muster_daemon::instance::certificate_path;
+use muster_enrollment::{EnrollmentDir, EnrollmentFile};
+use muster_model::builtin_roles;
+use muster_trust::Certificate;
+
 use super::{SetupError, usage};
-use crate::agent::presence::facts;
-use crate::config::ClientSettings;
-use crate::daemon::instance::certificate_path;
-use crate::enrollment::{EnrollmentDir, EnrollmentFile};
-use crate::ids::MachineId;
-use crate::model::builtin_roles;
-use crate::trust::Certificate;
 
 /// A mismatch between `/etc/machine-id` and the ID in this machine's certificate. The certificate grants write access
 /// to the store keys of the old ID, not to those of the new ID.

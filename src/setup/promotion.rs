@@ -3,9 +3,10 @@
 
 use std::time::{Duration, Instant};
 
+use muster_client::{Client, ClientError, MemberStatus, ReportedMemberRole};
+use muster_model::records::token::DEFAULT_STORE_MEMBER_COUNT;
+
 use super::{Progress, SetupError, failed};
-use crate::client::{Client, ClientError, MemberStatus, ReportedMemberRole};
-use crate::model::records::token::DEFAULT_STORE_MEMBER_COUNT;
 
 /// Time allowed for new members to catch up with the leader's log.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10 * 60);
@@ -97,8 +98,9 @@ fn next_promotion_step(members: &[MemberStatus], own_name: &str) -> PromotionSte
 
 #[cfg(test)]
 mod tests {
+    use muster_client::MemberInfo;
+
     use super::*;
-    use crate::client::MemberInfo;
 
     fn member(id: &str, role: ReportedMemberRole, lag: u64) -> MemberStatus {
         let member = MemberInfo { id: id.into(), name: id.into(), ..MemberInfo::default() };

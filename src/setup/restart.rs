@@ -7,18 +7,19 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until};
 
+use muster_agent::presence::facts;
+use muster_base::ids::UnitName;
+use muster_base::util::error_chain::format_error_chain;
+use muster_client::Client;
+use muster_lock::LockSession;
+use muster_lock::queue::{LockQueueEntry, LockTicket};
+use muster_model::ActiveState;
+use muster_reboot::member_probe::probe_members;
+use muster_reboot::policy::health::StoreMemberHealth;
+use muster_systemd::{Bus, JobResult, systemctl, systemd1};
+
 use super::services::{STORE_UNIT, wait_until_store_ready};
 use super::{Progress, SetupError, failed};
-use crate::agent::presence::facts;
-use crate::client::Client;
-use crate::ids::UnitName;
-use crate::lock::LockSession;
-use crate::lock::queue::{LockQueueEntry, LockTicket};
-use crate::model::ActiveState;
-use crate::reboot::member_probe::probe_members;
-use crate::reboot::policy::health::StoreMemberHealth;
-use crate::systemd::{Bus, JobResult, systemctl, systemd1};
-use crate::util::error_chain::format_error_chain;
 
 /// Name of the cluster lock that serializes node restarts.
 const RESTART_LOCK_NAME: &str = "muster-store-restart";
@@ -157,7 +158,7 @@ fn require_healthy<'a>(members: impl Iterator<Item = &'a StoreMemberHealth>) -> 
 /// Restarts the node through systemd and waits until it serves. A leader transfers leadership as it stops.
 pub async fn restart_node() -> Result<(), SetupError> {
     let to_error =
-        |error: crate::systemd::BusError| failed(format!("{STORE_UNIT}: {}", format_error_chain(&error)));
+        |error: muster_systemd::BusError| failed(format!("{STORE_UNIT}: {}", format_error_chain(&error)));
     let unit: UnitName = STORE_UNIT.parse().map_err(failed)?;
     let systemd = systemd1::connect(Bus::system()).await.map_err(to_error)?;
     match systemd.restart(&unit, &|| {}).await.map_err(to_error)? {

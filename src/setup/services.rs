@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use muster_base::ids::UnitName;
+use muster_base::util::error_chain::format_error_chain;
+use muster_store::StoreNodePhase;
+use muster_systemd::{Bus, BusError, JobResult, Systemd, install, systemctl, systemd1};
+
 use super::{Progress, SetupError, failed};
-use crate::ids::UnitName;
-use crate::store::StoreNodePhase;
-use crate::systemd::{Bus, BusError, JobResult, Systemd, install, systemctl, systemd1};
-use crate::util::error_chain::format_error_chain;
 
 pub const STORE_UNIT: &str = "muster-store.service";
 /// The store's unit starts this one, but does not stop it.

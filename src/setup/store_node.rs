@@ -6,9 +6,10 @@ use std::path::Path;
 
 use nix::unistd::{Uid, User};
 
+use muster_daemon::instance::DAEMON_USER;
+use muster_enrollment::{self as enrollment, EnrollmentDir};
+
 use super::{SetupError, usage};
-use crate::daemon::instance::DAEMON_USER;
-use crate::enrollment::{self, EnrollmentDir};
 
 /// Fails if this process runs as root and the data directory belongs to the `muster` user. Root would create files there
 /// that `muster-store.service` could not open later.

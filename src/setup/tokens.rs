@@ -5,17 +5,18 @@ use std::time::Duration;
 use serde_json::json;
 use url::Url;
 
-use super::{SetupError, failed, usage};
-use crate::client::{Client, PutOptions, Swap};
-use crate::clock::wall_time;
-use crate::enrollment::{EnrollmentDir, EnrollmentFile};
-use crate::model::RecordTime;
-use crate::model::records::token::{
+use muster_base::clock::wall_time;
+use muster_client::{Client, PutOptions, Swap};
+use muster_enrollment::{EnrollmentDir, EnrollmentFile};
+use muster_model::RecordTime;
+use muster_model::records::token::{
     self as records, JoinRole, JoinToken, TOKEN_RETENTION_SECONDS, TOKENS_DIR,
 };
-use crate::model::tree::VersionedValue;
-use crate::trust::fingerprint::Fingerprint;
-use crate::trust::token::{JoinSecret, MAX_TOKEN_ADDRESSES, ParsedJoinToken, TokenAddress};
+use muster_model::tree::VersionedValue;
+use muster_trust::fingerprint::Fingerprint;
+use muster_trust::token::{JoinSecret, MAX_TOKEN_ADDRESSES, ParsedJoinToken, TokenAddress};
+
+use super::{SetupError, failed, usage};
 
 /// Parameters of a join token to create.
 pub struct TokenSpec {

@@ -2,10 +2,11 @@
 
 use jiff::Timestamp;
 
+use muster_base::ids::{MachineId, UnitName};
+use muster_model::records::conditions::{ConditionState, WaitKind};
+use muster_model::records::unit::DesiredUnitState;
+
 use super::view::ClusterView;
-use crate::ids::{MachineId, UnitName};
-use crate::model::records::conditions::{ConditionState, WaitKind};
-use crate::model::records::unit::DesiredUnitState;
 
 /// Time after which a wait for a heartbeat or unit counts as a problem.
 const LONG_WAIT_SECONDS: u64 = 60;

@@ -5,14 +5,15 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 
+use muster_base::ids::{MachineId, UnitName};
+use muster_client::Client;
+use muster_model::groups::group_members;
+use muster_model::records::unit::{DesiredUnitState, PlacementRecord};
+use muster_schedule::budget::{self, BudgetError};
+
 use super::ClusterView;
 use super::job_status::job_state;
 use super::progress::{AwaitedUnitState, UnitOperationStatus, unit_operation_status};
-use crate::client::Client;
-use crate::ids::{MachineId, UnitName};
-use crate::model::groups::group_members;
-use crate::model::records::unit::{DesiredUnitState, PlacementRecord};
-use crate::schedule::budget::{self, BudgetError};
 
 const BUDGET_READ_TIMEOUT: Duration = Duration::from_secs(10);
 pub const NOT_PLACED: &str = "not placed elsewhere yet";

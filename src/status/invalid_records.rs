@@ -1,7 +1,7 @@
 //! Explains records that cannot be parsed: what follows from each, and how to repair it.
 
-use crate::cluster::{Invalid, RecordKey, Snapshot};
-use crate::config::ClientApi;
+use muster_cluster::{Invalid, RecordKey, Snapshot};
+use muster_config::ClientApi;
 
 const MAX_LISTED_RECORDS: usize = 20;
 

@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use muster_base::ids::MachineId;
+use muster_cluster::set_entry;
+use muster_model::options::resources::ResourceAmounts;
+use muster_model::records::machine::RefusedMachineRecord;
+use muster_schedule::planner::claims;
+use muster_schedule::{ClusterState, MachineState};
+
 use super::view::ClusterView;
-use crate::cluster::set_entry;
-use crate::ids::MachineId;
-use crate::model::options::resources::ResourceAmounts;
-use crate::model::records::machine::RefusedMachineRecord;
-use crate::schedule::planner::claims;
-use crate::schedule::{ClusterState, MachineState};
 
 /// One way in which a machine differs from an ordinary online machine.
 #[derive(Clone, Copy, Debug)]

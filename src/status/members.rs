@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use crate::client::{Client, ClientError, MemberInfo, MemberStatus, Reachability, ReportedMemberRole};
-use crate::model::records::reboot::RebootGroup;
+use muster_client::{Client, ClientError, MemberInfo, MemberStatus, Reachability, ReportedMemberRole};
+use muster_model::records::reboot::RebootGroup;
 
 /// Time after which a linearizable read counts as failed. It is longer than an election.
 const QUORUM_CHECK_TIMEOUT: Duration = Duration::from_secs(3);

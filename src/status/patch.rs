@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use crate::cluster::patch::{PatchMember, PatchRecordError, PatchRecords};
-use crate::ids::MachineId;
-use crate::model::RecordTime;
-use crate::model::records::patch::{
+use muster_base::ids::MachineId;
+use muster_cluster::patch::{PatchMember, PatchRecordError, PatchRecords};
+use muster_model::RecordTime;
+use muster_model::records::patch::{
     MachinePatchState, PatchExclusion, PatchReport, PatchSchedule, RolloutProgress, RolloutStage,
 };
 

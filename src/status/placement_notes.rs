@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::text::abridged_list;
+use muster_model::groups::group_members;
+use muster_model::homes::Home;
+use muster_model::records::unit::{DesiredUnitState, UnitRecord};
+use muster_model::replicas;
+
 use super::ClusterView;
-use crate::ids::{MachineId, UnitName};
-use crate::model::groups::group_members;
-use crate::model::homes::Home;
-use crate::model::records::unit::{DesiredUnitState, UnitRecord};
-use crate::model::replicas;
-use crate::util::text::abridged_list;
 
 type Units = BTreeMap<UnitName, UnitRecord>;
 type Homes = BTreeMap<UnitName, Home>;
@@ -108,9 +109,10 @@ pub fn templates_on_one_machine(view: &ClusterView) -> Vec<(&UnitName, &MachineI
 
 #[cfg(test)]
 mod tests {
+    use muster_model::groups::link_units;
+    use muster_model::options::UnitOptions;
+
     use super::*;
-    use crate::model::groups::link_units;
-    use crate::model::options::UnitOptions;
 
     #[test]
     fn a_tie_between_units_with_different_homes_is_noted() {

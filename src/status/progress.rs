@@ -2,14 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::ids::{MachineId, UnitName};
-use crate::model::ActiveState;
-use crate::model::records::conditions::WaitKind;
-use crate::model::records::unit::{DesiredUnitState, UnitJobType, UnitState};
-use crate::model::unitfile::trigger::parse_missing_target;
-use crate::status::ClusterView;
-use crate::status::conditions::wait_after_request;
-use crate::status::job_status::{is_job, job_start_text, job_state};
+use muster_base::ids::{MachineId, UnitName};
+use muster_model::ActiveState;
+use muster_model::records::conditions::WaitKind;
+use muster_model::records::unit::{DesiredUnitState, UnitJobType, UnitState};
+use muster_model::unitfile::trigger::parse_missing_target;
+
+use crate::ClusterView;
+use crate::conditions::wait_after_request;
+use crate::job_status::{is_job, job_start_text, job_state};
 
 /// Length of a `MachineOf=` chain that is followed. The limit also ends a cycle.
 const MAX_TARGET_DEPTH: usize = 4;
@@ -281,7 +282,7 @@ fn unit_state_at_generation<'a>(
         return Err(Pending(format!("placed on {name}")));
     };
     if state.unit_generation < generation || state.generation < placement.generation {
-        if state.error.ends_with(crate::model::unitfile::quadlet::UPDATE_FAILED_MESSAGE_SUFFIX) {
+        if state.error.ends_with(muster_model::unitfile::quadlet::UPDATE_FAILED_MESSAGE_SUFFIX) {
             return Err(Retrying(format!("not updated on {name}, will be retried: {}", state.error)));
         }
         return Err(Pending(format!("{} ({}) on {name}{}", state.active, state.sub, error_suffix(state))));
@@ -563,7 +564,7 @@ mod tests {
         let timer: UnitName = "a.timer".parse().unwrap();
         let at = |service: &str, placement: &str| {
             let mut view = view(service, placement, "");
-            let problem = crate::model::unitfile::trigger::missing_target_message(&timer, &unit());
+            let problem = muster_model::unitfile::trigger::missing_target_message(&timer, &unit());
             let state =
                 UnitState { error: problem, ..serde_json::from_str(&state("inactive", 7, 3)).unwrap() };
             view.units.insert(timer.clone(), serde_json::from_str(LAUNCHED).unwrap());

@@ -1,9 +1,10 @@
 //! Derives the progress of a `muster unit run-now` request from the cluster state.
 
+use muster_base::ids::UnitName;
+use muster_model::records::job::FinishedRun;
+
 use super::ClusterView;
 use super::job_status::{job_state, result_text, run_machine_name};
-use crate::ids::UnitName;
-use crate::model::records::job::FinishedRun;
 
 /// Progress of a `run-now` request. The strings are status messages.
 #[derive(Debug, PartialEq, Eq)]

@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
+use muster_base::ids::{MachineId, SecretName, UnitName};
+use muster_model::RecordTime;
+use muster_model::options::UnitOptions;
+use muster_model::records::secret::{SecretRecord, SecretSelection, is_reserved, versions_in_use};
+
 use super::ClusterView;
-use crate::ids::{MachineId, SecretName, UnitName};
-use crate::model::RecordTime;
-use crate::model::options::UnitOptions;
-use crate::model::records::secret::{SecretRecord, SecretSelection, is_reserved, versions_in_use};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct SecretRow {

@@ -4,18 +4,19 @@ use std::collections::BTreeSet;
 
 use serde::Serialize;
 
+use muster_base::clock::wall_time;
+use muster_base::ids::{MachineId, UnitName};
+use muster_model::ActiveState;
+use muster_model::records::adoption::AdoptedUnit;
+use muster_model::records::unit::{DesiredUnitState, UnitRecord, UnitState};
+use muster_model::records::unit_event::describe_exit;
+use muster_model::replicas;
+
 use super::conditions::condition_note;
 use super::job_status::{job_note, job_state, next_run_text};
 use super::problems::{ProblemKind, adopted_fault, copy_fault, health_note};
 use super::update_status;
 use super::view::ClusterView;
-use crate::clock::wall_time;
-use crate::ids::{MachineId, UnitName};
-use crate::model::ActiveState;
-use crate::model::records::adoption::AdoptedUnit;
-use crate::model::records::unit::{DesiredUnitState, UnitRecord, UnitState};
-use crate::model::records::unit_event::describe_exit;
-use crate::model::replicas;
 
 /// One row of `muster unit ls`: a unit on one machine, or an unplaced unit.
 #[derive(Debug, Serialize)]

@@ -4,11 +4,12 @@ use std::fmt;
 
 use serde::Serialize;
 
+use muster_base::ids::{MachineId, UnitName};
+use muster_model::records::unit::{DesiredUnitState, UnitRecord, UnitState};
+use muster_model::records::update::{self, RestartProgress, UpdatePhase};
+use muster_model::replicas;
+
 use super::view::ClusterView;
-use crate::ids::{MachineId, UnitName};
-use crate::model::records::unit::{DesiredUnitState, UnitRecord, UnitState};
-use crate::model::records::update::{self, RestartProgress, UpdatePhase};
-use crate::model::replicas;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -31,7 +32,7 @@ impl fmt::Display for UpdateState {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct UpdateStatus {
     pub unit: UnitName,
-    /// Identifies the update; equal to [`UpdateRequest::id`](crate::model::records::unit::UpdateRequest::id).
+    /// Identifies the update; equal to [`UpdateRequest::id`](muster_model::records::unit::UpdateRequest::id).
     #[serde(skip)]
     pub id: u64,
     pub state: UpdateState,

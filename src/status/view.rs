@@ -5,21 +5,21 @@ use std::sync::Arc;
 
 use tokio::time::{Instant, timeout_at};
 
-use crate::client::{Client, ClientError};
-use crate::cluster::{Changes, Directories, EnrolledMachines, Mirrors, Snapshot, SnapshotFeed, set_entry};
-use crate::ids::{MachineId, UnitName};
-use crate::model::lookup::{self, KnownMachine};
-use crate::model::records::adoption::{ADOPTED_UNITS_DIR, AdoptedUnit};
-use crate::model::records::budget::BUDGETS_DIR;
-use crate::model::records::certificate::ADMISSIONS_DIR;
-use crate::model::records::expectation::EXPECTED_DIR;
-use crate::model::records::machine::{MachineInfo, MachineSettings, RefusedMachineRecord};
-use crate::model::records::notify::NOTIFY_DIR;
-use crate::model::records::unit::{
+use muster_base::ids::{MachineId, UnitName};
+use muster_client::{Client, ClientError};
+use muster_cluster::{Changes, Directories, EnrolledMachines, Mirrors, Snapshot, SnapshotFeed, set_entry};
+use muster_model::lookup::{self, KnownMachine};
+use muster_model::records::adoption::{ADOPTED_UNITS_DIR, AdoptedUnit};
+use muster_model::records::budget::BUDGETS_DIR;
+use muster_model::records::certificate::ADMISSIONS_DIR;
+use muster_model::records::expectation::EXPECTED_DIR;
+use muster_model::records::machine::{MachineInfo, MachineSettings, RefusedMachineRecord};
+use muster_model::records::notify::NOTIFY_DIR;
+use muster_model::records::unit::{
     DesiredUnitState, PartitionPolicy, PlacementRecord, UnitRecord, UnitState,
 };
-use crate::model::records::update::UpdateProgress;
-use crate::model::{
+use muster_model::records::update::UpdateProgress;
+use muster_model::{
     ASSIGNMENTS_DIR, CERTIFICATES_DIR, HEARTBEATS_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR,
     REBOOT_DIR, REFUSED_MACHINES_DIR, REVOCATIONS_DIR, UNITS_DIR, timer_services,
 };
@@ -44,7 +44,7 @@ pub const ALL_RECORDS: Directories<'static> = Directories {
 pub struct ClusterView {
     /// The records as stored, from which all other fields are derived.
     pub snapshot: Snapshot,
-    /// Unit records with replicas and timer links; see [`crate::cluster::expand_units`].
+    /// Unit records with replicas and timer links; see [`muster_cluster::expand_units`].
     pub units: BTreeMap<UnitName, UnitRecord>,
     /// Maps each service to the first loaded or started timer that starts it.
     pub timers_by_service: BTreeMap<UnitName, UnitName>,

@@ -1,6 +1,6 @@
 //! Errors of store requests.
 
-use crate::keyspace::CommandError;
+use muster_keyspace::CommandError;
 
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {

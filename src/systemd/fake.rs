@@ -9,14 +9,15 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::sync::{Notify, broadcast};
 
+use muster_base::ids::UnitName;
+use muster_model::ActiveState;
+
 use super::journal::LoggedEvent;
 use super::transient::{TransientCommand, TransientUnitOutcome};
 use super::{
     BusError, Invocation, JobQueuedCallback, JobResult, ServiceManager, ServiceNotifyState,
     UNIT_CHANGE_CHANNEL_CAPACITY, UnitChange, UnitLookupResult, UnitStatus,
 };
-use crate::ids::UnitName;
-use crate::model::ActiveState;
 
 const NO_COMMANDS_MESSAGE: &str = "a simulated machine runs no commands";
 

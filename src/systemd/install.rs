@@ -1,8 +1,9 @@
 //! Enables and disables Muster's own units.
 
+use muster_base::ids::UnitName;
+
 use super::bus::BusObject;
 use super::{Bus, BusError};
-use crate::ids::UnitName;
 
 const SYSTEMD_MANAGER: BusObject<'static> = BusObject {
     service: "org.freedesktop.systemd1",

@@ -5,6 +5,8 @@ use std::fmt;
 
 use zbus::OwnedObjectPath;
 
+use muster_model::records::reboot::RebootMethod;
+
 use super::BusError;
 use super::bus::{Bus, BusObject};
 
@@ -65,6 +67,18 @@ pub enum ShutdownMethod {
     /// Reboots into the loaded kexec kernel.
     Kexec,
     PowerOff,
+}
+
+impl From<RebootMethod> for ShutdownMethod {
+    fn from(method: RebootMethod) -> Self {
+        match method {
+            RebootMethod::SoftReboot => Self::SoftReboot,
+            RebootMethod::Kexec => Self::Kexec,
+            RebootMethod::PowerOff => Self::PowerOff,
+            // `Command` never goes through logind.
+            RebootMethod::Reboot | RebootMethod::Command => Self::Reboot,
+        }
+    }
 }
 
 /// Asks logind to reboot or power off, non-interactively. Needs root or a polkit rule for

@@ -36,7 +36,7 @@ pub fn watchdog_period() -> Option<Duration> {
 
 /// Sends an sd_notify(3) message. Failures are only logged.
 fn send(assignment: &str) {
-    if let Some(process) = crate::process::simulated() {
+    if let Some(process) = muster_base::process::simulated() {
         return process.notify(assignment);
     }
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else { return };

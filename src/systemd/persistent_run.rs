@@ -11,11 +11,12 @@ use tokio::time::sleep;
 use zbus::OwnedObjectPath;
 use zbus::wire::Variant;
 
+use muster_base::ids::UnitName;
+use muster_model::ActiveState;
+
 use super::bus::{BusObject, MANAGER, SYSTEMD_BUS_NAME, UNIT_INTERFACE, call_on_connection};
 use super::transient::{self, TransientCommand, TransientUnitOutcome};
 use super::{Bus, BusError};
-use crate::ids::UnitName;
-use crate::model::ActiveState;
 
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);

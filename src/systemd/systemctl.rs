@@ -14,9 +14,9 @@ use nix::time::{ClockId, clock_gettime};
 use nix::unistd::Pid;
 use tokio::process::Command;
 
-use crate::ids::UnitName;
-use crate::model::ActiveState;
-use crate::model::options::resources::UnitUsage;
+use muster_base::ids::UnitName;
+use muster_model::ActiveState;
+use muster_model::options::resources::UnitUsage;
 
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(10);
 

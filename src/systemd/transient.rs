@@ -10,11 +10,11 @@ use futures_util::StreamExt;
 use zbus::wire::Variant;
 use zbus::{Connection, MatchRule, MessageStream, OwnedObjectPath};
 
+use muster_model::ActiveState;
+
 use super::bus::{BusObject, MANAGER, SYSTEMD_BUS_NAME, SystemdUnitRow, call_on_connection};
 use super::systemd1::signals::subscribe;
 use super::{Bus, BusError, JobResult, UNIT_CHANGE_CHANNEL_CAPACITY};
-
-use crate::model::ActiveState;
 
 pub use super::command::{TransientCommand, TransientOptions, TransientUnitOutcome};
 

@@ -34,7 +34,7 @@ mod tests {
         assert!(sysinit.is_some());
         for (version, unit) in [(252, None), (254, sysinit.clone()), (255, sysinit), (256, None)] {
             let (object, _) = userspace_start_property(version);
-            assert_eq!(crate::systemd::systemd1::path::parse_unit_path(object.path), unit, "{version}");
+            assert_eq!(crate::systemd1::path::parse_unit_path(object.path), unit, "{version}");
         }
     }
 }

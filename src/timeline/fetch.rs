@@ -2,16 +2,17 @@
 
 use std::time::Duration;
 
+use muster_client::{Client, JournalError};
+use muster_model::journal::{
+    CLUSTER_TOPIC, JournalEntry, JournalPosition, JournalQuery, JournalSelector, MAX_PAGE_ENTRIES,
+    journal_topics_for_unit, machine_topic, machine_units_topic,
+};
+
 use super::event::{EventKind, MAX_EVENTS, Timeline, TimelineEvent, TimelineQuery};
 use super::explain::is_template_of;
 use super::fold::fold_repeats;
 use super::interpret::JournalInterpreter;
 use super::lookups::look_up_context;
-use crate::client::{Client, JournalError};
-use crate::model::journal::{
-    CLUSTER_TOPIC, JournalEntry, JournalPosition, JournalQuery, JournalSelector, MAX_PAGE_ENTRIES,
-    journal_topics_for_unit, machine_topic, machine_units_topic,
-};
 
 /// Maximum number of journal entries that one timeline is made from.
 const MAX_JOURNAL_ENTRIES: usize = 5 * MAX_EVENTS;

@@ -7,21 +7,22 @@ use futures_util::future::try_join_all;
 use jiff::Timestamp;
 use serde_json::Value;
 
+use muster_client::{Client, GetOptions, JournalError};
+use muster_cluster::Snapshot;
+use muster_model::journal::{
+    JournalChange, JournalEntry, JournalKeyChange, JournalQuery, JournalSelector, STORE_TOPIC, TimelineKey,
+    journal_topics_for_key, journal_topics_for_unit, machine_topic,
+};
+use muster_model::options::conditions::Condition;
+use muster_model::providers::Providers;
+use muster_model::{MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, SCHEDULER_LEASE_KEY, UNITS_DIR};
+
 use super::event::{Cause, EventKind, Explanation, ExplanationSubject};
 use super::explain::explain;
 use super::interpret::{JournalInterpreter, describe_key_change, hostname_or_id};
 use super::lookups::{
     key_change_of, look_up_context, machine_ids_in, parse_hostname, read_last_changes, read_tree_if_allowed,
 };
-use crate::client::{Client, GetOptions, JournalError};
-use crate::cluster::Snapshot;
-use crate::model::journal::{
-    JournalChange, JournalEntry, JournalKeyChange, JournalQuery, JournalSelector, STORE_TOPIC, TimelineKey,
-    journal_topics_for_key, journal_topics_for_unit, machine_topic,
-};
-use crate::model::options::conditions::Condition;
-use crate::model::providers::Providers;
-use crate::model::{MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, SCHEDULER_LEASE_KEY, UNITS_DIR};
 
 /// Maximum number of journal entries per query when `muster why` explains a unit or machine.
 const MAX_EXPLANATION_ENTRIES: usize = 5000;
@@ -119,7 +120,7 @@ fn provider_of(condition: &Condition, records: &[JournalEntry]) -> Option<String
     let values = records.iter().filter_map(key_change_of).filter(|it| it.key.starts_with(UNITS_DIR));
     let mut units =
         Snapshot::from_values(values.filter_map(|it| Some((&it.key, it.value.as_ref()?)))).units.to_map();
-    crate::model::replicas::expand_templates(&mut units);
+    muster_model::replicas::expand_templates(&mut units);
     Providers::new(&units).of(&condition.subject).first().map(ToString::to_string)
 }
 
@@ -229,7 +230,7 @@ fn add_records_missing_from_journal(
         records.iter().filter(|record| key_change_of(record).is_some_and(is_missing)).cloned().collect();
     // A record without a timestamp takes the timestamp of the next newer record, as an upper bound.
     missing.sort_by_key(|record| record.index);
-    let mut later = journal_since.unwrap_or_else(crate::clock::wall_time);
+    let mut later = journal_since.unwrap_or_else(muster_base::clock::wall_time);
     for record in missing.iter_mut().rev() {
         record.time = if record.time == Timestamp::MIN { later } else { record.time };
         later = record.time;

@@ -5,15 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures_util::future::try_join_all;
 use serde_json::Value;
 
-use super::event::{EventKind, TimelineEvent};
-use super::interpret::JournalInterpreter;
-use crate::client::{Client, ClientError, GetOptions, JournalError};
-use crate::model::MACHINES_DIR;
-use crate::model::journal::{
+use muster_client::{Client, ClientError, GetOptions, JournalError};
+use muster_model::MACHINES_DIR;
+use muster_model::journal::{
     JournalChange, JournalEntry, JournalKeyChange, JournalPosition, JournalQuery, TimelineKey,
 };
-use crate::model::options::conditions::Condition;
-use crate::model::tree::DirectoryTree;
+use muster_model::options::conditions::Condition;
+use muster_model::tree::DirectoryTree;
+
+use super::event::{EventKind, TimelineEvent};
+use super::interpret::JournalInterpreter;
 
 /// Maximum number of single lookups of each kind. For more host names, all machines are listed in one request.
 const MAX_LOOKUPS: usize = 32;

@@ -2,8 +2,8 @@
 
 use jiff::{SignedDuration, Timestamp};
 
-use crate::client::{Client, GetOptions, JournalError};
-use crate::model::journal::{JournalChange, JournalEntry, JournalPage, JournalPosition, JournalQuery};
+use muster_client::{Client, GetOptions, JournalError};
+use muster_model::journal::{JournalChange, JournalEntry, JournalPage, JournalPosition, JournalQuery};
 
 /// etcd's errors "Key not found" and "Not a directory".
 const MISSING_KEY_CODES: [u32; 2] = [100, 104];

@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
+use muster_model::journal::{JournalChange, JournalEntry, JournalKeyChange};
+
 use super::explain::explain;
 use super::fetch_explanation::reconstruct_gap_changes;
 use super::interpret::JournalInterpreter;
 use super::{EventKind, ExplanationSubject, Severity, State, TimelineEvent};
-use crate::model::journal::{JournalChange, JournalEntry, JournalKeyChange};
 
 #[path = "repeated_reports_test.rs"]
 mod repeated_reports;

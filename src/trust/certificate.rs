@@ -4,9 +4,10 @@ use sha2::{Digest, Sha256};
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
+use muster_base::ids::AdmissionId;
+use muster_base::util::text::to_hex;
+
 use super::{TrustError, pem};
-use crate::ids::AdmissionId;
-use crate::util::text::to_hex;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Certificate {
@@ -31,7 +32,7 @@ pub struct Certificate {
 }
 
 /// Returns the first 16 bytes of the public key's SHA-256, in hex.
-pub(in crate::trust) fn key_id(bits: &[u8]) -> String {
+pub(crate) fn key_id(bits: &[u8]) -> String {
     to_hex(&Sha256::digest(bits)[..16])
 }
 

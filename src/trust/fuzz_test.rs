@@ -1,4 +1,4 @@
-//! Fuzz targets for join tokens and signing requests; see [`crate::fuzzing`].
+//! Fuzz targets for join tokens and signing requests; see [`muster_base::fuzzing`].
 
 use std::net::IpAddr;
 
@@ -6,10 +6,11 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use jiff::Timestamp;
 use rcgen::{KeyPair, SigningKey};
 
+use muster_base::ids::AdmissionId;
+
 use super::Certificate;
 use super::authority::{CertificateAuthority, CertificateSubject, PrivateKey, SigningRequest};
 use super::token::{ParsedJoinToken, encode_base32};
-use crate::ids::AdmissionId;
 
 pub use super::tls::fuzz_test::{certificate, revocation_list};
 

@@ -12,9 +12,10 @@ use tokio_rustls::rustls::pki_types::{
 use tokio_rustls::rustls::sign::Signer;
 use x509_parser::prelude::{FromDer, SubjectPublicKeyInfo, X509Certificate};
 
+use muster_config::JwtSettings;
+
 use super::TrustError;
 use super::tls::{provider, read_file_with_size_limit};
-use crate::config::JwtSettings;
 
 type HmacFunction = fn(&[u8], &[u8]) -> Vec<u8>;
 

@@ -9,8 +9,9 @@ use aws_lc_rs::{aead, hmac};
 #[cfg(not(feature = "aws-lc"))]
 use ring::{aead, hmac};
 
+use muster_base::util::text::to_hex;
+
 use super::authority::PrivateKey;
-use crate::util::text::to_hex;
 
 pub const SECRET_KEY_BYTES: usize = 32;
 
@@ -46,7 +47,7 @@ impl SecretKey {
     /// Returns a random nonce, the ciphertext and its tag. Decryption needs the same `context`.
     pub fn encrypt(&self, context: &str, value: &[u8]) -> std::io::Result<Vec<u8>> {
         let (mut nonce, mut data) = ([0; aead::NONCE_LEN], value.to_vec());
-        crate::util::random::fill(&mut nonce)?;
+        muster_base::util::random::fill(&mut nonce)?;
         self.cipher()
             .seal_in_place_append_tag(
                 aead::Nonce::assume_unique_for_key(nonce),

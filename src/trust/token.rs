@@ -9,9 +9,9 @@ use std::str::FromStr;
 
 use sha2::{Digest, Sha256};
 
-use super::fingerprint::Fingerprint;
+use muster_base::util::text::to_hex;
 
-use crate::util::text::to_hex;
+use super::fingerprint::Fingerprint;
 
 const TOKEN_PREFIX: &str = "muster1_";
 
@@ -82,7 +82,7 @@ impl JoinSecret {
     /// Generates a random 128-bit secret.
     pub fn generate() -> Result<Self, std::io::Error> {
         let mut bytes = [0; SECRET_BYTES];
-        crate::util::random::fill(&mut bytes)?;
+        muster_base::util::random::fill(&mut bytes)?;
         Ok(Self(bytes))
     }
 

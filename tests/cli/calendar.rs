@@ -4,9 +4,10 @@ use std::process::Command;
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use muster::model::time::calendar::CalendarSpec;
 use proptest::strategy::{Strategy, ValueTree};
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
+
+use muster_model::time::calendar::CalendarSpec;
 
 /// Zones with a change of offset in winter, in summer, by half an hour, at midnight, and none.
 const ZONES: [&str; 8] = [

@@ -3,8 +3,8 @@
 use std::fs;
 use std::os::unix::fs::symlink;
 
+use crate::cli::conditions::expect;
 use crate::common::store::Cluster;
-use crate::conditions::expect;
 
 const SERVICE: &str = "[Service]\nExecStart=/bin/true\n[X-Muster]\n";
 

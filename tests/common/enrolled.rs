@@ -6,22 +6,23 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use muster::client::{Client, PutOptions};
-use muster::clock::wall_time;
-use muster::enrollment::{
+use url::Url;
+
+use muster_base::clock::wall_time;
+use muster_base::ids::{AdmissionId, MachineId};
+use muster_client::{Client, PutOptions};
+use muster_enrollment::{
     CaRotation, EnrollmentDir, EnrollmentError, EnrollmentFile, fetch_ca_keys, fingerprint_strings,
     sync_certificates,
 };
-use muster::ids::{AdmissionId, MachineId};
-use muster::model::RecordTime;
-use muster::model::builtin_roles;
-use muster::model::records::certificate::{
+use muster_model::RecordTime;
+use muster_model::builtin_roles;
+use muster_model::records::certificate::{
     self, ADMISSION_TTL_SECONDS, AdmissionRecord, AuthorityRecord, CA_RECORD_KEY, CaFingerprints,
 };
-use muster::trust::authority::{
+use muster_trust::authority::{
     CERTIFICATE_LIFETIME, CertificateAuthority, CertificateSubject, PrivateKey, SigningRequest,
 };
-use url::Url;
 
 use super::daemon::Daemon;
 use super::ports::free_ports;

@@ -2,19 +2,21 @@
 
 use std::time::{Duration, Instant};
 
-use super::etcd::Etcd;
-use muster::agent::{self, AgentError};
-use muster::client::{Client, GetOptions, PutOptions};
-use muster::config::{AgentFragment, AgentSettings, ClientSettings};
-use muster::ids::UnitName;
-use muster::model::options::UnitOptions;
-use muster::model::records::machine::MachineInfo;
-use muster::model::records::unit::{DesiredUnitState, PlacementRecord, UnitRecord, UnitState};
-use muster::model::{self, unitfile};
-use muster::systemd::Systemd;
-use muster::systemd::fake::FakeSystemd;
 use tokio::task::{JoinHandle, LocalSet, spawn_local};
 use tokio_util::sync::CancellationToken;
+
+use muster_agent::{self as agent, AgentError};
+use muster_base::ids::UnitName;
+use muster_client::{Client, GetOptions, PutOptions};
+use muster_config::{AgentFragment, AgentSettings, ClientSettings};
+use muster_model::options::UnitOptions;
+use muster_model::records::machine::MachineInfo;
+use muster_model::records::unit::{DesiredUnitState, PlacementRecord, UnitRecord, UnitState};
+use muster_model::{self as model, unitfile};
+use muster_systemd::Systemd;
+use muster_systemd::fake::FakeSystemd;
+
+use super::etcd::Etcd;
 
 /// The TTL of [`Machine::with_short_ttl`].
 pub const PRESENCE_TTL: Duration = Duration::from_secs(6);
@@ -119,7 +121,7 @@ pub fn client_with(url: &str, request_timeout: Duration) -> Client {
         credentials: None,
         on_behalf_of: None,
         api: Default::default(),
-        tls: muster::config::ClientTls::default(),
+        tls: muster_config::ClientTls::default(),
     })
     .expect("a client")
 }

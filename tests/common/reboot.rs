@@ -8,20 +8,21 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use jiff::Timestamp;
-use muster::client::{Client, GetOptions};
-use muster::config::{ClientFragment, ClientSettings, RebootdFragment, RebootdSettings};
-use muster::ids::MachineId;
-use muster::model::REBOOT_DIR;
-use muster::model::records::reboot::{RebootGroup, RebootMethod, RebootRequest};
-use muster::reboot::host::RebootHost;
-use muster::reboot::lock::RebootLock;
-use muster::reboot::overview::RebootGroupStatus;
-use muster::reboot::policy::method::RebootCapabilities;
-use muster::reboot::records::RebootRecords;
-use muster::reboot::{RebootCoordinator, RebootError};
-use muster::systemd::BusError;
-use muster::systemd::transient::TransientUnitOutcome as Ended;
 use tokio::task::JoinSet;
+
+use muster_base::ids::MachineId;
+use muster_client::{Client, GetOptions};
+use muster_config::{ClientFragment, ClientSettings, RebootdFragment, RebootdSettings};
+use muster_model::REBOOT_DIR;
+use muster_model::records::reboot::{RebootGroup, RebootMethod, RebootRequest};
+use muster_reboot::host::RebootHost;
+use muster_reboot::lock::RebootLock;
+use muster_reboot::overview::RebootGroupStatus;
+use muster_reboot::policy::method::RebootCapabilities;
+use muster_reboot::records::RebootRecords;
+use muster_reboot::{RebootCoordinator, RebootError};
+use muster_systemd::BusError;
+use muster_systemd::transient::TransientUnitOutcome as Ended;
 
 use super::etcd::Etcd;
 

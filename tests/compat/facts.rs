@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use muster::agent::presence::facts::{machine_id, routable_addresses};
 use serde_json::{Deserializer, Value};
+
+use muster_agent::presence::facts::{machine_id, routable_addresses};
 
 use crate::common::http::RawResponse;
 

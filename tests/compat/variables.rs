@@ -5,7 +5,7 @@
 
 use std::path::PathBuf;
 
-use muster::config::{
+use muster_config::{
     AgentFragment, ClientFragment, Config, DnsFragment, HeartbeatFragment, RebootdFragment, StoreFragment,
 };
 

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use muster::client::{Client, DeleteOptions, GetOptions, KeyWatch, PutOptions, WatchEvent, WriteOp};
 use tokio::time::{Instant, sleep, timeout};
+
+use muster_client::{Client, DeleteOptions, GetOptions, KeyWatch, PutOptions, WatchEvent, WriteOp};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// Time for which a case waits for something that must not happen.

@@ -7,12 +7,13 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use muster::ids::UnitName;
-use muster::systemd::journal::LoggedEventKind::{self, *};
-use muster::systemd::transient::{TransientCommand, TransientUnitOutcome};
-use muster::systemd::{JobResult, Systemd, UnitStatus};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
+
+use muster_base::ids::UnitName;
+use muster_systemd::journal::LoggedEventKind::{self, *};
+use muster_systemd::transient::{TransientCommand, TransientUnitOutcome};
+use muster_systemd::{JobResult, Systemd, UnitStatus};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);

@@ -2,18 +2,18 @@
 
 mod faults;
 
-use crate::common;
-
 use std::time::{Duration, Instant};
 
+use muster_agent::AgentError;
+use muster_client::{DeleteOptions, GetOptions, KeyNode, PutOptions};
+use muster_model::records::machine::{MachineInfo, RefusedMachineRecord};
+use muster_model::records::unit::{DesiredUnitState, UnitRecord};
+use muster_model::{self as model, unitfile};
+use muster_systemd::{Systemd, UnitLookupResult};
+
+use crate::common;
 use common::machines::*;
 use common::relay::{Relay, RelayAction};
-use muster::agent::AgentError;
-use muster::client::{DeleteOptions, GetOptions, KeyNode, PutOptions};
-use muster::model::records::machine::{MachineInfo, RefusedMachineRecord};
-use muster::model::records::unit::{DesiredUnitState, UnitRecord};
-use muster::model::{self, unitfile};
-use muster::systemd::{Systemd, UnitLookupResult};
 
 #[test]
 fn units_spread_and_move_or_stay_pending_after_machine_loss() {

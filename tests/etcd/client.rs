@@ -4,17 +4,18 @@
 #[path = "../contracts/store.rs"]
 mod contract;
 
-use crate::common;
-
 use std::time::Duration;
 
+use nix::sys::signal::Signal;
+
+use muster_client::{Client, ClientError, GetOptions};
+use muster_config::{ClientFragment, ClientSettings, HumanDuration};
+
+use crate::common;
 use common::TIMEOUT;
 use common::etcd::Etcd;
 use common::store::Cluster;
 use contract::{next_event, value};
-use muster::client::{Client, ClientError, GetOptions};
-use muster::config::{ClientFragment, ClientSettings, HumanDuration};
-use nix::sys::signal::Signal;
 
 fn client(endpoints: &[&str]) -> Client {
     let fragment = ClientFragment {

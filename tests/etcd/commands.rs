@@ -4,9 +4,10 @@ use std::process::Output;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use muster::model::records::run::RunId;
-use muster::model::records::update::{UpdateProgress, progress_key};
 use serde_json::{Value, json};
+
+use muster_model::records::run::RunId;
+use muster_model::records::update::{UpdateProgress, progress_key};
 
 use crate::common::etcd::Etcd;
 use crate::common::http;

@@ -1,18 +1,19 @@
 //! Checks the fleet API, backed by real agents, against the status codes and messages of fleet 1.0.0.
 
-use crate::common;
-
 use std::sync::Arc;
 
+use serde_json::{Value, json};
+use tokio::task::{spawn_blocking, spawn_local};
+
+use muster_agent::api::AgentApi;
+use muster_client::{Client, PutOptions};
+use muster_config::{ClientFragment, ClientSettings};
+use muster_daemon::http::HttpServer;
+
+use crate::common;
 use common::etcd::Etcd;
 use common::http::{Connection, RawResponse};
 use common::machines::*;
-use muster::agent::api::AgentApi;
-use muster::client::{Client, PutOptions};
-use muster::config::{ClientFragment, ClientSettings};
-use muster::daemon::http::HttpServer;
-use serde_json::{Value, json};
-use tokio::task::{spawn_blocking, spawn_local};
 
 const UNIT_PATH: &str = "/fleet/v1/units/a.service";
 

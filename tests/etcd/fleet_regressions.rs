@@ -1,16 +1,16 @@
 //! Regression tests for problems that fleet's users reported. SSH, resources and reboots are covered elsewhere.
 
-use crate::common;
-
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use muster_client::{DeleteOptions, GetOptions, KeyNode, PutOptions};
+use muster_model::records::machine::MachineInfo;
+use muster_model::records::unit::DesiredUnitState;
+use muster_model::{self as model, REBALANCE_REQUEST_KEY};
+
+use crate::common;
 use common::machines::*;
 use common::relay::{Relay, RelayAction};
-use muster::client::{DeleteOptions, GetOptions, KeyNode, PutOptions};
-use muster::model::records::machine::MachineInfo;
-use muster::model::records::unit::DesiredUnitState;
-use muster::model::{self, REBALANCE_REQUEST_KEY};
 
 /// Restarting or reconfiguring fleetd killed all units on its host (fleet#1086, #1470).
 #[test]

@@ -1,27 +1,28 @@
 //! Tests the FleetLock server against a real etcd.
 
-use crate::common;
-
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use common::daemon::Daemon;
-use common::ports::free_ports;
-use common::reboot::*;
-use common::relay::{Relay, RelayAction};
-use muster::client::PutOptions;
-use muster::config::RebootdSettings;
-use muster::model::RecordTime;
-use muster::model::records::reboot::{RebootGroup, RebootPause, RebootPhase, RebootRecord};
-use muster::reboot::RebootCoordinator;
-use muster::reboot::fleetlock::grants::FleetLockGrants;
-use muster::reboot::fleetlock::{FleetLockClient, FleetLockError};
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
+
+use muster_client::PutOptions;
+use muster_config::RebootdSettings;
+use muster_model::RecordTime;
+use muster_model::records::reboot::{RebootGroup, RebootPause, RebootPhase, RebootRecord};
+use muster_reboot::RebootCoordinator;
+use muster_reboot::fleetlock::grants::FleetLockGrants;
+use muster_reboot::fleetlock::{FleetLockClient, FleetLockError};
+
+use crate::common;
+use common::daemon::Daemon;
+use common::ports::free_ports;
+use common::reboot::*;
+use common::relay::{Relay, RelayAction};
 
 /// Creates the FleetLock handler on the fixture's machine.
 fn server(fixture: &RebootFixture, settings: RebootdSettings) -> Arc<FleetLockGrants<Boot>> {
@@ -51,7 +52,7 @@ async fn assert_refused(fixture: &RebootFixture, outcome: Result<(), FleetLockEr
         .await;
 }
 
-fn is_ready(overview: &muster::reboot::overview::RebootGroupStatus) -> bool {
+fn is_ready(overview: &muster_reboot::overview::RebootGroupStatus) -> bool {
     overview.machines.iter().any(|line| line.phase == "leaving" && line.holds_lock)
 }
 
@@ -234,7 +235,7 @@ async fn client_disconnect_leaves_no_state() {
     fixture.client.put("/muster/schedule/web.service", &placed).await.expect("a record");
     fixture.start_rebootd(settings());
     let (server, caller) = (server(&fixture, settings()), caller("m1"));
-    let is_draining = |overview: &muster::reboot::overview::RebootGroupStatus| {
+    let is_draining = |overview: &muster_reboot::overview::RebootGroupStatus| {
         overview.machines.iter().any(|line| line.phase == "draining")
     };
     tokio::select! {

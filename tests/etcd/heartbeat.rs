@@ -1,23 +1,24 @@
 //! Heartbeats against a real etcd.
 
-use crate::common;
-
 use std::convert::Infallible;
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use common::TIMEOUT;
-use common::etcd::Etcd;
-use muster::client::{Client, GetOptions, KeyWatch};
-use muster::config::{ClientFragment, ClientSettings};
-use muster::heartbeat::list::list_heartbeats;
-use muster::heartbeat::sender::{HeartbeatOutcome, HeartbeatSender};
-use muster::heartbeat::tracker::{HeartbeatChange, HeartbeatEvent};
-use muster::heartbeat::watch::watch;
-use muster::model::HEARTBEATS_DIR;
-use muster::model::records::heartbeat::{HeartbeatName, HeartbeatRecord, HeartbeatSource};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
+
+use muster_client::{Client, GetOptions, KeyWatch};
+use muster_config::{ClientFragment, ClientSettings};
+use muster_heartbeat::list::list_heartbeats;
+use muster_heartbeat::sender::{HeartbeatOutcome, HeartbeatSender};
+use muster_heartbeat::tracker::{HeartbeatChange, HeartbeatEvent};
+use muster_heartbeat::watch::watch;
+use muster_model::HEARTBEATS_DIR;
+use muster_model::records::heartbeat::{HeartbeatName, HeartbeatRecord, HeartbeatSource};
+
+use crate::common;
+use common::TIMEOUT;
+use common::etcd::Etcd;
 
 fn client(etcd: &Etcd) -> Client {
     let fragment = ClientFragment { endpoints: Some(vec![etcd.url()]), ..ClientFragment::default() };

@@ -1,16 +1,17 @@
 //! Replays the exact requests of locksmith 0.6.2 against Muster's store and etcd, to check that it shares the reboot
 //! lock with Muster.
 
-use crate::common;
+use serde_json::Value;
 
+use muster_model::records::reboot::RebootGroup;
+use muster_reboot::lock::RebootLock;
+use muster_reboot::policy::semaphore::SemaphoreChange;
+
+use crate::common;
 use common::etcd::Etcd;
 use common::http::{Connection, RawResponse};
 use common::reboot::{client_for_url, id};
 use common::store::Cluster;
-use muster::model::records::reboot::RebootGroup;
-use muster::reboot::lock::RebootLock;
-use muster::reboot::policy::semaphore::SemaphoreChange;
-use serde_json::Value;
 
 const KEY: &str = "/v2/keys/coreos.com/updateengine/rebootlock/semaphore";
 const INITIAL_SEMAPHORE: &str = "%7B%22semaphore%22%3A1%2C%22max%22%3A1%2C%22holders%22%3Anull%7D";

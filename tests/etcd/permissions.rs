@@ -1,8 +1,6 @@
 //! The built-in roles are sufficient and minimal for the daemons: removing any permission causes a denial, which the log
 //! names.
 
-use crate::common;
-
 use std::cell::Cell;
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
@@ -11,37 +9,40 @@ use std::rc::Rc;
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::{Duration, Instant};
 
-use common::TIMEOUT;
-use common::reboot::{Machine, run_machine};
-use common::store::Cluster;
-use muster::agent::api::AgentApi;
-use muster::agent::fencing::lease_guard;
-use muster::agent::presence::certificates;
-use muster::client::{Client, DeleteOptions, GetOptions, Mirror, PermissionKind, PutOptions};
-use muster::cluster::id_claim;
-use muster::config::{
-    AgentFragment, AgentSettings, ClientFragment, ClientSettings, RebootdFragment, RebootdSettings,
-};
-use muster::daemon::http::HttpServer;
-use muster::heartbeat::list::list_heartbeats;
-use muster::heartbeat::sender::HeartbeatSender;
-use muster::ids::{MachineId, UnitName};
-use muster::model::builtin_roles::{self, BuiltinRole};
-use muster::model::options::UnitOptions;
-use muster::model::records::heartbeat::HeartbeatSource;
-use muster::model::records::machine::{MachineInfo, RefusedMachineRecord};
-use muster::model::records::reboot::{RebootGroup, RebootRequest};
-use muster::model::records::run::RunId;
-use muster::model::records::unit::{DesiredUnitState, UnitRecord};
-use muster::model::{self, REBALANCE_REQUEST_KEY, REVOCATIONS_DIR, SCHEDULER_LEASE_KEY, unitfile};
-use muster::reboot::overview::RebootGroupStatus;
-use muster::reboot::records::RebootRecords;
-use muster::systemd::Systemd;
-use muster::systemd::fake::FakeSystemd;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::task::{JoinHandle, LocalSet, spawn_local};
 use tokio_util::sync::CancellationToken;
+
+use muster_agent::api::AgentApi;
+use muster_agent::fencing::lease_guard;
+use muster_agent::presence::certificates;
+use muster_base::ids::{MachineId, UnitName};
+use muster_client::{Client, DeleteOptions, GetOptions, Mirror, PermissionKind, PutOptions};
+use muster_cluster::id_claim;
+use muster_config::{
+    AgentFragment, AgentSettings, ClientFragment, ClientSettings, RebootdFragment, RebootdSettings,
+};
+use muster_daemon::http::HttpServer;
+use muster_heartbeat::list::list_heartbeats;
+use muster_heartbeat::sender::HeartbeatSender;
+use muster_model::builtin_roles::{self, BuiltinRole};
+use muster_model::options::UnitOptions;
+use muster_model::records::heartbeat::HeartbeatSource;
+use muster_model::records::machine::{MachineInfo, RefusedMachineRecord};
+use muster_model::records::reboot::{RebootGroup, RebootRequest};
+use muster_model::records::run::RunId;
+use muster_model::records::unit::{DesiredUnitState, UnitRecord};
+use muster_model::{self as model, REBALANCE_REQUEST_KEY, REVOCATIONS_DIR, SCHEDULER_LEASE_KEY, unitfile};
+use muster_reboot::overview::RebootGroupStatus;
+use muster_reboot::records::RebootRecords;
+use muster_systemd::Systemd;
+use muster_systemd::fake::FakeSystemd;
+
+use crate::common;
+use common::TIMEOUT;
+use common::reboot::{Machine, run_machine};
+use common::store::Cluster;
 
 /// m1 runs the agent and m2 reboots. On one machine, the agent's and the coordinator's boot ids would conflict.
 const MACHINES: [&str; 2] = ["m1", "m2"];
@@ -312,9 +313,9 @@ fn agent(client: Client, systemd: FakeSystemd, disk: &Path) -> impl Future<Outpu
     settings.state_directory = disk.join("state");
     let info = serde_json::json!({"id": "m1", "hostname": "m1", "boot_id": "boot"});
     let info: MachineInfo = serde_json::from_value(info).expect("a machine");
-    let metrics = muster::agent::AgentMetrics::new().expect("metrics");
+    let metrics = muster_agent::AgentMetrics::new().expect("metrics");
     async move {
-        let ended = muster::agent::run(
+        let ended = muster_agent::run(
             &settings,
             client,
             Systemd::new(systemd),
@@ -437,7 +438,7 @@ fn rerun_with_fake_journalctl(name: &str) -> bool {
 
 #[tokio::test]
 async fn a_log_stream_ends_when_its_reader_loses_the_right() {
-    if rerun_with_fake_journalctl("permissions::a_log_stream_ends_when_its_reader_loses_the_right") {
+    if rerun_with_fake_journalctl("etcd::permissions::a_log_stream_ends_when_its_reader_loses_the_right") {
         return;
     }
     let cluster = Cluster::start(1, &[]);

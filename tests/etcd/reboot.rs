@@ -1,32 +1,33 @@
 //! Tests the reboot lock and coordinators against a real etcd, with simulated reboots.
 
-use crate::common;
-
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use jiff::Timestamp;
+use tokio::task::JoinSet;
+
+use muster_client::{Client, DeleteOptions, GetOptions, PutOptions};
+use muster_config::{RebootStrategy, RebootdSettings};
+use muster_model::RecordTime;
+use muster_model::records::machine::RefusedMachineRecord;
+use muster_model::records::reboot::{
+    RebootGroup, RebootMethod, RebootPause, RebootPhase, RebootRecord, RebootRequest, TriggerFingerprint,
+};
+use muster_model::time::window::TimeWindow;
+use muster_reboot::lock::RebootLock;
+use muster_reboot::overview::RebootGroupStatus;
+use muster_reboot::policy::semaphore::SemaphoreChange;
+use muster_reboot::records::RebootRecords;
+use muster_reboot::{RebootCoordinator, RebootError};
+
+use crate::common;
 use common::etcd::Etcd;
 use common::reboot::*;
 use common::relay::{Relay, RelayAction};
 use common::store::{Cluster, Node};
-use jiff::Timestamp;
-use muster::client::{Client, DeleteOptions, GetOptions, PutOptions};
-use muster::config::{RebootStrategy, RebootdSettings};
-use muster::model::RecordTime;
-use muster::model::records::machine::RefusedMachineRecord;
-use muster::model::records::reboot::{
-    RebootGroup, RebootMethod, RebootPause, RebootPhase, RebootRecord, RebootRequest, TriggerFingerprint,
-};
-use muster::model::time::window::TimeWindow;
-use muster::reboot::lock::RebootLock;
-use muster::reboot::overview::RebootGroupStatus;
-use muster::reboot::policy::semaphore::SemaphoreChange;
-use muster::reboot::records::RebootRecords;
-use muster::reboot::{RebootCoordinator, RebootError};
-use tokio::task::JoinSet;
 
 #[tokio::test]
 async fn concurrent_acquires_never_exceed_max() {
@@ -1160,7 +1161,7 @@ async fn a_required_reboot_is_reported_when_the_strategy_is_off() {
     std::fs::write(&sentinel, "").expect("the file");
     fixture.start_rebootd(RebootdSettings { strategy: RebootStrategy::Off, ..sentinel_settings(&sentinel) });
     let seen = fixture.until("required", |seen| !seen.required_reboots.is_empty()).await;
-    let metrics = muster::reboot::metrics::render(&seen, &id("m1"), true, Timestamp::now());
+    let metrics = muster_reboot::metrics::render(&seen, &id("m1"), true, Timestamp::now());
     assert!(metrics.contains("muster_reboot_required{group=\"default\"} 1"), "{metrics}");
     let (_, status) = run_reboot_cli(&fixture, &["status"]);
     assert!(status.contains("m1 needs a reboot") && status.contains("exists (libc6 dbus)"), "{status}");
@@ -1330,7 +1331,7 @@ async fn put_value(fixture: &RebootFixture, key: &str, value: &str) {
 async fn the_plan_calls_a_draining_machine_absent_only_if_it_had_an_agent() {
     let Some(fixture) = RebootFixture::start() else { return };
     let m1 = id("m1");
-    put_value(&fixture, &muster::model::machine_info_key(&id("m2")), "{}").await;
+    put_value(&fixture, &muster_model::machine_info_key(&id("m2")), "{}").await;
     fixture.lock().acquire(&m1).await.expect("a free lock");
     fixture
         .records()
@@ -1354,7 +1355,7 @@ async fn a_rebooted_machine_does_not_wait_for_a_refused_unit() {
     let Some(mut fixture) = RebootFixture::start() else { return };
     let assignment = r#"{"hash":"h","desired":"launched","generation":7,"request":3}"#;
     put_value(&fixture, "/muster/assignments/m1/web.service", assignment).await;
-    let key = muster::model::unit_state_key(&id("m1"), &"web.service".parse().expect("a name"));
+    let key = muster_model::unit_state_key(&id("m1"), &"web.service".parse().expect("a name"));
     let state = r#"{"load":"not-found","active":"inactive","sub":"dead","generation":7,"refused":true}"#;
     put_value(&fixture, &key, state).await;
     fixture.start_rebootd(settings());
@@ -1367,7 +1368,7 @@ async fn unit_states_from_before_the_reboot_do_not_make_the_machine_healthy() {
     let Some(mut fixture) = RebootFixture::start() else { return };
     let assignment = r#"{"hash":"h","desired":"launched","generation":7,"request":3}"#;
     put_value(&fixture, "/muster/assignments/m1/web.service", assignment).await;
-    let key = muster::model::unit_state_key(&id("m1"), &"web.service".parse().expect("a name"));
+    let key = muster_model::unit_state_key(&id("m1"), &"web.service".parse().expect("a name"));
     put_value(&fixture, &key, r#"{"load":"loaded","active":"active","sub":"running","generation":7}"#).await;
     let stopped = r#"{"id":"m1","hostname":"host-m1","boot_id":"boot-1","agent_stopped":true}"#;
     put_value(&fixture, "/muster/machines/m1/info", stopped).await;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use muster::model::RecordTime;
-use muster::model::records::reboot::{RebootPhase, RebootRecord};
+use muster_model::RecordTime;
+use muster_model::records::reboot::{RebootPhase, RebootRecord};
 
 use crate::common::reboot::*;
 use crate::common::relay::{Relay, RelayAction};

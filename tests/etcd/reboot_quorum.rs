@@ -3,13 +3,14 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use muster::client::Client;
-use muster::config::RebootdSettings;
-use muster::model::RecordTime;
-use muster::model::records::reboot::{RebootGroup, RebootPhase, RebootRecord};
-use muster::reboot::lock::RebootLock;
-use muster::reboot::records::RebootRecords;
 use tokio::task::JoinSet;
+
+use muster_client::Client;
+use muster_config::RebootdSettings;
+use muster_model::RecordTime;
+use muster_model::records::reboot::{RebootGroup, RebootPhase, RebootRecord};
+use muster_reboot::lock::RebootLock;
+use muster_reboot::records::RebootRecords;
 
 use crate::common::reboot::*;
 use crate::common::store::{Cluster, Node};

@@ -2,12 +2,13 @@
 
 use std::process::Stdio;
 
-use muster::client::{DeleteOptions, PutOptions};
-use muster::model::records::run::{ExecutionRecord, RunId};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 use tokio::time::timeout;
+
+use muster_client::{DeleteOptions, PutOptions};
+use muster_model::records::run::{ExecutionRecord, RunId};
 
 use crate::common::etcd::Etcd;
 use crate::common::machines::{PLAIN_UNIT, launch, read, read_presence, state, until, with_machine};

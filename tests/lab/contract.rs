@@ -6,8 +6,8 @@ mod cases;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use muster::ids::UnitName;
-use muster::systemd::{Bus, Systemd, systemd1};
+use muster_base::ids::UnitName;
+use muster_systemd::{Bus, Systemd, systemd1};
 
 use crate::common::TIMEOUT;
 use crate::common::lab::{Lab, expect_success};

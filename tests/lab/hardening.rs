@@ -1,13 +1,13 @@
 //! Tests service permissions, systemd watchdogs and transient units on real machines.
 
-use crate::common;
-
 use std::time::Duration;
 
+use muster_systemd::Bus;
+use muster_systemd::transient::{TransientCommand, TransientUnitOutcome, run};
+
+use crate::common;
 use common::TIMEOUT;
 use common::lab::{Lab, Machine, wait_for};
-use muster::systemd::Bus;
-use muster::systemd::transient::{TransientCommand, TransientUnitOutcome, run};
 
 /// Drop-in that sets a short watchdog timeout and enables fault injection.
 const WATCHDOG_DROP_IN: &str = "[Service]\nWatchdogSec=4s\nEnvironment=MUSTER_TEST_HANG=1\n\

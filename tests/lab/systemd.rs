@@ -86,7 +86,7 @@ fn only_new_files_are_rejected_for_typos(machine: Machine<'_>) {
     assert!(warnings.contains("line 3: Unknown key 'Enviroment'"), "{warnings}");
 
     // Store the template as an earlier release did.
-    let old = muster::ops::parse_unit(&"typo@.service".parse().expect("name"), misspelled).expect("text");
+    let old = muster_ops::parse_unit(&"typo@.service".parse().expect("name"), misspelled).expect("text");
     let record = serde_json::to_string(&old.record).expect("record");
     machine.ok(&["muster", "kv", "set", &format!("/muster/files/{}", old.record.hash), &old.text]);
     machine.ok(&["muster", "kv", "set", "/muster/units/typo@.service", &record]);

@@ -1,7 +1,5 @@
 //! Tests enrollment, TLS and access control on real machines with an untrusted network.
 
-use crate::common;
-
 use std::io::{ErrorKind, Read, Write};
 use std::process::Stdio;
 use std::sync::Arc;
@@ -9,11 +7,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use socket2::{Domain, Protocol, Socket, Type};
+
+use muster_trust::fingerprint::Fingerprint;
+use muster_trust::token::ParsedJoinToken;
+
+use crate::common;
 use crate::common::TIMEOUT;
 use common::lab::{Lab, Machine, REPORT_TIMEOUT, wait_for};
-use muster::trust::fingerprint::Fingerprint;
-use muster::trust::token::ParsedJoinToken;
-use socket2::{Domain, Protocol, Socket, Type};
 
 /// A key and a value that must never appear on the network in plaintext.
 const KEY: &str = "a-key-that-nobody-reads";

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A module path, such as `["raft", "node"]`.
+/// A module path that begins with the crate, such as `["raft", "node"]`.
 type Module = Vec<String>;
 
 /// The imports and paths of every source file, by module.
@@ -25,15 +25,9 @@ impl Sources {
     pub fn read<'a>(files: impl Iterator<Item = (&'a str, &'a str)>) -> Self {
         let mut sources = BTreeMap::new();
         for (path, code) in files {
-            let mut module: Module = path
-                .trim_end_matches(".rs")
-                .split('/')
-                .map(String::from)
-                .filter(|part| part != "mod")
-                .collect();
-            if module == ["lib"] {
-                module.clear();
-            }
+            let parts = path.trim_end_matches(".rs").split('/');
+            let module: Module =
+                parts.filter(|part| !["mod", "lib"].contains(part)).map(String::from).collect();
             let mut file = File { path: path.into(), names: BTreeMap::new(), paths: BTreeSet::new() };
             file.scan(code);
             sources.insert(module, file);
@@ -102,7 +96,7 @@ impl Sources {
         let mut at = module.clone();
         let mut rest = path;
         match path.first()?.as_str() {
-            "crate" => (at, rest) = (Module::new(), &path[1..]),
+            "crate" => (at, rest) = (module[..1].to_vec(), &path[1..]),
             "self" => rest = &path[1..],
             "super" => {}
             first if self.0.contains_key(&child(module, first)) => {}
@@ -132,7 +126,7 @@ fn child(module: &Module, name: &str) -> Module {
 
 impl File {
     fn is_module_root(&self) -> bool {
-        matches!(self.path.as_str(), "lib.rs" | "main.rs") || self.path.ends_with("mod.rs")
+        self.path == "main.rs" || self.path.ends_with("/lib.rs") || self.path.ends_with("/mod.rs")
     }
 
     fn scan(&mut self, code: &str) {
@@ -222,9 +216,9 @@ fn cycle_is_found_through_every_import_form() {
         sources.cycles().iter().map(|cycle| cycle.iter().map(|path| path.to_string()).collect()).collect()
     };
     let module_root =
-        ("a/mod.rs", "mod b;\nmod c;\npub use b::{B, deep as Deep};\npub use c::C;\nstruct Door(B);");
-    let b = ("a/b.rs", "use super::{C, Door};\nfn deep() {}");
-    let found = [["a/b.rs", "a/c.rs"]];
+        ("k/a/mod.rs", "mod b;\nmod c;\npub use b::{B, deep as Deep};\npub use c::C;\nstruct Door(B);");
+    let b = ("k/a/b.rs", "use super::{C, Door};\nfn deep() {}");
+    let found = [["k/a/b.rs", "k/a/c.rs"]];
     for code in [
         "use super::B;",
         "use crate::a::{self, B as Other};",
@@ -233,17 +227,17 @@ fn cycle_is_found_through_every_import_form() {
         "fn f() { crate::a::b::deep() }",
         "use crate::a;\nuse super::b::*;",
     ] {
-        assert_eq!(cycles(&[module_root, b, ("a/c.rs", code)]), found, "{code}");
+        assert_eq!(cycles(&[module_root, b, ("k/a/c.rs", code)]), found, "{code}");
     }
     // Items of the module root, re-exports and unrelated similar paths form no cycle.
     for code in ["use super::Door;", "pub use super::b::B;", "use other::a::b::B;", "mod b {}"] {
-        assert_eq!(cycles(&[module_root, b, ("a/c.rs", code)]), Vec::<Vec<String>>::new(), "{code}");
+        assert_eq!(cycles(&[module_root, b, ("k/a/c.rs", code)]), Vec::<Vec<String>>::new(), "{code}");
     }
     let three = [
-        ("x.rs", "use crate::y::Y;"),
-        ("y.rs", "use super::z;"),
-        ("z.rs", "use crate::x::X;"),
-        ("w.rs", "use crate::x::X;"),
+        ("k/x.rs", "use crate::y::Y;"),
+        ("k/y.rs", "use super::z;"),
+        ("k/z.rs", "use crate::x::X;"),
+        ("k/w.rs", "use crate::x::X;"),
     ];
-    assert_eq!(cycles(&three), [["x.rs", "y.rs", "z.rs"]]);
+    assert_eq!(cycles(&three), [["k/x.rs", "k/y.rs", "k/z.rs"]]);
 }

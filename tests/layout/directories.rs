@@ -63,8 +63,9 @@ fn the_directories_of_the_store_form_no_circle() {
 fn no_directory_has_too_many_modules() {
     let sources = sources();
     let mut modules: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-    for (directory, name) in
-        sources.iter().filter_map(|it| it.path.trim_end_matches("/mod.rs").rsplit_once('/'))
+    for (directory, name) in sources
+        .iter()
+        .filter_map(|it| it.path.trim_end_matches("/mod.rs").trim_end_matches("/lib.rs").rsplit_once('/'))
     {
         modules.entry(directory).or_default().insert(name);
     }

@@ -9,21 +9,23 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 
 use jiff::Timestamp;
-use muster::client::{Client, DeleteOptions};
-use muster::config::{AgentFragment, AgentSettings, ClientSettings, RebootdFragment};
-use muster::ids::MachineId;
-use muster::model::records::reboot::RebootMethod;
-use muster::reboot::host::RebootHost;
-use muster::reboot::policy::method::RebootCapabilities;
-use muster::reboot::{RebootCoordinator, RebootError};
-use muster::systemd::Systemd;
-use muster::systemd::fake::FakeSystemd;
-use muster::systemd::transient::TransientUnitOutcome;
-use muster::{agent, model};
 use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::LocalSet;
 use tokio_util::sync::CancellationToken;
+
+use muster_agent as agent;
+use muster_base::ids::MachineId;
+use muster_client::{Client, DeleteOptions};
+use muster_config::{AgentFragment, AgentSettings, ClientSettings, RebootdFragment};
+use muster_model as model;
+use muster_model::records::reboot::RebootMethod;
+use muster_reboot::host::RebootHost;
+use muster_reboot::policy::method::RebootCapabilities;
+use muster_reboot::{RebootCoordinator, RebootError};
+use muster_systemd::Systemd;
+use muster_systemd::fake::FakeSystemd;
+use muster_systemd::transient::TransientUnitOutcome;
 
 const MAX_BLOCKING_THREADS: usize = 2;
 /// Usual stack size of a main thread, on which a real agent runs.

@@ -3,18 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use muster::cluster::{Changes, Snapshot};
-use muster::ids::{MachineId, UnitName};
-use muster::model;
-use muster::model::options::resources::ResourceAmounts;
-use muster::model::records::unit::PlacementRecord;
-use muster::model::tree::{DirectoryTree, VersionedValue};
-use muster::schedule::balance::next_move;
-use muster::schedule::conditions::{
+use muster_base::ids::{MachineId, UnitName};
+use muster_cluster::{Changes, Snapshot};
+use muster_model as model;
+use muster_model::options::resources::ResourceAmounts;
+use muster_model::records::unit::PlacementRecord;
+use muster_model::tree::{DirectoryTree, VersionedValue};
+use muster_schedule::balance::next_move;
+use muster_schedule::conditions::{
     ConditionChanges, ConditionFacts, KeyValues, MachineReports, ReportTrust, plan_conditions,
 };
-use muster::schedule::incremental::IncrementalPlanner;
-use muster::schedule::{ClusterState, MachineState, PlacementAction, plan};
+use muster_schedule::incremental::IncrementalPlanner;
+use muster_schedule::{ClusterState, MachineState, PlacementAction, plan};
 
 use crate::counters::thread_cpu_time;
 use crate::machines::{hostname, machine_id};

@@ -5,13 +5,14 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
-use muster::client::{Client, GetOptions, Mirror};
-use muster::model::records::reboot::RebootGroup;
-use muster::model::{
+use tokio::time::sleep;
+
+use muster_client::{Client, GetOptions, Mirror};
+use muster_model::records::reboot::RebootGroup;
+use muster_model::{
     HEARTBEATS_DIR, MACHINES_DIR, PLACEMENTS_DIR, REBALANCE_DIR, REBALANCE_REQUEST_KEY, RecordTime,
 };
-use muster::reboot::lock::RebootLock;
-use tokio::time::sleep;
+use muster_reboot::lock::RebootLock;
 
 use crate::counters::{connection_attempts, cpu_seconds, disk_bytes, network_bytes, resident_bytes, wakeups};
 use crate::machines::{Machines, SCHEDULER, Services, machine_id};

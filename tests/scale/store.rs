@@ -6,9 +6,10 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use muster::client::Client;
-use muster::config::{ClientFragment, ClientSettings, KeyPairFiles};
 use url::Url;
+
+use muster_client::Client;
+use muster_config::{ClientFragment, ClientSettings, KeyPairFiles};
 
 use crate::certs::Authority;
 use crate::progress::begin_step;

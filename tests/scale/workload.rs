@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use muster::client::{Client, Mirror, PutOptions, WriteOp};
-use muster::ids::UnitName;
-use muster::model::options::UnitOptions;
-use muster::model::records::unit::{DesiredUnitState, UnitRecord};
-use muster::model::tree::DirectoryTree;
-use muster::model::{self, MACHINES_DIR, unitfile};
+use muster_base::ids::UnitName;
+use muster_client::{Client, Mirror, PutOptions, WriteOp};
+use muster_model::options::UnitOptions;
+use muster_model::records::unit::{DesiredUnitState, UnitRecord};
+use muster_model::tree::DirectoryTree;
+use muster_model::{self as model, MACHINES_DIR, unitfile};
 
 pub const UNITS_PER_MACHINE: usize = 10;
 pub const POLL_INTERVAL: Duration = Duration::from_millis(20);

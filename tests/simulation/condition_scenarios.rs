@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use muster::model::placement_key;
-use muster::model::records::unit::PlacementRecord;
+use muster_model::placement_key;
+use muster_model::records::unit::PlacementRecord;
 
 use crate::faults::CallFault::*;
 use crate::faults::Fault::*;

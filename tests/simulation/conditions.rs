@@ -4,11 +4,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use muster::ids::UnitName;
-use muster::model;
-use muster::model::options::conditions::{Condition, ConditionOptions, ConditionSubject, CopySpecifiers};
-use muster::model::records::conditions::ConditionState;
 use serde_json::Value;
+
+use muster_base::ids::UnitName;
+use muster_model as model;
+use muster_model::options::conditions::{Condition, ConditionOptions, ConditionSubject, CopySpecifiers};
+use muster_model::records::conditions::ConditionState;
 
 use crate::systemd::name;
 use crate::world::{World, now};

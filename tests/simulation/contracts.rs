@@ -7,9 +7,9 @@ mod systemd;
 
 use std::path::PathBuf;
 
-use muster::client::Client;
-use muster::ids::UnitName;
-use muster::systemd::Systemd;
+use muster_base::ids::UnitName;
+use muster_client::Client;
+use muster_systemd::Systemd;
 
 use crate::faults::Fault;
 use crate::machine::endpoint;

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use jiff::SignedDuration;
-use muster::ids::UnitName;
-use muster::keyspace::Key;
+
+use muster_base::ids::UnitName;
+use muster_keyspace::Key;
 
 use crate::process::{Process, Role};
 use crate::store::MemberState;

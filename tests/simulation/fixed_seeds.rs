@@ -49,7 +49,7 @@ fn a_seed_gives_the_same_trace_in_two_processes() {
 
 #[test]
 fn the_mutations_still_apply() {
-    let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR"));
+    let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     for entry in std::fs::read_dir(root.join("tests/simulation/mutations")).expect("list the patches") {
         let path = entry.expect("a patch").path();
         let patch = std::fs::read_to_string(&path).expect("read a patch");

@@ -1,7 +1,7 @@
 //! Scripted runs with groups and sticky units.
 
-use muster::model;
-use muster::model::records::unit::PlacementRecord;
+use muster_model as model;
+use muster_model::records::unit::PlacementRecord;
 
 use crate::faults::CallFault::*;
 use crate::faults::Fault::*;

@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use muster::ids::UnitName;
-use muster::model;
-use muster::model::homes::{Home, MoveRequest, home_key, parse_move_key};
-use muster::model::records::unit::PlacementRecord;
+use muster_base::ids::UnitName;
+use muster_model as model;
+use muster_model::homes::{Home, MoveRequest, home_key, parse_move_key};
+use muster_model::records::unit::PlacementRecord;
 
 use crate::machine::number_of;
 use crate::systemd::name;

@@ -3,20 +3,21 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use muster::ids::UnitName;
-use muster::model::records::adoption::{self, AdoptedUnitReport};
-use muster::model::records::budget::{BUDGETS_DIR, Budget};
-use muster::model::records::heartbeat::parse_heartbeat_key;
-use muster::model::records::machine::{MachineInfo, MachineSettings};
-use muster::model::records::patch::DesiredRolloutState;
-use muster::model::records::reboot::RebootGroup;
-use muster::model::records::run::{ExecutionRecord, RUNS_DIR, RunId};
-use muster::model::records::unit::{
+use tokio::time::sleep;
+
+use muster_base::ids::UnitName;
+use muster_model::records::adoption::{self, AdoptedUnitReport};
+use muster_model::records::budget::{BUDGETS_DIR, Budget};
+use muster_model::records::heartbeat::parse_heartbeat_key;
+use muster_model::records::machine::{MachineInfo, MachineSettings};
+use muster_model::records::patch::DesiredRolloutState;
+use muster_model::records::reboot::RebootGroup;
+use muster_model::records::run::{ExecutionRecord, RUNS_DIR, RunId};
+use muster_model::records::unit::{
     AssignmentRecord, DesiredUnitState, PlacementRecord, UnitRecord, UnitState,
 };
-use muster::model::records::update::{UpdatePhase, UpdateProgress, progress_key};
-use muster::model::{self, replicas};
-use tokio::time::sleep;
+use muster_model::records::update::{UpdatePhase, UpdateProgress, progress_key};
+use muster_model::{self as model, replicas};
 
 use crate::machine::{Power, id, number_of};
 use crate::systemd::{LOCAL_UNIT, Origin, State, UnitEvent, guard_unit, name};

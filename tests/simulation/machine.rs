@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
-use muster::ids::MachineId;
+
+use muster_base::ids::MachineId;
 
 use crate::packages::Packages;
 use crate::process::{Process, Role};
@@ -69,7 +70,7 @@ pub struct Machine {
 impl Machine {
     pub fn new(number: usize, parent: &Path) -> Self {
         let root = parent.join(id(number).as_str());
-        let hooks = root.join(muster::reboot::host::hooks::PRE_REBOOT_DIR);
+        let hooks = root.join(muster_reboot::host::hooks::PRE_REBOOT_DIR);
         std::fs::create_dir_all(&hooks).expect("create a directory");
         std::fs::File::options()
             .create_new(true)

@@ -1,9 +1,6 @@
 //! A deterministic simulation: the real agent, scheduler, lease guard, start check, reboot coordinator and client of
 //! several machines, on one thread and in virtual time. See `contrib/doc/development/simulation.md`.
 
-// A release build lacks the hooks of `muster::process`.
-#![cfg(feature = "test-hooks")]
-
 /// Ends the run with a finding unless the condition holds.
 macro_rules! require {
     ($condition:expr, $($message:tt)+) => {

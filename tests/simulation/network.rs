@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use hyper::{Method, Response};
-use muster::keyspace::{CommandError, Key, KeyError};
-use muster::process::SimulatedResponse;
-use muster::store::StoreError;
-use muster::store::http::{KeyRequestParams, KeysApiError, RequestForm, build_command};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 use url::Url;
+
+use muster_base::process::SimulatedResponse;
+use muster_keyspace::{CommandError, Key, KeyError};
+use muster_store::StoreError;
+use muster_store::http::{KeyRequestParams, KeysApiError, RequestForm, build_command};
 
 use crate::faults::CallFault;
 use crate::machine::{endpoint, number_at};

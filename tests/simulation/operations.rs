@@ -3,22 +3,23 @@
 use std::collections::BTreeMap;
 use std::error::Error;
 
-use muster::client::{Client, DeleteOptions, PutOptions};
-use muster::cluster::patch::PatchRecords;
-use muster::config::RebootPolicy;
-use muster::ids::UnitName;
-use muster::model::records::reboot::{RebootGroup, RebootRequest};
-use muster::model::records::run::RunId;
-use muster::model::records::{adoption, budget};
-use muster::model::time::calendar::CalendarSpec;
-use muster::model::{self, RecordTime};
-use muster::ops;
-use muster::ops::patch::{PatchChange, RolloutOverrides, change_rollout, set_schedule};
-use muster::ops::reboot_policy::set_policy;
-use muster::ops::{ChangeOrigin, ChangeRequest, MachineChange, Plan, Replaces, UnitCommand};
-use muster::reboot::lock::RebootLock;
-use muster::reboot::records::RebootRecords;
 use serde_json::{Value, json};
+
+use muster_base::ids::UnitName;
+use muster_client::{Client, DeleteOptions, PutOptions};
+use muster_cluster::patch::PatchRecords;
+use muster_config::RebootPolicy;
+use muster_model::records::reboot::{RebootGroup, RebootRequest};
+use muster_model::records::run::RunId;
+use muster_model::records::{adoption, budget};
+use muster_model::time::calendar::CalendarSpec;
+use muster_model::{self as model, RecordTime};
+use muster_ops as ops;
+use muster_ops::patch::{PatchChange, RolloutOverrides, change_rollout, set_schedule};
+use muster_ops::reboot_policy::set_policy;
+use muster_ops::{ChangeOrigin, ChangeRequest, MachineChange, Plan, Replaces, UnitCommand};
+use muster_reboot::lock::RebootLock;
+use muster_reboot::records::RebootRecords;
 
 use crate::machine::id;
 use crate::process::{Process, Role};
@@ -174,7 +175,7 @@ async fn execute(client: &Client, operation: &Operation, serial: u32) -> Result<
         }
         Operation::Write(key, ref value) => drop(
             client
-                .put(key, &muster::client::PutOptions { value: Some(value.clone()), ..Default::default() })
+                .put(key, &muster_client::PutOptions { value: Some(value.clone()), ..Default::default() })
                 .await?,
         ),
         Operation::Rebalance => put(model::REBALANCE_REQUEST_KEY, json!({ "since": since })).await?,

@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use muster::model::records::patch::{RolloutProgress, RolloutStage};
-use muster::model::records::reboot::{RebootGroup, RebootRecord};
-use muster::reboot::RebootError;
-use muster::reboot::patch::driver::{DriverCall, DriverOutcome, DriverVerb, PatchHost};
+
+use muster_model::records::patch::{RolloutProgress, RolloutStage};
+use muster_model::records::reboot::{RebootGroup, RebootRecord};
+use muster_reboot::RebootError;
+use muster_reboot::patch::driver::{DriverCall, DriverOutcome, DriverVerb, PatchHost};
 
 use crate::machine::{id, number_of};
 use crate::world::{World, after, now, seconds, with};

@@ -1,8 +1,8 @@
 //! Scripted patch rollouts and reboot policies. m1 is the canary, because it alone runs a unit.
 
-use muster::model::records::patch::{PatchExclusion, RolloutStage};
-use muster::ops::patch::PatchChange;
-use muster::reboot::patch::driver::DriverVerb;
+use muster_model::records::patch::{PatchExclusion, RolloutStage};
+use muster_ops::patch::PatchChange;
+use muster_reboot::patch::driver::DriverVerb;
 
 use crate::faults::CallFault::*;
 use crate::faults::Fault::*;

@@ -9,9 +9,10 @@ use std::{fmt, io};
 use futures_util::future::{BoxFuture, LocalBoxFuture};
 use hyper::Method;
 use jiff::Timestamp;
-use muster::process::{SimulatedProcess, SimulatedResponse, run_in};
 use tokio_util::sync::CancellationToken;
 use url::Url;
+
+use muster_base::process::{SimulatedProcess, SimulatedResponse, run_in};
 
 use crate::world::{after, now, true_time, with};
 use crate::{machine, network, systemd};

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
+use muster_ops::patch::PatchChange;
+
 use crate::faults::{CallFault, Fault, Trigger};
 use crate::liveness::settle;
 use crate::operations::Operation;
@@ -14,8 +16,6 @@ use crate::store::MemberState;
 use crate::systemd::{LOCAL_UNIT, name};
 use crate::workloads::{CONDITION_GROUPS, CONFIG, GROUPS, ON, PLAIN, QUICK, READY, Workload};
 use crate::world::{Outcome, Setup, millis, now, seconds, simulate, with};
-
-use muster::ops::patch::PatchChange;
 
 const ACTIVE_TIME: Duration = seconds(180);
 
@@ -328,7 +328,7 @@ impl Generator {
         *self.rng.pick(&candidates)
     }
 
-    fn running_unit(&mut self) -> muster::ids::UnitName {
+    fn running_unit(&mut self) -> muster_base::ids::UnitName {
         let units: Vec<_> = with(|world| {
             world
                 .machines

@@ -3,18 +3,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use muster::agent::fencing::start_permission::StartPermissionError;
-use muster::ids::UnitName;
-use muster::model::records::budget::{Budget, DisruptionCause};
-use muster::model::records::job::RunOutcome;
-use muster::model::records::reboot::{RebootGroup, lock_holders};
-use muster::model::records::run::{ExecutionOutcome, ExecutionRecord, RUNS_DIR, RunId};
-use muster::model::records::unit::{
+use serde::de::DeserializeOwned;
+
+use muster_agent::fencing::start_permission::StartPermissionError;
+use muster_base::ids::UnitName;
+use muster_model::records::budget::{Budget, DisruptionCause};
+use muster_model::records::job::RunOutcome;
+use muster_model::records::reboot::{RebootGroup, lock_holders};
+use muster_model::records::run::{ExecutionOutcome, ExecutionRecord, RUNS_DIR, RunId};
+use muster_model::records::unit::{
     AssignmentRecord, DesiredUnitState, PlacementRecord, UnitRecord, UnitState,
 };
-use muster::model::{self, replicas};
-use muster::reboot::patch::driver::DriverVerb;
-use serde::de::DeserializeOwned;
+use muster_model::{self as model, replicas};
+use muster_reboot::patch::driver::DriverVerb;
 
 use crate::machine::{Power, id, number_of};
 use crate::operations::budget_key;

@@ -347,7 +347,7 @@ fn a_start_from_an_outdated_assignment_is_no_failure_of_the_unit() {
         until("the agent to confirm its assignment", |world| world.faults.triggers.is_empty()).await;
         inject(1, LagWatches("/muster/assignments", seconds(5)));
         change(QUICK, UnitOperation::Stop).await;
-        let key = muster::model::unit_state_key(&crate::machine::id(1), &name(QUICK.unit));
+        let key = muster_model::unit_state_key(&crate::machine::id(1), &name(QUICK.unit));
         for _ in 0..8 {
             wait(1).await;
             let state = with(|world| world.store.read::<serde_json::Value>(&key)).expect("a state");

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use muster::model::records::machine::SchedulerLease;
 use tokio::time::sleep;
+
+use muster_model::records::machine::SchedulerLease;
 
 use crate::faults::{CallFault, Fault, Trigger};
 use crate::machine::number_of;
@@ -84,6 +85,6 @@ pub fn at_next(pattern: &str, fault: CallFault) {
 
 impl World {
     pub fn scheduler(&self) -> Option<usize> {
-        self.store.read::<SchedulerLease>(muster::model::SCHEDULER_LEASE_KEY).map(|it| number_of(&it.holder))
+        self.store.read::<SchedulerLease>(muster_model::SCHEDULER_LEASE_KEY).map(|it| number_of(&it.holder))
     }
 }

@@ -6,19 +6,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use muster::agent::fencing::{lease_guard, start_permission};
-use muster::agent::{self, AgentMetrics};
-use muster::client::Client;
-use muster::config::{
+use serde_json::json;
+
+use muster_agent::fencing::{lease_guard, start_permission};
+use muster_agent::{self as agent, AgentMetrics};
+use muster_base::ids::UnitName;
+use muster_client::Client;
+use muster_config::{
     AgentFragment, AgentSettings, ClientFragment, ClientSettings, HumanDuration, RebootdFragment,
 };
-use muster::ids::UnitName;
-use muster::model::records::reboot::RebootMethod;
-use muster::reboot::host::RebootHost;
-use muster::reboot::policy::method::RebootCapabilities;
-use muster::reboot::{RebootCoordinator, RebootError};
-use muster::systemd::transient::TransientUnitOutcome;
-use serde_json::json;
+use muster_model::records::reboot::RebootMethod;
+use muster_reboot::host::RebootHost;
+use muster_reboot::policy::method::RebootCapabilities;
+use muster_reboot::{RebootCoordinator, RebootError};
+use muster_systemd::transient::TransientUnitOutcome;
 
 use crate::machine::{Power, address, endpoint, id};
 use crate::packages::PackageManager;
@@ -92,7 +93,7 @@ async fn run_agent(number: usize, process: &Process) {
     let client = client(Some(settings.presence_ttl / 4));
     let _refresh = client.spawn_endpoint_refresh();
     if number == 0 {
-        muster::process::spawn(agent::finished_updates::retire_replaced_files(
+        muster_base::process::spawn(agent::finished_updates::retire_replaced_files(
             client.clone(),
             self::client(None),
         ));

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use muster::clock::LogEntryTimestamp;
-use muster::keyspace::{AppliedCommand, Command, CommandError, Key, Keyspace};
 use serde::de::DeserializeOwned;
 use tokio::sync::oneshot;
+
+use muster_base::clock::LogEntryTimestamp;
+use muster_keyspace::{AppliedCommand, Command, CommandError, Key, Keyspace};
 
 use crate::process::Process;
 use crate::world::{EventKind, Setup, World, after, millis, now, record, seconds, true_time};

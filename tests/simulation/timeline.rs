@@ -6,12 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use muster::ids::UnitName;
-use muster::keyspace::AppliedChange;
-use muster::model::journal::{JournalChange, JournalEntry, JournalKeyChange};
-use muster::model::records::unit::PlacementRecord;
-use muster::model::{self, MachineKey};
-use muster::timeline::{EventKind, JournalInterpreter, State, TimelineEvent};
+use muster_base::ids::UnitName;
+use muster_keyspace::AppliedChange;
+use muster_model::journal::{JournalChange, JournalEntry, JournalKeyChange};
+use muster_model::records::unit::PlacementRecord;
+use muster_model::{self as model, MachineKey};
+use muster_timeline::{EventKind, JournalInterpreter, State, TimelineEvent};
 
 use crate::machine::{Power, id, number_of};
 use crate::process::{Process, Role};

@@ -2,9 +2,9 @@
 
 use std::cell::Cell;
 
-use muster::model::records::unit::UnitRecord;
-use muster::model::records::update::{UpdatePhase, UpdateProgress, progress_key};
-use muster::model::unit_record_key;
+use muster_model::records::unit::UnitRecord;
+use muster_model::records::update::{UpdatePhase, UpdateProgress, progress_key};
+use muster_model::unit_record_key;
 
 use crate::faults::Fault::*;
 use crate::operations::Operation::*;
@@ -16,7 +16,7 @@ use crate::systemd::name;
 use crate::workloads::*;
 use crate::world::{World, seconds, with};
 
-fn is_copy(workload: Workload, unit: &muster::ids::UnitName) -> bool {
+fn is_copy(workload: Workload, unit: &muster_base::ids::UnitName) -> bool {
     unit.template().as_ref().unwrap_or(unit).as_str() == workload.unit
 }
 

@@ -247,8 +247,8 @@ struct LogWriter;
 
 impl std::io::Write for LogWriter {
     fn write(&mut self, line: &[u8]) -> std::io::Result<usize> {
-        let source =
-            muster::process::simulated().and_then(|process| crate::machine::number_at(process.address()));
+        let source = muster_base::process::simulated()
+            .and_then(|process| crate::machine::number_at(process.address()));
         let source = source.map_or("operator".into(), |number| format!("m{number}"));
         record(EventKind::Log, format!("{source} {}", String::from_utf8_lossy(line).trim()));
         Ok(line.len())

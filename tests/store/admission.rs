@@ -1,19 +1,20 @@
 //! Joining with a token: use limits, role assignment and rejection messages.
 
-use crate::common;
-
 use std::time::Duration;
 
+use url::form_urlencoded::byte_serialize;
+
+use muster_base::clock::wall_time;
+use muster_model::RecordTime;
+use muster_model::records::certificate::{CertificateRequests, JoinRequest, JoinResponse};
+use muster_model::records::token::{JoinRole, JoinToken, TOKEN_RETENTION_SECONDS};
+use muster_trust::Certificate;
+use muster_trust::authority::{CertificateAuthority, PrivateKey};
+use muster_trust::token::JoinSecret;
+
+use crate::common;
 use common::http::{self, RawResponse};
 use common::store::Cluster;
-use muster::clock::wall_time;
-use muster::model::RecordTime;
-use muster::model::records::certificate::{CertificateRequests, JoinRequest, JoinResponse};
-use muster::model::records::token::{JoinRole, JoinToken, TOKEN_RETENTION_SECONDS};
-use muster::trust::Certificate;
-use muster::trust::authority::{CertificateAuthority, PrivateKey};
-use muster::trust::token::JoinSecret;
-use url::form_urlencoded::byte_serialize;
 
 const HOUR_SECONDS: u64 = 60 * 60;
 

@@ -2,8 +2,9 @@
 
 use std::process::Command;
 
-use muster::agent::presence::address::candidate_addresses;
 use serde_json::Value;
+
+use muster_agent::presence::address::candidate_addresses;
 
 use crate::common::lab::binary;
 use crate::common::store::{Cluster, Node};

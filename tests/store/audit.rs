@@ -1,7 +1,5 @@
 //! Audit records, as JSON lines in the log and as journal fields.
 
-use crate::common;
-
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::net::TcpStream;
@@ -9,12 +7,14 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixDatagram;
 use std::process::Command;
 
+use muster_client::{Client, DeleteOptions, PutOptions};
+use muster_config::{ClientFragment, ClientSettings};
+
+use crate::common;
 use common::daemon::Daemon;
 use common::ports::free_ports;
 use common::store::Cluster;
 use common::{TIMEOUT, wait_for};
-use muster::client::{Client, DeleteOptions, PutOptions};
-use muster::config::{ClientFragment, ClientSettings};
 
 fn client(url: &str, user: &str, password: &str) -> Client {
     let fragment = ClientFragment {

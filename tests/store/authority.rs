@@ -1,30 +1,31 @@
 //! Certificate renewal, expiry and recovery, and CA rotation under continuous writes over TLS.
 
-use crate::common;
-
 use std::collections::BTreeSet;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use common::TIMEOUT;
-use common::enrolled::{EnrolledCluster, admission, has_faketime, set_clock};
 use jiff::Timestamp;
-use muster::client::{Client, GetOptions, PutOptions};
-use muster::clock::wall_time;
-use muster::enrollment::{
+use tokio::task::JoinHandle;
+
+use muster_base::clock::wall_time;
+use muster_base::ids::AdmissionId;
+use muster_base::util::error_chain::format_error_chain;
+use muster_client::{Client, GetOptions, PutOptions};
+use muster_enrollment::{
     CaRotation, EnrollmentDir, EnrollmentFile, LocalCertificate, renew, renew_with_local_ca,
 };
-use muster::ids::AdmissionId;
-use muster::model::records::certificate::{
+use muster_model::records::certificate::{
     self, ADMISSION_TTL_SECONDS, AdmissionRecord, CaFingerprints, REVOCATION_REASON_REMOVED,
     RevocationRecord, RotationStage,
 };
-use muster::model::{RecordTime, builtin_roles};
-use muster::trust::authority::{CERTIFICATE_LIFETIME, CertificateSubject, PrivateKey, SigningRequest};
-use muster::util::error_chain::format_error_chain;
-use tokio::task::JoinHandle;
+use muster_model::{RecordTime, builtin_roles};
+use muster_trust::authority::{CERTIFICATE_LIFETIME, CertificateSubject, PrivateKey, SigningRequest};
+
+use crate::common;
+use common::TIMEOUT;
+use common::enrolled::{EnrolledCluster, admission, has_faketime, set_clock};
 
 const DAY_SECONDS: i64 = 24 * 60 * 60;
 

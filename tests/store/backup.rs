@@ -1,22 +1,22 @@
 //! Backups of a running cluster, restored into the same cluster or a new one.
 
-use crate::common;
-
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use muster_base::ids::AdmissionId;
+use muster_keyspace::KeyspaceRecord;
+use muster_keyspace::backup::{self, BackupError};
+use muster_model::records::certificate::{self, CA_RECORD_KEY};
+use muster_model::records::token;
+use muster_store::{OfflineBackupError, read_backup};
+
+use crate::common;
 use common::http::{self, Connection, RawResponse};
 use common::store::{Cluster, Node};
 use common::writer::Writer;
 use common::{TIMEOUT, wait_for};
-use muster::ids::AdmissionId;
-use muster::keyspace::KeyspaceRecord;
-use muster::keyspace::backup::{self, BackupError};
-use muster::model::records::certificate::{self, CA_RECORD_KEY};
-use muster::model::records::token;
-use muster::store::{OfflineBackupError, read_backup};
 
 /// Builds a `muster` command that uses `nodes` as its endpoints.
 fn command(nodes: &[Node], arguments: &[&str]) -> Command {

@@ -158,7 +158,7 @@ fn a_node_killed_as_often_as_asked_for_loses_no_acknowledged_write() {
 
 #[test]
 fn a_store_that_acknowledges_before_it_flushes_is_caught() {
-    if !cfg!(feature = "test-hooks") || std::env::var_os("MUSTER_BIN").is_some() {
+    if std::env::var_os("MUSTER_BIN").is_some() {
         return common::skip("only a test build of these sources has that fault");
     }
     let mut cluster = Cluster::start(1, &["--snapshot-count", "100000"]);

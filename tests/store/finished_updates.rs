@@ -2,8 +2,9 @@
 
 use std::process::Command;
 
-use muster::model::records::unit::UnitRecord;
 use serde_json::json;
+
+use muster_model::records::unit::UnitRecord;
 
 use crate::common::lab::binary;
 use crate::common::store::Cluster;

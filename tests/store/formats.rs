@@ -1,7 +1,7 @@
 //! Data directories of all earlier versions must stay readable. The fixtures are in `tests/data/VERSION/folder` with
 //! trailing zeros removed; `tests/data/VERSION/sizes.txt` lists the full sizes.
 //!
-//! If a version changes the format, add its fixture with `cargo nextest run --run-ignored only --test store
+//! If a version changes the format, add its fixture with `cargo nextest run --run-ignored only --test integration
 //! record_a_data_folder` and keep the older ones unchanged.
 
 use crate::common;

@@ -6,18 +6,19 @@ use std::collections::BTreeMap;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-use muster::client::{Client, PutOptions};
-use muster::model::records::adoption;
-use muster::model::records::unit::DesiredUnitState::{Launched, Loaded};
-use muster::model::unitfile;
-use muster::ops::{ChangeOrigin, ChangeRequest, OpsError, Plan, UnitCommand, parse_unit};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use muster_client::{Client, PutOptions};
+use muster_model::records::adoption;
+use muster_model::records::unit::DesiredUnitState::{Launched, Loaded};
+use muster_model::unitfile;
+use muster_ops::{ChangeOrigin, ChangeRequest, OpsError, Plan, UnitCommand, parse_unit};
+
 use crate::common::machines::{client_with, name, put_unit};
 use crate::common::store::Cluster;
-use crate::dashboard::browser::{Browser, TIMEOUT};
-use crate::dashboard::start_cluster;
+use crate::store::dashboard::browser::{Browser, TIMEOUT};
+use crate::store::dashboard::start_cluster;
 
 // The files are formatted as fleet's API stores them.
 const PLAIN: &str = "[Service]\nExecStart=/bin/true\n";

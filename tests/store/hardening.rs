@@ -1,20 +1,21 @@
 //! Regression tests for vulnerabilities known from other stores: revocation on every listener, stalled handshakes,
 //! unbounded messages and watches that leak keys.
 
-use crate::common;
-
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Command, Output};
 
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use muster_config::{ClientTls, KeyPairFiles};
+use muster_trust::{MaybeTlsStream, TlsClient};
+
+use crate::common;
 use common::certs::{Authority, CertFiles, CertOverrides};
 use common::daemon::Daemon;
 use common::ports::free_ports;
 use common::{TIMEOUT, wait_for};
-use muster::config::{ClientTls, KeyPairFiles};
-use muster::trust::{MaybeTlsStream, TlsClient};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 const REVOKED_SERIAL: u64 = 7;
 

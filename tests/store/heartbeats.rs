@@ -1,8 +1,6 @@
 //! Heartbeats of many machines with ten services each: the load on the store, no false losses, and timely detection of
 //! real ones.
 
-use crate::common;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
@@ -10,15 +8,18 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use common::store::Cluster;
-use muster::client::{Client, GetOptions, PutOptions};
-use muster::config::{ClientFragment, ClientSettings};
-use muster::heartbeat::tracker::HeartbeatEvent;
-use muster::heartbeat::watch::watch;
-use muster::ids::MachineId;
-use muster::model;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
+
+use muster_base::ids::MachineId;
+use muster_client::{Client, GetOptions, PutOptions};
+use muster_config::{ClientFragment, ClientSettings};
+use muster_heartbeat::tracker::HeartbeatEvent;
+use muster_heartbeat::watch::watch;
+use muster_model as model;
+
+use crate::common;
+use common::store::Cluster;
 
 const HEARTBEATS_PER_MACHINE: usize = 10;
 const TTL: Duration = Duration::from_secs(10);
@@ -114,7 +115,7 @@ fn client(urls: &[String]) -> Client {
 type LostHeartbeats = Arc<Mutex<BTreeMap<(MachineId, String), Instant>>>;
 
 async fn collect_losses(client: Client, lost: LostHeartbeats) {
-    let on_change = |change: muster::heartbeat::tracker::HeartbeatChange| {
+    let on_change = |change: muster_heartbeat::tracker::HeartbeatChange| {
         if change.event == HeartbeatEvent::Lost {
             let heartbeat = (change.machine, change.name.to_string());
             lost.lock().expect("a lock").insert(heartbeat, Instant::now());
@@ -238,7 +239,7 @@ async fn only_stopped_heartbeats_are_reported_lost_and_on_time() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes 11 min: cargo nextest run --profile long --test store ten_thousand_beats --run-ignored all"]
+#[ignore = "takes 11 min: cargo nextest run --profile long --test integration ten_thousand_beats --run-ignored all"]
 async fn ten_thousand_beats_cost_a_refresh_for_each_machine() {
     run_scenario(1000, test_duration(600), 100).await;
 }

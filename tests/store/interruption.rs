@@ -90,7 +90,6 @@ fn a_new_member_at_a_reused_address_is_not_mistaken_for_its_predecessor() {
     assert!(!second.log().contains("a peer expects a different member at this address"), "{}", second.log());
 }
 
-#[cfg(feature = "test-hooks")]
 #[test]
 fn a_panic_in_a_task_of_the_store_ends_the_node_and_names_the_task() {
     let mut cluster = Cluster::prepare(1, &[]);

@@ -203,8 +203,8 @@ fn secrets_stay_out_of_the_journal() {
 async fn every_member_names_the_user_and_shows_only_what_the_caller_may_read() {
     let cluster = Cluster::start(2, &[]);
     let [one, two] = &cluster.nodes[..] else { panic!("two nodes") };
-    let settings = muster::config::ClientFragment { endpoints: Some(vec![one.url()]), ..Default::default() };
-    let client = muster::client::Client::new(&settings.try_into().expect("settings")).expect("a client");
+    let settings = muster_config::ClientFragment { endpoints: Some(vec![one.url()]), ..Default::default() };
+    let client = muster_client::Client::new(&settings.try_into().expect("settings")).expect("a client");
     for name in ["root", "ann"] {
         client.put_user(name, "pw").await.expect("a user");
     }

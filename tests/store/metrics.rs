@@ -202,7 +202,7 @@ fn log_level_changes_at_runtime() {
     assert_eq!(set("DEBUG").status, 204);
     wait_for("a line at debug", TIMEOUT, || {
         send_malformed();
-        log().contains("DEBUG muster::")
+        log().contains("DEBUG muster_")
     });
     assert_eq!(set("error").status, 204);
     let refused = set("NOPE");

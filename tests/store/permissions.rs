@@ -1,15 +1,16 @@
 //! Permissions of Muster's built-in roles, and what users with limited read access can see.
 
-use crate::common;
-
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+
+use muster_base::ids::{MachineId, UnitName};
+use muster_client::{AuthRole, Client, ClientError, PutOptions, RolePermissions};
+use muster_config::{ClientFragment, ClientSettings};
+use muster_model::builtin_roles;
+
+use crate::common;
 use common::http::{Connection, RawResponse};
 use common::store::{Cluster, Node};
-use muster::client::{AuthRole, Client, ClientError, PutOptions, RolePermissions};
-use muster::config::{ClientFragment, ClientSettings};
-use muster::ids::{MachineId, UnitName};
-use muster::model::builtin_roles;
 
 /// ID of the machine whose credentials are tested.
 const ID: &str = "8cd4acaff41c4de68c0a81e5d0070daa";
@@ -162,10 +163,10 @@ async fn builtin_role_reconciliation_is_idempotent() {
     assert!(!root.ensure_machine_account(&id(ID)).await.expect("a machine"), "there is nothing left to do");
 
     // Simulate manual edits: change a built-in role and revoke it from a machine.
-    root.grant_permission("machine", "/muster/units/*", muster::client::PermissionKind::Write)
+    root.grant_permission("machine", "/muster/units/*", muster_client::PermissionKind::Write)
         .await
         .expect("a right");
-    root.revoke_permission("machine", "/muster/schedule/*", muster::client::PermissionKind::Write)
+    root.revoke_permission("machine", "/muster/schedule/*", muster_client::PermissionKind::Write)
         .await
         .expect("a right");
     root.revoke_roles(&machine, &["machine".into()]).await.expect("a role");
@@ -277,7 +278,7 @@ async fn on_behalf_of_requires_root_and_uses_target_permissions() {
     let (cluster, root) = start_with_auth(&[("op", &roles[0]), ("eye", &roles[1])]).await;
     let node = &cluster.nodes[0];
     let unit: UnitName = "web.service".parse().expect("a name");
-    let key = muster::model::unit_record_key(&unit);
+    let key = muster_model::unit_record_key(&unit);
     let put = async |caller: &str, on_behalf_of: &str, key: &str| {
         let options = PutOptions { value: Some("x".into()), ..PutOptions::default() };
         client_for(node, caller, Some(on_behalf_of)).put(key, &options).await

@@ -2,9 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use muster::client::Client;
-use muster::config::{ClientFragment, ClientSettings};
 use tokio::time::{sleep, timeout};
+
+use muster_client::Client;
+use muster_config::{ClientFragment, ClientSettings};
 
 use crate::common::http;
 use crate::common::store::Cluster;

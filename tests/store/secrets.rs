@@ -3,14 +3,15 @@
 use std::fs::{self, File};
 use std::process::Command;
 
-use muster::client::{Client, ClientError, PutOptions};
-use muster::clock::wall_time;
-use muster::config::ClientSettings;
-use muster::enrollment::EnrollmentFile;
-use muster::ids::SecretName;
-use muster::model::records::secret::{MAX_SECRET_BYTES, SecretValue, SetSecretRequest};
-use muster::model::records::unit::UnitRecord;
 use serde_json::json;
+
+use muster_base::clock::wall_time;
+use muster_base::ids::SecretName;
+use muster_client::{Client, ClientError, PutOptions};
+use muster_config::ClientSettings;
+use muster_enrollment::EnrollmentFile;
+use muster_model::records::secret::{MAX_SECRET_BYTES, SecretValue, SetSecretRequest};
+use muster_model::records::unit::UnitRecord;
 
 use crate::common::TIMEOUT;
 use crate::common::enrolled::EnrolledCluster;

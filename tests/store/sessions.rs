@@ -1,19 +1,20 @@
 //! Lock sessions under store outages, deleted tickets and timeouts.
 
-use crate::common;
-
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use tokio::time::{sleep, timeout};
+
+use muster_client::{Client, DeleteOptions};
+use muster_config::{ClientFragment, ClientSettings};
+use muster_lock::queue::LockTicket;
+use muster_lock::{LockLossReason, LockSession, LockSessionError, read_queue};
+use muster_model as model;
+use muster_model::RecordTime;
+
+use crate::common;
 use common::TIMEOUT;
 use common::store::Cluster;
-use muster::client::{Client, DeleteOptions};
-use muster::config::{ClientFragment, ClientSettings};
-use muster::lock::queue::LockTicket;
-use muster::lock::{LockLossReason, LockSession, LockSessionError, read_queue};
-use muster::model;
-use muster::model::RecordTime;
-use tokio::time::{sleep, timeout};
 
 fn client(cluster: &Cluster) -> Client {
     let fragment =

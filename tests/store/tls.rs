@@ -1,18 +1,19 @@
 //! The store over TLS: clients, members, certificates as users.
 
-use crate::common;
-
 use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Command, Output};
 
+use tokio_rustls::rustls::ClientConnection;
+
+use muster_config::ClientTls;
+use muster_trust::TlsClient;
+
+use crate::common;
 use common::certs::{Authority, CertFiles};
 use common::daemon::Daemon;
 use common::ports::free_ports;
 use common::{TIMEOUT, wait_for};
-use muster::config::ClientTls;
-use muster::trust::TlsClient;
-use tokio_rustls::rustls::ClientConnection;
 
 /// A cluster with TLS on its client and peer listeners, using one CA.
 struct TlsCluster {

@@ -1,8 +1,7 @@
 //! Rolling upgrades and downgrades under writes.
 //!
 //! With `MUSTER_TEST_NEXT_VERSION` set, a test build simulates version 0.3, which adds a command and a field for member
-//! remarks. This avoids building a second binary. Release builds lack the simulation.
-#![cfg(feature = "test-hooks")]
+//! remarks. This avoids building a second binary.
 
 use crate::common;
 

@@ -1,13 +1,13 @@
 //! Batched writes have the same results as individual ones, on Muster and on etcd, where the client sends them one by
 //! one.
 
-use crate::common;
+use muster_client::{Client, DeleteOptions, GetOptions, PutOptions, WriteOp};
+use muster_config::{ClientFragment, ClientSettings};
+use muster_model::builtin_roles::{BuiltinRole, RolePermissions};
 
+use crate::common;
 use common::etcd::Etcd;
 use common::store::Cluster;
-use muster::client::{Client, DeleteOptions, GetOptions, PutOptions, WriteOp};
-use muster::config::{ClientFragment, ClientSettings};
-use muster::model::builtin_roles::{BuiltinRole, RolePermissions};
 
 fn client(url: String, user: Option<&str>) -> Client {
     let fragment = ClientFragment {
@@ -76,7 +76,7 @@ async fn batch_checks_permissions_per_write() {
     let cluster = Cluster::start(1, &[]);
     let root = client(cluster.nodes[0].url(), Some("root"));
     root.put_user("root", "p").await.expect("a user");
-    root.ensure_role(&muster::model::builtin_roles::guest_role()).await.expect("a role");
+    root.ensure_role(&muster_model::builtin_roles::guest_role()).await.expect("a role");
     let rights = RolePermissions { read: vec!["/*".into()], write: vec!["/mine/*".into()] };
     root.ensure_role(&BuiltinRole { name: "some".into(), permissions: rights }).await.expect("a role");
     root.put_user("ann", "p").await.expect("a user");

@@ -2,21 +2,22 @@
 
 use std::time::Duration;
 
-use muster::client::{Client, PutOptions};
-use muster::clock::wall_time;
-use muster::enrollment::EnrollmentFile;
-use muster::model::records::certificate::revocation_key;
-use muster::store::v3_methods;
-use muster::trust::TlsClient;
-use muster::trust::authority::{CERTIFICATE_LIFETIME, CertificateSubject, SigningRequest};
 use serde_json::{Value, json};
+
+use muster_base::clock::wall_time;
+use muster_client::{Client, PutOptions};
+use muster_enrollment::EnrollmentFile;
+use muster_model::records::certificate::revocation_key;
+use muster_store::v3_methods;
+use muster_trust::TlsClient;
+use muster_trust::authority::{CERTIFICATE_LIFETIME, CertificateSubject, SigningRequest};
 
 use crate::common::certs::Authority;
 use crate::common::enrolled::{EnrolledCluster, admission};
 use crate::common::etcd::Etcd;
 use crate::common::store::Cluster;
 use crate::common::{TIMEOUT, wait_for};
-use crate::gateway::{Gateway, base64, compare, end, messages};
+use crate::v3::gateway::{Gateway, base64, compare, end, messages};
 
 const DENIED: &str = "etcdserver: permission denied";
 const ANONYMOUS: &str = "etcdserver: user name is empty";

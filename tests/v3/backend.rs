@@ -1,12 +1,13 @@
 //! The client's v3 back end against a real etcd, compared with the v2 back end on the same server.
 
 use futures_util::future::join_all;
-use muster::client::{
+
+use muster_client::{
     Client, ClientError, DeleteOptions, GetOptions, KeyNode, KeyResponse, KeyWatch, Mirror, PutOptions,
     V3Client,
 };
-use muster::config::{ClientApi, ClientFragment, ClientSettings, HumanDuration};
-use muster::proto::{
+use muster_config::{ClientApi, ClientFragment, ClientSettings, HumanDuration};
+use muster_proto::{
     CompactionRequest, LeaseGrantRequest, LeaseLeasesRequest, PutRequest, RangeRequest, RequestOp,
     TxnOperation, TxnRequest,
 };

@@ -4,7 +4,7 @@ use serde_json::json;
 
 use crate::common::store::Cluster;
 use crate::common::{TIMEOUT, wait_for};
-use crate::gateway::{Gateway, base64};
+use crate::v3::gateway::{Gateway, base64};
 
 #[test]
 fn only_root_may_compact() {

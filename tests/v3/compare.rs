@@ -1,7 +1,8 @@
 //! Sends the same seeded random requests to Muster and to a real etcd, and compares the answers, errors and events.
 
-use muster::proto::*;
 use serde_json::{Value, json};
+
+use muster_proto::*;
 
 use crate::common::TIMEOUT;
 use crate::common::etcd::Etcd;

@@ -5,15 +5,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use muster::agent::fencing::lease_guard::{self, LeaseGuardError};
-use muster::client::{Client, DeleteOptions};
-use muster::config::{ClientApi, ClientFragment, ClientSettings};
-use muster::ids::MachineId;
-use muster::proto::{Code, Member, MemberListResponse, Message, PutResponse};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::process::Command;
 use tokio_util::sync::CancellationToken;
+
+use muster_agent::fencing::lease_guard::{self, LeaseGuardError};
+use muster_base::ids::MachineId;
+use muster_client::{Client, DeleteOptions};
+use muster_config::{ClientApi, ClientFragment, ClientSettings};
+use muster_proto::{Code, Member, MemberListResponse, Message, PutResponse};
 
 use crate::common::etcd::Etcd;
 use crate::common::lab::binary;
@@ -127,7 +128,7 @@ async fn the_guard_exits_at_the_first_refresh_of_a_missing_lease() {
     let (client, machine) = (client(etcd.url()), "m1".parse::<MachineId>().expect("an id"));
     let keep_deleting = async {
         loop {
-            let _ = client.delete(&muster::model::lease_guard_key(&machine), &DeleteOptions::default()).await;
+            let _ = client.delete(&muster_model::lease_guard_key(&machine), &DeleteOptions::default()).await;
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
@@ -165,7 +166,7 @@ async fn raise_alarm_under_lock(etcd: &Etcd, alarm: &str) -> String {
 async fn a_lock_is_released_under_nospace() {
     let Some(etcd) = Etcd::start() else { return };
     assert_eq!(raise_alarm_under_lock(&etcd, "NOSPACE").await, "");
-    let queue = muster::lock::read_queue(&client(etcd.url()), "/muster/locks/l").await;
+    let queue = muster_lock::read_queue(&client(etcd.url()), "/muster/locks/l").await;
     assert_eq!(queue.expect("the queue").0, []);
 }
 

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use muster::proto::*;
+use muster_proto::*;
 
 use crate::common::store::{Cluster, Node};
 use crate::common::{TIMEOUT, wait_for};

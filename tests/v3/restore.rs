@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use crate::common::store::Cluster;
-use crate::gateway::{Gateway, base64};
+use crate::v3::gateway::{Gateway, base64};
 
 #[test]
 fn a_cluster_with_its_own_ca_keeps_newer_v3_users_and_roles() {

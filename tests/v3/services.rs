@@ -8,7 +8,7 @@ use crate::common::daemon::Daemon;
 use crate::common::etcd::Etcd;
 use crate::common::store::Cluster;
 use crate::common::{TIMEOUT, wait_for};
-use crate::gateway::{Gateway, base64, compare, end, first_message, messages};
+use crate::v3::gateway::{Gateway, base64, compare, end, first_message, messages};
 
 fn etcdctl(url: &str, arguments: &[&str]) -> Command {
     let mut command = Command::new("etcdctl");

@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use hyper::StatusCode;
 
+use muster_base::clock::wall_time;
+use muster_client::{Client, Mirror};
+use muster_model::records::certificate::{REVOCATIONS_DIR, revocation_key};
+use muster_trust::Certificate;
+use muster_trust::authority::TrustedAuthorities;
+
 use super::fleet::AgentApiError;
-use crate::client::{Client, Mirror};
-use crate::clock::wall_time;
-use crate::model::records::certificate::{REVOCATIONS_DIR, revocation_key};
-use crate::trust::Certificate;
-use crate::trust::authority::TrustedAuthorities;
 
 /// Time that a request waits for the revocation list to be loaded for the first time.
 const REVOCATION_LIST_TIMEOUT: Duration = Duration::from_secs(3);

@@ -10,15 +10,16 @@ use hyper::header::AUTHORIZATION;
 use hyper::{Method, Request, StatusCode};
 use tokio_util::bytes::Bytes;
 
+use muster_base::ids::UnitName;
+use muster_client::{Client, ClientError};
+use muster_config::{ClientSettings, Credentials};
+use muster_daemon::http::HttpPeer;
+use muster_model::builtin_roles::{MACHINE_USER_PREFIX, ROOT, STORE_USER_PREFIX, UnitPermissions};
+use muster_ops as ops;
+use muster_trust::Certificate;
+
 use super::certificate_check::CertificateChecker;
 use super::fleet::AgentApiError;
-use crate::client::{Client, ClientError};
-use crate::config::{ClientSettings, Credentials};
-use crate::daemon::http::HttpPeer;
-use crate::ids::UnitName;
-use crate::model::builtin_roles::{MACHINE_USER_PREFIX, ROOT, STORE_USER_PREFIX, UnitPermissions};
-use crate::ops;
-use crate::trust::Certificate;
 
 /// Maximum number of callers whose store clients are cached.
 const MAX_CACHED_CLIENTS: usize = 16;

@@ -4,11 +4,12 @@ use hyper::{Request, Response, StatusCode};
 use serde_json::json;
 use tokio_util::bytes::Bytes;
 
+use muster_config::Config;
+use muster_daemon::http;
+use muster_ops::reboot_policy::list_settings;
+
 use super::clients::StoreClients;
 use super::fleet::AgentApiError;
-use crate::config::Config;
-use crate::daemon::http;
-use crate::ops::reboot_policy::list_settings;
 
 /// Responds with the settings that the files hold now. Configured commands may be confidential, so the caller needs the
 /// same permission as for the agent's log.

@@ -14,13 +14,14 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::bytes::Bytes;
 use url::form_urlencoded;
 
+use muster_base::ids::UnitName;
+use muster_daemon::http::{self, HttpBody};
+use muster_systemd::journal::{JournalEntryStream, JournalError, JournalQuery, JournalReadMode};
+use muster_systemd::systemctl;
+
 use super::AgentApi;
 use super::clients::client_certificate;
 use super::fleet::AgentApiError;
-use crate::daemon::http::{self, HttpBody};
-use crate::ids::UnitName;
-use crate::systemd::journal::{JournalEntryStream, JournalError, JournalQuery, JournalReadMode};
-use crate::systemd::systemctl;
 
 /// Limit on concurrent journal streams, each of which needs a journalctl process.
 pub(super) const MAX_JOURNAL_READERS: usize = 64;

@@ -17,13 +17,13 @@ use hyper::{Method, Request, Response, StatusCode};
 use tokio::sync::Semaphore;
 use tokio_util::bytes::Bytes;
 
-use crate::agent::AgentMetrics;
-use crate::agent::presence::facts;
-use crate::client::{Client, ClientError};
-use crate::config::ClientSettings;
-use crate::daemon::http::{self, HttpBody, HttpServer};
-use crate::model::records::run::{MAX_RUN_INPUT_BYTES, RUN_INPUT_ROUTE};
+use muster_client::{Client, ClientError};
+use muster_config::ClientSettings;
+use muster_daemon::http::{self, HttpBody, HttpServer};
+use muster_model::records::run::{MAX_RUN_INPUT_BYTES, RUN_INPUT_ROUTE};
 
+use crate::AgentMetrics;
+use crate::presence::facts;
 use clients::StoreClients;
 use fleet::ListCache;
 use problem_metrics::ProblemMetrics;

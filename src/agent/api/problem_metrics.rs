@@ -1,4 +1,4 @@
-//! The cluster's [problems](crate::status::problems) as Prometheus metrics. They are read only when scraped.
+//! The cluster's [problems](muster_status::problems) as Prometheus metrics. They are read only when scraped.
 
 use std::time::Duration;
 
@@ -6,12 +6,12 @@ use prometheus::{IntGaugeVec, Opts, Registry, TextEncoder};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
-use crate::client::Client;
-use crate::clock::wall_time;
-use crate::model::records::reboot::RebootGroup;
-use crate::status::members::has_quorum;
-use crate::status::problems::{Problem, ProblemKind, ProblemSeverity, ProblemSubject};
-use crate::status::report::fetch::fetch_report;
+use muster_base::clock::wall_time;
+use muster_client::Client;
+use muster_model::records::reboot::RebootGroup;
+use muster_status::members::has_quorum;
+use muster_status::problems::{Problem, ProblemKind, ProblemSeverity, ProblemSubject};
+use muster_status::report::fetch::fetch_report;
 
 /// Time for which scrapes share one reading of the cluster.
 const MAX_CACHE_AGE: Duration = Duration::from_secs(5);

@@ -9,13 +9,14 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 
+use muster_base::util::error_chain::format_error_chain;
+use muster_base::util::log_throttle::LogThrottle;
+use muster_client::{Backoff, Client, ClientError};
+use muster_config::{ClientSettings, ListenUrlWithTls, ListenerKind};
+use muster_daemon::http::{HttpServer, HttpServerError};
+
 use super::AgentApi;
-use crate::agent::AgentMetrics;
-use crate::client::{Backoff, Client, ClientError};
-use crate::config::{ClientSettings, ListenUrlWithTls, ListenerKind};
-use crate::daemon::http::{HttpServer, HttpServerError};
-use crate::util::error_chain::format_error_chain;
-use crate::util::log_throttle::LogThrottle;
+use crate::AgentMetrics;
 
 const START_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
 

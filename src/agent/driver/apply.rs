@@ -2,6 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use muster_base::ids::UnitName;
+use muster_model::options::failure::OnHeartbeatLost;
+use muster_model::unitfile::trigger::is_trigger_unit;
+
 use super::DriverContext;
 use super::UnitDriver;
 use super::dependencies::{must_wait_for_dependency, must_wait_for_victim, units_with_resolved_dependency};
@@ -11,11 +15,8 @@ use super::jobs::{DriverTaskResult, handle_job_end};
 use super::recovery_program::run_recovery_program;
 use super::triggers::{retry_failed_trigger_units, services_awaiting_sockets, start_trigger_unit};
 use super::unit_table::UnitSlot;
-use crate::agent::steps::{ObservedUnit, RecoveryAction, UnitAssignment, UnitStep, plan_steps};
-use crate::agent::units::files::CompletedRequest;
-use crate::ids::UnitName;
-use crate::model::options::failure::OnHeartbeatLost;
-use crate::model::unitfile::trigger::is_trigger_unit;
+use crate::steps::{ObservedUnit, RecoveryAction, UnitAssignment, UnitStep, plan_steps};
+use crate::units::files::CompletedRequest;
 
 impl UnitDriver {
     pub(super) async fn apply_steps(&mut self, desired: &BTreeMap<UnitName, UnitAssignment>) {

@@ -2,15 +2,16 @@
 
 use std::collections::BTreeMap;
 
+use muster_base::ids::UnitName;
+use muster_model::options::UnitOptions;
+use muster_model::options::ties::Ties;
+use muster_model::unitfile;
+use muster_model::unitfile::specifiers::{HostSpecifiers, expand};
+
 use super::DriverContext;
 use super::unit_table::UnitTable;
-use crate::agent::handover::PendingMoves;
-use crate::agent::steps::UnitAssignment;
-use crate::ids::UnitName;
-use crate::model::options::UnitOptions;
-use crate::model::options::ties::Ties;
-use crate::model::unitfile;
-use crate::model::unitfile::specifiers::{HostSpecifiers, expand};
+use crate::handover::PendingMoves;
+use crate::steps::UnitAssignment;
 
 /// Returns the units that failed to start because of a missing dependency that has since been installed.
 pub(super) fn units_with_resolved_dependency(units: &UnitTable) -> Vec<UnitName> {

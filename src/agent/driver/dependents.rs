@@ -7,16 +7,17 @@ use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
 
+use muster_base::ids::UnitName;
+use muster_base::process;
+use muster_base::util::error_chain::format_error_chain;
+use muster_model::records::unit::UnitJobType;
+use muster_systemd::{BusError, JobResult, Systemd, UnitStatus};
+
 use super::DriverContext;
 use super::unit_table::UnitTable;
-use crate::agent::handover::PendingMoves;
-use crate::agent::steps::{UnitAssignment, UnitStep};
-use crate::agent::units::files::{AgentFiles, ResumeCondition, StoppedDependent, StoppedDependents};
-use crate::ids::UnitName;
-use crate::model::records::unit::UnitJobType;
-use crate::process;
-use crate::systemd::{BusError, JobResult, Systemd, UnitStatus};
-use crate::util::error_chain::format_error_chain;
+use crate::handover::PendingMoves;
+use crate::steps::{UnitAssignment, UnitStep};
+use crate::units::files::{AgentFiles, ResumeCondition, StoppedDependent, StoppedDependents};
 
 /// The units that systemd stopped together with a dependency. Every change is saved to disk.
 pub(super) struct DependentTracker {

@@ -8,22 +8,23 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use muster_base::ids::UnitName;
+use muster_model::unitfile::image::TaggedImage;
+use muster_model::unitfile::quadlet::{
+    ContainerService, UPDATE_FAILED_MESSAGE_SUFFIX, translate_dependencies,
+};
+use muster_systemd::quadlet_generator::GeneratorError;
+
 use super::DriverContext;
 use super::jobs::{DriverTaskResult, DriverTasks, FetchOutcome, TASK_PANIC_MESSAGE};
 use super::problems::ProblemKind;
 use super::unit_table::{ConvertedUnit, RunningJob, UnitPrefetchHandle, UnitTable};
-use crate::agent::steps::UnitAssignment;
-use crate::agent::units::containers;
-use crate::agent::units::credentials::{DeliveryError, SecretSource};
-use crate::agent::units::image_digest::{DigestError, DigestResolver};
-use crate::agent::units::saved_units::SavedUnit;
-use crate::agent::units::unit_text::fetch_unit_file;
-use crate::ids::UnitName;
-use crate::model::unitfile::image::TaggedImage;
-use crate::model::unitfile::quadlet::{
-    ContainerService, UPDATE_FAILED_MESSAGE_SUFFIX, translate_dependencies,
-};
-use crate::systemd::quadlet_generator::GeneratorError;
+use crate::steps::UnitAssignment;
+use crate::units::containers;
+use crate::units::credentials::{DeliveryError, SecretSource};
+use crate::units::image_digest::{DigestError, DigestResolver};
+use crate::units::saved_units::SavedUnit;
+use crate::units::unit_text::fetch_unit_file;
 
 /// Delay before a rejected unit, a denied secret or a failed image pull is retried. The delay is long because image
 /// registries limit the request rate. A new user request for the unit skips the delay.

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use tokio::sync::watch;
 
-use crate::ids::UnitName;
-use crate::model::RecordTime;
-use crate::model::options::failure::OnHeartbeatLost;
-use crate::model::records::health::FailingCheck;
+use muster_base::ids::UnitName;
+use muster_model::RecordTime;
+use muster_model::options::failure::OnHeartbeatLost;
+use muster_model::records::health::FailingCheck;
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct HealthReports {

@@ -2,17 +2,18 @@
 
 use std::fs::{canonicalize, read_to_string};
 
+use muster_base::ids::UnitName;
+use muster_base::util::error_chain::format_error_chain;
+use muster_model::unitfile;
+use muster_model::unitfile::reserved_units::reserved_name_reason;
+use muster_model::unitfile::specifiers::{HostSpecifiers, install_section_units};
+use muster_systemd::BusError;
+
 use super::DriverContext;
 use super::problems::ProblemKind;
 use super::unit_table::UnitTable;
-use crate::agent::presence::facts;
-use crate::agent::units::host_units;
-use crate::ids::UnitName;
-use crate::model::unitfile;
-use crate::model::unitfile::reserved_units::reserved_name_reason;
-use crate::model::unitfile::specifiers::{HostSpecifiers, install_section_units};
-use crate::systemd::BusError;
-use crate::util::error_chain::format_error_chain;
+use crate::presence::facts;
+use crate::units::host_units;
 
 /// Validates the `[Install]` section and returns whether `unit` must be enabled. The error explains why this machine
 /// cannot enable the unit.
@@ -75,7 +76,7 @@ pub(super) fn read_host_specifiers(text: &str) -> HostSpecifiers {
         return values;
     }
     values.extend(facts::machine_id().ok().map(|id| ('m', id.to_string())));
-    let boot_id = read_to_string(crate::systemd::BOOT_ID_PATH).ok();
+    let boot_id = read_to_string(muster_systemd::BOOT_ID_PATH).ok();
     values.extend(boot_id.map(|id| ('b', id.trim().replace('-', ""))));
     if let Ok(uname) = nix::sys::utsname::uname() {
         let hostname = uname.nodename().to_string_lossy();

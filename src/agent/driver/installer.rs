@@ -5,15 +5,16 @@ use std::path::PathBuf;
 
 use futures_util::future::join_all;
 
+use muster_base::ids::UnitName;
+use muster_base::util::error_chain::format_error_chain;
+
 use super::DriverContext;
 use super::install_section::{should_enable_unit, would_change_enabled_unit};
 use super::jobs::daemon_reload_error;
 use super::problems::ProblemKind;
 use super::unit_table::UnitTable;
-use crate::agent::units::containers::podman_name;
-use crate::agent::units::files::ManagedUnit;
-use crate::ids::UnitName;
-use crate::util::error_chain::format_error_chain;
+use crate::units::containers::podman_name;
+use crate::units::files::ManagedUnit;
 
 /// A unit whose file has been written but is not yet linked into systemd's search path.
 struct UnitPendingLink<'a> {

@@ -1,11 +1,12 @@
 //! Resolves the starts whose reply was lost, because the agent died or lost its connection to systemd.
 
+use muster_base::ids::UnitName;
+use muster_base::util::error_chain::format_error_chain;
+use muster_model::ActiveState;
+
 use super::DriverContext;
 use super::unit_table::UnitTable;
-use crate::agent::units::files::ManagedUnit;
-use crate::ids::UnitName;
-use crate::model::ActiveState;
-use crate::util::error_chain::format_error_chain;
+use crate::units::files::ManagedUnit;
 
 /// Marks each pending start as completed if the journal shows that the unit has started. The others are repeated.
 ///

@@ -12,24 +12,25 @@ use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, timeout};
 
+use muster_base::clock;
+use muster_base::ids::UnitName;
+use muster_base::process;
+use muster_base::util::error_chain::format_error_chain;
+use muster_model::records::job;
+use muster_model::records::unit::UnitJobType;
+use muster_model::unitfile;
+use muster_model::unitfile::trigger::{is_trigger_unit, missing_target_message};
+use muster_systemd::quadlet_generator::GeneratorError;
+use muster_systemd::{BusError, JobQueuedCallback, JobResult, Systemd};
+
 use super::problems::ProblemKind;
 use super::unit_table::{RunningJob, UnitTable};
 use super::{DriverContext, RETRY_DELAY};
-use crate::agent::fencing::start_permission::{StartPermissionError, confirm_assignment};
-use crate::agent::steps::UnitRequest;
-use crate::agent::units::credentials::DeliveryError;
-use crate::agent::units::files::{AgentFiles, CompletedRequest, PendingStart};
-use crate::agent::units::saved_units::SavedUnits;
-use crate::clock;
-use crate::ids::UnitName;
-use crate::model::records::job;
-use crate::model::records::unit::UnitJobType;
-use crate::model::unitfile;
-use crate::model::unitfile::trigger::{is_trigger_unit, missing_target_message};
-use crate::process;
-use crate::systemd::quadlet_generator::GeneratorError;
-use crate::systemd::{BusError, JobQueuedCallback, JobResult, Systemd};
-use crate::util::error_chain::format_error_chain;
+use crate::fencing::start_permission::{StartPermissionError, confirm_assignment};
+use crate::steps::UnitRequest;
+use crate::units::credentials::DeliveryError;
+use crate::units::files::{AgentFiles, CompletedRequest, PendingStart};
+use crate::units::saved_units::SavedUnits;
 
 pub(super) enum DriverTaskResult {
     Fetched {

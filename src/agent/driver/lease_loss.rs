@@ -3,17 +3,18 @@
 //! The system journal tells why a unit has ended, even if the guard runs again or systemd has unloaded the unit. On a
 //! machine that keeps no journal, the agent can only compare the timestamps of the unit and the failed guard.
 
+use muster_base::ids::UnitName;
+use muster_base::util::error_chain::format_error_chain;
+use muster_model::ActiveState;
+use muster_systemd::UnitStatus;
+use muster_systemd::journal::{LoggedEvent, LoggedEventKind};
+
 use super::DriverContext;
 use super::dependents::{DependentTracker, read_dependents};
 use super::jobs::run_output_reader;
 use super::unit_table::{ExaminedEnds, UnitSlot, UnitTable};
-use crate::agent::steps::UnitRequest;
-use crate::agent::units::files::{CompletedRequest, ResumeCondition};
-use crate::ids::UnitName;
-use crate::model::ActiveState;
-use crate::systemd::UnitStatus;
-use crate::systemd::journal::{LoggedEvent, LoggedEventKind};
-use crate::util::error_chain::format_error_chain;
+use crate::steps::UnitRequest;
+use crate::units::files::{CompletedRequest, ResumeCondition};
 
 /// Tolerance, in microseconds, for deciding whether a unit stopped because this machine lost its lease. A unit that
 /// stopped more than this long before the lease was lost must have stopped for another reason.

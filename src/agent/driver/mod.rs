@@ -32,25 +32,27 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::agent::assignments;
-use crate::agent::events::UnitEventLog;
-use crate::agent::fencing::start_permission::clean_up_placeholder_states;
-use crate::agent::handover::PendingMoves;
-use crate::agent::metrics::AgentMetrics;
-use crate::agent::presence::UnitStates;
-use crate::agent::steps::UnitAssignment;
-use crate::agent::units::drift::detect_drift;
-use crate::agent::units::files::{AgentFileError, AgentFiles};
-use crate::agent::units::saved_units::SavedUnits;
-use crate::client::{Client, Mirror};
-use crate::cluster::id_claim::MachineIdClaim;
-use crate::ids::{MachineId, UnitName};
-use crate::model::options::{UnitOptions, partition};
-use crate::model::tree::DirectoryTree;
-use crate::process;
-use crate::systemd::{BusError, Systemd, UnitChange, UnitStatus};
-use crate::util::error_chain::format_error_chain;
-use crate::util::log_throttle::LogThrottle;
+use muster_base::ids::{MachineId, UnitName};
+use muster_base::process;
+use muster_base::util::error_chain::format_error_chain;
+use muster_base::util::log_throttle::LogThrottle;
+use muster_client::{Client, Mirror};
+use muster_cluster::id_claim::MachineIdClaim;
+use muster_model::options::{UnitOptions, partition};
+use muster_model::tree::DirectoryTree;
+use muster_systemd::{BusError, Systemd, UnitChange, UnitStatus};
+
+use super::units::followed_keys::FollowedKeys;
+use crate::assignments;
+use crate::events::UnitEventLog;
+use crate::fencing::start_permission::clean_up_placeholder_states;
+use crate::handover::PendingMoves;
+use crate::metrics::AgentMetrics;
+use crate::presence::UnitStates;
+use crate::steps::UnitAssignment;
+use crate::units::drift::detect_drift;
+use crate::units::files::{AgentFileError, AgentFiles};
+use crate::units::saved_units::SavedUnits;
 use dependents::DependentTracker;
 use fetch::cancel_obsolete_fetches;
 use health_reports::wait_for_health_reports;
@@ -58,8 +60,6 @@ use interrupted_starts::resolve_interrupted_starts;
 use jobs::DriverTasks;
 use lease_loss::{clear_guard_failure, restart_after_guard_failure};
 use unit_table::{UnitSlot, UnitTable};
-
-use super::units::followed_keys::FollowedKeys;
 
 pub use health_reports::{HealthReports, LostHeartbeat};
 

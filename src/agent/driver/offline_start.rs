@@ -5,15 +5,16 @@ use std::pin::pin;
 
 use tokio::time::Instant;
 
+use muster_base::ids::UnitName;
+use muster_model::options::conditions::ConditionOptions;
+use muster_model::records::unit::{AssignmentRecord, DesiredUnitState};
+use muster_model::unitfile;
+
 use super::UnitDriver;
 use super::interrupted_starts::resolve_interrupted_starts;
-use crate::agent::assignments::valid_records;
-use crate::agent::steps::{UnitAssignment, UnitRequest};
-use crate::agent::units::saved_units::{SavedUnit, SavedUnits};
-use crate::ids::UnitName;
-use crate::model::options::conditions::ConditionOptions;
-use crate::model::records::unit::{AssignmentRecord, DesiredUnitState};
-use crate::model::unitfile;
+use crate::assignments::valid_records;
+use crate::steps::{UnitAssignment, UnitRequest};
+use crate::units::saved_units::{SavedUnit, SavedUnits};
 
 impl UnitDriver {
     /// Keeps the unit states current until `until` resolves, without starting or stopping anything. Otherwise the

@@ -5,16 +5,17 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
+use muster_client::{Client, Mirror};
+use muster_cluster::id_claim::MachineIdClaim;
+use muster_config::{ClientFragment, ClientSettings};
+use muster_systemd::Systemd;
+use muster_systemd::fake::FakeSystemd;
+
 use super::*;
-use crate::agent::AgentMetrics;
-use crate::agent::driver::DriverContext;
-use crate::agent::units::files::AgentFiles;
-use crate::agent::units::followed_keys::FollowedKeys;
-use crate::client::{Client, Mirror};
-use crate::cluster::id_claim::MachineIdClaim;
-use crate::config::{ClientFragment, ClientSettings};
-use crate::systemd::Systemd;
-use crate::systemd::fake::FakeSystemd;
+use crate::AgentMetrics;
+use crate::driver::DriverContext;
+use crate::units::files::AgentFiles;
+use crate::units::followed_keys::FollowedKeys;
 
 const SERVICE: &str = "[Service]\nExecStart=/bin/true\n";
 
@@ -39,7 +40,7 @@ async fn start_offline(directory: &Path, systemd: &FakeSystemd, units: &[(&str, 
         machine_id,
         saved_units: watch::Sender::default(),
         states,
-        events: crate::agent::events::UnitEventLog::open(directory),
+        events: crate::events::UnitEventLog::open(directory),
         id_claim: MachineIdClaim::new(registrations),
         health_reports,
         metrics: AgentMetrics::new().unwrap(),

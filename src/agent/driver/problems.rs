@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::agent::steps::{UnitAssignment, UnitRequest};
-use crate::ids::UnitName;
-use crate::systemd::BusError;
+use muster_base::ids::UnitName;
+use muster_systemd::BusError;
+
+use crate::steps::{UnitAssignment, UnitRequest};
 
 /// Time for which the agent retries a unit after a local error, such as a full disk. After this time the machine refuses
 /// the unit, so that the scheduler tries another machine.

@@ -2,16 +2,17 @@
 
 use tokio::time::Instant;
 
+use muster_base::ids::UnitName;
+use muster_model::ActiveState;
+use muster_model::records::unit::{UNMET_CONDITION_PREFIX, UnitState};
+use muster_systemd::UnitStatus;
+
 use super::UnitDriver;
 use super::unit_table::UnitSlot;
-use crate::agent::events::ReportStage;
-use crate::agent::presence::UnitStates;
-use crate::agent::report;
-use crate::agent::units::files::CompletedRequest;
-use crate::ids::UnitName;
-use crate::model::ActiveState;
-use crate::model::records::unit::{UNMET_CONDITION_PREFIX, UnitState};
-use crate::systemd::UnitStatus;
+use crate::events::ReportStage;
+use crate::presence::UnitStates;
+use crate::report;
+use crate::units::files::CompletedRequest;
 
 impl UnitDriver {
     fn with_health(&self, unit: &UnitName, state: UnitState) -> UnitState {

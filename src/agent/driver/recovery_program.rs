@@ -2,15 +2,16 @@
 
 use std::time::Duration;
 
+use muster_base::ids::UnitName;
+use muster_base::util::error_chain::format_error_chain;
+use muster_model::options::failure::OnHeartbeatLost;
+use muster_systemd::transient::{TransientCommand, TransientUnitOutcome as Ended};
+
 use super::DriverContext;
 use super::jobs::{DriverTaskResult, DriverTasks, TASK_PANIC_MESSAGE};
 use super::unit_table::UnitTable;
-use crate::agent::steps::UnitRequest;
-use crate::agent::units::files::CompletedRequest;
-use crate::ids::UnitName;
-use crate::model::options::failure::OnHeartbeatLost;
-use crate::systemd::transient::{TransientCommand, TransientUnitOutcome as Ended};
-use crate::util::error_chain::format_error_chain;
+use crate::steps::UnitRequest;
+use crate::units::files::CompletedRequest;
 
 const RECOVERY_PROGRAM_TIMEOUT: Duration = Duration::from_secs(300);
 

@@ -5,14 +5,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use muster_base::ids::UnitName;
+use muster_base::util::error_chain::format_error_chain;
+use muster_model::unitfile::trigger;
+
 use super::DriverContext;
 use super::install_section::read_host_specifiers;
 use super::jobs::DriverTasks;
 use super::unit_table::UnitTable;
-use crate::agent::steps::{UnitAssignment, UnitRequest};
-use crate::ids::UnitName;
-use crate::model::unitfile::trigger;
-use crate::util::error_chain::format_error_chain;
+use crate::steps::{UnitAssignment, UnitRequest};
 
 fn unit_activated_by(context: &DriverContext, unit: &UnitName) -> Option<UnitName> {
     let text = std::fs::read_to_string(context.files.unit_path(unit)).ok()?;

@@ -7,19 +7,20 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use muster_base::clock::wall_time;
+use muster_base::ids::UnitName;
+use muster_base::util::error_chain::format_error_chain;
+use muster_model::ActiveState;
+use muster_model::records::unit::UnitJobType;
+use muster_systemd::journal::LoggedEvent;
+use muster_systemd::{Systemd, UnitStatus};
+
 use super::RETRY_DELAY;
 use super::problems::{ProblemKind, UnitProblems};
-use crate::agent::steps::{ObservedUnit, UnitAssignment, UnitRequest};
-use crate::agent::units::crash_loop::CrashLoopDetector;
-use crate::agent::units::files::{AgentFileError, AgentFiles, CompletedRequest, ManagedUnit};
-use crate::agent::units::name_check::UnitNameChecker;
-use crate::clock::wall_time;
-use crate::ids::UnitName;
-use crate::model::ActiveState;
-use crate::model::records::unit::UnitJobType;
-use crate::systemd::journal::LoggedEvent;
-use crate::systemd::{Systemd, UnitStatus};
-use crate::util::error_chain::format_error_chain;
+use crate::steps::{ObservedUnit, UnitAssignment, UnitRequest};
+use crate::units::crash_loop::CrashLoopDetector;
+use crate::units::files::{AgentFileError, AgentFiles, CompletedRequest, ManagedUnit};
+use crate::units::name_check::UnitNameChecker;
 
 /// The driver's state of one unit. A new field must also count in [`Self::is_empty`], unless only managed units need it.
 #[derive(Default)]

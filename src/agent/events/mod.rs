@@ -14,12 +14,13 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::clock::wall_time;
-use crate::ids::UnitName;
-use crate::model::records::unit_event::{UnitEvent, UnitEventKind};
-use crate::systemd::UnitStatus;
-use crate::util::atomic_file::{self, DEFAULT_MODE};
-use crate::util::log_throttle::LogThrottle;
+use muster_base::clock::wall_time;
+use muster_base::ids::UnitName;
+use muster_base::util::atomic_file::{self, DEFAULT_MODE};
+use muster_base::util::log_throttle::LogThrottle;
+use muster_model::records::unit_event::{UnitEvent, UnitEventKind};
+use muster_systemd::UnitStatus;
+
 use tracker::InvocationTracker;
 
 /// Number of events of one unit that can wait for the store. Beyond it, the oldest are dropped.
@@ -193,8 +194,9 @@ fn log_file_error(unit: &UnitName, result: io::Result<()>) {
 
 #[cfg(test)]
 mod tests {
+    use muster_systemd::Invocation;
+
     use super::*;
-    use crate::systemd::Invocation;
 
     fn running(number: u64) -> UnitStatus {
         UnitStatus {

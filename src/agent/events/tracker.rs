@@ -4,8 +4,8 @@
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::model::records::unit_event::{UnitEvent, UnitEventKind, describe_failure};
-use crate::systemd::{Invocation, UnitStatus};
+use muster_model::records::unit_event::{UnitEvent, UnitEventKind, describe_failure};
+use muster_systemd::{Invocation, UnitStatus};
 
 const SIGTERM: i32 = 15;
 

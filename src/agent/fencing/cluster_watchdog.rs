@@ -11,11 +11,11 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::client::{Client, GetOptions};
-use crate::ids::UnitName;
-use crate::model::SCHEDULER_LEASE_KEY;
-use crate::systemd::{Systemd, UnitStatus, notify};
-use crate::util::error_chain::format_error_chain;
+use muster_base::ids::UnitName;
+use muster_base::util::error_chain::format_error_chain;
+use muster_client::{Client, GetOptions};
+use muster_model::SCHEDULER_LEASE_KEY;
+use muster_systemd::{Systemd, UnitStatus, notify};
 
 /// The service that runs the cluster watchdog.
 pub const WATCHDOG_SERVICE: &str = "muster-watchdog.service";

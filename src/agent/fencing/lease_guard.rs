@@ -9,12 +9,12 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::client::{Backoff, Client, ClientError, PutOptions};
-use crate::clock::wall_time;
-use crate::ids::MachineId;
-use crate::model;
-use crate::model::options::partition::{LEASE_REFRESH_INTERVAL, LEASE_TTL, WATCHDOG_TIMEOUT};
-use crate::systemd::notify;
+use muster_base::clock::wall_time;
+use muster_base::ids::MachineId;
+use muster_client::{Backoff, Client, ClientError, PutOptions};
+use muster_model as model;
+use muster_model::options::partition::{LEASE_REFRESH_INTERVAL, LEASE_TTL, WATCHDOG_TIMEOUT};
+use muster_systemd::notify;
 
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for creating the lease key, which takes five requests with the v3 API. It leaves time for the first refresh.
@@ -114,8 +114,9 @@ async fn refresh_key(
 
 #[cfg(test)]
 mod tests {
+    use muster_config::{ClientFragment, ClientSettings};
+
     use super::*;
-    use crate::config::{ClientFragment, ClientSettings};
 
     #[tokio::test]
     async fn a_starting_guard_leaves_a_member_that_does_not_respond() {

@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::client::{Backoff, Client, ClientError, DeleteOptions, GetOptions, Mirror, PutOptions};
-use crate::cluster::id_claim::MachineIdClaim;
-use crate::ids::{MachineId, UnitName};
-use crate::model;
-use crate::model::options::partition::WATCHDOG_TIMEOUT;
-use crate::model::records::unit::{AssignmentRecord, DesiredUnitState, PlacementRecord};
+use muster_base::ids::{MachineId, UnitName};
+use muster_client::{Backoff, Client, ClientError, DeleteOptions, GetOptions, Mirror, PutOptions};
+use muster_cluster::id_claim::MachineIdClaim;
+use muster_model as model;
+use muster_model::options::partition::WATCHDOG_TIMEOUT;
+use muster_model::records::unit::{AssignmentRecord, DesiredUnitState, PlacementRecord};
 
-use crate::agent::report;
-use crate::agent::units::files::AgentFiles;
+use crate::report;
+use crate::units::files::AgentFiles;
 
 const PLACEHOLDER_CLEANUP_INTERVAL: Duration = Duration::from_secs(3);
 
@@ -149,7 +149,7 @@ async fn request_start_permission(
 /// [`request_start_permission`] writes a placeholder state before a unit starts. If the unit is removed at the same time, the
 /// placeholder can be left behind. The scheduler would then assume that the unit still runs here, and would not start it
 /// elsewhere.
-pub(in crate::agent) async fn clean_up_placeholder_states(
+pub(crate) async fn clean_up_placeholder_states(
     client: Client,
     me: MachineId,
     assignments: Mirror,

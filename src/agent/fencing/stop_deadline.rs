@@ -7,11 +7,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::ids::UnitName;
-use crate::model::options::partition;
-use crate::systemd::systemctl::{self, UnitInvocation};
+use muster_base::ids::UnitName;
+use muster_model::options::partition;
+use muster_systemd::systemctl::{self, UnitInvocation};
 
-use crate::agent::units::files::{AgentFileError, AgentFiles};
+use crate::units::files::{AgentFileError, AgentFiles};
 
 /// Timeout of a systemctl query. It allows for a daemon-reload, during which systemd does not respond.
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(5);

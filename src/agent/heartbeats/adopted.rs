@@ -6,30 +6,31 @@ use std::time::Duration;
 
 use tokio::sync::broadcast::{self, error::RecvError};
 
-use super::key_sync::DesiredHeartbeat;
-use crate::agent::driver::DriverContext;
-use crate::agent::report;
-use crate::client::{Client, ClientError, DeleteOptions, Mirror, PutOptions, WriteOp};
-use crate::clock::wall_time;
-use crate::cluster::id_claim::MachineIdClaim;
-use crate::heartbeat::probe::{HealthChecker, HealthMonitor, HealthThresholds};
-use crate::heartbeat::rounds::wait_for_any_health_change;
-use crate::heartbeat::statistics::HeartbeatStatistics;
-use crate::heartbeat::supervise::{UnitHealth, unit_health};
-use crate::ids::{MachineId, UnitName};
-use crate::model::RecordTime;
-use crate::model::records::adoption::{
+use muster_base::clock::wall_time;
+use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::log_throttle::LogThrottle;
+use muster_client::{Client, ClientError, DeleteOptions, Mirror, PutOptions, WriteOp};
+use muster_cluster::id_claim::MachineIdClaim;
+use muster_heartbeat::probe::{HealthChecker, HealthMonitor, HealthThresholds};
+use muster_heartbeat::rounds::wait_for_any_health_change;
+use muster_heartbeat::statistics::HeartbeatStatistics;
+use muster_heartbeat::supervise::{UnitHealth, unit_health};
+use muster_model::RecordTime;
+use muster_model::records::adoption::{
     self, AdoptedUnitReport, AdoptionRecord, MAX_ADOPTED_UNITS_PER_MACHINE,
 };
-use crate::model::records::heartbeat::{
+use muster_model::records::heartbeat::{
     HeartbeatRecord, HeartbeatSource, ServiceInfo, machine_heartbeat_key,
 };
-use crate::model::records::unit::UnitState;
-use crate::model::tree::{DirectoryTree, VersionedValue};
-use crate::systemd::{Systemd, UnitChange};
-use crate::util::log_throttle::LogThrottle;
+use muster_model::records::unit::UnitState;
+use muster_model::tree::{DirectoryTree, VersionedValue};
+use muster_systemd::{Systemd, UnitChange};
 
-pub(in crate::agent) struct AdoptedUnitObserver {
+use super::key_sync::DesiredHeartbeat;
+use crate::driver::DriverContext;
+use crate::report;
+
+pub(crate) struct AdoptedUnitObserver {
     client: Client,
     systemd: Systemd,
     me: MachineId,

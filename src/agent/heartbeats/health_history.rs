@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::records::health::{DEFAULT_START_PERIOD, FailingCheck};
+use muster_model::records::health::{DEFAULT_START_PERIOD, FailingCheck};
 
 /// Identifies one invocation of a unit: `(Some(main PID), 0)`, or `(None, placement generation)` if the unit has no
 /// main process.

@@ -7,10 +7,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::client::{DeleteOptions, PutOptions, WriteOp};
-use crate::heartbeat::supervise::UnitHealth;
-use crate::model::records::heartbeat::parse_heartbeat_key;
-use crate::model::tree::DirectoryTree;
+use muster_client::{DeleteOptions, PutOptions, WriteOp};
+use muster_heartbeat::supervise::UnitHealth;
+use muster_model::records::heartbeat::parse_heartbeat_key;
+use muster_model::tree::DirectoryTree;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DesiredHeartbeat {

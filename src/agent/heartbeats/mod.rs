@@ -14,35 +14,36 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-use crate::client::{Backoff, Client, Mirror};
-use crate::clock::wall_time;
-use crate::cluster::id_claim::MachineIdClaim;
-use crate::config::AgentSettings;
-use crate::heartbeat::probe::{HealthChecker, HealthMonitor, HealthThresholds};
-use crate::heartbeat::rounds::{HeartbeatLoop, run_heartbeat_loop, wait_for_any_health_change};
-use crate::heartbeat::supervise::{self, FINAL_HEARTBEAT_TIMEOUT, UnitHealth, unit_health};
-use crate::ids::{MachineId, UnitName};
-use crate::model::ActiveState;
-use crate::model::RecordTime;
-use crate::model::options::UnitOptions;
-use crate::model::options::heartbeat::{self, HeartbeatOptions};
-use crate::model::records::heartbeat::{
+use muster_base::clock::wall_time;
+use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::error_chain::format_error_chain;
+use muster_base::util::log_throttle::LogThrottle;
+use muster_client::{Backoff, Client, Mirror};
+use muster_cluster::id_claim::MachineIdClaim;
+use muster_config::AgentSettings;
+use muster_heartbeat::probe::{HealthChecker, HealthMonitor, HealthThresholds};
+use muster_heartbeat::rounds::{HeartbeatLoop, run_heartbeat_loop, wait_for_any_health_change};
+use muster_heartbeat::supervise::{self, FINAL_HEARTBEAT_TIMEOUT, UnitHealth, unit_health};
+use muster_model::ActiveState;
+use muster_model::RecordTime;
+use muster_model::options::UnitOptions;
+use muster_model::options::heartbeat::{self, HeartbeatOptions};
+use muster_model::records::heartbeat::{
     HeartbeatName, HeartbeatRecord, HeartbeatSource, ServiceInfo, heartbeat_key, machine_heartbeat_key,
 };
-use crate::model::records::unit::UnitState;
-use crate::schedule::first_seen::FirstSeenTracker;
-use crate::systemd::Systemd;
-use crate::util::error_chain::format_error_chain;
-use crate::util::log_throttle::LogThrottle;
+use muster_model::records::unit::UnitState;
+use muster_schedule::first_seen::FirstSeenTracker;
+use muster_systemd::Systemd;
 
 use super::driver::{DriverContext, HealthReports, LostHeartbeat};
 use super::presence::UnitStates;
 use super::report;
 use super::units::files::AgentFiles;
-pub(super) use adopted::AdoptedUnitObserver;
 use health_history::InvocationKey;
 use key_sync::{DesiredHeartbeat, HeartbeatKeyCache};
 use unit_heartbeat::{UnitHeartbeat, current_invocation};
+
+pub(super) use adopted::AdoptedUnitObserver;
 
 /// Maximum time between two updates of the unit heartbeats. This limits the delay if a change notification is missed.
 const MAX_UPDATE_INTERVAL: Duration = Duration::from_secs(30);
@@ -177,7 +178,7 @@ impl UnitHeartbeatSender {
         access: impl FnOnce(&AgentFiles, &UnitName) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         let (files, unit) = (self.files.clone(), unit.clone());
-        crate::process::run_blocking(move || access(&files, &unit)).await
+        muster_base::process::run_blocking(move || access(&files, &unit)).await
     }
 
     /// Reads the heartbeat options from new or changed unit files. Returns false if a file could not be read.
@@ -266,7 +267,7 @@ impl UnitHeartbeatSender {
         }
         match self.systemd.status(&self.host_units).await {
             Ok(statuses) => {
-                let state = |status: crate::systemd::UnitStatus| {
+                let state = |status: muster_systemd::UnitStatus| {
                     (status.name.clone(), report::unit_state(&status, None, None, ""))
                 };
                 *states = statuses.into_iter().map(state).collect();

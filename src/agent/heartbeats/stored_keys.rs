@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::client::WriteOp;
-use crate::model;
-use crate::model::records::heartbeat::parse_heartbeat_key;
+use muster_client::WriteOp;
+use muster_model as model;
+use muster_model::records::heartbeat::parse_heartbeat_key;
 
 use super::UnitHeartbeatSender;
 use super::key_sync::{DesiredHeartbeat, HeartbeatKeyCache};

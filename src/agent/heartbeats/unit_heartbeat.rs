@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use muster_heartbeat::probe::HealthMonitor;
+use muster_heartbeat::statistics::HeartbeatStatistics;
+use muster_model::ActiveState;
+use muster_model::options::failure::OnHeartbeatLost;
+use muster_model::options::heartbeat::HeartbeatOptions;
+use muster_model::records::unit::UnitState;
+
 use super::health_history::{HealthHistory, InvocationKey};
-use crate::heartbeat::probe::HealthMonitor;
-use crate::heartbeat::statistics::HeartbeatStatistics;
-use crate::model::ActiveState;
-use crate::model::options::failure::OnHeartbeatLost;
-use crate::model::options::heartbeat::HeartbeatOptions;
-use crate::model::records::unit::UnitState;
 
 pub(super) struct UnitHeartbeat {
     pub options: HeartbeatOptions,

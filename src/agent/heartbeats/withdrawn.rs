@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::ids::UnitName;
-use crate::model;
-use crate::model::records::unit::AssignmentRecord;
-use crate::model::tree::{DirectoryTree, VersionedValue};
+use muster_base::ids::UnitName;
+use muster_model as model;
+use muster_model::records::unit::AssignmentRecord;
+use muster_model::tree::{DirectoryTree, VersionedValue};
 
 /// Returns the units that an update has taken out of service discovery, each with the hash of its outgoing unit file.
 /// The agent sends no heartbeat for such a unit while it still runs that file.

@@ -9,12 +9,13 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use url::Url;
 
-use crate::agent::presence::facts;
-use crate::client::Client;
-use crate::config::{AddressSelector, AgentSettings, is_routable};
-use crate::model::records::machine::MachineInfo;
-use crate::process::source_address_for;
-use crate::util::log_throttle::LogThrottle;
+use muster_base::process::source_address_for;
+use muster_base::util::log_throttle::LogThrottle;
+use muster_client::Client;
+use muster_config::{AddressSelector, AgentSettings, is_routable};
+use muster_model::records::machine::MachineInfo;
+
+use crate::presence::facts;
 
 /// Timeout for listing the store's members, and for resolving their host names.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);

@@ -7,17 +7,18 @@ use std::time::{Duration, Instant};
 
 use tokio_util::sync::CancellationToken;
 
-use super::facts;
-use crate::client::{Backoff, Client, ClientError, KeyWatch};
-use crate::clock::wall_time;
-use crate::enrollment::{
+use muster_base::clock::wall_time;
+use muster_base::util::error_chain::format_error_chain;
+use muster_base::util::log_throttle::LogThrottle;
+use muster_client::{Backoff, Client, ClientError, KeyWatch};
+use muster_enrollment::{
     EnrollmentDir, EnrollmentError, EnrollmentFile, LocalCertificate, sync_certificates,
 };
-use crate::model::records::certificate::CA_RECORD_KEY;
-use crate::systemd::Bus;
-use crate::systemd::transient::{self, TransientCommand, TransientUnitOutcome};
-use crate::util::error_chain::format_error_chain;
-use crate::util::log_throttle::LogThrottle;
+use muster_model::records::certificate::CA_RECORD_KEY;
+use muster_systemd::Bus;
+use muster_systemd::transient::{self, TransientCommand, TransientUnitOutcome};
+
+use super::facts;
 
 /// Interval at which the agent checks whether this machine's certificates need renewal, for example because its IP
 /// addresses have changed.

@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use nix::sys::socket::SockaddrStorage;
 
-use crate::config::{AgentSettings, is_routable};
-use crate::ids::MachineId;
-use crate::model::options::resources::ResourceAmounts;
-use crate::model::records::machine::{self, MachineInfo, MachineResources};
-use crate::process;
-use crate::systemd::{self, BOOT_ID_PATH};
+use muster_base::ids::MachineId;
+use muster_base::process;
+use muster_config::{AgentSettings, is_routable};
+use muster_model::options::resources::ResourceAmounts;
+use muster_model::records::machine::{self, MachineInfo, MachineResources};
+use muster_systemd::{self as systemd, BOOT_ID_PATH};
 
 const MACHINE_ID_PATH: &str = "/etc/machine-id";
 const MEMINFO_PATH: &str = "/proc/meminfo";
@@ -43,7 +43,7 @@ pub enum FactsError {
         cause: std::io::Error,
     },
     #[error("{MACHINE_ID_PATH}: {0}")]
-    MachineId(#[from] crate::ids::NameError),
+    MachineId(#[from] muster_base::ids::NameError),
 }
 
 /// Builds the machine's registration record. `since` is an RFC 3339 timestamp.
@@ -202,7 +202,7 @@ pub fn routable_addresses() -> Vec<String> {
 }
 
 /// Returns the routable addresses with the names of their interfaces, in the kernel's order.
-pub(in crate::agent) fn interface_addresses() -> Vec<(String, IpAddr)> {
+pub(crate) fn interface_addresses() -> Vec<(String, IpAddr)> {
     if let Some(process) = process::simulated() {
         return vec![("eth0".into(), process.address())];
     }

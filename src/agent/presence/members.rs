@@ -6,9 +6,9 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use url::Url;
 
-use crate::client::{Client, MemberInfo};
-use crate::enrollment::{EnrollmentDir, EnrollmentError, EnrollmentFile, update_endpoints};
-use crate::util::error_chain::format_error_chain;
+use muster_base::util::error_chain::format_error_chain;
+use muster_client::{Client, MemberInfo};
+use muster_enrollment::{EnrollmentDir, EnrollmentError, EnrollmentFile, update_endpoints};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
 

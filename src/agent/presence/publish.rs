@@ -3,17 +3,17 @@
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::agent::events::{ReleasedEvents, UnitEventLog};
-use crate::agent::report;
-use crate::client::{Client, DeleteOptions, GetOptions, Mirror, PutOptions, WriteOp};
-use crate::clock::wall_time;
-use crate::ids::MachineId;
-use crate::model::records::machine::MachineInfo;
-use crate::model::records::unit_event::next_state_record;
-use crate::model::tree::{DirectoryTree, VersionedValue};
-use crate::model::{self, MachineKey};
+use muster_base::clock::wall_time;
+use muster_base::ids::MachineId;
+use muster_client::{Client, DeleteOptions, GetOptions, Mirror, PutOptions, WriteOp};
+use muster_model::records::machine::MachineInfo;
+use muster_model::records::unit_event::next_state_record;
+use muster_model::tree::{DirectoryTree, VersionedValue};
+use muster_model::{self as model, MachineKey};
 
 use super::UnitStates;
+use crate::events::{ReleasedEvents, UnitEventLog};
+use crate::report;
 
 #[derive(Debug)]
 pub(super) enum PublishError {

@@ -5,8 +5,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-use crate::client::{Backoff, PutOptions};
-use crate::util::log_throttle::LogThrottle;
+use muster_base::util::log_throttle::LogThrottle;
+use muster_client::{Backoff, PutOptions};
 
 use super::tracked_client::ReachabilityTrackingClient;
 

@@ -4,12 +4,12 @@ use std::sync::{Arc, Mutex};
 
 use tokio::time::Instant;
 
-use crate::client::{Client, ClientError, KeyResponse};
-use crate::schedule::StoreReachability;
+use muster_client::{Client, ClientError, KeyResponse};
+use muster_schedule::StoreReachability;
 
 /// A store client that records whether its requests reach the store. Clones share that record.
 #[derive(Clone)]
-pub(in crate::agent) struct ReachabilityTrackingClient {
+pub(crate) struct ReachabilityTrackingClient {
     pub client: Client,
     pub reachability: Arc<Mutex<StoreReachability>>,
     /// The instant from which the times in `reachability` are measured.

@@ -4,21 +4,21 @@ use std::net::Ipv4Addr;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::ids::UnitName;
-use crate::model::unitfile;
-use crate::model::unitfile::quadlet::{self, ContainerService, PULL_TIMEOUT, QuadletFiles};
-use crate::systemd::quadlet_generator::{self, GeneratorError};
-use crate::systemd::{JobResult, Systemd};
-use crate::util::error_chain::format_error_chain;
+use muster_base::ids::UnitName;
+use muster_base::util::error_chain::format_error_chain;
+use muster_model::unitfile;
+use muster_model::unitfile::quadlet::{self, ContainerService, PULL_TIMEOUT, QuadletFiles};
+use muster_systemd::quadlet_generator::{self, GeneratorError};
+use muster_systemd::{JobResult, Systemd};
 
 use super::files::AgentFiles;
-use crate::agent::presence::facts;
+use crate::presence::facts;
 
 /// Maximum length of podman's error message in a unit's state.
 const MAX_PULL_ERROR_CHARS: usize = 400;
 
 /// Returns the service for a Quadlet text, or `None` if the text is an ordinary unit file.
-pub(in crate::agent) async fn convert_quadlet(
+pub(crate) async fn convert_quadlet(
     unit: &UnitName,
     text: &str,
     container_dns: Option<Ipv4Addr>,
@@ -35,7 +35,7 @@ pub(in crate::agent) async fn convert_quadlet(
 }
 
 /// Returns podman's name for the container or pod of a unit text, or `None` for an ordinary unit file.
-pub(in crate::agent) fn podman_name(unit: &UnitName, text: &str) -> Option<String> {
+pub(crate) fn podman_name(unit: &UnitName, text: &str) -> Option<String> {
     Some(QuadletFiles::parse(text).ok()??.podman_name(unit))
 }
 
@@ -44,7 +44,7 @@ pub(in crate::agent) fn podman_name(unit: &UnitName, text: &str) -> Option<Strin
 /// returns `Ok`.
 ///
 /// Returns podman's output or, if the pull fails, the error message to publish in the unit's state.
-pub(in crate::agent) async fn pull_images(
+pub(crate) async fn pull_images(
     systemd: &Systemd,
     files: &AgentFiles,
     unit: &UnitName,

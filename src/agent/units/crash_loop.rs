@@ -5,9 +5,9 @@ use std::time::Duration;
 use jiff::Timestamp;
 use tokio::time::Instant;
 
-use crate::model::RecordTime;
-use crate::model::records::health::{CrashLoop, MIN_CRASH_LOOP_RESTARTS};
-use crate::systemd::UnitStatus;
+use muster_model::RecordTime;
+use muster_model::records::health::{CrashLoop, MIN_CRASH_LOOP_RESTARTS};
+use muster_systemd::UnitStatus;
 
 /// Longest time between two restarts of one series.
 const MAX_RESTART_GAP: Duration = Duration::from_secs(5 * 60);

@@ -12,16 +12,16 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::client::{Client, ClientError};
-use crate::ids::UnitName;
-use crate::model::options::conditions::ConditionOptions;
-use crate::model::options::credentials::{CredentialOptions, MOUNTED_DIRECTORIES, SecretValues};
-use crate::model::options::partition;
-use crate::model::unitfile::{self, UnitFileError};
-use crate::systemd::Systemd;
-use crate::systemd::transient::{TransientCommand, TransientUnitOutcome};
-use crate::util::error_chain::format_error_chain;
-use crate::util::log_throttle::LogThrottle;
+use muster_base::ids::UnitName;
+use muster_base::util::error_chain::format_error_chain;
+use muster_base::util::log_throttle::LogThrottle;
+use muster_client::{Client, ClientError};
+use muster_model::options::conditions::ConditionOptions;
+use muster_model::options::credentials::{CredentialOptions, MOUNTED_DIRECTORIES, SecretValues};
+use muster_model::options::partition;
+use muster_model::unitfile::{self, UnitFileError};
+use muster_systemd::Systemd;
+use muster_systemd::transient::{TransientCommand, TransientUnitOutcome};
 
 /// The first systemd that has all of `LoadCredential=`, systemd-creds and `%d`.
 const MIN_SYSTEMD_VERSION: u32 = 251;
@@ -271,8 +271,9 @@ fn remove_directory(path: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use muster_systemd::fake::FakeSystemd;
+
     use super::*;
-    use crate::systemd::fake::FakeSystemd;
 
     const WITH_FILE: &str = "[X-Muster]\nFile=a\n[X-Muster-File a]\nLine=\"one\"\n";
 

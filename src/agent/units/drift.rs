@@ -2,15 +2,15 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::ids::UnitName;
-use crate::systemd::UnitStatus;
+use muster_base::ids::UnitName;
+use muster_systemd::UnitStatus;
 
 use super::files::{AgentFiles, DROP_IN_FILE_NAME};
 
 /// Describes how `unit` was modified locally on this machine. Reports a mask, drop-ins, a unit file that no longer
 /// matches `hash`, and other files of the same name in `directories`. Ignores drop-ins for a whole unit type, such as
 /// `service.d`.
-pub(in crate::agent) fn detect_drift(
+pub(crate) fn detect_drift(
     files: &AgentFiles,
     directories: &[PathBuf],
     unit: &UnitName,
@@ -42,8 +42,9 @@ pub(in crate::agent) fn detect_drift(
 
 #[cfg(test)]
 mod tests {
+    use muster_model::unitfile;
+
     use super::*;
-    use crate::model::unitfile;
 
     #[test]
     fn local_changes_are_reported_as_drift() {

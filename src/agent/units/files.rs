@@ -13,18 +13,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use serde::{Deserialize, Serialize};
 use url::Url;
 
-use crate::ids::{MachineId, UnitName};
-use crate::model::options::conditions::ConditionOptions;
-use crate::model::options::partition;
-use crate::model::unitfile;
-use crate::model::unitfile::{start_check, trigger};
-use crate::util::atomic_file::{self, DEFAULT_MODE};
+use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::atomic_file::{self, DEFAULT_MODE};
+use muster_model::options::conditions::ConditionOptions;
+use muster_model::options::partition;
+use muster_model::unitfile;
+use muster_model::unitfile::{start_check, trigger};
 
 use super::credentials::CredentialDirectory;
-use crate::agent::steps::UnitRequest;
+use crate::steps::UnitRequest;
 
 /// File name of the drop-in that the agent adds to every unit.
-pub(in crate::agent) const DROP_IN_FILE_NAME: &str = "50-muster.conf";
+pub(crate) const DROP_IN_FILE_NAME: &str = "50-muster.conf";
 /// Prefix of the first line of the agent's drop-in. The generation number of the unit's placement follows it.
 const GENERATION_LINE_PREFIX: &str = "# placement generation ";
 /// Prefix of the second line of the agent's drop-in. The hash of the unit file follows it.

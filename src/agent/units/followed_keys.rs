@@ -7,19 +7,20 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::error_chain::format_error_chain;
+use muster_client::{Client, Mirror};
+use muster_model::options::conditions::{ConditionOptions, CopySpecifiers, unusable_value_reason};
+use muster_model::options::credentials::environment_file_line;
+use muster_model::records::conditions::key_digest;
+use muster_model::records::machine::MachineInfo;
+use muster_model::records::unit::{AssignmentRecord, DesiredUnitState, UnitJobType};
+use muster_model::tree::DirectoryTree;
+use muster_model::{self as model, Key};
+
 use super::files::AgentFiles;
 use super::unit_text::fetch_unit_file;
-use crate::agent::steps::UnitRequest;
-use crate::client::{Client, Mirror};
-use crate::ids::{MachineId, UnitName};
-use crate::model::options::conditions::{ConditionOptions, CopySpecifiers, unusable_value_reason};
-use crate::model::options::credentials::environment_file_line;
-use crate::model::records::conditions::key_digest;
-use crate::model::records::machine::MachineInfo;
-use crate::model::records::unit::{AssignmentRecord, DesiredUnitState, UnitJobType};
-use crate::model::tree::DirectoryTree;
-use crate::model::{self, Key};
-use crate::util::error_chain::format_error_chain;
+use crate::steps::UnitRequest;
 
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
@@ -132,7 +133,7 @@ impl FollowedKeys {
 
 /// Returns the file hash and the digest of the variables of each assigned unit that has variables.
 fn hashes_and_digests(assignments: &DirectoryTree) -> BTreeMap<UnitName, (String, u64)> {
-    let units = crate::agent::assignments::valid_records(assignments);
+    let units = crate::assignments::valid_records(assignments);
     let versions = units.filter_map(|(unit, AssignmentRecord { hash, desired, conditions, .. })| {
         let digest = conditions?.digests.environment;
         (digest != 0 && desired > DesiredUnitState::Inactive).then_some((unit, (hash, digest)))

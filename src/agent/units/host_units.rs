@@ -1,9 +1,9 @@
 //! Detects name conflicts between cluster units and host units. The cluster unit is refused, so that no host unit is
 //! shadowed, changed or stopped.
 
-use crate::ids::UnitName;
-use crate::model::unitfile::reserved_units::reserved_name_reason;
-use crate::systemd::UnitLookupResult;
+use muster_base::ids::UnitName;
+use muster_model::unitfile::reserved_units::reserved_name_reason;
+use muster_systemd::UnitLookupResult;
 
 /// Returns an error message if a local, non-cluster unit already has the name `unit`.
 ///

@@ -2,16 +2,17 @@
 
 use tokio_util::sync::CancellationToken;
 
+use muster_base::ids::UnitName;
+use muster_client::{Client, RecordError};
+use muster_model as model;
+use muster_model::images::{self, ImageDigest, ImageDigests};
+use muster_model::unitfile::command_line::expand_specifiers;
+use muster_model::unitfile::image::TaggedImage;
+use muster_model::unitfile::quadlet::ContainerService;
+use muster_systemd::Systemd;
+
 use super::containers::pull_images;
 use super::files::AgentFiles;
-use crate::client::{Client, RecordError};
-use crate::ids::UnitName;
-use crate::model;
-use crate::model::images::{self, ImageDigest, ImageDigests};
-use crate::model::unitfile::command_line::expand_specifiers;
-use crate::model::unitfile::image::TaggedImage;
-use crate::model::unitfile::quadlet::ContainerService;
-use crate::systemd::Systemd;
 
 const DIGEST_LINE_PREFIX: &str = "muster-digest ";
 
@@ -34,7 +35,7 @@ timeout 60 "$@" "$0" || exit 0;
 if [ "$(inspect "{{.Id}}")" = "$local_id" ]; then report "$@"; else PODMAN tag "$local_id" "$0"; fi;
 exit 0"#;
 
-pub(in crate::agent) enum DigestError {
+pub(crate) enum DigestError {
     Store(String),
     Pull(String),
 }
@@ -45,7 +46,7 @@ impl From<RecordError> for DigestError {
     }
 }
 
-pub(in crate::agent) struct DigestResolver<'a> {
+pub(crate) struct DigestResolver<'a> {
     pub client: &'a Client,
     pub systemd: &'a Systemd,
     pub files: &'a AgentFiles,

@@ -2,19 +2,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::ids::UnitName;
-use crate::model::records::unit::UnitState;
-use crate::systemd::Systemd;
-use crate::util::error_chain::format_error_chain;
+use muster_base::ids::UnitName;
+use muster_base::util::error_chain::format_error_chain;
+use muster_model::records::unit::UnitState;
+use muster_systemd::Systemd;
 
 use super::files::AgentFiles;
 use super::host_units::describe_name_conflict;
-use crate::agent::report;
-use crate::agent::steps::{UnitAssignment, UnitRequest};
+use crate::report;
+use crate::steps::{UnitAssignment, UnitRequest};
 
 /// Detects name conflicts between newly assigned cluster units and this machine's local units, and caches the results.
 #[derive(Default)]
-pub(in crate::agent) struct UnitNameChecker {
+pub(crate) struct UnitNameChecker {
     /// Cluster units whose names were checked and do not conflict with any local unit.
     conflict_free: BTreeSet<UnitName>,
     /// Cluster units that were refused because a local unit has the same name, each with the refused request and the

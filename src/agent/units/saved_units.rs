@@ -8,12 +8,13 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+use muster_base::ids::UnitName;
+use muster_base::process;
+use muster_base::util::atomic_file::{self, DEFAULT_MODE};
+use muster_model::images::ImageDigest;
+use muster_model::records::unit::AssignmentRecord;
+
 use super::credentials::SealedSecrets;
-use crate::ids::UnitName;
-use crate::model::images::ImageDigest;
-use crate::model::records::unit::AssignmentRecord;
-use crate::process;
-use crate::util::atomic_file::{self, DEFAULT_MODE};
 
 /// File with the UUID of the hardware or VM. Unlike the machine id, this UUID is not copied with a disk.
 const PRODUCT_UUID_PATH: &str = "/sys/class/dmi/id/product_uuid";

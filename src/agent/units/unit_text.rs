@@ -1,20 +1,16 @@
 //! Fetches the text of a unit file from the store.
 
-use crate::client::Client;
-use crate::ids::UnitName;
-use crate::model::options::MAX_REPLICAS;
-use crate::model::records::unit::UnitRecord;
-use crate::model::{self, replicas, unitfile};
+use muster_base::ids::UnitName;
+use muster_client::Client;
+use muster_model::options::MAX_REPLICAS;
+use muster_model::records::unit::UnitRecord;
+use muster_model::{self as model, replicas, unitfile};
 
 /// Fetches the unit file with the given `hash` from the store, and checks that the unit's record names the same hash.
 ///
 /// The check is needed because `hash` comes from a scheduler assignment, which any machine could forge. Only users can
 /// write unit records.
-pub(in crate::agent) async fn fetch_unit_file(
-    client: &Client,
-    unit: &UnitName,
-    hash: &str,
-) -> Result<String, String> {
+pub(crate) async fn fetch_unit_file(client: &Client, unit: &UnitName, hash: &str) -> Result<String, String> {
     let key = model::unit_file_key(hash);
     let (text, record) = tokio::join!(read_value(client, &key), read_unit_record(client, unit));
     let (text, record) = (text?.ok_or_else(|| missing(&key))?, record?);

@@ -3,16 +3,17 @@
 use clap::Subcommand;
 use serde_json::json;
 
-use crate::cli::arguments::parse_unit_patterns;
-use crate::cli::terminal::table;
-use crate::cli::{Context, Failure, Format, block_on};
-use crate::client::Client;
-use crate::clock::wall_time;
-use crate::cluster::MachineLookup;
-use crate::model::records::budget::{BudgetSlot, DisruptionCause, MaxUnavailable};
-use crate::ops;
-use crate::ops::machine::parse_metadata_pair;
-use crate::schedule::budget as budget_store;
+use muster_base::clock::wall_time;
+use muster_client::Client;
+use muster_cluster::MachineLookup;
+use muster_model::records::budget::{BudgetSlot, DisruptionCause, MaxUnavailable};
+use muster_ops as ops;
+use muster_ops::machine::parse_metadata_pair;
+use muster_schedule::budget as budget_store;
+
+use crate::arguments::parse_unit_patterns;
+use crate::terminal::table;
+use crate::{Context, Failure, Format, block_on};
 
 /// Limit how many units or machines may be unavailable at once.
 ///
@@ -59,7 +60,7 @@ struct SetBudgetArgs {
     max_unavailable: MaxUnavailable,
 }
 
-pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> {
+pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let client = Client::new(&context.client_settings()?)?;
     block_on(async {
         match args.command {

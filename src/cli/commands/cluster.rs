@@ -3,23 +3,24 @@
 use std::io::Read;
 use std::time::Duration;
 
+use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::text::abridged_list;
+use muster_client::Client;
+use muster_config::AgentFragment;
+use muster_enrollment::EnrollmentDir;
+use muster_ops::machine::set_machine_leaving;
+use muster_ops::placement::units_at_home;
+use muster_schedule::budget::read_cluster;
+use muster_setup::host::{LocalMachine, require_local_address};
+use muster_setup::leave::{self, Departure, LeaveOptions};
+use muster_setup::{MachineSetup, init, join, machine_id, require_root};
+use muster_trust::token::{ParsedJoinToken, TokenError};
+
 use super::install::offer_install_if_missing;
-use crate::cli::commands::unit::drain;
-use crate::cli::terminal::say::print_progress;
-use crate::cli::terminal::signals::{SIGINT_STATUS, ShutdownSignals};
-use crate::cli::{Context, Failure, Format, block_on};
-use crate::client::Client;
-use crate::config::AgentFragment;
-use crate::enrollment::EnrollmentDir;
-use crate::ids::{MachineId, UnitName};
-use crate::ops::machine::set_machine_leaving;
-use crate::ops::placement::units_at_home;
-use crate::schedule::budget::read_cluster;
-use crate::setup::host::{LocalMachine, require_local_address};
-use crate::setup::leave::{self, Departure, LeaveOptions};
-use crate::setup::{MachineSetup, init, join, machine_id, require_root};
-use crate::trust::token::{ParsedJoinToken, TokenError};
-use crate::util::text::abridged_list;
+use crate::commands::unit::drain;
+use crate::terminal::say::print_progress;
+use crate::terminal::signals::{SIGINT_STATUS, ShutdownSignals};
+use crate::{Context, Failure, Format, block_on};
 
 /// Argument that makes the command read the token from standard input.
 const TOKEN_FROM_STDIN_ARG: &str = "-";
@@ -227,9 +228,10 @@ async fn clear_leaving_flag(store: &Client, id: &MachineId) {
 
 #[cfg(test)]
 mod tests {
+    use muster_trust::fingerprint::Fingerprint;
+    use muster_trust::token::{JoinSecret, TokenAddress};
+
     use super::*;
-    use crate::trust::fingerprint::Fingerprint;
-    use crate::trust::token::{JoinSecret, TokenAddress};
 
     #[test]
     fn token_is_extracted_from_a_pasted_command() {

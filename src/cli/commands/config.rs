@@ -3,14 +3,15 @@
 use clap::Subcommand;
 use serde_json::json;
 
-use crate::cli::terminal::{table, this_machine};
-use crate::cli::{Context, Failure, Format, block_on};
-use crate::client::{AgentClient, Client};
-use crate::cluster::MachineLookup;
-use crate::config::{SettingsListing, format_setting_value};
-use crate::model;
-use crate::model::records::machine::MachineInfo;
-use crate::ops::reboot_policy::list_settings;
+use muster_client::{AgentClient, Client};
+use muster_cluster::MachineLookup;
+use muster_config::{SettingsListing, format_setting_value};
+use muster_model as model;
+use muster_model::records::machine::MachineInfo;
+use muster_ops::reboot_policy::list_settings;
+
+use crate::terminal::{table, this_machine};
+use crate::{Context, Failure, Format, block_on};
 
 /// Show a machine's settings.
 #[derive(clap::Args, Debug)]

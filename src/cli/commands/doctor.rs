@@ -1,10 +1,11 @@
 //! `muster doctor`.
 
-use crate::cli::terminal::screen::{Colour, ColourMode};
-use crate::cli::{Context, Failure, Format, block_on};
-use crate::config::{ClientSettings, ConfigSection};
-use crate::doctor::{self, Finding, FindingStatus, SettingsSource};
-use crate::util::text::strip_controls;
+use muster_base::util::text::strip_controls;
+use muster_config::{ClientSettings, ConfigSection};
+use muster_doctor::{self as doctor, Finding, FindingStatus, SettingsSource};
+
+use crate::terminal::screen::{Colour, ColourMode};
+use crate::{Context, Failure, Format, block_on};
 
 /// Check this machine and its cluster, and print each problem with its fix.
 #[derive(clap::Args, Debug)]

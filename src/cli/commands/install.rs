@@ -3,8 +3,9 @@
 use std::io::IsTerminal;
 use std::path::Path;
 
-use crate::cli::Failure;
-use crate::setup::install::{self, BINARY_PATH};
+use muster_setup::install::{self, BINARY_PATH};
+
+use crate::Failure;
 
 /// Install this binary and its systemd units without a package
 ///

@@ -5,12 +5,13 @@ use std::process::{Command, Stdio};
 
 use url::Url;
 
-use crate::cli::arguments::unit_name;
-use crate::cli::failure::propagate_exit_status;
-use crate::cli::{Context, Failure, block_on};
-use crate::client::Client;
-use crate::ids::MachineId;
-use crate::status::ClusterView;
+use muster_base::ids::MachineId;
+use muster_client::Client;
+use muster_status::ClusterView;
+
+use crate::arguments::unit_name;
+use crate::failure::propagate_exit_status;
+use crate::{Context, Failure, block_on};
 
 /// Log in with ssh(1) to a machine, or to the machine that runs a unit
 ///
@@ -34,7 +35,7 @@ pub struct Args {
     command: Vec<String>,
 }
 
-pub(in crate::cli) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
+pub(crate) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let client = Client::new(&context.client_settings()?)?;
     let view = block_on(async { Ok(ClusterView::load(&client).await?) })?;
     let machine = resolve_target(&view, &args.target)?;
@@ -74,7 +75,7 @@ fn ssh_address(view: &ClusterView, machine: &MachineId) -> Option<String> {
 
 /// Returns whether `word` is a plain IP address or host name, and so is safe to pass to ssh. Addresses reported by
 /// machines are untrusted, and ssh interprets special characters in a destination.
-pub(in crate::cli) fn is_safe_ssh_host(word: &str) -> bool {
+pub(crate) fn is_safe_ssh_host(word: &str) -> bool {
     let is_name = |word: &str| {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
         !word.is_empty() && !word.starts_with('-') && word.chars().all(is_allowed)

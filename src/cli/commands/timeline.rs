@@ -6,18 +6,19 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 
-use crate::cli::arguments::unit_name;
-use crate::cli::terminal::screen::{Colour, ColourMode};
-use crate::cli::terminal::table::local_time;
-use crate::cli::{Context, Failure, Format, block_on};
-use crate::client::Client;
-use crate::clock::wall_time;
-use crate::cluster::MachineLookup;
-use crate::status::logs::parse_time;
-use crate::timeline::{
-    self, Explanation, ExplanationReader, ExplanationSubject, MAX_EVENTS, Severity, TimelineError,
-    TimelineEvent, TimelineFeed, TimelineQuery,
+use muster_base::clock::wall_time;
+use muster_client::Client;
+use muster_cluster::MachineLookup;
+use muster_status::logs::parse_time;
+use muster_timeline::{
+    self as timeline, Explanation, ExplanationReader, ExplanationSubject, MAX_EVENTS, Severity,
+    TimelineError, TimelineEvent, TimelineFeed, TimelineQuery,
 };
+
+use crate::arguments::unit_name;
+use crate::terminal::screen::{Colour, ColourMode};
+use crate::terminal::table::local_time;
+use crate::{Context, Failure, Format, block_on};
 
 /// Number of events shown if neither `--since` nor `--lines` is given.
 const DEFAULT_EVENT_LIMIT: usize = 200;

@@ -5,14 +5,15 @@ use std::time::Duration;
 use clap::Subcommand;
 use serde_json::json;
 
-use crate::cli::terminal::table;
-use crate::cli::{Context, Failure, Format, block_on};
-use crate::client::Client;
-use crate::clock::wall_time;
-use crate::enrollment::EnrollmentDir;
-use crate::model::RecordTime;
-use crate::model::records::token::{JoinRole, JoinToken, MAX_TOKEN_USES};
-use crate::setup::tokens::{TokenSpec, create_token, load_tokens, revoke_token};
+use muster_base::clock::wall_time;
+use muster_client::Client;
+use muster_enrollment::EnrollmentDir;
+use muster_model::RecordTime;
+use muster_model::records::token::{JoinRole, JoinToken, MAX_TOKEN_USES};
+use muster_setup::tokens::{TokenSpec, create_token, load_tokens, revoke_token};
+
+use crate::terminal::table;
+use crate::{Context, Failure, Format, block_on};
 
 /// Number of digits of a token's hash that are displayed as its ID.
 const ID_PREFIX_LEN: usize = 8;
@@ -88,7 +89,7 @@ fn parse_lifetime(text: &str) -> Result<TokenLifetime, String> {
     Ok(TokenLifetime(Some(time)))
 }
 
-pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> {
+pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let client = Client::new(&context.client_settings()?)?;
     match args.command {
         TokenSubcommand::Create(create) => {

@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 
-use crate::cli::{Context, Failure, block_on};
-use crate::client::Client;
-use crate::model::options::conditions::Condition;
-use crate::schedule::ConditionWatch;
-use crate::systemd::notify;
+use muster_client::Client;
+use muster_model::options::conditions::Condition;
+use muster_schedule::ConditionWatch;
+use muster_systemd::notify;
+
+use crate::{Context, Failure, block_on};
 
 /// `EX_TEMPFAIL` of sysexits.h, as in `muster lock`.
 const TIMEOUT_EXIT_STATUS: u8 = 75;
@@ -39,7 +40,7 @@ pub struct Args {
 }
 
 fn parse_duration(text: &str) -> Result<Duration, String> {
-    let span = crate::model::unitfile::parse_time_span(text).filter(|span| span.as_secs() <= u32::MAX.into());
+    let span = muster_model::unitfile::parse_time_span(text).filter(|span| span.as_secs() <= u32::MAX.into());
     span.ok_or_else(|| "expected a time span such as 30s or 2m".into())
 }
 

@@ -5,7 +5,7 @@
 
 /// Syntax errors, with Go's messages.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(in crate::cli) enum GoFlagError {
+pub(crate) enum GoFlagError {
     #[error("bad flag syntax: {0}")]
     Malformed(String),
     #[error("flag provided but not defined: -{0}")]
@@ -23,7 +23,7 @@ impl GoFlagError {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(in crate::cli) struct GoFlag<'a, D> {
+pub(crate) struct GoFlag<'a, D> {
     pub definition: D,
     /// The flag's name as typed, without dashes.
     pub name: &'a str,
@@ -35,7 +35,7 @@ pub(in crate::cli) struct GoFlag<'a, D> {
 /// `--` is also removed.
 ///
 /// `find` looks up a flag's definition by name. `is_boolean` returns whether the defined flag is boolean.
-pub(in crate::cli) fn take_flag<'a, D>(
+pub(crate) fn take_flag<'a, D>(
     arguments: &mut &'a [String],
     find: impl Fn(&'a str) -> Option<D>,
     is_boolean: impl Fn(&D) -> bool,

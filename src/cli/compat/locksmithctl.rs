@@ -3,19 +3,20 @@
 
 use std::process::ExitCode;
 
+use muster_base::clock::wall_time;
+use muster_base::ids::MachineId;
+use muster_client::Client;
+use muster_config::{ClientFragment, ClientSettings, ClientTlsFragment, Config};
+use muster_model::RecordTime;
+use muster_model::records::reboot::{RebootGroup, RebootPhase, RebootRecord};
+use muster_reboot::RebootError;
+use muster_reboot::lock::RebootLock;
+use muster_reboot::policy::semaphore::SemaphoreChange;
+use muster_reboot::records::RebootRecords;
+use muster_systemd::{self as systemd, Bus, login1, systemd1};
+
 use super::go_flags::take_flag;
-use crate::cli::{Failure, block_on, exit_code};
-use crate::client::Client;
-use crate::clock::wall_time;
-use crate::config::{ClientFragment, ClientSettings, ClientTlsFragment, Config};
-use crate::ids::MachineId;
-use crate::model::RecordTime;
-use crate::model::records::reboot::{RebootGroup, RebootPhase, RebootRecord};
-use crate::reboot::RebootError;
-use crate::reboot::lock::RebootLock;
-use crate::reboot::policy::semaphore::SemaphoreChange;
-use crate::reboot::records::RebootRecords;
-use crate::systemd::{self, Bus, login1, systemd1};
+use crate::{Failure, block_on, exit_code};
 
 /// Exit status of an unknown command or flag.
 const USAGE_EXIT_STATUS: u8 = 2;
@@ -61,7 +62,7 @@ const FLAGS_WITH_VALUE: [&str; 7] =
     ["endpoint", "etcd-cafile", "etcd-certfile", "etcd-keyfile", "etcd-password", "etcd-username", "group"];
 
 /// Entry point of the `locksmithctl` emulation. Returns the same exit statuses as locksmithctl.
-pub(in crate::cli) fn main() -> ExitCode {
+pub(crate) fn main() -> ExitCode {
     let argv: Vec<String> =
         std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
     match run(&argv) {

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use super::{etcd, etcdctl, fleetctl, kv_v3, locksmithctl};
 
 /// Runs the emulation of the program that `argv[0]` names. Returns `None` if Muster emulates no such program.
-pub(in crate::cli) fn run() -> Option<ExitCode> {
+pub(crate) fn run() -> Option<ExitCode> {
     let program = std::env::args_os().next()?;
     match Path::new(&program).file_name()?.to_str()? {
         "etcd" | "etcd2" => Some(etcd::main()),

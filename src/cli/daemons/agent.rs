@@ -4,19 +4,20 @@ use std::io;
 
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::agent::api::AgentApiServer;
-use crate::agent::fencing::cluster_watchdog;
-use crate::agent::presence::{certificates, facts, members};
-use crate::agent::{self, AgentError, AgentMetrics, finished_updates};
-use crate::cli::terminal::signals::ShutdownSignals;
-use crate::cli::{Context, EX_USAGE, Failure, block_on};
-use crate::client::Client;
-use crate::clock::wall_time;
-use crate::config::{AgentFragment, AgentSettings, ClientSettings};
-use crate::daemon::{instance, logging};
-use crate::setup::machine_id;
-use crate::systemd::{Bus, sockets, systemd1, watchdog};
-use crate::util::error_chain::format_error_chain;
+use muster_agent::api::AgentApiServer;
+use muster_agent::fencing::cluster_watchdog;
+use muster_agent::presence::{certificates, facts, members};
+use muster_agent::{self as agent, AgentError, AgentMetrics, finished_updates};
+use muster_base::clock::wall_time;
+use muster_base::util::error_chain::format_error_chain;
+use muster_client::Client;
+use muster_config::{AgentFragment, AgentSettings, ClientSettings};
+use muster_daemon::{instance, logging};
+use muster_setup::machine_id;
+use muster_systemd::{Bus, sockets, systemd1, watchdog};
+
+use crate::terminal::signals::ShutdownSignals;
+use crate::{Context, EX_USAGE, Failure, block_on};
 
 /// Run this machine's agent: presence, units, scheduling.
 ///
@@ -27,7 +28,7 @@ use crate::util::error_chain::format_error_chain;
 #[derive(clap::Args, Debug)]
 pub struct Args {}
 
-pub(in crate::cli) fn run(_args: Args, context: &Context) -> Result<(), Failure> {
+pub(crate) fn run(_args: Args, context: &Context) -> Result<(), Failure> {
     let settings: AgentSettings = context.section::<AgentFragment>()?.try_into()?;
     let mut client_settings = context.machine_client_settings()?;
     // Requests must time out early enough to refresh the presence key before it expires.

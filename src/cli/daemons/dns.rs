@@ -2,16 +2,17 @@
 
 use std::net::{SocketAddr, SocketAddrV4};
 
-use crate::cli::failure::listen_failure;
-use crate::cli::terminal::signals::ShutdownSignals;
-use crate::cli::{Context, Failure, block_on};
-use crate::client::Client;
-use crate::config::{AgentFragment, CONTAINER_DNS_ADDRESS, DnsFragment, DnsSettings};
-use crate::daemon::http::HttpServer;
-use crate::daemon::logging;
-use crate::heartbeat::dns::{self, DnsServerSettings};
-use crate::heartbeat::metrics;
-use crate::systemd::{notify, watchdog};
+use muster_client::Client;
+use muster_config::{AgentFragment, CONTAINER_DNS_ADDRESS, DnsFragment, DnsSettings};
+use muster_daemon::http::HttpServer;
+use muster_daemon::logging;
+use muster_heartbeat::dns::{self, DnsServerSettings};
+use muster_heartbeat::metrics;
+use muster_systemd::{notify, watchdog};
+
+use crate::failure::listen_failure;
+use crate::terminal::signals::ShutdownSignals;
+use crate::{Context, Failure, block_on};
 
 /// Serve DNS records for machines and for services with heartbeats.
 ///
@@ -32,7 +33,7 @@ pub struct Args {
     metrics: Option<String>,
 }
 
-pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> {
+pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let mut fragment: DnsFragment = context.section()?;
     fragment.listen = args.listen.or(fragment.listen);
     fragment.domain = args.domain.or(fragment.domain);

@@ -1,16 +1,17 @@
 //! `muster guard`.
 
-use crate::agent::fencing::start_permission::{StartPermissionError, wait_for_start_permission};
-use crate::agent::fencing::{lease_guard, stop_deadline};
-use crate::agent::presence::facts;
-use crate::agent::units::files::AgentFiles;
-use crate::cli::terminal::signals::ShutdownSignals;
-use crate::cli::{Context, Failure, block_on};
-use crate::client::Client;
-use crate::config::{AgentFragment, AgentSettings};
-use crate::daemon::{instance, logging};
-use crate::ids::UnitName;
-use crate::util::error_chain::format_error_chain;
+use muster_agent::fencing::start_permission::{StartPermissionError, wait_for_start_permission};
+use muster_agent::fencing::{lease_guard, stop_deadline};
+use muster_agent::presence::facts;
+use muster_agent::units::files::AgentFiles;
+use muster_base::ids::UnitName;
+use muster_base::util::error_chain::format_error_chain;
+use muster_client::Client;
+use muster_config::{AgentFragment, AgentSettings};
+use muster_daemon::{instance, logging};
+
+use crate::terminal::signals::ShutdownSignals;
+use crate::{Context, Failure, block_on};
 
 /// Run the lease guard for units that must not run twice.
 ///
@@ -33,7 +34,7 @@ pub struct Args {
 /// the unit.
 const PLACEMENT_GENERATION_ENV_VAR: &str = "MUSTER_GENERATION";
 
-pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> {
+pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     if args.end {
         return kill_units_past_stop_deadline(context);
     }

@@ -4,19 +4,20 @@ use std::sync::Arc;
 
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::cli::terminal::this_machine;
-use crate::cli::{Context, Failure, block_on};
-use crate::client::Client;
-use crate::config::{ConfigError, ListenerKind, RebootdFragment, RebootdSettings};
-use crate::daemon::http::{HttpServer, HttpServerError};
-use crate::daemon::{instance, logging};
-use crate::ids::MachineId;
-use crate::model::records::reboot::RebootGroup;
-use crate::reboot::host::SystemdRebootHost;
-use crate::reboot::host::patching::SystemdPatchHost;
-use crate::reboot::{RebootCoordinator, RebootError, fleetlock};
-use crate::setup::machine_id;
-use crate::systemd::{Bus, notify, watchdog};
+use muster_base::ids::MachineId;
+use muster_client::Client;
+use muster_config::{ConfigError, ListenerKind, RebootdFragment, RebootdSettings};
+use muster_daemon::http::{HttpServer, HttpServerError};
+use muster_daemon::{instance, logging};
+use muster_model::records::reboot::RebootGroup;
+use muster_reboot::host::SystemdRebootHost;
+use muster_reboot::host::patching::SystemdPatchHost;
+use muster_reboot::{RebootCoordinator, RebootError, fleetlock};
+use muster_setup::machine_id;
+use muster_systemd::{Bus, notify, watchdog};
+
+use crate::terminal::this_machine;
+use crate::{Context, Failure, block_on};
 
 /// Run this machine's reboot coordinator.
 #[derive(clap::Args, Debug)]
@@ -35,7 +36,7 @@ pub struct Args {
     machine: Option<MachineId>,
 }
 
-pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> {
+pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let mut fragment: RebootdFragment = context.section()?;
     fragment.group = args.group.or(fragment.group);
     let settings = RebootdSettings::try_from(fragment.clone())?;
@@ -77,7 +78,7 @@ pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> 
         let serving =
             server.map(|server| tokio::spawn(fleetlock::serve(server, driver.fleetlock_grants(), secret)));
         let _serving = serving.map(AbortOnDropHandle::new);
-        let mut signals = crate::cli::terminal::signals::ShutdownSignals::listen()?;
+        let mut signals = crate::terminal::signals::ShutdownSignals::listen()?;
         tokio::spawn(watchdog::keep_alive(Vec::new()));
         notify::ready();
         tokio::select! {

@@ -8,16 +8,17 @@ use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use crate::cli::failure::listen_failure;
-use crate::cli::terminal::this_machine;
-use crate::cli::{Context, Failure};
-use crate::config::{ClientFragment, ClientSettings, ClientTls, StoreFragment, StoreSettings, StoreTlsFlags};
-use crate::daemon::logging;
-use crate::dashboard::{Dashboard, DashboardOptions};
-use crate::setup::store_node::{refuse_non_member_machine, refuse_root_on_service_data_dir};
-use crate::store::http::dashboard::DashboardHandler;
-use crate::store::{self, ClientLimits, NodeRuntimes, StoreNodeError};
-use crate::systemd::{notify, watchdog};
+use muster_config::{ClientFragment, ClientSettings, ClientTls, StoreFragment, StoreSettings, StoreTlsFlags};
+use muster_daemon::logging;
+use muster_dashboard::{Dashboard, DashboardOptions};
+use muster_setup::store_node::{refuse_non_member_machine, refuse_root_on_service_data_dir};
+use muster_store::http::dashboard::DashboardHandler;
+use muster_store::{self as store, ClientLimits, NodeRuntimes, StoreNodeError};
+use muster_systemd::{notify, watchdog};
+
+use crate::failure::listen_failure;
+use crate::terminal::this_machine;
+use crate::{Context, Failure};
 
 /// Exit status of a node that was removed from its cluster and should not be restarted.
 const MEMBER_REMOVED_EXIT_STATUS: u8 = 3;
@@ -51,7 +52,7 @@ fn tls_settings_for_join(member: ClientTls, client: ClientTls) -> ClientTls {
     if is_key_readable { client } else { ClientTls { identity: member.identity, ..client } }
 }
 
-pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> {
+pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let fragment = args.tls.merge_over(args.settings.merge_over(context.section()?));
     if fragment.listen_client_urls.is_none() {
         refuse_non_member_machine()?;
@@ -77,7 +78,7 @@ fn notify_systemd(phase: store::StoreNodePhase) {
 }
 
 /// Runs a node until SIGTERM or SIGINT. Logging must already be initialized.
-pub(in crate::cli) fn run_node(
+pub(crate) fn run_node(
     settings: StoreSettings,
     to_failure: fn(StoreNodeError) -> Failure,
 ) -> Result<(), Failure> {

@@ -5,15 +5,16 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use tokio::sync::mpsc;
 
-use crate::cli::terminal::signals::ShutdownSignals;
-use crate::cli::terminal::this_machine;
-use crate::cli::{Context, Failure, Format, block_on};
-use crate::client::{Client, GetOptions};
-use crate::config::ClientSettings;
-use crate::daemon::http::HttpServer;
-use crate::dashboard::{Dashboard, DashboardOptions, SIGN_IN_LINK_LIFETIME};
-use crate::model::UNITS_DIR;
-use crate::trust::Certificate;
+use muster_client::{Client, GetOptions};
+use muster_config::ClientSettings;
+use muster_daemon::http::HttpServer;
+use muster_dashboard::{Dashboard, DashboardOptions, SIGN_IN_LINK_LIFETIME};
+use muster_model::UNITS_DIR;
+use muster_trust::Certificate;
+
+use crate::terminal::signals::ShutdownSignals;
+use crate::terminal::this_machine;
+use crate::{Context, Failure, Format, block_on};
 
 /// Open the dashboard with this command's credentials.
 ///
@@ -31,7 +32,7 @@ pub struct Args {
     port: Option<u16>,
 }
 
-pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> {
+pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let settings = context.client_settings()?;
     let (client, user) = (Client::new(&settings)?, user_name(&settings));
     let dashboard = Dashboard::new(DashboardOptions {

@@ -1,12 +1,13 @@
 //! `muster watchdog`.
 
-use crate::agent::fencing::cluster_watchdog;
-use crate::cli::terminal::signals::ShutdownSignals;
-use crate::cli::terminal::this_machine;
-use crate::cli::{Context, Failure, block_on};
-use crate::client::Client;
-use crate::config::{AgentFragment, AgentSettings};
-use crate::daemon::{instance, logging};
+use muster_agent::fencing::cluster_watchdog;
+use muster_client::Client;
+use muster_config::{AgentFragment, AgentSettings};
+use muster_daemon::{instance, logging};
+
+use crate::terminal::signals::ShutdownSignals;
+use crate::terminal::this_machine;
+use crate::{Context, Failure, block_on};
 
 /// Reboot this machine when it loses contact with the cluster.
 ///
@@ -15,7 +16,7 @@ use crate::daemon::{instance, logging};
 #[derive(clap::Args, Debug)]
 pub struct Args {}
 
-pub(in crate::cli) fn run(_args: Args, context: &Context) -> Result<(), Failure> {
+pub(crate) fn run(_args: Args, context: &Context) -> Result<(), Failure> {
     let settings: AgentSettings = context.section::<AgentFragment>()?.try_into()?;
     if !settings.machine_watchdog {
         return Err(Failure::usage(

@@ -17,7 +17,7 @@ const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
     ("Other", &["demo", "completion", "help"]),
 ];
 
-pub(in crate::cli) fn with_grouped_help(root: Command) -> Command {
+pub(crate) fn with_grouped_help(root: Command) -> Command {
     let mut commands = String::new();
     for (heading, names) in COMMAND_GROUPS {
         commands += &format!("{heading}:\n");
@@ -43,7 +43,7 @@ mod tests {
 
     #[test]
     fn every_visible_command_is_in_exactly_one_group() {
-        let mut root = crate::cli::Cli::command();
+        let mut root = crate::Cli::command();
         root.build();
         let mut visible: Vec<_> =
             root.get_subcommands().filter(|command| !command.is_hide_set()).map(Command::get_name).collect();

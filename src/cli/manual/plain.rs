@@ -2,7 +2,7 @@
 
 use pulldown_cmark::{Event, HeadingLevel, Options, Parser, Tag, TagEnd};
 
-use crate::cli::terminal::table::wrap_text;
+use crate::terminal::table::wrap_text;
 
 /// Indentation of code blocks. Table rows use it too, for the cells printed below the row's first cell.
 const INDENTATION: &str = "    ";

@@ -5,10 +5,11 @@ use std::process::{ExitCode, Stdio};
 
 use clap::{Command, CommandFactory};
 
+use muster_model::nearest::most_similar_word;
+
 use super::plain;
-use crate::cli::terminal::screen;
-use crate::cli::{Cli, Failure, exit_code};
-use crate::model::nearest::most_similar_word;
+use crate::terminal::screen;
+use crate::{Cli, Failure, exit_code};
 
 /// Maximum line length in characters; longer lines are hard to read.
 const MAX_LINE_CHARS: usize = 100;
@@ -118,7 +119,7 @@ fn topic_for_doc_file(path: &str) -> Option<&'static str> {
 }
 
 /// Handles `muster help TOPIC`. Returns `None` for any other command line, including `muster help COMMAND`.
-pub(in crate::cli) fn handle_help_topic() -> Option<ExitCode> {
+pub(crate) fn handle_help_topic() -> Option<ExitCode> {
     let words: Vec<String> =
         std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
     let [help, topic] = words.as_slice() else { return None };
@@ -135,7 +136,7 @@ pub(in crate::cli) fn handle_help_topic() -> Option<ExitCode> {
 }
 
 /// Adds the topics as subcommands of `help`, so that shell completion offers them.
-pub(in crate::cli) fn add_help_topics(command: Command) -> Command {
+pub(crate) fn add_help_topics(command: Command) -> Command {
     let commands: Vec<Command> = command.get_subcommands().cloned().collect();
     let is_command = |name: &str| commands.iter().any(|command| command.get_name() == name);
     let topics = all_topics().filter(|topic| !is_command(topic.name));
@@ -229,7 +230,7 @@ mod tests {
     #[test]
     fn every_page_for_users_is_a_topic() {
         for directory in ["", "guides"] {
-            let directory = format!("{}/contrib/doc/{directory}", env!("CARGO_MANIFEST_DIR"));
+            let directory = format!("{}/../../contrib/doc/{directory}", env!("CARGO_MANIFEST_DIR"));
             for entry in std::fs::read_dir(directory).unwrap() {
                 let path = entry.unwrap().path().display().to_string();
                 let is_page = path.ends_with(".md") && !path.ends_with("/README.md");

@@ -11,7 +11,7 @@ use nix::unistd::{Pid, getpgrp, tcgetpgrp, tcsetpgrp};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A child process group that is in the terminal's foreground. On drop, `muster` takes the foreground back.
-pub(in crate::cli) struct ForegroundGroup(Pid);
+pub(crate) struct ForegroundGroup(Pid);
 
 impl ForegroundGroup {
     /// Moves `group` to the foreground. Returns `None` unless standard input is a terminal that this process owns.

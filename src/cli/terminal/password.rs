@@ -4,10 +4,9 @@ use std::io::{self, BufRead, ErrorKind, IsTerminal, Stdin};
 
 use nix::sys::termios::{LocalFlags, SetArg, SpecialCharacterIndices, Termios, tcgetattr, tcsetattr};
 
-use crate::cli::Failure;
-use crate::cli::terminal::say::MessageStyle;
-
 use super::signals::SIGINT_STATUS;
+use crate::Failure;
+use crate::terminal::say::MessageStyle;
 
 /// Byte that Ctrl-C produces while the terminal's `ISIG` flag is off.
 const CTRL_C: u8 = 3;
@@ -17,7 +16,7 @@ const CTRL_C: u8 = 3;
 ///
 /// # Errors
 /// Fails with exit status 1 on a read error, and silently with status 130 on Ctrl-C.
-pub(in crate::cli) fn prompt(prompt: &str, voice: MessageStyle) -> Result<String, Failure> {
+pub(crate) fn prompt(prompt: &str, voice: MessageStyle) -> Result<String, Failure> {
     match voice {
         MessageStyle::Muster => err!("{prompt}"),
         MessageStyle::Etcdctl => out!("{prompt}"),

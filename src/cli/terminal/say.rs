@@ -8,8 +8,9 @@ use std::fmt::Arguments;
 use std::io::{ErrorKind, IsTerminal, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::cli::Failure;
-pub(in crate::cli) use crate::util::text::{strip_controls, strip_controls_per_line};
+use crate::Failure;
+
+pub(crate) use muster_base::util::text::{strip_controls, strip_controls_per_line};
 
 /// Exit status that shells report for a process killed by SIGPIPE.
 const BROKEN_PIPE_STATUS: u8 = 141;
@@ -31,29 +32,29 @@ pub enum Format {
 
 /// Selects Muster's or etcdctl's conventions for messages and prompts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::cli) enum MessageStyle {
+pub(crate) enum MessageStyle {
     Muster,
     /// Uses etcdctl's wording, because existing scripts may depend on it.
     Etcdctl,
 }
 
 /// Prints text to standard error, with terminal control sequences removed.
-pub(in crate::cli) fn print_error(text: Arguments<'_>) {
+pub(crate) fn print_error(text: Arguments<'_>) {
     write_stderr(&strip_controls_per_line(&text.to_string()));
 }
 
 /// Turns off progress lines. A program that reads JSON from a terminal would find them in front of the document.
-pub(in crate::cli) fn hide_progress() {
+pub(crate) fn hide_progress() {
     IS_PROGRESS_HIDDEN.store(true, Ordering::Relaxed);
 }
 
 /// Returns whether to draw progress lines on standard error.
-pub(in crate::cli) fn shows_progress() -> bool {
+pub(crate) fn shows_progress() -> bool {
     !IS_PROGRESS_HIDDEN.load(Ordering::Relaxed) && std::io::stderr().is_terminal()
 }
 
 /// Erases the current terminal line and the given number of lines above it. Standard error must be a terminal.
-pub(in crate::cli) fn erase_lines(above: usize) {
+pub(crate) fn erase_lines(above: usize) {
     match above {
         0 => write_stderr("\r\x1b[K"),
         _ => write_stderr(&format!("\x1b[{above}A\x1b[J")),
@@ -66,12 +67,12 @@ fn write_stderr(text: &str) {
 }
 
 /// Makes `out!` and `outln!` print to standard error from now on. This keeps progress messages out of JSON output.
-pub(in crate::cli) fn send_text_to_stderr() {
+pub(crate) fn send_text_to_stderr() {
     REDIRECT_TEXT_TO_STDERR.store(true, Ordering::Relaxed);
 }
 
 /// Prints text to standard output, with terminal control sequences removed. Returns the same errors as [`verbatim`].
-pub(in crate::cli) fn print_text(text: Arguments<'_>) -> Result<(), Failure> {
+pub(crate) fn print_text(text: Arguments<'_>) -> Result<(), Failure> {
     if REDIRECT_TEXT_TO_STDERR.load(Ordering::Relaxed) {
         print_error(text);
         return Ok(());
@@ -81,18 +82,18 @@ pub(in crate::cli) fn print_text(text: Arguments<'_>) -> Result<(), Failure> {
 
 /// Prints text that was rendered in `format`. Removes terminal control sequences unless the format is JSON. Returns the
 /// same errors as [`verbatim`].
-pub(in crate::cli) fn print_formatted(format: Format, text: &str) -> Result<(), Failure> {
+pub(crate) fn print_formatted(format: Format, text: &str) -> Result<(), Failure> {
     if format == Format::Json { verbatim(text) } else { verbatim(&strip_controls_per_line(text)) }
 }
 
 /// Prints stored data, such as keys, values or unit files. Removes control sequences if standard output is a terminal; a
 /// pipe or file gets the exact bytes. Returns the same errors as [`verbatim`].
-pub(in crate::cli) fn print_data(text: &str) -> Result<(), Failure> {
+pub(crate) fn print_data(text: &str) -> Result<(), Failure> {
     if std::io::stdout().is_terminal() { verbatim(&strip_controls_per_line(text)) } else { verbatim(text) }
 }
 
 /// Like [`print_data`], for bytes that need not be UTF-8.
-pub(in crate::cli) fn print_binary_data(bytes: &[u8]) -> Result<(), Failure> {
+pub(crate) fn print_binary_data(bytes: &[u8]) -> Result<(), Failure> {
     if std::io::stdout().is_terminal() {
         print_data(&String::from_utf8_lossy(bytes))
     } else {
@@ -104,7 +105,7 @@ pub(in crate::cli) fn print_binary_data(bytes: &[u8]) -> Result<(), Failure> {
 ///
 /// # Errors
 /// Fails on a write error. A closed pipe fails silently with status 141.
-pub(in crate::cli) fn verbatim(text: &str) -> Result<(), Failure> {
+pub(crate) fn verbatim(text: &str) -> Result<(), Failure> {
     write_stdout(text.as_bytes())
 }
 
@@ -118,26 +119,26 @@ fn write_stdout(bytes: &[u8]) -> Result<(), Failure> {
 
 /// Like `print!`, but removes terminal control sequences and propagates a write error with `?`.
 macro_rules! out {
-    ($($what:tt)*) => { $crate::cli::terminal::say::print_text(format_args!($($what)*))? };
+    ($($what:tt)*) => { $crate::terminal::say::print_text(format_args!($($what)*))? };
 }
 
 /// Like `println!`, but removes terminal control sequences and propagates a write error with `?`.
 macro_rules! outln {
-    () => { $crate::cli::terminal::say::print_text(format_args!("\n"))? };
-    ($($what:tt)+) => { $crate::cli::terminal::say::print_text(format_args!("{}\n", format_args!($($what)+)))? };
+    () => { $crate::terminal::say::print_text(format_args!("\n"))? };
+    ($($what:tt)+) => { $crate::terminal::say::print_text(format_args!("{}\n", format_args!($($what)+)))? };
 }
 
 /// Prints a JSON document unchanged, followed by a line feed. Removing control characters would corrupt values, because
 /// JSON strings may contain unescaped DEL and C1 characters.
 macro_rules! jsonln {
     ($document:expr) => {
-        $crate::cli::terminal::say::verbatim(&format!("{}\n", $document))?
+        $crate::terminal::say::verbatim(&format!("{}\n", $document))?
     };
 }
 
 /// Like `eprint!`, but removes terminal control sequences.
 macro_rules! err {
-    ($($what:tt)+) => { $crate::cli::terminal::say::print_error(format_args!($($what)+)) };
+    ($($what:tt)+) => { $crate::terminal::say::print_error(format_args!($($what)+)) };
 }
 
 /// Like `eprintln!`, but removes terminal control sequences.
@@ -147,10 +148,10 @@ macro_rules! errln {
 }
 
 /// Prints a progress message to standard error. Standard output is reserved for results.
-pub(in crate::cli) fn print_progress(line: &str) {
+pub(crate) fn print_progress(line: &str) {
     errln!("{line}");
 }
 
-pub(in crate::cli) fn print_notice(line: &str) {
+pub(crate) fn print_notice(line: &str) {
     errln!("muster: {line}");
 }

@@ -2,10 +2,10 @@
 
 use std::io::{IsTerminal, stdout};
 
-use super::say::{self, strip_controls_per_line};
-use crate::cli::{Failure, Format};
-
 use rustix::termios::{Winsize, tcgetwinsize};
+
+use super::say::{self, strip_controls_per_line};
+use crate::{Failure, Format};
 
 /// Columns and rows assumed if the terminal reports no size.
 const DEFAULT_TERMINAL_SIZE: (usize, usize) = (80, 24);
@@ -13,7 +13,7 @@ const DEFAULT_TERMINAL_SIZE: (usize, usize) = (80, 24);
 const INDENT_COLUMNS: usize = 2;
 
 /// Returns the usable line width in characters, or `None` if standard output is not a terminal.
-pub(in crate::cli) fn usable_width() -> Option<usize> {
+pub(crate) fn usable_width() -> Option<usize> {
     stdout().is_terminal().then(|| terminal_size().0.saturating_sub(INDENT_COLUMNS))
 }
 
@@ -31,7 +31,7 @@ pub(super) fn size_or_default(size: Option<Winsize>) -> (usize, usize) {
 const PALETTE: [&str; 5] = ["\x1b[0m", "\x1b[1m", "\x1b[31m", "\x1b[32m", "\x1b[33m"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::cli) enum Colour {
+pub(crate) enum Colour {
     /// Marks a healthy state.
     Green,
     /// Marks a state that needs attention.
@@ -44,7 +44,7 @@ pub(in crate::cli) enum Colour {
 
 /// Whether output is coloured.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::cli) struct ColourMode(bool);
+pub(crate) struct ColourMode(bool);
 
 impl ColourMode {
     /// Enables colours if standard output is a terminal that supports them and `NO_COLOR` is not set
@@ -106,7 +106,7 @@ impl ColourMode {
 
 /// Displays text that changes over time. On a terminal, new text overwrites the old; in a pipe or file, it is appended.
 #[derive(Debug, Default)]
-pub(in crate::cli) struct RefreshingScreen {
+pub(crate) struct RefreshingScreen {
     displayed_text: Option<String>,
     is_json: bool,
 }

@@ -4,10 +4,10 @@ use nix::sys::signal::Signal;
 use tokio::signal::unix::{self, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use crate::cli::Failure;
+use crate::Failure;
 
 /// Listens for SIGTERM and SIGINT, and optionally for SIGHUP and SIGQUIT.
-pub(in crate::cli) struct ShutdownSignals {
+pub(crate) struct ShutdownSignals {
     terminate: unix::Signal,
     interrupt: unix::Signal,
     /// Listeners for SIGHUP and SIGQUIT.
@@ -59,11 +59,11 @@ impl ShutdownSignals {
 }
 
 /// Exit status that shells report for a process killed by SIGINT.
-pub(in crate::cli) const SIGINT_STATUS: u8 = 130;
+pub(crate) const SIGINT_STATUS: u8 = 130;
 
 /// Spawns a thread that waits for SIGTERM or SIGINT. The thread then prints the given message to standard error and
 /// exits the process with status 130.
-pub(in crate::cli) fn exit_on_signal(words: String) -> Result<(), Failure> {
+pub(crate) fn exit_on_signal(words: String) -> Result<(), Failure> {
     let (ready, is_ready) = std::sync::mpsc::channel();
     let wait = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();

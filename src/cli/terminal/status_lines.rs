@@ -6,7 +6,7 @@ use super::screen;
 use rustix::termios::tcgetwinsize;
 
 /// Redrawable lines on standard error, shown only on a terminal.
-pub(in crate::cli) struct StatusLines {
+pub(crate) struct StatusLines {
     is_enabled: bool,
     /// Number of lines currently displayed.
     visible_lines: usize,

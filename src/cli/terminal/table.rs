@@ -1,11 +1,11 @@
 //! Formats tables, times and durations.
 
-pub use crate::status::format_duration;
-
-use super::screen;
+pub use muster_status::format_duration;
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
+
+use super::screen;
 
 /// Minimum width, in characters, to which a table column is shrunk to fit the terminal. This leaves the start and end of
 /// a unit or machine name readable.

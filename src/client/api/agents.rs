@@ -11,13 +11,14 @@ use serde::Deserialize;
 use tokio_util::bytes::{Buf, Bytes, BytesMut};
 use url::Url;
 
-use crate::client::ClientError;
-use crate::client::request::RequestFailure;
-use crate::config::{ClientSettings, ClientTls};
-use crate::ids::MachineId;
-use crate::model::records::machine::MachineInfo;
-use crate::trust;
-use crate::trust::authority::{STORE_DNS_NAME, is_cluster_ca, machine_dns_name};
+use muster_base::ids::MachineId;
+use muster_config::{ClientSettings, ClientTls};
+use muster_model::records::machine::MachineInfo;
+use muster_trust as trust;
+use muster_trust::authority::{STORE_DNS_NAME, is_cluster_ca, machine_dns_name};
+
+use crate::ClientError;
+use crate::request::RequestFailure;
 
 /// The socket of this machine's agent (`muster-fleet.socket`).
 const LOCAL_AGENT_SOCKET: &str = "/run/muster/fleet.sock";
@@ -74,7 +75,7 @@ impl AgentClient {
         let tls = ClientTls { server_name: None, ..settings.tls.clone() };
         let tls = trust::TlsClient::new(&tls).map_err(|error| setup_error(error.to_string()))?;
         let builder = || -> Result<ClientBuilder, ClientError> {
-            let http = crate::client::http::builder(&tls, true);
+            let http = crate::http::builder(&tls, true);
             let http = http.connect_timeout(CONNECT_TIMEOUT).read_timeout(READ_TIMEOUT);
             Ok(http)
         };

@@ -3,10 +3,11 @@
 use reqwest::Method;
 use serde::{Deserialize, Serialize};
 
-use crate::client::Client;
-use crate::client::error::ClientError;
-use crate::client::request::{EndpointRequest, HttpReply, encode_path_segment};
-pub use crate::model::builtin_roles::RolePermissions;
+use crate::Client;
+use crate::error::ClientError;
+use crate::request::{EndpointRequest, HttpReply, encode_path_segment};
+
+pub use muster_model::builtin_roles::RolePermissions;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UserInfo {

@@ -8,10 +8,11 @@ use tokio::time::Instant;
 use tokio_util::bytes::Bytes;
 use url::Url;
 
-use crate::client::Client;
-use crate::client::error::{ClientError, FailedAttempt, FailureKind};
-use crate::client::request::{EndpointRequest, HttpReply, RequestFailure};
-use crate::util::text::to_hex;
+use muster_base::util::text::to_hex;
+
+use crate::Client;
+use crate::error::{ClientError, FailedAttempt, FailureKind};
+use crate::request::{EndpointRequest, HttpReply, RequestFailure};
 
 /// A download fails after this long without data.
 const DOWNLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -94,7 +95,7 @@ impl Client {
     /// Prepares a restore; nothing is sent yet.
     pub fn prepare_restore(&self) -> RestoreUpload {
         // The hasher's random seed gives each restore a unique id.
-        let id = crate::process::random_u64();
+        let id = muster_base::process::random_u64();
         RestoreUpload { client: self.clone(), id, chunks_sent: 0 }
     }
 }

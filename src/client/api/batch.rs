@@ -9,10 +9,10 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use url::Url;
 
-use crate::client::error::ClientError;
-use crate::client::request::{EndpointRequest, HttpReply};
-use crate::client::response::KeyResponse;
-use crate::client::{Client, DeleteOptions, PutOptions};
+use crate::error::ClientError;
+use crate::request::{EndpointRequest, HttpReply};
+use crate::response::KeyResponse;
+use crate::{Client, DeleteOptions, PutOptions};
 
 const BATCH_PATH: &str = "/muster/v1/writes";
 

@@ -3,12 +3,13 @@
 use reqwest::Method;
 use serde::Serialize;
 
-use crate::client::Client;
-use crate::client::error::ClientError;
-use crate::client::request::EndpointRequest;
-use crate::model::records::certificate::{
+use muster_model::records::certificate::{
     CaFingerprints, JoinRequest, JoinResponse, RenewRequest, RenewResponse,
 };
+
+use crate::Client;
+use crate::error::ClientError;
+use crate::request::EndpointRequest;
 
 impl Client {
     /// Returns the CA certificates that the server advertises, as PEM. Over an unverified connection, the caller must

@@ -5,12 +5,11 @@ use std::time::Duration;
 use reqwest::{Method, Proxy};
 use url::Url;
 
-use crate::client::request::{EndpointRequest, HttpReply, RequestFailure};
-use crate::client::{
-    CONNECT_TIMEOUT, ClientError, KEEPALIVE_INTERVAL, KeyResponse, TCP_USER_TIMEOUT, WatchEvent,
-};
-use crate::config::ClientTls;
-use crate::trust;
+use muster_config::ClientTls;
+use muster_trust as trust;
+
+use crate::request::{EndpointRequest, HttpReply, RequestFailure};
+use crate::{CONNECT_TIMEOUT, ClientError, KEEPALIVE_INTERVAL, KeyResponse, TCP_USER_TIMEOUT, WatchEvent};
 
 /// Timeout of all requests except watches. etcd's client uses the same value.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -34,7 +33,7 @@ impl EtcdDirectoryClient {
         let tls =
             trust::TlsClient::new(tls).map_err(|error| ClientError::Setup { problem: error.to_string() })?;
         let setup_error = |error: reqwest::Error| ClientError::Setup { problem: error.to_string() };
-        let builder = crate::client::http::builder(&tls, url.scheme() == "https")
+        let builder = crate::http::builder(&tls, url.scheme() == "https")
             .user_agent(concat!("muster/", env!("CARGO_PKG_VERSION")))
             .connect_timeout(CONNECT_TIMEOUT.max(REQUEST_TIMEOUT / 2))
             .tcp_keepalive(KEEPALIVE_INTERVAL)
@@ -75,7 +74,7 @@ impl EtcdDirectoryClient {
     }
 
     async fn put(&self, subpath: &str, query: &str, value: &str) -> Result<KeyResponse, ClientError> {
-        let form = crate::client::options::encode_form(Some(value), None);
+        let form = crate::options::encode_form(Some(value), None);
         let reply = self.send_request(self.build_request(Method::PUT, subpath, query, Some(form))).await?;
         self.parse_response(&reply)
     }

@@ -2,11 +2,12 @@
 
 use url::form_urlencoded;
 
-use crate::client::request::EndpointRequest;
-use crate::client::{Client, ClientError};
-use crate::ids::{MachineId, UnitName};
-use crate::model::builtin_roles::{self, BuiltinRole, UnitPermissions};
-use crate::util::text::to_hex;
+use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::text::to_hex;
+use muster_model::builtin_roles::{self, BuiltinRole, UnitPermissions};
+
+use crate::request::EndpointRequest;
+use crate::{Client, ClientError};
 
 /// Maximum number of attempts to update a user or role while other clients are changing it too.
 const MAX_ATTEMPTS: u32 = 8;
@@ -120,7 +121,7 @@ async fn retry_on_conflict(step: impl AsyncFn() -> Result<bool, ClientError>) ->
 
 fn random_password() -> Result<String, ClientError> {
     let mut bytes = [0; RANDOM_PASSWORD_BYTES];
-    crate::util::random::fill(&mut bytes).map_err(|error| ClientError::Setup {
+    muster_base::util::random::fill(&mut bytes).map_err(|error| ClientError::Setup {
         problem: format!("cannot generate a random password: {error}"),
     })?;
     Ok(to_hex(&bytes))

@@ -1,9 +1,10 @@
 //! Reads the keys that units follow, which may be single keys or directories.
 
-use crate::client::request::EndpointRequest;
-use crate::client::{Client, ClientError};
-use crate::model::builtin_roles::UnitPermissions;
-use crate::model::tree::DirectoryTree;
+use muster_model::builtin_roles::UnitPermissions;
+use muster_model::tree::DirectoryTree;
+
+use crate::request::EndpointRequest;
+use crate::{Client, ClientError};
 
 /// etcd's error code for a path that leads through a key.
 const NOT_A_DIRECTORY: u32 = 104;

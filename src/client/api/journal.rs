@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use url::{Url, form_urlencoded};
 
-use crate::client::Client;
-use crate::client::error::ClientError;
-use crate::client::request::{EndpointRequest, HttpReply};
-use crate::model::journal::{JOURNAL_PATH, JournalPage, JournalQuery, JournalSelector};
+use muster_model::journal::{JOURNAL_PATH, JournalPage, JournalQuery, JournalSelector};
+
+use crate::Client;
+use crate::error::ClientError;
+use crate::request::{EndpointRequest, HttpReply};
 
 /// HTTP status that a store node returns if its journal is disabled or cannot be written.
 const JOURNAL_UNAVAILABLE_STATUS: u16 = 409;

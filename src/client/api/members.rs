@@ -10,11 +10,12 @@ use serde::Serialize;
 use tokio_util::task::AbortOnDropHandle;
 use url::{Host, Url};
 
-use crate::client::Client;
-use crate::client::error::ClientError;
-use crate::client::request::{EndpointRequest, HttpReply};
-use crate::client::response::{MemberInfo, MemberStatuses, ReportedMemberRole};
-use crate::process;
+use muster_base::process;
+
+use crate::Client;
+use crate::error::ClientError;
+use crate::request::{EndpointRequest, HttpReply};
+use crate::response::{MemberInfo, MemberStatuses, ReportedMemberRole};
 
 const ENDPOINT_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -234,13 +235,13 @@ fn to_json(body: &MemberChangeBody<'_>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::scripted_server::{ScriptedReply, ScriptedServer};
+    use crate::scripted_server::{ScriptedReply, ScriptedServer};
 
     async fn client(script: impl IntoIterator<Item = ScriptedReply>) -> (Client, ScriptedServer) {
         let server = ScriptedServer::start(script).await;
-        let settings = crate::config::ClientSettings {
+        let settings = muster_config::ClientSettings {
             endpoints: vec![server.url.clone()],
-            ..crate::config::ClientSettings::try_from(crate::config::ClientFragment::default())
+            ..muster_config::ClientSettings::try_from(muster_config::ClientFragment::default())
                 .expect("defaults")
         };
         (Client::new(&settings).expect("a client"), server)

@@ -7,9 +7,10 @@ use reqwest::Method;
 use reqwest::header::CONTENT_TYPE;
 use url::Url;
 
-use crate::client::request::RequestFailure;
-use crate::config::ClientTls;
-use crate::trust;
+use muster_config::ClientTls;
+use muster_trust as trust;
+
+use crate::request::RequestFailure;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -23,7 +24,7 @@ pub async fn send_json_request(
     body: String,
 ) -> Result<(u16, String), String> {
     let tls = trust::TlsClient::new(tls).map_err(|error| error.to_string())?;
-    let mut client = crate::client::http::builder(&tls, url.scheme() == "https").timeout(REQUEST_TIMEOUT);
+    let mut client = crate::http::builder(&tls, url.scheme() == "https").timeout(REQUEST_TIMEOUT);
     if let Some(socket) = socket {
         client = client.unix_socket(socket);
     }

@@ -2,9 +2,10 @@
 
 use url::form_urlencoded;
 
-use crate::client::request::EndpointRequest;
-use crate::client::{Client, ClientError};
-use crate::model::builtin_roles::UnitPermissions;
+use muster_model::builtin_roles::UnitPermissions;
+
+use crate::request::EndpointRequest;
+use crate::{Client, ClientError};
 
 impl Client {
     /// Returns this client's own permissions on `key`, or `None` if the server cannot report them.

@@ -6,15 +6,15 @@ use std::path::PathBuf;
 use reqwest::redirect::Policy;
 use url::Url;
 
-use crate::config::ClientTls;
-use crate::trust;
-use crate::util::error_chain::format_error_chain;
+use muster_base::util::error_chain::format_error_chain;
+use muster_config::ClientTls;
+use muster_trust as trust;
 
 /// Requests `url` and succeeds on a 2xx or 3xx status. Does not follow redirects. Errors are human-readable.
 pub async fn check_http_health(url: Url, trusted_ca_file: Option<PathBuf>) -> Result<(), String> {
     let tls = trust::TlsClient::new(&ClientTls { trusted_ca_file, ..ClientTls::default() })
         .map_err(|error| format_error_chain(&error))?;
-    let http = crate::client::http::builder(&tls, url.scheme() == "https");
+    let http = crate::http::builder(&tls, url.scheme() == "https");
     let http = http.redirect(Policy::none()).build().map_err(|error| error.to_string())?;
     let response = http.get(url).send().await.map_err(|error| root_cause(&error.without_url()))?;
     let status = response.status();

@@ -5,8 +5,8 @@ use std::time::Duration;
 use serde::Deserialize;
 use url::Url;
 
-use crate::config::ClientTls;
-use crate::trust;
+use muster_config::ClientTls;
+use muster_trust as trust;
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -28,7 +28,7 @@ struct PrometheusData {
 /// Returns the number of series that `query` currently yields. Errors are human-readable.
 pub async fn count_matching_series(server: &Url, query: &str) -> Result<usize, String> {
     let tls = trust::TlsClient::new(&ClientTls::default()).map_err(|error| error.to_string())?;
-    let http = crate::client::http::builder(&tls, server.scheme() == "https").timeout(QUERY_TIMEOUT);
+    let http = crate::http::builder(&tls, server.scheme() == "https").timeout(QUERY_TIMEOUT);
     let http = http.build().map_err(|error| error.to_string())?;
     let mut url = server.clone();
     url.set_path(&format!("{}/api/v1/query", server.path().trim_end_matches('/')));

@@ -5,9 +5,10 @@ use std::future::ready;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::client::{Client, ClientError, DeleteOptions, GetOptions, PutOptions, WriteOp};
-use crate::model::tree::VersionedValue;
-use crate::model::{Key, ParseRecordError, Stored};
+use muster_model::tree::VersionedValue;
+use muster_model::{Key, ParseRecordError, Stored};
+
+use crate::{Client, ClientError, DeleteOptions, GetOptions, PutOptions, WriteOp};
 
 const MAX_CAS_ATTEMPTS: usize = 32;
 

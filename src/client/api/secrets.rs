@@ -3,15 +3,16 @@
 use reqwest::Method;
 use url::Url;
 
-use super::certificates::request_with_secret_body;
-use crate::client::request::{EndpointRequest, HttpReply};
-use crate::client::{Client, ClientError, FailureKind};
-use crate::ids::SecretName;
-use crate::model::records::secret::{
+use muster_base::ids::SecretName;
+use muster_model::records::secret::{
     REENCRYPT_PATH, ReencryptRequest, ReencryptResponse, SECRETS_PATH, SecretValue, SetSecretRequest,
     SetSecretResponse, UNSUPPORTED_STATUS,
 };
-use crate::trust::secret_key::SecretKey;
+use muster_trust::secret_key::SecretKey;
+
+use super::certificates::request_with_secret_body;
+use crate::request::{EndpointRequest, HttpReply};
+use crate::{Client, ClientError, FailureKind};
 
 /// A request that times out keeps its progress, so a cluster with many secrets needs several.
 const MAX_REENCRYPT_ATTEMPTS: usize = 12;

@@ -6,11 +6,12 @@ use jiff::Timestamp;
 use reqwest::header::{CONTENT_LENGTH, RETRY_AFTER};
 use reqwest::{StatusCode, redirect};
 
-use crate::client::request::RequestFailure;
-use crate::clock::wall_time;
-use crate::config::ClientTls;
-use crate::model::records::notify::ChannelUrl;
-use crate::trust;
+use muster_base::clock::wall_time;
+use muster_config::ClientTls;
+use muster_model::records::notify::ChannelUrl;
+use muster_trust as trust;
+
+use crate::request::RequestFailure;
 
 pub const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -50,7 +51,7 @@ pub async fn post(url: &ChannelUrl, request: WebhookRequest) -> Result<(), Webho
     };
     let tls = trust::TlsClient::new(&ClientTls::default())
         .map_err(|error| WebhookError::permanent(error.to_string()))?;
-    let http = crate::client::http::builder(&tls, url.expose().scheme() == "https")
+    let http = crate::http::builder(&tls, url.expose().scheme() == "https")
         .user_agent(concat!("muster/", env!("CARGO_PKG_VERSION")))
         .redirect(redirect::Policy::none())
         .timeout(WEBHOOK_TIMEOUT);

@@ -5,11 +5,11 @@ use reqwest::Method;
 use url::Url;
 
 use super::{Backend, BackendFuture, BackendWatch, TtlRequirement};
-use crate::client::options::{DeleteOptions, GetOptions, PutOptions, encode_form};
-use crate::client::request::EndpointRequest;
-use crate::client::response::{KeyResponse, MemberInfo, MembersResponse, WatchEvent};
-use crate::client::watch::LongPollWatch;
-use crate::client::{Client, ClientError};
+use crate::options::{DeleteOptions, GetOptions, PutOptions, encode_form};
+use crate::request::EndpointRequest;
+use crate::response::{KeyResponse, MemberInfo, MembersResponse, WatchEvent};
+use crate::watch::LongPollWatch;
+use crate::{Client, ClientError};
 
 impl Backend for Client {
     fn read<'a>(

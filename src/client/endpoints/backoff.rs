@@ -75,7 +75,7 @@ pub fn jitter(full: Duration) -> Duration {
 }
 
 pub(super) fn random_below(limit: usize) -> usize {
-    crate::process::random_u64() as usize % limit
+    muster_base::process::random_u64() as usize % limit
 }
 
 #[cfg(test)]

@@ -14,16 +14,16 @@ use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, sleep_until, timeout};
 use url::Url;
 
-use crate::client::Client;
-use crate::client::error::{ClientError, FailedAttempt};
-use crate::client::request::{EndpointRequest, HttpReply, RequestFailure};
+use crate::Client;
+use crate::error::{ClientError, FailedAttempt};
+use crate::request::{EndpointRequest, HttpReply, RequestFailure};
 
 /// Time to wait for an endpoint before also trying the next one.
 const HEDGED_REQUEST_DELAY: Duration = Duration::from_secs(1);
 
 impl Client {
     /// Sends an idempotent request with failover. Returns the reply and the endpoint that sent it.
-    pub(in crate::client) async fn send_idempotent(
+    pub(crate) async fn send_idempotent(
         &self,
         request: &EndpointRequest,
     ) -> Result<(HttpReply, Url), ClientError> {
@@ -77,7 +77,7 @@ impl Client {
     }
 
     /// Sends a write that must be applied at most once. Returns the reply and the endpoint that sent it.
-    pub(in crate::client) async fn send_at_most_once(
+    pub(crate) async fn send_at_most_once(
         &self,
         request: &EndpointRequest,
     ) -> Result<(HttpReply, Url), ClientError> {

@@ -5,10 +5,11 @@ use std::net::IpAddr;
 
 use url::{Host, Url};
 
+use muster_base::process::source_address_for;
+
 use super::backoff::random_below;
-use crate::client::Client;
-use crate::client::response::MemberInfo;
-use crate::process::source_address_for;
+use crate::Client;
+use crate::response::MemberInfo;
 
 impl Client {
     /// Chooses the endpoint that this client and its clones try first. The choice is an endpoint on this machine if
@@ -21,7 +22,7 @@ impl Client {
 
     /// Switches back to the endpoint that this client chose at startup, after a failover. Does nothing unless that
     /// endpoint is healthy and belongs to one of `members`.
-    pub(in crate::client) async fn return_to_initial_endpoint(&self, members: &[MemberInfo]) {
+    pub(crate) async fn return_to_initial_endpoint(&self, members: &[MemberInfo]) {
         let Some(home) =
             self.endpoints.initial_endpoint_index().filter(|home| *home != self.endpoints.preferred_index())
         else {

@@ -145,7 +145,7 @@ fn build_resolver(server: Option<SocketAddr>) -> Result<TokioResolver, SrvError>
     builder.build().map_err(|e| settings_error(&e))
 }
 
-#[cfg(any(test, fuzzing))]
+#[cfg(any(test, feature = "test-hooks"))]
 #[path = "srv_fuzz_test.rs"]
 pub mod fuzz_test;
 

@@ -1,7 +1,8 @@
 //! Errors of the v3 client.
 
-use crate::client::error::{FailedAttempt, format_attempts};
-use crate::proto::V3Error;
+use muster_proto::V3Error;
+
+use crate::error::{FailedAttempt, format_attempts};
 
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum V3ClientError {

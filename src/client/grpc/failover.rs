@@ -7,9 +7,10 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep};
 
+use muster_proto::V3Error;
+
 use super::transport::{CallKind, GrpcCall, PROPOSAL_DROPPED_MESSAGE, RawResponseStream};
 use super::{V3Client, V3ClientError};
-use crate::proto::V3Error;
 
 /// Time to wait for an endpoint before also trying the next one.
 const HEDGED_REQUEST_DELAY: Duration = Duration::from_secs(1);

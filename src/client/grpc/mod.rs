@@ -1,6 +1,6 @@
 //! gRPC client for any server with the etcd v3 API.
 //!
-//! [`V3Client::call`] sends any request of [`crate::proto`]. Reads fail over between endpoints freely. A write moves to
+//! [`V3Client::call`] sends any request of [`muster_proto`]. Reads fail over between endpoints freely. A write moves to
 //! the next endpoint only if the previous one has certainly not applied it. The client authenticates on first use and
 //! renews a token that the server rejects. A [`V3Watch`] survives lost connections without missing or repeating an
 //! event.
@@ -20,14 +20,15 @@ use std::time::Duration;
 use reqwest::header::{CONTENT_TYPE, HeaderMap, HeaderValue, TE};
 use url::Url;
 
-use super::endpoints::Endpoints;
-use super::{CONNECT_TIMEOUT, HANDSHAKE_TIMEOUT, access_denied, http};
-use crate::config::{ClientSettings, Credentials};
-use crate::model::builtin_roles::ON_BEHALF_OF_HEADER;
-use crate::proto::{
+use muster_config::{ClientSettings, Credentials};
+use muster_model::builtin_roles::ON_BEHALF_OF_HEADER;
+use muster_proto::{
     AuthenticateRequest, AuthenticateResponse, Bytes, LeaderRequest, Message, OBSERVE_PATH, Rpc, V3Error,
 };
-use crate::trust;
+use muster_trust as trust;
+
+use super::endpoints::Endpoints;
+use super::{CONNECT_TIMEOUT, HANDSHAKE_TIMEOUT, access_denied, http};
 use transport::{CallKind, GrpcCall, MAX_RESPONSE_BYTES, RawResponseStream};
 
 /// Practically infinite timeout, for calls that block until another client acts, such as acquiring a lock.

@@ -11,10 +11,11 @@ use tokio::sync::mpsc;
 use tokio_util::bytes::{Buf, BytesMut};
 use url::Url;
 
+use muster_proto::{Bytes, Code, Message, V3Error};
+
 use super::V3ClientError;
-use crate::client::error::FailureKind;
-use crate::client::request::RequestFailure;
-use crate::proto::{Bytes, Code, Message, V3Error};
+use crate::error::FailureKind;
+use crate::request::RequestFailure;
 
 /// Size of a gRPC frame header: a one-byte compression flag and a four-byte message length.
 const FRAME_HEADER_BYTES: usize = 5;

@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 
-use super::{V3Client, V3ClientError, V3Stream};
-use crate::proto::{
+use muster_proto::{
     Code, ResponseHeader, V3Error, WatchCreateRequest, WatchOperation, WatchProgressRequest, WatchRequest,
     WatchResponse,
 };
+
+use super::{V3Client, V3ClientError, V3Stream};
 
 /// Minimum time between two attempts to open the stream.
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(250);
@@ -151,8 +152,9 @@ fn check_not_canceled(response: &WatchResponse) -> Result<(), V3ClientError> {
 
 #[cfg(test)]
 mod tests {
+    use muster_proto::{Event, KeyValue, ResponseHeader};
+
     use super::*;
-    use crate::proto::{Event, KeyValue, ResponseHeader};
 
     #[test]
     fn a_watch_resumes_after_the_last_delivered_revision() {

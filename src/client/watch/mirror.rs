@@ -12,11 +12,12 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::client::backend::TtlRequirement;
-use crate::client::endpoints::backoff::Backoff;
-use crate::client::{Client, ClientError, GetOptions, KeyNode, KeyResponse, WatchEvent};
-use crate::model::tree::{DirectoryTree, KeyChange, KeyState, VersionedValue};
-use crate::process;
+use muster_base::process;
+use muster_model::tree::{DirectoryTree, KeyChange, KeyState, VersionedValue};
+
+use crate::backend::TtlRequirement;
+use crate::endpoints::backoff::Backoff;
+use crate::{Client, ClientError, GetOptions, KeyNode, KeyResponse, WatchEvent};
 
 /// Time for which a watch without events must stay open before the retry backoff is reset. Without this delay, a server
 /// that rejects every watch would be retried in a busy loop.
@@ -237,7 +238,7 @@ async fn apply_events(client: &Client, shared: &MirrorState, after: u64) -> (boo
 }
 
 /// Flattens the response to a recursive read into a map from keys to values. Directories get no entry.
-pub(in crate::client) fn tree_from_response(answer: &KeyResponse) -> DirectoryTree {
+pub(crate) fn tree_from_response(answer: &KeyResponse) -> DirectoryTree {
     let mut tree = DirectoryTree { exists: answer.node.dir, files: BTreeMap::new(), index: answer.index };
     let mut open = vec![&answer.node];
     while let Some(node) = open.pop() {

@@ -21,12 +21,12 @@ use reqwest::{Method, Response};
 use tokio::time::{Instant, sleep};
 use url::Url;
 
-use crate::client::Client;
-use crate::client::endpoints::backoff::{Backoff, jitter};
-use crate::client::error::{ClientError, EVENT_INDEX_CLEARED, EtcdError, FailureKind};
-use crate::client::options::GetOptions;
-use crate::client::request::{EndpointRequest, HttpReply, RequestFailure, parse_numeric_header};
-use crate::client::response::WatchEvent;
+use crate::Client;
+use crate::endpoints::backoff::{Backoff, jitter};
+use crate::error::{ClientError, EVENT_INDEX_CLEARED, EtcdError, FailureKind};
+use crate::options::GetOptions;
+use crate::request::{EndpointRequest, HttpReply, RequestFailure, parse_numeric_header};
+use crate::response::WatchEvent;
 
 /// Idle time after which a watch replaces its long-poll request with a new one. It is below 60 s, because many proxies
 /// close connections that are idle for that long.
@@ -37,8 +37,8 @@ const IDLE_TIMEOUT_EVENT_ACTION: &str = "idle";
 /// Time for which a long poll must stay open before the retry backoff is reset.
 const BACKOFF_RESET_DELAY: Duration = Duration::from_secs(1);
 
-/// The v2 implementation of [`crate::client::KeyWatch`].
-pub(in crate::client) struct LongPollWatch {
+/// The v2 implementation of [`crate::KeyWatch`].
+pub(crate) struct LongPollWatch {
     spec: WatchSpec,
     position: WatchPosition,
     /// Long-poll request that [`LongPollWatch::start`] opened and whose response body has not been read yet.
@@ -68,7 +68,7 @@ struct WatchPosition {
 }
 
 impl LongPollWatch {
-    pub(in crate::client) fn new(client: Client, key: &str, recursive: bool, after: Option<u64>) -> Self {
+    pub(crate) fn new(client: Client, key: &str, recursive: bool, after: Option<u64>) -> Self {
         let spec = WatchSpec { client, key: key.into(), recursive };
         Self {
             spec,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::fragment::setting_default;
 use super::urls::setting_error;
-use crate::config::ConfigError;
+use crate::ConfigError;
 
 /// Lifetime of a JWT if the `ttl` option is missing, as in etcd.
 const DEFAULT_JWT_TTL: Duration = Duration::from_secs(300);

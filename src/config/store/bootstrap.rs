@@ -6,7 +6,7 @@ use url::Url;
 
 use super::StoreFragment;
 use super::urls::setting_error;
-use crate::config::ConfigError;
+use crate::ConfigError;
 
 /// Source from which a node without data learns the initial members.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -4,7 +4,7 @@ use url::Url;
 
 use super::StoreFragment;
 use super::urls::{parse_urls, setting_error};
-use crate::config::{ConfigError, ListenerTlsFragment};
+use crate::{ConfigError, ListenerTlsFragment};
 
 /// Upper bound of `max_concurrent_streams`. Some clients open a stream for each watch.
 pub const MAX_HTTP2_STREAMS: u32 = 16_384;

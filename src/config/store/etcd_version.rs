@@ -5,7 +5,7 @@ use std::fmt;
 use super::StoreFragment;
 use super::fragment::setting_default;
 use super::urls::setting_error;
-use crate::config::ConfigError;
+use crate::ConfigError;
 
 /// Major, minor and patch number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,8 +7,8 @@ use super::declare::EtcdFlagValueKind::{Choice, Number, Switch, Text, Urls};
 use super::declare::{SettingDeclaration, declare_store_settings};
 use super::retention::RawCompactionRetention;
 use super::{AuditScope, AuthorityFragment};
-use crate::config::lists::deserialize_string_list;
-use crate::config::{ClientCertAuth, ConfigSection, ListenerTlsFragment, MillisDuration, parse_bool};
+use crate::lists::deserialize_string_list;
+use crate::{ClientCertAuth, ConfigSection, ListenerTlsFragment, MillisDuration, parse_bool};
 
 declare_store_settings! {
     keys_with_flags {

@@ -2,9 +2,10 @@
 
 use url::Url;
 
+use muster_base::util::text::percent_decode;
+
 use super::urls::{parse_urls, setting_error};
-use crate::config::{ConfigError, Credentials};
-use crate::util::text::percent_decode;
+use crate::{ConfigError, Credentials};
 
 /// Parses the URLs of the `join` setting. Removes any `user:password@` from them and returns it as the credentials.
 /// Fails if two URLs contain different credentials.

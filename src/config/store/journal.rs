@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::StoreFragment;
 use super::fragment::setting_default;
 use super::urls::setting_error;
-use crate::config::ConfigError;
+use crate::ConfigError;
 
 /// Smallest allowed `store.journal_bytes`. sled allocates disk space in large chunks and would exceed a lower limit.
 const MIN_JOURNAL_BYTES: u64 = 16 << 20;

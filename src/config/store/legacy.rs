@@ -6,7 +6,7 @@ use url::{Host, Url};
 
 use super::StoreFragment;
 use super::urls::{setting_error, url_lists_match};
-use crate::config::{ConfigError, ListenerTlsFragment};
+use crate::{ConfigError, ListenerTlsFragment};
 
 /// Default client port of etcd before version 2.0.
 const LEGACY_CLIENT_PORT: u16 = 4001;

@@ -15,7 +15,7 @@ use super::{
     AuditScope, AuthTokenSettings, AuthorityFiles, ClientApiSettings, StoreFragment, V3Settings, join,
     legacy, v3,
 };
-use crate::config::{
+use crate::{
     ClientTls, ConfigError, Credentials, ListenerKind, ListenerTls, ListenerTlsFragment, MillisDuration,
 };
 

@@ -4,7 +4,7 @@ use std::net::Ipv6Addr;
 
 use url::Url;
 
-use crate::config::ConfigError;
+use crate::ConfigError;
 
 /// Builds an error for an invalid value of a `[store]` key.
 pub(super) fn setting_error(key: &str, message: impl std::fmt::Display) -> ConfigError {

@@ -6,7 +6,7 @@ use super::fragment::setting_default;
 use super::retention::RawCompactionRetention;
 use super::urls::setting_error;
 use super::{EtcdVersion, MAX_HTTP2_STREAMS, StoreFragment};
-use crate::config::{ConfigError, MillisDuration};
+use crate::{ConfigError, MillisDuration};
 
 /// Upper bound for the `max_request_bytes` setting. A larger v3 request would not fit in a log entry, a snapshot or a
 /// backup.

@@ -27,8 +27,8 @@ use tokio::task::JoinSet;
 use tokio_util::bytes::Bytes;
 use url::Url;
 
-use crate::config::{ListenerKind, ListenerTls};
-use crate::trust::{self, Certificate, TrustError};
+use muster_config::{ListenerKind, ListenerTls};
+use muster_trust::{self as trust, Certificate, TrustError};
 
 /// Limit on concurrent connections. Further ones wait in the backlog.
 const MAX_CONNECTIONS: usize = 4096;

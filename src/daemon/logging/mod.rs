@@ -1,5 +1,6 @@
 //! Sets up logging for daemons: to the journal under systemd, otherwise to standard error. `MUSTER_LOG` sets global and
-//! per-module levels, such as `debug` or `info,muster::raft=trace`.
+//! per-module levels, such as `debug` or `info,muster::raft=trace`. The path `muster::raft` selects the
+//! crate `muster_raft`.
 
 pub mod log_level;
 
@@ -19,8 +20,8 @@ use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields, layer};
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::{Layer, layer::SubscriberExt, reload, util::SubscriberInitExt};
 
-use crate::clock::wall_time;
-use crate::util::text::strip_controls_per_line;
+use muster_base::clock::wall_time;
+use muster_base::util::text::strip_controls_per_line;
 
 const LOG_LEVEL_ENV_VAR: &str = "MUSTER_LOG";
 
@@ -28,7 +29,7 @@ const LOG_LEVEL_ENV_VAR: &str = "MUSTER_LOG";
 pub const AUDIT_LOG_TARGET: &str = "muster::audit";
 
 /// Modules whose log lines have moved since a release, so that `MUSTER_LOG` keeps selecting them. Each line has the
-/// released path and a current path, below `muster`.
+/// released path and a current path, without `muster::`.
 const MOVED_MODULES: &str = include_str!("moved_modules.txt");
 
 #[derive(Debug, thiserror::Error)]
@@ -129,8 +130,19 @@ fn parse_log_filter(directives: &str) -> Result<Targets, LogFilterError> {
     // Always let audit events through: a store setting turns them on or off, not `MUSTER_LOG`.
     directives
         .parse()
+        .map(with_crate_names)
         .map(|targets| with_moved_modules(targets).with_target(AUDIT_LOG_TARGET, LevelFilter::INFO))
         .map_err(invalid_filter)
+}
+
+/// Applies each directive for `muster::PATH` to the targets that log lines have: `muster_PATH` if the path begins with
+/// a crate, and `muster_base::PATH` if it begins with a module of that crate.
+fn with_crate_names(targets: Targets) -> Targets {
+    let paths = targets.iter().filter_map(|(target, level)| Some((target.strip_prefix("muster::")?, level)));
+    let aliases: Vec<_> = paths
+        .flat_map(|(path, level)| ["muster_", "muster_base::"].map(|root| (format!("{root}{path}"), level)))
+        .collect();
+    targets.with_targets(aliases)
 }
 
 /// Gives each moved module the level of its old path, unless a directive applies only to its new path.
@@ -138,7 +150,7 @@ fn with_moved_modules(targets: Targets) -> Targets {
     let directive_for = |path: &str| targets.iter().filter(|(prefix, _)| path.starts_with(prefix)).max();
     let mut aliases = BTreeMap::new();
     for (old, new) in MOVED_MODULES.lines().filter_map(|line| line.split_once(' ')) {
-        let [old, new] = [old, new].map(|path| format!("muster::{path}"));
+        let [old, new] = [old, new].map(|path| format!("muster_{path}"));
         if let Some((prefix, level)) = directive_for(&old)
             && !new.starts_with(prefix)
             && directive_for(&new).is_none_or(|(prefix, _)| old.starts_with(prefix))
@@ -284,9 +296,9 @@ mod tests {
     #[test]
     fn global_and_per_module_levels_are_parsed() {
         let chosen = parse_log_filter("warn,muster::raft=trace").unwrap();
-        assert!(chosen.would_enable("muster::raft::node", &Level::TRACE));
-        assert!(chosen.would_enable("muster::store", &Level::WARN));
-        assert!(!chosen.would_enable("muster::store", &Level::INFO));
+        assert!(chosen.would_enable("muster_raft::node", &Level::TRACE));
+        assert!(chosen.would_enable("muster_store", &Level::WARN));
+        assert!(!chosen.would_enable("muster_store", &Level::INFO));
     }
 
     #[test]
@@ -304,7 +316,7 @@ mod tests {
         assert!(is_enabled(LevelFilter::INFO, Level::ERROR) && !is_enabled(LevelFilter::INFO, Level::WARN));
         assert!(is_enabled(LevelFilter::DEBUG, Level::INFO) && !is_enabled(LevelFilter::DEBUG, Level::DEBUG));
         assert!(is_enabled(LevelFilter::TRACE, Level::TRACE));
-        assert!(filter_for_level(LevelFilter::INFO).would_enable("muster::agent", &Level::INFO));
+        assert!(filter_for_level(LevelFilter::INFO).would_enable("muster_agent", &Level::INFO));
     }
 
     use std::io::Write;
@@ -343,6 +355,12 @@ mod tests {
     #[test]
     fn released_module_paths_select_the_moved_modules() {
         for (directives, module, expected) in [
+            ("muster=debug", "store::write::batcher", true),
+            ("muster::store=debug", "store::write::batcher", true),
+            ("muster_store=debug", "store::write::batcher", true),
+            ("muster::store=debug,muster::store::write=info", "store::write::batcher", false),
+            ("muster::store=debug", "raft::node", false),
+            ("muster::util=debug", "base::util::atomic_file", true),
             ("muster::store::batcher=debug", "store::write::batcher", true),
             ("muster::store::propose=debug", "store::write::batcher", true),
             ("muster::store::batcher=debug", "store::write::expire", false),
@@ -353,7 +371,7 @@ mod tests {
         ] {
             let filter = parse_log_filter(directives).unwrap();
             assert_eq!(
-                filter.would_enable(&format!("muster::{module}"), &Level::DEBUG),
+                filter.would_enable(&format!("muster_{module}"), &Level::DEBUG),
                 expected,
                 "{directives}"
             );
@@ -364,7 +382,7 @@ mod tests {
     fn moved_modules_exist() {
         for line in MOVED_MODULES.lines() {
             let module = line.split_once(' ').unwrap().1.replace("::", "/");
-            let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("src").join(module);
+            let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(module);
             assert!(path.is_dir() || path.with_extension("rs").is_file(), "{line}");
         }
     }

@@ -1,10 +1,11 @@
 //! Actions on keys. Each write is conditional on the version that the dry run showed.
 
+use muster_client::{DeleteOptions, GetOptions, KeyNode, PutOptions};
+use muster_model::CLUSTER_NAME_KEY;
+use muster_ops::OpsError;
+
 use super::{ActionContext, PreparedChange};
-use crate::client::{DeleteOptions, GetOptions, KeyNode, PutOptions};
-use crate::dashboard::error::ApiError;
-use crate::model::CLUSTER_NAME_KEY;
-use crate::ops::OpsError;
+use crate::error::ApiError;
 
 const MUSTER_KEY_WARNING: &str =
     "Muster's services read this key. A wrong value can stop units or block reboots.";

@@ -1,21 +1,22 @@
 //! Actions on machines and reboots.
 
+use muster_base::clock::wall_time;
+use muster_base::ids::MachineId;
+use muster_cluster::MachineLookup;
+use muster_model::records::reboot::{RebootGroup, RebootPause};
+use muster_model::{RecordTime, machine_settings_key};
+use muster_ops::MachineChange;
+use muster_ops::placement::drain_warnings;
+use muster_ops::preview::{PlanPreview, actions_caused_by_change, load_cluster};
+use muster_ops::reboot::{self, RebootCancellation};
+use muster_reboot::lock::RebootLock;
+use muster_reboot::overview::RebootGroupStatus;
+use muster_reboot::records::RebootRecords;
+use muster_reboot::unlock;
+use muster_status::ClusterView;
+
 use super::{ActionContext, PreparedChange};
-use crate::clock::wall_time;
-use crate::cluster::MachineLookup;
-use crate::dashboard::error::ApiError;
-use crate::ids::MachineId;
-use crate::model::records::reboot::{RebootGroup, RebootPause};
-use crate::model::{RecordTime, machine_settings_key};
-use crate::ops::MachineChange;
-use crate::ops::placement::drain_warnings;
-use crate::ops::preview::{PlanPreview, actions_caused_by_change, load_cluster};
-use crate::ops::reboot::{self, RebootCancellation};
-use crate::reboot::lock::RebootLock;
-use crate::reboot::overview::RebootGroupStatus;
-use crate::reboot::records::RebootRecords;
-use crate::reboot::unlock;
-use crate::status::ClusterView;
+use crate::error::ApiError;
 
 const MAX_REASON_BYTES: usize = 1024;
 

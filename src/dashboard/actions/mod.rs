@@ -11,13 +11,14 @@ use futures_util::future::BoxFuture;
 use serde::Deserialize;
 use serde_json::json;
 
+use muster_base::ids::{MachineId, UnitName};
+use muster_client::Client;
+use muster_ops::preview::{PlanPreview, plan_id};
+use muster_ops::{MachineChange, UnitCommand};
+
 use super::account::Account;
 use super::error::ApiError;
 use super::{ApiCall, ApiResult, Dashboard, json_response};
-use crate::client::Client;
-use crate::ids::{MachineId, UnitName};
-use crate::ops::preview::{PlanPreview, plan_id};
-use crate::ops::{MachineChange, UnitCommand};
 
 /// Maximum number of lines shown in the preview of an action.
 const MAX_PLAN_LINES: usize = 1000;

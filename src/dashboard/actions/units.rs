@@ -1,14 +1,16 @@
 //! Actions on units.
 
-use super::{ActionContext, PreparedChange};
-use crate::dashboard::error::ApiError;
-use crate::ids::UnitName;
-use crate::model::unit_record_key;
-use crate::ops::preview::load_cluster;
-use crate::ops::{
-    self, ChangeOrigin, ChangeRequest, Plan, Replaces, UnitCommand, UnitEffect, UpdateChange, UpdateCommand,
+use muster_base::ids::UnitName;
+use muster_model::unit_record_key;
+use muster_ops::preview::load_cluster;
+use muster_ops::{
+    self as ops, ChangeOrigin, ChangeRequest, Plan, Replaces, UnitCommand, UnitEffect, UpdateChange,
+    UpdateCommand,
 };
-use crate::status::ClusterView;
+use muster_status::ClusterView;
+
+use super::{ActionContext, PreparedChange};
+use crate::error::ApiError;
 
 pub async fn prepare_request(
     context: ActionContext<'_>,

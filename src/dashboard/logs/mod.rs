@@ -18,14 +18,15 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::bytes::Bytes;
 
+use muster_base::ids::MachineId;
+use muster_client::Client;
+use muster_status::logs::{FollowEvent, JournalEntry, JournalFollowers, JournalHistory};
+
 use super::error::ApiError;
 use super::live::encode_event;
 use super::sign_in::Session;
 use super::stream::{END_EVENT_SEND_TIMEOUT, event_stream, streamed_response};
 use super::{ApiCall, ApiResult};
-use crate::client::Client;
-use crate::ids::MachineId;
-use crate::status::logs::{FollowEvent, JournalEntry, JournalFollowers, JournalHistory};
 use sources::LogSources;
 
 const DEFAULT_LINE_COUNT: u32 = 200;

@@ -4,19 +4,20 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
 
-use crate::client::{AgentClient, Client};
-use crate::dashboard::ApiCall;
-use crate::dashboard::details::require_present_machine;
-use crate::dashboard::error::ApiError;
-use crate::dashboard::sign_in::Session;
-use crate::dashboard::stream::ACCESS_CHECK_INTERVAL;
-use crate::ids::{MachineId, UnitName};
-use crate::model::builtin_roles::parse_machine_or_store_user;
-use crate::model::unit_record_key;
-use crate::ops;
-use crate::status::ClusterView;
-use crate::status::logs::LogQuery;
-use crate::timeline::{self, TimelineError, TimelineQuery};
+use muster_base::ids::{MachineId, UnitName};
+use muster_client::{AgentClient, Client};
+use muster_model::builtin_roles::parse_machine_or_store_user;
+use muster_model::unit_record_key;
+use muster_ops as ops;
+use muster_status::ClusterView;
+use muster_status::logs::LogQuery;
+use muster_timeline::{self as timeline, TimelineError, TimelineQuery};
+
+use crate::ApiCall;
+use crate::details::require_present_machine;
+use crate::error::ApiError;
+use crate::sign_in::Session;
+use crate::stream::ACCESS_CHECK_INTERVAL;
 
 /// Muster's own services, whose logs the dashboard shows when a machine is selected without a unit.
 const MUSTER_SERVICES: [&str; 3] = ["muster-agent.service", "muster-rebootd.service", "muster-store.service"];

@@ -2,20 +2,21 @@
 
 use jiff::Timestamp;
 
-use super::{CertificateHolder, RotationProgress, RotationStatus};
-use crate::client::{Client, ClientError, PutOptions};
-use crate::enrollment::sync::fetch_ca_keys;
-use crate::enrollment::{EnrollmentDir, EnrollmentError};
-use crate::model::RecordTime;
-use crate::model::builtin_roles::store_user_name;
-use crate::model::records::certificate::{
+use muster_client::{Client, ClientError, PutOptions};
+use muster_model::RecordTime;
+use muster_model::builtin_roles::store_user_name;
+use muster_model::records::certificate::{
     self, ADMISSION_TTL_SECONDS, AuthorityRecord, CA_RECORD_KEY, REVOCATION_REASON_NOT_ROTATED,
     RevocationRecord, RotationStage,
 };
-use crate::model::records::secret::SECRETS_DIR;
-use crate::trust::authority::{AuthorityError, CertificateAuthority, PrivateKey, pair_cas_with_keys};
-use crate::trust::fingerprint::Fingerprint;
-use crate::trust::secret_key::SecretKey;
+use muster_model::records::secret::SECRETS_DIR;
+use muster_trust::authority::{AuthorityError, CertificateAuthority, PrivateKey, pair_cas_with_keys};
+use muster_trust::fingerprint::Fingerprint;
+use muster_trust::secret_key::SecretKey;
+
+use super::{CertificateHolder, RotationProgress, RotationStatus};
+use crate::sync::fetch_ca_keys;
+use crate::{EnrollmentDir, EnrollmentError};
 
 /// Drives a CA rotation from a store member.
 #[derive(Debug)]

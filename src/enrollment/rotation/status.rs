@@ -5,19 +5,20 @@ use std::fmt;
 
 use jiff::Timestamp;
 
-use crate::client::Client;
-use crate::cluster::{Snapshot, machine_infos};
-use crate::enrollment::EnrollmentError;
-use crate::enrollment::sync::fingerprint_strings;
-use crate::ids::{AdmissionId, MachineId};
-use crate::model::lookup::{self, KnownMachine};
-use crate::model::records::certificate::{
+use muster_base::ids::{AdmissionId, MachineId};
+use muster_client::Client;
+use muster_cluster::{Snapshot, machine_infos};
+use muster_model::lookup::{self, KnownMachine};
+use muster_model::records::certificate::{
     self, ADMISSIONS_DIR, AdmissionRecord, AuthorityRecord, CA_RECORD_KEY, CaFingerprints,
     REVOCATION_REASON_NOT_ROTATED, REVOCATION_REASON_REMOVED, REVOCATIONS_DIR, RevocationRecord,
     RotationStage,
 };
-use crate::model::{MACHINES_DIR, builtin_roles};
-use crate::trust::fingerprint::Fingerprint;
+use muster_model::{MACHINES_DIR, builtin_roles};
+use muster_trust::fingerprint::Fingerprint;
+
+use crate::EnrollmentError;
+use crate::sync::fingerprint_strings;
 
 const MAX_LISTED_CERT_HOLDERS: usize = 10;
 
@@ -218,8 +219,9 @@ fn certificate_holders(
 
 #[cfg(test)]
 mod tests {
+    use muster_model::RecordTime;
+
     use super::*;
-    use crate::model::RecordTime;
 
     const M1: &str = "8cd4acaff41c4de68c0a81e5d0070daa";
     const M2: &str = "3356019403e64fdb86a46aae9233140f";

@@ -23,10 +23,11 @@ use tokio::net::{TcpListener, UdpSocket};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use muster_base::util::log_throttle::LogThrottle;
+use muster_client::{Client, GetOptions};
+use muster_model::SCHEDULER_LEASE_KEY;
+
 use super::mirror::HeartbeatMirror;
-use crate::client::{Client, GetOptions};
-use crate::model::SCHEDULER_LEASE_KEY;
-use crate::util::log_throttle::LogThrottle;
 use containers::ContainerResolver;
 use wildcard::WildcardSocket;
 use zone::Zone;

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use crate::cluster::machine_infos;
-use crate::ids::MachineId;
-use crate::model::records::heartbeat::{HeartbeatRecord, parse_heartbeat_key};
-use crate::model::tree::DirectoryTree;
+use muster_base::ids::MachineId;
+use muster_cluster::machine_infos;
+use muster_model::records::heartbeat::{HeartbeatRecord, parse_heartbeat_key};
+use muster_model::tree::DirectoryTree;
 
 /// Returns whether `name` has the format of machine-id(5).
 fn is_machine_id(name: &str) -> bool {
@@ -179,8 +179,9 @@ fn is_loopback_or_link_local(address: &IpAddr) -> bool {
 
 #[cfg(test)]
 pub(super) mod tests {
+    use muster_model::tree::VersionedValue;
+
     use super::*;
-    use crate::model::tree::VersionedValue;
 
     fn tree(files: &[(&str, &str)]) -> DirectoryTree {
         let file = |(key, value): &(&str, &str)| {

@@ -1,7 +1,7 @@
 //! Checks a principal's access to a key against the patterns of its roles.
 
 use super::{AuthState, GUEST_ROLE, ROOT};
-use crate::keyspace::OperationCount;
+use crate::OperationCount;
 
 /// Identity of a client after authentication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

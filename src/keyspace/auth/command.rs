@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::approx_bytes;
 use super::role::{Permissions, StoredRole};
-use crate::keyspace::Blob;
+use crate::Blob;
 
 /// The bcrypt hash of a password. `Debug` omits it, to keep it out of logs.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,6 +1,6 @@
 //! Errors of auth commands.
 
-use crate::keyspace::Blob;
+use crate::Blob;
 
 /// Reason why a command to change users, roles or the auth setting was rejected. A rejected command changes no users or
 /// roles.

@@ -6,7 +6,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::keyspace::{Blob, OperationCount, OperationCounters};
+use crate::{Blob, OperationCount, OperationCounters};
 
 /// Reference model: maps users to password and roles, and roles to read and write patterns.
 #[derive(Debug, Default)]

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::{AuthChange, AuthError, AuthExecutor, RECORD_OVERHEAD_BYTES, ROOT, approx_bytes};
-use crate::keyspace::Blob;
+use crate::Blob;
 
 /// Key patterns that a role may read and write. An unset list is shown as `null`, an empty one as `[]`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -15,7 +15,7 @@ pub struct Permissions {
     pub write: Option<Vec<String>>,
 }
 
-crate::format::extendable!(Permissions);
+muster_format::extendable!(Permissions);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
@@ -30,7 +30,7 @@ pub struct StoredRole {
     pub revoke: Option<Permissions>,
 }
 
-crate::format::extendable!(StoredRole);
+muster_format::extendable!(StoredRole);
 
 impl Permissions {
     pub fn is_empty(&self) -> bool {

@@ -1,6 +1,7 @@
+use muster_base::clock::LogEntryTimestamp;
+
 use super::*;
-use crate::clock::LogEntryTimestamp;
-use crate::keyspace::{AppliedCommand, Command, Keyspace, OperationCount};
+use crate::{AppliedCommand, Command, Keyspace, OperationCount};
 
 fn hash(text: &str) -> Option<PasswordHash> {
     Some(PasswordHash::new(text))
@@ -304,7 +305,7 @@ fn record_size_limit_rejects_growth_but_allows_shrinking() {
     assert_eq!(granted, MAX_AUTH_STATE_BYTES / 1_013_000);
     // The size estimate is an upper bound on the encoded size.
     let auth = fixture.0.auth().clone();
-    let encoded = crate::format::encode(&*auth).unwrap().len();
+    let encoded = muster_format::encode(&*auth).unwrap().len();
     assert!(
         encoded <= auth.approx_bytes() && auth.approx_bytes() <= MAX_AUTH_STATE_BYTES,
         "{encoded}, {}",

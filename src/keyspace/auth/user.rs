@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::command::PasswordHash;
 use super::{AuthChange, AuthError, AuthExecutor, RECORD_OVERHEAD_BYTES, ROOT, approx_bytes};
-use crate::keyspace::Blob;
+use crate::Blob;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
@@ -16,7 +16,7 @@ pub struct StoredUser {
     roles: Option<Vec<String>>,
 }
 
-crate::format::extendable!(StoredUser);
+muster_format::extendable!(StoredUser);
 
 impl StoredUser {
     pub(super) fn approx_bytes(&self, name: &str) -> usize {

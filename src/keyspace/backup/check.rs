@@ -1,9 +1,9 @@
 //! Validates that a sequence of records forms a keyspace. Checksums only prove that the bytes are unchanged, not that
 //! the writer was correct.
 
-use crate::keyspace::auth::GUEST_ROLE;
-use crate::keyspace::v3::{V3Counts, V3Record, V3RecordValidator};
-use crate::keyspace::{Key, KeyspaceRecord, NodeKind, TreeNode};
+use crate::auth::GUEST_ROLE;
+use crate::v3::{V3Counts, V3Record, V3RecordValidator};
+use crate::{Key, KeyspaceRecord, NodeKind, TreeNode};
 
 /// Exclusive upper bound on the store index in a backup, so that incrementing it cannot overflow.
 const STORE_INDEX_LIMIT: u64 = 1 << 62;
@@ -176,10 +176,12 @@ mod more_tests;
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::clock::LogEntryTimestamp;
-    use crate::keyspace::MemberAttributeMap;
     use std::sync::Arc;
+
+    use muster_base::clock::LogEntryTimestamp;
+
+    use super::*;
+    use crate::MemberAttributeMap;
 
     fn head(index: u64) -> KeyspaceRecord {
         KeyspaceRecord::Head {

@@ -3,9 +3,10 @@
 use proptest::collection::vec;
 use proptest::prelude::*;
 
+use muster_base::clock::{LogEntryTimestamp, NANOS_PER_SECOND};
+
 use super::*;
-use crate::clock::{LogEntryTimestamp, NANOS_PER_SECOND};
-use crate::keyspace::{Command, Keyspace, Ttl, WriteContent};
+use crate::{Command, Keyspace, Ttl, WriteContent};
 
 fn keyspace() -> impl Strategy<Value = Keyspace> {
     let path = vec(prop::sample::select(vec!["a", "a!", "b", "_h"]), 1..4);

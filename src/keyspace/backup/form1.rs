@@ -7,9 +7,10 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize, Serializer};
 
-use crate::clock::LogEntryTimestamp;
-use crate::format::{Version, record, serialize_length_prefixed};
-use crate::keyspace::{Blob, Deadline, NodeKind};
+use muster_base::clock::LogEntryTimestamp;
+use muster_format::{Version, record, serialize_length_prefixed};
+
+use crate::{Blob, Deadline, NodeKind};
 
 pub const FORMAT_1_HEADER_LINE: &[u8] = b"muster backup 1\n";
 

@@ -2,7 +2,7 @@
 //!
 //! 1. A text line with the version needed to read the records.
 //! 2. A frame (see [`super::frame`]) with the [`BackupInfo`].
-//! 3. Frames with consecutive records (see [`crate::format`]), then an empty frame.
+//! 3. Frames with consecutive records (see [`muster_format`]), then an empty frame.
 //! 4. The number of records (64 bits, little endian).
 //! 5. The SHA-256 of all preceding bytes.
 //! 6. Only in a file from v3's `Snapshot` call: see [`etcdctl_snapshot_suffix`].
@@ -11,13 +11,14 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use tokio_util::bytes::{Buf, Bytes, BytesMut};
 
+use muster_format::{self as format, FileFormatError, FileHeader, Version, record, with_encoding_version};
+
 use super::check::{BackupAccessControl, BackupValidator, InvalidRecordError, KeyCounts};
 use super::form1;
 use super::frame::{FRAME_HEADER_BYTES, FrameHeader};
 use super::step::Digest;
-use crate::format::{self, FileFormatError, FileHeader, Version, record, with_encoding_version};
-use crate::keyspace::KeyspaceRecord;
-use crate::keyspace::v3::V3Counts;
+use crate::KeyspaceRecord;
+use crate::v3::V3Counts;
 
 /// File type that appears in the header line of a backup file.
 const FILE_KIND: &str = "backup";
@@ -411,10 +412,11 @@ impl BackupReader {
 
 #[cfg(test)]
 mod tests {
+    use muster_base::clock::{LogEntryTimestamp, NANOS_PER_SECOND};
+    use muster_format::CURRENT_VERSION;
+
     use super::*;
-    use crate::clock::{LogEntryTimestamp, NANOS_PER_SECOND};
-    use crate::format::CURRENT_VERSION;
-    use crate::keyspace::{Command, Key, Keyspace, Ttl, WriteContent};
+    use crate::{Command, Key, Keyspace, Ttl, WriteContent};
 
     fn small_backup() -> Vec<u8> {
         let mut keyspace = Keyspace::new(10);
@@ -470,7 +472,8 @@ mod tests {
 
     #[test]
     fn format_1_backup_is_readable_and_corruption_is_detected() {
-        let whole = std::fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/form-1/backup")).unwrap();
+        let whole =
+            std::fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/form-1/backup")).unwrap();
         let summary = read(&whole, 1).unwrap();
         assert_eq!(summary.sha256, <Digest>::from(Sha256::digest(&whole)));
         assert_eq!(read(&whole, 4096).unwrap(), summary);

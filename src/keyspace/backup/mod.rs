@@ -8,7 +8,7 @@ mod preserved_keys;
 mod restore;
 mod step;
 
-#[cfg(any(test, fuzzing))]
+#[cfg(any(test, feature = "test-hooks"))]
 pub use check::RESTORABLE_STORE_INDEX_LIMIT;
 pub use check::{BackupAccessControl, BackupValidator, InvalidRecordError, KeyCounts};
 pub use format::{

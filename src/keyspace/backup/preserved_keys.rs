@@ -9,12 +9,13 @@
 
 use std::sync::Arc;
 
+use muster_format::{record, with_encoding_version};
+
 use super::format::extend_checksum;
 use super::step::RestoreStep;
-use crate::format::{record, with_encoding_version};
-use crate::keyspace::v3::V3Record;
-use crate::keyspace::v3::auth::V3AuthState;
-use crate::keyspace::{Deadline, Keyspace, KeyspaceRecord, TreeNode};
+use crate::v3::V3Record;
+use crate::v3::auth::V3AuthState;
+use crate::{Deadline, Keyspace, KeyspaceRecord, TreeNode};
 
 const MUSTER_DIR: &[u8] = b"/muster";
 

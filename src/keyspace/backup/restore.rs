@@ -6,14 +6,15 @@
 use std::mem;
 use std::sync::Arc;
 
+use muster_base::clock::NANOS_PER_SECOND;
+use muster_format::{VERSION_0_2, Version};
+
 use super::check::{BackupValidator, KeyCounts, RESTORABLE_STORE_INDEX_LIMIT};
 use super::format::{BackupError, extend_checksum, for_each_record};
 use super::step::{
     CompletedRestore, Digest, MAX_RESTORE_BYTES, RestoreError, RestoreStep, StagedRestoreHeader,
 };
-use crate::clock::NANOS_PER_SECOND;
-use crate::format::{VERSION_0_2, Version};
-use crate::keyspace::{AppliedCommand, Deadline, Keyspace, KeyspaceRecord, TreeNode};
+use crate::{AppliedCommand, Deadline, Keyspace, KeyspaceRecord, TreeNode};
 
 /// An unfinished restore is discarded if no chunk arrives for this long, as measured by the cluster clock.
 const RESTORE_IDLE_TIMEOUT_NANOS: i64 = 60 * NANOS_PER_SECOND;
@@ -30,18 +31,18 @@ impl From<BackupError> for RestoreError {
 /// A backup restore in progress. It collects the uploaded records in a separate keyspace until the restore is committed.
 #[derive(Debug)]
 pub struct StagedRestore {
-    pub(in crate::keyspace) header: StagedRestoreHeader,
-    pub(in crate::keyspace) validator: BackupValidator,
-    pub(in crate::keyspace) keyspace: Box<Keyspace>,
+    pub(crate) header: StagedRestoreHeader,
+    pub(crate) validator: BackupValidator,
+    pub(crate) keyspace: Box<Keyspace>,
 }
 
 impl StagedRestore {
     /// Creates the state of a backup restore in progress, with no records yet.
-    pub(in crate::keyspace) fn new(head: StagedRestoreHeader) -> Self {
+    pub(crate) fn new(head: StagedRestoreHeader) -> Self {
         Self { header: head, validator: BackupValidator::default(), keyspace: Box::new(Keyspace::new(1)) }
     }
 
-    pub(in crate::keyspace) fn add_record(&mut self, record: KeyspaceRecord) -> Result<(), BackupError> {
+    pub(crate) fn add_record(&mut self, record: KeyspaceRecord) -> Result<(), BackupError> {
         self.validator.validate_record(&record)?;
         self.validator.check_restore_index_limit()?;
         self.keyspace.load_record(record)
@@ -60,7 +61,7 @@ impl StagedRestore {
     }
 
     /// Returns the cluster time, in nanoseconds, at which this restore times out unless another chunk arrives.
-    pub(in crate::keyspace) fn deadline(&self) -> i64 {
+    pub(crate) fn deadline(&self) -> i64 {
         self.header.last_chunk_at.saturating_add(RESTORE_IDLE_TIMEOUT_NANOS)
     }
 }
@@ -118,10 +119,7 @@ impl Keyspace {
         self.staged_restore.as_ref().map(|staging| staging.validator.counts())
     }
 
-    pub(in crate::keyspace) fn apply_restore_step(
-        &mut self,
-        step: &RestoreStep,
-    ) -> Result<AppliedCommand, RestoreError> {
+    pub(crate) fn apply_restore_step(&mut self, step: &RestoreStep) -> Result<AppliedCommand, RestoreError> {
         match step {
             RestoreStep::Begin { version, .. } if *version > self.version => {
                 return Err(RestoreError::ClusterVersionTooLow { needed: *version, cluster: self.version });
@@ -214,7 +212,7 @@ impl Keyspace {
 
     /// Recomputes all expiry times after a restore, so that each key has the remaining TTL that it had in the backup.
     /// `base` is the cluster time at which the backup was taken.
-    pub(in crate::keyspace) fn resume_ttls_after_restore(&mut self, base: i64) {
+    pub(crate) fn resume_ttls_after_restore(&mut self, base: i64) {
         self.v3.shift_lease_deadlines(self.now.clock.saturating_sub(base));
         for key in self.deadlines.take() {
             let Some(node) = self.tree.get(key.as_bytes()) else { continue };
@@ -235,7 +233,7 @@ impl Keyspace {
 
     /// Discards an unfinished backup restore if it has timed out. In a keyspace that was just built from a backup, also
     /// starts the TTL countdown of the restored keys. Call this after the cluster clock has advanced.
-    pub(in crate::keyspace) fn advance_restore_timers(&mut self) {
+    pub(crate) fn advance_restore_timers(&mut self) {
         if let Some(base) = self.backup_clock.take() {
             self.resume_ttls_after_restore(base);
         }

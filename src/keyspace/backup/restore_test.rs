@@ -1,11 +1,12 @@
+use muster_base::clock::LogEntryTimestamp;
+use muster_format::{self as format, MIN_VERSION};
+
 use super::*;
-use crate::clock::LogEntryTimestamp;
-use crate::format::{self, MIN_VERSION};
-use crate::keyspace::auth::{AuthCommand, PasswordHash};
-use crate::keyspace::backup::{BackupEncoder, BackupInfo, BackupReader};
-use crate::keyspace::v3::V3Record;
-use crate::keyspace::v3::auth::{V3AuthCommand, V3AuthState};
-use crate::keyspace::{AppliedChange, Blob, Command, CommandError, Key, KeyError, Ttl, WriteContent};
+use crate::auth::{AuthCommand, PasswordHash};
+use crate::backup::{BackupEncoder, BackupInfo, BackupReader};
+use crate::v3::V3Record;
+use crate::v3::auth::{V3AuthCommand, V3AuthState};
+use crate::{AppliedChange, Blob, Command, CommandError, Key, KeyError, Ttl, WriteContent};
 
 #[path = "restore_random_test.rs"]
 mod random;

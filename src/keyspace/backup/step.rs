@@ -2,8 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::format::Version;
-use crate::keyspace::Blob;
+use muster_format::Version;
+
+use crate::Blob;
 
 /// Maximum size of a backup that is being restored. Keeps a restore from exhausting the memory of all members.
 pub(super) const MAX_RESTORE_BYTES: u64 = 8 << 30;
@@ -80,7 +81,7 @@ pub struct CompletedRestore {
     pub index: u64,
 }
 
-crate::format::extendable!(CompletedRestore);
+muster_format::extendable!(CompletedRestore);
 
 /// Progress of an unfinished backup restore: its id, and the count, size and checksum of the chunks received so far.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

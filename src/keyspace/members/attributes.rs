@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::format::Version;
+use muster_format::Version;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
@@ -15,11 +15,11 @@ pub struct MemberAttributes {
     pub version: Version,
     /// Dummy field that upgrade tests use to simulate a newer Muster version.
     #[cfg(feature = "test-hooks")]
-    #[serde(default, skip_serializing_if = "crate::format::is_encoding_before_next_version")]
+    #[serde(default, skip_serializing_if = "muster_format::is_encoding_before_next_version")]
     pub remark: Option<String>,
 }
 
-crate::format::extendable!(MemberAttributes);
+muster_format::extendable!(MemberAttributes);
 
 /// Published attributes by member id.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,19 +34,19 @@ impl MemberAttributeMap {
         self.0.is_empty()
     }
 
-    pub(in crate::keyspace) fn publish(&mut self, id: u64, attributes: MemberAttributes) {
+    pub(crate) fn publish(&mut self, id: u64, attributes: MemberAttributes) {
         self.0.insert(id, attributes);
     }
 
     /// Sets the dummy field that upgrade tests use to simulate a newer Muster version.
     #[cfg(feature = "test-hooks")]
-    pub(in crate::keyspace) fn set_upgrade_test_field(&mut self, id: u64, text: &str) {
+    pub(crate) fn set_upgrade_test_field(&mut self, id: u64, text: &str) {
         if let Some(attributes) = self.0.get_mut(&id) {
             attributes.remark = Some(text.into());
         }
     }
 
-    pub(in crate::keyspace) fn remove(&mut self, id: u64) {
+    pub(crate) fn remove(&mut self, id: u64) {
         self.0.remove(&id);
     }
 }

@@ -30,7 +30,7 @@ impl MemberEntry {
     }
 }
 
-crate::format::extendable!(MemberEntry);
+muster_format::extendable!(MemberEntry);
 
 /// Reason for rejecting a membership change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -106,22 +106,14 @@ impl MemberList {
 
     /// Fills the empty member list with `members`. This happens for a new cluster, and when loading data from an old
     /// release that stored no member list.
-    pub(in crate::keyspace) fn set_initial_members(
-        &mut self,
-        members: impl IntoIterator<Item = (u64, Vec<String>)>,
-    ) {
+    pub(crate) fn set_initial_members(&mut self, members: impl IntoIterator<Item = (u64, Vec<String>)>) {
         assert!(self.members.is_empty(), "the member list must be empty before seeding");
         let seat = |(id, peer_urls)| (id, MemberEntry::new_unstarted(peer_urls, false));
         self.members = members.into_iter().map(seat).collect();
         self.version += 1;
     }
 
-    pub(in crate::keyspace) fn add(
-        &mut self,
-        id: u64,
-        peer_urls: &[String],
-        replica: bool,
-    ) -> Result<(), MemberError> {
+    pub(crate) fn add(&mut self, id: u64, peer_urls: &[String], replica: bool) -> Result<(), MemberError> {
         if self.removed.contains(&id) {
             return Err(MemberError::Removed);
         }
@@ -134,7 +126,7 @@ impl MemberList {
         Ok(())
     }
 
-    pub(in crate::keyspace) fn update(&mut self, id: u64, peer_urls: &[String]) -> Result<(), MemberError> {
+    pub(crate) fn update(&mut self, id: u64, peer_urls: &[String]) -> Result<(), MemberError> {
         self.require_member(id)?;
         self.check_urls(id, peer_urls)?;
         if let Some(seat) = self.members.get_mut(&id) {
@@ -145,7 +137,7 @@ impl MemberList {
     }
 
     /// Removes `id` permanently. If `seen` is set, the list must still have that version.
-    pub(in crate::keyspace) fn remove(&mut self, id: u64, seen: Option<u64>) -> Result<(), MemberError> {
+    pub(crate) fn remove(&mut self, id: u64, seen: Option<u64>) -> Result<(), MemberError> {
         self.require_member(id)?;
         if seen.is_some_and(|seen| seen != self.version) {
             return Err(MemberError::ListChanged);
@@ -159,7 +151,7 @@ impl MemberList {
         Ok(())
     }
 
-    pub(in crate::keyspace) fn promote(&mut self, id: u64) -> Result<(), MemberError> {
+    pub(crate) fn promote(&mut self, id: u64) -> Result<(), MemberError> {
         self.require_member(id)?;
         match self.members.get_mut(&id) {
             Some(seat) if seat.replica => seat.replica = false,
@@ -171,7 +163,7 @@ impl MemberList {
 
     /// Removes all members except `id` and returns the removed ids. Member `id` becomes a voter, even if it was a read
     /// replica or had been removed earlier.
-    pub(in crate::keyspace) fn remove_all_except(&mut self, id: u64, peer_urls: &[String]) -> Vec<u64> {
+    pub(crate) fn remove_all_except(&mut self, id: u64, peer_urls: &[String]) -> Vec<u64> {
         let gone: Vec<u64> = self.members.keys().copied().filter(|other| *other != id).collect();
         self.removed.extend(&gone);
         self.removed.remove(&id);
@@ -184,7 +176,7 @@ impl MemberList {
     ///
     /// The version of the member list stays the same. Otherwise a concurrent membership change that expects the current
     /// version would be rejected.
-    pub(in crate::keyspace) fn record_bootstrap(&mut self, incarnation: u64, folders: &BTreeMap<u64, u64>) {
+    pub(crate) fn record_bootstrap(&mut self, incarnation: u64, folders: &BTreeMap<u64, u64>) {
         self.incarnation = incarnation;
         for (id, seat) in &mut self.members {
             let folder = folders.get(id).copied().unwrap_or_default();
@@ -196,12 +188,7 @@ impl MemberList {
 
     /// Registers the data directory id that a member uses, and records the member's start counter. Once registered, the
     /// data directory id cannot change until the member is removed.
-    pub(in crate::keyspace) fn register_data_dir(
-        &mut self,
-        id: u64,
-        folder: u64,
-        run: u64,
-    ) -> Result<(), MemberError> {
+    pub(crate) fn register_data_dir(&mut self, id: u64, folder: u64, run: u64) -> Result<(), MemberError> {
         self.require_member(id)?;
         match self.members.get_mut(&id) {
             Some(seat) if seat.folder == 0 || seat.folder == folder => {

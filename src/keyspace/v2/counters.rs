@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::keyspace::{AppliedCommand, Command, KeyError};
+use crate::{AppliedCommand, Command, KeyError};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OperationCount {
@@ -38,11 +38,7 @@ pub struct OperationCounters {
 impl OperationCounters {
     /// Counts `command` as a success or a failure. To match etcd's statistics, some errors count as successes (see etcd
     /// `store/store.go`).
-    pub(in crate::keyspace) fn count_command(
-        &mut self,
-        command: &Command,
-        result: &Result<AppliedCommand, KeyError>,
-    ) {
+    pub(crate) fn count_command(&mut self, command: &Command, result: &Result<AppliedCommand, KeyError>) {
         let error = result.as_ref().err();
         match command {
             Command::Set { .. } => self.sets.count(error.is_none()),
@@ -98,7 +94,7 @@ impl OperationCounters {
     /// This imitates etcd, which first reads the list of current members and the list of removed members
     /// (`membersFromStore` in `membership/cluster.go`). In etcd the second read fails if no member was ever removed, so
     /// it counts as a success only if `any_removed` is set.
-    pub(in crate::keyspace) fn count_member_lookup(&mut self, command: &Command, any_removed: bool) {
+    pub(crate) fn count_member_lookup(&mut self, command: &Command, any_removed: bool) {
         if let Command::AddMember { .. } | Command::UpdateMember { .. } | Command::RemoveMember { .. } =
             command
         {
@@ -113,7 +109,7 @@ impl OperationCounters {
     /// - One `create` is counted if this member has not published before (`new`).
     /// - A second `set` is counted if no member has published before (`first`), because etcd then writes the cluster
     ///   version.
-    pub(in crate::keyspace) fn count_member_publish(&mut self, new: bool, first: bool) {
+    pub(crate) fn count_member_publish(&mut self, new: bool, first: bool) {
         self.sets.success += 1 + u64::from(first);
         self.creates.success += u64::from(new);
     }

@@ -3,9 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::clock::NANOS_PER_SECOND;
-use crate::format::MIN_VERSION;
-use crate::keyspace::*;
+use muster_base::clock::NANOS_PER_SECOND;
+use muster_format::MIN_VERSION;
+
+use crate::*;
 
 fn key(path: &str) -> Key {
     Key::parse(path.as_bytes()).unwrap()

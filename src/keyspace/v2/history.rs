@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::mem;
 use std::sync::Arc;
 
-use crate::keyspace::{KeyError, KeyspaceEvent, NodeKind};
+use crate::{KeyError, KeyspaceEvent, NodeKind};
 
 /// Limits on the event history. Exceeding either one drops the oldest events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,7 +28,7 @@ impl From<u64> for HistoryLimits {
 /// pointer per chunk.
 const EVENTS_PER_CHUNK: usize = 256;
 
-pub(in crate::keyspace) type EventChunks = VecDeque<Arc<VecDeque<Arc<KeyspaceEvent>>>>;
+pub(crate) type EventChunks = VecDeque<Arc<VecDeque<Arc<KeyspaceEvent>>>>;
 
 /// The most recent events. A clone is cheap and unaffected by later changes.
 #[derive(Clone, Debug)]
@@ -36,7 +36,7 @@ pub struct KeyspaceHistory {
     /// The events, oldest first, in chunks that clones share. Every chunk holds at least one event.
     chunks: EventChunks,
     count: usize,
-    pub(in crate::keyspace) limits: HistoryLimits,
+    pub(crate) limits: HistoryLimits,
     /// Approximate total size of the events.
     bytes: u64,
     /// Store index up to which events have been discarded from the history.
@@ -72,12 +72,12 @@ impl KeyspaceHistory {
     }
 
     /// Drops the oldest events until the rest fit in about `bytes`.
-    pub(in crate::keyspace) fn shrink_to_bytes(&mut self, bytes: u64) {
+    pub(crate) fn shrink_to_bytes(&mut self, bytes: u64) {
         self.drop_oldest_while(|history, _| history.bytes > bytes);
     }
 
     /// Drops the events up to store index `index`.
-    pub(in crate::keyspace) fn drop_until(&mut self, index: u64) {
+    pub(crate) fn drop_until(&mut self, index: u64) {
         self.drop_oldest_while(|_, oldest| oldest.index <= index);
     }
 
@@ -102,7 +102,7 @@ impl KeyspaceHistory {
 
     /// Removes and returns all events. Afterwards, a watch that starts at or before store index `index` fails with
     /// `HistoryCleared`.
-    pub(in crate::keyspace) fn clear(&mut self, index: u64) -> EventChunks {
+    pub(crate) fn clear(&mut self, index: u64) -> EventChunks {
         self.count = 0;
         self.bytes = 0;
         self.last_dropped_index = self.last_dropped_index.max(index);

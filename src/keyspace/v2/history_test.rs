@@ -4,7 +4,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::keyspace::{EventAction, Key, NodeWithTtl, TreeNode};
+use crate::{EventAction, Key, NodeWithTtl, TreeNode};
 
 fn event(
     index: u64,

@@ -2,9 +2,9 @@
 
 use std::io::Write;
 
-use crate::keyspace::{Blob, KeyspaceEvent, NodeKind, NodeWithTtl, TreeNode};
+use crate::{Blob, KeyspaceEvent, NodeKind, NodeWithTtl, TreeNode};
 
-pub(in crate::keyspace) trait JsonSink {
+pub(crate) trait JsonSink {
     /// Returns the buffer for text that needs no escaping.
     fn raw_buffer(&mut self) -> &mut Vec<u8>;
 
@@ -38,7 +38,7 @@ impl KeyspaceEvent {
 }
 
 /// Writes `{"action":…,"node":…,"prevNode":…}` and a newline.
-pub(in crate::keyspace) fn write_event(out: &mut impl JsonSink, event: &KeyspaceEvent) {
+pub(crate) fn write_event(out: &mut impl JsonSink, event: &KeyspaceEvent) {
     out.raw_buffer().extend_from_slice(b"{\"action\":\"");
     out.raw_buffer().extend_from_slice(event.action.as_str().as_bytes());
     out.raw_buffer().extend_from_slice(b"\",\"node\":{");
@@ -60,7 +60,7 @@ fn write_node_fields(out: &mut impl JsonSink, view: &NodeWithTtl) {
 
 /// Writes the JSON fields of `node` that come before its list of children: the key, the value or directory flag, and the
 /// expiry. `ttl` is the remaining TTL in seconds.
-pub(in crate::keyspace) fn write_fields_before_children(out: &mut impl JsonSink, node: &TreeNode, ttl: i64) {
+pub(crate) fn write_fields_before_children(out: &mut impl JsonSink, node: &TreeNode, ttl: i64) {
     write_key_field(out.raw_buffer(), node);
     match &node.kind {
         NodeKind::File(value) => {
@@ -73,13 +73,13 @@ pub(in crate::keyspace) fn write_fields_before_children(out: &mut impl JsonSink,
     write_ttl_fields(out.raw_buffer(), node, ttl);
 }
 
-pub(in crate::keyspace) fn write_key_field(out: &mut Vec<u8>, node: &TreeNode) {
+pub(crate) fn write_key_field(out: &mut Vec<u8>, node: &TreeNode) {
     out.extend_from_slice(b"\"key\":");
     write_json_string(out, node.key.as_bytes());
 }
 
 /// Writes the `expiration` and `ttl` fields if the node has a TTL.
-pub(in crate::keyspace) fn write_ttl_fields(out: &mut Vec<u8>, node: &TreeNode, ttl: i64) {
+pub(crate) fn write_ttl_fields(out: &mut Vec<u8>, node: &TreeNode, ttl: i64) {
     if let Some(deadline) = &node.deadline {
         out.extend_from_slice(b",\"expiration\":\"");
         out.extend_from_slice(format_rfc3339(deadline.wall).as_bytes());
@@ -91,7 +91,7 @@ pub(in crate::keyspace) fn write_ttl_fields(out: &mut Vec<u8>, node: &TreeNode, 
 }
 
 /// Writes the last two JSON fields of `node`: `modifiedIndex` and `createdIndex`.
-pub(in crate::keyspace) fn write_index_fields(out: &mut Vec<u8>, node: &TreeNode) {
+pub(crate) fn write_index_fields(out: &mut Vec<u8>, node: &TreeNode) {
     let _ = write!(out, ",\"modifiedIndex\":{},\"createdIndex\":{}", node.modified, node.created);
 }
 
@@ -113,7 +113,7 @@ pub fn write_json_string(out: &mut Vec<u8>, bytes: &[u8]) {
 
 /// Writes the escaped contents of a JSON string, without the quotes. A long string can be written in several calls if it
 /// is split at offsets returned by [`floor_char_boundary`].
-pub(in crate::keyspace) fn write_escaped(out: &mut Vec<u8>, bytes: &[u8]) {
+pub(crate) fn write_escaped(out: &mut Vec<u8>, bytes: &[u8]) {
     if bytes.iter().all(|byte| needs_no_escape(*byte)) {
         out.extend_from_slice(bytes);
         return;
@@ -127,7 +127,7 @@ pub(in crate::keyspace) fn write_escaped(out: &mut Vec<u8>, bytes: &[u8]) {
 }
 
 /// Returns the last offset at or before `offset` that does not split a UTF-8 character. Steps back at most three bytes.
-pub(in crate::keyspace) fn floor_char_boundary(bytes: &[u8], offset: usize) -> usize {
+pub(crate) fn floor_char_boundary(bytes: &[u8], offset: usize) -> usize {
     let is_continuation =
         |position: usize| bytes.get(position).is_some_and(|byte| (0x80..0xc0).contains(byte));
     // A UTF-8 character has at most three continuation bytes, so there is no need to step back further.

@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 
-use crate::keyspace::{format_rfc3339, json_string as write_json_string};
+use crate::{format_rfc3339, json_string as write_json_string};
 
 fn encode_string(bytes: &[u8]) -> String {
     let mut out = Vec::new();

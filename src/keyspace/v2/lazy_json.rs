@@ -6,7 +6,7 @@ use std::mem;
 
 use super::json::{self, JsonSink};
 use super::mismatch::{CompareMismatch, ErrorCauseSegment};
-use crate::keyspace::{Blob, KeyspaceEvent};
+use crate::{Blob, KeyspaceEvent};
 
 /// Values of at least this size are JSON-escaped only when the response is sent. Shorter values are escaped immediately.
 const LAZY_ENCODING_THRESHOLD_BYTES: usize = 4 << 10;

@@ -1,8 +1,9 @@
 use std::sync::Arc;
 
+use muster_base::clock::LogEntryTimestamp;
+
 use super::*;
-use crate::clock::LogEntryTimestamp;
-use crate::keyspace::{Command, CompareCondition, Key, KeyError, Keyspace, WriteContent};
+use crate::{Command, CompareCondition, Key, KeyError, Keyspace, WriteContent};
 
 fn key() -> Key {
     Key::parse(b"/k").expect("a key")
@@ -72,7 +73,7 @@ fn compare_failure_cause_is_encoded_as_a_json_string() {
         let mut lazy = LazyJson::default();
         lazy.push_mismatch_cause(mismatch);
         let mut expected = Vec::new();
-        crate::keyspace::json_string(&mut expected, &refused.error.cause());
+        crate::json_string(&mut expected, &refused.error.cause());
         assert_eq!(collect_chunks(lazy, 1 << 10), expected);
     }
 }

@@ -5,7 +5,7 @@ use std::mem;
 use std::sync::Arc;
 
 use super::json;
-use crate::keyspace::{KeyTree, TreeNode};
+use crate::{KeyTree, TreeNode};
 
 /// Maximum number of tree nodes visited while rendering one chunk of a directory listing. Hidden keys count too,
 /// although they are not listed.
@@ -58,12 +58,7 @@ struct RenderState {
 impl ListingRenderer {
     /// Creates a renderer for the node `requested` (`None` for the root) and its children, or all descendants if
     /// `recursive`. Omits hidden nodes and computes TTLs at cluster time `clock`.
-    pub(in crate::keyspace) fn new(
-        tree: &KeyTree,
-        requested: Option<Arc<TreeNode>>,
-        recursive: bool,
-        clock: i64,
-    ) -> Self {
+    pub(crate) fn new(tree: &KeyTree, requested: Option<Arc<TreeNode>>, recursive: bool, clock: i64) -> Self {
         let is_file = requested.as_ref().is_some_and(|node| !node.is_dir());
         let tree = if is_file { KeyTree::default() } else { tree.clone() };
         let cursor = requested.clone().map(|node| (node, false));

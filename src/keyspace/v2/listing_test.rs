@@ -2,9 +2,10 @@
 
 use proptest::prelude::*;
 
+use muster_base::clock::{LogEntryTimestamp, NANOS_PER_SECOND};
+
 use super::*;
-use crate::clock::{LogEntryTimestamp, NANOS_PER_SECOND};
-use crate::keyspace::{Command, Key, Keyspace, KeyspaceRecord, Ttl, WriteContent};
+use crate::{Command, Key, Keyspace, KeyspaceRecord, Ttl, WriteContent};
 
 /// A wall clock reading in 2026.
 const WALL_NANOS: i64 = 1_790_000_000 * NANOS_PER_SECOND;

@@ -1,8 +1,9 @@
 //! Tests every key operation on every kind of node against etcd's result (etcd `store/store.go`, `error/error.go`).
 //! Rejected operations must change nothing.
 
-use crate::clock::NANOS_PER_SECOND;
-use crate::keyspace::*;
+use muster_base::clock::NANOS_PER_SECOND;
+
+use crate::*;
 
 fn key(path: &str) -> Key {
     Key::parse(path.as_bytes()).unwrap()

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::keyspace::{Blob, CompareCondition, Key, TreeNode};
+use crate::{Blob, CompareCondition, Key, TreeNode};
 
 /// Expected and actual state of a key whose compare-and-swap or compare-and-delete failed. The values are shared with
 /// the command and the key tree, to avoid copying them.
@@ -25,7 +25,7 @@ pub enum ErrorCauseSegment<'a> {
 
 impl CompareMismatch {
     /// Checks a key's value and modified index against the conditions in `compare`. Returns `None` if they all hold.
-    pub(in crate::keyspace) fn detect(compare: &CompareCondition, node: &Arc<TreeNode>) -> Option<Self> {
+    pub(crate) fn detect(compare: &CompareCondition, node: &Arc<TreeNode>) -> Option<Self> {
         let value = compare.value.as_ref().filter(|value| Some(*value) != node.blob()).cloned();
         let index = compare.index.filter(|index| *index != node.modified);
         (value.is_some() || index.is_some()).then(|| Self {

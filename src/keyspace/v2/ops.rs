@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use crate::keyspace::command::{CompareCondition, WriteContent};
-use crate::keyspace::{
+use crate::command::{CompareCondition, WriteContent};
+use crate::{
     AppliedChange, Blob, CompareMismatch, Deadline, EventAction, Key, KeyError, Keyspace, KeyspaceEvent,
     NodeKind, NodeWithTtl, TreeNode,
 };
 
 impl Keyspace {
-    pub(in crate::keyspace) fn set(
+    pub(crate) fn set(
         &mut self,
         key: &Key,
         dir: bool,
@@ -42,7 +42,7 @@ impl Keyspace {
         Ok(self.build_change(EventAction::Set, &node, prev, content.refresh))
     }
 
-    pub(in crate::keyspace) fn create(
+    pub(crate) fn create(
         &mut self,
         key: &Key,
         dir: bool,
@@ -67,11 +67,7 @@ impl Keyspace {
         Ok(self.build_change(EventAction::Create, &node, None, false))
     }
 
-    pub(in crate::keyspace) fn update(
-        &mut self,
-        key: &Key,
-        content: &WriteContent,
-    ) -> Result<AppliedChange, KeyError> {
+    pub(crate) fn update(&mut self, key: &Key, content: &WriteContent) -> Result<AppliedChange, KeyError> {
         reject_root_key(key)?;
         let old = self.tree.find(key)?.clone();
         if old.is_dir() {
@@ -98,7 +94,7 @@ impl Keyspace {
         ))
     }
 
-    pub(in crate::keyspace) fn compare_and_swap(
+    pub(crate) fn compare_and_swap(
         &mut self,
         key: &Key,
         compare: &CompareCondition,
@@ -116,7 +112,7 @@ impl Keyspace {
         ))
     }
 
-    pub(in crate::keyspace) fn delete(
+    pub(crate) fn delete(
         &mut self,
         key: &Key,
         dir: bool,
@@ -133,7 +129,7 @@ impl Keyspace {
         Ok(self.remove(key, EventAction::Delete))
     }
 
-    pub(in crate::keyspace) fn compare_and_delete(
+    pub(crate) fn compare_and_delete(
         &mut self,
         key: &Key,
         compare: &CompareCondition,
@@ -146,7 +142,7 @@ impl Keyspace {
     }
 
     /// Removes the node at `key`, which must exist, and its descendants.
-    pub(in crate::keyspace) fn remove(&mut self, key: &Key, action: EventAction) -> AppliedChange {
+    pub(crate) fn remove(&mut self, key: &Key, action: EventAction) -> AppliedChange {
         let path = key.as_bytes();
         let descendants = self.tree.remove_descendants(path);
         for node in &descendants {

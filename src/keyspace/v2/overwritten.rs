@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::keyspace::{KeyTree, TreeNode};
+use crate::{KeyTree, TreeNode};
 
 /// Approximate memory use of one entry in the key tree, excluding its key and value.
 const NODE_OVERHEAD_BYTES: u64 = 200;
@@ -50,7 +50,7 @@ impl OverwrittenBytesCounter {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::keyspace::{Key, NodeKind};
+    use crate::{Key, NodeKind};
 
     fn file(value: &NodeKind, modified: u64) -> TreeNode {
         let key = Key::parse(b"/a").expect("a key");

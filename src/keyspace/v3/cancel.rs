@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::proto::{Code, V3Error};
+use muster_proto::{Code, V3Error};
 
 /// Flag that long reads poll. It is set when their client has left.
 #[derive(Debug, Default)]

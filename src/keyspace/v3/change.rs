@@ -1,9 +1,10 @@
 //! Items of the v3 history. Each item records what one operation did to one or many keys.
 
+use muster_proto::{Event, EventType, KeyValue};
+
 use super::entry::KeyEntry;
 use super::key_range::KeyRange;
 use super::list::{ListItem, ListTotals, SharedList};
-use crate::proto::{Event, EventType, KeyValue};
 
 /// Fixed cost of a put when the size of the history is computed. The replaced value is counted in addition. The new
 /// value is not, because it counts toward the current keys.

@@ -1,12 +1,13 @@
-//! The replicated v3 requests. Append new variants at the end; see [`crate::format`].
+//! The replicated v3 requests. Append new variants at the end; see [`muster_format`].
 
 use serde::{Deserialize, Serialize};
 
-use super::auth::{V3AuthCommand, V3Principal};
-use crate::proto::{
+use muster_proto::{
     AlarmRequest, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest,
     LeaseRevokeRequest, Message, PutRequest, TxnOperation, TxnRequest,
 };
+
+use super::auth::{V3AuthCommand, V3Principal};
 
 /// A v3 write as it is stored in the Raft log. Its encoding must not change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,7 +79,7 @@ fn any_operation_matches(txn: &TxnRequest, matches: &impl Fn(&TxnOperation) -> b
 mod protobuf {
     use serde::{Deserialize, Deserializer, Serializer};
 
-    use crate::proto::Message;
+    use muster_proto::Message;
 
     pub fn serialize<S: Serializer>(message: &impl Message, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_bytes(&message.encode_to_vec())

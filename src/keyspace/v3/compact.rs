@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use muster_proto::V3Error;
+
 use super::V3State;
 use super::change::Change;
 use super::entry::{EntryMetadata, KeyEntry};
 use super::list::SharedList;
 use super::view::{ALL_KEYS, V3View};
-use crate::proto::V3Error;
 
 /// Size of the replicated history above which its oldest revisions are compacted. It is not configurable, because all
 /// members must compact at the same log entry.
@@ -31,7 +32,7 @@ pub(super) struct ExtendedHistory {
 }
 
 impl V3State {
-    pub(in crate::keyspace) fn set_extended_history_limit(&mut self, bytes: u64) {
+    pub(crate) fn set_extended_history_limit(&mut self, bytes: u64) {
         self.extended_history.max_bytes = bytes;
     }
 

@@ -1,10 +1,11 @@
 //! The extended history lengthens reads and leaves the replicated state alone.
 
+use muster_proto::{CompactionRequest, RangeRequest, TxnOperation, V3Error};
+
 use super::V3Request;
 use super::tests::{all_keys, apply, put, put_request, txn};
 use super::view::ALL_KEYS;
-use crate::keyspace::{HistoryLimits, Keyspace};
-use crate::proto::{CompactionRequest, RangeRequest, TxnOperation, V3Error};
+use crate::{HistoryLimits, Keyspace};
 
 /// Returns a member after 1,000 puts, with these limits on the replicated and the extended history.
 fn member(replicated_bytes: u64, v3_bytes: u64) -> Keyspace {

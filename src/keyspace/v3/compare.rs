@@ -1,10 +1,11 @@
 //! Evaluates the conditions of a transaction.
 
+use muster_proto::{Compare, CompareOperand, CompareResult, CompareTarget, TxnOperation, TxnRequest};
+
 use super::cancel::CancelFlag;
 use super::entry::{EntryMetadata, KeyEntry, compare_values};
 use super::key_range::KeyRange;
 use super::list::SharedList;
-use crate::proto::{Compare, CompareOperand, CompareResult, CompareTarget, TxnOperation, TxnRequest};
 
 /// Returns whether all conditions of `txn` hold, and the operations to run: the success or the failure branch.
 pub(super) fn choose_branch<'a>(

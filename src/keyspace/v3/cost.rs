@@ -5,15 +5,16 @@
 
 use std::ops::Add;
 
+use muster_proto::{
+    Code, Compare, CompareOperand, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, SortTarget,
+    TxnOperation, TxnRequest, V3Error,
+};
+
 use super::command::V3Request;
 use super::key_range::KeyRange;
 use super::list::ListTotals;
 use super::selection::{is_unfiltered_ascending_scan, key_limit};
 use super::view::V3View;
-use crate::proto::{
-    Code, Compare, CompareOperand, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, SortTarget,
-    TxnOperation, TxnRequest, V3Error,
-};
 
 /// Memory of one key in a response message. The key and its value are shared with the keyspace.
 pub(super) const BYTES_PER_RESULT_KEY: u64 = 128;

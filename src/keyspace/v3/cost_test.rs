@@ -4,6 +4,8 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
+use muster_proto::*;
+
 use super::cost::BYTES_PER_RESULT_KEY;
 use super::tests::{
     all_keys, apply, apply_without_finishing_response, delete_request, finish, keyspace_with_keys, put,
@@ -11,8 +13,7 @@ use super::tests::{
 };
 use super::work_counter_test::{COMPARED_BYTES, REMOVALS, RESULT_KEYS, VISITED_ITEMS};
 use super::*;
-use crate::keyspace::Keyspace;
-use crate::proto::*;
+use crate::Keyspace;
 
 const VALUE_BYTES: usize = 4096;
 

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use prost::encoding::{decode_varint, encode_varint};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use muster_proto::{Bytes, KeyValue};
+
 use super::list::{ListItem, ListTotals};
-use crate::proto::{Bytes, KeyValue};
 
 const KEY_LENGTH_PREFIX_BYTES: usize = 4;
 

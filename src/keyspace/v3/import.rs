@@ -2,16 +2,17 @@
 
 use std::sync::Arc;
 
+use muster_base::clock::LogEntryTimestamp;
+use muster_proto::{KeyValue, Permission, PermissionType, V3Error};
+
 use super::V3State;
 use super::auth::{V3AuthCommand, V3Permission};
 use super::change::Change;
 use super::entry::{EntryMetadata, KeyEntry};
 use super::key_range::KeyRange;
 use super::lease::{Lease, MAX_LEASE_TTL_SECONDS, MIN_LEASE_TTL_SECONDS};
-use crate::clock::LogEntryTimestamp;
-use crate::keyspace::auth::PasswordHash;
-use crate::keyspace::{KeyspaceRecord, MemberAttributeMap};
-use crate::proto::{KeyValue, Permission, PermissionType, V3Error};
+use crate::auth::PasswordHash;
+use crate::{KeyspaceRecord, MemberAttributeMap};
 
 /// Collects keys, leases, roles and users in memory. Roles must be added before the users that have them.
 #[derive(Debug)]

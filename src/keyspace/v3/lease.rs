@@ -4,11 +4,12 @@ use std::ops::Range;
 
 use imbl::{OrdMap, OrdSet};
 
+use muster_base::clock::NANOS_PER_SECOND;
+
 use super::cost::RequestCost;
 use super::entry::KeyEntry;
 use super::key_range::KeyRange;
 use super::list::{ListTotals, SharedList};
-use crate::clock::NANOS_PER_SECOND;
 
 /// Minimum TTL of a lease; shorter TTLs are rounded up. etcd has the same minimum with its default election timeout.
 pub const MIN_LEASE_TTL_SECONDS: i64 = 2;

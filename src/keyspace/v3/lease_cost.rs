@@ -5,11 +5,12 @@
 
 use std::collections::BTreeMap;
 
+use muster_proto::{Code, DeleteRangeRequest, PutRequest, TxnOperation, TxnRequest, V3Error};
+
 use super::V3State;
 use super::command::V3Request;
 use super::cost::RequestCost;
 use super::key_range::KeyRange;
-use crate::proto::{Code, DeleteRangeRequest, PutRequest, TxnOperation, TxnRequest, V3Error};
 
 /// Limit on the keys of one lease, and on the leases that the deletes of one write search. Each costs a *step*: a search
 /// and a removal in a sorted list.

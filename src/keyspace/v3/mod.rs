@@ -45,11 +45,12 @@ pub use view::{EventPage, EventsCompactedError, V3View};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::clock::LogEntryTimestamp;
-use crate::proto::{
+use muster_base::clock::LogEntryTimestamp;
+use muster_proto::{
     AlarmAction, AlarmMember, AlarmRequest, AlarmResponse, AlarmType, Code, CompactionResponse,
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveResponse, LeaseRevokeResponse, V3Error,
 };
+
 use auth::V3AuthState;
 use selection::header;
 

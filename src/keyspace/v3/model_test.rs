@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
+use muster_base::clock::NANOS_PER_SECOND;
+use muster_proto::*;
+
 use super::tests::{apply, reload};
 use super::*;
-use crate::clock::NANOS_PER_SECOND;
-use crate::keyspace::{Command, Keyspace};
-use crate::proto::*;
+use crate::{Command, Keyspace};
 
 type Keys = BTreeMap<Bytes, KeyValue>;
 

@@ -16,7 +16,7 @@ use super::key_range::KeyRange;
 use super::lease::{Lease, MAX_LEASE_TTL_SECONDS};
 use super::list::SharedList;
 use super::view::ALL_KEYS;
-use crate::keyspace::Blob;
+use crate::Blob;
 
 /// Exclusive upper bound on revisions and versions in a record, so that incrementing them cannot overflow.
 const REVISION_LIMIT: i64 = 1 << 62;
@@ -134,7 +134,7 @@ impl V3State {
 
     /// Returns the v3 state as snapshot records. A state that was never written yields no records. If `is_backup` is
     /// set, the token signing key is omitted.
-    pub(in crate::keyspace) fn records(&self, is_backup: bool) -> impl Iterator<Item = V3Record> {
+    pub(crate) fn records(&self, is_backup: bool) -> impl Iterator<Item = V3Record> {
         let head = self.was_ever_written().then(|| V3Record::Head {
             revision: self.revision(),
             compact_revision: self.compact_revision(),
@@ -166,7 +166,7 @@ impl V3State {
     }
 
     /// Loads the next record of a snapshot or backup. Loading must start from an empty `V3State`.
-    pub(in crate::keyspace) fn load_record(&mut self, record: V3Record) -> Result<(), &'static str> {
+    pub(crate) fn load_record(&mut self, record: V3Record) -> Result<(), &'static str> {
         match record {
             V3Record::Head { revision, compact_revision, last_lease_id, alarms } => {
                 (self.current.revision, self.current.compact_revision) = (revision, compact_revision);
@@ -214,7 +214,7 @@ impl V3State {
     /// If the live state ever held a key, clients may have seen its revisions, which must not be reused. In that case
     /// the new revision is higher than both the live and the restored one. The history is then dropped too, so that
     /// every watcher reads the keys again.
-    pub(in crate::keyspace) fn replace_with_restored(&mut self, restored: Self) -> [Self; 2] {
+    pub(crate) fn replace_with_restored(&mut self, restored: Self) -> [Self; 2] {
         let mut next = restored.clone();
         if self.revision() > 1 {
             next.skip_to_revision(self.revision().max(restored.revision()) + 1);
@@ -224,7 +224,7 @@ impl V3State {
     }
 
     /// Adds `amount` to the revision and drops the history. Returns `None` if too few revisions would be left.
-    pub(in crate::keyspace) fn bump_revision(&mut self, amount: u64) -> Option<()> {
+    pub(crate) fn bump_revision(&mut self, amount: u64) -> Option<()> {
         let revision = self.revision().checked_add_unsigned(amount)?;
         (revision < REVISION_LIMIT / 2).then(|| self.skip_to_revision(revision))
     }
@@ -236,7 +236,7 @@ impl V3State {
 
     /// Adds `nanos` to every lease deadline. A restore uses this to give each lease the remaining TTL that it had in
     /// the backup.
-    pub(in crate::keyspace) fn shift_lease_deadlines(&mut self, nanos: i64) {
+    pub(crate) fn shift_lease_deadlines(&mut self, nanos: i64) {
         self.leases.shift_deadlines(nanos);
     }
 }

@@ -2,15 +2,16 @@
 
 use std::sync::Arc;
 
+use muster_proto::{
+    AlarmResponse, CompactionResponse, DeleteRangeResponse, LeaseGrantResponse, LeaseKeepAliveResponse,
+    LeaseRevokeResponse, PutResponse, RangeRequest, ResponseHeader, TxnResponse, TxnResult, V3Error,
+};
+
 use super::cancel::CancelFlag;
 use super::cost::RequestCost;
 use super::entry::KeyEntry;
 use super::list::SharedList;
 use super::view::V3View;
-use crate::proto::{
-    AlarmResponse, CompactionResponse, DeleteRangeResponse, LeaseGrantResponse, LeaseKeepAliveResponse,
-    LeaseRevokeResponse, PutResponse, RangeRequest, ResponseHeader, TxnResponse, TxnResult, V3Error,
-};
 
 /// Response to a [`V3Request`](super::V3Request), with one variant per request type. Only the revision is set in the
 /// response header.

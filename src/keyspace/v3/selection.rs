@@ -4,10 +4,11 @@ use std::cmp::Ordering;
 use std::collections::BinaryHeap;
 use std::ops::Range;
 
+use muster_proto::{Bytes, KeyValue, RangeRequest, RangeResponse, ResponseHeader, SortOrder, SortTarget};
+
 use super::cancel::CancelFlag;
 use super::entry::{KeyEntry, compare_values};
 use super::list::SharedList;
-use crate::proto::{Bytes, KeyValue, RangeRequest, RangeResponse, ResponseHeader, SortOrder, SortTarget};
 
 /// Returns a response header that holds only the revision. The service adds the ids and the Raft term.
 pub(super) fn header(revision: i64) -> Option<ResponseHeader> {

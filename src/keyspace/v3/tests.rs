@@ -1,13 +1,14 @@
 use proptest::prelude::*;
 
+use muster_base::clock::NANOS_PER_SECOND;
+use muster_format::{self as format, VERSION_0_2, record};
+use muster_proto::*;
+
 use super::auth::V3Principal;
 use super::list::{ListItem, ListTotals, SharedList};
 use super::view::ALL_KEYS;
 use super::*;
-use crate::clock::NANOS_PER_SECOND;
-use crate::format::{self, VERSION_0_2, record};
-use crate::keyspace::{BackupValidator, Command, Keyspace, KeyspaceRecord, batch};
-use crate::proto::*;
+use crate::{BackupValidator, Command, Keyspace, KeyspaceRecord, batch};
 
 fn timestamp_at(seconds: i64) -> LogEntryTimestamp {
     LogEntryTimestamp { clock: seconds * NANOS_PER_SECOND, wall: 0 }
@@ -50,9 +51,7 @@ pub(super) fn reload(keyspace: &Keyspace) -> Keyspace {
     loaded
 }
 
-fn restore(
-    records: impl Iterator<Item = KeyspaceRecord>,
-) -> Result<Keyspace, crate::keyspace::backup::BackupError> {
+fn restore(records: impl Iterator<Item = KeyspaceRecord>) -> Result<Keyspace, crate::backup::BackupError> {
     let chunk = records.fold(Vec::new(), |chunk, next| record::push(chunk, &next).unwrap());
     Keyspace::from_backup(1, VERSION_0_2, |add| add(&chunk))
 }

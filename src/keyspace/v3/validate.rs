@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use super::command::V3Request;
-use crate::proto::{
+use muster_proto::{
     Code, PutRequest, RangeRequest, RequestOp, SortOrder, SortTarget, TxnOperation, TxnRequest, V3Error,
 };
+
+use super::command::V3Request;
 
 /// Limit on the nesting of transactions. It is well below the recursion limit of prost, which must decode the log
 /// entry.

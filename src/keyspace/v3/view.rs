@@ -5,6 +5,11 @@
 
 use std::collections::BTreeMap;
 
+use muster_proto::{
+    Code, Event, EventType, KeyValue, RangeRequest, RangeResponse, ResponseOp, TxnOperation, TxnRequest,
+    TxnResponse, TxnResult, V3Error,
+};
+
 use super::cancel::CancelFlag;
 use super::change::{Change, KeyChange};
 use super::compare::choose_branch;
@@ -12,10 +17,6 @@ use super::entry::KeyEntry;
 use super::key_range::KeyRange;
 use super::list::SharedList;
 use super::selection::{RangeSelection, header};
-use crate::proto::{
-    Code, Event, EventType, KeyValue, RangeRequest, RangeResponse, ResponseOp, TxnOperation, TxnRequest,
-    TxnResponse, TxnResult, V3Error,
-};
 
 /// Number of history items after which [`V3View::events`] returns, even if none of them matched.
 const MAX_SCANNED_CHANGES_PER_PAGE: usize = 16_384;

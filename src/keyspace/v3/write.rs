@@ -1,6 +1,11 @@
 //! Puts, deletes and transactions. A request is checked completely before its first change, so one that fails changes
 //! nothing.
 
+use muster_proto::{
+    Code, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
+    ResponseOp, TxnOperation, TxnRequest, TxnResponse, TxnResult, V3Error,
+};
+
 use super::V3State;
 use super::cancel::CancelFlag;
 use super::change::Change;
@@ -11,10 +16,6 @@ use super::key_range::KeyRange;
 use super::list::SharedList;
 use super::response::{DeferredKeyLists, KeyListSource, V3Response};
 use super::selection::header;
-use crate::proto::{
-    Code, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
-    ResponseOp, TxnOperation, TxnRequest, TxnResponse, TxnResult, V3Error,
-};
 
 /// Maximum number of keys that the conditions of one write transaction may compare. The limit exists because the
 /// comparisons run on Raft's thread. It decides whether a log entry takes effect, so it must not change.

@@ -11,13 +11,14 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::UnitName;
-use crate::model::nearest::most_similar_word;
-use crate::model::records::token::TOKENS_DIR;
-use crate::model::tree::is_at_or_below;
-use crate::model::unitfile::specifiers::{self, HostSpecifiers};
-use crate::model::unitfile::{self, UnitFileEntry, UnitFileError, quadlet};
-use crate::model::{ASSIGNMENTS_DIR, FLAGS_DIR, PLACEMENTS_DIR, ROOT};
+use muster_base::ids::UnitName;
+
+use crate::nearest::most_similar_word;
+use crate::records::token::TOKENS_DIR;
+use crate::tree::is_at_or_below;
+use crate::unitfile::specifiers::{self, HostSpecifiers};
+use crate::unitfile::{self, UnitFileEntry, UnitFileError, quadlet};
+use crate::{ASSIGNMENTS_DIR, FLAGS_DIR, PLACEMENTS_DIR, ROOT};
 
 /// Default of `RunWhileGrace=` for heartbeats and units.
 const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);

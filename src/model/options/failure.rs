@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::MachineId;
-use crate::model::unitfile::command_line;
+use muster_base::ids::MachineId;
+
+use crate::unitfile::command_line;
 
 /// Maximum number of consecutive restarts if `FailureLimit=` is unset.
-pub(in crate::model) const DEFAULT_FAILURE_LIMIT: u32 = 5;
+pub(crate) const DEFAULT_FAILURE_LIMIT: u32 = 5;
 
 /// A unit's failure count is reset after it has run for this long.
 pub const FAILURE_COUNT_RESET_DELAY: Duration = Duration::from_secs(600);

@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use url::Url;
 
+use muster_base::ids::UnitName;
+
 use super::{HEARTBEAT_OPTIONS, MUSTER_SECTION, ON_HEARTBEAT_LOST_OPTION, expand_specifiers};
-use crate::ids::UnitName;
-use crate::model::records::heartbeat::{ServiceInfo, validate_tag};
-use crate::model::unitfile::{self, UnitFileEntry, UnitFileError, command_line};
+use crate::records::heartbeat::{ServiceInfo, validate_tag};
+use crate::unitfile::{self, UnitFileEntry, UnitFileError, command_line};
 
 const MAX_CHECK_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::model::unitfile::{self, UnitFileEntry};
+use crate::unitfile::{self, UnitFileEntry};
 
 /// Paths whose content does not outlive a boot, or belongs to the machine rather than to a unit.
 const TRANSIENT_PATHS: [&str; 10] =

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{SecretName, UnitName};
+use muster_base::ids::{SecretName, UnitName};
 
 use super::nearest::most_similar_word;
 use super::records::job::JobOptions;
@@ -29,8 +29,9 @@ use failure::{OnFailure, OnHeartbeatLost};
 use resources::ResourceOptions;
 use ties::{Ties, UnitGroup};
 use update_policy::UpdatePolicy;
-pub use values::UnitPatterns;
 use values::{matches, parse_metadata_pair, parse_patterns, split_quoted_values};
+
+pub use values::UnitPatterns;
 
 /// A unit's placement constraints and recovery policies. The default allows any machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

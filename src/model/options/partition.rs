@@ -14,13 +14,14 @@
 
 use std::time::Duration;
 
+use muster_base::ids::UnitName;
+
 use super::UnitOptions;
-use crate::ids::UnitName;
-use crate::model::options;
-use crate::model::records::job;
-use crate::model::records::unit::PartitionPolicy;
-use crate::model::unitfile::quadlet;
-use crate::model::unitfile::{self, UnitFileEntry, UnitFileError};
+use crate::options;
+use crate::records::job;
+use crate::records::unit::PartitionPolicy;
+use crate::unitfile::quadlet;
+use crate::unitfile::{self, UnitFileEntry, UnitFileError};
 
 pub const LEASE_GUARD_SERVICE: &str = "muster-guard.service";
 

@@ -6,7 +6,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::unitfile::{self, UnitFileEntry, UnitFileError, quadlet};
+use crate::unitfile::{self, UnitFileEntry, UnitFileError, quadlet};
 
 const MILLICORES_PER_CORE: u64 = 1000;
 

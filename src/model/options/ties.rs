@@ -1,12 +1,13 @@
-//! The dependencies of a unit that systemd can resolve only on one machine. [`crate::model::groups`] turns them into groups.
+//! The dependencies of a unit that systemd can resolve only on one machine. [`crate::groups`] turns them into groups.
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::UnitName;
-use crate::model::unitfile::UnitFileEntry;
-use crate::model::unitfile::quadlet::service_name;
-use crate::model::unitfile::reserved_units::reserved_name_reason;
-use crate::model::unitfile::specifiers::{HostSpecifiers, expand};
+use muster_base::ids::UnitName;
+
+use crate::unitfile::UnitFileEntry;
+use crate::unitfile::quadlet::service_name;
+use crate::unitfile::reserved_units::reserved_name_reason;
+use crate::unitfile::specifiers::{HostSpecifiers, expand};
 
 /// Names need not be those of cluster units. In a template, another template's name stands for the same instance of it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -92,7 +93,7 @@ fn dependency_name(unit: &UnitName, word: &str) -> Option<UnitName> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::unitfile;
+    use crate::unitfile;
 
     fn ties(unit: &str, text: &str) -> String {
         serde_json::to_string(&Ties::parse(&unit.parse().unwrap(), &unitfile::parse(text).unwrap())).unwrap()

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::unitfile::{self, UnitFileEntry, UnitFileError};
+use crate::unitfile::{self, UnitFileEntry, UnitFileError};
 
 const DEFAULT_MIN_HEALTHY_TIME: Duration = Duration::from_secs(30);
 const DEFAULT_DRAIN_TIME: Duration = Duration::from_secs(5);
@@ -250,7 +250,7 @@ impl UpdatePolicy {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::options::UnitOptions;
+    use crate::options::UnitOptions;
 
     fn parse(lines: &str) -> Result<UpdatePolicy, String> {
         let text = format!("[X-Muster]\nReplicas=8\n{lines}\n");

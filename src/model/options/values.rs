@@ -1,8 +1,9 @@
 //! Unit patterns and metadata in placement options, in the spellings that people use for them.
 
-use crate::ids::{UNIT_SUFFIXES, UnitName};
-use crate::model::pattern::NamePattern;
-use crate::model::unitfile::quadlet;
+use muster_base::ids::{UNIT_SUFFIXES, UnitName};
+
+use crate::pattern::NamePattern;
+use crate::unitfile::quadlet;
 
 /// Compiled glob patterns for unit names.
 #[derive(Clone, Debug, Default)]

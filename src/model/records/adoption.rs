@@ -5,12 +5,13 @@
 
 use serde::{Deserialize, Serialize};
 
+use muster_base::ids::{MachineId, UnitName};
+
 use super::heartbeat::{ServiceInfo, validate_tag};
 use super::unit::UnitState;
-use crate::ids::{MachineId, UnitName};
-use crate::model::ActiveState;
-use crate::model::options::heartbeat::{HealthCheck, HeartbeatOptions};
-use crate::model::{MACHINES_DIR, RecordTime};
+use crate::ActiveState;
+use crate::options::heartbeat::{HealthCheck, HeartbeatOptions};
+use crate::{MACHINES_DIR, RecordTime};
 
 /// Store directory with one subdirectory of adoption records per machine. It is below `/muster/settings`, so that
 /// clusters created by older releases need no new role permissions for it.
@@ -142,7 +143,7 @@ pub fn parse_report_key(key: &str) -> Option<(MachineId, UnitName)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{MACHINE_SETTINGS_DIR, parse_machine_key, parse_machine_settings_key};
+    use crate::{MACHINE_SETTINGS_DIR, parse_machine_key, parse_machine_settings_key};
 
     #[test]
     fn adoption_keys_are_not_taken_for_unit_states_or_machine_settings() {

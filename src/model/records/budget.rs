@@ -7,10 +7,12 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 
-use crate::ids::MachineId;
-use crate::model::RecordTime;
-use crate::model::options::UnitPatterns;
-pub use crate::model::options::is_budget_name as is_name;
+use muster_base::ids::MachineId;
+
+use crate::RecordTime;
+use crate::options::UnitPatterns;
+
+pub use crate::options::is_budget_name as is_name;
 
 pub const BUDGETS_DIR: &str = "/muster/budgets";
 

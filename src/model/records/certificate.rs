@@ -8,10 +8,12 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{AdmissionId, MachineId};
-use crate::model::RecordTime;
-use crate::model::builtin_roles::{ROOT, machine_user_name, parse_machine_or_store_user, store_user_name};
-pub use crate::model::{CA_RECORD_KEY, CERTIFICATES_DIR, REVOCATIONS_DIR};
+use muster_base::ids::{AdmissionId, MachineId};
+
+use crate::RecordTime;
+use crate::builtin_roles::{ROOT, machine_user_name, parse_machine_or_store_user, store_user_name};
+
+pub use crate::{CA_RECORD_KEY, CERTIFICATES_DIR, REVOCATIONS_DIR};
 
 /// Directory with one [`AdmissionRecord`] for each time a machine or user was admitted to the cluster.
 pub const ADMISSIONS_DIR: &str = "/muster/certificates/admissions";

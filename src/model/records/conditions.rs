@@ -6,9 +6,9 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use crate::model::RecordTime;
-use crate::model::options::conditions::Condition;
-use crate::model::tree::DirectoryTree;
+use crate::RecordTime;
+use crate::options::conditions::Condition;
+use crate::tree::DirectoryTree;
 
 /// A sum of digests of this length is an exact number in every JSON reader.
 const DIGEST_BYTES: usize = 5;

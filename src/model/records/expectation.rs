@@ -8,10 +8,11 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use muster_base::ids::MachineId;
+use muster_base::util::text::to_hex;
+
 use super::heartbeat::HeartbeatName;
-use crate::ids::MachineId;
-use crate::model::{Key, RecordTime};
-use crate::util::text::to_hex;
+use crate::{Key, RecordTime};
 
 pub const EXPECTED_DIR: &str = "/muster/expected";
 /// The receipts lie below the expectations, so that one read sees both. No encoded name begins with a dot.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::RecordTime;
+use crate::RecordTime;
 
 /// Default of `HealthCheckStartPeriod=`.
 pub const DEFAULT_START_PERIOD: Duration = Duration::from_secs(60);

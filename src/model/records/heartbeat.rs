@@ -5,8 +5,9 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{MachineId, NameError};
-use crate::model::{HEARTBEATS_DIR, MACHINES_DIR, RecordTime};
+use muster_base::ids::{MachineId, NameError};
+
+use crate::{HEARTBEATS_DIR, MACHINES_DIR, RecordTime};
 
 /// Name of a heartbeat, often a unit name.
 ///

@@ -5,11 +5,12 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{MachineId, UnitName};
-use crate::model::RecordTime;
-use crate::model::time::calendar::{CalendarSpec, ParseCalendarError};
-use crate::model::unitfile::trigger;
-use crate::model::unitfile::{self, UnitFileEntry, UnitFileError};
+use muster_base::ids::{MachineId, UnitName};
+
+use crate::RecordTime;
+use crate::time::calendar::{CalendarSpec, ParseCalendarError};
+use crate::unitfile::trigger;
+use crate::unitfile::{self, UnitFileEntry, UnitFileError};
 
 const MAX_SCHEDULES_PER_JOB: usize = 16;
 

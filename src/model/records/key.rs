@@ -4,7 +4,7 @@ use std::marker::PhantomData;
 
 use serde::de::DeserializeOwned;
 
-use crate::model::tree::VersionedValue;
+use crate::tree::VersionedValue;
 
 /// The path of a key whose value is a `T` in JSON.
 #[derive(Clone, Debug)]

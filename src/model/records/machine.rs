@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Deserializer, Serialize};
 use sha2::{Digest, Sha256};
 
-use crate::ids::MachineId;
-use crate::model::RecordTime;
-use crate::model::options::resources::ResourceAmounts;
-use crate::util::text::to_hex;
+use muster_base::ids::MachineId;
+use muster_base::util::text::to_hex;
+
+use crate::RecordTime;
+use crate::options::resources::ResourceAmounts;
 
 /// Facts about a machine, which its agent publishes at `/muster/machines/ID/info`. The key expires when the machine goes
 /// offline.

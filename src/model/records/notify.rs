@@ -7,10 +7,11 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use url::Url;
 
+use muster_base::ids::{MachineId, SecretName};
+
 use super::heartbeat::HeartbeatName;
 use super::secret::CHANNEL_SECRET_PREFIX;
-use crate::ids::{MachineId, SecretName};
-use crate::model::{Key, RecordTime};
+use crate::{Key, RecordTime};
 
 pub const NOTIFY_DIR: &str = "/muster/notify";
 pub const CHANNELS_DIR: &str = "/muster/notify/channels";

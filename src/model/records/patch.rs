@@ -9,10 +9,11 @@ use std::time::Duration;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use muster_base::ids::{MachineId, UnitName};
+
 use super::budget::MaxUnavailable;
 use super::reboot::RebootSchedule;
-use crate::ids::{MachineId, UnitName};
-use crate::model::RecordTime;
+use crate::RecordTime;
 
 pub const PATCH_DIR: &str = "/muster/patch";
 

@@ -14,9 +14,10 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use muster_base::ids::{MachineId, UnitName};
+
 use super::budget::{Budget, MaxUnavailable};
-use crate::ids::{MachineId, UnitName};
-use crate::model::{ASSIGNMENTS_DIR, RecordTime};
+use crate::{ASSIGNMENTS_DIR, RecordTime};
 
 /// Store directory with one subdirectory for each `muster run` command.
 pub const RUNS_DIR: &str = "/muster/runs";
@@ -465,15 +466,12 @@ mod tests {
         assert_eq!(parse_run_key(&run.blocked_reason_key()), Some((run.clone(), RunKeyKind::BlockedReason)));
         assert_eq!(parse_run_assignment_key(&run.assignment_key(&m1)), Some((m1.clone(), run.clone())));
         assert_eq!(
-            crate::model::parse_assignment_key(&run.assignment_key(&m1)),
+            crate::parse_assignment_key(&run.assignment_key(&m1)),
             None,
             "a run key is not a unit key"
         );
         assert_eq!(
-            parse_run_assignment_key(&crate::model::unit_assignment_key(
-                &m1,
-                &"run-1.service".parse().unwrap()
-            )),
+            parse_run_assignment_key(&crate::unit_assignment_key(&m1, &"run-1.service".parse().unwrap())),
             None
         );
         assert_eq!(RunId::from_budget_name(&run.budget_name()), Some(run));

@@ -10,10 +10,11 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 
+use muster_base::ids::{MachineId, SecretName};
+
 use super::unit::UnitRecord;
-use crate::ids::{MachineId, SecretName};
-use crate::model::RecordTime;
-use crate::model::options::credentials::{MAX_CREDENTIAL_BYTES, SecretShape};
+use crate::RecordTime;
+use crate::options::credentials::{MAX_CREDENTIAL_BYTES, SecretShape};
 
 /// Directory of the ciphertexts. No built-in role but `root` may read it.
 pub const CIPHERTEXTS_DIR: &str = "/muster/secrets";

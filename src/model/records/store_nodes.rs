@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use muster_base::ids::{AdmissionId, MachineId};
+
 use super::token::JoinRole;
-use crate::ids::{AdmissionId, MachineId};
 
 pub const STORE_NODES_KEY: &str = "/muster/certificates/members";
 

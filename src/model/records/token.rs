@@ -2,8 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{AdmissionId, MachineId};
-use crate::model::RecordTime;
+use muster_base::ids::{AdmissionId, MachineId};
+
+use crate::RecordTime;
 
 /// Directory of join tokens, keyed by the SHA-256 of the secret.
 pub const TOKENS_DIR: &str = "/muster/tokens";

@@ -7,17 +7,17 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{MachineId, UnitName};
-use crate::model::ActiveState;
+use muster_base::ids::{MachineId, UnitName};
 
 use super::conditions::ConditionState;
 use super::health::{CrashLoop, FailingCheck};
 use super::job::JobState;
-use crate::model::RecordTime;
-use crate::model::options::UnitOptions;
-use crate::model::options::failure::FailureHistory;
-use crate::model::options::resources::ResourceAmounts;
-use crate::model::options::update_policy::UpdatePolicy;
+use crate::ActiveState;
+use crate::RecordTime;
+use crate::options::UnitOptions;
+use crate::options::failure::FailureHistory;
+use crate::options::resources::ResourceAmounts;
+use crate::options::update_policy::UpdatePolicy;
 
 /// Desired state of a unit, as in fleet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -10,12 +10,13 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use muster_base::ids::UnitName;
+
 use super::unit::{
     AssignmentRecord, DesiredUnitState, PlacedVersion, PlacementRecord, UnitRecord, UpdateRequest,
     VersionOrigin,
 };
-use crate::ids::UnitName;
-use crate::model::replicas;
+use crate::replicas;
 
 /// Store directory of the [`UpdateProgress`] records. It is inside the placements directory, so a single watch sees
 /// changes to placements and to update progress in order.

@@ -64,7 +64,7 @@ pub fn remove_all(text: &str) -> String {
 }
 
 /// Decodes the files in a unit's text. The caller validates their paths.
-pub(in crate::model) fn parse(entries: &[UnitFileEntry]) -> Result<AttachedFiles, UnitFileError> {
+pub(crate) fn parse(entries: &[UnitFileEntry]) -> Result<AttachedFiles, UnitFileError> {
     let mut files = AttachedFiles::new();
     for entry in entries {
         let Some(path) = section_path(&entry.section) else { continue };
@@ -85,7 +85,7 @@ pub(in crate::model) fn parse(entries: &[UnitFileEntry]) -> Result<AttachedFiles
 }
 
 /// Returns whether `c` is one of Unicode's noncharacters, which systemd takes for invalid UTF-8.
-pub(in crate::model) fn is_noncharacter(c: char) -> bool {
+pub(crate) fn is_noncharacter(c: char) -> bool {
     ('\u{fdd0}'..='\u{fdef}').contains(&c) || u32::from(c) & 0xfffe == 0xfffe
 }
 

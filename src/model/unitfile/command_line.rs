@@ -1,7 +1,8 @@
 //! Command lines with the quotes and escapes of `ExecStart=`; see systemd.syntax(7).
 
+use muster_base::ids::UnitName;
+
 use super::{UnitFileEntry, UnitFileError};
-use crate::ids::UnitName;
 
 /// Splits a command line into its arguments. As in systemd, an unknown escape keeps its backslash.
 pub fn split(line: &str) -> Result<Vec<String>, &'static str> {
@@ -121,7 +122,7 @@ mod tests {
         }
         assert!(["a 'b", r"\x00", r"\xff"].iter().all(|line| split(line).is_err()));
         assert_eq!(split_leniently("/bin/echo it's"), ["/bin/echo", "it's"]);
-        let entries = crate::model::unitfile::parse("[X-Muster]\nHealthCheck=/bin/echo it's").unwrap();
+        let entries = crate::unitfile::parse("[X-Muster]\nHealthCheck=/bin/echo it's").unwrap();
         assert!(check_quoting(&entries).is_err());
         let unit = r"a@b\x2dc.service".parse().unwrap();
         assert_eq!(split(&expand_specifiers(&unit, "%i")).unwrap(), [r"b\x2dc"]);

@@ -2,7 +2,7 @@
 //! checks and the machines all see their settings.
 
 use super::BYTE_ORDER_MARK;
-use crate::model::unitfile::{self, quadlet};
+use crate::unitfile::{self, quadlet};
 
 pub const DROP_IN_SUFFIX: &str = ".conf";
 

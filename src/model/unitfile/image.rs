@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use super::sections::{append_section, remove_sections, replace_entries};
 use super::{UnitFileEntry, quadlet, secret_versions};
-use crate::model::images::ImageDigest;
+use crate::images::ImageDigest;
 
 const SECTION: &str = "X-Muster-Image";
 
@@ -104,7 +104,7 @@ pub fn pinned_digest(service: &str) -> Option<ImageDigest> {
     value.get(value.find("@sha256:")? + 1..)?.get(..ImageDigest::LENGTH)?.to_string().try_into().ok()
 }
 
-pub(in crate::model) fn pull_request(entries: &[UnitFileEntry]) -> Option<String> {
+pub(crate) fn pull_request(entries: &[UnitFileEntry]) -> Option<String> {
     last(entries, SECTION, "Pull").map(|it| it.value.clone())
 }
 

@@ -2,14 +2,15 @@
 
 use std::collections::BTreeSet;
 
+use muster_base::ids::UNIT_SUFFIXES;
+
 use super::start_check;
 use super::{UnitFileEntry, UnitFileError};
-use crate::ids::UNIT_SUFFIXES;
-use crate::model::nearest::most_similar_word;
-use crate::model::options::credentials::CredentialOptions;
-use crate::model::options::{self, MUSTER_SECTION, UnitOptions};
-use crate::model::records::job;
-use crate::model::unitfile;
+use crate::nearest::most_similar_word;
+use crate::options::credentials::CredentialOptions;
+use crate::options::{self, MUSTER_SECTION, UnitOptions};
+use crate::records::job;
+use crate::unitfile;
 
 const FLEET_SECTION: &str = "X-Fleet";
 

@@ -24,8 +24,8 @@ use std::time::Duration;
 
 use sha1::{Digest, Sha1};
 
-use crate::ids::UnitName;
-use crate::util::text::to_hex;
+use muster_base::ids::UnitName;
+use muster_base::util::text::to_hex;
 
 /// The longest line that systemd reads, in bytes (LONG_LINE_MAX in its src/basic/fileio.h).
 const MAX_LINE_BYTES: usize = 1 << 20;

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use crate::model::options::credentials::CredentialOptions;
-use crate::model::unitfile;
-use crate::util::text::holds_private_key;
+use muster_base::util::text::holds_private_key;
+
+use crate::options::credentials::CredentialOptions;
+use crate::unitfile;
 
 /// Endings of the names of variables that usually hold a password.
 const NAME_ENDINGS: [&str; 16] = [

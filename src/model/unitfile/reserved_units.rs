@@ -1,7 +1,7 @@
 //! Unit names that cluster units must not use, because they belong to the operating system on every machine. Conflicts
 //! with other local units are detected by each machine's agent.
 
-use crate::ids::UnitName;
+use muster_base::ids::UnitName;
 
 /// Unit types that systemd creates itself, never from a file.
 const SYSTEMD_CREATED_TYPES: [&str; 2] = ["scope", "device"];

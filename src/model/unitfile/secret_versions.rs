@@ -8,9 +8,10 @@
 
 use std::collections::BTreeMap;
 
+use muster_base::ids::SecretName;
+
 use super::sections::{append_section, remove_sections};
 use super::{UnitFileEntry, UnitFileError};
-use crate::ids::SecretName;
 
 const SECTION: &str = "X-Muster-Secrets";
 
@@ -29,7 +30,7 @@ pub fn unpin(text: &str) -> String {
     remove_sections(text, |name| name == SECTION)
 }
 
-pub(in crate::model) fn parse(entries: &[UnitFileEntry]) -> Result<BTreeMap<SecretName, u64>, UnitFileError> {
+pub(crate) fn parse(entries: &[UnitFileEntry]) -> Result<BTreeMap<SecretName, u64>, UnitFileError> {
     let parse_entry = |entry: &UnitFileEntry| {
         let pair = entry.value.split_once(':').filter(|_| entry.key == "Version");
         pair.and_then(|(name, version)| Some((name.parse().ok()?, version.parse().ok()?)))
@@ -41,7 +42,7 @@ pub(in crate::model) fn parse(entries: &[UnitFileEntry]) -> Result<BTreeMap<Secr
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::unitfile;
+    use crate::unitfile;
 
     #[test]
     fn pinned_text_depends_only_on_the_last_versions() {

@@ -1,8 +1,9 @@
 //! Sockets that start a service for each connection: `Accept=yes`, see systemd.socket(5).
 
+use muster_base::ids::UnitName;
+
 use super::UnitFileError;
-use crate::ids::UnitName;
-use crate::model::unitfile;
+use crate::unitfile;
 
 /// Returns the service template that an `Accept=yes` socket starts for each connection, such as `echo@.service` for
 /// `echo.socket`. Returns `None` for other units.

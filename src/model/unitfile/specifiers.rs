@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use muster_base::ids::UnitName;
+
 use super::UnitFileEntry;
-use crate::ids::UnitName;
 
 /// Values of the specifiers that depend on the machine, by letter.
 pub type HostSpecifiers = BTreeMap<char, String>;
@@ -67,7 +68,7 @@ pub fn install_section_units(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::unitfile;
+    use crate::unitfile;
 
     fn aliases(value: &str) -> Result<String, String> {
         let entries = unitfile::parse(&format!("[Install]\nAlias={value}")).unwrap();

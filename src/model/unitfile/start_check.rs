@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use super::{UnitFileEntry, UnitFileError};
-use crate::model::unitfile;
+use crate::unitfile;
 
 const MUSTER_BINARY_PATH: &str = "/usr/bin/muster";
 
@@ -61,7 +61,7 @@ pub fn drop_in_directives(entries: &[UnitFileEntry]) -> String {
 
 /// Checks that the sandbox options of an `OnPartition=stop` service do not block its start check. The start check is an
 /// `ExecCondition=` command that asks the store whether the service may start.
-pub(in crate::model) fn validate_sandbox_options(entries: &[UnitFileEntry]) -> Result<(), UnitFileError> {
+pub(crate) fn validate_sandbox_options(entries: &[UnitFileEntry]) -> Result<(), UnitFileError> {
     let sandbox = SandboxOptions(entries);
     if let (Some(root), Some(other)) = (sandbox.root_dir_option(), sandbox.option_needing_root_dir()) {
         return Err(root.error(format!(

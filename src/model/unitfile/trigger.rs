@@ -1,9 +1,10 @@
 //! Units that start another unit: timers, path units, sockets and automounts.
 
+use muster_base::ids::UnitName;
+
 use super::UnitFileEntry;
 use super::specifiers;
-use crate::ids::UnitName;
-use crate::model::unitfile;
+use crate::unitfile;
 
 const MISSING_TARGET_ERROR_TEXT: &str = ", which it triggers, is not on the same machine";
 

@@ -1,11 +1,12 @@
 //! Finds the settings of a new unit file that act differently in a cluster than their author expects.
 
+use muster_base::ids::UnitName;
+
 use super::quadlet::{self, QuadletFiles};
 use super::{UnitFileEntry, parse_bool};
-use crate::ids::UnitName;
-use crate::model::options::credentials::CredentialOptions;
-use crate::model::options::resources;
-use crate::model::unitfile;
+use crate::options::credentials::CredentialOptions;
+use crate::options::resources;
+use crate::unitfile;
 
 pub fn setting_warnings(unit: &UnitName, text: &str) -> Vec<String> {
     let entries = unitfile::parse(text).unwrap_or_default();

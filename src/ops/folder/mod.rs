@@ -4,6 +4,15 @@ mod plan;
 
 use std::collections::BTreeSet;
 
+use muster_base::ids::UnitName;
+use muster_base::util::concurrent::run_concurrently;
+use muster_client::Client;
+use muster_schedule::budget::{BudgetError, budget_slots_for_stop, read_budgets, reserve_slots};
+use muster_schedule::{self as schedule, ClusterState, PlacementAction};
+use muster_status::ClusterView;
+use muster_status::placement_notes::placement_notes;
+use muster_status::secrets::changed_versions;
+
 use self::plan::{replicas_or_self, running_replicas_or_self, should_be_running, stored_record};
 use super::adoption::require_not_adopted;
 use super::budget::budget_excess;
@@ -13,14 +22,6 @@ use super::unit::admission::{ChangeOrigin, FORMER_JOB_NOTE, require_allowed_name
 use super::unit::plan::Plan;
 use super::unit::records::edit_record;
 use super::{OpsError, read_stored_unit_file, text_with_stored_versions};
-use crate::client::Client;
-use crate::ids::UnitName;
-use crate::schedule::budget::{BudgetError, budget_slots_for_stop, read_budgets, reserve_slots};
-use crate::schedule::{self, ClusterState, PlacementAction};
-use crate::status::ClusterView;
-use crate::status::placement_notes::placement_notes;
-use crate::status::secrets::changed_versions;
-use crate::util::concurrent::run_concurrently;
 
 pub use plan::{ApplyAction, ApplyPlan, ApplyStep, FolderFile, UnitFolder};
 

@@ -4,17 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
-use crate::ids::{MachineId, UnitName};
-use crate::model::records::unit::{DesiredUnitState, PartitionPolicy, UNMET_CONDITION_PREFIX, UnitRecord};
-use crate::model::replicas;
-use crate::model::unitfile::specifiers::HostSpecifiers;
-use crate::model::unitfile::trigger;
-use crate::ops::preview::plan_id;
-use crate::ops::unit::change::{ChangeRequest, Replaces, UnitCommand};
-use crate::ops::{OpsError, ParsedUnit, parse_unit};
-use crate::status::ClusterView;
-use crate::status::conditions::condition_state;
-use crate::status::update_status::{UpdateState, UpdateStatus};
+use muster_base::ids::{MachineId, UnitName};
+use muster_model::records::unit::{DesiredUnitState, PartitionPolicy, UNMET_CONDITION_PREFIX, UnitRecord};
+use muster_model::replicas;
+use muster_model::unitfile::specifiers::HostSpecifiers;
+use muster_model::unitfile::trigger;
+use muster_status::ClusterView;
+use muster_status::conditions::condition_state;
+use muster_status::update_status::{UpdateState, UpdateStatus};
+
+use crate::preview::plan_id;
+use crate::unit::change::{ChangeRequest, Replaces, UnitCommand};
+use crate::{OpsError, ParsedUnit, parse_unit};
 
 pub struct UnitFolder {
     pub files: BTreeMap<UnitName, FolderFile>,
@@ -421,7 +422,7 @@ fn prune_step(view: &ClusterView, unit: UnitName) -> ApplyStep {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ops::parse_unit;
+    use crate::parse_unit;
 
     const SERVICE: &str = "[Service]\nExecStart=/bin/true\n";
     const REPLICAS: &str = "[Service]\nExecStart=/bin/true\n[X-Muster]\nReplicas=2\n";
@@ -441,9 +442,9 @@ mod tests {
         for step in ApplyPlan::new(&folder, "prod", &ClusterView::default(), &BTreeSet::new(), false).steps {
             let record = folder.files[&step.unit].parsed.record.clone();
             let record = UnitRecord { desired: step.desired, folder: Some("prod".into()), ..record };
-            records.push((crate::model::unit_record_key(&step.unit), serde_json::json!(record)));
+            records.push((muster_model::unit_record_key(&step.unit), serde_json::json!(record)));
         }
-        ClusterView::new(crate::cluster::Snapshot::from_values(records))
+        ClusterView::new(muster_cluster::Snapshot::from_values(records))
     }
 
     fn plan(files: &[(&str, &str)], view: &ClusterView, name: &str) -> ApplyPlan {

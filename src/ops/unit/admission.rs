@@ -3,28 +3,29 @@
 
 use std::collections::BTreeMap;
 
+use muster_base::ids::UnitName;
+use muster_client::{Client, EarlyExpiryRisk};
+use muster_cluster::{MachineLookup, Snapshot, expand_units, machine_infos};
+use muster_model::options::credentials::{credential_warnings, podman_secret_names};
+use muster_model::records::secret;
+use muster_model::records::unit::{DesiredUnitState, PartitionPolicy, UnitRecord};
+use muster_model::unitfile::passwords::password_warnings;
+use muster_model::unitfile::reserved_units::reserved_name_reason;
+use muster_model::unitfile::{self, image, lint};
+use muster_model::{self as model, replicas};
+use muster_schedule::{PlacementAction, forecast};
+use muster_status::ClusterView;
+use muster_status::placement_notes::may_leave_data_behind;
+
 use super::change::{UnitCommand, UnitEffect};
 use super::records::UnitRecords;
-use crate::client::{Client, EarlyExpiryRisk};
-use crate::cluster::{MachineLookup, Snapshot, expand_units, machine_infos};
-use crate::ids::UnitName;
-use crate::model::options::credentials::{credential_warnings, podman_secret_names};
-use crate::model::records::secret;
-use crate::model::records::unit::{DesiredUnitState, PartitionPolicy, UnitRecord};
-use crate::model::unitfile::passwords::password_warnings;
-use crate::model::unitfile::reserved_units::reserved_name_reason;
-use crate::model::unitfile::{self, image, lint};
-use crate::model::{self, replicas};
-use crate::ops::conditions::check_conditions;
-use crate::ops::machine::require_current_agents;
-use crate::ops::placement::data_warning;
-use crate::ops::preview::load_cluster;
-use crate::ops::{OpsError, ParsedUnit, read_record, read_stored_unit_file};
-use crate::schedule::{PlacementAction, forecast};
-use crate::status::ClusterView;
-use crate::status::placement_notes::may_leave_data_behind;
+use crate::conditions::check_conditions;
+use crate::machine::require_current_agents;
+use crate::placement::data_warning;
+use crate::preview::load_cluster;
+use crate::{OpsError, ParsedUnit, read_record, read_stored_unit_file};
 
-pub(in crate::ops) const FORMER_JOB_NOTE: &str = "no longer has Schedule=, so it starts now";
+pub(crate) const FORMER_JOB_NOTE: &str = "no longer has Schedule=, so it starts now";
 
 /// The user behind a change, and the rules that the user may override.
 #[derive(Clone, Debug, Default)]
@@ -210,7 +211,7 @@ async fn require_unscheduled_timer_service(
     require_one_schedule(timer.change.unit.as_str(), service, record.as_ref())
 }
 
-pub(in crate::ops) fn require_one_schedule(
+pub(crate) fn require_one_schedule(
     timer: &str,
     service: &UnitName,
     record: Option<&UnitRecord>,

@@ -2,16 +2,17 @@
 
 use std::collections::BTreeSet;
 
+use muster_base::ids::UnitName;
+use muster_model::options::MAX_REPLICAS;
+use muster_model::records::unit::DesiredUnitState::{Inactive, Launched, Loaded};
+use muster_model::records::unit::{UnitJobType, UnitRecord, UpdateRequest};
+use muster_model::{RecordTime, replicas};
+use muster_status::progress::AwaitedUnitState;
+
 use super::history::add_revision;
 use super::records::UnitRecords;
 use super::update::{VersionsInUse, build_update_request};
-use crate::ids::UnitName;
-use crate::model::options::MAX_REPLICAS;
-use crate::model::records::unit::DesiredUnitState::{Inactive, Launched, Loaded};
-use crate::model::records::unit::{UnitJobType, UnitRecord, UpdateRequest};
-use crate::model::{RecordTime, replicas};
-use crate::ops::{OpsError, ParsedUnit};
-use crate::status::progress::AwaitedUnitState;
+use crate::{OpsError, ParsedUnit};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UnitCommand {
@@ -275,12 +276,12 @@ impl UnitEffect {
     }
 
     /// Returns whether the new file lacks the `Schedule=` of the old one, so that the started unit runs at once.
-    pub(in crate::ops) fn starts_former_job(&self) -> bool {
+    pub(crate) fn starts_former_job(&self) -> bool {
         self.before.as_ref().is_some_and(|it| it.options.job.is_scheduled())
             && self.after.as_ref().is_some_and(|it| it.desired == Launched && !it.options.job.is_scheduled())
     }
 
-    pub(in crate::ops) fn new_record(&self) -> Option<(&UnitName, &UnitRecord)> {
+    pub(crate) fn new_record(&self) -> Option<(&UnitName, &UnitRecord)> {
         Some((&self.change.unit, self.after.as_ref()?))
     }
 
@@ -327,7 +328,7 @@ impl UnitEffect {
     }
 
     /// Returns the copies that the new unit file interrupts all at once, if they are running.
-    pub(in crate::ops) fn interrupted_copies(&self) -> &[UnitName] {
+    pub(crate) fn interrupted_copies(&self) -> &[UnitName] {
         if self.replaces_file() && !self.starts_rolling_update() { &self.copies } else { &[] }
     }
 

@@ -2,14 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use crate::client::{Client, ClientError, DeleteOptions, GetOptions, PutOptions};
-use crate::ids::UnitName;
-use crate::model::options::{UnitOptions, heartbeat, partition};
-use crate::model::records::unit::{DesiredUnitState, UnitRecord};
-use crate::model::tree::VersionedValue;
-use crate::model::unitfile::{self, socket};
-use crate::model::{self, UNITS_DIR};
-use crate::ops::OpsError;
+use muster_base::ids::UnitName;
+use muster_client::{Client, ClientError, DeleteOptions, GetOptions, PutOptions};
+use muster_model::options::{UnitOptions, heartbeat, partition};
+use muster_model::records::unit::{DesiredUnitState, UnitRecord};
+use muster_model::tree::VersionedValue;
+use muster_model::unitfile::{self, socket};
+use muster_model::{self as model, UNITS_DIR};
+
+use crate::OpsError;
 
 /// A validated unit file that has not been submitted yet.
 #[derive(Clone, Debug)]
@@ -124,7 +125,7 @@ mod tests {
     #[test]
     fn examples_are_valid_and_cover_every_option() {
         let mut texts = String::new();
-        let directory = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("contrib/examples");
+        let directory = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../contrib/examples");
         // Subdirectories hold complete setups, which `muster apply` checks.
         let paths = std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
         for path in paths.filter(|path| path.is_file()) {

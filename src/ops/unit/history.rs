@@ -1,11 +1,12 @@
 //! Keeps the earlier revisions of unit files. A unit's record lists their hashes, and a directory per unit holds their
 //! texts.
 
-use crate::client::{Client, ClientError, PutOptions};
-use crate::ids::UnitName;
-use crate::model::records::unit::{UnitRecord, UnitRevision};
-use crate::model::{RecordTime, UNIT_FILES_DIR, unitfile};
-use crate::ops::{OpsError, read_stored_unit_file};
+use muster_base::ids::UnitName;
+use muster_client::{Client, ClientError, PutOptions};
+use muster_model::records::unit::{UnitRecord, UnitRevision};
+use muster_model::{RecordTime, UNIT_FILES_DIR, unitfile};
+
+use crate::{OpsError, read_stored_unit_file};
 
 /// Number of revisions that a unit's record lists, including the current one.
 const MAX_REVISIONS: usize = 10;
@@ -116,7 +117,7 @@ pub(super) async fn delete_dropped_revisions(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ops::parse_unit;
+    use crate::parse_unit;
 
     #[test]
     fn history_keeps_the_latest_revisions_and_files_that_they_share() {

@@ -1,14 +1,15 @@
 //! Makes a revision that pulls a container's image again, and reads the digests that revisions run.
 
+use muster_base::ids::UnitName;
+use muster_client::Client;
+use muster_model::images::{self, ImageDigests};
+use muster_model::records::unit::UnitRecord;
+use muster_model::unitfile::image::{self, TaggedImage};
+
 use super::files::{ParsedUnit, parse_unit, read_stored_unit_file};
 use super::history::current_revision;
-use crate::client::Client;
-use crate::ids::UnitName;
-use crate::model::images::{self, ImageDigests};
-use crate::model::records::unit::UnitRecord;
-use crate::model::unitfile::image::{self, TaggedImage};
-use crate::ops::machine::require_current_agents;
-use crate::ops::{ChangeRequest, OpsError};
+use crate::machine::require_current_agents;
+use crate::{ChangeRequest, OpsError};
 
 /// Returns the change that gives `unit` the image that its tag names now. `file` also replaces the unit's file.
 pub async fn pull_change(

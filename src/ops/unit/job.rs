@@ -1,13 +1,14 @@
 //! Rules for running a scheduled job on request.
 
+use muster_base::clock::wall_time;
+use muster_base::ids::UnitName;
+use muster_client::Client;
+use muster_model::records::unit::UnitRecord;
+use muster_status::job_status::{job_state, run_machine_name};
+use muster_status::{ClusterView, format_duration};
+
 use super::change::{ChangeRequest, UnitCommand};
-use crate::client::Client;
-use crate::clock::wall_time;
-use crate::ids::UnitName;
-use crate::model::records::unit::UnitRecord;
-use crate::ops::OpsError;
-use crate::status::job_status::{job_state, run_machine_name};
-use crate::status::{ClusterView, format_duration};
+use crate::OpsError;
 
 /// Returns the record of the scheduled job `unit`, or an error that says what the unit is instead.
 pub fn require_job<'a>(view: &'a ClusterView, unit: &UnitName) -> Result<&'a UnitRecord, OpsError> {

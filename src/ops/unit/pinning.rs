@@ -6,16 +6,17 @@
 
 use std::collections::BTreeMap;
 
+use muster_base::ids::{SecretName, UnitName};
+use muster_client::Client;
+use muster_cluster::Snapshot;
+use muster_model::options::credentials::{CredentialOptions, SecretShape};
+use muster_model::records::secret::{SECRETS_DIR, SecretRecord, is_reserved};
+use muster_model::records::unit::UnitRecord;
+use muster_model::unitfile::{self, image, secret_versions};
+
 use super::files::{ParsedUnit, parse_unit};
 use super::history::read_revision;
-use crate::client::Client;
-use crate::cluster::Snapshot;
-use crate::ids::{SecretName, UnitName};
-use crate::model::options::credentials::{CredentialOptions, SecretShape};
-use crate::model::records::secret::{SECRETS_DIR, SecretRecord, is_reserved};
-use crate::model::records::unit::UnitRecord;
-use crate::model::unitfile::{self, image, secret_versions};
-use crate::ops::OpsError;
+use crate::OpsError;
 
 /// The cluster's secrets, read at most once, and only for a unit that has any.
 pub struct SecretPinner<'a> {
@@ -140,7 +141,7 @@ pub async fn find_revision(
 }
 
 /// Fails if systemd or podman could not pass values of these shapes to the unit.
-pub(in crate::ops) fn check_values(
+pub(crate) fn check_values(
     unit: &UnitName,
     text: &str,
     shape: impl Fn(&SecretName) -> Option<SecretShape>,

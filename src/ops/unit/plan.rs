@@ -2,22 +2,23 @@
 
 use std::collections::BTreeSet;
 
+use muster_base::ids::UnitName;
+use muster_base::util::concurrent::run_concurrently;
+use muster_client::Client;
+use muster_model::records::budget::BudgetSlot;
+use muster_model::records::unit::DesiredUnitState;
+use muster_schedule::budget::{budget_slots_for_stop, check_slots, reserve_slots};
+
 use super::admission::{ChangeOrigin, admit, admit_file};
 use super::change::{ChangeRequest, UnitEffect, WriteContext};
 use super::pinning::SecretPinner;
 use super::records::UnitRecords;
 use super::restart::choose_restarts_in_steps;
 use super::write::UnitWriter;
-use crate::client::Client;
-use crate::ids::UnitName;
-use crate::model::records::budget::BudgetSlot;
-use crate::model::records::unit::DesiredUnitState;
-use crate::ops::OpsError;
-use crate::ops::adoption::require_not_adopted;
-use crate::ops::budget::interruption_warning;
-use crate::ops::conditions::describe_waits;
-use crate::schedule::budget::{budget_slots_for_stop, check_slots, reserve_slots};
-use crate::util::concurrent::run_concurrently;
+use crate::OpsError;
+use crate::adoption::require_not_adopted;
+use crate::budget::interruption_warning;
+use crate::conditions::describe_waits;
 
 #[derive(Debug)]
 pub struct Plan {

@@ -1,15 +1,16 @@
 //! Describes what a plan of unit changes would do.
 
+use muster_base::ids::UnitName;
+use muster_model::records::unit::UnitRecord;
+use muster_schedule::{ClusterState, PlacementAction};
+use muster_status::ClusterView;
+use muster_status::job_status::job_state;
+use muster_status::placement_notes::placement_notes;
+
 use super::change::{UnitCommand, UnitEffect};
 use super::plan::Plan;
-use crate::ids::UnitName;
-use crate::model::records::unit::UnitRecord;
-use crate::ops::ChangeRequest;
-use crate::ops::preview::{PlanPreview, actions_caused_by_change};
-use crate::schedule::{ClusterState, PlacementAction};
-use crate::status::ClusterView;
-use crate::status::job_status::job_state;
-use crate::status::placement_notes::placement_notes;
+use crate::ChangeRequest;
+use crate::preview::{PlanPreview, actions_caused_by_change};
 
 impl Plan {
     /// Makes the changes in a copy of the cluster state.

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use crate::client::{Client, ClientError};
-use crate::ids::UnitName;
-use crate::model::records::unit::UnitRecord;
-use crate::model::tree::VersionedValue;
-use crate::model::{self, Key, Stored, UNITS_DIR, replicas};
-use crate::ops::OpsError;
+use muster_base::ids::UnitName;
+use muster_client::{Client, ClientError};
+use muster_model::records::unit::UnitRecord;
+use muster_model::tree::VersionedValue;
+use muster_model::{self as model, Key, Stored, UNITS_DIR, replicas};
+
+use crate::OpsError;
 
 pub(super) fn unit_key(unit: &UnitName) -> Key<UnitRecord> {
     Key::new(model::unit_record_key(unit))
@@ -95,7 +96,7 @@ pub async fn is_cluster_unit(client: &Client, unit: &UnitName) -> Result<bool, C
 }
 
 /// Edits the record of an existing unit. Agents act on it only if `edit` raises the generation.
-pub(in crate::ops) async fn edit_record(
+pub(crate) async fn edit_record(
     client: &Client,
     unit: &UnitName,
     edit: impl Fn(&mut UnitRecord),

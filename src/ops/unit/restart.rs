@@ -1,16 +1,17 @@
 //! Chooses the restarts that go in steps.
 
+use muster_base::ids::UnitName;
+use muster_client::Client;
+use muster_model::options::update_policy::UpdateStrategy;
+use muster_model::records::budget::Budget;
+use muster_model::records::unit::{DesiredUnitState, UnitRecord};
+use muster_model::replicas;
+use muster_schedule::budget::read_budgets;
+
 use super::change::{ChangeRequest, UnitCommand};
 use super::records::UnitRecords;
-use crate::client::Client;
-use crate::ids::UnitName;
-use crate::model::options::update_policy::UpdateStrategy;
-use crate::model::records::budget::Budget;
-use crate::model::records::unit::{DesiredUnitState, UnitRecord};
-use crate::model::replicas;
-use crate::ops::OpsError;
-use crate::ops::machine::outdated_agent;
-use crate::schedule::budget::read_budgets;
+use crate::OpsError;
+use crate::machine::outdated_agent;
 
 /// Turns the restart of a started unit with several copies into one in steps, if the unit has `Update=rolling`,
 /// `Update=canary` or a budget. Returns warnings.

@@ -1,16 +1,17 @@
 //! Turns an earlier revision of a unit file into a change.
 
+use muster_base::ids::UnitName;
+use muster_client::Client;
+use muster_model::options::update_policy::UpdateStrategy;
+use muster_model::records::unit::UnitRecord;
+use muster_status::ClusterView;
+use muster_status::update_status::{UpdateState, UpdateStatus};
+
 use super::history::{read_revision, revisions};
 use super::pinning::SecretPinner;
 use super::records::require_record;
 use super::update::have_same_copies;
-use crate::client::Client;
-use crate::ids::UnitName;
-use crate::model::options::update_policy::UpdateStrategy;
-use crate::model::records::unit::UnitRecord;
-use crate::ops::{ChangeRequest, OpsError, ParsedUnit, parse_unit};
-use crate::status::ClusterView;
-use crate::status::update_status::{UpdateState, UpdateStatus};
+use crate::{ChangeRequest, OpsError, ParsedUnit, parse_unit};
 
 /// Returns the change that restores revision `to`, by default the last healthy one, and that revision's number.
 pub async fn rollback_change(
@@ -63,7 +64,7 @@ fn last_healthy_revision(unit: &UnitName, record: &UnitRecord, stable: Option<u6
 }
 
 /// Returns the file of revision `number` with the newest secrets, because an old password may have been revoked.
-pub(in crate::ops) async fn revision_file(
+pub(crate) async fn revision_file(
     client: &Client,
     unit: &UnitName,
     record: &UnitRecord,

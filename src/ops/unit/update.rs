@@ -2,18 +2,19 @@
 
 use std::collections::BTreeSet;
 
+use muster_base::ids::UnitName;
+use muster_client::Client;
+use muster_cluster::Snapshot;
+use muster_model::options::UnitOptions;
+use muster_model::records::unit::{DesiredUnitState, UnitJobType, UnitRecord, UnitVersion, UpdateRequest};
+use muster_model::records::update::{UpdateProgress, stable_version};
+use muster_model::{ASSIGNMENTS_DIR, PLACEMENTS_DIR};
+use muster_status::ClusterView;
+use muster_status::update_status::{UpdateState, UpdateStatus};
+
 use super::files::delete_unused_unit_files;
 use super::records::{edit_record, require_record};
-use crate::client::Client;
-use crate::cluster::Snapshot;
-use crate::ids::UnitName;
-use crate::model::options::UnitOptions;
-use crate::model::records::unit::{DesiredUnitState, UnitJobType, UnitRecord, UnitVersion, UpdateRequest};
-use crate::model::records::update::{UpdateProgress, stable_version};
-use crate::model::{ASSIGNMENTS_DIR, PLACEMENTS_DIR};
-use crate::ops::{OpsError, read_record};
-use crate::status::ClusterView;
-use crate::status::update_status::{UpdateState, UpdateStatus};
+use crate::{OpsError, read_record};
 
 /// Versions of a unit that its copies may be running, according to their placements and the update's progress.
 #[derive(Debug, Default)]
@@ -228,9 +229,10 @@ impl UpdateChange {
 
 #[cfg(test)]
 mod tests {
+    use muster_model::records::update::UpdatePhase;
+
     use super::*;
-    use crate::model::records::update::UpdatePhase;
-    use crate::ops::parse_unit;
+    use crate::parse_unit;
 
     fn template() -> UnitName {
         "web@.service".parse().unwrap()

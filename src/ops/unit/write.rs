@@ -2,21 +2,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use muster_base::clock::wall_time;
+use muster_base::ids::UnitName;
+use muster_base::util::concurrent::run_concurrently;
+use muster_client::{Client, ClientError, Swap, WriteOp};
+use muster_cluster::expand_units;
+use muster_model::RecordTime;
+use muster_model::records::unit::{DesiredUnitState, UnitRecord};
+
 use super::admission::ChangeOrigin;
 use super::change::{ChangeRequest, UnitCommand, UnitEffect, WriteContext};
 use super::files::{delete_unused_unit_files, ensure_unit_file, store_unit_file};
 use super::history::{archive_unit_file, current_user_at_host, delete_dropped_revisions};
 use super::records::{UnitRecords, unit_key};
 use super::update::VersionsInUse;
-use crate::client::{Client, ClientError, Swap, WriteOp};
-use crate::clock::wall_time;
-use crate::cluster::expand_units;
-use crate::ids::UnitName;
-use crate::model::RecordTime;
-use crate::model::records::unit::{DesiredUnitState, UnitRecord};
-use crate::ops::conditions::dependency_depths;
-use crate::ops::{OpsError, ParsedUnit};
-use crate::util::concurrent::run_concurrently;
+use crate::conditions::dependency_depths;
+use crate::{OpsError, ParsedUnit};
 
 pub(super) struct UnitWriter<'a> {
     pub client: &'a Client,

@@ -12,10 +12,10 @@ use openraft::async_runtime::WatchReceiver;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::election::{campaign, has_leader_crashed};
-use crate::raft::node::RaftNode;
-use crate::raft::peer::channel::PeerChannel;
-use crate::raft::peer::network::TrafficClass;
-use crate::raft::types::RaftVote;
+use crate::node::RaftNode;
+use crate::peer::channel::PeerChannel;
+use crate::peer::network::TrafficClass;
+use crate::types::RaftVote;
 
 /// Pauses before the attempts to reconnect, in milliseconds. A process does not close all its sockets at the same moment.
 const RECONNECT_DELAYS_MS: [u64; 10] = [0, 1, 2, 4, 8, 16, 32, 64, 128, 256];

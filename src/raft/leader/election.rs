@@ -11,8 +11,8 @@ use openraft::errors::{Fatal, RaftError};
 use openraft::raft::{TransferLeaderRequest, VoteRequest, VoteResponse};
 
 use super::ticker::Ticker;
-use crate::raft::node::RaftNode;
-use crate::raft::types::{RaftVote, TypeConfig};
+use crate::node::RaftNode;
+use crate::types::{RaftVote, TypeConfig};
 
 /// Longest time between two updates of the cluster clock on the leader.
 const MAX_CLOCK_UPDATE_INTERVAL: Duration = Duration::from_millis(100);

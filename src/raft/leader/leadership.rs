@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use openraft::ServerState;
 use openraft::async_runtime::{Instant as _, WatchReceiver};
 
-use crate::raft::node::RaftNode;
+use crate::node::RaftNode;
 
 impl RaftNode {
     /// Returns the last known leader, which may be unreachable.
@@ -28,7 +28,7 @@ impl RaftNode {
     }
 
     /// Whether this node is the leader and its last acknowledgement from a quorum is too old.
-    pub(in crate::raft) fn has_lost_quorum(&self) -> bool {
+    pub(crate) fn has_lost_quorum(&self) -> bool {
         self.quorum_ack_age() > self.timeouts().quorum_loss_timeout()
     }
 
@@ -36,7 +36,7 @@ impl RaftNode {
     /// acknowledged message was sent, or from the election if nothing was acknowledged yet.
     ///
     /// Returns zero if this node is not the leader or is the only voter.
-    pub(in crate::raft) fn quorum_ack_age(&self) -> Duration {
+    pub(crate) fn quorum_ack_age(&self) -> Duration {
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched();
         let mut voters = metrics.membership_config.membership().get_joint_config().iter().flatten();
@@ -99,11 +99,7 @@ impl RaftNode {
 
     /// Transfers leadership to one of `candidates`, and waits up to about `timeout`. Returns whether another member is
     /// now the leader.
-    pub(in crate::raft) async fn transfer_leadership_to(
-        &self,
-        heirs: &BTreeSet<u64>,
-        limit: Duration,
-    ) -> bool {
+    pub(crate) async fn transfer_leadership_to(&self, heirs: &BTreeSet<u64>, limit: Duration) -> bool {
         let me = self.identity.member;
         let until = Instant::now() + limit;
         while self.leader() == Some(me) {

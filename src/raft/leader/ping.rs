@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver;
 
-use crate::raft::node::RaftNode;
-use crate::raft::peer::dial::CONNECT_TIMEOUT;
-use crate::raft::peer::network::TrafficClass;
-use crate::raft::peer::round_trips::PingResult;
-use crate::raft::peer::wire::PeerRequest;
-use crate::raft::types::Peer;
+use crate::node::RaftNode;
+use crate::peer::dial::CONNECT_TIMEOUT;
+use crate::peer::network::TrafficClass;
+use crate::peer::round_trips::PingResult;
+use crate::peer::wire::PeerRequest;
+use crate::types::Peer;
 
 const PING_RETRY_TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -15,10 +15,10 @@ use futures_util::{FutureExt, StreamExt};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use openraft::{RaftState, ServerState};
 
-use crate::raft::membership::plan::has_quorum;
-use crate::raft::peer::network::{PeerNetwork, TrafficClass};
-use crate::raft::peer::wire::{PeerRequest, PeerResponse};
-use crate::raft::types::{RaftMembership, RaftVote, TypeConfig};
+use crate::membership::plan::has_quorum;
+use crate::peer::network::{PeerNetwork, TrafficClass};
+use crate::peer::wire::{PeerRequest, PeerResponse};
+use crate::types::{RaftMembership, RaftVote, TypeConfig};
 
 /// Number of unanswered requests at which a voter counts as overloaded. If the other voters form a quorum, ReadIndex
 /// asks them first.

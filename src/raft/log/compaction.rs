@@ -9,10 +9,10 @@ use openraft::async_runtime::WatchReceiver;
 use super::disk_budget::{CompactionPlan, DiskBudget, DiskUsage};
 use super::purge_holds::LogRetentionHolds;
 use super::store::LogStore;
-use crate::raft::leader::ticker::HousekeepingTimer;
-use crate::raft::settings::RaftSettings;
-use crate::raft::state::machine::{Raft, StateMachine};
-use crate::raft::state::snapshot::SnapshotSizes;
+use crate::leader::ticker::HousekeepingTimer;
+use crate::settings::RaftSettings;
+use crate::state::machine::{Raft, StateMachine};
+use crate::state::snapshot::SnapshotSizes;
 
 /// Poll interval while the log is nearly full.
 const LOW_SPACE_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -163,8 +163,8 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
-    use crate::raft::node_test::start_single_node;
-    use crate::raft::offline::data_dir::NoopObserver;
+    use crate::node_test::start_single_node;
+    use crate::offline::data_dir::NoopObserver;
 
     #[tokio::test]
     async fn disk_pressure_cancels_transfers_of_old_snapshots() {

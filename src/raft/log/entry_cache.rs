@@ -6,7 +6,7 @@ use std::ops::Bound;
 use openraft::EntryPayload;
 use openraft::entry::RaftPayload;
 
-use crate::raft::types::RaftEntry;
+use crate::types::RaftEntry;
 
 /// Size limit of the in-memory cache from which recent entries are replicated. It covers the entries in flight
 /// to a member; one that lags further is served from the log's files.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::{Instant, sleep};
 
-use crate::raft::RaftNode;
+use crate::RaftNode;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 

@@ -10,7 +10,7 @@ mod entry_cache;
 mod erase;
 pub mod faults;
 pub mod filesystem;
-#[cfg(any(test, fuzzing))]
+#[cfg(any(test, feature = "test-hooks"))]
 pub mod fuzz_test;
 pub mod purge_holds;
 pub mod store;

@@ -17,16 +17,17 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{Notify, oneshot, watch};
 
+use muster_format::{self as format, MIN_VERSION};
+use muster_keyspace::batch;
+
 use super::disk_limit::LogDiskLimit;
 use super::entry_cache::{EntryCache, approximate_bytes};
 use super::filesystem::OsFilesystem;
 use super::wal::{DurableCallback, RecoveredRaftState, SEGMENT_SIZES, Wal};
-use crate::format::{self, MIN_VERSION};
-use crate::keyspace::batch;
-use crate::raft::data_version;
-use crate::raft::data_version::CORRUPTION_RECOVERY_HINT;
-use crate::raft::metrics::{RaftLayerMetrics, observe_duration};
-use crate::raft::types::{Peer, RaftEntry, RaftLogId, RaftVote, TypeConfig};
+use crate::data_version;
+use crate::data_version::CORRUPTION_RECOVERY_HINT;
+use crate::metrics::{RaftLayerMetrics, observe_duration};
+use crate::types::{Peer, RaftEntry, RaftLogId, RaftVote, TypeConfig};
 
 pub const SEGMENT_BYTES: u64 = SEGMENT_SIZES.segment;
 
@@ -329,7 +330,7 @@ fn encode<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
     format::encode(value).map_err(io::Error::other)
 }
 
-pub(in crate::raft) fn decode<T: DeserializeOwned>(bytes: &[u8], what: &str) -> io::Result<T> {
+pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8], what: &str) -> io::Result<T> {
     format::decode(bytes).map_err(|e| {
         io::Error::new(io::ErrorKind::InvalidData, format!("damaged {what} in the raft log: {e}"))
     })
@@ -457,9 +458,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
 #[cfg(test)]
 mod tests {
+    use muster_base::clock::LogEntryTimestamp;
+
     use super::*;
-    use crate::clock::LogEntryTimestamp;
-    use crate::raft::types::{BatchId, CommittedLeader, Proposal};
+    use crate::types::{BatchId, CommittedLeader, Proposal};
 
     #[test]
     fn existing_member_cannot_start_without_its_log() {

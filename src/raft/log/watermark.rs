@@ -124,7 +124,7 @@ pub(super) fn decode_slot(bytes: &[u8; SLOT_BYTES]) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::log::filesystem::OsFilesystem;
+    use crate::log::filesystem::OsFilesystem;
 
     #[test]
     fn last_flushed_position_is_persisted() {

@@ -9,6 +9,8 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
+use muster_base::util::log_throttle::LogThrottle;
+
 use super::bootstrap_decision;
 use super::bootstrap_decision::{
     BootstrapInputs, BootstrapProposal, BootstrapState, BootstrapStep, BootstrapWaitPhase,
@@ -17,15 +19,14 @@ use super::bootstrap_decision::{
 use super::join_record;
 use super::join_record::JoinRecord;
 use super::peer_query::{self, PeerQueryError};
-use crate::raft::metadata_store::MemberIdentity;
-use crate::raft::peer::bootstrap_server::BootstrapServer;
-use crate::raft::peer::dial::{Dialer, PeerAddress};
-use crate::raft::peer::identity::PeerIdentity;
-use crate::raft::peer::listener::PeerListener;
-use crate::raft::peer::wire::{PeerRequest, PeerResponse};
-use crate::raft::storage::Storage;
-use crate::raft::types::{BatchId, Peer};
-use crate::util::log_throttle::LogThrottle;
+use crate::metadata_store::MemberIdentity;
+use crate::peer::bootstrap_server::BootstrapServer;
+use crate::peer::dial::{Dialer, PeerAddress};
+use crate::peer::identity::PeerIdentity;
+use crate::peer::listener::PeerListener;
+use crate::peer::wire::{PeerRequest, PeerResponse};
+use crate::storage::Storage;
+use crate::types::{BatchId, Peer};
 
 /// Time to wait for the remaining initial members once a majority has responded. After that, the cluster is bootstrapped
 /// without them.
@@ -210,8 +211,7 @@ impl BootstrapDriver {
                 BootstrapStep::Accept(proposal) => self.set_accepted_proposal(storage, Some(proposal))?,
                 BootstrapStep::DropProposal => self.set_accepted_proposal(storage, None)?,
                 BootstrapStep::Propose(data_dir_ids) => {
-                    let (bootstrap_id, proposer_id) =
-                        (crate::raft::random_id()?, self.config.identity.member);
+                    let (bootstrap_id, proposer_id) = (crate::random_id()?, self.config.identity.member);
                     self.set_accepted_proposal(
                         storage,
                         Some(BootstrapProposal {

@@ -19,7 +19,7 @@ pub struct BootstrapProposal {
     /// Data directory id of each participating member.
     pub folders: BTreeMap<u64, u64>,
 }
-crate::format::extendable!(BootstrapProposal);
+muster_format::extendable!(BootstrapProposal);
 
 /// A node's response to a bootstrap probe.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,7 +46,7 @@ pub enum BootstrapState {
         seat: Option<u64>,
     },
 }
-crate::format::extendable!(BootstrapState);
+muster_format::extendable!(BootstrapState);
 
 /// Result of checking a joining node's member id and data directory id against the member list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,28 +2,24 @@
 
 use std::time::{Duration, Instant};
 
+use muster_keyspace::{Command, MemberList, batch};
+
 use super::bootstrap_decision::{BootstrapProposal, BootstrapState, DataDirStatus};
-use crate::keyspace::{Command, MemberList, batch};
-use crate::raft::node::{NodeError, RaftNode};
-use crate::raft::peer::wire::{BootstrapInfo, PeerResponse};
-use crate::raft::types::BatchId;
+use crate::node::{NodeError, RaftNode};
+use crate::peer::wire::{BootstrapInfo, PeerResponse};
+use crate::types::BatchId;
 
 const DATA_DIR_REGISTRATION_TIMEOUT: Duration = Duration::from_secs(7);
 
 impl RaftNode {
     /// Whether this node has applied the log entry that records the cluster's bootstrap.
-    pub(in crate::raft) fn is_bootstrapped(&self) -> bool {
+    pub(crate) fn is_bootstrapped(&self) -> bool {
         self.state().read().keyspace.member_list().bootstrap_id() == self.join_record.bootstrap_id
     }
 
     /// Answers a bootstrap probe from a starting node. The answer says whether the cluster is bootstrapped, and whether
     /// the starting node is a member. The arguments identify the starting node.
-    pub(in crate::raft) fn bootstrap_state(
-        &self,
-        member: u64,
-        folder: u64,
-        peer_urls: &[String],
-    ) -> BootstrapState {
+    pub(crate) fn bootstrap_state(&self, member: u64, folder: u64, peer_urls: &[String]) -> BootstrapState {
         let replica = self.state().read();
         let roster = replica.keyspace.member_list();
         let incarnation = self.join_record.bootstrap_id;
@@ -54,7 +50,7 @@ impl RaftNode {
     }
 
     /// Commits a log entry that registers `data_dir_id` as the data directory of `member`.
-    pub(in crate::raft) async fn register_data_dir(
+    pub(crate) async fn register_data_dir(
         &self,
         member: u64,
         folder: u64,

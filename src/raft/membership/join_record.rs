@@ -6,8 +6,8 @@ use std::io;
 use serde::{Deserialize, Serialize};
 
 use super::bootstrap_decision::BootstrapProposal;
-use crate::raft::metadata_store::{MemberIdentity, MetadataStore};
-use crate::raft::types::Peer;
+use crate::metadata_store::{MemberIdentity, MetadataStore};
+use crate::types::Peer;
 
 const DATA_DIR_ID_KEY: &str = "folder";
 
@@ -40,7 +40,7 @@ pub fn data_dir_id(store: &MetadataStore) -> io::Result<u64> {
     if let Some(data_dir_id) = store.read(DATA_DIR_ID_KEY)? {
         return Ok(data_dir_id);
     }
-    let data_dir_id = crate::raft::random_id()?;
+    let data_dir_id = crate::random_id()?;
     store.write(DATA_DIR_ID_KEY, &data_dir_id)?;
     Ok(data_dir_id)
 }

@@ -8,12 +8,12 @@ use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver;
 
 use super::progress::ReplicationProgress;
-use crate::raft::node::{NodeError, RaftNode};
-use crate::raft::peer::identity::RejectionReason;
-use crate::raft::peer::network::TrafficClass;
-use crate::raft::peer::wire::{ClusterInfo, PeerRequest, PeerResponse};
-use crate::raft::storage::REJECTION_REASON_KEY;
-use crate::raft::types::Peer;
+use crate::node::{NodeError, RaftNode};
+use crate::peer::identity::RejectionReason;
+use crate::peer::network::TrafficClass;
+use crate::peer::wire::{ClusterInfo, PeerRequest, PeerResponse};
+use crate::storage::REJECTION_REASON_KEY;
+use crate::types::Peer;
 
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -62,7 +62,7 @@ impl RaftNode {
         )
     }
 
-    pub(in crate::raft) fn progress_response(&self) -> PeerResponse {
+    pub(crate) fn progress_response(&self) -> PeerResponse {
         self.progress_as_leader()
             .map_or_else(|| PeerResponse::NotLeader(self.leader()), PeerResponse::Progress)
     }
@@ -96,7 +96,7 @@ impl RaftNode {
     }
 
     /// Handles a `MoveLeader` request on the leader.
-    pub(in crate::raft) async fn transfer_leadership(&self, to: Option<u64>) -> PeerResponse {
+    pub(crate) async fn transfer_leadership(&self, to: Option<u64>) -> PeerResponse {
         let Some(progress) = self.progress_as_leader() else { return PeerResponse::NotLeader(self.leader()) };
         let mut heirs: BTreeSet<u64> =
             progress.voters().intersection(&progress.responding_members()).copied().collect();
@@ -157,7 +157,7 @@ impl RaftNode {
     }
 
     /// Returns the member list, and the id of the member registered at `peer_urls`.
-    pub(in crate::raft) fn cluster_info(&self, peer_urls: &[String]) -> ClusterInfo {
+    pub(crate) fn cluster_info(&self, peer_urls: &[String]) -> ClusterInfo {
         let replica = self.state().read();
         let roster = replica.keyspace.member_list().members();
         let mine = roster.iter().find(|(_, seat)| seat.peer_urls.iter().any(|url| peer_urls.contains(url)));

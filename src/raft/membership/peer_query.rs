@@ -3,12 +3,12 @@
 use std::io;
 use std::time::Duration;
 
-use crate::raft::cluster_version::ClusterVersion;
-use crate::raft::peer::channel::PeerConnection;
-use crate::raft::peer::dial::{CONNECT_TIMEOUT, Dialer, PeerAddress};
-use crate::raft::peer::handshake::HandshakeRequest;
-use crate::raft::peer::identity::PeerIdentity;
-use crate::raft::peer::wire::{ClusterInfo, PeerRequest, PeerResponse};
+use crate::cluster_version::ClusterVersion;
+use crate::peer::channel::PeerConnection;
+use crate::peer::dial::{CONNECT_TIMEOUT, Dialer, PeerAddress};
+use crate::peer::handshake::HandshakeRequest;
+use crate::peer::identity::PeerIdentity;
+use crate::peer::wire::{ClusterInfo, PeerRequest, PeerResponse};
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
 

@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::keyspace::MemberList;
-use crate::raft::types::Peer;
+use muster_keyspace::MemberList;
+
+use crate::types::Peer;
 
 /// The leader's view of the desired and actual membership.
 #[derive(Clone, Debug)]
@@ -82,7 +83,7 @@ fn plan_voter_change(view: &MembershipView<'_>) -> Option<MembershipChange> {
             MembershipChange::HandOver
         });
     }
-    let ready = |(id, entry): &(&u64, &crate::keyspace::MemberEntry)| {
+    let ready = |(id, entry): &(&u64, &muster_keyspace::MemberEntry)| {
         !entry.replica
             && !view.voters.contains(id)
             && view.running.contains(id)
@@ -100,9 +101,10 @@ pub fn has_quorum(voters: &BTreeSet<u64>, running: &BTreeSet<u64>) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use muster_base::clock::LogEntryTimestamp;
+    use muster_keyspace::{Command, Keyspace};
+
     use super::*;
-    use crate::clock::LogEntryTimestamp;
-    use crate::keyspace::{Command, Keyspace};
 
     fn peer(id: u64) -> Peer {
         Peer { name: String::new(), peer_urls: vec![format!("http://10.0.0.{id}:2380")] }

@@ -7,7 +7,7 @@ use openraft::RaftMetrics;
 use openraft::async_runtime::Instant as _;
 use serde::{Deserialize, Serialize};
 
-use crate::raft::types::TypeConfig;
+use crate::types::TypeConfig;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicationProgress {
@@ -30,15 +30,12 @@ pub struct MemberProgress {
     pub running: bool,
 }
 
-crate::format::extendable!(MemberProgress);
+muster_format::extendable!(MemberProgress);
 
 impl ReplicationProgress {
     /// Extracts the replication progress from openraft's metrics. Returns `None` unless they come from a leader. A
     /// member counts as running if it responded within `timeout`.
-    pub(in crate::raft) fn from_leader_metrics(
-        metrics: &RaftMetrics<TypeConfig>,
-        timeout: Duration,
-    ) -> Option<Self> {
+    pub(crate) fn from_leader_metrics(metrics: &RaftMetrics<TypeConfig>, timeout: Duration) -> Option<Self> {
         let (heartbeats, progress) = (metrics.heartbeat.as_ref()?, metrics.replication.as_ref()?);
         let last = metrics.last_log_index.unwrap_or_default();
         let membership = metrics.membership_config.membership();

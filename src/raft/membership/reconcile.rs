@@ -7,11 +7,12 @@ use std::time::{Duration, Instant};
 use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver;
 
+use muster_base::util::log_throttle::LogThrottle;
+
 use super::plan;
 use super::plan::{MembershipChange, MembershipView};
 use super::progress::ReplicationProgress;
-use crate::raft::node::RaftNode;
-use crate::util::log_throttle::LogThrottle;
+use crate::node::RaftNode;
 
 /// Interval between checks while a change waits for members to respond or catch up.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

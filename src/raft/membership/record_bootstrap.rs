@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::keyspace::{Command, batch};
-use crate::raft::node::RaftNode;
-use crate::raft::types::BatchId;
+use muster_keyspace::{Command, batch};
+
+use crate::node::RaftNode;
+use crate::types::BatchId;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 

@@ -6,11 +6,11 @@ use std::time::Instant;
 
 use openraft::async_runtime::WatchReceiver;
 
-use crate::raft::leader::ticker::HOUSEKEEPING_INTERVAL;
-use crate::raft::node::RaftNode;
-use crate::raft::peer::identity::confirmed_rejection_reason;
-use crate::raft::peer::network::TrafficClass;
-use crate::raft::peer::wire::PeerRequest;
+use crate::leader::ticker::HOUSEKEEPING_INTERVAL;
+use crate::node::RaftNode;
+use crate::peer::identity::confirmed_rejection_reason;
+use crate::peer::network::TrafficClass;
+use crate::peer::wire::PeerRequest;
 
 /// Number of election timeouts without a leader after which a node considers itself isolated.
 ///

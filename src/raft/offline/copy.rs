@@ -6,12 +6,12 @@ use std::path::Path;
 use openraft::storage::RaftLogStorage;
 
 use super::data_dir;
-use crate::raft::metadata_store::MemberIdentity;
-use crate::raft::state::batch_dedup::BatchDeduplicator;
-use crate::raft::state::snapshot;
-use crate::raft::state::snapshot::SnapshotHeader;
-use crate::raft::storage::{IDENTITY_KEY, Storage, create_dir_durably};
-use crate::raft::types::{CommittedLeader, RaftLogId, RaftMembership};
+use crate::metadata_store::MemberIdentity;
+use crate::state::batch_dedup::BatchDeduplicator;
+use crate::state::snapshot;
+use crate::state::snapshot::SnapshotHeader;
+use crate::storage::{IDENTITY_KEY, Storage, create_dir_durably};
+use crate::types::{CommittedLeader, RaftLogId, RaftMembership};
 
 /// Copies a stopped node's data to a new data directory, with new ids and no Raft membership. Keys, TTLs, index and
 /// history are kept. The copy must be started with `force_new_cluster`.
@@ -21,7 +21,7 @@ use crate::raft::types::{CommittedLeader, RaftLogId, RaftMembership};
 pub async fn copy_as_new_cluster(from: &Path, to: &Path) -> io::Result<MemberIdentity> {
     let (_, contents) = data_dir::read_keyspace(from)?;
     let add_path = |e: io::Error| io::Error::new(e.kind(), format!("{}: {e}", to.display()));
-    let identity = MemberIdentity { member: crate::raft::random_id()?, cluster: crate::raft::random_id()? };
+    let identity = MemberIdentity { member: crate::random_id()?, cluster: crate::random_id()? };
     create_dir_durably(to).map_err(add_path)?;
     if std::fs::read_dir(to).map_err(add_path)?.next().is_some() {
         return Err(add_path(io::Error::new(io::ErrorKind::AlreadyExists, "it is not empty")));

@@ -7,19 +7,20 @@ use std::sync::Arc;
 
 use openraft::{EntryPayload, Membership};
 
+use muster_keyspace::auth::AuthState;
+use muster_keyspace::{Keyspace, KeyspaceSnapshot};
+
 use super::identity_copy;
-use crate::keyspace::auth::AuthState;
-use crate::keyspace::{Keyspace, KeyspaceSnapshot};
-use crate::raft::data_version;
-use crate::raft::log::{self, filesystem::OsFilesystem};
-use crate::raft::metadata_store::MemberIdentity;
-use crate::raft::metrics::RaftLayerMetrics;
-use crate::raft::state::batch_dedup::BatchDeduplicator;
-use crate::raft::state::machine::{AppliedBatch, ApplyObserver, StateMachine};
-use crate::raft::state::snapshot;
-use crate::raft::state::snapshot::{SnapshotDir, SnapshotHeader};
-use crate::raft::storage::{IDENTITY_KEY, Storage, create_dir_durably};
-use crate::raft::types::{CommittedLeader, Peer, RaftEntry, RaftLogId, RaftMembership};
+use crate::data_version;
+use crate::log::{self, filesystem::OsFilesystem};
+use crate::metadata_store::MemberIdentity;
+use crate::metrics::RaftLayerMetrics;
+use crate::state::batch_dedup::BatchDeduplicator;
+use crate::state::machine::{AppliedBatch, ApplyObserver, StateMachine};
+use crate::state::snapshot;
+use crate::state::snapshot::{SnapshotDir, SnapshotHeader};
+use crate::storage::{IDENTITY_KEY, Storage, create_dir_durably};
+use crate::types::{CommittedLeader, Peer, RaftEntry, RaftLogId, RaftMembership};
 
 /// Creates the data directory of one initial member of a new cluster. All `members` must get the same `keyspace`.
 ///
@@ -77,10 +78,10 @@ pub fn read_keyspace(data_dir: &Path) -> io::Result<(MemberIdentity, KeyspaceSna
     Ok((identity, contents))
 }
 
-pub(in crate::raft) struct NoopObserver;
+pub(crate) struct NoopObserver;
 
 impl ApplyObserver for NoopObserver {
     fn on_applied(&self, _: AppliedBatch) {}
 
-    fn on_state_replaced(&self, _: Arc<AuthState>, _: u64, _: crate::keyspace::v3::V3Announcement) {}
+    fn on_state_replaced(&self, _: Arc<AuthState>, _: u64, _: muster_keyspace::v3::V3Announcement) {}
 }

@@ -5,13 +5,14 @@ use std::io;
 
 use openraft::{EntryPayload, LogId, Membership};
 
-use crate::clock::{LogEntryTimestamp, wall_nanos};
-use crate::keyspace::{Command, batch};
-use crate::raft::membership::join_record::JoinRecord;
-use crate::raft::peer::identity::RejectionReason;
-use crate::raft::state::snapshot;
-use crate::raft::storage::{REJECTION_REASON_KEY, Storage};
-use crate::raft::types::{BatchId, Peer, Proposal, RaftEntry, RaftLogId, RaftMembership};
+use muster_base::clock::{LogEntryTimestamp, wall_nanos};
+use muster_keyspace::{Command, batch};
+
+use crate::membership::join_record::JoinRecord;
+use crate::peer::identity::RejectionReason;
+use crate::state::snapshot;
+use crate::storage::{REJECTION_REASON_KEY, Storage};
+use crate::types::{BatchId, Peer, Proposal, RaftEntry, RaftLogId, RaftMembership};
 
 impl Storage {
     /// Appends log entries that make this node the only member. As in etcd, this also commits all uncommitted entries.
@@ -37,7 +38,7 @@ impl Storage {
         let peer = last_membership.as_ref().and_then(|membership| membership.get_node(&me)).cloned();
         let peer = peer.unwrap_or_else(|| Peer { name: String::new(), peer_urls: peer_urls.to_vec() });
 
-        let incarnation = crate::raft::random_id()?;
+        let incarnation = crate::random_id()?;
         let data_dir_ids = BTreeMap::from([(me, self.data_dir_id)]);
         let alone = Command::KeepOnlyMember { id: me, peer_urls: peer.peer_urls.clone() };
         let bootstrap = Command::Found { incarnation, folders: data_dir_ids.clone() };

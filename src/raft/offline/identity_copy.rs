@@ -6,8 +6,8 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use crate::raft::metadata_store::{MemberIdentity, MetadataStore};
-use crate::raft::storage::IDENTITY_KEY;
+use crate::metadata_store::{MemberIdentity, MetadataStore};
+use crate::storage::IDENTITY_KEY;
 
 /// Locks `database` and reads the member identity from it. No node can start on this database until the returned lock
 /// file is dropped.
@@ -47,7 +47,7 @@ fn read_identity_from_copy(database: &Path, parent: &Path) -> io::Result<Option<
             format!("cannot copy it to {} (TMPDIR selects another directory): {error}", parent.display());
         io::Error::new(error.kind(), message)
     };
-    let path = parent.join(format!("muster-identity-{:016x}", crate::raft::random_id()?));
+    let path = parent.join(format!("muster-identity-{:016x}", crate::random_id()?));
     DirBuilder::new().mode(0o700).create(&path).map_err(not_copied)?;
     let copy = TemporaryDirectory(path);
     copy_dir_recursively(database, &copy.0).map_err(not_copied)?;

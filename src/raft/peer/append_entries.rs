@@ -13,8 +13,8 @@ use tokio::task::unconstrained;
 
 use super::network::APPEND_TIMEOUT;
 use super::wire::PeerResponse;
-use crate::raft::node::RaftNode;
-use crate::raft::types::TypeConfig;
+use crate::node::RaftNode;
+use crate::types::TypeConfig;
 
 /// Maximum time that an AppendEntries request waits while this follower's log is full. It is shorter than the leader's
 /// [`APPEND_TIMEOUT`], so that the leader gets a "log is full" error instead of a timeout.
@@ -74,7 +74,7 @@ fn is_from_current_leader(answer: &AppendEntriesResponse<TypeConfig>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::types::RaftVote;
+    use crate::types::RaftVote;
 
     #[test]
     fn only_a_higher_vote_marks_the_sender_as_deposed() {

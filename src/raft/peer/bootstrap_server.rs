@@ -9,6 +9,9 @@ use futures_util::{SinkExt, StreamExt};
 use tokio::task::JoinSet;
 use tokio_util::codec::{FramedRead, FramedWrite};
 
+use muster_format::MIN_VERSION;
+use muster_trust::MaybeTlsStream;
+
 use super::connection_limits::PeerServerState;
 use super::handshake;
 use super::handshake::{HandshakeRequest, HandshakeResponse};
@@ -17,10 +20,8 @@ use super::listener::{HANDSHAKE_STEP_TIMEOUT, PeerListener};
 use super::server::ANONYMOUS_CONNECTION_TIMEOUT;
 use super::wire;
 use super::wire::{PeerRequest, PeerResponse};
-use crate::format::MIN_VERSION;
-use crate::raft::cluster_version::ClusterVersion;
-use crate::raft::membership::bootstrap_decision::BootstrapState;
-use crate::trust::MaybeTlsStream;
+use crate::cluster_version::ClusterVersion;
+use crate::membership::bootstrap_decision::BootstrapState;
 
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 

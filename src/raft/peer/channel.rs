@@ -16,6 +16,9 @@ use tokio_util::codec::{FramedRead, FramedWrite, LengthDelimitedCodec};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+use muster_format::{MIN_VERSION, Version};
+use muster_trust::{MaybeTlsStream, WriteHalf};
+
 use super::dial::{CONNECT_TIMEOUT, Dialer, PeerAddress};
 use super::handshake;
 use super::handshake::{HandshakeError, HandshakeRequest, HandshakeResponse, PREFACE};
@@ -23,10 +26,8 @@ use super::identity::{PeerIdentity, PeerRejection, RejectionReason};
 use super::registry::PeerRegistry;
 use super::wire;
 use super::wire::{PeerRequest, PeerResponse};
-use crate::format::{MIN_VERSION, Version};
-use crate::raft::cluster_version::ClusterVersion;
-use crate::raft::metrics::PeerTraffic;
-use crate::trust::{MaybeTlsStream, WriteHalf};
+use crate::cluster_version::ClusterVersion;
+use crate::metrics::PeerTraffic;
 
 /// Maximum number of unanswered requests on one connection. It bounds the memory used when a member stops responding.
 const MAX_UNANSWERED_REQUESTS: usize = 8192;

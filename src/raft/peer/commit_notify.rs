@@ -14,7 +14,7 @@ use openraft::raft::AppendEntriesRequest;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::raft::types::TypeConfig;
+use crate::types::TypeConfig;
 
 type AppendRequest = AppendEntriesRequest<TypeConfig>;
 
@@ -139,9 +139,10 @@ mod tests {
     use tokio::sync::mpsc;
     use tokio_util::bytes::Bytes;
 
+    use muster_base::clock::LogEntryTimestamp;
+
     use super::*;
-    use crate::clock::LogEntryTimestamp;
-    use crate::raft::types::{BatchId, CommittedLeader, Proposal, RaftLogId, RaftVote};
+    use crate::types::{BatchId, CommittedLeader, Proposal, RaftLogId, RaftVote};
 
     const TARGET: u64 = 2;
 

@@ -6,8 +6,9 @@ use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
+use muster_base::util::log_throttle::LogThrottle;
+
 use super::snapshot_receiver::IncomingSnapshots;
-use crate::util::log_throttle::LogThrottle;
 
 /// Limit on connections from one IP address that have not identified as a member.
 const MAX_ANONYMOUS_CONNECTIONS_PER_IP: usize = 32;

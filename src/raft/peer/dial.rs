@@ -8,8 +8,9 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use url::Url;
 
+use muster_trust::{self as trust, Certificate, MaybeTlsStream};
+
 use super::socket::set_socket_options;
-use crate::trust::{self, Certificate, MaybeTlsStream};
 
 /// Time limit for connecting to a member, including the TLS and peer handshakes. Allows for four round trips and lost
 /// packets.

@@ -1,10 +1,13 @@
-//! Fuzz targets for the peer protocol; see [`crate::fuzzing`].
+//! Fuzz targets for the peer protocol; see [`muster_base::fuzzing`].
 
 use openraft::EntryPayload;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio_util::bytes::BytesMut;
 use tokio_util::codec::Decoder;
+
+use muster_format::CURRENT_VERSION;
+use muster_keyspace::batch;
 
 use super::handshake::{
     HandshakeRequest, HandshakeResponse, PREFACE, check_preface, check_response, negotiate_version,
@@ -14,9 +17,7 @@ use super::wire::{
     MAX_HANDSHAKE_FRAME_BYTES, PeerRequest, PeerResponse, decode, encode, handshake_codec,
     response_for_decode_error,
 };
-use crate::format::CURRENT_VERSION;
-use crate::keyspace::batch;
-use crate::raft::cluster_version::ClusterVersion;
+use crate::cluster_version::ClusterVersion;
 
 /// Fuzzes the preface and the handshake frames of both sides.
 pub fn hello(input: &[u8]) {

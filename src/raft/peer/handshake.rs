@@ -5,10 +5,11 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
+use muster_format::{MIN_VERSION, Version, max_supported_version};
+use muster_trust::TLS_HANDSHAKE_CONTENT_TYPE;
+
 use super::identity::{PeerIdentity, PeerRejection};
-use crate::format::{MIN_VERSION, Version, max_supported_version};
-use crate::raft::cluster_version::ClusterVersion;
-use crate::trust::TLS_HANDSHAKE_CONTENT_TYPE;
+use crate::cluster_version::ClusterVersion;
 
 /// Bytes that start every peer connection, followed by the protocol version. No HTTP request starts with them.
 const PREFACE_PREFIX: &[u8; 12] = b"MUSTER-PEER/";

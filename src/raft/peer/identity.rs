@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::raft::membership::bootstrap_decision::majority;
+use crate::membership::bootstrap_decision::majority;
 
 /// Identity that each side sends in the peer handshake.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,7 +22,7 @@ pub struct PeerIdentity {
     /// the member start after `previous` but before `run`, this data directory is an outdated copy.
     pub previous: u64,
 }
-crate::format::extendable!(PeerIdentity);
+muster_format::extendable!(PeerIdentity);
 
 /// Reason why one member rejects another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, thiserror::Error)]
@@ -68,7 +68,7 @@ pub struct PeerRejection {
     /// Whether the rejecting member is a leader with a quorum.
     pub leading: bool,
 }
-crate::format::extendable!(PeerRejection);
+muster_format::extendable!(PeerRejection);
 
 /// Information that this member has recorded about a peer. It is used to check the identity that the peer presents in a
 /// handshake.

@@ -7,9 +7,10 @@ use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
 
+use muster_trust::{self as trust, MaybeTlsStream};
+
 use super::handshake::{self, PREFACE};
 use super::socket::set_socket_options;
-use crate::trust::{self, MaybeTlsStream};
 
 /// Time limit for each step of the handshake on a new connection.
 pub const HANDSHAKE_STEP_TIMEOUT: Duration = Duration::from_secs(5);

@@ -10,7 +10,7 @@ pub mod channel;
 pub mod commit_notify;
 pub mod connection_limits;
 pub mod dial;
-#[cfg(any(test, fuzzing))]
+#[cfg(any(test, feature = "test-hooks"))]
 pub mod fuzz_test;
 pub mod handshake;
 pub mod identity;

@@ -25,12 +25,12 @@ use super::registry::PeerRegistry;
 use super::round_trips::{MIN_RTT_FOR_PIPELINING, RoundTripTimes};
 use super::snapshot_sender::send_snapshot;
 use super::wire::{PeerRequest, PeerResponse, unexpected_response_error};
-use crate::raft::log::purge_holds::LogRetentionHolds;
-use crate::raft::metrics::PeerMetrics;
-use crate::raft::settings::RaftSettings;
-use crate::raft::state::machine::{SnapshotFile, StateMachine};
-use crate::raft::statistics::RaftStatistics;
-use crate::raft::types::{Peer, RaftVote, TypeConfig};
+use crate::log::purge_holds::LogRetentionHolds;
+use crate::metrics::PeerMetrics;
+use crate::settings::RaftSettings;
+use crate::state::machine::{SnapshotFile, StateMachine};
+use crate::statistics::RaftStatistics;
+use crate::types::{Peer, RaftVote, TypeConfig};
 
 /// Response timeout for AppendEntries, excluding transfer time. Long enough that a slow disk causes no resend.
 pub(super) const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
@@ -494,18 +494,19 @@ mod tests {
     use tokio::net::{TcpListener, TcpStream};
     use tokio_util::codec::{Framed, LengthDelimitedCodec};
 
+    use muster_format::CURRENT_VERSION;
+    use muster_keyspace::HistoryLimits;
+
     use super::super::handshake::{HandshakeRequest, HandshakeResponse, PREFACE};
     use super::super::identity::PeerIdentity;
     use super::super::wire;
     use super::*;
-    use crate::format::CURRENT_VERSION;
-    use crate::keyspace::HistoryLimits;
-    use crate::raft::metadata_store::MetadataStore;
-    use crate::raft::metrics::RaftLayerMetrics;
-    use crate::raft::node_test::test_raft_settings;
-    use crate::raft::offline::data_dir::NoopObserver;
-    use crate::raft::state::snapshot::SnapshotDir;
-    use crate::raft::types::{CommittedLeader, RaftLogId};
+    use crate::metadata_store::MetadataStore;
+    use crate::metrics::RaftLayerMetrics;
+    use crate::node_test::test_raft_settings;
+    use crate::offline::data_dir::NoopObserver;
+    use crate::state::snapshot::SnapshotDir;
+    use crate::types::{CommittedLeader, RaftLogId};
 
     /// A fake follower that responds only when the test says so.
     struct FakeFollower(Framed<TcpStream, LengthDelimitedCodec>);

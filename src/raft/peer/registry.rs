@@ -7,11 +7,12 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
+use muster_base::util::log_throttle::LogThrottle;
+
 use super::identity::{KnownPeer, PeerIdentity, PeerRejection, RejectionReason};
-use crate::raft::metadata_store::MetadataStore;
-use crate::raft::metrics::PeerTraffic;
-use crate::raft::state::machine::StateMachine;
-use crate::util::log_throttle::LogThrottle;
+use crate::metadata_store::MetadataStore;
+use crate::metrics::PeerTraffic;
+use crate::state::machine::StateMachine;
 
 const START_EPOCHS_KEY: &str = "runs";
 

@@ -7,11 +7,15 @@ use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, SinkExt, StreamExt};
+use openraft::alias::SnapshotOf;
 use tokio::net::TcpStream;
 use tokio_util::bytes::Bytes;
 use tokio_util::codec::{FramedRead, FramedWrite, LengthDelimitedCodec};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+
+use muster_format::{MIN_VERSION, Version};
+use muster_trust::{MaybeTlsStream, ReadHalf, WriteHalf};
 
 use super::append_entries;
 use super::append_entries::AppendOrderLock;
@@ -23,16 +27,13 @@ use super::listener::{HANDSHAKE_STEP_TIMEOUT, PeerListener};
 use super::snapshot_receiver::{PartialSnapshot, SnapshotReceiver};
 use super::wire;
 use super::wire::{PeerRequest, PeerResponse};
-use crate::format::{MIN_VERSION, Version};
-use crate::raft::leader::election::{VoteRequestKind, handle_vote_request};
-use crate::raft::membership::peer_query;
-use crate::raft::metrics::PeerTraffic;
-use crate::raft::node::RaftNode;
-use crate::raft::state::machine::SnapshotFile;
-use crate::raft::state::snapshot;
-use crate::raft::types::{RaftVote, TypeConfig};
-use crate::trust::{MaybeTlsStream, ReadHalf, WriteHalf};
-use openraft::alias::SnapshotOf;
+use crate::leader::election::{VoteRequestKind, handle_vote_request};
+use crate::membership::peer_query;
+use crate::metrics::PeerTraffic;
+use crate::node::RaftNode;
+use crate::state::machine::SnapshotFile;
+use crate::state::snapshot;
+use crate::types::{RaftVote, TypeConfig};
 
 /// Maximum concurrent requests per connection.
 const MAX_IN_FLIGHT_REQUESTS: usize = 1024;
@@ -436,7 +437,7 @@ async fn install_snapshot(node: &RaftNode, vote: RaftVote, part: &PartialSnapsho
     let received = file.clone();
     let checked = tokio::task::spawn_blocking(move || snapshot::verify_checksums(&received)).await;
     let meta = match checked.map_err(io::Error::other).and_then(|checked| checked) {
-        Ok(meta) => crate::raft::state::machine::to_snapshot_meta(&meta),
+        Ok(meta) => crate::state::machine::to_snapshot_meta(&meta),
         Err(error) => {
             if let Some(before) = node.connections.install_errors.should_log(&error.kind()) {
                 tracing::warn!(%error, repeats = before, "cannot verify a snapshot from the leader; discarding it");
@@ -454,20 +455,19 @@ async fn install_snapshot(node: &RaftNode, vote: RaftVote, part: &PartialSnapsho
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::AsyncWriteExt;
-    use tokio::net::TcpListener;
-
     use openraft::EntryPayload;
     use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+    use tokio::io::AsyncWriteExt;
+    use tokio::net::TcpListener;
 
     use super::super::channel::PeerChannel;
     use super::super::handshake::PREFACE;
     use super::super::identity::PeerIdentity;
     use super::*;
-    use crate::raft::node_test::{start_first_member, test_raft_settings};
-    use crate::raft::offline::data_dir::NoopObserver;
-    use crate::raft::settings::RaftSettings;
-    use crate::raft::types::{CommittedLeader, RaftEntry, RaftLogId};
+    use crate::node_test::{start_first_member, test_raft_settings};
+    use crate::offline::data_dir::NoopObserver;
+    use crate::settings::RaftSettings;
+    use crate::types::{CommittedLeader, RaftEntry, RaftLogId};
 
     /// A node that serves its peer port until the test ends.
     struct TestServer {

@@ -9,8 +9,8 @@ use std::sync::{Arc, Mutex};
 use tokio::fs::File;
 use tokio::io::{AsyncSeekExt, AsyncWriteExt};
 
-use crate::raft::state::background;
-use crate::raft::state::snapshot::SnapshotDir;
+use crate::state::background;
+use crate::state::snapshot::SnapshotDir;
 
 /// Maximum number of members that may send a snapshot to this node at once. It is more than one because a former leader
 /// may still be sending.
@@ -137,9 +137,8 @@ impl SnapshotReceiver {
     async fn write_chunk(&mut self, id: u64, offset: u64, data: &[u8]) -> io::Result<()> {
         if offset == 0 {
             self.current = None;
-            let part = self
-                .transfers
-                .begin(self.member, &self.snapshot_dir.incoming_path(crate::raft::random_id()?))?;
+            let part =
+                self.transfers.begin(self.member, &self.snapshot_dir.incoming_path(crate::random_id()?))?;
             let file = File::create(part.path()).await?;
             self.current = Some(CurrentTransfer { id, file, received_bytes: 0, part });
         }

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use super::channel::{PeerConnection, transfer_time};
 use super::pipeline::pipeline_requests;
 use super::wire::{PeerRequest, PeerResponse, SNAPSHOT_CHUNK_BYTES, unexpected_response_error};
-use crate::raft::types::{RaftVote, TypeConfig};
+use crate::types::{RaftVote, TypeConfig};
 
 /// Time allowed for the receiver to store one chunk, in addition to the network transfer time.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -28,7 +28,7 @@ pub async fn send_snapshot(
     path: &Path,
 ) -> io::Result<SnapshotResponse<TypeConfig>> {
     let file = File::open(path).await?;
-    let (id, length) = (crate::raft::random_id()?, file.metadata().await?.len());
+    let (id, length) = (crate::random_id()?, file.metadata().await?.len());
     let sent_chunks = stream::try_unfold((file, 0), move |(mut file, offset)| async move {
         let mut data = Vec::with_capacity(SNAPSHOT_CHUNK_BYTES);
         let read = (&mut file).take(SNAPSHOT_CHUNK_BYTES as u64).read_to_end(&mut data).await?;

@@ -1,7 +1,7 @@
 //! Messages and framing of the peer protocol.
 //!
 //! After the [`super::handshake`], each frame holds a 32-bit length, a 64-bit request number and a message, encoded for
-//! the negotiated version (see [`crate::format`]). Requests are multiplexed, and responses may arrive in any order. New
+//! the negotiated version (see [`muster_format`]). Requests are multiplexed, and responses may arrive in any order. New
 //! variants and fields must be appended. An unknown request gets an error response and the connection stays open.
 
 use std::collections::BTreeMap;
@@ -15,11 +15,12 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio_util::bytes::{Buf, Bytes, BytesMut};
 use tokio_util::codec::LengthDelimitedCodec;
 
+use muster_format::{DecodeError, Version, max_supported_version, with_encoding_version};
+
 use super::identity::PeerRejection;
-use crate::format::{DecodeError, Version, max_supported_version, with_encoding_version};
-use crate::raft::membership::bootstrap_decision::{BootstrapState, DataDirStatus};
-use crate::raft::membership::progress::ReplicationProgress;
-use crate::raft::types::{BatchId, Peer, RaftVote, TypeConfig};
+use crate::membership::bootstrap_decision::{BootstrapState, DataDirStatus};
+use crate::membership::progress::ReplicationProgress;
+use crate::types::{BatchId, Peer, RaftVote, TypeConfig};
 
 /// Maximum size of a frame. The largest valid frame holds one entry with a value of about 10 MiB.
 pub const MAX_FRAME_BYTES: usize = 64 << 20;
@@ -48,7 +49,7 @@ pub enum PeerRequest {
     Chunk {
         id: u64,
         offset: u64,
-        #[serde(with = "crate::format::byte_string")]
+        #[serde(with = "muster_format::byte_string")]
         data: Bytes,
     },
     /// Ends snapshot transfer `id` and installs the snapshot.
@@ -62,7 +63,7 @@ pub enum PeerRequest {
     /// Asks the leader to commit a batch of encoded commands.
     Propose {
         ticket: BatchId,
-        #[serde(with = "crate::format::byte_string")]
+        #[serde(with = "muster_format::byte_string")]
         commands: Bytes,
     },
     /// Asks the leader for the index that a linearizable read must wait for.
@@ -158,7 +159,7 @@ pub struct BootstrapInfo {
     /// Maps each member's id to its registered data directory id.
     pub folders: BTreeMap<u64, u64>,
 }
-crate::format::extendable!(BootstrapInfo);
+muster_format::extendable!(BootstrapInfo);
 
 /// Description of the cluster for a node that wants to join.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -196,7 +197,7 @@ pub fn decode<T: DeserializeOwned>(mut frame: BytesMut) -> io::Result<(u64, Resu
         return Err(io::Error::new(io::ErrorKind::InvalidData, "short frame"));
     }
     let number = frame.get_u64();
-    Ok((number, crate::format::decode(&frame)))
+    Ok((number, muster_format::decode(&frame)))
 }
 
 /// Converts a failure response, or a response of the wrong type, into an I/O error.
@@ -225,8 +226,9 @@ pub fn response_for_decode_error(error: &DecodeError) -> PeerResponse {
 
 #[cfg(test)]
 mod tests {
+    use muster_format::CURRENT_VERSION;
+
     use super::*;
-    use crate::format::CURRENT_VERSION;
 
     #[test]
     fn messages_round_trip() {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::raft::types::BatchId;
+use crate::types::BatchId;
 
 /// Maximum number of a node's batches that may be applied while an earlier batch from that node is still missing.
 ///
@@ -26,7 +26,7 @@ struct AppliedBatchSequences {
     above: BTreeSet<u64>,
 }
 
-crate::format::extendable!(AppliedBatchSequences);
+muster_format::extendable!(AppliedBatchSequences);
 
 impl BatchDeduplicator {
     /// Records a batch and returns whether to apply it. Returns `false` for a duplicate.

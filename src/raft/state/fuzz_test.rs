@@ -1,10 +1,10 @@
-//! Fuzz target for snapshots, which also arrive from peers; see [`crate::fuzzing`].
+//! Fuzz target for snapshots, which also arrive from peers; see [`muster_base::fuzzing`].
 
-use crate::clock::{LogEntryTimestamp, NANOS_PER_SECOND};
-use crate::format::{self, FileHeader, MIN_VERSION};
-use crate::fuzzing::split_into_chunks;
-use crate::keyspace::backup::frame::FrameHeader;
-use crate::keyspace::{Command, HistoryLimits, Keyspace};
+use muster_base::clock::{LogEntryTimestamp, NANOS_PER_SECOND};
+use muster_base::fuzzing::split_into_chunks;
+use muster_format::{self as format, FileHeader, MIN_VERSION};
+use muster_keyspace::backup::frame::FrameHeader;
+use muster_keyspace::{Command, HistoryLimits, Keyspace};
 
 use super::snapshot::decode_snapshot;
 

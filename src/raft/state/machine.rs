@@ -12,23 +12,24 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, RaftSnapshotBuilder};
 use tokio::sync::watch;
 
+use muster_base::clock::{ClusterClock, LogEntryTimestamp};
+use muster_keyspace::auth::AuthState;
+use muster_keyspace::v3::V3Announcement;
+use muster_keyspace::{
+    AppliedChange, AppliedCommand, Command, CommandError, HistoryLimits, Keyspace, KeyspaceSnapshot, batch,
+};
+
 use super::background;
 use super::batch_dedup::BatchDeduplicator;
 use super::signals::StateChangeNotifier;
 use super::snapshot;
 use super::snapshot::{SnapshotDir, SnapshotHeader};
-use crate::clock::{ClusterClock, LogEntryTimestamp};
-use crate::keyspace::auth::AuthState;
-use crate::keyspace::v3::V3Announcement;
-use crate::keyspace::{
-    AppliedChange, AppliedCommand, Command, CommandError, HistoryLimits, Keyspace, KeyspaceSnapshot, batch,
-};
-use crate::raft::cluster_version::ClusterVersion;
-use crate::raft::log::disk_budget::DiskBudget;
-use crate::raft::log::faults;
-use crate::raft::metrics::{GaugeGuard, RaftLayerMetrics, observe_duration};
-use crate::raft::tasks::PanicSignal;
-use crate::raft::types::{BatchId, Proposal, RaftLogId, RaftMembership, TypeConfig};
+use crate::cluster_version::ClusterVersion;
+use crate::log::disk_budget::DiskBudget;
+use crate::log::faults;
+use crate::metrics::{GaugeGuard, RaftLayerMetrics, observe_duration};
+use crate::tasks::PanicSignal;
+use crate::types::{BatchId, Proposal, RaftLogId, RaftMembership, TypeConfig};
 
 pub type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
@@ -111,7 +112,7 @@ impl StateMachine {
     }
 
     /// Loads the snapshot at `path`, or an empty state if `path` is `None`. Writes nothing to disk.
-    pub(in crate::raft) fn load(
+    pub(crate) fn load(
         path: Option<std::path::PathBuf>,
         folder: SnapshotDir,
         history: HistoryLimits,
@@ -207,7 +208,7 @@ impl StateMachine {
         &self.0.snapshot_dir
     }
 
-    pub(in crate::raft) fn metrics(&self) -> &RaftLayerMetrics {
+    pub(crate) fn metrics(&self) -> &RaftLayerMetrics {
         &self.0.metrics
     }
 
@@ -219,11 +220,7 @@ impl StateMachine {
         self.0.state.write().expect("replica lock poisoned")
     }
 
-    pub(in crate::raft) fn apply_batch(
-        &self,
-        log_id: RaftLogId,
-        proposal: &Proposal,
-    ) -> io::Result<AppliedBatch> {
+    pub(crate) fn apply_batch(&self, log_id: RaftLogId, proposal: &Proposal) -> io::Result<AppliedBatch> {
         let _timer = self.0.metrics.apply_duration.start_timer();
         // Decode the whole batch before applying any command.
         let commands = batch::decode(&proposal.commands)
@@ -313,7 +310,7 @@ impl ReplicatedState {
     }
 }
 
-pub(in crate::raft) fn to_snapshot_meta(meta: &SnapshotHeader) -> SnapshotMeta {
+pub(crate) fn to_snapshot_meta(meta: &SnapshotHeader) -> SnapshotMeta {
     SnapshotMeta { last_log_id: meta.last_log_id, last_membership: meta.membership.clone() }
 }
 
@@ -454,10 +451,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 mod tests {
     use openraft::Membership;
 
+    use muster_format::CURRENT_VERSION;
+
     use super::*;
-    use crate::format::CURRENT_VERSION;
-    use crate::raft::offline::data_dir::NoopObserver;
-    use crate::raft::types::CommittedLeader;
+    use crate::offline::data_dir::NoopObserver;
+    use crate::types::CommittedLeader;
 
     #[tokio::test]
     async fn late_snapshot_does_not_replace_a_newer_installed_one() {
@@ -491,8 +489,8 @@ mod tests {
         let mut state =
             StateMachine::open(snapshot_dir, HistoryLimits::from(10), Arc::new(NoopObserver), metrics)
                 .unwrap();
-        let key = crate::keyspace::Key::parse(b"/a").unwrap();
-        let set = Command::Set { key, dir: false, content: crate::keyspace::WriteContent::default() };
+        let key = muster_keyspace::Key::parse(b"/a").unwrap();
+        let set = Command::Set { key, dir: false, content: muster_keyspace::WriteContent::default() };
         let understood = batch::encode(&[set], CURRENT_VERSION).unwrap();
         // Two cases: an unknown command after a valid one, and a batch from a newer version.
         let unknown = [&understood[..], &[2, 0, 0, 0, 0xff, 0x01]].concat();
@@ -502,7 +500,7 @@ mod tests {
             let batch_id = BatchId { node: 1, start_epoch: 1, seq: 1 };
             let proposal =
                 Proposal { proposed_at: LogEntryTimestamp::default(), batch_id, commands: commands.into() };
-            let entry = crate::raft::types::RaftEntry { log_id, payload: EntryPayload::Normal(proposal) };
+            let entry = crate::types::RaftEntry { log_id, payload: EntryPayload::Normal(proposal) };
             let applied = state.apply(futures_util::stream::iter([Ok((entry, None))])).await;
             let error = applied.unwrap_err().to_string();
             assert!(error.contains(reason), "{error}");
@@ -563,7 +561,7 @@ mod tests {
         let batch_id = BatchId { node: 1, start_epoch: 1, seq: 1 };
         let payload =
             EntryPayload::Normal(Proposal { proposed_at: LogEntryTimestamp::default(), batch_id, commands });
-        let entry = crate::raft::types::RaftEntry { log_id, payload };
+        let entry = crate::types::RaftEntry { log_id, payload };
         state.apply(futures_util::stream::iter([Ok((entry, None))])).await.unwrap();
 
         let meta = state.read().take_snapshot().0;

@@ -2,7 +2,7 @@
 
 pub mod background;
 pub mod batch_dedup;
-#[cfg(any(test, fuzzing))]
+#[cfg(any(test, feature = "test-hooks"))]
 pub mod fuzz_test;
 pub mod machine;
 mod signals;

@@ -2,9 +2,9 @@
 
 use tokio::sync::watch;
 
-use crate::keyspace::{AppliedChange, Command, Key};
-use crate::model::erasure::ERASURE_REQUESTS_DIR;
-use crate::model::records::certificate::{CA_RECORD_KEY, REVOCATIONS_DIR};
+use muster_keyspace::{AppliedChange, Command, Key};
+use muster_model::erasure::ERASURE_REQUESTS_DIR;
+use muster_model::records::certificate::{CA_RECORD_KEY, REVOCATIONS_DIR};
 
 pub struct StateChangeNotifier {
     cluster_changed: watch::Sender<()>,
@@ -83,9 +83,10 @@ fn concerns_members(key: &Key) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use muster_base::clock::LogEntryTimestamp;
+    use muster_keyspace::{Keyspace, WriteContent};
+
     use super::*;
-    use crate::clock::LogEntryTimestamp;
-    use crate::keyspace::{Keyspace, WriteContent};
 
     #[test]
     fn only_changes_of_members_or_trust_wake_the_cluster_tasks() {

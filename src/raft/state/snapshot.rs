@@ -1,7 +1,7 @@
 //! Snapshot files. Each is written under a temporary name and renamed when complete.
 //!
 //! A file is a [`FileHeader`] with the cluster version, then frames of `length, CRC-32, bytes`. The first frame is the
-//! [`SnapshotHeader`], the others hold keyspace records (see [`crate::format`]), and an empty frame ends the file.
+//! [`SnapshotHeader`], the others hold keyspace records (see [`muster_format`]), and an empty frame ends the file.
 //! Truncation, a wrong checksum or an unknown version is an error that names the file; partial state is never loaded.
 
 use std::fs::File;
@@ -12,13 +12,14 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
+use muster_format::{self as format, FileFormatError, FileHeader, Version, record, with_encoding_version};
+use muster_keyspace::backup::frame::{FRAME_HEADER_BYTES, FrameHeader};
+use muster_keyspace::{BackupValidator, HistoryLimits, Keyspace, KeyspaceRecord, KeyspaceSnapshot};
+
 use super::background;
 use super::batch_dedup::BatchDeduplicator;
-use crate::format::{self, FileFormatError, FileHeader, Version, record, with_encoding_version};
-use crate::keyspace::backup::frame::{FRAME_HEADER_BYTES, FrameHeader};
-use crate::keyspace::{BackupValidator, HistoryLimits, Keyspace, KeyspaceRecord, KeyspaceSnapshot};
-use crate::raft::data_version;
-use crate::raft::types::{RaftLogId, RaftMembership};
+use crate::data_version;
+use crate::types::{RaftLogId, RaftMembership};
 
 const FILE_KIND: &str = "snapshot";
 
@@ -383,10 +384,11 @@ impl SnapshotDir {
 
 #[cfg(test)]
 mod tests {
+    use muster_base::clock::LogEntryTimestamp;
+    use muster_keyspace::{Command, Key, WriteContent};
+
     use super::*;
-    use crate::clock::LogEntryTimestamp;
-    use crate::keyspace::{Command, Key, WriteContent};
-    use crate::raft::types::Peer;
+    use crate::types::Peer;
 
     fn sample() -> (SnapshotHeader, Keyspace) {
         let mut keyspace = Keyspace::new(100);

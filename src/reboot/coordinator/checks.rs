@@ -4,15 +4,16 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use muster_client::GetOptions;
+use muster_model::assignments_dir;
+use muster_model::records::reboot::{RebootBlocker, RebootPhase};
+use muster_model::records::run::{RunRecord, parse_run_assignment_key};
+
 use super::{ActiveReboot, RebootCoordinator};
-use crate::client::GetOptions;
-use crate::model::assignments_dir;
-use crate::model::records::reboot::{RebootBlocker, RebootPhase};
-use crate::model::records::run::{RunRecord, parse_run_assignment_key};
-use crate::reboot::RebootError;
-use crate::reboot::host::RebootHost;
-use crate::reboot::policy::health::find_stuck_machine;
-use crate::reboot::policy::lifecycle::RebootEvent;
+use crate::RebootError;
+use crate::host::RebootHost;
+use crate::policy::health::find_stuck_machine;
+use crate::policy::lifecycle::RebootEvent;
 
 /// Selects which reboot records to read when looking for a stuck machine. A stuck machine has stayed unhealthy after
 /// its reboot, and blocks all other reboots in its group.

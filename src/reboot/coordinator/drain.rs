@@ -5,17 +5,18 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use muster_base::ids::{MachineId, UnitName};
+use muster_client::GetOptions;
+use muster_model as model;
+use muster_model::records::reboot::{BlockerKind, PatchStep, RebootBlocker, RebootPhase, RebootRecord};
+use muster_model::records::unit::{AssignmentRecord, DesiredUnitState, PlacementRecord};
+use muster_schedule::budget;
+
 use super::checks::StuckMachineSearchScope;
 use super::{ActiveReboot, RebootCoordinator};
-use crate::client::GetOptions;
-use crate::ids::{MachineId, UnitName};
-use crate::model;
-use crate::model::records::reboot::{BlockerKind, PatchStep, RebootBlocker, RebootPhase, RebootRecord};
-use crate::model::records::unit::{AssignmentRecord, DesiredUnitState, PlacementRecord};
-use crate::reboot::RebootError;
-use crate::reboot::host::RebootHost;
-use crate::reboot::policy::lifecycle::RebootEvent;
-use crate::schedule::budget;
+use crate::RebootError;
+use crate::host::RebootHost;
+use crate::policy::lifecycle::RebootEvent;
 
 /// Delay before trying to take the reboot lock again, after a disruption budget did not allow the reboot.
 const BUDGET_RETRY_DELAY: Duration = Duration::from_secs(5);

@@ -1,12 +1,13 @@
 //! Migrates a machine's records after its reboot group has changed.
 
+use muster_client::DeleteOptions;
+use muster_model::records::reboot::{RebootPhase, RebootRecord, RebootRequest, parse_group_from_key};
+
 use super::RebootCoordinator;
-use crate::client::DeleteOptions;
-use crate::model::records::reboot::{RebootPhase, RebootRecord, RebootRequest, parse_group_from_key};
-use crate::reboot::RebootError;
-use crate::reboot::host::RebootHost;
-use crate::reboot::lock::RebootLock;
-use crate::reboot::records::RebootRecords;
+use crate::RebootError;
+use crate::host::RebootHost;
+use crate::lock::RebootLock;
+use crate::records::RebootRecords;
 
 impl<H: RebootHost> RebootCoordinator<H> {
     /// Removes this machine from its former reboot groups and releases their reboot locks. A pending reboot request is

@@ -3,11 +3,12 @@
 
 use std::path::PathBuf;
 
+use muster_model::records::reboot::{RebootPhase, RebootRequest};
+
 use super::{ActiveReboot, BLOCKED_RETRY_DELAY, RebootCoordinator};
-use crate::model::records::reboot::{RebootPhase, RebootRequest};
-use crate::reboot::RebootError;
-use crate::reboot::host::RebootHost;
-use crate::reboot::host::hooks;
+use crate::RebootError;
+use crate::host::RebootHost;
+use crate::host::hooks;
 
 /// Environment variable that is set to `1` for the `post-reboot.d` hooks if the reboot was aborted.
 const REBOOT_ABORTED_ENV_VAR: &str = "MUSTER_REBOOT_ABORTED";

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use muster_model::records::reboot::PatchStep;
+
 use super::{ActiveReboot, RebootCoordinator};
-use crate::model::records::reboot::PatchStep;
-use crate::reboot::RebootError;
-use crate::reboot::host::RebootHost;
-use crate::reboot::policy::lifecycle::RebootEvent;
+use crate::RebootError;
+use crate::host::RebootHost;
+use crate::policy::lifecycle::RebootEvent;
 
 /// Delay before a patch request that the rollout does not allow is tried again. The request is usually gone by then.
 const REFUSAL_RETRY_DELAY: Duration = Duration::from_secs(5);

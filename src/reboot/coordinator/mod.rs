@@ -20,6 +20,16 @@ use std::time::Duration;
 use futures_util::future::OptionFuture;
 use tokio::time::Instant;
 
+use muster_base::clock::wall_time;
+use muster_base::ids::MachineId;
+use muster_client::{Client, jitter};
+use muster_cluster::id_claim;
+use muster_config::{ConfigError, RebootdFragment, RebootdSettings};
+use muster_model::RecordTime;
+use muster_model::records::machine::RefusedMachineRecord;
+use muster_model::records::reboot::{PatchStep, RebootBlocker, RebootPhase, RebootRecord};
+use muster_systemd::notify;
+
 use super::RebootError;
 use super::fleetlock::grants::FleetLockGrants;
 use super::host::RebootHost;
@@ -35,15 +45,6 @@ use super::rebootd::known_machines::KnownMachineCache;
 use super::rebootd::lost_holders::LostHolderReaper;
 use super::rebootd::quorum::QuorumCheck;
 use super::rebootd::triggers::TriggerDetector;
-use crate::client::{Client, jitter};
-use crate::clock::wall_time;
-use crate::cluster::id_claim;
-use crate::config::{ConfigError, RebootdFragment, RebootdSettings};
-use crate::ids::MachineId;
-use crate::model::RecordTime;
-use crate::model::records::machine::RefusedMachineRecord;
-use crate::model::records::reboot::{PatchStep, RebootBlocker, RebootPhase, RebootRecord};
-use crate::systemd::notify;
 
 /// Delay before a reboot is retried after a failure of a hook, of the shutdown request or of a check such as
 /// `block_command`.

@@ -2,13 +2,14 @@
 
 use tokio::time::Instant;
 
+use muster_base::clock::wall_time;
+use muster_model::records::reboot::RebootPhase;
+
 use super::{ActiveReboot, RebootCoordinator};
-use crate::clock::wall_time;
-use crate::model::records::reboot::RebootPhase;
-use crate::reboot::RebootError;
-use crate::reboot::host::RebootHost;
-use crate::reboot::policy::lifecycle::RebootEvent;
-use crate::reboot::rebootd::health_check::HealthProblem;
+use crate::RebootError;
+use crate::host::RebootHost;
+use crate::policy::lifecycle::RebootEvent;
+use crate::rebootd::health_check::HealthProblem;
 
 impl<H: RebootHost> RebootCoordinator<H> {
     /// Runs the post-reboot hooks. This is the first phase after the machine has booted.

@@ -4,15 +4,16 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use muster_base::ids::MachineId;
+use muster_model::records::reboot::{RebootBlocker, RebootMethod, RebootPhase, RebootRecord};
+
 use super::checks::StuckMachineSearchScope;
 use super::{ActiveReboot, BLOCKED_RETRY_DELAY, RebootCoordinator};
-use crate::ids::MachineId;
-use crate::model::records::reboot::{RebootBlocker, RebootMethod, RebootPhase, RebootRecord};
-use crate::reboot::RebootError;
-use crate::reboot::fleetlock::grants::withdraw_fleetlock_request;
-use crate::reboot::host::RebootHost;
-use crate::reboot::policy::lifecycle::RebootEvent;
-use crate::reboot::policy::method::{self, RebootScope};
+use crate::RebootError;
+use crate::fleetlock::grants::withdraw_fleetlock_request;
+use crate::host::RebootHost;
+use crate::policy::lifecycle::RebootEvent;
+use crate::policy::method::{self, RebootScope};
 
 /// Time to wait for a requested shutdown before requesting it again. It is long because systemd allows each unit 90 s to
 /// stop.
@@ -248,8 +249,9 @@ fn other_shuts_down_first(other: &RebootRecord, other_index: u64, own: &ActiveRe
 
 #[cfg(test)]
 mod tests {
+    use muster_model::RecordTime;
+
     use super::*;
-    use crate::model::RecordTime;
 
     fn leaving(leaving_index: Option<u64>, modified_index: u64) -> ActiveReboot {
         let record =

@@ -5,21 +5,22 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use muster_base::clock::wall_time;
+use muster_config::RebootStrategy;
+use muster_model::RecordTime;
+use muster_model::records::reboot::{RebootBlocker, RebootPhase, RebootRecord, RebootRequest};
+
 use super::checks::StuckMachineSearchScope;
 use super::{ActiveReboot, BLOCKED_RETRY_DELAY, RebootCoordinator};
-use crate::clock::wall_time;
-use crate::config::RebootStrategy;
-use crate::model::RecordTime;
-use crate::model::records::reboot::{RebootBlocker, RebootPhase, RebootRecord, RebootRequest};
-use crate::reboot::RebootError;
-use crate::reboot::host::RebootHost;
-use crate::reboot::lock::LockSnapshot;
-use crate::reboot::member_probe::local_member_id;
-use crate::reboot::policy::health::{self, find_stuck_machine};
-use crate::reboot::policy::lifecycle::RebootEvent;
-use crate::reboot::policy::method::{self, RebootScope};
-use crate::reboot::policy::queue::{QueueSortKey, RebootQueueState};
-use crate::reboot::policy::semaphore::SemaphoreError;
+use crate::RebootError;
+use crate::host::RebootHost;
+use crate::lock::LockSnapshot;
+use crate::member_probe::local_member_id;
+use crate::policy::health::{self, find_stuck_machine};
+use crate::policy::lifecycle::RebootEvent;
+use crate::policy::method::{self, RebootScope};
+use crate::policy::queue::{QueueSortKey, RebootQueueState};
+use crate::policy::semaphore::SemaphoreError;
 
 /// Maximum time to wait for a watch event. The reboot state is then read from the store again, in case a change was
 /// missed.

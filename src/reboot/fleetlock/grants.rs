@@ -7,24 +7,25 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use crate::clock::wall_time;
-use crate::ids::MachineId;
-use crate::model::RecordTime;
-use crate::model::records::budget::BudgetSlot;
-use crate::model::records::machine::zincati_id;
-use crate::model::records::reboot::{RebootPhase, RebootRecord, RebootRequest};
-use crate::reboot::fleetlock::{FleetLockClient, FleetLockError};
-use crate::reboot::host::RebootHost;
-use crate::reboot::lock::RebootLock;
-use crate::reboot::overview::RebootGroupStatus;
-use crate::reboot::policy::health::find_stuck_machine;
-use crate::reboot::rebootd::context::RebootdContext;
-use crate::reboot::rebootd::known_machines::KnownMachineCache;
-use crate::reboot::rebootd::lost_holders::LostHolderReaper;
-use crate::reboot::rebootd::quorum::QuorumCheck;
-use crate::reboot::records::RebootRecords;
-use crate::reboot::{RebootError, metrics};
-use crate::schedule::budget;
+use muster_base::clock::wall_time;
+use muster_base::ids::MachineId;
+use muster_model::RecordTime;
+use muster_model::records::budget::BudgetSlot;
+use muster_model::records::machine::zincati_id;
+use muster_model::records::reboot::{RebootPhase, RebootRecord, RebootRequest};
+use muster_schedule::budget;
+
+use crate::fleetlock::{FleetLockClient, FleetLockError};
+use crate::host::RebootHost;
+use crate::lock::RebootLock;
+use crate::overview::RebootGroupStatus;
+use crate::policy::health::find_stuck_machine;
+use crate::rebootd::context::RebootdContext;
+use crate::rebootd::known_machines::KnownMachineCache;
+use crate::rebootd::lost_holders::LostHolderReaper;
+use crate::rebootd::quorum::QuorumCheck;
+use crate::records::RebootRecords;
+use crate::{RebootError, metrics};
 
 /// Maximum time that a FleetLock handler waits for this machine's reboot coordinator to notice a new or withdrawn reboot
 /// request.
@@ -65,7 +66,7 @@ pub struct FleetLockGrants<H> {
 }
 
 impl<H: RebootHost> FleetLockGrants<H> {
-    pub(in crate::reboot) fn new(
+    pub(crate) fn new(
         context: Arc<RebootdContext<H>>,
         machines: Arc<KnownMachineCache<H>>,
         reaper: Arc<LostHolderReaper<H>>,
@@ -406,7 +407,7 @@ impl<H: RebootHost> FleetLockGrants<H> {
 }
 
 /// Deletes the machine's reboot request if a FleetLock client made it. The machine's rebootd then cancels the reboot.
-pub(in crate::reboot) async fn withdraw_fleetlock_request(
+pub(crate) async fn withdraw_fleetlock_request(
     records: &RebootRecords,
     id: &MachineId,
 ) -> Result<(), RebootError> {

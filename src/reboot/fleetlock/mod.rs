@@ -10,11 +10,12 @@ use serde::Deserialize;
 use serde_json::json;
 use tokio_util::bytes::Bytes;
 
+use muster_base::ids::MachineId;
+use muster_daemon::http::{self, HttpServer};
+use muster_model::records::reboot::RebootGroup;
+
 use self::grants::FleetLockGrants;
 use super::host::RebootHost;
-use crate::daemon::http::{self, HttpServer};
-use crate::ids::MachineId;
-use crate::model::records::reboot::RebootGroup;
 
 /// Header that every request must set to `true`.
 const PROTOCOL_HEADER: &str = "fleet-lock-protocol";

@@ -4,7 +4,7 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use crate::config::is_deliberately_unused;
+use muster_config::is_deliberately_unused;
 
 pub const PRE_REBOOT_DIR: &str = "pre-reboot.d";
 pub const POST_REBOOT_DIR: &str = "post-reboot.d";

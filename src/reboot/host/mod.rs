@@ -14,12 +14,13 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
+use muster_base::clock::wall_time;
+use muster_model::records::reboot::RebootMethod;
+use muster_systemd::transient::{self, TransientCommand, TransientUnitOutcome};
+use muster_systemd::{self as systemd, BOOT_ID_PATH, Bus, login1, systemctl, systemd1};
+
 use super::RebootError;
 use super::policy::method::RebootCapabilities;
-use crate::clock::wall_time;
-use crate::model::records::reboot::RebootMethod;
-use crate::systemd::transient::{self, TransientCommand, TransientUnitOutcome};
-use crate::systemd::{self, BOOT_ID_PATH, Bus, login1, systemctl, systemd1};
 
 /// Path of the sysfs file that contains `1` if a kernel is loaded for kexec(8).
 const KEXEC_LOADED_PATH: &str = "/sys/kernel/kexec_loaded";
@@ -193,16 +194,4 @@ fn read_config(path: &str) -> String {
     });
     let texts = files.unwrap_or_else(|_| vec![path.into()]).into_iter().map(std::fs::read_to_string);
     texts.map(Result::unwrap_or_default).collect::<Vec<_>>().join("\n")
-}
-
-impl From<RebootMethod> for login1::ShutdownMethod {
-    fn from(method: RebootMethod) -> Self {
-        match method {
-            RebootMethod::SoftReboot => Self::SoftReboot,
-            RebootMethod::Kexec => Self::Kexec,
-            RebootMethod::PowerOff => Self::PowerOff,
-            // `Command` never goes through logind.
-            RebootMethod::Reboot | RebootMethod::Command => Self::Reboot,
-        }
-    }
 }

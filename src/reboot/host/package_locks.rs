@@ -20,7 +20,7 @@ const LOCK_FILES: [(&str, &str); 5] = [
 ];
 
 /// Describes the first package manager's lock below `root` that is held or cannot be checked.
-pub(in crate::reboot) fn describe_held_lock(root: &Path) -> Option<String> {
+pub(crate) fn describe_held_lock(root: &Path) -> Option<String> {
     LOCK_FILES.iter().find_map(|(manager, file)| {
         let path = root.join(file);
         let lock = format!("{manager}'s lock {}", path.display());

@@ -9,13 +9,12 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tokio::time::{sleep, timeout};
 
+use muster_systemd::transient::{self, TransientCommand};
+use muster_systemd::{Bus, systemd1};
+
 use super::other_managers;
-use crate::reboot::RebootError;
-use crate::reboot::patch::driver::{
-    DriverCall, DriverOutcome, DriverVerb, MAX_FREEZE_OUTPUT_BYTES, PatchHost,
-};
-use crate::systemd::transient::{self, TransientCommand};
-use crate::systemd::{Bus, systemd1};
+use crate::RebootError;
+use crate::patch::driver::{DriverCall, DriverOutcome, DriverVerb, MAX_FREEZE_OUTPUT_BYTES, PatchHost};
 
 /// Script that runs a driver and writes its outcome below [`RESULTS_DIR`].
 const RUNNER: &str = "/usr/lib/muster/run-patch-driver";

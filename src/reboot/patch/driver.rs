@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use futures_util::future::BoxFuture;
 use jiff::Timestamp;
 
-use crate::model::records::patch::{FrozenPackages, PatchReport};
-use crate::reboot::RebootError;
+use muster_model::records::patch::{FrozenPackages, PatchReport};
+
+use crate::RebootError;
 
 /// Maximum size of what `freeze` prints, so that the frozen updates fit into one record.
 pub const MAX_FREEZE_OUTPUT_BYTES: usize = 256 << 10;
@@ -117,8 +118,8 @@ impl FreezeOutput {
     }
 }
 
-/// Fuzz target for a driver's output; see [`crate::fuzzing`].
-#[cfg(any(test, fuzzing))]
+/// Fuzz target for a driver's output; see [`muster_base::fuzzing`].
+#[cfg(any(test, feature = "test-hooks"))]
 pub fn fuzz_freeze_output(input: &[u8]) {
     let _ = FreezeOutput::parse(&String::from_utf8_lossy(input));
 }

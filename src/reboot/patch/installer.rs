@@ -4,21 +4,22 @@ use std::sync::Arc;
 
 use tokio::sync::Notify;
 
-use super::driver::{DriverCall, DriverVerb, FreezeOutput, PatchHost};
-use super::unit_health::{BrokenUnits, launched_units};
-use crate::clock::wall_time;
-use crate::cluster::patch::{PatchRecordError, PatchRecords};
-use crate::ids::MachineId;
-use crate::model::Key;
-use crate::model::records::patch::{
+use muster_base::clock::wall_time;
+use muster_base::ids::MachineId;
+use muster_cluster::patch::{PatchRecordError, PatchRecords};
+use muster_model::Key;
+use muster_model::records::patch::{
     MachinePatchState, PatchFailure, PatchReport, RolloutOrder, RolloutProgress,
 };
-use crate::model::records::reboot::RebootRecord;
-use crate::reboot::RebootError;
-use crate::reboot::host::RebootHost;
-use crate::reboot::member_probe::local_member_id;
-use crate::reboot::rebootd::context::RebootdContext;
-use crate::reboot::rebootd::triggers::TriggerDetector;
+use muster_model::records::reboot::RebootRecord;
+
+use super::driver::{DriverCall, DriverVerb, FreezeOutput, PatchHost};
+use super::unit_health::{BrokenUnits, launched_units};
+use crate::RebootError;
+use crate::host::RebootHost;
+use crate::member_probe::local_member_id;
+use crate::rebootd::context::RebootdContext;
+use crate::rebootd::triggers::TriggerDetector;
 
 pub struct PatchInstaller<H> {
     pub(super) context: Arc<RebootdContext<H>>,

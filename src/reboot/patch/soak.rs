@@ -4,15 +4,16 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
+use muster_model as model;
+use muster_model::records::patch::{PatchReport, RolloutProgress, RolloutStage};
+use muster_model::records::reboot::RebootPhase;
+
 use super::installer::PatchInstaller;
 use super::unit_health::{BrokenUnits, describe_failed_unit, failed_cluster_unit};
-use crate::model;
-use crate::model::records::patch::{PatchReport, RolloutProgress, RolloutStage};
-use crate::model::records::reboot::RebootPhase;
-use crate::reboot::RebootError;
-use crate::reboot::host::RebootHost;
-use crate::reboot::policy::health;
-use crate::reboot::rebootd::context::RebootdContext;
+use crate::RebootError;
+use crate::host::RebootHost;
+use crate::policy::health;
+use crate::rebootd::context::RebootdContext;
 
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(15);

@@ -2,17 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use muster_base::ids::UnitName;
+use muster_cluster::Snapshot;
+use muster_model::records::adoption;
+use muster_model::records::heartbeat::{heartbeat_key, machine_heartbeat_key};
+use muster_model::records::patch::PatchReport;
+use muster_model::records::unit::{AssignmentRecord, DesiredUnitState, UnitRecord, UnitState};
+use muster_model::tree::VersionedValue;
+use muster_model::{self as model, MachineKey};
+
 use super::driver::PatchHost;
-use crate::cluster::Snapshot;
-use crate::ids::UnitName;
-use crate::model::records::adoption;
-use crate::model::records::heartbeat::{heartbeat_key, machine_heartbeat_key};
-use crate::model::records::patch::PatchReport;
-use crate::model::records::unit::{AssignmentRecord, DesiredUnitState, UnitRecord, UnitState};
-use crate::model::tree::VersionedValue;
-use crate::model::{self, MachineKey};
-use crate::reboot::RebootError;
-use crate::reboot::rebootd::context::RebootdContext;
+use crate::RebootError;
+use crate::rebootd::context::RebootdContext;
 
 /// Prefixes of Muster's own units whose failure says nothing about the machine: users' commands and lost leases.
 const IGNORED_UNIT_PREFIXES: [&str; 2] = ["muster-run-", "muster-guard"];

@@ -5,17 +5,18 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
+use muster_base::clock::wall_time;
+use muster_base::util::log_throttle::LogThrottle;
+use muster_client::jitter;
+use muster_model::RecordTime;
+use muster_model::records::patch::{MachinePatchState, PatchReport, RolloutProgress, RolloutStage};
+use muster_model::records::reboot::RebootRequest;
+
 use super::installer::{PatchInstaller, needs_request};
 use super::soak::SoakMonitor;
 use super::unit_health::launched_units;
-use crate::client::jitter;
-use crate::clock::wall_time;
-use crate::model::RecordTime;
-use crate::model::records::patch::{MachinePatchState, PatchReport, RolloutProgress, RolloutStage};
-use crate::model::records::reboot::RebootRequest;
-use crate::reboot::RebootError;
-use crate::reboot::host::RebootHost;
-use crate::util::log_throttle::LogThrottle;
+use crate::RebootError;
+use crate::host::RebootHost;
 
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Delay after access was denied, as it is with the roles of version 0.2.

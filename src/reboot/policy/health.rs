@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use muster_base::ids::MachineId;
+use muster_model::records::reboot::RebootRecord;
+
 use super::semaphore::RebootSemaphore;
-use crate::ids::MachineId;
-use crate::model::records::reboot::RebootRecord;
 
 /// Result of probing a store member from this machine.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! The reboot state machine: maps a phase and an event to the next phase. The coordinator stores each phase before
 //! acting on it, so it can resume any phase from the record alone.
 
-use crate::model::records::reboot::RebootPhase;
+use muster_model::records::reboot::RebootPhase;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RebootEvent {

@@ -1,6 +1,6 @@
 //! Chooses the reboot method: the configured one, or the fastest that applies the pending updates.
 
-use crate::model::records::reboot::RebootMethod;
+use muster_model::records::reboot::RebootMethod;
 
 /// The part of the system that must restart to apply an update.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -11,11 +11,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use muster_base::ids::MachineId;
+use muster_model::RecordTime;
+use muster_model::records::reboot::{RebootPhase, RebootRecord};
+
 use super::semaphore::RebootSemaphore;
-use crate::ids::MachineId;
-use crate::model::RecordTime;
-use crate::model::records::reboot::{RebootPhase, RebootRecord};
-use crate::reboot::records::WithStoreIndex;
+use crate::records::WithStoreIndex;
 
 /// Minimum time for which a free slot of the reboot lock is reserved for the machines at the front of the queue. If they
 /// do not take it in time, they are presumed dead and a later machine may take it.

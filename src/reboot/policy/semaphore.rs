@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::ids::MachineId;
+use muster_base::ids::MachineId;
 
 /// State of the reboot lock: the machines that hold it, and how many may hold it at once.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::model::records::reboot::{HandledTriggers, TriggerFingerprint};
+use muster_model::records::reboot::{HandledTriggers, TriggerFingerprint};
 
 /// Minimum time between two automatic reboots. It prevents a tight reboot loop if a trigger, such as a sentinel file, is
 /// recreated at every boot.
@@ -44,8 +44,9 @@ pub fn decide_on_trigger(
 
 #[cfg(test)]
 mod tests {
+    use muster_model::RecordTime;
+
     use super::*;
-    use crate::model::RecordTime;
 
     fn file(content: &str, modified: i64) -> TriggerFingerprint {
         TriggerFingerprint { content_hash: content.into(), mtime_nanos: modified }

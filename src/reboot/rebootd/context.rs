@@ -7,24 +7,25 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use muster_base::clock::wall_time;
+use muster_base::ids::MachineId;
+use muster_client::{Client, ClientError, GetOptions, KeyWatch, jitter, prometheus};
+use muster_cluster::id_claim;
+use muster_config::{RebootdFragment, RebootdSettings};
+use muster_model::duplicate_id::MachineIdOwner;
+use muster_model::records::budget::{BudgetSlot, DisruptionCause};
+use muster_model::records::reboot::RebootRecord;
+use muster_model::time::window;
+use muster_model::{self as model, RecordTime};
+use muster_systemd::transient::TransientUnitOutcome;
+
 use super::live_settings::{EffectiveSettings, LiveSettings};
-use crate::client::{Client, ClientError, GetOptions, KeyWatch, jitter, prometheus};
-use crate::clock::wall_time;
-use crate::cluster::id_claim;
-use crate::config::{RebootdFragment, RebootdSettings};
-use crate::ids::MachineId;
-use crate::model::duplicate_id::MachineIdOwner;
-use crate::model::records::budget::{BudgetSlot, DisruptionCause};
-use crate::model::records::reboot::RebootRecord;
-use crate::model::time::window;
-use crate::model::{self, RecordTime};
-use crate::reboot::RebootError;
-use crate::reboot::host::RebootHost;
-use crate::reboot::lock::RebootLock;
-use crate::reboot::member_probe::probe_members;
-use crate::reboot::policy::health::StoreMemberHealth;
-use crate::reboot::records::RebootRecords;
-use crate::systemd::transient::TransientUnitOutcome;
+use crate::RebootError;
+use crate::host::RebootHost;
+use crate::lock::RebootLock;
+use crate::member_probe::probe_members;
+use crate::policy::health::StoreMemberHealth;
+use crate::records::RebootRecords;
 
 /// Delay before the reboot windows are checked again, if the next opening time is unknown.
 const WINDOW_RECHECK_DELAY: Duration = Duration::from_secs(60 * 60);

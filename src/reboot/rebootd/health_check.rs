@@ -4,17 +4,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_cluster::Snapshot;
+use muster_model as model;
+use muster_model::records::adoption;
+use muster_model::records::machine::MachineInfo;
+use muster_model::records::reboot::RebootRecord;
+use muster_model::records::unit::{AssignmentRecord, DesiredUnitState, UnitState};
+use muster_model::tree::VersionedValue;
+
 use super::context::RebootdContext;
-use crate::cluster::Snapshot;
-use crate::model;
-use crate::model::records::adoption;
-use crate::model::records::machine::MachineInfo;
-use crate::model::records::reboot::RebootRecord;
-use crate::model::records::unit::{AssignmentRecord, DesiredUnitState, UnitState};
-use crate::model::tree::VersionedValue;
-use crate::reboot::RebootError;
-use crate::reboot::host::RebootHost;
-use crate::reboot::policy::health;
+use crate::RebootError;
+use crate::host::RebootHost;
+use crate::policy::health;
 
 pub struct HealthProblem {
     pub reason: String,

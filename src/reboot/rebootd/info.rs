@@ -7,17 +7,18 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
+use muster_base::clock::wall_time;
+use muster_client::jitter;
+use muster_config::RebootStrategy;
+use muster_model::RecordTime;
+use muster_model::records::reboot::{PendingManualReboot, RebootSchedule, RebootdInfo};
+use muster_model::time::calendar::CalendarSpec;
+
 use super::context::{MAX_RETRY_DELAY, RebootdContext};
 use super::triggers::TriggerDetector;
-use crate::client::jitter;
-use crate::clock::wall_time;
-use crate::config::RebootStrategy;
-use crate::model::RecordTime;
-use crate::model::records::reboot::{PendingManualReboot, RebootSchedule, RebootdInfo};
-use crate::model::time::calendar::CalendarSpec;
-use crate::reboot::RebootError;
-use crate::reboot::host::{RebootHost, hooks};
-use crate::reboot::patch::driver::PatchHost;
+use crate::RebootError;
+use crate::host::{RebootHost, hooks};
+use crate::patch::driver::PatchHost;
 
 /// Interval for refreshing this machine's `RebootdInfo` record, including its list of other reboot managers.
 const INFO_REFRESH_INTERVAL: Duration = Duration::from_secs(10 * 60);

@@ -7,14 +7,15 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
+use muster_base::ids::MachineId;
+use muster_cluster::machine_infos;
+use muster_model::records::machine::{MachineInfo, zincati_id};
+use muster_model::records::reboot::parse_rebootd_info_key;
+use muster_model::{MACHINES_DIR, REBOOT_DIR};
+
 use super::context::RebootdContext;
-use crate::cluster::machine_infos;
-use crate::ids::MachineId;
-use crate::model::records::machine::{MachineInfo, zincati_id};
-use crate::model::records::reboot::parse_rebootd_info_key;
-use crate::model::{MACHINES_DIR, REBOOT_DIR};
-use crate::reboot::RebootError;
-use crate::reboot::host::RebootHost;
+use crate::RebootError;
+use crate::host::RebootHost;
 
 const MACHINE_CACHE_TTL: Duration = Duration::from_secs(2);
 

@@ -4,10 +4,11 @@ use std::sync::Arc;
 
 use tokio::sync::{Mutex, watch};
 
-use crate::client::Client;
-use crate::config::{RebootPolicy, RebootdFragment, RebootdSettings};
-use crate::model::records::reboot::PolicyStatus;
-use crate::reboot::RebootError;
+use muster_client::Client;
+use muster_config::{RebootPolicy, RebootdFragment, RebootdSettings};
+use muster_model::records::reboot::PolicyStatus;
+
+use crate::RebootError;
 
 /// This machine's settings, combined with the group's policy.
 #[derive(Clone, Debug)]

@@ -7,12 +7,13 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
+use muster_base::ids::MachineId;
+use muster_model as model;
+
 use super::context::RebootdContext;
-use crate::ids::MachineId;
-use crate::model;
-use crate::reboot::RebootError;
-use crate::reboot::host::RebootHost;
-use crate::reboot::policy::semaphore::RebootSemaphore;
+use crate::RebootError;
+use crate::host::RebootHost;
+use crate::policy::semaphore::RebootSemaphore;
 
 /// Maximum time between two checks of an offline lock holder. After a longer gap, its offline time is counted from zero
 /// again, because the machine may have been online in between.

@@ -4,18 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::context::RebootdContext;
-use super::known_machines::KnownMachineCache;
-use crate::client::MemberInfo;
-use crate::ids::MachineId;
-use crate::model::records::reboot::{
+use muster_base::ids::MachineId;
+use muster_client::MemberInfo;
+use muster_model::records::reboot::{
     BlockerKind, RebootBlocker, RebootGroup, RebootPhase, RebootRecord, parse_reboot_record_key,
 };
-use crate::reboot::RebootError;
-use crate::reboot::host::RebootHost;
-use crate::reboot::lock::RebootLock;
-use crate::reboot::member_probe::{member_ids_at_addresses, probe_voters};
-use crate::reboot::policy::health::{self, StoreMemberHealth};
+
+use super::context::RebootdContext;
+use super::known_machines::KnownMachineCache;
+use crate::RebootError;
+use crate::host::RebootHost;
+use crate::lock::RebootLock;
+use crate::member_probe::{member_ids_at_addresses, probe_voters};
+use crate::policy::health::{self, StoreMemberHealth};
 
 pub struct QuorumCheck<H> {
     context: Arc<RebootdContext<H>>,

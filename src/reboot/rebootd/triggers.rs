@@ -10,17 +10,18 @@ use tokio::io::AsyncReadExt;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
+use muster_base::clock::wall_time;
+use muster_config::RebootStrategy;
+use muster_model::records::reboot::{HandledTriggers, RebootRecord, RebootSchedule, TriggerFingerprint};
+use muster_model::{RecordTime, unitfile};
+use muster_systemd::transient::{EXEC_FAILED_EXIT_STATUS, TransientUnitOutcome};
+
 use super::context::RebootdContext;
-use crate::clock::wall_time;
-use crate::config::RebootStrategy;
-use crate::model::records::reboot::{HandledTriggers, RebootRecord, RebootSchedule, TriggerFingerprint};
-use crate::model::{RecordTime, unitfile};
-use crate::reboot::RebootError;
-use crate::reboot::host::RebootHost;
-use crate::reboot::host::kernel::newer_installed_kernel;
-use crate::reboot::policy::method::{self, RebootScope};
-use crate::reboot::policy::trigger_policy::{TriggerDecision, decide_on_trigger};
-use crate::systemd::transient::{EXEC_FAILED_EXIT_STATUS, TransientUnitOutcome};
+use crate::RebootError;
+use crate::host::RebootHost;
+use crate::host::kernel::newer_installed_kernel;
+use crate::policy::method::{self, RebootScope};
+use crate::policy::trigger_policy::{TriggerDecision, decide_on_trigger};
 
 /// Maximum number of bytes that are read from a sentinel file such as `/run/reboot-required`.
 const MAX_SENTINEL_FILE_BYTES: u64 = 64 * 1024;

@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use crate::client::{Client, GetOptions, Mirror, WatchEvent};
-use crate::model::records::reboot::RebootGroup;
-use crate::model::tree::{DirectoryTree, KeyChange, KeyState};
-use crate::model::{MACHINES_DIR, REBOOT_DIR};
-use crate::reboot::RebootError;
-use crate::reboot::records::{RebootRecords, RebootRecordsSnapshot};
+use muster_client::{Client, GetOptions, Mirror, WatchEvent};
+use muster_model::records::reboot::RebootGroup;
+use muster_model::tree::{DirectoryTree, KeyChange, KeyState};
+use muster_model::{MACHINES_DIR, REBOOT_DIR};
+
+use crate::RebootError;
+use crate::records::{RebootRecords, RebootRecordsSnapshot};
 
 /// Local copy of the store's reboot and machine records. It avoids rereading the records of all machines after every
 /// change.

@@ -1,8 +1,9 @@
 //! Derives the outcome of one machine's reboot from the changes to its records.
 
-use crate::clock::wall_time;
-use crate::model::records::reboot::{PatchStep, RebootRecord};
-use crate::reboot::overview::MachineRebootStatus;
+use muster_base::clock::wall_time;
+use muster_model::records::reboot::{PatchStep, RebootRecord};
+
+use crate::overview::MachineRebootStatus;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RebootOutcome {
@@ -91,8 +92,9 @@ impl MachineRebootTracker {
 
 #[cfg(test)]
 mod tests {
+    use muster_model::RecordTime;
+
     use super::*;
-    use crate::model::RecordTime;
 
     fn machine_status(phase: &str, waits_for: Option<&str>) -> MachineRebootStatus {
         MachineRebootStatus {

@@ -8,14 +8,15 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 
+use muster_base::ids::MachineId;
+use muster_client::{Client, ClientError, KeyWatch, WatchEvent};
+use muster_model::REBOOT_DIR;
+use muster_model::records::reboot::{RebootGroup, RebootRecord};
+
 use self::cache::{RebootRecordCache, fetch_store_index};
 use self::machine::MachineRebootTracker;
 use super::RebootError;
 use super::records::RebootRecords;
-use crate::client::{Client, ClientError, KeyWatch, WatchEvent};
-use crate::ids::MachineId;
-use crate::model::REBOOT_DIR;
-use crate::model::records::reboot::{RebootGroup, RebootRecord};
 
 /// Result of waiting for changes to the reboot records.
 pub enum TrackerUpdate {

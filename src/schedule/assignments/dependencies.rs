@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use muster_base::ids::{MachineId, UnitName};
+use muster_model::records::unit::{AssignmentRecord, DesiredUnitState};
+
 use super::{AssignmentChange, new_assignment, stored_assignment};
-use crate::ids::{MachineId, UnitName};
-use crate::model::records::unit::{AssignmentRecord, DesiredUnitState};
-use crate::schedule::cluster::ClusterState;
+use crate::cluster::ClusterState;
 
 type Assignment<'a> = ((&'a MachineId, &'a UnitName), AssignmentRecord);
 

@@ -11,13 +11,13 @@ use std::cell::{LazyCell, OnceCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::ids::{MachineId, UnitName};
-use crate::model::records::conditions::ConditionState;
-use crate::model::records::unit::{
+use muster_base::ids::{MachineId, UnitName};
+use muster_model::records::conditions::ConditionState;
+use muster_model::records::unit::{
     AssignmentRecord, DesiredUnitState, PartitionPolicy, PlacementRecord, UnitJobType, UnitRecord,
 };
-use crate::model::records::update::{GlobalCopy, replaced_file_hash};
-use crate::model::unitfile::trigger::is_trigger_unit;
+use muster_model::records::update::{GlobalCopy, replaced_file_hash};
+use muster_model::unitfile::trigger::is_trigger_unit;
 
 use super::cluster::ClusterState;
 use super::conditions::{ConditionStep, awaits_conditions, gate_assignment, is_stranded};
@@ -25,8 +25,9 @@ use super::planner::claims::{self, StartResourceCheck};
 use super::planner::constraints::global_unit_copies;
 use super::workloads::jobs::assignment_for_scheduled_job;
 use dependencies::{handler_assignments, hold_back_dependents};
-pub use stop_evidence::StopEvidence;
 use stop_evidence::{StopStatus, stop_status};
+
+pub use stop_evidence::StopEvidence;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AssignmentChange {

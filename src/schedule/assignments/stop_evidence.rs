@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use crate::ids::{MachineId, UnitName};
-use crate::model::options::partition;
-use crate::model::records::unit::DesiredUnitState;
-use crate::schedule::cluster::ClusterState;
+use muster_base::ids::{MachineId, UnitName};
+use muster_model::options::partition;
+use muster_model::records::unit::DesiredUnitState;
+
+use crate::cluster::ClusterState;
 
 /// Evidence that a machine no longer runs a unit that it was instructed to stop.
 #[derive(Clone, Debug, PartialEq, Eq)]

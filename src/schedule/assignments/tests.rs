@@ -1,9 +1,10 @@
 //! Tests of assignment planning.
 
+use muster_model::options::UnitOptions;
+use muster_model::records::unit::{PartitionPolicy, PlacementRecord};
+
 use super::*;
-use crate::model::options::UnitOptions;
-use crate::model::records::unit::{PartitionPolicy, PlacementRecord};
-use crate::schedule::cluster::MachineState;
+use crate::cluster::MachineState;
 
 fn unit(name: &str) -> UnitName {
     name.parse().unwrap()

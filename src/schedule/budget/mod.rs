@@ -8,20 +8,21 @@ use std::collections::BTreeSet;
 
 use tokio::sync::OnceCell;
 
-use super::cluster::ClusterState;
-use super::planner::claims;
-use crate::client::{Client, ClientError, RecordError, Swap};
-use crate::clock::wall_time;
-use crate::cluster::Snapshot;
-use crate::ids::{MachineId, UnitName};
-use crate::model::records::budget::{
+use muster_base::clock::wall_time;
+use muster_base::ids::{MachineId, UnitName};
+use muster_client::{Client, ClientError, RecordError, Swap};
+use muster_cluster::Snapshot;
+use muster_model::records::budget::{
     BUDGETS_DIR, Budget, BudgetMembers, BudgetSlot, DisruptionCause, parse_budget_key, record_key,
 };
-use crate::model::records::unit::DesiredUnitState;
-use crate::model::records::update::is_surge_replica;
-use crate::model::timer_services::timers_with_services;
-use crate::model::tree::{DirectoryTree, VersionedValue};
-use crate::model::{MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, REBOOT_DIR, RecordTime, UNITS_DIR};
+use muster_model::records::unit::DesiredUnitState;
+use muster_model::records::update::is_surge_replica;
+use muster_model::timer_services::timers_with_services;
+use muster_model::tree::{DirectoryTree, VersionedValue};
+use muster_model::{MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, REBOOT_DIR, RecordTime, UNITS_DIR};
+
+use super::cluster::ClusterState;
+use super::planner::claims;
 
 #[derive(Debug, thiserror::Error)]
 pub enum BudgetError {

@@ -4,18 +4,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use muster_base::ids::{MachineId, UnitName};
+use muster_model::RecordTime;
+use muster_model::records::budget::{Budget, BudgetMembers, BudgetSlot, DisruptionCause};
+use muster_model::records::run::RunId;
+use muster_model::records::unit::DesiredUnitState;
+
 use super::{
     budget_members, has_running_timer, is_unit_running, may_be_serving, moved_during_reboot,
     newly_covered_machines,
 };
-use crate::ids::{MachineId, UnitName};
-use crate::model::RecordTime;
-use crate::model::records::budget::{Budget, BudgetMembers, BudgetSlot, DisruptionCause};
-use crate::model::records::run::RunId;
-use crate::model::records::unit::DesiredUnitState;
-use crate::schedule::cluster::ClusterState;
-use crate::schedule::plan::PlacementAction;
-use crate::schedule::workloads::runs::{self, RunBlocker, RunStep, RunsSnapshot};
+use crate::cluster::ClusterState;
+use crate::plan::PlacementAction;
+use crate::workloads::runs::{self, RunBlocker, RunStep, RunsSnapshot};
 
 /// Time that a client has to stop a unit after reserving a slot in a disruption budget. After this time, the scheduler
 /// releases the slot.
@@ -291,8 +292,8 @@ fn can_release_slot(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::schedule::MachineState;
-    use crate::schedule::plan;
+    use crate::MachineState;
+    use crate::plan;
 
     fn id(name: &str) -> MachineId {
         name.parse().unwrap()

@@ -1,11 +1,12 @@
 //! One copy of a unit with conditions, and a change of its state.
 
-use crate::ids::{MachineId, UnitName};
-use crate::model::options::conditions::CopySpecifiers;
-use crate::model::records::conditions::{ConditionState, StartPermit};
-use crate::model::records::unit::{DesiredUnitState, UnitRecord};
-use crate::model::records::update::GlobalCopy;
-use crate::schedule::cluster::{ClusterState, MachineState};
+use muster_base::ids::{MachineId, UnitName};
+use muster_model::options::conditions::CopySpecifiers;
+use muster_model::records::conditions::{ConditionState, StartPermit};
+use muster_model::records::unit::{DesiredUnitState, UnitRecord};
+use muster_model::records::update::GlobalCopy;
+
+use crate::cluster::{ClusterState, MachineState};
 
 /// A placed or pending unit, or a global unit on one machine.
 #[derive(Clone, Copy)]

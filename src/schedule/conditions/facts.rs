@@ -3,17 +3,18 @@
 use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::keys::KeyValues;
-use super::reports::{LiveHeartbeat, MachineReports};
-use crate::ids::{MachineId, UnitName};
-use crate::model::options::conditions::{
+use muster_base::ids::{MachineId, UnitName};
+use muster_model::options::conditions::{
     Condition, ConditionOptions, ConditionSubject, CopySpecifiers, grant_command, unusable_value_reason,
 };
-use crate::model::providers::{Providers, heartbeat_aliases, is_named_by, tags_and_services};
-use crate::model::records::conditions::{KeyDigests, WaitKind, key_digest};
-use crate::model::records::job::RunOutcome;
-use crate::model::records::unit::{DesiredUnitState, UnitRecord, UnitState};
-use crate::schedule::cluster::ClusterState;
+use muster_model::providers::{Providers, heartbeat_aliases, is_named_by, tags_and_services};
+use muster_model::records::conditions::{KeyDigests, WaitKind, key_digest};
+use muster_model::records::job::RunOutcome;
+use muster_model::records::unit::{DesiredUnitState, UnitRecord, UnitState};
+
+use super::keys::KeyValues;
+use super::reports::{LiveHeartbeat, MachineReports};
+use crate::cluster::ClusterState;
 
 /// How far the stored unit states and heartbeats reflect the machines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

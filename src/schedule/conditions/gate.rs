@@ -1,10 +1,11 @@
 //! Applies the decisions about conditions to placements and assignments.
 
+use muster_base::ids::{MachineId, UnitName};
+use muster_model::records::conditions::ConditionState;
+use muster_model::records::unit::{AssignmentRecord, DesiredUnitState, PlacementRecord, UnitRecord};
+
 use super::copy::{ConditionStep, current_permit};
-use crate::ids::{MachineId, UnitName};
-use crate::model::records::conditions::ConditionState;
-use crate::model::records::unit::{AssignmentRecord, DesiredUnitState, PlacementRecord, UnitRecord};
-use crate::schedule::cluster::ClusterState;
+use crate::cluster::ClusterState;
 
 /// Returns whether a started unit may neither start with `generation` nor has to stop. Its assignments then stay as they
 /// are, so that an earlier copy keeps running.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::model::tree::DirectoryTree;
+use muster_model::tree::DirectoryTree;
 
 /// Copies of keys and directories, by path. `None` stands for one that cannot be read.
 #[derive(Clone, Default)]

@@ -3,17 +3,18 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use muster_base::ids::UnitName;
+use muster_model::RecordTime;
+use muster_model::options::conditions::{Condition, ConditionOptions, ConditionSubject, CopySpecifiers};
+use muster_model::records::conditions::{ConditionState, ConditionWait, KeyDigests, WaitKind};
+use muster_model::records::unit::{DesiredUnitState, UnitJobType, UnitState};
+use muster_model::records::update::is_updated_replica;
+
 use super::copy::{ConditionStep, UnitCopy, copies_with_conditions, current_permit, restart_group};
 use super::facts::{ConditionFacts, ReportTrust, Verdict};
 use super::restarts::{is_restart_pending, plan_restarts};
 use super::selection::ConditionChanges;
 use super::timers::{ConditionTimers, CopyTimers, MAX_PLANNED_ABSENCE};
-use crate::ids::UnitName;
-use crate::model::RecordTime;
-use crate::model::options::conditions::{Condition, ConditionOptions, ConditionSubject, CopySpecifiers};
-use crate::model::records::conditions::{ConditionState, ConditionWait, KeyDigests, WaitKind};
-use crate::model::records::unit::{DesiredUnitState, UnitJobType, UnitState};
-use crate::model::records::update::is_updated_replica;
 
 /// Longest time for which a new standby waits for a primary that is starting.
 const PRIMARY_START_TIMEOUT: Duration = Duration::from_secs(30);

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use crate::cluster::Snapshot;
-use crate::ids::{MachineId, UnitName};
-use crate::model::records::heartbeat::{
+use muster_base::ids::{MachineId, UnitName};
+use muster_cluster::Snapshot;
+use muster_model::records::heartbeat::{
     HeartbeatName, HeartbeatRecord, HeartbeatSource, ServiceInfo, parse_heartbeat_key,
 };
-use crate::model::records::unit::UnitState;
-use crate::model::tree::{DirectoryTree, VersionedValue, is_at_or_below};
+use muster_model::records::unit::UnitState;
+use muster_model::tree::{DirectoryTree, VersionedValue, is_at_or_below};
 
 #[derive(Clone, Copy)]
 pub struct MachineReports<'a> {

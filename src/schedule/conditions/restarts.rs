@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use muster_model::records::conditions::ConditionState;
+use muster_model::records::unit::DesiredUnitState;
+
 use super::copy::{ConditionStep, UnitCopy};
 use super::facts::{ConditionFacts, ReportTrust};
 use super::timers::ConditionTimers;
-use crate::model::records::conditions::ConditionState;
-use crate::model::records::unit::DesiredUnitState;
 
 /// Time for which a restarted copy must stay healthy before the next one restarts, unless `UpdateHealthy=` is set.
 const DEFAULT_HEALTHY_TIME: Duration = Duration::from_secs(3);

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use muster_base::ids::UnitName;
+use muster_model::options::conditions::{ConditionOptions, CopySpecifiers};
+use muster_model::records::unit::UnitRecord;
+use muster_model::tree::is_at_or_below;
+
 use super::copy::restart_group;
-use crate::ids::UnitName;
-use crate::model::options::conditions::{ConditionOptions, CopySpecifiers};
-use crate::model::records::unit::UnitRecord;
-use crate::model::tree::is_at_or_below;
-use crate::schedule::cluster::ClusterState;
+use crate::cluster::ClusterState;
 
 /// Number of changed keys above which comparing them with each unit does not pay.
 const MAX_COMPARED_KEYS: usize = 16;

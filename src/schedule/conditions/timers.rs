@@ -3,14 +3,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use muster_base::ids::{MachineId, UnitName};
+use muster_model::options::conditions::ConditionSubject;
+use muster_model::options::failure::FailureHistory;
+use muster_model::records::unit::DesiredUnitState;
+
 use super::copy::UnitCopy;
 use super::facts::ConditionFacts;
-use crate::ids::{MachineId, UnitName};
-use crate::model::options::conditions::ConditionSubject;
-use crate::model::options::failure::FailureHistory;
-use crate::model::records::unit::DesiredUnitState;
-use crate::schedule::cluster::ClusterState;
-use crate::schedule::planner::constraints::eviction_reason;
+use crate::cluster::ClusterState;
+use crate::planner::constraints::eviction_reason;
 
 /// A condition that keeps its value for this long does not flap.
 const STABLE_TIME: Duration = Duration::from_secs(10);

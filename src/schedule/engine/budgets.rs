@@ -4,18 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tokio::time::Instant;
 
+use muster_base::clock::wall_time;
+use muster_cluster::Snapshot;
+use muster_model::RecordTime;
+use muster_model::records::budget::{self, Budget, DisruptionCause};
+use muster_model::records::reboot;
+use muster_model::records::run::RUNS_DIR;
+use muster_model::{LOCKSMITH_DIR, REBOOT_DIR};
+
 use super::{ActiveScheduler, RETRY_DELAY};
-use crate::clock::wall_time;
-use crate::cluster::Snapshot;
-use crate::model::RecordTime;
-use crate::model::records::budget::{self, Budget, DisruptionCause};
-use crate::model::records::reboot;
-use crate::model::records::run::RUNS_DIR;
-use crate::model::{LOCKSMITH_DIR, REBOOT_DIR};
-use crate::schedule::budget::{BudgetError, updates};
-use crate::schedule::cluster::ClusterState;
-use crate::schedule::plan::PlacementAction;
-use crate::schedule::workloads::runs::{RunStep, RunWrite, RunWriteTarget, RunsSnapshot};
+use crate::budget::{BudgetError, updates};
+use crate::cluster::ClusterState;
+use crate::plan::PlacementAction;
+use crate::workloads::runs::{RunStep, RunWrite, RunWriteTarget, RunsSnapshot};
 
 /// Scheduler actions that the disruption budgets allow. The budget slots that they need are already reserved in the
 /// store.

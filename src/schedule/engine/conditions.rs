@@ -6,24 +6,25 @@ use std::time::Duration;
 use futures_util::future::{join_all, try_join_all};
 use tokio::time::{Instant, timeout};
 
+use muster_base::clock::wall_time;
+use muster_client::{Client, ClientError};
+use muster_model::journal::JournalQuery;
+use muster_model::options::conditions::{MAX_KEY_WATCHES, watch_root};
+use muster_model::records::unit::UnitRecord;
+use muster_model::{self as model, MACHINES_DIR, RecordTime};
+
 use super::writer::SchedulerWriter;
-use crate::client::{Client, ClientError};
-use crate::clock::wall_time;
-use crate::model::journal::JournalQuery;
-use crate::model::options::conditions::{MAX_KEY_WATCHES, watch_root};
-use crate::model::records::unit::UnitRecord;
-use crate::model::{self, MACHINES_DIR, RecordTime};
-use crate::schedule::assignments::global_assignment_after_step;
-use crate::schedule::cluster::ClusterState;
-use crate::schedule::cluster_cache::{ChangeScope, ClusterCache};
-use crate::schedule::condition_watch::{ConditionSources, FreshKeys};
-use crate::schedule::conditions::{
+use crate::assignments::global_assignment_after_step;
+use crate::cluster::ClusterState;
+use crate::cluster_cache::{ChangeScope, ClusterCache};
+use crate::condition_watch::{ConditionSources, FreshKeys};
+use crate::conditions::{
     ConditionChanges, ConditionPlan, ConditionStep, ConditionTimers, ReportTrust, apply_step,
     plan_conditions, restart_group,
 };
-use crate::schedule::placement::log_condition_change;
-use crate::schedule::plan::PlacementAction;
-use crate::schedule::reachability::StoreReachability;
+use crate::placement::log_condition_change;
+use crate::plan::PlacementAction;
+use crate::reachability::StoreReachability;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Number of keys that one round reads singly. For more, it reads their watched directories.

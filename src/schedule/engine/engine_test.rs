@@ -8,10 +8,11 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Barrier, oneshot};
 use tokio::time::{sleep, timeout};
 
+use muster_client::KeyResponse;
+use muster_config::ClientSettings;
+
 use super::*;
-use crate::client::KeyResponse;
-use crate::config::ClientSettings;
-use crate::schedule::assignments::StopEvidence;
+use crate::assignments::StopEvidence;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 

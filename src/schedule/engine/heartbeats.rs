@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use muster_client::Mirror;
+use muster_model::{HEARTBEATS_DIR, MACHINES_DIR};
+
 use super::ActiveScheduler;
-use crate::client::Mirror;
-use crate::model::{HEARTBEATS_DIR, MACHINES_DIR};
-use crate::schedule::budget::{has_healthy_peer, moved_units_needing_heartbeat};
-use crate::schedule::cluster::ClusterState;
-use crate::schedule::workloads::updates::ReplicaReport;
+use crate::budget::{has_healthy_peer, moved_units_needing_heartbeat};
+use crate::cluster::ClusterState;
+use crate::workloads::updates::ReplicaReport;
 
 /// Time between two checks for the heartbeat of a replica that holds a budget slot.
 const SLOT_POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -1,11 +1,12 @@
 //! Writes the homes of sticky units, and deletes the move requests that have been handled.
 
+use muster_base::ids::UnitName;
+use muster_model::homes::{home_key, move_key};
+
 use super::ActiveScheduler;
-use crate::ids::UnitName;
-use crate::model::homes::{home_key, move_key};
-use crate::schedule::cluster::ClusterState;
-use crate::schedule::plan::{PlacementAction, new_placements};
-use crate::schedule::planner::homes::plan_homes;
+use crate::cluster::ClusterState;
+use crate::plan::{PlacementAction, new_placements};
+use crate::planner::homes::plan_homes;
 
 impl ActiveScheduler<'_> {
     /// Returns whether all homes were written. Only then may `actions` be, because they can erase the placement that a

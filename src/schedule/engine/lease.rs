@@ -10,11 +10,11 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::client::{Backoff, Client, ClientError, DeleteOptions, GetOptions, KeyNode, PutOptions};
-use crate::clock::wall_time;
-use crate::ids::MachineId;
-use crate::model::SCHEDULER_LEASE_KEY;
-use crate::model::records::machine::SchedulerLease;
+use muster_base::clock::wall_time;
+use muster_base::ids::MachineId;
+use muster_client::{Backoff, Client, ClientError, DeleteOptions, GetOptions, KeyNode, PutOptions};
+use muster_model::SCHEDULER_LEASE_KEY;
+use muster_model::records::machine::SchedulerLease;
 
 /// Delay before a failed lease renewal is retried. A fixed delay cannot overload the store, because only the lease
 /// holder retries, and only until the lease expires.
@@ -22,7 +22,7 @@ const RENEWAL_RETRY_DELAY: Duration = Duration::from_millis(250);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Copy, Debug)]
-pub(in crate::schedule) struct HeldLease {
+pub(crate) struct HeldLease {
     /// Time at which the lease expires unless renewed.
     pub expires_at: Instant,
     /// Store index at which the lease was last acquired or renewed. All writes by previous lease holders have lower
@@ -33,10 +33,10 @@ pub(in crate::schedule) struct HeldLease {
 }
 
 /// The current lease; `None` while this machine does not hold it.
-pub(in crate::schedule) type LeaseReceiver = watch::Receiver<Option<HeldLease>>;
+pub(crate) type LeaseReceiver = watch::Receiver<Option<HeldLease>>;
 
 /// Acquires the lease whenever it is free, renews it and reports it through `lease_sender`. Releases it on `stop`.
-pub(in crate::schedule) async fn maintain_lease(
+pub(crate) async fn maintain_lease(
     client: Client,
     machine_id: MachineId,
     ttl: Duration,
@@ -66,7 +66,7 @@ pub(in crate::schedule) async fn maintain_lease(
 
 /// Waits until this machine loses the scheduler lease that it acquired at store index `term`. A loss is detected even if
 /// the machine has since acquired the lease again.
-pub(in crate::schedule) async fn wait_for_lease_loss(lease_watch: &mut LeaseReceiver, term: u64) {
+pub(crate) async fn wait_for_lease_loss(lease_watch: &mut LeaseReceiver, term: u64) {
     // An error means that the lease task has ended.
     let _ =
         lease_watch.wait_for(|held_lease| held_lease.is_none_or(|held_lease| held_lease.term != term)).await;

@@ -8,8 +8,8 @@ use prometheus::{
     exponential_buckets,
 };
 
-use crate::schedule::cluster::ClusterState;
-use crate::schedule::plan::PlacementAction;
+use crate::cluster::ClusterState;
+use crate::plan::PlacementAction;
 
 /// Prometheus metrics of the scheduler. The gauges are set only while this machine is the active scheduler.
 #[derive(Debug)]
@@ -76,31 +76,31 @@ impl SchedulerMetrics {
         self.is_leader.get() == 1
     }
 
-    pub(in crate::schedule) fn record_lease_acquired(&self) {
+    pub(crate) fn record_lease_acquired(&self) {
         self.is_leader.set(1);
         self.lease_acquisitions.inc();
     }
 
-    pub(in crate::schedule) fn record_lease_lost(&self) {
+    pub(crate) fn record_lease_lost(&self) {
         self.is_leader.set(0);
         self.machines.set(0);
         self.units.reset();
     }
 
-    pub(in crate::schedule) fn record_plan_time(&self, time: Duration) {
+    pub(crate) fn record_plan_time(&self, time: Duration) {
         self.plan_seconds.observe(time.as_secs_f64());
     }
 
-    pub(in crate::schedule) fn record_write_conflict(&self) {
+    pub(crate) fn record_write_conflict(&self) {
         self.write_conflicts.inc();
     }
 
     /// Counts an action. `cluster` is the state before the action.
-    pub(in crate::schedule) fn record_action(&self, cluster: &ClusterState, action: &PlacementAction) {
+    pub(crate) fn record_action(&self, cluster: &ClusterState, action: &PlacementAction) {
         self.decisions.with_label_values(&[reason_label(cluster, action)]).inc();
     }
 
-    pub(in crate::schedule) fn update_gauges(&self, cluster: &ClusterState) {
+    pub(crate) fn update_gauges(&self, cluster: &ClusterState) {
         let count = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
         self.machines.set(count(cluster.machines.len()));
         let placed = |is_placed: bool| {
@@ -145,7 +145,7 @@ fn reason_label(cluster: &ClusterState, action: &PlacementAction) -> &'static st
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::schedule::MachineState;
+    use crate::MachineState;
 
     #[test]
     fn reason_label_reflects_the_previous_machine() {

@@ -22,13 +22,13 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use crate::client::{Client, Mirror};
-use crate::clock::wall_time;
-use crate::cluster::id_claim::MachineIdClaim;
-use crate::ids::{MachineId, UnitName};
-use crate::model::records::budget::BudgetSlot;
-use crate::model::records::unit::PlacementRecord;
-use crate::model::{self, REBALANCE_REQUEST_KEY};
+use muster_base::clock::wall_time;
+use muster_base::ids::{MachineId, UnitName};
+use muster_client::{Client, Mirror};
+use muster_cluster::id_claim::MachineIdClaim;
+use muster_model::records::budget::BudgetSlot;
+use muster_model::records::unit::PlacementRecord;
+use muster_model::{self as model, REBALANCE_REQUEST_KEY};
 
 use super::StoreReachability;
 use super::assignments::{self, AssignmentChange, AssignmentChanges};

@@ -5,16 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures_util::{StreamExt, stream};
 use tokio::time::Instant;
 
+use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::log_throttle::LogThrottle;
+use muster_client::Client;
+use muster_model as model;
+use muster_model::records::machine::MachineInfo;
+use muster_model::records::unit::{AssignmentRecord, DesiredUnitState};
+use muster_model::tree::DirectoryTree;
+
 use super::writer::ModifiedIndexByKey;
-use crate::client::Client;
-use crate::ids::{MachineId, UnitName};
-use crate::model;
-use crate::model::records::machine::MachineInfo;
-use crate::model::records::unit::{AssignmentRecord, DesiredUnitState};
-use crate::model::tree::DirectoryTree;
-use crate::schedule::assignments::{AssignmentChange, StopEvidence};
-use crate::schedule::cluster::ClusterState;
-use crate::util::log_throttle::LogThrottle;
+use crate::assignments::{AssignmentChange, StopEvidence};
+use crate::cluster::ClusterState;
 
 const MAX_CONCURRENT_READS: usize = 16;
 
@@ -23,7 +24,7 @@ const MAX_CONCURRENT_READS: usize = 16;
 /// The time counts from a read that follows the revocation and finds no lease key. Every guard under which the unit
 /// can have started has ended by then. The mirror alone could have missed a whole lease.
 #[derive(Default)]
-pub(in crate::schedule) struct MissingLeases(BTreeMap<(MachineId, UnitName, Option<u64>), Instant>);
+pub(crate) struct MissingLeases(BTreeMap<(MachineId, UnitName, Option<u64>), Instant>);
 
 impl MissingLeases {
     /// Sets `cluster.lease_missing_for`. `leased` has the machines with a lease according to the mirror. Returns false if
@@ -65,7 +66,7 @@ impl MissingLeases {
 
 /// Returns the assignment changes that are safe to write. If a change requires that a unit has stopped on some machine,
 /// a linearizable read must confirm the stop. The change is dropped if that read fails.
-pub(in crate::schedule) async fn filter_by_confirmed_stops(
+pub(crate) async fn filter_by_confirmed_stops(
     client: &Client,
     mut changes: Vec<AssignmentChange>,
 ) -> Vec<AssignmentChange> {

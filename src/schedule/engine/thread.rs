@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::client::{Client, ClientError};
+use muster_client::{Client, ClientError};
 
 /// Stack size of the scheduler thread. Rust's default of 2 MiB may be too small for large futures in a debug build.
 const STACK_BYTES: usize = 8 << 20;
@@ -20,7 +20,7 @@ const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_STALLED_CHECKS: u32 = 6;
 
 #[derive(Debug, thiserror::Error)]
-pub(in crate::schedule) enum ThreadError {
+pub(crate) enum ThreadError {
     #[error("cannot create a thread or its runtime: {0}")]
     Runtime(#[from] std::io::Error),
     #[error(transparent)]
@@ -35,11 +35,11 @@ pub(in crate::schedule) enum ThreadError {
 /// # Panics
 /// Panics if `work` blocks its thread for too long. Otherwise a hung scheduler would keep its lease, and no other
 /// machine could take over.
-pub(in crate::schedule) async fn run_on_own_thread(
+pub(crate) async fn run_on_own_thread(
     client: &Client,
     work: impl AsyncFnOnce(Client) + Send + 'static,
 ) -> Result<(), ThreadError> {
-    if crate::process::simulated().is_some() {
+    if muster_base::process::simulated().is_some() {
         Box::pin(work(client.clone())).await;
         return Ok(());
     }
@@ -84,8 +84,9 @@ async fn feed_stall_watchdog(stalled_checks: Arc<AtomicU32>, interval: Duration)
 
 #[cfg(test)]
 mod tests {
+    use muster_config::ClientSettings;
+
     use super::*;
-    use crate::config::ClientSettings;
 
     #[tokio::test]
     #[should_panic(expected = "the scheduler thread hangs")]

@@ -5,16 +5,17 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use muster_base::ids::{MachineId, UnitName};
+use muster_client::{GetOptions, Mirror};
+use muster_model::images::{self, IMAGES_DIR};
+use muster_model::records::unit::AssignmentRecord;
+use muster_model::records::update::{UpdateProgress, progress_key};
+use muster_model::{HEARTBEATS_DIR, MACHINES_DIR, unit_assignment_key, unit_record_key};
+
 use super::ActiveScheduler;
-use crate::client::{GetOptions, Mirror};
-use crate::ids::{MachineId, UnitName};
-use crate::model::images::{self, IMAGES_DIR};
-use crate::model::records::unit::AssignmentRecord;
-use crate::model::records::update::{UpdateProgress, progress_key};
-use crate::model::{HEARTBEATS_DIR, MACHINES_DIR, unit_assignment_key, unit_record_key};
-use crate::schedule::cluster::ClusterState;
-use crate::schedule::plan::PlacementAction;
-use crate::schedule::workloads::updates::{self, ReplicaReport, ReplicaTimers, UpdatePlan};
+use crate::cluster::ClusterState;
+use crate::plan::PlacementAction;
+use crate::workloads::updates::{self, ReplicaReport, ReplicaTimers, UpdatePlan};
 
 /// Time between two checks of an update's heartbeats and timers.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -6,17 +6,18 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
+use muster_client::{Client, DeleteOptions, PutOptions, WriteOp};
+use muster_cluster::Mirrors;
+use muster_cluster::id_claim::MachineIdClaim;
+
 use super::lease::LeaseReceiver;
 use super::metrics::SchedulerMetrics;
-use crate::client::{Client, DeleteOptions, PutOptions, WriteOp};
-use crate::cluster::Mirrors;
-use crate::cluster::id_claim::MachineIdClaim;
 
 /// Maps each store key to its `modifiedIndex` at the time when the scheduler read it. The scheduler uses these indexes
 /// for compare-and-swap. Keys that did not exist have no entry.
-pub(in crate::schedule) type ModifiedIndexByKey = BTreeMap<String, u64>;
+pub(crate) type ModifiedIndexByKey = BTreeMap<String, u64>;
 
-pub(in crate::schedule) struct SchedulerWriter {
+pub(crate) struct SchedulerWriter {
     pub client: Client,
     pub mirrors: Mirrors,
     pub id_claim: MachineIdClaim,

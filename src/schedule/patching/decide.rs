@@ -6,14 +6,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::cluster::patch::PatchMember;
-use crate::ids::{MachineId, UnitName};
-use crate::model::records::patch::{
+use muster_base::ids::{MachineId, UnitName};
+use muster_cluster::patch::PatchMember;
+use muster_model::records::patch::{
     DesiredRolloutState, MachinePatchState, PatchExclusion, RolloutOrder, RolloutProgress, RolloutStage,
     RolloutStop,
 };
-use crate::model::records::reboot::RebootPhase;
-use crate::schedule::first_seen::FirstSeenTracker;
+use muster_model::records::reboot::RebootPhase;
+
+use crate::first_seen::FirstSeenTracker;
 
 /// Time without a registration after which a machine that is not rebooting counts as lost.
 const ABSENCE_TIMEOUT: Duration = Duration::from_secs(30);

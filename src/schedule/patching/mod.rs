@@ -12,20 +12,21 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 
-use self::decide::RolloutTimers;
-use self::waves::WaveCandidate;
-use super::budget;
-use crate::client::Client;
-use crate::clock::wall_time;
-use crate::cluster::patch::{PatchMember, PatchRecordError, PatchRecords, child_names};
-use crate::ids::MachineId;
-use crate::model::records::patch::{
+use muster_base::clock::wall_time;
+use muster_base::ids::MachineId;
+use muster_base::util::log_throttle::LogThrottle;
+use muster_client::Client;
+use muster_cluster::patch::{PatchMember, PatchRecordError, PatchRecords, child_names};
+use muster_model::records::patch::{
     DesiredRolloutState, PATCH_DIR, ReturnRequest, RolloutOptions, RolloutOrder, RolloutProgress,
     RolloutRecords, RolloutStage,
 };
-use crate::model::records::reboot::RebootGroup;
-use crate::model::{REBALANCE_REQUEST_KEY, RecordTime};
-use crate::util::log_throttle::LogThrottle;
+use muster_model::records::reboot::RebootGroup;
+use muster_model::{REBALANCE_REQUEST_KEY, RecordTime};
+
+use self::decide::RolloutTimers;
+use self::waves::WaveCandidate;
+use super::budget;
 
 const MIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A round reads three records per machine, so larger groups are polled less often.

@@ -3,8 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use crate::ids::MachineId;
-use crate::model::records::patch::{FrozenPackages, PatchExclusion, RolloutProgress};
+use muster_base::ids::MachineId;
+use muster_model::records::patch::{FrozenPackages, PatchExclusion, RolloutProgress};
 
 #[derive(Clone, Debug)]
 pub struct WaveCandidate {
@@ -60,8 +60,9 @@ pub fn assign_waves(progress: &mut RolloutProgress, mut candidates: Vec<WaveCand
 
 #[cfg(test)]
 mod tests {
+    use muster_model::records::patch::{DesiredRolloutState, RolloutOptions, RolloutOrder};
+
     use super::*;
-    use crate::model::records::patch::{DesiredRolloutState, RolloutOptions, RolloutOrder};
 
     /// Returns the waves of the machines `a` to `j`, and the number of held machines.
     fn waves(sizes: &str, change: impl Fn(&mut [WaveCandidate])) -> (String, usize) {

@@ -7,15 +7,16 @@
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
+use muster_base::ids::{MachineId, UnitName};
+use muster_model::options::resources::{Resource, ResourceAmounts};
+use muster_model::records::unit::{AssignmentRecord, DesiredUnitState, PlacementRecord};
+
 use super::constraints::global_unit_copies;
-use crate::ids::{MachineId, UnitName};
-use crate::model::options::resources::{Resource, ResourceAmounts};
-use crate::model::records::unit::{AssignmentRecord, DesiredUnitState, PlacementRecord};
-use crate::schedule::cluster::ClusterState;
+use crate::cluster::ClusterState;
 
 /// Unclaimed CPU and memory of a machine. An amount is negative if the machine is over-committed.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::schedule) struct FreeResources([i128; 2]);
+pub(crate) struct FreeResources([i128; 2]);
 
 impl FreeResources {
     pub fn new(allocatable: &ResourceAmounts) -> Self {
@@ -39,7 +40,7 @@ impl FreeResources {
 
 /// Returns the machines on which the unit still occupies CPU and memory, namely those that report a state for it. Omits
 /// the machine on which the unit was preempted, because those resources already count as free.
-pub(in crate::schedule) fn machines_occupied_by<'a>(
+pub(crate) fn machines_occupied_by<'a>(
     cluster: &'a ClusterState,
     unit: &UnitName,
     placement: &'a PlacementRecord,
@@ -49,10 +50,7 @@ pub(in crate::schedule) fn machines_occupied_by<'a>(
 }
 
 /// Returns the CPU and memory that a non-global unit claims on each machine.
-pub(in crate::schedule) fn claims_of_unit(
-    cluster: &ClusterState,
-    unit: &UnitName,
-) -> Vec<(MachineId, ResourceAmounts)> {
+pub(crate) fn claims_of_unit(cluster: &ClusterState, unit: &UnitName) -> Vec<(MachineId, ResourceAmounts)> {
     let record = cluster
         .units
         .get(unit)
@@ -84,13 +82,13 @@ pub fn total_claims_per_machine(cluster: &ClusterState) -> BTreeMap<MachineId, R
 }
 
 /// Returns whether the unit has been preempted on machine `id`, and must therefore stop there.
-pub(in crate::schedule) fn is_preempted_on(cluster: &ClusterState, unit: &UnitName, id: &MachineId) -> bool {
+pub(crate) fn is_preempted_on(cluster: &ClusterState, unit: &UnitName, id: &MachineId) -> bool {
     let preemption = cluster.placements.get(unit).and_then(|placement| placement.preempted.as_ref());
     preemption.is_some_and(|preemption| preemption.machine == *id)
 }
 
 /// Returns the machines on which a preempted unit is still assigned or reported.
-pub(in crate::schedule) fn machines_with_preempted_unit(cluster: &ClusterState) -> BTreeSet<&MachineId> {
+pub(crate) fn machines_with_preempted_unit(cluster: &ClusterState) -> BTreeSet<&MachineId> {
     let machines = cluster.placements.iter().filter_map(|(unit, placement)| {
         let id = &placement.preempted.as_ref()?.machine;
         let assigned = cluster.assignments.get(id).and_then(|units| units.get(unit)?.as_ref());
@@ -101,7 +99,7 @@ pub(in crate::schedule) fn machines_with_preempted_unit(cluster: &ClusterState) 
 }
 
 /// Delays assignments that would start a unit before the CPU and memory that it claims are free.
-pub(in crate::schedule) struct StartResourceCheck<'a> {
+pub(crate) struct StartResourceCheck<'a> {
     cluster: &'a ClusterState,
     machines_with_preempted_unit: OnceCell<BTreeSet<&'a MachineId>>,
 }
@@ -132,12 +130,7 @@ impl<'a> StartResourceCheck<'a> {
 }
 
 /// Returns whether machine `id` has been told to load or run the unit file with this hash.
-pub(in crate::schedule) fn is_assigned(
-    cluster: &ClusterState,
-    id: &MachineId,
-    unit: &UnitName,
-    hash: &str,
-) -> bool {
+pub(crate) fn is_assigned(cluster: &ClusterState, id: &MachineId, unit: &UnitName, hash: &str) -> bool {
     let assigned = cluster.assignments.get(id).and_then(|units| units.get(unit)?.as_ref());
     assigned.is_some_and(|assigned| assigned.hash == hash && assigned.desired > DesiredUnitState::Inactive)
 }

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use crate::ids::{MachineId, SecretName, UnitName};
-use crate::model::lookup;
-use crate::model::options::resources::Resource;
-use crate::model::options::{UnitOptions, UnitPatterns};
+use muster_base::ids::{MachineId, SecretName, UnitName};
+use muster_model::lookup;
+use muster_model::options::resources::Resource;
+use muster_model::options::{UnitOptions, UnitPatterns};
 
-use crate::schedule::cluster::{ClusterState, MachineState};
-use crate::schedule::secret_access::SecretObstacle;
+use crate::cluster::{ClusterState, MachineState};
+use crate::secret_access::SecretObstacle;
 
 /// A unit's options with their patterns compiled.
 #[derive(Clone, Debug)]
@@ -120,7 +120,7 @@ pub fn unmet_machine_constraint(
         })
 }
 
-pub(in crate::schedule) fn missing_metadata_reason(key: &str, values: &[String]) -> UnmetConstraint {
+pub(crate) fn missing_metadata_reason(key: &str, values: &[String]) -> UnmetConstraint {
     UnmetConstraint::MissingMetadata { wanted: format!("{key}={}", values.join(" or ")) }
 }
 
@@ -155,7 +155,7 @@ pub fn global_units_on<'a>(
 }
 
 /// Returns a (machine, unit) pair for each copy of a global unit that should run, given the current placements.
-pub(in crate::schedule) fn global_unit_copies(cluster: &ClusterState) -> Vec<(&MachineId, &UnitName)> {
+pub(crate) fn global_unit_copies(cluster: &ClusterState) -> Vec<(&MachineId, &UnitName)> {
     let rules: Vec<_> = cluster
         .units_to_schedule()
         .map(|(unit, record)| (unit, UnitConstraints::new(&record.options)))

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use muster_model::records::secret::lost_key_message;
+use muster_model::records::unit::Preemption;
+
 use super::constraints::UnmetConstraint;
-use crate::model::records::secret::lost_key_message;
-use crate::model::records::unit::Preemption;
-use crate::schedule::cluster::{ClusterState, MachineState};
-use crate::schedule::secret_access::SecretObstacle;
+use crate::cluster::{ClusterState, MachineState};
+use crate::secret_access::SecretObstacle;
 
 /// Maximum number of machines that an explanation lists by name. Further machines are only counted, as in "and 5 more".
 const MAX_LISTED_MACHINES: usize = 8;

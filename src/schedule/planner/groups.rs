@@ -3,15 +3,16 @@
 //! A unit that is apart from its group joins it. If the unit cannot run there, the whole group moves. If no machine can
 //! run the whole group, the placed units stay.
 
+use muster_base::ids::MachineId;
+use muster_base::util::text::abridged_list;
+use muster_model::options::resources::Resource;
+
 use super::constraints::{self, UnmetConstraint};
 use super::explain::{self, UnmetConstraintSummary};
 use super::homes::hostname;
 use super::machine_set::MachineSet;
 use super::rules::{PlacementKind, PlacementRule};
 use super::state::Planner;
-use crate::ids::MachineId;
-use crate::model::options::resources::Resource;
-use crate::util::text::abridged_list;
 
 impl<'a> Planner<'a> {
     /// Returns the units in the group of `unit`, or only `unit` if it is in none.

@@ -5,10 +5,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::ids::{MachineId, UnitName};
-use crate::model::groups::group_members;
-use crate::model::homes::Home;
-use crate::schedule::cluster::ClusterState;
+use muster_base::ids::{MachineId, UnitName};
+use muster_model::groups::group_members;
+use muster_model::homes::Home;
+
+use crate::cluster::ClusterState;
 
 /// The machine that each unit is about to be placed on.
 pub type NewPlacements<'a> = BTreeMap<&'a UnitName, &'a MachineId>;

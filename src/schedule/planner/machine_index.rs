@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use muster_base::ids::{MachineId, SecretName};
+use muster_model::lookup;
+
 use super::machine_set::MachineSet;
-use crate::ids::{MachineId, SecretName};
-use crate::model::lookup;
-use crate::schedule::cluster::MachineState;
-use crate::schedule::planner::constraints::{self, UnmetConstraint};
-use crate::schedule::secret_access::SecretObstacle;
+use crate::cluster::MachineState;
+use crate::planner::constraints::{self, UnmetConstraint};
+use crate::secret_access::SecretObstacle;
 
 #[derive(Default)]
 pub struct MachineIndex<'a> {

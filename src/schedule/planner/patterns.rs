@@ -3,9 +3,10 @@
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
 
+use muster_base::ids::UnitName;
+use muster_model::options::UnitPatterns;
+
 use super::machine_set::{CountChange, MachineSet, PerMachineCounts};
-use crate::ids::UnitName;
-use crate::model::options::UnitPatterns;
 
 /// Characters that may have a special meaning in a pattern.
 const METACHARACTERS: [char; 6] = ['*', '?', '[', ']', '\\', '/'];

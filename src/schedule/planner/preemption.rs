@@ -8,14 +8,15 @@ use std::cell::OnceCell;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use muster_base::ids::UnitName;
+use muster_model::options::resources::{Resource, ResourceAmounts};
+use muster_model::records::unit::DesiredUnitState;
+
 use super::machine_set::MachineSet;
 use super::state::{PlannedUnit, Planner};
-use crate::ids::UnitName;
-use crate::model::options::resources::{Resource, ResourceAmounts};
-use crate::model::records::unit::DesiredUnitState;
-use crate::schedule::budget::budget_members;
-use crate::schedule::cluster::ClusterState;
-use crate::schedule::finished;
+use crate::budget::budget_members;
+use crate::cluster::ClusterState;
+use crate::finished;
 
 /// Maximum number of units that may preempt others in one plan. The limit bounds the planning time, because each search
 /// for victims examines the units on all full machines.

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use muster_model::options::resources::Resource;
+
 use super::machine_set::{MachineSet, PerMachineCounts};
 use super::state::Planner;
-use crate::model::options::resources::Resource;
 
 pub struct MachineChoice {
     pub machine: usize,

@@ -1,10 +1,11 @@
 //! Checks the claims of units against the free CPU and memory of machines.
 
+use muster_model::options::resources::Resource;
+
 use super::machine_set::MachineSet;
 use super::state::Planner;
-use crate::model::options::resources::Resource;
-use crate::schedule::planner::claims;
-use crate::schedule::planner::constraints::UnmetConstraint;
+use crate::planner::claims;
+use crate::planner::constraints::UnmetConstraint;
 
 impl Planner<'_> {
     /// Returns how much of `resource` `machine` lacks to run the unplaced `units`, or 0 if they fit. Any amount

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use muster_model::options::resources::{Resource, ResourceAmounts};
+
 use super::machine_set::MachineSet;
-use crate::model::options::resources::{Resource, ResourceAmounts};
-use crate::schedule::cluster::MachineState;
-use crate::schedule::planner::claims::FreeResources;
+use crate::cluster::MachineState;
+use crate::planner::claims::FreeResources;
 
 pub(super) struct FreeResourceIndex {
     /// Machines that have published how much CPU and memory units may claim.

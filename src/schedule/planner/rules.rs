@@ -2,14 +2,15 @@
 
 use std::collections::BTreeMap;
 
+use muster_base::ids::{MachineId, SecretName, UnitName};
+use muster_model::options::resources::Resource;
+use muster_model::records::unit::DesiredUnitState;
+
 use super::machine_set::MachineSet;
 use super::state::Planner;
-use crate::ids::{MachineId, SecretName, UnitName};
-use crate::model::options::resources::Resource;
-use crate::model::records::unit::DesiredUnitState;
-use crate::schedule::finished;
-use crate::schedule::planner::constraints::{self, UnmetConstraint};
-use crate::schedule::planner::explain;
+use crate::finished;
+use crate::planner::constraints::{self, UnmetConstraint};
+use crate::planner::explain;
 
 /// The units that need a machine, by unit index. If a unit had to leave its previous machine, the value is the reason.
 pub type UnplacedUnits = BTreeMap<usize, Option<String>>;

@@ -2,15 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use muster_base::ids::{MachineId, UnitName};
+use muster_model::options::resources::ResourceAmounts;
+use muster_model::records::unit::{PlacementRecord, UnitRecord};
+
 use super::machine_index::MachineIndex;
 use super::machine_set::{CountChange, MachineSet, PerMachineCounts};
 use super::patterns::PatternIndex;
 use super::room_index::FreeResourceIndex;
-use crate::ids::{MachineId, UnitName};
-use crate::model::options::resources::ResourceAmounts;
-use crate::model::records::unit::{PlacementRecord, UnitRecord};
-use crate::schedule::cluster::ClusterState;
-use crate::schedule::planner::{claims, homes};
+use crate::cluster::ClusterState;
+use crate::planner::{claims, homes};
 
 /// Working state of the scheduler while it computes placements. Its methods identify units and machines by their index
 /// in sorted order.

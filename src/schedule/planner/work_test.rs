@@ -2,10 +2,11 @@
 
 use serde_json::{Value, json};
 
+use muster_model::options::resources::ResourceAmounts;
+
 use super::rules::RULE_EVALUATIONS;
-use crate::model::options::resources::ResourceAmounts;
-use crate::schedule::placement::placement_record;
-use crate::schedule::{ClusterState, MachineState, PlacementAction, balance, plan};
+use crate::placement::placement_record;
+use crate::{ClusterState, MachineState, PlacementAction, balance, plan};
 
 const MACHINES: usize = 100;
 const UNITS: usize = 500;

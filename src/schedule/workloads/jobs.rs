@@ -9,18 +9,19 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-use crate::ids::{MachineId, UnitName};
-use crate::model::RecordTime;
-use crate::model::options::failure::FailureHistory;
-use crate::model::records::job::{
+use muster_base::ids::{MachineId, UnitName};
+use muster_model::RecordTime;
+use muster_model::options::failure::FailureHistory;
+use muster_model::records::job::{
     ActiveJobSchedule, CurrentRun, FinishedRun, JobState, MAX_OUTPUT_BYTES, MAX_RUNS_IN_HISTORY,
     PendingRerun, RunCause, RunOutcome, RunStartInfo,
 };
-use crate::model::records::unit::{
+use muster_model::records::unit::{
     AssignmentRecord, DesiredUnitState, PartitionPolicy, PlacementRecord, UnitJobType, UnitRecord, UnitState,
 };
-use crate::schedule::cluster::ClusterState;
-use crate::schedule::planner::constraints;
+
+use crate::cluster::ClusterState;
+use crate::planner::constraints;
 
 /// Longest time between two checks of the jobs. It bounds how late a run is after the wall clock has jumped.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(30);
@@ -49,18 +50,14 @@ impl std::fmt::Display for JobStep {
 }
 
 #[derive(Debug, Default)]
-pub(in crate::schedule) struct JobPlan {
+pub(crate) struct JobPlan {
     pub steps: Vec<(UnitName, JobStep)>,
     /// Time after which the jobs must be planned again even if nothing changes.
     pub recheck_after: Option<Duration>,
 }
 
 /// Plans the next step of each job. Skips the units in `replanned`, whose placements change in this round.
-pub(in crate::schedule) fn plan_jobs(
-    cluster: &ClusterState,
-    replanned: &BTreeSet<UnitName>,
-    now: Timestamp,
-) -> JobPlan {
+pub(crate) fn plan_jobs(cluster: &ClusterState, replanned: &BTreeSet<UnitName>, now: Timestamp) -> JobPlan {
     let mut plan = JobPlan::default();
     for (unit, placement) in &cluster.placements {
         let Some(record) = cluster.units.get(unit) else { continue };
@@ -88,11 +85,7 @@ pub(in crate::schedule) fn plan_jobs(
 
 /// Returns a copy of `previous` with `step` applied. If the step starts a run, the copy's generation is raised to at
 /// least `generation`.
-pub(in crate::schedule) fn apply_step(
-    previous: &PlacementRecord,
-    step: JobStep,
-    generation: u64,
-) -> PlacementRecord {
+pub(crate) fn apply_step(previous: &PlacementRecord, step: JobStep, generation: u64) -> PlacementRecord {
     match step {
         JobStep::Clear => PlacementRecord { job: None, ..previous.clone() },
         JobStep::Update(job) => PlacementRecord { job: Some(*job), ..previous.clone() },
@@ -107,7 +100,7 @@ pub(in crate::schedule) fn apply_step(
 }
 
 /// Sets the desired state in a scheduled job's assignment: `launched` during a run, and `loaded` otherwise.
-pub(in crate::schedule) fn assignment_for_scheduled_job(
+pub(crate) fn assignment_for_scheduled_job(
     placement: &PlacementRecord,
     assigned: AssignmentRecord,
 ) -> AssignmentRecord {
@@ -126,7 +119,7 @@ pub(in crate::schedule) fn assignment_for_scheduled_job(
 }
 
 /// Logs the start or end of a run, or a new due time.
-pub(in crate::schedule) fn log_job_change(unit: &UnitName, before: &PlacementRecord, after: &JobState) {
+pub(crate) fn log_job_change(unit: &UnitName, before: &PlacementRecord, after: &JobState) {
     match (current_run(before), &after.current, after.history.last()) {
         (None, Some(run), _) => {
             tracing::info!(%unit, run = run.start.number, machine = %run.start.machine, "starting a run of a scheduled job");

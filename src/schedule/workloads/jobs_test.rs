@@ -4,14 +4,15 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
+use muster_cluster::Snapshot;
+use muster_model::records::budget::Budget;
+use muster_model::{self as model, ASSIGNMENTS_DIR, MACHINES_DIR, UNITS_DIR};
+
 use super::*;
-use crate::cluster::Snapshot;
-use crate::model::records::budget::Budget;
-use crate::model::{self, ASSIGNMENTS_DIR, MACHINES_DIR, UNITS_DIR};
-use crate::schedule::assignments::plan_assignments;
-use crate::schedule::budget::budget_members;
-use crate::schedule::placement::{add_job_steps, placement_record};
-use crate::schedule::plan::plan;
+use crate::assignments::plan_assignments;
+use crate::budget::budget_members;
+use crate::placement::{add_job_steps, placement_record};
+use crate::plan::plan;
 
 const RECORD_KEY: &str = "/muster/units/a.service";
 

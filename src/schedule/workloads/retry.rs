@@ -3,14 +3,14 @@
 
 use std::time::Duration;
 
-use crate::ids::{MachineId, UnitName};
-use crate::model::options::failure::{self, FailureHistory, OnFailure, OnHeartbeatLost};
-use crate::model::records::unit::DesiredUnitState;
+use muster_base::ids::{MachineId, UnitName};
+use muster_model::options::failure::{self, FailureHistory, OnFailure, OnHeartbeatLost};
+use muster_model::records::unit::DesiredUnitState;
 
-use crate::schedule::cluster::ClusterState;
+use crate::cluster::ClusterState;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::schedule) struct UnitRetry<'a> {
+pub(crate) struct UnitRetry<'a> {
     pub unit: &'a UnitName,
     /// The machine on which the unit failed.
     pub failed_on: &'a MachineId,
@@ -31,14 +31,12 @@ pub(in crate::schedule) struct UnitRetry<'a> {
     pub backoff: Duration,
 }
 
-pub(in crate::schedule) fn all_retries(cluster: &ClusterState) -> impl Iterator<Item = UnitRetry<'_>> {
+pub(crate) fn all_retries(cluster: &ClusterState) -> impl Iterator<Item = UnitRetry<'_>> {
     failed_unit_retries(cluster).chain(refused_unit_retries(cluster)).chain(failed_move_retries(cluster))
 }
 
 /// Returns the retries of failed units, including those still in backoff.
-pub(in crate::schedule) fn failed_unit_retries(
-    cluster: &ClusterState,
-) -> impl Iterator<Item = UnitRetry<'_>> {
+pub(crate) fn failed_unit_retries(cluster: &ClusterState) -> impl Iterator<Item = UnitRetry<'_>> {
     cluster.failed.iter().filter_map(|(unit, failure)| {
         let (record, placement) = (cluster.units.get(unit)?, cluster.placements.get(unit)?);
         // If the unit failed on its new machine and still runs on its old one, prefer to move it back.
@@ -131,11 +129,12 @@ fn failed_move_retries(cluster: &ClusterState) -> impl Iterator<Item = UnitRetry
 mod tests {
     use std::collections::BTreeSet;
 
+    use muster_model::options::UnitOptions;
+    use muster_model::records::unit::{PlacementRecord, UnitRecord};
+
     use super::*;
-    use crate::model::options::UnitOptions;
-    use crate::model::records::unit::{PlacementRecord, UnitRecord};
-    use crate::schedule::cluster::{MachineState, UnitFailure};
-    use crate::schedule::plan::{PlacementAction, plan};
+    use crate::cluster::{MachineState, UnitFailure};
+    use crate::plan::{PlacementAction, plan};
 
     fn id(name: &str) -> MachineId {
         name.parse().unwrap()

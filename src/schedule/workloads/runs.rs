@@ -8,11 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use url::{Host, Url};
 
-use crate::ids::{MachineId, UnitName};
-use crate::model::RecordTime;
-use crate::model::records::budget::{Budget, BudgetSlot, DisruptionCause, record_key};
-use crate::model::records::run::{ExecutionOutcome, ExecutionRecord, RunAssignment, RunId, RunProgress};
-use crate::schedule::cluster::ClusterState;
+use muster_base::ids::{MachineId, UnitName};
+use muster_model::RecordTime;
+use muster_model::records::budget::{Budget, BudgetSlot, DisruptionCause, record_key};
+use muster_model::records::run::{ExecutionOutcome, ExecutionRecord, RunAssignment, RunId, RunProgress};
+
+use crate::cluster::ClusterState;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RunsSnapshot {
@@ -370,10 +371,11 @@ fn url_matches_machine(url: &str, hostname: &str, addresses: &[String]) -> bool 
 
 #[cfg(test)]
 mod tests {
+    use muster_model::records::budget::MaxUnavailable;
+    use muster_model::records::run::RunRecord;
+
     use super::*;
-    use crate::model::records::budget::MaxUnavailable;
-    use crate::model::records::run::RunRecord;
-    use crate::schedule::MachineState;
+    use crate::MachineState;
 
     fn id(name: &str) -> MachineId {
         name.parse().unwrap()

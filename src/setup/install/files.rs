@@ -6,8 +6,9 @@ use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use crate::setup::{SetupError, failed};
-use crate::util::atomic_file;
+use muster_base::util::atomic_file;
+
+use crate::{SetupError, failed};
 
 /// Path of the installed binary, relative to the root directory. The path is fixed because Muster's unit files and
 /// drop-ins refer to it. It must not be in a home directory, which the sandboxed services cannot access.

@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 
 use nix::sys::stat::{Mode, umask};
 
-use crate::setup::{SetupError, failed};
+use crate::{SetupError, failed};
 
 const POSTINST: &str = include_str!("../../../packaging/control/postinst");
 const PRERM: &str = include_str!("../../../packaging/control/prerm");

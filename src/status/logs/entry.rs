@@ -3,8 +3,9 @@
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 
-use crate::status::log_entry::JournalEntry;
-use crate::util::text::strip_controls;
+use muster_base::util::text::strip_controls;
+
+use crate::log_entry::JournalEntry;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum TimestampStyle {

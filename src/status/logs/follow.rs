@@ -8,9 +8,10 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
+use muster_base::ids::MachineId;
+use muster_client::AgentClient;
+
 use super::{JournalEntry, JournalReadError, JournalResponse, LogQuery};
-use crate::client::AgentClient;
-use crate::ids::MachineId;
 
 /// Maximum number of journal entries waiting to be printed. Reading from the agents pauses while the buffer is full.
 const CHANNEL_CAPACITY: usize = 256;

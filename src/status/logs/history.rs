@@ -7,9 +7,10 @@ use std::sync::Arc;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 
+use muster_base::ids::MachineId;
+use muster_client::AgentClient;
+
 use super::{JournalEntry, JournalReadError, JournalResponse, LogQuery};
-use crate::client::AgentClient;
-use crate::ids::MachineId;
 
 const MAX_CONCURRENT_REQUESTS: usize = 64;
 

@@ -5,15 +5,16 @@ mod follow;
 mod history;
 mod time;
 
-pub use crate::status::log_entry::JournalEntry;
+pub use crate::log_entry::JournalEntry;
 pub use entry::{TimestampStyle, format_entry};
 pub use follow::{FollowEvent, JournalFollowers};
 pub use history::{JournalHistory, read_history};
 pub use time::parse_time;
 
-use crate::client::{AgentClient, ResponseLineReader};
-use crate::ids::{MachineId, UnitName};
-use crate::status::log_entry::{JournalItem, parse_line};
+use muster_base::ids::{MachineId, UnitName};
+use muster_client::{AgentClient, ResponseLineReader};
+
+use crate::log_entry::{JournalItem, parse_line};
 
 #[derive(Clone, Debug, Default)]
 pub struct LogQuery {

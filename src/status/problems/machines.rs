@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 
+use muster_base::ids::MachineId;
+use muster_model::RecordTime;
+use muster_model::records::reboot::{RebootPhase, RebootRecord};
+use muster_model::records::unit::DesiredUnitState;
+
 use super::problem::{Problem, ProblemKind, ProblemSubject};
-use crate::ids::MachineId;
-use crate::model::RecordTime;
-use crate::model::records::reboot::{RebootPhase, RebootRecord};
-use crate::model::records::unit::DesiredUnitState;
-use crate::status::invalid_records::shell_word;
-use crate::status::view::ClusterView;
+use crate::invalid_records::shell_word;
+use crate::view::ClusterView;
 
 /// Time from the shutdown during which a reboot excuses its effects.
 const MAX_PLANNED_REBOOT_SECONDS: u64 = 10 * 60;

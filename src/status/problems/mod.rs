@@ -18,9 +18,11 @@ use std::collections::BTreeSet;
 
 use jiff::Timestamp;
 
+use muster_reboot::overview::RebootGroupStatus;
+
 use super::invalid_records::invalid_record_problems;
 use super::view::ClusterView;
-use crate::reboot::overview::RebootGroupStatus;
+
 pub use machines::is_rebooting;
 pub use problem::{Problem, ProblemKind, ProblemSeverity, ProblemSubject};
 pub use reboots::reboot_request_command_line;

@@ -1,13 +1,14 @@
 //! Problems of expected heartbeats and of notification channels.
 
+use muster_heartbeat::expected::{ExpectationState, ExpectationStatus, expectation_statuses};
+use muster_model::records::expectation::ReceiptSource;
+use muster_model::records::notify::SENDER_ALIVE_KEY;
+
 use super::machines::host_name;
 use super::problem::{Problem, ProblemKind, ProblemSubject};
-use crate::heartbeat::expected::{ExpectationState, ExpectationStatus, expectation_statuses};
-use crate::model::records::expectation::ReceiptSource;
-use crate::model::records::notify::SENDER_ALIVE_KEY;
-use crate::status::duration::format_duration;
-use crate::status::invalid_records::shell_word;
-use crate::status::view::ClusterView;
+use crate::duration::format_duration;
+use crate::invalid_records::shell_word;
+use crate::view::ClusterView;
 
 pub(super) fn heartbeat_problems(view: &ClusterView) -> impl Iterator<Item = Problem> {
     let statuses = expectation_statuses(&view.snapshot).into_iter();

@@ -4,8 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{MachineId, UnitName};
-use crate::model::RecordTime;
+use muster_base::ids::{MachineId, UnitName};
+use muster_model::RecordTime;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {

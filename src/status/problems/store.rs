@@ -2,12 +2,13 @@
 
 use jiff::Timestamp;
 
+use muster_base::ids::MachineId;
+use muster_client::{MemberStatus, MemberStatuses, ReportedMemberRole};
+
 use super::machines::{host_name, is_rebooting};
 use super::problem::{Problem, ProblemKind, ProblemSeverity, ProblemSubject};
-use crate::client::{MemberStatus, MemberStatuses, ReportedMemberRole};
-use crate::ids::MachineId;
-use crate::status::members::MemberRow;
-use crate::status::view::ClusterView;
+use crate::members::MemberRow;
+use crate::view::ClusterView;
 
 const LIST_MEMBERS_COMMAND: &str = "muster member ls";
 

@@ -2,12 +2,13 @@
 
 use serde_json::{Value, json};
 
+use muster_cluster::Snapshot;
+use muster_model::options::failure::FailureHistory;
+use muster_model::records::reboot::RebootGroup;
+use muster_reboot::policy::semaphore::RebootSemaphore;
+
 use super::*;
-use crate::cluster::Snapshot;
-use crate::model::options::failure::FailureHistory;
-use crate::model::records::reboot::RebootGroup;
-use crate::reboot::policy::semaphore::RebootSemaphore;
-use crate::status::unit_rows;
+use crate::unit_rows;
 
 const TIME: &str = "2026-01-31T12:00:00Z";
 

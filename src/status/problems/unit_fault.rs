@@ -2,19 +2,20 @@
 
 use jiff::Timestamp;
 
+use muster_base::ids::{MachineId, UnitName};
+use muster_model::records::adoption::AdoptedUnit;
+use muster_model::records::health::{DEFAULT_START_PERIOD, MIN_CRASH_LOOP_RESTARTS};
+use muster_model::records::heartbeat::{HeartbeatName, heartbeat_key, machine_heartbeat_key};
+use muster_model::records::job::{JobState, RunOutcome};
+use muster_model::records::unit::{DesiredUnitState, PlacementRecord, UnitState};
+use muster_model::records::unit_event::describe_exit;
+use muster_model::{HEARTBEATS_DIR, RecordTime};
+
 use super::machines::host_name;
 use super::problem::ProblemKind;
-use crate::ids::{MachineId, UnitName};
-use crate::model::records::adoption::AdoptedUnit;
-use crate::model::records::health::{DEFAULT_START_PERIOD, MIN_CRASH_LOOP_RESTARTS};
-use crate::model::records::heartbeat::{HeartbeatName, heartbeat_key, machine_heartbeat_key};
-use crate::model::records::job::{JobState, RunOutcome};
-use crate::model::records::unit::{DesiredUnitState, PlacementRecord, UnitState};
-use crate::model::records::unit_event::describe_exit;
-use crate::model::{HEARTBEATS_DIR, RecordTime};
-use crate::status::conditions::{condition_state, is_wait_a_problem};
-use crate::status::job_status::{job_state, result_text};
-use crate::status::view::ClusterView;
+use crate::conditions::{condition_state, is_wait_a_problem};
+use crate::job_status::{job_state, result_text};
+use crate::view::ClusterView;
 
 /// Time for which a unit must run before repeated restarts by the scheduler are over.
 const STABLE_RUN_SECONDS: u64 = 60;

@@ -2,19 +2,20 @@
 
 use jiff::Timestamp;
 
+use muster_base::ids::{MachineId, UnitName};
+use muster_model::options::conditions::ConditionSubject;
+use muster_model::records::adoption::AdoptedUnit;
+use muster_model::records::unit::DesiredUnitState;
+
 use super::machines::{explain_command, host_name, is_rebooting};
 use super::problem::{Problem, ProblemKind, ProblemSubject};
 use super::unit_fault::{UnitFault, adopted_fault, copy_fault};
-use crate::ids::{MachineId, UnitName};
-use crate::model::options::conditions::ConditionSubject;
-use crate::model::records::adoption::AdoptedUnit;
-use crate::model::records::unit::DesiredUnitState;
-use crate::status::conditions::condition_state;
-use crate::status::invalid_records::shell_word;
-use crate::status::job_status::job_state;
-use crate::status::secrets::restore_command;
-use crate::status::update_status::UpdateStatus;
-use crate::status::view::ClusterView;
+use crate::conditions::condition_state;
+use crate::invalid_records::shell_word;
+use crate::job_status::job_state;
+use crate::secrets::restore_command;
+use crate::update_status::UpdateStatus;
+use crate::view::ClusterView;
 
 /// Number of waiting units that are followed to find a first cause. The limit also ends a cycle.
 const MAX_DEPENDENCY_DEPTH: usize = 8;

@@ -5,22 +5,23 @@ use std::collections::BTreeSet;
 use futures_util::future::join_all;
 use url::Url;
 
+use muster_client::{Client, ClientError};
+use muster_cluster::patch::child_names;
+use muster_enrollment::EnrollmentError;
+use muster_enrollment::certificates::{ca_warnings, indicates_machine_removed, is_rejected_by_members};
+use muster_heartbeat::HeartbeatError;
+use muster_heartbeat::list::{HeartbeatStatus, list_heartbeats};
+use muster_model::REBOOT_DIR;
+use muster_model::records::reboot::RebootGroup;
+use muster_reboot::RebootError;
+use muster_reboot::member_probe::probe_members;
+use muster_reboot::overview::RebootGroupStatus;
+use muster_reboot::records::{RebootRecords, RebootRecordsSnapshot};
+
 use super::{MachinesAndUnits, MemberReport, ReportPart, StatusReport};
-use crate::client::{Client, ClientError};
-use crate::cluster::patch::child_names;
-use crate::enrollment::EnrollmentError;
-use crate::enrollment::certificates::{ca_warnings, indicates_machine_removed, is_rejected_by_members};
-use crate::heartbeat::HeartbeatError;
-use crate::heartbeat::list::{HeartbeatStatus, list_heartbeats};
-use crate::model::REBOOT_DIR;
-use crate::model::records::reboot::RebootGroup;
-use crate::reboot::RebootError;
-use crate::reboot::member_probe::probe_members;
-use crate::reboot::overview::RebootGroupStatus;
-use crate::reboot::records::{RebootRecords, RebootRecordsSnapshot};
-use crate::status::ClusterView;
-use crate::status::members::member_name;
-use crate::status::problems::{MemberHealth, StoreHealth};
+use crate::ClusterView;
+use crate::members::member_name;
+use crate::problems::{MemberHealth, StoreHealth};
 
 /// Fetches the status report. If one part cannot be read, the report contains the error in its place.
 pub async fn fetch_report(client: &Client, group: &RebootGroup) -> StatusReport {

@@ -3,10 +3,11 @@
 use jiff::Timestamp;
 use serde::Serialize;
 
+use muster_client::StoreFault;
+use muster_enrollment::certificates::MACHINE_REMOVED_MESSAGE;
+
 use super::{ReportPart, StatusReport};
-use crate::client::StoreFault;
-use crate::enrollment::certificates::MACHINE_REMOVED_MESSAGE;
-use crate::status::problems::{
+use crate::problems::{
     Problem, ProblemKind, ProblemSources, ProblemSubject, StoreHealth, list_problems, sort_problems,
 };
 

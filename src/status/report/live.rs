@@ -6,21 +6,22 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 
+use muster_base::ids::MachineId;
+use muster_client::{ChangeFeed, ChangedMirrorKeys, Client, ClientError, Mirror};
+use muster_cluster::Snapshot;
+use muster_cluster::patch::PatchRecords;
+use muster_enrollment::certificates::ca_warnings;
+use muster_heartbeat::HeartbeatError;
+use muster_heartbeat::list::{HeartbeatStatus, list_heartbeats};
+use muster_heartbeat::mirror::HeartbeatMirror;
+use muster_model::builtin_roles::STORE_USER_PREFIX;
+use muster_model::records::reboot::{RebootGroup, parse_group_from_key};
+use muster_model::tree::DirectoryTree;
+use muster_model::{CERTIFICATES_DIR, MACHINES_DIR, REBOOT_DIR};
+use muster_reboot::records::RebootRecordsSnapshot;
+
 use super::{MachinesAndUnits, StatusReport, fetch};
-use crate::client::{ChangeFeed, ChangedMirrorKeys, Client, ClientError, Mirror};
-use crate::cluster::Snapshot;
-use crate::cluster::patch::PatchRecords;
-use crate::enrollment::certificates::ca_warnings;
-use crate::heartbeat::HeartbeatError;
-use crate::heartbeat::list::{HeartbeatStatus, list_heartbeats};
-use crate::heartbeat::mirror::HeartbeatMirror;
-use crate::ids::MachineId;
-use crate::model::builtin_roles::STORE_USER_PREFIX;
-use crate::model::records::reboot::{RebootGroup, parse_group_from_key};
-use crate::model::tree::DirectoryTree;
-use crate::model::{CERTIFICATES_DIR, MACHINES_DIR, REBOOT_DIR};
-use crate::reboot::records::RebootRecordsSnapshot;
-use crate::status::{ALL_RECORDS, ClusterView, LiveClusterView};
+use crate::{ALL_RECORDS, ClusterView, LiveClusterView};
 
 /// Maximum time to wait for the local copies of the store's directories to load before the first report is printed.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(2);
@@ -207,9 +208,10 @@ impl<T: Clone> CachedReportPart<T> {
 
 #[cfg(test)]
 mod tests {
+    use muster_model::records::certificate::ADMISSIONS_DIR;
+    use muster_model::tree::VersionedValue;
+
     use super::*;
-    use crate::model::records::certificate::ADMISSIONS_DIR;
-    use crate::model::tree::VersionedValue;
 
     #[test]
     fn only_json_output_polls_ttls_in_a_large_cluster() {

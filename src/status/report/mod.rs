@@ -10,16 +10,17 @@ use std::sync::Arc;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::client::{MemberInfo, StoreFault};
-use crate::heartbeat::list::HeartbeatStatus as Heartbeat;
-use crate::ids::MachineId;
-use crate::model::options::resources::ResourceAmounts;
-use crate::model::records::machine::{self, MachineInfo};
-use crate::reboot::overview::RebootGroupStatus;
-use crate::reboot::policy::health::StoreMemberHealth;
-use crate::status::machines::{claimed_amounts, machines_with_duplicate_id};
-use crate::status::problems::StoreHealth;
-use crate::status::{ClusterView, UnitRow, unit_rows};
+use muster_base::ids::MachineId;
+use muster_client::{MemberInfo, StoreFault};
+use muster_heartbeat::list::HeartbeatStatus as Heartbeat;
+use muster_model::options::resources::ResourceAmounts;
+use muster_model::records::machine::{self, MachineInfo};
+use muster_reboot::overview::RebootGroupStatus;
+use muster_reboot::policy::health::StoreMemberHealth;
+
+use crate::machines::{claimed_amounts, machines_with_duplicate_id};
+use crate::problems::StoreHealth;
+use crate::{ClusterView, UnitRow, unit_rows};
 
 /// One part of the report, or the error from fetching it.
 #[derive(Debug, Serialize)]

@@ -13,9 +13,9 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::config::AuditScope;
-use crate::daemon::logging::AUDIT_LOG_TARGET;
-use crate::model::builtin_roles::{MACHINE_USER_PREFIX, STORE_USER_PREFIX};
+use muster_config::AuditScope;
+use muster_daemon::logging::AUDIT_LOG_TARGET;
+use muster_model::builtin_roles::{MACHINE_USER_PREFIX, STORE_USER_PREFIX};
 
 /// Error message for a write that is rejected because the audit log queue is full.
 pub const QUEUE_FULL_MESSAGE: &str = "the audit log queue is full; nothing was changed";
@@ -89,7 +89,7 @@ impl AuditLog {
         let (lines, receiver) = mpsc::channel();
         let dropped = Arc::new(AtomicU64::new(0));
         let drop_counter = dropped.clone();
-        crate::raft::spawn_essential_thread("audit", move || {
+        muster_raft::spawn_essential_thread("audit", move || {
             run_writer(&receiver, &drop_counter, log_entry)
         })?;
         let new_permits = || Arc::new(Semaphore::new(MAX_QUEUED_LINES));

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use sha2::{Digest, Sha256};
 use tokio::sync::Semaphore;
 
-use crate::keyspace::auth::PasswordHash;
+use muster_keyspace::auth::PasswordHash;
 
 /// bcrypt cost: the base 2 logarithm of the number of rounds. etcd uses the same value.
 const BCRYPT_COST: u32 = 10;
@@ -46,7 +46,7 @@ struct PasswordCache {
 impl PasswordHasher {
     pub fn new() -> io::Result<Self> {
         let slots = std::thread::available_parallelism().map_or(1, |count| (count.get() / 2).max(1));
-        let key = [crate::raft::random_id()?, crate::raft::random_id()?];
+        let key = [muster_raft::random_id()?, muster_raft::random_id()?];
         Ok(Self { permits: Arc::new(Semaphore::new(slots)), cache_key_secret: key, cache: Mutex::default() })
     }
 

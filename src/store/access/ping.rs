@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use tokio::sync::Mutex;
 
+use muster_base::clock::{NANOS_PER_SECOND, wall_time};
+use muster_keyspace::Ttl;
+use muster_model::RecordTime;
+use muster_model::records::expectation::{Expectation, Ping, PingRefusal, Receipt, ReceiptSource};
+
 use super::admission::AdmissionError;
-use crate::clock::{NANOS_PER_SECOND, wall_time};
-use crate::keyspace::Ttl;
-use crate::model::RecordTime;
-use crate::model::records::expectation::{Expectation, Ping, PingRefusal, Receipt, ReceiptSource};
-use crate::store::{Consistency, Store};
+use crate::{Consistency, Store};
 
 /// A ping with a new status waits for the second after the last write, in this many steps of [`RETRY_DELAY`].
 const MAX_ATTEMPTS: usize = 12;
@@ -20,10 +21,7 @@ static WRITE_LOCK: Mutex<()> = Mutex::const_new(());
 
 impl Store {
     /// Leaves a receipt, unless an equal one is less than a second old.
-    pub(in crate::store) async fn record_ping(
-        &self,
-        ping: &Ping,
-    ) -> Result<Result<(), PingRefusal>, AdmissionError> {
+    pub(crate) async fn record_ping(&self, ping: &Ping) -> Result<Result<(), PingRefusal>, AdmissionError> {
         for _ in 0..MAX_ATTEMPTS {
             self.wait_for_consistency(Consistency::Linearizable).await?;
             let stored = self.read_record::<Expectation>(Expectation::key(&ping.name).path()).ok().flatten();

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::raft;
+use muster_raft as raft;
 
 #[derive(Debug, thiserror::Error)]
 pub enum CopyDataDirError {

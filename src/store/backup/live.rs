@@ -7,15 +7,16 @@ use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::bytes::Bytes;
 
-use crate::clock::wall_nanos;
-use crate::format::Version;
-use crate::format::max_supported_version;
-use crate::keyspace::backup::{BackupEncoder, BackupError, BackupInfo};
-use crate::keyspace::{Command, KeyspaceSnapshot, RestoreStep};
-use crate::raft::drop_in_background;
-use crate::store::read::stall_timeout::{MIN_BYTES_PER_SECOND, StallTimeout};
-use crate::store::{Consistency, ProposalResult, Store, StoreError};
-use crate::trust::secret_key::SecretKey;
+use muster_base::clock::wall_nanos;
+use muster_format::Version;
+use muster_format::max_supported_version;
+use muster_keyspace::backup::{BackupEncoder, BackupError, BackupInfo};
+use muster_keyspace::{Command, KeyspaceSnapshot, RestoreStep};
+use muster_raft::drop_in_background;
+use muster_trust::secret_key::SecretKey;
+
+use crate::read::stall_timeout::{MIN_BYTES_PER_SECOND, StallTimeout};
+use crate::{Consistency, ProposalResult, Store, StoreError};
 
 /// Maximum number of backups that one node streams at a time. The limit bounds memory use, because each backup holds a
 /// snapshot of the keyspace.
@@ -94,7 +95,7 @@ pub enum LiveBackupError {
     Store(#[from] StoreError),
 }
 
-pub(in crate::store) fn new_backup_semaphore() -> Arc<Semaphore> {
+pub(crate) fn new_backup_semaphore() -> Arc<Semaphore> {
     Arc::new(Semaphore::new(MAX_CONCURRENT_BACKUPS))
 }
 

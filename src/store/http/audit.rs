@@ -3,15 +3,14 @@
 use warp::http::{Method, StatusCode};
 use warp::reply::Response;
 
+use muster_keyspace::{Command, CompareCondition};
+
 use super::head::RequestHead;
 use super::response::{KeysApiError, message_response};
 use super::{HandlerContext, authorization};
-use crate::keyspace::{Command, CompareCondition};
-use crate::store::access::audit::{
-    AuditEntry, AuditOutcome, PendingAuditEntry, QUEUE_FULL_MESSAGE, is_human_user,
-};
-use crate::store::write::author::with_author;
-use crate::store::{ProposalResult, StoreError};
+use crate::access::audit::{AuditEntry, AuditOutcome, PendingAuditEntry, QUEUE_FULL_MESSAGE, is_human_user};
+use crate::write::author::with_author;
+use crate::{ProposalResult, StoreError};
 
 impl<'a> PendingAuditEntry<'a> {
     /// Creates an audit entry and reserves space for it in the audit queue. If the queue is full, a human user's
@@ -203,8 +202,9 @@ fn audit_action_for_path(path: &[u8]) -> &'static str {
 
 #[cfg(test)]
 mod tests {
+    use muster_keyspace::{Key, WriteContent};
+
     use super::*;
-    use crate::keyspace::{Key, WriteContent};
 
     #[test]
     fn command_description_has_action_and_condition_but_no_values() {

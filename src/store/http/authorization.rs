@@ -11,16 +11,17 @@ use warp::http::HeaderMap;
 use warp::http::header::AUTHORIZATION;
 use warp::reply::Response;
 
+use muster_base::clock;
+use muster_keyspace::OperationCount;
+use muster_keyspace::auth::{AuthState, KeyAccess, PasswordHash, Principal};
+use muster_model::builtin_roles::ON_BEHALF_OF_HEADER;
+
 use super::HandlerContext;
 use super::head::RequestHead;
 use super::origin::ClientConnectionInfo;
 use super::response::{KeysApiError, message_response};
-use crate::clock;
-use crate::keyspace::OperationCount;
-use crate::keyspace::auth::{AuthState, KeyAccess, PasswordHash, Principal};
-use crate::model::builtin_roles::ON_BEHALF_OF_HEADER;
-use crate::store::limits::ClientClass;
-use crate::store::{Consistency, Store};
+use crate::limits::ClientClass;
+use crate::{Consistency, Store};
 
 /// Maximum time that this node spends catching up with the leader before it denies a request. Catching up may reveal a
 /// new user or role that allows the request.

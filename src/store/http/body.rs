@@ -17,8 +17,8 @@ use warp::http::{HeaderMap, StatusCode};
 use warp::reply::Response;
 
 use super::response::KeysApiError;
-use crate::store::limits::{ClientClass, ClientLimits, MAX_SMALL_BODY_BYTES, ResourcePermit};
-use crate::store::read::stall_timeout::StallTimeout;
+use crate::limits::{ClientClass, ClientLimits, MAX_SMALL_BODY_BYTES, ResourcePermit};
+use crate::read::stall_timeout::StallTimeout;
 
 /// Largest accepted request body. Equals Go's size limit for forms.
 pub const MAX_BODY_BYTES: usize = 10 << 20;

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use super::authorization::Authorization;
-use crate::store::{LargeResponse, Subscription};
+use crate::{LargeResponse, Subscription};
 
 /// A body that is written directly to the socket after hyper has sent the headers.
 pub enum DeferredBody {

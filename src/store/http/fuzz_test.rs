@@ -1,4 +1,4 @@
-//! Fuzz target for client requests; see [`crate::fuzzing`].
+//! Fuzz target for client requests; see [`muster_base::fuzzing`].
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, LazyLock};
@@ -6,6 +6,9 @@ use std::sync::{Arc, LazyLock};
 use serde::de::IgnoredAny;
 use warp::http::header::{HeaderName, HeaderValue, LOCATION};
 use warp::http::{HeaderMap, Method, Uri};
+
+use muster_format::CURRENT_VERSION;
+use muster_keyspace::{Key, batch};
 
 use super::authorization;
 use super::go_compat::form::{RequestForm, has_form_body};
@@ -18,8 +21,6 @@ use super::origin::ClientConnectionInfo;
 use super::response::KeysApiError;
 use super::router::canonical_uri;
 use super::server::target::RequestTargetRewriter;
-use crate::format::CURRENT_VERSION;
-use crate::keyspace::{Key, batch};
 
 static ORIGIN: LazyLock<Arc<ClientConnectionInfo>> = LazyLock::new(|| {
     Arc::new(ClientConnectionInfo {

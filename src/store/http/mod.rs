@@ -13,7 +13,7 @@ mod authorization;
 mod body;
 pub mod dashboard;
 mod deferred_body;
-#[cfg(any(test, fuzzing))]
+#[cfg(any(test, feature = "test-hooks"))]
 pub mod fuzz_test;
 pub(super) mod go_compat;
 mod handlers;
@@ -35,21 +35,22 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-// The simulated store parses requests and words errors as the real one does.
-pub use {
-    go_compat::form::RequestForm, handlers::keys::build_command, handlers::params::KeyRequestParams,
-    response::KeysApiError,
-};
+use muster_base::util::log_throttle::LogThrottle;
+use muster_trust as trust;
 
 use super::Store;
 use super::limits::{ClientConnectionPermit, ResourcePermit};
-use crate::trust;
-use crate::util::log_throttle::LogThrottle;
 use router::Router;
 use scope::ListenerScope;
 use server::connection::serve_connection;
 use server::open::open;
 use server::refusals;
+
+// The simulated store parses requests and words errors as the real one does.
+pub use {
+    go_compat::form::RequestForm, handlers::keys::build_command, handlers::params::KeyRequestParams,
+    response::KeysApiError,
+};
 
 struct HandlerContext {
     store: Arc<Store>,

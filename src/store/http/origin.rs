@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use crate::trust::Certificate;
+use muster_trust::Certificate;
 
 #[derive(Debug)]
 pub struct ClientConnectionInfo {

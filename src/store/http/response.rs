@@ -8,8 +8,9 @@ use warp::http::header::{
 use warp::http::{HeaderMap, StatusCode};
 use warp::reply::Response;
 
-use crate::keyspace::{CommandError, CompareMismatch, Key, KeyError, LazyJson, json_string};
-use crate::store::StoreError;
+use muster_keyspace::{CommandError, CompareMismatch, Key, KeyError, LazyJson, json_string};
+
+use crate::StoreError;
 
 /// etcd's message for an overloaded server.
 const BUSY_MESSAGE: &str = "etcdserver: too many requests";

@@ -18,6 +18,8 @@ use warp::http::request::Parts;
 use warp::http::{Method, StatusCode, Uri};
 use warp::reply::Response;
 
+use muster_config::MAX_HTTP2_STREAMS;
+
 use super::HandlerContext;
 use super::body::{SharedBody, StallTimeoutBody, data_stream};
 use super::dashboard::{self, DashboardHandler};
@@ -29,9 +31,8 @@ use super::origin::ClientConnectionInfo;
 use super::response::{message_response, not_found, plain_text_error_response, with_cors};
 use super::routes::routes;
 use super::scope::{ListenerScope, belongs_to_v2_api};
-use crate::config::MAX_HTTP2_STREAMS;
-use crate::store::Store;
-use crate::store::access::is_cross_site;
+use crate::Store;
+use crate::access::is_cross_site;
 
 const KEYS_PREFIX: &[u8] = b"/v2/keys";
 

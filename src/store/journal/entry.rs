@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 
-use crate::keyspace::{Deadline, EventAction, Key, KeyspaceEvent, NodeKind, NodeWithTtl, TreeNode};
-use crate::model::journal::JournalPosition;
-use crate::model::records::token::TOKENS_DIR;
-use crate::util::text::holds_private_key;
+use muster_base::util::text::holds_private_key;
+use muster_keyspace::{Deadline, EventAction, Key, KeyspaceEvent, NodeKind, NodeWithTtl, TreeNode};
+use muster_model::journal::JournalPosition;
+use muster_model::records::token::TOKENS_DIR;
 
 /// Maximum size of a value that the journal stores. A change with a larger value is recorded without the value.
 pub const MAX_VALUE_BYTES: usize = 1 << 20;

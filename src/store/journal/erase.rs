@@ -2,12 +2,13 @@
 
 use std::io;
 
+use muster_model::erasure::Erasures;
+use muster_model::records::secret::CIPHERTEXTS_DIR;
+use muster_model::{LOCKSMITH_DIR, ROOT};
+
 use super::entry::{StoredEntry, StoredEntryBody};
 use super::part::JournalPart;
 use super::read::SearchTarget;
-use crate::model::erasure::Erasures;
-use crate::model::records::secret::CIPHERTEXTS_DIR;
-use crate::model::{LOCKSMITH_DIR, ROOT};
 
 /// Returns whether the journal leaves out the values of `key`. The timeline needs the values of Muster's own keys, so
 /// a prefix such as `/` spares them.

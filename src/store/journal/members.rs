@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::time::{Duration, Instant};
 
+use muster_model::journal::{JournalChange, MemberObservation};
+use muster_raft::RaftNode;
+
 use super::recorder::JournalRecorder;
-use crate::model::journal::{JournalChange, MemberObservation};
-use crate::raft::RaftNode;
 
 /// Time for which a failure must last to be recorded. An ordinary election or restart takes less.
 const MIN_OUTAGE: Duration = Duration::from_secs(3);

@@ -33,13 +33,15 @@ use std::time::Duration;
 
 use tokio::sync::{Semaphore, watch as channel};
 
-use crate::config::JournalLimits;
-use crate::model::erasure::Erasures;
-use crate::model::journal::{JournalPage, JournalQuery, JournalSelector};
-use crate::raft::RaftNode;
+use muster_config::JournalLimits;
+use muster_model::erasure::Erasures;
+use muster_model::journal::{JournalPage, JournalQuery, JournalSelector};
+use muster_raft::RaftNode;
+
+use view::{JournalState, JournalView};
+
 pub use read::JournalReadPermissions;
 pub use recorder::JournalRecorder;
-use view::{JournalState, JournalView};
 
 /// Name of the journal's directory in the data directory.
 pub const JOURNAL_DIR: &str = "journal";

@@ -16,11 +16,11 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use muster_base::util::atomic_file::{self, DEFAULT_MODE};
+
 use super::database::JournalDatabase;
 use super::entry::corruption_error;
 use super::segment::{Segment, SegmentSummary};
-
-use crate::util::atomic_file::{self, DEFAULT_MODE};
 
 /// Format identifier at the start of a journal part's `seal` file. Change it whenever the on-disk format changes.
 const FORMAT_ID: &str = "muster-journal-1";

@@ -12,12 +12,13 @@ use std::time::Duration;
 
 use nix::sys::statvfs::statvfs;
 
+use muster_config::JournalLimits;
+use muster_model::erasure::Erasures;
+
 use super::entry::corruption_error;
 use super::erase::{erase_in_chunk, has_values_to_erase};
 use super::part::JournalPart;
 use super::segment::{Segment, SegmentSummary};
-use crate::config::JournalLimits;
-use crate::model::erasure::Erasures;
 
 /// Number of parts in a full journal. A new part starts when the current part reaches the journal's size or age limit
 /// divided by this number.

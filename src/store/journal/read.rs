@@ -7,17 +7,18 @@ use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use muster_keyspace::OperationCount;
+use muster_keyspace::auth::{AuthState, KeyAccess, Principal};
+use muster_model::journal::{
+    JournalChange, JournalEntry, JournalKeyChange, JournalPage, JournalPosition, JournalQuery,
+    JournalSelector, MAX_PAGE_ENTRIES,
+};
+
 use super::bloom;
 use super::entry::{StoredChange, StoredEntry, StoredEntryBody, StoredNodeContent, timestamp_from_millis};
 use super::part::JournalPart;
 use super::segment::{GAP_TOPIC, decode_chunk_list, topics_of};
 use super::view::JournalView;
-use crate::keyspace::OperationCount;
-use crate::keyspace::auth::{AuthState, KeyAccess, Principal};
-use crate::model::journal::{
-    JournalChange, JournalEntry, JournalKeyChange, JournalPage, JournalPosition, JournalQuery,
-    JournalSelector, MAX_PAGE_ENTRIES,
-};
 
 /// Time limit for one journal search. At the limit, the search returns partial results and a position to resume from.
 const MAX_SEARCH_TIME: Duration = Duration::from_millis(500);
@@ -311,7 +312,7 @@ pub fn read_page(
     })?;
     let begins_after = view.parts.first().map_or(0, |part| part.begins_after);
     if let Some(after) = query.after.filter(|after| after.index < begins_after && !query.newest_first) {
-        let time = entries.first().map_or_else(crate::clock::wall_time, |first| first.time);
+        let time = entries.first().map_or_else(muster_base::clock::wall_time, |first| first.time);
         let reason = "they are older than this member's journal".into();
         let change = JournalChange::Gap { after_index: after.index, reason };
         entries.insert(0, JournalEntry { index: begins_after, time, user: None, change });

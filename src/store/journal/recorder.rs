@@ -4,16 +4,17 @@
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use super::segment::is_muster_or_locksmith_key;
-use crate::clock::{LogEntryTimestamp, wall_nanos};
-use crate::keyspace::auth::AuthCommand;
-use crate::keyspace::{
+use muster_base::clock::{LogEntryTimestamp, wall_nanos};
+use muster_keyspace::auth::AuthCommand;
+use muster_keyspace::{
     AppliedChange, AppliedCommand, Command, CommandError, CommandOutput, Key, Keyspace, KeyspaceEvent,
     RestoreStep,
 };
-use crate::model::erasure::Erasures;
-use crate::model::journal::JournalChange;
-use crate::raft::AppliedBatch;
+use muster_model::erasure::Erasures;
+use muster_model::journal::JournalChange;
+use muster_raft::AppliedBatch;
+
+use super::segment::is_muster_or_locksmith_key;
 
 /// Approximate size limit of the journal's write queue. Further events are dropped and recorded as a gap.
 const MAX_QUEUED_BYTES: u64 = 64 << 20;

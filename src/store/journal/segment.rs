@@ -4,12 +4,13 @@
 use std::collections::BTreeMap;
 use std::io;
 
+use muster_model::journal::{CLUSTER_TOPIC, JournalPosition, STORE_TOPIC, journal_topics_for_key};
+use muster_model::{LOCKSMITH_DIR, ROOT};
+
 use super::bloom;
 use super::entry::{
     EntryDecoder, StoredEntry, StoredEntryBody, StoredNodeContent, write_leb128, write_length_prefixed,
 };
-use crate::model::journal::{CLUSTER_TOPIC, JournalPosition, STORE_TOPIC, journal_topics_for_key};
-use crate::model::{LOCKSMITH_DIR, ROOT};
 
 /// Size at which a chunk of journal entries is closed. It is small because a query decodes whole chunks, and sled loads
 /// up to 16 chunks at once.

@@ -3,15 +3,16 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use super::recorder::now_millis;
-use super::{Journal, JournalReadPermissions};
-use crate::clock::LogEntryTimestamp;
-use crate::config::JournalLimits;
-use crate::keyspace::{Command, Key, Keyspace, Ttl, WriteContent};
-use crate::model::erasure::{ErasureRequest, Erasures};
-use crate::model::journal::{
+use muster_base::clock::LogEntryTimestamp;
+use muster_config::JournalLimits;
+use muster_keyspace::{Command, Key, Keyspace, Ttl, WriteContent};
+use muster_model::erasure::{ErasureRequest, Erasures};
+use muster_model::journal::{
     JournalChange, JournalEntry, JournalQuery, JournalSelector, journal_topics_for_unit,
 };
+
+use super::recorder::now_millis;
+use super::{Journal, JournalReadPermissions};
 
 const DAY_MILLIS: i64 = 86_400_000;
 const LIMITS: JournalLimits = JournalLimits { max_bytes: 1 << 30, max_age: Duration::from_secs(90 * 86_400) };

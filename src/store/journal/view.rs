@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use muster_model::journal::JournalPosition;
+
 use super::part::JournalPart;
-use crate::model::journal::JournalPosition;
 
 #[derive(Debug)]
 pub struct JournalState {

@@ -5,13 +5,14 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use muster_keyspace::KeyspaceEvent;
+use muster_model::journal::{JournalPosition, JournalQuery};
+
 use super::Journal;
 use super::entry::{StoredEntryBody, is_token_key};
 use super::read::{SearchTarget, matches_watch, search, with_previous_value};
 use super::view::JournalView;
-use crate::keyspace::KeyspaceEvent;
-use crate::model::journal::{JournalPosition, JournalQuery};
-use crate::store::watch::event_queue::MAX_QUEUED_EVENTS;
+use crate::watch::event_queue::MAX_QUEUED_EVENTS;
 
 /// A batch of watch events that is read from the journal ends once its values total this many bytes.
 const TARGET_EVENT_BATCH_BYTES: usize = 64 << 10;

@@ -9,15 +9,16 @@ use std::time::{Duration, Instant};
 use nix::errno::Errno;
 use tokio::sync::watch;
 
+use muster_config::JournalLimits;
+use muster_model::journal::{JournalChange, JournalPosition};
+use muster_raft::lower_thread_priority;
+
 use super::entry::{StoredChange, StoredEntry, StoredEntryBody, corruption_error};
 use super::erase::is_omitted;
 use super::parts::JournalParts;
 use super::recorder::{JournalRecorder, QueuedEntry, QueuedEntryBody, WriterInput, now_millis};
 use super::segment::{Segment, SegmentSummary, is_muster_or_locksmith_key};
 use super::view::{JournalState, JournalView};
-use crate::config::JournalLimits;
-use crate::model::journal::{JournalChange, JournalPosition};
-use crate::raft::lower_thread_priority;
 
 /// Nice value of the journal's writer thread, so that client requests get the CPU first. With a much higher value,
 /// other processes could starve the writer, and the journal would lose changes.

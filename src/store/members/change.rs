@@ -5,14 +5,15 @@ use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::time::{Duration, Instant};
 
+use muster_base::clock::wall_nanos;
+use muster_client::{MemberInfo, MemberStatus, MemberStatuses, Reachability, ReportedMemberRole};
+use muster_keyspace::{Command, KeyError, MemberError};
+use muster_proto::AlarmType;
+use muster_raft::{MemberProgress, NodeError, has_quorum};
+
 use super::list::generate_member_id;
-use crate::client::{MemberInfo, MemberStatus, MemberStatuses, Reachability, ReportedMemberRole};
-use crate::clock::wall_nanos;
-use crate::keyspace::{Command, KeyError, MemberError};
-use crate::proto::AlarmType;
-use crate::raft::{MemberProgress, NodeError, has_quorum};
-use crate::store::write::batcher::WRITE_TIMEOUT;
-use crate::store::{Consistency, Store, StoreError};
+use crate::write::batcher::WRITE_TIMEOUT;
+use crate::{Consistency, Store, StoreError};
 
 /// Maximum number of attempts for a membership change that conflicts with other changes.
 const MAX_MEMBERSHIP_CHANGE_ATTEMPTS: usize = 8;
@@ -35,7 +36,7 @@ impl From<NodeError> for StoreError {
 impl From<MemberError> for StoreError {
     fn from(error: MemberError) -> Self {
         // The members API does not report a store index.
-        Self::Refused(crate::keyspace::CommandError { error: KeyError::Member(error), index: 0 })
+        Self::Refused(muster_keyspace::CommandError { error: KeyError::Member(error), index: 0 })
     }
 }
 

@@ -2,9 +2,9 @@
 
 use sha1::{Digest, Sha1};
 
-use crate::client::MemberInfo;
-use crate::keyspace::MemberEntry;
-use crate::raft::RaftNode;
+use muster_client::MemberInfo;
+use muster_keyspace::MemberEntry;
+use muster_raft::RaftNode;
 
 /// Returns an initial member's id: the first eight bytes of the SHA-1 of its sorted peer URLs and the cluster token
 /// (etcd `etcdserver/api/membership/member.go`).

@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::format::{Version, max_supported_version};
-use crate::keyspace::Command;
-use crate::keyspace::batch::BatchError;
-use crate::store::{Store, StoreError};
+use muster_format::{Version, max_supported_version};
+use muster_keyspace::Command;
+use muster_keyspace::batch::BatchError;
+
+use crate::{Store, StoreError};
 
 /// Delay between two attempts to raise the cluster version.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -87,9 +88,9 @@ async fn propose_upgrade_test_command(store: &Store) -> bool {
         let replica = store.node().state().read();
         replica.keyspace.members().get(id).is_none_or(|attributes| attributes.remark.is_some())
     };
-    if let Some(text) = crate::format::upgrade_test_field_value("said")
+    if let Some(text) = muster_format::upgrade_test_field_value("said")
         && !has_remark
-        && store.node().state().cluster_version().current() >= crate::format::SIMULATED_NEXT_VERSION
+        && store.node().state().cluster_version().current() >= muster_format::SIMULATED_NEXT_VERSION
         && let Err(error) = store.propose(Command::Remark { id, text }).await
     {
         tracing::info!(%error, "cannot propose the upgrade test command; retrying");

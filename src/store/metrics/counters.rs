@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry};
 
+use muster_keyspace::{AppliedChange, Command, EventAction};
+use muster_raft::metrics::{new_counter, new_gauge, register_metric};
+
 use super::gauges::StoreGauges;
-use crate::keyspace::{AppliedChange, Command, EventAction};
-use crate::raft::metrics::{new_counter, new_gauge, register_metric};
-use crate::store::metrics::http::HttpMetrics;
-use crate::store::metrics::v3::V3Metrics;
+use crate::metrics::http::HttpMetrics;
+use crate::metrics::v3::V3Metrics;
 
 /// The store's metrics. Recording costs a few atomic additions.
 #[derive(Debug)]

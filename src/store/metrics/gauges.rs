@@ -2,10 +2,11 @@
 
 use prometheus::{Encoder, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder};
 
+use muster_config::EtcdVersion;
+use muster_raft::metrics::{new_gauge, register_metric};
+
 use super::process::ProcessMetrics;
-use crate::config::EtcdVersion;
-use crate::raft::metrics::{new_gauge, register_metric};
-use crate::store::Store;
+use crate::Store;
 
 #[derive(Debug)]
 pub struct StoreGauges {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use hyper::{Method, StatusCode};
 use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry};
 
-use crate::raft::metrics::{duration_histogram_options, new_counter, observe_duration, register_metric};
+use muster_raft::metrics::{duration_histogram_options, new_counter, observe_duration, register_metric};
 
 /// Value of the `route` label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,7 +8,7 @@ use nix::sys::resource::{Resource, getrlimit};
 use nix::unistd::{SysconfVar, sysconf};
 use prometheus::{Counter, IntGauge, Opts, Registry};
 
-use crate::raft::metrics::{new_gauge, register_metric};
+use muster_raft::metrics::{new_gauge, register_metric};
 
 #[derive(Debug)]
 pub struct ProcessMetrics {

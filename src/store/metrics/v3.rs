@@ -5,10 +5,10 @@ use std::time::Instant;
 
 use prometheus::{HistogramVec, IntCounter, IntCounterVec, IntGauge, Opts, Registry};
 
-use crate::keyspace::Command;
-use crate::keyspace::v3::{V3Request, V3State};
-use crate::proto::Code;
-use crate::raft::metrics::{
+use muster_keyspace::Command;
+use muster_keyspace::v3::{V3Request, V3State};
+use muster_proto::Code;
+use muster_raft::metrics::{
     duration_histogram_options, new_counter, new_gauge, observe_duration, register_metric,
 };
 

@@ -7,10 +7,10 @@ use prometheus::IntGaugeVec;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use crate::clock;
-use crate::config::ListenerKind;
-use crate::trust;
-use crate::util::log_throttle::LogThrottle;
+use muster_base::clock;
+use muster_base::util::log_throttle::LogThrottle;
+use muster_config::ListenerKind;
+use muster_trust as trust;
 
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 

@@ -4,11 +4,12 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::client::Backoff;
-use crate::keyspace::{Command, Key, WriteContent};
-use crate::model::erasure::{ERASURE_REQUESTS_DIR, ErasureReport, Erasures};
-use crate::store::Store;
-use crate::store::journal::JOURNAL_DIR;
+use muster_client::Backoff;
+use muster_keyspace::{Command, Key, WriteContent};
+use muster_model::erasure::{ERASURE_REQUESTS_DIR, ErasureReport, Erasures};
+
+use crate::Store;
+use crate::journal::JOURNAL_DIR;
 
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(600));
 

@@ -8,11 +8,12 @@ use tokio::net::{TcpListener, TcpSocket};
 use tokio::runtime::Handle;
 use url::Url;
 
+use muster_config::{ClientTls, ListenerKind, ListenerTls, StoreSettings, is_remote_plain_http};
+use muster_raft::{Dialer, PeerListener};
+use muster_trust as trust;
+
 use super::run_error::StoreNodeError;
-use crate::config::{ClientTls, ListenerKind, ListenerTls, StoreSettings, is_remote_plain_http};
-use crate::raft::{Dialer, PeerListener};
-use crate::store::http::scope::ListenerScope;
-use crate::trust;
+use crate::http::scope::ListenerScope;
 
 /// Accept queue length; the kernel caps it at its own maximum (listen(2)).
 const LISTEN_BACKLOG: u32 = 65_535;

@@ -7,27 +7,29 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use muster_base::util::log_throttle::LogThrottle;
+use muster_config::{BootstrapMethod, StoreSettings};
+use muster_format::max_supported_version;
+use muster_keyspace::{Command, HistoryLimits, KeyError, MemberError};
+use muster_raft::{
+    self as raft, BootstrapConfig, Dialer, RaftBootstrapError, RaftNode, RaftSettings, RejectionReason,
+    Storage,
+};
+
 use super::bootstrap::{discovery, join};
 use super::certificates;
 use super::erasure::erase_on_request;
 use super::listeners::{StoreListeners, move_to_runtime};
 use super::run_error::{StoreNodeError, rejection_error};
 use super::runtimes::RuntimeHandles;
-use crate::config::{BootstrapMethod, StoreSettings};
-use crate::format::max_supported_version;
-use crate::keyspace::{Command, HistoryLimits, KeyError, MemberError};
-use crate::raft::{
-    self, BootstrapConfig, Dialer, RaftBootstrapError, RaftNode, RaftSettings, RejectionReason, Storage,
-};
-use crate::store::journal::{JOURNAL_DIR, Journal};
-use crate::store::limits::ClientLimits;
-use crate::store::metrics::counters::StoreMetrics;
-use crate::store::metrics::gauges::register_info_gauges;
-use crate::store::v3::TokenProvider;
-use crate::store::write::applied_feed::AppliedFeed;
-use crate::store::write::pending::PendingBatches;
-use crate::store::{Store, StoreError, StoreOptions, http};
-use crate::util::log_throttle::LogThrottle;
+use crate::journal::{JOURNAL_DIR, Journal};
+use crate::limits::ClientLimits;
+use crate::metrics::counters::StoreMetrics;
+use crate::metrics::gauges::register_info_gauges;
+use crate::v3::TokenProvider;
+use crate::write::applied_feed::AppliedFeed;
+use crate::write::pending::PendingBatches;
+use crate::{Store, StoreError, StoreOptions, http};
 
 /// How long a stopping leader waits for another to take over.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -350,7 +352,7 @@ async fn publish_member(
         client_urls: settings.advertise_client_urls.clone(),
         version: max_supported_version(),
         #[cfg(feature = "test-hooks")]
-        remark: crate::format::upgrade_test_field_value("published"),
+        remark: muster_format::upgrade_test_field_value("published"),
     };
     let commands = [Command::Introduce { id, folder: data_dir_id, run: start_epoch }, published];
     let log_throttle = LogThrottle::with_interval(NO_LEADER_LOG_INTERVAL);

@@ -4,11 +4,12 @@ use std::io;
 
 use url::Url;
 
+use muster_format::Version;
+use muster_raft::{RaftBootstrapError, RejectionReason};
+use muster_trust::TrustError;
+
 use super::bootstrap::discovery::DiscoveryError;
 use super::bootstrap::join::JoinError;
-use crate::format::Version;
-use crate::raft::{RaftBootstrapError, RejectionReason};
-use crate::trust::TrustError;
 
 /// Reason why a node failed to start or stopped by itself.
 #[derive(Debug, thiserror::Error)]

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle, Runtime};
 
-use crate::raft::lower_thread_priority;
+use muster_raft::lower_thread_priority;
 
 /// Maximum number of threads that send events to watchers. More threads would not help, because the network becomes the
 /// bottleneck.

@@ -1,10 +1,11 @@
 //! Key reads. A read takes a snapshot under the state lock and renders it after releasing the lock.
 
+use muster_keyspace::{CommandError, Key, ListingRenderer, OperationCount};
+use muster_raft::drop_in_background;
+
 use super::large_response::{LargeResponse, ResponseContent, UnsentContent};
-use crate::keyspace::{CommandError, Key, ListingRenderer, OperationCount};
-use crate::raft::drop_in_background;
-use crate::store::limits::MAX_SMALL_RESPONSE_BYTES;
-use crate::store::{Consistency, Store, StoreError};
+use crate::limits::MAX_SMALL_RESPONSE_BYTES;
+use crate::{Consistency, Store, StoreError};
 
 #[derive(Debug)]
 pub struct GetResponse {

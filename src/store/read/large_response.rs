@@ -2,10 +2,11 @@
 
 use std::mem;
 
-use crate::keyspace::{Key, LazyJson, ListingRenderer};
-use crate::raft::drop_in_background;
-use crate::store::Store;
-use crate::store::limits::{
+use muster_keyspace::{Key, LazyJson, ListingRenderer};
+use muster_raft::drop_in_background;
+
+use crate::Store;
+use crate::limits::{
     MAX_RETAINED_OLD_VALUE_BYTES, MAX_SMALL_RESPONSE_BYTES, RESPONSE_CHUNK_BYTES, ResourcePermit,
 };
 
@@ -33,7 +34,7 @@ pub struct LargeResponse {
 }
 
 #[derive(Debug)]
-pub(in crate::store) enum UnsentContent {
+pub(crate) enum UnsentContent {
     /// The result of a read.
     Listing(ListingRenderer),
     /// The JSON response to a write, describing either the change or the error.
@@ -41,7 +42,7 @@ pub(in crate::store) enum UnsentContent {
 }
 
 impl LargeResponse {
-    pub(in crate::store) fn new(
+    pub(crate) fn new(
         key: &Key,
         first: Vec<u8>,
         rest: UnsentContent,

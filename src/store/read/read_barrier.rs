@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
-use crate::raft::RaftNode;
+use muster_raft::RaftNode;
 
 pub const MAX_QUEUED_READS: usize = 65_536;
 

@@ -1,12 +1,13 @@
 //! Decides who may call each v3 method, and lets handlers check the caller's rights on keys.
 
+use muster_keyspace::v3::auth::{CombinedAuthState, V3Principal, V3Rights};
+use muster_keyspace::v3::{LeaseTable, V3Command, V3Request, V3Response};
+use muster_proto::V3Error;
+
 use super::budget::ReservedResult;
 use super::call::V3Call;
 use super::caller::reject_expired;
-use crate::keyspace::v3::auth::{CombinedAuthState, V3Principal, V3Rights};
-use crate::keyspace::v3::{LeaseTable, V3Command, V3Request, V3Response};
-use crate::proto::V3Error;
-use crate::store::access::is_cross_site;
+use crate::access::is_cross_site;
 
 /// Credentials or role that a v3 method requires. They are checked before the request body is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -141,7 +142,7 @@ impl V3Call {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::v3::methods::METHODS;
+    use crate::v3::methods::METHODS;
 
     #[test]
     fn only_logging_in_is_open_under_v2_auth() {

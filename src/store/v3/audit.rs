@@ -1,12 +1,11 @@
 //! Writes v3 changes to the audit log while either API has auth enabled. Values and passwords are never logged.
 
+use muster_keyspace::v3::auth::V3AuthCommand;
+use muster_keyspace::v3::{V3Request, V3Response};
+use muster_proto::{Code, TxnOperation, TxnRequest, V3Error};
+
 use super::call::V3Call;
-use crate::keyspace::v3::auth::V3AuthCommand;
-use crate::keyspace::v3::{V3Request, V3Response};
-use crate::proto::{Code, TxnOperation, TxnRequest, V3Error};
-use crate::store::access::audit::{
-    AuditEntry, AuditOutcome, PendingAuditEntry, QUEUE_FULL_MESSAGE, is_human_user,
-};
+use crate::access::audit::{AuditEntry, AuditOutcome, PendingAuditEntry, QUEUE_FULL_MESSAGE, is_human_user};
 
 /// Length at which the description of a request's keys is cut off.
 const MAX_KEY_DESCRIPTION_BYTES: usize = 8 << 10;
@@ -225,8 +224,9 @@ fn describe_range(key: &[u8], range_end: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use muster_proto::{DeleteRangeRequest, PutRequest, RequestOp};
+
     use super::*;
-    use crate::proto::{DeleteRangeRequest, PutRequest, RequestOp};
 
     #[test]
     fn a_transaction_is_described_by_its_keys_only() {

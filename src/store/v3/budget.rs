@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use muster_keyspace::v3::{CancelFlag, RequestCost, V3Command, V3Request, V3Response, WriteCost};
+use muster_proto::{Code, V3Error};
+
 use super::call::V3Call;
 use super::pools::{MAX_APPLY_PERMITS, PINNED_BUDGET_BYTES, apply_permits};
-use crate::keyspace::v3::{CancelFlag, RequestCost, V3Command, V3Request, V3Response, WriteCost};
-use crate::proto::{Code, V3Error};
-use crate::store::Consistency;
-use crate::store::limits::MEMORY_WAIT_TIMEOUT;
+use crate::Consistency;
+use crate::limits::MEMORY_WAIT_TIMEOUT;
 
 const PINNED_BYTES_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 

@@ -9,12 +9,13 @@ use hyper::HeaderMap;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use muster_keyspace::v3::V3View;
+use muster_proto::{Code, ResponseHeader, V3Error};
+use muster_trust::Certificate;
+
 use super::caller::Caller;
-use crate::keyspace::v3::V3View;
-use crate::proto::{Code, ResponseHeader, V3Error};
-use crate::store::metrics::v3::V3Metrics;
-use crate::store::{Consistency, Store};
-use crate::trust::Certificate;
+use crate::metrics::v3::V3Metrics;
+use crate::{Consistency, Store};
 
 /// Length of the prefix of a gRPC message: a compression flag and the message's length.
 pub(super) const GRPC_PREFIX_BYTES: usize = 5;

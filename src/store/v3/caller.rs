@@ -7,13 +7,14 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use tokio::sync::watch;
 use tonic::codegen::http::HeaderMap;
 
-use crate::clock::wall_time;
-use crate::keyspace::auth::AuthState;
-use crate::keyspace::v3::auth::{Account, ClientIdentity, CombinedAuthState, V3AuthState, V3Principal};
-use crate::model::builtin_roles::ON_BEHALF_OF_HEADER;
-use crate::proto::{Code, V3Error};
-use crate::store::{Consistency, Store};
-use crate::trust::Certificate;
+use muster_base::clock::wall_time;
+use muster_keyspace::auth::AuthState;
+use muster_keyspace::v3::auth::{Account, ClientIdentity, CombinedAuthState, V3AuthState, V3Principal};
+use muster_model::builtin_roles::ON_BEHALF_OF_HEADER;
+use muster_proto::{Code, V3Error};
+use muster_trust::Certificate;
+
+use crate::{Consistency, Store};
 
 /// Maximum time that a member spends catching up with the leader before it denies a request.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);

@@ -8,12 +8,13 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::config::AutoCompaction;
-use crate::keyspace::v3::auth::V3Principal;
-use crate::keyspace::v3::{MAX_HISTORY_BYTES, V3Command, V3Request};
-use crate::proto::{CompactionRequest, V3Error};
-use crate::store::Store;
-use crate::util::log_throttle::LogThrottle;
+use muster_base::util::log_throttle::LogThrottle;
+use muster_config::AutoCompaction;
+use muster_keyspace::v3::auth::V3Principal;
+use muster_keyspace::v3::{MAX_HISTORY_BYTES, V3Command, V3Request};
+use muster_proto::{CompactionRequest, V3Error};
+
+use crate::Store;
 
 const REVISION_MODE_COMPACTION_INTERVAL: Duration = Duration::from_mins(5);
 

@@ -1,12 +1,13 @@
 //! Checks a v3 call's limits and credentials, then runs its handler. All gRPC and JSON gateway calls pass through here.
 
+use muster_format::VERSION_0_2;
+use muster_proto::{Code, V3Error};
+
 use super::call::V3Call;
 use super::methods::Method;
 use super::reply::Reply;
 use super::requests::RequestReader;
-use crate::format::VERSION_0_2;
-use crate::proto::{Code, V3Error};
-use crate::store::metrics::v3::CallLimitCategory;
+use crate::metrics::v3::CallLimitCategory;
 
 /// Maximum number of short v3 calls (not streams, `Lock` or `Campaign`) in progress on one node. Health checks and
 /// logins have a separate limit of the same size.

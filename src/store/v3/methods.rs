@@ -2,13 +2,14 @@
 
 use futures_util::future::BoxFuture;
 
+use muster_proto::{self as proto, Rpc, V3Error};
+
 use super::call::V3Call;
 use super::reply::{Reply, ResponseSender};
 use super::requests::{RequestReader, RequestStream};
 use super::services::{auth, cluster, concurrency, health, kv, lease, maintenance};
 use super::{pieces, watch};
-use crate::proto::{self, Rpc, V3Error};
-use crate::store::metrics::v3::CallLimitCategory;
+use crate::metrics::v3::CallLimitCategory;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MethodKind {

@@ -4,17 +4,18 @@ use std::mem::take;
 
 use futures_util::future::BoxFuture;
 
+use muster_keyspace::v3::RangeSelection;
+use muster_proto::{
+    DeleteRangeResponse, JsonMessage, KeyValue, Message, RangeResponse, ResponseHeader, TxnResponse,
+    TxnResult, V3Error,
+};
+
 use super::budget::{ReservedResult, UNKNOWN_PINNED_BYTES};
 use super::call::{Encoding, V3Call};
 use super::reply::Reply;
 use super::state::too_many_large_responses_error;
 use super::writer::{MessageField, MessageWriter, repeated_field_encoded_len};
-use crate::keyspace::v3::RangeSelection;
-use crate::proto::{
-    DeleteRangeResponse, JsonMessage, KeyValue, Message, RangeResponse, ResponseHeader, TxnResponse,
-    TxnResult, V3Error,
-};
-use crate::store::limits::{MAX_SMALL_RESPONSE_BYTES, RESPONSE_CHUNK_BYTES};
+use crate::limits::{MAX_SMALL_RESPONSE_BYTES, RESPONSE_CHUNK_BYTES};
 
 /// A response with more keys than this is treated as large, without computing its encoded size.
 const MAX_SMALL_RESPONSE_KEYS: usize = 1024;
@@ -261,8 +262,9 @@ async fn write_txn_result(writer: &mut MessageWriter<'_>, result: TxnResult) -> 
 mod tests {
     use std::future::poll_fn;
 
+    use muster_proto::{PutResponse, ResponseOp};
+
     use super::*;
-    use crate::proto::{PutResponse, ResponseOp};
 
     #[tokio::test]
     async fn pieces_add_up_to_the_whole_encoding() {

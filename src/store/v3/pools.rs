@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::sync::Semaphore;
 
-use crate::keyspace::v3::{RequestCost, WriteCost};
+use muster_keyspace::v3::{RequestCost, WriteCost};
 
 /// Calls up to this cost have a pool of their own, so that they never wait for expensive calls.
 const MAX_ORDINARY_COST: RequestCost =

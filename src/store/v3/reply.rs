@@ -8,8 +8,9 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 
+use muster_proto::{Bytes, Code, JsonMessage, JsonStyle, Message, V3Error};
+
 use super::call::{Encoding, GRPC_PREFIX_BYTES};
-use crate::proto::{Bytes, Code, JsonMessage, JsonStyle, Message, V3Error};
 
 /// Maximum number of encoded response chunks that are queued for a client.
 const MAX_QUEUED_CHUNKS: usize = 1;

@@ -10,10 +10,11 @@ use futures_util::stream::BoxStream;
 use tokio::time::Instant;
 use tokio_util::bytes::{Buf, BytesMut};
 
+use muster_proto::{Bytes, Code, JsonMessage, Message, V3Error};
+
 use super::call::{Encoding, GRPC_PREFIX_BYTES, V3Call};
-use crate::proto::{Bytes, Code, JsonMessage, Message, V3Error};
-use crate::store::limits::{ClientClass, MAX_SMALL_BODY_BYTES, ResourcePermit};
-use crate::store::read::stall_timeout::MIN_BYTES_PER_SECOND;
+use crate::limits::{ClientClass, MAX_SMALL_BODY_BYTES, ResourcePermit};
+use crate::read::stall_timeout::MIN_BYTES_PER_SECOND;
 
 /// Number of bytes by which a request may exceed `max_request_bytes` and still be decoded, as in etcd. Writes are
 /// checked against the exact limit afterwards.

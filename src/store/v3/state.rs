@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use muster_proto::{Code, V3Error};
+
 use super::pools::ResourcePools;
 use super::watch::WatchHub;
-use crate::proto::{Code, V3Error};
 
 /// Memory budget for large results whose size is not estimated in advance, such as pages of watch events.
 const RESULT_MEMORY_BUDGET_BYTES: u32 = 512 << 20;

@@ -10,12 +10,12 @@ use std::sync::Mutex;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD as BASE64, Engine};
 use serde::{Deserialize, Serialize};
 
-use crate::clock::{NANOS_PER_SECOND, wall_time};
-use crate::config::AuthTokenSettings;
-use crate::keyspace::v3::auth::{Account, CombinedAuthState, UserApiVersion};
-use crate::proto::{Code, V3Error};
-use crate::trust::TrustError;
-use crate::trust::jwt::{JwtKeys, equal_in_constant_time, hmac_sha256};
+use muster_base::clock::{NANOS_PER_SECOND, wall_time};
+use muster_config::AuthTokenSettings;
+use muster_keyspace::v3::auth::{Account, CombinedAuthState, UserApiVersion};
+use muster_proto::{Code, V3Error};
+use muster_trust::TrustError;
+use muster_trust::jwt::{JwtKeys, equal_in_constant_time, hmac_sha256};
 
 /// Maximum number of simple (non-JWT) tokens whose time of last use is tracked. Each use of a tracked token restarts
 /// its TTL. Tokens beyond this limit still work, but using them does not restart their TTL.
@@ -142,9 +142,10 @@ mod tests {
     use std::sync::Arc;
     use std::time::Duration;
 
+    use muster_keyspace::auth::PasswordHash;
+    use muster_keyspace::v3::auth::{TokenKey, V3AuthCommand};
+
     use super::*;
-    use crate::keyspace::auth::PasswordHash;
-    use crate::keyspace::v3::auth::{TokenKey, V3AuthCommand};
 
     fn provider() -> TokenProvider {
         TokenProvider::new(&AuthTokenSettings { ttl: Duration::from_nanos(100), jwt: None }).unwrap()

@@ -1,12 +1,13 @@
 //! Proposes v3 writes. The member that receives a request first validates it and checks its size, its cost and
 //! the storage quota.
 
-use crate::config::V3Settings;
-use crate::keyspace::Command;
-use crate::keyspace::v3::auth::V3Principal;
-use crate::keyspace::v3::{V3Command, V3Request, V3Result, V3State, WriteCost, validate_request};
-use crate::proto::{AlarmAction, AlarmRequest, AlarmType, Code, V3Error};
-use crate::store::{Store, StoreError};
+use muster_config::V3Settings;
+use muster_keyspace::Command;
+use muster_keyspace::v3::auth::V3Principal;
+use muster_keyspace::v3::{V3Command, V3Request, V3Result, V3State, WriteCost, validate_request};
+use muster_proto::{AlarmAction, AlarmRequest, AlarmType, Code, V3Error};
+
+use crate::{Store, StoreError};
 
 impl From<StoreError> for V3Error {
     fn from(error: StoreError) -> Self {

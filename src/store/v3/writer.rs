@@ -5,12 +5,13 @@ use std::time::{Duration, Instant};
 use prost::encoding::{WireType, encode_key, encode_varint};
 use tokio::sync::OwnedSemaphorePermit;
 
+use muster_proto::{Bytes, Code, JsonMessage, JsonStyle, Message, V3Error};
+
 use super::call::Encoding;
 use super::pools::StreamChunkMemory;
 use super::reply::{JSON_STREAM_PREFIX, JSON_STREAM_SUFFIX, ResponseChunkSender, append_grpc_prefix};
-use crate::proto::{Bytes, Code, JsonMessage, JsonStyle, Message, V3Error};
-use crate::store::limits::RESPONSE_CHUNK_BYTES;
-use crate::store::read::stall_timeout::{MIN_BYTES_PER_SECOND, StallTimeout};
+use crate::limits::RESPONSE_CHUNK_BYTES;
+use crate::read::stall_timeout::{MIN_BYTES_PER_SECOND, StallTimeout};
 
 /// Largest message of a JSON stream that is sent as a single HTTP chunk. Splitting is avoided because some clients
 /// parse each chunk as one message.
@@ -282,7 +283,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::store::v3::reply::Reply;
+    use crate::v3::reply::Reply;
 
     #[tokio::test]
     async fn large_chunks_are_sent_whole_then_in_parts_then_refused() {

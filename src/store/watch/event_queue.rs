@@ -7,7 +7,7 @@ use std::task::{Poll, Waker};
 
 use tokio_util::bytes::Bytes;
 
-use crate::keyspace::KeyspaceEvent;
+use muster_keyspace::KeyspaceEvent;
 
 /// Maximum number of events queued per watcher, which bounds the memory used by slow readers. A watcher that lags
 /// further continues from the history.

@@ -4,9 +4,10 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 
+use muster_keyspace::AppliedChange;
+
 use super::hub::WatcherHub;
-use crate::keyspace::AppliedChange;
-use crate::store::metrics::counters::StoreMetrics;
+use crate::metrics::counters::StoreMetrics;
 
 /// Approximate limit on the total size of the events waiting for delivery to watchers. An empty queue accepts a batch of
 /// any size.
@@ -200,10 +201,11 @@ mod tests {
 
     use prometheus::Registry;
 
+    use muster_base::clock::LogEntryTimestamp;
+    use muster_keyspace::{Command, Key, Keyspace, WriteContent};
+
     use super::*;
-    use crate::clock::LogEntryTimestamp;
-    use crate::keyspace::{Command, Key, Keyspace, WriteContent};
-    use crate::store::{Subscription, WatchEndReason, WatchMode, WatchRequest};
+    use crate::{Subscription, WatchEndReason, WatchMode, WatchRequest};
 
     struct Fixture {
         keyspace: Keyspace,

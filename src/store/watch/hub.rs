@@ -5,9 +5,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Waker;
 
+use muster_keyspace::{AppliedChange, CommandError, KeyspaceEvent, KeyspaceHistory};
+
 use super::event_queue::{EventJson, EventQueue, MAX_QUEUED_EVENTS, QueuedEvent, WatchEndReason};
+
 pub use super::request::{WatchMode, WatchRequest};
-use crate::keyspace::{AppliedChange, CommandError, KeyspaceEvent, KeyspaceHistory};
 
 /// Maximum total size of the events that one watcher fetches from the event history at a time. The limit is small
 /// because each watcher encodes its own copy of these events. A single event above the limit is still delivered, by
@@ -490,9 +492,10 @@ impl WatcherHub {
 mod tests {
     use futures_util::FutureExt;
 
+    use muster_base::clock::LogEntryTimestamp;
+    use muster_keyspace::{Command, Key, Keyspace, WriteContent};
+
     use super::*;
-    use crate::clock::LogEntryTimestamp;
-    use crate::keyspace::{Command, Key, Keyspace, WriteContent};
 
     struct Fixture {
         hub: Arc<WatcherHub>,

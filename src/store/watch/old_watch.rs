@@ -2,7 +2,7 @@
 //! until it has caught up with that history.
 
 use super::hub::{Subscription, WatchMode, WatchRequest};
-use crate::store::{Store, StoreError, history_and_index};
+use crate::{Store, StoreError, history_and_index};
 
 fn max_replay_events(mode: WatchMode) -> usize {
     if mode == WatchMode::One { 1 } else { usize::MAX }

@@ -5,18 +5,19 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
+use muster_keyspace::auth::AuthState;
+use muster_keyspace::v3::V3Announcement;
+use muster_keyspace::v3::auth::V3AuthState;
+use muster_keyspace::{AppliedCommand, Keyspace};
+use muster_raft::{AppliedBatch, ApplyObserver};
+
 use super::pending::{PendingBatches, ProposalResult};
-use crate::keyspace::auth::AuthState;
-use crate::keyspace::v3::V3Announcement;
-use crate::keyspace::v3::auth::V3AuthState;
-use crate::keyspace::{AppliedCommand, Keyspace};
-use crate::raft::{AppliedBatch, ApplyObserver};
-use crate::store::StoreError;
-use crate::store::journal::Journal;
-use crate::store::metrics::counters::StoreMetrics;
-use crate::store::watch::fanout::{EventBatch, WatchEventFanout};
-use crate::store::watch::hub::WatcherHub;
-use crate::store::write::compacted_history::CompactedHistory;
+use crate::StoreError;
+use crate::journal::Journal;
+use crate::metrics::counters::StoreMetrics;
+use crate::watch::fanout::{EventBatch, WatchEventFanout};
+use crate::watch::hub::WatcherHub;
+use crate::write::compacted_history::CompactedHistory;
 
 #[derive(Debug)]
 pub struct AppliedFeed {

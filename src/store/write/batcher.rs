@@ -9,13 +9,14 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
+use muster_format::VERSION_0_2;
+use muster_keyspace::{Command, batch};
+use muster_raft::{NodeError, RaftNode};
+
 use super::author::current_author;
 use super::pending::{BatchNotProposed, BatchResults, PendingBatches, ProposalResult};
 use super::refresh_pacing::TtlRefreshRateLimiter;
-use crate::format::VERSION_0_2;
-use crate::keyspace::{Command, batch};
-use crate::raft::{NodeError, RaftNode};
-use crate::store::StoreError;
+use crate::StoreError;
 
 const MAX_QUEUED_COMMANDS: usize = 8192;
 
@@ -362,8 +363,9 @@ fn approx_bytes(command: &Command) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use muster_keyspace::{CompareCondition, Key};
+
     use super::*;
-    use crate::keyspace::{CompareCondition, Key};
 
     #[test]
     fn the_compared_value_of_a_delete_counts_towards_the_byte_limits() {

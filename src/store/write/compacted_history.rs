@@ -4,8 +4,8 @@
 use std::collections::VecDeque;
 use std::sync::Mutex;
 
-use crate::keyspace::v3::V3View;
-use crate::raft::drop_in_background;
+use muster_keyspace::v3::V3View;
+use muster_raft::drop_in_background;
 
 /// Maximum number of keyspace views that are kept for watches, one from before each compaction. A watch that lags by
 /// more compactions than this is cancelled.

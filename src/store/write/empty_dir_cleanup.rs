@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::keyspace::{Command, Key};
-use crate::model::{HEARTBEATS_DIR, LOCKS_DIR, REFUSED_MACHINES_DIR};
-use crate::store::Store;
+use muster_keyspace::{Command, Key};
+use muster_model::{HEARTBEATS_DIR, LOCKS_DIR, REFUSED_MACHINES_DIR};
+
+use crate::Store;
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::keyspace::Command;
-use crate::store::Store;
+use muster_keyspace::Command;
+
+use crate::Store;
 
 /// Minimum time between two checks for expired keys, so that one log entry can remove many keys. A key can therefore
 /// expire late by this interval plus the latency of one write.

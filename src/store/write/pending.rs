@@ -5,9 +5,10 @@ use std::sync::Mutex;
 
 use tokio::sync::oneshot;
 
-use crate::keyspace::CommandOutput;
-use crate::raft::BatchId;
-use crate::store::StoreError;
+use muster_keyspace::CommandOutput;
+use muster_raft::BatchId;
+
+use crate::StoreError;
 
 /// Result of an applied command, with its position in the Raft log.
 #[derive(Clone, Debug)]

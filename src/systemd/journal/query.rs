@@ -8,9 +8,10 @@ use serde::Deserialize;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
 
+use muster_base::ids::UnitName;
+
 use super::wakeup::{self, JournalctlWaker};
-use crate::ids::UnitName;
-use crate::systemd::boot_id;
+use crate::boot_id;
 
 /// Journal entries larger than this are skipped. Normal service output stays well below this size, because journald
 /// splits lines at 48 KiB (`LineMax=` in journald.conf(5)).

@@ -8,8 +8,9 @@ use std::time::Duration;
 use serde::Deserialize;
 use tokio::process::Command;
 
+use muster_base::ids::UnitName;
+
 use super::tail::{current_boot_option, since_option, sync_journal};
-use crate::ids::UnitName;
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 

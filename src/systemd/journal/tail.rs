@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use tokio::process::Command;
 
-use crate::ids::UnitName;
-use crate::systemd::boot_id;
+use muster_base::ids::UnitName;
+
+use crate::boot_id;
 
 const TAIL_LINE_COUNT: &str = "10";
 

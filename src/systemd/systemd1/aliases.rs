@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use crate::ids::UnitName;
+use muster_base::ids::UnitName;
 
 /// Maps each alias that was queried to its primary name. Clones share the map.
 #[derive(Clone, Default)]

@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 
 use futures_util::future::join_all;
 
+use muster_base::ids::UnitName;
+
 use super::DbusServiceManager;
-use crate::ids::UnitName;
-use crate::systemd::BusError;
-use crate::systemd::bus::{BusObject, SYSTEMD_BUS_NAME, UNIT_INTERFACE};
+use crate::BusError;
+use crate::bus::{BusObject, SYSTEMD_BUS_NAME, UNIT_INTERFACE};
 
 /// The reverse dependencies of `Requires=`, `Requisite=`, `BindsTo=`, `PartOf=` and `StopPropagatedFrom=`
 /// (systemd.unit(5)).

@@ -1,11 +1,12 @@
 //! Builds unit statuses from `ListUnitsByNames` and per-unit properties.
 
+use muster_base::ids::UnitName;
+use muster_base::util::text::to_hex;
+use muster_model::records::unit_event::describe_exit;
+
 use super::{DbusServiceManager, unit_names};
-use crate::ids::UnitName;
-use crate::model::records::unit_event::describe_exit;
-use crate::systemd::bus::{BusObject, SYSTEMD_BUS_NAME, SystemdUnitRow, UNIT_INTERFACE};
-use crate::systemd::{BusError, Invocation, UnitStatus};
-use crate::util::text::to_hex;
+use crate::bus::{BusObject, SYSTEMD_BUS_NAME, SystemdUnitRow, UNIT_INTERFACE};
+use crate::{BusError, Invocation, UnitStatus};
 
 impl DbusServiceManager {
     /// Queries systemd for `units`. Returns placeholder statuses for templates, which have no state in systemd, and

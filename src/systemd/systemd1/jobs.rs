@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use tokio::sync::oneshot;
 
-use crate::systemd::JobResult;
+use crate::JobResult;
 
 /// Number of recent systemd job results to keep. They are kept because a job can finish before its caller starts waiting
 /// for it. The limit is far above the number of jobs that can finish in that gap.

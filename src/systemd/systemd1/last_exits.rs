@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use zbus::OwnedVariant;
 
-use crate::ids::UnitName;
-use crate::model::records::unit_event::describe_exit;
+use muster_base::ids::UnitName;
+use muster_model::records::unit_event::describe_exit;
 
 /// Has an entry for each service that was running or had restarted when it was last queried.
 #[derive(Clone, Default)]

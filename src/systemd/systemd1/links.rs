@@ -10,8 +10,9 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use crate::ids::UnitName;
-use crate::systemd::BusError;
+use muster_base::ids::UnitName;
+
+use crate::BusError;
 
 /// systemd's directory for runtime units. It is on a tmpfs, so blocking calls are acceptable.
 pub(super) const RUNTIME_UNIT_DIR: &str = "/run/systemd/system";

@@ -19,6 +19,9 @@ use tokio::sync::{broadcast, watch};
 use tokio_util::task::AbortOnDropHandle;
 use zbus::{Connection, DynamicType, OwnedObjectPath, wire::DynamicDeserialize};
 
+use muster_base::ids::UnitName;
+use muster_model::ActiveState;
+
 use super::bus::{
     BusObject, CALL_TIMEOUT, MANAGER, SYSTEMD_BUS_NAME, SystemdUnitRow, UNIT_INTERFACE, call_on_connection,
 };
@@ -29,8 +32,6 @@ use super::{
     Bus, BusError, JobQueuedCallback, JobResult, ServiceManager, ServiceNotifyState, Systemd,
     UNIT_CHANGE_CHANNEL_CAPACITY, UnitChange, UnitLookupResult, UnitStatus,
 };
-use crate::ids::UnitName;
-use crate::model::ActiveState;
 use aliases::UnitAliases;
 use jobs::JobTracker;
 use last_exits::LastExits;

@@ -1,7 +1,7 @@
 //! Decodes the D-Bus object paths of units. A path is `/org/freedesktop/systemd1/unit/` followed by the unit name. Each
 //! byte that is not a letter or digit is written as `_` and two hex digits (sd_bus_path_encode(3)).
 
-use crate::ids::UnitName;
+use muster_base::ids::UnitName;
 
 pub const UNIT_OBJECT_PATH_PREFIX: &str = "/org/freedesktop/systemd1/unit";
 

@@ -12,13 +12,14 @@ use futures_util::{FutureExt, StreamExt, stream};
 use tokio::sync::{broadcast, watch};
 use zbus::{Connection, MatchRule, MessageStream, OwnedObjectPath};
 
+use muster_base::ids::UnitName;
+
 use super::aliases::UnitAliases;
 use super::jobs::JobTracker;
 use super::last_exits::LastExits;
 use super::path;
-use crate::ids::UnitName;
-use crate::systemd::bus::{MANAGER, SYSTEMD_BUS_NAME, call_on_connection};
-use crate::systemd::{Bus, BusError, JobResult, UNIT_CHANGE_CHANNEL_CAPACITY, UnitChange};
+use crate::bus::{MANAGER, SYSTEMD_BUS_NAME, call_on_connection};
+use crate::{Bus, BusError, JobResult, UNIT_CHANGE_CHANNEL_CAPACITY, UnitChange};
 
 const PROPERTIES_INTERFACE: &str = "org.freedesktop.DBus.Properties";
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::{CORDON_AND_DRAIN_EVENTS, EventHistory, machine_name_of};
-use crate::timeline::event::EventKind::{self, *};
-use crate::timeline::event::TimelineEvent;
+use crate::event::EventKind::{self, *};
+use crate::event::TimelineEvent;
 
 /// Events by which a user, an update or a condition makes a unit start.
 const START_REQUEST_EVENTS: [EventKind; 7] = [

@@ -5,9 +5,10 @@ mod notes;
 
 use std::collections::BTreeMap;
 
+use muster_model::journal::split_instance_name;
+
 use super::event::EventKind::{self, *};
 use super::event::{Cause, Explanation, ExplanationSubject, State, TimelineEvent};
-use crate::model::journal::split_instance_name;
 
 /// Maximum length of a chain of causes. The chain of a unit in a restart loop would otherwise be endless.
 const MAX_CAUSES: usize = 8;

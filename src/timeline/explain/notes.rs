@@ -1,8 +1,8 @@
 //! Facts that belong to an explanation without being causes.
 
 use super::{EventHistory, event_to_cause, machine_name_of};
-use crate::timeline::event::EventKind::*;
-use crate::timeline::event::{Explanation, State, TimelineEvent};
+use crate::event::EventKind::*;
+use crate::event::{Explanation, State, TimelineEvent};
 
 impl EventHistory<'_> {
     /// Returns the notes on a unit whose state began with the event at index `at`.

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use crate::model::journal::JournalKeyChange;
-use crate::timeline::event::{EventKind, Severity, State, TimelineEvent};
+use muster_model::journal::JournalKeyChange;
+
+use crate::event::{EventKind, Severity, State, TimelineEvent};
 
 /// Length of the machine id prefix that is shown if the host name is unknown.
 const SHORT_ID_CHARS: usize = 8;
@@ -51,7 +52,7 @@ impl RecordChange<'_> {
     }
 }
 
-pub(in crate::timeline) fn hostname_or_id(hostnames: &BTreeMap<String, String>, id: &str) -> String {
+pub(crate) fn hostname_or_id(hostnames: &BTreeMap<String, String>, id: &str) -> String {
     hostnames.get(id).cloned().unwrap_or_else(|| id.chars().take(SHORT_ID_CHARS).collect())
 }
 

@@ -3,10 +3,11 @@
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 
+use muster_model::ActiveState;
+use muster_model::records::unit_event::{UnitEvent, UnitEventKind, describe_failure};
+
 use super::change::str_or_empty;
-use crate::model::ActiveState;
-use crate::model::records::unit_event::{UnitEvent, UnitEventKind, describe_failure};
-use crate::timeline::event::State;
+use crate::event::State;
 
 /// A state without a predecessor counts as a change only up to this age, which is less than a registration's TTL.
 const MAX_FIRST_STATE_AGE: SignedDuration = SignedDuration::from_secs(5);

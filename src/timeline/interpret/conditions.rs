@@ -2,9 +2,10 @@
 
 use serde_json::Value;
 
+use muster_model::journal::JournalKeyChange;
+
 use super::change::{RecordChange, str_or_empty};
-use crate::model::journal::JournalKeyChange;
-use crate::timeline::event::{EventKind, TimelineEvent};
+use crate::event::{EventKind, TimelineEvent};
 
 /// Returns the event for a change of the field `conditions` in a placement, or in an assignment of a global unit.
 pub(super) fn condition_event(change: &RecordChange, unit: &str, machine: &str) -> Option<TimelineEvent> {
@@ -50,7 +51,7 @@ pub(super) fn flag_event(change: &RecordChange) -> Option<TimelineEvent> {
     is_changed.then(|| change.event(EventKind::RecordChanged, describe_key_change(raw)))
 }
 
-pub(in crate::timeline) fn describe_key_change(change: &JournalKeyChange) -> String {
+pub(crate) fn describe_key_change(change: &JournalKeyChange) -> String {
     let verb = match change.action.as_str() {
         "expire" => "expired",
         _ if change.is_removal() => "was removed",

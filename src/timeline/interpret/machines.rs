@@ -2,9 +2,10 @@
 
 use serde_json::Value;
 
+use muster_model::journal::TimelineKey;
+
 use super::change::{RecordChange, str_or_empty};
-use crate::model::journal::TimelineKey;
-use crate::timeline::event::{EventKind, State, TimelineEvent};
+use crate::event::{EventKind, State, TimelineEvent};
 
 /// The parts of a machine's last info record that tell a reboot from an interruption.
 #[derive(Debug)]

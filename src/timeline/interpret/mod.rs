@@ -15,14 +15,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
+use muster_model::builtin_roles::{MACHINE_USER_PREFIX, STORE_USER_PREFIX};
+use muster_model::journal::{JournalChange, JournalEntry, JournalKeyChange, MemberObservation, TimelineKey};
+
 use super::event::{EventKind, Severity, State, TimelineEvent};
-use crate::model::builtin_roles::{MACHINE_USER_PREFIX, STORE_USER_PREFIX};
-use crate::model::journal::{JournalChange, JournalEntry, JournalKeyChange, MemberObservation, TimelineKey};
-pub(super) use change::hostname_or_id;
 use change::{RecordChange, str_or_empty};
-pub(super) use conditions::describe_key_change;
 use machines::KnownAgent;
 use unit_states::UnitStateInterpreter;
+
+pub(super) use change::hostname_or_id;
+pub(super) use conditions::describe_key_change;
 
 #[derive(Debug, Default)]
 pub struct JournalInterpreter {

@@ -1,8 +1,9 @@
 //! Events of patch rollouts.
 
+use muster_model::records::patch::{DesiredRolloutState, RolloutProgress, RolloutStage};
+
 use super::change::{RecordChange, str_or_empty};
-use crate::model::records::patch::{DesiredRolloutState, RolloutProgress, RolloutStage};
-use crate::timeline::event::{EventKind, TimelineEvent};
+use crate::event::{EventKind, TimelineEvent};
 
 pub(super) fn order_event(change: &RecordChange, group: &str) -> Option<TimelineEvent> {
     let is_new =

@@ -9,10 +9,11 @@ use jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
 use serde_json::Value;
 
+use muster_model::records::unit_event::{UnitEvent, UnitEventBatch, UnitEventKind};
+
 use super::change::{RecordChange, str_or_empty};
 use super::compared_states::{failure_reason, infer_event, systemd_state};
-use crate::model::records::unit_event::{UnitEvent, UnitEventBatch, UnitEventKind};
-use crate::timeline::event::{EventKind, MAX_EVENTS, State, TimelineEvent};
+use crate::event::{EventKind, MAX_EVENTS, State, TimelineEvent};
 
 /// Age from which an event is marked as reported late.
 const MIN_LATE_SECONDS: i64 = 3;

@@ -2,9 +2,10 @@
 
 use serde_json::Value;
 
+use muster_base::ids::UnitName;
+
 use super::change::{RecordChange, str_or_empty};
-use crate::ids::UnitName;
-use crate::timeline::event::{EventKind, State, TimelineEvent};
+use crate::event::{EventKind, State, TimelineEvent};
 
 pub(super) fn unit_record_events(change: &RecordChange, unit: &str) -> Vec<TimelineEvent> {
     let RecordChange { old, new, .. } = change;

@@ -1,6 +1,6 @@
 //! Errors of the certificate authority.
 
-use crate::trust::fingerprint::Fingerprint;
+use crate::fingerprint::Fingerprint;
 
 #[derive(Debug, thiserror::Error)]
 pub enum AuthorityError {

@@ -11,11 +11,12 @@ use rcgen::{
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
+use muster_base::ids::AdmissionId;
+
 use super::trusted_authorities::{CA_COMMON_NAME_PREFIX, find_private_key};
 use super::{AuthorityError, CertificateSubject, PrivateKey, SigningRequest};
-use crate::ids::AdmissionId;
-use crate::trust::fingerprint::Fingerprint;
-use crate::trust::pem;
+use crate::fingerprint::Fingerprint;
+use crate::pem;
 
 pub const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(30 * SECONDS_PER_DAY);
 
@@ -147,6 +148,6 @@ fn base_certificate_params(now: Timestamp, lifetime: Duration) -> Result<Certifi
 
 fn random_bytes<const N: usize>() -> Result<[u8; N], AuthorityError> {
     let mut bytes = [0; N];
-    crate::util::random::fill(&mut bytes).map_err(AuthorityError::Random)?;
+    muster_base::util::random::fill(&mut bytes).map_err(AuthorityError::Random)?;
     Ok(bytes)
 }

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use rcgen::{CertificateParams, DistinguishedName, KeyPair, PKCS_ECDSA_P256_SHA256, SanType};
 
 use super::AuthorityError;
-use crate::trust::certificate::key_id;
+use crate::certificate::key_id;
 
 const PEM_BEGIN: &str = "-----BEGIN";
 const PEM_END: &str = "-----END PRIVATE KEY-----";
@@ -37,7 +37,7 @@ impl PrivateKey {
         key_id(self.0.public_key_raw())
     }
 
-    pub(in crate::trust) fn der(&self) -> &[u8] {
+    pub(crate) fn der(&self) -> &[u8] {
         self.0.serialized_der()
     }
 

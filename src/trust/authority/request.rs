@@ -6,8 +6,8 @@ use rcgen::{CertificateSigningRequestParams, PKCS_ECDSA_P256_SHA256, PublicKey, 
 
 use super::AuthorityError;
 #[cfg(doc)]
-use crate::trust::Certificate;
-use crate::trust::certificate::key_id;
+use crate::Certificate;
+use crate::certificate::key_id;
 
 /// Maximum size of a signing request in PEM. Muster's own requests take about 500 bytes, plus 20 per address.
 const MAX_REQUEST_BYTES: usize = 8 << 10;

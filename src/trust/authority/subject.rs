@@ -4,8 +4,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use rcgen::SanType;
 
+use muster_base::ids::MachineId;
+
 use super::AuthorityError;
-use crate::ids::MachineId;
 
 /// Fixed DNS name that every store node's certificate contains. Clients can verify this name regardless of the node's IP
 /// address.

@@ -5,9 +5,10 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
+use muster_base::ids::{AdmissionId, MachineId};
+
 use super::*;
-use crate::ids::{AdmissionId, MachineId};
-use crate::trust::Certificate;
+use crate::Certificate;
 
 const NOON: &str = "2026-12-17T12:00:00Z";
 

@@ -4,8 +4,8 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::{AuthorityError, PrivateKey};
-use crate::trust::fingerprint::Fingerprint;
-use crate::trust::{Certificate, pem};
+use crate::fingerprint::Fingerprint;
+use crate::{Certificate, pem};
 
 /// Prefix of the common name of every CA that Muster creates. A random number follows.
 pub(super) const CA_COMMON_NAME_PREFIX: &str = "Muster authority ";

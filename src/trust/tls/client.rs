@@ -15,13 +15,14 @@ use tokio_rustls::rustls::sign::CertifiedKey;
 use tokio_rustls::rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
 use tokio_rustls::{TlsConnector, TlsStream};
 
+use muster_base::clock;
+use muster_config::ClientTls;
+
 use super::files::{self, FileMetadataSnapshot};
 use super::material::{TlsMaterial, TlsPaths};
 use super::verify::{self, ServerVerifier};
 use super::{MaybeTlsStream, provider};
-use crate::clock;
-use crate::config::ClientTls;
-use crate::trust::{Certificate, TrustError};
+use crate::{Certificate, TrustError};
 
 /// Performs client handshakes. Clones share the loaded certificates.
 #[derive(Clone, Debug)]

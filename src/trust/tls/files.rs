@@ -11,10 +11,11 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, CertificateRevocationListD
 use tokio_rustls::rustls::sign::CertifiedKey;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
+use muster_base::util::atomic_file;
+use muster_config::KeyPairFiles;
+
 use super::provider::provider;
-use crate::config::KeyPairFiles;
-use crate::trust::{Certificate, TrustError};
-use crate::util::atomic_file;
+use crate::{Certificate, TrustError};
 
 /// Maximum size of a certificate, key or CRL file. It is large enough for a CRL with many entries.
 const MAX_FILE_BYTES: u64 = 64 << 20;

@@ -1,4 +1,4 @@
-//! Fuzz targets for client certificates and CRLs; see [`crate::fuzzing`].
+//! Fuzz targets for client certificates and CRLs; see [`muster_base::fuzzing`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,14 +8,15 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
 
+use muster_config::{CertificateSource, ClientCertAuth, KeyPairFiles, ListenerTls, TlsVersion};
+
 use super::material::{TlsMaterial, TlsPaths};
 use super::provider::provider;
 use super::revocation::RevocationLists;
 use super::verify::client_verifier;
-use crate::config::{CertificateSource, ClientCertAuth, KeyPairFiles, ListenerTls, TlsVersion};
-use crate::trust::authority::CertificateSubject;
-use crate::trust::fuzz_test::{AUTHORITY, NOW, Signer, with_signature};
-use crate::trust::{Certificate, pem};
+use crate::authority::CertificateSubject;
+use crate::fuzz_test::{AUTHORITY, NOW, Signer, with_signature};
+use crate::{Certificate, pem};
 
 /// A well-formed but invalid signature.
 const INVALID_SIGNATURE: &[u8] = &[0x30, 6, 2, 1, 1, 2, 1, 1];

@@ -6,10 +6,11 @@ use std::sync::Arc;
 
 use tokio_rustls::rustls::sign::CertifiedKey;
 
+use muster_config::KeyPairFiles;
+
 use super::files::{self, TrustedRoots, load_roots};
 use super::revocation::RevocationLists;
-use crate::config::KeyPairFiles;
-use crate::trust::TrustError;
+use crate::TrustError;
 
 #[derive(Clone, Copy, Debug)]
 pub struct TlsPaths<'a> {

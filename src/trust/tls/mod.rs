@@ -8,7 +8,7 @@ mod client;
 mod close;
 mod explain;
 mod files;
-#[cfg(any(test, fuzzing))]
+#[cfg(any(test, feature = "test-hooks"))]
 pub mod fuzz_test;
 mod handshakes;
 mod material;

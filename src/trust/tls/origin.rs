@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, ToSocketAddrs};
 
-use crate::trust::Certificate;
+use crate::Certificate;
 
 /// Returns whether `certificate` is valid for a peer that connects from the IP address `from`. The address must be
 /// listed in the certificate, or match one of its DNS names by forward or reverse lookup. A certificate without any IP

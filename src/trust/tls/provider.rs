@@ -5,15 +5,17 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use tokio_rustls::rustls;
 use tokio_rustls::rustls::crypto::CryptoProvider;
+use tokio_rustls::rustls::{SupportedCipherSuite, SupportedProtocolVersion, version};
+
+use muster_config::TlsVersion;
+
+use crate::TrustError;
+
 /// The cryptography backend.
 #[cfg(feature = "aws-lc")]
 pub use tokio_rustls::rustls::crypto::aws_lc_rs as library;
 #[cfg(not(feature = "aws-lc"))]
 pub use tokio_rustls::rustls::crypto::ring as library;
-use tokio_rustls::rustls::{SupportedCipherSuite, SupportedProtocolVersion, version};
-
-use crate::config::TlsVersion;
-use crate::trust::TrustError;
 
 /// Returns the rustls crypto provider with all supported cipher suites. The fastest suites are preferred, as in Go's
 /// TLS library.

@@ -9,7 +9,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, CertificateRevocationListD
 use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
 
 use super::files;
-use crate::trust::TrustError;
+use crate::TrustError;
 
 /// Maps each issuer's distinguished name (DER) to the serial numbers that it has revoked.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

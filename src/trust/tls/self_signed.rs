@@ -8,10 +8,11 @@ use rcgen::{
     CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
 };
 
+use muster_base::clock;
+use muster_config::KeyPairFiles;
+
 use super::files::{self, write_secret_file};
-use crate::clock;
-use crate::config::KeyPairFiles;
-use crate::trust::{Certificate, TrustError};
+use crate::{Certificate, TrustError};
 
 const YEAR: Duration = Duration::from_secs(365 * 86_400);
 

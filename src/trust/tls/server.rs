@@ -11,15 +11,16 @@ use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::sign::SingleCertAndKey;
 use tokio_rustls::{TlsAcceptor, TlsStream};
 
+use muster_base::clock;
+use muster_config::{CertificateSource, ClientCertAuth, ListenerKind, ListenerTls};
+
 use super::close::send_and_close;
 use super::files::FileMetadataSnapshot;
 use super::handshakes::HandshakeLimiter;
 use super::material::{TlsMaterial, TlsPaths};
 use super::provider::library::Ticketer;
 use super::{MaybeTlsStream, origin, provider, self_signed, verify};
-use crate::clock;
-use crate::config::{CertificateSource, ClientCertAuth, ListenerKind, ListenerTls};
-use crate::trust::{Certificate, TrustError};
+use crate::{Certificate, TrustError};
 
 /// First byte of a TLS connection: the handshake content type (RFC 8446, section 5.1).
 pub const TLS_HANDSHAKE_CONTENT_TYPE: u8 = 0x16;

@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio_rustls::TlsStream;
 
-use crate::trust::Certificate;
+use crate::Certificate;
 
 /// Time limit for sending `close_notify`.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -7,11 +7,12 @@ use std::path::PathBuf;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::*;
-use crate::config::{
+use muster_config::{
     AllowedCertificateName, CertificateSource, ClientCertAuth, ClientTls, KeyPairFiles, ListenerKind,
     ListenerTls, TlsVersion,
 };
+
+use super::*;
 
 #[path = "../../../tests/common/certs.rs"]
 mod certs;
@@ -418,7 +419,7 @@ async fn last_common_name_wins() {
 /// `openssl x509 -req` creates version 1 certificates unless extensions are given.
 #[tokio::test]
 async fn x509_v1_is_accepted_only_from_clients() {
-    let data = |name: &str| PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/data/tls").join(name);
+    let data = |name: &str| PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../tests/data/tls").join(name);
     let pair = CertFiles { cert: data("version-1.pem"), key: data("version-1.key") };
     let fixture = Fixture::new();
     let server = fixture.server(|tls| tls.trusted_ca_file = Some(data("ca.pem")));

@@ -13,14 +13,14 @@ use tokio_rustls::rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use tokio_rustls::rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme,
 };
-
 use x509_parser::prelude::{FromDer, X509Certificate, X509Version};
+
+use muster_config::{AllowedCertificateName, ClientCertAuth, ClientTls, ListenerTls};
 
 use super::chain::{self, KeyPurpose};
 use super::material::TlsMaterial;
 use super::revocation::RevocationLists;
-use crate::config::{AllowedCertificateName, ClientCertAuth, ClientTls, ListenerTls};
-use crate::trust::{Certificate, TrustError};
+use crate::{Certificate, TrustError};
 
 pub fn client_verifier(
     tls: &ListenerTls,

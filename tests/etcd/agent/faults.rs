@@ -4,14 +4,15 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use muster::agent;
-use muster::client::{Client, DeleteOptions, GetOptions, PutOptions};
-use muster::config::{AgentFragment, AgentSettings};
-use muster::model::SCHEDULER_LEASE_KEY;
-use muster::model::records::machine::MachineInfo;
-use muster::model::records::unit::PlacementRecord;
-use muster::systemd::Systemd;
 use tokio_util::sync::CancellationToken;
+
+use muster_agent as agent;
+use muster_client::{Client, DeleteOptions, GetOptions, PutOptions};
+use muster_config::{AgentFragment, AgentSettings};
+use muster_model::SCHEDULER_LEASE_KEY;
+use muster_model::records::machine::MachineInfo;
+use muster_model::records::unit::PlacementRecord;
+use muster_systemd::Systemd;
 
 use crate::common::etcd::Etcd;
 use crate::common::machines::*;

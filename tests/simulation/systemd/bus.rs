@@ -6,15 +6,16 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use muster::ids::UnitName;
-use muster::systemd::journal::LoggedEvent;
-use muster::systemd::transient::{TransientCommand, TransientUnitOutcome};
-use muster::systemd::{
+use tokio::sync::{broadcast, oneshot};
+use tokio::time::sleep;
+
+use muster_base::ids::UnitName;
+use muster_systemd::journal::LoggedEvent;
+use muster_systemd::transient::{TransientCommand, TransientUnitOutcome};
+use muster_systemd::{
     BusError, JobQueuedCallback, JobResult, ServiceManager, ServiceNotifyState, Systemd, UnitChange,
     UnitLookupResult, UnitStatus,
 };
-use tokio::sync::{broadcast, oneshot};
-use tokio::time::sleep;
 
 use super::jobs::refusal;
 use super::{JobKind, Manager, Origin, State, name};

@@ -1,8 +1,8 @@
 //! systemd's jobs: what they pull in, how they replace each other, and in which order they run.
 
-use muster::ids::UnitName;
-use muster::systemd::journal::LoggedEventKind;
-use muster::systemd::{BusError, JobResult};
+use muster_base::ids::UnitName;
+use muster_systemd::journal::LoggedEventKind;
+use muster_systemd::{BusError, JobResult};
 
 use super::{Effect, Manager, State, Unit};
 

@@ -13,17 +13,18 @@ use std::fs::read_to_string;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use muster::ids::UnitName;
-use muster::model::options::partition::LEASE_GUARD_SERVICE;
-use muster::systemd::journal::{LoggedEvent, LoggedEventKind};
-use muster::systemd::{Invocation, JobResult, UnitChange, UnitStatus};
+use muster_base::ids::UnitName;
+use muster_model::options::partition::LEASE_GUARD_SERVICE;
+use muster_systemd::journal::{LoggedEvent, LoggedEventKind};
+use muster_systemd::{Invocation, JobResult, UnitChange, UnitStatus};
 
 use crate::process::Process;
 use crate::timeline::Transition;
 use crate::world::{World, after, now};
+use spec::{Program, Spec};
+
 pub use jobs::{JobKind, Origin};
 pub use service::State;
-use spec::{Program, Spec};
 
 /// A unit of every machine's own, for adoption.
 pub const LOCAL_UNIT: &str = "local.service";

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use muster::ids::UnitName;
-use muster::systemd::JobResult;
-use muster::systemd::journal::LoggedEventKind;
+use muster_base::ids::UnitName;
+use muster_systemd::JobResult;
+use muster_systemd::journal::LoggedEventKind;
 
 use super::spec::{Program, Span};
 use super::{Effect, JobKind, Manager, Origin, UnitEvent};

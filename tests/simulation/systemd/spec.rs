@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use muster::ids::UnitName;
-use muster::model::unitfile;
+use muster_base::ids::UnitName;
+use muster_model::unitfile;
 
 /// Directives that change nothing that the model shows. The stop deadline replaces the guard's `On…=`.
 const IGNORED_DIRECTIVES: [&str; 9] = [

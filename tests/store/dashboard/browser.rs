@@ -1,10 +1,12 @@
 //! An HTTP client that calls the dashboard's API as its page does.
 
 pub use crate::common::TIMEOUT;
-use muster::config::ClientTls;
-use muster::trust::TlsClient;
+
 use reqwest::{Method, RequestBuilder, Response};
 use serde_json::{Value, json};
+
+use muster_config::ClientTls;
+use muster_trust::TlsClient;
 
 #[derive(Clone)]
 pub struct Browser {

@@ -45,7 +45,7 @@ async fn an_invalid_record_of_any_kind_is_a_problem_until_it_is_removed() {
     let large = "runs/3f80ac12/run runs/3f80ac12/machines/m1 patch/db/rollout patch/db/schedule patch/db/progress \
         patch/db/machines/m1 patch/db/packages/m1";
     for key in large.split(' ').map(|key| format!("/muster/{key}")) {
-        assert!(muster::cluster::Snapshot::from_values([(&key, "{")]).invalid.contains_key(&key), "{key}");
+        assert!(muster_cluster::Snapshot::from_values([(&key, "{")]).invalid.contains_key(&key), "{key}");
     }
 }
 

@@ -8,13 +8,14 @@ mod services;
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Command, Stdio};
 
-use muster::client::{Client, GetOptions, PutOptions};
-use muster::config::{ClientFragment, ClientSettings};
-use muster::enrollment::EnrollmentFile;
-use muster::model::records::certificate::revocation_key;
-use muster::model::records::unit::DesiredUnitState;
 use reqwest::Method;
 use serde_json::{Value, json};
+
+use muster_client::{Client, GetOptions, PutOptions};
+use muster_config::{ClientFragment, ClientSettings};
+use muster_enrollment::EnrollmentFile;
+use muster_model::records::certificate::revocation_key;
+use muster_model::records::unit::DesiredUnitState;
 
 use crate::common::enrolled::{EnrolledCluster, admission};
 use crate::common::machines::{Machine, client_with, put_unit, read, until};

@@ -6,7 +6,7 @@ use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use muster::proto::{
+use muster_proto::{
     Bytes, Compare, CompareOperand, CompareTarget, DeleteRangeRequest, EventType, JsonMessage, JsonStyle,
     KeyValue, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnOperation, TxnRequest, TxnResponse,
     TxnResult, WatchCreateRequest, WatchOperation, WatchRequest, WatchResponse, prefix_range_end,

@@ -8,7 +8,7 @@ use super::{JsonStream, TIMEOUT, base64, call, metric, number, put, wait_for_met
 use crate::common::http::{Connection, RawResponse};
 use crate::common::store::{Cluster, Node};
 use crate::common::wait_for;
-use crate::gateway::Gateway;
+use crate::v3::gateway::Gateway;
 
 fn send(node: &Node, route: &str, token: &str, body: &Value) -> Connection {
     let mut connection = Connection::open_with_timeout(&node.url(), TIMEOUT).expect("a connection");

@@ -2,8 +2,9 @@
 
 use std::io::Write;
 
-use muster::proto::{Code, Message, PutRequest, RequestOp, Rpc, TxnOperation, TxnRequest};
 use serde_json::json;
+
+use muster_proto::{Code, Message, PutRequest, RequestOp, Rpc, TxnOperation, TxnRequest};
 
 use super::{base64, call};
 use crate::common::store::Cluster;

@@ -3,16 +3,17 @@
 use std::net::TcpStream;
 use std::process::Command;
 
-use muster::enrollment::EnrollmentFile;
-use muster::proto::{Code, Rpc, StatusRequest};
 use serde_json::json;
+
+use muster_enrollment::EnrollmentFile;
+use muster_proto::{Code, Rpc, StatusRequest};
 
 use super::{JsonStream, TIMEOUT, base64, grpc_frames, put, wait_for, wait_for_metric};
 use crate::common::enrolled::EnrolledCluster;
 use crate::common::http::{self, Connection};
 use crate::common::ports::free_ports;
 use crate::common::store::Cluster;
-use crate::gateway::Gateway;
+use crate::v3::gateway::Gateway;
 
 /// Returns the HTTP status, or 0 if the request fails.
 fn status(url: &str, method: &str, path: &str) -> u16 {

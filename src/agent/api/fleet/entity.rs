@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::MachineId;
-use crate::model::unitfile::has_line_continuation;
+use muster_base::ids::MachineId;
+use muster_model::unitfile::has_line_continuation;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]

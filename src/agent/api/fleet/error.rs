@@ -3,10 +3,10 @@
 use hyper::{Response, StatusCode};
 use serde_json::json;
 
-use crate::client::ClientError;
-use crate::daemon::http;
-use crate::model::unitfile::{OptionsError, UnitFileError};
-use crate::ops::OpsError;
+use muster_client::ClientError;
+use muster_daemon::http;
+use muster_model::unitfile::{OptionsError, UnitFileError};
+use muster_ops::OpsError;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AgentApiError {

@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use serde_json::Value;
 
+use muster_base::ids::MachineId;
+use muster_client::Client;
+use muster_model::{self as model, MACHINE_SETTINGS_DIR, MACHINES_DIR};
+use muster_ops::MachineChange;
+use muster_ops::machine::is_metadata_key;
+
 use super::error::AgentApiError;
-use crate::client::Client;
-use crate::ids::MachineId;
-use crate::model::{self, MACHINE_SETTINGS_DIR, MACHINES_DIR};
-use crate::ops::MachineChange;
-use crate::ops::machine::is_metadata_key;
 
 #[derive(Debug, Deserialize)]
 struct PatchOperation {

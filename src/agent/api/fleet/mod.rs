@@ -18,10 +18,11 @@ use hyper::{Method, Request, Response, StatusCode};
 use tokio_util::bytes::Bytes;
 use url::form_urlencoded;
 
+use muster_base::util::text::percent_decode;
+use muster_client::Client;
+use muster_daemon::http;
+
 use super::AgentApi;
-use crate::client::Client;
-use crate::daemon::http;
-use crate::util::text::percent_decode;
 use page::FleetListKind;
 
 /// The current and the legacy path prefix of the API.

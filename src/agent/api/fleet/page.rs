@@ -147,7 +147,7 @@ impl ListCache {
 }
 
 fn random_list_id() -> Result<u64, AgentApiError> {
-    crate::util::random::u64()
+    muster_base::util::random::u64()
         .map_err(|error| AgentApiError::internal(format!("cannot generate a random page token: {error}")))
 }
 

@@ -4,19 +4,20 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
+use muster_base::ids::{MachineId, UnitName};
+use muster_client::Client;
+use muster_cluster::{Snapshot, expand_units, machine_infos};
+use muster_model::records::machine::effective_metadata;
+use muster_model::records::unit::{self, DesiredUnitState, UnitRecord};
+use muster_model::unitfile::image;
+use muster_model::{
+    self as model, MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, UNIT_FILES_DIR, UNITS_DIR, replicas,
+};
+use muster_ops as ops;
+
 use super::entity::{FleetApiMachine, FleetApiUnit, FleetApiUnitState, parse_options};
 use super::error::AgentApiError;
 use super::page::SortedJsonItems;
-use crate::client::Client;
-use crate::cluster::{Snapshot, expand_units, machine_infos};
-use crate::ids::{MachineId, UnitName};
-use crate::model::records::machine::effective_metadata;
-use crate::model::records::unit::{self, DesiredUnitState, UnitRecord};
-use crate::model::unitfile::image;
-use crate::model::{
-    self, MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, UNIT_FILES_DIR, UNITS_DIR, replicas,
-};
-use crate::ops;
 
 /// Maximum number of unit files that are fetched with one request each. If more are needed, a single request reads all
 /// unit files in the store.

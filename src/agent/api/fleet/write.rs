@@ -2,13 +2,16 @@
 
 use hyper::StatusCode;
 
+use muster_base::ids::UnitName;
+use muster_client::{Client, DeleteOptions};
+use muster_model as model;
+use muster_model::records::unit::{DesiredUnitState, UnitRecord};
+use muster_ops::{
+    self as ops, ChangeOrigin, ChangeRequest, OpsError, ParsedUnit, Plan, Replaces, UnitCommand,
+};
+
 use super::entity::{self, FleetApiUnit};
 use super::error::AgentApiError;
-use crate::client::{Client, DeleteOptions};
-use crate::ids::UnitName;
-use crate::model;
-use crate::model::records::unit::{DesiredUnitState, UnitRecord};
-use crate::ops::{self, ChangeOrigin, ChangeRequest, OpsError, ParsedUnit, Plan, Replaces, UnitCommand};
 
 /// Maximum length of a unit name, the same as in fleet.
 const MAX_UNIT_NAME_BYTES: usize = 256;

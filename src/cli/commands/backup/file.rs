@@ -5,7 +5,7 @@ use std::io::{self, Seek, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use crate::cli::Failure;
+use crate::Failure;
 
 /// File mode that lets only the owner access a backup, which contains all of the store's data.
 const FILE_MODE: u32 = 0o600;

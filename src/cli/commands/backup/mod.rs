@@ -3,22 +3,23 @@
 mod file;
 mod summary;
 
-pub(in crate::cli) use file::{BackupTarget, display_name};
-pub(in crate::cli) use summary::{render_key_count, render_summary, render_v3_counts};
-
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use crate::cli::terminal::say;
-use crate::cli::{Context, Failure, block_on};
-use crate::client::{BackupDownload, BackupTransferError, Client};
-use crate::config::StoreFragment;
-use crate::enrollment::EnrollmentDir;
-use crate::store::backup::file::open_backup;
-use crate::store::{
-    self, BackupError, BackupReader, BackupSummary, KeyCounts, OfflineBackupError, read_backup,
+use muster_client::{BackupDownload, BackupTransferError, Client};
+use muster_config::StoreFragment;
+use muster_enrollment::EnrollmentDir;
+use muster_store::backup::file::open_backup;
+use muster_store::{
+    self as store, BackupError, BackupReader, BackupSummary, KeyCounts, OfflineBackupError, read_backup,
 };
-use crate::trust::secret_key::SecretKey;
+use muster_trust::secret_key::SecretKey;
+
+use crate::terminal::say;
+use crate::{Context, Failure, block_on};
+
+pub(crate) use file::{BackupTarget, display_name};
+pub(crate) use summary::{render_key_count, render_summary, render_v3_counts};
 
 /// Back up all keys of the running cluster to a file, or verify a backup.
 ///
@@ -48,7 +49,7 @@ pub struct Args {
     verify: Option<PathBuf>,
 }
 
-pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> {
+pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     if let Some(path) = args.verify {
         let summary = verify_backup_file(&path)?;
         say::print_formatted(context.output, &render_summary(&path, &summary, context.output)?)?;
@@ -94,7 +95,7 @@ fn local_secret_keys(context: &Context) -> Vec<SecretKey> {
 }
 
 /// Reads and validates a whole backup file.
-pub(in crate::cli) fn verify_backup_file(path: &Path) -> Result<BackupSummary, Failure> {
+pub(crate) fn verify_backup_file(path: &Path) -> Result<BackupSummary, Failure> {
     let mut input = open_backup(path)?;
     let mut progress = ProgressLine::new("checked");
     let mut bytes = 0;
@@ -161,7 +162,7 @@ async fn receive_backup(
 }
 
 /// Writes a backup from the data directory of a stopped node.
-pub(in crate::cli) fn write_backup_from_data_dir(
+pub(crate) fn write_backup_from_data_dir(
     directory: &Path,
     secret_keys: &[SecretKey],
     mut write: impl FnMut(&[u8]) -> Result<(), Failure>,
@@ -185,7 +186,7 @@ fn invalid_backup_failure(download: &BackupDownload, error: &BackupError) -> Fai
 }
 
 /// Progress indicator on standard error, shown only on a terminal.
-pub(in crate::cli) struct ProgressLine {
+pub(crate) struct ProgressLine {
     label: &'static str,
     last_drawn: Option<Instant>,
     visible: bool,

@@ -5,10 +5,11 @@ use std::path::Path;
 use jiff::Timestamp;
 use serde::Serialize;
 
+use muster_base::util::text::to_hex;
+use muster_store::{BackupSummary, KeyCounts, V3Counts};
+
 use super::display_name;
-use crate::cli::{Failure, Format};
-use crate::store::{BackupSummary, KeyCounts, V3Counts};
-use crate::util::text::to_hex;
+use crate::{Failure, Format};
 
 #[derive(Serialize)]
 struct BackupSummaryJson<'a> {
@@ -94,8 +95,9 @@ pub fn render_summary(path: &Path, summary: &BackupSummary, format: Format) -> R
 
 #[cfg(test)]
 mod tests {
+    use muster_store::BackupInfo;
+
     use super::*;
-    use crate::store::BackupInfo;
 
     #[test]
     fn summary_renders_as_json_and_text() {
@@ -108,7 +110,7 @@ mod tests {
         };
         let counts = KeyCounts { keys: 1, directories: 2, expiring: 3 };
         let (sha256, chain) = ([7; 32], [0; 32]);
-        let needs = crate::format::CURRENT_VERSION;
+        let needs = muster_format::CURRENT_VERSION;
         let summary = BackupSummary {
             info,
             required_version: needs,

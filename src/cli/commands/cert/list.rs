@@ -4,14 +4,15 @@ use std::collections::BTreeSet;
 
 use serde_json::json;
 
-use crate::cli::terminal::table;
-use crate::cli::{Failure, Format};
-use crate::client::Client;
-use crate::clock::wall_time;
-use crate::enrollment::certificates::{ca_warnings, revoke_matching_certificates};
-use crate::ids::AdmissionId;
-use crate::model::RecordTime;
-use crate::model::records::certificate::{self, ADMISSIONS_DIR, AdmissionRecord, REVOCATIONS_DIR};
+use muster_base::clock::wall_time;
+use muster_base::ids::AdmissionId;
+use muster_client::Client;
+use muster_enrollment::certificates::{ca_warnings, revoke_matching_certificates};
+use muster_model::RecordTime;
+use muster_model::records::certificate::{self, ADMISSIONS_DIR, AdmissionRecord, REVOCATIONS_DIR};
+
+use crate::terminal::table;
+use crate::{Failure, Format};
 
 pub(super) async fn list_certificates(client: &Client, format: Format) -> Result<(), Failure> {
     let read = |text: &str| serde_json::from_str::<AdmissionRecord>(text).ok();

@@ -2,11 +2,12 @@
 
 use url::Url;
 
-use crate::cli::{Failure, block_on};
-use crate::clock::wall_time;
-use crate::enrollment::{EnrollmentDir, EnrollmentFile, LocalCertificate, renew, renew_with_local_ca};
-use crate::setup::host::LocalMachine;
-use crate::setup::require_root;
+use muster_base::clock::wall_time;
+use muster_enrollment::{EnrollmentDir, EnrollmentFile, LocalCertificate, renew, renew_with_local_ca};
+use muster_setup::host::LocalMachine;
+use muster_setup::require_root;
+
+use crate::{Failure, block_on};
 
 fn installed_certificates(directory: &EnrollmentDir) -> Result<Vec<LocalCertificate>, Failure> {
     let installed = LocalCertificate::load_all(directory)?;

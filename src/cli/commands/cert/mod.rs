@@ -6,9 +6,10 @@ mod rotate;
 
 use clap::Subcommand;
 
-use crate::cli::{Context, Failure, block_on};
-use crate::client::Client;
-use crate::setup::certificates::sync_ca_keys;
+use muster_client::Client;
+use muster_setup::certificates::sync_ca_keys;
+
+use crate::{Context, Failure, block_on};
 
 /// List and renew certificates from the cluster's CA, and rotate the CA.
 #[derive(clap::Args, Debug)]
@@ -52,7 +53,7 @@ enum CertSubcommand {
     },
 }
 
-pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> {
+pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     match args.command {
         CertSubcommand::Ls => {
             let client = Client::new(&context.client_settings()?)?;

@@ -2,12 +2,13 @@
 
 use serde_json::json;
 
-use crate::cli::terminal::say::print_progress;
-use crate::cli::{Context, Failure, Format, block_on};
-use crate::client::Client;
-use crate::clock::wall_time;
-use crate::enrollment::{EnrollmentError, RotationProgress, RotationStatus};
-use crate::setup::certificates::rotate_ca;
+use muster_base::clock::wall_time;
+use muster_client::Client;
+use muster_enrollment::{EnrollmentError, RotationProgress, RotationStatus};
+use muster_setup::certificates::rotate_ca;
+
+use crate::terminal::say::print_progress;
+use crate::{Context, Failure, Format, block_on};
 
 /// Replace the cluster's CA without downtime
 ///

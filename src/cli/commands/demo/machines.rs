@@ -6,14 +6,15 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::agent::presence::facts;
-use crate::agent::{self, AgentMetrics};
-use crate::cli::{Failure, block_on};
-use crate::client::Client;
-use crate::clock::wall_time;
-use crate::config::{AgentFragment, AgentSettings, ClientFragment, ClientSettings, HumanDuration};
-use crate::systemd::Systemd;
-use crate::systemd::fake::FakeSystemd;
+use muster_agent::presence::facts;
+use muster_agent::{self as agent, AgentMetrics};
+use muster_base::clock::wall_time;
+use muster_client::Client;
+use muster_config::{AgentFragment, AgentSettings, ClientFragment, ClientSettings, HumanDuration};
+use muster_systemd::Systemd;
+use muster_systemd::fake::FakeSystemd;
+
+use crate::{Failure, block_on};
 
 const MACHINE_COUNT: usize = 3;
 /// TTL of the store key that marks a simulated machine as online. It is shorter than the default, so that the demo shows

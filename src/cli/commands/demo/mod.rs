@@ -8,20 +8,20 @@ use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use nix::sys::signal::Signal;
 use tokio::time::{Instant, sleep};
 
+use muster_client::{Client, GetOptions};
+use muster_config::{ClientFragment, ClientSettings};
+
 use super::status;
-use crate::cli::failure::propagate_exit_status;
-use crate::cli::temp_dir::PrivateTempDir;
-use crate::cli::terminal::screen::RefreshingScreen;
-use crate::cli::terminal::signals::ShutdownSignals;
-use crate::cli::{Failure, block_on};
-use crate::client::{Client, GetOptions};
-use crate::config::{ClientFragment, ClientSettings};
+use crate::failure::propagate_exit_status;
+use crate::temp_dir::PrivateTempDir;
+use crate::terminal::screen::RefreshingScreen;
+use crate::terminal::signals::ShutdownSignals;
+use crate::{Failure, block_on};
 use machines::SimulatedMachines;
 use nodes::DemoNodes;
-
-use nix::sys::signal::Signal;
 
 /// Time allowed for the cluster to become healthy.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -56,7 +56,7 @@ pub struct Args {
     node: bool,
 }
 
-pub(in crate::cli) fn run(args: Args) -> Result<(), Failure> {
+pub(crate) fn run(args: Args) -> Result<(), Failure> {
     if args.node {
         return nodes::exec_node(&args.command);
     }

@@ -13,7 +13,7 @@ use rustix::process::{Signal, set_parent_process_death_signal};
 use tokio::net::TcpSocket;
 use tokio::process::{Child, Command};
 
-use crate::cli::Failure;
+use crate::Failure;
 
 const NODE_NAMES: [&str; 3] = ["a", "b", "c"];
 const EMPTY_CONFIG_DIR: &str = "configuration";

@@ -14,15 +14,16 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use super::HealthCheckArgs;
-use crate::cli::failure::propagate_exit_status;
-use crate::cli::{Failure, block_on};
-use crate::heartbeat::probe::HealthMonitor;
-use crate::heartbeat::sender::HeartbeatSender;
-use crate::heartbeat::supervise::{
+use muster_heartbeat::probe::HealthMonitor;
+use muster_heartbeat::sender::HeartbeatSender;
+use muster_heartbeat::supervise::{
     FINAL_HEARTBEAT_TIMEOUT, LoggingHeartbeatSender, time_since_healthy, wait_for_health_change,
 };
-use crate::model::records::heartbeat::HeartbeatName;
+use muster_model::records::heartbeat::HeartbeatName;
+
+use super::HealthCheckArgs;
+use crate::failure::propagate_exit_status;
+use crate::{Failure, block_on};
 
 const FORWARDED_SIGNALS: [Signal; 6] =
     [Signal::SIGTERM, Signal::SIGINT, Signal::SIGQUIT, Signal::SIGHUP, Signal::SIGUSR1, Signal::SIGUSR2];

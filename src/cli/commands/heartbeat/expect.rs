@@ -6,15 +6,16 @@ use clap::builder::RangedU64ValueParser;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use crate::cli::terminal::table::{self, format_duration};
-use crate::cli::{Context, Failure, Format, block_on};
-use crate::client::Client;
-use crate::cluster::{Directories, Snapshot};
-use crate::heartbeat::expected::{ExpectationState, ExpectationStatus, expectation_statuses};
-use crate::model::records::expectation::EXPECTED_DIR;
-use crate::model::records::heartbeat::HeartbeatName;
-use crate::model::{HEARTBEATS_DIR, MACHINES_DIR};
-use crate::ops::expectation::{self, ExpectRequest};
+use muster_client::Client;
+use muster_cluster::{Directories, Snapshot};
+use muster_heartbeat::expected::{ExpectationState, ExpectationStatus, expectation_statuses};
+use muster_model::records::expectation::EXPECTED_DIR;
+use muster_model::records::heartbeat::HeartbeatName;
+use muster_model::{HEARTBEATS_DIR, MACHINES_DIR};
+use muster_ops::expectation::{self, ExpectRequest};
+
+use crate::terminal::table::{self, format_duration};
+use crate::{Context, Failure, Format, block_on};
 
 /// Make it a problem if a heartbeat does not arrive in time
 #[derive(clap::Args, Debug)]

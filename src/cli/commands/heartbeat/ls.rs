@@ -2,14 +2,15 @@
 
 use jiff::Timestamp;
 
+use muster_base::clock::wall_time;
+use muster_client::Client;
+use muster_config::{DnsFragment, DnsSettings};
+use muster_heartbeat::export;
+use muster_heartbeat::list::{HeartbeatStatus, list_heartbeats};
+
 use super::expect;
-use crate::cli::terminal::{say, table};
-use crate::cli::{Context, Failure, Format, block_on};
-use crate::client::Client;
-use crate::clock::wall_time;
-use crate::config::{DnsFragment, DnsSettings};
-use crate::heartbeat::export;
-use crate::heartbeat::list::{HeartbeatStatus, list_heartbeats};
+use crate::terminal::{say, table};
+use crate::{Context, Failure, Format, block_on};
 
 /// List current heartbeats.
 #[derive(clap::Args, Debug)]
@@ -71,15 +72,14 @@ async fn list(args: Args, context: &Context) -> Result<(), Failure> {
     Err(Failure::new(error))
 }
 
-pub(in crate::cli) const COLUMNS: [&str; 8] =
-    ["NAME", "MACHINE", "ADDRESS", "STATE", "TTL", "AGE", "SOURCE", "PID"];
+pub(crate) const COLUMNS: [&str; 8] = ["NAME", "MACHINE", "ADDRESS", "STATE", "TTL", "AGE", "SOURCE", "PID"];
 
 fn render_table(heartbeats: &[HeartbeatStatus], now: Timestamp) -> String {
     table::render(&COLUMNS, &heartbeats.iter().map(|heartbeat| table_row(heartbeat, now)).collect::<Vec<_>>())
 }
 
 /// Formats a heartbeat as a row of [`COLUMNS`].
-pub(in crate::cli) fn table_row(line: &HeartbeatStatus, now: Timestamp) -> Vec<String> {
+pub(crate) fn table_row(line: &HeartbeatStatus, now: Timestamp) -> Vec<String> {
     let beat = line.record.as_ref();
     let left = line.remaining_ttl.map(table::format_duration).unwrap_or_default();
     let port = line.port().map(|port| format!(":{port}")).unwrap_or_default();
@@ -105,11 +105,12 @@ pub(in crate::cli) fn table_row(line: &HeartbeatStatus, now: Timestamp) -> Vec<S
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::model::RecordTime;
-    use crate::model::records::heartbeat::{
+    use muster_model::RecordTime;
+    use muster_model::records::heartbeat::{
         HeartbeatCounters, HeartbeatRecord, HeartbeatSource, ServiceInfo,
     };
+
+    use super::*;
 
     #[test]
     fn table_shows_location_state_and_remaining_ttl() {

@@ -7,8 +7,6 @@ mod remove;
 mod render;
 mod watch;
 
-pub(in crate::cli) use ls::{COLUMNS, table_row};
-
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -16,22 +14,25 @@ use std::time::Duration;
 use clap::Subcommand;
 use futures_util::future::{BoxFuture, FutureExt};
 
-use crate::agent::presence::address::track_address;
-use crate::cli::arguments::unit_name;
-use crate::cli::terminal::signals::ShutdownSignals;
-use crate::cli::terminal::this_machine;
-use crate::cli::{Context, Failure, block_on};
-use crate::client::Client;
-use crate::config::{AddressSelector, AgentFragment, HeartbeatFragment, HeartbeatSettings, HumanDuration};
-use crate::daemon::{instance, logging};
-use crate::heartbeat::probe::{HealthChecker, HealthMonitor, HealthThresholds};
-use crate::heartbeat::sender::{HeartbeatOutcome, HeartbeatSender};
-use crate::heartbeat::supervise::{self, FINAL_HEARTBEAT_TIMEOUT, LoggingHeartbeatSender};
-use crate::ids::{MachineId, UnitName};
-use crate::model::options::heartbeat::{CheckOptions, HealthCheck, parse_check_timeout};
-use crate::model::records::heartbeat::{HeartbeatName, HeartbeatSource, ServiceInfo, validate_tag};
-use crate::setup::machine_id;
-use crate::systemd::{Bus, Systemd, systemd1};
+use muster_agent::presence::address::track_address;
+use muster_base::ids::{MachineId, UnitName};
+use muster_client::Client;
+use muster_config::{AddressSelector, AgentFragment, HeartbeatFragment, HeartbeatSettings, HumanDuration};
+use muster_daemon::{instance, logging};
+use muster_heartbeat::probe::{HealthChecker, HealthMonitor, HealthThresholds};
+use muster_heartbeat::sender::{HeartbeatOutcome, HeartbeatSender};
+use muster_heartbeat::supervise::{self, FINAL_HEARTBEAT_TIMEOUT, LoggingHeartbeatSender};
+use muster_model::options::heartbeat::{CheckOptions, HealthCheck, parse_check_timeout};
+use muster_model::records::heartbeat::{HeartbeatName, HeartbeatSource, ServiceInfo, validate_tag};
+use muster_setup::machine_id;
+use muster_systemd::{Bus, Systemd, systemd1};
+
+use crate::arguments::unit_name;
+use crate::terminal::signals::ShutdownSignals;
+use crate::terminal::this_machine;
+use crate::{Context, Failure, block_on};
+
+pub(crate) use ls::{COLUMNS, table_row};
 
 /// Keep a key alive while a service is healthy, and watch these keys.
 #[derive(clap::Args, Debug)]
@@ -197,12 +198,12 @@ fn address_selector(context: &Context) -> Option<AddressSelector> {
 }
 
 impl Args {
-    pub(in crate::cli) fn is_list_command(&self) -> bool {
+    pub(crate) fn is_list_command(&self) -> bool {
         matches!(self.action, Some(HeartbeatSubcommand::Ls(_)))
     }
 }
 
-pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> {
+pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     if args.checking.check_ca.is_some() && !args.checking.checks.iter().any(HealthCheck::is_https) {
         return Err(Failure::usage("--check-ca requires --check https://…"));
     }

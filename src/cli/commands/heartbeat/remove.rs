@@ -2,12 +2,13 @@
 
 use serde_json::json;
 
-use crate::cli::{Context, Failure, Format, block_on};
-use crate::client::Client;
-use crate::cluster::MachineLookup;
-use crate::heartbeat::list::{HeartbeatStatus, list_heartbeats};
-use crate::model::records::heartbeat::{HeartbeatName, HeartbeatSource};
-use crate::ops;
+use muster_client::Client;
+use muster_cluster::MachineLookup;
+use muster_heartbeat::list::{HeartbeatStatus, list_heartbeats};
+use muster_model::records::heartbeat::{HeartbeatName, HeartbeatSource};
+use muster_ops as ops;
+
+use crate::{Context, Failure, Format, block_on};
 
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Without --machine, this also ends `muster heartbeat expect` and revokes its URL. \

@@ -9,14 +9,15 @@ use std::time::Duration;
 use tokio::process::Command;
 use tokio::time::{Instant, timeout};
 
-use crate::cli::terminal::say;
-use crate::cli::terminal::signals::ShutdownSignals;
-use crate::cli::{Context, Failure, block_on};
-use crate::client::Client;
-use crate::daemon::logging;
-use crate::heartbeat::mirror::HeartbeatMirror;
-use crate::heartbeat::render::{check_template, render_template};
-use crate::util::atomic_file::{self, DEFAULT_MODE};
+use muster_base::util::atomic_file::{self, DEFAULT_MODE};
+use muster_client::Client;
+use muster_daemon::logging;
+use muster_heartbeat::mirror::HeartbeatMirror;
+use muster_heartbeat::render::{check_template, render_template};
+
+use crate::terminal::say;
+use crate::terminal::signals::ShutdownSignals;
+use crate::{Context, Failure, block_on};
 
 /// How long `--once` waits for the store.
 const STORE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -2,14 +2,15 @@
 
 use tokio::process::Command;
 
-use crate::cli::terminal::say;
-use crate::cli::{Context, Failure, Format, block_on};
-use crate::client::Client;
-use crate::clock::wall_time;
-use crate::heartbeat::list::HeartbeatStatus;
-use crate::heartbeat::tracker::HeartbeatChange;
-use crate::heartbeat::watch::watch;
-use crate::model::RecordTime;
+use muster_base::clock::wall_time;
+use muster_client::Client;
+use muster_heartbeat::list::HeartbeatStatus;
+use muster_heartbeat::tracker::HeartbeatChange;
+use muster_heartbeat::watch::watch;
+use muster_model::RecordTime;
+
+use crate::terminal::say;
+use crate::{Context, Failure, Format, block_on};
 
 /// Report when a heartbeat is lost, comes back or stops.
 #[derive(clap::Args, Debug)]

@@ -2,9 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
+use muster_store as store;
+
 use super::output::report_invalid_argument;
-use crate::cli::Failure;
-use crate::store;
+use crate::Failure;
 
 /// Copy a stopped node's data directory for a new cluster
 #[derive(clap::Args, Debug)]
@@ -30,6 +31,6 @@ impl Backup {
 }
 
 /// Copies a data directory. Prints nothing on success.
-pub(in crate::cli) async fn back_up_data_dir(from: &Path, to: &Path) -> Result<(), Failure> {
+pub(crate) async fn back_up_data_dir(from: &Path, to: &Path) -> Result<(), Failure> {
     store::copy_data_dir(from, to).await.map_err(report_invalid_argument)
 }

@@ -4,11 +4,12 @@ use std::path::PathBuf;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 
+use muster_client::{Client, ClientError, FailureKind, GetOptions, KeyNode, PutOptions, V3Client};
+use muster_config::{ClientFragment, ClientSettings, ClientTlsFragment};
+
 use super::output::{KvOutput, KvOutputFormat};
-use crate::cli::compat::kv_v3::copy::copy_keys;
-use crate::cli::{Failure, Format};
-use crate::client::{Client, ClientError, FailureKind, GetOptions, KeyNode, PutOptions, V3Client};
-use crate::config::{ClientFragment, ClientSettings, ClientTlsFragment};
+use crate::compat::kv_v3::copy::copy_keys;
+use crate::{Failure, Format};
 
 const MAX_CONCURRENT_WRITES: usize = 16;
 

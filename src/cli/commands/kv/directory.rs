@@ -1,9 +1,10 @@
 //! `muster kv mkdir`, `setdir` and `updatedir`.
 
+use muster_client::{Client, PutOptions};
+
 use super::input::{nonzero_ttl, parse_ttl};
 use super::output::KvOutput;
-use crate::cli::Failure;
-use crate::client::{Client, PutOptions};
+use crate::Failure;
 
 /// Arguments of `mkdir`, `setdir` and `updatedir`.
 #[derive(clap::Args, Debug)]
@@ -24,7 +25,7 @@ impl DirectoryArgs {
 
 /// Creates or updates a directory in the store. If `exists` is `Some`, the write succeeds only if the key already exists
 /// (`true`) or does not exist (`false`).
-pub(in crate::cli) async fn put_directory(
+pub(crate) async fn put_directory(
     key: &str,
     ttl: Option<u64>,
     exists: Option<bool>,

@@ -7,11 +7,12 @@ use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use tokio::process::{Child, Command};
 
+use muster_client::{Client, KeyWatch, WatchEvent};
+
 use super::output::{KvOutput, report_invalid_argument};
 use super::watch::WatchScopeArgs;
-use crate::cli::Failure;
-use crate::cli::terminal::signals::ShutdownSignals;
-use crate::client::{Client, KeyWatch, WatchEvent};
+use crate::Failure;
+use crate::terminal::signals::ShutdownSignals;
 
 /// Run a command on every change of a key
 #[derive(clap::Args, Debug)]
@@ -57,7 +58,7 @@ impl ExecWatch {
 }
 
 /// Runs `command` for each change in turn until a signal arrives. Returns that signal.
-pub(in crate::cli) async fn run_on_changes(
+pub(crate) async fn run_on_changes(
     watch: &mut KeyWatch,
     command: &[OsString],
     signals: &mut ShutdownSignals,

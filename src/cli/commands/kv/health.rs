@@ -5,9 +5,10 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use url::Url;
 
+use muster_client::{Client, ClientError, FailedAttempt, FailureKind, MemberInfo};
+
 use super::output::{KvOutput, STORE_ERROR_EXIT_STATUS};
-use crate::cli::Failure;
-use crate::client::{Client, ClientError, FailedAttempt, FailureKind, MemberInfo};
+use crate::Failure;
 
 const UNHEALTHY_EXIT_STATUS: u8 = 5;
 /// Interval between checks with `--forever`.
@@ -31,7 +32,7 @@ impl ClusterHealth {
 }
 
 /// Prints the members' health. With `forever`, repeats until interrupted.
-pub(in crate::cli) async fn print_cluster_health(
+pub(crate) async fn print_cluster_health(
     forever: bool,
     client: &Client,
     output: &KvOutput,

@@ -4,17 +4,18 @@ use std::time::Duration;
 
 use jiff::tz::TimeZone;
 
+use muster_base::clock::wall_time;
+use muster_client::{Client, ClientError, EtcdError, JournalError, KeyNode, KeyResponse};
+use muster_model::journal::{JournalChange, JournalEntry, JournalQuery};
+use muster_ops::OpsError;
+use muster_ops::erasure::erase_past_values;
+use muster_status::logs::parse_time;
+use muster_timeline::{PastValue, PointInTime, read_past_value};
+
 use super::output::{KvOutput, KvOutputFormat, STORE_ERROR_EXIT_STATUS};
-use crate::cli::terminal::table;
-use crate::cli::terminal::table::local_time;
-use crate::cli::{Failure, Format};
-use crate::client::{Client, ClientError, EtcdError, JournalError, KeyNode, KeyResponse};
-use crate::clock::wall_time;
-use crate::model::journal::{JournalChange, JournalEntry, JournalQuery};
-use crate::ops::OpsError;
-use crate::ops::erasure::erase_past_values;
-use crate::status::logs::parse_time;
-use crate::timeline::{PastValue, PointInTime, read_past_value};
+use crate::terminal::table;
+use crate::terminal::table::local_time;
+use crate::{Failure, Format};
 
 const MAX_LISTED_CHANGES: u64 = 100_000;
 

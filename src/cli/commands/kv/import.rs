@@ -5,11 +5,12 @@ use std::path::{Path, PathBuf};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 
+use muster_base::clock::wall_time;
+use muster_client::{Client, PutOptions};
+use muster_store::backup::etcd04_snapshot::{Etcd04Snapshot, ImportStep};
+
 use super::output::{KvOutput, STORE_ERROR_EXIT_STATUS};
-use crate::cli::Failure;
-use crate::client::{Client, PutOptions};
-use crate::clock::wall_time;
-use crate::store::backup::etcd04_snapshot::{Etcd04Snapshot, ImportStep};
+use crate::Failure;
 
 /// Minimum TTL of an imported key. Shorter TTLs are raised, so that keys do not expire before clients can use them.
 const MIN_IMPORTED_TTL_SECONDS: i64 = 300;
@@ -43,7 +44,7 @@ impl Import {
 
 /// Imports the keys of an etcd 0.4 snapshot file. Hidden keys, whose names start with `_`, are imported only if `hidden`
 /// lists them.
-pub(in crate::cli) async fn import_snapshot(
+pub(crate) async fn import_snapshot(
     path: &Path,
     hidden: &[String],
     clients: NonZeroUsize,

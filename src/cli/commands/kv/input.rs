@@ -4,7 +4,7 @@ use std::io::Read;
 use std::time::Duration;
 
 use super::output::report_invalid_argument;
-use crate::cli::Failure;
+use crate::Failure;
 
 /// Parses a TTL into whole seconds. Accepts a number of seconds or a duration such as `5s` or `1m30s`.
 pub(super) fn parse_ttl(text: &str) -> Result<u64, String> {
@@ -26,7 +26,7 @@ pub(super) fn nonzero_ttl(ttl: Option<u64>) -> Option<u64> {
 
 /// Returns the value given on the command line. If there is none, reads the value from standard input and fails if that
 /// is empty.
-pub(in crate::cli) fn value_or_stdin(given: Option<String>) -> Result<String, Failure> {
+pub(crate) fn value_or_stdin(given: Option<String>) -> Result<String, Failure> {
     if let Some(value) = given {
         return Ok(value);
     }

@@ -3,10 +3,11 @@
 use clap::Subcommand;
 use serde_json::json;
 
+use muster_client::{Client, MemberInfo};
+
 use super::output::KvOutput;
-use crate::cli::Failure;
-use crate::cli::terminal::say::MessageStyle;
-use crate::client::{Client, MemberInfo};
+use crate::Failure;
+use crate::terminal::say::MessageStyle;
 
 /// List, add, remove and update members, as etcdctl does
 #[derive(clap::Args, Debug)]
@@ -58,7 +59,7 @@ impl MemberCommand {
     }
 }
 
-pub(in crate::cli) async fn list_members(client: &Client, output: &KvOutput) -> Result<(), Failure> {
+pub(crate) async fn list_members(client: &Client, output: &KvOutput) -> Result<(), Failure> {
     let members = client.members().await.map_err(|error| output.report_admin_error(error))?;
     let leader = client.leader().await.map_err(|error| {
         errln!("Failed to get leader:  {}", output.error_text(&error));
@@ -87,7 +88,7 @@ fn format_member_line(member: &MemberInfo, is_leader: bool) -> String {
 }
 
 /// Adds a store member and prints the `ETCD_*` environment variables needed to start it.
-pub(in crate::cli) async fn add_member(
+pub(crate) async fn add_member(
     name: &str,
     peer_url: &str,
     client: &Client,
@@ -123,11 +124,7 @@ pub(in crate::cli) async fn add_member(
 }
 
 /// Removes a member after checking that its ID is in the member list.
-pub(in crate::cli) async fn remove_member(
-    id: &str,
-    client: &Client,
-    output: &KvOutput,
-) -> Result<(), Failure> {
+pub(crate) async fn remove_member(id: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
     let members = client.members().await.map_err(|error| {
         errln!("Error while verifying ID against known members: {}", output.error_text(&error));
         Failure::with_code(1, "")
@@ -153,7 +150,7 @@ pub(in crate::cli) async fn remove_member(
     output.print_text_or_json(&format!("Removed member {id} from cluster\n"), &json!({"id": id}))
 }
 
-pub(in crate::cli) async fn update_member(
+pub(crate) async fn update_member(
     id: &str,
     peer_urls: &str,
     client: &Client,

@@ -3,30 +3,31 @@
 //! Each file holds the flags and the implementation of a group of commands. `cli::etcdctl` calls the same
 //! implementations.
 
-pub(in crate::cli) mod backup;
+pub(crate) mod backup;
 mod copy;
-pub(in crate::cli) mod directory;
-pub(in crate::cli) mod exec_watch;
-pub(in crate::cli) mod health;
+pub(crate) mod directory;
+pub(crate) mod exec_watch;
+pub(crate) mod health;
 mod history;
-pub(in crate::cli) mod import;
-pub(in crate::cli) mod input;
-pub(in crate::cli) mod member;
-pub(in crate::cli) mod output;
-pub(in crate::cli) mod read;
-pub(in crate::cli) mod remove;
+pub(crate) mod import;
+pub(crate) mod input;
+pub(crate) mod member;
+pub(crate) mod output;
+pub(crate) mod read;
+pub(crate) mod remove;
 mod render;
-pub(in crate::cli) mod role;
-pub(in crate::cli) mod user;
-pub(in crate::cli) mod watch;
-pub(in crate::cli) mod write;
+pub(crate) mod role;
+pub(crate) mod user;
+pub(crate) mod watch;
+pub(crate) mod write;
 
 use clap::Subcommand;
 
-use crate::cli::terminal::say::MessageStyle;
-use crate::cli::{Context, Failure, block_on};
-use crate::client::Client;
-use crate::config::{ClientApi, ClientSettings};
+use muster_client::Client;
+use muster_config::{ClientApi, ClientSettings};
+
+use crate::terminal::say::MessageStyle;
+use crate::{Context, Failure, block_on};
 use output::{KvOutput, KvOutputFormat};
 
 /// Read, write and watch keys
@@ -111,7 +112,7 @@ impl From<role::RoleCommand> for Args {
     }
 }
 
-pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> {
+pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let unreachable_hint = context.no_cluster_hint();
     let output = KvOutput {
         format: KvOutputFormat::Known(context.output),

@@ -3,23 +3,24 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
+use muster_client::{ClientError, KeyResponse, WatchEvent};
+
 use super::render::{self, KeyResponseView};
-use crate::cli::terminal::say::{self, MessageStyle};
-use crate::cli::{Failure, Format};
-use crate::client::{ClientError, KeyResponse, WatchEvent};
+use crate::terminal::say::{self, MessageStyle};
+use crate::{Failure, Format};
 
 /// Exit status if the store rejects a request or is unreachable.
-pub(in crate::cli) const STORE_ERROR_EXIT_STATUS: u8 = 4;
+pub(crate) const STORE_ERROR_EXIT_STATUS: u8 = 4;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::cli) enum KvOutputFormat {
+pub(crate) enum KvOutputFormat {
     Known(Format),
     /// Unsupported format name. Like etcdctl, the command still runs, then prints an error instead of the result.
     Unknown(String),
 }
 
 /// Prints results and errors in the requested format and style.
-pub(in crate::cli) struct KvOutput {
+pub(crate) struct KvOutput {
     pub format: KvOutputFormat,
     pub style: MessageStyle,
     /// Hint that is printed after the error message if no store endpoint answers.
@@ -127,7 +128,7 @@ impl KvOutput {
 }
 
 /// Prints an argument error found after parsing, and returns a failure with status 1.
-pub(in crate::cli) fn report_invalid_argument(problem: impl Display) -> Failure {
+pub(crate) fn report_invalid_argument(problem: impl Display) -> Failure {
     errln!("Error:  {problem}");
     Failure::with_code(1, "")
 }

@@ -1,10 +1,11 @@
 //! `muster kv get` and `ls`.
 
+use muster_client::{Client, GetOptions};
+use muster_timeline::PointInTime;
+
 use super::history;
 use super::output::KvOutput;
-use crate::cli::Failure;
-use crate::client::{Client, GetOptions};
-use crate::timeline::PointInTime;
+use crate::Failure;
 
 /// Consistency of a read.
 #[derive(clap::Args, Debug)]
@@ -40,7 +41,7 @@ impl GetKeyArgs {
 }
 
 /// Prints a key's value. Fails with status 1 for a directory.
-pub(in crate::cli) async fn print_key_value(
+pub(crate) async fn print_key_value(
     key: &str,
     options: &GetOptions,
     client: &Client,
@@ -86,7 +87,7 @@ impl ListKeysArgs {
 }
 
 /// Prints the keys in a directory, or `key` itself if it is not a directory.
-pub(in crate::cli) async fn list_keys(
+pub(crate) async fn list_keys(
     key: &str,
     options: &GetOptions,
     mark_directories: bool,

@@ -1,8 +1,9 @@
 //! `muster kv rm` and `rmdir`.
 
+use muster_client::{Client, DeleteOptions};
+
 use super::output::KvOutput;
-use crate::cli::Failure;
-use crate::client::{Client, DeleteOptions};
+use crate::Failure;
 
 /// Remove a key, or a whole directory with --recursive
 #[derive(clap::Args, Debug)]
@@ -57,7 +58,7 @@ impl Rmdir {
 }
 
 /// Removes a key and prints its value, or nothing for a directory.
-pub(in crate::cli) async fn remove_key(
+pub(crate) async fn remove_key(
     key: &str,
     options: &DeleteOptions,
     client: &Client,

@@ -9,14 +9,15 @@ use std::io;
 use serde::Serialize;
 use serde_json::ser::{CharEscape, CompactFormatter, Formatter, Serializer};
 
-use crate::cli::Format;
-use crate::client::{KeyNode, KeyResponse, WatchEvent};
+use muster_client::{KeyNode, KeyResponse, WatchEvent};
+
+use crate::Format;
 
 /// Value of `action` in the store's response to a delete request.
 const DELETE_ACTION: &str = "delete";
 
 /// Fields common to a response and a watch event.
-pub(in crate::cli) struct KeyResponseView<'a> {
+pub(crate) struct KeyResponseView<'a> {
     action: &'a str,
     node: &'a KeyNode,
     prev_node: Option<&'a KeyNode>,
@@ -39,7 +40,7 @@ impl<'a> From<&'a WatchEvent> for KeyResponseView<'a> {
 }
 
 /// Renders a response or a watch event.
-pub(in crate::cli) fn format_response(shown: &KeyResponseView<'_>, format: Format) -> String {
+pub(crate) fn format_response(shown: &KeyResponseView<'_>, format: Format) -> String {
     let value_before = shown.prev_node.map(value_or_empty);
     match format {
         Format::Simple if shown.action == DELETE_ACTION => {
@@ -66,12 +67,12 @@ pub(in crate::cli) fn format_response(shown: &KeyResponseView<'_>, format: Forma
 }
 
 /// Renders the line that precedes each event of a recursive watch.
-pub(in crate::cli) fn event_heading(event: &WatchEvent) -> String {
+pub(crate) fn event_heading(event: &WatchEvent) -> String {
     format!("[{}] {}\n", event.action, event.node.key)
 }
 
 /// Lists the keys in the directory `node` depth first, one per line. If `node` is a plain key, lists only that key.
-pub(in crate::cli) fn format_listing(node: &KeyNode, mark_directories: bool) -> String {
+pub(crate) fn format_listing(node: &KeyNode, mark_directories: bool) -> String {
     fn append_subtree(node: &KeyNode, mark_directories: bool, output: &mut String) {
         let mark = if node.dir && mark_directories { "/" } else { "" };
         output.push_str(&format!("{}{mark}\n", node.key));

@@ -3,17 +3,18 @@
 use clap::Subcommand;
 use serde_json::json;
 
+use muster_base::ids::MachineId;
+use muster_client::{AuthRole, Client, ClientError, PermissionKind};
+use muster_cluster::MachineLookup;
+use muster_model::builtin_roles;
+
 use super::output::KvOutput;
-use crate::cli::Failure;
-use crate::client::{AuthRole, Client, ClientError, PermissionKind};
-use crate::cluster::MachineLookup;
-use crate::ids::MachineId;
-use crate::model::builtin_roles;
+use crate::Failure;
 
 /// Manage roles and their permissions
 #[derive(clap::Args, Debug)]
 #[command(subcommand_required = true, arg_required_else_help = false)]
-pub(in crate::cli) struct RoleCommand {
+pub(crate) struct RoleCommand {
     #[command(subcommand)]
     verb: RoleSubcommand,
 }
@@ -111,7 +112,7 @@ impl RoleCommand {
 }
 
 /// Normalizes a permission path: absolute, without empty, `.` or `..` components. Keeps a trailing slash.
-pub(in crate::cli) fn canonical_path(path: &str) -> String {
+pub(crate) fn canonical_path(path: &str) -> String {
     let mut components: Vec<&str> = Vec::new();
     for component in path.split('/') {
         match component {
@@ -132,7 +133,7 @@ fn parse_canonical_path(path: &str) -> Result<String, String> {
 }
 
 /// Creates a role. Fails if it exists.
-pub(in crate::cli) async fn add_role(name: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+pub(crate) async fn add_role(name: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
     if client.role(name).await.is_ok() {
         errln!("Role {name} already exists");
         return Err(Failure::with_code(1, ""));
@@ -141,21 +142,13 @@ pub(in crate::cli) async fn add_role(name: &str, client: &Client, output: &KvOut
     output.print_change("Role", name, "created")
 }
 
-pub(in crate::cli) async fn remove_role(
-    name: &str,
-    client: &Client,
-    output: &KvOutput,
-) -> Result<(), Failure> {
+pub(crate) async fn remove_role(name: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
     client.remove_role(name).await.map_err(|error| output.report_admin_error(error))?;
     output.print_change("Role", name, "removed")
 }
 
 /// Prints a role's permissions.
-pub(in crate::cli) async fn print_role(
-    name: &str,
-    client: &Client,
-    output: &KvOutput,
-) -> Result<(), Failure> {
+pub(crate) async fn print_role(name: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
     let role = client.role(name).await.map_err(|error| output.report_admin_error(error))?;
     output.print_text_or_json(&format_role(&role), &role_to_json(&role))
 }
@@ -170,7 +163,7 @@ fn role_to_json(role: &AuthRole) -> serde_json::Value {
     json!({"role": role.name, "read": role.permissions.read, "write": role.permissions.write})
 }
 
-pub(in crate::cli) async fn list_roles(client: &Client, output: &KvOutput) -> Result<(), Failure> {
+pub(crate) async fn list_roles(client: &Client, output: &KvOutput) -> Result<(), Failure> {
     output.print_names(&client.roles().await.map_err(|error| output.report_admin_error(error))?)
 }
 
@@ -211,7 +204,7 @@ async fn set_up_builtin_roles(
     output.print_text_or_json(&text, &changed)
 }
 
-pub(in crate::cli) async fn grant_permission(
+pub(crate) async fn grant_permission(
     name: &str,
     path: &str,
     right: PermissionKind,
@@ -222,7 +215,7 @@ pub(in crate::cli) async fn grant_permission(
     apply_role_change(before, client.grant_permission(name, path, right), "granted", output).await
 }
 
-pub(in crate::cli) async fn revoke_permission(
+pub(crate) async fn revoke_permission(
     name: &str,
     path: &str,
     right: PermissionKind,
@@ -270,11 +263,7 @@ impl AuthArgs {
     }
 }
 
-pub(in crate::cli) async fn set_auth_enabled(
-    on: bool,
-    client: &Client,
-    output: &KvOutput,
-) -> Result<(), Failure> {
+pub(crate) async fn set_auth_enabled(on: bool, client: &Client, output: &KvOutput) -> Result<(), Failure> {
     client.set_auth_enabled(on).await.map_err(|error| output.report_admin_error(error))?;
     let text = if on { "Authentication Enabled\n" } else { "Authentication Disabled\n" };
     output.print_text_or_json(text, &json!({"enabled": on}))
@@ -282,8 +271,9 @@ pub(in crate::cli) async fn set_auth_enabled(
 
 #[cfg(test)]
 mod tests {
+    use muster_client::RolePermissions;
+
     use super::*;
-    use crate::client::RolePermissions;
 
     #[test]
     fn paths_are_made_canonical_as_etcdctl_does() {

@@ -5,19 +5,20 @@ use std::path::{Path, PathBuf};
 use clap::Subcommand;
 use serde_json::json;
 
+use muster_client::Client;
+use muster_enrollment::certificates::revoke_user;
+use muster_model::builtin_roles;
+use muster_setup::certificates::{UserCertificate, issue_user_certificate};
+
 use super::output::KvOutput;
-use crate::cli::Failure;
-use crate::cli::terminal::password;
-use crate::cli::terminal::say::MessageStyle;
-use crate::client::Client;
-use crate::enrollment::certificates::revoke_user;
-use crate::model::builtin_roles;
-use crate::setup::certificates::{UserCertificate, issue_user_certificate};
+use crate::Failure;
+use crate::terminal::password;
+use crate::terminal::say::MessageStyle;
 
 /// Manage users and their roles
 #[derive(clap::Args, Debug)]
 #[command(subcommand_required = true, arg_required_else_help = false)]
-pub(in crate::cli) struct UserCommand {
+pub(crate) struct UserCommand {
     #[command(subcommand)]
     verb: UserSubcommand,
 }
@@ -143,7 +144,7 @@ impl UserCommand {
 }
 
 /// Creates a user from `NAME[:PASSWORD]`, and prompts for the password if it is omitted.
-pub(in crate::cli) async fn add_user(given: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+pub(crate) async fn add_user(given: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
     let (name, password) = match given.split_once(':') {
         Some((name, password)) => (name, password.to_string()),
         None => (given, password::prompt("New password: ", output.style)?),
@@ -152,21 +153,13 @@ pub(in crate::cli) async fn add_user(given: &str, client: &Client, output: &KvOu
     output.print_change("User", name, "created")
 }
 
-pub(in crate::cli) async fn remove_user(
-    name: &str,
-    client: &Client,
-    output: &KvOutput,
-) -> Result<(), Failure> {
+pub(crate) async fn remove_user(name: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
     client.remove_user(name).await.map_err(|error| output.report_admin_error(error))?;
     output.print_change("User", name, "removed")
 }
 
 /// Prints a user's roles.
-pub(in crate::cli) async fn print_user(
-    name: &str,
-    client: &Client,
-    output: &KvOutput,
-) -> Result<(), Failure> {
+pub(crate) async fn print_user(name: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
     let user = client.user(name).await.map_err(|error| output.report_admin_error(error))?;
     // etcdctl prints one extra leading space per role.
     let blanks =
@@ -177,11 +170,11 @@ pub(in crate::cli) async fn print_user(
     )
 }
 
-pub(in crate::cli) async fn list_users(client: &Client, output: &KvOutput) -> Result<(), Failure> {
+pub(crate) async fn list_users(client: &Client, output: &KvOutput) -> Result<(), Failure> {
     output.print_names(&client.users().await.map_err(|error| output.report_admin_error(error))?)
 }
 
-pub(in crate::cli) async fn grant_roles(
+pub(crate) async fn grant_roles(
     name: &str,
     roles: &[String],
     client: &Client,
@@ -191,7 +184,7 @@ pub(in crate::cli) async fn grant_roles(
     output.print_change("User", name, "updated")
 }
 
-pub(in crate::cli) async fn revoke_roles(
+pub(crate) async fn revoke_roles(
     name: &str,
     roles: &[String],
     client: &Client,
@@ -202,11 +195,7 @@ pub(in crate::cli) async fn revoke_roles(
 }
 
 /// Prompts for a new password and sets it. Unlike etcdctl, does not create the user if the name is unknown.
-pub(in crate::cli) async fn change_password(
-    name: &str,
-    client: &Client,
-    output: &KvOutput,
-) -> Result<(), Failure> {
+pub(crate) async fn change_password(name: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
     let password = password::prompt("New password: ", output.style)?;
     client.user(name).await.map_err(|error| output.report_admin_error(error))?;
     client.put_user(name, &password).await.map_err(|error| output.report_admin_error(error))?;

@@ -1,8 +1,9 @@
 //! `muster kv watch`.
 
+use muster_client::{self as client, Client, ClientError, GetOptions};
+
 use super::output::KvOutput;
-use crate::cli::Failure;
-use crate::client::{self, Client, ClientError, GetOptions};
+use crate::Failure;
 
 /// Scope and start index of a watch.
 #[derive(clap::Args, Debug)]
@@ -91,7 +92,7 @@ impl Watch {
     }
 }
 
-pub(in crate::cli) enum PrintChangesError {
+pub(crate) enum PrintChangesError {
     /// The store rejected the watch.
     Store(ClientError),
     /// Standard output cannot be written.
@@ -99,7 +100,7 @@ pub(in crate::cli) enum PrintChangesError {
 }
 
 /// Prints the first change, or every change with `forever`. Skips changes to directories.
-pub(in crate::cli) async fn print_changes(
+pub(crate) async fn print_changes(
     watch: &mut client::KeyWatch,
     recursive: bool,
     forever: bool,

@@ -1,9 +1,10 @@
 //! `muster kv set`, `mk` and `update`.
 
+use muster_client::{Client, PutOptions};
+
 use super::input::{nonzero_ttl, parse_ttl, value_or_stdin};
 use super::output::KvOutput;
-use crate::cli::Failure;
-use crate::client::{Client, PutOptions};
+use crate::Failure;
 
 /// Write a key, whether it exists or not
 #[derive(clap::Args, Debug)]
@@ -47,7 +48,7 @@ impl SetKeyArgs {
 }
 
 /// Writes a key and prints the result.
-pub(in crate::cli) async fn put_key(
+pub(crate) async fn put_key(
     key: &str,
     options: &PutOptions,
     client: &Client,
@@ -57,7 +58,7 @@ pub(in crate::cli) async fn put_key(
 }
 
 /// Creates an automatically numbered key in the directory `dir` and prints the result.
-pub(in crate::cli) async fn create_in_order_key(
+pub(crate) async fn create_in_order_key(
     dir: &str,
     value: &str,
     ttl: Option<u64>,

@@ -8,19 +8,20 @@ use nix::unistd::Pid;
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
+use muster_base::clock::wall_time;
+use muster_client::Client;
+use muster_daemon::logging;
+use muster_lock::queue::{LockQueueEntry, LockTicket};
+use muster_lock::{LockLossReason, LockSession, LockSessionError};
+use muster_model::RecordTime;
+use muster_systemd::notify;
+
 use super::{LOCK_NOT_HELD_EXIT_STATUS, LockRequest};
-use crate::cli::failure::propagate_exit_status;
-use crate::cli::terminal::foreground::ForegroundGroup;
-use crate::cli::terminal::signals::ShutdownSignals;
-use crate::cli::terminal::this_machine;
-use crate::cli::{Context, Failure, block_on};
-use crate::client::Client;
-use crate::clock::wall_time;
-use crate::daemon::logging;
-use crate::lock::queue::{LockQueueEntry, LockTicket};
-use crate::lock::{LockLossReason, LockSession, LockSessionError};
-use crate::model::RecordTime;
-use crate::systemd::notify;
+use crate::failure::propagate_exit_status;
+use crate::terminal::foreground::ForegroundGroup;
+use crate::terminal::signals::ShutdownSignals;
+use crate::terminal::this_machine;
+use crate::{Context, Failure, block_on};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Time to wait for killed processes to disappear.
@@ -105,7 +106,7 @@ async fn acquire_and_run(request: &LockRequest, client: Client) -> Result<(), Fa
 }
 
 /// Releases the lock or leaves its queue, and reports a failure on standard error.
-pub(in crate::cli) async fn release_lock(session: LockSession) {
+pub(crate) async fn release_lock(session: LockSession) {
     let reason = match timeout(RELEASE_TIMEOUT, session.release()).await {
         Ok(Ok(())) => return,
         Ok(Err(error)) => error.to_string(),
@@ -114,7 +115,7 @@ pub(in crate::cli) async fn release_lock(session: LockSession) {
     errln!("muster: cannot release the lock: {reason}; it stays held until its TTL expires");
 }
 
-pub(in crate::cli) fn new_lock_ticket(slots: u32, value: Option<String>) -> Result<LockTicket, Failure> {
+pub(crate) fn new_lock_ticket(slots: u32, value: Option<String>) -> Result<LockTicket, Failure> {
     Ok(LockTicket {
         machine: this_machine::machine_id_or_local(None).ok(),
         hostname: nix::unistd::gethostname()
@@ -125,7 +126,7 @@ pub(in crate::cli) fn new_lock_ticket(slots: u32, value: Option<String>) -> Resu
         since: RecordTime::new(wall_time()),
         slots,
         value,
-        nonce: format!("{:016x}", crate::util::random::u64()?),
+        nonce: format!("{:016x}", muster_base::util::random::u64()?),
     })
 }
 

@@ -11,9 +11,9 @@ use std::time::Duration;
 use tokio::process::Command;
 
 use super::LockRequest;
-use crate::cli::failure::propagate_exit_status;
-use crate::cli::terminal::signals::ShutdownSignals;
-use crate::cli::{Failure, block_on};
+use crate::failure::propagate_exit_status;
+use crate::terminal::signals::ShutdownSignals;
+use crate::{Failure, block_on};
 
 /// Directory that exists only if the machine was booted with systemd (sd_booted(3)).
 const SYSTEMD_RUNTIME_DIR: &str = "/run/systemd/system";

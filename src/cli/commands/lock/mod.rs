@@ -4,14 +4,14 @@ mod holder;
 mod launcher;
 mod observe;
 
-pub(in crate::cli) use holder::{new_lock_ticket, release_lock};
-
 use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::Subcommand;
 
-use crate::cli::{Context, Failure};
+use crate::{Context, Failure};
+
+pub(crate) use holder::{new_lock_ticket, release_lock};
 
 /// Exit status if the lock was not acquired in time or was lost (sysexits.h: `EX_TEMPFAIL`).
 const LOCK_NOT_HELD_EXIT_STATUS: u8 = 75;
@@ -119,7 +119,7 @@ struct LockRequest {
     options: CommonLockArgs,
 }
 
-pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> {
+pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     if let Some(LockSubcommand::Ls { name }) = args.action {
         return observe::list_locks(name, context);
     }
@@ -128,7 +128,7 @@ pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> 
     run_with_lock(LockRequest { name, slots: args.slots, value: None, options: args.holding }, context)
 }
 
-pub(in crate::cli) fn run_election(args: ElectArgs, context: &Context) -> Result<(), Failure> {
+pub(crate) fn run_election(args: ElectArgs, context: &Context) -> Result<(), Failure> {
     if let Some(ElectCommand::Observe { name, once }) = args.action {
         return observe::observe_leader(&name, once, context);
     }
@@ -182,7 +182,7 @@ mod tests {
     fn lock_name_must_be_one_key_component() {
         assert!(validate_name("db-backup").is_ok());
         for bad in ["", "a/b", "..", "_x", "a b"] {
-            assert_eq!(validate_name(bad).unwrap_err().code, crate::cli::failure::EX_USAGE, "{bad}");
+            assert_eq!(validate_name(bad).unwrap_err().code, crate::failure::EX_USAGE, "{bad}");
         }
     }
 }

@@ -1,12 +1,13 @@
 //! Lists locks and observes elections.
 
-use crate::cli::terminal::{say, table};
-use crate::cli::{Context, Failure, Format, block_on};
-use crate::client::{Client, ClientError};
-use crate::clock::wall_time;
-use crate::lock::queue::{LockQueueEntry, LockQueuePosition, queue_position};
-use crate::lock::{lock_names, read_queue};
-use crate::model;
+use muster_base::clock::wall_time;
+use muster_client::{Client, ClientError};
+use muster_lock::queue::{LockQueueEntry, LockQueuePosition, queue_position};
+use muster_lock::{lock_names, read_queue};
+use muster_model as model;
+
+use crate::terminal::{say, table};
+use crate::{Context, Failure, Format, block_on};
 
 /// Runs `muster lock ls`: prints the holders and waiters of one lock or of all locks.
 pub(super) fn list_locks(name: Option<String>, context: &Context) -> Result<(), Failure> {

@@ -9,17 +9,18 @@ use std::time::Duration;
 
 use clap::Subcommand;
 
-use crate::cli::commands::unit::DryRunArgs;
-use crate::cli::terminal::table;
-use crate::cli::{Context, Failure, Format, block_on};
-use crate::client::Client;
-use crate::cluster::MachineLookup;
-use crate::config::ClientSettings;
-use crate::ids::MachineId;
-use crate::model::records::machine::{self, MachineInfo};
-use crate::status::ClusterView;
-use crate::status::machines::{claimed_amounts, machine_note};
-use crate::status::report::machines_to_json;
+use muster_base::ids::MachineId;
+use muster_client::Client;
+use muster_cluster::MachineLookup;
+use muster_config::ClientSettings;
+use muster_model::records::machine::{self, MachineInfo};
+use muster_status::ClusterView;
+use muster_status::machines::{claimed_amounts, machine_note};
+use muster_status::report::machines_to_json;
+
+use crate::commands::unit::DryRunArgs;
+use crate::terminal::table;
+use crate::{Context, Failure, Format, block_on};
 use resources::{MachineUsage, fetch_usage, format_amounts};
 
 /// Inspect machines and control which units run on them.
@@ -101,7 +102,7 @@ async fn resolve_machines(client: &Client, names: &[String]) -> Result<Vec<(Mach
     found.collect()
 }
 
-pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> {
+pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let settings = context.client_settings()?;
     let client = Client::new(&settings)?;
     match args.command {
@@ -168,7 +169,7 @@ fn wide_rows(view: &ClusterView, usage: &MachineUsage) -> Vec<Vec<String>> {
     rows.collect()
 }
 
-pub(in crate::cli) const COLUMNS: [&str; 7] =
+pub(crate) const COLUMNS: [&str; 7] =
     ["MACHINE", "HOSTNAME", "ADDRESSES", "METADATA", "UNITS", "SINCE", "NOTE"];
 
 fn render_machine_table(view: &ClusterView) -> String {
@@ -177,7 +178,7 @@ fn render_machine_table(view: &ClusterView) -> String {
 
 /// Returns the table rows of `muster machine ls`, one per machine. If `extended` is set, the rows also show resources,
 /// version and boot ID.
-pub(in crate::cli) fn machine_rows(view: &ClusterView, extended: bool) -> Vec<(&MachineId, Vec<String>)> {
+pub(crate) fn machine_rows(view: &ClusterView, extended: bool) -> Vec<(&MachineId, Vec<String>)> {
     let present = view.machines.iter().map(|(id, info)| (id, present_machine_row(view, id, info, extended)));
     let absent = view
         .absent_machines

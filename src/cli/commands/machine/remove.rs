@@ -1,15 +1,16 @@
 //! `muster machine remove`.
 
-use crate::agent::presence::facts;
-use crate::cli::Failure;
-use crate::client::{Client, MemberInfo};
-use crate::cluster::MachineLookup;
-use crate::enrollment::certificates::revoke_machine;
-use crate::ids::SecretName;
-use crate::model::records::secret::CHANNEL_SECRET_PREFIX;
-use crate::ops::removal::{delete_machine, revoked_machines, store_member_record};
-use crate::status::ClusterView;
-use crate::status::secrets::secrets_exposed_to;
+use muster_agent::presence::facts;
+use muster_base::ids::SecretName;
+use muster_client::{Client, MemberInfo};
+use muster_cluster::MachineLookup;
+use muster_enrollment::certificates::revoke_machine;
+use muster_model::records::secret::CHANNEL_SECRET_PREFIX;
+use muster_ops::removal::{delete_machine, revoked_machines, store_member_record};
+use muster_status::ClusterView;
+use muster_status::secrets::secrets_exposed_to;
+
+use crate::Failure;
 
 /// Removes a machine from the cluster, whether it is online or not. `text` is its host name or ID.
 ///

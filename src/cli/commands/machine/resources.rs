@@ -7,12 +7,13 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use tokio::time::{Instant, timeout_at};
 
-use crate::cli::terminal::this_machine;
-use crate::client::AgentClient;
-use crate::config::ClientSettings;
-use crate::ids::MachineId;
-use crate::model::options::resources::ResourceAmounts;
-use crate::status::ClusterView;
+use muster_base::ids::MachineId;
+use muster_client::AgentClient;
+use muster_config::ClientSettings;
+use muster_model::options::resources::ResourceAmounts;
+use muster_status::ClusterView;
+
+use crate::terminal::this_machine;
 
 const MAX_CONCURRENT_REQUESTS: usize = 128;
 

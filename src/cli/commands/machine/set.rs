@@ -3,14 +3,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use muster_client::Client;
+use muster_ops::MachineChange;
+use muster_ops::machine::is_metadata_key;
+use muster_ops::placement::{drain_warnings, sticky_units_on};
+use muster_ops::preview::load_cluster;
+
 use super::resolve_machines;
-use crate::cli::Failure;
-use crate::cli::commands::unit::{DryRunArgs, drain};
-use crate::client::Client;
-use crate::ops::MachineChange;
-use crate::ops::machine::is_metadata_key;
-use crate::ops::placement::{drain_warnings, sticky_units_on};
-use crate::ops::preview::load_cluster;
+use crate::Failure;
+use crate::commands::unit::{DryRunArgs, drain};
 
 pub(super) async fn set_cordon(client: &Client, machines: &[String], cordon: bool) -> Result<(), Failure> {
     for (id, name) in resolve_machines(client, machines).await? {

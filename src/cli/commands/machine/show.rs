@@ -4,20 +4,21 @@ use std::collections::BTreeMap;
 
 use serde_json::json;
 
+use muster_base::ids::MachineId;
+use muster_client::Client;
+use muster_config::ClientSettings;
+use muster_model::options::resources::ResourceAmounts;
+use muster_model::records::machine;
+use muster_status::invalid_records::describe_invalid_record;
+use muster_status::machines::{MachineNote, claimed_amounts, machines_with_duplicate_id};
+use muster_status::report::{absent_machine_json, present_machine_json};
+use muster_status::{ClusterView, unit_rows};
+
 use super::resolve_machines;
 use super::resources::{MachineUsage, fetch_usage, format_amounts};
-use crate::cli::commands::unit::table;
-use crate::cli::terminal::say::strip_controls;
-use crate::cli::{Failure, Format};
-use crate::client::Client;
-use crate::config::ClientSettings;
-use crate::ids::MachineId;
-use crate::model::options::resources::ResourceAmounts;
-use crate::model::records::machine;
-use crate::status::invalid_records::describe_invalid_record;
-use crate::status::machines::{MachineNote, claimed_amounts, machines_with_duplicate_id};
-use crate::status::report::{absent_machine_json, present_machine_json};
-use crate::status::{ClusterView, unit_rows};
+use crate::commands::unit::table;
+use crate::terminal::say::strip_controls;
+use crate::{Failure, Format};
 
 pub(super) async fn print_machine_status(
     client: &Client,

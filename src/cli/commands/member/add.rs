@@ -6,9 +6,10 @@ use futures_util::future::join_all;
 use serde::Serialize;
 use url::Url;
 
+use muster_client::{Client, MemberInfo};
+
 use super::MemberDocument;
-use crate::cli::{Failure, Format};
-use crate::client::{Client, MemberInfo};
+use crate::{Failure, Format};
 
 /// Port of the client URLs suggested for the new member.
 const CLIENT_PORT: u16 = 2379;
@@ -57,7 +58,7 @@ impl AddMemberArgs {
         if self.name.is_empty() || self.name.contains(['=', ',']) {
             return Err(Failure::usage("the name must not be empty or contain '=' or ','"));
         }
-        if let Some(advice) = self.urls.iter().find_map(|url| crate::config::ipv6_syntax_hint(url)) {
+        if let Some(advice) = self.urls.iter().find_map(|url| muster_config::ipv6_syntax_hint(url)) {
             return Err(Failure::new(advice));
         }
         let before = self.require_free_name(client).await?;

@@ -1,8 +1,9 @@
 //! `muster member remove`, `update`, `promote` and `move-leader`.
 
+use muster_client::{Client, ClientError};
+
 use super::{find_member, render_result};
-use crate::cli::{Failure, Format};
-use crate::client::{Client, ClientError};
+use crate::{Failure, Format};
 
 /// Remove a member permanently; its node stops
 ///
@@ -67,7 +68,7 @@ impl RemoveMemberArgs {
 
 impl UpdateMemberArgs {
     pub async fn run(self, client: &Client, format: Format) -> Result<String, Failure> {
-        if let Some(advice) = self.urls.iter().find_map(|url| crate::config::ipv6_syntax_hint(url)) {
+        if let Some(advice) = self.urls.iter().find_map(|url| muster_config::ipv6_syntax_hint(url)) {
             return Err(Failure::new(advice));
         }
         let mut member = find_member(client, &self.member).await?;

@@ -2,11 +2,12 @@
 
 use serde::Serialize;
 
+use muster_client::{Client, MemberStatus, Reachability, ReportedMemberRole};
+use muster_status::members::etcd_member_statuses;
+
 use super::MemberDocument;
-use crate::cli::terminal::table;
-use crate::cli::{Failure, Format};
-use crate::client::{Client, MemberStatus, Reachability, ReportedMemberRole};
-use crate::status::members::etcd_member_statuses;
+use crate::terminal::table;
+use crate::{Failure, Format};
 
 /// Renders the member list as a table or as JSON.
 pub async fn list_members(client: &Client, format: Format) -> Result<String, Failure> {
@@ -127,8 +128,9 @@ fn cluster_version_line(rows: &[MemberListRow<'_>]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use muster_client::MemberInfo;
+
     use super::*;
-    use crate::client::MemberInfo;
 
     #[test]
     fn member_table_shows_role_lag_and_version() {

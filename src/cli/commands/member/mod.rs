@@ -7,9 +7,10 @@ mod restart;
 
 use clap::Subcommand;
 
-use crate::cli::terminal::say;
-use crate::cli::{Context, Failure, Format, block_on};
-use crate::client::{Client, MemberInfo};
+use muster_client::{Client, MemberInfo};
+
+use crate::terminal::say;
+use crate::{Context, Failure, Format, block_on};
 
 /// List and change the store's members
 #[derive(clap::Args, Debug)]
@@ -42,7 +43,7 @@ enum MemberSubcommand {
     Restart(restart::RestartMemberArgs),
 }
 
-pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> {
+pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let client = Client::new(&context.client_settings()?)?;
     let format = context.output;
     let text = block_on(async {

@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::cli::Failure;
-use crate::cli::commands::lock;
-use crate::cli::terminal::say::print_notice;
-use crate::cli::terminal::signals::ShutdownSignals;
-use crate::client::Client;
-use crate::setup::restart::{RollingRestart, require_local_store_node, restart_node, temporary_failure};
+use muster_client::Client;
+use muster_setup::restart::{RollingRestart, require_local_store_node, restart_node, temporary_failure};
+
+use crate::Failure;
+use crate::commands::lock;
+use crate::terminal::say::print_notice;
+use crate::terminal::signals::ShutdownSignals;
 
 /// Restart this machine's store node once all other members are healthy
 ///

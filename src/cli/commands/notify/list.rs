@@ -2,16 +2,17 @@
 
 use serde_json::{Value, json};
 
-use crate::cli::terminal::table::{self, format_duration, local_time};
-use crate::cli::{Failure, Format};
-use crate::client::Client;
-use crate::clock::wall_time;
-use crate::cluster::{MachineLookup, Snapshot};
-use crate::model::records::notify::{
+use muster_base::clock::wall_time;
+use muster_client::Client;
+use muster_cluster::{MachineLookup, Snapshot};
+use muster_model::records::notify::{
     ChannelContent, DeliveryStatus, Mute, MuteScope, NOTIFY_DIR, NOTIFY_LEASE_KEY, SenderLease,
 };
-use crate::model::{Key, RecordTime};
-use crate::ops::notify::NO_SENDER_ADVICE;
+use muster_model::{Key, RecordTime};
+use muster_ops::notify::NO_SENDER_ADVICE;
+
+use crate::terminal::table::{self, format_duration, local_time};
+use crate::{Failure, Format};
 
 pub(super) async fn print(client: &Client, output: Format) -> Result<(), Failure> {
     let records = Snapshot::load(client, &[NOTIFY_DIR]).await?;

@@ -11,18 +11,19 @@ use clap::Subcommand;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use serde_json::json;
 
-use crate::cli::arguments::parse_unit_patterns;
-use crate::cli::terminal::say::MessageStyle;
-use crate::cli::terminal::{password, table};
-use crate::cli::{Context, Failure, Format, block_on};
-use crate::client::Client;
-use crate::cluster::MachineLookup;
-use crate::model::records::heartbeat::HeartbeatName;
-use crate::model::records::notify::{
+use muster_client::Client;
+use muster_cluster::MachineLookup;
+use muster_model::records::heartbeat::HeartbeatName;
+use muster_model::records::notify::{
     ChannelContent, ChannelFormat, ChannelName, ChannelUrl, MAX_URL_BYTES, MuteScope,
 };
-use crate::notify::read_url_file;
-use crate::ops::notify::{self as ops, NewChannel};
+use muster_notify::read_url_file;
+use muster_ops::notify::{self as ops, NewChannel};
+
+use crate::arguments::parse_unit_patterns;
+use crate::terminal::say::MessageStyle;
+use crate::terminal::{password, table};
+use crate::{Context, Failure, Format, block_on};
 
 /// Send a message when a problem begins and when it is over
 #[derive(clap::Args, Debug)]
@@ -161,7 +162,7 @@ impl ScopeArgs {
     }
 }
 
-pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> {
+pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let client = || Ok::<_, Failure>(Client::new(&context.client_settings()?)?);
     let of_channel = |name: ChannelName, result: &str| {
         (json!({"name": name, "result": result}), format!("{name}: {result}"))

@@ -8,15 +8,16 @@ use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use tokio::io::AsyncWriteExt;
 
-use crate::agent::presence::facts;
-use crate::cli::terminal::signals::ShutdownSignals;
-use crate::cli::{Context, Failure, Format};
-use crate::config::{ClientSettings, KeyPairFiles};
-use crate::daemon::logging;
-use crate::enrollment::{EnrollmentDir, EnrollmentFile};
-use crate::model::records::notify::ChannelContent;
-use crate::notify::{self, Message, Timing};
-use crate::systemd::{self, watchdog};
+use muster_agent::presence::facts;
+use muster_config::{ClientSettings, KeyPairFiles};
+use muster_daemon::logging;
+use muster_enrollment::{EnrollmentDir, EnrollmentFile};
+use muster_model::records::notify::ChannelContent;
+use muster_notify::{self as notify, Message, Timing};
+use muster_systemd::{self as systemd, watchdog};
+
+use crate::terminal::signals::ShutdownSignals;
+use crate::{Context, Failure, Format};
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 

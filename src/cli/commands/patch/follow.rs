@@ -6,12 +6,13 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
+use muster_base::util::log_throttle::LogThrottle;
+use muster_cluster::patch::{PatchRecordError, PatchRecords};
+use muster_model::records::patch::{RolloutProgress, RolloutStage};
+use muster_status::patch::PatchStatus;
+
 use super::render;
-use crate::cli::{Failure, Format};
-use crate::cluster::patch::{PatchRecordError, PatchRecords};
-use crate::model::records::patch::{RolloutProgress, RolloutStage};
-use crate::status::patch::PatchStatus;
-use crate::util::log_throttle::LogThrottle;
+use crate::{Failure, Format};
 
 const UPDATES_FOUND_EXIT_STATUS: u8 = 2;
 const STOPPED_EXIT_STATUS: u8 = 2;

@@ -9,19 +9,20 @@ use clap::Subcommand;
 use jiff::tz::TimeZone;
 use serde_json::json;
 
-use crate::cli::{Context, Failure, Format, block_on};
-use crate::client::Client;
-use crate::cluster::MachineLookup;
-use crate::cluster::patch::PatchRecords;
-use crate::config::{RebootdFragment, RebootdSettings};
-use crate::model::records::budget::MaxUnavailable;
-use crate::model::records::patch::DesiredRolloutState;
-use crate::model::time::calendar::CalendarSpec;
-use crate::ops::patch::{
+use muster_client::Client;
+use muster_cluster::MachineLookup;
+use muster_cluster::patch::PatchRecords;
+use muster_config::{RebootdFragment, RebootdSettings};
+use muster_model::records::budget::MaxUnavailable;
+use muster_model::records::patch::DesiredRolloutState;
+use muster_model::time::calendar::CalendarSpec;
+use muster_ops::patch::{
     PatchChange, PatchError, RolloutOverrides, change_rollout, remove_schedule, set_schedule,
 };
-use crate::reboot::lock::RebootLock;
-use crate::status::patch::PatchStatus;
+use muster_reboot::lock::RebootLock;
+use muster_status::patch::PatchStatus;
+
+use crate::{Context, Failure, Format, block_on};
 
 /// Install operating system updates in waves.
 #[derive(clap::Args, Debug)]

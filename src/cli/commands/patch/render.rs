@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 
 use serde_json::json;
 
-use crate::cli::terminal::table;
-use crate::cli::{Failure, Format};
-use crate::clock::wall_time;
-use crate::model::records::patch::{PatchSchedule, RolloutOptions, RolloutProgress, RolloutStage};
-use crate::model::records::reboot::group_flag;
-use crate::status::patch::{PatchMachineRow, PatchStatus};
+use muster_base::clock::wall_time;
+use muster_model::records::patch::{PatchSchedule, RolloutOptions, RolloutProgress, RolloutStage};
+use muster_model::records::reboot::group_flag;
+use muster_status::patch::{PatchMachineRow, PatchStatus};
+
+use crate::terminal::table;
+use crate::{Failure, Format};
 
 pub(super) const NO_SCHEDULER_NOTE: &str = "no scheduler has taken up the rollout yet; it needs a muster-agent of this version that holds the scheduler lease";
 /// A working scheduler takes up a rollout within this time.

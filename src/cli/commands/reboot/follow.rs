@@ -3,20 +3,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use muster_base::clock::wall_time;
+use muster_base::ids::MachineId;
+use muster_client::{Client, ClientError};
+use muster_cluster::MachineLookup;
+use muster_model::records::reboot::{RebootGroup, RebootPhase};
+use muster_reboot::RebootError;
+use muster_reboot::overview::{MachineRebootStatus, RebootGroupStatus, is_queued};
+use muster_reboot::rollout::RebootForecast;
+use muster_reboot::tracking::machine::{MachineRebootTracker, RebootOutcome};
+use muster_reboot::tracking::{GroupRebootTracker, TrackerUpdate};
+
 use super::progress::{FORECAST_INTERVAL, ProgressReporter};
 use super::queue_filter::RebootQueueOutputFilter;
 use super::retry::{RETRY_DELAY, with_retries};
-use crate::cli::{Failure, Format};
-use crate::client::{Client, ClientError};
-use crate::clock::wall_time;
-use crate::cluster::MachineLookup;
-use crate::ids::MachineId;
-use crate::model::records::reboot::{RebootGroup, RebootPhase};
-use crate::reboot::RebootError;
-use crate::reboot::overview::{MachineRebootStatus, RebootGroupStatus, is_queued};
-use crate::reboot::rollout::RebootForecast;
-use crate::reboot::tracking::machine::{MachineRebootTracker, RebootOutcome};
-use crate::reboot::tracking::{GroupRebootTracker, TrackerUpdate};
+use crate::{Failure, Format};
 
 /// Exit status if a machine stays unhealthy after its reboot.
 const ROLLOUT_STOPPED_EXIT_STATUS: u8 = 2;

@@ -11,30 +11,31 @@ mod render;
 mod request;
 mod retry;
 
-pub(in crate::cli) use render::{format_machine_table as table, format_reboot_notices};
-
 use std::collections::BTreeSet;
 use std::fmt::Display;
 
 use clap::Subcommand;
 
-use crate::agent::presence::facts;
-use crate::cli::terminal::this_machine;
-use crate::cli::{Context, Failure, Format, block_on};
-use crate::client::{Client, ClientError};
-use crate::cluster::MachineLookup;
-use crate::cluster::id_claim;
-use crate::config::{RebootdFragment, RebootdSettings};
-use crate::ids::MachineId;
-use crate::model::duplicate_id::MachineIdOwner;
-use crate::model::records::budget::MaxUnavailable;
-use crate::model::records::reboot::RebootGroup;
-use crate::ops::reboot::machines_in_other_groups;
-use crate::reboot::lock::RebootLock;
-use crate::reboot::overview::RebootGroupStatus;
-use crate::reboot::policy::semaphore::{RebootSemaphore, SemaphoreChange};
-use crate::reboot::records::RebootRecords;
-use crate::reboot::unlock;
+use muster_agent::presence::facts;
+use muster_base::ids::MachineId;
+use muster_client::{Client, ClientError};
+use muster_cluster::MachineLookup;
+use muster_cluster::id_claim;
+use muster_config::{RebootdFragment, RebootdSettings};
+use muster_model::duplicate_id::MachineIdOwner;
+use muster_model::records::budget::MaxUnavailable;
+use muster_model::records::reboot::RebootGroup;
+use muster_ops::reboot::machines_in_other_groups;
+use muster_reboot::lock::RebootLock;
+use muster_reboot::overview::RebootGroupStatus;
+use muster_reboot::policy::semaphore::{RebootSemaphore, SemaphoreChange};
+use muster_reboot::records::RebootRecords;
+use muster_reboot::unlock;
+
+use crate::terminal::this_machine;
+use crate::{Context, Failure, Format, block_on};
+
+pub(crate) use render::{format_machine_table as table, format_reboot_notices};
 
 /// Request reboots, and inspect or change the reboot lock.
 #[derive(clap::Args, Debug)]
@@ -100,7 +101,7 @@ enum RebootSubcommand {
     },
 }
 
-pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> {
+pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let mut fragment: RebootdFragment = context.section()?;
     fragment.group = args.group.or(fragment.group);
     let group = RebootdSettings::try_from(fragment)?.group;
@@ -335,8 +336,9 @@ fn format_free_slots(semaphore: &RebootSemaphore) -> String {
 
 #[cfg(test)]
 mod tests {
+    use muster_model::records::machine::MachineInfo;
+
     use super::*;
-    use crate::model::records::machine::MachineInfo;
 
     #[test]
     fn local_machine_must_be_registered() {

@@ -1,8 +1,9 @@
 //! `muster reboot outdated`.
 
-use crate::cli::terminal::table;
-use crate::cli::{Failure, Format};
-use crate::reboot::host::outdated;
+use muster_reboot::host::outdated;
+
+use crate::terminal::table;
+use crate::{Failure, Format};
 
 /// Lists processes that still use files that were replaced on disk, for example by an upgrade. Exits with status 1 if
 /// there are such processes.

@@ -6,15 +6,16 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
+use muster_base::clock::wall_time;
+use muster_client::Client;
+use muster_model::RecordTime;
+use muster_model::records::reboot::{RebootGroup, RebootPause};
+use muster_reboot::lock::RebootLock;
+use muster_reboot::records::RebootRecords;
+
 use super::SelectedMachines;
 use super::render::format_local_time;
-use crate::cli::Failure;
-use crate::client::Client;
-use crate::clock::wall_time;
-use crate::model::RecordTime;
-use crate::model::records::reboot::{RebootGroup, RebootPause};
-use crate::reboot::lock::RebootLock;
-use crate::reboot::records::RebootRecords;
+use crate::Failure;
 
 /// Longest allowed duration of a reboot pause that has an end time. The duration becomes a key's TTL, and very long TTLs
 /// overflow in etcd.

@@ -4,19 +4,20 @@ use std::time::Duration;
 
 use serde_json::json;
 
+use muster_base::clock::wall_time;
+use muster_base::ids::{MachineId, UnitName};
+use muster_client::Client;
+use muster_model::RecordTime;
+use muster_model::records::reboot::{RebootGroup, RebootdInfo};
+use muster_ops::placement::data_warnings;
+use muster_reboot::records::RebootRecords;
+use muster_reboot::rollout::{RebootForecast, simulate_drain};
+use muster_schedule::budget;
+
 use super::load_machine_lookup;
 use super::render::{self, format_local_time};
-use crate::cli::terminal::table;
-use crate::cli::{Failure, Format};
-use crate::client::Client;
-use crate::clock::wall_time;
-use crate::ids::{MachineId, UnitName};
-use crate::model::RecordTime;
-use crate::model::records::reboot::{RebootGroup, RebootdInfo};
-use crate::ops::placement::data_warnings;
-use crate::reboot::records::RebootRecords;
-use crate::reboot::rollout::{RebootForecast, simulate_drain};
-use crate::schedule::budget;
+use crate::terminal::table;
+use crate::{Failure, Format};
 
 /// Forecast when each machine will reboot and where its units will move.
 #[derive(clap::Args, Debug)]

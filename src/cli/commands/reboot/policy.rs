@@ -5,11 +5,12 @@ use std::path::{Path, PathBuf};
 use clap::Subcommand;
 use serde_json::json;
 
-use crate::cli::{Failure, Format};
-use crate::client::Client;
-use crate::config::{RebootPolicy, RebootStrategy, RebootdFragment, format_setting_value};
-use crate::model::records::reboot::RebootGroup;
-use crate::ops::reboot_policy::{read_policy, remove_policy, set_policy};
+use muster_client::Client;
+use muster_config::{RebootPolicy, RebootStrategy, RebootdFragment, format_setting_value};
+use muster_model::records::reboot::RebootGroup;
+use muster_ops::reboot_policy::{read_policy, remove_policy, set_policy};
+
+use crate::{Failure, Format};
 
 #[derive(Subcommand, Debug)]
 pub(super) enum PolicySubcommand {

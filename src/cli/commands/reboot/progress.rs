@@ -6,14 +6,15 @@ use std::time::Duration;
 use jiff::Timestamp;
 use tokio::time::Instant;
 
+use muster_base::clock::wall_time;
+use muster_base::ids::MachineId;
+use muster_cluster::MachineLookup;
+use muster_model::RecordTime;
+use muster_reboot::blockers::RebootBlockers;
+use muster_reboot::rollout::RebootForecast;
+
 use super::render::format_local_time;
-use crate::cli::{Failure, Format};
-use crate::clock::wall_time;
-use crate::cluster::MachineLookup;
-use crate::ids::MachineId;
-use crate::model::RecordTime;
-use crate::reboot::blockers::RebootBlockers;
-use crate::reboot::rollout::RebootForecast;
+use crate::{Failure, Format};
 
 /// Interval at which the reboot forecast is recomputed even if nothing changes in the store. This detects machines that
 /// take too long to return from a reboot.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::ids::MachineId;
+use muster_base::ids::MachineId;
 
 /// Number of machines at the front of the reboot queue whose status changes are all printed. A machine further back is
 /// printed only when it enters the queue.

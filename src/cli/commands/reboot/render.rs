@@ -2,13 +2,14 @@
 
 use jiff::Timestamp;
 
-use crate::cli::terminal::{screen, table};
-use crate::clock::wall_time;
-use crate::cluster::MachineLookup;
-use crate::ids::MachineId;
-use crate::model::RecordTime;
-use crate::reboot::overview::{MachineRebootStatus, RebootGroupStatus};
-use crate::status::problems::reboot_request_command_line;
+use muster_base::clock::wall_time;
+use muster_base::ids::MachineId;
+use muster_cluster::MachineLookup;
+use muster_model::RecordTime;
+use muster_reboot::overview::{MachineRebootStatus, RebootGroupStatus};
+use muster_status::problems::reboot_request_command_line;
+
+use crate::terminal::{screen, table};
 
 pub(super) fn format_group_status(overview: &RebootGroupStatus, lookup: &MachineLookup) -> String {
     let percentage = overview
@@ -36,7 +37,7 @@ pub(super) fn format_group_status(overview: &RebootGroupStatus, lookup: &Machine
 }
 
 /// Formats one line if the group's reboots are paused, and one line for each machine that needs a manual reboot.
-pub(in crate::cli) fn format_reboot_notices(overview: &RebootGroupStatus, known: &MachineLookup) -> String {
+pub(crate) fn format_reboot_notices(overview: &RebootGroupStatus, known: &MachineLookup) -> String {
     let paused = overview
         .pause_reason
         .iter()
@@ -73,7 +74,7 @@ pub(super) fn format_machine_pauses(overview: &RebootGroupStatus, lookup: &Machi
 }
 
 /// Formats the table of lock holders and pending reboots.
-pub(in crate::cli) fn format_machine_table(
+pub(crate) fn format_machine_table(
     overview: &RebootGroupStatus,
     known: &MachineLookup,
     now: Timestamp,

@@ -2,17 +2,18 @@
 
 use std::collections::BTreeMap;
 
+use muster_client::Client;
+use muster_model::records::reboot::RebootGroup;
+use muster_ops::reboot::{
+    RebootCancellation, cancel_request, manual_request, patch_rollout_refusal, plan_cancellation,
+};
+use muster_reboot::overview::{MachineRebootStatus, RebootGroupStatus};
+use muster_reboot::records::RebootRecords;
+
 use super::SelectedMachines;
 use super::follow::GroupRebootWatcher;
 use super::retry::{MAX_ACCESS_DENIED_ERRORS, with_retries};
-use crate::cli::{Failure, Format};
-use crate::client::Client;
-use crate::model::records::reboot::RebootGroup;
-use crate::ops::reboot::{
-    RebootCancellation, cancel_request, manual_request, patch_rollout_refusal, plan_cancellation,
-};
-use crate::reboot::overview::{MachineRebootStatus, RebootGroupStatus};
-use crate::reboot::records::RebootRecords;
+use crate::{Failure, Format};
 
 /// Request reboots; each machine reboots once it holds the lock.
 #[derive(clap::Args, Debug)]

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use crate::cli::Failure;
-use crate::client::Backoff;
-use crate::reboot::RebootError;
-use crate::util::log_throttle::LogThrottle;
+use muster_base::util::log_throttle::LogThrottle;
+use muster_client::Backoff;
+use muster_reboot::RebootError;
+
+use crate::Failure;
 
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Number of access-denied errors after which the command stops waiting. Retrying forever would not help, because

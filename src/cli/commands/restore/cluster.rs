@@ -6,16 +6,17 @@ use std::path::Path;
 use serde::Serialize;
 use tokio_util::bytes::Bytes;
 
+use muster_base::util::text::to_hex;
+use muster_client::{BackupTransferError, Client, RestoreUpload};
+use muster_store::backup::file::open_backup;
+use muster_store::{BackupReader, BackupSummary, V3Counts};
+
 use super::super::backup::{
     ProgressLine, display_name, render_key_count, render_summary, render_v3_counts, verify_backup_file,
 };
 use super::secrets::restore_secrets;
 use super::warnings::warn_of_open_apis;
-use crate::cli::{Context, Failure, Format, block_on};
-use crate::client::{BackupTransferError, Client, RestoreUpload};
-use crate::store::backup::file::open_backup;
-use crate::store::{BackupReader, BackupSummary, V3Counts};
-use crate::util::text::to_hex;
+use crate::{Context, Failure, Format, block_on};
 
 const READ_BUFFER_BYTES: usize = 1 << 20;
 

@@ -4,14 +4,15 @@ use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 
+use muster_base::util::text::to_hex;
+use muster_config::{StoreFragment, StoreSettings};
+use muster_store::backup::file::open_backup;
+use muster_store::{self as store, OfflineBackupError, V3Counts};
+
 use super::super::backup::{display_name, render_key_count, render_v3_counts, verify_backup_file};
 use super::NewMemberArgs;
 use super::warnings::warn_about_new_cluster;
-use crate::cli::{Context, Failure, Format};
-use crate::config::{StoreFragment, StoreSettings};
-use crate::store::backup::file::open_backup;
-use crate::store::{self, OfflineBackupError, V3Counts};
-use crate::util::text::to_hex;
+use crate::{Context, Failure, Format};
 
 #[derive(Serialize)]
 struct RestoredMemberDocument<'a> {

@@ -3,13 +3,14 @@
 mod cluster;
 mod data_dir;
 mod secrets;
-pub(in crate::cli) mod warnings;
+pub(crate) mod warnings;
 
 use std::path::PathBuf;
 
-use crate::cli::terminal::say::print_notice;
-use crate::cli::{Context, Failure};
-use crate::store::backup::etcd_snapshot::RestoreSource;
+use muster_store::backup::etcd_snapshot::RestoreSource;
+
+use crate::terminal::say::print_notice;
+use crate::{Context, Failure};
 
 /// Replace all keys of the running cluster with a backup, or create a new cluster from it.
 ///
@@ -75,7 +76,7 @@ struct NewMemberArgs {
     mark_compacted: bool,
 }
 
-pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> {
+pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     if args.file.as_os_str() == "-" {
         return Err(Failure::usage(
             "cannot restore from standard input, because the backup is read twice: save it to a file first",

@@ -2,12 +2,13 @@
 
 use std::path::Path;
 
+use muster_client::Client;
+use muster_model::records::secret::ReencryptResponse;
+use muster_store::BackupSummary;
+use muster_trust::secret_key::SecretKey;
+
 use super::super::backup::verify_backup_file;
-use crate::cli::{Context, Failure, Format, block_on};
-use crate::client::Client;
-use crate::model::records::secret::ReencryptResponse;
-use crate::store::BackupSummary;
-use crate::trust::secret_key::SecretKey;
+use crate::{Context, Failure, Format, block_on};
 
 /// Runs `muster restore --only-secret-key`. Fails if a secret stays unreadable.
 pub(super) fn run(path: &Path, context: &Context) -> Result<(), Failure> {

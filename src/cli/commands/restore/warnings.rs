@@ -1,6 +1,6 @@
 //! Warnings after a restore: which APIs need no credentials, and that revisions repeat.
 
-use crate::store::BackupSummary;
+use muster_store::BackupSummary;
 
 /// Warns of what anonymous clients may do in a cluster with the backup's users and roles.
 pub(super) fn warn_of_open_apis(summary: &BackupSummary) {
@@ -22,7 +22,7 @@ pub(super) fn warn_of_open_apis(summary: &BackupSummary) {
     errln!("muster: {warning}");
 }
 
-pub(in crate::cli) fn warn_about_new_cluster(summary: &BackupSummary, revision_bump: u64) {
+pub(crate) fn warn_about_new_cluster(summary: &BackupSummary, revision_bump: u64) {
     warn_of_open_apis(summary);
     if summary.has_secrets {
         errln!(

@@ -5,18 +5,19 @@ use std::io::IsTerminal;
 
 use serde_json::json;
 
+use muster_base::ids::MachineId;
+use muster_client::{AgentClient, Client, Mirror};
+use muster_config::ClientSettings;
+use muster_model::records::run::{ExecutionOutcome, ExecutionRecord, RunId, RunProgress};
+use muster_model::tree::DirectoryTree;
+use muster_ops as ops;
+use muster_status::ClusterView;
+use muster_status::logs::{FollowEvent, JournalEntry, JournalFollowers, LogQuery};
+
 use super::list;
-use crate::cli::terminal::status_lines::StatusLines;
-use crate::cli::terminal::{signals, table, this_machine};
-use crate::cli::{Failure, Format};
-use crate::client::{AgentClient, Client, Mirror};
-use crate::config::ClientSettings;
-use crate::ids::MachineId;
-use crate::model::records::run::{ExecutionOutcome, ExecutionRecord, RunId, RunProgress};
-use crate::model::tree::DirectoryTree;
-use crate::ops;
-use crate::status::ClusterView;
-use crate::status::logs::{FollowEvent, JournalEntry, JournalFollowers, LogQuery};
+use crate::terminal::status_lines::StatusLines;
+use crate::terminal::{signals, table, this_machine};
+use crate::{Failure, Format};
 
 /// Maximum number of output lines that an agent saves in the store.
 const MAX_TAIL_LINES: usize = 10;

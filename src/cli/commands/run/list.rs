@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 
 use serde_json::json;
 
-use crate::cli::terminal::table;
-use crate::cli::{Failure, Format};
-use crate::client::Client;
-use crate::clock::wall_time;
-use crate::model::records::run::{ExecutionRecord, RUNS_DIR, RunId, RunProgress};
+use muster_base::clock::wall_time;
+use muster_client::Client;
+use muster_model::records::run::{ExecutionRecord, RUNS_DIR, RunId, RunProgress};
+
+use crate::terminal::table;
+use crate::{Failure, Format};
 
 async fn read_runs(client: &Client) -> Result<BTreeMap<RunId, RunProgress>, Failure> {
     let tree = client.read_tree(RUNS_DIR).await?;

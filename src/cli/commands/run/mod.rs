@@ -8,14 +8,15 @@ use std::time::Duration;
 
 use clap::Subcommand;
 
-use crate::cli::terminal::this_machine;
-use crate::cli::{Context, Failure, Format, block_on};
-use crate::client::Client;
-use crate::config::ClientSettings;
-use crate::model::records::budget::MaxUnavailable;
-use crate::model::records::run::MAX_RUN_INPUT_BYTES;
-use crate::ops;
-use crate::ops::run::{NewRun, RunInput};
+use muster_client::Client;
+use muster_config::ClientSettings;
+use muster_model::records::budget::MaxUnavailable;
+use muster_model::records::run::MAX_RUN_INPUT_BYTES;
+use muster_ops as ops;
+use muster_ops::run::{NewRun, RunInput};
+
+use crate::terminal::this_machine;
+use crate::{Context, Failure, Format, block_on};
 
 /// Run a command on many machines and show its output and results
 ///
@@ -113,7 +114,7 @@ enum RunSubcommand {
     },
 }
 
-pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> {
+pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let settings = context.client_settings()?;
     let client = Client::new(&settings)?;
     block_on(async {

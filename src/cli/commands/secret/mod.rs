@@ -7,16 +7,17 @@ use std::io::IsTerminal;
 use clap::Subcommand;
 use serde_json::json;
 
+use muster_base::clock::wall_time;
+use muster_base::ids::SecretName;
+use muster_client::Client;
+use muster_model::records::secret::lost_key_message;
+use muster_ops as ops;
+use muster_status::ClusterView;
+use muster_status::secrets::{SecretRow, SecretUser, secret_rows};
+
 use super::unit::combine_failures;
-use crate::cli::terminal::{say, table};
-use crate::cli::{Context, Failure, Format, block_on};
-use crate::client::Client;
-use crate::clock::wall_time;
-use crate::ids::SecretName;
-use crate::model::records::secret::lost_key_message;
-use crate::ops;
-use crate::status::ClusterView;
-use crate::status::secrets::{SecretRow, SecretUser, secret_rows};
+use crate::terminal::{say, table};
+use crate::{Context, Failure, Format, block_on};
 
 /// Store passwords and keys for units
 ///
@@ -53,7 +54,7 @@ enum SecretCommand {
     },
 }
 
-pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> {
+pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let (client, format) = (Client::new(&context.client_settings()?)?, context.output);
     if format == Format::Json {
         say::send_text_to_stderr();

@@ -7,18 +7,19 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::cli::commands::unit::{DEFAULT_TIMEOUT, WaitArgs, combine_failures, wait_for_states_and_updates};
-use crate::cli::terminal::password;
-use crate::cli::terminal::say::MessageStyle;
-use crate::cli::{Failure, Format};
-use crate::client::Client;
-use crate::ids::{SecretName, UnitName};
-use crate::model::records::secret::{MAX_SECRET_BYTES, SecretValue, SetSecretRequest};
-use crate::ops::secret::{self, SecretStep};
-use crate::ops::{ChangeOrigin, OpsError, UnitEffect, current_revision};
-use crate::status::ClusterView;
-use crate::status::progress::AwaitedUnitState;
-use crate::status::secrets::{is_selected, restore_command};
+use muster_base::ids::{SecretName, UnitName};
+use muster_client::Client;
+use muster_model::records::secret::{MAX_SECRET_BYTES, SecretValue, SetSecretRequest};
+use muster_ops::secret::{self, SecretStep};
+use muster_ops::{ChangeOrigin, OpsError, UnitEffect, current_revision};
+use muster_status::ClusterView;
+use muster_status::progress::AwaitedUnitState;
+use muster_status::secrets::{is_selected, restore_command};
+
+use crate::commands::unit::{DEFAULT_TIMEOUT, WaitArgs, combine_failures, wait_for_states_and_updates};
+use crate::terminal::password;
+use crate::terminal::say::MessageStyle;
+use crate::{Failure, Format};
 
 const BUDGET_RETRY_DELAY: Duration = Duration::from_millis(500);
 

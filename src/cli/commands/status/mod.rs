@@ -6,15 +6,16 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use crate::cli::terminal::screen::{ColourMode, RefreshingScreen};
-use crate::cli::{Context, Failure, Format, block_on};
-use crate::client::Client;
-use crate::clock::wall_time;
-use crate::config::{RebootdFragment, RebootdSettings};
-use crate::model::records::reboot::RebootGroup;
-use crate::status::problems::summarize;
-use crate::status::report::health::{OverallHealth, assess_health};
-use crate::status::report::{StatusReport, fetch, live};
+use muster_base::clock::wall_time;
+use muster_client::Client;
+use muster_config::{RebootdFragment, RebootdSettings};
+use muster_model::records::reboot::RebootGroup;
+use muster_status::problems::summarize;
+use muster_status::report::health::{OverallHealth, assess_health};
+use muster_status::report::{StatusReport, fetch, live};
+
+use crate::terminal::screen::{ColourMode, RefreshingScreen};
+use crate::{Context, Failure, Format, block_on};
 use render::RenderOptions;
 
 /// Show the whole cluster's status on one screen.
@@ -41,7 +42,7 @@ pub struct Args {
     watch: Option<Duration>,
 }
 
-pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> {
+pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let mut fragment: RebootdFragment = context.section()?;
     fragment.group = args.group.or(fragment.group);
     let group = RebootdSettings::try_from(fragment)?.group;
@@ -85,7 +86,7 @@ pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> 
 }
 
 /// Returns whether the cluster is healthy, and the rendered status screen.
-pub(in crate::cli) async fn fetch_health_and_status_text(client: &Client) -> (bool, String) {
+pub(crate) async fn fetch_health_and_status_text(client: &Client) -> (bool, String) {
     let report = fetch::fetch_report(client, &RebootGroup::default()).await;
     let now = wall_time();
     let options = RenderOptions { colours: ColourMode::detect_for_stdout(), show_all: false };

@@ -5,16 +5,17 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use url::Url;
 
-use crate::cli::commands::{heartbeat, machine, reboot, unit};
-use crate::cli::terminal::screen::{Colour, ColourMode};
-use crate::cli::terminal::{screen, table};
-use crate::cluster::MachineLookup;
-use crate::config::is_remote_plain_http;
-use crate::reboot::overview::RebootGroupStatus;
-use crate::status::machines::machine_needs_attention;
-use crate::status::problems::{Problem, summarize};
-use crate::status::report::health::{OverallHealth, assess_health};
-use crate::status::report::{MemberReport, ReportPart, StatusReport};
+use muster_cluster::MachineLookup;
+use muster_config::is_remote_plain_http;
+use muster_reboot::overview::RebootGroupStatus;
+use muster_status::machines::machine_needs_attention;
+use muster_status::problems::{Problem, summarize};
+use muster_status::report::health::{OverallHealth, assess_health};
+use muster_status::report::{MemberReport, ReportPart, StatusReport};
+
+use crate::commands::{heartbeat, machine, reboot, unit};
+use crate::terminal::screen::{Colour, ColourMode};
+use crate::terminal::{screen, table};
 
 /// Maximum number of rows for which a table is shown in full. For a longer table, only totals and the rows with a
 /// problem or note are shown.
@@ -66,7 +67,7 @@ pub(super) fn render_screen(report: &StatusReport, now: Timestamp, options: Rend
             .render(options)
         }),
         render_section("Units", &report.cluster, options, |cluster| {
-            let line = |row: &crate::status::UnitRow| {
+            let line = |row: &muster_status::UnitRow| {
                 let state = row.state_word();
                 let severity = row_severity(row.needs_attention(&cluster.view), !row.note.is_empty());
                 (unit::row_cells(&cluster.view, row), severity, state.to_string())
@@ -297,9 +298,10 @@ fn indent_lines(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use muster_status::ClusterView;
+    use muster_status::report::MachinesAndUnits;
+
     use super::*;
-    use crate::status::ClusterView;
-    use crate::status::report::MachinesAndUnits;
 
     const PLAIN: fn() -> RenderOptions =
         || RenderOptions { colours: ColourMode::from_enabled(false), show_all: false };
@@ -399,7 +401,7 @@ mod tests {
         };
         MachinesAndUnits {
             machines: vec![],
-            units: crate::status::unit_rows(&view, false),
+            units: muster_status::unit_rows(&view, false),
             view: view.into(),
         }
     }

@@ -5,21 +5,22 @@ use std::collections::BTreeSet;
 use futures_util::{StreamExt, stream};
 use serde_json::{Value, json};
 
-use super::{combine_failures, names, unit_names};
-use crate::cli::arguments::{expand_all_braces, unit_name};
-use crate::cli::{Failure, Format};
-use crate::client::Client;
-use crate::clock::wall_time;
-use crate::cluster::{MachineLookup, Snapshot};
-use crate::ids::{MachineId, UnitName};
-use crate::model::RecordTime;
-use crate::model::records::adoption::{ADOPTED_UNITS_DIR, AdoptedUnit, AdoptionRecord};
-use crate::model::records::budget::{self, BUDGETS_DIR};
-use crate::ops;
-use crate::ops::adoption::{
+use muster_base::clock::wall_time;
+use muster_base::ids::{MachineId, UnitName};
+use muster_client::Client;
+use muster_cluster::{MachineLookup, Snapshot};
+use muster_model::RecordTime;
+use muster_model::records::adoption::{ADOPTED_UNITS_DIR, AdoptedUnit, AdoptionRecord};
+use muster_model::records::budget::{self, BUDGETS_DIR};
+use muster_ops as ops;
+use muster_ops::adoption::{
     adopt_unit, release_unit, require_adoptable_name, require_valid_adoption, resolve_machine_for_adoption,
 };
-use crate::status::ClusterView;
+use muster_status::ClusterView;
+
+use super::{combine_failures, names, unit_names};
+use crate::arguments::{expand_all_braces, unit_name};
+use crate::{Failure, Format};
 
 const MAX_CONCURRENT_ADOPTIONS: usize = 32;
 

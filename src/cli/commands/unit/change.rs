@@ -1,20 +1,21 @@
 //! The commands that change units: turns arguments into changes, and prints and awaits their results.
 
+use muster_base::ids::UnitName;
+use muster_base::util::concurrent::run_concurrently;
+use muster_client::Client;
+use muster_ops::placement::submitted_requirements;
+use muster_ops::{
+    self as ops, ChangeOrigin, ChangeRequest, OpsError, Plan, Replaces, UnitCommand, UnitEffect, UnitRecords,
+};
+use muster_status::ClusterView;
+
 use super::failures::{append_unprocessed_units, label_failures_by_unit};
 use super::update_watch::{wait_for_states_and_updates, watch_restarts};
 use super::verify::{verify_new_files, verify_unit_texts};
 use super::wait::wait_for_unit_states;
 use super::{DryRunArgs, UnitActionArgs, WaitArgs, combine_failures, names, source, unit_names};
-use crate::cli::Failure;
-use crate::cli::arguments::{expand_all_braces, unit_name};
-use crate::client::Client;
-use crate::ids::UnitName;
-use crate::ops::placement::submitted_requirements;
-use crate::ops::{
-    self, ChangeOrigin, ChangeRequest, OpsError, Plan, Replaces, UnitCommand, UnitEffect, UnitRecords,
-};
-use crate::status::ClusterView;
-use crate::util::concurrent::run_concurrently;
+use crate::Failure;
+use crate::arguments::{expand_all_braces, unit_name};
 
 /// Runs `muster unit submit`, `load` or `start`, whose arguments may name local files.
 pub(super) async fn offer_units(

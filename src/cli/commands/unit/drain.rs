@@ -5,17 +5,18 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::cli::Failure;
-use crate::client::Client;
-use crate::ids::{MachineId, UnitName};
-use crate::status::LiveClusterView;
-use crate::status::drain::{DrainState, NOT_PLACED, drain_state, units_to_drain, with_blocking_budgets};
+use muster_base::ids::{MachineId, UnitName};
+use muster_client::Client;
+use muster_status::LiveClusterView;
+use muster_status::drain::{DrainState, NOT_PLACED, drain_state, units_to_drain, with_blocking_budgets};
+
+use crate::Failure;
 
 /// Timeout for the initial read of the cluster state.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(in crate::cli) struct DrainResult {
+pub(crate) struct DrainResult {
     /// Units that now run on other machines.
     pub moved: Vec<UnitName>,
     /// Units that moved but failed to start, with the reason.
@@ -29,7 +30,7 @@ pub(in crate::cli) struct DrainResult {
 ///
 /// # Errors
 /// Fails if the store does not respond or `ask` fails.
-pub(in crate::cli) async fn drain(
+pub(crate) async fn drain(
     client: &Client,
     machine: &MachineId,
     patience: Duration,

@@ -1,11 +1,12 @@
 //! `muster unit drift`.
 
+use muster_client::Client;
+use muster_status::ClusterView;
+use muster_status::UnitRow;
+
 use super::list::{self, UnitFilter};
-use crate::cli::terminal::table;
-use crate::cli::{Failure, Format};
-use crate::client::Client;
-use crate::status::ClusterView;
-use crate::status::UnitRow;
+use crate::terminal::table;
+use crate::{Failure, Format};
 
 /// Exit status of `muster unit drift` if a unit was modified locally on a machine.
 const DRIFT_FOUND_EXIT_STATUS: u8 = 2;

@@ -3,16 +3,17 @@
 use std::env;
 use std::process::Command;
 
+use muster_client::Client;
+use muster_model::unitfile::secret_versions;
+use muster_ops::{self as ops, ChangeRequest};
+
 use super::change::apply_change;
 use super::update_watch::wait_for_states_and_updates;
 use super::verify::verify_unit_texts;
 use super::{WaitArgs, source};
-use crate::cli::Failure;
-use crate::cli::arguments::unit_name;
-use crate::cli::temp_dir::PrivateTempDir;
-use crate::client::Client;
-use crate::model::unitfile::secret_versions;
-use crate::ops::{self, ChangeRequest};
+use crate::Failure;
+use crate::arguments::unit_name;
+use crate::temp_dir::PrivateTempDir;
 
 /// Variables that select the editor, in order of precedence. `FALLBACK_EDITORS` applies if none is set.
 const EDITOR_VARIABLES: [&str; 3] = ["SYSTEMD_EDITOR", "VISUAL", "EDITOR"];

@@ -1,7 +1,7 @@
 //! Builds the error messages of commands that change many units. The messages name every unit that was not changed.
 
-use crate::cli::arguments::unit_name;
-use crate::cli::{EX_USAGE, Failure};
+use crate::arguments::unit_name;
+use crate::{EX_USAGE, Failure};
 
 fn display_name(argument: &str) -> String {
     unit_name(argument).map_or_else(|_| argument.into(), |unit| unit.to_string())

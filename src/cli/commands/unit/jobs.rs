@@ -5,20 +5,21 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::time::{Instant, sleep_until};
 
+use muster_base::clock::wall_time;
+use muster_base::ids::UnitName;
+use muster_client::Client;
+use muster_model::records::job::{FinishedRun, JobState, RunOutcome, RunStartInfo};
+use muster_ops::{require_job, run_now_change};
+use muster_status::job_status::{job_state, next_run_text, result_text, run_cause_text, run_machine_name};
+use muster_status::run_now::{RunNowProgress, run_now_progress};
+use muster_status::{ClusterView, LiveClusterView};
+
 use super::change::apply_change;
 use super::wait::{DEFAULT_TIMEOUT, INTERRUPTED_EXIT_STATUS, no_scheduler_hint};
-use crate::cli::arguments::unit_name;
-use crate::cli::terminal::status_lines::StatusLines;
-use crate::cli::terminal::table::{self, format_duration};
-use crate::cli::{Failure, Format};
-use crate::client::Client;
-use crate::clock::wall_time;
-use crate::ids::UnitName;
-use crate::model::records::job::{FinishedRun, JobState, RunOutcome, RunStartInfo};
-use crate::ops::{require_job, run_now_change};
-use crate::status::job_status::{job_state, next_run_text, result_text, run_cause_text, run_machine_name};
-use crate::status::run_now::{RunNowProgress, run_now_progress};
-use crate::status::{ClusterView, LiveClusterView};
+use crate::arguments::unit_name;
+use crate::terminal::status_lines::StatusLines;
+use crate::terminal::table::{self, format_duration};
+use crate::{Failure, Format};
 
 /// Time for which `run-now` waits for the result once the run has started.
 const DEFAULT_RUN_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);

@@ -1,16 +1,17 @@
 //! `muster unit ls`.
 
+use muster_base::ids::MachineId;
+use muster_client::Client;
+use muster_model::options::UnitPatterns;
+use muster_model::records::unit::UnitState;
+use muster_status::{ClusterView, LiveClusterView};
+use muster_status::{UnitRow, unit_rows};
+
 use super::{combine_failures, names};
-use crate::cli::terminal::say;
-use crate::cli::terminal::screen::RefreshingScreen;
-use crate::cli::terminal::table;
-use crate::cli::{Failure, Format};
-use crate::client::Client;
-use crate::ids::MachineId;
-use crate::model::options::UnitPatterns;
-use crate::model::records::unit::UnitState;
-use crate::status::{ClusterView, LiveClusterView};
-use crate::status::{UnitRow, unit_rows};
+use crate::terminal::say;
+use crate::terminal::screen::RefreshingScreen;
+use crate::terminal::table;
+use crate::{Failure, Format};
 
 pub(super) struct UnitFilter {
     /// Patterns to match, each with the argument that it was parsed from. An empty list matches all units.
@@ -93,14 +94,14 @@ fn format_rows(view: &ClusterView, rows: &[UnitRow], format: Format) -> Result<S
     })
 }
 
-pub(in crate::cli) const COLUMNS: [&str; 5] = ["UNIT", "MACHINE", "ACTIVE", "SUB", "NOTE"];
+pub(crate) const COLUMNS: [&str; 5] = ["UNIT", "MACHINE", "ACTIVE", "SUB", "NOTE"];
 
-pub(in crate::cli) fn simple_table(view: &ClusterView, rows: &[UnitRow]) -> String {
+pub(crate) fn simple_table(view: &ClusterView, rows: &[UnitRow]) -> String {
     table::render(&COLUMNS, &rows.iter().map(|row| row_cells(view, row)).collect::<Vec<_>>())
 }
 
 /// Formats a unit's row as the table cells of `muster unit ls`.
-pub(in crate::cli) fn row_cells(view: &ClusterView, row: &UnitRow) -> Vec<String> {
+pub(crate) fn row_cells(view: &ClusterView, row: &UnitRow) -> Vec<String> {
     let (active, sub) = row.state.as_ref().map_or(("", ""), |state| (state.active.as_str(), &state.sub));
     let machine = row.machine.as_ref().map(|id| view.machine_name(id)).unwrap_or_default();
     vec![row.unit.to_string(), machine, active.into(), sub.into(), row.note.clone()]

@@ -4,19 +4,20 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use jiff::tz::TimeZone;
 
-use super::{names, source};
-use crate::cli::arguments::expand_all_braces;
-use crate::cli::terminal::this_machine;
-use crate::cli::{Failure, Format};
-use crate::client::{AgentClient, Client};
-use crate::clock::wall_time;
-use crate::config::ClientSettings;
-use crate::ids::{MachineId, UnitName};
-use crate::status::logs::{
+use muster_base::clock::wall_time;
+use muster_base::ids::{MachineId, UnitName};
+use muster_client::{AgentClient, Client};
+use muster_config::ClientSettings;
+use muster_status::logs::{
     FollowEvent, JournalEntry, JournalFollowers, LogQuery, TimestampStyle, format_entry, parse_time,
     read_history,
 };
-use crate::status::{ClusterView, LiveClusterView};
+use muster_status::{ClusterView, LiveClusterView};
+
+use super::{names, source};
+use crate::arguments::expand_all_braces;
+use crate::terminal::this_machine;
+use crate::{Failure, Format};
 
 const DEFAULT_LINES: u32 = 10;
 

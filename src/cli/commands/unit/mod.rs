@@ -1,7 +1,7 @@
 //! `muster unit`.
 
 mod adopt;
-pub(in crate::cli) mod apply;
+pub(crate) mod apply;
 mod change;
 mod drain;
 mod drift;
@@ -21,25 +21,26 @@ mod update_watch;
 mod verify;
 mod wait;
 
-pub(in crate::cli) use drain::drain;
-pub(in crate::cli) use list::{COLUMNS, row_cells, simple_table as table};
-pub(in crate::cli) use preview::DryRunArgs;
-pub(in crate::cli) use source::{UnitReader, local_unit_path};
+pub(crate) use drain::drain;
+pub(crate) use list::{COLUMNS, row_cells, simple_table as table};
+pub(crate) use preview::DryRunArgs;
+pub(crate) use source::{UnitReader, local_unit_path};
 pub(super) use update_watch::wait_for_states_and_updates;
-pub(in crate::cli) use verify::{print_reader_warnings, verify_unit_texts};
+pub(crate) use verify::{print_reader_warnings, verify_unit_texts};
 pub(super) use wait::DEFAULT_TIMEOUT;
 
 use std::time::Duration;
 
 use clap::Subcommand;
 
+use muster_base::ids::UnitName;
+use muster_client::Client;
+use muster_model::options::MAX_REPLICAS;
+use muster_ops::{ChangeRequest, UnitCommand};
+
 use self::change::{Changes, change_units, offer_units};
-use crate::cli::arguments::{expand_all_braces, unit_name};
-use crate::cli::{Context, Failure, block_on};
-use crate::client::Client;
-use crate::ids::UnitName;
-use crate::model::options::MAX_REPLICAS;
-use crate::ops::{ChangeRequest, UnitCommand};
+use crate::arguments::{expand_all_braces, unit_name};
+use crate::{Context, Failure, block_on};
 
 /// Submit, start, stop and inspect units.
 ///
@@ -242,7 +243,7 @@ struct UnitNamesArgs {
     units: Vec<String>,
 }
 
-pub(in crate::cli) fn run(args: Args, context: &Context) -> Result<(), Failure> {
+pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let settings = context.client_settings()?;
     let client = Client::new(&settings)?;
     block_on(async {
@@ -339,6 +340,6 @@ mod tests {
         assert!(unit_name("web@3.servic").unwrap_err().message.contains("web@3.service"));
         assert!(unit_name("units/").is_err());
         assert!(!unit_name(&"x".repeat(300)).unwrap_err().message.contains("must end in"));
-        assert_eq!(unit_name("a b").unwrap_err().code, crate::cli::EX_USAGE);
+        assert_eq!(unit_name("a b").unwrap_err().code, crate::EX_USAGE);
     }
 }

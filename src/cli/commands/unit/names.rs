@@ -1,12 +1,13 @@
 //! Resolves unit arguments: matches patterns against the stored units.
 
+use muster_base::ids::UnitName;
+use muster_client::Client;
+use muster_model::options::UnitPatterns;
+use muster_model::{self as model, UNITS_DIR};
+
 use super::unit_names;
-use crate::cli::Failure;
-use crate::cli::arguments::unit_name;
-use crate::client::Client;
-use crate::ids::UnitName;
-use crate::model::options::UnitPatterns;
-use crate::model::{self, UNITS_DIR};
+use crate::Failure;
+use crate::arguments::unit_name;
 
 /// Converts command-line arguments to unit names. A pattern such as `web@*` expands to the matching units in the store.
 ///

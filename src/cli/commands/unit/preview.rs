@@ -1,17 +1,18 @@
 //! `--dry-run` and `--if-plan`.
 
-use crate::cli::Failure;
-use crate::cli::context::OutputFlag;
-use crate::client::Client;
-use crate::ops::preview::{PlanPreview, actions_caused_by_change, load_cluster};
-use crate::schedule::{ClusterState, PlacementAction};
+use muster_client::Client;
+use muster_ops::preview::{PlanPreview, actions_caused_by_change, load_cluster};
+use muster_schedule::{ClusterState, PlacementAction};
+
+use crate::Failure;
+use crate::context::OutputFlag;
 
 /// Exit status of a dry run that finds changes.
 pub(super) const CHANGES_FOUND_EXIT_STATUS: u8 = 2;
 
 /// Options to preview a change, or to apply it only if it matches a preview.
 #[derive(clap::Args, Clone, Debug, Default, PartialEq, Eq)]
-pub(in crate::cli) struct DryRunArgs {
+pub(crate) struct DryRunArgs {
     /// Print the plan without applying it; status 0: no changes, 2: changes, 1: not possible
     #[arg(long, conflicts_with = "if_plan")]
     pub dry_run: bool,

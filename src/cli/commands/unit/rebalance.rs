@@ -4,16 +4,17 @@ use std::collections::BTreeMap;
 
 use tokio::time::{Instant, sleep_until};
 
+use muster_base::ids::{MachineId, UnitName};
+use muster_client::{Client, Mirror};
+use muster_model::{REBALANCE_DIR, REBALANCE_REQUEST_KEY};
+use muster_ops::machine::request_rebalance;
+use muster_ops::preview::load_cluster;
+use muster_schedule::balance::{plan_all_moves, units_in_transition};
+use muster_status::{ClusterView, LiveClusterView};
+
 use super::wait::DEFAULT_TIMEOUT;
 use super::{DryRunArgs, WaitArgs};
-use crate::cli::Failure;
-use crate::client::{Client, Mirror};
-use crate::ids::{MachineId, UnitName};
-use crate::model::{REBALANCE_DIR, REBALANCE_REQUEST_KEY};
-use crate::ops::machine::request_rebalance;
-use crate::ops::preview::load_cluster;
-use crate::schedule::balance::{plan_all_moves, units_in_transition};
-use crate::status::{ClusterView, LiveClusterView};
+use crate::Failure;
 
 /// Requests a rebalance and prints each move.
 pub(super) async fn rebalance(

@@ -4,17 +4,18 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 
+use muster_client::{Client, Mirror};
+use muster_cluster::MachineLookup;
+use muster_model::REBALANCE_DIR;
+use muster_model::records::unit::DesiredUnitState;
+use muster_ops::placement::UnitMove;
+use muster_status::ClusterView;
+use muster_status::progress::AwaitedUnitState;
+
 use super::wait::{DEFAULT_TIMEOUT, no_scheduler_hint, wait_for_unit_states};
 use super::{DryRunArgs, WaitArgs};
-use crate::cli::Failure;
-use crate::cli::arguments::unit_name;
-use crate::client::{Client, Mirror};
-use crate::cluster::MachineLookup;
-use crate::model::REBALANCE_DIR;
-use crate::model::records::unit::DesiredUnitState;
-use crate::ops::placement::UnitMove;
-use crate::status::ClusterView;
-use crate::status::progress::AwaitedUnitState;
+use crate::Failure;
+use crate::arguments::unit_name;
 
 /// Move a unit and its group to another machine
 ///

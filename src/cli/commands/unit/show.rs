@@ -6,25 +6,26 @@ use futures_util::{StreamExt, stream};
 use serde::Deserialize;
 use serde_json::json;
 
-use super::{adopt, combine_failures, names, source};
-use crate::cli::terminal::say::{self, strip_controls};
-use crate::cli::terminal::this_machine;
-use crate::cli::{Failure, Format};
-use crate::client::{AgentClient, Client};
-use crate::clock::wall_time;
-use crate::config::ClientSettings;
-use crate::ids::{MachineId, UnitName};
-use crate::model::options::failure::FailureHistory;
-use crate::model::records::unit::{
+use muster_base::clock::wall_time;
+use muster_base::ids::{MachineId, UnitName};
+use muster_client::{AgentClient, Client};
+use muster_config::ClientSettings;
+use muster_model::options::failure::FailureHistory;
+use muster_model::records::unit::{
     DesiredUnitState, PartitionPolicy, PlacementRecord, UnitRecord, UnitState,
 };
-use crate::model::replicas;
-use crate::ops;
-use crate::status::conditions::condition_state;
-use crate::status::placement_notes::describe_group;
-use crate::status::problems::{ProblemKind, unit_problems};
-use crate::status::update_status;
-use crate::status::{ClusterView, job_status};
+use muster_model::replicas;
+use muster_ops as ops;
+use muster_status::conditions::condition_state;
+use muster_status::placement_notes::describe_group;
+use muster_status::problems::{ProblemKind, unit_problems};
+use muster_status::update_status;
+use muster_status::{ClusterView, job_status};
+
+use super::{adopt, combine_failures, names, source};
+use crate::terminal::say::{self, strip_controls};
+use crate::terminal::this_machine;
+use crate::{Failure, Format};
 
 pub(super) async fn print_unit_files(client: &Client, arguments: &[String]) -> Result<(), Failure> {
     let units = names::resolve_units(client, arguments).await?;

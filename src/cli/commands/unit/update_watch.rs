@@ -7,19 +7,20 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep_until};
 
+use muster_base::ids::UnitName;
+use muster_client::Client;
+use muster_ops::{self as ops, UnitRecords};
+use muster_status::progress::AwaitedUnitState;
+use muster_status::update_status::{UpdateState, UpdateStatus, restart_progress, restart_summary};
+use muster_status::{ClusterView, LiveClusterView};
+
 use super::wait::{self, DEFAULT_TIMEOUT, INTERRUPTED_EXIT_STATUS};
 use super::{WaitArgs, combine_failures};
-use crate::cli::{Failure, Format};
-use crate::client::Client;
-use crate::ids::UnitName;
-use crate::ops::{self, UnitRecords};
-use crate::status::progress::AwaitedUnitState;
-use crate::status::update_status::{UpdateState, UpdateStatus, restart_progress, restart_summary};
-use crate::status::{ClusterView, LiveClusterView};
+use crate::{Failure, Format};
 
 /// Like [`wait::wait_for_unit_states`], but if the command started a rolling update, prints the progress
 /// of that update until it ends. Does nothing with `--no-block`.
-pub(in crate::cli::commands) async fn wait_for_states_and_updates(
+pub(in crate::commands) async fn wait_for_states_and_updates(
     client: &Client,
     goals: Vec<(UnitName, AwaitedUnitState)>,
     wait_args: WaitArgs,

@@ -5,15 +5,16 @@ use std::time::Duration;
 
 use tokio::process::Command;
 
+use muster_agent::presence::facts;
+use muster_base::ids::UnitName;
+use muster_model::unitfile::lint;
+use muster_model::unitfile::quadlet::{self, QuadletFiles};
+use muster_systemd::quadlet_generator::{self, GeneratorError};
+
 use super::source::{self, UnitReader};
-use crate::agent::presence::facts;
-use crate::cli::Failure;
-use crate::cli::arguments::unit_name;
-use crate::cli::temp_dir::PrivateTempDir;
-use crate::ids::UnitName;
-use crate::model::unitfile::lint;
-use crate::model::unitfile::quadlet::{self, QuadletFiles};
-use crate::systemd::quadlet_generator::{self, GeneratorError};
+use crate::Failure;
+use crate::arguments::unit_name;
+use crate::temp_dir::PrivateTempDir;
 
 /// Timeout for systemd-analyze. If it expires, the unit files are stored unverified, and any errors appear later on the
 /// machines.
@@ -53,7 +54,7 @@ pub(super) async fn verify_new_files(
     verify_unit_texts(&texts).await
 }
 
-pub(in crate::cli) fn print_reader_warnings(reader: &UnitReader) {
+pub(crate) fn print_reader_warnings(reader: &UnitReader) {
     for warning in &reader.warnings {
         errln!("muster: warning: {warning}");
     }
@@ -61,7 +62,7 @@ pub(in crate::cli) fn print_reader_warnings(reader: &UnitReader) {
 
 /// Checks unit files with `systemd-analyze verify` and prints its warnings. Fails if systemd would refuse to load a
 /// file. Missing executables are ignored, because they may exist on the machines that run the units.
-pub(in crate::cli) async fn verify_unit_texts(texts: &[(UnitName, String)]) -> Result<(), Failure> {
+pub(crate) async fn verify_unit_texts(texts: &[(UnitName, String)]) -> Result<(), Failure> {
     if texts.is_empty() {
         return Ok(());
     }

@@ -5,19 +5,20 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use muster_base::ids::UnitName;
+use muster_client::{Client, GetOptions};
+use muster_model::SCHEDULER_LEASE_KEY;
+use muster_status::progress::{AwaitedUnitState, UnitOperationStatus, unit_operation_status};
+use muster_status::{ClusterView, LiveClusterView};
+
 use super::{WaitArgs, combine_failures};
-use crate::cli::Failure;
-use crate::cli::terminal::status_lines::StatusLines;
-use crate::client::{Client, GetOptions};
-use crate::ids::UnitName;
-use crate::model::SCHEDULER_LEASE_KEY;
-use crate::status::progress::{AwaitedUnitState, UnitOperationStatus, unit_operation_status};
-use crate::status::{ClusterView, LiveClusterView};
+use crate::Failure;
+use crate::terminal::status_lines::StatusLines;
 
 /// Exit status after Ctrl-C, as shells report it.
 pub(super) const INTERRUPTED_EXIT_STATUS: u8 = 130;
 
-pub(in crate::cli::commands) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(90);
+pub(in crate::commands) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Waits until every unit has reached the state given for it in `goals`, and prints a line whenever one does.
 ///

@@ -2,10 +2,11 @@
 
 use std::fmt;
 
+use muster_config::parse_bool;
+
 use super::EtcdStartError;
 use super::flags::{self, EtcdFlag, EtcdFlagType};
-use crate::cli::compat::go_flags::{GoFlag, take_flag};
-use crate::config::parse_bool;
+use crate::compat::go_flags::{GoFlag, take_flag};
 
 #[derive(Debug)]
 pub(super) enum EtcdInvocation {
@@ -129,7 +130,7 @@ pub(super) fn parse_value(flag: &EtcdFlag, text: &str) -> Result<String, String>
         EtcdFlagType::Choice(values, _) if !values.contains(&text) => Err("invalid value".into()),
         EtcdFlagType::Urls(_) => {
             for url in text.split(',').map(str::trim).filter(|url| !url.is_empty()) {
-                crate::config::parse_url(url).map_err(|error| format!("parse \"{url}\": {error}"))?;
+                muster_config::parse_url(url).map_err(|error| format!("parse \"{url}\": {error}"))?;
                 if !url.contains("://") {
                     return Err(format!("parse \"{url}\": it must start with http://"));
                 }

@@ -6,7 +6,7 @@
 mod args;
 mod config_file;
 mod flags;
-#[cfg(any(test, fuzzing))]
+#[cfg(any(test, feature = "test-hooks"))]
 pub mod fuzz_test;
 mod help;
 mod yaml;
@@ -16,13 +16,14 @@ use std::process::ExitCode;
 
 use tracing::level_filters::LevelFilter;
 
-use crate::cli::Failure;
-use crate::cli::daemons::store;
-use crate::config::{
+use muster_config::{
     EtcdVersion, SettingAssignment, StoreFragment, StoreSettings, section_from_assignments,
     setting_key_for_env_var,
 };
-use crate::daemon::logging::{self, LogOutput};
+use muster_daemon::logging::{self, LogOutput};
+
+use crate::Failure;
+use crate::daemons::store;
 use args::{FlagSource, ParsedFlag};
 use flags::{EtcdFlag, FlagHandling};
 
@@ -54,7 +55,7 @@ impl EtcdStartError {
 }
 
 /// Entry point of `etcd`. Exits with status 2 on a syntax error and 1 on any other failure, as etcd does.
-pub(in crate::cli) fn main() -> ExitCode {
+pub(crate) fn main() -> ExitCode {
     let arguments: Vec<String> =
         std::env::args_os().skip(1).map(|a| a.to_string_lossy().into_owned()).collect();
     match run(&arguments) {
@@ -74,7 +75,7 @@ fn run(arguments: &[String]) -> Result<(), EtcdStartError> {
     let flag_settings = match args::parse(arguments)? {
         args::EtcdInvocation::Help => {
             // Ignore write errors: a reader such as `head` may close the pipe early.
-            let _ = crate::cli::terminal::say::print_text(format_args!("{}", help::help_text()));
+            let _ = crate::terminal::say::print_text(format_args!("{}", help::help_text()));
             return Ok(());
         }
         args::EtcdInvocation::Version => {
@@ -82,7 +83,7 @@ fn run(arguments: &[String]) -> Result<(), EtcdStartError> {
                 .and_then(|fragment| EtcdVersion::from_settings(&fragment))
                 .map_err(EtcdStartError::muster_specific_error)?
                 .to_string();
-            let _ = crate::cli::terminal::say::print_text(format_args!("{}", help::version_text(&version)));
+            let _ = crate::terminal::say::print_text(format_args!("{}", help::version_text(&version)));
             return Ok(());
         }
         args::EtcdInvocation::Serve(flag_settings) => flag_settings,

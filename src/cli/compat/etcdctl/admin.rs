@@ -1,14 +1,15 @@
 //! etcdctl's `member`, `user`, `role` and `auth` commands. They validate their arguments before contacting the store,
 //! and exit with status 1 if the operation fails.
 
+use muster_client::PermissionKind;
+
 use super::context::EtcdctlContext;
 use super::flags::EtcdctlArgs;
-use crate::cli::Failure;
-use crate::cli::commands::kv::{member, role, user};
-use crate::client::PermissionKind;
+use crate::Failure;
+use crate::commands::kv::{member, role, user};
 
 /// Runs a `member`, `user`, `role` or `auth` command. Returns `None` for other commands.
-pub(in crate::cli::compat::etcdctl) async fn run_admin_command(
+pub(in crate::compat::etcdctl) async fn run_admin_command(
     command: &str,
     given: &EtcdctlArgs,
     global: &EtcdctlArgs,

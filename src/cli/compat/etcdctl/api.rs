@@ -1,11 +1,12 @@
 //! Chooses the API for one run of the link `etcdctl`.
 
+use muster_config::{ClientApi, ClientFragment, Config};
+
 use super::commands::{COMMANDS, EtcdctlCommand, GLOBAL_FLAGS, HELP_FLAGS, VERSION_FLAGS, find_command};
 use super::flags::parse_flags;
-use crate::cli::compat::kv_v3;
-use crate::config::{ClientApi, ClientFragment, Config};
+use crate::compat::kv_v3;
 
-pub(in crate::cli) fn is_v3_selected() -> bool {
+pub(crate) fn is_v3_selected() -> bool {
     match std::env::var_os("ETCDCTL_API").filter(|version| !version.is_empty()) {
         Some(version) => version == "3",
         None => needs_v3() || configured_api() == ClientApi::V3,

@@ -10,14 +10,15 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use url::Url;
 
+use muster_client::{CURL_LOG_TARGET, Client, ClientError, FailureKind, srv};
+use muster_config::{ClientSettings, ClientTls, Credentials, KeyPairFiles};
+
 use super::endpoints;
 use super::flags::{EtcdctlArgs, GoDuration};
-use crate::cli::commands::kv::output::{KvOutput, KvOutputFormat, STORE_ERROR_EXIT_STATUS};
-use crate::cli::terminal::password;
-use crate::cli::terminal::say::MessageStyle;
-use crate::cli::{Failure, Format};
-use crate::client::{CURL_LOG_TARGET, Client, ClientError, FailureKind, srv};
-use crate::config::{ClientSettings, ClientTls, Credentials, KeyPairFiles};
+use crate::commands::kv::output::{KvOutput, KvOutputFormat, STORE_ERROR_EXIT_STATUS};
+use crate::terminal::password;
+use crate::terminal::say::MessageStyle;
+use crate::{Failure, Format};
 
 /// Exit status if no endpoint accepts a connection while the member list is being fetched.
 const NO_CONNECTION_EXIT_STATUS: u8 = 2;

@@ -29,7 +29,7 @@ pub(super) fn parse_endpoints(text: &str) -> Result<Vec<Url>, String> {
 
 fn parse_endpoint(text: &str) -> Result<Url, String> {
     let parse_error = |reason: &str| format!("parse {text:?}: {reason}");
-    if let Some(advice) = crate::config::ipv6_syntax_hint(text) {
+    if let Some(advice) = muster_config::ipv6_syntax_hint(text) {
         return Err(parse_error(&advice));
     }
     let full = match has_scheme(text) {

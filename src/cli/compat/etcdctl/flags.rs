@@ -6,8 +6,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::cli::compat::go_flags::{GoFlag, take_flag};
-use crate::config::parse_bool;
+use muster_config::parse_bool;
+
+use crate::compat::go_flags::{GoFlag, take_flag};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum EtcdctlFlagType {

@@ -6,17 +6,18 @@ use std::path::Path;
 
 use nix::sys::signal::Signal;
 
+use muster_client::{DeleteOptions, GetOptions, KeyWatch, PutOptions};
+
 use super::context::EtcdctlContext;
 use super::flags::EtcdctlArgs;
-use crate::cli::Failure;
-use crate::cli::commands::kv::directory::put_directory;
-use crate::cli::commands::kv::exec_watch::run_on_changes;
-use crate::cli::commands::kv::input::value_or_stdin;
-use crate::cli::commands::kv::output::report_invalid_argument;
-use crate::cli::commands::kv::watch::{PrintChangesError, print_changes};
-use crate::cli::commands::kv::{import, read, remove, write};
-use crate::cli::terminal::signals::ShutdownSignals;
-use crate::client::{DeleteOptions, GetOptions, KeyWatch, PutOptions};
+use crate::Failure;
+use crate::commands::kv::directory::put_directory;
+use crate::commands::kv::exec_watch::run_on_changes;
+use crate::commands::kv::input::value_or_stdin;
+use crate::commands::kv::output::report_invalid_argument;
+use crate::commands::kv::watch::{PrintChangesError, print_changes};
+use crate::commands::kv::{import, read, remove, write};
+use crate::terminal::signals::ShutdownSignals;
 
 /// Exit status that shells report for a process killed by SIGTERM.
 const SIGTERM_EXIT_STATUS: u8 = 143;

@@ -5,7 +5,7 @@
 //! `contrib/doc/etcdctl.md` and `development/compatibility.md` list the intentional differences.
 
 mod admin;
-pub(in crate::cli) mod api;
+pub(crate) mod api;
 mod commands;
 mod context;
 mod endpoints;
@@ -17,8 +17,8 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
-use crate::cli::commands::kv::{backup as copy, health};
-use crate::cli::{Failure, block_on, exit_code};
+use crate::commands::kv::{backup as copy, health};
+use crate::{Failure, block_on, exit_code};
 use commands::{COMMANDS, EtcdctlCommand, GLOBAL_FLAGS, HELP_FLAGS, VERSION_FLAGS};
 use context::EtcdctlContext;
 use flags::{EtcdctlArgs, EtcdctlFlag, ParseFlagsError};
@@ -27,7 +27,7 @@ const USAGE_EXIT_STATUS: u8 = 1;
 const UNKNOWN_COMMAND_EXIT_STATUS: u8 = 3;
 
 /// Entry point of `etcdctl`. Returns etcdctl's exit statuses.
-pub(in crate::cli) fn main() -> ExitCode {
+pub(crate) fn main() -> ExitCode {
     exit_code(run(std::env::args_os().skip(1)))
 }
 
@@ -137,11 +137,11 @@ fn run_command(
 /// error.
 fn report_usage_error(error: ParseFlagsError, punctuation: &str, page: &str) -> Failure {
     let printed = match &error {
-        ParseFlagsError::Syntax(text) => crate::cli::terminal::say::print_text(format_args!(
-            "Incorrect Usage{punctuation} {text}\n\n{page}"
-        )),
+        ParseFlagsError::Syntax(text) => {
+            crate::terminal::say::print_text(format_args!("Incorrect Usage{punctuation} {text}\n\n{page}"))
+        }
         ParseFlagsError::DuplicateAlias(text) => {
-            crate::cli::terminal::say::print_text(format_args!("{text}\n{page}"))
+            crate::terminal::say::print_text(format_args!("{text}\n{page}"))
         }
     };
     let (ParseFlagsError::Syntax(text) | ParseFlagsError::DuplicateAlias(text)) = error;

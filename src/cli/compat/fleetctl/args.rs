@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::cli::Failure;
-use crate::cli::compat::go_flags::{GoFlag, GoFlagError, take_flag};
+use crate::Failure;
+use crate::compat::go_flags::{GoFlag, GoFlagError, take_flag};
 
 const FLAGS_WITH_VALUE: [&str; 24] = [
     "block-attempts",
@@ -113,7 +113,7 @@ impl FleetctlArgs {
     }
 
     pub(super) fn is_flag_set(&self, name: &str) -> bool {
-        self.flag(name).is_some_and(|value| crate::config::parse_bool(&value) != Ok(false))
+        self.flag(name).is_some_and(|value| muster_config::parse_bool(&value) != Ok(false))
     }
 
     /// Returns the value of a numeric flag, or `default_value` if the flag is not set.

@@ -10,19 +10,20 @@ use serde_json::Value;
 use tokio_util::bytes::Bytes;
 use url::Url;
 
+use muster_agent::api::AgentApi;
+use muster_agent::api::fleet::entity::FleetApiUnit;
+use muster_base::ids::UnitName;
+use muster_client::{AgentClient, Client, GetOptions, send_json_request};
+use muster_cluster::machine_infos;
+use muster_config::{ClientFragment, ClientSettings, ClientTls, ClientTlsFragment, Config};
+use muster_daemon::http::HttpPeer;
+use muster_model::ActiveState;
+use muster_model::records::unit::PlacementRecord;
+use muster_model::{self as model, MACHINES_DIR};
+
 use super::args::FleetctlArgs;
-use crate::agent::api::AgentApi;
-use crate::agent::api::fleet::entity::FleetApiUnit;
-use crate::cli::Failure;
-use crate::cli::terminal::this_machine;
-use crate::client::{AgentClient, Client, GetOptions, send_json_request};
-use crate::cluster::machine_infos;
-use crate::config::{ClientFragment, ClientSettings, ClientTls, ClientTlsFragment, Config};
-use crate::daemon::http::HttpPeer;
-use crate::ids::UnitName;
-use crate::model::ActiveState;
-use crate::model::records::unit::PlacementRecord;
-use crate::model::{self, MACHINES_DIR};
+use crate::Failure;
+use crate::terminal::this_machine;
 
 /// Well-known socket paths of the local fleet API. If `--endpoint` names one of them, the `fleetctl` emulation bypasses
 /// the socket and connects to the store.
@@ -94,7 +95,7 @@ impl FleetClient {
             if path.is_none() {
                 let full_url =
                     if endpoint.contains("://") { endpoint.into() } else { format!("http://{endpoint}") };
-                let url = crate::config::parse_url(&full_url)
+                let url = muster_config::parse_url(&full_url)
                     .map_err(|error| Failure::new(format!("{endpoint}: {error}")))?;
                 let tls = tls_from_flags(args).unwrap_or_default().try_into()?;
                 return Ok(Self::Remote(Box::new(RemoteFleetApi { url, socket: None, tls })));

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use muster_agent::api::fleet::entity::{self, FleetApiUnit};
+use muster_model::unitfile;
+
 use super::args::FleetctlArgs;
 use super::fleet::{FleetClient, ListedMachine};
-use crate::agent::api::fleet::entity::{self, FleetApiUnit};
-use crate::cli::Failure;
-use crate::cli::arguments::unit_name;
-use crate::cli::terminal::say;
-use crate::model::unitfile;
+use crate::Failure;
+use crate::arguments::unit_name;
+use crate::terminal::say;
 
 const SHORT_ID_LEN: usize = 8;
 const SHORT_HASH_LEN: usize = 7;

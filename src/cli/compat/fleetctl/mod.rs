@@ -10,7 +10,7 @@ mod wait;
 
 use std::process::ExitCode;
 
-use crate::cli::{Failure, block_on};
+use crate::{Failure, block_on};
 use args::FleetctlArgs;
 use fleet::FleetClient;
 
@@ -41,7 +41,7 @@ const HELP: &str = "fleetctl is a command-line interface to fleet, the cluster-w
  Each flag can also be set in the environment: FLEETCTL_SOME_FLAG sets --some-flag.\n";
 
 /// Entry point of the `fleetctl` emulation. Returns the same exit statuses as fleetctl.
-pub(in crate::cli) fn main() -> ExitCode {
+pub(crate) fn main() -> ExitCode {
     let words: Vec<String> =
         std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
     let failure = match run(&words) {

@@ -6,16 +6,17 @@ use std::process::Stdio;
 use serde::Deserialize;
 use tokio::process::Command;
 
+use muster_base::ids::UnitName;
+use muster_client::ResponseLineReader;
+
 use super::args::FleetctlArgs;
 use super::fleet::{FleetClient, ListedMachine};
-use crate::cli::Failure;
-use crate::cli::arguments::unit_name;
-use crate::cli::commands::ssh::is_safe_ssh_host;
-use crate::cli::failure::propagate_exit_status;
-use crate::cli::terminal::say::strip_controls;
-use crate::cli::terminal::this_machine;
-use crate::client::ResponseLineReader;
-use crate::ids::UnitName;
+use crate::Failure;
+use crate::arguments::unit_name;
+use crate::commands::ssh::is_safe_ssh_host;
+use crate::failure::propagate_exit_status;
+use crate::terminal::say::strip_controls;
+use crate::terminal::this_machine;
 
 async fn machine_of_unit(fleet: &FleetClient, name: &UnitName) -> Result<ListedMachine, Failure> {
     let unit =

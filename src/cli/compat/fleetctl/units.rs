@@ -4,17 +4,18 @@ use std::path::Path;
 
 use serde_json::json;
 
+use muster_agent::api::fleet::entity::{self, FleetApiUnit, UnitOption};
+use muster_base::ids::UnitName;
+use muster_model::unitfile::quadlet::QuadletFiles;
+use muster_model::unitfile::sections::append_section;
+
 use super::args::FleetctlArgs;
 use super::fleet::FleetClient;
 use super::lists::is_global;
 use super::wait::{UnitStateWaiter, wait_until_units_active};
-use crate::agent::api::fleet::entity::{self, FleetApiUnit, UnitOption};
-use crate::cli::Failure;
-use crate::cli::arguments::{expand_all_braces, unit_name};
-use crate::cli::commands::unit::{UnitReader, local_unit_path, print_reader_warnings, verify_unit_texts};
-use crate::ids::UnitName;
-use crate::model::unitfile::quadlet::QuadletFiles;
-use crate::model::unitfile::sections::append_section;
+use crate::Failure;
+use crate::arguments::{expand_all_braces, unit_name};
+use crate::commands::unit::{UnitReader, local_unit_path, print_reader_warnings, verify_unit_texts};
 
 /// Expands braces and pairs each argument with its unit name.
 fn parse_unit_arguments(arguments: &[String]) -> Result<Vec<(String, UnitName)>, Failure> {

@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
+use muster_base::ids::UnitName;
+
 use super::args::FleetctlArgs;
 use super::fleet::{FleetClient, ListedMachine, ListedUnitState};
 use super::lists::machine_label;
-use crate::cli::Failure;
-use crate::ids::UnitName;
+use crate::Failure;
 
 /// Interval between polls of a unit's state.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

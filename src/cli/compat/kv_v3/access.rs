@@ -2,14 +2,15 @@
 
 use std::io::{BufRead, Read};
 
+use muster_proto::{self as proto, Bytes, Permission, PermissionType, V3Error, prefix_range_end};
+
 use super::arguments::{V3CommandArgs, lossy_text};
 use super::context::V3Context;
 use super::go_text::quote;
 use super::keys::{ZERO_BYTE, prefix_range};
 use super::output::{OutputBuffer, OutputFormat, bad_arguments};
-use crate::cli::Failure;
-use crate::cli::terminal::password;
-use crate::proto::{self, Bytes, Permission, PermissionType, V3Error, prefix_range_end};
+use crate::Failure;
+use crate::terminal::password;
 
 const MAX_PASSWORD_BYTES: u64 = 1 << 16;
 

@@ -6,11 +6,12 @@ use std::ops::RangeBounds;
 use std::os::unix::ffi::OsStringExt;
 use std::time::Duration;
 
+use muster_proto::Bytes;
+
 use super::commands::{Flag, FlagType};
 use super::go_text;
 use super::output::bad_arguments;
-use crate::cli::Failure;
-use crate::proto::Bytes;
+use crate::Failure;
 
 #[derive(Debug, Default)]
 pub(super) struct V3CommandArgs {

@@ -6,16 +6,17 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use tokio::time::{Instant, sleep_until};
 
+use muster_client::Client;
+use muster_proto::{
+    Bytes, CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest, RangeRequest,
+};
+
 use super::arguments::V3CommandArgs;
 use super::context::{V3Context, header_revision};
 use super::keys::prefix_range;
 use super::output::{invalid_input, print_json, unsupported_error};
-use crate::cli::Failure;
-use crate::cli::terminal::signals::ShutdownSignals;
-use crate::client::Client;
-use crate::proto::{
-    Bytes, CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest, RangeRequest,
-};
+use crate::Failure;
+use crate::terminal::signals::ShutdownSignals;
 
 const PERF_TEST_SECONDS: u32 = 60;
 const MIN_FRACTION_OF_TARGET_RATE: f64 = 0.9;

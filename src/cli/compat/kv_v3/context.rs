@@ -4,16 +4,17 @@ use std::path::PathBuf;
 
 use url::Url;
 
+use muster_client::{FailureKind, StoreFault, V3Client, V3ClientError};
+use muster_config::{ClientFragment, ClientSettings, ClientTlsFragment, Credentials};
+use muster_proto::{JsonMessage, ResponseHeader, Rpc, V3Error};
+
 use super::arguments::V3CommandArgs;
 use super::output::{
     CONNECTION_ERROR_EXIT_STATUS, OutputFormat, ResponsePrinter, bad_arguments, json, json_string, print_json,
 };
-use crate::cli::Failure;
-use crate::cli::terminal::password;
-use crate::cli::terminal::say::MessageStyle;
-use crate::client::{FailureKind, StoreFault, V3Client, V3ClientError};
-use crate::config::{ClientFragment, ClientSettings, ClientTlsFragment, Credentials};
-use crate::proto::{JsonMessage, ResponseHeader, Rpc, V3Error};
+use crate::Failure;
+use crate::terminal::password;
+use crate::terminal::say::MessageStyle;
 
 pub(super) struct V3Context {
     pub client: V3Client,

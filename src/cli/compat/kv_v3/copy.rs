@@ -6,17 +6,18 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 
-use super::arguments::{V3CommandArgs, lossy_text};
-use super::context::{V3Context, header_revision, settings_from_flags};
-use super::keys::prefix_range;
-use super::output::{bad_arguments, print_json};
-use crate::cli::Failure;
-use crate::client::{V3Client, V3ClientError};
-use crate::proto::{
+use muster_client::{V3Client, V3ClientError};
+use muster_proto::{
     Bytes, DeleteRangeRequest, EventType, KeyValue, LeaseGrantRequest, LeaseKeepAliveRequest,
     LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp, TxnOperation, TxnRequest, V3Error,
     WatchCreateRequest,
 };
+
+use super::arguments::{V3CommandArgs, lossy_text};
+use super::context::{V3Context, header_revision, settings_from_flags};
+use super::keys::prefix_range;
+use super::output::{bad_arguments, print_json};
+use crate::Failure;
 
 /// Number of keys per range request. At etcd's default limit of 1.5 MiB per value, a response is about 400 MB.
 const KEYS_PER_PAGE: i64 = 256;
@@ -85,7 +86,7 @@ pub(super) async fn copy(args: &V3CommandArgs, context: &V3Context) -> Result<()
 }
 
 /// Copies the keys with `prefix` and their leases, and prints a summary.
-pub(in crate::cli) async fn copy_keys(
+pub(crate) async fn copy_keys(
     source: &V3Client,
     destination: &V3Client,
     prefix: &[u8],

@@ -2,13 +2,14 @@
 
 use futures_util::FutureExt;
 
+use muster_config::StoreFragment;
+
 use super::arguments::V3CommandArgs;
 use super::context::V3Context;
 use super::output::{OutputFormat, ResponsePrinter, print_json, unsupported_error};
 use super::{access, check, copy, endpoints, keys, leases, locks, members, snapshot, txn, watch};
-use crate::cli::Failure;
-use crate::cli::terminal::say::{self, MessageStyle};
-use crate::config::StoreFragment;
+use crate::Failure;
+use crate::terminal::say::{self, MessageStyle};
 
 /// Commands that need no connection.
 pub(super) const OFFLINE_COMMANDS: [&str; 4] = ["snapshot status", "snapshot restore", "migrate", "version"];

@@ -4,17 +4,18 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 use url::Url;
 
+use muster_proto::{
+    AlarmAction, AlarmMember, AlarmRequest, AlarmResponse, DefragmentRequest, HashKvRequest,
+    MemberListRequest, RangeRequest, Rpc, StatusRequest, StatusResponse, V3Error,
+};
+
 use super::arguments::V3CommandArgs;
 use super::context::V3Context;
 use super::go_text::{self, quote};
 use super::output::{
     OutputBuffer, OutputFormat, ResponsePrinter, json, json_list, json_string, print_json, unsupported_error,
 };
-use crate::cli::Failure;
-use crate::proto::{
-    AlarmAction, AlarmMember, AlarmRequest, AlarmResponse, DefragmentRequest, HashKvRequest,
-    MemberListRequest, RangeRequest, Rpc, StatusRequest, StatusResponse, V3Error,
-};
+use crate::Failure;
 
 /// Returns the given endpoints, or all members' endpoints with `--cluster`.
 async fn selected_endpoints(

@@ -3,18 +3,19 @@
 use std::path::Path;
 use std::process::ExitCode;
 
+use muster_config::StoreFragment;
+use muster_store::backup::etcd_snapshot::RestoreSource;
+use muster_store::backup::file::open_backup;
+use muster_store::{self as store, KeyCounts};
+
 use super::arguments::V3CommandArgs;
 use super::commands::{ETCDUTL_COMMANDS, OUTPUT_FLAGS};
 use super::output::{OutputFormat, ResponsePrinter, print_json, unsupported_error};
 use super::program::EmulatedProgram;
 use super::snapshot;
-use crate::cli::commands::backup::{verify_backup_file, write_backup_from_data_dir};
-use crate::cli::terminal::say::{self, MessageStyle, print_notice};
-use crate::cli::{Failure, block_on};
-use crate::config::StoreFragment;
-use crate::store::backup::etcd_snapshot::RestoreSource;
-use crate::store::backup::file::open_backup;
-use crate::store::{self, KeyCounts};
+use crate::commands::backup::{verify_backup_file, write_backup_from_data_dir};
+use crate::terminal::say::{self, MessageStyle, print_notice};
+use crate::{Failure, block_on};
 
 const ETCDUTL: EmulatedProgram = EmulatedProgram {
     name: "etcdutl",
@@ -23,7 +24,7 @@ const ETCDUTL: EmulatedProgram = EmulatedProgram {
     global_flags: &[OUTPUT_FLAGS],
 };
 
-pub(in crate::cli) fn main() -> ExitCode {
+pub(crate) fn main() -> ExitCode {
     say::hide_progress();
     ETCDUTL.main(run)
 }

@@ -2,7 +2,7 @@
 
 use std::num::{IntErrorKind, ParseIntError};
 
-use crate::proto::Bytes;
+use muster_proto::Bytes;
 
 /// Go's single-character escapes, as pairs of a byte and the character that follows the backslash.
 const BACKSLASH_ESCAPES: [(u8, u8); 9] = [

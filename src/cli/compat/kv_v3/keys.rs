@@ -2,15 +2,16 @@
 
 use std::io::Read;
 
+use muster_proto::{
+    Bytes, CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest,
+    RangeResponse, SortOrder, SortTarget, prefix_range_end,
+};
+
 use super::arguments::V3CommandArgs;
 use super::context::V3Context;
 use super::go_text;
 use super::output::{OutputBuffer, OutputFormat, ResponsePrinter, bad_arguments, unsupported_error};
-use crate::cli::Failure;
-use crate::proto::{
-    Bytes, CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest,
-    RangeResponse, SortOrder, SortTarget, prefix_range_end,
-};
+use crate::Failure;
 
 /// Maximum size of a value read from standard input. It is far above any server's request limit.
 pub(super) const MAX_INPUT_BYTES: u64 = 256 << 20;

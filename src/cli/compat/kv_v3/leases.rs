@@ -6,6 +6,12 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use muster_client::grpc::NO_TIMEOUT;
+use muster_proto::{
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest, LeaseRevokeRequest,
+    LeaseTimeToLiveRequest, ResponseHeader, V3Error,
+};
+
 use super::arguments::{V3CommandArgs, lossy_text};
 use super::context::V3Context;
 use super::go_text::{self, format_lease_id, quote};
@@ -13,12 +19,7 @@ use super::output::{
     CONNECTION_ERROR_EXIT_STATUS, OutputBuffer, OutputFormat, bad_arguments, json, json_list, json_string,
     print_json,
 };
-use crate::cli::Failure;
-use crate::client::grpc::NO_TIMEOUT;
-use crate::proto::{
-    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest, LeaseRevokeRequest,
-    LeaseTimeToLiveRequest, ResponseHeader, V3Error,
-};
+use crate::Failure;
 
 const RENEWAL_RETRY_DELAY: Duration = Duration::from_millis(250);
 

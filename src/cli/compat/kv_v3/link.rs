@@ -3,17 +3,18 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
+use muster_client::grpc::ConnectionOptions;
+use muster_client::{V3Client, srv};
+use muster_config::StoreFragment;
+
 use super::arguments::V3CommandArgs;
 use super::commands::{COMMANDS, CONNECTION_FLAGS, OUTPUT_FLAGS};
 use super::context::{V3Context, endpoint_name, settings_from_flags};
 use super::dispatch;
 use super::output::{CONNECTION_ERROR_EXIT_STATUS, OutputFormat, ResponsePrinter, bad_arguments};
 use super::program::{CommandLine, EmulatedProgram};
-use crate::cli::terminal::say::MessageStyle;
-use crate::cli::{Failure, block_on};
-use crate::client::grpc::ConnectionOptions;
-use crate::client::{V3Client, srv};
-use crate::config::StoreFragment;
+use crate::terminal::say::MessageStyle;
+use crate::{Failure, block_on};
 
 /// Minimum interval between keepalive pings. Go's gRPC client has the same minimum, and servers rely on it.
 const MIN_PING_INTERVAL: Duration = Duration::from_secs(10);
@@ -27,12 +28,12 @@ const ETCDCTL: EmulatedProgram = EmulatedProgram {
 
 /// Reads the process's arguments with the v3 syntax. Returns the command's full name, and the names of the given flags
 /// if the whole line is valid.
-pub(in crate::cli) fn command_and_flags() -> (String, Vec<&'static str>) {
+pub(crate) fn command_and_flags() -> (String, Vec<&'static str>) {
     let CommandLine { path, args } = ETCDCTL.parse_process_arguments();
     (path, args.iter().flat_map(|args| args.given_flag_names()).collect())
 }
 
-pub(in crate::cli) fn main() -> ExitCode {
+pub(crate) fn main() -> ExitCode {
     ETCDCTL.main(run)
 }
 

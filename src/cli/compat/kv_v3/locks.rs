@@ -8,20 +8,21 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::time::Instant;
 
+use muster_client::{V3ClientError, V3Watch};
+use muster_proto::{
+    Bytes, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest, RangeResponse, SortOrder,
+    SortTarget, V3Error, WatchCreateRequest, WatchFilter, WatchResponse,
+};
+
 use super::arguments::{V3CommandArgs, bytes_to_os_string, lossy_text};
 use super::context::{V3Context, header_revision};
 use super::keys::{prefix_range, print_range};
 use super::leases::renew_until_lost;
 use super::output::bad_arguments;
 use super::watch::describe_exit;
-use crate::cli::Failure;
-use crate::cli::failure::propagate_exit_status;
-use crate::cli::terminal::signals::ShutdownSignals;
-use crate::client::{V3ClientError, V3Watch};
-use crate::proto::{
-    Bytes, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest, RangeResponse, SortOrder,
-    SortTarget, V3Error, WatchCreateRequest, WatchFilter, WatchResponse,
-};
+use crate::Failure;
+use crate::failure::propagate_exit_status;
+use crate::terminal::signals::ShutdownSignals;
 
 const DEFAULT_TTL_SECONDS: i64 = 60;
 const SESSION_EXPIRED_MESSAGE: &str = "session expired";

@@ -2,17 +2,18 @@
 
 use url::Url;
 
+use muster_proto::{
+    DowngradeAction, DowngradeRequest, MemberAddRequest, MemberListRequest, MemberListResponse,
+    MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest, ResponseHeader,
+    StatusRequest,
+};
+
 use super::arguments::V3CommandArgs;
 use super::context::V3Context;
 use super::go_text::{self, quote};
 use super::keys::is_serializable;
 use super::output::{OutputFormat, bad_arguments, json, print_json};
-use crate::cli::Failure;
-use crate::proto::{
-    DowngradeAction, DowngradeRequest, MemberAddRequest, MemberListRequest, MemberListResponse,
-    MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest, ResponseHeader,
-    StatusRequest,
-};
+use crate::Failure;
 
 pub(super) async fn list(args: &V3CommandArgs, context: &V3Context) -> Result<(), Failure> {
     let response = context.call(MemberListRequest { linearizable: !is_serializable(args)? }).await?;

@@ -6,15 +6,16 @@ use std::ffi::OsString;
 
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 
+use muster_client::V3Client;
+use muster_config::{ClientApi, ClientFragment};
+
 use super::arguments::{V3CommandArgs, os_string_to_bytes};
 use super::commands::{self, OPERAND_ARG_IDS, OUTPUT_FLAGS};
 use super::context::{V3Context, endpoint_name};
 use super::dispatch;
 use super::output::{BAD_ARGUMENTS_EXIT_STATUS, OutputFormat, ResponsePrinter};
-use crate::cli::terminal::say::MessageStyle;
-use crate::cli::{Context, EX_USAGE, Failure, Format, GlobalArgs, block_on};
-use crate::client::V3Client;
-use crate::config::{ClientApi, ClientFragment};
+use crate::terminal::say::MessageStyle;
+use crate::{Context, EX_USAGE, Failure, Format, GlobalArgs, block_on};
 
 const AFTER_HELP: &str = "These are the commands of etcdctl. The v2 keys are separate: use --api 2 for them.\n\n\
     Exit status: 0 success; 1 the store rejected the request or is unreachable; 2 authentication failed; 3 invalid \
@@ -23,7 +24,7 @@ const AFTER_HELP: &str = "These are the commands of etcdctl. The v2 keys are sep
     muster kv --api 3 watch --prefix /app/\n  muster kv --api 3 endpoint status --cluster -w table";
 
 /// Returns whether the command line `words` runs `muster kv` with the v3 API. The first word is the program name.
-pub(in crate::cli) fn is_v3_kv_command(words: impl Iterator<Item = OsString>) -> bool {
+pub(crate) fn is_v3_kv_command(words: impl Iterator<Item = OsString>) -> bool {
     let global = GlobalArgs::augment_args(Command::new("muster"));
     let takes_value = |word: &str| {
         let is_named = |arg: &Arg| match word.strip_prefix("--") {
@@ -59,7 +60,7 @@ pub(in crate::cli) fn is_v3_kv_command(words: impl Iterator<Item = OsString>) ->
 }
 
 /// Returns an error that suggests `--api 3` if clap's `error` rejects a `muster kv` command that only the v3 API has.
-pub(in crate::cli) fn explain_missing_api_flag(
+pub(crate) fn explain_missing_api_flag(
     error: &clap::Error,
     words: impl Iterator<Item = OsString>,
 ) -> Option<Failure> {
@@ -72,7 +73,7 @@ pub(in crate::cli) fn explain_missing_api_flag(
 }
 
 /// Returns an error that suggests `--api 2` if clap rejected a `muster kv` subcommand that exists only in the v2 API.
-pub(in crate::cli) fn explain_v2_command(error: &clap::Error, v2_syntax: &Command) -> Option<Failure> {
+pub(crate) fn explain_v2_command(error: &clap::Error, v2_syntax: &Command) -> Option<Failure> {
     let name = error.get(clap::error::ContextKind::InvalidSubcommand)?.to_string();
     v2_syntax.find_subcommand("kv")?.find_subcommand(&name)?;
     let is_v3_command = commands::is_command_group(&name) || commands::find_command(&name).is_some();
@@ -84,7 +85,7 @@ pub(in crate::cli) fn explain_v2_command(error: &clap::Error, v2_syntax: &Comman
 }
 
 /// Returns a clap definition of `muster` whose only subcommand is `kv` with the v3 commands.
-pub(in crate::cli) fn clap_command() -> Command {
+pub(crate) fn clap_command() -> Command {
     let api = Arg::new("api").long("api").value_name("VERSION").value_parser(["2", "3"]).global(true);
     let kv = Command::new("kv")
         .about("Read, write and watch the keys of the v3 API")
@@ -102,7 +103,7 @@ pub(in crate::cli) fn clap_command() -> Command {
         .subcommand(commands::add_v3_subcommands(kv, "muster kv --api 3", commands::COMMANDS))
 }
 
-pub(in crate::cli) fn run(matches: &ArgMatches) -> Result<(), Failure> {
+pub(crate) fn run(matches: &ArgMatches) -> Result<(), Failure> {
     let context = Context::load(GlobalArgs::from_arg_matches(matches)?)?;
     run_in_context(matches, &context).map_err(|failure| match failure.code {
         BAD_ARGUMENTS_EXIT_STATUS => {

@@ -2,10 +2,11 @@
 
 use std::fmt::Display;
 
+use muster_proto::{JsonMessage, JsonStyle, KeyValue, Message, ResponseHeader};
+
 use super::go_text::{self, quote};
-use crate::cli::Failure;
-use crate::cli::terminal::say;
-use crate::proto::{JsonMessage, JsonStyle, KeyValue, Message, ResponseHeader};
+use crate::Failure;
+use crate::terminal::say;
 
 pub(super) const CONNECTION_ERROR_EXIT_STATUS: u8 = 2;
 pub(super) const INVALID_INPUT_EXIT_STATUS: u8 = 3;

@@ -5,11 +5,12 @@ use std::process::ExitCode;
 
 use clap::Command;
 
+use muster_proto::Bytes;
+
 use super::arguments::{V3CommandArgs, lossy_text, os_string_to_bytes};
 use super::commands::{self, COMPLETION_FLAGS, CommandSpec, Flag, FlagType};
 use super::output::bad_arguments;
-use crate::cli::Failure;
-use crate::proto::Bytes;
+use crate::Failure;
 
 const BUILTIN_COMMANDS: [&str; 2] = ["help", "completion"];
 

@@ -5,6 +5,12 @@ use std::time::Duration;
 
 use sha2::{Digest, Sha256};
 
+use muster_config::{StoreFragment, StoreSettings};
+use muster_proto::SnapshotRequest;
+use muster_store as store;
+use muster_store::backup::etcd_snapshot::{EtcdSnapshot, RestoreSource, SnapshotStatus};
+use muster_store::backup::file::{BackupFileError, open_backup};
+
 use super::arguments::{V3CommandArgs, bytes_to_os_string};
 use super::context::{V3Context, os_error_text};
 use super::go_text;
@@ -12,15 +18,10 @@ use super::output::{
     INTERRUPTED_EXIT_STATUS, OutputFormat, ResponsePrinter, bad_arguments, json_string, print_json,
     unsupported_error,
 };
-use crate::cli::Failure;
-use crate::cli::commands::backup::{BackupTarget, verify_backup_file};
-use crate::cli::commands::restore::warnings::warn_about_new_cluster;
-use crate::cli::terminal::say::{MessageStyle, print_notice};
-use crate::config::{StoreFragment, StoreSettings};
-use crate::proto::SnapshotRequest;
-use crate::store;
-use crate::store::backup::etcd_snapshot::{EtcdSnapshot, RestoreSource, SnapshotStatus};
-use crate::store::backup::file::{BackupFileError, open_backup};
+use crate::Failure;
+use crate::commands::backup::{BackupTarget, verify_backup_file};
+use crate::commands::restore::warnings::warn_about_new_cluster;
+use crate::terminal::say::{MessageStyle, print_notice};
 
 /// Time to wait for the next chunk of a snapshot download. The request timeout applies instead if it is longer.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);

@@ -2,16 +2,17 @@
 
 use std::io::{BufRead, Read};
 
+use muster_proto::{
+    Compare, CompareOperand, CompareResult, CompareTarget, RequestOp, TxnOperation, TxnRequest, TxnResponse,
+    TxnResult,
+};
+
 use super::arguments::{V3CommandArgs, lossy_text};
 use super::commands::find_command;
 use super::context::V3Context;
 use super::output::{OutputBuffer, OutputFormat, invalid_input, json, json_list, print_json};
 use super::{go_text, keys};
-use crate::cli::Failure;
-use crate::proto::{
-    Compare, CompareOperand, CompareResult, CompareTarget, RequestOp, TxnOperation, TxnRequest, TxnResponse,
-    TxnResult,
-};
+use crate::Failure;
 
 pub(super) async fn run(args: &V3CommandArgs, context: &V3Context) -> Result<(), Failure> {
     args.require_operands(0..=0, "txn command does not accept argument")?;

@@ -8,6 +8,9 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::{Notify, mpsc};
 
+use muster_client::{V3ClientError, V3Watch};
+use muster_proto::{Bytes, V3Error, WatchCreateRequest, WatchResponse};
+
 use super::arguments::{V3CommandArgs, bytes_to_os_string, lossy_text, os_string_to_bytes};
 use super::commands::find_command;
 use super::context::{V3Context, header_revision};
@@ -17,9 +20,7 @@ use super::output::{
     INTERRUPTED_EXIT_STATUS, OutputBuffer, OutputFormat, ResponsePrinter, bad_arguments, invalid_input, json,
     json_list, print_json,
 };
-use crate::cli::Failure;
-use crate::client::{V3ClientError, V3Watch};
-use crate::proto::{Bytes, V3Error, WatchCreateRequest, WatchResponse};
+use crate::Failure;
 
 /// A watch and the command to run for each of its events.
 struct WatchWithCommand {

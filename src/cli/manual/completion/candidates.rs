@@ -8,19 +8,20 @@ use std::time::Duration;
 use clap::{Arg, Command, CommandFactory, FromArgMatches};
 use clap_complete::engine::{ArgValueCompleter, CompletionCandidate, PathCompleter, ValueCompleter};
 
-use crate::cli::{Cli, Context, Failure, GlobalArgs, block_on};
-use crate::client::{Client, GetOptions};
-use crate::cluster::patch::child_names;
-use crate::cluster::{MachineLookup, Snapshot};
-use crate::heartbeat::list::list_heartbeats;
-use crate::ids::UnitName;
-use crate::model::records::adoption::{self, ADOPTED_UNITS_DIR};
-use crate::model::records::budget::BUDGETS_DIR;
-use crate::model::records::expectation::{EXPECTED_DIR, parse_expectation_key};
-use crate::model::records::notify::{CHANNELS_DIR, MUTES_DIR};
-use crate::model::records::secret::SECRETS_DIR;
-use crate::model::{self, UNITS_DIR};
-use crate::schedule::budget;
+use muster_base::ids::UnitName;
+use muster_client::{Client, GetOptions};
+use muster_cluster::patch::child_names;
+use muster_cluster::{MachineLookup, Snapshot};
+use muster_heartbeat::list::list_heartbeats;
+use muster_model::records::adoption::{self, ADOPTED_UNITS_DIR};
+use muster_model::records::budget::BUDGETS_DIR;
+use muster_model::records::expectation::{EXPECTED_DIR, parse_expectation_key};
+use muster_model::records::notify::{CHANNELS_DIR, MUTES_DIR};
+use muster_model::records::secret::SECRETS_DIR;
+use muster_model::{self as model, UNITS_DIR};
+use muster_schedule::budget;
+
+use crate::{Cli, Context, Failure, GlobalArgs, block_on};
 
 /// Timeout for fetching completion candidates from the store. The user's shell is blocked during the request, so the
 /// timeout is only just above the 2 seconds that a distant store node can need.
@@ -77,7 +78,7 @@ fn complete_unit_or_file(word: &OsStr) -> Vec<CompletionCandidate> {
         let name = path.file_name().and_then(OsStr::to_str).unwrap_or_default();
         path.is_dir()
             || name.parse::<UnitName>().is_ok()
-            || crate::model::unitfile::quadlet::service_name(name).is_some()
+            || muster_model::unitfile::quadlet::service_name(name).is_some()
     };
     let files = PathCompleter::any().filter(is_unit).complete(word);
     complete_from_store(word, fetch_unit_names).into_iter().chain(files).collect()

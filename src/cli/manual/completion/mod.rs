@@ -8,9 +8,9 @@ use std::process::ExitCode;
 use clap::CommandFactory;
 use clap_complete::env::{CompleteEnv, Elvish, Fish, Powershell, Shells, Zsh};
 
-use crate::cli::compat::kv_v3;
-use crate::cli::terminal::say;
-use crate::cli::{Cli, Failure, manual};
+use crate::compat::kv_v3;
+use crate::terminal::say;
+use crate::{Cli, Failure, manual};
 
 /// Environment variable that asks `muster` for completions instead of running a command. The completion script sets it
 /// to the shell's name.
@@ -30,7 +30,7 @@ pub struct Args {
     shell: clap_complete::Shell,
 }
 
-pub(in crate::cli) fn run(args: Args) -> Result<(), Failure> {
+pub(crate) fn run(args: Args) -> Result<(), Failure> {
     let name = args.shell.to_string();
     let shell =
         SHELLS.completer(&name).ok_or_else(|| Failure::usage(format!("unsupported shell: {name}")))?;
@@ -47,7 +47,7 @@ pub(in crate::cli) fn run(args: Args) -> Result<(), Failure> {
 }
 
 /// Handles a shell's completion request. Returns `None` for a normal invocation.
-pub(in crate::cli) fn handle_completion_request() -> Option<ExitCode> {
+pub(crate) fn handle_completion_request() -> Option<ExitCode> {
     let command = || {
         if kv_v3::native::is_v3_kv_command(std::env::args_os().skip_while(|word| word != "--").skip(1)) {
             return kv_v3::native::clap_command();

@@ -4,13 +4,14 @@ use futures_util::future::join_all;
 use reqwest::Method;
 use url::Url;
 
+use muster_proto::{AuthenticateRequest, Code, MemberListRequest, RangeRequest, StatusRequest, V3Error};
+
 use super::V3Backend;
 use super::path::{self, MUSTER_ROOT};
-use crate::client::api::one_off::send_json_request;
-use crate::client::error::ClientError;
-use crate::client::grpc::V3ClientError;
-use crate::client::response::MemberInfo;
-use crate::proto::{AuthenticateRequest, Code, MemberListRequest, RangeRequest, StatusRequest, V3Error};
+use crate::api::one_off::send_json_request;
+use crate::error::ClientError;
+use crate::grpc::V3ClientError;
+use crate::response::MemberInfo;
 
 impl V3Backend {
     pub(super) async fn members(&self) -> Result<Vec<MemberInfo>, ClientError> {

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use muster_proto::{Event, EventType};
+
 use super::path::{self, KeyPath, TOMBSTONE_SUFFIX};
 use super::state::to_v2_node;
-use crate::client::response::{KeyNode, WatchEvent};
-use crate::proto::{Event, EventType};
+use crate::response::{KeyNode, WatchEvent};
 
 /// Converts all v3 `events` of one revision to the v2 events for a watch on the path `watched`.
 ///

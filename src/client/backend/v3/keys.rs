@@ -3,17 +3,18 @@
 
 use std::collections::BTreeSet;
 
+use muster_proto::{KeyValue, RangeRequest, TxnRequest, TxnResponse, TxnResult, V3Error};
+
 use super::V3Backend;
 use super::leases::{LeaseRenewalOutcome, remaining_seconds, set_remaining_ttl};
 use super::path::KeyPath;
 use super::plan::{self, CheckedPut};
 use super::state::{self, PathSnapshot};
-use crate::client::backend::TtlRequirement;
-use crate::client::error::ClientError;
-use crate::client::grpc::V3ClientError;
-use crate::client::options::{DeleteOptions, GetOptions, PutOptions};
-use crate::client::response::{KeyNode, KeyResponse};
-use crate::proto::{KeyValue, RangeRequest, TxnRequest, TxnResponse, TxnResult, V3Error};
+use crate::backend::TtlRequirement;
+use crate::error::ClientError;
+use crate::grpc::V3ClientError;
+use crate::options::{DeleteOptions, GetOptions, PutOptions};
+use crate::response::{KeyNode, KeyResponse};
 
 /// Maximum number of keys in one response of a listing.
 const MAX_KEYS_PER_PAGE: i64 = 1000;
@@ -195,7 +196,7 @@ impl V3Backend {
         value: &str,
         ttl: Option<u64>,
     ) -> Result<KeyResponse, ClientError> {
-        let name = crate::util::random::u64().map_err(|error| ClientError::Setup {
+        let name = muster_base::util::random::u64().map_err(|error| ClientError::Setup {
             problem: format!("cannot generate a key name: {error}"),
         })?;
         let options =

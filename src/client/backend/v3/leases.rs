@@ -6,15 +6,16 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 
-use super::V3Backend;
-use super::state::PathSnapshot;
-use crate::client::grpc::V3ClientError;
-use crate::client::response::KeyNode;
-use crate::clock::wall_time;
-use crate::proto::{
+use muster_base::clock::wall_time;
+use muster_proto::{
     Bytes, DeleteRangeRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest,
     LeaseRevokeRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, V3Error,
 };
+
+use super::V3Backend;
+use super::state::PathSnapshot;
+use crate::grpc::V3ClientError;
+use crate::response::KeyNode;
 
 const MAX_CONCURRENT_LEASE_REQUESTS: usize = 32;
 /// Timeout for the cleanup after a write, which removes unused leases and the key that marks a deletion (tombstone).

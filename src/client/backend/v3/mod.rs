@@ -29,24 +29,25 @@ use std::sync::atomic::AtomicI64;
 use futures_util::future::BoxFuture;
 use url::Url;
 
+use muster_base::util::log_throttle::LogThrottle;
+use muster_config::ClientSettings;
+use muster_model::LOCKSMITH_DIR;
+use muster_proto::V3Error;
+
 use super::{Backend, BackendFuture, BackendWatch, TtlRequirement};
-use crate::client::endpoints::Endpoints;
-use crate::client::error::{ClientError, EtcdError, FailedAttempt, FailureKind};
-use crate::client::grpc::{V3Client, V3ClientError};
-use crate::client::options::{DeleteOptions, GetOptions, PutOptions};
-use crate::client::request::RequestFailure;
-use crate::client::response::{KeyResponse, MemberInfo};
-use crate::config::ClientSettings;
-use crate::model::LOCKSMITH_DIR;
-use crate::proto::V3Error;
-use crate::util::log_throttle::LogThrottle;
+use crate::endpoints::Endpoints;
+use crate::error::{ClientError, EtcdError, FailedAttempt, FailureKind};
+use crate::grpc::{V3Client, V3ClientError};
+use crate::options::{DeleteOptions, GetOptions, PutOptions};
+use crate::request::RequestFailure;
+use crate::response::{KeyResponse, MemberInfo};
 use path::{KeyPath, MUSTER_ROOT};
 
 /// The v2 error code for missing credentials or permissions.
 const UNAUTHORIZED_ERROR_CODE: u32 = 110;
 
 #[derive(Clone, Debug)]
-pub(in crate::client) struct V3Backend {
+pub(crate) struct V3Backend {
     calls: V3Client,
     /// Client with separate connections for watches, so that unread events cannot fill the HTTP/2 flow control window
     /// of other requests.

@@ -1,8 +1,9 @@
 //! Maps v2 paths to v3 keys.
 
-use crate::client::error::ClientError;
-use crate::model::LOCKSMITH_DIR;
-use crate::proto::{Bytes, RangeRequest};
+use muster_model::LOCKSMITH_DIR;
+use muster_proto::{Bytes, RangeRequest};
+
+use crate::error::ClientError;
 
 /// Top-level directories that hold all of Muster's keys. They always count as existing, so no v3 key is stored to
 /// represent them.

@@ -2,14 +2,15 @@
 //!
 //! Each transaction succeeds only if the keys that the decision depends on are unchanged.
 
-use super::path::{self, EXPLICIT_DIR_MARKER_VALUE};
-use super::state::{self, PathSnapshot, V2ErrorCode, to_request_op};
-use crate::client::error::ClientError;
-use crate::client::options::{DeleteOptions, PutOptions};
-use crate::proto::{
+use muster_proto::{
     Bytes, Compare, CompareOperand, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest, RequestOp,
     TxnOperation, TxnRequest,
 };
+
+use super::path::{self, EXPLICIT_DIR_MARKER_VALUE};
+use super::state::{self, PathSnapshot, V2ErrorCode, to_request_op};
+use crate::error::ClientError;
+use crate::options::{DeleteOptions, PutOptions};
 
 /// Maximum number of puts in one nested transaction. etcd's default limit is 128 operations, and a nested transaction
 /// shares that limit with its outer transaction.

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use super::path::{self, KeyPath};
-use crate::client::error::{ClientError, EtcdError};
-use crate::client::response::{KeyNode, KeyResponse};
-use crate::proto::{
+use muster_proto::{
     Bytes, KeyValue, RangeRequest, RequestOp, ResponseHeader, TxnOperation, TxnRequest, TxnResponse,
     TxnResult,
 };
+
+use super::path::{self, KeyPath};
+use crate::error::{ClientError, EtcdError};
+use crate::response::{KeyNode, KeyResponse};
 
 /// Error codes of etcd's v2 API that the v3 backend emulates.
 #[derive(Clone, Copy, Debug)]

@@ -1,15 +1,16 @@
 //! Tests of the translation between the two APIs, without a server.
 
+use muster_proto::{
+    Event, EventType, KeyValue, LeaseTimeToLiveResponse, RequestOp, ResponseHeader, TxnOperation, TxnResponse,
+};
+
 use super::cluster::has_lease_expiry_fix;
 use super::events::to_v2_events;
 use super::leases::remaining_seconds;
 use super::path::{KeyPath, to_bytes};
 use super::plan::{MAX_REATTACHED_KEYS, check_delete, check_put, put_txn};
 use super::state::{PathSnapshot, file_and_marker_keys};
-use crate::client::{ClientError, DeleteOptions, KeyNode, PutOptions};
-use crate::proto::{
-    Event, EventType, KeyValue, LeaseTimeToLiveResponse, RequestOp, ResponseHeader, TxnOperation, TxnResponse,
-};
+use crate::{ClientError, DeleteOptions, KeyNode, PutOptions};
 
 fn path(key: &str) -> KeyPath {
     KeyPath::parse(key).unwrap()

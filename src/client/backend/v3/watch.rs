@@ -7,16 +7,17 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
+use muster_proto::{Event, RangeRequest, WatchCreateRequest, WatchOperation, WatchRequest, WatchResponse};
+
 use super::V3Backend;
 use super::events::to_v2_events;
 use super::path::KeyPath;
 use super::state::revision_to_index;
-use crate::client::backend::{BackendFuture, BackendWatch};
-use crate::client::endpoints::backoff::Backoff;
-use crate::client::error::{ClientError, EVENT_INDEX_CLEARED, EtcdError};
-use crate::client::grpc::V3Stream;
-use crate::client::response::WatchEvent;
-use crate::proto::{Event, RangeRequest, WatchCreateRequest, WatchOperation, WatchRequest, WatchResponse};
+use crate::backend::{BackendFuture, BackendWatch};
+use crate::endpoints::backoff::Backoff;
+use crate::error::{ClientError, EVENT_INDEX_CLEARED, EtcdError};
+use crate::grpc::V3Stream;
+use crate::response::WatchEvent;
 
 /// Time for which a stream must stay open before the retry backoff is reset.
 const BACKOFF_RESET_DELAY: Duration = Duration::from_secs(1);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::keyspace::{Key, TreeNode};
+use crate::{Key, TreeNode};
 
 /// The deadlines of all keys that have one, soonest first.
 #[derive(Debug, Default)]

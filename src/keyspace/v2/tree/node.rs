@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::clock::{LogEntryTimestamp, NANOS_PER_SECOND};
-use crate::keyspace::{Blob, Key, Ttl};
+use muster_base::clock::{LogEntryTimestamp, NANOS_PER_SECOND};
+
+use crate::{Blob, Key, Ttl};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeKind {
@@ -60,7 +61,7 @@ pub struct TreeNode {
     pub deadline: Option<Box<Deadline>>,
 }
 
-crate::format::extendable!(TreeNode);
+muster_format::extendable!(TreeNode);
 
 impl TreeNode {
     pub fn is_dir(&self) -> bool {

@@ -10,7 +10,7 @@ use imbl::OrdSet;
 
 use super::key::tree_order;
 use super::sibling::SiblingSortKey;
-use crate::keyspace::{Key, KeyError, TreeNode};
+use crate::{Key, KeyError, TreeNode};
 
 /// All keys and directories of the store, except the root directory, which is implicit.
 #[derive(Clone, Debug, Default)]

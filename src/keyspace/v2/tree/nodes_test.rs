@@ -6,8 +6,8 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::keyspace::v2::tree::Deadlines;
-use crate::keyspace::{Deadline, NodeKind};
+use crate::v2::tree::Deadlines;
+use crate::{Deadline, NodeKind};
 
 /// A key as a list of path components. Comparing such lists sorts a directory before its descendants.
 type PathComponents = Vec<&'static str>;

@@ -47,7 +47,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::keyspace::v2::tree::key::tree_order;
+    use crate::v2::tree::key::tree_order;
 
     fn path() -> impl Strategy<Value = Vec<u8>> {
         let name = vec(prop::sample::select(b"\0\x01!a\xff".to_vec()), 1..11);

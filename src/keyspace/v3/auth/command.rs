@@ -6,8 +6,8 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::V3Permission;
-use crate::keyspace::Blob;
-use crate::keyspace::auth::PasswordHash;
+use crate::Blob;
+use crate::auth::PasswordHash;
 
 /// The authenticated sender of a v3 request. This enum is stored in the Raft log: only append variants.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

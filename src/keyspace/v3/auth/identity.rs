@@ -6,9 +6,10 @@
 
 use std::sync::Arc;
 
+use muster_proto::V3Error;
+
 use super::{V3AuthState, V3Principal, V3Rights};
-use crate::keyspace::auth::{AuthState, PasswordHash};
-use crate::proto::V3Error;
+use crate::auth::{AuthState, PasswordHash};
 
 /// The users and roles of both APIs at one log position.
 #[derive(Clone, Debug, Default)]

@@ -1,12 +1,12 @@
 //! Merges a backup's v3 users and roles with the live ones.
 
 use super::{V3AuthState, V3User};
-use crate::keyspace::auth::{MACHINE_ACCOUNT_PREFIXES, ROOT};
+use crate::auth::{MACHINE_ACCOUNT_PREFIXES, ROOT};
 
 impl V3AuthState {
     /// Returns `current` with the users and roles of a backup (`self`) added or overwritten, except those of machines.
     /// Auth is enabled if either state has it enabled. The result has no token key, so clients log in again.
-    pub(in crate::keyspace) fn merged_into(&self, current: &Self) -> Self {
+    pub(crate) fn merged_into(&self, current: &Self) -> Self {
         let mut merged = current.for_backup();
         if merged == *self {
             return merged;

@@ -1,6 +1,6 @@
 //! Access control state of the v3 API: users, roles with key ranges, and whether v3 auth is enabled.
 //!
-//! The rules and errors are those of etcd 3.4. The state is separate from v2's ([`crate::keyspace::auth`]) and has its
+//! The rules and errors are those of etcd 3.4. The state is separate from v2's ([`crate::auth`]) and has its
 //! own revision. [`V3AuthState::rights`] joins the two: rights are enforced as soon as either API has auth enabled.
 
 mod command;
@@ -19,8 +19,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::keyspace::auth::{MAX_AUTH_STATE_BYTES, PasswordHash, ROOT};
-use crate::proto::{Code, V3Error};
+use muster_proto::{Code, V3Error};
+
+use crate::auth::{MAX_AUTH_STATE_BYTES, PasswordHash, ROOT};
 
 /// Upper bound on the encoded size of one user or role, not counting names and permissions.
 const RECORD_OVERHEAD_BYTES: usize = 128;
@@ -35,7 +36,7 @@ pub struct V3User {
     pub password_revision: u64,
 }
 
-crate::format::extendable!(V3User);
+muster_format::extendable!(V3User);
 
 impl V3User {
     pub fn is_root(&self) -> bool {
@@ -53,7 +54,7 @@ pub struct V3AuthState {
     token_key: Option<TokenKey>,
 }
 
-crate::format::extendable!(V3AuthState);
+muster_format::extendable!(V3AuthState);
 
 impl V3AuthState {
     pub fn is_enabled(&self) -> bool {

@@ -1,11 +1,12 @@
 //! Permission checks for v3 requests. The member that receives a request runs them, and every member runs them again
 //! when it applies a write, because rights may change in between.
 
+use muster_proto::{DeleteRangeRequest, PutRequest, TxnOperation, TxnRequest, V3Error};
+
 use super::role::{roles_allow_keys, roles_allow_range};
 use super::{RangeAccess, V3AuthState, V3Principal, V3User};
-use crate::keyspace::v3::command::V3Request;
-use crate::keyspace::v3::lease::LeaseTable;
-use crate::proto::{DeleteRangeRequest, PutRequest, TxnOperation, TxnRequest, V3Error};
+use crate::v3::command::V3Request;
+use crate::v3::lease::LeaseTable;
 
 /// A client's permissions in the v3 API, according to the users and roles at the time of the check.
 #[derive(Clone, Copy, Debug)]

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::keyspace::Blob;
+use crate::Blob;
 
 /// The `range_end` that means "no upper bound".
 const UNBOUNDED_RANGE_END: &[u8] = b"\0";

@@ -1,14 +1,15 @@
 use proptest::prelude::*;
 
-use super::RangeAccess::{Read, Write};
-use super::*;
-use crate::clock::LogEntryTimestamp;
-use crate::keyspace::auth::AuthCommand;
-use crate::keyspace::v3::{V3Command, V3Request};
-use crate::keyspace::{Command, Keyspace};
-use crate::proto::{
+use muster_base::clock::LogEntryTimestamp;
+use muster_proto::{
     Compare, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RequestOp, TxnOperation, TxnRequest,
 };
+
+use super::RangeAccess::{Read, Write};
+use super::*;
+use crate::auth::AuthCommand;
+use crate::v3::{V3Command, V3Request};
+use crate::{Command, Keyspace};
 
 fn add_user(name: &str) -> V3AuthCommand {
     V3AuthCommand::AddUser { name: name.into(), hash: Some(PasswordHash::new("v3")) }
@@ -102,7 +103,7 @@ proptest! {
         for (is_first_role, start, end, write) in &grants {
             state.apply(&grant_permission(if *is_first_role { "a" } else { "b" }, start, end, true, *write)).unwrap();
         }
-        let state: V3AuthState = crate::format::decode(&crate::format::encode(&[state]).unwrap())
+        let state: V3AuthState = muster_format::decode(&muster_format::encode(&[state]).unwrap())
             .map(|[state]: [V3AuthState; 1]| state)
             .unwrap();
         let permissions: Vec<_> = ["a", "b"].iter().flat_map(|name| state.role(name).unwrap().permissions()).collect();

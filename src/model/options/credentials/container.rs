@@ -1,8 +1,8 @@
 //! The settings of `[Container]` that refer to a unit's files and secrets.
 
-use crate::model::unitfile::UnitFileEntry;
-use crate::model::unitfile::attached_files::normalize_path;
-use crate::model::unitfile::quadlet::is_relative_volume_source;
+use crate::unitfile::UnitFileEntry;
+use crate::unitfile::attached_files::normalize_path;
+use crate::unitfile::quadlet::is_relative_volume_source;
 
 /// Directory in which podman mounts secrets by default.
 pub(super) const SECRETS_DIR: &str = "/run/secrets";

@@ -9,12 +9,13 @@
 
 use std::collections::BTreeMap;
 
+use muster_base::ids::SecretName;
+
 use super::container::MountTarget;
 use super::sandbox::SANDBOX_CREDENTIALS_DIR;
 use super::{CredentialOptions, CredentialSource, DIRECTORY_PLACEHOLDER, SecretShape};
-use crate::ids::SecretName;
-use crate::model::unitfile::attached_files;
-use crate::model::unitfile::sections::{append_section, replace_entries};
+use crate::unitfile::attached_files;
+use crate::unitfile::sections::{append_section, replace_entries};
 
 pub type SecretValues = BTreeMap<SecretName, Vec<u8>>;
 

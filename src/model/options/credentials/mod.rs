@@ -18,9 +18,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::SecretName;
-use crate::model::unitfile::attached_files::{AttachedFiles, is_noncharacter};
+use muster_base::ids::SecretName;
+
+use crate::unitfile::attached_files::{AttachedFiles, is_noncharacter};
 use container::MountTarget;
+
 pub use container::relative_volume_paths;
 pub use delivery::{DeliveredFile, MOUNTED_DIRECTORIES, SecretValues, environment_file_line};
 pub use parse::{LocalPath, attach_files};

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use muster_base::ids::{SecretName, UnitName};
+
 use super::container::{
     MountTarget, SECRETS_DIR, SecretTarget, VolumeSetting, parse_podman_secret, podman_secret_name,
 };
@@ -9,10 +11,9 @@ use super::sandbox::{commands_without_credentials, redirect_specifier};
 use super::{
     CredentialOptions, CredentialSource, DIRECTORY_PLACEHOLDER, MAX_CREDENTIAL_BYTES, PAGE_BYTES, SecretShape,
 };
-use crate::ids::{SecretName, UnitName};
-use crate::model::options::conditions::is_variable_name;
-use crate::model::unitfile::attached_files::{self, normalize_path};
-use crate::model::unitfile::{self, UnitFileEntry, UnitFileError, quadlet, secret_versions};
+use crate::options::conditions::is_variable_name;
+use crate::unitfile::attached_files::{self, normalize_path};
+use crate::unitfile::{self, UnitFileEntry, UnitFileError, quadlet, secret_versions};
 
 /// Limit for a unit's text with its files. Quoting makes the text larger than the files.
 const MAX_TEXT_BYTES: usize = 2 * MAX_CREDENTIAL_BYTES;

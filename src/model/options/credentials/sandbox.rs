@@ -3,7 +3,7 @@
 //! If a service has a mount namespace, systemd 252 and 257 make /run/credentials inaccessible to those commands. A bind
 //! mount at another path still works, and keeps the permissions that systemd has set.
 
-use crate::model::unitfile::{self, UnitFileEntry};
+use crate::unitfile::{self, UnitFileEntry};
 
 /// Mount point of the credentials in the service's own namespace. The directory is empty on the machine.
 pub(super) const SANDBOX_CREDENTIALS_DIR: &str = "/run/muster-credentials";

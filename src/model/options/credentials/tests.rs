@@ -1,5 +1,5 @@
 use super::*;
-use crate::model::fuzz_test;
+use crate::fuzz_test;
 
 /// Attaches `content` as each file that `text` names, except those that are missing or directories.
 fn with_files(text: &str, content: &[u8]) -> Result<(String, CredentialOptions), String> {

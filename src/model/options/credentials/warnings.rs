@@ -1,10 +1,11 @@
 //! Finds the lines that expect a file or secret which they will not get.
 
+use muster_base::ids::SecretName;
+
 use super::CredentialOptions;
 use super::container::podman_secret_name;
 use super::parse::{effective_entries, mentioned_credentials, split_words, unquote};
-use crate::ids::SecretName;
-use crate::model::unitfile::{self, UnitFileEntry};
+use crate::unitfile::{self, UnitFileEntry};
 
 pub fn credential_warnings(text: &str) -> Vec<String> {
     let entries = unitfile::parse(text).unwrap_or_default();

@@ -3,8 +3,9 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::ids::MachineId;
-use crate::model::{LOCKSMITH_DIR, REBOOT_DIR};
+use muster_base::ids::MachineId;
+
+use crate::{LOCKSMITH_DIR, REBOOT_DIR};
 
 /// Name of a group of machines that share one reboot lock.
 ///

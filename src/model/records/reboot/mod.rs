@@ -15,8 +15,9 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::MachineId;
-use crate::model::RecordTime;
+use muster_base::ids::MachineId;
+
+use crate::RecordTime;
 
 /// Phases of a reboot, in order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

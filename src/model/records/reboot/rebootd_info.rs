@@ -6,9 +6,9 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 
-use crate::model::RecordTime;
-use crate::model::time::calendar::CalendarSpec;
-use crate::model::time::window::TimeWindow;
+use crate::RecordTime;
+use crate::time::calendar::CalendarSpec;
+use crate::time::window::TimeWindow;
 
 /// `/muster/reboot/GROUP/members/ID`: settings and state that a machine's rebootd publishes, used to forecast reboots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,13 +1,13 @@
 //! Rewrites settings before podman's generator reads them. The generator sees the files of one unit only, runs in the
 //! agent's sandbox, and differs between podman's versions.
 
-use core::net::Ipv4Addr;
+use muster_base::ids::UnitName;
 
 use super::bundle::{QuadletFiles, is_relative_volume_source};
 use super::{CONTAINER_SUFFIX, last_value, pod_of, run_option};
-use crate::ids::UnitName;
-use crate::model::options::expand_specifiers;
-use crate::model::unitfile::UnitFileEntry;
+use crate::options::expand_specifiers;
+use crate::unitfile::UnitFileEntry;
+use core::net::Ipv4Addr;
 
 /// Name of a template's containers in podman 5. podman 4 takes the unit's name, and then refuses the `@` in it.
 const INSTANCE_CONTAINER_NAME: &str = "systemd-%p_%i";

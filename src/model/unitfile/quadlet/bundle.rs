@@ -7,9 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{CONTAINER_SUFFIX, POD_SUFFIX};
-use crate::model::options::expand_specifiers;
-use crate::model::unitfile::sections::{append_section, lines_with_section_names};
-use crate::model::unitfile::{self, UnitFileEntry, UnitFileError, attached_files};
+use crate::options::expand_specifiers;
+use crate::unitfile::sections::{append_section, lines_with_section_names};
+use crate::unitfile::{self, UnitFileEntry, UnitFileError, attached_files};
 
 /// Kinds of companion files, as `(file name suffix, main section)`.
 const COMPANION_KINDS: [(&str, &str); 3] =

@@ -3,16 +3,17 @@
 
 use std::collections::BTreeSet;
 
+use muster_base::ids::UnitName;
+
 use super::adapt::is_ignored_companion_setting;
 use super::bundle::{
     MAX_COMPANION_FILES, QuadletFiles, is_companion_file, is_relative_volume_source, is_safe_file_name,
     main_section, name_setting, referenced_resource_name,
 };
 use super::service::{DEPENDENCY_KEYS, ENVIRONMENT_KEYS};
-use crate::ids::UnitName;
-use crate::model::options::MUSTER_SECTION;
-use crate::model::records::job::schedule_entries;
-use crate::model::unitfile::{self, UnitFileEntry};
+use crate::options::MUSTER_SECTION;
+use crate::records::job::schedule_entries;
+use crate::unitfile::{self, UnitFileEntry};
 
 const CLUSTER_SECTIONS: [&str; 2] = ["X-Fleet", MUSTER_SECTION];
 

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 
 use super::bundle::{QuadletFiles, companion_service_name};
-use crate::model::unitfile::sections::replace_entries;
-use crate::model::unitfile::{self, UnitFileEntry};
+use crate::unitfile::sections::replace_entries;
+use crate::unitfile::{self, UnitFileEntry};
 
 /// The options that list units (systemd.unit(5)).
 const UNIT_LIST_KEYS: [&str; 19] = [

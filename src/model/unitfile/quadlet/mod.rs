@@ -26,8 +26,9 @@ pub use service::{
     ContainerService, GENERATED_STOP_COMMAND_COUNT, PULL_TIMEOUT, UPDATE_FAILED_MESSAGE_SUFFIX,
 };
 
+use muster_base::ids::UnitName;
+
 use super::UnitFileEntry;
-use crate::ids::UnitName;
 
 pub const CONTAINER_SUFFIX: &str = ".container";
 pub const POD_SUFFIX: &str = ".pod";

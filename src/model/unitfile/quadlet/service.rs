@@ -6,13 +6,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use muster_base::ids::UnitName;
+
 use super::adapt::is_ignored_companion_setting;
 use super::bundle::{QuadletFiles, companion_service_name, main_section};
 use super::last_value;
-use crate::ids::UnitName;
-use crate::model::options::conditions::ConditionOptions;
-use crate::model::options::expand_specifiers;
-use crate::model::unitfile::{self, UnitFileEntry};
+use crate::options::conditions::ConditionOptions;
+use crate::options::expand_specifiers;
+use crate::unitfile::{self, UnitFileEntry};
 
 /// Number of stop commands that the generator adds to a container's service: `ExecStop=` and `ExecStopPost=`.
 pub const GENERATED_STOP_COMMAND_COUNT: usize = 2;

@@ -10,11 +10,11 @@ use std::time::Instant;
 use super::segment;
 use super::segment::{Segment, SegmentPreallocator, file_name};
 use super::{DurableCallback, SegmentFiles};
-use crate::raft::log::disk_limit::LogDiskLimit;
-use crate::raft::log::faults;
-use crate::raft::log::filesystem::Filesystem;
-use crate::raft::log::watermark::FlushWatermark;
-use crate::raft::metrics::{RaftLayerMetrics, observe_duration};
+use crate::log::disk_limit::LogDiskLimit;
+use crate::log::faults;
+use crate::log::filesystem::Filesystem;
+use crate::log::watermark::FlushWatermark;
+use crate::metrics::{RaftLayerMetrics, observe_duration};
 
 /// Maximum number of bytes to collect for one flush. Once it is reached, further queued writes wait for the next flush.
 const MAX_FLUSH_BYTES: usize = 8 << 20;
@@ -62,7 +62,7 @@ impl FlushThread {
     pub fn start(self) -> io::Result<mpsc::Sender<WriteJob>> {
         let (jobs, queue) = mpsc::channel();
         let run = if faults::should_ack_before_flush() { Self::run_with_early_acks } else { Self::run };
-        crate::raft::tasks::spawn_essential_thread("log-flush", move || run(self, &queue))?;
+        crate::tasks::spawn_essential_thread("log-flush", move || run(self, &queue))?;
         Ok(jobs)
     }
 

@@ -1,4 +1,4 @@
-//! Fuzz target for log segments; see [`crate::fuzzing`].
+//! Fuzz target for log segments; see [`muster_base::fuzzing`].
 
 use std::collections::BTreeMap;
 use std::io;
@@ -6,12 +6,13 @@ use std::path::PathBuf;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, mpsc};
 
+use muster_base::fuzzing::{split_into_chunks, split_off_u64};
+
 use super::flush_thread::WriteJob;
 use super::record::{self, RecordHeaderFields, RecordKind};
 use super::recover::{EntryLocation, RecoveredLog, encode_segment_start, recover};
 use super::{PendingRecords, WalState};
-use crate::fuzzing::{split_into_chunks, split_off_u64};
-use crate::raft::log::filesystem::{Filesystem, LogFile, SharedLogFile};
+use crate::log::filesystem::{Filesystem, LogFile, SharedLogFile};
 
 /// Segment size in bytes, small enough that inputs span several segments.
 const TEST_SEGMENT_BYTES: u64 = 1024;

@@ -1,10 +1,10 @@
 //! The write-ahead log: numbered, fixed-size, append-only segments. A dedicated thread makes them durable, with one
 //! `fdatasync` for all waiting appends.
 //!
-//! Entries are opaque bytes here; [`crate::raft::log::store`] interprets them.
+//! Entries are opaque bytes here; [`crate::log::store`] interprets them.
 
 mod flush_thread;
-#[cfg(any(test, fuzzing))]
+#[cfg(any(test, feature = "test-hooks"))]
 pub mod fuzz_test;
 mod record;
 mod recover;
@@ -16,15 +16,14 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, mpsc};
 
-use crate::raft::metrics::RaftLayerMetrics;
+use super::disk_limit::LogDiskLimit;
+use super::filesystem::{Filesystem, SharedLogFile};
+use super::watermark::FlushWatermark;
+use crate::metrics::RaftLayerMetrics;
 use flush_thread::{FlushThread, SegmentWrite, WriteJob};
 use record::{RecordHeaderFields, RecordKind};
 use recover::{EntryLocation, RecoveredLog, SegmentInfo};
 use segment::{LOG_DIR, SegmentSizes};
-
-use super::disk_limit::LogDiskLimit;
-use super::filesystem::{Filesystem, SharedLogFile};
-use super::watermark::FlushWatermark;
 
 /// Called once a write is durable or has failed.
 pub type DurableCallback = Box<dyn FnOnce(io::Result<()>) + Send>;

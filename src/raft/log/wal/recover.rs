@@ -12,14 +12,15 @@ use std::collections::VecDeque;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use muster_format::FileFormatError;
+
 use super::record;
 use super::record::{LocatedRecord, RecordKind, SegmentTail};
 use super::segment::{LOG_DIR, base_name, file_name};
-use crate::format::FileFormatError;
-use crate::raft::data_version::CORRUPTION_RECOVERY_HINT;
-use crate::raft::log::filesystem;
-use crate::raft::log::filesystem::Filesystem;
-use crate::raft::log::watermark::FlushWatermark;
+use crate::data_version::CORRUPTION_RECOVERY_HINT;
+use crate::log::filesystem;
+use crate::log::filesystem::Filesystem;
+use crate::log::watermark::FlushWatermark;
 
 /// Version of the segment file format, stored at the start of the first record's payload. Segments written before the
 /// format had a version are read as version 0.

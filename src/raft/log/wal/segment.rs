@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use super::SegmentFiles;
-use crate::raft::log::filesystem::{Filesystem, SharedLogFile, for_each_nonzero_chunk};
+use crate::log::filesystem::{Filesystem, SharedLogFile, for_each_nonzero_chunk};
 
 pub const LOG_DIR: &str = "log";
 
@@ -168,7 +168,7 @@ impl SegmentPreallocator {
 
 /// Creates a zero-filled temporary file and returns its name.
 fn create_zeroed_temp_file(fs: &dyn Filesystem, size: u64) -> io::Result<String> {
-    let name = format!("{LOG_DIR}/{:016x}.part", crate::raft::random_id()?);
+    let name = format!("{LOG_DIR}/{:016x}.part", crate::random_id()?);
     let result = write_zeroed_file(fs, &name, size);
     if result.is_err() {
         // Best effort: free the space, which snapshots may need.
@@ -245,7 +245,7 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use super::*;
-    use crate::raft::log::filesystem::{LogFile, OsFilesystem};
+    use crate::log::filesystem::{LogFile, OsFilesystem};
 
     const SIZE: u64 = 64 << 10;
 

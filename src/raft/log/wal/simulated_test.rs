@@ -5,7 +5,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 
-use crate::raft::log::filesystem::{Filesystem, LogFile, SharedLogFile};
+use crate::log::filesystem::{Filesystem, LogFile, SharedLogFile};
 
 /// Size in bytes of an atomic disk write.
 const SECTOR: usize = 512;

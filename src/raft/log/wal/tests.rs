@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use tempfile::TempDir;
 
 use super::*;
-use crate::raft::log::filesystem::OsFilesystem;
+use crate::log::filesystem::OsFilesystem;
 
 /// Segment size in bytes, small enough that a few entries span several segments.
 const TEST_SEGMENT_BYTES: u64 = 4096;

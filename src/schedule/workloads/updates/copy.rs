@@ -1,11 +1,12 @@
 //! The stored records of each copy that an update or restart covers.
 
-use crate::ids::{MachineId, UnitName};
-use crate::model::records::conditions::ConditionState;
-use crate::model::records::unit::{DesiredUnitState, PlacedVersion, PlacementRecord, UnitRecord};
-use crate::model::records::update::{GlobalCopy, ReplicaCounts, is_updated_replica};
-use crate::model::replicas;
-use crate::schedule::cluster::ClusterState;
+use muster_base::ids::{MachineId, UnitName};
+use muster_model::records::conditions::ConditionState;
+use muster_model::records::unit::{DesiredUnitState, PlacedVersion, PlacementRecord, UnitRecord};
+use muster_model::records::update::{GlobalCopy, ReplicaCounts, is_updated_replica};
+use muster_model::replicas;
+
+use crate::cluster::ClusterState;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct CopyId {

@@ -14,11 +14,11 @@ mod restart;
 mod rollout;
 mod step;
 
-pub(in crate::schedule) use plan::{UpdatePlan, plan_updates, unfinished_updates};
-pub(crate) use replica::ReplicaReport;
-pub(in crate::schedule) use replica::ReplicaTimers;
+pub(crate) use plan::{UpdatePlan, plan_updates, unfinished_updates};
+pub use replica::ReplicaReport;
+pub(crate) use replica::ReplicaTimers;
 pub use step::UpdateStep;
-pub(in crate::schedule) use step::{apply_step, current_version};
+pub(crate) use step::{apply_step, current_version};
 
 #[cfg(test)]
 mod simulation_test;

@@ -3,20 +3,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use muster_base::ids::{MachineId, UnitName};
+use muster_model::records::unit::{AssignmentRecord, DesiredUnitState, UnitRecord, UpdateRequest};
+use muster_model::records::update::{self, ReplicaCounts, RestartProgress, UpdatePhase, UpdateProgress};
+
 use super::copy::{CopyId, StoredCopy};
 use super::replica::{Replica, ReplicaReport, ReplicaSteps, ReplicaTimers};
 use super::restart::plan_restart;
 use super::rollout::UnitUpdate;
 use super::step::{UpdateStep, apply_global_step};
-use crate::ids::{MachineId, UnitName};
-use crate::model::records::unit::{AssignmentRecord, DesiredUnitState, UnitRecord, UpdateRequest};
-use crate::model::records::update::{self, ReplicaCounts, RestartProgress, UpdatePhase, UpdateProgress};
-use crate::schedule::cluster::ClusterState;
-use crate::schedule::plan::PlacementAction;
-use crate::schedule::planner::constraints::unmet_machine_constraint;
+use crate::cluster::ClusterState;
+use crate::plan::PlacementAction;
+use crate::planner::constraints::unmet_machine_constraint;
 
 #[derive(Debug, Default)]
-pub(in crate::schedule) struct UpdatePlan {
+pub(crate) struct UpdatePlan {
     /// Changed progress records by unit; `None` deletes one.
     pub progress: BTreeMap<UnitName, Option<UpdateProgress>>,
     steps: Vec<(UnitName, UpdateStep)>,
@@ -52,7 +53,7 @@ impl UpdatePlan {
 }
 
 /// Returns the units and templates whose latest update or restart still needs the scheduler.
-pub(in crate::schedule) fn unfinished_updates(cluster: &ClusterState) -> Vec<&UnitName> {
+pub(crate) fn unfinished_updates(cluster: &ClusterState) -> Vec<&UnitName> {
     let is_unfinished = |unit: &UnitName, record: &UnitRecord| {
         let Some(request) = &record.latest().update else { return false };
         if update::is_updated_replica(unit, record) || cluster.unreadable_units.contains(unit) {
@@ -77,7 +78,7 @@ pub(in crate::schedule) fn unfinished_updates(cluster: &ClusterState) -> Vec<&Un
 }
 
 /// Plans the next steps of all updates. `report` returns what the store holds about a unit on a machine.
-pub(in crate::schedule) fn plan_updates(
+pub(crate) fn plan_updates(
     cluster: &ClusterState,
     timers: &mut BTreeMap<(UnitName, u64), ReplicaTimers>,
     report: impl Fn(&UnitName, &MachineId) -> ReplicaReport,

@@ -3,19 +3,20 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use muster_base::ids::{MachineId, UnitName};
+use muster_model as model;
+use muster_model::ActiveState;
+use muster_model::options::update_policy::UpdatePolicy;
+use muster_model::records::conditions::WaitKind;
+use muster_model::records::heartbeat::{HeartbeatRecord, heartbeat_key, machine_heartbeat_key};
+use muster_model::records::unit::{UNMET_CONDITION_PREFIX, UnitState};
+use muster_model::tree::DirectoryTree;
+
 use super::copy::{CopyId, StoredCopy};
 use super::step::UpdateStep;
-use crate::ids::{MachineId, UnitName};
-use crate::model;
-use crate::model::ActiveState;
-use crate::model::options::update_policy::UpdatePolicy;
-use crate::model::records::conditions::WaitKind;
-use crate::model::records::heartbeat::{HeartbeatRecord, heartbeat_key, machine_heartbeat_key};
-use crate::model::records::unit::{UNMET_CONDITION_PREFIX, UnitState};
-use crate::model::tree::DirectoryTree;
-use crate::schedule::cluster::ClusterState;
-use crate::schedule::first_seen::FirstSeenTracker;
-use crate::schedule::planner::constraints::unmet_machine_constraint;
+use crate::cluster::ClusterState;
+use crate::first_seen::FirstSeenTracker;
+use crate::planner::constraints::unmet_machine_constraint;
 
 /// Maximum time to wait for an agent to delete the heartbeat of a replica that is leaving service discovery. The limit
 /// is needed because agents of version 0.1 never delete it.
@@ -27,7 +28,7 @@ pub(super) type ReplicaSteps = Vec<(CopyId, UpdateStep)>;
 
 /// The stored state and heartbeat of a replica on the machine where it is placed.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ReplicaReport {
+pub struct ReplicaReport {
     pub state: Option<UnitState>,
     /// Whether the store has a heartbeat from the replica's current main process.
     pub has_heartbeat: bool,
@@ -137,7 +138,7 @@ type TimerKey = (CopyId, u64, TimedReplicaCondition);
 
 /// The timers of one unit's replicas.
 #[derive(Debug, Default)]
-pub(in crate::schedule) struct ReplicaTimers {
+pub(crate) struct ReplicaTimers {
     conditions: FirstSeenTracker<TimerKey>,
     deadlines: FirstSeenTracker<TimerKey>,
 }

@@ -1,10 +1,11 @@
 //! Decides the next steps of a restart in steps. Each replica keeps its version, so a failure ends the restart and
 //! reverts nothing.
 
+use muster_model::records::unit::{DesiredUnitState, UnitRecord, UpdateRequest};
+use muster_model::records::update::RestartProgress;
+
 use super::replica::{Replica, ReplicaHealth, ReplicaSteps, min_available};
 use super::step::UpdateStep;
-use crate::model::records::unit::{DesiredUnitState, UnitRecord, UpdateRequest};
-use crate::model::records::update::RestartProgress;
 
 /// Returns the progress of the restart in `request`, and its next steps. `stored` is the progress so far.
 pub(super) fn plan_restart(

@@ -1,12 +1,13 @@
 //! Decides the next steps of one unit's update, or of its revert.
 
+use muster_model::options::UnitOptions;
+use muster_model::options::update_policy::{UpdatePolicy, UpdateStrategy};
+use muster_model::records::conditions::WaitKind;
+use muster_model::records::unit::{DesiredUnitState, UnitRecord, UpdateRequest};
+use muster_model::records::update::{ReplicaCounts, UpdatePhase, UpdateProgress};
+
 use super::replica::{Replica, ReplicaHealth, ReplicaSteps, min_available};
 use super::step::UpdateStep;
-use crate::model::options::UnitOptions;
-use crate::model::options::update_policy::{UpdatePolicy, UpdateStrategy};
-use crate::model::records::conditions::WaitKind;
-use crate::model::records::unit::{DesiredUnitState, UnitRecord, UpdateRequest};
-use crate::model::records::update::{ReplicaCounts, UpdatePhase, UpdateProgress};
 
 /// One unit's update and the state of its replicas.
 pub(super) struct UnitUpdate<'a> {

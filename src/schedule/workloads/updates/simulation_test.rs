@@ -7,21 +7,22 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use serde_json::json;
 
+use muster_base::ids::{MachineId, UnitName};
+use muster_cluster::Snapshot;
+use muster_model::options::UnitOptions;
+use muster_model::records::budget::Budget;
+use muster_model::records::unit::{UnitRecord, UnitState, UnitVersion, UpdateRequest};
+use muster_model::records::update::{UpdatePhase, UpdateProgress, progress_key};
+use muster_model::tree::VersionedValue;
+use muster_model::{self as model, RecordTime};
+
 use super::{ReplicaReport, ReplicaTimers, plan_updates, unfinished_updates};
-use crate::cluster::Snapshot;
-use crate::ids::{MachineId, UnitName};
-use crate::model::options::UnitOptions;
-use crate::model::records::budget::Budget;
-use crate::model::records::unit::{UnitRecord, UnitState, UnitVersion, UpdateRequest};
-use crate::model::records::update::{UpdatePhase, UpdateProgress, progress_key};
-use crate::model::tree::VersionedValue;
-use crate::model::{self, RecordTime};
-use crate::schedule::assignments::plan_assignments;
-use crate::schedule::budget::updates::update_budget_slots;
-use crate::schedule::cluster::ClusterState;
-use crate::schedule::placement::placement_record;
-use crate::schedule::workloads::runs::RunsSnapshot;
-use crate::schedule::{PlacementAction, plan};
+use crate::assignments::plan_assignments;
+use crate::budget::updates::update_budget_slots;
+use crate::cluster::ClusterState;
+use crate::placement::placement_record;
+use crate::workloads::runs::RunsSnapshot;
+use crate::{PlacementAction, plan};
 
 const REPLICAS: usize = 5;
 /// Each round of the simulation takes one second.

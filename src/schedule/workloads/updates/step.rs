@@ -2,10 +2,11 @@
 
 use std::fmt;
 
+use muster_base::ids::{MachineId, UnitName};
+use muster_model::records::unit::{AssignmentRecord, PlacedVersion, PlacementRecord};
+
 use super::copy::StoredCopy;
-use crate::ids::{MachineId, UnitName};
-use crate::model::records::unit::{AssignmentRecord, PlacedVersion, PlacementRecord};
-use crate::schedule::cluster::ClusterState;
+use crate::cluster::ClusterState;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UpdateStep {
@@ -66,7 +67,7 @@ impl fmt::Display for UpdateStep {
 
 /// Returns the replica's placement record after `step`. If the step restarts the replica, the record gets the new
 /// `generation` and the timestamp `since`.
-pub(in crate::schedule) fn apply_step(
+pub(crate) fn apply_step(
     cluster: &ClusterState,
     unit: &UnitName,
     step: UpdateStep,
@@ -101,6 +102,6 @@ pub(super) fn apply_global_step(
 }
 
 /// Returns the version to record in a new placement of `unit`.
-pub(in crate::schedule) fn current_version(cluster: &ClusterState, unit: &UnitName) -> Option<PlacedVersion> {
+pub(crate) fn current_version(cluster: &ClusterState, unit: &UnitName) -> Option<PlacedVersion> {
     StoredCopy::placed(cluster, unit).map(|copy| copy.version)
 }

@@ -3,11 +3,12 @@
 use std::io;
 use std::path::PathBuf;
 
-use crate::ids::MachineId;
-use crate::model::RecordTime;
-use crate::model::records::token::TokenRejection;
-use crate::store::{PasswordHashError, StoreError};
-use crate::trust::authority::AuthorityError;
+use muster_base::ids::MachineId;
+use muster_model::RecordTime;
+use muster_model::records::token::TokenRejection;
+use muster_trust::authority::AuthorityError;
+
+use crate::{PasswordHashError, StoreError};
 
 /// Reason why no certificate is issued.
 #[derive(Debug, thiserror::Error)]

@@ -3,10 +3,11 @@
 
 use std::path::{Path, PathBuf};
 
+use muster_model::records::certificate::{AuthorityRecord, CA_RECORD_KEY};
+use muster_trust::authority::{CertificateAuthority, PrivateKey};
+
 use super::AdmissionError;
-use crate::model::records::certificate::{AuthorityRecord, CA_RECORD_KEY};
-use crate::store::{Consistency, Store};
-use crate::trust::authority::{CertificateAuthority, PrivateKey};
+use crate::{Consistency, Store};
 
 /// File name of the decrypted CA key in the service's runtime directory (systemd.exec(5), RuntimeDirectory=).
 const DECRYPTED_CA_KEY_FILE_NAME: &str = "authority.key";

@@ -5,23 +5,24 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-use super::AdmissionError;
-use super::files::CertificateSigner;
-use super::records::{MAX_CAS_ATTEMPTS, StoredRecord};
-use crate::clock::wall_time;
-use crate::ids::{AdmissionId, MachineId};
-use crate::model::duplicate_id::{MachineIdOwner, machine_id_owner};
-use crate::model::records::certificate::{
+use muster_base::clock::wall_time;
+use muster_base::ids::{AdmissionId, MachineId};
+use muster_model::duplicate_id::{MachineIdOwner, machine_id_owner};
+use muster_model::records::certificate::{
     self, ADMISSION_TTL_SECONDS, AdmissionRecord, CaFingerprints, CertificateRequests, CertifiedPublicKeys,
     JoinRequest, JoinResponse, RevocationRecord, StoreCertificates,
 };
-use crate::model::records::machine::MachineInfo;
-use crate::model::records::store_nodes::{STORE_NODES_KEY, StoreNodeEntry, StoreNodeExists, StoreNodes};
-use crate::model::records::token::{self, JoinRole, JoinToken, TOKEN_RETENTION_SECONDS, TokenUse};
-use crate::model::{self, RecordTime};
-use crate::store::{Consistency, Store};
-use crate::trust::authority::{CERTIFICATE_LIFETIME, CertificateSubject, SigningRequest, new_admission_id};
-use crate::trust::token::JoinSecret;
+use muster_model::records::machine::MachineInfo;
+use muster_model::records::store_nodes::{STORE_NODES_KEY, StoreNodeEntry, StoreNodeExists, StoreNodes};
+use muster_model::records::token::{self, JoinRole, JoinToken, TOKEN_RETENTION_SECONDS, TokenUse};
+use muster_model::{self as model, RecordTime};
+use muster_trust::authority::{CERTIFICATE_LIFETIME, CertificateSubject, SigningRequest, new_admission_id};
+use muster_trust::token::JoinSecret;
+
+use super::AdmissionError;
+use super::files::CertificateSigner;
+use super::records::{MAX_CAS_ATTEMPTS, StoredRecord};
+use crate::{Consistency, Store};
 
 /// Delays the response to a wrong token, to slow down guessing. Other requests are not delayed.
 const WRONG_TOKEN_DELAY: Duration = Duration::from_secs(1);
@@ -241,7 +242,7 @@ impl Store {
 }
 
 impl JoinSigningRequests {
-    fn from_pem(requests: &CertificateRequests) -> Result<Self, crate::trust::authority::AuthorityError> {
+    fn from_pem(requests: &CertificateRequests) -> Result<Self, muster_trust::authority::AuthorityError> {
         Ok(Self {
             machine: SigningRequest::from_pem(&requests.machine)?,
             store: SigningRequest::from_pem(&requests.store)?,

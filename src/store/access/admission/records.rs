@@ -5,15 +5,16 @@ use std::sync::Arc;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::AdmissionError;
-use crate::clock::NANOS_PER_SECOND;
-use crate::keyspace::{Command, CommandError, CompareCondition, Key, KeyError, TreeNode, Ttl, WriteContent};
-use crate::store::{Consistency, Store, StoreError};
+use muster_base::clock::NANOS_PER_SECOND;
+use muster_keyspace::{Command, CommandError, CompareCondition, Key, KeyError, TreeNode, Ttl, WriteContent};
 
-pub(in crate::store::access) const MAX_CAS_ATTEMPTS: usize = 32;
+use super::AdmissionError;
+use crate::{Consistency, Store, StoreError};
+
+pub(in crate::access) const MAX_CAS_ATTEMPTS: usize = 32;
 
 /// A JSON record read from the keyspace, with the metadata needed to update it by compare-and-swap.
-pub(in crate::store::access) struct StoredRecord<T> {
+pub(in crate::access) struct StoredRecord<T> {
     pub value: T,
     /// Store index of the last modification.
     pub modified_index: u64,
@@ -31,7 +32,7 @@ impl<T> StoredRecord<T> {
 
 impl Store {
     /// Reads a record from the local state. Fails if it exists but cannot be parsed.
-    pub(in crate::store::access) fn read_record<T: DeserializeOwned>(
+    pub(in crate::access) fn read_record<T: DeserializeOwned>(
         &self,
         key: &str,
     ) -> Result<Option<StoredRecord<T>>, AdmissionError> {
@@ -49,7 +50,7 @@ impl Store {
     }
 
     /// Returns all records below `directory`, recursively, with their keys. Skips records that cannot be parsed.
-    pub(in crate::store::access) fn read_records_recursively<T: DeserializeOwned>(
+    pub(in crate::access) fn read_records_recursively<T: DeserializeOwned>(
         &self,
         directory: &str,
     ) -> Vec<(String, T)> {
@@ -60,13 +61,13 @@ impl Store {
         nodes.iter().filter_map(|node| record(node)).collect()
     }
 
-    pub(in crate::store::access) fn files_below(&self, directory: &str) -> Vec<Arc<TreeNode>> {
+    pub(in crate::access) fn files_below(&self, directory: &str) -> Vec<Arc<TreeNode>> {
         let replica = self.node().state().read();
         replica.keyspace.descendants(directory.as_bytes()).filter(|node| !node.is_dir()).cloned().collect()
     }
 
     /// Writes a record unconditionally, with a TTL of `ttl_seconds`.
-    pub(in crate::store::access) async fn write_record(
+    pub(in crate::access) async fn write_record(
         &self,
         key: &str,
         value: &impl Serialize,
@@ -82,9 +83,7 @@ impl Store {
 
     /// Applies `change` to a record by compare-and-swap, retrying on conflict. Resets the TTL to `ttl_seconds` if given.
     /// Does nothing if the record is missing.
-    pub(in crate::store::access) async fn update_record<
-        T: Serialize + DeserializeOwned + Clone + PartialEq,
-    >(
+    pub(in crate::access) async fn update_record<T: Serialize + DeserializeOwned + Clone + PartialEq>(
         &self,
         key: &str,
         ttl_seconds: Option<u64>,
@@ -107,7 +106,7 @@ impl Store {
     }
 
     /// Creates a permanent record. Returns false if the key exists.
-    pub(in crate::store::access) async fn create_record(
+    pub(in crate::access) async fn create_record(
         &self,
         key: &str,
         value: &impl Serialize,
@@ -121,7 +120,7 @@ impl Store {
     }
 
     /// Writes `record` back with its remaining TTL. Returns false if the stored record has changed since it was read.
-    pub(in crate::store::access) async fn replace_record<T: Serialize>(
+    pub(in crate::access) async fn replace_record<T: Serialize>(
         &self,
         key: &str,
         record: &StoredRecord<T>,
@@ -143,9 +142,7 @@ impl Store {
     }
 }
 
-pub(in crate::store::access) fn decode_record<T: DeserializeOwned>(
-    node: &TreeNode,
-) -> Result<T, AdmissionError> {
+pub(in crate::access) fn decode_record<T: DeserializeOwned>(node: &TreeNode) -> Result<T, AdmissionError> {
     let key = || String::from_utf8_lossy(node.key.as_bytes()).into();
     serde_json::from_slice(node.value()).map_err(|cause| AdmissionError::Record { key: key(), cause })
 }
@@ -156,6 +153,6 @@ fn encode_record(value: &impl Serialize) -> Vec<u8> {
 }
 
 /// Parses a record key. Cannot fail, because these keys consist of constants, hashes and ids.
-pub(in crate::store::access) fn parse_record_key(key: &str) -> Key {
+pub(in crate::access) fn parse_record_key(key: &str) -> Key {
     Key::parse(key.as_bytes()).expect("record keys are valid")
 }

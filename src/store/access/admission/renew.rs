@@ -3,17 +3,18 @@
 //! The holder is identified by two fields of the client certificate: the common name and the admission id. The admission
 //! id is assigned when a machine joins, and is the same in all of that machine's certificates.
 
-use super::AdmissionError;
-use crate::clock::wall_time;
-use crate::ids::AdmissionId;
-use crate::model::records::certificate::{
+use muster_base::clock::wall_time;
+use muster_base::ids::AdmissionId;
+use muster_model::records::certificate::{
     self, ADMISSION_TTL_SECONDS, AdmissionRecord, AuthorityRecord, CA_RECORD_KEY, CaFingerprints,
     RenewRequest, RenewResponse, RevocationRecord,
 };
-use crate::model::{RecordTime, builtin_roles};
-use crate::store::{Consistency, Store};
-use crate::trust::Certificate;
-use crate::trust::authority::{CERTIFICATE_LIFETIME, CertificateSubject, SigningRequest, TrustedAuthorities};
+use muster_model::{RecordTime, builtin_roles};
+use muster_trust::Certificate;
+use muster_trust::authority::{CERTIFICATE_LIFETIME, CertificateSubject, SigningRequest, TrustedAuthorities};
+
+use super::AdmissionError;
+use crate::{Consistency, Store};
 
 impl Store {
     /// Issues a new certificate to the holder of the client certificate `presented`. An expired certificate can be renewed

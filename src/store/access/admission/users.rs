@@ -1,12 +1,13 @@
 //! Creates the store users and roles of machines, named after their certificates.
 
+use muster_base::ids::MachineId;
+use muster_base::util::text::to_hex;
+use muster_keyspace::Command;
+use muster_keyspace::auth::{AuthCommand, AuthError, Permissions, StoredRole};
+use muster_model::builtin_roles;
+
 use super::AdmissionError;
-use crate::ids::MachineId;
-use crate::keyspace::Command;
-use crate::keyspace::auth::{AuthCommand, AuthError, Permissions, StoredRole};
-use crate::model::builtin_roles;
-use crate::store::{Store, StoreError};
-use crate::util::text::to_hex;
+use crate::{Store, StoreError};
 
 /// Number of random bytes in the password of a machine's user account. The password is hashed and then discarded,
 /// because machines authenticate by certificate.
@@ -37,7 +38,8 @@ impl Store {
             return Ok(());
         }
         let mut bytes = [0; RANDOM_PASSWORD_BYTES];
-        crate::util::random::fill(&mut bytes).map_err(|error| AdmissionError::User(error.to_string()))?;
+        muster_base::util::random::fill(&mut bytes)
+            .map_err(|error| AdmissionError::User(error.to_string()))?;
         let password = to_hex(&bytes);
         let hash = Some(self.passwords().hash(password).await?);
         self.create_user_or_role(AuthCommand::CreateUser { name, hash, roles }).await

@@ -6,14 +6,15 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
+use muster_base::ids::{SecretName, UnitName};
+use muster_keyspace::{Command, CompareCondition, TreeNode};
+use muster_model::records::secret::{self, CIPHERTEXTS_DIR};
+use muster_model::records::unit::UnitRecord;
+use muster_model::{UNITS_DIR, parse_unit_key};
+
 use super::SecretError;
-use crate::ids::{SecretName, UnitName};
-use crate::keyspace::{Command, CompareCondition, TreeNode};
-use crate::model::records::secret::{self, CIPHERTEXTS_DIR};
-use crate::model::records::unit::UnitRecord;
-use crate::model::{UNITS_DIR, parse_unit_key};
-use crate::store::access::admission::{decode_record, parse_record_key};
-use crate::store::{Store, StoreError};
+use crate::access::admission::{decode_record, parse_record_key};
+use crate::{Store, StoreError};
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 

@@ -1,9 +1,10 @@
 //! The reasons for which a request about secrets fails. No message contains a value.
 
-use crate::ids::SecretName;
-use crate::model::records::secret::lost_key_message;
-use crate::store::StoreError;
-use crate::store::access::admission::AdmissionError;
+use muster_base::ids::SecretName;
+use muster_model::records::secret::lost_key_message;
+
+use crate::StoreError;
+use crate::access::admission::AdmissionError;
 
 #[derive(Debug, thiserror::Error)]
 pub enum SecretError {

@@ -2,14 +2,15 @@
 
 use serde::{Deserialize, Serialize};
 
+use muster_base::ids::SecretName;
+use muster_model::records::certificate::{AuthorityRecord, CA_RECORD_KEY};
+use muster_model::records::secret::{self, ReencryptResponse, SECRETS_DIR, SecretRecord, SecretValue};
+use muster_trust::authority::{PrivateKey, pair_cas_with_keys};
+use muster_trust::secret_key::SecretKey;
+
 use super::SecretError;
-use crate::ids::SecretName;
-use crate::model::records::certificate::{AuthorityRecord, CA_RECORD_KEY};
-use crate::model::records::secret::{self, ReencryptResponse, SECRETS_DIR, SecretRecord, SecretValue};
-use crate::store::Store;
-use crate::store::access::admission::{AdmissionError, MAX_CAS_ATTEMPTS};
-use crate::trust::authority::{PrivateKey, pair_cas_with_keys};
-use crate::trust::secret_key::SecretKey;
+use crate::Store;
+use crate::access::admission::{AdmissionError, MAX_CAS_ATTEMPTS};
 
 /// `/muster/secrets/NAME/VERSION`. The path is authenticated with the data, so a copy at another path does not decrypt.
 #[derive(Serialize, Deserialize)]

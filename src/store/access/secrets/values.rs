@@ -1,17 +1,18 @@
 //! Sets, reads and removes secrets.
 
-use super::SecretError;
-use super::keys::Keyring;
-use crate::clock::wall_time;
-use crate::ids::{MachineId, SecretName};
-use crate::model::records::machine::MachineSettings;
-use crate::model::records::secret::{
+use muster_base::clock::wall_time;
+use muster_base::ids::{MachineId, SecretName};
+use muster_model::records::machine::MachineSettings;
+use muster_model::records::secret::{
     self, SecretRecord, SecretValue, SecretVersion, SetSecretRequest, SetSecretResponse,
 };
-use crate::model::{RecordTime, machine_settings_key};
-use crate::store::access::admission::{MAX_CAS_ATTEMPTS, StoredRecord};
-use crate::store::write::author::current_author;
-use crate::store::{Consistency, Store};
+use muster_model::{RecordTime, machine_settings_key};
+
+use super::SecretError;
+use super::keys::Keyring;
+use crate::access::admission::{MAX_CAS_ATTEMPTS, StoredRecord};
+use crate::write::author::current_author;
+use crate::{Consistency, Store};
 
 impl Store {
     /// Stores a new version, unless the newest one has the value. A new selection takes effect in the same write.

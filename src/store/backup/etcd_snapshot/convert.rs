@@ -5,13 +5,14 @@ use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use muster_format::VERSION_0_2;
+use muster_keyspace::backup::{BackupEncoder, BackupInfo};
+use muster_keyspace::v3::V3Importer;
+use muster_proto::{KeyValue, Message, Permission, UserAddOptions};
+
 use super::bolt::{BoltFile, EntryVisitor, corruption_error};
 use super::{EtcdSnapshot, parse_main_revision};
-use crate::format::VERSION_0_2;
-use crate::keyspace::backup::{BackupEncoder, BackupInfo};
-use crate::keyspace::v3::V3Importer;
-use crate::proto::{KeyValue, Message, Permission, UserAddOptions};
-use crate::store::backup::file::BackupFileError;
+use crate::backup::file::BackupFileError;
 
 /// Length of a revision key in etcd's `key` bucket: two 8-byte revisions and a separator. Tombstones are a byte longer.
 const REVISION_KEY_BYTES: usize = 17;
@@ -65,7 +66,7 @@ impl RestoreSource {
         }
         let import =
             read_v3_data(&snapshot.database).map_err(|error| BackupFileError::Invalid(path.into(), error))?;
-        let suffix = crate::util::random::u64().map_err(BackupFileError::Random)?;
+        let suffix = muster_base::util::random::u64().map_err(BackupFileError::Random)?;
         let temporary = std::env::temp_dir().join(format!("muster-restore-{suffix:x}"));
         let failure = |error: io::Error| BackupFileError::Convert(temporary.clone(), error);
         let file =

@@ -15,8 +15,9 @@ use std::path::Path;
 
 use sha2::{Digest, Sha256};
 
-use crate::store::backup::file::{BackupFileError, open_backup};
-use crate::util::text::to_hex;
+use muster_base::util::text::to_hex;
+
+use crate::backup::file::{BackupFileError, open_backup};
 use bolt::{BoltFile, corruption_error};
 
 const SHA256_BYTES: u64 = 32;

@@ -3,13 +3,14 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use crate::clock::wall_time;
-use crate::keyspace::OperationCount;
-use crate::keyspace::auth::{AuthState, KeyAccess, PasswordHash, Principal};
-use crate::model::builtin_roles::ROOT;
-use crate::store::Store;
-use crate::store::http::origin::ClientConnectionInfo;
-use crate::trust::Certificate;
+use muster_base::clock::wall_time;
+use muster_keyspace::OperationCount;
+use muster_keyspace::auth::{AuthState, KeyAccess, PasswordHash, Principal};
+use muster_model::builtin_roles::ROOT;
+use muster_trust::Certificate;
+
+use crate::Store;
+use crate::http::origin::ClientConnectionInfo;
 
 /// The browser that sent a request to the dashboard.
 #[derive(Clone)]

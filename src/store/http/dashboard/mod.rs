@@ -20,11 +20,12 @@ use tokio_util::bytes::Bytes;
 use tokio_util::task::AbortOnDropHandle;
 use warp::Reply;
 
+use muster_base::clock::wall_time;
+use muster_daemon::http::HttpBody;
+
 use super::origin::ClientConnectionInfo;
 use super::{HandlerContext, body, response};
-use crate::clock::wall_time;
-use crate::daemon::http::HttpBody;
-use crate::store::limits::ClientClass;
+use crate::limits::ClientClass;
 
 /// Limit on the body of a request to the dashboard.
 const MAX_BODY_BYTES: usize = 2 << 20;

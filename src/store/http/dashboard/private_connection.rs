@@ -16,14 +16,15 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+use muster_client::Client;
+use muster_config::{ClientFragment, ClientSettings, Credentials};
+use muster_trust::{Certificate, MaybeTlsStream};
+
 use super::delegation::{DashboardCaller, DelegatedUser};
-use crate::client::Client;
-use crate::config::{ClientFragment, ClientSettings, Credentials};
-use crate::store::http::origin::ClientConnectionInfo;
-use crate::store::http::router::Router;
-use crate::store::http::scope::ListenerScope;
-use crate::store::http::server::connection::serve_requests;
-use crate::trust::{Certificate, MaybeTlsStream};
+use crate::http::origin::ClientConnectionInfo;
+use crate::http::router::Router;
+use crate::http::scope::ListenerScope;
+use crate::http::server::connection::serve_requests;
 
 const MAX_CONNECTIONS: usize = 64;
 /// Time within which a connection must send its first request.
@@ -45,7 +46,7 @@ impl PrivateConnection {
     pub async fn open(caller: &DashboardCaller, user: &DelegatedUser) -> io::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let mut secret = [0; 32];
-        crate::util::random::fill(&mut secret)?;
+        muster_base::util::random::fill(&mut secret)?;
         // The user name is only for the client's error messages. The server does not use it for authorization.
         let credentials = Credentials {
             username: user.name().unwrap_or("guest").into(),

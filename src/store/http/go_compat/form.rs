@@ -6,7 +6,7 @@ use warp::http::{HeaderMap, Method, header::CONTENT_TYPE};
 
 use super::media;
 use super::path::percent_decode;
-use crate::store::http::response::KeysApiError;
+use crate::http::response::KeysApiError;
 
 const SEMICOLON_ERROR: &str = "invalid semicolon separator in query";
 

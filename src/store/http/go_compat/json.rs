@@ -57,7 +57,7 @@ fn invalid_character_error(byte: u8, context: &str) -> String {
     let escaped = match byte {
         b'\'' => "\\'".to_string(),
         b'"' => "\"".to_string(),
-        byte => crate::store::members::peer_urls::escape_char(char::from(byte)),
+        byte => crate::members::peer_urls::escape_char(char::from(byte)),
     };
     format!("invalid character '{escaped}' {context}")
 }

@@ -5,7 +5,7 @@ use warp::http::header::{CONNECTION, HeaderValue, LOCATION};
 use warp::http::{Method, StatusCode};
 use warp::reply::Response;
 
-use crate::store::http::response::with_content_type;
+use crate::http::response::with_content_type;
 
 /// Returns `path` if it is canonical, otherwise a redirect to the canonical path.
 pub fn canonical_path_or_redirect(

@@ -9,11 +9,12 @@ use tokio_util::bytes::Bytes;
 use warp::http::StatusCode;
 use warp::reply::Response;
 
-use crate::daemon::logging::log_level;
-use crate::store::Store;
-use crate::store::http::body;
-use crate::store::http::body::BodyStream;
-use crate::store::http::response::{message_response, plain_text_error_response, with_content_type};
+use muster_daemon::logging::log_level;
+
+use crate::Store;
+use crate::http::body;
+use crate::http::body::BodyStream;
+use crate::http::response::{message_response, plain_text_error_response, with_content_type};
 
 const MAX_LOG_LEVEL_BODY_BYTES: usize = 64 << 10;
 

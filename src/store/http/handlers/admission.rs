@@ -6,15 +6,14 @@ use warp::http::header::{CACHE_CONTROL, HeaderValue};
 use warp::http::{Method, StatusCode};
 use warp::reply::Response;
 
-use crate::model::builtin_roles::STORE_USER_PREFIX;
-use crate::store::access::admission::AdmissionError;
-use crate::store::http::body::BodyStream;
-use crate::store::http::head::RequestHead;
-use crate::store::http::response::{
-    json, message_response, method_not_allowed, not_found, with_content_type,
-};
-use crate::store::http::{HandlerContext, authorization, body};
-use crate::trust::Certificate;
+use muster_model::builtin_roles::STORE_USER_PREFIX;
+use muster_trust::Certificate;
+
+use crate::access::admission::AdmissionError;
+use crate::http::body::BodyStream;
+use crate::http::head::RequestHead;
+use crate::http::response::{json, message_response, method_not_allowed, not_found, with_content_type};
+use crate::http::{HandlerContext, authorization, body};
 
 /// Maximum size of a request body. The largest expected body, three certificate signing requests with dozens of
 /// addresses, needs less than half of this.

@@ -7,19 +7,18 @@ use warp::http::header::{CONTENT_TYPE, HeaderName, HeaderValue};
 use warp::http::{HeaderMap, Method, StatusCode};
 use warp::reply::Response;
 
+use muster_format::{MIN_VERSION, Version};
+use muster_keyspace::backup::{Digest, MAX_FRAME_BYTES};
+use muster_keyspace::{CommandError, KeyError, RestoreError, RestoreStep};
+
 use super::secrets::require_private_connection;
-use crate::format::{MIN_VERSION, Version};
-use crate::keyspace::backup::{Digest, MAX_FRAME_BYTES};
-use crate::keyspace::{CommandError, KeyError, RestoreError, RestoreStep};
-use crate::store::StoreError;
-use crate::store::backup::live::{BackupAborted, LiveBackupError};
-use crate::store::http::body::BodyStream;
-use crate::store::http::go_compat::form::{FormField, RequestForm};
-use crate::store::http::head::RequestHead;
-use crate::store::http::response::{
-    json, message_response, method_not_allowed, not_found, set_cluster_header,
-};
-use crate::store::http::{HandlerContext, authorization, body};
+use crate::StoreError;
+use crate::backup::live::{BackupAborted, LiveBackupError};
+use crate::http::body::BodyStream;
+use crate::http::go_compat::form::{FormField, RequestForm};
+use crate::http::head::RequestHead;
+use crate::http::response::{json, message_response, method_not_allowed, not_found, set_cluster_header};
+use crate::http::{HandlerContext, authorization, body};
 
 /// Handles a backup or restore request. Requires root, because these read or replace all data.
 pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, body: impl BodyStream) -> Response {

@@ -7,15 +7,16 @@ use serde_json::{Value, json};
 use warp::http::{Method, StatusCode};
 use warp::reply::Response;
 
+use muster_keyspace::Key;
+
 use super::keys::{build_command, check_key_size, propose_write};
 use super::params::KeyRequestParams;
-use crate::keyspace::Key;
-use crate::store::http::body::BodyStream;
-use crate::store::http::go_compat::form::RequestForm;
-use crate::store::http::head::RequestHead;
-use crate::store::http::response::{KeysApiError, json as page, message_response};
-use crate::store::http::{HandlerContext, audit, authorization, body};
-use crate::store::limits::ClientClass;
+use crate::http::body::BodyStream;
+use crate::http::go_compat::form::RequestForm;
+use crate::http::head::RequestHead;
+use crate::http::response::{KeysApiError, json as page, message_response};
+use crate::http::{HandlerContext, audit, authorization, body};
+use crate::limits::ClientClass;
 
 /// Maximum number of writes per request. Equals the number of commands that fit in one log entry.
 const MAX_WRITES_PER_REQUEST: usize = 512;

@@ -9,13 +9,14 @@ use warp::http::header::HOST;
 use warp::http::{Method, StatusCode};
 use warp::reply::Response;
 
+use muster_base::util::text::to_hex;
+
 use super::keys;
-use crate::store::http::HandlerContext;
-use crate::store::http::body::BodyStream;
-use crate::store::http::go_compat::form::{FormField, RequestForm};
-use crate::store::http::head::RequestHead;
-use crate::store::http::response::{method_not_allowed, with_content_type};
-use crate::util::text::to_hex;
+use crate::http::HandlerContext;
+use crate::http::body::BodyStream;
+use crate::http::go_compat::form::{FormField, RequestForm};
+use crate::http::head::RequestHead;
+use crate::http::response::{method_not_allowed, with_content_type};
 
 /// Key under which the discovery service creates one directory per new cluster. etcd's documentation uses the same path.
 const DISCOVERY_REGISTRY_DIR: &str = "/_etcd/registry";
@@ -87,7 +88,7 @@ fn parse_cluster_size(query: &str) -> Result<u64, String> {
 /// Returns 32 random hex digits, which make a new discovery URL unguessable.
 fn random_token() -> Option<String> {
     let mut bytes = [0; 16];
-    crate::util::random::fill(&mut bytes).ok()?;
+    muster_base::util::random::fill(&mut bytes).ok()?;
     Some(to_hex(&bytes))
 }
 

@@ -8,10 +8,11 @@ use tokio_util::bytes::Bytes;
 use warp::http::StatusCode;
 use warp::reply::Response;
 
-use crate::keyspace::OperationCount;
-use crate::raft::FollowerLatency;
-use crate::store::http::response::{json, with_content_type};
-use crate::store::{Consistency, Store};
+use muster_keyspace::OperationCount;
+use muster_raft::FollowerLatency;
+
+use crate::http::response::{json, with_content_type};
+use crate::{Consistency, Store};
 
 /// How long `/health` waits for the quorum.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);

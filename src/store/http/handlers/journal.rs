@@ -7,16 +7,17 @@ use url::form_urlencoded;
 use warp::http::{Method, StatusCode};
 use warp::reply::Response;
 
-use crate::keyspace::Key;
-use crate::model::UNITS_DIR;
-use crate::model::journal::{JournalPage, JournalQuery, JournalSelector, MAX_WAIT_SECONDS};
-use crate::store::http::HandlerContext;
-use crate::store::http::authorization::{self, Authorization};
-use crate::store::http::head::RequestHead;
-use crate::store::http::response::{json, message_response, method_not_allowed};
-use crate::store::journal::{Journal, JournalReadError, JournalReadPermissions};
-use crate::store::limits::MAX_SMALL_RESPONSE_BYTES;
-use crate::store::{Consistency, ResourcePermit};
+use muster_keyspace::Key;
+use muster_model::UNITS_DIR;
+use muster_model::journal::{JournalPage, JournalQuery, JournalSelector, MAX_WAIT_SECONDS};
+
+use crate::http::HandlerContext;
+use crate::http::authorization::{self, Authorization};
+use crate::http::head::RequestHead;
+use crate::http::response::{json, message_response, method_not_allowed};
+use crate::journal::{Journal, JournalReadError, JournalReadPermissions};
+use crate::limits::MAX_SMALL_RESPONSE_BYTES;
+use crate::{Consistency, ResourcePermit};
 
 const MAX_TOPICS: usize = 64;
 

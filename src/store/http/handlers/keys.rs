@@ -7,22 +7,23 @@ use tokio_util::bytes::Bytes;
 use warp::http::{Method, StatusCode};
 use warp::reply::Response;
 
-use super::params::KeyRequestParams;
-use super::{legacy_machines, watch};
-use crate::keyspace::{
+use muster_keyspace::{
     Command, CommandOutput, CompareCondition, EventAction, IN_ORDER_KEY_DIGITS, Key, KeyspaceEvent,
     WriteContent,
 };
-use crate::store::access::audit::PendingAuditEntry;
-use crate::store::http::authorization::Authorization;
-use crate::store::http::body::BodyStream;
-use crate::store::http::deferred_body::{DeferredBody, DeferredBodySlot};
-use crate::store::http::go_compat::form::{RequestForm, has_form_body};
-use crate::store::http::head::RequestHead;
-use crate::store::http::response::{IndexHeaders, KeysApiError, method_not_allowed};
-use crate::store::http::{HandlerContext, audit, authorization, body, response};
-use crate::store::write::author::with_author;
-use crate::store::{Consistency, LargeResponse, ProposalResult, ResponseContent, StoreError};
+
+use super::params::KeyRequestParams;
+use super::{legacy_machines, watch};
+use crate::access::audit::PendingAuditEntry;
+use crate::http::authorization::Authorization;
+use crate::http::body::BodyStream;
+use crate::http::deferred_body::{DeferredBody, DeferredBodySlot};
+use crate::http::go_compat::form::{RequestForm, has_form_body};
+use crate::http::head::RequestHead;
+use crate::http::response::{IndexHeaders, KeysApiError, method_not_allowed};
+use crate::http::{HandlerContext, audit, authorization, body, response};
+use crate::write::author::with_author;
+use crate::{Consistency, LargeResponse, ProposalResult, ResponseContent, StoreError};
 
 /// Maximum length of a key, in bytes. This is twice the longest key that fits in an HTTP request to etcd.
 const MAX_KEY_BYTES: usize = 8 << 10;
@@ -161,7 +162,7 @@ async fn get_key(
 /// directory of a key stores its own full path.
 ///
 /// Set `in_order` for a POST request. A POST appends a generated name to `key`, and that name counts toward the limits.
-pub(in crate::store::http) fn check_key_size(key: &Key, in_order: bool) -> Result<(), KeysApiError> {
+pub(in crate::http) fn check_key_size(key: &Key, in_order: bool) -> Result<(), KeysApiError> {
     let bytes = key.as_bytes();
     let (more_bytes, more_components) = if in_order { (1 + IN_ORDER_KEY_DIGITS, 1) } else { (0, 0) };
     if bytes.len() + more_bytes > MAX_KEY_BYTES {

@@ -5,12 +5,13 @@ use url::form_urlencoded::byte_serialize;
 use warp::http::{Method, StatusCode};
 use warp::reply::Response;
 
+use muster_keyspace::{CommandError, Key, KeyError, json_string};
+
 use super::params::KeyRequestParams;
-use crate::keyspace::{CommandError, Key, KeyError, json_string};
-use crate::store::http::HandlerContext;
-use crate::store::http::response;
-use crate::store::http::response::{IndexHeaders, KeysApiError};
-use crate::store::{Consistency, MemberInfo, StoreError};
+use crate::http::HandlerContext;
+use crate::http::response;
+use crate::http::response::{IndexHeaders, KeysApiError};
+use crate::{Consistency, MemberInfo, StoreError};
 
 const LEGACY_MACHINES_DIR: &[u8] = b"/_etcd/machines";
 

@@ -6,18 +6,19 @@ use tokio_util::bytes::Bytes;
 use warp::http::{HeaderMap, Method, StatusCode, header};
 use warp::reply::Response;
 
-use crate::format::{MIN_VERSION, max_supported_version};
-use crate::keyspace::{KeyError, MAX_PEER_URLS_BYTES, MemberError};
-use crate::store::http::body;
-use crate::store::http::body::BodyStream;
-use crate::store::http::go_compat::form::{FormField, RequestForm};
-use crate::store::http::go_compat::json::GoJsonValue;
-use crate::store::http::head::RequestHead;
-use crate::store::http::response::{
+use muster_format::{MIN_VERSION, max_supported_version};
+use muster_keyspace::{KeyError, MAX_PEER_URLS_BYTES, MemberError};
+
+use crate::http::body;
+use crate::http::body::BodyStream;
+use crate::http::go_compat::form::{FormField, RequestForm};
+use crate::http::go_compat::json::GoJsonValue;
+use crate::http::head::RequestHead;
+use crate::http::response::{
     json, message_response, method_not_allowed, not_found, plain_text_error_response, set_cluster_header,
 };
-use crate::store::members::peer_urls;
-use crate::store::{MemberInfo, Store, StoreError};
+use crate::members::peer_urls;
+use crate::{MemberInfo, Store, StoreError};
 
 /// Go type of the request body, as quoted in etcd's error messages.
 const GO_REQUEST_TYPE_NAME: &str = "struct { PeerURLs []string \"json:\\\"peerURLs\\\"\" }";
@@ -27,13 +28,13 @@ const GO_REQUEST_TYPE_NAME: &str = "struct { PeerURLs []string \"json:\\\"peerUR
 const MAX_REQUEST_BYTES: usize = 2 * MAX_PEER_URLS_BYTES;
 
 /// HTTP status and error message.
-pub(in crate::store::http) struct MemberRequestError(StatusCode, String);
+pub(in crate::http) struct MemberRequestError(StatusCode, String);
 
 type MemberResult = Result<Response, MemberRequestError>;
 
 /// Body of a request to add or update a member.
 #[derive(Debug, PartialEq, Eq)]
-pub(in crate::store::http) struct MemberRequestBody {
+pub(in crate::http) struct MemberRequestBody {
     peer_urls: Vec<String>,
     is_read_replica: bool,
 }
@@ -202,7 +203,7 @@ fn query_parameter(query: &str, field: FormField) -> Option<String> {
 }
 
 /// Parses a hexadecimal member id.
-pub(in crate::store::http) fn parse_member_id(text: &[u8]) -> Result<u64, MemberRequestError> {
+pub(in crate::http) fn parse_member_id(text: &[u8]) -> Result<u64, MemberRequestError> {
     let shown = String::from_utf8_lossy(text);
     let digits = !text.is_empty() && text.iter().all(u8::is_ascii_hexdigit);
     let id = digits.then(|| u64::from_str_radix(&shown, 16).ok()).flatten();
@@ -226,7 +227,7 @@ async fn read_member_request(
 
 /// Fails with status 415 unless `Content-Type` is `application/json`. As in etcd, case and spaces are ignored only if
 /// the header has parameters, such as `; charset=utf-8`.
-pub(in crate::store::http) fn check_content_type(headers: &HeaderMap) -> Result<(), MemberRequestError> {
+pub(in crate::http) fn check_content_type(headers: &HeaderMap) -> Result<(), MemberRequestError> {
     let given = headers.get(header::CONTENT_TYPE).map(|value| value.as_bytes()).unwrap_or_default();
     let given = String::from_utf8_lossy(given);
     let media = match given.split_once(';') {
@@ -240,8 +241,8 @@ pub(in crate::store::http) fn check_content_type(headers: &HeaderMap) -> Result<
     Err(MemberRequestError(StatusCode::UNSUPPORTED_MEDIA_TYPE, words))
 }
 
-pub(in crate::store::http) fn parse_member_request(bytes: &[u8]) -> Result<MemberRequestBody, String> {
-    let members = match crate::store::http::go_compat::json::parse(bytes)? {
+pub(in crate::http) fn parse_member_request(bytes: &[u8]) -> Result<MemberRequestBody, String> {
+    let members = match crate::http::go_compat::json::parse(bytes)? {
         GoJsonValue::Object(members) => members,
         GoJsonValue::Null => Vec::new(),
         other => {

@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use warp::http::Method;
 
-use crate::keyspace::Ttl;
-use crate::store::WatchMode;
-use crate::store::http::go_compat::form::{FormField, RequestForm};
-use crate::store::http::response::KeysApiError;
+use muster_keyspace::Ttl;
+
+use crate::WatchMode;
+use crate::http::go_compat::form::{FormField, RequestForm};
+use crate::http::response::KeysApiError;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyRequestParams {

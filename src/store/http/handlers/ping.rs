@@ -3,9 +3,10 @@
 use warp::http::StatusCode;
 use warp::reply::Response;
 
-use crate::model::records::expectation::{Ping, PingRefusal};
-use crate::store::Store;
-use crate::store::http::response::{message_response, with_content_type};
+use muster_model::records::expectation::{Ping, PingRefusal};
+
+use crate::Store;
+use crate::http::response::{message_response, with_content_type};
 
 /// Answers success with an empty body, because cron mails whatever curl prints.
 pub async fn handle(store: &Store, path: &str) -> Response {

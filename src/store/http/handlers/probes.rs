@@ -3,11 +3,12 @@
 use warp::http::{Method, StatusCode};
 use warp::reply::Response;
 
+use muster_proto::AlarmType;
+
 use super::info;
-use crate::proto::AlarmType;
-use crate::store::Store;
-use crate::store::http::head::RequestHead;
-use crate::store::http::response::{method_not_allowed, not_found, with_content_type};
+use crate::Store;
+use crate::http::head::RequestHead;
+use crate::http::response::{method_not_allowed, not_found, with_content_type};
 
 #[derive(Clone, Copy)]
 enum ProbeCheck {

@@ -7,16 +7,17 @@ use url::form_urlencoded;
 use warp::http::{Method, StatusCode};
 use warp::reply::Response;
 
-use crate::ids::UnitName;
-use crate::keyspace::OperationCount;
-use crate::keyspace::auth::{KeyAccess, Principal};
-use crate::model::UNITS_DIR;
-use crate::model::builtin_roles::{MACHINE, UnitPermissions};
-use crate::model::unit_record_key;
-use crate::store::Consistency;
-use crate::store::http::head::RequestHead;
-use crate::store::http::response::{json, message_response, method_not_allowed};
-use crate::store::http::{HandlerContext, authorization};
+use muster_base::ids::UnitName;
+use muster_keyspace::OperationCount;
+use muster_keyspace::auth::{KeyAccess, Principal};
+use muster_model::UNITS_DIR;
+use muster_model::builtin_roles::{MACHINE, UnitPermissions};
+use muster_model::unit_record_key;
+
+use crate::Consistency;
+use crate::http::head::RequestHead;
+use crate::http::response::{json, message_response, method_not_allowed};
+use crate::http::{HandlerContext, authorization};
 
 /// Responds with whether a given user may read and write a given unit. The requesting client must itself have read
 /// access to the unit.

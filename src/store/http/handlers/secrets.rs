@@ -5,19 +5,20 @@ use serde::de::DeserializeOwned;
 use warp::http::{Method, StatusCode};
 use warp::reply::Response;
 
-use super::admission::with_caching_disabled;
-use crate::ids::{MachineId, SecretName};
-use crate::model::builtin_roles::{MACHINE, OPERATOR, ROOT, parse_machine_user};
-use crate::model::records::secret::{
+use muster_base::ids::{MachineId, SecretName};
+use muster_model::builtin_roles::{MACHINE, OPERATOR, ROOT, parse_machine_user};
+use muster_model::records::secret::{
     MAX_SECRET_BYTES, REENCRYPT_PATH, ReencryptRequest, SECRETS_PATH, is_reserved,
 };
-use crate::store::Consistency;
-use crate::store::access::secrets::SecretError;
-use crate::store::http::body::BodyStream;
-use crate::store::http::head::RequestHead;
-use crate::store::http::response::{json, message_response, method_not_allowed, with_content_type};
-use crate::store::http::{HandlerContext, authorization, body};
-use crate::trust::secret_key::SecretKey;
+use muster_trust::secret_key::SecretKey;
+
+use super::admission::with_caching_disabled;
+use crate::Consistency;
+use crate::access::secrets::SecretError;
+use crate::http::body::BodyStream;
+use crate::http::head::RequestHead;
+use crate::http::response::{json, message_response, method_not_allowed, with_content_type};
+use crate::http::{HandlerContext, authorization, body};
 
 /// Leaves room for base64 and the selection.
 const MAX_REQUEST_BYTES: usize = 2 * MAX_SECRET_BYTES;

@@ -4,8 +4,8 @@ use serde::Serialize;
 use warp::http::StatusCode;
 use warp::reply::Response;
 
-use crate::store::Store;
-use crate::store::http::response::json;
+use crate::Store;
+use crate::http::response::json;
 
 /// Response body of `/v2/stats/store`. The fields are in the same order as in etcd.
 #[derive(Serialize)]

@@ -3,14 +3,15 @@
 use tokio_util::bytes::Bytes;
 use warp::reply::Response;
 
+use muster_keyspace::Key;
+
 use super::params::KeyRequestParams;
-use crate::keyspace::Key;
-use crate::store::http::HandlerContext;
-use crate::store::http::authorization::Authorization;
-use crate::store::http::deferred_body::{DeferredBody, DeferredBodySlot};
-use crate::store::http::response;
-use crate::store::http::response::{IndexHeaders, KeysApiError};
-use crate::store::{StoreError, WatchRequest};
+use crate::http::HandlerContext;
+use crate::http::authorization::Authorization;
+use crate::http::deferred_body::{DeferredBody, DeferredBodySlot};
+use crate::http::response;
+use crate::http::response::{IndexHeaders, KeysApiError};
+use crate::{StoreError, WatchRequest};
 
 /// Starts a watch and returns the response headers. The events are streamed later, for as long as the client stays
 /// authorized. Fails if neither the history nor the journal has the requested events, or there are too many watches.

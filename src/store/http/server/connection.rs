@@ -19,19 +19,20 @@ use tokio_util::bytes::Bytes;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+use muster_base::clock::wall_time;
+use muster_base::util::log_throttle::LogThrottle;
+use muster_trust::{self as trust, Certificate, MaybeTlsStream};
+
 use super::open::open;
 use super::service::{DeferredResponse, HttpExchangeState, RouterService};
 use super::socket::HyperSocket;
 use super::target::HTTP2_PREFACE;
 use super::{http2, refusals, response_stream, watch_stream};
-use crate::clock::wall_time;
-use crate::store::ResourcePermit;
-use crate::store::http::deferred_body::DeferredBody;
-use crate::store::http::origin::ClientConnectionInfo;
-use crate::store::http::router::Router;
-use crate::store::http::v3::V3Connection;
-use crate::trust::{self, Certificate, MaybeTlsStream};
-use crate::util::log_throttle::LogThrottle;
+use crate::ResourcePermit;
+use crate::http::deferred_body::DeferredBody;
+use crate::http::origin::ClientConnectionInfo;
+use crate::http::router::Router;
+use crate::http::v3::V3Connection;
 
 /// Limit on the request line plus headers.
 const MAX_REQUEST_HEAD_BYTES: usize = 32 << 10;

@@ -16,15 +16,16 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Notify;
 
+use muster_config::MAX_HTTP2_STREAMS;
+
 use super::authority::AuthorityHeaderRewriter;
 use super::service::StoreResponseBody;
 use super::streams::ConnectionStreams;
-use crate::config::MAX_HTTP2_STREAMS;
-use crate::store::http::deferred_body::DeferredBodySlot;
-use crate::store::http::go_compat::path::percent_decode;
-use crate::store::http::response::message_response;
-use crate::store::http::router::Router;
-use crate::store::http::v3::{V3Connection, gateway, grpc};
+use crate::http::deferred_body::DeferredBodySlot;
+use crate::http::go_compat::path::percent_decode;
+use crate::http::response::message_response;
+use crate::http::router::Router;
+use crate::http::v3::{V3Connection, gateway, grpc};
 
 /// HTTP/2 flow control window for the request data of one stream.
 ///

@@ -8,11 +8,12 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio_util::task::AbortOnDropHandle;
 
+use muster_base::util::log_throttle::LogThrottle;
+use muster_trust::{self as trust, MaybeTlsStream, TLS_HANDSHAKE_CONTENT_TYPE};
+
 use super::refusals;
-use crate::store::Store;
-use crate::store::http::origin::ClientConnectionInfo;
-use crate::trust::{self, MaybeTlsStream, TLS_HANDSHAKE_CONTENT_TYPE};
-use crate::util::log_throttle::LogThrottle;
+use crate::Store;
+use crate::http::origin::ClientConnectionInfo;
 
 /// Time that a client on a TLS port has to send its first byte. Plain connections may stay idle indefinitely.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -11,10 +11,11 @@ use std::time::{Duration, Instant};
 use nix::sys::socket::setsockopt;
 use nix::{libc, setsockopt_impl, sockopt_impl};
 
+use muster_trust::MaybeTlsStream;
+
 use super::framing::BodyFraming;
-use crate::store::read::stall_timeout::{MIN_BYTES_PER_SECOND, StallTimeout};
-use crate::store::{LargeResponse, Store};
-use crate::trust::MaybeTlsStream;
+use crate::read::stall_timeout::{MIN_BYTES_PER_SECOND, StallTimeout};
+use crate::{LargeResponse, Store};
 
 /// Maximum time that a client may stall while it reads a large response. The client is also disconnected if it falls
 /// this far behind the minimum transfer rate.

@@ -15,12 +15,12 @@ use tokio_util::bytes::Bytes;
 
 use super::framing::BodyFraming;
 use super::target::BodyLength;
-use crate::store::http::deferred_body::{DeferredBody, DeferredBodySlot};
-use crate::store::http::router::Router;
-use crate::store::http::v3::grpc::GrpcBody;
-use crate::store::http::v3::{V3Connection, gateway};
-use crate::store::metrics::http::RouteLabel;
-use crate::store::v3::DisconnectFlag;
+use crate::http::deferred_body::{DeferredBody, DeferredBodySlot};
+use crate::http::router::Router;
+use crate::http::v3::grpc::GrpcBody;
+use crate::http::v3::{V3Connection, gateway};
+use crate::metrics::http::RouteLabel;
+use crate::v3::DisconnectFlag;
 
 /// Warp's body type, which warp does not export.
 type WarpBody = <warp::reply::Response as HasBody>::Body;

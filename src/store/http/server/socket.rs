@@ -8,9 +8,10 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::bytes::{Buf, Bytes};
 
+use muster_trust::MaybeTlsStream;
+
 use super::service::HttpExchangeState;
 use super::target::RequestTargetRewriter;
-use crate::trust::MaybeTlsStream;
 
 /// Writes up to this size are copied into one buffer, which is cheaper than a vectored write.
 const MAX_COALESCED_WRITE_BYTES: usize = 2 << 10;

@@ -11,12 +11,13 @@ use tokio::time::Sleep;
 use tokio_util::bytes::Bytes;
 use tokio_util::sync::CancellationToken;
 
+use muster_keyspace::KeyspaceEvent;
+use muster_trust::MaybeTlsStream;
+
 use super::framing::BodyFraming;
-use crate::keyspace::KeyspaceEvent;
-use crate::store::http::authorization::Authorization;
-use crate::store::limits::RESPONSE_CHUNK_BYTES;
-use crate::store::{EventJson, QueuedEvent, Store, Subscription, WatchEndReason};
-use crate::trust::MaybeTlsStream;
+use crate::http::authorization::Authorization;
+use crate::limits::RESPONSE_CHUNK_BYTES;
+use crate::{EventJson, QueuedEvent, Store, Subscription, WatchEndReason};
 
 /// Time without write progress after which the connection is closed.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);

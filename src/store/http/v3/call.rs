@@ -9,10 +9,11 @@ use hyper::{HeaderMap, Request};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::proto::{Code, V3Error};
-use crate::store::Store;
-use crate::store::http::origin::ClientConnectionInfo;
-use crate::store::v3::{Encoding, Method, RequestReader, V3Call};
+use muster_proto::{Code, V3Error};
+
+use crate::Store;
+use crate::http::origin::ClientConnectionInfo;
+use crate::v3::{Encoding, Method, RequestReader, V3Call};
 
 /// State shared by all calls on one connection.
 #[derive(Clone)]

@@ -14,12 +14,13 @@ use warp::http::header::{CONTENT_TYPE, HeaderValue};
 use warp::http::{self, StatusCode};
 use warp::reply::Response;
 
+use muster_proto::{Bytes, Code, V3Error};
+
 use super::call::V3Connection;
-use crate::proto::{Bytes, Code, V3Error};
-use crate::store::http::body::ConnectionReuse;
-use crate::store::http::response::{plain_text_error_response, with_content_type, with_cors};
-use crate::store::metrics::v3::CallMetricsGuard;
-use crate::store::v3::{Encoding, Method, MethodKind, Reply, ReplyStream, dispatch};
+use crate::http::body::ConnectionReuse;
+use crate::http::response::{plain_text_error_response, with_content_type, with_cors};
+use crate::metrics::v3::CallMetricsGuard;
+use crate::v3::{Encoding, Method, MethodKind, Reply, ReplyStream, dispatch};
 
 const JSON_CONTENT_TYPE: &str = "application/json";
 

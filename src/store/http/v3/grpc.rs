@@ -8,10 +8,11 @@ use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{HeaderMap, Request, Response};
 use tonic::Status;
 
+use muster_proto::{Bytes, Code, V3Error};
+
 use super::call::V3Connection;
-use crate::proto::{Bytes, Code, V3Error};
-use crate::store::metrics::v3::CallMetricsGuard;
-use crate::store::v3::{Encoding, Method, Reply, dispatch};
+use crate::metrics::v3::CallMetricsGuard;
+use crate::v3::{Encoding, Method, Reply, dispatch};
 
 const GRPC_CONTENT_TYPE: &str = "application/grpc";
 

@@ -1,5 +1,5 @@
 //! The two transports of etcd's v3 API: `grpc` over HTTP/2, and the JSON `gateway` over any HTTP version. Both turn a
-//! request into a call of [`crate::store::v3`].
+//! request into a call of [`crate::v3`].
 
 mod call;
 pub mod gateway;

@@ -6,10 +6,11 @@ use std::time::{Duration, Instant};
 
 use url::Url;
 
-use crate::client::{Client, ClientError};
-use crate::config::{BootstrapMethod, ClientFragment, ClientSettings, StoreSettings};
-use crate::raft::{BootstrapConfig, ClusterInfo, Dialer, MemberIdentity, Peer};
-use crate::store::members::list::{cluster_id, member_id};
+use muster_client::{Client, ClientError};
+use muster_config::{BootstrapMethod, ClientFragment, ClientSettings, StoreSettings};
+use muster_raft::{BootstrapConfig, ClusterInfo, Dialer, MemberIdentity, Peer};
+
+use crate::members::list::{cluster_id, member_id};
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -122,7 +123,7 @@ async fn request_member_identity(
     let mut problem = "there is no other member in initial_cluster".to_string();
     loop {
         for urls in other_members_urls {
-            match crate::raft::fetch_cluster_info(dialer, urls, own_urls).await {
+            match muster_raft::fetch_cluster_info(dialer, urls, own_urls).await {
                 Ok(info) if info.member.is_some() => return Ok(info),
                 Ok(info) => last_response = Some(info),
                 Err(error) if error.kind() == io::ErrorKind::Unsupported => {

@@ -5,16 +5,17 @@ use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use crate::clock::wall_nanos;
-use crate::config::StoreSettings;
-use crate::keyspace::backup::{BackupEncoder, BackupError, BackupInfo, BackupReader, BackupSummary};
-use crate::keyspace::v3::V3View;
-use crate::keyspace::{Keyspace, KeyspaceRecord};
-use crate::raft;
-use crate::raft::{MemberIdentity, Peer};
-use crate::store::{cluster_id, member_id};
-use crate::trust::secret_key::SecretKey;
-use crate::util::text::to_hex;
+use muster_base::clock::wall_nanos;
+use muster_base::util::text::to_hex;
+use muster_config::StoreSettings;
+use muster_keyspace::backup::{BackupEncoder, BackupError, BackupInfo, BackupReader, BackupSummary};
+use muster_keyspace::v3::V3View;
+use muster_keyspace::{Keyspace, KeyspaceRecord};
+use muster_raft as raft;
+use muster_raft::{MemberIdentity, Peer};
+use muster_trust::secret_key::SecretKey;
+
+use crate::{cluster_id, member_id};
 
 const READ_BUFFER_BYTES: usize = 1 << 20;
 

@@ -2,14 +2,15 @@
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 
-use crate::keyspace::auth::PasswordHash;
-use crate::keyspace::v3::auth::{
+use muster_keyspace::auth::PasswordHash;
+use muster_keyspace::v3::auth::{
     CombinedAuthState, TokenKey, V3AuthCommand, V3Permission, V3Principal, V3Rights,
 };
-use crate::keyspace::v3::{V3Command, V3Request};
-use crate::proto::{self, Bytes, Code, Permission, PermissionType, ResponseHeader, V3Error};
-use crate::store::Consistency;
-use crate::store::v3::call::V3Call;
+use muster_keyspace::v3::{V3Command, V3Request};
+use muster_proto::{self as proto, Bytes, Code, Permission, PermissionType, ResponseHeader, V3Error};
+
+use crate::Consistency;
+use crate::v3::call::V3Call;
 
 /// Highest bcrypt cost of a hash that a client supplies. One check at this cost takes about a second.
 const MAX_BCRYPT_COST: u32 = 14;
@@ -79,7 +80,7 @@ pub async fn authenticate(
     let account = store.verify_password(&auth, &request.name, request.password.as_bytes()).await?;
     if auth.v3.token_key().is_none() {
         let mut key = TokenKey([0; 32]);
-        crate::util::random::fill(&mut key.0).map_err(internal_error)?;
+        muster_base::util::random::fill(&mut key.0).map_err(internal_error)?;
         let request = V3Request::Auth(V3AuthCommand::InitTokenKey(key));
         store.propose_v3(V3Command { request, user: V3Principal::Unrestricted }).await?;
     }

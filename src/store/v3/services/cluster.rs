@@ -2,11 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use crate::keyspace::{KeyError, MemberError};
-use crate::proto::{self, Member, V3Error};
-use crate::store::members::peer_urls::parse_peer_urls;
-use crate::store::v3::call::V3Call;
-use crate::store::{Consistency, MemberInfo, StoreError};
+use muster_keyspace::{KeyError, MemberError};
+use muster_proto::{self as proto, Member, V3Error};
+
+use crate::members::peer_urls::parse_peer_urls;
+use crate::v3::call::V3Call;
+use crate::{Consistency, MemberInfo, StoreError};
 
 /// Time to wait for the leader to report a learner's replication progress.
 const REPLICATION_STATUS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -94,7 +95,7 @@ async fn promote_learner_if_caught_up(call: &V3Call, id: u64) -> Result<(), V3Er
     call.store.promote_member(id).await.map_err(to_v3_member_error)
 }
 
-pub(in crate::store::v3) fn members(call: &V3Call) -> Vec<Member> {
+pub(in crate::v3) fn members(call: &V3Call) -> Vec<Member> {
     call.store.members().into_iter().map(member_to_proto).collect()
 }
 

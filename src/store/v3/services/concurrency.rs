@@ -1,11 +1,12 @@
 //! The Lock and Election services. Both store their state as keys in a [`KeyQueue`], with the caller's permissions.
 
+use muster_proto::{self as proto, Bytes, Code, KeyValue, LeaderKey, LeaderResponse, V3Error};
+
 use super::key_queue::{KeyQueue, QueueEntry, header_revision, is_deletion};
 use super::kv;
-use crate::proto::{self, Bytes, Code, KeyValue, LeaderKey, LeaderResponse, V3Error};
-use crate::store::v3::call::V3Call;
-use crate::store::v3::reply::ResponseSender;
-use crate::store::v3::watch::KeyWatch;
+use crate::v3::call::V3Call;
+use crate::v3::reply::ResponseSender;
+use crate::v3::watch::KeyWatch;
 
 pub async fn lock(call: &V3Call, request: proto::LockRequest) -> Result<proto::LockResponse, V3Error> {
     let queue = KeyQueue::new(call, &request.name);

@@ -1,8 +1,9 @@
 //! gRPC's standard health service. As in etcd, it reports only that the process is up, even if there is no quorum.
 
-use crate::proto::{Code, HealthCheckRequest, HealthCheckResponse, ServingStatus, V3Error};
-use crate::store::v3::call::V3Call;
-use crate::store::v3::reply::ResponseSender;
+use muster_proto::{Code, HealthCheckRequest, HealthCheckResponse, ServingStatus, V3Error};
+
+use crate::v3::call::V3Call;
+use crate::v3::reply::ResponseSender;
 
 pub async fn check(_: &V3Call, request: HealthCheckRequest) -> Result<HealthCheckResponse, V3Error> {
     if !request.service.is_empty() {

@@ -4,16 +4,17 @@
 //! Each contender writes the key `NAME/LEASE`, with the lease id in hexadecimal. The key with the lowest create
 //! revision holds the lock. Every other contender waits for the deletion of the key just before its own.
 
-use super::{kv, lease};
-use crate::keyspace::v3::V3Request;
-use crate::keyspace::v3::auth::RangeAccess;
-use crate::proto::{
+use muster_keyspace::v3::V3Request;
+use muster_keyspace::v3::auth::RangeAccess;
+use muster_proto::{
     Bytes, Code, Compare, CompareOperand, CompareResult, CompareTarget, DeleteRangeRequest, Event, EventType,
     KeyValue, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, SortOrder, SortTarget,
     TxnOperation, TxnRequest, TxnResult, V3Error, prefix_range_end,
 };
-use crate::store::v3::call::V3Call;
-use crate::store::v3::watch::KeyWatch;
+
+use super::{kv, lease};
+use crate::v3::call::V3Call;
+use crate::v3::watch::KeyWatch;
 
 /// TTL of the lease that is granted if a request names none, as in etcd.
 const DEFAULT_LEASE_TTL_SECONDS: i64 = 60;

@@ -1,17 +1,18 @@
 //! The KV service.
 
-use crate::keyspace::v3::auth::RangeAccess;
-use crate::keyspace::v3::{
+use muster_keyspace::v3::auth::RangeAccess;
+use muster_keyspace::v3::{
     LeaseTable, V3Request, V3Response, is_read_only, validate_range, validate_txn, validate_txn_size,
 };
-use crate::proto::{
+use muster_proto::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
     RangeRequest, TxnOperation, TxnRequest, TxnResponse, V3Error,
 };
-use crate::store::Consistency;
-use crate::store::v3::budget::ReservedResult;
-use crate::store::v3::call::{V3Call, unexpected_response};
-use crate::store::v3::pieces::RangeResult;
+
+use crate::Consistency;
+use crate::v3::budget::ReservedResult;
+use crate::v3::call::{V3Call, unexpected_response};
+use crate::v3::pieces::RangeResult;
 
 /// Serves `Range`. Call [`RangeResult::to_response`] to convert the result to a `RangeResponse`.
 pub async fn range(call: &V3Call, request: RangeRequest) -> Result<ReservedResult<RangeResult>, V3Error> {

@@ -3,19 +3,20 @@
 use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
 
-use crate::keyspace::v3::auth::RangeAccess;
-use crate::keyspace::v3::{LeaseTable, V3Request, V3Response};
-use crate::proto::{
+use muster_keyspace::v3::auth::RangeAccess;
+use muster_keyspace::v3::{LeaseTable, V3Request, V3Response};
+use muster_proto::{
     Bytes, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, ResponseHeader, V3Error,
 };
-use crate::store::Consistency;
-use crate::store::v3::budget::ReservedResult;
-use crate::store::v3::call::{V3Call, unexpected_response};
-use crate::store::v3::pieces::UnchunkedMessage;
-use crate::store::v3::reply::ResponseSender;
-use crate::store::v3::requests::RequestStream;
+
+use crate::Consistency;
+use crate::v3::budget::ReservedResult;
+use crate::v3::call::{V3Call, unexpected_response};
+use crate::v3::pieces::UnchunkedMessage;
+use crate::v3::reply::ResponseSender;
+use crate::v3::requests::RequestStream;
 
 /// Maximum number of concurrent lease renewals per keep-alive stream. They run concurrently because a client renews all
 /// its leases on one stream, and each renewal waits for a Raft commit.

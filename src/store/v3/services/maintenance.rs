@@ -2,14 +2,15 @@
 
 use sha2::{Digest, Sha256};
 
+use muster_keyspace::backup::etcdctl_snapshot_suffix;
+use muster_keyspace::v3::{RequestCost, V3Request, V3Response};
+use muster_proto::{self as proto, AlarmAction, AlarmType, Bytes, Code, DowngradeAction, V3Error};
+
 use super::cluster;
-use crate::keyspace::backup::etcdctl_snapshot_suffix;
-use crate::keyspace::v3::{RequestCost, V3Request, V3Response};
-use crate::proto::{self, AlarmAction, AlarmType, Bytes, Code, DowngradeAction, V3Error};
-use crate::store::backup::live::LiveBackupError;
-use crate::store::v3::call::{V3Call, unexpected_response};
-use crate::store::v3::reply::ResponseSender;
-use crate::store::{Consistency, StoreError};
+use crate::backup::live::LiveBackupError;
+use crate::v3::call::{V3Call, unexpected_response};
+use crate::v3::reply::ResponseSender;
+use crate::{Consistency, StoreError};
 
 /// The `dbSize` in a status response is rounded up to a multiple of this size. It is never 0, because clients divide by
 /// it.

@@ -6,14 +6,15 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;
 
+use muster_keyspace::v3::V3View;
+use muster_proto::{Event, V3Error};
+use muster_raft::drop_in_background;
+
 use super::index::{EventsByKey, RangeIndex, WatchedRange};
 use super::replay::{ALL_KEYS, EVENT_PAGE_BYTES, event_bytes, event_revision};
-use crate::keyspace::v3::V3View;
-use crate::proto::{Event, V3Error};
-use crate::raft::drop_in_background;
-use crate::store::limits::MAX_SMALL_RESPONSE_BYTES;
-use crate::store::v3::pools::PINNED_BUDGET_BYTES;
-use crate::store::{Store, StoreError};
+use crate::limits::MAX_SMALL_RESPONSE_BYTES;
+use crate::v3::pools::PINNED_BUDGET_BYTES;
+use crate::{Store, StoreError};
 
 /// Size above which a stream's queued events are discarded; the stream then reads them from the history. A single
 /// revision may exceed this size.
@@ -308,8 +309,9 @@ fn required_watch_slots(range: &WatchedRange) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use muster_proto::KeyValue;
+
     use super::*;
-    use crate::proto::KeyValue;
 
     fn event(mod_revision: i64, bytes: usize) -> Arc<Event> {
         let kv =

@@ -7,8 +7,9 @@ use std::hash::{BuildHasher, RandomState};
 use std::ops::Range;
 use std::sync::Arc;
 
+use muster_proto::{Bytes, Event};
+
 use super::replay::event_key;
-use crate::proto::{Bytes, Event};
 
 /// Value of `range_end` with which a range has no upper bound.
 const UNBOUNDED_RANGE_END: &[u8] = b"\0";
@@ -197,8 +198,9 @@ mod tests {
     use proptest::collection::vec;
     use proptest::prelude::*;
 
+    use muster_proto::KeyValue;
+
     use super::*;
-    use crate::proto::KeyValue;
 
     thread_local! {
         pub static COMPARISONS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };

@@ -1,11 +1,12 @@
 //! A single watch for handlers that wait for keys to change, such as locks and elections.
 
+use muster_keyspace::v3::KeyRange;
+use muster_proto::{Bytes, Event, V3Error};
+
 use super::hub::Subscription;
 use super::index::WatchedRange;
 use super::replay::{ReplayCursor, event_revision};
-use crate::keyspace::v3::KeyRange;
-use crate::proto::{Bytes, Event, V3Error};
-use crate::store::v3::call::V3Call;
+use crate::v3::call::V3Call;
 
 pub struct KeyWatch<'a> {
     call: &'a V3Call,

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use crate::keyspace::v3::{EventsCompactedError, KeyRange, V3View};
-use crate::proto::{Event, KeyValue};
+use muster_keyspace::v3::{EventsCompactedError, KeyRange, V3View};
+use muster_proto::{Event, KeyValue};
 
 /// Approximate size of one page of watch events. A page is read from the history in one step and sent as one message.
 pub const EVENT_PAGE_BYTES: usize = 256 << 10;

@@ -6,21 +6,22 @@ use std::sync::Arc;
 use futures_util::FutureExt;
 use tokio::time::Instant;
 
-use super::hub::Subscription;
-use super::index::{EventsByKey, WatchedRange};
-use super::replay::{ALL_KEYS, EVENT_PAGE_BYTES, ReplayCursor, event_bytes, event_revision};
-use crate::keyspace::v3::KeyRange;
-use crate::keyspace::v3::auth::RangeAccess;
-use crate::proto::{
+use muster_keyspace::v3::KeyRange;
+use muster_keyspace::v3::auth::RangeAccess;
+use muster_proto::{
     Bytes, Event, EventType, Message, ResponseHeader, V3Error, WatchCreateRequest, WatchFilter,
     WatchOperation, WatchRequest, WatchResponse,
 };
-use crate::store::limits::MAX_SMALL_RESPONSE_BYTES;
-use crate::store::v3::call::V3Call;
-use crate::store::v3::caller::AuthChangeWatcher;
-use crate::store::v3::reply::ResponseSender;
-use crate::store::v3::requests::RequestStream;
-use crate::store::v3::writer::{MessageField, MessageWriter, repeated_field_encoded_len};
+
+use super::hub::Subscription;
+use super::index::{EventsByKey, WatchedRange};
+use super::replay::{ALL_KEYS, EVENT_PAGE_BYTES, ReplayCursor, event_bytes, event_revision};
+use crate::limits::MAX_SMALL_RESPONSE_BYTES;
+use crate::v3::call::V3Call;
+use crate::v3::caller::AuthChangeWatcher;
+use crate::v3::reply::ResponseSender;
+use crate::v3::requests::RequestStream;
+use crate::v3::writer::{MessageField, MessageWriter, repeated_field_encoded_len};
 
 /// Watch id of a response that belongs to no single watch.
 const NO_WATCH_ID: i64 = -1;

@@ -7,7 +7,7 @@ use super::rng::MixRng;
 use super::{request_count, seed};
 use crate::common::wait_for;
 use crate::common::{TIMEOUT, http};
-use crate::conformance::ServerPair;
+use crate::store::conformance::ServerPair;
 
 /// Default number of rounds; each takes more than two seconds.
 const ROUNDS: usize = 4;

@@ -74,7 +74,7 @@ impl Mix {
             let short: Vec<String> = short.iter().map(|step| describe(step, 0)).collect();
             panic!(
                 "{} differences:\n{}\n\nthe shortest reproduction found, with indexes counted from 0:\n  {}\n\nto repeat it:\n  \
-                 MUSTER_TEST_SEED={seed} MUSTER_TEST_REQUESTS={last} cargo nextest run --test store {}\n",
+                 MUSTER_TEST_SEED={seed} MUSTER_TEST_REQUESTS={last} cargo nextest run --test integration {}\n",
                 all.len(),
                 all.join("\n"),
                 short.join("\n  "),

@@ -5,9 +5,9 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use crate::common::http::RawResponse;
-use crate::conformance::compare::body_difference_within;
-use crate::conformance::difference;
-use crate::conformance::pair::{ServerPair, fill, shorten};
+use crate::store::conformance::compare::body_difference_within;
+use crate::store::conformance::difference;
+use crate::store::conformance::pair::{ServerPair, fill, shorten};
 
 /// Maximum time by which one server's events may lag behind the other's.
 const MAX_EVENT_LAG: Duration = Duration::from_secs(5);

@@ -1,7 +1,7 @@
 //! Request templates with placeholders for server-specific values.
 
-use crate::conformance::identity::ServerIdentity;
-use crate::conformance::pair::{EncodedRequest, fill};
+use crate::store::conformance::identity::ServerIdentity;
+use crate::store::conformance::pair::{EncodedRequest, fill};
 
 const FORM: &str = "application/x-www-form-urlencoded";
 

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use super::Step;
 use super::open_watches::{OpenWatch, wait_for_late_events};
 use crate::common::http::RawResponse;
-use crate::conformance::ServerPair;
-use crate::conformance::known_differences::is_dropped_member_change;
-use crate::conformance::pair::{Reply, fill, shorten};
-use crate::conformance::statistics::StoreCounters;
+use crate::store::conformance::ServerPair;
+use crate::store::conformance::known_differences::is_dropped_member_change;
+use crate::store::conformance::pair::{Reply, fill, shorten};
+use crate::store::conformance::statistics::StoreCounters;
 
 /// Number of open watches above which all of them are compared and closed.
 const MAX_OPEN_WATCHES: usize = 25;

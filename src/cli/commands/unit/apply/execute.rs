@@ -5,18 +5,19 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::cli::Failure;
-use crate::cli::commands::unit::change::Changes;
-use crate::cli::commands::unit::failures::label_failures_by_unit;
-use crate::cli::commands::unit::wait::{DEFAULT_TIMEOUT, wait_for_unit_states};
-use crate::cli::commands::unit::{DryRunArgs, WaitArgs, combine_failures};
-use crate::client::Client;
-use crate::ops::ChangeRequest;
-use crate::ops::folder::{
+use muster_client::Client;
+use muster_ops::ChangeRequest;
+use muster_ops::folder::{
     ApplyAction, ApplyPlan, ApplyStep, UnitFolder, mark_folder_units, reserve_next_round, units_left_down,
 };
-use crate::status::ClusterView;
-use crate::status::progress::AwaitedUnitState;
+use muster_status::ClusterView;
+use muster_status::progress::AwaitedUnitState;
+
+use crate::Failure;
+use crate::commands::unit::change::Changes;
+use crate::commands::unit::failures::label_failures_by_unit;
+use crate::commands::unit::wait::{DEFAULT_TIMEOUT, wait_for_unit_states};
+use crate::commands::unit::{DryRunArgs, WaitArgs, combine_failures};
 
 const BUDGET_RETRY_DELAY: Duration = Duration::from_millis(500);
 
@@ -91,7 +92,7 @@ async fn apply_steps(
     folder: &UnitFolder,
     wait_args: WaitArgs,
 ) -> Result<(), Failure> {
-    use crate::ops::UnitCommand::{Destroy, Load, Scale, Start, Submit};
+    use muster_ops::UnitCommand::{Destroy, Load, Scale, Start, Submit};
     for kind in [Destroy, Submit, Load, Start, Scale(0)] {
         let mut changes = Changes::default();
         for step in steps {

@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use crate::cli::Failure;
-use crate::cli::arguments::unit_name;
-use crate::cli::commands::unit::{UnitReader, combine_failures, print_reader_warnings, source};
-use crate::ids::UNIT_SUFFIXES;
-use crate::model::nearest::most_similar_word;
-use crate::model::options::credentials::CredentialOptions;
-use crate::ops::folder::{FolderFile, UnitFolder};
+use muster_base::ids::UNIT_SUFFIXES;
+use muster_model::nearest::most_similar_word;
+use muster_model::options::credentials::CredentialOptions;
+use muster_ops::folder::{FolderFile, UnitFolder};
+
+use crate::Failure;
+use crate::arguments::unit_name;
+use crate::commands::unit::{UnitReader, combine_failures, print_reader_warnings, source};
 
 const MAX_FOLDER_ENTRIES: usize = 10_000;
 
@@ -269,7 +270,7 @@ mod tests {
 
     #[test]
     fn every_example_folder_is_valid() {
-        let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("contrib/examples");
+        let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../contrib/examples");
         let paths = std::fs::read_dir(examples).unwrap().map(|entry| entry.unwrap().path());
         let folders: Vec<_> = paths.filter(|path| path.is_dir()).collect();
         assert!(!folders.is_empty());
@@ -277,7 +278,7 @@ mod tests {
             let folder = read_folder(&path, false).unwrap_or_else(|failure| panic!("{}", failure.message));
             for file in folder.files.values() {
                 assert!(
-                    crate::model::unitfile::lint::check_unit_file(&file.parsed.text).is_ok(),
+                    muster_model::unitfile::lint::check_unit_file(&file.parsed.text).is_ok(),
                     "{}",
                     file.path
                 );

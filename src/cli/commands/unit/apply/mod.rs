@@ -1,6 +1,6 @@
 //! `muster apply`: makes the cluster run the unit files in a folder.
 //!
-//! `folder` reads the files, [`crate::ops::folder`] compares them with the store, and `execute` follows the plan.
+//! `folder` reads the files, [`muster_ops::folder`] compares them with the store, and `execute` follows the plan.
 
 mod execute;
 mod folder;
@@ -9,16 +9,17 @@ use std::path::{Path, PathBuf};
 
 use serde_json::json;
 
+use muster_base::ids::UnitName;
+use muster_client::Client;
+use muster_ops::folder::{ApplyAction, ApplyPlan, UnitFolder, check_folder_plan, plan_folder};
+use muster_status::ClusterView;
+use muster_status::update_status::UpdateStatus;
+
 use self::folder::read_folder;
 use super::preview::CHANGES_FOUND_EXIT_STATUS;
 use super::{DryRunArgs, WaitArgs, change, verify};
-use crate::cli::terminal::{say, table};
-use crate::cli::{Context, Failure, Format, block_on};
-use crate::client::Client;
-use crate::ids::UnitName;
-use crate::ops::folder::{ApplyAction, ApplyPlan, UnitFolder, check_folder_plan, plan_folder};
-use crate::status::ClusterView;
-use crate::status::update_status::UpdateStatus;
+use crate::terminal::{say, table};
+use crate::{Context, Failure, Format, block_on};
 
 /// Make the cluster run the unit files in a folder
 ///
@@ -49,7 +50,7 @@ pub struct Args {
     how: WaitArgs,
 }
 
-pub(in crate::cli) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
+pub(crate) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let mut folder = read_folder(&args.directory, args.recursive).map_err(append_nothing_changed_note)?;
     folder.add_activated_instances().map_err(|error| append_nothing_changed_note(error.into()))?;
     let client = Client::new(&context.client_settings()?)?;

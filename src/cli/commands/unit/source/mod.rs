@@ -10,18 +10,20 @@ pub(super) mod tests;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-pub(in crate::cli) use self::reader::UnitReader;
-use crate::cli::Failure;
-use crate::cli::arguments::unit_name;
-use crate::client::Client;
-use crate::ids::UnitName;
-use crate::model::records::unit::UnitRecord;
-use crate::model::unitfile::quadlet::{self, CONTAINER_SUFFIX, POD_SUFFIX};
-use crate::model::unitfile::{self, drop_ins};
-use crate::ops::{
+use muster_base::ids::UnitName;
+use muster_client::Client;
+use muster_model::records::unit::UnitRecord;
+use muster_model::unitfile::quadlet::{self, CONTAINER_SUFFIX, POD_SUFFIX};
+use muster_model::unitfile::{self, drop_ins};
+use muster_ops::{
     ChangeRequest, OpsError, ParsedUnit, Replaces, UnitCommand, parse_unit, read_record,
     read_stored_unit_file, require_allowed_names, text_with_stored_versions,
 };
+
+use crate::Failure;
+use crate::arguments::unit_name;
+
+pub(crate) use self::reader::UnitReader;
 
 /// Reads and validates the file that `argument` names, if it exists.
 pub(super) fn read_local_unit(argument: &str, unit: &UnitName) -> Result<Option<ParsedUnit>, Failure> {
@@ -44,7 +46,7 @@ pub(super) fn read_and_parse(
 }
 
 /// Returns the file that `argument` names. An instance that has only drop-ins of its own takes its template's file.
-pub(in crate::cli) fn local_unit_path(argument: &str, unit: &UnitName) -> Result<Option<PathBuf>, Failure> {
+pub(crate) fn local_unit_path(argument: &str, unit: &UnitName) -> Result<Option<PathBuf>, Failure> {
     let own =
         Some(PathBuf::from(argument)).filter(|path| path.is_file()).or_else(|| sibling_path(argument, unit));
     let Some(template) = unit.template().filter(|_| own.is_none() && !unit.is_template()) else {

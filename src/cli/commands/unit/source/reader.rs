@@ -4,14 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use super::search::QuadletSearch;
-use crate::ids::UnitName;
-use crate::model::options::credentials::{
+use muster_base::ids::UnitName;
+use muster_model::options::credentials::{
     CredentialOptions, LocalPath, MAX_CREDENTIAL_BYTES, attach_files, relative_volume_paths,
 };
-use crate::model::unitfile::drop_ins::{self, DROP_IN_SUFFIX};
-use crate::model::unitfile::quadlet::{self, CONTAINER_SUFFIX, POD_SUFFIX, QuadletFiles};
-use crate::model::unitfile::{self, sections};
+use muster_model::unitfile::drop_ins::{self, DROP_IN_SUFFIX};
+use muster_model::unitfile::quadlet::{self, CONTAINER_SUFFIX, POD_SUFFIX, QuadletFiles};
+use muster_model::unitfile::{self, sections};
+
+use super::search::QuadletSearch;
 
 /// Limit for the entries below a directory that travels with a container.
 const MAX_DIRECTORY_ENTRIES: usize = 512;
@@ -20,7 +21,7 @@ const MAX_DIRECTORY_ENTRIES: usize = 512;
 const PLACEHOLDER_FILES: [&str; 3] = [".gitignore", ".gitkeep", ".keep"];
 
 #[derive(Default)]
-pub(in crate::cli) struct UnitReader {
+pub(crate) struct UnitReader {
     /// Canonical path of the folder of `muster apply`. Its drop-ins also apply to the units in its subfolders.
     applied_folder: Option<PathBuf>,
     search: QuadletSearch,

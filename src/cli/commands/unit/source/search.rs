@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use crate::model::unitfile::quadlet;
+use muster_model::unitfile::quadlet;
 
 /// Number of entries below one folder after which the search gives up.
 const MAX_SEARCHED_ENTRIES: usize = 100_000;

@@ -1,7 +1,7 @@
 use super::*;
 
 /// Returns a directory with these files.
-pub(in crate::cli::commands::unit) fn folder_with(files: &[(&str, &str)]) -> tempfile::TempDir {
+pub(in crate::commands::unit) fn folder_with(files: &[(&str, &str)]) -> tempfile::TempDir {
     let folder = tempfile::tempdir().unwrap();
     for (name, text) in files {
         std::fs::create_dir_all(folder.path().join(name).parent().unwrap()).unwrap();
@@ -33,7 +33,7 @@ fn container_file_is_found_by_each_of_its_names() {
 
 #[test]
 fn container_examples_are_valid() {
-    let argument = concat!(env!("CARGO_MANIFEST_DIR"), "/contrib/examples/container/cache@.container");
+    let argument = concat!(env!("CARGO_MANIFEST_DIR"), "/../../contrib/examples/container/cache@.container");
     let parsed = read_local_unit(argument, &unit_name(argument).unwrap()).unwrap().unwrap();
     assert!(parsed.record.options.quadlet && parsed.text.contains("[backend.network/Network]"));
 }

@@ -2,19 +2,20 @@
 
 use std::path::Path;
 
-use crate::cli::arguments::unit_name;
-use crate::cli::commands::unit::change::{caller, print_warnings};
-use crate::cli::commands::unit::update_watch::{
+use muster_base::ids::UnitName;
+use muster_client::Client;
+use muster_model::records::unit::UnitRecord;
+use muster_ops::{self as ops, ChangeRequest, ParsedUnit, Plan, UpdateChange};
+
+use crate::arguments::unit_name;
+use crate::commands::unit::change::{caller, print_warnings};
+use crate::commands::unit::update_watch::{
     conclude_update, print_update_status, wait_for_states_and_updates, watch_update,
 };
-use crate::cli::commands::unit::verify::verify_unit_texts;
-use crate::cli::commands::unit::{WaitArgs, source};
-use crate::cli::terminal::say;
-use crate::cli::{Failure, Format};
-use crate::client::Client;
-use crate::ids::UnitName;
-use crate::model::records::unit::UnitRecord;
-use crate::ops::{self, ChangeRequest, ParsedUnit, Plan, UpdateChange};
+use crate::commands::unit::verify::verify_unit_texts;
+use crate::commands::unit::{WaitArgs, source};
+use crate::terminal::say;
+use crate::{Failure, Format};
 
 /// Submits the local file of a unit if it has changed, and shows the unit's latest update. `pull` makes a new revision in
 /// any case.

@@ -4,13 +4,14 @@ use std::process::Stdio;
 
 use tokio::process::Command;
 
-use crate::cli::arguments::unit_name;
-use crate::cli::commands::unit::source;
-use crate::cli::temp_dir::PrivateTempDir;
-use crate::cli::{Failure, Format};
-use crate::client::Client;
-use crate::ids::UnitName;
-use crate::ops;
+use muster_base::ids::UnitName;
+use muster_client::Client;
+use muster_ops as ops;
+
+use crate::arguments::unit_name;
+use crate::commands::unit::source;
+use crate::temp_dir::PrivateTempDir;
+use crate::{Failure, Format};
 
 /// Exit status of `muster unit diff` if the files differ.
 const FILES_DIFFER_EXIT_STATUS: u8 = 2;

@@ -4,19 +4,20 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use crate::cli::arguments::unit_name;
-use crate::cli::commands::unit::WaitArgs;
-use crate::cli::commands::unit::change::apply_change;
-use crate::cli::commands::unit::update_watch::wait_for_states_and_updates;
-use crate::cli::terminal::{say, table};
-use crate::cli::{Failure, Format};
-use crate::client::Client;
-use crate::ids::{SecretName, UnitName};
-use crate::model::records::unit::UnitRevision;
-use crate::model::unitfile::image::TaggedImage;
-use crate::ops;
-use crate::status::ClusterView;
-use crate::status::update_status::{UpdateState, UpdateStatus};
+use muster_base::ids::{SecretName, UnitName};
+use muster_client::Client;
+use muster_model::records::unit::UnitRevision;
+use muster_model::unitfile::image::TaggedImage;
+use muster_ops as ops;
+use muster_status::ClusterView;
+use muster_status::update_status::{UpdateState, UpdateStatus};
+
+use crate::arguments::unit_name;
+use crate::commands::unit::WaitArgs;
+use crate::commands::unit::change::apply_change;
+use crate::commands::unit::update_watch::wait_for_states_and_updates;
+use crate::terminal::{say, table};
+use crate::{Failure, Format};
 
 #[derive(Serialize)]
 struct HistoryRow {

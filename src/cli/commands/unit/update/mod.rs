@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use clap::Subcommand;
 
+use muster_client::Client;
+
 use super::WaitArgs;
-use crate::cli::{Failure, Format};
-use crate::client::Client;
+use crate::{Failure, Format};
 
 #[derive(Subcommand, Debug)]
 pub(super) enum UpdateCommand {

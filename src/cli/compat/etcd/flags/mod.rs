@@ -4,7 +4,8 @@ mod features;
 
 use std::sync::LazyLock;
 
-use crate::config::{EtcdFlagValueKind, STORE_SETTINGS, SettingDeclaration};
+use muster_config::{EtcdFlagValueKind, STORE_SETTINGS, SettingDeclaration};
+
 use EtcdFlagType::{Choice, Number, Switch, Text, Urls};
 use FlagHandling::{Ignored, Logging, PrintsText, ReadsFile, Restricted, Sets};
 

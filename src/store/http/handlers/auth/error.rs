@@ -3,8 +3,9 @@
 use warp::http::StatusCode;
 use warp::reply::Response;
 
-use crate::keyspace::auth::{AuthError, MAX_AUTH_STATE_BYTES};
-use crate::store::http::response::message_response;
+use muster_keyspace::auth::{AuthError, MAX_AUTH_STATE_BYTES};
+
+use crate::http::response::message_response;
 
 /// Builds etcd's response to a rejected auth change (etcd `auth/auth.go`).
 pub fn auth_error_response(error: &AuthError) -> Response {

@@ -8,10 +8,11 @@ use serde::Deserialize;
 use serde::de::{Deserializer, IgnoredAny, MapAccess, Visitor};
 use warp::reply::Response;
 
+use muster_keyspace::auth::Permissions;
+
 use super::AuthRequestError;
-use crate::keyspace::auth::Permissions;
-use crate::store::http::body::BodyError;
-use crate::store::http::response::message_response;
+use crate::http::body::BodyError;
+use crate::http::response::message_response;
 
 /// Body of a user request. Has no `Debug`, because it holds a password.
 #[derive(Default)]

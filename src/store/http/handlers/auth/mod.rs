@@ -1,7 +1,7 @@
 //! Handlers for `/v2/auth`: users, roles, and enabling or disabling auth.
 
 mod error;
-pub(in crate::store::http) mod input;
+pub(in crate::http) mod input;
 mod render;
 mod roles;
 mod users;
@@ -10,17 +10,16 @@ use tokio_util::bytes::Bytes;
 use warp::http::{Method, StatusCode};
 use warp::reply::Response;
 
-use crate::keyspace::auth::{AuthChange, AuthCommand, AuthError, PasswordHash};
-use crate::keyspace::{Command, OperationCount};
-use crate::store::Consistency;
-use crate::store::http::authorization::require_root;
-use crate::store::http::body::BodyStream;
-use crate::store::http::go_compat::form::{FormField, RequestForm};
-use crate::store::http::head::RequestHead;
-use crate::store::http::response::{
-    json, message_response, method_not_allowed, not_found, set_cluster_header,
-};
-use crate::store::http::{HandlerContext, body};
+use muster_keyspace::auth::{AuthChange, AuthCommand, AuthError, PasswordHash};
+use muster_keyspace::{Command, OperationCount};
+
+use crate::Consistency;
+use crate::http::authorization::require_root;
+use crate::http::body::BodyStream;
+use crate::http::go_compat::form::{FormField, RequestForm};
+use crate::http::head::RequestHead;
+use crate::http::response::{json, message_response, method_not_allowed, not_found, set_cluster_header};
+use crate::http::{HandlerContext, body};
 
 /// A request for a single user or role.
 enum UserOrRoleRequest {
@@ -29,7 +28,7 @@ enum UserOrRoleRequest {
     Delete,
 }
 
-pub(in crate::store::http) enum AuthRequestError {
+pub(in crate::http) enum AuthRequestError {
     Refused(AuthError),
     /// The request is malformed.
     Request(&'static str),

@@ -2,8 +2,8 @@
 
 use tokio_util::bytes::Bytes;
 
-use crate::keyspace::auth::{Permissions, StoredRole};
-use crate::keyspace::json_string;
+use muster_keyspace::auth::{Permissions, StoredRole};
+use muster_keyspace::json_string;
 
 /// Renders a user's name and role names as one line of JSON. This is the response to creating or updating a user.
 pub fn user_json(name: &str, roles: Option<&[String]>) -> Bytes {

@@ -4,14 +4,15 @@ use tokio_util::bytes::Bytes;
 use warp::http::StatusCode;
 use warp::reply::Response;
 
+use muster_keyspace::auth::{AuthChange, AuthCommand, Permissions, ROOT, StoredRole};
+
 use super::input;
 use super::input::RoleRequestBody;
 use super::{
     AuthRequestError, UserOrRoleRequest, count_auth_lookups, propose_auth_command, read_barrier, render,
 };
-use crate::keyspace::auth::{AuthChange, AuthCommand, Permissions, ROOT, StoredRole};
-use crate::store::http::HandlerContext;
-use crate::store::http::response::json;
+use crate::http::HandlerContext;
+use crate::http::response::json;
 
 /// Renders all roles, including root.
 pub fn list_roles(api: &HandlerContext) -> Bytes {

@@ -4,16 +4,17 @@ use tokio_util::bytes::Bytes;
 use warp::http::StatusCode;
 use warp::reply::Response;
 
+use muster_keyspace::auth::{AuthChange, AuthCommand, AuthState, ROOT, StoredUser};
+
 use super::input;
 use super::input::UserRequestBody;
 use super::{
     AuthRequestError, UserOrRoleRequest, count_auth_lookups, hash_password, propose_auth_command,
     read_barrier, render,
 };
-use crate::keyspace::auth::{AuthChange, AuthCommand, AuthState, ROOT, StoredUser};
-use crate::store::http::HandlerContext;
-use crate::store::http::go_compat::form::RequestForm;
-use crate::store::http::response::json;
+use crate::http::HandlerContext;
+use crate::http::go_compat::form::RequestForm;
+use crate::http::response::json;
 
 /// All users with their roles; roles that do not exist are skipped.
 pub fn list_users(api: &HandlerContext) -> Bytes {

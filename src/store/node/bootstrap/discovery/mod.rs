@@ -8,10 +8,11 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 
-use crate::client::srv::SrvError;
-use crate::client::{ClientError, EtcdError};
-use crate::config::{BootstrapMethod, DiscoveryFallback, StoreSettings};
-use crate::store::member_id;
+use muster_client::srv::SrvError;
+use muster_client::{ClientError, EtcdError};
+use muster_config::{BootstrapMethod, DiscoveryFallback, StoreSettings};
+
+use crate::member_id;
 use registry::{DiscoveryMember, DiscoveryRegistration, DiscoveryResult};
 
 /// Peer URLs of the initial members, by name.

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use url::Url;
 
+use muster_client::{ClientError, EtcdDirectoryClient, KeyNode};
+use muster_config::ClientTls;
+
 use super::{DiscoveryError, InitialCluster};
-use crate::client::{ClientError, EtcdDirectoryClient, KeyNode};
-use crate::config::ClientTls;
 
 /// Maximum delay between retries while the discovery service is unavailable. The delay grows exponentially.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(64);

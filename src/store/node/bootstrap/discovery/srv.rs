@@ -5,10 +5,11 @@ use std::net::SocketAddr;
 
 use url::Url;
 
+use muster_client::srv;
+use muster_client::srv::SrvTarget;
+use muster_config::SrvDiscovery;
+
 use super::{DiscoveryError, InitialCluster};
-use crate::client::srv;
-use crate::client::srv::SrvTarget;
-use crate::config::SrvDiscovery;
 
 const HTTP_SRV_SERVICE_NAME: &str = "etcd-server";
 const HTTPS_SRV_SERVICE_NAME: &str = "etcd-server-ssl";

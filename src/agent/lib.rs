@@ -1,0 +1,203 @@
+//! The agent: registers this machine in the cluster and runs the units assigned to it.
+//!
+//! - [`assignments`] and [`steps`] are pure functions that decide what to do; [`driver`] does it.
+//! - [`presence`] keeps the machine registered and publishes unit states.
+//! - [`lease_guard`], [`start_permission`] and [`stop_deadline`] keep `OnPartition=stop` units from running twice.
+//! - [`events`] keeps the starts and ends of units for the timeline.
+//! - `heartbeats` sends unit heartbeats and observes adopted units.
+//! - `executions` runs `muster run` commands, and [`api`] serves HTTP.
+//!
+//! The agent never stops a unit because it exits, crashes, is upgraded or cannot reach the store.
+
+pub mod api;
+pub mod assignments;
+pub mod driver;
+pub mod events;
+mod executions;
+pub mod fencing;
+pub mod finished_updates;
+mod handover;
+mod heartbeats;
+mod metrics;
+mod move_health;
+pub mod presence;
+mod report;
+mod run_inputs;
+pub mod steps;
+pub mod units;
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::future::{LocalBoxFuture, OptionFuture};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+
+use muster_base::process;
+use muster_client::{Client, Mirror};
+use muster_cluster::id_claim::{DuplicateMachineId, MachineIdClaim};
+use muster_config::AgentSettings;
+use muster_model as model;
+use muster_model::records::machine::MachineInfo;
+use muster_schedule::{Scheduler, StoreReachability};
+use muster_systemd::{Systemd, notify};
+
+use driver::{DriverContext, HealthReports, UnitDriver};
+use events::UnitEventLog;
+use executions::RunExecutor;
+use heartbeats::{AdoptedUnitObserver, UnitHeartbeatSender};
+use presence::{MachinePresence, UnitStates};
+use units::files::{AgentFileError, AgentFiles};
+use units::followed_keys::FollowedKeys;
+use units::saved_units;
+use units::saved_units::SavedUnits;
+
+pub use metrics::AgentMetrics;
+
+/// Time for which a starting agent waits for the store. After this time it starts the units that ran before the reboot.
+/// The delay gives the cluster time to come up after a power failure.
+const OFFLINE_START_DELAY: Duration = Duration::from_secs(30);
+
+#[derive(Debug, thiserror::Error)]
+pub enum AgentError {
+    #[error(transparent)]
+    Files(#[from] AgentFileError),
+    /// Another machine is registered with the same id.
+    #[error(transparent)]
+    Duplicate(#[from] DuplicateMachineId),
+}
+
+/// Runs the agent until `stop` is cancelled. Reports readiness to systemd without waiting for the store.
+///
+/// # Errors
+/// Another machine has this machine's id, or the agent's directories are unusable. Running units are not affected by
+/// either error.
+#[inline(never)]
+pub fn run(
+    settings: &AgentSettings,
+    client: Client,
+    systemd: Systemd,
+    info: MachineInfo,
+    metrics: Arc<AgentMetrics>,
+    stop: CancellationToken,
+) -> LocalBoxFuture<'_, Result<(), AgentError>> {
+    // Every test program that awaits an unboxed future would compile the whole agent again.
+    Box::pin(run_services(settings, client, systemd, info, metrics, stop.child_token()))
+}
+
+async fn run_services(
+    settings: &AgentSettings,
+    client: Client,
+    systemd: Systemd,
+    info: MachineInfo,
+    metrics: Arc<AgentMetrics>,
+    shutdown: CancellationToken,
+) -> Result<(), AgentError> {
+    let (epoch, ttl) = (Instant::now(), settings.presence_ttl);
+    let reachability = Arc::new(Mutex::new(StoreReachability::new(ttl, epoch.elapsed())));
+    let (states, published) = watch::channel(UnitStates::new());
+    let (registered, registrations) = watch::channel(None);
+    let mut id_claim = MachineIdClaim::new(registrations);
+    let (saved, saved_sender, _saver) = open_saved_units(settings, &info);
+    let (losses, lost) = watch::channel(HealthReports::default());
+    let files = AgentFiles::open(&settings.run_directory, &settings.systemd_directory)?;
+    let context = DriverContext {
+        client: client.clone(),
+        systemd,
+        followed_keys: FollowedKeys::new(&client, &files, &info.id),
+        agent_session: info.agent_session(),
+        files,
+        machine_id: info.id.clone(),
+        assignments: Mirror::open(&client, &model::assignments_dir(&info.id)),
+        saved_units: saved_sender,
+        states,
+        events: UnitEventLog::open(&settings.run_directory),
+        id_claim: id_claim.clone(),
+        health_reports: lost,
+        metrics: metrics.clone(),
+        container_dns: settings.container_dns,
+    };
+    let (executor, events) = (RunExecutor::new(&context, &info.boot_id), context.events.clone());
+    let directory = Mirror::open(&client, &model::machine_dir(&info.id));
+    let heartbeats =
+        UnitHeartbeatSender::new(&context, settings, directory.clone(), published.clone(), losses);
+    let adopted = AdoptedUnitObserver::new(&context, info.since.clone(), ttl);
+    let mut driver = UnitDriver::new(context).await?;
+    let (me, store_status) = (info.id.clone(), Arc::clone(&reachability));
+    let presence = MachinePresence::new(&client, info, settings, &reachability, epoch, published, registered);
+    report_ready();
+    let engine = settings.may_run_scheduler.then(|| Scheduler {
+        client,
+        machine_id: me,
+        lease_ttl: settings.lease_ttl,
+        rebalance_interval: settings.rebalance_interval,
+        reachability,
+        epoch,
+        id_claim: id_claim.clone(),
+        metrics: metrics.scheduler.clone(),
+    });
+    let work = async {
+        let is_registered = wait_for_registration(&mut driver, &mut id_claim, &saved, &store_status);
+        if shutdown.run_until_cancelled(is_registered).await != Some(true) {
+            return;
+        }
+        report_registered();
+        // Box these large futures, because an unoptimized build copies nested futures on the stack.
+        let scheduling = OptionFuture::from(engine.map(|engine| Box::pin(engine.run(shutdown.clone()))));
+        let units = Box::pin(driver.run(shutdown.clone()));
+        tokio::join!(units, Box::pin(executor.run(shutdown.clone())), scheduling);
+    };
+    let keep_presence = async {
+        let outcome = presence.run(directory, events, shutdown.clone()).await;
+        notify::stopping();
+        shutdown.cancel();
+        outcome
+    };
+    Ok(heartbeats.run_until(adopted, Box::pin(async { tokio::join!(keep_presence, work) })).await.0?)
+}
+
+/// Loads the units that ran before the reboot. Also returns a sender for later versions of that list, and the task that
+/// writes them to disk.
+fn open_saved_units(
+    settings: &AgentSettings,
+    info: &MachineInfo,
+) -> (SavedUnits, watch::Sender<SavedUnits>, AbortOnDropHandle<()>) {
+    let saved =
+        saved_units::load(&settings.state_directory, &saved_units::hardware_identity(info.id.as_str()));
+    let (sender, updates) = watch::channel(saved.clone());
+    let saving = saved_units::save_changes(settings.state_directory.clone(), updates);
+    (saved, sender, AbortOnDropHandle::new(process::spawn(saving)))
+}
+
+fn report_ready() {
+    notify::ready();
+    notify::status("registering this machine");
+}
+
+fn report_registered() {
+    notify::status("this machine is registered");
+    tracing::info!("this machine is registered");
+}
+
+/// Waits until this machine is registered in the store, which proves that no other machine uses the same id. If the
+/// store is still unreachable after [`OFFLINE_START_DELAY`], starts the units that ran before the reboot. Returns false
+/// if the agent is shutting down.
+async fn wait_for_registration(
+    driver: &mut UnitDriver,
+    id_claim: &mut MachineIdClaim,
+    saved: &SavedUnits,
+    reachability: &Mutex<StoreReachability>,
+) -> bool {
+    let registration = timeout(OFFLINE_START_DELAY, id_claim.wait_for_registration());
+    if let Ok(is_registered) = Box::pin(driver.observe_until(registration)).await {
+        return is_registered;
+    }
+    let is_unreachable =
+        reachability.lock().expect("reachability lock poisoned").earliest_declare_dead_time().is_none();
+    if is_unreachable {
+        return Box::pin(driver.start_saved_units(saved, id_claim.wait_for_registration())).await;
+    }
+    Box::pin(driver.observe_until(id_claim.wait_for_registration())).await
+}

@@ -1,0 +1,29 @@
+//! The one parsed model of the cluster, from which the scheduler, the commands, the dashboard and fleet's API read.
+//!
+//! - A [`Snapshot`] is a set of [`Table`]s, one per kind of record. It parses a key once per change.
+//! - A record that cannot be parsed stays in its table as [`Invalid`], so that no reader mistakes it for a missing one.
+//! - [`Snapshot::load`] reads the store once. A [`SnapshotFeed`] keeps a snapshot current and reports the [`Changes`].
+//! - `units` adds what is implied but not stored: replicas, their versions, and the links between timers and services.
+//! - [`MachineLookup`] resolves machine names, and [`id_claim`] guards a machine id.
+//!
+//! A new kind of record needs a variant of [`RecordKey`] and an arm in [`Snapshot::set`].
+
+mod enrolled;
+mod feed;
+pub mod id_claim;
+mod machine_lookup;
+pub mod patch;
+#[cfg(any(test, feature = "test-hooks"))]
+pub mod random_test;
+mod record_key;
+mod snapshot;
+mod table;
+mod units;
+
+pub use enrolled::EnrolledMachines;
+pub use feed::{Directories, Mirrors, SnapshotFeed};
+pub use machine_lookup::MachineLookup;
+pub use record_key::RecordKey;
+pub use snapshot::{Changes, Snapshot, machine_infos};
+pub use table::{Invalid, Row, Table, set_entry};
+pub use units::expand_units;

@@ -1,0 +1,304 @@
+//! Settings from files, environment variables and flags, in increasing order of precedence.
+//!
+//! A *fragment* holds the unvalidated values of one section, with every field optional. Fragments from all sources are
+//! merged key by key and then validated once into *settings*.
+//!
+//! Files are read in the order of [`DEFAULT_PATHS`]. Later files override earlier ones, and `MUSTER_SECTION_KEY`
+//! variables override files.
+
+mod address;
+mod agent;
+mod capacity;
+mod client;
+mod dns;
+#[cfg(test)]
+mod documented_test;
+mod duration;
+mod effective;
+mod env;
+mod error;
+mod files;
+#[cfg(any(test, feature = "test-hooks"))]
+pub mod fuzz_test;
+mod heartbeat;
+mod listen;
+mod lists;
+mod reboot_policy;
+mod rebootd;
+mod sources;
+mod store;
+mod tls;
+
+pub use address::{AddressSelector, is_routable};
+pub use agent::{AgentFragment, AgentSettings, CONTAINER_DNS_ADDRESS};
+pub use client::{ClientApi, ClientFragment, ClientSettings, Credentials};
+pub use dns::{DnsFragment, DnsSettings};
+pub use duration::{HumanDuration, MillisDuration};
+pub use effective::{SettingsListing, format_setting_value};
+pub use env::{SettingAssignment, parse_bool, section_from_assignments, setting_key_for_env_var};
+pub use error::ConfigError;
+pub use files::is_deliberately_unused;
+pub use heartbeat::{HeartbeatFragment, HeartbeatSettings};
+pub use listen::ListenUrlWithTls;
+pub use reboot_policy::RebootPolicy;
+pub use rebootd::{RebootStrategy, RebootdFragment, RebootdSettings};
+pub use store::urls::{ipv6_syntax_hint, parse_url};
+pub use store::{
+    AuditScope, AuthTokenSettings, AuthorityFiles, AuthorityFragment, AutoCompaction, BootstrapMethod,
+    ClientApiSettings, DiscoveryFallback, EtcdFlagValueKind, EtcdVersion, JournalLimits, JwtSettings,
+    MAX_HTTP2_STREAMS, STORE_SETTINGS, SettingDeclaration, SrvDiscovery, StoreFragment, StoreSettings,
+    StoreTlsFlags, UrlDiscovery, V3Settings,
+};
+pub use tls::{
+    AllowedCertificateName, CertificateSource, ClientCertAuth, ClientTls, ClientTlsFragment, KeyPairFiles,
+    ListenerKind, ListenerTls, ListenerTlsFragment, TlsVersion, is_remote_plain_http,
+};
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use serde::de::DeserializeOwned;
+use toml::Table;
+
+/// Configuration paths in reading order. A directory stands for its `*.toml` files, sorted by name.
+pub const DEFAULT_PATHS: [&str; 4] = [
+    "/usr/lib/muster/muster.toml.d",
+    "/etc/muster/muster.toml",
+    "/etc/muster/muster.toml.d",
+    "/run/muster/muster.toml.d",
+];
+
+/// One table of the configuration, such as `[store]`.
+pub trait ConfigSection: DeserializeOwned + Default {
+    const NAME: &'static str;
+    /// Environment variables of other programs, such as etcd, that set a key of this section. Each pair is `(variable,
+    /// key)`.
+    const ALIASES: &'static [(&'static str, &'static str)] = &[];
+    /// Nested tables whose keys can be set by variables such as `MUSTER_STORE_PEER_TLS_CERT_FILE`.
+    const NESTED_TABLES: &'static [&'static str] = &[];
+
+    /// Returns `(environment variable, configuration key)` aliases that are computed at run time. They take precedence
+    /// over the constant [`Self::ALIASES`].
+    fn computed_aliases() -> impl Iterator<Item = (String, &'static str)> {
+        std::iter::empty()
+    }
+}
+
+/// Merged configuration from files and the environment.
+#[derive(Debug, Default)]
+pub struct Config {
+    merged: Table,
+    /// Files in configuration directories whose names do not end in `.toml`.
+    ignored_files: Vec<PathBuf>,
+    sources: sources::SettingSources,
+    /// First error of each invalid section.
+    errors: BTreeMap<&'static str, ConfigError>,
+}
+
+impl Config {
+    /// Loads the configuration from the paths in `MUSTER_CONFIG`, or from [`DEFAULT_PATHS`] if that variable is unset.
+    /// Used by programs that have no flag for the configuration path.
+    pub fn load_default() -> Result<Self, ConfigError> {
+        let paths: Vec<PathBuf> = match std::env::var("MUSTER_CONFIG") {
+            Ok(text) if !text.is_empty() => text.split(':').map(PathBuf::from).collect(),
+            _ => DEFAULT_PATHS.iter().map(PathBuf::from).collect(),
+        };
+        // `env::vars` would panic if any variable is not UTF-8.
+        let text = |word: std::ffi::OsString| word.to_string_lossy().into_owned();
+        Self::load(&paths, std::env::vars_os().map(|(name, value)| (text(name), text(value))))
+    }
+
+    /// Loads the configuration from the files in `paths`, and then applies the variables in `environment`. Missing files
+    /// are skipped. An invalid section is reported later, by [`Config::section`].
+    ///
+    /// # Errors
+    /// A file is unreadable, is not valid TOML, or has an unknown section.
+    pub fn load(
+        paths: &[PathBuf],
+        environment: impl IntoIterator<Item = (String, String)>,
+    ) -> Result<Self, ConfigError> {
+        let mut config = Self::default();
+        for file in files::expand_directories(paths, &mut config.ignored_files)? {
+            let parsed = files::read_config_file(&file)?;
+            config.sources.record_table("", &parsed.tables, &file.display().to_string());
+            config.merge_file(parsed);
+        }
+        let environment: Vec<_> = environment.into_iter().collect();
+        config.apply_environment::<StoreFragment>(&environment);
+        config.apply_environment::<AgentFragment>(&environment);
+        config.apply_environment::<RebootdFragment>(&environment);
+        config.apply_environment::<HeartbeatFragment>(&environment);
+        config.apply_environment::<DnsFragment>(&environment);
+        config.apply_environment::<ClientFragment>(&environment);
+        Ok(config)
+    }
+
+    fn merge_file(&mut self, parsed: files::ParsedConfigFile) {
+        merge_tables(&mut self.merged, parsed.tables);
+        for (section, error) in parsed.errors {
+            self.errors.entry(section).or_insert(error);
+        }
+    }
+
+    fn apply_environment<T: ConfigSection>(&mut self, environment: &[(String, String)]) {
+        if let Err(error) =
+            env::apply_environment_variables::<T>(&mut self.merged, &mut self.sources, environment)
+        {
+            self.errors.entry(T::NAME).or_insert(error);
+        }
+    }
+
+    /// Describes the files or variables that set the dotted `key`, such as "set in /etc/muster/muster.toml".
+    pub fn describe_source(&self, key: &str) -> Option<String> {
+        self.sources.describe(key)
+    }
+
+    pub fn ignored_file_warnings(&self) -> Vec<String> {
+        self.ignored_files
+            .iter()
+            .map(|path| format!("{} is ignored, because its name does not end in .toml", path.display()))
+            .collect()
+    }
+
+    /// Returns one merged section.
+    ///
+    /// # Errors
+    /// The section has an unknown key or an invalid value. The message names the source and the key.
+    pub fn section<T: ConfigSection>(&self) -> Result<T, ConfigError> {
+        if let Some(error) = self.errors.get(T::NAME) {
+            return Err(ConfigError::Value { origin: format!("[{}]", T::NAME), message: error.to_string() });
+        }
+        match self.merged.get(T::NAME) {
+            None => Ok(T::default()),
+            Some(value) => value.clone().try_into().map_err(|e: toml::de::Error| ConfigError::Value {
+                origin: format!("[{}]", T::NAME),
+                message: e.message().to_string(),
+            }),
+        }
+    }
+}
+
+/// Merges `overrides` into `base`. Tables merge key by key; other values are replaced.
+fn merge_tables(base: &mut Table, overrides: Table) {
+    for (key, value) in overrides {
+        match (base.get_mut(&key), value) {
+            (Some(toml::Value::Table(below)), toml::Value::Table(above)) => merge_tables(below, above),
+            (_, value) => {
+                base.insert(key, value);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn load(files: &[(&str, &str)], env: &[(&str, &str)]) -> Result<Config, ConfigError> {
+        let directory = tempfile::tempdir().unwrap();
+        for (name, text) in files {
+            std::fs::write(directory.path().join(name), text).unwrap();
+        }
+        let env = env.iter().map(|(k, v)| (k.to_string(), v.to_string()));
+        Config::load(&[directory.path().to_path_buf()], env)
+    }
+
+    /// Returns the error message for an invalid section.
+    fn section_error<T: ConfigSection>(files: &[(&str, &str)], env: &[(&str, &str)]) -> String {
+        load(files, env).unwrap().section::<T>().map(drop).unwrap_err().to_string()
+    }
+
+    #[test]
+    fn later_files_win_and_the_environment_wins_over_files() {
+        let config = load(
+            &[
+                ("10-a.toml", "[store]\nname = \"a\"\nsnapshot_count = 5"),
+                ("20-b.toml", "[store]\nname = \"b\""),
+                ("ignored.txt", "nonsense"),
+            ],
+            &[("MUSTER_STORE_SNAPSHOT_COUNT", "7"), ("ETCD_NAME", "etcd-name"), ("MUSTER_LAB", "x")],
+        )
+        .unwrap();
+        let store: StoreFragment = config.section().unwrap();
+        assert_eq!(store.name.as_deref(), Some("etcd-name"));
+        assert_eq!(store.snapshot_count, Some(7));
+    }
+
+    #[test]
+    fn every_section_has_its_variables() {
+        let config =
+            load(&[], &[("MUSTER_DNS_DOMAIN", "example.org"), ("MUSTER_HEARTBEAT_TTL", "5s")]).unwrap();
+        assert_eq!(config.section::<DnsFragment>().unwrap().domain.as_deref(), Some("example.org"));
+        assert!(config.section::<HeartbeatFragment>().unwrap().ttl.is_some());
+        assert!(section_error::<DnsFragment>(&[], &[("MUSTER_DNS_BOGUS", "1")]).contains("MUSTER_DNS_BOGUS"));
+    }
+
+    #[test]
+    fn muster_variables_win_over_etcd_ones() {
+        let config = load(&[], &[("MUSTER_STORE_NAME", "m"), ("ETCD_NAME", "e")]).unwrap();
+        assert_eq!(config.section::<StoreFragment>().unwrap().name.as_deref(), Some("m"));
+    }
+
+    #[test]
+    fn an_unknown_key_names_file_and_key() {
+        let error = section_error::<StoreFragment>(&[("a.toml", "[store]\nnaem = \"a\"")], &[]);
+        assert!(error.contains("a.toml:2") && error.contains("naem"), "{error}");
+    }
+
+    #[test]
+    fn an_error_shows_no_password() {
+        for text in [
+            "[client]\npassword = 271828",
+            "[client]\npassword = \"271828",
+            "[client]\npassword=271828\n",
+            "client.password = 271828",
+            "[store]\njoin = [\"http://root:271828@h:1\", 5]",
+        ] {
+            let config = load(&[("a.toml", text)], &[]);
+            let result = config.and_then(|config| {
+                config.section::<ClientFragment>()?;
+                config.section::<StoreFragment>()
+            });
+            let error = result.map(drop).unwrap_err().to_string();
+            assert!(error.contains("a.toml:") && !error.contains("271828"), "{text}: {error}");
+        }
+    }
+
+    #[test]
+    fn invalid_section_does_not_affect_other_sections() {
+        let config = load(
+            &[("a.toml", "[store]\nnaem = \"a\"\n[client]\nusername = \"u\"")],
+            &[("MUSTER_AGENT_ENGINE", "perhaps")],
+        );
+        let config = config.unwrap();
+        assert_eq!(config.section::<ClientFragment>().unwrap().username.as_deref(), Some("u"));
+        assert!(config.section::<StoreFragment>().is_err() && config.section::<AgentFragment>().is_err());
+    }
+
+    #[test]
+    fn an_unknown_section_is_an_error() {
+        let error = load(&[("a.toml", "[sotre]\nname = \"a\"")], &[]).unwrap_err().to_string();
+        assert!(error.contains("sotre"), "{error}");
+    }
+
+    #[test]
+    fn a_bad_value_says_what_was_expected() {
+        let error = section_error::<StoreFragment>(&[("a.toml", "[store]\nsnapshot_count = \"many\"")], &[]);
+        assert!(error.contains("snapshot_count") && error.contains("u64"), "{error}");
+    }
+
+    #[test]
+    fn an_unknown_or_bad_variable_is_named() {
+        let error = section_error::<StoreFragment>(&[], &[("MUSTER_STORE_NAEM", "a")]);
+        assert!(error.contains("MUSTER_STORE_NAEM"), "{error}");
+        let error = section_error::<StoreFragment>(&[], &[("MUSTER_STORE_SNAPSHOT_COUNT", "many")]);
+        assert!(error.contains("MUSTER_STORE_SNAPSHOT_COUNT"), "{error}");
+    }
+
+    #[test]
+    fn lists_come_from_the_environment_with_commas() {
+        let config = load(&[], &[("MUSTER_CLIENT_ENDPOINTS", "http://a:1,http://b:2")]).unwrap();
+        let client: ClientFragment = config.section().unwrap();
+        assert_eq!(client.endpoints.unwrap().len(), 2);
+    }
+}

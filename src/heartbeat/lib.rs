@@ -1,0 +1,26 @@
+//! Heartbeats: keys with a TTL that are refreshed while a service is healthy.
+//!
+//! Watchers can rely on these rules:
+//!
+//! - An expired key means that the service hung or failed, or that its machine is gone.
+//! - A deleted key means that the service stopped on purpose.
+//! - A key created again after expiry means that the service is back.
+//! - A beat only refreshes the TTL and wakes no watcher.
+
+pub mod dns;
+mod error;
+pub mod expected;
+pub mod export;
+pub mod list;
+pub mod metrics;
+pub mod mirror;
+pub mod probe;
+pub mod render;
+pub mod rounds;
+pub mod sender;
+pub mod statistics;
+pub mod supervise;
+pub mod tracker;
+pub mod watch;
+
+pub use error::HeartbeatError;

@@ -1,0 +1,39 @@
+//! The scheduler: decides which unit runs on which machine.
+//!
+//! - [`engine`] holds a lease, so that one machine schedules at a time. It watches the store and writes the decisions,
+//!   on a thread of its own.
+//! - [`plan()`] computes placements from a [`ClusterState`] without I/O or clocks; [`incremental`] is its fast path.
+//! - [`conditions`] decides when placed units start, stop and restart according to keys, heartbeats and other units.
+//! - `assignments` turns placements into instructions for each machine.
+//! - [`budget`] limits deliberate disruptions, [`balance`] rebalances, and `runs` schedules `muster run` commands.
+//! - [`updates`] gives replicas a new unit file in steps, and [`jobs`] starts units on a schedule.
+
+mod assignments;
+pub mod balance;
+pub mod budget;
+pub mod cluster;
+mod cluster_cache;
+mod condition_watch;
+pub mod conditions;
+pub mod engine;
+mod finished;
+pub mod first_seen;
+mod forecast;
+#[cfg(any(test, feature = "test-hooks"))]
+pub mod fuzz_test;
+pub mod incremental;
+mod patching;
+mod placement;
+pub mod plan;
+pub mod planner;
+pub mod reachability;
+pub mod secret_access;
+pub mod workloads;
+
+pub use cluster::{ClusterState, MachineState};
+pub use condition_watch::ConditionWatch;
+pub use engine::Scheduler;
+pub use engine::metrics::SchedulerMetrics;
+pub use forecast::forecast;
+pub use plan::{PlacementAction, plan};
+pub use reachability::StoreReachability;

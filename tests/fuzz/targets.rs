@@ -1,0 +1,49 @@
+//! Fuzz targets, one for each parser of untrusted input. A target panics if the parser does or an invariant is violated.
+//! `contrib/fuzz` includes this file and runs them under libFuzzer; the tests here replay and mutate the corpus in
+//! `tests/data/fuzz`. The crates have their targets only with the feature `test-hooks`.
+
+pub type FuzzTarget = fn(&[u8]);
+
+/// Declares the fuzz targets and a corpus test for each.
+macro_rules! targets {
+    ($($name:ident: $target:path, $words:literal;)*) => {
+        /// Name, function and description of every fuzz target.
+        #[cfg(not(test))]
+        pub const TARGETS: &[(&str, FuzzTarget, &str)] = &[$((stringify!($name), $target, $words)),*];
+
+        #[cfg(test)]
+        mod known_inputs_and_mutations_of_them_do_no_harm {
+            $(
+                #[test]
+                fn $name() {
+                    crate::fuzz::try_known_inputs(stringify!($name), $target);
+                }
+            )*
+        }
+    };
+}
+
+targets! {
+    backup: muster_keyspace::fuzz_test::backup, "backups";
+    certificate: muster_trust::fuzz_test::certificate, "what a caller's certificate says, and whether it is let in";
+    command: muster_keyspace::fuzz_test::command, "commands in the log, and what they do to the keys";
+    command_line: muster_model::fuzz_test::command_line, "commands of health checks and recovery actions";
+    condition: muster_model::fuzz_test::condition, "conditions in unit files and of `muster wait`";
+    config: muster_config::fuzz_test::config, "configuration files and variables";
+    dns_answer: muster_client::srv::fuzz_test::dns_answer, "SRV records";
+    etcd_config: muster_cli::fuzz_test::config_file, "etcd's YAML configuration file";
+    forwarded_for: muster_dashboard::fuzz_test::forwarded_for, "X-Forwarded-For headers of dashboard requests";
+    identity: muster_raft::fuzz_test::identity, "what a member knows of itself: version, watermark, id";
+    log_segment: muster_raft::fuzz_test::log_segment, "segments of the log, damaged and forged ones";
+    patch_driver: muster_reboot::patch::driver::fuzz_freeze_output, "the output of patch drivers";
+    peer_hello: muster_raft::fuzz_test::peer_hello, "what comes to the peer port before anybody is known";
+    peer_message: muster_raft::fuzz_test::peer_message, "what members say to each other";
+    record: muster_schedule::fuzz_test::record, "records of the helpers, and what the engine makes of them";
+    request: muster_store::http::fuzz_test::request, "requests of clients, with their forms and other bodies";
+    revocation_list: muster_trust::fuzz_test::revocation_list, "lists of revoked certificates";
+    signing_request: muster_trust::fuzz_test::signing_request, "what a machine wants signed that joins";
+    snapshot: muster_raft::fuzz_test::snapshot, "snapshots";
+    token: muster_trust::fuzz_test::token, "join tokens";
+    url: muster_model::fuzz_test::url, "URLs of notification channels, and ping URLs";
+    unit_file: muster_model::fuzz_test::unit_file, "unit files";
+}

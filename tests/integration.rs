@@ -1,0 +1,11 @@
+//! The tests that run the built program on loopback, and the replay of the fuzz corpus. They form one program, so that
+//! their helpers are compiled and linked once.
+
+#[macro_use]
+mod common;
+
+mod cli;
+mod etcd;
+mod fuzz;
+mod store;
+mod v3;
