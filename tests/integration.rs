@@ -1,6 +1,8 @@
 //! The tests that run the built program on loopback, and the replay of the fuzz corpus. They form one program, so that
 //! their helpers are compiled and linked once.
 
+#![allow(unreachable_pub)] // a program exports nothing
+
 #[macro_use]
 mod common;
 

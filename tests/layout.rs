@@ -1,5 +1,7 @@
 //! Checks the rules for the sources that Cargo cannot enforce. Most checks ignore comments, strings and test modules.
 
+#![allow(unreachable_pub)] // a program exports nothing
+
 #[path = "layout/cycles.rs"]
 mod cycles;
 #[path = "layout/directories.rs"]

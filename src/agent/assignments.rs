@@ -13,7 +13,7 @@ use muster_model::tree::DirectoryTree;
 use super::steps::{UnitAssignment, UnitRequest};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct MachineAssignments {
+pub(crate) struct MachineAssignments {
     /// Desired state of each unit. A unit without an entry is not wanted on this machine.
     pub units: BTreeMap<UnitName, UnitAssignment>,
     /// Units that are moving to another machine. Each unit keeps running on this machine until it is healthy on the new
@@ -24,7 +24,7 @@ pub struct MachineAssignments {
 
 impl MachineAssignments {
     /// Postpones the starts that conditions allowed for an earlier agent process, until the scheduler has checked them again.
-    pub fn postpone_outdated_starts(
+    pub(crate) fn postpone_outdated_starts(
         &mut self,
         agent_session: &str,
         completed: impl Fn(&UnitName) -> Option<UnitRequest>,
@@ -49,14 +49,17 @@ pub(super) fn valid_records(
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct UnitMove {
+pub(crate) struct UnitMove {
     pub to: MachineId,
     /// Generation number of the unit's placement on the destination machine.
     pub generation: u64,
 }
 
 /// Parses a machine's assignment records. `managed` lists the units whose files the agent has installed.
-pub fn parse_assignments(assignments: &DirectoryTree, managed: &BTreeSet<UnitName>) -> MachineAssignments {
+pub(crate) fn parse_assignments(
+    assignments: &DirectoryTree,
+    managed: &BTreeSet<UnitName>,
+) -> MachineAssignments {
     let mut desired = MachineAssignments::default();
     let mut mentioned = BTreeSet::new();
     for (key, file) in &assignments.files {

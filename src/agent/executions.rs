@@ -60,7 +60,7 @@ struct ExecutionHandle {
 }
 
 impl RunExecutor {
-    pub fn new(context: &DriverContext, boot_id: &str) -> Self {
+    pub(crate) fn new(context: &DriverContext, boot_id: &str) -> Self {
         Self {
             client: context.client.clone(),
             systemd: context.systemd.clone(),
@@ -73,7 +73,7 @@ impl RunExecutor {
 
     /// Executes the `muster run` commands that are assigned to this machine, until `stop` is cancelled. Commands that
     /// have started keep running afterwards.
-    pub async fn run(mut self, stop: CancellationToken) {
+    pub(crate) async fn run(mut self, stop: CancellationToken) {
         let mut executions: BTreeMap<RunId, ExecutionHandle> = BTreeMap::new();
         let mut tasks = JoinSet::new();
         loop {

@@ -45,12 +45,12 @@ struct TrackedMove {
 }
 
 impl PendingMoves {
-    pub fn new(client: Client, me: MachineId) -> Self {
+    pub(crate) fn new(client: Client, me: MachineId) -> Self {
         Self { client, me, moves: BTreeMap::new(), mirrors: BTreeMap::new() }
     }
 
     /// Replaces the set of tracked moves with `wanted`. `machine_of` returns the units that a unit needs beside it.
-    pub fn update(
+    pub(crate) fn update(
         &mut self,
         wanted: &BTreeMap<UnitName, UnitMove>,
         machine_of: impl Fn(&UnitName) -> Vec<UnitName>,
@@ -116,18 +116,18 @@ impl PendingMoves {
         group
     }
 
-    pub fn incomplete(&self) -> impl Iterator<Item = &UnitName> {
+    pub(crate) fn incomplete(&self) -> impl Iterator<Item = &UnitName> {
         self.moves.keys().filter(|unit| !self.is_complete(unit))
     }
 
     /// Returns whether `unit` and its followers are healthy on their new machine.
-    pub fn is_complete(&self, unit: &UnitName) -> bool {
+    pub(crate) fn is_complete(&self, unit: &UnitName) -> bool {
         self.moves.contains_key(unit)
             && self.group(unit).iter().all(|(_, it)| *it.verdict.borrow() == Some(MoveVerdict::Complete))
     }
 
     /// Includes the failures of followers, because they can try another machine only if `unit` does.
-    pub fn failures(&self, unit: &UnitName) -> FailedMoves {
+    pub(crate) fn failures(&self, unit: &UnitName) -> FailedMoves {
         let mut failures = self.moves.get(unit).map(|it| it.earlier_failures.clone()).unwrap_or_default();
         for (name, tracked) in self.group(unit) {
             if let Some(MoveVerdict::Failed(reason)) = &*tracked.verdict.borrow() {
@@ -139,7 +139,7 @@ impl PendingMoves {
     }
 
     /// Waits until a move completes or fails. Waits forever if no unit is moving. Cancel-safe.
-    pub async fn changed(&mut self) {
+    pub(crate) async fn changed(&mut self) {
         let mut changes: Vec<_> = self.moves.values_mut().map(|it| Box::pin(it.verdict.changed())).collect();
         while !changes.is_empty() {
             match select_all(changes).await {

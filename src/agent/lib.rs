@@ -10,9 +10,9 @@
 //! The agent never stops a unit because it exits, crashes, is upgraded or cannot reach the store.
 
 pub mod api;
-pub mod assignments;
-pub mod driver;
-pub mod events;
+mod assignments;
+mod driver;
+mod events;
 mod executions;
 pub mod fencing;
 pub mod finished_updates;
@@ -23,7 +23,7 @@ mod move_health;
 pub mod presence;
 mod report;
 mod run_inputs;
-pub mod steps;
+mod steps;
 pub mod units;
 
 use std::sync::{Arc, Mutex};

@@ -25,7 +25,7 @@ pub(super) enum CopyHealth {
 
 impl CopyHealth {
     /// Classifies a reported state. `generation` is that of the placement which the copy must have applied.
-    pub fn new(state: &UnitState, generation: u64, is_healthy: bool) -> Self {
+    pub(crate) fn new(state: &UnitState, generation: u64, is_healthy: bool) -> Self {
         match state.active {
             // A start job can outlast automatic restarts, and the generation is reported only when it ends.
             _ if state.sub.starts_with("auto-restart") => Self::Restarting,
@@ -58,11 +58,11 @@ pub(super) struct MoveProgress {
 }
 
 impl MoveProgress {
-    pub fn new(earlier_failures: usize) -> Self {
+    pub(crate) fn new(earlier_failures: usize) -> Self {
         Self { earlier_failures: earlier_failures.try_into().unwrap_or(u32::MAX), ..Self::default() }
     }
 
-    pub fn observe(
+    pub(crate) fn observe(
         &mut self,
         old: CopyHealth,
         new: CopyHealth,

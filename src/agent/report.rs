@@ -8,7 +8,7 @@ use super::steps::UnitRequest;
 
 /// Builds the unit state that this machine publishes, from systemd's status and the last request that the agent carried
 /// out for the unit.
-pub fn unit_state(
+pub(crate) fn unit_state(
     status: &UnitStatus,
     hash: Option<&str>,
     completed: Option<UnitRequest>,
@@ -40,7 +40,7 @@ pub fn unit_state(
 
 /// Returns the state to publish for a cluster unit that is not installed on this machine. `problem` is the error message
 /// to include.
-pub fn not_installed_state(problem: &str) -> UnitState {
+pub(crate) fn not_installed_state(problem: &str) -> UnitState {
     UnitState {
         load: "not-found".into(),
         active: ActiveState::Inactive,
@@ -66,17 +66,17 @@ pub fn not_installed_state(problem: &str) -> UnitState {
 }
 
 /// Returns the state of a unit for which systemd has not answered yet.
-pub fn unknown_state(hash: &str) -> UnitState {
+pub(crate) fn unknown_state(hash: &str) -> UnitState {
     let [load, sub] = ["unknown"; 2].map(String::from);
     UnitState { load, active: ActiveState::unknown(), sub, hash: hash.into(), ..not_installed_state("") }
 }
 
 /// Returns the state that the start check writes if the agent has not published one for the unit.
-pub fn placeholder_state() -> UnitState {
+pub(crate) fn placeholder_state() -> UnitState {
     UnitState { active: ActiveState::Activating, ..not_installed_state("") }
 }
 
-pub fn is_placeholder(stored: &str) -> bool {
+pub(crate) fn is_placeholder(stored: &str) -> bool {
     serde_json::from_str::<UnitState>(stored).is_ok_and(|state| state == placeholder_state())
 }
 

@@ -94,7 +94,7 @@ impl UnitRequest {
 
 /// Desired state of a unit on this machine. A unit without an assignment is removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum UnitAssignment {
+pub(crate) enum UnitAssignment {
     Assigned {
         /// SHA-1 of the unit file.
         hash: String,
@@ -108,7 +108,7 @@ pub enum UnitAssignment {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ObservedUnit {
+pub(crate) struct ObservedUnit {
     /// SHA-1 of the installed unit file, if any.
     pub file_hash: Option<String>,
     /// Generation number of the unit's placement, as recorded in its installed drop-in file.
@@ -141,13 +141,13 @@ pub struct ObservedUnit {
 /// Recovery action for a unit that has lost its heartbeat. The agent runs the action only after the scheduler has
 /// requested it by increasing the unit's placement generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RecoveryAction {
+pub(crate) enum RecoveryAction {
     Restart,
     RunProgram,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum UnitStep {
+pub(crate) enum UnitStep {
     /// Fetch the unit file from the store. If it is a Quadlet, convert it to a service. If an older version of that
     /// container is running, also pull the new images.
     Fetch {
@@ -195,7 +195,7 @@ pub enum UnitStep {
 
 /// Returns the steps that bring the `observed` units closer to the `desired` state. `fetched_hashes` holds the hashes of the unit
 /// files that have already been fetched.
-pub fn plan_steps(
+pub(crate) fn plan_steps(
     desired: &BTreeMap<UnitName, UnitAssignment>,
     observed: &BTreeMap<UnitName, ObservedUnit>,
     fetched_hashes: &BTreeSet<String>,

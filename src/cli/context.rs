@@ -19,7 +19,7 @@ use super::{EX_USAGE, Failure};
 /// Flags that every command takes.
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Global options")]
-pub struct GlobalArgs {
+pub(crate) struct GlobalArgs {
     /// Client URLs of store nodes, tried in turn; the scheme defaults to https if certificates are configured [default:
     /// 127.0.0.1:2379]
     #[arg(long, global = true, env = "MUSTER_ENDPOINTS", hide_env_values = true, value_delimiter = ',')]
@@ -116,7 +116,7 @@ impl OutputFlag {
 
 /// Global flags and the loaded configuration.
 #[derive(Debug)]
-pub struct Context {
+pub(crate) struct Context {
     pub output: Format,
     /// Export format selected by `--output`, such as `hosts` or `haproxy`. Only `muster heartbeat ls` accepts these
     /// formats.
@@ -133,7 +133,7 @@ pub struct Context {
 
 impl Context {
     /// Loads the configuration from `--config` or the default paths. Fails with status 64 if it is invalid.
-    pub fn load(global: GlobalArgs) -> Result<Self, Failure> {
+    pub(crate) fn load(global: GlobalArgs) -> Result<Self, Failure> {
         if let Some(missing) = global.config.iter().flatten().find(|path| !path.exists()) {
             return Err(Failure::usage(format!("--config: {} does not exist", missing.display())));
         }
@@ -153,34 +153,34 @@ impl Context {
         })
     }
 
-    pub fn config(&self) -> &Config {
+    pub(crate) fn config(&self) -> &Config {
         &self.config
     }
 
     /// Makes a missing password an error instead of prompting for it.
-    pub fn without_prompts(self) -> Self {
+    pub(crate) fn without_prompts(self) -> Self {
         Self { may_prompt: false, ..self }
     }
 
     /// Returns one configuration section from files and environment, without flags applied. Fails with status 64 on an
     /// invalid value.
-    pub fn section<T: ConfigSection>(&self) -> Result<T, Failure> {
+    pub(crate) fn section<T: ConfigSection>(&self) -> Result<T, Failure> {
         Ok(self.config.section()?)
     }
 
     /// Returns whether a flag or the configuration sets any client TLS option.
-    pub fn has_client_tls(&self) -> Result<bool, Failure> {
+    pub(crate) fn has_client_tls(&self) -> Result<bool, Failure> {
         let has_flag = self.tls_file_flags.iter().any(Option::is_some);
         Ok(has_flag || self.section::<ClientFragment>()?.tls.is_some())
     }
 
     /// Returns the client settings for daemons, which use the machine's certificate if there is one.
-    pub fn machine_client_settings(&self) -> Result<ClientSettings, Failure> {
+    pub(crate) fn machine_client_settings(&self) -> Result<ClientSettings, Failure> {
         self.client_settings_with_identity(ClientTlsFragment::with_machine_certificate)
     }
 
     /// Returns the client settings for a command that local units run. It acts as the machine if no user is configured.
-    pub fn user_or_machine_client_settings(&self) -> Result<ClientSettings, Failure> {
+    pub(crate) fn user_or_machine_client_settings(&self) -> Result<ClientSettings, Failure> {
         let has_username = self.username.is_some() || self.section::<ClientFragment>()?.username.is_some();
         self.client_settings_with_identity(|tls| {
             if has_username || tls.cert_file.is_some() { tls } else { tls.with_machine_certificate() }
@@ -189,13 +189,13 @@ impl Context {
 
     /// Returns the store client settings from the configuration and the global flags. Fails with exit status 64 if a
     /// setting is invalid.
-    pub fn client_settings(&self) -> Result<ClientSettings, Failure> {
+    pub(crate) fn client_settings(&self) -> Result<ClientSettings, Failure> {
         self.client_settings_with_identity(|tls| tls)
     }
 
     /// Adds a troubleshooting hint to a failure's message in three cases: a setting is invalid, the server has no v2
     /// API, or the store is unreachable and no cluster is configured.
-    pub fn add_hint_to_failure(&self, failure: Failure) -> Failure {
+    pub(crate) fn add_hint_to_failure(&self, failure: Failure) -> Failure {
         let message = match self.no_cluster_hint() {
             Some(hint) if failure.fault == Some(StoreFault::Unreachable) => {
                 format!("{}\n{hint}", failure.message)
@@ -212,7 +212,7 @@ impl Context {
 
     /// Returns a hint that this machine has no cluster configured, for use when the store is unreachable. Returns `None`
     /// if endpoints are configured.
-    pub fn no_cluster_hint(&self) -> Option<&'static str> {
+    pub(crate) fn no_cluster_hint(&self) -> Option<&'static str> {
         let has_endpoints = self.endpoints.is_some()
             || self.section::<ClientFragment>().is_ok_and(|client| client.endpoints.is_some());
         (!has_endpoints).then_some("muster: no cluster is configured on this machine: run `muster init` or `muster join`, or pass --endpoints")
@@ -220,7 +220,7 @@ impl Context {
 
     /// Extends a configuration error with the file or environment variable that set the invalid value. `error` must
     /// start with the setting's name (`section.key: …`). Returns `error` unchanged if the value came from a flag.
-    pub fn append_setting_source(&self, error: String) -> String {
+    pub(crate) fn append_setting_source(&self, error: String) -> String {
         let Some((key, _)) = error.split_once(": ") else { return error };
         let is_overridden = match key {
             "client.endpoints" => self.endpoints.is_some(),

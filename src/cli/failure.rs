@@ -19,14 +19,14 @@ use muster_setup::SetupError;
 use muster_store::backup::file::BackupFileError;
 
 /// Exit status for invalid usage or configuration (sysexits.h).
-pub const EX_USAGE: u8 = 64;
+pub(crate) const EX_USAGE: u8 = 64;
 
 /// Exit status for a temporary failure (sysexits.h): a timeout, an interruption or the loss of the restart lock.
 const EX_TEMPFAIL: u8 = 75;
 
 /// A command's failure: one line for standard error and the exit status.
 #[derive(Debug)]
-pub struct Failure {
+pub(crate) struct Failure {
     pub code: u8,
     /// Error message for the user, including what to do next. If it is empty, the command fails without printing a
     /// message.
@@ -37,16 +37,16 @@ pub struct Failure {
 
 impl Failure {
     /// Creates a runtime failure with status 1.
-    pub fn new(message: impl Display) -> Self {
+    pub(crate) fn new(message: impl Display) -> Self {
         Self::with_code(1, message)
     }
 
     /// Creates a usage or configuration failure with status 64.
-    pub fn usage(message: impl Display) -> Self {
+    pub(crate) fn usage(message: impl Display) -> Self {
         Self::with_code(EX_USAGE, message)
     }
 
-    pub fn with_code(code: u8, message: impl Display) -> Self {
+    pub(crate) fn with_code(code: u8, message: impl Display) -> Self {
         Self { code, message: message.to_string(), fault: None }
     }
 }

@@ -21,9 +21,9 @@ mod temp_dir;
 
 #[cfg(any(test, feature = "test-hooks"))]
 pub use compat::etcd::fuzz_test;
-pub use context::{Context, GlobalArgs};
-pub use failure::{EX_USAGE, Failure};
-pub use terminal::say::Format;
+pub(crate) use context::{Context, GlobalArgs};
+pub(crate) use failure::{EX_USAGE, Failure};
+pub(crate) use terminal::say::Format;
 
 use std::process::ExitCode;
 

@@ -11,19 +11,19 @@ use crate::Failure;
 pub(crate) struct PrivateTempDir(PathBuf);
 
 impl PrivateTempDir {
-    pub fn new() -> Result<Self, Failure> {
+    pub(crate) fn new() -> Result<Self, Failure> {
         let template = env::temp_dir().join("muster-XXXXXX");
         nix::unistd::mkdtemp(&template)
             .map(Self)
             .map_err(|error| Failure::new(format!("cannot create {}: {error}", template.display())))
     }
 
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.0
     }
 
     /// Writes a unit file and returns its path.
-    pub fn write(&self, unit: &UnitName, text: &str) -> Result<PathBuf, Failure> {
+    pub(crate) fn write(&self, unit: &UnitName, text: &str) -> Result<PathBuf, Failure> {
         let path = self.0.join(unit.as_str());
         let written = std::fs::write(&path, text);
         written.map_err(|error| Failure::new(format!("{}: {error}", path.display())))?;

@@ -25,7 +25,7 @@ mod tests;
 mod watch;
 
 pub use api::agents::{AgentClient, ResponseLineReader};
-pub use api::auth::{AuthRole, PermissionKind, RolePermissions, UserInfo};
+pub use api::auth::{AuthRole, PermissionKind, RolePermissions};
 pub use api::backup::{BackupDownload, BackupTransferError, RestoreUpload};
 pub use api::batch::WriteOp;
 pub use api::directory::EtcdDirectoryClient;
@@ -37,7 +37,7 @@ pub use api::{probe, prometheus, webhook};
 pub use endpoints::backoff::{Backoff, jitter};
 pub use endpoints::srv;
 pub use error::{ClientError, EtcdError, FailedAttempt, FailureKind, StoreFault};
-pub use grpc::{V3Client, V3ClientError, V3Stream, V3Watch};
+pub use grpc::{V3Client, V3ClientError, V3Watch};
 pub use options::{DeleteOptions, GetOptions, PutOptions};
 pub use response::{
     KeyNode, KeyResponse, MemberInfo, MemberStatus, MemberStatuses, Reachability, ReportedMemberRole,

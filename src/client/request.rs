@@ -34,7 +34,7 @@ pub(super) struct EndpointRequest {
 }
 
 impl EndpointRequest {
-    pub fn for_key(method: Method, key: &str, query: String, form: Option<String>) -> Self {
+    pub(crate) fn for_key(method: Method, key: &str, query: String, form: Option<String>) -> Self {
         Self {
             query,
             form_body: form,
@@ -42,11 +42,11 @@ impl EndpointRequest {
         }
     }
 
-    pub fn get(path: &str) -> Self {
+    pub(crate) fn get(path: &str) -> Self {
         Self::without_body(Method::GET, path)
     }
 
-    pub fn without_body(method: Method, path: &str) -> Self {
+    pub(crate) fn without_body(method: Method, path: &str) -> Self {
         Self {
             method,
             path: path.into(),
@@ -57,12 +57,16 @@ impl EndpointRequest {
         }
     }
 
-    pub fn with_json(method: Method, path: &str, json: String) -> Self {
+    pub(crate) fn with_json(method: Method, path: &str, json: String) -> Self {
         Self { json_body: Some(json), ..Self::without_body(method, path) }
     }
 
     /// Sends the request and waits for the response headers.
-    pub async fn send(&self, http: &reqwest::Client, endpoint: &Url) -> Result<Response, RequestFailure> {
+    pub(crate) async fn send(
+        &self,
+        http: &reqwest::Client,
+        endpoint: &Url,
+    ) -> Result<Response, RequestFailure> {
         let mut url = endpoint.clone();
         url.set_path(&format!("{}{}", endpoint.path().trim_end_matches('/'), self.path));
         url.set_query(Some(self.query.as_str()).filter(|query| !query.is_empty()));
@@ -101,7 +105,7 @@ impl EndpointRequest {
     }
 
     /// Sends the request and reads the whole response within `timeout`. A 5xx status counts as a failure.
-    pub async fn send_and_read(
+    pub(crate) async fn send_and_read(
         &self,
         http: &reqwest::Client,
         endpoint: &Url,
@@ -128,7 +132,7 @@ pub(super) struct RequestFailure {
 }
 
 impl RequestFailure {
-    pub fn timed_out(timeout: Duration) -> Self {
+    pub(crate) fn timed_out(timeout: Duration) -> Self {
         // Round the remaining timeout up to 10 ms for display.
         let timeout = Duration::from_millis(
             u64::try_from(timeout.as_millis().next_multiple_of(10)).unwrap_or(u64::MAX),
@@ -141,7 +145,7 @@ impl RequestFailure {
     }
 
     /// Returns the failure that is reported when a watch's long-poll request ends without delivering an event.
-    pub fn long_poll_ended() -> Self {
+    pub(crate) fn long_poll_ended() -> Self {
         Self {
             text: "the poll ended without an event".into(),
             may_be_applied: true,
@@ -150,7 +154,7 @@ impl RequestFailure {
     }
 
     /// Classifies a transport error. The request counts as sent unless it failed before the connection was established.
-    pub fn from_http(error: reqwest::Error) -> Self {
+    pub(crate) fn from_http(error: reqwest::Error) -> Self {
         let sent =
             !error.is_connect() && !error.is_builder() && !trust::is_client_certificate_rejected(&error);
         let disconnected = !error.is_builder() && !error.is_timeout();
@@ -177,7 +181,7 @@ impl RequestFailure {
         Self { text, may_be_applied: sent, kind }
     }
 
-    pub fn into_attempt(self, endpoint: &Url) -> FailedAttempt {
+    pub(crate) fn into_attempt(self, endpoint: &Url) -> FailedAttempt {
         let mut endpoint = endpoint.clone();
         // Strip credentials because the URL is displayed. This fails only for URLs that cannot have any.
         let _ = endpoint.set_username("").and_then(|()| endpoint.set_password(None));
@@ -200,14 +204,14 @@ pub(super) struct HttpReply {
 }
 
 impl HttpReply {
-    pub async fn read(response: Response) -> Result<Self, RequestFailure> {
+    pub(crate) async fn read(response: Response) -> Result<Self, RequestFailure> {
         let (status, headers) = (response.status().as_u16(), response.headers().clone());
         let body = response.bytes().await.map_err(RequestFailure::from_http)?.to_vec();
         Ok(Self { status, headers, body })
     }
 
     /// Parses the JSON body of a 2xx response. Any other status becomes an error.
-    pub fn parse<T: serde::de::DeserializeOwned>(&self, endpoint: &Url) -> Result<T, ClientError> {
+    pub(crate) fn parse<T: serde::de::DeserializeOwned>(&self, endpoint: &Url) -> Result<T, ClientError> {
         if !(200..300).contains(&self.status) {
             return Err(self.to_error(endpoint));
         }
@@ -215,7 +219,7 @@ impl HttpReply {
     }
 
     /// Parses a 2xx response whose body is a sequence of JSON documents. Any other status becomes an error.
-    pub fn parse_json_stream<T: serde::de::DeserializeOwned>(
+    pub(crate) fn parse_json_stream<T: serde::de::DeserializeOwned>(
         &self,
         endpoint: &Url,
     ) -> Result<Vec<T>, ClientError> {
@@ -228,7 +232,7 @@ impl HttpReply {
             .map_err(|error| self.malformed_error(endpoint, &error.to_string()))
     }
 
-    pub fn parse_key_response(&self, endpoint: &Url) -> Result<KeyResponse, ClientError> {
+    pub(crate) fn parse_key_response(&self, endpoint: &Url) -> Result<KeyResponse, ClientError> {
         let WatchEvent { action, node, prev_node, .. } = self.parse(endpoint)?;
         let (index, raft_index, raft_term) = (
             self.numeric_header("x-etcd-index"),
@@ -239,11 +243,11 @@ impl HttpReply {
     }
 
     /// Parses a numeric header; 0 if it is missing or invalid.
-    pub fn numeric_header(&self, header: &str) -> u64 {
+    pub(crate) fn numeric_header(&self, header: &str) -> u64 {
         parse_numeric_header(&self.headers, header)
     }
 
-    pub fn to_error(&self, endpoint: &Url) -> ClientError {
+    pub(crate) fn to_error(&self, endpoint: &Url) -> ClientError {
         match serde_json::from_slice::<EtcdError>(&self.body) {
             Ok(refusal) if refusal.code == EVENT_INDEX_CLEARED => ClientError::HistoryCleared { refusal },
             Ok(refusal) => ClientError::Api(refusal),
@@ -255,7 +259,7 @@ impl HttpReply {
     }
 
     /// Builds a `Malformed` error from `description` and an excerpt of the response body.
-    pub fn malformed_error(&self, endpoint: &Url, description: &str) -> ClientError {
+    pub(crate) fn malformed_error(&self, endpoint: &Url, description: &str) -> ClientError {
         let problem = format!("{description}: {}", self.body_excerpt());
         let kind = match self.status {
             404 => FailureKind::NoRoute { is_go_server: self.body.starts_with(b"404 page not found") },
@@ -267,7 +271,7 @@ impl HttpReply {
     }
 
     /// Converts a 5xx response to a request failure. Such a response usually reports a missing quorum or leader.
-    pub fn to_failure(&self) -> RequestFailure {
+    pub(crate) fn to_failure(&self) -> RequestFailure {
         match serde_json::from_slice::<EtcdError>(&self.body) {
             Ok(etcd_error) => RequestFailure {
                 text: etcd_error.to_string(),

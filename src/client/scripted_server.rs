@@ -31,7 +31,7 @@ pub(super) struct ScriptedServer {
 }
 
 impl ScriptedServer {
-    pub async fn start(script: impl IntoIterator<Item = ScriptedReply>) -> Self {
+    pub(crate) async fn start(script: impl IntoIterator<Item = ScriptedReply>) -> Self {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.expect("a free port");
         let url = format!("http://{}", listener.local_addr().expect("its address"));
         let script = Arc::new(Mutex::new(script.into_iter().collect::<VecDeque<_>>()));
@@ -46,7 +46,7 @@ impl ScriptedServer {
     }
 
     /// Returns the method, target and body of each request so far.
-    pub fn requests(&self) -> Vec<String> {
+    pub(crate) fn requests(&self) -> Vec<String> {
         self.requests.lock().expect("no test panicked").clone()
     }
 }

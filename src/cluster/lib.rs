@@ -25,5 +25,5 @@ pub use feed::{Directories, Mirrors, SnapshotFeed};
 pub use machine_lookup::MachineLookup;
 pub use record_key::RecordKey;
 pub use snapshot::{Changes, Snapshot, machine_infos};
-pub use table::{Invalid, Row, Table, set_entry};
+pub use table::{Invalid, Row, set_entry};
 pub use units::expand_units;

@@ -7,6 +7,7 @@ use serde::de::{DeserializeOwned, Deserializer, Error as _, Visitor};
 use serde::forward_to_deserialize_any;
 
 use super::rebootd::RebootWindowFragment;
+use super::store::AuthorityFragment;
 use super::*;
 
 const SETTINGS_REFERENCE: &str = include_str!("../../contrib/doc/settings.md");

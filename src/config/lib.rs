@@ -33,7 +33,8 @@ pub use address::{AddressSelector, is_routable};
 pub use agent::{AgentFragment, AgentSettings, CONTAINER_DNS_ADDRESS};
 pub use client::{ClientApi, ClientFragment, ClientSettings, Credentials};
 pub use dns::{DnsFragment, DnsSettings};
-pub use duration::{HumanDuration, MillisDuration};
+pub use duration::HumanDuration;
+pub(crate) use duration::MillisDuration;
 pub use effective::{SettingsListing, format_setting_value};
 pub use env::{SettingAssignment, parse_bool, section_from_assignments, setting_key_for_env_var};
 pub use error::ConfigError;
@@ -44,14 +45,15 @@ pub use reboot_policy::RebootPolicy;
 pub use rebootd::{RebootStrategy, RebootdFragment, RebootdSettings};
 pub use store::urls::{ipv6_syntax_hint, parse_url};
 pub use store::{
-    AuditScope, AuthTokenSettings, AuthorityFiles, AuthorityFragment, AutoCompaction, BootstrapMethod,
-    ClientApiSettings, DiscoveryFallback, EtcdFlagValueKind, EtcdVersion, JournalLimits, JwtSettings,
-    MAX_HTTP2_STREAMS, STORE_SETTINGS, SettingDeclaration, SrvDiscovery, StoreFragment, StoreSettings,
-    StoreTlsFlags, UrlDiscovery, V3Settings,
+    AuditScope, AuthTokenSettings, AuthorityFiles, AutoCompaction, BootstrapMethod, ClientApiSettings,
+    DiscoveryFallback, EtcdFlagValueKind, EtcdVersion, JournalLimits, JwtSettings, MAX_HTTP2_STREAMS,
+    STORE_SETTINGS, SettingDeclaration, SrvDiscovery, StoreFragment, StoreSettings, StoreTlsFlags,
+    V3Settings,
 };
+pub(crate) use tls::ListenerTlsFragment;
 pub use tls::{
     AllowedCertificateName, CertificateSource, ClientCertAuth, ClientTls, ClientTlsFragment, KeyPairFiles,
-    ListenerKind, ListenerTls, ListenerTlsFragment, TlsVersion, is_remote_plain_http,
+    ListenerKind, ListenerTls, TlsVersion, is_remote_plain_http,
 };
 
 use std::collections::BTreeMap;

@@ -14,7 +14,7 @@ pub type ListenUrlWithTls = (Url, Option<ListenerTls>);
 ///
 /// A value without a scheme selects plain HTTP and must be a loopback address. This prevents a forgotten `https://` from
 /// exposing the listener. If the port is missing, the error message suggests `suggested_port`.
-pub fn parse_listen(
+pub(crate) fn parse_listen(
     text: Option<&str>,
     tls: Option<ListenerTlsFragment>,
     listener: ListenerKind,

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Deserializer};
 
 /// Deserializes a list from `["a", "b"]` or `"a,b"`.
-pub fn deserialize_string_list<'de, D: Deserializer<'de>>(
+pub(crate) fn deserialize_string_list<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<Vec<String>>, D::Error> {
     deserialize_list_or_string(deserializer, |text| {
@@ -13,7 +13,7 @@ pub fn deserialize_string_list<'de, D: Deserializer<'de>>(
 
 /// Deserializes a list of calendar dates from an array or a comma-separated string. A comma inside a date expression, as
 /// in `12-24,31` or `Sat,Sun`, is not treated as a separator.
-pub fn deserialize_date_list<'de, D: Deserializer<'de>>(
+pub(crate) fn deserialize_date_list<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<Vec<String>>, D::Error> {
     deserialize_list_or_string(deserializer, split_dates)
@@ -53,7 +53,7 @@ fn deserialize_list_or_string<'de, D: Deserializer<'de>>(
 
 /// Deserializes a command from `["/bin/true", "a b"]`, or from `"/bin/true a"`, which is split at white space. No shell
 /// is involved.
-pub fn deserialize_command<'de, D: Deserializer<'de>>(
+pub(crate) fn deserialize_command<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<Vec<String>>, D::Error> {
     #[derive(Deserialize)]

@@ -6,7 +6,7 @@ use super::{ConfigError, RebootdFragment, RebootdSettings};
 
 /// Keys that a policy may set. Commands, paths and TLS settings are missing, because permission to write the policy
 /// must not allow running programs.
-pub const POLICY_KEYS: [&str; 9] = [
+pub(crate) const POLICY_KEYS: [&str; 9] = [
     "strategy",
     "schedule",
     "windows",

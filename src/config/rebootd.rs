@@ -16,7 +16,7 @@ use super::lists::{deserialize_command, deserialize_date_list, deserialize_strin
 use super::{ConfigError, ConfigSection, HumanDuration, ListenerKind, ListenerTlsFragment};
 
 /// Files that Debian and SUSE create when a reboot is required.
-pub const DEFAULT_SENTINEL_FILES: [&str; 3] =
+pub(crate) const DEFAULT_SENTINEL_FILES: [&str; 3] =
     ["/run/reboot-required", "/var/run/reboot-required", "/run/reboot-needed"];
 
 /// Unvalidated `[rebootd]` settings; see [`RebootdSettings`] for their meaning.

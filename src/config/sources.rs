@@ -9,13 +9,13 @@ use toml::{Table, Value};
 pub(super) struct SettingSources(BTreeMap<String, String>);
 
 impl SettingSources {
-    pub fn record(&mut self, key: String, source: String) {
+    pub(crate) fn record(&mut self, key: String, source: String) {
         self.0.insert(key, source);
     }
 
     /// Records `source` as the origin of every key in `table`. `prefix` is prepended to each key, and must be empty or
     /// end with a dot.
-    pub fn record_table(&mut self, prefix: &str, table: &Table, source: &str) {
+    pub(crate) fn record_table(&mut self, prefix: &str, table: &Table, source: &str) {
         for (key, value) in table {
             match value {
                 Value::Table(inner) if !inner.is_empty() => {
@@ -26,13 +26,13 @@ impl SettingSources {
         }
     }
 
-    pub fn source_of(&self, key: &str) -> Option<&str> {
+    pub(crate) fn source_of(&self, key: &str) -> Option<&str> {
         self.0.get(key).map(String::as_str)
     }
 
     /// Returns the files or environment variables that set `key`, as text for an error message. If nothing sets `key`,
     /// returns the sources of the table that contains it.
-    pub fn describe(&self, key: &str) -> Option<String> {
+    pub(crate) fn describe(&self, key: &str) -> Option<String> {
         let prefix = format!("{key}.");
         let matching = self.0.iter().filter(|(name, _)| *name == key || name.starts_with(&prefix));
         let sources: BTreeSet<&str> = matching.map(|(_, source)| source.as_str()).collect();

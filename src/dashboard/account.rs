@@ -34,7 +34,7 @@ const EVENT_STREAM_DIRS: [&str; 10] = [
 const PERMISSION_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How the dashboard reaches the store.
-pub enum DashboardBackend {
+pub(crate) enum DashboardBackend {
     /// The dashboard runs in a store node.
     Node(DashboardCaller),
     /// The dashboard runs in `muster ui`.
@@ -43,7 +43,7 @@ pub enum DashboardBackend {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum SignInMethod {
+pub(crate) enum SignInMethod {
     Password,
     Certificate,
     Link,
@@ -52,7 +52,7 @@ pub enum SignInMethod {
 }
 
 #[derive(Clone)]
-pub enum Account {
+pub(crate) enum Account {
     Delegated(DelegatedUser, SignInMethod),
     /// An account that uses the client credentials with which `muster ui` was started.
     Configured {
@@ -61,14 +61,14 @@ pub enum Account {
     },
 }
 
-pub enum StoreConnection {
+pub(crate) enum StoreConnection {
     Private(PrivateConnection),
     Remote(Client),
 }
 
 /// A user's rights, used only to choose which controls the page shows. The store still checks each request.
 #[derive(Default, Serialize)]
-pub struct UiPermissions {
+pub(crate) struct UiPermissions {
     read: bool,
     units: bool,
     machines: bool,
@@ -76,7 +76,7 @@ pub struct UiPermissions {
 }
 
 impl StoreConnection {
-    pub fn client(&self) -> &Client {
+    pub(crate) fn client(&self) -> &Client {
         match self {
             Self::Private(connection) => &connection.client,
             Self::Remote(client) => client,
@@ -94,14 +94,14 @@ async fn connect_to_local_store(
 }
 
 impl DashboardBackend {
-    pub fn is_plain_http_on_loopback(&self) -> bool {
+    pub(crate) fn is_plain_http_on_loopback(&self) -> bool {
         match self {
             Self::Node(caller) => caller.is_plain_http_on_loopback(),
             Self::Remote(_) => true,
         }
     }
 
-    pub async fn connect(&self, account: &Account) -> Result<StoreConnection, ApiError> {
+    pub(crate) async fn connect(&self, account: &Account) -> Result<StoreConnection, ApiError> {
         match (self, account) {
             (Self::Node(caller), Account::Delegated(user, _)) => connect_to_local_store(caller, user).await,
             (_, Account::Configured { client, .. }) => Ok(StoreConnection::Remote(client.clone())),
@@ -111,7 +111,7 @@ impl DashboardBackend {
 
     /// Opens the store connection that reads the cluster state for all open dashboard pages. In a store node, the
     /// connection authenticates as the node, not as a signed-in user.
-    pub async fn open_shared_connection(&self) -> Result<StoreConnection, ApiError> {
+    pub(crate) async fn open_shared_connection(&self) -> Result<StoreConnection, ApiError> {
         match self {
             Self::Node(caller) => connect_to_local_store(caller, &caller.node_identity()).await,
             Self::Remote(client) => Ok(StoreConnection::Remote(client.clone())),
@@ -120,21 +120,21 @@ impl DashboardBackend {
 }
 
 impl Account {
-    pub fn name(&self) -> Option<&str> {
+    pub(crate) fn name(&self) -> Option<&str> {
         match self {
             Self::Delegated(user, _) => user.name(),
             Self::Configured { user, .. } => user.as_deref(),
         }
     }
 
-    pub fn method(&self) -> SignInMethod {
+    pub(crate) fn method(&self) -> SignInMethod {
         match self {
             Self::Delegated(_, method) => *method,
             Self::Configured { .. } => SignInMethod::Link,
         }
     }
 
-    pub fn is_valid(&self) -> bool {
+    pub(crate) fn is_valid(&self) -> bool {
         match self {
             Self::Delegated(user, _) => user.is_valid(),
             Self::Configured { .. } => true,
@@ -143,7 +143,7 @@ impl Account {
 
     /// Returns the user's permissions on `key`. `muster ui` assumes full access if the store does not report the
     /// permissions. This is safe, because the store still checks each request against the user's credentials.
-    pub async fn permissions(&self, key: &str) -> UnitPermissions {
+    pub(crate) async fn permissions(&self, key: &str) -> UnitPermissions {
         match self {
             Self::Delegated(user, _) => UnitPermissions {
                 read: user.may_access_key(key, false, false),
@@ -160,14 +160,14 @@ impl Account {
 
     /// Returns the key patterns that a user without access to all keys may read. `muster ui` cannot ask for them, and
     /// assumes those of a viewer.
-    pub fn read_patterns(&self) -> Vec<String> {
+    pub(crate) fn read_patterns(&self) -> Vec<String> {
         match self {
             Self::Delegated(user, _) => user.read_patterns(),
             Self::Configured { .. } => EVENT_STREAM_DIRS.iter().map(|dir| format!("{dir}*")).collect(),
         }
     }
 
-    pub async fn require_write_access(&self, key: &str) -> Result<(), ApiError> {
+    pub(crate) async fn require_write_access(&self, key: &str) -> Result<(), ApiError> {
         match self.permissions(key).await.write {
             true => Ok(()),
             false => Err(ApiError::forbidden(format!(
@@ -179,7 +179,7 @@ impl Account {
 
     /// Returns whether the user may read all keys that the dashboard's event stream shows. Sends no request to the
     /// store. `muster ui` cannot know the permissions without a request, so there the result is always `true`.
-    pub fn may_read_event_stream(&self) -> bool {
+    pub(crate) fn may_read_event_stream(&self) -> bool {
         let Self::Delegated(user, _) = self else { return true };
         EVENT_STREAM_DIRS.iter().all(|dir| user.may_access_key(dir, true, false))
             && user.may_access_key(&RebootGroup::default().semaphore_key(), false, false)
@@ -187,11 +187,11 @@ impl Account {
             && user.may_access_key(SCHEDULER_LEASE_KEY, false, false)
     }
 
-    pub async fn may_read_cluster(&self) -> bool {
+    pub(crate) async fn may_read_cluster(&self) -> bool {
         self.may_read_event_stream() && self.permissions(UNITS_DIR).await.read
     }
 
-    pub async fn rights(&self) -> UiPermissions {
+    pub(crate) async fn rights(&self) -> UiPermissions {
         let keys = [
             format!("{UNITS_DIR}/-"),
             format!("{MACHINE_SETTINGS_DIR}/-"),

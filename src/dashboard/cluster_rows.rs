@@ -14,7 +14,7 @@ use muster_status::{self as status, ClusterView, ViewUpdate};
 use super::rows::{MachineRow, Table, UnitTableRow, machine_row, unit_row};
 
 /// The rows that may have changed. `None` removes a row.
-pub struct ClusterRows {
+pub(crate) struct ClusterRows {
     pub machines: Table<Option<MachineRow>>,
     pub units: Table<Option<UnitTableRow>>,
 }
@@ -27,7 +27,7 @@ struct RowSummary {
 
 /// Remembers enough of the rows already computed to leave the unchanged ones alone.
 #[derive(Default)]
-pub struct ClusterRowBuilder {
+pub(crate) struct ClusterRowBuilder {
     units: BTreeMap<UnitName, Vec<RowSummary>>,
     problems: BTreeMap<UnitName, Vec<Problem>>,
     machines: BTreeSet<MachineId>,
@@ -37,7 +37,7 @@ pub struct ClusterRowBuilder {
 impl ClusterRowBuilder {
     /// Returns `None` if no row can have changed. `is_timer_due` adds the rows that depend on the time: those of
     /// jobs, and of units that wait for a condition or a heartbeat, or have a problem.
-    pub fn changed_rows(&mut self, update: ViewUpdate, is_timer_due: bool) -> Option<ClusterRows> {
+    pub(crate) fn changed_rows(&mut self, update: ViewUpdate, is_timer_due: bool) -> Option<ClusterRows> {
         let ViewUpdate { view, changes, affected_units: mut units } = update;
         // On an agent of version 0.2, only a missing heartbeat shows that a unit is unhealthy.
         let is_old_agent = |id: &MachineId| view.machines.get(id).is_some_and(|info| !info.reports_health());
@@ -144,7 +144,7 @@ impl ClusterRowBuilder {
         machines.iter().map(|id| (id.to_string(), self.machines.contains(id).then(|| row(id)))).collect()
     }
 
-    pub fn unit_problems(&self) -> impl Iterator<Item = &Problem> {
+    pub(crate) fn unit_problems(&self) -> impl Iterator<Item = &Problem> {
         self.problems.values().flatten()
     }
 }

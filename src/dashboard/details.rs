@@ -57,7 +57,7 @@ fn state_json(machine: &MachineId, state: &UnitState) -> Value {
     })
 }
 
-pub async fn show_unit(call: &ApiCall, client: &Client, account: &Account) -> ApiResult {
+pub(crate) async fn show_unit(call: &ApiCall, client: &Client, account: &Account) -> ApiResult {
     let name: UnitName = call.required_param("name")?;
     let view = ClusterView::load(client).await?;
     let record = view.units.get(&name);
@@ -123,13 +123,13 @@ fn revisions_json(record: &UnitRecord) -> Vec<Value> {
         .collect()
 }
 
-pub async fn show_unit_text(call: &ApiCall, client: &Client) -> ApiResult {
+pub(crate) async fn show_unit_text(call: &ApiCall, client: &Client) -> ApiResult {
     let (name, number) = (call.required_param::<UnitName>("name")?, call.required_param("revision")?);
     let record = ops::require_record(client, &name).await?;
     json_response(json!({ "text": ops::read_revision(client, &name, &record, number).await? }))
 }
 
-pub async fn read_machine(client: &Client, id: &MachineId) -> Result<Option<MachineInfo>, ApiError> {
+pub(crate) async fn read_machine(client: &Client, id: &MachineId) -> Result<Option<MachineInfo>, ApiError> {
     match client.get(&model::machine_info_key(id), &GetOptions::linearizable()).await {
         Ok(response) => match serde_json::from_str(&response.node.value.unwrap_or_default()) {
             Ok(info) => Ok(Some(MachineInfo { id: id.clone(), ..info })),
@@ -142,12 +142,15 @@ pub async fn read_machine(client: &Client, id: &MachineId) -> Result<Option<Mach
     }
 }
 
-pub async fn require_present_machine(client: &Client, id: &MachineId) -> Result<MachineInfo, ApiError> {
+pub(crate) async fn require_present_machine(
+    client: &Client,
+    id: &MachineId,
+) -> Result<MachineInfo, ApiError> {
     let info = read_machine(client, id).await?;
     info.ok_or_else(|| ApiError::unavailable(format!("machine {} is unreachable", id.short())))
 }
 
-pub async fn show_machine(call: &ApiCall, client: &Client) -> ApiResult {
+pub(crate) async fn show_machine(call: &ApiCall, client: &Client) -> ApiResult {
     let id: MachineId = call.required_param("id")?;
     let info = read_machine(client, &id).await?;
     let (admissions, revoked) =
@@ -173,7 +176,7 @@ pub async fn show_machine(call: &ApiCall, client: &Client) -> ApiResult {
 }
 
 /// Responds with the cluster's name, which every signed-in user may know. Works without a quorum.
-pub async fn show_cluster_name(call: &ApiCall) -> ApiResult {
+pub(crate) async fn show_cluster_name(call: &ApiCall) -> ApiResult {
     let connection = call.backend.open_shared_connection().await?;
     let options = GetOptions { quorum: Some(false), ..GetOptions::default() };
     let node = match connection.client().get(CLUSTER_NAME_KEY, &options).await {
@@ -184,7 +187,7 @@ pub async fn show_cluster_name(call: &ApiCall) -> ApiResult {
     json_response(json!({ "name": name, "key": CLUSTER_NAME_KEY, "modified_index": node.modified_index }))
 }
 
-pub async fn list_secrets(client: &Client) -> ApiResult {
+pub(crate) async fn list_secrets(client: &Client) -> ApiResult {
     json_response(secret_rows(&ClusterView::load(client).await?))
 }
 
@@ -193,7 +196,7 @@ fn heartbeat_json(beat: &HeartbeatStatus) -> Value {
     json!({ "name": name, "machine": machine, "state": state, "address": address, "seconds_left": remaining_ttl })
 }
 
-pub async fn show_heartbeats(client: &Client) -> ApiResult {
+pub(crate) async fn show_heartbeats(client: &Client) -> ApiResult {
     // The roles of version 0.2 allow no expectations.
     let directories =
         Directories { required: &[model::HEARTBEATS_DIR, model::MACHINES_DIR], optional: &[EXPECTED_DIR] };
@@ -214,7 +217,7 @@ pub async fn show_heartbeats(client: &Client) -> ApiResult {
     )
 }
 
-pub async fn show_patch_rollout(call: &ApiCall, client: &Client) -> ApiResult {
+pub(crate) async fn show_patch_rollout(call: &ApiCall, client: &Client) -> ApiResult {
     let records =
         PatchRecords::new(client, &call.optional_param::<RebootGroup>("group")?.unwrap_or_default());
     let status = PatchStatus::read(&records).await.map_err(|error| match error {
@@ -224,7 +227,7 @@ pub async fn show_patch_rollout(call: &ApiCall, client: &Client) -> ApiResult {
     json_response(json!({ "machines": status.machines }))
 }
 
-pub async fn show_reboot_plan(call: &ApiCall, client: &Client) -> ApiResult {
+pub(crate) async fn show_reboot_plan(call: &ApiCall, client: &Client) -> ApiResult {
     let group: RebootGroup = call.optional_param("group")?.unwrap_or_default();
     let until = wall_time().checked_add(REBOOT_PLAN_LOOKAHEAD).map_err(ApiError::unavailable)?;
     let RebootForecast { reboots, blocked, .. } =

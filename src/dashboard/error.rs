@@ -12,7 +12,7 @@ use muster_reboot::RebootError;
 use muster_timeline::TimelineError;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct ApiError {
+pub(crate) struct ApiError {
     #[serde(skip)]
     pub status: StatusCode,
     #[serde(rename = "error")]
@@ -20,39 +20,39 @@ pub struct ApiError {
 }
 
 impl ApiError {
-    pub fn new(status: StatusCode, message: impl Display) -> Self {
+    pub(crate) fn new(status: StatusCode, message: impl Display) -> Self {
         Self { status, message: message.to_string() }
     }
 
-    pub fn bad_request(message: impl Display) -> Self {
+    pub(crate) fn bad_request(message: impl Display) -> Self {
         Self::new(StatusCode::BAD_REQUEST, message)
     }
 
-    pub fn unauthorized(message: impl Display) -> Self {
+    pub(crate) fn unauthorized(message: impl Display) -> Self {
         Self::new(StatusCode::UNAUTHORIZED, message)
     }
 
-    pub fn forbidden(message: impl Display) -> Self {
+    pub(crate) fn forbidden(message: impl Display) -> Self {
         Self::new(StatusCode::FORBIDDEN, message)
     }
 
-    pub fn not_found(message: impl Display) -> Self {
+    pub(crate) fn not_found(message: impl Display) -> Self {
         Self::new(StatusCode::NOT_FOUND, message)
     }
 
-    pub fn conflict(message: impl Display) -> Self {
+    pub(crate) fn conflict(message: impl Display) -> Self {
         Self::new(StatusCode::CONFLICT, message)
     }
 
-    pub fn too_many_requests(message: impl Display) -> Self {
+    pub(crate) fn too_many_requests(message: impl Display) -> Self {
         Self::new(StatusCode::TOO_MANY_REQUESTS, message)
     }
 
-    pub fn unavailable(message: impl Display) -> Self {
+    pub(crate) fn unavailable(message: impl Display) -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, message)
     }
 
-    pub fn response(&self) -> Response<HttpBody> {
+    pub(crate) fn response(&self) -> Response<HttpBody> {
         http::json_response(self.status, &serde_json::json!(self)).map(HttpBody::from)
     }
 }

@@ -48,7 +48,7 @@ const SECURITY_HEADERS: [(&str, &str); 6] = [
     ("cross-origin-resource-policy", "same-origin"),
 ];
 
-pub fn serve(request: &Request<Bytes>) -> Result<Response<HttpBody>, ApiError> {
+pub(crate) fn serve(request: &Request<Bytes>) -> Result<Response<HttpBody>, ApiError> {
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
         return Err(ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "the page's files can only be read"));
     }
@@ -78,7 +78,7 @@ pub fn serve(request: &Request<Bytes>) -> Result<Response<HttpBody>, ApiError> {
     response.map_err(ApiError::unavailable)
 }
 
-pub fn with_security_headers(mut response: Response<HttpBody>) -> Response<HttpBody> {
+pub(crate) fn with_security_headers(mut response: Response<HttpBody>) -> Response<HttpBody> {
     let headers = response.headers_mut();
     for (name, value) in SECURITY_HEADERS {
         headers.insert(HeaderName::from_static(name), HeaderValue::from_static(value));

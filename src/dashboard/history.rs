@@ -23,7 +23,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Minimum time between two reads of new events, so that a busy cluster costs few requests.
 const MIN_READ_INTERVAL: Duration = Duration::from_millis(50);
 
-pub async fn show_timeline(call: &ApiCall, client: &Client) -> ApiResult {
+pub(crate) async fn show_timeline(call: &ApiCall, client: &Client) -> ApiResult {
     let limit = call.optional_param("limit")?.unwrap_or(DEFAULT_EVENT_LIMIT);
     if limit > MAX_EVENTS {
         return Err(ApiError::bad_request(format!("at most {MAX_EVENTS} events can be read at once")));
@@ -50,7 +50,7 @@ struct ExplanationResponse {
     times: Vec<Option<RecordTime>>,
 }
 
-pub async fn explain_unit_or_machine(call: &ApiCall, client: &Client) -> ApiResult {
+pub(crate) async fn explain_unit_or_machine(call: &ApiCall, client: &Client) -> ApiResult {
     let subject =
         match (call.optional_param::<UnitName>("unit")?, call.optional_param::<MachineId>("machine")?) {
             (Some(unit), None) => ExplanationSubject::Unit(unit.to_string()),
@@ -77,7 +77,7 @@ fn rows_visible_to_all_users(events: Vec<TimelineEvent>) -> Vec<EventRow> {
 }
 
 /// Publishes the latest timeline events and then each new one. Publishes an error message if reading fails.
-pub async fn follow_timeline(client: Client, publish: impl Fn(Result<Vec<EventRow>, String>)) {
+pub(crate) async fn follow_timeline(client: Client, publish: impl Fn(Result<Vec<EventRow>, String>)) {
     let query = TimelineQuery { limit: Some(MAX_RECENT_EVENTS), ..TimelineQuery::default() };
     let mut feed = loop {
         match Box::pin(timeline::fetch(&client, &query)).await {

@@ -26,7 +26,7 @@ fn metric_value(text: &str, name: &str) -> Option<u64> {
     value.parse::<f64>().ok().map(|number| number as u64)
 }
 
-pub async fn show_store_status(client: &Client) -> ApiResult {
+pub(crate) async fn show_store_status(client: &Client) -> ApiResult {
     let (key, options) = (RebootGroup::default().semaphore_key(), GetOptions::linearizable());
     // Fetch the metrics first, so that connecting does not count toward the latency measured below.
     let mut metrics = String::new();
@@ -89,7 +89,7 @@ async fn read_node(client: &Client, key: &str, recursive: bool) -> Result<KeyNod
 
 /// Responds with a key or directory. A directory that the user may not list shows the keys below it that the user's
 /// roles name.
-pub async fn list_keys(call: &ApiCall, client: &Client, account: &Account) -> ApiResult {
+pub(crate) async fn list_keys(call: &ApiCall, client: &Client, account: &Account) -> ApiResult {
     let key = call.optional_param::<String>("key")?.unwrap_or_else(|| "/".into());
     let mut granted = granted_keys(&account.read_patterns(), &key);
     let is_granted_itself = granted.first().is_some_and(|it| it.dir && it.key == key.trim_end_matches('/'));
@@ -113,7 +113,7 @@ pub async fn list_keys(call: &ApiCall, client: &Client, account: &Account) -> Ap
 }
 
 /// Responds with the readable keys below a directory whose path or value contains each word of the query, in any case.
-pub async fn search_keys(call: &ApiCall, client: &Client, account: &Account) -> ApiResult {
+pub(crate) async fn search_keys(call: &ApiCall, client: &Client, account: &Account) -> ApiResult {
     let key = call.optional_param::<String>("key")?.unwrap_or_else(|| "/".into());
     let query = call.required_param::<String>("q")?.to_lowercase();
     let (granted, mut nodes) = (granted_keys(&account.read_patterns(), &key), Vec::new());
@@ -148,7 +148,7 @@ fn find_matches(mut stack: Vec<KeyNode>, query: &str) -> Value {
     json!({ "matches": matches, "omitted": omitted })
 }
 
-pub async fn show_key_history(call: &ApiCall, client: &Client) -> ApiResult {
+pub(crate) async fn show_key_history(call: &ApiCall, client: &Client) -> ApiResult {
     let query = JournalQuery::for_key(&call.required_param::<String>("key")?, false);
     let query = JournalQuery { newest_first: true, limit: MAX_LISTED_CHANGES + 1, ..query };
     let mut changes = client.read_journal_pages(&query).await?.entries;

@@ -51,7 +51,7 @@ const MAX_REBOOT_GROUPS: usize = 64;
 const FIRST_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The mirrored cluster state that all open pages share. Dropping it stops all watches and tasks.
-pub struct LiveClusterState {
+pub(crate) struct LiveClusterState {
     publisher: Arc<TablePublisher>,
     _tasks: JoinSet<()>,
     _connection: StoreConnection,
@@ -66,7 +66,7 @@ struct TablePublisher {
 }
 
 /// Encodes a server-sent event. JSON has no raw line breaks, so the data is one line.
-pub fn encode_event(name: &str, data: &impl Serialize) -> Bytes {
+pub(crate) fn encode_event(name: &str, data: &impl Serialize) -> Bytes {
     format!("event: {name}\ndata: {}\n\n", serde_json::to_string(data).unwrap_or_default()).into()
 }
 
@@ -98,7 +98,7 @@ impl TablePublisher {
 }
 
 impl LiveClusterState {
-    pub fn start(connection: StoreConnection, tls: ClientSettings) -> Self {
+    pub(crate) fn start(connection: StoreConnection, tls: ClientSettings) -> Self {
         let publisher = Arc::new(TablePublisher {
             tables: Mutex::default(),
             deltas: broadcast::Sender::new(MAX_QUEUED_DELTAS),
@@ -122,7 +122,7 @@ impl LiveClusterState {
 
     /// Returns the current tables as a `snapshot` event, and a receiver for all later changes. No change is missed or
     /// repeated between the two.
-    pub async fn subscribe(&self) -> (Bytes, broadcast::Receiver<Bytes>) {
+    pub(crate) async fn subscribe(&self) -> (Bytes, broadcast::Receiver<Bytes>) {
         let mut is_ready = self.publisher.is_ready.subscribe();
         // On timeout, send an incomplete snapshot; it tells the page which data is missing.
         let _ = timeout(FIRST_SNAPSHOT_TIMEOUT, is_ready.wait_for(|is_ready| *is_ready)).await.is_ok();

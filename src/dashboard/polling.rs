@@ -34,7 +34,7 @@ type PolledStreamId = (Option<TokenHash>, String);
 type PollQueues = BTreeMap<PolledStreamId, mpsc::Sender<oneshot::Sender<Vec<u8>>>>;
 
 #[derive(Clone, Default)]
-pub struct PolledStreams(Arc<Mutex<PollQueues>>);
+pub(crate) struct PolledStreams(Arc<Mutex<PollQueues>>);
 
 impl PolledStreams {
     fn queues(&self) -> MutexGuard<'_, PollQueues> {
@@ -43,7 +43,7 @@ impl PolledStreams {
 }
 
 /// Returns `response` unchanged unless the page has asked to poll. In that case, keeps the stream and returns its id.
-pub fn keep_if_polled(call: &ApiCall, session: &Session, response: Response<HttpBody>) -> ApiResult {
+pub(crate) fn keep_if_polled(call: &ApiCall, session: &Session, response: Response<HttpBody>) -> ApiResult {
     let (parts, body) = response.into_parts();
     let mut events = match (body, call.optional_param("poll")?) {
         (HttpBody::Stream(events), Some(true)) => events,
@@ -83,7 +83,7 @@ async fn take_events(events: &mut mpsc::Receiver<Bytes>) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-pub async fn poll(call: &ApiCall, session: &Session) -> ApiResult {
+pub(crate) async fn poll(call: &ApiCall, session: &Session) -> ApiResult {
     let id = (session.token, call.required_param("id")?);
     let queue = call.dashboard.polled_streams.queues().get(&id).cloned();
     let (reply, events) = oneshot::channel();

@@ -17,7 +17,10 @@ fn header<'a, B>(request: &'a Request<B>, name: &str) -> Option<&'a str> {
 
 /// Rejects a cross-site request. Set `is_plain_http_on_loopback` if the request came over loopback without TLS. Its `Host` must
 /// then be `localhost` or an IP address, to prevent DNS rebinding.
-pub fn reject_cross_site<B>(request: &Request<B>, is_plain_http_on_loopback: bool) -> Result<(), ApiError> {
+pub(crate) fn reject_cross_site<B>(
+    request: &Request<B>,
+    is_plain_http_on_loopback: bool,
+) -> Result<(), ApiError> {
     let host =
         header(request, "host").or(request.uri().authority().map(|it| it.as_str())).unwrap_or_default();
     // Another site can point its own name at 127.0.0.1 (DNS rebinding), and then counts as the same origin.
@@ -58,7 +61,7 @@ pub fn reject_cross_site<B>(request: &Request<B>, is_plain_http_on_loopback: boo
 
 /// Returns whether the request's `Origin` is a non-loopback `http://` URL. Browsers discard the `Secure` session cookie
 /// for such origins.
-pub fn is_insecure_origin<B>(request: &Request<B>) -> bool {
+pub(crate) fn is_insecure_origin<B>(request: &Request<B>) -> bool {
     let origin = header(request, "origin").and_then(|origin| Url::parse(origin).ok());
     origin.filter(|url| url.scheme() == "http").is_some_and(|url| match url.host() {
         Some(Host::Ipv4(address)) => !address.is_loopback(),
@@ -69,7 +72,7 @@ pub fn is_insecure_origin<B>(request: &Request<B>) -> bool {
 
 /// Returns the browser's address if `peer` is a trusted proxy. Each proxy appends its own peer to `X-Forwarded-For`, so
 /// the entries before the last untrusted address are the browser's own claims.
-pub fn forwarded_address<B>(request: &Request<B>, peer: IpAddr, proxies: &[IpAddr]) -> Option<IpAddr> {
+pub(crate) fn forwarded_address<B>(request: &Request<B>, peer: IpAddr, proxies: &[IpAddr]) -> Option<IpAddr> {
     let peer = Some(peer.to_canonical()).filter(|peer| proxies.contains(peer))?;
     let values = request.headers().get_all("x-forwarded-for").iter().rev();
     // Split the bytes, so that an entry that is not text cannot hide the proxy's own.
@@ -83,12 +86,12 @@ pub fn forwarded_address<B>(request: &Request<B>, peer: IpAddr, proxies: &[IpAdd
 }
 
 /// Returns the name of the session cookie. It includes the port, because browsers share cookies among a host's ports.
-pub fn cookie_name<B>(request: &Request<B>) -> String {
+pub(crate) fn cookie_name<B>(request: &Request<B>) -> String {
     let port = header(request, "host").and_then(|host| host.rsplit_once(':')?.1.parse::<u16>().ok());
     format!("muster_session_{}", port.unwrap_or_default())
 }
 
-pub fn session_token<B>(request: &Request<B>) -> Option<&str> {
+pub(crate) fn session_token<B>(request: &Request<B>) -> Option<&str> {
     let name = cookie_name(request);
     let cookies = request.headers().get_all("cookie").iter().filter_map(|value| value.to_str().ok());
     let mut pairs = cookies.flat_map(|all| all.split(';')).filter_map(|pair| pair.trim().split_once('='));

@@ -20,11 +20,11 @@ use muster_status::{ClusterView, UnitRow};
 use muster_timeline::{EventKind, Repeats, Severity, State, TimelineEvent};
 
 /// Rows by their id.
-pub type Table<T> = BTreeMap<String, T>;
+pub(crate) type Table<T> = BTreeMap<String, T>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum MachineCondition {
+pub(crate) enum MachineCondition {
     Unreachable,
     Rebooting,
     Degraded,
@@ -34,7 +34,7 @@ pub enum MachineCondition {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct MachineRow {
+pub(crate) struct MachineRow {
     pub id: MachineId,
     name: String,
     pub state: MachineCondition,
@@ -53,7 +53,7 @@ pub struct MachineRow {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct UnitTableRow {
+pub(crate) struct UnitTableRow {
     id: String,
     name: UnitName,
     machine: Option<MachineId>,
@@ -76,7 +76,7 @@ pub struct UnitTableRow {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct RebootGroupRow {
+pub(crate) struct RebootGroupRow {
     id: String,
     max: i64,
     available: i64,
@@ -88,7 +88,7 @@ pub struct RebootGroupRow {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct EventRow {
+pub(crate) struct EventRow {
     index: u64,
     time: String,
     kind: EventKind,
@@ -133,7 +133,7 @@ impl From<TimelineEvent> for EventRow {
     }
 }
 
-pub fn unit_row(view: &ClusterView, id: String, row: UnitRow, attention: bool) -> UnitTableRow {
+pub(crate) fn unit_row(view: &ClusterView, id: String, row: UnitRow, attention: bool) -> UnitTableRow {
     let note = row.note_with_exit_status();
     let conditions = row.machine.as_ref().and_then(|id| condition_state(view, &row.unit, id));
     let is_waiting = row.desired == Some(DesiredUnitState::Launched)
@@ -170,7 +170,7 @@ pub fn unit_row(view: &ClusterView, id: String, row: UnitRow, attention: bool) -
     }
 }
 
-pub fn machine_row(
+pub(crate) fn machine_row(
     view: &ClusterView,
     id: &MachineId,
     failing_units: usize,
@@ -204,11 +204,11 @@ pub fn machine_row(
     }
 }
 
-pub fn member_rows(statuses: &MemberStatuses) -> Table<MemberRow> {
+pub(crate) fn member_rows(statuses: &MemberStatuses) -> Table<MemberRow> {
     statuses.members.iter().map(|status| (status.member.id.clone(), MemberRow::from(status))).collect()
 }
 
-pub fn reboot_rows(groups: Vec<RebootGroupStatus>) -> Table<RebootGroupRow> {
+pub(crate) fn reboot_rows(groups: Vec<RebootGroupStatus>) -> Table<RebootGroupRow> {
     let row = |group: RebootGroupStatus| {
         let row = RebootGroupRow {
             id: group.group.clone(),

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use sha2::{Digest, Sha256};
 
-pub const SESSION_LIFETIME: Duration = Duration::from_secs(12 * 3600);
+pub(crate) const SESSION_LIFETIME: Duration = Duration::from_secs(12 * 3600);
 /// Time within which a one-time link must be opened.
 pub const SIGN_IN_LINK_LIFETIME: Duration = Duration::from_secs(60);
 const MAX_SESSIONS: usize = 4096;
@@ -21,9 +21,9 @@ const FAILED_SIGN_IN_WINDOW: Duration = Duration::from_secs(60);
 const MAX_TRACKED_CLIENT_ADDRESSES: usize = 4096;
 
 /// Hash of a token. Only hashes are stored and compared, so that lookup timing reveals nothing about the tokens.
-pub type TokenHash = [u8; 32];
+pub(crate) type TokenHash = [u8; 32];
 
-pub fn hash_token(token: &str) -> TokenHash {
+pub(crate) fn hash_token(token: &str) -> TokenHash {
     Sha256::digest(token).into()
 }
 
@@ -33,7 +33,7 @@ struct SessionEntry<A> {
     expires_at: Instant,
 }
 
-pub struct Sessions<A> {
+pub(crate) struct Sessions<A> {
     sessions: BTreeMap<TokenHash, SessionEntry<A>>,
     links: BTreeMap<TokenHash, (A, Instant)>,
 }
@@ -46,7 +46,7 @@ impl<A> Default for Sessions<A> {
 
 impl<A> Sessions<A> {
     /// Adds a session. Returns `false`, without adding it, if [`MAX_SESSIONS`] is reached.
-    pub fn add(&mut self, token: TokenHash, user: &str, account: A, now: Instant) -> bool {
+    pub(crate) fn add(&mut self, token: TokenHash, user: &str, account: A, now: Instant) -> bool {
         self.sessions.retain(|_, entry| entry.expires_at > now);
         let own = self.sessions.iter().filter(|(_, entry)| entry.user == user);
         if own.clone().count() >= MAX_SESSIONS_PER_USER
@@ -64,20 +64,20 @@ impl<A> Sessions<A> {
         has_room
     }
 
-    pub fn find(&self, token: &TokenHash, now: Instant) -> Option<&A> {
+    pub(crate) fn find(&self, token: &TokenHash, now: Instant) -> Option<&A> {
         self.sessions.get(token).filter(|entry| entry.expires_at > now).map(|entry| &entry.account)
     }
 
-    pub fn remove(&mut self, token: &TokenHash) {
+    pub(crate) fn remove(&mut self, token: &TokenHash) {
         self.sessions.remove(token);
     }
 
-    pub fn add_sign_in_link(&mut self, token: &str, account: A, now: Instant) {
+    pub(crate) fn add_sign_in_link(&mut self, token: &str, account: A, now: Instant) {
         self.links.retain(|_, (_, expires_at)| *expires_at > now);
         self.links.insert(hash_token(token), (account, now + SIGN_IN_LINK_LIFETIME));
     }
 
-    pub fn redeem_sign_in_link(&mut self, token: &str, now: Instant) -> Option<A> {
+    pub(crate) fn redeem_sign_in_link(&mut self, token: &str, now: Instant) -> Option<A> {
         let (account, expires_at) = self.links.remove(&hash_token(token))?;
         (expires_at > now).then_some(account)
     }
@@ -86,7 +86,7 @@ impl<A> Sessions<A> {
 /// The hashed user names of each address's failed sign-ins. Counting by address keeps an attacker from locking a user
 /// out elsewhere, and counting by user keeps one user's mistakes from locking out all who share a proxy.
 #[derive(Default)]
-pub struct FailedSignIns(BTreeMap<IpAddr, (Vec<TokenHash>, Instant)>);
+pub(crate) struct FailedSignIns(BTreeMap<IpAddr, (Vec<TokenHash>, Instant)>);
 
 /// Returns the key for counting failed sign-ins: an IPv4 address, or the /64 prefix of an IPv6 address, because one
 /// host may use a whole /64.
@@ -98,7 +98,7 @@ fn rate_limit_key(address: IpAddr) -> IpAddr {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SignInLimit {
+pub(crate) enum SignInLimit {
     Allowed,
     Blocked(Duration),
     /// The address has reached [`MAX_FAILED_SIGN_INS_PER_ADDRESS`]. All its failures must look alike and take equally
@@ -110,7 +110,13 @@ pub enum SignInLimit {
 }
 
 impl FailedSignIns {
-    pub fn limit(&mut self, address: IpAddr, user: &str, user_exists: bool, now: Instant) -> SignInLimit {
+    pub(crate) fn limit(
+        &mut self,
+        address: IpAddr,
+        user: &str,
+        user_exists: bool,
+        now: Instant,
+    ) -> SignInLimit {
         self.0.retain(|_, (_, window_end)| *window_end > now);
         let Some((users, window_end)) = self.0.get(&rate_limit_key(address)) else {
             let is_full = self.0.len() >= MAX_TRACKED_CLIENT_ADDRESSES;
@@ -127,7 +133,7 @@ impl FailedSignIns {
         }
     }
 
-    pub fn record(&mut self, address: IpAddr, user: &str, now: Instant) {
+    pub(crate) fn record(&mut self, address: IpAddr, user: &str, now: Instant) {
         self.0
             .entry(rate_limit_key(address))
             .or_insert((Vec::new(), now + FAILED_SIGN_IN_WINDOW))

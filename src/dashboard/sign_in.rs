@@ -31,7 +31,7 @@ enum SignInRequest {
 }
 
 #[derive(Clone)]
-pub struct Session {
+pub(crate) struct Session {
     pub account: Account,
     dashboard: Arc<Dashboard>,
     /// Hash of the session cookie's token; `None` while access control is off.
@@ -39,7 +39,7 @@ pub struct Session {
 }
 
 impl Session {
-    pub fn require_active(&self) -> Result<(), ApiError> {
+    pub(crate) fn require_active(&self) -> Result<(), ApiError> {
         let exists = |token| self.dashboard.sessions().find(token, Instant::now()).is_some();
         match self.token.as_ref().is_none_or(exists) && self.account.is_valid() {
             true => Ok(()),
@@ -48,13 +48,13 @@ impl Session {
     }
 }
 
-pub fn random_token() -> std::io::Result<String> {
+pub(crate) fn random_token() -> std::io::Result<String> {
     let mut bytes = [0; 32];
     muster_base::util::random::fill(&mut bytes)?;
     Ok(URL_SAFE_NO_PAD.encode(bytes))
 }
 
-pub fn require_session(call: &ApiCall) -> Result<Session, ApiError> {
+pub(crate) fn require_session(call: &ApiCall) -> Result<Session, ApiError> {
     let dashboard = call.dashboard.clone();
     if let DashboardBackend::Node(caller) = &call.backend
         && let Some(user) = caller.sign_in_if_auth_disabled()
@@ -97,14 +97,14 @@ async fn session_response(call: &ApiCall, account: Option<&Account>) -> ApiResul
     }))
 }
 
-pub async fn show_session(call: &ApiCall) -> ApiResult {
+pub(crate) async fn show_session(call: &ApiCall) -> ApiResult {
     match require_session(call) {
         Err(error) if error.status.is_server_error() => Err(error),
         session => session_response(call, session.ok().map(|session| session.account).as_ref()).await,
     }
 }
 
-pub async fn sign_in(call: &ApiCall) -> ApiResult {
+pub(crate) async fn sign_in(call: &ApiCall) -> ApiResult {
     if is_insecure_origin(&call.request) {
         return Err(ApiError::forbidden(
             "signing in needs HTTPS; use TLS on this member, or run `muster ui`",
@@ -181,7 +181,7 @@ async fn check_password(
     Err(ApiError::too_many_requests(format!("{reason}; try again in {} s", remaining.as_secs() + 1)))
 }
 
-pub async fn sign_out(call: &ApiCall) -> ApiResult {
+pub(crate) async fn sign_out(call: &ApiCall) -> ApiResult {
     end_session(call);
     with_session_cookie(call, show_session(call).await, "", 0)
 }

@@ -20,13 +20,13 @@ use super::{ApiCall, ApiResult};
 /// Interval between ping events. They tell the page that the stream is alive, and a failed write reveals a closed page.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval at which an open stream checks that the user is still signed in and still has permission to read it.
-pub const ACCESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const ACCESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for sending the final `end` event, which tells the page why its stream is closing.
-pub const END_EVENT_SEND_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const END_EVENT_SEND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns a response that streams the server-sent events from `produce`. The stream ends when the browser disconnects
 /// or when `produce` returns. The error that `produce` returns is sent as the final event.
-pub fn event_stream<F>(
+pub(crate) fn event_stream<F>(
     permit: OwnedSemaphorePermit,
     produce: impl FnOnce(mpsc::Sender<Bytes>) -> F,
 ) -> ApiResult
@@ -51,7 +51,10 @@ where
     Ok(streamed_response(receiver, "text/event-stream"))
 }
 
-pub fn streamed_response(chunks: mpsc::Receiver<Bytes>, content_type: &'static str) -> Response<HttpBody> {
+pub(crate) fn streamed_response(
+    chunks: mpsc::Receiver<Bytes>,
+    content_type: &'static str,
+) -> Response<HttpBody> {
     let mut response = Response::new(HttpBody::Stream(chunks));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     // nginx holds a response back until its buffer is full, unless the response has this header.
@@ -71,7 +74,7 @@ async fn require_access(session: &Session) -> Result<(), ApiError> {
     if session.account.may_read_cluster().await { Ok(()) } else { Err(cluster_read_denied_error(session)) }
 }
 
-pub async fn open_cluster_stream(call: &ApiCall, session: Session) -> ApiResult {
+pub(crate) async fn open_cluster_stream(call: &ApiCall, session: Session) -> ApiResult {
     require_access(&session).await?;
     let permit = call.dashboard.event_stream_permits.clone().try_acquire_owned();
     let permit = permit.map_err(|_| {

@@ -17,7 +17,7 @@ const MAX_PROBLEMS_PER_KIND: usize = 50;
 
 /// Latest results of the tasks that poll the store. An `Option` is `None` until its task has first reported.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct PolledState {
+pub(crate) struct PolledState {
     pub quorum: Option<Result<(), String>>,
     pub members: Option<Result<StoreHealth, String>>,
     pub reboots: Option<Result<Vec<RebootGroupStatus>, String>>,
@@ -27,7 +27,7 @@ pub struct PolledState {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
-pub struct HealthSummary {
+pub(crate) struct HealthSummary {
     health: &'static str,
     /// Whether the tables of machines and units have been read, possibly without a quorum.
     is_loaded: bool,
@@ -69,7 +69,7 @@ fn category(problem: &Problem) -> &'static str {
 }
 
 impl PolledState {
-    pub fn quorum_error(&self) -> Option<&String> {
+    pub(crate) fn quorum_error(&self) -> Option<&String> {
         self.quorum.as_ref()?.as_ref().err()
     }
 
@@ -83,7 +83,7 @@ impl PolledState {
     }
 
     /// `view` is `None` until the store has been read with a quorum.
-    pub fn summarize(
+    pub(crate) fn summarize(
         &self,
         view: Option<&ClusterView>,
         unit_problems: Vec<Problem>,

@@ -12,10 +12,10 @@ use super::rows::{EventRow, MachineCondition, MachineRow, RebootGroupRow, Table,
 use super::summary::HealthSummary;
 
 /// Maximum number of timeline events in one snapshot or delta that is sent to a page.
-pub const MAX_RECENT_EVENTS: usize = 50;
+pub(crate) const MAX_RECENT_EVENTS: usize = 50;
 
 /// New data for the dashboard's tables, from one of the tasks that watch or poll the store.
-pub enum TableUpdate {
+pub(crate) enum TableUpdate {
     Cluster(Option<ClusterRows>, HealthSummary),
     Members(Table<MemberRow>),
     Reboots(Table<RebootGroupRow>),
@@ -24,7 +24,7 @@ pub enum TableUpdate {
 
 /// The dashboard's current tables. A page receives them as a JSON snapshot when it opens the event stream.
 #[derive(Default, Serialize)]
-pub struct DashboardTables {
+pub(crate) struct DashboardTables {
     summary: HealthSummary,
     members: Table<MemberRow>,
     machines: Table<MachineRow>,
@@ -37,7 +37,7 @@ pub struct DashboardTables {
 }
 
 #[derive(Debug, Default, PartialEq, Serialize)]
-pub struct TablesDelta {
+pub(crate) struct TablesDelta {
     #[serde(skip_serializing_if = "Option::is_none")]
     summary: Option<HealthSummary>,
     #[serde(skip_serializing_if = "Table::is_empty")]
@@ -72,7 +72,7 @@ fn patch<T: Clone + PartialEq>(table: &mut Table<T>, mut rows: Table<Option<T>>)
 
 impl DashboardTables {
     /// Applies `update` and returns the delta to send to open pages, or `None` if nothing visible has changed.
-    pub fn apply(&mut self, update: TableUpdate) -> Option<TablesDelta> {
+    pub(crate) fn apply(&mut self, update: TableUpdate) -> Option<TablesDelta> {
         let mut delta = TablesDelta::default();
         match update {
             TableUpdate::Cluster(rows, summary) => {
@@ -104,7 +104,7 @@ impl DashboardTables {
     }
 
     /// Returns whether the first snapshot can be sent.
-    pub fn is_ready(&self) -> bool {
+    pub(crate) fn is_ready(&self) -> bool {
         self.summary.is_complete
     }
 

@@ -36,7 +36,7 @@ async fn ask_agent<T: DeserializeOwned>(
     usage.unwrap_or_else(|_| Err("its agent did not respond in time".into()))
 }
 
-pub async fn show_machine_usage(call: &ApiCall, client: &Client) -> ApiResult {
+pub(crate) async fn show_machine_usage(call: &ApiCall, client: &Client) -> ApiResult {
     let id: MachineId = call.required_param("id")?;
     let machines = BTreeMap::from([(id.clone(), require_present_machine(client, &id).await?)]);
     let usage =
@@ -46,7 +46,7 @@ pub async fn show_machine_usage(call: &ApiCall, client: &Client) -> ApiResult {
 }
 
 /// Responds with the usage of each copy, or the reason why it is unknown. A user needs the right to read the unit's log.
-pub async fn show_unit_usage(call: &ApiCall, client: &Client, session: &Session) -> ApiResult {
+pub(crate) async fn show_unit_usage(call: &ApiCall, client: &Client, session: &Session) -> ApiResult {
     let parse = |text: &str| {
         let (unit, id) = text.split_once('/')?;
         Some((unit.parse::<UnitName>().ok()?, id.parse::<MachineId>().ok()?))

@@ -250,7 +250,7 @@ async fn check_rebootd_reports(client: &Client) -> Vec<Finding> {
 }
 
 /// Returns the cluster's problems, or `None` if access is denied.
-pub async fn fetch_problems(client: &Client) -> Option<Vec<Problem>> {
+pub(crate) async fn fetch_problems(client: &Client) -> Option<Vec<Problem>> {
     let report = fetch::fetch_report(client, &RebootGroup::default()).await;
     let (health, problems) = assess_health(&report, wall_time());
     (health != OverallHealth::Refused && !report.is_access_denied).then_some(problems)

@@ -48,7 +48,7 @@ pub fn decode<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T, DecodeErr
 }
 
 /// Decodes all of `bytes` with the function `read`. Fails if `read` leaves bytes unread.
-pub fn decode_with<'de, T>(
+pub(crate) fn decode_with<'de, T>(
     bytes: &'de [u8],
     read: impl FnOnce(FieldDeserializer<'_, 'de>) -> Result<T, DecodeError>,
 ) -> Result<T, DecodeError> {

@@ -3,20 +3,26 @@
 
 use super::version::{CURRENT_VERSION, Version};
 
+#[cfg(feature = "test-hooks")]
 pub const SIMULATED_NEXT_VERSION: Version = Version::new(0, 3);
 
 /// Returns the newest data format version that this process supports. This is [`CURRENT_VERSION`], except in upgrade
 /// tests that simulate a newer release.
 pub fn max_supported_version() -> Version {
-    if is_next_version_simulated() { SIMULATED_NEXT_VERSION } else { CURRENT_VERSION }
+    #[cfg(feature = "test-hooks")]
+    if is_next_version_simulated() {
+        return SIMULATED_NEXT_VERSION;
+    }
+    CURRENT_VERSION
 }
 
 /// Returns whether this process simulates the next Muster release for an upgrade test. Setting
 /// `MUSTER_TEST_NEXT_VERSION` enables the simulation.
-pub fn is_next_version_simulated() -> bool {
+#[cfg(feature = "test-hooks")]
+fn is_next_version_simulated() -> bool {
     static IS_SIMULATED: std::sync::LazyLock<bool> =
         std::sync::LazyLock::new(|| std::env::var_os("MUSTER_TEST_NEXT_VERSION").is_some());
-    cfg!(feature = "test-hooks") && *IS_SIMULATED
+    *IS_SIMULATED
 }
 
 /// Returns whether this thread is encoding for a version older than the simulated next release. Used as

@@ -10,7 +10,7 @@ pub mod auth;
 pub mod backup;
 pub mod batch;
 mod command;
-pub mod deferred_drop;
+mod deferred_drop;
 mod error;
 #[cfg(any(test, feature = "test-hooks"))]
 pub mod fuzz_test;
@@ -21,26 +21,24 @@ mod snapshot;
 mod v2;
 pub mod v3;
 
-pub use backup::{
-    BackupValidator, CompletedRestore, InvalidRecordError, KeyCounts, RestoreError, RestoreStep,
-    StagedRestoreHeader,
-};
+pub(crate) use backup::StagedRestoreHeader;
+pub use backup::{BackupValidator, CompletedRestore, KeyCounts, RestoreError, RestoreStep};
 pub use command::{Command, CompareCondition, WriteContent};
 pub use error::{CommandError, KeyError};
-pub use members::{
-    MAX_PEER_URLS_BYTES, MemberAttributeMap, MemberAttributes, MemberEntry, MemberError, MemberList,
-};
+pub use members::{MAX_PEER_URLS_BYTES, MemberEntry, MemberError, MemberList};
+pub(crate) use members::{MemberAttributeMap, MemberAttributes};
 pub use output::{AppliedCommand, CommandOutput};
 pub use record::{HistoryState, KeyspaceRecord};
 pub use snapshot::KeyspaceSnapshot;
 pub use v2::counters::{OperationCount, OperationCounters};
 pub use v2::event::{AppliedChange, EventAction, KeyspaceEvent};
 pub use v2::history::{HistoryLimits, KeyspaceHistory};
-pub use v2::json::{format_rfc3339, write_json_string as json_string};
+pub use v2::json::write_json_string as json_string;
 pub use v2::lazy_json::LazyJson;
 pub use v2::listing::ListingRenderer;
 pub use v2::mismatch::CompareMismatch;
-pub use v2::tree::{Blob, Deadline, Key, KeyTree, NodeKind, NodeWithTtl, TreeNode, TreeSize, Ttl};
+pub use v2::tree::{Blob, Deadline, Key, NodeKind, NodeWithTtl, TreeNode, Ttl};
+pub(crate) use v2::tree::{KeyTree, TreeSize};
 
 use std::sync::Arc;
 

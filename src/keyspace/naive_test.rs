@@ -8,6 +8,7 @@ use proptest::prelude::*;
 
 use muster_base::clock::NANOS_PER_SECOND;
 
+use super::v2::json::format_rfc3339;
 use super::*;
 
 /// A wall clock reading in 2026, in nanoseconds.

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 use std::str::{Chars, FromStr};
 
 #[derive(Clone, Debug)]
-pub struct NamePattern(Vec<PatternToken>);
+pub(crate) struct NamePattern(Vec<PatternToken>);
 
 #[derive(Clone, Debug)]
 enum PatternToken {
@@ -55,7 +55,7 @@ fn parse_character_class(rest: &mut Chars<'_>) -> Option<PatternToken> {
 }
 
 impl NamePattern {
-    pub fn matches(&self, name: &str) -> bool {
+    pub(crate) fn matches(&self, name: &str) -> bool {
         let (mut tokens, mut rest) = (self.0.iter(), name.chars());
         let mut after_last_star = None;
         loop {

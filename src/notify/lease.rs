@@ -21,7 +21,7 @@ pub(super) struct LeaseState {
 }
 
 impl LeaseState {
-    pub fn is_held(&self) -> bool {
+    pub(crate) fn is_held(&self) -> bool {
         self.held_until.is_some_and(|until| Instant::now() < until)
     }
 }

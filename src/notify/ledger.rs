@@ -16,7 +16,7 @@ use super::pacing::{Timing, has_elapsed};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Topic {
+pub(crate) enum Topic {
     Problem(Problem),
     /// The sentences for the start and the end of a rollout.
     Rollout {
@@ -26,7 +26,7 @@ pub enum Topic {
 }
 
 impl Topic {
-    pub fn problem(&self) -> Option<&Problem> {
+    pub(crate) fn problem(&self) -> Option<&Problem> {
         if let Self::Problem(problem) = self { Some(problem) } else { None }
     }
 
@@ -66,7 +66,7 @@ fn matches_units(problem: &Problem, patterns: &[String]) -> bool {
 
 /// A problem that has lasted long enough, or a rollout. The ledger keeps it until all its channels know of its end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Incident {
+pub(crate) struct Incident {
     #[serde(flatten)]
     pub topic: Topic,
     pub since: RecordTime,
@@ -89,7 +89,7 @@ impl Incident {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ChannelProgress {
+pub(crate) struct ChannelProgress {
     revision: u32,
     last_message: Option<RecordTime>,
     /// Time since which the channel has had news.
@@ -98,14 +98,14 @@ pub struct ChannelProgress {
 
 /// `/muster/notify/sent`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ledger {
+pub(crate) struct Ledger {
     pub incidents: BTreeMap<String, Incident>,
     channels: BTreeMap<ChannelName, ChannelProgress>,
 }
 
 /// The content of one message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Batch {
+pub(crate) struct Batch {
     /// Depends only on the ledger, so that the next sender repeats an unrecorded message with the same id.
     pub id: String,
     pub channel: ChannelName,
@@ -116,7 +116,12 @@ pub struct Batch {
 
 impl Ledger {
     /// Assigns the open incidents to their channels, and drops those that no channel waits for.
-    pub fn route(&mut self, channels: &BTreeMap<ChannelName, Channel>, mutes: &[Mute], now: RecordTime) {
+    pub(crate) fn route(
+        &mut self,
+        channels: &BTreeMap<ChannelName, Channel>,
+        mutes: &[Mute],
+        now: RecordTime,
+    ) {
         self.channels
             .retain(|name, progress| channels.get(name).is_some_and(|it| it.revision == progress.revision));
         let receivers = || channels.iter().filter(|(_, channel)| channel.format != ChannelFormat::Ping);
@@ -145,7 +150,7 @@ impl Ledger {
     }
 
     /// Returns the message that is due on a channel. Call [`Self::route`] first.
-    pub fn due_batch(
+    pub(crate) fn due_batch(
         &self,
         name: &ChannelName,
         mutes: &[Mute],
@@ -183,7 +188,7 @@ impl Ledger {
     }
 
     /// Records that `batch` has arrived. An incident that has changed since then remains news.
-    pub fn record_delivery(&mut self, batch: &Batch, now: RecordTime) {
+    pub(crate) fn record_delivery(&mut self, batch: &Batch, now: RecordTime) {
         let Some(progress) = self.channels.get_mut(&batch.channel) else { return };
         (progress.last_message, progress.news_since) = (Some(now), None);
         for (id, sent) in &batch.incidents {
@@ -196,21 +201,21 @@ impl Ledger {
     }
 
     /// Records a delivery from before a store outage, unless the channel has had a message since.
-    pub fn record_late_delivery(&mut self, batch: &Batch, at: RecordTime) {
+    pub(crate) fn record_late_delivery(&mut self, batch: &Batch, at: RecordTime) {
         if self.channels.get(&batch.channel).is_some_and(|progress| progress.last_message < Some(at)) {
             self.record_delivery(batch, at);
         }
     }
 
     /// Returns the ledger with which a member reports a lost quorum by itself. The channels keep their pace.
-    pub fn without_incidents(&self) -> Self {
+    pub(crate) fn without_incidents(&self) -> Self {
         let paced = |progress: &ChannelProgress| ChannelProgress { news_since: None, ..progress.clone() };
         let channels = self.channels.iter().map(|(name, progress)| (name.clone(), paced(progress))).collect();
         Self { incidents: BTreeMap::new(), channels }
     }
 
     /// Takes over what a member has reported without a quorum, so that only one sender reports the end.
-    pub fn merge(&mut self, other: &Self) {
+    pub(crate) fn merge(&mut self, other: &Self) {
         for (name, theirs) in &other.channels {
             let progress = self.channels.entry(name.clone()).or_insert_with(|| theirs.clone());
             progress.last_message = progress.last_message.max(theirs.last_message);
@@ -226,7 +231,7 @@ impl Ledger {
     }
 
     /// Returns whether the ledgers differ in more than wording. A text with a growing count is not worth a write.
-    pub fn differs_from(&self, other: &Self) -> bool {
+    pub(crate) fn differs_from(&self, other: &Self) -> bool {
         let [ours, theirs] = [self, other]
             .map(|ledger| ledger.incidents.iter().map(|(id, it)| (id, it.since, it.ended, &it.reported)));
         self.channels != other.channels || ours.ne(theirs)

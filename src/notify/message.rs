@@ -27,7 +27,7 @@ const MAX_LINES_PER_CAUSE: usize = 8;
 
 /// Facts that only the journals have.
 #[derive(Clone, Debug, Default)]
-pub struct Details {
+pub(crate) struct Details {
     /// A sentence about each cause, such as where a machine's units have moved.
     pub notes: BTreeMap<ProblemSubject, String>,
     /// Last log lines, by the id of the problem.

@@ -54,7 +54,7 @@ pub(super) struct Outbox {
 }
 
 impl Outbox {
-    pub fn new(client: &Client, settings: &ClientSettings, timing: Timing, hostname: &str) -> Self {
+    pub(crate) fn new(client: &Client, settings: &ClientSettings, timing: Timing, hostname: &str) -> Self {
         Self {
             client: client.clone(),
             settings: settings.clone(),
@@ -69,7 +69,7 @@ impl Outbox {
     }
 
     /// Follows added, replaced and removed channels. Returns whether one is new.
-    pub fn set_channels(&mut self, channels: &BTreeMap<ChannelName, Channel>) -> bool {
+    pub(crate) fn set_channels(&mut self, channels: &BTreeMap<ChannelName, Channel>) -> bool {
         self.channels
             .retain(|name, state| channels.get(name).is_some_and(|it| it.revision == state.channel.revision));
         let has_new = self.channels.len() < channels.len();
@@ -86,7 +86,7 @@ impl Outbox {
     }
 
     /// Reads what this member needs to send without the store. A URL that stays missing fails its next request.
-    pub async fn prefetch(&mut self) {
+    pub(crate) async fn prefetch(&mut self) {
         let Some(cluster) = read_cluster_name(&self.client).await else { return };
         self.cluster = cluster;
         for (name, state) in
@@ -97,7 +97,7 @@ impl Outbox {
     }
 
     /// Continues from the results that the previous sender has stored.
-    pub fn load_statuses(&mut self, records: &Snapshot) {
+    pub(crate) fn load_statuses(&mut self, records: &Snapshot) {
         self.unsaved.clear();
         for (name, state) in &mut self.channels {
             let revision = state.channel.revision;
@@ -107,7 +107,7 @@ impl Outbox {
         }
     }
 
-    pub async fn save_statuses(&mut self) -> Result<(), ClientError> {
+    pub(crate) async fn save_statuses(&mut self) -> Result<(), ClientError> {
         for (name, state) in self.channels.iter().filter(|(name, _)| self.unsaved.contains(*name)) {
             self.client.put_record(&name.delivery_key(), &state.status, None).await?;
         }
@@ -115,11 +115,11 @@ impl Outbox {
         Ok(())
     }
 
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.busy.is_empty()
     }
 
-    pub fn send_messages(&mut self, ledger: &Ledger, mutes: &[Mute], now: RecordTime) {
+    pub(crate) fn send_messages(&mut self, ledger: &Ledger, mutes: &[Mute], now: RecordTime) {
         let timing = self.timing;
         self.send(|name, state| {
             may_attempt(&state.status, now).then_some(())?;
@@ -137,7 +137,7 @@ impl Outbox {
     }
 
     /// Sends the requested tests, even during a backoff: a user has just repaired the receiver.
-    pub fn send_tests(&mut self, now: RecordTime) {
+    pub(crate) fn send_tests(&mut self, now: RecordTime) {
         self.send(|_, ChannelState { channel, status, .. }| {
             let id = channel.test.filter(|id| status.test.as_ref().is_none_or(|result| result.id != *id))?;
             has_rested(status, MIN_REQUEST_GAP_SECONDS, now).then_some(Payload::Test(id))
@@ -145,7 +145,7 @@ impl Outbox {
     }
 
     /// Sends the due pings, unless messages cannot be delivered.
-    pub fn send_pings(&mut self, now: RecordTime) {
+    pub(crate) fn send_pings(&mut self, now: RecordTime) {
         let is_ping = |state: &ChannelState| state.channel.format == ChannelFormat::Ping;
         if self.channels.values().all(|state| is_ping(state) || state.status.retry.is_none()) {
             let interval = self.timing.ping;
@@ -194,12 +194,12 @@ impl Outbox {
     }
 
     /// Waits until a request ends. Returns `None` if none is running. Cancel-safe.
-    pub async fn next_attempt(&mut self) -> Option<Attempt> {
+    pub(crate) async fn next_attempt(&mut self) -> Option<Attempt> {
         Some(self.requests.join_next().await?.expect("a request's task has panicked"))
     }
 
     /// Records the result of a request, and returns the message if one has arrived.
-    pub fn finish(
+    pub(crate) fn finish(
         &mut self,
         Attempt { name, revision, payload, result }: Attempt,
         now: RecordTime,

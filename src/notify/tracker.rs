@@ -15,7 +15,7 @@ const MAX_TEXT_BYTES: usize = 400;
 const MAX_STEP_SECONDS: u64 = 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Presence {
+pub(crate) enum Presence {
     Present,
     /// Neither opens nor ends an incident: a problem during planned work, or a rollout that waits.
     Suspended,
@@ -23,21 +23,21 @@ pub enum Presence {
 }
 
 #[derive(Clone, Debug)]
-pub struct Sighting {
+pub(crate) struct Sighting {
     pub id: String,
     pub topic: Topic,
     pub presence: Presence,
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct Observation {
+pub(crate) struct Observation {
     pub sightings: Vec<Sighting>,
     /// Everything was read, so that a problem that is not listed is gone.
     pub is_complete: bool,
 }
 
 impl Observation {
-    pub fn of_problems(problems: Vec<Problem>) -> Self {
+    pub(crate) fn of_problems(problems: Vec<Problem>) -> Self {
         let is_complete =
             !problems.iter().any(|it| matches!(it.kind, ProblemKind::NoQuorum | ProblemKind::ReadFailed));
         let sighting = |mut problem: Problem| {
@@ -74,7 +74,7 @@ struct Candidate {
 
 /// The timers of one sender. A new sender starts them again.
 #[derive(Debug, Default)]
-pub struct Tracker {
+pub(crate) struct Tracker {
     candidates: BTreeMap<String, Candidate>,
     /// Open incidents whose problem is gone, each with the time at which it was first missing.
     gone_since: BTreeMap<String, RecordTime>,
@@ -84,7 +84,7 @@ pub struct Tracker {
 }
 
 impl Tracker {
-    pub fn observe(
+    pub(crate) fn observe(
         &mut self,
         ledger: &mut Ledger,
         observation: &Observation,

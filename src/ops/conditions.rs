@@ -20,11 +20,11 @@ use muster_schedule::conditions::{ConditionFacts, Heartbeats, KeyValues, Machine
 use super::error::OpsError;
 
 /// Units with the records that a plan gives them.
-pub type SubmittedUnits<'a> = [(&'a UnitName, &'a UnitRecord)];
+pub(crate) type SubmittedUnits<'a> = [(&'a UnitName, &'a UnitRecord)];
 
 /// Refuses cycles, and conditions in a cluster with an agent that would ignore them. Returns warnings about unknown names
 /// and missing rights.
-pub async fn check_conditions(
+pub(crate) async fn check_conditions(
     client: &Client,
     submitted: &SubmittedUnits<'_>,
 ) -> Result<Vec<String>, OpsError> {
@@ -50,7 +50,7 @@ pub async fn check_conditions(
 }
 
 /// Returns a note for a dry run about each unit that would wait. If that cannot be told, it lists the options.
-pub async fn describe_waits(
+pub(crate) async fn describe_waits(
     client: &Client,
     submitted: &SubmittedUnits<'_>,
 ) -> Result<Vec<(UnitName, String)>, ClientError> {
@@ -82,7 +82,7 @@ pub async fn describe_waits(
 /// Returns for each unit the length of the longest chain of submitted units that its conditions name. Writing the units in
 /// that order keeps a migration's previous run from counting for a new file that waits for it.
 /// A service also starts before its standby.
-pub fn dependency_depths<'a>(submitted: &SubmittedUnits<'a>) -> BTreeMap<&'a UnitName, usize> {
+pub(crate) fn dependency_depths<'a>(submitted: &SubmittedUnits<'a>) -> BTreeMap<&'a UnitName, usize> {
     let providers = Providers::new(submitted.iter().copied());
     let mut remaining: BTreeMap<_, Vec<_>> = with_conditions(submitted)
         .map(|(unit, options)| {

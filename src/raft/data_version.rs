@@ -18,7 +18,7 @@ const FILE_KIND: &str = "data folder";
 const FORMAT_VERSION: u16 = 1;
 
 /// Recovery advice appended to errors about a corrupt data directory.
-pub const CORRUPTION_RECOVERY_HINT: &str =
+pub(crate) const CORRUPTION_RECOVERY_HINT: &str =
     "remove this member from the cluster, empty its data directory and add it again, or restore a backup";
 
 /// A data directory that contains any of these files or subdirectories has been used by a node before.
@@ -29,7 +29,7 @@ const USED_DATA_DIR_MARKERS: [&str; 4] = ["log", "state", "snapshots", "watermar
 /// # Errors
 /// The disk fails, or the directory is corrupt or has an unsupported version. A corrupt or unsupported directory is not
 /// modified.
-pub fn open(data_dir: &Path) -> io::Result<Version> {
+pub(crate) fn open(data_dir: &Path) -> io::Result<Version> {
     match read(data_dir)? {
         Some(version) => Ok(version),
         None if USED_DATA_DIR_MARKERS.iter().any(|name| data_dir.join(name).exists()) => {
@@ -53,7 +53,7 @@ pub fn open(data_dir: &Path) -> io::Result<Version> {
 ///
 /// # Errors
 /// This build does not support `version`, or the disk fails.
-pub fn raise_recorded_version(data_dir: &Path, version: Version) -> io::Result<()> {
+pub(crate) fn raise_recorded_version(data_dir: &Path, version: Version) -> io::Result<()> {
     FileFormatError::check_version(version)
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
     if version > MIN_VERSION && read(data_dir)?.is_none_or(|recorded| recorded < version) {

@@ -53,13 +53,13 @@ impl FollowerLatency {
 
 /// Sliding window of message times and sizes.
 #[derive(Debug, Default)]
-pub struct MessageRates {
+pub(crate) struct MessageRates {
     recent_messages: VecDeque<(Instant, usize)>,
     bytes: usize,
 }
 
 impl MessageRates {
-    pub fn record(&mut self, now: Instant, bytes: usize) {
+    pub(crate) fn record(&mut self, now: Instant, bytes: usize) {
         if self.recent_messages.len() == RATE_WINDOW_MESSAGES
             && let Some((_, old)) = self.recent_messages.pop_front()
         {
@@ -70,7 +70,7 @@ impl MessageRates {
     }
 
     /// Returns messages and bytes per second; `None` if idle or if fewer than two messages were recorded.
-    pub fn per_second(&self, now: Instant) -> Option<(f64, f64)> {
+    pub(crate) fn per_second(&self, now: Instant) -> Option<(f64, f64)> {
         let ((first, _), (last, _)) = (self.recent_messages.front()?, self.recent_messages.back()?);
         let span = (*last - *first).as_secs_f64();
         if now.saturating_duration_since(*last) > RATE_IDLE_TIMEOUT || span == 0.0 {

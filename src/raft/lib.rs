@@ -41,14 +41,10 @@ mod tasks;
 mod types;
 
 pub use latency::FollowerLatency;
-pub use leader::timeouts::RaftTimeouts;
-pub use membership::bootstrap::{
-    BOOTSTRAP_GRACE_PERIOD, BootstrapConfig, RaftBootstrapError, join_or_bootstrap,
-};
-pub use membership::join_record::JoinRecord;
+pub use membership::bootstrap::{BootstrapConfig, RaftBootstrapError, join_or_bootstrap};
 pub use membership::peer_query::fetch_cluster_info;
 pub use membership::plan::has_quorum;
-pub use membership::progress::{MemberProgress, ReplicationProgress};
+pub use membership::progress::MemberProgress;
 pub use metadata_store::MemberIdentity;
 pub use node::{NodeError, RaftNode};
 pub use offline::copy::copy_as_new_cluster;
@@ -60,11 +56,10 @@ pub use peer::server::serve;
 pub use peer::wire::ClusterInfo;
 pub use settings::RaftSettings;
 pub use state::background::{drop_in_background, lower_thread_priority};
-pub use state::machine::{AppliedBatch, ApplyObserver, ReplicatedState, StateMachine};
-pub use status::RaftStatus;
+pub use state::machine::{AppliedBatch, ApplyObserver, ReplicatedState};
 pub use storage::{Storage, check_free_space};
 pub use tasks::spawn_essential_thread;
-pub use types::{BatchId, Peer, RaftLogId};
+pub use types::{BatchId, Peer};
 
 use std::io;
 

@@ -30,7 +30,7 @@ const MAX_START_EPOCH_INCREMENT: u64 = 1 << 20;
 
 /// Durable key-value store for small values. Clones share the database.
 #[derive(Clone)]
-pub struct MetadataStore {
+pub(crate) struct MetadataStore {
     db: sled::Db,
     file: std::sync::Arc<File>,
 }
@@ -40,7 +40,7 @@ impl MetadataStore {
     ///
     /// # Errors
     /// The directory is inaccessible, corrupt or locked by another process.
-    pub fn open(directory: &Path) -> io::Result<Self> {
+    pub(crate) fn open(directory: &Path) -> io::Result<Self> {
         let open = || {
             let config = sled::Config::new().path(directory).flush_every_ms(None).cache_capacity(1 << 20);
             config.mode(sled::Mode::LowSpace).open()
@@ -62,7 +62,7 @@ impl MetadataStore {
     ///
     /// The new epoch exceeds both the saved epoch and `applied`, the highest epoch of this node in the state machine.
     /// The epoch is at least the wall time in nanoseconds, so it increases even if the data directory is replaced.
-    pub fn next_start_epoch(&self, applied: u64) -> io::Result<u64> {
+    pub(crate) fn next_start_epoch(&self, applied: u64) -> io::Result<u64> {
         let earlier = self.last_start_epoch()?.max(applied);
         // Add a random amount, so that two copies of one data directory get different epochs even if the wall clock is
         // behind.
@@ -74,16 +74,16 @@ impl MetadataStore {
 
     /// Returns the saved start epoch, a number that increases each time the node starts. Returns 0 if the node has never
     /// started.
-    pub fn last_start_epoch(&self) -> io::Result<u64> {
+    pub(crate) fn last_start_epoch(&self) -> io::Result<u64> {
         Ok(self.read(START_EPOCH_KEY)?.unwrap_or_default())
     }
 
-    pub fn read<T: DeserializeOwned>(&self, key: &str) -> io::Result<Option<T>> {
+    pub(crate) fn read<T: DeserializeOwned>(&self, key: &str) -> io::Result<Option<T>> {
         self.db.get(key)?.map(|bytes| decode_value(key, &bytes)).transpose()
     }
 
     /// Writes a value and blocks until it is durable.
-    pub fn write<T: Serialize>(&self, key: &str, value: &T) -> io::Result<()> {
+    pub(crate) fn write<T: Serialize>(&self, key: &str, value: &T) -> io::Result<()> {
         let value = postcard::to_extend(value, vec![FORMAT_VERSION]).map_err(io::Error::other)?;
         self.db.insert(key, value)?;
         self.db.flush()?;

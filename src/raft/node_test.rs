@@ -16,7 +16,7 @@ use super::state::machine::ApplyObserver;
 use super::storage::Storage;
 use super::types::Peer;
 
-pub fn test_raft_settings() -> RaftSettings {
+pub(crate) fn test_raft_settings() -> RaftSettings {
     RaftSettings {
         heartbeat_interval: Duration::from_millis(10),
         election_timeout: Duration::from_millis(50),
@@ -27,12 +27,12 @@ pub fn test_raft_settings() -> RaftSettings {
 }
 
 /// Starts a single-member cluster.
-pub async fn start_single_node(directory: &Path, observer: Arc<dyn ApplyObserver>) -> Arc<RaftNode> {
+pub(crate) async fn start_single_node(directory: &Path, observer: Arc<dyn ApplyObserver>) -> Arc<RaftNode> {
     start_first_member(1, directory, observer, &test_raft_settings()).await
 }
 
 /// Starts the first of `count` members. The others are unreachable.
-pub async fn start_first_member(
+pub(crate) async fn start_first_member(
     count: u64,
     directory: &Path,
     observer: Arc<dyn ApplyObserver>,

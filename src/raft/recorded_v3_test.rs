@@ -10,7 +10,7 @@ use muster_proto::{
     LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest, RequestOp, TxnOperation, TxnRequest,
 };
 
-pub fn auth_commands() -> Vec<V3AuthCommand> {
+pub(crate) fn auth_commands() -> Vec<V3AuthCommand> {
     let (name, role) = (|| "ann".to_string(), || "reader".to_string());
     let hash = || PasswordHash::new("$2a$10$hash");
     let permission = V3Permission { key: "a".into(), range_end: "b".into(), read: true, write: false };
@@ -30,7 +30,7 @@ pub fn auth_commands() -> Vec<V3AuthCommand> {
     ]
 }
 
-pub fn requests() -> Vec<V3Request> {
+pub(crate) fn requests() -> Vec<V3Request> {
     let put = |key: &'static str, lease| PutRequest {
         key: key.into(),
         value: "value".into(),
@@ -54,11 +54,11 @@ pub fn requests() -> Vec<V3Request> {
     requests
 }
 
-pub fn principals() -> Vec<V3Principal> {
+pub(crate) fn principals() -> Vec<V3Principal> {
     vec![V3Principal::Anonymous, V3Principal::User("ann".into()), V3Principal::Unrestricted]
 }
 
-pub fn commands() -> Vec<Command> {
+pub(crate) fn commands() -> Vec<Command> {
     let senders = principals().into_iter().cycle();
     let v3 = |(request, user)| Command::V3(Box::new(V3Command { request, user }));
     let author = Command::Author { user: Some("ann".into()) };
@@ -66,7 +66,7 @@ pub fn commands() -> Vec<Command> {
 }
 
 /// Returns the v3 records of a keyspace that has applied every command.
-pub fn v3_records() -> Vec<V3Record> {
+pub(crate) fn v3_records() -> Vec<V3Record> {
     let mut keyspace = Keyspace::new(3);
     let at = LogEntryTimestamp { clock: NANOS_PER_SECOND, wall: 1_790_000_000 * NANOS_PER_SECOND };
     for command in commands() {
@@ -79,6 +79,6 @@ pub fn v3_records() -> Vec<V3Record> {
     keyspace.snapshot().records().filter_map(only_v3).collect()
 }
 
-pub fn records() -> Vec<KeyspaceRecord> {
+pub(crate) fn records() -> Vec<KeyspaceRecord> {
     v3_records().into_iter().map(KeyspaceRecord::V3).collect()
 }

@@ -124,7 +124,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// Logs and records leader changes until Raft stops.
-pub async fn track_leader_changes(raft: Raft, statistics: Arc<RaftStatistics>) {
+pub(crate) async fn track_leader_changes(raft: Raft, statistics: Arc<RaftStatistics>) {
     let mut metrics = raft.server_metrics();
     let mut known_leader = None;
     loop {

@@ -52,14 +52,14 @@ impl Drop for PanicGuard {
 }
 
 #[derive(Debug, Default)]
-pub struct NodeTasks {
+pub(crate) struct NodeTasks {
     tracker: TaskTracker,
     stop: CancellationToken,
 }
 
 impl NodeTasks {
     /// Spawns a task named `task_name`. A panic in it raises `signal`.
-    pub fn spawn(
+    pub(crate) fn spawn(
         &self,
         signal: &PanicSignal,
         task_name: &'static str,
@@ -78,7 +78,7 @@ impl NodeTasks {
     }
 
     /// Cancels all tasks and waits until they have ended.
-    pub async fn shutdown(&self) {
+    pub(crate) async fn shutdown(&self) {
         self.stop.cancel();
         self.tracker.close();
         self.tracker.wait().await;

@@ -20,12 +20,13 @@ openraft::declare_raft_types!(
 );
 
 /// Openraft's leader id within a log id. Here it is just the Raft term, because a term has at most one leader.
-pub type CommittedLeader = <leader_id_std::LeaderId<u64, u64> as openraft::vote::RaftLeaderId>::Committed;
-pub type RaftLogId = LogId<CommittedLeader>;
-pub type RaftVote = Vote<leader_id_std::LeaderId<u64, u64>>;
-pub type RaftEntry = openraft::alias::EntryOf<TypeConfig>;
+pub(crate) type CommittedLeader =
+    <leader_id_std::LeaderId<u64, u64> as openraft::vote::RaftLeaderId>::Committed;
+pub(crate) type RaftLogId = LogId<CommittedLeader>;
+pub(crate) type RaftVote = Vote<leader_id_std::LeaderId<u64, u64>>;
+pub(crate) type RaftEntry = openraft::alias::EntryOf<TypeConfig>;
 /// A membership and the id of the log entry that set it.
-pub type RaftMembership = StoredMembership<CommittedLeader, u64, Peer>;
+pub(crate) type RaftMembership = StoredMembership<CommittedLeader, u64, Peer>;
 
 /// A member's entry in the Raft membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

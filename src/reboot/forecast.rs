@@ -43,7 +43,7 @@ pub struct PlannedReboot {
 
 /// Predicts when each candidate will reboot, and returns the reboots ordered by start time. At most `slots` machines
 /// reboot at once. At most `max_members_down` of those may be store members.
-pub fn forecast(
+pub(crate) fn forecast(
     candidates: &[RebootCandidate],
     slots: usize,
     max_members_down: usize,

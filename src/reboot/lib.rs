@@ -13,7 +13,7 @@ pub mod cleanup;
 mod coordinator;
 mod error;
 pub mod fleetlock;
-pub mod forecast;
+mod forecast;
 pub mod host;
 pub mod lock;
 pub mod member_probe;

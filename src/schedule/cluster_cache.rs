@@ -51,7 +51,7 @@ pub(super) enum ChangeScope {
 }
 
 impl ClusterCache {
-    pub fn open(client: &Client) -> Self {
+    pub(crate) fn open(client: &Client) -> Self {
         let (snapshot, cluster, modified_indexes) = Default::default();
         let feed = SnapshotFeed::open(client, DIRECTORIES);
         Self {
@@ -65,23 +65,23 @@ impl ClusterCache {
         }
     }
 
-    pub fn mirrors(&self) -> &Mirrors {
+    pub(crate) fn mirrors(&self) -> &Mirrors {
         &self.feed.mirrors
     }
 
     /// Makes the next refresh derive the whole state again.
-    pub fn invalidate(&mut self) {
+    pub(crate) fn invalidate(&mut self) {
         self.is_stale = true;
     }
 
     /// Makes the scheduler plan all units in its next round.
-    pub fn request_full_round(&mut self) {
+    pub(crate) fn request_full_round(&mut self) {
         self.needs_full_round = true;
     }
 
     /// Applies the store's changes. Returns which parts have changed and the store index, or `None` if a required
     /// directory has not loaded or is missing.
-    pub fn refresh(&mut self) -> Option<(ChangeScope, u64)> {
+    pub(crate) fn refresh(&mut self) -> Option<(ChangeScope, u64)> {
         let changes = self.feed.update(&mut self.snapshot)?;
         let touches = |directory: &str| {
             changes.has_reloaded || changes.keys.iter().any(|key| key.starts_with(directory))
@@ -141,12 +141,12 @@ impl ClusterCache {
         }
     }
 
-    pub fn is_rebalance_requested(&self) -> bool {
+    pub(crate) fn is_rebalance_requested(&self) -> bool {
         self.modified_indexes.contains_key(REBALANCE_REQUEST_KEY)
     }
 
     /// Returns the moves that a patch rollout has requested in place of rebalancing.
-    pub fn units_to_return(&self) -> Option<BTreeMap<UnitName, MachineId>> {
+    pub(crate) fn units_to_return(&self) -> Option<BTreeMap<UnitName, MachineId>> {
         let request = self.mirrors().get(REBALANCE_DIR).read(|tree| {
             serde_json::from_str::<ReturnRequest>(&tree.files.get(REBALANCE_REQUEST_KEY)?.value).ok()
         });
@@ -154,14 +154,14 @@ impl ClusterCache {
     }
 
     /// Returns the machines that hold a reboot lock, or `None` until the locks and reboot records have loaded.
-    pub fn reboot_lock_holders(&self) -> Option<BTreeSet<MachineId>> {
+    pub(crate) fn reboot_lock_holders(&self) -> Option<BTreeSet<MachineId>> {
         let locks = self.snapshot.has_loaded(REBOOT_DIR).then(|| self.mirrors().get(LOCKSMITH_DIR))?;
         locks.read(|tree| tree.files.values().flat_map(|file| reboot::lock_holders(&file.value)).collect())
     }
 }
 
 impl ChangeScope {
-    pub fn union(self, other: Self) -> Self {
+    pub(crate) fn union(self, other: Self) -> Self {
         match (self, other) {
             (Self::Nothing, scope) | (scope, Self::Nothing) => scope,
             (Self::Units(one), Self::Units(other)) => Self::Units(&one | &other),

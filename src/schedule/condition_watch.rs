@@ -39,7 +39,7 @@ pub(super) struct ConditionSources {
 }
 
 impl ConditionSources {
-    pub fn watch_keys(&mut self, client: &Client, paths: &BTreeSet<&str>) {
+    pub(crate) fn watch_keys(&mut self, client: &Client, paths: &BTreeSet<&str>) {
         self.keys.retain(|path, _| paths.contains(path.as_str()));
         for path in paths {
             self.keys.entry(path.to_string()).or_insert_with(|| {
@@ -50,7 +50,7 @@ impl ConditionSources {
     }
 
     /// Parses the heartbeats that have changed. `machines` mirrors [`MACHINES_DIR`]. Returns whether all have loaded.
-    pub fn update_heartbeats(&mut self, client: &Client, machines: &Mirror) -> bool {
+    pub(crate) fn update_heartbeats(&mut self, client: &Client, machines: &Mirror) -> bool {
         if self.heartbeat_feeds.is_empty() {
             for (name, mirror) in
                 [(MACHINES_DIR, machines.clone()), (HEARTBEATS_DIR, Mirror::open(client, HEARTBEATS_DIR))]
@@ -75,7 +75,7 @@ impl ConditionSources {
     }
 
     /// Returns the changes since the last call, or `None` if any key may have changed.
-    pub fn take_changes(&mut self) -> Option<ConditionChanges> {
+    pub(crate) fn take_changes(&mut self) -> Option<ConditionChanges> {
         let has_reports = std::mem::take(&mut self.have_heartbeats_changed);
         let mut changes = Some(ConditionChanges { has_reports, ..Default::default() });
         for (_, feed) in self.keys.values() {
@@ -88,7 +88,7 @@ impl ConditionSources {
     }
 
     /// Waits until a key or heartbeat changes. Cancel-safe.
-    pub async fn changed(&mut self) {
+    pub(crate) async fn changed(&mut self) {
         let mirrors = self
             .keys
             .values_mut()
@@ -99,7 +99,7 @@ impl ConditionSources {
     }
 
     /// Calls `read` with the present facts. `fresh` takes precedence over the mirrors.
-    pub fn with_facts<T>(
+    pub(crate) fn with_facts<T>(
         &self,
         cluster: &ClusterState,
         snapshot: &Snapshot,

@@ -11,11 +11,11 @@
 mod assignments;
 pub mod balance;
 pub mod budget;
-pub mod cluster;
+mod cluster;
 mod cluster_cache;
 mod condition_watch;
 pub mod conditions;
-pub mod engine;
+mod engine;
 mod finished;
 pub mod first_seen;
 mod forecast;
@@ -26,8 +26,8 @@ mod patching;
 mod placement;
 pub mod plan;
 pub mod planner;
-pub mod reachability;
-pub mod secret_access;
+mod reachability;
+mod secret_access;
 pub mod workloads;
 
 pub use cluster::{ClusterState, MachineState};

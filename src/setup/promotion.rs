@@ -15,7 +15,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Waits until the store's non-voting members have caught up with the leader, then promotes them to voters. Promotes
 /// none while the store has fewer than three members.
-pub async fn promote_read_replicas(
+pub(crate) async fn promote_read_replicas(
     client: &Client,
     own_name: &str,
     progress: Progress,

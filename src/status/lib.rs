@@ -11,7 +11,7 @@ pub mod drain;
 mod duration;
 pub mod invalid_records;
 pub mod job_status;
-pub mod log_entry;
+mod log_entry;
 pub mod logs;
 pub mod machines;
 pub mod members;
@@ -27,5 +27,5 @@ pub mod update_status;
 mod view;
 
 pub use duration::format_duration;
-pub use unit_rows::{UnitRow, adoption_note, rows_of_units, unit_rows};
+pub use unit_rows::{UnitRow, rows_of_units, unit_rows};
 pub use view::{ALL_RECORDS, ClusterView, LiveClusterView, ViewUpdate};

@@ -24,7 +24,7 @@ pub struct JournalEntry {
 }
 
 /// One line of an agent's journal response.
-pub enum JournalItem {
+pub(crate) enum JournalItem {
     Entry(JournalEntry),
     /// Marks that the agent has sent all existing journal entries. Holds the journal cursor from which to read newer
     /// entries.
@@ -64,7 +64,7 @@ struct JournalFields {
 }
 
 /// Parses a response line. Returns `None` if it is empty or malformed.
-pub fn parse_line(machine: &MachineId, line: &[u8]) -> Option<JournalItem> {
+pub(crate) fn parse_line(machine: &MachineId, line: &[u8]) -> Option<JournalItem> {
     if line.is_empty() {
         return None;
     }

@@ -289,7 +289,7 @@ fn pending_reason(view: &ClusterView, unit: &UnitName) -> String {
 }
 
 /// Returns the NOTE cell of `muster unit ls` for an adopted unit.
-pub fn adoption_note(view: &ClusterView, adopted: &AdoptedUnit) -> String {
+pub(crate) fn adoption_note(view: &ClusterView, adopted: &AdoptedUnit) -> String {
     match (view.machines.get(&adopted.machine), adopted.unhealthy_reason()) {
         (_, None) => "adopted".into(),
         (None, _) => "adopted; its machine is unreachable".into(),

@@ -26,29 +26,28 @@ mod v3;
 mod watch;
 mod write;
 
-pub use access::passwords::{PasswordHashError, PasswordHasher};
-pub use backup::etcdctl_backup::{CopyDataDirError, copy_data_dir};
+pub(crate) use access::passwords::{PasswordHashError, PasswordHasher};
+pub use backup::etcdctl_backup::copy_data_dir;
 pub use error::StoreError;
-pub use limits::{ClientLimits, OpenFileLimitTooLow, ResourcePermit};
-pub use members::list::{cluster_id, member_id};
-pub use muster_client::{MemberInfo, MemberStatuses};
+pub use limits::ClientLimits;
+pub(crate) use limits::ResourcePermit;
+pub(crate) use members::list::{cluster_id, member_id};
+pub(crate) use muster_client::MemberInfo;
 pub use muster_keyspace::KeyCounts;
 pub use muster_keyspace::backup::{BackupError, BackupInfo, BackupReader, BackupSummary};
-pub use muster_keyspace::v3::{V3Counts, V3ImportError, V3Importer};
-pub use muster_raft::lower_thread_priority;
-pub use node::bootstrap::discovery::DiscoveryError;
+pub use muster_keyspace::v3::V3Counts;
 pub use node::bootstrap::offline_backup::{
-    OfflineBackupError, RestoredDataDir, backup_data_dir, load_v3_keys, read_backup, restore_data_dir,
+    OfflineBackupError, backup_data_dir, load_v3_keys, read_backup, restore_data_dir,
 };
 pub use node::run::{StoreNodePhase, run};
 pub use node::run_error::StoreNodeError;
-pub use node::runtimes::{NodeRuntimes, RuntimeHandles};
-pub use read::get::GetResponse;
-pub use read::large_response::{LargeResponse, ResponseContent};
+pub use node::runtimes::NodeRuntimes;
+pub(crate) use node::runtimes::RuntimeHandles;
+pub(crate) use read::large_response::{LargeResponse, ResponseContent};
 pub use v3::method_paths as v3_methods;
-pub use watch::event_queue::{EventJson, QueuedEvent, WatchEndReason};
-pub use watch::hub::{Subscription, WatchMode, WatchRequest};
-pub use write::pending::ProposalResult;
+pub(crate) use watch::event_queue::{EventJson, QueuedEvent, WatchEndReason};
+pub(crate) use watch::hub::{Subscription, WatchMode, WatchRequest};
+pub(crate) use write::pending::ProposalResult;
 
 use std::io;
 use std::path::PathBuf;

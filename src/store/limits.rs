@@ -11,7 +11,7 @@ const RESERVED_FILE_DESCRIPTORS: u64 = 512;
 
 /// Lowest open file limit with which a node starts. The traditional default of 1024 is enough and leaves half of the
 /// descriptors for clients.
-pub const MIN_OPEN_FILES: u64 = RESERVED_FILE_DESCRIPTORS + MIN_CLIENT_CONNECTIONS;
+pub(crate) const MIN_OPEN_FILES: u64 = RESERVED_FILE_DESCRIPTORS + MIN_CLIENT_CONNECTIONS;
 
 const MIN_CLIENT_CONNECTIONS: u64 = 64;
 
@@ -19,13 +19,13 @@ const MIN_CLIENT_CONNECTIONS: u64 = 64;
 const MAX_BUFFERED_BODY_BYTES: usize = 64 << 20;
 
 /// Largest request body that is read without reserving memory from the shared budget.
-pub const MAX_SMALL_BODY_BYTES: usize = 16 << 10;
+pub(crate) const MAX_SMALL_BODY_BYTES: usize = 16 << 10;
 
 /// Responses up to this size are rendered without reserving memory from the shared budget.
-pub const MAX_SMALL_RESPONSE_BYTES: usize = 64 << 10;
+pub(crate) const MAX_SMALL_RESPONSE_BYTES: usize = 64 << 10;
 
 /// Approximate chunk size of a large response.
-pub const RESPONSE_CHUNK_BYTES: usize = 64 << 10;
+pub(crate) const RESPONSE_CHUNK_BYTES: usize = 64 << 10;
 
 /// Memory reserved for each large response, enough for one chunk. This is more than [`RESPONSE_CHUNK_BYTES`], because a
 /// chunk can exceed its target size, especially after JSON escaping.
@@ -33,7 +33,7 @@ const RESERVED_BYTES_PER_LARGE_RESPONSE: u32 = 192 << 10;
 
 /// A large response is aborted once more than this many bytes have been overwritten in the keyspace since it began. The
 /// limit bounds memory use, because the response reads from a snapshot that keeps the old values alive.
-pub const MAX_RETAINED_OLD_VALUE_BYTES: u64 = 512 << 20;
+pub(crate) const MAX_RETAINED_OLD_VALUE_BYTES: u64 = 512 << 20;
 
 /// Memory budget for the chunks of all large responses in flight.
 const RESPONSE_BUDGET_BYTES: usize = 96 << 20;
@@ -50,7 +50,7 @@ const MAX_METRICS_CONNECTIONS: usize = 64;
 const ANONYMOUS_LIMIT_DIVISOR: usize = 2;
 
 /// Time that a large request or response waits for memory.
-pub const MEMORY_WAIT_TIMEOUT: Duration = Duration::from_secs(7);
+pub(crate) const MEMORY_WAIT_TIMEOUT: Duration = Duration::from_secs(7);
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error(

@@ -10,7 +10,7 @@ use zbus::{Connection, DynamicType, wire::DynamicDeserialize};
 use super::BusError;
 
 /// Timeout of one D-Bus method call. A systemd job that the call starts may run longer.
-pub const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) const SYSTEMD_BUS_NAME: &str = "org.freedesktop.systemd1";
 pub(super) const MANAGER: BusObject<'static> = BusObject {

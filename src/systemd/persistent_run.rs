@@ -25,7 +25,7 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
 ///
 /// # Errors
 /// systemd is unreachable or refuses the unit, for example because the name is taken.
-pub async fn start(
+pub(crate) async fn start(
     bus: &Bus,
     unit: &UnitName,
     command: &TransientCommand,
@@ -71,7 +71,10 @@ fn anonymous_file(content: &[u8]) -> io::Result<File> {
 }
 
 /// Waits for the command to exit. Returns `None` if the unit is not loaded.
-pub async fn wait_for_exit(bus: &Bus, unit: &UnitName) -> Result<Option<TransientUnitOutcome>, BusError> {
+pub(crate) async fn wait_for_exit(
+    bus: &Bus,
+    unit: &UnitName,
+) -> Result<Option<TransientUnitOutcome>, BusError> {
     let mut delay = MIN_POLL_INTERVAL;
     loop {
         let connection = bus.connection().await?;
@@ -104,7 +107,7 @@ pub async fn wait_for_exit(bus: &Bus, unit: &UnitName) -> Result<Option<Transien
 }
 
 /// Stops the service and resets its failed state, so that systemd unloads it.
-pub async fn stop_and_unload(bus: &Bus, unit: &UnitName) -> Result<(), BusError> {
+pub(crate) async fn stop_and_unload(bus: &Bus, unit: &UnitName) -> Result<(), BusError> {
     let connection = bus.connection().await?;
     let stopped: Result<OwnedObjectPath, BusError> =
         call_on_connection(&connection, MANAGER, "StopUnit", "StopUnit", &(unit.as_str(), "replace")).await;

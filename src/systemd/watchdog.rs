@@ -33,7 +33,7 @@ mod faults {
 
     /// Simulates a hang if `MUSTER_TEST_HANG` is set. SIGUSR1 then blocks the current runtime forever, and SIGUSR2
     /// blocks the first runtime in `other_runtimes`.
-    pub fn simulate_hang_on_signal(other_runtimes: &[Handle]) {
+    pub(crate) fn simulate_hang_on_signal(other_runtimes: &[Handle]) {
         if std::env::var_os("MUSTER_TEST_HANG").is_none() {
             return;
         }

@@ -37,7 +37,7 @@ const REPEATING_KINDS: [EventKind; 18] = [
 ];
 
 /// Replaces each series of equal events with its newest one. `events` is oldest first.
-pub fn fold_repeats(events: Vec<TimelineEvent>) -> Vec<TimelineEvent> {
+pub(crate) fn fold_repeats(events: Vec<TimelineEvent>) -> Vec<TimelineEvent> {
     let mut all_series: Vec<Vec<usize>> = Vec::new();
     let mut open_by_unit: BTreeMap<Option<&str>, BTreeMap<_, usize>> = BTreeMap::new();
     for (at, event) in events.iter().enumerate() {

@@ -20,12 +20,11 @@ mod past_value;
 mod tests;
 
 pub use event::{
-    Cause, EventKind, Explanation, ExplanationSubject, MAX_EVENTS, Repeats, Severity, State, Timeline,
-    TimelineEvent, TimelineQuery,
+    EventKind, Explanation, ExplanationSubject, MAX_EVENTS, Repeats, Severity, State, TimelineEvent,
+    TimelineQuery,
 };
 pub use fetch::{TimelineFeed, fetch};
 pub use fetch_explanation::{ExplanationReader, fetch_explanation};
-pub use fold::fold_repeats;
 pub use interpret::JournalInterpreter;
 pub use muster_client::JournalError as TimelineError;
 pub use past_value::{PastValue, PointInTime, read_past_value};

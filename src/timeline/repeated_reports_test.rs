@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::{PLACED_CAUSE, Scenario, WEB, id};
-use crate::fold_repeats;
+use crate::fold::fold_repeats;
 
 impl Scenario {
     /// Reports a state of `web.service` on m2 with events of the given kinds, which have happened at `second`.

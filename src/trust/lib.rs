@@ -23,6 +23,6 @@ pub mod token;
 pub use certificate::Certificate;
 pub use error::TrustError;
 pub use tls::{
-    MaybeTlsStream, ReadHalf, TLS_HANDSHAKE_CONTENT_TYPE, TlsClient, TlsServer, ValidityPeriod, WriteHalf,
+    MaybeTlsStream, ReadHalf, TLS_HANDSHAKE_CONTENT_TYPE, TlsClient, TlsServer, WriteHalf,
     describe_tls_error, is_client_certificate_rejected, send_and_close,
 };

@@ -1,5 +1,7 @@
 //! Benchmarks three local Muster nodes against three etcd nodes and prints the ratios. See `contrib/bench`.
 
+#![allow(unreachable_pub)] // a program exports nothing
+
 mod client;
 mod common;
 mod distance;

@@ -3,6 +3,8 @@
 //! `tests/data/RELEASE/compat` holds transcripts: commands and HTTP requests, each with the facts observed on the released
 //! binary. The tests replay them on the current binary, which must show every recorded fact and may show more.
 
+#![allow(unreachable_pub)] // a program exports nothing
+
 #[allow(dead_code)] // shared with other test binaries
 #[path = "../common"]
 mod common {

@@ -1,5 +1,7 @@
 //! Tests on real systemd machines. Each test boots its own lab with `contrib/lab`.
 
+#![allow(unreachable_pub)] // a program exports nothing
+
 #[macro_use]
 #[path = "../common/mod.rs"]
 mod common;

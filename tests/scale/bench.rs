@@ -3,6 +3,8 @@
 //! Each scenario runs in a child process with its own namespaces. The network namespace makes the kernel count only the
 //! scenario's traffic. The PID namespace ends all of the scenario's processes when the child exits.
 
+#![allow(unreachable_pub)] // a program exports nothing
+
 #[path = "../common/certs.rs"]
 #[allow(dead_code)]
 mod certs;

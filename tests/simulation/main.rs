@@ -1,6 +1,8 @@
 //! A deterministic simulation: the real agent, scheduler, lease guard, start check, reboot coordinator and client of
 //! several machines, on one thread and in virtual time. See `contrib/doc/development/simulation.md`.
 
+#![allow(unreachable_pub)] // a program exports nothing
+
 /// Ends the run with a finding unless the condition holds.
 macro_rules! require {
     ($condition:expr, $($message:tt)+) => {

@@ -25,7 +25,7 @@ pub(super) struct ProblemMetrics {
 }
 
 impl ProblemMetrics {
-    pub async fn text(&self, client: &Client) -> prometheus::Result<String> {
+    pub(crate) async fn text(&self, client: &Client) -> prometheus::Result<String> {
         let mut cached = self.cached.lock().await;
         if let Some((_, text)) = cached.as_ref().filter(|(read_at, _)| read_at.elapsed() < MAX_CACHE_AGE) {
             return Ok(text.clone());

@@ -26,16 +26,16 @@ pub(super) struct DependentTracker {
 }
 
 impl DependentTracker {
-    pub fn load(files: AgentFiles) -> Self {
+    pub(crate) fn load(files: AgentFiles) -> Self {
         Self { stopped: files.read_stopped_dependents(), files }
     }
 
-    pub fn names(&self) -> impl Iterator<Item = &UnitName> {
+    pub(crate) fn names(&self) -> impl Iterator<Item = &UnitName> {
         self.stopped.keys()
     }
 
     /// Records the dependents that `steps` will stop. Returns the steps that may run now.
-    pub async fn prepare_stops(
+    pub(crate) async fn prepare_stops(
         &mut self,
         context: &DriverContext,
         units: &mut UnitTable,
@@ -81,7 +81,7 @@ impl DependentTracker {
         allowed
     }
 
-    pub fn record_stopped_dependents(
+    pub(crate) fn record_stopped_dependents(
         &mut self,
         units: &UnitTable,
         cause: &UnitName,
@@ -99,7 +99,7 @@ impl DependentTracker {
         self.save_stopped_dependents();
     }
 
-    pub fn forget_stopped_dependent(&mut self, unit: &UnitName) {
+    pub(crate) fn forget_stopped_dependent(&mut self, unit: &UnitName) {
         if self.stopped.remove(unit).is_some() {
             self.save_stopped_dependents();
         }
@@ -115,7 +115,7 @@ impl DependentTracker {
     }
 
     /// Returns whether a start of `unit` would cancel the stop of one of its dependencies, or run its outdated file.
-    pub fn is_dependency_changing(
+    pub(crate) fn is_dependency_changing(
         &self,
         units: &UnitTable,
         unit: &UnitName,
@@ -130,7 +130,11 @@ impl DependentTracker {
     }
 
     /// Returns the dependencies for which a started unit that is down waits, and the message to publish.
-    pub fn awaited_units(&self, units: &UnitTable, status: &UnitStatus) -> Option<(Vec<UnitName>, String)> {
+    pub(crate) fn awaited_units(
+        &self,
+        units: &UnitTable,
+        status: &UnitStatus,
+    ) -> Option<(Vec<UnitName>, String)> {
         let dependent = self.stopped.get(&status.name).filter(|_| !status.is_alive())?;
         let causes: Vec<&str> = dependent.causes.keys().map(UnitName::as_str).collect();
         let message = format!("stopped until {} runs again", causes.join(" and "));
@@ -141,7 +145,7 @@ impl DependentTracker {
     }
 
     /// Starts the stopped dependents whose dependencies are back, and forgets those that should no longer run.
-    pub fn resume_dependents(
+    pub(crate) fn resume_dependents(
         &mut self,
         context: &DriverContext,
         units: &mut UnitTable,

@@ -10,7 +10,7 @@ use muster_model::options::failure::OnHeartbeatLost;
 use muster_model::records::health::FailingCheck;
 
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct HealthReports {
+pub(crate) struct HealthReports {
     /// Units that have lost their heartbeat and have an `OnHeartbeatLost=` action.
     pub lost: BTreeMap<UnitName, LostHeartbeat>,
     pub failing_checks: BTreeMap<UnitName, Box<FailingCheck>>,
@@ -18,13 +18,13 @@ pub struct HealthReports {
 
 /// Describes the loss of a unit's heartbeat. The agent detects the loss locally, even while the store is unreachable.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LostHeartbeat {
+pub(crate) struct LostHeartbeat {
     pub on_lost: OnHeartbeatLost,
     /// Time at which the unit became unhealthy.
     pub since: RecordTime,
 }
 
-pub async fn wait_for_health_reports(reports: &mut watch::Receiver<HealthReports>) {
+pub(crate) async fn wait_for_health_reports(reports: &mut watch::Receiver<HealthReports>) {
     if reports.changed().await.is_err() {
         // The sender is gone: the agent is shutting down.
         std::future::pending::<()>().await;

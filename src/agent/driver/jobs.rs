@@ -102,14 +102,14 @@ pub(super) struct DriverTasks {
 }
 
 impl DriverTasks {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let journal_permits = Arc::new(Semaphore::new(MAX_JOURNAL_READERS));
         Self { running: JoinSet::new(), offline_units: None, job_counter: 0, journal_permits }
     }
 
     /// Runs the future `job` as a background task for `unit`. If the task panics, `on_panic` supplies its result.
     /// Without a result, the driver would treat the unit as busy forever.
-    pub fn spawn_task(
+    pub(crate) fn spawn_task(
         &mut self,
         unit: UnitName,
         on_panic: impl FnOnce(UnitName) -> DriverTaskResult + Send + 'static,
@@ -123,7 +123,7 @@ impl DriverTasks {
         }))
     }
 
-    pub fn spawn_job(
+    pub(crate) fn spawn_job(
         &mut self,
         context: &DriverContext,
         units: &mut UnitTable,
@@ -196,7 +196,7 @@ let queued = || {
 
     /// Starts reading the last journal lines of units that have just failed, and of scheduled jobs whose run has just
     /// ended.
-    pub fn spawn_exit_log_readers(&mut self, context: &DriverContext, units: &mut UnitTable) {
+    pub(crate) fn spawn_exit_log_readers(&mut self, context: &DriverContext, units: &mut UnitTable) {
         let mut new = Vec::new();
         for (unit, slot) in units.iter_mut() {
             let exit_id = slot.last_exit_id();
@@ -226,7 +226,7 @@ let queued = || {
         }
     }
 
-    pub fn next_job_number(&mut self) -> u64 {
+    pub(crate) fn next_job_number(&mut self) -> u64 {
         self.job_counter += 1;
         self.job_counter
     }

@@ -61,13 +61,13 @@ use jobs::DriverTasks;
 use lease_loss::{clear_guard_failure, restart_after_guard_failure};
 use unit_table::{UnitSlot, UnitTable};
 
-pub use health_reports::{HealthReports, LostHeartbeat};
+pub(crate) use health_reports::{HealthReports, LostHeartbeat};
 
 /// Minimum time between two reconciliation rounds. Changes that arrive in this time are handled together.
 const MIN_RECONCILE_INTERVAL: Duration = Duration::from_millis(5);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-pub struct DriverContext {
+pub(crate) struct DriverContext {
     pub client: Client,
     pub systemd: Systemd,
     pub files: AgentFiles,
@@ -92,7 +92,7 @@ pub struct DriverContext {
 }
 
 /// Reconciles one machine's units with their assignments.
-pub struct UnitDriver {
+pub(crate) struct UnitDriver {
     context: DriverContext,
     changes: broadcast::Receiver<UnitChange>,
     units: UnitTable,
@@ -113,7 +113,7 @@ impl UnitDriver {
     ///
     /// # Errors
     /// The agent's directories cannot be read.
-    pub async fn new(context: DriverContext) -> Result<Self, AgentFileError> {
+    pub(crate) async fn new(context: DriverContext) -> Result<Self, AgentFileError> {
         let mut driver = Self {
             changes: context.systemd.subscribe_to_changes(),
             units: UnitTable::load(context.files.clone())?,
@@ -147,7 +147,7 @@ impl UnitDriver {
 
     /// Keeps this machine's units in their desired state until `stop` is cancelled. Units and systemd jobs keep running
     /// afterwards.
-    pub async fn run(mut self, stop: CancellationToken) {
+    pub(crate) async fn run(mut self, stop: CancellationToken) {
         let DriverContext { client, machine_id: me, assignments, files, id_claim, .. } = &self.context;
         let cleanup = clean_up_placeholder_states(
             client.clone(),

@@ -19,7 +19,7 @@ use crate::units::saved_units::{SavedUnit, SavedUnits};
 impl UnitDriver {
     /// Keeps the unit states current until `until` resolves, without starting or stopping anything. Otherwise the
     /// registration would publish the states of the time when the agent started.
-    pub async fn observe_until<T>(&mut self, until: impl Future<Output = T>) -> T {
+    pub(crate) async fn observe_until<T>(&mut self, until: impl Future<Output = T>) -> T {
         let (mut until, mut retry_at) = (pin!(until), None);
         loop {
             let wake = self.finish_round(retry_at);
@@ -35,7 +35,11 @@ impl UnitDriver {
 
     /// Starts the units that were running before the reboot, and leaves all other units alone. Does not contact the
     /// store. Keeps reconciling until `until` resolves, because starts may wait for each other or need a retry.
-    pub async fn start_saved_units<T>(&mut self, saved: &SavedUnits, until: impl Future<Output = T>) -> T {
+    pub(crate) async fn start_saved_units<T>(
+        &mut self,
+        saved: &SavedUnits,
+        until: impl Future<Output = T>,
+    ) -> T {
         resolve_interrupted_starts(&self.context, &mut self.units).await;
         let to_start = |(unit, saved): (&UnitName, &SavedUnit)| {
             Some((unit.clone(), self.offline_assignment(unit, saved)?))

@@ -27,7 +27,7 @@ pub(super) enum ProblemKind {
 
 impl ProblemKind {
     /// Classifies an error from linking, enabling or starting a unit.
-    pub fn from_bus_error(error: &BusError) -> Self {
+    pub(crate) fn from_bus_error(error: &BusError) -> Self {
         match error {
             BusError::Refused { name, .. } if name.starts_with("org.freedesktop.systemd1.") => Self::Refusal,
             _ => Self::MachineFault,
@@ -48,7 +48,7 @@ pub(super) struct UnitProblems(BTreeMap<UnitName, UnitProblem>);
 
 impl UnitProblems {
     /// Records a failed attempt. Returns whether the problem is new and should be logged.
-    pub fn record(&mut self, unit: &UnitName, kind: ProblemKind, text: &str, now: Instant) -> bool {
+    pub(crate) fn record(&mut self, unit: &UnitName, kind: ProblemKind, text: &str, now: Instant) -> bool {
         let previous = self.0.get(unit);
         let is_new = previous.is_none_or(|previous| previous.text != text);
         let since = previous.filter(|previous| previous.kind == kind).map_or(now, |previous| previous.since);
@@ -58,7 +58,7 @@ impl UnitProblems {
 
     /// Removes the errors of units for which `is_retried` returns false. Also stores the unit's current assignment in
     /// each new error, for [`Self::has_assignment_changed`].
-    pub fn update(
+    pub(crate) fn update(
         &mut self,
         desired: &BTreeMap<UnitName, UnitAssignment>,
         is_retried: impl Fn(&UnitName) -> bool,
@@ -70,28 +70,28 @@ impl UnitProblems {
     }
 
     /// Returns whether the unit's assignment has changed since its last failed attempt.
-    pub fn has_assignment_changed(&self, unit: &UnitName, current: Option<&UnitAssignment>) -> bool {
+    pub(crate) fn has_assignment_changed(&self, unit: &UnitName, current: Option<&UnitAssignment>) -> bool {
         self.0
             .get(unit)
             .and_then(|problem| problem.assignment.as_ref())
             .is_some_and(|old| Some(old) != current)
     }
 
-    pub fn remove(&mut self, unit: &UnitName) {
+    pub(crate) fn remove(&mut self, unit: &UnitName) {
         self.0.remove(unit);
     }
 
-    pub fn error_message(&self, unit: &UnitName) -> Option<&str> {
+    pub(crate) fn error_message(&self, unit: &UnitName) -> Option<&str> {
         self.0.get(unit).map(|problem| problem.text.as_str())
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = (&UnitName, &str)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&UnitName, &str)> {
         self.0.iter().map(|(unit, problem)| (unit, problem.text.as_str()))
     }
 
     /// If this machine has given up on `unit`, returns the unit file hash and the request that failed. The machine gives
     /// up at once if it rejects the unit, and after [`LOCAL_ERROR_RETRY_TIMEOUT`] if a local error persists.
-    pub fn refused_request(&self, unit: &UnitName, now: Instant) -> Option<(&str, UnitRequest)> {
+    pub(crate) fn refused_request(&self, unit: &UnitName, now: Instant) -> Option<(&str, UnitRequest)> {
         let problem = self.0.get(unit)?;
         let Some(UnitAssignment::Assigned { hash, request, .. }) = &problem.assignment else { return None };
         let is_refusal = match problem.kind {

@@ -90,45 +90,45 @@ pub(super) struct ExaminedEnds {
 }
 
 impl UnitSlot {
-    pub fn completed(&self) -> Option<&CompletedRequest> {
+    pub(crate) fn completed(&self) -> Option<&CompletedRequest> {
         self.managed.as_ref()?.completed.as_ref()
     }
 
     /// Returns whether the unit is installed with `OnPartition=stop`.
-    pub fn is_guarded(&self) -> bool {
+    pub(crate) fn is_guarded(&self) -> bool {
         self.managed.as_ref().is_some_and(|installed| installed.stop_within.is_some())
     }
 
-    pub fn is_waiting(&self) -> bool {
+    pub(crate) fn is_waiting(&self) -> bool {
         self.completed().is_some_and(|it| it.request.conditions.is_waiting)
     }
 
-    pub fn is_alive(&self) -> bool {
+    pub(crate) fn is_alive(&self) -> bool {
         self.status.as_ref().is_some_and(UnitStatus::is_alive)
     }
 
-    pub fn may_be_running(&self) -> bool {
+    pub(crate) fn may_be_running(&self) -> bool {
         self.is_alive() || self.is_starting()
     }
 
-    pub fn is_starting(&self) -> bool {
+    pub(crate) fn is_starting(&self) -> bool {
         self.job.as_ref().is_some_and(|job| job.is_start)
     }
 
     /// Returns whether the agent's files of the unit are on disk, or still loaded in systemd.
-    pub fn has_files(&self) -> bool {
+    pub(crate) fn has_files(&self) -> bool {
         self.managed.is_some() || self.needs_reload
     }
 
     /// Returns whether the driver follows systemd's changes of the unit.
-    pub fn is_watched(&self) -> bool {
+    pub(crate) fn is_watched(&self) -> bool {
         self.managed.is_some() || self.status.is_some()
     }
 
     /// Returns an id for the latest exit of the unit, used to read the output of each exit only once. For a failed unit,
     /// the id is the time of the failure. For a unit that was started and is now inactive, it is the placement
     /// generation. Returns `None` in all other states.
-    pub fn last_exit_id(&self) -> Option<u64> {
+    pub(crate) fn last_exit_id(&self) -> Option<u64> {
         let (status, installed) = (self.status.as_ref()?, self.managed.as_ref()?);
         let started =
             installed.completed.as_ref().map(|completed| completed.request).filter(|it| it.launched);
@@ -166,7 +166,7 @@ impl Index<&UnitName> for UnitTable {
 
 impl UnitTable {
     /// Takes over the units that an earlier agent process installed.
-    pub fn load(files: AgentFiles) -> Result<Self, AgentFileError> {
+    pub(crate) fn load(files: AgentFiles) -> Result<Self, AgentFileError> {
         let slot = |managed| UnitSlot {
             managed: Some(managed),
             is_status_stale: true,
@@ -183,56 +183,56 @@ impl UnitTable {
     }
 
     /// Returns the unit's slot, which is created if necessary.
-    pub fn slot(&mut self, unit: &UnitName) -> &mut UnitSlot {
+    pub(crate) fn slot(&mut self, unit: &UnitName) -> &mut UnitSlot {
         self.slots.entry(unit.clone()).or_default()
     }
 
-    pub fn remove_empty_slots(&mut self) {
+    pub(crate) fn remove_empty_slots(&mut self) {
         self.slots.retain(|_, slot| !slot.is_empty());
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = (&UnitName, &UnitSlot)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&UnitName, &UnitSlot)> {
         self.slots.iter()
     }
 
-    pub fn iter_mut(&mut self) -> impl Iterator<Item = (&UnitName, &mut UnitSlot)> {
+    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = (&UnitName, &mut UnitSlot)> {
         self.slots.iter_mut()
     }
 
-    pub fn any(&self, condition: impl Fn(&UnitSlot) -> bool) -> bool {
+    pub(crate) fn any(&self, condition: impl Fn(&UnitSlot) -> bool) -> bool {
         self.slots.values().any(condition)
     }
 
-    pub fn names_where(&self, condition: impl Fn(&UnitSlot) -> bool) -> Vec<UnitName> {
+    pub(crate) fn names_where(&self, condition: impl Fn(&UnitSlot) -> bool) -> Vec<UnitName> {
         self.iter().filter(|(_, slot)| condition(slot)).map(|(unit, _)| unit.clone()).collect()
     }
 
-    pub fn managed(&self) -> impl Iterator<Item = (&UnitName, &ManagedUnit)> {
+    pub(crate) fn managed(&self) -> impl Iterator<Item = (&UnitName, &ManagedUnit)> {
         self.iter().filter_map(|(unit, slot)| Some((unit, slot.managed.as_ref()?)))
     }
 
     /// Returns the hashes of the texts that are installed or being prepared.
-    pub fn versions_in_use(&self) -> impl Iterator<Item = (&UnitName, &String)> {
+    pub(crate) fn versions_in_use(&self) -> impl Iterator<Item = (&UnitName, &String)> {
         self.iter().flat_map(|(unit, slot)| {
             let next = slot.fetched_hash.as_ref().filter(|_| slot.job.is_some() || slot.converted.is_some());
             slot.managed.iter().map(|installed| &installed.hash).chain(next).map(move |hash| (unit, hash))
         })
     }
 
-    pub fn managed_names(&self) -> impl Iterator<Item = &UnitName> {
+    pub(crate) fn managed_names(&self) -> impl Iterator<Item = &UnitName> {
         self.managed().map(|(unit, _)| unit)
     }
 
-    pub fn mark_stale<'a>(&mut self, names: impl Iterator<Item = &'a UnitName>) {
+    pub(crate) fn mark_stale<'a>(&mut self, names: impl Iterator<Item = &'a UnitName>) {
         names.for_each(|unit| self.slot(unit).is_status_stale = true);
     }
 
-    pub fn require_reload(&mut self, names: &[UnitName]) {
+    pub(crate) fn require_reload(&mut self, names: &[UnitName]) {
         names.iter().for_each(|unit| self.slot(unit).needs_reload = true);
     }
 
     /// Returns the input for planning the unit's steps, without the recovery action.
-    pub fn observe(&self, unit: &UnitName) -> ObservedUnit {
+    pub(crate) fn observe(&self, unit: &UnitName) -> ObservedUnit {
         let slot = &self[unit];
         let (installed, status) = (slot.managed.as_ref(), slot.status.as_ref());
         ObservedUnit {
@@ -254,7 +254,11 @@ impl UnitTable {
     }
 
     /// Checks that no new unit has the name of a local unit.
-    pub async fn check_names(&mut self, desired: &BTreeMap<UnitName, UnitAssignment>, systemd: &Systemd) {
+    pub(crate) async fn check_names(
+        &mut self,
+        desired: &BTreeMap<UnitName, UnitAssignment>,
+        systemd: &Systemd,
+    ) {
         let is_managed = |unit: &UnitName| self.slots.get(unit).is_some_and(|slot| slot.managed.is_some());
         let checked = self.name_checker.check_names(desired, is_managed, systemd, &self.files).await;
         if let Err((names, problem)) = checked {
@@ -263,7 +267,7 @@ impl UnitTable {
     }
 
     /// Returns the earliest time at which a crash loop may be over.
-    pub fn detect_crash_loops(&mut self) -> Option<Instant> {
+    pub(crate) fn detect_crash_loops(&mut self) -> Option<Instant> {
         let (now, wall_time) = (Instant::now(), wall_time());
         self.slots
             .values_mut()
@@ -271,14 +275,14 @@ impl UnitTable {
             .min()
     }
 
-    pub fn expire_retry_delays(&mut self, now: Instant) {
+    pub(crate) fn expire_retry_delays(&mut self, now: Instant) {
         for slot in self.slots.values_mut() {
             slot.retry_at.take_if(|due| *due <= now);
         }
     }
 
     /// Ends the retry delay of units whose assignment has changed, or that are neither assigned nor installed here.
-    pub fn cancel_obsolete_retries(&mut self, desired: &BTreeMap<UnitName, UnitAssignment>) {
+    pub(crate) fn cancel_obsolete_retries(&mut self, desired: &BTreeMap<UnitName, UnitAssignment>) {
         for (unit, slot) in self.slots.iter_mut().filter(|(_, slot)| slot.retry_at.is_some()) {
             let is_relevant = desired.contains_key(unit) || slot.has_files();
             if !is_relevant || self.problems.has_assignment_changed(unit, desired.get(unit)) {
@@ -288,18 +292,18 @@ impl UnitTable {
     }
 
     /// Forgets the errors of units that are no longer retried.
-    pub fn update_problems(&mut self, desired: &BTreeMap<UnitName, UnitAssignment>) {
+    pub(crate) fn update_problems(&mut self, desired: &BTreeMap<UnitName, UnitAssignment>) {
         let is_retried = |slot: &UnitSlot| slot.retry_at.is_some() || slot.job.is_some();
         self.problems.update(desired, |unit| self.slots.get(unit).is_some_and(is_retried));
     }
 
-    pub fn job_type_for(&self, unit: &UnitName, request: UnitRequest) -> UnitJobType {
+    pub(crate) fn job_type_for(&self, unit: &UnitName, request: UnitRequest) -> UnitJobType {
         request.job_type_after(self.completed_request(unit), self[unit].is_alive())
     }
 
     /// Clears the failures of units that wait for a condition, such as an unclean exit at their stop. They would keep the
     /// system `degraded`, which blocks reboots.
-    pub async fn reset_failed_waiting_units(&mut self, systemd: &Systemd) {
+    pub(crate) async fn reset_failed_waiting_units(&mut self, systemd: &Systemd) {
         let has_failed =
             |slot: &UnitSlot| slot.status.as_ref().is_some_and(|status| status.active.is_failed());
         for unit in self.names_where(|slot| {
@@ -312,12 +316,12 @@ impl UnitTable {
         }
     }
 
-    pub fn completed_request(&self, unit: &UnitName) -> Option<UnitRequest> {
+    pub(crate) fn completed_request(&self, unit: &UnitName) -> Option<UnitRequest> {
         Some(self[unit].managed.as_ref()?.completed.as_ref()?.request)
     }
 
     /// Records `job` as the background task in progress for `unit`. Aborts the unit's previous task, if any.
-    pub fn track_job(&mut self, unit: UnitName, job: RunningJob) {
+    pub(crate) fn track_job(&mut self, unit: UnitName, job: RunningJob) {
         if let Some(before) = self.slot(&unit).job.replace(job) {
             before.task.abort();
         }
@@ -327,7 +331,7 @@ impl UnitTable {
     ///
     /// The agent records a start as completed on disk as soon as systemd queues the job. This function overwrites that
     /// record with the previous one, which is still in memory.
-    pub fn mark_request_incomplete(&mut self, unit: &UnitName) {
+    pub(crate) fn mark_request_incomplete(&mut self, unit: &UnitName) {
         let completed = self[unit].completed();
         let result = match completed {
             Some(completed) => self.files.write_completed_request(unit, completed),
@@ -341,7 +345,7 @@ impl UnitTable {
         }
     }
 
-    pub fn forget_start(&mut self, unit: UnitName) {
+    pub(crate) fn forget_start(&mut self, unit: UnitName) {
         if let Err(error) = self.files.remove_completed_request(&unit) {
             self.retry_after_transient_error(unit, format_error_chain(&error));
         } else if let Some(installed) = &mut self.slot(&unit).managed {
@@ -349,13 +353,13 @@ impl UnitTable {
         }
     }
 
-    pub fn is_installed(&self, unit: &UnitName) -> bool {
+    pub(crate) fn is_installed(&self, unit: &UnitName) -> bool {
         self[unit].managed.as_ref().is_some_and(|installed| installed.generation.is_some())
     }
 
     /// Schedules a daemon-reload and another start attempt for `names`. To do so, marks each unit's start request as not
     /// yet handled.
-    pub fn retry_unit_starts(&mut self, names: Vec<UnitName>) {
+    pub(crate) fn retry_unit_starts(&mut self, names: Vec<UnitName>) {
         for unit in names {
             if let Err(error) = self.files.remove_completed_request(&unit) {
                 self.retry_after_transient_error(unit, format_error_chain(&error));
@@ -369,17 +373,17 @@ impl UnitTable {
 
     /// Returns whether a local, non-cluster unit may already have this name. If so, the agent must not act on the unit
     /// or report its systemd state.
-    pub fn may_have_name_conflict(&self, unit: &UnitName) -> bool {
+    pub(crate) fn may_have_name_conflict(&self, unit: &UnitName) -> bool {
         !self[unit].has_files() && self.name_checker.is_blocked(unit)
     }
 
     /// Drops the cached systemd state of a removed unit.
-    pub fn remove_cached_status(&mut self, unit: &UnitName) {
+    pub(crate) fn remove_cached_status(&mut self, unit: &UnitName) {
         let slot = self.slot(unit);
         (slot.needs_reload, slot.status, slot.is_status_stale) = (false, None, false);
     }
 
-    pub fn mark_completed(&mut self, unit: &UnitName, completed: CompletedRequest) {
+    pub(crate) fn mark_completed(&mut self, unit: &UnitName, completed: CompletedRequest) {
         if let Err(error) = self.files.write_completed_request(unit, &completed) {
             tracing::error!(
                 error = %format_error_chain(&error), %unit,
@@ -391,11 +395,11 @@ impl UnitTable {
         }
     }
 
-    pub fn retry_after_transient_error(&mut self, unit: UnitName, problem: String) {
+    pub(crate) fn retry_after_transient_error(&mut self, unit: UnitName, problem: String) {
         self.retry_later(unit, ProblemKind::Transient, problem);
     }
 
-    pub fn retry_later(&mut self, unit: UnitName, kind: ProblemKind, problem: String) {
+    pub(crate) fn retry_later(&mut self, unit: UnitName, kind: ProblemKind, problem: String) {
         if self.problems.record(&unit, kind, &problem, Instant::now()) {
             tracing::warn!(%unit, error = %problem, "cannot apply the unit's desired state; retrying");
         }

@@ -30,7 +30,7 @@ pub(super) struct InvocationTracker {
 
 impl InvocationTracker {
     /// Returns the events since the previous status, oldest first.
-    pub fn observe(&mut self, status: &UnitStatus, now: Timestamp) -> Vec<UnitEvent> {
+    pub(crate) fn observe(&mut self, status: &UnitStatus, now: Timestamp) -> Vec<UnitEvent> {
         let Some(invocation) = &status.invocation else {
             // The brief status of a unit that is being removed has no timestamp.
             let has_stopped = status.since_us == 0 && status.active.is_inactive();
@@ -74,13 +74,13 @@ impl InvocationTracker {
     }
 
     /// Returns whether the mark has changed. A running invocation keeps it until its end has been seen.
-    pub fn set_interrupted(&mut self, is_interrupted: bool) -> bool {
+    pub(crate) fn set_interrupted(&mut self, is_interrupted: bool) -> bool {
         let mark = is_interrupted || self.is_interrupted && self.is_running;
         std::mem::replace(&mut self.is_interrupted, mark) != mark
     }
 
     /// Returns the stop of a unit that the agent removes, unless its end is already known.
-    pub fn observe_removal(&mut self, now: Timestamp) -> Option<UnitEvent> {
+    pub(crate) fn observe_removal(&mut self, now: Timestamp) -> Option<UnitEvent> {
         let stop = UnitEvent { kind: UnitEventKind::Stopped, time: now, reason: String::new() };
         std::mem::take(&mut self.is_running).then_some(stop)
     }

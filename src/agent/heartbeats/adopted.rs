@@ -91,7 +91,7 @@ impl ObservedAdoptedUnit {
 }
 
 impl AdoptedUnitObserver {
-    pub fn new(context: &DriverContext, agent_since: String, presence_ttl: Duration) -> Self {
+    pub(crate) fn new(context: &DriverContext, agent_since: String, presence_ttl: Duration) -> Self {
         Self {
             client: context.client.clone(),
             systemd: context.systemd.clone(),

@@ -9,11 +9,11 @@ use muster_model::records::health::{DEFAULT_START_PERIOD, FailingCheck};
 
 /// Identifies one invocation of a unit: `(Some(main PID), 0)`, or `(None, placement generation)` if the unit has no
 /// main process.
-pub type InvocationKey = (Option<u32>, u64);
+pub(crate) type InvocationKey = (Option<u32>, u64);
 
 /// Health history of one unit. The serialized fields survive an agent restart.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HealthHistory {
+pub(crate) struct HealthHistory {
     /// The most recent invocation of the unit that became healthy.
     #[serde(rename = "began")]
     last_healthy_run: Option<InvocationKey>,
@@ -33,7 +33,7 @@ pub struct HealthHistory {
 impl HealthHistory {
     /// Records whether the unit invocation `run` is healthy at monotonic time `now`. Returns true if the history has
     /// changed and must be saved to disk.
-    pub fn record_health(&mut self, run: InvocationKey, is_healthy: bool, now: Duration) -> bool {
+    pub(crate) fn record_health(&mut self, run: InvocationKey, is_healthy: bool, now: Duration) -> bool {
         let since = match self.current_run {
             Some((known, since)) if known == run => since,
             _ => now,
@@ -49,7 +49,7 @@ impl HealthHistory {
     }
 
     /// Returns how long the unit invocation `run` may be unhealthy before its heartbeat counts as lost.
-    pub fn max_unhealthy_duration(
+    pub(crate) fn max_unhealthy_duration(
         &self,
         run: InvocationKey,
         ttl: Duration,
@@ -66,7 +66,7 @@ impl HealthHistory {
 
     /// Records the latest failure of the current invocation. Returns the rest of its start period, if any. A unit that
     /// has become unhealthy stays so across restarts, until it passes.
-    pub fn record_failure(
+    pub(crate) fn record_failure(
         &mut self,
         failure: FailingCheck,
         start_period: Option<Duration>,
@@ -83,7 +83,7 @@ impl HealthHistory {
         starting.then_some(left)
     }
 
-    pub fn mark_lost(&mut self) {
+    pub(crate) fn mark_lost(&mut self) {
         self.is_lost = true;
     }
 }

@@ -13,7 +13,7 @@ use muster_model::records::heartbeat::parse_heartbeat_key;
 use muster_model::tree::DirectoryTree;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DesiredHeartbeat {
+pub(crate) struct DesiredHeartbeat {
     pub health: UnitHealth,
     /// The serialized heartbeat record.
     pub value: String,
@@ -26,7 +26,7 @@ pub struct DesiredHeartbeat {
 }
 
 impl DesiredHeartbeat {
-    pub fn refresh_interval(&self) -> Duration {
+    pub(crate) fn refresh_interval(&self) -> Duration {
         Duration::from_secs(self.ttl) / 3
     }
 }
@@ -44,7 +44,7 @@ struct StoredHeartbeat {
 
 /// Last known state of this machine's heartbeat keys in the store.
 #[derive(Debug, Default)]
-pub struct HeartbeatKeyCache {
+pub(crate) struct HeartbeatKeyCache {
     known: BTreeMap<String, StoredHeartbeat>,
     /// Store index of the last known change in the machine's directory.
     pub index: u64,
@@ -52,7 +52,11 @@ pub struct HeartbeatKeyCache {
 
 impl HeartbeatKeyCache {
     /// Returns the writes that make the store match `wanted`.
-    pub fn plan_writes(&self, wanted: &BTreeMap<String, DesiredHeartbeat>, now: Duration) -> Vec<WriteOp> {
+    pub(crate) fn plan_writes(
+        &self,
+        wanted: &BTreeMap<String, DesiredHeartbeat>,
+        now: Duration,
+    ) -> Vec<WriteOp> {
         let mut writes = Vec::new();
         for (key, entry) in wanted {
             let stored = self.known.get(key);
@@ -97,7 +101,7 @@ impl HeartbeatKeyCache {
     }
 
     /// Returns the time at which the next refresh is due, if any key needs refreshes.
-    pub fn next_refresh(&self, wanted: &BTreeMap<String, DesiredHeartbeat>) -> Option<Duration> {
+    pub(crate) fn next_refresh(&self, wanted: &BTreeMap<String, DesiredHeartbeat>) -> Option<Duration> {
         let refreshed =
             wanted.iter().filter(|(_, entry)| entry.has_own_ttl && entry.health == UnitHealth::Healthy);
         refreshed
@@ -106,7 +110,7 @@ impl HeartbeatKeyCache {
     }
 
     /// Records that the write of a heartbeat key failed. The store may still have applied the write.
-    pub fn record_failure(&mut self, write: &WriteOp) {
+    pub(crate) fn record_failure(&mut self, write: &WriteOp) {
         let (WriteOp::Put(key, _) | WriteOp::Delete(key, _)) = write;
         let stored = self.known.entry(key.clone()).or_default();
         let is_refresh = matches!(write, WriteOp::Put(_, options) if options.refresh);
@@ -117,7 +121,7 @@ impl HeartbeatKeyCache {
         }
     }
 
-    pub fn record_write(&mut self, write: &WriteOp, sent_at: Duration) {
+    pub(crate) fn record_write(&mut self, write: &WriteOp, sent_at: Duration) {
         match write {
             WriteOp::Put(key, options) => match &options.value {
                 Some(value) => {
@@ -139,13 +143,13 @@ impl HeartbeatKeyCache {
     }
 
     /// Records that a write failed because its key does not exist.
-    pub fn record_missing_key(&mut self, write: &WriteOp) {
+    pub(crate) fn record_missing_key(&mut self, write: &WriteOp) {
         let (WriteOp::Put(key, _) | WriteOp::Delete(key, _)) = write;
         self.known.remove(key);
     }
 
     /// Takes over the unexpected changes in `tree`, a copy of the machine's `directory` that is no older than the cache.
-    pub fn correct(&mut self, directory: &str, tree: &DirectoryTree) {
+    pub(crate) fn correct(&mut self, directory: &str, tree: &DirectoryTree) {
         // Writing to an expired directory would create it without a TTL.
         if !tree.exists {
             return;
@@ -164,7 +168,7 @@ impl HeartbeatKeyCache {
 
     /// Replaces the cached heartbeat keys with key-value pairs read from the store. The pairs carry no TTL, so each key
     /// is assumed to have none.
-    pub fn load(&mut self, keys: impl IntoIterator<Item = (String, String)>) {
+    pub(crate) fn load(&mut self, keys: impl IntoIterator<Item = (String, String)>) {
         self.known = keys
             .into_iter()
             .map(|(key, value)| (key, StoredHeartbeat { value: Some(value), ttl: None, written_at: None }))

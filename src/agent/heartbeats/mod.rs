@@ -48,7 +48,7 @@ pub(super) use adopted::AdoptedUnitObserver;
 /// Maximum time between two updates of the unit heartbeats. This limits the delay if a change notification is missed.
 const MAX_UPDATE_INTERVAL: Duration = Duration::from_secs(30);
 
-pub struct UnitHeartbeatSender {
+pub(crate) struct UnitHeartbeatSender {
     client: Client,
     systemd: Systemd,
     me: MachineId,
@@ -78,7 +78,7 @@ type UnitHeartbeats = BTreeMap<UnitName, (String, Option<UnitHeartbeat>)>;
 
 impl UnitHeartbeatSender {
     /// Creates the sender. It reads unit states from `published` and reports lost heartbeats on `health_reports`.
-    pub fn new(
+    pub(crate) fn new(
         context: &DriverContext,
         settings: &AgentSettings,
         directory: Mirror,
@@ -105,7 +105,11 @@ impl UnitHeartbeatSender {
 
     /// Sends unit heartbeats until the future `other` completes. Afterwards, deletes the heartbeat keys if the machine
     /// is shutting down. If only the agent exits, the keys stay in the store for the next agent process.
-    pub async fn run_until<T>(self, adopted: AdoptedUnitObserver, other: impl Future<Output = T>) -> T {
+    pub(crate) async fn run_until<T>(
+        self,
+        adopted: AdoptedUnitObserver,
+        other: impl Future<Output = T>,
+    ) -> T {
         let (systemd, host_units) = (self.systemd.clone(), self.host_units.clone());
         let (heartbeats, host_states, keys) = Default::default();
         let backoff = Backoff::for_ttl_refresh(self.presence_ttl);

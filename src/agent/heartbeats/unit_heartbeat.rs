@@ -27,12 +27,12 @@ pub(super) struct UnitHeartbeat {
 
 impl UnitHeartbeat {
     /// Returns true if the health checks pass or there are none.
-    pub fn is_healthy(&self) -> bool {
+    pub(crate) fn is_healthy(&self) -> bool {
         self.health.as_ref().is_none_or(HealthMonitor::is_healthy)
     }
 
     /// Returns whether the history must be saved, and the rest of the start period if the checks have not passed yet.
-    pub fn record_checks(&mut self, state: &UnitState, now: Duration) -> (bool, Option<Duration>) {
+    pub(crate) fn record_checks(&mut self, state: &UnitState, now: Duration) -> (bool, Option<Duration>) {
         let (before, is_healthy) = (self.history.failing_check.clone(), self.is_healthy());
         let (mut is_first_pass, mut start_period_left) = (false, None);
         // A recovery action also stops the unit, which does not end its failure.
@@ -49,7 +49,11 @@ impl UnitHeartbeat {
     }
 
     /// Returns how long the unit may stay in `state` before its heartbeat is lost, or `None` for no limit.
-    pub fn max_unhealthy_duration(&self, state: &UnitState, presence_ttl: Duration) -> Option<Duration> {
+    pub(crate) fn max_unhealthy_duration(
+        &self,
+        state: &UnitState,
+        presence_ttl: Duration,
+    ) -> Option<Duration> {
         let ttl = self.options.ttl.map_or(presence_ttl, Duration::from_secs);
         match state.active {
             // A failed unit counts as a lost heartbeat only if its `OnFailure=` policy does not already restart or move

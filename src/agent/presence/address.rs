@@ -39,7 +39,7 @@ pub(super) struct AddressAnnouncer {
 }
 
 impl AddressAnnouncer {
-    pub fn new(settings: &AgentSettings, endpoints: &[Url]) -> Self {
+    pub(crate) fn new(settings: &AgentSettings, endpoints: &[Url]) -> Self {
         Self {
             selector: settings.address.clone(),
             listen: settings.listen.as_ref().map(|(url, _)| url.clone()),
@@ -62,7 +62,7 @@ impl AddressAnnouncer {
     }
 
     /// Looks up the store's addresses if that is due. Keeps the known ones if the lookup fails.
-    pub async fn look_up_store(&mut self, client: &Client) {
+    pub(crate) async fn look_up_store(&mut self, client: &Client) {
         if Instant::now() < self.next_lookup_at {
             return;
         }
@@ -82,7 +82,7 @@ impl AddressAnnouncer {
     }
 
     /// Writes the machine's current addresses and the URL of the agent's listener into `info`.
-    pub fn update_info(&mut self, info: &mut MachineInfo) {
+    pub(crate) fn update_info(&mut self, info: &mut MachineInfo) {
         let network = self.read_network();
         let mut address = network.choose_address(self.selector.as_ref());
         if address.is_none() && self.selector.is_some() {

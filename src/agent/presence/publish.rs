@@ -42,7 +42,7 @@ pub(super) struct StatePublisher {
 
 impl StatePublisher {
     /// `info_index` is the store index at which this machine's `info` key was last written.
-    pub fn new(
+    pub(crate) fn new(
         client: Client,
         valid_until: watch::Receiver<Instant>,
         mirror: Mirror,
@@ -53,7 +53,11 @@ impl StatePublisher {
     }
 
     /// Writes the changed unit states, then the machine info.
-    pub async fn publish(&mut self, states: &UnitStates, info: &MachineInfo) -> Result<(), PublishError> {
+    pub(crate) async fn publish(
+        &mut self,
+        states: &UnitStates,
+        info: &MachineInfo,
+    ) -> Result<(), PublishError> {
         let events = self.events.released();
         let mut stored = match self.stored.take() {
             Some(stored) => self.mirror.read_since(stored.index, DirectoryTree::clone).unwrap_or(stored),
@@ -114,7 +118,7 @@ impl StatePublisher {
     }
 
     /// Writes the machine info if it has changed.
-    pub async fn publish_info(&mut self, info: &MachineInfo) -> Result<(), PublishError> {
+    pub(crate) async fn publish_info(&mut self, info: &MachineInfo) -> Result<(), PublishError> {
         let value = serde_json::to_string(info).unwrap_or_default();
         if self.published_info.as_ref() == Some(&value) {
             return Ok(());

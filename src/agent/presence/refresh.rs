@@ -36,7 +36,7 @@ pub(super) struct PresenceRefresher {
 impl PresenceRefresher {
     /// Keeps refreshing the TTL of this machine's registration. Returns only when the registration is lost, with a
     /// description of the cause.
-    pub async fn run(self) -> &'static str {
+    pub(crate) async fn run(self) -> &'static str {
         let refresh = refresh_options(self.ttl);
         // Count the interval from when the last refresh was sent, so that latency is not added to it.
         let mut refresh_at = *self.valid_until.borrow() - (self.ttl - self.ttl / 3);

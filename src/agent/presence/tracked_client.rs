@@ -18,7 +18,7 @@ pub(crate) struct ReachabilityTrackingClient {
 
 impl ReachabilityTrackingClient {
     /// Awaits a request and records whether the store responded.
-    pub async fn track_request(
+    pub(crate) async fn track_request(
         &self,
         request: impl Future<Output = Result<KeyResponse, ClientError>>,
     ) -> Result<KeyResponse, ClientError> {
@@ -34,7 +34,7 @@ impl ReachabilityTrackingClient {
 
     /// Records that this machine's registration in the store expired while the machine was running. The same may have
     /// happened to other machines, so the scheduler waits before declaring them dead.
-    pub fn record_presence_lost(&self) {
+    pub(crate) fn record_presence_lost(&self) {
         let now = self.epoch.elapsed();
         self.update_reachability(|reachability| reachability.record_presence_lost(now));
     }

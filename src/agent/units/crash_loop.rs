@@ -15,7 +15,7 @@ const MAX_RESTART_GAP: Duration = Duration::from_secs(5 * 60);
 const MIN_STABLE_TIME: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
-pub struct CrashLoopDetector {
+pub(crate) struct CrashLoopDetector {
     /// systemd's `NRestarts` at the last observation.
     counted: Option<u32>,
     /// The latest series of restarts, with the time of its last one.
@@ -26,7 +26,12 @@ pub struct CrashLoopDetector {
 
 impl CrashLoopDetector {
     /// Returns the time at which the caller must observe again, even if the status does not change.
-    pub fn observe(&mut self, status: &UnitStatus, now: Instant, wall_time: Timestamp) -> Option<Instant> {
+    pub(crate) fn observe(
+        &mut self,
+        status: &UnitStatus,
+        now: Instant,
+        wall_time: Timestamp,
+    ) -> Option<Instant> {
         // A new agent counts the earlier restarts only if the last one is recent.
         let age_us =
             u64::try_from(wall_time.as_microsecond()).unwrap_or_default().saturating_sub(status.since_us);
@@ -55,7 +60,7 @@ impl CrashLoopDetector {
         self.stable_at
     }
 
-    pub fn crash_loop(&self) -> Option<Box<CrashLoop>> {
+    pub(crate) fn crash_loop(&self) -> Option<Box<CrashLoop>> {
         self.stable_at.and(self.series.as_ref()).map(|(series, _)| Box::new(series.clone()))
     }
 }

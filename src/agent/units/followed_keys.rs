@@ -25,7 +25,7 @@ use crate::steps::UnitRequest;
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Clone)]
-pub struct FollowedKeys {
+pub(crate) struct FollowedKeys {
     client: Client,
     files: AgentFiles,
     me: MachineId,
@@ -34,7 +34,7 @@ pub struct FollowedKeys {
 }
 
 impl FollowedKeys {
-    pub fn new(client: &Client, files: &AgentFiles, me: &MachineId) -> Self {
+    pub(crate) fn new(client: &Client, files: &AgentFiles, me: &MachineId) -> Self {
         Self { client: client.clone(), files: files.clone(), me: me.clone(), write_lock: Arc::default() }
     }
 
@@ -42,7 +42,7 @@ impl FollowedKeys {
     ///
     /// Refuses a restart or reload whose keys have changed again, as they may while the machine is away. The scheduler's next
     /// request covers all changes, and would otherwise be carried out in addition.
-    pub async fn prepare_job(
+    pub(crate) async fn prepare_job(
         &self,
         unit: &UnitName,
         request: UnitRequest,
@@ -103,7 +103,7 @@ impl FollowedKeys {
 
     /// Rewrites a unit's variables whenever its assignment has a new digest of them. This serves the starts that the
     /// agent does not make, such as those of `Restart=` and timers. Never returns.
-    pub async fn follow_assignments(self, mut assignments: Mirror) {
+    pub(crate) async fn follow_assignments(self, mut assignments: Mirror) {
         let mut written = BTreeMap::new();
         loop {
             let wanted = assignments.read(hashes_and_digests).unwrap_or_default();

@@ -11,7 +11,7 @@ use muster_systemd::UnitLookupResult;
 /// the agent itself installs the unit; these do not count as a conflict.
 ///
 /// The message suggests a daemon-reload, because the agent repeats this check after each reload.
-pub fn describe_name_conflict(
+pub(crate) fn describe_name_conflict(
     unit: &UnitName,
     origin: &UnitLookupResult,
     files: &[String],

@@ -56,7 +56,7 @@ pub(crate) struct DigestResolver<'a> {
 
 impl DigestResolver<'_> {
     /// Returns the digest to run, or `None` if the image is in no registry. `service` names the image by its tag.
-    pub async fn resolve(
+    pub(crate) async fn resolve(
         &self,
         image: &TaggedImage,
         service: &ContainerService,

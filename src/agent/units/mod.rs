@@ -2,11 +2,11 @@
 
 pub(super) mod containers;
 pub(super) mod crash_loop;
-pub mod credentials;
+pub(crate) mod credentials;
 pub(super) mod drift;
 pub mod files;
-pub mod followed_keys;
-pub mod host_units;
+pub(crate) mod followed_keys;
+pub(crate) mod host_units;
 pub(super) mod image_digest;
 pub(super) mod name_check;
 pub mod saved_units;

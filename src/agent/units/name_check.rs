@@ -30,7 +30,7 @@ impl UnitNameChecker {
     ///
     /// # Errors
     /// Returns the units that could not be checked, and the cause.
-    pub async fn check_names(
+    pub(crate) async fn check_names(
         &mut self,
         desired: &BTreeMap<UnitName, UnitAssignment>,
         managed: impl Fn(&UnitName) -> bool,
@@ -80,19 +80,19 @@ impl UnitNameChecker {
 
     /// Returns whether the agent must not install `unit`, because a local unit has the same name or the name has not
     /// been checked yet.
-    pub fn is_blocked(&self, unit: &UnitName) -> bool {
+    pub(crate) fn is_blocked(&self, unit: &UnitName) -> bool {
         !self.conflict_free.contains(unit)
     }
 
     /// Discards the cached results, because the host's units may have changed.
-    pub fn invalidate(&mut self) {
+    pub(crate) fn invalidate(&mut self) {
         self.conflict_free.clear();
         self.refused.clear();
     }
 
     /// Returns the states to publish for cluster units that were refused because a local unit has the same name. Each
     /// unit is reported as not installed, even if the local unit is running.
-    pub fn refused_unit_states(&self) -> impl Iterator<Item = (UnitName, UnitState)> {
+    pub(crate) fn refused_unit_states(&self) -> impl Iterator<Item = (UnitName, UnitState)> {
         self.refused.iter().map(|(unit, (unit_request, reason))| {
             let (generation, request) = (unit_request.generation, unit_request.request);
             (

@@ -21,7 +21,7 @@ use crate::{Context, Failure, Format, block_on};
 /// machines that are already down count against the limit.
 #[derive(clap::Args, Debug)]
 #[command(subcommand_required = true, arg_required_else_help = false)]
-pub struct Args {
+pub(crate) struct Args {
     #[command(subcommand)]
     command: BudgetSubcommand,
 }

@@ -33,14 +33,14 @@ const TOKEN_FROM_STDIN_ARG: &str = "-";
 ///
 /// If the command fails, fix the reported error and run it again to resume.
 #[derive(clap::Args, Debug)]
-pub struct Init {
+pub(crate) struct Init {
     /// Address or host name at which other machines reach this one [default: the source address of the default route]
     #[arg(long, value_name = "ADDRESS")]
     listen: Option<String>,
 }
 
 impl Init {
-    pub fn run(self, context: &Context) -> Result<(), Failure> {
+    pub(crate) fn run(self, context: &Context) -> Result<(), Failure> {
         require_root()?;
         let setup = prepare_machine(self.listen.as_deref())?;
         if self.listen.is_some() {
@@ -70,7 +70,7 @@ impl Init {
 ///
 /// If the command fails, fix the reported error and run it again with the same token to resume.
 #[derive(clap::Args, Debug)]
-pub struct Join {
+pub(crate) struct Join {
     /// Token from `muster init` or `muster token create`; `-` reads standard input, which keeps it out of the process
     /// list and shell history
     #[arg(value_name = "TOKEN")]
@@ -82,7 +82,7 @@ pub struct Join {
 }
 
 impl Join {
-    pub fn run(self, _context: &Context) -> Result<(), Failure> {
+    pub(crate) fn run(self, _context: &Context) -> Result<(), Failure> {
         require_root()?;
         let token = read_token(&self.token)?;
         let setup = prepare_machine(self.listen.as_deref())?;
@@ -130,7 +130,7 @@ fn read_token(argument: &str) -> Result<ParsedJoinToken, Failure> {
 /// member, stops Muster and revokes the machine's certificates. Finally deletes the files written by `muster init` or
 /// `muster join`, including the node's data. If the command fails, fix the reported error and run it again.
 #[derive(clap::Args, Debug)]
-pub struct Leave {
+pub(crate) struct Leave {
     /// Keep the cluster's units running here, although other machines will also run them; units with OnPartition=stop
     /// still stop
     #[arg(long)]
@@ -147,7 +147,7 @@ pub struct Leave {
 }
 
 impl Leave {
-    pub fn run(self, context: &Context) -> Result<(), Failure> {
+    pub(crate) fn run(self, context: &Context) -> Result<(), Failure> {
         require_root()?;
         if leave::clean_up_if_never_joined()? {
             outln!(

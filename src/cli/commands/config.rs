@@ -16,7 +16,7 @@ use crate::{Context, Failure, Format, block_on};
 /// Show a machine's settings.
 #[derive(clap::Args, Debug)]
 #[command(arg_required_else_help = false)]
-pub struct Args {
+pub(crate) struct Args {
     #[command(subcommand)]
     command: ConfigSubcommand,
 }

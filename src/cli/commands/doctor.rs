@@ -14,7 +14,7 @@ use crate::{Context, Failure, Format, block_on};
      one small test file in the data directory to measure disk latency.\n\n\
      Exit status: 0 no problems found, 1 problems found."
 )]
-pub struct Args {}
+pub(crate) struct Args {}
 
 pub(crate) fn run(_: Args, context: &Context) -> Result<(), Failure> {
     let findings = block_on(async { Ok(doctor::check_all(context).await) })?;

@@ -12,7 +12,7 @@ use crate::Failure;
 /// Copies the binary to /usr/bin/muster, writes the units and creates the user muster. Starts nothing: run `muster init` or `muster
 /// join` next. Run it from a newer binary to upgrade. It never replaces the files of a package.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// Stop and disable the services and remove the installed files; keep configuration, data and the user
     #[arg(long)]
     remove: bool,

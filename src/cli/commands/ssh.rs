@@ -17,7 +17,7 @@ use crate::{Context, Failure, block_on};
 ///
 /// Connects to the machine's address, using your ssh configuration. Exits with the status of ssh.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// Machine (host name, machine ID or a prefix of either) or unit
     #[arg(value_name = "MACHINE|UNIT")]
     target: String,

@@ -34,7 +34,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 #[command(after_help = "With -o json, each line is one JSON object.\n\n\
     Examples:\n  muster timeline --since 2h --severity warning\n  muster timeline --unit web@ --follow\n  \
     muster timeline --machine m2 --since 02:30 --until 03:30")]
-pub struct TimelineArgs {
+pub(crate) struct TimelineArgs {
     /// Start at this time: a duration such as 2h, or a time such as today, 14:30 or '2026-12-24 18:00'
     #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     since: Option<String>,
@@ -73,14 +73,14 @@ pub struct TimelineArgs {
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Exit status: 0 explained; 1 unknown name, or no journal; 64 usage error.\n\n\
     Examples:\n  muster why web@2\n  muster why m2")]
-pub struct WhyArgs {
+pub(crate) struct WhyArgs {
     /// A unit or a machine; add .service to name a unit that is called like a machine
     #[arg(value_name = "MACHINE|UNIT")]
     name: String,
 }
 
 impl TimelineArgs {
-    pub fn run(self, context: &Context) -> Result<(), Failure> {
+    pub(crate) fn run(self, context: &Context) -> Result<(), Failure> {
         let parse = |text: &Option<String>| {
             let time = text.as_ref().map(|text| parse_time(text, wall_time(), &TimeZone::system()));
             time.transpose().map_err(Failure::usage)
@@ -170,7 +170,7 @@ fn print_events(events: &[TimelineEvent], format: Format) -> Result<(), Failure>
 }
 
 impl WhyArgs {
-    pub fn run(self, context: &Context) -> Result<(), Failure> {
+    pub(crate) fn run(self, context: &Context) -> Result<(), Failure> {
         let client = Client::new(&context.client_settings()?)?;
         let explanation = block_on(self.explain(&client))?;
         if context.output == Format::Json {

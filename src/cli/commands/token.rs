@@ -21,7 +21,7 @@ const ID_PREFIX_LEN: usize = 8;
 /// Create, list and revoke join tokens.
 #[derive(clap::Args, Debug)]
 #[command(subcommand_required = true, arg_required_else_help = false)]
-pub struct Args {
+pub(crate) struct Args {
     #[command(subcommand)]
     command: TokenSubcommand,
 }

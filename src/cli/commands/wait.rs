@@ -24,7 +24,7 @@ const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
     Examples:\n  muster wait heartbeat:postgres --timeout 2m\n  muster wait '!key:/muster/flags/maintenance'\n  \
     muster wait --hold key:/muster/flags/batch=on"
 )]
-pub struct Args {
+pub(crate) struct Args {
     /// key:PATH, key:PATH=VALUE, heartbeat:NAME, heartbeat:NAME>=COUNT or unit:NAME; ! negates. All must hold
     #[arg(value_name = "CONDITION", required = true)]
     conditions: Vec<Condition>,
@@ -44,7 +44,7 @@ fn parse_duration(text: &str) -> Result<Duration, String> {
     span.ok_or_else(|| "expected a time span such as 30s or 2m".into())
 }
 
-pub fn run(args: Args, context: &Context) -> Result<(), Failure> {
+pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let client = Client::new(&context.user_or_machine_client_settings()?)?;
     block_on(async {
         let _refresh = client.spawn_endpoint_refresh();

@@ -17,7 +17,7 @@ pub(crate) enum GoFlagError {
 impl GoFlagError {
     /// Returns whether this error was caused by `-h` or `-help`. Go treats these flags as a request for help even if the
     /// program does not define them.
-    pub fn is_help_request(&self) -> bool {
+    pub(crate) fn is_help_request(&self) -> bool {
         matches!(self, Self::Unknown(name) if name == "h" || name == "help")
     }
 }

@@ -26,7 +26,7 @@ use crate::{Context, EX_USAGE, Failure, block_on};
 ///
 /// Stopping the agent stops no units.
 #[derive(clap::Args, Debug)]
-pub struct Args {}
+pub(crate) struct Args {}
 
 pub(crate) fn run(_args: Args, context: &Context) -> Result<(), Failure> {
     let settings: AgentSettings = context.section::<AgentFragment>()?.try_into()?;

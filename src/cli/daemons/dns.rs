@@ -19,7 +19,7 @@ use crate::{Context, Failure, block_on};
 /// web.service.muster resolves to every machine with a heartbeat named web (A, AAAA, SRV, TXT). m1.machine.muster
 /// resolves to the machine m1. Responses come from a local copy of the keys, even while the store is unavailable.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// Address to listen on, over UDP and TCP; may be repeated [default: 127.0.0.1:8600]
     #[arg(long, value_name = "ADDRESS:PORT", value_delimiter = ',')]
     listen: Option<Vec<String>>,

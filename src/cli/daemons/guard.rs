@@ -19,7 +19,7 @@ use crate::{Context, Failure, block_on};
 /// store does not confirm this machine's lease for 10 seconds, the guard exits with status 1 and systemd stops those
 /// units.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// Only check whether this unit may start here (exit status 0 or 1), waiting out a short store outage; systemd
     /// runs this before each start of a guarded unit
     #[arg(long, value_name = "UNIT")]

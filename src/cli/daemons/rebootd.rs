@@ -26,7 +26,7 @@ use crate::{Context, Failure, block_on};
      as /run/reboot-required also starts a reboot. The coordinator acquires the group's lock before the reboot and \
      releases it once the machine is healthy again."
 )]
-pub struct Args {
+pub(crate) struct Args {
     /// Group of machines that share one lock [default: default]
     #[arg(long, value_name = "NAME")]
     group: Option<String>,

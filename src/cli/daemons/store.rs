@@ -37,7 +37,7 @@ const WRONG_DATA_DIR_EXIT_STATUS: u8 = 4;
     after_help = "Exit status: 0 clean shutdown; 1 failure; 3 the member was removed from its cluster; 4 the data directory does \
      not match the cluster's record of this member, or belongs to an earlier cluster; 64 usage error."
 )]
-pub struct Args {
+pub(crate) struct Args {
     #[command(flatten)]
     settings: StoreFragment,
 

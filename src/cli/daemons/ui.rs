@@ -26,7 +26,7 @@ use crate::{Context, Failure, Format, block_on};
     after_help = "Enter prints a new link, and Ctrl-C stops serving. For a browser on another computer, choose a port and \
     forward it: ssh -t -L 2378:127.0.0.1:2378 MACHINE sudo muster ui --port 2378"
 )]
-pub struct Args {
+pub(crate) struct Args {
     /// Port on 127.0.0.1 to serve on [default: a free one]
     #[arg(short, long, value_name = "PORT")]
     port: Option<u16>,

@@ -14,7 +14,7 @@ use crate::{Context, Failure, block_on};
 /// Started by muster-watchdog.service, which the agent starts if [agent] sets machine_watchdog = true. It feeds the
 /// watchdog device while the store responds. An outage of the whole store reboots every machine with this setting.
 #[derive(clap::Args, Debug)]
-pub struct Args {}
+pub(crate) struct Args {}
 
 pub(crate) fn run(_args: Args, context: &Context) -> Result<(), Failure> {
     let settings: AgentSettings = context.section::<AgentFragment>()?.try_into()?;

@@ -94,7 +94,7 @@ const EMULATED_PROGRAM_PAGES: [(&str, &str, DocSections); 5] = [
 /// Write the manual pages of all commands to a directory.
 #[derive(clap::Args, Debug)]
 #[command(hide = true)]
-pub struct Args {
+pub(crate) struct Args {
     /// Output directory; created if missing
     #[arg(value_name = "DIR")]
     folder: PathBuf,

@@ -15,7 +15,7 @@ pub(crate) struct ForegroundGroup(Pid);
 
 impl ForegroundGroup {
     /// Moves `group` to the foreground. Returns `None` unless standard input is a terminal that this process owns.
-    pub fn give_terminal_to_group(group: Pid) -> Option<Self> {
+    pub(crate) fn give_terminal_to_group(group: Pid) -> Option<Self> {
         let owns_terminal = stdin().is_terminal() && tcgetpgrp(stdin()) == Ok(getpgrp());
         if !owns_terminal || tcsetpgrp(stdin(), group).is_err() {
             return None;
@@ -29,7 +29,7 @@ impl ForegroundGroup {
 impl ForegroundGroup {
     /// Resumes the child's process group with SIGCONT whenever Ctrl-Z suspends it. Ctrl-Z does not reach `muster`, so
     /// the shell would keep waiting and the terminal would hang.
-    pub async fn resume_whenever_suspended(&self) -> Infallible {
+    pub(crate) async fn resume_whenever_suspended(&self) -> Infallible {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.0)).unwrap_or_default();

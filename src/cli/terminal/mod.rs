@@ -1,12 +1,12 @@
 //! Utilities shared by commands: printing, tables, times, password prompts and signals.
 
 #[macro_use]
-pub mod say;
+pub(crate) mod say;
 
-pub mod foreground;
-pub mod password;
-pub mod screen;
-pub mod signals;
-pub mod status_lines;
-pub mod table;
-pub mod this_machine;
+pub(crate) mod foreground;
+pub(crate) mod password;
+pub(crate) mod screen;
+pub(crate) mod signals;
+pub(crate) mod status_lines;
+pub(crate) mod table;
+pub(crate) mod this_machine;

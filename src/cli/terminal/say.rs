@@ -20,7 +20,7 @@ static IS_PROGRESS_HIDDEN: AtomicBool = AtomicBool::new(false);
 
 /// Output format selected by `--output`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Format {
+pub(crate) enum Format {
     /// Human-readable values and tables.
     #[default]
     Simple,

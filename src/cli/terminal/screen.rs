@@ -49,7 +49,7 @@ pub(crate) struct ColourMode(bool);
 impl ColourMode {
     /// Enables colours if standard output is a terminal that supports them and `NO_COLOR` is not set
     /// (<https://no-color.org>).
-    pub fn detect_for_stdout() -> Self {
+    pub(crate) fn detect_for_stdout() -> Self {
         let is_disabled = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
         let is_dumb = std::env::var_os("TERM").is_none_or(|term| term == "dumb");
         Self(stdout().is_terminal() && !is_disabled && !is_dumb)
@@ -57,12 +57,12 @@ impl ColourMode {
 
     /// Forces colours on or off.
     #[cfg(test)]
-    pub fn from_enabled(on: bool) -> Self {
+    pub(crate) fn from_enabled(on: bool) -> Self {
         Self(on)
     }
 
     /// Colours each line of `text` if colours are enabled.
-    pub fn paint(self, text: &str, colour: Colour) -> String {
+    pub(crate) fn paint(self, text: &str, colour: Colour) -> String {
         if !self.0 {
             return text.into();
         }
@@ -95,7 +95,7 @@ impl ColourMode {
     }
 
     /// Prints `text` like [`say::print_formatted`], but keeps the colours added by [`Self::paint`].
-    pub fn print(self, format: Format, text: &str) -> Result<(), Failure> {
+    pub(crate) fn print(self, format: Format, text: &str) -> Result<(), Failure> {
         if format == Format::Json {
             say::verbatim(text)
         } else {
@@ -114,12 +114,12 @@ pub(crate) struct RefreshingScreen {
 impl RefreshingScreen {
     /// Creates a screen for output in `format`. JSON is displayed unchanged. Other text is stripped of all terminal
     /// control sequences except colours.
-    pub fn new(format: Format) -> Self {
+    pub(crate) fn new(format: Format) -> Self {
         Self { displayed_text: None, is_json: format == Format::Json }
     }
 
     /// Displays `text` unless it is unchanged.
-    pub fn show(&mut self, text: String) -> Result<(), Failure> {
+    pub(crate) fn show(&mut self, text: String) -> Result<(), Failure> {
         let text = if self.is_json {
             text
         } else {

@@ -16,14 +16,14 @@ pub(crate) struct ShutdownSignals {
 
 impl ShutdownSignals {
     /// Installs handlers for SIGTERM and SIGINT, which then no longer terminate the process.
-    pub fn listen() -> Result<Self, Failure> {
+    pub(crate) fn listen() -> Result<Self, Failure> {
         let (terminate, interrupt) =
             (install_handler(SignalKind::terminate())?, install_handler(SignalKind::interrupt())?);
         Ok(Self { terminate, interrupt, hangup_and_quit: None })
     }
 
     /// Returns a token that SIGTERM or SIGINT cancels. Must be called inside a tokio runtime.
-    pub fn cancellation_token() -> Result<CancellationToken, Failure> {
+    pub(crate) fn cancellation_token() -> Result<CancellationToken, Failure> {
         let (mut signals, stop) = (Self::listen()?, CancellationToken::new());
         let stopping = stop.clone();
         tokio::spawn(async move {
@@ -34,13 +34,13 @@ impl ShutdownSignals {
     }
 
     /// Like [`Self::listen`], but also handles SIGHUP and SIGQUIT.
-    pub fn listen_with_hup_and_quit() -> Result<Self, Failure> {
+    pub(crate) fn listen_with_hup_and_quit() -> Result<Self, Failure> {
         let terminal = Some((install_handler(SignalKind::hangup())?, install_handler(SignalKind::quit())?));
         Ok(Self { hangup_and_quit: terminal, ..Self::listen()? })
     }
 
     /// Waits for the next signal.
-    pub async fn recv(&mut self) -> Signal {
+    pub(crate) async fn recv(&mut self) -> Signal {
         let from_terminal = async {
             match &mut self.hangup_and_quit {
                 Some((hangup, quit)) => tokio::select! {

@@ -13,12 +13,12 @@ pub(crate) struct StatusLines {
 }
 
 impl StatusLines {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { is_enabled: say::shows_progress(), visible_lines: 0 }
     }
 
     /// Replaces the displayed lines with as many of `lines` as fit.
-    pub fn show(&mut self, lines: impl Iterator<Item = String>) {
+    pub(crate) fn show(&mut self, lines: impl Iterator<Item = String>) {
         self.clear();
         if !self.is_enabled {
             return;
@@ -29,7 +29,7 @@ impl StatusLines {
         self.visible_lines = lines.len();
     }
 
-    pub fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         if self.visible_lines > 0 {
             say::erase_lines(self.visible_lines);
             self.visible_lines = 0;

@@ -1,6 +1,6 @@
 //! Formats tables, times and durations.
 
-pub use muster_status::format_duration;
+pub(crate) use muster_status::format_duration;
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
@@ -15,19 +15,19 @@ const MIN_LAST_COLUMN_WIDTH: usize = 30;
 
 /// Renders a table with two spaces between columns, `-` for empty cells and no trailing spaces. On a terminal, shrinks
 /// the columns to fit its width.
-pub fn render(header: &[&str], rows: &[Vec<String>]) -> String {
+pub(crate) fn render(header: &[&str], rows: &[Vec<String>]) -> String {
     render_lines(header, rows, screen::usable_width()).concat()
 }
 
 /// Like [`render`], but ignores the terminal's width.
-pub fn render_untruncated(header: &[&str], rows: &[Vec<String>]) -> String {
+pub(crate) fn render_untruncated(header: &[&str], rows: &[Vec<String>]) -> String {
     render_lines(header, rows, None).concat()
 }
 
 /// Renders the header and each row as a newline-terminated string. If the table is wider than `max_width`, wraps the
 /// last column and shortens the widest of the other columns. Replaces control characters, because cells contain
 /// untrusted text.
-pub fn render_lines(header: &[&str], rows: &[Vec<String>], max_width: Option<usize>) -> Vec<String> {
+pub(crate) fn render_lines(header: &[&str], rows: &[Vec<String>], max_width: Option<usize>) -> Vec<String> {
     let head: Vec<String> = header.iter().map(|cell| cell.to_string()).collect();
     let display_cell = |cell: &String| {
         if cell.is_empty() { "-".to_string() } else { cell.replace(char::is_control, "\u{fffd}") }
@@ -91,7 +91,7 @@ fn elide_middle(cell: &str, width: usize) -> String {
 }
 
 /// Wraps text to `width` characters, breaking between words where possible.
-pub fn wrap_text(text: &str, width: usize) -> Vec<String> {
+pub(crate) fn wrap_text(text: &str, width: usize) -> Vec<String> {
     if text.chars().count() <= width {
         return vec![text.into()];
     }
@@ -114,7 +114,7 @@ pub fn wrap_text(text: &str, width: usize) -> Vec<String> {
 }
 
 /// Formats `time` in the local time zone, with its date.
-pub fn local_time(time: Timestamp) -> String {
+pub(crate) fn local_time(time: Timestamp) -> String {
     time.to_zoned(TimeZone::system()).strftime("%Y-%m-%d %H:%M:%S").to_string()
 }
 

@@ -12,7 +12,7 @@ const MAX_LEARNED_ENDPOINTS: usize = 32;
 
 /// Known endpoints, shared by all clones of a client so that every request benefits from a failover.
 #[derive(Debug)]
-pub struct Endpoints {
+pub(crate) struct Endpoints {
     /// Fixed-size storage for the endpoints, filled from the front. Entries are never removed or moved.
     slots: Box<[OnceLock<EndpointState>]>,
     count: AtomicUsize,
@@ -34,7 +34,7 @@ struct EndpointState {
 }
 
 impl Endpoints {
-    pub fn new(urls: Vec<Url>) -> Self {
+    pub(crate) fn new(urls: Vec<Url>) -> Self {
         let this = Self {
             slots: (0..urls.len() + MAX_LEARNED_ENDPOINTS).map(|_| OnceLock::new()).collect(),
             count: AtomicUsize::new(0),
@@ -47,7 +47,7 @@ impl Endpoints {
     }
 
     /// Appends the URLs that are not in the list yet.
-    pub fn add_missing_urls(&self, urls: impl IntoIterator<Item = Url>) {
+    pub(crate) fn add_missing_urls(&self, urls: impl IntoIterator<Item = Url>) {
         for url in urls {
             if !self.urls().contains(&url) {
                 self.add(url);
@@ -68,30 +68,30 @@ impl Endpoints {
         self.slots[position % self.len()].get().expect("endpoint slots below the count are filled")
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.count.load(Ordering::Acquire)
     }
 
-    pub fn urls(&self) -> Vec<Url> {
+    pub(crate) fn urls(&self) -> Vec<Url> {
         (0..self.len()).map(|position| self.url(position).clone()).collect()
     }
 
-    pub fn url(&self, position: usize) -> &Url {
+    pub(crate) fn url(&self, position: usize) -> &Url {
         &self.state(position).url
     }
 
     /// Returns the position of the endpoint to try first.
-    pub fn preferred_index(&self) -> usize {
+    pub(crate) fn preferred_index(&self) -> usize {
         self.preferred_index.load(Ordering::Relaxed)
     }
 
-    pub fn initial_endpoint_index(&self) -> Option<usize> {
+    pub(crate) fn initial_endpoint_index(&self) -> Option<usize> {
         self.initial_endpoint_index.get().copied()
     }
 
     /// Makes the endpoint at `position` the preferred endpoint, and the one to return to after a failover. Only the
     /// first call has an effect.
-    pub fn set_initial_endpoint_index(&self, position: usize) {
+    pub(crate) fn set_initial_endpoint_index(&self, position: usize) {
         if self.initial_endpoint_index.set(position).is_ok() {
             self.record_success(position);
         }
@@ -99,19 +99,19 @@ impl Endpoints {
 
     /// Returns the list indexes of all endpoints in the order in which to try them, starting with the preferred
     /// endpoint.
-    pub fn failover_order(&self) -> Vec<usize> {
+    pub(crate) fn failover_order(&self) -> Vec<usize> {
         let (first, count) = (self.preferred_index(), self.len());
         (0..count).map(|step| (first + step) % count).collect()
     }
 
     /// Records that the endpoint at `position` responded, so that later requests try it first.
-    pub fn record_success(&self, position: usize) {
+    pub(crate) fn record_success(&self, position: usize) {
         self.preferred_index.store(position, Ordering::Relaxed);
     }
 
     /// Records that a request to the endpoint at `position` failed, and notifies the watches that use this endpoint. If
     /// it was the preferred endpoint, the next one in the list becomes preferred.
-    pub fn record_failure(&self, position: usize) {
+    pub(crate) fn record_failure(&self, position: usize) {
         let next = (position + 1) % self.len();
         // If the exchange fails, another request has already chosen a different endpoint, and that choice is kept.
         let _ = self.preferred_index.compare_exchange(position, next, Ordering::Relaxed, Ordering::Relaxed);
@@ -119,7 +119,7 @@ impl Endpoints {
     }
 
     /// Subscribes to future failures of the endpoint at `position`.
-    pub fn subscribe_to_failures(&self, position: usize) -> watch::Receiver<u64> {
+    pub(crate) fn subscribe_to_failures(&self, position: usize) -> watch::Receiver<u64> {
         self.state(position).failures.subscribe()
     }
 }

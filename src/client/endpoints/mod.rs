@@ -1,9 +1,9 @@
 //! Endpoint selection: SRV discovery, failover and backoff.
 
-pub mod backoff;
-pub mod failover;
+pub(crate) mod backoff;
+pub(crate) mod failover;
 mod home;
 mod list;
 pub mod srv;
 
-pub use list::Endpoints;
+pub(crate) use list::Endpoints;

@@ -53,7 +53,7 @@ impl CallFailure {
 
     /// Returns `Ok` with the server's error if that error is final. Returns `Err` if only this endpoint failed, so that
     /// another endpoint might serve the call.
-    pub fn into_server_error(self) -> Result<V3Error, RequestFailure> {
+    pub(crate) fn into_server_error(self) -> Result<V3Error, RequestFailure> {
         let error = match self {
             Self::Status(error) => error,
             Self::Transport(failure) => return Err(failure),
@@ -73,7 +73,7 @@ impl CallFailure {
     }
 
     /// Converts this failure to a client error, for a stream that was already open when it failed.
-    pub fn into_error(self, endpoint: &Url) -> V3ClientError {
+    pub(crate) fn into_error(self, endpoint: &Url) -> V3ClientError {
         self.into_server_error().map_or_else(
             |failure| V3ClientError::Unavailable { attempts: vec![failure.into_attempt(endpoint)] },
             V3ClientError::Server,
@@ -82,7 +82,7 @@ impl CallFailure {
 }
 
 impl GrpcCall {
-    pub fn new(path: &'static str, request: &impl Message, kind: CallKind) -> Self {
+    pub(crate) fn new(path: &'static str, request: &impl Message, kind: CallKind) -> Self {
         Self {
             path,
             frame: encode_frame(&request.encode_to_vec()),
@@ -92,13 +92,13 @@ impl GrpcCall {
         }
     }
 
-    pub fn check_request_size(&self, max_bytes: usize) -> Result<(), V3Error> {
+    pub(crate) fn check_request_size(&self, max_bytes: usize) -> Result<(), V3Error> {
         check_size("trying to send", self.frame.len() - FRAME_HEADER_BYTES, max_bytes)
     }
 
     /// Sends the call and waits for its first response. With `requires_leader`, a member that has no leader rejects the
     /// call.
-    pub async fn send(
+    pub(crate) async fn send(
         &self,
         http: &reqwest::Client,
         endpoint: &Url,
@@ -237,21 +237,21 @@ pub(super) struct RawResponseStream {
 }
 
 impl RawResponseStream {
-    pub fn endpoint(&self) -> &Url {
+    pub(crate) fn endpoint(&self) -> &Url {
         &self.endpoint
     }
 
-    pub fn decode_first_message<M: Message + Default>(&mut self) -> Result<M, V3ClientError> {
+    pub(crate) fn decode_first_message<M: Message + Default>(&mut self) -> Result<M, V3ClientError> {
         M::decode(self.first.take().unwrap_or_default()).map_err(|error| self.malformed_error(&error))
     }
 
-    pub fn malformed_error(&self, error: &dyn std::fmt::Display) -> V3ClientError {
+    pub(crate) fn malformed_error(&self, error: &dyn std::fmt::Display) -> V3ClientError {
         let failure =
             RequestFailure { text: error.to_string(), may_be_applied: true, kind: FailureKind::Other };
         V3ClientError::Malformed { attempt: failure.into_attempt(&self.endpoint) }
     }
 
-    pub async fn send(&self, message: Bytes) {
+    pub(crate) async fn send(&self, message: Bytes) {
         if let Some(requests) = &self.requests {
             // Sending fails only if the call has ended, and `next` reports that.
             let _ = requests.send(encode_frame(&message)).await;
@@ -259,7 +259,7 @@ impl RawResponseStream {
     }
 
     /// Returns the next response message, or `None` at the end of the stream. Cancel safe.
-    pub async fn next(&mut self) -> Result<Option<Bytes>, CallFailure> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, CallFailure> {
         if let Some(first) = self.first.take() {
             return Ok(Some(first));
         }

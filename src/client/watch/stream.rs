@@ -30,7 +30,7 @@ use crate::response::WatchEvent;
 
 /// Idle time after which a watch replaces its long-poll request with a new one. It is below 60 s, because many proxies
 /// close connections that are idle for that long.
-pub const POLL_RENEWAL_INTERVAL: Duration = Duration::from_secs(50);
+pub(crate) const POLL_RENEWAL_INTERVAL: Duration = Duration::from_secs(50);
 /// Value of the `action` field in the placeholder event that a Muster server sends when a watch request times out
 /// without a change.
 const IDLE_TIMEOUT_EVENT_ACTION: &str = "idle";
@@ -79,7 +79,7 @@ impl LongPollWatch {
         }
     }
 
-    pub async fn start(&mut self) -> Result<(), ClientError> {
+    pub(crate) async fn start(&mut self) -> Result<(), ClientError> {
         let endpoints = self.spec.client.endpoints.clone();
         let mut attempts = Vec::new();
         for position in endpoints.failover_order() {
@@ -105,7 +105,7 @@ impl LongPollWatch {
         Err(ClientError::Unavailable { attempts })
     }
 
-    pub async fn next(&mut self) -> Result<WatchEvent, ClientError> {
+    pub(crate) async fn next(&mut self) -> Result<WatchEvent, ClientError> {
         loop {
             if let Some(event) = self.buffered_events.pop_front() {
                 self.position.after_index = self.position.after_index.max(Some(event.node.modified_index));
@@ -129,7 +129,7 @@ impl LongPollWatch {
         outcome
     }
 
-    pub fn index(&self) -> Option<u64> {
+    pub(crate) fn index(&self) -> Option<u64> {
         self.position.after_index
     }
 }

@@ -13,13 +13,14 @@ mod journal;
 mod legacy;
 mod retention;
 mod settings;
-pub mod urls;
+pub(crate) mod urls;
 mod v3;
 
 pub use audit::AuditScope;
 pub use auth_token::{AuthTokenSettings, JwtSettings};
-pub use authority::{AuthorityFiles, AuthorityFragment};
-pub use bootstrap::{BootstrapMethod, DiscoveryFallback, SrvDiscovery, UrlDiscovery};
+pub use authority::AuthorityFiles;
+pub(crate) use authority::AuthorityFragment;
+pub use bootstrap::{BootstrapMethod, DiscoveryFallback, SrvDiscovery};
 pub use client_api::{ClientApiSettings, MAX_HTTP2_STREAMS};
 pub use declare::{EtcdFlagValueKind, SettingDeclaration};
 pub use etcd_version::EtcdVersion;

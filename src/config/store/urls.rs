@@ -65,7 +65,7 @@ pub fn ipv6_syntax_hint(text: &str) -> Option<String> {
 }
 
 /// Returns the `host:port` part of a URL. Unlike [`Url`], it keeps an explicit default port such as `:80`.
-pub fn host_and_port(text: &str) -> &str {
+pub(crate) fn host_and_port(text: &str) -> &str {
     let rest = text.split_once("://").map_or(text, |(_, rest)| rest);
     let authority = rest.split(['/', '?', '#']).next().unwrap_or(rest);
     authority.rsplit_once('@').map_or(authority, |(_, host)| host)
@@ -77,7 +77,7 @@ pub(super) fn format_urls(urls: &[Url]) -> Vec<String> {
 }
 
 /// Replaces the user name and password in a URL with `…`. Also works on invalid URLs.
-pub fn redact_userinfo(text: &str) -> String {
+pub(crate) fn redact_userinfo(text: &str) -> String {
     match text.rsplit_once('@') {
         None => text.into(),
         Some((before, after)) => {

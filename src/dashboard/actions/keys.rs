@@ -39,7 +39,7 @@ async fn authorize_write_and_read_key(
     }
 }
 
-pub async fn prepare_set(
+pub(crate) async fn prepare_set(
     context: ActionContext<'_>,
     key: String,
     value: String,
@@ -76,7 +76,7 @@ pub async fn prepare_set(
         .with_warning(is_muster_key, MUSTER_KEY_WARNING))
 }
 
-pub async fn prepare_delete(
+pub(crate) async fn prepare_delete(
     context: ActionContext<'_>,
     key: String,
     seen_index: Option<u64>,

@@ -20,7 +20,7 @@ use crate::error::ApiError;
 
 const MAX_REASON_BYTES: usize = 1024;
 
-pub async fn prepare_settings_change(
+pub(crate) async fn prepare_settings_change(
     context: ActionContext<'_>,
     id: MachineId,
     change: MachineChange,
@@ -82,7 +82,7 @@ fn require_reason(subject: &str, reason: &str) -> Result<(), ApiError> {
     }
 }
 
-pub async fn prepare_reboot(
+pub(crate) async fn prepare_reboot(
     context: ActionContext<'_>,
     id: MachineId,
     reason: String,
@@ -114,7 +114,7 @@ pub async fn prepare_reboot(
         .with_warning(!is_present, "The machine is unreachable. The request waits for its rebootd."))
 }
 
-pub async fn prepare_reboot_cancellation(
+pub(crate) async fn prepare_reboot_cancellation(
     context: ActionContext<'_>,
     group: String,
     id: MachineId,
@@ -137,7 +137,7 @@ pub async fn prepare_reboot_cancellation(
     }))
 }
 
-pub async fn pause_reboots(
+pub(crate) async fn pause_reboots(
     context: ActionContext<'_>,
     group: String,
     reason: String,
@@ -156,7 +156,7 @@ pub async fn pause_reboots(
         .with_warning(is_rebooting, "A machine that is already shutting down completes its reboot."))
 }
 
-pub async fn resume_reboots(
+pub(crate) async fn resume_reboots(
     context: ActionContext<'_>,
     group: String,
 ) -> Result<PreparedChange<'_>, ApiError> {
@@ -176,7 +176,7 @@ pub async fn resume_reboots(
     ))
 }
 
-pub async fn prepare_lock_release(
+pub(crate) async fn prepare_lock_release(
     context: ActionContext<'_>,
     group: String,
     id: MachineId,

@@ -130,7 +130,7 @@ fn prepare_change(
     }
 }
 
-pub async fn handle_action(call: &ApiCall, client: &Client, account: &Account) -> ApiResult {
+pub(crate) async fn handle_action(call: &ApiCall, client: &Client, account: &Account) -> ApiResult {
     let (action, DryRunOptions { dry_run, if_plan }) = (call.json_body::<Action>()?, call.json_body()?);
     if dry_run == if_plan.is_some() {
         return Err(ApiError::bad_request("send either dry_run, or if_plan with the plan of a dry run"));

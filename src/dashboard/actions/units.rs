@@ -12,7 +12,7 @@ use muster_status::ClusterView;
 use super::{ActionContext, PreparedChange};
 use crate::error::ApiError;
 
-pub async fn prepare_request(
+pub(crate) async fn prepare_request(
     context: ActionContext<'_>,
     unit: UnitName,
     request: UnitCommand,
@@ -21,7 +21,7 @@ pub async fn prepare_request(
     prepare(context, ChangeRequest::new(unit, request), "").await
 }
 
-pub async fn prepare_update(
+pub(crate) async fn prepare_update(
     context: ActionContext<'_>,
     unit: UnitName,
     text: String,
@@ -33,7 +33,7 @@ pub async fn prepare_update(
     prepare(context, ChangeRequest::replacement(unit, file, &seen_hash), "the new text").await
 }
 
-pub async fn prepare_rollback(
+pub(crate) async fn prepare_rollback(
     context: ActionContext<'_>,
     unit: UnitName,
     to: Option<u64>,
@@ -47,12 +47,15 @@ pub async fn prepare_rollback(
     prepare(context, change, &format!("that of revision {number}")).await
 }
 
-pub async fn prepare_run(context: ActionContext<'_>, unit: UnitName) -> Result<PreparedChange<'_>, ApiError> {
+pub(crate) async fn prepare_run(
+    context: ActionContext<'_>,
+    unit: UnitName,
+) -> Result<PreparedChange<'_>, ApiError> {
     context.account.require_write_access(&unit_record_key(&unit)).await?;
     prepare(context, ops::run_now_change(context.client, &unit).await?, "").await
 }
 
-pub async fn prepare_update_change(
+pub(crate) async fn prepare_update_change(
     context: ActionContext<'_>,
     unit: UnitName,
     pauses: bool,

@@ -4,7 +4,7 @@
 
 mod sources;
 
-pub use sources::require_access;
+pub(crate) use sources::require_access;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -84,7 +84,7 @@ fn acquire_permit(call: &ApiCall) -> Result<OwnedSemaphorePermit, ApiError> {
     permit.map_err(|_| ApiError::too_many_requests("too many logs are open; use another member's dashboard"))
 }
 
-pub async fn open_log_stream(call: &ApiCall, client: &Client, session: Session) -> ApiResult {
+pub(crate) async fn open_log_stream(call: &ApiCall, client: &Client, session: Session) -> ApiResult {
     let lines = call.optional_param("lines")?.unwrap_or(DEFAULT_LINE_COUNT);
     if lines > MAX_LINES {
         return Err(ApiError::bad_request(format!("at most {MAX_LINES} earlier lines can be shown")));
@@ -169,7 +169,7 @@ fn follow(
 }
 
 /// Responds with all lines of the time range as text. Lines that begin with `--` say at the end what is missing.
-pub async fn download_log(call: &ApiCall, client: &Client, session: Session) -> ApiResult {
+pub(crate) async fn download_log(call: &ApiCall, client: &Client, session: Session) -> ApiResult {
     let sources = LogSources::select(call, client, session, None).await?;
     let (permit, (chunks, receiver)) = (acquire_permit(call)?, mpsc::channel(MAX_BATCH_LINES));
     tokio::spawn(async move {

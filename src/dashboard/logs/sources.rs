@@ -25,7 +25,7 @@ const MAX_MERGED_MACHINES: usize = 256;
 /// Number of a unit's latest events in which its former machines are looked up.
 const MAX_SEARCHED_EVENTS: usize = 500;
 
-pub struct LogSources {
+pub(crate) struct LogSources {
     pub agents: AgentClient,
     pub queries: BTreeMap<MachineId, LogQuery>,
     /// Selected machines whose lines are missing, with the reason.
@@ -39,7 +39,7 @@ pub struct LogSources {
 
 /// Fails unless the user may read the logs of `units`. This requires write permission on each unit. For cluster units,
 /// read permission is enough, unless the user is the account of a machine or store node.
-pub async fn require_access(
+pub(crate) async fn require_access(
     session: &Session,
     units: &[UnitName],
     is_cluster_unit: bool,
@@ -96,7 +96,7 @@ async fn find_copies(
 
 impl LogSources {
     /// Resolves the parameters `unit`, `machine`, `since` and `until`. `lines` limits the lines of each machine.
-    pub async fn select(
+    pub(crate) async fn select(
         call: &ApiCall,
         client: &Client,
         session: Session,
@@ -147,16 +147,16 @@ impl LogSources {
         Ok(Self { agents, queries, errors, hostnames, session, named_units, is_cluster_unit })
     }
 
-    pub fn hostname<'a>(&'a self, id: &'a MachineId) -> &'a str {
+    pub(crate) fn hostname<'a>(&'a self, id: &'a MachineId) -> &'a str {
         self.hostnames.get(id).map_or(id.short(), String::as_str)
     }
 
-    pub fn describe_errors(&self, errors: &BTreeMap<MachineId, String>) -> Vec<String> {
+    pub(crate) fn describe_errors(&self, errors: &BTreeMap<MachineId, String>) -> Vec<String> {
         let all = self.errors.iter().chain(errors);
         all.map(|(id, reason)| format!("cannot read the log on {}: {reason}", self.hostname(id))).collect()
     }
 
-    pub async fn wait_until_access_is_lost(&self) -> ApiError {
+    pub(crate) async fn wait_until_access_is_lost(&self) -> ApiError {
         loop {
             tokio::time::sleep(ACCESS_CHECK_INTERVAL).await;
             if let Err(error) = require_access(&self.session, &self.named_units, self.is_cluster_unit).await {

@@ -14,7 +14,7 @@ use super::zone::{ServiceTarget, Zone, ZoneLookupResult, address_to_dns_label};
 const NEGATIVE_TTL_SECONDS: u32 = 1;
 
 #[derive(Debug, Default, PartialEq)]
-pub struct DnsReply {
+pub(crate) struct DnsReply {
     pub code: ResponseCode,
     pub answers: Vec<Record>,
     /// The additional section: addresses of SRV targets.
@@ -25,7 +25,7 @@ pub struct DnsReply {
 
 /// Answers a DNS query for `name`. `path` is `name` without the `domain` suffix, and `ttl` is in seconds. The list of
 /// service instances is rotated by `rotation` positions, to spread the load.
-pub fn build_reply(
+pub(crate) fn build_reply(
     zone: &Zone,
     domain: &Name,
     name: &Name,

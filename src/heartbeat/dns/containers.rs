@@ -33,7 +33,7 @@ const SOCKET_ERROR_DELAY: Duration = Duration::from_millis(100);
 const RESPONSE_FLAG: u8 = 0x80;
 const RECURSION_AVAILABLE_FLAG: u8 = 0x80;
 
-pub struct ContainerResolver<H> {
+pub(crate) struct ContainerResolver<H> {
     pub handler: H,
     pub domain: Name,
     /// File that lists the machine's name servers. It is read for each query, because DHCP clients rewrite it.
@@ -43,7 +43,7 @@ pub struct ContainerResolver<H> {
 }
 
 /// Binds `address` although no interface may have it yet. The first container's service adds it.
-pub fn bind(address: SocketAddrV4) -> io::Result<(UdpSocket, TcpListener)> {
+pub(crate) fn bind(address: SocketAddrV4) -> io::Result<(UdpSocket, TcpListener)> {
     let flags = SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC;
     let udp = socket::socket(AddressFamily::Inet, SockType::Datagram, flags, None)?;
     socket::setsockopt(&udp, sockopt::IpFreebind, &true)?;
@@ -57,7 +57,7 @@ pub fn bind(address: SocketAddrV4) -> io::Result<(UdpSocket, TcpListener)> {
 
 impl<H: RequestHandler> ContainerResolver<H> {
     /// Serves until the future is dropped.
-    pub async fn serve(self, (udp, tcp): (UdpSocket, TcpListener)) {
+    pub(crate) async fn serve(self, (udp, tcp): (UdpSocket, TcpListener)) {
         let (this, udp) = (Arc::new(self), Arc::new(udp));
         let (mut queries, mut connections) = (JoinSet::new(), JoinSet::new());
         let mut buffer = vec![0; MAX_QUERY_BYTES];

@@ -3,7 +3,7 @@
 mod answer;
 mod containers;
 mod wildcard;
-pub mod zone;
+pub(crate) mod zone;
 
 use std::convert::Infallible;
 use std::io;

@@ -22,7 +22,7 @@ use tokio::net::UdpSocket;
 pub(super) const MAX_QUERY_BYTES: usize = 4096;
 
 /// A UDP socket that reports the destination address of each datagram.
-pub struct WildcardSocket(UdpSocket);
+pub(crate) struct WildcardSocket(UdpSocket);
 
 /// Source address of a DNS reply. On a socket bound to `[::]`, an IPv4 address appears as an IPv4-mapped IPv6 address.
 enum ReplySourceAddress {
@@ -56,7 +56,7 @@ struct ReceivedQuery {
 }
 
 impl WildcardSocket {
-    pub fn new(socket: UdpSocket) -> io::Result<Self> {
+    pub(crate) fn new(socket: UdpSocket) -> io::Result<Self> {
         match socket.local_addr()? {
             SocketAddr::V4(_) => setsockopt(&socket, sockopt::Ipv4PacketInfo, &true)?,
             SocketAddr::V6(_) => setsockopt(&socket, sockopt::Ipv6RecvPacketInfo, &true)?,
@@ -66,7 +66,7 @@ impl WildcardSocket {
 
     /// Answers DNS queries one at a time until the future is dropped. `handler` must not wait for I/O, because that
     /// would delay all other queries.
-    pub async fn serve(self, handler: impl RequestHandler) {
+    pub(crate) async fn serve(self, handler: impl RequestHandler) {
         loop {
             if let Err(error) = self.answer_next_query(&handler).await {
                 tracing::debug!(%error, "cannot answer a DNS query");

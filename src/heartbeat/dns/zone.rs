@@ -15,7 +15,7 @@ fn is_machine_id(name: &str) -> bool {
 
 /// One instance of a service.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ServiceTarget {
+pub(crate) struct ServiceTarget {
     /// Name of the machine that runs this instance, as used in the DNS name `NAME.machine.DOMAIN`.
     pub machine: String,
     /// The service's own address, or else all addresses of its machine.
@@ -30,13 +30,13 @@ const MAX_LABEL_BYTES: usize = 63;
 
 /// Snapshot of all service and machine names.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Zone {
+pub(crate) struct Zone {
     services: BTreeMap<String, BTreeSet<ServiceTarget>>,
     machines: BTreeMap<String, Vec<IpAddr>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ZoneLookupResult<'a> {
+pub(crate) enum ZoneLookupResult<'a> {
     Service(Vec<&'a ServiceTarget>),
     Machine(&'a [IpAddr]),
     /// The queried name has the form `HEX.addr`, where `HEX` is this IP address in hexadecimal.
@@ -48,7 +48,7 @@ pub enum ZoneLookupResult<'a> {
 
 impl Zone {
     /// Builds the DNS zone from copies of the store's heartbeat keys and machine keys.
-    pub fn new(heartbeats: &DirectoryTree, machines: &DirectoryTree) -> Self {
+    pub(crate) fn new(heartbeats: &DirectoryTree, machines: &DirectoryTree) -> Self {
         let mut zone = Self::default();
         let mut hosts: BTreeMap<MachineId, (String, Vec<IpAddr>)> = BTreeMap::new();
         let mut hostname_counts: BTreeMap<String, usize> = BTreeMap::new();
@@ -107,7 +107,7 @@ impl Zone {
 
     /// Looks up a lower-case name relative to the zone, such as `web.service`, `primary.web.service`,
     /// `_web._tcp.service` or `m1.machine`.
-    pub fn lookup(&self, path: &str) -> ZoneLookupResult<'_> {
+    pub(crate) fn lookup(&self, path: &str) -> ZoneLookupResult<'_> {
         if ["", "service", "machine", "addr"].contains(&path) {
             return ZoneLookupResult::EmptyNonTerminal;
         }
@@ -153,7 +153,7 @@ fn classify_missing_name<'a>(
 }
 
 /// Encodes an IP address as a hexadecimal DNS label, for use in the `addr` subdomain.
-pub fn address_to_dns_label(address: &IpAddr) -> String {
+pub(crate) fn address_to_dns_label(address: &IpAddr) -> String {
     match address {
         IpAddr::V4(address) => format!("{:08x}", address.to_bits()),
         IpAddr::V6(address) => format!("{:032x}", address.to_bits()),

@@ -10,7 +10,7 @@ const STORE_INDEX_LIMIT: u64 = 1 << 62;
 
 /// A backup can be restored only if its store index is below this value. The limit leaves half of all valid indexes for
 /// later writes.
-pub const RESTORABLE_STORE_INDEX_LIMIT: u64 = STORE_INDEX_LIMIT / 2;
+pub(crate) const RESTORABLE_STORE_INDEX_LIMIT: u64 = STORE_INDEX_LIMIT / 2;
 
 /// Validates the sequence of records in a backup. The header record must come first, keys must be sorted with parents
 /// before children, and there may be at most one auth record.

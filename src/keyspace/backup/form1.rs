@@ -12,12 +12,12 @@ use muster_format::{Version, record, serialize_length_prefixed};
 
 use crate::{Blob, Deadline, NodeKind};
 
-pub const FORMAT_1_HEADER_LINE: &[u8] = b"muster backup 1\n";
+pub(crate) const FORMAT_1_HEADER_LINE: &[u8] = b"muster backup 1\n";
 
 /// Data format version that records have after conversion from the legacy backup file format 1.
-pub const CONVERTED_RECORD_VERSION: Version = Version::new(0, 1);
+pub(crate) const CONVERTED_RECORD_VERSION: Version = Version::new(0, 1);
 
-pub fn convert_chunk(mut chunk: &[u8]) -> postcard::Result<Vec<u8>> {
+pub(crate) fn convert_chunk(mut chunk: &[u8]) -> postcard::Result<Vec<u8>> {
     let mut converted = Vec::with_capacity(chunk.len());
     while !chunk.is_empty() {
         let (old, rest) = postcard::take_from_bytes::<Format1Record>(chunk)?;

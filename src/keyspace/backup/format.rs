@@ -128,7 +128,7 @@ impl BackupError {
 
 /// Extends a running checksum by one chunk of a backup: returns the SHA-256 of the previous checksum `before`, followed
 /// by `chunk`.
-pub fn extend_checksum(before: &Digest, chunk: &[u8]) -> Digest {
+pub(crate) fn extend_checksum(before: &Digest, chunk: &[u8]) -> Digest {
     Sha256::new().chain_update(before).chain_update(chunk).finalize().into()
 }
 

@@ -9,11 +9,12 @@ mod restore;
 mod step;
 
 #[cfg(any(test, feature = "test-hooks"))]
-pub use check::RESTORABLE_STORE_INDEX_LIMIT;
-pub use check::{BackupAccessControl, BackupValidator, InvalidRecordError, KeyCounts};
+pub(crate) use check::RESTORABLE_STORE_INDEX_LIMIT;
+pub use check::{BackupValidator, KeyCounts};
 pub use format::{
     BackupEncoder, BackupError, BackupInfo, BackupReader, BackupSummary, MAX_FRAME_BYTES,
     etcdctl_snapshot_suffix, for_each_record,
 };
-pub use restore::StagedRestore;
-pub use step::{CompletedRestore, Digest, RestoreError, RestoreStep, StagedRestoreHeader};
+pub(crate) use restore::StagedRestore;
+pub(crate) use step::StagedRestoreHeader;
+pub use step::{CompletedRestore, Digest, RestoreError, RestoreStep};

@@ -30,7 +30,7 @@ impl From<BackupError> for RestoreError {
 
 /// A backup restore in progress. It collects the uploaded records in a separate keyspace until the restore is committed.
 #[derive(Debug)]
-pub struct StagedRestore {
+pub(crate) struct StagedRestore {
     pub(crate) header: StagedRestoreHeader,
     pub(crate) validator: BackupValidator,
     pub(crate) keyspace: Box<Keyspace>,

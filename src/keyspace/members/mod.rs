@@ -3,5 +3,5 @@
 mod attributes;
 mod list;
 
-pub use attributes::{MemberAttributeMap, MemberAttributes};
+pub(crate) use attributes::{MemberAttributeMap, MemberAttributes};
 pub use list::{MAX_PEER_URLS_BYTES, MemberEntry, MemberError, MemberList};

@@ -96,7 +96,7 @@ pub(crate) fn write_index_fields(out: &mut Vec<u8>, node: &TreeNode) {
 }
 
 /// Formats nanoseconds since 1970 as RFC 3339 in UTC, without trailing zeros in the fraction.
-pub fn format_rfc3339(nanos: i64) -> String {
+pub(crate) fn format_rfc3339(nanos: i64) -> String {
     match jiff::Timestamp::from_nanosecond(nanos.into()) {
         Ok(time) => time.to_string(),
         Err(_) => "0001-01-01T00:00:00Z".into(),

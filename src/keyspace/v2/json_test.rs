@@ -2,7 +2,8 @@
 
 use proptest::prelude::*;
 
-use crate::{format_rfc3339, json_string as write_json_string};
+use crate::json_string as write_json_string;
+use crate::v2::json::format_rfc3339;
 
 fn encode_string(bytes: &[u8]) -> String {
     let mut out = Vec::new();

@@ -11,7 +11,7 @@ const NODE_OVERHEAD_BYTES: u64 = 200;
 ///
 /// The growth of this total since a snapshot was taken is an upper bound on the old data that the snapshot holds.
 #[derive(Debug, Default)]
-pub struct OverwrittenBytesCounter {
+pub(crate) struct OverwrittenBytesCounter {
     bytes: u64,
     /// Store index at which the latest snapshot of the key tree was taken. Keys written later are in no snapshot, so
     /// overwriting them leaves no old data in memory.
@@ -19,18 +19,18 @@ pub struct OverwrittenBytesCounter {
 }
 
 impl OverwrittenBytesCounter {
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
     /// Records that a reader holds a snapshot of the tree at `index`.
-    pub fn track_snapshot(&self, index: u64) {
+    pub(crate) fn track_snapshot(&self, index: u64) {
         self.snapshot_index.fetch_max(index, Ordering::Relaxed);
     }
 
     /// Adds the size of the overwritten or deleted key `old` to the total of overwritten bytes. The value is not counted
     /// if the replacement `new` shares its allocation.
-    pub fn count_node(&mut self, old: &TreeNode, new: Option<&TreeNode>) {
+    pub(crate) fn count_node(&mut self, old: &TreeNode, new: Option<&TreeNode>) {
         if old.modified > *self.snapshot_index.get_mut() {
             return;
         }
@@ -42,7 +42,7 @@ impl OverwrittenBytesCounter {
 
     /// Adds the size of all nodes in `tree` to the total of overwritten bytes. Called when a backup restore replaces the
     /// whole tree.
-    pub fn count_tree(&mut self, tree: &KeyTree) {
+    pub(crate) fn count_tree(&mut self, tree: &KeyTree) {
         self.bytes += tree.size().bytes + tree.len() as u64 * NODE_OVERHEAD_BYTES;
     }
 }

@@ -39,7 +39,7 @@ pub(super) struct KeyChange<'a> {
 }
 
 impl Change {
-    pub fn revision(&self) -> i64 {
+    pub(crate) fn revision(&self) -> i64 {
         match self {
             Self::Put { entry, .. } => entry.metadata().mod_revision,
             Self::Delete { revision, .. } | Self::DeleteMany { revision, .. } => *revision,
@@ -47,7 +47,10 @@ impl Change {
     }
 
     /// Returns the changes of the keys in `range`.
-    pub fn key_changes<'a>(&'a self, range: KeyRange<'_>) -> impl Iterator<Item = KeyChange<'a>> + use<'a> {
+    pub(crate) fn key_changes<'a>(
+        &'a self,
+        range: KeyRange<'_>,
+    ) -> impl Iterator<Item = KeyChange<'a>> + use<'a> {
         let deletion = |revision: i64, previous: &'a KeyEntry| KeyChange {
             revision,
             key: previous.key(),
@@ -87,12 +90,12 @@ impl ListItem for Change {
 }
 
 impl KeyChange<'_> {
-    pub fn size_bytes(&self) -> u64 {
+    pub(crate) fn size_bytes(&self) -> u64 {
         self.entry.into_iter().chain(self.previous).map(KeyEntry::size_bytes).sum()
     }
 
     /// Returns the watch event. As in etcd, an event at `compact_revision` has no previous value.
-    pub fn to_event(self, compact_revision: i64) -> Event {
+    pub(crate) fn to_event(self, compact_revision: i64) -> Event {
         let previous = self.previous.map(KeyEntry::to_key_value);
         let (kind, kv) = match self.entry {
             Some(entry) => (EventType::Put, entry.to_key_value()),

@@ -81,11 +81,11 @@ mod protobuf {
 
     use muster_proto::Message;
 
-    pub fn serialize<S: Serializer>(message: &impl Message, serializer: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<S: Serializer>(message: &impl Message, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_bytes(&message.encode_to_vec())
     }
 
-    pub fn deserialize<'de, D: Deserializer<'de>, M: Message + Default>(
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>, M: Message + Default>(
         deserializer: D,
     ) -> Result<M, D::Error> {
         M::decode(<&[u8]>::deserialize(deserializer)?).map_err(serde::de::Error::custom)

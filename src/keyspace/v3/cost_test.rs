@@ -7,6 +7,7 @@ use proptest::test_runner::RngSeed;
 use muster_proto::*;
 
 use super::cost::BYTES_PER_RESULT_KEY;
+use super::entry::KeyEntry;
 use super::tests::{
     all_keys, apply, apply_without_finishing_response, delete_request, finish, keyspace_with_keys, put,
     put_request, txn,

@@ -12,10 +12,10 @@ use super::key_range::KeyRange;
 use super::list::{ListTotals, SharedList};
 
 /// Minimum TTL of a lease; shorter TTLs are rounded up. etcd has the same minimum with its default election timeout.
-pub const MIN_LEASE_TTL_SECONDS: i64 = 2;
+pub(crate) const MIN_LEASE_TTL_SECONDS: i64 = 2;
 
 /// Maximum TTL of a lease, as in etcd: about 285 years.
-pub const MAX_LEASE_TTL_SECONDS: i64 = 9_000_000_000;
+pub(crate) const MAX_LEASE_TTL_SECONDS: i64 = 9_000_000_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {

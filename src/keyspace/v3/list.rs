@@ -79,11 +79,11 @@ impl<T> Default for SharedList<T> {
 }
 
 impl<T: ListItem> SharedList<T> {
-    pub fn totals(&self) -> ListTotals {
+    pub(crate) fn totals(&self) -> ListTotals {
         self.0.as_ref().map_or_else(ListTotals::default, |root| root.totals)
     }
 
-    pub fn totals_in(&self, positions: Range<usize>) -> ListTotals {
+    pub(crate) fn totals_in(&self, positions: Range<usize>) -> ListTotals {
         self.totals_before(positions.end) - self.totals_before(positions.start)
     }
 
@@ -102,20 +102,20 @@ impl<T: ListItem> SharedList<T> {
         }
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.totals().items
     }
 
-    pub fn first(&self) -> Option<&T> {
+    pub(crate) fn first(&self) -> Option<&T> {
         self.0.as_ref().map(|root| &root.first)
     }
 
-    pub fn get(&self, position: usize) -> Option<&T> {
+    pub(crate) fn get(&self, position: usize) -> Option<&T> {
         self.leaf_items_from(position).first()
     }
 
     /// Returns the position of the first item for which `is_before` is false, like `slice::partition_point`.
-    pub fn partition_point(&self, is_before: impl Fn(&T) -> bool) -> usize {
+    pub(crate) fn partition_point(&self, is_before: impl Fn(&T) -> bool) -> usize {
         let Some(mut subtree) = self.0.as_ref() else { return 0 };
         let mut position = 0;
         loop {
@@ -131,7 +131,7 @@ impl<T: ListItem> SharedList<T> {
     }
 
     /// Returns the first item at which the cumulative size of the items exceeds `offset` bytes.
-    pub fn item_at_byte_offset(&self, mut offset: u64) -> Option<&T> {
+    pub(crate) fn item_at_byte_offset(&self, mut offset: u64) -> Option<&T> {
         let mut holds_offset = |totals: ListTotals| {
             let is_inside = offset < totals.bytes;
             offset -= if is_inside { 0 } else { totals.bytes };
@@ -148,11 +148,11 @@ impl<T: ListItem> SharedList<T> {
         }
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = &T> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
         self.range(0..self.len())
     }
 
-    pub fn range(&self, positions: Range<usize>) -> impl Iterator<Item = &T> {
+    pub(crate) fn range(&self, positions: Range<usize>) -> impl Iterator<Item = &T> {
         let mut next = positions.start;
         let leaves = std::iter::from_fn(move || {
             let leaf = self.leaf_items_from(next);
@@ -166,7 +166,7 @@ impl<T: ListItem> SharedList<T> {
     }
 
     /// Calls `visit` for each item that has a lease. Skips subtrees without one.
-    pub fn for_each_leased(&self, mut visit: impl FnMut(&T)) {
+    pub(crate) fn for_each_leased(&self, mut visit: impl FnMut(&T)) {
         self.0.iter().for_each(|root| root.for_each_leased(&mut visit));
     }
 
@@ -183,11 +183,11 @@ impl<T: ListItem> SharedList<T> {
         }
     }
 
-    pub fn push(&mut self, item: T) {
+    pub(crate) fn push(&mut self, item: T) {
         self.insert(self.len(), item);
     }
 
-    pub fn insert(&mut self, position: usize, item: T) {
+    pub(crate) fn insert(&mut self, position: usize, item: T) {
         let Some(root) = &mut self.0 else {
             self.0 = Some(Subtree::new(Node::Leaf(vec![item])));
             return;
@@ -199,13 +199,13 @@ impl<T: ListItem> SharedList<T> {
     }
 
     /// Replaces the item at `position`, which must exist.
-    pub fn replace(&mut self, position: usize, item: T) -> Option<T> {
+    pub(crate) fn replace(&mut self, position: usize, item: T) -> Option<T> {
         self.0.as_mut().map(|root| root.replace(position, item))
     }
 
     /// Removes the items at `positions`. Takes linear time if the items must be freed, which is the case unless a clone
     /// of the list shares them.
-    pub fn remove(&mut self, positions: Range<usize>) {
+    pub(crate) fn remove(&mut self, positions: Range<usize>) {
         #[cfg(test)]
         super::work_counter_test::count_removal();
         let Some(root) = self.0.as_mut().filter(|_| !positions.is_empty()) else { return };
@@ -222,7 +222,7 @@ impl<T: ListItem> SharedList<T> {
     }
 
     /// Returns a list of the items at `positions`. It keeps no other item in memory.
-    pub fn slice(&self, positions: Range<usize>) -> Self {
+    pub(crate) fn slice(&self, positions: Range<usize>) -> Self {
         if positions.len() < MAX_ENTRIES_PER_NODE {
             return self.range(positions).cloned().collect();
         }

@@ -62,18 +62,18 @@ pub struct V3Counts {
 
 /// Checks that the v3 records of a backup are in order and that their numbers are valid. Also counts keys and leases.
 #[derive(Clone, Debug, Default)]
-pub struct V3RecordValidator {
+pub(crate) struct V3RecordValidator {
     /// Revision, keys and leases seen so far; `None` until the `Head` record has been read.
     counts: Option<V3Counts>,
     last_change_revision: i64,
 }
 
 impl V3RecordValidator {
-    pub fn counts(&self) -> Option<V3Counts> {
+    pub(crate) fn counts(&self) -> Option<V3Counts> {
         self.counts
     }
 
-    pub fn validate(&mut self, record: &V3Record) -> Result<(), &'static str> {
+    pub(crate) fn validate(&mut self, record: &V3Record) -> Result<(), &'static str> {
         let Some(counts) = &mut self.counts else {
             let V3Record::Head { revision, compact_revision, .. } = record else {
                 return Err("the first v3 record is not the v3 header");

@@ -43,7 +43,7 @@ pub(super) struct DeferredKeyLists {
 }
 
 impl DeferredKeyLists {
-    pub fn push(&mut self, path: &[usize], cost: RequestCost, source: impl FnOnce() -> KeyListSource) {
+    pub(crate) fn push(&mut self, path: &[usize], cost: RequestCost, source: impl FnOnce() -> KeyListSource) {
         self.cost = self.cost + cost;
         if self.cost.is_within(RequestCost::MAX_READ) {
             self.lists.push(DeferredKeyList { path: path.to_vec(), source: source() });

@@ -5,6 +5,7 @@ use muster_format::{self as format, VERSION_0_2, record};
 use muster_proto::*;
 
 use super::auth::V3Principal;
+use super::entry::KeyEntry;
 use super::list::{ListItem, ListTotals, SharedList};
 use super::view::ALL_KEYS;
 use super::*;

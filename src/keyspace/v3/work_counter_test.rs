@@ -9,18 +9,18 @@ thread_local! {
     pub static RESULT_KEYS: Cell<u64> = const { Cell::new(0) };
 }
 
-pub fn count_visit() {
+pub(crate) fn count_visit() {
     VISITED_ITEMS.set(VISITED_ITEMS.get() + 1);
 }
 
-pub fn count_comparison(bytes: usize) {
+pub(crate) fn count_comparison(bytes: usize) {
     COMPARED_BYTES.set(COMPARED_BYTES.get() + bytes as u64);
 }
 
-pub fn count_result_key() {
+pub(crate) fn count_result_key() {
     RESULT_KEYS.set(RESULT_KEYS.get() + 1);
 }
 
-pub fn count_removal() {
+pub(crate) fn count_removal() {
     REMOVALS.set(REMOVALS.get() + 1);
 }

@@ -1,6 +1,6 @@
 //! Scheduling options in a unit file's `[X-Fleet]` and `[X-Muster]` sections.
 
-pub mod affinity;
+pub(crate) mod affinity;
 pub mod conditions;
 pub mod credentials;
 pub mod failure;

@@ -13,7 +13,7 @@ use muster_base::ids::{AdmissionId, MachineId};
 use crate::RecordTime;
 use crate::builtin_roles::{ROOT, machine_user_name, parse_machine_or_store_user, store_user_name};
 
-pub use crate::{CA_RECORD_KEY, CERTIFICATES_DIR, REVOCATIONS_DIR};
+pub use crate::{CA_RECORD_KEY, REVOCATIONS_DIR};
 
 /// Directory with one [`AdmissionRecord`] for each time a machine or user was admitted to the cluster.
 pub const ADMISSIONS_DIR: &str = "/muster/certificates/admissions";

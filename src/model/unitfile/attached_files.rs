@@ -23,15 +23,15 @@ const MAX_ENTRY_BYTES: usize = 16 << 10;
 const MAX_PATH_BYTES: usize = 255;
 
 /// Contents by path, relative to the unit file's folder.
-pub type AttachedFiles = BTreeMap<String, Vec<u8>>;
+pub(crate) type AttachedFiles = BTreeMap<String, Vec<u8>>;
 
 /// Returns the path of the file that a section holds, or `None` for other sections.
-pub fn section_path(section: &str) -> Option<&str> {
+pub(crate) fn section_path(section: &str) -> Option<&str> {
     section.strip_prefix(SECTION_PREFIX)
 }
 
 /// Returns `path` without `.` components. The result is safe below any directory, and needs no quoting in a unit file.
-pub fn normalize_path(path: &str) -> Result<String, String> {
+pub(crate) fn normalize_path(path: &str) -> Result<String, String> {
     let components: Vec<&str> = path.split('/').filter(|it| !matches!(*it, "" | ".")).collect();
     let normalized = components.join("/");
     if path.starts_with(['/', '~']) || components.contains(&"..") {
@@ -49,7 +49,7 @@ pub fn normalize_path(path: &str) -> Result<String, String> {
     }
 }
 
-pub fn append(text: &mut String, path: &str, content: &[u8]) {
+pub(crate) fn append(text: &mut String, path: &str, content: &[u8]) {
     let pieces = content.split_inclusive(|byte| *byte == b'\n').flat_map(|line| line.chunks(MAX_ENTRY_BYTES));
     let entry = |piece: &[u8]| match piece.strip_suffix(b"\n") {
         Some(line) => format!("Line=\"{}\"\n", escape(line)),
@@ -59,7 +59,7 @@ pub fn append(text: &mut String, path: &str, content: &[u8]) {
     append_section(text, &format!("{SECTION_PREFIX}{path}"), &lines);
 }
 
-pub fn remove_all(text: &str) -> String {
+pub(crate) fn remove_all(text: &str) -> String {
     remove_sections(text, |name| section_path(name).is_some())
 }
 

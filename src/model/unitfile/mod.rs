@@ -3,7 +3,7 @@
 //! systemd ignores sections whose names start with `X-`. `[X-Fleet]` holds fleet's options, with the same meaning as in
 //! fleet, and `[X-Muster]` holds Muster's options.
 
-pub mod attached_files;
+pub(crate) mod attached_files;
 pub mod command_line;
 pub mod drop_ins;
 pub mod image;

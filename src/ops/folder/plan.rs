@@ -209,15 +209,15 @@ impl ApplyPlan {
 }
 
 /// Returns the record stored for `unit`. Returns `None` for a replica, which only shares its template's record.
-pub fn stored_record<'a>(view: &'a ClusterView, unit: &UnitName) -> Option<&'a UnitRecord> {
+pub(crate) fn stored_record<'a>(view: &'a ClusterView, unit: &UnitName) -> Option<&'a UnitRecord> {
     view.units.get(unit).filter(|_| view.is_stored(unit)).map(UnitRecord::latest)
 }
 
-pub fn replicas_or_self(view: &ClusterView, unit: &UnitName) -> Vec<UnitName> {
+pub(crate) fn replicas_or_self(view: &ClusterView, unit: &UnitName) -> Vec<UnitName> {
     replicas::copies(unit, view.units.get(unit), |it| stored_record(view, it).is_some())
 }
 
-pub fn running_replicas_or_self(view: &ClusterView, unit: &UnitName) -> Vec<UnitName> {
+pub(crate) fn running_replicas_or_self(view: &ClusterView, unit: &UnitName) -> Vec<UnitName> {
     replicas_or_self(view, unit)
         .into_iter()
         .filter(|unit| view.machine_running_unit(unit).is_some())
@@ -364,7 +364,7 @@ fn desired_state_and_role(
 }
 
 /// Returns whether `unit` is started and is expected to run all the time.
-pub fn should_be_running(view: &ClusterView, unit: &UnitName) -> bool {
+pub(crate) fn should_be_running(view: &ClusterView, unit: &UnitName) -> bool {
     let is_started =
         |it: &UnitRecord| it.desired == DesiredUnitState::Launched && !it.options.job.is_scheduled();
     view.units.get(unit).is_some_and(is_started) && !view.is_finished(unit)

@@ -18,7 +18,7 @@ fn history_dir(unit: &UnitName) -> String {
 }
 
 /// Returns `user@host` of the caller.
-pub fn current_user_at_host() -> String {
+pub(crate) fn current_user_at_host() -> String {
     let user = nix::unistd::User::from_uid(nix::unistd::getuid()).ok().flatten();
     let user = user.map_or_else(|| nix::unistd::getuid().to_string(), |user| user.name);
     let host = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok()).unwrap_or_default();

@@ -25,7 +25,11 @@ pub(super) struct VersionsInUse {
 }
 
 impl VersionsInUse {
-    pub async fn read(client: &Client, unit: &UnitName, record: &UnitRecord) -> Result<Self, OpsError> {
+    pub(crate) async fn read(
+        client: &Client,
+        unit: &UnitName,
+        record: &UnitRecord,
+    ) -> Result<Self, OpsError> {
         let directories: &[&str] =
             if record.options.global { &[PLACEMENTS_DIR, ASSIGNMENTS_DIR] } else { &[PLACEMENTS_DIR] };
         let snapshot = Snapshot::load(client, directories).await?;
@@ -37,7 +41,7 @@ impl VersionsInUse {
     }
 
     /// Returns whether the update to the current file of `record` has failed or is unfinished.
-    pub fn is_unverified(&self, record: &UnitRecord) -> bool {
+    pub(crate) fn is_unverified(&self, record: &UnitRecord) -> bool {
         record.update.as_deref().is_some_and(|it| stable_version(it, self.progress.as_ref()) != it.id)
     }
 

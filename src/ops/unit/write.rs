@@ -49,7 +49,7 @@ impl UnitWriter<'_> {
     /// systemd starts a socket or timer only if its service is loaded, and refuses a socket whose service is already
     /// running. Such services are therefore loaded first and started last. The units of a group are loaded first too, so
     /// that none starts on a machine that the others cannot use.
-    pub async fn write(&self, effects: &[UnitEffect]) -> Result<Vec<(UnitName, Outcome)>, OpsError> {
+    pub(crate) async fn write(&self, effects: &[UnitEffect]) -> Result<Vec<(UnitName, Outcome)>, OpsError> {
         let changes = effects.iter().map(|it| &it.change);
         let (submits, others): (Vec<_>, Vec<_>) = changes.partition(|it| it.request == UnitCommand::Submit);
         let (services, others): (Vec<_>, Vec<_>) = others

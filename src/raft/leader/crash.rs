@@ -21,7 +21,7 @@ use crate::types::RaftVote;
 const RECONNECT_DELAYS_MS: [u64; 10] = [0, 1, 2, 4, 8, 16, 32, 64, 128, 256];
 
 /// Watches the connection to each leader that this node follows. Runs until Raft stops.
-pub async fn run(node: Arc<RaftNode>) {
+pub(crate) async fn run(node: Arc<RaftNode>) {
     let mut metrics = node.raft().server_metrics();
     loop {
         let (vote, members) = (node.vote(), node.members());

@@ -18,13 +18,13 @@ use crate::types::{RaftVote, TypeConfig};
 const MAX_CLOCK_UPDATE_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy, Debug)]
-pub enum VoteRequestKind {
+pub(crate) enum VoteRequestKind {
     PreVote,
     Vote,
 }
 
 /// Starts an election whenever the leader has been silent for too long. Runs until Raft stops.
-pub async fn run_election_timer(node: Arc<RaftNode>) {
+pub(crate) async fn run_election_timer(node: Arc<RaftNode>) {
     let mut metrics = node.raft().server_metrics();
     let (mut reset_at, mut jitter) = (Instant::now(), random_fraction());
     // Count failed elections as the number of terms since the last term that had a leader.
@@ -68,7 +68,7 @@ pub async fn run_election_timer(node: Arc<RaftNode>) {
 }
 
 /// Sends a heartbeat every `interval` and advances the cluster clock while this node leads. Runs until Raft ends.
-pub async fn run_heartbeat_timer(node: Arc<RaftNode>, interval: Duration, mut ticker: Ticker) {
+pub(crate) async fn run_heartbeat_timer(node: Arc<RaftNode>, interval: Duration, mut ticker: Ticker) {
     let ticks_per_heartbeat = interval.div_duration_f64(MAX_CLOCK_UPDATE_INTERVAL).ceil() as u32;
     let mut metrics = node.raft().server_metrics();
     loop {
@@ -92,7 +92,7 @@ pub async fn run_heartbeat_timer(node: Arc<RaftNode>, interval: Duration, mut ti
 
 /// Handles a vote or Pre-Vote request. A follower that has recently heard from its leader refuses, unless that leader
 /// has crashed or the election is part of a leadership transfer.
-pub async fn handle_vote_request(
+pub(crate) async fn handle_vote_request(
     node: &RaftNode,
     kind: VoteRequestKind,
     request: VoteRequest<TypeConfig>,

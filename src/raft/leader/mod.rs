@@ -5,10 +5,10 @@
 //! [`timeouts`] that grow with the round-trip time that [`ping`] measures. Safety never depends on a timeout: a quorum
 //! confirms every read ([`read_index`]). So [`crash`] can cut the wait short.
 
-pub mod crash;
-pub mod election;
+pub(crate) mod crash;
+pub(crate) mod election;
 mod leadership;
-pub mod ping;
-pub mod read_index;
-pub mod ticker;
-pub mod timeouts;
+pub(crate) mod ping;
+pub(crate) mod read_index;
+pub(crate) mod ticker;
+pub(crate) mod timeouts;

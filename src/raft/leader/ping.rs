@@ -57,7 +57,7 @@ impl RaftNode {
 }
 
 /// Pings all other members periodically until Raft stops.
-pub async fn run(node: Arc<RaftNode>) {
+pub(crate) async fn run(node: Arc<RaftNode>) {
     let mut metrics = node.raft().server_metrics();
     loop {
         let members = node.members();

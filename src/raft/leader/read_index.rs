@@ -28,7 +28,7 @@ const VOTER_OVERLOAD_THRESHOLD: usize = 128;
 const OVERLOADED_VOTER_DELAY: Duration = Duration::from_millis(50);
 
 /// A leader's read index that no quorum has confirmed yet.
-pub struct UnconfirmedRead {
+pub(crate) struct UnconfirmedRead {
     index: u64,
     vote: RaftVote,
     membership: Arc<RaftMembership>,
@@ -36,7 +36,7 @@ pub struct UnconfirmedRead {
 
 impl UnconfirmedRead {
     /// Takes the read index from Raft's state; `None` if this node does not lead.
-    pub fn from_state(state: &RaftState<TypeConfig>) -> Option<Self> {
+    pub(crate) fn from_state(state: &RaftState<TypeConfig>) -> Option<Self> {
         if state.server_state != ServerState::Leader {
             return None;
         }
@@ -49,7 +49,7 @@ impl UnconfirmedRead {
         Some(Self { index, vote, membership: state.membership_state.effective().clone() })
     }
 
-    pub fn term(&self) -> u64 {
+    pub(crate) fn term(&self) -> u64 {
         self.vote.leader_id.term
     }
 
@@ -57,7 +57,7 @@ impl UnconfirmedRead {
     /// quorum has accepted the heartbeat. The caller must apply a timeout.
     ///
     /// `clock` is the current cluster time in nanoseconds, which every heartbeat carries.
-    pub async fn confirm(self, peers: &PeerNetwork, clock: i64) -> Option<u64> {
+    pub(crate) async fn confirm(self, peers: &PeerNetwork, clock: i64) -> Option<u64> {
         let Self { index, vote, membership } = self;
         let (membership, me) = (membership.membership(), vote.leader_id.voted_for);
         let entries =

@@ -13,7 +13,7 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::Notify;
 
-pub const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(1);
 
 static TICK_START_TIME: LazyLock<Instant> = LazyLock::new(Instant::now);
 

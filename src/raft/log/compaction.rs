@@ -20,7 +20,7 @@ const LOW_SPACE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const MIN_ENTRIES_PER_PURGE: u64 = 256;
 
 /// Compacts the log until Raft stops.
-pub async fn run(
+pub(crate) async fn run(
     raft: Raft,
     log: LogStore,
     state: StateMachine,

@@ -19,7 +19,7 @@ const MIN_ENTRIES_BETWEEN_SNAPSHOTS: u64 = 10_000;
 const MAX_LOG_TO_SNAPSHOT_RATIO: u64 = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DiskBudget {
+pub(crate) struct DiskBudget {
     fixed_bytes: u64,
 }
 
@@ -31,7 +31,7 @@ impl Default for DiskBudget {
 
 /// Disk usage of a node. All fields are in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct DiskUsage {
+pub(crate) struct DiskUsage {
     /// Size of the current keys and values.
     pub live_data: u64,
     pub complete_snapshots: u64,
@@ -53,7 +53,7 @@ pub struct DiskUsage {
 impl DiskUsage {
     /// Returns whether the log has grown enough to justify a new snapshot. `entries` is the number of entries applied
     /// since the last snapshot.
-    pub fn should_snapshot(&self, entries: u64) -> bool {
+    pub(crate) fn should_snapshot(&self, entries: u64) -> bool {
         // Estimate the size of the next snapshot. `live_data` excludes the event history, so use the size of the
         // previous snapshot if that is larger.
         let snapshot_bytes = self.live_data.max(self.newest_snapshot);
@@ -63,7 +63,7 @@ impl DiskUsage {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct CompactionPlan {
+pub(crate) struct CompactionPlan {
     pub start_snapshot: bool,
     /// Whether the log is nearly full. Snapshots are then written at normal instead of low priority.
     pub is_urgent: bool,
@@ -77,22 +77,22 @@ pub struct CompactionPlan {
 
 impl DiskBudget {
     /// Estimates the snapshot size of `keys` keys whose names and values total `bytes`.
-    pub fn estimate_data_bytes(keys: u64, bytes: u64) -> u64 {
+    pub(crate) fn estimate_data_bytes(keys: u64, bytes: u64) -> u64 {
         bytes + keys * KEY_OVERHEAD_BYTES
     }
 
     /// Returns the disk space that the log and snapshots may use together. `live` is the size of the current keys and
     /// values in bytes.
-    pub fn max_total_bytes(self, live: u64) -> u64 {
+    pub(crate) fn max_total_bytes(self, live: u64) -> u64 {
         3 * live + self.fixed_bytes
     }
 
     /// Returns the maximum size in bytes of the watch event history that a snapshot stores.
-    pub fn max_history_bytes(self) -> u64 {
+    pub(crate) fn max_history_bytes(self) -> u64 {
         self.fixed_bytes / 8
     }
 
-    pub fn plan_compaction(self, usage: &DiskUsage) -> CompactionPlan {
+    pub(crate) fn plan_compaction(self, usage: &DiskUsage) -> CompactionPlan {
         let DiskUsage {
             live_data,
             complete_snapshots,

@@ -6,7 +6,7 @@ use prometheus::IntCounter;
 use tokio::sync::watch;
 
 /// Current and maximum size of the log on disk, in bytes.
-pub struct LogDiskLimit {
+pub(crate) struct LogDiskLimit {
     bytes: AtomicU64,
     max_bytes: AtomicU64,
     full: watch::Sender<bool>,
@@ -15,34 +15,34 @@ pub struct LogDiskLimit {
 
 impl LogDiskLimit {
     /// Creates a tracker with no limit set. `log_full_counter` is incremented each time the log becomes full.
-    pub fn new(log_full_counter: IntCounter) -> Self {
+    pub(crate) fn new(log_full_counter: IntCounter) -> Self {
         let (bytes, max_bytes) = (AtomicU64::new(0), AtomicU64::new(u64::MAX));
         Self { bytes, max_bytes, full: watch::Sender::new(false), log_full_counter }
     }
 
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Acquire)
     }
 
     /// Accounts for a new segment file.
-    pub fn add(&self, bytes: u64) {
+    pub(crate) fn add(&self, bytes: u64) {
         self.bytes.fetch_add(bytes, Ordering::AcqRel);
         self.update_full_flag();
     }
 
     /// Accounts for a deleted segment file.
-    pub fn subtract(&self, bytes: u64) {
+    pub(crate) fn subtract(&self, bytes: u64) {
         self.bytes.fetch_sub(bytes, Ordering::AcqRel);
         self.update_full_flag();
     }
 
     /// Sets the size at which the log counts as full.
-    pub fn set_limit(&self, bytes: u64) {
+    pub(crate) fn set_limit(&self, bytes: u64) {
         self.max_bytes.store(bytes, Ordering::Release);
         self.update_full_flag();
     }
 
-    pub async fn wait_below_limit(&self) {
+    pub(crate) async fn wait_below_limit(&self) {
         // Cannot fail: `self` keeps the sender alive.
         let _ = self.full.subscribe().wait_for(|full| !full).await;
     }

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 /// Whether `MUSTER_TEST_ACKNOWLEDGE_EARLY` is set, which acknowledges writes before they are flushed.
-pub fn should_ack_before_flush() -> bool {
+pub(crate) fn should_ack_before_flush() -> bool {
     static IS_EARLY_ACK_ENABLED: LazyLock<bool> =
         LazyLock::new(|| std::env::var_os("MUSTER_TEST_ACKNOWLEDGE_EARLY").is_some());
     cfg!(feature = "test-hooks") && *IS_EARLY_ACK_ENABLED
@@ -12,21 +12,21 @@ pub fn should_ack_before_flush() -> bool {
 
 /// Returns the byte count in `MUSTER_TEST_DISK_BASE`. Tests set it to override the fixed part of the disk space allowed
 /// for the log and snapshots.
-pub fn disk_budget_override() -> Option<u64> {
+pub(crate) fn disk_budget_override() -> Option<u64> {
     static BASE_BUDGET_BYTES: LazyLock<Option<u64>> =
         LazyLock::new(|| std::env::var("MUSTER_TEST_DISK_BASE").ok()?.parse().ok());
     if cfg!(feature = "test-hooks") { *BASE_BUDGET_BYTES } else { None }
 }
 
 /// Simulates a slow snapshot: blocks while the file named by `MUSTER_TEST_HOLD_SNAPSHOTS` exists.
-pub fn stall_snapshots() {
+pub(crate) fn stall_snapshots() {
     static HOLD_FILE_PATH: LazyLock<Option<PathBuf>> =
         LazyLock::new(|| std::env::var_os("MUSTER_TEST_HOLD_SNAPSHOTS").map(Into::into));
     wait_while_exists(&HOLD_FILE_PATH);
 }
 
 /// Simulates a slow disk: blocks while the file named by `MUSTER_TEST_HOLD_FLUSHES` exists.
-pub fn stall_flushes() {
+pub(crate) fn stall_flushes() {
     static HOLD_FILE_PATH: LazyLock<Option<PathBuf>> =
         LazyLock::new(|| std::env::var_os("MUSTER_TEST_HOLD_FLUSHES").map(Into::into));
     wait_while_exists(&HOLD_FILE_PATH);
@@ -34,7 +34,7 @@ pub fn stall_flushes() {
 
 /// Lets a test crash a task. Panics as soon as the file named by `MUSTER_TEST_PANIC_FILE` contains the name `task`, and
 /// stays pending until then.
-pub async fn panic_on_test_request(task: &str) {
+pub(crate) async fn panic_on_test_request(task: &str) {
     if cfg!(feature = "test-hooks")
         && let Some(file) = std::env::var_os("MUSTER_TEST_PANIC_FILE")
     {

@@ -16,7 +16,7 @@ const READ_CHUNK_BYTES: usize = 64 << 10;
 ///
 /// Data is durable only after its file is synced. Creating, renaming or removing a file is durable only after its
 /// directory is synced.
-pub trait Filesystem: Send + Sync {
+pub(crate) trait Filesystem: Send + Sync {
     /// Returns the full path of `name`, for messages.
     fn path(&self, name: &str) -> PathBuf;
 
@@ -45,9 +45,9 @@ pub trait Filesystem: Send + Sync {
     fn sync_dir(&self, name: &str) -> io::Result<()>;
 }
 
-pub type SharedLogFile = Arc<dyn LogFile>;
+pub(crate) type SharedLogFile = Arc<dyn LogFile>;
 
-pub trait LogFile: Send + Sync {
+pub(crate) trait LogFile: Send + Sync {
     fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()>;
 
     /// Writes all of `bytes` at `offset`. With direct I/O, a misaligned offset or buffer fails with `InvalidInput`.
@@ -63,7 +63,7 @@ pub trait LogFile: Send + Sync {
 
 /// Reads a whole file into a zero-initialized buffer. Chunks that contain only zeros are not copied, so the unused part
 /// of a log segment takes no resident memory.
-pub fn read(fs: &dyn Filesystem, name: &str) -> io::Result<Vec<u8>> {
+pub(crate) fn read(fs: &dyn Filesystem, name: &str) -> io::Result<Vec<u8>> {
     let file = fs.open(name)?;
     let mut bytes = vec![0; usize::try_from(file.length()?).map_err(io::Error::other)?];
     for_each_nonzero_chunk(&*file, 0..bytes.len() as u64, |offset, chunk| {
@@ -74,7 +74,7 @@ pub fn read(fs: &dyn Filesystem, name: &str) -> io::Result<Vec<u8>> {
 }
 
 /// Reads `range` in chunks, and calls `visit` with the offset and content of each chunk that is not all zeros.
-pub fn for_each_nonzero_chunk(
+pub(crate) fn for_each_nonzero_chunk(
     file: &dyn LogFile,
     range: Range<u64>,
     mut visit: impl FnMut(u64, &[u8]) -> io::Result<()>,
@@ -93,19 +93,19 @@ pub fn for_each_nonzero_chunk(
 }
 
 /// A directory on the real file system. Its errors include the file's path.
-pub struct OsFilesystem {
+pub(crate) struct OsFilesystem {
     path: PathBuf,
     is_writable: bool,
 }
 
 impl OsFilesystem {
     /// Creates a file system rooted at `path`, which must be an existing directory.
-    pub fn new(path: &Path) -> Self {
+    pub(crate) fn new(path: &Path) -> Self {
         Self { path: path.to_path_buf(), is_writable: true }
     }
 
     /// Like [`OsFilesystem::new`], but [`Filesystem::open`] opens files read-only.
-    pub fn read_only(path: &Path) -> Self {
+    pub(crate) fn read_only(path: &Path) -> Self {
         Self { path: path.to_path_buf(), is_writable: false }
     }
 

@@ -5,7 +5,7 @@ use super::watermark::{SLOT_BYTES, decode_slot, slot_format_version};
 pub use super::wal::fuzz_test::log_segment;
 
 /// Parses `input` as a zero-padded watermark slot, then again with a valid checksum.
-pub fn watermark(input: &[u8]) {
+pub(crate) fn watermark(input: &[u8]) {
     let mut slot = [0; SLOT_BYTES];
     slot.iter_mut().zip(input).for_each(|(byte, given)| *byte = *given);
     let _ = (decode_slot(&slot), slot_format_version(&slot));

@@ -11,7 +11,7 @@ const CATCH_UP_STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Tracks which log entries must be kept for members that are catching up from a snapshot. Clones share the list.
 #[derive(Clone, Debug, Default)]
-pub struct LogRetentionHolds(Arc<Mutex<Vec<LogRetentionHold>>>);
+pub(crate) struct LogRetentionHolds(Arc<Mutex<Vec<LogRetentionHold>>>);
 
 #[derive(Debug)]
 struct LogRetentionHold {
@@ -25,7 +25,7 @@ struct LogRetentionHold {
 /// Prevents purging of the log entries that a member will need after installing a snapshot. If the snapshot transfer
 /// fails, dropping the guard allows the purge again.
 #[derive(Debug)]
-pub struct LogRetentionGuard {
+pub(crate) struct LogRetentionGuard {
     holds: LogRetentionHolds,
     member: u64,
     index: u64,
@@ -35,7 +35,7 @@ pub struct LogRetentionGuard {
 impl LogRetentionHolds {
     /// Protects the entries after `index` from purging. `index` is the last entry in the snapshot that `member` is about
     /// to receive.
-    pub fn begin_transfer(&self, member: u64, index: u64) -> LogRetentionGuard {
+    pub(crate) fn begin_transfer(&self, member: u64, index: u64) -> LogRetentionGuard {
         self.lock().push(LogRetentionHold { member, index, last_progress_at: None });
         LogRetentionGuard { holds: self.clone(), member, index, installed_at: None }
     }
@@ -44,7 +44,12 @@ impl LogRetentionHolds {
     /// `matched` holds each member's match index.
     ///
     /// Also releases the entries that were retained for members that have caught up, stalled or left the cluster.
-    pub fn max_purgeable_index(&self, snapshot: u64, matched: &BTreeMap<u64, u64>, now: Instant) -> u64 {
+    pub(crate) fn max_purgeable_index(
+        &self,
+        snapshot: u64,
+        matched: &BTreeMap<u64, u64>,
+        now: Instant,
+    ) -> u64 {
         let mut holds = self.lock();
         holds.retain_mut(|hold| {
             let Some(progress_at) = &mut hold.last_progress_at else { return true };
@@ -65,7 +70,7 @@ impl LogRetentionHolds {
 impl LogRetentionGuard {
     /// Records that the member has installed the snapshot. The log entries that follow the snapshot are still retained
     /// until the member has received them.
-    pub fn mark_installed(mut self, now: Instant) {
+    pub(crate) fn mark_installed(mut self, now: Instant) {
         self.installed_at = Some(now);
     }
 }

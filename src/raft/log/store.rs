@@ -29,7 +29,7 @@ use crate::data_version::CORRUPTION_RECOVERY_HINT;
 use crate::metrics::{RaftLayerMetrics, observe_duration};
 use crate::types::{Peer, RaftEntry, RaftLogId, RaftVote, TypeConfig};
 
-pub const SEGMENT_BYTES: u64 = SEGMENT_SIZES.segment;
+pub(crate) const SEGMENT_BYTES: u64 = SEGMENT_SIZES.segment;
 
 /// Approximate number of bytes of log entries to read in one batch. An entry larger than this forms a batch of its own.
 const READ_BATCH_BYTES: usize = 4 << 20;
@@ -39,7 +39,7 @@ const COMPACTION_WAKEUP_BYTES: u64 = 4 << 20;
 
 /// The Raft log on disk. All clones refer to the same log.
 #[derive(Clone)]
-pub struct LogStore(Arc<LogStoreInner>);
+pub(crate) struct LogStore(Arc<LogStoreInner>);
 
 struct LogStoreInner {
     wal: Wal,
@@ -63,7 +63,11 @@ impl LogStore {
     ///
     /// # Errors
     /// The directory is inaccessible, or the log is corrupt or incomplete.
-    pub fn open(data_dir: &Path, must_exist: bool, metrics: Arc<RaftLayerMetrics>) -> io::Result<Self> {
+    pub(crate) fn open(
+        data_dir: &Path,
+        must_exist: bool,
+        metrics: Arc<RaftLayerMetrics>,
+    ) -> io::Result<Self> {
         let fs = Arc::new(OsFilesystem::new(data_dir));
         let (wal, opened) = Wal::open(fs, SEGMENT_SIZES, must_exist, metrics.clone())?;
         let RecoveredRaftState { last_purged_id: purged, vote, committed } = opened;
@@ -99,13 +103,13 @@ impl LogStore {
         Ok(Self(Arc::new(inner)))
     }
 
-    pub fn last_purged_id(&self) -> Option<RaftLogId> {
+    pub(crate) fn last_purged_id(&self) -> Option<RaftLogId> {
         *lock(&self.0.purged)
     }
 
     /// Fails if there is a gap between the newest snapshot, which ends at `applied`, and the start of the log. The
     /// entries in the gap are lost, and a node must not start with incomplete state.
-    pub fn check_no_gap_after(&self, applied: Option<RaftLogId>) -> io::Result<()> {
+    pub(crate) fn check_no_gap_after(&self, applied: Option<RaftLogId>) -> io::Result<()> {
         if self.last_purged_id() > applied {
             let message = "damaged: entries between the newest snapshot and the start of the log are lost; a snapshot is \
                  missing in snapshots/";
@@ -115,36 +119,36 @@ impl LogStore {
     }
 
     /// Returns whether the log was never used: it has no entries, has never been purged and stores no vote.
-    pub fn is_uninitialized(&self) -> bool {
+    pub(crate) fn is_uninitialized(&self) -> bool {
         let (first, next) = self.0.wal.index_range();
         first == next && self.last_purged_id().is_none() && lock(&self.0.vote).is_none()
     }
 
-    pub fn disk_limit(&self) -> &Arc<LogDiskLimit> {
+    pub(crate) fn disk_limit(&self) -> &Arc<LogDiskLimit> {
         self.0.wal.disk_limit()
     }
 
-    pub fn segment_bytes(&self) -> u64 {
+    pub(crate) fn segment_bytes(&self) -> u64 {
         self.0.wal.segment_bytes()
     }
 
     /// Returns the disk space of the entries in `indexes`.
-    pub fn bytes_in_range(&self, indexes: Range<u64>) -> u64 {
+    pub(crate) fn bytes_in_range(&self, indexes: Range<u64>) -> u64 {
         self.0.wal.bytes_in_range(indexes)
     }
 
     /// Finds where to purge the log so that the entries up to index `upto` take at most `keep` bytes. Returns the index
     /// of the last entry to purge, or `None` if no purge is needed.
-    pub fn purge_index_to_fit(&self, upto: u64, keep: u64) -> Option<u64> {
+    pub(crate) fn purge_index_to_fit(&self, upto: u64, keep: u64) -> Option<u64> {
         self.0.wal.purge_index_to_fit(upto, keep)
     }
 
-    pub async fn wait_for_growth(&self) {
+    pub(crate) async fn wait_for_growth(&self) {
         self.0.compaction_wakeup.notified().await;
     }
 
     /// Announces that entries up to `index` will be purged, so replication stops sending them.
-    pub fn announce_purge(&self, index: u64) {
+    pub(crate) fn announce_purge(&self, index: u64) {
         self.0.first_kept_index.send_if_modified(|first_kept| {
             let advanced = index + 1 > *first_kept;
             *first_kept = (*first_kept).max(index + 1);
@@ -154,34 +158,34 @@ impl LogStore {
 
     /// Returns a receiver for the first log index that compaction intends to keep. Replication stops sending earlier
     /// entries. The value is 0 until [`LogStore::announce_purge`] is called.
-    pub fn watch_first_kept_index(&self) -> watch::Receiver<u64> {
+    pub(crate) fn watch_first_kept_index(&self) -> watch::Receiver<u64> {
         self.0.first_kept_index.subscribe()
     }
 
     /// Continues the log in a new segment. Returns the index of the next entry.
-    pub async fn start_segment(&self) -> io::Result<u64> {
+    pub(crate) async fn start_segment(&self) -> io::Result<u64> {
         let before = self.0.wal.index_range().1;
         self.write_durably(Wal::start_segment).await?;
         Ok(before.max(self.0.wal.index_range().1))
     }
 
     /// Whether a vote is stored, which shows that Raft has run on this log.
-    pub fn has_vote(&self) -> bool {
+    pub(crate) fn has_vote(&self) -> bool {
         lock(&self.0.vote).is_some()
     }
 
-    pub fn size_on_disk(&self) -> u64 {
+    pub(crate) fn size_on_disk(&self) -> u64 {
         self.disk_limit().bytes()
     }
 
     /// Returns the id of the last entry, or of the last purged entry if the log is empty.
-    pub fn last_id(&self) -> io::Result<Option<RaftLogId>> {
+    pub(crate) fn last_id(&self) -> io::Result<Option<RaftLogId>> {
         let (first, next) = self.0.wal.index_range();
         let last = if next > first { self.read_entry(next - 1)?.map(|entry| entry.log_id) } else { None };
         Ok(last.max(self.last_purged_id()))
     }
 
-    pub fn last_membership(&self) -> io::Result<Option<openraft::Membership<u64, Peer>>> {
+    pub(crate) fn last_membership(&self) -> io::Result<Option<openraft::Membership<u64, Peer>>> {
         let (first, next) = self.0.wal.index_range();
         for index in (first..next).rev() {
             if let Some(EntryPayload::Membership(membership)) =
@@ -197,7 +201,7 @@ impl LogStore {
     ///
     /// The log may end before `last` if a snapshot is ahead of the log. In that case the existing entries are purged
     /// first, so that the log has no gap.
-    pub fn append_durably(&self, last: RaftLogId, entries: &[RaftEntry]) -> io::Result<()> {
+    pub(crate) fn append_durably(&self, last: RaftLogId, entries: &[RaftEntry]) -> io::Result<()> {
         if self.0.wal.index_range().1 <= last.index {
             let id = encode(&last)?;
             write_blocking(|on_durable| self.0.wal.purge(last.index, id, on_durable))?;

@@ -21,7 +21,7 @@ pub(super) const SLOT_BYTES: usize = 512;
 /// last flushed log record.
 const FORMAT_VERSION: u32 = 1;
 
-pub struct FlushWatermark {
+pub(crate) struct FlushWatermark {
     path: PathBuf,
     file: SharedLogFile,
     last_flushed: u64,
@@ -34,7 +34,7 @@ impl FlushWatermark {
     ///
     /// # Errors
     /// The file is inaccessible or corrupt, or it is missing although the log exists.
-    pub fn open(fs: &dyn Filesystem, is_new_log: bool) -> io::Result<Self> {
+    pub(crate) fn open(fs: &dyn Filesystem, is_new_log: bool) -> io::Result<Self> {
         let path = fs.path(FILE_NAME);
         let add_path = |e: io::Error| io::Error::new(e.kind(), format!("{}: {e}", path.display()));
         let exists = fs.exists(FILE_NAME)?;
@@ -70,16 +70,16 @@ impl FlushWatermark {
         Ok(Self { path, file, last_flushed: record, next_slot })
     }
 
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
     /// Returns the sequence number of the last record known to be flushed; 0 if none.
-    pub fn last_flushed(&self) -> u64 {
+    pub(crate) fn last_flushed(&self) -> u64 {
         self.last_flushed
     }
 
-    pub fn set_flushed(&mut self, record: u64) -> io::Result<()> {
+    pub(crate) fn set_flushed(&mut self, record: u64) -> io::Result<()> {
         self.file.write_all_at(&encode_slot(record), self.next_slot * SLOT_BYTES as u64)?;
         (self.last_flushed, self.next_slot) = (record, 1 - self.next_slot);
         Ok(())

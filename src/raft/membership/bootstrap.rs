@@ -30,7 +30,7 @@ use crate::types::{BatchId, Peer};
 
 /// Time to wait for the remaining initial members once a majority has responded. After that, the cluster is bootstrapped
 /// without them.
-pub const BOOTSTRAP_GRACE_PERIOD: Duration = Duration::from_secs(5);
+pub(crate) const BOOTSTRAP_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Minimum time that a node waits before it bootstraps a single-member cluster.
 ///

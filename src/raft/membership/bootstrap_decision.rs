@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
-pub struct BootstrapProposal {
+pub(crate) struct BootstrapProposal {
     /// Random, nonzero id of this bootstrap attempt. It distinguishes clusters that have the same cluster id but were
     /// created separately.
     pub incarnation: u64,
@@ -24,7 +24,7 @@ muster_format::extendable!(BootstrapProposal);
 /// A node's response to a bootstrap probe.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
-pub enum BootstrapState {
+pub(crate) enum BootstrapState {
     /// The node has an empty data directory and waits to bootstrap or join.
     Blank {
         /// Data directory id.
@@ -50,7 +50,7 @@ muster_format::extendable!(BootstrapState);
 
 /// Result of checking a joining node's member id and data directory id against the member list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum DataDirStatus {
+pub(crate) enum DataDirStatus {
     /// The member id is unknown.
     Stranger,
     /// The cluster has not registered a data directory for the member yet.
@@ -65,7 +65,7 @@ pub enum DataDirStatus {
 
 /// Latest result of probing another initial member.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PeerProbeResult {
+pub(crate) enum PeerProbeResult {
     Pending,
     Unreachable(String),
     /// The peer accepts connections but gives no valid response.
@@ -82,7 +82,7 @@ pub enum PeerProbeResult {
 
 /// Stage of the wait for missing initial members. The wait begins once a majority of the initial members responds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum BootstrapWaitPhase {
+pub(crate) enum BootstrapWaitPhase {
     GracePeriod,
     /// The grace period is over. The cluster may be bootstrapped without the unreachable members.
     GracePeriodExpired,
@@ -91,7 +91,7 @@ pub enum BootstrapWaitPhase {
 }
 
 #[derive(Clone, Debug)]
-pub struct BootstrapInputs<'a> {
+pub(crate) struct BootstrapInputs<'a> {
     pub member_id: u64,
     pub data_dir_id: u64,
     /// All initial members, including this node.
@@ -110,7 +110,7 @@ pub struct BootstrapInputs<'a> {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum BootstrapStep {
+pub(crate) enum BootstrapStep {
     /// Join the existing cluster. If a member id is given, the node first replaces its own id with it.
     JoinCluster(Option<u64>),
     /// Switch to this cluster id and member id, then probe the peers again. An existing cluster has reported these ids
@@ -136,7 +136,7 @@ pub enum BootstrapStep {
 
 /// Reason why a node cannot bootstrap or join yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum BootstrapWaitReason {
+pub(crate) enum BootstrapWaitReason {
     /// These members have not responded.
     MissingResponses(BTreeSet<u64>),
     /// The node waits for the member with this id to propose a bootstrap.
@@ -158,7 +158,7 @@ pub enum BootstrapWaitReason {
     UnlistedPeersConnected(BTreeSet<u64>),
 }
 
-pub fn decide_next_step(inputs: &BootstrapInputs<'_>) -> BootstrapStep {
+pub(crate) fn decide_next_step(inputs: &BootstrapInputs<'_>) -> BootstrapStep {
     step_for_existing_cluster(inputs)
         .or_else(|| step_for_foreign_cluster(inputs))
         .or_else(|| step_for_unlisted_peers(inputs))
@@ -168,7 +168,7 @@ pub fn decide_next_step(inputs: &BootstrapInputs<'_>) -> BootstrapStep {
         })
 }
 
-pub fn majority(count: usize) -> usize {
+pub(crate) fn majority(count: usize) -> usize {
     count / 2 + 1
 }
 

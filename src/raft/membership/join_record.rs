@@ -36,7 +36,7 @@ pub struct JoinRecord {
 }
 
 /// Returns the data directory's random id, generating and durably storing it on first use.
-pub fn data_dir_id(store: &MetadataStore) -> io::Result<u64> {
+pub(crate) fn data_dir_id(store: &MetadataStore) -> io::Result<u64> {
     if let Some(data_dir_id) = store.read(DATA_DIR_ID_KEY)? {
         return Ok(data_dir_id);
     }
@@ -45,20 +45,23 @@ pub fn data_dir_id(store: &MetadataStore) -> io::Result<u64> {
     Ok(data_dir_id)
 }
 
-pub fn accepted_proposal(store: &MetadataStore) -> io::Result<Option<BootstrapProposal>> {
+pub(crate) fn accepted_proposal(store: &MetadataStore) -> io::Result<Option<BootstrapProposal>> {
     Ok(store.read::<Option<BootstrapProposal>>(ACCEPTED_PROPOSAL_KEY)?.flatten())
 }
 
 /// Durably stores the accepted proposal; `None` withdraws the acceptance.
-pub fn save_accepted_proposal(store: &MetadataStore, proposal: Option<&BootstrapProposal>) -> io::Result<()> {
+pub(crate) fn save_accepted_proposal(
+    store: &MetadataStore,
+    proposal: Option<&BootstrapProposal>,
+) -> io::Result<()> {
     store.write(ACCEPTED_PROPOSAL_KEY, &proposal)
 }
 
-pub fn read(store: &MetadataStore) -> io::Result<Option<JoinRecord>> {
+pub(crate) fn read(store: &MetadataStore) -> io::Result<Option<JoinRecord>> {
     store.read(JOIN_RECORD_KEY)
 }
 
 /// Durably stores the join record.
-pub fn write(store: &MetadataStore, record: &JoinRecord) -> io::Result<()> {
+pub(crate) fn write(store: &MetadataStore, record: &JoinRecord) -> io::Result<()> {
     store.write(JOIN_RECORD_KEY, record)
 }

@@ -4,14 +4,14 @@
 //! node first runs [`bootstrap`], which *binds* its member id to the id of its data directory. [`rejection_monitor`]
 //! detects that the cluster no longer accepts this node.
 
-pub mod bootstrap;
-pub mod bootstrap_decision;
+pub(crate) mod bootstrap;
+pub(crate) mod bootstrap_decision;
 mod data_dir_binding;
-pub mod join_record;
+pub(crate) mod join_record;
 mod node;
-pub mod peer_query;
-pub mod plan;
-pub mod progress;
-pub mod reconcile;
-pub mod record_bootstrap;
-pub mod rejection_monitor;
+pub(crate) mod peer_query;
+pub(crate) mod plan;
+pub(crate) mod progress;
+pub(crate) mod reconcile;
+pub(crate) mod record_bootstrap;
+pub(crate) mod rejection_monitor;

@@ -13,7 +13,7 @@ use crate::peer::wire::{ClusterInfo, PeerRequest, PeerResponse};
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
 
 #[derive(Debug, thiserror::Error)]
-pub enum PeerQueryError {
+pub(crate) enum PeerQueryError {
     #[error("{0}")]
     Unreachable(String),
     /// The peer accepted the connection but did not respond.
@@ -27,7 +27,7 @@ pub enum PeerQueryError {
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Sends `request` to each URL in `peer_urls` until one responds. The sender does not identify itself as a member.
-pub async fn query(
+pub(crate) async fn query(
     dialer: &Dialer,
     peer_urls: &[String],
     request: &PeerRequest,
@@ -37,7 +37,7 @@ pub async fn query(
 
 /// Sends a request that commits a log entry. Tries each of `peer_urls` in turn, with [`PROPOSAL_TIMEOUT`] as the
 /// timeout.
-pub async fn send_write_request(
+pub(crate) async fn send_write_request(
     dialer: &Dialer,
     peer_urls: &[String],
     request: &PeerRequest,
@@ -84,7 +84,7 @@ async fn query_with_timeout(
 }
 
 /// Returns the identity of the first node that responds at one of the peer URLs `peer_urls`.
-pub async fn fetch_peer_identity(dialer: &Dialer, peer_urls: &[String]) -> Option<PeerIdentity> {
+pub(crate) async fn fetch_peer_identity(dialer: &Dialer, peer_urls: &[String]) -> Option<PeerIdentity> {
     for address in peer_urls.iter().filter_map(|url| PeerAddress::from_url(url)) {
         let Ok(Ok(stream)) = tokio::time::timeout(CONNECT_TIMEOUT, dialer.connect(&address)).await else {
             continue;

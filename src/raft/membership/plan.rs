@@ -8,7 +8,7 @@ use crate::types::Peer;
 
 /// The leader's view of the desired and actual membership.
 #[derive(Clone, Debug)]
-pub struct MembershipView<'a> {
+pub(crate) struct MembershipView<'a> {
     pub leader_id: u64,
     /// The member list from the keyspace, which the Raft membership should match.
     pub member_list: &'a MemberList,
@@ -24,7 +24,7 @@ pub struct MembershipView<'a> {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum MembershipChange {
+pub(crate) enum MembershipChange {
     /// Complete a joint consensus that was left unfinished.
     Settle,
     /// Add a learner.
@@ -40,7 +40,7 @@ pub enum MembershipChange {
 }
 
 /// Returns the next change; `None` if none is needed or currently safe.
-pub fn next_change(view: &MembershipView<'_>) -> Option<MembershipChange> {
+pub(crate) fn next_change(view: &MembershipView<'_>) -> Option<MembershipChange> {
     if view.member_list.members().is_empty() {
         return None;
     }

@@ -52,7 +52,7 @@ impl InFlightEntryEstimate {
 }
 
 /// Makes the Raft membership follow the member list whenever this node leads. Runs until Raft stops.
-pub async fn run(node: Arc<RaftNode>) {
+pub(crate) async fn run(node: Arc<RaftNode>) {
     let mut applied = node.state().watch_applied();
     let log_throttle = LogThrottle::new();
     let mut in_flight = InFlightEntryEstimate {

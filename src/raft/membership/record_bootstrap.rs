@@ -14,7 +14,7 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Commits the log entry that records the cluster's bootstrap, and returns once it is applied. Any initial member that
 /// becomes leader proposes the entry. All of them use the same batch id, so the entry is applied only once.
-pub async fn run(node: Arc<RaftNode>) {
+pub(crate) async fn run(node: Arc<RaftNode>) {
     let mut applied = node.state().watch_applied();
     while !node.is_bootstrapped() {
         let deadline = Instant::now() + PROPOSAL_TIMEOUT;

@@ -20,7 +20,7 @@ const ELECTION_TIMEOUTS_UNTIL_ISOLATED: u32 = 20;
 
 /// Whenever this node loses contact with the cluster, asks the peers whether they still accept it. Runs until Raft
 /// stops or the cluster rejects this node.
-pub async fn run(node: Arc<RaftNode>) {
+pub(crate) async fn run(node: Arc<RaftNode>) {
     let mut metrics = node.raft().server_metrics();
     let mut isolated_since: Option<Instant> = None;
     loop {

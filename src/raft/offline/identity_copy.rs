@@ -14,7 +14,7 @@ use crate::storage::IDENTITY_KEY;
 ///
 /// # Errors
 /// A node is running, the database is unreadable or has no identity, or no temporary directory is writable.
-pub fn lock_and_read_identity(database: &Path) -> io::Result<(File, MemberIdentity)> {
+pub(crate) fn lock_and_read_identity(database: &Path) -> io::Result<(File, MemberIdentity)> {
     let with_path =
         |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", database.display()));
     // sled holds an exclusive flock(2) on this file.

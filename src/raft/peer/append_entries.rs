@@ -24,11 +24,11 @@ const _: () = assert!(FULL_LOG_WAIT_TIMEOUT.as_millis() < APPEND_TIMEOUT.as_mill
 
 /// FIFO lock that keeps the AppendEntries of one connection in order.
 #[derive(Clone, Debug, Default)]
-pub struct AppendOrderLock(Arc<Mutex<()>>);
+pub(crate) struct AppendOrderLock(Arc<Mutex<()>>);
 
 /// Passes an AppendEntries request to openraft and sets the local cluster clock to `clock`, the leader's reading.
 /// Concurrent requests are processed in the order in which their futures are first polled.
-pub async fn handle_append_entries(
+pub(crate) async fn handle_append_entries(
     node: &RaftNode,
     order: &AppendOrderLock,
     clock: i64,

@@ -32,7 +32,7 @@ const RECENT_PEER_TTL: Duration = Duration::from_secs(10);
 /// already exists. The member ids are not verified, because a forged id can at worst block the bootstrap.
 const MAX_RECENT_PEERS: usize = 64;
 
-pub struct BootstrapServer {
+pub(crate) struct BootstrapServer {
     identity: PeerIdentity,
     state: Mutex<BootstrapState>,
     /// Recent connection attempts, keyed by the connecting member's id. Each value holds the member id that the caller
@@ -42,7 +42,7 @@ pub struct BootstrapServer {
 }
 
 impl BootstrapServer {
-    pub fn new(identity: PeerIdentity, state: BootstrapState) -> Self {
+    pub(crate) fn new(identity: PeerIdentity, state: BootstrapState) -> Self {
         Self {
             identity,
             state: Mutex::new(state),
@@ -51,13 +51,13 @@ impl BootstrapServer {
         }
     }
 
-    pub fn set_state(&self, state: BootstrapState) {
+    pub(crate) fn set_state(&self, state: BootstrapState) {
         *self.state.lock().expect("bootstrap state lock poisoned") = state;
     }
 
     /// Returns the members of this cluster that recently tried to connect. The key is the connecting member's id. The
     /// value is the member id that it was trying to reach.
-    pub fn recently_connected_peers(&self) -> BTreeMap<u64, u64> {
+    pub(crate) fn recently_connected_peers(&self) -> BTreeMap<u64, u64> {
         let mut callers = self.recent_peers.lock().expect("recent callers lock poisoned");
         callers.retain(|_, (_, at)| at.elapsed() < RECENT_PEER_TTL);
         callers.iter().map(|(caller, (target_id, _))| (*caller, *target_id)).collect()
@@ -71,7 +71,7 @@ impl BootstrapServer {
     }
 
     /// Serves `listener` until the future is dropped.
-    pub async fn serve(self: Arc<Self>, listener: Arc<PeerListener>) {
+    pub(crate) async fn serve(self: Arc<Self>, listener: Arc<PeerListener>) {
         let mut open = JoinSet::new();
         loop {
             let accepted = tokio::select! {

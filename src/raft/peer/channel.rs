@@ -47,7 +47,7 @@ const ADDRESS_FALLBACK_DELAY: Duration = Duration::from_millis(500);
 
 /// A reconnecting channel to one member. Clones share the connection.
 #[derive(Clone)]
-pub struct PeerChannel(Arc<PeerChannelInner>);
+pub(crate) struct PeerChannel(Arc<PeerChannelInner>);
 
 struct PeerChannelInner {
     connector: PeerConnector,
@@ -70,7 +70,7 @@ struct PeerConnector {
 }
 
 #[derive(Clone)]
-pub struct PeerConnection(Arc<PeerConnectionState>);
+pub(crate) struct PeerConnection(Arc<PeerConnectionState>);
 
 struct PeerConnectionState {
     /// Registry that is notified if the peer rejects this member. It is `None` if this node connected without
@@ -92,7 +92,7 @@ struct PendingRequests {
 
 impl PeerChannel {
     /// Creates an unconnected channel to member `to`. `registry` verifies the identity of the node that answers.
-    pub fn new(
+    pub(crate) fn new(
         to: u64,
         registry: Arc<PeerRegistry>,
         dialer: Dialer,
@@ -109,7 +109,7 @@ impl PeerChannel {
     /// Creates a test channel that connects to the `host:port` pairs in `addresses` and sends `handshake_request`. It
     /// does not verify the peer's identity.
     #[cfg(test)]
-    pub fn with_handshake(
+    pub(crate) fn with_handshake(
         handshake_request: HandshakeRequest,
         addresses: Vec<String>,
         versions: ClusterVersion,
@@ -133,7 +133,7 @@ impl PeerChannel {
     }
 
     /// Replaces the addresses used for future connections. An open connection is not affected.
-    pub fn set_addresses(&self, addresses: Vec<PeerAddress>) {
+    pub(crate) fn set_addresses(&self, addresses: Vec<PeerAddress>) {
         *self.0.addresses.lock().expect("peer addresses lock poisoned") = addresses;
     }
 
@@ -141,7 +141,7 @@ impl PeerChannel {
     ///
     /// # Errors
     /// No address is reachable in time, or either side rejects the other.
-    pub async fn get_or_connect(&self) -> io::Result<PeerConnection> {
+    pub(crate) async fn get_or_connect(&self) -> io::Result<PeerConnection> {
         if self.has_lost_entries() {
             let message = format!(
                 "refusing to connect to member {:x}: {}",
@@ -154,12 +154,12 @@ impl PeerChannel {
     }
 
     /// Starts connecting, unless a connection is open.
-    pub fn connect_in_background(&self) {
+    pub(crate) fn connect_in_background(&self) {
         drop(self.get_or_start_attempt());
     }
 
     /// Returns the current connection if it is open. Does not connect.
-    pub fn current_connection(&self) -> Option<PeerConnection> {
+    pub(crate) fn current_connection(&self) -> Option<PeerConnection> {
         let attempt = self.0.connect_attempt.lock().expect("peer connection lock poisoned").clone()?;
         attempt.now_or_never()?.ok().filter(|connection| !connection.is_closed() && !self.has_lost_entries())
     }
@@ -191,7 +191,7 @@ impl PeerChannel {
     ///
     /// # Errors
     /// The connection fails, the request times out, or the peer rejects this member (see [`peer_rejection`]).
-    pub async fn call(&self, request: &PeerRequest, timeout: Duration) -> io::Result<PeerResponse> {
+    pub(crate) async fn call(&self, request: &PeerRequest, timeout: Duration) -> io::Result<PeerResponse> {
         let work = async { self.get_or_connect().await?.send(request)?.1.await };
         match tokio::time::timeout(timeout, work).await {
             Ok(result) => result,
@@ -257,12 +257,12 @@ impl PeerConnector {
 }
 
 /// Returns the time needed to send `bytes` bytes over the slowest supported link.
-pub fn transfer_time(bytes: usize) -> Duration {
+pub(crate) fn transfer_time(bytes: usize) -> Duration {
     Duration::from_secs(bytes as u64) / MIN_LINK_BYTES_PER_SECOND
 }
 
 /// Returns the details if `error` was caused by a peer rejecting this member.
-pub fn peer_rejection(error: &io::Error) -> Option<PeerRejection> {
+pub(crate) fn peer_rejection(error: &io::Error) -> Option<PeerRejection> {
     error.get_ref()?.downcast_ref::<PeerRejection>().copied()
 }
 
@@ -321,7 +321,7 @@ fn fail_pending_requests(pending: &Mutex<PendingRequests>) {
 
 impl PeerConnection {
     /// Performs the client handshake on `stream`. Returns the connection and the peer's identity.
-    pub async fn open(
+    pub(crate) async fn open(
         stream: MaybeTlsStream,
         handshake_request: &HandshakeRequest,
         versions: &ClusterVersion,
@@ -385,7 +385,7 @@ impl PeerConnection {
         ))
     }
 
-    pub fn unanswered_count(&self) -> usize {
+    pub(crate) fn unanswered_count(&self) -> usize {
         self.0.pending.lock().expect("open requests lock poisoned").requests.len()
     }
 
@@ -393,7 +393,7 @@ impl PeerConnection {
         self.0.pending.lock().expect("open requests lock poisoned").closed.is_cancelled()
     }
 
-    pub async fn wait_until_closed(&self) {
+    pub(crate) async fn wait_until_closed(&self) {
         let closed = self.0.pending.lock().expect("open requests lock poisoned").closed.clone();
         closed.cancelled().await;
     }
@@ -422,7 +422,7 @@ impl PeerConnection {
     ///
     /// # Errors
     /// The request cannot be encoded, or the connection is closed or has too many unanswered requests.
-    pub fn send(
+    pub(crate) fn send(
         &self,
         request: &PeerRequest,
     ) -> io::Result<(usize, impl Future<Output = io::Result<PeerResponse>> + Send + use<>)> {

@@ -29,7 +29,7 @@ const FOLLOWER_READ_WINDOW: Duration = Duration::from_millis(100);
 /// Tracks when a follower last requested a linearizable read. While followers are reading, the leader sends commit index
 /// updates without delay.
 #[derive(Clone, Debug)]
-pub struct FollowerReadTracker(Arc<watch::Sender<Option<Instant>>>);
+pub(crate) struct FollowerReadTracker(Arc<watch::Sender<Option<Instant>>>);
 
 impl Default for FollowerReadTracker {
     fn default() -> Self {
@@ -38,7 +38,7 @@ impl Default for FollowerReadTracker {
 }
 
 impl FollowerReadTracker {
-    pub fn record(&self) {
+    pub(crate) fn record(&self) {
         self.0.send_replace(Some(Instant::now()));
     }
 
@@ -49,7 +49,7 @@ impl FollowerReadTracker {
 
 /// Filters the stream of AppendEntries requests for `target`. An empty request that only updates the commit index is
 /// dropped if another request follows shortly.
-pub fn coalesce_commit_updates<S>(
+pub(crate) fn coalesce_commit_updates<S>(
     requests: S,
     target: u64,
     follower_reads: FollowerReadTracker,

@@ -21,7 +21,7 @@ const MAX_CONNECTIONS_PER_MEMBER: usize = 16;
 const MAX_TOTAL_MEMBER_CONNECTIONS: usize = 192;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
-pub enum PeerLimitError {
+pub(crate) enum PeerLimitError {
     #[error("reached the limit of {MAX_ANONYMOUS_CONNECTIONS_PER_IP} anonymous connections per address")]
     Address,
     #[error("reached the limit of {MAX_ANONYMOUS_CONNECTIONS} anonymous connections")]
@@ -34,7 +34,7 @@ pub enum PeerLimitError {
 
 /// State shared by all incoming peer connections of a node.
 #[derive(Clone, Debug, Default)]
-pub struct PeerServerState {
+pub(crate) struct PeerServerState {
     counts: Arc<Mutex<PeerConnectionCounts>>,
     pub snapshot_transfers: IncomingSnapshots,
     refusal_log_throttle: Arc<LogThrottle<(IpAddr, String)>>,
@@ -52,7 +52,7 @@ struct PeerConnectionCounts {
 
 /// Counts one peer connection against the limits until dropped.
 #[derive(Debug)]
-pub struct PeerPermit {
+pub(crate) struct PeerPermit {
     counts: Arc<Mutex<PeerConnectionCounts>>,
     holder: PermitOwner,
 }
@@ -66,7 +66,7 @@ enum PermitOwner {
 impl PeerServerState {
     /// Counts a new connection against the limit for peers that have not identified themselves yet. On error, the caller
     /// must close the connection.
-    pub fn acquire(&self, from: IpAddr) -> Result<PeerPermit, PeerLimitError> {
+    pub(crate) fn acquire(&self, from: IpAddr) -> Result<PeerPermit, PeerLimitError> {
         let mut counts = self.counts.lock().expect("peer connection counts lock poisoned");
         if counts.anonymous.values().sum::<usize>() >= MAX_ANONYMOUS_CONNECTIONS {
             return Err(PeerLimitError::Unknown);
@@ -79,13 +79,13 @@ impl PeerServerState {
     }
 
     /// Returns whether `member` has a connection to this node.
-    pub fn is_connected(&self, member: u64) -> bool {
+    pub(crate) fn is_connected(&self, member: u64) -> bool {
         self.counts.lock().expect("peer connection counts lock poisoned").members.contains_key(&member)
     }
 
     /// Decides whether to log a refused connection, with a rate limit for each address and reason. Returns `None` to
     /// suppress the message. Otherwise returns how many messages were suppressed before it.
-    pub fn should_log_refusal(&self, from: IpAddr, reason: &dyn std::fmt::Display) -> Option<u64> {
+    pub(crate) fn should_log_refusal(&self, from: IpAddr, reason: &dyn std::fmt::Display) -> Option<u64> {
         self.refusal_log_throttle.should_log(&(from, reason.to_string()))
     }
 }
@@ -93,7 +93,7 @@ impl PeerServerState {
 impl PeerPermit {
     /// Counts this connection against the limit of `member` instead of the limit for unidentified peers. On error, the
     /// caller must close the connection.
-    pub fn assign_to_member(&mut self, member: u64) -> Result<(), PeerLimitError> {
+    pub(crate) fn assign_to_member(&mut self, member: u64) -> Result<(), PeerLimitError> {
         let mut counts = self.counts.lock().expect("peer connection counts lock poisoned");
         if counts.members.values().sum::<usize>() >= MAX_TOTAL_MEMBER_CONNECTIONS {
             return Err(PeerLimitError::All);

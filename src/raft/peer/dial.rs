@@ -14,7 +14,7 @@ use super::socket::set_socket_options;
 
 /// Time limit for connecting to a member, including the TLS and peer handshakes. Allows for four round trips and lost
 /// packets.
-pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for resolving a host name. It is shorter than [`CONNECT_TIMEOUT`], so that the error names DNS as the cause.
 const RESOLVE_TIMEOUT: Duration = Duration::from_millis(4500);

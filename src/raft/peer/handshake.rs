@@ -18,11 +18,11 @@ const PREFACE_PREFIX: &[u8; 12] = b"MUSTER-PEER/";
 const PROTOCOL_VERSION: u8 = b'2';
 
 /// The first bytes of every peer connection.
-pub const PREFACE: &[u8; 14] = b"MUSTER-PEER/2\n";
+pub(crate) const PREFACE: &[u8; 14] = b"MUSTER-PEER/2\n";
 
 /// Checks the first bytes that a peer sends on a connection. The error says whether the peer uses another protocol
 /// version, TLS or an unrelated protocol.
-pub fn check_preface(preface: &[u8; PREFACE.len()]) -> io::Result<()> {
+pub(crate) fn check_preface(preface: &[u8; PREFACE.len()]) -> io::Result<()> {
     if preface == PREFACE {
         return Ok(());
     }
@@ -43,7 +43,7 @@ pub fn check_preface(preface: &[u8; PREFACE.len()]) -> io::Result<()> {
 
 /// Handshake request. New fields must be appended, and must be safe for older versions to ignore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HandshakeRequest {
+pub(crate) struct HandshakeRequest {
     /// Identity of the connecting node.
     #[serde(rename = "card")]
     pub identity: PeerIdentity,
@@ -62,7 +62,7 @@ pub struct HandshakeRequest {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum HandshakeResponse {
+pub(crate) enum HandshakeResponse {
     /// The connection is accepted and uses `version`.
     Agreed {
         version: Version,
@@ -96,7 +96,7 @@ impl From<HandshakeError> for io::Error {
 impl HandshakeRequest {
     /// Creates a handshake request for member `target_id`. Call [`HandshakeRequest::with_cluster_version`] before
     /// sending it.
-    pub fn new(identity: PeerIdentity, target_id: u64) -> Self {
+    pub(crate) fn new(identity: PeerIdentity, target_id: u64) -> Self {
         Self {
             identity,
             target_id,
@@ -108,22 +108,22 @@ impl HandshakeRequest {
 
     /// Creates the request of a node that has not joined Raft. Such a connection allows only bootstrap and join
     /// requests.
-    pub fn anonymous() -> Self {
+    pub(crate) fn anonymous() -> Self {
         Self::new(PeerIdentity::default(), 0)
     }
 
-    pub fn is_anonymous(&self) -> bool {
+    pub(crate) fn is_anonymous(&self) -> bool {
         self.identity.member == 0
     }
 
-    pub fn with_cluster_version(&self, versions: &ClusterVersion) -> Self {
+    pub(crate) fn with_cluster_version(&self, versions: &ClusterVersion) -> Self {
         Self { cluster_version: versions.current(), ..self.clone() }
     }
 }
 
 /// Picks the version for an incoming connection: the newest one that both sides support. Fails if either side is too old
 /// for the cluster. If this node is the outdated side, the required version is recorded in `versions`.
-pub fn negotiate_version(
+pub(crate) fn negotiate_version(
     request: &HandshakeRequest,
     versions: &ClusterVersion,
 ) -> Result<Version, HandshakeError> {
@@ -162,7 +162,7 @@ pub fn negotiate_version(
 ///
 /// # Errors
 /// The peer refused the connection, or chose a version that is unsupported or below the cluster version.
-pub fn check_response(
+pub(crate) fn check_response(
     response: HandshakeResponse,
     versions: &ClusterVersion,
 ) -> Result<Version, HandshakeError> {

@@ -9,7 +9,7 @@ use crate::membership::bootstrap_decision::majority;
 /// Identity that each side sends in the peer handshake.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
-pub struct PeerIdentity {
+pub(crate) struct PeerIdentity {
     pub cluster: u64,
     pub member: u64,
     /// Random id chosen when the cluster was bootstrapped.
@@ -61,7 +61,7 @@ pub enum RejectionReason {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("member {by:x} rejected this member: {refusal}")]
 #[serde(remote = "Self")]
-pub struct PeerRejection {
+pub(crate) struct PeerRejection {
     pub refusal: RejectionReason,
     /// Id of the rejecting member.
     pub by: u64,
@@ -73,7 +73,7 @@ muster_format::extendable!(PeerRejection);
 /// Information that this member has recorded about a peer. It is used to check the identity that the peer presents in a
 /// handshake.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct KnownPeer {
+pub(crate) struct KnownPeer {
     /// Id of the data directory registered for the peer; `None` if there is none yet.
     pub data_dir_id: Option<u64>,
     /// The peer's latest start epoch according to two sources: handshakes with this member, then the Raft log. The
@@ -85,7 +85,7 @@ pub struct KnownPeer {
 impl PeerIdentity {
     /// Checks whether to accept a peer that presents the identity `other`. The peer must belong to this member's
     /// cluster, and must match what was recorded about it earlier (`known`).
-    pub fn check_peer(&self, other: &Self, known: KnownPeer) -> Result<(), RejectionReason> {
+    pub(crate) fn check_peer(&self, other: &Self, known: KnownPeer) -> Result<(), RejectionReason> {
         if other.cluster != self.cluster {
             return Err(RejectionReason::OtherCluster);
         }
@@ -115,7 +115,7 @@ impl PeerIdentity {
 ///   one in the wrong cluster.
 /// - The member was excluded by `--force-new-cluster`: a majority must say so, or one peer if `is_long_isolated` is set.
 /// - The data directory is wrong, stale or duplicated: the leader, a majority or all other members must say so.
-pub fn confirmed_rejection_reason(
+pub(crate) fn confirmed_rejection_reason(
     me: u64,
     members: &[u64],
     rejections: &BTreeMap<u64, PeerRejection>,

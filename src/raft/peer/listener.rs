@@ -13,7 +13,7 @@ use super::handshake::{self, PREFACE};
 use super::socket::set_socket_options;
 
 /// Time limit for each step of the handshake on a new connection.
-pub const HANDSHAKE_STEP_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const HANDSHAKE_STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub struct PeerListener {

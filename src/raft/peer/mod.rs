@@ -4,23 +4,23 @@
 //! [`channel`]. [`server`] handles incoming requests; [`bootstrap_server`] does so before Raft starts. [`registry`] and
 //! [`identity`] decide which peers are accepted.
 
-pub mod append_entries;
-pub mod bootstrap_server;
-pub mod channel;
-pub mod commit_notify;
-pub mod connection_limits;
-pub mod dial;
+pub(crate) mod append_entries;
+pub(crate) mod bootstrap_server;
+pub(crate) mod channel;
+pub(crate) mod commit_notify;
+pub(crate) mod connection_limits;
+pub(crate) mod dial;
 #[cfg(any(test, feature = "test-hooks"))]
-pub mod fuzz_test;
-pub mod handshake;
-pub mod identity;
-pub mod listener;
-pub mod network;
+pub(crate) mod fuzz_test;
+pub(crate) mod handshake;
+pub(crate) mod identity;
+pub(crate) mod listener;
+pub(crate) mod network;
 mod pipeline;
-pub mod registry;
-pub mod round_trips;
-pub mod server;
-pub mod snapshot_receiver;
+pub(crate) mod registry;
+pub(crate) mod round_trips;
+pub(crate) mod server;
+pub(crate) mod snapshot_receiver;
 mod snapshot_sender;
-pub mod socket;
-pub mod wire;
+pub(crate) mod socket;
+pub(crate) mod wire;

@@ -37,7 +37,7 @@ pub(super) const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Kind of traffic between members. Each kind has its own connection, so urgent messages never wait behind large ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum TrafficClass {
+pub(crate) enum TrafficClass {
     /// Votes, heartbeats, forwarded proposals, read indexes.
     Control,
     Log,
@@ -46,7 +46,7 @@ pub enum TrafficClass {
 
 /// Channels to all other members. Clones share them.
 #[derive(Clone)]
-pub struct PeerNetwork(Arc<PeerNetworkInner>);
+pub(crate) struct PeerNetwork(Arc<PeerNetworkInner>);
 
 struct PeerNetworkInner {
     registry: Arc<PeerRegistry>,
@@ -66,7 +66,7 @@ impl PeerNetwork {
     ///
     /// `state` supplies the cluster time that is sent with each AppendEntries. `first_kept_index` is the first log index
     /// that compaction will keep. Replication of earlier entries is aborted.
-    pub fn new(
+    pub(crate) fn new(
         registry: Arc<PeerRegistry>,
         statistics: Arc<RaftStatistics>,
         state: StateMachine,
@@ -87,28 +87,28 @@ impl PeerNetwork {
         }))
     }
 
-    pub fn registry(&self) -> &PeerRegistry {
+    pub(crate) fn registry(&self) -> &PeerRegistry {
         &self.0.registry
     }
 
-    pub fn follower_reads(&self) -> &FollowerReadTracker {
+    pub(crate) fn follower_reads(&self) -> &FollowerReadTracker {
         &self.0.follower_reads
     }
 
-    pub fn round_trips(&self) -> &RoundTripTimes {
+    pub(crate) fn round_trips(&self) -> &RoundTripTimes {
         &self.0.round_trips
     }
 
-    pub fn log_retention_holds(&self) -> &LogRetentionHolds {
+    pub(crate) fn log_retention_holds(&self) -> &LogRetentionHolds {
         &self.0.log_retention_holds
     }
 
-    pub fn dialer(&self) -> &Dialer {
+    pub(crate) fn dialer(&self) -> &Dialer {
         &self.0.dialer
     }
 
     /// Returns the channel to `target`, creating it or updating its addresses from `peer`.
-    pub fn channel(&self, target: u64, peer: &Peer, class: TrafficClass) -> PeerChannel {
+    pub(crate) fn channel(&self, target: u64, peer: &Peer, class: TrafficClass) -> PeerChannel {
         let mut channels = self.0.channels.lock().expect("peer channels lock poisoned");
         if let Some((known, channel)) = channels.get_mut(&(target, class)) {
             if known != peer {
@@ -131,7 +131,7 @@ impl PeerNetwork {
 
     /// Applies a membership change: updates each member's addresses and drops the channels to removed members. New
     /// addresses take effect at the next reconnect; open connections stay open.
-    pub fn update_members(&self, members: &BTreeMap<u64, Peer>) {
+    pub(crate) fn update_members(&self, members: &BTreeMap<u64, Peer>) {
         let mut channels = self.0.channels.lock().expect("peer channels lock poisoned");
         channels.retain(|(id, _), (known, channel)| {
             let Some(peer) = members.get(id) else { return false };
@@ -149,7 +149,7 @@ fn parse_addresses(peer: &Peer) -> Vec<PeerAddress> {
 }
 
 /// openraft's RPC client for one member.
-pub struct PeerClient {
+pub(crate) struct PeerClient {
     target: u64,
     channel: PeerChannel,
     /// Separate channel for vote requests, so that they do not queue behind log entries.

@@ -15,7 +15,7 @@ const MAX_IN_FLIGHT_BYTES: usize = 8 << 20;
 ///
 /// Polling `requests` sends the next request, and yields its size in bytes and a future for its reply. Only the oldest
 /// reply future is polled, so a request's timeout starts after all earlier requests have completed.
-pub fn pipeline_requests<F: Future>(
+pub(crate) fn pipeline_requests<F: Future>(
     requests: impl Stream<Item = (usize, F)>,
     is_enabled: impl Fn() -> bool,
 ) -> impl Stream<Item = F::Output> {

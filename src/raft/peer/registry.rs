@@ -19,7 +19,7 @@ const START_EPOCHS_KEY: &str = "runs";
 /// Time for which this member remembers that a peer rejected it.
 const REJECTION_TTL: Duration = Duration::from_secs(10);
 
-pub struct PeerRegistry {
+pub(crate) struct PeerRegistry {
     identity: PeerIdentity,
     data_dir_ids: BTreeMap<u64, u64>,
     state: StateMachine,
@@ -42,7 +42,7 @@ impl PeerRegistry {
     ///
     /// `data_dir_ids` holds the data directory id to expect from each peer. It is a fallback for peers whose id is not
     /// in the replicated `state` yet.
-    pub fn open(
+    pub(crate) fn open(
         identity: PeerIdentity,
         data_dir_ids: BTreeMap<u64, u64>,
         state: StateMachine,
@@ -63,22 +63,22 @@ impl PeerRegistry {
         })
     }
 
-    pub fn traffic_with(&self, member: u64) -> PeerTraffic {
+    pub(crate) fn traffic_with(&self, member: u64) -> PeerTraffic {
         self.state.metrics().peer_traffic(member)
     }
 
-    pub fn identity(&self) -> &PeerIdentity {
+    pub(crate) fn identity(&self) -> &PeerIdentity {
         &self.identity
     }
 
     /// Whether the peer is new to this member or has restarted since it was last accepted.
-    pub async fn is_new_or_restarted(&self, other: &PeerIdentity) -> bool {
+    pub(crate) async fn is_new_or_restarted(&self, other: &PeerIdentity) -> bool {
         self.start_epochs.lock().await.get(&other.member).is_none_or(|recorded| *recorded < other.run)
     }
 
     /// Checks the identity that a peer presents in the handshake. If the peer has restarted, its new `start_epoch` is
     /// saved to disk. If that write fails, the peer is rejected.
-    pub async fn accept_peer(&self, other: &PeerIdentity) -> Result<(), RejectionReason> {
+    pub(crate) async fn accept_peer(&self, other: &PeerIdentity) -> Result<(), RejectionReason> {
         let mut start_epochs = self.start_epochs.lock().await;
         let recorded = start_epochs.get(&other.member).copied().unwrap_or_default();
         let (is_removed, known) = {
@@ -112,7 +112,7 @@ impl PeerRegistry {
     }
 
     /// Records and logs that a peer rejected this member.
-    pub fn record_rejection(&self, rejection: PeerRejection) {
+    pub(crate) fn record_rejection(&self, rejection: PeerRejection) {
         lock(&self.recent_rejections).insert(rejection.by, (rejection, Instant::now()));
         if rejection.refusal == RejectionReason::Removed {
             self.signal_own_rejection(RejectionReason::Removed);
@@ -129,7 +129,7 @@ impl PeerRegistry {
     ///
     /// An `OtherMember` rejection is not cleared. It reports that this node listens at another member's address, which
     /// a successful outgoing connection does not disprove.
-    pub fn record_acceptance(&self, peer_id: u64) {
+    pub(crate) fn record_acceptance(&self, peer_id: u64) {
         let mut rejections = lock(&self.recent_rejections);
         if rejections
             .get(&peer_id)
@@ -141,23 +141,23 @@ impl PeerRegistry {
 
     /// Returns the rejections that this member received within the last [`REJECTION_TTL`], keyed by the id of the
     /// rejecting peer.
-    pub fn recent_rejections(&self) -> BTreeMap<u64, PeerRejection> {
+    pub(crate) fn recent_rejections(&self) -> BTreeMap<u64, PeerRejection> {
         let mut rejections = lock(&self.recent_rejections);
         rejections.retain(|_, (_, at)| at.elapsed() < REJECTION_TTL);
         rejections.iter().map(|(peer_id, (rejection, _))| (*peer_id, *rejection)).collect()
     }
 
     /// Signals that the cluster has rejected this member, which must stop.
-    pub fn signal_own_rejection(&self, refusal: RejectionReason) {
+    pub(crate) fn signal_own_rejection(&self, refusal: RejectionReason) {
         self.rejection.send_replace(Some(refusal));
     }
 
-    pub fn watch_rejection(&self) -> watch::Receiver<Option<RejectionReason>> {
+    pub(crate) fn watch_rejection(&self) -> watch::Receiver<Option<RejectionReason>> {
         self.rejection.subscribe()
     }
 
     /// Logs a rejection, at most once a minute for each member and reason.
-    pub fn log_rejection(&self, member: u64, refusal: RejectionReason, message: &str) {
+    pub(crate) fn log_rejection(&self, member: u64, refusal: RejectionReason, message: &str) {
         let Some(repeats) = self.log_throttle.should_log(&(member, refusal)) else { return };
         let member = format!("{member:x}");
         match repeats {
@@ -167,7 +167,7 @@ impl PeerRegistry {
     }
 
     /// Records that `member` acknowledged the log up to `index` to this leader in `term`.
-    pub fn record_ack(&self, member: u64, term: u64, index: u64) {
+    pub(crate) fn record_ack(&self, member: u64, term: u64, index: u64) {
         let mut acknowledged = lock(&self.acknowledged_indexes);
         let known = acknowledged.entry(member).or_insert((term, index));
         *known = if known.0 == term { (term, known.1.max(index)) } else { (term, index) };
@@ -175,7 +175,7 @@ impl PeerRegistry {
 
     /// Returns whether `member` has acknowledged log entry `index` to this leader during `term`. If so, the member must
     /// still have the entry, unless it has lost data.
-    pub fn has_acknowledged(&self, member: u64, term: u64, index: u64) -> bool {
+    pub(crate) fn has_acknowledged(&self, member: u64, term: u64, index: u64) -> bool {
         lock(&self.acknowledged_indexes)
             .get(&member)
             .is_some_and(|&(ack_term, upto)| ack_term == term && index <= upto)
@@ -183,7 +183,7 @@ impl PeerRegistry {
 
     /// Records that `member` has lost log entry `index`, which it acknowledged earlier. The member is rejected from now
     /// on.
-    pub fn mark_entries_lost(&self, member: u64, index: u64) {
+    pub(crate) fn mark_entries_lost(&self, member: u64, index: u64) {
         let known = lock(&self.acknowledged_indexes).get(&member).copied();
         if let Some(data_dir_id) = self.data_dir_id_of(member)
             && lock(&self.members_with_lost_entries).insert(member, data_dir_id) != Some(data_dir_id)
@@ -199,7 +199,7 @@ impl PeerRegistry {
         }
     }
 
-    pub fn has_lost_entries(&self, member: u64) -> bool {
+    pub(crate) fn has_lost_entries(&self, member: u64) -> bool {
         lock(&self.members_with_lost_entries).contains_key(&member)
     }
 

@@ -7,17 +7,17 @@ use std::time::Duration;
 
 /// Minimum round-trip time at which requests are pipelined. On faster links, waiting for each reply costs little and
 /// produces larger batches.
-pub const MIN_RTT_FOR_PIPELINING: Duration = Duration::from_millis(5);
+pub(crate) const MIN_RTT_FOR_PIPELINING: Duration = Duration::from_millis(5);
 
 /// Number of recent pings used to compute a member's median round-trip time.
 const MAX_RTT_SAMPLES: usize = 5;
 
 /// Round-trip time of a successful ping, or the error kind of a failed one.
-pub type PingResult = Result<Duration, ErrorKind>;
+pub(crate) type PingResult = Result<Duration, ErrorKind>;
 
 /// Recent ping results for each member. All clones refer to the same data.
 #[derive(Clone, Debug, Default)]
-pub struct RoundTripTimes(Arc<Mutex<PingTable>>);
+pub(crate) struct RoundTripTimes(Arc<Mutex<PingTable>>);
 
 #[derive(Debug, Default)]
 struct PingTable {
@@ -36,13 +36,13 @@ struct PingHistory {
 
 impl RoundTripTimes {
     /// Discards the ping results of members that have left the cluster, and updates the set of voters.
-    pub fn set_members(&self, members: &BTreeSet<u64>, voters: BTreeSet<u64>) {
+    pub(crate) fn set_members(&self, members: &BTreeSet<u64>, voters: BTreeSet<u64>) {
         let mut table = self.lock();
         table.members.retain(|id, _| members.contains(id));
         table.voters = voters;
     }
 
-    pub fn record(&self, id: u64, result: PingResult) {
+    pub(crate) fn record(&self, id: u64, result: PingResult) {
         let mut table = self.lock();
         let history = table.members.entry(id).or_default();
         history.latest_error = result.err();
@@ -56,16 +56,16 @@ impl RoundTripTimes {
 
     /// Returns the median round-trip time to member `id`, or an error if the latest ping failed. Returns `None` before
     /// the first ping.
-    pub fn ping_result(&self, id: u64) -> Option<PingResult> {
+    pub(crate) fn ping_result(&self, id: u64) -> Option<PingResult> {
         self.lock().members.get(&id).map(|history| history.latest_error.map_or(Ok(history.median), Err))
     }
 
     /// Returns the median round-trip time to member `id`, or zero if the member has never replied.
-    pub fn member_rtt(&self, id: u64) -> Duration {
+    pub(crate) fn member_rtt(&self, id: u64) -> Duration {
         self.lock().members.get(&id).map(|history| history.median).unwrap_or_default()
     }
 
-    pub fn max_voter_rtt(&self) -> Duration {
+    pub(crate) fn max_voter_rtt(&self) -> Duration {
         let table = self.lock();
         let voters = table.voters.iter().filter_map(|id| table.members.get(id));
         voters.map(|history| history.median).max().unwrap_or_default()

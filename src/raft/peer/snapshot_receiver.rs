@@ -21,7 +21,7 @@ const MAX_SNAPSHOT_BYTES: u64 = 64 << 30;
 
 /// Snapshots being received, at most one per sender. Clones share the state.
 #[derive(Clone, Debug, Default)]
-pub struct IncomingSnapshots(Arc<Mutex<IncomingSnapshotsInner>>);
+pub(crate) struct IncomingSnapshots(Arc<Mutex<IncomingSnapshotsInner>>);
 
 #[derive(Debug, Default)]
 struct IncomingSnapshotsInner {
@@ -67,7 +67,7 @@ impl IncomingSnapshots {
 
 /// Temporary file of an incoming snapshot. Deleted on drop unless it has been renamed.
 #[derive(Debug)]
-pub struct PartialSnapshot {
+pub(crate) struct PartialSnapshot {
     transfers: IncomingSnapshots,
     member: u64,
     number: u64,
@@ -75,7 +75,7 @@ pub struct PartialSnapshot {
 }
 
 impl PartialSnapshot {
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 }
@@ -102,7 +102,7 @@ fn remove_in_background(path: PathBuf) {
 }
 
 /// Receives the snapshots of one connection, one at a time.
-pub struct SnapshotReceiver {
+pub(crate) struct SnapshotReceiver {
     transfers: IncomingSnapshots,
     member: u64,
     snapshot_dir: SnapshotDir,
@@ -118,7 +118,7 @@ struct CurrentTransfer {
 }
 
 impl SnapshotReceiver {
-    pub fn new(transfers: IncomingSnapshots, member: u64, snapshot_dir: SnapshotDir) -> Self {
+    pub(crate) fn new(transfers: IncomingSnapshots, member: u64, snapshot_dir: SnapshotDir) -> Self {
         Self { transfers, member, snapshot_dir, current: None }
     }
 
@@ -126,7 +126,7 @@ impl SnapshotReceiver {
     ///
     /// # Errors
     /// The chunk is out of order, the snapshot is too large, or the disk fails. Any error aborts the transfer.
-    pub async fn receive_chunk(&mut self, id: u64, offset: u64, data: &[u8]) -> io::Result<()> {
+    pub(crate) async fn receive_chunk(&mut self, id: u64, offset: u64, data: &[u8]) -> io::Result<()> {
         let result = self.write_chunk(id, offset, data).await;
         if result.is_err() {
             self.current = None;
@@ -163,7 +163,7 @@ impl SnapshotReceiver {
     ///
     /// # Errors
     /// The file is not `length` bytes long, the transfer was superseded, or the disk fails.
-    pub async fn finish(&mut self, id: u64, length: u64) -> io::Result<PartialSnapshot> {
+    pub(crate) async fn finish(&mut self, id: u64, length: u64) -> io::Result<PartialSnapshot> {
         let current = self.current.take().filter(|current| current.id == id);
         let CurrentTransfer { file, received_bytes: received, part, .. } =
             current.ok_or_else(|| io::Error::other("unknown transfer"))?;

@@ -21,7 +21,7 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Sends the file at `path` to member `target`, and waits until the member has installed it.
-pub async fn send_snapshot(
+pub(crate) async fn send_snapshot(
     connection: &PeerConnection,
     target: u64,
     vote: RaftVote,

@@ -16,7 +16,7 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Sets `TCP_NODELAY`, keepalive and a user timeout. Without the timeout, TCP's retransmission backoff would delay
 /// recovery from a partition.
-pub fn set_socket_options(stream: &TcpStream) -> io::Result<()> {
+pub(crate) fn set_socket_options(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let seconds = |time: Duration| u32::try_from(time.as_secs()).unwrap_or(u32::MAX);
     let limit = u32::try_from(TCP_USER_TIMEOUT.as_millis()).unwrap_or(u32::MAX);

@@ -23,16 +23,16 @@ use crate::membership::progress::ReplicationProgress;
 use crate::types::{BatchId, Peer, RaftVote, TypeConfig};
 
 /// Maximum size of a frame. The largest valid frame holds one entry with a value of about 10 MiB.
-pub const MAX_FRAME_BYTES: usize = 64 << 20;
+pub(crate) const MAX_FRAME_BYTES: usize = 64 << 20;
 
 /// Maximum frame size on a connection whose peer has not yet identified itself as a member.
-pub const MAX_HANDSHAKE_FRAME_BYTES: usize = 64 << 10;
+pub(crate) const MAX_HANDSHAKE_FRAME_BYTES: usize = 64 << 10;
 
 /// Number of snapshot bytes sent in one `Chunk` request.
-pub const SNAPSHOT_CHUNK_BYTES: usize = 256 << 10;
+pub(crate) const SNAPSHOT_CHUNK_BYTES: usize = 256 << 10;
 
 #[derive(Debug, Serialize, Deserialize)]
-pub enum PeerRequest {
+pub(crate) enum PeerRequest {
     /// Raft's AppendEntries. On one connection they take effect in the order in which they were sent.
     Append {
         /// The leader's reading of the cluster clock, in nanoseconds.
@@ -105,7 +105,7 @@ pub enum PeerRequest {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub enum PeerResponse {
+pub(crate) enum PeerResponse {
     Append(AppendEntriesResponse<TypeConfig>),
     /// Response to `Vote` and `PreVote`.
     Vote(VoteResponse<TypeConfig>),
@@ -153,7 +153,7 @@ pub enum PeerResponse {
 /// to verify the identities that its peers present in handshakes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
-pub struct BootstrapInfo {
+pub(crate) struct BootstrapInfo {
     /// Random id chosen when the cluster was bootstrapped.
     pub incarnation: u64,
     /// Maps each member's id to its registered data directory id.
@@ -170,17 +170,17 @@ pub struct ClusterInfo {
     pub members: BTreeMap<u64, Peer>,
 }
 
-pub fn codec() -> LengthDelimitedCodec {
+pub(crate) fn codec() -> LengthDelimitedCodec {
     LengthDelimitedCodec::builder().max_frame_length(MAX_FRAME_BYTES).new_codec()
 }
 
 /// Returns a codec with the smaller frame limit for unidentified peers.
-pub fn handshake_codec() -> LengthDelimitedCodec {
+pub(crate) fn handshake_codec() -> LengthDelimitedCodec {
     LengthDelimitedCodec::builder().max_frame_length(MAX_HANDSHAKE_FRAME_BYTES).new_codec()
 }
 
 /// Encodes a request number and message for `version`. Fails if the result exceeds [`MAX_FRAME_BYTES`].
-pub fn encode<T: Serialize>(number: u64, message: &T, version: Version) -> io::Result<Bytes> {
+pub(crate) fn encode<T: Serialize>(number: u64, message: &T, version: Version) -> io::Result<Bytes> {
     let mut head = Vec::with_capacity(256);
     head.extend_from_slice(&number.to_be_bytes());
     let bytes =
@@ -192,7 +192,7 @@ pub fn encode<T: Serialize>(number: u64, message: &T, version: Version) -> io::R
 }
 
 /// Returns a frame's request number and the result of decoding its message. Fails if the number is truncated.
-pub fn decode<T: DeserializeOwned>(mut frame: BytesMut) -> io::Result<(u64, Result<T, DecodeError>)> {
+pub(crate) fn decode<T: DeserializeOwned>(mut frame: BytesMut) -> io::Result<(u64, Result<T, DecodeError>)> {
     if frame.len() < 8 {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "short frame"));
     }
@@ -201,7 +201,7 @@ pub fn decode<T: DeserializeOwned>(mut frame: BytesMut) -> io::Result<(u64, Resu
 }
 
 /// Converts a failure response, or a response of the wrong type, into an I/O error.
-pub fn unexpected_response_error(response: PeerResponse) -> io::Error {
+pub(crate) fn unexpected_response_error(response: PeerResponse) -> io::Error {
     match response {
         PeerResponse::Failed(reason) => io::Error::other(reason),
         PeerResponse::Unknown { kind, version } => {
@@ -212,7 +212,7 @@ pub fn unexpected_response_error(response: PeerResponse) -> io::Error {
     }
 }
 
-pub fn response_for_decode_error(error: &DecodeError) -> PeerResponse {
+pub(crate) fn response_for_decode_error(error: &DecodeError) -> PeerResponse {
     match error {
         DecodeError::UnknownKind { kind } => {
             PeerResponse::Unknown { kind: *kind, version: max_supported_version() }

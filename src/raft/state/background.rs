@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 const LOWEST_PRIORITY_NICE_VALUE: i32 = 19;
 
 /// Runs `work` on a new thread and returns its result. A panic becomes an error.
-pub async fn run_on_thread<T: Send + 'static>(
+pub(crate) async fn run_on_thread<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
@@ -36,7 +36,7 @@ pub fn lower_thread_priority(nice: i32) {
 }
 
 /// Runs `work` on tokio's blocking pool without waiting, or inline if there is no runtime.
-pub fn run_detached(work: impl FnOnce() + Send + 'static) {
+pub(crate) fn run_detached(work: impl FnOnce() + Send + 'static) {
     match tokio::runtime::Handle::try_current() {
         Ok(runtime) => drop(runtime.spawn_blocking(work)),
         Err(_) => work(),
@@ -63,7 +63,7 @@ pub fn drop_in_background(value: impl Send + 'static) {
 
 /// Calls `step` repeatedly until it returns `false` or fails. The calls run on a separate thread with the lowest
 /// priority. Once `is_urgent` is set, the remaining calls run on the calling thread at its normal priority.
-pub fn run_at_low_priority(
+pub(crate) fn run_at_low_priority(
     is_urgent: &AtomicBool,
     step: &mut (dyn FnMut() -> io::Result<bool> + Send),
 ) -> io::Result<()> {

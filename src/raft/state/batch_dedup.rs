@@ -14,7 +14,7 @@ const MAX_OUT_OF_ORDER_BATCHES: usize = 1024;
 
 /// Records which command batches from each node have been applied, so that a resent batch is not applied twice.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BatchDeduplicator(BTreeMap<u64, AppliedBatchSequences>);
+pub(crate) struct BatchDeduplicator(BTreeMap<u64, AppliedBatchSequences>);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
@@ -33,7 +33,7 @@ impl BatchDeduplicator {
     ///
     /// Also returns `false` if the batch predates a restart of its sender. Only batches since the sender's latest start
     /// are tracked, so an older batch could be a duplicate.
-    pub fn record_if_new(&mut self, batch_id: BatchId) -> bool {
+    pub(crate) fn record_if_new(&mut self, batch_id: BatchId) -> bool {
         let sequences = self.0.entry(batch_id.node).or_default();
         if batch_id.start_epoch < sequences.id {
             return false;
@@ -58,13 +58,13 @@ impl BatchDeduplicator {
 
     /// Returns the highest `start_epoch` among the applied batches from `node`, or 0 if there are none. The epoch
     /// increases each time that node starts.
-    pub fn newest_start_epoch(&self, node: u64) -> u64 {
+    pub(crate) fn newest_start_epoch(&self, node: u64) -> u64 {
         self.0.get(&node).map_or(0, |sequences| sequences.id)
     }
 
     /// Removes the deduplication state of each node for which `keep` returns false. This is safe for removed members,
     /// because member ids are never reused.
-    pub fn retain(&mut self, keep: impl Fn(u64) -> bool) {
+    pub(crate) fn retain(&mut self, keep: impl Fn(u64) -> bool) {
         self.0.retain(|node, _| keep(*node));
     }
 }

@@ -31,7 +31,7 @@ use crate::metrics::{GaugeGuard, RaftLayerMetrics, observe_duration};
 use crate::tasks::PanicSignal;
 use crate::types::{BatchId, Proposal, RaftLogId, RaftMembership, TypeConfig};
 
-pub type Raft = openraft::Raft<TypeConfig, StateMachine>;
+pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
 type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotFile>;

@@ -1,9 +1,9 @@
 //! The replicated state machine, batch deduplication and snapshot files.
 
-pub mod background;
-pub mod batch_dedup;
+pub(crate) mod background;
+pub(crate) mod batch_dedup;
 #[cfg(any(test, feature = "test-hooks"))]
-pub mod fuzz_test;
-pub mod machine;
+pub(crate) mod fuzz_test;
+pub(crate) mod machine;
 mod signals;
-pub mod snapshot;
+pub(crate) mod snapshot;

@@ -35,7 +35,7 @@ const MAX_FRAME_BYTES: usize = 64 << 20;
 
 /// Raft state at the snapshot's last entry. New fields must be appended.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct SnapshotHeader {
+pub(crate) struct SnapshotHeader {
     /// Last log entry included in the snapshot.
     #[serde(rename = "last")]
     pub last_log_id: Option<RaftLogId>,
@@ -45,7 +45,7 @@ pub struct SnapshotHeader {
 }
 
 /// Writes a snapshot to `path` atomically and durably.
-pub fn write(path: &Path, header: &SnapshotHeader, contents: &KeyspaceSnapshot) -> io::Result<()> {
+pub(crate) fn write(path: &Path, header: &SnapshotHeader, contents: &KeyspaceSnapshot) -> io::Result<()> {
     write_frame_by_frame(path, header, contents, |part| {
         while part()? {}
         Ok(())
@@ -53,11 +53,11 @@ pub fn write(path: &Path, header: &SnapshotHeader, contents: &KeyspaceSnapshot) 
 }
 
 /// Writes the next frame of a snapshot. Returns `false` when none is left.
-pub type WriteNextFrameFn<'a> = dyn FnMut() -> io::Result<bool> + Send + 'a;
+pub(crate) type WriteNextFrameFn<'a> = dyn FnMut() -> io::Result<bool> + Send + 'a;
 
 /// Writes a snapshot to `path` atomically and durably, one frame at a time. The callback `pace` decides on which thread
 /// and how fast: it must call the function that it is given until that returns `false`.
-pub fn write_frame_by_frame(
+pub(crate) fn write_frame_by_frame(
     path: &Path,
     header: &SnapshotHeader,
     contents: &KeyspaceSnapshot,
@@ -105,7 +105,7 @@ pub fn write_frame_by_frame(
 }
 
 /// Durably renames the complete file `part` to `path`.
-pub fn rename_durably(part: &Path, path: &Path) -> io::Result<()> {
+pub(crate) fn rename_durably(part: &Path, path: &Path) -> io::Result<()> {
     std::fs::rename(part, path)?;
     match path.parent() {
         Some(directory) => File::open(directory)?.sync_all(),
@@ -113,19 +113,19 @@ pub fn rename_durably(part: &Path, path: &Path) -> io::Result<()> {
     }
 }
 
-pub fn load(path: &Path, history: impl Into<HistoryLimits>) -> io::Result<(SnapshotHeader, Keyspace)> {
+pub(crate) fn load(path: &Path, history: impl Into<HistoryLimits>) -> io::Result<(SnapshotHeader, Keyspace)> {
     let add_path = |e| error_with_path(path, e);
     let mut input = BufReader::new(File::open(path).map_err(add_path)?);
     decode_snapshot(&mut input, history.into()).map_err(add_path)
 }
 
-pub fn read_header(path: &Path) -> io::Result<SnapshotHeader> {
+pub(crate) fn read_header(path: &Path) -> io::Result<SnapshotHeader> {
     let add_path = |e| error_with_path(path, e);
     decode_header(&mut BufReader::new(File::open(path).map_err(add_path)?)).map_err(add_path)
 }
 
 /// Verifies all checksums and returns the header.
-pub fn verify_checksums(path: &Path) -> io::Result<SnapshotHeader> {
+pub(crate) fn verify_checksums(path: &Path) -> io::Result<SnapshotHeader> {
     let add_path = |e| error_with_path(path, e);
     let mut input = BufReader::new(File::open(path).map_err(add_path)?);
     let header = decode_header(&mut input).map_err(add_path)?;

@@ -2,7 +2,7 @@
 //! only if unattended-upgrades is installed.
 
 /// Returns the release of the newest kernel in `/boot`, if it is newer than the running kernel.
-pub fn newer_installed_kernel() -> Option<String> {
+pub(crate) fn newer_installed_kernel() -> Option<String> {
     let running = nix::sys::utsname::uname().ok()?;
     let names =
         std::fs::read_dir("/boot").ok()?.flatten().filter_map(|entry| entry.file_name().into_string().ok());

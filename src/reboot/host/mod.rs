@@ -1,8 +1,8 @@
 //! The coordinator's interface to the local machine.
 
 pub mod hooks;
-pub mod kernel;
-pub mod other_managers;
+pub(crate) mod kernel;
+pub(crate) mod other_managers;
 pub mod outdated;
 pub(super) mod package_locks;
 pub mod patching;

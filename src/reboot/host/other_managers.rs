@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 /// systemd units of other software that can reboot the machine, such as locksmithd and Zincati.
-pub const REBOOT_MANAGER_UNITS: [&str; 8] = [
+pub(crate) const REBOOT_MANAGER_UNITS: [&str; 8] = [
     BOOTC_UNIT,
     LOCKSMITH_UNIT,
     ZINCATI_UNIT,
@@ -19,7 +19,7 @@ const ZINCATI_UNIT: &str = "zincati.service";
 const REBOOTMGR_UNIT: &str = "rebootmgr.service";
 
 /// Configuration files and directories of the other reboot managers.
-pub const REBOOT_MANAGER_CONFIG_PATHS: [&str; 5] = [
+pub(crate) const REBOOT_MANAGER_CONFIG_PATHS: [&str; 5] = [
     "/etc/zincati/config.d",
     "/etc/rebootmgr.conf",
     "/etc/apt/apt.conf.d",
@@ -29,7 +29,10 @@ pub const REBOOT_MANAGER_CONFIG_PATHS: [&str; 5] = [
 
 /// Returns the names of other programs that are configured to reboot this machine. `active` lists the units of
 /// [`REBOOT_MANAGER_UNITS`] that are active. `read_config` returns the text of a configuration path.
-pub fn find_reboot_managers(active: &BTreeSet<String>, read_config: impl Fn(&str) -> String) -> Vec<String> {
+pub(crate) fn find_reboot_managers(
+    active: &BTreeSet<String>,
+    read_config: impl Fn(&str) -> String,
+) -> Vec<String> {
     let is_active = |unit: &str| active.contains(unit);
     let [zincati, rebootmgr, apt, dnf, dnf5] = REBOOT_MANAGER_CONFIG_PATHS.map(read_config);
     // Zincati with FleetLock uses the shared lock, so it does not conflict.
@@ -56,7 +59,10 @@ pub fn find_reboot_managers(active: &BTreeSet<String>, read_config: impl Fn(&str
 }
 
 /// Returns the names of other programs that install updates, with the arguments of [`find_reboot_managers`].
-pub fn find_installers(active: &BTreeSet<String>, read_config: impl Fn(&str) -> String) -> Vec<String> {
+pub(crate) fn find_installers(
+    active: &BTreeSet<String>,
+    read_config: impl Fn(&str) -> String,
+) -> Vec<String> {
     let [_, _, apt, dnf, dnf5] = REBOOT_MANAGER_CONFIG_PATHS.map(read_config);
     let applies = |text: &str| {
         last_config_value(text, "apply_updates")

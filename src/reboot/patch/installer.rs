@@ -21,7 +21,7 @@ use crate::member_probe::local_member_id;
 use crate::rebootd::context::RebootdContext;
 use crate::rebootd::triggers::TriggerDetector;
 
-pub struct PatchInstaller<H> {
+pub(crate) struct PatchInstaller<H> {
     pub(super) context: Arc<RebootdContext<H>>,
     pub(super) host: Arc<dyn PatchHost>,
     pub(super) records: PatchRecords,
@@ -31,7 +31,7 @@ pub struct PatchInstaller<H> {
 }
 
 impl<H: RebootHost> PatchInstaller<H> {
-    pub fn new(
+    pub(crate) fn new(
         context: Arc<RebootdContext<H>>,
         host: Arc<dyn PatchHost>,
         triggers: Arc<TriggerDetector<H>>,
@@ -160,7 +160,7 @@ impl<H: RebootHost> PatchInstaller<H> {
     }
 
     /// Returns whether the machine may drain for an installation. Notes the units that are unhealthy already.
-    pub async fn prepare(&self) -> Result<bool, RebootError> {
+    pub(crate) async fn prepare(&self) -> Result<bool, RebootError> {
         let report = self.report().await?;
         let is_allowed = self.permission(&report).await?.is_some();
         if is_allowed && !report.has_begun_installation() {
@@ -175,7 +175,7 @@ impl<H: RebootHost> PatchInstaller<H> {
     }
 
     /// Installs the frozen updates, or waits for an installation that has begun. Returns whether a reboot must follow.
-    pub async fn install(&self) -> Result<bool, RebootError> {
+    pub(crate) async fn install(&self) -> Result<bool, RebootError> {
         let (mut report, boot_id) = (self.report().await?, Some(self.context.host.boot_id()?));
         if report.state == MachinePatchState::Frozen
             && let Some(RolloutProgress { order, wave, waves, .. }) = self.permission(&report).await?
@@ -220,7 +220,7 @@ impl<H: RebootHost> PatchInstaller<H> {
     }
 
     /// Records that the machine has passed the health checks of `reboot`. Call this before the lock is released.
-    pub async fn confirm_health(&self, reboot: &RebootRecord) -> Result<(), RebootError> {
+    pub(crate) async fn confirm_health(&self, reboot: &RebootRecord) -> Result<(), RebootError> {
         let (report, boot_id) = (self.report().await?, Some(self.context.host.boot_id()?));
         match report.state {
             // A soft-reboot has interrupted the driver.

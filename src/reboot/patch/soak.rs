@@ -42,7 +42,7 @@ pub(super) struct SoakMonitor {
 
 impl SoakMonitor {
     /// Returns after reporting a failure. `index` is the store index at which `rollout` was read.
-    pub async fn watch<H: RebootHost>(
+    pub(crate) async fn watch<H: RebootHost>(
         &mut self,
         installer: &PatchInstaller<H>,
         rollout: &RolloutProgress,

@@ -25,7 +25,10 @@ pub(super) struct BrokenUnits {
 }
 
 impl BrokenUnits {
-    pub async fn read<H>(context: &RebootdContext<H>, host: &dyn PatchHost) -> Result<Self, RebootError> {
+    pub(crate) async fn read<H>(
+        context: &RebootdContext<H>,
+        host: &dyn PatchHost,
+    ) -> Result<Self, RebootError> {
         let id = &context.id;
         let mut failed = host.failed_units().await?;
         failed.retain(|unit| !IGNORED_UNIT_PREFIXES.iter().any(|prefix| unit.starts_with(prefix)));
@@ -52,14 +55,14 @@ impl BrokenUnits {
     }
 
     /// Leaves out the units that were broken before the installation.
-    pub fn since(self, report: &PatchReport) -> Self {
+    pub(crate) fn since(self, report: &PatchReport) -> Self {
         Self {
             failed: &self.failed - &report.failed_before,
             unhealthy: &self.unhealthy - &report.unhealthy_before,
         }
     }
 
-    pub fn describe_failure(&self) -> Option<String> {
+    pub(crate) fn describe_failure(&self) -> Option<String> {
         self.failed.first().map(|unit| describe_failed_unit(unit))
     }
 }

@@ -42,7 +42,7 @@ pub struct InvalidTransition {
 }
 
 /// Returns the phase that follows `event`. An error is a bug in the caller, which must stop.
-pub fn next_phase(phase: RebootPhase, event: RebootEvent) -> Result<RebootPhase, InvalidTransition> {
+pub(crate) fn next_phase(phase: RebootPhase, event: RebootEvent) -> Result<RebootPhase, InvalidTransition> {
     match (phase, event) {
         (RebootPhase::Idle, RebootEvent::Requested) => Ok(RebootPhase::WaitingForWindow),
         (RebootPhase::WaitingForWindow, RebootEvent::WindowOpened) => Ok(RebootPhase::WaitingForLock),

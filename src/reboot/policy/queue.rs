@@ -32,11 +32,11 @@ const KEEPALIVE_DELAY: Duration = Duration::from_secs(1);
 const MAX_LOCK_WATCHERS: usize = 3;
 
 /// Sort key of the reboot queue: the time of the request, and then the machine id.
-pub type QueueSortKey = (RecordTime, MachineId);
+pub(crate) type QueueSortKey = (RecordTime, MachineId);
 
 /// State of a machine in the queue for the reboot lock, derived from its reboot record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RebootQueueState {
+pub(crate) enum RebootQueueState {
     /// The machine waits only for the lock, or has not checked its preconditions yet.
     Queued,
     /// A precondition of the reboot has failed, and the machine will check it again.
@@ -49,7 +49,7 @@ pub enum RebootQueueState {
 }
 
 impl RebootQueueState {
-    pub fn from_record(record: &RebootRecord) -> Self {
+    pub(crate) fn from_record(record: &RebootRecord) -> Self {
         use RebootPhase::*;
         match record.phase {
             WaitingForWindow | WaitingForLock if record.checks_passed || record.blocked_by.is_none() => {
@@ -65,7 +65,7 @@ impl RebootQueueState {
 
 /// One machine's estimate of its position in the queue.
 #[derive(Debug, Default)]
-pub struct RebootQueuePosition {
+pub(crate) struct RebootQueuePosition {
     has_loaded_queue: bool,
     /// The machines that are ahead of this machine in the reboot queue, in order. Each entry includes the store index at
     /// which that machine last wrote its reboot record.
@@ -82,13 +82,13 @@ pub struct RebootQueuePosition {
 }
 
 impl RebootQueuePosition {
-    pub fn has_loaded_queue(&self) -> bool {
+    pub(crate) fn has_loaded_queue(&self) -> bool {
         self.has_loaded_queue
     }
 
     /// Rebuilds the list of machines that are ahead in the reboot queue from their reboot records. `own` is this
     /// machine's sort key in the queue. Machines whose state is not in `states` are ignored.
-    pub fn load_queue(
+    pub(crate) fn load_queue(
         &mut self,
         records: &BTreeMap<MachineId, WithStoreIndex<RebootRecord>>,
         own: &QueueSortKey,
@@ -106,7 +106,7 @@ impl RebootQueuePosition {
 
     /// Updates the estimated queue position from the current state of the reboot lock. `lock_index` is the store index
     /// at which the lock was last modified.
-    pub fn observe_lock(&mut self, semaphore: &RebootSemaphore, lock_index: u64, now: Duration) {
+    pub(crate) fn observe_lock(&mut self, semaphore: &RebootSemaphore, lock_index: u64, now: Duration) {
         self.free_slots = usize::try_from(semaphore.free_slots()).unwrap_or(0);
         self.lock_index = lock_index;
         if let Some((key, _)) = self.ahead.iter().rfind(|((_, id), _)| semaphore.is_held_by(id)).cloned() {
@@ -123,7 +123,7 @@ impl RebootQueuePosition {
 
     /// Records that the machine at `key` in the reboot queue has taken the reboot lock. Removes it, and all machines
     /// queued before it, from the list of machines ahead of this one.
-    pub fn record_lock_taken_by(&mut self, key: QueueSortKey, now: Duration) {
+    pub(crate) fn record_lock_taken_by(&mut self, key: QueueSortKey, now: Duration) {
         self.ahead.retain(|(other, _)| *other > key);
         self.last_lock_holder = Some(key);
         if self.count_ahead() >= self.free_slots {
@@ -131,17 +131,17 @@ impl RebootQueuePosition {
         }
     }
 
-    pub fn remove(&mut self, key: &QueueSortKey) {
+    pub(crate) fn remove(&mut self, key: &QueueSortKey) {
         self.ahead.retain(|(other, _)| other != key);
     }
 
     /// Restarts the timer that measures how long a slot of the lock has been free. Call this after a period in which the
     /// lock was not observed.
-    pub fn reset_free_slot_timer(&mut self) {
+    pub(crate) fn reset_free_slot_timer(&mut self) {
         self.slot_free_since = None;
     }
 
-    pub fn is_queued_behind(&self, key: &QueueSortKey) -> bool {
+    pub(crate) fn is_queued_behind(&self, key: &QueueSortKey) -> bool {
         self.ahead.iter().any(|(other, _)| other == key)
     }
 
@@ -153,24 +153,24 @@ impl RebootQueuePosition {
 
     /// Returns the machine halfway between this machine and the head of the reboot queue, or `None` if no machine is
     /// ahead. The caller watches that machine's reboot record to notice when the queue advances.
-    pub fn predecessor_to_watch(&self) -> Option<QueueSortKey> {
+    pub(crate) fn predecessor_to_watch(&self) -> Option<QueueSortKey> {
         self.ahead.iter().nth_back(self.count_ahead() / 2).map(|(key, _)| key.clone())
     }
 
-    pub fn has_free_slot(&self) -> bool {
+    pub(crate) fn has_free_slot(&self) -> bool {
         self.free_slots > 0
     }
 
-    pub fn is_near_front(&self) -> bool {
+    pub(crate) fn is_near_front(&self) -> bool {
         self.count_ahead() < self.free_slots + MAX_LOCK_WATCHERS
     }
 
-    pub fn poll_interval(&self) -> Duration {
+    pub(crate) fn poll_interval(&self) -> Duration {
         delay_for_queue_position(self.count_ahead())
     }
 
     /// Returns the earliest time at which this machine may take the reboot lock, or `None` if the lock has no free slot.
-    pub fn earliest_acquire_time(&self) -> Option<Duration> {
+    pub(crate) fn earliest_acquire_time(&self) -> Option<Duration> {
         let free_since = self.slot_free_since?;
         if self.ahead.len() < self.free_slots {
             return Some(free_since);
@@ -183,13 +183,13 @@ impl RebootQueuePosition {
         Some(free_since + reservation(self.count_ahead()) + extension)
     }
 
-    pub fn may_acquire(&self, now: Duration) -> bool {
+    pub(crate) fn may_acquire(&self, now: Duration) -> bool {
         self.earliest_acquire_time().is_some_and(|at| at <= now)
     }
 
     /// Returns when this machine must rewrite its reboot record to show the other queued machines that it is alive.
     /// Returns `None` if no write is needed. `record_index` is the store index of the previous write.
-    pub fn keepalive_due_at(&self, record_index: u64) -> Option<Duration> {
+    pub(crate) fn keepalive_due_at(&self, record_index: u64) -> Option<Duration> {
         self.slot_free_since.filter(|_| record_index < self.lock_index).map(|since| since + KEEPALIVE_DELAY)
     }
 }

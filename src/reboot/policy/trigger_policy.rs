@@ -7,13 +7,13 @@ use muster_model::records::reboot::{HandledTriggers, TriggerFingerprint};
 
 /// Minimum time between two automatic reboots. It prevents a tight reboot loop if a trigger, such as a sentinel file, is
 /// recreated at every boot.
-pub const MIN_REBOOT_INTERVAL: Duration = Duration::from_secs(60 * 60);
+pub(crate) const MIN_REBOOT_INTERVAL: Duration = Duration::from_secs(60 * 60);
 
 /// Maximum number of automatic reboots of one machine in 24 hours.
-pub const MAX_REBOOTS_PER_DAY: usize = 4;
+pub(crate) const MAX_REBOOTS_PER_DAY: usize = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TriggerDecision {
+pub(crate) enum TriggerDecision {
     Reboot,
     /// The trigger caused the last reboot and has not changed.
     AlreadyHandled,
@@ -25,7 +25,7 @@ pub enum TriggerDecision {
 
 /// Decides whether `trigger` causes a reboot now. `last` describes the machine's last automatic reboot. The machine has
 /// been up for at least `min_uptime`, and has had `recent_reboots` automatic reboots in the last 24 hours.
-pub fn decide_on_trigger(
+pub(crate) fn decide_on_trigger(
     last: Option<&HandledTriggers>,
     trigger: &TriggerFingerprint,
     boot_id: &str,

@@ -30,10 +30,10 @@ use crate::records::RebootRecords;
 /// Delay before the reboot windows are checked again, if the next opening time is unknown.
 const WINDOW_RECHECK_DELAY: Duration = Duration::from_secs(60 * 60);
 /// Maximum delay before the reboot coordinator retries after an error.
-pub const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+pub(crate) const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 const POLICY_RETRY_DELAY: Duration = Duration::from_secs(2);
 
-pub struct RebootdContext<H> {
+pub(crate) struct RebootdContext<H> {
     pub client: Client,
     pub lock: RebootLock,
     pub records: RebootRecords,
@@ -45,7 +45,7 @@ pub struct RebootdContext<H> {
 }
 
 impl<H: RebootHost> RebootdContext<H> {
-    pub fn new(
+    pub(crate) fn new(
         client: Client,
         host: H,
         id: MachineId,
@@ -65,12 +65,12 @@ impl<H: RebootHost> RebootdContext<H> {
         }
     }
 
-    pub fn settings(&self) -> Arc<RebootdSettings> {
+    pub(crate) fn settings(&self) -> Arc<RebootdSettings> {
         self.live_settings.get().settings
     }
 
     /// Applies each change of the group's reboot policy.
-    pub async fn follow_policy(&self) -> Infallible {
+    pub(crate) async fn follow_policy(&self) -> Infallible {
         let key = self.records.group().policy_key();
         loop {
             match self.live_settings.refresh(&self.client).await {
@@ -86,7 +86,7 @@ impl<H: RebootHost> RebootdContext<H> {
 
     /// Checks that reboots are not paused and that a reboot window is open. Otherwise returns `Ok(Err(_))` with the
     /// reason and the delay until the next check.
-    pub async fn check_pause_and_window(
+    pub(crate) async fn check_pause_and_window(
         &self,
         record: &RebootRecord,
     ) -> Result<Result<(), (String, Duration)>, RebootError> {
@@ -101,7 +101,7 @@ impl<H: RebootHost> RebootdContext<H> {
 
     /// Checks that a reboot window is open and that today is not a blackout date. The error holds the reason and the
     /// delay until the next check.
-    pub fn check_window(&self) -> Result<(), (String, Duration)> {
+    pub(crate) fn check_window(&self) -> Result<(), (String, Duration)> {
         let now = wall_time();
         let EffectiveSettings { settings, policy, .. } = self.live_settings.get();
         if let Some(error) = policy.and_then(|policy| policy.error) {
@@ -121,7 +121,7 @@ impl<H: RebootHost> RebootdContext<H> {
     }
 
     /// Runs the configured Prometheus query and `block_command`. The error says why the reboot is blocked.
-    pub async fn check_configured_blockers(&self, reason: &str) -> Result<(), String> {
+    pub(crate) async fn check_configured_blockers(&self, reason: &str) -> Result<(), String> {
         if let Some((server, query)) = &self.settings().prometheus {
             // Fail closed: an unreachable Prometheus blocks the reboot.
             match prometheus::count_matching_series(server, query).await {
@@ -138,12 +138,12 @@ impl<H: RebootHost> RebootdContext<H> {
 
     /// Returns true if systemd confirms that no shutdown is in progress. rebootd's own state cannot tell, because
     /// rebootd may have restarted since it requested a shutdown.
-    pub async fn no_shutdown_pending(&self) -> bool {
+    pub(crate) async fn no_shutdown_pending(&self) -> bool {
         self.host.system_state().await.is_ok_and(|state| state != "stopping")
     }
 
     /// Runs a configured command with `reason` in its environment. Fails unless it exits with 0.
-    pub async fn run_configured_command(
+    pub(crate) async fn run_configured_command(
         &self,
         purpose: &'static str,
         argv: &[String],
@@ -152,7 +152,7 @@ impl<H: RebootHost> RebootdContext<H> {
         self.run_command(purpose, argv, self.command_environment(reason)).await
     }
 
-    pub fn command_environment(&self, reason: &str) -> BTreeMap<String, String> {
+    pub(crate) fn command_environment(&self, reason: &str) -> BTreeMap<String, String> {
         BTreeMap::from([
             ("MUSTER_REASON".to_string(), reason.to_string()),
             ("MUSTER_GROUP".to_string(), self.records.group().to_string()),
@@ -161,7 +161,7 @@ impl<H: RebootHost> RebootdContext<H> {
     }
 
     /// Like [`Self::run_configured_command`], with an explicit environment.
-    pub async fn run_command(
+    pub(crate) async fn run_command(
         &self,
         purpose: &'static str,
         argv: &[String],
@@ -176,7 +176,7 @@ impl<H: RebootHost> RebootdContext<H> {
     }
 
     /// Checks that no other machine has claimed this machine's id. Call before any write under that id.
-    pub async fn wait_until_machine_id_available(&self) -> Result<(), RebootError> {
+    pub(crate) async fn wait_until_machine_id_available(&self) -> Result<(), RebootError> {
         let boot_id = self.host.boot_id()?;
         let found = id_claim::read_registration(&self.client, &self.id, &boot_id).await;
         let found = found.map_err(RebootError::store("read the owner of this machine id"))?;
@@ -187,18 +187,22 @@ impl<H: RebootHost> RebootdContext<H> {
     }
 
     /// Probes the store's members from this machine.
-    pub async fn probe_members(&self) -> Result<Vec<StoreMemberHealth>, RebootError> {
+    pub(crate) async fn probe_members(&self) -> Result<Vec<StoreMemberHealth>, RebootError> {
         let addresses = self.host.addresses()?;
         probe_members(&self.client, &addresses).await.map_err(RebootError::store("probe the store members"))
     }
 
     /// Waits for a watch event or error. The caller must reread the key.
-    pub async fn wait_for_change(&self, watch: KeyWatch) {
+    pub(crate) async fn wait_for_change(&self, watch: KeyWatch) {
         self.wait_for_matching_value(watch, |_| true).await;
     }
 
     /// Waits for a watch error, or for an event whose new value satisfies `is_relevant`.
-    pub async fn wait_for_matching_value(&self, mut watch: KeyWatch, is_relevant: impl Fn(&str) -> bool) {
+    pub(crate) async fn wait_for_matching_value(
+        &self,
+        mut watch: KeyWatch,
+        is_relevant: impl Fn(&str) -> bool,
+    ) {
         let mut outcome = watch.next().await;
         while outcome
             .as_ref()
@@ -219,11 +223,11 @@ impl<H: RebootHost> RebootdContext<H> {
         }
     }
 
-    pub async fn is_machine_registered(&self, id: &MachineId) -> Result<bool, RebootError> {
+    pub(crate) async fn is_machine_registered(&self, id: &MachineId) -> Result<bool, RebootError> {
         self.key_exists(&model::machine_info_key(id)).await
     }
 
-    pub async fn key_exists(&self, key: &str) -> Result<bool, RebootError> {
+    pub(crate) async fn key_exists(&self, key: &str) -> Result<bool, RebootError> {
         match self.client.get(key, &GetOptions::linearizable()).await {
             Ok(_) => Ok(true),
             Err(error) if error.is_not_found() => Ok(false),
@@ -232,7 +236,7 @@ impl<H: RebootHost> RebootdContext<H> {
     }
 
     /// Builds the disruption budget entry for a unit or machine that this reboot makes unavailable.
-    pub fn budget_slot(&self, subject: String, reason: &str) -> BudgetSlot {
+    pub(crate) fn budget_slot(&self, subject: String, reason: &str) -> BudgetSlot {
         let (since, machine) = (RecordTime::new(wall_time()), Some(self.id.clone()));
         BudgetSlot {
             unit_or_machine: subject,

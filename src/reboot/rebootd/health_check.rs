@@ -17,7 +17,7 @@ use crate::RebootError;
 use crate::host::RebootHost;
 use crate::policy::health;
 
-pub struct HealthProblem {
+pub(crate) struct HealthProblem {
     pub reason: String,
     /// The problem will not resolve on its own.
     pub is_permanent: bool,
@@ -29,16 +29,19 @@ impl From<String> for HealthProblem {
     }
 }
 
-pub struct MachineHealthCheck<H> {
+pub(crate) struct MachineHealthCheck<H> {
     context: Arc<RebootdContext<H>>,
 }
 
 impl<H: RebootHost> MachineHealthCheck<H> {
-    pub fn new(context: Arc<RebootdContext<H>>) -> Self {
+    pub(crate) fn new(context: Arc<RebootdContext<H>>) -> Self {
         Self { context }
     }
 
-    pub async fn find_problem(&self, reboot: &RebootRecord) -> Result<Option<HealthProblem>, RebootError> {
+    pub(crate) async fn find_problem(
+        &self,
+        reboot: &RebootRecord,
+    ) -> Result<Option<HealthProblem>, RebootError> {
         let state = match self.context.host.system_state().await {
             Ok(state) => state,
             Err(error) => return Ok(Some(error.to_string().into())),

@@ -26,7 +26,7 @@ const INFO_REFRESH_INTERVAL: Duration = Duration::from_secs(10 * 60);
 /// `RebootdInfo::has_agent` become true before the next periodic refresh.
 const AGENT_DETECTION_PERIOD: Duration = Duration::from_secs(120);
 
-pub struct InfoPublisher<H> {
+pub(crate) struct InfoPublisher<H> {
     context: Arc<RebootdContext<H>>,
     triggers: Arc<TriggerDetector<H>>,
     patch_host: Option<Arc<dyn PatchHost>>,
@@ -35,7 +35,7 @@ pub struct InfoPublisher<H> {
 }
 
 impl<H: RebootHost> InfoPublisher<H> {
-    pub fn new(
+    pub(crate) fn new(
         context: Arc<RebootdContext<H>>,
         triggers: Arc<TriggerDetector<H>>,
         patch_host: Option<Arc<dyn PatchHost>>,
@@ -47,7 +47,7 @@ impl<H: RebootHost> InfoPublisher<H> {
     ///
     /// The record is rewritten every [`INFO_REFRESH_INTERVAL`]. It is rewritten sooner if the need for a manual reboot
     /// or the policy changes. It is also rewritten if the agent registers shortly after rebootd starts.
-    pub async fn keep_current(&self) -> Infallible {
+    pub(crate) async fn keep_current(&self) -> Infallible {
         let (mut refreshed, mut settings) = (Instant::now(), self.context.live_settings.subscribe());
         loop {
             tokio::time::sleep(self.context.settings().check_interval).await;
@@ -82,7 +82,7 @@ impl<H: RebootHost> InfoPublisher<H> {
 
     /// Writes this machine's `RebootdInfo` record to the store. `reboot_seconds` is the duration of the last reboot;
     /// `None` keeps the stored duration.
-    pub async fn publish(&self, reboot_seconds: Option<u64>) -> Result<RebootdInfo, RebootError> {
+    pub(crate) async fn publish(&self, reboot_seconds: Option<u64>) -> Result<RebootdInfo, RebootError> {
         let mut published = self.published_info.lock().await;
         let strategy = match self.context.settings().strategy {
             RebootStrategy::Off => "off",

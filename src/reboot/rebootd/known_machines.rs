@@ -20,7 +20,7 @@ use crate::host::RebootHost;
 const MACHINE_CACHE_TTL: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug, Default)]
-pub struct KnownMachines {
+pub(crate) struct KnownMachines {
     /// Maps each id that a FleetLock client may send to a machine id. A client sends either the machine id itself or the
     /// id that Zincati derives from it.
     pub by_client_id: BTreeMap<MachineId, MachineId>,
@@ -37,19 +37,19 @@ impl KnownMachines {
     }
 }
 
-pub struct KnownMachineCache<H> {
+pub(crate) struct KnownMachineCache<H> {
     context: Arc<RebootdContext<H>>,
     /// The machines, with the time at which they were read.
     cached: Mutex<Option<(Instant, KnownMachines)>>,
 }
 
 impl<H: RebootHost> KnownMachineCache<H> {
-    pub fn new(context: Arc<RebootdContext<H>>) -> Self {
+    pub(crate) fn new(context: Arc<RebootdContext<H>>) -> Self {
         Self { context, cached: Mutex::default() }
     }
 
     /// Returns the known machines. Cached briefly, because thousands of clients may call at once.
-    pub async fn get(&self) -> Result<KnownMachines, RebootError> {
+    pub(crate) async fn get(&self) -> Result<KnownMachines, RebootError> {
         let mut known = self.cached.lock().await;
         if let Some((_, cache)) = known.as_ref().filter(|(read, _)| read.elapsed() < MACHINE_CACHE_TTL) {
             return Ok(cache.clone());

@@ -12,7 +12,7 @@ use crate::RebootError;
 
 /// This machine's settings, combined with the group's policy.
 #[derive(Clone, Debug)]
-pub struct EffectiveSettings {
+pub(crate) struct EffectiveSettings {
     pub settings: Arc<RebootdSettings>,
     /// `None` until the policy has been read.
     pub policy: Option<PolicyStatus>,
@@ -20,7 +20,7 @@ pub struct EffectiveSettings {
     policy_index: Option<u64>,
 }
 
-pub struct LiveSettings {
+pub(crate) struct LiveSettings {
     /// The machine's own configuration; `None` if the settings are fixed.
     local: Option<RebootdFragment>,
     current: watch::Sender<EffectiveSettings>,
@@ -29,7 +29,7 @@ pub struct LiveSettings {
 }
 
 impl LiveSettings {
-    pub fn new(settings: RebootdSettings, local: Option<RebootdFragment>) -> Self {
+    pub(crate) fn new(settings: RebootdSettings, local: Option<RebootdFragment>) -> Self {
         let current = watch::Sender::new(EffectiveSettings {
             settings: Arc::new(settings),
             policy: None,
@@ -38,16 +38,16 @@ impl LiveSettings {
         Self { local, current, refresh_mutex: Mutex::default() }
     }
 
-    pub fn get(&self) -> EffectiveSettings {
+    pub(crate) fn get(&self) -> EffectiveSettings {
         self.current.borrow().clone()
     }
 
-    pub fn subscribe(&self) -> watch::Receiver<EffectiveSettings> {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<EffectiveSettings> {
         self.current.subscribe()
     }
 
     /// Reads and applies the policy. Returns the store index from which to watch it, or `None` for fixed settings.
-    pub async fn refresh(&self, client: &Client) -> Result<Option<u64>, RebootError> {
+    pub(crate) async fn refresh(&self, client: &Client) -> Result<Option<u64>, RebootError> {
         let Some(local) = &self.local else { return Ok(None) };
         let _guard = self.refresh_mutex.lock().await;
         let before = self.get();

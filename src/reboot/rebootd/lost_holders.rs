@@ -27,19 +27,22 @@ struct LockHolderOfflinePeriod {
     last_checked: Instant,
 }
 
-pub struct LostHolderReaper<H> {
+pub(crate) struct LostHolderReaper<H> {
     context: Arc<RebootdContext<H>>,
     absent_holders: Mutex<BTreeMap<MachineId, LockHolderOfflinePeriod>>,
 }
 
 impl<H: RebootHost> LostHolderReaper<H> {
-    pub fn new(context: Arc<RebootdContext<H>>) -> Self {
+    pub(crate) fn new(context: Arc<RebootdContext<H>>) -> Self {
         Self { context, absent_holders: Mutex::default() }
     }
 
     /// Takes the reboot lock away from one holder that has been offline for longer than the `lost_after` setting.
     /// Returns whether there was such a holder.
-    pub async fn evict_offline_lock_holder(&self, semaphore: &RebootSemaphore) -> Result<bool, RebootError> {
+    pub(crate) async fn evict_offline_lock_holder(
+        &self,
+        semaphore: &RebootSemaphore,
+    ) -> Result<bool, RebootError> {
         let Some(offline_timeout) = self.context.settings().lost_after else { return Ok(false) };
         let mut offline_holders = Vec::new();
         for id in semaphore.holders().filter(|id| **id != self.context.id) {
@@ -71,7 +74,7 @@ impl<H: RebootHost> LostHolderReaper<H> {
 
     /// Restarts the timers that measure how long each holder of the reboot lock has been offline. Call this after a
     /// store error, because a store outage makes running machines look offline too.
-    pub async fn reset_offline_timers(&self) {
+    pub(crate) async fn reset_offline_timers(&self) {
         self.absent_holders.lock().await.clear();
     }
 

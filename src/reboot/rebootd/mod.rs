@@ -1,10 +1,10 @@
 //! The collaborators of the reboot coordinator. Each owns its state, and all share one [`context::RebootdContext`].
 
-pub mod context;
-pub mod health_check;
-pub mod info;
-pub mod known_machines;
-pub mod live_settings;
-pub mod lost_holders;
-pub mod quorum;
-pub mod triggers;
+pub(crate) mod context;
+pub(crate) mod health_check;
+pub(crate) mod info;
+pub(crate) mod known_machines;
+pub(crate) mod live_settings;
+pub(crate) mod lost_holders;
+pub(crate) mod quorum;
+pub(crate) mod triggers;

@@ -18,13 +18,13 @@ use crate::lock::RebootLock;
 use crate::member_probe::{member_ids_at_addresses, probe_voters};
 use crate::policy::health::{self, StoreMemberHealth};
 
-pub struct QuorumCheck<H> {
+pub(crate) struct QuorumCheck<H> {
     context: Arc<RebootdContext<H>>,
     machines: Arc<KnownMachineCache<H>>,
 }
 
 impl<H: RebootHost> QuorumCheck<H> {
-    pub fn new(context: Arc<RebootdContext<H>>, machines: Arc<KnownMachineCache<H>>) -> Self {
+    pub(crate) fn new(context: Arc<RebootdContext<H>>, machines: Arc<KnownMachineCache<H>>) -> Self {
         Self { context, machines }
     }
 
@@ -33,7 +33,7 @@ impl<H: RebootHost> QuorumCheck<H> {
     /// Other machines that are still recovering from a reboot count as down until their slot is released; then only the
     /// probe of their member decides. A machine that is draining or about to shut down counts as down if
     /// `counts_as_down` returns true for it.
-    pub async fn check_quorum(
+    pub(crate) async fn check_quorum(
         &self,
         counts_as_down: impl Fn(&MachineId, &RebootRecord, u64) -> bool,
     ) -> Result<Result<(), RebootBlocker>, RebootError> {
@@ -50,7 +50,7 @@ impl<H: RebootHost> QuorumCheck<H> {
     }
 
     /// Checks that the store keeps its quorum if the remote machine `id` reboots.
-    pub async fn check_quorum_without_machine(
+    pub(crate) async fn check_quorum_without_machine(
         &self,
         id: &MachineId,
     ) -> Result<Result<(), String>, RebootError> {

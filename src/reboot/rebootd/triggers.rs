@@ -39,7 +39,7 @@ const DEFAULT_EXECUTABLE: &str = "/usr/bin/muster";
 const OUTDATED_PROCESS_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A local condition that calls for a reboot.
-pub struct RebootTrigger {
+pub(crate) struct RebootTrigger {
     pub fingerprint: TriggerFingerprint,
     /// Description, used as the reboot reason.
     pub description: String,
@@ -47,7 +47,7 @@ pub struct RebootTrigger {
     pub scope: RebootScope,
 }
 
-pub struct TriggerDetector<H> {
+pub(crate) struct TriggerDetector<H> {
     context: Arc<RebootdContext<H>>,
     /// Cached results of the commands that check whether a reboot is needed. Maps a command's label, such as `trigger`,
     /// to the time of its last run and its exit status.
@@ -57,22 +57,22 @@ pub struct TriggerDetector<H> {
 }
 
 impl<H: RebootHost> TriggerDetector<H> {
-    pub fn new(context: Arc<RebootdContext<H>>) -> Self {
+    pub(crate) fn new(context: Arc<RebootdContext<H>>) -> Self {
         Self { context, check_results: Mutex::default(), schedule: Mutex::default() }
     }
 
-    pub async fn set_schedule(&self, schedule: Option<RebootSchedule>) {
+    pub(crate) async fn set_schedule(&self, schedule: Option<RebootSchedule>) {
         *self.schedule.lock().await = schedule;
     }
 
     /// Makes the next check run its commands again.
-    pub async fn forget_check_results(&self) {
+    pub(crate) async fn forget_check_results(&self) {
         self.check_results.lock().await.clear();
     }
 
     /// Returns all local conditions that currently ask for a reboot, such as a sentinel file. The list is unfiltered: it
     /// includes conditions that already caused a reboot or that the rate limit postpones.
-    pub async fn current_triggers(&self) -> Vec<RebootTrigger> {
+    pub(crate) async fn current_triggers(&self) -> Vec<RebootTrigger> {
         if self.context.settings().strategy == RebootStrategy::Off {
             return Vec::new();
         }
@@ -83,7 +83,7 @@ impl<H: RebootHost> TriggerDetector<H> {
 
     /// Returns why this machine needs a reboot while automatic reboots are off. Returns `None` if no reboot is needed or
     /// automatic reboots are on.
-    pub async fn manual_reboot_reason(&self) -> Option<String> {
+    pub(crate) async fn manual_reboot_reason(&self) -> Option<String> {
         if self.context.settings().strategy != RebootStrategy::Off {
             return None;
         }
@@ -91,7 +91,7 @@ impl<H: RebootHost> TriggerDetector<H> {
     }
 
     /// Returns the sentinel files, the new kernel and the trigger command that currently ask for a reboot.
-    pub async fn file_and_command_triggers(&self) -> Vec<RebootTrigger> {
+    pub(crate) async fn file_and_command_triggers(&self) -> Vec<RebootTrigger> {
         let (mut triggers, mut seen) = (Vec::new(), BTreeSet::new());
         for path in &self.context.settings().sentinel_files {
             // Sentinel paths often resolve to the same file.
@@ -199,7 +199,7 @@ impl<H: RebootHost> TriggerDetector<H> {
 
     /// Returns the first local trigger that should cause a reboot now. Skips triggers that already caused the last
     /// reboot, and triggers that the reboot rate limit postpones.
-    pub async fn due_trigger(&self) -> Result<Option<RebootTrigger>, RebootError> {
+    pub(crate) async fn due_trigger(&self) -> Result<Option<RebootTrigger>, RebootError> {
         let triggers = self.current_triggers().await;
         if triggers.is_empty() {
             return Ok(None);
@@ -230,7 +230,7 @@ impl<H: RebootHost> TriggerDetector<H> {
 
     /// Waits until a local trigger, such as a sentinel file, should cause a reboot. If a trigger is present but ignored,
     /// writes the reason to the store.
-    pub async fn wait_for_trigger(&self) -> Result<(), RebootError> {
+    pub(crate) async fn wait_for_trigger(&self) -> Result<(), RebootError> {
         let mut changes = self.context.live_settings.subscribe();
         while self.context.settings().strategy == RebootStrategy::Off && changes.changed().await.is_ok() {}
         let mut last = self.context.records.handled_triggers(&self.context.id).await?;
@@ -282,7 +282,7 @@ impl<H: RebootHost> TriggerDetector<H> {
 
     /// Waits until all local reboot triggers, such as sentinel files, have disappeared. Waits forever if no trigger is
     /// active at the time of the call.
-    pub async fn wait_until_triggers_gone(&self) {
+    pub(crate) async fn wait_until_triggers_gone(&self) {
         match self.due_trigger().await {
             Ok(Some(_)) => {}
             _ => return std::future::pending().await,
@@ -294,7 +294,7 @@ impl<H: RebootHost> TriggerDetector<H> {
 
     /// Stores the time of this reboot and the triggers that are still active after it, such as a sentinel file that
     /// still exists. Those triggers are ignored until they change, which prevents a reboot loop.
-    pub async fn record_handled_triggers(&self, record: &RebootRecord) -> Result<(), RebootError> {
+    pub(crate) async fn record_handled_triggers(&self, record: &RebootRecord) -> Result<(), RebootError> {
         if record.triggers.is_empty() {
             return Ok(());
         }

@@ -27,10 +27,10 @@ use super::workloads::jobs::assignment_for_scheduled_job;
 use dependencies::{handler_assignments, hold_back_dependents};
 use stop_evidence::{StopStatus, stop_status};
 
-pub use stop_evidence::StopEvidence;
+pub(crate) use stop_evidence::StopEvidence;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AssignmentChange {
+pub(crate) struct AssignmentChange {
     pub machine: MachineId,
     pub unit: UnitName,
     /// The new assignment; `None` deletes it.
@@ -41,7 +41,7 @@ pub struct AssignmentChange {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct AssignmentChanges {
+pub(crate) struct AssignmentChanges {
     /// Changes to write now, sorted by machine and unit.
     pub to_write: Vec<AssignmentChange>,
     /// `OnPartition=stop` units that cannot start until they have stopped on their previous machine. Each value has that
@@ -61,7 +61,7 @@ enum StaleAssignmentAction {
 type DesiredAssignments<'a> = BTreeMap<(&'a MachineId, &'a UnitName), AssignmentRecord>;
 
 /// Returns the changes that bring all assignments up to date.
-pub fn plan_assignments(cluster: &ClusterState) -> AssignmentChanges {
+pub(crate) fn plan_assignments(cluster: &ClusterState) -> AssignmentChanges {
     let wanted = desired_assignments(cluster);
     let assigned =
         cluster.assignments.iter().flat_map(|(id, units)| units.keys().map(move |unit| (id, unit)));
@@ -73,7 +73,7 @@ pub fn plan_assignments(cluster: &ClusterState) -> AssignmentChanges {
 
 /// Returns the changes that bring the assignments of `units` up to date. Returns `None` if other units may be affected,
 /// so that [`plan_assignments`] is needed.
-pub fn plan_assignments_for_units<'a>(
+pub(crate) fn plan_assignments_for_units<'a>(
     cluster: &'a ClusterState,
     units: impl Iterator<Item = &'a UnitName>,
 ) -> Option<AssignmentChanges> {

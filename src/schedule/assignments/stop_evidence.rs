@@ -10,7 +10,7 @@ use crate::cluster::ClusterState;
 
 /// Evidence that a machine no longer runs a unit that it was instructed to stop.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum StopEvidence {
+pub(crate) enum StopEvidence {
     /// The machine is online and reports no state for the unit. A machine always reports a state before it starts an
     /// `OnPartition=stop` unit, so the unit cannot be running there.
     NoUnitState(MachineId),

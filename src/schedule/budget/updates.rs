@@ -20,10 +20,10 @@ use crate::workloads::runs::{self, RunBlocker, RunStep, RunsSnapshot};
 
 /// Time that a client has to stop a unit after reserving a slot in a disruption budget. After this time, the scheduler
 /// releases the slot.
-pub const STOP_GRACE_PERIOD: Duration = Duration::from_secs(5);
+pub(crate) const STOP_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
-pub struct BudgetUpdates {
+pub(crate) struct BudgetUpdates {
     /// Changed budgets, by name.
     pub budgets: BTreeMap<String, Budget>,
     /// Placement actions that the disruption budgets allow. Each action comes with the names of the budgets in which it
@@ -38,7 +38,7 @@ pub struct BudgetUpdates {
 ///
 /// `slot_ages` has the age of each existing slot. `now` is the timestamp for new slots. `read_error` is set if some
 /// budgets could not be read; no slots are reserved in that case.
-pub fn update_budget_slots(
+pub(crate) fn update_budget_slots(
     cluster: &ClusterState,
     budgets: &BTreeMap<String, Budget>,
     read_error: Option<&str>,

@@ -36,7 +36,7 @@ pub struct ConditionStep {
 }
 
 /// Returns the name that the copies share which must not restart together.
-pub fn restart_group(unit: &UnitName) -> &str {
+pub(crate) fn restart_group(unit: &UnitName) -> &str {
     unit.as_str().split_inclusive('@').next().unwrap_or_default()
 }
 
@@ -82,7 +82,7 @@ pub(super) fn copies_with_conditions(
 }
 
 impl<'a> UnitCopy<'a> {
-    pub fn specifiers(&self) -> CopySpecifiers<'a> {
+    pub(crate) fn specifiers(&self) -> CopySpecifiers<'a> {
         match self.machine_id.zip(self.machine) {
             Some((id, machine)) => {
                 CopySpecifiers { unit: self.unit, machine_id: id.as_str(), hostname: &machine.hostname }
@@ -91,19 +91,19 @@ impl<'a> UnitCopy<'a> {
         }
     }
 
-    pub fn global_on(&self) -> Option<&'a MachineId> {
+    pub(crate) fn global_on(&self) -> Option<&'a MachineId> {
         self.machine_id.filter(|_| self.record.options.global)
     }
 
-    pub fn has_agent(&self) -> bool {
+    pub(crate) fn has_agent(&self) -> bool {
         self.machine.is_some_and(|machine| !machine.agent_stopped)
     }
 
-    pub fn is_stopped(&self) -> bool {
+    pub(crate) fn is_stopped(&self) -> bool {
         self.state.is_some_and(|state| state.stopped)
     }
 
-    pub fn new_permit(&self, generation: u64) -> Option<StartPermit> {
+    pub(crate) fn new_permit(&self, generation: u64) -> Option<StartPermit> {
         Some(StartPermit {
             generation,
             unit_generation: self.record.generation,
@@ -112,12 +112,12 @@ impl<'a> UnitCopy<'a> {
         })
     }
 
-    pub fn expand_paths<'p>(&self, paths: impl IntoIterator<Item = &'p str>) -> Vec<String> {
+    pub(crate) fn expand_paths<'p>(&self, paths: impl IntoIterator<Item = &'p str>) -> Vec<String> {
         paths.into_iter().map(|path| self.specifiers().expand(path).into()).collect()
     }
 
     /// Returns the step to `state`, unless nothing changes.
-    pub fn step(
+    pub(crate) fn step(
         &self,
         generation: u64,
         state: Option<ConditionState>,

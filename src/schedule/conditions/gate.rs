@@ -18,7 +18,7 @@ fn is_undecided(record: &UnitRecord, state: Option<&ConditionState>, generation:
 }
 
 /// Returns whether the unit's next start has no permit yet, so that its present copy must stay.
-pub fn awaits_conditions(cluster: &ClusterState, unit: &UnitName, record: &UnitRecord) -> bool {
+pub(crate) fn awaits_conditions(cluster: &ClusterState, unit: &UnitName, record: &UnitRecord) -> bool {
     let placement =
         cluster.placements.get(unit).filter(|_| !record.options.global && !cluster.is_finished(unit));
     placement.is_some_and(|it| is_undecided(record, it.conditions.as_deref(), it.generation))
@@ -26,7 +26,7 @@ pub fn awaits_conditions(cluster: &ClusterState, unit: &UnitName, record: &UnitR
 
 /// Returns whether an unplaced unit is down on its old machine, whose new agent may not start it. Only a placed unit gets a
 /// new permit, so a reboot would wait for this assignment for ever.
-pub fn is_stranded(
+pub(crate) fn is_stranded(
     cluster: &ClusterState,
     id: &MachineId,
     unit: &UnitName,
@@ -39,7 +39,7 @@ pub fn is_stranded(
 }
 
 /// Returns `wanted` as the conditions allow it, or `None` if the stored assignment must stay.
-pub fn gate_assignment(
+pub(crate) fn gate_assignment(
     record: &UnitRecord,
     state: Option<&ConditionState>,
     mut wanted: AssignmentRecord,
@@ -64,7 +64,7 @@ pub fn gate_assignment(
     Some(wanted)
 }
 
-pub fn apply_step(previous: &PlacementRecord, step: ConditionStep, since: &str) -> PlacementRecord {
+pub(crate) fn apply_step(previous: &PlacementRecord, step: ConditionStep, since: &str) -> PlacementRecord {
     let mut next = PlacementRecord { conditions: step.state.map(Box::new), ..previous.clone() };
     if step.generation != previous.generation {
         (next.generation, next.since, next.finished_generation) = (step.generation, since.into(), None);

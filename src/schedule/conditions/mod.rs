@@ -17,11 +17,13 @@ mod restarts;
 mod selection;
 mod timers;
 
-pub use copy::{ConditionStep, restart_group};
-pub use facts::{ConditionFacts, ReportTrust, Verdict};
+pub(crate) use copy::{ConditionStep, restart_group};
+pub(crate) use facts::Verdict;
+pub use facts::{ConditionFacts, ReportTrust};
 pub(super) use gate::{apply_step, awaits_conditions, gate_assignment, is_stranded};
 pub use keys::KeyValues;
-pub use plan::{ConditionPlan, plan_conditions};
+pub(crate) use plan::ConditionPlan;
+pub use plan::plan_conditions;
 pub use reports::{Heartbeats, MachineReports};
 pub use selection::ConditionChanges;
-pub use timers::ConditionTimers;
+pub(crate) use timers::ConditionTimers;

@@ -46,7 +46,7 @@ pub(super) struct CopyTimers {
 
 impl CopyTimers {
     /// Notes the starts and stops that have been written since the last call.
-    pub fn observe(&mut self, copy: &UnitCopy<'_>, now: Duration) {
+    pub(crate) fn observe(&mut self, copy: &UnitCopy<'_>, now: Duration) {
         let seen = (copy.record.generation, copy.generation, copy.is_stopped());
         let Some((request, generation, was_stopped)) = self.seen.replace(seen) else { return };
         if request != copy.record.generation {
@@ -64,7 +64,7 @@ impl CopyTimers {
         }
     }
 
-    pub fn earliest_start(&self) -> Duration {
+    pub(crate) fn earliest_start(&self) -> Duration {
         let history =
             FailureHistory { count: self.flaps.saturating_sub(TOLERATED_FLAPS), ..Default::default() };
         self.stopped_at.unwrap_or_default()

@@ -50,7 +50,7 @@ pub(super) struct ConditionStage {
 
 impl ConditionStage {
     /// `now` is on the clock of `reachability`.
-    pub fn new(reachability: &StoreReachability, now: Duration) -> Self {
+    pub(crate) fn new(reachability: &StoreReachability, now: Duration) -> Self {
         let presence_ttl = reachability.presence_ttl();
         // After a power cut, old registrations can outlast the time from which missing ones count.
         let has_seen_outage =
@@ -70,7 +70,7 @@ impl ConditionStage {
     }
 
     /// Writes the next steps of units with conditions. Returns whether `cache` must be refreshed before the round goes on.
-    pub async fn run(
+    pub(crate) async fn run(
         &mut self,
         cache: &mut ClusterCache,
         writer: &mut SchedulerWriter,
@@ -113,7 +113,7 @@ impl ConditionStage {
     }
 
     /// Appends the restarts of `RestartOn=`, except in groups that `actions` already changes.
-    pub fn add_restarts(&self, cluster: &ClusterState, actions: &mut Vec<PlacementAction>) {
+    pub(crate) fn add_restarts(&self, cluster: &ClusterState, actions: &mut Vec<PlacementAction>) {
         if self.restarts.is_empty() {
             return;
         }
@@ -131,7 +131,7 @@ impl ConditionStage {
     }
 
     /// Must be called with the result of every refresh of the cache.
-    pub fn note_changes(&mut self, scope: &ChangeScope) {
+    pub(crate) fn note_changes(&mut self, scope: &ChangeScope) {
         self.unplanned = std::mem::replace(&mut self.unplanned, ChangeScope::Nothing).union(scope.clone());
     }
 

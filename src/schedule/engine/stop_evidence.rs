@@ -29,7 +29,7 @@ pub(crate) struct MissingLeases(BTreeMap<(MachineId, UnitName, Option<u64>), Ins
 impl MissingLeases {
     /// Sets `cluster.lease_missing_for`. `leased` has the machines with a lease according to the mirror. Returns false if
     /// a read has failed or contradicts the mirror, so that the call must be repeated.
-    pub async fn update(
+    pub(crate) async fn update(
         &mut self,
         client: &Client,
         cluster: &mut ClusterState,

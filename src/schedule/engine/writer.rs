@@ -34,7 +34,7 @@ pub(crate) struct SchedulerWriter {
 impl SchedulerWriter {
     /// Writes each key by compare-and-swap against its index in `read_indexes`. A value of `None` deletes the key. Updates
     /// the mirrors and `read_indexes` after each successful write, and returns which writes succeeded.
-    pub async fn write_if_unchanged(
+    pub(crate) async fn write_if_unchanged(
         &mut self,
         read_indexes: &mut ModifiedIndexByKey,
         writes: Vec<(String, Option<String>)>,

@@ -42,7 +42,7 @@ enum Verdict {
 
 /// Measures how long the rollout and its machines have been unchanged. Discard it when the store is unavailable.
 #[derive(Default)]
-pub struct RolloutTimers {
+pub(crate) struct RolloutTimers {
     step: Option<(RolloutStep, Duration)>,
     machines: FirstSeenTracker<MachineStep>,
 }
@@ -75,7 +75,7 @@ impl RolloutTimers {
 
 /// Advances `progress` by at most one stage. The caller assigns the waves on `Planned`, and moves the units on
 /// `Returning`. `now` is monotonic.
-pub fn advance(
+pub(crate) fn advance(
     progress: &mut RolloutProgress,
     members: &Members,
     are_units_returning: bool,
@@ -244,7 +244,10 @@ fn stop(progress: &mut RolloutProgress, members: &Members, machine: Option<&Mach
 }
 
 /// Returns the machine of the current wave on which each healthy unit ran before the drains.
-pub fn units_to_return(progress: &RolloutProgress, members: &Members) -> BTreeMap<UnitName, MachineId> {
+pub(crate) fn units_to_return(
+    progress: &RolloutProgress,
+    members: &Members,
+) -> BTreeMap<UnitName, MachineId> {
     let wave = progress
         .waves
         .get(progress.wave)

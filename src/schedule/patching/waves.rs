@@ -7,7 +7,7 @@ use muster_base::ids::MachineId;
 use muster_model::records::patch::{FrozenPackages, PatchExclusion, RolloutProgress};
 
 #[derive(Clone, Debug)]
-pub struct WaveCandidate {
+pub(crate) struct WaveCandidate {
     pub id: MachineId,
     pub platform: String,
     pub packages: FrozenPackages,
@@ -20,7 +20,7 @@ pub struct WaveCandidate {
 }
 
 /// Fills in the waves, and holds each machine that would install another version than one before it.
-pub fn assign_waves(progress: &mut RolloutProgress, mut candidates: Vec<WaveCandidate>) {
+pub(crate) fn assign_waves(progress: &mut RolloutProgress, mut candidates: Vec<WaveCandidate>) {
     candidates
         .retain(|it| (it.owes_reboot || !it.packages.is_empty()) && !progress.excluded.contains_key(&it.id));
     candidates.sort_by_key(|it| {

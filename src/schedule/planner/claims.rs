@@ -19,21 +19,21 @@ use crate::cluster::ClusterState;
 pub(crate) struct FreeResources([i128; 2]);
 
 impl FreeResources {
-    pub fn new(allocatable: &ResourceAmounts) -> Self {
+    pub(crate) fn new(allocatable: &ResourceAmounts) -> Self {
         Self(Resource::ALL.map(|resource| allocatable.get(resource).into()))
     }
 
-    pub fn get(&self, resource: Resource) -> i128 {
+    pub(crate) fn get(&self, resource: Resource) -> i128 {
         self.0[resource as usize]
     }
 
-    pub fn replace_claim(&mut self, old: &ResourceAmounts, new: &ResourceAmounts) {
+    pub(crate) fn replace_claim(&mut self, old: &ResourceAmounts, new: &ResourceAmounts) {
         for resource in Resource::ALL {
             self.0[resource as usize] += i128::from(old.get(resource)) - i128::from(new.get(resource));
         }
     }
 
-    pub fn has_room_for(&self, claim: &ResourceAmounts) -> bool {
+    pub(crate) fn has_room_for(&self, claim: &ResourceAmounts) -> bool {
         Resource::ALL.into_iter().all(|it| claim.get(it) == 0 || self.get(it) >= claim.get(it).into())
     }
 }
@@ -105,14 +105,19 @@ pub(crate) struct StartResourceCheck<'a> {
 }
 
 impl<'a> StartResourceCheck<'a> {
-    pub fn new(cluster: &'a ClusterState) -> Self {
+    pub(crate) fn new(cluster: &'a ClusterState) -> Self {
         Self { cluster, machines_with_preempted_unit: OnceCell::new() }
     }
 
     /// Returns whether the scheduler must delay the assignment `wanted`, because the unit's CPU and memory may not be
     /// free yet. A start of a new unit file waits until the placement record has the file's full claim. It also waits
     /// until preempted units on the machine have stopped.
-    pub fn must_delay_start(&self, id: &MachineId, unit: &UnitName, wanted: &AssignmentRecord) -> bool {
+    pub(crate) fn must_delay_start(
+        &self,
+        id: &MachineId,
+        unit: &UnitName,
+        wanted: &AssignmentRecord,
+    ) -> bool {
         let cluster = self.cluster;
         let record =
             cluster.units.get(unit).filter(|record| record.options.resources.requires_free_resources());

@@ -16,7 +16,7 @@ const MAX_LISTED_CONSTRAINTS: usize = 12;
 /// The reasons why machines cannot run a unit, grouped by constraint. It keeps only the data that appears in the message
 /// for the user.
 #[derive(Clone, Debug, Default)]
-pub struct UnmetConstraintSummary<'a> {
+pub(crate) struct UnmetConstraintSummary<'a> {
     groups: Vec<ExcludedMachines<'a>>,
     /// Number of unmet constraints that were left out to keep the message short.
     omitted_count: usize,
@@ -35,7 +35,9 @@ struct ExcludedMachines<'a> {
 
 impl<'a> UnmetConstraintSummary<'a> {
     /// Groups machines by the constraint that they fail. Keeps only as many groups as the message for the user can list.
-    pub fn from_machines(refusals: impl IntoIterator<Item = (&'a MachineState, UnmetConstraint)>) -> Self {
+    pub(crate) fn from_machines(
+        refusals: impl IntoIterator<Item = (&'a MachineState, UnmetConstraint)>,
+    ) -> Self {
         let mut groups: BTreeMap<UnmetConstraint, Vec<&MachineState>> = BTreeMap::new();
         for (machine, constraint) in refusals {
             groups.entry(constraint).or_default().push(machine);
@@ -51,7 +53,7 @@ impl<'a> UnmetConstraintSummary<'a> {
     }
 
     /// Adds `count` machines that fail `constraint`.
-    pub fn add(
+    pub(crate) fn add(
         &mut self,
         constraint: UnmetConstraint,
         machines: impl Iterator<Item = &'a MachineState>,
@@ -65,7 +67,7 @@ impl<'a> UnmetConstraintSummary<'a> {
         }
     }
 
-    pub fn merge(&mut self, other: &Self) {
+    pub(crate) fn merge(&mut self, other: &Self) {
         self.groups.extend_from_slice(&other.groups);
         self.omitted_count += other.omitted_count;
         self.machine_count += other.machine_count;
@@ -76,7 +78,7 @@ impl<'a> UnmetConstraintSummary<'a> {
     }
 
     /// Explains why no machine can run the unit.
-    pub fn into_reason(mut self) -> String {
+    pub(crate) fn into_reason(mut self) -> String {
         self.sort();
         let Self { groups, omitted_count, machine_count } = self;
         if machine_count == 0 {
@@ -101,11 +103,11 @@ impl<'a> UnmetConstraintSummary<'a> {
 }
 
 /// Explains why a unit must leave `machine`.
-pub fn eviction_message(machine: &MachineState, constraint: &UnmetConstraint) -> String {
+pub(crate) fn eviction_message(machine: &MachineState, constraint: &UnmetConstraint) -> String {
     describe_constraint(constraint, &[&machine.hostname], 1, false).1
 }
 
-pub fn preemption_message(cluster: &ClusterState, Preemption { machine, by }: &Preemption) -> String {
+pub(crate) fn preemption_message(cluster: &ClusterState, Preemption { machine, by }: &Preemption) -> String {
     let hostname = cluster.machines.get(machine).map_or(machine.short(), |state| &state.hostname);
     format!("preempted on {hostname} by {by}")
 }

@@ -16,15 +16,15 @@ use super::state::Planner;
 
 impl<'a> Planner<'a> {
     /// Returns the units in the group of `unit`, or only `unit` if it is in none.
-    pub fn group_of(&self, unit: usize) -> Vec<usize> {
+    pub(crate) fn group_of(&self, unit: usize) -> Vec<usize> {
         self.units[unit].group.map_or_else(|| vec![unit], |group| self.groups[group].clone())
     }
 
-    pub fn first_of_group(&self, unit: usize) -> usize {
+    pub(crate) fn first_of_group(&self, unit: usize) -> usize {
         self.units[unit].group.map_or(unit, |group| self.groups[group][0])
     }
 
-    pub fn is_united(&self, members: &[usize]) -> bool {
+    pub(crate) fn is_united(&self, members: &[usize]) -> bool {
         let first = self.units[members[0]].placed_on;
         first.is_some() && members.iter().all(|unit| self.units[*unit].placed_on == first)
     }
@@ -37,7 +37,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Places as many of a group's `members` on one machine as the rules allow.
-    pub fn unite(&mut self, members: &[usize]) {
+    pub(crate) fn unite(&mut self, members: &[usize]) {
         if self.has_absent_member(members) {
             return;
         }
@@ -89,7 +89,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Moves `units` to the best of the `candidates` that can run them all. Changes nothing if there is none.
-    pub fn move_together(&mut self, units: &[usize], candidates: &MachineSet) -> bool {
+    pub(crate) fn move_together(&mut self, units: &[usize], candidates: &MachineSet) -> bool {
         let previous: Vec<_> = units.iter().map(|unit| self.units[*unit].placed_on).collect();
         units.iter().for_each(|unit| self.remove_unit(*unit));
         let mut candidates = self.machines_for_each(units, candidates);
@@ -108,7 +108,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Moves `units` at a user's request, even away from their home.
-    pub fn move_on_request(&mut self, units: &[usize], target: &'a MachineId) -> bool {
+    pub(crate) fn move_on_request(&mut self, units: &[usize], target: &'a MachineId) -> bool {
         let strays: Vec<usize> =
             units.iter().copied().filter(|it| self.units[*it].placed_on != Some(target)).collect();
         let homes: Vec<_> = strays.iter().map(|unit| self.units[*unit].home.take()).collect();
@@ -121,7 +121,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Explains why the group of `unit` cannot move to the registered machine `target`, if it cannot.
-    pub fn move_obstacle(&mut self, unit: usize, target: &MachineId) -> Option<String> {
+    pub(crate) fn move_obstacle(&mut self, unit: usize, target: &MachineId) -> Option<String> {
         let mut strays = self.group_of(unit);
         strays.retain(|unit| self.units[*unit].placed_on != Some(target));
         for unit in &strays {
@@ -175,12 +175,12 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns the units that have no machine in the group of `unit`.
-    pub fn unplaced_in_group(&self, unit: usize) -> Vec<usize> {
+    pub(crate) fn unplaced_in_group(&self, unit: usize) -> Vec<usize> {
         self.group_of(unit).into_iter().filter(|it| self.units[*it].placed_on.is_none()).collect()
     }
 
     /// Returns the machines on which only CPU and memory can keep the unplaced units in the group of `unit` from running.
-    pub fn machines_ignoring_room(&mut self, unit: usize) -> MachineSet {
+    pub(crate) fn machines_ignoring_room(&mut self, unit: usize) -> MachineSet {
         let (members, waiting) = (self.group_of(unit), self.unplaced_in_group(unit));
         if self.has_absent_member(&members) {
             return MachineSet::default();
@@ -231,7 +231,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Explains why the unplaced `members` of a group wait, or a unit that has a home.
-    pub fn group_wait_reason(&mut self, members: &[usize]) -> String {
+    pub(crate) fn group_wait_reason(&mut self, members: &[usize]) -> String {
         let unplaced = self.unplaced_in_group(members[0]);
         let names = abridged_list(members.iter().map(|unit| self.units[*unit].name.as_str()));
         let Some(anchor) = self.anchor(members) else {

@@ -11,7 +11,7 @@ use crate::planner::constraints::{self, UnmetConstraint};
 use crate::secret_access::SecretObstacle;
 
 #[derive(Default)]
-pub struct MachineIndex<'a> {
+pub(crate) struct MachineIndex<'a> {
     /// Machine ids in sorted order. The planner identifies a machine by its index in this list. `states` has the same
     /// order.
     pub ids: Vec<&'a MachineId>,
@@ -34,7 +34,7 @@ struct MachinesByMetadataValue<'a> {
 }
 
 impl<'a> MachineIndex<'a> {
-    pub fn new(machines: &'a BTreeMap<MachineId, MachineState>) -> Self {
+    pub(crate) fn new(machines: &'a BTreeMap<MachineId, MachineState>) -> Self {
         let mut index = Self::default();
         for (number, (id, machine)) in machines.iter().enumerate() {
             index.ids.push(id);
@@ -57,11 +57,11 @@ impl<'a> MachineIndex<'a> {
         index
     }
 
-    pub fn index_of(&self, id: &MachineId) -> Option<usize> {
+    pub(crate) fn index_of(&self, id: &MachineId) -> Option<usize> {
         self.ids.binary_search(&id).ok()
     }
 
-    pub fn secret_obstacle(
+    pub(crate) fn secret_obstacle(
         &self,
         machine: usize,
         name: &SecretName,
@@ -71,12 +71,15 @@ impl<'a> MachineIndex<'a> {
     }
 
     /// Returns the registered machines among `ids`.
-    pub fn machine_set_from_ids<'b>(&self, ids: impl IntoIterator<Item = &'b MachineId>) -> MachineSet {
+    pub(crate) fn machine_set_from_ids<'b>(
+        &self,
+        ids: impl IntoIterator<Item = &'b MachineId>,
+    ) -> MachineSet {
         ids.into_iter().filter_map(|id| self.index_of(id)).collect()
     }
 
     /// Returns the machines that match `MachineID=name`.
-    pub fn machines_matching_name(&self, name: &str) -> MachineSet {
+    pub(crate) fn machines_matching_name(&self, name: &str) -> MachineSet {
         let start = self.ids.partition_point(|id| id.as_str() < name);
         let by_id = (start..self.ids.len()).take_while(|number| self.ids[*number].as_str().starts_with(name));
         let by_host = self.by_short_hostname.get(&short_hostname(name)).into_iter().flatten().copied();
@@ -87,7 +90,11 @@ impl<'a> MachineIndex<'a> {
     }
 
     /// Returns the machines that have one of `values` for the metadata key.
-    pub fn with_metadata<'b>(&self, key: &str, values: impl IntoIterator<Item = &'b String>) -> MachineSet {
+    pub(crate) fn with_metadata<'b>(
+        &self,
+        key: &str,
+        values: impl IntoIterator<Item = &'b String>,
+    ) -> MachineSet {
         let mut machines = MachineSet::default();
         let sets =
             values.into_iter().filter_map(|value| self.by_metadata.get(key)?.by_value.get(value.as_str()));
@@ -97,7 +104,7 @@ impl<'a> MachineIndex<'a> {
 
     /// Returns the machines that have the same value as `machine` for the metadata key `key`. If `machine` lacks the
     /// key, returns all machines that lack it.
-    pub fn machines_with_same_metadata(&self, key: &str, machine: usize) -> MachineSet {
+    pub(crate) fn machines_with_same_metadata(&self, key: &str, machine: usize) -> MachineSet {
         match (self.states[machine].metadata.get(key), self.by_metadata.get(key)) {
             (Some(value), _) => self.with_metadata(key, [value]),
             (None, Some(values)) => self.all.difference(&values.with_key),

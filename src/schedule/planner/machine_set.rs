@@ -9,38 +9,38 @@ static NO_MACHINES: MachineSet = MachineSet(Vec::new());
 /// The derived `Eq` and `Ord` compare the raw vectors, so trailing zeros can make equal sets look different. Use them
 /// only for cache keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct MachineSet(Vec<u64>);
+pub(crate) struct MachineSet(Vec<u64>);
 
 impl MachineSet {
     fn word(&self, index: usize) -> u64 {
         self.0.get(index).copied().unwrap_or(0)
     }
 
-    pub fn contains(&self, machine: usize) -> bool {
+    pub(crate) fn contains(&self, machine: usize) -> bool {
         self.word(machine / WORD_BITS) & (1 << (machine % WORD_BITS)) != 0
     }
 
-    pub fn insert(&mut self, machine: usize) {
+    pub(crate) fn insert(&mut self, machine: usize) {
         self.0.resize(self.0.len().max(machine / WORD_BITS + 1), 0);
         self.0[machine / WORD_BITS] |= 1 << (machine % WORD_BITS);
     }
 
-    pub fn remove(&mut self, machine: usize) {
+    pub(crate) fn remove(&mut self, machine: usize) {
         if let Some(word) = self.0.get_mut(machine / WORD_BITS) {
             *word &= !(1 << (machine % WORD_BITS));
         }
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.iter().all(|word| *word == 0)
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.0.iter().map(|word| word.count_ones() as usize).sum()
     }
 
     /// Iterates in ascending order, which is the order of the machine ids.
-    pub fn iter(&self) -> impl Iterator<Item = usize> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = usize> {
         self.0.iter().enumerate().filter(|(_, word)| **word != 0).flat_map(|(index, word)| {
             let clear_lowest = |word: &u64| Some(word & (word - 1)).filter(|rest| *rest != 0);
             std::iter::successors(Some(*word), clear_lowest)
@@ -48,24 +48,24 @@ impl MachineSet {
         })
     }
 
-    pub fn first(&self) -> Option<usize> {
+    pub(crate) fn first(&self) -> Option<usize> {
         self.iter().next()
     }
 
-    pub fn insert_all(&mut self, other: &Self) {
+    pub(crate) fn insert_all(&mut self, other: &Self) {
         self.0.resize(self.0.len().max(other.0.len()), 0);
         self.0.iter_mut().zip(&other.0).for_each(|(word, other)| *word |= other);
     }
 
-    pub fn remove_all(&mut self, other: &Self) {
+    pub(crate) fn remove_all(&mut self, other: &Self) {
         self.0.iter_mut().zip(&other.0).for_each(|(word, other)| *word &= !other);
     }
 
-    pub fn intersection(&self, other: &Self) -> Self {
+    pub(crate) fn intersection(&self, other: &Self) -> Self {
         Self(self.0.iter().zip(&other.0).map(|(word, other)| word & other).collect())
     }
 
-    pub fn difference(&self, other: &Self) -> Self {
+    pub(crate) fn difference(&self, other: &Self) -> Self {
         let mut rest = self.clone();
         rest.remove_all(other);
         rest
@@ -85,7 +85,7 @@ impl FromIterator<usize> for MachineSet {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub enum CountChange {
+pub(crate) enum CountChange {
     Increment,
     Decrement,
 }
@@ -93,26 +93,26 @@ pub enum CountChange {
 /// One counter per machine, stored as bit sets so that machines can be filtered by count quickly. Element `n` is the set
 /// of machines whose counter is greater than `n`.
 #[derive(Clone, Debug, Default)]
-pub struct PerMachineCounts(Vec<MachineSet>);
+pub(crate) struct PerMachineCounts(Vec<MachineSet>);
 
 impl PerMachineCounts {
-    pub fn get(&self, machine: usize) -> usize {
+    pub(crate) fn get(&self, machine: usize) -> usize {
         self.0.partition_point(|level| level.contains(machine))
     }
 
     /// Returns the machines whose counter exceeds `count`.
-    pub fn machines_with_count_above(&self, count: usize) -> &MachineSet {
+    pub(crate) fn machines_with_count_above(&self, count: usize) -> &MachineSet {
         self.0.get(count).unwrap_or(&NO_MACHINES)
     }
 
     /// Returns a value that no counter exceeds.
-    pub fn upper_bound(&self) -> usize {
+    pub(crate) fn upper_bound(&self) -> usize {
         self.0.len()
     }
 
     /// Increments or decrements the counter of each machine in `machines`. All of these counters must have the same
     /// value before the call.
-    pub fn update(&mut self, machines: &MachineSet, change: CountChange) {
+    pub(crate) fn update(&mut self, machines: &MachineSet, change: CountChange) {
         let Some(count) = machines.first().map(|machine| self.get(machine)) else { return };
         match change {
             CountChange::Increment if count == self.0.len() => self.0.push(machines.clone()),
@@ -122,7 +122,7 @@ impl PerMachineCounts {
     }
 
     /// Narrows the candidates in `machines` to those whose counter is lowest. Returns the value of that counter.
-    pub fn retain_lowest(&self, machines: &mut MachineSet) -> usize {
+    pub(crate) fn retain_lowest(&self, machines: &mut MachineSet) -> usize {
         let lowest = self.0.partition_point(|level| machines.is_subset(level));
         machines.remove_all(self.machines_with_count_above(lowest));
         lowest

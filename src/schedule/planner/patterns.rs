@@ -14,7 +14,7 @@ const METACHARACTERS: [char; 6] = ['*', '?', '[', ']', '\\', '/'];
 /// The `Conflicts=` or `Replaces=` patterns that concern one unit, as pattern indexes. `declared` has the patterns in
 /// the unit's own file, and `matching` has the patterns that match the unit's name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct UnitPatternIds {
+pub(crate) struct UnitPatternIds {
     pub declared: Vec<usize>,
     /// Indexes of the `Conflicts=` or `Replaces=` patterns that match this unit's name, in ascending order.
     matching: Vec<usize>,
@@ -22,7 +22,7 @@ pub struct UnitPatternIds {
 
 /// Index of all `Conflicts=` patterns or all `Replaces=` patterns. For each pattern, it records which units declare it,
 /// which units match it, and on which machines those units are placed.
-pub struct PatternIndex {
+pub(crate) struct PatternIndex {
     /// For each unit index, the patterns that the unit declares or matches.
     pub patterns_by_unit: Vec<UnitPatternIds>,
     /// For each pattern, the number of units on each machine that declare the pattern.
@@ -33,7 +33,7 @@ pub struct PatternIndex {
 
 impl PatternIndex {
     /// Builds the index for the units in `names`. `patterns` yields the patterns of each unit, in the same order.
-    pub fn new<'a>(names: &[&UnitName], patterns: impl Iterator<Item = &'a Vec<String>>) -> Self {
+    pub(crate) fn new<'a>(names: &[&UnitName], patterns: impl Iterator<Item = &'a Vec<String>>) -> Self {
         let mut declared_by: BTreeMap<&String, Vec<usize>> = BTreeMap::new();
         for (unit, texts) in patterns.enumerate() {
             texts.iter().for_each(|text| declared_by.entry(text).or_default().push(unit));
@@ -61,7 +61,7 @@ impl PatternIndex {
 
     /// Returns whether one of `unit`'s `Conflicts=` or `Replaces=` patterns in this index matches the name of the unit
     /// `other`.
-    pub fn any_pattern_matches(&self, unit: usize, other: usize) -> bool {
+    pub(crate) fn any_pattern_matches(&self, unit: usize, other: usize) -> bool {
         self.patterns_by_unit[unit]
             .declared
             .iter()
@@ -70,7 +70,7 @@ impl PatternIndex {
 
     /// Updates the per-machine pattern counts after `unit` was added to or removed from a machine. `machine` is a set
     /// with that machine as its only element.
-    pub fn update(&mut self, unit: usize, machine: &MachineSet, change: CountChange) {
+    pub(crate) fn update(&mut self, unit: usize, machine: &MachineSet, change: CountChange) {
         let UnitPatternIds { declared, matching } = &self.patterns_by_unit[unit];
         declared.iter().for_each(|pattern| self.declaring_unit_counts[*pattern].update(machine, change));
         matching.iter().for_each(|pattern| self.matching_unit_counts[*pattern].update(machine, change));
@@ -78,13 +78,13 @@ impl PatternIndex {
 
     /// Returns the machines on which some placed unit lists `unit` in its `Conflicts=` or `Replaces=` patterns. Each
     /// index covers only one of these two options.
-    pub fn machines_excluding_unit(&self, unit: usize) -> MachineSet {
+    pub(crate) fn machines_excluding_unit(&self, unit: usize) -> MachineSet {
         machines_with_nonzero_count(&self.declaring_unit_counts, &self.patterns_by_unit[unit].matching)
     }
 
     /// Returns the machines on which some placed unit matches the `Conflicts=` or `Replaces=` patterns of `unit`. Each
     /// index covers only one of these two options.
-    pub fn machines_excluded_by_unit(&self, unit: usize) -> MachineSet {
+    pub(crate) fn machines_excluded_by_unit(&self, unit: usize) -> MachineSet {
         machines_with_nonzero_count(&self.matching_unit_counts, &self.patterns_by_unit[unit].declared)
     }
 }

@@ -24,7 +24,7 @@ const MAX_PREEMPTIONS_PER_PLAN: usize = 16;
 
 /// The state of all preemption searches in one plan.
 #[derive(Default)]
-pub struct Preemptor<'a> {
+pub(crate) struct Preemptor<'a> {
     preemption_count: usize,
     /// All victims so far. They count as unavailable in the disruption budgets.
     victims: Vec<usize>,
@@ -60,7 +60,7 @@ struct BudgetAllowance<'a> {
 impl<'a> Preemptor<'a> {
     /// Chooses units to preempt so that the unplaced `unit` fits on a machine. Returns that machine and the victims. No
     /// other unit is placed on the machine in this plan.
-    pub fn choose_preemption_for(
+    pub(crate) fn choose_preemption_for(
         &mut self,
         planner: &mut Planner<'a>,
         unit: usize,

@@ -7,7 +7,7 @@ use muster_model::options::resources::Resource;
 use super::machine_set::{MachineSet, PerMachineCounts};
 use super::state::Planner;
 
-pub struct MachineChoice {
+pub(crate) struct MachineChoice {
     pub machine: usize,
     /// True if choosing this machine means a fresh start, false if the unit is already running there.
     pub is_new_machine: bool,
@@ -21,7 +21,7 @@ pub struct MachineChoice {
 impl Planner<'_> {
     /// Returns the machines on which the unit has failed, or which refused to load it. Only failures since the last user
     /// request for the unit, such as a restart, count.
-    pub fn machines_where_unit_failed(&self, unit: usize) -> MachineSet {
+    pub(crate) fn machines_where_unit_failed(&self, unit: usize) -> MachineSet {
         let name = self.units[unit].name;
         let listed =
             self.cluster.placements.get(name).into_iter().flat_map(|record| &record.failures.machines);
@@ -38,7 +38,7 @@ impl Planner<'_> {
     /// 6. has the fewest replicas of the unit's template, among the machines that `Prefer=` and `Avoid=` rate alike,
     /// 7. has the lowest load,
     /// 8. has the lowest id.
-    pub fn best_machine(
+    pub(crate) fn best_machine(
         &self,
         unit: usize,
         candidates: MachineSet,
@@ -76,7 +76,12 @@ impl Planner<'_> {
     /// Returns the least loaded machine in `targets` to which `unit` can move from its current machine `from`. The new
     /// machine must be at least as good as `from` under the unit's `Spread=`, `Prefer=` and `Avoid=` options. If `from`
     /// has room for the unit's claim, the new machine must be known to have room too.
-    pub fn rebalance_target(&mut self, unit: usize, from: usize, targets: &MachineSet) -> Option<usize> {
+    pub(crate) fn rebalance_target(
+        &mut self,
+        unit: usize,
+        from: usize,
+        targets: &MachineSet,
+    ) -> Option<usize> {
         let claim = self.units[unit].claim();
         let fits_now = self.room.free[from]
             .is_some_and(|free| Resource::ALL.into_iter().all(|it| claim.get(it) == 0 || free.get(it) >= 0));

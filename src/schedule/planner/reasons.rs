@@ -15,7 +15,7 @@ type PatternCacheKey<'a> = [&'a UnitPatternIds; 2];
 
 /// Cache of the messages that explain why units cannot be placed. It borrows the planner, so that placements cannot
 /// change while the cache exists.
-pub struct UnplacedReasonCache<'a> {
+pub(crate) struct UnplacedReasonCache<'a> {
     planner: &'a Planner<'a>,
     reasons: BTreeMap<(PatternCacheKey<'a>, RuleOutcome<'a>), String>,
     /// Cached summaries of which units block a placement through `Conflicts=` or `Replaces=`. Building a summary is
@@ -25,11 +25,11 @@ pub struct UnplacedReasonCache<'a> {
 }
 
 impl<'a> UnplacedReasonCache<'a> {
-    pub fn new(planner: &'a Planner<'a>) -> Self {
+    pub(crate) fn new(planner: &'a Planner<'a>) -> Self {
         Self { planner, reasons: BTreeMap::new(), blocking_units: BTreeMap::new() }
     }
 
-    pub fn unplaced_reason(&mut self, unit: usize) -> &str {
+    pub(crate) fn unplaced_reason(&mut self, unit: usize) -> &str {
         let (planner, index) = (self.planner, &self.planner.machines);
         let patterns = [&planner.conflicts.patterns_by_unit[unit], &planner.replaces.patterns_by_unit[unit]];
         let outcome = planner.apply_rules(unit, &index.all, PlacementKind::New);

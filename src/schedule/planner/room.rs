@@ -59,7 +59,7 @@ impl Planner<'_> {
 
     /// Evicts each unit whose CPU or memory claim has grown and no longer fits on its machine. Returns the evicted
     /// units, each with the reason. A unit with an unchanged claim stays, even on an over-committed machine.
-    pub fn evict_units_that_no_longer_fit(&mut self) -> Vec<(usize, Option<String>)> {
+    pub(crate) fn evict_units_that_no_longer_fit(&mut self) -> Vec<(usize, Option<String>)> {
         let mut evicted = Vec::new();
         for unit in 0..self.units.len() {
             if let Some(machine) = self.outgrown_machine(unit) {

@@ -21,7 +21,10 @@ pub(super) struct FreeResourceIndex {
 impl FreeResourceIndex {
     /// Creates an index of each machine's free CPU and memory, with nothing claimed yet. `claims` lists the amounts
     /// that the units claim; the index can answer queries only for these amounts.
-    pub fn new(machines: &[&MachineState], claims: impl Iterator<Item = ResourceAmounts> + Clone) -> Self {
+    pub(crate) fn new(
+        machines: &[&MachineState],
+        claims: impl Iterator<Item = ResourceAmounts> + Clone,
+    ) -> Self {
         let free: Vec<_> =
             machines.iter().map(|machine| machine.allocatable.as_ref().map(FreeResources::new)).collect();
         let known_machines =
@@ -48,7 +51,7 @@ impl FreeResourceIndex {
         Self { known, free, thresholds }
     }
 
-    pub fn replace_claim(&mut self, machine: usize, old: &ResourceAmounts, new: &ResourceAmounts) {
+    pub(crate) fn replace_claim(&mut self, machine: usize, old: &ResourceAmounts, new: &ResourceAmounts) {
         let Some(free) = self.free[machine].as_mut().filter(|_| old != new) else { return };
         let previous = *free;
         free.replace_claim(old, new);
@@ -62,7 +65,7 @@ impl FreeResourceIndex {
     }
 
     /// Returns the machines that are known to have less than `amount` free.
-    pub fn machines_with_free_below(&self, resource: Resource, amount: u64) -> MachineSet {
+    pub(crate) fn machines_with_free_below(&self, resource: Resource, amount: u64) -> MachineSet {
         let thresholds = &self.thresholds[resource as usize];
         match thresholds.binary_search_by_key(&amount, |(amount, _)| *amount) {
             Ok(index) => self.known.difference(&thresholds[index].1),

@@ -13,7 +13,7 @@ use crate::planner::constraints::{self, UnmetConstraint};
 use crate::planner::explain;
 
 /// The units that need a machine, by unit index. If a unit had to leave its previous machine, the value is the reason.
-pub type UnplacedUnits = BTreeMap<usize, Option<String>>;
+pub(crate) type UnplacedUnits = BTreeMap<usize, Option<String>>;
 
 /// A unit option that can exclude machines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -69,7 +69,7 @@ thread_local! {
 impl<'a> Planner<'a> {
     /// Copies the stored placements that are still valid into the plan. Older placements are checked first, so they win
     /// conflicts. Returns the units that need a machine.
-    pub fn keep_valid_placements(&mut self) -> UnplacedUnits {
+    pub(crate) fn keep_valid_placements(&mut self) -> UnplacedUnits {
         let cluster = self.cluster;
         let (mut placed, mut unplaced) = (Vec::new(), UnplacedUnits::new());
         for (unit, planned) in self.units.iter().enumerate().filter(|(_, unit)| !unit.record.options.global) {
@@ -126,7 +126,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Adds each global unit to every machine that can run it, by the same rules as [`constraints::global_units_on`].
-    pub fn add_global_units(&mut self) {
+    pub(crate) fn add_global_units(&mut self) {
         for unit in self.global_units() {
             let machines = self.apply_common_rules(unit, &self.machines.all).allowed;
             machines.iter().for_each(|machine| self.add_unit_to_machine(unit, machine));
@@ -136,7 +136,7 @@ impl<'a> Planner<'a> {
 
     /// Removes a unit from its machine if the unit requires a global unit (`MachineOf=`) that cannot run there. Returns
     /// the removed units.
-    pub fn evict_if_global_unit_missing(&mut self) -> UnplacedUnits {
+    pub(crate) fn evict_if_global_unit_missing(&mut self) -> UnplacedUnits {
         let evicted = self.units.iter().enumerate().filter_map(|(unit, planned)| {
             let machine = planned.placed_on.and(planned.machines.first())?;
             let is_missing = |name: &&UnitName| {
@@ -153,13 +153,13 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns the machines on which an unplaced unit can be placed.
-    pub fn eligible_machines(&self, unit: usize) -> MachineSet {
+    pub(crate) fn eligible_machines(&self, unit: usize) -> MachineSet {
         self.apply_rules(unit, &self.open_machines(&[unit]), PlacementKind::New).allowed
     }
 
     /// Returns the machines that accept `units`. A drained or cordoned home accepts them if it still runs one that has lost
     /// its placement, as happens when the home returns from an outage.
-    pub fn open_machines(&self, units: &[usize]) -> MachineSet {
+    pub(crate) fn open_machines(&self, units: &[usize]) -> MachineSet {
         let unplaced = units.iter().map(|unit| &self.units[*unit]).filter(|it| it.placed_on.is_none());
         let running_at_home = unplaced.filter_map(|it| {
             let home =
@@ -265,7 +265,7 @@ impl<'a> Planner<'a> {
         self.units_with_replaces[machine].iter().copied().find(replaces)
     }
 
-    pub fn are_in_conflict(&self, unit: usize, other: usize) -> bool {
+    pub(crate) fn are_in_conflict(&self, unit: usize, other: usize) -> bool {
         self.conflicts.any_pattern_matches(unit, other) || self.conflicts.any_pattern_matches(other, unit)
     }
 

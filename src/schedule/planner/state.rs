@@ -15,7 +15,7 @@ use crate::planner::{claims, homes};
 
 /// Working state of the scheduler while it computes placements. Its methods identify units and machines by their index
 /// in sorted order.
-pub struct Planner<'a> {
+pub(crate) struct Planner<'a> {
     pub cluster: &'a ClusterState,
     pub machines: MachineIndex<'a>,
     /// The units to schedule, sorted by name. Other fields and methods refer to a unit by its index in this list.
@@ -34,7 +34,7 @@ pub struct Planner<'a> {
     templates: Vec<InstanceCounts<'a>>,
 }
 
-pub struct PlannedUnit<'a> {
+pub(crate) struct PlannedUnit<'a> {
     pub name: &'a UnitName,
     pub record: &'a UnitRecord,
     /// The unit's placement before this plan. It is `None` for a global unit.
@@ -56,23 +56,23 @@ pub struct PlannedUnit<'a> {
 }
 
 impl PlannedUnit<'_> {
-    pub fn claim(&self) -> ResourceAmounts {
+    pub(crate) fn claim(&self) -> ResourceAmounts {
         self.record.options.resources.claim
     }
 
-    pub fn priority(&self) -> i32 {
+    pub(crate) fn priority(&self) -> i32 {
         self.record.options.resources.priority
     }
 
     /// Returns whether this plan keeps the unit on the same machine as before.
-    pub fn stays_on_same_machine(&self) -> bool {
+    pub(crate) fn stays_on_same_machine(&self) -> bool {
         self.placed_on.is_some()
             && self.stored.is_some_and(|stored| stored.machine.as_ref() == self.placed_on)
     }
 
     /// Returns whether the unit is a scheduled job with a run in progress. A run keeps using the unit file that it
     /// started with, so the CPU and memory claim of a newer file is ignored until the run ends.
-    pub fn is_running_job(&self) -> bool {
+    pub(crate) fn is_running_job(&self) -> bool {
         let job = self.stored.and_then(|stored| stored.job.as_ref());
         self.record.options.job.is_scheduled() && job.is_some_and(|job| job.current.is_some())
     }
@@ -95,7 +95,7 @@ pub(super) struct InstanceCounts<'a> {
 
 impl<'a> Planner<'a> {
     /// Creates a planner in which no unit is placed.
-    pub fn new(cluster: &'a ClusterState) -> Self {
+    pub(crate) fn new(cluster: &'a ClusterState) -> Self {
         let (mut units, mut templates, mut template_numbers) = (Vec::new(), Vec::new(), BTreeMap::new());
         let machines = MachineIndex::new(&cluster.machines);
         let (mut groups, mut group_numbers) = (Vec::<Vec<usize>>::new(), BTreeMap::new());
@@ -155,15 +155,15 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns the index of a unit in `units`, or `None` if the unit is not being scheduled.
-    pub fn unit_index(&self, name: &UnitName) -> Option<usize> {
+    pub(crate) fn unit_index(&self, name: &UnitName) -> Option<usize> {
         self.units.binary_search_by_key(&name, |unit| unit.name).ok()
     }
 
-    pub fn find_unit_by_name(&self, name: &UnitName) -> Option<&PlannedUnit<'a>> {
+    pub(crate) fn find_unit_by_name(&self, name: &UnitName) -> Option<&PlannedUnit<'a>> {
         self.unit_index(name).map(|unit| &self.units[unit])
     }
 
-    pub fn global_units(&self) -> Vec<usize> {
+    pub(crate) fn global_units(&self) -> Vec<usize> {
         (0..self.units.len()).filter(|unit| self.units[*unit].record.options.global).collect()
     }
 
@@ -172,7 +172,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Places a non-global unit that is currently unplaced.
-    pub fn place_on_machine(&mut self, unit: usize, id: &'a MachineId) {
+    pub(crate) fn place_on_machine(&mut self, unit: usize, id: &'a MachineId) {
         self.record_placement(unit, id);
         if let Some(machine) = self.units[unit].machines.first() {
             self.add_unit_to_machine(unit, machine);
@@ -198,7 +198,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Removes the unit from its machine in this plan, so that the unit is unplaced again.
-    pub fn remove_unit(&mut self, unit: usize) {
+    pub(crate) fn remove_unit(&mut self, unit: usize) {
         self.units[unit].placed_on = None;
         let machines = std::mem::take(&mut self.units[unit].machines);
         let Some(machine) = machines.first() else { return };
@@ -211,7 +211,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Frees the CPU and memory that an unplaced unit still uses on its previous machines, as if it had stopped there.
-    pub fn release_previous_claims(&mut self, unit: usize) {
+    pub(crate) fn release_previous_claims(&mut self, unit: usize) {
         let planned = &mut self.units[unit];
         for machine in std::mem::take(&mut planned.copies).iter() {
             self.room.replace_claim(machine, &planned.copy_claim, &ResourceAmounts::default());

@@ -16,7 +16,7 @@ use muster_model::records::run::{ExecutionOutcome, ExecutionRecord, RunAssignmen
 use crate::cluster::ClusterState;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RunsSnapshot {
+pub(crate) struct RunsSnapshot {
     pub by_id: BTreeMap<RunId, RunProgress>,
     pub assignments: BTreeMap<(MachineId, RunId), RunAssignment>,
     pub failure_notices: BTreeSet<(MachineId, RunId)>,
@@ -27,7 +27,7 @@ pub struct RunsSnapshot {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum RunStep {
+pub(crate) enum RunStep {
     /// Instruct the machine to execute the command.
     Assign(RunId, MachineId),
     /// Instruct the machine to stop the command.
@@ -54,7 +54,7 @@ pub enum RunStep {
 
 /// Why the command of a run cannot start on a machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum RunBlocker {
+pub(crate) enum RunBlocker {
     Temporary(String),
     /// Waiting cannot help, so the run fails on the machine.
     Permanent(String),
@@ -62,13 +62,13 @@ pub enum RunBlocker {
 
 /// The store directory that a [`RunStep`] writes to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RunWriteTarget {
+pub(crate) enum RunWriteTarget {
     Assignments,
     RunRecords,
     Budgets,
 }
 
-pub struct RunWrite {
+pub(crate) struct RunWrite {
     pub target: RunWriteTarget,
     pub key: String,
     /// The new value; `None` deletes the key.
@@ -76,7 +76,7 @@ pub struct RunWrite {
 }
 
 impl RunStep {
-    pub fn into_write(self, now: RecordTime) -> RunWrite {
+    pub(crate) fn into_write(self, now: RecordTime) -> RunWrite {
         let assignment = |stop| serde_json::to_string(&RunAssignment { stop }).ok();
         let (target, key, value) = match self {
             Self::Assign(run, machine) => {
@@ -126,7 +126,7 @@ impl RunStep {
 
 impl RunsSnapshot {
     /// Returns whether the machine is executing, or is about to execute, a run limited by `--max-away` or `--budget`.
-    pub fn has_disruptive_run_on(&self, machine: &MachineId) -> bool {
+    pub(crate) fn has_disruptive_run_on(&self, machine: &MachineId) -> bool {
         self.by_id.iter().filter(|(_, progress)| progress.run.is_disruptive).any(|(run, progress)| {
             match progress.executions.get(machine) {
                 Some(execution) => {
@@ -137,25 +137,25 @@ impl RunsSnapshot {
         })
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.by_id.is_empty() && self.assignments.is_empty() && self.failure_notices.is_empty()
     }
 
     /// Returns whether all runs have ended and no assignment remains.
-    pub fn all_finished(&self) -> bool {
+    pub(crate) fn all_finished(&self) -> bool {
         self.assignments.is_empty() && self.by_id.values().all(RunProgress::is_finished)
     }
 
     /// Returns whether the store's member list is needed. Runs with `--max-away` or `--budget` use it to check the
     /// quorum.
-    pub fn needs_store_members(&self) -> bool {
+    pub(crate) fn needs_store_members(&self) -> bool {
         self.by_id.values().any(|progress| progress.run.is_disruptive && !progress.is_finished())
     }
 }
 
 /// Returns the budget slots needed to execute a run on `machine`: one for the machine and one for each unit running on
 /// it.
-pub fn required_budget_slots(
+pub(crate) fn required_budget_slots(
     running: &[&UnitName],
     run: &RunId,
     machine: &MachineId,
@@ -174,7 +174,7 @@ pub fn required_budget_slots(
 
 /// Returns the next steps of all `muster run` commands. Calls `reserve` to reserve the disruption budget slots for each
 /// machine. Each step comes with the names of the budgets that must be written before the step is applied.
-pub fn plan_steps(
+pub(crate) fn plan_steps(
     cluster: &ClusterState,
     runs: &RunsSnapshot,
     mut reserve: impl FnMut(&RunId, &MachineId) -> Result<BTreeSet<String>, RunBlocker>,

@@ -33,7 +33,7 @@ pub(super) fn is_reboot_overdue(record: &RebootRecord, now: Timestamp) -> bool {
 }
 
 /// Returns whether a machine is between the shutdown and the end of a coordinated reboot that goes as planned.
-pub fn is_rebooting(view: &ClusterView, id: &MachineId, now: Timestamp) -> bool {
+pub(crate) fn is_rebooting(view: &ClusterView, id: &MachineId, now: Timestamp) -> bool {
     started_reboot(view, id).is_some_and(|record| !record.health_timed_out && !is_reboot_overdue(record, now))
 }
 

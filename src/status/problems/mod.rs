@@ -23,10 +23,10 @@ use muster_reboot::overview::RebootGroupStatus;
 use super::invalid_records::invalid_record_problems;
 use super::view::ClusterView;
 
-pub use machines::is_rebooting;
 pub use problem::{Problem, ProblemKind, ProblemSeverity, ProblemSubject};
 pub use reboots::reboot_request_command_line;
-pub use store::{MemberHealth, StoreHealth};
+pub(crate) use store::MemberHealth;
+pub use store::StoreHealth;
 pub(super) use unit_fault::{adopted_fault, copy_fault, health_note};
 pub use units::unit_problems;
 

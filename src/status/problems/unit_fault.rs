@@ -21,7 +21,7 @@ use crate::view::ClusterView;
 const STABLE_RUN_SECONDS: u64 = 60;
 
 /// The part of a unit's problem that does not depend on its cause.
-pub struct UnitFault {
+pub(crate) struct UnitFault {
     pub kind: ProblemKind,
     pub detail: String,
     pub since: Option<RecordTime>,
@@ -36,7 +36,7 @@ fn parse_time(text: &str) -> Option<RecordTime> {
 }
 
 /// Judges the copy of a cluster unit on `machine`, or the unplaced unit for `None`.
-pub fn copy_fault(
+pub(crate) fn copy_fault(
     view: &ClusterView,
     unit: &UnitName,
     machine: Option<&MachineId>,
@@ -91,7 +91,7 @@ pub fn copy_fault(
         .or_else(|| has_ended.then(|| failed("exited or stopped by hand".into()))?)
 }
 
-pub fn adopted_fault(view: &ClusterView, adopted: &AdoptedUnit) -> Option<UnitFault> {
+pub(crate) fn adopted_fault(view: &ClusterView, adopted: &AdoptedUnit) -> Option<UnitFault> {
     let reason = adopted.unhealthy_reason()?;
     match adopted.report.as_ref().map(|report| &report.state) {
         Some(state) if state.active.is_stopped() => {
@@ -115,7 +115,12 @@ fn last_exit(state: &UnitState) -> String {
 }
 
 /// Returns the note of `muster unit ls` for a copy that is unhealthy or restarting.
-pub fn health_note(view: &ClusterView, unit: &UnitName, id: &MachineId, now: Timestamp) -> Option<String> {
+pub(crate) fn health_note(
+    view: &ClusterView,
+    unit: &UnitName,
+    id: &MachineId,
+    now: Timestamp,
+) -> Option<String> {
     let UnitFault { kind, detail, since } = health_fault(view, unit, id, now)?;
     let word = if kind == ProblemKind::UnitRestarting { "restarting" } else { "unhealthy" };
     Some(format!("{word}{}: {detail}", since.map(|since| format!(" since {since}")).unwrap_or_default()))

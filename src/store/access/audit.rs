@@ -18,7 +18,7 @@ use muster_daemon::logging::AUDIT_LOG_TARGET;
 use muster_model::builtin_roles::{MACHINE_USER_PREFIX, STORE_USER_PREFIX};
 
 /// Error message for a write that is rejected because the audit log queue is full.
-pub const QUEUE_FULL_MESSAGE: &str = "the audit log queue is full; nothing was changed";
+pub(crate) const QUEUE_FULL_MESSAGE: &str = "the audit log queue is full; nothing was changed";
 
 /// Maximum number of queued audit lines, counted separately for human users and for all other clients. Each line holds
 /// a key of at most 8 KiB.
@@ -66,7 +66,7 @@ pub struct AuditEntry {
 }
 
 /// Whether `user` is an account created by an operator, as opposed to a guest, a machine or a store node.
-pub fn is_human_user(user: Option<&str>) -> bool {
+pub(crate) fn is_human_user(user: Option<&str>) -> bool {
     user.is_some_and(|name| !name.starts_with(MACHINE_USER_PREFIX) && !name.starts_with(STORE_USER_PREFIX))
 }
 
@@ -157,13 +157,13 @@ impl AuditLog {
 }
 
 /// Audit entry of a request in progress. It is logged on drop, so cancelled requests are logged too.
-pub struct PendingAuditEntry<'a> {
+pub(crate) struct PendingAuditEntry<'a> {
     pub audit: &'a AuditLog,
     pub line: Option<Box<(AuditEntry, OwnedSemaphorePermit)>>,
 }
 
 impl PendingAuditEntry<'_> {
-    pub fn set_outcome(&mut self, outcome: AuditOutcome, index: u64) {
+    pub(crate) fn set_outcome(&mut self, outcome: AuditOutcome, index: u64) {
         if let Some(line) = &mut self.line {
             (line.0.outcome, line.0.index) = (outcome, index);
         }

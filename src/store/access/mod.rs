@@ -1,7 +1,7 @@
 //! Passwords, the audit log, secrets and the issuing of certificates.
 
 pub(super) mod admission;
-pub mod audit;
+pub(crate) mod audit;
 pub(super) mod passwords;
 mod ping;
 pub(super) mod secrets;
@@ -10,7 +10,7 @@ use hyper::HeaderMap;
 
 /// Returns whether the `Sec-Fetch-Site` header marks the request as cross-site. Browsers attach the client certificate
 /// to cross-site requests too, so trusting the certificate there would allow request forgery (CSRF).
-pub fn is_cross_site(headers: &HeaderMap) -> bool {
+pub(crate) fn is_cross_site(headers: &HeaderMap) -> bool {
     headers.get("sec-fetch-site").is_some_and(|site| !matches!(site.as_bytes(), b"same-origin" | b"none"))
 }
 

@@ -2,6 +2,6 @@
 
 pub mod etcd04_snapshot;
 pub mod etcd_snapshot;
-pub mod etcdctl_backup;
+pub(crate) mod etcdctl_backup;
 pub mod file;
-pub mod live;
+pub(crate) mod live;

@@ -58,7 +58,7 @@ impl<'a> PendingAuditEntry<'a> {
     }
 
     /// Logs the entry with the result of the write.
-    pub fn log_result(mut self, result: &Result<ProposalResult, StoreError>) {
+    pub(crate) fn log_result(mut self, result: &Result<ProposalResult, StoreError>) {
         match result {
             Ok(result) => self.set_outcome(AuditOutcome::Done, result.index),
             Err(StoreError::Refused(refusal)) => self.set_outcome(AuditOutcome::Refused, refusal.index),
@@ -96,7 +96,7 @@ fn describe_command(command: &Command) -> (&'static str, &'static str) {
 }
 
 /// Logs a write that was denied.
-pub async fn log_denied(api: &HandlerContext, head: RequestHead<'_>) {
+pub(crate) async fn log_denied(api: &HandlerContext, head: RequestHead<'_>) {
     if !api.store.audit().should_log(false) || matches!(*head.method, Method::GET | Method::HEAD) {
         return;
     }
@@ -108,7 +108,7 @@ pub async fn log_denied(api: &HandlerContext, head: RequestHead<'_>) {
 }
 
 /// Runs a handler outside `/v2/keys` and audits the request if it changes state or reads secrets.
-pub async fn run_audited(
+pub(crate) async fn run_audited(
     api: &HandlerContext,
     head: RequestHead<'_>,
     handler: impl Future<Output = Response>,
@@ -125,7 +125,7 @@ pub async fn run_audited(
 
 /// Runs and audits a handler that needs no user credentials, such as the join endpoint. Any client can call such a
 /// handler, so its audit entries are rate-limited and may be dropped.
-pub async fn run_audited_public_endpoint(
+pub(crate) async fn run_audited_public_endpoint(
     api: &HandlerContext,
     head: RequestHead<'_>,
     handler: impl Future<Output = Response>,

@@ -33,13 +33,13 @@ const BASE64: GeneralPurpose =
 
 /// Requires the v2 root role if v2 auth is enabled. If only v3 auth is enabled, requires the v3 root role instead. The
 /// error is a 401 response.
-pub async fn require_root(api: &HandlerContext, head: RequestHead<'_>) -> Result<(), Response> {
+pub(crate) async fn require_root(api: &HandlerContext, head: RequestHead<'_>) -> Result<(), Response> {
     authorize_root(api, head, RequiredAccess::Root).await
 }
 
 /// Requires the root role, without counting the user lookup as a read in `/v2/stats/store`. Used for endpoints where
 /// etcd does no such lookup, so that the statistics match etcd's.
-pub async fn require_root_skipping_stats(
+pub(crate) async fn require_root_skipping_stats(
     api: &HandlerContext,
     head: RequestHead<'_>,
 ) -> Result<(), Response> {
@@ -67,7 +67,7 @@ async fn authorize_root(
 
 /// Authorizes access to the key in the request path. A trailing slash counts as part of the key. Fails with etcd error
 /// 110 (unauthorized).
-pub async fn authorize_key(
+pub(crate) async fn authorize_key(
     api: &HandlerContext,
     head: RequestHead<'_>,
     recursive: bool,
@@ -78,7 +78,7 @@ pub async fn authorize_key(
 }
 
 /// Verifies a request's credentials, if it has any, and requires no permission. The caller checks each key itself.
-pub async fn authenticate(
+pub(crate) async fn authenticate(
     api: &HandlerContext,
     head: RequestHead<'_>,
 ) -> Result<Authorization, AccessDenied> {
@@ -87,7 +87,7 @@ pub async fn authenticate(
 
 /// Authorizes a key write before its parameters are read. Call [`ProvisionalAuthorization::complete`] once they are known.
 /// Fails with etcd error 110.
-pub async fn authorize_before_body(
+pub(crate) async fn authorize_before_body(
     api: &HandlerContext,
     head: RequestHead<'_>,
 ) -> Result<ProvisionalAuthorization, KeysApiError> {
@@ -100,15 +100,15 @@ pub async fn authorize_before_body(
 }
 
 /// Provisional authorization of a write whose parameters are not known yet.
-pub struct ProvisionalAuthorization(Authorization);
+pub(crate) struct ProvisionalAuthorization(Authorization);
 
 impl ProvisionalAuthorization {
-    pub fn client_class(&self) -> ClientClass {
+    pub(crate) fn client_class(&self) -> ClientClass {
         self.0.client_class()
     }
 
     /// Authorizes the write again now that `recursive` is known. Fails with etcd error 110 (unauthorized).
-    pub async fn complete(self, recursive: bool) -> Result<Authorization, KeysApiError> {
+    pub(crate) async fn complete(self, recursive: bool) -> Result<Authorization, KeysApiError> {
         let Self(mut authorization) = self;
         if let RequiredAccess::Key { recursive: required_recursive, .. } = &mut authorization.required_access
         {
@@ -159,7 +159,7 @@ struct Requester {
 }
 
 /// Authorization for one operation, which can be rechecked when users or roles change.
-pub struct Authorization {
+pub(crate) struct Authorization {
     store: Arc<Store>,
     auth: watch::Receiver<Arc<AuthState>>,
     required_access: RequiredAccess,
@@ -219,17 +219,17 @@ impl Authorization {
         }
     }
 
-    pub fn client_class(&self) -> ClientClass {
+    pub(crate) fn client_class(&self) -> ClientClass {
         if self.store.is_any_auth_enabled() { self.class } else { ClientClass::Root }
     }
 
     /// Whether auth was enabled at the last check.
-    pub fn is_auth_enabled(&self) -> bool {
+    pub(crate) fn is_auth_enabled(&self) -> bool {
         self.auth_enabled
     }
 
     /// Checks access again if users or roles have changed since the last check.
-    pub async fn recheck_if_changed(&mut self) -> Result<(), AccessDenied> {
+    pub(crate) async fn recheck_if_changed(&mut self) -> Result<(), AccessDenied> {
         while self.auth.has_changed().unwrap_or(false) {
             self.recheck().await?;
         }
@@ -237,14 +237,14 @@ impl Authorization {
     }
 
     /// Resolves when users or roles change. Call [`Self::recheck`] afterwards.
-    pub async fn wait_auth_changed(&mut self) {
+    pub(crate) async fn wait_auth_changed(&mut self) {
         if self.auth.changed().await.is_err() {
             // The store has stopped, so no change will come. The shutdown ends the calling task.
             std::future::pending().await
         }
     }
 
-    pub async fn recheck(&mut self) -> Result<(), AccessDenied> {
+    pub(crate) async fn recheck(&mut self) -> Result<(), AccessDenied> {
         if self.check_access().await.0 { Ok(()) } else { Err(AccessDenied) }
     }
 
@@ -310,7 +310,7 @@ impl Authorization {
 }
 
 /// Returns the user name that a request claims, without verifying it.
-pub fn unverified_user_name(head: RequestHead<'_>) -> Option<String> {
+pub(crate) fn unverified_user_name(head: RequestHead<'_>) -> Option<String> {
     if let Some(name) = on_behalf_of(head.headers) {
         return Some(name);
     }

@@ -21,7 +21,7 @@ use crate::limits::{ClientClass, ClientLimits, MAX_SMALL_BODY_BYTES, ResourcePer
 use crate::read::stall_timeout::StallTimeout;
 
 /// Largest accepted request body. Equals Go's size limit for forms.
-pub const MAX_BODY_BYTES: usize = 10 << 20;
+pub(crate) const MAX_BODY_BYTES: usize = 10 << 20;
 
 /// Maximum number of unread request body bytes that the server discards in order to reuse a connection. If more remain,
 /// the connection is closed, as in Go's server.
@@ -35,7 +35,7 @@ const BODY_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 const INITIAL_BODY_MEMORY_BYTES: usize = 64 << 10;
 
 /// A request body as a stream of chunks.
-pub trait BodyStream: Stream<Item = Result<Self::Chunk, Self::ReadError>> + Send {
+pub(crate) trait BodyStream: Stream<Item = Result<Self::Chunk, Self::ReadError>> + Send {
     type Chunk: Buf + Send;
     type ReadError: Error + Send + 'static;
 }
@@ -49,7 +49,7 @@ where
 }
 
 /// Adapts a hyper body to a stream of its data chunks.
-pub fn data_stream<B>(mut body: B) -> impl BodyStream + Unpin
+pub(crate) fn data_stream<B>(mut body: B) -> impl BodyStream + Unpin
 where
     B: Body<Data = Bytes> + Send + Unpin,
     B::Error: Error + Send + 'static,
@@ -71,13 +71,13 @@ where
 /// A fully read request body with its memory reservation. Dropping the struct releases the reservation, so keep it while
 /// the bytes are in use.
 #[derive(Debug, Default)]
-pub struct BufferedBody {
+pub(crate) struct BufferedBody {
     pub bytes: Vec<u8>,
     permit: Option<ResourcePermit>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub enum BodyError {
+pub(crate) enum BodyError {
     TooLarge,
     Truncated,
     TimedOut,
@@ -88,7 +88,7 @@ pub enum BodyError {
 impl BodyError {
     /// Returns the HTTP status for this error. Also returns an error message for `TimedOut` and `Busy`; for the other
     /// errors the caller chooses the message.
-    pub fn status_and_message(&self) -> (StatusCode, Option<&'static str>) {
+    pub(crate) fn status_and_message(&self) -> (StatusCode, Option<&'static str>) {
         match self {
             Self::TooLarge | Self::Truncated => (StatusCode::BAD_REQUEST, None),
             Self::TimedOut => (StatusCode::REQUEST_TIMEOUT, Some("timed out reading the request body")),
@@ -112,7 +112,7 @@ impl<D> From<BodyError> for BodyOrAccessError<D> {
 type AccessCheck<'a, D> = BoxFuture<'a, Result<ClientClass, D>>;
 
 /// Reads a body of up to [`MAX_BODY_BYTES`].
-pub async fn read(
+pub(crate) async fn read(
     body: impl BodyStream,
     headers: &HeaderMap,
     limits: &ClientLimits,
@@ -124,7 +124,7 @@ pub async fn read(
 ///
 /// # Errors
 /// etcd error 210 if the body is too large, truncated or too slow; 300 on overload; or the error of `authorize`.
-pub async fn read_with_access_check<'a>(
+pub(crate) async fn read_with_access_check<'a>(
     body: impl BodyStream,
     headers: &HeaderMap,
     limits: &ClientLimits,
@@ -144,7 +144,7 @@ pub async fn read_with_access_check<'a>(
 }
 
 /// Reads a body of up to `limit` bytes from a client that is not authorized yet. Awaits `class` only for a large body.
-pub async fn read_before_authorization<'a>(
+pub(crate) async fn read_before_authorization<'a>(
     body: impl BodyStream,
     limit: usize,
     headers: &HeaderMap,
@@ -157,7 +157,7 @@ pub async fn read_before_authorization<'a>(
 }
 
 /// Reads a body of up to `limit` bytes. The caller must have required the root role.
-pub async fn read_limited(
+pub(crate) async fn read_limited(
     body: impl BodyStream,
     limit: usize,
     headers: &HeaderMap,
@@ -193,7 +193,7 @@ fn into_body_result(
 }
 
 /// Reads a body of up to `limit` bytes without reserving memory, so `limit` must be small.
-pub async fn read_small_body(body: impl BodyStream, limit: usize) -> Result<Vec<u8>, BodyError> {
+pub(crate) async fn read_small_body(body: impl BodyStream, limit: usize) -> Result<Vec<u8>, BodyError> {
     into_body_result(read_and_drain_on_error(body, limit, None, NO_ACCESS_CHECK).await)
         .map(|buffered| buffered.bytes)
 }
@@ -269,7 +269,7 @@ async fn read_to_buffer<'a, D>(
 }
 
 /// A request body that tracks its read state and fails if the client is too slow.
-pub struct StallTimeoutBody<'a, S> {
+pub(crate) struct StallTimeoutBody<'a, S> {
     stream: Pin<&'a mut S>,
     has_started_reading: bool,
     ended: bool,
@@ -305,7 +305,7 @@ impl StallTimer {
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum BodyStreamError<E> {
+pub(crate) enum BodyStreamError<E> {
     #[error("the request body is truncated")]
     Truncated(#[source] E),
     #[error("the request body stalled")]
@@ -314,7 +314,7 @@ pub enum BodyStreamError<E> {
 
 #[derive(Debug, thiserror::Error)]
 #[error("timed out reading the request body")]
-pub struct BodyTimeout;
+pub(crate) struct BodyTimeout;
 
 /// Whether any error in the source chain is a [`BodyTimeout`].
 fn is_timeout(error: &(dyn Error + 'static)) -> bool {
@@ -323,7 +323,7 @@ fn is_timeout(error: &(dyn Error + 'static)) -> bool {
 }
 
 impl<'a, S> StallTimeoutBody<'a, S> {
-    pub fn new(stream: Pin<&'a mut S>) -> Self {
+    pub(crate) fn new(stream: Pin<&'a mut S>) -> Self {
         Self { stream, has_started_reading: false, ended: false, stall_timer: StallTimer::new() }
     }
 }
@@ -349,7 +349,7 @@ impl<S: BodyStream> Stream for StallTimeoutBody<'_, S> {
 
 /// Whether the connection can serve another request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ConnectionReuse {
+pub(crate) enum ConnectionReuse {
     /// The request body was fully consumed.
     KeepAlive,
     /// The connection must be closed, because part of the request body is unread.
@@ -358,7 +358,7 @@ pub enum ConnectionReuse {
 
 impl ConnectionReuse {
     /// Adds `Connection: close` if the connection cannot be reused.
-    pub fn set_header(self, response: &mut Response) {
+    pub(crate) fn set_header(self, response: &mut Response) {
         if self == Self::Close {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
@@ -368,7 +368,7 @@ impl ConnectionReuse {
 impl<S: BodyStream> StallTimeoutBody<'_, S> {
     /// Discards the rest of the body. Returns `Close` if the rest is too large or too slow, or if the client still waits
     /// for `100 Continue`.
-    pub async fn drain(&mut self, headers: &HeaderMap) -> ConnectionReuse {
+    pub(crate) async fn drain(&mut self, headers: &HeaderMap) -> ConnectionReuse {
         let empty = headers.get(CONTENT_LENGTH).is_some_and(|length| length == "0");
         let expects_continue = !self.has_started_reading && !empty && headers.contains_key(EXPECT);
         let mut remaining = MAX_DRAINED_BYTES;
@@ -386,7 +386,7 @@ impl<S: BodyStream> StallTimeoutBody<'_, S> {
 /// A request body that the router shares with a warp handler. After the handler returns, the router uses its own clone
 /// to discard any unread bytes.
 #[derive(Clone)]
-pub struct SharedBody(Arc<Mutex<SharedBodyState>>);
+pub(crate) struct SharedBody(Arc<Mutex<SharedBodyState>>);
 
 struct SharedBodyState {
     body: Incoming,
@@ -396,7 +396,7 @@ struct SharedBodyState {
 }
 
 impl SharedBody {
-    pub fn new(body: Incoming) -> Self {
+    pub(crate) fn new(body: Incoming) -> Self {
         Self(Arc::new(Mutex::new(SharedBodyState {
             body,
             has_started_reading: false,
@@ -406,7 +406,7 @@ impl SharedBody {
     }
 
     /// Discards the unread rest of the body and returns whether the connection can be reused. See [`StallTimeoutBody::drain`].
-    pub async fn drain(self, headers: &HeaderMap) -> ConnectionReuse {
+    pub(crate) async fn drain(self, headers: &HeaderMap) -> ConnectionReuse {
         let (begun, ended) = {
             let state = self.0.lock().expect("request body lock poisoned");
             (state.has_started_reading, state.ended)

@@ -7,7 +7,7 @@ use super::authorization::Authorization;
 use crate::{LargeResponse, Subscription};
 
 /// A body that is written directly to the socket after hyper has sent the headers.
-pub enum DeferredBody {
+pub(crate) enum DeferredBody {
     /// A stream of watch events. It ends early if the client loses access or the optional idle timeout expires.
     Watch(Subscription, Authorization, Option<Duration>),
     /// A body that is rendered while it is sent.
@@ -16,14 +16,14 @@ pub enum DeferredBody {
 
 /// Response extension that carries a [`DeferredBody`].
 #[derive(Clone)]
-pub struct DeferredBodySlot(Arc<Mutex<Option<DeferredBody>>>);
+pub(crate) struct DeferredBodySlot(Arc<Mutex<Option<DeferredBody>>>);
 
 impl DeferredBodySlot {
-    pub fn new(body: DeferredBody) -> Self {
+    pub(crate) fn new(body: DeferredBody) -> Self {
         Self(Arc::new(Mutex::new(Some(body))))
     }
 
-    pub fn take(self) -> Option<DeferredBody> {
+    pub(crate) fn take(self) -> Option<DeferredBody> {
         self.0.lock().expect("deferred body lock poisoned").take()
     }
 }

@@ -7,7 +7,7 @@ use warp::http::{HeaderMap, Method};
 use super::origin::ClientConnectionInfo;
 
 #[derive(Clone, Copy)]
-pub struct RequestHead<'a> {
+pub(crate) struct RequestHead<'a> {
     pub method: &'a Method,
     /// Decoded canonical path, without the prefix that routing has consumed.
     pub path: &'a [u8],
@@ -19,7 +19,7 @@ pub struct RequestHead<'a> {
 
 impl RequestHead<'_> {
     /// Removes `prefix` from the path; `None` unless it matches whole components.
-    pub fn strip_prefix(self, prefix: &[u8]) -> Option<Self> {
+    pub(crate) fn strip_prefix(self, prefix: &[u8]) -> Option<Self> {
         let path = self.path.strip_prefix(prefix)?;
         (path.is_empty() || path.starts_with(b"/")).then_some(Self { path, ..self })
     }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use muster_trust::Certificate;
 
 #[derive(Debug)]
-pub struct ClientConnectionInfo {
+pub(crate) struct ClientConnectionInfo {
     pub address: SocketAddr,
     pub uses_tls: bool,
     /// TLS certificate of the client. Set only if the listener is configured to use a certificate's common name as the
@@ -18,10 +18,10 @@ pub struct ClientConnectionInfo {
 
 /// Time at which the connection's latest TTL refresh was answered.
 #[derive(Debug, Default)]
-pub struct LastTtlRefreshTime(Mutex<Option<Instant>>);
+pub(crate) struct LastTtlRefreshTime(Mutex<Option<Instant>>);
 
 impl LastTtlRefreshTime {
-    pub fn record(&self) {
+    pub(crate) fn record(&self) {
         *self.0.lock().expect("last refresh lock poisoned") = Some(Instant::now());
     }
 
@@ -29,14 +29,14 @@ impl LastTtlRefreshTime {
     ///
     /// The store may delay a refresh to batch it, but never by more than the returned time. The first refresh on a
     /// connection is therefore never delayed, which helps clients that reconnect for every request.
-    pub fn elapsed(&self) -> Duration {
+    pub(crate) fn elapsed(&self) -> Duration {
         self.0.lock().expect("last refresh lock poisoned").map_or(Duration::ZERO, |at| at.elapsed())
     }
 }
 
 impl ClientConnectionInfo {
     /// Whether the connection is safe from eavesdropping: it uses TLS or loopback.
-    pub fn is_tls_or_loopback(&self) -> bool {
+    pub(crate) fn is_tls_or_loopback(&self) -> bool {
         self.uses_tls || self.address.ip().to_canonical().is_loopback()
     }
 }

@@ -158,7 +158,7 @@ impl From<StoreError> for KeysApiError {
 
 /// Index headers of a successful `/v2/keys` response.
 #[derive(Clone, Copy, Debug)]
-pub struct IndexHeaders {
+pub(crate) struct IndexHeaders {
     /// `X-Etcd-Index`.
     pub etcd_index: u64,
     /// `X-Raft-Index`.
@@ -167,7 +167,7 @@ pub struct IndexHeaders {
     pub raft_term: u64,
 }
 
-pub fn json(status: StatusCode, body: Bytes) -> Response {
+pub(crate) fn json(status: StatusCode, body: Bytes) -> Response {
     with_content_type(status, "application/json", body)
 }
 
@@ -178,27 +178,32 @@ fn base_response(status: StatusCode, body: Bytes) -> Response {
     response
 }
 
-pub fn with_content_type(status: StatusCode, content_type: &'static str, body: Bytes) -> Response {
+pub(crate) fn with_content_type(status: StatusCode, content_type: &'static str, body: Bytes) -> Response {
     let mut response = base_response(status, body);
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
 }
 
 /// Builds the error response of endpoints other than `/v2/keys`: `{"message":…}` without a newline.
-pub fn message_response(status: StatusCode, text: &[u8]) -> Response {
+pub(crate) fn message_response(status: StatusCode, text: &[u8]) -> Response {
     let mut body = b"{\"message\":".to_vec();
     json_string(&mut body, text);
     body.push(b'}');
     json(status, body.into())
 }
 
-pub fn keys_response(status: StatusCode, body: Bytes, cluster: u64, indexes: IndexHeaders) -> Response {
+pub(crate) fn keys_response(
+    status: StatusCode,
+    body: Bytes,
+    cluster: u64,
+    indexes: IndexHeaders,
+) -> Response {
     let mut response = base_response(status, body);
     set_keys_headers(response.headers_mut(), cluster, indexes);
     response
 }
 
-pub fn set_keys_headers(headers: &mut HeaderMap, cluster: u64, indexes: IndexHeaders) {
+pub(crate) fn set_keys_headers(headers: &mut HeaderMap, cluster: u64, indexes: IndexHeaders) {
     headers.insert(CONTENT_TYPE, JSON_CONTENT_TYPE.clone());
     set_cluster_header(headers, cluster);
     headers.insert(ETCD_INDEX.clone(), indexes.etcd_index.into());
@@ -207,14 +212,14 @@ pub fn set_keys_headers(headers: &mut HeaderMap, cluster: u64, indexes: IndexHea
 }
 
 /// Sets `X-Etcd-Cluster-Id`, in hex without leading zeros.
-pub fn set_cluster_header(headers: &mut HeaderMap, cluster: u64) {
+pub(crate) fn set_cluster_header(headers: &mut HeaderMap, cluster: u64) {
     if let Ok(value) = HeaderValue::from_str(&format!("{cluster:x}")) {
         headers.insert(CLUSTER_ID.clone(), value);
     }
 }
 
 /// Builds a plain text response like Go's `http.Error`.
-pub fn plain_text_error_response(status: StatusCode, text: &'static str) -> Response {
+pub(crate) fn plain_text_error_response(status: StatusCode, text: &'static str) -> Response {
     let mut response =
         with_content_type(status, "text/plain; charset=utf-8", Bytes::from_static(text.as_bytes()));
     response
@@ -223,18 +228,18 @@ pub fn plain_text_error_response(status: StatusCode, text: &'static str) -> Resp
     response
 }
 
-pub fn not_found() -> Response {
+pub(crate) fn not_found() -> Response {
     plain_text_error_response(StatusCode::NOT_FOUND, "404 page not found\n")
 }
 
-pub fn method_not_allowed(allowed: &'static str) -> Response {
+pub(crate) fn method_not_allowed(allowed: &'static str) -> Response {
     let mut response = plain_text_error_response(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
     response.headers_mut().insert(ALLOW, HeaderValue::from_static(allowed));
     response
 }
 
 /// Adds the CORS headers that etcd 3 sends with every response.
-pub fn with_cors(mut response: Response) -> Response {
+pub(crate) fn with_cors(mut response: Response) -> Response {
     let headers = response.headers_mut();
     headers.insert(ACCESS_CONTROL_ALLOW_METHODS, CORS_METHODS.clone());
     headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, CORS_ORIGIN.clone());

@@ -36,7 +36,7 @@ use crate::access::is_cross_site;
 
 const KEYS_PREFIX: &[u8] = b"/v2/keys";
 
-pub struct Router {
+pub(crate) struct Router {
     api: Arc<HandlerContext>,
     /// The routes implemented as warp filters.
     filters: Box<dyn Fn(Request<SharedBody>) -> BoxFuture<'static, Response> + Send + Sync>,
@@ -50,7 +50,7 @@ pub struct Router {
 
 impl Router {
     /// Creates the router. `stop` cancels backup downloads.
-    pub fn new(store: Arc<Store>, stop: CancellationToken, scope: ListenerScope) -> Self {
+    pub(crate) fn new(store: Arc<Store>, stop: CancellationToken, scope: ListenerScope) -> Self {
         let max_streams = store.client_api.max_streams;
         let gateway_streams =
             (max_streams < MAX_HTTP2_STREAMS).then(|| Arc::new(Semaphore::new(max_streams as usize)));
@@ -75,33 +75,33 @@ impl Router {
         }
     }
 
-    pub fn with_dashboard(self, dashboard: Option<Arc<dyn DashboardHandler>>) -> Self {
+    pub(crate) fn with_dashboard(self, dashboard: Option<Arc<dyn DashboardHandler>>) -> Self {
         Self { dashboard, ..self }
     }
 
     /// Makes the router ignore `Authorization` headers, so that every request runs as the user of its connection.
-    pub fn ignore_authorization_header(self) -> Self {
+    pub(crate) fn ignore_authorization_header(self) -> Self {
         Self { ignores_header_credentials: true, ..self }
     }
 
-    pub fn store(&self) -> &Arc<Store> {
+    pub(crate) fn store(&self) -> &Arc<Store> {
         &self.api.store
     }
 
-    pub fn scope(&self) -> ListenerScope {
+    pub(crate) fn scope(&self) -> ListenerScope {
         self.scope
     }
 
-    pub fn serves_gateway(&self) -> bool {
+    pub(crate) fn serves_gateway(&self) -> bool {
         self.scope.serves_http_api() && self.store().client_api.is_gateway_enabled
     }
 
-    pub fn gateway_streams(&self) -> Option<Arc<Semaphore>> {
+    pub(crate) fn gateway_streams(&self) -> Option<Arc<Semaphore>> {
         self.gateway_streams.clone()
     }
 
     /// Returns the body of the 404 response if the settings close the canonical `path` to this client.
-    pub fn refusal(&self, path: &[u8], origin: &ClientConnectionInfo) -> Option<&'static str> {
+    pub(crate) fn refusal(&self, path: &[u8], origin: &ClientConnectionInfo) -> Option<&'static str> {
         let store = self.store();
         // Muster's own services keep the v2 API, but only if their certificates and roles restrict it.
         let is_cluster_user = || {
@@ -120,7 +120,11 @@ impl Router {
         }
     }
 
-    pub async fn handle(&self, request: Request<Incoming>, origin: &Arc<ClientConnectionInfo>) -> Response {
+    pub(crate) async fn handle(
+        &self,
+        request: Request<Incoming>,
+        origin: &Arc<ClientConnectionInfo>,
+    ) -> Response {
         // The dashboard's responses must not carry CORS headers.
         if self.scope.serves_http_api() && dashboard::is_dashboard_path(request.uri().path()) {
             return Box::pin(dashboard::serve(self.dashboard.clone(), &self.api, request, origin)).await;

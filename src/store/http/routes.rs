@@ -26,7 +26,7 @@ use super::{HandlerContext, audit, authorization, v3};
 type RouteFilter = BoxedFilter<(Response,)>;
 
 /// Combines all routes, with a 404 fallback.
-pub fn routes(
+pub(crate) fn routes(
     api: &Arc<HandlerContext>,
 ) -> impl Filter<Extract = (Response,), Error = Infallible> + Clone + Send + Sync + 'static {
     let exact_routes = machines_route(api)

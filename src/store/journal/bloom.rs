@@ -10,10 +10,10 @@ const BLOOM_PROBE_COUNT: u64 = 3;
 
 /// Hash that is added to a chunk's Bloom filter if the chunk has a gap entry (a record of missing changes). Every key
 /// search also tests for this hash, so that it finds the gaps.
-pub const GAP_MARKER_HASH: u64 = 1;
+pub(crate) const GAP_MARKER_HASH: u64 = 1;
 
 /// Calls `visit` with the hash of each path prefix of `key`: the root, each parent directory, and finally `key` itself.
-pub fn hash_path(key: &[u8], mut visit: impl FnMut(u64)) {
+pub(crate) fn hash_path(key: &[u8], mut visit: impl FnMut(u64)) {
     let mut hash = FNV_OFFSET;
     for byte in key {
         if *byte == b'/' {
@@ -25,7 +25,7 @@ pub fn hash_path(key: &[u8], mut visit: impl FnMut(u64)) {
 }
 
 /// Returns the Bloom filter hash that marks a directory's removal. `directory` is the hash of the directory's path.
-pub fn removed_directory_hash(directory: u64) -> u64 {
+pub(crate) fn removed_directory_hash(directory: u64) -> u64 {
     !directory
 }
 
@@ -35,7 +35,7 @@ fn bit_positions(hash: u64, bits: usize) -> impl Iterator<Item = usize> {
         .map(move |probe| ((((mixed >> (43 - 21 * probe)) & 0x1f_ffff) * bits as u64) >> 21) as usize)
 }
 
-pub fn build(hashes: &[u64]) -> Vec<u8> {
+pub(crate) fn build(hashes: &[u64]) -> Vec<u8> {
     let mut filter = vec![0; hashes.len() * BLOOM_BITS_PER_ITEM / 8 + 8];
     let bits = filter.len() * 8;
     for bit in hashes.iter().flat_map(|hash| bit_positions(*hash, bits)) {
@@ -44,7 +44,7 @@ pub fn build(hashes: &[u64]) -> Vec<u8> {
     filter
 }
 
-pub fn may_contain(filter: &[u8], hash: u64) -> bool {
+pub(crate) fn may_contain(filter: &[u8], hash: u64) -> bool {
     bit_positions(hash, filter.len() * 8)
         .all(|bit| filter.get(bit / 8).is_some_and(|byte| byte & (1 << (bit % 8)) != 0))
 }

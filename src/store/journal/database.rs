@@ -18,7 +18,7 @@ const MAX_IDLE_CACHE_BYTES: usize = 2 << 20;
 const UNLOCK_TIMEOUT: Duration = Duration::from_secs(4);
 const UNLOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-pub struct JournalDatabase {
+pub(crate) struct JournalDatabase {
     directory: PathBuf,
     /// `None` while the database is closed.
     open: Mutex<Option<Arc<sled::Db>>>,
@@ -50,7 +50,7 @@ fn open_sled(directory: &Path) -> io::Result<Arc<sled::Db>> {
 }
 
 impl JournalDatabase {
-    pub fn open_or_create(directory: &Path) -> io::Result<Arc<Self>> {
+    pub(crate) fn open_or_create(directory: &Path) -> io::Result<Arc<Self>> {
         Ok(Arc::new(Self {
             directory: directory.into(),
             open: Mutex::new(Some(open_sled(directory)?)),
@@ -64,7 +64,7 @@ impl JournalDatabase {
     }
 
     /// Returns the database, which stays open while the handle exists.
-    pub fn handle(&self) -> io::Result<Arc<sled::Db>> {
+    pub(crate) fn handle(&self) -> io::Result<Arc<sled::Db>> {
         let mut open = self.lock();
         if let Some(database) = &*open {
             return Ok(database.clone());
@@ -75,12 +75,12 @@ impl JournalDatabase {
         Ok(open.insert(open_sled(&self.directory)?).clone())
     }
 
-    pub fn count_cached_bytes(&self, bytes: usize) {
+    pub(crate) fn count_cached_bytes(&self, bytes: usize) {
         self.cached_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Closes the database if its cache is large and no handle exists.
-    pub fn trim_cache(&self) {
+    pub(crate) fn trim_cache(&self) {
         if self.cached_bytes.load(Ordering::Relaxed) <= MAX_IDLE_CACHE_BYTES {
             return;
         }
@@ -91,12 +91,12 @@ impl JournalDatabase {
     }
 
     /// Keeps readers from opening the database again, which would recreate its files.
-    pub fn mark_deleted(&self) {
+    pub(crate) fn mark_deleted(&self) {
         self.is_deleted.store(true, Ordering::SeqCst);
         *self.lock() = None;
     }
 
-    pub fn is_deleted(&self) -> bool {
+    pub(crate) fn is_deleted(&self) -> bool {
         self.is_deleted.load(Ordering::SeqCst)
     }
 }

@@ -12,7 +12,7 @@ use muster_model::journal::JournalPosition;
 use muster_model::records::token::TOKENS_DIR;
 
 /// Maximum size of a value that the journal stores. A change with a larger value is recorded without the value.
-pub const MAX_VALUE_BYTES: usize = 1 << 20;
+pub(crate) const MAX_VALUE_BYTES: usize = 1 << 20;
 
 /// Placeholder that the journal stores instead of a join token's key, because the real key contains the secret's hash.
 const MASKED_TOKEN_KEY: &[u8] = b"/muster/tokens/(secret)";
@@ -34,12 +34,12 @@ const HAS_PREV_NODE_FLAG: u64 = 16;
 const HAS_REMOVED_KEYS_FLAG: u64 = 32;
 const HAS_USER_FLAG: u64 = 64;
 
-pub fn corruption_error(what: &str) -> io::Error {
+pub(crate) fn corruption_error(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what.to_string())
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StoredNodeContent<'a> {
+pub(crate) enum StoredNodeContent<'a> {
     Value(&'a [u8]),
     Directory,
     RemovedValue,
@@ -52,7 +52,7 @@ pub enum StoredNodeContent<'a> {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct StoredNode<'a> {
+pub(crate) struct StoredNode<'a> {
     pub content: StoredNodeContent<'a>,
     pub created: u64,
     pub modified: u64,
@@ -61,7 +61,7 @@ pub struct StoredNode<'a> {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StoredChange<'a> {
+pub(crate) struct StoredChange<'a> {
     pub action: EventAction,
     pub key: &'a [u8],
     pub node: StoredNode<'a>,
@@ -72,14 +72,14 @@ pub struct StoredChange<'a> {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum StoredEntryBody<'a> {
+pub(crate) enum StoredEntryBody<'a> {
     Change(StoredChange<'a>),
     /// An event other than a key change, such as a leader election, as the JSON of a `JournalChange`.
     Note(&'a [u8]),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StoredEntry<'a> {
+pub(crate) struct StoredEntry<'a> {
     pub position: JournalPosition,
     /// Time of the change, in milliseconds since 1970.
     pub time: i64,
@@ -88,11 +88,11 @@ pub struct StoredEntry<'a> {
     pub body: StoredEntryBody<'a>,
 }
 
-pub fn timestamp_from_millis(time: i64) -> Timestamp {
+pub(crate) fn timestamp_from_millis(time: i64) -> Timestamp {
     Timestamp::from_millisecond(time).unwrap_or_default()
 }
 
-pub fn is_token_key(key: &[u8]) -> bool {
+pub(crate) fn is_token_key(key: &[u8]) -> bool {
     key.strip_prefix(TOKENS_DIR.as_bytes()).is_some_and(|rest| rest.starts_with(b"/"))
 }
 
@@ -121,7 +121,7 @@ impl<'a> StoredNode<'a> {
         Self { content, created: node.created, modified: node.modified, expiry }
     }
 
-    pub fn value(&self) -> Option<&'a [u8]> {
+    pub(crate) fn value(&self) -> Option<&'a [u8]> {
         if let StoredNodeContent::Value(value) = self.content { Some(value) } else { None }
     }
 
@@ -184,7 +184,12 @@ impl<'a> StoredNode<'a> {
 impl<'a> StoredChange<'a> {
     /// Converts an event to its journal form, without secrets. The journal already has all values written after store
     /// index `stored_after`. If the key's previous value is one of them, only a reference to that value is stored.
-    pub fn new(event: &'a KeyspaceEvent, removed: &'a [Key], removed_more: bool, stored_after: u64) -> Self {
+    pub(crate) fn new(
+        event: &'a KeyspaceEvent,
+        removed: &'a [Key],
+        removed_more: bool,
+        stored_after: u64,
+    ) -> Self {
         let is_token = is_token_key(event.key().as_bytes());
         let stored_prev =
             |prev: &'a NodeWithTtl| StoredNode::new(prev, is_token, prev.node.modified > stored_after);
@@ -199,7 +204,7 @@ impl<'a> StoredChange<'a> {
     }
 
     /// Removes the old and the new value. Returns whether the change had one.
-    pub fn withhold_values(&mut self) -> bool {
+    pub(crate) fn withhold_values(&mut self) -> bool {
         let mut had_value = false;
         for node in self.prev.iter_mut().chain([&mut self.node]) {
             if matches!(node.content, StoredNodeContent::Value(_) | StoredNodeContent::Earlier) {
@@ -210,7 +215,7 @@ impl<'a> StoredChange<'a> {
     }
 
     /// Rebuilds the watch event for this change. Returns `None` if the journal did not store one of its values.
-    pub fn to_event(&self, index: u64) -> Option<KeyspaceEvent> {
+    pub(crate) fn to_event(&self, index: u64) -> Option<KeyspaceEvent> {
         let key = Key::parse(self.key).filter(|_| !is_token_key(self.key))?;
         let prev = match self.prev {
             Some(prev) => Some(prev.to_node(&key)?),
@@ -223,7 +228,7 @@ impl<'a> StoredChange<'a> {
 impl<'a> StoredEntry<'a> {
     /// Appends the encoded entry to `out`. Its index and time are stored as deltas from `base`, which holds those of
     /// the previous entry in the chunk, or zeros for the first entry.
-    pub fn encode(&self, base: (u64, i64), out: &mut Vec<u8>) {
+    pub(crate) fn encode(&self, base: (u64, i64), out: &mut Vec<u8>) {
         let flag = |is_set: bool, flag: u64| if is_set { flag } else { 0 };
         let tag = match &self.body {
             StoredEntryBody::Note(_) => NON_KEY_ENTRY_TAG,
@@ -277,7 +282,7 @@ impl<'a> StoredEntry<'a> {
         Ok(Self { position, time, user, body: StoredEntryBody::Change(change) })
     }
 
-    pub fn decode_chunk(chunk: &'a [u8]) -> io::Result<Vec<Self>> {
+    pub(crate) fn decode_chunk(chunk: &'a [u8]) -> io::Result<Vec<Self>> {
         let (mut input, mut entries) = (EntryDecoder(chunk), Vec::<Self>::new());
         while !input.0.is_empty() {
             let base = entries.last().map_or((0, 0), |last| (last.position.index, last.time));
@@ -288,7 +293,7 @@ impl<'a> StoredEntry<'a> {
 }
 
 /// Appends `number` as LEB128.
-pub fn write_leb128(out: &mut Vec<u8>, mut number: u64) {
+pub(crate) fn write_leb128(out: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         out.push(number as u8 | 0x80);
         number >>= 7;
@@ -296,16 +301,16 @@ pub fn write_leb128(out: &mut Vec<u8>, mut number: u64) {
     out.push(number as u8);
 }
 
-pub fn write_length_prefixed(out: &mut Vec<u8>, bytes: &[u8]) {
+pub(crate) fn write_length_prefixed(out: &mut Vec<u8>, bytes: &[u8]) {
     write_leb128(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
 }
 
 /// Decoder for journal entries. Holds the input that has not been read yet.
-pub struct EntryDecoder<'a>(pub &'a [u8]);
+pub(crate) struct EntryDecoder<'a>(pub &'a [u8]);
 
 impl<'a> EntryDecoder<'a> {
-    pub fn read_leb128(&mut self) -> io::Result<u64> {
+    pub(crate) fn read_leb128(&mut self) -> io::Result<u64> {
         let mut number = 0;
         for (position, byte) in self.0.iter().take(10).enumerate() {
             number |= u64::from(byte & 0x7f) << (7 * position);
@@ -317,7 +322,7 @@ impl<'a> EntryDecoder<'a> {
         Err(corruption_error("a number is truncated"))
     }
 
-    pub fn bytes(&mut self) -> io::Result<&'a [u8]> {
+    pub(crate) fn bytes(&mut self) -> io::Result<&'a [u8]> {
         let length = usize::try_from(self.read_leb128()?).unwrap_or(usize::MAX);
         let (bytes, rest) =
             self.0.split_at_checked(length).ok_or_else(|| corruption_error("a value is truncated"))?;

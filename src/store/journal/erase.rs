@@ -12,7 +12,7 @@ use super::read::SearchTarget;
 
 /// Returns whether the journal leaves out the values of `key`. The timeline needs the values of Muster's own keys, so
 /// a prefix such as `/` spares them.
-pub fn is_omitted(prefixes: &[String], key: &[u8]) -> bool {
+pub(crate) fn is_omitted(prefixes: &[String], key: &[u8]) -> bool {
     let is_below =
         |directory: &str| key.strip_prefix(directory.as_bytes()).is_some_and(|it| it.starts_with(b"/"));
     // A removed version of a secret must not stay for months beside its key.
@@ -24,7 +24,7 @@ pub fn is_omitted(prefixes: &[String], key: &[u8]) -> bool {
 }
 
 /// Returns `chunk` without the erased values, or `None` if it has none.
-pub fn erase_in_chunk(chunk: &[u8], erasures: &Erasures) -> io::Result<Option<Vec<u8>>> {
+pub(crate) fn erase_in_chunk(chunk: &[u8], erasures: &Erasures) -> io::Result<Option<Vec<u8>>> {
     let (mut erased, mut base, mut is_changed) = (Vec::new(), (0, 0), false);
     for mut entry in StoredEntry::decode_chunk(chunk)? {
         if let StoredEntryBody::Change(change) = &mut entry.body
@@ -38,7 +38,7 @@ pub fn erase_in_chunk(chunk: &[u8], erasures: &Erasures) -> io::Result<Option<Ve
     Ok(is_changed.then_some(erased))
 }
 
-pub fn has_values_to_erase(part: &JournalPart, erasures: &Erasures) -> io::Result<bool> {
+pub(crate) fn has_values_to_erase(part: &JournalPart, erasures: &Erasures) -> io::Result<bool> {
     for (_, request) in &erasures.0 {
         let target = SearchTarget::Key(request.key.as_bytes());
         for (segment, chunks) in target.candidate_chunks(part, 1..part.segment_count)? {

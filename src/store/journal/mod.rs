@@ -40,11 +40,11 @@ use muster_raft::RaftNode;
 
 use view::{JournalState, JournalView};
 
-pub use read::JournalReadPermissions;
-pub use recorder::JournalRecorder;
+pub(crate) use read::JournalReadPermissions;
+pub(crate) use recorder::JournalRecorder;
 
 /// Name of the journal's directory in the data directory.
-pub const JOURNAL_DIR: &str = "journal";
+pub(crate) const JOURNAL_DIR: &str = "journal";
 
 const MAX_CONCURRENT_READS: usize = 4;
 
@@ -60,7 +60,7 @@ const MIN_KEY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Debug, thiserror::Error)]
-pub enum JournalReadError {
+pub(crate) enum JournalReadError {
     #[error("the journal is switched off; set store.journal = true to keep one")]
     Disabled,
     #[error("the journal is unavailable: {0}")]
@@ -70,7 +70,7 @@ pub enum JournalReadError {
 }
 
 #[derive(Debug)]
-pub struct Journal {
+pub(crate) struct Journal {
     recorder: Arc<JournalRecorder>,
     state: channel::Receiver<JournalState>,
     read_permits: Arc<Semaphore>,
@@ -79,7 +79,7 @@ pub struct Journal {
 impl Journal {
     /// Starts the journal's writer thread, which opens `directory` in the background. `owner` is the id of the data
     /// directory; an existing journal with a different owner is discarded.
-    pub fn start(
+    pub(crate) fn start(
         directory: PathBuf,
         owner: u64,
         limits: JournalLimits,
@@ -93,12 +93,12 @@ impl Journal {
         Ok(Self { recorder, state, read_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_READS)) })
     }
 
-    pub fn recorder(&self) -> &Arc<JournalRecorder> {
+    pub(crate) fn recorder(&self) -> &Arc<JournalRecorder> {
         &self.recorder
     }
 
     /// Records the elections and outages that `node` sees, until Raft stops.
-    pub async fn record_raft_events(&self, node: &RaftNode) {
+    pub(crate) async fn record_raft_events(&self, node: &RaftNode) {
         tokio::select! {
             () = self.record_elections(node) => {}
             () = members::record_outages(&self.recorder, node) => {}
@@ -121,7 +121,7 @@ impl Journal {
     }
 
     /// Writes the queued entries and stops the writer thread.
-    pub async fn stop(&self) {
+    pub(crate) async fn stop(&self) {
         self.recorder.close();
         let mut state = self.state.clone();
         // The wait ends with an error when the writer drops its sender.
@@ -146,7 +146,7 @@ impl Journal {
     }
 
     /// Removes values from the journal's files. The changes stay listed.
-    pub async fn erase(&self, erasures: Erasures) -> Result<(), JournalReadError> {
+    pub(crate) async fn erase(&self, erasures: Erasures) -> Result<(), JournalReadError> {
         let index = erasures.last_index();
         let view = self.view_after(self.recorder.request_erasure(erasures)).await?;
         if view.last_erasure >= index { Ok(()) } else { Err(JournalReadError::Busy) }
@@ -182,7 +182,7 @@ impl Journal {
     }
 
     /// Returns one page of the entries that `query` selects and `rights` allow.
-    pub async fn read(
+    pub(crate) async fn read(
         &self,
         query: JournalQuery,
         rights: JournalReadPermissions,
@@ -192,7 +192,7 @@ impl Journal {
     }
 
     /// Waits until the journal may hold an entry for `query` that is newer than `query.after`.
-    pub async fn wait_for_entry(&self, query: &JournalQuery) {
+    pub(crate) async fn wait_for_entry(&self, query: &JournalQuery) {
         if matches!(query.selector, JournalSelector::Key { .. }) {
             tokio::time::sleep(MIN_KEY_POLL_INTERVAL).await;
         }

@@ -40,7 +40,7 @@ const CHECKSUM_BYTES: usize = 4;
 /// Handle to one of the sled databases that make up the journal. A part holds numbered segments of entries. Segment 0
 /// is empty and only records where the previous part ended. A cloned handle does not see segments that are added later.
 #[derive(Clone, Debug)]
-pub struct JournalPart {
+pub(crate) struct JournalPart {
     database: Arc<JournalDatabase>,
     directory: PathBuf,
     pub segment_count: u32,
@@ -62,7 +62,7 @@ fn topic_key(topic: &str, segment: u32) -> Vec<u8> {
 
 impl JournalPart {
     /// Creates an empty journal part. `previous` is the summary of the last segment in the preceding part.
-    pub fn create(directory: PathBuf, owner: u64, previous: SegmentSummary) -> io::Result<Self> {
+    pub(crate) fn create(directory: PathBuf, owner: u64, previous: SegmentSummary) -> io::Result<Self> {
         let database = JournalDatabase::open_or_create(&directory)?;
         let newest = SegmentSummary { after: previous.last, min_time: previous.max_time, ..previous };
         database.handle()?.insert(segment_db_key(b's', 0, &[]), newest.encode())?;
@@ -74,11 +74,11 @@ impl JournalPart {
 
     /// Returns whether the journal part in `directory` is complete. A crash while a part is created or deleted leaves
     /// it incomplete.
-    pub fn has_seal_file(directory: &Path) -> io::Result<bool> {
+    pub(crate) fn has_seal_file(directory: &Path) -> io::Result<bool> {
         directory.join(SEAL_FILE_NAME).try_exists()
     }
 
-    pub fn open(directory: PathBuf, owner: u64) -> io::Result<Self> {
+    pub(crate) fn open(directory: PathBuf, owner: u64) -> io::Result<Self> {
         let seal = fs::read_to_string(directory.join(SEAL_FILE_NAME))?;
         let sealed =
             seal.trim().strip_prefix(&format!("{FORMAT_ID} {owner:x} ")).and_then(|count| count.parse().ok());
@@ -105,7 +105,7 @@ impl JournalPart {
 
     /// Syncs the database to disk, then records the number of synced segments in the part's `seal` file. `owner` is
     /// the id of the data directory.
-    pub fn seal(&self, owner: u64) -> io::Result<()> {
+    pub(crate) fn seal(&self, owner: u64) -> io::Result<()> {
         self.flush()?;
         File::open(self.directory.join("db"))?.sync_all()?;
         let temporary = self.directory.join("seal.new");
@@ -115,7 +115,7 @@ impl JournalPart {
 
     /// Replaces the part by a copy in which `edit` may replace each chunk. In place, sled would keep the old bytes in its
     /// file. The handle is unusable after an error.
-    pub fn rewrite(
+    pub(crate) fn rewrite(
         &mut self,
         owner: u64,
         edit: impl Fn(&[u8]) -> io::Result<Option<Vec<u8>>>,
@@ -146,7 +146,7 @@ impl JournalPart {
     }
 
     /// Moves a complete copy from [`Self::rewrite`] to `directory`, and deletes an incomplete one.
-    pub fn finish_rewrite(directory: &Path) -> io::Result<()> {
+    pub(crate) fn finish_rewrite(directory: &Path) -> io::Result<()> {
         let copy = directory.with_extension(REPLACEMENT_EXTENSION);
         if !Self::has_seal_file(&copy)? {
             return if copy.try_exists()? { fs::remove_dir_all(copy) } else { Ok(()) };
@@ -159,7 +159,7 @@ impl JournalPart {
     }
 
     /// Deletes the part's files.
-    pub fn delete(self) -> io::Result<()> {
+    pub(crate) fn delete(self) -> io::Result<()> {
         fs::remove_file(self.directory.join(SEAL_FILE_NAME))?;
         // Truncate the file too: sled keeps it open for a while, so unlinking alone would not free the disk space.
         let file = File::options().write(true).open(self.directory.join("db"))?;
@@ -169,26 +169,26 @@ impl JournalPart {
     }
 
     /// Returns whether this journal part has been deleted. If so, a read error does not indicate corruption.
-    pub fn is_deleted(&self) -> bool {
+    pub(crate) fn is_deleted(&self) -> bool {
         self.database.is_deleted()
     }
 
     /// Frees the part's cache if it is large. Only for parts that get no more segments.
-    pub fn trim_cache(&self) {
+    pub(crate) fn trim_cache(&self) {
         self.database.trim_cache();
     }
 
     /// Flushes sled's write buffers to the operating system.
-    pub fn flush(&self) -> io::Result<()> {
+    pub(crate) fn flush(&self) -> io::Result<()> {
         Ok(self.database.handle()?.flush().map(drop)?)
     }
 
-    pub fn size_on_disk(&self) -> io::Result<u64> {
+    pub(crate) fn size_on_disk(&self) -> io::Result<u64> {
         Ok(self.database.handle()?.size_on_disk()?)
     }
 
     /// Stores a segment whose chunks are all closed.
-    pub fn append(&mut self, segment: Segment) -> io::Result<()> {
+    pub(crate) fn append(&mut self, segment: Segment) -> io::Result<()> {
         let number = self.segment_count;
         for (slot, chunk) in (0..).zip(segment.chunks) {
             self.insert_split_value(segment_db_key(b'c', number, &[slot]), chunk)?;
@@ -231,23 +231,23 @@ impl JournalPart {
         if is_intact { Ok(bytes) } else { Err(corruption_error("a chunk has a wrong checksum")) }
     }
 
-    pub fn chunk(&self, segment: u32, slot: u8) -> io::Result<Vec<u8>> {
+    pub(crate) fn chunk(&self, segment: u32, slot: u8) -> io::Result<Vec<u8>> {
         self.database.count_cached_bytes(APPROX_SLED_PAGE_BYTES);
         self.read_split_value(&segment_db_key(b'c', segment, &[slot]))
     }
 
-    pub fn read_chunk_list(&self, segment: u32) -> io::Result<Vec<u8>> {
+    pub(crate) fn read_chunk_list(&self, segment: u32) -> io::Result<Vec<u8>> {
         self.read_split_value(&segment_db_key(b'l', segment, &[0]))
     }
 
-    pub fn summary(&self, segment: u32) -> io::Result<SegmentSummary> {
+    pub(crate) fn summary(&self, segment: u32) -> io::Result<SegmentSummary> {
         let bytes = self.database.handle()?.get(segment_db_key(b's', segment, &[]))?;
         SegmentSummary::decode(&bytes.ok_or_else(|| corruption_error("a segment is missing"))?)
     }
 
     /// Binary search: returns the number of the first segment for which `is_before` is false, or the segment count if
     /// there is none. Skips segment 0, which has no entries.
-    pub fn partition_point(&self, is_before: impl Fn(&SegmentSummary) -> bool) -> io::Result<u32> {
+    pub(crate) fn partition_point(&self, is_before: impl Fn(&SegmentSummary) -> bool) -> io::Result<u32> {
         if is_before(&self.newest) {
             return Ok(self.segment_count);
         }
@@ -263,7 +263,7 @@ impl JournalPart {
     ///
     /// A bitmap may include chunks that do not exist. It can be left over from a segment that was lost in a crash and
     /// whose number was then reused.
-    pub fn segments_with_topic(&self, topic: &str, range: Range<u32>) -> io::Result<Vec<(u32, u64)>> {
+    pub(crate) fn segments_with_topic(&self, topic: &str, range: Range<u32>) -> io::Result<Vec<(u32, u64)>> {
         let database = self.database.handle()?;
         let segments =
             database.range(topic_key(topic, range.start)..topic_key(topic, range.end)).map(|pair| {

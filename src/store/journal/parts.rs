@@ -38,7 +38,7 @@ const WRITE_AMPLIFICATION_FACTOR: u64 = 4;
 /// measured file size omits, below [`DISK_SIZE_MARGIN_BYTES`].
 const SEGMENT_FLUSH_THRESHOLD_BYTES: usize = 320 << 10;
 
-pub struct JournalParts {
+pub(crate) struct JournalParts {
     directory: PathBuf,
     owner: u64,
     limits: JournalLimits,
@@ -72,7 +72,7 @@ fn duration_to_millis(duration: Duration) -> i64 {
 impl JournalParts {
     /// Opens the journal in `directory`. If no journal exists, creates an empty one that begins after the position
     /// `start.last`.
-    pub fn open(
+    pub(crate) fn open(
         directory: &Path,
         owner: u64,
         limits: JournalLimits,
@@ -117,16 +117,16 @@ impl JournalParts {
         Ok(Self { directory: directory.into(), owner, limits, closed, newest, newest_number, newest_bytes })
     }
 
-    pub fn all_parts(&self) -> Vec<JournalPart> {
+    pub(crate) fn all_parts(&self) -> Vec<JournalPart> {
         self.closed.iter().map(|(part, _)| part).chain([&self.newest]).cloned().collect()
     }
 
-    pub fn seal(&self) -> io::Result<()> {
+    pub(crate) fn seal(&self) -> io::Result<()> {
         self.newest.seal(self.owner)
     }
 
     /// Erases values durably. After an error, the journal must be opened again.
-    pub fn erase(&mut self, erasures: &Erasures) -> io::Result<()> {
+    pub(crate) fn erase(&mut self, erasures: &Erasures) -> io::Result<()> {
         let owner = self.owner;
         let erase_in = |part: &mut JournalPart| {
             if has_values_to_erase(part, erasures)? {
@@ -143,7 +143,7 @@ impl JournalParts {
     }
 
     /// Makes room for a segment and stores it. `now` is in milliseconds since 1970.
-    pub fn append(&mut self, mut segment: Segment, now: i64) -> io::Result<()> {
+    pub(crate) fn append(&mut self, mut segment: Segment, now: i64) -> io::Result<()> {
         segment.close_chunk();
         let bytes = segment.bytes;
         // Only delete old parts here. Do not start a new one yet: the segment may refer to values in the current part.
@@ -160,7 +160,7 @@ impl JournalParts {
     ///
     /// # Errors
     /// `StorageFull` if too little disk space is free even after all older parts have been deleted.
-    pub fn enforce_limits(&mut self, now: i64) -> io::Result<()> {
+    pub(crate) fn enforce_limits(&mut self, now: i64) -> io::Result<()> {
         self.newest_bytes = self.newest.size_on_disk()?;
         let max_age = duration_to_millis(self.limits.max_age);
         let is_due = |begin: i64| {
@@ -198,7 +198,7 @@ impl JournalParts {
 
     /// Returns the time until [`Self::enforce_limits`] must next close or delete a journal part because of its age.
     /// Returns `None` if the journal is empty.
-    pub fn time_until_age_limit(&self, now: i64) -> Option<Duration> {
+    pub(crate) fn time_until_age_limit(&self, now: i64) -> Option<Duration> {
         let max_age = duration_to_millis(self.limits.max_age);
         let close_at = self
             .newest

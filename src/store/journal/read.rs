@@ -31,7 +31,7 @@ const SEGMENTS_PER_INDEX_SCAN: u32 = 512;
 
 /// Decides which journal entries a client may read. Holds the client's user name and a snapshot of the users and roles.
 #[derive(Clone, Debug, Default)]
-pub struct JournalReadPermissions {
+pub(crate) struct JournalReadPermissions {
     pub auth: Arc<AuthState>,
     /// Authenticated user name. A name that matches no stored user is treated as a guest.
     pub user: Option<String>,
@@ -43,11 +43,11 @@ impl JournalReadPermissions {
         user.map_or(Principal::Guest, |(name, _)| Principal::User(name))
     }
 
-    pub fn is_guest(&self) -> bool {
+    pub(crate) fn is_guest(&self) -> bool {
         self.auth.is_enabled() && self.principal() == Principal::Guest
     }
 
-    pub fn may_read(&self, path: &[u8]) -> bool {
+    pub(crate) fn may_read(&self, path: &[u8]) -> bool {
         let access = KeyAccess { path, recursive: false, write: false };
         !self.auth.is_enabled() || self.auth.allows(self.principal(), access, &mut OperationCount::default())
     }
@@ -67,20 +67,24 @@ fn watch_covers_key(path: &[u8], recursive: bool, key: &[u8]) -> bool {
 }
 
 /// Returns whether a watch on `path` reports `change`. Must agree with the rule for the in-memory event history.
-pub fn matches_watch(change: &StoredChange, path: &[u8], recursive: bool) -> bool {
+pub(crate) fn matches_watch(change: &StoredChange, path: &[u8], recursive: bool) -> bool {
     watch_covers_key(path, recursive, change.key)
         || change.node.content == StoredNodeContent::RemovedDirectory && is_below(path, change.key)
 }
 
 /// Key or topics to search the journal for. The search yields whole chunks, so the caller must filter the entries.
-pub enum SearchTarget<'a> {
+pub(crate) enum SearchTarget<'a> {
     Key(&'a [u8]),
     Topics(&'a [String]),
 }
 
 impl SearchTarget<'_> {
     /// Returns the segments in `range` that may contain a match, each with a bitmap of the chunks to read.
-    pub fn candidate_chunks(&self, part: &JournalPart, range: Range<u32>) -> io::Result<BTreeMap<u32, u64>> {
+    pub(crate) fn candidate_chunks(
+        &self,
+        part: &JournalPart,
+        range: Range<u32>,
+    ) -> io::Result<BTreeMap<u32, u64>> {
         let mut found = BTreeMap::new();
         match self {
             Self::Topics(topics) => {
@@ -146,7 +150,7 @@ fn is_within_query_bounds(entry: &StoredEntry, query: &JournalQuery) -> bool {
 
 /// Calls `visit` for each journal entry that may match `target`. `query` sets the bounds and the order. Returns the
 /// position to resume from if the search stopped early, because `visit` asked for that or time ran out.
-pub fn search(
+pub(crate) fn search(
     view: &JournalView,
     target: &SearchTarget,
     query: &JournalQuery,
@@ -187,7 +191,7 @@ pub fn search(
 
 /// Calls `use_change` with a complete copy of `change`. If the key's previous value is stored only as a reference,
 /// first loads that value from the earlier entry.
-pub fn with_previous_value<T>(
+pub(crate) fn with_previous_value<T>(
     part: &JournalPart,
     change: &StoredChange,
     use_change: impl FnOnce(&StoredChange) -> T,
@@ -277,7 +281,7 @@ fn filter_entry_for_client(
     with_previous_value(part, &change, |change| Some(JournalChange::Key(describe_change(change))))
 }
 
-pub fn read_page(
+pub(crate) fn read_page(
     view: &JournalView,
     query: &JournalQuery,
     rights: &JournalReadPermissions,

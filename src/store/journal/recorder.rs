@@ -40,12 +40,12 @@ const APPROX_NON_KEY_ENTRY_BYTES: u64 = 256;
 
 const NANOS_PER_MILLI: i64 = 1_000_000;
 
-pub fn now_millis() -> i64 {
+pub(crate) fn now_millis() -> i64 {
     wall_nanos() / NANOS_PER_MILLI
 }
 
 #[derive(Debug)]
-pub struct QueuedEntry {
+pub(crate) struct QueuedEntry {
     pub index: u64,
     /// Time of the change, in milliseconds since 1970.
     pub time: i64,
@@ -54,7 +54,7 @@ pub struct QueuedEntry {
 }
 
 #[derive(Debug)]
-pub enum QueuedEntryBody {
+pub(crate) enum QueuedEntryBody {
     Change {
         event: Arc<KeyspaceEvent>,
         removed: Vec<Key>,
@@ -67,7 +67,7 @@ pub enum QueuedEntryBody {
 
 /// State of the keyspace just before a batch of queued journal entries. The writer uses it to detect missing changes.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct KeyspaceBaseline {
+pub(crate) struct KeyspaceBaseline {
     pub index: u64,
     /// Store index of the last change that should already be in the journal. If the journal ends earlier, it has a gap.
     pub last_change: u64,
@@ -77,7 +77,7 @@ pub struct KeyspaceBaseline {
 
 /// One batch of work for the journal's writer thread: everything queued since the previous batch.
 #[derive(Debug, Default)]
-pub struct WriterInput {
+pub(crate) struct WriterInput {
     pub baseline: KeyspaceBaseline,
     pub entries: Vec<QueuedEntry>,
     /// Store index at the end of this batch. It can exceed the last entry's index, because TTL refreshes have no entry.
@@ -130,7 +130,7 @@ impl RecorderQueue {
 }
 
 #[derive(Debug, Default)]
-pub struct JournalRecorder {
+pub(crate) struct JournalRecorder {
     queue: Mutex<RecorderQueue>,
     wakeup: Condvar,
 }
@@ -150,7 +150,7 @@ impl JournalRecorder {
     }
 
     /// Records the store index and time of the keyspace loaded at startup, and lets the journal writer begin.
-    pub fn record_initial_keyspace(&self, keyspace: &Keyspace) {
+    pub(crate) fn record_initial_keyspace(&self, keyspace: &Keyspace) {
         let (history, mut queue) = (keyspace.history(), self.queue());
         let last_change = history.newest_index().max(history.last_dropped_index());
         let time = keyspace.now().wall / NANOS_PER_MILLI;
@@ -159,7 +159,7 @@ impl JournalRecorder {
         self.schedule_write(&mut queue, Duration::ZERO);
     }
 
-    pub fn record_batch(&self, batch: &AppliedBatch) {
+    pub(crate) fn record_batch(&self, batch: &AppliedBatch) {
         self.record_commands(batch.proposed_at, batch.commands.iter().zip(&batch.results), &batch.changes);
     }
 
@@ -215,11 +215,11 @@ impl JournalRecorder {
         self.schedule_write(&mut queue, TIMELINE_EVENT_WRITE_DELAY);
     }
 
-    pub fn record_snapshot(&self, index: u64) {
+    pub(crate) fn record_snapshot(&self, index: u64) {
         self.queue_non_key_entry(Some(index), QueuedEntryBody::Gap("this member caught up from a snapshot"));
     }
 
-    pub fn record_leader(&self, member: String, term: u64) {
+    pub(crate) fn record_leader(&self, member: String, term: u64) {
         self.record_local_change(JournalChange::Leader { member, term });
     }
 
@@ -229,7 +229,7 @@ impl JournalRecorder {
 
     /// Asks the writer thread to write all queued entries now. Returns the sequence number of this request, which the
     /// writer publishes when it is done.
-    pub fn request_write(&self) -> u64 {
+    pub(crate) fn request_write(&self) -> u64 {
         let mut queue = self.queue();
         queue.input.request += 1;
         self.schedule_write(&mut queue, Duration::ZERO);
@@ -237,19 +237,19 @@ impl JournalRecorder {
     }
 
     /// Like [`Self::request_write`], but the writer thread also erases values.
-    pub fn request_erasure(&self, erasures: Erasures) -> u64 {
+    pub(crate) fn request_erasure(&self, erasures: Erasures) -> u64 {
         self.queue().input.erasures.0.extend(erasures.0);
         self.request_write()
     }
 
-    pub fn report_corruption(&self, generation: u64, problem: String) {
+    pub(crate) fn report_corruption(&self, generation: u64, problem: String) {
         let mut queue = self.queue();
         queue.input.damage = Some((generation, problem));
         self.schedule_write(&mut queue, Duration::ZERO);
     }
 
     /// Closes the queue. The writer thread writes the remaining entries and exits.
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         let mut queue = self.queue();
         queue.input.is_closed = true;
         self.schedule_write(&mut queue, Duration::ZERO);
@@ -257,7 +257,7 @@ impl JournalRecorder {
 
     /// Takes all queued work for the writer thread. Blocks until the work is due or `timeout` has passed. Returns
     /// `None` if the node stopped before loading its keyspace.
-    pub fn take(&self, timeout: Option<Duration>) -> Option<WriterInput> {
+    pub(crate) fn take(&self, timeout: Option<Duration>) -> Option<WriterInput> {
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         let mut queue = self.queue();
         while !queue.input.is_closed {

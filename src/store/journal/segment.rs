@@ -24,11 +24,11 @@ const TARGET_SEGMENT_BYTES: usize = 256 << 10;
 
 /// Search topic under which gap entries (records of missing changes) are indexed. Every search by topic also looks up
 /// this topic, so that it finds the gaps.
-pub const GAP_TOPIC: &str = "gap";
+pub(crate) const GAP_TOPIC: &str = "gap";
 
 /// Positions and time range of one journal segment. After a restart, writing resumes from the newest summary.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SegmentSummary {
+pub(crate) struct SegmentSummary {
     /// Position of the last entry in earlier segments. If there is no such entry, the position at which the journal
     /// began.
     pub after: JournalPosition,
@@ -44,7 +44,7 @@ pub struct SegmentSummary {
 }
 
 impl SegmentSummary {
-    pub fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let Self { after, last, min_time, max_time, complete_after, term, chunk_count } = *self;
         let times = [min_time, max_time].map(i64::cast_unsigned);
         let mut out = Vec::new();
@@ -64,7 +64,7 @@ impl SegmentSummary {
         out
     }
 
-    pub fn decode(bytes: &[u8]) -> io::Result<Self> {
+    pub(crate) fn decode(bytes: &[u8]) -> io::Result<Self> {
         let mut input = EntryDecoder(bytes);
         Ok(Self {
             after: JournalPosition { index: input.read_leb128()?, term: input.read_leb128()? },
@@ -79,7 +79,7 @@ impl SegmentSummary {
 }
 
 /// Decodes a segment's chunk list. Returns one pair per chunk: the store index of its last entry, and its Bloom filter.
-pub fn decode_chunk_list(bytes: &[u8]) -> io::Result<Vec<(u64, &[u8])>> {
+pub(crate) fn decode_chunk_list(bytes: &[u8]) -> io::Result<Vec<(u64, &[u8])>> {
     let (mut input, mut chunks) = (EntryDecoder(bytes), Vec::new());
     while !input.0.is_empty() {
         chunks.push((input.read_leb128()?, input.bytes()?));
@@ -88,13 +88,13 @@ pub fn decode_chunk_list(bytes: &[u8]) -> io::Result<Vec<(u64, &[u8])>> {
 }
 
 /// Returns whether `key` is one of Muster's or locksmith's keys. Only these keys are indexed by topic.
-pub fn is_muster_or_locksmith_key(key: &[u8]) -> bool {
+pub(crate) fn is_muster_or_locksmith_key(key: &[u8]) -> bool {
     key.starts_with(ROOT.as_bytes()) || key.starts_with(LOCKSMITH_DIR.as_bytes())
 }
 
 /// Returns the search topics under which `entry` is indexed. If the entry removes a directory, the result includes the
 /// topics of the keys in that directory.
-pub fn topics_of(entry: &StoredEntry) -> Vec<String> {
+pub(crate) fn topics_of(entry: &StoredEntry) -> Vec<String> {
     match &entry.body {
         StoredEntryBody::Note(_) if entry.position.term > 0 => vec![CLUSTER_TOPIC.into(), STORE_TOPIC.into()],
         StoredEntryBody::Note(_) => vec![CLUSTER_TOPIC.into()],
@@ -115,7 +115,7 @@ pub fn topics_of(entry: &StoredEntry) -> Vec<String> {
 
 /// A journal segment that is being built in memory: chunks of entries and their search indexes.
 #[derive(Debug)]
-pub struct Segment {
+pub(crate) struct Segment {
     pub summary: SegmentSummary,
     pub chunks: Vec<Vec<u8>>,
     /// Last store index and Bloom filter of each closed chunk, encoded for [`decode_chunk_list`].
@@ -133,7 +133,7 @@ pub struct Segment {
 
 impl Segment {
     /// Starts an empty segment. `previous` is the summary of the preceding segment.
-    pub fn after(previous: SegmentSummary) -> Self {
+    pub(crate) fn after(previous: SegmentSummary) -> Self {
         Self {
             summary: SegmentSummary {
                 after: previous.last,
@@ -152,16 +152,16 @@ impl Segment {
         }
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.chunks.is_empty() && self.open_chunk.is_empty()
     }
 
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.chunks.len() >= MAX_CHUNKS || self.bytes >= TARGET_SEGMENT_BYTES
     }
 
     /// Adds an entry to a segment that is not full.
-    pub fn push(&mut self, entry: &StoredEntry, is_gap: bool) {
+    pub(crate) fn push(&mut self, entry: &StoredEntry, is_gap: bool) {
         if self.open_chunk.is_empty() {
             self.open_chunk.reserve(TARGET_CHUNK_BYTES + TARGET_CHUNK_BYTES / 4);
         }
@@ -201,7 +201,7 @@ impl Segment {
         }
     }
 
-    pub fn close_chunk(&mut self) {
+    pub(crate) fn close_chunk(&mut self) {
         if self.open_chunk.is_empty() {
             return;
         }

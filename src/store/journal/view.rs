@@ -7,7 +7,7 @@ use muster_model::journal::JournalPosition;
 use super::part::JournalPart;
 
 #[derive(Debug)]
-pub struct JournalState {
+pub(crate) struct JournalState {
     /// Sequence number of the last write request that the journal's writer thread has handled. A reader requests a
     /// write and waits until this number reaches that of its request.
     pub served_request: u64,
@@ -23,7 +23,7 @@ impl Default for JournalState {
 
 /// The journal at one moment. Later writes do not change it.
 #[derive(Debug)]
-pub struct JournalView {
+pub(crate) struct JournalView {
     /// Number of times the journal has been opened. A reader includes it when reporting corruption, so that the writer
     /// can ignore reports about a journal that it has since reopened.
     pub generation: u64,

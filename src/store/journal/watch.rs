@@ -22,7 +22,7 @@ const REPLAY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A batch of consecutive events that were read from the journal for one watch.
 #[derive(Debug, Default)]
-pub struct WatchReplay {
+pub(crate) struct WatchReplay {
     pub events: Vec<Arc<KeyspaceEvent>>,
     /// Store index from which the watch continues.
     pub next_index: u64,
@@ -32,7 +32,7 @@ impl Journal {
     /// Returns the next batch of events for a watch on `path`, from `start_index` on. The batch is empty if the journal
     /// has no further match. Returns `None` if the journal cannot reproduce the events exactly, for example after a
     /// gap.
-    pub async fn replay_watch(
+    pub(crate) async fn replay_watch(
         &self,
         path: &[u8],
         recursive: bool,

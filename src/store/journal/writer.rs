@@ -28,13 +28,13 @@ const WRITER_NICENESS: i32 = 3;
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// Returns whether `error` is a temporary lack of resources, such as a full disk, rather than journal corruption.
-pub fn is_resource_exhaustion(error: &io::Error) -> bool {
+pub(crate) fn is_resource_exhaustion(error: &io::Error) -> bool {
     use io::ErrorKind::{OutOfMemory, QuotaExceeded, StorageFull, WouldBlock};
     matches!(error.kind(), StorageFull | QuotaExceeded | OutOfMemory | WouldBlock)
         || matches!(error.raw_os_error().map(Errno::from_raw), Some(Errno::EMFILE | Errno::ENFILE))
 }
 
-pub struct JournalWriter {
+pub(crate) struct JournalWriter {
     directory: PathBuf,
     owner: u64,
     limits: JournalLimits,
@@ -54,7 +54,7 @@ pub struct JournalWriter {
 }
 
 impl JournalWriter {
-    pub fn new(
+    pub(crate) fn new(
         directory: PathBuf,
         owner: u64,
         limits: JournalLimits,
@@ -79,7 +79,7 @@ impl JournalWriter {
         }
     }
 
-    pub fn run(mut self) {
+    pub(crate) fn run(mut self) {
         lower_thread_priority(WRITER_NICENESS);
         let mut timeout = None;
         while let Some(input) = self.recorder.take(timeout) {

@@ -8,7 +8,7 @@ use muster_raft::RaftNode;
 
 /// Returns an initial member's id: the first eight bytes of the SHA-1 of its sorted peer URLs and the cluster token
 /// (etcd `etcdserver/api/membership/member.go`).
-pub fn member_id(peer_urls: &[String], token: &str) -> u64 {
+pub(crate) fn member_id(peer_urls: &[String], token: &str) -> u64 {
     let mut sorted = peer_urls.to_vec();
     sorted.sort();
     id_from_hash(Sha1::new().chain_update(sorted.concat()).chain_update(token))
@@ -16,7 +16,7 @@ pub fn member_id(peer_urls: &[String], token: &str) -> u64 {
 
 /// Returns the cluster id: the first eight bytes of the SHA-1 of the sorted initial member ids (etcd
 /// `etcdserver/api/membership/cluster.go`).
-pub fn cluster_id<'a>(members: impl IntoIterator<Item = &'a u64>) -> u64 {
+pub(crate) fn cluster_id<'a>(members: impl IntoIterator<Item = &'a u64>) -> u64 {
     let mut ids: Vec<u64> = members.into_iter().copied().collect();
     ids.sort_unstable();
     id_from_hash(ids.iter().fold(Sha1::new(), |hash, id| hash.chain_update(id.to_be_bytes())))
@@ -24,7 +24,7 @@ pub fn cluster_id<'a>(members: impl IntoIterator<Item = &'a u64>) -> u64 {
 
 /// Derives the id of a member that is added to a running cluster, from its peer URLs and the current time. The time is
 /// in nanoseconds, so two attempts within one second get different ids. etcd uses seconds.
-pub fn generate_member_id(peer_urls: &[String], wall_nanos: i64) -> u64 {
+pub(crate) fn generate_member_id(peer_urls: &[String], wall_nanos: i64) -> u64 {
     member_id(peer_urls, &wall_nanos.to_string()).max(1)
 }
 
@@ -34,12 +34,12 @@ fn id_from_hash(hash: Sha1) -> u64 {
 }
 
 /// Whether there are members and each has published its client URLs.
-pub fn all_have_client_urls(members: &[MemberInfo]) -> bool {
+pub(crate) fn all_have_client_urls(members: &[MemberInfo]) -> bool {
     !members.is_empty() && members.iter().all(|member| !member.client_urls.is_empty())
 }
 
 /// Returns the members from the local state, sorted by id.
-pub fn locally_known_members(node: &RaftNode) -> Vec<MemberInfo> {
+pub(crate) fn locally_known_members(node: &RaftNode) -> Vec<MemberInfo> {
     let replica = node.state().read();
     let view = |(id, entry): (&u64, &MemberEntry)| {
         let attributes = replica.keyspace.members().get(*id);

@@ -1,6 +1,6 @@
 //! Member listing, membership changes and the cluster version.
 
-pub mod change;
-pub mod list;
-pub mod peer_urls;
-pub mod version;
+pub(crate) mod change;
+pub(crate) mod list;
+pub(crate) mod peer_urls;
+pub(crate) mod version;

@@ -1,7 +1,7 @@
 //! Validates peer URLs with the rules and error messages of Go's `net/url` and etcd's `pkg/types`.
 
 /// Escapes a character like Go's `strconv.Quote`.
-pub fn escape_char(char: char) -> String {
+pub(crate) fn escape_char(char: char) -> String {
     match char {
         '\\' => "\\\\".into(),
         '"' => "\\\"".into(),
@@ -23,7 +23,7 @@ fn quote(text: &str) -> String {
 }
 
 /// Validates and sorts peer URLs as etcd does. Fails with etcd's message for the first invalid URL.
-pub fn parse_peer_urls(texts: &[String]) -> Result<Vec<String>, String> {
+pub(crate) fn parse_peer_urls(texts: &[String]) -> Result<Vec<String>, String> {
     if texts.is_empty() {
         return Err("no valid URLs given".into());
     }

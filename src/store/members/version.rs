@@ -54,7 +54,7 @@ impl Store {
 }
 
 /// Proposes a higher cluster version whenever the members allow one, until `stop` is cancelled.
-pub async fn run_version_upgrade_loop(store: Arc<Store>, stop: CancellationToken) {
+pub(crate) async fn run_version_upgrade_loop(store: Arc<Store>, stop: CancellationToken) {
     let mut cluster = store.node().state().signals().watch_cluster_changes();
     while !stop.is_cancelled() {
         #[cfg(feature = "test-hooks")]

@@ -13,7 +13,7 @@ use crate::metrics::v3::V3Metrics;
 
 /// The store's metrics. Recording costs a few atomic additions.
 #[derive(Debug)]
-pub struct StoreMetrics {
+pub(crate) struct StoreMetrics {
     pub http: HttpMetrics,
     pub v3: Arc<V3Metrics>,
     /// Gauges that are updated at scrape time.
@@ -46,20 +46,20 @@ pub struct StoreMetrics {
 }
 
 #[derive(Debug)]
-pub struct OutcomeCounters {
+pub(crate) struct OutcomeCounters {
     success: IntCounter,
     failure: IntCounter,
 }
 
 impl OutcomeCounters {
-    pub fn count(&self, succeeded: bool) {
+    pub(crate) fn count(&self, succeeded: bool) {
         if succeeded { self.success.inc() } else { self.failure.inc() }
     }
 }
 
 /// Results of the checks of `/livez` and `/readyz`.
 #[derive(Debug)]
-pub struct ProbeMetrics {
+pub(crate) struct ProbeMetrics {
     last_results: IntGaugeVec,
     totals: IntCounterVec,
 }
@@ -74,7 +74,7 @@ impl ProbeMetrics {
         })
     }
 
-    pub fn record(&self, probe: &str, check: &str, succeeded: bool) {
+    pub(crate) fn record(&self, probe: &str, check: &str, succeeded: bool) {
         self.last_results.with_label_values(&[probe, check]).set(succeeded.into());
         self.totals.with_label_values(&[probe, check, if succeeded { "success" } else { "error" }]).inc();
     }
@@ -98,7 +98,7 @@ fn write_action_index(command: &Command) -> Option<usize> {
 }
 
 impl StoreMetrics {
-    pub fn new(r: &Registry) -> prometheus::Result<Arc<Self>> {
+    pub(crate) fn new(r: &Registry) -> prometheus::Result<Arc<Self>> {
         let closed_watches =
             register_counter_vec(r, "muster_watch_closed_total", "Watches closed by this node.", "reason")?;
         let reads = register_outcome_counters(
@@ -163,7 +163,7 @@ impl StoreMetrics {
     }
 
     /// Counts the writes and expiries of an applied batch.
-    pub fn record_applied<'a>(
+    pub(crate) fn record_applied<'a>(
         &self,
         results: impl Iterator<Item = (&'a Command, bool)>,
         changes: &[AppliedChange],

@@ -9,7 +9,7 @@ use super::process::ProcessMetrics;
 use crate::Store;
 
 #[derive(Debug)]
-pub struct StoreGauges {
+pub(crate) struct StoreGauges {
     process: ProcessMetrics,
     has_leader: IntGauge,
     is_leader: IntGauge,
@@ -39,7 +39,7 @@ pub struct StoreGauges {
 
 impl StoreGauges {
     /// Registers the store's gauges and the process metrics.
-    pub fn new(r: &Registry) -> prometheus::Result<Self> {
+    pub(crate) fn new(r: &Registry) -> prometheus::Result<Self> {
         let matched = Opts::new(
             "muster_raft_matched_index",
             "Highest log index replicated to each member. Reported only by the leader.",
@@ -87,7 +87,7 @@ impl StoreGauges {
     }
 
     /// Updates the gauges and returns all metrics in Prometheus's text format. Blocks on disk I/O.
-    pub fn scrape(&self, store: &Store) -> Result<Vec<u8>, String> {
+    pub(crate) fn scrape(&self, store: &Store) -> Result<Vec<u8>, String> {
         self.update_raft_gauges(store).map_err(|error| error.to_string())?;
         self.update_keyspace_gauges(store);
         self.process.update().map_err(|error| error.to_string())?;
@@ -139,7 +139,11 @@ impl StoreGauges {
 }
 
 /// Registers the gauges that are always 1 and carry a constant in their label.
-pub fn register_info_gauges(r: &Registry, etcd_version: EtcdVersion, member: u64) -> prometheus::Result<()> {
+pub(crate) fn register_info_gauges(
+    r: &Registry,
+    etcd_version: EtcdVersion,
+    member: u64,
+) -> prometheus::Result<()> {
     for (name, subject, label, value) in [
         ("muster_build_info", "Muster version", "version", env!("CARGO_PKG_VERSION").into()),
         ("etcd_server_version", "reported etcd version", "server_version", etcd_version.to_string()),

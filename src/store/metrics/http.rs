@@ -11,7 +11,7 @@ use muster_raft::metrics::{duration_histogram_options, new_counter, observe_dura
 
 /// Value of the `route` label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RouteLabel {
+pub(crate) enum RouteLabel {
     /// `/v2/keys`, except watches.
     Keys,
     /// An accepted watch.
@@ -38,7 +38,7 @@ type CountersByMethodAndStatus = [[OnceLock<IntCounter>; STATUS_CLASS_LABELS.len
 
 impl RouteLabel {
     /// Classifies a raw request path.
-    pub fn from_path(path: &str) -> Self {
+    pub(crate) fn from_path(path: &str) -> Self {
         let rest = path.strip_prefix("/v2/").unwrap_or_default();
         match rest.split('/').next().unwrap_or_default() {
             "keys" => Self::Keys,
@@ -57,7 +57,7 @@ impl RouteLabel {
 }
 
 #[derive(Debug)]
-pub struct HttpMetrics {
+pub(crate) struct HttpMetrics {
     requests: IntCounterVec,
     cached_request_counters: [CountersByMethodAndStatus; ROUTE_LABELS.len()],
     durations: [Histogram; ROUTE_LABELS.len()],
@@ -76,7 +76,7 @@ pub struct HttpMetrics {
 }
 
 impl HttpMetrics {
-    pub fn new(r: &Registry) -> prometheus::Result<Self> {
+    pub(crate) fn new(r: &Registry) -> prometheus::Result<Self> {
         let opts = Opts::new(
             "muster_http_requests_total",
             "HTTP requests served. Watches are counted when accepted.",
@@ -132,7 +132,13 @@ impl HttpMetrics {
         })
     }
 
-    pub fn record_response(&self, route: RouteLabel, method: &Method, status: StatusCode, elapsed: Duration) {
+    pub(crate) fn record_response(
+        &self,
+        route: RouteLabel,
+        method: &Method,
+        status: StatusCode,
+        elapsed: Duration,
+    ) {
         let method_index =
             METHOD_LABELS.iter().position(|m| *m == method.as_str()).unwrap_or(METHOD_LABELS.len() - 1);
         let class = usize::from(status.as_u16() / 100).clamp(1, STATUS_CLASS_LABELS.len()) - 1;

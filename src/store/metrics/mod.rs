@@ -1,7 +1,7 @@
 //! The store's Prometheus metrics.
 
-pub mod counters;
-pub mod gauges;
-pub mod http;
-pub mod process;
-pub mod v3;
+pub(crate) mod counters;
+pub(crate) mod gauges;
+pub(crate) mod http;
+pub(crate) mod process;
+pub(crate) mod v3;

@@ -11,7 +11,7 @@ use prometheus::{Counter, IntGauge, Opts, Registry};
 use muster_raft::metrics::{new_gauge, register_metric};
 
 #[derive(Debug)]
-pub struct ProcessMetrics {
+pub(crate) struct ProcessMetrics {
     cpu: Mutex<Counter>,
     open_files: IntGauge,
     max_files: IntGauge,
@@ -22,7 +22,7 @@ pub struct ProcessMetrics {
 }
 
 impl ProcessMetrics {
-    pub fn new(r: &Registry) -> prometheus::Result<Self> {
+    pub(crate) fn new(r: &Registry) -> prometheus::Result<Self> {
         let cpu = Opts::new("process_cpu_seconds_total", "Total user and system CPU time spent in seconds.");
         Ok(Self {
             cpu: Mutex::new(register_metric(r, Counter::with_opts(cpu)?)?),
@@ -40,7 +40,7 @@ impl ProcessMetrics {
     }
 
     /// Updates the metrics from `/proc`.
-    pub fn update(&self) -> io::Result<()> {
+    pub(crate) fn update(&self) -> io::Result<()> {
         let stat = fs::read_to_string("/proc/self/stat")?;
         let stat = ProcStat::parse(&stat).ok_or_else(|| io::Error::other("cannot parse /proc/self/stat"))?;
         let tick = sysconf_value(SysconfVar::CLK_TCK)?;

@@ -35,7 +35,7 @@ const CODE_LABELS: [&str; 17] = [
 
 /// Category of a v3 call. Each category has its own limit on concurrent calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CallLimitCategory {
+pub(crate) enum CallLimitCategory {
     Short,
     LongRunning,
     /// Health checks and logins, which need no credentials. They have their own concurrency limit, so that they cannot
@@ -44,7 +44,7 @@ pub enum CallLimitCategory {
 }
 
 #[derive(Debug)]
-pub struct V3Metrics {
+pub(crate) struct V3Metrics {
     started: IntCounterVec,
     handled: IntCounterVec,
     durations: HistogramVec,
@@ -76,7 +76,7 @@ pub struct V3Metrics {
 }
 
 impl V3Metrics {
-    pub fn new(r: &Registry) -> prometheus::Result<Arc<Self>> {
+    pub(crate) fn new(r: &Registry) -> prometheus::Result<Arc<Self>> {
         let counter = |name, help| new_counter(r, name, help);
         let gauge = |name, help| new_gauge(r, name, help);
         let labels = ["grpc_type", "grpc_service", "grpc_method", "grpc_code"];
@@ -137,7 +137,7 @@ impl V3Metrics {
     }
 
     /// Counts a command that this node has applied.
-    pub fn record_applied(&self, command: &Command) {
+    pub(crate) fn record_applied(&self, command: &Command) {
         let Command::V3(command) = command else { return };
         match command.request {
             V3Request::Put(_) => self.puts.inc(),
@@ -151,7 +151,7 @@ impl V3Metrics {
     }
 
     /// Updates the gauges that describe the keyspace. Called at scrape time.
-    pub fn update_gauges(&self, state: &V3State, quota_bytes: u64) {
+    pub(crate) fn update_gauges(&self, state: &V3State, quota_bytes: u64) {
         let set = |gauge: &IntGauge, value: u64| gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
         self.revision.set(state.revision());
         let (compact_revision, history_bytes) = state.readable_history();
@@ -175,7 +175,7 @@ impl V3Metrics {
 }
 
 /// Counts a call from its start until its response has ended. A call that is dropped unfinished counts as cancelled.
-pub struct CallMetricsGuard {
+pub(crate) struct CallMetricsGuard {
     metrics: Arc<V3Metrics>,
     labels: [&'static str; 3],
     class: CallLimitCategory,
@@ -185,17 +185,21 @@ pub struct CallMetricsGuard {
 
 impl CallMetricsGuard {
     /// Records the start of a call. `labels` are the gRPC method's type, service and name.
-    pub fn begin(metrics: Arc<V3Metrics>, labels: [&'static str; 3], class: CallLimitCategory) -> Self {
+    pub(crate) fn begin(
+        metrics: Arc<V3Metrics>,
+        labels: [&'static str; 3],
+        class: CallLimitCategory,
+    ) -> Self {
         metrics.started.with_label_values(&labels).inc();
         metrics.calls_in_progress(class).inc();
         Self { metrics, labels, class, code: Code::Cancelled, started_at: Instant::now() }
     }
 
-    pub fn count_sent(&self, bytes: usize) {
+    pub(crate) fn count_sent(&self, bytes: usize) {
         self.metrics.sent_bytes.inc_by(bytes as u64);
     }
 
-    pub fn finish(mut self, code: Code) {
+    pub(crate) fn finish(mut self, code: Code) {
         self.code = code;
     }
 }

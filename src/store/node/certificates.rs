@@ -18,7 +18,7 @@ const EXPIRY_WARNING_INTERVAL: Duration = Duration::from_secs(86_400);
 
 /// Monitors the TLS certificates of the listeners until `stop` is cancelled. Reports the seconds until each certificate
 /// expires in `validity_gauge`, and reloads the certificates on SIGHUP.
-pub async fn watch_certificates(
+pub(crate) async fn watch_certificates(
     servers: Vec<(ListenerKind, trust::TlsServer)>,
     validity_gauge: IntGaugeVec,
     stop: CancellationToken,

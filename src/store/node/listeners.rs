@@ -19,7 +19,7 @@ use crate::http::scope::ListenerScope;
 const LISTEN_BACKLOG: u32 = 65_535;
 
 /// A node's sockets, bound but not yet served.
-pub struct StoreListeners {
+pub(crate) struct StoreListeners {
     /// Client listeners, with TLS for `https` URLs.
     pub clients: Vec<(TcpListener, Option<trust::TlsServer>, ListenerScope)>,
     pub peers: Vec<Arc<PeerListener>>,
@@ -30,7 +30,7 @@ pub struct StoreListeners {
 
 impl StoreListeners {
     /// Binds all addresses and loads the certificates.
-    pub async fn open(settings: &StoreSettings) -> Result<Self, StoreNodeError> {
+    pub(crate) async fn open(settings: &StoreSettings) -> Result<Self, StoreNodeError> {
         // Plain HTTP is usual for metrics, so it gets no warning.
         let tls_urls = client_urls(settings)
             .filter(|(url, scope)| *scope != ListenerScope::Metrics || url.scheme() == "https");
@@ -116,7 +116,7 @@ fn tls_server(
 }
 
 /// Registers a listener with the reactor of another runtime.
-pub fn move_to_runtime(listener: TcpListener, runtime: &Handle) -> io::Result<TcpListener> {
+pub(crate) fn move_to_runtime(listener: TcpListener, runtime: &Handle) -> io::Result<TcpListener> {
     let listener = listener.into_std()?;
     let _entered = runtime.enter();
     TcpListener::from_std(listener)

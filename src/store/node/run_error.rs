@@ -78,7 +78,7 @@ impl StoreNodeError {
 }
 
 /// Converts a permanent rejection by peers into the node's exit error.
-pub fn rejection_error(member: u64, directory: String, reason: RejectionReason) -> StoreNodeError {
+pub(crate) fn rejection_error(member: u64, directory: String, reason: RejectionReason) -> StoreNodeError {
     match reason {
         RejectionReason::Removed | RejectionReason::LeftBehind => {
             StoreNodeError::Removed { member, folder: directory }

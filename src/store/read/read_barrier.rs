@@ -7,7 +7,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use muster_raft::RaftNode;
 
-pub const MAX_QUEUED_READS: usize = 65_536;
+pub(crate) const MAX_QUEUED_READS: usize = 65_536;
 
 /// Maximum number of concurrent Raft ReadIndex requests. Each request serves a batch of reads. A limit of two lets the
 /// next batch start while the previous batch waits for the quorum.
@@ -23,15 +23,15 @@ const MAX_READ_BATCH_DELAY: Duration = Duration::from_millis(5);
 const MAX_YIELDS_PER_BATCH: usize = 4;
 
 /// How long a read may wait for a leader with a quorum.
-pub const READ_TIMEOUT: Duration = Duration::from_secs(7);
+pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// Channel that wakes a linearizable read once this node has caught up with the leader. The sender is dropped if
 /// catching up fails.
-pub type ReadWaiter = oneshot::Sender<()>;
+pub(crate) type ReadWaiter = oneshot::Sender<()>;
 
 /// Groups queued reads into batches and makes one Raft ReadIndex request per batch, until the queue is closed. A read
 /// never joins a request that has already started, because it could then return stale data.
-pub async fn run(node: Arc<RaftNode>, mut queue: mpsc::Receiver<ReadWaiter>) {
+pub(crate) async fn run(node: Arc<RaftNode>, mut queue: mpsc::Receiver<ReadWaiter>) {
     let rounds = Arc::new(Semaphore::new(MAX_CONCURRENT_READ_BATCHES));
     while let Some(first) = queue.recv().await {
         let round = tokio::select! {

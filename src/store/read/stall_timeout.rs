@@ -2,36 +2,36 @@
 
 use std::time::Duration;
 
-pub const MIN_BYTES_PER_SECOND: u32 = 64 << 10;
+pub(crate) const MIN_BYTES_PER_SECOND: u32 = 64 << 10;
 
 /// Time budget for a transfer. Waiting for the client reduces the budget, and each transferred byte adds to it.
 #[derive(Debug)]
-pub struct StallTimeout {
+pub(crate) struct StallTimeout {
     limit: Duration,
     remaining: Duration,
 }
 
 impl StallTimeout {
     /// Creates the timeout for a new transfer. `limit` is the longest time that the client may stall.
-    pub fn new(limit: Duration) -> Self {
+    pub(crate) fn new(limit: Duration) -> Self {
         Self { limit, remaining: limit }
     }
 
     /// Returns how much longer the client may stall before the transfer times out.
-    pub fn remaining(&self) -> Duration {
+    pub(crate) fn remaining(&self) -> Duration {
         self.remaining
     }
 
     /// Records that `bytes` were transferred. Extends the remaining timeout by the time that they would take at the
     /// minimum transfer rate.
-    pub fn record_bytes(&mut self, bytes: usize) {
+    pub(crate) fn record_bytes(&mut self, bytes: usize) {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
         let earned = Duration::from_secs(1) * bytes / MIN_BYTES_PER_SECOND;
         self.remaining = (self.remaining + earned).min(self.limit);
     }
 
     /// Records `time` spent waiting for the client, and shortens the remaining timeout by that amount.
-    pub fn record_wait(&mut self, time: Duration) {
+    pub(crate) fn record_wait(&mut self, time: Duration) {
         self.remaining = self.remaining.saturating_sub(time);
     }
 }

@@ -33,7 +33,7 @@ const READ_ONLY_METHODS: [&str; 17] = [
 
 impl PendingAuditEntry<'_> {
     /// Logs the entry with the request's outcome. `Ok` holds the v3 revision after the request, or 0 if none applies.
-    pub fn finish(mut self, result: Result<i64, &V3Error>) {
+    pub(crate) fn finish(mut self, result: Result<i64, &V3Error>) {
         let Some(line) = &mut self.line else { return };
         line.0.index = result.map_or(0, i64::cast_unsigned);
         line.0.outcome = match result {
@@ -45,7 +45,7 @@ impl PendingAuditEntry<'_> {
     }
 
     /// Logs the entry with the result of a v3 write. If a transaction's comparison failed, the entry records that.
-    pub fn finish_write(mut self, result: Result<&V3Response, &V3Error>) {
+    pub(crate) fn finish_write(mut self, result: Result<&V3Response, &V3Error>) {
         let Some(line) = &mut self.line else { return };
         let header = match result {
             Err(error) => return self.finish(Err(error)),

@@ -17,21 +17,21 @@ use crate::limits::MEMORY_WAIT_TIMEOUT;
 const PINNED_BYTES_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Size to pass to [`V3Call::limit_pinned_bytes`] for work that may refer to any key.
-pub const UNKNOWN_PINNED_BYTES: u64 = u64::MAX;
+pub(crate) const UNKNOWN_PINNED_BYTES: u64 = u64::MAX;
 
 /// A call's result with the memory that was reserved before it was built.
-pub struct ReservedResult<T> {
+pub(crate) struct ReservedResult<T> {
     pub value: T,
     /// `None` if the result is small.
     pub memory: Option<OwnedSemaphorePermit>,
 }
 
 impl<T> ReservedResult<T> {
-    pub fn small(value: T) -> Self {
+    pub(crate) fn small(value: T) -> Self {
         Self { value, memory: None }
     }
 
-    pub fn map<U>(self, convert: impl FnOnce(T) -> U) -> ReservedResult<U> {
+    pub(crate) fn map<U>(self, convert: impl FnOnce(T) -> U) -> ReservedResult<U> {
         ReservedResult { value: convert(self.value), memory: self.memory }
     }
 }

@@ -26,7 +26,7 @@ const MAX_FAILED_LEADER_CHECKS: u32 = 3;
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Encoding {
+pub(crate) enum Encoding {
     /// Protobuf messages, used by gRPC.
     Protobuf,
     /// JSON messages, used by the HTTP gateway.
@@ -36,10 +36,10 @@ pub enum Encoding {
 /// Whether the end of an HTTP/1 client's input cancels its current call. If not, a client may shut down its write side
 /// and still get the response.
 #[derive(Clone, Default)]
-pub struct DisconnectFlag(pub Arc<AtomicBool>);
+pub(crate) struct DisconnectFlag(pub Arc<AtomicBool>);
 
 #[derive(Clone)]
-pub struct V3Call {
+pub(crate) struct V3Call {
     pub store: Arc<Store>,
     /// gRPC path of the called method. Calls through the JSON gateway use the gRPC path here too.
     pub method: &'static str,
@@ -62,19 +62,19 @@ pub struct V3Call {
 }
 
 impl V3Call {
-    pub fn header(&self, revision: i64) -> Option<ResponseHeader> {
+    pub(crate) fn header(&self, revision: i64) -> Option<ResponseHeader> {
         let node = self.store.node();
         let (identity, (raft_term, _)) = (node.identity(), node.term_and_last_index());
         Some(ResponseHeader { cluster_id: identity.cluster, member_id: identity.member, revision, raft_term })
     }
 
     /// Fills in the cluster id, member id and Raft term of a response header. The keyspace sets only the revision.
-    pub fn fill_in_header(&self, header: &mut Option<ResponseHeader>) {
+    pub(crate) fn fill_in_header(&self, header: &mut Option<ResponseHeader>) {
         *header = self.header(header.as_ref().map_or(0, |header| header.revision));
     }
 
     /// Returns a header with this node's current revision.
-    pub fn current_header(&self) -> Option<ResponseHeader> {
+    pub(crate) fn current_header(&self) -> Option<ResponseHeader> {
         let revision = self.store.node().state().read().keyspace.v3().revision();
         self.header(revision)
     }
@@ -85,11 +85,11 @@ impl V3Call {
     }
 
     /// Returns a snapshot of this node's v3 keys and their history.
-    pub fn view(&self) -> V3View {
+    pub(crate) fn view(&self) -> V3View {
         self.store.node().state().read().keyspace.v3().view_for_reads()
     }
 
-    pub async fn wait_for_consistency(&self, consistency: Consistency) -> Result<(), V3Error> {
+    pub(crate) async fn wait_for_consistency(&self, consistency: Consistency) -> Result<(), V3Error> {
         Ok(self.store.wait_for_consistency(consistency).await?)
     }
 

@@ -21,31 +21,31 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The sender of a request, with verified credentials.
 #[derive(Clone, Debug, Default)]
-pub struct Caller {
+pub(crate) struct Caller {
     pub identity: ClientIdentity,
     on_behalf_of: Option<String>,
 }
 
 impl Caller {
-    pub fn principal(&self, auth: &CombinedAuthState) -> Result<V3Principal, V3Error> {
+    pub(crate) fn principal(&self, auth: &CombinedAuthState) -> Result<V3Principal, V3Error> {
         auth.principal(&self.identity, self.on_behalf_of.as_deref())
     }
 
     /// Returns the user whose rights the request uses.
-    pub fn user_name(&self) -> Option<&str> {
+    pub(crate) fn user_name(&self) -> Option<&str> {
         self.on_behalf_of.as_deref().or(self.identity.name())
     }
 }
 
 /// Notifies of changes to the users and roles of either API.
-pub struct AuthChangeWatcher {
+pub(crate) struct AuthChangeWatcher {
     v2: watch::Receiver<Arc<AuthState>>,
     v3: watch::Receiver<Arc<V3AuthState>>,
     seen: CombinedAuthState,
 }
 
 impl AuthChangeWatcher {
-    pub fn subscribe(store: &Store) -> Self {
+    pub(crate) fn subscribe(store: &Store) -> Self {
         let (v2, v3) = (store.feed.auth.subscribe(), store.feed.v3_auth.subscribe());
         Self { v2, v3, seen: store.auth_states() }
     }
@@ -54,13 +54,13 @@ impl AuthChangeWatcher {
     ///
     /// Reads the state machine instead of relying on the change notification. The notification can arrive late, and a
     /// watch would meanwhile send events that its user may no longer read.
-    pub fn changed_since_last_check(&mut self, store: &Store) -> bool {
+    pub(crate) fn changed_since_last_check(&mut self, store: &Store) -> bool {
         let previous = std::mem::replace(&mut self.seen, store.auth_states());
         !Arc::ptr_eq(&previous.v2, &self.seen.v2) || !Arc::ptr_eq(&previous.v3, &self.seen.v3)
     }
 
     /// Waits for the next change. It is cancel-safe.
-    pub async fn changed(&mut self) {
+    pub(crate) async fn changed(&mut self) {
         tokio::select! {
             Ok(()) = self.v2.changed() => {}
             Ok(()) = self.v3.changed() => {}
@@ -71,7 +71,7 @@ impl AuthChangeWatcher {
 
 /// Fails if `certificate` has expired, even while auth is disabled. An expired certificate may be used only to request
 /// its renewal.
-pub fn reject_expired(certificate: Option<&Certificate>) -> Result<(), V3Error> {
+pub(crate) fn reject_expired(certificate: Option<&Certificate>) -> Result<(), V3Error> {
     let is_expired = certificate.is_some_and(|certificate| certificate.is_expired(wall_time().as_second()));
     if is_expired { Err(V3Error::PermissionDenied) } else { Ok(()) }
 }

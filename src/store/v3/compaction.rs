@@ -82,7 +82,7 @@ impl CompactionSchedule {
 }
 
 /// Compacts the v3 history by retention and by size while this node is the leader, until `stop` is cancelled.
-pub async fn run_compaction_loops(store: Arc<Store>, stop: CancellationToken) {
+pub(crate) async fn run_compaction_loops(store: Arc<Store>, stop: CancellationToken) {
     let schedule = store.v3_settings().auto_compaction.map(CompactionSchedule::new).map(Mutex::new);
     let run = async {
         store.wait_for_startup_catch_up().await;

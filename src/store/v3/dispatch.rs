@@ -15,7 +15,11 @@ const MAX_CONCURRENT_SHORT_CALLS: u64 = 16_384;
 
 /// Runs one v3 call. The gRPC or gateway handler must hold a [`super::CallMetricsGuard`] during the call, so that the call
 /// counts toward the concurrency limits.
-pub async fn dispatch(method: &Method, call: V3Call, reader: &mut RequestReader) -> Result<Reply, V3Error> {
+pub(crate) async fn dispatch(
+    method: &Method,
+    call: V3Call,
+    reader: &mut RequestReader,
+) -> Result<Reply, V3Error> {
     let running = async {
         check_call_limit(method, &call)?;
         if !method.is_health_check() {

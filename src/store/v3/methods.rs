@@ -12,13 +12,13 @@ use super::{pieces, watch};
 use crate::metrics::v3::CallLimitCategory;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MethodKind {
+pub(crate) enum MethodKind {
     Unary,
     ServerStream,
     BidiStream,
 }
 
-pub struct Method {
+pub(crate) struct Method {
     /// gRPC path, such as `/etcdserverpb.KV/Put`.
     pub path: &'static str,
     /// Paths of the JSON gateway, below `/v3/`.
@@ -91,7 +91,7 @@ macro_rules! spawn_stream {
 }
 
 /// All v3 methods. Lookups are linear, so the most frequently called come first.
-pub static METHODS: &[Method] = &[
+pub(crate) static METHODS: &[Method] = &[
     unary!(in_pieces kv::range, "kv/range"),
     unary!(kv::put, "kv/put"),
     unary!(in_pieces kv::txn, "kv/txn"),
@@ -156,22 +156,22 @@ pub fn method_paths() -> impl Iterator<Item = (&'static str, &'static [&'static 
 }
 
 impl Method {
-    pub fn from_grpc_path(path: &str) -> Option<&'static Self> {
+    pub(crate) fn from_grpc_path(path: &str) -> Option<&'static Self> {
         METHODS.iter().find(|method| method.path == path)
     }
 
     /// Finds the method for a gateway path without its `/v3/`.
-    pub fn from_gateway_route(route: &str) -> Option<&'static Self> {
+    pub(crate) fn from_gateway_route(route: &str) -> Option<&'static Self> {
         METHODS.iter().find(|method| method.routes.contains(&route))
     }
 
     /// Whether a call of this method may last indefinitely. Shutdown cancels such calls and lets all others finish.
-    pub fn is_long_running(&self) -> bool {
+    pub(crate) fn is_long_running(&self) -> bool {
         self.kind != MethodKind::Unary
             || [proto::LockRequest::PATH, proto::CampaignRequest::PATH].contains(&self.path)
     }
 
-    pub fn class(&self) -> CallLimitCategory {
+    pub(crate) fn class(&self) -> CallLimitCategory {
         if self.is_health_check() || self.path == proto::AuthenticateRequest::PATH {
             CallLimitCategory::Anonymous
         } else if self.is_long_running() {
@@ -186,7 +186,7 @@ impl Method {
     }
 
     /// Returns the labels of the method's metrics: type, service and method.
-    pub fn labels(&self) -> [&'static str; 3] {
+    pub(crate) fn labels(&self) -> [&'static str; 3] {
         let kind = match self.kind {
             MethodKind::Unary => "unary",
             MethodKind::ServerStream => "server_stream",

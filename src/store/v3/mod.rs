@@ -30,10 +30,11 @@ mod watch;
 pub(super) mod write;
 mod writer;
 
-pub use call::{DisconnectFlag, Encoding, V3Call};
-pub use dispatch::dispatch;
-pub use methods::{Method, MethodKind, method_paths};
-pub use reply::{Reply, ReplyStream};
-pub use requests::RequestReader;
-pub use state::V3NodeState;
-pub use tokens::TokenProvider;
+pub(crate) use call::{DisconnectFlag, Encoding, V3Call};
+pub(crate) use dispatch::dispatch;
+pub use methods::method_paths;
+pub(crate) use methods::{Method, MethodKind};
+pub(crate) use reply::{Reply, ReplyStream};
+pub(crate) use requests::RequestReader;
+pub(crate) use state::V3NodeState;
+pub(crate) use tokens::TokenProvider;

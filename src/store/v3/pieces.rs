@@ -26,7 +26,7 @@ const TXN_RESPONSES_FIELD: MessageField = MessageField(3, "responses");
 
 /// A unary call's result that can be encoded piece by piece while it is sent. Needed for results that may hold any
 /// number of keys.
-pub trait ChunkedEncode: Sized + Send + 'static {
+pub(crate) trait ChunkedEncode: Sized + Send + 'static {
     /// Returns the encoded response if it is small.
     fn encode_if_small(&self, encoding: Encoding) -> Option<Reply>;
 
@@ -41,7 +41,10 @@ pub trait ChunkedEncode: Sized + Send + 'static {
     fn write(self, writer: &mut MessageWriter<'_>) -> impl Future<Output = Result<(), V3Error>> + Send;
 }
 
-pub async fn reply(call: &V3Call, result: ReservedResult<impl ChunkedEncode>) -> Result<Reply, V3Error> {
+pub(crate) async fn reply(
+    call: &V3Call,
+    result: ReservedResult<impl ChunkedEncode>,
+) -> Result<Reply, V3Error> {
     match result.value.encode_if_small(call.encoding) {
         Some(reply) => Ok(reply),
         None => reply_large(call, result),
@@ -49,7 +52,7 @@ pub async fn reply(call: &V3Call, result: ReservedResult<impl ChunkedEncode>) ->
 }
 
 /// Builds the reply for a response message that must be encoded all at once, even if it is large.
-pub async fn reply_unchunked(
+pub(crate) async fn reply_unchunked(
     call: &V3Call,
     message: impl Message + JsonMessage + 'static,
 ) -> Result<Reply, V3Error> {
@@ -85,7 +88,7 @@ fn encode_if_small(message: &(impl Message + JsonMessage), keys: usize, encoding
         .then(|| Reply::whole(encoding, message))
 }
 
-pub struct UnchunkedMessage<T>(pub T);
+pub(crate) struct UnchunkedMessage<T>(pub T);
 
 impl<T: Message + JsonMessage + 'static> ChunkedEncode for UnchunkedMessage<T> {
     fn encode_if_small(&self, encoding: Encoding) -> Option<Reply> {
@@ -102,13 +105,13 @@ impl<T: Message + JsonMessage + 'static> ChunkedEncode for UnchunkedMessage<T> {
 }
 
 /// Result of a range read whose keys have not been converted to protobuf messages yet.
-pub struct RangeResult {
+pub(crate) struct RangeResult {
     pub header: Option<ResponseHeader>,
     pub selection: RangeSelection,
 }
 
 impl RangeResult {
-    pub fn to_response(&self) -> RangeResponse {
+    pub(crate) fn to_response(&self) -> RangeResponse {
         RangeResponse { header: self.header.clone(), ..self.selection.to_response() }
     }
 }

@@ -13,17 +13,17 @@ const MAX_ORDINARY_COST: RequestCost =
 const ORDINARY_RESULT_BUDGET_BYTES: u64 = 256 << 20;
 const THREADS_PER_POOL: usize = 2;
 
-pub const MAX_APPLY_PERMITS: u64 = RequestCost::MAX_APPLY.visited_keys;
+pub(crate) const MAX_APPLY_PERMITS: u64 = RequestCost::MAX_APPLY.visited_keys;
 
 /// Once this much was overwritten since a response began, the response must reserve the size of its keys and values
 /// from a budget of the same size. All responses together therefore pin at most twice this much old data.
-pub const PINNED_BUDGET_BYTES: u64 = 256 << 20;
+pub(crate) const PINNED_BUDGET_BYTES: u64 = 256 << 20;
 
 /// Size of each budget of [`StreamChunkMemory`].
 const STREAM_CHUNK_BUDGET_BYTES: usize = 256 << 20;
 
 /// Bytes for the large encoded chunks of watch streams. Each stream has its own copy of the events in them.
-pub struct StreamChunkMemory {
+pub(crate) struct StreamChunkMemory {
     /// For chunks that the transport gets whole. A stalled client can keep them until it disconnects.
     pub whole: Arc<Semaphore>,
     /// For chunks that are sent in parts and within a timeout, because `whole` is exhausted.
@@ -31,19 +31,19 @@ pub struct StreamChunkMemory {
 }
 
 impl StreamChunkMemory {
-    pub fn new(bytes_each: usize) -> Self {
+    pub(crate) fn new(bytes_each: usize) -> Self {
         Self { whole: Arc::new(Semaphore::new(bytes_each)), split: Semaphore::new(bytes_each) }
     }
 }
 
-pub struct ReadPool {
+pub(crate) struct ReadPool {
     pub threads: Arc<Semaphore>,
     /// Bytes for results, from before they are built until they are sent.
     pub memory: Arc<Semaphore>,
     pub is_for_expensive_calls: bool,
 }
 
-pub struct ResourcePools {
+pub(crate) struct ResourcePools {
     ordinary: ReadPool,
     expensive: ReadPool,
     /// Limits the work of this node's writes that are proposed but not applied, and so the work in one log entry.
@@ -70,13 +70,13 @@ impl Default for ResourcePools {
 }
 
 impl ResourcePools {
-    pub fn for_cost(&self, cost: RequestCost) -> &ReadPool {
+    pub(crate) fn for_cost(&self, cost: RequestCost) -> &ReadPool {
         if cost.is_within(MAX_ORDINARY_COST) { &self.ordinary } else { &self.expensive }
     }
 }
 
 /// Returns a write's share of [`ResourcePools::apply_work`]. A cheap write needs none.
-pub fn apply_permits(write: WriteCost) -> u64 {
+pub(crate) fn apply_permits(write: WriteCost) -> u64 {
     let cost = write.apply;
     let bytes_per_key = RequestCost::MAX_APPLY.compared_bytes / RequestCost::MAX_APPLY.visited_keys;
     if write.compares_range_values {

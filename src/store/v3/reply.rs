@@ -20,7 +20,7 @@ pub(super) const JSON_STREAM_PREFIX: &[u8] = b"{\"result\":";
 pub(super) const JSON_STREAM_SUFFIX: &[u8] = b"}\n";
 
 /// The encoded response of a call.
-pub enum Reply {
+pub(crate) enum Reply {
     Whole(Bytes),
     Stream(ReplyStream),
 }
@@ -47,7 +47,7 @@ impl Reply {
 }
 
 /// Stream of encoded response chunks. A separate task produces them, no faster than the client reads them.
-pub struct ReplyStream {
+pub(crate) struct ReplyStream {
     pieces: mpsc::Receiver<Bytes>,
     /// Task that produces the chunks; `None` once the task's result has been returned.
     producer: Option<AbortOnDropHandle<Result<(), V3Error>>>,
@@ -56,7 +56,7 @@ pub struct ReplyStream {
 impl ReplyStream {
     /// Polls for the next chunk of the response. Gives `Ok(None)` once the call has ended successfully, and `Err` if
     /// the call failed.
-    pub fn poll_chunk(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Bytes>, V3Error>> {
+    pub(crate) fn poll_chunk(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Bytes>, V3Error>> {
         if let Some(piece) = ready!(self.pieces.poll_recv(context)) {
             return Poll::Ready(Ok(Some(piece)));
         }
@@ -68,18 +68,18 @@ impl ReplyStream {
     }
 }
 
-pub struct ResponseChunkSender(mpsc::Sender<Bytes>);
+pub(crate) struct ResponseChunkSender(mpsc::Sender<Bytes>);
 
 impl ResponseChunkSender {
     /// Queues one chunk of the response. Waits while the queue is full.
-    pub async fn send(&self, piece: impl Into<Bytes>) -> Result<(), V3Error> {
+    pub(crate) async fn send(&self, piece: impl Into<Bytes>) -> Result<(), V3Error> {
         let gone = |_| V3Error::Other(Code::Cancelled, "context canceled".into());
         self.0.send(piece.into()).await.map_err(gone)
     }
 }
 
 /// The response stream of a call.
-pub struct ResponseSender<T> {
+pub(crate) struct ResponseSender<T> {
     pub(super) pieces: ResponseChunkSender,
     pub(super) encoding: Encoding,
     message: PhantomData<T>,
@@ -91,7 +91,7 @@ impl<T: Message + JsonMessage> ResponseSender<T> {
     }
 
     /// Sends one message. Waits while the client is not reading, and fails if it has gone.
-    pub async fn send(&self, message: &T) -> Result<(), V3Error> {
+    pub(crate) async fn send(&self, message: &T) -> Result<(), V3Error> {
         let mut out = Vec::new();
         match self.encoding {
             Encoding::Protobuf => append_grpc_frame(&mut out, message),

@@ -33,7 +33,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Reads the messages of one call.
 #[derive(Default)]
-pub struct RequestReader {
+pub(crate) struct RequestReader {
     /// Unread chunks of the request body; `None` after its end.
     chunks: Option<BoxStream<'static, Result<Bytes, V3Error>>>,
     buffer: BytesMut,
@@ -45,13 +45,13 @@ pub struct RequestReader {
 }
 
 impl RequestReader {
-    pub fn new(chunks: BoxStream<'static, Result<Bytes, V3Error>>) -> Self {
+    pub(crate) fn new(chunks: BoxStream<'static, Result<Bytes, V3Error>>) -> Self {
         Self { chunks: Some(chunks), ..Self::default() }
     }
 
     /// Discards the rest of the body, so that a client that is still sending can read an error. Returns whether the body
     /// has ended.
-    pub async fn drain(self) -> bool {
+    pub(crate) async fn drain(self) -> bool {
         let Self { chunks: Some(mut chunks), buffer, reservation, .. } = self else { return true };
         drop((buffer, reservation));
         let draining = async {
@@ -204,7 +204,7 @@ impl RequestReader {
 }
 
 /// Stream of request messages in a client-streaming call.
-pub struct RequestStream<T>(RequestReader, PhantomData<T>);
+pub(crate) struct RequestStream<T>(RequestReader, PhantomData<T>);
 
 impl<T: Message + JsonMessage> RequestStream<T> {
     pub(super) fn new(reader: RequestReader) -> Self {
@@ -212,7 +212,7 @@ impl<T: Message + JsonMessage> RequestStream<T> {
     }
 
     /// Returns the next message, or `None` once the client has finished sending. Cancel-safe.
-    pub async fn next(&mut self, call: &V3Call) -> Result<Option<T>, V3Error> {
+    pub(crate) async fn next(&mut self, call: &V3Call) -> Result<Option<T>, V3Error> {
         self.0.next(call).await
     }
 }

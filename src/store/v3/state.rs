@@ -12,7 +12,7 @@ use super::watch::WatchHub;
 /// Memory budget for large results whose size is not estimated in advance, such as pages of watch events.
 const RESULT_MEMORY_BUDGET_BYTES: u32 = 512 << 20;
 
-pub struct V3NodeState {
+pub(crate) struct V3NodeState {
     /// Maximum number of v3 watches. Long-running calls have a separate limit of the same size.
     pub(super) max_watchers: u64,
     pub(super) hub: WatchHub,
@@ -21,7 +21,7 @@ pub struct V3NodeState {
 }
 
 impl V3NodeState {
-    pub fn new(max_watchers: u64) -> Self {
+    pub(crate) fn new(max_watchers: u64) -> Self {
         let result_memory = Arc::new(Semaphore::new(RESULT_MEMORY_BUDGET_BYTES as usize));
         Self { max_watchers, hub: WatchHub::default(), pools: ResourcePools::default(), result_memory }
     }

@@ -21,7 +21,7 @@ use muster_trust::jwt::{JwtKeys, equal_in_constant_time, hmac_sha256};
 /// its TTL. Tokens beyond this limit still work, but using them does not restart their TTL.
 const MAX_TRACKED_TOKENS: usize = 50_000;
 
-pub struct TokenProvider {
+pub(crate) struct TokenProvider {
     ttl_nanos: i64,
     /// Keys that sign and verify JWTs; `None` if the node issues simple (non-JWT) tokens.
     jwt: Option<JwtKeys>,
@@ -53,7 +53,7 @@ struct JwtClaims {
 }
 
 impl TokenProvider {
-    pub fn new(settings: &AuthTokenSettings) -> Result<Self, TrustError> {
+    pub(crate) fn new(settings: &AuthTokenSettings) -> Result<Self, TrustError> {
         Ok(Self {
             ttl_nanos: i64::try_from(settings.ttl.as_nanos()).unwrap_or(i64::MAX),
             jwt: settings.jwt.as_ref().map(JwtKeys::load).transpose()?,
@@ -62,7 +62,12 @@ impl TokenProvider {
     }
 
     /// Returns a token for `account`. `now` is the cluster clock.
-    pub fn issue(&self, auth: &CombinedAuthState, account: &Account, now: i64) -> Result<String, V3Error> {
+    pub(crate) fn issue(
+        &self,
+        auth: &CombinedAuthState,
+        account: &Account,
+        now: i64,
+    ) -> Result<String, V3Error> {
         let proof_at =
             |time| token_mac(auth, account, time).map(|mac| BASE64.encode(mac)).ok_or(V3Error::AuthFailed);
         let Some(jwt) = &self.jwt else {
@@ -82,7 +87,7 @@ impl TokenProvider {
 
     /// Verifies `token` and returns its account. Also extends the validity of a simple (non-JWT) token. `now` is the
     /// time on the cluster clock.
-    pub fn verify(&self, auth: &CombinedAuthState, token: &str, now: i64) -> Option<Account> {
+    pub(crate) fn verify(&self, auth: &CombinedAuthState, token: &str, now: i64) -> Option<Account> {
         if let Some(jwt) = &self.jwt {
             return verify_claims(auth, &serde_json::from_slice(&jwt.verify(token)?).ok()?);
         }

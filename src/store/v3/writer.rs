@@ -28,7 +28,7 @@ const MAX_MESSAGE_BYTES: usize = i32::MAX as usize;
 
 /// Protobuf number and JSON name of a field that holds messages.
 #[derive(Clone, Copy)]
-pub struct MessageField(pub u32, pub &'static str);
+pub(crate) struct MessageField(pub u32, pub &'static str);
 
 /// An encoded chunk whose memory stays reserved until the transport drops it.
 struct ReservedChunk {
@@ -42,7 +42,7 @@ impl AsRef<[u8]> for ReservedChunk {
     }
 }
 
-pub struct MessageWriter<'a> {
+pub(crate) struct MessageWriter<'a> {
     pieces: &'a ResponseChunkSender,
     encoding: Encoding,
     /// `None` if the message is a unary response.
@@ -54,7 +54,7 @@ pub struct MessageWriter<'a> {
 }
 
 impl<'a> MessageWriter<'a> {
-    pub fn for_stream(
+    pub(crate) fn for_stream(
         pieces: &'a ResponseChunkSender,
         encoding: Encoding,
         memory: &'a StreamChunkMemory,
@@ -62,7 +62,7 @@ impl<'a> MessageWriter<'a> {
         Self { stream_memory: Some(memory), stall_timeout: None, ..Self::for_unary(pieces, encoding) }
     }
 
-    pub fn for_unary(pieces: &'a ResponseChunkSender, encoding: Encoding) -> Self {
+    pub(crate) fn for_unary(pieces: &'a ResponseChunkSender, encoding: Encoding) -> Self {
         let stall_timeout = Some(StallTimeout::new(READER_STALL_TIMEOUT));
         Self { pieces, encoding, stream_memory: None, buffer: Vec::new(), needs_comma: false, stall_timeout }
     }
@@ -73,16 +73,16 @@ impl<'a> MessageWriter<'a> {
 
     /// Turns the timeout for slow clients on or off. Turn it on while the response holds much memory, so that a client
     /// that stops reading cannot keep that memory in use.
-    pub fn set_stall_timeout_enabled(&mut self, is_required: bool) {
+    pub(crate) fn set_stall_timeout_enabled(&mut self, is_required: bool) {
         self.stall_timeout = is_required.then(|| StallTimeout::new(READER_STALL_TIMEOUT));
     }
 
-    pub fn needs_message_length(&self) -> bool {
+    pub(crate) fn needs_message_length(&self) -> bool {
         self.encoding == Encoding::Protobuf
     }
 
     /// Begins a top-level message. `length` returns the length of its protobuf form.
-    pub fn begin_message(&mut self, length: impl FnOnce() -> usize) -> Result<(), V3Error> {
+    pub(crate) fn begin_message(&mut self, length: impl FnOnce() -> usize) -> Result<(), V3Error> {
         self.needs_comma = false;
         match self.encoding {
             Encoding::Protobuf => match length() {
@@ -101,7 +101,7 @@ impl<'a> MessageWriter<'a> {
     }
 
     /// Ends a top-level message. Small gRPC messages stay buffered, so call [`Self::flush`] after the last one.
-    pub async fn end_message(&mut self) -> Result<(), V3Error> {
+    pub(crate) async fn end_message(&mut self) -> Result<(), V3Error> {
         self.close(b'}');
         if self.encoding == Encoding::Protobuf {
             return self.flush_if_full().await;
@@ -113,14 +113,17 @@ impl<'a> MessageWriter<'a> {
     }
 
     /// Writes a whole top-level message.
-    pub async fn write_message(&mut self, message: &(impl Message + JsonMessage)) -> Result<(), V3Error> {
+    pub(crate) async fn write_message(
+        &mut self,
+        message: &(impl Message + JsonMessage),
+    ) -> Result<(), V3Error> {
         self.begin_message(|| message.encoded_len())?;
         self.write_fields(message);
         self.end_message().await
     }
 
     /// Appends the non-default fields of `part` to the current message.
-    pub fn write_fields(&mut self, part: &(impl Message + JsonMessage)) {
+    pub(crate) fn write_fields(&mut self, part: &(impl Message + JsonMessage)) {
         if self.encoding == Encoding::Protobuf {
             return part.encode_raw(&mut self.buffer);
         }
@@ -134,7 +137,7 @@ impl<'a> MessageWriter<'a> {
     }
 
     /// Adds a repeated field to the current message.
-    pub async fn write_list<T: Message + JsonMessage>(
+    pub(crate) async fn write_list<T: Message + JsonMessage>(
         &mut self,
         field: MessageField,
         items: impl Iterator<Item = T>,
@@ -160,23 +163,23 @@ impl<'a> MessageWriter<'a> {
         Ok(())
     }
 
-    pub fn begin_list(&mut self, field: MessageField) {
+    pub(crate) fn begin_list(&mut self, field: MessageField) {
         self.write_name(field);
         self.open(b'[');
     }
 
-    pub fn end_list(&mut self) {
+    pub(crate) fn end_list(&mut self) {
         self.close(b']');
     }
 
     /// Begins `message` as the value of a field that is not repeated.
-    pub fn begin_field(&mut self, field: MessageField, message: &impl Message) {
+    pub(crate) fn begin_field(&mut self, field: MessageField, message: &impl Message) {
         self.write_name(field);
         self.begin_item(field, message);
     }
 
     /// Begins `message` as the next item of the current list.
-    pub fn begin_item(&mut self, field: MessageField, message: &impl Message) {
+    pub(crate) fn begin_item(&mut self, field: MessageField, message: &impl Message) {
         if self.encoding == Encoding::Protobuf {
             encode_key(field.0, WireType::LengthDelimited, &mut self.buffer);
             encode_varint(message.encoded_len() as u64, &mut self.buffer);
@@ -185,7 +188,7 @@ impl<'a> MessageWriter<'a> {
     }
 
     /// Ends the innermost field or item.
-    pub fn end_nested(&mut self) {
+    pub(crate) fn end_nested(&mut self) {
         self.close(b'}');
     }
 
@@ -216,14 +219,14 @@ impl<'a> MessageWriter<'a> {
         }
     }
 
-    pub async fn flush_if_full(&mut self) -> Result<(), V3Error> {
+    pub(crate) async fn flush_if_full(&mut self) -> Result<(), V3Error> {
         let is_json_stream = self.is_stream() && self.encoding == Encoding::Json;
         let limit = if is_json_stream { MAX_UNSPLIT_JSON_BYTES } else { RESPONSE_CHUNK_BYTES };
         if self.buffer.len() < limit { Ok(()) } else { self.flush().await }
     }
 
     /// Sends what has been written.
-    pub async fn flush(&mut self) -> Result<(), V3Error> {
+    pub(crate) async fn flush(&mut self) -> Result<(), V3Error> {
         let piece = std::mem::take(&mut self.buffer);
         if piece.is_empty() {
             return Ok(());
@@ -273,7 +276,10 @@ impl<'a> MessageWriter<'a> {
 }
 
 /// Returns the length of a repeated field's protobuf form.
-pub fn repeated_field_encoded_len<T: Message>(field: MessageField, items: impl Iterator<Item = T>) -> usize {
+pub(crate) fn repeated_field_encoded_len<T: Message>(
+    field: MessageField,
+    items: impl Iterator<Item = T>,
+) -> usize {
     items.map(|item| prost::encoding::message::encoded_len(field.0, &item)).sum()
 }
 

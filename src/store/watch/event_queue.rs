@@ -11,10 +11,10 @@ use muster_keyspace::KeyspaceEvent;
 
 /// Maximum number of events queued per watcher, which bounds the memory used by slow readers. A watcher that lags
 /// further continues from the history.
-pub const MAX_QUEUED_EVENTS: usize = 100;
+pub(crate) const MAX_QUEUED_EVENTS: usize = 100;
 
 /// Maximum size of the events queued per watcher. An empty queue accepts an event of any size.
-pub const MAX_QUEUED_BYTES: usize = 16 << 20;
+pub(crate) const MAX_QUEUED_BYTES: usize = 16 << 20;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueuedEvent {
@@ -55,7 +55,7 @@ pub enum WatchEndReason {
 
 /// The events that one watcher has not taken yet.
 #[derive(Debug, Default)]
-pub struct EventQueue(Mutex<EventQueueState>);
+pub(crate) struct EventQueue(Mutex<EventQueueState>);
 
 #[derive(Debug, Default)]
 struct EventQueueState {
@@ -74,7 +74,7 @@ impl EventQueue {
     /// and the queue is closed with `ContinueFromHistory`.
     ///
     /// Returns the task to wake and whether the queue is still open.
-    pub fn push(&self, event: &QueuedEvent, is_last: bool) -> (Option<Waker>, bool) {
+    pub(crate) fn push(&self, event: &QueuedEvent, is_last: bool) -> (Option<Waker>, bool) {
         let mut state = self.state();
         if state.end_reason.is_some() {
             return (None, false);
@@ -93,14 +93,14 @@ impl EventQueue {
     }
 
     /// Closes the queue with the reason `end`. Returns the waker of the task that waits on the queue, if there is one.
-    pub fn end(&self, end: WatchEndReason) -> Option<Waker> {
+    pub(crate) fn end(&self, end: WatchEndReason) -> Option<Waker> {
         let mut state = self.state();
         state.end_reason.get_or_insert(end);
         state.waker.take()
     }
 
     /// Waits for the next event. Returns the end reason once the queue has ended and is empty.
-    pub async fn next(&self) -> Result<QueuedEvent, WatchEndReason> {
+    pub(crate) async fn next(&self) -> Result<QueuedEvent, WatchEndReason> {
         poll_fn(|cx| {
             let mut state = self.state();
             if let Some(event) = state.queue.pop_front() {
@@ -122,12 +122,12 @@ impl EventQueue {
     }
 
     /// Returns whether the queue is empty and still open, so that [`Self::next`] would wait.
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         let state = self.state();
         state.queue.is_empty() && state.end_reason.is_none()
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.state().queue.is_empty()
     }
 }

@@ -20,14 +20,14 @@ const MAX_INLINE_DROP_BYTES: u64 = 64 << 10;
 /// Handle to the thread that delivers events to watchers. Events must be sent in the order in which they were applied.
 /// Sending never waits for a watcher.
 #[derive(Debug)]
-pub struct WatchEventFanout {
+pub(crate) struct WatchEventFanout {
     hub: Arc<WatcherHub>,
     queue: Arc<FanoutQueue>,
 }
 
 /// The events of one applied log entry.
 #[derive(Debug)]
-pub struct EventBatch {
+pub(crate) struct EventBatch {
     pub changes: Vec<AppliedChange>,
     /// If this log entry restored a backup, the number of events in `changes` that happened before the restore.
     pub events_before_restore: Option<usize>,
@@ -122,7 +122,7 @@ impl FanoutQueue {
 
 impl WatchEventFanout {
     /// Starts the thread, which exits when the handle is dropped.
-    pub fn start(hub: Arc<WatcherHub>, metrics: Arc<StoreMetrics>) -> std::io::Result<Self> {
+    pub(crate) fn start(hub: Arc<WatcherHub>, metrics: Arc<StoreMetrics>) -> std::io::Result<Self> {
         let queue = Arc::new(FanoutQueue::default());
         let (thread_hub, thread_queue) = (hub.clone(), queue.clone());
         std::thread::Builder::new().name("watch-fanout".into()).spawn(move || {
@@ -132,7 +132,7 @@ impl WatchEventFanout {
         Ok(Self { hub, queue })
     }
 
-    pub fn send(&self, batch: EventBatch) {
+    pub(crate) fn send(&self, batch: EventBatch) {
         if batch.is_empty() {
             return;
         }
@@ -150,7 +150,7 @@ impl WatchEventFanout {
 
     /// Tells the watchers that this node has installed a Raft snapshot at store index `index`. They then read the events
     /// that they missed from the event history.
-    pub fn notify_snapshot_installed(&self, index: u64) {
+    pub(crate) fn notify_snapshot_installed(&self, index: u64) {
         self.queue.state().items.push_back(FanoutItem::SnapshotInstalled(index));
         self.queue.not_empty.notify_one();
     }

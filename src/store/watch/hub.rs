@@ -9,7 +9,7 @@ use muster_keyspace::{AppliedChange, CommandError, KeyspaceEvent, KeyspaceHistor
 
 use super::event_queue::{EventJson, EventQueue, MAX_QUEUED_EVENTS, QueuedEvent, WatchEndReason};
 
-pub use super::request::{WatchMode, WatchRequest};
+pub(crate) use super::request::{WatchMode, WatchRequest};
 
 /// Maximum total size of the events that one watcher fetches from the event history at a time. The limit is small
 /// because each watcher encodes its own copy of these events. A single event above the limit is still delivered, by
@@ -17,7 +17,7 @@ pub use super::request::{WatchMode, WatchRequest};
 const MAX_HISTORY_CHUNK_BYTES: usize = 64 << 10;
 
 #[derive(Debug, PartialEq, Eq)]
-pub enum SubscribeError {
+pub(crate) enum SubscribeError {
     /// The requested events are too old and have been dropped from the event history.
     Cleared(CommandError),
     /// The watch limit is reached. Holds the current number of watches.
@@ -166,7 +166,7 @@ impl Drop for Subscription {
 /// Code that needs both this registry's lock and the state machine's lock must take the registry's lock first. Events
 /// must therefore never be published while the state machine is locked.
 #[derive(Debug)]
-pub struct WatcherHub {
+pub(crate) struct WatcherHub {
     state: Mutex<HubState>,
     /// Number of watchers that receive live events. Modified only while the `state` mutex is held.
     live_watcher_count: AtomicU64,
@@ -270,7 +270,7 @@ impl HubState {
 
 impl WatcherHub {
     /// A hub for at most `limit` watches.
-    pub fn new(limit: u64) -> Self {
+    pub(crate) fn new(limit: u64) -> Self {
         Self {
             state: Mutex::default(),
             live_watcher_count: AtomicU64::new(0),
@@ -286,7 +286,7 @@ impl WatcherHub {
         self.state.lock().expect("hub lock poisoned")
     }
 
-    pub fn watcher_count(&self) -> u64 {
+    pub(crate) fn watcher_count(&self) -> u64 {
         self.live_watcher_count.load(Ordering::Relaxed)
     }
 
@@ -295,7 +295,7 @@ impl WatcherHub {
     ///
     /// `read` must lock the state machine and return the guard. `view` must return the history and the store index from
     /// that guard.
-    pub fn subscribe<R>(
+    pub(crate) fn subscribe<R>(
         self: &Arc<Self>,
         request: WatchRequest,
         read: impl Fn() -> R,
@@ -305,7 +305,7 @@ impl WatcherHub {
     }
 
     /// Like [`Self::subscribe`], but first delivers `replayed`: earlier events that were read from the journal.
-    pub fn subscribe_after_replay<R>(
+    pub(crate) fn subscribe_after_replay<R>(
         self: &Arc<Self>,
         request: WatchRequest,
         replayed: &[Arc<KeyspaceEvent>],
@@ -342,7 +342,7 @@ impl WatcherHub {
 
     /// Helps a watch catch up by queuing its next events from the event history. If there are no more past events,
     /// registers the watch for live events. Fails if the history has already dropped events that the watch needs.
-    pub fn advance<R>(
+    pub(crate) fn advance<R>(
         &self,
         subscription: &mut Subscription,
         read: impl Fn() -> R,
@@ -415,7 +415,7 @@ impl WatcherHub {
     }
 
     /// Delivers applied events to the matching watchers in order. Returns the number of deliveries.
-    pub fn publish(&self, changes: &[AppliedChange]) -> u64 {
+    pub(crate) fn publish(&self, changes: &[AppliedChange]) -> u64 {
         let Some(last) = changes.last() else { return 0 };
         // Skipping delivery is safe even if a watcher is registering right now. Registration holds the state machine's
         // lock, so that watcher has already seen these events in the history.
@@ -444,13 +444,13 @@ impl WatcherHub {
 
     /// Ends all watches after a backup has been restored. A client that resumes its watch gets a "history cleared" error
     /// and must read its keys again.
-    pub fn close_all_watches(&self) {
+    pub(crate) fn close_all_watches(&self) {
         self.end_all_watches(WatchEndReason::Closed, self.state());
     }
 
     /// Makes all watchers catch up from the event history. Called after the delivery queue has overflowed and dropped
     /// events.
-    pub fn resume_after_overflow(&self) {
+    pub(crate) fn resume_after_overflow(&self) {
         let state = self.state();
         self.end_all_watches(
             WatchEndReason::ContinueFromHistory(self.published_index.load(Ordering::Relaxed)),
@@ -460,7 +460,7 @@ impl WatcherHub {
 
     /// Makes all watchers catch up from the event history. Called after this node has installed a Raft snapshot at store
     /// index `index`.
-    pub fn resume_after_snapshot(&self, index: u64) {
+    pub(crate) fn resume_after_snapshot(&self, index: u64) {
         let state = self.state();
         let last_published = self.published_index.fetch_max(index, Ordering::Relaxed);
         self.snapshot_gap_start.store(last_published, Ordering::Relaxed);

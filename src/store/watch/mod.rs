@@ -1,7 +1,7 @@
 //! Watches: `fanout` passes applied events to the `hub`, which fills each matching watcher's `event_queue`.
 
-pub mod event_queue;
-pub mod fanout;
-pub mod hub;
+pub(crate) mod event_queue;
+pub(crate) mod fanout;
+pub(crate) mod hub;
 pub(super) mod old_watch;
 mod request;

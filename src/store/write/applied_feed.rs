@@ -20,7 +20,7 @@ use crate::watch::hub::WatcherHub;
 use crate::write::compacted_history::CompactedHistory;
 
 #[derive(Debug)]
-pub struct AppliedFeed {
+pub(crate) struct AppliedFeed {
     pub pending: Arc<PendingBatches>,
     pub hub: Arc<WatcherHub>,
     /// Publishes this node's current users and roles. A permission change is published before any later key change is
@@ -40,7 +40,7 @@ pub struct AppliedFeed {
 
 impl AppliedFeed {
     /// Starts the thread that delivers watch events. `max_watchers` limits the number of watches.
-    pub fn start(
+    pub(crate) fn start(
         pending: PendingBatches,
         max_watchers: u64,
         journal: Option<Journal>,
@@ -62,7 +62,7 @@ impl AppliedFeed {
     }
 
     /// Publishes the v3 users and roles and then the revision, each only if it has changed.
-    pub fn publish_v3_state(&self, announcement: V3Announcement) {
+    pub(crate) fn publish_v3_state(&self, announcement: V3Announcement) {
         let V3Announcement { revision, compact_revision, auth, before_compactions } = announcement;
         if !Arc::ptr_eq(&self.v3_auth.borrow(), &auth) {
             self.v3_auth.send_replace(auth);

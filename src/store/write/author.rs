@@ -9,10 +9,10 @@ tokio::task_local! {
 }
 
 /// Runs `work` and attributes the commands that it proposes to `user`. `work` must authenticate the user first.
-pub fn with_author<F: Future>(user: Option<String>, work: F) -> impl Future<Output = F::Output> {
+pub(crate) fn with_author<F: Future>(user: Option<String>, work: F) -> impl Future<Output = F::Output> {
     AUTHOR.scope(user.filter(|name| name.len() <= MAX_AUTHOR_BYTES), work)
 }
 
-pub fn current_author() -> Option<String> {
+pub(crate) fn current_author() -> Option<String> {
     AUTHOR.try_with(Clone::clone).ok().flatten()
 }

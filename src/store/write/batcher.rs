@@ -47,7 +47,7 @@ const MAX_BATCH_DELAY: Duration = Duration::from_millis(5);
 const MAX_YIELDS_PER_BATCH: usize = 8;
 
 /// Time after which a write fails with a timeout. Equals etcd's request timeout: 5 s plus two election timeouts.
-pub const WRITE_TIMEOUT: Duration = Duration::from_secs(7);
+pub(crate) const WRITE_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// Extra time that a write request waits after [`WRITE_TIMEOUT`] has passed. If the Raft proposal ends right at its
 /// deadline, the client then gets the actual result instead of a generic timeout.
@@ -69,7 +69,7 @@ struct QueuedCommand {
 }
 
 /// Input queue of the batcher.
-pub struct CommandQueue {
+pub(crate) struct CommandQueue {
     requests: mpsc::Sender<QueuedCommand>,
     byte_permits: Arc<Semaphore>,
     node: Arc<RaftNode>,
@@ -77,7 +77,7 @@ pub struct CommandQueue {
 
 impl CommandQueue {
     /// Starts the batcher, which runs until the queue is dropped and drained.
-    pub fn start(node: Arc<RaftNode>, pending: Arc<PendingBatches>) -> Self {
+    pub(crate) fn start(node: Arc<RaftNode>, pending: Arc<PendingBatches>) -> Self {
         let (requests, queue) = mpsc::channel(MAX_QUEUED_COMMANDS);
         let batcher = Batcher {
             node: node.clone(),
@@ -98,7 +98,11 @@ impl CommandQueue {
     /// # Errors
     /// After `Refused` nothing changed. After `TimedOut` the command may still take effect. After any other error the
     /// command is never proposed.
-    pub async fn submit(&self, command: Command, max_delay: Duration) -> Result<ProposalResult, StoreError> {
+    pub(crate) async fn submit(
+        &self,
+        command: Command,
+        max_delay: Duration,
+    ) -> Result<ProposalResult, StoreError> {
         let now = Instant::now();
         let (deadline, send_by) = (now + WRITE_TIMEOUT, now + max_delay);
         let (waiter, receiver) = oneshot::channel();

@@ -12,7 +12,7 @@ use muster_raft::drop_in_background;
 const MAX_PRE_COMPACTION_VIEWS: usize = 16;
 
 #[derive(Debug, Default)]
-pub struct CompactedHistory(Mutex<CompactedHistoryState>);
+pub(crate) struct CompactedHistory(Mutex<CompactedHistoryState>);
 
 #[derive(Debug, Default)]
 struct CompactedHistoryState {
@@ -25,7 +25,7 @@ struct CompactedHistoryState {
 impl CompactedHistory {
     /// Stores the latest compact revision. Also stores `before_compactions`, which holds one view of the v3 keyspace
     /// from just before each new compaction. Returns whether the compact revision has changed.
-    pub fn record(&self, compact_revision: i64, before_compactions: Vec<V3View>) -> bool {
+    pub(crate) fn record(&self, compact_revision: i64, before_compactions: Vec<V3View>) -> bool {
         let mut state = self.0.lock().expect("compacted history lock poisoned");
         state.views.extend(before_compactions);
         let excess =
@@ -37,12 +37,12 @@ impl CompactedHistory {
     }
 
     /// Sets whether any v3 watch is open. Compacted history is kept only while one is.
-    pub fn set_has_watchers(&self, is_needed: bool) {
+    pub(crate) fn set_has_watchers(&self, is_needed: bool) {
         self.0.lock().expect("compacted history lock poisoned").is_needed = is_needed;
     }
 
     /// Removes and returns the stored pre-compaction views, together with the latest compact revision.
-    pub fn take(&self) -> (VecDeque<V3View>, i64) {
+    pub(crate) fn take(&self) -> (VecDeque<V3View>, i64) {
         let mut state = self.0.lock().expect("compacted history lock poisoned");
         (std::mem::take(&mut state.views), state.compact_revision)
     }

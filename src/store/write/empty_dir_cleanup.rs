@@ -17,7 +17,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_REMOVALS_PER_SWEEP: usize = 500;
 
 /// Removes empty directories periodically while this node is the leader, until `stop` is cancelled.
-pub async fn run_cleanup_loop(store: Arc<Store>, stop: CancellationToken) {
+pub(crate) async fn run_cleanup_loop(store: Arc<Store>, stop: CancellationToken) {
     loop {
         tokio::select! {
             () = stop.cancelled() => return,

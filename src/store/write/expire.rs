@@ -14,7 +14,7 @@ use crate::Store;
 const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Proposes the removal of expired keys while this node is the leader, until `stop` is cancelled.
-pub async fn run_expiry_loop(store: Arc<Store>, stop: CancellationToken) {
+pub(crate) async fn run_expiry_loop(store: Arc<Store>, stop: CancellationToken) {
     while stop.run_until_cancelled(expire_keys_when_due(&store)).await.is_some() {}
 }
 

@@ -21,15 +21,15 @@ pub struct ProposalResult {
 }
 
 /// One result per command of a batch, in order.
-pub type BatchResults = Result<Vec<Result<ProposalResult, StoreError>>, BatchNotProposed>;
+pub(crate) type BatchResults = Result<Vec<Result<ProposalResult, StoreError>>, BatchNotProposed>;
 
 /// There was no leader, and the batch was never proposed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct BatchNotProposed;
+pub(crate) struct BatchNotProposed;
 
 /// Tracks the write batches that this node has proposed until they are applied.
 #[derive(Debug)]
-pub struct PendingBatches {
+pub(crate) struct PendingBatches {
     member_id: u64,
     start_epoch: u64,
     waiters: Mutex<HashMap<u64, oneshot::Sender<BatchResults>>>,
@@ -37,12 +37,12 @@ pub struct PendingBatches {
 
 impl PendingBatches {
     /// `start_epoch` distinguishes this start of the member from earlier ones.
-    pub fn new(member_id: u64, start_epoch: u64) -> Self {
+    pub(crate) fn new(member_id: u64, start_epoch: u64) -> Self {
         Self { member_id, start_epoch, waiters: Mutex::default() }
     }
 
     /// Registers `waiter` for the results of batch `seq` and returns the batch id.
-    pub fn register(&self, seq: u64, waiter: oneshot::Sender<BatchResults>) -> BatchId {
+    pub(crate) fn register(&self, seq: u64, waiter: oneshot::Sender<BatchResults>) -> BatchId {
         self.waiters.lock().expect("pending batches lock poisoned").insert(seq, waiter);
         BatchId { node: self.member_id, start_epoch: self.start_epoch, seq }
     }
@@ -50,7 +50,7 @@ impl PendingBatches {
     /// Stops tracking a write batch that has no result. If `had_no_leader` is set, the task that waits for the batch
     /// receives [`BatchNotProposed`]. Otherwise its channel is closed, which means that the batch may or may not be
     /// applied.
-    pub fn abandon(&self, batch_id: BatchId, had_no_leader: bool) {
+    pub(crate) fn abandon(&self, batch_id: BatchId, had_no_leader: bool) {
         if let Some(waiter) = self.take_waiter(batch_id)
             && had_no_leader
         {
@@ -59,7 +59,7 @@ impl PendingBatches {
         }
     }
 
-    pub fn take_waiter(&self, batch_id: BatchId) -> Option<oneshot::Sender<BatchResults>> {
+    pub(crate) fn take_waiter(&self, batch_id: BatchId) -> Option<oneshot::Sender<BatchResults>> {
         if (batch_id.node, batch_id.start_epoch) != (self.member_id, self.start_epoch) {
             return None;
         }

@@ -15,7 +15,7 @@ const MAX_BURST_BATCHES: u32 = 10;
 
 /// A TTL refresh is delayed for batching only if the client's previous refresh was at least this long ago. This avoids
 /// slowing down clients that refresh keys in quick succession.
-pub const MIN_IDLE_TIME_FOR_BATCHING: Duration = Duration::from_millis(5);
+pub(crate) const MIN_IDLE_TIME_FOR_BATCHING: Duration = Duration::from_millis(5);
 
 /// A TTL refresh is delayed for batching by at most the key's remaining TTL divided by this value.
 const TTL_DIVISOR_FOR_MAX_DELAY: u32 = 20;
@@ -24,23 +24,23 @@ const TTL_DIVISOR_FOR_MAX_DELAY: u32 = 20;
 ///
 /// `client_pause` is the time since the previous refresh on the same connection was answered. The delay never exceeds
 /// it, so a client that refreshes many keys in a row is not throttled.
-pub fn max_delay(client_pause: Duration, remaining_ttl: Duration) -> Duration {
+pub(crate) fn max_delay(client_pause: Duration, remaining_ttl: Duration) -> Duration {
     REFRESH_BATCH_INTERVAL.min(client_pause).min(remaining_ttl / TTL_DIVISOR_FOR_MAX_DELAY)
 }
 
 /// Token bucket that limits how often batches of TTL refreshes are proposed.
-pub struct TtlRefreshRateLimiter {
+pub(crate) struct TtlRefreshRateLimiter {
     /// Time at which the rate limiter's token bucket will be full again.
     bucket_full_at: Instant,
 }
 
 impl TtlRefreshRateLimiter {
-    pub fn new(now: Instant) -> Self {
+    pub(crate) fn new(now: Instant) -> Self {
         Self { bucket_full_at: now }
     }
 
     /// Takes a rate limit token for a new batch of TTL refreshes. Returns the time at which the batch may be proposed.
-    pub fn reserve(&mut self, now: Instant) -> Instant {
+    pub(crate) fn reserve(&mut self, now: Instant) -> Instant {
         let burst = REFRESH_BATCH_INTERVAL * MAX_BURST_BATCHES;
         let debt = self.bucket_full_at.saturating_duration_since(now).min(burst) + REFRESH_BATCH_INTERVAL;
         self.bucket_full_at = now + debt;

@@ -6,5 +6,6 @@ mod tail;
 mod wakeup;
 
 pub use query::{JournalEntryStream, JournalError, JournalQuery, JournalReadMode};
-pub use starts::{LoggedEvent, LoggedEventKind, last_start_times, logged_events};
-pub use tail::{last_lines, last_process_output, process_output_since};
+pub use starts::{LoggedEvent, LoggedEventKind};
+pub(crate) use starts::{last_start_times, logged_events};
+pub(crate) use tail::{last_lines, last_process_output, process_output_since};

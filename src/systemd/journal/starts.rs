@@ -66,7 +66,7 @@ struct ManagerEntry {
 ///
 /// # Errors
 /// journalctl cannot be run, fails or times out.
-pub async fn last_start_times(since_us: i64) -> io::Result<BTreeMap<UnitName, i64>> {
+pub(crate) async fn last_start_times(since_us: i64) -> io::Result<BTreeMap<UnitName, i64>> {
     let parse = |line| {
         let entry: ManagerEntry = serde_json::from_str(line).ok()?;
         Some((entry.unit.parse().ok()?, entry.time_us.parse().ok()?))
@@ -76,7 +76,7 @@ pub async fn last_start_times(since_us: i64) -> io::Result<BTreeMap<UnitName, i6
 }
 
 /// Returns the latest events of `unit` in this boot, newest first.
-pub async fn logged_events(unit: &UnitName) -> io::Result<Vec<LoggedEvent>> {
+pub(crate) async fn logged_events(unit: &UnitName) -> io::Result<Vec<LoggedEvent>> {
     let parse = |line| {
         let entry: ManagerEntry = serde_json::from_str(line).ok()?;
         let (_, kind) = EVENT_MESSAGES.into_iter().find(|(id, _)| *id == entry.message_id)?;

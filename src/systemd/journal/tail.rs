@@ -21,7 +21,7 @@ const MAX_READ_ATTEMPTS: usize = 3;
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Returns a unit's last journal lines of this boot, oldest first. Returns none if the journal cannot be read.
-pub async fn last_lines(unit: &UnitName) -> Vec<String> {
+pub(crate) async fn last_lines(unit: &UnitName) -> Vec<String> {
     sync_journal().await;
     for _ in 1..MAX_READ_ATTEMPTS {
         let lines = read_unit_tail(unit).await;
@@ -34,14 +34,14 @@ pub async fn last_lines(unit: &UnitName) -> Vec<String> {
 }
 
 /// Syncs the journal and returns the last lines from the unit's processes, without systemd's own messages.
-pub async fn last_process_output(unit: &UnitName) -> Vec<String> {
+pub(crate) async fn last_process_output(unit: &UnitName) -> Vec<String> {
     sync_journal().await;
     read_tail(&[&format!("_SYSTEMD_UNIT={unit}")]).await
 }
 
 /// Like [`last_process_output`], but omits lines from before `since_us`, which is in Unix microseconds. With
 /// `stdout_only`, also omits what the processes logged through syslog or the journal's own protocol.
-pub async fn process_output_since(unit: &UnitName, since_us: i64, stdout_only: bool) -> Vec<String> {
+pub(crate) async fn process_output_since(unit: &UnitName, since_us: i64, stdout_only: bool) -> Vec<String> {
     sync_journal().await;
     let since = since_option(since_us);
     // Without `--reverse`, journalctl may return the first lines after that time instead of the last.

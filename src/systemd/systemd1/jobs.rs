@@ -33,13 +33,13 @@ impl JobTracker {
 
     /// Returns how often the connection has been lost. Read it before requesting a job, and pass it to
     /// [`Self::wait_for_result`].
-    pub fn connection_epoch(&self) -> u64 {
+    pub(crate) fn connection_epoch(&self) -> u64 {
         self.table().connection_epoch
     }
 
     /// Waits for the result of a systemd job. `epoch` is the value that [`Self::connection_epoch`] returned before the
     /// job was requested. Returns `None` if the D-Bus connection has been lost since then.
-    pub async fn wait_for_result(&self, job: &str, epoch: u64) -> Option<JobResult> {
+    pub(crate) async fn wait_for_result(&self, job: &str, epoch: u64) -> Option<JobResult> {
         let end = {
             let mut table = self.table();
             if let Some((_, result)) = table.recent.iter().rev().find(|(ended, _)| ended == job) {
@@ -56,7 +56,7 @@ impl JobTracker {
     }
 
     /// Stores a job's result and wakes its waiters.
-    pub fn record_result(&self, job: &str, result: JobResult) {
+    pub(crate) fn record_result(&self, job: &str, result: JobResult) {
         let waiting = {
             let mut table = self.table();
             if table.recent.len() == MAX_RECENT_RESULTS {
@@ -72,7 +72,7 @@ impl JobTracker {
     }
 
     /// Records that the D-Bus connection was lost, and makes all pending waits for job results fail.
-    pub fn handle_connection_loss(&self) {
+    pub(crate) fn handle_connection_loss(&self) {
         let mut table = self.table();
         table.connection_epoch += 1;
         table.waiting.clear();

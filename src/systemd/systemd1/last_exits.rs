@@ -21,15 +21,15 @@ impl LastExits {
     }
 
     /// Follows the unit's signals from now on, and returns the last exit that they have reported.
-    pub fn follow(&self, unit: &UnitName) -> Option<String> {
+    pub(crate) fn follow(&self, unit: &UnitName) -> Option<String> {
         self.lock().entry(unit.clone()).or_default().clone()
     }
 
-    pub fn forget(&self, unit: &UnitName) {
+    pub(crate) fn forget(&self, unit: &UnitName) {
         self.lock().remove(unit);
     }
 
-    pub fn handle_properties_changed(&self, unit: &UnitName, message: &zbus::Message) {
+    pub(crate) fn handle_properties_changed(&self, unit: &UnitName, message: &zbus::Message) {
         if let Some(last) = self.lock().get_mut(unit) {
             *last = parse_exit(message).or(last.take());
         }

@@ -3,11 +3,11 @@
 
 use muster_base::ids::UnitName;
 
-pub const UNIT_OBJECT_PATH_PREFIX: &str = "/org/freedesktop/systemd1/unit";
+pub(crate) const UNIT_OBJECT_PATH_PREFIX: &str = "/org/freedesktop/systemd1/unit";
 
 /// Extracts the unit name from a systemd D-Bus object path. Returns `None` if the path does not encode a valid unit
 /// name.
-pub fn parse_unit_path(path: &str) -> Option<UnitName> {
+pub(crate) fn parse_unit_path(path: &str) -> Option<UnitName> {
     let escaped = path.strip_prefix(UNIT_OBJECT_PATH_PREFIX)?.strip_prefix('/')?;
     let mut bytes = Vec::with_capacity(escaped.len());
     let mut rest = escaped.as_bytes();

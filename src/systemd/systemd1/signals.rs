@@ -66,7 +66,7 @@ impl SystemdSignals {
 }
 
 /// Calls `Subscribe`, without which systemd sends no signals.
-pub async fn subscribe(connection: &Connection) -> Result<(), BusError> {
+pub(crate) async fn subscribe(connection: &Connection) -> Result<(), BusError> {
     match call_on_connection(connection, MANAGER, "Subscribe", "Subscribe", &()).await {
         Err(BusError::Refused { name, .. }) if name == "org.freedesktop.systemd1.AlreadySubscribed" => Ok(()),
         other => other,

@@ -25,29 +25,29 @@ pub(super) struct RecordChange<'a> {
 }
 
 impl RecordChange<'_> {
-    pub fn parse_values(raw: &JournalKeyChange) -> (Value, Value) {
+    pub(crate) fn parse_values(raw: &JournalKeyChange) -> (Value, Value) {
         let parse = |text: &Option<String>| text.as_ref().and_then(|text| serde_json::from_str(text).ok());
         (parse(&raw.prev_value).unwrap_or_default(), parse(&raw.value).unwrap_or_default())
     }
 
-    pub fn is_new(&self) -> bool {
+    pub(crate) fn is_new(&self) -> bool {
         self.raw.prev_index.is_none()
     }
 
-    pub fn is_field_changed(&self, field: &str) -> bool {
+    pub(crate) fn is_field_changed(&self, field: &str) -> bool {
         self.old[field] != self.new[field]
     }
 
     /// Whether the change switches the flag `field` on.
-    pub fn is_flag_turned_on(&self, field: &str) -> bool {
+    pub(crate) fn is_flag_turned_on(&self, field: &str) -> bool {
         self.new[field] == true && self.is_field_changed(field)
     }
 
-    pub fn hostname(&self, id: &str) -> String {
+    pub(crate) fn hostname(&self, id: &str) -> String {
         hostname_or_id(self.hostnames, id)
     }
 
-    pub fn event(&self, kind: EventKind, text: String) -> TimelineEvent {
+    pub(crate) fn event(&self, kind: EventKind, text: String) -> TimelineEvent {
         self.blank.clone().with_kind(kind, text)
     }
 }

@@ -16,7 +16,7 @@ pub(super) struct KnownAgent {
 }
 
 impl KnownAgent {
-    pub fn from_info(info: &Value) -> Option<Self> {
+    pub(crate) fn from_info(info: &Value) -> Option<Self> {
         let (boot_id, started) = (info.get("boot_id")?.clone(), info["since"].clone());
         Some(Self { boot_id, started, has_stopped: info["agent_stopped"] == true })
     }

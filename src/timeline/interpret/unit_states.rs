@@ -58,7 +58,7 @@ impl UnitStateInterpreter {
     }
 
     /// Takes note of the events of other records that concern a copy.
-    pub fn note_event(&mut self, event: &TimelineEvent) {
+    pub(crate) fn note_event(&mut self, event: &TimelineEvent) {
         let Some(unit) = &event.unit else { return };
         if let Some(from) = &event.from_machine {
             self.copy(unit, from).is_replaced = true;
@@ -75,7 +75,7 @@ impl UnitStateInterpreter {
     }
 
     /// Returns the scheduler's record of a oneshot service's success if no event has shown the run.
-    pub fn unseen_success(&mut self, placement: &RecordChange, unit: &str) -> Option<TimelineEvent> {
+    pub(crate) fn unseen_success(&mut self, placement: &RecordChange, unit: &str) -> Option<TimelineEvent> {
         let machine = placement.new["machine"].as_str()?;
         let is_finished = placement.is_field_changed("finished") && !placement.new["finished"].is_null();
         (is_finished && self.copy(unit, machine).state.is_none()).then(|| {
@@ -88,7 +88,12 @@ impl UnitStateInterpreter {
         })
     }
 
-    pub fn events_of(&mut self, record: &RecordChange, machine: &str, unit: &str) -> Vec<TimelineEvent> {
+    pub(crate) fn events_of(
+        &mut self,
+        record: &RecordChange,
+        machine: &str,
+        unit: &str,
+    ) -> Vec<TimelineEvent> {
         // The report of an adopted unit nests the unit state in the field `state`.
         let [old, new] = [&record.old, &record.new].map(|report| report.get("state").unwrap_or(report));
         let change = StateChange { record, unit, machine, old, new };

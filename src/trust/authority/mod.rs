@@ -14,5 +14,5 @@ pub use error::AuthorityError;
 pub use issuer::{CERTIFICATE_LIFETIME, CertificateAuthority, new_admission_id};
 pub use key::PrivateKey;
 pub use request::SigningRequest;
-pub use subject::{CertificateSubject, MAX_CERTIFICATE_ADDRESSES, STORE_DNS_NAME, machine_dns_name};
+pub use subject::{CertificateSubject, STORE_DNS_NAME, machine_dns_name};
 pub use trusted_authorities::{TrustedAuthorities, is_cluster_ca, issuer_fingerprint, pair_cas_with_keys};

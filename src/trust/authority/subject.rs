@@ -13,7 +13,7 @@ use super::AuthorityError;
 pub const STORE_DNS_NAME: &str = "store.muster.internal";
 
 /// Maximum number of non-loopback IP addresses in a store node's certificate. Further addresses are omitted.
-pub const MAX_CERTIFICATE_ADDRESSES: usize = 64;
+pub(crate) const MAX_CERTIFICATE_ADDRESSES: usize = 64;
 
 /// Longest common name (X.520, ub-common-name), in bytes.
 const MAX_COMMON_NAME_BYTES: usize = 64;

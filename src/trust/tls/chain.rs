@@ -12,14 +12,14 @@ use x509_parser::prelude::{FromDer, X509Certificate, X509Version};
 const MAX_SIGNATURE_CHECKS: usize = 32;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum KeyPurpose {
+pub(crate) enum KeyPurpose {
     ClientAuth,
     ServerAuth,
 }
 
 impl KeyPurpose {
     /// Whether the certificate's extended key usage allows this purpose.
-    pub fn is_allowed_by(self, certificate: &X509Certificate<'_>) -> bool {
+    pub(crate) fn is_allowed_by(self, certificate: &X509Certificate<'_>) -> bool {
         let Ok(usage) = certificate.extended_key_usage() else { return false };
         usage.is_none_or(|usage| {
             let has_purpose = match self {
@@ -36,7 +36,7 @@ impl KeyPurpose {
 ///
 /// This check does not replace normal chain verification, which the caller must do first. If `authorities` is empty, the
 /// constraints are not checked.
-pub fn has_valid_chain(
+pub(crate) fn has_valid_chain(
     leaf: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
     authorities: &[CertificateDer<'_>],

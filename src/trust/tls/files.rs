@@ -22,10 +22,10 @@ const MAX_FILE_BYTES: u64 = 64 << 20;
 
 /// Inode, size and modification time of each watched file; `None` for a missing file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct FileMetadataSnapshot(Vec<Option<(u64, u64, i64, i64)>>);
+pub(crate) struct FileMetadataSnapshot(Vec<Option<(u64, u64, i64, i64)>>);
 
 impl FileMetadataSnapshot {
-    pub fn from_paths<'a>(files: impl IntoIterator<Item = &'a PathBuf>) -> Self {
+    pub(crate) fn from_paths<'a>(files: impl IntoIterator<Item = &'a PathBuf>) -> Self {
         let stamp = |path: &PathBuf| {
             let data = fs::metadata(path).ok()?;
             Some((data.ino(), data.len(), data.mtime(), data.mtime_nsec()))
@@ -34,7 +34,7 @@ impl FileMetadataSnapshot {
     }
 }
 
-pub fn read_file_with_size_limit(path: &Path) -> Result<Vec<u8>, TrustError> {
+pub(crate) fn read_file_with_size_limit(path: &Path) -> Result<Vec<u8>, TrustError> {
     let length = fs::metadata(path).map_err(TrustError::read_error(path))?.len();
     if length > MAX_FILE_BYTES {
         return Err(TrustError::invalid_file(path, format!("is larger than {} MiB", MAX_FILE_BYTES >> 20)));
@@ -43,7 +43,7 @@ pub fn read_file_with_size_limit(path: &Path) -> Result<Vec<u8>, TrustError> {
 }
 
 /// Loads a PEM file, which must hold at least one certificate.
-pub fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TrustError> {
+pub(crate) fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TrustError> {
     let text = read_file_with_size_limit(path)?;
     let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
     match all {
@@ -56,7 +56,7 @@ pub fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Tr
 }
 
 /// Loads a certificate chain and its private key. Fails if no key in the key file matches.
-pub fn load_key_pair(files: &KeyPairFiles) -> Result<Arc<CertifiedKey>, TrustError> {
+pub(crate) fn load_key_pair(files: &KeyPairFiles) -> Result<Arc<CertifiedKey>, TrustError> {
     let chain = load_certificates(&files.cert)?;
     let unusable = |error: &dyn std::fmt::Display| {
         TrustError::invalid_file(&files.cert, format!("cannot be used: {error}"))
@@ -89,7 +89,7 @@ fn missing_key_error(path: &Path) -> TrustError {
 }
 
 /// Loads CRLs in the formats that etcd accepts: PEM, or a single list in DER. Fails if there is none.
-pub fn load_crls(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, TrustError> {
+pub(crate) fn load_crls(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, TrustError> {
     let bytes = read_file_with_size_limit(path)?;
     let lists: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(&bytes).collect();
     match lists {
@@ -100,7 +100,7 @@ pub fn load_crls(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static
 }
 
 #[derive(Clone, Debug)]
-pub struct TrustedRoots {
+pub(crate) struct TrustedRoots {
     pub roots: Arc<RootCertStore>,
     /// The unexpired certificates from the trusted CA file. The list is empty if the system's CAs are used instead.
     pub certificates: Vec<CertificateDer<'static>>,
@@ -115,7 +115,7 @@ pub struct TrustedRoots {
 ///
 /// # Errors
 /// The file is unreadable or invalid, or no CA remains.
-pub fn load_roots(path: Option<&Path>, now: i64) -> Result<TrustedRoots, TrustError> {
+pub(crate) fn load_roots(path: Option<&Path>, now: i64) -> Result<TrustedRoots, TrustError> {
     let mut roots = RootCertStore::empty();
     let Some(path) = path else {
         let found = rustls_native_certs::load_native_certs();
@@ -150,6 +150,6 @@ pub fn load_roots(path: Option<&Path>, now: i64) -> Result<TrustedRoots, TrustEr
 }
 
 /// Atomically writes a file with mode 0600.
-pub fn write_secret_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
+pub(crate) fn write_secret_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     atomic_file::replace(path, &path.with_extension("new"), 0o600, bytes)
 }

@@ -11,17 +11,17 @@ const MAX_HANDSHAKES_PER_ADDRESS: usize = 256;
 
 /// Counts running handshakes by IP address. Clones share the counts.
 #[derive(Clone, Debug, Default)]
-pub struct HandshakeLimiter(Arc<Mutex<BTreeMap<IpAddr, usize>>>);
+pub(crate) struct HandshakeLimiter(Arc<Mutex<BTreeMap<IpAddr, usize>>>);
 
 #[derive(Debug)]
-pub struct HandshakePermit {
+pub(crate) struct HandshakePermit {
     limiter: HandshakeLimiter,
     client_ip: IpAddr,
 }
 
 impl HandshakeLimiter {
     /// Acquires a permit for one handshake with the client at `from`. Returns `None` if a limit is reached.
-    pub fn try_acquire(&self, from: IpAddr) -> Option<HandshakePermit> {
+    pub(crate) fn try_acquire(&self, from: IpAddr) -> Option<HandshakePermit> {
         let mut open = self.0.lock().expect("handshakes lock poisoned");
         let address_count = open.get(&from).copied().unwrap_or_default();
         if address_count >= MAX_HANDSHAKES_PER_ADDRESS || open.values().sum::<usize>() >= MAX_HANDSHAKES {

@@ -13,7 +13,7 @@ use super::revocation::RevocationLists;
 use crate::TrustError;
 
 #[derive(Clone, Copy, Debug)]
-pub struct TlsPaths<'a> {
+pub(crate) struct TlsPaths<'a> {
     /// This endpoint's own certificate and key.
     pub identity: Option<&'a KeyPairFiles>,
     /// Whether the peer's certificate is verified.
@@ -24,7 +24,7 @@ pub struct TlsPaths<'a> {
 }
 
 #[derive(Clone, Debug)]
-pub struct TlsMaterial {
+pub(crate) struct TlsMaterial {
     /// This endpoint's own certificate and key.
     pub identity: Option<Arc<CertifiedKey>>,
     /// CAs used to verify peers; `None` if verification is disabled.
@@ -37,7 +37,7 @@ impl TlsMaterial {
     ///
     /// If a file is unusable, its contents are taken from `previous` and its error is added to the returned list.
     /// Without `previous`, the call fails instead.
-    pub fn read(
+    pub(crate) fn read(
         paths: TlsPaths<'_>,
         now: i64,
         previous: Option<&Self>,

@@ -9,7 +9,7 @@ mod close;
 mod explain;
 mod files;
 #[cfg(any(test, feature = "test-hooks"))]
-pub mod fuzz_test;
+pub(crate) mod fuzz_test;
 mod handshakes;
 mod material;
 mod origin;
@@ -27,5 +27,5 @@ pub use close::send_and_close;
 pub use explain::{describe_tls_error, is_client_certificate_rejected};
 pub(super) use files::read_file_with_size_limit;
 pub(super) use provider::provider;
-pub use server::{TLS_HANDSHAKE_CONTENT_TYPE, TlsServer, ValidityPeriod};
+pub use server::{TLS_HANDSHAKE_CONTENT_TYPE, TlsServer};
 pub use stream::{MaybeTlsStream, ReadHalf, WriteHalf};

@@ -7,7 +7,7 @@ use crate::Certificate;
 /// Returns whether `certificate` is valid for a peer that connects from the IP address `from`. The address must be
 /// listed in the certificate, or match one of its DNS names by forward or reverse lookup. A certificate without any IP
 /// addresses or DNS names matches every address. The DNS lookups block.
-pub fn is_valid_for_address(certificate: &Certificate, from: IpAddr) -> bool {
+pub(crate) fn is_valid_for_address(certificate: &Certificate, from: IpAddr) -> bool {
     let Certificate { dns_names, addresses, .. } = certificate;
     if dns_names.is_empty() && addresses.is_empty() || addresses.contains(&from.to_canonical()) {
         return true;

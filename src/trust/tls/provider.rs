@@ -13,13 +13,13 @@ use crate::TrustError;
 
 /// The cryptography backend.
 #[cfg(feature = "aws-lc")]
-pub use tokio_rustls::rustls::crypto::aws_lc_rs as library;
+pub(crate) use tokio_rustls::rustls::crypto::aws_lc_rs as library;
 #[cfg(not(feature = "aws-lc"))]
-pub use tokio_rustls::rustls::crypto::ring as library;
+pub(crate) use tokio_rustls::rustls::crypto::ring as library;
 
 /// Returns the rustls crypto provider with all supported cipher suites. The fastest suites are preferred, as in Go's
 /// TLS library.
-pub fn provider() -> Arc<CryptoProvider> {
+pub(crate) fn provider() -> Arc<CryptoProvider> {
     static PROVIDER: OnceLock<Arc<CryptoProvider>> = OnceLock::new();
     let quickest_first = || {
         let mut provider = library::default_provider();
@@ -36,7 +36,7 @@ pub fn provider() -> Arc<CryptoProvider> {
 ///
 /// # Errors
 /// A name is unknown, or all names are [`WEAK_CIPHER_SUITES`].
-pub fn provider_with_cipher_suites(names: &[String]) -> Result<Arc<CryptoProvider>, TrustError> {
+pub(crate) fn provider_with_cipher_suites(names: &[String]) -> Result<Arc<CryptoProvider>, TrustError> {
     let all = provider();
     if names.is_empty() {
         return Ok(all);
@@ -62,7 +62,7 @@ fn is_weak(name: &str) -> bool {
 }
 
 /// Logs the suites in `names` that are not offered, once for each list.
-pub fn warn_of_skipped_cipher_suites(names: &[String]) {
+pub(crate) fn warn_of_skipped_cipher_suites(names: &[String]) {
     static LOGGED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     let suites = names.iter().map(String::as_str).filter(|name| is_weak(name)).collect::<Vec<_>>().join(",");
     if !suites.is_empty() && LOGGED.lock().expect("logged suites lock poisoned").insert(suites.clone()) {
@@ -122,7 +122,7 @@ const CIPHER_SUITES: [(&str, rustls::CipherSuite); 9] = {
 };
 
 /// Returns the supported TLS versions from `min` to `max`.
-pub fn protocol_versions(
+pub(crate) fn protocol_versions(
     min: TlsVersion,
     max: Option<TlsVersion>,
 ) -> &'static [&'static SupportedProtocolVersion] {

@@ -13,12 +13,12 @@ use crate::TrustError;
 
 /// Maps each issuer's distinguished name (DER) to the serial numbers that it has revoked.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RevocationLists(BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>);
+pub(crate) struct RevocationLists(BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>);
 
 impl RevocationLists {
     /// Loads the certificate revocation lists (CRLs) in `path`. If a CRL's issuer is in `authorities`, its signature is
     /// verified. CRLs from other issuers, such as intermediate CAs, are accepted without verification, as in etcd.
-    pub fn read(path: &Path, authorities: &[CertificateDer<'_>]) -> Result<Self, TrustError> {
+    pub(crate) fn read(path: &Path, authorities: &[CertificateDer<'_>]) -> Result<Self, TrustError> {
         Self::from_der(&files::load_crls(path)?, authorities)
             .map_err(|reason| TrustError::invalid_file(path, reason))
     }
@@ -52,7 +52,7 @@ impl RevocationLists {
     ///
     /// # Errors
     /// `Revoked`, or `UnknownRevocationStatus` if CRLs are loaded but none is from the leaf's issuer.
-    pub fn check_not_revoked(
+    pub(crate) fn check_not_revoked(
         &self,
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],

@@ -17,7 +17,11 @@ use crate::{Certificate, TrustError};
 const YEAR: Duration = Duration::from_secs(365 * 86_400);
 
 /// Returns the key pair in `directory`. Generates one for `hosts` if it is missing, unusable or expired.
-pub fn load_or_generate(directory: &Path, hosts: &[String], years: u32) -> Result<KeyPairFiles, TrustError> {
+pub(crate) fn load_or_generate(
+    directory: &Path,
+    hosts: &[String],
+    years: u32,
+) -> Result<KeyPairFiles, TrustError> {
     let pair = KeyPairFiles { cert: directory.join("cert.pem"), key: directory.join("key.pem") };
     let now = clock::wall_time().as_second();
     let is_usable = files::load_key_pair(&pair).is_ok_and(|identity| {

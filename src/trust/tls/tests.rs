@@ -14,6 +14,7 @@ use muster_config::{
 
 use super::*;
 
+#[allow(unreachable_pub)] // shared with the integration tests
 #[path = "../../../tests/common/certs.rs"]
 mod certs;
 use certs::{Authority, CertFiles, CertOverrides};

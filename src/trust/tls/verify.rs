@@ -22,7 +22,7 @@ use super::material::TlsMaterial;
 use super::revocation::RevocationLists;
 use crate::{Certificate, TrustError};
 
-pub fn client_verifier(
+pub(crate) fn client_verifier(
     tls: &ListenerTls,
     provider: &Arc<CryptoProvider>,
     material: &TlsMaterial,
@@ -44,7 +44,7 @@ pub fn client_verifier(
     }))
 }
 
-pub fn server_verifier(
+pub(crate) fn server_verifier(
     tls: &ClientTls,
     provider: &Arc<CryptoProvider>,
     material: &TlsMaterial,
@@ -240,7 +240,7 @@ impl ClientCertVerifier for ClientVerifier {
 }
 
 #[derive(Debug)]
-pub struct ServerVerifier {
+pub(crate) struct ServerVerifier {
     /// webpki's chain verifier; `None` if verification is disabled.
     chain_verifier: Option<Arc<WebPkiServerVerifier>>,
     extra_checks: ExtraCertificateChecks,
@@ -249,7 +249,7 @@ pub struct ServerVerifier {
 
 impl ServerVerifier {
     /// Verifies the server's certificate for `host`, or for the configured server name if there is one.
-    pub fn verify(
+    pub(crate) fn verify(
         &self,
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],

@@ -3,7 +3,7 @@
 
 use serde_json::{Value, json};
 
-pub fn discovery_document() -> Value {
+pub(crate) fn discovery_document() -> Value {
     let page = |item_type: &str, name: &str| {
         let items = json!({ "type": "array", "items": { "$ref": item_type } });
         object_schema(&format!("{item_type}Page"), json!({ name: items, "nextPageToken": string_schema() }))

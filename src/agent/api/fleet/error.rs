@@ -9,30 +9,30 @@ use muster_model::unitfile::{OptionsError, UnitFileError};
 use muster_ops::OpsError;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AgentApiError {
+pub(crate) struct AgentApiError {
     pub status: StatusCode,
     /// Human-readable description of the error. It may be empty.
     pub message: String,
 }
 
 impl AgentApiError {
-    pub fn new(status: StatusCode, message: impl Into<String>) -> Self {
+    pub(crate) fn new(status: StatusCode, message: impl Into<String>) -> Self {
         Self { status, message: message.into() }
     }
 
-    pub fn bad_request(message: impl Into<String>) -> Self {
+    pub(crate) fn bad_request(message: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, message)
     }
 
-    pub fn not_found(message: impl Into<String>) -> Self {
+    pub(crate) fn not_found(message: impl Into<String>) -> Self {
         Self::new(StatusCode::NOT_FOUND, message)
     }
 
-    pub fn internal(message: impl Into<String>) -> Self {
+    pub(crate) fn internal(message: impl Into<String>) -> Self {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, message)
     }
 
-    pub fn response(&self) -> Response<String> {
+    pub(crate) fn response(&self) -> Response<String> {
         let error = json!({ "code": self.status.as_u16(), "message": self.message });
         http::json_response(self.status, &json!({ "error": error }))
     }

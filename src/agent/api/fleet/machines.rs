@@ -33,7 +33,7 @@ type MetadataChanges = BTreeMap<MachineId, BTreeMap<String, Option<String>>>;
 ///
 /// # Errors
 /// An operation is invalid or names an unknown machine.
-pub async fn patch_metadata(client: &Client, body: &[u8]) -> Result<(), AgentApiError> {
+pub(crate) async fn patch_metadata(client: &Client, body: &[u8]) -> Result<(), AgentApiError> {
     let changes = parse_patch(body)?;
     let (machines, settings) =
         tokio::try_join!(client.read_tree(MACHINES_DIR), client.read_tree(MACHINE_SETTINGS_DIR))?;

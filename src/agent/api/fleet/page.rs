@@ -19,7 +19,7 @@ const CACHED_LIST_TTL: Duration = Duration::from_secs(60);
 const MAX_CACHED_BYTES: usize = 64 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FleetListKind {
+pub(crate) enum FleetListKind {
     Units,
     States,
     Machines,
@@ -37,11 +37,11 @@ impl FleetListKind {
 }
 
 /// The items of a list response as (sort key, JSON text) pairs, sorted by key.
-pub type SortedJsonItems = Vec<(String, String)>;
+pub(crate) type SortedJsonItems = Vec<(String, String)>;
 
 /// Cache of paginated API results, from which requests for later pages are answered.
 #[derive(Default)]
-pub struct ListCache {
+pub(crate) struct ListCache {
     lists: Mutex<VecDeque<CachedList>>,
     /// Lock that allows only one list to be read from the store at a time, because a list may be large.
     read_lock: tokio::sync::Mutex<()>,
@@ -83,7 +83,7 @@ impl ListCache {
     ///
     /// # Errors
     /// The token is invalid for `kind`, or `read` fails.
-    pub async fn get_page(
+    pub(crate) async fn get_page(
         &self,
         kind: FleetListKind,
         token: Option<&str>,

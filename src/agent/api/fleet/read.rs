@@ -63,7 +63,7 @@ fn to_fleet_unit(snapshot: &Snapshot, records: &UnitRecords, name: &UnitName, te
 }
 
 /// Returns all units, sorted by name.
-pub async fn list_units(client: &Client) -> Result<SortedJsonItems, AgentApiError> {
+pub(crate) async fn list_units(client: &Client) -> Result<SortedJsonItems, AgentApiError> {
     let (snapshot, records) = load_units(client).await?;
     let texts = fetch_unit_files(client, &records).await?;
     let unit = |(name, record): (&UnitName, &UnitRecord)| {
@@ -73,7 +73,10 @@ pub async fn list_units(client: &Client) -> Result<SortedJsonItems, AgentApiErro
     records.iter().map(unit).collect()
 }
 
-pub async fn get_unit(client: &Client, name: &UnitName) -> Result<Option<FleetApiUnit>, AgentApiError> {
+pub(crate) async fn get_unit(
+    client: &Client,
+    name: &UnitName,
+) -> Result<Option<FleetApiUnit>, AgentApiError> {
     let (snapshot, records) = match ops::read_record(client, name).await? {
         // Read only this unit's keys, because clients poll single units.
         Some(stored) if !name.is_template() => {
@@ -94,7 +97,7 @@ pub async fn get_unit(client: &Client, name: &UnitName) -> Result<Option<FleetAp
 }
 
 /// Returns the reported unit states, sorted by unit name and optionally filtered by unit and machine.
-pub async fn list_unit_states(
+pub(crate) async fn list_unit_states(
     client: &Client,
     unit: Option<&str>,
     machine: Option<&str>,
@@ -107,7 +110,7 @@ pub async fn list_unit_states(
 
 /// Returns the state that a machine reports for the unit. If several machines report a state, prefers the machine on
 /// which the unit is placed.
-pub async fn get_unit_state(
+pub(crate) async fn get_unit_state(
     client: &Client,
     name: &UnitName,
 ) -> Result<Option<FleetApiUnitState>, AgentApiError> {
@@ -118,7 +121,7 @@ pub async fn get_unit_state(
 }
 
 /// Returns the registered machines, sorted by id.
-pub async fn list_machines(client: &Client) -> Result<SortedJsonItems, AgentApiError> {
+pub(crate) async fn list_machines(client: &Client) -> Result<SortedJsonItems, AgentApiError> {
     let (machines, snapshot) =
         tokio::try_join!(client.read_tree(MACHINES_DIR), Snapshot::load(client, &[MACHINE_SETTINGS_DIR]))?;
     let infos = machine_infos(&machines.files);

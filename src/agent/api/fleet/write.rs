@@ -32,7 +32,7 @@ const UNIT_TYPES: [&str; 12] = [
 ];
 
 /// Validates a unit name with fleet's rules and error messages.
-pub fn parse_unit_name(text: &str) -> Result<UnitName, AgentApiError> {
+pub(crate) fn parse_unit_name(text: &str) -> Result<UnitName, AgentApiError> {
     let refuse = |reason: String| Err(AgentApiError::bad_request(reason));
     if text.is_empty() {
         return refuse("unit name cannot be empty".into());
@@ -63,7 +63,7 @@ pub fn parse_unit_name(text: &str) -> Result<UnitName, AgentApiError> {
 ///
 /// # Errors
 /// fleet would reject the request, or the change would exceed a disruption budget.
-pub async fn put_unit(
+pub(crate) async fn put_unit(
     client: &Client,
     path: &str,
     requested: FleetApiUnit,
@@ -133,7 +133,7 @@ async fn changed_file(
 ///
 /// # Errors
 /// The unit does not exist, or stopping it would exceed a disruption budget.
-pub async fn delete_unit(client: &Client, unit: &UnitName) -> Result<StatusCode, AgentApiError> {
+pub(crate) async fn delete_unit(client: &Client, unit: &UnitName) -> Result<StatusCode, AgentApiError> {
     // fleet knows no adopted units, so they are as missing as any other name.
     if !ops::is_cluster_unit(client, unit).await? {
         return Err(OpsError::UnknownUnit(unit.clone()).into());

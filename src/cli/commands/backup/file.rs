@@ -11,7 +11,7 @@ use crate::Failure;
 const FILE_MODE: u32 = 0o600;
 
 /// Destination of a backup that is being written.
-pub struct BackupTarget {
+pub(crate) struct BackupTarget {
     path: PathBuf,
     temp_path: PathBuf,
     may_overwrite: bool,
@@ -25,7 +25,7 @@ impl BackupTarget {
     ///
     /// # Errors
     /// Fails with status 64 if `path` exists and `force` is not set.
-    pub fn open(path: &Path, force: bool) -> Result<Self, Failure> {
+    pub(crate) fn open(path: &Path, force: bool) -> Result<Self, Failure> {
         let mut temp_path = path.as_os_str().to_owned();
         temp_path.push(".part");
         let mut target = Self {
@@ -48,11 +48,11 @@ impl BackupTarget {
         Ok(target)
     }
 
-    pub fn is_stdout(&self) -> bool {
+    pub(crate) fn is_stdout(&self) -> bool {
         self.file.is_none()
     }
 
-    pub fn write(&mut self, bytes: &[u8]) -> Result<(), Failure> {
+    pub(crate) fn write(&mut self, bytes: &[u8]) -> Result<(), Failure> {
         self.bytes_written += bytes.len() as u64;
         let result = match &mut self.file {
             Some(file) => file.write_all(bytes),
@@ -63,7 +63,7 @@ impl BackupTarget {
 
     /// Empties the backup file so that the backup can start over. Returns `false` if that is impossible because bytes
     /// were already written to standard output.
-    pub fn truncate(&mut self) -> Result<bool, Failure> {
+    pub(crate) fn truncate(&mut self) -> Result<bool, Failure> {
         let result = match &mut self.file {
             Some(file) => file.set_len(0).and_then(|()| file.rewind()).map(|()| true),
             None => Ok(self.bytes_written == 0),
@@ -77,7 +77,7 @@ impl BackupTarget {
     /// # Errors
     /// Fails on an I/O error. Without `--force`, also fails if another process has created the destination in the
     /// meantime.
-    pub fn finish(self) -> Result<(), Failure> {
+    pub(crate) fn finish(self) -> Result<(), Failure> {
         let Some(file) = &self.file else {
             return io::stdout().flush().map_err(|e| self.write_failure(&e));
         };
@@ -90,7 +90,7 @@ impl BackupTarget {
     }
 
     /// Removes the temporary file.
-    pub fn discard(&self) {
+    pub(crate) fn discard(&self) {
         if self.file.is_some()
             && let Err(error) = std::fs::remove_file(&self.temp_path)
         {
@@ -114,7 +114,7 @@ impl BackupTarget {
 }
 
 /// Formats a backup path for messages; `-` becomes "standard output".
-pub fn display_name(path: &Path) -> String {
+pub(crate) fn display_name(path: &Path) -> String {
     if path == Path::new("-") { "standard output".into() } else { path.display().to_string() }
 }
 

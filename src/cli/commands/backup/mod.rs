@@ -27,7 +27,7 @@ pub(crate) use summary::{render_key_count, render_summary, render_v3_counts};
 /// values, TTLs and indexes. It is verified while it is written to FILE.part, and renamed to FILE when complete.
 #[derive(clap::Args, Debug)]
 #[command(override_usage = "muster backup [OPTIONS] <FILE>\n       muster backup [OPTIONS] --verify <FILE>")]
-pub struct Args {
+pub(crate) struct Args {
     /// Output file; - for standard output
     #[arg(value_name = "FILE", required_unless_present = "verify")]
     file: Option<PathBuf>,
@@ -193,12 +193,12 @@ pub(crate) struct ProgressLine {
 }
 
 impl ProgressLine {
-    pub fn new(label: &'static str) -> Self {
+    pub(crate) fn new(label: &'static str) -> Self {
         Self { label, last_drawn: None, visible: say::shows_progress() }
     }
 
     /// Updates the progress line, at most five times per second.
-    pub fn show(&mut self, bytes: u64, counts: Option<KeyCounts>) {
+    pub(crate) fn show(&mut self, bytes: u64, counts: Option<KeyCounts>) {
         const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
         if !self.visible || self.last_drawn.is_some_and(|drawn_at| drawn_at.elapsed() < REDRAW_INTERVAL) {
             return;

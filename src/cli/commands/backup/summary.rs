@@ -32,21 +32,25 @@ struct BackupSummaryJson<'a> {
 }
 
 /// Returns the lines about the backup's v3 data; none if it has no such data.
-pub fn render_v3_counts(summary: &BackupSummary) -> String {
+pub(crate) fn render_v3_counts(summary: &BackupSummary) -> String {
     summary.v3.map_or_else(String::new, |V3Counts { revision, keys, leases, .. }| {
         format!("V3 revision: {revision}\nV3 keys: {keys}\nV3 leases: {leases}\n")
     })
 }
 
 /// Formats the number of keys in a backup. If the backup has v3 data, gives separate counts for v2 and v3.
-pub fn render_key_count(summary: &BackupSummary) -> String {
+pub(crate) fn render_key_count(summary: &BackupSummary) -> String {
     match summary.v3 {
         Some(v3) => format!("{} v2 keys, {} v3 keys", summary.counts.keys, v3.keys),
         None => format!("{} keys", summary.counts.keys),
     }
 }
 
-pub fn render_summary(path: &Path, summary: &BackupSummary, format: Format) -> Result<String, Failure> {
+pub(crate) fn render_summary(
+    path: &Path,
+    summary: &BackupSummary,
+    format: Format,
+) -> Result<String, Failure> {
     let BackupSummary { info, index, counts, bytes, sha256, .. } = summary;
     let taken = Timestamp::from_nanosecond(info.created_unix_nanos.into())
         .map_or_else(|_| "-".into(), |t| t.to_string());

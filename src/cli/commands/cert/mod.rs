@@ -14,7 +14,7 @@ use crate::{Context, Failure, block_on};
 /// List and renew certificates from the cluster's CA, and rotate the CA.
 #[derive(clap::Args, Debug)]
 #[command(subcommand_required = true, arg_required_else_help = false)]
-pub struct Args {
+pub(crate) struct Args {
     #[command(subcommand)]
     command: CertSubcommand,
 }

@@ -31,7 +31,7 @@ pub(super) struct RotateCa {
 }
 
 impl RotateCa {
-    pub fn run(self, context: &Context) -> Result<(), Failure> {
+    pub(crate) fn run(self, context: &Context) -> Result<(), Failure> {
         let client = Client::new(&context.client_settings()?)?;
         if self.status {
             return block_on(print_rotation_status(&client, context.output));

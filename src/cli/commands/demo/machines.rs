@@ -40,7 +40,7 @@ pub(super) struct SimulatedMachines {
 }
 
 impl SimulatedMachines {
-    pub fn boot(directory: &Path, endpoints: &[String]) -> Self {
+    pub(crate) fn boot(directory: &Path, endpoints: &[String]) -> Self {
         let (directory, endpoints) = (directory.to_path_buf(), endpoints.to_vec());
         let mut machines = Self {
             directory,
@@ -56,7 +56,7 @@ impl SimulatedMachines {
     }
 
     /// Starts or ends a power outage if one is due. Returns a status line.
-    pub fn advance_outage_simulation(&mut self) -> String {
+    pub(crate) fn advance_outage_simulation(&mut self) -> String {
         let name = machine_name(self.outage_machine_index);
         if self.last_power_change.elapsed()
             > if self.is_outage_active { OUTAGE_DURATION } else { OUTAGE_INTERVAL }

@@ -46,7 +46,7 @@ const DEMO_UNITS: [(&str, &str); 2] = [
     after_help = "On a terminal, the demo shows the cluster's status until Ctrl-C; otherwise it prints the status once. With a \
      COMMAND, it runs the command with MUSTER_ENDPOINTS set and exits with its status. Example: muster demo -- bash"
 )]
-pub struct Args {
+pub(crate) struct Args {
     /// Command to run against the demo cluster
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<OsString>,

@@ -28,7 +28,7 @@ pub(super) struct DemoNodes {
 
 impl DemoNodes {
     /// Spawns the nodes with their data and logs in `directory`. Does not wait until they are ready.
-    pub fn start(directory: &Path) -> Result<Self, Failure> {
+    pub(crate) fn start(directory: &Path) -> Result<Self, Failure> {
         std::fs::create_dir(directory.join(EMPTY_CONFIG_DIR))?;
         let (ports, port_reservations) = reserve_ports(2 * NODE_NAMES.len())
             .map_err(|error| Failure::new(format!("no free port: {error}")))?;
@@ -78,7 +78,7 @@ impl DemoNodes {
 
     /// Checks that all of the demo's store nodes are still running. If one has exited, the error quotes the last error
     /// message in that node's log.
-    pub fn require_running(&self) -> Result<(), Failure> {
+    pub(crate) fn require_running(&self) -> Result<(), Failure> {
         for (name, node) in NODE_NAMES.iter().zip(self.processes.borrow_mut().iter_mut()) {
             if let Ok(Some(status)) = node.try_wait() {
                 let error_text =
@@ -93,12 +93,12 @@ impl DemoNodes {
     }
 
     /// Returns the nodes' client URLs.
-    pub fn endpoints(&self) -> Vec<String> {
+    pub(crate) fn endpoints(&self) -> Vec<String> {
         self.client_ports.iter().map(|port| loopback_url(*port)).collect()
     }
 
     /// Builds a command whose `MUSTER_ENDPOINTS` points to the demo nodes.
-    pub fn command(&self, program: &OsStr, directory: &Path) -> Command {
+    pub(crate) fn command(&self, program: &OsStr, directory: &Path) -> Command {
         let mut command = isolated_command(program, directory);
         // Keep the user's environment, because the command may be an interactive shell.
         command.envs(std::env::vars_os().filter(|(name, _)| !is_config_variable(name)));
@@ -107,7 +107,7 @@ impl DemoNodes {
     }
 
     /// Runs a `muster` subcommand against the demo nodes and waits for it.
-    pub async fn run_muster(
+    pub(crate) async fn run_muster(
         &self,
         directory: &Path,
         arguments: &[&str],

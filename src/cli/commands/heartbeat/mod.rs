@@ -43,7 +43,7 @@ pub(crate) use ls::{COLUMNS, table_row};
      deleted after an intended stop (stopped): the unit became inactive, or the command succeeded or was asked to \
      terminate. If the command fails, the key expires within a second."
 )]
-pub struct Args {
+pub(crate) struct Args {
     /// Send heartbeats while this systemd unit is active; the .service suffix is optional
     #[arg(long, value_name = "NAME", conflicts_with = "command")]
     unit: Option<String>,

@@ -25,7 +25,7 @@ pub(super) struct Backup {
 }
 
 impl Backup {
-    pub async fn run(self) -> Result<(), Failure> {
+    pub(crate) async fn run(self) -> Result<(), Failure> {
         back_up_data_dir(&self.data_dir, &self.backup_dir).await
     }
 }

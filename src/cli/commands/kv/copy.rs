@@ -44,7 +44,7 @@ pub(super) struct CopyKeysArgs {
 }
 
 impl CopyKeysArgs {
-    pub async fn run(
+    pub(crate) async fn run(
         self,
         client: &Client,
         settings: &ClientSettings,

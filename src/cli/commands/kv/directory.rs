@@ -46,7 +46,7 @@ pub(super) struct Mkdir {
 }
 
 impl Mkdir {
-    pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+    pub(crate) async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         self.directory.put(Some(false), client, output).await
     }
 }
@@ -59,7 +59,7 @@ pub(super) struct Setdir {
 }
 
 impl Setdir {
-    pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+    pub(crate) async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         self.directory.put(None, client, output).await
     }
 }
@@ -72,7 +72,7 @@ pub(super) struct Updatedir {
 }
 
 impl Updatedir {
-    pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+    pub(crate) async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         self.directory.put(Some(true), client, output).await
     }
 }

@@ -40,7 +40,7 @@ pub(super) struct ExecWatch {
 }
 
 impl ExecWatch {
-    pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+    pub(crate) async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         let mut signals = ShutdownSignals::listen()?;
         let (present, mut watch) = tokio::select! {
             started = self.target.read_and_watch(&self.key, client, output) => started?,

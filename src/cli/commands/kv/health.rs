@@ -26,7 +26,7 @@ pub(super) struct ClusterHealth {
 }
 
 impl ClusterHealth {
-    pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+    pub(crate) async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         print_cluster_health(self.forever, client, output).await
     }
 }

@@ -67,7 +67,7 @@ pub(super) struct ForgetKeyArgs {
 }
 
 impl ForgetKeyArgs {
-    pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+    pub(crate) async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         let outcome = match erase_past_values(client, &self.key, self.recursive, self.wait).await {
             Err(OpsError::Store(error)) => return Err(output.report_store_error(error)),
             outcome => outcome?,
@@ -100,7 +100,7 @@ fn report_journal_error(output: &KvOutput, error: JournalError) -> Failure {
 }
 
 impl KeyHistoryArgs {
-    pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+    pub(crate) async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         let since = self.since.map(|text| parse_time(&text, wall_time(), &TimeZone::system()));
         let (since, limit) = (since.transpose().map_err(Failure::usage)?, self.lines as usize);
         let query = JournalQuery::for_key(&self.key, self.recursive);

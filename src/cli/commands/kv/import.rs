@@ -37,7 +37,7 @@ pub(super) struct Import {
 }
 
 impl Import {
-    pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+    pub(crate) async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         import_snapshot(&self.snap, &self.hidden, self.clients, client, output).await
     }
 }

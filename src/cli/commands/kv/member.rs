@@ -47,7 +47,7 @@ enum KvMemberSubcommand {
 }
 
 impl MemberCommand {
-    pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+    pub(crate) async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         match self.verb {
             KvMemberSubcommand::List => list_members(client, output).await,
             KvMemberSubcommand::Add { name, peer_url } => add_member(&name, &peer_url, client, output).await,

@@ -40,7 +40,7 @@ use output::{KvOutput, KvOutputFormat};
      Examples:\n  muster kv set /app/greeting 'hello world'\n  muster kv get /app/greeting\n  muster kv ls \
      --recursive --sort /app\n  muster kv watch --recursive --forever /app"
 )]
-pub struct Args {
+pub(crate) struct Args {
     // With `--api 3`, `cli::kv_v3` parses the command line instead of this struct.
     /// Version of etcd's API; for the commands of version 3, see `muster kv --api 3 --help` [default: the setting
     /// client.api, or 2]

@@ -29,12 +29,12 @@ pub(crate) struct KvOutput {
 
 impl KvOutput {
     /// Prints the result of reading or writing a key.
-    pub fn print_response(&self, response: &KeyResponse) -> Result<(), Failure> {
+    pub(crate) fn print_response(&self, response: &KeyResponse) -> Result<(), Failure> {
         self.print(|format| render::format_response(&KeyResponseView::from(response), format))
     }
 
     /// Prints the response, unless the output format is `simple`.
-    pub fn print_response_if_verbose(&self, response: &KeyResponse) -> Result<(), Failure> {
+    pub(crate) fn print_response_if_verbose(&self, response: &KeyResponse) -> Result<(), Failure> {
         if self.format == KvOutputFormat::Known(Format::Simple) {
             Ok(())
         } else {
@@ -43,7 +43,7 @@ impl KvOutput {
     }
 
     /// Prints a watch event. If `with_heading` is set, a line with the action and key precedes the value.
-    pub fn print_event(&self, event: &WatchEvent, with_heading: bool) -> Result<(), Failure> {
+    pub(crate) fn print_event(&self, event: &WatchEvent, with_heading: bool) -> Result<(), Failure> {
         if with_heading && self.allows_event_heading() {
             say::print_data(&render::event_heading(event))?;
         }
@@ -56,7 +56,11 @@ impl KvOutput {
         self.style == MessageStyle::Etcdctl || self.format != KvOutputFormat::Known(Format::Json)
     }
 
-    pub fn print_listing(&self, response: &KeyResponse, mark_directories: bool) -> Result<(), Failure> {
+    pub(crate) fn print_listing(
+        &self,
+        response: &KeyResponse,
+        mark_directories: bool,
+    ) -> Result<(), Failure> {
         self.print(|format| match format {
             Format::Simple => render::format_listing(&response.node, mark_directories),
             Format::Extended | Format::Json => {
@@ -66,7 +70,7 @@ impl KvOutput {
     }
 
     /// Prints `json` for `muster -o json`, and `text` in all other cases.
-    pub fn print_text_or_json(&self, text: &str, json: &impl serde::Serialize) -> Result<(), Failure> {
+    pub(crate) fn print_text_or_json(&self, text: &str, json: &impl serde::Serialize) -> Result<(), Failure> {
         if self.style == MessageStyle::Muster && self.format == KvOutputFormat::Known(Format::Json) {
             jsonln!(serde_json::to_string(json)?);
             return Ok(());
@@ -75,12 +79,12 @@ impl KvOutput {
     }
 
     /// Prints one name per line, or a JSON array.
-    pub fn print_names(&self, names: &[String]) -> Result<(), Failure> {
+    pub(crate) fn print_names(&self, names: &[String]) -> Result<(), Failure> {
         self.print_text_or_json(&names.iter().map(|name| format!("{name}\n")).collect::<String>(), &names)
     }
 
     /// Prints a confirmation such as "User alice created". `kind` is `User` or `Role`.
-    pub fn print_change(&self, kind: &str, name: &str, action: &str) -> Result<(), Failure> {
+    pub(crate) fn print_change(&self, kind: &str, name: &str, action: &str) -> Result<(), Failure> {
         let json = BTreeMap::from([(kind.to_ascii_lowercase(), name)]);
         self.print_text_or_json(&format!("{kind} {name} {action}\n"), &json)
     }
@@ -96,20 +100,20 @@ impl KvOutput {
     }
 
     /// Prints a store error as etcdctl does, and returns a failure with status 4.
-    pub fn report_store_error(&self, error: ClientError) -> Failure {
+    pub(crate) fn report_store_error(&self, error: ClientError) -> Failure {
         errln!("Error:  {}", self.error_text(&error));
         Failure::with_code(STORE_ERROR_EXIT_STATUS, "")
     }
 
     /// Prints the error of a `member`, `user` or `role` command and returns a failure with exit status 1. Like etcdctl,
     /// omits the usual `Error:` prefix.
-    pub fn report_admin_error(&self, error: ClientError) -> Failure {
+    pub(crate) fn report_admin_error(&self, error: ClientError) -> Failure {
         errln!("{}", self.error_text(&error));
         Failure::with_code(1, "")
     }
 
     /// Formats an error in Muster's or etcdctl's style.
-    pub fn error_text(&self, error: &ClientError) -> String {
+    pub(crate) fn error_text(&self, error: &ClientError) -> String {
         match (self.style, error) {
             (MessageStyle::Etcdctl, ClientError::Unavailable { attempts }) => {
                 let list: Vec<String> =

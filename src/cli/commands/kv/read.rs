@@ -31,7 +31,7 @@ pub(super) struct GetKeyArgs {
 }
 
 impl GetKeyArgs {
-    pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+    pub(crate) async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         if let Some(point) = self.at {
             return history::print_past_value(&self.key, point, client, output).await;
         }
@@ -79,7 +79,7 @@ pub(super) struct ListKeysArgs {
 }
 
 impl ListKeysArgs {
-    pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+    pub(crate) async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         let options =
             GetOptions { recursive: self.recursive, sorted: self.sort, quorum: self.freshness.quorum };
         list_keys(&self.key, &options, self.mark_directories, client, output).await

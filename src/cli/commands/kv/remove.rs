@@ -33,7 +33,7 @@ pub(super) struct RemoveKeyArgs {
 }
 
 impl RemoveKeyArgs {
-    pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+    pub(crate) async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         let options = DeleteOptions {
             recursive: self.recursive,
             dir: self.dir,
@@ -52,7 +52,7 @@ pub(super) struct Rmdir {
 }
 
 impl Rmdir {
-    pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+    pub(crate) async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         remove_key(&self.key, &DeleteOptions { dir: true, ..DeleteOptions::default() }, client, output).await
     }
 }

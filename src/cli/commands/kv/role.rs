@@ -94,7 +94,7 @@ enum RoleSubcommand {
 }
 
 impl RoleCommand {
-    pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+    pub(crate) async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         match self.verb {
             RoleSubcommand::Add { name } => add_role(&name, client, output).await,
             RoleSubcommand::Remove { name } => remove_role(&name, client, output).await,
@@ -258,7 +258,7 @@ enum AuthSubcommand {
 }
 
 impl AuthArgs {
-    pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+    pub(crate) async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         set_auth_enabled(matches!(self.verb, AuthSubcommand::Enable), client, output).await
     }
 }

@@ -115,7 +115,7 @@ fn parse_name_without_colon(name: &str) -> Result<String, String> {
 }
 
 impl UserCommand {
-    pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+    pub(crate) async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         match self.verb {
             UserSubcommand::Add { name } => add_user(&name, client, output).await,
             UserSubcommand::Cert { name, out } => issue_certificate(client, &name, &out).await,

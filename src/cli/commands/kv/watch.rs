@@ -20,7 +20,7 @@ pub(super) struct WatchScopeArgs {
 impl WatchScopeArgs {
     /// Returns the key's present state as an event, and a watch. Fails if the store is unreachable now; once started, the
     /// watch survives outages.
-    pub async fn read_and_watch(
+    pub(crate) async fn read_and_watch(
         &self,
         key: &str,
         client: &Client,
@@ -67,7 +67,7 @@ pub(super) struct Watch {
 }
 
 impl Watch {
-    pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+    pub(crate) async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         let interrupted = tokio::signal::ctrl_c();
         tokio::select! {
             outcome = self.print_changes(client, output) => outcome,

@@ -35,7 +35,7 @@ pub(super) struct SetKeyArgs {
 }
 
 impl SetKeyArgs {
-    pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+    pub(crate) async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         let options = PutOptions {
             value: Some(value_or_stdin(self.value)?),
             ttl: nonzero_ttl(self.ttl),
@@ -93,7 +93,7 @@ pub(super) struct CreateKeyArgs {
 }
 
 impl CreateKeyArgs {
-    pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+    pub(crate) async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         let (value, ttl) = (value_or_stdin(self.value)?, nonzero_ttl(self.ttl));
         if self.in_order {
             return create_in_order_key(&self.key, &value, ttl, client, output).await;
@@ -120,7 +120,7 @@ pub(super) struct UpdateKeyArgs {
 }
 
 impl UpdateKeyArgs {
-    pub async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+    pub(crate) async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
         let options = PutOptions {
             value: Some(value_or_stdin(self.value)?),
             ttl: nonzero_ttl(self.ttl),

@@ -31,7 +31,7 @@ const MIN_TTL: Duration = Duration::from_secs(15);
      holder. The exit status is the command's, or 75 if the lock was lost or not acquired in time.\n\n\
      The command runs in its own systemd unit, so it is terminated even if the process that holds the lock hangs."
 )]
-pub struct Args {
+pub(crate) struct Args {
     /// The lock's name
     name: Option<String>,
 
@@ -60,7 +60,7 @@ enum LockSubcommand {
 /// The command starts when this machine is elected and is terminated when it loses leadership.
 #[derive(clap::Args, Debug)]
 #[command(args_conflicts_with_subcommands = true, arg_required_else_help = false)]
-pub struct ElectArgs {
+pub(crate) struct ElectArgs {
     /// The election's name
     name: Option<String>,
 

@@ -26,7 +26,7 @@ use resources::{MachineUsage, fetch_usage, format_amounts};
 /// Inspect machines and control which units run on them.
 #[derive(clap::Args, Debug)]
 #[command(subcommand_required = true, arg_required_else_help = false)]
-pub struct Args {
+pub(crate) struct Args {
     #[command(subcommand)]
     command: MachineSubcommand,
 }

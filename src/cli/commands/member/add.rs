@@ -23,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The new node starts as a learner and becomes a voter once it has caught up. Until then it does not count toward the
 /// quorum.
 #[derive(clap::Args, Debug)]
-pub struct AddMemberArgs {
+pub(crate) struct AddMemberArgs {
     /// Name of the new member
     name: String,
 
@@ -54,7 +54,7 @@ struct EtcdEnvironment {
 }
 
 impl AddMemberArgs {
-    pub async fn run(self, client: &Client, format: Format) -> Result<String, Failure> {
+    pub(crate) async fn run(self, client: &Client, format: Format) -> Result<String, Failure> {
         if self.name.is_empty() || self.name.contains(['=', ',']) {
             return Err(Failure::usage("the name must not be empty or contain '=' or ','"));
         }

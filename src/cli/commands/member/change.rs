@@ -10,7 +10,7 @@ use crate::{Failure, Format};
 /// A leader transfers leadership first. The removal is refused if the running members would lose the quorum. In that
 /// case, first start or remove the stopped members.
 #[derive(clap::Args, Debug)]
-pub struct RemoveMemberArgs {
+pub(crate) struct RemoveMemberArgs {
     /// Member ID or name
     member: String,
 
@@ -23,7 +23,7 @@ pub struct RemoveMemberArgs {
 ///
 /// The other members use the new URLs from then on. Update the member's listen URLs and restart it.
 #[derive(clap::Args, Debug)]
-pub struct UpdateMemberArgs {
+pub(crate) struct UpdateMemberArgs {
     /// Member ID or name
     member: String,
 
@@ -34,20 +34,20 @@ pub struct UpdateMemberArgs {
 
 /// Promote a read replica to a voter
 #[derive(clap::Args, Debug)]
-pub struct PromoteMemberArgs {
+pub(crate) struct PromoteMemberArgs {
     /// Member ID or name
     member: String,
 }
 
 /// Transfer leadership to another member
 #[derive(clap::Args, Debug)]
-pub struct MoveLeader {
+pub(crate) struct MoveLeader {
     /// ID or name of the new leader [default: the most up-to-date voter]
     member: Option<String>,
 }
 
 impl RemoveMemberArgs {
-    pub async fn run(self, client: &Client, format: Format) -> Result<String, Failure> {
+    pub(crate) async fn run(self, client: &Client, format: Format) -> Result<String, Failure> {
         let member = match find_member(client, &self.member).await {
             Ok(member) => member,
             // Send the removal even though the lookup failed, because the server reports if the member was already
@@ -67,7 +67,7 @@ impl RemoveMemberArgs {
 }
 
 impl UpdateMemberArgs {
-    pub async fn run(self, client: &Client, format: Format) -> Result<String, Failure> {
+    pub(crate) async fn run(self, client: &Client, format: Format) -> Result<String, Failure> {
         if let Some(advice) = self.urls.iter().find_map(|url| muster_config::ipv6_syntax_hint(url)) {
             return Err(Failure::new(advice));
         }
@@ -79,7 +79,7 @@ impl UpdateMemberArgs {
 }
 
 impl PromoteMemberArgs {
-    pub async fn run(self, client: &Client, format: Format) -> Result<String, Failure> {
+    pub(crate) async fn run(self, client: &Client, format: Format) -> Result<String, Failure> {
         let member = find_member(client, &self.member).await?;
         client.promote_member(&member.id).await?;
         render_result(
@@ -91,7 +91,7 @@ impl PromoteMemberArgs {
 }
 
 impl MoveLeader {
-    pub async fn run(self, client: &Client, format: Format) -> Result<String, Failure> {
+    pub(crate) async fn run(self, client: &Client, format: Format) -> Result<String, Failure> {
         let target = match &self.member {
             Some(name) => Some(find_member(client, name).await?.id),
             None => None,

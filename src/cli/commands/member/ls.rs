@@ -10,7 +10,7 @@ use crate::terminal::table;
 use crate::{Failure, Format};
 
 /// Renders the member list as a table or as JSON.
-pub async fn list_members(client: &Client, format: Format) -> Result<String, Failure> {
+pub(crate) async fn list_members(client: &Client, format: Format) -> Result<String, Failure> {
     let (members, version) = match client.member_statuses().await? {
         Some(statuses) => (statuses.members, statuses.version),
         None => (etcd_member_statuses(client).await?, None),

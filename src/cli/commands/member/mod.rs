@@ -21,7 +21,7 @@ use crate::{Context, Failure, Format, block_on};
      Examples:\n  muster member ls\n  muster member add n4 http://10.0.0.4:2380\n  muster member remove n2\n  muster \
      member move-leader n3"
 )]
-pub struct Args {
+pub(crate) struct Args {
     #[command(subcommand)]
     verb: MemberSubcommand,
 }

@@ -17,7 +17,7 @@ use crate::terminal::signals::ShutdownSignals;
 /// A cluster lock ensures that members restart one at a time. A leader transfers leadership first. The lock is released
 /// when the node serves again. Package upgrades run this command through muster-store-restart.service.
 #[derive(clap::Args, Debug)]
-pub struct RestartMemberArgs {
+pub(crate) struct RestartMemberArgs {
     /// Time to wait for the other members [default: no limit]
     #[arg(long, value_parser = humantime::parse_duration, value_name = "TIME")]
     wait: Option<Duration>,
@@ -28,7 +28,7 @@ pub struct RestartMemberArgs {
 }
 
 impl RestartMemberArgs {
-    pub async fn run(self, client: Client) -> Result<String, Failure> {
+    pub(crate) async fn run(self, client: Client) -> Result<String, Failure> {
         let done = Ok("The node was restarted and is serving requests\n".to_string());
         require_local_store_node().await?;
         if self.force {

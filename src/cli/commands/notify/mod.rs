@@ -33,7 +33,7 @@ use crate::{Context, Failure, Format, block_on};
     after_help = "Examples:\n  muster notify add ops --format slack <webhook-url.txt\n  muster notify test ops\n  \
                   muster notify mute --for 2h --machine m2 --reason 'new disk'\n\nRun `muster help notifications` for more."
 )]
-pub struct Args {
+pub(crate) struct Args {
     #[command(subcommand)]
     command: NotifySubcommand,
 }

@@ -31,7 +31,7 @@ use crate::{Context, Failure, Format, block_on};
     after_help = "All machines first download their updates, so later waves get the same versions as the first. Each machine \
     installs like a reboot: in its window, with the lock and drained. See `muster help patching`."
 )]
-pub struct Args {
+pub(crate) struct Args {
     /// Reboot group to patch [default: this machine's group]
     #[arg(long, global = true, value_name = "NAME")]
     group: Option<String>,

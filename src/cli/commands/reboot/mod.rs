@@ -44,7 +44,7 @@ pub(crate) use render::{format_machine_table as table, format_reboot_notices};
     after_help = "Each machine's reboot coordinator, `muster rebootd`, carries out its requests. It reboots the machine once it \
      holds the lock and the store can keep its quorum without the machine."
 )]
-pub struct Args {
+pub(crate) struct Args {
     /// Group of machines that share one lock [default: this machine's group]
     #[arg(long, global = true, value_name = "NAME")]
     group: Option<String>,

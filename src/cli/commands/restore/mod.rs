@@ -21,7 +21,7 @@ use crate::{Context, Failure};
 /// With --data-dir, the command works offline and creates the data directory of one member of a new cluster. Run it for
 /// each member with the same file and --initial-cluster. Then start the members with `muster store` and the same flags.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// Backup file, or a file from `etcdctl snapshot save`
     #[arg(value_name = "FILE")]
     file: PathBuf,

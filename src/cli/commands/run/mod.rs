@@ -39,7 +39,7 @@ use crate::{Context, Failure, Format, block_on};
      The command's environment contains MUSTER_RUN and MUSTER_MACHINE. The command is not run through a shell; for \
      shell syntax, use muster run -- sh -c 'a | b'."
 )]
-pub struct Args {
+pub(crate) struct Args {
     #[command(flatten)]
     new: NewRunArgs,
 

@@ -24,7 +24,7 @@ use crate::{Context, Failure, Format, block_on};
 /// A unit names a secret with Secret= or SecretEnvironment= in [X-Muster]. See `muster help secrets`.
 #[derive(clap::Args, Debug)]
 #[command(subcommand_required = true, arg_required_else_help = false)]
-pub struct Args {
+pub(crate) struct Args {
     #[command(subcommand)]
     command: SecretCommand,
 }

@@ -27,7 +27,7 @@ use render::RenderOptions;
      Exit status: 0 healthy, 1 degraded, 2 the store is unreachable or has no quorum, 3 access is denied or the \
      client certificates cannot be read."
 )]
-pub struct Args {
+pub(crate) struct Args {
     /// Group whose reboot lock is shown [default: this machine's group]
     #[arg(long, value_name = "NAME")]
     group: Option<String>,

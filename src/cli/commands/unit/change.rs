@@ -105,12 +105,17 @@ pub(super) struct Changes {
 }
 
 impl Changes {
-    pub fn new(requested: impl IntoIterator<Item = ChangeRequest>) -> Self {
+    pub(crate) fn new(requested: impl IntoIterator<Item = ChangeRequest>) -> Self {
         Self { requested: requested.into_iter().collect(), ..Self::default() }
     }
 
     /// Adds the change for `argument`, and the service that its unit needs from the same directory.
-    pub async fn add(&mut self, client: &Client, argument: &str, change: Result<ChangeRequest, Failure>) {
+    pub(crate) async fn add(
+        &mut self,
+        client: &Client,
+        argument: &str,
+        change: Result<ChangeRequest, Failure>,
+    ) {
         let add = async {
             let change = change?;
             if let Some(service) = source::find_companion(client, argument, &change).await? {
@@ -136,7 +141,7 @@ impl Changes {
         Ok(())
     }
 
-    pub async fn run(
+    pub(crate) async fn run(
         self,
         client: &Client,
         dry_run: &DryRunArgs,

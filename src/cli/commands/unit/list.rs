@@ -23,7 +23,7 @@ pub(super) struct UnitFilter {
 impl UnitFilter {
     /// Builds a filter for the unit names or patterns in `names`. An empty list matches every unit. Templates and
     /// inactive units are included only if `all` is set or `names` is not empty.
-    pub fn new(names: &[String], all: bool) -> Result<Self, Failure> {
+    pub(crate) fn new(names: &[String], all: bool) -> Result<Self, Failure> {
         let pattern = |name: &String| Ok((name.clone(), names::parse_pattern(name)?));
         let patterns: Vec<_> = names.iter().map(pattern).collect::<Result<_, Failure>>()?;
         Ok(Self { include_inactive: all || !patterns.is_empty(), patterns })

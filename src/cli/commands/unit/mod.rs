@@ -49,7 +49,7 @@ use crate::{Context, Failure, block_on};
 /// app-pod.service; see `muster help containers`. Drop-in directories next to a file are stored with it.
 #[derive(clap::Args, Debug)]
 #[command(subcommand_required = true, arg_required_else_help = false)]
-pub struct Args {
+pub(crate) struct Args {
     #[command(subcommand)]
     command: UnitSubcommand,
 }

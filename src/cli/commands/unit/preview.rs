@@ -26,7 +26,7 @@ pub(crate) struct DryRunArgs {
 }
 
 impl DryRunArgs {
-    pub fn needs_plan(&self) -> bool {
+    pub(crate) fn needs_plan(&self) -> bool {
         self.dry_run || self.if_plan.is_some()
     }
 
@@ -36,7 +36,7 @@ impl DryRunArgs {
     /// # Errors
     /// Fails if the store does not respond or the plan has changed. A dry run that finds changes also returns an error,
     /// which carries the exit status.
-    pub async fn should_apply_change(
+    pub(crate) async fn should_apply_change(
         &self,
         client: &Client,
         change: impl FnOnce(&mut ClusterState),
@@ -46,7 +46,7 @@ impl DryRunArgs {
 
     /// Applies `--dry-run` and `--if-plan` to a set of placement changes, which the callback `plan` computes. Returns
     /// `true` if the caller should go on and make the changes.
-    pub async fn should_apply_plan(
+    pub(crate) async fn should_apply_plan(
         &self,
         client: &Client,
         plan: impl FnOnce(&ClusterState) -> Vec<PlacementAction>,
@@ -55,14 +55,14 @@ impl DryRunArgs {
     }
 
     /// Fails if `--if-plan` names another plan than `id`.
-    pub fn require_plan(&self, id: &str) -> Result<(), Failure> {
+    pub(crate) fn require_plan(&self, id: &str) -> Result<(), Failure> {
         let Some(expected) = self.if_plan.as_ref().filter(|expected| *expected != id) else { return Ok(()) };
         Err(Failure::new(format!(
             "nothing was changed: plan {expected} is out of date (the current plan is {id}); review it with --dry-run"
         )))
     }
 
-    pub async fn print_or_verify_plan(
+    pub(crate) async fn print_or_verify_plan(
         &self,
         client: &Client,
         preview: impl FnOnce(&ClusterState) -> PlanPreview,

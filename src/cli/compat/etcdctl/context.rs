@@ -38,7 +38,7 @@ pub(super) struct EtcdctlContext {
 impl EtcdctlContext {
     /// Creates a context that connects to the configured endpoints without fetching the member list. Fails with exit
     /// status 1 on an invalid flag or environment variable.
-    pub async fn with_configured_endpoints(global: &EtcdctlArgs) -> Result<Self, Failure> {
+    pub(crate) async fn with_configured_endpoints(global: &EtcdctlArgs) -> Result<Self, Failure> {
         let settings = build_client_settings(global).await?;
         if global.bool_flag("debug") {
             enable_request_logging();
@@ -52,7 +52,7 @@ impl EtcdctlContext {
     /// # Errors
     /// Fails with status 1 on an invalid flag or variable, 2 if no endpoint is reachable, and 4 if no member has a
     /// client URL.
-    pub async fn with_member_endpoints(global: &EtcdctlArgs) -> Result<Self, Failure> {
+    pub(crate) async fn with_member_endpoints(global: &EtcdctlArgs) -> Result<Self, Failure> {
         let mut settings = build_client_settings(global).await?;
         if global.bool_flag("debug") {
             enable_request_logging();

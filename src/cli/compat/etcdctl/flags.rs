@@ -50,7 +50,7 @@ pub(super) struct GoDuration {
 
 impl GoDuration {
     /// Converts to a [`Duration`]. Returns `None` if the value is zero or negative.
-    pub fn to_positive_duration(self) -> Option<Duration> {
+    pub(crate) fn to_positive_duration(self) -> Option<Duration> {
         u64::try_from(self.nanoseconds).ok().filter(|n| *n > 0).map(Duration::from_nanos)
     }
 }
@@ -74,30 +74,30 @@ pub(super) enum ParseFlagsError {
 }
 
 impl EtcdctlArgs {
-    pub fn bool_flag(&self, name: &str) -> bool {
+    pub(crate) fn bool_flag(&self, name: &str) -> bool {
         self.values.get(name) == Some(&FlagValue::Bool(true))
     }
 
-    pub fn has_flag(&self, name: &str) -> bool {
+    pub(crate) fn has_flag(&self, name: &str) -> bool {
         self.values.contains_key(name)
     }
 
     /// Returns a string flag's value, or an empty string if the flag is absent.
-    pub fn string_flag(&self, name: &str) -> &str {
+    pub(crate) fn string_flag(&self, name: &str) -> &str {
         if let Some(FlagValue::Text(text)) = self.values.get(name) { text } else { "" }
     }
 
     /// Returns an integer flag's value, or 0 if the flag is absent.
-    pub fn int_flag(&self, name: &str) -> i64 {
+    pub(crate) fn int_flag(&self, name: &str) -> i64 {
         if let Some(FlagValue::Int(number)) = self.values.get(name) { *number } else { 0 }
     }
 
-    pub fn duration_flag(&self, name: &str) -> Option<GoDuration> {
+    pub(crate) fn duration_flag(&self, name: &str) -> Option<GoDuration> {
         if let Some(FlagValue::Time(time)) = self.values.get(name) { Some(*time) } else { None }
     }
 
     /// Returns all values of a repeated flag.
-    pub fn list_flag(&self, name: &str) -> &[String] {
+    pub(crate) fn list_flag(&self, name: &str) -> &[String] {
         if let Some(FlagValue::List(list)) = self.values.get(name) { list } else { &[] }
     }
 }

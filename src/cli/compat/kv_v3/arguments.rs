@@ -24,12 +24,12 @@ pub(super) struct V3CommandArgs {
 }
 
 impl V3CommandArgs {
-    pub fn new(known: &[&'static [Flag]]) -> Self {
+    pub(crate) fn new(known: &[&'static [Flag]]) -> Self {
         Self { known: known.iter().copied().flatten().collect(), ..Self::default() }
     }
 
     /// Parses flags and operands in any order. Error messages match those of etcdctl.
-    pub fn parse(known: &[&'static [Flag]], words: &[Bytes]) -> Result<Self, String> {
+    pub(crate) fn parse(known: &[&'static [Flag]], words: &[Bytes]) -> Result<Self, String> {
         let mut parsed = Self::new(known);
         let mut words = words.iter();
         while let Some(word) = words.next() {
@@ -56,7 +56,7 @@ impl V3CommandArgs {
     }
 
     /// Returns the flag that `word` names, and the value if it is part of the word.
-    pub fn find_flag<'a>(&self, word: &'a str) -> Result<(&'static Flag, Option<&'a str>), String> {
+    pub(crate) fn find_flag<'a>(&self, word: &'a str) -> Result<(&'static Flag, Option<&'a str>), String> {
         if let Some(long) = word.strip_prefix("--") {
             let (name, value) =
                 long.split_once('=').map_or((long, None), |(name, value)| (name, Some(value)));
@@ -71,7 +71,7 @@ impl V3CommandArgs {
         Ok((flag, value.map(|value| value.strip_prefix('=').unwrap_or(value))))
     }
 
-    pub fn set(&mut self, flag: &'static Flag, value: &str) -> Result<(), String> {
+    pub(crate) fn set(&mut self, flag: &'static Flag, value: &str) -> Result<(), String> {
         let checked = match flag.kind {
             FlagType::Boolean => go_text::parse_bool(value).map(drop),
             FlagType::Integer => go_text::parse_int(value, 10).map(drop),
@@ -90,53 +90,57 @@ impl V3CommandArgs {
         Ok(())
     }
 
-    pub fn given_flag_names(&self) -> impl Iterator<Item = &'static str> {
+    pub(crate) fn given_flag_names(&self) -> impl Iterator<Item = &'static str> {
         self.given.keys().copied()
     }
 
-    pub fn has_flag(&self, name: &str) -> bool {
+    pub(crate) fn has_flag(&self, name: &str) -> bool {
         self.given.contains_key(name)
     }
 
     /// Returns a flag's value or its default.
-    pub fn string_flag_value(&self, name: &str) -> &str {
+    pub(crate) fn string_flag_value(&self, name: &str) -> &str {
         let default = || self.known.iter().find(|flag| flag.name == name).map_or("", |flag| flag.default);
         self.given.get(name).map_or_else(default, String::as_str)
     }
 
-    pub fn is_flag_enabled(&self, name: &str) -> bool {
+    pub(crate) fn is_flag_enabled(&self, name: &str) -> bool {
         go_text::parse_bool(self.string_flag_value(name)) == Ok(true)
     }
 
-    pub fn integer_flag_value(&self, name: &str) -> i64 {
+    pub(crate) fn integer_flag_value(&self, name: &str) -> i64 {
         self.string_flag_value(name).parse().unwrap_or(0)
     }
 
-    pub fn unsigned_flag_value<T: TryFrom<i64>>(&self, name: &str) -> Result<T, Failure> {
+    pub(crate) fn unsigned_flag_value<T: TryFrom<i64>>(&self, name: &str) -> Result<T, Failure> {
         T::try_from(self.integer_flag_value(name))
             .map_err(|_| bad_arguments(format!("--{name} must not be negative")))
     }
 
-    pub fn duration_flag_value(&self, name: &str) -> Duration {
+    pub(crate) fn duration_flag_value(&self, name: &str) -> Duration {
         humantime::parse_duration(self.string_flag_value(name)).unwrap_or_default()
     }
 
     /// Fails with `message` unless the number of operands is in `count`.
-    pub fn require_operands(&self, count: impl RangeBounds<usize>, message: &str) -> Result<(), Failure> {
+    pub(crate) fn require_operands(
+        &self,
+        count: impl RangeBounds<usize>,
+        message: &str,
+    ) -> Result<(), Failure> {
         if count.contains(&self.operands.len()) { Ok(()) } else { Err(bad_arguments(message)) }
     }
 
     /// Returns the only operand, or fails with `message`.
-    pub fn single_operand(&self, message: &str) -> Result<String, Failure> {
+    pub(crate) fn single_operand(&self, message: &str) -> Result<String, Failure> {
         self.require_operands(1..=1, message).map(|()| self.operand_text(0))
     }
 
     /// Returns an operand; empty if it is missing.
-    pub fn operand(&self, position: usize) -> Bytes {
+    pub(crate) fn operand(&self, position: usize) -> Bytes {
         self.operands.get(position).cloned().unwrap_or_default()
     }
 
-    pub fn operand_text(&self, position: usize) -> String {
+    pub(crate) fn operand_text(&self, position: usize) -> String {
         lossy_text(&self.operand(position))
     }
 }

@@ -47,7 +47,7 @@ impl Flag {
         Self { short: Some(letter), ..self }
     }
 
-    pub fn to_clap(&self) -> Arg {
+    pub(crate) fn to_clap(&self) -> Arg {
         let default =
             if self.default.is_empty() { String::new() } else { format!(" [default: {}]", self.default) };
         let arg =

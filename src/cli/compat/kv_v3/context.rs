@@ -26,15 +26,15 @@ pub(super) struct V3Context {
 }
 
 impl V3Context {
-    pub async fn call<R: Rpc>(&self, request: R) -> Result<R::Response, Failure> {
+    pub(crate) async fn call<R: Rpc>(&self, request: R) -> Result<R::Response, Failure> {
         self.client.call(request).await.map_err(|error| self.to_failure(&error))
     }
 
-    pub fn is_etcdctl(&self) -> bool {
+    pub(crate) fn is_etcdctl(&self) -> bool {
         self.style == MessageStyle::Etcdctl
     }
 
-    pub fn to_failure(&self, error: &V3ClientError) -> Failure {
+    pub(crate) fn to_failure(&self, error: &V3ClientError) -> Failure {
         let cannot_log_in =
             error.is_unavailable() && self.settings.credentials.is_some() && self.is_etcdctl();
         let status =
@@ -45,7 +45,7 @@ impl V3Context {
 
     /// Returns the message for `error`. If the store did not respond and Muster runs as `etcdctl`, returns etcdctl's
     /// generic message and prints the real cause as a warning.
-    pub fn error_text(&self, error: &V3ClientError) -> String {
+    pub(crate) fn error_text(&self, error: &V3ClientError) -> String {
         match error {
             V3ClientError::Unavailable { .. } | V3ClientError::UnknownOutcome { .. } if self.is_etcdctl() => {
                 self.warn(&error.to_string());
@@ -65,12 +65,12 @@ impl V3Context {
 
     /// Returns whether the command is `muster kv -o json`, whose output must always be JSON. Returns `false` for the
     /// emulated `etcdctl`, which prints some results as text even with `-w json`.
-    pub fn is_json_required(&self) -> bool {
+    pub(crate) fn is_json_required(&self) -> bool {
         !self.is_etcdctl() && self.printer.has_format(OutputFormat::Json)
     }
 
     /// Prints the confirmation `text`. With `muster kv -o json`, prints `response` as JSON instead.
-    pub fn print_confirmation(&self, response: &impl JsonMessage, text: &str) -> Result<(), Failure> {
+    pub(crate) fn print_confirmation(&self, response: &impl JsonMessage, text: &str) -> Result<(), Failure> {
         if self.is_json_required() {
             return print_json(&json(response));
         }
@@ -78,7 +78,7 @@ impl V3Context {
         Ok(())
     }
 
-    pub fn warn(&self, text: &str) {
+    pub(crate) fn warn(&self, text: &str) {
         match self.style {
             MessageStyle::Etcdctl => errln!("{{\"level\":\"warn\",\"msg\":{}}}", json_string(text)),
             MessageStyle::Muster => errln!("muster: {text}"),

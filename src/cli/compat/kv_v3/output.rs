@@ -36,7 +36,7 @@ pub(super) enum OutputFormat {
 }
 
 impl OutputFormat {
-    pub fn parse(name: &str) -> Result<Self, Failure> {
+    pub(crate) fn parse(name: &str) -> Result<Self, Failure> {
         let all = [Self::Simple, Self::Json, Self::Fields, Self::Table, Self::Protobuf];
         all.into_iter()
             .find(|format| format.name() == name)
@@ -48,7 +48,7 @@ impl OutputFormat {
     }
 
     /// Returns the error for a command that does not support this output format.
-    pub fn unsupported_format_error(self) -> Failure {
+    pub(crate) fn unsupported_format_error(self) -> Failure {
         unsupported_error(format!("{} not supported as output format", self.name()))
     }
 }
@@ -62,7 +62,7 @@ pub(super) struct ResponsePrinter {
 impl ResponsePrinter {
     /// Prints `response` in the selected output format. Calls `simple` to render the `simple` format, and `fields` to
     /// render the `fields` format.
-    pub fn print(
+    pub(crate) fn print(
         self,
         response: &(impl Message + JsonMessage),
         simple: impl FnOnce(&mut OutputBuffer),
@@ -80,7 +80,11 @@ impl ResponsePrinter {
     }
 
     /// Like `print`, for a response that does not support the `fields` output format.
-    pub fn print_text(self, response: &(impl Message + JsonMessage), text: &str) -> Result<(), Failure> {
+    pub(crate) fn print_text(
+        self,
+        response: &(impl Message + JsonMessage),
+        text: &str,
+    ) -> Result<(), Failure> {
         if self.format == OutputFormat::Fields {
             return Err(self.format.unsupported_format_error());
         }
@@ -88,7 +92,7 @@ impl ResponsePrinter {
     }
 
     /// Prints rows as a table if the output format is `table`, and as comma-separated lines otherwise.
-    pub fn print_rows(self, headings: &[&str], rows: &[Vec<String>]) -> Result<(), Failure> {
+    pub(crate) fn print_rows(self, headings: &[&str], rows: &[Vec<String>]) -> Result<(), Failure> {
         match self.format {
             OutputFormat::Table => out!("{}", go_text::format_table(headings, rows)),
             _ => out!("{}", rows.iter().map(|row| row.join(", ") + "\n").collect::<String>()),
@@ -96,11 +100,11 @@ impl ResponsePrinter {
         Ok(())
     }
 
-    pub fn new_buffer(self) -> OutputBuffer {
+    pub(crate) fn new_buffer(self) -> OutputBuffer {
         OutputBuffer { bytes: Vec::new(), is_hex: self.is_hex }
     }
 
-    pub fn has_format(self, format: OutputFormat) -> bool {
+    pub(crate) fn has_format(self, format: OutputFormat) -> bool {
         self.format == format
     }
 }
@@ -130,16 +134,16 @@ pub(super) struct OutputBuffer {
 }
 
 impl OutputBuffer {
-    pub fn print(self) -> Result<(), Failure> {
+    pub(crate) fn print(self) -> Result<(), Failure> {
         say::print_binary_data(&self.bytes)
     }
 
-    pub fn write_line(&mut self, text: impl Display) {
+    pub(crate) fn write_line(&mut self, text: impl Display) {
         self.bytes.extend(format!("{text}\n").bytes());
     }
 
     /// Writes a key or a value, in hexadecimal with `--hex`.
-    pub fn write_data(&mut self, data: &[u8]) {
+    pub(crate) fn write_data(&mut self, data: &[u8]) {
         if self.is_hex {
             return self.write_line(go_text::hex_escapes(data));
         }
@@ -147,18 +151,18 @@ impl OutputBuffer {
         self.bytes.push(b'\n');
     }
 
-    pub fn write_key_values<'a>(&mut self, pairs: impl IntoIterator<Item = &'a KeyValue>) {
+    pub(crate) fn write_key_values<'a>(&mut self, pairs: impl IntoIterator<Item = &'a KeyValue>) {
         for pair in pairs {
             self.write_data(&pair.key);
             self.write_data(&pair.value);
         }
     }
 
-    pub fn write_field(&mut self, name: &str, value: impl Display) {
+    pub(crate) fn write_field(&mut self, name: &str, value: impl Display) {
         self.write_line(format_args!("\"{name}\" : {value}"));
     }
 
-    pub fn write_header_fields(&mut self, header: &Option<ResponseHeader>) {
+    pub(crate) fn write_header_fields(&mut self, header: &Option<ResponseHeader>) {
         let header = header.clone().unwrap_or_default();
         self.write_field("ClusterID", header.cluster_id);
         self.write_field("MemberID", header.member_id);
@@ -166,7 +170,7 @@ impl OutputBuffer {
         self.write_field("RaftTerm", header.raft_term);
     }
 
-    pub fn write_key_value_fields<'a>(
+    pub(crate) fn write_key_value_fields<'a>(
         &mut self,
         prefix: &str,
         pairs: impl IntoIterator<Item = &'a KeyValue>,

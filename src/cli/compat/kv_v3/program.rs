@@ -30,7 +30,7 @@ pub(super) struct CommandLine {
 
 impl EmulatedProgram {
     /// Parses the process's arguments, and passes the command's full name and arguments to `run`.
-    pub fn main(&self, run: fn(&str, V3CommandArgs) -> Result<(), Failure>) -> ExitCode {
+    pub(crate) fn main(&self, run: fn(&str, V3CommandArgs) -> Result<(), Failure>) -> ExitCode {
         let CommandLine { path, args } = self.parse_process_arguments();
         let outcome = args.map_err(Failure::new).and_then(|args| match &*path {
             _ if args.wants_help => self.print_help(&path),
@@ -44,7 +44,7 @@ impl EmulatedProgram {
         ExitCode::from(failure.code)
     }
 
-    pub fn parse_process_arguments(&self) -> CommandLine {
+    pub(crate) fn parse_process_arguments(&self) -> CommandLine {
         let mut words: Vec<Bytes> = std::env::args_os().skip(1).map(os_string_to_bytes).collect();
         let (mut path, mut is_help) = (String::new(), false);
         while let Some(position) = self.first_operand_position(&words)

@@ -25,7 +25,7 @@ const SHELLS: Shells<'static> = Shells(&[&bash::BashCompleter, &Elvish, &Fish, &
 #[command(
     after_help = "Unit names, machine names, keys and members are fetched from the cluster as you type."
 )]
-pub struct Args {
+pub(crate) struct Args {
     /// Shell to print the script for
     shell: clap_complete::Shell,
 }

@@ -57,7 +57,7 @@ impl V3Backend {
 
     /// Returns whether authentication is enabled. etcd 3.4 has no request for this, so the method attempts a login with
     /// empty credentials and inspects the error.
-    pub async fn is_auth_enabled(&self) -> Result<bool, ClientError> {
+    pub(crate) async fn is_auth_enabled(&self) -> Result<bool, ClientError> {
         match self.calls.call_idempotent(AuthenticateRequest::default()).await {
             Err(V3ClientError::Server(V3Error::AuthNotEnabled)) => Ok(false),
             Err(V3ClientError::Server(error)) if error.code() == Code::InvalidArgument => Ok(true),
@@ -67,7 +67,7 @@ impl V3Backend {
     }
 
     /// Describes a member whose version may lack [`has_lease_expiry_fix`]; `None` if there is no such member.
-    pub async fn find_member_with_lease_expiry_bug(&self) -> Result<Option<String>, ClientError> {
+    pub(crate) async fn find_member_with_lease_expiry_bug(&self) -> Result<Option<String>, ClientError> {
         let members = self.members().await?;
         if members.len() == 1 {
             return Ok(None);

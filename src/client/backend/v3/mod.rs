@@ -62,7 +62,7 @@ pub(crate) struct V3Backend {
 }
 
 impl V3Backend {
-    pub fn new(
+    pub(crate) fn new(
         settings: &ClientSettings,
         endpoints: Arc<Endpoints>,
         user_name: Option<Arc<str>>,
@@ -82,11 +82,11 @@ impl V3Backend {
         })
     }
 
-    pub fn with_separate_connections(&self) -> Result<Self, ClientError> {
+    pub(crate) fn with_separate_connections(&self) -> Result<Self, ClientError> {
         Self::new(&self.settings, self.endpoints.clone(), self.user_name.clone())
     }
 
-    pub fn with_endpoints(&self, endpoints: Arc<Endpoints>) -> Self {
+    pub(crate) fn with_endpoints(&self, endpoints: Arc<Endpoints>) -> Self {
         let [calls, watches] =
             [&self.calls, &self.watches].map(|client| client.with_shared_endpoints(endpoints.clone()));
         Self { calls, watches, endpoints, ..self.clone() }

@@ -34,7 +34,7 @@ pub(super) struct KeyPath {
 impl KeyPath {
     /// Normalizes `key` as the v2 API does. Fails if the key is outside Muster's root directories, is nested too deeply
     /// or uses the tombstone suffix.
-    pub fn parse(key: &str) -> Result<Self, ClientError> {
+    pub(crate) fn parse(key: &str) -> Result<Self, ClientError> {
         let mut names = Vec::new();
         for name in key.split('/') {
             match name {
@@ -62,22 +62,22 @@ impl KeyPath {
         Ok(Self { root_bytes: root.len(), text })
     }
 
-    pub fn as_str(&self) -> &str {
+    pub(crate) fn as_str(&self) -> &str {
         &self.text
     }
 
-    pub fn is_root(&self) -> bool {
+    pub(crate) fn is_root(&self) -> bool {
         self.text.len() == self.root_bytes
     }
 
     /// Returns this path's parent directories, outermost first, without the top-level directory such as `/muster`.
-    pub fn parents(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn parents(&self) -> impl Iterator<Item = &str> {
         let slashes = self.text.match_indices('/').filter(|(position, _)| *position > self.root_bytes);
         slashes.map(|(position, _)| &self.text[..position])
     }
 
     /// Returns a request for all v3 keys that start with `PATH/`, including `PATH/` itself.
-    pub fn contents_range(&self) -> RangeRequest {
+    pub(crate) fn contents_range(&self) -> RangeRequest {
         RangeRequest {
             key: dir_marker_key(&self.text),
             range_end: dir_range_end(&self.text),
@@ -87,7 +87,7 @@ impl KeyPath {
 
     /// Returns the start and end of the v3 key range to watch for this path. The range covers the key, its tombstone,
     /// its directory marker and, if `recursive`, all keys below it. It also covers unrelated keys such as `KEY.bak`.
-    pub fn watch_range(&self, recursive: bool) -> (Bytes, Bytes) {
+    pub(crate) fn watch_range(&self, recursive: bool) -> (Bytes, Bytes) {
         let start = if self.is_root() { dir_marker_key(&self.text) } else { to_bytes(&self.text) };
         (start, if recursive { dir_range_end(&self.text) } else { format!("{}/\0", self.text).into() })
     }

@@ -78,7 +78,7 @@ pub(super) fn key_response(
 
 impl PathSnapshot {
     /// Returns a read-only transaction that fetches a `PathSnapshot`, with at most `limit` keys below `path`.
-    pub fn build_read_txn(path: &KeyPath, limit: i64, serializable: bool) -> TxnRequest {
+    pub(crate) fn build_read_txn(path: &KeyPath, limit: i64, serializable: bool) -> TxnRequest {
         let entries = file_and_marker_keys(path).map(|key| RangeRequest { key, ..Default::default() });
         let ranges = entries.chain([RangeRequest { limit, ..path.contents_range() }]);
         let read = |range| to_request_op(TxnOperation::Range(RangeRequest { serializable, ..range }));
@@ -86,7 +86,7 @@ impl PathSnapshot {
     }
 
     /// Parses the response to [`PathSnapshot::build_read_txn`]. Returns `None` if it has an unexpected shape.
-    pub fn parse(path: &KeyPath, response: TxnResponse) -> Option<Self> {
+    pub(crate) fn parse(path: &KeyPath, response: TxnResponse) -> Option<Self> {
         let ranges = response.responses.into_iter().map(|result| match result.response {
             Some(TxnResult::Range(range)) => Some(range),
             _ => None,
@@ -100,7 +100,7 @@ impl PathSnapshot {
         Some(state)
     }
 
-    pub fn add_page(&mut self, page: Vec<KeyValue>, has_more: bool) {
+    pub(crate) fn add_page(&mut self, page: Vec<KeyValue>, has_more: bool) {
         self.more_after = page.last().filter(|_| has_more).map(|last| last.key.clone());
         let marker = path::dir_marker_key(self.path.as_str());
         self.contents
@@ -109,7 +109,7 @@ impl PathSnapshot {
 
     /// Returns the first key of the next page of a directory listing, or `None` if the listing is complete. A
     /// non-recursive listing skips the remaining keys of the subdirectory in which the previous page ended.
-    pub fn next_page_start(&self, recursive: bool) -> Option<Bytes> {
+    pub(crate) fn next_page_start(&self, recursive: bool) -> Option<Bytes> {
         let last = self.more_after.as_ref().filter(|_| self.file().is_none())?;
         let name_start = self.path.as_str().len() + 1;
         let slash = last.iter().skip(name_start).position(|byte| *byte == b'/');
@@ -119,31 +119,31 @@ impl PathSnapshot {
         })
     }
 
-    pub fn file(&self) -> Option<&KeyValue> {
+    pub(crate) fn file(&self) -> Option<&KeyValue> {
         self.entries.get(self.path.as_str().as_bytes())
     }
 
-    pub fn dir_marker_entry(&self, dir: &str) -> Option<&KeyValue> {
+    pub(crate) fn dir_marker_entry(&self, dir: &str) -> Option<&KeyValue> {
         self.entries.get(&path::dir_marker_key(dir))
     }
 
     /// Returns the v3 entry for the path: its file key or its directory marker key (`DIR/`).
-    pub fn entry(&self) -> Option<&KeyValue> {
+    pub(crate) fn entry(&self) -> Option<&KeyValue> {
         self.file().or_else(|| self.dir_marker_entry(self.path.as_str()))
     }
 
-    pub fn has_keys_below(&self) -> bool {
+    pub(crate) fn has_keys_below(&self) -> bool {
         !self.contents.is_empty() || self.more_after.is_some()
     }
 
     /// Returns whether the path is a directory. The key `PATH/` normally marks a directory. Other v3 clients do not
     /// write that key, so any key below the path also counts.
-    pub fn is_dir(&self) -> bool {
+    pub(crate) fn is_dir(&self) -> bool {
         self.file().is_none() && (self.path.is_root() || self.entry().is_some() || self.has_keys_below())
     }
 
     /// Returns the lease id of the nearest parent directory that has a lease, or 0 if no parent has one.
-    pub fn inherited_lease(&self) -> i64 {
+    pub(crate) fn inherited_lease(&self) -> i64 {
         let leases =
             self.path.parents().filter_map(|parent| self.dir_marker_entry(parent)).map(|marker| marker.lease);
         leases.filter(|lease| *lease != 0).last().unwrap_or(0)
@@ -151,34 +151,34 @@ impl PathSnapshot {
 
     /// Returns the id of the lease attached to this path. Returns `None` if there is no lease, or if the lease is
     /// inherited from a parent directory.
-    pub fn own_lease(&self) -> Option<i64> {
+    pub(crate) fn own_lease(&self) -> Option<i64> {
         self.entry().map(|entry| entry.lease).filter(|lease| ![0, self.inherited_lease()].contains(lease))
     }
 
     /// Returns the v2 node for this path, or `None` if the path does not exist. The node's TTL and children are left
     /// unset.
-    pub fn node(&self) -> Option<KeyNode> {
+    pub(crate) fn node(&self) -> Option<KeyNode> {
         let unmarked = || KeyNode { key: self.path.as_str().into(), dir: true, ..KeyNode::default() };
         self.entry().map(to_v2_node).or_else(|| self.is_dir().then(unmarked))
     }
 
-    pub fn require_parents_are_dirs(&self) -> Result<(), ClientError> {
+    pub(crate) fn require_parents_are_dirs(&self) -> Result<(), ClientError> {
         match self.path.parents().find(|parent| self.entries.contains_key(parent.as_bytes())) {
             Some(file) => Err(self.v2_error_with_cause(V2ErrorCode::NotADirectory, file)),
             None => Ok(()),
         }
     }
 
-    pub fn require_node(&self) -> Result<KeyNode, ClientError> {
+    pub(crate) fn require_node(&self) -> Result<KeyNode, ClientError> {
         self.require_parents_are_dirs()?;
         self.node().ok_or_else(|| self.v2_error(V2ErrorCode::KeyNotFound))
     }
 
-    pub fn v2_error(&self, refusal: V2ErrorCode) -> ClientError {
+    pub(crate) fn v2_error(&self, refusal: V2ErrorCode) -> ClientError {
         self.v2_error_with_cause(refusal, self.path.as_str())
     }
 
-    pub fn v2_error_with_cause(&self, refusal: V2ErrorCode, cause: &str) -> ClientError {
+    pub(crate) fn v2_error_with_cause(&self, refusal: V2ErrorCode, cause: &str) -> ClientError {
         let message = match refusal {
             V2ErrorCode::KeyNotFound => "Key not found",
             V2ErrorCode::CompareFailed => "Compare failed",
@@ -194,7 +194,7 @@ impl PathSnapshot {
 
     /// Returns the v2 node for this path, with its children sorted by name. Calls `on_lease` with each node that has
     /// its own lease, so that the caller can fill in the TTL.
-    pub fn node_with_children(
+    pub(crate) fn node_with_children(
         &self,
         recursive: bool,
         on_lease: &mut impl FnMut(&mut KeyNode, i64),

@@ -45,7 +45,7 @@ pub(super) struct V3BackendWatch {
 }
 
 impl V3BackendWatch {
-    pub fn new(backend: V3Backend, key: &str, recursive: bool, after: Option<u64>) -> Self {
+    pub(crate) fn new(backend: V3Backend, key: &str, recursive: bool, after: Option<u64>) -> Self {
         let reported = after.map(|after| after.try_into().unwrap_or(i64::MAX));
         Self { backend, key: key.into(), recursive, reported, batch: None, reader: None }
     }

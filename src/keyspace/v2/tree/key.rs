@@ -66,7 +66,7 @@ impl Key {
 
 /// Compares paths in tree order: a directory directly precedes its descendants, so a subtree is one range. Siblings sort
 /// by the bytes of their names.
-pub fn tree_order(a: &[u8], b: &[u8]) -> Ordering {
+pub(crate) fn tree_order(a: &[u8], b: &[u8]) -> Ordering {
     let rank = |byte: u8| if byte == b'/' { 0 } else { u16::from(byte) + 1 };
     // The ancestors of a deep key share long prefixes, so compare whole blocks first.
     let (blocks_a, blocks_b) = (a.chunks_exact(64), b.chunks_exact(64));

@@ -9,8 +9,8 @@ mod sibling;
 mod ttl;
 
 pub use blob::Blob;
-pub use expiry::Deadlines;
+pub(crate) use expiry::Deadlines;
 pub use key::Key;
 pub use node::{Deadline, NodeKind, NodeWithTtl, TreeNode};
-pub use nodes::{KeyTree, TreeSize};
+pub(crate) use nodes::{KeyTree, TreeSize};
 pub use ttl::Ttl;

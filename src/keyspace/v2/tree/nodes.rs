@@ -14,7 +14,7 @@ use crate::{Key, KeyError, TreeNode};
 
 /// All keys and directories of the store, except the root directory, which is implicit.
 #[derive(Clone, Debug, Default)]
-pub struct KeyTree {
+pub(crate) struct KeyTree {
     nodes: OrdSet<TreeEntry>,
     size: TreeSize,
 }
@@ -122,24 +122,24 @@ impl Comparable<TreeEntry> for TreePosition<'_> {
 }
 
 impl KeyTree {
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.nodes.len()
     }
 
-    pub fn size(&self) -> TreeSize {
+    pub(crate) fn size(&self) -> TreeSize {
         self.size
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.nodes.is_empty()
     }
 
-    pub fn get(&self, path: &[u8]) -> Option<&Arc<TreeNode>> {
+    pub(crate) fn get(&self, path: &[u8]) -> Option<&Arc<TreeNode>> {
         self.nodes.get(&TreePosition::at(path)).map(|entry| &entry.node)
     }
 
     /// Returns the node at `key`, or `NotFound` or `NotDirectory`. The caller must handle the root, which has no node.
-    pub fn find(&self, key: &Key) -> Result<&Arc<TreeNode>, KeyError> {
+    pub(crate) fn find(&self, key: &Key) -> Result<&Arc<TreeNode>, KeyError> {
         if let Some(node) = self.get(key.as_bytes()) {
             return Ok(node);
         }
@@ -159,7 +159,7 @@ impl KeyTree {
     }
 
     /// Inserts a key or directory and returns the entry that it replaces.
-    pub fn insert(&mut self, node: Arc<TreeNode>) -> Option<Arc<TreeNode>> {
+    pub(crate) fn insert(&mut self, node: Arc<TreeNode>) -> Option<Arc<TreeNode>> {
         self.size.add(&node);
         let old = self.nodes.insert(TreeEntry::new(node)).map(|entry| entry.node);
         if let Some(old) = &old {
@@ -169,7 +169,7 @@ impl KeyTree {
     }
 
     /// Removes one key or directory, but not its descendants.
-    pub fn remove(&mut self, path: &[u8]) -> Option<Arc<TreeNode>> {
+    pub(crate) fn remove(&mut self, path: &[u8]) -> Option<Arc<TreeNode>> {
         let old = self.nodes.remove(&TreePosition::at(path)).map(|entry| entry.node);
         if let Some(old) = &old {
             self.size.subtract(old);
@@ -179,7 +179,7 @@ impl KeyTree {
 
     /// Removes and returns the descendants of `path`, parents first. If they make up more than half of the tree, the
     /// tree is rebuilt from the remaining nodes, which is faster.
-    pub fn remove_descendants(&mut self, path: &[u8]) -> Vec<Arc<TreeNode>> {
+    pub(crate) fn remove_descendants(&mut self, path: &[u8]) -> Vec<Arc<TreeNode>> {
         let descendants: Vec<Arc<TreeNode>> = self.descendants(path).cloned().collect();
         descendants.iter().for_each(|node| self.size.subtract(node));
         if descendants.len() > self.nodes.len() / 2 {
@@ -195,12 +195,15 @@ impl KeyTree {
     }
 
     /// Returns the descendants of `path`, parents first.
-    pub fn descendants<'a>(&'a self, path: &'a [u8]) -> impl Iterator<Item = &'a Arc<TreeNode>> + use<'a> {
+    pub(crate) fn descendants<'a>(
+        &'a self,
+        path: &'a [u8],
+    ) -> impl Iterator<Item = &'a Arc<TreeNode>> + use<'a> {
         self.nodes_after(path, false).take_while(move |node| node.key.is_below(path))
     }
 
     /// Returns all nodes after `path` in tree order. Skips the descendants of `path` if `skip_subtree` is set.
-    pub fn nodes_after<'a>(
+    pub(crate) fn nodes_after<'a>(
         &'a self,
         path: &'a [u8],
         skip_subtree: bool,
@@ -213,12 +216,12 @@ impl KeyTree {
         self.nodes.range::<_, TreePosition<'a>>((from, Bound::Unbounded)).map(|entry| &entry.node)
     }
 
-    pub fn has_children(&self, path: &[u8]) -> bool {
+    pub(crate) fn has_children(&self, path: &[u8]) -> bool {
         self.descendants(path).next().is_some()
     }
 
     /// Returns all keys and directories, parents before children.
-    pub fn iter(&self) -> impl Iterator<Item = &Arc<TreeNode>> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Arc<TreeNode>> {
         self.nodes.iter().map(|entry| &entry.node)
     }
 }

@@ -12,7 +12,7 @@ static DIRECTORY_HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new)
 /// Compact sort key for ordering two keys of the same directory without reading their full paths. It holds a hash of the
 /// directory's path and the first bytes of the last path component.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SiblingSortKey {
+pub(crate) struct SiblingSortKey {
     /// Hash of the parent directory's path. Equal hashes are assumed to mean the same directory. Even with a million
     /// directories, the chance of any collision is below one in ten million.
     directory_hash: u64,
@@ -21,7 +21,7 @@ pub struct SiblingSortKey {
 }
 
 impl SiblingSortKey {
-    pub fn new(path: &[u8]) -> Self {
+    pub(crate) fn new(path: &[u8]) -> Self {
         let (directory, name) = match path.iter().rposition(|byte| *byte == b'/') {
             Some(end) => (&path[..end], &path[end + 1..]),
             // The root has no parent, so use "/" as a placeholder. No real parent path ends with a slash.
@@ -35,7 +35,7 @@ impl SiblingSortKey {
 
     /// Compares two keys using only their compact sort keys. Returns `None` if the keys are in different directories or
     /// their names start with the same eight bytes. The caller must then compare the full paths.
-    pub fn try_compare(&self, other: &Self) -> Option<Ordering> {
+    pub(crate) fn try_compare(&self, other: &Self) -> Option<Ordering> {
         (self.directory_hash == other.directory_hash && self.name_prefix != other.name_prefix)
             .then(|| self.name_prefix.cmp(&other.name_prefix))
     }

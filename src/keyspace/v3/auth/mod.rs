@@ -12,7 +12,8 @@ mod role;
 pub use command::{TokenKey, V3AuthCommand, V3Principal};
 pub use identity::{Account, ClientIdentity, CombinedAuthState, UserApiVersion};
 pub use rights::V3Rights;
-pub use role::{RangeAccess, V3Permission, V3Role};
+pub(crate) use role::V3Role;
+pub use role::{RangeAccess, V3Permission};
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

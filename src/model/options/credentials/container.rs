@@ -30,7 +30,7 @@ pub(super) enum SecretTarget {
 }
 
 impl<'a> VolumeSetting<'a> {
-    pub fn parse(value: &'a str) -> Option<Self> {
+    pub(crate) fn parse(value: &'a str) -> Option<Self> {
         let mut fields = value.trim_matches('"').splitn(3, ':');
         let (source, path) = (fields.next()?, fields.next()?.into());
         let options = fields.flat_map(|options| options.split(',')).map(String::from).collect();
@@ -38,7 +38,7 @@ impl<'a> VolumeSetting<'a> {
     }
 
     /// Returns the path in the unit's folder, or `None` if the source is a volume or lies on the machine.
-    pub fn relative_path(&self) -> Result<Option<String>, String> {
+    pub(crate) fn relative_path(&self) -> Result<Option<String>, String> {
         if !is_relative_volume_source(self.source) {
             return Ok(None);
         }
@@ -48,16 +48,16 @@ impl<'a> VolumeSetting<'a> {
         normalize_path(self.source.trim_end_matches('/')).map(Some)
     }
 
-    pub fn has_option(&self, option: &str) -> bool {
+    pub(crate) fn has_option(&self, option: &str) -> bool {
         self.mount.options.iter().any(|it| it == option)
     }
 
-    pub fn is_read_only(&self) -> bool {
+    pub(crate) fn is_read_only(&self) -> bool {
         self.has_option("ro") && !self.has_option("rw")
     }
 
     /// Returns whether the source is named like `a.json` or `Caddyfile`. If it is missing, it is then no data directory.
-    pub fn has_file_name(&self) -> bool {
+    pub(crate) fn has_file_name(&self) -> bool {
         let name = self.source.rsplit('/').next().unwrap_or_default();
         let has_extension = name.rsplit_once('.').is_some_and(|(stem, it)| !stem.is_empty() && it != "d");
         has_extension || name.ends_with("file") || name == ".env"

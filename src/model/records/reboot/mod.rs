@@ -6,10 +6,9 @@ mod rebootd_info;
 
 pub use blocker::{BlockerKind, RebootBlocker};
 pub use group::{
-    ParseRebootGroupError, RebootGroup, group_flag, parse_group_from_key, parse_reboot_record_key,
-    parse_rebootd_info_key,
+    RebootGroup, group_flag, parse_group_from_key, parse_reboot_record_key, parse_rebootd_info_key,
 };
-pub use rebootd_info::{PendingManualReboot, PolicyStatus, RebootSchedule, RebootWindowRecord, RebootdInfo};
+pub use rebootd_info::{PendingManualReboot, PolicyStatus, RebootSchedule, RebootdInfo};
 
 use std::fmt;
 

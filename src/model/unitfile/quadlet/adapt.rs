@@ -122,14 +122,14 @@ impl QuadletFiles {
 }
 
 /// Returns the name of the volume that stands in for a writable directory such as `./data`.
-pub fn data_volume_name(unit: &UnitName, path: &str) -> String {
+pub(crate) fn data_volume_name(unit: &UnitName, path: &str) -> String {
     let parts: Vec<&str> = path.split('/').filter(|part| !matches!(*part, "" | ".")).collect();
     let name = format!("muster-{}_{}", unit.prefix(), parts.join("_"));
     name.replace(|c: char| !c.is_ascii_alphanumeric() && !"-_.".contains(c), "_")
 }
 
 /// Returns whether a setting of a companion file only concerns the service that Quadlet would make of the file.
-pub fn is_ignored_companion_setting(entry: &UnitFileEntry) -> bool {
+pub(crate) fn is_ignored_companion_setting(entry: &UnitFileEntry) -> bool {
     let keys: &[&str] = match &*entry.section {
         "Unit" => &[
             "Before",

@@ -146,7 +146,7 @@ pub(super) fn is_safe_file_name(name: &str) -> bool {
 }
 
 /// Returns whether the source of a `Volume=` is a relative path. The name of a volume has no slash.
-pub fn is_relative_volume_source(source: &str) -> bool {
+pub(crate) fn is_relative_volume_source(source: &str) -> bool {
     source.starts_with('.') || source.contains('/') && !source.starts_with(['/', '%', '$'])
 }
 

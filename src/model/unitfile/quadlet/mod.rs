@@ -16,15 +16,13 @@ mod check;
 mod dependencies;
 mod service;
 
-pub use adapt::{data_volume_name, is_ignored_companion_setting};
-pub use bundle::{
-    QuadletFiles, bundle, is_companion_file, is_relative_volume_source, to_systemd_analyze_input,
-};
+pub(crate) use adapt::{data_volume_name, is_ignored_companion_setting};
+pub(crate) use bundle::is_relative_volume_source;
+pub use bundle::{QuadletFiles, bundle, is_companion_file, to_systemd_analyze_input};
 pub use check::check;
 pub use dependencies::translate_dependencies;
-pub use service::{
-    ContainerService, GENERATED_STOP_COMMAND_COUNT, PULL_TIMEOUT, UPDATE_FAILED_MESSAGE_SUFFIX,
-};
+pub(crate) use service::GENERATED_STOP_COMMAND_COUNT;
+pub use service::{ContainerService, PULL_TIMEOUT, UPDATE_FAILED_MESSAGE_SUFFIX};
 
 use muster_base::ids::UnitName;
 

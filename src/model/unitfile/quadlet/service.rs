@@ -16,7 +16,7 @@ use crate::options::expand_specifiers;
 use crate::unitfile::{self, UnitFileEntry};
 
 /// Number of stop commands that the generator adds to a container's service: `ExecStop=` and `ExecStopPost=`.
-pub const GENERATED_STOP_COMMAND_COUNT: usize = 2;
+pub(crate) const GENERATED_STOP_COMMAND_COUNT: usize = 2;
 
 /// Timeout of the image pull that runs before a container is updated.
 pub const PULL_TIMEOUT: Duration = Duration::from_secs(15 * 60);

@@ -20,7 +20,7 @@ use crate::metrics::{RaftLayerMetrics, observe_duration};
 const MAX_FLUSH_BYTES: usize = 8 << 20;
 
 #[derive(Clone)]
-pub struct SegmentWrite {
+pub(crate) struct SegmentWrite {
     /// Segment number. A write at offset 0 creates the segment.
     pub segment: u64,
     pub offset: u64,
@@ -29,7 +29,7 @@ pub struct SegmentWrite {
     pub bytes: Vec<u8>,
 }
 
-pub struct WriteJob {
+pub(crate) struct WriteJob {
     pub writes: Vec<SegmentWrite>,
     /// Sequence number of the last log record in this write.
     pub last_record: u64,
@@ -40,7 +40,7 @@ pub struct WriteJob {
     pub on_durable: DurableCallback,
 }
 
-pub struct FlushThread {
+pub(crate) struct FlushThread {
     pub filesystem: Arc<dyn Filesystem>,
     pub files: SegmentFiles,
     pub preallocator: SegmentPreallocator,
@@ -59,7 +59,7 @@ pub struct FlushThread {
 
 impl FlushThread {
     /// Starts the thread, which exits when the returned sender is dropped.
-    pub fn start(self) -> io::Result<mpsc::Sender<WriteJob>> {
+    pub(crate) fn start(self) -> io::Result<mpsc::Sender<WriteJob>> {
         let (jobs, queue) = mpsc::channel();
         let run = if faults::should_ack_before_flush() { Self::run_with_early_acks } else { Self::run };
         crate::tasks::spawn_essential_thread("log-flush", move || run(self, &queue))?;

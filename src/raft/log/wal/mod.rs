@@ -5,7 +5,7 @@
 
 mod flush_thread;
 #[cfg(any(test, feature = "test-hooks"))]
-pub mod fuzz_test;
+pub(crate) mod fuzz_test;
 mod record;
 mod recover;
 mod segment;
@@ -26,14 +26,14 @@ use recover::{EntryLocation, RecoveredLog, SegmentInfo};
 use segment::{LOG_DIR, SegmentSizes};
 
 /// Called once a write is durable or has failed.
-pub type DurableCallback = Box<dyn FnOnce(io::Result<()>) + Send>;
+pub(crate) type DurableCallback = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 /// Segment sizes used outside tests.
-pub const SEGMENT_SIZES: SegmentSizes = SegmentSizes { segment: 16 << 20, min_preallocated: 4 << 20 };
+pub(crate) const SEGMENT_SIZES: SegmentSizes = SegmentSizes { segment: 16 << 20, min_preallocated: 4 << 20 };
 
 /// A member's write-ahead log. All clones refer to the same log.
 #[derive(Clone)]
-pub struct Wal(Arc<WalInner>);
+pub(crate) struct Wal(Arc<WalInner>);
 
 struct WalInner {
     state: Mutex<WalState>,
@@ -45,7 +45,7 @@ struct WalInner {
 }
 
 /// Open segment files by segment number.
-pub type SegmentFiles = Arc<Mutex<HashMap<u64, SharedLogFile>>>;
+pub(crate) type SegmentFiles = Arc<Mutex<HashMap<u64, SharedLogFile>>>;
 
 struct WalState {
     log: RecoveredLog,
@@ -55,7 +55,7 @@ struct WalState {
 }
 
 /// Raft state recovered when the log is opened.
-pub struct RecoveredRaftState {
+pub(crate) struct RecoveredRaftState {
     /// Encoded id of the last purged log entry; `None` if the log was never purged.
     pub last_purged_id: Option<Vec<u8>>,
     /// The latest Raft vote, in encoded form.
@@ -132,7 +132,7 @@ fn load_segments(
 ///
 /// # Errors
 /// The log is unreadable or damaged, or it begins after `from`.
-pub fn read_offline(
+pub(crate) fn read_offline(
     fs: &dyn Filesystem,
     from: u64,
 ) -> io::Result<impl Iterator<Item = io::Result<Vec<u8>>> + use<>> {
@@ -169,7 +169,7 @@ impl Wal {
     ///
     /// # Errors
     /// The disk fails, or a segment is corrupt or missing.
-    pub fn open(
+    pub(crate) fn open(
         fs: Arc<dyn Filesystem>,
         sizes: SegmentSizes,
         must_exist: bool,
@@ -219,7 +219,7 @@ impl Wal {
     }
 
     /// Continues the log in a new segment, so that a purge can delete the file with the latest entries.
-    pub fn start_segment(&self, on_durable: DurableCallback) -> io::Result<()> {
+    pub(crate) fn start_segment(&self, on_durable: DurableCallback) -> io::Result<()> {
         let mut pending = PendingRecords::new(self.state(), self.0.segment_bytes);
         pending.start_segment(0);
         pending.send(0, on_durable)
@@ -230,18 +230,18 @@ impl Wal {
     }
 
     /// Returns the half-open range of entry indexes.
-    pub fn index_range(&self) -> (u64, u64) {
+    pub(crate) fn index_range(&self) -> (u64, u64) {
         let state = self.state();
         (state.log.first_index, state.log.next_entry())
     }
 
     /// Returns the index after the last durable entry. Only durable entries can be read.
-    pub fn first_unflushed_index(&self) -> u64 {
+    pub(crate) fn first_unflushed_index(&self) -> u64 {
         self.0.first_unflushed_index.load(Ordering::Acquire)
     }
 
     /// Raises the commit index to `index`. The new value reaches the disk with the next log record.
-    pub fn set_commit_index(&self, index: u64) {
+    pub(crate) fn set_commit_index(&self, index: u64) {
         let mut state = self.state();
         state.committed = state.committed.max(index);
     }
@@ -250,7 +250,7 @@ impl Wal {
     ///
     /// # Errors
     /// The flush thread has exited, or the indexes do not continue the log.
-    pub fn append(&self, entries: Vec<(u64, Vec<u8>)>, on_durable: DurableCallback) -> io::Result<()> {
+    pub(crate) fn append(&self, entries: Vec<(u64, Vec<u8>)>, on_durable: DurableCallback) -> io::Result<()> {
         let mut pending = PendingRecords::new(self.state(), self.0.segment_bytes);
         let mut next = 0;
         for (index, bytes) in entries {
@@ -267,7 +267,7 @@ impl Wal {
     }
 
     /// Removes entry `from` and all later ones, and calls `on_durable` once that is durable.
-    pub fn truncate(&self, from: u64, on_durable: DurableCallback) -> io::Result<()> {
+    pub(crate) fn truncate(&self, from: u64, on_durable: DurableCallback) -> io::Result<()> {
         let mut pending = PendingRecords::new(self.state(), self.0.segment_bytes);
         pending.add_record(RecordKind::Truncate, from, &[]);
         let log = &mut pending.state.log;
@@ -282,7 +282,7 @@ impl Wal {
 
     /// Purges entries up to and including `upto`, and deletes unused segments once the purge is durable. `id` is the
     /// encoded log id of `upto`; it is stored and returned by the next [`Wal::open`].
-    pub fn purge(&self, upto: u64, id: Vec<u8>, on_durable: DurableCallback) -> io::Result<()> {
+    pub(crate) fn purge(&self, upto: u64, id: Vec<u8>, on_durable: DurableCallback) -> io::Result<()> {
         let mut pending = PendingRecords::new(self.state(), self.0.segment_bytes);
         pending.add_record(RecordKind::Purge, upto, &id);
         let log = &mut pending.state.log;
@@ -296,7 +296,7 @@ impl Wal {
         pending.send(0, on_durable)
     }
 
-    pub fn write_vote(&self, vote: Vec<u8>, on_durable: DurableCallback) -> io::Result<()> {
+    pub(crate) fn write_vote(&self, vote: Vec<u8>, on_durable: DurableCallback) -> io::Result<()> {
         let mut pending = PendingRecords::new(self.state(), self.0.segment_bytes);
         pending.add_record(RecordKind::Vote, 0, &vote);
         pending.state.log.vote = Some(vote);
@@ -308,7 +308,7 @@ impl Wal {
     ///
     /// # Errors
     /// The disk fails, or an entry is corrupt.
-    pub fn read(&self, from: u64, until: u64, limit: usize) -> io::Result<Vec<Vec<u8>>> {
+    pub(crate) fn read(&self, from: u64, until: u64, limit: usize) -> io::Result<Vec<Vec<u8>>> {
         self.read_at(&self.locations(from, until), limit)
     }
 
@@ -339,17 +339,17 @@ impl Wal {
         Ok(entries)
     }
 
-    pub fn disk_limit(&self) -> &Arc<LogDiskLimit> {
+    pub(crate) fn disk_limit(&self) -> &Arc<LogDiskLimit> {
         &self.0.disk_limit
     }
 
-    pub fn segment_bytes(&self) -> u64 {
+    pub(crate) fn segment_bytes(&self) -> u64 {
         self.0.segment_bytes
     }
 
     /// Returns the disk space used by the entries in `indexes`, including any other records between them. The running
     /// time is proportional to the number of segments.
-    pub fn bytes_in_range(&self, indexes: Range<u64>) -> u64 {
+    pub(crate) fn bytes_in_range(&self, indexes: Range<u64>) -> u64 {
         let state = self.state();
         let entries = &state.log.entries;
         let position =
@@ -367,7 +367,7 @@ impl Wal {
 
     /// Finds where to purge the log so that the entries up to index `upto` take at most `keep` bytes. Returns the index
     /// of the last entry to purge, or `None` if no purge is needed.
-    pub fn purge_index_to_fit(&self, upto: u64, keep: u64) -> Option<u64> {
+    pub(crate) fn purge_index_to_fit(&self, upto: u64, keep: u64) -> Option<u64> {
         let state = self.state();
         let log = &state.log;
         let count = usize::try_from((upto + 1).saturating_sub(log.first_index)).unwrap_or(usize::MAX);

@@ -3,21 +3,21 @@
 //! A record is a header, a payload, padding to eight bytes, and a trailer that repeats the sequence number. The trailer
 //! shows that the record was written to its end, which distinguishes corruption from a torn write.
 
-pub const HEADER_BYTES: usize = 56;
+pub(crate) const HEADER_BYTES: usize = 56;
 
-pub const TRAILER_BYTES: usize = 16;
+pub(crate) const TRAILER_BYTES: usize = 16;
 
 const HEADER_MAGIC: u32 = 0x4c57_534d;
 const TRAILER_MAGIC: u32 = 0x544c_534d;
 
 /// Record alignment in bytes.
-pub const RECORD_ALIGNMENT_BYTES: usize = 8;
+pub(crate) const RECORD_ALIGNMENT_BYTES: usize = 8;
 
 /// Size of an atomic disk write. A torn write leaves whole sectors of zeros.
 const SECTOR_BYTES: usize = 512;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RecordKind {
+pub(crate) enum RecordKind {
     /// First record of a segment. It repeats the latest vote and the id of the last purged entry, so that older segments
     /// can be deleted.
     SegmentStart,
@@ -52,7 +52,7 @@ impl RecordKind {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RecordHeader {
+pub(crate) struct RecordHeader {
     pub kind: RecordKind,
     /// Raft log index; its meaning depends on `kind`.
     pub index: u64,
@@ -68,7 +68,7 @@ pub struct RecordHeader {
 }
 
 impl RecordHeader {
-    pub fn record_bytes(&self) -> usize {
+    pub(crate) fn record_bytes(&self) -> usize {
         record_bytes(self.length as usize)
     }
 
@@ -91,7 +91,7 @@ impl RecordHeader {
 }
 
 /// Returns the on-disk size of a record with a payload of `length` bytes.
-pub fn record_bytes(length: usize) -> usize {
+pub(crate) fn record_bytes(length: usize) -> usize {
     HEADER_BYTES + length.next_multiple_of(RECORD_ALIGNMENT_BYTES) + TRAILER_BYTES
 }
 
@@ -105,7 +105,7 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
 
 /// The fields of a [`RecordHeader`] that the writer supplies.
 #[derive(Clone, Copy, Debug)]
-pub struct RecordHeaderFields {
+pub(crate) struct RecordHeaderFields {
     pub kind: RecordKind,
     pub index: u64,
     pub number: u64,
@@ -113,7 +113,7 @@ pub struct RecordHeaderFields {
     pub committed: u64,
 }
 
-pub fn write(out: &mut Vec<u8>, info: RecordHeaderFields, payload: &[u8]) {
+pub(crate) fn write(out: &mut Vec<u8>, info: RecordHeaderFields, payload: &[u8]) {
     let start = out.len();
     // The request size limit keeps entries, the largest payloads, far below 4 GiB.
     let length = u32::try_from(payload.len()).expect("entries are bounded");
@@ -140,14 +140,14 @@ fn write_trailer(out: &mut Vec<u8>, number: u64) {
 
 /// An intact record's header and its offset in the segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LocatedRecord {
+pub(crate) struct LocatedRecord {
     pub header: RecordHeader,
     pub offset: usize,
 }
 
 /// State of the bytes after a segment's last intact record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum SegmentTail {
+pub(crate) enum SegmentTail {
     /// The rest of the segment contains only zeros.
     Clean,
     /// An incomplete write, which was never acknowledged.
@@ -157,7 +157,7 @@ pub enum SegmentTail {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SegmentScan {
+pub(crate) struct SegmentScan {
     /// The intact records, in order.
     pub records: Vec<LocatedRecord>,
     /// Offset after the last intact record.
@@ -166,7 +166,7 @@ pub struct SegmentScan {
 }
 
 /// Scans a segment whose first record must have sequence number `first`.
-pub fn scan(segment: &[u8], first: u64) -> SegmentScan {
+pub(crate) fn scan(segment: &[u8], first: u64) -> SegmentScan {
     let mut records: Vec<LocatedRecord> = Vec::new();
     let mut end = 0;
     let mut number = first;
@@ -180,13 +180,13 @@ pub fn scan(segment: &[u8], first: u64) -> SegmentScan {
     SegmentScan { records, end, tail: rest }
 }
 
-pub fn payload<'a>(segment: &'a [u8], record: &LocatedRecord) -> &'a [u8] {
+pub(crate) fn payload<'a>(segment: &'a [u8], record: &LocatedRecord) -> &'a [u8] {
     let start = record.offset + HEADER_BYTES;
     &segment[start..start + record.header.length as usize]
 }
 
 /// Returns the header at the start of `bytes` if the record is intact and has sequence number `number`.
-pub fn parse_intact_record(bytes: &[u8], number: u64) -> Option<RecordHeader> {
+pub(crate) fn parse_intact_record(bytes: &[u8], number: u64) -> Option<RecordHeader> {
     let header = RecordHeader::parse(bytes)?;
     let payload = bytes.get(HEADER_BYTES..HEADER_BYTES + header.length as usize)?;
     (header.number == number

@@ -33,7 +33,7 @@ const FORMAT_VERSION_BYTES: usize = 2;
 const LOG_INDEX_UPPER_BOUND: u64 = 1 << 62;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct EntryLocation {
+pub(crate) struct EntryLocation {
     pub segment: u64,
     /// Offset of the entry's record in the segment.
     pub offset: u64,
@@ -42,7 +42,7 @@ pub struct EntryLocation {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SegmentInfo {
+pub(crate) struct SegmentInfo {
     pub number: u64,
     /// Index after the segment's last entry.
     pub next_entry: u64,
@@ -50,7 +50,7 @@ pub struct SegmentInfo {
 
 /// In-memory index of the log, rebuilt from the segments.
 #[derive(Debug, Default)]
-pub struct RecoveredLog {
+pub(crate) struct RecoveredLog {
     /// Segments of the log, oldest first.
     pub segments: VecDeque<SegmentInfo>,
     /// Index of the first entry.
@@ -85,7 +85,11 @@ fn corruption_error(path: &Path, message: impl std::fmt::Display) -> io::Error {
 }
 
 /// Builds the error for a log that ends before the last flushed record, as recorded in `watermark`.
-pub fn truncated_log_error(fs: &dyn Filesystem, log: &RecoveredLog, watermark: &FlushWatermark) -> io::Error {
+pub(crate) fn truncated_log_error(
+    fs: &dyn Filesystem,
+    log: &RecoveredLog,
+    watermark: &FlushWatermark,
+) -> io::Error {
     let newest = log.segments.back().map_or_else(|| LOG_DIR.to_string(), |s| file_name(s.number));
     let newest = fs.path(&newest);
     let (last, flushed, file) = (log.next_record - 1, watermark.last_flushed(), watermark.path().display());
@@ -95,12 +99,12 @@ pub fn truncated_log_error(fs: &dyn Filesystem, log: &RecoveredLog, watermark: &
     )
 }
 
-pub fn missing_log_error(fs: &dyn Filesystem) -> io::Error {
+pub(crate) fn missing_log_error(fs: &dyn Filesystem) -> io::Error {
     corruption_error(&fs.path(LOG_DIR), "all segments are missing, although this member has run before")
 }
 
 #[derive(Debug, Default)]
-pub struct SegmentListing {
+pub(crate) struct SegmentListing {
     /// Segment numbers in ascending order.
     pub segments: Vec<u64>,
     /// Names of leftover `.part` files.
@@ -108,7 +112,7 @@ pub struct SegmentListing {
 }
 
 /// Lists the log directory. Fails if it contains an unexpected file.
-pub fn list_segments(fs: &dyn Filesystem) -> io::Result<SegmentListing> {
+pub(crate) fn list_segments(fs: &dyn Filesystem) -> io::Result<SegmentListing> {
     let mut listing = SegmentListing::default();
     for file in fs.list(LOG_DIR)? {
         let name = format!("{LOG_DIR}/{file}");
@@ -135,7 +139,7 @@ struct RecoveryError {
 ///
 /// # Errors
 /// A required segment is unreadable, missing or corrupt.
-pub fn recover(fs: &dyn Filesystem, numbers: &[u64]) -> io::Result<RecoveredLog> {
+pub(crate) fn recover(fs: &dyn Filesystem, numbers: &[u64]) -> io::Result<RecoveredLog> {
     let mut first_error = None;
     let mut start = 0;
     while start < numbers.len() {
@@ -271,7 +275,7 @@ impl RecoveredLog {
     }
 
     /// Returns the index of the next entry to append.
-    pub fn next_entry(&self) -> u64 {
+    pub(crate) fn next_entry(&self) -> u64 {
         self.first_index + self.entries.len() as u64
     }
 
@@ -322,13 +326,13 @@ impl RecoveredLog {
 }
 
 /// Removes entry `from` and all later ones. `first` is the index of `entries[0]`.
-pub fn truncate(entries: &mut VecDeque<EntryLocation>, first: u64, from: u64) {
+pub(crate) fn truncate(entries: &mut VecDeque<EntryLocation>, first: u64, from: u64) {
     let keep = from.saturating_sub(first);
     entries.truncate(usize::try_from(keep).unwrap_or(usize::MAX));
 }
 
 /// Removes entries up to and including `upto`, and returns the new first index.
-pub fn purge(entries: &mut VecDeque<EntryLocation>, first: u64, upto: u64) -> u64 {
+pub(crate) fn purge(entries: &mut VecDeque<EntryLocation>, first: u64, upto: u64) -> u64 {
     let purge_count = (upto + 1).saturating_sub(first);
     let purge_count = usize::try_from(purge_count).unwrap_or(usize::MAX).min(entries.len());
     entries.drain(..purge_count);
@@ -367,7 +371,7 @@ fn check_format_version(version: u16) -> Result<(), FileFormatError> {
 
 /// Encodes the payload of a `SegmentStart` record: the format version, the segment size, the id of the last purged
 /// entry, and the vote.
-pub fn encode_segment_start(size: u64, purged: Option<&[u8]>, vote: Option<&[u8]>) -> Vec<u8> {
+pub(crate) fn encode_segment_start(size: u64, purged: Option<&[u8]>, vote: Option<&[u8]>) -> Vec<u8> {
     let mut out = FORMAT_VERSION.to_le_bytes().to_vec();
     out.extend_from_slice(&size.to_le_bytes());
     for part in [purged, vote] {

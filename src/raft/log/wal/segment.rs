@@ -8,15 +8,15 @@ use std::thread::JoinHandle;
 use super::SegmentFiles;
 use crate::log::filesystem::{Filesystem, SharedLogFile, for_each_nonzero_chunk};
 
-pub const LOG_DIR: &str = "log";
+pub(crate) const LOG_DIR: &str = "log";
 
 /// Returns a segment's file name without the directory.
-pub fn base_name(number: u64) -> String {
+pub(crate) fn base_name(number: u64) -> String {
     format!("{number:016}.log")
 }
 
 /// Returns a segment's path relative to the data directory.
-pub fn file_name(number: u64) -> String {
+pub(crate) fn file_name(number: u64) -> String {
     format!("{LOG_DIR}/{}", base_name(number))
 }
 
@@ -30,7 +30,7 @@ const SECTOR_BYTES: usize = 512;
 const ZERO_FILL_CHUNK_BYTES: usize = 1 << 20;
 
 #[derive(Clone, Copy, Debug)]
-pub struct SegmentSizes {
+pub(crate) struct SegmentSizes {
     /// Segment size in bytes. A segment is larger if a single record requires it.
     pub segment: u64,
     /// Segments are preallocated in the background only if they have at least this many bytes.
@@ -38,7 +38,7 @@ pub struct SegmentSizes {
 }
 
 /// A segment that is open for appending.
-pub struct Segment {
+pub(crate) struct Segment {
     pub number: u64,
     buffered: SharedLogFile,
     /// Writer that uses direct I/O; `None` if direct I/O is unavailable.
@@ -58,7 +58,7 @@ struct DirectWriter {
 
 impl Segment {
     /// Opens a segment of `size` bytes for appending at offset `end`.
-    pub fn open(
+    pub(crate) fn open(
         fs: &dyn Filesystem,
         files: &SegmentFiles,
         number: u64,
@@ -74,7 +74,7 @@ impl Segment {
         Ok(Self { number, buffered, direct })
     }
 
-    pub fn write(&mut self, bytes: &[u8], offset: u64) -> io::Result<()> {
+    pub(crate) fn write(&mut self, bytes: &[u8], offset: u64) -> io::Result<()> {
         if let Some(direct) = &mut self.direct {
             match direct.write(bytes, offset) {
                 // Fall back to buffered I/O: the write is not an append, or the device needs another alignment.
@@ -85,7 +85,7 @@ impl Segment {
         self.buffered.write_all_at(bytes, offset)
     }
 
-    pub fn flush(&self) -> io::Result<()> {
+    pub(crate) fn flush(&self) -> io::Result<()> {
         self.direct.as_ref().map_or(&self.buffered, |direct| &direct.file).sync_data()
     }
 }
@@ -133,20 +133,20 @@ impl DirectWriter {
 }
 
 /// Creates the next segment file on a background thread.
-pub struct SegmentPreallocator {
+pub(crate) struct SegmentPreallocator {
     filesystem: Arc<dyn Filesystem>,
     sizes: SegmentSizes,
     pending: Option<JoinHandle<io::Result<String>>>,
 }
 
 impl SegmentPreallocator {
-    pub fn new(fs: Arc<dyn Filesystem>, sizes: SegmentSizes) -> Self {
+    pub(crate) fn new(fs: Arc<dyn Filesystem>, sizes: SegmentSizes) -> Self {
         Self { filesystem: fs, sizes, pending: None }
     }
 
     /// Starts creating the next segment file in the background. Does nothing if that has already been started, or if
     /// segments are too small to need preallocation.
-    pub fn start_preallocation(&mut self) -> io::Result<()> {
+    pub(crate) fn start_preallocation(&mut self) -> io::Result<()> {
         if self.pending.is_none() && self.sizes.segment >= self.sizes.min_preallocated {
             let (fs, size) = (self.filesystem.clone(), self.sizes.segment);
             let work = move || create_zeroed_temp_file(&*fs, size);
@@ -193,7 +193,7 @@ fn write_zeroed_file(fs: &dyn Filesystem, name: &str, size: u64) -> io::Result<(
 }
 
 /// Durably creates a segment of `size` bytes that starts with `bytes`.
-pub fn create(
+pub(crate) fn create(
     preallocator: &mut SegmentPreallocator,
     files: &SegmentFiles,
     number: u64,
@@ -211,14 +211,14 @@ pub fn create(
 }
 
 /// Opens an existing segment and adds it to `files`.
-pub fn open(fs: &dyn Filesystem, number: u64, files: &SegmentFiles) -> io::Result<()> {
+pub(crate) fn open(fs: &dyn Filesystem, number: u64, files: &SegmentFiles) -> io::Result<()> {
     let file = fs.open(&file_name(number))?;
     files.lock().expect("open segments lock poisoned").insert(number, file);
     Ok(())
 }
 
 /// Returns a segment's open file. Fails with `NotFound` if the segment was deleted.
-pub fn get_file(files: &SegmentFiles, number: u64) -> io::Result<SharedLogFile> {
+pub(crate) fn get_file(files: &SegmentFiles, number: u64) -> io::Result<SharedLogFile> {
     let files = files.lock().expect("open segments lock poisoned");
     let not_found =
         || io::Error::new(io::ErrorKind::NotFound, format!("log segment {} was deleted", file_name(number)));
@@ -226,7 +226,7 @@ pub fn get_file(files: &SegmentFiles, number: u64) -> io::Result<SharedLogFile> 
 }
 
 /// Zeroes the segment after the last record, so the remains of a torn write cannot be misread later.
-pub fn zero_unused_tail(files: &SegmentFiles, number: u64, (end, size): (u64, u64)) -> io::Result<()> {
+pub(crate) fn zero_unused_tail(files: &SegmentFiles, number: u64, (end, size): (u64, u64)) -> io::Result<()> {
     let file = get_file(files, number)?;
     let mut is_changed = false;
     for_each_nonzero_chunk(&*file, end..size, |offset, chunk| {

@@ -12,7 +12,7 @@ const SECTOR: usize = 512;
 
 /// A simulated disk. Clones share it.
 #[derive(Clone, Default)]
-pub struct SimulatedDisk(Arc<Shared>);
+pub(crate) struct SimulatedDisk(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
@@ -35,7 +35,7 @@ struct State {
 
 /// Disk contents at one moment.
 #[derive(Clone, Default)]
-pub struct DiskImage {
+pub(crate) struct DiskImage {
     files: Vec<File>,
     /// Visible names, each with its index in `files`, or `None` for a directory.
     names: BTreeMap<String, Option<usize>>,
@@ -89,7 +89,7 @@ impl DirectoryChange {
 
 /// A disk change that has not been flushed. A simulated power loss keeps or discards each such change separately.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum UnflushedChange {
+pub(crate) enum UnflushedChange {
     /// A change to a directory entry.
     Name(usize),
     /// Growth of a file.
@@ -99,7 +99,7 @@ pub enum UnflushedChange {
 }
 
 impl DiskImage {
-    pub fn unflushed(&self) -> Vec<UnflushedChange> {
+    pub(crate) fn unflushed(&self) -> Vec<UnflushedChange> {
         let mut units: Vec<UnflushedChange> =
             (0..self.unflushed_names.len()).map(UnflushedChange::Name).collect();
         let reachable = |file: usize| {
@@ -125,7 +125,7 @@ impl DiskImage {
 
     /// Returns the disk contents after a power loss. The unflushed changes in `surviving` are kept, and all others are
     /// lost.
-    pub fn after_power_loss(&self, surviving: &[UnflushedChange]) -> Self {
+    pub(crate) fn after_power_loss(&self, surviving: &[UnflushedChange]) -> Self {
         let mut after = self.clone();
         after.names = self.durable_names.clone();
         for unit in surviving {
@@ -174,7 +174,7 @@ fn sector_overlap(offset: usize, length: usize, sector: usize) -> (usize, usize)
 }
 
 impl SimulatedDisk {
-    pub fn with(image: DiskImage) -> Self {
+    pub(crate) fn with(image: DiskImage) -> Self {
         let disk = Self::default();
         disk.state().image = image;
         disk
@@ -185,40 +185,40 @@ impl SimulatedDisk {
     }
 
     /// Starts recording an image after each operation.
-    pub fn trace(&self) {
+    pub(crate) fn trace(&self) {
         let mut state = self.state();
         state.trace = Some(vec![state.image.clone()]);
     }
 
-    pub fn take_trace(&self) -> Vec<DiskImage> {
+    pub(crate) fn take_trace(&self) -> Vec<DiskImage> {
         self.state().trace.take().unwrap_or_default()
     }
 
-    pub fn image(&self) -> DiskImage {
+    pub(crate) fn image(&self) -> DiskImage {
         self.state().image.clone()
     }
 
     /// Marks the log steps up to `step` as acknowledged.
-    pub fn acknowledge(&self, step: usize) {
+    pub(crate) fn acknowledge(&self, step: usize) {
         let mut state = self.state();
         state.image.acknowledged = state.image.acknowledged.max(step);
         state.trace_image();
     }
 
-    pub fn fail_removals(&self, count: usize) {
+    pub(crate) fn fail_removals(&self, count: usize) {
         self.state().failing_removals = count;
     }
 
-    pub fn fail_flushes_after(&self, count: usize) {
+    pub(crate) fn fail_flushes_after(&self, count: usize) {
         self.state().flushes_left = Some(count);
     }
 
     /// Blocks all operations until [`SimulatedDisk::release`].
-    pub fn hold(&self) {
+    pub(crate) fn hold(&self) {
         self.state().held = true;
     }
 
-    pub fn release(&self) {
+    pub(crate) fn release(&self) {
         self.state().held = false;
         self.0.changed.notify_all();
     }

@@ -28,7 +28,7 @@ pub(super) struct StoredCopy<'a> {
 
 impl<'a> StoredCopy<'a> {
     /// Returns the copies of `unit`, which has an update. A global unit has none on an absent machine.
-    pub fn all(cluster: &'a ClusterState, unit: &UnitName) -> Vec<Self> {
+    pub(crate) fn all(cluster: &'a ClusterState, unit: &UnitName) -> Vec<Self> {
         let record = &cluster.units[unit];
         if record.options.global {
             return cluster.machines.keys().filter_map(|id| Self::global(cluster, unit, id)).collect();
@@ -41,7 +41,7 @@ impl<'a> StoredCopy<'a> {
         copies.filter(|copy| is_updated_replica(&copy.id.unit, copy.record)).collect()
     }
 
-    pub fn placed(cluster: &'a ClusterState, unit: &UnitName) -> Option<Self> {
+    pub(crate) fn placed(cluster: &'a ClusterState, unit: &UnitName) -> Option<Self> {
         let record = cluster.units.get(unit).filter(|_| !cluster.unreadable_units.contains(unit))?;
         let (request, placement) = (record.update.as_deref()?, cluster.placements.get(unit));
         // A new replica starts after the latest restart was requested.
@@ -61,7 +61,7 @@ impl<'a> StoredCopy<'a> {
         })
     }
 
-    pub fn global(cluster: &'a ClusterState, unit: &UnitName, id: &MachineId) -> Option<Self> {
+    pub(crate) fn global(cluster: &'a ClusterState, unit: &UnitName, id: &MachineId) -> Option<Self> {
         let (id, assignments) = cluster.assignments.get_key_value(id)?;
         let assigned =
             assignments.get(unit)?.as_ref().filter(|it| it.desired > DesiredUnitState::Inactive)?;
@@ -79,7 +79,7 @@ impl<'a> StoredCopy<'a> {
     }
 
     /// Returns whether the copy's current version is out of service discovery.
-    pub fn is_withdrawn(&self) -> bool {
+    pub(crate) fn is_withdrawn(&self) -> bool {
         self.version.withdrawn.as_ref() == Some(&self.record.hash)
     }
 }

@@ -31,7 +31,7 @@ pub(crate) struct UpdatePlan {
 
 impl UpdatePlan {
     /// Appends this plan's update steps to `actions`. Skips a replica if `actions` already has an action for it.
-    pub fn add_steps_to(&self, actions: &mut Vec<PlacementAction>) {
+    pub(crate) fn add_steps_to(&self, actions: &mut Vec<PlacementAction>) {
         if self.steps.is_empty() {
             return;
         }

@@ -68,7 +68,7 @@ pub(super) enum ReplicaHealth {
 
 impl ReplicaHealth {
     /// Returns the text that follows the replica's name in a message, such as "is starting".
-    pub fn description(&self) -> &str {
+    pub(crate) fn description(&self) -> &str {
         match self {
             Self::Healthy => "is healthy",
             Self::Pending(cause) | Self::Unhealthy(cause) | Self::Failed(cause) => cause,
@@ -246,7 +246,7 @@ impl Replica {
     }
 
     /// Describes the wait for a replica that is not available, such as "web@1.service, which is starting".
-    pub fn describe_wait(&self, policy: &UpdatePolicy) -> String {
+    pub(crate) fn describe_wait(&self, policy: &UpdatePolicy) -> String {
         let name = &self.name;
         match &self.health {
             _ if self.is_withdrawn => format!("{name} to leave service discovery"),
@@ -262,7 +262,7 @@ impl Replica {
 
     /// Returns an error message if the replica has failed or has not become healthy in time. Such a replica makes the
     /// update fail.
-    pub fn failure_reason(&self) -> Option<String> {
+    pub(crate) fn failure_reason(&self) -> Option<String> {
         let name = &self.name;
         let limit = self.exceeded_limit.map(humantime::format_duration);
         match (&self.health, limit) {

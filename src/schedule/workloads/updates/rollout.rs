@@ -45,7 +45,7 @@ impl UnitUpdate<'_> {
         u32::try_from(self.regular.len()).unwrap_or(u32::MAX)
     }
 
-    pub fn plan_next_steps(&self) -> (UpdateProgress, ReplicaSteps) {
+    pub(crate) fn plan_next_steps(&self) -> (UpdateProgress, ReplicaSteps) {
         let mut next = UpdateProgress { waiting_for: String::new(), blocked: false, ..self.progress.clone() };
         let steps = match next.phase {
             UpdatePhase::Failed => self.plan_restore_steps(),

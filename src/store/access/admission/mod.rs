@@ -8,5 +8,5 @@ mod records;
 mod renew;
 mod users;
 
-pub use error::AdmissionError;
+pub(crate) use error::AdmissionError;
 pub(super) use records::{MAX_CAS_ATTEMPTS, StoredRecord, decode_record, parse_record_key};

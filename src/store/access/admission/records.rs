@@ -24,7 +24,7 @@ pub(in crate::access) struct StoredRecord<T> {
 
 impl<T> StoredRecord<T> {
     /// Returns the remaining TTL, rounded down.
-    pub fn remaining_ttl_seconds(&self) -> Option<u64> {
+    pub(crate) fn remaining_ttl_seconds(&self) -> Option<u64> {
         self.remaining_ttl
             .map(|remaining_ttl| u64::try_from(remaining_ttl.nanos / NANOS_PER_SECOND).unwrap_or_default())
     }

@@ -21,7 +21,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 type Versions = BTreeSet<(SecretName, u64)>;
 
 /// A version must be unused in two sweeps in a row, because a command may be about to store a unit that names it.
-pub async fn run_cleanup_loop(store: Arc<Store>, stop: CancellationToken) {
+pub(crate) async fn run_cleanup_loop(store: Arc<Store>, stop: CancellationToken) {
     let mut unused = Versions::new();
     while stop.run_until_cancelled(tokio::time::sleep(SWEEP_INTERVAL)).await.is_some() {
         let (unused_before, sweeper) = (std::mem::take(&mut unused), store.clone());

@@ -7,9 +7,9 @@
 //! A version's ciphertext is written before the record lists it, and deleted after the record has dropped it. A request
 //! can therefore end at any point. All functions read the local state; the caller waits for consistency.
 
-pub mod cleanup;
+pub(crate) mod cleanup;
 mod error;
 mod keys;
 mod values;
 
-pub use error::SecretError;
+pub(crate) use error::SecretError;

@@ -74,7 +74,7 @@ fn read_meta_page(file: &File, offset: u64) -> io::Result<MetaPage> {
 impl BoltFile {
     /// Opens the database. Fails if either of the two meta pages is invalid, because falling back to the valid one
     /// could silently lose the latest writes.
-    pub fn open(file: File) -> io::Result<Self> {
+    pub(crate) fn open(file: File) -> io::Result<Self> {
         let first = read_meta_page(&file, 0)?;
         let second = read_meta_page(&file, first.page_bytes)?;
         let meta = if second.transaction > first.transaction { second } else { first };
@@ -85,17 +85,17 @@ impl BoltFile {
         Ok(Self { file, meta })
     }
 
-    pub fn size_bytes(&self) -> u64 {
+    pub(crate) fn size_bytes(&self) -> u64 {
         self.meta.pages * self.meta.page_bytes
     }
 
     /// Calls `visit` with the name and the header of each bucket, in order.
-    pub fn for_each_bucket(&self, visit: &mut EntryVisitor<'_>) -> io::Result<()> {
+    pub(crate) fn for_each_bucket(&self, visit: &mut EntryVisitor<'_>) -> io::Result<()> {
         self.walk_tree(self.meta.root_page, visit)
     }
 
     /// Calls `visit` with each entry of one bucket, in key order. `header` comes from `for_each_bucket`.
-    pub fn for_each_entry(&self, header: &[u8], visit: &mut EntryVisitor<'_>) -> io::Result<()> {
+    pub(crate) fn for_each_entry(&self, header: &[u8], visit: &mut EntryVisitor<'_>) -> io::Result<()> {
         match read_le_uint(header, 0, 8)? {
             0 => self.walk_subtree(header.get(BUCKET_HEADER_BYTES..).unwrap_or_default(), 0, &mut 0, visit),
             root => self.walk_tree(root, visit),

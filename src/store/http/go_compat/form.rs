@@ -87,7 +87,7 @@ impl RequestForm {
 
 /// Returns a pair: whether the request body is a URL-encoded form, and the result of validating `Content-Type`. A
 /// malformed content type gives etcd error 210.
-pub fn has_form_body(method: &Method, headers: &HeaderMap) -> (bool, Result<(), KeysApiError>) {
+pub(crate) fn has_form_body(method: &Method, headers: &HeaderMap) -> (bool, Result<(), KeysApiError>) {
     if !matches!(*method, Method::PUT | Method::POST | Method::PATCH) {
         return (false, Ok(()));
     }

@@ -5,7 +5,7 @@ const MAX_DEPTH: usize = 10_000;
 
 /// A JSON value. Numeric values are not needed and not stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum GoJsonValue {
+pub(crate) enum GoJsonValue {
     Null,
     Bool(bool),
     Number,
@@ -18,7 +18,7 @@ pub enum GoJsonValue {
 
 impl GoJsonValue {
     /// Returns the type name used in Go's error messages.
-    pub fn go_type_name(&self) -> &'static str {
+    pub(crate) fn go_type_name(&self) -> &'static str {
         match self {
             Self::Null => "null",
             Self::Bool(_) => "bool",
@@ -31,7 +31,7 @@ impl GoJsonValue {
 }
 
 /// Parses exactly one JSON value. Errors are Go's messages.
-pub fn parse(bytes: &[u8]) -> Result<GoJsonValue, String> {
+pub(crate) fn parse(bytes: &[u8]) -> Result<GoJsonValue, String> {
     let mut parser = GoJsonParser { bytes, position: 0 };
     let value = parser.parse_value()?;
     match parser.skip_whitespace() {

@@ -12,7 +12,7 @@ const DUPLICATE_PARAMETER_ERROR: &str = "mime: duplicate parameter name";
 /// holds Go's error message if the content type is malformed; an empty one is valid.
 ///
 /// As in Go, a form type with malformed parameters fails the check but still counts as a form.
-pub fn is_form(content_type: &[u8]) -> (bool, Result<(), &'static str>) {
+pub(crate) fn is_form(content_type: &[u8]) -> (bool, Result<(), &'static str>) {
     if content_type == FORM_MEDIA_TYPE.as_bytes() {
         return (true, Ok(()));
     }

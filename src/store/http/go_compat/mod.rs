@@ -1,6 +1,6 @@
 //! Request parsers that match the behavior and error messages of Go's standard library, for etcd compatibility.
 
-pub mod form;
-pub mod json;
-pub mod media;
-pub mod path;
+pub(crate) mod form;
+pub(crate) mod json;
+pub(crate) mod media;
+pub(crate) mod path;

@@ -8,7 +8,7 @@ use warp::reply::Response;
 use crate::http::response::with_content_type;
 
 /// Returns `path` if it is canonical, otherwise a redirect to the canonical path.
-pub fn canonical_path_or_redirect(
+pub(crate) fn canonical_path_or_redirect(
     path: Vec<u8>,
     query: &str,
     method: &Method,
@@ -28,7 +28,7 @@ pub fn canonical_path_or_redirect(
 }
 
 /// Builds the response to an invalid percent escape. Go rejects it before any other check and closes the connection.
-pub fn invalid_escape_response() -> Response {
+pub(crate) fn invalid_escape_response() -> Response {
     let text = Bytes::from_static(b"400 Bad Request");
     let mut response = with_content_type(StatusCode::BAD_REQUEST, "text/plain; charset=utf-8", text);
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
@@ -82,7 +82,7 @@ fn normalize(path: &[u8]) -> Vec<u8> {
 }
 
 /// Decodes `%XX` escapes. Returns `None` if an escape is invalid.
-pub fn percent_decode(raw: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn percent_decode(raw: &[u8]) -> Option<Vec<u8>> {
     if !raw.contains(&b'%') {
         return Some(raw.to_vec());
     }
@@ -95,7 +95,7 @@ pub fn percent_decode(raw: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Escapes the same bytes as Go's `URL.EscapedPath`.
-pub fn percent_encode(path: &[u8]) -> String {
+pub(crate) fn percent_encode(path: &[u8]) -> String {
     let mut out = String::with_capacity(path.len());
     for byte in path {
         match byte {

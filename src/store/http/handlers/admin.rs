@@ -19,7 +19,7 @@ use crate::http::response::{message_response, plain_text_error_response, with_co
 const MAX_LOG_LEVEL_BODY_BYTES: usize = 64 << 10;
 
 /// Serves `/metrics` for any method.
-pub async fn serve_metrics(store: &Arc<Store>) -> Response {
+pub(crate) async fn serve_metrics(store: &Arc<Store>) -> Response {
     let task_store = store.clone();
     // Collecting the metrics reads files.
     let text = tokio::task::spawn_blocking(move || task_store.metrics_text()).await;
@@ -38,7 +38,7 @@ pub async fn serve_metrics(store: &Arc<Store>) -> Response {
 }
 
 /// Serves `GET /debug/vars`: the subset of Go's `expvar` output that applies to Muster.
-pub fn serve_debug_vars(store: &Store) -> Response {
+pub(crate) fn serve_debug_vars(store: &Store) -> Response {
     #[derive(Serialize)]
     #[serde(rename_all = "camelCase")]
     struct RaftDebugVars {
@@ -112,7 +112,7 @@ fn process_memory_bytes() -> (u64, u64) {
 }
 
 /// Serves `PUT /config/local/log`: sets the log level until the next restart. The caller must authorize the request.
-pub async fn set_log_level(content: impl BodyStream) -> Response {
+pub(crate) async fn set_log_level(content: impl BodyStream) -> Response {
     #[derive(Default, Deserialize)]
     #[serde(rename_all = "lowercase")]
     struct LogLevelRequest {

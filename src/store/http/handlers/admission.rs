@@ -23,17 +23,17 @@ const PEM_CONTENT_TYPE: &str = "application/x-pem-file";
 
 /// Returns whether `path`, relative to `/muster/v1`, is one of the certificate endpoints. These endpoints do their own
 /// authorization.
-pub fn is_certificate_endpoint(path: &[u8]) -> bool {
+pub(crate) fn is_certificate_endpoint(path: &[u8]) -> bool {
     matches!(path, b"/authority" | b"/authority/key" | b"/certificates" | b"/join" | b"/renew" | b"/leave")
 }
 
 /// Returns whether `path` is a certificate endpoint that needs no user credentials. Such an endpoint may still require a
 /// join token or a client certificate.
-pub fn is_public_endpoint(path: &[u8]) -> bool {
+pub(crate) fn is_public_endpoint(path: &[u8]) -> bool {
     is_certificate_endpoint(path) && path != b"/authority/key"
 }
 
-pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, body: impl BodyStream) -> Response {
+pub(crate) async fn handle(api: &HandlerContext, head: RequestHead<'_>, body: impl BodyStream) -> Response {
     let outcome = match (head.path, head.method) {
         (b"/authority", &Method::GET) => serve_ca_certificates(api).await,
         (b"/authority/key", &Method::GET) => serve_ca_key(api, head).await,

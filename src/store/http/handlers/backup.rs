@@ -21,7 +21,7 @@ use crate::http::response::{json, message_response, method_not_allowed, not_foun
 use crate::http::{HandlerContext, authorization, body};
 
 /// Handles a backup or restore request. Requires root, because these read or replace all data.
-pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, body: impl BodyStream) -> Response {
+pub(crate) async fn handle(api: &HandlerContext, head: RequestHead<'_>, body: impl BodyStream) -> Response {
     let RequestHead { method, path, query, headers, .. } = head;
     let Ok(path) = std::str::from_utf8(path) else { return not_found() };
     if let Err(denied) = authorization::require_root(api, head).await {

@@ -43,7 +43,7 @@ struct BulkWriteItem {
 
 /// Executes a bulk write request. The response has status 200 and lists one result per write: its HTTP status, store
 /// index and response body. Each body has the `/v2/keys` format, without the key's value.
-pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, stream: impl BodyStream) -> Response {
+pub(crate) async fn handle(api: &HandlerContext, head: RequestHead<'_>, stream: impl BodyStream) -> Response {
     let class = Box::pin(async move {
         authorization::authenticate(api, head)
             .await

@@ -27,7 +27,7 @@ const DEFAULT_CLUSTER_SIZE: u64 = 3;
 const MAX_CLUSTER_SIZE: u64 = 50;
 
 /// Serves `/new`.
-pub async fn create_discovery_url(api: &HandlerContext, head: RequestHead<'_>) -> Response {
+pub(crate) async fn create_discovery_url(api: &HandlerContext, head: RequestHead<'_>) -> Response {
     let RequestHead { method, query, headers, connection: origin, .. } = head;
     if !matches!(*method, Method::GET | Method::PUT) {
         return method_not_allowed("GET,PUT");

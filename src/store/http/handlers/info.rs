@@ -18,7 +18,7 @@ use crate::{Consistency, Store};
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// `GET /v2/machines`.
-pub async fn serve_client_urls(store: &Store) -> Response {
+pub(crate) async fn serve_client_urls(store: &Store) -> Response {
     let mut urls: Vec<String> =
         store.members_after_catch_up().await.into_iter().flat_map(|member| member.client_urls).collect();
     urls.sort();
@@ -26,7 +26,7 @@ pub async fn serve_client_urls(store: &Store) -> Response {
 }
 
 /// `GET /v2/stats/self`.
-pub fn serve_node_stats(store: &Store) -> Response {
+pub(crate) fn serve_node_stats(store: &Store) -> Response {
     #[derive(Serialize)]
     #[serde(rename_all = "camelCase")]
     struct StatsResponseBody {
@@ -79,7 +79,7 @@ pub fn serve_node_stats(store: &Store) -> Response {
 }
 
 /// Serves `GET /v2/stats/leader`: follower latencies in milliseconds. Fails on a follower.
-pub fn serve_leader_stats(store: &Store) -> Response {
+pub(crate) fn serve_leader_stats(store: &Store) -> Response {
     #[derive(Serialize)]
     struct StatsResponseBody {
         leader: String,
@@ -130,7 +130,7 @@ pub fn serve_leader_stats(store: &Store) -> Response {
 }
 
 /// `GET /version`.
-pub fn serve_version(store: &Store) -> Response {
+pub(crate) fn serve_version(store: &Store) -> Response {
     let version = store.v3_settings().etcd_version;
     let body = format!(r#"{{"etcdserver":"{version}","etcdcluster":"{}"}}"#, version.first_of_series());
     json(StatusCode::OK, body.into())
@@ -141,7 +141,7 @@ pub fn serve_version(store: &Store) -> Response {
 /// - A linearizable read succeeds.
 /// - The node has published its name and client URLs to the cluster.
 /// - None of its background tasks has panicked.
-pub async fn is_serving(store: &Store) -> bool {
+pub(crate) async fn is_serving(store: &Store) -> bool {
     let node = store.node();
     let read = tokio::time::timeout(
         node.timeouts().add_latency_allowance(HEALTH_TIMEOUT),
@@ -153,7 +153,7 @@ pub async fn is_serving(store: &Store) -> bool {
 }
 
 /// `GET /health`.
-pub async fn serve_health(store: &Store) -> Response {
+pub(crate) async fn serve_health(store: &Store) -> Response {
     let is_healthy = is_serving(store).await;
     store.metrics().health_checks.count(is_healthy);
     if !is_healthy {

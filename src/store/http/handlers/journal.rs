@@ -31,7 +31,7 @@ enum JournalRequestError {
     Journal(JournalReadError),
 }
 
-pub async fn handle(api: &HandlerContext, head: RequestHead<'_>) -> Response {
+pub(crate) async fn handle(api: &HandlerContext, head: RequestHead<'_>) -> Response {
     if *head.method != Method::GET {
         return method_not_allowed("GET");
     }

@@ -34,7 +34,7 @@ const MAX_INLINE_VALUE_BYTES: usize = 8 << 10;
 /// Maximum number of path components in a key. A deeper key would not fit in etcd's HTTP request line either.
 const MAX_KEY_COMPONENTS: usize = 2048;
 
-pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, body: impl BodyStream) -> Response {
+pub(crate) async fn handle(api: &HandlerContext, head: RequestHead<'_>, body: impl BodyStream) -> Response {
     let RequestHead { method, path, query, headers, .. } = head;
     if !matches!(*method, Method::HEAD | Method::GET | Method::PUT | Method::POST | Method::DELETE) {
         return method_not_allowed("HEAD,GET,PUT,POST,DELETE");
@@ -184,7 +184,7 @@ pub(super) struct KeyWriteResult {
 
 impl KeyWriteResult {
     /// Returns 201 for a new key, otherwise 200.
-    pub fn status(&self) -> StatusCode {
+    pub(crate) fn status(&self) -> StatusCode {
         let event = &self.event;
         let created =
             event.action == EventAction::Create || event.action == EventAction::Set && event.prev.is_none();

@@ -16,7 +16,7 @@ use crate::{Consistency, MemberInfo, StoreError};
 const LEGACY_MACHINES_DIR: &[u8] = b"/_etcd/machines";
 
 /// Whether `key` is served by this module instead of the keyspace.
-pub fn is_legacy_machines_key(key: &Key) -> bool {
+pub(crate) fn is_legacy_machines_key(key: &Key) -> bool {
     key.as_bytes() == LEGACY_MACHINES_DIR || key.is_below(LEGACY_MACHINES_DIR)
 }
 
@@ -25,7 +25,7 @@ pub fn is_legacy_machines_key(key: &Key) -> bool {
 /// # Errors
 /// etcd error 107 for a write, 209 for a watch, 100 for an unknown member, and 104 if the path continues after a
 /// member's name.
-pub async fn handle(
+pub(crate) async fn handle(
     api: &HandlerContext,
     method: &Method,
     key: &Key,

@@ -40,7 +40,7 @@ pub(in crate::http) struct MemberRequestBody {
 }
 
 /// Handles requests below `/v2/members`.
-pub async fn handle(store: &Store, head: RequestHead<'_>, body: impl BodyStream) -> Response {
+pub(crate) async fn handle(store: &Store, head: RequestHead<'_>, body: impl BodyStream) -> Response {
     let RequestHead { method, path: rest, query, headers, .. } = head;
     let rest = rest.strip_prefix(b"/").unwrap_or(rest);
     let outcome = match *method {
@@ -58,7 +58,7 @@ pub async fn handle(store: &Store, head: RequestHead<'_>, body: impl BodyStream)
 }
 
 /// Handles member, leader and version requests below `/muster/v1`.
-pub async fn handle_muster_api(store: &Store, head: RequestHead<'_>) -> Response {
+pub(crate) async fn handle_muster_api(store: &Store, head: RequestHead<'_>) -> Response {
     let RequestHead { method, path: rest, query, .. } = head;
     let parts: Vec<&[u8]> = rest.split(|byte| *byte == b'/').skip(1).collect();
     let outcome = match (method, parts.as_slice()) {

@@ -9,7 +9,7 @@ use crate::Store;
 use crate::http::response::{message_response, with_content_type};
 
 /// Answers success with an empty body, because cron mails whatever curl prints.
-pub async fn handle(store: &Store, path: &str) -> Response {
+pub(crate) async fn handle(store: &Store, path: &str) -> Response {
     let outcome = match Ping::parse(path) {
         Ok(ping) => store.record_ping(&ping).await,
         Err(refusal) => Ok(Err(refusal)),

@@ -49,7 +49,7 @@ impl ProbeCheck {
 }
 
 /// Serves `/PROBE`, which runs all checks that `?exclude=` does not name, and `/PROBE/CHECK`.
-pub async fn handle(store: &Store, head: RequestHead<'_>) -> Response {
+pub(crate) async fn handle(store: &Store, head: RequestHead<'_>) -> Response {
     let is_path = |path: String| head.path == path.as_bytes();
     let mut checks = CHECKS.to_vec();
     checks.retain(|(probe, name, _)| is_path(format!("/{probe}")) || is_path(format!("/{probe}/{name}")));

@@ -21,7 +21,7 @@ use crate::http::{HandlerContext, authorization};
 
 /// Responds with whether a given user may read and write a given unit. The requesting client must itself have read
 /// access to the unit.
-pub async fn handle(api: &HandlerContext, head: RequestHead<'_>) -> Response {
+pub(crate) async fn handle(api: &HandlerContext, head: RequestHead<'_>) -> Response {
     if *head.method != Method::GET {
         return method_not_allowed("GET");
     }

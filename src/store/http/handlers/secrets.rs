@@ -31,11 +31,11 @@ enum SecretCaller {
     OtherUser,
 }
 
-pub fn is_secret_endpoint(head: RequestHead<'_>) -> bool {
+pub(crate) fn is_secret_endpoint(head: RequestHead<'_>) -> bool {
     head.path == REENCRYPT_PATH.as_bytes() || head.strip_prefix(SECRETS_PATH.as_bytes()).is_some()
 }
 
-pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, body: impl BodyStream) -> Response {
+pub(crate) async fn handle(api: &HandlerContext, head: RequestHead<'_>, body: impl BodyStream) -> Response {
     with_caching_disabled(route(api, head, body).await.unwrap_or_else(|error| error_response(&error)))
 }
 

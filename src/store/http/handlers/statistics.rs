@@ -30,7 +30,7 @@ struct StoreStatsResponse {
 }
 
 /// `GET /v2/stats/store`.
-pub fn serve_store_stats(store: &Store) -> Response {
+pub(crate) fn serve_store_stats(store: &Store) -> Response {
     let counters = store.counters();
     let stats = StoreStatsResponse {
         gets_success: counters.gets.success,

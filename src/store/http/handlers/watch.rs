@@ -15,7 +15,7 @@ use crate::{StoreError, WatchRequest};
 
 /// Starts a watch and returns the response headers. The events are streamed later, for as long as the client stays
 /// authorized. Fails if neither the history nor the journal has the requested events, or there are too many watches.
-pub async fn handle(
+pub(crate) async fn handle(
     api: &HandlerContext,
     key: Key,
     params: &KeyRequestParams,

@@ -35,7 +35,7 @@ const SCHEME_SEPARATOR_HUFFMAN_BITS: u32 = 19;
 const LETTER_X_HUFFMAN_CODE: u8 = 0xfc;
 
 /// Socket wrapper that repairs an invalid HTTP/2 `:authority` header and leaves all other data unchanged.
-pub struct AuthorityHeaderRewriter<S> {
+pub(crate) struct AuthorityHeaderRewriter<S> {
     socket: S,
     held: Vec<u8>,
     /// Number of upcoming input bytes that need no further scanning. The next HTTP/2 frame starts after them.
@@ -47,7 +47,7 @@ pub struct AuthorityHeaderRewriter<S> {
 }
 
 impl<S> AuthorityHeaderRewriter<S> {
-    pub fn new(socket: S) -> Self {
+    pub(crate) fn new(socket: S) -> Self {
         Self {
             socket,
             held: Vec::new(),

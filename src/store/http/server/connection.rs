@@ -58,7 +58,7 @@ static REVOKED_CERTIFICATE_LOG_THROTTLE: LogThrottle<IpAddr> = LogThrottle::new(
 
 /// Serves one client connection until the client disconnects or exceeds a limit. After `stop` is cancelled, finishes the
 /// current request and returns. `_permit` counts the connection toward the connection limit.
-pub async fn serve_connection(
+pub(crate) async fn serve_connection(
     stream: TcpStream,
     peer: SocketAddr,
     _permit: ResourcePermit,
@@ -148,7 +148,7 @@ fn v3_connection(
     V3Connection { store: router.store().clone(), client: origin.clone(), stop: stop.clone() }
 }
 
-pub async fn serve_requests(
+pub(crate) async fn serve_requests(
     mut stream: MaybeTlsStream,
     peer: SocketAddr,
     origin: &Arc<ClientConnectionInfo>,

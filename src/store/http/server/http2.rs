@@ -50,7 +50,7 @@ const PING_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Serves HTTP/2 requests until the client disconnects. After `connection.stop` is cancelled, accepts no new requests
 /// and returns once the open requests have finished. Dropping the future aborts all open requests.
-pub async fn serve(
+pub(crate) async fn serve(
     socket: impl AsyncRead + AsyncWrite + Unpin,
     connection: V3Connection,
     router: Arc<Router>,

@@ -1,14 +1,14 @@
 //! Client connections: handshake, request loop, and streaming of watches and large responses.
 
 mod authority;
-pub mod connection;
-pub mod framing;
-pub mod http2;
-pub mod open;
-pub mod refusals;
-pub mod response_stream;
-pub mod service;
-pub mod socket;
+pub(crate) mod connection;
+pub(crate) mod framing;
+pub(crate) mod http2;
+pub(crate) mod open;
+pub(crate) mod refusals;
+pub(crate) mod response_stream;
+pub(crate) mod service;
+pub(crate) mod socket;
 mod streams;
-pub mod target;
-pub mod watch_stream;
+pub(crate) mod target;
+pub(crate) mod watch_stream;

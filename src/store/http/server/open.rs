@@ -23,7 +23,7 @@ static HANDSHAKE_LOG_THROTTLE: LogThrottle<(IpAddr, String)> = LogThrottle::new(
 
 /// Waits for the first byte and performs the TLS handshake if configured. Returns `None` if the connection failed or was
 /// refused.
-pub async fn open(
+pub(crate) async fn open(
     stream: TcpStream,
     peer: SocketAddr,
     tls: Option<&trust::TlsServer>,

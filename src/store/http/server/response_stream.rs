@@ -67,7 +67,7 @@ impl Drop for TcpResetGuard {
 }
 
 /// Sends the body after the headers have been sent. Returns the connection if it can be reused.
-pub async fn send_large_response(
+pub(crate) async fn send_large_response(
     stream: MaybeTlsStream,
     peer: SocketAddr,
     response: Box<LargeResponse>,

@@ -26,7 +26,7 @@ use crate::v3::DisconnectFlag;
 type WarpBody = <warp::reply::Response as HasBody>::Body;
 
 /// Extracts the body type from a response type.
-pub trait HasBody {
+pub(crate) trait HasBody {
     type Body;
 }
 
@@ -34,14 +34,14 @@ impl<B> HasBody for Response<B> {
     type Body = B;
 }
 
-pub struct DeferredResponse {
+pub(crate) struct DeferredResponse {
     pub body: DeferredBody,
     pub framing: BodyFraming,
 }
 
 /// State of the current request and response on a connection. Only the connection's task uses it.
 #[derive(Default)]
-pub struct HttpExchangeState {
+pub(crate) struct HttpExchangeState {
     /// A request is being answered.
     is_handling_request: AtomicBool,
     /// Whether the current request is a streaming, blocking or expensive v3 call, which a disconnect cancels.
@@ -58,42 +58,42 @@ pub struct HttpExchangeState {
 }
 
 impl HttpExchangeState {
-    pub fn record_bytes_received(&self) {
+    pub(crate) fn record_bytes_received(&self) {
         if !self.is_handling_request.load(Ordering::Relaxed) {
             self.is_receiving_headers.store(true, Ordering::Relaxed);
         }
     }
 
     /// Records that hyper has flushed its output.
-    pub fn record_flush(&self) {
+    pub(crate) fn record_flush(&self) {
         self.headers_flushed.store(self.headers_buffered.load(Ordering::Relaxed), Ordering::Relaxed);
     }
 
-    pub fn ends_on_disconnect(&self) -> bool {
+    pub(crate) fn ends_on_disconnect(&self) -> bool {
         self.ends_on_disconnect.0.load(Ordering::Relaxed)
     }
 
-    pub fn is_receiving_request_head(&self) -> bool {
+    pub(crate) fn is_receiving_request_head(&self) -> bool {
         self.is_receiving_headers.load(Ordering::Relaxed)
     }
 
     /// Returns whether hyper has flushed the response headers, so that the body can now be written directly to the
     /// socket.
-    pub fn can_send_deferred_body(&self) -> bool {
+    pub(crate) fn can_send_deferred_body(&self) -> bool {
         self.headers_flushed.load(Ordering::Relaxed)
     }
 
-    pub fn has_deferred_response(&self) -> bool {
+    pub(crate) fn has_deferred_response(&self) -> bool {
         self.deferred_response.lock().expect("deferred response lock poisoned").is_some()
     }
 
-    pub fn take_deferred_response(&self) -> Option<DeferredResponse> {
+    pub(crate) fn take_deferred_response(&self) -> Option<DeferredResponse> {
         self.deferred_response.lock().expect("deferred response lock poisoned").take()
     }
 
     /// Takes the body length of the request that hyper parsed last. Returns `None` if hyper has parsed no request since
     /// the previous call.
-    pub fn take_body_length(&self) -> Option<BodyLength> {
+    pub(crate) fn take_body_length(&self) -> Option<BodyLength> {
         self.request_body_length.lock().expect("body length lock poisoned").take()
     }
 
@@ -109,14 +109,18 @@ impl HttpExchangeState {
 }
 
 /// Hyper service for one connection.
-pub struct RouterService {
+pub(crate) struct RouterService {
     router: Arc<Router>,
     connection: Arc<V3Connection>,
     progress: Arc<HttpExchangeState>,
 }
 
 impl RouterService {
-    pub fn new(router: Arc<Router>, connection: V3Connection, progress: Arc<HttpExchangeState>) -> Self {
+    pub(crate) fn new(
+        router: Arc<Router>,
+        connection: V3Connection,
+        progress: Arc<HttpExchangeState>,
+    ) -> Self {
         Self { router, connection: Arc::new(connection), progress }
     }
 }
@@ -176,7 +180,7 @@ impl hyper::service::Service<Request<Incoming>> for RouterService {
     }
 }
 
-pub enum StoreResponseBody {
+pub(crate) enum StoreResponseBody {
     /// A body that hyper sends.
     Inline {
         body: WarpBody,

@@ -21,7 +21,7 @@ const MAX_READ_AHEAD_BYTES: usize = 1 << 10;
 
 /// Wrapper around the client socket that hyper reads and writes. It first returns any bytes that were already read from
 /// the socket. It also percent-encodes request targets that hyper would reject, and records reads and flushes.
-pub struct HyperSocket<'a> {
+pub(crate) struct HyperSocket<'a> {
     stream: &'a mut MaybeTlsStream,
     /// Bytes from the client in which request targets have not been percent-encoded yet.
     raw_input: Bytes,
@@ -33,7 +33,7 @@ pub struct HyperSocket<'a> {
 
 impl<'a> HyperSocket<'a> {
     /// Wraps `stream`. `read_ahead` holds the bytes already read from it.
-    pub fn new(
+    pub(crate) fn new(
         stream: &'a mut MaybeTlsStream,
         read_ahead: Bytes,
         exchange_state: Arc<HttpExchangeState>,
@@ -49,7 +49,7 @@ impl<'a> HyperSocket<'a> {
 
     /// Returns all client input that hyper has not parsed: `parsed_last` (the rest of hyper's read buffer), followed by
     /// the bytes buffered in this wrapper.
-    pub fn into_unparsed_input(self, parsed_last: &[u8]) -> Vec<u8> {
+    pub(crate) fn into_unparsed_input(self, parsed_last: &[u8]) -> Vec<u8> {
         [parsed_last, &*self.rewritten_input, &*self.raw_input].concat()
     }
 

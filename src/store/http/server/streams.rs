@@ -16,7 +16,7 @@ type StreamFuture = BoxFuture<'static, ()>;
 
 /// Executor that queues hyper's new HTTP/2 streams for the connection's task instead of spawning them.
 #[derive(Clone, Default)]
-pub struct StreamExecutor(Arc<Mutex<Vec<StreamFuture>>>);
+pub(crate) struct StreamExecutor(Arc<Mutex<Vec<StreamFuture>>>);
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for StreamExecutor {
     fn execute(&self, stream: F) {
@@ -25,18 +25,22 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for StreamE
 }
 
 #[derive(Default)]
-pub struct ConnectionStreams {
+pub(crate) struct ConnectionStreams {
     accepted: StreamExecutor,
     running: FuturesUnordered<StreamFuture>,
 }
 
 impl ConnectionStreams {
-    pub fn executor(&self) -> StreamExecutor {
+    pub(crate) fn executor(&self) -> StreamExecutor {
         self.accepted.clone()
     }
 
     /// Polls `connection` and its streams. Returns the connection's result.
-    pub fn poll<C: Future>(&mut self, connection: Pin<&mut C>, context: &mut Context<'_>) -> Poll<C::Output> {
+    pub(crate) fn poll<C: Future>(
+        &mut self,
+        connection: Pin<&mut C>,
+        context: &mut Context<'_>,
+    ) -> Poll<C::Output> {
         self.poll_running(context);
         let ended = connection.poll(context);
         self.running.extend(self.accepted.0.lock().expect("accepted streams lock poisoned").drain(..));

@@ -5,14 +5,14 @@
 //! reports. It cannot find the end of a chunked body, so all later input on that connection passes through unchanged.
 
 /// First bytes that an HTTP/2 client sends.
-pub const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+pub(crate) const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// Length of a request body in bytes; `None` if it is chunked.
-pub type BodyLength = Option<u64>;
+pub(crate) type BodyLength = Option<u64>;
 
 /// Escapes the request targets in one connection's input.
 #[derive(Debug, Default)]
-pub struct RequestTargetRewriter(RewriterState);
+pub(crate) struct RequestTargetRewriter(RewriterState);
 
 /// Part of the request that the next byte belongs to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -38,7 +38,7 @@ enum RewriterState {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub struct RewrittenInput {
+pub(crate) struct RewrittenInput {
     /// Number of input bytes that were processed. The caller must pass the remaining bytes again after hyper has read
     /// the processed ones.
     pub consumed_bytes: usize,
@@ -49,7 +49,11 @@ pub struct RewrittenInput {
 impl RequestTargetRewriter {
     /// Processes the next `bytes` from the client and percent-encodes any request target in them. `bytes` must not be
     /// empty. After a request's headers, calls `body` to get the length of the request body, which is left unchanged.
-    pub fn rewrite(&mut self, bytes: &[u8], body: impl FnOnce() -> Option<BodyLength>) -> RewrittenInput {
+    pub(crate) fn rewrite(
+        &mut self,
+        bytes: &[u8],
+        body: impl FnOnce() -> Option<BodyLength>,
+    ) -> RewrittenInput {
         if self.0 == RewriterState::HeadEnd {
             self.0 = match body() {
                 Some(Some(0)) => RewriterState::Start,

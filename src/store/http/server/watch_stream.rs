@@ -25,7 +25,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Limit on the pipelined input that is buffered during a watch.
 const MAX_PIPELINED_BYTES: usize = 4 << 10;
 
-pub struct WatchResponse {
+pub(crate) struct WatchResponse {
     pub subscription: Subscription,
     /// The watch ends when this authorization becomes invalid.
     pub authorization: Authorization,
@@ -35,7 +35,7 @@ pub struct WatchResponse {
 
 /// Writes events to the client until the watch ends, then waits for the client's next request. Returns the connection
 /// and the bytes already read of that request. Returns `None` if the connection cannot be reused.
-pub async fn stream_events(
+pub(crate) async fn stream_events(
     mut stream: MaybeTlsStream,
     peer: SocketAddr,
     watch: WatchResponse,

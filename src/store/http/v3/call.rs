@@ -17,7 +17,7 @@ use crate::v3::{Encoding, Method, RequestReader, V3Call};
 
 /// State shared by all calls on one connection.
 #[derive(Clone)]
-pub struct V3Connection {
+pub(crate) struct V3Connection {
     pub store: Arc<Store>,
     pub client: Arc<ClientConnectionInfo>,
     /// Cancelled when the connection begins to shut down.

@@ -34,14 +34,14 @@ fn route(path: &str) -> Option<&str> {
 }
 
 /// Returns the method that `request` calls, if it is a valid request to the gateway.
-pub fn requested_method(request: &Request<Incoming>) -> Option<&'static Method> {
+pub(crate) fn requested_method(request: &Request<Incoming>) -> Option<&'static Method> {
     Method::from_gateway_route(route(request.uri().path())?)
         .filter(|_| request.method() == http::Method::POST)
 }
 
 /// Returns 404 or 405 for an invalid gateway request, or `None` if `path` is outside the gateway. The body must not be
 /// "404 page not found", because clients such as APISIX then assume that there is no gateway.
-pub fn invalid_request_response(path: &str) -> Option<Response> {
+pub(crate) fn invalid_request_response(path: &str) -> Option<Response> {
     Some(match Method::from_gateway_route(route(path)?) {
         Some(_) => plain_text_error_response(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n"),
         None => plain_text_error_response(StatusCode::NOT_FOUND, "Not Found\n"),
@@ -55,7 +55,7 @@ async fn acquire_stream(streams: Arc<Semaphore>) -> Result<OwnedSemaphorePermit,
 }
 
 /// Runs one call. It holds a permit of `streams` until its response has ended.
-pub async fn handle(
+pub(crate) async fn handle(
     connection: V3Connection,
     method: &'static Method,
     request: Request<Incoming>,

@@ -16,17 +16,17 @@ use crate::v3::{Encoding, Method, Reply, dispatch};
 
 const GRPC_CONTENT_TYPE: &str = "application/grpc";
 
-pub fn is_grpc_request(request: &Request<Incoming>) -> bool {
+pub(crate) fn is_grpc_request(request: &Request<Incoming>) -> bool {
     let content_type = request.headers().get(CONTENT_TYPE);
     request.method() == hyper::Method::POST
         && content_type.is_some_and(|value| value.as_bytes().starts_with(GRPC_CONTENT_TYPE.as_bytes()))
 }
 
-pub fn wrong_port_response() -> Response<GrpcBody> {
+pub(crate) fn wrong_port_response() -> Response<GrpcBody> {
     Status::unimplemented("this port does not serve gRPC; use one of listen_client_urls").into_http()
 }
 
-pub async fn handle(connection: V3Connection, request: Request<Incoming>) -> Response<GrpcBody> {
+pub(crate) async fn handle(connection: V3Connection, request: Request<Incoming>) -> Response<GrpcBody> {
     let Some(method) = Method::from_grpc_path(request.uri().path()) else {
         return Status::unimplemented(format!("unknown method {}", request.uri().path())).into_http();
     };
@@ -48,7 +48,7 @@ pub async fn handle(connection: V3Connection, request: Request<Incoming>) -> Res
 
 /// Body of a gRPC response: the messages, then the trailers. Holds `None` once the trailers have been returned.
 #[derive(Default)]
-pub struct GrpcBody(Option<(Reply, CallMetricsGuard)>);
+pub(crate) struct GrpcBody(Option<(Reply, CallMetricsGuard)>);
 
 impl Body for GrpcBody {
     type Data = Bytes;

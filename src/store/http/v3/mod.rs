@@ -2,7 +2,7 @@
 //! request into a call of [`crate::v3`].
 
 mod call;
-pub mod gateway;
-pub mod grpc;
+pub(crate) mod gateway;
+pub(crate) mod grpc;
 
-pub use call::V3Connection;
+pub(crate) use call::V3Connection;

@@ -53,7 +53,7 @@ pub enum JoinError {
 
 /// Returns the configuration with which this node bootstraps a new cluster. The member ids and the cluster id are
 /// derived from shared settings, so all initial members compute the same ids.
-pub fn initial_member_config(settings: &StoreSettings, dialer: &Dialer) -> BootstrapConfig {
+pub(crate) fn initial_member_config(settings: &StoreSettings, dialer: &Dialer) -> BootstrapConfig {
     let mut members = BTreeMap::new();
     for (name, peer_urls) in &settings.initial_cluster {
         // Leave the names empty with SRV discovery. Each node generates different names for its peers, but all nodes
@@ -69,7 +69,7 @@ pub fn initial_member_config(settings: &StoreSettings, dialer: &Dialer) -> Boots
 }
 
 /// Asks an existing cluster for this node's identity. With `--join`, first adds the node as a member.
-pub async fn joining_member_config(
+pub(crate) async fn joining_member_config(
     settings: &StoreSettings,
     dialer: &Dialer,
 ) -> Result<BootstrapConfig, JoinError> {
@@ -92,7 +92,7 @@ pub async fn joining_member_config(
 
 /// Builds the configuration with which this node becomes part of a cluster of `members`. If `may_bootstrap` is set, the
 /// node may create that cluster; otherwise it joins an existing one.
-pub fn member_config(
+pub(crate) fn member_config(
     settings: &StoreSettings,
     dialer: &Dialer,
     identity: MemberIdentity,

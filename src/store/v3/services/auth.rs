@@ -18,7 +18,7 @@ const MAX_BCRYPT_COST: u32 = 14;
 /// Declares Auth handlers that propose one command and respond with only a response header.
 macro_rules! command_handlers {
     ($($name:ident($request:pat_param in $input:ident) -> $output:ident = $command:expr;)*) => {$(
-        pub async fn $name(call: &V3Call, $request: proto::$input) -> Result<proto::$output, V3Error> {
+        pub(crate) async fn $name(call: &V3Call, $request: proto::$input) -> Result<proto::$output, V3Error> {
             Ok(proto::$output { header: propose(call, $command).await? })
         }
     )*};
@@ -46,7 +46,7 @@ command_handlers! {
         };
 }
 
-pub async fn add_user(
+pub(crate) async fn add_user(
     call: &V3Call,
     request: proto::AuthUserAddRequest,
 ) -> Result<proto::AuthUserAddResponse, V3Error> {
@@ -59,7 +59,7 @@ pub async fn add_user(
     })
 }
 
-pub async fn change_password(
+pub(crate) async fn change_password(
     call: &V3Call,
     request: proto::AuthUserChangePasswordRequest,
 ) -> Result<proto::AuthUserChangePasswordResponse, V3Error> {
@@ -68,7 +68,7 @@ pub async fn change_password(
     Ok(proto::AuthUserChangePasswordResponse { header })
 }
 
-pub async fn authenticate(
+pub(crate) async fn authenticate(
     call: &V3Call,
     request: proto::AuthenticateRequest,
 ) -> Result<proto::AuthenticateResponse, V3Error> {
@@ -88,7 +88,7 @@ pub async fn authenticate(
     Ok(proto::AuthenticateResponse { header: call.current_header(), token })
 }
 
-pub async fn status(
+pub(crate) async fn status(
     call: &V3Call,
     _: proto::AuthStatusRequest,
 ) -> Result<proto::AuthStatusResponse, V3Error> {
@@ -97,7 +97,7 @@ pub async fn status(
     Ok(proto::AuthStatusResponse { header: call.current_header(), enabled, auth_revision })
 }
 
-pub async fn list_users(
+pub(crate) async fn list_users(
     call: &V3Call,
     _: proto::AuthUserListRequest,
 ) -> Result<proto::AuthUserListResponse, V3Error> {
@@ -105,7 +105,7 @@ pub async fn list_users(
     Ok(proto::AuthUserListResponse { header: call.current_header(), users })
 }
 
-pub async fn list_roles(
+pub(crate) async fn list_roles(
     call: &V3Call,
     _: proto::AuthRoleListRequest,
 ) -> Result<proto::AuthRoleListResponse, V3Error> {
@@ -114,7 +114,7 @@ pub async fn list_roles(
 }
 
 /// Serves `UserGet`. Root may read any user; other users may read only their own account.
-pub async fn get_user(
+pub(crate) async fn get_user(
     call: &V3Call,
     request: proto::AuthUserGetRequest,
 ) -> Result<proto::AuthUserGetResponse, V3Error> {
@@ -126,7 +126,7 @@ pub async fn get_user(
 }
 
 /// Serves `RoleGet`. Root may read any role; other users may read only the roles that they have.
-pub async fn get_role(
+pub(crate) async fn get_role(
     call: &V3Call,
     request: proto::AuthRoleGetRequest,
 ) -> Result<proto::AuthRoleGetResponse, V3Error> {

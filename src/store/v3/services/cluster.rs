@@ -15,7 +15,7 @@ const REPLICATION_STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of log entries by which a learner may lag behind the leader and still be promoted.
 const MAX_PROMOTION_LAG_ENTRIES: u64 = 1000;
 
-pub async fn list(
+pub(crate) async fn list(
     call: &V3Call,
     request: proto::MemberListRequest,
 ) -> Result<proto::MemberListResponse, V3Error> {
@@ -31,7 +31,7 @@ pub async fn list(
     Ok(proto::MemberListResponse { header: call.header(0), members })
 }
 
-pub async fn add(
+pub(crate) async fn add(
     call: &V3Call,
     request: proto::MemberAddRequest,
 ) -> Result<proto::MemberAddResponse, V3Error> {
@@ -42,7 +42,7 @@ pub async fn add(
     Ok(proto::MemberAddResponse { header: call.header(0), member, members: members(call) })
 }
 
-pub async fn remove(
+pub(crate) async fn remove(
     call: &V3Call,
     request: proto::MemberRemoveRequest,
 ) -> Result<proto::MemberRemoveResponse, V3Error> {
@@ -56,7 +56,7 @@ pub async fn remove(
     Ok(proto::MemberRemoveResponse { header: call.header(0), members: members(call) })
 }
 
-pub async fn update(
+pub(crate) async fn update(
     call: &V3Call,
     request: proto::MemberUpdateRequest,
 ) -> Result<proto::MemberUpdateResponse, V3Error> {
@@ -67,7 +67,7 @@ pub async fn update(
     Ok(proto::MemberUpdateResponse { header: call.header(0), members: members(call) })
 }
 
-pub async fn promote(
+pub(crate) async fn promote(
     call: &V3Call,
     request: proto::MemberPromoteRequest,
 ) -> Result<proto::MemberPromoteResponse, V3Error> {

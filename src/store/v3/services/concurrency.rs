@@ -8,20 +8,23 @@ use crate::v3::call::V3Call;
 use crate::v3::reply::ResponseSender;
 use crate::v3::watch::KeyWatch;
 
-pub async fn lock(call: &V3Call, request: proto::LockRequest) -> Result<proto::LockResponse, V3Error> {
+pub(crate) async fn lock(call: &V3Call, request: proto::LockRequest) -> Result<proto::LockResponse, V3Error> {
     let queue = KeyQueue::new(call, &request.name);
     let (entry, header) = Box::pin(queue.acquire(request.lease, None)).await.map_err(with_etcd_grpc_code)?;
     Ok(proto::LockResponse { header, key: entry.key })
 }
 
-pub async fn unlock(call: &V3Call, request: proto::UnlockRequest) -> Result<proto::UnlockResponse, V3Error> {
+pub(crate) async fn unlock(
+    call: &V3Call,
+    request: proto::UnlockRequest,
+) -> Result<proto::UnlockResponse, V3Error> {
     let deletion = proto::DeleteRangeRequest { key: request.key, ..Default::default() };
     Ok(proto::UnlockResponse {
         header: kv::delete_range(call, deletion).await.map_err(with_etcd_grpc_code)?.value.header,
     })
 }
 
-pub async fn campaign(
+pub(crate) async fn campaign(
     call: &V3Call,
     request: proto::CampaignRequest,
 ) -> Result<proto::CampaignResponse, V3Error> {
@@ -33,7 +36,7 @@ pub async fn campaign(
     Ok(proto::CampaignResponse { header, leader: Some(leader) })
 }
 
-pub async fn proclaim(
+pub(crate) async fn proclaim(
     call: &V3Call,
     request: proto::ProclaimRequest,
 ) -> Result<proto::ProclaimResponse, V3Error> {
@@ -47,20 +50,23 @@ pub async fn proclaim(
     response.succeeded.then_some(proto::ProclaimResponse { header: response.header }).ok_or_else(not_leader)
 }
 
-pub async fn resign(call: &V3Call, request: proto::ResignRequest) -> Result<proto::ResignResponse, V3Error> {
+pub(crate) async fn resign(
+    call: &V3Call,
+    request: proto::ResignRequest,
+) -> Result<proto::ResignResponse, V3Error> {
     let deletion = leader_key_to_queue_entry(request.leader)?.delete_txn();
     Ok(proto::ResignResponse {
         header: kv::txn(call, deletion).await.map_err(with_etcd_grpc_code)?.value.header,
     })
 }
 
-pub async fn leader(call: &V3Call, request: proto::LeaderRequest) -> Result<LeaderResponse, V3Error> {
+pub(crate) async fn leader(call: &V3Call, request: proto::LeaderRequest) -> Result<LeaderResponse, V3Error> {
     let (kv, header) = KeyQueue::new(call, &request.name).first().await.map_err(with_etcd_grpc_code)?;
     Ok(LeaderResponse { header, kv: Some(kv.ok_or_else(|| error_with_unknown_code("election: no leader"))?) })
 }
 
 /// Serves `Observe`: streams the election leader's value whenever that value or the leader changes.
-pub async fn observe(
+pub(crate) async fn observe(
     call: &V3Call,
     request: proto::LeaderRequest,
     out: &ResponseSender<LeaderResponse>,

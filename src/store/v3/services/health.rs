@@ -5,14 +5,14 @@ use muster_proto::{Code, HealthCheckRequest, HealthCheckResponse, ServingStatus,
 use crate::v3::call::V3Call;
 use crate::v3::reply::ResponseSender;
 
-pub async fn check(_: &V3Call, request: HealthCheckRequest) -> Result<HealthCheckResponse, V3Error> {
+pub(crate) async fn check(_: &V3Call, request: HealthCheckRequest) -> Result<HealthCheckResponse, V3Error> {
     if !request.service.is_empty() {
         return Err(V3Error::Other(Code::NotFound, "unknown service".into()));
     }
     Ok(HealthCheckResponse { status: ServingStatus::Serving as i32 })
 }
 
-pub async fn watch(
+pub(crate) async fn watch(
     _: &V3Call,
     request: HealthCheckRequest,
     out: &ResponseSender<HealthCheckResponse>,

@@ -19,7 +19,7 @@ use crate::v3::watch::KeyWatch;
 /// TTL of the lease that is granted if a request names none, as in etcd.
 const DEFAULT_LEASE_TTL_SECONDS: i64 = 60;
 
-pub struct KeyQueue<'a> {
+pub(crate) struct KeyQueue<'a> {
     call: &'a V3Call,
     pub prefix: Bytes,
     pub range_end: Bytes,
@@ -27,7 +27,7 @@ pub struct KeyQueue<'a> {
 
 /// Key that represents one client in the queue for a lock or an election.
 #[derive(Clone)]
-pub struct QueueEntry {
+pub(crate) struct QueueEntry {
     pub key: Bytes,
     pub lease: i64,
     pub create_revision: i64,
@@ -49,14 +49,14 @@ impl Drop for DeleteWaiterKeyOnDrop<'_> {
 }
 
 impl<'a> KeyQueue<'a> {
-    pub fn new(call: &'a V3Call, name: &[u8]) -> Self {
+    pub(crate) fn new(call: &'a V3Call, name: &[u8]) -> Self {
         let prefix = Bytes::from([name, b"/"].concat());
         Self { call, range_end: prefix_range_end(&prefix), prefix }
     }
 
     /// Adds a key for `lease` to the lock's queue and waits until that key is first. If the lease already has a key in
     /// the queue, that key keeps its position. If `value` is given, it is stored in the key.
-    pub async fn acquire(
+    pub(crate) async fn acquire(
         &self,
         lease: i64,
         value: Option<Bytes>,
@@ -129,7 +129,7 @@ impl<'a> KeyQueue<'a> {
     }
 
     /// Returns the key that holds the lock, if any.
-    pub async fn first(&self) -> Result<(Option<KeyValue>, Option<ResponseHeader>), V3Error> {
+    pub(crate) async fn first(&self) -> Result<(Option<KeyValue>, Option<ResponseHeader>), V3Error> {
         let mut response = kv::range(self.call, self.range_by_create_revision(SortOrder::Ascend, 1))
             .await?
             .value
@@ -137,7 +137,7 @@ impl<'a> KeyQueue<'a> {
         Ok((response.kvs.pop(), response.header))
     }
 
-    pub async fn authorize_read(&self) -> Result<(), V3Error> {
+    pub(crate) async fn authorize_read(&self) -> Result<(), V3Error> {
         let (prefix, range_end) = (&self.prefix, &self.range_end);
         self.call.authorize(|rights| rights.check_range(RangeAccess::Read, prefix, range_end)).await.map(drop)
     }
@@ -156,13 +156,13 @@ impl<'a> KeyQueue<'a> {
 
 impl QueueEntry {
     /// Returns a transaction that writes `value` to this entry's key, if the key's create revision is unchanged.
-    pub fn put_txn(&self, value: Bytes) -> TxnRequest {
+    pub(crate) fn put_txn(&self, value: Bytes) -> TxnRequest {
         let put = PutRequest { key: self.key.clone(), value, lease: self.lease, ..Default::default() };
         self.txn_if_unchanged(TxnOperation::Put(put))
     }
 
     /// Returns a transaction that deletes this entry's key, if the key's create revision is unchanged.
-    pub fn delete_txn(&self) -> TxnRequest {
+    pub(crate) fn delete_txn(&self) -> TxnRequest {
         self.txn_if_unchanged(TxnOperation::DeleteRange(DeleteRangeRequest {
             key: self.key.clone(),
             ..Default::default()
@@ -189,10 +189,10 @@ fn to_request_ops(operation: TxnOperation) -> Vec<RequestOp> {
     vec![RequestOp { request: Some(operation) }]
 }
 
-pub fn header_revision(header: &Option<ResponseHeader>) -> i64 {
+pub(crate) fn header_revision(header: &Option<ResponseHeader>) -> i64 {
     header.as_ref().map_or(0, |header| header.revision)
 }
 
-pub fn is_deletion(event: &Event) -> bool {
+pub(crate) fn is_deletion(event: &Event) -> bool {
     event.kind == i32::from(EventType::Delete)
 }

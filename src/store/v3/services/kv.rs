@@ -15,7 +15,10 @@ use crate::v3::call::{V3Call, unexpected_response};
 use crate::v3::pieces::RangeResult;
 
 /// Serves `Range`. Call [`RangeResult::to_response`] to convert the result to a `RangeResponse`.
-pub async fn range(call: &V3Call, request: RangeRequest) -> Result<ReservedResult<RangeResult>, V3Error> {
+pub(crate) async fn range(
+    call: &V3Call,
+    request: RangeRequest,
+) -> Result<ReservedResult<RangeResult>, V3Error> {
     validate_range(&request)?;
     call.wait_for_consistency(consistency(request.serializable)).await?;
     call.authorize(|rights| rights.check_range(RangeAccess::Read, &request.key, &request.range_end)).await?;
@@ -27,7 +30,7 @@ pub async fn range(call: &V3Call, request: RangeRequest) -> Result<ReservedResul
     Ok(selection.map(|selection| RangeResult { header: call.header(revision), selection }))
 }
 
-pub async fn put(call: &V3Call, request: PutRequest) -> Result<PutResponse, V3Error> {
+pub(crate) async fn put(call: &V3Call, request: PutRequest) -> Result<PutResponse, V3Error> {
     let V3Response::Put(mut response) = call.propose(V3Request::Put(request)).await? else {
         return Err(unexpected_response());
     };
@@ -35,7 +38,7 @@ pub async fn put(call: &V3Call, request: PutRequest) -> Result<PutResponse, V3Er
     Ok(response)
 }
 
-pub async fn delete_range(
+pub(crate) async fn delete_range(
     call: &V3Call,
     request: DeleteRangeRequest,
 ) -> Result<ReservedResult<DeleteRangeResponse>, V3Error> {
@@ -46,7 +49,7 @@ pub async fn delete_range(
     Ok(ReservedResult { value, memory })
 }
 
-pub async fn txn(call: &V3Call, request: TxnRequest) -> Result<ReservedResult<TxnResponse>, V3Error> {
+pub(crate) async fn txn(call: &V3Call, request: TxnRequest) -> Result<ReservedResult<TxnResponse>, V3Error> {
     // Check this before any wait: a decoded transaction can be many times the size of its message.
     validate_txn_size(&request, call.store.v3_settings().max_txn_ops)?;
     let mut response = if is_read_only(&request) {
@@ -69,7 +72,10 @@ async fn read_only_txn(call: &V3Call, request: TxnRequest) -> Result<ReservedRes
     call.run_read(view.read_only_txn_cost(&request), move |cancel| view.txn(&request, cancel)).await
 }
 
-pub async fn compact(call: &V3Call, request: CompactionRequest) -> Result<CompactionResponse, V3Error> {
+pub(crate) async fn compact(
+    call: &V3Call,
+    request: CompactionRequest,
+) -> Result<CompactionResponse, V3Error> {
     let V3Response::Compact(mut response) = call.propose(V3Request::Compact(request)).await? else {
         return Err(unexpected_response());
     };

@@ -22,7 +22,7 @@ use crate::v3::requests::RequestStream;
 /// its leases on one stream, and each renewal waits for a Raft commit.
 const MAX_PENDING_RENEWALS: usize = 256;
 
-pub async fn grant(call: &V3Call, request: LeaseGrantRequest) -> Result<LeaseGrantResponse, V3Error> {
+pub(crate) async fn grant(call: &V3Call, request: LeaseGrantRequest) -> Result<LeaseGrantResponse, V3Error> {
     let V3Response::LeaseGrant(mut response) = call.propose(V3Request::LeaseGrant(request)).await? else {
         return Err(unexpected_response());
     };
@@ -30,7 +30,10 @@ pub async fn grant(call: &V3Call, request: LeaseGrantRequest) -> Result<LeaseGra
     Ok(response)
 }
 
-pub async fn revoke(call: &V3Call, request: LeaseRevokeRequest) -> Result<LeaseRevokeResponse, V3Error> {
+pub(crate) async fn revoke(
+    call: &V3Call,
+    request: LeaseRevokeRequest,
+) -> Result<LeaseRevokeResponse, V3Error> {
     let V3Response::LeaseRevoke(mut response) = call.propose(V3Request::LeaseRevoke(request)).await? else {
         return Err(unexpected_response());
     };
@@ -39,7 +42,7 @@ pub async fn revoke(call: &V3Call, request: LeaseRevokeRequest) -> Result<LeaseR
 }
 
 /// Answers each renewal, in order, until the client has finished sending.
-pub async fn keep_alive(
+pub(crate) async fn keep_alive(
     call: &V3Call,
     mut requests: RequestStream<LeaseKeepAliveRequest>,
     out: &ResponseSender<LeaseKeepAliveResponse>,
@@ -67,7 +70,7 @@ async fn renew(call: &V3Call, request: LeaseKeepAliveRequest) -> Result<LeaseKee
 }
 
 /// Serves `LeaseTimeToLive`. An unknown lease has a TTL of -1.
-pub async fn time_to_live(
+pub(crate) async fn time_to_live(
     call: &V3Call,
     request: LeaseTimeToLiveRequest,
 ) -> Result<ReservedResult<UnchunkedMessage<LeaseTimeToLiveResponse>>, V3Error> {
@@ -94,7 +97,7 @@ pub async fn time_to_live(
     }))
 }
 
-pub async fn leases(
+pub(crate) async fn leases(
     call: &V3Call,
     _: LeaseLeasesRequest,
 ) -> Result<ReservedResult<UnchunkedMessage<LeaseLeasesResponse>>, V3Error> {

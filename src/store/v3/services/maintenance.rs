@@ -22,7 +22,7 @@ const SNAPSHOT_MESSAGE_BYTES: usize = 64 << 10;
 /// A hash reads every key, so it runs among the expensive calls. It is never refused, because only root may ask for it.
 const HASH_COST: RequestCost = RequestCost { held_bytes: 0, ..RequestCost::MAX_READ };
 
-pub async fn status(call: &V3Call, _: proto::StatusRequest) -> Result<proto::StatusResponse, V3Error> {
+pub(crate) async fn status(call: &V3Call, _: proto::StatusRequest) -> Result<proto::StatusResponse, V3Error> {
     let (node, settings) = (call.store.node(), call.store.v3_settings());
     let (size, alarms) = {
         let replica = node.state().read();
@@ -52,7 +52,10 @@ pub async fn status(call: &V3Call, _: proto::StatusRequest) -> Result<proto::Sta
     })
 }
 
-pub async fn alarm(call: &V3Call, request: proto::AlarmRequest) -> Result<proto::AlarmResponse, V3Error> {
+pub(crate) async fn alarm(
+    call: &V3Call,
+    request: proto::AlarmRequest,
+) -> Result<proto::AlarmResponse, V3Error> {
     let alarms = if request.action == i32::from(AlarmAction::Get) {
         call.store.wait_for_consistency(Consistency::Linearizable).await?;
         let mut alarms = call.store.node().state().read().keyspace.v3().alarms();
@@ -68,20 +71,23 @@ pub async fn alarm(call: &V3Call, request: proto::AlarmRequest) -> Result<proto:
 }
 
 /// Serves `Defragment` as a no-op, because the keys are in memory and a compaction frees their space at once.
-pub async fn defragment(
+pub(crate) async fn defragment(
     call: &V3Call,
     _: proto::DefragmentRequest,
 ) -> Result<proto::DefragmentResponse, V3Error> {
     Ok(proto::DefragmentResponse { header: call.current_header() })
 }
 
-pub async fn hash(call: &V3Call, _: proto::HashRequest) -> Result<proto::HashResponse, V3Error> {
+pub(crate) async fn hash(call: &V3Call, _: proto::HashRequest) -> Result<proto::HashResponse, V3Error> {
     let proto::HashKvResponse { header, hash, .. } =
         hash_kv(call, proto::HashKvRequest { revision: 0 }).await?;
     Ok(proto::HashResponse { header, hash })
 }
 
-pub async fn hash_kv(call: &V3Call, request: proto::HashKvRequest) -> Result<proto::HashKvResponse, V3Error> {
+pub(crate) async fn hash_kv(
+    call: &V3Call,
+    request: proto::HashKvRequest,
+) -> Result<proto::HashKvResponse, V3Error> {
     // Hash only the replicated history, which is equal on all members.
     let view = call.store.node().state().read().keyspace.v3().view();
     let (header, compact_revision) = (call.header(view.revision()), view.compact_revision());
@@ -92,7 +98,7 @@ pub async fn hash_kv(call: &V3Call, request: proto::HashKvRequest) -> Result<pro
 
 /// Serves `Snapshot`: streams a backup of the v2 and v3 keys. Appends the padding and checksum that `etcdctl` expects
 /// (see [`etcdctl_snapshot_suffix`]).
-pub async fn snapshot(
+pub(crate) async fn snapshot(
     call: &V3Call,
     _: proto::SnapshotRequest,
     out: &ResponseSender<proto::SnapshotResponse>,
@@ -129,7 +135,7 @@ pub async fn snapshot(
     out.send(&message(etcdctl_snapshot_suffix(hash, length).into(), 0)).await
 }
 
-pub async fn move_leader(
+pub(crate) async fn move_leader(
     call: &V3Call,
     request: proto::MoveLeaderRequest,
 ) -> Result<proto::MoveLeaderResponse, V3Error> {
@@ -146,7 +152,7 @@ pub async fn move_leader(
     Ok(proto::MoveLeaderResponse { header: call.current_header() })
 }
 
-pub async fn downgrade(
+pub(crate) async fn downgrade(
     _: &V3Call,
     request: proto::DowngradeRequest,
 ) -> Result<proto::DowngradeResponse, V3Error> {

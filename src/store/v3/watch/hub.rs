@@ -28,7 +28,7 @@ const MAX_QUEUED_EVENTS_PER_PAGE: usize = 16 << 20;
 const KEY_BYTES_PER_WATCH_SLOT: usize = 1 << 10;
 
 #[derive(Default)]
-pub struct WatchHub(Mutex<HubState>);
+pub(crate) struct WatchHub(Mutex<HubState>);
 
 #[derive(Default)]
 struct HubState {
@@ -55,7 +55,7 @@ struct EventQueue {
 }
 
 /// Events in a subscription's watched ranges since the last [`Subscription::take`].
-pub struct QueuedEvents {
+pub(crate) struct QueuedEvents {
     /// Queued events in revision order. A revision's events are never split. Empty if `missed_from` is set.
     pub events: Vec<Arc<Event>>,
     /// Set if events were dropped from the queue. The stream must read the history from this revision on.
@@ -200,7 +200,7 @@ async fn run_dispatcher(store: Arc<Store>) {
 
 /// Registration of one `Watch` stream in the hub, with its watches and its event queue. Dropping it unregisters the
 /// stream.
-pub struct Subscription {
+pub(crate) struct Subscription {
     store: Arc<Store>,
     id: i64,
     wake: Arc<Notify>,
@@ -210,7 +210,7 @@ pub struct Subscription {
 }
 
 impl Subscription {
-    pub fn new(store: &Arc<Store>) -> Self {
+    pub(crate) fn new(store: &Arc<Store>) -> Self {
         let (mut hub, wake) = (lock_hub(store), Arc::new(Notify::new()));
         if hub.dispatcher.is_none() {
             store.feed.compacted_history.set_has_watchers(true);
@@ -227,7 +227,7 @@ impl Subscription {
 
     /// Adds a watch; `watch_id` must not be in use. Returns the last revision that the hub has already distributed.
     /// Only later events are queued for the new watch.
-    pub fn add(&mut self, watch_id: i64, range: WatchedRange) -> Result<i64, V3Error> {
+    pub(crate) fn add(&mut self, watch_id: i64, range: WatchedRange) -> Result<i64, V3Error> {
         let (mut hub, limit) = (lock_hub(&self.store), self.store.v3.max_watchers);
         if hub.weight + required_watch_slots(&range) > limit {
             self.store.metrics().watches_refused.inc();
@@ -242,7 +242,7 @@ impl Subscription {
         Ok(hub.dispatched)
     }
 
-    pub fn remove(&mut self, watch_id: i64) {
+    pub(crate) fn remove(&mut self, watch_id: i64) {
         let Some(range) = self.ranges.remove(&watch_id) else { return };
         let mut hub = lock_hub(&self.store);
         hub.weight -= required_watch_slots(&range);
@@ -252,25 +252,25 @@ impl Subscription {
         self.store.metrics().v3.watchers.dec();
     }
 
-    pub fn index(&self) -> &RangeIndex {
+    pub(crate) fn index(&self) -> &RangeIndex {
         &self.index
     }
 
-    pub fn range(&self, watch_id: i64) -> Option<&WatchedRange> {
+    pub(crate) fn range(&self, watch_id: i64) -> Option<&WatchedRange> {
         self.ranges.get(&watch_id)
     }
 
     /// Waits until [`Self::take`] has new events to return. May wake spuriously. Cancel-safe.
-    pub async fn changed(&self) {
+    pub(crate) async fn changed(&self) {
         self.wake.notified().await;
     }
 
     /// Queues the events of all revisions that this node has applied, without waiting for the dispatcher.
-    pub fn catch_up(&self) {
+    pub(crate) fn catch_up(&self) {
         lock_hub(&self.store).catch_up(&self.store);
     }
 
-    pub fn take(&self) -> QueuedEvents {
+    pub(crate) fn take(&self) -> QueuedEvents {
         let mut hub = lock_hub(&self.store);
         let revision = hub.dispatched;
         let queue = hub.queues.get_mut(&self.id).expect("a subscription has a queue");

@@ -16,20 +16,20 @@ const UNBOUNDED_RANGE_END: &[u8] = b"\0";
 
 /// The keys that a watch covers: from `start` up to but excluding `end`. If `end` is empty, only the key `start`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct WatchedRange {
+pub(crate) struct WatchedRange {
     pub start: Bytes,
     pub end: Bytes,
 }
 
 impl WatchedRange {
-    pub fn contains(&self, key: &[u8]) -> bool {
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
         match &self.end[..] {
             [] => *key == *self.start,
             end => *key >= *self.start && (end == UNBOUNDED_RANGE_END || key < end),
         }
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         !self.contains(&self.start)
     }
 
@@ -49,14 +49,14 @@ enum UpperBound {
 }
 
 /// Some of a batch's events, sorted by key.
-pub struct EventsByKey<'a> {
+pub(crate) struct EventsByKey<'a> {
     events: &'a [Arc<Event>],
     /// Positions in the batch.
     pub positions: Vec<usize>,
 }
 
 impl<'a> EventsByKey<'a> {
-    pub fn new(events: &'a [Arc<Event>], is_included: impl Fn(&Event) -> bool) -> Self {
+    pub(crate) fn new(events: &'a [Arc<Event>], is_included: impl Fn(&Event) -> bool) -> Self {
         let positions = (0..events.len()).filter(|position| is_included(&events[*position]));
         let mut positions: Vec<_> = positions.collect();
         positions.sort_by_key(|position| event_key(&events[*position]));
@@ -64,7 +64,7 @@ impl<'a> EventsByKey<'a> {
     }
 
     /// Returns the part of `self.positions` whose events are in `range`.
-    pub fn span(&self, range: &WatchedRange) -> Range<usize> {
+    pub(crate) fn span(&self, range: &WatchedRange) -> Range<usize> {
         let start = self.count_before(&self.positions, &range.start);
         start..start + self.positions[start..].partition_point(|position| range.contains(self.key(*position)))
     }
@@ -82,7 +82,7 @@ impl<'a> EventsByKey<'a> {
 
 /// Maps watched key ranges to the ids of their watchers. It is an interval tree, balanced as a treap.
 #[derive(Debug, Default)]
-pub struct RangeIndex(Option<Box<IndexNode>>);
+pub(crate) struct RangeIndex(Option<Box<IndexNode>>);
 
 #[derive(Debug)]
 struct IndexNode {
@@ -98,7 +98,7 @@ struct IndexNode {
 }
 
 impl RangeIndex {
-    pub fn insert(&mut self, range: &WatchedRange, id: i64) {
+    pub(crate) fn insert(&mut self, range: &WatchedRange, id: i64) {
         let (before, node, after) = std::mem::take(self).split(range);
         let mut node = node.unwrap_or_else(|| {
             Box::new(IndexNode {
@@ -116,7 +116,7 @@ impl RangeIndex {
     }
 
     /// Removes `id` from `range`. Returns whether the range has no ids left.
-    pub fn remove(&mut self, range: &WatchedRange, id: i64) -> bool {
+    pub(crate) fn remove(&mut self, range: &WatchedRange, id: i64) -> bool {
         let (before, mut node, after) = std::mem::take(self).split(range);
         if let Some(node) = &mut node {
             node.ids.remove(&id);
@@ -128,7 +128,7 @@ impl RangeIndex {
     }
 
     /// Returns each range that contains one of `events`, with that range's ids, in order.
-    pub fn matches(&self, events: &EventsByKey<'_>) -> Vec<(&WatchedRange, &BTreeSet<i64>)> {
+    pub(crate) fn matches(&self, events: &EventsByKey<'_>) -> Vec<(&WatchedRange, &BTreeSet<i64>)> {
         let mut found = Vec::new();
         self.collect_matches(events, &events.positions, &mut found);
         found

@@ -8,7 +8,7 @@ use super::index::WatchedRange;
 use super::replay::{ReplayCursor, event_revision};
 use crate::v3::call::V3Call;
 
-pub struct KeyWatch<'a> {
+pub(crate) struct KeyWatch<'a> {
     call: &'a V3Call,
     subscription: Subscription,
     range: WatchedRange,
@@ -18,7 +18,12 @@ pub struct KeyWatch<'a> {
 
 impl<'a> KeyWatch<'a> {
     /// Watches `key`, or the range up to `range_end`, from `start_revision` on. It checks no permissions.
-    pub fn new(call: &'a V3Call, key: Bytes, range_end: Bytes, start_revision: i64) -> Result<Self, V3Error> {
+    pub(crate) fn new(
+        call: &'a V3Call,
+        key: Bytes,
+        range_end: Bytes,
+        start_revision: i64,
+    ) -> Result<Self, V3Error> {
         let (mut subscription, range) =
             (Subscription::new(&call.store), WatchedRange { start: key, end: range_end });
         let last = subscription.add(0, range.clone())?;
@@ -35,7 +40,7 @@ impl<'a> KeyWatch<'a> {
     ///
     /// # Errors
     /// `Compacted` if events were lost. Read the keys again and start a new watch.
-    pub async fn next(&mut self) -> Result<Vec<Event>, V3Error> {
+    pub(crate) async fn next(&mut self) -> Result<Vec<Event>, V3Error> {
         loop {
             let events = if self.replay.is_finished() {
                 self.subscription.changed().await;

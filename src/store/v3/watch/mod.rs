@@ -13,6 +13,6 @@ mod key_watch;
 mod replay;
 mod stream;
 
-pub use hub::WatchHub;
-pub use key_watch::KeyWatch;
-pub use stream::serve;
+pub(crate) use hub::WatchHub;
+pub(crate) use key_watch::KeyWatch;
+pub(crate) use stream::serve;

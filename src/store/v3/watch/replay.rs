@@ -6,23 +6,23 @@ use muster_keyspace::v3::{EventsCompactedError, KeyRange, V3View};
 use muster_proto::{Event, KeyValue};
 
 /// Approximate size of one page of watch events. A page is read from the history in one step and sent as one message.
-pub const EVENT_PAGE_BYTES: usize = 256 << 10;
+pub(crate) const EVENT_PAGE_BYTES: usize = 256 << 10;
 
-pub const ALL_KEYS: KeyRange<'static> = KeyRange { key: &[], range_end: &[0] };
+pub(crate) const ALL_KEYS: KeyRange<'static> = KeyRange { key: &[], range_end: &[0] };
 
 /// Cursor for reading past events from the history. The revisions `next..=last` have not been read yet.
-pub struct ReplayCursor {
+pub(crate) struct ReplayCursor {
     pub next: i64,
     pub last: i64,
 }
 
 impl ReplayCursor {
-    pub fn is_finished(&self) -> bool {
+    pub(crate) fn is_finished(&self) -> bool {
         self.next > self.last
     }
 
     /// Reads the next page of events for the keys in `range` and advances the cursor. The page may be empty.
-    pub fn next_page(
+    pub(crate) fn next_page(
         &mut self,
         view: V3View,
         range: KeyRange<'_>,
@@ -38,16 +38,16 @@ impl ReplayCursor {
     }
 }
 
-pub fn event_key(event: &Event) -> &[u8] {
+pub(crate) fn event_key(event: &Event) -> &[u8] {
     event.kv.as_ref().map_or(&[], |kv| &kv.key)
 }
 
-pub fn event_revision(event: &Event) -> i64 {
+pub(crate) fn event_revision(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
 
 /// Returns the memory that `event` keeps in use.
-pub fn event_bytes(event: &Event) -> usize {
+pub(crate) fn event_bytes(event: &Event) -> usize {
     let bytes = |kv: &KeyValue| kv.key.len() + kv.value.len();
     size_of::<Event>() + event.kv.iter().chain(&event.prev_kv).map(bytes).sum::<usize>()
 }

@@ -91,7 +91,7 @@ struct WatchStream<'a> {
 }
 
 /// Serves `Watch`. The watches continue after the client has finished sending.
-pub async fn serve(
+pub(crate) async fn serve(
     call: &V3Call,
     mut requests: RequestStream<WatchRequest>,
     out: &ResponseSender<WatchResponse>,

@@ -26,7 +26,7 @@ use crate::{Context, Failure, Format, block_on};
 /// Validates all files and prints a plan. Then creates and starts new units, and replaces and restarts changed ones.
 /// Files that a unit names travel with it; other files are skipped, and so are subfolders without --recursive. See `muster help folders`.
 #[derive(clap::Args, Debug)]
-pub struct Args {
+pub(crate) struct Args {
     /// Folder of unit files
     #[arg(value_name = "DIR", value_hint = clap::ValueHint::DirPath)]
     directory: PathBuf,

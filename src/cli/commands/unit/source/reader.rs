@@ -33,12 +33,12 @@ pub(crate) struct UnitReader {
 }
 
 impl UnitReader {
-    pub fn for_folder(canonical_folder: PathBuf) -> Self {
+    pub(crate) fn for_folder(canonical_folder: PathBuf) -> Self {
         Self { applied_folder: Some(canonical_folder), ..Self::default() }
     }
 
     /// Returns the text to store for `unit`, whose own file or template is `path`. Returns `None` if that is no file.
-    pub fn read(&mut self, path: &Path, unit: &UnitName) -> Result<Option<String>, String> {
+    pub(crate) fn read(&mut self, path: &Path, unit: &UnitName) -> Result<Option<String>, String> {
         let Some(text) = read_text(path)? else { return Ok(None) };
         self.combine(path, unit, text).map(Some).map_err(|problem| format!("{}: {problem}", path.display()))
     }

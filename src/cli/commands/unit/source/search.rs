@@ -24,7 +24,7 @@ impl QuadletSearch {
     ///
     /// # Errors
     /// Two different files are equally near.
-    pub fn find(
+    pub(crate) fn find(
         &mut self,
         directory: &Path,
         applied_folder: Option<&Path>,

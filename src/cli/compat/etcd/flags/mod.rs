@@ -50,7 +50,7 @@ pub(super) enum FlagHandling {
 
 impl EtcdFlag {
     /// Returns whether the flag is boolean and needs no value.
-    pub fn is_boolean_flag(&self) -> bool {
+    pub(crate) fn is_boolean_flag(&self) -> bool {
         matches!(self.kind, Switch(_))
     }
 }

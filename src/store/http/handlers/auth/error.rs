@@ -8,7 +8,7 @@ use muster_keyspace::auth::{AuthError, MAX_AUTH_STATE_BYTES};
 use crate::http::response::message_response;
 
 /// Builds etcd's response to a rejected auth change (etcd `auth/auth.go`).
-pub fn auth_error_response(error: &AuthError) -> Response {
+pub(crate) fn auth_error_response(error: &AuthError) -> Response {
     let (status, text) = status_and_message(error);
     message_response(status, &[b"auth: ", text.as_slice()].concat())
 }

@@ -16,7 +16,7 @@ use crate::http::response::message_response;
 
 /// Body of a user request. Has no `Debug`, because it holds a password.
 #[derive(Default)]
-pub struct UserRequestBody {
+pub(crate) struct UserRequestBody {
     /// User name, which must match the name in the URL path.
     pub user: String,
     /// New password; empty if none was given.
@@ -29,7 +29,7 @@ pub struct UserRequestBody {
 
 /// Body of a role request.
 #[derive(Default)]
-pub struct RoleRequestBody {
+pub(crate) struct RoleRequestBody {
     /// Role name, which must match the name in the URL path.
     pub role: String,
     /// Permissions of a new role.
@@ -42,13 +42,13 @@ pub struct RoleRequestBody {
 #[derive(Default)]
 struct KvPermissions(Permissions);
 
-pub fn body_error_response(error: &BodyError) -> Response {
+pub(crate) fn body_error_response(error: &BodyError) -> Response {
     let (status, detail) = error.status_and_message();
     let detail = detail.unwrap_or("Request body truncated or longer than 10485760 bytes");
     message_response(status, detail.as_bytes())
 }
 
-pub fn parse<T: GoJsonDecode>(body: &[u8]) -> Result<T, AuthRequestError> {
+pub(crate) fn parse<T: GoJsonDecode>(body: &[u8]) -> Result<T, AuthRequestError> {
     // Go replaces each invalid UTF-8 byte with U+FFFD.
     let text = replace_invalid_utf8(body);
     let mut deserializer = serde_json::Deserializer::from_slice(&text);
@@ -67,7 +67,7 @@ fn replace_invalid_utf8(body: &[u8]) -> Vec<u8> {
 }
 
 /// A struct that is decoded field by field, by Go's rules.
-pub trait GoJsonDecode: Default {
+pub(crate) trait GoJsonDecode: Default {
     /// Decodes the value of the field `name`, which is in lower case.
     fn decode_field<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error>;
 }

@@ -55,7 +55,7 @@ impl AuthRequestError {
     }
 }
 
-pub async fn handle(api: &HandlerContext, head: RequestHead<'_>, body: impl BodyStream) -> Response {
+pub(crate) async fn handle(api: &HandlerContext, head: RequestHead<'_>, body: impl BodyStream) -> Response {
     let RequestHead { method, path, query, headers, .. } = head;
     // A trailing slash is ignored, except after `/enable`.
     let segments: Vec<&[u8]> = path.strip_suffix(b"/").unwrap_or(path).split(|byte| *byte == b'/').collect();

@@ -6,7 +6,7 @@ use muster_keyspace::auth::{Permissions, StoredRole};
 use muster_keyspace::json_string;
 
 /// Renders a user's name and role names as one line of JSON. This is the response to creating or updating a user.
-pub fn user_json(name: &str, roles: Option<&[String]>) -> Bytes {
+pub(crate) fn user_json(name: &str, roles: Option<&[String]>) -> Bytes {
     let mut out = b"{\"user\":".to_vec();
     json_string(&mut out, name.as_bytes());
     out.extend_from_slice(b",\"roles\":");
@@ -16,7 +16,7 @@ pub fn user_json(name: &str, roles: Option<&[String]>) -> Bytes {
 }
 
 /// Renders a user with full role objects. Omits `roles` if there are none.
-pub fn user_with_roles_json(name: &str, roles: impl IntoIterator<Item = Vec<u8>>) -> Vec<u8> {
+pub(crate) fn user_with_roles_json(name: &str, roles: impl IntoIterator<Item = Vec<u8>>) -> Vec<u8> {
     let mut out = b"{\"user\":".to_vec();
     json_string(&mut out, name.as_bytes());
     let roles: Vec<_> = roles.into_iter().collect();
@@ -30,7 +30,7 @@ pub fn user_with_roles_json(name: &str, roles: impl IntoIterator<Item = Vec<u8>>
 }
 
 /// Joins the JSON objects in `users` into a `{"users":[…]}` response. An empty list is rendered as `null`, as in etcd.
-pub fn user_list_json(users: &[Vec<u8>]) -> Bytes {
+pub(crate) fn user_list_json(users: &[Vec<u8>]) -> Bytes {
     if users.is_empty() {
         return Bytes::from_static(b"{\"users\":null}\n");
     }
@@ -38,11 +38,11 @@ pub fn user_list_json(users: &[Vec<u8>]) -> Bytes {
 }
 
 /// Joins the JSON objects in `roles` into a `{"roles":[…]}` response.
-pub fn role_list_json(roles: &[Vec<u8>]) -> Bytes {
+pub(crate) fn role_list_json(roles: &[Vec<u8>]) -> Bytes {
     [b"{\"roles\":[", roles.join(&b',').as_slice(), b"]}\n"].concat().into()
 }
 
-pub fn role_json(name: &str, role: &StoredRole) -> Vec<u8> {
+pub(crate) fn role_json(name: &str, role: &StoredRole) -> Vec<u8> {
     let mut out = b"{\"role\":".to_vec();
     json_string(&mut out, name.as_bytes());
     write_permissions(&mut out, "permissions", Some(&role.permissions));
@@ -53,7 +53,7 @@ pub fn role_json(name: &str, role: &StoredRole) -> Vec<u8> {
 }
 
 /// Renders a role as JSON, followed by a newline.
-pub fn role_json_line(name: &str, stored_role: &StoredRole) -> Bytes {
+pub(crate) fn role_json_line(name: &str, stored_role: &StoredRole) -> Bytes {
     let mut out = role_json(name, stored_role);
     out.push(b'\n');
     out.into()

@@ -15,7 +15,7 @@ use crate::http::HandlerContext;
 use crate::http::response::json;
 
 /// Renders all roles, including root.
-pub fn list_roles(api: &HandlerContext) -> Bytes {
+pub(crate) fn list_roles(api: &HandlerContext) -> Bytes {
     let auth = api.store.auth().borrow().clone();
     count_auth_lookups(api, [auth.is_initialized()]);
     let mut roles = Vec::new();
@@ -28,7 +28,7 @@ pub fn list_roles(api: &HandlerContext) -> Bytes {
     render::role_list_json(&roles)
 }
 
-pub async fn handle(
+pub(crate) async fn handle(
     api: &HandlerContext,
     name: &[u8],
     request: UserOrRoleRequest,

@@ -17,7 +17,7 @@ use crate::http::go_compat::form::RequestForm;
 use crate::http::response::json;
 
 /// All users with their roles; roles that do not exist are skipped.
-pub fn list_users(api: &HandlerContext) -> Bytes {
+pub(crate) fn list_users(api: &HandlerContext) -> Bytes {
     let auth = api.store.auth().borrow().clone();
     count_auth_lookups(api, [auth.is_initialized()]);
     let mut users = Vec::new();
@@ -29,7 +29,7 @@ pub fn list_users(api: &HandlerContext) -> Bytes {
     render::user_list_json(&users)
 }
 
-pub async fn handle(
+pub(crate) async fn handle(
     api: &HandlerContext,
     name: &[u8],
     request: UserOrRoleRequest,

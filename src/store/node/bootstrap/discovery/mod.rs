@@ -16,7 +16,7 @@ use crate::member_id;
 use registry::{DiscoveryMember, DiscoveryRegistration, DiscoveryResult};
 
 /// Peer URLs of the initial members, by name.
-pub type InitialCluster = BTreeMap<String, Vec<String>>;
+pub(crate) type InitialCluster = BTreeMap<String, Vec<String>>;
 
 #[derive(Debug, thiserror::Error)]
 pub enum DiscoveryError {
@@ -113,7 +113,9 @@ pub enum DiscoveryError {
 ///
 /// If the cluster is already full, the returned settings make this node join it as a read replica. If the discovery
 /// fallback is `exit`, a full cluster is an error instead.
-pub async fn resolve_initial_cluster(settings: &StoreSettings) -> Result<StoreSettings, DiscoveryError> {
+pub(crate) async fn resolve_initial_cluster(
+    settings: &StoreSettings,
+) -> Result<StoreSettings, DiscoveryError> {
     let mut resolved = settings.clone();
     let registry = match &settings.bootstrap {
         BootstrapMethod::Static => return Ok(resolved),

@@ -24,7 +24,7 @@ const CLIENT_URLS_DIR: &str = "_clients";
 
 /// A node that registers as an initial member.
 #[derive(Clone, Debug)]
-pub struct DiscoveryMember {
+pub(crate) struct DiscoveryMember {
     pub id: u64,
     pub name: String,
     pub peer_urls: Vec<String>,
@@ -35,7 +35,7 @@ pub struct DiscoveryMember {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum DiscoveryResult {
+pub(crate) enum DiscoveryResult {
     /// This node is one of the initial members.
     InitialMember(InitialCluster),
     /// The cluster reached its expected size before this node registered.
@@ -46,7 +46,7 @@ pub enum DiscoveryResult {
     },
 }
 
-pub struct DiscoveryRegistration {
+pub(crate) struct DiscoveryRegistration {
     registry: EtcdDirectoryClient,
     member: DiscoveryMember,
     /// Number of consecutive failed requests.
@@ -93,7 +93,7 @@ impl RegisteredMembers {
 }
 
 impl DiscoveryRegistration {
-    pub fn new(
+    pub(crate) fn new(
         url: Url,
         proxy: Option<&Url>,
         tls: &ClientTls,
@@ -103,7 +103,7 @@ impl DiscoveryRegistration {
     }
 
     /// Registers this node and waits indefinitely for all initial members. Retries while the registry is unavailable.
-    pub async fn register_and_wait(mut self) -> Result<DiscoveryResult, DiscoveryError> {
+    pub(crate) async fn register_and_wait(mut self) -> Result<DiscoveryResult, DiscoveryError> {
         let registered = self.read_members().await?;
         let own_key = self.own_member_key();
         if registered.is_full() && !registered.is_initial_member(&own_key) {

@@ -16,7 +16,7 @@ const HTTPS_SRV_SERVICE_NAME: &str = "etcd-server-ssl";
 
 /// Builds the list of initial members from SRV records. This node finds its own record by URL or IP address and is
 /// listed as `name`. The other members get the temporary names `0`, `1`, … in URL order.
-pub async fn initial_members(
+pub(crate) async fn initial_members(
     settings: &SrvDiscovery,
     name: &str,
     peer_urls: &[String],
