@@ -2,9 +2,12 @@
 
 #![no_main]
 
+#[path = "../../../tests/fuzz/targets.rs"]
+mod targets;
+
 use std::sync::LazyLock;
 
-use muster::fuzzing::{FuzzTarget, TARGETS};
+use targets::{FuzzTarget, TARGETS};
 
 static TARGET: LazyLock<FuzzTarget> = LazyLock::new(|| {
     let name = std::env::var("MUSTER_FUZZ").unwrap_or_default();
