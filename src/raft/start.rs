@@ -3,6 +3,8 @@
 use std::io;
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
+
 use super::leader::ticker::Ticker;
 use super::leader::{crash, election, ping};
 use super::membership::{reconcile, record_bootstrap, rejection_monitor};
@@ -18,27 +20,30 @@ impl RaftNode {
     /// # Errors
     /// The stored data is unreadable, the node has neither bootstrapped nor joined a cluster, or openraft rejects the
     /// settings.
-    pub async fn start(
+    pub fn start(
         storage: Storage,
         settings: &RaftSettings,
         observer: Arc<dyn ApplyObserver>,
-    ) -> io::Result<Arc<Self>> {
-        let (heartbeat_ticker, housekeeping_ticker) = (Ticker::new()?, Ticker::new()?);
-        let node = Self::open(storage, settings, observer).await?;
-        node.spawn_supervised(
-            "the housekeeping timer",
-            node.housekeeping_timer.clone().run(housekeeping_ticker),
-        );
-        node.spawn_supervised("the election timer", election::run_election_timer(node.clone()));
-        node.spawn_supervised(
-            "the heartbeat timer",
-            election::run_heartbeat_timer(node.clone(), settings.heartbeat_interval, heartbeat_ticker),
-        );
-        node.spawn_supervised("leader crash detection", crash::run(node.clone()));
-        node.spawn_supervised("the member ping task", ping::run(node.clone()));
-        node.spawn_supervised("membership reconciliation", reconcile::run(node.clone()));
-        node.spawn_supervised("removal detection", rejection_monitor::run(node.clone()));
-        node.spawn_supervised("the bootstrap record task", record_bootstrap::run(node.clone()));
-        Ok(node)
+    ) -> BoxFuture<'_, io::Result<Arc<Self>>> {
+        // Boxed, so that this crate compiles openraft's tasks. An async fn is compiled by each crate that awaits it.
+        Box::pin(async move {
+            let (heartbeat_ticker, housekeeping_ticker) = (Ticker::new()?, Ticker::new()?);
+            let node = Self::open(storage, settings, observer).await?;
+            node.spawn_supervised(
+                "the housekeeping timer",
+                node.housekeeping_timer.clone().run(housekeeping_ticker),
+            );
+            node.spawn_supervised("the election timer", election::run_election_timer(node.clone()));
+            node.spawn_supervised(
+                "the heartbeat timer",
+                election::run_heartbeat_timer(node.clone(), settings.heartbeat_interval, heartbeat_ticker),
+            );
+            node.spawn_supervised("leader crash detection", crash::run(node.clone()));
+            node.spawn_supervised("the member ping task", ping::run(node.clone()));
+            node.spawn_supervised("membership reconciliation", reconcile::run(node.clone()));
+            node.spawn_supervised("removal detection", rejection_monitor::run(node.clone()));
+            node.spawn_supervised("the bootstrap record task", record_bootstrap::run(node.clone()));
+            Ok(node)
+        })
     }
 }

@@ -76,7 +76,7 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
         };
         tokio::select! {
             never = serve_metrics => match never {},
-            ended = dns::serve(&client, &settings, ready) => {
+            ended = dns::serve(&client, &settings, &ready) => {
                 let Err(error) = ended;
                 Err(listen_failure("muster-dns", error.kind(), error))
             }

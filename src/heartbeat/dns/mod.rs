@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, LocalBoxFuture};
 use hickory_server::Server;
 use hickory_server::net::runtime::Time;
 use hickory_server::proto::op::{Edns, Metadata, OpCode, ResponseCode};
@@ -59,10 +59,19 @@ pub struct DnsServerSettings {
 ///
 /// # Errors
 /// An address cannot be bound, or the domain is invalid.
-pub async fn serve(
+pub fn serve<'a>(
+    client: &'a Client,
+    settings: &'a DnsServerSettings,
+    ready: &'a dyn Fn(),
+) -> LocalBoxFuture<'a, io::Result<Infallible>> {
+    // Boxed, so that this crate compiles the server. The command line, which awaits it, is not optimized.
+    Box::pin(bind_and_serve(client, settings, ready))
+}
+
+async fn bind_and_serve(
     client: &Client,
     settings: &DnsServerSettings,
-    ready: impl FnOnce(),
+    ready: &dyn Fn(),
 ) -> io::Result<Infallible> {
     let domain = Name::from_ascii(&settings.domain).map_err(io::Error::other)?;
     let zone_mirror = Arc::new(ZoneMirror { zone: RwLock::default(), last_contact: Mutex::default() });

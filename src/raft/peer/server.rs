@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, SinkExt, StreamExt};
 use openraft::alias::SnapshotOf;
@@ -54,12 +55,19 @@ type PeerFrameReader = FramedRead<ReadHalf, LengthDelimitedCodec>;
 type PeerFrameWriter = FramedWrite<WriteHalf, LengthDelimitedCodec>;
 
 /// Serves `listener` until `stop` is cancelled, then waits for all connections to close.
-pub async fn serve(node: Arc<RaftNode>, listener: Arc<PeerListener>, stop: CancellationToken) {
-    let _guard = node.state().panic_signal().guard("the peer listener");
-    let connections = TaskTracker::new();
-    accept_connections(&node, &listener, &stop, &connections).await;
-    connections.close();
-    connections.wait().await;
+pub fn serve(
+    node: Arc<RaftNode>,
+    listener: Arc<PeerListener>,
+    stop: CancellationToken,
+) -> BoxFuture<'static, ()> {
+    // Boxed, so that this crate compiles the peer server instead of its caller.
+    Box::pin(async move {
+        let _guard = node.state().panic_signal().guard("the peer listener");
+        let connections = TaskTracker::new();
+        accept_connections(&node, &listener, &stop, &connections).await;
+        connections.close();
+        connections.wait().await;
+    })
 }
 
 async fn accept_connections(

@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::LocalBoxFuture;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -67,7 +68,19 @@ impl StoreNodePhase {
 ///
 /// Raft's tasks run on the caller's runtime, which should be single-threaded because they mostly exchange messages. All
 /// other tasks run on `runtimes`.
-pub async fn run(
+pub fn run(
+    settings: StoreSettings,
+    limits: ClientLimits,
+    runtimes: &RuntimeHandles,
+    dashboard: Option<Arc<dyn http::dashboard::DashboardHandler>>,
+    stop: CancellationToken,
+    report: fn(StoreNodePhase),
+) -> LocalBoxFuture<'_, Result<(), StoreNodeError>> {
+    // Boxed, so that this crate compiles the node. The command line, which awaits it, is not optimized.
+    Box::pin(start_and_serve(settings, limits, runtimes, dashboard, stop, report))
+}
+
+async fn start_and_serve(
     settings: StoreSettings,
     limits: ClientLimits,
     runtimes: &RuntimeHandles,
