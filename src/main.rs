@@ -64,7 +64,7 @@
 //!
 //! # Invariants
 //!
-//! The manifests enforce these:
+//! The manifests state these, and a crate can use only what its manifest names:
 //!
 //! - `openraft` appears only in `raft`, `sled` only in `raft` and `store`, `warp` only in `store`, `zbus` only in
 //!   `systemd`, `reqwest` only in `client`, and TLS and certificate crates only in `trust`.

@@ -1,4 +1,4 @@
-//! Fuzz target for configuration; see [`muster_base::fuzzing`].
+//! Fuzz target for configuration; see `tests/fuzz`.
 
 use std::path::Path;
 

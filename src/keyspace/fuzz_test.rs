@@ -1,4 +1,4 @@
-//! Fuzz targets for commands and backups; see [`muster_base::fuzzing`].
+//! Fuzz targets for commands and backups; see `tests/fuzz`.
 
 use serde::de::IgnoredAny;
 use sha2::{Digest, Sha256};

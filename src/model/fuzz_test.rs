@@ -1,4 +1,4 @@
-//! Fuzz target for unit files; see [`muster_base::fuzzing`].
+//! Fuzz target for unit files; see `tests/fuzz`.
 
 use muster_base::ids::UnitName;
 

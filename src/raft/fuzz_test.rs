@@ -1,4 +1,4 @@
-//! Fuzz targets for disk and peer input; see [`muster_base::fuzzing`].
+//! Fuzz targets for disk and peer input; see `tests/fuzz`.
 
 use std::collections::BTreeMap;
 

@@ -156,7 +156,6 @@ fn commands() -> Vec<Command> {
             name: "n1".into(),
             client_urls: urls(),
             version: MIN_VERSION,
-            #[cfg(feature = "test-hooks")]
             remark: None,
         },
         Command::AddMember { id: 2, peer_urls: urls(), replica: true },
@@ -389,11 +388,8 @@ fn conversation() -> [(&'static str, Lines); 2] {
 
 #[test]
 fn recorded_commands_decode() {
-    assert_all_variants(
-        "commands",
-        &[commands(), v3::commands()].concat(),
-        u8::from(cfg!(feature = "test-hooks")),
-    );
+    // The test hook `Remark` is not recorded.
+    assert_all_variants("commands", &[commands(), v3::commands()].concat(), 1);
     assert_all_variants("commands on users and roles", &auth_commands(), 0);
     assert_all_variants("steps of a restore", &restore_steps(), 0);
     assert_all_variants("v3 requests", &v3::requests(), 0);

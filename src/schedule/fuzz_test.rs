@@ -1,4 +1,4 @@
-//! Fuzz target for stored records; see [`muster_base::fuzzing`]. Any holder of a machine key can write the engine's input.
+//! Fuzz target for stored records; see `tests/fuzz`. Any holder of a machine key can write the engine's input.
 
 use std::fmt::Debug;
 

@@ -1,4 +1,4 @@
-//! Fuzz targets for join tokens and signing requests; see [`muster_base::fuzzing`].
+//! Fuzz targets for join tokens and signing requests; see `tests/fuzz`.
 
 use std::net::IpAddr;
 

@@ -1,4 +1,4 @@
-//! Fuzz target for DNS responses; see [`muster_base::fuzzing`].
+//! Fuzz target for DNS responses; see `tests/fuzz`.
 
 use hickory_server::resolver::proto::op::Message;
 

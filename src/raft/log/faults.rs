@@ -22,14 +22,18 @@ pub(crate) fn disk_budget_override() -> Option<u64> {
 pub(crate) fn stall_snapshots() {
     static HOLD_FILE_PATH: LazyLock<Option<PathBuf>> =
         LazyLock::new(|| std::env::var_os("MUSTER_TEST_HOLD_SNAPSHOTS").map(Into::into));
-    wait_while_exists(&HOLD_FILE_PATH);
+    if cfg!(feature = "test-hooks") {
+        wait_while_exists(&HOLD_FILE_PATH);
+    }
 }
 
 /// Simulates a slow disk: blocks while the file named by `MUSTER_TEST_HOLD_FLUSHES` exists.
 pub(crate) fn stall_flushes() {
     static HOLD_FILE_PATH: LazyLock<Option<PathBuf>> =
         LazyLock::new(|| std::env::var_os("MUSTER_TEST_HOLD_FLUSHES").map(Into::into));
-    wait_while_exists(&HOLD_FILE_PATH);
+    if cfg!(feature = "test-hooks") {
+        wait_while_exists(&HOLD_FILE_PATH);
+    }
 }
 
 /// Lets a test crash a task. Panics as soon as the file named by `MUSTER_TEST_PANIC_FILE` contains the name `task`, and
@@ -47,7 +51,7 @@ pub(crate) async fn panic_on_test_request(task: &str) {
 }
 
 fn wait_while_exists(file: &LazyLock<Option<PathBuf>>) {
-    while cfg!(feature = "test-hooks") && file.as_deref().is_some_and(Path::exists) {
+    while file.as_deref().is_some_and(Path::exists) {
         std::thread::sleep(std::time::Duration::from_millis(10));
     }
 }

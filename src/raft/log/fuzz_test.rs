@@ -1,4 +1,4 @@
-//! Fuzz targets for the log's files; see [`muster_base::fuzzing`].
+//! Fuzz targets for the log's files; see `tests/fuzz`.
 
 use super::watermark::{SLOT_BYTES, decode_slot, slot_format_version};
 

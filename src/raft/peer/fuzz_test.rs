@@ -1,4 +1,4 @@
-//! Fuzz targets for the peer protocol; see [`muster_base::fuzzing`].
+//! Fuzz targets for the peer protocol; see `tests/fuzz`.
 
 use openraft::EntryPayload;
 use serde::Serialize;

@@ -1,4 +1,4 @@
-//! Fuzz target for snapshots, which also arrive from peers; see [`muster_base::fuzzing`].
+//! Fuzz target for snapshots, which also arrive from peers; see `tests/fuzz`.
 
 use muster_base::clock::{LogEntryTimestamp, NANOS_PER_SECOND};
 use muster_base::fuzzing::split_into_chunks;

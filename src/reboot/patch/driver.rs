@@ -118,7 +118,7 @@ impl FreezeOutput {
     }
 }
 
-/// Fuzz target for a driver's output; see [`muster_base::fuzzing`].
+/// Fuzz target for a driver's output; see `tests/fuzz`.
 #[cfg(any(test, feature = "test-hooks"))]
 pub fn fuzz_freeze_output(input: &[u8]) {
     let _ = FreezeOutput::parse(&String::from_utf8_lossy(input));

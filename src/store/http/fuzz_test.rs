@@ -1,4 +1,4 @@
-//! Fuzz target for client requests; see [`muster_base::fuzzing`].
+//! Fuzz target for client requests; see `tests/fuzz`.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, LazyLock};

@@ -1,4 +1,4 @@
-//! Fuzz targets for client certificates and CRLs; see [`muster_base::fuzzing`].
+//! Fuzz targets for client certificates and CRLs; see `tests/fuzz`.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -22,7 +22,8 @@ use crate::{Context, Failure, Format};
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn timing() -> Timing {
-    let divisor = std::env::var("MUSTER_TEST_NOTIFY_SPEED").ok().filter(|_| cfg!(feature = "test-hooks"));
+    let divisor =
+        if cfg!(feature = "test-hooks") { std::env::var("MUSTER_TEST_NOTIFY_SPEED").ok() } else { None };
     divisor.and_then(|text| text.parse().ok()).map(Timing::divided_by).unwrap_or_default()
 }
 

@@ -1,4 +1,4 @@
-//! Fuzz target for log segments; see [`muster_base::fuzzing`].
+//! Fuzz target for log segments; see `tests/fuzz`.
 
 use std::collections::BTreeMap;
 use std::io;
