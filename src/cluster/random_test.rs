@@ -32,7 +32,11 @@ fn unit_record(unit: &str, number: u64, variant: usize) -> Value {
     };
     let update = (unit == "web@.service" && variant > 1).then(|| {
         let previous = json!([{"id": 1, "hash": "old", "options": {}, "partition": "keep"}]);
-        UpdateRequest { id: 2, previous: serde_json::from_value(previous).unwrap(), ..Default::default() }
+        UpdateRequest {
+            id: 2,
+            previous: serde_json::from_value(previous).expect("valid versions"),
+            ..Default::default()
+        }
     });
     let desired = if variant == 5 { "inactive" } else { "launched" };
     json!({"hash": "h", "options": options, "desired": desired, "generation": number, "update": update})
