@@ -37,9 +37,9 @@ fn try_known_inputs(name: &str, target: FuzzTarget) {
     let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/data/fuzz").join(name);
     let files =
         std::fs::read_dir(&directory).unwrap_or_else(|error| panic!("{}: {error}", directory.display()));
-    let mut files: Vec<PathBuf> = files.map(|file| file.unwrap().path()).collect();
+    let mut files: Vec<PathBuf> = files.map(|file| file.expect("a directory entry").path()).collect();
     files.sort();
-    let inputs: Vec<Vec<u8>> = files.iter().map(|file| std::fs::read(file).unwrap()).collect();
+    let inputs: Vec<Vec<u8>> = files.iter().map(|file| std::fs::read(file).expect("read an input")).collect();
     assert!(!inputs.is_empty(), "{} is empty", directory.display());
     let run_input = |input: &[u8], describe: &dyn Fn() -> String| {
         let began = Instant::now();
@@ -83,7 +83,7 @@ impl SplitMix64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.0 ^ self.0 >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         let mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-        usize::try_from((mixed ^ mixed >> 31) % limit.max(1) as u64).unwrap()
+        usize::try_from((mixed ^ mixed >> 31) % limit.max(1) as u64).expect("below the limit")
     }
 
     fn range(&mut self, length: usize) -> std::ops::Range<usize> {
