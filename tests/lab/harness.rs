@@ -261,7 +261,7 @@ step one failed</system-err>
         "FAILED muster::lab a::panics",
         "at tests/a.rs:1:5:",
         "\"m1\" is <absent>",
-        "FAILED muster_store a::hangs",
+        "FAILED muster::store a::hangs",
     ];
     assert_eq!(listed.lines().map(str::trim).collect::<Vec<_>>(), expected);
 }
