@@ -1,4 +1,4 @@
-//! What every other crate may use: identifiers, clocks, tasks and small tools.
+//! Identifiers, clocks, tasks and small tools that every other crate may use.
 
 pub mod clock;
 #[cfg(any(test, feature = "test-hooks"))]
