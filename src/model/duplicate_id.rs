@@ -61,16 +61,18 @@ struct ObservedRegistration {
     first_seen_at: Duration,
     /// Largest remaining TTL that any read of the registration has returned.
     max_remaining_ttl: Duration,
-    /// Expiration time that the registration had when it was first read.
+    /// Expiration time that the registration had when it was last read.
     expires: String,
+    refreshes: u32,
 }
 
 impl DuplicateIdDetector {
     /// Records one read of the machine's registration key. Returns true once it is certain that another running machine
     /// owns the key. `sent_at` and `now` are the monotonic times of the request and the response.
     ///
-    /// The key must have outlived its TTL, and its expiration time must have changed, which proves a refresh. Outliving
-    /// the TTL alone proves nothing, because keys do not expire while the store has no leader.
+    /// The key must have outlived its TTL, and must have been refreshed twice. Outliving the TTL alone proves nothing,
+    /// because keys do not expire while the store has no leader. One refresh may be the previous boot's, which a hung
+    /// member has passed on late.
     pub fn confirms_duplicate(
         &mut self,
         observation: &RegistrationSample<'_>,
@@ -85,7 +87,9 @@ impl DuplicateIdDetector {
                 observed.max_remaining_ttl = observed.max_remaining_ttl.max(observation.remaining_ttl);
                 let expiry_deadline =
                     observed.first_seen_at + observed.max_remaining_ttl + EXPIRY_GRACE_PERIOD;
-                sent_at >= expiry_deadline && observed.expires != observation.expires
+                let previous = std::mem::replace(&mut observed.expires, observation.expires.into());
+                observed.refreshes += u32::from(previous != observation.expires);
+                sent_at >= expiry_deadline && observed.refreshes >= 2
             }
             _ => {
                 self.observed = Some(ObservedRegistration {
@@ -93,6 +97,7 @@ impl DuplicateIdDetector {
                     first_seen_at: now,
                     max_remaining_ttl: observation.remaining_ttl,
                     expires: observation.expires.into(),
+                    refreshes: 0,
                 });
                 false
             }
@@ -145,9 +150,10 @@ mod tests {
         let mut detector = DuplicateIdDetector::default();
         assert!(!detector.confirms_duplicate(&presence_observation("past", 8, "12:08"), s(0), s(0)));
         // Nothing is confirmed until the TTL and the grace period have passed.
-        assert!(!detector.confirms_duplicate(&presence_observation("past", 1, "12:08"), s(9), s(9)));
+        assert!(!detector.confirms_duplicate(&presence_observation("past", 8, "12:13"), s(5), s(5)));
+        assert!(!detector.confirms_duplicate(&presence_observation("past", 8, "12:17"), s(9), s(9)));
         // A previous boot's presence would have expired by now, so a refreshed one is another machine's.
-        assert!(detector.confirms_duplicate(&presence_observation("past", 8, "12:16"), s(10), s(10)));
+        assert!(detector.confirms_duplicate(&presence_observation("past", 7, "12:17"), s(10), s(10)));
     }
 
     #[test]
@@ -159,7 +165,9 @@ mod tests {
                 "after {at} s"
             );
         }
-        assert!(detector.confirms_duplicate(&presence_observation("past", 8, "12:16"), s(100), s(100)));
+        // The previous boot's last refresh has waited in a hung member.
+        assert!(!detector.confirms_duplicate(&presence_observation("past", 8, "12:16"), s(100), s(100)));
+        assert!(detector.confirms_duplicate(&presence_observation("past", 8, "12:19"), s(103), s(103)));
     }
 
     #[test]
@@ -177,6 +185,7 @@ mod tests {
         let mut detector = DuplicateIdDetector::default();
         assert!(!detector.confirms_duplicate(&presence_observation("one", 8, "12:08"), s(0), s(0)));
         assert!(!detector.confirms_duplicate(&presence_observation("two", 8, "12:18"), s(10), s(10)));
+        assert!(!detector.confirms_duplicate(&presence_observation("two", 8, "12:23"), s(15), s(15)));
         assert!(detector.confirms_duplicate(&presence_observation("two", 8, "12:28"), s(20), s(20)));
     }
 
@@ -195,6 +204,11 @@ mod tests {
     fn a_duplicate_id_is_detected_through_a_distant_store() {
         let (mut detector, latency) = (DuplicateIdDetector::default(), Duration::from_millis(1500));
         assert!(!detector.confirms_duplicate(&presence_observation("twin", 8, "12:08"), s(0), latency));
+        assert!(!detector.confirms_duplicate(
+            &presence_observation("twin", 8, "12:14"),
+            s(6),
+            s(6) + latency
+        ));
         assert!(detector.confirms_duplicate(
             &presence_observation("twin", 8, "12:20"),
             s(12),
