@@ -245,10 +245,7 @@ fn with_file(
 ) -> UnitRecord {
     let update = build_update_request(unit, &record, file, &context.versions_in_use);
     let is_unverified = context.versions_in_use.is_unverified(&record);
-    add_revision(&mut record, &file.hash, context.now, &context.author);
-    if let [.., replaced, _] = record.history.as_mut_slice() {
-        replaced.unverified = is_unverified;
-    }
+    add_revision(&mut record, &file.hash, is_unverified, context.now, &context.author);
     // After a failed update the replicas have the count of an earlier version, which a file with its `Replicas=` keeps.
     let mut earlier = record.update.iter().filter(|_| is_unverified).flat_map(|it| &it.previous);
     let replicas_override = match earlier.rfind(|it| it.options.replicas == file.options.replicas) {

@@ -41,9 +41,21 @@ pub fn current_revision(record: &UnitRecord) -> u64 {
     revisions(record).last().map_or(1, |current| current.revision)
 }
 
-/// Appends the unit file `hash` to the record's history, which keeps [`MAX_REVISIONS`] entries.
-pub(super) fn add_revision(record: &mut UnitRecord, hash: &str, since: Option<RecordTime>, by: &str) {
+/// Appends the unit file `hash` to the record's history, which keeps [`MAX_REVISIONS`] entries. `is_unverified` is about the
+/// replaced file. The oldest entries go first, but never the last healthy one, which a rollback needs.
+pub(super) fn add_revision(
+    record: &mut UnitRecord,
+    hash: &str,
+    is_unverified: bool,
+    since: Option<RecordTime>,
+    by: &str,
+) {
     let mut history = revisions(record);
+    history.last_mut().into_iter().for_each(|replaced| replaced.unverified = is_unverified);
+    let last_healthy = history.iter().rfind(|it| !it.unverified).map(|it| it.revision);
+    while history.len() >= MAX_REVISIONS {
+        history.remove(usize::from(Some(history[0].revision) == last_healthy));
+    }
     history.push(UnitRevision {
         revision: current_revision(record) + 1,
         hash: hash.into(),
@@ -51,7 +63,7 @@ pub(super) fn add_revision(record: &mut UnitRecord, hash: &str, since: Option<Re
         by: by.into(),
         unverified: false,
     });
-    record.history = history.split_off(history.len().saturating_sub(MAX_REVISIONS));
+    record.history = history;
 }
 
 /// Returns the hashes of the files that are in the history of `before` only.
@@ -125,7 +137,7 @@ mod tests {
         let first = record.hash.clone();
         let mut replace = |hash: &str| {
             let before = record.clone();
-            add_revision(&mut record, hash, None, "ann@m1");
+            add_revision(&mut record, hash, false, None, "ann@m1");
             record.hash = hash.into();
             dropped_hashes(&before, &record)
         };
@@ -136,5 +148,16 @@ mod tests {
         assert!(replace("l").is_empty(), "revision 10 still needs the file of revision 2");
         let numbers: Vec<u64> = revisions(&record).iter().map(|entry| entry.revision).collect();
         assert_eq!(numbers, (3..=12).collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn failed_updates_never_drop_the_last_healthy_revision() {
+        let mut record = parse_unit(&"a.service".parse().unwrap(), "[Service]\n".into()).unwrap().record;
+        for number in 2..=30 {
+            add_revision(&mut record, &number.to_string(), number > 4, None, "");
+            record.hash = number.to_string();
+        }
+        let numbers: Vec<u64> = revisions(&record).iter().map(|entry| entry.revision).collect();
+        assert_eq!(numbers, [3].into_iter().chain(22..=30).collect::<Vec<_>>());
     }
 }
