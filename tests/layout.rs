@@ -16,6 +16,7 @@ use std::process::Command;
 
 /// Path prefixes below `src` of the modules that must be deterministic and free of I/O.
 const PURE_MODULES: &[&str] = &[
+    "cluster/copy",
     "cluster/record_key",
     "cluster/snapshot",
     "cluster/table",
@@ -35,6 +36,8 @@ const PURE_MODULES: &[&str] = &[
     "schedule/planner",
     "schedule/patching/decide",
     "schedule/patching/waves",
+    "schedule/assignments/planned_stops",
+    "schedule/budget/turns",
     "schedule/budget/updates",
     "schedule/plan",
     "schedule/workloads/runs",

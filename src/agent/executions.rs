@@ -60,12 +60,12 @@ struct ExecutionHandle {
 }
 
 impl RunExecutor {
-    pub(crate) fn new(context: &DriverContext, boot_id: &str) -> Self {
+    pub(crate) fn new(context: &DriverContext) -> Self {
         Self {
             client: context.client.clone(),
             systemd: context.systemd.clone(),
             me: context.machine_id.clone(),
-            boot_id: boot_id.into(),
+            boot_id: context.boot_id.clone(),
             assignments: context.assignments.clone(),
             id_claim: context.id_claim.clone(),
         }

@@ -1,4 +1,4 @@
-//! Tracks moved units, which keep running here until they are healthy on their new machine.
+//! Tracks moved units, which keep running here until they are healthy on their new machine and have drained here.
 //!
 //! If a new copy fails, this machine says so in the state of its own copy, and the scheduler tries another machine.
 
@@ -15,13 +15,14 @@ use tokio_util::task::AbortOnDropHandle;
 use muster_base::ids::{MachineId, UnitName};
 use muster_base::process;
 use muster_client::{Client, GetOptions, Mirror};
+use muster_cluster::{CopyGoal, CopyStatus, Snapshot};
 use muster_model::options::UnitOptions;
+use muster_model::records::heartbeat::{heartbeat_key, machine_heartbeat_key};
 use muster_model::records::unit::FailedMoves;
 use muster_model::{self as model, HEARTBEATS_DIR};
-use muster_schedule::workloads::updates::ReplicaReport;
 
 use super::assignments::UnitMove;
-use super::move_health::{CopyHealth, MoveProgress, MoveVerdict};
+use super::move_health::{MoveProgress, MoveVerdict, ObservedCopy};
 
 /// Time between two evaluations of the mirrored states and heartbeats.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -126,6 +127,12 @@ impl PendingMoves {
             && self.group(unit).iter().all(|(_, it)| *it.verdict.borrow() == Some(MoveVerdict::Complete))
     }
 
+    /// Returns whether `unit` must stay out of service discovery here, because its successor has taken over.
+    pub(crate) fn is_withdrawn(&self, unit: &UnitName) -> bool {
+        let verdict = self.moves.get(unit).and_then(|tracked| tracked.verdict.borrow().clone());
+        matches!(verdict, Some(MoveVerdict::Draining | MoveVerdict::Complete))
+    }
+
     /// Includes the failures of followers, because they can try another machine only if `unit` does.
     pub(crate) fn failures(&self, unit: &UnitName) -> FailedMoves {
         let mut failures = self.moves.get(unit).map(|it| it.earlier_failures.clone()).unwrap_or_default();
@@ -138,7 +145,7 @@ impl PendingMoves {
         failures
     }
 
-    /// Waits until a move completes or fails. Waits forever if no unit is moving. Cancel-safe.
+    /// Waits until the verdict on a move changes. Waits forever if no unit is moving. Cancel-safe.
     pub(crate) async fn changed(&mut self) {
         let mut changes: Vec<_> = self.moves.values_mut().map(|it| Box::pin(it.verdict.changed())).collect();
         while !changes.is_empty() {
@@ -152,7 +159,8 @@ impl PendingMoves {
     }
 }
 
-/// Sends the first failure of a move, if any, and then its completion.
+/// Sends the verdicts on a move until the old copy stops. That may wait for other units, and returns to service discovery
+/// if its successor fails meanwhile. The first failure stands while the old copy does not drain.
 async fn observe_move(
     mut old: CopyObserver,
     mut new: CopyObserver,
@@ -160,18 +168,24 @@ async fn observe_move(
     sender: &watch::Sender<Option<MoveVerdict>>,
 ) {
     let (began, mut progress) = (Instant::now(), MoveProgress::new(earlier_failures));
+    let (unknown, mut failure) = (ObservedCopy { status: CopyStatus::UNKNOWN, main_pid: None }, None);
     loop {
-        let old_health = old.health().await.unwrap_or(CopyHealth::Starting);
-        let new_health = new.health().await.unwrap_or(CopyHealth::Starting);
-        let policy = new.options.update.as_deref().cloned().unwrap_or_default();
-        match progress.observe(old_health, new_health, &policy, began.elapsed()) {
-            Some(MoveVerdict::Complete) => return drop(sender.send_replace(Some(MoveVerdict::Complete))),
-            Some(MoveVerdict::Failed(reason)) if sender.borrow().is_none() => {
-                tracing::warn!(unit = %new.unit, machine = %new.machine, %reason, "the new copy of a moved unit has failed; the local one keeps running");
-                sender.send_replace(Some(MoveVerdict::Failed(reason)));
-            }
-            _ => {}
+        let old_copy = old.observe().await.unwrap_or(unknown);
+        if *sender.borrow() == Some(MoveVerdict::Complete) && !old_copy.status.health.is_active() {
+            return;
         }
+        let new_copy = new.observe().await.unwrap_or(unknown);
+        let policy = new.options.update.as_deref().cloned().unwrap_or_default();
+        let verdict = match progress.observe(old_copy.status, new_copy, &policy, began.elapsed()) {
+            Some(MoveVerdict::Failed(reason)) if failure.is_none() => {
+                tracing::warn!(unit = %new.unit, machine = %new.machine, %reason, "the new copy of a moved unit has failed; the local one keeps running");
+                failure = Some(MoveVerdict::Failed(reason));
+                failure.clone()
+            }
+            verdict @ Some(MoveVerdict::Draining | MoveVerdict::Complete) => verdict,
+            Some(MoveVerdict::Failed(_)) | None => failure.clone(),
+        };
+        sender.send_if_modified(|sent| std::mem::replace(sent, verdict) != *sent);
         sleep(POLL_INTERVAL).await;
     }
 }
@@ -193,12 +207,9 @@ struct CopyObserver {
 
 impl CopyObserver {
     /// Returns `None` if the machine reports no state, or if the store has not answered.
-    async fn health(&mut self) -> Option<CopyHealth> {
-        let report = {
-            let (machine_dir, heartbeats) = (self.machine_dir.lock(), self.heartbeats.lock());
-            ReplicaReport::read(machine_dir.tree()?, heartbeats.tree()?, &self.unit, &self.machine)
-        };
-        let state = report.state.filter(|state| !state.hash.is_empty())?;
+    async fn observe(&mut self) -> Option<ObservedCopy> {
+        let (snapshot, copy) = (self.snapshot()?, (self.unit.clone(), self.machine.clone()));
+        let state = snapshot.states.valid(&copy).filter(|state| !state.hash.is_empty())?;
         if state.hash != self.hash {
             match self.client.get(&model::unit_file_key(&state.hash), &GetOptions::linearizable()).await {
                 // The options were validated when the unit was submitted.
@@ -215,6 +226,21 @@ impl CopyObserver {
             }
             self.hash.clone_from(&state.hash);
         }
-        Some(CopyHealth::new(&state, self.generation, report.has_heartbeat || !self.options.has_heartbeat))
+        let needs_heartbeat = self.options.has_heartbeat;
+        let goal = CopyGoal { generation: self.generation, needs_heartbeat, ..CopyGoal::default() };
+        Some(ObservedCopy { status: snapshot.copy_status_for(&copy, goal), main_pid: state.main_pid })
+    }
+
+    /// Parses the records of this copy. Returns `None` until the mirrors have loaded.
+    fn snapshot(&self) -> Option<Snapshot> {
+        let (unit, id) = (&self.unit, &self.machine);
+        let name = unit.as_str().parse().ok();
+        let beats = name.iter().flat_map(|name| [machine_heartbeat_key(id, name), heartbeat_key(name, id)]);
+        let keys = [model::machine_info_key(id), model::unit_state_key(id, unit)].into_iter().chain(beats);
+        let (machine_dir, heartbeats) = (self.machine_dir.lock(), self.heartbeats.lock());
+        let (own, shared) = (&machine_dir.tree()?.files, &heartbeats.tree()?.files);
+        Some(Snapshot::from_files(
+            keys.filter_map(|key| own.get_key_value(&key).or(shared.get_key_value(&key))),
+        ))
     }
 }

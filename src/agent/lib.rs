@@ -110,6 +110,7 @@ async fn run_services(
         agent_session: info.agent_session(),
         files,
         machine_id: info.id.clone(),
+        boot_id: info.boot_id.clone(),
         assignments: Mirror::open(&client, &model::assignments_dir(&info.id)),
         saved_units: saved_sender,
         states,
@@ -119,10 +120,9 @@ async fn run_services(
         metrics: metrics.clone(),
         container_dns: settings.container_dns,
     };
-    let (executor, events) = (RunExecutor::new(&context, &info.boot_id), context.events.clone());
+    let (executor, events) = (RunExecutor::new(&context), context.events.clone());
     let directory = Mirror::open(&client, &model::machine_dir(&info.id));
-    let heartbeats =
-        UnitHeartbeatSender::new(&context, settings, directory.clone(), published.clone(), losses);
+    let sender = UnitHeartbeatSender::new(&context, settings, directory.clone(), published.clone(), losses);
     let adopted = AdoptedUnitObserver::new(&context, info.since.clone(), ttl);
     let mut driver = UnitDriver::new(context).await?;
     let (me, store_status) = (info.id.clone(), Arc::clone(&reachability));
@@ -155,7 +155,7 @@ async fn run_services(
         shutdown.cancel();
         outcome
     };
-    Ok(heartbeats.run_until(adopted, Box::pin(async { tokio::join!(keep_presence, work) })).await.0?)
+    Ok(sender.run_until(adopted, Box::pin(async { tokio::join!(keep_presence, work) })).await.0?)
 }
 
 /// Loads the units that ran before the reboot. Also returns a sender for later versions of that list, and the task that

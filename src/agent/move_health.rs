@@ -2,47 +2,29 @@
 
 use std::time::Duration;
 
-use muster_model::ActiveState;
+use muster_cluster::{CopyStatus, DownCause, Health, StartStage};
 use muster_model::options::update_policy::UpdatePolicy;
-use muster_model::records::unit::UnitState;
+use muster_model::withdrawal::DrainTimer;
 
 /// Time for which a new copy must stay healthy. systemd reports a simple service as active even if it exits at once.
 const MIN_HEALTHY_TIME: Duration = Duration::from_secs(3);
 /// Replaces [`MIN_HEALTHY_TIME`] for a copy that has already crashed.
 const MIN_HEALTHY_TIME_AFTER_CRASH: Duration = Duration::from_secs(10);
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum CopyHealth {
-    /// Also stands for an unreported, failed or refused copy. The scheduler handles those without help.
-    Starting,
-    Active {
-        main_pid: Option<u32>,
-        is_healthy: bool,
-    },
-    Restarting,
-    Exited,
-}
-
-impl CopyHealth {
-    /// Classifies a reported state. `generation` is that of the placement which the copy must have applied.
-    pub(crate) fn new(state: &UnitState, generation: u64, is_healthy: bool) -> Self {
-        match state.active {
-            // A start job can outlast automatic restarts, and the generation is reported only when it ends.
-            _ if state.sub.starts_with("auto-restart") => Self::Restarting,
-            _ if state.generation < generation || state.refused => Self::Starting,
-            _ if state.active.is_running() => Self::Active { main_pid: state.main_pid, is_healthy },
-            ActiveState::Inactive => Self::Exited,
-            _ => Self::Starting,
-        }
-    }
-}
-
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum MoveVerdict {
+    /// The old copy must leave service discovery.
+    Draining,
     /// The old copy may stop.
     Complete,
     /// Another machine should be tried, for this reason. If there is none, the move can still complete.
     Failed(String),
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ObservedCopy {
+    pub status: CopyStatus,
+    pub main_pid: Option<u32>,
 }
 
 /// The history of one new copy. Times count from the start of the move to its machine.
@@ -55,6 +37,7 @@ pub(super) struct MoveProgress {
     ready_since: Option<Duration>,
     main_pid: Option<u32>,
     has_crashed: bool,
+    drain: DrainTimer,
 }
 
 impl MoveProgress {
@@ -62,39 +45,56 @@ impl MoveProgress {
         Self { earlier_failures: earlier_failures.try_into().unwrap_or(u32::MAX), ..Self::default() }
     }
 
+    /// `old` and `new` are the copies on this machine and on the target.
     pub(crate) fn observe(
         &mut self,
-        old: CopyHealth,
-        new: CopyHealth,
+        old: CopyStatus,
+        new: ObservedCopy,
         policy: &UpdatePolicy,
         now: Duration,
     ) -> Option<MoveVerdict> {
-        let has_new_process = match new {
-            CopyHealth::Active { main_pid: Some(pid), .. } => {
-                self.main_pid.replace(pid).is_some_and(|it| it != pid)
-            }
-            _ => false,
+        // A start job can outlast automatic restarts, and the generation is reported only when it ends.
+        let is_restarting = new.status.health == Health::Down(DownCause::Restarting);
+        let health = Some(new.status.health).filter(|_| !new.status.lag.placement).unwrap_or(Health::Unknown);
+        let pid = new.main_pid.filter(|_| health.is_active());
+        let has_new_process = pid.is_some_and(|pid| self.main_pid.replace(pid).is_some_and(|it| it != pid));
+        self.has_crashed |= has_new_process || is_restarting;
+        let has_started = match health {
+            Health::Serving { .. }
+            | Health::Unhealthy
+            | Health::Finished
+            | Health::Down(DownCause::Inactive) => true,
+            Health::Starting(stage) => stage != StartStage::Activating,
+            // The scheduler handles a failed or refused copy without help.
+            Health::Down(_) | Health::Unknown => is_restarting,
         };
-        self.has_crashed |= has_new_process || new == CopyHealth::Restarting;
-        if new != CopyHealth::Starting {
+        if has_started {
             self.started_at.get_or_insert(now);
         }
         // An old copy that serves nothing must not block a drain.
-        let is_ready = match (old, new) {
-            (CopyHealth::Restarting, _) if self.has_crashed => return Some(MoveVerdict::Complete),
-            (CopyHealth::Active { is_healthy: false, .. }, CopyHealth::Active { .. }) => true,
-            (_, new) => matches!(new, CopyHealth::Active { is_healthy: true, .. }),
+        let is_ready = match old.health {
+            Health::Down(DownCause::Restarting) if self.has_crashed => return Some(MoveVerdict::Complete),
+            Health::Unhealthy | Health::Starting(StartStage::WarmingUp) => health.is_active(),
+            _ => health.is_serving(),
         };
         if is_ready && !has_new_process {
             let minimum = if self.has_crashed { MIN_HEALTHY_TIME_AFTER_CRASH } else { MIN_HEALTHY_TIME };
             let required = policy.configured_healthy_time().unwrap_or_default().max(minimum);
-            return (now >= *self.ready_since.get_or_insert(now) + required).then_some(MoveVerdict::Complete);
+            let is_verified = now >= *self.ready_since.get_or_insert(now) + required;
+            return is_verified.then(|| self.drain_old_copy(old, policy.drain_time(), now));
         }
-        self.ready_since = None;
+        (self.ready_since, self.drain) = (None, DrainTimer::default());
         // A oneshot service that is finishing its run here need not start on the new machine.
-        self.failure(policy, now)
-            .filter(|_| matches!(old, CopyHealth::Active { .. }))
-            .map(MoveVerdict::Failed)
+        self.failure(policy, now).filter(|_| old.health.is_active()).map(MoveVerdict::Failed)
+    }
+
+    fn drain_old_copy(&mut self, old: CopyStatus, drain_time: Duration, now: Duration) -> MoveVerdict {
+        let may_have_clients = old.has_heartbeat || old.health == Health::Starting(StartStage::Unchecked);
+        if may_have_clients && self.drain.observe(old.has_heartbeat, now).is_none_or(|time| time < drain_time)
+        {
+            return MoveVerdict::Draining;
+        }
+        MoveVerdict::Complete
     }
 
     fn failure(&self, policy: &UpdatePolicy, now: Duration) -> Option<String> {
@@ -113,29 +113,38 @@ impl MoveProgress {
 
 #[cfg(test)]
 mod tests {
-    use super::CopyHealth::{Active, Exited, Restarting, Starting};
     use super::*;
 
-    const HEALTHY: CopyHealth = Active { main_pid: Some(1), is_healthy: true };
-    const UNHEALTHY: CopyHealth = Active { main_pid: Some(1), is_healthy: false };
+    const HEALTHY: Health = Health::Serving { pid: Some(1) };
+    const RESTARTING: Health = Health::Down(DownCause::Restarting);
+    const STARTING: Health = Health::Starting(StartStage::Activating);
+    const UNCHECKED: Health = Health::Starting(StartStage::Unchecked);
+    const EXITED: Health = Health::Down(DownCause::Inactive);
+
+    fn observe(
+        progress: &mut MoveProgress,
+        old: CopyStatus,
+        health: Health,
+        second: u32,
+    ) -> Option<MoveVerdict> {
+        let main_pid = if let Health::Serving { pid } = health { pid } else { Some(1) };
+        let new = ObservedCopy { status: CopyStatus { health, ..CopyStatus::UNKNOWN }, main_pid };
+        progress.observe(old, new, &UpdatePolicy::default(), Duration::from_secs(second.into()))
+    }
 
     /// Returns the seconds at which a move first fails and completes. `new` gives the new copy's health at each second.
-    fn outcome(
-        earlier_failures: usize,
-        old: CopyHealth,
-        new: fn(u32) -> CopyHealth,
-    ) -> (Option<u32>, Option<u32>) {
+    fn outcome(earlier_failures: usize, old: Health, new: fn(u32) -> Health) -> (Option<u32>, Option<u32>) {
         let (mut progress, mut failed_at) = (MoveProgress::new(earlier_failures), None);
         for second in 0..1000 {
-            match progress.observe(
-                old,
+            match observe(
+                &mut progress,
+                CopyStatus { health: old, ..CopyStatus::UNKNOWN },
                 new(second),
-                &UpdatePolicy::default(),
-                Duration::from_secs(second.into()),
+                second,
             ) {
                 Some(MoveVerdict::Complete) => return (failed_at, Some(second)),
                 Some(MoveVerdict::Failed(_)) => failed_at = failed_at.or(Some(second)),
-                None => {}
+                Some(MoveVerdict::Draining) | None => {}
             }
         }
         (failed_at, None)
@@ -143,27 +152,43 @@ mod tests {
 
     #[test]
     fn a_slow_copy_completes_late_and_gets_more_time_on_the_next_machine() {
-        let slow = |second| if second < 45 { UNHEALTHY } else { HEALTHY };
+        let slow = |second| if second < 45 { Health::Unhealthy } else { HEALTHY };
         assert_eq!(outcome(0, HEALTHY, slow), (Some(30), Some(48)));
         assert_eq!(outcome(1, HEALTHY, slow), (None, Some(48)));
     }
 
     #[test]
     fn a_copy_that_never_stays_healthy_fails_the_move() {
-        assert_eq!(outcome(0, HEALTHY, |_| Restarting), (Some(0), None));
+        assert_eq!(outcome(0, HEALTHY, |_| RESTARTING), (Some(0), None));
+        assert_eq!(outcome(0, HEALTHY, |it| Health::Serving { pid: Some(it / 2) }), (Some(2), None));
         assert_eq!(
-            outcome(0, HEALTHY, |it| Active { main_pid: Some(it / 2), is_healthy: true }),
-            (Some(2), None)
+            outcome(0, HEALTHY, |it| if it % 2 == 0 { Health::Unhealthy } else { HEALTHY }),
+            (Some(30), None)
         );
-        assert_eq!(outcome(0, HEALTHY, |it| if it % 2 == 0 { UNHEALTHY } else { HEALTHY }), (Some(30), None));
-        assert_eq!(outcome(0, HEALTHY, |_| Exited), (Some(30), None));
-        assert_eq!(outcome(0, HEALTHY, |_| Starting), (Some(630), None));
+        assert_eq!(outcome(0, HEALTHY, |_| EXITED), (Some(30), None));
+        assert_eq!(outcome(0, HEALTHY, |_| STARTING), (Some(630), None));
+        assert_eq!(outcome(0, UNCHECKED, |_| Health::Unhealthy), (Some(30), None));
     }
 
     #[test]
     fn a_broken_old_copy_blocks_no_move_and_a_running_oneshot_fails_none() {
-        assert_eq!(outcome(0, UNHEALTHY, |_| UNHEALTHY), (None, Some(3)));
-        assert_eq!(outcome(0, Restarting, |_| Restarting), (None, Some(0)));
-        assert_eq!(outcome(0, Starting, |_| Exited), (None, None));
+        assert_eq!(outcome(0, Health::Unhealthy, |_| Health::Unhealthy), (None, Some(3)));
+        assert_eq!(outcome(0, RESTARTING, |_| RESTARTING), (None, Some(0)));
+        assert_eq!(outcome(0, STARTING, |_| EXITED), (None, None));
+    }
+
+    #[test]
+    fn the_old_copy_drains_and_returns_if_its_successor_fails_meanwhile() {
+        let listed = CopyStatus { health: HEALTHY, has_heartbeat: true, ..CopyStatus::UNKNOWN };
+        let unlisted = CopyStatus { health: UNCHECKED, is_withdrawn: true, ..CopyStatus::UNKNOWN };
+        let progress = &mut MoveProgress::new(0);
+        assert_eq!(observe(progress, listed, HEALTHY, 0), None);
+        assert_eq!(observe(progress, listed, HEALTHY, 3), Some(MoveVerdict::Draining));
+        assert_eq!(observe(progress, unlisted, HEALTHY, 4), Some(MoveVerdict::Draining));
+        assert_eq!(observe(progress, unlisted, Health::Unhealthy, 5), None);
+        assert_eq!(observe(progress, listed, HEALTHY, 6), None);
+        assert_eq!(observe(progress, unlisted, HEALTHY, 10), Some(MoveVerdict::Draining));
+        assert_eq!(observe(progress, unlisted, HEALTHY, 14), Some(MoveVerdict::Draining));
+        assert_eq!(observe(progress, unlisted, HEALTHY, 15), Some(MoveVerdict::Complete));
     }
 }

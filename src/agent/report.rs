@@ -33,6 +33,7 @@ pub(crate) fn unit_state(
         failing_check: None,
         crash_loop: None,
         failed_moves: FailedMoves::new(),
+        withdrawn: false,
         stopped_with: Vec::new(),
         error: problem.into(),
     }
@@ -60,6 +61,7 @@ pub(crate) fn not_installed_state(problem: &str) -> UnitState {
         failing_check: None,
         crash_loop: None,
         failed_moves: FailedMoves::new(),
+        withdrawn: false,
         stopped_with: Vec::new(),
         error: problem.into(),
     }

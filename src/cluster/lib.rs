@@ -4,10 +4,12 @@
 //! - A record that cannot be parsed stays in its table as [`Invalid`], so that no reader mistakes it for a missing one.
 //! - [`Snapshot::load`] reads the store once. A [`SnapshotFeed`] keeps a snapshot current and reports the [`Changes`].
 //! - `units` adds what is implied but not stored: replicas, their versions, and the links between timers and services.
+//! - [`CopyStatus`] says whether a unit is serving on a machine.
 //! - [`MachineLookup`] resolves machine names, and [`id_claim`] guards a machine id.
 //!
 //! A new kind of record needs a variant of [`RecordKey`] and an arm in [`Snapshot::set`].
 
+mod copy;
 mod enrolled;
 mod feed;
 pub mod id_claim;
@@ -20,6 +22,7 @@ mod snapshot;
 mod table;
 mod units;
 
+pub use copy::{CopyGoal, CopyStatus, DownCause, Health, Lag, StartStage};
 pub use enrolled::EnrolledMachines;
 pub use feed::{Directories, Mirrors, SnapshotFeed};
 pub use machine_lookup::MachineLookup;

@@ -28,7 +28,7 @@ fn unit_record(unit: &str, number: u64, variant: usize) -> Value {
         (_, 0) => json!({"machine_of": ["a.timer"]}),
         (_, 1) => json!({"machine_of": ["b.service"]}),
         (_, 2) => json!({"job": {"schedule": ["hourly"]}}),
-        _ => json!({"global": variant == 3}),
+        _ => json!({"global": variant == 3, "heartbeat": number == 1}),
     };
     let update = (unit == "web@.service" && variant > 1).then(|| {
         let previous = json!([{"id": 1, "hash": "old", "options": {}, "partition": "keep"}]);
@@ -74,6 +74,7 @@ fn record(kind: usize, unit: &str, id: &str, number: u64, variant: usize) -> (St
             format!("reboot/group{number}/holders/{id}"),
             json!({"since": since, "boot_id": "b", "reason": "", "drains": variant > 2, "phase": reboot}),
         ),
+        14 => (format!("machines/{id}/beats/{unit}"), json!({"since": since, "ttl": 10, "source": "agent"})),
         _ => (
             "schedule/updates/web@.service".into(),
             json!({"target": 2, "stable": number, "phase": update, "surge": variant / 3, "failure": id}),
@@ -83,7 +84,7 @@ fn record(kind: usize, unit: &str, id: &str, number: u64, variant: usize) -> (St
 
 /// Generates batches of writes. A tenth of the writes are deletions, and another tenth are invalid.
 pub fn some_batches() -> impl Strategy<Value = Vec<Vec<Write>>> {
-    let write = (0..15usize, 0..UNITS.len(), 1..3, 1..3u64, 0..6usize, 0..10).prop_map(
+    let write = (0..16usize, 0..UNITS.len(), 1..3, 1..3u64, 0..6usize, 0..10).prop_map(
         |(kind, unit, machine, number, variant, fault)| {
             let (key, value) = record(kind, UNITS[unit], &format!("m{machine}"), number, variant);
             let value = if fault == 1 { INVALID.into() } else { value.to_string() };
@@ -105,7 +106,7 @@ pub fn apply_writes(
         snapshot.apply(key, files.get(key), &mut changes);
         assert_eq!(
             snapshot.invalid.contains_key(key),
-            value.as_deref() == Some(INVALID),
+            value.as_deref() == Some(INVALID) && !key.contains("/beats/"),
             "{key} = {value:?}"
         );
     }

@@ -17,6 +17,7 @@ pub enum RecordKey {
     Move(UnitName),
     State((UnitName, MachineId)),
     Assignment((UnitName, MachineId)),
+    Withdrawal(MachineId),
     Adoption((MachineId, UnitName)),
     AdoptionReport((MachineId, UnitName)),
     Machine(MachineId),
@@ -49,6 +50,7 @@ pub enum RecordKey {
     StoreNodes,
     /// A heartbeat outside its machine's directory.
     Heartbeat((HeartbeatName, MachineId)),
+    MachineHeartbeat((HeartbeatName, MachineId)),
     Expectation(HeartbeatName),
     Receipt((HeartbeatName, ReceiptSource)),
     Channel(ChannelName),
@@ -70,10 +72,13 @@ impl RecordKey {
             "machines" => match model::parse_machine_key(key) {
                 Some((id, MachineKey::Info)) => Some(Self::Machine(id)),
                 Some((id, MachineKey::Unit(unit))) => Some(Self::State((unit, id))),
-                None => adoption::parse_report_key(key).map(Self::AdoptionReport),
+                None => parse_heartbeat_key(key)
+                    .map(Self::MachineHeartbeat)
+                    .or_else(|| adoption::parse_report_key(key).map(Self::AdoptionReport)),
             },
             "assignments" => model::parse_assignment_key(key)
                 .map(|(id, unit)| Self::Assignment((unit, id)))
+                .or_else(|| model::withdrawal::parse_withdrawal_key(key).map(Self::Withdrawal))
                 .or_else(|| run::parse_run_assignment_key(key).map(Self::RunAssignment))
                 .or_else(|| run::parse_failure_notice_key(key).map(Self::RunFailureNotice)),
             "settings" => adoption::parse_record_key(key)

@@ -23,6 +23,7 @@ use muster_model::records::store_nodes::StoreNodes;
 use muster_model::records::unit::{AssignmentRecord, PlacementRecord, UnitRecord, UnitState};
 use muster_model::records::update::{UpdateProgress, parse_progress_key};
 use muster_model::tree::{VersionedValue, is_at_or_below};
+use muster_model::withdrawal::{MachineWithdrawal, parse_withdrawal_key};
 
 use super::record_key::RecordKey;
 use super::table::{Invalid, Row, Table, set_entry};
@@ -38,6 +39,7 @@ pub struct Snapshot {
     pub moves: Table<UnitName, MoveRequest>,
     pub states: Table<(UnitName, MachineId), UnitState>,
     pub assignments: Table<(UnitName, MachineId), AssignmentRecord>,
+    pub withdrawals: Table<MachineId, MachineWithdrawal>,
     pub adoptions: Table<(MachineId, UnitName), AdoptionRecord>,
     pub adoption_reports: Table<(MachineId, UnitName), AdoptedUnitReport>,
     pub machines: Table<MachineId, MachineInfo>,
@@ -55,6 +57,8 @@ pub struct Snapshot {
     pub revocations: Table<AdmissionId, RevocationRecord>,
     /// Heartbeats below `/muster/heartbeats`.
     pub heartbeats: Table<(HeartbeatName, MachineId), HeartbeatRecord>,
+    /// Heartbeats in the directories of their machines.
+    pub machine_heartbeats: Table<(HeartbeatName, MachineId), HeartbeatRecord>,
     pub expectations: Table<HeartbeatName, Expectation>,
     pub receipts: Table<(HeartbeatName, ReceiptSource), Receipt>,
     pub channels: Table<ChannelName, Channel>,
@@ -83,10 +87,12 @@ pub struct Changes {
     pub definitions: BTreeSet<UnitName>,
     /// Templates with any change of their update's progress, even of its status text.
     pub updates: BTreeSet<UnitName>,
-    /// Units with a changed state or assignment, each with the machine.
+    /// Units with a changed state, assignment or withdrawal, each with the machine.
     pub copies: BTreeSet<(UnitName, MachineId)>,
+    pub heartbeats: BTreeSet<(HeartbeatName, MachineId)>,
     /// Machines with a changed info, settings or duplicate.
     pub machines: BTreeSet<MachineId>,
+    /// Machines with a changed reboot or withdrawal record.
     pub reboots: BTreeSet<MachineId>,
     pub has_adoptions: bool,
     /// The list of [`EnrolledMachines`](super::EnrolledMachines) may have changed.
@@ -132,6 +138,7 @@ impl Snapshot {
             RecordKey::Move(unit) => self.moves.set(unit, key, file),
             RecordKey::State(copy) => self.states.set(copy, key, file),
             RecordKey::Assignment(copy) => self.assignments.set(copy, key, file),
+            RecordKey::Withdrawal(id) => self.withdrawals.set(id, key, file),
             RecordKey::Adoption(name) => self.adoptions.set(name, key, file),
             RecordKey::AdoptionReport(name) => self.adoption_reports.set(name, key, file),
             RecordKey::Machine(id) => self.machines.set(id, key, file),
@@ -145,6 +152,7 @@ impl Snapshot {
             RecordKey::Revocation(id) => self.revocations.set(id, key, file),
             // The value of a heartbeat may be any text.
             RecordKey::Heartbeat(name) => self.heartbeats.set(name, key, file).and(None),
+            RecordKey::MachineHeartbeat(name) => self.machine_heartbeats.set(name, key, file).and(None),
             RecordKey::Expectation(name) => self.expectations.set(name, key, file),
             RecordKey::Receipt(name) => self.receipts.set(name, key, file),
             RecordKey::Channel(name) => self.channels.set(name, key, file),
@@ -194,8 +202,16 @@ impl Snapshot {
             ))
         };
         let stage_before = stage(self);
+        let withdrawn = |snapshot: &Self| {
+            let id = parse_withdrawal_key(key)?;
+            let units = snapshot.withdrawals.valid(&id)?.units.keys();
+            Some(Vec::from_iter(units.map(|unit| (unit.clone(), id.clone()))))
+        };
+        changes.copies.extend(withdrawn(self).into_iter().flatten());
         changes.keys.push(key.into());
-        match self.set(key, file) {
+        let record = self.set(key, file);
+        changes.copies.extend(withdrawn(self).into_iter().flatten());
+        match record {
             Some(RecordKey::Unit(unit) | RecordKey::Placement(unit) | RecordKey::Home(unit)) => {
                 changes.definitions.extend([unit])
             }
@@ -209,7 +225,10 @@ impl Snapshot {
             }
             Some(RecordKey::RebootdInfo) if self.admissions.is_empty() => changes.has_certificates = true,
             Some(RecordKey::Secret(_)) => changes.has_secrets = true,
-            Some(RecordKey::Reboot(id)) => changes.reboots.extend([id]),
+            Some(RecordKey::Reboot(id) | RecordKey::Withdrawal(id)) => changes.reboots.extend([id]),
+            Some(RecordKey::Heartbeat(name) | RecordKey::MachineHeartbeat(name)) => {
+                changes.heartbeats.extend([name])
+            }
             Some(RecordKey::Adoption(_) | RecordKey::AdoptionReport(_)) => changes.has_adoptions = true,
             Some(RecordKey::Admission(_) | RecordKey::Revocation(_)) => changes.has_certificates = true,
             _ => {}
@@ -232,11 +251,25 @@ impl Snapshot {
             updates: self.updates.names().cloned().collect(),
             copies: self.states.names().chain(self.assignments.names()).cloned().collect(),
             machines: self.machines.names().chain(self.settings.names()).chain(refused).cloned().collect(),
-            reboots: self.reboots.names().map(|(id, _)| id.clone()).collect(),
+            reboots: self
+                .reboots
+                .names()
+                .map(|(id, _)| id)
+                .chain(self.withdrawals.names())
+                .cloned()
+                .collect(),
+            heartbeats: self.all_heartbeats().map(|(name, _)| name.clone()).collect(),
             has_adoptions: true,
             has_certificates: true,
             has_secrets: true,
         }
+    }
+
+    /// Returns the heartbeats of both directories. The record is `None` if the key holds other text.
+    pub fn all_heartbeats(
+        &self,
+    ) -> impl Iterator<Item = (&(HeartbeatName, MachineId), Option<&HeartbeatRecord>)> {
+        self.heartbeats.rows().chain(self.machine_heartbeats.rows()).map(|(name, row)| (name, row.valid()))
     }
 
     /// Returns whether `directory` was read from the store, even if it does not exist there.

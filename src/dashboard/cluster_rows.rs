@@ -41,8 +41,7 @@ impl ClusterRowBuilder {
         let ViewUpdate { view, changes, affected_units: mut units } = update;
         // On an agent of version 0.2, only a missing heartbeat shows that a unit is unhealthy.
         let is_old_agent = |id: &MachineId| view.machines.get(id).is_some_and(|info| !info.reports_health());
-        let beats = changes.keys.iter().filter_map(|key| parse_heartbeat_key(key));
-        let old_beats = beats.filter(|(_, id)| is_old_agent(id));
+        let old_beats = changes.heartbeats.iter().filter(|(_, id)| is_old_agent(id));
         units.extend(old_beats.filter_map(|(name, _)| name.as_str().parse::<UnitName>().ok()));
         if !changes.has_reloaded
             && !is_timer_due

@@ -139,7 +139,9 @@ mod tests {
     ) -> ClusterRows {
         let update =
             ViewUpdate { affected_units: view.refresh(&changes), view: view.clone().into(), changes };
-        builder.changed_rows(update, false).unwrap()
+        // Heartbeats alone yield no rows, unless the timer is due.
+        let is_timer_due = !update.changes.heartbeats.is_empty();
+        builder.changed_rows(update, is_timer_due).unwrap()
     }
 
     fn all_rows(builder: &mut ClusterRowBuilder, snapshot: Snapshot) -> TableUpdate {

@@ -8,9 +8,9 @@ use muster_base::clock::wall_time;
 use muster_base::ids::MachineId;
 use muster_client::{Client, ClientError, PutOptions, RecordError};
 use muster_cluster::Snapshot;
+use muster_model::RecordTime;
 use muster_model::records::expectation::{Expectation, Receipt, ReceiptSource};
-use muster_model::records::heartbeat::{HeartbeatName, HeartbeatSource, parse_heartbeat_key};
-use muster_model::{MACHINES_DIR, RecordTime};
+use muster_model::records::heartbeat::{HeartbeatName, HeartbeatSource};
 
 pub async fn write_receipt(
     client: &Client,
@@ -80,21 +80,10 @@ pub fn expectation_statuses(snapshot: &Snapshot) -> Vec<ExpectationStatus> {
     if snapshot.expectations.is_empty() {
         return Vec::new();
     }
-    let of_agents: Vec<_> =
-        snapshot.keys_below(MACHINES_DIR).filter_map(|key| parse_heartbeat_key(key)).collect();
-    snapshot
-        .expectations
-        .all_valid()
-        .map(|(name, record)| judge(snapshot, &of_agents, name, record))
-        .collect()
+    snapshot.expectations.all_valid().map(|(name, record)| judge(snapshot, name, record)).collect()
 }
 
-fn judge(
-    snapshot: &Snapshot,
-    of_agents: &[(HeartbeatName, MachineId)],
-    name: &HeartbeatName,
-    expectation: &Expectation,
-) -> ExpectationStatus {
+fn judge(snapshot: &Snapshot, name: &HeartbeatName, expectation: &Expectation) -> ExpectationStatus {
     let rows =
         snapshot.receipts.rows().filter(|((of, source), _)| of == name && *source != ReceiptSource::Timer);
     let mut receipts: Vec<_> =
@@ -116,8 +105,12 @@ fn judge(
                 HeartbeatSource::Unit | HeartbeatSource::Agent => true,
             }
     });
-    let live: BTreeSet<_> =
-        of_agents.iter().filter(|(beat, _)| belongs(beat)).chain(others.map(|(key, _)| key)).collect();
+    let live: BTreeSet<_> = snapshot
+        .machine_heartbeats
+        .names()
+        .filter(|(beat, _)| belongs(beat))
+        .chain(others.map(|(key, _)| key))
+        .collect();
     let is_live = |source: &ReceiptSource| matches!(source, ReceiptSource::Machine(id) if live.iter().any(|(_, on)| on == id));
     let instances =
         live.len() + receipts.iter().filter(|(_, source, it)| it.status == 0 && !is_live(source)).count();

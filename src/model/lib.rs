@@ -25,6 +25,7 @@ pub mod time;
 pub mod timer_services;
 pub mod tree;
 pub mod unitfile;
+pub mod withdrawal;
 
 pub use active_state::ActiveState;
 pub use records::key::{Key, ParseRecordError, Stored};

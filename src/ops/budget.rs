@@ -8,7 +8,7 @@ use muster_model::records::budget::{self, Budget, MaxUnavailable};
 use muster_model::tree::VersionedValue;
 use muster_schedule::ClusterState;
 use muster_schedule::budget::{
-    BudgetError, budget_members, budget_slots_for_stop, check_slots, is_unit_running, newly_covered_machines,
+    BudgetError, budget_members, budget_slots_for_stop, check_slots, may_be_serving, newly_covered_machines,
     parse_budget, read_budgets, read_cluster,
 };
 
@@ -66,7 +66,7 @@ pub(super) fn budget_excess(
     units: &[UnitName],
 ) -> Option<String> {
     let running: BTreeSet<&str> =
-        units.iter().filter(|it| is_unit_running(cluster, it)).map(UnitName::as_str).collect();
+        units.iter().filter(|it| may_be_serving(cluster, it)).map(UnitName::as_str).collect();
     budgets.iter().filter(|_| !running.is_empty()).find_map(|(name, budget)| {
         let covered = budget_members(cluster, name, budget);
         let count =
@@ -93,7 +93,7 @@ pub(super) async fn interruption_warning(
                 "this exceeds a budget: {excess}; replicas with Update=rolling restart in steps"
             )));
         }
-        let slots = budget_slots_for_stop(units.iter().filter(|it| is_unit_running(&cluster, it)), "");
+        let slots = budget_slots_for_stop(units.iter().filter(|it| may_be_serving(&cluster, it)), "");
         check_slots(client, &slots).await.map(|()| None)
     };
     match check.await {

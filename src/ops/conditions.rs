@@ -15,7 +15,7 @@ use muster_model::{
     HEARTBEATS_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, UNITS_DIR, timer_services,
 };
 use muster_schedule::ClusterState;
-use muster_schedule::conditions::{ConditionFacts, Heartbeats, KeyValues, MachineReports, ReportTrust};
+use muster_schedule::conditions::{ConditionFacts, KeyValues, ReportTrust};
 
 use super::error::OpsError;
 
@@ -122,29 +122,27 @@ fn required_subjects(unit: &UnitName, options: &ConditionOptions) -> impl Iterat
 struct Outlook {
     snapshot: Snapshot,
     cluster: ClusterState,
-    heartbeats: Heartbeats,
 }
 
 impl Outlook {
     async fn load(client: &Client, submitted: &SubmittedUnits<'_>) -> Result<Self, ClientError> {
-        let (mut heartbeats, mut files) = (Heartbeats::default(), BTreeMap::new());
-        for directory in [UNITS_DIR, PLACEMENTS_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, HEARTBEATS_DIR] {
-            let mut tree = client.read_tree(directory).await?;
-            heartbeats.replace_directory(directory, &tree);
-            files.append(&mut tree.files);
-        }
-        let snapshot = Snapshot::from_files(&files);
+        let directories = [UNITS_DIR, PLACEMENTS_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, HEARTBEATS_DIR];
+        let snapshot = Snapshot::load(client, &directories).await?;
         let mut units = snapshot.units.to_map();
         units.extend(submitted.iter().map(|(unit, record)| ((*unit).clone(), (*record).clone())));
         // Replicas end up with their template's newest file.
         units.values_mut().for_each(|record| record.update = None);
         expand_units(&mut units, &BTreeMap::new(), &BTreeMap::new());
-        Ok(Self { cluster: ClusterState { units, ..ClusterState::new(&snapshot) }, snapshot, heartbeats })
+        Ok(Self { cluster: ClusterState { units, ..ClusterState::new(&snapshot) }, snapshot })
     }
 
     fn facts<'a>(&'a self, keys: &'a BTreeMap<String, Option<DirectoryTree>>) -> ConditionFacts<'a> {
-        let reports = MachineReports { snapshot: &self.snapshot, heartbeats: &self.heartbeats };
-        ConditionFacts::new(&self.cluster, reports, ReportTrust::Complete, KeyValues::default().with(keys))
+        ConditionFacts::new(
+            &self.cluster,
+            &self.snapshot,
+            ReportTrust::Complete,
+            KeyValues::default().with(keys),
+        )
     }
 
     fn check(&self, submitted: &SubmittedUnits<'_>) -> Result<Vec<String>, OpsError> {

@@ -2,7 +2,7 @@
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::{Client, ClientError};
-use muster_cluster::Snapshot;
+use muster_cluster::{Directories, Snapshot};
 use muster_model::records::budget::BUDGETS_DIR;
 use muster_model::unitfile;
 use muster_schedule::{ClusterState, PlacementAction, budget, forecast};
@@ -62,8 +62,16 @@ impl PlanPreview {
 /// Loads the cluster state that the scheduler plans with.
 pub async fn load_cluster(client: &Client) -> Result<ClusterState, ClientError> {
     // The budgets limit preemptions.
-    let cluster =
-        ClusterState::new(&Snapshot::load(client, &[budget::PLANNING_DIRS, &[BUDGETS_DIR]].concat()).await?);
+    let cluster = ClusterState::new(
+        &Snapshot::load_permitted(
+            client,
+            Directories {
+                required: &[budget::PLANNING_DIRS.required, &[BUDGETS_DIR]].concat(),
+                ..budget::PLANNING_DIRS
+            },
+        )
+        .await?,
+    );
     Ok(ClusterState { may_declare_dead: true, ..cluster })
 }
 

@@ -104,6 +104,16 @@ impl RebootRecords {
         Ok(())
     }
 
+    /// Lets the machine's copies return to service discovery, even if the scheduler is too old to do that.
+    pub async fn remove_withdrawal(&self, id: &MachineId) -> Result<(), RebootError> {
+        self.remove_key(
+            &muster_model::withdrawal::withdrawal_key(id),
+            None,
+            "end the withdrawal from service discovery",
+        )
+        .await
+    }
+
     async fn modified_index(&self, key: &str, operation: &'static str) -> Result<Option<u64>, RebootError> {
         Ok(self.read_key(key, operation).await?.0.map(|response| response.node.modified_index))
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use muster_base::ids::{MachineId, UnitName};
-use muster_cluster::{Changes, Row, Snapshot, expand_units, set_entry};
+use muster_cluster::{Changes, CopyStatus, Row, Snapshot, expand_units, set_entry};
 use muster_model::ActiveState;
 use muster_model::homes::Home;
 use muster_model::options::resources::ResourceAmounts;
@@ -17,8 +17,13 @@ use muster_model::records::unit::{
     AssignmentRecord, DesiredUnitState, FailedMoves, PlacementRecord, UnitRecord, UnitState,
 };
 use muster_model::records::update::{self, UpdateProgress};
+use muster_model::withdrawal::MachineWithdrawal;
 
+use super::conditions::ConditionStep;
 use super::secret_access::{SecretAccess, SecretRecords};
+
+/// A unit on a machine.
+pub(crate) type CopyKey = (UnitName, MachineId);
 
 /// Snapshot of machines, units, placements and assignments.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -45,9 +50,19 @@ pub struct ClusterState {
     /// Units that are starting or about to start, each with its machine. A `oneshot` service counts as starting until it
     /// exits.
     pub starting: BTreeSet<(UnitName, MachineId)>,
-    /// Active units that count as starting because their machine has yet to confirm a request. The request may leave
-    /// their process alone.
-    pub unconfirmed: BTreeSet<UnitName>,
+    /// The status of each copy that is placed or reported.
+    pub copies: BTreeMap<UnitName, BTreeMap<MachineId, CopyStatus>>,
+    /// The hash of each copy's unit file, if that differs from the assigned one.
+    pub outdated_files: BTreeMap<CopyKey, String>,
+    /// The service under which each copy is in service discovery, adopted and local units included.
+    pub services: BTreeMap<CopyKey, String>,
+    /// For each withdrawn copy, the time since its heartbeat has gone.
+    pub unlisted_for: BTreeMap<CopyKey, Duration>,
+    /// Machines whose copies must leave service discovery for a reboot, with the id of the boot that ends.
+    pub leaving_discovery: BTreeMap<MachineId, String>,
+    pub withdrawals: BTreeMap<MachineId, MachineWithdrawal>,
+    /// The restarts of global copies that `RestartOn=` asks for now.
+    pub global_restarts: Vec<ConditionStep>,
     /// The `oneshot` services that have succeeded. Each value has the machine that ran the service and the generation of
     /// the unit record at that time.
     pub finished: BTreeMap<UnitName, (MachineId, u64)>,
@@ -121,6 +136,10 @@ pub struct MachineState {
 }
 
 impl ClusterState {
+    pub fn copy(&self, unit: &UnitName, id: &MachineId) -> CopyStatus {
+        self.copies.get(unit).and_then(|copies| copies.get(id)).copied().unwrap_or(CopyStatus::UNKNOWN)
+    }
+
     /// Returns whether a `oneshot` service has run to completion since a user last started it.
     pub fn is_finished(&self, unit: &UnitName) -> bool {
         let known = self.units.get(unit).zip(self.placements.get(unit));
@@ -141,15 +160,9 @@ impl ClusterState {
         is_reported || placement.finished_generation == Some(record.generation)
     }
 
-    /// Returns whether a condition keeps the unit stopped. Disruption budgets count such a unit as available.
+    /// Returns whether a condition keeps the unit stopped.
     pub fn is_stopped_by_condition(&self, unit: &UnitName) -> bool {
         self.placements.get(unit).is_some_and(PlacementRecord::is_stopped_by_condition)
-    }
-
-    /// Returns whether `unit` is a scheduled job and is loaded on its machine. Disruption budgets count such a job as
-    /// available even while it is idle.
-    pub fn is_loaded_job(&self, unit: &UnitName) -> bool {
-        self.job_states.get(unit).is_some_and(|(_, state)| !state.refused)
     }
 
     /// Returns whether the unit has failed on `machine`, or `machine` has refused to load it. Only failures since the
@@ -221,6 +234,7 @@ impl ClusterState {
         self.starting.retain(|(unit, _)| !units.contains(unit));
         units.iter().for_each(|unit| self.refresh_unit(snapshot, unit));
         changes.copies.iter().for_each(|copy| self.refresh_assignment(snapshot, copy));
+        self.refresh_copies(snapshot, &units, &machines, changes);
         let mut have_machines_changed = !machines.is_empty();
         // A new agent invalidates its machine's reports on adopted units.
         if changes.has_adoptions || !changes.machines.is_empty() {
@@ -254,13 +268,15 @@ impl ClusterState {
             .any(|row| row.valid().is_none_or(|it| it.phase >= RebootPhase::Draining));
         let has_reboot_changed =
             if is_rebooting { self.rebooting.insert(id.clone()) } else { self.rebooting.remove(id) };
-        set_entry(&mut self.machines, id, machine).as_ref() != self.machines.get(id) || has_reboot_changed
+        let has_withdrawal_changed = self.refresh_withdrawal(snapshot, id);
+        set_entry(&mut self.machines, id, machine).as_ref() != self.machines.get(id)
+            || has_reboot_changed
+            || has_withdrawal_changed
     }
 
     /// The caller must first remove the unit from `starting`.
     fn refresh_unit(&mut self, snapshot: &Snapshot, unit: &UnitName) {
         self.running.remove(unit);
-        self.unconfirmed.remove(unit);
         self.finished.remove(unit);
         self.job_states.remove(unit);
         self.failed.remove(unit);
@@ -306,6 +322,9 @@ impl ClusterState {
                 ..record.clone()
             }
         };
+        let files = snapshot.states.valid(copy).zip(snapshot.assignments.valid(copy));
+        let outdated = files.filter(|(state, record)| state.hash != record.hash);
+        set_entry(&mut self.outdated_files, copy, outdated.map(|(state, _)| state.hash.clone()));
         let assigned = self.assignments.entry(id.clone()).or_default();
         set_entry(assigned, unit, snapshot.assignments.row(copy).map(|row| row.valid().map(current)));
         if assigned.is_empty() {
@@ -330,9 +349,6 @@ impl ClusterState {
         let awaits_request = state.unit_generation < requested && state.error.is_empty() && !is_unplaced;
         if state.active.is_starting() || awaits_request || awaits_update || awaits_restart {
             self.starting.insert((unit.clone(), id.clone()));
-        }
-        if state.active.is_running() && (awaits_request || awaits_restart) && !awaits_update {
-            self.unconfirmed.insert(unit.clone());
         }
         let is_latest = self.is_unit_state_current(&unit, &id, state);
         let is_job = self.units.get(&unit).is_some_and(|record| record.options.job.is_scheduled());

@@ -11,8 +11,8 @@ use muster_model::records::reboot;
 use muster_model::records::run::{RUNS_DIR, RunId, RunProgress, parse_run_assignment_key};
 use muster_model::timer_services::timers_with_services;
 use muster_model::{
-    ASSIGNMENTS_DIR, LEASE_GUARDS_DIR, LOCKSMITH_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR,
-    REBALANCE_DIR, REBALANCE_REQUEST_KEY, REBOOT_DIR, UNITS_DIR,
+    ASSIGNMENTS_DIR, HEARTBEATS_DIR, LEASE_GUARDS_DIR, LOCKSMITH_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR,
+    PLACEMENTS_DIR, REBALANCE_DIR, REBALANCE_REQUEST_KEY, REBOOT_DIR, UNITS_DIR,
 };
 
 use super::cluster::ClusterState;
@@ -20,7 +20,15 @@ use super::engine::writer::ModifiedIndexByKey;
 
 const DIRECTORIES: Directories<'static> = Directories {
     required: &[UNITS_DIR, PLACEMENTS_DIR, MACHINES_DIR, ASSIGNMENTS_DIR, MACHINE_SETTINGS_DIR],
-    optional: &[LEASE_GUARDS_DIR, REBALANCE_DIR, REBOOT_DIR, BUDGETS_DIR, LOCKSMITH_DIR, RUNS_DIR],
+    optional: &[
+        HEARTBEATS_DIR,
+        LEASE_GUARDS_DIR,
+        REBALANCE_DIR,
+        REBOOT_DIR,
+        BUDGETS_DIR,
+        LOCKSMITH_DIR,
+        RUNS_DIR,
+    ],
 };
 /// Directories in which any change makes the scheduler plan all units.
 const FULL_ROUND_DIRS: [&str; 5] = [LEASE_GUARDS_DIR, REBALANCE_DIR, BUDGETS_DIR, LOCKSMITH_DIR, RUNS_DIR];
@@ -37,6 +45,10 @@ pub(super) struct ClusterCache {
     pub modified_indexes: ModifiedIndexByKey,
     /// Progress of the `muster run` commands; `None` until it has loaded.
     pub runs: Option<BTreeMap<RunId, RunProgress>>,
+    /// A heartbeat has changed since the conditions were last planned.
+    pub has_new_heartbeats: bool,
+    /// The last full round has left something that a heartbeat can let proceed. Otherwise heartbeats cause no planning.
+    pub waits_for_heartbeats: bool,
     feed: SnapshotFeed,
     is_stale: bool,
     needs_full_round: bool,
@@ -59,6 +71,8 @@ impl ClusterCache {
             cluster,
             modified_indexes,
             runs: None,
+            has_new_heartbeats: false,
+            waits_for_heartbeats: false,
             feed,
             is_stale: true,
             needs_full_round: false,
@@ -86,6 +100,7 @@ impl ClusterCache {
         let touches = |directory: &str| {
             changes.has_reloaded || changes.keys.iter().any(|key| key.starts_with(directory))
         };
+        self.has_new_heartbeats |= !changes.heartbeats.is_empty();
         if touches(RUNS_DIR) {
             self.runs = self.mirrors().get(RUNS_DIR).read(|tree| {
                 RunProgress::parse_all(
@@ -114,9 +129,11 @@ impl ClusterCache {
         for key in &changes.keys {
             set_entry(&mut self.modified_indexes, key, indexes.get(key).copied());
         }
+        let awaited = self.waits_for_heartbeats.then(|| self.cluster.heartbeat_facts(&changes));
         let (units, have_machines_changed) = self.cluster.refresh(&self.snapshot, &changes);
         let needs_full_round = was_requested
             || have_machines_changed
+            || awaited.is_some_and(|before| before != self.cluster.heartbeat_facts(&changes))
             || FULL_ROUND_DIRS.into_iter().any(touches)
             || changes.keys.iter().any(|key| parse_run_assignment_key(key).is_some());
         Some((if needs_full_round { ChangeScope::Everything } else { self.scope_of(units) }, index))

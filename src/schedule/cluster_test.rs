@@ -20,7 +20,9 @@ proptest! {
         for batch in batches {
             let changes = apply_writes(&batch, &mut files, &mut snapshot);
             kept.refresh(&snapshot, &changes);
-            let expected = ClusterState { adopted: snapshot.adopted_units(), ..parse_all_keys(&files) };
+            let mut expected = ClusterState { adopted: snapshot.adopted_units(), ..parse_all_keys(&files) };
+            let all = expected.reported_by.keys().chain(expected.placements.keys()).cloned().collect();
+            expected.refresh_copies(&snapshot, &all, &BTreeSet::new(), &snapshot.as_changes());
             prop_assert_eq!(&kept, &expected);
             prop_assert_eq!(&ClusterState::new(&snapshot), &expected);
             prop_assert!(files.iter().map(|(key, file)| (key, &file.modified_index)).eq(&snapshot.indexes));

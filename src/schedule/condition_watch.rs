@@ -14,9 +14,7 @@ use muster_model::tree::DirectoryTree;
 use muster_model::{HEARTBEATS_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, UNITS_DIR};
 
 use super::cluster::ClusterState;
-use super::conditions::{
-    ConditionChanges, ConditionFacts, Heartbeats, KeyValues, MachineReports, ReportTrust, Verdict,
-};
+use super::conditions::{ConditionFacts, KeyValues, ReportTrust, Verdict};
 use super::first_seen::FirstSeenTracker;
 
 /// Interval at which a [`ConditionWatch`] checks that the store still answers.
@@ -24,7 +22,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const MIN_EVALUATION_INTERVAL: Duration = Duration::from_millis(20);
 /// Time after a store outage in which machines register again: the default of `agent.presence_ttl`.
 const RECOVERY_TIME: Duration = Duration::from_secs(10);
-const UNIT_DIRS: &[&str] = &[MACHINES_DIR, UNITS_DIR, PLACEMENTS_DIR, MACHINE_SETTINGS_DIR];
+const UNIT_DIRS: &[&str] = &[MACHINES_DIR, UNITS_DIR, PLACEMENTS_DIR, MACHINE_SETTINGS_DIR, HEARTBEATS_DIR];
 
 /// Results of linearizable reads, by path. `None` means that access is denied.
 pub(super) type FreshKeys = BTreeMap<String, Option<DirectoryTree>>;
@@ -33,9 +31,6 @@ pub(super) type FreshKeys = BTreeMap<String, Option<DirectoryTree>>;
 #[derive(Default)]
 pub(super) struct ConditionSources {
     keys: BTreeMap<String, (Mirror, ChangeFeed)>,
-    heartbeat_feeds: Vec<(&'static str, Mirror, ChangeFeed)>,
-    heartbeats: Heartbeats,
-    have_heartbeats_changed: bool,
 }
 
 impl ConditionSources {
@@ -49,52 +44,21 @@ impl ConditionSources {
         }
     }
 
-    /// Parses the heartbeats that have changed. `machines` mirrors [`MACHINES_DIR`]. Returns whether all have loaded.
-    pub(crate) fn update_heartbeats(&mut self, client: &Client, machines: &Mirror) -> bool {
-        if self.heartbeat_feeds.is_empty() {
-            for (name, mirror) in
-                [(MACHINES_DIR, machines.clone()), (HEARTBEATS_DIR, Mirror::open(client, HEARTBEATS_DIR))]
-            {
-                let feed = mirror.change_feed();
-                self.heartbeat_feeds.push((name, mirror, feed));
-            }
-        }
-        self.heartbeat_feeds.iter().all(|(name, mirror, feed)| {
-            let update = |tree: &DirectoryTree| {
-                match feed.take() {
-                    ChangedMirrorKeys::Everything => self.heartbeats.replace_directory(name, tree),
-                    ChangedMirrorKeys::Files(keys) if keys.is_empty() => return,
-                    ChangedMirrorKeys::Files(keys) => {
-                        keys.iter().for_each(|key| self.heartbeats.set(key, tree.files.get(key)))
-                    }
-                }
-                self.have_heartbeats_changed = true;
-            };
-            mirror.read(update).is_some()
-        })
-    }
-
-    /// Returns the changes since the last call, or `None` if any key may have changed.
-    pub(crate) fn take_changes(&mut self) -> Option<ConditionChanges> {
-        let has_reports = std::mem::take(&mut self.have_heartbeats_changed);
-        let mut changes = Some(ConditionChanges { has_reports, ..Default::default() });
+    /// Returns the keys that have changed since the last call, or `None` if any key may have changed.
+    pub(crate) fn take_changed_keys(&mut self) -> Option<BTreeSet<String>> {
+        let mut changed = Some(BTreeSet::new());
         for (_, feed) in self.keys.values() {
-            match (feed.take(), &mut changes) {
-                (ChangedMirrorKeys::Files(keys), Some(changes)) => changes.keys.extend(keys),
-                _ => changes = None,
+            match (feed.take(), &mut changed) {
+                (ChangedMirrorKeys::Files(keys), Some(changed)) => changed.extend(keys),
+                _ => changed = None,
             }
         }
-        changes
+        changed
     }
 
-    /// Waits until a key or heartbeat changes. Cancel-safe.
+    /// Waits until a key changes. Cancel-safe.
     pub(crate) async fn changed(&mut self) {
-        let mirrors = self
-            .keys
-            .values_mut()
-            .map(|(mirror, _)| mirror)
-            .chain(self.heartbeat_feeds.iter_mut().map(|(_, mirror, _)| mirror));
-        let changes: Vec<_> = mirrors.map(|mirror| Box::pin(mirror.changed())).collect();
+        let changes: Vec<_> = self.keys.values_mut().map(|(mirror, _)| Box::pin(mirror.changed())).collect();
         if changes.is_empty() { std::future::pending().await } else { drop(select_all(changes).await) }
     }
 
@@ -114,12 +78,7 @@ impl ConditionSources {
             .map(|(path, (mirror, _))| (path.as_str(), mirror.lock()))
             .collect();
         let keys = KeyValues(locked.iter().map(|(path, guard)| (*path, guard.tree())).collect());
-        read(&ConditionFacts::new(
-            cluster,
-            MachineReports { snapshot, heartbeats: &self.heartbeats },
-            trust,
-            keys.with(fresh),
-        ))
+        read(&ConditionFacts::new(cluster, snapshot, trust, keys.with(fresh)))
     }
 }
 
@@ -213,12 +172,10 @@ impl ConditionWatch {
             fresh.insert(path.into(), Some(client.read_keys_at(path).await?));
         }
         if let Some(feed) = &mut self.feed {
-            let has_records =
-                feed.update(&mut self.snapshot).map(|it| self.cluster.refresh(&self.snapshot, &it)).is_some();
             let has_loaded =
-                self.sources.update_heartbeats(client, feed.mirrors.get(MACHINES_DIR)) && has_records;
+                feed.update(&mut self.snapshot).map(|it| self.cluster.refresh(&self.snapshot, &it)).is_some();
             // Mirrors report neither an outage nor a denial. A read of a key that does not exist shows both cheaply.
-            for directory in UNIT_DIRS.iter().filter(|_| !has_loaded).chain([&HEARTBEATS_DIR]) {
+            for directory in UNIT_DIRS.iter().filter(|it| !has_loaded || **it == HEARTBEATS_DIR) {
                 match client.get(&format!("{directory}/.probe"), &GetOptions::linearizable()).await {
                     Err(error) if !error.is_not_found() => return Err(error),
                     _ => {}

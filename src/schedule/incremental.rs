@@ -44,13 +44,41 @@ pub struct IncrementalPlanner {
 
 /// Returns whether a unit has no placement constraints or preferences.
 fn is_unconstrained(options: &UnitOptions) -> bool {
+    // Naming every field keeps a new option from taking the fast path unnoticed.
     let UnitOptions {
-        machine_id, machine_metadata, machine_of, conflicts, replaces, global, affinity, ..
+        machine_id,
+        machine_of,
+        machine_metadata,
+        conflicts,
+        global,
+        replaces,
+        affinity,
+        quadlet,
+        secrets,
+        group,
+        loaded_handlers,
+        // `is_sticky` reads this.
+        sticky: _,
+        // The callers check these.
+        resources: _,
+        replicas: _,
+        job: _,
+        // These choose no machine, or only through `group` and `loaded_handlers`.
+        on_failure: _,
+        on_heartbeat_lost: _,
+        budgets: _,
+        failure_limit: _,
+        update: _,
+        has_heartbeat: _,
+        heartbeat_service: _,
+        conditions: _,
+        image_pull: _,
+        has_files: _,
+        ties: _,
     } = options;
     let has_none = machine_id.is_none() && machine_metadata.is_empty() && machine_of.is_empty();
-    let has_none = has_none && !options.quadlet && options.secrets.is_empty();
-    let has_none =
-        has_none && options.group.is_none() && !options.is_sticky() && options.loaded_handlers.is_empty();
+    let has_none = has_none && !quadlet && secrets.is_empty();
+    let has_none = has_none && group.is_none() && !options.is_sticky() && loaded_handlers.is_empty();
     has_none && conflicts.is_empty() && replaces.is_empty() && !global && affinity.is_none()
 }
 

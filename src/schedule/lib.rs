@@ -15,6 +15,7 @@ mod cluster;
 mod cluster_cache;
 mod condition_watch;
 pub mod conditions;
+mod copies;
 mod engine;
 mod finished;
 pub mod first_seen;

@@ -1,5 +1,6 @@
 //! Example-based tests of claims, priorities and preemption.
 
+use muster_cluster::{CopyStatus, Health};
 use muster_model::RecordTime;
 use muster_model::options::resources::ResourceAmounts;
 
@@ -58,6 +59,10 @@ fn run_agents(cluster: &mut ClusterState) {
         }
     }
     cluster.reported_by = cluster.running.clone();
+    let serving = CopyStatus { health: Health::Serving { pid: None }, ..CopyStatus::UNKNOWN };
+    let copies = |machines: &BTreeSet<MachineId>| machines.iter().map(|id| (id.clone(), serving)).collect();
+    cluster.copies =
+        cluster.running.iter().map(|(unit, machines)| (unit.clone(), copies(machines))).collect();
 }
 
 fn start(cluster: &mut ClusterState, name: &str, lines: &str) {

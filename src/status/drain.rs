@@ -3,38 +3,31 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use tokio::time::{Instant, timeout_at};
+use tokio::time::timeout;
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::Client;
-use muster_model::groups::group_members;
 use muster_model::records::unit::{DesiredUnitState, PlacementRecord};
-use muster_schedule::budget::{self, BudgetError};
+use muster_schedule::budget::read_move_obstacles;
 
 use super::ClusterView;
 use super::job_status::job_state;
 use super::progress::{AwaitedUnitState, UnitOperationStatus, unit_operation_status};
 
 const BUDGET_READ_TIMEOUT: Duration = Duration::from_secs(10);
-pub const NOT_PLACED: &str = "not placed elsewhere yet";
-
-/// Names the budget in the status of each unit that it keeps from moving, as far as the store answers in time.
-pub async fn with_blocking_budgets(
-    client: &Client,
-    mut statuses: BTreeMap<UnitName, String>,
-) -> BTreeMap<UnitName, String> {
-    let deadline = Instant::now() + BUDGET_READ_TIMEOUT;
-    let cluster = timeout_at(deadline, budget::read_cluster(client)).await;
-    let units = cluster.ok().and_then(Result::ok).unwrap_or_default().units;
-    for (unit, status) in statuses.iter_mut().filter(|(_, status)| *status == NOT_PLACED) {
-        let slots = budget::budget_slots_for_stop(group_members(&units, unit), "drain");
-        match timeout_at(deadline, budget::check_slots(client, &slots)).await {
-            Ok(Ok(())) => {}
-            Ok(Err(BudgetError::Store(_))) | Err(_) => break,
-            Ok(Err(refusal)) => *status = format!("blocked by {refusal}"),
-        }
+/// Explains why each of `units` has not been placed elsewhere yet, as far as the store answers in time.
+pub async fn unplaced_reasons(client: &Client, units: Vec<UnitName>) -> BTreeMap<UnitName, String> {
+    if units.is_empty() {
+        return BTreeMap::new();
     }
-    statuses
+    let obstacles = timeout(BUDGET_READ_TIMEOUT, read_move_obstacles(client, &units)).await;
+    let obstacles = obstacles.ok().and_then(Result::ok).unwrap_or_default();
+    let reason = |unit: &UnitName| {
+        obstacles
+            .get(unit)
+            .map_or_else(|| "not placed elsewhere yet".into(), |obstacle| format!("blocked by {obstacle}"))
+    };
+    units.iter().map(|unit| (unit.clone(), reason(unit))).collect()
 }
 
 /// Returns the started units on `machine`, except those that are global or stay with their data.
@@ -81,6 +74,8 @@ pub enum DrainState {
     Failed(String),
     /// No other machine can take the unit, or a condition keeps it from starting there.
     Unplaceable(String),
+    /// The scheduler has not moved the unit yet; see [`unplaced_reasons`].
+    NotPlaced,
     Pending(String),
 }
 
@@ -94,7 +89,11 @@ pub fn drain_state(view: &ClusterView, unit: &UnitName, machine: &MachineId) -> 
     }
     if view.placed_on(unit) == Some(machine) {
         let is_mid_run = job_state(view, unit).is_some_and(|job| job.current.is_some());
-        return DrainState::Pending(if is_mid_run { "still running its job" } else { NOT_PLACED }.into());
+        return if is_mid_run {
+            DrainState::Pending("still running its job".into())
+        } else {
+            DrainState::NotPlaced
+        };
     }
     let old_state = view.states.get(unit).and_then(|states| states.get(machine));
     if let Some((id, reason)) = view.placed_on(unit).and_then(|id| old_state?.failed_moves.get_key_value(id))
@@ -103,6 +102,10 @@ pub fn drain_state(view: &ClusterView, unit: &UnitName, machine: &MachineId) -> 
             "move to {} failed: {reason}; the old copy keeps running",
             view.machine_name(id)
         ));
+    }
+    let old = view.snapshot.copy_status(unit, machine, view.units.get(unit));
+    if old.is_withdrawn && old.health.is_active() && view.placed_on(unit).is_some() {
+        return DrainState::Pending("leaving service discovery on the drained machine".into());
     }
     let new_state = view.placed_on(unit).and_then(|id| view.states.get(unit)?.get(id));
     let is_refused = new_state.is_some_and(|state| state.refused);
@@ -166,7 +169,7 @@ mod tests {
             )
         };
         let pending = |status: &str| DrainState::Pending(status.into());
-        assert_eq!(place(&on(&m1), "{}"), (1, pending("not placed elsewhere yet")));
+        assert_eq!(place(&on(&m1), "{}"), (1, DrainState::NotPlaced));
         assert_eq!(place(&on(&m2), "{}"), (0, pending("placed on two/m2")));
         let runs = r#"{"m2":{"load":"loaded","active":"active","sub":"running","generation":7,"request":3}}"#;
         let there = DrainState::Moved("active (running) on two/m2".into());

@@ -282,7 +282,7 @@ fn unit_state_at_generation<'a>(
         return Err(Pending(format!("placed on {name}")));
     };
     if state.unit_generation < generation || state.generation < placement.generation {
-        if state.error.ends_with(muster_model::unitfile::quadlet::UPDATE_FAILED_MESSAGE_SUFFIX) {
+        if state.keeps_previous_version() {
             return Err(Retrying(format!("not updated on {name}, will be retried: {}", state.error)));
         }
         return Err(Pending(format!("{} ({}) on {name}{}", state.active, state.sub, error_suffix(state))));

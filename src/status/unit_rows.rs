@@ -175,6 +175,11 @@ fn explain_unit_state(
         let next_run = job_state(view, unit).map(|_| format!("; {}", next_run_text(view, unit, wall_time())));
         return format!("{}{}", state.error, next_run.unwrap_or_default());
     }
+    // The note of an update says why it has withdrawn a replica.
+    let is_withdrawn = state.active.is_running() && view.snapshot.copy_status(unit, id, record).is_withdrawn;
+    if is_withdrawn && update_status::replica_note(view, unit, id).is_none() {
+        return "leaving service discovery for a planned stop".into();
+    }
     let Some(record) = record else {
         let is_lost = unit.template().is_some_and(|template| view.parse_errors.contains_key(&template));
         return if is_lost {

@@ -5,10 +5,12 @@ use std::fmt;
 use serde::Serialize;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_cluster::{DownCause, Health, StartStage};
 use muster_model::records::unit::{DesiredUnitState, UnitRecord, UnitState};
 use muster_model::records::update::{self, RestartProgress, UpdatePhase};
 use muster_model::replicas;
 
+use super::conditions::condition_state;
 use super::view::ClusterView;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -51,6 +53,9 @@ pub struct UpdateStatus {
     #[serde(skip)]
     pub is_blocked: bool,
     pub failure: String,
+    /// Describes a copy that does not work with the stable revision either, after a revert.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub revert_failure: Option<String>,
 }
 
 /// Returns the number of the unit's latest revision whose file has the given `hash`.
@@ -78,6 +83,28 @@ fn copy_states<'a>(view: &'a ClusterView, unit: &UnitName) -> Vec<Option<Option<
         None => (record.desired == DesiredUnitState::Inactive).then_some(None),
     };
     names.iter().map(of_copy).collect()
+}
+
+/// Describes a started copy of a unit or template that has applied its file and does not work.
+fn broken_copy(view: &ClusterView, owner: &UnitName) -> Option<String> {
+    let record = view.units.get(owner).filter(|it| it.desired == DesiredUnitState::Launched)?;
+    replicas::copies(owner, Some(record), |it| view.is_stored(it)).iter().find_map(|unit| {
+        view.states.get(unit)?.iter().find_map(|(id, state)| {
+            let status = view.snapshot.copy_status(unit, id, Some(view.units.get(unit)?));
+            let is_waiting = condition_state(view, unit, id).is_some_and(|it| it.stopped);
+            let health = match status.health {
+                _ if status.lag.any() || is_waiting => return None,
+                _ if state.crash_loop.is_some() => Health::Down(DownCause::Restarting),
+                Health::Down(DownCause::Stopping)
+                | Health::Starting(StartStage::Activating | StartStage::Unchecked) => return None,
+                health @ (Health::Down(_) | Health::Starting(StartStage::WarmingUp) | Health::Unhealthy) => {
+                    health
+                }
+                Health::Serving { .. } | Health::Finished | Health::Unknown => return None,
+            };
+            Some(format!("{unit} {}", health.description()))
+        })
+    })
 }
 
 fn revision_name(revision: Option<u64>) -> String {
@@ -121,6 +148,7 @@ impl UpdateStatus {
             waiting_for: waiting_for.into(),
             is_blocked: progress.is_some_and(|progress| progress.blocked),
             failure: progress.map(|progress| progress.failure.clone()).unwrap_or_default(),
+            revert_failure: (state == UpdateState::Reverted).then(|| broken_copy(view, template)).flatten(),
         })
     }
 
@@ -131,6 +159,12 @@ impl UpdateStatus {
     /// Describes a failed update, without advice.
     pub fn failure_summary(&self) -> String {
         let (new, old) = (revision_name(self.revision), revision_name(self.stable_revision));
+        if let Some(cause) = &self.revert_failure {
+            return format!(
+                "update to {new} failed: {}; the revert to {old} failed too: {cause}",
+                self.failure
+            );
+        }
         let revert = match self.state {
             UpdateState::Reverting => format!(" and is being reverted to {old}"),
             UpdateState::Reverted => format!(" and was reverted to {old}"),

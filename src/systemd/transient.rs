@@ -18,6 +18,9 @@ use super::{Bus, BusError, JobResult, UNIT_CHANGE_CHANNEL_CAPACITY};
 
 pub use super::command::{TransientCommand, TransientOptions, TransientUnitOutcome};
 
+/// Start of the name of every transient unit that Muster creates.
+pub const UNIT_PREFIX: &str = "muster-run-";
+
 /// Exit status with which systemd reports that it cannot execute a program (systemd.exec(5)).
 pub const EXEC_FAILED_EXIT_STATUS: i32 = 203;
 
@@ -37,7 +40,7 @@ pub async fn run(bus: &Bus, command: &TransientCommand) -> Result<TransientUnitO
 /// Returns the units of the commands with one of `purposes` that have not ended, whichever process started them.
 pub async fn running_units(bus: &Bus, purposes: &[&str]) -> Result<Vec<String>, BusError> {
     let patterns: Vec<String> =
-        purposes.iter().map(|purpose| format!("muster-run-{purpose}-*.service")).collect();
+        purposes.iter().map(|purpose| format!("{UNIT_PREFIX}{purpose}-*.service")).collect();
     let any_state: Vec<&str> = Vec::new();
     let rows: Vec<SystemdUnitRow> = bus.call(MANAGER, "ListUnitsByPatterns", &(any_state, patterns)).await?;
     // A unit whose start job is still queued is also inactive.
@@ -47,6 +50,17 @@ pub async fn running_units(bus: &Bus, purposes: &[&str]) -> Result<Vec<String>, 
     Ok(running.map(|(name, ..)| name).collect())
 }
 
+/// Returns systemd's `SystemState` as if Muster's transient units did not exist. A failed health check leaves its unit
+/// failed until the result has been read, which makes the system `degraded` for a moment.
+pub async fn system_state_without_commands(bus: &Bus) -> Result<String, BusError> {
+    let state = super::systemd1::system_state(bus).await?;
+    if state != "degraded" {
+        return Ok(state);
+    }
+    let failed: Vec<SystemdUnitRow> = bus.call(MANAGER, "ListUnitsFiltered", &vec!["failed"]).await?;
+    Ok(if failed.iter().all(|(name, ..)| name.starts_with(UNIT_PREFIX)) { "running".into() } else { state })
+}
+
 async fn run_and_unref_unit(
     bus: Bus,
     command: TransientCommand,
@@ -54,7 +68,7 @@ async fn run_and_unref_unit(
 ) -> Result<TransientUnitOutcome, BusError> {
     static NEXT_UNIT_NUMBER: AtomicU64 = AtomicU64::new(0);
     let count = NEXT_UNIT_NUMBER.fetch_add(1, Ordering::Relaxed);
-    let unit = format!("muster-run-{}-{}-{count}.service", command.purpose, std::process::id());
+    let unit = format!("{UNIT_PREFIX}{}-{}-{count}.service", command.purpose, std::process::id());
     let connection = bus.connection().await?;
     let job = start_and_wait(&connection, &unit, &what, &command).await?;
     let result = job.ok_or(BusError::ConnectionLost { what })?;

@@ -19,13 +19,10 @@ const REPOSITORY_URL: &str = "http://10.77.0.1:8000";
 const WAIT_FOR_TEST: &str =
     "touch /root/waiting; until [ -e /root/go ]; do sleep 0.3; done; rm /root/go /root/waiting";
 
-/// A moved copy stays listed until it has stopped, so HAProxy must try another server.
 const HAPROXY_TEMPLATE: &str = "\
 listen web
     bind 127.0.0.1:8080
     mode http
-    option redispatch 1
-    retry-on all-retryable-errors
     timeout connect 2s
     timeout client 30s
     timeout server 30s
@@ -72,7 +69,7 @@ impl Repository {
 }
 
 #[track_caller]
-fn sh(machine: &Machine<'_>, script: &str) -> String {
+pub fn sh(machine: &Machine<'_>, script: &str) -> String {
     machine.ok(&["sh", "-ec", script])
 }
 
@@ -86,7 +83,7 @@ fn muster(lab: &Lab, line: &str) -> (i32, String) {
 }
 
 #[track_caller]
-fn assert_prints(lab: &Lab, line: &str, status: i32, parts: &[&str]) {
+pub fn assert_prints(lab: &Lab, line: &str, status: i32, parts: &[&str]) {
     let (actual, text) = muster(lab, line);
     println!("$ muster {line}\n{text}");
     assert!(

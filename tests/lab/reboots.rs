@@ -175,6 +175,12 @@ fn unhealthy_machine_stops_rollout(one: Machine<'_>, two: Machine<'_>, three: Ma
     let watched = one.run(&["muster", "reboot", "watch"]);
     let output = String::from_utf8_lossy(&watched.stderr).into_owned();
     assert!(watched.status.code() == Some(2) && output.contains("stopped at m2/"), "{output}");
+    // Stands in for the unit of a failed health check, which must not keep m3 from freeing its slot.
+    three.write(
+        "/etc/systemd/system/muster-run-check-0.service",
+        &two.ok(&["cat", "/etc/systemd/system/broken.service"]),
+    );
+    three.ok(&["systemctl", "enable", "muster-run-check-0.service"]);
     let before = three.boot_id();
     let stopped = || {
         let reason = status_entry(one, "m3")["waits_for"].as_str().unwrap_or_default().to_string();
@@ -187,4 +193,5 @@ fn unhealthy_machine_stops_rollout(one: Machine<'_>, two: Machine<'_>, three: Ma
     wait_for("m3 to reboot after all", REBOOT_TIMEOUT, || {
         three.boot_id().is_some_and(|now| Some(now) != before) && status(one)["available"] == 2
     });
+    assert_eq!(three.state(), "degraded");
 }

@@ -11,7 +11,7 @@ use muster_model::records::unit::PlacementRecord;
 use muster_model::tree::{DirectoryTree, VersionedValue};
 use muster_schedule::balance::next_move;
 use muster_schedule::conditions::{
-    ConditionChanges, ConditionFacts, KeyValues, MachineReports, ReportTrust, plan_conditions,
+    ConditionChanges, ConditionFacts, KeyValues, ReportTrust, plan_conditions,
 };
 use muster_schedule::incremental::IncrementalPlanner;
 use muster_schedule::{ClusterState, MachineState, PlacementAction, plan};
@@ -91,13 +91,10 @@ fn measure_resources(size: usize) {
 fn measure_conditions(mut cluster: ClusterState) {
     let options = unit_record(0, "[X-Muster]\nRunWhile=!key:/muster/flags/%n\n").options;
     cluster.units.values_mut().for_each(|record| record.options.clone_from(&options));
-    let ((snapshot, heartbeats, mut timers), mut flags) = (Default::default(), DirectoryTree::default());
+    let ((snapshot, mut timers), mut flags) = (Default::default(), DirectoryTree::default());
     let mut steps = |cluster: &ClusterState, flags: &DirectoryTree, changes: Option<&ConditionChanges>| {
-        let (reports, keys) = (
-            MachineReports { snapshot: &snapshot, heartbeats: &heartbeats },
-            KeyValues([(model::FLAGS_DIR, Some(flags))].into()),
-        );
-        let facts = ConditionFacts::new(cluster, reports, ReportTrust::Complete, keys);
+        let keys = KeyValues([(model::FLAGS_DIR, Some(flags))].into());
+        let facts = ConditionFacts::new(cluster, &snapshot, ReportTrust::Complete, keys);
         plan_conditions(
             &facts,
             &mut timers,

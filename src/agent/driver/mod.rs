@@ -75,6 +75,7 @@ pub(crate) struct DriverContext {
     /// Identifies this process in the start permits of units with conditions.
     pub agent_session: String,
     pub machine_id: MachineId,
+    pub boot_id: String,
     /// Mirror of this machine's assignment records.
     pub assignments: Mirror,
     /// Channel for the list of running units. The list is saved to disk, so that the units can start after a reboot even

@@ -83,6 +83,7 @@ impl UnitDriver {
                     drift,
                     finished,
                     failed_moves,
+                    withdrawn: self.pending_moves.is_withdrawn(unit),
                     stopped_with,
                     ..self.with_health(unit, state)
                 },

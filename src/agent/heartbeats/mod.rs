@@ -52,13 +52,13 @@ pub(crate) struct UnitHeartbeatSender {
     client: Client,
     systemd: Systemd,
     me: MachineId,
+    boot_id: String,
     presence_ttl: Duration,
     /// Tells whether this machine still owns its machine id in the store. Heartbeats are written only while it does.
     id_claim: MachineIdClaim,
     /// The states of the units that the agent runs.
     states: watch::Receiver<UnitStates>,
-    /// Local copy of this machine's assignment records, read to find the units that an update has hidden from service
-    /// discovery.
+    /// Local copy of this machine's assignment records, read to find the units that must leave service discovery.
     assignments: Mirror,
     /// Local copy of this machine's directory, which reveals writes that took effect late.
     directory: Mirror,
@@ -89,6 +89,7 @@ impl UnitHeartbeatSender {
             client: context.client.clone(),
             systemd: context.systemd.clone(),
             me: context.machine_id.clone(),
+            boot_id: context.boot_id.clone(),
             presence_ttl: settings.presence_ttl,
             id_claim: context.id_claim.clone(),
             states: published,
@@ -396,10 +397,7 @@ impl HeartbeatLoop for AgentHeartbeatLoop {
         let start_period_left = sender.record_check_results(&states, heartbeats).await;
         let mut wanted = BTreeMap::new();
         let mut interval = MAX_UPDATE_INTERVAL;
-        let withdrawn =
-            sender.assignments.read(withdrawn::units_withdrawn_from_discovery).unwrap_or_default();
-        let is_listed = |(unit, state): &(&UnitName, &UnitState)| withdrawn.get(*unit) != Some(&state.hash);
-        for (unit, state) in states.iter().filter(is_listed).chain(&*host_states) {
+        for (unit, state) in states.iter().chain(&*host_states) {
             let Some((_, Some(heartbeat))) = heartbeats.get_mut(unit) else { continue };
             let time = sender.epoch.elapsed();
             if heartbeat.statistics.is_publish_due(time) {
@@ -414,6 +412,13 @@ impl HeartbeatLoop for AgentHeartbeatLoop {
             wanted.insert(key, entry);
         }
         let has_adoptions_loaded = adopted.observe(&mut wanted, sender.epoch.elapsed()).await;
+        let withdrawn = sender
+            .assignments
+            .read(|tree| withdrawn::withdrawn_units(&sender.me, &sender.boot_id, tree, &states));
+        for name in withdrawn.iter().flatten().filter_map(|unit| unit.as_str().parse().ok()) {
+            wanted.remove(&heartbeat_key(&name, &sender.me));
+            wanted.remove(&machine_heartbeat_key(&sender.me, &name));
+        }
         if !has_options || !has_host_states || adopted.has_query_failed {
             interval = interval.min(sender.presence_ttl / 3);
         }

@@ -1,18 +1,28 @@
-//! Finds the units that an update has taken out of service discovery.
+//! Finds the units that must stay out of service discovery, because they are about to stop.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
-use muster_base::ids::UnitName;
-use muster_model as model;
-use muster_model::records::unit::AssignmentRecord;
-use muster_model::tree::{DirectoryTree, VersionedValue};
+use muster_base::ids::{MachineId, UnitName};
+use muster_model::tree::DirectoryTree;
+use muster_model::withdrawal::{MachineWithdrawal, withdrawal_key};
 
-/// Returns the units that an update has taken out of service discovery, each with the hash of its outgoing unit file.
-/// The agent sends no heartbeat for such a unit while it still runs that file.
-pub(super) fn units_withdrawn_from_discovery(assignments: &DirectoryTree) -> BTreeMap<UnitName, String> {
-    let withdrawn = |(key, file): (&String, &VersionedValue)| {
-        let hash = serde_json::from_str::<AssignmentRecord>(&file.value).ok()?.withdrawn?;
-        Some((model::parse_assignment_key(key)?.1, hash))
-    };
-    assignments.files.iter().filter_map(withdrawn).collect()
+use crate::assignments::valid_records;
+use crate::presence::UnitStates;
+
+/// Returns the units that the scheduler, a move or a reboot has withdrawn. An assignment withdraws a unit only while that
+/// runs the file which the assignment names.
+pub(super) fn withdrawn_units(
+    me: &MachineId,
+    boot_id: &str,
+    assignments: &DirectoryTree,
+    states: &UnitStates,
+) -> BTreeSet<UnitName> {
+    let for_reboot = assignments.files.get(&withdrawal_key(me));
+    let for_reboot = for_reboot.and_then(|file| serde_json::from_str::<MachineWithdrawal>(&file.value).ok());
+    let for_reboot = for_reboot.filter(|it| it.boot_id == boot_id).unwrap_or_default().units.into_keys();
+    let by_scheduler = valid_records(assignments).filter(|(unit, record)| {
+        states.get(unit).is_some_and(|state| record.withdrawn.as_ref() == Some(&state.hash))
+    });
+    let for_move = states.iter().filter(|(_, state)| state.withdrawn).map(|(unit, _)| unit.clone());
+    by_scheduler.map(|(unit, _)| unit).chain(for_move).chain(for_reboot).collect()
 }

@@ -13,7 +13,7 @@ use muster_reboot::RebootError;
 use muster_reboot::lock::RebootLock;
 use muster_reboot::policy::semaphore::SemaphoreChange;
 use muster_reboot::records::RebootRecords;
-use muster_systemd::{self as systemd, Bus, login1, systemd1};
+use muster_systemd::{self as systemd, Bus, login1};
 
 use super::go_flags::take_flag;
 use crate::{Failure, block_on, exit_code};
@@ -272,7 +272,9 @@ async fn lock_and_reboot(lock: &RebootLock, records: &RebootRecords, id: &Machin
             phase: RebootPhase::Leaving,
             took_lock: true,
             request_index: request.map(|(_, index)| index),
-            system_state_before: systemd1::system_state(&Bus::system()).await.ok(),
+            system_state_before: muster_systemd::transient::system_state_without_commands(&Bus::system())
+                .await
+                .ok(),
             shutdown_started_at: Some(now),
             hostname: members.get(id).map(|(member, _)| member.hostname.clone()),
             ..RebootRecord::new(now, boot_id, "locksmithctl reboot".into())

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::unitfile::{self, UnitFileEntry, UnitFileError};
 
 const DEFAULT_MIN_HEALTHY_TIME: Duration = Duration::from_secs(30);
-const DEFAULT_DRAIN_TIME: Duration = Duration::from_secs(5);
+pub const DEFAULT_DRAIN_TIME: Duration = Duration::from_secs(5);
 /// Default time that a replica gets to pull its image, start and become healthy.
 const DEFAULT_START_TIMEOUT: Duration = Duration::from_secs(600);
 /// Lower bound for the default of [`UpdatePolicy::unhealthy_timeout`].
@@ -219,7 +219,12 @@ impl UpdatePolicy {
         self.deadline_ms.map_or(self.min_healthy_time().max(MIN_UNHEALTHY_TIMEOUT), Duration::from_millis)
     }
 
-    /// Returns how long a replica keeps running its old version after an update has taken it out of service discovery.
+    /// Returns `UpdateDrain=` in milliseconds if the unit file sets it.
+    pub fn configured_drain_ms(&self) -> Option<u64> {
+        self.drain_ms
+    }
+
+    /// Returns how long a copy keeps running after it has left service discovery for a planned stop.
     pub fn drain_time(&self) -> Duration {
         self.drain_ms.map_or(DEFAULT_DRAIN_TIME, Duration::from_millis)
     }

@@ -87,7 +87,7 @@ pub struct ParseMaxUnavailableError(String);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BudgetMembers {
     pub members: BTreeSet<String>,
-    /// The budget's units that are not running and its machines that are offline. Both planned and unplanned outages are
+    /// The budget's units that are not serving and its machines that are offline. Both planned and unplanned outages are
     /// included.
     pub down: BTreeSet<String>,
     /// The units in `down` that may still be serving. Disrupting one of them needs room in the budget.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 
 use muster_base::ids::{MachineId, UnitName};
-use muster_model::records::unit::{DesiredUnitState, PartitionPolicy, UNMET_CONDITION_PREFIX, UnitRecord};
+use muster_model::records::unit::{DesiredUnitState, PartitionPolicy, UnitRecord};
 use muster_model::replicas;
 use muster_model::unitfile::specifiers::HostSpecifiers;
 use muster_model::unitfile::trigger;
@@ -381,7 +381,7 @@ fn machine_with_stopped_copy<'a>(view: &'a ClusterView, unit: &UnitName) -> Opti
             let is_expected = state.finished
                 || state.refused
                 || condition_state(view, unit, id).is_some_and(|it| it.stopped)
-                || state.error.starts_with(UNMET_CONDITION_PREFIX);
+                || state.is_skipped_by_systemd();
             state.active.is_inactive() && !is_expected && (is_global || view.placed_on(unit) == Some(*id))
         })?;
         Some(id)

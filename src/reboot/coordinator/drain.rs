@@ -1,4 +1,5 @@
-//! The `draining` phase: moves units away, waits for users to log out and runs the pre-reboot hooks.
+//! The `draining` phase: moves units away, waits for users to log out, takes the other units out of service discovery and
+//! runs the pre-reboot hooks.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,6 +21,9 @@ use crate::policy::lifecycle::RebootEvent;
 
 /// Delay before trying to take the reboot lock again, after a disruption budget did not allow the reboot.
 const BUDGET_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// Interval at which a long drain looks for what holds it up. Each check reads the whole cluster.
+const OBSTACLE_CHECK_INTERVAL: Duration = Duration::from_secs(15);
+
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -48,6 +52,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         if let Some(event) = self.reserve_budget(reboot, vec![self.context.id.to_string()]).await? {
             return Ok(event);
         }
+        Box::pin(self.note_serving_units(reboot)).await?;
         if let Some(timeout) = self.context.settings().drain_timeout {
             reboot.record.drains_units = true;
             self.write_record(reboot).await?;
@@ -60,6 +65,10 @@ impl<H: RebootHost> RebootCoordinator<H> {
             return Ok(event);
         }
         if let Some(event) = self.wait_for_logouts(reboot).await? {
+            return Ok(event);
+        }
+        // A hook or an installation may already stop a service.
+        if let Some(event) = Box::pin(self.leave_discovery(reboot)).await? {
             return Ok(event);
         }
         if let Err(failure) = self.run_pre_hooks(reboot).await? {
@@ -115,7 +124,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     ) -> Result<Option<RebootEvent>, RebootError> {
         let started_at = Instant::now();
         let until = started_at + drain_timeout;
-        let mut last_check = Instant::now();
+        let (mut last_check, mut last_obstacle_check, mut obstacle) = (started_at, started_at, String::new());
         loop {
             let remaining = self.units_being_moved().await?;
             if remaining.is_empty() {
@@ -126,7 +135,13 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 tracing::warn!(units = %names, timeout = ?drain_timeout, "drain timed out; the shutdown will stop the units that have not moved");
                 return Ok(None);
             }
-            self.set_wait_reason(reboot, format!("waiting for units to move: {names}")).await?;
+            if last_obstacle_check.elapsed() >= OBSTACLE_CHECK_INTERVAL {
+                last_obstacle_check = Instant::now();
+                let obstacles = budget::read_move_obstacles(&self.context.client, &remaining).await;
+                let first = obstacles.ok().and_then(|obstacles| obstacles.into_values().next());
+                obstacle = first.map(|reason| format!("; blocked by {reason}")).unwrap_or_default();
+            }
+            self.set_wait_reason(reboot, format!("waiting for units to move: {names}{obstacle}")).await?;
             if last_check.elapsed() >= self.context.settings().check_interval {
                 last_check = Instant::now();
                 if let Some(event) = self.check_for_abort(reboot, StuckMachineSearchScope::Holders).await? {
@@ -155,7 +170,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         } else {
             BlockerKind::Budget
         };
-        self.postpone_reboot(reboot, RebootBlocker { kind, text: reason.to_string() }, BUDGET_RETRY_DELAY)
+        self.postpone_reboot(reboot, RebootBlocker { kind, text: reason.wait_reason() }, BUDGET_RETRY_DELAY)
             .await
             .map(Some)
     }

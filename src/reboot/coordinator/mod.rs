@@ -1,7 +1,7 @@
 //! Drives one machine through the phases of a reboot. Each phase depends only on the record in the store, so the
 //! coordinator can be stopped at any point and resumes in this boot or the next.
 //!
-//! `wait` handles the phases up to acquiring the lock; `drain`, `shutdown` and `post_reboot` handle the rest. `checks`
+//! `wait` handles the phases up to acquiring the lock; `drain`, `withdraw`, `shutdown` and `post_reboot` handle the rest. `checks`
 //! decides whether a reboot may proceed.
 
 mod checks;
@@ -12,6 +12,7 @@ mod install;
 mod post_reboot;
 mod shutdown;
 mod wait;
+mod withdraw;
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -309,6 +310,13 @@ impl<H: RebootHost> RebootCoordinator<H> {
         reboot.record.external_lock &= to >= RebootPhase::Draining;
         (reboot.record.checks_passed, reboot.record.health_timed_out) = (false, false);
         reboot.record.drains_units &= to == RebootPhase::Leaving;
+        if reboot.record.leaves_discovery && to != RebootPhase::Leaving {
+            self.context.records.remove_withdrawal(&self.context.id).await?;
+            reboot.record.leaves_discovery = false;
+        }
+        // Without a slot, no machine takes its turn after this one.
+        let has_slot = reboot.record.took_lock || reboot.record.external_lock;
+        reboot.record.interrupted_units.retain(|_| has_slot && to > RebootPhase::Draining);
         if to < RebootPhase::Draining || matches!(event, RebootEvent::Withdrawn | RebootEvent::RebootSkipped)
         {
             // No reboot happened, so the triggers remain unhandled.

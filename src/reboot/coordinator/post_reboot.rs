@@ -30,6 +30,14 @@ impl<H: RebootHost> RebootCoordinator<H> {
         let started_at = Instant::now();
         let mut healthy_since = None;
         loop {
+            // With `muster reboot unlock`, an operator has decided to go on without the interrupted units.
+            if !reboot.record.interrupted_units.is_empty()
+                && reboot
+                    .record
+                    .is_unlocked(self.context.lock.read().await?.semaphore.is_held_by(&self.context.id))
+            {
+                reboot.record.interrupted_units.clear();
+            }
             match self.health.find_problem(&reboot.record).await? {
                 None => {
                     let healthy_for = healthy_since.get_or_insert_with(Instant::now).elapsed();

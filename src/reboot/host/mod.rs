@@ -139,7 +139,7 @@ impl RebootHost for SystemdRebootHost {
         if login1::is_shutting_down(&self.bus).await? {
             return Ok("stopping".into());
         }
-        Ok(systemd1::system_state(&self.bus).await?)
+        Ok(transient::system_state_without_commands(&self.bus).await?)
     }
 
     fn hostname(&self) -> String {

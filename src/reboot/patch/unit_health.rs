@@ -1,22 +1,21 @@
 //! Finds the units of this machine that an update may have broken.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use muster_base::ids::UnitName;
-use muster_cluster::Snapshot;
-use muster_model::records::adoption;
-use muster_model::records::heartbeat::{heartbeat_key, machine_heartbeat_key};
+use muster_cluster::{Health, StartStage};
 use muster_model::records::patch::PatchReport;
-use muster_model::records::unit::{AssignmentRecord, DesiredUnitState, UnitRecord, UnitState};
-use muster_model::tree::VersionedValue;
+use muster_model::records::unit::UnitState;
 use muster_model::{self as model, MachineKey};
+use muster_systemd::transient;
 
 use super::driver::PatchHost;
 use crate::RebootError;
 use crate::rebootd::context::RebootdContext;
+use crate::rebootd::copies::{MachineCopies, sends_heartbeats};
 
 /// Prefixes of Muster's own units whose failure says nothing about the machine: users' commands and lost leases.
-const IGNORED_UNIT_PREFIXES: [&str; 2] = ["muster-run-", "muster-guard"];
+const IGNORED_UNIT_PREFIXES: [&str; 2] = [transient::UNIT_PREFIX, "muster-guard"];
 
 pub(super) struct BrokenUnits {
     pub failed: BTreeSet<String>,
@@ -32,24 +31,23 @@ impl BrokenUnits {
         let id = &context.id;
         let mut failed = host.failed_units().await?;
         failed.retain(|unit| !IGNORED_UNIT_PREFIXES.iter().any(|prefix| unit.starts_with(prefix)));
-        let machine = read_files(context, &model::machine_dir(id)).await?;
-        failed.extend(machine.iter().filter_map(|(key, file)| failed_cluster_unit(key, &file.value)));
-        let adoptions = read_files(context, &adoption::records_dir(id)).await?;
-        let adopted = Snapshot::from_files(adoptions.iter().chain(&machine)).adopted_units();
-        let mut unhealthy: BTreeSet<String> =
-            adopted.iter().filter(|it| !it.is_healthy()).map(|it| it.unit.to_string()).collect();
-        for unit in launched_units(context).await? {
-            let Ok(name) = unit.as_str().parse() else { continue };
-            let state = machine
-                .get(&model::unit_state_key(id, &unit))
-                .and_then(|file| serde_json::from_str::<UnitState>(&file.value).ok());
-            if state.is_none_or(|state| state.main_pid.is_some())
-                && !machine.contains_key(&machine_heartbeat_key(id, &name))
-                && sends_heartbeats(context, &unit).await?
-                && read_files(context, &heartbeat_key(&name, id)).await?.is_empty()
-            {
-                unhealthy.insert(unit.to_string());
-            }
+        let copies = MachineCopies::read(&context.client, id, |_| true).await?;
+        let states = copies.snapshot.states.all_valid();
+        failed.extend(states.filter(|(_, state)| has_failed(state)).map(|((unit, _), _)| unit.to_string()));
+        let adopted = copies.snapshot.adopted_units().into_iter().filter(|it| !it.is_healthy());
+        let mut unhealthy: BTreeSet<String> = adopted.map(|it| it.unit.to_string()).collect();
+        for (unit, status) in copies.staying() {
+            let is_unhealthy = match status.health {
+                Health::Starting(StartStage::Unchecked) => !status.is_withdrawn,
+                Health::Starting(StartStage::WarmingUp) | Health::Unhealthy | Health::Unknown => true,
+                Health::Starting(StartStage::Activating) => {
+                    sends_heartbeats(&context.client, unit, &copies.started[unit].0.hash).await?
+                }
+                // `failed` has the units that are down by a failure.
+                Health::Down(_) => false,
+                Health::Serving { .. } | Health::Finished => false,
+            };
+            unhealthy.extend(is_unhealthy.then(|| unit.to_string()));
         }
         Ok(Self { failed, unhealthy })
     }
@@ -74,41 +72,20 @@ pub(super) fn describe_failed_unit(unit: &str) -> String {
 /// Returns the unit's name if a key of this machine's registration reports a failure.
 pub(super) fn failed_cluster_unit(key: &str, value: &str) -> Option<String> {
     let (_, MachineKey::Unit(unit)) = model::parse_machine_key(key)? else { return None };
-    let state: UnitState = serde_json::from_str(value).ok()?;
+    has_failed(&serde_json::from_str(value).ok()?).then(|| unit.to_string())
+}
+
+fn has_failed(state: &UnitState) -> bool {
     let restarts_after_failure =
         state.sub.starts_with("auto-restart") && !matches!(state.result.as_str(), "" | "success");
-    let has_failed = state.active.is_failed() || restarts_after_failure || state.heartbeat_lost_at.is_some();
-    (has_failed && !state.refused).then(|| unit.to_string())
+    (state.active.is_failed() || restarts_after_failure || state.heartbeat_lost_at.is_some())
+        && !state.refused
 }
 
 /// Returns the cluster units that should run on this machine and are not leaving it.
 pub(super) async fn launched_units<H>(
     context: &RebootdContext<H>,
 ) -> Result<BTreeSet<UnitName>, RebootError> {
-    let assignments = read_files(context, &model::assignments_dir(&context.id)).await?;
-    let launched = assignments.iter().filter_map(|(key, file)| {
-        let (_, unit) = model::parse_assignment_key(key)?;
-        let record: AssignmentRecord = serde_json::from_str(&file.value).ok()?;
-        (record.desired == DesiredUnitState::Launched && record.moved_to.is_none()).then_some(unit)
-    });
-    Ok(launched.collect())
-}
-
-async fn sends_heartbeats<H>(context: &RebootdContext<H>, unit: &UnitName) -> Result<bool, RebootError> {
-    // A replica has only its template's record.
-    for name in std::iter::once(unit.clone()).chain(unit.template()) {
-        if let Some(file) = read_files(context, &model::unit_record_key(&name)).await?.values().next() {
-            return Ok(
-                serde_json::from_str::<UnitRecord>(&file.value).is_ok_and(|it| it.options.has_heartbeat)
-            );
-        }
-    }
-    Ok(false)
-}
-
-async fn read_files<H>(
-    context: &RebootdContext<H>,
-    key: &str,
-) -> Result<BTreeMap<String, VersionedValue>, RebootError> {
-    Ok(context.client.read_tree(key).await.map_err(RebootError::store("read this machine's units"))?.files)
+    let copies = MachineCopies::read(&context.client, &context.id, |_| true).await?;
+    Ok(copies.staying().map(|(unit, _)| unit.clone()).collect())
 }

@@ -1,18 +1,14 @@
 //! Checks that this machine is as healthy as before its reboot.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_cluster::Snapshot;
-use muster_model as model;
-use muster_model::records::adoption;
-use muster_model::records::machine::MachineInfo;
-use muster_model::records::reboot::RebootRecord;
-use muster_model::records::unit::{AssignmentRecord, DesiredUnitState, UnitState};
-use muster_model::tree::VersionedValue;
+use muster_base::ids::UnitName;
+use muster_cluster::{CopyStatus, DownCause, Health, StartStage};
+use muster_model::records::reboot::{RebootRecord, group_flag};
 
 use super::context::RebootdContext;
+use super::copies::{MachineCopies, status_after_move};
 use crate::RebootError;
 use crate::host::RebootHost;
 use crate::policy::health;
@@ -65,10 +61,7 @@ impl<H: RebootHost> MachineHealthCheck<H> {
         if let Err(reason) = health::check_local_member(&members) {
             return Ok(Some(reason.into()));
         }
-        if let Some(reason) = self.describe_unstarted_unit(reboot).await? {
-            return Ok(Some(reason.into()));
-        }
-        if let Some(reason) = self.describe_unhealthy_adopted_unit(reboot).await? {
+        if let Some(reason) = Box::pin(self.describe_awaited_unit(reboot)).await? {
             return Ok(Some(reason.into()));
         }
         if let Some(argv) = &self.context.settings().health_command
@@ -80,63 +73,64 @@ impl<H: RebootHost> MachineHealthCheck<H> {
         Ok(None)
     }
 
-    /// Describes an assigned unit that has not started yet, if any.
-    async fn describe_unstarted_unit(&self, reboot: &RebootRecord) -> Result<Option<String>, RebootError> {
-        let assignments = self.context.client.read_tree(&model::assignments_dir(&self.context.id)).await;
-        let assignments = assignments.map_err(RebootError::store("read this machine's assignments"))?;
-        let unit_states = self.read_current_reports(reboot).await?;
-        for (key, file) in &assignments.files {
-            let Some((_, unit)) = model::parse_assignment_key(key) else { continue };
-            let Ok(record) = serde_json::from_str::<AssignmentRecord>(&file.value) else { continue };
-            if record.desired != DesiredUnitState::Launched || record.moved_to.is_some() {
-                continue;
-            }
-            let state = unit_states.get(&model::unit_state_key(&self.context.id, &unit));
-            let state = state.and_then(|file| serde_json::from_str::<UnitState>(&file.value).ok());
-            match state {
-                // The agent will never start a unit that it has refused.
-                Some(state) if state.refused => {}
-                // Do not wait for failed units, which may have failed before the reboot too. The check of systemd's
-                // system state covers them.
-                Some(state) if state.finished || state.active.is_running() || state.active.is_failed() => {}
-                Some(state) => return Ok(Some(format!("{unit} is still {}", state.active))),
-                None => return Ok(Some(format!("{unit} has not started yet"))),
+    /// Describes a unit that has not started, or does not serve as it did before the reboot.
+    async fn describe_awaited_unit(&self, reboot: &RebootRecord) -> Result<Option<String>, RebootError> {
+        let (client, id) = (&self.context.client, &self.context.id);
+        let copies = MachineCopies::read(client, id, |_| true).await?;
+        let has_reports = self.has_current_reports(&copies, reboot)?;
+        for (unit, status) in copies.staying() {
+            let state = copies.snapshot.states.valid(&(unit.clone(), id.clone())).filter(|_| has_reports);
+            let Some(state) = state else { return Ok(Some(format!("{unit} has not started yet"))) };
+            match status.health {
+                Health::Serving { .. } | Health::Finished => {}
+                Health::Starting(StartStage::Activating)
+                | Health::Down(DownCause::Restarting | DownCause::Stopping | DownCause::Inactive)
+                | Health::Unknown => return Ok(Some(format!("{unit} is still {}", state.active))),
+                _ if reboot.interrupted_units.contains(unit) => {
+                    return Ok(Some(self.describe_interruption(unit, status)));
+                }
+                // These were broken before the reboot too.
+                Health::Starting(_)
+                | Health::Unhealthy
+                | Health::Down(DownCause::Failed | DownCause::Refused) => {}
             }
         }
-        Ok(None)
-    }
-
-    /// Describes an adopted unit of this machine that is not healthy yet, if any.
-    async fn describe_unhealthy_adopted_unit(
-        &self,
-        reboot: &RebootRecord,
-    ) -> Result<Option<String>, RebootError> {
-        let records = self.context.client.read_tree(&adoption::records_dir(&self.context.id)).await;
-        let records = records.map_err(RebootError::store("read this machine's adopted units"))?.files;
-        if records.is_empty() {
-            return Ok(None);
+        for unit in reboot.interrupted_units.iter().filter(|unit| copies.staying().all(|(it, _)| it != *unit))
+        {
+            let status = status_after_move(client, unit, id).await?;
+            if let Some(status) = status.filter(|it| !it.health.is_serving() && it.health != Health::Finished)
+            {
+                return Ok(Some(self.describe_interruption(unit, status)));
+            }
         }
-        let machine = self.read_current_reports(reboot).await?;
-        Ok(Snapshot::from_files(machine.iter().chain(&records)).adopted_units().iter().find_map(|adopted| {
+        Ok(copies.snapshot.adopted_units().into_iter().find_map(|mut adopted| {
+            adopted.report.take_if(|_| !has_reports);
             Some(format!("adopted unit {} is not healthy ({})", adopted.unit, adopted.unhealthy_reason()?))
         }))
     }
 
-    /// Returns the keys that this machine's agent has published. Returns none if they may date from before the reboot,
-    /// because the agent of this boot has not registered yet.
-    async fn read_current_reports(
+    /// Returns whether the agent of this boot has registered. Other reports may date from before the reboot.
+    fn has_current_reports(
         &self,
+        copies: &MachineCopies,
         reboot: &RebootRecord,
-    ) -> Result<BTreeMap<String, VersionedValue>, RebootError> {
-        let machine = self.context.client.read_tree(&model::machine_dir(&self.context.id)).await;
-        let reports = machine.map_err(RebootError::store("read this machine's unit states"))?.files;
-        let info = reports.get(&model::machine_info_key(&self.context.id));
-        let is_older = info.is_some_and(|file| Some(file.modified_index) < reboot.leaving_index);
-        let info = info.and_then(|file| serde_json::from_str::<MachineInfo>(&file.value).ok());
+    ) -> Result<bool, RebootError> {
         let boot_id = self.context.host.boot_id()?;
+        let Some(info) = copies.snapshot.machines.stored(&self.context.id) else { return Ok(false) };
+        let is_older = Some(info.index) < reboot.leaving_index;
         // A soft reboot keeps the boot id, and a killed agent has not set `agent_stopped`.
         let is_stale = is_older && boot_id == reboot.boot_id
-            || info.is_some_and(|info| info.agent_stopped || info.registering || info.boot_id != boot_id);
-        Ok(if is_stale { BTreeMap::new() } else { reports })
+            || info.record.agent_stopped
+            || info.record.registering
+            || info.record.boot_id != boot_id;
+        Ok(!is_stale)
+    }
+
+    fn describe_interruption(&self, unit: &UnitName, status: CopyStatus) -> String {
+        let (state, host) = (status.health.description(), self.context.host.hostname());
+        let group = group_flag(self.context.records.group().as_str());
+        format!(
+            "waiting for {unit} to serve again: it {state}; to go on without it, run `muster reboot unlock {host}{group}`"
+        )
     }
 }

@@ -1,6 +1,7 @@
 //! The collaborators of the reboot coordinator. Each owns its state, and all share one [`context::RebootdContext`].
 
 pub(crate) mod context;
+pub(crate) mod copies;
 pub(crate) mod health_check;
 pub(crate) mod info;
 pub(crate) mod known_machines;

@@ -5,6 +5,7 @@
 //! until the unit is gone.
 
 mod dependencies;
+mod planned_stops;
 mod stop_evidence;
 
 use std::cell::{LazyCell, OnceCell};
@@ -25,8 +26,10 @@ use super::planner::claims::{self, StartResourceCheck};
 use super::planner::constraints::global_unit_copies;
 use super::workloads::jobs::assignment_for_scheduled_job;
 use dependencies::{handler_assignments, hold_back_dependents};
+use planned_stops::without_planned_stop;
 use stop_evidence::{StopStatus, stop_status};
 
+pub(crate) use planned_stops::machine_withdrawals;
 pub(crate) use stop_evidence::StopEvidence;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,6 +50,8 @@ pub(crate) struct AssignmentChanges {
     /// `OnPartition=stop` units that cannot start until they have stopped on their previous machine. Each value has that
     /// machine and, if known, the maximum remaining wait.
     pub waiting_for_stop: BTreeMap<UnitName, (MachineId, Option<Duration>)>,
+    /// Time after which to plan again, if a stop waits for its copy to drain.
+    pub next_stop_after: Option<Duration>,
 }
 
 /// Action for an assignment that names a machine on which the unit should no longer run.
@@ -146,7 +151,12 @@ fn diff_assignments(
                     evidence.push(StopEvidence::NoUnitState(id.clone()));
                     None
                 }
-                StaleAssignmentAction::Keep => return None,
+                StaleAssignmentAction::Keep => {
+                    let is_draining = |it: &&AssignmentRecord| {
+                        it.withdrawn.is_some() && it.desired == DesiredUnitState::Launched
+                    };
+                    Some(without_planned_stop(cluster, unit, before.flatten().filter(is_draining)?))
+                }
             },
         };
         let is_unchanged = match (&record, before) {
@@ -176,8 +186,9 @@ fn diff_assignments(
         Some(AssignmentChange { machine: id.clone(), unit: unit.clone(), record, stop_evidence: evidence })
     };
     let mut to_write = pairs.iter().copied().filter_map(&mut change).collect();
+    let next_stop_after = planned_stops::delay_stops(cluster, &mut to_write);
     hold_back_dependents(cluster, &mut to_write);
-    AssignmentChanges { to_write, ..changes }
+    AssignmentChanges { to_write, next_stop_after, ..changes }
 }
 
 /// Returns the assignments that follow from the placements and global units.
@@ -255,13 +266,19 @@ fn stored_assignment<'a>(
 /// assignment holds.
 fn global_assignment(cluster: &ClusterState, id: &MachineId, unit: &UnitName) -> Option<AssignmentRecord> {
     let stored = stored_assignment(cluster, id, unit);
+    let is_due = |step: &&ConditionStep| {
+        (&step.unit, step.global_on.as_ref()) == (unit, Some(id))
+            && stored.is_some_and(|it| it.generation < step.generation)
+    };
+    if let Some(restart) = cluster.global_restarts.iter().find(is_due) {
+        return global_assignment_after_step(cluster, id, restart);
+    }
     let copy = GlobalCopy::new(&cluster.units[unit], stored);
     let (record, wanted) = (copy.record, new_global_assignment(copy));
     match stored.filter(|it| it.desired > DesiredUnitState::Inactive) {
         _ if record.options.conditions.is_none() => Some(wanted),
-        Some(stored) => {
-            gate_assignment(record, stored.conditions.as_deref(), wanted).or_else(|| Some(stored.clone()))
-        }
+        Some(stored) => gate_assignment(record, stored.conditions.as_deref(), wanted)
+            .or_else(|| Some(without_planned_stop(cluster, unit, stored))),
         None => {
             gate_assignment(record, Some(&ConditionState { stopped: true, ..Default::default() }), wanted)
         }
@@ -276,10 +293,11 @@ pub(super) fn global_assignment_after_step(
     let (record, stored) = (cluster.units.get(&step.unit)?, stored_assignment(cluster, id, &step.unit)?);
     let unchanged = || AssignmentRecord { conditions: step.state.clone().map(Box::new), ..stored.clone() };
     let copy = GlobalCopy { generation: step.generation, ..GlobalCopy::new(record, Some(stored)) };
-    Some(
-        gate_assignment(copy.record, step.state.as_ref(), new_global_assignment(copy))
-            .unwrap_or_else(unchanged),
-    )
+    let mut next = gate_assignment(copy.record, step.state.as_ref(), new_global_assignment(copy))
+        .unwrap_or_else(unchanged);
+    // Only a full plan can tell whether the copy may return to service discovery.
+    next.withdrawn = next.withdrawn.or_else(|| stored.withdrawn.clone());
+    Some(next)
 }
 
 fn new_global_assignment(GlobalCopy { record, generation, version }: GlobalCopy<'_>) -> AssignmentRecord {
@@ -319,6 +337,7 @@ fn new_assignment(record: &UnitRecord, generation: u64) -> AssignmentRecord {
         previous_stop_seconds: None,
         may_be_triggered: false,
         withdrawn: None,
+        drain_ms: record.options.update.as_ref().and_then(|policy| policy.configured_drain_ms()),
         restart: 0,
         version: None,
         conditions: None,
@@ -329,16 +348,13 @@ fn new_assignment(record: &UnitRecord, generation: u64) -> AssignmentRecord {
 
 /// Returns whether a moving unit may keep running on its old machine until it is healthy on the new one.
 ///
-/// Only `OnPartition=keep` units may, and none of a sticky group, whose old copy would write data that is left behind.
-/// Such a unit qualifies if its desired state is `launched`. A finished oneshot service also qualifies while it runs
+/// The unit must allow an overlap, and its desired state must be `launched`. A finished oneshot service also qualifies while it runs
 /// again, for example because its timer fired.
 fn may_run_during_move(cluster: &ClusterState, unit: &UnitName, record: &UnitRecord) -> bool {
     let is_mid_run = |id: &MachineId| cluster.starting.contains(&(unit.clone(), id.clone()));
     let is_triggered =
         || cluster.is_finished(unit) && cluster.running.get(unit).is_some_and(|on| on.iter().any(is_mid_run));
-    record.on_partition == PartitionPolicy::Keep
-        && !record.options.stays_with_data()
-        && (record.desired == DesiredUnitState::Launched || is_triggered())
+    record.may_overlap() && (record.desired == DesiredUnitState::Launched || is_triggered())
 }
 
 /// Returns whether `unit` must stay loaded on machine `id` so that a timer, path or socket unit can activate it. The
@@ -383,6 +399,7 @@ fn assignment_to_remove_unit(current: Option<&AssignmentRecord>) -> AssignmentRe
             previous_stop_seconds: None,
             may_be_triggered: false,
             withdrawn: None,
+            drain_ms: None,
             restart: 0,
             version: None,
             conditions: None,
@@ -427,7 +444,7 @@ fn stale_assignment_action(
                     desired: DesiredUnitState::Launched,
                     generation: placement.generation,
                     moved_to: Some(to.clone()),
-                    ..revoked()
+                    ..without_planned_stop(cluster, unit, &revoked())
                 },
                 Some(_) => revoked(),
                 // The unit has no new machine yet. It is only loaded, so removing it causes no downtime.

@@ -1,17 +1,20 @@
 //! Reads and updates the disruption budgets in the store. Before a caller takes units or machines down, it reserves
 //! budget slots by compare-and-swap. The scheduler releases the slots when the units or machines are available again.
 
+pub(super) mod turns;
 pub(super) mod updates;
 
 use std::cell::LazyCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Deref;
 
 use tokio::sync::OnceCell;
 
 use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::{Client, ClientError, RecordError, Swap};
-use muster_cluster::Snapshot;
+use muster_cluster::{CopyStatus, Directories, Health, Snapshot, StartStage};
+use muster_model::groups::group_members;
 use muster_model::records::budget::{
     BUDGETS_DIR, Budget, BudgetMembers, BudgetSlot, DisruptionCause, parse_budget_key, record_key,
 };
@@ -19,7 +22,9 @@ use muster_model::records::unit::DesiredUnitState;
 use muster_model::records::update::is_surge_replica;
 use muster_model::timer_services::timers_with_services;
 use muster_model::tree::{DirectoryTree, VersionedValue};
-use muster_model::{MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, REBOOT_DIR, RecordTime, UNITS_DIR};
+use muster_model::{
+    HEARTBEATS_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, REBOOT_DIR, RecordTime, UNITS_DIR,
+};
 
 use super::cluster::ClusterState;
 use super::planner::claims;
@@ -43,6 +48,18 @@ pub enum BudgetError {
     Update(RecordError),
     #[error("cannot read or change the budgets: {0}")]
     Store(#[from] ClientError),
+}
+
+impl BudgetError {
+    /// Describes the error as the reason for a wait, with the way out.
+    pub fn wait_reason(&self) -> String {
+        match self {
+            Self::Exhausted { name, .. } => {
+                format!("{self}; repair what is down, or raise the limit with `muster budget set {name}`")
+            }
+            _ => self.to_string(),
+        }
+    }
 }
 
 impl From<RecordError> for BudgetError {
@@ -80,14 +97,12 @@ pub fn budget_members(cluster: &ClusterState, name: &str, budget: &Budget) -> Bu
             continue;
         }
         coverage.members.insert(unit.to_string());
-        let is_available = record.desired == DesiredUnitState::Launched
-            && (is_unit_running(cluster, unit)
-                || cluster.is_finished(unit)
-                || cluster.is_loaded_job(unit)
-                || cluster.is_stopped_by_condition(unit));
-        if !is_available && !timer_services.contains(unit) {
+        let availability = availability(cluster, unit);
+        if availability != Availability::Available && !is_resting(cluster, unit, &timer_services) {
             coverage.down.insert(unit.to_string());
-            coverage.unconfirmed.extend(may_be_serving(cluster, unit).then(|| unit.to_string()));
+            coverage
+                .unconfirmed
+                .extend((availability == Availability::Unconfirmed).then(|| unit.to_string()));
         }
     }
     for adopted in &cluster.adopted {
@@ -116,81 +131,69 @@ pub fn budget_members(cluster: &ClusterState, name: &str, budget: &Budget) -> Bu
     coverage
 }
 
-/// Returns whether a unit is running on some machine, has finished starting and is not about to stop for an update or a
-/// preemption.
-pub fn is_unit_running(cluster: &ClusterState, unit: &UnitName) -> bool {
-    let machines = cluster.running.get(unit);
-    machines.into_iter().flatten().any(|id| {
-        !cluster.starting.contains(&(unit.clone(), id.clone())) && !claims::is_preempted_on(cluster, unit, id)
-    }) && !cluster.is_withdrawn(unit)
+/// How a unit counts in its budgets, from worst to best.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Availability {
+    /// The unit counts against its budgets. It needs no room to be disrupted, so a service that is broken everywhere blocks
+    /// no drain.
+    Down,
+    /// The unit counts against its budgets, but may be serving. Disrupting it needs room, or an outage of the store would
+    /// allow every disruption.
+    Unconfirmed,
+    Available,
 }
 
-/// Returns whether a unit counts as down only until its machine confirms a request.
-fn may_be_serving(cluster: &ClusterState, unit: &UnitName) -> bool {
-    cluster.unconfirmed.contains(unit)
-        && !cluster.is_withdrawn(unit)
-        && cluster.units.get(unit).is_some_and(|it| it.desired == DesiredUnitState::Launched)
-}
-
-/// Returns the replicas that must send a heartbeat before their disruption budget slot is released, each with its
-/// machine. These are the running replicas with `Heartbeat=` that have been moved or updated.
-pub(super) fn moved_units_needing_heartbeat(cluster: &ClusterState) -> Vec<(UnitName, MachineId)> {
-    let slots = cluster.budgets.iter().flatten().flat_map(|(_, budget)| &budget.reserved_slots);
-    let needs_heartbeat = |slot: &BudgetSlot| {
-        let unit: UnitName = slot.unit_or_machine.parse().ok()?;
-        let machine = cluster.placements.get(&unit)?.machine.clone()?;
-        let is_running = cluster.running.get(&unit)?.contains(&machine);
-        (is_running && cluster.units.get(&unit)?.options.has_heartbeat).then_some((unit, machine))
+/// Judges a started unit by the best of its copies.
+fn availability(cluster: &ClusterState, unit: &UnitName) -> Availability {
+    let Some(record) = cluster.units.get(unit).filter(|it| it.desired == DesiredUnitState::Launched) else {
+        return Availability::Down;
     };
-    slots
-        .filter(|slot| slot.cause == DisruptionCause::Move || moved_during_reboot(cluster, slot).is_some())
-        .filter_map(needs_heartbeat)
-        .collect()
+    let of_copy = |(id, status): (&MachineId, &CopyStatus)| {
+        let is_being_updated = status.lag.file && record.update.is_some();
+        // A machine that reports an error may never catch up, and its old process serves meanwhile.
+        let may_restart = (status.lag.request || status.lag.placement) && !status.has_error;
+        match status.health {
+            _ if status.is_withdrawn || is_being_updated || claims::is_preempted_on(cluster, unit, id) => {
+                Availability::Down
+            }
+            Health::Serving { .. } if !may_restart => Availability::Available,
+            Health::Serving { .. } | Health::Starting(StartStage::Unchecked) | Health::Unknown => {
+                Availability::Unconfirmed
+            }
+            Health::Starting(_) | Health::Finished | Health::Unhealthy | Health::Down(_) => {
+                Availability::Down
+            }
+        }
+    };
+    cluster.copies.get(unit).into_iter().flatten().map(of_copy).max().unwrap_or(Availability::Down)
 }
 
-/// Returns the unit of a reboot's slot with its new machine, if the unit has `Heartbeat=` and has left the rebooting one.
-/// That machine's health check no longer covers it.
-fn moved_during_reboot(cluster: &ClusterState, slot: &BudgetSlot) -> Option<(UnitName, MachineId)> {
-    let from = slot.machine.as_ref().filter(|_| slot.cause == DisruptionCause::Reboot)?;
-    let unit: UnitName = slot.unit_or_machine.parse().ok()?;
-    let to = cluster.placements.get(&unit)?.machine.clone()?;
-    (to != *from && cluster.units.get(&unit)?.options.has_heartbeat).then_some((unit, to))
+/// Returns whether stopping a unit may take it out of service, and therefore needs room in its budgets.
+pub fn may_be_serving(cluster: &ClusterState, unit: &UnitName) -> bool {
+    availability(cluster, unit) != Availability::Down
 }
 
-/// Returns whether a budget in which `unit` holds a slot has a member that may be healthy. Otherwise the slot protects
-/// nothing, and would only block drains. `beats` tells whether a unit has a heartbeat on a machine.
-pub(super) fn has_healthy_peer(
+/// Returns whether a unit is idle on purpose: finished, a loaded job, stopped by a condition, or among `timer_services`.
+fn is_resting<'a>(
     cluster: &ClusterState,
     unit: &UnitName,
-    beats: impl Fn(&UnitName, &MachineId) -> bool,
+    timer_services: &impl Deref<Target = BTreeSet<&'a UnitName>>,
 ) -> bool {
-    let is_unhealthy = |member: &String| {
-        let unit =
-            member.parse().ok().filter(|it| cluster.units.get(it).is_some_and(|it| it.options.has_heartbeat));
-        unit.is_some_and(|unit| !cluster.running.get(&unit).into_iter().flatten().any(|id| beats(&unit, id)))
-    };
-    cluster.budgets.iter().flatten().any(|(name, budget)| {
-        budget.reserved_slots.iter().any(|slot| slot.unit_or_machine == unit.as_str())
-            && !budget_members(cluster, name, budget).members.iter().all(is_unhealthy)
-    })
+    match cluster.units.get(unit).map(|record| record.desired) {
+        Some(DesiredUnitState::Launched) => {
+            cluster.is_finished(unit)
+                || cluster.job_states.get(unit).is_some_and(|(_, state)| !state.refused)
+                || cluster.is_stopped_by_condition(unit)
+        }
+        Some(DesiredUnitState::Loaded) => timer_services.contains(unit),
+        Some(DesiredUnitState::Inactive) | None => false,
+    }
 }
 
-/// Returns the services that have the desired state `loaded` and a running timer. Disruption budgets count such a
-/// service as available even while it is idle.
 fn services_with_running_timer(cluster: &ClusterState) -> BTreeSet<&UnitName> {
-    timers_with_services(&cluster.units)
-        .filter(|(timer, service)| is_only_loaded(cluster, service) && is_unit_running(cluster, timer))
-        .map(|(_, service)| service)
-        .collect()
-}
-
-/// Returns whether `unit` is among [`services_with_running_timer`]. Searches the timers only for a loaded unit.
-pub(super) fn has_running_timer(cluster: &ClusterState, unit: &UnitName) -> bool {
-    is_only_loaded(cluster, unit) && services_with_running_timer(cluster).contains(unit)
-}
-
-fn is_only_loaded(cluster: &ClusterState, unit: &UnitName) -> bool {
-    cluster.units.get(unit).is_some_and(|record| record.desired == DesiredUnitState::Loaded)
+    let timers = timers_with_services(&cluster.units);
+    let running = timers.filter(|(timer, _)| availability(cluster, timer) == Availability::Available);
+    running.map(|(_, service)| service).collect()
 }
 
 /// Returns the machines that match a disruption budget but are not in its `known_machines` yet.
@@ -201,13 +204,16 @@ pub fn newly_covered_machines(cluster: &ClusterState, budget: &Budget) -> Vec<Ma
     counted.map(|(id, _)| id.clone()).collect()
 }
 
-/// The directories from which placements are planned, except for the budgets.
-pub const PLANNING_DIRS: &[&str] =
-    &[UNITS_DIR, PLACEMENTS_DIR, MACHINES_DIR, MACHINE_SETTINGS_DIR, REBOOT_DIR];
+/// The directories from which placements are planned, except for the budgets. If a user may not read the heartbeats that
+/// have a TTL of their own, their units count as unconfirmed.
+pub const PLANNING_DIRS: Directories<'static> = Directories {
+    required: &[UNITS_DIR, PLACEMENTS_DIR, MACHINES_DIR, MACHINE_SETTINGS_DIR, REBOOT_DIR],
+    optional: &[HEARTBEATS_DIR],
+};
 
 /// Reads the current cluster state from the store, without assignments and budgets.
 pub async fn read_cluster(client: &Client) -> Result<ClusterState, ClientError> {
-    Ok(ClusterState::new(&Snapshot::load(client, PLANNING_DIRS).await?))
+    Ok(ClusterState::new(&Snapshot::load_permitted(client, PLANNING_DIRS).await?))
 }
 
 /// Reserves `slots` in each disruption budget that covers the affected units or machines. If one budget refuses, undoes
@@ -246,6 +252,30 @@ pub async fn check_slots(client: &Client, slots: &[BudgetSlot]) -> Result<(), Bu
         reserve_in_budget(&cluster, &name, &mut budget, slots)?;
     }
     Ok(())
+}
+
+/// Reads what keeps the scheduler from moving each of `units`: a budget, or another replica whose turn it is.
+pub async fn read_move_obstacles<'a>(
+    client: &Client,
+    units: impl IntoIterator<Item = &'a UnitName>,
+) -> Result<BTreeMap<UnitName, String>, BudgetError> {
+    let (budgets, cluster) = (read_budgets(client).await, read_cluster(client).await?);
+    let budgets = match budgets {
+        Err(error @ BudgetError::Unreadable { .. }) => {
+            return Ok(units.into_iter().map(|unit| (unit.clone(), error.to_string())).collect());
+        }
+        budgets => budgets?,
+    };
+    let obstacle = |unit: &UnitName| {
+        let members = group_members(&cluster.units, unit);
+        let slots = budget_slots_for_stop(members.iter().copied(), "move");
+        let refusal = budgets
+            .iter()
+            .find_map(|(name, budget)| reserve_in_budget(&cluster, name, &mut budget.clone(), &slots).err());
+        let turn = || members.iter().find_map(|member| turns::wait_reason(&cluster, member));
+        Some((unit.clone(), refusal.map(|error| error.wait_reason()).or_else(turn)?))
+    };
+    Ok(units.into_iter().filter_map(obstacle).collect())
 }
 
 /// Reserves `slots` in the in-memory `budget`. Returns whether the budget has changed.

@@ -1,6 +1,7 @@
 //! Applies disruption budgets to a plan: releases finished slots and decides which moves and runs may proceed. Does no
 //! I/O.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -11,8 +12,7 @@ use muster_model::records::run::RunId;
 use muster_model::records::unit::DesiredUnitState;
 
 use super::{
-    budget_members, has_running_timer, is_unit_running, may_be_serving, moved_during_reboot,
-    newly_covered_machines,
+    budget_members, is_resting, may_be_serving, newly_covered_machines, services_with_running_timer,
 };
 use crate::cluster::ClusterState;
 use crate::plan::PlacementAction;
@@ -65,7 +65,7 @@ pub(crate) fn update_budget_slots(
             updates.actions.extend(batch.into_iter().map(|action| (action, needed.clone())));
         }
     }
-    let running = std::cell::LazyCell::new(|| {
+    let running = LazyCell::new(|| {
         let mut by_machine: BTreeMap<&MachineId, Vec<&UnitName>> = BTreeMap::new();
         for (unit, machines) in &cluster.running {
             machines.iter().for_each(|id| by_machine.entry(id).or_default().push(unit));
@@ -97,7 +97,10 @@ pub(crate) fn update_budget_slots(
 }
 
 /// Splits `actions` into batches that are allowed or denied as a whole: the moves of one group, or any other action.
-fn batch_group_moves(cluster: &ClusterState, actions: Vec<PlacementAction>) -> Vec<Vec<PlacementAction>> {
+pub(super) fn batch_group_moves(
+    cluster: &ClusterState,
+    actions: Vec<PlacementAction>,
+) -> Vec<Vec<PlacementAction>> {
     let (mut batches, mut batch_of_group) = (Vec::<Vec<PlacementAction>>::new(), BTreeMap::new());
     for action in actions {
         let group = match &action {
@@ -200,7 +203,7 @@ impl BudgetsWorkingCopy {
 }
 
 /// Returns the disruption budget slot that `action` must reserve. Only an action that moves, updates or preempts a
-/// running unit on an online machine needs one.
+/// serving unit on an online machine needs one.
 fn required_budget_slot(
     cluster: &ClusterState,
     action: &PlacementAction,
@@ -223,8 +226,7 @@ fn required_budget_slot(
         .as_ref()
         .or_else(running_on)
         .filter(|from| Some(*from) != to)?;
-    let is_running = cluster.machines.contains_key(from)
-        && (is_unit_running(cluster, unit) || may_be_serving(cluster, unit));
+    let is_running = cluster.machines.contains_key(from) && may_be_serving(cluster, unit);
     is_running.then(|| BudgetSlot {
         unit_or_machine: unit.to_string(),
         // A preempted unit may never run again, so it gets a `Stop` slot, which expires, instead of a `Move` slot.
@@ -244,23 +246,19 @@ fn can_release_slot(
     slot: &BudgetSlot,
     slot_age: Duration,
 ) -> bool {
+    let is_resting =
+        |unit: &UnitName| is_resting(cluster, unit, &LazyCell::new(|| services_with_running_timer(cluster)));
     match slot.cause {
         DisruptionCause::Reboot => cluster.reboot_lock_holders.as_ref().is_some_and(|locked| {
-            let is_done = |id: &MachineId| !cluster.rebooting.contains(id) && !locked.contains(id);
-            slot.machine.as_ref().is_none_or(is_done)
-                && moved_during_reboot(cluster, slot).is_none_or(|copy| !cluster.starting.contains(&copy))
+            slot.machine.as_ref().is_none_or(|id| !cluster.rebooting.contains(id) && !locked.contains(id))
         }),
         DisruptionCause::Move => {
             let Ok(unit) = slot.unit_or_machine.parse() else { return true };
-            let placed = cluster.placements.get(&unit).and_then(|record| record.machine.as_ref());
-            let running = cluster.running.get(&unit);
-            let is_alone = running.is_some_and(|all| all.len() == 1 && all.first() == placed);
             let Some(record) = cluster.units.get(&unit) else { return true };
-            let stays_inactive = record.desired != DesiredUnitState::Launched
-                || cluster.is_finished(&unit)
-                || cluster.is_stopped_by_condition(&unit)
-                || has_running_timer(cluster, &unit);
-            is_alone && is_unit_running(cluster, &unit) || running.is_none() && stays_inactive
+            match cluster.running.get(&unit) {
+                Some(machines) => machines.len() == 1 && has_arrived(cluster, &unit),
+                None => record.desired != DesiredUnitState::Launched || is_resting(&unit),
+            }
         }
         DisruptionCause::Stop => slot_age >= STOP_GRACE_PERIOD,
         DisruptionCause::Run => {
@@ -277,23 +275,37 @@ fn can_release_slot(
             });
             machine.is_none_or(is_idle)
                 && wanted.is_none_or(|unit| {
-                    is_unit_running(cluster, &unit)
-                        || cluster.is_finished(&unit)
+                    cluster.copies.get(&unit).into_iter().flatten().any(|(_, it)| it.health.is_active())
+                        || is_resting(&unit)
                         // A preempted unit may never run again.
                         || cluster.placements.get(&unit).is_some_and(|it| it.machine.is_none() && it.preempted.is_some())
-                        || cluster.is_loaded_job(&unit)
-                        || cluster.is_stopped_by_condition(&unit)
-                        || has_running_timer(cluster, &unit)
                 })
         }
     }
 }
 
+/// Returns whether a unit is active as its placement says. From then on its own health decides whether it counts against
+/// a budget.
+fn has_arrived(cluster: &ClusterState, unit: &UnitName) -> bool {
+    let placed = cluster.placements.get(unit).and_then(|record| record.machine.as_ref());
+    let status = placed.map(|id| cluster.copy(unit, id));
+    let has_update = cluster.units.get(unit).is_some_and(|record| record.update.is_some());
+    status.is_some_and(|it| {
+        it.health.is_active()
+            && !it.is_withdrawn
+            && (!it.lag.any() || it.has_error && !(it.lag.file && has_update))
+    })
+}
+
 #[cfg(test)]
 mod tests {
+    use muster_cluster::{Health, StartStage};
+
     use super::*;
     use crate::MachineState;
     use crate::plan;
+
+    const SERVING: Health = Health::Serving { pid: None };
 
     fn id(name: &str) -> MachineId {
         name.parse().unwrap()
@@ -304,14 +316,23 @@ mod tests {
     }
 
     #[test]
-    fn a_reboot_keeps_the_slot_of_a_moved_unit_until_that_is_healthy() {
-        let (mut cluster, _) = cluster_with_budget(&[("db1", "m1")]);
-        let slot = r#"{"what":"db1.service","by":"reboot","machine":"m2","since":"2030-01-01T00:00:00Z","reason":""}"#;
-        let (slot, runs): (BudgetSlot, _) = (serde_json::from_str(slot).unwrap(), RunsSnapshot::default());
-        cluster.units.get_mut(&unit("db1")).unwrap().options.has_heartbeat = true;
-        assert!(can_release_slot(&cluster, &runs, &slot, Duration::ZERO));
-        cluster.starting.insert((unit("db1"), "m1".parse().unwrap()));
-        assert!(!can_release_slot(&cluster, &runs, &slot, Duration::ZERO));
+    fn only_a_unit_that_may_be_serving_needs_room() {
+        let moves_beside_unhealthy_peer = |health| {
+            let (mut cluster, budgets) = cluster_with_budget(&[("db1", "m1"), ("db2", "m2")]);
+            cluster.set_only_copy(&unit("db1"), &id("m1"), health);
+            cluster.set_only_copy(&unit("db2"), &id("m2"), Health::Unhealthy);
+            cluster.machines.get_mut(&id("m1")).unwrap().drained = true;
+            let (runs, slot_ages) = Default::default();
+            !update_budget_slots(&cluster, &budgets, None, plan(&cluster), &runs, &slot_ages, now())
+                .actions
+                .is_empty()
+        };
+        for health in [SERVING, Health::Starting(StartStage::Unchecked), Health::Unknown] {
+            assert!(!moves_beside_unhealthy_peer(health), "{health:?}");
+        }
+        for health in [Health::Unhealthy, Health::Starting(StartStage::WarmingUp)] {
+            assert!(moves_beside_unhealthy_peer(health), "{health:?}");
+        }
     }
 
     #[test]
@@ -320,7 +341,7 @@ mod tests {
         let slot =
             r#"{"what":"db1.service","by":"run","machine":"m1","since":"2030-01-01T00:00:00Z","reason":""}"#;
         let (slot, runs): (BudgetSlot, _) = (serde_json::from_str(slot).unwrap(), RunsSnapshot::default());
-        cluster.running.remove(&unit("db1"));
+        cluster.copies.remove(&unit("db1"));
         assert!(!can_release_slot(&cluster, &runs, &slot, Duration::ZERO));
         let preempted = r#"{"machine":null,"generation":8,"reason":"","since":"","preempted":{"machine":"m1","by":"a.service"}}"#;
         cluster.placements.insert(unit("db1"), serde_json::from_str(preempted).unwrap());
@@ -344,7 +365,7 @@ mod tests {
                 format!(r#"{{"machine":"{on}","generation":7,"reason":"","since":"","request":1}}"#);
             cluster.units.insert(unit(name), serde_json::from_str(record).unwrap());
             cluster.placements.insert(unit(name), serde_json::from_str(&placement).unwrap());
-            cluster.running.insert(unit(name), [id(on)].into());
+            cluster.set_only_copy(&unit(name), &id(on), SERVING);
         }
         let budget = serde_json::from_str(r#"{"units":["db*"],"max_unavailable":1}"#).unwrap();
         (cluster, [("db".to_string(), budget)].into())
@@ -389,7 +410,7 @@ mod tests {
         assert!(!names(&updates).contains(&"db2.service".to_string()) && updates.budgets.is_empty());
 
         // db1 now runs only on its new machine.
-        cluster.running.insert(unit("db1"), [id("m2")].into());
+        cluster.set_only_copy(&unit("db1"), &id("m2"), SERVING);
         let updates = update_budget_slots(
             &cluster,
             &budgets,

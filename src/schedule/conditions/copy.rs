@@ -1,4 +1,4 @@
-//! One copy of a unit with conditions, and a change of its state.
+//! One copy of a unit with conditions.
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_model::options::conditions::CopySpecifiers;
@@ -6,6 +6,7 @@ use muster_model::records::conditions::{ConditionState, StartPermit};
 use muster_model::records::unit::{DesiredUnitState, UnitRecord};
 use muster_model::records::update::GlobalCopy;
 
+use super::step::ConditionStep;
 use crate::cluster::{ClusterState, MachineState};
 
 /// A placed or pending unit, or a global unit on one machine.
@@ -19,20 +20,6 @@ pub(super) struct UnitCopy<'a> {
     pub generation: u64,
     pub state: Option<&'a ConditionState>,
     pub is_finished: bool,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ConditionStep {
-    pub unit: UnitName,
-    /// The machine, if the unit is global.
-    pub global_on: Option<MachineId>,
-    pub generation: u64,
-    /// `None` if the unit no longer has conditions.
-    pub state: Option<ConditionState>,
-    /// All keys that the copy follows. A linearizable read of them must confirm the step.
-    pub keys: Vec<String>,
-    /// The keys whose last writer belongs in `ConditionState::changed_by`.
-    pub causing_keys: Vec<String>,
 }
 
 /// Returns the name that the copies share which must not restart together.

@@ -4,16 +4,17 @@ use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_cluster::{CopyStatus, Health, Snapshot};
 use muster_model::options::conditions::{
     Condition, ConditionOptions, ConditionSubject, CopySpecifiers, grant_command, unusable_value_reason,
 };
 use muster_model::providers::{Providers, heartbeat_aliases, is_named_by, tags_and_services};
 use muster_model::records::conditions::{KeyDigests, WaitKind, key_digest};
+use muster_model::records::heartbeat::{HeartbeatName, HeartbeatRecord, HeartbeatSource};
 use muster_model::records::job::RunOutcome;
 use muster_model::records::unit::{DesiredUnitState, UnitRecord, UnitState};
 
 use super::keys::KeyValues;
-use super::reports::{LiveHeartbeat, MachineReports};
 use crate::cluster::ClusterState;
 
 /// How far the stored unit states and heartbeats reflect the machines.
@@ -36,13 +37,16 @@ pub struct Verdict {
     pub kind: WaitKind,
 }
 
+/// A heartbeat's name and machine, and its record. A key with any value counts, as in `muster heartbeat ls`.
+type LiveHeartbeat<'a> = (&'a (HeartbeatName, MachineId), Option<&'a HeartbeatRecord>);
+
 pub struct ConditionFacts<'a> {
     pub(super) cluster: &'a ClusterState,
-    pub(super) reports: MachineReports<'a>,
+    snapshot: &'a Snapshot,
     pub(super) trust: ReportTrust,
     keys: KeyValues<'a>,
     providers: OnceCell<Providers<'a>>,
-    heartbeats: OnceCell<BTreeMap<&'a str, Vec<&'a LiveHeartbeat>>>,
+    heartbeats: OnceCell<BTreeMap<&'a str, Vec<LiveHeartbeat<'a>>>>,
     verdicts: RefCell<BTreeMap<ConditionSubject, Verdict>>,
     digests: RefCell<BTreeMap<String, Option<u64>>>,
 }
@@ -50,12 +54,12 @@ pub struct ConditionFacts<'a> {
 impl<'a> ConditionFacts<'a> {
     pub fn new(
         cluster: &'a ClusterState,
-        reports: MachineReports<'a>,
+        snapshot: &'a Snapshot,
         trust: ReportTrust,
         keys: KeyValues<'a>,
     ) -> Self {
         let (providers, heartbeats, verdicts, digests) = Default::default();
-        Self { cluster, reports, trust, keys, providers, heartbeats, verdicts, digests }
+        Self { cluster, snapshot, trust, keys, providers, heartbeats, verdicts, digests }
     }
 
     /// Evaluates a condition whose specifiers are expanded.
@@ -175,11 +179,13 @@ impl<'a> ConditionFacts<'a> {
         is_unmanaged || !self.providers(subject).is_empty()
     }
 
-    fn heartbeats_of(&self, alias: &str) -> &[&'a LiveHeartbeat] {
+    fn heartbeats_of(&self, alias: &str) -> &[LiveHeartbeat<'a>] {
         let by_alias = self.heartbeats.get_or_init(|| {
             let mut by_alias: BTreeMap<_, Vec<_>> = BTreeMap::new();
-            for beat in self.reports.heartbeats.0.values() {
-                for alias in heartbeat_aliases(beat.name.as_str(), beat.info.service.as_deref()) {
+            for beat @ ((name, _), record) in self.snapshot.all_heartbeats() {
+                for alias in
+                    heartbeat_aliases(name.as_str(), record.and_then(|it| it.service_info.service.as_deref()))
+                {
                     by_alias.entry(alias).or_default().push(beat);
                 }
             }
@@ -196,12 +202,11 @@ impl<'a> ConditionFacts<'a> {
     fn heartbeat_verdict(&self, subject: &ConditionSubject, name: &str, min_count: usize) -> Verdict {
         let (mut all, mut current) = (BTreeSet::new(), BTreeSet::new());
         for (tag, service) in tags_and_services(name) {
-            for LiveHeartbeat { name: own_name, machine: id, info, is_from_agent, .. } in
-                self.heartbeats_of(service)
-            {
-                if tag.is_none_or(|tag| info.tags.iter().any(|it| it.eq_ignore_ascii_case(tag))) {
+            for ((own_name, id), record) in self.heartbeats_of(service) {
+                let mut tags = record.iter().flat_map(|it| &it.service_info.tags);
+                if tag.is_none_or(|tag| tags.any(|it| it.eq_ignore_ascii_case(tag))) {
                     all.insert((own_name, id));
-                    if !is_from_agent || !self.has_no_agent(id) {
+                    if record.is_none_or(|it| it.source != HeartbeatSource::Agent) || !self.has_no_agent(id) {
                         current.insert((own_name, id));
                     }
                 }
@@ -239,7 +244,7 @@ impl<'a> ConditionFacts<'a> {
             return wait.kind == WaitKind::Transient;
         }
         placement.machine.as_ref().filter(|id| !self.has_no_agent(id)).is_some_and(|id| {
-            self.reports.state(unit, id).is_none_or(|state| {
+            self.state(unit, id).is_none_or(|state| {
                 state.error.is_empty()
                     && (state.generation < placement.generation || state.unit_generation < record.generation)
             })
@@ -315,24 +320,25 @@ impl<'a> ConditionFacts<'a> {
 
     pub(super) fn states_of(&self, unit: &UnitName) -> impl Iterator<Item = (&'a MachineId, &'a UnitState)> {
         let machines = self.cluster.reported_by.get(unit).into_iter().flatten();
-        machines.filter_map(move |id| Some((id, self.reports.state(unit, id)?)))
+        machines.filter_map(move |id| Some((id, self.state(unit, id)?)))
     }
 
-    /// Returns whether a copy runs with at least `generation` and, if it has a heartbeat, sends it.
-    pub(super) fn is_healthy(&self, unit: &UnitName, id: &MachineId, generation: u64) -> bool {
-        let (Some(record), Some(state)) = (self.cluster.units.get(unit), self.reports.state(unit, id)) else {
-            return false;
-        };
-        let beats = || {
-            let mut own =
-                heartbeat_aliases(unit.as_str(), None).take(1).flat_map(|it| self.heartbeats_of(it));
-            own.any(|beat| beat.machine == *id && beat.pid == state.main_pid)
-        };
-        state.generation >= generation
-            && runs_wanted_file(record, state)
-            && !self.cluster.is_withdrawn(unit)
-            && (state.finished || state.active.is_running() && (!record.options.has_heartbeat || beats()))
+    pub(super) fn state(&self, unit: &UnitName, machine: &MachineId) -> Option<&'a UnitState> {
+        self.snapshot.states.valid(&(unit.clone(), machine.clone()))
     }
+}
+
+/// Returns whether a copy serves or has finished with the wanted file. Its machine may not have confirmed its placement.
+pub(super) fn is_working(status: CopyStatus) -> bool {
+    match status.health {
+        Health::Serving { .. } | Health::Finished => !status.lag.file && !status.is_withdrawn,
+        Health::Starting(_) | Health::Unhealthy | Health::Down(_) | Health::Unknown => false,
+    }
+}
+
+/// Returns whether a copy works as its latest placement says.
+pub(super) fn is_healthy(status: CopyStatus) -> bool {
+    is_working(status) && !status.lag.placement
 }
 
 /// The copies of a global unit run different versions during an update.

@@ -2,9 +2,12 @@
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_model::records::conditions::ConditionState;
-use muster_model::records::unit::{AssignmentRecord, DesiredUnitState, PlacementRecord, UnitRecord};
+use muster_model::records::unit::{
+    AssignmentRecord, DesiredUnitState, PlacementRecord, StartCause, UnitRecord,
+};
 
-use super::copy::{ConditionStep, current_permit};
+use super::copy::current_permit;
+use super::step::ConditionStep;
 use crate::cluster::ClusterState;
 
 /// Returns whether a started unit may neither start with `generation` nor has to stop. Its assignments then stay as they
@@ -65,10 +68,10 @@ pub(crate) fn gate_assignment(
 }
 
 pub(crate) fn apply_step(previous: &PlacementRecord, step: ConditionStep, since: &str) -> PlacementRecord {
-    let mut next = PlacementRecord { conditions: step.state.map(Box::new), ..previous.clone() };
-    if step.generation != previous.generation {
-        (next.generation, next.since, next.finished_generation) = (step.generation, since.into(), None);
-        next.is_retry = false;
+    let next = PlacementRecord { conditions: step.state.map(Box::new), ..previous.clone() };
+    if step.generation == previous.generation {
+        return next;
     }
-    next
+    // A step raises the generation by exactly one, because the agent has installed that value in advance.
+    next.with_new_start(StartCause::Condition { since }, step.generation)
 }

@@ -7,13 +7,14 @@ use muster_base::ids::UnitName;
 use muster_model::RecordTime;
 use muster_model::options::conditions::{Condition, ConditionOptions, ConditionSubject, CopySpecifiers};
 use muster_model::records::conditions::{ConditionState, ConditionWait, KeyDigests, WaitKind};
-use muster_model::records::unit::{DesiredUnitState, UnitJobType, UnitState};
+use muster_model::records::unit::{DesiredUnitState, PartitionPolicy, UnitJobType, UnitState};
 use muster_model::records::update::is_updated_replica;
 
-use super::copy::{ConditionStep, UnitCopy, copies_with_conditions, current_permit, restart_group};
+use super::copy::{UnitCopy, copies_with_conditions, current_permit, restart_group};
 use super::facts::{ConditionFacts, ReportTrust, Verdict};
 use super::restarts::{is_restart_pending, plan_restarts};
 use super::selection::ConditionChanges;
+use super::step::ConditionStep;
 use super::timers::{ConditionTimers, CopyTimers, MAX_PLANNED_ABSENCE};
 
 /// Longest time for which a new standby waits for a primary that is starting.
@@ -23,7 +24,7 @@ const PRIMARY_START_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct ConditionPlan {
     /// Steps to write at once.
     pub steps: Vec<ConditionStep>,
-    /// Restarts of placed units, which disruption budgets must still allow.
+    /// Restarts, which wait for the budgets and for the copies to leave service discovery.
     pub restarts: Vec<ConditionStep>,
     /// The value for `ClusterState::blocked_starts`.
     pub blocked_starts: BTreeMap<UnitName, (WaitKind, String)>,
@@ -73,10 +74,7 @@ pub fn plan_conditions(
         // Restarts are chosen from stored states, so they wait for the group's other steps.
         if plan.steps.len() == earlier_steps && group.iter().any(is_restart_pending) {
             let (restarts, recheck_at) = plan_restarts(facts, timers, group, now);
-            let (global, placed): (Vec<_>, Vec<_>) =
-                restarts.into_iter().partition(|it| it.global_on.is_some());
-            plan.steps.extend(global);
-            plan.restarts.extend(placed);
+            plan.restarts.extend(restarts);
             plan.recheck_by(recheck_at);
         }
     }
@@ -221,7 +219,7 @@ impl CopyPlanner<'_, '_> {
     }
 
     fn reported_state(&self) -> Option<&UnitState> {
-        self.facts.reports.state(self.copy.unit, self.copy.machine_id?)
+        self.facts.state(self.copy.unit, self.copy.machine_id?)
     }
 
     /// Returns whether the copy has started under its permit, or its present agent may start it.
@@ -257,9 +255,21 @@ impl CopyPlanner<'_, '_> {
                     .and_then(|it| it.permit.as_ref())
                     .is_some_and(|it| it.generation != self.copy.generation);
                 is_moving && self.facts.trust != ReportTrust::Complete
+                    || self.may_run_unreported()
                     || self.facts.states_of(self.copy.unit).any(|(_, state)| !state.active.is_stopped())
             }
         }
+    }
+
+    /// Returns whether an earlier copy may be running on a machine that cannot report, such as a partitioned one.
+    fn may_run_unreported(&self) -> bool {
+        let cluster = self.facts.cluster;
+        self.copy.record.on_partition == PartitionPolicy::Keep
+            && cluster.assignments.iter().any(|(id, units)| {
+                let assigned = units.get(self.copy.unit).and_then(Option::as_ref);
+                assigned.is_some_and(|it| it.desired == DesiredUnitState::Launched && it.moved_to.is_none())
+                    && cluster.machines.get(id).is_none_or(|machine| machine.agent_stopped)
+            })
     }
 
     /// Returns a `RunWhile=` that has been false for its whole grace period.

@@ -5,8 +5,9 @@ use std::time::Duration;
 use muster_model::records::conditions::ConditionState;
 use muster_model::records::unit::DesiredUnitState;
 
-use super::copy::{ConditionStep, UnitCopy};
-use super::facts::{ConditionFacts, ReportTrust};
+use super::copy::UnitCopy;
+use super::facts::{ConditionFacts, ReportTrust, is_healthy, is_working};
+use super::step::ConditionStep;
 use super::timers::ConditionTimers;
 
 /// Time for which a restarted copy must stay healthy before the next one restarts, unless `UpdateHealthy=` is set.
@@ -44,8 +45,8 @@ pub(super) fn plan_restarts(
         let is_counted = available_at.is_none_or(|at| at > now);
         let has_room = unavailable - usize::from(is_counted) < max_unavailable(copy, copies.len());
         // A copy can be serving before its machine has confirmed the latest placement.
-        let is_down =
-            available_at.is_none() && !copy.machine_id.is_some_and(|id| facts.is_healthy(copy.unit, id, 0));
+        let is_down = available_at.is_none()
+            && !copy.machine_id.is_some_and(|id| is_working(facts.cluster.copy(copy.unit, id)));
         if (has_room || is_down)
             && let Some(step) = restart_step(facts, copy)
         {
@@ -73,8 +74,8 @@ fn available_at(
     now: Duration,
 ) -> Option<Duration> {
     let id = copy.machine_id?;
-    let is_healthy = copy.is_finished || facts.is_healthy(copy.unit, id, copy.generation);
-    let main_pid = facts.reports.state(copy.unit, id).and_then(|state| state.main_pid);
+    let is_healthy = copy.is_finished || is_healthy(facts.cluster.copy(copy.unit, id));
+    let main_pid = facts.state(copy.unit, id).and_then(|state| state.main_pid);
     let configured = copy.record.options.update.as_ref().and_then(|policy| policy.configured_healthy_time());
     let healthy_time = configured.unwrap_or(DEFAULT_HEALTHY_TIME);
     timers.with_copy(copy, |timers| {

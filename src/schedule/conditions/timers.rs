@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_cluster::{DownCause, Health};
 use muster_model::options::conditions::ConditionSubject;
 use muster_model::options::failure::FailureHistory;
 use muster_model::records::unit::DesiredUnitState;
 
 use super::copy::UnitCopy;
-use super::facts::ConditionFacts;
+use super::facts::{ConditionFacts, is_healthy};
 use crate::cluster::ClusterState;
 use crate::planner::constraints::eviction_reason;
 
@@ -121,17 +122,18 @@ fn planned_interruption(facts: &ConditionFacts<'_>, unit: &UnitName) -> Option<b
     let placement = cluster.placements.get(unit).filter(|it| !it.is_waiting());
     let machine = placement.and_then(|it| cluster.machines.get_key_value(it.machine.as_ref()?));
     let Some((placement, (id, machine))) = placement.zip(machine) else { return Some(false) };
-    let is_crashing = facts.reports.state(unit, id).is_some_and(|it| it.sub.starts_with("auto-restart"));
+    let status = cluster.copy(unit, id);
+    let is_crashing = status.health == Health::Down(DownCause::Restarting);
     if record.desired != DesiredUnitState::Launched || cluster.failed.contains_key(unit) || is_crashing {
         return Some(false);
     }
-    let is_healthy = facts.is_healthy(unit, id, placement.generation);
+    let is_healthy = is_healthy(status);
     let is_next = eviction_reason(machine).is_some()
         || placement.conditions.as_ref().is_some_and(|it| it.restart_pending);
     let has_old_copy = facts.states_of(unit).any(|(other, state)| {
         !state.active.is_stopped() && !state.hash.is_empty() && (other != id || state.hash != record.hash)
     });
-    if is_healthy && is_next || has_old_copy || cluster.is_withdrawn(unit) {
+    if is_healthy && is_next || has_old_copy || status.is_withdrawn || cluster.is_withdrawn(unit) {
         return Some(true);
     }
     is_healthy.then_some(false)

@@ -11,7 +11,7 @@ use muster_client::{Client, ClientError};
 use muster_model::journal::JournalQuery;
 use muster_model::options::conditions::{MAX_KEY_WATCHES, watch_root};
 use muster_model::records::unit::UnitRecord;
-use muster_model::{self as model, MACHINES_DIR, RecordTime};
+use muster_model::{self as model, HEARTBEATS_DIR, RecordTime};
 
 use super::writer::SchedulerWriter;
 use crate::assignments::global_assignment_after_step;
@@ -80,7 +80,8 @@ impl ConditionStage {
         self.has_seen_outage |= !may_declare_dead;
         let trust = self.update_sources(cache, &writer.client, may_declare_dead);
         let has_same_trust = std::mem::replace(&mut self.trust, trust) == trust;
-        let changes = self.take_changes().filter(|_| has_same_trust && !is_due);
+        let has_new_heartbeats = std::mem::take(&mut cache.has_new_heartbeats);
+        let changes = self.take_changes(has_new_heartbeats).filter(|_| has_same_trust && !is_due);
         let mut plan = self.plan(cache, &FreshKeys::new(), changes.as_ref());
         if let Err(error) = self.confirm(&mut plan, cache, &writer.client).await {
             tracing::debug!(%error, "cannot confirm the keys of conditions; retrying");
@@ -89,9 +90,14 @@ impl ConditionStage {
             (plan.steps, plan.restarts) = Default::default();
             self.recheck_by(Instant::now() + RETRY_DELAY);
         }
-        let affects_round =
-            plan.restarts != self.restarts || plan.blocked_starts != cache.cluster.blocked_starts;
-        (self.restarts, cache.cluster.blocked_starts) = (plan.restarts, plan.blocked_starts);
+        let (global, placed): (Vec<_>, Vec<_>) =
+            plan.restarts.into_iter().partition(|it| it.global_on.is_some());
+        let cluster = &mut cache.cluster;
+        let affects_round = placed != self.restarts
+            || global != cluster.global_restarts
+            || plan.blocked_starts != cluster.blocked_starts;
+        (self.restarts, cluster.global_restarts, cluster.blocked_starts) =
+            (placed, global, plan.blocked_starts);
         if affects_round {
             cache.request_full_round();
         }
@@ -136,8 +142,12 @@ impl ConditionStage {
     }
 
     /// Returns `None` if all units must be planned.
-    fn take_changes(&mut self) -> Option<ConditionChanges> {
-        let changes = self.sources.take_changes();
+    fn take_changes(&mut self, has_reports: bool) -> Option<ConditionChanges> {
+        let changes = self.sources.take_changed_keys().map(|keys| ConditionChanges {
+            keys,
+            has_reports,
+            ..Default::default()
+        });
         match std::mem::replace(&mut self.unplanned, ChangeScope::Nothing) {
             ChangeScope::Nothing => changes,
             ChangeScope::Units(units) => Some(ConditionChanges { units, has_reports: true, ..changes? }),
@@ -171,7 +181,7 @@ impl ConditionStage {
         roots.extend(options.flat_map(|it| it.key_paths()).map(watch_root));
         // Concurrent submissions and the old versions of replicas can exceed the limit that `submit` enforces.
         self.sources.watch_keys(client, &roots.into_iter().take(2 * MAX_KEY_WATCHES).collect());
-        let has_heartbeats = self.sources.update_heartbeats(client, cache.mirrors().get(MACHINES_DIR));
+        let has_heartbeats = cache.snapshot.has_loaded(HEARTBEATS_DIR);
         let is_new = self.began.elapsed() < self.presence_ttl;
         if is_new {
             self.recheck_by(self.began + self.presence_ttl);

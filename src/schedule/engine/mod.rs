@@ -5,13 +5,13 @@
 
 mod budgets;
 mod conditions;
-mod heartbeats;
 mod homes;
 pub(super) mod lease;
 pub(super) mod metrics;
 pub(super) mod stop_evidence;
 pub(super) mod thread;
 mod updates;
+mod withdrawals;
 pub(super) mod writer;
 
 use std::collections::BTreeSet;
@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
-use muster_client::{Client, Mirror};
+use muster_client::Client;
 use muster_cluster::id_claim::MachineIdClaim;
 use muster_model::records::budget::BudgetSlot;
 use muster_model::records::unit::PlacementRecord;
@@ -33,6 +33,7 @@ use muster_model::{self as model, REBALANCE_REQUEST_KEY};
 use super::StoreReachability;
 use super::assignments::{self, AssignmentChange, AssignmentChanges};
 use super::balance;
+use super::budget::turns::defer_last_moves;
 use super::cluster::{ClusterState, UnitFailure};
 use super::cluster_cache::{ChangeScope, ClusterCache};
 use super::first_seen::FirstSeenTracker;
@@ -146,11 +147,7 @@ struct ActiveScheduler<'a> {
     budget_error: Option<String>,
     updates: RunningUpdates,
     conditions: conditions::ConditionStage,
-    /// Local copy of the store's heartbeat directory. It exists only while the scheduler waits for a moved replica's
-    /// heartbeat in order to release a disruption budget slot.
-    slot_heartbeats: Option<Mirror>,
-    /// Running replicas that have sent no heartbeat yet. They count as starting until the end of the current round.
-    replicas_without_heartbeat: Vec<(UnitName, MachineId)>,
+    drain_timers: withdrawals::DrainTimers,
 }
 
 impl<'a> ActiveScheduler<'a> {
@@ -184,8 +181,7 @@ impl<'a> ActiveScheduler<'a> {
                 &scheduler.reachability.lock().expect("reachability lock poisoned"),
                 scheduler.epoch.elapsed(),
             ),
-            slot_heartbeats: None,
-            replicas_without_heartbeat: Vec::new(),
+            drain_timers: Default::default(),
         }
     }
 
@@ -228,6 +224,7 @@ impl<'a> ActiveScheduler<'a> {
             scope == ChangeScope::Nothing && may_declare_dead == self.cache.cluster.may_declare_dead;
         let planner = self.incremental_planner.take_if(|_| !is_unchanged).filter(|_| may_declare_dead);
         let mut cluster = ClusterState { may_declare_dead, ..std::mem::take(&mut self.cache.cluster) };
+        self.drain_timers.observe(&mut cluster, self.scheduler.epoch.elapsed());
         let done = match (scope, planner) {
             (ChangeScope::Units(changed), Some(planner)) => {
                 self.schedule_changed_units(planner, &changed, &mut cluster, index).await
@@ -236,9 +233,6 @@ impl<'a> ActiveScheduler<'a> {
         };
         if !done {
             self.next_full_plan_at = self.schedule_all_units(&mut cluster, index, recheck_at).await;
-            for replica in self.replicas_without_heartbeat.drain(..) {
-                cluster.starting.remove(&replica);
-            }
         } else if self.next_update_check_at.is_some_and(|due| due <= now || !is_unchanged) {
             self.check_updates(&cluster).await;
         }
@@ -314,7 +308,6 @@ impl<'a> ActiveScheduler<'a> {
             if actions.is_empty() { self.next_rebalance_move(cluster).await } else { (None, None) };
         actions.extend(rebalance_move);
         metrics.record_plan_time(began.elapsed());
-        let healthy_at = self.keep_budget_slots_until_heartbeat(cluster);
         self.next_update_check_at = self.advance_updates(cluster, &mut actions).await;
         self.delete_unused_image_digests().await;
         self.conditions.add_restarts(cluster, &mut actions);
@@ -323,6 +316,7 @@ impl<'a> ActiveScheduler<'a> {
         let wants_balance =
             self.scheduler.rebalance_interval.is_some() || self.cache.is_rebalance_requested();
         let is_settled = actions.is_empty() && !wants_balance && runs.all_finished();
+        let has_deferred_moves = defer_last_moves(cluster, &mut actions);
         let BudgetApprovedActions { actions, steps, recheck_at: slots } =
             self.update_budget_slots(actions, &runs, cluster).await;
         let placed = self.write_homes(cluster, &actions).await
@@ -333,7 +327,11 @@ impl<'a> ActiveScheduler<'a> {
             && changes.to_write.is_empty()
             && steps.is_empty()
             && self.cache.snapshot.budgets.all_valid().all(|(_, budget)| budget.reserved_slots.is_empty());
+        let has_budgets = !self.cache.snapshot.budgets.is_empty();
+        self.cache.waits_for_heartbeats =
+            has_deferred_moves || changes.next_stop_after.is_some() || !cluster.leaving_discovery.is_empty();
         let (assigned, next) = self.write_assignments(changes).await;
+        let assigned = self.write_machine_withdrawals(cluster).await && assigned;
         let steps_written = self.write_run_steps(steps).await;
         let retry = (!placed || !assigned || !steps_written || !are_leases_known)
             .then(|| Instant::now() + RETRY_DELAY);
@@ -345,10 +343,10 @@ impl<'a> ActiveScheduler<'a> {
         let next = next.into_iter().chain(wait.map(|wait| Instant::now() + wait)).min();
         // Poll the store's member list, because it cannot be watched.
         let members = runs.needs_store_members().then(|| Instant::now() + MEMBER_POLL_INTERVAL);
-        let next =
-            [recheck_at, retry, next, rebalance_at, healthy_at, slots, members].into_iter().flatten().min();
+        let next = [recheck_at, retry, next, rebalance_at, slots, members].into_iter().flatten().min();
         self.incremental_planner =
             if is_settled && next.is_none() { IncrementalPlanner::new(cluster) } else { None };
+        self.cache.waits_for_heartbeats |= has_budgets && self.incremental_planner.is_none();
         // Add the next due time of scheduled jobs last. Any time in `next` disables the incremental planner.
         next.into_iter().chain(jobs_at).min()
     }
@@ -432,18 +430,22 @@ impl<'a> ActiveScheduler<'a> {
         all_ok
     }
 
-    /// Writes assignments to the store. Returns whether all writes succeeded. If units are waiting to be stopped on
+    /// Writes assignments to the store. Returns whether all writes succeeded. If units are draining, or waiting to be stopped on
     /// their previous machines, also returns the time at which the first such wait ends.
     async fn write_assignments(&mut self, changes: AssignmentChanges) -> (bool, Option<Instant>) {
-        let AssignmentChanges { to_write, waiting_for_stop } = changes;
+        let AssignmentChanges { to_write, waiting_for_stop, next_stop_after } = changes;
         for (unit, (machine, time)) in
             waiting_for_stop.iter().filter(|(unit, _)| !self.logged_waiting_units.contains(*unit))
         {
             let max_wait_s = time.map(|time| time.as_secs());
             tracing::info!(%unit, %machine, max_wait_s, "waiting for the previous machine to stop the unit");
         }
-        let next =
-            waiting_for_stop.values().filter_map(|(_, time)| *time).min().map(|time| Instant::now() + time);
+        let next = waiting_for_stop
+            .values()
+            .filter_map(|(_, time)| *time)
+            .chain(next_stop_after)
+            .min()
+            .map(|time| Instant::now() + time);
         self.logged_waiting_units = waiting_for_stop.into_keys().collect();
         let planned = to_write.len();
         let verified = stop_evidence::filter_by_confirmed_stops(&self.scheduler.client, to_write).await;

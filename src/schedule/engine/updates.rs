@@ -6,16 +6,16 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use muster_base::ids::{MachineId, UnitName};
-use muster_client::{GetOptions, Mirror};
+use muster_client::GetOptions;
 use muster_model::images::{self, IMAGES_DIR};
 use muster_model::records::unit::AssignmentRecord;
 use muster_model::records::update::{UpdateProgress, progress_key};
-use muster_model::{HEARTBEATS_DIR, MACHINES_DIR, unit_assignment_key, unit_record_key};
+use muster_model::{HEARTBEATS_DIR, unit_assignment_key, unit_record_key};
 
 use super::ActiveScheduler;
 use crate::cluster::ClusterState;
 use crate::plan::PlacementAction;
-use crate::workloads::updates::{self, ReplicaReport, ReplicaTimers, UpdatePlan};
+use crate::workloads::updates::{self, ReplicaTimers, UpdatePlan};
 
 /// Time between two checks of an update's heartbeats and timers.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -29,8 +29,6 @@ const LATE_REPORT_GRACE_PERIOD: Duration = Duration::from_secs(1);
 pub(super) struct RunningUpdates {
     /// Replica timers for each update, keyed by the template's name and the generation of its record.
     timers: BTreeMap<(UnitName, u64), ReplicaTimers>,
-    /// Local copy of `/muster/heartbeats`, which holds the heartbeats that have their own TTL.
-    heartbeats: Option<Mirror>,
     /// When the store showed a quorum after an update had exceeded a time limit.
     quorum_confirmed_at: Option<Instant>,
 }
@@ -54,13 +52,14 @@ impl ActiveScheduler<'_> {
         let is_unfinished = !updates::unfinished_updates(cluster).is_empty();
         let retry_at = Some(Instant::now() + POLL_INTERVAL);
         // Pause updates after a store outage, because healthy replicas may then lack states and heartbeats.
-        if !is_unfinished || !cluster.may_declare_dead {
+        if !is_unfinished || !cluster.may_declare_dead || !self.cache.snapshot.has_loaded(HEARTBEATS_DIR) {
             self.updates = RunningUpdates::default();
             if is_unfinished {
                 return retry_at;
             }
         }
-        let Some(plan) = self.plan_updates(cluster, is_unfinished) else { return retry_at };
+        let now = self.scheduler.epoch.elapsed();
+        let plan = updates::plan_updates(cluster, &self.cache.snapshot, &mut self.updates.timers, now);
         match &plan.timed_out {
             Some(template) if !self.may_fail_by_timeout(template).await => return retry_at,
             _ => self.updates.quorum_confirmed_at = None,
@@ -126,25 +125,6 @@ impl ActiveScheduler<'_> {
             }
         }
         false
-    }
-
-    /// Plans the next steps of all updates. Returns `None` if the heartbeats are needed but have not loaded yet.
-    fn plan_updates(&mut self, cluster: &ClusterState, needs_heartbeats: bool) -> Option<UpdatePlan> {
-        let RunningUpdates { timers, heartbeats, .. } = &mut self.updates;
-        let now = self.scheduler.epoch.elapsed();
-        if !needs_heartbeats {
-            return Some(updates::plan_updates(cluster, timers, |_, _| ReplicaReport::default(), now));
-        }
-        let heartbeats =
-            heartbeats.get_or_insert_with(|| Mirror::open(&self.scheduler.client, HEARTBEATS_DIR));
-        let (machines, heartbeats) = (self.cache.mirrors().get(MACHINES_DIR).lock(), heartbeats.lock());
-        let (machines, heartbeats) = (machines.tree()?, heartbeats.tree()?);
-        Some(updates::plan_updates(
-            cluster,
-            timers,
-            |unit, id| ReplicaReport::read(machines, heartbeats, unit, id),
-            now,
-        ))
     }
 }
 

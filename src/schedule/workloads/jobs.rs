@@ -17,7 +17,8 @@ use muster_model::records::job::{
     PendingRerun, RunCause, RunOutcome, RunStartInfo,
 };
 use muster_model::records::unit::{
-    AssignmentRecord, DesiredUnitState, PartitionPolicy, PlacementRecord, UnitJobType, UnitRecord, UnitState,
+    AssignmentRecord, DesiredUnitState, PartitionPolicy, PlacementRecord, StartCause, UnitJobType,
+    UnitRecord, UnitState,
 };
 
 use crate::cluster::ClusterState;
@@ -90,11 +91,9 @@ pub(crate) fn apply_step(previous: &PlacementRecord, step: JobStep, generation: 
         JobStep::Clear => PlacementRecord { job: None, ..previous.clone() },
         JobStep::Update(job) => PlacementRecord { job: Some(*job), ..previous.clone() },
         JobStep::Start(mut job) => {
-            let generation = generation.max(previous.generation.saturating_add(1));
-            job.current.iter_mut().for_each(|run| run.generation = generation);
-            // Clear `finished_generation`. Otherwise a reboot would consider the job finished and not wait for this
-            // run.
-            PlacementRecord { job: Some(*job), generation, finished_generation: None, ..previous.clone() }
+            let next = previous.clone().with_new_start(StartCause::JobRun, generation);
+            job.current.iter_mut().for_each(|run| run.generation = next.generation);
+            PlacementRecord { job: Some(*job), ..next }
         }
     }
 }

@@ -247,7 +247,11 @@ fn idle_service_is_available_while_its_timer_runs() {
     let timer = cluster.units[&"b.timer".parse::<UnitName>().unwrap()].clone();
     cluster.units.insert("a.timer".parse().unwrap(), timer);
     assert_eq!(budget_members(&cluster, "b", &budget).down.len(), 1);
-    cluster.running.insert("b.timer".parse().unwrap(), BTreeSet::from(["m1".parse().unwrap()]));
+    cluster.set_only_copy(
+        &"b.timer".parse().unwrap(),
+        &"m1".parse().unwrap(),
+        muster_cluster::Health::Serving { pid: None },
+    );
     assert_eq!(budget_members(&cluster, "b", &budget).down.len(), 0);
 }
 

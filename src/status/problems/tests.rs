@@ -181,6 +181,18 @@ fn a_reverted_update_is_a_problem_until_the_next_one() {
 }
 
 #[test]
+fn a_revert_has_failed_if_the_old_file_fails_too() {
+    let view = view(json!({
+        "units/a.service": {"update": {"id": 1}},
+        "schedule/updates/a.service": {"target": 1, "stable": 0, "phase": "reverted", "failure": "it broke"},
+        "machines/m1/units/a.service": {"active": "failed"},
+    }));
+    let problems = problems(&view, &store(&[true]), 0);
+    let update = problems.iter().find(|it| it.kind == ProblemKind::UpdateFailed).unwrap();
+    assert!(update.text.ends_with("failed too: a.service has failed"), "{}", update.text);
+}
+
+#[test]
 fn a_certificate_is_overdue_in_its_last_quarter() {
     for (days, count) in [(7, 2), (8, 0)] {
         let until = after(days * 86_400 - 1);

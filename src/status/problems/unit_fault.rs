@@ -3,9 +3,9 @@
 use jiff::Timestamp;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_cluster::{DownCause, Health, StartStage};
 use muster_model::records::adoption::AdoptedUnit;
 use muster_model::records::health::{DEFAULT_START_PERIOD, MIN_CRASH_LOOP_RESTARTS};
-use muster_model::records::heartbeat::{HeartbeatName, heartbeat_key, machine_heartbeat_key};
 use muster_model::records::job::{JobState, RunOutcome};
 use muster_model::records::unit::{DesiredUnitState, PlacementRecord, UnitState};
 use muster_model::records::unit_event::describe_exit;
@@ -132,14 +132,35 @@ fn health_fault(view: &ClusterView, unit: &UnitName, id: &MachineId, now: Timest
     if let Some(crashes) = &state.crash_loop {
         return fault(ProblemKind::UnitRestarting, crashes.to_string(), Some(crashes.since));
     }
-    if state.sub == "auto-restart" {
-        return fault(ProblemKind::UnitRestarting, last_exit(state), parse_time(&state.since));
-    }
-    if let Some(check) = state.unhealthy_check() {
-        return fault(ProblemKind::UnitUnhealthy, format!("check {}", check.error), Some(check.since));
-    }
-    if state.heartbeat_lost_at.is_some() || lacks_heartbeat_on_old_agent(view, unit, id, now) == Some(true) {
-        return fault(ProblemKind::UnitUnhealthy, "its heartbeat is lost", state.heartbeat_lost_at);
+    let status = view.snapshot.copy_status(unit, id, view.units.get(unit));
+    match (status.health, state.unhealthy_check()) {
+        (Health::Down(DownCause::Restarting), _) => {
+            return fault(ProblemKind::UnitRestarting, last_exit(state), parse_time(&state.since));
+        }
+        // A failed check or a lost heartbeat stays a problem while the unit restarts, and while its agent does.
+        (_, Some(check)) => {
+            return fault(ProblemKind::UnitUnhealthy, format!("check {}", check.error), Some(check.since));
+        }
+        _ if state.heartbeat_lost_at.is_some() => {
+            return fault(ProblemKind::UnitUnhealthy, "its heartbeat is lost", state.heartbeat_lost_at);
+        }
+        // Only the missing heartbeat tells, because an agent of version 0.2 publishes neither checks nor start periods.
+        (Health::Starting(StartStage::Unchecked), None) if !view.machines.get(id)?.reports_health() => {
+            let has_started = parse_time(&state.since)
+                .is_some_and(|it| it.age_seconds(now) > DEFAULT_START_PERIOD.as_secs());
+            if has_started && !status.is_withdrawn && view.snapshot.has_loaded(HEARTBEATS_DIR) {
+                return fault(ProblemKind::UnitUnhealthy, "its heartbeat is lost", None);
+            }
+        }
+        (
+            Health::Serving { .. }
+            | Health::Finished
+            | Health::Starting(_)
+            | Health::Unhealthy
+            | Health::Down(_)
+            | Health::Unknown,
+            None,
+        ) => {}
     }
     let placement = retry_placement(view, unit).filter(|it| it.machine.as_ref() == Some(id))?;
     // The start period that follows a recovery action does not end the problem, even on another machine.
@@ -156,25 +177,6 @@ fn health_fault(view: &ClusterView, unit: &UnitName, id: &MachineId, now: Timest
 fn retry_placement<'a>(view: &'a ClusterView, unit: &UnitName) -> Option<&'a PlacementRecord> {
     let placement = view.placements.get(unit).filter(|it| it.is_retry)?;
     (placement.failures.unit_generation == view.units.get(unit)?.generation).then_some(placement)
-}
-
-/// An agent of version 0.2 publishes no results of checks, so only the missing heartbeat shows that they fail.
-fn lacks_heartbeat_on_old_agent(
-    view: &ClusterView,
-    unit: &UnitName,
-    id: &MachineId,
-    now: Timestamp,
-) -> Option<bool> {
-    view.machines
-        .get(id)
-        .filter(|info| !info.reports_health() && view.snapshot.has_loaded(HEARTBEATS_DIR))?;
-    view.units.get(unit).filter(|record| record.options.has_heartbeat)?;
-    view.snapshot.assignments.valid(&(unit.clone(), id.clone())).filter(|it| it.withdrawn.is_none())?;
-    let state = view.states.get(unit)?.get(id).filter(|state| state.active.is_running())?;
-    let name: HeartbeatName = unit.as_str().parse().ok()?;
-    let keys = [machine_heartbeat_key(id, &name), heartbeat_key(&name, id)];
-    let has_started = parse_time(&state.since)?.age_seconds(now) > DEFAULT_START_PERIOD.as_secs();
-    Some(has_started && !keys.iter().any(|key| view.snapshot.indexes.contains_key(key)))
 }
 
 fn job_fault(job: &JobState) -> Option<UnitFault> {

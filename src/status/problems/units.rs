@@ -193,8 +193,10 @@ fn has_failed_update(view: &ClusterView, template: &UnitName) -> bool {
 fn update_problem(view: &ClusterView, template: &UnitName) -> Option<Problem> {
     let status = has_failed_update(view, template).then(|| UpdateStatus::latest(view, template))??;
     let text = format!("{template}: {}", status.failure_summary());
+    // A rollback would submit the file that has just failed too.
+    let verb = if status.revert_failure.is_some() { "logs" } else { "rollback" };
     let command = restore_command(view, template)
-        .unwrap_or_else(|| format!("muster unit rollback {}", shell_word(template.as_str())));
+        .unwrap_or_else(|| format!("muster unit {verb} {}", shell_word(template.as_str())));
     let problem = Problem::new(
         format!("update/{template}"),
         ProblemKind::UpdateFailed,

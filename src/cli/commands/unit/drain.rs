@@ -7,13 +7,17 @@ use tokio::time::Instant;
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::Client;
+use muster_status::ClusterView;
 use muster_status::LiveClusterView;
-use muster_status::drain::{DrainState, NOT_PLACED, drain_state, units_to_drain, with_blocking_budgets};
+use muster_status::drain::{DrainState, drain_state, units_to_drain, unplaced_reasons};
 
 use crate::Failure;
 
 /// Timeout for the initial read of the cluster state.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Time between two explanations of a long wait. Each may read the whole cluster.
+const EXPLANATION_INTERVAL: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DrainResult {
@@ -40,48 +44,74 @@ pub(crate) async fn drain(
     let mut live = LiveClusterView::open(client);
     let units = live.wait_until(began + FIRST_READ_TIMEOUT, |view| Some(units_to_drain(view, machine))).await;
     let units = units.ok_or_else(|| Failure::new("timed out waiting for the store"))?;
-    let mut open: BTreeMap<UnitName, String> =
-        units.into_iter().map(|unit| (unit, NOT_PLACED.into())).collect();
+    // The status of each unit that has not arrived; `None` while it is not placed elsewhere.
+    let mut open: BTreeMap<UnitName, Option<String>> = units.into_iter().map(|unit| (unit, None)).collect();
     if !open.is_empty() {
         let names: Vec<&str> = open.keys().map(UnitName::as_str).collect();
         errln!("waiting for units to move to other machines: {}", names.join(", "));
     }
     ask().await?;
     let mut drained = DrainResult::default();
-    let moves = live.wait_until(began + patience, |view| {
-        open.retain(|unit, at| match drain_state(view, unit, machine) {
-            DrainState::Moved(how) => {
-                errln!("{unit}: {how}");
-                drained.moved.push(unit.clone());
-                false
-            }
-            DrainState::Finished => {
-                errln!("{unit}: finished");
-                false
-            }
-            DrainState::Failed(why) => {
-                errln!("{unit}: failed to start elsewhere: {why}");
-                drained.failed.push((unit.clone(), why));
-                false
-            }
-            DrainState::Unplaceable(why) => {
-                errln!("{unit}: cannot be moved: {why}");
-                drained.remaining.push((unit.clone(), why));
-                false
-            }
-            DrainState::Pending(where_it_is) => {
-                *at = where_it_is;
-                true
-            }
-        });
-        open.is_empty().then_some(())
+    let mut explained = BTreeMap::new();
+    loop {
+        let until = (began + patience).min(Instant::now() + EXPLANATION_INTERVAL);
+        if live
+            .wait_until(until, |view| note_arrivals(view, machine, &mut open, &mut drained))
+            .await
+            .is_some()
+        {
+            return Ok(drained);
+        }
+        let unplaced = open.iter().filter(|(_, status)| status.is_none()).map(|(unit, _)| unit.clone());
+        let mut statuses = unplaced_reasons(client, unplaced.collect()).await;
+        statuses.extend(open.iter().filter_map(|(unit, status)| Some((unit.clone(), status.clone()?))));
+        if until == began + patience {
+            statuses.iter().for_each(|(unit, status)| errln!("{unit}: timed out: {status}"));
+            drained.remaining.extend(statuses);
+            return Ok(drained);
+        }
+        for (unit, status) in statuses.iter().filter(|(unit, status)| explained.get(*unit) != Some(*status)) {
+            errln!("{unit}: still waiting: {status}");
+        }
+        explained = statuses;
+    }
+}
+
+/// Moves the units that have arrived, or never will, from `open` to `drained`. Returns `Some` when none is left.
+fn note_arrivals(
+    view: &ClusterView,
+    machine: &MachineId,
+    open: &mut BTreeMap<UnitName, Option<String>>,
+    drained: &mut DrainResult,
+) -> Option<()> {
+    open.retain(|unit, at| match drain_state(view, unit, machine) {
+        DrainState::Moved(how) => {
+            errln!("{unit}: {how}");
+            drained.moved.push(unit.clone());
+            false
+        }
+        DrainState::Finished => {
+            errln!("{unit}: finished");
+            false
+        }
+        DrainState::Failed(why) => {
+            errln!("{unit}: failed to start elsewhere: {why}");
+            drained.failed.push((unit.clone(), why));
+            false
+        }
+        DrainState::Unplaceable(why) => {
+            errln!("{unit}: cannot be moved: {why}");
+            drained.remaining.push((unit.clone(), why));
+            false
+        }
+        DrainState::NotPlaced => {
+            *at = None;
+            true
+        }
+        DrainState::Pending(status) => {
+            *at = Some(status);
+            true
+        }
     });
-    if moves.await.is_some() {
-        return Ok(drained);
-    }
-    for (unit, at) in with_blocking_budgets(client, open).await {
-        errln!("{unit}: timed out: {at}");
-        drained.remaining.push((unit, at));
-    }
-    Ok(drained)
+    open.is_empty().then_some(())
 }

@@ -10,11 +10,12 @@ pub use group::{
 };
 pub use rebootd_info::{PendingManualReboot, PolicyStatus, RebootSchedule, RebootdInfo};
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use muster_base::ids::MachineId;
+use muster_base::ids::{MachineId, UnitName};
 
 use crate::RecordTime;
 
@@ -115,6 +116,13 @@ pub struct RebootRecord {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "drains")]
     pub drains_units: bool,
+    /// The copies that are still on the machine must leave service discovery; see [`crate::withdrawal`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub leaves_discovery: bool,
+    /// Units that were serving on the machine when its drain began, and have not served elsewhere since. The reboot ends
+    /// only when they serve again.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub interrupted_units: BTreeSet<UnitName>,
     /// Whether the machine failed to become healthy in time. No other machine in the group reboots until this one
     /// recovers.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -173,6 +181,8 @@ impl RebootRecord {
             via_fleetlock: false,
             ignore_windows: false,
             drains_units: false,
+            leaves_discovery: false,
+            interrupted_units: BTreeSet::new(),
             health_timed_out: false,
             checks_passed: false,
             pre_hooks_started: false,

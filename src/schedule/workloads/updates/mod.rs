@@ -15,7 +15,6 @@ mod rollout;
 mod step;
 
 pub(crate) use plan::{UpdatePlan, plan_updates, unfinished_updates};
-pub use replica::ReplicaReport;
 pub(crate) use replica::ReplicaTimers;
 pub(crate) use step::UpdateStep;
 pub(crate) use step::{apply_step, current_version};

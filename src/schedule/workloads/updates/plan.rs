@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_cluster::Snapshot;
 use muster_model::records::unit::{AssignmentRecord, DesiredUnitState, UnitRecord, UpdateRequest};
 use muster_model::records::update::{self, ReplicaCounts, RestartProgress, UpdatePhase, UpdateProgress};
 
 use super::copy::{CopyId, StoredCopy};
-use super::replica::{Replica, ReplicaReport, ReplicaSteps, ReplicaTimers};
+use super::replica::{Replica, ReplicaSteps, ReplicaTimers};
 use super::restart::plan_restart;
 use super::rollout::UnitUpdate;
 use super::step::{UpdateStep, apply_global_step};
@@ -77,11 +78,11 @@ pub(crate) fn unfinished_updates(cluster: &ClusterState) -> Vec<&UnitName> {
     cluster.units.iter().filter(|(unit, record)| is_unfinished(unit, record)).map(|(unit, _)| unit).collect()
 }
 
-/// Plans the next steps of all updates. `report` returns what the store holds about a unit on a machine.
+/// Plans the next steps of all updates. `cluster` must be derived from `snapshot`.
 pub(crate) fn plan_updates(
     cluster: &ClusterState,
+    snapshot: &Snapshot,
     timers: &mut BTreeMap<(UnitName, u64), ReplicaTimers>,
-    report: impl Fn(&UnitName, &MachineId) -> ReplicaReport,
     now: Duration,
 ) -> UpdatePlan {
     let mut plan = UpdatePlan::default();
@@ -101,8 +102,9 @@ pub(crate) fn plan_updates(
         };
         let mut reports = Vec::new();
         for copy in StoredCopy::all(cluster, unit) {
-            let report = copy.machine.map(|id| report(&copy.id.unit, id)).unwrap_or_default();
-            reports.push((copy, report));
+            let state =
+                copy.machine.and_then(|id| snapshot.states.valid(&(copy.id.unit.clone(), id.clone())));
+            reports.push((copy, state));
         }
         // Each request, such as a start after a stop, restarts the timers.
         let key = (unit.clone(), record.generation);

@@ -3,14 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use muster_base::ids::{MachineId, UnitName};
-use muster_model as model;
-use muster_model::ActiveState;
+use muster_cluster::{CopyStatus, DownCause, Health, StartStage};
 use muster_model::options::update_policy::UpdatePolicy;
 use muster_model::records::conditions::WaitKind;
-use muster_model::records::heartbeat::{HeartbeatRecord, heartbeat_key, machine_heartbeat_key};
-use muster_model::records::unit::{UNMET_CONDITION_PREFIX, UnitState};
-use muster_model::tree::DirectoryTree;
+use muster_model::records::unit::UnitState;
+use muster_model::withdrawal::HEARTBEAT_REMOVAL_TIMEOUT;
 
 use super::copy::{CopyId, StoredCopy};
 use super::step::UpdateStep;
@@ -18,43 +15,14 @@ use crate::cluster::ClusterState;
 use crate::first_seen::FirstSeenTracker;
 use crate::planner::constraints::unmet_machine_constraint;
 
-/// Maximum time to wait for an agent to delete the heartbeat of a replica that is leaving service discovery. The limit
-/// is needed because agents of version 0.1 never delete it.
-const HEARTBEAT_REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time for which a reverted replica must stay healthy, unless `UpdateHealthy=` is shorter. systemd reports a simple
+/// service as active even if it exits at once.
+const REVERT_HEALTHY_TIME: Duration = Duration::from_secs(5);
+
 /// Time after which an update or restart goes on without a replica that has no machine.
 const STRANDED_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) type ReplicaSteps = Vec<(CopyId, UpdateStep)>;
-
-/// The stored state and heartbeat of a replica on the machine where it is placed.
-#[derive(Clone, Debug, Default)]
-pub struct ReplicaReport {
-    pub state: Option<UnitState>,
-    /// Whether the store has a heartbeat from the replica's current main process.
-    pub has_heartbeat: bool,
-}
-
-impl ReplicaReport {
-    /// Looks up the state and heartbeat of `unit` on machine `id`. The heartbeat may be in either `machines`
-    /// (`/muster/machines`) or `heartbeats` (`/muster/heartbeats`).
-    pub fn read(
-        machines: &DirectoryTree,
-        heartbeats: &DirectoryTree,
-        unit: &UnitName,
-        id: &MachineId,
-    ) -> Self {
-        let state = machines.files.get(&model::unit_state_key(id, unit));
-        let state = state.and_then(|file| serde_json::from_str::<UnitState>(&file.value).ok());
-        let heartbeat = unit.as_str().parse().ok().and_then(|name| {
-            let own_ttl = || heartbeats.files.get(&heartbeat_key(&name, id));
-            let file = machines.files.get(&machine_heartbeat_key(id, &name)).or_else(own_ttl)?;
-            serde_json::from_str::<HeartbeatRecord>(&file.value).ok()
-        });
-        let has_heartbeat =
-            heartbeat.zip(state.as_ref()).is_some_and(|(beat, state)| beat.pid == state.main_pid);
-        Self { state, has_heartbeat }
-    }
-}
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum ReplicaHealth {
@@ -118,6 +86,8 @@ pub(super) struct Replica {
     pub is_drained: bool,
     /// Whether the replica has stayed healthy for the time set in `UpdateHealthy=`.
     pub is_verified: bool,
+    /// Whether the replica has stayed healthy for long enough to end a revert.
+    pub has_stayed_up: bool,
     /// The replica has exceeded a time limit for becoming healthy; the value is that limit.
     pub exceeded_limit: Option<Duration>,
 }
@@ -149,7 +119,7 @@ impl ReplicaTimers {
         &mut self,
         cluster: &ClusterState,
         policy: &UpdatePolicy,
-        reports: &[(StoredCopy<'_>, ReplicaReport)],
+        reports: &[(StoredCopy<'_>, Option<&UnitState>)],
         now: Duration,
     ) -> Vec<Replica> {
         use TimedReplicaCondition::{Draining, Healthy, Unhealthy, Unverified, Withdrawn, WithoutMachine};
@@ -160,9 +130,9 @@ impl ReplicaTimers {
         };
         let mut replicas = Vec::new();
         let mut conditions = BTreeSet::new();
-        for (copy, report) in reports {
-            let replica = Replica::new(cluster, copy, report);
-            let healthy = Healthy { main_pid: report.state.as_ref().and_then(|state| state.main_pid) };
+        for (copy, state) in reports {
+            let replica = Replica::new(cluster, copy, *state);
+            let healthy = Healthy { main_pid: state.and_then(|state| state.main_pid) };
             let current = [
                 (healthy, replica.health == ReplicaHealth::Healthy),
                 (Unhealthy, matches!(replica.health, ReplicaHealth::Unhealthy(_))),
@@ -180,10 +150,16 @@ impl ReplicaTimers {
                 || lasted(Withdrawn, policy.drain_time() + HEARTBEAT_REMOVAL_TIMEOUT);
             replica.exceeded_limit = Some(policy.unhealthy_timeout()).filter(|it| lasted(Unhealthy, *it));
             replica.is_verified = lasted(*healthy, policy.min_healthy_time());
+            replica.has_stayed_up = lasted(*healthy, policy.min_healthy_time().min(REVERT_HEALTHY_TIME));
             replica.is_stranded = lasted(WithoutMachine, STRANDED_TIMEOUT);
         }
-        let unverified =
-            replicas.iter().filter(|(replica, ..)| !replica.is_verified && replica.wait.is_none());
+        let unverified = replicas.iter().filter(|(replica, copy, _)| {
+            // A reboot can keep a replica out of service discovery for as long as an installation takes.
+            let status = copy.machine.map(|id| cluster.copy(&copy.id.unit, id));
+            !replica.is_verified
+                && replica.wait.is_none()
+                && status.is_none_or(|it| !it.is_withdrawn || it.lag.any())
+        });
         let ages = self.deadlines.update(unverified.map(|(_, copy, _)| key(copy, Unverified)).collect(), now);
         let deadline = policy.replica_update_timeout();
         for (replica, copy, _) in &mut replicas {
@@ -202,20 +178,21 @@ pub(super) fn min_available(count: usize, stranded: usize, max_unavailable: usiz
 }
 
 impl Replica {
-    fn new(cluster: &ClusterState, copy: &StoredCopy<'_>, report: &ReplicaReport) -> Self {
-        let (CopyId { unit, global_on }, record, state) = (&copy.id, copy.record, report.state.as_ref());
+    fn new(cluster: &ClusterState, copy: &StoredCopy<'_>, state: Option<&UnitState>) -> Self {
+        let (CopyId { unit, global_on }, record) = (&copy.id, copy.record);
+        let status = copy.machine.map_or(CopyStatus::UNKNOWN, |id| cluster.copy(unit, id));
         let wait = copy.conditions.and_then(|it| it.waits_for.as_ref());
         let health = match (copy.machine, copy.placement) {
             _ if wait.is_some() => ReplicaHealth::Pending("waits for a condition".into()),
             _ if cluster.is_finished(unit) => ReplicaHealth::Healthy,
-            (Some(_), _) => health_of_placed_replica(copy, report),
+            (Some(_), _) => health_of_placed_replica(status, state),
             (None, Some(placement)) => ReplicaHealth::Unhealthy(format!("is pending: {}", placement.reason)),
             (None, None) => ReplicaHealth::Pending("is not placed yet".into()),
         };
         let machine = copy.machine.and_then(|id| cluster.machines.get(id));
         let global_on = global_on.as_ref().zip(machine);
         let is_stopped_by_condition = copy.conditions.is_some_and(|it| it.stopped);
-        let is_skipped_by_systemd = state.is_some_and(|it| it.error.starts_with(UNMET_CONDITION_PREFIX));
+        let is_skipped_by_systemd = state.is_some_and(UnitState::is_skipped_by_systemd);
         let newest = &cluster.units[unit].latest().options;
         Self {
             id: copy.id.clone(),
@@ -228,19 +205,20 @@ impl Replica {
             is_stranded: false,
             is_idle: global_on.is_some() && (is_stopped_by_condition || is_skipped_by_systemd),
             is_excluded: global_on.is_some_and(|(id, it)| unmet_machine_constraint(newest, id, it).is_some()),
-            is_confirmed: state.is_some_and(|state| state.generation >= copy.generation),
+            is_confirmed: state.is_some() && !status.lag.placement,
             is_stopped_by_condition,
             wait: wait.map(|it| (it.kind, it.reason.clone())),
             update_blocker: cluster.blocked_starts.get(unit).cloned(),
             health,
-            has_heartbeat: report.has_heartbeat,
+            has_heartbeat: status.has_heartbeat,
             is_withdrawn: copy.is_withdrawn(),
             replaced_file_hash: copy.version.withdrawn.clone(),
             runs_withdrawn_copy: state
                 .is_some_and(|state| copy.version.withdrawn.as_ref() == Some(&state.hash)),
-            has_latest_request: state.is_none_or(|state| state.unit_generation >= record.generation),
+            has_latest_request: !status.lag.request,
             is_drained: false,
             is_verified: false,
+            has_stayed_up: false,
             exceeded_limit: None,
         }
     }
@@ -278,31 +256,32 @@ impl Replica {
     }
 }
 
-fn health_of_placed_replica(copy: &StoredCopy<'_>, report: &ReplicaReport) -> ReplicaHealth {
-    let record = copy.record;
-    let Some(state) = &report.state else {
-        return ReplicaHealth::Pending("has not been reported by its machine".into());
+fn health_of_placed_replica(status: CopyStatus, state: Option<&UnitState>) -> ReplicaHealth {
+    let Some(state) = state.filter(|_| status.health != Health::Unknown) else {
+        return ReplicaHealth::Pending(Health::Unknown.description().into());
     };
-    let is_current = state.hash == record.hash && state.generation >= copy.generation;
-    let needs_heartbeat = record.options.has_heartbeat;
+    let is_current = !status.lag.file && !status.lag.placement;
     // A stopped unit is not a failure until its machine has handled the latest start request.
-    let is_started = is_current && state.unit_generation >= record.generation && !state.refused;
+    let is_started = !status.lag.any();
     let exit = || state.exit_status.map(|status| format!(", status {status}")).unwrap_or_default();
-    match state.active {
-        _ if state.active.is_running() && is_current && (report.has_heartbeat || !needs_heartbeat) => {
-            ReplicaHealth::Healthy
+    match status.health {
+        health if health.is_active() && is_current && status.is_withdrawn => {
+            ReplicaHealth::Pending("is out of service discovery".into())
         }
-        _ if state.active.is_running() && is_current => {
+        Health::Serving { .. } if is_current => ReplicaHealth::Healthy,
+        Health::Starting(StartStage::Unchecked | StartStage::WarmingUp) | Health::Unhealthy if is_current => {
             ReplicaHealth::Unhealthy("has not passed its health check".into())
         }
-        ActiveState::Failed if is_started => {
+        Health::Down(DownCause::Failed) if is_started => {
             ReplicaHealth::Failed(format!("failed ({}{})", state.result, exit()))
         }
-        _ if is_started && state.sub.starts_with("auto-restart") => {
-            ReplicaHealth::Failed("exited and is being restarted by systemd".into())
+        Health::Down(DownCause::Restarting) if is_started => {
+            ReplicaHealth::Failed(status.health.description().into())
         }
-        _ if !state.error.is_empty() => ReplicaHealth::Unhealthy(format!("cannot start: {}", state.error)),
-        ActiveState::Inactive if is_started => ReplicaHealth::Unhealthy("has exited".into()),
+        _ if status.has_error => ReplicaHealth::Unhealthy(format!("cannot start: {}", state.error)),
+        Health::Down(DownCause::Inactive) | Health::Finished if is_started => {
+            ReplicaHealth::Unhealthy("has exited".into())
+        }
         _ => ReplicaHealth::Pending("is starting".into()),
     }
 }

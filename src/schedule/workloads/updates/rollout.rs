@@ -245,10 +245,17 @@ impl UnitUpdate<'_> {
         let is_awaited = |it: &&Replica| {
             let may_recover =
                 it.wait.is_none() && !it.is_stranded && !it.is_idle && it.failure_reason().is_none();
-            it.health != ReplicaHealth::Healthy && may_recover
+            let is_up = match self.progress.phase {
+                UpdatePhase::Reverting => it.has_stayed_up,
+                _ => it.health == ReplicaHealth::Healthy,
+            };
+            !is_up && may_recover
         };
         if is_launched && self.regular.iter().any(|it| is_awaited(&it)) {
-            next.waiting_for = self.describe_wait_reason(stable, &ReplicaSteps::new());
+            next.waiting_for = match self.regular.iter().all(|it| self.is_available(it)) {
+                true => "the replicas to stay healthy".into(),
+                false => self.describe_wait_reason(stable, &ReplicaSteps::new()),
+            };
             return ReplicaSteps::new();
         }
         let in_service = || self.extra.iter().filter(|it| it.has_heartbeat || it.is_withdrawn);

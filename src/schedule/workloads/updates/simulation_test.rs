@@ -16,7 +16,7 @@ use muster_model::records::update::{UpdatePhase, UpdateProgress, progress_key};
 use muster_model::tree::VersionedValue;
 use muster_model::{self as model, RecordTime};
 
-use super::{ReplicaReport, ReplicaTimers, plan_updates, unfinished_updates};
+use super::{ReplicaTimers, plan_updates, unfinished_updates};
 use crate::assignments::plan_assignments;
 use crate::budget::updates::update_budget_slots;
 use crate::cluster::ClusterState;
@@ -152,7 +152,7 @@ impl Simulation {
         self.record.update.as_mut().unwrap()
     }
 
-    fn cluster(&self) -> ClusterState {
+    fn snapshot(&self) -> Snapshot {
         let info = |id: &MachineId| {
             (model::machine_info_key(id), entry(&json!({"id": id, "hostname": id, "boot_id": "b"})))
         };
@@ -162,8 +162,15 @@ impl Simulation {
             .map(|((id, unit), copy)| (model::unit_state_key(id, unit), entry(&copy.state())));
         let mut files: Entries = self.machines.iter().map(info).chain(states).collect();
         files.insert(model::unit_record_key(&template()), entry(&self.record));
-        let cluster = ClusterState::new(&Snapshot::from_files(files.iter().chain(&self.schedule)));
-        ClusterState { may_declare_dead: true, ..cluster }
+        for ((id, unit), _) in self.copies.iter().filter(|(_, copy)| copy.has_heartbeat()) {
+            let beat = json!({"since": "2030-01-01T00:00:00Z", "ttl": 10, "source": "agent"});
+            files.insert(format!("{}/beats/{unit}", model::machine_dir(id)), entry(&beat));
+        }
+        Snapshot::from_files(files.iter().chain(&self.schedule))
+    }
+
+    fn cluster(&self) -> ClusterState {
+        ClusterState { may_declare_dead: true, ..ClusterState::new(&self.snapshot()) }
     }
 
     fn write(&mut self, key: String, value: Option<impl serde::Serialize>) {
@@ -174,15 +181,8 @@ impl Simulation {
     }
 
     fn run_scheduler(&mut self) {
-        let (cluster, copies) = (self.cluster(), &self.copies);
-        let report = |unit: &UnitName, id: &MachineId| {
-            let copy = copies.get(&(id.clone(), unit.clone()));
-            ReplicaReport {
-                state: copy.map(RunningCopy::state),
-                has_heartbeat: copy.is_some_and(RunningCopy::has_heartbeat),
-            }
-        };
-        let updates = plan_updates(&cluster, &mut self.timers, report, Duration::from_secs(self.round));
+        let (cluster, snapshot) = (self.cluster(), self.snapshot());
+        let updates = plan_updates(&cluster, &snapshot, &mut self.timers, Duration::from_secs(self.round));
         let mut actions = plan(&cluster);
         updates.add_steps_to(&mut actions);
         for (template, progress) in updates.progress {

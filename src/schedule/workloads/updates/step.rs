@@ -3,7 +3,7 @@
 use std::fmt;
 
 use muster_base::ids::{MachineId, UnitName};
-use muster_model::records::unit::{AssignmentRecord, PlacedVersion, PlacementRecord};
+use muster_model::records::unit::{AssignmentRecord, PlacedVersion, PlacementRecord, StartCause};
 
 use super::copy::StoredCopy;
 use crate::cluster::ClusterState;
@@ -79,14 +79,7 @@ pub(crate) fn apply_step(
     let placement = PlacementRecord { version: Some(step.next_version(&copy)), ..placement };
     Some(match step.restarts() {
         false => placement,
-        true => PlacementRecord {
-            generation: generation.max(placement.generation + 1),
-            since: since.into(),
-            finished_generation: None,
-            is_retry: false,
-            failures: Default::default(),
-            ..placement
-        },
+        true => placement.with_new_start(StartCause::Update { since }, generation),
     })
 }
 

@@ -1,5 +1,7 @@
 //! Unit records: desired state, placement, assignment and reported state.
 
+mod assignment;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
@@ -18,6 +20,8 @@ use crate::options::UnitOptions;
 use crate::options::failure::FailureHistory;
 use crate::options::resources::ResourceAmounts;
 use crate::options::update_policy::UpdatePolicy;
+
+pub use assignment::{AssignmentRecord, UNBOUNDED_STOP_SECONDS};
 
 /// Desired state of a unit, as in fleet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -151,6 +155,12 @@ impl UnitRecord {
     /// Returns this record and those of the other versions that a single or global unit may run.
     pub fn versions(&self) -> impl Iterator<Item = &Self> {
         std::iter::once(self).chain(self.origin().into_iter().flat_map(|origin| &origin.versions))
+    }
+
+    /// Returns whether a move may start the new copy before the old one stops. The old copy of a sticky group would write
+    /// data that is left behind.
+    pub fn may_overlap(&self) -> bool {
+        self.on_partition == PartitionPolicy::Keep && !self.options.stays_with_data()
     }
 
     fn origin(&self) -> Option<&VersionOrigin> {
@@ -296,6 +306,20 @@ pub struct PlacementRecord {
     pub conditions: Option<Box<ConditionState>>,
 }
 
+/// Why a placed unit starts again. `since` is the time of the decision.
+#[derive(Clone, Copy, Debug)]
+pub enum StartCause<'a> {
+    /// An update or a restart in steps.
+    Update {
+        since: &'a str,
+    },
+    /// The beginning or end of a wait, or `RestartOn=`.
+    Condition {
+        since: &'a str,
+    },
+    JobRun,
+}
+
 impl PlacementRecord {
     /// Returns whether the unit's next start waits for a condition. An earlier copy may still run.
     pub fn is_waiting(&self) -> bool {
@@ -305,6 +329,21 @@ impl PlacementRecord {
     pub fn is_stopped_by_condition(&self) -> bool {
         self.conditions.as_ref().is_some_and(|state| state.stopped)
     }
+
+    /// Returns this placement with a new start on the same machine. The new generation is at least `min_generation`.
+    pub fn with_new_start(mut self, cause: StartCause<'_>, min_generation: u64) -> Self {
+        self.generation = min_generation.max(self.generation.saturating_add(1));
+        // A finished unit would not start, and a reboot would not wait for it.
+        self.finished_generation = None;
+        match cause {
+            StartCause::Update { since } => {
+                (self.since, self.is_retry, self.failures) = (since.into(), false, FailureHistory::default())
+            }
+            StartCause::Condition { since } => (self.since, self.is_retry) = (since.into(), false),
+            StartCause::JobRun => {}
+        }
+        self
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -313,97 +352,6 @@ pub struct Preemption {
     pub machine: MachineId,
     /// The higher-priority unit that caused the preemption.
     pub by: UnitName,
-}
-
-/// Special value for a unit's maximum stop time. It means that the unit may keep running forever on a partitioned
-/// machine.
-pub const UNBOUNDED_STOP_SECONDS: u64 = u64::MAX;
-
-/// The state that the scheduler wants for a unit on one machine. It is stored at `/muster/assignments/ID/NAME`. Agents
-/// leave a unit unchanged if it has no such record.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AssignmentRecord {
-    /// SHA-1 of the unit file.
-    pub hash: String,
-    /// Desired state of the unit on this machine. `inactive` removes the unit from the machine.
-    pub desired: DesiredUnitState,
-    /// Fencing token of the unit's placement. For a global unit, which has no placement, this is the generation of the
-    /// unit record.
-    pub generation: u64,
-    /// Generation of the unit record that this assignment is based on.
-    #[serde(rename = "request")]
-    pub unit_generation: u64,
-    #[serde(default, skip_serializing_if = "UnitJobType::is_start")]
-    #[serde(rename = "verb")]
-    pub job_type: UnitJobType,
-    /// Maximum time in seconds that the unit takes to stop. Set only for `OnPartition=stop` units, which run only while
-    /// the machine holds its lease.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "stop_within")]
-    pub stop_seconds: Option<u64>,
-    /// Maximum number of seconds that the previous version of the unit takes to stop, or [`UNBOUNDED_STOP_SECONDS`] if
-    /// there is no limit. It is kept because the previous version may still be running until the machine has applied
-    /// this assignment.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "earlier")]
-    pub previous_stop_seconds: Option<u64>,
-    /// Machine to which the unit is moving. The current machine keeps running the unit until it is healthy on the new
-    /// machine.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub moved_to: Option<MachineId>,
-    /// Whether another unit, such as a timer or socket, may start this `OnPartition=stop` unit. Without this flag, the
-    /// unit may start only if its desired state is `launched`.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    #[serde(rename = "triggered")]
-    pub may_be_triggered: bool,
-    /// Hash of a unit file that an update is about to replace. The agent sends no heartbeats for the unit while it runs
-    /// with that file.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub withdrawn: Option<String>,
-    /// A running unit restarts if this [`PlacedVersion::restart`] rises together with `generation`.
-    #[serde(default, skip_serializing_if = "is_zero")]
-    pub restart: u64,
-    /// Takes the place of [`PlacementRecord::version`] for a global unit. The scheduler derives the other fields from it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub version: Option<PlacedVersion>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub conditions: Option<Box<ConditionState>>,
-    /// The unit stays with its data during a drain, so a reboot need not wait for it to move.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub sticky: bool,
-}
-
-const MAX_STOP_SECONDS: u64 = 365 * 24 * 60 * 60;
-
-impl AssignmentRecord {
-    /// Returns the maximum number of seconds that the unit keeps running after its machine has lost its lease. Returns
-    /// `None` if there is no limit.
-    pub fn max_stop_seconds(&self) -> Option<u64> {
-        let bound = self.stop_seconds?.max(self.previous_stop_seconds.unwrap_or_default());
-        // Cap absurd values so that time arithmetic cannot overflow.
-        (bound != UNBOUNDED_STOP_SECONDS).then_some(bound.min(MAX_STOP_SECONDS))
-    }
-
-    /// Returns this assignment with `previous_stop_seconds` set from `previous`, the assignment being replaced.
-    ///
-    /// The scheduler needs the old version's stop time, because that version may keep running until the machine applies
-    /// the new assignment.
-    pub fn with_previous_stop_time(self, previous: &Self) -> Self {
-        let is_same = (&self.hash, self.stop_seconds) == (&previous.hash, previous.stop_seconds);
-        let previous_stop_seconds = match self.stop_seconds {
-            None => None,
-            Some(_) if is_same => previous.previous_stop_seconds,
-            Some(_) => Some(previous.max_stop_seconds().unwrap_or(UNBOUNDED_STOP_SECONDS)),
-        };
-        Self { previous_stop_seconds, ..self }
-    }
-
-    /// Returns whether the reported `state` shows that the machine has applied this assignment.
-    pub fn is_confirmed_by(&self, state: &UnitState) -> bool {
-        state.hash == self.hash
-            && state.unit_generation >= self.unit_generation
-            && state.generation >= self.generation
-    }
 }
 
 /// `/muster/machines/ID/units/NAME`: a unit's state as reported by one machine.
@@ -460,6 +408,9 @@ pub struct UnitState {
     /// Set by the machine that a unit is leaving, while its copy waits for a healthy successor.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub failed_moves: FailedMoves,
+    /// The agent has taken this copy out of service discovery, because its successor on another machine is healthy.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub withdrawn: bool,
     /// The dependencies with which systemd has stopped this started unit. It starts again when they are back.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub stopped_with: Vec<UnitName>,
@@ -476,6 +427,16 @@ pub type FailedMoves = BTreeMap<MachineId, String>;
 pub const UNMET_CONDITION_PREFIX: &str = "not started: ";
 
 impl UnitState {
+    /// Returns whether systemd has skipped the start because of a `Condition…=`. Released agents report that only as text.
+    pub fn is_skipped_by_systemd(&self) -> bool {
+        self.error.starts_with(UNMET_CONDITION_PREFIX)
+    }
+
+    /// Returns whether the machine could not prepare a new file, and keeps the previous version running.
+    pub fn keeps_previous_version(&self) -> bool {
+        self.error.ends_with(crate::unitfile::quadlet::UPDATE_FAILED_MESSAGE_SUFFIX)
+    }
+
     /// Returns the failing health check, unless the unit is within its start period.
     pub fn unhealthy_check(&self) -> Option<&FailingCheck> {
         self.failing_check.as_deref().filter(|check| !check.starting)
@@ -543,6 +504,7 @@ mod tests {
             failing_check: None,
             crash_loop: None,
             failed_moves: FailedMoves::new(),
+            withdrawn: false,
             stopped_with: Vec::new(),
             error: String::new(),
         };

@@ -1,0 +1,120 @@
+//! The record that tells one machine what to do with one unit.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use muster_base::ids::MachineId;
+
+use super::{DesiredUnitState, PlacedVersion, UnitJobType, UnitState, is_zero};
+use crate::options::update_policy::DEFAULT_DRAIN_TIME;
+use crate::records::conditions::ConditionState;
+
+/// Special value for a unit's maximum stop time. It means that the unit may keep running forever on a partitioned
+/// machine.
+pub const UNBOUNDED_STOP_SECONDS: u64 = u64::MAX;
+
+/// The state that the scheduler wants for a unit on one machine. It is stored at `/muster/assignments/ID/NAME`. Agents
+/// leave a unit unchanged if it has no such record.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AssignmentRecord {
+    /// SHA-1 of the unit file.
+    pub hash: String,
+    /// Desired state of the unit on this machine. `inactive` removes the unit from the machine.
+    pub desired: DesiredUnitState,
+    /// Fencing token of the unit's placement. For a global unit, which has no placement, this is the generation of the
+    /// unit record.
+    pub generation: u64,
+    /// Generation of the unit record that this assignment is based on.
+    #[serde(rename = "request")]
+    pub unit_generation: u64,
+    #[serde(default, skip_serializing_if = "UnitJobType::is_start")]
+    #[serde(rename = "verb")]
+    pub job_type: UnitJobType,
+    /// Maximum time in seconds that the unit takes to stop. Set only for `OnPartition=stop` units, which run only while
+    /// the machine holds its lease.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "stop_within")]
+    pub stop_seconds: Option<u64>,
+    /// Maximum number of seconds that the previous version of the unit takes to stop, or [`UNBOUNDED_STOP_SECONDS`] if
+    /// there is no limit. It is kept because the previous version may still be running until the machine has applied
+    /// this assignment.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "earlier")]
+    pub previous_stop_seconds: Option<u64>,
+    /// Machine to which the unit is moving. The current machine keeps running the unit until it is healthy on the new
+    /// machine.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub moved_to: Option<MachineId>,
+    /// Whether another unit, such as a timer or socket, may start this `OnPartition=stop` unit. Without this flag, the
+    /// unit may start only if its desired state is `launched`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(rename = "triggered")]
+    pub may_be_triggered: bool,
+    /// Hash of the unit file of a copy that is about to stop. The agent sends no heartbeats for the unit while it runs
+    /// with that file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub withdrawn: Option<String>,
+    /// `UpdateDrain=`, if set. The scheduler still needs it after the unit's record has been removed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub drain_ms: Option<u64>,
+    /// A running unit restarts if this [`PlacedVersion::restart`] rises together with `generation`.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub restart: u64,
+    /// Takes the place of [`PlacementRecord::version`] for a global unit. The scheduler derives the other fields from it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<PlacedVersion>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub conditions: Option<Box<ConditionState>>,
+    /// The unit stays with its data during a drain, so a reboot need not wait for it to move.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub sticky: bool,
+}
+
+const MAX_STOP_SECONDS: u64 = 365 * 24 * 60 * 60;
+
+impl AssignmentRecord {
+    /// Returns the maximum number of seconds that the unit keeps running after its machine has lost its lease. Returns
+    /// `None` if there is no limit.
+    pub fn max_stop_seconds(&self) -> Option<u64> {
+        let bound = self.stop_seconds?.max(self.previous_stop_seconds.unwrap_or_default());
+        // Cap absurd values so that time arithmetic cannot overflow.
+        (bound != UNBOUNDED_STOP_SECONDS).then_some(bound.min(MAX_STOP_SECONDS))
+    }
+
+    /// Returns this assignment with `previous_stop_seconds` set from `previous`, the assignment being replaced.
+    ///
+    /// The scheduler needs the old version's stop time, because that version may keep running until the machine applies
+    /// the new assignment.
+    pub fn with_previous_stop_time(self, previous: &Self) -> Self {
+        let is_same = (&self.hash, self.stop_seconds) == (&previous.hash, previous.stop_seconds);
+        let previous_stop_seconds = match self.stop_seconds {
+            None => None,
+            Some(_) if is_same => previous.previous_stop_seconds,
+            Some(_) => Some(previous.max_stop_seconds().unwrap_or(UNBOUNDED_STOP_SECONDS)),
+        };
+        Self { previous_stop_seconds, ..self }
+    }
+
+    /// Returns whether an agent stops or restarts a running copy at once if this assignment replaces `previous`.
+    pub fn interrupts(&self, previous: &Self) -> bool {
+        let restart_digest = |it: &Self| it.conditions.as_ref().map_or(0, |state| state.digests.restart);
+        let restarts = self.hash != previous.hash
+            || self.job_type == UnitJobType::Restart && self.unit_generation > previous.unit_generation
+            || self.restart > previous.restart && self.generation > previous.generation
+            || restart_digest(self) != restart_digest(previous);
+        previous.desired == DesiredUnitState::Launched
+            && (self.desired != DesiredUnitState::Launched || self.moved_to.is_none() && restarts)
+    }
+
+    pub fn drain_time(&self) -> Duration {
+        self.drain_ms.map_or(DEFAULT_DRAIN_TIME, Duration::from_millis)
+    }
+
+    /// Returns whether the reported `state` shows that the machine has applied this assignment.
+    pub fn is_confirmed_by(&self, state: &UnitState) -> bool {
+        state.hash == self.hash
+            && state.unit_generation >= self.unit_generation
+            && state.generation >= self.generation
+    }
+}

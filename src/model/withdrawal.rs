@@ -1,0 +1,74 @@
+//! Taking a copy out of service discovery before a planned stop, and the wait that lets its clients notice.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use muster_base::ids::{MachineId, UnitName};
+
+use crate::ASSIGNMENTS_DIR;
+
+/// Maximum time to wait for an agent to delete the heartbeat of a withdrawn copy. Agents of version 0.1 never delete it.
+pub const HEARTBEAT_REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// `/muster/assignments/ID/withdrawn`: the units whose heartbeats a machine withholds because it is about to reboot. The
+/// scheduler keeps this record as long as the machine's reboot record has `leaves_discovery`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MachineWithdrawal {
+    /// The record has no effect in any other boot, because a scheduler of version 0.2 does not delete it.
+    pub boot_id: String,
+    /// Each unit with its service.
+    pub units: BTreeMap<UnitName, String>,
+    /// The longest `UpdateDrain=` of the units.
+    pub drain_ms: u64,
+}
+
+impl MachineWithdrawal {
+    pub fn withholds(&self, unit: &UnitName, boot_id: &str) -> bool {
+        self.boot_id == boot_id && self.units.contains_key(unit)
+    }
+}
+
+pub fn withdrawal_key(id: &MachineId) -> String {
+    format!("{ASSIGNMENTS_DIR}/{id}/withdrawn")
+}
+
+pub fn parse_withdrawal_key(key: &str) -> Option<MachineId> {
+    key.strip_prefix(ASSIGNMENTS_DIR)?.strip_prefix('/')?.strip_suffix("/withdrawn")?.parse().ok()
+}
+
+/// Measures for how long a withdrawn copy has been out of service discovery. Times are offsets on a monotonic clock.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct DrainTimer {
+    withdrawn_at: Option<Duration>,
+    unlisted_at: Option<Duration>,
+}
+
+impl DrainTimer {
+    /// Returns the time since the heartbeat has gone, or `None` while it is awaited. The first call starts the timer.
+    pub fn observe(&mut self, has_heartbeat: bool, now: Duration) -> Option<Duration> {
+        let given_up_at = *self.withdrawn_at.get_or_insert(now) + HEARTBEAT_REMOVAL_TIMEOUT;
+        self.unlisted_at = (!has_heartbeat).then(|| self.unlisted_at.unwrap_or(now));
+        now.checked_sub(self.unlisted_at.map_or(given_up_at, |time| time.min(given_up_at)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_drain_begins_when_the_heartbeat_has_gone_or_is_overdue() {
+        let observe = |timer: &mut DrainTimer, has_heartbeat, seconds| {
+            timer.observe(has_heartbeat, Duration::from_secs(seconds)).map(|time| time.as_secs())
+        };
+        let timer = &mut DrainTimer::default();
+        assert_eq!(observe(timer, true, 100), None);
+        assert_eq!(observe(timer, false, 102), Some(0));
+        assert_eq!(observe(timer, false, 105), Some(3));
+        assert_eq!(observe(timer, true, 106), None);
+        assert_eq!(observe(timer, true, 117), Some(2));
+    }
+}
