@@ -40,7 +40,10 @@ const SITE: Workload = workload(
 const REPLICAS: [&str; 3] = ["tuned@1.service", "tuned@2.service", "tuned@3.service"];
 
 async fn set(flag: &'static str) {
-    run(SetFlag(flag, 0, None)).await;
+    // The operator may reach a member that is cut off.
+    while with(|world| world.store.text(flag).is_none()) {
+        run(SetFlag(flag, 0, None)).await;
+    }
 }
 
 fn runs(unit: &str) -> bool {

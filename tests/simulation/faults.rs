@@ -102,9 +102,10 @@ impl FaultState {
 impl World {
     /// Records a call, and returns the fault that strikes it.
     pub fn intercept(&mut self, call: String) -> Option<CallFault> {
-        self.faults
-            .record_and_trigger(EventKind::Call, call)
-            .inspect(|_| self.history.timeline.note_late_reports(now()))
+        self.faults.record_and_trigger(EventKind::Call, call).inspect(|_| {
+            self.history.timeline.note_late_reports(now());
+            self.history.services.note_fault(None, None, now());
+        })
     }
 
     /// Records that something has happened on a machine.
@@ -145,6 +146,7 @@ impl World {
         record(EventKind::Change, format!("FAULT m{number} {fault:?}"));
         let (machine, end) = (&mut self.machines[number], self.faults.last_for(fault.duration()));
         after(fault.duration(), Self::update_topology);
+        self.history.services.note_fault(Some(number), Some(&fault), end);
         if matches!(fault, Fault::Freeze(Role::Agent, _) | Fault::DelaySignals(_)) {
             self.history.timeline.note_blind_agent(number, fault.duration());
         }

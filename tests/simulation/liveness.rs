@@ -20,6 +20,8 @@ use muster_model::records::update::{UpdatePhase, UpdateProgress, progress_key};
 use muster_model::{self as model, replicas};
 
 use crate::machine::{Power, id, number_of};
+use crate::operations::Operation;
+use crate::script::run;
 use crate::systemd::{LOCAL_UNIT, Origin, State, UnitEvent, guard_unit, name};
 use crate::workloads::{PREEMPTING, VICTIM};
 use crate::world::{EventKind, World, fail, now, record, seconds, true_time, with};
@@ -52,6 +54,10 @@ pub async fn settle() {
     let began = now();
     loop {
         sleep(CHECK_INTERVAL).await;
+        // A reboot rightly waits for ever for a unit that a person has stopped, or that has given up.
+        if let Some(number) = with(|world| world.machine_awaiting_abandoned_unit()) {
+            run(Operation::Unlock(number)).await;
+        }
         let (healed_at, progress_at, (written_at, key)) = with(|world| {
             (world.faults.end.max(began), world.history.last_progress, world.history.last_write.clone())
         });

@@ -12,6 +12,8 @@ macro_rules! require {
     };
 }
 
+mod availability;
+mod availability_scenarios;
 mod command_line;
 mod condition_scenarios;
 mod conditions;

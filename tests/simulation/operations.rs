@@ -39,6 +39,8 @@ pub enum UnitOperation {
     Destroy,
     RunNow,
     Scale(u32),
+    /// Scaling without `--force`.
+    ScaleWithinBudget(u32),
     Update,
     /// An update to a version that never passes its health check.
     BrokenUpdate,
@@ -58,6 +60,8 @@ pub enum Operation {
     Adopt(usize, bool),
     Reboot(usize),
     CancelReboot(usize),
+    /// `muster reboot unlock`
+    Unlock(usize),
     SetRebootSlots(i64),
     /// Limits how many of the units with this stem may be unavailable.
     SetBudget(UnitName, u32),
@@ -100,12 +104,14 @@ impl World {
     /// Starts a command and returns its process. A command may fail, as it does for a person.
     pub fn begin(&mut self, operation: Operation) -> Process {
         let process = Process::new(None, Role::Operator);
-        if let Operation::Unit(unit, _) = &operation {
+        if let Operation::Unit(unit, command) = &operation {
             if let Some(earlier) = self.operator.unit_commands.get(unit).filter(|it| it.is_alive()) {
                 return earlier.clone();
             }
             self.operator.unit_commands.insert(unit.clone(), process.clone());
             self.history.note_request(unit);
+            let file = self.operator.files.get(unit).map_or("", String::as_str);
+            self.history.services.note_operation(unit, *command, file);
         }
         record(EventKind::Change, format!("OPERATION {operation:?}"));
         self.operator.command_count += 1;
@@ -146,6 +152,9 @@ async fn execute(client: &Client, operation: &Operation, serial: u32) -> Result<
             reboots.put_request(&id(number), &request).await?;
         }
         Operation::CancelReboot(number) => reboots.remove_request(&id(number), None).await?,
+        Operation::Unlock(number) => {
+            drop(RebootLock::new(client.clone(), &RebootGroup::default()).release(&id(number)).await?)
+        }
         Operation::SetRebootSlots(count) => {
             drop(RebootLock::new(client.clone(), &RebootGroup::default()).set_max(count).await?)
         }
@@ -222,7 +231,7 @@ async fn change_unit(
         }
         RunNow => (UnitCommand::RunNow, None),
         Destroy => (UnitCommand::Destroy, None),
-        Scale(count) => (UnitCommand::Scale(count), None),
+        Scale(count) | ScaleWithinBudget(count) => (UnitCommand::Scale(count), None),
         Update => (UnitCommand::Submit, Some(file(""))),
         BrokenUpdate => (UnitCommand::Submit, Some(file("Environment=WARM_UP=never\n"))),
     };
@@ -232,7 +241,7 @@ async fn change_unit(
     };
     let caller = ChangeOrigin {
         name: Some("operator".into()),
-        ignores_budgets: operation != RestartInSteps,
+        ignores_budgets: !matches!(operation, RestartInSteps | ScaleWithinBudget(_)),
         may_name_unknown_machines: true,
     };
     let change = ChangeRequest { unit: unit.clone(), request, file, replaces };

@@ -55,6 +55,9 @@ pub struct History {
     pub flag_changes: crate::conditions::FlagChanges,
     pub homes: crate::groups::HomeHistory,
     pub timeline: crate::timeline::TimelineCheck,
+    pub services: crate::availability::ServiceHistory,
+    /// Number of healthy copies that an agent or a reboot has stopped.
+    pub planned_stops: usize,
     /// Time and generation of each start.
     pub starts: BTreeMap<UnitName, Vec<(Duration, u64)>>,
     pub copies: BTreeMap<(usize, UnitName), CopyHistory>,
@@ -72,7 +75,7 @@ pub struct History {
     disrupted: BTreeMap<UnitName, bool>,
     /// When a failure last struck each unit. What follows from that is not planned.
     failures: BTreeMap<UnitName, Duration>,
-    /// Replicas that the store shows as not running, and since when.
+    /// Replicas that the store shows as not running or as failing their check, and since when.
     shown_down: BTreeMap<UnitName, Duration>,
     /// When the store began to show each replica as running.
     shown_up: BTreeMap<UnitName, Duration>,
@@ -93,6 +96,19 @@ impl History {
             .iter_mut()
             .filter(move |((machine, _), _)| *machine == number)
             .map(|((_, unit), copy)| (unit, copy))
+    }
+
+    pub fn locked_at(&self, number: usize) -> Duration {
+        self.lock_times.get(&number).copied().unwrap_or_default()
+    }
+
+    pub fn assigned_at(&self, number: usize, unit: &UnitName) -> Duration {
+        let last = self.copies.get(&(number, unit.clone())).and_then(|copy| copy.assignments.last());
+        last.map_or(Duration::ZERO, |(time, _)| *time)
+    }
+
+    pub fn is_down_by_plan(&self, unit: &UnitName) -> bool {
+        self.disrupted.get(unit) == Some(&false)
     }
 
     pub fn note_request(&mut self, unit: &UnitName) {
@@ -199,6 +215,7 @@ impl World {
             UnitEvent::Healthy => {
                 copy.healthy_at = now();
                 self.history.disrupted.remove(unit);
+                self.history.services.note_serving(number, unit, spec);
             }
             UnitEvent::Exited(status) => {
                 copy.exits.push((spec.generation, status));
@@ -208,8 +225,13 @@ impl World {
                 copy.allowed_starts += 1;
                 self.history.note_unit_failure(unit);
             }
-            UnitEvent::Stopping { origin: Origin::Agent | Origin::Shutdown, was_healthy: true } => {
-                self.check_disruption(number, unit, spec)
+            UnitEvent::Stopping {
+                origin: origin @ (Origin::Agent | Origin::Shutdown),
+                was_healthy: true,
+            } => {
+                self.history.planned_stops += 1;
+                self.check_planned_stop(number, unit, origin, spec);
+                self.check_disruption(number, unit, origin, spec)
             }
             UnitEvent::Stopping { .. } => {}
         }
@@ -258,7 +280,7 @@ impl World {
     }
 
     /// Checks the planned stop of a healthy copy.
-    fn check_disruption(&mut self, number: usize, unit: &UnitName, spec: &Spec) {
+    fn check_disruption(&mut self, number: usize, unit: &UnitName, origin: Origin, spec: &Spec) {
         let is_served =
             self.machines.iter().any(|it| it.manager.units.get(unit).is_some_and(|it| it.is_healthy));
         let follows_failure =
@@ -286,7 +308,9 @@ impl World {
         let has_its_turn = |it: AssignmentRecord| {
             is_launched(&it) && (it.hash != spec.hash || it.withdrawn.is_some() && it.restart > 0)
         };
-        self.history.disrupted.insert(unit.clone(), assignment.is_some_and(has_its_turn));
+        self.history
+            .disrupted
+            .insert(unit.clone(), origin == Origin::Agent && assignment.is_some_and(has_its_turn));
         let down: BTreeMap<_, _> =
             self.history.disrupted.iter().filter(|(other, _)| other.template() == unit.template()).collect();
         let limit = self
@@ -316,7 +340,8 @@ impl World {
             self.lock_holders().contains(&number),
             "S6: m{number} shuts down without a slot of the lock"
         );
-        let locked_at = self.history.lock_times.get(&number).copied().unwrap_or_default();
+        self.check_earlier_reboots(number);
+        let locked_at = self.history.locked_at(number);
         // A member that has failed since the slot was taken may have failed after the last probe.
         let is_lost = |voter: &usize| {
             let (member, machine) = (&self.store.members[*voter], &self.machines[*voter]);
@@ -339,6 +364,7 @@ impl World {
         self.history.last_write = (now(), key.into());
         self.check_condition_write(key, before);
         self.note_move_request(key);
+        self.observe_service_key(key);
         if let Some((machine, unit)) = model::parse_assignment_key(key) {
             let (old, new) = (parse::<AssignmentRecord>(before), self.store.read(key));
             let request = |it: &Option<AssignmentRecord>| {
@@ -388,6 +414,9 @@ impl World {
             "S7: the generation of {unit} falls from {before} to {}",
             new.generation
         );
+        let left =
+            old.as_ref().and_then(|it| it.machine.as_ref()).filter(|it| new.machine.as_ref() != Some(it));
+        left.into_iter().for_each(|machine| self.check_move(unit, number_of(machine)));
         let is_finished = new.finished_generation.is_some()
             && old.as_ref().is_some_and(|it| {
                 it.finished_generation != new.finished_generation && it.generation == new.generation
@@ -514,7 +543,7 @@ impl World {
         for unit in all.filter(|unit| registered.is_some() || key.ends_with(unit.as_str())) {
             let mut states = (0..self.machines.len())
                 .filter_map(|it| self.store.read::<UnitState>(&model::unit_state_key(&id(it), &unit)));
-            if states.any(|state| state.active.is_running()) {
+            if states.any(|state| state.active.is_running() && state.failing_check.is_none()) {
                 if self.history.shown_down.remove(&unit).is_some() {
                     self.history.shown_up.insert(unit, now());
                 }

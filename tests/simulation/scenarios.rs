@@ -27,7 +27,7 @@ pub fn check_with(setup: Setup, script: impl AsyncFnOnce() + Copy + Send + 'stat
 }
 
 /// Three machines, of which m0 is the scheduler.
-fn usual() -> Setup {
+pub fn usual() -> Setup {
     Setup { schedulers: vec![0], ..Setup::default() }
 }
 

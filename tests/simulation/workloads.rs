@@ -174,6 +174,23 @@ pub const SHARDS: Workload = Workload {
     operations: &[Start, Update, Scale(3), Scale(4)],
 };
 
+/// Its warm-up lasts longer than a reboot.
+pub const WARMING_SHARDS: Workload = Workload {
+    unit: "cold@.service",
+    file: "[Service]; ExecStart=/root/work hold 0-2; Restart=always; RestartSec=3; Environment=WARM_UP=45; \
+           [X-Muster]; Replicas=3; Sticky=yes; Heartbeat=yes; HealthCheck=/root/check %n; \
+           UpdateHealthy=5s; UpdateDeadline=90s; UpdateDrain=3s",
+    operations: &[Start, Update, Scale(3), Scale(4)],
+};
+
+/// Stops on one machine before it starts on the next.
+pub const EXCLUSIVE: Workload = Workload {
+    unit: "sole@.service",
+    file: "[Service]; ExecStart=/root/work hold 0-2; Restart=always; RestartSec=3; TimeoutStopSec=3; \
+           Environment=WARM_UP=30; [X-Muster]; Replicas=3; OnPartition=stop; Heartbeat=yes; HealthCheck=/root/check %n",
+    operations: &[Start, Scale(3), Scale(4)],
+};
+
 /// Units that are submitted together.
 pub const GROUPS: &[&[Workload]] = &[
     &[PLAIN],
@@ -197,6 +214,8 @@ pub const GROUPS: &[&[Workload]] = &[
     &[BASE, CACHE, FRONT],
     &[LEDGER, CLERK],
     &[SHARDS],
+    &[WARMING_SHARDS],
+    &[EXCLUSIVE],
 ];
 
 pub const ON: &str = "/muster/flags/on";
@@ -239,6 +258,21 @@ pub const TUNED: Workload = Workload {
     operations: &[Start, Update, Scale(3), Scale(4)],
 };
 
+pub const TUNED_GLOBAL: Workload = Workload {
+    unit: "tuned-edge.service",
+    file: "[Service]; ExecStart=/root/work hold 0-3; Restart=always; RestartSec=3; Environment=WARM_UP=4; \
+           [X-Fleet]; Global=true; MachineMetadata=role=edge; \
+           [X-Muster]; Heartbeat=yes; HealthCheck=/root/check %n; RestartOn=key:/muster/flags/config",
+    operations: &[Start],
+};
+
 /// The groups of the runs that also change flags.
-pub const CONDITION_GROUPS: &[&[Workload]] =
-    &[&[FLAGGED], &[FLAGGED_ONCE], &[UNLESS_FLAGGED], &[PATIENT], &[QUICK, STANDBY], &[TUNED]];
+pub const CONDITION_GROUPS: &[&[Workload]] = &[
+    &[FLAGGED],
+    &[FLAGGED_ONCE],
+    &[UNLESS_FLAGGED],
+    &[PATIENT],
+    &[QUICK, STANDBY],
+    &[TUNED],
+    &[TUNED_GLOBAL],
+];

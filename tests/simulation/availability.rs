@@ -1,0 +1,248 @@
+//! The properties A1 to A4: what the clients of a service notice of planned steps.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde_json::Value;
+
+use muster_base::ids::UnitName;
+use muster_model as model;
+use muster_model::records::heartbeat::parse_heartbeat_key;
+use muster_model::records::reboot::{RebootGroup, RebootPhase, RebootRecord};
+use muster_model::records::unit::{AssignmentRecord, DesiredUnitState, PlacementRecord};
+
+use crate::faults::Fault;
+use crate::machine::{id, number_of};
+use crate::operations::UnitOperation;
+use crate::systemd::spec::Spec;
+use crate::systemd::{LOCAL_UNIT, Origin, UnitEvent, name};
+use crate::world::{World, millis, now, seconds};
+
+/// Time that a client needs to learn of a changed heartbeat. It is below the `UpdateDrain=` of every workload.
+const CLIENT_DELAY: Duration = millis(1500);
+
+/// Longest time from an event to the stop or move that it explains.
+const MAX_CAUSE_AGE: Duration = seconds(120);
+
+/// A machine's number and a unit.
+type CopyId = (usize, UnitName);
+
+#[derive(Default)]
+pub struct ServiceHistory {
+    /// When each copy entered service discovery, and when it left.
+    listings: BTreeMap<CopyId, (Duration, Option<Duration>)>,
+    /// When the operator last gave an order that stops all copies of a unit or template at once.
+    orders: BTreeMap<UnitName, Duration>,
+    /// When the adoption of each machine's local unit last changed.
+    adopted_at: BTreeMap<usize, Duration>,
+    /// Copies that a reboot has stopped and that do not serve again yet, with the time of the stop.
+    down_by_reboot: BTreeMap<CopyId, Duration>,
+    /// End of the last event that may move the units of a machine, or of any machine for `None`.
+    move_causes: BTreeMap<Option<usize>, Duration>,
+    /// End of the last fault. A planned reboot is none.
+    fault_end: Option<Duration>,
+}
+
+/// Returns the name under which the operator knows a unit: its template, if it has one.
+fn service_of(unit: &UnitName) -> UnitName {
+    unit.template().unwrap_or(unit.clone())
+}
+
+impl ServiceHistory {
+    pub fn note_operation(&mut self, unit: &UnitName, operation: UnitOperation, file: &str) {
+        use UnitOperation::*;
+        let is_stepwise = file.contains("Update=") || file.contains("MaxSurge=");
+        if matches!(operation, Stop | Restart | Destroy) || operation == Update && !is_stepwise {
+            self.orders.insert(unit.clone(), now());
+        }
+    }
+
+    /// `fault` is `None` for the fault of a single call.
+    pub fn note_fault(&mut self, number: Option<usize>, fault: Option<&Fault>, end: Duration) {
+        self.fault_end = self.fault_end.max(Some(end));
+        match fault {
+            Some(Fault::Outage(_)) => {}
+            // Any machine may be a client of this member.
+            Some(Fault::Member(..)) => self.note_move_cause(None, end),
+            _ => self.note_move_cause(number, end),
+        }
+    }
+
+    pub fn forget_faults(&mut self) {
+        self.fault_end = None;
+    }
+
+    /// Returns whether no fault can explain what has happened since `time`.
+    fn is_faultless_since(&self, time: Duration) -> bool {
+        self.fault_end.is_none_or(|end| end + MAX_CAUSE_AGE < time)
+    }
+
+    fn note_move_cause(&mut self, machine: Option<usize>, end: Duration) {
+        let latest = self.move_causes.entry(machine).or_default();
+        *latest = end.max(*latest);
+    }
+
+    pub fn note_serving(&mut self, number: usize, unit: &UnitName, spec: &Spec) {
+        let is_global = spec.text.contains("Global=");
+        self.down_by_reboot.retain(|(machine, other), _| other != unit || is_global && *machine != number);
+    }
+
+    /// Returns whether clients may still send requests to a copy.
+    fn is_known_to_clients(&self, copy: &CopyId) -> bool {
+        self.listings.get(copy).is_some_and(|(_, left)| left.is_none_or(|left| now() < left + CLIENT_DELAY))
+    }
+}
+
+impl World {
+    /// Returns the healthy copies of the unit's service.
+    pub fn serving_copies(&self, unit: &UnitName) -> Vec<CopyId> {
+        let copies = self.machines.iter().enumerate().flat_map(|(number, machine)| {
+            let names =
+                machine.manager.names(|other, it| it.is_healthy && service_of(other) == service_of(unit));
+            names.into_iter().map(move |other| (number, other))
+        });
+        copies.collect()
+    }
+
+    pub fn observe_service_key(&mut self, key: &str) {
+        let (exists, services) = (self.store.text(key).is_some(), &mut self.history.services);
+        if let Some((unit, machine)) = parse_heartbeat_key(key) {
+            let listing = services.listings.entry((number_of(&machine), name(unit.as_str())));
+            let (entered, left) = listing.or_insert((now(), None));
+            if exists && left.is_some() {
+                *entered = now();
+            }
+            *left = (!exists).then(now);
+        } else if let Some((machine, _)) = model::records::adoption::parse_record_key(key) {
+            services.adopted_at.insert(number_of(&machine), now());
+        } else if key.starts_with(model::REBALANCE_DIR) {
+            services.note_move_cause(None, now());
+        } else if let Some(machine) =
+            model::records::reboot::parse_reboot_record_key(key).or(model::parse_machine_settings_key(key))
+        {
+            services.note_move_cause(Some(number_of(&machine)), now());
+        }
+    }
+
+    /// Checks the stop of a healthy copy by the agent or by a reboot.
+    pub fn check_planned_stop(&mut self, number: usize, unit: &UnitName, origin: Origin, spec: &Spec) {
+        let copy = (number, unit.clone());
+        let mut peers = self.serving_copies(unit);
+        peers.retain(|peer| *peer != copy);
+        let is_global = spec.text.contains("Global=");
+        if self.lock_holders().contains(&number) && (is_global || peers.iter().all(|peer| peer.1 != *unit)) {
+            self.history.services.down_by_reboot.insert(copy.clone(), now());
+        }
+        let ordered_at = self.history.services.orders.get(&service_of(unit));
+        let is_ordered = ordered_at.is_some_and(|at| now() < self.faults.end.max(*at) + MAX_CAUSE_AGE / 2);
+        let adoption = self.history.services.adopted_at.get(&number).filter(|_| unit.as_str() == LOCAL_UNIT);
+        let is_adopted_late = adoption.is_some_and(|at| *at > self.history.locked_at(number));
+        if is_ordered || is_adopted_late || spec.text.contains("RunWhile=") {
+            return;
+        }
+        // The step began with the last change of the copy's assignment, or when its machine took the reboot lock.
+        let began_at = match origin {
+            Origin::Shutdown => self.history.locked_at(number),
+            _ => self.history.assigned_at(number, unit),
+        };
+        let is_listed = |peer: &CopyId| {
+            let listing = self.history.services.listings.get(peer);
+            listing.is_some_and(|(entered, left)| {
+                left.is_none() && (peer.1 == *unit && !is_global || *entered + CLIENT_DELAY < began_at)
+            })
+        };
+        require!(
+            !self.history.services.is_faultless_since(now())
+                || !self.history.services.is_known_to_clients(&copy)
+                || !peers.iter().any(is_listed),
+            "A1: m{number} stops {unit} while clients still send requests to it"
+        );
+        if peers.is_empty() && origin == Origin::Agent && !is_global {
+            self.check_stop_of_last_copy(number, unit, spec);
+        }
+    }
+
+    fn check_stop_of_last_copy(&self, number: usize, unit: &UnitName, spec: &Spec) {
+        let placement = self.store.read::<PlacementRecord>(&model::placement_key(unit));
+        let Some(placement) = placement.filter(|it| it.preempted.is_none()) else { return };
+        if unit.template().is_some() {
+            let is_starting = |other: &UnitName| {
+                other != unit && service_of(other) == service_of(unit) && self.history.is_down_by_plan(other)
+            };
+            let is_moving = placement.machine != Some(id(number));
+            let awaited = self.history.starts.keys().find(|other| is_starting(other));
+            require!(
+                !self.history.services.is_faultless_since(now()) || !is_moving || awaited.is_none(),
+                "A3: m{number} stops {unit}, the last serving copy, while {awaited:?} is down by plan"
+            );
+            return;
+        }
+        let assignment = self.store.read::<AssignmentRecord>(&model::unit_assignment_key(&id(number), unit));
+        let stops_first = spec.stop_deadline.is_some() || self.group_home(unit).is_some();
+        require!(
+            stops_first || assignment.is_none_or(|it| it.desired == DesiredUnitState::Launched),
+            "A3: m{number} stops the only serving copy of {unit}, which is still started"
+        );
+    }
+
+    /// Checks that the copies which an earlier reboot has stopped serve again.
+    pub fn check_earlier_reboots(&mut self, number: usize) {
+        let semaphore = self.store.read::<Value>(&RebootGroup::default().semaphore_key());
+        if semaphore.is_none_or(|it| it["max"] != 1) {
+            return;
+        }
+        for ((machine, unit), stopped_at) in &self.history.services.down_by_reboot {
+            let should_run = |other: usize| {
+                let assignment =
+                    self.store.read::<AssignmentRecord>(&model::unit_assignment_key(&id(other), unit));
+                assignment.is_some_and(|it| it.desired == DesiredUnitState::Launched)
+            };
+            let requested_at = self.history.requested_at.get(&service_of(unit));
+
+            require!(
+                *machine == number
+                    || !self.history.services.is_faultless_since(*stopped_at)
+                    || requested_at.is_some_and(|at| *at + MAX_CAUSE_AGE / 2 > *stopped_at)
+                    || !should_run(self.placed_on(unit).unwrap_or(*machine)),
+                "A2: m{number} shuts down before {unit} serves again after the reboot of m{machine}"
+            );
+        }
+    }
+
+    /// Returns a rebooted machine that waits for a unit which a fault has ended for good.
+    pub fn machine_awaiting_abandoned_unit(&self) -> Option<usize> {
+        let is_abandoned = |unit: &UnitName| {
+            let Some(number) = self.placed_on(unit) else { return false };
+            let last = self.history.copies.get(&(number, unit.clone())).and_then(|copy| copy.last_event);
+            self.machines[number].manager.state(unit).is_down()
+                && matches!(
+                    last,
+                    Some(UnitEvent::Exited(1) | UnitEvent::Stopping { origin: Origin::User, .. })
+                )
+        };
+        self.lock_holders().into_iter().find(|number| {
+            let record = self.store.read::<RebootRecord>(&RebootGroup::default().record_key(&id(*number)));
+            record.is_some_and(|it| {
+                it.phase == RebootPhase::Checking && it.interrupted_units.iter().any(is_abandoned)
+            }) && self.history.last_progress + MAX_CAUSE_AGE / 2 < now()
+        })
+    }
+
+    /// Checks that the model has a cause for taking a unit off the machine `from`.
+    pub fn check_move(&self, unit: &UnitName, from: usize) {
+        let file = self.operator.files.get(&service_of(unit)).map_or("", String::as_str);
+        // Other units also move with those that they are tied to.
+        let is_independent = file.contains("Heartbeat=") && !file.contains("Requires=");
+        let is_recent = |machine: Option<usize>| {
+            self.history.services.move_causes.get(&machine).is_some_and(|end| now() < *end + MAX_CAUSE_AGE)
+        };
+        let has_cause = is_recent(None)
+            || is_recent(Some(from))
+            || self.settings(from).drain
+            || self.lock_holders().contains(&from)
+            || !self.store.keys(model::REBALANCE_DIR).is_empty()
+            // The copy on `from` is the successor in a move that has failed.
+            || self.machines_with_processes(unit).iter().any(|number| *number != from);
+        require!(!is_independent || has_cause, "A4: {unit} leaves m{from} without a cause");
+    }
+}
