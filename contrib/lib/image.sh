@@ -7,6 +7,8 @@ image_packages=systemd,systemd-sysv,dbus,polkitd,iproute2,iputils-ping,procps,cu
 image_podman_packages=podman,crun,netavark,aardvark-dns,nftables,catatonit,busybox-static,docker-registry
 # That image also has the programs that the manual's guides use.
 image_podman_packages+=,git,haproxy,iputils-arping,nginx,openssl,valkey-server
+# The maintenance test runs PostgreSQL, and connects to it from Perl.
+image_podman_packages+=,libdbd-pg-perl,postgresql
 # Units that cannot work in a container or could start in the middle of a test.
 image_masked="apt-daily.timer apt-daily-upgrade.timer dpkg-db-backup.timer e2scrub_all.timer e2scrub_reap.service
     fstrim.timer systemd-tmpfiles-clean.timer console-getty.service systemd-timesyncd.service proc-sys-fs-binfmt_misc.automount"
@@ -127,9 +129,11 @@ image_build_podman() {
     image_build "$@"
     rm "$root/etc/systemd/system-generators/podman-system-generator"
     # Tests start a server when they need one. Podman's own services would only prolong the boot.
-    rm -f "$root"/etc/systemd/system/*.wants/{docker-registry,haproxy,netavark,nginx,podman,valkey}*
-    # The host's dpkg installs Muster's package, and fails on an override that names a user whom the host lacks.
-    sed -i /valkey/d "$root/var/lib/dpkg/statoverride"
+    rm -f "$root"/etc/systemd/system/*.wants/{docker-registry,haproxy,netavark,nginx,podman,postgresql,valkey}*
+    # PostgreSQL's package has created a database cluster. A test creates its own.
+    rm -rf "$root"/{etc,var/lib}/postgresql/*
+    # The host's dpkg installs Muster's package, and fails on an override that names an owner whom the host lacks.
+    sed -i '/ssl-cert/d; /valkey/d' "$root/var/lib/dpkg/statoverride"
     # aardvark-dns does not start without this file, even an empty one.
     : >"$root/etc/resolv.conf"
     # The host may have the "pids" controller in cgroup version 1, where podman does not find it.

@@ -40,6 +40,7 @@ mod install;
 mod jobs;
 mod locks;
 mod logs;
+mod maintenance;
 mod monitoring;
 mod notify;
 mod package;
