@@ -63,7 +63,9 @@ impl UnitMove {
         let running = units.iter().filter(|unit| cluster.running.contains_key(*unit));
         match check_slots(client, &budget_slots_for_stop(running, "muster unit move")).await {
             // Nothing overrides this, because the scheduler makes the move.
-            Err(excess @ BudgetError::Exhausted { .. }) => return Err(OpsError::Refused(excess.to_string())),
+            Err(excess @ BudgetError::Exhausted { .. }) => {
+                return Err(OpsError::Refused(excess.wait_reason()));
+            }
             result => result?,
         }
         let mut warnings = data_warnings(client, &cluster.units, &units).await?;

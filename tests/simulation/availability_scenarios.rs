@@ -131,6 +131,30 @@ fn every_planned_stop_leaves_discovery_first() {
 }
 
 #[test]
+fn a_restart_after_an_update_keeps_the_old_process_out_of_discovery() {
+    check(async || {
+        start(TUNED).await;
+        change(TUNED, Do::Update).await;
+        wait(90).await;
+        run(SetFlag(CONFIG, 1, None)).await;
+    });
+}
+
+#[test]
+fn an_update_counts_the_replica_of_a_rebooting_machine_as_unavailable() {
+    check(async || {
+        start(WARMING_SHARDS).await;
+        run(Reboot(1)).await;
+        until_serving(WARMING_SHARDS, 2).await;
+        inject(1, PowerCut(seconds(40)));
+        change(WARMING_SHARDS, Do::Update).await;
+        wait(39).await;
+        let serving = with(|world| serving_count(world, WARMING_SHARDS));
+        require!(serving == 2, "{serving} replicas serve");
+    });
+}
+
+#[test]
 fn replicas_that_stop_before_they_move_take_turns() {
     check(async || {
         launch(&[EXCLUSIVE]).await;

@@ -52,13 +52,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         if let Some(event) = self.reserve_budget(reboot, vec![self.context.id.to_string()]).await? {
             return Ok(event);
         }
-        Box::pin(self.note_serving_units(reboot)).await?;
-        if let Some(timeout) = self.context.settings().drain_timeout {
-            reboot.record.drains_units = true;
-            self.write_record(reboot).await?;
-            if let Some(event) = self.wait_for_evictions(reboot, timeout).await? {
-                return Ok(event);
-            }
+        if let Some(event) = Box::pin(self.move_units_away(reboot)).await? {
+            return Ok(event);
         }
         let remaining = self.units_still_assigned().await?;
         if let Some(event) = self.reserve_budget(reboot, remaining).await? {
@@ -115,6 +110,19 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(())
     }
 
+    /// Returns an event if the reboot is aborted.
+    async fn move_units_away(&self, reboot: &mut ActiveReboot) -> Result<Option<RebootEvent>, RebootError> {
+        // Move nothing for a reboot that a unit which stays would block.
+        let slots = budget::budget_slots_for_stop(&self.note_serving_units(reboot).await?, "");
+        if let Err(error) = budget::check_slots(&self.context.client, &slots).await {
+            return self.wait_for_budget(reboot, &error).await.map(Some);
+        }
+        let Some(timeout) = self.context.settings().drain_timeout else { return Ok(None) };
+        reboot.record.drains_units = true;
+        self.write_record(reboot).await?;
+        self.wait_for_evictions(reboot, timeout).await
+    }
+
     /// Waits until all movable units run on other machines, or until the timeout expires. Returns an event if the reboot
     /// is aborted in the meantime.
     async fn wait_for_evictions(
@@ -165,14 +173,18 @@ impl<H: RebootHost> RebootCoordinator<H> {
             subjects.into_iter().map(|it| self.context.budget_slot(it, &reboot.record.reason)),
         );
         let Err(reason) = budget::reserve_slots(&self.context.client, &slots).await else { return Ok(None) };
-        let kind = if matches!(reason, budget::BudgetError::Store(_)) {
-            BlockerKind::Other
-        } else {
-            BlockerKind::Budget
-        };
-        self.postpone_reboot(reboot, RebootBlocker { kind, text: reason.wait_reason() }, BUDGET_RETRY_DELAY)
+        self.wait_for_budget(reboot, &reason).await.map(Some)
+    }
+
+    async fn wait_for_budget(
+        &self,
+        reboot: &mut ActiveReboot,
+        error: &budget::BudgetError,
+    ) -> Result<RebootEvent, RebootError> {
+        let is_store_error = matches!(error, budget::BudgetError::Store(_));
+        let kind = if is_store_error { BlockerKind::Other } else { BlockerKind::Budget };
+        self.postpone_reboot(reboot, RebootBlocker { kind, text: error.wait_reason() }, BUDGET_RETRY_DELAY)
             .await
-            .map(Some)
     }
 
     /// Returns the names of the units that are still assigned to this machine with the desired state `launched`.

@@ -23,10 +23,14 @@ impl<H: RebootHost> RebootCoordinator<H> {
         MachineCopies::read(&self.context.client, &self.context.id, |_| true).await
     }
 
-    /// Adds the units that serve on this machine to the in-memory record.
-    pub(super) async fn note_serving_units(&self, reboot: &mut ActiveReboot) -> Result<(), RebootError> {
-        reboot.record.interrupted_units.extend(self.read_own_copies().await?.serving().cloned());
-        Ok(())
+    /// Adds the units that serve on this machine to the in-memory record. Returns those that stay with their data.
+    pub(super) async fn note_serving_units(
+        &self,
+        reboot: &mut ActiveReboot,
+    ) -> Result<Vec<UnitName>, RebootError> {
+        let copies = self.read_own_copies().await?;
+        reboot.record.interrupted_units.extend(copies.serving().cloned());
+        Ok(copies.serving().filter(|unit| copies.started[*unit].0.sticky).cloned().collect())
     }
 
     /// Takes the copies that the reboot will stop out of service discovery, and waits for their `UpdateDrain=`. Returns

@@ -55,7 +55,9 @@ impl BudgetError {
     pub fn wait_reason(&self) -> String {
         match self {
             Self::Exhausted { name, .. } => {
-                format!("{self}; repair what is down, or raise the limit with `muster budget set {name}`")
+                format!(
+                    "{self}; repair what is down, or raise the limit with `muster budget set {name} --max-unavailable N`"
+                )
             }
             _ => self.to_string(),
         }

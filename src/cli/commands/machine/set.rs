@@ -77,7 +77,7 @@ pub(super) async fn drain_machine(
         drained.remaining.iter().map(|(unit, reason)| format!("{unit} ({reason})")).collect();
     Err(Failure::new(format!(
         "{name} still runs {}: {}. The drain continues: the machine accepts no new units, and the remaining ones move \
-         as soon as another machine is eligible; run `muster machine undrain` to cancel",
+         as soon as they can; run `muster machine undrain` to cancel",
         if remaining.len() == 1 { "1 unit".into() } else { format!("{} units", remaining.len()) },
         remaining.join(", ")
     )))

@@ -59,6 +59,8 @@ pub(super) struct Replica {
     pub has_machine: bool,
     /// Whether the replica has had no such machine for [`STRANDED_TIMEOUT`].
     pub is_stranded: bool,
+    /// Whether a planned reboot keeps the replica's machine away.
+    pub is_rebooting: bool,
     /// Whether the replica is a copy of a global unit that a condition keeps from running on its machine.
     pub is_idle: bool,
     /// Whether the replica is a copy of a global unit whose newest file excludes its machine.
@@ -171,10 +173,11 @@ impl ReplicaTimers {
     }
 }
 
-/// Returns how many of `count` replicas must stay available. Stranded replicas do not count as unavailable, so that a fix
-/// can be rolled out while a machine is down. They never justify stopping the last replica.
-pub(super) fn min_available(count: usize, stranded: usize, max_unavailable: usize) -> usize {
-    count.saturating_sub(stranded + max_unavailable).max(usize::from(count > max_unavailable))
+/// Returns how many of `count` replicas must stay available. The `stranded` ones do not count as unavailable, so that a fix
+/// can be rolled out while a machine is down, unless that only reboots. They never justify stopping the last replica.
+pub(super) fn min_available(count: usize, stranded: &[&Replica], max_unavailable: usize) -> usize {
+    let lost = stranded.iter().filter(|it| !it.is_rebooting).count();
+    count.saturating_sub(lost + max_unavailable).max(usize::from(count > max_unavailable))
 }
 
 impl Replica {
@@ -203,6 +206,10 @@ impl Replica {
             is_placed: copy.placement.is_some() || global_on.is_some(),
             has_machine: machine.is_some_and(|it| !it.agent_stopped) || cluster.is_finished(unit),
             is_stranded: false,
+            is_rebooting: cluster.rebooting.iter().any(|id| {
+                copy.machine.is_none_or(|it| it == id)
+                    && cluster.assignments.get(id).is_some_and(|it| it.contains_key(unit))
+            }),
             is_idle: global_on.is_some() && (is_stopped_by_condition || is_skipped_by_systemd),
             is_excluded: global_on.is_some_and(|(id, it)| unmet_machine_constraint(newest, id, it).is_some()),
             is_confirmed: state.is_some() && !status.lag.placement,

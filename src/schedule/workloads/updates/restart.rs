@@ -16,7 +16,7 @@ pub(super) fn plan_restart(
 ) -> (RestartProgress, ReplicaSteps) {
     let id = request.restart;
     let should_run: Vec<_> = all.iter().filter(|it| !it.is_stopped_by_condition && !it.is_idle).collect();
-    let mut replicas: Vec<&Replica> = should_run.iter().copied().filter(|it| !it.is_stranded).collect();
+    let (stranded, mut replicas): (Vec<&Replica>, Vec<_>) = should_run.iter().partition(|it| it.is_stranded);
     let is_available = |it: &Replica| {
         it.health == ReplicaHealth::Healthy && !it.is_withdrawn && (it.restart < id || it.is_verified)
     };
@@ -43,7 +43,7 @@ pub(super) fn plan_restart(
     let limit = request.policy.max_unavailable(all.len().try_into().unwrap_or(u32::MAX)).max(1) as usize;
     let is_changing = |it: &Replica| it.is_withdrawn || it.restart >= id && !it.is_verified;
     let mut free_turns = limit.saturating_sub(replicas.iter().filter(|it| is_changing(it)).count());
-    let needed = min_available(should_run.len(), should_run.len() - replicas.len(), limit);
+    let needed = min_available(should_run.len(), &stranded, limit);
     let mut available = replicas.iter().filter(|it| is_available(it)).count();
     replicas.sort_by_key(|it| (is_available(it), !is_changing(it)));
     let mut step_for = |replica: &Replica| {
@@ -71,7 +71,7 @@ pub(super) fn plan_restart(
         (Some(it), _) if is_changing(it) => it.describe_wait(&request.policy),
         (_, Some((it, _))) => format!("the restart of {} to begin, if budgets allow", it.name),
         _ => awaited
-            .or(should_run.iter().copied().find(|it| it.is_stranded))
+            .or(stranded.first().copied())
             .map_or("the scheduler".into(), |it| it.describe_wait(&request.policy)),
     };
     (progress, steps.into_iter().map(|(it, step)| (it.id.clone(), step)).collect())

@@ -164,8 +164,7 @@ impl UnitUpdate<'_> {
         let max_unavailable = policy.max_unavailable(count).max(is_in_place.into()) as usize;
         let (stranded, skipped): (Vec<_>, Vec<_>) =
             self.regular.iter().filter(|it| self.is_exempt(it)).partition(|it| it.is_stranded);
-        let min_available =
-            min_available(self.regular.len() - skipped.len(), stranded.len(), max_unavailable);
+        let min_available = min_available(self.regular.len() - skipped.len(), &stranded, max_unavailable);
         let any_has_machine = self.all_replicas().any(|it| it.has_machine);
         let replicas =
             self.updatable_replicas().filter(|it| it.has_machine || it.is_withdrawn || !any_has_machine);
