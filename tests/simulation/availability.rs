@@ -113,6 +113,11 @@ impl World {
                 *entered = now();
             }
             *left = (!exists).then(now);
+        } else if let Some(number) = (0..self.machines.len()).find(|it| key == model::machine_dir(&id(*it))) {
+            // A registration begins and ends without heartbeats.
+            for (_, (_, left)) in services.listings.iter_mut().filter(|((on, _), _)| *on == number) {
+                left.get_or_insert(now());
+            }
         } else if let Some((machine, _)) = model::records::adoption::parse_record_key(key) {
             services.adopted_at.insert(number_of(&machine), now());
         } else if key.starts_with(model::REBALANCE_DIR) {
@@ -136,7 +141,7 @@ impl World {
         let ordered_at = self.history.services.orders.get(&service_of(unit));
         let is_ordered = ordered_at.is_some_and(|at| now() < self.faults.end.max(*at) + MAX_CAUSE_AGE / 2);
         let adoption = self.history.services.adopted_at.get(&number).filter(|_| unit.as_str() == LOCAL_UNIT);
-        let is_adopted_late = adoption.is_some_and(|at| *at > self.history.locked_at(number));
+        let is_adopted_late = adoption.is_some_and(|at| *at + CLIENT_DELAY > self.history.locked_at(number));
         if is_ordered || is_adopted_late || spec.text.contains("RunWhile=") {
             return;
         }
