@@ -135,7 +135,11 @@ impl World {
         let mut peers = self.serving_copies(unit);
         peers.retain(|peer| *peer != copy);
         let is_global = spec.text.contains("Global=");
-        if self.lock_holders().contains(&number) && (is_global || peers.iter().all(|peer| peer.1 != *unit)) {
+        let is_for_reboot = origin == Origin::Shutdown || !is_global && self.placed_on(unit) != Some(number);
+        if is_for_reboot
+            && self.lock_holders().contains(&number)
+            && (is_global || peers.iter().all(|peer| peer.1 != *unit))
+        {
             self.history.services.down_by_reboot.insert(copy.clone(), now());
         }
         let ordered_at = self.history.services.orders.get(&service_of(unit));
