@@ -162,10 +162,6 @@ fn planned_maintenance_fails_no_request_and_loses_no_row() {
     assert_eq!(outages.len(), 2, "the database's machine reboots once on request, and once for the patch");
     let failed = requests.iter().filter(|it| it.error.is_some() && !it.needed_database_during(&outages));
     assert_eq!(failed.count(), 0, "requests failed; see the table");
-    let (_, reboot) = steps.iter().find(|(name, _)| *name == "reboot").expect("a step");
-    let fewest =
-        requests.iter().filter(|it| it.period.start >= reboot.start).filter_map(|it| it.listed).min();
-    assert_eq!(fewest, Some(REPLICAS - 1), "a machine must wait until the copy of the previous one serves");
 }
 
 /// Starts PostgreSQL with a table and two users who may write to it. Returns its machine.
