@@ -37,6 +37,8 @@ pub(super) struct MoveProgress {
     ready_since: Option<Duration>,
     main_pid: Option<u32>,
     has_crashed: bool,
+    /// The old copy has been in service discovery. Its file, which says so too, may have been deleted.
+    may_have_clients: bool,
     drain: DrainTimer,
 }
 
@@ -89,8 +91,9 @@ impl MoveProgress {
     }
 
     fn drain_old_copy(&mut self, old: CopyStatus, drain_time: Duration, now: Duration) -> MoveVerdict {
-        let may_have_clients = old.has_heartbeat || old.health == Health::Starting(StartStage::Unchecked);
-        if may_have_clients && self.drain.observe(old.has_heartbeat, now).is_none_or(|time| time < drain_time)
+        self.may_have_clients |= old.has_heartbeat || old.health == Health::Starting(StartStage::Unchecked);
+        if self.may_have_clients
+            && self.drain.observe(old.has_heartbeat, now).is_none_or(|time| time < drain_time)
         {
             return MoveVerdict::Draining;
         }

@@ -1358,10 +1358,11 @@ async fn a_rebooted_machine_does_not_wait_for_a_refused_unit() {
     let key = muster_model::unit_state_key(&id("m1"), &"web.service".parse().expect("a name"));
     let state = r#"{"load":"not-found","active":"inactive","sub":"dead","generation":7,"refused":true}"#;
     put_value(&fixture, &key, state).await;
-    put_value(&fixture, "/muster/machines/m1/info", r#"{"id":"m1","hostname":"host-m1","boot_id":"boot-2"}"#)
-        .await;
     fixture.start_rebootd(settings());
     fixture.request_reboot().await;
+    wait_until_blocked(&fixture, "checking", "web.service has not started yet").await;
+    put_value(&fixture, "/muster/machines/m1/info", r#"{"id":"m1","hostname":"host-m1","boot_id":"boot-2"}"#)
+        .await;
     fixture.until_done(2).await;
 }
 

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_cluster::Health;
 use muster_model::options::update_policy::DEFAULT_DRAIN_TIME;
 use muster_model::records::unit::AssignmentRecord;
 use muster_model::withdrawal::MachineWithdrawal;
@@ -34,6 +35,15 @@ fn services_that_stay(cluster: &ClusterState, leaves: impl Fn(&CopyKey) -> bool)
         is_in_service && !leaves(copy)
     };
     cluster.services.iter().filter(|(copy, _)| stays(copy)).map(|(_, service)| service.as_str()).collect()
+}
+
+/// Returns the service under which a copy is in service discovery, or which it may enter at any moment.
+fn service_of<'a>(cluster: &'a ClusterState, copy: &'a CopyKey) -> Option<&'a str> {
+    let (unit, id) = copy;
+    let is_starting = matches!(cluster.copy(unit, id).health, Health::Starting(_));
+    let record = cluster.units.get(unit).filter(|it| is_starting && it.options.has_heartbeat);
+    let awaited = record.map(|it| it.options.heartbeat_service.as_deref().unwrap_or(unit.prefix()));
+    cluster.services.get(copy).map(String::as_str).or(awaited)
 }
 
 /// Returns the stored assignment if `change` stops or restarts an active copy. A stop by `RunWhile=` does not count,
@@ -84,7 +94,7 @@ pub(super) fn delay_stops(cluster: &ClusterState, changes: &mut Vec<AssignmentCh
         Some(time) => Some(drain_time.saturating_sub(*time)).filter(|left| !left.is_zero()),
         // If no other copy serves, leaving service discovery early would only prolong the outage.
         None => (cluster.copy(&copy.0, &copy.1).is_withdrawn
-            || cluster.services.get(copy).is_some_and(|service| staying.contains(service.as_str())))
+            || service_of(cluster, copy).is_some_and(|service| staying.contains(service)))
         .then_some(HEARTBEAT_POLL_INTERVAL),
     };
     let delayed: BTreeMap<&CopyKey, Duration> =
@@ -250,6 +260,13 @@ mod tests {
     fn a_copy_returns_to_discovery_if_its_stop_is_called_off() {
         let withdrawn = cluster(&[("assignments/m2/web@2.service", assignment(Some("h")))]);
         assert_eq!(writes(&withdrawn), [(DesiredUnitState::Launched, false)]);
+    }
+
+    #[test]
+    fn a_copy_whose_first_heartbeat_may_be_on_its_way_is_withdrawn_too() {
+        let starting =
+            [("units/web@2.service", record("new")), ("machines/m2/beats/web@2.service", Value::Null)];
+        assert_eq!(writes(&cluster(&starting)), [(DesiredUnitState::Launched, true)]);
     }
 
     #[test]
