@@ -1,6 +1,7 @@
 //! Reads and validates the unit files in a folder.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use muster_base::ids::UNIT_SUFFIXES;
@@ -19,6 +20,8 @@ const QUADLET_UNIT_TYPES: [&str; 4] = ["container", "pod", "kube", "build"];
 
 /// Common file extensions that resemble a unit type. They are not reported as misspelled unit types.
 const KNOWN_NON_UNIT_EXTENSIONS: [&str; 5] = ["patch", "swp", "conf", "sock", "tar"];
+
+const SNIFFED_BYTES: u64 = 64 * 1024;
 
 const UNUSED_DROP_INS_ERROR: &str = "these drop-ins belong to no unit file next to them; rename or remove the directory. \
     An instance needs a link, such as web@a.service to web@.service";
@@ -129,7 +132,9 @@ impl FolderReader<'_> {
                 Ok(FolderEntryKind::Skipped) if !path.is_dir() => self.folder.skipped.push(relative),
                 Ok(FolderEntryKind::Skipped) if is_read => self.read_directory(&(relative + "/"))?,
                 Ok(FolderEntryKind::Skipped) => self.folder.skipped.push(relative + "/"),
-                Err(problem) if prefix.is_empty() => self.fail(&relative, &problem),
+                Err(problem) if prefix.is_empty() && begins_like_unit_file(&path) => {
+                    self.fail(&relative, &problem)
+                }
                 Err(_) => self.folder.skipped.push(relative),
             }
         }
@@ -196,7 +201,21 @@ fn entry_names(directory: &Path) -> Result<Vec<String>, Failure> {
     Ok(names)
 }
 
-/// Classifies a directory entry by its name. Fails for a misspelled unit type.
+/// Returns whether the first line of a file that is no comment is the header of a section, such as `[Unit]`.
+fn begins_like_unit_file(path: &Path) -> bool {
+    let mut start = Vec::new();
+    let read = |file: std::fs::File| file.take(SNIFFED_BYTES).read_to_end(&mut start);
+    if !path.is_file() || std::fs::File::open(path).and_then(read).is_err() {
+        return false;
+    }
+    let text = String::from_utf8_lossy(&start);
+    let mut lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
+    let first = lines.find(|line| !line.is_empty() && !line.starts_with(['#', ';']));
+    let header = first.and_then(|line| line.strip_prefix('[')?.strip_suffix(']'));
+    header.is_some_and(|name| name.starts_with(char::is_uppercase))
+}
+
+/// Classifies a directory entry by its name. Fails for what may be a misspelled unit type.
 fn classify_entry(name: &str, is_directory: bool) -> Result<FolderEntryKind, String> {
     let types = || UNIT_SUFFIXES.iter().map(|suffix| &suffix[1..]).chain(QUADLET_UNIT_TYPES);
     let is_unit_file =
