@@ -1,5 +1,7 @@
 //! The machines that hold the data of `Sticky=yes` units, and users' requests to move a unit.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use muster_base::ids::{MachineId, UnitName};
@@ -10,18 +12,46 @@ pub const HOMES_DIR: &str = "/muster/schedule/homes";
 /// Directory of the [`MoveRequest`] records.
 pub const MOVES_DIR: &str = "/muster/balance/moves";
 
-/// `/muster/schedule/homes/UNIT`. Unlike a placement, it outlasts `muster unit unload` and a lower replica count.
+/// `/muster/schedule/homes/UNIT`. Unlike a placement, it outlasts the unit, so that a unit of the same name finds its data.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Home {
     pub machine: MachineId,
     /// Names the machine while it is not registered.
     pub hostname: String,
+    /// The volumes and directories that the unit's files have named while it was there.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub data: BTreeSet<String>,
+    /// The homes that the unit has moved away from. Their own lists are empty.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub earlier: Vec<Home>,
+}
+
+impl Home {
+    pub fn new(machine: MachineId, hostname: &str) -> Self {
+        Self { machine, hostname: hostname.into(), data: BTreeSet::new(), earlier: Vec::new() }
+    }
+
+    /// Returns the record of a unit that has moved from this home to `machine`.
+    pub fn moved_to(mut self, machine: MachineId, hostname: &str) -> Self {
+        let mut earlier = std::mem::take(&mut self.earlier);
+        let known = earlier.extract_if(.., |home| home.machine == machine).next();
+        earlier.push(self);
+        Self { earlier, ..known.unwrap_or_else(|| Self::new(machine, hostname)) }
+    }
+
+    /// Returns the places whose data is not in use. `is_in_use` is about the present home.
+    pub fn left_behind(&self, is_in_use: bool) -> impl Iterator<Item = &Self> {
+        self.earlier.iter().chain((!is_in_use).then_some(self))
+    }
 }
 
 /// `/muster/balance/moves/UNIT`. The scheduler deletes it once the unit's group is placed on the machine, or cannot be.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MoveRequest {
     pub machine: MachineId,
+    /// Asks for no move, but to forget the data that the unit has left on the machine.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub forget: bool,
 }
 
 pub fn home_key(unit: &UnitName) -> String {

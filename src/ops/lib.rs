@@ -6,7 +6,7 @@
 //! - [`adoption`], [`budget`] and [`run`] change adopted units, disruption budgets and `muster run` commands.
 //! - [`notify`] and [`expectation`] change notification channels, mutes and expected heartbeats.
 //! - [`UpdateChange`] pauses and resumes rolling updates, and [`reboot`] requests and cancels reboots.
-//! - [`placement`] moves a unit on request, and warns about the data that moves leave behind.
+//! - [`placement`] moves a unit on request, and warns about the data that moves leave behind; [`left_behind`] lists it.
 //! - [`secret`] sets secrets and updates their units.
 //! - [`preview`] runs the scheduler's planner on a changed copy of the cluster state.
 
@@ -18,6 +18,7 @@ mod error;
 pub mod expectation;
 pub mod folder;
 pub mod heartbeat;
+pub mod left_behind;
 pub mod machine;
 pub mod notify;
 pub mod patch;

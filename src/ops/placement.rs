@@ -11,7 +11,7 @@ use muster_model::options::local_data::local_data_setting;
 use muster_model::records::unit::{DesiredUnitState, UnitRecord};
 use muster_model::replicas;
 use muster_schedule::budget::{BudgetError, budget_slots_for_stop, check_slots};
-use muster_schedule::planner::homes::home_of;
+use muster_schedule::planner::homes::{home_of, is_home_in_use};
 use muster_schedule::{ClusterState, plan};
 use muster_status::placement_notes::may_leave_data_behind;
 
@@ -87,7 +87,8 @@ impl UnitMove {
 
     /// Asks the scheduler for the move. Returns the request's key and store index.
     pub async fn apply(&self, client: &Client) -> Result<(String, u64), OpsError> {
-        let (key, request) = (move_key(&self.unit), MoveRequest { machine: self.target.clone() });
+        let (key, request) =
+            (move_key(&self.unit), MoveRequest { machine: self.target.clone(), forget: false });
         let put = PutOptions { value: serde_json::to_string(&request).ok(), ..Default::default() };
         let index = client.put(&key, &put).await?.node.modified_index;
         Ok((key, index))
@@ -136,7 +137,11 @@ pub fn sticky_units_on<'a>(cluster: &'a ClusterState, id: &'a MachineId) -> Vec<
 
 /// Returns the `Sticky=yes` units whose data is on a machine, including those that are unloaded or scaled away.
 pub fn units_at_home<'a>(cluster: &'a ClusterState, id: &'a MachineId) -> BTreeSet<&'a UnitName> {
-    let recorded = cluster.homes.iter().filter(|(_, home)| home.machine == *id).map(|(unit, _)| unit);
+    let exists = |unit: &&UnitName| {
+        is_home_in_use(cluster, unit) || unit.template().is_some_and(|it| is_home_in_use(cluster, &it))
+    };
+    let recorded =
+        cluster.homes.iter().filter(|(_, home)| home.machine == *id).map(|(unit, _)| unit).filter(exists);
     recorded.chain(units_on(cluster, id).filter(|unit| cluster.units[*unit].options.is_sticky())).collect()
 }
 
@@ -200,7 +205,9 @@ mod tests {
         let (replica, mut cluster) =
             ("shard@2.service".parse::<UnitName>().unwrap(), ClusterState::default());
         let [home, other] = ["m1", "m2"].map(|it| it.parse::<MachineId>().unwrap());
-        cluster.homes.insert(replica.clone(), Home { machine: home.clone(), hostname: "m1".into() });
+        cluster.homes.insert(replica.clone(), Home::new(home.clone(), "m1"));
+        assert!(units_at_home(&cluster, &home).is_empty());
+        cluster.unreadable_units.extend(replica.template());
         assert_eq!(units_at_home(&cluster, &home), BTreeSet::from([&replica]));
         assert!(units_at_home(&cluster, &other).is_empty());
     }

@@ -40,6 +40,8 @@ pub struct ClusterState {
     pub homes: BTreeMap<UnitName, Home>,
     /// The machine to which a user has asked to move each unit.
     pub moves: BTreeMap<UnitName, MachineId>,
+    /// The machine on which a user has asked to forget each unit's data.
+    pub data_to_forget: BTreeMap<UnitName, MachineId>,
     /// Progress of each template's latest update.
     pub updates: BTreeMap<UnitName, UpdateProgress>,
     /// Units with an invalid record or placement. The scheduler leaves them unchanged.
@@ -216,8 +218,10 @@ impl ClusterState {
         for unit in &changes.definitions {
             set_entry(&mut self.homes, unit, snapshot.homes.valid(unit).cloned());
         }
-        self.moves =
-            snapshot.moves.all_valid().map(|(unit, it)| (unit.clone(), it.machine.clone())).collect();
+        [self.moves, self.data_to_forget] = [false, true].map(|forget| {
+            let requests = snapshot.moves.all_valid().filter(|(_, it)| it.forget == forget);
+            requests.map(|(unit, it)| (unit.clone(), it.machine.clone())).collect()
+        });
         let mut machines: BTreeSet<_> = changes.machines.union(&changes.reboots).collect();
         if changes.has_secrets {
             self.secrets = snapshot.secrets.to_map().into();

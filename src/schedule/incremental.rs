@@ -54,6 +54,8 @@ fn is_unconstrained(options: &UnitOptions) -> bool {
         replaces,
         affinity,
         quadlet,
+        // Only a Quadlet unit has any.
+        ports: _,
         secrets,
         group,
         loaded_handlers,
@@ -74,6 +76,8 @@ fn is_unconstrained(options: &UnitOptions) -> bool {
         conditions: _,
         image_pull: _,
         has_files: _,
+        data: _,
+        has_replica_volumes: _,
         ties: _,
     } = options;
     let has_none = machine_id.is_none() && machine_metadata.is_empty() && machine_of.is_empty();

@@ -180,7 +180,7 @@ fn a_drained_home_that_returns_keeps_the_units_that_it_runs() {
 }
 
 #[test]
-fn a_home_outlasts_an_unload_but_not_its_unit() {
+fn a_home_outlasts_its_unit_until_it_is_forgotten() {
     let mut cluster = cluster(&["m1", "m2"]);
     start(&mut cluster, "db.service", STICKY);
     settle(&mut cluster);
@@ -192,6 +192,9 @@ fn a_home_outlasts_an_unload_but_not_its_unit() {
     state(&mut cluster, "m1").drained = true;
     assert!(settle(&mut cluster)[0].ends_with("m1 is drained; run `muster machine undrain m1`"));
     cluster.units.clear();
+    settle(&mut cluster);
+    let home = cluster.homes[&unit("db.service")].machine.clone();
+    cluster.data_to_forget.insert(unit("db.service"), home);
     settle(&mut cluster);
     assert!(cluster.homes.is_empty());
 }

@@ -125,7 +125,7 @@ mod tests {
         };
         let mut units = Units::from([record(&a, "Requires=b.service"), record(&b, "")]);
         link_units(&mut units);
-        let home = |name: &str| Home { machine: name.parse().unwrap(), hostname: name.into() };
+        let home = |name: &str| Home::new(name.parse().unwrap(), name);
         let notes =
             |other| placement_notes(&units, &[(a.clone(), home("m1")), (b.clone(), home(other))].into(), &a);
         assert_eq!(notes("m1"), ["group: a.service, b.service"]);

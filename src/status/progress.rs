@@ -325,7 +325,11 @@ fn error_suffix(state: &UnitState) -> String {
 fn pending_removal_message(view: &ClusterView, unit: &UnitName, id: &MachineId) -> String {
     match view.absent_assigned_machine(unit) {
         Some(absent) => {
-            format!("{} is unreachable and will stop the unit when it returns", view.machine_name(absent))
+            format!(
+                "{} is unreachable and will stop the unit when it returns; if it will not, run `muster machine remove {}`",
+                view.machine_name(absent),
+                absent.short()
+            )
         }
         None => format!("being removed from {}", view.machine_name(id)),
     }

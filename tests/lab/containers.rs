@@ -38,6 +38,8 @@ fn quadlet_files_run_as_units() {
     step!(replicas_run_with_their_volume_and_network(&lab));
     step!(edited_service_is_drift(&lab));
     step!(destroy_keeps_only_the_volume(&lab));
+    step!(pruned_unit_returns_to_its_data(&lab));
+    step!(replicas_share_neither_volumes_nor_ports(&lab));
     step!(pod_runs_with_its_containers_and_resolves_cluster_names(lab.machine(2)));
     step!(old_version_runs_until_the_image_is_pulled(lab.machine(1)));
     step!(a_revision_keeps_its_image_when_the_tag_moves(lab.machine(1)));
@@ -76,6 +78,71 @@ fn replicas_run_with_their_volume_and_network(lab: &Lab) {
         let listed = m1.ok(&["muster", "heartbeat", "ls"]);
         listed.contains("web@1.service") && listed.contains("web@2.service")
     });
+}
+
+/// Appends a line to its volume at each start.
+const STICKY: &str = "[Container]
+Image=localhost/web:1
+Volume=./data:/data
+RunInit=true
+Exec=sh -c 'echo started >>/data/log; exec sleep infinity'
+[X-Muster]
+Sticky=yes";
+
+fn volume_log(machine: Machine<'_>, volume: &str) -> String {
+    let output = machine.run(&["cat", &format!("/var/lib/containers/storage/volumes/{volume}/_data/log")]);
+    String::from_utf8_lossy(&output.stdout).into()
+}
+
+fn pruned_unit_returns_to_its_data(lab: &Lab) {
+    let m1 = lab.machine(1);
+    let apply = |flags: &str| m1.ok(&[&format!("muster apply --prune /root/site {flags} || [ $? = 2 ]")]);
+    let assert_has = |plan: String, text: String| assert!(plan.contains(&text), "no \"{text}\" in {plan}");
+    m1.write("/root/site/db.container", STICKY);
+    m1.write(
+        "/root/site/cache.service",
+        "[Unit]\nRequires=db.service\n[Service]\nExecStart=/bin/sleep infinity",
+    );
+    m1.write("/root/site/fcos.bu", "variant: fcos");
+    m1.write("/root/site/de.po", "msgid \"\"");
+    apply("--wait 3m");
+    let home = lab.machine_running("db.service");
+    let data = format!("the data in muster-db_data on {}", home.name());
+    wait_for("the first start", TIMEOUT, || volume_log(home, "muster-db_data") == "started\n");
+
+    m1.ok(&["mv /root/site/db.container /root/site/main.container"]);
+    assert_has(apply("--dry-run"), format!("may start empty: db.service leaves {data}"));
+    m1.ok(&["mv /root/site/main.container /root/db.container"]);
+    assert_has(apply("--dry-run"), "stops, and cannot start again without db.service".into());
+    assert_has(apply("--no-block"), format!("leaves {data}"));
+    assert_has(m1.ok(&["muster", "unit", "data"]), "muster-db_data".into());
+    wait_for("the container to stop", TIMEOUT, || !home.succeeds(&["systemctl", "is-active", "db.service"]));
+
+    m1.ok(&["mv /root/db.container /root/site/"]);
+    assert_has(apply("--wait 3m"), format!("returns to {data}"));
+    wait_for("the second start", TIMEOUT, || volume_log(home, "muster-db_data") == "started\nstarted\n");
+    assert_eq!(lab.machine_running("cache.service").name(), home.name());
+    m1.ok(&["muster unit destroy --wait 3m db cache && muster unit forget db"]);
+    assert_eq!(m1.ok(&["muster", "unit", "data", "-o", "json"]), "[]");
+}
+
+fn replicas_share_neither_volumes_nor_ports(lab: &Lab) {
+    let m1 = lab.machine(1);
+    m1.write(
+        "/root/pair/part@.container",
+        &format!("{STICKY}\nReplicas=2\n[X-Fleet]\nMachineMetadata=pair=yes"),
+    );
+    m1.ok(&["muster machine label m1 pair=yes && muster apply --wait 3m /root/pair && muster apply --dry-run /root/pair"]);
+    for volume in ["muster-part_data.1", "muster-part_data.2"] {
+        wait_for(volume, TIMEOUT, || volume_log(m1, volume) == "started\n");
+    }
+    let text = "[Container]\nImage=localhost/web:1\nRunInit=true\nExec=sleep infinity\nPublishPort=7800:80\n[X-Muster]\nReplicas=3";
+    m1.write("/root/port@.container", text);
+    m1.ok(&["muster", "unit", "start", "--no-block", "/root/port@.container"]);
+    wait_for("a pending replica", TIMEOUT, || {
+        m1.ok(&["muster", "why", "port@3"]).contains("port 7800 for port@")
+    });
+    m1.ok(&["muster", "unit", "destroy", "--wait", "3m", "part@", "port@"]);
 }
 
 fn edited_service_is_drift(lab: &Lab) {

@@ -113,3 +113,28 @@ fn a_sticky_replica_returns_to_its_data_after_scaling() {
         until("the replica to return", |world| world.machines_with_processes(&fourth) == [home]).await;
     });
 }
+
+#[test]
+fn a_destroyed_sticky_unit_returns_to_its_data() {
+    check(async || {
+        launch(&[LEDGER]).await;
+        change(LEDGER, UnitOperation::Destroy).await;
+        submit_on(1, &[QUICK, PLAIN]).await;
+        wait(15).await;
+        submit(LEDGER).await;
+        until("the unit to return", |world| only_machine(world, &[LEDGER]) == Some(1)).await;
+    });
+}
+
+#[test]
+fn destroying_a_unit_forgets_its_unreachable_home() {
+    check(async || {
+        launch(&[LEDGER]).await;
+        inject(1, PowerCut(seconds(200)));
+        wait(30).await;
+        change(LEDGER, UnitOperation::Destroy).await;
+        submit(LEDGER).await;
+        wait(30).await;
+        require!(with(|world| only_machine(world, &[LEDGER])).is_some_and(|it| it != 1), "the unit waits");
+    });
+}

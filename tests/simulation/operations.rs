@@ -243,6 +243,7 @@ async fn change_unit(
         name: Some("operator".into()),
         ignores_budgets: !matches!(operation, RestartInSteps | ScaleWithinBudget(_)),
         may_name_unknown_machines: true,
+        retired: Vec::new(),
     };
     let change = ChangeRequest { unit: unit.clone(), request, file, replaces };
     Plan::all_or_nothing(client, vec![change], caller).await?.apply_one(client).await.map(drop)

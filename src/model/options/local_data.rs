@@ -1,21 +1,68 @@
 //! Finds the settings by which a unit keeps data on its machine.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use muster_base::ids::UnitName;
+
+use crate::unitfile::quadlet::{data_volume_name, is_relative_volume_source};
 use crate::unitfile::{self, UnitFileEntry};
 
 /// Paths whose content does not outlive a boot, or belongs to the machine rather than to a unit.
 const TRANSIENT_PATHS: [&str; 10] =
     ["/dev", "/proc", "/run", "/sys", "/tmp", "/var/run", "/etc/localtime", "/etc/timezone", "%t", "%d"];
 
+/// Returns the assignments that `is_wanted` selects, apart from those before an empty one, which resets its list.
+pub(super) fn effective_entries(
+    entries: &[UnitFileEntry],
+    is_wanted: impl Fn(&UnitFileEntry) -> bool,
+) -> impl Iterator<Item = &UnitFileEntry> {
+    let resets: BTreeMap<_, _> =
+        entries.iter().filter(|it| it.value.is_empty()).map(|it| (&it.key, it.line)).collect();
+    entries.iter().filter(move |it| is_wanted(it) && resets.get(&it.key) < Some(&it.line))
+}
+
 /// Returns the first assignment that gives the unit a writable volume or a state directory, such as `StateDirectory=db`.
 pub fn local_data_setting(text: &str) -> Option<String> {
     let entries = unitfile::parse(text).ok()?;
-    // An empty assignment resets its list.
-    let resets: BTreeMap<_, _> =
-        entries.iter().filter(|it| it.value.is_empty()).map(|it| (&it.key, it.line)).collect();
-    let entry = entries.iter().find(|it| keeps_data(it) && resets.get(&it.key) < Some(&it.line))?;
+    let entry = effective_entries(&entries, keeps_data).next()?;
     Some(format!("{}={}", entry.key, entry.value))
+}
+
+/// Returns podman's names of the unit's writable volumes, and the paths of its directories. For a template they may have
+/// specifiers.
+pub fn data_locations(unit: &UnitName, entries: &[UnitFileEntry]) -> BTreeSet<String> {
+    let location = |source: &str| match source.strip_suffix(".volume") {
+        _ if is_relative_volume_source(source) => data_volume_name(unit, source, entries),
+        Some(stem) if !source.starts_with('/') => {
+            let section = format!("{source}/Volume");
+            let named = entries.iter().rfind(|it| *it.section == section && it.key == "VolumeName");
+            named.map_or_else(|| format!("systemd-{stem}"), |it| it.value.clone())
+        }
+        _ => source.into(),
+    };
+    let mut locations = BTreeSet::new();
+    for entry in effective_entries(entries, keeps_data) {
+        let before_colon = |text| str::split(text, ':').next().unwrap_or_default().trim_matches('"');
+        match entry.key.as_str() {
+            "StateDirectory" => locations
+                .extend(entry.value.split_whitespace().map(|it| format!("/var/lib/{}", before_colon(it)))),
+            "Volume" => locations.extend([location(before_colon(&entry.value))]),
+            _ => locations.extend(mount_sources(&entry.value).map(location)),
+        }
+    }
+    locations
+}
+
+/// Returns a `Volume=` without a source. podman deletes such a volume with its container.
+pub(crate) fn anonymous_volume(entries: &[UnitFileEntry]) -> Option<&str> {
+    let is_anonymous = |it: &UnitFileEntry| {
+        &*it.section == "Container" && it.key == "Volume" && !it.value.is_empty() && !it.value.contains(':')
+    };
+    effective_entries(entries, is_anonymous).next().map(|entry| entry.value.as_str())
+}
+
+fn mount_sources(value: &str) -> impl Iterator<Item = &str> {
+    value.split(',').filter_map(|it| it.strip_prefix("source=").or(it.strip_prefix("src=")))
 }
 
 fn keeps_data(entry: &UnitFileEntry) -> bool {
@@ -34,10 +81,8 @@ fn keeps_data(entry: &UnitFileEntry) -> bool {
             .is_some_and(|(source, rest)| is_persistent(source) && !rest.split([':', ',']).any(is_read_only)),
         ("Container", "Mount") => {
             let options = || entry.value.split(',');
-            let mut sources =
-                options().filter_map(|it| it.strip_prefix("source=").or(it.strip_prefix("src=")));
             options().any(|it| matches!(it, "type=volume" | "type=bind"))
-                && sources.any(is_persistent)
+                && mount_sources(&entry.value).any(is_persistent)
                 && !options().any(is_read_only)
         }
         _ => false,
@@ -66,5 +111,15 @@ mod tests {
             assert_eq!(local_data_setting(&format!("[Container]\n{line}")), None, "{line}");
         }
         assert!(local_data_setting("[Service]\nStateDirectory=db").is_some());
+    }
+
+    #[test]
+    fn locations_have_podmans_names() {
+        let text = "[Container]\nVolume=gone:/g\nVolume=\nVolume=./data:/d\nVolume=a.volume:/a\nVolume=b.volume:/b\n\
+            Volume=/etc/x:/x:ro\nMount=type=bind,src=/srv/db,dst=/s\n[Service]\nStateDirectory=one two:link\n\
+            [b.volume/Volume]\nVolumeName=named";
+        let found = data_locations(&"db.service".parse().unwrap(), &unitfile::parse(text).unwrap());
+        let expected = ["/srv/db", "/var/lib/one", "/var/lib/two", "muster-db_data", "named", "systemd-a"];
+        assert_eq!(Vec::from_iter(found), expected);
     }
 }

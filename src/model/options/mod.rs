@@ -7,12 +7,13 @@ pub mod failure;
 pub mod heartbeat;
 pub mod local_data;
 pub mod partition;
+pub mod ports;
 pub mod resources;
 pub mod ties;
 pub mod update_policy;
 mod values;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -31,7 +32,7 @@ use ties::{Ties, UnitGroup};
 use update_policy::UpdatePolicy;
 use values::{matches, parse_metadata_pair, parse_patterns, split_quoted_values};
 
-pub use values::UnitPatterns;
+pub use values::{UnitPatterns, expand_specifiers};
 
 /// A unit's placement constraints and recovery policies. The default allows any machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -107,6 +108,15 @@ pub struct UnitOptions {
     /// `Sticky=`: whether the unit stays on the machine on which it first ran.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sticky: Option<bool>,
+    /// The [locations](local_data::data_locations) of a sticky unit's data. Earlier releases did not store them.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub data: BTreeSet<String>,
+    /// The unit's text gives each replica its own volume for a directory such as `./data`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_replica_volumes: bool,
+    /// The values of `PublishPort=`. Earlier releases did not store them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub ports: Vec<String>,
     #[serde(skip_serializing_if = "Ties::is_none")]
     pub ties: Ties,
     /// Derived from all units, and never stored.
@@ -190,6 +200,11 @@ impl UnitOptions {
         options.job = JobOptions::parse(unit, &entries)?;
         options.ties = Ties::parse(unit, &entries);
         options.quadlet = quadlet::is_quadlet(&entries);
+        options.ports = ports::published_ports(&entries);
+        options.has_replica_volumes = quadlet::has_replica_volumes(&entries);
+        if options.is_sticky() {
+            options.data = local_data::data_locations(unit, &entries);
+        }
         let CredentialOptions { files, secrets, .. } = CredentialOptions::parse(unit, &entries)?;
         (options.has_files, options.secrets) = (!files.is_empty(), secrets);
         options.parse_update_options(unit, &entries)?;
@@ -472,15 +487,6 @@ impl UnitOptions {
         }
         Ok(())
     }
-}
-
-/// Replaces `%n`, `%N`, `%p` and `%i` in `value`, in that order. As in fleet, `%%` does not escape a percent sign.
-pub(super) fn expand_specifiers(unit: &UnitName, value: &str) -> String {
-    value
-        .replace("%n", unit.as_str())
-        .replace("%N", unit.stem())
-        .replace("%p", unit.prefix())
-        .replace("%i", unit.instance().unwrap_or_default())
 }
 
 #[cfg(test)]

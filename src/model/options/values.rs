@@ -83,6 +83,15 @@ pub(super) fn unquote(text: &str) -> &str {
     text.trim().trim_matches(['"', '\''])
 }
 
+/// Replaces `%n`, `%N`, `%p` and `%i` in `value`, in that order. As in fleet, `%%` does not escape a percent sign.
+pub fn expand_specifiers(unit: &UnitName, value: &str) -> String {
+    value
+        .replace("%n", unit.as_str())
+        .replace("%N", unit.stem())
+        .replace("%p", unit.prefix())
+        .replace("%i", unit.instance().unwrap_or_default())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

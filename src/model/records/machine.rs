@@ -69,6 +69,9 @@ pub struct MachineInfo {
     /// Whether this machine's agent supports `File=` and secrets. Agents of earlier releases start units without them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub can_deliver_credentials: bool,
+    /// Whether this machine's agent can give each replica its own volume for a directory such as `./data`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub can_separate_volumes: bool,
 }
 
 impl MachineInfo {

@@ -110,14 +110,16 @@ pub(crate) fn pull_request(entries: &[UnitFileEntry]) -> Option<String> {
 
 /// Returns `text` with this request in place of any other. The versions of secrets must be pinned afterwards.
 pub fn with_pull_request(text: &str, request: &str) -> String {
-    let mut text = as_written(text);
+    let mut text = remove_sections(&secret_versions::unpin(text), |name| name == SECTION);
     append_section(&mut text, SECTION, &format!("Pull={request}\n"));
     text
 }
 
 /// Returns a stored text without the sections that Muster has added to it.
 pub fn as_written(text: &str) -> String {
-    remove_sections(&secret_versions::unpin(text), |name| name == SECTION)
+    remove_sections(&secret_versions::unpin(text), |name| {
+        name == SECTION || name == quadlet::REPLICA_VOLUMES_SECTION
+    })
 }
 
 pub fn unrecorded_image_warning(text: &str) -> Option<String> {

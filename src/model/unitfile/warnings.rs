@@ -5,6 +5,7 @@ use muster_base::ids::UnitName;
 use super::quadlet::{self, QuadletFiles};
 use super::{UnitFileEntry, parse_bool};
 use crate::options::credentials::CredentialOptions;
+use crate::options::local_data::anonymous_volume;
 use crate::options::resources;
 use crate::unitfile;
 
@@ -41,8 +42,19 @@ pub fn setting_warnings(unit: &UnitName, text: &str) -> Vec<String> {
     }
     let credentials = CredentialOptions::of_unit_file(text).unwrap_or_default();
     warnings.extend(credentials.data_directories.iter().map(|path| {
-        let volume = quadlet::data_volume_name(unit, path);
+        let volume = quadlet::data_volume_name(unit, path, &entries);
+        if unit.instance().is_some() && !quadlet::has_replica_volumes(&entries) {
+            return format!(
+                "./{path} becomes the podman volume {volume}, which all instances on one machine share; set \
+                 MaxPerMachine=1, or copy their data to volumes with %i in their names"
+            );
+        }
         format!("./{path} becomes the podman volume {volume} on the unit's machine")
+    }));
+    let sticky = entries.iter().rfind(|it| &*it.section == "X-Muster" && it.key == "Sticky");
+    let is_sticky = sticky.is_some_and(|it| parse_bool(&it.value) == Some(true));
+    warnings.extend(anonymous_volume(&entries).filter(|_| is_sticky).map(|path| {
+        format!("Volume={path} has no name, so podman deletes it at each stop, despite Sticky=yes; use Volume=NAME:{path}")
     }));
     warnings.extend(credentials.implied_read_only.iter().map(|path| {
         format!(
@@ -83,6 +95,7 @@ mod tests {
             ("UserNS=keep-id:uid=1000", "containers run as root"),
             ("Pull=sometimes", "does not know this Pull="),
             ("StartWithPod=false", "muster apply"),
+            ("Volume=/data\n[X-Muster]\nSticky=yes", "Volume=/data has no name"),
             ("Volume=./data:/data:Z", "./data becomes the podman volume muster-web_data"),
             ("Volume=./a:/a\n[X-Muster-File a]\nLine=\"\"", "./a is mounted read-only"),
             ("[n.network/Service]\nRestart=always", "n.network: Restart= is ignored"),

@@ -72,6 +72,7 @@ pub async fn check_folder_plan(
     let outcome = |step: &ApplyStep| {
         step.unit_changes(folder).into_iter().reduce(|last, it| if it.file.is_some() { it } else { last })
     };
+    let caller = ChangeOrigin { retired: plan.orphans.clone(), ..caller };
     let checked = Plan::all_or_nothing(client, plan.changes().filter_map(outcome).collect(), caller).await?;
     let mut cluster = load_cluster(client).await?;
     let refuse_excess = |action: &str, units: &[UnitName], hint: &str| {
@@ -91,7 +92,7 @@ pub async fn check_folder_plan(
     let pruned: Vec<UnitName> =
         plan.pruned_units().iter().flat_map(|unit| replicas_or_self(view, unit)).collect();
     refuse_excess("prune", &pruned, "")?;
-    plan.warnings.clone_from(&checked.warnings);
+    add_consequences(plan, &checked);
     checked.simulate(&mut cluster);
     add_placement_notes(plan, &cluster);
     let notes = checked.condition_notes(client).await?;
@@ -188,6 +189,19 @@ async fn units_equal_after_normalizing(
         }
     }
     Ok(same)
+}
+
+/// Shows each consequence beside its unit. It stays a warning if the unit is not in the folder.
+fn add_consequences(plan: &mut ApplyPlan, checked: &Plan) {
+    plan.warnings.clone_from(&checked.warnings);
+    plan.empty_starts.clone_from(&checked.consequences.empty_starts);
+    for ((unit, text), warning) in checked.consequences.notes.iter().zip(checked.consequences.warnings()) {
+        let is_its_step =
+            |step: &&mut ApplyStep| step.unit == *unit || Some(&step.unit) == unit.template().as_ref();
+        let Some(step) = plan.steps.iter_mut().find(is_its_step) else { continue };
+        plan.warnings.retain(|it| *it != warning);
+        step.notes.push(if step.unit == *unit { text.clone() } else { warning });
+    }
 }
 
 /// Adds notes about groups, and about units that could not be placed or would be preempted. `cluster` has the changes.

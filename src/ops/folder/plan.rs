@@ -129,6 +129,8 @@ pub struct ApplyPlan {
     pub is_folder_unfamiliar: bool,
     /// Set by the check of the plan. Applying the steps repeats them.
     pub warnings: Vec<String>,
+    /// New units that seem to replace another one, whose data they do not get. Set by the check of the plan.
+    pub empty_starts: Vec<UnitName>,
 }
 
 impl ApplyPlan {
@@ -173,7 +175,14 @@ impl ApplyPlan {
         }
         steps.sort_by(|a, b| (a.action, &a.unit).cmp(&(b.action, &b.unit)));
         let is_folder_unfamiliar = !folder.files.keys().any(|unit| is_own(&unit));
-        Self { folder_name: folder_name.into(), steps, orphans, is_folder_unfamiliar, warnings: Vec::new() }
+        Self {
+            folder_name: folder_name.into(),
+            steps,
+            orphans,
+            is_folder_unfamiliar,
+            warnings: Vec::new(),
+            empty_starts: Vec::new(),
+        }
     }
 
     pub fn changes(&self) -> impl Iterator<Item = &ApplyStep> {

@@ -35,6 +35,8 @@ pub struct ChangeOrigin {
     pub ignores_budgets: bool,
     /// `MachineID=` may name a machine that has not joined, as fleet's API promises.
     pub may_name_unknown_machines: bool,
+    /// Units whose files have gone from the caller's folder, and that a new unit may be meant to replace.
+    pub retired: Vec<UnitName>,
 }
 
 /// Fails if a cluster unit may not have one of these names.

@@ -9,6 +9,7 @@
 
 pub(super) mod admission;
 pub(super) mod change;
+pub(crate) mod consequences;
 pub(super) mod files;
 pub(super) mod history;
 pub(super) mod image;

@@ -2,17 +2,19 @@
 //!
 //! A file that equals the stored one keeps the stored versions, so that submitting it again changes nothing. Any other
 //! file gets the newest versions, whatever its text names. A new file also keeps the stored one's last request to pull its
-//! container image, and thus that image.
+//! container image, and thus that image, and the way in which its replicas' volumes are named.
 
 use std::collections::BTreeMap;
 
 use muster_base::ids::{SecretName, UnitName};
 use muster_client::Client;
 use muster_cluster::Snapshot;
+use muster_model::MACHINES_DIR;
+use muster_model::homes::{HOMES_DIR, Home};
 use muster_model::options::credentials::{CredentialOptions, SecretShape};
 use muster_model::records::secret::{SECRETS_DIR, SecretRecord, is_reserved};
 use muster_model::records::unit::UnitRecord;
-use muster_model::unitfile::{self, image, secret_versions};
+use muster_model::unitfile::{self, image, quadlet, secret_versions};
 
 use super::files::{ParsedUnit, parse_unit};
 use super::history::read_revision;
@@ -62,7 +64,11 @@ impl<'a> SecretPinner<'a> {
                 Some(records.get(name)?.versions.get(versions.get(name)?)?.shape)
             })?;
         }
-        let text = secret_versions::pin(&with_stored_pull_request(file, stored), &versions);
+        let text = match stored {
+            None if self.may_separate_volumes(unit, file).await? => quadlet::with_replica_volumes(&file.text),
+            _ => with_inherited_sections(file, stored),
+        };
+        let text = secret_versions::pin(&text, &versions);
         if text != file.text {
             // A rollback may have given the record an update policy that the text lacks.
             let policy = file.record.options.update.clone();
@@ -70,6 +76,32 @@ impl<'a> SecretPinner<'a> {
             file.record.options.update = policy;
         }
         Ok(())
+    }
+
+    /// Returns whether a new template needs a volume for each replica, and can have one without losing data.
+    async fn may_separate_volumes(&self, unit: &UnitName, file: &ParsedUnit) -> Result<bool, OpsError> {
+        let options = &file.record.options;
+        let directories = CredentialOptions::of_unit_file(&file.text).unwrap_or_default().data_directories;
+        if options.replicas.is_none()
+            || options.has_replica_volumes
+            || directories.is_empty()
+            || !unit.is_template()
+        {
+            return Ok(false);
+        }
+        let snapshot = match Snapshot::load(self.client, &[MACHINES_DIR, HOMES_DIR]).await {
+            Err(error) if error.is_denied() => return Ok(false),
+            snapshot => snapshot?,
+        };
+        // A destroyed template of this name may have left its data in shared volumes.
+        let shares_volume = |(replica, home): (&UnitName, &Home)| {
+            let is_shared =
+                |path: &String| home.data.contains(&quadlet::data_volume_name(replica, path, &[]));
+            replica.template().as_ref() == Some(unit)
+                && (home.data.is_empty() || directories.iter().any(is_shared))
+        };
+        Ok(snapshot.machines.all_valid().all(|(_, info)| info.can_separate_volumes)
+            && !snapshot.homes.all_valid().any(shares_volume))
     }
 
     async fn require_secret(&mut self, name: &SecretName) -> Result<SecretRecord, OpsError> {
@@ -107,15 +139,20 @@ pub fn is_stored_file(file: &ParsedUnit, stored: &UnitRecord) -> bool {
 pub fn text_with_stored_versions(file: &ParsedUnit, stored: &UnitRecord) -> String {
     let mut versions = pinned_versions(stored);
     versions.retain(|name, _| file.record.options.secrets.contains_key(name));
-    secret_versions::pin(&with_stored_pull_request(file, Some(stored)), &versions)
+    secret_versions::pin(&with_inherited_sections(file, Some(stored)), &versions)
 }
 
-fn with_stored_pull_request(file: &ParsedUnit, stored: Option<&UnitRecord>) -> String {
-    let options = &file.record.options;
-    let inherits = options.quadlet && options.image_pull.is_none() && !file.is_earlier_revision;
-    match stored.and_then(|it| it.options.image_pull.as_deref()).filter(|_| inherits) {
-        Some(request) => image::with_pull_request(&file.text, request),
-        None => file.text.clone(),
+fn with_inherited_sections(file: &ParsedUnit, stored: Option<&UnitRecord>) -> String {
+    let (options, mut text) = (&file.record.options, file.text.clone());
+    let Some(stored) = stored.filter(|_| options.quadlet) else { return text };
+    if stored.options.has_replica_volumes && !options.has_replica_volumes {
+        text = quadlet::with_replica_volumes(&text);
+    }
+    match stored.options.image_pull.as_deref() {
+        Some(request) if options.image_pull.is_none() && !file.is_earlier_revision => {
+            image::with_pull_request(&text, request)
+        }
+        _ => text,
     }
 }
 
@@ -126,7 +163,9 @@ pub async fn find_revision(
     stored: &UnitRecord,
     file: &ParsedUnit,
 ) -> Result<Option<u64>, OpsError> {
-    let has_additions = !file.record.options.secrets.is_empty() || stored.options.image_pull.is_some();
+    let has_additions = !file.record.options.secrets.is_empty()
+        || stored.options.image_pull.is_some()
+        || stored.options.has_replica_volumes;
     let text = image::as_written(&file.text);
     for entry in stored.history.iter().rev() {
         if entry.hash == file.record.hash

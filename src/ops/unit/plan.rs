@@ -11,14 +11,15 @@ use muster_schedule::budget::{budget_slots_for_stop, check_slots, reserve_slots}
 
 use super::admission::{ChangeOrigin, admit, admit_file};
 use super::change::{ChangeRequest, UnitEffect, WriteContext};
+use super::consequences::Consequences;
 use super::pinning::SecretPinner;
 use super::records::UnitRecords;
 use super::restart::choose_restarts_in_steps;
 use super::write::UnitWriter;
-use crate::OpsError;
 use crate::adoption::require_not_adopted;
 use crate::budget::interruption_warning;
 use crate::conditions::describe_waits;
+use crate::{OpsError, left_behind};
 
 #[derive(Debug)]
 pub struct Plan {
@@ -26,7 +27,9 @@ pub struct Plan {
     pub effects: Vec<UnitEffect>,
     /// Changes that were refused for a reason of their own. The others can still be applied.
     pub refusals: Vec<(UnitName, OpsError)>,
+    /// These include the notes of `consequences`.
     pub warnings: Vec<String>,
+    pub consequences: Consequences,
     records: UnitRecords,
     caller: ChangeOrigin,
 }
@@ -60,7 +63,9 @@ impl Plan {
             }
         }
         warnings.extend(admit(client, &records, &effects).await?);
-        Ok(Self { effects, refusals, warnings, records, caller })
+        let consequences = Consequences::read(client, &effects, &caller.retired).await?;
+        warnings.extend(consequences.warnings());
+        Ok(Self { effects, refusals, warnings, consequences, records, caller })
     }
 
     /// Like [`Self::new`], but fails if any change is refused.
@@ -114,6 +119,12 @@ impl Plan {
         reserve_slots(client, &self.budget_slots()).await?;
         let writer = UnitWriter { client, records: &self.records, caller: &self.caller };
         let mut outcomes = writer.write(&self.effects).await?;
+        for (unit, machine) in &self.consequences.lost_homes {
+            let is_owner = |other: &UnitName| other == unit || Some(other) == unit.template().as_ref();
+            if outcomes.iter().any(|(other, outcome)| is_owner(other) && outcome.is_ok()) {
+                left_behind::forget(client, unit, machine).await?;
+            }
+        }
         outcomes.extend(self.refusals.into_iter().map(|(unit, refusal)| (unit, Err(refusal))));
         Ok(outcomes)
     }

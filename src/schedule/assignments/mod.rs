@@ -136,10 +136,8 @@ fn diff_assignments(
         let desired = wanted.get(&(id, unit));
         let record = match desired {
             // Keep an absent machine's assignment: it records what may still run there. It is updated when the machine
-            // returns.
-            Some(_) if before.flatten().is_some() && !cluster.machines.contains_key(id) => {
-                return None;
-            }
+            // returns. A removed machine has none, and a new one would stay for ever.
+            Some(_) if !cluster.machines.contains_key(id) => return None,
             Some(record) => Some(match before.flatten() {
                 Some(before) => record.clone().with_previous_stop_time(before),
                 None => record.clone(),

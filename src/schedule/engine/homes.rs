@@ -15,7 +15,7 @@ impl ActiveScheduler<'_> {
         let mut writes = Vec::new();
         for (unit, home) in plan_homes(cluster, &new_placements(actions)) {
             let machine = home.as_ref().map(|home| home.machine.as_str());
-            tracing::info!(%unit, machine, "changing the home of a sticky unit");
+            tracing::info!(%unit, machine, "writing the home of a sticky unit");
             writes.push((home_key(&unit), home.and_then(|home| serde_json::to_string(&home).ok())));
         }
         self.write_all(writes).await

@@ -47,6 +47,11 @@ pub enum UnmetConstraint {
         /// Whether the conflicting unit is loaded but not started. The conflict applies in either case.
         stopped: bool,
     },
+    /// A unit on the machine has the same `PublishPort=`.
+    PortInUse {
+        port: u16,
+        by: UnitName,
+    },
     /// The machine has reached the template's `MaxPerMachine=`.
     InstanceLimit {
         /// The value of `MaxPerMachine=`.

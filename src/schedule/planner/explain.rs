@@ -144,12 +144,12 @@ fn describe_constraint(
         UnmetConstraint::Secret(name, SecretObstacle::KeyLost) => return (true, lost_key_message(name)),
         UnmetConstraint::Secret(name, _) => format!("{machines} {are} not selected for secret {name}"),
         UnmetConstraint::Conflict { with, stopped } => {
-            let freed = if *stopped {
-                " (not started; run `muster unit unload` on it to free the machine)"
-            } else {
-                ""
-            };
+            let advice = " (not started; run `muster unit unload` on it to free the machine)";
+            let freed = if *stopped { advice } else { "" };
             format!("{machines} {} with {with}{freed}", pluralize(several, "conflicts", "conflict"))
+        }
+        UnmetConstraint::PortInUse { port, by } => {
+            format!("{machines} {} port {port} for {by}", pluralize(several, "publishes", "publish"))
         }
         UnmetConstraint::InstanceLimit { limit } => {
             let instances = if *limit == 1 { "instance" } else { "instances" };

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use muster_base::ids::{MachineId, UnitName};
 use muster_model::groups::group_members;
 use muster_model::homes::Home;
+use muster_model::options::{UnitOptions, expand_specifiers};
 
 use crate::cluster::ClusterState;
 
@@ -29,6 +30,24 @@ pub fn home_of<'a>(cluster: &'a ClusterState, unit: &UnitName) -> Option<&'a Mac
     (has_run || is_lost).then_some(id)
 }
 
+/// Returns the only machine on which a unit may run, if there is one: its own home, or that of a destroyed unit which it
+/// requires. It has stayed with that unit's data, and may have its own there.
+pub(super) fn required_machine<'a>(
+    cluster: &'a ClusterState,
+    unit: &UnitName,
+    options: &UnitOptions,
+) -> Option<&'a MachineId> {
+    let mut destroyed =
+        options.ties.requires.iter().filter(|it| !options.global && !is_home_in_use(cluster, it));
+    let own = options.is_sticky().then(|| home_of(cluster, unit)).flatten();
+    own.or_else(|| destroyed.find_map(|it| Some(&cluster.homes.get(it)?.machine)))
+}
+
+/// Returns whether the unit exists. Otherwise its data is left behind.
+pub fn is_home_in_use(cluster: &ClusterState, unit: &UnitName) -> bool {
+    cluster.units.contains_key(unit) || cluster.unreadable_units.contains(unit)
+}
+
 /// Returns a machine's host name, which a home remembers while the machine is not registered.
 pub fn hostname<'a>(cluster: &'a ClusterState, id: &'a MachineId) -> &'a str {
     let remembered = || cluster.homes.values().find(|home| home.machine == *id).map(|home| &home.hostname);
@@ -47,31 +66,44 @@ pub fn plan_homes(cluster: &ClusterState, placements: &NewPlacements<'_>) -> Vec
         let is_moved = |member: &&UnitName| placements.get(member) == Some(&target);
         moved.extend(group_members(&cluster.units, unit).into_iter().filter(is_moved).map(|it| (it, target)));
     }
-    let mut changes = Vec::new();
-    for (unit, _) in cluster.units_to_schedule().filter(|(_, record)| record.options.is_sticky()) {
-        let home = moved.get(unit).copied().or_else(|| home_of(cluster, unit));
-        if let Some(id) = home.filter(|id| cluster.homes.get(unit).is_none_or(|it| it.machine != **id)) {
-            changes.push((
-                unit.clone(),
-                Some(Home { machine: id.clone(), hostname: hostname(cluster, id).into() }),
-            ));
+    let mut changes = BTreeMap::new();
+    for (unit, record) in cluster.units_to_schedule().filter(|(_, record)| record.options.is_sticky()) {
+        let Some(id) = moved.get(unit).copied().or_else(|| home_of(cluster, unit)) else { continue };
+        let mut home = match cluster.homes.get(unit).cloned() {
+            Some(home) if home.machine == *id => home,
+            Some(home) => home.moved_to(id.clone(), hostname(cluster, id)),
+            None => Home::new(id.clone(), hostname(cluster, id)),
+        };
+        home.data.extend(record.options.data.iter().map(|location| expand_specifiers(unit, location)));
+        changes.extend((cluster.homes.get(unit) != Some(&home)).then_some((unit, Some(home))));
+    }
+    for (unit, home) in &cluster.homes {
+        let forgotten = cluster.data_to_forget.get(unit);
+        // A unit may have been submitted again since it was destroyed.
+        let is_abandoned = !is_home_in_use(cluster, unit) || !cluster.machines.contains_key(&home.machine);
+        if cluster.units.get(unit).is_some_and(|record| !record.options.is_sticky())
+            || forgotten == Some(&home.machine) && is_abandoned
+        {
+            changes.insert(unit, None);
+        } else if home.earlier.iter().any(|it| Some(&it.machine) == forgotten)
+            && let Some(next) = changes.entry(unit).or_insert_with(|| Some(home.clone()))
+        {
+            next.earlier.retain(|it| Some(&it.machine) != forgotten);
         }
     }
-    let exists =
-        |unit: &UnitName| cluster.units.contains_key(unit) || cluster.unreadable_units.contains(unit);
-    let is_obsolete = |unit: &&UnitName| match cluster.units.get(*unit) {
-        Some(record) => !record.options.is_sticky(),
-        // A replica that was scaled away finds its data again.
-        None => !exists(unit) && !unit.template().is_some_and(|template| exists(&template)),
-    };
-    changes.extend(cluster.homes.keys().filter(is_obsolete).map(|unit| (unit.clone(), None)));
-    changes
+    changes.into_iter().map(|(unit, home)| (unit.clone(), home)).collect()
 }
 
-/// Returns the units whose move request is fulfilled or impossible, given all `placements` that the planner wants.
+/// Returns the units whose request is fulfilled or impossible, given all `placements` that the planner wants.
 pub fn handled_moves(cluster: &ClusterState, placements: &NewPlacements<'_>) -> Vec<UnitName> {
     let is_handled = |(unit, target): &(&UnitName, &MachineId)| {
         group_members(&cluster.units, unit).iter().all(|member| placements.get(member) != Some(target))
     };
-    cluster.moves.iter().filter(is_handled).map(|(unit, _)| unit.clone()).collect()
+    cluster
+        .moves
+        .iter()
+        .filter(is_handled)
+        .chain(&cluster.data_to_forget)
+        .map(|(unit, _)| unit.clone())
+        .collect()
 }

@@ -23,6 +23,7 @@ pub(super) enum PlacementRule<'a> {
     Quadlet,
     Secret(&'a SecretName, Option<u64>),
     Conflicts,
+    Ports,
     MaxPerMachine(u32),
     MachineOf(&'a UnitName),
     Replaces,
@@ -238,6 +239,11 @@ impl<'a> Planner<'a> {
                 None => outcome.exclude(PlacementRule::MachineOf(name), machines),
             }
         }
+        if !self.units[unit].ports.is_empty() {
+            let taken =
+                outcome.allowed.iter().filter(|it| self.find_port_clash(unit, *it).is_some()).collect();
+            outcome.exclude(PlacementRule::Ports, &taken);
+        }
         let mut replaced = self.replaces.machines_excluding_unit(unit).intersection(&outcome.allowed);
         // Two units that replace each other may share a machine. Check the machines where that is possible one by one.
         let mutual = replaced.intersection(&self.replaces.machines_excluded_by_unit(unit));
@@ -263,6 +269,18 @@ impl<'a> Planner<'a> {
                 && !self.replaces.any_pattern_matches(unit, *other)
         };
         self.units_with_replaces[machine].iter().copied().find(replaces)
+    }
+
+    /// Returns a port that both units publish.
+    fn common_port(&self, unit: usize, other: usize) -> Option<u16> {
+        let others = &self.units[other].ports;
+        self.units[unit].ports.iter().find_map(|own| others.iter().find_map(|it| own.clash(it)))
+    }
+
+    /// Returns a unit on `machine` that publishes a port of `unit`, and that port.
+    fn find_port_clash(&self, unit: usize, machine: usize) -> Option<(usize, u16)> {
+        let mut others = self.units_by_machine[machine].iter().filter(|other| **other != unit);
+        others.find_map(|other| Some((*other, self.common_port(unit, *other)?)))
     }
 
     pub(crate) fn are_in_conflict(&self, unit: usize, other: usize) -> bool {
@@ -292,6 +310,10 @@ impl<'a> Planner<'a> {
                 let other = &self.units[*other];
                 let stopped = other.record.desired == DesiredUnitState::Loaded;
                 UnmetConstraint::Conflict { with: other.name.clone(), stopped }
+            }
+            PlacementRule::Ports => {
+                let (other, port) = self.find_port_clash(unit, machine)?;
+                UnmetConstraint::PortInUse { port, by: self.units[other].name.clone() }
             }
             PlacementRule::MaxPerMachine(limit) => UnmetConstraint::InstanceLimit { limit },
             PlacementRule::MachineOf(name) => {

@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_model::options::ports::HostPorts;
 use muster_model::options::resources::ResourceAmounts;
-use muster_model::records::unit::{PlacementRecord, UnitRecord};
+use muster_model::records::unit::{DesiredUnitState, PlacementRecord, UnitRecord};
 
 use super::machine_index::MachineIndex;
 use super::machine_set::{CountChange, MachineSet, PerMachineCounts};
@@ -47,6 +48,7 @@ pub(crate) struct PlannedUnit<'a> {
     pub group: Option<usize>,
     /// The only machine that a sticky unit may run on.
     pub home: Option<&'a MachineId>,
+    pub(super) ports: Vec<HostPorts>,
     /// Index of the unit's template in `Planner::templates`, or `None` if the unit is not an instance of a template.
     template_index: Option<usize>,
     /// Machines on which the unit is still installed, according to their state reports. The unit occupies `copy_claim`
@@ -80,6 +82,12 @@ impl PlannedUnit<'_> {
     pub(super) fn existing_claim_on(&self, machine: usize) -> ResourceAmounts {
         if self.copies.contains(machine) { self.copy_claim } else { ResourceAmounts::default() }
     }
+}
+
+/// Returns the ports that a unit holds all the time.
+fn host_ports(unit: &UnitName, record: &UnitRecord) -> Vec<HostPorts> {
+    let runs = record.desired == DesiredUnitState::Launched && !record.options.job.is_scheduled();
+    record.options.ports.iter().filter(|_| runs).filter_map(|value| HostPorts::parse(unit, value)).collect()
 }
 
 /// Number of instances of one template on each machine. Global instances are not counted.
@@ -128,7 +136,8 @@ impl<'a> Planner<'a> {
                 placed_on: None,
                 machines: MachineSet::default(),
                 group,
-                home: record.options.is_sticky().then(|| homes::home_of(cluster, name)).flatten(),
+                home: homes::required_machine(cluster, name, &record.options),
+                ports: host_ports(name, record),
                 template_index: template,
             });
         }

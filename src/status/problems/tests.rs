@@ -181,6 +181,17 @@ fn a_reverted_update_is_a_problem_until_the_next_one() {
 }
 
 #[test]
+fn a_unit_whose_home_is_lost_names_the_move() {
+    let view = view(json!({
+        "units/a.service": {"options": {"sticky": true}},
+        "schedule/a.service": {"machine": null, "reason": "waits for two, which has its data"},
+        "schedule/homes/a.service": {"machine": "m2", "hostname": "two"},
+        "machines/m1/units/a.service": null,
+    }));
+    assert_eq!(problems(&view, &store(&[true]), 0)[0].command, "muster unit move a.service --to MACHINE");
+}
+
+#[test]
 fn a_revert_has_failed_if_the_old_file_fails_too() {
     let view = view(json!({
         "units/a.service": {"update": {"id": 1}},

@@ -3,6 +3,7 @@
 use jiff::Timestamp;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_model::groups::group_members;
 use muster_model::options::conditions::ConditionSubject;
 use muster_model::records::adoption::AdoptedUnit;
 use muster_model::records::unit::DesiredUnitState;
@@ -62,7 +63,15 @@ fn describe_fault(
     let [logs, runs] =
         ["logs", "runs"].map(|verb| format!("muster unit {verb} {}", shell_word(unit.as_str())));
     let (text, command) = match kind {
-        ProblemKind::UnitPending => (format!("{unit} is pending: {detail}"), why),
+        ProblemKind::UnitPending => match unit_with_lost_home(view, unit) {
+            Some(sticky) => (
+                format!(
+                    "{unit} is pending: {detail}; if that machine will not return, restore the data elsewhere and move the unit"
+                ),
+                format!("muster unit move {} --to MACHINE", shell_word(sticky.as_str())),
+            ),
+            None => (format!("{unit} is pending: {detail}"), why),
+        },
         ProblemKind::UnitWaiting => {
             let start = |other: &UnitName| format!("muster unit start {}", shell_word(other.as_str()));
             let is_stopped = |other: &&UnitName| {
@@ -85,6 +94,16 @@ fn describe_fault(
         machine: machine.cloned(),
         ..Problem::new(id, kind, ProblemSubject::Unit(unit.clone()), text, command)
     }
+}
+
+/// Returns a unit in the group of `unit` whose home is unreachable, other than for a reboot.
+fn unit_with_lost_home<'a>(view: &'a ClusterView, unit: &'a UnitName) -> Option<&'a UnitName> {
+    let is_lost = |id: &MachineId| {
+        !view.machines.contains_key(id) && view.snapshot.reboots.of_machine(id).next().is_none()
+    };
+    let has_lost_home =
+        |member: &&UnitName| view.snapshot.homes.valid(member).is_some_and(|home| is_lost(&home.machine));
+    group_members(&view.units, unit).into_iter().find(has_lost_home)
 }
 
 /// Returns the dependencies with which systemd has stopped a unit.

@@ -1,11 +1,16 @@
 //! `muster machine remove`.
 
+use std::collections::BTreeMap;
+
 use muster_agent::presence::facts;
 use muster_base::ids::SecretName;
 use muster_client::{Client, MemberInfo};
 use muster_cluster::MachineLookup;
 use muster_enrollment::certificates::revoke_machine;
 use muster_model::records::secret::CHANNEL_SECRET_PREFIX;
+use muster_ops::left_behind;
+use muster_ops::placement::units_at_home;
+use muster_ops::preview::load_cluster;
 use muster_ops::removal::{delete_machine, revoked_machines, store_member_record};
 use muster_status::ClusterView;
 use muster_status::secrets::secrets_exposed_to;
@@ -17,7 +22,11 @@ use crate::Failure;
 /// If the machine's store member cannot be removed, nothing is changed. With `force`, the machine's certificates are
 /// revoked anyway.
 pub(super) async fn remove_machine(client: &Client, text: &str, force: bool) -> Result<(), Failure> {
-    let machines = MachineLookup::load(client, revoked_machines(client).await?).await?;
+    let cluster = load_cluster(client).await?;
+    // A restored cluster knows its former machines only by their assignments.
+    let former = cluster.assignments.keys().map(|id| (id.clone(), None));
+    let known: BTreeMap<_, _> = former.chain(revoked_machines(client).await?).collect();
+    let machines = MachineLookup::load(client, known).await?;
     let id = machines.find(text)?;
     let name = machines.display_name(&id);
     if facts::machine_id().is_ok_and(|own| own == id) {
@@ -58,6 +67,12 @@ pub(super) async fn remove_machine(client: &Client, text: &str, force: bool) -> 
         outln!("{name}: {advice}");
     }
     delete_machine(client, &id, &name, |notice| errln!("{notice}")).await?;
+    left_behind::forget_machine(client, &cluster, &id).await?;
+    for unit in units_at_home(&cluster, &id) {
+        outln!(
+            "{name}: had the data of {unit}, which waits; restore it elsewhere and run `muster unit move {unit} --to MACHINE`"
+        );
+    }
     if let (Some(error), Some(member)) = (removal_error, member) {
         return Err(Failure::new(format!(
             "{name} is locked out but is still a store member ({error}); run `muster member remove {}` once enough \

@@ -96,6 +96,9 @@ enum UnitSubcommand {
     /// Spread units evenly across machines, one move at a time
     Rebalance(RebalanceArgs),
     Move(relocate::MoveArgs),
+    /// List the data that destroyed, scaled-down and moved sticky units have left on machines
+    Data,
+    Forget(relocate::left_behind::ForgetArgs),
     /// Print stored unit files
     Cat(UnitNamesArgs),
     /// Show the cluster state and systemd status of units
@@ -290,6 +293,8 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
                 rebalance::rebalance(&client, &args.caution, wait_args).await
             }
             UnitSubcommand::Move(args) => relocate::move_unit(&client, &args).await,
+            UnitSubcommand::Data => relocate::left_behind::list(&client, context.output).await,
+            UnitSubcommand::Forget(args) => relocate::left_behind::forget(&client, &args).await,
             UnitSubcommand::Cat(args) => {
                 let units = expand_all_braces(&args.units)?;
                 adopt::refuse_adopted_units(&client, &units).await?;

@@ -4,6 +4,7 @@
 use muster_base::ids::UnitName;
 
 use super::bundle::{QuadletFiles, is_relative_volume_source};
+use super::data_volumes::data_volume_name;
 use super::{CONTAINER_SUFFIX, last_value, pod_of, run_option};
 use crate::options::expand_specifiers;
 use crate::unitfile::UnitFileEntry;
@@ -32,7 +33,7 @@ impl QuadletFiles {
                 }
                 ("Container", "Volume") => entries.push(match value.split_once(':') {
                     Some((source, rest)) if is_relative_volume_source(source) => {
-                        with_value(format!("{}:{rest}", data_volume_name(unit, source)))
+                        with_value(format!("{}:{rest}", data_volume_name(unit, source, &self.container)))
                     }
                     _ => entry.clone(),
                 }),
@@ -119,13 +120,6 @@ impl QuadletFiles {
         let mut words = arguments.flat_map(|entry| entry.value.split_whitespace());
         words.any(|word| flags.contains(&word.split('=').next().unwrap_or_default()))
     }
-}
-
-/// Returns the name of the volume that stands in for a writable directory such as `./data`.
-pub(crate) fn data_volume_name(unit: &UnitName, path: &str) -> String {
-    let parts: Vec<&str> = path.split('/').filter(|part| !matches!(*part, "" | ".")).collect();
-    let name = format!("muster-{}_{}", unit.prefix(), parts.join("_"));
-    name.replace(|c: char| !c.is_ascii_alphanumeric() && !"-_.".contains(c), "_")
 }
 
 /// Returns whether a setting of a companion file only concerns the service that Quadlet would make of the file.

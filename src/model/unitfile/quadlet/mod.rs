@@ -13,13 +13,16 @@
 mod adapt;
 mod bundle;
 mod check;
+mod data_volumes;
 mod dependencies;
 mod service;
 
-pub(crate) use adapt::{data_volume_name, is_ignored_companion_setting};
+pub(crate) use adapt::is_ignored_companion_setting;
 pub(crate) use bundle::is_relative_volume_source;
 pub use bundle::{QuadletFiles, bundle, is_companion_file, to_systemd_analyze_input};
 pub use check::check;
+pub(crate) use data_volumes::{REPLICA_VOLUMES_SECTION, has_replica_volumes};
+pub use data_volumes::{data_volume_name, data_volume_prefix, with_replica_volumes};
 pub use dependencies::translate_dependencies;
 pub(crate) use service::GENERATED_STOP_COMMAND_COUNT;
 pub use service::{ContainerService, PULL_TIMEOUT, UPDATE_FAILED_MESSAGE_SUFFIX};

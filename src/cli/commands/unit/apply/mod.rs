@@ -5,6 +5,7 @@
 mod execute;
 mod folder;
 
+use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
@@ -83,9 +84,24 @@ pub(crate) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
                 plan.folder_name
             )));
         }
+        if args.caution.if_plan.is_none() && !args.how.force {
+            confirm_empty_starts(&plan)?;
+        }
         execute::execute(&client, &plan, &folder, &view, args.how).await?;
         require_no_failed_update(&plan, &view)
     })
+}
+
+/// Asks on a terminal before a renamed unit starts without its data.
+fn confirm_empty_starts(plan: &ApplyPlan) -> Result<(), Failure> {
+    if plan.empty_starts.is_empty() || !std::io::stdin().is_terminal() || !std::io::stderr().is_terminal() {
+        return Ok(());
+    }
+    let names: Vec<&str> = plan.empty_starts.iter().map(UnitName::as_str).collect();
+    err!("Start {} without that data? Type yes: ", names.join(", "));
+    let mut answer = String::new();
+    std::io::stdin().read_line(&mut answer)?;
+    if answer.trim() == "yes" { Ok(()) } else { Err(Failure::new("cancelled; nothing was changed")) }
 }
 
 /// Fails if the plan leaves a unit's file unchanged and the unit's last rolling update has failed.

@@ -1,5 +1,7 @@
 //! `muster unit move`.
 
+pub(super) mod left_behind;
+
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
@@ -61,15 +63,9 @@ pub(super) async fn move_unit(client: &Client, args: &MoveArgs) -> Result<(), Fa
     if args.no_block {
         return Ok(());
     }
-    let deadline = Instant::now() + args.wait.unwrap_or(DEFAULT_TIMEOUT);
-    let mut requests = Mirror::open(client, REBALANCE_DIR);
-    while requests.read(|tree| tree.index >= index && !tree.files.contains_key(&key)) != Some(true) {
-        if timeout_at(deadline, requests.changed()).await.is_err() {
-            let hint = no_scheduler_hint(client).await;
-            return Err(Failure::new(format!(
-                "{unit}: timed out; it moves as soon as the budgets allow{hint}"
-            )));
-        }
+    if !wait_until_handled(client, &key, index, args.wait.unwrap_or(DEFAULT_TIMEOUT)).await {
+        let hint = no_scheduler_hint(client).await;
+        return Err(Failure::new(format!("{unit}: timed out; it moves as soon as the budgets allow{hint}")));
     }
     let view = ClusterView::load(client).await?;
     if change.units.iter().any(|unit| view.placed_on(unit) != Some(&target)) {
@@ -81,4 +77,15 @@ pub(super) async fn move_unit(client: &Client, args: &MoveArgs) -> Result<(), Fa
     };
     let wait_args = WaitArgs { no_block: false, wait: args.wait, force: false };
     wait_for_unit_states(client, change.units.into_iter().map(goal).collect(), wait_args).await
+}
+
+/// Waits until the scheduler has deleted the request that was written at `index`. Returns false after `timeout`.
+async fn wait_until_handled(client: &Client, key: &str, index: u64, timeout: Duration) -> bool {
+    let (deadline, mut requests) = (Instant::now() + timeout, Mirror::open(client, REBALANCE_DIR));
+    while requests.read(|tree| tree.index >= index && !tree.files.contains_key(key)) != Some(true) {
+        if timeout_at(deadline, requests.changed()).await.is_err() {
+            return false;
+        }
+    }
+    true
 }

@@ -1,0 +1,66 @@
+//! `muster unit data` and `muster unit forget`.
+
+use muster_client::Client;
+use muster_ops::left_behind::{self, LeftData};
+use muster_ops::preview::load_cluster;
+
+use super::super::wait::{DEFAULT_TIMEOUT, no_scheduler_hint};
+use crate::arguments::unit_name;
+use crate::terminal::table;
+use crate::{Failure, Format};
+
+/// Forget the data that a unit has left behind; deletes none
+///
+/// A new unit of that name may then start on any machine. `muster unit data` lists what Muster remembers.
+#[derive(clap::Args, Debug)]
+pub(in super::super) struct ForgetArgs {
+    /// Name of a unit, replica or template
+    #[arg(value_name = "UNIT")]
+    unit: String,
+}
+
+pub(in super::super) async fn list(client: &Client, format: Format) -> Result<(), Failure> {
+    let all = left_behind::list(&load_cluster(client).await?);
+    if format == Format::Json {
+        jsonln!(serde_json::to_string_pretty(&all)?);
+        return Ok(());
+    }
+    let row = |left: &LeftData| {
+        let data = Vec::from_iter(left.data.iter().map(String::as_str)).join(" ");
+        let note = if left.is_home { "a unit of this name returns to it" } else { "the unit has moved away" };
+        vec![left.unit.to_string(), format!("{}/{}", left.hostname, left.machine.short()), data, note.into()]
+    };
+    out!(
+        "{}",
+        table::render_untruncated(&["UNIT", "MACHINE", "DATA", "NOTE"], &Vec::from_iter(all.iter().map(row)))
+    );
+    Ok(())
+}
+
+pub(in super::super) async fn forget(client: &Client, args: &ForgetArgs) -> Result<(), Failure> {
+    let unit = unit_name(&args.unit)?;
+    let read = async || {
+        let mut all = left_behind::list(&load_cluster(client).await?);
+        all.retain(|left| left.unit == unit || left.unit.template().as_ref() == Some(&unit));
+        Ok::<_, Failure>(all)
+    };
+    let wanted = read().await?;
+    if wanted.is_empty() {
+        return Err(Failure::new(format!("{unit} has left no data behind; see `muster unit data`")));
+    }
+    for left in &wanted {
+        let (key, index) = left_behind::forget(client, &left.unit, &left.machine).await?;
+        if !super::wait_until_handled(client, &key, index, DEFAULT_TIMEOUT).await {
+            return Err(Failure::new(format!("{}: timed out{}", left.unit, no_scheduler_hint(client).await)));
+        }
+    }
+    if !read().await?.is_empty() {
+        return Err(Failure::new(format!(
+            "the scheduler has not forgotten the data of {unit}; upgrade all agents"
+        )));
+    }
+    for left in &wanted {
+        outln!("{}: forgot its data on {}, which is not deleted", left.unit, left.hostname);
+    }
+    Ok(())
+}

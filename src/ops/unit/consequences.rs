@@ -1,0 +1,302 @@
+//! Finds what a plan costs beyond its own units: data that it separates from a unit, and other units that it breaks.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::text::abridged_list;
+use muster_client::Client;
+use muster_model::homes::Home;
+use muster_model::options::expand_specifiers;
+use muster_model::options::local_data::data_locations;
+use muster_model::records::unit::DesiredUnitState;
+use muster_model::replicas;
+use muster_model::unitfile::{self, quadlet};
+use muster_schedule::ClusterState;
+use muster_schedule::budget::read_cluster;
+use muster_schedule::planner::homes::is_home_in_use;
+
+use super::change::{UnitCommand, UnitEffect};
+use crate::{OpsError, read_stored_unit_file};
+
+#[derive(Debug, Default)]
+pub struct Consequences {
+    /// Each text follows the name of its unit.
+    pub notes: Vec<(UnitName, String)>,
+    /// New units that seem to replace another one, whose data they do not get.
+    pub empty_starts: Vec<UnitName>,
+    /// The unreachable homes of destroyed units, which are forgotten.
+    pub(super) lost_homes: Vec<(UnitName, MachineId)>,
+}
+
+impl Consequences {
+    /// `retired` are units that the user no longer wants, although the plan keeps them.
+    pub(crate) async fn read(
+        client: &Client,
+        effects: &[UnitEffect],
+        retired: &[UnitName],
+    ) -> Result<Self, OpsError> {
+        let matters = |effect: &UnitEffect| {
+            let is_sticky = effect.before.iter().chain(&effect.after).any(|it| it.options.is_sticky());
+            is_removal(effect) || is_sticky && effect.new_file().is_some()
+        };
+        if !effects.iter().any(matters) {
+            return Ok(Self::default());
+        }
+        let mut cluster = match read_cluster(client).await {
+            // The user's rights cover only some units.
+            Err(error) if error.is_denied() => return Ok(Self::default()),
+            cluster => cluster?,
+        };
+        // A record of an earlier release does not name the unit's data.
+        let changed =
+            effects.iter().map(|effect| &effect.change.unit).chain(retired).collect::<BTreeSet<_>>();
+        for (unit, home) in cluster.homes.iter_mut().filter(|(_, home)| home.data.is_empty()) {
+            let is_changed =
+                changed.contains(unit) || unit.template().is_some_and(|it| changed.contains(&it));
+            let Some(record) = cluster.units.get(unit).filter(|_| is_changed) else { continue };
+            let text = match read_stored_unit_file(client, unit, &record.hash).await {
+                Err(OpsError::Corrupt(_)) => continue,
+                text => text?,
+            };
+            let locations = data_locations(unit, &unitfile::parse(&text).unwrap_or_default());
+            home.data = locations.iter().map(|location| expand_specifiers(unit, location)).collect();
+        }
+        Ok(Self::new(&cluster, effects, retired))
+    }
+
+    pub(crate) fn warnings(&self) -> impl Iterator<Item = String> {
+        self.notes.iter().map(|(unit, text)| format!("{unit}: {text}"))
+    }
+
+    fn new(cluster: &ClusterState, effects: &[UnitEffect], retired: &[UnitName]) -> Self {
+        let mut found = Self::default();
+        let destroyed = effects.iter().filter(|it| it.after.is_none()).map(|it| &it.change.unit);
+        let leaving: BTreeSet<&UnitName> = destroyed.chain(retired).collect();
+        for effect in effects {
+            match &effect.after {
+                None => found.add_destroyed(cluster, &effect.change.unit),
+                Some(_) if effect.new_file().is_some() => found.add_new_file(cluster, effect, &leaving),
+                Some(_) => {}
+            }
+        }
+        found.add_broken_dependents(cluster, effects);
+        found
+    }
+
+    fn add_destroyed(&mut self, cluster: &ClusterState, owner: &UnitName) {
+        for (unit, home) in homes_of(cluster, owner) {
+            let text = if cluster.machines.contains_key(&home.machine) {
+                format!(
+                    "leaves {}; `muster unit forget {unit}` keeps a new {unit} from returning to it",
+                    describe(home)
+                )
+            } else {
+                self.lost_homes.push((unit.clone(), home.machine.clone()));
+                format!("leaves {}, which is unreachable; a new {unit} starts without it", describe(home))
+            };
+            self.notes.push((owner.clone(), text));
+        }
+    }
+
+    fn add_new_file(&mut self, cluster: &ClusterState, effect: &UnitEffect, leaving: &BTreeSet<&UnitName>) {
+        let Some((owner, record)) = effect.new_record() else { return };
+        let locations =
+            |unit| BTreeSet::from_iter(record.options.data.iter().map(|it| expand_specifiers(unit, it)));
+        let homes: Vec<_> = homes_of(cluster, owner).collect();
+        for (unit, home) in &homes {
+            let unused = Home { data: &home.data - &locations(unit), ..(*home).clone() };
+            let was_named = |location: &String| {
+                let named = |it: &BTreeSet<String>| {
+                    it.is_empty() || it.iter().any(|it| expand_specifiers(unit, it) == *location)
+                };
+                effect.before.as_ref().is_none_or(|before| named(&before.options.data))
+            };
+            let mut add = |text| self.notes.push((owner.clone(), text));
+            if !record.options.is_sticky() {
+                add(format!("no longer has Sticky=yes, so a move leaves {} behind", describe(home)));
+                continue;
+            }
+            if effect.before.is_none() && (home.data.is_empty() || unused.data != home.data) {
+                add(format!(
+                    "returns to {}",
+                    describe(&Home { data: &home.data - &unused.data, ..(*home).clone() })
+                ));
+            }
+            if unused.data.iter().any(was_named) {
+                add(format!("no longer uses {}", describe(&unused)));
+            }
+        }
+        if effect.before.is_some() || !homes.is_empty() {
+            return;
+        }
+        let Some(first) = replicas::copies(owner, Some(record), |_| false).into_iter().next() else { return };
+        let is_leaving = |unit: &UnitName| {
+            leaving.contains(unit) || unit.template().is_some_and(|it| leaving.contains(&it))
+        };
+        let wanted = BTreeSet::from_iter(
+            record.options.data.iter().map(|it| unnamed(&first, &expand_specifiers(&first, it))),
+        );
+        let candidates =
+            cluster.homes.iter().filter(|(unit, _)| is_leaving(unit) || !is_home_in_use(cluster, unit));
+        let matches = candidates.filter_map(|(unit, home)| {
+            Some((unit, home, home.data.iter().find(|it| wanted.contains(&unnamed(unit, it)))?))
+        });
+        let Some((old, home, location)) = matches.min_by_key(|(unit, ..)| !is_leaving(unit)) else { return };
+        let host = &home.hostname;
+        let source = if wanted.contains(location) {
+            String::new()
+        } else {
+            format!("use Volume={location}:PATH and ")
+        };
+        let text = format!(
+            "may start empty: {old} leaves {}; to keep that, keep the name, or {source}set MachineID={host}",
+            describe(home)
+        );
+        self.notes.push((owner.clone(), text));
+        self.empty_starts.extend(is_leaving(old).then(|| owner.clone()));
+    }
+
+    /// Notes the started units that require one which the plan takes off its machine, directly or through others.
+    fn add_broken_dependents(&mut self, cluster: &ClusterState, effects: &[UnitEffect]) {
+        let removals = effects.iter().filter(|effect| is_removal(effect));
+        let mut gone: BTreeSet<&UnitName> =
+            removals.flat_map(|it| it.copies.iter().chain([&it.change.unit])).collect();
+        let changed: BTreeMap<_, _> = effects.iter().filter_map(UnitEffect::new_record).collect();
+        loop {
+            let started = cluster
+                .units_to_schedule()
+                .filter(|(unit, it)| it.desired == DesiredUnitState::Launched && !gone.contains(unit));
+            let broken = Vec::from_iter(started.filter_map(|(unit, record)| {
+                let options = &changed.get(unit).copied().unwrap_or(record).options;
+                Some((
+                    unit,
+                    options.ties.requires.iter().chain(&options.machine_of).find(|it| gone.contains(it))?,
+                ))
+            }));
+            if broken.is_empty() {
+                return;
+            }
+            for (unit, needed) in broken {
+                gone.insert(unit);
+                self.notes.push((unit.clone(), format!("stops, and cannot start again without {needed}")));
+            }
+        }
+    }
+}
+
+fn is_removal(effect: &UnitEffect) -> bool {
+    let was_placed = effect.before.as_ref().is_some_and(|it| it.desired > DesiredUnitState::Inactive);
+    effect.after.is_none() || effect.change.request == UnitCommand::Unload && was_placed
+}
+
+/// Returns the homes of a unit, or of a template's replicas.
+fn homes_of<'a>(
+    cluster: &'a ClusterState,
+    owner: &'a UnitName,
+) -> impl Iterator<Item = (&'a UnitName, &'a Home)> {
+    cluster.homes.iter().filter(move |(unit, _)| *unit == owner || unit.template().as_ref() == Some(owner))
+}
+
+/// Returns a location without the unit's name, so that it is the same after a rename.
+fn unnamed(unit: &UnitName, location: &str) -> String {
+    location
+        .strip_prefix(&quadlet::data_volume_prefix(unit))
+        .map_or_else(|| location.into(), |path| format!("./{path}"))
+}
+
+fn describe(home: &Home) -> String {
+    let data = abridged_list(home.data.iter().map(String::as_str));
+    if data.is_empty() {
+        format!("its data on {}", home.hostname)
+    } else {
+        format!("the data in {data} on {}", home.hostname)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_schedule::MachineState;
+
+    use super::*;
+    use crate::{ChangeRequest, parse_unit};
+
+    const DB: &str = "[Container]\nImage=a\nVolume=./data:/data\n[X-Muster]\nSticky=yes\n";
+
+    fn name(unit: &str) -> UnitName {
+        format!("{unit}.service").parse().unwrap()
+    }
+
+    fn effect(unit: &str, before: Option<&str>, after: Option<&str>) -> UnitEffect {
+        let [before, file] = [before, after].map(|text| Some(parse_unit(&name(unit), text?.into()).unwrap()));
+        let request = if file.is_some() { UnitCommand::Start } else { UnitCommand::Destroy };
+        let (before, after) = (before.map(|it| it.record), file.clone().map(|it| it.record));
+        let change = ChangeRequest { file, ..ChangeRequest::new(name(unit), request) };
+        UnitEffect { change, before, after, copies: vec![name(unit)], surplus: Vec::new() }
+    }
+
+    /// Returns a cluster with these started units, in which `db` has its data on m2.
+    fn cluster(units: &[(&str, &str)]) -> ClusterState {
+        let mut cluster = ClusterState::default();
+        for (unit, text) in units {
+            let mut record = parse_unit(&name(unit), text.to_string()).unwrap().record;
+            record.desired = DesiredUnitState::Launched;
+            cluster.units.insert(name(unit), record);
+        }
+        let home = Home { data: ["muster-db_data".into()].into(), ..Home::new("m2".parse().unwrap(), "m2") };
+        cluster.machines.insert(home.machine.clone(), MachineState::default());
+        cluster.homes.insert(name("db"), home);
+        cluster
+    }
+
+    fn notes(cluster: &ClusterState, effects: &[UnitEffect]) -> Vec<String> {
+        let found = Consequences::new(cluster, effects, &[]);
+        found
+            .notes
+            .iter()
+            .map(|(unit, text)| format!("{} {}", unit.stem(), text.split(';').next().unwrap()))
+            .collect()
+    }
+
+    #[test]
+    fn a_removal_names_the_data_and_every_unit_that_it_breaks() {
+        let needs = |unit| format!("[Unit]\nRequires={unit}.service\n[Service]\nExecStart=/a");
+        let cluster = cluster(&[("db", DB), ("cache", &needs("db")), ("app", &needs("cache"))]);
+        let expected = [
+            "db leaves the data in muster-db_data on m2",
+            "cache stops, and cannot start again without db.service",
+            "app stops, and cannot start again without cache.service",
+        ];
+        assert_eq!(notes(&cluster, &[effect("db", Some(DB), None)]), expected);
+    }
+
+    #[test]
+    fn only_an_unreachable_home_is_forgotten() {
+        let (mut cluster, destroy) = (cluster(&[("db", DB)]), [effect("db", Some(DB), None)]);
+        assert_eq!(Consequences::new(&cluster, &destroy, &[]).lost_homes, []);
+        cluster.machines.clear();
+        assert_eq!(Consequences::new(&cluster, &destroy, &[]).lost_homes.len(), 1);
+    }
+
+    #[test]
+    fn a_new_file_says_whether_it_finds_the_data() {
+        let data = "the data in muster-db_data on m2";
+        assert_eq!(notes(&cluster(&[]), &[effect("db", None, Some(DB))]), [format!("db returns to {data}")]);
+        let running = cluster(&[("db", DB)]);
+        let changed = |from, to| notes(&running, &[effect("db", Some(DB), Some(&DB.replace(from, to)))]);
+        assert_eq!(changed("./data", "./other"), [format!("db no longer uses {data}")]);
+        assert_eq!(
+            changed("Sticky=yes", ""),
+            [format!("db no longer has Sticky=yes, so a move leaves {data} behind")]
+        );
+        assert!(changed("Image=a", "Image=b").is_empty());
+    }
+
+    #[test]
+    fn a_renamed_unit_starts_empty_but_a_second_one_is_no_surprise() {
+        let (running, created) = (cluster(&[("db", DB)]), [effect("main", None, Some(DB))]);
+        assert!(notes(&running, &created).is_empty());
+        let renamed = Consequences::new(&running, &created, &[name("db")]);
+        assert_eq!(renamed.empty_starts, [name("main")]);
+        assert!(renamed.notes[0].1.ends_with("use Volume=muster-db_data:PATH and set MachineID=m2"));
+    }
+}
