@@ -61,7 +61,7 @@ pub enum DownCause {
     Inactive,
 }
 
-/// What the machine has yet to apply.
+/// The changes of a copy that its machine has not applied yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Lag {
     pub file: bool,
@@ -69,7 +69,7 @@ pub struct Lag {
     pub request: bool,
 }
 
-/// What a copy should run. A generation of 0 is met by every report.
+/// The unit file and the generations that a copy should run. A generation of 0 is met by every report.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct CopyGoal<'a> {
     /// `None` accepts any file.

@@ -25,7 +25,8 @@ impl ActiveScheduler<'_> {
         self.write_all(units.iter().map(|unit| (move_key(unit), None)).collect()).await
     }
 
-    async fn write_all(&mut self, writes: Vec<(String, Option<String>)>) -> bool {
+    /// Returns whether all writes succeeded.
+    pub(super) async fn write_all(&mut self, writes: Vec<(String, Option<String>)>) -> bool {
         writes.is_empty()
             || !self
                 .writer

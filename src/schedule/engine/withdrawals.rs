@@ -45,11 +45,6 @@ impl ActiveScheduler<'_> {
             .map(|(id, it)| (withdrawal_key(id), serde_json::to_string(&it).ok()))
             .chain(deletions)
             .collect();
-        writes.is_empty()
-            || !self
-                .writer
-                .write_if_unchanged(&mut self.cache.modified_indexes, writes)
-                .await
-                .contains(&false)
+        self.write_all(writes).await
     }
 }
