@@ -22,9 +22,10 @@ use crate::Failure;
 /// If the machine's store member cannot be removed, nothing is changed. With `force`, the machine's certificates are
 /// revoked anyway.
 pub(super) async fn remove_machine(client: &Client, text: &str, force: bool) -> Result<(), Failure> {
+    let view = ClusterView::load(client).await?;
     let cluster = load_cluster(client).await?;
     // A restored cluster knows its former machines only by their assignments.
-    let former = cluster.assignments.keys().map(|id| (id.clone(), None));
+    let former = view.assigned_machines.values().flatten().map(|id| (id.clone(), None));
     let known: BTreeMap<_, _> = former.chain(revoked_machines(client).await?).collect();
     let machines = MachineLookup::load(client, known).await?;
     let id = machines.find(text)?;
@@ -35,7 +36,7 @@ pub(super) async fn remove_machine(client: &Client, text: &str, force: bool) -> 
     // Remove the store member before revoking its certificates. The removal may need that member's vote for a quorum,
     // and a revoked member cannot vote.
     let node_entry = store_member_record(client, &id).await?;
-    let exposed = secrets_exposed_to(&ClusterView::load(client).await?, &id, node_entry.is_some());
+    let exposed = secrets_exposed_to(&view, &id, node_entry.is_some());
     let members = if node_entry.is_some() { client.members().await? } else { Vec::new() };
     let is_its_member = |member: &MemberInfo| {
         node_entry.as_ref().is_some_and(|node_entry| member.peer_urls.contains(&node_entry.peer_url))
