@@ -45,7 +45,8 @@ fn services_are_announced_at_the_address_that_reaches_the_store() {
     expect("10.0.3.1", "10.77.0.7");
 }
 
-const DEPENDENTS_RUN: &str = "for unit in db.socket web part setup local; do systemctl is-active $unit; done";
+const DEPENDENTS_RUN: &str =
+    "for unit in db.socket api web part setup local; do systemctl is-active $unit; done";
 
 #[test]
 fn dependents_run_again_after_their_dependency() {
@@ -63,6 +64,11 @@ fn start_a_database_with_dependents(one: Machine<'_>) {
     sh(one, "mkdir /root/app");
     one.write("/root/app/db.service", &format!("{DAEMON}\n"));
     one.write("/root/app/web.service", &format!("{needs_db}\n{DAEMON}\n[X-Fleet]\nMachineOf=db.service\n"));
+    // Its start comes before the socket's in the alphabet, and pulls in the socket's service.
+    one.write(
+        "/root/app/api.service",
+        &format!("[Unit]\nRequires=web.service\nStartLimitIntervalSec=0\n{DAEMON}\n"),
+    );
     one.write("/root/app/part.service", &format!("[Unit]\nPartOf=web.service\n{DAEMON}"));
     one.write("/root/db.socket", "[Unit]\nPartOf=db.service\n[Socket]\nListenStream=/run/db.sock");
     let oneshot = "[Service]\nType=oneshot\nRemainAfterExit=yes\nExecStart=/bin/true";
@@ -74,7 +80,7 @@ fn start_a_database_with_dependents(one: Machine<'_>) {
 }
 
 fn an_update_resumes_the_dependents_that_ran(one: Machine<'_>) {
-    for files in ["db.service", "db.service web.service"] {
+    for files in ["db.service", "db.service api.service web.service"] {
         sh(one, &format!("cd /root/app; echo '#' | tee -a {files}; muster apply .; systemctl is-active web"));
         wait_until(one, DEPENDENTS_RUN);
     }

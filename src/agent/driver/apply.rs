@@ -8,7 +8,9 @@ use muster_model::unitfile::trigger::is_trigger_unit;
 
 use super::DriverContext;
 use super::UnitDriver;
-use super::dependencies::{must_wait_for_dependency, must_wait_for_victim, units_with_resolved_dependency};
+use super::dependencies::{
+    must_wait_for_dependency, must_wait_for_victim, units_with_resolved_dependency, with_pulling_units,
+};
 use super::fetch::{handle_fetch_outcome, spawn_fetch};
 use super::installer::{daemon_reload, install_units, remove_units};
 use super::jobs::{DriverTaskResult, handle_job_end};
@@ -43,7 +45,7 @@ impl UnitDriver {
             _ => None,
         });
         remove_units(context, units, removals.collect()).await;
-        let deferred = services_awaiting_sockets(context, units, desired);
+        let deferred = with_pulling_units(context, units, services_awaiting_sockets(context, units, desired));
         // Reload systemd only if a file has changed. Otherwise every retry of a failing write would cause a reload.
         let has_new_files =
             !written.is_empty() || units.any(|slot| slot.needs_reload && slot.retry_at.is_none());

@@ -1,17 +1,50 @@
 //! Dependencies between cluster units, which can arrive on a machine in any order.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::UnitName;
 use muster_model::options::UnitOptions;
 use muster_model::options::ties::Ties;
-use muster_model::unitfile;
 use muster_model::unitfile::specifiers::{HostSpecifiers, expand};
+use muster_model::unitfile::{self, UnitFileEntry};
 
 use super::DriverContext;
 use super::unit_table::UnitTable;
 use crate::handover::PendingMoves;
 use crate::steps::UnitAssignment;
+
+/// The options by which the start of a unit also starts other units.
+const PULLING_KEYS: [&str; 3] = ["Requires", "Wants", "BindsTo"];
+
+/// Returns the units that the options `keys` of `[Unit]` name.
+fn listed_units<'a>(
+    unit: &'a UnitName,
+    entries: &'a [UnitFileEntry],
+    keys: &'a [&str],
+) -> impl Iterator<Item = UnitName> + 'a {
+    let lists = entries.iter().filter(|it| &*it.section == "Unit" && keys.contains(&it.key.as_str()));
+    let words = lists.flat_map(|entry| entry.value.split_whitespace());
+    words.filter_map(|word| expand(word, unit, &HostSpecifiers::new()).ok()?.parse().ok())
+}
+
+/// Adds to `services` the units whose start would start one of them, directly or through other units. Sockets are left
+/// out, because the services wait for them.
+pub(super) fn with_pulling_units(
+    context: &DriverContext,
+    units: &UnitTable,
+    mut services: BTreeSet<UnitName>,
+) -> BTreeSet<UnitName> {
+    let pulled_in = |unit: &UnitName| {
+        let entries = unitfile::parse(&std::fs::read_to_string(context.files.unit_path(unit)).ok()?).ok()?;
+        Some((unit.clone(), listed_units(unit, &entries, &PULLING_KEYS).collect()))
+    };
+    let candidates = units.managed_names().filter(|it| !services.is_empty() && it.suffix() != "socket");
+    let mut others: Vec<(UnitName, BTreeSet<UnitName>)> = candidates.filter_map(pulled_in).collect();
+    while let Some(index) = others.iter().position(|(_, pulled)| !pulled.is_disjoint(&services)) {
+        services.insert(others.swap_remove(index).0);
+    }
+    services
+}
 
 /// Returns the units that failed to start because of a missing dependency that has since been installed.
 pub(super) fn units_with_resolved_dependency(units: &UnitTable) -> Vec<UnitName> {
@@ -43,14 +76,9 @@ pub(super) fn must_wait_for_dependency(
         return true;
     }
     let machine_of = UnitOptions::parse(unit, &text).unwrap_or_default().machine_of;
-    let is_listed_in = |keys: &[&str], other: &UnitName| {
-        let lists = entries.iter().filter(|it| &*it.section == "Unit" && keys.contains(&it.key.as_str()));
-        let mut words = lists.flat_map(|entry| entry.value.split_whitespace());
-        words.any(|word| expand(word, unit, &HostSpecifiers::new()).is_ok_and(|name| name == other.as_str()))
-    };
+    let is_listed_in = |keys, other: &UnitName| listed_units(unit, &entries, keys).any(|it| it == *other);
     let must_wait = |other: &UnitName| {
-        let is_pulled_in =
-            units.is_installed(other) && is_listed_in(&["Requires", "Wants", "BindsTo"], other);
+        let is_pulled_in = units.is_installed(other) && is_listed_in(&PULLING_KEYS, other);
         other != unit
             && is_listed_in(&["After"], other)
             && !is_pulled_in
