@@ -43,6 +43,7 @@ const PURE_MODULES: &[&str] = &[
     "schedule/workloads/runs",
     "schedule/forecast",
     "schedule/workloads/jobs",
+    "schedule/workloads/transfers",
     "schedule/workloads/updates/",
     "agent/assignments",
     "agent/units/host_units",
@@ -89,6 +90,7 @@ const SIMULATED_MODULES: &[&str] =
 const UNSIMULATED_PARTS: &[&str] = &[
     "agent/api/",
     "agent/presence/certificates",
+    "agent/transfers/host/",
     "client/api/ensure",
     "client/backend/v3/",
     "client/scripted_server",

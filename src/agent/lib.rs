@@ -5,6 +5,7 @@
 //! - [`lease_guard`], [`start_permission`] and [`stop_deadline`] keep `OnPartition=stop` units from running twice.
 //! - [`events`] keeps the starts and ends of units for the timeline.
 //! - `heartbeats` sends unit heartbeats and observes adopted units.
+//! - [`transfers`] hands over and receives the data of sticky units that move.
 //! - `executions` runs `muster run` commands, and [`api`] serves HTTP.
 //!
 //! The agent never stops a unit because it exits, crashes, is upgraded or cannot reach the store.
@@ -24,6 +25,7 @@ pub mod presence;
 mod report;
 mod run_inputs;
 mod steps;
+pub mod transfers;
 pub mod units;
 
 use std::sync::{Arc, Mutex};
@@ -49,6 +51,7 @@ use events::UnitEventLog;
 use executions::RunExecutor;
 use heartbeats::{AdoptedUnitObserver, UnitHeartbeatSender};
 use presence::{MachinePresence, UnitStates};
+use transfers::{DataReceiver, TransferService};
 use units::files::{AgentFileError, AgentFiles};
 use units::followed_keys::FollowedKeys;
 use units::saved_units;
@@ -69,7 +72,8 @@ pub enum AgentError {
     Duplicate(#[from] DuplicateMachineId),
 }
 
-/// Runs the agent until `stop` is cancelled. Reports readiness to systemd without waiting for the store.
+/// Runs the agent until `stop` is cancelled. Reports readiness to systemd without waiting for the store. Without a
+/// `data_receiver`, the machine takes no part in moves with data.
 ///
 /// # Errors
 /// Another machine has this machine's id, or the agent's directories are unusable. Running units are not affected by
@@ -81,10 +85,11 @@ pub fn run(
     systemd: Systemd,
     info: MachineInfo,
     metrics: Arc<AgentMetrics>,
+    data_receiver: Option<Arc<dyn DataReceiver>>,
     stop: CancellationToken,
 ) -> LocalBoxFuture<'_, Result<(), AgentError>> {
     // Every test program that awaits an unboxed future would compile the whole agent again.
-    Box::pin(run_services(settings, client, systemd, info, metrics, stop.child_token()))
+    Box::pin(run_services(settings, client, systemd, info, metrics, data_receiver, stop.child_token()))
 }
 
 async fn run_services(
@@ -93,6 +98,7 @@ async fn run_services(
     systemd: Systemd,
     info: MachineInfo,
     metrics: Arc<AgentMetrics>,
+    data_receiver: Option<Arc<dyn DataReceiver>>,
     shutdown: CancellationToken,
 ) -> Result<(), AgentError> {
     let (epoch, ttl) = (Instant::now(), settings.presence_ttl);
@@ -121,6 +127,8 @@ async fn run_services(
         container_dns: settings.container_dns,
     };
     let (executor, events) = (RunExecutor::new(&context), context.events.clone());
+    let transfers =
+        data_receiver.map(|it| TransferService::new(&context, settings.state_directory.clone(), it));
     let directory = Mirror::open(&client, &model::machine_dir(&info.id));
     let sender = UnitHeartbeatSender::new(&context, settings, directory.clone(), published.clone(), losses);
     let adopted = AdoptedUnitObserver::new(&context, info.since.clone(), ttl);
@@ -144,6 +152,7 @@ async fn run_services(
             return;
         }
         report_registered();
+        let _transfers = transfers.map(|service| AbortOnDropHandle::new(process::spawn(service.run())));
         // Box these large futures, because an unoptimized build copies nested futures on the stack.
         let scheduling = OptionFuture::from(engine.map(|engine| Box::pin(engine.run(shutdown.clone()))));
         let units = Box::pin(driver.run(shutdown.clone()));

@@ -1,6 +1,7 @@
 //! Tells from a key which record it holds.
 
 use muster_base::ids::{AdmissionId, MachineId, SecretName, UnitName};
+use muster_model::homes::transfer;
 use muster_model::records::expectation::{self, ReceiptSource};
 use muster_model::records::heartbeat::{HeartbeatName, parse_heartbeat_key};
 use muster_model::records::notify::ChannelName;
@@ -15,6 +16,10 @@ pub enum RecordKey {
     Update(UnitName),
     Home(UnitName),
     Move(UnitName),
+    TransferOrder(UnitName),
+    Transfer(UnitName),
+    TransferReport((UnitName, MachineId)),
+    TransferNotice(MachineId),
     State((UnitName, MachineId)),
     Assignment((UnitName, MachineId)),
     Withdrawal(MachineId),
@@ -68,6 +73,7 @@ impl RecordKey {
                 .map(Self::Update)
                 .or_else(|| model::images::parse_key(key).map(|_| Self::ImageDigests))
                 .or_else(|| homes::parse_home_key(key).map(Self::Home))
+                .or_else(|| transfer::parse_progress_key(key).map(Self::Transfer))
                 .or_else(|| model::parse_unit_key(key).map(Self::Placement)),
             "machines" => match model::parse_machine_key(key) {
                 Some((id, MachineKey::Info)) => Some(Self::Machine(id)),
@@ -79,6 +85,7 @@ impl RecordKey {
             "assignments" => model::parse_assignment_key(key)
                 .map(|(id, unit)| Self::Assignment((unit, id)))
                 .or_else(|| model::withdrawal::parse_withdrawal_key(key).map(Self::Withdrawal))
+                .or_else(|| transfer::parse_notice_key(key).map(Self::TransferNotice))
                 .or_else(|| run::parse_run_assignment_key(key).map(Self::RunAssignment))
                 .or_else(|| run::parse_failure_notice_key(key).map(Self::RunFailureNotice)),
             "settings" => adoption::parse_record_key(key)
@@ -105,7 +112,10 @@ impl RecordKey {
                 RunKeyKind::BlockedReason => None,
             },
             _ if key == REBALANCE_REQUEST_KEY => Some(Self::RebalanceRequest),
-            "balance" => homes::parse_move_key(key).map(Self::Move),
+            "balance" => homes::parse_move_key(key)
+                .map(Self::Move)
+                .or_else(|| transfer::parse_order_key(key).map(Self::TransferOrder))
+                .or_else(|| transfer::parse_report_key(key).map(Self::TransferReport)),
             _ if key == CA_RECORD_KEY => Some(Self::Authority),
             _ if key == store_nodes::STORE_NODES_KEY => Some(Self::StoreNodes),
             _ if key.starts_with(model::REVOCATIONS_DIR) => {

@@ -6,6 +6,7 @@ use serde::de::DeserializeOwned;
 
 use muster_base::ids::{AdmissionId, MachineId, SecretName, UnitName};
 use muster_config::{ClientApi, RebootPolicy};
+use muster_model::homes::transfer::{self, TransferNotice, TransferOrder, TransferProgress, TransferReport};
 use muster_model::homes::{Home, MoveRequest};
 use muster_model::images::ImageDigests;
 use muster_model::records::adoption::{AdoptedUnit, AdoptedUnitReport, AdoptionRecord};
@@ -37,6 +38,10 @@ pub struct Snapshot {
     pub updates: Table<UnitName, UpdateProgress>,
     pub homes: Table<UnitName, Home>,
     pub moves: Table<UnitName, MoveRequest>,
+    pub transfer_orders: Table<UnitName, TransferOrder>,
+    pub transfers: Table<UnitName, TransferProgress>,
+    pub transfer_reports: Table<(UnitName, MachineId), TransferReport>,
+    pub transfer_notices: Table<MachineId, TransferNotice>,
     pub states: Table<(UnitName, MachineId), UnitState>,
     pub assignments: Table<(UnitName, MachineId), AssignmentRecord>,
     pub withdrawals: Table<MachineId, MachineWithdrawal>,
@@ -136,6 +141,10 @@ impl Snapshot {
             RecordKey::Update(unit) => self.updates.set(unit, key, file),
             RecordKey::Home(unit) => self.homes.set(unit, key, file),
             RecordKey::Move(unit) => self.moves.set(unit, key, file),
+            RecordKey::TransferOrder(unit) => self.transfer_orders.set(unit, key, file),
+            RecordKey::Transfer(unit) => self.transfers.set(unit, key, file),
+            RecordKey::TransferReport(name) => self.transfer_reports.set(name, key, file),
+            RecordKey::TransferNotice(id) => self.transfer_notices.set(id, key, file),
             RecordKey::State(copy) => self.states.set(copy, key, file),
             RecordKey::Assignment(copy) => self.assignments.set(copy, key, file),
             RecordKey::Withdrawal(id) => self.withdrawals.set(id, key, file),
@@ -207,9 +216,17 @@ impl Snapshot {
             let units = snapshot.withdrawals.valid(&id)?.units.keys();
             Some(Vec::from_iter(units.map(|unit| (unit.clone(), id.clone()))))
         };
+        let transferred = |snapshot: &Self| {
+            let unit = transfer::parse_progress_key(key)?;
+            let group =
+                snapshot.transfers.valid(&unit).into_iter().flat_map(|it| it.order.units.keys().cloned());
+            Some(Vec::from_iter(group.chain([unit])))
+        };
+        changes.definitions.extend(transferred(self).into_iter().flatten());
         changes.copies.extend(withdrawn(self).into_iter().flatten());
         changes.keys.push(key.into());
         let record = self.set(key, file);
+        changes.definitions.extend(transferred(self).into_iter().flatten());
         changes.copies.extend(withdrawn(self).into_iter().flatten());
         match record {
             Some(RecordKey::Unit(unit) | RecordKey::Placement(unit) | RecordKey::Home(unit)) => {
@@ -281,7 +298,7 @@ impl Snapshot {
         self.indexes.range(format!("{directory}/")..format!("{directory}0")).map(|(key, _)| key)
     }
 
-    /// Returns the error in a unit's placement, home or record. The scheduler leaves such a unit unchanged.
+    /// Returns the error in a unit's placement, home, transfer or record. The scheduler leaves such a unit unchanged.
     pub fn unit_error(&self, unit: &UnitName) -> Option<&Invalid> {
         if self.invalid.is_empty() {
             return None;
@@ -289,7 +306,15 @@ impl Snapshot {
         self.placements
             .invalid(unit)
             .or_else(|| self.homes.invalid(unit))
+            .or_else(|| self.transfers.invalid(unit))
             .or_else(|| self.units.invalid(unit))
+    }
+
+    /// Returns the latest move with data of the unit's group.
+    pub fn transfer_of(&self, unit: &UnitName) -> Option<&TransferProgress> {
+        let all = self.transfers.all_valid().map(|(_, progress)| progress);
+        all.filter(|it| it.order.units.contains_key(unit))
+            .max_by_key(|it| (it.phase.is_active(), it.order.since))
     }
 
     /// Returns the settings that apply to a machine, if it has any. Invalid settings count as a cordon, because the user

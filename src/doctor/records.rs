@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use muster_base::util::text::strip_controls;
 use muster_client::Client;
 use muster_cluster::{Directories, RecordKey, Snapshot};
-use muster_model::homes::{HOMES_DIR, MOVES_DIR};
+use muster_model::homes::{HOMES_DIR, MOVES_DIR, transfer};
 use muster_model::records::adoption::ADOPTED_UNITS_DIR;
 use muster_model::records::budget::BUDGETS_DIR;
 use muster_model::records::patch::PATCH_DIR;
@@ -20,14 +20,17 @@ use muster_status::invalid_records::{repair_advice, shell_word};
 use super::Finding;
 
 /// Directories in which a foreign key can take the place of a record. An inner directory precedes its parent.
-const RESERVED_DIRS: [&str; 9] = [
+const RESERVED_DIRS: [&str; 12] = [
     UNITS_DIR,
     HOMES_DIR,
+    transfer::PROGRESS_DIR,
     UPDATES_DIR,
     PLACEMENTS_DIR,
     MACHINE_SETTINGS_DIR,
     BUDGETS_DIR,
     MOVES_DIR,
+    transfer::ORDERS_DIR,
+    transfer::REPORTS_DIR,
     REBALANCE_DIR,
     LEASE_GUARDS_DIR,
 ];

@@ -231,7 +231,13 @@ impl HealthChecker {
             user,
             working_dir: None,
             timeout: self.time_limit(),
-            options: TransientOptions { group, supplementary_groups, is_dynamic_user: is_dynamic, is_quiet },
+            options: TransientOptions {
+                group,
+                supplementary_groups,
+                is_dynamic_user: is_dynamic,
+                is_quiet,
+                ..Default::default()
+            },
         };
         match systemd.run_command(&command).await {
             Ok(TransientUnitOutcome::Exited(0)) => Ok(()),

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use muster_base::ids::MachineId;
 
 use super::FLAGS_DIR;
-use super::homes::MOVES_DIR;
+use super::homes::{MOVES_DIR, transfer};
 use super::records::patch::PATCH_DIR;
 use super::records::token::TOKENS_DIR;
 use super::{
@@ -194,6 +194,7 @@ pub fn machine_role(id: &MachineId) -> BuiltinRole {
         format!("{HEARTBEATS_DIR}/*/{id}"),
         format!("{RECEIPTS_DIR}/*/{id}"),
         format!("{LEASE_GUARDS_DIR}/{id}"),
+        format!("{}/{id}/*", transfer::REPORTS_DIR),
         format!("{RUNS_DIR}/*/machines/{id}"),
         format!("{PATCH_DIR}/*/machines/{id}"),
         format!("{PATCH_DIR}/*/packages/{id}"),
@@ -212,6 +213,7 @@ fn operator_role() -> BuiltinRole {
         descendants_pattern(RUNS_DIR),
         descendants_pattern(EXPECTED_DIR),
         descendants_pattern(MUTES_DIR),
+        descendants_pattern(transfer::ORDERS_DIR),
         descendants_pattern(MOVES_DIR),
         REBALANCE_REQUEST_KEY.into(),
         format!("{REBOOT_DIR}/*/requests/*"),

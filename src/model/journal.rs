@@ -305,7 +305,7 @@ impl<'a> TimelineKey<'a> {
         let parts: Vec<&str> = key.strip_prefix(ROOT)?.strip_prefix('/')?.splitn(5, '/').collect();
         Some(match parts[..] {
             ["units", unit] => Self::Unit(unit),
-            ["schedule", "updates" | "homes"] | ["settings", "adopted"] => return None,
+            ["schedule", "updates" | "homes" | "transfers"] | ["settings", "adopted"] => return None,
             ["schedule", unit] => Self::Placement(unit),
             ["schedule", "updates", unit] => Self::Update(unit),
             ["assignments", machine, unit] => Self::Assignment { machine, unit },

@@ -6,7 +6,7 @@
 //! - [`adoption`], [`budget`] and [`run`] change adopted units, disruption budgets and `muster run` commands.
 //! - [`notify`] and [`expectation`] change notification channels, mutes and expected heartbeats.
 //! - [`UpdateChange`] pauses and resumes rolling updates, and [`reboot`] requests and cancels reboots.
-//! - [`placement`] moves a unit on request, and warns about the data that moves leave behind; [`left_behind`] lists it.
+//! - [`placement`] moves a unit on request, with or without its data, and warns about the data that moves leave behind; [`left_behind`] lists it.
 //! - [`secret`] sets secrets and updates their units.
 //! - [`preview`] runs the scheduler's planner on a changed copy of the cluster state.
 

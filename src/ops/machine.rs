@@ -11,6 +11,7 @@ use muster_model::{self as model, Key, REBALANCE_REQUEST_KEY, RecordTime};
 use muster_schedule::ClusterState;
 
 use super::OpsError;
+use super::placement::transfer::call_off_drain;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MachineChange {
@@ -48,6 +49,9 @@ impl MachineChange {
 
     /// Returns whether the machine's settings have changed.
     pub async fn apply(&self, client: &Client, id: &MachineId) -> Result<bool, OpsError> {
+        if matches!(self, Self::Drain(false)) {
+            call_off_drain(client, id).await?;
+        }
         let key = Key::<MachineSettings>::new(model::machine_settings_key(id));
         client.update_record(&key, |settings| Ok(self.next_settings(&settings.unwrap_or_default()))).await
     }

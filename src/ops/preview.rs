@@ -10,9 +10,11 @@ use muster_schedule::{ClusterState, PlacementAction, budget, forecast};
 const PLAN_ID_DIGITS: usize = 8;
 
 /// The changes that a command would make, as lines of text for `--dry-run`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PlanPreview {
     pub lines: Vec<String>,
+    /// Lines that may change while the plan keeps its number, such as sizes.
+    pub details: Vec<String>,
     /// At least one unit cannot be placed.
     pub has_unplaceable_unit: bool,
     /// Hashes of the new unit files and of those that they replace. The lines do not show their content.
@@ -49,7 +51,7 @@ impl PlanPreview {
         Self {
             lines: actions.iter().map(line).collect(),
             has_unplaceable_unit: actions.iter().any(is_unplaceable),
-            file_hashes: Vec::new(),
+            ..Self::default()
         }
     }
 

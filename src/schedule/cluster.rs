@@ -7,6 +7,7 @@ use muster_base::ids::{MachineId, UnitName};
 use muster_cluster::{Changes, CopyStatus, Row, Snapshot, expand_units, set_entry};
 use muster_model::ActiveState;
 use muster_model::homes::Home;
+use muster_model::homes::transfer::{TransferPhase, TransferProgress};
 use muster_model::options::resources::ResourceAmounts;
 use muster_model::records::adoption::AdoptedUnit;
 use muster_model::records::budget::{BUDGETS_DIR, Budget};
@@ -42,6 +43,8 @@ pub struct ClusterState {
     pub moves: BTreeMap<UnitName, MachineId>,
     /// The machine on which a user has asked to forget each unit's data.
     pub data_to_forget: BTreeMap<UnitName, MachineId>,
+    /// The [active](TransferPhase::is_active) moves with data, by the unit in their key.
+    pub transfers: BTreeMap<UnitName, TransferProgress>,
     /// Progress of each template's latest update.
     pub updates: BTreeMap<UnitName, UpdateProgress>,
     /// Units with an invalid record or placement. The scheduler leaves them unchanged.
@@ -167,6 +170,17 @@ impl ClusterState {
         self.placements.get(unit).is_some_and(PlacementRecord::is_stopped_by_condition)
     }
 
+    pub fn transfer_of(&self, unit: &UnitName) -> Option<&TransferProgress> {
+        self.transfers.values().find(|it| it.order.units.contains_key(unit))
+    }
+
+    /// Returns whether a move with data lets the unit run nowhere.
+    pub fn is_stopped_for_transfer(&self, unit: &UnitName) -> bool {
+        let placed = || self.placements.get(unit)?.machine.as_ref();
+        self.transfer_of(unit)
+            .is_some_and(|it| it.phase == TransferPhase::Copying || placed() != Some(&it.order.to))
+    }
+
     /// Returns whether the unit has failed on `machine`, or `machine` has refused to load it. Only failures since the
     /// last user request for the unit, such as a restart, count.
     pub fn has_failed_on(&self, unit: &UnitName, machine: &MachineId) -> bool {
@@ -222,6 +236,8 @@ impl ClusterState {
             let requests = snapshot.moves.all_valid().filter(|(_, it)| it.forget == forget);
             requests.map(|(unit, it)| (unit.clone(), it.machine.clone())).collect()
         });
+        let active = snapshot.transfers.all_valid().filter(|(_, it)| it.phase.is_active());
+        self.transfers = active.map(|(unit, it)| (unit.clone(), it.clone())).collect();
         let mut machines: BTreeSet<_> = changes.machines.union(&changes.reboots).collect();
         if changes.has_secrets {
             self.secrets = snapshot.secrets.to_map().into();

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::Client;
 use muster_cluster::{Directories, Mirrors, Snapshot, SnapshotFeed, set_entry};
+use muster_model::homes::transfer;
 use muster_model::records::budget::BUDGETS_DIR;
 use muster_model::records::patch::ReturnRequest;
 use muster_model::records::reboot;
@@ -31,7 +32,8 @@ const DIRECTORIES: Directories<'static> = Directories {
     ],
 };
 /// Directories in which any change makes the scheduler plan all units.
-const FULL_ROUND_DIRS: [&str; 5] = [LEASE_GUARDS_DIR, REBALANCE_DIR, BUDGETS_DIR, LOCKSMITH_DIR, RUNS_DIR];
+const FULL_ROUND_DIRS: [&str; 6] =
+    [transfer::PROGRESS_DIR, LEASE_GUARDS_DIR, REBALANCE_DIR, BUDGETS_DIR, LOCKSMITH_DIR, RUNS_DIR];
 
 /// Maximum number of changed units that are planned individually.
 const MAX_INCREMENTAL_UNITS: usize = 100;

@@ -239,7 +239,7 @@ impl<'a> Planner<'a> {
 
     fn plan_requested_moves(&mut self, unplaced: &mut UnplacedUnits) -> Vec<PlacementAction> {
         let (mut actions, mut handled) = (Vec::new(), BTreeSet::new());
-        for (unit, target) in &self.cluster.moves {
+        for (unit, target) in homes::requested_moves(self.cluster) {
             let Some(members) = self.unit_index(unit).map(|unit| self.group_of(unit)) else { continue };
             if handled.insert(members[0]) && self.move_on_request(&members, target) {
                 actions.extend(self.plan_moved_units(&members, "moved on request", unplaced));

@@ -6,6 +6,7 @@ use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::text::abridged_list;
 use muster_model::groups::group_members;
 use muster_model::homes::Home;
+use muster_model::homes::transfer::{TransferPhase, TransferProgress};
 use muster_model::records::unit::{DesiredUnitState, UnitRecord};
 use muster_model::replicas;
 
@@ -23,6 +24,27 @@ fn representative(units: &Units, unit: &UnitName) -> Option<UnitName> {
 pub fn describe_group(units: &Units, unit: &UnitName) -> Option<String> {
     units.get(unit)?.options.group.as_ref()?;
     Some(abridged_list(group_members(units, unit).into_iter().map(UnitName::as_str)))
+}
+
+/// Describes the latest move with data of the unit's group, unless it has succeeded.
+pub fn describe_transfer(view: &ClusterView, unit: &UnitName) -> Option<String> {
+    let TransferProgress { order, phase, reason } = view.snapshot.transfer_of(unit)?;
+    let to = view.machine_name(&order.to);
+    Some(match phase {
+        TransferPhase::Waiting => format!("to {to}; waiting for {reason}"),
+        TransferPhase::Copying => format!("to {to}; its data is being copied"),
+        TransferPhase::Starting => {
+            format!("to {to}, which has its data and becomes its home once it is healthy")
+        }
+        TransferPhase::Failed => format!("to {to}, ordered at {}, has failed: {reason}", order.since),
+        TransferPhase::Done => return None,
+    })
+}
+
+/// Explains why a unit runs nowhere, if its data is being copied.
+pub(crate) fn copying_note(view: &ClusterView, unit: &UnitName) -> Option<String> {
+    let copying = view.snapshot.transfer_of(unit).filter(|it| it.phase == TransferPhase::Copying)?;
+    Some(format!("its data is being copied to {}", view.machine_name(&copying.order.to)))
 }
 
 /// Names two sticky units in the group of `unit` that have different homes, if there are any.

@@ -14,6 +14,7 @@ use muster_model::replicas;
 
 use super::conditions::condition_note;
 use super::job_status::{job_note, job_state, next_run_text};
+use super::placement_notes::copying_note;
 use super::problems::{ProblemKind, adopted_fault, copy_fault, health_note};
 use super::update_status;
 use super::view::ClusterView;
@@ -205,7 +206,9 @@ fn explain_unit_state(
             None => pending_reason(view, unit),
         };
     }
-    if let Some(note) = condition_note(view, unit, id).or_else(|| job_note(view, unit)) {
+    if let Some(note) =
+        copying_note(view, unit).or_else(|| condition_note(view, unit, id)).or_else(|| job_note(view, unit))
+    {
         return note;
     }
     if record.desired == DesiredUnitState::Loaded
@@ -265,9 +268,9 @@ fn row_without_unit_state(view: &ClusterView, unit: &UnitName, record: &UnitReco
             Some(other) => {
                 format!("pending until it is known to have stopped on {}", view.machine_name(other))
             }
-            None => {
-                condition_note(view, unit, id).unwrap_or_else(|| "not reported by the machine yet".into())
-            }
+            None => copying_note(view, unit)
+                .or_else(|| condition_note(view, unit, id))
+                .unwrap_or_else(|| "not reported by the machine yet".into()),
         },
         None => pending_reason(view, unit),
     };

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::os::fd::OwnedFd;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 #[derive(Clone, Debug)]
@@ -30,6 +32,8 @@ pub struct TransientOptions {
     pub is_dynamic_user: bool,
     /// Keeps the command's output, and systemd's messages about it, out of the journal.
     pub is_quiet: bool,
+    /// Standard input, output and error, in place of `/dev/null` and the journal.
+    pub streams: [Option<Arc<OwnedFd>>; 3],
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -4,6 +4,7 @@
 //! children end with it, and its output goes to the journal under the unit's name. Commands run from a terminal stay
 //! child processes instead.
 
+use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures_util::StreamExt;
@@ -23,6 +24,9 @@ pub const UNIT_PREFIX: &str = "muster-run-";
 
 /// Exit status with which systemd reports that it cannot execute a program (systemd.exec(5)).
 pub const EXEC_FAILED_EXIT_STATUS: i32 = 203;
+
+const STREAM_PROPERTIES: [&str; 3] =
+    ["StandardInputFileDescriptor", "StandardOutputFileDescriptor", "StandardErrorFileDescriptor"];
 
 /// Runs `command` and waits for it to exit. Dropping the future does not stop the command.
 ///
@@ -107,6 +111,9 @@ async fn start_and_wait(
     let mut settings = unit_properties(command);
     // Keep the unit loaded only while this connection holds a reference.
     settings.extend([("AddRef", Variant::from(true)), ("CollectMode", Variant::from("inactive-or-failed"))]);
+    for (name, stream) in STREAM_PROPERTIES.into_iter().zip(&command.options.streams) {
+        settings.extend(stream.as_ref().map(|it| (name, Variant::from(zbus::Fd::Borrowed(it.as_fd())))));
+    }
     let body = (unit, "fail", settings, auxiliary_units);
     let job: OwnedObjectPath =
         call_on_connection(connection, MANAGER, "StartTransientUnit", what, &body).await?;
@@ -141,7 +148,7 @@ pub(super) fn unit_properties(command: &TransientCommand) -> Vec<(&'static str, 
     settings.extend(command.user.clone().map(|user| ("User", Variant::from(user))));
     let directory = command.working_dir.as_ref().map(|directory| directory.display().to_string());
     settings.extend(directory.map(|directory| ("WorkingDirectory", Variant::from(directory))));
-    let TransientOptions { group, supplementary_groups: groups, is_dynamic_user, is_quiet } =
+    let TransientOptions { group, supplementary_groups: groups, is_dynamic_user, is_quiet, .. } =
         command.options.clone();
     settings.extend(group.map(|group| ("Group", Variant::from(group))));
     settings.extend((!groups.is_empty()).then(|| ("SupplementaryGroups", Variant::from(groups))));

@@ -79,6 +79,7 @@ impl Machine {
                 systemd,
                 info,
                 agent::AgentMetrics::new().expect("metrics"),
+                None,
                 stop_token,
             )
             .await

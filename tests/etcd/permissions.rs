@@ -321,6 +321,7 @@ fn agent(client: Client, systemd: FakeSystemd, disk: &Path) -> impl Future<Outpu
             Systemd::new(systemd),
             info,
             metrics,
+            None,
             CancellationToken::new(),
         )
         .await;

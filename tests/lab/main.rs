@@ -58,6 +58,7 @@ mod secrets;
 mod soft_reboot;
 mod systemd;
 mod timeline;
+mod transfers;
 mod trust;
 mod units;
 mod updates;

@@ -178,7 +178,8 @@ impl Machine {
         let _endpoint_refresh = client.spawn_endpoint_refresh();
         let metrics = agent::AgentMetrics::new().expect("register the metrics");
         let systemd = Systemd::new(FakeSystemd::default());
-        let result = agent::run(&settings, client, systemd, info, metrics, CancellationToken::new()).await;
+        let result =
+            agent::run(&settings, client, systemd, info, metrics, None, CancellationToken::new()).await;
         panic!("the agent of {} exited: {result:?}", hostname(number));
     }
 

@@ -6,6 +6,8 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use muster_base::ids::UnitName;
+use muster_cluster::RecordKey;
+use muster_model::homes::transfer::{self, TransferProgress};
 use muster_model::records::adoption::{self, AdoptedUnitReport};
 use muster_model::records::budget::{BUDGETS_DIR, Budget};
 use muster_model::records::heartbeat::parse_heartbeat_key;
@@ -279,9 +281,26 @@ impl World {
 
     fn check_nothing_pending(&self) -> Verdict {
         let group = RebootGroup::default();
-        let pending = [group.records_dir(), group.requests_dir(), model::REBALANCE_DIR.into()]
-            .map(|it| self.store.keys(&it));
-        if let Some(key) = pending.concat().first() {
+        let directories = [
+            group.records_dir(),
+            group.requests_dir(),
+            model::REBALANCE_DIR.into(),
+            transfer::PROGRESS_DIR.into(),
+            model::ASSIGNMENTS_DIR.into(),
+        ];
+        // The records of a transfer that has ended stay until its order expires.
+        let is_pending = |key: &String| match RecordKey::parse(key) {
+            Some(RecordKey::Transfer(_)) => {
+                self.store.read::<TransferProgress>(key).is_none_or(|it| !it.phase.has_ended())
+            }
+            Some(RecordKey::TransferOrder(unit)) => {
+                self.store.text(transfer::progress_key(&unit).path()).is_none()
+            }
+            Some(RecordKey::TransferReport(_)) => false,
+            Some(RecordKey::TransferNotice(_)) => true,
+            _ => !key.starts_with(model::ASSIGNMENTS_DIR),
+        };
+        if let Some(key) = &directories.iter().flat_map(|it| self.store.keys(it)).find(is_pending) {
             return Err(format!("L3: {key} remains: {}", self.store.text(key).unwrap_or_default()));
         }
         ensure!(

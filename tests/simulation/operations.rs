@@ -16,6 +16,7 @@ use muster_model::time::calendar::CalendarSpec;
 use muster_model::{self as model, RecordTime};
 use muster_ops as ops;
 use muster_ops::patch::{PatchChange, RolloutOverrides, change_rollout, set_schedule};
+use muster_ops::placement::transfer::GroupTransfer;
 use muster_ops::reboot_policy::set_policy;
 use muster_ops::{ChangeOrigin, ChangeRequest, MachineChange, Plan, Replaces, UnitCommand};
 use muster_reboot::lock::RebootLock;
@@ -48,6 +49,8 @@ pub enum UnitOperation {
     Rollback,
     /// `muster unit move` to this machine.
     Move(usize),
+    /// The same with `--with-data --force`. It does not check the budgets first, as a drain does not.
+    MoveWithData(usize),
 }
 
 #[derive(Clone, Debug)]
@@ -228,6 +231,10 @@ async fn change_unit(
         Move(number) => {
             let change = ops::placement::UnitMove::new(client, unit, &id(number)).await?;
             return change.apply(client).await.map(drop);
+        }
+        MoveWithData(number) => {
+            let cluster = ops::preview::load_cluster(client).await?;
+            return GroupTransfer::new(client, &cluster, unit, &id(number), true).await?.apply(client).await;
         }
         RunNow => (UnitCommand::RunNow, None),
         Destroy => (UnitCommand::Destroy, None),

@@ -53,7 +53,7 @@ pub struct CopyHistory {
 #[derive(Default)]
 pub struct History {
     pub flag_changes: crate::conditions::FlagChanges,
-    pub homes: crate::groups::HomeHistory,
+    pub data: crate::data::DataHistory,
     pub timeline: crate::timeline::TimelineCheck,
     pub services: crate::availability::ServiceHistory,
     /// Number of healthy copies that an agent or a reboot has stopped.
@@ -238,7 +238,7 @@ impl World {
     }
 
     fn check_start(&mut self, number: usize, unit: &UnitName, origin: Origin, spec: &Spec) {
-        self.history.homes.check_start(number, unit, spec);
+        self.history.data.check_start(number, unit, spec);
         self.history.starts.entry(unit.clone()).or_default().push((now(), spec.generation));
         let copy = self.history.copy(number, unit);
         let is_first = std::mem::replace(&mut copy.began_at, now()).is_zero();

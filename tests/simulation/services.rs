@@ -99,8 +99,17 @@ async fn run_agent(number: usize, process: &Process) {
         ));
     }
     let metrics = AgentMetrics::new().expect("register the metrics");
-    let result =
-        agent::run(&settings, client, bus::connect(process), info, metrics, process.sigterm.clone()).await;
+    let disk = std::sync::Arc::new(crate::data::Disk(number));
+    let result = agent::run(
+        &settings,
+        client,
+        bus::connect(process),
+        info,
+        metrics,
+        Some(disk),
+        process.sigterm.clone(),
+    )
+    .await;
     result.expect("the agent exits without an error");
 }
 

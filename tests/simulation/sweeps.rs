@@ -49,6 +49,7 @@ fn scripts() -> Vec<Case> {
         case(&[], &[(Operation::SetRebootSlots(3), 0), (Reboot(1), 0), (Reboot(2), 15)]),
         case(&[FLAGGED, FLAGGED_ONCE], &[(Operation::SetFlag(ON, 0, Some(5)), 8)]),
         case(&[TUNED], &[(Operation::SetFlag(CONFIG, 0, None), 12)]),
+        case(&[VAULT], &[(on(VAULT, MoveWithData(2)), 15)]),
     ]
 }
 

@@ -167,6 +167,19 @@ pub const CLERK: Workload = Workload {
            [Service]; ExecStart=/root/work hold 0-3; Restart=always; RestartSec=3",
     operations: &[Start, Stop, Restart, Update, Destroy],
 };
+pub const VAULT: Workload = Workload {
+    unit: "vault.service",
+    file: "[Service]; ExecStart=/root/work hold 0-3; Restart=always; RestartSec=3; \
+           [X-Muster]; Sticky=yes",
+    operations: &[Start, Restart, Update, MoveWithData(0), MoveWithData(1), MoveWithData(2), MoveWithData(2)],
+};
+/// Moves with [`VAULT`].
+pub const TELLER: Workload = Workload {
+    unit: "teller.service",
+    file: "[Unit]; Requires=vault.service; After=vault.service; \
+           [Service]; ExecStart=/root/work hold 0-3; Restart=always; RestartSec=3",
+    ..CLERK
+};
 pub const SHARDS: Workload = Workload {
     unit: "shard@.service",
     file: "[Service]; ExecStart=/root/work hold 0-2; Restart=always; RestartSec=3; TimeoutStopSec=3; \
@@ -216,6 +229,7 @@ pub const GROUPS: &[&[Workload]] = &[
     &[SHARDS],
     &[WARMING_SHARDS],
     &[EXCLUSIVE],
+    &[VAULT, TELLER],
 ];
 
 pub const ON: &str = "/muster/flags/on";

@@ -36,7 +36,7 @@ enum CallerIdentity {
 pub(super) struct StoreClients {
     pub(super) certificate_checker: Arc<CertificateChecker>,
     /// Store client with this machine's identity. It cannot change units if access control is enabled.
-    machine_client: Client,
+    pub(super) machine_client: Client,
     /// Store client with the credentials that the `muster` CLI uses on this machine.
     pub(super) cli_client: Client,
     settings: ClientSettings,

@@ -1,8 +1,9 @@
-//! The agent's HTTP API: fleet's API for cluster units, and this machine's journal, unit status, resource usage and metrics.
+//! The agent's HTTP API: fleet's API for cluster units, and this machine's journal, unit status, resource usage, metrics and the data of its units.
 
 mod certificate_check;
 mod clients;
 mod config;
+mod data;
 pub mod fleet;
 mod journal;
 mod problem_metrics;
@@ -17,6 +18,7 @@ use hyper::{Method, Request, Response, StatusCode};
 use tokio::sync::Semaphore;
 use tokio_util::bytes::Bytes;
 
+use muster_base::ids::MachineId;
 use muster_client::{Client, ClientError};
 use muster_config::ClientSettings;
 use muster_daemon::http::{self, HttpBody, HttpServer};
@@ -37,6 +39,8 @@ pub struct AgentApi {
     problem_metrics: ProblemMetrics,
     /// Whether commands on this machine use a user's certificate, as on the store members of `muster init`.
     has_user_certificate: bool,
+    /// `None` if the API runs in a command.
+    machine_id: Option<MachineId>,
 }
 
 impl AgentApi {
@@ -58,12 +62,18 @@ impl AgentApi {
             metrics: None,
             problem_metrics: ProblemMetrics::default(),
             has_user_certificate: false,
+            machine_id: None,
         })
     }
 
     /// Enables the `/metrics` route.
     pub fn with_metrics(self, metrics: Arc<AgentMetrics>, has_user_certificate: bool) -> Self {
         Self { metrics: Some(metrics), has_user_certificate, ..self }
+    }
+
+    /// Enables the routes for the data of this machine's units.
+    pub fn with_machine_id(self, id: MachineId) -> Self {
+        Self { machine_id: Some(id), ..self }
     }
 
     /// Handles one request to fleet's API.
@@ -92,6 +102,11 @@ impl AgentApi {
                 {
                     let response = api.accept_run_input(run, &request).await;
                     return response.unwrap_or_else(|error| error.response()).map(HttpBody::from);
+                }
+                if let Some(me) = &api.machine_id
+                    && let Some(response) = data::handle_request(&api.clients, me, route, &request).await
+                {
+                    return response;
                 }
                 match journal::handle_request(&api, &request).await {
                     Some(response) => response,

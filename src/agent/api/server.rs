@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 
+use muster_base::ids::MachineId;
 use muster_base::util::error_chain::format_error_chain;
 use muster_base::util::log_throttle::LogThrottle;
 use muster_client::{Backoff, Client, ClientError};
@@ -30,6 +31,7 @@ pub struct AgentApiServer {
     /// Store client settings that the `muster` CLI uses on this machine.
     pub cli_settings: ClientSettings,
     pub metrics: Arc<AgentMetrics>,
+    pub machine_id: MachineId,
 }
 
 impl AgentApiServer {
@@ -41,7 +43,7 @@ impl AgentApiServer {
     }
 
     async fn serve(self) {
-        let Self { sockets, listen, machine_settings, cli_settings, metrics } = self;
+        let Self { sockets, listen, machine_settings, cli_settings, metrics, machine_id } = self;
         if sockets.is_empty() && listen.is_none() {
             return;
         }
@@ -52,7 +54,8 @@ impl AgentApiServer {
         let Ok(api) = START_BACKOFF.retry(open, start_error_logger::<ClientError>()).await;
         let identity = &cli_settings.tls.identity;
         let api = Arc::new(
-            api.with_metrics(metrics, identity.is_some() && *identity != machine_settings.tls.identity),
+            api.with_machine_id(machine_id)
+                .with_metrics(metrics, identity.is_some() && *identity != machine_settings.tls.identity),
         );
         let mut serving = JoinSet::new();
         for socket in sockets {

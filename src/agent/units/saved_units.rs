@@ -81,6 +81,8 @@ pub async fn save_changes(state_dir: PathBuf, mut updates: watch::Receiver<Saved
         let (saved, target_dir) = (updates.borrow_and_update().clone(), state_dir.clone());
         let written = process::run_blocking(move || write_saved_units(&target_dir, &saved)).await;
         if let Err(error) = written {
+            // The outdated list may name a unit that has moved away. Removing it works on a full disk too.
+            let _ = remove(&state_dir);
             tracing::warn!(
                 directory = %state_dir.display(), %error,
                 "cannot save the list of running units; they may not start at boot if the store is unreachable"

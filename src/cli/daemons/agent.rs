@@ -1,12 +1,15 @@
 //! `muster agent`.
 
 use std::io;
+use std::sync::Arc;
 
 use tokio_util::task::AbortOnDropHandle;
 
 use muster_agent::api::AgentApiServer;
 use muster_agent::fencing::cluster_watchdog;
 use muster_agent::presence::{certificates, facts, members};
+use muster_agent::transfers::host::HostDataReceiver;
+use muster_agent::transfers::host::disk::DiskRequest;
 use muster_agent::{self as agent, AgentError, AgentMetrics, finished_updates};
 use muster_base::clock::wall_time;
 use muster_base::util::error_chain::format_error_chain;
@@ -26,9 +29,20 @@ use crate::{Context, EX_USAGE, Failure, block_on};
 ///
 /// Stopping the agent stops no units.
 #[derive(clap::Args, Debug)]
-pub(crate) struct Args {}
+pub(crate) struct Args {
+    /// Only run one step of a move with data; the agent starts this outside its sandbox
+    #[arg(long, hide = true, value_name = "JSON", value_parser = |text: &str| serde_json::from_str::<DiskRequest>(text))]
+    data: Option<DiskRequest>,
+}
 
-pub(crate) fn run(_args: Args, context: &Context) -> Result<(), Failure> {
+pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
+    match args.data {
+        Some(request) => request.run().map_err(Failure::new),
+        None => run_agent(context),
+    }
+}
+
+fn run_agent(context: &Context) -> Result<(), Failure> {
     let settings: AgentSettings = context.section::<AgentFragment>()?.try_into()?;
     let mut client_settings = context.machine_client_settings()?;
     // Requests must time out early enough to refresh the presence key before it expires.
@@ -45,7 +59,15 @@ pub(crate) fn run(_args: Args, context: &Context) -> Result<(), Failure> {
         let [machine, cli] =
             [machine, cli].map(|settings| settings.map_err(|error| io::Error::other(error.message)));
         let (listen, metrics) = (settings.listen.clone(), metrics.clone());
-        AgentApiServer { sockets, listen, machine_settings: machine?, cli_settings: cli?, metrics }.spawn()
+        AgentApiServer {
+            sockets,
+            listen,
+            machine_settings: machine?,
+            cli_settings: cli?,
+            metrics,
+            machine_id: id.clone(),
+        }
+        .spawn()
     });
     if let Err(error) = api {
         tracing::error!(%error, "cannot start the agent's HTTP API; units keep running without it");
@@ -76,10 +98,14 @@ pub(crate) fn run(_args: Args, context: &Context) -> Result<(), Failure> {
                 operator,
             )))
         });
-        agent::run(&settings, client, systemd, info, metrics, stop).await.map_err(|error| match error {
-            // A restart cannot fix a duplicate machine ID, so exit with a status that systemd does not retry.
-            AgentError::Duplicate(_) => Failure { code: EX_USAGE, ..failure_with_causes(error) },
-            AgentError::Files(_) => failure_with_causes(error),
+        let receiver =
+            Arc::new(HostDataReceiver { client: client.clone(), settings: client_settings.clone() });
+        agent::run(&settings, client, systemd, info, metrics, Some(receiver), stop).await.map_err(|error| {
+            match error {
+                // A restart cannot fix a duplicate machine ID, so exit with a status that systemd does not retry.
+                AgentError::Duplicate(_) => Failure { code: EX_USAGE, ..failure_with_causes(error) },
+                AgentError::Files(_) => failure_with_causes(error),
+            }
         })
     })
 }

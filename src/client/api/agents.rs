@@ -70,13 +70,23 @@ impl AgentClient {
         machines: impl IntoIterator<Item = (&'a MachineId, &'a MachineInfo)>,
         local_id: Option<MachineId>,
     ) -> Result<Self, ClientError> {
+        Self::with_read_timeout(settings, machines, local_id, READ_TIMEOUT)
+    }
+
+    /// Like [`Self::new`], for responses that have no keep-alive lines.
+    pub fn with_read_timeout<'a>(
+        settings: &ClientSettings,
+        machines: impl IntoIterator<Item = (&'a MachineId, &'a MachineInfo)>,
+        local_id: Option<MachineId>,
+        read_timeout: Duration,
+    ) -> Result<Self, ClientError> {
         let setup_error = |problem: String| ClientError::Setup { problem };
         // The store's server name does not apply to agents.
         let tls = ClientTls { server_name: None, ..settings.tls.clone() };
         let tls = trust::TlsClient::new(&tls).map_err(|error| setup_error(error.to_string()))?;
         let builder = || -> Result<ClientBuilder, ClientError> {
             let http = crate::http::builder(&tls, true);
-            let http = http.connect_timeout(CONNECT_TIMEOUT).read_timeout(READ_TIMEOUT);
+            let http = http.connect_timeout(CONNECT_TIMEOUT).read_timeout(read_timeout);
             Ok(http)
         };
         let build = |builder: ClientBuilder| {
@@ -132,13 +142,29 @@ impl AgentClient {
         Self::send(http.get(url)).await
     }
 
+    /// Like [`Self::get`], over TLS or the local socket only.
+    pub async fn get_confidential(
+        &self,
+        machine: &MachineId,
+        route: &str,
+        parameters: &[(&str, String)],
+    ) -> Result<ResponseLineReader, String> {
+        self.confidential_url(machine, route)?;
+        self.get(machine, route, parameters).await
+    }
+
     /// Sends confidential data to a machine's agent, over TLS or the local socket only.
     pub async fn put(&self, machine: &MachineId, route: &str, body: Bytes) -> Result<(), String> {
+        let (http, url) = self.confidential_url(machine, route)?;
+        Self::send(http.put(url).body(body)).await.map(drop)
+    }
+
+    fn confidential_url(&self, machine: &MachineId, route: &str) -> Result<(&reqwest::Client, Url), String> {
         let (http, url) = self.route_url(machine, route)?;
         if url.scheme() != "https" && !self.is_local(machine) {
             return Err("its agent listens without TLS".into());
         }
-        Self::send(http.put(url).body(body)).await.map(drop)
+        Ok((http, url))
     }
 
     fn route_url(&self, machine: &MachineId, route: &str) -> Result<(&reqwest::Client, Url), String> {
@@ -190,12 +216,17 @@ impl ResponseLineReader {
             if scanned > MAX_LINE_BYTES {
                 return Err(format!("the agent sent a line longer than {MAX_LINE_BYTES} bytes"));
             }
-            match self.response.chunk().await.map_err(|error| RequestFailure::from_http(error).text)? {
+            match self.next_chunk().await? {
                 Some(bytes) => self.buffer.extend_from_slice(&bytes),
                 None if self.buffer.is_empty() => return Ok(None),
                 None => return Ok(Some(self.buffer.split().freeze())),
             }
         }
+    }
+
+    /// Returns the next bytes of a body that is not read by lines.
+    pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, String> {
+        self.response.chunk().await.map_err(|error| RequestFailure::from_http(error).text)
     }
 
     pub async fn read_to_end(mut self) -> Result<String, String> {

@@ -48,7 +48,7 @@ pub(crate) async fn prepare_settings_change(
     };
     let cluster = load_cluster(context.client).await?;
     let warnings = match change {
-        MachineChange::Drain(true) => drain_warnings(context.client, &cluster, &id).await?,
+        MachineChange::Drain(true) => drain_warnings(context.client, &cluster, &id, false).await?,
         _ => Vec::new(),
     };
     let simulate = move || {

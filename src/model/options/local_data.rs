@@ -1,6 +1,9 @@
 //! Finds the settings by which a unit keeps data on its machine.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
 
 use muster_base::ids::UnitName;
 
@@ -10,6 +13,55 @@ use crate::unitfile::{self, UnitFileEntry};
 /// Paths whose content does not outlive a boot, or belongs to the machine rather than to a unit.
 const TRANSIENT_PATHS: [&str; 10] =
     ["/dev", "/proc", "/run", "/sys", "/tmp", "/var/run", "/etc/localtime", "/etc/timezone", "%t", "%d"];
+
+/// A place where a unit keeps data. It is displayed as podman's name of a volume, or as a path.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum DataLocation {
+    Volume(String),
+    /// A path relative to `/var/lib`.
+    StateDirectory(String),
+    HostPath(String),
+}
+
+impl DataLocation {
+    pub fn map_name(self, change: impl FnOnce(&str) -> String) -> Self {
+        match self {
+            Self::Volume(name) => Self::Volume(change(&name)),
+            Self::StateDirectory(name) => Self::StateDirectory(change(&name)),
+            Self::HostPath(path) => Self::HostPath(change(&path)),
+        }
+    }
+
+    /// Returns whether the location belongs to its unit, and has the same name on every machine.
+    pub fn is_portable(&self) -> bool {
+        match self {
+            Self::Volume(name) => {
+                name.starts_with(|first: char| first.is_ascii_alphanumeric())
+                    && name.chars().all(|it| it.is_ascii_alphanumeric() || "_.-".contains(it))
+            }
+            Self::StateDirectory(path) => {
+                !path.contains(['%', '\\', '\0']) && path.split('/').all(|it| !matches!(it, "" | "." | ".."))
+            }
+            Self::HostPath(_) => false,
+        }
+    }
+
+    /// Returns whether `other` is this location, or lies inside it.
+    pub fn contains(&self, other: &Self) -> bool {
+        let (outer, inner) = (self.to_string(), other.to_string());
+        inner.strip_prefix(&outer).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    }
+}
+
+impl fmt::Display for DataLocation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Volume(name) | Self::HostPath(name) => f.write_str(name),
+            Self::StateDirectory(name) => write!(f, "/var/lib/{name}"),
+        }
+    }
+}
 
 /// Returns the assignments that `is_wanted` selects, apart from those before an empty one, which resets its list.
 pub(super) fn effective_entries(
@@ -28,24 +80,28 @@ pub fn local_data_setting(text: &str) -> Option<String> {
     Some(format!("{}={}", entry.key, entry.value))
 }
 
-/// Returns podman's names of the unit's writable volumes, and the paths of its directories. For a template they may have
-/// specifiers.
-pub fn data_locations(unit: &UnitName, entries: &[UnitFileEntry]) -> BTreeSet<String> {
+/// Returns the unit's writable volumes and directories. They may have specifiers.
+pub fn data_locations(unit: &UnitName, entries: &[UnitFileEntry]) -> BTreeSet<DataLocation> {
     let location = |source: &str| match source.strip_suffix(".volume") {
-        _ if is_relative_volume_source(source) => data_volume_name(unit, source, entries),
-        Some(stem) if !source.starts_with('/') => {
+        _ if is_relative_volume_source(source) => {
+            DataLocation::Volume(data_volume_name(unit, source, entries))
+        }
+        _ if source.contains('/') => DataLocation::HostPath(source.into()),
+        Some(stem) => {
             let section = format!("{source}/Volume");
             let named = entries.iter().rfind(|it| *it.section == section && it.key == "VolumeName");
-            named.map_or_else(|| format!("systemd-{stem}"), |it| it.value.clone())
+            DataLocation::Volume(named.map_or_else(|| format!("systemd-{stem}"), |it| it.value.clone()))
         }
-        _ => source.into(),
+        None => DataLocation::Volume(source.into()),
     };
     let mut locations = BTreeSet::new();
     for entry in effective_entries(entries, keeps_data) {
         let before_colon = |text| str::split(text, ':').next().unwrap_or_default().trim_matches('"');
         match entry.key.as_str() {
-            "StateDirectory" => locations
-                .extend(entry.value.split_whitespace().map(|it| format!("/var/lib/{}", before_colon(it)))),
+            "StateDirectory" => {
+                let paths = entry.value.split_whitespace().map(|it| before_colon(it).trim_end_matches('/'));
+                locations.extend(paths.map(|path| DataLocation::StateDirectory(path.into())))
+            }
             "Volume" => locations.extend([location(before_colon(&entry.value))]),
             _ => locations.extend(mount_sources(&entry.value).map(location)),
         }
@@ -119,7 +175,17 @@ mod tests {
             Volume=/etc/x:/x:ro\nMount=type=bind,src=/srv/db,dst=/s\n[Service]\nStateDirectory=one two:link\n\
             [b.volume/Volume]\nVolumeName=named";
         let found = data_locations(&"db.service".parse().unwrap(), &unitfile::parse(text).unwrap());
-        let expected = ["/srv/db", "/var/lib/one", "/var/lib/two", "muster-db_data", "named", "systemd-a"];
-        assert_eq!(Vec::from_iter(found), expected);
+        let expected = ["muster-db_data", "named", "systemd-a", "/var/lib/one", "/var/lib/two", "/srv/db"];
+        assert_eq!(Vec::from_iter(found.iter().map(DataLocation::to_string)), expected);
+        assert_eq!(found.iter().filter(|it| it.is_portable()).count(), 5);
+    }
+
+    #[test]
+    fn a_portable_location_cannot_leave_its_parent() {
+        for name in ["", "..", "a/../..", "/etc", "db-%H"] {
+            assert!(!DataLocation::StateDirectory(name.into()).is_portable(), "{name}");
+            assert!(!DataLocation::Volume(name.into()).is_portable(), "{name}");
+        }
+        assert!(!DataLocation::Volume("--all".into()).is_portable());
     }
 }

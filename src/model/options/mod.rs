@@ -203,7 +203,8 @@ impl UnitOptions {
         options.ports = ports::published_ports(&entries);
         options.has_replica_volumes = quadlet::has_replica_volumes(&entries);
         if options.is_sticky() {
-            options.data = local_data::data_locations(unit, &entries);
+            options.data =
+                local_data::data_locations(unit, &entries).iter().map(ToString::to_string).collect();
         }
         let CredentialOptions { files, secrets, .. } = CredentialOptions::parse(unit, &entries)?;
         (options.has_files, options.secrets) = (!files.is_empty(), secrets);

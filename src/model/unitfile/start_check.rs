@@ -8,7 +8,7 @@ use std::path::Path;
 use super::{UnitFileEntry, UnitFileError};
 use crate::unitfile;
 
-const MUSTER_BINARY_PATH: &str = "/usr/bin/muster";
+pub const MUSTER_BINARY_PATH: &str = "/usr/bin/muster";
 
 /// Command prefix that runs a command in a transient unit, outside the calling service's sandbox, and waits for the
 /// result. The output appears in the journal of the calling service.

@@ -59,7 +59,8 @@ impl Consequences {
                 text => text?,
             };
             let locations = data_locations(unit, &unitfile::parse(&text).unwrap_or_default());
-            home.data = locations.iter().map(|location| expand_specifiers(unit, location)).collect();
+            home.data =
+                locations.iter().map(|location| expand_specifiers(unit, &location.to_string())).collect();
         }
         Ok(Self::new(&cluster, effects, retired))
     }

@@ -222,7 +222,7 @@ fn desired_assignments(cluster: &ClusterState) -> DesiredAssignments<'_> {
 
 /// Builds the record that tells a unit's machine to load or start the unit. `triggered` caches the set of units that a
 /// timer, path or socket may activate ([`triggered_units`]); it is computed on first use.
-/// Returns `None` while a condition keeps the stored assignments as they are.
+/// Returns `None` while a condition keeps the stored assignments as they are, or the unit's data is being copied.
 fn assignment_for_placement(
     cluster: &ClusterState,
     unit: &UnitName,
@@ -230,6 +230,9 @@ fn assignment_for_placement(
     placement: &PlacementRecord,
     triggered: &OnceCell<BTreeSet<UnitName>>,
 ) -> Option<AssignmentRecord> {
+    if cluster.is_stopped_for_transfer(unit) {
+        return None;
+    }
     let assigned = new_assignment(record, placement.generation);
     if record.options.job.is_scheduled() {
         return Some(assignment_for_scheduled_job(placement, assigned));
@@ -426,6 +429,7 @@ fn stale_assignment_action(
         // A scheduled job never keeps running during a move, because moving it ends the current run.
         Some(record) if record.options.job.is_scheduled() => revoked(),
         Some(_) if claims::is_preempted_on(cluster, unit, id) => revoked(),
+        Some(_) if cluster.transfer_of(unit).is_some_and(|it| it.order.to != *id) => revoked(),
         Some(_) if cluster.move_failure(unit, id).is_some() => revoked(),
         Some(_) if cluster.is_stopped_by_condition(unit) || is_stranded(cluster, id, unit, assigned) => {
             revoked()

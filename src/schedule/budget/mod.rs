@@ -155,6 +155,7 @@ fn availability(cluster: &ClusterState, unit: &UnitName) -> Availability {
         // A machine that reports an error may never catch up, and its old process serves meanwhile.
         let may_restart = (status.lag.request || status.lag.placement) && !status.has_error;
         match status.health {
+            _ if cluster.is_stopped_for_transfer(unit) => Availability::Down,
             _ if status.is_withdrawn || is_being_updated || claims::is_preempted_on(cluster, unit, id) => {
                 Availability::Down
             }
@@ -249,9 +250,16 @@ pub async fn check_slots(client: &Client, slots: &[BudgetSlot]) -> Result<(), Bu
     if budgets.is_empty() {
         return Ok(());
     }
-    let cluster = read_cluster(client).await?;
+    check_slots_in(&read_cluster(client).await?, budgets, slots)
+}
+
+pub(crate) fn check_slots_in(
+    cluster: &ClusterState,
+    budgets: impl IntoIterator<Item = (String, Budget)>,
+    slots: &[BudgetSlot],
+) -> Result<(), BudgetError> {
     for (name, mut budget) in budgets {
-        reserve_in_budget(&cluster, &name, &mut budget, slots)?;
+        reserve_in_budget(cluster, &name, &mut budget, slots)?;
     }
     Ok(())
 }

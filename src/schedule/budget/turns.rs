@@ -31,7 +31,7 @@ pub(crate) fn defer_last_moves(cluster: &ClusterState, actions: &mut Vec<Placeme
 }
 
 /// Explains that `unit` may not move yet, if another instance must serve first.
-pub(super) fn wait_reason(cluster: &ClusterState, unit: &UnitName) -> Option<String> {
+pub(crate) fn wait_reason(cluster: &ClusterState, unit: &UnitName) -> Option<String> {
     let other =
         awaited_among(cluster, unit, &BTreeSet::new()).filter(|_| stops_before_moving(cluster, unit))?;
     Some(format!(
@@ -73,6 +73,7 @@ fn awaited_among<'a>(
         };
         let Some(status) = placement.machine.as_ref().map(|id| cluster.copy(other, id)) else { continue };
         let is_on_its_way = match status.health {
+            _ if cluster.is_stopped_for_transfer(other) => true,
             Health::Serving { .. } if !status.is_withdrawn && !leaving.contains(other) => return None,
             Health::Serving { .. } | Health::Starting(_) => true,
             // The machine has yet to start the new copy.

@@ -10,6 +10,7 @@ pub(super) mod lease;
 pub(super) mod metrics;
 pub(super) mod stop_evidence;
 pub(super) mod thread;
+mod transfers;
 mod updates;
 mod withdrawals;
 pub(super) mod writer;
@@ -319,17 +320,23 @@ impl<'a> ActiveScheduler<'a> {
         let has_deferred_moves = defer_last_moves(cluster, &mut actions);
         let BudgetApprovedActions { actions, steps, recheck_at: slots } =
             self.update_budget_slots(actions, &runs, cluster).await;
+        // A request to move a unit calls off its transfer, so the request must outlast that write.
+        let transfers = self.advance_transfers(cluster).await;
         let placed = self.write_homes(cluster, &actions).await
             && self.write_placements(actions, cluster, index).await
+            && transfers.is_written
             && self.delete_move_requests(&moved).await;
         let changes = assignments::plan_assignments(cluster);
         let is_settled = is_settled
             && changes.to_write.is_empty()
             && steps.is_empty()
+            && !transfers.is_busy
             && self.cache.snapshot.budgets.all_valid().all(|(_, budget)| budget.reserved_slots.is_empty());
         let has_budgets = !self.cache.snapshot.budgets.is_empty();
-        self.cache.waits_for_heartbeats =
-            has_deferred_moves || changes.next_stop_after.is_some() || !cluster.leaving_discovery.is_empty();
+        self.cache.waits_for_heartbeats = has_deferred_moves
+            || transfers.is_busy
+            || changes.next_stop_after.is_some()
+            || !cluster.leaving_discovery.is_empty();
         let (assigned, next) = self.write_assignments(changes).await;
         let assigned = self.write_machine_withdrawals(cluster).await && assigned;
         let steps_written = self.write_run_steps(steps).await;

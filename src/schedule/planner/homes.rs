@@ -8,15 +8,23 @@ use std::collections::BTreeMap;
 use muster_base::ids::{MachineId, UnitName};
 use muster_model::groups::group_members;
 use muster_model::homes::Home;
+use muster_model::homes::transfer::{TransferPhase, TransferProgress};
 use muster_model::options::{UnitOptions, expand_specifiers};
+use muster_model::records::unit::DesiredUnitState;
 
 use crate::cluster::ClusterState;
 
 /// The machine that each unit is about to be placed on.
 pub type NewPlacements<'a> = BTreeMap<&'a UnitName, &'a MachineId>;
 
-/// Returns the recorded home of a sticky unit, or else a machine on which it may have written data.
+/// Returns the machine that has a sticky unit's newest data.
 pub fn home_of<'a>(cluster: &'a ClusterState, unit: &UnitName) -> Option<&'a MachineId> {
+    let copied = cluster.transfer_of(unit).filter(|it| it.phase == TransferPhase::Starting);
+    copied.map(|it| &it.order.to).or_else(|| settled_home_of(cluster, unit))
+}
+
+/// Returns the recorded home of a sticky unit, or else a machine on which it may have written data.
+fn settled_home_of<'a>(cluster: &'a ClusterState, unit: &UnitName) -> Option<&'a MachineId> {
     if let Some(home) = cluster.homes.get(unit) {
         return Some(&home.machine);
     }
@@ -59,16 +67,39 @@ pub fn hostname<'a>(cluster: &'a ClusterState, id: &'a MachineId) -> &'a str {
         .map_or(id.short(), String::as_str)
 }
 
+/// Returns the requests to move a unit, without those that wait for the end of a move with data.
+pub(crate) fn requested_moves(cluster: &ClusterState) -> impl Iterator<Item = (&UnitName, &MachineId)> {
+    cluster.moves.iter().filter(|(unit, _)| cluster.transfer_of(unit).is_none())
+}
+
+/// Returns whether the target of a move with data becomes the group's home: each unit is healthy there or need not run, or
+/// a user wants the group elsewhere.
+pub(crate) fn has_arrived(cluster: &ClusterState, transfer: &TransferProgress) -> bool {
+    let (units, target) = (&transfer.order.units, &transfer.order.to);
+    let is_there = |unit: &UnitName| {
+        let (copy, desired) = (cluster.copy(unit, target), cluster.units.get(unit).map(|it| it.desired));
+        let is_idle = desired == Some(DesiredUnitState::Loaded)
+            || cluster.is_finished(unit)
+            || cluster.is_stopped_by_condition(unit)
+            || cluster.job_states.contains_key(unit);
+        let is_placed = !cluster.is_stopped_for_transfer(unit);
+        desired.is_none_or(|it| it == DesiredUnitState::Inactive)
+            || is_placed && (is_idle || copy.health.is_serving() && !copy.lag.placement)
+    };
+    transfer.phase == TransferPhase::Starting
+        && (units.keys().all(is_there) || units.keys().any(|unit| cluster.moves.contains_key(unit)))
+}
+
 /// Returns the homes to write before `placements`; `None` deletes a home.
 pub fn plan_homes(cluster: &ClusterState, placements: &NewPlacements<'_>) -> Vec<(UnitName, Option<Home>)> {
     let mut moved = NewPlacements::new();
-    for (unit, target) in &cluster.moves {
+    for (unit, target) in requested_moves(cluster) {
         let is_moved = |member: &&UnitName| placements.get(member) == Some(&target);
         moved.extend(group_members(&cluster.units, unit).into_iter().filter(is_moved).map(|it| (it, target)));
     }
     let mut changes = BTreeMap::new();
     for (unit, record) in cluster.units_to_schedule().filter(|(_, record)| record.options.is_sticky()) {
-        let Some(id) = moved.get(unit).copied().or_else(|| home_of(cluster, unit)) else { continue };
+        let Some(id) = moved.get(unit).copied().or_else(|| settled_home_of(cluster, unit)) else { continue };
         let mut home = match cluster.homes.get(unit).cloned() {
             Some(home) if home.machine == *id => home,
             Some(home) => home.moved_to(id.clone(), hostname(cluster, id)),
@@ -76,6 +107,19 @@ pub fn plan_homes(cluster: &ClusterState, placements: &NewPlacements<'_>) -> Vec
         };
         home.data.extend(record.options.data.iter().map(|location| expand_specifiers(unit, location)));
         changes.extend((cluster.homes.get(unit) != Some(&home)).then_some((unit, Some(home))));
+    }
+    for (first, transfer) in cluster.transfers.iter().filter(|(_, it)| has_arrived(cluster, it)) {
+        let order = &transfer.order;
+        let homes = order.units.keys().filter_map(|unit| cluster.homes.get_key_value(unit));
+        for (unit, mut home) in
+            homes.filter(|(_, it)| it.machine != order.to).map(|(unit, it)| (unit, it.clone()))
+        {
+            // Units without `Sticky=yes` have no record of their own for what they leave behind.
+            home.data.extend(order.data.iter().filter(|_| unit == first).map(ToString::to_string));
+            let (data, moved) =
+                (home.data.clone(), home.moved_to(order.to.clone(), hostname(cluster, &order.to)));
+            changes.insert(unit, Some(Home { data, ..moved }));
+        }
     }
     for (unit, home) in &cluster.homes {
         let forgotten = cluster.data_to_forget.get(unit);
@@ -99,9 +143,7 @@ pub fn handled_moves(cluster: &ClusterState, placements: &NewPlacements<'_>) -> 
     let is_handled = |(unit, target): &(&UnitName, &MachineId)| {
         group_members(&cluster.units, unit).iter().all(|member| placements.get(member) != Some(target))
     };
-    cluster
-        .moves
-        .iter()
+    requested_moves(cluster)
         .filter(is_handled)
         .chain(&cluster.data_to_forget)
         .map(|(unit, _)| unit.clone())

@@ -15,6 +15,7 @@ use super::machines::host_name;
 use super::problem::ProblemKind;
 use crate::conditions::{condition_state, is_wait_a_problem};
 use crate::job_status::{job_state, result_text};
+use crate::placement_notes::copying_note;
 use crate::view::ClusterView;
 
 /// Time for which a unit must run before repeated restarts by the scheduler are over.
@@ -47,6 +48,10 @@ pub(crate) fn copy_fault(
     let should_run = record.is_some_and(|it| it.desired == DesiredUnitState::Launched)
         && !unit.is_template()
         && !view.is_finished(unit);
+    if let Some(note) = copying_note(view, unit) {
+        let is_down = state.is_none_or(|it| !it.active.is_running());
+        return fault(ProblemKind::UnitPending, note, None).filter(|_| should_run && is_down);
+    }
     let error = || {
         let state = state.filter(|it| !it.error.is_empty())?;
         let is_waiting = !state.stopped_with.is_empty() && !state.active.is_failed();

@@ -9,11 +9,12 @@ use muster_model::records::adoption::AdoptedUnit;
 use muster_model::records::unit::DesiredUnitState;
 
 use super::machines::{explain_command, host_name, is_rebooting};
-use super::problem::{Problem, ProblemKind, ProblemSubject};
+use super::problem::{Problem, ProblemKind, ProblemSeverity, ProblemSubject};
 use super::unit_fault::{UnitFault, adopted_fault, copy_fault};
 use crate::conditions::condition_state;
 use crate::invalid_records::shell_word;
 use crate::job_status::job_state;
+use crate::placement_notes::copying_note;
 use crate::secrets::restore_command;
 use crate::update_status::UpdateStatus;
 use crate::view::ClusterView;
@@ -112,6 +113,9 @@ fn stopped_with<'a>(view: &'a ClusterView, unit: &UnitName, machine: Option<&Mac
 }
 
 fn add_cause(view: &ClusterView, unit: &UnitName, problem: Problem, now: Timestamp) -> Problem {
+    if copying_note(view, unit).is_some() {
+        return Problem { severity: ProblemSeverity::Planned, ..problem };
+    }
     if problem.kind == ProblemKind::UnitPending {
         return match former_machine(view, unit, now) {
             Some(id) if job_state(view, unit).is_some() => {

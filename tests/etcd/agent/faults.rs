@@ -81,7 +81,7 @@ fn start_with_settings(machine: &mut Machine, url: &str, overrides: &str) {
     let (client, systemd) = (client_with(url, WAIT_TIMEOUT), Systemd::new(machine.systemd.clone()));
     let (metrics, stop) = (agent::AgentMetrics::new().expect("metrics"), CancellationToken::new());
     let token = stop.clone();
-    let run = async move { agent::run(&settings, client, systemd, info, metrics, token).await };
+    let run = async move { agent::run(&settings, client, systemd, info, metrics, None, token).await };
     machine.agent = Some((stop, tokio::task::spawn_local(run)));
 }
 

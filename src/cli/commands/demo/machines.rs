@@ -136,7 +136,7 @@ async fn run_simulated_agent(
     let client = Client::new(&ClientSettings::try_from(fragment)?)?;
     let systemd = Systemd::new(FakeSystemd::with_start_time(now.as_microsecond().unsigned_abs()));
     let metrics = AgentMetrics::new()?;
-    agent::run(&settings, client, systemd, info, metrics, CancellationToken::new())
+    agent::run(&settings, client, systemd, info, metrics, None, CancellationToken::new())
         .await
         .map_err(Failure::new)
 }

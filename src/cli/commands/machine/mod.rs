@@ -5,8 +5,6 @@ mod resources;
 mod set;
 mod show;
 
-use std::time::Duration;
-
 use clap::Subcommand;
 
 use muster_base::ids::MachineId;
@@ -18,7 +16,6 @@ use muster_status::ClusterView;
 use muster_status::machines::{claimed_amounts, machine_note};
 use muster_status::report::machines_to_json;
 
-use crate::commands::unit::DryRunArgs;
 use crate::terminal::table;
 use crate::{Context, Failure, Format, block_on};
 use resources::{MachineUsage, fetch_usage, format_amounts};
@@ -47,20 +44,9 @@ enum MachineSubcommand {
     Uncordon(MachineNamesArgs),
     /// Move all units off a machine and place none there until `undrain`
     ///
-    /// Each unit keeps running until it is healthy elsewhere. Global and sticky units and those that fit nowhere else stay. Ctrl-C
-    /// stops waiting; the drain continues.
-    Drain {
-        /// Host name, machine-id, or a prefix of either
-        machine: String,
-        /// How long to wait for the units to move, such as 10m
-        #[arg(long, value_parser = humantime::parse_duration, value_name = "TIME", default_value = "5m")]
-        wait: Duration,
-        /// Do not wait
-        #[arg(long, conflicts_with = "wait")]
-        no_block: bool,
-        #[command(flatten)]
-        caution: DryRunArgs,
-    },
+    /// Each unit keeps running until it is healthy elsewhere. Global units, those that fit nowhere else and, without
+    /// --with-data, sticky units stay. Ctrl-C stops waiting; the drain continues.
+    Drain(set::DrainArgs),
     /// Allow units on drained machines again
     Undrain(MachineNamesArgs),
     /// Set placement metadata, overriding the machine's configuration
@@ -112,9 +98,7 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
         }
         MachineSubcommand::Cordon(names) => block_on(set::set_cordon(&client, &names.machines, true)),
         MachineSubcommand::Uncordon(names) => block_on(set::set_cordon(&client, &names.machines, false)),
-        MachineSubcommand::Drain { machine, wait, no_block, caution: dry_run } => {
-            block_on(set::drain_machine(&client, &machine, (!no_block).then_some(wait), &dry_run))
-        }
+        MachineSubcommand::Drain(args) => block_on(set::drain_machine(&client, &settings, &args)),
         MachineSubcommand::Undrain(names) => block_on(set::undrain(&client, &names.machines)),
         MachineSubcommand::Label { machine, changes } => {
             block_on(set::update_labels(&client, &machine, &changes))

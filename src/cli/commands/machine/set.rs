@@ -3,15 +3,19 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 use muster_client::Client;
+use muster_config::ClientSettings;
 use muster_ops::MachineChange;
 use muster_ops::machine::is_metadata_key;
 use muster_ops::placement::{drain_warnings, sticky_units_on};
-use muster_ops::preview::load_cluster;
+use muster_ops::preview::{PlanPreview, actions_caused_by_change, load_cluster};
+use muster_schedule::ClusterState;
 
 use super::resolve_machines;
 use crate::Failure;
-use crate::commands::unit::{DryRunArgs, drain};
+use crate::commands::unit::{DrainResult, DryRunArgs, Transfers, drain};
 
 pub(super) async fn set_cordon(client: &Client, machines: &[String], cordon: bool) -> Result<(), Failure> {
     for (id, name) in resolve_machines(client, machines).await? {
@@ -29,31 +33,73 @@ pub(super) async fn set_cordon(client: &Client, machines: &[String], cordon: boo
     Ok(())
 }
 
-/// Moves all units off a machine and keeps it empty until [`undrain`]. Waits up to `timeout`, or not at all if `None`.
+#[derive(clap::Args, Debug)]
+pub(super) struct DrainArgs {
+    /// Host name, machine-id, or a prefix of either
+    machine: String,
+    /// Also move each sticky group, one at a time, as `muster unit move --with-data` does
+    #[arg(long)]
+    with_data: bool,
+    /// How long to wait for the units to move, such as 10m [default: 5m, and as long as data is copied]
+    #[arg(long, value_parser = humantime::parse_duration, value_name = "TIME")]
+    wait: Option<Duration>,
+    /// Do not wait
+    #[arg(long, conflicts_with = "wait")]
+    no_block: bool,
+    #[command(flatten)]
+    caution: DryRunArgs,
+}
+
+const DEFAULT_DRAIN_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Moves all units off a machine and keeps it empty until [`undrain`].
 pub(super) async fn drain_machine(
     client: &Client,
-    machine: &str,
-    timeout: Option<Duration>,
-    dry_run: &DryRunArgs,
+    settings: &ClientSettings,
+    args: &DrainArgs,
 ) -> Result<(), Failure> {
-    let found = resolve_machines(client, std::slice::from_ref(&machine.to_string())).await?;
+    let found = resolve_machines(client, std::slice::from_ref(&args.machine)).await?;
     let Some((id, name)) = found.into_iter().next() else { return Ok(()) };
     let change = MachineChange::Drain(true);
     let cluster = load_cluster(client).await?;
-    for warning in drain_warnings(client, &cluster, &id).await? {
+    for warning in drain_warnings(client, &cluster, &id, args.with_data).await? {
         errln!("muster: warning: {warning}");
     }
-    if !dry_run.should_apply_change(client, |cluster| change.simulate(cluster, &id)).await? {
+    let transfers = match args.with_data {
+        true => Transfers::of_drain(client, settings, &cluster, &id).await?,
+        false => Transfers::default(),
+    };
+    let plan = |cluster: &ClusterState| {
+        let actions = actions_caused_by_change(cluster, |cluster| change.simulate(cluster, &id));
+        transfers.add_to_plan(PlanPreview::new(cluster, &actions))
+    };
+    if !args.caution.print_or_verify_plan(client, plan).await? {
         return Ok(());
     }
-    let request_drain = async || Ok(change.apply(client, &id).await.map(drop)?);
-    let Some(timeout) = timeout else {
+    let request_drain = async || {
+        change.apply(client, &id).await?;
+        transfers.apply(client).await
+    };
+    let require_moved = |failures: Vec<String>| match [&transfers.refusals[..], &failures].concat() {
+        all if all.is_empty() => Ok(()),
+        all => {
+            Err(Failure::new(format!("{name} is draining, but not all data has moved:\n{}", all.join("\n"))))
+        }
+    };
+    if args.no_block {
         request_drain().await?;
         outln!("{name}: draining");
-        return Ok(());
-    };
-    let drained = drain(client, &id, timeout, request_drain).await?;
-    let moved = drained.moved.len();
+        return require_moved(Vec::new());
+    }
+    let deadline = args.wait.map(|wait| Instant::now() + wait);
+    let drained = drain(client, &id, args.wait.unwrap_or(DEFAULT_DRAIN_TIMEOUT), request_drain).await?;
+    let (moved_with_data, failures) = transfers.follow(client, deadline).await;
+    require_moved(failures)?;
+    let staying = sticky_units_on(&cluster, &id).len().saturating_sub(moved_with_data);
+    report_drain(&name, &drained, drained.moved.len() + moved_with_data, staying)
+}
+
+fn report_drain(name: &str, drained: &DrainResult, moved: usize, staying: usize) -> Result<(), Failure> {
     if drained.remaining.is_empty() && !drained.failed.is_empty() {
         let failed: Vec<&str> = drained.failed.iter().map(|(unit, _)| unit.as_str()).collect();
         return Err(Failure::new(format!(
@@ -64,7 +110,7 @@ pub(super) async fn drain_machine(
         )));
     }
     if drained.remaining.is_empty() {
-        let stays = match sticky_units_on(&cluster, &id).len() {
+        let stays = match staying {
             0 => String::new(),
             count => format!(", {count} stay(s)"),
         };

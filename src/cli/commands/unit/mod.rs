@@ -21,9 +21,10 @@ mod update_watch;
 mod verify;
 mod wait;
 
-pub(crate) use drain::drain;
+pub(crate) use drain::{DrainResult, drain};
 pub(crate) use list::{COLUMNS, row_cells, simple_table as table};
 pub(crate) use preview::DryRunArgs;
+pub(crate) use relocate::transfer::Transfers;
 pub(crate) use source::{UnitReader, local_unit_path};
 pub(super) use update_watch::wait_for_states_and_updates;
 pub(crate) use verify::{print_reader_warnings, verify_unit_texts};
@@ -292,7 +293,7 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
                 let wait_args = WaitArgs { no_block: args.no_block, wait: args.wait, force: false };
                 rebalance::rebalance(&client, &args.caution, wait_args).await
             }
-            UnitSubcommand::Move(args) => relocate::move_unit(&client, &args).await,
+            UnitSubcommand::Move(args) => relocate::move_unit(&client, &settings, &args).await,
             UnitSubcommand::Data => relocate::left_behind::list(&client, context.output).await,
             UnitSubcommand::Forget(args) => relocate::left_behind::forget(&client, &args).await,
             UnitSubcommand::Cat(args) => {

@@ -75,13 +75,13 @@ impl DryRunArgs {
         if !self.dry_run {
             return self.require_plan(&plan_id).map(|()| true);
         }
-        let has_changes = !preview.lines.is_empty();
+        let lines = [preview.lines, preview.details].concat();
+        let has_changes = !lines.is_empty();
         if self.output == OutputFlag::Json {
-            let document =
-                serde_json::json!({"plan": plan_id, "changes": has_changes, "lines": preview.lines});
+            let document = serde_json::json!({"plan": plan_id, "changes": has_changes, "lines": lines});
             jsonln!(serde_json::to_string_pretty(&document)?);
         } else if has_changes {
-            outln!("{}", preview.lines.join("\n"));
+            outln!("{}", lines.join("\n"));
             outln!("plan {plan_id}: use --if-plan {plan_id} to apply exactly these changes");
         } else {
             outln!("nothing would change");

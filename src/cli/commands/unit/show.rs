@@ -17,7 +17,7 @@ use muster_model::records::unit::{
 use muster_model::replicas;
 use muster_ops as ops;
 use muster_status::conditions::condition_state;
-use muster_status::placement_notes::describe_group;
+use muster_status::placement_notes::{describe_group, describe_transfer};
 use muster_status::problems::{ProblemKind, unit_problems};
 use muster_status::update_status;
 use muster_status::{ClusterView, job_status};
@@ -192,6 +192,7 @@ fn unit_status_json(view: &ClusterView, unit: &UnitName) -> serde_json::Value {
         "record": view.units.get(unit),
         "schedule": view.placements.get(unit),
         "home": view.snapshot.homes.valid(unit),
+        "move": view.snapshot.transfer_of(unit),
         "states": view.states.get(unit),
         "error": view.parse_errors.get(unit),
         "problems": unit_problems(view, unit, wall_time()),
@@ -224,6 +225,7 @@ fn format_status(view: &ClusterView, unit: &UnitName, systemd_texts: &SystemdSta
             if let Some(home) = view.snapshot.homes.valid(unit) {
                 add_line("Home:", format!("{}/{}", home.hostname, home.machine.short()));
             }
+            describe_transfer(view, unit).into_iter().for_each(|text| add_line("Move:", text));
             match view.placements.get(unit) {
                 _ if record.options.global => add_line("Placed:", "on every eligible machine".into()),
                 Some(placement) => {

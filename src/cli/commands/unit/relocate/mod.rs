@@ -1,16 +1,22 @@
 //! `muster unit move`.
 
 pub(super) mod left_behind;
+pub(super) mod transfer;
 
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 
+use muster_base::ids::{MachineId, UnitName};
 use muster_client::{Client, Mirror};
 use muster_cluster::MachineLookup;
+use muster_config::ClientSettings;
 use muster_model::REBALANCE_DIR;
 use muster_model::records::unit::DesiredUnitState;
 use muster_ops::placement::UnitMove;
+use muster_ops::placement::transfer::{GroupTransfer, open_order};
+use muster_ops::preview::{PlanPreview, load_cluster};
+use muster_schedule::planner::homes::hostname;
 use muster_status::ClusterView;
 use muster_status::progress::AwaitedUnitState;
 
@@ -18,11 +24,12 @@ use super::wait::{DEFAULT_TIMEOUT, no_scheduler_hint, wait_for_unit_states};
 use super::{DryRunArgs, WaitArgs};
 use crate::Failure;
 use crate::arguments::unit_name;
+use transfer::Transfers;
 
 /// Move a unit and its group to another machine
 ///
-/// The machine becomes the new home of a unit with Sticky=yes. No data is copied: stop the unit, copy its data, move it
-/// and start it again. See `muster help groups`.
+/// The machine becomes the new home of a unit with Sticky=yes. Only --with-data copies its data; Ctrl-C then stops
+/// waiting, and a move to the old machine calls the move off. See `muster help groups`.
 #[derive(clap::Args, Debug)]
 pub(super) struct MoveArgs {
     /// Name of a unit or replica
@@ -33,6 +40,12 @@ pub(super) struct MoveArgs {
     #[arg(long, value_name = "MACHINE")]
     to: String,
 
+    /// Stop the group, copy its podman volumes and state directories, and start it on the copy
+    #[arg(long)]
+    with_data: bool,
+    /// Replace data that already lies on the machine
+    #[arg(long, requires = "with_data")]
+    force: bool,
     #[command(flatten)]
     caution: DryRunArgs,
 
@@ -40,16 +53,23 @@ pub(super) struct MoveArgs {
     #[arg(long)]
     no_block: bool,
 
-    /// How long to wait, such as 5m [default: 90s]
+    /// How long to wait, such as 5m [default: 90s; with data, 5m for each step but the copy]
     #[arg(long, value_parser = humantime::parse_duration, value_name = "TIME", conflicts_with = "no_block")]
     wait: Option<Duration>,
 }
 
-pub(super) async fn move_unit(client: &Client, args: &MoveArgs) -> Result<(), Failure> {
+pub(super) async fn move_unit(
+    client: &Client,
+    settings: &ClientSettings,
+    args: &MoveArgs,
+) -> Result<(), Failure> {
     let (unit, machines) = (unit_name(&args.unit)?, MachineLookup::load(client, []).await?);
     let target = machines.find(&args.to)?;
+    if args.with_data {
+        return move_with_data(client, settings, &unit, &target, args).await;
+    }
     let (name, change) = (machines.display_name(&target), UnitMove::new(client, &unit, &target).await?);
-    if change.units.is_empty() && !args.caution.needs_plan() {
+    if change.units.is_empty() && !change.calls_off && !args.caution.needs_plan() {
         outln!("{unit}: already on {name}");
         return Ok(());
     }
@@ -77,6 +97,42 @@ pub(super) async fn move_unit(client: &Client, args: &MoveArgs) -> Result<(), Fa
     };
     let wait_args = WaitArgs { no_block: false, wait: args.wait, force: false };
     wait_for_unit_states(client, change.units.into_iter().map(goal).collect(), wait_args).await
+}
+
+async fn move_with_data(
+    client: &Client,
+    settings: &ClientSettings,
+    unit: &UnitName,
+    target: &MachineId,
+    args: &MoveArgs,
+) -> Result<(), Failure> {
+    let cluster = load_cluster(client).await?;
+    let transfers = match open_order(client, unit).await? {
+        Some((first, order)) if order.to == *target => Transfers::joining((first, order)),
+        Some((_, order)) => {
+            let name = hostname(&cluster, &order.to);
+            return Err(Failure::new(format!("{unit} is already moving to {name} with its data")));
+        }
+        None if UnitMove::new(client, unit, target).await?.units.is_empty() => {
+            if !args.caution.needs_plan() {
+                outln!("{unit}: already on {}", hostname(&cluster, target));
+            }
+            Transfers::default()
+        }
+        None => {
+            let transfer = GroupTransfer::new(client, &cluster, unit, target, args.force).await?;
+            Transfers::of_group(client, settings, transfer).await?
+        }
+    };
+    if !args.caution.print_or_verify_plan(client, |_| transfers.add_to_plan(PlanPreview::default())).await? {
+        return Ok(());
+    }
+    transfers.apply(client).await?;
+    if args.no_block {
+        return Ok(());
+    }
+    let (_, failures) = transfers.follow(client, args.wait.map(|wait| Instant::now() + wait)).await;
+    failures.into_iter().next().map_or(Ok(()), |failure| Err(Failure::new(failure)))
 }
 
 /// Waits until the scheduler has deleted the request that was written at `index`. Returns false after `timeout`.

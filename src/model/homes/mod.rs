@@ -1,5 +1,7 @@
 //! The machines that hold the data of `Sticky=yes` units, and users' requests to move a unit.
 
+pub mod transfer;
+
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};

@@ -1,5 +1,7 @@
 //! Moves a unit on request, and warns about data that a move leaves behind.
 
+pub mod transfer;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::{MachineId, UnitName};
@@ -29,6 +31,8 @@ pub struct UnitMove {
     /// The units of the group that are not on the target yet.
     pub units: Vec<UnitName>,
     pub warnings: Vec<String>,
+    /// The request ends a move with data.
+    pub calls_off: bool,
 }
 
 impl UnitMove {
@@ -78,7 +82,11 @@ impl UnitMove {
                 .filter(leaves_home)
                 .map(|it| format!("{it} gets a new home; its data is not copied")),
         );
-        Ok(Self { unit: unit.clone(), target: target.clone(), units, warnings })
+        let calls_off = transfer::open_order(client, unit)
+            .await?
+            .is_some_and(|(_, it)| it.to != *target || !units.is_empty());
+        warnings.extend(calls_off.then(|| format!("this ends the move of {unit} with its data")));
+        Ok(Self { unit: unit.clone(), target: target.clone(), units, warnings, calls_off })
     }
 
     pub fn simulate(&self, cluster: &mut ClusterState) {
@@ -150,14 +158,15 @@ pub async fn drain_warnings(
     client: &Client,
     cluster: &ClusterState,
     id: &MachineId,
+    moves_data: bool,
 ) -> Result<Vec<String>, OpsError> {
     let moving: Vec<&UnitName> = units_on(cluster, id).collect();
     let mut warnings = data_warnings(client, &cluster.units, moving).await?;
     let stays = |unit: &UnitName| {
         let data = if cluster.units[unit].options.is_sticky() { "its data" } else { "its group's data" };
-        format!("{unit} stays with {data}; `muster unit move {unit} --to MACHINE` moves it without that data")
+        format!("{unit} stays with {data}; `muster unit move {unit} --to MACHINE --with-data` moves both")
     };
-    warnings.extend(sticky_units_on(cluster, id).into_iter().map(stays));
+    warnings.extend(sticky_units_on(cluster, id).into_iter().filter(|_| !moves_data).map(stays));
     Ok(warnings)
 }
 

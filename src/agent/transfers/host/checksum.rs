@@ -1,0 +1,108 @@
+//! Walks the data in a directory, for its size and for a checksum that two machines can compare.
+
+use std::ffi::OsStr;
+use std::fs::{self, File, Metadata};
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+use crc32fast::Hasher;
+use nix::errno::Errno;
+use nix::unistd::{Whence, lseek};
+
+/// Start of the name of a directory in which a copy is assembled.
+pub(super) const STAGING_PREFIX: &str = ".muster-move-";
+/// Belongs to the file system, if the data has one of its own.
+pub(super) const LOST_AND_FOUND: &str = "lost+found";
+
+const BLOCK_BYTES: usize = 64 << 10;
+
+/// Returns whether an entry at the top of a volume or state directory is part of its data.
+pub(super) fn is_data(name: &OsStr) -> bool {
+    name != LOST_AND_FOUND && !name.as_bytes().starts_with(STAGING_PREFIX.as_bytes())
+}
+
+/// Visits `root` and all data below it, in no particular order. Follows no link, and skips files that have just vanished.
+fn walk(root: &Path, mut visit: impl FnMut(&Path, &Metadata) -> io::Result<()>) -> io::Result<()> {
+    let mut visit_directory = |directory: &Path, pending: &mut Vec<PathBuf>| {
+        visit(directory, &fs::metadata(directory)?)?;
+        for entry in fs::read_dir(directory)? {
+            let entry = entry?;
+            match entry.metadata() {
+                _ if directory == root && !is_data(&entry.file_name()) => {}
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Ok(metadata) if metadata.is_dir() => pending.push(entry.path()),
+                metadata => visit(&entry.path(), &metadata?)?,
+            }
+        }
+        Ok::<_, io::Error>(())
+    };
+    let mut pending = vec![root.to_path_buf()];
+    while let Some(directory) = pending.pop() {
+        match visit_directory(&directory, &mut pending) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound && directory != root => {}
+            visited => visited?,
+        }
+    }
+    Ok(())
+}
+
+/// Returns the disk space that the data takes, as du(1) does.
+pub(super) fn used_bytes(root: &Path) -> io::Result<u64> {
+    let mut total = 0;
+    walk(root, |_, metadata| {
+        total += metadata.blocks() * 512 / if metadata.is_dir() { 1 } else { metadata.nlink().max(1) };
+        Ok(())
+    })?;
+    Ok(total)
+}
+
+/// Returns a checksum of the names, types, modes, owners, modification times, link targets and contents below `root`. It
+/// detects accidents; TLS prevents tampering.
+pub(super) fn tree_checksum(root: &Path) -> io::Result<u64> {
+    let (mut sum, mut block) = (0_u64, vec![0; BLOCK_BYTES]);
+    walk(root, |path, metadata| {
+        // tar(1) leaves sockets out.
+        if metadata.file_type().is_socket() {
+            return Ok(());
+        }
+        let mut hasher = Hasher::new();
+        hasher.update(path.strip_prefix(root).unwrap_or(path).as_os_str().as_bytes());
+        // File systems differ in the fractions of a second that they store.
+        for field in [metadata.mode().into(), metadata.uid().into(), metadata.gid().into(), metadata.mtime()]
+        {
+            hasher.update(&i64::to_le_bytes(field));
+        }
+        if metadata.is_symlink() {
+            hasher.update(fs::read_link(path)?.as_os_str().as_bytes());
+        } else if metadata.is_file() {
+            hash_content(&File::open(path)?, metadata.len(), &mut block, &mut hasher)?;
+        }
+        // A sum does not depend on the order of a directory's entries.
+        sum = sum.wrapping_add(hasher.finalize().into());
+        Ok(())
+    })?;
+    Ok(sum)
+}
+
+/// Leaves out the blocks that hold only zeros, so holes cost no time and may lie elsewhere in the copy.
+fn hash_content(file: &File, length: u64, buffer: &mut [u8], hasher: &mut Hasher) -> io::Result<()> {
+    static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
+    hasher.update(&length.to_le_bytes());
+    let mut offset = 0;
+    while offset < length {
+        offset = match lseek(file, offset as i64, Whence::SeekData) {
+            Err(Errno::ENXIO) => break,
+            data => data? as u64 / BLOCK_BYTES as u64 * BLOCK_BYTES as u64,
+        };
+        let block = &mut buffer[..length.saturating_sub(offset).min(BLOCK_BYTES as u64) as usize];
+        file.read_exact_at(block, offset)?;
+        if *block != ZEROS[..block.len()] {
+            hasher.update(&offset.to_le_bytes());
+            hasher.update(block);
+        }
+        offset += BLOCK_BYTES as u64;
+    }
+    Ok(())
+}

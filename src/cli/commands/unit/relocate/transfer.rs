@@ -1,0 +1,232 @@
+//! `--with-data`: prepares the moves that take a group's data along, and follows them.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use muster_base::clock::wall_time;
+use muster_base::ids::{MachineId, UnitName};
+use muster_client::{AgentClient, Client};
+use muster_config::ClientSettings;
+use muster_model::homes::transfer::{TransferOrder, TransferPhase, TransferStage, order_key, report_key};
+use muster_ops::placement::transfer::{
+    ClaimedSpace, GroupTransfer, MEASUREMENT_TIMEOUT, drain_targets, format_size, open_order,
+};
+use muster_ops::preview::PlanPreview;
+use muster_schedule::ClusterState;
+use muster_status::problems::{ProblemKind, unit_problems};
+use muster_status::{ClusterView, LiveClusterView};
+
+use super::super::wait::no_scheduler_hint;
+use crate::Failure;
+use crate::terminal::this_machine;
+
+/// Default limit on each phase other than the copy, which takes as long as the data needs.
+const PHASE_TIMEOUT: Duration = Duration::from_secs(300);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// Time between two lines about the bytes that have been copied.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(4);
+
+/// The moves with data that one command makes or joins.
+#[derive(Default)]
+pub(crate) struct Transfers {
+    new: Vec<GroupTransfer>,
+    /// Orders that were given earlier and have not ended.
+    joined: Vec<(UnitName, TransferOrder)>,
+    /// Says why a group cannot move.
+    pub refusals: Vec<String>,
+}
+
+async fn agents(client: &Client, settings: &ClientSettings) -> Result<AgentClient, Failure> {
+    let (view, local_id) =
+        (ClusterView::load_units(client).await?, this_machine::machine_id_or_local(None).ok());
+    Ok(AgentClient::with_read_timeout(settings, &view.machines, local_id, MEASUREMENT_TIMEOUT)?)
+}
+
+impl Transfers {
+    pub(super) fn joining(order: (UnitName, TransferOrder)) -> Self {
+        Self { joined: vec![order], ..Self::default() }
+    }
+
+    pub(super) async fn of_group(
+        client: &Client,
+        settings: &ClientSettings,
+        mut transfer: GroupTransfer,
+    ) -> Result<Self, Failure> {
+        transfer.measure(&agents(client, settings).await?, &mut ClaimedSpace::new()).await?;
+        Ok(Self { new: vec![transfer], ..Self::default() })
+    }
+
+    /// Prepares a move for each sticky group on machine `id`.
+    pub(crate) async fn of_drain(
+        client: &Client,
+        settings: &ClientSettings,
+        cluster: &ClusterState,
+        id: &MachineId,
+    ) -> Result<Self, Failure> {
+        let (agents, mut claimed, mut all) =
+            (agents(client, settings).await?, ClaimedSpace::new(), Self::default());
+        for (unit, target) in drain_targets(cluster, id) {
+            if let Some(order) = open_order(client, &unit).await? {
+                all.joined.push(order);
+                continue;
+            }
+            let prepare = async {
+                let target =
+                    target.map_err(|reason| Failure::new(format!("cannot move {unit}: {reason}")))?;
+                let mut transfer = GroupTransfer::new(client, cluster, &unit, &target, false).await?;
+                transfer.order.drain = true;
+                transfer.measure(&agents, &mut claimed).await?;
+                Ok::<_, Failure>(transfer)
+            };
+            match prepare.await {
+                Ok(transfer) => all.new.push(transfer),
+                Err(failure) => all.refusals.push(failure.message),
+            }
+        }
+        Ok(all)
+    }
+
+    pub(crate) fn add_to_plan(&self, mut plan: PlanPreview) -> PlanPreview {
+        for transfer in &self.new {
+            plan.lines.push(transfer.summary());
+            plan.details.extend(transfer.details.iter().cloned());
+            plan.file_hashes.extend(transfer.order.units.values().cloned());
+        }
+        plan.details.extend(self.refusals.iter().cloned());
+        plan.has_unplaceable_unit |= !self.refusals.is_empty();
+        plan
+    }
+
+    pub(crate) async fn apply(&self, client: &Client) -> Result<(), Failure> {
+        for transfer in &self.new {
+            transfer.details.iter().for_each(|line| errln!("{line}"));
+            transfer.apply(client).await?;
+        }
+        Ok(())
+    }
+
+    /// Follows the moves in the order in which they run. Returns the number of units that have moved, and the failures.
+    /// Gives up at the first move that has not ended in time, because the others wait for it.
+    pub(crate) async fn follow(&self, client: &Client, deadline: Option<Instant>) -> (usize, Vec<String>) {
+        let (mut moved, mut failures, mut live) = (0, Vec::new(), LiveClusterView::open(client));
+        let joined = self.joined.iter().map(|(unit, order)| (unit, order));
+        for (unit, order) in joined.chain(self.new.iter().map(|it| (&it.unit, &it.order))) {
+            match (TransferWatch { client, unit, order }).follow(&mut live, deadline).await {
+                Ok(Ok(())) => moved += order.units.len(),
+                Ok(Err(failure)) => failures.push(failure),
+                Err(unfinished) => {
+                    failures.push(unfinished);
+                    break;
+                }
+            }
+        }
+        (moved, failures)
+    }
+}
+
+struct TransferWatch<'a> {
+    client: &'a Client,
+    unit: &'a UnitName,
+    order: &'a TransferOrder,
+}
+
+impl TransferWatch<'_> {
+    /// The outer error means that the move has not ended.
+    async fn follow(
+        &self,
+        live: &mut LiveClusterView,
+        deadline: Option<Instant>,
+    ) -> Result<Result<(), String>, String> {
+        let Self { unit, order, .. } = *self;
+        let phase_in = |view: &ClusterView| {
+            let progress = view.snapshot.transfers.valid(unit).filter(|it| it.order.id == order.id);
+            progress.map(|it| (it.phase, it.reason.clone()))
+        };
+        let (mut seen, mut changed_at, mut printed) = (None, Instant::now(), (String::new(), Instant::now()));
+        loop {
+            let is_new = |view: &ClusterView| (phase_in(view) != seen).then_some(());
+            let has_changed = live.wait_until(Instant::now() + REFRESH_INTERVAL, is_new).await.is_some();
+            let view = live.view().unwrap_or_default();
+            if has_changed {
+                (seen, changed_at) = (phase_in(&view), Instant::now());
+            }
+            let [from, to] = [&order.from, &order.to].map(|id| view.machine_name(id));
+            let failed =
+                |reason: &str| format!("{unit} has not moved and stays with its data on {from}: {reason}");
+            let status = match &seen {
+                None if self.is_called_off().await => return Ok(Err(failed("it was called off"))),
+                None => format!("waiting for the scheduler{}", no_scheduler_hint(self.client).await),
+                Some((TransferPhase::Waiting, reason)) => format!("waiting for {reason}"),
+                Some((TransferPhase::Copying, _)) => self.copy_status(&from, &to).await,
+                Some((TransferPhase::Starting, _)) => {
+                    self.require_no_failure(&view, &from)?;
+                    format!("the copy is verified; waiting until it is healthy on {to}")
+                }
+                Some((TransferPhase::Failed, reason)) => return Ok(Err(failed(reason))),
+                Some((TransferPhase::Done, _)) => {
+                    let line = format!("{unit}: moved to {to} with its data; the old copy stays on {from}\n");
+                    return Ok(
+                        crate::terminal::say::print_text(format_args!("{line}")).map_err(|it| it.message)
+                    );
+                }
+            };
+            let phase = seen.as_ref().map_or(TransferPhase::Waiting, |(phase, _)| *phase);
+            // Most waits end at once.
+            let is_due = match phase {
+                TransferPhase::Waiting => !has_changed,
+                _ => {
+                    has_changed
+                        || printed.1.elapsed() >= PROGRESS_INTERVAL
+                        || !printed.0.starts_with("copying")
+                }
+            };
+            if is_due && status != printed.0 {
+                errln!("{unit}: {status}");
+                printed = (status.clone(), Instant::now());
+            }
+            let limit = deadline.or((phase != TransferPhase::Copying).then_some(changed_at + PHASE_TIMEOUT));
+            if limit.is_some_and(|limit| Instant::now() >= limit) {
+                return Err(format!(
+                    "{unit}: timed out: {status}. The move continues; see `muster unit status {unit}`"
+                ));
+            }
+        }
+    }
+
+    async fn is_called_off(&self) -> bool {
+        let stored = self.client.read_record(&order_key(self.unit)).await;
+        stored.is_ok_and(|it| it.is_none_or(|it| it.record.id != self.order.id))
+    }
+
+    async fn copy_status(&self, from: &str, to: &str) -> String {
+        let report = self.client.read_record(&report_key(self.unit, &self.order.to)).await;
+        let total = format_size(self.order.bytes);
+        match report.ok().flatten().map(|it| it.record).filter(|it| it.id == self.order.id).map(|it| it.stage)
+        {
+            None | Some(TransferStage::Accepted) => format!("stopping on {from}"),
+            Some(TransferStage::Receiving(bytes)) if bytes > 0 => {
+                format!("copying to {to}: {} of about {total}", format_size(bytes))
+            }
+            Some(_) => format!("copying to {to}: about {total}"),
+        }
+    }
+
+    fn require_no_failure(&self, view: &ClusterView, from: &str) -> Result<(), String> {
+        let mut problems = self.order.units.keys().flat_map(|unit| unit_problems(view, unit, wall_time()));
+        let failure = problems.find(|it| {
+            it.machine.as_ref() == Some(&self.order.to)
+                && matches!(
+                    it.kind,
+                    ProblemKind::UnitFailed | ProblemKind::UnitUnhealthy | ProblemKind::UnitRestarting
+                )
+        });
+        let Some(problem) = failure else { return Ok(()) };
+        let (unit, old) = (self.unit, from.split('/').next().unwrap_or(from));
+        Err(format!(
+            "{}. It stays there with the copied data, and the move ends once it is healthy; `muster unit move {unit} --to \
+             {old}` returns to the old data",
+            problem.text
+        ))
+    }
+}

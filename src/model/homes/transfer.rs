@@ -1,0 +1,184 @@
+//! The records of a *transfer*: the move of a sticky group together with its data.
+//!
+//! An operator writes the order, the scheduler the progress, and each of the two machines its own report. Every machine may
+//! become the scheduler, so only the order and a machine's own report decide whether that machine hands out or replaces data.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::text::strip_controls;
+
+use crate::options::local_data::DataLocation;
+use crate::{ASSIGNMENTS_DIR, Key, RecordTime};
+
+pub const ORDERS_DIR: &str = "/muster/balance/orders";
+pub const REPORTS_DIR: &str = "/muster/balance/reports";
+/// Inside the placements directory, so that one watch sees both in order.
+pub const PROGRESS_DIR: &str = "/muster/schedule/transfers";
+
+/// Lifetime of an order and of a report. A report is written later, so it outlasts the order that it closes.
+pub const TRANSFER_TTL_SECONDS: u64 = 7 * 24 * 60 * 60;
+
+/// The route of an agent's API that measures data.
+pub const USAGE_ROUTE: &str = "data/usage";
+/// The route of an agent's API that hands data to the target of a transfer.
+pub const ARCHIVE_ROUTE: &str = "data/archive";
+
+const MAX_FAILURE_CHARS: usize = 600;
+
+/// `/muster/balance/orders/UNIT`, where `UNIT` is the group's first sticky unit.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TransferOrder {
+    pub id: u32,
+    /// The units of the group, each with the hash of the file from which `data` was derived.
+    pub units: BTreeMap<UnitName, String>,
+    pub from: MachineId,
+    pub to: MachineId,
+    pub data: Vec<DataLocation>,
+    /// Size of the data at the time of the order.
+    pub bytes: u64,
+    /// Data that already lies on the target may be replaced.
+    pub force: bool,
+    /// The order belongs to a drain of `from`, and ends with it.
+    pub drain: bool,
+    pub since: RecordTime,
+}
+
+/// `/muster/schedule/transfers/UNIT`. It repeats the order, because the group stays on the target even if that expires.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TransferProgress {
+    pub order: TransferOrder,
+    pub phase: TransferPhase,
+    /// Why the transfer waits or has failed.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub reason: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum TransferPhase {
+    /// The group still runs on the source.
+    Waiting,
+    /// The group may run nowhere.
+    Copying,
+    /// The group may run only on the target. This phase never leads to `Failed`.
+    Starting,
+    /// The target is the group's home.
+    Done,
+    /// The group stays on the source.
+    Failed,
+}
+
+/// `/muster/balance/reports/MACHINE/UNIT`
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TransferReport {
+    /// The [`TransferOrder::id`].
+    pub id: u32,
+    pub stage: TransferStage,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum TransferStage {
+    /// The agent is ready for the transfer.
+    Accepted,
+    /// The source no longer has the units, and hands out their data.
+    Stopped,
+    /// The target has fetched this many bytes.
+    Receiving(u64),
+    /// The target has the verified data on its disk, where the units expect it.
+    Received,
+    Failed(#[serde(deserialize_with = "deserialize_failure")] String),
+    /// The machine takes no further part.
+    Closed,
+}
+
+/// The data at one [`DataLocation`] of a machine.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DataUsage {
+    pub exists: bool,
+    /// The volume or directory is not empty.
+    pub has_data: bool,
+    /// podman mounts the volume from a device or through a plugin.
+    pub is_external: bool,
+    /// Disk space in use.
+    pub bytes: u64,
+    /// Identifies the file system that holds the location, or would hold it.
+    pub device: u64,
+    pub free_bytes: u64,
+}
+
+/// `/muster/assignments/MACHINE/transfers`: the orders that a machine should look at. It spares agents a watch of their own.
+pub type TransferNotice = BTreeSet<UnitName>;
+
+impl TransferPhase {
+    /// Returns whether the transfer decides where its units run.
+    pub fn is_active(self) -> bool {
+        matches!(self, Self::Copying | Self::Starting)
+    }
+
+    pub fn has_ended(self) -> bool {
+        matches!(self, Self::Done | Self::Failed)
+    }
+}
+
+impl fmt::Display for TransferPhase {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Waiting => "waiting",
+            Self::Copying => "copying",
+            Self::Starting => "starting",
+            Self::Done => "done",
+            Self::Failed => "failed",
+        })
+    }
+}
+
+impl TransferStage {
+    /// Returns whether the machine never leaves this stage for the same order.
+    pub fn is_final(&self) -> bool {
+        matches!(self, Self::Received | Self::Failed(_) | Self::Closed)
+    }
+}
+
+fn deserialize_failure<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+    Ok(strip_controls(
+        &String::deserialize(deserializer)?.chars().take(MAX_FAILURE_CHARS).collect::<String>(),
+    ))
+}
+
+pub fn order_key(unit: &UnitName) -> Key<TransferOrder> {
+    Key::new(format!("{ORDERS_DIR}/{unit}"))
+}
+
+pub fn parse_order_key(key: &str) -> Option<UnitName> {
+    key.strip_prefix(ORDERS_DIR)?.strip_prefix('/')?.parse().ok()
+}
+
+pub fn progress_key(unit: &UnitName) -> Key<TransferProgress> {
+    Key::new(format!("{PROGRESS_DIR}/{unit}"))
+}
+
+pub fn parse_progress_key(key: &str) -> Option<UnitName> {
+    key.strip_prefix(PROGRESS_DIR)?.strip_prefix('/')?.parse().ok()
+}
+
+pub fn report_key(unit: &UnitName, machine: &MachineId) -> Key<TransferReport> {
+    Key::new(format!("{REPORTS_DIR}/{machine}/{unit}"))
+}
+
+pub fn parse_report_key(key: &str) -> Option<(UnitName, MachineId)> {
+    let (machine, unit) = key.strip_prefix(REPORTS_DIR)?.strip_prefix('/')?.split_once('/')?;
+    Some((unit.parse().ok()?, machine.parse().ok()?))
+}
+
+pub fn notice_key(id: &MachineId) -> String {
+    format!("{ASSIGNMENTS_DIR}/{id}/transfers")
+}
+
+pub fn parse_notice_key(key: &str) -> Option<MachineId> {
+    key.strip_prefix(ASSIGNMENTS_DIR)?.strip_prefix('/')?.strip_suffix("/transfers")?.parse().ok()
+}

@@ -1,0 +1,76 @@
+//! Writes the progress of the moves that take a group's data along, and the notices that wake their machines.
+
+use muster_model::REBALANCE_DIR;
+use muster_model::homes::transfer::{TransferPhase, TransferProgress, notice_key, progress_key};
+use muster_model::records::budget::{BudgetSlot, DisruptionCause};
+
+use super::ActiveScheduler;
+use crate::budget::{BudgetError, budget_slots_for_stop, check_slots_in, may_be_serving, reserve_slots};
+use crate::cluster::ClusterState;
+use crate::workloads::transfers::plan_transfers;
+
+pub(super) struct TransferRound {
+    pub is_written: bool,
+    /// Some transfer has not ended.
+    pub is_busy: bool,
+}
+
+impl ActiveScheduler<'_> {
+    /// The new phases take effect in the next round, which reads them from the store.
+    pub(super) async fn advance_transfers(&mut self, cluster: &ClusterState) -> TransferRound {
+        let snapshot = &self.cache.snapshot;
+        if !snapshot.has_loaded(REBALANCE_DIR) {
+            return TransferRound { is_written: true, is_busy: !cluster.transfers.is_empty() };
+        }
+        let plan = plan_transfers(cluster, snapshot);
+        let ended = snapshot.transfer_notices.names().filter(|id| !plan.notices.contains_key(*id));
+        let changed = plan.notices.iter().filter(|(id, it)| snapshot.transfer_notices.valid(id) != Some(it));
+        let mut writes: Vec<_> =
+            changed.map(|(id, it)| (notice_key(id), serde_json::to_string(it).ok())).collect();
+        writes.extend(ended.map(|id| (notice_key(id), None)));
+        let mut is_written = true;
+        for (unit, mut progress) in plan.progress {
+            if let Some(next) = progress.as_mut().filter(|it| it.phase == TransferPhase::Copying) {
+                match self.reserve_for_transfer(cluster, next).await {
+                    Ok(()) => {}
+                    Err(error @ (BudgetError::Exhausted { .. } | BudgetError::Unreadable { .. })) => {
+                        (next.phase, next.reason) = (TransferPhase::Waiting, error.wait_reason());
+                    }
+                    Err(_) => {
+                        is_written = false;
+                        continue;
+                    }
+                }
+            }
+            if progress.is_some() && progress.as_ref() == snapshot.transfers.valid(&unit) {
+                continue;
+            }
+            if let Some(TransferProgress { phase, reason, .. }) = &progress {
+                tracing::info!(%unit, %phase, reason, "writing the phase of a move with data");
+            }
+            writes.push((
+                progress_key(&unit).path().into(),
+                progress.and_then(|it| serde_json::to_string(&it).ok()),
+            ));
+        }
+        TransferRound { is_written: self.write_all(writes).await && is_written, is_busy: plan.is_busy }
+    }
+
+    async fn reserve_for_transfer(
+        &self,
+        cluster: &ClusterState,
+        progress: &TransferProgress,
+    ) -> Result<(), BudgetError> {
+        let serving = progress.order.units.keys().filter(|unit| may_be_serving(cluster, unit));
+        let as_move = |slot| BudgetSlot {
+            cause: DisruptionCause::Move,
+            machine: Some(progress.order.from.clone()),
+            ..slot
+        };
+        let slots =
+            Vec::from_iter(budget_slots_for_stop(serving, "moved with its data").into_iter().map(as_move));
+        // The check spares a waiting transfer the reads of the reservation in every round.
+        check_slots_in(cluster, cluster.budgets.clone().into_iter().flatten(), &slots)?;
+        reserve_slots(&self.scheduler.client, &slots).await
+    }
+}

@@ -1,0 +1,248 @@
+//! Moves of sticky units with their data.
+
+use std::time::Instant;
+
+use crate::common::TIMEOUT;
+use crate::common::lab::{Lab, Machine, wait_for};
+
+/// Appends its machine's name to its data at each start. It waits at its stop and fails its check while a file says so.
+const COUNTER: &str = r#"[Service]
+DynamicUser=yes
+StateDirectory=counter
+ExecStart=/bin/sh -c 'hostname >>/var/lib/counter/starts; exec sleep infinity'
+ExecStop=/bin/sh -c 'while [ -e /run/hold-stop ]; do sleep 0.1; done'
+[X-Muster]
+Sticky=yes
+Heartbeat=yes
+HealthCheck=/bin/test ! -e /run/hold-start"#;
+
+/// Lets a test halt a move before the copy is unpacked, or before it is installed.
+const HOLDING_TAR: &str = r#"#!/bin/sh
+case "$*" in *--no-recursion*) step=install ;; *--extract*) step=copy ;; *) step=none ;; esac
+while [ -e /run/hold-$step ]; do touch /run/holding; sleep 0.1; done
+exec /usr/bin/tar "$@""#;
+
+#[track_caller]
+fn sh(machine: Machine<'_>, script: &str) -> String {
+    machine.ok(&["sh", "-ec", script])
+}
+
+#[track_caller]
+fn wait_until(machine: Machine<'_>, script: &str) {
+    wait_for(script, TIMEOUT, || machine.succeeds(&["sh", "-ec", script]));
+}
+
+#[track_caller]
+fn assert_fails(machine: Machine<'_>, script: &str, expected: &str) {
+    let output = machine.run(&["sh", "-ec", script]);
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.code() == Some(1) && error.contains(expected), "{script}: {error}");
+}
+
+/// Starts the unit in `/root/FILE` on m1.
+fn start_on_first(lab: &Lab, file: &str, text: &str) {
+    lab.machine(1).write(&format!("/root/{file}"), text);
+    let start = format!("muster unit start --wait 3m /root/{file}");
+    sh(lab.machine(1), &format!("muster machine cordon m2 m3; {start}; muster machine uncordon m2 m3"));
+}
+
+fn start_counter(lab: &Lab) {
+    for machine in lab.machines() {
+        machine.write("/usr/local/bin/tar", HOLDING_TAR);
+        sh(machine, "chmod +x /usr/local/bin/tar");
+    }
+    start_on_first(lab, "counter.service", COUNTER);
+}
+
+#[test]
+fn a_sticky_group_moves_with_its_data() {
+    let lab = Lab::up_with_releases(3, "trixie+podman");
+    step!(start_counter(&lab));
+    step!(a_full_disk_leaves_the_unit_at_home(&lab));
+    step!(only_the_target_of_an_open_order_gets_data(&lab));
+    step!(old_data_is_replaced_only_by_force(&lab));
+    step!(a_drain_takes_volumes_along(&lab));
+}
+
+fn a_full_disk_leaves_the_unit_at_home(lab: &Lab) {
+    let (one, two) = (lab.machine(1), lab.machine(2));
+    let command = "muster unit move counter --to m2 --with-data";
+    sh(one, "head -c 3M /dev/urandom >/var/lib/counter/blob");
+    sh(two, "mkdir /var/lib/counter; mount -t tmpfs -o size=2M tmpfs /var/lib/counter");
+    assert_fails(one, &format!("{command} --dry-run"), "but only 2M is free");
+    sh(two, "mount -o remount,size=8M /var/lib/counter; touch /run/hold-copy");
+    sh(one, &format!("{command} --no-block"));
+    wait_until(two, "rm /run/holding");
+    sh(two, "mount -o remount,size=2M /var/lib/counter; rm /run/hold-copy");
+    wait_until(one, "muster unit status counter | grep 'has failed: m2: /var/lib/counter: tar: ./blob'");
+    wait_until(one, "systemctl is-active counter");
+    assert_eq!(sh(two, "ls -A /var/lib/counter; umount /var/lib/counter; rm -f /run/holding"), "");
+}
+
+fn only_the_target_of_an_open_order_gets_data(lab: &Lab) {
+    let (one, two, three) = (lab.machine(1), lab.machine(2), lab.machine(3));
+    let attribute = |call: &str| format!("perl -e 'require \"syscall.ph\"; {call}'");
+    let arguments = r#"my ($path, $name, $value) = ("/var/lib/counter/blob", "user.kept", "yes");"#;
+    sh(
+        one,
+        &attribute(&format!("{arguments} syscall(&SYS_setxattr, $path, $name, $value, 3, 0) == 0 or die")),
+    );
+    sh(two, "touch /run/hold-copy");
+    sh(one, "muster unit move counter --to m2 --with-data --no-block");
+    wait_until(two, "test -e /run/holding");
+    wait_until(one, "muster unit ls | grep 'its data is being copied to m2'");
+    let order = sh(one, "muster kv get /muster/balance/orders/counter.service");
+    let id = &serde_json::from_str::<serde_json::Value>(&order).unwrap()["id"];
+    let fetch = format!(
+        "curl -sk -o /dev/null -w '%{{http_code}}' --cert /etc/muster/tls/machine.crt --key /etc/muster/tls/machine.key \
+         'https://{}:2390/muster/v1/data/archive?unit=counter.service&id={id}&index=0'",
+        one.address()
+    );
+    assert_eq!([two, three].map(|machine| sh(machine, &fetch)), ["200", "403"]);
+    sh(two, "rm /run/hold-copy");
+    sh(one, "muster unit move counter --to m2 --with-data");
+    wait_until(one, "muster unit data | grep 'counter.service *m1/.* /var/lib/counter'");
+    wait_until(
+        one,
+        "muster kv get /muster/balance/reports/$(cat /etc/machine-id)/counter.service | grep closed",
+    );
+    assert_eq!(sh(two, &fetch), "403");
+    assert_eq!(sh(two, "cat /var/lib/counter/starts"), "m1\nm1\nm2");
+    let read = format!(
+        "{arguments} $value = \"...\"; syscall(&SYS_getxattr, $path, $name, $value, 3); print $value"
+    );
+    assert_eq!(sh(two, &attribute(&read)), "yes");
+}
+
+fn old_data_is_replaced_only_by_force(lab: &Lab) {
+    let one = lab.machine(1);
+    assert_fails(one, "muster unit move counter --to m1 --with-data", "/var/lib/counter already has");
+    sh(one, "touch /var/lib/counter/stale; muster unit move counter --to m1 --with-data --force");
+    assert_eq!(sh(one, "cd /var/lib/counter; ls -A; cat starts"), "blob\nstarts\nm1\nm1\nm2\nm1");
+}
+
+fn a_drain_takes_volumes_along(lab: &Lab) {
+    let one = lab.machine(1);
+    lab.machines().for_each(|machine| drop(sh(machine, "lab-image localhost/web:1; mkdir /srv/host")));
+    let container = "[Container]\nImage=localhost/web:1\nVolume=./data:/data\nVolume=/srv/host:/host\nRunInit=true\n\
+        Exec=sh -c 'echo started >>/data/log; exec sleep infinity'\n[X-Muster]\nSticky=yes";
+    start_on_first(lab, "notes.container", container);
+    let log = "cat /var/lib/containers/storage/volumes/muster-notes_data/_data/log";
+    wait_until(one, log);
+    let output = sh(one, "muster machine drain m1 --with-data 2>&1");
+    for expected in ["/srv/host is not copied", "counter.service: moved to m3", "2 unit(s) moved"] {
+        assert!(output.contains(expected), "{output}");
+    }
+    wait_until(lab.machine_running("notes.service"), &format!("test $({log} | wc -l) = 2"));
+    assert_eq!(sh(one, log), "started");
+}
+
+#[test]
+#[ignore = "takes minutes; tests/run --long runs it"]
+fn long_the_newest_data_is_used_after_a_power_cut_at_each_step() {
+    let lab = Lab::up_with_releases(3, "trixie+podman");
+    start_counter(&lab);
+    let operator = lab.machine(3);
+    for (step, kills_source) in
+        ["stop", "copy", "install", "start"].into_iter().flat_map(|it| [(it, true), (it, false)])
+    {
+        let source = lab.machine_running("counter.service");
+        let target = lab.machine(if source.name() == "m1" { 2 } else { 1 });
+        let (holder, victim) =
+            (if step == "stop" { source } else { target }, if kills_source { source } else { target });
+        let mark = format!("before-{step}-{}", victim.name());
+        sh(source, &format!("echo {mark} >>/var/lib/counter/starts; sync"));
+        sh(holder, &format!("rm -f /run/holding; touch /run/hold-{step}"));
+        sh(
+            operator,
+            &format!("muster unit move counter --to {} --with-data --force --no-block", target.name()),
+        );
+        wait_until(
+            holder,
+            match step {
+                "stop" => "systemctl is-active counter | grep deactivating",
+                "start" => "systemctl is-active counter",
+                _ => "test -e /run/holding",
+            },
+        );
+        let (boot, id) = (victim.boot_id(), sh(victim, "cat /etc/machine-id"));
+        victim.kill();
+        wait_until(operator, &format!("! muster kv get /muster/machines/{id}/info"));
+        victim.start();
+        victim.wait_until_booted(boot.as_deref());
+        sh(holder, &format!("rm -f /run/hold-{step}"));
+        let progress =
+            "muster kv get /muster/schedule/transfers/counter.service | grep -Eo '\"(done|failed)\"'";
+        wait_until(operator, &format!("{progress}; muster heartbeat ls | grep counter"));
+        let outcome = sh(operator, progress);
+        assert!(step != "start" || outcome == "\"done\"", "the move has been undone");
+        let (home, other) = if outcome == "\"done\"" { (target, source) } else { (source, target) };
+        wait_until(home, &format!("systemctl is-active counter; grep -x {mark} /var/lib/counter/starts"));
+        wait_until(other, "! systemctl is-active counter && ! ls -d /var/lib/counter/.muster-move-*");
+        println!("{step}, power cut of the {}: {outcome}", if kills_source { "source" } else { "target" });
+    }
+}
+
+const POSTGRES: &str = "/usr/lib/postgresql/17/bin";
+
+#[test]
+#[ignore = "takes minutes; tests/run --long runs it"]
+fn long_postgresql_moves_with_a_gigabyte_of_rows() {
+    let lab = Lab::up_with_releases(3, "trixie+podman");
+    lab.machines().for_each(|machine| drop(sh(machine, "lab-image localhost/web:1")));
+    let start = |data: &str| {
+        format!(
+            "sh -c 'test -d {data} || {POSTGRES}/initdb -N -A trust -D {data}; exec {POSTGRES}/postgres -D {data} \
+             -c max_wal_size=64MB -c unix_socket_directories='"
+        )
+    };
+    let options =
+        format!("[X-Muster]\nSticky=yes\nHeartbeat=yes\nHealthCheck={POSTGRES}/pg_isready -q -h 127.0.0.1");
+    let plain = format!(
+        "[Service]\nUser=postgres\nStateDirectory=plain\nKillSignal=SIGINT\nExecStart={}",
+        start("/var/lib/plain/data")
+    );
+    // The lab has no registry, so the container takes its programs from the machine.
+    let programs =
+        ["/usr", "/lib", "/lib64", "/etc/passwd"].map(|path| format!("Volume={path}:{path}:ro\n")).concat();
+    let boxed = format!(
+        "[Container]\nImage=localhost/web:1\nUser={}\nNetwork=host\nStopSignal=SIGINT\n{programs}Volume=./data:/data:U\nExec={}",
+        sh(lab.machine(1), "id -u postgres"),
+        start("/data/data")
+    );
+    let query = |machine, sql: &str| {
+        Machine::ok(machine, &["psql", "-h", "127.0.0.1", "-U", "postgres", "-Atc", sql])
+    };
+    let checksum = "SELECT count(*), sum(hashtextextended(id || text, 0)) FROM rows";
+    for (file, text, directory) in [
+        ("plain.service", plain, "/var/lib/plain"),
+        ("boxed.container", boxed, "/var/lib/containers/storage/volumes/muster-boxed_data/_data"),
+    ] {
+        let (one, two) = (lab.machine(1), lab.machine(2));
+        start_on_first(&lab, file, &format!("{text}\n{options}"));
+        wait_until(one, &format!("{POSTGRES}/pg_isready -h 127.0.0.1"));
+        query(
+            one,
+            "CREATE TABLE rows AS SELECT id, repeat(md5(id::text), 30) AS text FROM generate_series(1, 1100000) id",
+        );
+        let before = query(one, checksum);
+        query(one, "CHECKPOINT");
+        sh(one, "sync");
+        let began = Instant::now();
+        let output = sh(one, &format!("muster unit move {file} --to m2 --with-data 2>&1"));
+        let moved = began.elapsed();
+        assert_eq!(query(two, checksum), before);
+        let began = Instant::now();
+        sh(
+            one,
+            &format!(
+                "mkdir /var/lib/piped; tar -C {directory} -cS . | tar -C /var/lib/piped -x; sync -f /var/lib/piped"
+            ),
+        );
+        println!(
+            "{output}\n{file}: {before}; the move took {moved:.1?}, a pipe on one machine {:.1?}",
+            began.elapsed()
+        );
+        sh(one, &format!("muster unit destroy {file}; rm -r /var/lib/piped"));
+    }
+}
