@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::{LOCKSMITH_DIR, ROOT};
+use crate::homes::transfer::TransferProgress;
 
 pub const JOURNAL_PATH: &str = "/muster/v1/journal";
 
@@ -267,6 +268,8 @@ pub enum TimelineKey<'a> {
     /// A key below `/muster/flags`.
     Flag,
     Update(&'a str),
+    /// The progress of a move with data.
+    Transfer,
     UnitState {
         machine: &'a str,
         unit: &'a str,
@@ -308,6 +311,8 @@ impl<'a> TimelineKey<'a> {
             ["schedule", "updates" | "homes" | "transfers"] | ["settings", "adopted"] => return None,
             ["schedule", unit] => Self::Placement(unit),
             ["schedule", "updates", unit] => Self::Update(unit),
+            ["schedule", "transfers", _] => Self::Transfer,
+            ["balance", "orders", unit] => Self::Record("order to move the data of", unit),
             ["assignments", machine, unit] => Self::Assignment { machine, unit },
             ["flags", _, ..] => Self::Flag,
             ["machines", id] => Self::Presence(id),
@@ -363,6 +368,10 @@ pub fn journal_topics_for_key(key: &str, values: [&[u8]; 2]) -> Vec<String> {
     };
     match key {
         TimelineKey::Unit(unit) | TimelineKey::Update(unit) => add_unit(unit),
+        TimelineKey::Transfer => {
+            let progress = serde_json::from_slice::<TransferProgress>(values[1]).ok();
+            progress.iter().flat_map(|it| it.order.units.keys()).for_each(|unit| add_unit(unit.as_str()));
+        }
         TimelineKey::Placement(unit) => {
             add_unit(unit);
             topics.extend(referenced().map(|id| machine_units_topic(&id)));

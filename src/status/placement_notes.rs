@@ -6,7 +6,7 @@ use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::text::abridged_list;
 use muster_model::groups::group_members;
 use muster_model::homes::Home;
-use muster_model::homes::transfer::{TransferPhase, TransferProgress};
+use muster_model::homes::transfer::{CALLED_OFF, TransferPhase, TransferProgress};
 use muster_model::records::unit::{DesiredUnitState, UnitRecord};
 use muster_model::replicas;
 
@@ -26,7 +26,7 @@ pub fn describe_group(units: &Units, unit: &UnitName) -> Option<String> {
     Some(abridged_list(group_members(units, unit).into_iter().map(UnitName::as_str)))
 }
 
-/// Describes the latest move with data of the unit's group, unless it has succeeded.
+/// Describes the latest move with data of the unit's group, unless it has succeeded or was called off.
 pub fn describe_transfer(view: &ClusterView, unit: &UnitName) -> Option<String> {
     let TransferProgress { order, phase, reason } = view.snapshot.transfer_of(unit)?;
     let to = view.machine_name(&order.to);
@@ -36,6 +36,7 @@ pub fn describe_transfer(view: &ClusterView, unit: &UnitName) -> Option<String> 
         TransferPhase::Starting => {
             format!("to {to}, which has its data and becomes its home once it is healthy")
         }
+        TransferPhase::Failed if reason == CALLED_OFF => return None,
         TransferPhase::Failed => format!("to {to}, ordered at {}, has failed: {reason}", order.since),
         TransferPhase::Done => return None,
     })

@@ -76,7 +76,13 @@ fn a_full_disk_leaves_the_unit_at_home(lab: &Lab) {
     sh(two, "mount -o remount,size=2M /var/lib/counter; rm /run/hold-copy");
     wait_until(one, "muster unit status counter | grep 'has failed: m2: /var/lib/counter: tar: ./blob'");
     wait_until(one, "systemctl is-active counter");
-    assert_eq!(sh(two, "ls -A /var/lib/counter; umount /var/lib/counter; rm -f /run/holding"), "");
+    assert_eq!(
+        sh(
+            two,
+            "ls -A /var/lib/counter; umount /var/lib/counter; rmdir /var/lib/counter; rm -f /run/holding"
+        ),
+        ""
+    );
 }
 
 fn only_the_target_of_an_open_order_gets_data(lab: &Lab) {
@@ -90,6 +96,8 @@ fn only_the_target_of_an_open_order_gets_data(lab: &Lab) {
     sh(two, "touch /run/hold-copy");
     sh(one, "muster unit move counter --to m2 --with-data --no-block");
     wait_until(two, "test -e /run/holding");
+    assert_eq!(sh(two, "readlink /var/lib/counter"), "private/counter");
+    wait_until(one, "muster why counter | grep 'move with data to m2'");
     wait_until(one, "muster unit ls | grep 'its data is being copied to m2'");
     let order = sh(one, "muster kv get /muster/balance/orders/counter.service");
     let id = &serde_json::from_str::<serde_json::Value>(&order).unwrap()["id"];
@@ -116,7 +124,11 @@ fn only_the_target_of_an_open_order_gets_data(lab: &Lab) {
 
 fn old_data_is_replaced_only_by_force(lab: &Lab) {
     let one = lab.machine(1);
-    assert_fails(one, "muster unit move counter --to m1 --with-data", "/var/lib/counter already has");
+    assert_fails(
+        one,
+        "muster unit move counter --to m1 --with-data",
+        "m1 already has data in /var/lib/counter",
+    );
     sh(one, "touch /var/lib/counter/stale; muster unit move counter --to m1 --with-data --force");
     assert_eq!(sh(one, "cd /var/lib/counter; ls -A; cat starts"), "blob\nstarts\nm1\nm1\nm2\nm1");
 }
@@ -210,8 +222,8 @@ fn long_postgresql_moves_with_a_gigabyte_of_rows() {
         sh(lab.machine(1), "id -u postgres"),
         start("/data/data")
     );
-    let query = |machine, sql: &str| {
-        Machine::ok(machine, &["psql", "-h", "127.0.0.1", "-U", "postgres", "-Atc", sql])
+    let query = |machine: Machine<'_>, sql: &str| {
+        machine.ok(&["psql", "-h", "127.0.0.1", "-U", "postgres", "-Atc", sql])
     };
     let checksum = "SELECT count(*), sum(hashtextextended(id || text, 0)) FROM rows";
     for (file, text, directory) in [

@@ -27,6 +27,9 @@ pub const USAGE_ROUTE: &str = "data/usage";
 /// The route of an agent's API that hands data to the target of a transfer.
 pub const ARCHIVE_ROUTE: &str = "data/archive";
 
+/// The reason of a transfer that an operator has ended.
+pub const CALLED_OFF: &str = "it was called off";
+
 const MAX_FAILURE_CHARS: usize = 600;
 
 /// `/muster/balance/orders/UNIT`, where `UNIT` is the group's first sticky unit.
@@ -38,6 +41,9 @@ pub struct TransferOrder {
     pub from: MachineId,
     pub to: MachineId,
     pub data: Vec<DataLocation>,
+    /// The state directories in `data` that systemd keeps in `/var/lib/private`, because of `DynamicUser=`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub private: Vec<DataLocation>,
     /// Size of the data at the time of the order.
     pub bytes: u64,
     /// Data that already lies on the target may be replaced.
@@ -104,6 +110,8 @@ pub struct DataUsage {
     pub has_data: bool,
     /// podman mounts the volume from a device or through a plugin.
     pub is_external: bool,
+    /// The state directory is a link into `/var/lib/private`.
+    pub is_private: bool,
     /// Disk space in use.
     pub bytes: u64,
     /// Identifies the file system that holds the location, or would hold it.

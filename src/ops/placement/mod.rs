@@ -13,7 +13,7 @@ use muster_model::options::local_data::local_data_setting;
 use muster_model::records::unit::{DesiredUnitState, UnitRecord};
 use muster_model::replicas;
 use muster_schedule::budget::{BudgetError, budget_slots_for_stop, check_slots};
-use muster_schedule::planner::homes::{home_of, is_home_in_use};
+use muster_schedule::planner::homes::{home_of, hostname, is_home_in_use};
 use muster_schedule::{ClusterState, plan};
 use muster_status::placement_notes::may_leave_data_behind;
 
@@ -76,12 +76,18 @@ impl UnitMove {
         let leaves_home = |it: &&UnitName| {
             cluster.units[*it].options.is_sticky() && home_of(&cluster, it).is_some_and(|home| home != target)
         };
-        warnings.extend(
-            units
-                .iter()
-                .filter(leaves_home)
-                .map(|it| format!("{it} gets a new home; its data is not copied")),
-        );
+        let consequence = |unit: &UnitName| {
+            let mut places = cluster.homes.get(unit).into_iter().flat_map(|home| home.left_behind(false));
+            let newest = home_of(&cluster, unit).map_or("", |home| hostname(&cluster, home));
+            match places.find(|it| it.machine == *target) {
+                Some(old) => format!(
+                    "{unit} returns to its old data on {}; its newer data stays on {newest}",
+                    old.hostname
+                ),
+                None => format!("{unit} gets a new home; its data is not copied"),
+            }
+        };
+        warnings.extend(units.iter().filter(leaves_home).map(consequence));
         let calls_off = transfer::open_order(client, unit)
             .await?
             .is_some_and(|(_, it)| it.to != *target || !units.is_empty());

@@ -141,6 +141,7 @@ impl GroupTransfer {
             from: source.clone(),
             to: target.clone(),
             data,
+            private: Vec::new(),
             bytes: 0,
             force,
             drain: false,
@@ -180,15 +181,19 @@ impl GroupTransfer {
         claimed: &mut ClaimedSpace,
     ) -> Result<(), String> {
         let Self { unit, order, from, to, details } = self;
+        let occupied =
+            order.data.iter().zip(&usages).filter(|(_, (_, target))| target.has_data && !order.force);
+        let occupied =
+            Vec::from_iter(occupied.map(|(it, (_, target))| format!("{it} ({})", format_size(target.bytes))));
+        if !occupied.is_empty() {
+            return Err(format!(
+                "{to} already has data in {}; `muster unit move {unit} --to {to} --with-data --force` replaces that",
+                occupied.join(", ")
+            ));
+        }
         let mut needed = BTreeMap::new();
         for (location, (source, target)) in std::mem::take(&mut order.data).into_iter().zip(usages) {
-            if target.has_data && !order.force {
-                return Err(format!(
-                    "{location} already has {} of data on {to}; `muster unit move {unit} --to {to} --with-data --force` \
-                     replaces that",
-                    format_size(target.bytes)
-                ));
-            } else if source.is_external || !source.exists {
+            if source.is_external || !source.exists {
                 let cause =
                     if source.exists { "podman mounts it from elsewhere" } else { "it does not exist" };
                 details.push(format!("{unit}: {location} is not copied, because {cause} on {from}"));
@@ -213,6 +218,7 @@ impl GroupTransfer {
                 ));
             }
             order.bytes = order.bytes.saturating_add(source.bytes);
+            order.private.extend(source.is_private.then(|| location.clone()));
             order.data.push(location);
         }
         if order.data.is_empty() {
@@ -346,7 +352,7 @@ mod tests {
         let check = |force| {
             transfer(&["a"], force).check_usages(vec![(usage(1), usage(2))], &mut ClaimedSpace::new())
         };
-        assert!(check(false).unwrap_err().starts_with("a already has 2M of data on two"));
+        assert!(check(false).unwrap_err().starts_with("two already has data in a (2M)"));
         assert_eq!(check(true), Ok(()));
     }
 

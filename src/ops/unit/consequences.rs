@@ -150,7 +150,7 @@ impl Consequences {
             format!("use Volume={location}:PATH and ")
         };
         let text = format!(
-            "may start empty: {old} leaves {}; to keep that, keep the name, or {source}set MachineID={host}",
+            "may start empty: {old} leaves {}; to keep that, keep the name, or {source}set [X-Fleet] MachineID={host}",
             describe(home)
         );
         self.notes.push((owner.clone(), text));
@@ -298,6 +298,8 @@ mod tests {
         assert!(notes(&running, &created).is_empty());
         let renamed = Consequences::new(&running, &created, &[name("db")]);
         assert_eq!(renamed.empty_starts, [name("main")]);
-        assert!(renamed.notes[0].1.ends_with("use Volume=muster-db_data:PATH and set MachineID=m2"));
+        assert!(
+            renamed.notes[0].1.ends_with("use Volume=muster-db_data:PATH and set [X-Fleet] MachineID=m2")
+        );
     }
 }

@@ -1,7 +1,9 @@
 //! Writes the progress of the moves that take a group's data along, and the notices that wake their machines.
 
 use muster_model::REBALANCE_DIR;
-use muster_model::homes::transfer::{TransferPhase, TransferProgress, notice_key, progress_key};
+use muster_model::homes::transfer::{
+    TransferOrder, TransferPhase, TransferProgress, notice_key, progress_key,
+};
 use muster_model::records::budget::{BudgetSlot, DisruptionCause};
 
 use super::ActiveScheduler;
@@ -22,7 +24,11 @@ impl ActiveScheduler<'_> {
         if !snapshot.has_loaded(REBALANCE_DIR) {
             return TransferRound { is_written: true, is_busy: !cluster.transfers.is_empty() };
         }
-        let plan = plan_transfers(cluster, snapshot);
+        let exhausted_budget = |order: &TransferOrder| {
+            let budgets = cluster.budgets.clone().into_iter().flatten();
+            Some(check_slots_in(cluster, budgets, &budget_slots(cluster, order)).err()?.wait_reason())
+        };
+        let plan = plan_transfers(cluster, snapshot, exhausted_budget);
         let ended = snapshot.transfer_notices.names().filter(|id| !plan.notices.contains_key(*id));
         let changed = plan.notices.iter().filter(|(id, it)| snapshot.transfer_notices.valid(id) != Some(it));
         let mut writes: Vec<_> =
@@ -31,7 +37,7 @@ impl ActiveScheduler<'_> {
         let mut is_written = true;
         for (unit, mut progress) in plan.progress {
             if let Some(next) = progress.as_mut().filter(|it| it.phase == TransferPhase::Copying) {
-                match self.reserve_for_transfer(cluster, next).await {
+                match reserve_slots(&self.scheduler.client, &budget_slots(cluster, &next.order)).await {
                     Ok(()) => {}
                     Err(error @ (BudgetError::Exhausted { .. } | BudgetError::Unreadable { .. })) => {
                         (next.phase, next.reason) = (TransferPhase::Waiting, error.wait_reason());
@@ -55,22 +61,11 @@ impl ActiveScheduler<'_> {
         }
         TransferRound { is_written: self.write_all(writes).await && is_written, is_busy: plan.is_busy }
     }
+}
 
-    async fn reserve_for_transfer(
-        &self,
-        cluster: &ClusterState,
-        progress: &TransferProgress,
-    ) -> Result<(), BudgetError> {
-        let serving = progress.order.units.keys().filter(|unit| may_be_serving(cluster, unit));
-        let as_move = |slot| BudgetSlot {
-            cause: DisruptionCause::Move,
-            machine: Some(progress.order.from.clone()),
-            ..slot
-        };
-        let slots =
-            Vec::from_iter(budget_slots_for_stop(serving, "moved with its data").into_iter().map(as_move));
-        // The check spares a waiting transfer the reads of the reservation in every round.
-        check_slots_in(cluster, cluster.budgets.clone().into_iter().flatten(), &slots)?;
-        reserve_slots(&self.scheduler.client, &slots).await
-    }
+fn budget_slots(cluster: &ClusterState, order: &TransferOrder) -> Vec<BudgetSlot> {
+    let serving = order.units.keys().filter(|unit| may_be_serving(cluster, unit));
+    let as_move =
+        |slot| BudgetSlot { cause: DisruptionCause::Move, machine: Some(order.from.clone()), ..slot };
+    budget_slots_for_stop(serving, "moved with its data").into_iter().map(as_move).collect()
 }

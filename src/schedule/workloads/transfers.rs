@@ -9,7 +9,7 @@ use muster_base::ids::{MachineId, UnitName};
 use muster_cluster::Snapshot;
 use muster_model::groups::group_members;
 use muster_model::homes::transfer::{
-    TransferNotice, TransferOrder, TransferPhase, TransferProgress, TransferStage,
+    CALLED_OFF, TransferNotice, TransferOrder, TransferPhase, TransferProgress, TransferStage,
 };
 
 use crate::budget::turns;
@@ -19,7 +19,7 @@ use crate::planner::homes::{has_arrived, home_of, hostname};
 
 #[derive(Debug, Default)]
 pub(crate) struct TransferPlan {
-    /// The records to write; `None` deletes one. The budgets must allow each that enters the phase `Copying`.
+    /// The records to write; `None` deletes one. Each that enters the phase `Copying` needs its budget slots first.
     pub progress: BTreeMap<UnitName, Option<TransferProgress>>,
     pub notices: BTreeMap<MachineId, TransferNotice>,
     /// Some transfer has not ended.
@@ -37,7 +37,12 @@ struct Transfer<'a> {
 
 type Step = (TransferPhase, String);
 
-pub(crate) fn plan_transfers(cluster: &ClusterState, snapshot: &Snapshot) -> TransferPlan {
+/// `exhausted_budget` says why the budgets do not allow an order now, if they do not.
+pub(crate) fn plan_transfers(
+    cluster: &ClusterState,
+    snapshot: &Snapshot,
+    exhausted_budget: impl Fn(&TransferOrder) -> Option<String>,
+) -> TransferPlan {
     let mut plan = TransferPlan::default();
     let mut orders: Vec<_> = snapshot.transfer_orders.all_valid().collect();
     orders.sort_by_key(|(unit, order)| (order.since, *unit));
@@ -51,7 +56,7 @@ pub(crate) fn plan_transfers(cluster: &ClusterState, snapshot: &Snapshot) -> Tra
                 None
             }
         };
-        let reason = if next == Some(TransferPhase::Failed) { "it was called off" } else { "" }.into();
+        let reason = if next == Some(TransferPhase::Failed) { CALLED_OFF } else { "" }.into();
         let next = next.map(|phase| TransferProgress { order: progress.order.clone(), phase, reason });
         plan.progress.extend(next.map(|next| (unit.clone(), Some(next))));
         plan.is_busy |= progress.phase.is_active();
@@ -72,9 +77,13 @@ pub(crate) fn plan_transfers(cluster: &ClusterState, snapshot: &Snapshot) -> Tra
             // The unit's earlier transfer still needs the record.
             TransferPhase::Waiting if cluster.transfers.contains_key(unit) => continue,
             TransferPhase::Waiting => {
-                let first = *turns.entry(&order.from).or_insert(unit);
-                has_turn = first == unit;
-                Some(transfer.step_from_waiting(first))
+                // A group that has to wait anyway takes no turn.
+                let awaited = transfer.awaited_unit().or_else(|| exhausted_budget(order)).or_else(|| {
+                    let first = *turns.entry(&order.from).or_insert(unit);
+                    (first != unit).then(|| format!("the move of {first}"))
+                });
+                has_turn = awaited.is_none();
+                Some(transfer.step_from_waiting(awaited))
             }
             TransferPhase::Copying => transfer.step_from_copying(),
             _ => None,
@@ -101,32 +110,25 @@ impl Transfer<'_> {
         [(&self.order.from, self.source), (&self.order.to, self.target)]
     }
 
-    /// `first` is the unit whose transfer from the same machine has its turn.
-    fn step_from_waiting(&self, first: &UnitName) -> Step {
-        let Self { cluster, unit, order, .. } = *self;
+    fn awaited_unit(&self) -> Option<String> {
+        let is_mid_run = |unit: &&UnitName| {
+            let job = self.cluster.placements.get(*unit).and_then(|it| it.job.as_ref());
+            job.is_some_and(|job| job.current.is_some())
+        };
+        let job = self.order.units.keys().find(is_mid_run).map(|job| format!("the end of the run of {job}"));
+        job.or_else(|| self.order.units.keys().find_map(|unit| turns::wait_reason(self.cluster, unit)))
+    }
+
+    fn step_from_waiting(&self, awaited: Option<String>) -> Step {
         if let Some(reason) = self.failure().or_else(|| self.lost_machine()) {
             return (TransferPhase::Failed, reason);
         }
         let is_unready = |(id, stage): &(&MachineId, Option<&TransferStage>)| {
             stage.is_none()
-                || cluster.machines.get(*id).is_none_or(|it| it.agent_stopped || it.will_shut_down)
+                || self.cluster.machines.get(*id).is_none_or(|it| it.agent_stopped || it.will_shut_down)
         };
-        let is_mid_run = |unit: &&UnitName| {
-            cluster
-                .placements
-                .get(*unit)
-                .is_some_and(|it| it.job.as_ref().is_some_and(|job| job.current.is_some()))
-        };
-        let awaited = if first != unit {
-            Some(format!("the move of {first}"))
-        } else if let Some((id, _)) = self.parties().into_iter().find(is_unready) {
-            Some(format!("the agent on {}", hostname(cluster, id)))
-        } else if let Some(job) = order.units.keys().find(is_mid_run) {
-            Some(format!("the end of the run of {job}"))
-        } else {
-            order.units.keys().find_map(|unit| turns::wait_reason(cluster, unit))
-        };
-        match awaited {
+        let agent = self.parties().into_iter().find(is_unready);
+        match awaited.or(agent.map(|(id, _)| format!("the agent on {}", hostname(self.cluster, id)))) {
             Some(awaited) => (TransferPhase::Waiting, awaited),
             None => self.obstacle().unwrap_or((TransferPhase::Copying, String::new())),
         }
@@ -149,7 +151,7 @@ impl Transfer<'_> {
     fn failure(&self) -> Option<String> {
         let Self { cluster, unit, order, .. } = *self;
         if order.units.keys().any(|member| cluster.moves.contains_key(member)) {
-            return Some("it was called off".into());
+            return Some(CALLED_OFF.into());
         }
         let members: BTreeSet<&UnitName> = group_members(&cluster.units, unit).into_iter().collect();
         let is_unchanged = |(member, hash): (&UnitName, &String)| {

@@ -8,6 +8,7 @@ mod compared_states;
 mod conditions;
 mod machines;
 mod patching;
+mod transfers;
 mod unit_states;
 mod units;
 
@@ -146,6 +147,7 @@ impl JournalInterpreter {
                 return of_placement.into_iter().chain([condition, success]).flatten().collect();
             }
             TimelineKey::Assignment { machine, unit } => conditions::condition_event(&change, unit, machine),
+            TimelineKey::Transfer => return transfers::transfer_events(&change),
             TimelineKey::Flag => conditions::flag_event(&change),
             TimelineKey::Update(unit) => units::rolling_update_event(&change, unit),
             TimelineKey::UnitState { machine, unit } => {

@@ -13,7 +13,7 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 use nix::fcntl::OFlag;
 use nix::unistd::{Uid, syncfs};
 
-use super::checksum::{LOST_AND_FOUND, STAGING_PREFIX, is_data, tree_checksum};
+use super::checksum::{LOST_AND_FOUND, STAGING_PREFIX, is_data, is_staging, tree_checksum};
 
 /// ACLs and file capabilities are extended attributes too.
 const COMMON_OPTIONS: [&str; 5] =
@@ -54,6 +54,10 @@ fn run_tar<T>(command: &mut Command, feed: impl FnOnce(ChildStdin) -> io::Result
         });
         let (fed, status) = (feed(input), child.wait()?);
         match reader.join().expect("reading a pipe does not panic")? {
+            // tar reports a short write without its cause.
+            Some(message) if message.contains("Wrote only") => {
+                Err(io::Error::other(message + "; no space is left"))
+            }
             Some(message) => Err(io::Error::other(message)),
             None if status.success() => fed,
             None => Err(io::Error::other(format!("tar has ended with {status}"))),
@@ -67,7 +71,7 @@ pub(super) fn export(directory: &Path, mut output: File) -> io::Result<()> {
     command.args([
         "--anchored",
         &format!("--exclude=./{LOST_AND_FOUND}"),
-        &format!("--exclude=./{STAGING_PREFIX}*"),
+        &format!("--exclude=./{STAGING_PREFIX}{}", "[0-9a-fA-F]".repeat(8)),
     ]);
     let checksum = run_tar(command.arg(".").stdout(output.try_clone()?), |_| tree_checksum(directory))?;
     output.write_all(trailer(checksum).as_bytes())
@@ -105,7 +109,7 @@ impl Staging {
     pub(super) fn create(destination: &Path, id: u32) -> io::Result<Self> {
         for entry in fs::read_dir(destination)? {
             let entry = entry?;
-            if entry.file_name().to_string_lossy().starts_with(STAGING_PREFIX) {
+            if is_staging(&entry.file_name()) {
                 fs::remove_dir_all(entry.path())?;
             }
         }

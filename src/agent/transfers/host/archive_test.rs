@@ -25,8 +25,8 @@ fn import_error(root: &Path, stream: &[u8]) -> String {
 #[test]
 fn a_copy_replaces_the_old_data_and_keeps_all_metadata() {
     let root = prepare(
-        "mkdir to/lost+found to/stale to/.muster-move-0; touch to/lost+found/kept to/old; cd from
-         mkdir -p a/lost+found lost+found; echo x > a/file; ln a/file hard; ln -s /etc/passwd link; mkfifo pipe
+        "mkdir to/lost+found to/stale to/.muster-move-00000000; touch to/lost+found/kept to/old; cd from
+         mkdir -p a/lost+found lost+found .muster-move-mine; echo x > a/file; ln a/file hard; ln -s /etc/passwd link; mkfifo pipe
          printf y > \"$(printf 'odd\\n\\377')\"; truncate -s 5G sparse; echo z >> sparse; chmod 4750 a/file
          touch -d '2001-02-03 04:05:06.789' a/file a; touch -d 2099-01-01 pipe; chmod 710 .",
     );

@@ -11,7 +11,7 @@ use crc32fast::Hasher;
 use nix::errno::Errno;
 use nix::unistd::{Whence, lseek};
 
-/// Start of the name of a directory in which a copy is assembled.
+/// Start of the name of a directory in which a copy is assembled. Eight hexadecimal digits follow.
 pub(super) const STAGING_PREFIX: &str = ".muster-move-";
 /// Belongs to the file system, if the data has one of its own.
 pub(super) const LOST_AND_FOUND: &str = "lost+found";
@@ -20,7 +20,12 @@ const BLOCK_BYTES: usize = 64 << 10;
 
 /// Returns whether an entry at the top of a volume or state directory is part of its data.
 pub(super) fn is_data(name: &OsStr) -> bool {
-    name != LOST_AND_FOUND && !name.as_bytes().starts_with(STAGING_PREFIX.as_bytes())
+    name != LOST_AND_FOUND && !is_staging(name)
+}
+
+pub(super) fn is_staging(name: &OsStr) -> bool {
+    let id = name.as_bytes().strip_prefix(STAGING_PREFIX.as_bytes());
+    id.is_some_and(|id| id.len() == 8 && id.iter().all(u8::is_ascii_hexdigit))
 }
 
 /// Visits `root` and all data below it, in no particular order. Follows no link, and skips files that have just vanished.

@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::fd::AsFd;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -15,6 +15,8 @@ use muster_model::options::local_data::DataLocation;
 
 use super::archive::{self, Staging};
 use super::checksum::{is_data, used_bytes};
+
+const PRIVATE_DIRECTORY: &str = "/var/lib/private";
 
 /// `id` and `force` are those of the order.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -29,6 +31,7 @@ pub enum DiskRequest {
         location: DataLocation,
         id: u32,
         force: bool,
+        is_private: bool,
     },
     Install {
         locations: Vec<DataLocation>,
@@ -69,8 +72,8 @@ impl DiskRequest {
             Self::Export(location) => at(location, || {
                 archive::export(&directory(location)?, File::from(io::stdout().as_fd().try_clone_to_owned()?))
             }),
-            Self::Import { location, id, force } => at(location, || {
-                create(location)?;
+            Self::Import { location, id, force, is_private } => at(location, || {
+                create(location, *is_private)?;
                 let input = File::from(io::stdin().as_fd().try_clone_to_owned()?);
                 Staging::create(&destination(location, *force)?, *id)?.import(input)
             }),
@@ -108,7 +111,7 @@ fn podman(arguments: &[&str]) -> io::Result<String> {
 
 fn find(location: &DataLocation) -> io::Result<Place> {
     let DataLocation::Volume(name) = location else {
-        // With `DynamicUser=`, the directory is a link into `/var/lib/private`. systemd moves a plain one there.
+        // With `DynamicUser=`, the directory is a link into `/var/lib/private`.
         return match fs::canonicalize(location.to_string()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Place::Missing),
             path => path.map(Place::Directory),
@@ -133,12 +136,22 @@ fn directory(location: &DataLocation) -> io::Result<PathBuf> {
     }
 }
 
-fn create(location: &DataLocation) -> io::Result<()> {
+fn create(location: &DataLocation, is_private: bool) -> io::Result<()> {
     match (find(location)?, location) {
         (Place::Missing, DataLocation::Volume(name)) => podman(&["volume", "create", name]).map(drop),
+        (Place::Missing, DataLocation::StateDirectory(name)) if is_private => create_private_directory(name),
         (Place::Missing, _) => fs::create_dir_all(location.to_string()),
         _ => Ok(()),
     }
+}
+
+/// Creates a state directory as systemd does for `DynamicUser=`, where no other user can reach it (systemd.exec(5)).
+fn create_private_directory(name: &str) -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(PRIVATE_DIRECTORY)?;
+    fs::create_dir_all(Path::new(PRIVATE_DIRECTORY).join(name))?;
+    let link = Path::new(PRIVATE_DIRECTORY).with_file_name(name);
+    link.parent().map_or(Ok(()), fs::create_dir_all)?;
+    symlink(format!("{}private/{name}", "../".repeat(name.matches('/').count())), link)
 }
 
 /// Returns the location's directory if a copy may be installed in it.
@@ -165,6 +178,7 @@ fn measure(location: &DataLocation) -> io::Result<DataUsage> {
         (Place::External, _) => return Ok(DataUsage { is_external: true, ..usage }),
         (Place::Directory(path), _) => {
             (usage.has_data, usage.bytes) = (has_data(&path)?, used_bytes(&path)?);
+            usage.is_private = path.starts_with(PRIVATE_DIRECTORY);
             path
         }
         (Place::Missing, location) => {

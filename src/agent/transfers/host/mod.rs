@@ -73,8 +73,8 @@ impl HostDataReceiver {
                 }
                 Ok(())
             };
-            let request =
-                DiskRequest::Import { location: location.clone(), id: order.id, force: order.force };
+            let (id, force, is_private) = (order.id, order.force, order.private.contains(location));
+            let request = DiskRequest::Import { location: location.clone(), id, force, is_private };
             let input = input.into_blocking_fd().map_err(describe)?;
             tokio::try_join!(feed, run_on_disk(&request, Some(input), None))?;
         }

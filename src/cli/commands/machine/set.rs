@@ -82,9 +82,7 @@ pub(super) async fn drain_machine(
     };
     let require_moved = |failures: Vec<String>| match [&transfers.refusals[..], &failures].concat() {
         all if all.is_empty() => Ok(()),
-        all => {
-            Err(Failure::new(format!("{name} is draining, but not all data has moved:\n{}", all.join("\n"))))
-        }
+        all => Err(Failure::new(format!("not all data has left {name}:\n{}", all.join("\n")))),
     };
     if args.no_block {
         request_drain().await?;
@@ -93,7 +91,7 @@ pub(super) async fn drain_machine(
     }
     let deadline = args.wait.map(|wait| Instant::now() + wait);
     let drained = drain(client, &id, args.wait.unwrap_or(DEFAULT_DRAIN_TIMEOUT), request_drain).await?;
-    let (moved_with_data, failures) = transfers.follow(client, deadline).await;
+    let (moved_with_data, failures) = transfers.follow(client, deadline, args.caution.format()).await;
     require_moved(failures)?;
     let staying = sticky_units_on(&cluster, &id).len().saturating_sub(moved_with_data);
     report_drain(&name, &drained, drained.moved.len() + moved_with_data, staying)

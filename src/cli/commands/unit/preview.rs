@@ -1,11 +1,11 @@
 //! `--dry-run` and `--if-plan`.
 
 use muster_client::Client;
-use muster_ops::preview::{PlanPreview, actions_caused_by_change, load_cluster};
+use muster_ops::preview::{PlanPreview, load_cluster};
 use muster_schedule::{ClusterState, PlacementAction};
 
-use crate::Failure;
 use crate::context::OutputFlag;
+use crate::{Failure, Format};
 
 /// Exit status of a dry run that finds changes.
 pub(super) const CHANGES_FOUND_EXIT_STATUS: u8 = 2;
@@ -26,26 +26,20 @@ pub(crate) struct DryRunArgs {
 }
 
 impl DryRunArgs {
+    pub(crate) fn format(&self) -> Format {
+        if self.output == OutputFlag::Json { Format::Json } else { Format::Simple }
+    }
+
     pub(crate) fn needs_plan(&self) -> bool {
         self.dry_run || self.if_plan.is_some()
     }
 
-    /// Computes the placements that `change` would cause. With `--dry-run`, prints them; with `--if-plan`, compares them
-    /// with the expected plan. Returns whether the caller should make the change.
+    /// Applies `--dry-run` and `--if-plan` to a set of placement changes, which the callback `plan` computes. Returns
+    /// `true` if the caller should go on and make the changes.
     ///
     /// # Errors
     /// Fails if the store does not respond or the plan has changed. A dry run that finds changes also returns an error,
     /// which carries the exit status.
-    pub(crate) async fn should_apply_change(
-        &self,
-        client: &Client,
-        change: impl FnOnce(&mut ClusterState),
-    ) -> Result<bool, Failure> {
-        self.should_apply_plan(client, |cluster| actions_caused_by_change(cluster, change)).await
-    }
-
-    /// Applies `--dry-run` and `--if-plan` to a set of placement changes, which the callback `plan` computes. Returns
-    /// `true` if the caller should go on and make the changes.
     pub(crate) async fn should_apply_plan(
         &self,
         client: &Client,

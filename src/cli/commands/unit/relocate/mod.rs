@@ -15,7 +15,8 @@ use muster_model::REBALANCE_DIR;
 use muster_model::records::unit::DesiredUnitState;
 use muster_ops::placement::UnitMove;
 use muster_ops::placement::transfer::{GroupTransfer, open_order};
-use muster_ops::preview::{PlanPreview, load_cluster};
+use muster_ops::preview::{PlanPreview, actions_caused_by_change, load_cluster};
+use muster_schedule::ClusterState;
 use muster_schedule::planner::homes::hostname;
 use muster_status::ClusterView;
 use muster_status::progress::AwaitedUnitState;
@@ -76,7 +77,13 @@ pub(super) async fn move_unit(
     for warning in &change.warnings {
         errln!("muster: warning: {warning}");
     }
-    if !args.caution.should_apply_change(client, |cluster| change.simulate(cluster)).await? {
+    let plan = |cluster: &ClusterState| {
+        let mut plan =
+            PlanPreview::new(cluster, &actions_caused_by_change(cluster, |it| change.simulate(it)));
+        plan.lines.extend(change.calls_off.then(|| format!("{unit}: its move with data ends")));
+        plan
+    };
+    if !args.caution.print_or_verify_plan(client, plan).await? {
         return Ok(());
     }
     let (key, index) = change.apply(client).await?;
@@ -110,8 +117,11 @@ async fn move_with_data(
     let transfers = match open_order(client, unit).await? {
         Some((first, order)) if order.to == *target => Transfers::joining((first, order)),
         Some((_, order)) => {
-            let name = hostname(&cluster, &order.to);
-            return Err(Failure::new(format!("{unit} is already moving to {name} with its data")));
+            let [from, to] = [&order.from, &order.to].map(|id| hostname(&cluster, id));
+            return Err(Failure::new(format!(
+                "{unit} is already moving to {to} with its data; wait until it is healthy there, or return to the data on \
+                 {from} with `muster unit move {unit} --to {from}`"
+            )));
         }
         None if UnitMove::new(client, unit, target).await?.units.is_empty() => {
             if !args.caution.needs_plan() {
@@ -131,7 +141,8 @@ async fn move_with_data(
     if args.no_block {
         return Ok(());
     }
-    let (_, failures) = transfers.follow(client, args.wait.map(|wait| Instant::now() + wait)).await;
+    let (_, failures) =
+        transfers.follow(client, args.wait.map(|wait| Instant::now() + wait), args.caution.format()).await;
     failures.into_iter().next().map_or(Ok(()), |failure| Err(Failure::new(failure)))
 }
 

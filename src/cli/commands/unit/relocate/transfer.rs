@@ -8,7 +8,9 @@ use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::{AgentClient, Client};
 use muster_config::ClientSettings;
-use muster_model::homes::transfer::{TransferOrder, TransferPhase, TransferStage, order_key, report_key};
+use muster_model::homes::transfer::{
+    CALLED_OFF, TransferOrder, TransferPhase, TransferStage, order_key, report_key,
+};
 use muster_ops::placement::transfer::{
     ClaimedSpace, GroupTransfer, MEASUREMENT_TIMEOUT, drain_targets, format_size, open_order,
 };
@@ -18,8 +20,8 @@ use muster_status::problems::{ProblemKind, unit_problems};
 use muster_status::{ClusterView, LiveClusterView};
 
 use super::super::wait::no_scheduler_hint;
-use crate::Failure;
 use crate::terminal::this_machine;
+use crate::{Failure, Format};
 
 /// Default limit on each phase other than the copy, which takes as long as the data needs.
 const PHASE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -93,6 +95,8 @@ impl Transfers {
             plan.details.extend(transfer.details.iter().cloned());
             plan.file_hashes.extend(transfer.order.units.values().cloned());
         }
+        plan.details
+            .extend(self.joined.iter().map(|(unit, _)| format!("{unit}: its move with data continues")));
         plan.details.extend(self.refusals.iter().cloned());
         plan.has_unplaceable_unit |= !self.refusals.is_empty();
         plan
@@ -107,17 +111,22 @@ impl Transfers {
     }
 
     /// Follows the moves in the order in which they run. Returns the number of units that have moved, and the failures.
-    /// Gives up at the first move that has not ended in time, because the others wait for it.
-    pub(crate) async fn follow(&self, client: &Client, deadline: Option<Instant>) -> (usize, Vec<String>) {
+    /// After a move that has not ended in time, it only reports the state of the others.
+    pub(crate) async fn follow(
+        &self,
+        client: &Client,
+        mut deadline: Option<Instant>,
+        output: Format,
+    ) -> (usize, Vec<String>) {
         let (mut moved, mut failures, mut live) = (0, Vec::new(), LiveClusterView::open(client));
         let joined = self.joined.iter().map(|(unit, order)| (unit, order));
         for (unit, order) in joined.chain(self.new.iter().map(|it| (&it.unit, &it.order))) {
-            match (TransferWatch { client, unit, order }).follow(&mut live, deadline).await {
+            match (TransferWatch { client, unit, order, output }).follow(&mut live, deadline).await {
                 Ok(Ok(())) => moved += order.units.len(),
                 Ok(Err(failure)) => failures.push(failure),
                 Err(unfinished) => {
                     failures.push(unfinished);
-                    break;
+                    deadline = Some(Instant::now());
                 }
             }
         }
@@ -129,6 +138,7 @@ struct TransferWatch<'a> {
     client: &'a Client,
     unit: &'a UnitName,
     order: &'a TransferOrder,
+    output: Format,
 }
 
 impl TransferWatch<'_> {
@@ -155,7 +165,7 @@ impl TransferWatch<'_> {
             let failed =
                 |reason: &str| format!("{unit} has not moved and stays with its data on {from}: {reason}");
             let status = match &seen {
-                None if self.is_called_off().await => return Ok(Err(failed("it was called off"))),
+                None if self.is_called_off().await => return Ok(Err(failed(CALLED_OFF))),
                 None => format!("waiting for the scheduler{}", no_scheduler_hint(self.client).await),
                 Some((TransferPhase::Waiting, reason)) => format!("waiting for {reason}"),
                 Some((TransferPhase::Copying, _)) => self.copy_status(&from, &to).await,
@@ -165,10 +175,7 @@ impl TransferWatch<'_> {
                 }
                 Some((TransferPhase::Failed, reason)) => return Ok(Err(failed(reason))),
                 Some((TransferPhase::Done, _)) => {
-                    let line = format!("{unit}: moved to {to} with its data; the old copy stays on {from}\n");
-                    return Ok(
-                        crate::terminal::say::print_text(format_args!("{line}")).map_err(|it| it.message)
-                    );
+                    return Ok(self.print_result(&from, &to).map_err(|it| it.message));
                 }
             };
             let phase = seen.as_ref().map_or(TransferPhase::Waiting, |(phase, _)| *phase);
@@ -192,6 +199,14 @@ impl TransferWatch<'_> {
                 ));
             }
         }
+    }
+
+    fn print_result(&self, from: &str, to: &str) -> Result<(), Failure> {
+        match self.output {
+            Format::Json => jsonln!(serde_json::json!({ "unit": self.unit, "moved": self.order })),
+            _ => outln!("{}: moved to {to} with its data; the old copy stays on {from}", self.unit),
+        }
+        Ok(())
     }
 
     async fn is_called_off(&self) -> bool {
