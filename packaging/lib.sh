@@ -18,15 +18,57 @@ need() {
     done
 }
 
+architecture_usage() {
+    cat <<'TEXT'
+
+For another architecture:
+
+  --arch NAME      x86_64 or aarch64, also as amd64 or arm64; must be that of BINARY, which is the default
+  --native BINARY  a Muster of the same version that runs here, to write the manual pages and completions
+TEXT
+}
+
+# Prints the kernel's name of an architecture.
+architecture_name() {
+    case $1 in
+        amd64 | x86-64) echo x86_64 ;;
+        arm64) echo aarch64 ;;
+        '') wrong "--arch needs a name such as aarch64" ;;
+        *) echo "$1" ;;
+    esac
+}
+
+# Sets architecture, and the programs native and strip. A binary for another architecture is never run.
+choose_architecture() {
+    local actual
+    # e_machine in the ELF header
+    case $(od -An -tx1 -j18 -N2 "$binary" | tr -d ' ') in
+        3e00) actual=x86_64 ;;
+        b700) actual=aarch64 ;;
+        *) actual=$(uname -m) ;;
+    esac
+    [ "${architecture:=$actual}" = "$actual" ] || wrong "$binary is for $actual, not for $architecture"
+    if [ "$architecture" = "$(uname -m)" ]; then
+        strip=strip native=${native:-$binary}
+    else
+        strip=$architecture-linux-gnu-strip
+        [ -x "$native" ] || wrong "a binary for $architecture needs --native"
+    fi
+    need "binutils-${architecture/_/-}-linux-gnu" "$strip"
+}
+
 # Parses BINARY [DIR] and the options that the caller allows: arguments "--uncompressed ..." "$@"
-# Sets binary, folder, version, and option_NAME=yes.
+# Sets binary, folder, version, architecture, and option_NAME=yes.
 arguments() {
     local known=" $1 " words=()
+    architecture='' native=''
     shift
     version=$(sed -n 's/^version = "\(.*\)"/\1/p' "$checkout/Cargo.toml")
     while [ $# -gt 0 ]; do
         case $1 in
-            -h | --help) usage; exit ;;
+            -h | --help) usage; architecture_usage; exit ;;
+            --arch) architecture=$(architecture_name "${2:-}"); shift ;;
+            --native) native=$(realpath "${2:-}"); shift ;;
             --version)
                 [[ ${2:-} =~ ^[0-9][0-9A-Za-z.+~-]*$ ]] || wrong "--version needs a number such as 0.2.0 or 0.2.0-rc.1"
                 version=$2
@@ -43,6 +85,7 @@ arguments() {
     [ ${#words[@]} = 1 ] || [ ${#words[@]} = 2 ] || wrong "expected a binary and at most one directory"
     binary=$(realpath "${words[0]}")
     if [ ! -f "$binary" ] || [ ! -x "$binary" ]; then wrong "$binary is not an executable file"; fi
+    choose_architecture
     folder=$(realpath -m "${words[1]:-.}")
     mkdir -p "$folder"
     # Use the sources' timestamp instead of the build time, for reproducibility.
@@ -65,15 +108,20 @@ lay() {
             '' | '#'*) continue ;;
             BINARY)
                 mkdir -p "$root/$(dirname "$place")"
-                strip --strip-unneeded --remove-section=.comment -o "$root/$place" "$binary"
+                "$strip" --strip-unneeded --remove-section=.comment -o "$root/$place" "$binary"
                 chmod "$mode" "$root/$place"
                 ;;
             */) (cd "$checkout/$source" && find . ! -type d -exec install -D -m "$mode" {} "$root/$place{}" ';') ;;
             *) install -D -m "$mode" -t "$root/$place" "$checkout/$source" ;;
         esac
     done <"$checkout/packaging/files"
+    # SELinux lets systemd run programs in /usr/libexec. Version 0.2 had them in /usr/lib.
+    (cd "$root/usr/libexec/muster" && find . -type f) | while read -r name; do
+        mkdir -p "$(dirname "$root/usr/lib/muster/$name")"
+        ln -sr "$root/usr/libexec/muster/$name" "$root/usr/lib/muster/$name"
+    done
     pages=$work/pages
-    [ -d "$pages" ] || "$binary" manual "$pages"
+    [ -d "$pages" ] || "$native" manual "$pages"
     for name in "$pages"/muster*; do
         lay_page "$root" "${name##*/}"
     done
@@ -85,7 +133,7 @@ lay() {
 
 lay_completion() {
     mkdir -p "$1/$(dirname "$3")"
-    "$binary" completion "$2" >"$1/$3"
+    "$native" completion "$2" >"$1/$3"
     chmod 0644 "$1/$3"
 }
 

@@ -14,6 +14,9 @@ use super::Key;
 /// Inside the placements directory, which all machines may write.
 pub const IMAGES_DIR: &str = "/muster/schedule/images";
 
+/// Takes the place of an architecture for the digest of a manifest list.
+pub const ALL_ARCHITECTURES: &str = "all";
+
 /// Number of tags and pulls that a record keeps. It exceeds the number of revisions in a unit's history.
 const MAX_TAGS: usize = 16;
 
@@ -83,6 +86,7 @@ impl ImageDigests {
     pub fn by_architecture(&self, image: &str, pull: u64) -> BTreeMap<String, String> {
         let digests = self.position(image, pull).into_iter().flat_map(|at| &self.tags[at].digests);
         digests
+            .filter(|(name, _)| name.split(' ').next() != Some(ALL_ARCHITECTURES))
             .map(|(name, it)| (name.clone(), it.as_ref().map_or("local", ImageDigest::as_str).into()))
             .collect()
     }

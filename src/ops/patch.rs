@@ -27,6 +27,7 @@ pub struct RolloutOverrides {
     pub waves: Option<Vec<MaxUnavailable>>,
     pub soak: Option<Duration>,
     pub canary: BTreeMap<String, String>,
+    pub remove_old_kernels: bool,
 }
 
 impl RolloutOverrides {
@@ -44,6 +45,7 @@ impl RolloutOverrides {
             waves,
             soak_seconds: self.soak.map_or(base.soak_seconds, |soak| soak.as_secs()),
             canary: if self.canary.is_empty() { base.canary } else { self.canary.clone() },
+            remove_old_kernels: self.remove_old_kernels || base.remove_old_kernels,
         })
     }
 }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use muster_base::ids::MachineId;
 use muster_client::{Client, GetOptions};
 use muster_cluster::patch::{PatchRecordError, PatchRecords};
-use muster_model::records::patch::RolloutProgress;
+use muster_model::records::patch::{PatchSchedule, RolloutProgress};
 use muster_model::records::reboot::{
     HandledTriggers, PendingManualReboot, PolicyStatus, RebootGroup, RebootPhase, RebootRecord,
     RebootRequest, RebootdInfo,
@@ -84,7 +84,7 @@ pub struct RebootGroupStatus {
     /// Remarks about each machine's configuration, worded to follow its name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub notes: BTreeMap<MachineId, Vec<String>>,
-    /// The patch rollout in progress.
+    /// The patch rollout in progress, or the stop that holds back the schedule.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub patch: Option<PatchSummary>,
 }
@@ -327,12 +327,32 @@ async fn read_patch_summary(
     group: &RebootGroup,
 ) -> Result<Option<PatchSummary>, RebootError> {
     let records = PatchRecords::new(client, group);
-    match records.read::<RolloutProgress>(&records.progress_key()).await {
-        Ok(read) => Ok(read.filter(|(it, _)| it.is_active()).map(|(it, _)| PatchSummary {
-            text: it.describe(),
-            stopped: it.stop.is_some(),
-            stopped_by: it.stop.and_then(|stop| stop.machine),
-        })),
+    let read = async {
+        let Some((rollout, _)) = records.read::<RolloutProgress>(&records.progress_key()).await? else {
+            return Ok(None);
+        };
+        if rollout.is_active() {
+            let (text, stopped) = (rollout.describe(), rollout.stop.is_some());
+            return Ok(Some(PatchSummary {
+                text,
+                stopped,
+                stopped_by: rollout.stop.and_then(|stop| stop.machine),
+            }));
+        }
+        let stop = rollout.open_stop().filter(|_| !rollout.stopped_versions.is_empty());
+        if stop.is_none() && !rollout.holds_stopped_versions()
+            || records.read::<PatchSchedule>(&records.schedule_key()).await?.is_none()
+        {
+            return Ok(None);
+        }
+        let cause = stop.map_or("a rollout has stopped", String::as_str);
+        let text = format!(
+            "the patch schedule holds back updates, because {cause}; `muster patch start` installs them"
+        );
+        Ok::<_, PatchRecordError>(Some(PatchSummary { text, stopped: true, stopped_by: None }))
+    };
+    match read.await {
+        Ok(summary) => Ok(summary),
         // The roles of version 0.2 allow no rollouts.
         Err(error) if error.is_denied() => Ok(None),
         Err(PatchRecordError::Store(cause)) => {

@@ -8,10 +8,13 @@ use jiff::Timestamp;
 use muster_base::clock::wall_time;
 use muster_base::ids::MachineId;
 use muster_client::Client;
+use muster_model::records::budget::MaxUnavailable;
 use muster_model::records::machine::MachineInfo;
 use muster_model::records::reboot::{RebootPhase, RebootdInfo};
+use muster_model::time::window;
 use muster_model::{MACHINES_DIR, RecordTime};
-use muster_schedule::{ClusterState, PlacementAction, plan};
+use muster_schedule::budget::BudgetError;
+use muster_schedule::{ClusterState, PlacementAction, budget, plan};
 
 use super::blockers::{RebootBlockers, RebootGroupSnapshot};
 use crate::RebootError;
@@ -88,6 +91,60 @@ impl RebootForecast {
         reboots.extend(blocked.keys().map(|id| PlannedReboot { id: id.clone(), downtime: None }));
         Ok(Self { group_status: overview, rebootd_infos, reboots, blocked, absent_machines: absent })
     }
+}
+
+/// Returns what would keep each machine of the group from rebooting until an operator acts.
+pub async fn lasting_blockers(
+    client: &Client,
+    records: &RebootRecords,
+    ignores_windows: bool,
+) -> Result<RebootBlockers, RebootError> {
+    let now = wall_time();
+    let RebootForecast { group_status: status, rebootd_infos, mut blocked, .. } =
+        RebootForecast::read(client, records, true, now).await?;
+    let budgets = suspending_budgets(client).await?;
+    for (id, (info, _)) in rebootd_infos {
+        let of_group = status.pause_reason.as_ref().filter(|_| status.paused_until.is_none());
+        let pause = of_group.or(status
+            .machine_pause_reasons
+            .get(&id)
+            .filter(|_| !status.machine_pause_ends.contains_key(&id)));
+        let has_window =
+            ignores_windows || window::next_allowed_time(&info.windows(), &info.blackouts(), now).is_some();
+        let reason = pause
+            .map(|reason| format!("reboots are paused ({reason}); run `muster reboot resume`"))
+            .or_else(|| (!has_window).then(|| "it has no upcoming reboot window".into()))
+            .or_else(|| budgets.get(&id).cloned())
+            .or(info.method_error);
+        blocked.extend(reason.map(|reason| (id, reason)));
+    }
+    Ok(blocked)
+}
+
+/// Returns the machines whose reboot a budget with the limit 0 forbids, with the reason.
+async fn suspending_budgets(client: &Client) -> Result<RebootBlockers, RebootError> {
+    let mut budgets = match budget::read_budgets(client).await {
+        Err(BudgetError::Store(cause)) => {
+            return Err(RebootError::store("read the budgets")(cause));
+        }
+        // `muster status` lists an invalid budget as a problem.
+        read => read.unwrap_or_default(),
+    };
+    budgets.retain(|(_, it)| it.max_unavailable == MaxUnavailable::Count(0));
+    let mut blocked = RebootBlockers::new();
+    if budgets.is_empty() {
+        return Ok(blocked);
+    }
+    let cluster = budget::read_cluster(client).await.map_err(RebootError::store("read the units"))?;
+    for (name, budget) in budgets {
+        let members = budget::budget_members(&cluster, &name, &budget).members;
+        let of_units =
+            cluster.running.iter().filter(|(unit, _)| members.contains(unit.as_str())).flat_map(|it| it.1);
+        for id in of_units.chain(cluster.machines.keys().filter(|id| members.contains(id.as_str()))) {
+            blocked.insert(id.clone(), format!("budget {name} allows nothing to be unavailable"));
+        }
+    }
+    Ok(blocked)
 }
 
 /// Returns the machines with a pending or scheduled reboot, or the whole group if `all` is set.

@@ -10,6 +10,7 @@ use muster_model::RecordTime;
 use muster_model::records::patch::{
     MachinePatchState, PatchExclusion, PatchReport, PatchSchedule, RolloutProgress, RolloutStage,
 };
+use muster_model::records::reboot::RebootPhase;
 
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct PatchStatus {
@@ -103,7 +104,11 @@ fn machine_row(rollout: &RolloutProgress, id: MachineId, member: PatchMember) ->
     let wave = rollout.waves.iter().position(|wave| wave.contains(&id));
     let failure = member.report.as_ref().and_then(|report| report.failure_in(&rollout.order));
     let is_culprit = rollout.stop.as_ref().is_some_and(|stop| stop.machine.as_ref() == Some(&id));
+    let unsupported = member.report.as_ref().and_then(|report| report.unsupported.clone());
     let (state, note) = match (rollout.excluded.get(&id), failure) {
+        (Some(PatchExclusion::NoDriver), _) if unsupported.is_some() => {
+            ("skipped".into(), unsupported.unwrap_or_default())
+        }
         (Some(cause), _) => describe_exclusion(cause),
         (None, Some(failure)) => ("failed".into(), failure.reason.clone()),
         (None, None) if is_culprit => ("failed".into(), String::new()),
@@ -124,6 +129,12 @@ fn machine_row(rollout: &RolloutProgress, id: MachineId, member: PatchMember) ->
 
 fn describe_exclusion(cause: &PatchExclusion) -> (String, String) {
     let note = match cause {
+        PatchExclusion::Held { package, version, expected } if expected.is_empty() => {
+            return (
+                "held".into(),
+                format!("would get {package} {version}, with which a rollout has stopped"),
+            );
+        }
         PatchExclusion::Held { package, version, expected } => {
             return ("held".into(), format!("would get {package} {version} instead of {expected}"));
         }
@@ -149,6 +160,8 @@ fn describe_step(rollout: &RolloutProgress, member: &PatchMember, wave: Option<u
         .reboot
         .as_ref()
         .filter(|it| report.state < MachinePatchState::Patched && (is_due || it.patch.is_some()))
+        // Every reboot passes through this phase, also without a window.
+        .filter(|it| it.phase != RebootPhase::WaitingForWindow || it.blocked_by.is_some())
     {
         return (reboot.phase_name(), reboot.blocked_by.clone().unwrap_or_default());
     }

@@ -32,6 +32,8 @@ pub struct TransientOptions {
     pub is_dynamic_user: bool,
     /// Keeps the command's output, and systemd's messages about it, out of the journal.
     pub is_quiet: bool,
+    /// Lets the processes that the command has started outlive it.
+    pub keeps_children: bool,
     /// Standard input, output and error, in place of `/dev/null` and the journal.
     pub streams: [Option<Arc<OwnedFd>>; 3],
 }

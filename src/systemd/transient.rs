@@ -1,7 +1,7 @@
 //! Runs user commands, such as hooks and health checks, on behalf of a daemon.
 //!
 //! Each command is a transient unit, so it inherits none of the daemon's privileges, sandbox, memory or open files. Its
-//! children end with it, and its output goes to the journal under the unit's name. Commands run from a terminal stay
+//! children end with it by default, and its output goes to the journal under the unit's name. Commands run from a terminal stay
 //! child processes instead.
 
 use std::os::fd::AsFd;
@@ -148,11 +148,18 @@ pub(super) fn unit_properties(command: &TransientCommand) -> Vec<(&'static str, 
     settings.extend(command.user.clone().map(|user| ("User", Variant::from(user))));
     let directory = command.working_dir.as_ref().map(|directory| directory.display().to_string());
     settings.extend(directory.map(|directory| ("WorkingDirectory", Variant::from(directory))));
-    let TransientOptions { group, supplementary_groups: groups, is_dynamic_user, is_quiet, .. } =
-        command.options.clone();
+    let TransientOptions {
+        group,
+        supplementary_groups: groups,
+        is_dynamic_user,
+        is_quiet,
+        keeps_children,
+        ..
+    } = command.options.clone();
     settings.extend(group.map(|group| ("Group", Variant::from(group))));
     settings.extend((!groups.is_empty()).then(|| ("SupplementaryGroups", Variant::from(groups))));
     settings.extend(is_dynamic_user.then(|| ("DynamicUser", Variant::from(true))));
+    settings.extend(keeps_children.then(|| ("KillMode", Variant::from("process"))));
     if is_quiet {
         // systemd logs a failed start one level below `LOG_CRIT`.
         const LOG_CRIT: i32 = 2;

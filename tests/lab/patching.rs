@@ -308,3 +308,142 @@ fn settings_show_their_sources(lab: &Lab) {
         muster(lab, "reboot status -o json").1.contains("\"max\":1,\"machines\":[]")
     });
 }
+
+#[test]
+#[ignore = "takes minutes; tests/run --long runs it"]
+fn long_unattended_patching_is_as_careful_as_apt() {
+    let lab = Lab::up_with_releases(2, "bookworm trixie");
+    let repository = Repository::serve(&lab, &["app", "intel-microcode"]);
+    step!(blockers_are_named_at_once(&lab));
+    for machine in lab.machines() {
+        machine.write("/etc/muster/muster.toml.d/test.toml", "[rebootd]\nkeep_quorum = false\nsettle = '0s'");
+        sh(&machine, "systemctl restart muster-rebootd");
+    }
+    step!(a_new_codename_fails_the_freeze(&lab, &repository));
+    step!(daemons_and_edited_files_outlast_an_installation(&lab, &repository));
+    step!(a_pin_downgrades(&lab, &repository));
+    step!(microcode_needs_a_reboot(&lab, &repository));
+    step!(old_kernels_go_on_request(&lab, &repository));
+    step!(a_driver_skips_its_machine(&lab));
+    step!(a_failed_package_reboots_nothing_and_stays_off_the_schedule(&lab, &repository));
+}
+
+const ROLL_OUT: &str = "patch start --soak 0s --wait";
+
+fn blockers_are_named_at_once(lab: &Lab) {
+    let warning = "will wait: the store would lose its quorum";
+    assert_prints(lab, "reboot request --machine m2", 0, &[warning, "keep_quorum"]);
+    assert_prints(lab, "reboot cancel --all", 0, &[]);
+    assert_prints(lab, "patch start", 0, &[warning]);
+    assert_prints(lab, "patch watch", 0, &["0 patched"]);
+}
+
+fn a_new_codename_fails_the_freeze(lab: &Lab, repository: &Repository) {
+    let release = repository.directory.path().join("Release");
+    let rename = |name: &str| {
+        repository.publish(&[]);
+        fs::write(&release, format!("Codename: {name}\n{}", fs::read_to_string(&release).unwrap())).unwrap();
+    };
+    rename("old");
+    lab.machines().for_each(|machine| drop(sh(&machine, "rm /var/lib/apt/lists/*Release; apt-get update")));
+    rename("new");
+    assert_prints(lab, "patch plan", 1, &["changed its 'Codename' value from 'old' to 'new'"]);
+    lab.machines().for_each(|machine| drop(sh(&machine, "rm /var/lib/apt/lists/*Release")));
+    repository.publish(&["base-files", "99"]);
+    assert_prints(lab, "patch plan", 1, &["the sources offer another release"]);
+    fs::remove_file(repository.directory.path().join("base-files_99.deb")).unwrap();
+}
+
+fn daemons_and_edited_files_outlast_an_installation(lab: &Lab, repository: &Repository) {
+    sh(&lab.machine(2), "echo mine >/etc/app.conf");
+    repository.publish(&["app", "2", "setsid sleep 4242 </dev/null >/dev/null 2>&1 &"]);
+    assert_prints(lab, ROLL_OUT, 0, &["done: 2 patched"]);
+    lab.machines().for_each(|machine| drop(sh(&machine, "pgrep -fx 'sleep 4242'")));
+    assert_prints(
+        lab,
+        "patch status",
+        0,
+        &["m2: kept edited configuration files", "/etc/app.conf.dpkg-dist"],
+    );
+    assert!(!muster(lab, "timeline --lines 1000").1.contains("reboot window"));
+}
+
+fn a_pin_downgrades(lab: &Lab, repository: &Repository) {
+    repository.publish(&["app", "1"]);
+    lab.machines()
+        .for_each(|it| it.write("/etc/apt/preferences", "Package: app\nPin: version 1\nPin-Priority: 1001"));
+    assert_prints(lab, ROLL_OUT, 0, &["done: 2 patched"]);
+    assert_prints(lab, "patch status", 0, &["downgraded by a pin: app"]);
+    assert_eq!(versions(lab), ["1", "1"]);
+    lab.machines().for_each(|machine| drop(sh(&machine, "rm /etc/apt/preferences")));
+}
+
+fn roll_out_with_reboots(lab: &Lab, line: &str) {
+    let boots: Vec<_> = lab.machines().map(|machine| machine.boot_id()).collect();
+    assert_prints(lab, line, 0, &["done: 2 patched"]);
+    assert!(lab.machines().zip(boots).all(|(machine, boot)| machine.boot_id() != boot));
+}
+
+fn microcode_needs_a_reboot(lab: &Lab, repository: &Repository) {
+    repository.publish(&["intel-microcode", "2"]);
+    roll_out_with_reboots(lab, ROLL_OUT);
+}
+
+fn old_kernels_go_on_request(lab: &Lab, repository: &Repository) {
+    let publish = |number: u32| {
+        let name = format!("linux-image-1.0.0-{number}-amd64");
+        repository.publish(&[&name, &number.to_string()]);
+        repository.publish(&["linux-image-amd64", &number.to_string(), "", &format!("Depends: {name}")]);
+    };
+    for number in 1..=4 {
+        publish(number);
+        let install =
+            "rm -f /var/lib/apt/lists/*Release; apt-get update; apt-get -y install linux-image-amd64";
+        lab.machines().for_each(|machine| drop(sh(&machine, install)));
+    }
+    publish(5);
+    assert_prints(lab, "patch plan", 2, &["old kernels stay and will fill /boot"]);
+    roll_out_with_reboots(lab, &format!("{ROLL_OUT} --remove-old-kernels"));
+    for machine in lab.machines() {
+        let kernels = sh(&machine, "dpkg -l 'linux-image-1*' | awk '/^[ir]/ { print $2 }'");
+        assert_eq!(kernels, "linux-image-1.0.0-4-amd64\nlinux-image-1.0.0-5-amd64");
+    }
+}
+
+fn a_driver_skips_its_machine(lab: &Lab) {
+    let two = lab.machine(2);
+    two.write("/usr/local/bin/dnf", "#!/bin/sh\necho dnf5 version 5.2");
+    two.write(
+        "/etc/muster/muster.toml.d/dnf.toml",
+        "[rebootd]\npatch_driver = '/usr/lib/muster/patch-drivers/dnf'",
+    );
+    sh(&two, "chmod +x /usr/local/bin/dnf; systemctl restart muster-rebootd");
+    assert_prints(lab, ROLL_OUT, 0, &["skipped: this driver needs dnf 4"]);
+    sh(&two, "rm /etc/muster/muster.toml.d/dnf.toml; systemctl restart muster-rebootd");
+}
+
+fn a_failed_package_reboots_nothing_and_stays_off_the_schedule(lab: &Lab, repository: &Repository) {
+    let two = lab.machine(2);
+    let boot = two.boot_id();
+    sh(&two, "echo 'strategy = \"lock\"' | muster reboot policy set -");
+    sh(&lab.machine(1), "apt-mark hold app");
+    repository.publish(&["app", "3", "touch /run/reboot-required; test -e /root/repaired"]);
+    assert_prints(lab, ROLL_OUT, 2, &["m2: the installation failed"]);
+    wait_until_printed(lab, "reboot status", "has stopped on this machine");
+    assert_prints(lab, "patch cancel", 0, &[]);
+    wait_until_printed(lab, "reboot status", "dpkg has unfinished packages");
+    assert_eq!(two.boot_id(), boot);
+    sh(
+        &two,
+        "echo 'strategy = \"off\"' | muster reboot policy set -; touch /root/repaired; dpkg --configure -a",
+    );
+    sh(&lab.machine(1), "apt-mark unhold app; touch /root/repaired");
+    assert_prints(lab, "patch schedule *:*:0/20", 0, &[]);
+    wait_until_printed(lab, "patch status", "would get app 3, with which a rollout has stopped");
+    wait_until_printed(lab, "status", "the patch schedule holds back updates");
+    assert_eq!(versions(lab), ["1", "3"]);
+    assert_prints(lab, "patch schedule --remove", 0, &[]);
+    muster(lab, "patch watch");
+    assert_prints(lab, ROLL_OUT, 0, &["is done"]);
+    assert_eq!(versions(lab), ["3", "3"]);
+}

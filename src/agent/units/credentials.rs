@@ -17,7 +17,7 @@ use muster_base::util::error_chain::format_error_chain;
 use muster_base::util::log_throttle::LogThrottle;
 use muster_client::{Client, ClientError};
 use muster_model::options::conditions::ConditionOptions;
-use muster_model::options::credentials::{CredentialOptions, MOUNTED_DIRECTORIES, SecretValues};
+use muster_model::options::credentials::{CredentialOptions, MOUNTED_DIRECTORIES, SecretShape, SecretValues};
 use muster_model::options::partition;
 use muster_model::unitfile::{self, UnitFileError};
 use muster_systemd::Systemd;
@@ -103,6 +103,9 @@ impl CredentialDirectory {
                     ))
                 })?,
             };
+            options
+                .check_size(|name| values.get(name).map(|it| SecretShape::of(it)), page_bytes())
+                .map_err(DeliveryError::Value)?;
             for file in options.delivered_files(&values).map_err(DeliveryError::Value)? {
                 write_private(&directory.join(&file.path), &file.content, file.mode)?;
                 let parents = Path::new(&file.path).ancestors().skip(1);
@@ -267,6 +270,11 @@ fn remove_directory(path: &Path) -> io::Result<()> {
         .filter_map(Result::err)
         .find(|error| error.kind() != io::ErrorKind::NotFound)
         .map_or(Ok(()), Err)
+}
+
+fn page_bytes() -> usize {
+    let size = nix::unistd::sysconf(nix::unistd::SysconfVar::PAGE_SIZE);
+    size.ok().flatten().and_then(|it| it.try_into().ok()).expect("Linux has a page size")
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use tokio_util::sync::CancellationToken;
 use muster_base::ids::UnitName;
 use muster_client::{Client, RecordError};
 use muster_model as model;
-use muster_model::images::{self, ImageDigest, ImageDigests};
+use muster_model::images::{self, ALL_ARCHITECTURES, ImageDigest, ImageDigests};
 use muster_model::unitfile::command_line::expand_specifiers;
 use muster_model::unitfile::image::TaggedImage;
 use muster_model::unitfile::quadlet::ContainerService;
@@ -16,7 +16,8 @@ use super::files::AgentFiles;
 
 const DIGEST_LINE_PREFIX: &str = "muster-digest ";
 
-/// Prints a digest by which the registry serves the image `$0`, or nothing if the image exists only on this machine.
+/// Prints a digest by which the registry serves the image `$0`, or nothing if the image exists only on this machine. It
+/// prefers that of a manifest list, which holds for all architectures, and then appends `list`.
 ///
 /// podman also lists digests that no registry has, for images that were built or loaded here, so each one is tried. An
 /// image that was pushed from here gets the registry's digest by a pull of its tag; if that brings another image, the tag
@@ -25,7 +26,11 @@ const RESOLVE_SCRIPT: &str = r#"
 inspect() { PODMAN image inspect --format "$1" "$0" 2>/dev/null; };
 digests() { for name in $(inspect "{{range .RepoDigests}}{{println .}}{{end}}"); do
 case $name in localhost/*) ;; *) echo "${name#*@}";; esac; done | sort -u; };
-report() { for digest in $(digests); do
+is_list() { name=$1 flags= previous=; for word; do case $previous/$word in
+--authfile/*) flags="$flags --authfile=$word";; */--authfile=* | */--tls-verify*) flags="$flags $word";; esac;
+previous=$word; done; timeout 20 PODMAN manifest inspect $flags "$name" 2>/dev/null | grep -q architecture; };
+report() { for digest in $(digests); do is_list "REPOSITORY@$digest" "$@" &&
+timeout 20 "$@" "REPOSITORY@$digest" && echo "muster-digest $digest list" && exit 0; done; for digest in $(digests); do
 timeout 20 "$@" "REPOSITORY@$digest" && echo "muster-digest $digest" && exit 0; done; };
 local_id=$(inspect "{{.Id}}");
 if [ -z "$local_id" ] || MUST_PULL; then "$@" "$0" || exit 1; report "$@"; exit 1; fi;
@@ -62,14 +67,17 @@ impl DigestResolver<'_> {
         service: &ContainerService,
     ) -> Result<Option<ImageDigest>, DigestError> {
         let (name, pull) = (image.name.as_str(), image.pull_revision);
-        let variant = match expand_specifiers(self.unit, name) {
-            expanded if expanded == name => std::env::consts::ARCH.into(),
-            expanded => format!("{} {expanded}", std::env::consts::ARCH),
-        };
+        let [variant, shared] = [std::env::consts::ARCH, ALL_ARCHITECTURES].map(|architecture| {
+            match expand_specifiers(self.unit, name) {
+                expanded if expanded == name => architecture.into(),
+                expanded => format!("{architecture} {expanded}"),
+            }
+        });
         let key = images::key(&self.record_owner().await?);
-        let stored = self.client.read_record(&key).await?;
-        let mut digest = match stored.and_then(|it| it.record.get(name, pull, &variant)) {
-            Some(digest) => digest,
+        let stored = self.client.read_record(&key).await?.map(|it| it.record).unwrap_or_default();
+        let (mut digest, is_list) = match stored.get(name, pull, &variant).or(stored.get(name, pull, &shared))
+        {
+            Some(digest) => (digest, false),
             None => self.ask_podman(image, service).await.map_err(DigestError::Pull)?,
         };
         // The output of a cancelled pull says nothing about the image.
@@ -79,7 +87,9 @@ impl DigestResolver<'_> {
         let found = digest.clone();
         let record = |stored: Option<ImageDigests>| {
             let mut digests = stored.clone().unwrap_or_default();
-            digest = digests.record(name, pull, &variant, found.clone());
+            let chosen =
+                if is_list { digests.record(name, pull, &shared, found.clone()) } else { found.clone() };
+            digest = digests.record(name, pull, &variant, chosen);
             Ok::<_, DigestError>(Some(digests).filter(|it| Some(it) != stored.as_ref()))
         };
         self.client.update_record(&key, record).await?;
@@ -93,11 +103,12 @@ impl DigestResolver<'_> {
         Ok(if own.is_some() { self.unit.clone() } else { template })
     }
 
+    /// Also returns whether the digest is that of a manifest list.
     async fn ask_podman(
         &self,
         image: &TaggedImage,
         service: &ContainerService,
-    ) -> Result<Option<ImageDigest>, String> {
+    ) -> Result<(Option<ImageDigest>, bool), String> {
         let script = RESOLVE_SCRIPT
             .replace("MUST_PULL", if image.pull_revision > 0 { "true" } else { "false" })
             .replace("REPOSITORY", image.repository());
@@ -106,9 +117,12 @@ impl DigestResolver<'_> {
             .ok_or_else(|| format!("podman's generator wrote no command that pulls {}", image.name))?;
         let output = pull_images(self.systemd, self.files, self.unit, &service, self.cancel).await?;
         let line = output.lines().find_map(|line| line.strip_prefix(DIGEST_LINE_PREFIX));
-        line.map(|it| {
-            it.to_string().try_into().map_err(|error| format!("podman printed the digest {it}: {error}"))
-        })
-        .transpose()
+        let Some(line) = line else { return Ok((None, false)) };
+        let text = line.trim_end_matches(" list");
+        let digest = text
+            .to_string()
+            .try_into()
+            .map_err(|error| format!("podman printed the digest {text}: {error}"))?;
+        Ok((Some(digest), text != line))
     }
 }

@@ -3,6 +3,7 @@
 #[macro_use]
 pub(crate) mod say;
 
+pub(crate) mod blockers;
 pub(crate) mod foreground;
 pub(crate) mod password;
 pub(crate) mod screen;

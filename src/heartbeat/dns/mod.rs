@@ -58,7 +58,7 @@ pub struct DnsServerSettings {
 /// Binds the sockets, calls `ready` and serves until the future is dropped.
 ///
 /// # Errors
-/// An address cannot be bound, or the domain is invalid.
+/// An address in `listen` cannot be bound, or the domain is invalid.
 pub fn serve<'a>(
     client: &'a Client,
     settings: &'a DnsServerSettings,
@@ -100,10 +100,17 @@ async fn bind_and_serve(
         );
     }
     if let Some(address) = settings.container_listen {
-        let sockets = containers::bind(address)
-            .map_err(|error| io::Error::new(error.kind(), format!("cannot listen on {address}: {error}")))?;
         let (domain, resolv_conf) = (handler.domain.clone(), "/etc/resolv.conf".into());
-        own_servers.spawn(ContainerResolver { handler, domain, resolv_conf, address }.serve(sockets));
+        match containers::bind(address) {
+            Ok(sockets) => drop(
+                own_servers.spawn(ContainerResolver { handler, domain, resolv_conf, address }.serve(sockets)),
+            ),
+            // Another attempt could take the port from a container that is restarting.
+            Err(error) => tracing::error!(
+                %address, %error,
+                "cannot serve containers, which resolve no names until the port is free and muster-dns is restarted"
+            ),
+        }
     }
     ready();
     tokio::select! {

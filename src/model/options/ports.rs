@@ -23,6 +23,12 @@ pub(super) fn published_ports(entries: &[UnitFileEntry]) -> Vec<String> {
     ports.take(MAX_COMPARED_PORTS).map(|entry| entry.value.trim_matches('"').into()).collect()
 }
 
+/// Returns the value of a `PublishPort=` that takes the port of DNS on all addresses.
+pub(crate) fn published_dns_port(unit: &UnitName, entries: &[UnitFileEntry]) -> Option<String> {
+    let takes_port = |ports: HostPorts| ports.address.is_none() && ports.numbers.contains(&53);
+    published_ports(entries).into_iter().find(|value| HostPorts::parse(unit, value).is_some_and(takes_port))
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostPorts {
     /// `None` for all addresses.

@@ -25,12 +25,14 @@ pub struct RolloutOptions {
     /// Metadata of the machines that go first.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub canary: BTreeMap<String, String>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub remove_old_kernels: bool,
 }
 
 impl Default for RolloutOptions {
     fn default() -> Self {
         let waves = vec![MaxUnavailable::Count(1), MaxUnavailable::Percent(10), MaxUnavailable::Percent(100)];
-        Self { waves, soak_seconds: 60 * 60, canary: BTreeMap::new() }
+        Self { waves, soak_seconds: 60 * 60, canary: BTreeMap::new(), remove_old_kernels: false }
     }
 }
 
@@ -67,11 +69,22 @@ pub struct RolloutOrder {
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub skip: BTreeSet<MachineId>,
     pub options: RolloutOptions,
+    /// The schedule has started the rollout.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub scheduled: bool,
 }
 
 impl RolloutOrder {
     pub fn new(number: u64, since: Timestamp, desired: DesiredRolloutState, options: RolloutOptions) -> Self {
-        Self { number, since: RecordTime::new(since), desired, attempt: 0, skip: BTreeSet::new(), options }
+        Self {
+            number,
+            since: RecordTime::new(since),
+            desired,
+            attempt: 0,
+            skip: BTreeSet::new(),
+            options,
+            scheduled: false,
+        }
     }
 }
 
@@ -104,7 +117,8 @@ pub enum PatchExclusion {
     NoDriver,
     Unresponsive,
     Operator,
-    /// The machine has frozen another version than a machine that goes before it.
+    /// The machine has frozen another version than a machine that goes before it, or one of
+    /// [`RolloutProgress::stopped_versions`]. `expected` is empty then.
     Held {
         package: String,
         version: String,
@@ -137,13 +151,23 @@ pub struct RolloutProgress {
     pub last_ended: Option<RecordTime>,
     /// Warning about a rollout that was cancelled after a stop. Later ones inherit it until one of them is done.
     pub unresolved_stop: Option<String>,
+    /// `NAME VERSION` of the packages on the machines at which rollouts have stopped. A scheduled rollout installs none of
+    /// them, until a rollout that an operator has started or resumed is done.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub stopped_versions: BTreeSet<String>,
 }
 
 impl RolloutProgress {
     pub fn new(order: RolloutOrder, earlier: Option<&Self>) -> Self {
         let last_ended = earlier.and_then(|it| it.last_ended);
-        let unresolved_stop =
-            earlier.filter(|it| it.stage != RolloutStage::Done).and_then(|it| it.unresolved_stop.clone());
+        let unresolved_stop = earlier.and_then(Self::open_stop).cloned();
+        let is_approved = |it: &&Self| {
+            it.stage == RolloutStage::Done
+                && !it.holds_stopped_versions()
+                && (!it.order.scheduled || it.order.attempt > 0)
+        };
+        let stopped_versions =
+            earlier.filter(|it| !is_approved(it)).map(|it| it.stopped_versions.clone()).unwrap_or_default();
         let (stage, stage_since) = (RolloutStage::Freezing, order.since);
         Self {
             order,
@@ -155,7 +179,22 @@ impl RolloutProgress {
             stop: None,
             last_ended,
             unresolved_stop,
+            stopped_versions,
         }
+    }
+
+    /// Returns whether a machine is left out because it would get one of [`Self::stopped_versions`].
+    pub fn holds_stopped_versions(&self) -> bool {
+        self.excluded
+            .values()
+            .any(|it| matches!(it, PatchExclusion::Held { expected, .. } if expected.is_empty()))
+    }
+
+    /// Returns [`Self::unresolved_stop`], unless this rollout has got past it.
+    pub fn open_stop(&self) -> Option<&String> {
+        self.unresolved_stop
+            .as_ref()
+            .filter(|_| self.stage != RolloutStage::Done || self.holds_stopped_versions())
     }
 
     pub fn is_plan(&self) -> bool {
@@ -358,8 +397,12 @@ pub struct PatchReport {
     pub suspect_units: BTreeSet<String>,
     /// Other units that were broken at the freeze. The soak cannot judge them.
     pub broken_units: BTreeSet<String>,
-    /// The driver's remarks on the freeze.
+    /// The driver's remarks on the freeze and the installation.
     pub notes: Vec<String>,
+    /// Why the driver cannot patch this machine.
+    pub unsupported: Option<String>,
+    /// The order's option when the machine last began to freeze or install.
+    pub remove_old_kernels: bool,
     /// Whether later waves rely on this machine's installation.
     pub is_canary: bool,
     /// Human-readable reason why the soak time does not count at present.
@@ -389,6 +432,7 @@ impl PatchReport {
             rollout: order.number,
             rollout_since: Some(order.since),
             attempt: order.attempt,
+            remove_old_kernels: order.options.remove_old_kernels,
             reboot_owed_in: owed_in.clone().filter(|owed_in| is_unfinished && owed_in == boot_id),
             suspect_units,
             broken_units,

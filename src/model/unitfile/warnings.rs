@@ -6,6 +6,7 @@ use super::quadlet::{self, QuadletFiles};
 use super::{UnitFileEntry, parse_bool};
 use crate::options::credentials::CredentialOptions;
 use crate::options::local_data::anonymous_volume;
+use crate::options::ports::published_dns_port;
 use crate::options::resources;
 use crate::unitfile;
 
@@ -50,6 +51,12 @@ pub fn setting_warnings(unit: &UnitName, text: &str) -> Vec<String> {
             );
         }
         format!("./{path} becomes the podman volume {volume} on the unit's machine")
+    }));
+    warnings.extend(published_dns_port(unit, &entries).map(|value| {
+        format!(
+            "PublishPort={value} takes port 53 on all addresses, and cannot start on a machine with container_dns; \
+             name an address, as in PublishPort=192.0.2.1:53:53"
+        )
     }));
     let sticky = entries.iter().rfind(|it| &*it.section == "X-Muster" && it.key == "Sticky");
     let is_sticky = sticky.is_some_and(|it| parse_bool(&it.value) == Some(true));

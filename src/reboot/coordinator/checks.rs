@@ -9,7 +9,7 @@ use muster_model::assignments_dir;
 use muster_model::records::reboot::{RebootBlocker, RebootPhase};
 use muster_model::records::run::{RunRecord, parse_run_assignment_key};
 
-use super::{ActiveReboot, RebootCoordinator};
+use super::{ActiveReboot, BLOCKED_RETRY_DELAY, RebootCoordinator};
 use crate::RebootError;
 use crate::host::RebootHost;
 use crate::policy::health::find_stuck_machine;
@@ -55,6 +55,12 @@ impl<H: RebootHost> RebootCoordinator<H> {
         if request.is_none() && self.triggers.due_trigger().await?.is_none() {
             return Ok(Some(RebootEvent::Withdrawn));
         }
+        if request.is_none()
+            && matches!(record_scope, StuckMachineSearchScope::AllMachines)
+            && let Some(reason) = self.describe_unfinished_update().await?
+        {
+            return self.postpone_reboot(reboot, reason, BLOCKED_RETRY_DELAY).await.map(Some);
+        }
         // Refresh `ignore_windows`. If a `--now` request was cancelled and only a trigger remains, the reboot windows
         // apply again.
         reboot.record.ignore_windows = request.is_some_and(|(request, _)| request.ignore_windows);
@@ -94,6 +100,23 @@ impl<H: RebootHost> RebootCoordinator<H> {
         let (machine, reason) = find_stuck_machine(&records, &semaphore, &self.context.id).unzip();
         reboot.stuck_machine = machine;
         Ok(reason)
+    }
+
+    /// Returns a message if the machine might not boot, because an update has gone wrong. That blocks the reboots of triggers,
+    /// but not those that an operator or a rollout requests.
+    pub(super) async fn describe_unfinished_update(&self) -> Result<Option<String>, RebootError> {
+        let stop = match &self.installer {
+            Some(installer) => installer.describe_stop().await?,
+            None => None,
+        };
+        let reason = match stop {
+            Some(stop) => format!("{stop}; see `muster patch status`"),
+            None if self.context.host.has_unfinished_packages().await? => {
+                "dpkg has unfinished packages; see `dpkg --audit`".into()
+            }
+            None => return Ok(None),
+        };
+        Ok(Some(format!("{reason}. Only `muster reboot request` reboots it meanwhile")))
     }
 
     /// Returns a message if a `muster run` command on this machine blocks the reboot. Only commands started with

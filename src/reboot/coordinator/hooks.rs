@@ -56,7 +56,9 @@ impl<H: RebootHost> RebootCoordinator<H> {
         let is_aborted = reboot.record.pre_hooks_started || !reboot.record.has_rebooted();
         loop {
             self.wait_for_earlier_commands(reboot).await?;
-            let trigger = if is_aborted { self.triggers.due_trigger().await? } else { None };
+            // A request in the trigger's place would not wait for the repair of an update.
+            let is_retried = is_aborted && self.describe_unfinished_update().await?.is_none();
+            let trigger = if is_retried { self.triggers.due_trigger().await? } else { None };
             let run = async {
                 self.run_hooks(&self.list_hooks(hooks::POST_REBOOT_DIR)?, &reboot.record.reason, is_aborted)
                     .await

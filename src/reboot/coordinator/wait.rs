@@ -190,6 +190,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             if request.is_none() && self.triggers.due_trigger().await?.is_none() {
                 return Ok(RebootEvent::Withdrawn);
             }
+            let is_requested = request.is_some();
             reboot.record.ignore_windows = request.is_some_and(|(request, _)| request.ignore_windows);
             if self.context.check_pause_and_window(&reboot.record).await?.is_err() {
                 self.release_lock_and_clear_flag(reboot).await?;
@@ -198,7 +199,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             if self.needs_lock() && self.wait_in_queue(reboot, index).await? {
                 continue;
             }
-            if let Err((blocker, delay)) = self.check_preconditions(reboot).await? {
+            if let Err((blocker, delay)) = self.check_preconditions(reboot, is_requested).await? {
                 reboot.queue.reset_free_slot_timer();
                 self.release_lock_and_clear_flag(reboot).await?;
                 self.set_wait_reason(reboot, blocker).await?;
@@ -433,6 +434,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     async fn check_preconditions(
         &self,
         reboot: &mut ActiveReboot,
+        is_requested: bool,
     ) -> Result<Result<(), BlockReasonAndDelay>, RebootError> {
         let retry_delay = self.context.settings().check_interval;
         let state = match self.context.host.system_state().await {
@@ -444,6 +446,9 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
         if let Some(inhibitor) = self.describe_inhibitors().await? {
             return Ok(Err((inhibitor.into(), retry_delay)));
+        }
+        if !is_requested && let Some(reason) = self.describe_unfinished_update().await? {
+            return Ok(Err((reason.into(), BLOCKED_RETRY_DELAY)));
         }
         // Do not drain if the configured method is unavailable.
         if let Err(reason) = method::choose_reboot_method(

@@ -53,6 +53,11 @@ pub trait RebootHost: Send + Sync {
     /// Returns descriptions of what blocks a shutdown: logind's inhibitors and a package manager's lock.
     fn inhibitors(&self) -> impl Future<Output = Result<Vec<String>, RebootError>> + Send;
 
+    /// Returns whether dpkg has packages that are not completely installed.
+    fn has_unfinished_packages(&self) -> impl Future<Output = Result<bool, RebootError>> + Send {
+        std::future::ready(Ok(false))
+    }
+
     /// Returns the names of logged-in users.
     fn logged_in_users(&self) -> impl Future<Output = Result<BTreeSet<String>, RebootError>> + Send;
 
@@ -90,6 +95,19 @@ impl SystemdRebootHost {
     pub fn new(bus: Bus) -> Self {
         Self { bus }
     }
+}
+
+/// Exists if SELinux is enabled.
+const SELINUX_FILE: &str = "/sys/fs/selinux/enforce";
+
+/// Under Fedora's policy, systemd runs a program unconfined only if its label is `bin_t`, which a hook in `/etc` lacks. Such
+/// a program is therefore started through env(1).
+fn with_unconfined_start(argv: &[String]) -> Vec<String> {
+    let has_own_label = argv.first().is_none_or(|program| {
+        Path::new(program).iter().any(|part| part == "bin" || part == "sbin")
+            || program.starts_with("/usr/libexec/")
+    });
+    (!has_own_label).then(|| "/usr/bin/env".into()).into_iter().chain(argv.iter().cloned()).collect()
 }
 
 impl RebootHost for SystemdRebootHost {
@@ -153,6 +171,17 @@ impl RebootHost for SystemdRebootHost {
         Ok(inhibitors.iter().map(ToString::to_string).chain(package_lock).collect())
     }
 
+    async fn has_unfinished_packages(&self) -> Result<bool, RebootError> {
+        const QUERY: &str = "/usr/bin/dpkg-query";
+        if !Path::new(QUERY).exists() {
+            return Ok(false);
+        }
+        let script =
+            format!("! {QUERY} -Wf '${{db:Status-Status}}\\n' | grep -Eq '^(half-|unpacked|triggers-)'");
+        let outcome = self.run("dpkg", &["/bin/sh".into(), "-c".into(), script], BTreeMap::new()).await?;
+        Ok(outcome != TransientUnitOutcome::Exited(0))
+    }
+
     async fn logged_in_users(&self) -> Result<BTreeSet<String>, RebootError> {
         Ok(login1::logged_in_users(&self.bus).await?)
     }
@@ -167,7 +196,7 @@ impl RebootHost for SystemdRebootHost {
         let command = TransientCommand {
             purpose,
             options: Default::default(),
-            argv: argv.to_vec(),
+            argv: if Path::new(SELINUX_FILE).exists() { with_unconfined_start(argv) } else { argv.to_vec() },
             environment,
             user,
             working_dir,
@@ -194,4 +223,16 @@ fn read_config(path: &str) -> String {
     });
     let texts = files.unwrap_or_else(|_| vec![path.into()]).into_iter().map(std::fs::read_to_string);
     texts.map(Result::unwrap_or_default).collect::<Vec<_>>().join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_programs_outside_the_directories_for_programs_start_through_env() {
+        let start = |program: &str| with_unconfined_start(&[program.into()]).join(" ");
+        assert_eq!(start("/etc/muster/pre-reboot.d/hook"), "/usr/bin/env /etc/muster/pre-reboot.d/hook");
+        assert_eq!(start("/usr/local/bin/check"), "/usr/local/bin/check");
+    }
 }

@@ -1,6 +1,6 @@
 //! Runs patch drivers as transient units, and reads their outcomes from files.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tokio::time::{sleep, timeout};
 
-use muster_systemd::transient::{self, TransientCommand};
+use muster_systemd::transient::{self, TransientCommand, TransientOptions};
 use muster_systemd::{Bus, systemd1};
 
 use super::other_managers;
@@ -17,12 +17,12 @@ use crate::RebootError;
 use crate::patch::driver::{DriverCall, DriverOutcome, DriverVerb, MAX_FREEZE_OUTPUT_BYTES, PatchHost};
 
 /// Script that runs a driver and writes its outcome below [`RESULTS_DIR`].
-const RUNNER: &str = "/usr/lib/muster/run-patch-driver";
+const RUNNER: &str = "/usr/libexec/muster/run-patch-driver";
 const RESULTS_DIR: &str = "/run/muster/patch";
 /// Package managers with the drivers that Muster ships for them.
 const SHIPPED_DRIVERS: [(&str, &str); 2] = [
-    ("/usr/bin/apt-get", "/usr/lib/muster/patch-drivers/apt"),
-    ("/usr/bin/dnf", "/usr/lib/muster/patch-drivers/dnf"),
+    ("/usr/bin/apt-get", "/usr/libexec/muster/patch-drivers/apt"),
+    ("/usr/bin/dnf", "/usr/libexec/muster/patch-drivers/dnf"),
 ];
 const PURPOSE: &str = "patch";
 /// Time limit of the verbs other than `install`, which is never interrupted.
@@ -53,7 +53,11 @@ impl SystemdPatchHost {
         let results = format!("{RESULTS_DIR}/{}-{}-{verb}", call.rollout, call.attempt);
         let command = TransientCommand {
             purpose: PURPOSE,
-            options: Default::default(),
+            // A package may start a daemon without systemd.
+            options: TransientOptions {
+                keeps_children: call.verb == DriverVerb::Install,
+                ..Default::default()
+            },
             argv: vec![
                 RUNNER.into(),
                 self.driver.display().to_string(),
@@ -61,9 +65,13 @@ impl SystemdPatchHost {
                 call.rollout,
                 results.clone(),
             ],
-            environment: BTreeMap::from_iter(
-                call.is_canary.then(|| ("MUSTER_PATCH_CANARY".into(), "1".into())),
-            ),
+            environment: [
+                ("MUSTER_PATCH_CANARY", call.is_canary),
+                ("MUSTER_PATCH_REMOVE_KERNELS", call.remove_old_kernels),
+            ]
+            .into_iter()
+            .filter_map(|(name, is_set)| is_set.then(|| (name.into(), "1".into())))
+            .collect(),
             user: None,
             working_dir: None,
             timeout: if call.verb == DriverVerb::Install { Duration::MAX } else { DRIVER_TIMEOUT },

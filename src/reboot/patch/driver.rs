@@ -36,6 +36,7 @@ pub struct DriverCall {
     pub rollout: String,
     pub attempt: u32,
     pub is_canary: bool,
+    pub remove_old_kernels: bool,
 }
 
 impl DriverCall {
@@ -46,6 +47,7 @@ impl DriverCall {
             rollout: format!("{}-{since}", report.rollout),
             attempt: report.attempt,
             is_canary: report.is_canary,
+            remove_old_kernels: report.remove_old_kernels,
         }
     }
 }
@@ -87,6 +89,8 @@ pub trait PatchHost: Send + Sync {
 pub struct FreezeOutput {
     pub platform: String,
     pub repair: Option<String>,
+    /// Why the driver cannot patch this machine.
+    pub skip: Option<String>,
     pub notes: Vec<String>,
     pub packages: FrozenPackages,
 }
@@ -103,18 +107,23 @@ impl FreezeOutput {
                 [] => {}
                 ["platform", words @ ..] => output.platform = words.join(" "),
                 ["note", words @ ..] => output.notes.push(words.join(" ")),
+                ["skip", words @ ..] => output.skip = Some(words.join(" ")),
                 ["repair", words @ ..] => output.repair = Some(words.join(" ")),
                 ["package", name, version] => {
                     drop(output.packages.insert(name.to_string(), version.to_string()))
                 }
                 _ => {
                     return Err(format!(
-                        "the driver printed \"{line:.100}\": expected platform, repair, note or package NAME VERSION"
+                        "the driver printed \"{line:.100}\": expected platform, repair, note, skip or package NAME VERSION"
                     ));
                 }
             }
         }
-        if output.platform.is_empty() { Err("the driver printed no platform".into()) } else { Ok(output) }
+        if output.platform.is_empty() && output.skip.is_none() {
+            Err("the driver printed no platform".into())
+        } else {
+            Ok(output)
+        }
     }
 }
 

@@ -116,7 +116,10 @@ impl<H: RebootHost> PatchInstaller<H> {
                 report.successor(order, &self.context.host.boot_id()?, &(&units.failed | &units.unhealthy));
             report = self.update(&report, |report| report.clone_from(&new)).await?;
         }
-        if report.state != MachinePatchState::Freezing || report.failure.is_some() {
+        if report.state != MachinePatchState::Freezing
+            || report.failure.is_some()
+            || report.unsupported.is_some()
+        {
             return Ok(());
         }
         let outcome = self.host.run_driver(DriverCall::new(DriverVerb::Freeze, &report)).await?;
@@ -126,6 +129,9 @@ impl<H: RebootHost> PatchInstaller<H> {
             Err(outcome.describe("the freeze"))
         };
         let frozen = match parsed {
+            Ok(FreezeOutput { skip: Some(reason), .. }) => {
+                return self.update(&report, |it| it.unsupported = Some(reason.clone())).await.map(drop);
+            }
             Ok(frozen) => frozen,
             Err(reason) => return self.fail(&report, report.attempt, reason, outcome.log).await.map(drop),
         };
@@ -159,6 +165,21 @@ impl<H: RebootHost> PatchInstaller<H> {
         Ok(None)
     }
 
+    /// Describes the rollout that has stopped at this machine's installation, if there is one.
+    pub(crate) async fn describe_stop(&self) -> Result<Option<String>, RebootError> {
+        let report = self.report().await?;
+        if !report.has_begun_installation() {
+            return Ok(None);
+        }
+        let rollout = self.records.read_rollout().await?.current();
+        let has_stopped_here =
+            rollout.filter(|it| it.is_active() && report.belongs_to(&it.order)).is_some_and(|it| {
+                report.failure_in(&it.order).is_some()
+                    || it.stop.is_some_and(|stop| stop.machine.as_ref() == Some(&self.context.id))
+            });
+        Ok(has_stopped_here.then(|| format!("patch rollout {} has stopped on this machine", report.rollout)))
+    }
+
     /// Returns whether the machine may drain for an installation. Notes the units that are unhealthy already.
     pub(crate) async fn prepare(&self) -> Result<bool, RebootError> {
         let report = self.report().await?;
@@ -185,6 +206,7 @@ impl<H: RebootHost> PatchInstaller<H> {
                 (report.state, report.attempt) = (MachinePatchState::Installing, order.attempt);
                 (report.boot_id, report.failure) = (boot_id.clone(), None);
                 report.is_canary = wave == 0 && waves.len() > 1;
+                report.remove_old_kernels = order.options.remove_old_kernels;
             };
             report = self.update(&report, begin).await?;
         }
@@ -213,7 +235,9 @@ impl<H: RebootHost> PatchInstaller<H> {
         let needs_reboot = checked.status == Some(1)
             || report.reboot_owed_in == report.boot_id
             || !self.triggers.file_and_command_triggers().await.is_empty();
+        let notes = installed.log.iter().filter_map(|line| line.strip_prefix("note "));
         self.update(report, |report| {
+            report.notes.extend(notes.clone().map(String::from));
             (report.state, report.needs_reboot) = (MachinePatchState::Installed, needs_reboot)
         })
         .await

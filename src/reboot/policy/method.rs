@@ -52,19 +52,14 @@ pub fn choose_reboot_method(
     }
 }
 
-/// Determines which part of the system must restart. `text` is the content of SUSE's `/run/reboot-needed`, or the
-/// package list in Debian's `/run/reboot-required.pkgs`.
-pub fn parse_reboot_scope(text: &str) -> RebootScope {
-    let words: Vec<&str> = text.split_whitespace().collect();
-    match words.as_slice() {
-        [] => RebootScope::All,
-        ["soft-reboot"] => RebootScope::Userspace,
-        ["kexec"] => RebootScope::Kernel,
-        ["reboot"] => RebootScope::All,
-        packages => {
-            packages.iter().map(|package| reboot_scope_for_package(package)).max().unwrap_or_default()
-        }
-    }
+/// Determines which part of the system must restart. `content` is that of a sentinel file, in which SUSE names a method.
+/// `packages` is Debian's `/run/reboot-required.pkgs`.
+pub fn parse_reboot_scope(content: &str, packages: &str) -> RebootScope {
+    packages.split_whitespace().map(reboot_scope_for_package).max().unwrap_or(match content.trim() {
+        "soft-reboot" => RebootScope::Userspace,
+        "kexec" => RebootScope::Kernel,
+        _ => RebootScope::All,
+    })
 }
 
 fn reboot_scope_for_package(package: &str) -> RebootScope {
@@ -86,13 +81,20 @@ mod tests {
 
     #[test]
     fn scope_is_parsed_from_the_trigger_file() {
-        assert_eq!(parse_reboot_scope("soft-reboot\n"), RebootScope::Userspace);
-        assert_eq!(parse_reboot_scope("kexec"), RebootScope::Kernel);
-        assert_eq!(parse_reboot_scope("libc6\ndbus\n"), RebootScope::Userspace);
-        assert_eq!(parse_reboot_scope("libc6\nlinux-image-6.1.0-40-amd64"), RebootScope::Kernel);
-        assert_eq!(parse_reboot_scope("proxmox-kernel-6.8.12-4-pve-signed"), RebootScope::Kernel);
-        assert_eq!(parse_reboot_scope("linux-base intel-microcode"), RebootScope::All);
-        assert_eq!(parse_reboot_scope(""), RebootScope::All);
+        assert_eq!(parse_reboot_scope("soft-reboot\n", ""), RebootScope::Userspace);
+        assert_eq!(parse_reboot_scope("kexec", ""), RebootScope::Kernel);
+        assert_eq!(parse_reboot_scope("restart required", "libc6\ndbus\n"), RebootScope::Userspace);
+        assert_eq!(
+            parse_reboot_scope("restart required", "libc6\nlinux-image-6.1.0-40-amd64"),
+            RebootScope::Kernel
+        );
+        assert_eq!(
+            parse_reboot_scope("restart required", "proxmox-kernel-6.8.12-4-pve-signed"),
+            RebootScope::Kernel
+        );
+        assert_eq!(parse_reboot_scope("restart required", "linux-base intel-microcode"), RebootScope::All);
+        assert_eq!(parse_reboot_scope("bootc: Reboot required for image: quay.io/os", ""), RebootScope::All);
+        assert_eq!(parse_reboot_scope("", ""), RebootScope::All);
     }
 
     #[test]

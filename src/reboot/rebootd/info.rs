@@ -19,6 +19,7 @@ use super::triggers::TriggerDetector;
 use crate::RebootError;
 use crate::host::{RebootHost, hooks};
 use crate::patch::driver::PatchHost;
+use crate::policy::method::{RebootScope, choose_reboot_method};
 
 /// Interval for refreshing this machine's `RebootdInfo` record, including its list of other reboot managers.
 const INFO_REFRESH_INTERVAL: Duration = Duration::from_secs(10 * 60);
@@ -102,7 +103,9 @@ impl<H: RebootHost> InfoPublisher<H> {
             Some(host) => host.other_installers().await,
             None => Vec::new(),
         };
+        let (method, capabilities) = (self.context.settings().method, self.context.host.capabilities().await);
         let info = RebootdInfo {
+            method_error: choose_reboot_method(method, RebootScope::All, capabilities).err().map(Into::into),
             ignored_hooks,
             other_installers,
             policy: self.context.live_settings.get().policy,

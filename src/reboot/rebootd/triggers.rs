@@ -355,7 +355,11 @@ async fn sentinel_file_trigger(path: &Path) -> Option<RebootTrigger> {
         content_hash: unitfile::hash(&format!("{path}\n{content}")),
         mtime_nanos: metadata.mtime().saturating_mul(1_000_000_000).saturating_add(metadata.mtime_nsec()),
     };
-    Some(RebootTrigger { fingerprint, description: name, scope: method::parse_reboot_scope(description) })
+    Some(RebootTrigger {
+        fingerprint,
+        description: name,
+        scope: method::parse_reboot_scope(&content, &packages),
+    })
 }
 
 fn kernel_trigger() -> Option<RebootTrigger> {

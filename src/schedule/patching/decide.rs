@@ -9,8 +9,8 @@ use std::time::Duration;
 use muster_base::ids::{MachineId, UnitName};
 use muster_cluster::patch::PatchMember;
 use muster_model::records::patch::{
-    DesiredRolloutState, MachinePatchState, PatchExclusion, RolloutOrder, RolloutProgress, RolloutStage,
-    RolloutStop,
+    DesiredRolloutState, FrozenPackages, MachinePatchState, PatchExclusion, RolloutOrder, RolloutProgress,
+    RolloutStage, RolloutStop,
 };
 use muster_model::records::reboot::RebootPhase;
 
@@ -172,6 +172,7 @@ fn judge_freeze(progress: &RolloutProgress, member: &PatchMember, age: Duration)
         return Verdict::Stop(failure.reason.clone());
     }
     match report {
+        Some(report) if report.unsupported.is_some() => Verdict::Exclude(PatchExclusion::NoDriver),
         Some(report) if report.state >= MachinePatchState::Frozen => Verdict::Ready,
         _ if !member.is_present && age >= FREEZE_ABSENCE_TIMEOUT => Verdict::Exclude(PatchExclusion::Absent),
         None if !member.info.can_patch => Verdict::Exclude(PatchExclusion::NoDriver),
@@ -241,6 +242,21 @@ fn stop(progress: &mut RolloutProgress, members: &Members, machine: Option<&Mach
         reason: member.map_or_else(|| reason.into(), |it| format!("{}: {reason}", it.info.hostname)),
         notifier: notifier.filter(|_| !is_notified && !progress.is_plan()).cloned(),
     });
+}
+
+/// Records the packages that may have caused the stop: those of its machine, or else of all that have installed any.
+pub(crate) fn note_stopped_versions(
+    progress: &mut RolloutProgress,
+    members: &Members,
+    packages: &BTreeMap<MachineId, FrozenPackages>,
+) {
+    let culprit = progress.stop.as_ref().and_then(|stop| stop.machine.as_ref());
+    let is_suspect = |id: &MachineId| {
+        culprit.is_none_or(|it| it == id)
+            && members.get(id).and_then(|it| it.report.as_ref()).is_some_and(|it| it.has_begun_installation())
+    };
+    let versions = packages.iter().filter(|(id, _)| is_suspect(id)).flat_map(|(_, frozen)| frozen);
+    progress.stopped_versions.extend(versions.map(|(name, version)| format!("{name} {version}")));
 }
 
 /// Returns the machine of the current wave on which each healthy unit ran before the drains.

@@ -102,7 +102,7 @@ async fn drive_group(
         );
         RolloutProgress {
             last_ended: Some(RecordTime::new(now)),
-            ..RolloutProgress::new(order, stored.progress.as_ref())
+            ..RolloutProgress::new(RolloutOrder { scheduled: true, ..order }, stored.progress.as_ref())
         }
     });
     let Some(mut progress) = scheduled.or_else(|| stored.current()) else { return Ok(next) };
@@ -112,6 +112,9 @@ async fn drive_group(
         let size = u32::try_from(members.len()).unwrap_or(u32::MAX);
         next = NextRound::After((POLL_INTERVAL_PER_MACHINE * size).max(MIN_POLL_INTERVAL));
         decide::advance(&mut progress, &members, returning.is_some(), timers, epoch.elapsed());
+        if progress.stop.is_some() {
+            decide::note_stopped_versions(&mut progress, &members, &records.packages().await?);
+        }
         match (before, progress.stage) {
             (RolloutStage::Freezing, RolloutStage::Planned) => {
                 let candidates = read_candidates(records, &progress.order.options, &members).await?;

@@ -19,7 +19,8 @@ pub(crate) struct WaveCandidate {
     pub is_store_member: bool,
 }
 
-/// Fills in the waves, and holds each machine that would install another version than one before it.
+/// Fills in the waves, and holds each machine that would install another version than one before it, or on
+/// schedule a version that has stopped a rollout.
 pub(crate) fn assign_waves(progress: &mut RolloutProgress, mut candidates: Vec<WaveCandidate>) {
     candidates
         .retain(|it| (it.owes_reboot || !it.packages.is_empty()) && !progress.excluded.contains_key(&it.id));
@@ -30,11 +31,19 @@ pub(crate) fn assign_waves(progress: &mut RolloutProgress, mut candidates: Vec<W
     let (mut canaries, mut others) = (Vec::new(), Vec::new());
     for candidate in &candidates {
         let known = versions.entry(&candidate.platform).or_default();
+        let stopped = candidate.packages.iter().find(|(package, version)| {
+            progress.order.scheduled && progress.stopped_versions.contains(&format!("{package} {version}"))
+        });
+        let stopped = stopped.map(|(package, version)| PatchExclusion::Held {
+            package: package.clone(),
+            version: version.clone(),
+            expected: String::new(),
+        });
         let difference = candidate.packages.iter().find_map(|(package, version)| {
             let expected = known.get(package).filter(|expected| **expected != version)?.to_string();
             Some(PatchExclusion::Held { package: package.clone(), version: version.clone(), expected })
         });
-        if let Some(held) = difference {
+        if let Some(held) = stopped.or(difference) {
             progress.excluded.insert(candidate.id.clone(), held);
             continue;
         }
@@ -60,13 +69,12 @@ pub(crate) fn assign_waves(progress: &mut RolloutProgress, mut candidates: Vec<W
 
 #[cfg(test)]
 mod tests {
-    use muster_model::records::patch::{DesiredRolloutState, RolloutOptions, RolloutOrder};
+    use muster_model::records::patch::{DesiredRolloutState, RolloutOptions, RolloutOrder, RolloutStage};
 
     use super::*;
 
-    /// Returns the waves of the machines `a` to `j`, and the number of held machines.
-    fn waves(sizes: &str, change: impl Fn(&mut [WaveCandidate])) -> (String, usize) {
-        let candidate = |name: char| WaveCandidate {
+    fn candidate(name: char) -> WaveCandidate {
+        WaveCandidate {
             id: name.to_string().parse().unwrap(),
             platform: "debian 12".into(),
             packages: [("app".into(), "2".into())].into(),
@@ -75,7 +83,11 @@ mod tests {
             has_broken_units: false,
             owes_reboot: false,
             is_store_member: false,
-        };
+        }
+    }
+
+    /// Returns the waves of the machines `a` to `j`, and the number of held machines.
+    fn waves(sizes: &str, change: impl Fn(&mut [WaveCandidate])) -> (String, usize) {
         let mut candidates: Vec<_> = ('a'..='j').map(candidate).collect();
         change(&mut candidates);
         let options = RolloutOptions {
@@ -94,6 +106,29 @@ mod tests {
         assert_eq!(waves("1,10%,50%", |_| {}).0, "a bcde fghij");
         assert_eq!(waves("99", |all| all[0].packages.clear()).0, "bcdefghij");
         assert_eq!(waves("1", |all| all.iter_mut().for_each(|it| it.packages.clear())).0, "");
+    }
+
+    #[test]
+    fn a_schedule_holds_back_a_stopped_version_until_an_operators_rollout_is_done() {
+        let mut progress: Option<RolloutProgress> = None;
+        let mut is_installed = |scheduled: bool, version: &str| {
+            let order = RolloutOrder::new(
+                1,
+                jiff::Timestamp::UNIX_EPOCH,
+                DesiredRolloutState::Running,
+                Default::default(),
+            );
+            let mut next = RolloutProgress::new(RolloutOrder { scheduled, ..order }, progress.as_ref());
+            next.stopped_versions.extend(progress.is_none().then(|| "app 2".into()));
+            let packages = [("app".into(), version.into())].into();
+            assign_waves(&mut next, vec![WaveCandidate { packages, ..candidate('a') }]);
+            !progress.insert(RolloutProgress { stage: RolloutStage::Done, ..next }).waves.is_empty()
+        };
+        let rollouts = [(true, "2"), (true, "3"), (true, "2"), (false, "2"), (true, "2")];
+        assert_eq!(
+            rollouts.map(|(scheduled, version)| is_installed(scheduled, version)),
+            [false, true, false, true, true]
+        );
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
 use muster_base::util::atomic_file;
@@ -23,9 +23,9 @@ macro_rules! embed {
 
 /// Relative path and content of each installed file except the binary.
 const EMBEDDED_FILES: [(&str, &str); 19] = [
-    embed!("usr/lib/muster/", "patch-drivers/apt"),
-    embed!("usr/lib/muster/", "patch-drivers/dnf"),
-    embed!("usr/lib/muster/", "run-patch-driver"),
+    embed!("usr/libexec/muster/", "patch-drivers/apt"),
+    embed!("usr/libexec/muster/", "patch-drivers/dnf"),
+    embed!("usr/libexec/muster/", "run-patch-driver"),
     embed!("usr/lib/systemd/system/", "muster-agent.service"),
     embed!("usr/lib/systemd/system/", "muster-backup.service"),
     embed!("usr/lib/systemd/system/", "muster-backup.timer"),
@@ -43,6 +43,18 @@ const EMBEDDED_FILES: [(&str, &str); 19] = [
     embed!("usr/lib/", "tmpfiles.d/muster.conf"),
     embed!("usr/share/", "polkit-1/rules.d/muster.rules"),
 ];
+
+/// Returns the links at the paths that the programs in `/usr/libexec/muster` had in version 0.2, each with its target.
+fn program_links() -> impl Iterator<Item = (String, String)> {
+    let programs =
+        EMBEDDED_FILES.into_iter().filter_map(|(name, _)| name.strip_prefix("usr/libexec/muster/"));
+    programs.map(|name| {
+        (
+            format!("usr/lib/muster/{name}"),
+            format!("{}libexec/muster/{name}", "../".repeat(name.split('/').count() + 1)),
+        )
+    })
+}
 
 /// Reads the installation manifest, which lists the files that `muster install` has written below `root`.
 pub(super) fn read_manifest(root: &Path) -> Result<BTreeSet<String>, SetupError> {
@@ -80,11 +92,21 @@ pub(super) fn install(root: &Path, binary: &[u8]) -> Result<bool, SetupError> {
             outdated.push((path, content, mode));
         }
     }
+    // A link is no reason to touch a file that is not Muster's.
+    let is_free = |name: &String| manifest.contains(name) || root.join(name).symlink_metadata().is_err();
+    let links: Vec<_> = program_links().filter(|(name, _)| is_free(name)).collect();
+    manifest.extend(links.iter().map(|(name, _)| name.clone()));
     // Write the manifest first, so that an interrupted installation can be repeated or uninstalled.
     let manifest: String = manifest.iter().map(|name| format!("{name}\n")).collect();
     replace_file(&root.join(MANIFEST_PATH), manifest.as_bytes(), 0o644)?;
     for (path, content, mode) in &outdated {
         replace_file(path, content, *mode)?;
+    }
+    for (name, target) in links {
+        let path = root.join(name);
+        let _ = fs::remove_file(&path);
+        let created = path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| symlink(target, &path));
+        created.map_err(|error| io_failure("write", &path, &error))?;
     }
     Ok(!outdated.is_empty())
 }
@@ -121,8 +143,10 @@ pub(super) fn remove(root: &Path) -> Result<(), SetupError> {
         }
     }
     // Removing the manifest's directory fails harmlessly if it still holds a vendor's configuration files.
-    let _ = fs::remove_dir(manifest.with_file_name("patch-drivers"));
-    let _ = manifest.parent().map(fs::remove_dir);
+    for directory in ["usr/lib/muster", "usr/libexec/muster"].map(|it| root.join(it)) {
+        let _ = fs::remove_dir(directory.join("patch-drivers"));
+        let _ = fs::remove_dir(directory);
+    }
     Ok(())
 }
 
@@ -174,7 +198,10 @@ mod tests {
         assert!(!install(root, b"old").unwrap());
         assert!(install(root, b"new").unwrap());
         assert_eq!(fs::read(root.join(BINARY_PATH)).unwrap(), b"new");
+        let old_path = root.join("usr/lib/muster/patch-drivers/apt");
+        assert_eq!(fs::read_to_string(&old_path).unwrap(), EMBEDDED_FILES[0].1);
         remove(root).unwrap();
+        assert!(!root.join("usr/lib/muster").exists());
         for name in EMBEDDED_FILES.map(|(name, _)| name).into_iter().chain([BINARY_PATH, MANIFEST_PATH]) {
             assert!(!root.join(name).exists(), "{name}");
         }

@@ -161,12 +161,22 @@ pub(super) fn reboot_phase_event(change: &RecordChange, id: &str) -> Option<Time
         let stuck = event(EventKind::RebootStuck, "did not become healthy after its reboot");
         return Some(stuck.with_reason(str_or_empty(&new["waits_for"])).into_error());
     }
+    let progress = |what| event(EventKind::RebootProgress, what);
+    // Every reboot passes through this phase, but only one that has to wait gives a reason.
+    let is_waiting = |it: &Value| it["phase"] == "waiting-for-window" && it["waits_for"].is_string();
+    if is_waiting(new) && !is_waiting(old) {
+        let is_paused = str_or_empty(&new["waits_for"]).contains("paused");
+        let what = if is_paused {
+            "began to wait for the end of a pause"
+        } else {
+            "began to wait for its reboot window"
+        };
+        return Some(progress(what).with_reason(reason));
+    }
     if !change.is_field_changed("phase") {
         return None;
     }
-    let progress = |what| event(EventKind::RebootProgress, what);
     Some(match str_or_empty(&new["phase"]) {
-        "waiting-for-window" => progress("began to wait for its reboot window").with_reason(reason),
         "waiting-for-lock" => progress("began to wait for the reboot lock").with_reason(reason),
         "draining" => progress("began to move its units away for a reboot")
             .with_reason(reason)

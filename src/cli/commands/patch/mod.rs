@@ -22,6 +22,7 @@ use muster_ops::patch::{
 use muster_reboot::lock::RebootLock;
 use muster_status::patch::PatchStatus;
 
+use crate::terminal::blockers::warn_of_blockers;
 use crate::{Context, Failure, Format, block_on};
 
 /// Install operating system updates in waves.
@@ -64,7 +65,7 @@ enum PatchSubcommand {
         #[command(flatten)]
         options: RolloutArgs,
         /// Remove the schedule
-        #[arg(long, conflicts_with_all = ["calendar", "waves", "soak", "canary"])]
+        #[arg(long, conflicts_with_all = ["calendar", "waves", "soak", "canary", "remove_old_kernels"])]
         remove: bool,
     },
     /// Show the latest rollout and the schedule; `-o extended` adds the packages
@@ -96,6 +97,9 @@ struct RolloutArgs {
     /// Metadata of the machines that go first, such as role=staging
     #[arg(long, value_name = "KEY=VALUE", value_delimiter = ',', value_parser = parse_metadata)]
     canary: Vec<(String, String)>,
+    /// Remove the kernels that apt considers unused; dnf does so by itself
+    #[arg(long)]
+    remove_old_kernels: bool,
 }
 
 fn parse_metadata(text: &str) -> Result<(String, String), &'static str> {
@@ -104,7 +108,12 @@ fn parse_metadata(text: &str) -> Result<(String, String), &'static str> {
 
 impl From<RolloutArgs> for RolloutOverrides {
     fn from(args: RolloutArgs) -> Self {
-        Self { waves: args.waves, soak: args.soak, canary: args.canary.into_iter().collect() }
+        Self {
+            waves: args.waves,
+            soak: args.soak,
+            canary: args.canary.into_iter().collect(),
+            remove_old_kernels: args.remove_old_kernels,
+        }
     }
 }
 
@@ -125,6 +134,7 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             PatchSubcommand::Start { options, if_plan, wait } => {
                 apply_and_print(records, PatchChange::Start(options.into(), if_plan), "started", output)
                     .await?;
+                warn_of_blockers(&client, &group, None, false).await;
                 if wait {
                     return follow::watch_rollout(records, output).await;
                 }
@@ -132,7 +142,12 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
                 Ok(())
             }
             PatchSubcommand::Schedule { calendar, options, .. } => {
-                change_schedule(records, calendar, options.into(), output).await
+                let is_set = calendar.is_some();
+                change_schedule(records, calendar, options.into(), output).await?;
+                if is_set {
+                    warn_of_blockers(&client, &group, None, false).await;
+                }
+                Ok(())
             }
             PatchSubcommand::Status => {
                 render::print_status(&PatchStatus::read(records).await?.with_packages(records).await?, output)

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::json;
 
 use muster_base::clock::wall_time;
-use muster_model::records::patch::{PatchSchedule, RolloutOptions, RolloutProgress, RolloutStage};
+use muster_model::records::patch::{PatchSchedule, RolloutOptions, RolloutProgress};
 use muster_model::records::reboot::group_flag;
 use muster_status::patch::{PatchMachineRow, PatchStatus};
 
@@ -108,7 +108,8 @@ pub(super) fn format_options(options: &RolloutOptions) -> String {
     let waves: Vec<String> = options.waves.iter().map(ToString::to_string).collect();
     let canary: String =
         options.canary.iter().map(|(key, value)| format!(", canary {key}={value}")).collect();
-    format!("waves {}, soak {}{canary}", waves.join(","), humantime::format_duration(options.soak()))
+    let kernels = if options.remove_old_kernels { ", removing old kernels" } else { "" };
+    format!("waves {}, soak {}{canary}{kernels}", waves.join(","), humantime::format_duration(options.soak()))
 }
 
 pub(super) fn format_schedule(status: &PatchStatus) -> Option<String> {
@@ -140,8 +141,9 @@ pub(super) fn command_line(group: &str, verb: &str) -> String {
 }
 
 pub(super) fn format_unresolved_stop(rollout: &RolloutProgress) -> Option<String> {
-    let stop = rollout.unresolved_stop.as_ref().filter(|_| rollout.stage != RolloutStage::Done)?;
+    let stop = rollout.open_stop()?;
     Some(format!(
-        "Warning: {stop}. If a package was at fault, hold or replace it, or the next canary gets it too\n"
+        "Warning: {stop}. A schedule installs none of that machine's versions. If a package was at fault, hold or replace \
+         it, or the next `muster patch start` installs it on another machine\n"
     ))
 }

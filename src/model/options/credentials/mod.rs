@@ -31,8 +31,8 @@ pub use warnings::{credential_warnings, podman_secret_names};
 /// systemd's limit for all credentials of a unit (systemd.exec(5)).
 pub const MAX_CREDENTIAL_BYTES: usize = 1 << 20;
 
-/// systemd keeps credentials in a tmpfs of the size of that limit, where each takes whole pages.
-const PAGE_BYTES: usize = 4096;
+/// The smallest page size. Each machine checks the limit again with its own.
+const MIN_PAGE_BYTES: usize = 4096;
 
 /// Limit for a variable's name and value. podman reads lines of at most 64 KiB.
 const MAX_VARIABLE_BYTES: usize = 63 << 10;
@@ -122,14 +122,24 @@ impl CredentialOptions {
                 return Err(format!("secret {secret} must be UTF-8 text, because EnvironmentFile= names it"));
             }
         }
+        self.check_size(shape_of, MIN_PAGE_BYTES)
+    }
+
+    /// systemd keeps credentials in a tmpfs of the size of its limit, where each takes whole pages.
+    pub fn check_size(
+        &self,
+        shape_of: impl Fn(&SecretName) -> Option<SecretShape>,
+        page_bytes: usize,
+    ) -> Result<(), String> {
         let files = self.files.iter().map(|(path, content)| path.len() + content.len());
         let secrets =
             self.secrets.keys().map(|name| name.as_str().len() + shape_of(name).unwrap_or_default().bytes);
-        let total: usize = files.chain(secrets).map(|bytes| bytes.next_multiple_of(PAGE_BYTES)).sum();
+        let total: usize = files.chain(secrets).map(|bytes| bytes.next_multiple_of(page_bytes)).sum();
         if total > MAX_CREDENTIAL_BYTES {
             return Err(format!(
-                "the unit's files and secrets take {} KiB, but systemd's limit is 1 MiB",
-                total >> 10
+                "the unit's files and secrets take {} KiB in pages of {} KiB, but systemd's limit is 1 MiB",
+                total >> 10,
+                page_bytes >> 10
             ));
         }
         Ok(())

@@ -9,7 +9,8 @@ use super::container::{
 };
 use super::sandbox::{commands_without_credentials, redirect_specifier};
 use super::{
-    CredentialOptions, CredentialSource, DIRECTORY_PLACEHOLDER, MAX_CREDENTIAL_BYTES, PAGE_BYTES, SecretShape,
+    CredentialOptions, CredentialSource, DIRECTORY_PLACEHOLDER, MAX_CREDENTIAL_BYTES, MIN_PAGE_BYTES,
+    SecretShape,
 };
 use crate::options::conditions::is_variable_name;
 use crate::unitfile::attached_files::{self, normalize_path};
@@ -19,7 +20,7 @@ use crate::unitfile::{self, UnitFileEntry, UnitFileError, quadlet, secret_versio
 const MAX_TEXT_BYTES: usize = 2 * MAX_CREDENTIAL_BYTES;
 
 /// Limit for the credentials, variables, mounts and environment files of a unit together.
-const MAX_USES: usize = MAX_CREDENTIAL_BYTES / PAGE_BYTES;
+const MAX_USES: usize = MAX_CREDENTIAL_BYTES / MIN_PAGE_BYTES;
 
 /// The content of a path in the unit's folder.
 pub enum LocalPath {

@@ -154,3 +154,11 @@ fn warning_names_the_missing_line() {
     assert_eq!(warnings("ExecStart=a %d/db +%%d/x\nEnvironmentFile=-/a"), "");
     assert_eq!(warnings("ExecStart=a %d/b\nImportCredential=*"), "");
 }
+
+#[test]
+fn larger_pages_hold_fewer_files() {
+    let files = (0..65).map(|number| (format!("{number}"), vec![0])).collect();
+    let options = CredentialOptions { files, ..Default::default() };
+    assert_eq!(options.check_size(|_| None, 4 << 10), Ok(()));
+    assert!(options.check_size(|_| None, 16 << 10).unwrap_err().contains("1040 KiB in pages of 16 KiB"));
+}

@@ -46,6 +46,9 @@ pub struct RebootdInfo {
     /// `None` if rebootd is of version 0.2 or earlier, which knows neither policies nor patch rollouts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policy: Option<PolicyStatus>,
+    /// Why the machine cannot reboot with its configured method.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub method_error: Option<String>,
     /// Whether the machine has a patch driver.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub can_patch: bool,
