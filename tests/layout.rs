@@ -221,9 +221,10 @@ fn lock_poisoning_is_never_ignored() {
     }
 }
 
-/// Files that open standard output or standard error: the filter, the log (which calls the filter), the binary backup stream and
-/// etcdctl's `--debug` trace of its own requests.
-const OUTPUT_WRITERS: [&str; 4] = [
+/// Files that open standard output or standard error: the filter, the log (which calls the filter), the binary streams of
+/// backups and moved data, and etcdctl's `--debug` trace of its own requests.
+const OUTPUT_WRITERS: [&str; 5] = [
+    "agent/transfers/host/disk.rs",
     "cli/terminal/say.rs",
     "daemon/logging/mod.rs",
     "cli/commands/backup/file.rs",

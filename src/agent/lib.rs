@@ -158,13 +158,17 @@ async fn run_services(
         let units = Box::pin(driver.run(shutdown.clone()));
         tokio::join!(units, Box::pin(executor.run(shutdown.clone())), scheduling);
     };
-    let keep_presence = async {
-        let outcome = presence.run(directory, events, shutdown.clone()).await;
-        notify::stopping();
-        shutdown.cancel();
-        outcome
-    };
+    let keep_presence =
+        shut_down_after(Box::pin(presence.run(directory, events, shutdown.clone())), &shutdown);
     Ok(sender.run_until(adopted, Box::pin(async { tokio::join!(keep_presence, work) })).await.0?)
+}
+
+/// Stops the agent's other services when `service` ends.
+async fn shut_down_after<T>(service: impl Future<Output = T>, shutdown: &CancellationToken) -> T {
+    let outcome = service.await;
+    notify::stopping();
+    shutdown.cancel();
+    outcome
 }
 
 /// Loads the units that ran before the reboot. Also returns a sender for later versions of that list, and the task that

@@ -332,7 +332,7 @@ const ROLL_OUT: &str = "patch start --soak 0s --wait";
 
 fn blockers_are_named_at_once(lab: &Lab) {
     let warning = "will wait: the store would lose its quorum";
-    assert_prints(lab, "reboot request --machine m2", 0, &[warning, "keep_quorum"]);
+    assert_prints(lab, "reboot request --machine m1", 0, &[warning, "keep_quorum"]);
     assert_prints(lab, "reboot cancel --all", 0, &[]);
     assert_prints(lab, "patch start", 0, &[warning]);
     assert_prints(lab, "patch watch", 0, &["0 patched"]);

@@ -74,7 +74,7 @@ fn a_full_disk_leaves_the_unit_at_home(lab: &Lab) {
     sh(one, &format!("{command} --no-block"));
     wait_until(two, "rm /run/holding");
     sh(two, "mount -o remount,size=2M /var/lib/counter; rm /run/hold-copy");
-    wait_until(one, "muster unit status counter | grep 'has failed: m2: /var/lib/counter: tar: ./blob'");
+    wait_until(one, "muster unit status counter | grep 'has failed: m2: .*no space is left'");
     wait_until(one, "systemctl is-active counter");
     assert_eq!(
         sh(

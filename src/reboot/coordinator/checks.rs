@@ -28,6 +28,12 @@ pub(super) enum StuckMachineSearchScope {
 }
 
 impl<H: RebootHost> RebootCoordinator<H> {
+    /// Describes the inhibitors and package managers that block a shutdown, if any.
+    pub(super) async fn describe_inhibitors(&self) -> Result<Option<String>, RebootError> {
+        let inhibitors = self.context.host.inhibitors().await?;
+        Ok((!inhibitors.is_empty()).then(|| inhibitors.join("; ")))
+    }
+
     /// Checks whether this machine must abort its reboot, and returns the cause as an event.
     ///
     /// There are three causes:

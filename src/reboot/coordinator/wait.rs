@@ -495,10 +495,4 @@ impl<H: RebootHost> RebootCoordinator<H> {
             () = tokio::time::sleep_until(self.context.started_at + wake_at) => {}
         }
     }
-
-    /// Describes the inhibitors and package managers that block a shutdown, if any.
-    pub(super) async fn describe_inhibitors(&self) -> Result<Option<String>, RebootError> {
-        let inhibitors = self.context.host.inhibitors().await?;
-        Ok((!inhibitors.is_empty()).then(|| inhibitors.join("; ")))
-    }
 }

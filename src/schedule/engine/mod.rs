@@ -3,6 +3,7 @@
 //! Every write is a compare-and-swap against the state that was used for planning. A scheduler that has lost the lease
 //! therefore cannot overwrite its successor's decisions.
 
+mod assignment_writes;
 mod budgets;
 mod conditions;
 mod homes;
@@ -32,7 +33,7 @@ use muster_model::records::unit::PlacementRecord;
 use muster_model::{self as model, REBALANCE_REQUEST_KEY};
 
 use super::StoreReachability;
-use super::assignments::{self, AssignmentChange, AssignmentChanges};
+use super::assignments;
 use super::balance;
 use super::budget::turns::defer_last_moves;
 use super::cluster::{ClusterState, UnitFailure};
@@ -435,39 +436,6 @@ impl<'a> ActiveScheduler<'a> {
             cluster.expand_units();
         }
         all_ok
-    }
-
-    /// Writes assignments to the store. Returns whether all writes succeeded. If units are draining, or waiting to be stopped on
-    /// their previous machines, also returns the time at which the first such wait ends.
-    async fn write_assignments(&mut self, changes: AssignmentChanges) -> (bool, Option<Instant>) {
-        let AssignmentChanges { to_write, waiting_for_stop, next_stop_after } = changes;
-        for (unit, (machine, time)) in
-            waiting_for_stop.iter().filter(|(unit, _)| !self.logged_waiting_units.contains(*unit))
-        {
-            let max_wait_s = time.map(|time| time.as_secs());
-            tracing::info!(%unit, %machine, max_wait_s, "waiting for the previous machine to stop the unit");
-        }
-        let next = waiting_for_stop
-            .values()
-            .filter_map(|(_, time)| *time)
-            .chain(next_stop_after)
-            .min()
-            .map(|time| Instant::now() + time);
-        self.logged_waiting_units = waiting_for_stop.into_keys().collect();
-        let planned = to_write.len();
-        let verified = stop_evidence::filter_by_confirmed_stops(&self.scheduler.client, to_write).await;
-        let all_ok = verified.len() == planned;
-        let mut writes = Vec::new();
-        for AssignmentChange { machine, unit, record, .. } in verified {
-            let value = record.and_then(|record| serde_json::to_string(&record).ok());
-            writes.push((model::unit_assignment_key(&machine, &unit), value));
-        }
-        // Assign sockets first, because systemd refuses a socket whose service is already running.
-        let (sockets, rest) = writes.into_iter().partition(|(key, _)| key.ends_with(".socket"));
-        let read_indexes = &mut self.cache.modified_indexes;
-        let mut written = self.writer.write_if_unchanged(read_indexes, sockets).await;
-        written.extend(self.writer.write_if_unchanged(read_indexes, rest).await);
-        (all_ok && written.into_iter().all(|written| written), next)
     }
 
     /// Returns whether the scheduler may treat unregistered machines as dead. If it may not, also returns the time at

@@ -265,9 +265,7 @@ fn format_status(view: &ClusterView, unit: &UnitName, systemd_texts: &SystemdSta
             None => state.log.iter().for_each(|line| add_line("", line.clone())),
         }
     }
-    for text in status_texts {
-        lines.extend([String::new(), text]);
-    }
+    lines.extend(status_texts.into_iter().flat_map(|text| [String::new(), text]));
     lines.push(String::new());
     lines.join("\n")
 }
