@@ -83,7 +83,7 @@ pub(crate) fn is_placeholder(stored: &str) -> bool {
 }
 
 /// Formats Unix microseconds as RFC 3339 with millisecond precision. Returns an empty string for 0.
-fn format_timestamp(microseconds: u64) -> String {
+pub(crate) fn format_timestamp(microseconds: u64) -> String {
     let milliseconds = i64::try_from(microseconds / 1000).unwrap_or_default();
     match jiff::Timestamp::from_millisecond(milliseconds) {
         Ok(time) if milliseconds > 0 => time.to_string(),

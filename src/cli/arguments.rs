@@ -1,8 +1,10 @@
 //! Turns arguments into unit names, with shell-style brace expansion.
 
 use muster_base::ids::{UNIT_SUFFIXES, UnitName};
+use muster_base::util::limited_read;
 use muster_model::nearest::most_similar_word;
 use muster_model::options::UnitPatterns;
+use muster_model::options::credentials::MAX_TEXT_BYTES;
 use muster_model::unitfile::quadlet;
 
 use super::Failure;
@@ -80,7 +82,7 @@ pub(crate) fn unit_name(argument: &str) -> Result<UnitName, Failure> {
     let name = argument.rsplit('/').next().unwrap_or_default();
     // Older releases accepted a plain service in a file such as `a.pod`, as `a.pod.service`.
     let is_plain_service = name.ends_with(quadlet::POD_SUFFIX)
-        && std::fs::read_to_string(argument)
+        && limited_read::text_file(argument, MAX_TEXT_BYTES)
             .is_ok_and(|text| text.contains("ExecStart=") && !text.contains("[Pod]"));
     if let Some(service) = quadlet::service_name(name).filter(|_| !is_plain_service) {
         return service.parse().map_err(Failure::usage);

@@ -26,7 +26,7 @@ pub use copy::{CopyGoal, CopyStatus, DownCause, Health, Lag, StartStage};
 pub use enrolled::EnrolledMachines;
 pub use feed::{Directories, Mirrors, SnapshotFeed};
 pub use machine_lookup::MachineLookup;
-pub use record_key::RecordKey;
+pub use record_key::{RecordKey, reboot_groups};
 pub use snapshot::{Changes, Snapshot, machine_infos};
 pub use table::{Invalid, Row, set_entry};
 pub use units::expand_units;

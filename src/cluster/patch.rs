@@ -8,6 +8,7 @@ use serde_json::json;
 
 use muster_base::ids::MachineId;
 use muster_client::{Client, ClientError, DeleteOptions, GetOptions, PutOptions, RecordError};
+use muster_model::records::bounded::Bounded;
 use muster_model::records::patch::{FrozenPackages, PATCH_DIR, PatchReport, RolloutOrder, RolloutRecords};
 use muster_model::records::reboot::{RebootGroup, RebootRecord, RebootdInfo};
 use muster_model::{Key, MACHINES_DIR, ParseRecordError};
@@ -149,11 +150,16 @@ impl PatchRecords {
         }
     }
 
+    /// Returns each machine's report, on whichever rollout.
+    pub async fn latest_reports(&self) -> Result<BTreeMap<MachineId, PatchReport>, PatchRecordError> {
+        self.list(&self.key("machines")).await
+    }
+
     pub async fn reports(
         &self,
         order: &RolloutOrder,
     ) -> Result<BTreeMap<MachineId, PatchReport>, PatchRecordError> {
-        let mut reports = self.list::<PatchReport>(&self.key("machines")).await?;
+        let mut reports = self.latest_reports().await?;
         reports.retain(|_, report| report.belongs_to(order));
         Ok(reports)
     }
@@ -190,7 +196,8 @@ impl PatchRecords {
         let mut records = BTreeMap::new();
         for (key, file) in &tree.files {
             let Some(id) = key.rsplit('/').next().and_then(|name| name.parse().ok()) else { continue };
-            records.insert(id, Key::<T>::new(key).parse(file)?.record);
+            // One machine's invalid record counts as missing. `muster status` names it.
+            records.extend(Key::<Bounded<T>>::new(key).parse(file).map(|stored| (id, stored.record.0)));
         }
         Ok(records)
     }

@@ -1,10 +1,13 @@
 //! Tells from a key which record it holds.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use muster_base::ids::{AdmissionId, MachineId, SecretName, UnitName};
 use muster_model::homes::transfer;
 use muster_model::records::expectation::{self, ReceiptSource};
 use muster_model::records::heartbeat::{HeartbeatName, parse_heartbeat_key};
 use muster_model::records::notify::ChannelName;
+use muster_model::records::reboot::{RebootGroup, parse_group_from_key};
 use muster_model::records::run::{self, RunId, RunKeyKind};
 use muster_model::records::{adoption, budget, certificate, secret, store_nodes, update};
 use muster_model::{self as model, CA_RECORD_KEY, MachineKey, REBALANCE_REQUEST_KEY, homes};
@@ -58,6 +61,7 @@ pub enum RecordKey {
     MachineHeartbeat((HeartbeatName, MachineId)),
     Expectation(HeartbeatName),
     Receipt((HeartbeatName, ReceiptSource)),
+    Overdue(HeartbeatName),
     Channel(ChannelName),
     Delivery(ChannelName),
     Mute(String),
@@ -97,6 +101,7 @@ impl RecordKey {
             "heartbeats" => parse_heartbeat_key(key).map(Self::Heartbeat),
             "expected" => expectation::parse_receipt_key(key)
                 .map(Self::Receipt)
+                .or_else(|| expectation::parse_overdue_key(key).map(Self::Overdue))
                 .or_else(|| expectation::parse_expectation_key(key).map(Self::Expectation)),
             "notify" => match rest.split_once('/')? {
                 ("channels", name) => name.parse().ok().map(Self::Channel),
@@ -125,6 +130,20 @@ impl RecordKey {
         }
     }
 
+    /// Returns the machine that may write `key`, if that is only one.
+    pub fn author(key: &str) -> Option<MachineId> {
+        let parts: Vec<&str> = key.strip_prefix(model::ROOT)?.splitn(7, '/').skip(1).collect();
+        match parts[..] {
+            ["machines" | "refused" | "guards", id, ..]
+            | ["heartbeats", _, id]
+            | ["balance", "reports", id, ..]
+            | ["expected", ".receipts", _, id]
+            | ["reboot", _, "holders" | "requests" | "answered" | "members", id]
+            | ["patch" | "runs", _, "machines" | "packages", id] => id.parse().ok(),
+            _ => None,
+        }
+    }
+
     /// Parses the `path` below `/muster/DIRECTORY/GROUP`.
     fn parse_below_group(directory: &str, path: &str) -> Option<Self> {
         let (kind, id) = match path.split_once('/') {
@@ -147,4 +166,21 @@ impl RecordKey {
             _ => return None,
         })
     }
+}
+
+/// Limit on the reboot groups in which the records of one machine count. It belongs to one, and may have left others.
+const MAX_GROUPS_PER_MACHINE: usize = 4;
+
+/// Returns the groups that have `keys`. Each costs its reader several requests, so a machine cannot add any number.
+pub fn reboot_groups<'a>(keys: impl IntoIterator<Item = &'a String>) -> BTreeSet<RebootGroup> {
+    let mut by_author = BTreeMap::<_, BTreeSet<_>>::new();
+    for key in keys {
+        let author = RecordKey::author(key);
+        let limit = if author.is_some() { MAX_GROUPS_PER_MACHINE } else { usize::MAX };
+        let groups = by_author.entry(author).or_default();
+        if groups.len() < limit {
+            groups.extend(parse_group_from_key(key));
+        }
+    }
+    by_author.into_values().flatten().collect()
 }

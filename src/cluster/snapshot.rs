@@ -12,7 +12,7 @@ use muster_model::images::ImageDigests;
 use muster_model::records::adoption::{AdoptedUnit, AdoptedUnitReport, AdoptionRecord};
 use muster_model::records::budget::{Budget, MaxUnavailable};
 use muster_model::records::certificate::{AdmissionRecord, AuthorityRecord, RevocationRecord};
-use muster_model::records::expectation::{Expectation, Receipt, ReceiptSource};
+use muster_model::records::expectation::{Expectation, OverdueMark, Receipt, ReceiptSource};
 use muster_model::records::heartbeat::{HeartbeatName, HeartbeatRecord};
 use muster_model::records::machine::{MachineInfo, MachineSettings, RefusedMachineRecord};
 use muster_model::records::notify::{Channel, ChannelName, DeliveryStatus, Mute};
@@ -66,6 +66,7 @@ pub struct Snapshot {
     pub machine_heartbeats: Table<(HeartbeatName, MachineId), HeartbeatRecord>,
     pub expectations: Table<HeartbeatName, Expectation>,
     pub receipts: Table<(HeartbeatName, ReceiptSource), Receipt>,
+    pub overdue: Table<HeartbeatName, OverdueMark>,
     pub channels: Table<ChannelName, Channel>,
     pub deliveries: Table<ChannelName, DeliveryStatus>,
     pub mutes: Table<String, Mute>,
@@ -150,7 +151,9 @@ impl Snapshot {
             RecordKey::Withdrawal(id) => self.withdrawals.set(id, key, file),
             RecordKey::Adoption(name) => self.adoptions.set(name, key, file),
             RecordKey::AdoptionReport(name) => self.adoption_reports.set(name, key, file),
-            RecordKey::Machine(id) => self.machines.set(id, key, file),
+            RecordKey::Machine(id) => self.machines.set_checked(id, key, file, |info| {
+                (info.id != *id).then_some("the record names another machine")
+            }),
             RecordKey::Settings(id) => self.settings.set(id, key, file),
             RecordKey::RefusedMachine(id) => self.refused_machines.set(&(id.clone(), key.into()), key, file),
             RecordKey::Reboot(id) => self.reboots.set(&(id.clone(), key.into()), key, file),
@@ -164,6 +167,7 @@ impl Snapshot {
             RecordKey::MachineHeartbeat(name) => self.machine_heartbeats.set(name, key, file).and(None),
             RecordKey::Expectation(name) => self.expectations.set(name, key, file),
             RecordKey::Receipt(name) => self.receipts.set(name, key, file),
+            RecordKey::Overdue(name) => self.overdue.set(name, key, file),
             RecordKey::Channel(name) => self.channels.set(name, key, file),
             RecordKey::Delivery(name) => self.deliveries.set(name, key, file),
             RecordKey::Mute(id) => self.mutes.set(id, key, file),

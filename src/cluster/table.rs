@@ -7,23 +7,23 @@ use serde::de::DeserializeOwned;
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_model::Stored;
+use muster_model::records::bounded;
 use muster_model::tree::VersionedValue;
 
 /// A record that cannot be parsed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("cannot parse {key}: {cause}")]
+#[error("cannot parse {}: {cause}", bounded::line(.key, bounded::MAX_TEXT_BYTES))]
 pub struct Invalid {
     pub key: String,
     pub cause: String,
 }
 
 /// Limit on [`Invalid::cause`], which can quote a stored value of any length.
-const MAX_CAUSE_CHARS: usize = 300;
+const MAX_CAUSE_BYTES: usize = 300;
 
 impl Invalid {
-    pub(super) fn new(key: &str, cause: &dyn std::error::Error) -> Self {
-        let cause: String = cause.to_string().chars().take(MAX_CAUSE_CHARS).collect();
-        Self { key: key.into(), cause: cause.replace(char::is_control, "\u{fffd}") }
+    pub(super) fn new(key: &str, cause: &dyn std::fmt::Display) -> Self {
+        Self { key: key.into(), cause: bounded::line(&cause.to_string(), MAX_CAUSE_BYTES).into() }
     }
 }
 
@@ -60,7 +60,24 @@ impl<K, V> Default for Table<K, V> {
 impl<K: Ord + Clone, V: Clone + DeserializeOwned> Table<K, V> {
     /// Parses and stores the value of `key`, or removes the row if `file` is `None`. Returns the parse error, if any.
     pub(super) fn set(&mut self, name: &K, key: &str, file: Option<&VersionedValue>) -> Option<Invalid> {
-        let row = file.map(|file| Arc::new(Row::<V>::parse(key, file)));
+        self.set_checked(name, key, file, |_| None)
+    }
+
+    /// Like [`Self::set`], but a record is also invalid if `fault` finds something.
+    pub(super) fn set_checked(
+        &mut self,
+        name: &K,
+        key: &str,
+        file: Option<&VersionedValue>,
+        fault: impl Fn(&V) -> Option<&'static str>,
+    ) -> Option<Invalid> {
+        let row = file.map(|file| {
+            let row = Row::<V>::parse(key, file);
+            Arc::new(match row.valid().and_then(&fault) {
+                Some(cause) => Row { record: Err(Invalid::new(key, &cause)), ..row },
+                None => row,
+            })
+        });
         let invalid = row.as_ref().and_then(|row| row.record.as_ref().err().cloned());
         set_entry(&mut self.0, name, row);
         invalid

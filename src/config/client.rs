@@ -9,6 +9,7 @@ use url::Url;
 use super::lists::deserialize_string_list;
 use super::store::urls::{host_and_port, parse_url, redact_userinfo};
 use super::{ClientTls, ClientTlsFragment, ConfigError, ConfigSection, HumanDuration};
+use muster_base::util::limited_read::{self, MAX_SMALL_FILE_BYTES};
 
 /// Store endpoint that is used if none is configured. The scheme is left out on purpose: it becomes `https` if TLS is
 /// configured, and `http` otherwise.
@@ -138,7 +139,7 @@ impl TryFrom<ClientFragment> for ClientSettings {
 }
 
 fn read_password_file(file: &Path) -> Result<String, ConfigError> {
-    let text = std::fs::read_to_string(file).map_err(|error| {
+    let text = limited_read::text_file(file, MAX_SMALL_FILE_BYTES).map_err(|error| {
         ConfigError::for_key("client", "password_file", format!("cannot read {}: {error}", file.display()))
     })?;
     Ok(text.lines().next().unwrap_or_default().into())

@@ -11,6 +11,7 @@ use super::{
     AgentFragment, ClientFragment, ConfigError, ConfigSection, DnsFragment, HeartbeatFragment,
     RebootdFragment, StoreFragment,
 };
+use muster_base::util::limited_read::{self, MAX_SMALL_FILE_BYTES};
 
 /// The top-level tables allowed in a configuration file.
 #[derive(Deserialize)]
@@ -73,7 +74,7 @@ pub(super) struct ParsedConfigFile {
 }
 
 pub(super) fn read_config_file(path: &Path) -> Result<ParsedConfigFile, ConfigError> {
-    let text = std::fs::read_to_string(path)
+    let text = limited_read::text_file(path, MAX_SMALL_FILE_BYTES)
         .map_err(|cause| ConfigError::Read { path: path.to_path_buf(), cause })?;
     parse(path, &text)
 }

@@ -1,6 +1,6 @@
 //! Mirrors the cluster and computes its tables, once for all open pages.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
@@ -12,9 +12,9 @@ use tokio_util::bytes::Bytes;
 
 use muster_base::clock::wall_time;
 use muster_client::{Client, Mirror};
-use muster_cluster::{Mirrors, Snapshot};
+use muster_cluster::{Mirrors, Snapshot, reboot_groups};
 use muster_config::ClientSettings;
-use muster_model::records::reboot::{RebootGroup, parse_group_from_key};
+use muster_model::records::reboot::RebootGroup;
 use muster_model::tree::DirectoryTree;
 use muster_model::{LOCKSMITH_DIR, MACHINES_DIR, REBOOT_DIR};
 use muster_reboot::RebootError;
@@ -224,9 +224,7 @@ async fn read_reboot_groups(
     tree: Arc<DirectoryTree>,
     machines: &Mirror,
 ) -> Result<Vec<RebootGroupStatus>, RebootError> {
-    let names: BTreeSet<RebootGroup> =
-        tree.files.keys().filter_map(|key| parse_group_from_key(key)).collect();
-    let others = names.into_iter().filter(|group| !group.is_default());
+    let others = reboot_groups(tree.files.keys()).into_iter().filter(|group| !group.is_default());
     let names: Vec<RebootGroup> =
         [RebootGroup::default()].into_iter().chain(others).take(MAX_REBOOT_GROUPS).collect();
     let mut groups = Vec::new();

@@ -19,6 +19,10 @@ pub enum HeartbeatError {
 }
 
 impl HeartbeatError {
+    pub fn is_unavailable(&self) -> bool {
+        matches!(self, Self::Store { cause, .. } if cause.is_unavailable())
+    }
+
     /// Returns a closure for `map_err` that wraps a store error. `operation` says what failed, such as `send the
     /// heartbeat`.
     pub(super) fn store(operation: &'static str) -> impl FnOnce(ClientError) -> Self {

@@ -1,27 +1,36 @@
 //! Writes the receipts of expected heartbeats, and judges an expectation by them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use muster_base::clock::wall_time;
 use muster_base::ids::MachineId;
 use muster_client::{Client, ClientError, PutOptions, RecordError};
 use muster_cluster::Snapshot;
 use muster_model::RecordTime;
-use muster_model::records::expectation::{Expectation, Receipt, ReceiptSource};
-use muster_model::records::heartbeat::{HeartbeatName, HeartbeatSource};
+use muster_model::providers::heartbeat_aliases;
+use muster_model::records::expectation::{Expectation, OverdueMark, Receipt, ReceiptSource};
+use muster_model::records::heartbeat::{HeartbeatName, HeartbeatRecord, HeartbeatSource};
 
 pub async fn write_receipt(
     client: &Client,
     name: &HeartbeatName,
     expectation: &Expectation,
     source: &ReceiptSource,
-    status: u8,
+    receipt: Receipt,
 ) -> Result<(), ClientError> {
-    let value = serde_json::to_string(&Receipt { at: RecordTime::new(wall_time()), status }).ok();
+    let value = serde_json::to_string(&receipt).ok();
     let options = PutOptions { value, ttl: Some(expectation.receipt_ttl_seconds()), ..PutOptions::default() };
     client.put(&source.key(name), &options).await.map(drop)
+}
+
+/// A single beat, or the end of a wrapped command.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct JobResult {
+    pub receipt: Receipt,
+    /// The command was told to stop. That fails a job, but is no result of a service.
+    pub was_stopped: bool,
 }
 
 /// Leaves a receipt with each expectation that the heartbeat `name` belongs to, such as `web` for `web@1.service`.
@@ -29,12 +38,23 @@ pub(super) async fn report_to_expectations(
     client: &Client,
     name: &HeartbeatName,
     machine: &MachineId,
-    status: u8,
+    JobResult { receipt, was_stopped }: JobResult,
 ) -> Result<(), ClientError> {
     for name in BTreeSet::from([Some(name.canonical()), name.service().parse().ok()]).into_iter().flatten() {
         let source = ReceiptSource::Machine(machine.clone());
+        let write = async |expectation: Expectation| {
+            // A result that has waited for the store must not replace that of a later run.
+            let stored = client.read_value(&source.key(&name)).await?;
+            let stored = stored.and_then(|file| serde_json::from_str::<Receipt>(&file.value).ok());
+            let is_outdated =
+                stored.is_some_and(|it| receipt.at < it.at && it.at <= RecordTime::new(wall_time()));
+            if is_outdated || was_stopped && expectation.counts_running_command {
+                return Ok(());
+            }
+            write_receipt(client, &name, &expectation, &source, receipt).await
+        };
         let written = match client.read_record(&Expectation::key(&name)).await {
-            Ok(Some(stored)) => write_receipt(client, &name, &stored.record, &source, status).await,
+            Ok(Some(stored)) => write(stored.record).await,
             Err(RecordError::Store(error)) => Err(error),
             // `muster status` reports an invalid expectation.
             _ => Ok(()),
@@ -67,9 +87,15 @@ pub struct ExpectationStatus {
     /// The failed receipt if the state is `Failed`, and otherwise the newest one.
     pub last: Option<(ReceiptSource, Receipt)>,
     pub timer_started: Option<RecordTime>,
+    pub overdue: Option<OverdueMark>,
 }
 
 impl ExpectationStatus {
+    /// Returns the newest or failed receipt, even if it has expired.
+    pub fn last_beat(&self) -> Option<Receipt> {
+        self.last.as_ref().map(|(_, receipt)| *receipt).or_else(|| self.overdue?.last)
+    }
+
     pub fn is_problem(&self) -> bool {
         matches!(self.state, ExpectationState::Overdue | ExpectationState::Failed)
     }
@@ -80,38 +106,60 @@ pub fn expectation_statuses(snapshot: &Snapshot) -> Vec<ExpectationStatus> {
     if snapshot.expectations.is_empty() {
         return Vec::new();
     }
-    snapshot.expectations.all_valid().map(|(name, record)| judge(snapshot, name, record)).collect()
+    let mut evidence = BTreeMap::<&str, Evidence>::new();
+    for ((name, source), row) in
+        snapshot.receipts.rows().filter(|((_, source), _)| *source != ReceiptSource::Timer)
+    {
+        evidence
+            .entry(name.as_str())
+            .or_default()
+            .receipts
+            .extend(row.valid().map(|it| (row.index, source, *it)));
+    }
+    let of_agents = snapshot.machine_heartbeats.names().map(|key| (key, None));
+    for beat @ ((name, _), _) in
+        of_agents.chain(snapshot.heartbeats.all_valid().map(|(key, it)| (key, Some(it))))
+    {
+        for alias in heartbeat_aliases(name.as_str(), None) {
+            evidence.entry(alias).or_default().heartbeats.push(beat);
+        }
+    }
+    let judged = snapshot.expectations.all_valid().map(|(name, record)| {
+        judge(snapshot, name, record, evidence.remove(name.as_str()).unwrap_or_default())
+    });
+    judged.collect()
 }
 
-fn judge(snapshot: &Snapshot, name: &HeartbeatName, expectation: &Expectation) -> ExpectationStatus {
-    let rows =
-        snapshot.receipts.rows().filter(|((of, source), _)| of == name && *source != ReceiptSource::Timer);
-    let mut receipts: Vec<_> =
-        rows.filter_map(|((_, source), row)| Some((row.index, source, *row.valid()?))).collect();
+/// The records that bear on one expectation.
+#[derive(Default)]
+struct Evidence<'a> {
+    /// Each with the store index of its write.
+    receipts: Vec<(u64, &'a ReceiptSource, Receipt)>,
+    /// A heartbeat in its machine's directory needs no record.
+    heartbeats: Vec<(&'a (HeartbeatName, MachineId), Option<&'a HeartbeatRecord>)>,
+}
+
+fn judge(
+    snapshot: &Snapshot,
+    name: &HeartbeatName,
+    expectation: &Expectation,
+    Evidence { mut receipts, heartbeats }: Evidence<'_>,
+) -> ExpectationStatus {
     receipts.sort_by_key(|(index, ..)| std::cmp::Reverse(*index));
-    let belongs = |beat: &HeartbeatName| {
-        beat.as_str().starts_with(name.as_str()) && beat.matches_service(name.as_str())
-    };
     let has_receipt =
         |id: &MachineId| snapshot.receipts.row(&(name.clone(), ReceiptSource::Machine(id.clone()))).is_some();
     // The key of a single beat stands in for a missing receipt, unless its TTL is too long to tell when the beat came.
-    let others = snapshot.heartbeats.all_valid().filter(|((beat, id), record)| {
-        belongs(beat)
-            && match record.source {
-                HeartbeatSource::Beat => {
-                    record.ttl <= u64::from(expectation.every_seconds) && !has_receipt(id)
-                }
-                HeartbeatSource::Command => expectation.counts_running_command,
-                HeartbeatSource::Unit | HeartbeatSource::Agent => true,
-            }
-    });
-    let live: BTreeSet<_> = snapshot
-        .machine_heartbeats
-        .names()
-        .filter(|(beat, _)| belongs(beat))
-        .chain(others.map(|(key, _)| key))
-        .collect();
-    let is_live = |source: &ReceiptSource| matches!(source, ReceiptSource::Machine(id) if live.iter().any(|(_, on)| on == id));
+    let counts = |id: &MachineId, record: &HeartbeatRecord| match record.source {
+        HeartbeatSource::Beat => record.ttl <= u64::from(expectation.every_seconds) && !has_receipt(id),
+        HeartbeatSource::Command => expectation.counts_running_command,
+        HeartbeatSource::Unit | HeartbeatSource::Agent => true,
+    };
+    let live =
+        heartbeats.into_iter().filter(|((_, id), record)| record.is_none_or(|record| counts(id, record)));
+    let live: BTreeSet<_> = live.map(|(key, _)| key).collect();
+    let live_machines: BTreeSet<_> = live.iter().map(|(_, id)| id).collect();
+    let is_live =
+        |source: &ReceiptSource| matches!(source, ReceiptSource::Machine(id) if live_machines.contains(id));
     let instances =
         live.len() + receipts.iter().filter(|(_, source, it)| it.status == 0 && !is_live(source)).count();
     // A failure is over once enough instances have succeeded after it, because a job may move to another machine.
@@ -131,6 +179,7 @@ fn judge(snapshot: &Snapshot, name: &HeartbeatName, expectation: &Expectation) -
         live_instances: live.len(),
         last: failure.or(receipts.first()).map(|(_, source, receipt)| ((*source).clone(), *receipt)),
         timer_started,
+        overdue: snapshot.overdue.valid(name).copied(),
     }
 }
 

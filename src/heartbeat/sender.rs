@@ -15,7 +15,7 @@ use muster_model::records::heartbeat::{
 use muster_model::{RecordTime, machine_info_key};
 
 use super::HeartbeatError;
-use super::expected::report_to_expectations;
+use super::expected::{JobResult, report_to_expectations};
 
 const MAX_CREATE_ATTEMPTS: u32 = 5;
 
@@ -137,8 +137,8 @@ impl HeartbeatSender {
     }
 
     /// Reports a single beat or a finished command with its exit status, if the heartbeat is expected.
-    pub async fn report_result(&self, status: u8) -> Result<(), HeartbeatError> {
-        let reported = report_to_expectations(&self.client, &self.name, &self.machine, status).await;
+    pub async fn report_result(&self, result: JobResult) -> Result<(), HeartbeatError> {
+        let reported = report_to_expectations(&self.client, &self.name, &self.machine, result).await;
         reported.map_err(HeartbeatError::store("record the expected heartbeat"))
     }
 

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{LOCKSMITH_DIR, ROOT};
 use crate::homes::transfer::TransferProgress;
+use crate::records::expectation::{Receipt, parse_overdue_key, parse_receipt_key};
 
 pub const JOURNAL_PATH: &str = "/muster/v1/journal";
 
@@ -278,6 +279,8 @@ pub enum TimelineKey<'a> {
         machine: &'a str,
         name: &'a str,
     },
+    /// A receipt of an expected heartbeat, or its mark as overdue.
+    Receipt,
     Presence(&'a str),
     MachineInfo(&'a str),
     MachineSettings(&'a str),
@@ -334,6 +337,8 @@ impl<'a> TimelineKey<'a> {
             ["lease", "engine"] => Self::SchedulerLease,
             ["settings", "secrets", name] => Self::Secret(name),
             ["budgets", name] => Self::Record("budget", name),
+            ["expected", ".receipts"] => return None,
+            ["expected", ".receipts", _, _] => Self::Receipt,
             ["expected", name] => Self::Record("expectation of heartbeat", name),
             ["notify", "channels", name] => Self::Record("notification channel", name),
             ["notify", "mutes", id] => Self::Record("notification mute", id),
@@ -348,14 +353,14 @@ impl<'a> TimelineKey<'a> {
 }
 
 /// Returns the topics under which the journal indexes a change of `key`. `values` holds the old and the new value.
-pub fn journal_topics_for_key(key: &str, values: [&[u8]; 2]) -> Vec<String> {
+pub fn journal_topics_for_key(path: &str, values: [&[u8]; 2]) -> Vec<String> {
     #[derive(Deserialize)]
     struct MachineIdFields {
         machine: Option<String>,
         #[serde(default)]
         holders: Vec<String>,
     }
-    let Some(key) = TimelineKey::parse(key) else { return Vec::new() };
+    let Some(key) = TimelineKey::parse(path) else { return Vec::new() };
     let referenced = || {
         let records = values.into_iter().filter_map(|it| serde_json::from_slice::<MachineIdFields>(it).ok());
         records.flat_map(|record| record.machine.into_iter().chain(record.holders))
@@ -383,6 +388,15 @@ pub fn journal_topics_for_key(key: &str, values: [&[u8]; 2]) -> Vec<String> {
         | TimelineKey::Heartbeat { machine, name: unit } => {
             add_unit(unit);
             topics.push(machine_units_topic(machine));
+        }
+        TimelineKey::Receipt => {
+            let has_failed =
+                |value: &[u8]| serde_json::from_slice::<Receipt>(value).is_ok_and(|it| it.status != 0);
+            let failed = parse_receipt_key(path).filter(|_| values.into_iter().any(has_failed));
+            let Some(name) = failed.map(|(name, _)| name).or_else(|| parse_overdue_key(path)) else {
+                return Vec::new();
+            };
+            name.service_unit().iter().for_each(|unit| add_unit(unit.as_str()));
         }
         TimelineKey::Presence(id)
         | TimelineKey::MachineInfo(id)

@@ -9,12 +9,13 @@ use tokio::time::timeout;
 
 use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::text::abridged_list;
 use muster_client::{AgentClient, Client};
 use muster_config::ClientSettings;
 use muster_model::records::machine::MachineInfo;
 use muster_model::{CLUSTER_NAME_KEY, Key, machine_info_key};
-use muster_status::logs::{LogQuery, read_history};
-use muster_status::problems::{Problem, ProblemKind, ProblemSubject};
+use muster_status::ClusterView;
+use muster_status::problems::{Problem, ProblemKind, ProblemSubject, StoreHealth};
 use muster_timeline::{self as timeline, EventKind, ExplanationSubject, TimelineEvent, TimelineQuery};
 
 use super::ledger::Batch;
@@ -26,7 +27,7 @@ const DETAIL_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_LOOKUPS: usize = 3;
 const MAX_MACHINE_EVENTS: usize = 5000;
 const MAX_NAMED_MACHINES: usize = 4;
-const LOG_LINES: u32 = 8;
+const LOG_LINES: usize = 8;
 const MAX_DETAIL_BYTES: usize = 200;
 const MAX_CLUSTER_NAME_BYTES: usize = 64;
 pub(super) const DEFAULT_CLUSTER_NAME: &str = "muster";
@@ -53,7 +54,8 @@ pub(super) async fn build_message(
     let mut problems: Vec<_> = open.filter_map(|incident| incident.topic.problem()).collect();
     problems.sort_by_key(|problem| (problem.severity, problem.kind));
     let has_history = |it: &&&Problem| {
-        it.kind == ProblemKind::MachineUnreachable || it.cause.is_none() && it.unit().is_some()
+        matches!(it.kind, ProblemKind::MachineUnreachable | ProblemKind::NoQuorum)
+            || it.cause.is_none() && it.unit().is_some()
     };
     let notes = problems.iter().filter(has_history).take(MAX_LOOKUPS).map(|problem| async move {
         let note = timeout(DETAIL_TIMEOUT, describe_cause(client, &problem.subject)).await.ok()??;
@@ -81,6 +83,11 @@ pub(super) async fn build_message(
 /// Returns `None` if the journal has nothing to add, or the store keeps none.
 async fn describe_cause(client: &Client, subject: &ProblemSubject) -> Option<String> {
     match subject {
+        ProblemSubject::Store => {
+            let client = client.with_stale_reads();
+            let (members, view) = tokio::join!(client.member_statuses(), ClusterView::load_units(&client));
+            describe_lost_members(&StoreHealth::from_statuses(&members.ok()??), &view.unwrap_or_default())
+        }
         ProblemSubject::Machine(id) => {
             let query = TimelineQuery {
                 machine: Some(id.to_string()),
@@ -103,6 +110,25 @@ async fn describe_cause(client: &Client, subject: &ProblemSubject) -> Option<Str
         }
         _ => None,
     }
+}
+
+/// Names the members that do not answer, each with the units that its machine ran as far as `view` knows.
+pub(super) fn describe_lost_members(store: &StoreHealth, view: &ClusterView) -> Option<String> {
+    let sentences = store.members.iter().filter(|member| !member.is_reachable).map(|member| {
+        let name = &member.name;
+        let is_there = |id: &MachineId| {
+            id.as_str() == name || view.machines.get(id).is_some_and(|it| it.hostname == *name)
+        };
+        let ran_there = view
+            .states
+            .iter()
+            .filter(|(_, states)| states.iter().any(|(id, state)| is_there(id) && state.active.is_running()));
+        match abridged_list(ran_there.map(|(unit, _)| unit.as_str())).as_str() {
+            "" => format!("{name} does not answer."),
+            units => format!("{name} does not answer; it ran {}.", shorten(units, MAX_DETAIL_BYTES)),
+        }
+    });
+    Some(Vec::from_iter(sentences).join(" ")).filter(|text| !text.is_empty())
 }
 
 /// Says where units have gone since a machine became unreachable.
@@ -133,12 +159,10 @@ async fn read_log(
     let info = client.read_record(&Key::<MachineInfo>::new(machine_info_key(machine))).await;
     let info = info.map_err(|error| error.to_string())?.ok_or("the machine is unreachable")?.record;
     let agents = AgentClient::new(settings, [(machine, &info)], None).map_err(|error| error.to_string())?;
-    let query = LogQuery { units: vec![unit.clone()], lines: Some(LOG_LINES), ..LogQuery::default() };
-    let mut lines = Vec::new();
-    let outcome = read_history(&agents, std::slice::from_ref(machine), &query, |entry| {
-        lines.extend((lines.len() < LOG_LINES as usize).then(|| shorten(&entry.message, MAX_DETAIL_BYTES)));
-        Ok::<_, String>(())
-    });
-    let error = outcome.await?.errors.into_values().next();
-    error.map_or(Ok(lines), Err)
+    let response = agents.get(machine, "tail", &[("unit", unit.to_string())]).await?.read_to_end().await?;
+    let lines: Vec<String> = serde_json::from_str(&response).map_err(|error| error.to_string())?;
+    Ok(lines[lines.len().saturating_sub(LOG_LINES)..]
+        .iter()
+        .map(|line| shorten(line, MAX_DETAIL_BYTES))
+        .collect())
 }

@@ -10,7 +10,7 @@ use muster_base::util::text::to_hex;
 use muster_model::RecordTime;
 use muster_model::options::UnitPatterns;
 use muster_model::records::notify::{Channel, ChannelContent, ChannelFormat, ChannelName, Mute, MuteScope};
-use muster_status::problems::{Problem, ProblemSubject};
+use muster_status::problems::{Problem, ProblemKind, ProblemSeverity, ProblemSubject};
 
 use super::pacing::{Timing, has_elapsed};
 
@@ -28,6 +28,25 @@ pub(crate) enum Topic {
 impl Topic {
     pub(crate) fn problem(&self) -> Option<&Problem> {
         if let Self::Problem(problem) = self { Some(problem) } else { None }
+    }
+
+    /// Returns whether this is reported only once it has lasted for a while.
+    pub(crate) fn is_delayed(&self) -> bool {
+        use ProblemKind::*;
+        self.problem().is_some_and(|problem| {
+            !matches!(
+                problem.kind,
+                JobFailed
+                    | UpdateFailed
+                    | RebootStuck
+                    | PatchStopped
+                    | CertificateOverdue
+                    | HeartbeatOverdue
+                    | HeartbeatFailed
+                    | ChannelFailing
+                    | Flapping
+            )
+        })
     }
 
     fn is_for(&self, name: &ChannelName, content: &ChannelContent) -> bool {
@@ -158,21 +177,25 @@ impl Ledger {
         timing: &Timing,
     ) -> Option<Batch> {
         let progress = self.channels.get(name)?;
-        if progress.last_message.is_some_and(|last| !has_elapsed(last, timing.interval, now)) {
-            return None;
-        }
-        let concerned = self
-            .incidents
-            .iter()
-            .filter(|(_, it)| it.reported.contains_key(name) && !it.is_muted(mutes, now));
+        // A problem that seems to be over waits until that is certain.
+        let concerned = self.incidents.iter().filter(|(_, it)| {
+            it.reported.contains_key(name)
+                && !it.is_muted(mutes, now)
+                && (it.is_current || it.ended.is_some())
+        });
         let (mut listed, mut known): (Vec<_>, Vec<_>) = concerned.partition(|(_, it)| it.is_news_for(name));
         known.retain(|(_, incident)| incident.topic.problem().is_some());
-        // A problem that seems to be over waits until that is certain.
-        let has_news = listed.iter().any(|(_, incident)| incident.is_current || incident.ended.is_some());
+        let is_urgent = listed.iter().any(|(_, it)| {
+            it.ended.is_none()
+                && it.topic.problem().is_some_and(|it| it.severity == ProblemSeverity::Critical)
+        });
+        if !is_urgent && progress.last_message.is_some_and(|last| !has_elapsed(last, timing.interval, now)) {
+            return None;
+        }
         if known.iter().any(|(_, it)| it.reported[name].is_some_and(|at| has_elapsed(at, timing.repeat, now)))
         {
             listed.append(&mut known);
-        } else if !has_news || !has_elapsed(progress.news_since?, timing.collect, now) {
+        } else if listed.is_empty() || !is_urgent && !has_elapsed(progress.news_since?, timing.collect, now) {
             return None;
         }
         let states: Vec<_> =

@@ -11,9 +11,11 @@
 //! continues from them; a wrong clock can shift a message, but never causes a problem.
 
 mod details;
+mod flapping;
 mod lease;
 mod ledger;
 mod message;
+mod observation;
 mod observe;
 mod outbox;
 mod pacing;
@@ -22,6 +24,8 @@ mod sender;
 mod tests;
 mod timers;
 mod tracker;
+#[cfg(test)]
+mod untrusted_test;
 mod watch;
 
 pub use message::Message;

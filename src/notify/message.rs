@@ -126,6 +126,7 @@ impl Message {
         let json = |body: String| WebhookRequest {
             headers: vec![("content-type", "application/json".into())],
             body,
+            parameter: None,
         };
         let label = format!("[{}] ", self.cluster);
         match format {
@@ -135,7 +136,10 @@ impl Message {
             }
             ChannelFormat::Discord => {
                 let content = self.fit(&label, MAX_DISCORD_BYTES, escape_for_discord);
-                json(json!({"content": content, "allowed_mentions": {"parse": []}}).to_string())
+                let request =
+                    json(json!({"content": content, "allowed_mentions": {"parse": []}}).to_string());
+                // Otherwise Discord answers before it has saved the message, and reports no failure.
+                WebhookRequest { parameter: Some(("wait", "true")), ..request }
             }
             ChannelFormat::Ntfy => {
                 let (word, priority) = match self.state {
@@ -149,7 +153,11 @@ impl Message {
                     ("x-title", format!("{}: {word}", self.cluster)),
                     ("x-priority", priority.to_string()),
                 ];
-                WebhookRequest { headers, body: self.fit("", MAX_CHAT_BYTES, str::to_string) }
+                WebhookRequest {
+                    headers,
+                    body: self.fit("", MAX_CHAT_BYTES, str::to_string),
+                    parameter: None,
+                }
             }
             ChannelFormat::Ping => WebhookRequest::default(),
         }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use muster_base::clock::wall_time;
 use muster_client::Client;
 use muster_cluster::patch::PatchRecords;
-use muster_cluster::{RecordKey, Snapshot};
+use muster_cluster::{RecordKey, Snapshot, reboot_groups};
 use muster_heartbeat::expected::{ExpectationStatus, expectation_statuses};
 use muster_model::REBOOT_DIR;
 use muster_model::records::notify::Mute;
@@ -14,7 +14,7 @@ use muster_status::report::ReportPart;
 use muster_status::report::live::StatusWatcher;
 
 use super::ledger::Topic;
-use super::tracker::{Observation, Presence, Sighting};
+use super::observation::{Observation, Presence, Sighting};
 
 pub(super) struct ClusterReading {
     pub observation: Observation,
@@ -61,8 +61,9 @@ pub(super) fn mutes_of(snapshot: &Snapshot) -> Vec<Mute> {
 /// Lists all groups. A rollout lasts from the first machine's turn until no machine of the group waits.
 fn reboot_rollouts(snapshot: &Snapshot) -> BTreeMap<RebootGroup, Presence> {
     let mut groups = BTreeMap::new();
+    let known = reboot_groups(snapshot.keys_below(REBOOT_DIR));
     for key in snapshot.keys_below(REBOOT_DIR) {
-        let Some(group) = parse_group_from_key(key) else { continue };
+        let Some(group) = parse_group_from_key(key).filter(|group| known.contains(group)) else { continue };
         let presence = groups.entry(group).or_insert(Presence::Gone);
         let Some(RecordKey::Reboot(id)) = RecordKey::parse(key) else { continue };
         match snapshot.reboots.valid(&(id, key.clone())).filter(|record| record.patch.is_none()) {

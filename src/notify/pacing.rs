@@ -20,6 +20,8 @@ pub struct Timing {
     pub delay: u64,
     /// Time for which a problem must be gone before it is over.
     pub recovery: u64,
+    /// Time within which a problem that comes back counts as flapping.
+    pub flapping: u64,
     /// Time for which news waits for more news.
     pub collect: u64,
     /// Minimum time between two messages on a channel.
@@ -44,6 +46,7 @@ impl Timing {
         Self {
             delay: time(60),
             recovery: time(60),
+            flapping: time(1800),
             collect: time(30),
             interval: time(300),
             repeat: time(86_400),

@@ -30,11 +30,12 @@ use muster_systemd as systemd;
 
 use super::lease::{self, LeaseState};
 use super::ledger::{Batch, Ledger};
+use super::observation::Observation;
 use super::observe::{mutes_of, read_cluster};
 use super::outbox::{Attempt, Outbox};
 use super::pacing::Timing;
-use super::timers::{may_have_lost_beat, needs_renewal, restart_timers};
-use super::tracker::{Observation, Tracker};
+use super::timers::{OverdueMarker, may_have_lost_beat, needs_renewal, restart_timers};
+use super::tracker::Tracker;
 
 const DIRECTORIES: Directories<'static> =
     Directories { required: &[NOTIFY_DIR, EXPECTED_DIR], optional: &[] };
@@ -381,13 +382,17 @@ fn parse_ledger(file: Option<&VersionedValue>) -> Ledger {
 /// Reads the cluster apart from the sender's loop, because probing a dead member takes seconds.
 async fn observe(client: Client, timing: Timing, observed: mpsc::Sender<Observation>) {
     let group = RebootGroup::default();
-    let mut watcher = StatusWatcher::open(&client, &group, false).await;
+    let (mut watcher, mut marker) =
+        (StatusWatcher::open(&client, &group, false).await, OverdueMarker::default());
     loop {
         let reading = read_cluster(&client, &mut watcher, false).await;
         restart_timers(&client, reading.expectations.iter().flatten().filter(|it| needs_renewal(it, now())))
             .await;
         if observed.send(reading.observation).await.is_err() {
             return;
+        }
+        if let Some(statuses) = &reading.expectations {
+            marker.update(&client, statuses, now()).await;
         }
         sleep(timing.poll_interval()).await;
     }

@@ -13,8 +13,9 @@ use muster_status::problems::{Problem, ProblemKind, ProblemSeverity, ProblemSubj
 
 use super::ledger::{Ledger, Topic};
 use super::message::{Details, Message};
+use super::observation::{Observation, Presence, Sighting};
 use super::pacing::{Timing, may_attempt, record_attempt};
-use super::tracker::{MAX_INCIDENTS, Observation, Presence, Sighting, Tracker};
+use super::tracker::{MAX_INCIDENTS, Tracker};
 
 fn time(second: i64) -> RecordTime {
     RecordTime::new(Timestamp::from_second(second).unwrap())
@@ -22,11 +23,11 @@ fn time(second: i64) -> RecordTime {
 
 /// A sender with the channel `ops`.
 #[derive(Default)]
-struct VirtualSender {
+pub(super) struct VirtualSender {
     second: i64,
     channel: Channel,
     mutes: Vec<Mute>,
-    ledger: Ledger,
+    pub ledger: Ledger,
     tracker: Tracker,
     status: DeliveryStatus,
     receiver_error: Option<WebhookError>,
@@ -39,10 +40,19 @@ impl VirtualSender {
         self.run_with(seconds, &Observation::of_problems(problems.to_vec()))
     }
 
+    /// Like [`Self::run`], with few readings of a long list.
+    pub(super) fn run_sparsely(&mut self, seconds: i64, problems: &[Problem]) -> Vec<Value> {
+        self.run_in_steps(seconds, 20, &Observation::of_problems(problems.to_vec()))
+    }
+
     fn run_with(&mut self, seconds: i64, observation: &Observation) -> Vec<Value> {
+        self.run_in_steps(seconds, 2, observation)
+    }
+
+    fn run_in_steps(&mut self, seconds: i64, step: usize, observation: &Observation) -> Vec<Value> {
         let (timing, name, mut received) = (Timing::default(), "ops".parse().unwrap(), Vec::new());
         let channels = BTreeMap::from([(Clone::clone(&name), self.channel.clone())]);
-        for second in (self.second..self.second + seconds).step_by(2) {
+        for second in (self.second..self.second + seconds).step_by(step) {
             let now = time(second);
             self.tracker.observe(&mut self.ledger, observation, now, &timing);
             self.ledger.route(&channels, &self.mutes, now);
@@ -216,7 +226,62 @@ fn a_flapping_unit_is_one_open_problem() {
     let (mut sender, failed) = (VirtualSender::default(), [unit("web", ProblemKind::UnitFailed)]);
     let messages: Vec<_> =
         (0..90).flat_map(|_| [sender.run(20, &failed), sender.run(20, &[])].concat()).collect();
-    assert_eq!(summary(&messages), ["160 open 1"]);
+    assert_eq!(summary(&messages), ["110 open 1"]);
+}
+
+#[test]
+fn a_problem_that_keeps_coming_back_is_reported_once_and_ends_after_a_long_pause() {
+    let (mut sender, unhealthy) = (VirtualSender::default(), [unit("web", ProblemKind::UnitUnhealthy)]);
+    let mut messages: Vec<_> =
+        (0..30).flat_map(|_| [sender.run(40, &unhealthy), sender.run(70, &[])].concat()).collect();
+    messages.extend(sender.run(3600, &[]));
+    assert_eq!(summary(&messages), ["250 open 1", "3460 resolved 1"]);
+    assert_eq!(messages[0]["text"], "this keeps coming back: web.service is down (since 00:00 UTC).");
+    assert_eq!(messages[0]["problems"][0]["kind"], "flapping");
+}
+
+#[test]
+fn a_critical_problem_does_not_wait_behind_another_message() {
+    let (mut sender, job) = (VirtualSender::default(), unit("dump", ProblemKind::JobFailed));
+    let no_quorum = Problem::new("quorum", ProblemKind::NoQuorum, ProblemSubject::Store, "no quorum", "");
+    let messages = [sender.run(40, &[job]), sender.run(600, &[no_quorum])].concat();
+    assert_eq!(summary(&messages), ["30 open 1", "100 open 1"]);
+}
+
+#[test]
+fn a_message_gives_no_advice_for_a_problem_that_is_gone() {
+    let update =
+        Problem { command: "muster unit rollback web@".into(), ..unit("web", ProblemKind::UpdateFailed) };
+    let (mut sender, job) = (VirtualSender::default(), unit("dump", ProblemKind::JobFailed));
+    let messages = [sender.run(10, &[update, job.clone()]), sender.run(600, &[job])].concat();
+    assert_eq!(summary(&messages), ["30 open 1", "330 resolved 1"]);
+    assert!(messages.iter().all(|message| !message["text"].as_str().unwrap().contains("rollback")));
+}
+
+#[test]
+fn later_problems_are_sent_during_a_mass_failure() {
+    let on = |machine: usize, name: String| Problem {
+        machine: format!("m{machine}").parse().ok(),
+        ..unit(&name, ProblemKind::UnitFailed)
+    };
+    for machines in [1, 3, 1000] {
+        let mut problems: Vec<_> = (0..3000).map(|n| on(n % machines, format!("u{n}"))).collect();
+        let mut sender = VirtualSender::default();
+        assert_eq!(sender.run_sparsely(600, &problems).len(), 1);
+        for later in [on(0, "db".into()), lost_machine(0).remove(0)] {
+            problems.push(later);
+            let messages = sender.run_sparsely(600, &problems);
+            assert_eq!(messages.len(), 1);
+            assert!(
+                messages[0]["problems"][0]["text"]
+                    .as_str()
+                    .unwrap()
+                    .starts_with(&problems.last().unwrap().text)
+            );
+        }
+        assert_eq!(sender.run_sparsely(600, &[]).len(), 1);
+        assert!(sender.ledger.incidents.is_empty());
+    }
 }
 
 #[test]
@@ -294,11 +359,11 @@ fn an_outage_resolves_nothing_and_its_end_is_reported_once() {
     let (mut sender, failed) = (VirtualSender::default(), [unit("web", ProblemKind::UnitFailed)]);
     let no_quorum = [Problem::new("quorum", ProblemKind::NoQuorum, ProblemSubject::Store, "no quorum", "")];
     sender.run(600, &failed);
-    assert_eq!(summary(&sender.successor().run(600, &no_quorum)), ["690 open 1"]);
+    assert_eq!(summary(&sender.successor().run(600, &no_quorum)), ["660 open 1"]);
     let ledger = sender.ledger.without_incidents();
     for _ in 0..2 {
         let mut member = VirtualSender { ledger: ledger.clone(), ..sender.successor() };
-        assert_eq!(summary(&member.run(600, &no_quorum)), ["690 open 1"]);
+        assert_eq!(summary(&member.run(600, &no_quorum)), ["660 open 1"]);
         sender.ledger.merge(&member.ledger);
     }
     sender.second = 1200;
@@ -336,6 +401,7 @@ fn a_thousand_problems_fit_each_format() {
             "{text}"
         );
     }
+    assert_eq!(sender.attempts[0].1.to_request(ChannelFormat::Discord).parameter, Some(("wait", "true")));
     sender.run(2, &problems);
-    assert_eq!(sender.ledger.incidents.len(), MAX_INCIDENTS);
+    assert_eq!(sender.ledger.incidents.len(), 1001);
 }

@@ -2,80 +2,70 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use muster_base::ids::MachineId;
 use muster_model::RecordTime;
 use muster_status::problems::{Problem, ProblemKind, ProblemSubject};
 
+use super::flapping::FlapDetector;
 use super::ledger::{Incident, Ledger, Topic};
+use super::observation::{Observation, Presence, Sighting};
 use super::pacing::{Timing, has_elapsed};
 
-/// Limit on the ledger, which must fit in one key. Further problems wait for room, the worst first.
+/// Limits on the open incidents, which must fit in one key. Those on a machine and on a kind keep room for the others.
+/// The problems beyond a limit share one incident per kind.
 pub(super) const MAX_INCIDENTS: usize = 1500;
-const MAX_TEXT_BYTES: usize = 400;
+const MAX_INCIDENTS_PER_KIND: usize = 1000;
+const MAX_INCIDENTS_PER_MACHINE: usize = 100;
+/// Start of the id of a shared incident.
+const SHARED_PREFIX: &str = "more/";
 /// Limit on the time that one observation accounts for, in case the clock jumps or the process was frozen.
 const MAX_STEP_SECONDS: u64 = 20;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Presence {
-    Present,
-    /// Neither opens nor ends an incident: a problem during planned work, or a rollout that waits.
-    Suspended,
-    Gone,
-}
-
-#[derive(Clone, Debug)]
-pub(crate) struct Sighting {
-    pub id: String,
-    pub topic: Topic,
-    pub presence: Presence,
-}
-
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Observation {
-    pub sightings: Vec<Sighting>,
-    /// Everything was read, so that a problem that is not listed is gone.
-    pub is_complete: bool,
-}
-
-impl Observation {
-    pub(crate) fn of_problems(problems: Vec<Problem>) -> Self {
-        let is_complete =
-            !problems.iter().any(|it| matches!(it.kind, ProblemKind::NoQuorum | ProblemKind::ReadFailed));
-        let sighting = |mut problem: Problem| {
-            if problem.text.len() > MAX_TEXT_BYTES {
-                problem.text.replace_range(problem.text.floor_char_boundary(MAX_TEXT_BYTES).., "…");
-            }
-            let presence = if problem.is_planned() { Presence::Suspended } else { Presence::Present };
-            Sighting { id: problem.id.clone(), topic: Topic::Problem(problem), presence }
-        };
-        Self { sightings: problems.into_iter().map(sighting).collect(), is_complete }
-    }
-}
-
-fn report_delay(topic: &Topic, timing: &Timing) -> u64 {
-    use ProblemKind::*;
-    match topic.problem().map(|problem| problem.kind) {
-        None
-        | Some(
-            JobFailed | UpdateFailed | RebootStuck | PatchStopped | CertificateOverdue | HeartbeatOverdue
-            | HeartbeatFailed | ChannelFailing,
-        ) => 0,
-        Some(_) => timing.delay,
-    }
-}
-
-/// A problem that has not lasted long enough yet.
+/// A problem that has no incident of its own yet.
 #[derive(Debug)]
 struct Candidate {
     first_seen: RecordTime,
     last_seen: RecordTime,
-    /// Total over all appearances, so that a flapping problem is reported too.
+    /// Total over all appearances.
     present_seconds: u64,
+}
+
+/// The numbers of open incidents.
+#[derive(Default)]
+struct Occupancy {
+    total: usize,
+    by_kind: BTreeMap<ProblemKind, usize>,
+    by_machine: BTreeMap<Option<MachineId>, usize>,
+}
+
+impl Occupancy {
+    fn add(&mut self, problem: &Problem) {
+        self.total += 1;
+        *self.by_kind.entry(problem.kind).or_default() += 1;
+        *self.by_machine.entry(problem.machine.clone()).or_default() += 1;
+    }
+
+    /// Returns the id of the incident that `problem` must share, if there is no room for its own.
+    fn shared_id(&self, problem: &Problem) -> Option<String> {
+        let on_machine = self.by_machine.get(&problem.machine).copied().unwrap_or(0);
+        let of_kind = self.by_kind.get(&problem.kind).copied().unwrap_or(0);
+        match &problem.machine {
+            Some(id) if on_machine >= MAX_INCIDENTS_PER_MACHINE => {
+                Some(format!("{SHARED_PREFIX}{}/{id}", problem.kind.name()))
+            }
+            _ => (of_kind >= MAX_INCIDENTS_PER_KIND || self.total >= MAX_INCIDENTS)
+                .then(|| format!("{SHARED_PREFIX}{}", problem.kind.name())),
+        }
+    }
 }
 
 /// The timers of one sender. A new sender starts them again.
 #[derive(Debug, Default)]
 pub(crate) struct Tracker {
     candidates: BTreeMap<String, Candidate>,
+    flapping: FlapDetector,
+    /// Shared incidents, each with the time at which its newest problem was first seen.
+    shared: BTreeMap<String, RecordTime>,
     /// Open incidents whose problem is gone, each with the time at which it was first missing.
     gone_since: BTreeMap<String, RecordTime>,
     /// Open incidents whose problem has changed its kind, each with the time of the change.
@@ -91,10 +81,33 @@ impl Tracker {
         now: RecordTime,
         timing: &Timing,
     ) {
+        let mut sightings = observation.sightings.clone();
+        if observation.is_complete {
+            self.flapping.observe(&mut sightings, now, timing);
+        }
+        let due = self.follow_sightings(ledger, &sightings, now, timing);
+        let shared = self.open_incidents(ledger, due);
+        self.candidates.retain(|_, candidate| !has_elapsed(candidate.last_seen, timing.recovery, now));
+        if observation.is_complete {
+            let lasting = sightings.iter().filter(|it| it.presence != Presence::Gone).map(|it| &it.id);
+            self.end_incidents(ledger, &lasting.chain(&shared).collect(), now, timing);
+        } else {
+            self.gone_since.clear();
+        }
+    }
+
+    /// Updates the open incidents and the candidates. Returns the candidates that are due, with their first sighting.
+    fn follow_sightings<'a>(
+        &mut self,
+        ledger: &mut Ledger,
+        sightings: &'a [Sighting],
+        now: RecordTime,
+        timing: &Timing,
+    ) -> Vec<(&'a Sighting, RecordTime)> {
         let step = self.observed_at.replace(now).map_or(0, |before| before.age_seconds(now.into()));
-        let unsent = unsent_machine_causes(ledger);
+        let (unsent, mut due) = (unsent_machine_causes(ledger), Vec::new());
         let changed_before = std::mem::take(&mut self.changed_since);
-        for Sighting { id, topic, presence } in &observation.sightings {
+        for sighting @ Sighting { id, topic, presence } in sightings {
             match ledger.incidents.get_mut(id).filter(|incident| incident.ended.is_none()) {
                 Some(incident) if *presence != Presence::Suspended => {
                     incident.is_current = true;
@@ -115,35 +128,66 @@ impl Tracker {
                         .and_modify(|it| it.present_seconds += step.min(MAX_STEP_SECONDS))
                         .or_insert(first);
                     candidate.last_seen = now;
-                    let is_due = candidate.present_seconds >= report_delay(topic, timing)
-                        || topic.problem().is_some_and(|problem| unsent.contains(problem.first_cause()));
-                    if is_due && open_incident(ledger, id, topic, candidate.first_seen) {
-                        self.candidates.remove(id);
+                    if !topic.is_delayed()
+                        || candidate.present_seconds >= timing.delay
+                        || topic.problem().is_some_and(|problem| unsent.contains(problem.first_cause()))
+                    {
+                        due.push((sighting, candidate.first_seen));
                     }
                 }
                 _ => {}
             }
         }
-        self.candidates.retain(|_, candidate| !has_elapsed(candidate.last_seen, timing.recovery, now));
-        match observation.is_complete {
-            true => self.end_incidents(ledger, observation, now, timing),
-            false => self.gone_since.clear(),
+        due
+    }
+
+    /// Returns the ids of the shared incidents that last.
+    fn open_incidents(&mut self, ledger: &mut Ledger, due: Vec<(&Sighting, RecordTime)>) -> Vec<String> {
+        let (mut occupancy, mut crowds) = (Occupancy::default(), BTreeMap::<_, Vec<_>>::new());
+        let own =
+            ledger.incidents.iter().filter(|(id, it)| it.ended.is_none() && !id.starts_with(SHARED_PREFIX));
+        own.filter_map(|(_, incident)| incident.topic.problem()).for_each(|problem| occupancy.add(problem));
+        for (Sighting { id, topic, .. }, first_seen) in due {
+            if let Some(problem) = topic.problem() {
+                if let Some(shared_id) = occupancy.shared_id(problem) {
+                    crowds.entry(shared_id).or_default().push((problem, first_seen));
+                    continue;
+                }
+                occupancy.add(problem);
+            }
+            open_incident(ledger, id, topic.clone(), first_seen);
+            self.candidates.remove(id);
         }
+        self.shared.retain(|id, _| ledger.incidents.contains_key(id));
+        for (id, crowd) in &crowds {
+            let Some(&(newest, first_seen)) = crowd.iter().max_by_key(|(_, first_seen)| *first_seen) else {
+                continue;
+            };
+            let others = if crowd.len() > 1 {
+                format!(", and {} more like it", crowd.len() - 1)
+            } else {
+                String::new()
+            };
+            let problem =
+                Problem { id: id.clone(), text: format!("{}{others}", newest.text), ..newest.clone() };
+            let incident = open_incident(ledger, id, Topic::Problem(problem), first_seen);
+            let known = self.shared.entry(id.clone()).or_insert(first_seen);
+            // A problem that joins the incident makes it news again.
+            if first_seen > *known {
+                *known = first_seen;
+                incident.reported.values_mut().for_each(|reported_at| *reported_at = None);
+            }
+        }
+        crowds.into_keys().collect()
     }
 
     fn end_incidents(
         &mut self,
         ledger: &mut Ledger,
-        observation: &Observation,
+        lasting: &BTreeSet<&String>,
         now: RecordTime,
         timing: &Timing,
     ) {
-        let lasting: BTreeSet<_> = observation
-            .sightings
-            .iter()
-            .filter(|it| it.presence != Presence::Gone)
-            .map(|it| &it.id)
-            .collect();
         let gone = ledger
             .incidents
             .iter()
@@ -176,21 +220,27 @@ fn unsent_machine_causes(ledger: &Ledger) -> BTreeSet<ProblemSubject> {
     causes.filter(|cause| matches!(cause, ProblemSubject::Machine(_))).cloned().collect()
 }
 
-/// Returns false if the ledger is full. An incident whose end some channel has not heard of simply continues.
-fn open_incident(ledger: &mut Ledger, id: &str, topic: &Topic, first_seen: RecordTime) -> bool {
-    let (first_seen, reported) = ledger
-        .incidents
-        .remove(id)
-        .map_or((first_seen, BTreeMap::new()), |earlier| (earlier.since, earlier.reported));
+/// An incident that is open, or whose end some channel has not heard of, simply continues.
+fn open_incident<'a>(
+    ledger: &'a mut Ledger,
+    id: &str,
+    topic: Topic,
+    first_seen: RecordTime,
+) -> &'a mut Incident {
+    let (since, reported) = match ledger.incidents.remove(id) {
+        Some(earlier) => (earlier.since, earlier.reported),
+        None => {
+            let since = topic.problem().and_then(|problem| problem.since).unwrap_or(first_seen);
+            (since.min(first_seen), BTreeMap::new())
+        }
+    };
     if ledger.incidents.len() >= MAX_INCIDENTS {
         // The backlog of a dead receiver must not keep new problems from the others.
         let ended = ledger.incidents.iter().filter_map(|(id, incident)| Some((incident.ended?, id))).min();
-        let Some(oldest) = ended.map(|(_, id)| id.clone()) else { return false };
-        ledger.incidents.remove(&oldest);
+        if let Some(oldest) = ended.map(|(_, id)| id.clone()) {
+            ledger.incidents.remove(&oldest);
+        }
     }
-    let since = topic.problem().and_then(|problem| problem.since).unwrap_or(first_seen).min(first_seen);
-    ledger
-        .incidents
-        .insert(id.into(), Incident { topic: topic.clone(), since, ended: None, is_current: true, reported });
-    true
+    let incident = Incident { topic, since, ended: None, is_current: true, reported };
+    ledger.incidents.entry(id.into()).or_insert(incident)
 }

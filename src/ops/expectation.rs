@@ -13,8 +13,8 @@ use muster_config::ClientApi;
 use muster_heartbeat::expected::write_receipt;
 use muster_model::RecordTime;
 use muster_model::records::expectation::{
-    EXPECTED_DIR, Expectation, PING_PATH, ReceiptSource, TOKEN_RANDOM_BYTES, hash_ping_token, ping_token,
-    receipts_dir,
+    EXPECTED_DIR, Expectation, PING_PATH, Receipt, ReceiptSource, TOKEN_RANDOM_BYTES, hash_ping_token,
+    ping_token, receipts_dir,
 };
 use muster_model::records::heartbeat::HeartbeatName;
 
@@ -93,7 +93,7 @@ async fn restart_clock(
     name: &HeartbeatName,
     expectation: &Expectation,
 ) -> Result<(), OpsError> {
-    write_receipt(client, name, expectation, &ReceiptSource::Timer, 0).await?;
+    write_receipt(client, name, expectation, &ReceiptSource::Timer, Receipt::new(wall_time(), 0)).await?;
     let timer = ReceiptSource::Timer.key(name);
     for key in client.read_tree(&receipts_dir(name)).await?.files.keys().filter(|key| **key != timer) {
         client.delete_if_present(key, false).await?;

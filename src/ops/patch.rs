@@ -206,7 +206,7 @@ pub async fn remove_schedule(records: &PatchRecords) -> Result<bool, PatchError>
 async fn confirm_active_rollout(records: &PatchRecords) -> Result<(), PatchError> {
     let stored = records.read_rollout().await?;
     match stored
-        .authorized(wall_time())
+        .authorized(&Default::default(), wall_time())
         .filter(|it| it.is_active() && stored.order.as_ref() != Some(&it.order))
     {
         Some(active) => write_order(records, &stored, &active.order).await,

@@ -9,6 +9,7 @@ use tokio_util::bytes::Bytes;
 use muster_base::clock::wall_time;
 use muster_base::ids::MachineId;
 use muster_base::util::concurrent::run_concurrently;
+use muster_base::util::text::abridged_list;
 use muster_client::{AgentClient, Client, DeleteOptions, PutOptions};
 use muster_config::ClientSettings;
 use muster_model::records::budget::{self, MaxUnavailable};
@@ -78,7 +79,7 @@ impl RunInput {
 }
 
 /// Starts a command on the selected machines by writing a run record to the store. Returns the ID of the new run.
-pub async fn create_run(client: &Client, args: &NewRun) -> Result<RunId, OpsError> {
+pub async fn create_run(client: &Client, args: &NewRun, warn: impl Fn(String)) -> Result<RunId, OpsError> {
     if args.max_away == Some(MaxUnavailable::Count(0)) {
         return Err(OpsError::Usage(
             "invalid --max-away 0: expected at least 1, or the command could never start".into(),
@@ -100,6 +101,7 @@ pub async fn create_run(client: &Client, args: &NewRun) -> Result<RunId, OpsErro
             .map_err(|error| OpsError::Refused(format!("cannot generate a random run ID: {error}")))?,
     );
     if let Some(input) = &args.input {
+        self_selection_warning(&view, args, &machines).into_iter().for_each(warn);
         input.deliver(&view, &id, |machine| machines.contains(machine)).await?;
     }
     let dir_options =
@@ -127,6 +129,26 @@ pub async fn create_run(client: &Client, args: &NewRun) -> Result<RunId, OpsErro
         })
         .await?;
     Ok(id)
+}
+
+/// Names the machines that get the input only because of metadata that they announce themselves.
+fn self_selection_warning(
+    view: &ClusterView,
+    args: &NewRun,
+    machines: &BTreeSet<MachineId>,
+) -> Option<String> {
+    let keys = Vec::from_iter(args.on.iter().filter_map(|text| Some(parse_metadata_pair(text).ok()?.0)));
+    let is_labelled = |id: &MachineId| {
+        keys.iter().any(|key| view.settings.get(id).is_some_and(|it| it.metadata.contains_key(key)))
+    };
+    let unlabelled = machines.iter().filter(|id| !is_labelled(id)).filter_map(|id| view.machines.get(id));
+    let names = abridged_list(unlabelled.map(|info| info.hostname.as_str()));
+    (args.machines.is_empty() && !keys.is_empty() && !names.is_empty()).then(|| {
+        format!(
+            "the input goes to {names} because of metadata that any machine can announce; for a secret input, use \
+             --machine or `muster machine label`"
+        )
+    })
 }
 
 fn select_machines(view: &ClusterView, args: &NewRun) -> Result<BTreeSet<MachineId>, OpsError> {

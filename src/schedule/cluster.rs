@@ -130,6 +130,8 @@ pub struct MachineState {
     pub cordon: bool,
     /// The agent has stopped or is still registering, so it cannot start units.
     pub agent_stopped: bool,
+    /// Which of the two it is; only for explanations.
+    pub is_registering: bool,
     /// The machine is leaving the cluster, so its units must move.
     pub leaving: bool,
     /// An operator has drained the machine, so its units must move.
@@ -438,6 +440,7 @@ impl MachineState {
             secrets: SecretAccess { labels: settings.metadata.clone(), records: secrets.clone() },
             cordon: settings.cordon,
             agent_stopped: info.agent_stopped || info.registering,
+            is_registering: info.registering && !info.agent_stopped,
             leaving: info.leaving,
             drained: settings.drain,
             will_reboot: false,
@@ -466,6 +469,7 @@ mod tests {
                 &SecretRecords::default(),
             );
             assert_eq!(machine.agent_stopped, stopped, "{text}");
+            assert_eq!(machine.is_registering, word.contains("registering"), "{text}");
         }
     }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use muster_base::clock::wall_time;
 use muster_base::ids::AdmissionId;
+use muster_base::util::limited_read::{self, MAX_SMALL_FILE_BYTES};
 use muster_client::Client;
 use muster_enrollment::certificates::put_certificate_record;
 use muster_enrollment::{
@@ -49,7 +50,7 @@ pub async fn issue_user_certificate(
         return Err(usage(format!("--out: {} is not a directory", out.display())));
     }
     let ca_file = out.join("ca.crt");
-    if std::fs::read_to_string(&ca_file).is_ok_and(|text| !is_cluster_ca(&text)) {
+    if limited_read::text_file(&ca_file, MAX_SMALL_FILE_BYTES).is_ok_and(|text| !is_cluster_ca(&text)) {
         return Err(failed(format!(
             "{} belongs to another CA and would be overwritten: choose another directory with --out",
             ca_file.display()

@@ -1,8 +1,11 @@
 //! Describes units that wait for a key, a heartbeat or another unit.
 
+use std::collections::BTreeMap;
+
 use jiff::Timestamp;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_model::providers::Providers;
 use muster_model::records::conditions::{ConditionState, WaitKind};
 use muster_model::records::unit::DesiredUnitState;
 
@@ -10,6 +13,8 @@ use super::view::ClusterView;
 
 /// Time after which a wait for a heartbeat or unit counts as a problem.
 const LONG_WAIT_SECONDS: u64 = 60;
+/// Number of waiting units that are followed to an intended wait. The limit also ends a cycle.
+const MAX_CHAIN_LENGTH: usize = 16;
 
 /// Returns the scheduler's decision about a started unit on machine `id`.
 pub fn condition_state<'a>(
@@ -47,14 +52,41 @@ pub fn is_wait_a_problem(
     let Some(wait) = &state.waits_for else {
         return (!state.restart_pending && !state.obstacle.is_empty()).then_some(true);
     };
-    Some(match wait.kind {
-        // With a permit, an old copy runs in place of the one that was asked for.
-        WaitKind::Idle if state.permit.is_none() => false,
-        WaitKind::Idle | WaitKind::Transient | WaitKind::Dependency => {
-            wait.since.age_seconds(now) > LONG_WAIT_SECONDS
+    let is_long = wait.since.age_seconds(now) > LONG_WAIT_SECONDS;
+    Some(wait.kind == WaitKind::Error || is_long && !waits_as_intended(view, unit, id, 0))
+}
+
+/// Returns whether a copy is a standby, is switched off by a key, or waits only for units that do so.
+pub(crate) fn waits_as_intended(view: &ClusterView, unit: &UnitName, id: &MachineId, depth: usize) -> bool {
+    if depth > MAX_CHAIN_LENGTH {
+        return false;
+    }
+    // With a permit, an old copy runs in place of the one that was asked for.
+    let wait =
+        condition_state(view, unit, id).filter(|it| it.permit.is_none()).and_then(|it| it.waits_for.as_ref());
+    let awaited = match wait {
+        Some(wait) if wait.kind == WaitKind::Dependency => {
+            let Some(condition) = wait.parse_condition() else { return false };
+            Providers::new(&view.units).of(&condition.subject)
         }
-        WaitKind::Error => true,
-    })
+        Some(wait) => return wait.kind == WaitKind::Idle,
+        None => view
+            .states
+            .get(unit)
+            .and_then(|it| it.get(id))
+            .into_iter()
+            .flat_map(|it| &it.stopped_with)
+            .collect(),
+    };
+    let is_missing = |unit: &&UnitName| !unit.is_template() && view.machine_running_unit(unit).is_none();
+    // Replicas share their conditions, and following all of them would take exponential time.
+    let by_template: BTreeMap<_, _> =
+        awaited.into_iter().filter(is_missing).map(|it| (it.prefix(), it)).collect();
+    !by_template.is_empty()
+        && by_template.into_values().all(|unit| {
+            let machine = view.placed_on(unit).or_else(|| view.assigned_machines.get(unit)?.first());
+            machine.is_some_and(|id| waits_as_intended(view, unit, id, depth + 1))
+        })
 }
 
 /// Describes the wait with which the scheduler has answered the request `generation`. A global unit waits only if all its

@@ -1,13 +1,30 @@
 //! Explains records that cannot be parsed: what follows from each, and how to repair it.
 
+use std::collections::BTreeMap;
+
 use muster_cluster::{Invalid, RecordKey, Snapshot};
 use muster_config::ClientApi;
+use muster_model::records::bounded;
 
 const MAX_LISTED_RECORDS: usize = 20;
 
+/// Returns the invalid records, the first of each author first, so that one machine's cannot hide all others.
+pub(crate) fn invalid_records_in_turns(snapshot: &Snapshot) -> Vec<&Invalid> {
+    let (mut counts, mut records) = (BTreeMap::new(), Vec::new());
+    for invalid in snapshot.invalid.values() {
+        let count = counts.entry(RecordKey::author(&invalid.key)).or_insert(0_usize);
+        *count += 1;
+        records.push((*count, invalid));
+    }
+    if records.len() > MAX_LISTED_RECORDS {
+        records.sort_by_key(|(turn, _)| *turn);
+    }
+    records.into_iter().map(|(_, invalid)| invalid).collect()
+}
+
 /// Returns a sentence for each invalid record, with the record's kind. Beyond a limit, one sentence counts the rest.
 pub fn invalid_record_problems(snapshot: &Snapshot) -> Vec<(Option<RecordKey>, String)> {
-    let listed = snapshot.invalid.values().take(MAX_LISTED_RECORDS);
+    let listed = invalid_records_in_turns(snapshot).into_iter().take(MAX_LISTED_RECORDS);
     let omitted = snapshot.invalid.len().saturating_sub(MAX_LISTED_RECORDS);
     let rest = (omitted > 0)
         .then(|| (None, format!("{omitted} more records cannot be parsed; repair the others to see them")));
@@ -25,7 +42,7 @@ pub fn describe_invalid_record(invalid: &Invalid, api: ClientApi) -> String {
 /// lifts no fence or revocation.
 pub fn repair_advice(key: &str, api: ClientApi) -> String {
     use RecordKey::*;
-    let word = shell_word(key);
+    let word = shell_word(&bounded::line(key, bounded::MAX_TEXT_BYTES));
     let (delete, history, write) = match api {
         ClientApi::V2 => ("rm", "history", "set"),
         ClientApi::V3 => ("del", "get --rev REVISION", "put"),
@@ -48,9 +65,8 @@ pub fn repair_advice(key: &str, api: ClientApi) -> String {
         Some(Reboot(_)) => ("the machine counts as rebooting", remove),
         Some(RebootPause) => ("reboots are blocked", remove),
         Some(RebootPolicy) => ("reboots are blocked", restore),
-        Some(PatchOrder | PatchSchedule | PatchProgress | PatchReport | PatchPackages) => {
-            ("the patch rollout cannot continue", restore)
-        }
+        Some(PatchOrder | PatchSchedule | PatchProgress) => ("the patch rollout cannot continue", restore),
+        Some(PatchReport | PatchPackages) => ("the machine cannot be patched", restore),
         Some(RebootdInfo) => ("the record is ignored", restart("muster-rebootd")),
         Some(Run | RunExecution) => ("the run may not finish", restore),
         Some(Admission(_) | Revocation(_) | Authority | StoreNodes) => {

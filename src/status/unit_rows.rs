@@ -140,7 +140,11 @@ fn row_from_unit_state(
         desired: record.map(|record| record.desired),
         machine: Some(id.clone()),
         hostname: view.machines.get(id).map(|info| info.hostname.clone()),
-        state: Some(state.clone()),
+        // systemd forgets a oneshot service that has finished, and the scheduler does not.
+        state: Some(UnitState {
+            finished: state.finished || state.active.is_inactive() && view.is_finished(unit),
+            ..state.clone()
+        }),
         note: note_cell(view, unit, record, id, state),
         adopted: false,
         problem: copy_fault(view, unit, Some(id), wall_time()).map(|fault| fault.kind),
@@ -268,9 +272,14 @@ fn row_without_unit_state(view: &ClusterView, unit: &UnitName, record: &UnitReco
             Some(other) => {
                 format!("pending until it is known to have stopped on {}", view.machine_name(other))
             }
-            None => copying_note(view, unit)
-                .or_else(|| condition_note(view, unit, id))
-                .unwrap_or_else(|| "not reported by the machine yet".into()),
+            None => {
+                copying_note(view, unit).or_else(|| condition_note(view, unit, id)).unwrap_or_else(|| {
+                    match record.options.quadlet {
+                        true => "not reported yet: its machine is pulling the image".into(),
+                        false => "not reported by the machine yet".into(),
+                    }
+                })
+            }
         },
         None => pending_reason(view, unit),
     };

@@ -47,8 +47,8 @@ struct FakeSystemdState {
     calls: Vec<String>,
     next_pid: u32,
     version: u32,
-    /// Start time of the simulated clock that timestamps unit state changes, in Unix microseconds.
-    epoch_us: u64,
+    /// Whether the wall clock timestamps state changes. Otherwise each comes a second after the unit's previous one.
+    uses_wall_clock: bool,
 }
 
 impl Default for FakeSystemd {
@@ -63,10 +63,9 @@ impl FakeSystemd {
         self.state.lock().expect("fake systemd lock poisoned")
     }
 
-    /// Creates a manager whose timestamps count from `at_us`, in Unix microseconds.
-    pub fn with_start_time(at_us: u64) -> Self {
+    pub fn with_wall_clock() -> Self {
         let fake = Self::default();
-        fake.state().epoch_us = at_us;
+        fake.state().uses_wall_clock = true;
         fake
     }
 
@@ -209,7 +208,10 @@ impl FakeSystemdState {
             ActiveState::Failed => ("failed", "exit-code"),
             _ => ("dead", "success"),
         };
-        let since_us = self.units.get(unit).map_or(self.epoch_us, |status| status.since_us) + 1_000_000;
+        let since_us = match self.uses_wall_clock {
+            true => muster_base::clock::wall_time().as_microsecond().unsigned_abs(),
+            false => self.units.get(unit).map_or(0, |status| status.since_us) + 1_000_000,
+        };
         let invocation = match active.is_running() {
             true => Invocation { id: self.next_pid.to_string(), activated_us: since_us },
             false => Invocation::default(),

@@ -128,6 +128,11 @@ pub enum EventKind {
     HeartbeatUp,
     HeartbeatLost,
     HeartbeatStopped,
+    /// The job of an expected heartbeat has reported a status other than 0.
+    HeartbeatFailed,
+    HeartbeatOverdue,
+    /// An expected heartbeat has succeeded after a failure, or is no longer overdue.
+    HeartbeatRecovered,
     SchedulerElected,
     LeaderElected,
     MemberChanged,
@@ -229,6 +234,8 @@ pub enum ExplanationSubject {
     Unit(String),
     /// Full machine id.
     Machine(String),
+    /// Name of an expected heartbeat. Its present state needs the cluster's records, so the journal alone explains nothing.
+    Heartbeat(String),
 }
 
 /// The present state of a unit or machine, and the events that led to it.

@@ -142,6 +142,7 @@ async fn explain_one(
     let mut topics = match subject {
         ExplanationSubject::Unit(unit) => journal_topics_for_unit(unit),
         ExplanationSubject::Machine(id) => vec![machine_topic(id), STORE_TOPIC.into()],
+        ExplanationSubject::Heartbeat(_) => Vec::new(),
     };
     let page = read(topics.clone()).await?;
     let mut entries = page.entries;
@@ -165,7 +166,7 @@ async fn explain_one(
     look_up_context(client, &mut interpreter, &mut entries).await?;
     let events: Vec<_> = entries.iter().flat_map(|entry| interpreter.events_of(entry)).collect();
     let name = match subject {
-        ExplanationSubject::Unit(unit) => unit.clone(),
+        ExplanationSubject::Unit(name) | ExplanationSubject::Heartbeat(name) => name.clone(),
         ExplanationSubject::Machine(id) => hostname_or_id(&interpreter.hostnames, id),
     };
     let mut explanation = explain(subject, &name, &events);

@@ -20,7 +20,7 @@ mod past_value;
 mod tests;
 
 pub use event::{
-    EventKind, Explanation, ExplanationSubject, MAX_EVENTS, Repeats, Severity, State, TimelineEvent,
+    Cause, EventKind, Explanation, ExplanationSubject, MAX_EVENTS, Repeats, Severity, State, TimelineEvent,
     TimelineQuery,
 };
 pub use fetch::{TimelineFeed, fetch};

@@ -15,6 +15,7 @@ use muster_model::tree::DirectoryTree;
 
 use super::event::{EventKind, TimelineEvent};
 use super::interpret::JournalInterpreter;
+use super::interpret::parse_record;
 
 /// Maximum number of single lookups of each kind. For more host names, all machines are listed in one request.
 const MAX_LOOKUPS: usize = 32;
@@ -78,7 +79,7 @@ async fn look_up_earlier_agents(
     for (id, changes) in first.keys().zip(found) {
         // A record from before a gap may not be the last one.
         if let Some(info) = changes.iter().map_while(key_change_of).find_map(|change| change.value.as_ref()) {
-            interpreter.note_machine_info(id, &serde_json::from_str(info).unwrap_or_default());
+            interpreter.note_machine_info(id, &parse_record(info));
         }
     }
     Ok(())
@@ -135,7 +136,7 @@ pub(super) fn machine_ids_in(events: &[TimelineEvent]) -> impl DoubleEndedIterat
 }
 
 pub(super) fn parse_hostname(info: &str) -> Option<String> {
-    serde_json::from_str::<Value>(info).ok()?["hostname"].as_str().map(String::from)
+    parse_record(info)["hostname"].as_str().map(String::from)
 }
 
 /// Reads a store directory. Returns an empty tree instead of an error if access is denied.

@@ -168,6 +168,16 @@ const REBOOT_CAUSES: [&str; 2] =
     ["m2 began to reboot: new kernel", "m2 was told to reboot: new kernel, asked for by ann"];
 
 #[test]
+fn a_lost_heartbeat_appears_once_although_the_agent_reports_it_too() {
+    let (mut scenario, key) = (Scenario::with_running_unit(), format!("machines/{}/beats/{WEB}", id("m2")));
+    for round in 0..2 {
+        scenario.set(&key, json!({})).remove("expire", &key);
+        scenario.report_unit_state(WEB, "m2", json!({"active": "active", "events": [], "lost": round}));
+    }
+    assert_eq!(scenario.events().iter().filter(|event| event.kind == EventKind::HeartbeatLost).count(), 2);
+}
+
+#[test]
 fn crash_with_exit_status() {
     let mut scenario = Scenario::with_running_unit();
     assert_eq!(scenario.explain_lines(WEB), ["web.service runs on m2", PLACED_CAUSE, START_REQUEST_CAUSE]);

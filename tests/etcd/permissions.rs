@@ -185,7 +185,10 @@ impl Round {
             );
             // The test reads failures from the log.
             let _ = beat.beat().await;
-            let _ = beat.report_result(0).await;
+            let receipt = muster_model::records::expectation::Receipt::new(jiff::Timestamp::now(), 0);
+            let _ = beat
+                .report_result(muster_heartbeat::expected::JobResult { receipt, was_stopped: false })
+                .await;
             // Read the mutes, as `muster notify watch` does.
             let _ = client.read_tree("/muster/notify").await;
             let since = serde_json::from_str("\"2026-01-31T12:00:00Z\"").expect("a time");

@@ -103,8 +103,11 @@ fn logs_roles_and_a_lost_quorum() {
     add_channel(one, &receiver, "quorum", "");
     add_channel(one, &receiver, "ping", "--format ping");
     receiver.request("ping", 1);
+    one.write("/root/web.service", &format!("{DAEMON}\n[X-Fleet]\nGlobal=true"));
+    one.ok(&["muster unit start /root/web.service"]);
     lab.machines().skip(1).for_each(|machine| machine.kill());
-    expect_message(&receiver, "quorum", 1, "open", &["m1 finds no quorum"]);
+    let gone = "m2 does not answer; it ran web.service. m3 does not answer; it ran web.service.";
+    expect_message(&receiver, "quorum", 1, "open", &["m1 finds no quorum", gone]);
     assert!(!one.succeeds(&[&format!(
         "journalctl -o export | grep -a {URL_MARKER} || grep -r {URL_MARKER} /var/lib/muster"
     )]));
@@ -113,9 +116,18 @@ fn logs_roles_and_a_lost_quorum() {
 fn only_a_channel_with_logs_gets_them(one: Machine<'_>, receiver: &Receiver) {
     add_channel(one, receiver, "ops", "");
     add_channel(one, receiver, "logs", "--logs --units crash");
-    one.write("/root/crash.service", "[Service]\nExecStart=/bin/sh -c 'echo private words; sleep 1; exit 3'");
+    let crash = "[Service]\nExecStart=/bin/sh -c 'echo private words $PW; sleep 1; exit 3'\n[X-Muster]\nSecretEnvironment=PW=pw";
+    one.write("/root/crash.service", crash);
+    one.ok(&["printf zebra%s 4711 | muster secret set pw"]);
     one.ok(&["muster unit start --no-block /root/crash.service"]);
-    expect_message(receiver, "logs", 1, "open", &["crash.service", "private words"]);
+    expect_message(receiver, "logs", 1, "open", &["crash.service", "private words [secret]"]);
+    for command in ["unit status crash", "unit ls -o json", "unit logs crash"] {
+        let text = one.ok(&[&format!("muster {command} || true")]);
+        assert!(
+            text.contains("private words") && text.contains("zebra4711") == command.contains("logs"),
+            "{text}"
+        );
+    }
     assert!(!receiver.request("ops", 1).body.contains("private words"));
     one.ok(&["muster unit destroy crash"]);
 }

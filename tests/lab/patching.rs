@@ -321,6 +321,7 @@ fn long_unattended_patching_is_as_careful_as_apt() {
     }
     step!(a_new_codename_fails_the_freeze(&lab, &repository));
     step!(daemons_and_edited_files_outlast_an_installation(&lab, &repository));
+    step!(a_deleted_progress_starts_nothing(&lab));
     step!(a_pin_downgrades(&lab, &repository));
     step!(microcode_needs_a_reboot(&lab, &repository));
     step!(old_kernels_go_on_request(&lab, &repository));
@@ -366,6 +367,19 @@ fn daemons_and_edited_files_outlast_an_installation(lab: &Lab, repository: &Repo
         &["m2: kept edited configuration files", "/etc/app.conf.dpkg-dist"],
     );
     assert!(!muster(lab, "timeline --lines 1000").1.contains("reboot window"));
+}
+
+fn a_deleted_progress_starts_nothing(lab: &Lab) {
+    for machine in lab.machines() {
+        let report = format!("kv get /muster/patch/default/machines/{}", sh(&machine, "cat /etc/machine-id"));
+        wait_until_printed(lab, &report, "\"is_rollout_done\":true");
+    }
+    assert_prints(lab, "kv rm /muster/patch/default/progress", 0, &[]);
+    wait_until_printed(lab, "patch status", "is done: 2 patched");
+    assert_eq!(
+        muster(lab, "timeline --no-fold --lines 1000").1.matches("rollout 4 is installing").count(),
+        1
+    );
 }
 
 fn a_pin_downgrades(lab: &Lab, repository: &Repository) {

@@ -121,7 +121,9 @@ fn every_format_is_delivered_beside_a_hanging_receiver_and_no_url_is_shown() {
     assert_in_time!(slack.at < hang.at + Duration::from_secs(5));
     assert_eq!([&json.json()["cluster"], &json.json()["state"]], ["a&b", "open"]);
     assert!(slack.body.starts_with(r#"{"text":"[a&amp;b] heartbeat dump failed on m1: exit status 1"#));
-    assert!(discord.body.contains(r#""allowed_mentions":{"parse":[]}"#));
+    assert!(
+        discord.head.contains("?wait=true ") && discord.body.contains(r#""allowed_mentions":{"parse":[]}"#)
+    );
     assert!(ntfy.head.contains("x-title: a&b: problem") && ntfy.body.starts_with("heartbeat dump"));
     it.wait_for_output("$M notify ls", "127.0.0.1 did not answer");
     it.ok("$M notify ls -o json; $M timeline; $M secret ls; cat log");
@@ -219,6 +221,79 @@ fn a_wrapped_job_is_silent_on_success_and_fails_if_it_cannot_start() {
         "$M heartbeat --machine m1 --name dump -- /no/such/program; $M heartbeat ls dump",
         "failed (status 127)",
     );
+}
+
+#[test]
+fn a_result_from_a_store_outage_arrives_later_and_once() {
+    let (it, mut cluster) = Fixture::with_store(1);
+    it.ok("$M heartbeat expect dump --every 1day; $M heartbeat expect timed --every 1day");
+    cluster.nodes[0].kill();
+    let job = "$M heartbeat --machine m1 --name";
+    let mut timed =
+        it.command(&format!("TRIGGER_UNIT=a.timer {job} timed -- sh -c 'exit 8' 2>timed")).spawn().unwrap();
+    it.expect(&format!("{job} dump -- sh -c 'exit 7'"), 7, "its result follows");
+    it.wait_for_output("cat timed", "its result follows");
+    assert_eq!(timed.try_wait().unwrap(), None);
+    cluster.nodes[0].start();
+    assert_eq!(timed.wait().unwrap().code(), Some(8));
+    it.expect("$M heartbeat ls timed", 1, "failed (status 8)");
+    it.wait_for_output("$M status", "heartbeat dump failed on m1: exit status 7");
+    it.wait_for_output("$M why dump", "heartbeat dump failed on m1: exit status 7");
+    it.ok(&format!("{job} dump -- true"));
+    it.wait_for_output("$M timeline --unit dump", "heartbeat dump succeeded again on m1");
+    assert_eq!(it.ok("$M timeline --unit dump --no-fold").lines().count(), 2);
+}
+
+#[test]
+fn a_job_that_is_terminated_has_failed_and_a_suspended_one_is_lost() {
+    let (it, _cluster) = Fixture::with_store(1);
+    it.ok("$M heartbeat expect dump --every 1day; $M heartbeat expect server --every 1day --running");
+    let job = "sh -c 'trap \"exit 0\" TERM; kill $PPID; while sleep 0.1; do :; done'";
+    for (name, status, state) in [("dump", 1, "failed (status 143)"), ("server", 0, "waiting")] {
+        it.ok(&format!("$M heartbeat --machine m1 --name {name} -- {job}"));
+        it.wait_for_output(&format!("$M heartbeat ls {name}; echo status $?"), &format!("status {status}\n"));
+        it.expect(&format!("$M heartbeat ls {name}"), status, state);
+    }
+    let frozen =
+        "exec $M heartbeat --machine m1 --name frozen --ttl 2s -- sh -c 'echo $$ >pid; exec sleep 300'";
+    let _wrapper = Daemon::start(&mut it.command(frozen), &it.directory.path().join("log"));
+    it.wait_for_output("$M heartbeat ls frozen", "command");
+    it.ok("kill -STOP $(cat pid)");
+    it.wait_for_output("$M heartbeat ls frozen", "no heartbeat of frozen is alive");
+    it.ok("kill -CONT $(cat pid)");
+    it.wait_for_output("$M heartbeat ls frozen", "command");
+    it.ok("kill $(cat pid)");
+}
+
+#[test]
+fn an_overdue_heartbeat_keeps_its_last_beat_and_is_in_the_timeline() {
+    let (it, _cluster) = Fixture::with_store(1);
+    let _sender = it.start("serve");
+    it.ok("$M heartbeat expect dump --every 4s --grace 1s");
+    it.wait_for_output("$M timeline", "heartbeat dump is overdue");
+    wait_for("the last beat of an overdue heartbeat", TIMEOUT, || {
+        it.ok("$M heartbeat beat dump --machine m1 --ttl 1s");
+        it.wait_for_output("$M heartbeat ls dump", "overdue");
+        it.wait_for_output("$M kv ls /muster/expected/.receipts/dump", "@overdue");
+        it.run("$M heartbeat ls dump").1.contains("s ago")
+    });
+    it.wait_for_output("$M why dump", "heartbeat dump is overdue: its last beat came at");
+    it.expect("$M timeline --unit dump", 0, "heartbeat dump is no longer overdue");
+}
+
+#[test]
+fn an_endless_input_is_refused_with_its_limit() {
+    let (it, _cluster) = Fixture::with_store(1);
+    for command in [
+        "kv set /a",
+        "reboot policy set -",
+        "reboot policy set /dev/zero",
+        "-u ann kv ls",
+        "heartbeat render /dev/zero --to -",
+    ] {
+        let (status, text) = it.run(&format!("$M {command} </dev/zero"));
+        assert!(status != 0 && text.contains("exceeds the limit of"), "{command}: {text}");
+    }
 }
 
 #[test]

@@ -118,6 +118,8 @@ export interface Problem {
   problem_kind: string;
   severity: "critical" | "error" | "warning" | "planned";
   subject: { type: "cluster" | "store" | "member" | "machine" | "unit" | "reboot_group" | "heartbeat" | "channel" | "key"; name?: string };
+  /** The first cause, unless that is the subject itself. */
+  cause: Problem["subject"] | null;
   machine: MachineId | null;
   text: string;
   since: Time | null;

@@ -48,7 +48,9 @@ export function serviceState(service: Service): { label: string; tone: Tone } {
   if (faulty) return copies.some((row) => row.healthy) ? state("degraded") : unitState(faulty);
   if (update) return state(update === "running" ? "updating" : update === "failed" ? "degraded" : update);
   const started = copies.filter((row) => row.desired === "launched");
-  return unitState(started.find((row) => !row.healthy) ?? started[0] ?? copies[0]!);
+  // A standby beside a working copy is as it should be.
+  const working = started.filter((row) => row.state !== "waiting");
+  return unitState(working.find((row) => !row.healthy) ?? working[0] ?? started[0] ?? copies[0]!);
 }
 
 export const needsAttention = ({ template, copies }: Service) =>

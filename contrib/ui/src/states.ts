@@ -5,8 +5,8 @@ import type { Machine, UnitRow } from "./api";
 export type Tone = "ok" | "warning" | "error" | "busy" | "held" | "idle";
 
 const STATES: Record<Tone, string[]> = {
-  ok: ["healthy", "active", "alive", "done", "succeeded", "on time"],
-  warning: ["degraded", "pending", "unknown", "late", "reverting", "reverted", "interrupted"],
+  ok: ["healthy", "up", "active", "alive", "done", "succeeded", "on time"],
+  warning: ["degraded", "pending", "unknown", "late", "reverting", "reverted", "interrupted", "no quorum"],
   error: ["failed", "unreachable", "unhealthy", "restarting", "overdue"],
   busy: ["running", "starting", "updating", "rebooting", "activating", "deactivating", "reloading", "refreshing"],
   held: ["cordoned", "paused", "canary", "waiting"],

@@ -138,7 +138,7 @@ async function nightlyFailureIsExplainedAndRepairedInFewClicks() {
 async function timelineShowsThePast() {
   await visit(await ann(), "timeline", "Timeline");
   const states = page.getByRole("list", { name: "States at the chosen moment" }).getByRole("listitem");
-  await states.filter({ hasText: /^m3healthy$/ }).waitFor();
+  await states.filter({ hasText: /^m3up$/ }).waitFor();
   await button(page, "Units").click();
   const billingIs = (state) => states.filter({ hasText: `billing.service${state}` }).waitFor();
   await billingIs("active");

@@ -39,6 +39,11 @@ test("a replica that moves counts once, and an unhealthy one degrades its servic
   assert.deepEqual([copyTones(service), serviceState(service).label, others], [["ok", "error"], "degraded", []]);
 });
 
+test("a standby does not make its service wait", () => {
+  const [service] = servicesOf([row("a.service/m1", "waiting", { global: true }), row("a.service/m2", "active", { global: true })]);
+  assert.deepEqual([copyTones(service), serviceState(service).label], [["held", "ok"], "active"]);
+});
+
 test("a global unit counts on each machine, and a stopped one nowhere", () => {
   const global = ["m1", "m2"].map((machine) => row(`a.service/${machine}`, "active", { global: true }));
   assert.deepEqual(servicesOf([...global, row("b.service/m1", "inactive", { desired: "loaded" })]).map(copyTones), [["ok", "ok"], []]);

@@ -127,6 +127,9 @@ async function waitingUnitNamesItsConditionAndWhoChangedIt() {
   await hasState(page, "waiting");
   await page.locator(".causes li").filter({ hasText: "/muster/flags/batch" }).filter({ hasText: "ann" }).first().waitFor();
   await inspect(page, "waiting");
+  await page.goto(`${originOf("m1")}/ui/`);
+  await page.getByText("1 on standby or switched off").waitFor();
+  await inspect(page, "standby");
 }
 
 async function secretsShowNoValue() {
@@ -206,6 +209,7 @@ async function pageOpenedWithoutAQuorumShowsTheLastKnownState() {
   await page.getByRole("heading", { name: "No quorum" }).waitFor();
   await sees(panel(page, "Machines, as last known"), "m2");
   await problem("store member m2 is unreachable").waitFor();
+  await row(panel(page, "Store"), "m3", "no quorum", "voter").waitFor();
   await inspect(page, "no-quorum");
   await Promise.all(["m1", "m2"].map((machine) => shell(machine, "systemctl start muster-store")));
   await isLive(page);

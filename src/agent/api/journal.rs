@@ -16,7 +16,7 @@ use url::form_urlencoded;
 
 use muster_base::ids::UnitName;
 use muster_daemon::http::{self, HttpBody};
-use muster_systemd::journal::{JournalEntryStream, JournalError, JournalQuery, JournalReadMode};
+use muster_systemd::journal::{JournalEntryStream, JournalError, JournalQuery, JournalReadMode, last_lines};
 use muster_systemd::systemctl;
 
 use super::AgentApi;
@@ -50,11 +50,12 @@ const REAUTHORIZE_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) async fn handle_request(api: &AgentApi, request: &Request<Bytes>) -> Option<Response<HttpBody>> {
     let page = request.uri().path().strip_prefix("/muster/v1/")?;
     let response = match (page, request.method()) {
-        ("journal" | "status" | "unit-usage", method) if method != Method::GET => {
+        ("journal" | "status" | "tail" | "unit-usage", method) if method != Method::GET => {
             Err(AgentApiError::new(StatusCode::METHOD_NOT_ALLOWED, "only GET is supported here"))
         }
         ("journal", _) => journal_response(api, request).await,
         ("status", _) => status_response(api, request).await,
+        ("tail", _) => tail_response(api, request).await,
         ("unit-usage", _) => unit_usage_response(api, request).await,
         _ => Err(AgentApiError::not_found("page not found")),
     };
@@ -290,7 +291,18 @@ async fn status_response(
     while let Some(line) = lines.next().await.map_err(internal_error)? {
         text.push_str(&String::from_utf8_lossy(&line));
     }
+    let text = api.secret_mask().apply(&text);
     Ok(http::json_response(StatusCode::OK, &json!({ "code": code, "text": text })).map(Into::into))
+}
+
+/// Handles `GET /muster/v1/tail?unit=web.service`, which returns the unit's last lines with the secrets masked.
+async fn tail_response(
+    api: &AgentApi,
+    request: &Request<Bytes>,
+) -> Result<Response<HttpBody>, AgentApiError> {
+    let (unit, _) = authorize_single_unit(api, request).await?;
+    let lines = last_lines(&unit).await;
+    Ok(http::json_response(StatusCode::OK, &json!(api.secret_mask().apply_to_lines(&lines))).map(Into::into))
 }
 
 /// Handles `GET /muster/v1/unit-usage?unit=web.service`, which returns the unit's CPU time and memory.

@@ -11,7 +11,7 @@ mod server;
 
 pub use server::AgentApiServer;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use hyper::{Method, Request, Response, StatusCode};
@@ -26,6 +26,8 @@ use muster_model::records::run::{MAX_RUN_INPUT_BYTES, RUN_INPUT_ROUTE};
 
 use crate::AgentMetrics;
 use crate::presence::facts;
+use crate::units::credentials::CredentialDirectory;
+use crate::units::secret_mask::SecretMask;
 use clients::StoreClients;
 use fleet::ListCache;
 use problem_metrics::ProblemMetrics;
@@ -41,6 +43,7 @@ pub struct AgentApi {
     has_user_certificate: bool,
     /// `None` if the API runs in a command.
     machine_id: Option<MachineId>,
+    credentials: Option<CredentialDirectory>,
 }
 
 impl AgentApi {
@@ -63,6 +66,7 @@ impl AgentApi {
             problem_metrics: ProblemMetrics::default(),
             has_user_certificate: false,
             machine_id: None,
+            credentials: None,
         })
     }
 
@@ -71,9 +75,13 @@ impl AgentApi {
         Self { metrics: Some(metrics), has_user_certificate, ..self }
     }
 
-    /// Enables the routes for the data of this machine's units.
-    pub fn with_machine_id(self, id: MachineId) -> Self {
-        Self { machine_id: Some(id), ..self }
+    /// Enables the routes for the data of this machine's units, and masks their secrets.
+    pub fn with_machine(self, id: MachineId, run_directory: &Path) -> Self {
+        Self { machine_id: Some(id), credentials: Some(CredentialDirectory::below(run_directory)), ..self }
+    }
+
+    fn secret_mask(&self) -> SecretMask {
+        self.credentials.as_ref().map(CredentialDirectory::secret_mask).unwrap_or_default()
     }
 
     /// Handles one request to fleet's API.

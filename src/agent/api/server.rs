@@ -4,6 +4,7 @@
 use std::convert::Infallible;
 use std::io;
 use std::os::unix::net::UnixListener;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,6 +33,7 @@ pub struct AgentApiServer {
     pub cli_settings: ClientSettings,
     pub metrics: Arc<AgentMetrics>,
     pub machine_id: MachineId,
+    pub run_directory: PathBuf,
 }
 
 impl AgentApiServer {
@@ -43,7 +45,8 @@ impl AgentApiServer {
     }
 
     async fn serve(self) {
-        let Self { sockets, listen, machine_settings, cli_settings, metrics, machine_id } = self;
+        let Self { sockets, listen, machine_settings, cli_settings, metrics, machine_id, run_directory } =
+            self;
         if sockets.is_empty() && listen.is_none() {
             return;
         }
@@ -54,7 +57,7 @@ impl AgentApiServer {
         let Ok(api) = START_BACKOFF.retry(open, start_error_logger::<ClientError>()).await;
         let identity = &cli_settings.tls.identity;
         let api = Arc::new(
-            api.with_machine_id(machine_id)
+            api.with_machine(machine_id, &run_directory)
                 .with_metrics(metrics, identity.is_some() && *identity != machine_settings.tls.identity),
         );
         let mut serving = JoinSet::new();

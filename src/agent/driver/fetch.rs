@@ -45,6 +45,7 @@ pub(super) fn spawn_fetch(
         && units[&unit].is_alive();
     let cancel = CancellationToken::new();
     let slot = units.slot(&unit);
+    let had_store_error = slot.has_store_error;
     (slot.prefetch, slot.converted, slot.fetched_hash) = (None, None, Some(hash.clone()));
     if is_update {
         units.slot(&unit).prefetch = Some(UnitPrefetchHandle { hash: hash.clone(), cancel: cancel.clone() });
@@ -61,6 +62,9 @@ pub(super) fn spawn_fetch(
             let text = text.map_err(FetchOutcome::ReadFailed)?;
             let delivered = files.credentials.deliver(&systemd, secrets, &unit, &hash, &text).await;
             let rewritten = delivered.map_err(FetchOutcome::DeliveryFailed)?;
+            if had_store_error && TaggedImage::find(&text).is_some() {
+                return Ok(FetchOutcome::StoreIsBack);
+            }
             let rewritten = translate_dependencies(rewritten.as_ref().unwrap_or(&text)).or(rewritten);
             let resolver = DigestResolver {
                 client: &client,
@@ -146,7 +150,12 @@ pub(super) fn handle_fetch_outcome(
         // Clear the earlier attempt's error, which would otherwise be published until the new version has started.
         units.problems.remove(&unit);
     }
+    units.slot(&unit).has_store_error = matches!(
+        outcome,
+        FetchOutcome::ReadFailed(_) | FetchOutcome::DeliveryFailed(DeliveryError::Unreachable(_))
+    );
     let (kind, problem) = match outcome {
+        FetchOutcome::StoreIsBack => return units.problems.remove(&unit),
         FetchOutcome::Ready(text, None) => return drop(fetched_unit_files.insert(hash, text)),
         FetchOutcome::Ready(source, Some(service)) => {
             let converted = ConvertedUnit { hash, source, service };

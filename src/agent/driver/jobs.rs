@@ -72,6 +72,8 @@ pub(super) enum FetchOutcome {
     /// The fetch succeeded. Holds the unit file's text, and the service generated from it, if any.
     Ready(String, Option<String>),
     Cancelled,
+    /// The store answers again. The fetch starts anew, so that the old error is not shown during a long pull.
+    StoreIsBack,
     ReadFailed(String),
     DeliveryFailed(DeliveryError),
     ConversionFailed(GeneratorError),
@@ -197,7 +199,7 @@ let queued = || {
     /// Starts reading the last journal lines of units that have just failed, and of scheduled jobs whose run has just
     /// ended.
     pub(crate) fn spawn_exit_log_readers(&mut self, context: &DriverContext, units: &mut UnitTable) {
-        let mut new = Vec::new();
+        let (mut new, mut mask) = (Vec::new(), None);
         for (unit, slot) in units.iter_mut() {
             let exit_id = slot.last_exit_id();
             slot.exit_output.take_if(|(id, _)| Some(*id) != exit_id);
@@ -213,6 +215,9 @@ let queued = || {
             }
             units.slot(&unit).exit_output = Some((last_exit_id, None));
             let (systemd, readers) = (context.systemd.clone(), self.journal_permits.clone());
+            // The secrets of this version may be gone by the time the lines are read.
+            let mask =
+                Arc::clone(mask.get_or_insert_with(|| Arc::new(context.files.credentials.secret_mask())));
             let on_panic =
                 move |unit| DriverTaskResult::FailureOutput { unit, last_exit_id, lines: Vec::new() };
             self.spawn_task(unit.clone(), on_panic, async move {
@@ -221,7 +226,7 @@ let queued = || {
                     Some(read) => read.await,
                     None => systemd.last_lines(&unit).await,
                 };
-                DriverTaskResult::FailureOutput { unit, last_exit_id, lines }
+                DriverTaskResult::FailureOutput { unit, last_exit_id, lines: mask.apply_to_lines(&lines) }
             });
         }
     }

@@ -15,7 +15,11 @@ use crate::report;
 use crate::units::files::CompletedRequest;
 
 impl UnitDriver {
-    fn with_health(&self, unit: &UnitName, state: UnitState) -> UnitState {
+    /// Adds what the agent knows of a unit, and systemd does not.
+    fn with_observations(&self, unit: &UnitName, mut state: UnitState) -> UnitState {
+        if state.since.is_empty() && state.active.is_inactive() {
+            state.since = report::format_timestamp(self.context.events.last_end_us(unit));
+        }
         let reports = self.context.health_reports.borrow();
         UnitState {
             heartbeat_lost_at: reports.lost.get(unit).map(|loss| loss.since),
@@ -85,7 +89,7 @@ impl UnitDriver {
                     failed_moves,
                     withdrawn: self.pending_moves.is_withdrawn(unit),
                     stopped_with,
-                    ..self.with_health(unit, state)
+                    ..self.with_observations(unit, state)
                 },
             ))
         };

@@ -35,6 +35,8 @@ pub(super) struct UnitSlot {
     pub converted: Option<ConvertedUnit>,
     /// Hash of the text that the last fetch was for.
     pub fetched_hash: Option<String>,
+    /// Whether the last fetch has failed for lack of the store.
+    pub has_store_error: bool,
     pub prefetch: Option<UnitPrefetchHandle>,
     pub job: Option<RunningJob>,
     /// Whether the unit's files were changed or removed since the last daemon-reload.

@@ -116,6 +116,11 @@ impl UnitEventLog {
         }
     }
 
+    /// Returns when the unit last ended, in Unix microseconds, or 0.
+    pub(super) fn last_end_us(&self, unit: &UnitName) -> u64 {
+        self.queues().get(unit).map_or(0, |queue| queue.tracker.ended_us)
+    }
+
     /// Records whether the unit's current invocation has been told to stop.
     pub(super) fn set_interrupted(&self, unit: &UnitName, is_interrupted: bool) {
         if let Some(queue) = self.queues().get_mut(unit)

@@ -26,6 +26,8 @@ pub(super) struct InvocationTracker {
     awaits_restart: bool,
     /// Whether the invocation was told to stop. A oneshot service has not finished then, even if it exits with 0.
     is_interrupted: bool,
+    /// Time of the last end. systemd forgets it when it unloads the unit.
+    pub ended_us: u64,
 }
 
 impl InvocationTracker {
@@ -62,6 +64,7 @@ impl InvocationTracker {
             }
         }
         if has_ended {
+            self.ended_us = Some(status.since_us).filter(|it| *it > 0).unwrap_or(self.ended_us);
             events
                 .extend(self.observe_end(status).map(|(kind, reason)| event(kind, status.since_us, reason)));
             self.awaits_restart |= status.sub.starts_with("auto-restart");

@@ -156,7 +156,7 @@ impl AgentFiles {
         let [units_dir, completed_requests_dir, pending_starts_dir, health_history_dir] =
             ["units", "acted", "acted/pending", "beats"].map(|name| run_dir.join(name));
         let files = Self {
-            credentials: CredentialDirectory(run_dir.join("credentials")),
+            credentials: CredentialDirectory::below(run_dir),
             units_dir,
             completed_requests_dir,
             pending_starts_dir,

@@ -10,4 +10,5 @@ pub(crate) mod host_units;
 pub(super) mod image_digest;
 pub(super) mod name_check;
 pub mod saved_units;
+pub(crate) mod secret_mask;
 pub(super) mod unit_text;

@@ -3,6 +3,7 @@
 pub mod atomic_file;
 pub mod concurrent;
 pub mod error_chain;
+pub mod limited_read;
 pub mod log_throttle;
 pub mod random;
 pub mod text;

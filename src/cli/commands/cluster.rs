@@ -1,9 +1,9 @@
 //! `muster init`, `muster join` and `muster leave`: add this machine to a cluster or remove it.
 
-use std::io::Read;
 use std::time::Duration;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::limited_read;
 use muster_base::util::text::abridged_list;
 use muster_client::Client;
 use muster_config::AgentFragment;
@@ -112,11 +112,9 @@ fn prepare_machine(listen: Option<&str>) -> Result<MachineSetup, Failure> {
 fn read_token(argument: &str) -> Result<ParsedJoinToken, Failure> {
     let mut text = argument.to_string();
     if argument == TOKEN_FROM_STDIN_ARG {
-        text.clear();
-        // Read at most 64 KiB, which is more than any token needs.
-        let mut input = std::io::stdin().lock().take(1 << 16);
-        let read = input.read_to_string(&mut text);
-        read.map_err(|error| Failure::new(format!("cannot read the token from standard input: {error}")))?;
+        const MAX_INPUT_BYTES: usize = 64 << 10;
+        text = limited_read::text(std::io::stdin(), MAX_INPUT_BYTES)
+            .map_err(|error| Failure::new(format!("cannot read the token from standard input: {error}")))?;
     }
     // A pasted line may contain other words around the token.
     let word = text.split_whitespace().find(|word| word.starts_with("muster") && word.contains('_'));

@@ -6,6 +6,7 @@ use std::path::Path;
 use muster_setup::install::{self, BINARY_PATH};
 
 use crate::Failure;
+use crate::terminal::password::read_line;
 
 /// Install this binary and its systemd units without a package
 ///
@@ -44,8 +45,7 @@ pub(crate) fn offer_install_if_missing() -> Result<(), Failure> {
         err!(
             "Muster's services are not installed. Install /usr/bin/muster, its units and its user now? [y/N] "
         );
-        let mut answer = String::new();
-        std::io::stdin().read_line(&mut answer)?;
+        let answer = read_line()?;
         if matches!(answer.trim().to_lowercase().as_str(), "y" | "yes") {
             return install();
         }

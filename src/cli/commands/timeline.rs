@@ -9,15 +9,19 @@ use jiff::tz::TimeZone;
 use muster_base::clock::wall_time;
 use muster_client::Client;
 use muster_cluster::MachineLookup;
+use muster_heartbeat::expected::{ExpectationState, ExpectationStatus};
+use muster_model::records::expectation::Expectation;
+use muster_model::records::heartbeat::HeartbeatName;
 use muster_status::logs::parse_time;
 use muster_timeline::{
-    self as timeline, Explanation, ExplanationReader, ExplanationSubject, MAX_EVENTS, Severity,
-    TimelineError, TimelineEvent, TimelineFeed, TimelineQuery,
+    self as timeline, Cause, EventKind, Explanation, ExplanationReader, ExplanationSubject, MAX_EVENTS,
+    Severity, State, TimelineError, TimelineEvent, TimelineFeed, TimelineQuery,
 };
 
+use super::heartbeat::expect;
 use crate::arguments::unit_name;
 use crate::terminal::screen::{Colour, ColourMode};
-use crate::terminal::table::local_time;
+use crate::terminal::table::{format_duration, local_time};
 use crate::{Context, Failure, Format, block_on};
 
 /// Number of events shown if neither `--since` nor `--lines` is given.
@@ -69,12 +73,12 @@ pub(crate) struct TimelineArgs {
     follow: bool,
 }
 
-/// Explain why a unit or machine is in its present state
+/// Explain why a unit, machine or expected heartbeat is in its present state
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Exit status: 0 explained; 1 unknown name, or no journal; 64 usage error.\n\n\
     Examples:\n  muster why web@2\n  muster why m2")]
 pub(crate) struct WhyArgs {
-    /// A unit or a machine; add .service to name a unit that is called like a machine
+    /// A unit, a machine or an expected heartbeat; add .service to name a unit that is called like a machine
     #[arg(value_name = "MACHINE|UNIT")]
     name: String,
 }
@@ -187,10 +191,22 @@ impl WhyArgs {
         let reader = ExplanationReader::connect(client).await;
         let machines = MachineLookup::load(reader.client(), []).await?;
         let is_machine = machines.names_and_ids().any(|name| name == self.name);
-        if !is_machine && let Ok(unit) = unit_name(&self.name) {
-            let explanation = reader.explain(&ExplanationSubject::Unit(unit.to_string())).await?;
-            if explanation.state.is_some() {
-                return Ok(explanation);
+        if !is_machine {
+            let mut statuses =
+                expect::read_statuses(reader.client(), Some(&self.name)).await.unwrap_or_default();
+            let name = self.name.parse::<HeartbeatName>().ok().map(|name| name.canonical());
+            let expected = statuses.extract_if(.., |it| Some(&it.name) == name.as_ref()).next();
+            if let Ok(unit) = unit_name(&self.name) {
+                let mut explanation = reader.explain(&ExplanationSubject::Unit(unit.to_string())).await?;
+                if explanation.state.is_some() {
+                    explanation
+                        .notes
+                        .extend(expected.filter(|it| it.is_problem()).map(|it| expectation_summary(&it)));
+                    return Ok(explanation);
+                }
+            }
+            if let Some(status) = expected {
+                return explain_expectation(reader.client(), &status).await;
             }
         }
         let id = machines.find_or_parse_id(&self.name).map_err(|error| match is_machine {
@@ -200,6 +216,52 @@ impl WhyArgs {
         let explanation = reader.explain(&ExplanationSubject::Machine(id.to_string())).await?;
         if explanation.state.is_some() { Ok(explanation) } else { Err(Failure::new(explanation.summary)) }
     }
+}
+
+fn expectation_summary(status: &ExpectationStatus) -> String {
+    let verb = if status.state == ExpectationState::Failed { "has" } else { "is" };
+    format!("heartbeat {} {verb} {}", status.name, expect::state_text(status))
+}
+
+async fn explain_expectation(client: &Client, status: &ExpectationStatus) -> Result<Explanation, Failure> {
+    let (kind, state) = match status.state {
+        ExpectationState::Overdue => (Some(EventKind::HeartbeatOverdue), State::Failed),
+        ExpectationState::Failed => (Some(EventKind::HeartbeatFailed), State::Failed),
+        ExpectationState::Waiting => (None, State::Pending),
+        ExpectationState::OnTime => (None, State::Running),
+    };
+    let mut causes = Vec::new();
+    if let (Some(kind), Some(unit)) = (kind, status.name.service_unit()) {
+        let query = TimelineQuery {
+            unit: Some(unit.to_string()),
+            limit: Some(DEFAULT_EVENT_LIMIT),
+            ..Default::default()
+        };
+        let events = timeline::fetch(client, &query).await?.events;
+        let event = events.into_iter().rfind(|event| event.kind == kind);
+        causes.extend(event.map(|TimelineEvent { index, time, user, text, .. }| Cause {
+            index,
+            time,
+            kind,
+            user,
+            text,
+        }));
+    }
+    let Expectation { every_seconds, grace_seconds, .. } = status.expectation;
+    let [every, grace] = [every_seconds, grace_seconds].map(|seconds| format_duration(seconds.into()));
+    let last =
+        status.last_beat().map(|beat| format!("; the last beat came at {}", local_time(beat.at.into())));
+    Ok(Explanation {
+        subject: ExplanationSubject::Heartbeat(status.name.to_string()),
+        state: Some(state),
+        since: causes.first().map(|cause| cause.time),
+        summary: expectation_summary(status),
+        causes,
+        notes: vec![format!(
+            "it is expected every {every}, with a grace period of {grace}{}",
+            last.unwrap_or_default()
+        )],
+    })
 }
 
 /// Formats the output of `muster why`: the state, then one line per cause. Omits the date from today's timestamps.

@@ -66,6 +66,7 @@ fn run_agent(context: &Context) -> Result<(), Failure> {
             cli_settings: cli?,
             metrics,
             machine_id: id.clone(),
+            run_directory: settings.run_directory.clone(),
         }
         .spawn()
     });

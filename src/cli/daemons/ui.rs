@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use tokio::sync::mpsc;
 
+use muster_base::util::limited_read::{self, MAX_SMALL_FILE_BYTES};
 use muster_client::{Client, GetOptions};
 use muster_config::ClientSettings;
 use muster_daemon::http::HttpServer;
@@ -89,7 +90,8 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
 fn user_name(settings: &ClientSettings) -> Option<String> {
     let by_password = settings.credentials.as_ref().map(|credentials| credentials.username.clone());
     by_password.or_else(|| {
-        let pem = std::fs::read_to_string(&settings.tls.identity.as_ref()?.cert).ok()?;
+        let pem =
+            limited_read::text_file(&settings.tls.identity.as_ref()?.cert, MAX_SMALL_FILE_BYTES).ok()?;
         Certificate::from_pem(&pem).ok()?.common_name
     })
 }

@@ -1,12 +1,13 @@
 //! Reads a password from standard input, without echo on a terminal.
 
-use std::io::{self, BufRead, ErrorKind, IsTerminal, Stdin};
+use std::io::{self, ErrorKind, IsTerminal, Stdin};
 
 use nix::sys::termios::{LocalFlags, SetArg, SpecialCharacterIndices, Termios, tcgetattr, tcsetattr};
 
 use super::signals::SIGINT_STATUS;
 use crate::Failure;
 use crate::terminal::say::MessageStyle;
+use muster_base::util::limited_read;
 
 /// Byte that Ctrl-C produces while the terminal's `ISIG` flag is off.
 const CTRL_C: u8 = 3;
@@ -32,15 +33,19 @@ pub(crate) fn prompt(prompt: &str, voice: MessageStyle) -> Result<String, Failur
     line
 }
 
+/// Reads a line of standard input with its line feed, such as the answer to a question.
+pub(crate) fn read_line() -> Result<String, Failure> {
+    limited_read::line(io::stdin().lock())
+        .map_err(|error| Failure::new(format!("cannot read a line of standard input: {error}")))
+}
+
 fn read_password_line() -> io::Result<String> {
     let input = io::stdin();
     let _no_echo = if input.is_terminal() { Some(NoEchoGuard::new(&input)?) } else { None };
-    let mut line = Vec::new();
-    input.lock().read_until(b'\n', &mut line)?;
-    if line.contains(&CTRL_C) {
+    let line = limited_read::line(input.lock())?;
+    if line.contains(char::from(CTRL_C)) {
         return Err(ErrorKind::Interrupted.into());
     }
-    let line = String::from_utf8(line).map_err(|_| io::Error::other("invalid UTF-8"))?;
     let line = line.strip_suffix('\n').unwrap_or(&line);
     Ok(line.strip_suffix('\r').unwrap_or(line).to_string())
 }

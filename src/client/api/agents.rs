@@ -12,6 +12,7 @@ use tokio_util::bytes::{Buf, Bytes, BytesMut};
 use url::Url;
 
 use muster_base::ids::MachineId;
+use muster_base::util::limited_read::{self, MAX_SMALL_FILE_BYTES};
 use muster_config::{ClientSettings, ClientTls};
 use muster_model::records::machine::MachineInfo;
 use muster_trust as trust;
@@ -94,8 +95,9 @@ impl AgentClient {
         };
         let ca_file = settings.tls.trusted_ca_file.as_ref();
         let uses_builtin_ca = settings.tls.server_name.as_deref() == Some(STORE_DNS_NAME)
-            || ca_file
-                .is_some_and(|file| std::fs::read_to_string(file).is_ok_and(|text| is_cluster_ca(&text)));
+            || ca_file.is_some_and(|file| {
+                limited_read::text_file(file, MAX_SMALL_FILE_BYTES).is_ok_and(|text| is_cluster_ca(&text))
+            });
         let (mut http, mut urls) = (builder()?, BTreeMap::new());
         for (id, info) in machines {
             let Some(mut url) = info.api_url.as_deref().and_then(|text| Url::parse(text).ok()) else {
@@ -230,10 +232,17 @@ impl ResponseLineReader {
     }
 
     pub async fn read_to_end(mut self) -> Result<String, String> {
+        const MAX_ANSWER_BYTES: usize = 16 << 20;
         let mut text = Vec::new();
         while let Some(line) = self.next().await? {
             text.extend_from_slice(&line);
             text.push(b'\n');
+            if text.len() > MAX_ANSWER_BYTES {
+                return Err(format!(
+                    "the agent's answer exceeds the limit of {} MiB",
+                    MAX_ANSWER_BYTES >> 20
+                ));
+            }
         }
         Ok(String::from_utf8_lossy(&text).into_owned())
     }

@@ -19,6 +19,8 @@ pub const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct WebhookRequest {
     pub headers: Vec<(&'static str, String)>,
     pub body: String,
+    /// A query parameter, which replaces that of the same name in the URL.
+    pub parameter: Option<(&'static str, &'static str)>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,9 +57,13 @@ pub async fn post(url: &ChannelUrl, request: WebhookRequest) -> Result<(), Webho
         .user_agent(concat!("muster/", env!("CARGO_PKG_VERSION")))
         .redirect(redirect::Policy::none())
         .timeout(WEBHOOK_TIMEOUT);
+    let mut target = url.expose().clone();
+    if let Some((name, value)) = request.parameter {
+        let others = url.expose().query_pairs().filter(|(other, _)| other != name);
+        target.query_pairs_mut().clear().extend_pairs(others).append_pair(name, value);
+    }
     // Some servers refuse an empty POST that does not state its length.
-    let mut post =
-        http.build().map_err(describe)?.post(url.expose().clone()).header(CONTENT_LENGTH, request.body.len());
+    let mut post = http.build().map_err(describe)?.post(target).header(CONTENT_LENGTH, request.body.len());
     for (name, value) in request.headers {
         post = post.header(name, value);
     }

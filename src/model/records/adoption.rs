@@ -11,6 +11,7 @@ use super::heartbeat::{ServiceInfo, validate_tag};
 use super::unit::UnitState;
 use crate::ActiveState;
 use crate::options::heartbeat::{HealthCheck, HeartbeatOptions};
+use crate::records::bounded::bounded_records;
 use crate::{MACHINES_DIR, RecordTime};
 
 /// Store directory with one subdirectory of adoption records per machine. It is below `/muster/settings`, so that
@@ -58,6 +59,7 @@ impl AdoptionRecord {
 
 /// `/muster/machines/ID/adopted/UNIT`: an adopted unit's state as reported by its machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct AdoptedUnitReport {
     /// The unit's state in systemd. An adopted unit has no generation, so `state.unit_generation` instead holds the
     /// store index of the [`AdoptionRecord`] that this report is based on.
@@ -68,6 +70,8 @@ pub struct AdoptedUnitReport {
     /// no longer matches and the report is ignored.
     pub agent_since: String,
 }
+
+bounded_records!(AdoptedUnitReport);
 
 /// An adopted unit on one machine.
 #[derive(Clone, Debug, PartialEq, Eq)]

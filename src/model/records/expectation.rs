@@ -5,6 +5,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
@@ -54,6 +55,37 @@ pub struct Receipt {
     pub at: RecordTime,
     /// Exit status of the job.
     pub status: u8,
+    /// The job's wrapper has written the receipt. It keeps trying during a store outage.
+    #[serde(default, rename = "retried", skip_serializing_if = "std::ops::Not::not")]
+    pub is_retried: bool,
+}
+
+impl Receipt {
+    pub fn new(at: Timestamp, status: u8) -> Self {
+        Self { at: RecordTime::new(at), status, is_retried: false }
+    }
+}
+
+/// `/muster/expected/.receipts/NAME/@overdue`, which the sender of notifications keeps while a heartbeat is overdue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OverdueMark {
+    pub since: RecordTime,
+    /// The last receipt that the sender has seen.
+    pub last: Option<Receipt>,
+}
+
+const OVERDUE_SUFFIX: &str = "/@overdue";
+
+impl OverdueMark {
+    pub fn key(name: &HeartbeatName) -> Key<Self> {
+        Key::new(receipts_dir(name) + OVERDUE_SUFFIX)
+    }
+}
+
+pub fn parse_overdue_key(key: &str) -> Option<HeartbeatName> {
+    HeartbeatName::from_key_component(
+        key.strip_prefix(RECEIPTS_DIR)?.strip_suffix(OVERDUE_SUFFIX)?.strip_prefix('/')?,
+    )
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

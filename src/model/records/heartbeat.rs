@@ -5,8 +5,9 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use muster_base::ids::{MachineId, NameError};
+use muster_base::ids::{MachineId, NameError, UnitName};
 
+use crate::records::bounded::bounded_records;
 use crate::{HEARTBEATS_DIR, MACHINES_DIR, RecordTime};
 
 /// Name of a heartbeat, often a unit name.
@@ -21,6 +22,7 @@ const MAX_NAME_BYTES: usize = 255;
 /// Value of a heartbeat key. Most heartbeats only refresh the key's TTL, which does not wake watchers. The value is
 /// written again only if it has changed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct HeartbeatRecord {
     /// Start of the current uninterrupted series of heartbeats.
     pub since: RecordTime,
@@ -35,6 +37,8 @@ pub struct HeartbeatRecord {
     #[serde(flatten)]
     pub counters: HeartbeatCounters,
 }
+
+bounded_records!(HeartbeatRecord);
 
 /// Counters kept by the heartbeat sender, published at most once a minute.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -150,6 +154,11 @@ impl HeartbeatName {
     pub fn canonical(&self) -> Self {
         let short = self.0.strip_suffix(".service").unwrap_or(&self.0).trim_end_matches('@');
         short.parse().unwrap_or_else(|_| self.clone())
+    }
+
+    /// Returns the service that an expected heartbeat of this name stands for.
+    pub fn service_unit(&self) -> Option<UnitName> {
+        format!("{}.service", self.canonical()).parse().ok()
     }
 
     /// Returns the name without `.service` and without the `@instance` part.

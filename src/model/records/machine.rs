@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use muster_base::ids::MachineId;
@@ -10,13 +10,15 @@ use muster_base::util::text::to_hex;
 
 use crate::RecordTime;
 use crate::options::resources::ResourceAmounts;
+use crate::records::bounded::bounded_records;
 
 /// Facts about a machine, which its agent publishes at `/muster/machines/ID/info`. The key expires when the machine goes
 /// offline.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct MachineInfo {
     pub id: MachineId,
-    #[serde(deserialize_with = "deserialize_sanitized")]
+    #[serde(deserialize_with = "super::bounded::hostname")]
     pub hostname: String,
     /// IP addresses of the machine, excluding loopback and link-local addresses and those of podman's bridges. The
     /// announced address comes first.
@@ -74,6 +76,8 @@ pub struct MachineInfo {
     pub can_separate_volumes: bool,
 }
 
+bounded_records!(MachineInfo);
+
 impl MachineInfo {
     /// Conditions came with version 0.3.
     pub fn is_at_least_0_3(&self) -> bool {
@@ -94,8 +98,9 @@ impl MachineInfo {
 /// Record of a machine that could not register because a running machine has the same id. It is stored at
 /// `/muster/refused/ID/BOOT`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct RefusedMachineRecord {
-    #[serde(deserialize_with = "deserialize_sanitized")]
+    #[serde(deserialize_with = "super::bounded::hostname")]
     pub hostname: String,
     #[serde(default)]
     pub addresses: Vec<String>,
@@ -103,11 +108,7 @@ pub struct RefusedMachineRecord {
     pub since: RecordTime,
 }
 
-/// Deserializes a string and replaces control characters, so that a machine cannot inject terminal escapes or newlines
-/// into output.
-fn deserialize_sanitized<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
-    String::deserialize(deserializer).map(|text| text.replace(char::is_control, "\u{fffd}"))
-}
+bounded_records!(RefusedMachineRecord);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineResources {

@@ -1,6 +1,7 @@
 //! Records in the store, each with its keys.
 
 pub mod adoption;
+pub mod bounded;
 pub mod budget;
 pub mod certificate;
 pub mod conditions;

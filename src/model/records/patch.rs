@@ -14,6 +14,7 @@ use muster_base::ids::{MachineId, UnitName};
 use super::budget::MaxUnavailable;
 use super::reboot::RebootSchedule;
 use crate::RecordTime;
+use crate::records::bounded::bounded_records;
 
 pub const PATCH_DIR: &str = "/muster/patch";
 
@@ -137,6 +138,7 @@ pub struct RolloutStop {
 
 /// `progress`: the state of the latest rollout. All machines watch it, so it changes only a few times per wave.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct RolloutProgress {
     /// The order as the scheduler last saw it, or as it derived it from the schedule.
     pub order: RolloutOrder,
@@ -156,6 +158,8 @@ pub struct RolloutProgress {
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub stopped_versions: BTreeSet<String>,
 }
+
+bounded_records!(RolloutProgress);
 
 impl RolloutProgress {
     pub fn new(order: RolloutOrder, earlier: Option<&Self>) -> Self {
@@ -316,9 +320,9 @@ impl RolloutRecords {
         Some(progress)
     }
 
-    /// Returns the latest rollout if an operator has ordered or scheduled it. Any machine can write the progress, so
-    /// that record alone permits nothing.
-    pub fn authorized(&self, now: Timestamp) -> Option<RolloutProgress> {
+    /// Returns the latest rollout if an operator has ordered or scheduled it, and it is not over for the machine of
+    /// `report`. Any machine can write the progress, so that record alone permits nothing.
+    pub fn authorized(&self, report: &PatchReport, now: Timestamp) -> Option<RolloutProgress> {
         let current = self.current()?;
         let due = Timestamp::from(current.order.since);
         let is_scheduled = self.schedule.as_ref().is_some_and(|schedule| {
@@ -327,7 +331,8 @@ impl RolloutRecords {
                 && now.checked_add(MAX_CLOCK_SKEW).is_ok_and(|latest| due <= latest)
         });
         let is_ordered = self.order.as_ref().is_some_and(|order| order.number == current.order.number);
-        (is_ordered || is_scheduled).then_some(current)
+        let is_past = report.is_past(&RolloutOrder { scheduled: !is_ordered, ..current.order.clone() });
+        ((is_ordered || is_scheduled) && !is_past).then_some(current)
     }
 
     pub fn next_number(&self) -> u64 {
@@ -368,6 +373,7 @@ pub struct PatchFailure {
 /// `machines/ID`: a machine's part in the latest rollout.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
+#[serde(remote = "Self")]
 pub struct PatchReport {
     pub rollout: u64,
     /// Start of the rollout. Numbers repeat after the records were deleted or restored from a backup.
@@ -412,7 +418,11 @@ pub struct PatchReport {
     pub failure: Option<PatchFailure>,
     /// Attempt whose stop this machine has passed to its `notify_command`.
     pub notified: Option<u32>,
+    /// The machine has seen that the rollout is done. Unlike the progress, no other machine can take that back.
+    pub is_rollout_done: bool,
 }
+
+bounded_records!(PatchReport);
 
 impl PatchReport {
     /// Returns the first report for `order`, with what this one leaves unresolved. `broken` lists the units that are
@@ -444,6 +454,15 @@ impl PatchReport {
         (self.rollout, self.rollout_since) == (order.number, Some(order.since))
     }
 
+    /// Returns whether the machine has left `order` behind, so that it can only be a replay.
+    pub fn is_past(&self, order: &RolloutOrder) -> bool {
+        if self.belongs_to(order) {
+            return self.is_rollout_done;
+        }
+        // An operator's clock may be slow, but the number of a new order is always higher.
+        self.rollout_since >= Some(order.since) && (order.scheduled || self.rollout > order.number)
+    }
+
     pub fn failure_in(&self, order: &RolloutOrder) -> Option<&PatchFailure> {
         self.failure.as_ref().filter(|failure| failure.attempt == order.attempt)
     }
@@ -468,4 +487,43 @@ pub struct ReturnRequest {
     pub since: RecordTime,
     pub group: String,
     pub returns: BTreeMap<UnitName, MachineId>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_machine_repeats_no_rollout_when_the_progress_is_deleted_or_forged() {
+        let at = |day: i64| Timestamp::from_second(day * 86_400).unwrap();
+        let order = |number, day| {
+            RolloutOrder::new(number, at(day), DesiredRolloutState::Running, RolloutOptions::default())
+        };
+        let report = |number, day, is_rollout_done| PatchReport {
+            is_rollout_done,
+            ..PatchReport::default().successor(&order(number, day), "b", &BTreeSet::new())
+        };
+        let ordered = RolloutRecords { order: Some(order(2, 5)), ..RolloutRecords::default() };
+        let times = RebootSchedule {
+            calendar: "daily".into(),
+            time_zone: "UTC".into(),
+            since: RecordTime::new(at(0)),
+        };
+        let scheduled = RolloutRecords {
+            schedule: Some(PatchSchedule { times, options: RolloutOptions::default() }),
+            progress: Some(RolloutProgress::new(order(9, 5), None)),
+            ..RolloutRecords::default()
+        };
+        for (records, report, is_allowed) in [
+            (&ordered, report(1, 4, true), true),
+            (&ordered, report(1, 6, true), true),
+            (&ordered, report(2, 5, false), true),
+            (&ordered, report(2, 5, true), false),
+            (&ordered, report(3, 6, true), false),
+            (&scheduled, report(1, 4, true), true),
+            (&scheduled, report(1, 5, true), false),
+        ] {
+            assert_eq!(records.authorized(&report, at(7)).is_some(), is_allowed, "{report:?}");
+        }
+    }
 }

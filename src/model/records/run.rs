@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use muster_base::ids::{MachineId, UnitName};
 
 use super::budget::{Budget, MaxUnavailable};
+use crate::records::bounded::bounded_records;
 use crate::{ASSIGNMENTS_DIR, RecordTime};
 
 /// Store directory with one subdirectory for each `muster run` command.
@@ -94,6 +95,7 @@ pub struct RunRecord {
 
 /// `/muster/runs/ID/machines/MACHINE`: the execution of a run on one machine. Written before the command starts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct ExecutionRecord {
     /// Kernel boot id of the machine when the command started.
     pub boot_id: String,
@@ -114,6 +116,8 @@ pub struct ExecutionRecord {
     #[serde(rename = "last_words")]
     pub output_tail: Vec<String>,
 }
+
+bounded_records!(ExecutionRecord);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]

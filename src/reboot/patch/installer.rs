@@ -151,7 +151,7 @@ impl<H: RebootHost> PatchInstaller<H> {
 
     /// Returns the rollout that lets this machine install now, if any.
     async fn permission(&self, report: &PatchReport) -> Result<Option<RolloutProgress>, RebootError> {
-        let rollout = self.records.read_rollout().await?.authorized(wall_time());
+        let rollout = self.records.read_rollout().await?.authorized(report, wall_time());
         if let Some(rollout) = rollout.filter(|rollout| needs_request(rollout, report, &self.context.id)) {
             // The scheduler may not have seen the failure of the machine that has just released the lock.
             let reports = self.records.reports(&rollout.order).await?;

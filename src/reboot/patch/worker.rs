@@ -40,10 +40,10 @@ async fn act_until_change<H: RebootHost>(
 ) -> Result<(), RebootError> {
     let PatchInstaller { context, records, .. } = installer;
     let stored = records.read_rollout().await?;
-    let rollout = stored.authorized(wall_time());
     // The coordinator completes the report before it deletes the request, so they are read in the opposite order.
     let (request, _) = context.records.read_request(&context.id).await?;
     let report = installer.report().await?;
+    let rollout = stored.authorized(&report, wall_time());
     let is_needed = rollout.as_ref().is_some_and(|rollout| needs_request(rollout, &report, &context.id));
     match request {
         None if is_needed => request_installation(installer, &report).await?,
@@ -55,6 +55,9 @@ async fn act_until_change<H: RebootHost>(
     }
     if let Some(rollout) = &rollout {
         notify_of_stop(installer, rollout, &report).await?;
+        if rollout.stage == RolloutStage::Done && report.belongs_to(&rollout.order) {
+            installer.update(&report, |report| report.is_rollout_done = true).await?;
+        }
     }
     let running =
         rollout.filter(|rollout| !rollout.is_at_rest() && !rollout.excluded.contains_key(&context.id));

@@ -13,6 +13,7 @@ use muster_config::ClientSettings;
 
 use super::*;
 use crate::assignments::StopEvidence;
+use crate::assignments::AssignmentChange;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 

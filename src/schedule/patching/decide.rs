@@ -9,8 +9,8 @@ use std::time::Duration;
 use muster_base::ids::{MachineId, UnitName};
 use muster_cluster::patch::PatchMember;
 use muster_model::records::patch::{
-    DesiredRolloutState, FrozenPackages, MachinePatchState, PatchExclusion, RolloutOrder, RolloutProgress,
-    RolloutStage, RolloutStop,
+    DesiredRolloutState, FrozenPackages, MachinePatchState, PatchExclusion, PatchReport, RolloutOrder,
+    RolloutProgress, RolloutStage, RolloutStop,
 };
 use muster_model::records::reboot::RebootPhase;
 
@@ -128,6 +128,18 @@ pub(crate) fn advance(
         }
     } else if is_ready && progress.order.desired == DesiredRolloutState::Running {
         enter_next_stage(progress, members);
+    }
+}
+
+/// Ends a rollout that most machines have left behind, as after the deletion of its progress.
+pub(crate) fn end_if_replayed(progress: &mut RolloutProgress, reports: &BTreeMap<MachineId, PatchReport>) {
+    let past = reports.values().filter(|report| report.is_past(&progress.order));
+    if 2 * past.count() > reports.len() {
+        let is_patched =
+            |it: &PatchReport| it.belongs_to(&progress.order) && it.state == MachinePatchState::Patched;
+        progress.waves =
+            vec![reports.iter().filter(|(_, it)| is_patched(it)).map(|(id, _)| id.clone()).collect()];
+        progress.stage = RolloutStage::Done;
     }
 }
 

@@ -107,6 +107,9 @@ async fn drive_group(
     });
     let Some(mut progress) = scheduled.or_else(|| stored.current()) else { return Ok(next) };
     let returning = read_return_request(records).await?;
+    if progress.stage == RolloutStage::Freezing {
+        decide::end_if_replayed(&mut progress, &records.latest_reports().await?);
+    }
     if !progress.is_at_rest() {
         let (members, before) = (records.members(&progress.order).await?, progress.stage);
         let size = u32::try_from(members.len()).unwrap_or(u32::MAX);
@@ -154,7 +157,7 @@ async fn write_progress(
     if before.is_none_or(|before| before.stage != progress.stage) {
         progress.stage_since = now;
     }
-    if !progress.is_active() && before.is_some_and(RolloutProgress::is_active) {
+    if !progress.is_active() && before.map_or(progress.has_ended(), RolloutProgress::is_active) {
         progress.last_ended = progress.last_ended.max(Some(now));
     }
     if records.swap(&records.progress_key(), stored.progress_index, &progress).await? {

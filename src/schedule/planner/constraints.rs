@@ -78,6 +78,7 @@ pub enum UnmetConstraint {
     /// The machine takes no new units.
     Cordoned,
     AgentStopped,
+    Registering,
     /// The machine leaves the cluster.
     Leaving,
     Drained,
@@ -97,6 +98,7 @@ pub fn unschedulable_reason(machine: &MachineState) -> Option<UnmetConstraint> {
     eviction_reason(machine)
         .or(machine.will_shut_down.then_some(UnmetConstraint::Rebooting))
         .or(machine.cordon.then_some(UnmetConstraint::Cordoned))
+        .or(machine.is_registering.then_some(UnmetConstraint::Registering))
         .or(machine.agent_stopped.then_some(UnmetConstraint::AgentStopped))
 }
 

@@ -175,6 +175,7 @@ fn describe_constraint(
         UnmetConstraint::Leaving => {
             format!("{machines} {} the cluster", pluralize(several, "is leaving", "are leaving"))
         }
+        UnmetConstraint::Registering => format!("{machines} {are} still registering"),
         UnmetConstraint::Drained => format!("{machines} {are} drained"),
         UnmetConstraint::Rebooting => {
             format!("{machines} {are} about to reboot")

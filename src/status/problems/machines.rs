@@ -29,7 +29,9 @@ fn started_reboot<'a>(view: &'a ClusterView, id: &'a MachineId) -> Option<&'a Re
 }
 
 pub(super) fn is_reboot_overdue(record: &RebootRecord, now: Timestamp) -> bool {
-    record.shutdown_started_at.unwrap_or(record.since).age_seconds(now) > MAX_PLANNED_REBOOT_SECONDS
+    // A time far in the future would excuse the machine for ever.
+    let started = Timestamp::from(record.shutdown_started_at.unwrap_or(record.since));
+    started.as_second().abs_diff(now.as_second()) > MAX_PLANNED_REBOOT_SECONDS
 }
 
 /// Returns whether a machine is between the shutdown and the end of a coordinated reboot that goes as planned.

@@ -18,9 +18,10 @@ use std::collections::BTreeSet;
 
 use jiff::Timestamp;
 
+use muster_cluster::RecordKey;
 use muster_reboot::overview::RebootGroupStatus;
 
-use super::invalid_records::invalid_record_problems;
+use super::invalid_records::{invalid_record_problems, invalid_records_in_turns};
 use super::view::ClusterView;
 
 pub use problem::{Problem, ProblemKind, ProblemSeverity, ProblemSubject};
@@ -96,16 +97,14 @@ pub fn abridge(problems: &[Problem]) -> impl Iterator<Item = (&[Problem], usize)
 
 fn record_problems(view: &ClusterView) -> Vec<Problem> {
     // The sentence that counts the unlisted records gets the key of the first of them.
-    let invalid =
-        view.snapshot.invalid.keys().zip(invalid_record_problems(&view.snapshot)).map(|(key, (_, text))| {
-            Problem::new(
-                format!("record{key}"),
-                ProblemKind::InvalidRecord,
-                ProblemSubject::Key(key.clone()),
-                text,
-                "",
-            )
-        });
+    let records = invalid_records_in_turns(&view.snapshot).into_iter().map(|invalid| &invalid.key);
+    let invalid = records.zip(invalid_record_problems(&view.snapshot)).map(|(key, (_, text))| {
+        let (id, subject) = (format!("record{key}"), ProblemSubject::Key(key.clone()));
+        Problem {
+            machine: RecordKey::author(key),
+            ..Problem::new(id, ProblemKind::InvalidRecord, subject, text, "")
+        }
+    });
     let unknown = (view.units.is_empty() && !view.states.is_empty()).then(|| {
         let text = format!(
             "machines report {} units that are not in the store, possibly because an older backup was restored; \

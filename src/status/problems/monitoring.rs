@@ -16,7 +16,7 @@ pub(super) fn heartbeat_problems(view: &ClusterView) -> impl Iterator<Item = Pro
 }
 
 fn heartbeat_problem(view: &ClusterView, status: ExpectationStatus) -> Problem {
-    let ExpectationStatus { name, expectation, instances, state, last, .. } = status;
+    let ExpectationStatus { name, expectation, instances, state, last, overdue, .. } = status;
     let problem = |kind, text: String| {
         let (subject, command) = (
             ProblemSubject::Heartbeat(name.to_string()),
@@ -36,10 +36,8 @@ fn heartbeat_problem(view: &ClusterView, status: ExpectationStatus) -> Problem {
     };
     let [period, every] =
         [expectation.receipt_ttl_seconds(), expectation.every_seconds.into()].map(format_duration);
-    problem(
-        ProblemKind::HeartbeatOverdue,
-        format!("is overdue: {beats} within {period}, expected every {every}"),
-    )
+    let text = format!("is overdue: {beats} within {period}, expected every {every}");
+    Problem { since: overdue.map(|mark| mark.since), ..problem(ProblemKind::HeartbeatOverdue, text) }
 }
 
 pub(super) fn channel_problems(view: &ClusterView) -> impl Iterator<Item = Problem> {

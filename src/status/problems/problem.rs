@@ -86,6 +86,8 @@ pub enum ProblemKind {
     HeartbeatOverdue,
     HeartbeatFailed,
     ChannelFailing,
+    /// Only in notifications, because the records show no history.
+    Flapping,
 }
 
 fn json_name(variant: impl Serialize) -> String {

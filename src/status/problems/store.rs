@@ -89,14 +89,15 @@ pub(super) fn store_problems(store: &StoreHealth, view: &ClusterView, now: Times
     problems
 }
 
-/// Finds a member's machine through its reboot record, or else by name.
-fn machine_of<'a>(member: &MemberHealth, view: &'a ClusterView) -> Option<&'a MachineId> {
-    let reboot =
-        view.snapshot.reboots.all_valid().find(|(_, it)| it.store_member_id.as_ref() == Some(&member.id));
-    let mut machines = view.absent_machines.keys().chain(view.machines.keys());
-    reboot
-        .map(|((id, _), _)| id)
-        .or_else(|| machines.find(|id| host_name(view, id) == member.name || id.as_str() == member.name))
+/// Finds a member's machine by name, or else through its reboot record. A machine can claim both, so one that is not
+/// rebooting goes first: no claim then excuses the loss of another machine's member.
+fn machine_of<'a>(member: &MemberHealth, view: &'a ClusterView, now: Timestamp) -> Option<&'a MachineId> {
+    let machines = view.absent_machines.keys().chain(view.machines.keys());
+    let named = machines.filter(|id| host_name(view, id) == member.name || id.as_str() == member.name);
+    named.min_by_key(|id| is_rebooting(view, id, now)).or_else(|| {
+        let mut reboots = view.snapshot.reboots.all_valid();
+        reboots.find(|(_, it)| it.store_member_id.as_ref() == Some(&member.id)).map(|((id, _), _)| id)
+    })
 }
 
 fn member_problem(member: &MemberHealth, view: &ClusterView, now: Timestamp) -> Problem {
@@ -110,7 +111,7 @@ fn member_problem(member: &MemberHealth, view: &ClusterView, now: Timestamp) -> 
         text,
         LIST_MEMBERS_COMMAND,
     );
-    match machine_of(member, view) {
+    match machine_of(member, view, now) {
         Some(machine) => problem.caused_by_machine(machine, is_rebooting(view, machine, now)),
         None => problem,
     }
@@ -177,7 +178,7 @@ fn certificate_problem(member: &MemberHealth, view: &ClusterView, now: Timestamp
         severity,
         ..Problem::new(id, ProblemKind::CertificateOverdue, subject, text, "muster help certificates")
     };
-    Some(match machine_of(member, view) {
+    Some(match machine_of(member, view, now) {
         Some(machine) => problem.caused_by_machine(machine, false),
         None => problem,
     })

@@ -109,6 +109,28 @@ fn a_unit_that_was_stopped_with_its_dependency_waits_for_it() {
 }
 
 #[test]
+fn a_wait_that_comes_from_an_intended_wait_is_intended() {
+    let unit = json!({"hash": "h", "options": {"conditions": {}}, "desired": "launched", "generation": 1});
+    let waiting = |condition: &str, kind: &str| {
+        let wait = json!({"condition": condition, "reason": "r", "kind": kind, "since": TIME, "request": 1});
+        json!({"machine": "m1", "generation": 1, "reason": "", "since": TIME, "conditions": {"stopped": true, "waits_for": wait}})
+    };
+    for (first, count) in [
+        (waiting("key:/on", "idle"), 0),
+        (waiting("unit:gone", "dependency"), 3),
+        (waiting("unit:c.service", "dependency"), 3),
+    ] {
+        let view = view(json!({
+            "units/a.service": unit, "units/b.service": unit, "units/c.service": unit, "machines/m1/units/a.service": null,
+            "schedule/a.service": first,
+            "schedule/b.service": waiting("unit:a.service", "dependency"),
+            "schedule/c.service": waiting("unit:b.service", "dependency"),
+        }));
+        assert_eq!(problems(&view, &store(&[true]), 61).len(), count);
+    }
+}
+
+#[test]
 fn a_row_blames_no_user_for_a_pending_start_or_a_requirement() {
     let note = |changes| unit_rows(&view(changes), false).remove(0).note;
     let pending = json!({"schedule/a.service": {"generation": 2}, "machines/m1/units/a.service": {"active": "inactive"}});

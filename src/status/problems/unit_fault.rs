@@ -13,7 +13,7 @@ use muster_model::{HEARTBEATS_DIR, RecordTime};
 
 use super::machines::host_name;
 use super::problem::ProblemKind;
-use crate::conditions::{condition_state, is_wait_a_problem};
+use crate::conditions::{condition_state, is_wait_a_problem, waits_as_intended};
 use crate::job_status::{job_state, result_text};
 use crate::placement_notes::copying_note;
 use crate::view::ClusterView;
@@ -55,6 +55,9 @@ pub(crate) fn copy_fault(
     let error = || {
         let state = state.filter(|it| !it.error.is_empty())?;
         let is_waiting = !state.stopped_with.is_empty() && !state.active.is_failed();
+        if is_waiting && machine.is_some_and(|id| waits_as_intended(view, unit, id, 0)) {
+            return None;
+        }
         let kind = if is_waiting { ProblemKind::UnitWaiting } else { ProblemKind::UnitFailed };
         fault(kind, &state.error, parse_time(&state.since))
     };

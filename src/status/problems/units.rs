@@ -22,7 +22,7 @@ use crate::view::ClusterView;
 /// Number of waiting units that are followed to find a first cause. The limit also ends a cycle.
 const MAX_DEPENDENCY_DEPTH: usize = 8;
 
-/// Returns the problems of a unit or template. Only a global or adopted unit has one for each machine.
+/// Returns the problems of a unit or template. Only a global or adopted unit has one for each of its machines.
 pub fn unit_problems(view: &ClusterView, unit: &UnitName, now: Timestamp) -> Vec<Problem> {
     own_problems(view, unit, now).map(|problem| trace_wait(view, problem, now)).collect()
 }
@@ -36,17 +36,28 @@ fn own_problems<'a>(
     unit: &'a UnitName,
     now: Timestamp,
 ) -> impl Iterator<Item = Problem> + 'a {
-    let (placed, states) = (view.placed_on(unit), view.states.get(unit));
-    let current = (placed.is_some() || states.is_none()).then_some(placed);
-    let others = states.into_iter().flat_map(|it| it.keys()).map(Some).filter(move |id| *id != placed);
-    let copies = current.into_iter().chain(others).filter_map(move |machine| {
+    let placed = view.placed_on(unit);
+    let is_assigned = |id: &MachineId| view.assigned_machines.get(unit).is_some_and(|all| all.contains(id));
+    // Any machine can report any unit. What it was not given is its own problem, and hides none of the unit's.
+    let reporting =
+        view.states.get(unit).into_iter().flat_map(|it| it.keys()).filter(|id| Some(*id) != placed);
+    let (others, strays): (Vec<_>, Vec<_>) = reporting.partition(|id| is_assigned(id));
+    let current = (placed.is_some() || others.is_empty()).then_some(placed);
+    let problem = move |machine, is_per_machine| {
         let problem =
-            describe_fault(view, unit, machine, copy_fault(view, unit, machine, now)?, is_global(view, unit));
+            describe_fault(view, unit, machine, copy_fault(view, unit, machine, now)?, is_per_machine);
         Some(add_cause(view, unit, problem, now))
-    });
+    };
+    let copies = current.into_iter().chain(others.into_iter().map(Some));
+    let copies = copies.filter_map(move |machine| problem(machine, is_global(view, unit)));
+    let strays = strays.into_iter().filter_map(move |id| problem(Some(id), true));
     let adopted = view.adoptions_of(unit).filter_map(move |adopted| adopted_problem(view, adopted, now));
     copies
         .take(if is_global(view, unit) { usize::MAX } else { 1 })
+        .chain(
+            strays
+                .filter(|problem| !matches!(problem.kind, ProblemKind::JobFailed | ProblemKind::UnitPending)),
+        )
         .chain(adopted)
         .chain(update_problem(view, unit))
 }
@@ -173,11 +184,20 @@ fn former_machine<'a>(view: &'a ClusterView, unit: &'a UnitName, now: Timestamp)
 
 /// Gives a waiting unit the cause of the unit that it waits for.
 fn trace_wait(view: &ClusterView, problem: Problem, now: Timestamp) -> Problem {
+    let first_problem = |unit: &UnitName| {
+        let is_meant = |id: &MachineId| {
+            view.placed_on(unit) == Some(id)
+                || is_global(view, unit)
+                || view.adoptions_of(unit).any(|it| it.machine == *id)
+        };
+        own_problems(view, unit, now)
+            .find(|it| it.cause.is_some() || it.machine.as_ref().is_none_or(is_meant))
+    };
     let awaited = |waiting: &Problem| {
         let unit = waiting.unit().filter(|_| waiting.kind == ProblemKind::UnitWaiting)?;
         let dependencies = stopped_with(view, unit, waiting.machine.as_ref());
         if !dependencies.is_empty() {
-            return dependencies.iter().find_map(|other| own_problems(view, other, now).next());
+            return dependencies.iter().find_map(first_problem);
         }
         let condition =
             condition_state(view, unit, waiting.machine.as_ref()?)?.waits_for.as_ref()?.parse_condition()?;
@@ -190,7 +210,7 @@ fn trace_wait(view: &ClusterView, problem: Problem, now: Timestamp) -> Problem {
         names
             .into_iter()
             .filter_map(|name| name.parse::<UnitName>().ok())
-            .find_map(|unit| own_problems(view, &unit, now).next())
+            .find_map(|unit| first_problem(&unit))
     };
     match std::iter::successors(awaited(&problem), awaited).take(MAX_DEPENDENCY_DEPTH).last() {
         Some(cause) => problem.caused_by(&cause),

@@ -7,6 +7,7 @@ use url::Url;
 
 use muster_client::{Client, ClientError};
 use muster_cluster::patch::child_names;
+use muster_cluster::reboot_groups;
 use muster_enrollment::EnrollmentError;
 use muster_enrollment::certificates::{ca_warnings, indicates_machine_removed, is_rejected_by_members};
 use muster_heartbeat::HeartbeatError;
@@ -23,16 +24,22 @@ use crate::ClusterView;
 use crate::members::member_name;
 use crate::problems::{MemberHealth, StoreHealth};
 
+/// Number of reboot groups up to which reading them all is cheaper than finding out who has written them.
+const MAX_UNCHECKED_GROUPS: usize = 8;
+
 /// Fetches the status report. If one part cannot be read, the report contains the error in its place.
 pub async fn fetch_report(client: &Client, group: &RebootGroup) -> StatusReport {
     let client = &client.with_few_connections();
     let cluster = async { Ok(MachinesAndUnits::new(ClusterView::load_all(client).await?)) };
     let heartbeats = async { list_heartbeats(client, None).await.map(|listing| listing.heartbeats) };
     let reboots = async {
-        let (names, _) = child_names(client, REBOOT_DIR)
-            .await
-            .map_err(|cause| RebootError::Store { doing: "list the reboot groups", cause: cause.into() })?;
-        let groups = names.iter().filter_map(|name| RebootGroup::from_key_component(name)).collect();
+        let store_error =
+            |cause: ClientError| RebootError::Store { doing: "list the reboot groups", cause: cause.into() };
+        let (names, _) = child_names(client, REBOOT_DIR).await.map_err(store_error)?;
+        let groups = match names.len() > MAX_UNCHECKED_GROUPS {
+            true => reboot_groups(client.read_tree(REBOOT_DIR).await.map_err(store_error)?.files.keys()),
+            false => names.iter().filter_map(|name| RebootGroup::from_key_component(name)).collect(),
+        };
         read_reboot_groups(client, group, &groups, None).await
     };
     build_report(client, cluster, Box::pin(reboots), heartbeats, ca_warnings(client)).await

@@ -8,15 +8,14 @@ use tokio::time::{Instant, timeout};
 
 use muster_base::ids::MachineId;
 use muster_client::{ChangeFeed, ChangedMirrorKeys, Client, ClientError, Mirror};
-use muster_cluster::Snapshot;
 use muster_cluster::patch::PatchRecords;
+use muster_cluster::{Snapshot, reboot_groups};
 use muster_enrollment::certificates::ca_warnings;
 use muster_heartbeat::HeartbeatError;
 use muster_heartbeat::list::{HeartbeatStatus, list_heartbeats};
 use muster_heartbeat::mirror::HeartbeatMirror;
 use muster_model::builtin_roles::STORE_USER_PREFIX;
-use muster_model::records::reboot::{RebootGroup, parse_group_from_key};
-use muster_model::tree::DirectoryTree;
+use muster_model::records::reboot::RebootGroup;
 use muster_model::{CERTIFICATES_DIR, MACHINES_DIR, REBOOT_DIR};
 use muster_reboot::records::RebootRecordsSnapshot;
 
@@ -81,9 +80,7 @@ impl<'a> StatusWatcher<'a> {
 
     pub async fn report(&mut self) -> StatusReport {
         let (client, group) = (self.client, self.group);
-        let keys =
-            |tree: &DirectoryTree| tree.files.keys().filter_map(|key| parse_group_from_key(key)).collect();
-        let groups: BTreeSet<RebootGroup> = self.reboot.source.read(keys).unwrap_or_default();
+        let groups = self.reboot.source.read(|tree| reboot_groups(tree.files.keys())).unwrap_or_default();
         // The local mirrors go stale during a store outage, so use them only if these quorum reads succeed.
         let (Ok(indexes), Some(view)) = (poll_indexes(client, group, &groups).await, self.cluster.view())
         else {

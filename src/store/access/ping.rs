@@ -6,7 +6,6 @@ use tokio::sync::Mutex;
 
 use muster_base::clock::{NANOS_PER_SECOND, wall_time};
 use muster_keyspace::Ttl;
-use muster_model::RecordTime;
 use muster_model::records::expectation::{Expectation, Ping, PingRefusal, Receipt, ReceiptSource};
 
 use super::admission::AdmissionError;
@@ -43,7 +42,7 @@ impl Store {
             return Ok(false);
         };
         let (key, ttl) = (ReceiptSource::Url.key(&ping.name), Ttl::from_secs(ttl_seconds));
-        let receipt = Receipt { at: RecordTime::new(wall_time()), status: ping.status };
+        let receipt = Receipt::new(wall_time(), ping.status);
         let Ok(Some(mut stored)) = self.read_record::<Receipt>(&key) else {
             self.write_record(&key, &receipt, ttl_seconds).await?;
             return Ok(true);

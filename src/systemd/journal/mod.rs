@@ -8,4 +8,5 @@ mod wakeup;
 pub use query::{JournalEntryStream, JournalError, JournalQuery, JournalReadMode};
 pub use starts::{LoggedEvent, LoggedEventKind};
 pub(crate) use starts::{last_start_times, logged_events};
-pub(crate) use tail::{last_lines, last_process_output, process_output_since};
+pub use tail::last_lines;
+pub(crate) use tail::{last_process_output, process_output_since};

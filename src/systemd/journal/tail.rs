@@ -21,7 +21,7 @@ const MAX_READ_ATTEMPTS: usize = 3;
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Returns a unit's last journal lines of this boot, oldest first. Returns none if the journal cannot be read.
-pub(crate) async fn last_lines(unit: &UnitName) -> Vec<String> {
+pub async fn last_lines(unit: &UnitName) -> Vec<String> {
     sync_journal().await;
     for _ in 1..MAX_READ_ATTEMPTS {
         let lines = read_unit_tail(unit).await;

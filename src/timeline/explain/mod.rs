@@ -46,6 +46,7 @@ pub(super) fn explain(subject: &ExplanationSubject, name: &str, events: &[Timeli
             history.unit_state().map(|present| with_instance_counts(present, &instances))
         }
         ExplanationSubject::Machine(id) => history.machine_state(id, name),
+        ExplanationSubject::Heartbeat(_) => None,
     };
     let mut explanation = Explanation {
         subject: subject.clone(),

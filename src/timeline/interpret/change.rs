@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use muster_model::journal::JournalKeyChange;
+use muster_model::records::bounded::Bounded;
 
 use crate::event::{EventKind, Severity, State, TimelineEvent};
 
@@ -26,8 +27,8 @@ pub(super) struct RecordChange<'a> {
 
 impl RecordChange<'_> {
     pub(crate) fn parse_values(raw: &JournalKeyChange) -> (Value, Value) {
-        let parse = |text: &Option<String>| text.as_ref().and_then(|text| serde_json::from_str(text).ok());
-        (parse(&raw.prev_value).unwrap_or_default(), parse(&raw.value).unwrap_or_default())
+        let parse = |text: &Option<String>| text.as_deref().map(parse_record).unwrap_or_default();
+        (parse(&raw.prev_value), parse(&raw.value))
     }
 
     pub(crate) fn is_new(&self) -> bool {
@@ -50,6 +51,11 @@ impl RecordChange<'_> {
     pub(crate) fn event(&self, kind: EventKind, text: String) -> TimelineEvent {
         self.blank.clone().with_kind(kind, text)
     }
+}
+
+/// Returns `Null` if `text` is not JSON.
+pub(crate) fn parse_record(text: &str) -> Value {
+    serde_json::from_str::<Bounded<Value>>(text).unwrap_or_default().0
 }
 
 pub(crate) fn hostname_or_id(hostnames: &BTreeMap<String, String>, id: &str) -> String {

@@ -6,6 +6,7 @@
 mod change;
 mod compared_states;
 mod conditions;
+mod expectations;
 mod machines;
 mod patching;
 mod transfers;
@@ -18,13 +19,14 @@ use serde_json::Value;
 
 use muster_model::builtin_roles::{MACHINE_USER_PREFIX, STORE_USER_PREFIX};
 use muster_model::journal::{JournalChange, JournalEntry, JournalKeyChange, MemberObservation, TimelineKey};
+use muster_model::records::bounded;
 
 use super::event::{EventKind, Severity, State, TimelineEvent};
 use change::{RecordChange, str_or_empty};
 use machines::KnownAgent;
 use unit_states::UnitStateInterpreter;
 
-pub(super) use change::hostname_or_id;
+pub(super) use change::{hostname_or_id, parse_record};
 pub(super) use conditions::describe_key_change;
 
 #[derive(Debug, Default)]
@@ -35,6 +37,8 @@ pub struct JournalInterpreter {
     unit_states: UnitStateInterpreter,
     /// The keys that vanished with each machine's last registration and have not returned.
     lost_keys: BTreeMap<String, BTreeSet<String>>,
+    /// Units, each with its machine, whose heartbeat is known to be lost.
+    lost_heartbeats: BTreeSet<(String, String)>,
     /// Machines that are shutting down for a reboot. Their absence is not reported as a failure.
     rebooting: BTreeSet<String>,
     /// Machines with a reboot request for which rebootd has reported nothing yet.
@@ -81,7 +85,10 @@ impl JournalInterpreter {
                 vec![blank.with_kind(EventKind::Gap, text).with_reason(reason).into_warning()]
             }
         };
+        events.retain(|event| !self.repeats_heartbeat_loss(event));
         for event in &mut events {
+            // The text may quote a key, which a machine can choose freely.
+            event.text = bounded::line(&event.text, bounded::MAX_TEXT_BYTES).into();
             if let Some(id) = &event.machine {
                 event.hostname = self.hostnames.get(id).cloned();
             }
@@ -89,6 +96,18 @@ impl JournalInterpreter {
             self.refine_with_machine_history(event);
         }
         events
+    }
+
+    /// The agent reports a loss for `OnHeartbeatLost=`, and the key expires too.
+    fn repeats_heartbeat_loss(&mut self, event: &TimelineEvent) -> bool {
+        use EventKind::*;
+        let Some(copy) = event.unit.clone().zip(event.machine.clone()) else { return false };
+        match event.kind {
+            HeartbeatLost => return !self.lost_heartbeats.insert(copy),
+            HeartbeatUp | UnitStarted => drop(self.lost_heartbeats.remove(&copy)),
+            _ => {}
+        }
+        false
     }
 
     pub(super) fn knows_agent(&self, id: &str) -> bool {
@@ -131,9 +150,8 @@ impl JournalInterpreter {
         let event = match key {
             TimelineKey::Unit(unit) => return units::unit_record_events(&change, unit),
             TimelineKey::Presence(id) => {
-                if !raw.removed.is_empty() {
-                    self.lost_keys.insert(id.into(), raw.removed.iter().cloned().collect());
-                }
+                let lost = (!raw.removed.is_empty()).then(|| raw.removed.iter().cloned().collect());
+                self.lost_keys.extend(lost.map(|keys| (id.into(), keys)));
                 return machines::presence_events(&change, id);
             }
             TimelineKey::RebootLock => return machines::reboot_lock_events(&change),
@@ -157,6 +175,7 @@ impl JournalInterpreter {
                 let was_lost = self.lost_keys.get_mut(machine).is_some_and(|keys| keys.remove(&raw.key));
                 units::heartbeat_event(&change, machine, name, was_lost)
             }
+            TimelineKey::Receipt => expectations::receipt_event(&change),
             TimelineKey::MachineInfo(id) => {
                 let event = machines::machine_info_event(
                     &change,

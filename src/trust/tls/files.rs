@@ -12,13 +12,14 @@ use tokio_rustls::rustls::sign::CertifiedKey;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use muster_base::util::atomic_file;
+use muster_base::util::limited_read;
 use muster_config::KeyPairFiles;
 
 use super::provider::provider;
 use crate::{Certificate, TrustError};
 
 /// Maximum size of a certificate, key or CRL file. It is large enough for a CRL with many entries.
-const MAX_FILE_BYTES: u64 = 64 << 20;
+const MAX_FILE_BYTES: usize = 64 << 20;
 
 /// Inode, size and modification time of each watched file; `None` for a missing file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -35,11 +36,7 @@ impl FileMetadataSnapshot {
 }
 
 pub(crate) fn read_file_with_size_limit(path: &Path) -> Result<Vec<u8>, TrustError> {
-    let length = fs::metadata(path).map_err(TrustError::read_error(path))?.len();
-    if length > MAX_FILE_BYTES {
-        return Err(TrustError::invalid_file(path, format!("is larger than {} MiB", MAX_FILE_BYTES >> 20)));
-    }
-    fs::read(path).map_err(TrustError::read_error(path))
+    limited_read::file(path, MAX_FILE_BYTES).map_err(TrustError::read_error(path))
 }
 
 /// Loads a PEM file, which must hold at least one certificate.

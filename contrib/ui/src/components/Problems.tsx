@@ -1,8 +1,10 @@
 // The list of problems. Each links to the page of its subject.
 
 import { useState } from "preact/hooks";
-import type { Problem } from "../api";
+import type { Problem, Timeline } from "../api";
+import { useFetched } from "../fetched";
 import { count } from "../format";
+import { withQuery } from "../http";
 import { href, keyHref, machineHref, unitHref } from "../router";
 import { Age, WithCommands } from "./basics";
 
@@ -22,29 +24,59 @@ const PAGES: Record<Problem["subject"]["type"], (name: string, kind: string) => 
   key: keyHref,
 };
 
-export function ProblemList({ problems, omitted = 0 }: { problems: Problem[]; omitted?: number }) {
+/** Whether `effect` only says what the loss of the machine of `problem` means for the store. */
+const isStoreEffect = (effect: Problem, problem: Problem) =>
+  problem.subject.type === "machine" &&
+  ["machine_unreachable", "machine_rebooting"].includes(problem.problem_kind) &&
+  ["member_unreachable", "quorum_at_risk"].includes(effect.problem_kind) &&
+  effect.cause?.type === "machine" &&
+  effect.cause.name === problem.subject.name;
+
+/** No record says when a machine was lost, but the timeline does. */
+function useSince({ since, problem_kind, machine }: Problem, mayFetch: boolean) {
+  const isLost = mayFetch && !since && problem_kind === "machine_unreachable";
+  const { data } = useFetched<Timeline>(isLost ? withQuery("timeline", { machine, severity: "warning" }) : null);
+  return since ?? data?.events.findLast((event) => event.kind === "machine_lost")?.time;
+}
+
+function ProblemRow({ problem, effects, isFirst }: { problem: Problem; effects: Problem[]; isFirst: boolean }) {
+  const { problem_kind, severity, subject, text, command } = problem;
+  const since = useSince(problem, isFirst);
+  return (
+    <li>
+      <span class={`state ${TONES[severity]}`} role="img" aria-label={severity} />
+      <p>
+        <a href={PAGES[subject.type](subject.name ?? "", problem_kind)}>
+          {severity === "planned" && "planned: "}
+          <WithCommands text={text} />
+        </a>{" "}
+        {since && (
+          <span class="muted age">
+            for <Age time={since} />
+          </span>
+        )}
+        {effects.length > 0 && <span class="muted effects">{effects.map((effect) => effect.text).join("; ")}</span>}
+      </p>
+      {command && <code class="tag">{command}</code>}
+    </li>
+  );
+}
+
+export function ProblemList({ problems: all, omitted = 0 }: { problems: Problem[]; omitted?: number }) {
   const [showsAll, setShowsAll] = useState(false);
-  if (problems.length === 0) return null;
+  if (all.length === 0) return null;
+  const problems = all.filter((effect) => !all.some((problem) => isStoreEffect(effect, problem)));
   const first = problems.filter(({ problem_kind }, index) => problems[index - MAX_FIRST_PER_KIND]?.problem_kind !== problem_kind);
   return (
     <>
       <ul class="problems" aria-label="Problems">
-        {(showsAll ? problems : first).map(({ id, problem_kind, severity, subject, text, since, command }) => (
-          <li key={id}>
-            <span class={`state ${TONES[severity]}`} role="img" aria-label={severity} />
-            <p>
-              <a href={PAGES[subject.type](subject.name ?? "", problem_kind)}>
-                {severity === "planned" && "planned: "}
-                <WithCommands text={text} />
-              </a>{" "}
-              {since && (
-                <span class="muted age">
-                  for <Age time={since} />
-                </span>
-              )}
-            </p>
-            {command && <code class="tag">{command}</code>}
-          </li>
+        {(showsAll ? problems : first).map((problem) => (
+          <ProblemRow
+            key={problem.id}
+            problem={problem}
+            effects={all.filter((effect) => isStoreEffect(effect, problem))}
+            isFirst={first.includes(problem)}
+          />
         ))}
       </ul>
       {first.length < problems.length && (

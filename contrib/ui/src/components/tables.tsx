@@ -1,7 +1,7 @@
 // The tables that appear on more than one page.
 
 import type { Member, UnitRow } from "../api";
-import { machineName } from "../cluster";
+import { machineName, useCluster } from "../cluster";
 import { milliseconds, number } from "../format";
 import { byState, unitState } from "../states";
 import { type Column, Table, byAge } from "./Table";
@@ -44,17 +44,27 @@ export function UnitTable(props: { rows: UnitRow[]; empty: string; without?: str
   return <Table {...props} label="units" columns={columns} rowKey={(row) => row.id} />;
 }
 
-const MEMBER_COLUMNS: Column<Member>[] = [
+/** Without a quorum no member works, and a former leader leads nobody. */
+const memberColumns = (hasQuorum: boolean): Column<Member>[] => [
   { title: "Member", sort: (member) => member.name, class: "name", cell: (member) => member.name || member.id },
   {
     title: "State",
     sort: (member) => Number(member.healthy),
-    cell: (member) => <State label={member.healthy ? "healthy" : "unreachable"} />,
+    cell: (member) => <State label={!member.healthy ? "unreachable" : hasQuorum ? "healthy" : "no quorum"} />,
   },
   {
     title: "Role",
     sort: (member) => (member.leader ? "leader" : member.role),
-    cell: (member) => (member.leader ? <strong>leader</strong> : member.role === "voter" ? "follower" : member.role),
+    cell: (member) =>
+      !hasQuorum || !member.healthy ? (
+        member.role
+      ) : member.leader ? (
+        <strong>leader</strong>
+      ) : member.role === "voter" ? (
+        "follower"
+      ) : (
+        member.role
+      ),
   },
   { title: "Lag", sort: (member) => member.lag, class: "number", cell: (member) => (member.lag === null ? "–" : number(member.lag)) },
 ];
@@ -71,6 +81,6 @@ const MEMBER_DETAIL_COLUMNS: Column<Member>[] = [
 ];
 
 export function MemberTable({ members, detailed }: { members: Member[]; detailed?: boolean }) {
-  const columns = detailed ? [...MEMBER_COLUMNS, ...MEMBER_DETAIL_COLUMNS] : MEMBER_COLUMNS;
+  const columns = [...memberColumns(useCluster().summary?.health !== "no_quorum"), ...(detailed ? MEMBER_DETAIL_COLUMNS : [])];
   return <Table label="members" columns={columns} rows={members} rowKey={(row) => row.id} pageSize={9} empty="No member is known." />;
 }

@@ -43,11 +43,18 @@ function Health({ cluster, services }: { cluster: Cluster; services: Service[] }
   const isStale = useSignal(connection).state === "stale";
   const { title, tone } = isStale ? { title: `Last known: ${HEALTH[health].title}`, tone: "idle" } : HEALTH[health];
   useTitle(title);
-  const copies = services.flatMap(copyTones);
+  const tones = services.flatMap(copyTones);
+  // A copy that waits as intended, such as a standby, is neither healthy nor missing.
+  const copies = tones.filter((tone) => tone !== "held");
+  const waiting = health === "no_quorum" ? 0 : tones.length - copies.length;
   const figures: [label: string, part: number, total: number][] = [
     ["machines reachable", cluster.machines.rows.filter((machine) => machine.present).length, cluster.machines.rows.length],
     ["units healthy", copies.filter((tone) => tone === "ok").length, copies.length],
-    ["members healthy", cluster.members.rows.filter((member) => member.healthy).length, cluster.members.rows.length],
+    [
+      health === "no_quorum" ? "members reachable" : "members healthy",
+      cluster.members.rows.filter((member) => member.healthy).length,
+      cluster.members.rows.length,
+    ],
   ];
   return (
     <div class={`panel health ${tone}`}>
@@ -64,6 +71,11 @@ function Health({ cluster, services }: { cluster: Cluster; services: Service[] }
               <strong>{number(part)}</strong> of {number(total)} {label}
             </p>
           ))}
+        {waiting > 0 && (
+          <p>
+            <strong>{number(waiting)}</strong> on standby or switched off
+          </p>
+        )}
       </div>
       <ProblemList problems={problems} omitted={omitted} />
     </div>

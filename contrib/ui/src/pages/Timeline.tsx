@@ -64,8 +64,10 @@ function useEvents(rangeMs: number, end: number | null, query: Route["query"], v
 /** Returns present states with the time they began, for rows whose last change is older than the fetched events. */
 function presentBars(cluster: Cluster, showsUnits: boolean, { unit, machine }: Route["query"]): [string, Bar][] {
   if (!showsUnits) {
-    const rows = cluster.machines.rows.filter((row) => row.state === "healthy" && row.since && !unit && (!machine || row.id === machine));
-    return rows.map((row) => [row.id, { from: Date.parse(row.since!), state: "healthy", machine: null }]);
+    const rows = cluster.machines.rows.filter(
+      (row) => ["healthy", "degraded"].includes(row.state) && row.since && !unit && (!machine || row.id === machine),
+    );
+    return rows.map((row) => [row.id, { from: Date.parse(row.since!), state: "up", machine: null }]);
   }
   return cluster.units.rows
     .filter((row) => row.since && (row.active === "active" || row.active === "failed"))

@@ -27,7 +27,9 @@ function append(rows: Map<string, Bar[]>, id: string, bar: Bar) {
 export function machineBars(events: TimelineEvent[]): Map<MachineId, Bar[]> {
   const rows = new Map<string, Bar[]>();
   for (const { unit, machine, state, time } of events) {
-    if (!unit && machine && state) append(rows, machine, { from: Date.parse(time), state, machine: null });
+    // A machine's events say nothing of its units, so they cannot tell "healthy" from "degraded".
+    if (!unit && machine && state)
+      append(rows, machine, { from: Date.parse(time), state: state === "healthy" ? "up" : state, machine: null });
   }
   return rows;
 }

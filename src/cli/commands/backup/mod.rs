@@ -6,6 +6,7 @@ mod summary;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use muster_base::util::limited_read::{self, MAX_SMALL_FILE_BYTES};
 use muster_client::{BackupDownload, BackupTransferError, Client};
 use muster_config::StoreFragment;
 use muster_enrollment::EnrollmentDir;
@@ -89,7 +90,8 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
 /// Returns the keys for secrets that this user can read on this member. The caller warns if a needed one is missing.
 fn local_secret_keys(context: &Context) -> Vec<SecretKey> {
     let file = context.section::<StoreFragment>().ok().and_then(|store| store.secret_key_file);
-    let configured = file.and_then(|path| SecretKey::from_file_content(&std::fs::read(path).ok()?));
+    let configured = file
+        .and_then(|path| SecretKey::from_file_content(&limited_read::file(path, MAX_SMALL_FILE_BYTES).ok()?));
     let ca_keys = EnrollmentDir::system().and_then(|directory| directory.load_ca_keys()).unwrap_or_default();
     configured.into_iter().chain(ca_keys.iter().filter_map(SecretKey::from_ca_key)).collect()
 }

@@ -134,7 +134,7 @@ async fn run_simulated_agent(
     info.boot_id = format!("{}-{boot}", info.boot_id);
     let fragment = ClientFragment { endpoints: Some(endpoints), ..ClientFragment::default() };
     let client = Client::new(&ClientSettings::try_from(fragment)?)?;
-    let systemd = Systemd::new(FakeSystemd::with_start_time(now.as_microsecond().unsigned_abs()));
+    let systemd = Systemd::new(FakeSystemd::with_wall_clock());
     let metrics = AgentMetrics::new()?;
     agent::run(&settings, client, systemd, info, metrics, None, CancellationToken::new())
         .await

@@ -14,14 +14,18 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
+use muster_base::clock::wall_time;
+use muster_heartbeat::expected::JobResult;
 use muster_heartbeat::probe::HealthMonitor;
 use muster_heartbeat::sender::HeartbeatSender;
 use muster_heartbeat::supervise::{
     FINAL_HEARTBEAT_TIMEOUT, LoggingHeartbeatSender, time_since_healthy, wait_for_health_change,
 };
+use muster_model::records::expectation::Receipt;
 use muster_model::records::heartbeat::HeartbeatName;
 
 use super::HealthCheckArgs;
+use super::result::{deliver_later, try_to_deliver};
 use crate::failure::propagate_exit_status;
 use crate::{Failure, block_on};
 
@@ -45,26 +49,26 @@ pub(super) fn run(
         let mut signals = listen_for_signals()?;
         let _endpoint_refresh = sender.spawn_endpoint_refresh();
         tokio::spawn(address_tracker);
-        let mut child = spawn_or_report_failure(command, &sender).await?;
+        let mut child = spawn_or_report_failure(command, &sender, &mut signals).await?;
         let mut health = check_args.spawn_health_monitor(None, sender.interval());
         let mut reporter = LoggingHeartbeatSender::new(sender.clone().with_pid(child.id()));
         let exited = CancellationToken::new();
-        let mut sending = Box::pin(send_heartbeats(&mut reporter, &mut health, &exited));
+        let mut sending = Box::pin(send_heartbeats(&mut reporter, &mut health, child.id(), &exited));
         let (status, stop_requested) = tokio::select! {
             ended = forward_signals_until_exit(&mut child, &mut signals) => ended?,
             () = &mut sending => unreachable!("heartbeats end only after the command"),
         };
         exited.cancel();
+        let result =
+            job_result(propagate_exit_status(status).err().map_or(0, |failure| failure.code), stop_requested);
         let deadline = Instant::now() + FINAL_HEARTBEAT_TIMEOUT;
         // An abandoned heartbeat could reach the store after the last request, and restore the full TTL.
         let _ = timeout(FINAL_HEARTBEAT_TIMEOUT / 2, sending).await;
         // Delete the heartbeat key only after an intended exit. After a failure, let it expire, so that watchers see
         // `lost`.
+        let mut is_delivered = false;
         let last_request = async {
-            let code = propagate_exit_status(status).err().map_or(0, |failure| failure.code);
-            if !stop_requested && let Err(error) = sender.report_result(code).await {
-                errln!("muster: {error}");
-            }
+            is_delivered = try_to_deliver(&sender, result).await;
             if status.success() || stop_requested {
                 reporter.stop().await;
             } else {
@@ -74,21 +78,34 @@ pub(super) fn run(
         if timeout_at(deadline, last_request).await.is_err() {
             errln!("muster: the store does not respond, so the heartbeat may stay alive until its TTL ends");
         }
+        if !is_delivered {
+            deliver_later(&sender, result, signals.recv()).await;
+        }
         Ok(status)
     })?;
     propagate_exit_status(status)
 }
 
+/// A job that was told to stop has not done its work, even if it has exited with 0.
+fn job_result(code: u8, was_stopped: bool) -> JobResult {
+    const TERMINATED: u8 = 128 + Signal::SIGTERM as u8;
+    let receipt = Receipt::new(wall_time(), if was_stopped && code == 0 { TERMINATED } else { code });
+    JobResult { receipt: Receipt { is_retried: true, ..receipt }, was_stopped }
+}
+
 /// Starts the command. If it cannot start, an expected heartbeat has failed.
-async fn spawn_or_report_failure(command: &[OsString], sender: &HeartbeatSender) -> Result<Child, Failure> {
+async fn spawn_or_report_failure(
+    command: &[OsString],
+    sender: &HeartbeatSender,
+    signals: &mut mpsc::UnboundedReceiver<Signal>,
+) -> Result<Child, Failure> {
     let failure = match Command::new(&command[0]).args(&command[1..]).spawn() {
         Ok(child) => return Ok(child),
         Err(error) => Failure::with_code(127, format!("cannot run {}: {error}", command[0].display())),
     };
-    match timeout(FINAL_HEARTBEAT_TIMEOUT, sender.report_result(failure.code)).await {
-        Ok(Ok(())) => {}
-        Ok(Err(error)) => errln!("muster: {error}"),
-        Err(_) => errln!("muster: the store does not respond, so this failure may go unreported"),
+    let result = job_result(failure.code, false);
+    if timeout(FINAL_HEARTBEAT_TIMEOUT, try_to_deliver(sender, result)).await != Ok(true) {
+        deliver_later(sender, result, signals.recv()).await;
     }
     Err(failure)
 }
@@ -126,6 +143,7 @@ async fn forward_signals_until_exit(
 async fn send_heartbeats(
     reporter: &mut LoggingHeartbeatSender,
     health: &mut Option<HealthMonitor>,
+    pid: Option<u32>,
     exited: &CancellationToken,
 ) {
     let mut ticks = tokio::time::interval(reporter.interval());
@@ -138,10 +156,17 @@ async fn send_heartbeats(
             () = wait_for_health_change(health) => {}
         }
         match health.as_ref().is_none_or(HealthMonitor::is_healthy) {
+            true if pid.is_some_and(is_suspended) => {}
             true => reporter.beat().await,
             false => reporter.shorten_ttl(time_since_healthy(health)).await,
         }
     }
+}
+
+/// Returns whether a signal such as SIGSTOP has halted a process. Its state follows its name, which may hold any text.
+fn is_suspended(pid: u32) -> bool {
+    let stat = std::fs::read(format!("/proc/{pid}/stat")).unwrap_or_default();
+    stat.rsplit(|byte| *byte == b')').next().is_some_and(|fields| fields.starts_with(b" T"))
 }
 
 /// Installs handlers for [`FORWARDED_SIGNALS`] and returns a channel of received signals.

@@ -76,7 +76,7 @@ pub(super) fn run(
 }
 
 /// Returns the expectations that match `name`, if the user may read them.
-pub(super) async fn read_statuses(
+pub(crate) async fn read_statuses(
     client: &Client,
     name: Option<&str>,
 ) -> Result<Vec<ExpectationStatus>, Failure> {
@@ -90,17 +90,20 @@ pub(super) async fn read_statuses(
     Ok(statuses)
 }
 
+pub(crate) fn state_text(status: &ExpectationStatus) -> String {
+    match status.state {
+        ExpectationState::OnTime => "on time".into(),
+        ExpectationState::Waiting => "waiting".into(),
+        ExpectationState::Overdue => "overdue".into(),
+        ExpectationState::Failed => {
+            format!("failed (status {})", status.last_beat().map_or(0, |receipt| receipt.status))
+        }
+    }
+}
+
 pub(super) fn render_table(statuses: &[ExpectationStatus], now: Timestamp) -> String {
     let row = |status: &ExpectationStatus| {
-        let (record, last) = (&status.expectation, status.last.as_ref().map(|(_, receipt)| receipt));
-        let state = match status.state {
-            ExpectationState::OnTime => "on time".into(),
-            ExpectationState::Waiting => "waiting".into(),
-            ExpectationState::Overdue => "overdue".into(),
-            ExpectationState::Failed => {
-                format!("failed (status {})", last.map_or(0, |receipt| receipt.status))
-            }
-        };
+        let (record, last, state) = (&status.expectation, status.last_beat(), state_text(status));
         vec![
             status.name.to_string(),
             state,
@@ -124,6 +127,6 @@ pub(super) fn to_json(status: &ExpectationStatus) -> Value {
         "name": status.name, "state": status.state, "instances": status.instances, "min": record.min,
         "every_seconds": record.every_seconds, "grace_seconds": record.grace_seconds, "since": record.since,
         "running": record.counts_running_command,
-        "has_url": record.token_hash.is_some(), "last": status.last.as_ref().map(|(_, receipt)| receipt),
+        "has_url": record.token_hash.is_some(), "last": status.last_beat().map(|it| json!({"at": it.at, "status": it.status})),
     })
 }

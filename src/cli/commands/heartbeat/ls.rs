@@ -7,6 +7,7 @@ use muster_client::Client;
 use muster_config::{DnsFragment, DnsSettings};
 use muster_heartbeat::export;
 use muster_heartbeat::list::{HeartbeatStatus, list_heartbeats};
+use muster_status::ClusterView;
 
 use super::expect;
 use crate::terminal::{say, table};
@@ -40,11 +41,19 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
 async fn list(args: Args, context: &Context) -> Result<(), Failure> {
     let client = Client::new(&context.client_settings()?)?;
     let name = args.name.or(args.service);
-    let heartbeats = list_heartbeats(&client, name.as_deref()).await?.heartbeats;
+    let mut heartbeats = list_heartbeats(&client, name.as_deref()).await?.heartbeats;
     if let Some(list_format) = context.service_format {
         let domain = DnsSettings::try_from(context.section::<DnsFragment>()?)?.domain;
         say::print_data(&export::render_services(&heartbeats, list_format, domain.trim_end_matches('.')))?;
         return Ok(());
+    }
+    // A machine without a running agent is known from its certificate or its rebootd, to users who may read those.
+    if heartbeats.iter().any(|it| it.hostname.is_none())
+        && let Ok(view) = ClusterView::load_all(&client).await
+    {
+        for heartbeat in heartbeats.iter_mut().filter(|it| it.hostname.is_none()) {
+            heartbeat.hostname = view.absent_machines.get(&heartbeat.machine).cloned().flatten();
+        }
     }
     let expected = expect::read_statuses(&client, name.as_deref()).await?;
     match context.output {

@@ -1,10 +1,11 @@
 //! `muster heartbeat`.
 
 mod command;
-mod expect;
+pub(super) mod expect;
 mod ls;
 mod remove;
 mod render;
+mod result;
 mod watch;
 
 use std::ffi::OsString;
@@ -15,14 +16,17 @@ use clap::Subcommand;
 use futures_util::future::{BoxFuture, FutureExt};
 
 use muster_agent::presence::address::track_address;
+use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::Client;
 use muster_config::{AddressSelector, AgentFragment, HeartbeatFragment, HeartbeatSettings, HumanDuration};
 use muster_daemon::{instance, logging};
+use muster_heartbeat::expected::JobResult;
 use muster_heartbeat::probe::{HealthChecker, HealthMonitor, HealthThresholds};
 use muster_heartbeat::sender::{HeartbeatOutcome, HeartbeatSender};
 use muster_heartbeat::supervise::{self, FINAL_HEARTBEAT_TIMEOUT, LoggingHeartbeatSender};
 use muster_model::options::heartbeat::{CheckOptions, HealthCheck, parse_check_timeout};
+use muster_model::records::expectation::Receipt;
 use muster_model::records::heartbeat::{HeartbeatName, HeartbeatSource, ServiceInfo, validate_tag};
 use muster_setup::machine_id;
 use muster_systemd::{Bus, Systemd, systemd1};
@@ -57,6 +61,10 @@ pub(crate) struct Args {
 
     #[command(flatten)]
     checking: HealthCheckArgs,
+
+    /// Only deliver this result of the command; the wrapper starts this if the store is away
+    #[arg(long, hide = true, value_name = "JSON", value_parser = |text: &str| serde_json::from_str::<JobResult>(text))]
+    result: Option<JobResult>,
 
     /// Run this command, send heartbeats while it runs, and exit with its status
     #[arg(last = true, value_name = "COMMAND")]
@@ -217,7 +225,9 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             block_on(async {
                 tokio::spawn(address_tracker);
                 let outcome = sender.beat().await?;
-                sender.report_result(0).await?;
+                sender
+                    .report_result(JobResult { receipt: Receipt::new(wall_time(), 0), was_stopped: false })
+                    .await?;
                 if outcome == HeartbeatOutcome::Created && !sender.has_address().await {
                     errln!(
                         "muster: heartbeat {name} has no address because this machine has no routable one; use --address"
@@ -256,6 +266,9 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             };
             let (sender, address_tracker) =
                 args.beat.into_sender(&name, HeartbeatSource::Command, context)?;
+            if let Some(result) = args.result {
+                return block_on(result::keep_trying(&sender, result));
+            }
             logging::init()?;
             command::run(&args.command, sender, address_tracker, args.checking)
         }

@@ -10,6 +10,7 @@ use tokio::process::Command;
 use tokio::time::{Instant, timeout};
 
 use muster_base::util::atomic_file::{self, DEFAULT_MODE};
+use muster_base::util::limited_read;
 use muster_client::Client;
 use muster_daemon::logging;
 use muster_heartbeat::mirror::HeartbeatMirror;
@@ -187,7 +188,8 @@ fn default_output_path(template: &Path) -> Result<PathBuf, Failure> {
 }
 
 fn read_template(path: &Path) -> Result<String, Failure> {
-    fs::read_to_string(path)
+    const MAX_TEMPLATE_BYTES: usize = 16 << 20;
+    limited_read::text_file(path, MAX_TEMPLATE_BYTES)
         .map_err(|error| Failure::usage(format!("cannot read {}: {error}", path.display())))
 }
 

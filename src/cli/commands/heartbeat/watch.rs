@@ -1,9 +1,12 @@
 //! `muster heartbeat watch`.
 
+use std::io::IsTerminal;
+
 use tokio::process::Command;
 
 use muster_base::clock::wall_time;
 use muster_client::Client;
+use muster_cluster::MachineLookup;
 use muster_heartbeat::list::HeartbeatStatus;
 use muster_heartbeat::tracker::HeartbeatChange;
 use muster_heartbeat::watch::watch;
@@ -34,7 +37,13 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     block_on(async {
         let command = args.exec.as_deref();
         let report = async |name: &str, machine: &str, event: &str| {
-            say::print_formatted(output, &(format_event(name, machine, event, output) + "\n"))?;
+            // Scripts read the id from the third column.
+            let shown = match output != Format::Json && std::io::stdout().is_terminal() {
+                true => machine_name(&client, machine).await,
+                false => None,
+            };
+            let line = format_event(name, shown.as_deref().unwrap_or(machine), event, output);
+            say::print_formatted(output, &(line + "\n"))?;
             if let Some(command) = command {
                 run_exec_command(command, name, machine, event).await;
             }
@@ -62,6 +71,11 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
         let trouble = |trouble| errln!("muster: {trouble}; still watching");
         match watch(&client, args.name.as_deref(), initial, on_change, trouble).await? {}
     })
+}
+
+async fn machine_name(client: &Client, id: &str) -> Option<String> {
+    let id = id.parse().ok()?;
+    Some(MachineLookup::load(&client.with_stale_reads(), []).await.ok()?.display_name(&id))
 }
 
 fn format_event(name: &str, machine: &str, event: &str, output: Format) -> String {

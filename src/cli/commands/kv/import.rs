@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use muster_base::clock::wall_time;
+use muster_base::util::limited_read;
 use muster_client::{Client, PutOptions};
 use muster_store::backup::etcd04_snapshot::{Etcd04Snapshot, ImportStep};
 
@@ -51,9 +52,15 @@ pub(crate) async fn import_snapshot(
     client: &Client,
     output: &KvOutput,
 ) -> Result<(), Failure> {
-    let Ok(bytes) = tokio::fs::read(path).await else {
-        outln!("cannot read snapshot file {}", path.display());
-        return Err(Failure::with_code(1, ""));
+    const MAX_SNAPSHOT_BYTES: usize = 512 << 20;
+    let bytes = match limited_read::file(path, MAX_SNAPSHOT_BYTES) {
+        Ok(bytes) => bytes,
+        Err(error) => {
+            outln!("cannot read snapshot file {}", path.display());
+            // etcdctl names no cause.
+            let is_too_large = error.kind() == std::io::ErrorKind::FileTooLarge;
+            return Err(Failure::with_code(1, if is_too_large { error.to_string() } else { String::new() }));
+        }
     };
     let snapshot = Etcd04Snapshot::parse(&bytes).map_err(|problem| {
         errln!("cannot use {}: {problem}", path.display());

@@ -1,10 +1,10 @@
 //! Parses TTL arguments and reads values from standard input.
 
-use std::io::Read;
 use std::time::Duration;
 
 use super::output::report_invalid_argument;
 use crate::Failure;
+use muster_base::util::limited_read;
 
 /// Parses a TTL into whole seconds. Accepts a number of seconds or a duration such as `5s` or `1m30s`.
 pub(super) fn parse_ttl(text: &str) -> Result<u64, String> {
@@ -30,8 +30,9 @@ pub(crate) fn value_or_stdin(given: Option<String>) -> Result<String, Failure> {
     if let Some(value) = given {
         return Ok(value);
     }
-    let mut value = String::new();
-    std::io::stdin().read_to_string(&mut value).map_err(|error| {
+    // The limit of the store and of etcd on a request.
+    const MAX_VALUE_BYTES: usize = 10 << 20;
+    let value = limited_read::text(std::io::stdin(), MAX_VALUE_BYTES).map_err(|error| {
         report_invalid_argument(format!("cannot read the value from standard input: {error}"))
     })?;
     if value.is_empty() {

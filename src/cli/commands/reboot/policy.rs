@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use clap::Subcommand;
 use serde_json::json;
 
+use muster_base::util::limited_read::{self, MAX_SMALL_FILE_BYTES};
 use muster_client::Client;
 use muster_config::{RebootPolicy, RebootStrategy, RebootdFragment, format_setting_value};
 use muster_model::records::reboot::RebootGroup;
@@ -36,9 +37,9 @@ pub(super) async fn run(
     match command {
         PolicySubcommand::Set { file } => {
             let text = if file == Path::new("-") {
-                std::io::read_to_string(std::io::stdin())
+                limited_read::text(std::io::stdin(), MAX_SMALL_FILE_BYTES)
             } else {
-                std::fs::read_to_string(&file)
+                limited_read::text_file(&file, MAX_SMALL_FILE_BYTES)
             };
             let text =
                 text.map_err(|error| Failure::usage(format!("cannot read {}: {error}", file.display())))?;

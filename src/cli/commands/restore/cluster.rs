@@ -16,6 +16,7 @@ use super::super::backup::{
 };
 use super::secrets::restore_secrets;
 use super::warnings::warn_of_open_apis;
+use crate::terminal::password::read_line;
 use crate::{Context, Failure, Format, block_on};
 
 const READ_BUFFER_BYTES: usize = 1 << 20;
@@ -78,9 +79,7 @@ fn confirm_restore(path: &Path, summary: &BackupSummary, client: &Client) -> Res
     let endpoints: Vec<String> = client.endpoints().iter().map(ToString::to_string).collect();
     err!("{}", render_summary(path, summary, Format::Extended)?);
     err!("Replace ALL keys of the cluster at {} with this backup? Type yes: ", endpoints.join(","));
-    let to_failure = |e: std::io::Error| Failure::new(format!("cannot read the confirmation: {e}"));
-    let mut answer = String::new();
-    std::io::stdin().read_line(&mut answer).map_err(to_failure)?;
+    let answer = read_line()?;
     if answer.trim() == "yes" { Ok(()) } else { Err(Failure::new("restore cancelled; nothing was changed")) }
 }
 

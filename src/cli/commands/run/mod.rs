@@ -138,7 +138,8 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
                 let input = stdin.then(|| read_input(&settings)).transpose()?;
                 let run =
                     NewRun { command, machines, on, max_away, budget, fail_fast, limit, as_user, input };
-                let run = ops::run::create_run(&client, &run).await?;
+                let run = ops::run::create_run(&client, &run, |warning| errln!("muster: warning: {warning}"))
+                    .await?;
                 if !stdin && has_unread_input() {
                     errln!("muster: the command gets no standard input; use --stdin to pass it");
                 }

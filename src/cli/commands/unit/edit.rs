@@ -3,7 +3,9 @@
 use std::env;
 use std::process::Command;
 
+use muster_base::util::limited_read;
 use muster_client::Client;
+use muster_model::options::credentials::MAX_TEXT_BYTES;
 use muster_model::unitfile::secret_versions;
 use muster_ops::{self as ops, ChangeRequest};
 
@@ -14,6 +16,7 @@ use super::{WaitArgs, source};
 use crate::Failure;
 use crate::arguments::unit_name;
 use crate::temp_dir::PrivateTempDir;
+use crate::terminal::password::read_line;
 
 /// Variables that select the editor, in order of precedence. `FALLBACK_EDITORS` applies if none is set.
 const EDITOR_VARIABLES: [&str; 3] = ["SYSTEMD_EDITOR", "VISUAL", "EDITOR"];
@@ -30,7 +33,7 @@ pub(super) async fn edit(client: &Client, argument: &str, wait_args: WaitArgs) -
     let path = directory.write(&unit, &before)?;
     let text = loop {
         run_editor(&path)?;
-        let read = std::fs::read_to_string(&path);
+        let read = limited_read::text_file(&path, MAX_TEXT_BYTES);
         let text = read.map_err(|error| Failure::new(format!("{}: {error}", path.display())))?;
         if text == before {
             outln!("{unit}: unchanged");
@@ -61,9 +64,8 @@ pub(super) async fn edit(client: &Client, argument: &str, wait_args: WaitArgs) -
 /// Prints `failure` and asks whether to reopen the editor.
 fn prompt_retry(failure: &Failure) -> Result<bool, Failure> {
     err!("muster: {}\nEdit it again? [Y/n] ", failure.message);
-    let mut answer = String::new();
-    let read = std::io::stdin().read_line(&mut answer)?;
-    Ok(read > 0 && !answer.trim().eq_ignore_ascii_case("n"))
+    let answer = read_line()?;
+    Ok(!answer.is_empty() && !answer.trim().eq_ignore_ascii_case("n"))
 }
 
 fn run_editor(path: &std::path::Path) -> Result<(), Failure> {

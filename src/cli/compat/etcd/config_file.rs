@@ -1,23 +1,15 @@
 //! Reads etcd's YAML configuration file (`--config-file`) as a list of flags.
 
-use std::fs::File;
-use std::io::Read;
+use muster_base::util::limited_read::{self, MAX_SMALL_FILE_BYTES};
 
 use super::args::{FlagSource, ParsedFlag, parse_value};
 use super::flags::{EtcdFlag, find_etcd_flag};
 use super::yaml::{self, YamlValue};
 
-const MAX_FILE_BYTES: u64 = 1 << 20;
-
 /// Returns the flags that the file sets, and a warning for each unknown key.
 pub(super) fn read(path: &str) -> Result<(Vec<ParsedFlag>, Vec<String>), String> {
-    let mut text = String::new();
-    File::open(path)
-        .and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_string(&mut text))
+    let text = limited_read::text_file(path, MAX_SMALL_FILE_BYTES)
         .map_err(|error| format!("cannot read the config-file {path}: {error}"))?;
-    if text.len() as u64 > MAX_FILE_BYTES {
-        return Err(format!("the config-file {path} is larger than 1 MiB"));
-    }
     parse(path, &text)
 }
 

@@ -188,7 +188,7 @@ fn build_tls_settings(global: &EtcdctlArgs) -> Result<ClientTls, String> {
         return Err(format!("KeyFile and CertFile must both be present[key: {key}, cert: {cert}]"));
     }
     for path in [&cert, &key, &ca].into_iter().filter(|path| !path.is_empty()) {
-        std::fs::read(path).map_err(|error| format!("open {path}: {error}"))?;
+        std::fs::File::open(path).map_err(|error| format!("open {path}: {error}"))?;
     }
     let identity = (!cert.is_empty()).then(|| KeyPairFiles { cert: cert.into(), key: key.into() });
     let trusted_ca_file = (!ca.is_empty()).then(|| ca.into());

@@ -1,7 +1,5 @@
 //! The `auth`, `user` and `role` commands.
 
-use std::io::{BufRead, Read};
-
 use muster_proto::{self as proto, Bytes, Permission, PermissionType, V3Error, prefix_range_end};
 
 use super::arguments::{V3CommandArgs, lossy_text};
@@ -11,8 +9,6 @@ use super::keys::{ZERO_BYTE, prefix_range};
 use super::output::{OutputBuffer, OutputFormat, bad_arguments};
 use crate::Failure;
 use crate::terminal::password;
-
-const MAX_PASSWORD_BYTES: u64 = 1 << 16;
 
 /// Sends a request whose response has only a header. In the `simple` output format, prints the given message.
 macro_rules! call_and_print {
@@ -132,8 +128,7 @@ fn read_password(name: &str, args: &V3CommandArgs, context: &V3Context) -> Resul
         }
         first
     } else {
-        let mut line = String::new();
-        std::io::stdin().lock().take(MAX_PASSWORD_BYTES).read_line(&mut line)?;
+        let line = password::read_line()?;
         if line == "\n" && context.is_etcdctl() {
             return Ok(None);
         }

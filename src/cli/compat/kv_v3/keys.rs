@@ -53,7 +53,12 @@ pub(super) fn put_request(args: &V3CommandArgs, input: impl Read) -> Result<PutR
         let mut bytes = Vec::new();
         match input.take(MAX_INPUT_BYTES).read_to_end(&mut bytes)? as u64 {
             0 => return Err(bad_arguments(MISSING_VALUE_MESSAGE)),
-            MAX_INPUT_BYTES => return Err(bad_arguments("the value is too large")),
+            MAX_INPUT_BYTES => {
+                return Err(bad_arguments(format!(
+                    "the value is too large: the limit is {} MiB",
+                    MAX_INPUT_BYTES >> 20
+                )));
+            }
             _ => value = bytes.into(),
         }
     }

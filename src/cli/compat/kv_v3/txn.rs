@@ -1,6 +1,6 @@
 //! `txn`: reads comparisons and requests from standard input.
 
-use std::io::{BufRead, Read};
+use std::io::{BufRead, Read, Take};
 
 use muster_proto::{
     Compare, CompareOperand, CompareResult, CompareTarget, RequestOp, TxnOperation, TxnRequest, TxnResponse,
@@ -43,7 +43,7 @@ pub(super) async fn run(args: &V3CommandArgs, context: &V3Context) -> Result<(),
 /// Parses one section of the `txn` input, which ends at an empty line. Fails at end of input, so that a truncated
 /// transaction is never run.
 fn read_input_section<T>(
-    input: &mut impl BufRead,
+    input: &mut Take<impl BufRead>,
     context: &V3Context,
     parse: fn(&[u8]) -> Result<T, String>,
 ) -> Result<Vec<T>, Failure> {
@@ -52,6 +52,12 @@ fn read_input_section<T>(
         let mut line = Vec::new();
         input.read_until(b'\n', &mut line).map_err(invalid_input)?;
         match line.trim_ascii() {
+            _ if input.limit() == 0 => {
+                return Err(invalid_input(format!(
+                    "the input exceeds the limit of {} MiB",
+                    keys::MAX_INPUT_BYTES >> 20
+                )));
+            }
             _ if !line.ends_with(b"\n") && context.is_etcdctl() => return Err(invalid_input("EOF")),
             _ if !line.ends_with(b"\n") => {
                 return Err(invalid_input(

@@ -21,6 +21,8 @@ pub type SecretValues = BTreeMap<SecretName, Vec<u8>>;
 
 /// Parent of the directories that containers mount. Every user of a container must be able to enter those.
 pub const MOUNTED_DIRECTORIES: &str = "directories";
+/// Holds one file for each secret of a unit.
+pub const SECRETS_DIRECTORY: &str = "secrets";
 
 /// A file for the agent to write. It has no `Debug`, because the content may be a secret.
 pub struct DeliveredFile {
@@ -34,7 +36,7 @@ impl CredentialSource {
     fn delivered_path(&self) -> String {
         match self {
             Self::File(path) => format!("files/{path}"),
-            Self::Secret(name) => format!("secrets/{name}"),
+            Self::Secret(name) => format!("{SECRETS_DIRECTORY}/{name}"),
         }
     }
 }

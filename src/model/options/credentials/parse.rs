@@ -17,7 +17,7 @@ use crate::unitfile::attached_files::{self, normalize_path};
 use crate::unitfile::{self, UnitFileEntry, UnitFileError, quadlet, secret_versions};
 
 /// Limit for a unit's text with its files. Quoting makes the text larger than the files.
-const MAX_TEXT_BYTES: usize = 2 * MAX_CREDENTIAL_BYTES;
+pub const MAX_TEXT_BYTES: usize = 2 * MAX_CREDENTIAL_BYTES;
 
 /// Limit for the credentials, variables, mounts and environment files of a unit together.
 const MAX_USES: usize = MAX_CREDENTIAL_BYTES / MIN_PAGE_BYTES;

@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use muster_base::ids::{MachineId, UnitName};
 
 use crate::RecordTime;
+use crate::records::bounded::{self, bounded_records};
 
 /// Phases of a reboot, in order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -43,6 +44,7 @@ pub enum RebootPhase {
 /// `/muster/reboot/GROUP/holders/ID`: a reboot in progress. Written before the lock is acquired and removed after its
 /// release, so that a restarted rebootd can resume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct RebootRecord {
     /// Time at which the reboot was first requested.
     pub since: RecordTime,
@@ -69,6 +71,7 @@ pub struct RebootRecord {
     pub triggers: Vec<TriggerFingerprint>,
     /// Host name of the machine. It is stored here because the machine's info record expires while the machine is down.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "crate::records::bounded::optional_hostname")]
     pub hostname: Option<String>,
     /// Whether rebootd itself acquired the reboot lock, or is about to. rebootd never releases a lock that a user or
     /// another client took for this machine.
@@ -145,6 +148,8 @@ pub struct RebootRecord {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub patch: Option<PatchStep>,
 }
+
+bounded_records!(RebootRecord);
 
 /// Progress of an installation within a reboot. It is no [`RebootPhase`], because a scheduler of version 0.2 would not
 /// keep units away from a machine in an unknown phase.
@@ -272,6 +277,7 @@ pub struct RebootPause {
 
 /// `/muster/reboot/GROUP/requests/ID`: a request to reboot one machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct RebootRequest {
     /// Time of the request, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -291,9 +297,12 @@ pub struct RebootRequest {
     pub patch: bool,
 }
 
+bounded_records!(RebootRequest);
+
 /// Record of a machine's last automatic reboot, stored at `/muster/reboot/GROUP/answered/ID`. It prevents a reboot loop
 /// if a trigger, such as the file `/run/reboot-required`, still exists after the reboot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct HandledTriggers {
     /// Kernel boot id that the machine had after its last automatic reboot.
     pub boot_id: String,
@@ -312,6 +321,8 @@ pub struct HandledTriggers {
     #[serde(rename = "times")]
     pub recent_reboot_times: Vec<RecordTime>,
 }
+
+bounded_records!(HandledTriggers);
 
 /// Identifies one occurrence of a reboot trigger, so that it causes only one reboot. A trigger is a file such as
 /// `/run/reboot-required`, a check command or a scheduled time.
@@ -332,7 +343,7 @@ impl RebootRequest {
         if text.trim_start().starts_with('{') {
             serde_json::from_str(text)
         } else {
-            Ok(Self { reason: text.trim().into(), ..Self::default() })
+            Ok(Self { reason: bounded::line(text.trim(), bounded::MAX_TEXT_BYTES).into(), ..Self::default() })
         }
     }
 }

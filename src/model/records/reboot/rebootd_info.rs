@@ -7,12 +7,15 @@ use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 
 use crate::RecordTime;
+use crate::records::bounded::bounded_records;
 use crate::time::calendar::CalendarSpec;
 use crate::time::window::TimeWindow;
 
 /// `/muster/reboot/GROUP/members/ID`: settings and state that a machine's rebootd publishes, used to forecast reboots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct RebootdInfo {
+    #[serde(deserialize_with = "crate::records::bounded::hostname")]
     pub hostname: String,
     /// Configured reboot strategy: `off`, `lock` or `reboot`.
     pub strategy: String,
@@ -62,6 +65,8 @@ pub struct RebootdInfo {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ignored_hooks: Vec<String>,
 }
+
+bounded_records!(RebootdInfo);
 
 /// How a machine deviates from its group's reboot policy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -20,6 +20,7 @@ use crate::options::UnitOptions;
 use crate::options::failure::FailureHistory;
 use crate::options::resources::ResourceAmounts;
 use crate::options::update_policy::UpdatePolicy;
+use crate::records::bounded::bounded_records;
 
 pub use assignment::{AssignmentRecord, UNBOUNDED_STOP_SECONDS};
 
@@ -356,6 +357,7 @@ pub struct Preemption {
 
 /// `/muster/machines/ID/units/NAME`: a unit's state as reported by one machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct UnitState {
     /// systemd's load state: `loaded`, `not-found`, …
     pub load: String,
@@ -419,6 +421,8 @@ pub struct UnitState {
     #[serde(rename = "problem")]
     pub error: String,
 }
+
+bounded_records!(UnitState);
 
 /// The machines on which the new copy of a moving unit did not become healthy, each with the reason.
 pub type FailedMoves = BTreeMap<MachineId, String>;

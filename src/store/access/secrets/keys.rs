@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use muster_base::ids::SecretName;
+use muster_base::util::limited_read::{self, MAX_SMALL_FILE_BYTES};
 use muster_model::records::certificate::{AuthorityRecord, CA_RECORD_KEY};
 use muster_model::records::secret::{self, ReencryptResponse, SECRETS_DIR, SecretRecord, SecretValue};
 use muster_trust::authority::{PrivateKey, pair_cas_with_keys};
@@ -52,7 +53,8 @@ impl Store {
         if let Some(path) = &self.secret_key_file {
             let unusable =
                 |cause: String| SecretError::KeyUnavailable(format!("{}: {cause}", path.display()));
-            let content = tokio::fs::read(path).await.map_err(|error| unusable(error.to_string()))?;
+            let content = limited_read::file(path, MAX_SMALL_FILE_BYTES)
+                .map_err(|error| unusable(error.to_string()))?;
             let key = SecretKey::from_file_content(&content);
             keys.push(Some(key.ok_or_else(|| unusable("the file has fewer than 32 bytes".into()))?));
         }

@@ -28,6 +28,8 @@ enum SecretCaller {
     Root,
     Operator,
     Machine(MachineId),
+    /// A user with the role of machines, whose name does not say which machine it is.
+    UnnamedMachine,
     OtherUser,
 }
 
@@ -66,6 +68,12 @@ async fn route(
     let machine = match &caller {
         SecretCaller::Root | SecretCaller::Operator => None,
         SecretCaller::Machine(id) if *head.method == Method::GET => Some(id),
+        SecretCaller::UnnamedMachine if *head.method == Method::GET => {
+            return Err(SecretError::Forbidden(
+                "a machine gets secrets only with a certificate for the user machine:ID, not with a password or \
+                 another name; set machine_cert_file in [client.tls]".into(),
+            ));
+        }
         _ => {
             return Err(SecretError::Forbidden(
                 "only the roles root and operator may get, set or remove a secret".into(),
@@ -113,6 +121,7 @@ async fn identify_caller(api: &HandlerContext, head: RequestHead<'_>) -> Result<
         _ if has_role(ROOT) => SecretCaller::Root,
         _ if has_role(OPERATOR) => SecretCaller::Operator,
         Some(id) if has_role(MACHINE) => SecretCaller::Machine(id),
+        None if has_role(MACHINE) => SecretCaller::UnnamedMachine,
         _ => SecretCaller::OtherUser,
     })
 }

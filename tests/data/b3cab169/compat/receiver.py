@@ -9,7 +9,7 @@ import sys
 class Receiver(http.server.BaseHTTPRequestHandler):
     def do_POST(self):
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        name = pathlib.PurePath(self.path).name
+        name = pathlib.PurePath(self.path.partition("?")[0]).name
         pathlib.Path(f"{name}.headers").write_text(str(self.headers).lower())
         pathlib.Path(f"{name}.body").write_bytes(body)
         self.send_response(200)

@@ -19,6 +19,7 @@ use muster_status::update_status::UpdateStatus;
 use self::folder::read_folder;
 use super::preview::CHANGES_FOUND_EXIT_STATUS;
 use super::{DryRunArgs, WaitArgs, change, verify};
+use crate::terminal::password::read_line;
 use crate::terminal::{say, table};
 use crate::{Context, Failure, Format, block_on};
 
@@ -99,8 +100,7 @@ fn confirm_empty_starts(plan: &ApplyPlan) -> Result<(), Failure> {
     }
     let names: Vec<&str> = plan.empty_starts.iter().map(UnitName::as_str).collect();
     err!("Start {} without that data? Type yes: ", names.join(", "));
-    let mut answer = String::new();
-    std::io::stdin().read_line(&mut answer)?;
+    let answer = read_line()?;
     if answer.trim() == "yes" { Ok(()) } else { Err(Failure::new("cancelled; nothing was changed")) }
 }
 

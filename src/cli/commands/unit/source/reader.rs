@@ -5,8 +5,9 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use muster_base::ids::UnitName;
+use muster_base::util::limited_read;
 use muster_model::options::credentials::{
-    CredentialOptions, LocalPath, MAX_CREDENTIAL_BYTES, attach_files, relative_volume_paths,
+    CredentialOptions, LocalPath, MAX_CREDENTIAL_BYTES, MAX_TEXT_BYTES, attach_files, relative_volume_paths,
 };
 use muster_model::unitfile::drop_ins::{self, DROP_IN_SUFFIX};
 use muster_model::unitfile::quadlet::{self, CONTAINER_SUFFIX, POD_SUFFIX, QuadletFiles};
@@ -16,6 +17,26 @@ use super::search::QuadletSearch;
 
 /// Limit for the entries below a directory that travels with a container.
 const MAX_DIRECTORY_ENTRIES: usize = 512;
+
+/// The sections of systemd.unit(5) and podman-systemd.unit(5).
+const UNIT_SECTIONS: [&str; 16] = [
+    "Unit",
+    "Install",
+    "Service",
+    "Socket",
+    "Timer",
+    "Path",
+    "Mount",
+    "Automount",
+    "Swap",
+    "Slice",
+    "Container",
+    "Pod",
+    "Volume",
+    "Network",
+    "Image",
+    "Quadlet",
+];
 
 /// Files that only keep a directory in git.
 const PLACEHOLDER_FILES: [&str; 3] = [".gitignore", ".gitkeep", ".keep"];
@@ -40,6 +61,9 @@ impl UnitReader {
     /// Returns the text to store for `unit`, whose own file or template is `path`. Returns `None` if that is no file.
     pub(crate) fn read(&mut self, path: &Path, unit: &UnitName) -> Result<Option<String>, String> {
         let Some(text) = read_text(path)? else { return Ok(None) };
+        if let Some(folder) = &self.applied_folder {
+            check_linked_file(path, folder, &text)?;
+        }
         self.combine(path, unit, text).map(Some).map_err(|problem| format!("{}: {problem}", path.display()))
     }
 
@@ -64,6 +88,7 @@ impl UnitReader {
         reject_unsupported_quadlet(&name, &text)?;
         self.warn_of_instance_drop_ins(&directory, unit);
         let mut text = quadlet::bundle(text, |name| self.read_quadlet_file(&directory, name))?;
+        check_length(&text)?;
         if self.applied_folder.is_none() {
             self.add_default_networks(&mut text);
         }
@@ -95,7 +120,11 @@ impl UnitReader {
         }
         for (label, path) in found.into_values() {
             match read_text(&path)? {
-                Some(drop_in) => drop_ins::append(text, &label, &drop_in)?,
+                Some(drop_in) => {
+                    check_linked_file(&path, self.applied_folder.as_deref().unwrap_or(directory), &drop_in)?;
+                    drop_ins::append(text, &label, &drop_in)?;
+                    check_length(text)?;
+                }
                 // A link to /dev/null masks the drop-ins of its name.
                 None if path.canonicalize().is_ok_and(|target| target == Path::new("/dev/null")) => {}
                 None => return Err(format!("{label} is not a regular file or a link to one")),
@@ -139,6 +168,7 @@ impl UnitReader {
             return Ok(None);
         };
         let Some(mut text) = read_text(&path)? else { return Ok(None) };
+        check_linked_file(&path, self.applied_folder.as_deref().unwrap_or(directory), &text)?;
         self.append_drop_ins(&mut text, path.parent().unwrap_or(directory), name)?;
         if !path.starts_with(self.applied_folder.as_deref().unwrap_or(directory)) {
             let is_left_out = self.applied_folder.is_some() && quadlet::service_name(name).is_some();
@@ -152,6 +182,31 @@ impl UnitReader {
         }
         Ok(Some(text))
     }
+}
+
+fn check_length(text: &str) -> Result<(), String> {
+    let refusal =
+        || format!("the unit's text with its drop-ins exceeds the limit of {} MiB", MAX_TEXT_BYTES >> 20);
+    (text.len() <= MAX_TEXT_BYTES).then_some(()).ok_or_else(refusal)
+}
+
+/// Refuses a file outside the canonical `folder` unless it has only the sections of a unit. A folder from another author
+/// could otherwise publish a file of this computer, such as one with credentials, through a link.
+fn check_linked_file(path: &Path, folder: &Path, text: &str) -> Result<(), String> {
+    let target = path.canonicalize().map_err(|error| format!("cannot read {}: {error}", path.display()))?;
+    let is_known = |section: &str| UNIT_SECTIONS.contains(&section) || section.starts_with("X-");
+    let is_linked = path.is_symlink() || path.parent().is_some_and(Path::is_symlink);
+    if target.starts_with(folder)
+        || !is_linked
+        || unitfile::parse(text).is_ok_and(|all| all.iter().all(|it| is_known(&it.section)))
+    {
+        return Ok(());
+    }
+    Err(format!(
+        "{} links to {}, which is outside the unit's folder and is no part of a unit",
+        path.display(),
+        target.display()
+    ))
 }
 
 /// Gives a pod without settings its default name, because only a section with settings marks a text as a pod.
@@ -234,7 +289,7 @@ fn read_attached_path(folder: &Path, name: &str) -> Result<LocalPath, String> {
     } else if path.metadata().map_err(read_error)?.len() > MAX_CREDENTIAL_BYTES as u64 {
         Err(format!("{name} is larger than 1 MiB, systemd's limit for a unit's files and secrets"))
     } else {
-        std::fs::read(&path).map(LocalPath::File).map_err(read_error)
+        limited_read::file(&path, MAX_CREDENTIAL_BYTES).map(LocalPath::File).map_err(read_error)
     }
 }
 
@@ -278,7 +333,8 @@ pub(super) fn read_text(path: &Path) -> Result<Option<String>, String> {
     if !path.is_file() {
         return Ok(None);
     }
-    let read =
-        std::fs::read(path).map_err(|error| error.to_string()).and_then(|bytes| unitfile::decode(&bytes));
+    let read = limited_read::file(path, MAX_TEXT_BYTES)
+        .map_err(|error| error.to_string())
+        .and_then(|bytes| unitfile::decode(&bytes));
     read.map(Some).map_err(|error| format!("cannot read {}: {error}", path.display()))
 }

@@ -5,6 +5,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use muster_base::util::limited_read;
+use muster_model::options::credentials::MAX_TEXT_BYTES;
 use muster_model::unitfile::quadlet;
 
 /// Number of entries below one folder after which the search gives up.
@@ -38,7 +40,8 @@ impl QuadletSearch {
             let Some(files) = files else { break };
             let mut found = files.iter().filter(|path| path.ends_with(name));
             let Some(first) = found.next() else { continue };
-            return match found.find(|other| std::fs::read(other).ok() != std::fs::read(first).ok()) {
+            let content = |path| limited_read::file(path, MAX_TEXT_BYTES).ok();
+            return match found.find(|other| content(*other) != content(first)) {
                 None => Ok(Some(first.clone())),
                 Some(other) => Err(format!(
                     "{name} could be {} or {}, which differ; rename one, or put it next to this file",

@@ -39,6 +39,33 @@ fn container_examples_are_valid() {
 }
 
 #[test]
+fn a_link_out_of_the_folder_must_lead_to_a_drop_in() {
+    let outside =
+        folder_with(&[("limits", "[Service]\nNice=1\n"), ("credentials", "[default]\nkey = hunter2\n")]);
+    for (target, is_accepted) in [("limits", true), ("credentials", false)] {
+        let folder = folder_with(&[("a.service", "[Service]\nExecStart=/a\n"), ("a.service.d/0.conf", "")]);
+        std::os::unix::fs::symlink(outside.path().join(target), folder.path().join("a.service.d/1.conf"))
+            .unwrap();
+        match read(&folder, "a.service") {
+            Ok(text) => assert!(is_accepted && text.contains("Nice=1"), "{text}"),
+            Err(error) => assert!(!is_accepted && error.contains("outside the unit's folder"), "{error}"),
+        }
+    }
+}
+
+#[test]
+fn drop_ins_count_toward_the_limit_of_the_text() {
+    let large = format!("[Service]\n{}", "Environment=A=b\n".repeat(70_000));
+    let files = [
+        ("a.service", "[Service]\nExecStart=/a\n"),
+        ("a.service.d/1.conf", &large),
+        ("a.service.d/2.conf", &large),
+    ];
+    assert!(read(&folder_with(&files[..2]), "a.service").is_ok());
+    assert!(read(&folder_with(&files), "a.service").unwrap_err().contains("limit of 2 MiB"));
+}
+
+#[test]
 fn drop_ins_apply_in_the_order_of_their_names_and_the_most_specific_wins() {
     let folder = folder_with(&[
         ("a-b@.service", "[Service]\nExecStart=/a\n"),

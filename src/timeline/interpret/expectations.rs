@@ -1,0 +1,34 @@
+//! Events of expected heartbeats: failed runs, missed periods, and the ends of both.
+
+use muster_model::records::expectation::{ReceiptSource, parse_overdue_key, parse_receipt_key};
+use muster_model::records::heartbeat::HeartbeatName;
+
+use super::change::RecordChange;
+use crate::event::{EventKind, TimelineEvent};
+
+pub(super) fn receipt_event(change: &RecordChange) -> Option<TimelineEvent> {
+    let event = |name: &HeartbeatName, kind, what: &str| TimelineEvent {
+        unit: name.service_unit().map(|unit| unit.to_string()),
+        ..change.event(kind, format!("heartbeat {name} {what}"))
+    };
+    if let Some(name) = parse_overdue_key(&change.raw.key) {
+        let last = change.new["last"]["at"].as_str().map(|at| format!("its last beat came at {at}"));
+        return Some(match change.raw.is_removal() {
+            true => event(&name, EventKind::HeartbeatRecovered, "is no longer overdue"),
+            false => event(&name, EventKind::HeartbeatOverdue, "is overdue")
+                .with_reason(&last.unwrap_or_default())
+                .into_error(),
+        });
+    }
+    let (name, source) = parse_receipt_key(&change.raw.key)?;
+    let machine = if let ReceiptSource::Machine(id) = source { Some(id.to_string()) } else { None };
+    let place = machine.as_ref().map(|id| format!(" on {}", change.hostname(id))).unwrap_or_default();
+    let event = match (change.old["status"].as_u64(), change.new["status"].as_u64()?) {
+        (Some(1..), 0) => event(&name, EventKind::HeartbeatRecovered, &format!("succeeded again{place}")),
+        (_, 0) => return None,
+        (_, status) => event(&name, EventKind::HeartbeatFailed, &format!("failed{place}"))
+            .with_reason(&format!("exit status {status}"))
+            .into_error(),
+    };
+    Some(TimelineEvent { machine, ..event })
+}
