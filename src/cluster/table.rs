@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_model::Stored;
-use muster_model::records::bounded;
+use muster_model::bounded;
 use muster_model::tree::VersionedValue;
 
 /// A record that cannot be parsed.

@@ -91,6 +91,17 @@ pub struct ExpectationStatus {
 }
 
 impl ExpectationStatus {
+    pub fn state_text(&self) -> String {
+        match self.state {
+            ExpectationState::OnTime => "on time".into(),
+            ExpectationState::Waiting => "waiting".into(),
+            ExpectationState::Overdue => "overdue".into(),
+            ExpectationState::Failed => {
+                format!("failed (status {})", self.last_beat().map_or(0, |receipt| receipt.status))
+            }
+        }
+    }
+
     /// Returns the newest or failed receipt, even if it has expired.
     pub fn last_beat(&self) -> Option<Receipt> {
         self.last.as_ref().map(|(_, receipt)| *receipt).or_else(|| self.overdue?.last)

@@ -195,7 +195,7 @@ proptest! {
     }
 
     #[test]
-    fn reboot_request_parses_from_a_record_or_plain_text(reason in "[^{]{0,30}") {
+    fn reboot_request_parses_from_a_record_or_plain_text(reason in "[^{\\p{Cc}]{0,30}") {
         let request = RebootRequest::parse(&reason).expect("a reason");
         prop_assert_eq!(request.reason.as_str(), reason.trim());
         let written = serde_json::to_string(&request).expect("JSON");

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use muster_cluster::{Invalid, RecordKey, Snapshot};
 use muster_config::ClientApi;
-use muster_model::records::bounded;
+use muster_model::bounded;
 
 const MAX_LISTED_RECORDS: usize = 20;
 

@@ -189,6 +189,15 @@ impl Round {
             let _ = beat
                 .report_result(muster_heartbeat::expected::JobResult { receipt, was_stopped: false })
                 .await;
+            // Report on a move with data, as an agent does.
+            let report = PutOptions {
+                value: Some(r#"{"id":1,"stage":{"failed":"test"}}"#.into()),
+                ..Default::default()
+            };
+            let _ = client
+                .put(&format!("{}/m1/db.service", model::homes::transfer::REPORTS_DIR), &report)
+                .await
+                .inspect_err(|error| tracing::warn!(%error));
             // Read the mutes, as `muster notify watch` does.
             let _ = client.read_tree("/muster/notify").await;
             let since = serde_json::from_str("\"2026-01-31T12:00:00Z\"").expect("a time");

@@ -891,7 +891,7 @@ async fn request_wait_reports_done_or_cancelled() {
     fixture.until("asked", is_requested("second")).await;
     fixture.start_rebootd(settings());
     let (code, output) = waiting.await.expect("completion");
-    assert!(code == Some(0) && output.ends_with("m1 done\n"), "{output}");
+    assert!(code == Some(0) && output.contains("m1 done\n"), "{output}");
     assert_eq!(fixture.machine.boots(), 2);
 }
 

@@ -288,6 +288,9 @@ impl World {
         let (staleness, boot, check) = (self.staleness(), self.boot_of(writer), &mut self.history.timeline);
         let is_calm = staleness <= seconds(1) && now() >= check.reports_late_until;
         match (event.kind, &event.unit, number) {
+            (StartRequested | StopRequested, ..) if event.text.contains("its move with data") => {
+                writer.is_some_and(|it| it.role == Role::Agent)
+            }
             (UnitSubmitted | UnitRemoved | StartRequested | StopRequested, ..) => {
                 writer.is_some_and(|it| it.role == Role::Operator)
             }

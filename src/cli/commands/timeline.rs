@@ -18,7 +18,6 @@ use muster_timeline::{
     Severity, State, TimelineError, TimelineEvent, TimelineFeed, TimelineQuery,
 };
 
-use super::heartbeat::expect;
 use crate::arguments::unit_name;
 use crate::terminal::screen::{Colour, ColourMode};
 use crate::terminal::table::{format_duration, local_time};
@@ -220,7 +219,7 @@ impl WhyArgs {
 
 fn expectation_summary(status: &ExpectationStatus) -> String {
     let verb = if status.state == ExpectationState::Failed { "has" } else { "is" };
-    format!("heartbeat {} {verb} {}", status.name, expect::state_text(status))
+    format!("heartbeat {} {verb} {}", status.name, status.state_text())
 }
 
 async fn explain_expectation(client: &Client, status: &ExpectationStatus) -> Result<Explanation, Failure> {

@@ -192,9 +192,9 @@ pub(super) mod tests {
 
     /// A zone with two machines and their heartbeats.
     pub(in super::super) fn zone() -> Zone {
-        let info = |name: &str, address: &str| {
+        let info = |id: &str, name: &str, address: &str| {
             format!(
-                r#"{{"id":"x","hostname":"{name}","boot_id":"b","addresses":["127.0.0.1","{address}","fe80::1"]}}"#
+                r#"{{"id":"{id}","hostname":"{name}","boot_id":"b","addresses":["127.0.0.1","{address}","fe80::1"]}}"#
             )
         };
         let beat =
@@ -202,8 +202,8 @@ pub(super) mod tests {
         Zone::new(
             &tree(&[("/muster/heartbeats/backup/i2", &beat(r#","address":"10.9.9.9""#))]),
             &tree(&[
-                ("/muster/machines/i1/info", &info("M1", "10.0.0.1")),
-                ("/muster/machines/i2/info", &info("m2.example.org", "fd00::2")),
+                ("/muster/machines/i1/info", &info("i1", "M1", "10.0.0.1")),
+                ("/muster/machines/i2/info", &info("i2", "m2.example.org", "fd00::2")),
                 ("/muster/machines/i1/beats/web@1.service", &beat(r#","port":80,"tags":["Primary","v1.2"]"#)),
                 ("/muster/machines/i2/beats/web@2.service", &beat(r#","port":80"#)),
                 ("/muster/machines/i1/beats/many@1.service", &beat(r#","port":81"#)),
@@ -267,7 +267,7 @@ pub(super) mod tests {
 
     #[test]
     fn only_announced_addresses_are_served() {
-        let info = r#"{"id":"x","hostname":"m1","boot_id":"b","addresses":["10.7.0.1","10.0.3.1"],"announced":["10.7.0.1"]}"#;
+        let info = r#"{"id":"i1","hostname":"m1","boot_id":"b","addresses":["10.7.0.1","10.0.3.1"],"announced":["10.7.0.1"]}"#;
         let zone = Zone::new(
             &tree(&[("/muster/heartbeats/web/i1", "")]),
             &tree(&[("/muster/machines/i1/info", info)]),

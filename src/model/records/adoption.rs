@@ -10,8 +10,8 @@ use muster_base::ids::{MachineId, UnitName};
 use super::heartbeat::{ServiceInfo, validate_tag};
 use super::unit::UnitState;
 use crate::ActiveState;
+use crate::bounded::bounded_records;
 use crate::options::heartbeat::{HealthCheck, HeartbeatOptions};
-use crate::records::bounded::bounded_records;
 use crate::{MACHINES_DIR, RecordTime};
 
 /// Store directory with one subdirectory of adoption records per machine. It is below `/muster/settings`, so that

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use muster_base::ids::{MachineId, NameError, UnitName};
 
-use crate::records::bounded::bounded_records;
+use crate::bounded::bounded_records;
 use crate::{HEARTBEATS_DIR, MACHINES_DIR, RecordTime};
 
 /// Name of a heartbeat, often a unit name.

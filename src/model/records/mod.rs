@@ -1,7 +1,6 @@
 //! Records in the store, each with its keys.
 
 pub mod adoption;
-pub mod bounded;
 pub mod budget;
 pub mod certificate;
 pub mod conditions;

@@ -14,7 +14,7 @@ use muster_base::ids::{MachineId, UnitName};
 use super::budget::MaxUnavailable;
 use super::reboot::RebootSchedule;
 use crate::RecordTime;
-use crate::records::bounded::bounded_records;
+use crate::bounded::bounded_records;
 
 pub const PATCH_DIR: &str = "/muster/patch";
 

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use muster_base::ids::{MachineId, UnitName};
 
 use super::budget::{Budget, MaxUnavailable};
-use crate::records::bounded::bounded_records;
+use crate::bounded::bounded_records;
 use crate::{ASSIGNMENTS_DIR, RecordTime};
 
 /// Store directory with one subdirectory for each `muster run` command.

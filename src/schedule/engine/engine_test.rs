@@ -12,8 +12,8 @@ use muster_client::KeyResponse;
 use muster_config::ClientSettings;
 
 use super::*;
-use crate::assignments::StopEvidence;
 use crate::assignments::AssignmentChange;
+use crate::assignments::StopEvidence;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 

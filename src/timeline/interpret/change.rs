@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
+use muster_model::bounded::Bounded;
 use muster_model::journal::JournalKeyChange;
-use muster_model::records::bounded::Bounded;
 
 use crate::event::{EventKind, Severity, State, TimelineEvent};
 

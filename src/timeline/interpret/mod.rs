@@ -17,9 +17,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
+use muster_model::bounded;
 use muster_model::builtin_roles::{MACHINE_USER_PREFIX, STORE_USER_PREFIX};
 use muster_model::journal::{JournalChange, JournalEntry, JournalKeyChange, MemberObservation, TimelineKey};
-use muster_model::records::bounded;
 
 use super::event::{EventKind, Severity, State, TimelineEvent};
 use change::{RecordChange, str_or_empty};

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use muster_client::Client;
 use muster_cluster::{Directories, Snapshot};
-use muster_heartbeat::expected::{ExpectationState, ExpectationStatus, expectation_statuses};
+use muster_heartbeat::expected::{ExpectationStatus, expectation_statuses};
 use muster_model::records::expectation::EXPECTED_DIR;
 use muster_model::records::heartbeat::HeartbeatName;
 use muster_model::{HEARTBEATS_DIR, MACHINES_DIR};
@@ -90,20 +90,9 @@ pub(crate) async fn read_statuses(
     Ok(statuses)
 }
 
-pub(crate) fn state_text(status: &ExpectationStatus) -> String {
-    match status.state {
-        ExpectationState::OnTime => "on time".into(),
-        ExpectationState::Waiting => "waiting".into(),
-        ExpectationState::Overdue => "overdue".into(),
-        ExpectationState::Failed => {
-            format!("failed (status {})", status.last_beat().map_or(0, |receipt| receipt.status))
-        }
-    }
-}
-
 pub(super) fn render_table(statuses: &[ExpectationStatus], now: Timestamp) -> String {
     let row = |status: &ExpectationStatus| {
-        let (record, last, state) = (&status.expectation, status.last_beat(), state_text(status));
+        let (record, last, state) = (&status.expectation, status.last_beat(), status.state_text());
         vec![
             status.name.to_string(),
             state,

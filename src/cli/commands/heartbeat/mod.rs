@@ -1,7 +1,7 @@
 //! `muster heartbeat`.
 
 mod command;
-pub(super) mod expect;
+mod expect;
 mod ls;
 mod remove;
 mod render;

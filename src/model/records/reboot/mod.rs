@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use muster_base::ids::{MachineId, UnitName};
 
 use crate::RecordTime;
-use crate::records::bounded::{self, bounded_records};
+use crate::bounded::{self, bounded_records};
 
 /// Phases of a reboot, in order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -71,7 +71,7 @@ pub struct RebootRecord {
     pub triggers: Vec<TriggerFingerprint>,
     /// Host name of the machine. It is stored here because the machine's info record expires while the machine is down.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[serde(deserialize_with = "crate::records::bounded::optional_hostname")]
+    #[serde(deserialize_with = "crate::bounded::optional_hostname")]
     pub hostname: Option<String>,
     /// Whether rebootd itself acquired the reboot lock, or is about to. rebootd never releases a lock that a user or
     /// another client took for this machine.

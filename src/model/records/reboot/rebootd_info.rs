@@ -7,7 +7,7 @@ use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 
 use crate::RecordTime;
-use crate::records::bounded::bounded_records;
+use crate::bounded::bounded_records;
 use crate::time::calendar::CalendarSpec;
 use crate::time::window::TimeWindow;
 
@@ -15,7 +15,7 @@ use crate::time::window::TimeWindow;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
 pub struct RebootdInfo {
-    #[serde(deserialize_with = "crate::records::bounded::hostname")]
+    #[serde(deserialize_with = "crate::bounded::hostname")]
     pub hostname: String,
     /// Configured reboot strategy: `off`, `lock` or `reboot`.
     pub strategy: String,

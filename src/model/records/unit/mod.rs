@@ -16,11 +16,11 @@ use super::health::{CrashLoop, FailingCheck};
 use super::job::JobState;
 use crate::ActiveState;
 use crate::RecordTime;
+use crate::bounded::bounded_records;
 use crate::options::UnitOptions;
 use crate::options::failure::FailureHistory;
 use crate::options::resources::ResourceAmounts;
 use crate::options::update_policy::UpdatePolicy;
-use crate::records::bounded::bounded_records;
 
 pub use assignment::{AssignmentRecord, UNBOUNDED_STOP_SECONDS};
 
