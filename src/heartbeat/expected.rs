@@ -7,11 +7,26 @@ use serde::{Deserialize, Serialize};
 use muster_base::clock::wall_time;
 use muster_base::ids::MachineId;
 use muster_client::{Client, ClientError, PutOptions, RecordError};
-use muster_cluster::Snapshot;
-use muster_model::RecordTime;
+use muster_cluster::{Directories, Snapshot};
 use muster_model::providers::heartbeat_aliases;
-use muster_model::records::expectation::{Expectation, OverdueMark, Receipt, ReceiptSource};
+use muster_model::records::expectation::{EXPECTED_DIR, Expectation, OverdueMark, Receipt, ReceiptSource};
 use muster_model::records::heartbeat::{HeartbeatName, HeartbeatRecord, HeartbeatSource};
+use muster_model::{HEARTBEATS_DIR, MACHINES_DIR, RecordTime};
+
+/// Returns the expectations that match `name`, if the user may read them.
+pub async fn read_statuses(
+    client: &Client,
+    name: Option<&str>,
+) -> Result<Vec<ExpectationStatus>, ClientError> {
+    let only_expectations = Directories { required: &[], optional: &[EXPECTED_DIR] };
+    if Snapshot::load_permitted(client, only_expectations).await?.expectations.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut statuses =
+        expectation_statuses(&Snapshot::load(client, &[EXPECTED_DIR, HEARTBEATS_DIR, MACHINES_DIR]).await?);
+    statuses.retain(|status| name.is_none_or(|name| status.name.matches_service(name)));
+    Ok(statuses)
+}
 
 pub async fn write_receipt(
     client: &Client,

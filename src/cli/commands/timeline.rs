@@ -9,7 +9,7 @@ use jiff::tz::TimeZone;
 use muster_base::clock::wall_time;
 use muster_client::Client;
 use muster_cluster::MachineLookup;
-use muster_heartbeat::expected::{ExpectationState, ExpectationStatus};
+use muster_heartbeat::expected::{ExpectationState, ExpectationStatus, read_statuses};
 use muster_model::records::expectation::Expectation;
 use muster_model::records::heartbeat::HeartbeatName;
 use muster_status::logs::parse_time;
@@ -191,8 +191,7 @@ impl WhyArgs {
         let machines = MachineLookup::load(reader.client(), []).await?;
         let is_machine = machines.names_and_ids().any(|name| name == self.name);
         if !is_machine {
-            let mut statuses =
-                expect::read_statuses(reader.client(), Some(&self.name)).await.unwrap_or_default();
+            let mut statuses = read_statuses(reader.client(), Some(&self.name)).await.unwrap_or_default();
             let name = self.name.parse::<HeartbeatName>().ok().map(|name| name.canonical());
             let expected = statuses.extract_if(.., |it| Some(&it.name) == name.as_ref()).next();
             if let Ok(unit) = unit_name(&self.name) {
@@ -266,8 +265,8 @@ async fn explain_expectation(client: &Client, status: &ExpectationStatus) -> Res
 /// Formats the output of `muster why`: the state, then one line per cause. Omits the date from today's timestamps.
 fn format_explanation(explanation: &Explanation, now: Timestamp, zone: &TimeZone) -> String {
     let clock = |time: Timestamp| {
-        let time = time.to_zoned(zone.clone());
-        let is_today = time.date() == now.to_zoned(zone.clone()).date();
+        let time = time.to_zoned_datetime(zone.clone());
+        let is_today = time.date() == now.to_zoned_datetime(zone.clone()).date();
         time.strftime(if is_today { "%H:%M:%S" } else { "%Y-%m-%d %H:%M:%S" }).to_string()
     };
     let since = explanation.since.map(|since| format!(" since {}", clock(since))).unwrap_or_default();

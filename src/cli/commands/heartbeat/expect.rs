@@ -7,11 +7,8 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use muster_client::Client;
-use muster_cluster::{Directories, Snapshot};
-use muster_heartbeat::expected::{ExpectationStatus, expectation_statuses};
-use muster_model::records::expectation::EXPECTED_DIR;
+use muster_heartbeat::expected::ExpectationStatus;
 use muster_model::records::heartbeat::HeartbeatName;
-use muster_model::{HEARTBEATS_DIR, MACHINES_DIR};
 use muster_ops::expectation::{self, ExpectRequest};
 
 use crate::terminal::table::{self, format_duration};
@@ -73,21 +70,6 @@ pub(super) fn run(
         None => outln!("{summary}"),
     }
     Ok(())
-}
-
-/// Returns the expectations that match `name`, if the user may read them.
-pub(crate) async fn read_statuses(
-    client: &Client,
-    name: Option<&str>,
-) -> Result<Vec<ExpectationStatus>, Failure> {
-    let only_expectations = Directories { required: &[], optional: &[EXPECTED_DIR] };
-    if Snapshot::load_permitted(client, only_expectations).await?.expectations.is_empty() {
-        return Ok(Vec::new());
-    }
-    let mut statuses =
-        expectation_statuses(&Snapshot::load(client, &[EXPECTED_DIR, HEARTBEATS_DIR, MACHINES_DIR]).await?);
-    statuses.retain(|status| name.is_none_or(|name| status.name.matches_service(name)));
-    Ok(statuses)
 }
 
 pub(super) fn render_table(statuses: &[ExpectationStatus], now: Timestamp) -> String {

@@ -55,7 +55,7 @@ async fn list(args: Args, context: &Context) -> Result<(), Failure> {
             heartbeat.hostname = view.absent_machines.get(&heartbeat.machine).cloned().flatten();
         }
     }
-    let expected = expect::read_statuses(&client, name.as_deref()).await?;
+    let expected = muster_heartbeat::expected::read_statuses(&client, name.as_deref()).await?;
     match context.output {
         Format::Json if args.expected => {
             jsonln!(serde_json::to_string(&Vec::from_iter(expected.iter().map(expect::to_json)))?)
