@@ -127,7 +127,7 @@ const WALL_CLOCK_APIS: [&str; 7] = [
     "SystemTime::now",
     "UNIX_EPOCH",
     "Timestamp::now",
-    "Zoned::now",
+    "ZonedDateTime::now",
     "Utc::now",
     "Local::now",
     "CLOCK_REALTIME",

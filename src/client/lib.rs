@@ -140,16 +140,9 @@ impl Client {
     pub fn new(settings: &ClientSettings) -> Result<Self, ClientError> {
         let tls = trust::TlsClient::new(&settings.tls);
         let tls = tls.map_err(access_denied::tls_setup_error)?;
-        // With a single endpoint there is no failover, so connecting may use the whole timeout.
-        let has_one_endpoint = settings.endpoints.len() == 1;
         let uses_tls = settings.endpoints.iter().any(|url| url.scheme() == "https");
-        let connect_timeout = match (has_one_endpoint, uses_tls) {
-            (true, _) => settings.request_timeout,
-            (false, true) => HANDSHAKE_TIMEOUT,
-            (false, false) => CONNECT_TIMEOUT,
-        };
+        let connect_timeout = connect_timeout(settings, uses_tls);
         let headers = default_headers(settings)?;
-        let connect_timeout = connect_timeout.min(settings.request_timeout);
         let user_name = access_denied::requesting_user(settings, &tls);
         let build_http = move |keepalive, user_timeout| {
             http::builder(&tls, uses_tls)
@@ -336,6 +329,14 @@ impl Client {
     pub fn endpoints(&self) -> Vec<Url> {
         self.endpoints.urls()
     }
+}
+
+/// Returns the time in which an endpoint must accept a connection. It leaves time for the next endpoint, if there is one.
+fn connect_timeout(settings: &ClientSettings, uses_tls: bool) -> Duration {
+    if settings.endpoints.len() == 1 {
+        return settings.request_timeout;
+    }
+    (if uses_tls { HANDSHAKE_TIMEOUT } else { CONNECT_TIMEOUT }).min(settings.request_timeout / 2)
 }
 
 /// Builds the headers for every request: basic authentication (RFC 7617) and impersonation, if configured.

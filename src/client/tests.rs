@@ -302,6 +302,10 @@ async fn write_fails_over_after_the_connect_timeout() {
         .expect("write to the healthy endpoint");
     let elapsed = started.elapsed();
     assert!(elapsed >= Duration::from_millis(900) && elapsed < REQUEST_TIMEOUT, "{elapsed:?}");
+    // A timeout as short as the connect timeout is shared between the endpoints.
+    let unused = Url::parse("http://127.0.0.1:1").expect("a URL");
+    let error = client(&[&black_hole, &unused], super::CONNECT_TIMEOUT).put("/k", &put_options()).await;
+    assert!(matches!(error, Err(ClientError::Unavailable { .. })), "{error:?}");
 }
 
 #[tokio::test]

@@ -5,9 +5,10 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 
 use hyper::StatusCode;
+use prometheus::{IntCounterVec, IntGaugeVec, Opts, Registry, TextEncoder};
 
 use muster_client::Client;
-use muster_daemon::http::{HttpServer, MetricKind, MetricsText, text_response};
+use muster_daemon::http::{HttpServer, text_response};
 use muster_model::records::heartbeat::HeartbeatCounters;
 
 use super::list::HeartbeatStatus;
@@ -18,8 +19,8 @@ use super::watch::watch;
 /// Number of times that a service's heartbeats were lost and recovered since this process started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct HeartbeatEventCounts {
-    lost: i64,
-    recovered: i64,
+    lost: u64,
+    recovered: u64,
 }
 
 /// Maximum number of services for which heartbeat losses and recoveries are counted. Above this limit, services without
@@ -51,12 +52,12 @@ pub async fn serve(client: &Client, server: HttpServer) -> Infallible {
             if request.uri().path() != "/metrics" {
                 return text_response(StatusCode::NOT_FOUND, "expected /metrics\n");
             }
-            match mirror.statuses() {
-                Some(statuses) => text_response(
-                    StatusCode::OK,
-                    render_metrics(&statuses, &mut event_counts.lock().expect("event counts lock poisoned")),
-                ),
-                None => text_response(StatusCode::SERVICE_UNAVAILABLE, "the store has not responded yet\n"),
+            let Some(statuses) = mirror.statuses() else {
+                return text_response(StatusCode::SERVICE_UNAVAILABLE, "the store has not responded yet\n");
+            };
+            match render_metrics(&statuses, &mut event_counts.lock().expect("event counts lock poisoned")) {
+                Ok(text) => text_response(StatusCode::OK, text),
+                Err(error) => text_response(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
             }
         }
     });
@@ -76,7 +77,10 @@ fn count_event(event_counts: &mut EventCountsByService, change: &HeartbeatChange
 }
 
 /// Renders the metrics from the live heartbeats and the event counts.
-fn render_metrics(statuses: &[HeartbeatStatus], event_counts: &mut EventCountsByService) -> String {
+fn render_metrics(
+    statuses: &[HeartbeatStatus],
+    event_counts: &mut EventCountsByService,
+) -> prometheus::Result<String> {
     if event_counts.len() > MAX_TRACKED_SERVICES {
         let alive: BTreeSet<&str> = statuses.iter().map(|status| status.name.service()).collect();
         event_counts.retain(|name, _| alive.contains(name.as_str()));
@@ -84,41 +88,35 @@ fn render_metrics(statuses: &[HeartbeatStatus], event_counts: &mut EventCountsBy
     for status in statuses {
         event_counts.entry(status.name.service().into()).or_default();
     }
-    let sum = |count: fn(&HeartbeatStatus) -> u64| {
-        let mut sums: BTreeMap<&str, i64> = event_counts.keys().map(|name| (name.as_str(), 0)).collect();
+    let registry = Registry::new();
+    let options = |name: &str, help: &str| Opts::new(format!("muster_heartbeat_{name}"), help);
+    let add_gauge = |name, help, count: fn(&HeartbeatStatus) -> u64| {
+        let gauges = IntGaugeVec::new(options(name, help), &["service"])?;
+        event_counts.keys().for_each(|service| gauges.with_label_values(&[service]).set(0));
         for status in statuses {
-            let count = i64::try_from(count(status)).unwrap_or(i64::MAX);
-            sums.entry(status.name.service()).and_modify(|sum| *sum = sum.saturating_add(count));
+            let gauge = gauges.with_label_values(&[status.name.service()]);
+            gauge.set(gauge.get().saturating_add_unsigned(count(status)));
         }
-        sums
+        registry.register(Box::new(gauges))
     };
-    let counted = |select: fn(&HeartbeatEventCounts) -> i64| {
-        event_counts.iter().map(move |(name, events)| (name.as_str(), select(events)))
+    let add_counter = |name, help, count: fn(&HeartbeatEventCounts) -> u64| {
+        let counters = IntCounterVec::new(options(name, help), &["service"])?;
+        for (service, events) in event_counts.iter() {
+            counters.with_label_values(&[service]).inc_by(count(events));
+        }
+        registry.register(Box::new(counters))
     };
-    let mut metrics = MetricsText::default();
-    let mut add = |kind, name: &str, help, values: Vec<(&str, i64)>| {
-        metrics.add_metric(kind, &format!("muster_heartbeat_{name}"), help, "service", values);
-    };
-    add(MetricKind::Gauge, "alive", "Number of live heartbeats.", sum(|_| 1).into_iter().collect());
-    let lost = "Number of heartbeat losses since this process started.";
-    add(MetricKind::Counter, "lost_total", lost, counted(|events| events.lost).collect());
+    add_gauge("alive", "Number of live heartbeats.", |_| 1)?;
+    add_counter("lost_total", "Number of heartbeat losses since this process started.", |events| {
+        events.lost
+    })?;
     let back = "Number of recoveries of lost heartbeats since this process started.";
-    add(MetricKind::Counter, "back_total", back, counted(|events| events.recovered).collect());
+    add_counter("back_total", back, |events| events.recovered)?;
     let late = "Number of times that the currently live heartbeats were late without being lost.";
-    add(
-        MetricKind::Gauge,
-        "late",
-        late,
-        sum(|status| reported_counters(status).late_count).into_iter().collect(),
-    );
+    add_gauge("late", late, |status| reported_counters(status).late_count)?;
     let restarts = "Number of restarts of the currently live service instances.";
-    add(
-        MetricKind::Gauge,
-        "restarts",
-        restarts,
-        sum(|status| reported_counters(status).restarts).into_iter().collect(),
-    );
-    metrics.to_string()
+    add_gauge("restarts", restarts, |status| reported_counters(status).restarts)?;
+    TextEncoder::new().encode_to_string(&registry.gather())
 }
 
 fn reported_counters(status: &HeartbeatStatus) -> HeartbeatCounters {
@@ -143,7 +141,8 @@ mod tests {
             event: HeartbeatEvent::Lost,
         };
         count_event(&mut event_counts, &lost);
-        let text = render_metrics(&[status("web@1.service"), status("web@2.service")], &mut event_counts);
+        let text =
+            render_metrics(&[status("web@1.service"), status("web@2.service")], &mut event_counts).unwrap();
         for expected in [
             "alive{service=\"db\"} 0",
             "alive{service=\"web\"} 2",

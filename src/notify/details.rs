@@ -77,7 +77,7 @@ pub(super) async fn build_message(
     });
     let (notes, logs) = tokio::join!(join_all(notes), join_all(logs));
     let details = Details { notes: notes.into_iter().flatten().collect(), logs: logs.into_iter().collect() };
-    Message::compose(batch, &details, cluster, &wall_time().to_zoned(TimeZone::system()))
+    Message::compose(batch, &details, cluster, &wall_time().to_zoned_datetime(TimeZone::system()))
 }
 
 /// Returns `None` if the journal has nothing to add, or the store keeps none.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use jiff::{Timestamp, Zoned};
+use jiff::{Timestamp, ZonedDateTime};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -66,7 +66,7 @@ impl Message {
         }
     }
 
-    pub(super) fn compose(batch: &Batch, details: &Details, cluster: &str, now: &Zoned) -> Self {
+    pub(super) fn compose(batch: &Batch, details: &Details, cluster: &str, now: &ZonedDateTime) -> Self {
         let mut groups = BTreeMap::<_, Vec<_>>::new();
         let mut rollouts = Vec::new();
         for incident in batch.incidents.values() {
@@ -186,7 +186,7 @@ fn paragraph(
     group: &[(&Problem, &Incident)],
     is_known: bool,
     details: &Details,
-    now: &Zoned,
+    now: &ZonedDateTime,
 ) -> Vec<(String, usize)> {
     let (first, incident) = group[0];
     let (text, since) = (&first.text, format_time(incident.since, now));
@@ -243,8 +243,8 @@ fn problem_json(problem: &Problem, incident: &Incident, details: &Details) -> Va
     value
 }
 
-fn format_time(time: RecordTime, now: &Zoned) -> String {
-    let time = Timestamp::from(time).to_zoned(now.time_zone().clone());
+fn format_time(time: RecordTime, now: &ZonedDateTime) -> String {
+    let time = Timestamp::from(time).to_zoned_datetime(now.time_zone().clone());
     time.strftime(if time.date() == now.date() { "%H:%M %Z" } else { "%Y-%m-%d %H:%M %Z" }).to_string()
 }
 

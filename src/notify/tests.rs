@@ -62,7 +62,7 @@ impl VirtualSender {
                 &batch,
                 &Details::default(),
                 "prod",
-                &Timestamp::from(now).to_zoned(TimeZone::UTC),
+                &Timestamp::from(now).to_zoned_datetime(TimeZone::UTC),
             );
             record_attempt(&mut self.status, &self.receiver_error.clone().map_or(Ok(()), Err), now, &timing);
             if self.receiver_error.is_none() {

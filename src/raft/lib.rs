@@ -17,6 +17,7 @@
 
 mod cluster_version;
 mod data_version;
+mod encoding;
 #[cfg(any(test, feature = "test-hooks"))]
 pub mod fuzz_test;
 mod latency;

@@ -10,10 +10,7 @@ use std::fmt::Debug;
 use std::path::PathBuf;
 
 use futures_util::StreamExt;
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, VoteRequest,
-    VoteResponse,
-};
+use openraft::raft::{AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, VoteResponse};
 use openraft::{EntryPayload, Membership};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -27,13 +24,19 @@ use muster_keyspace::{
     Blob, Command, CompareCondition, Key, Keyspace, KeyspaceRecord, RestoreStep, Ttl, WriteContent, batch,
 };
 
+use super::encoding::Encode;
 use super::membership::bootstrap_decision::{BootstrapProposal, BootstrapState, DataDirStatus};
 use super::membership::progress::{MemberProgress, ReplicationProgress};
 use super::peer::handshake::{HandshakeRequest, HandshakeResponse, PREFACE, check_preface};
 use super::peer::identity::{PeerIdentity, PeerRejection, RejectionReason};
-use super::peer::wire::{self, BootstrapInfo, ClusterInfo, PeerRequest, PeerResponse};
+use super::peer::wire::{
+    self, AppendResponse, BootstrapInfo, ClusterInfo, PeerRequest, PeerResponse, VoteRequest,
+};
 use super::recorded_v3_test as v3;
-use super::types::{BatchId, CommittedLeader, Peer, Proposal, RaftEntry, RaftLogId, RaftVote};
+use super::state::snapshot::SnapshotHeader;
+use super::types::{
+    BatchId, CommittedLeader, Peer, Proposal, RaftEntry, RaftLogId, RaftMembership, RaftVote,
+};
 
 const RECORDED_VERSION: Version = Version::new(0, 1);
 
@@ -258,6 +261,10 @@ fn entries() -> Vec<RaftEntry> {
     (7..).zip(payloads).map(|(index, payload)| RaftEntry { log_id: log_id(index), payload }).collect()
 }
 
+fn vote_request(last_log_id: Option<RaftLogId>) -> VoteRequest {
+    VoteRequest { vote: RaftVote::new(4, 2), last_log_id, is_leadership_transfer: false }
+}
+
 fn requests() -> Vec<PeerRequest> {
     let vote = RaftVote::new_committed(3, 1);
     let entries = AppendEntriesRequest {
@@ -268,8 +275,8 @@ fn requests() -> Vec<PeerRequest> {
     };
     vec![
         PeerRequest::Append { clock: 99, entries },
-        PeerRequest::Vote(VoteRequest::new(RaftVote::new(4, 2), Some(log_id(9)))),
-        PeerRequest::PreVote(VoteRequest::new(RaftVote::new(4, 2), None)),
+        PeerRequest::Vote(vote_request(Some(log_id(9)))),
+        PeerRequest::PreVote(vote_request(None)),
         PeerRequest::Transfer(TransferLeaderRequest::new(vote, 2, Some(log_id(9)))),
         PeerRequest::Chunk { id: 8, offset: 1 << 20, data: Bytes::from_static(b"piece") },
         PeerRequest::Install { id: 8, vote, length: 5 },
@@ -290,10 +297,10 @@ fn responses() -> Vec<PeerResponse> {
     let progress = ReplicationProgress { leader: 1, last_log_index: 9, members: vec![member] };
     let members = BTreeMap::from([(1, peer())]);
     vec![
-        PeerResponse::Append(AppendEntriesResponse::Success),
-        PeerResponse::Append(AppendEntriesResponse::PartialSuccess(Some(log_id(8)))),
-        PeerResponse::Append(AppendEntriesResponse::Conflict),
-        PeerResponse::Append(AppendEntriesResponse::HigherVote(vote)),
+        PeerResponse::Append(AppendResponse::Success),
+        PeerResponse::Append(AppendResponse::PartialSuccess(Some(log_id(8)))),
+        PeerResponse::Append(AppendResponse::Conflict),
+        PeerResponse::Append(AppendResponse::HigherVote(vote)),
         PeerResponse::Vote(VoteResponse::new(vote, Some(log_id(8)), true)),
         PeerResponse::Transfer(Ok(())),
         PeerResponse::Transfer(Err("busy".into())),
@@ -409,9 +416,9 @@ fn recorded_snapshot_and_backup_records_decode() {
 
 #[test]
 fn recorded_log_entries_decode_with_their_commands() {
-    assert_matches_recording("entries", entries());
+    assert_matches_recording("entries", entries().iter().map(Encode::to_encoded).collect());
     for (label, bytes) in recorded("entries") {
-        let entry: RaftEntry = format::decode(&bytes).expect("an entry");
+        let entry: RaftEntry = crate::log::store::decode(&bytes, "entry").expect("an entry");
         if let EntryPayload::Normal(proposal) = entry.payload {
             assert_eq!(batch::decode(&proposal.commands), Ok(commands()), "{label}");
         }
@@ -458,6 +465,51 @@ async fn recorded_peer_messages_decode() {
     assert_eq!(format!("{read:?}"), format!("{:?}", requests()));
     let read: Vec<PeerResponse> = read_stream(called, hello_responses().len()).await;
     assert_eq!(format!("{read:?}"), format!("{:?}", responses()));
+}
+
+fn joint_membership() -> Membership<u64, Peer> {
+    let members = BTreeMap::from([1, 2, 3].map(|id| (id, peer())));
+    Membership::new(vec![BTreeSet::from([1]), BTreeSet::from([1, 2])], members).expect("a membership")
+}
+
+/// Requests with the values of Raft's fields that [`requests`] lacks.
+fn more_requests() -> Vec<PeerRequest> {
+    let vote = RaftVote::new_committed(3, 1);
+    let joint = RaftEntry { log_id: log_id(0), payload: EntryPayload::Membership(joint_membership()) };
+    let entries = AppendEntriesRequest { vote, prev_log_id: None, entries: vec![joint], leader_commit: None };
+    vec![
+        PeerRequest::Append { clock: -1, entries },
+        PeerRequest::Vote(VoteRequest { is_leadership_transfer: true, ..vote_request(Some(log_id(9))) }),
+        PeerRequest::Transfer(TransferLeaderRequest::new(vote, u64::MAX, None)),
+    ]
+}
+
+fn more_responses() -> Vec<PeerResponse> {
+    vec![
+        PeerResponse::Append(AppendResponse::PartialSuccess(None)),
+        PeerResponse::Vote(VoteResponse::new(RaftVote::new(4, 2), None, false)),
+    ]
+}
+
+fn snapshot_headers() -> Vec<SnapshotHeader> {
+    let membership = RaftMembership::new(Some(log_id(7)), joint_membership());
+    let header = |last_log_id, membership| SnapshotHeader {
+        last_log_id,
+        membership,
+        deduplicator: Default::default(),
+    };
+    vec![header(Some(log_id(9)), membership), header(None, RaftMembership::default())]
+}
+
+/// These were recorded while openraft 0.10.0-alpha.37 serialized its own types, as in every release up to 0.2.
+#[test]
+fn raft_values_keep_the_encoding_of_the_releases() {
+    assert_matches_recording("0.2/raft/requests", more_requests());
+    assert_matches_recording("0.2/raft/responses", more_responses());
+    assert_matches_recording("0.2/raft/snapshot-headers", snapshot_headers());
+    let votes = [RaftVote::new(4, 2), RaftVote::new_committed(3, 1)];
+    assert_matches_recording("0.2/raft/votes", votes.iter().map(Encode::to_encoded).collect());
+    assert_matches_recording("0.2/raft/log-ids", vec![log_id(300).to_encoded()]);
 }
 
 /// Rewrites this version's recordings; see the module documentation.

@@ -26,7 +26,7 @@ pub(crate) type RaftLogId = LogId<CommittedLeader>;
 pub(crate) type RaftVote = Vote<leader_id_std::LeaderId<u64, u64>>;
 pub(crate) type RaftEntry = openraft::alias::EntryOf<TypeConfig>;
 /// A membership and the id of the log entry that set it.
-pub(crate) type RaftMembership = StoredMembership<CommittedLeader, u64, Peer>;
+pub(crate) type RaftMembership = StoredMembership<CommittedLeader, openraft::Membership<u64, Peer>>;
 
 /// A member's entry in the Raft membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

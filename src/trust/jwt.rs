@@ -2,8 +2,12 @@
 
 use std::path::Path;
 
+#[cfg(feature = "aws-lc")]
+use aws_lc_rs::hmac;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD as BASE64, Engine};
-use sha2::{Digest, Sha256, Sha384, Sha512};
+#[cfg(not(feature = "aws-lc"))]
+use ring::hmac;
+use subtle::ConstantTimeEq;
 use tokio_rustls::rustls::SignatureScheme;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{
@@ -17,10 +21,8 @@ use muster_config::JwtSettings;
 use super::TrustError;
 use super::tls::{provider, read_file_with_size_limit};
 
-type HmacFunction = fn(&[u8], &[u8]) -> Vec<u8>;
-
-const HMAC_METHODS: [(&str, HmacFunction); 3] =
-    [("HS256", hmac_sha256), ("HS384", hmac::<Sha384, 128>), ("HS512", hmac::<Sha512, 128>)];
+static HMAC_METHODS: [(&str, &hmac::Algorithm); 3] =
+    [("HS256", &hmac::HMAC_SHA256), ("HS384", &hmac::HMAC_SHA384), ("HS512", &hmac::HMAC_SHA512)];
 
 /// JWT signing methods that use a key pair: name, signature scheme and, for ECDSA, the byte size of `r` and of `s`.
 const KEY_PAIR_SIGNING_METHODS: [(&str, SignatureScheme, Option<usize>); 10] = [
@@ -47,7 +49,7 @@ pub struct JwtKeys {
 }
 
 enum JwtKeyMaterial {
-    Secret(HmacFunction, Vec<u8>),
+    Secret(Box<hmac::Key>),
     Pair {
         signer: Option<Box<dyn Signer>>,
         algorithm: &'static dyn SignatureVerificationAlgorithm,
@@ -61,14 +63,14 @@ impl JwtKeys {
     pub fn load(settings: &JwtSettings) -> Result<Self, TrustError> {
         let method = settings.sign_method.clone();
         let keys = match HMAC_METHODS.iter().find(|(name, _)| *name == method) {
-            Some((_, function)) => {
+            Some((_, algorithm)) => {
                 let path = settings.private_key.as_deref();
                 let path = path.ok_or_else(|| TrustError::Jwt(format!("{method} needs priv-key")))?;
                 let secret = read_file_with_size_limit(path)?;
                 if secret.is_empty() {
                     return Err(TrustError::invalid_file(path, "is empty"));
                 }
-                JwtKeyMaterial::Secret(*function, secret)
+                JwtKeyMaterial::Secret(Box::new(hmac::Key::new(**algorithm, &secret)))
             }
             None => load_key_pair(settings)?,
         };
@@ -84,7 +86,7 @@ impl JwtKeys {
         let header = format!(r#"{{"alg":"{}","typ":"JWT"}}"#, self.method);
         let text = format!("{}.{}", BASE64.encode(header), BASE64.encode(claims));
         let signature = match &self.keys {
-            JwtKeyMaterial::Secret(function, secret) => function(secret, text.as_bytes()),
+            JwtKeyMaterial::Secret(key) => hmac::sign(key, text.as_bytes()).as_ref().to_vec(),
             JwtKeyMaterial::Pair { signer, ecdsa_number_bytes, .. } => {
                 let signature = signer.as_ref()?.sign(text.as_bytes()).ok()?;
                 match ecdsa_number_bytes {
@@ -102,9 +104,7 @@ impl JwtKeys {
         let (text, signature) = token.rsplit_once('.')?;
         let signature = BASE64.decode(signature).ok()?;
         let is_valid = match &self.keys {
-            JwtKeyMaterial::Secret(function, secret) => {
-                equal_in_constant_time(&function(secret, text.as_bytes()), &signature)
-            }
+            JwtKeyMaterial::Secret(key) => hmac::verify(key, text.as_bytes(), &signature).is_ok(),
             JwtKeyMaterial::Pair { algorithm, public_key, ecdsa_number_bytes, .. } => {
                 let signature = match ecdsa_number_bytes {
                     Some(size) => ecdsa_signature_to_der(&signature, *size)?,
@@ -192,26 +192,12 @@ fn ecdsa_signature_to_der(numbers: &[u8], size: usize) -> Option<Vec<u8>> {
 }
 
 pub fn hmac_sha256(key: &[u8], message: &[u8]) -> Vec<u8> {
-    hmac::<Sha256, 64>(key, message)
-}
-
-/// Computes an HMAC (RFC 2104).
-fn hmac<D: Digest, const BLOCK_BYTES: usize>(key: &[u8], message: &[u8]) -> Vec<u8> {
-    let mut block = [0; BLOCK_BYTES];
-    if key.len() > BLOCK_BYTES {
-        let digest = D::digest(key);
-        block[..digest.len()].copy_from_slice(&digest);
-    } else {
-        block[..key.len()].copy_from_slice(key);
-    }
-    let keyed = |pad: u8| D::new().chain_update(block.map(|byte| byte ^ pad));
-    keyed(0x5c).chain_update(keyed(0x36).chain_update(message).finalize()).finalize().to_vec()
+    hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), message).as_ref().to_vec()
 }
 
 /// Compares two secrets in a time that does not depend on where they differ.
 pub fn equal_in_constant_time(a: &[u8], b: &[u8]) -> bool {
-    let difference = a.iter().zip(b).fold(0, |sum, (a, b)| std::hint::black_box(sum | (a ^ b)));
-    a.len() == b.len() && difference == 0
+    a.ct_eq(b).into()
 }
 
 #[cfg(test)]
@@ -234,8 +220,9 @@ mod tests {
     #[test]
     fn hmac_matches_rfc_4231() {
         let start = |mac: Vec<u8>| u32::from_be_bytes(mac[..4].try_into().unwrap());
-        let macs =
-            HMAC_METHODS.map(|(_, function)| start(function(b"Jefe", b"what do ya want for nothing?")));
+        let sign =
+            |algorithm| hmac::sign(&hmac::Key::new(algorithm, b"Jefe"), b"what do ya want for nothing?");
+        let macs = HMAC_METHODS.map(|(_, algorithm)| start(sign(*algorithm).as_ref().to_vec()));
         assert_eq!(macs, [0x5bdc_c146, 0xaf45_d2e3, 0x164b_7a7b]);
         let message = b"Test Using Larger Than Block-Size Key - Hash Key First";
         assert_eq!(start(hmac_sha256(&[0xaa; 131], message)), 0x60e4_3159);

@@ -162,7 +162,7 @@ mod privileged {
     }
 
     #[test]
-    fn a_leader_whose_port_refuses_its_followers_is_not_deposed() {
+    fn a_leader_whose_port_refuses_its_followers_briefly_is_not_deposed() {
         let Some(network) = Network::enter_new(3) else { return };
         let cluster = Cluster::start_on(&network, &["--election-timeout", "3000"]);
         let place = cluster.leader();
@@ -182,6 +182,37 @@ mod privileged {
             assert!(!follower.log().contains("the leader's process has ended"), "{}", follower.log());
         }
         assert!(before.is_some() && term() == before, "{}", leader.log());
+    }
+
+    #[test]
+    fn a_leader_whose_port_keeps_refusing_its_followers_hands_over() {
+        let Some(network) = Network::enter_new(3) else { return };
+        let cluster = Cluster::start_on(&network, &[]);
+        let place = cluster.leader();
+        let (leader, followers) = (&cluster.nodes[place], [(place + 1) % 3, (place + 2) % 3]);
+        let port = leader.peer_url().rsplit(':').next().unwrap().parse().unwrap();
+        network.reset_connections(&followers.map(|from| Loss { from, to: place, percent: 100 }), port);
+        let [one, other] = followers.map(|follower| &cluster.nodes[follower]);
+        wait_for("a write", TIMEOUT, || one.request("PUT", "/v2/keys/k", Some("value=1")).status < 300);
+        write_and_read(other, one, "refused");
+        assert!(leader.log().contains("handing over leadership"), "{}", leader.log());
+        network.reset_connections(&[], port);
+        wait_for("the former leader", TIMEOUT, || leader.is_healthy());
+        write_and_read(leader, other, "healed");
+    }
+
+    #[test]
+    fn a_leader_serves_again_if_no_follower_can_take_over() {
+        let Some(network) = Network::enter_new(3) else { return };
+        let cluster = Cluster::start_on(&network, &[]);
+        let place = cluster.leader();
+        let leader = &cluster.nodes[place];
+        let followers = [(place + 1) % 3, (place + 2) % 3];
+        let losses = followers.map(|from| (0..3).map(move |to| Loss { from, to, percent: 100 }));
+        let port = leader.peer_url().rsplit(':').next().unwrap().parse().unwrap();
+        network.reset_connections(&losses.into_iter().flatten().collect::<Vec<_>>(), port);
+        wait_for("the hand-over", TIMEOUT, || leader.log().contains("handing over leadership"));
+        wait_for("a write", TIMEOUT, || leader.request("PUT", "/v2/keys/k", Some("value=1")).status < 300);
     }
 
     #[test]

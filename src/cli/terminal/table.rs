@@ -4,6 +4,7 @@ pub(crate) use muster_status::format_duration;
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
+use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
 use super::screen;
 
@@ -35,7 +36,7 @@ pub(crate) fn render_lines(header: &[&str], rows: &[Vec<String>], max_width: Opt
     let cells: Vec<Vec<String>> =
         std::iter::once(&head).chain(rows).map(|row| row.iter().map(display_cell).collect()).collect();
     let width = |column: usize| {
-        cells.iter().filter_map(|line| line.get(column)).map(|cell| cell.chars().count()).max().unwrap_or(0)
+        cells.iter().filter_map(|line| line.get(column)).map(|cell| cell.width()).max().unwrap_or(0)
     };
     let mut widths: Vec<usize> = (0..header.len()).map(width).collect();
     if let Some(max_width) = max_width {
@@ -59,10 +60,12 @@ fn shrink_columns(widths: &mut [usize], max_width: usize) {
     }
 }
 
+/// Appends spaces until `cell` takes `width` columns of a terminal.
+pub(crate) fn pad(cell: &str, width: usize) -> String {
+    format!("{cell}{}", " ".repeat(width.saturating_sub(cell.width())))
+}
+
 fn render_row(row: &[String], widths: &[usize]) -> String {
-    let pad = |cell: &str, width: usize| {
-        format!("{cell}{}", " ".repeat(width.saturating_sub(cell.chars().count())))
-    };
     let last = widths.len() - 1;
     let before: Vec<String> = row
         .iter()
@@ -75,30 +78,40 @@ fn render_row(row: &[String], widths: &[usize]) -> String {
     let mut text = format!("{before}{}", words.first().map_or("", String::as_str)).trim_end().to_string();
     text.push('\n');
     for more in words.iter().skip(1) {
-        text.push_str(&format!("{}{more}\n", " ".repeat(before.chars().count())));
+        text.push_str(&format!("{}{more}\n", " ".repeat(before.width())));
     }
     text
 }
 
 /// Shortens a cell to `width` by cutting out its middle, because names tend to differ at their ends.
 fn elide_middle(cell: &str, width: usize) -> String {
-    let length = cell.chars().count();
-    if length <= width {
+    if cell.width() <= width {
         return cell.into();
     }
     let (begin, end) = ((width - 1) / 2, width - 1 - (width - 1) / 2);
-    cell.chars().take(begin).chain(['…']).chain(cell.chars().skip(length - end)).collect()
+    let (head, tail) = (fitting_bytes(cell.chars(), begin), fitting_bytes(cell.chars().rev(), end));
+    format!("{}…{}", &cell[..head], &cell[cell.len() - tail..])
 }
 
-/// Wraps text to `width` characters, breaking between words where possible.
+/// Returns the length in bytes of the leading `letters` that fit in `width` columns.
+fn fitting_bytes(letters: impl Iterator<Item = char>, width: usize) -> usize {
+    let mut used = 0;
+    let fits = |letter: &char| {
+        used += letter.width().unwrap_or(1);
+        used <= width
+    };
+    letters.take_while(fits).map(char::len_utf8).sum()
+}
+
+/// Wraps text to `width` columns, breaking between words where possible.
 pub(crate) fn wrap_text(text: &str, width: usize) -> Vec<String> {
-    if text.chars().count() <= width {
+    if text.width() <= width {
         return vec![text.into()];
     }
     let mut lines = vec![String::new()];
     for word in text.split(' ') {
         let line = lines.last_mut().expect("lines is never empty");
-        let (length, more) = (line.chars().count(), word.chars().count());
+        let (length, more) = (line.width(), word.width());
         if length > 0 && length + 1 + more > width {
             lines.push(word.into());
         } else {
@@ -107,20 +120,33 @@ pub(crate) fn wrap_text(text: &str, width: usize) -> Vec<String> {
         }
     }
     let split_line = |line: String| {
-        let letters: Vec<char> = line.chars().collect();
-        letters.chunks(width.max(1)).map(|part| part.iter().collect::<String>()).collect::<Vec<_>>()
+        let (mut rest, mut parts) = (line.as_str(), Vec::new());
+        while let Some(first) = rest.chars().next() {
+            let (part, after) = rest.split_at(fitting_bytes(rest.chars(), width).max(first.len_utf8()));
+            parts.push(part.to_string());
+            rest = after;
+        }
+        parts
     };
     lines.into_iter().flat_map(split_line).collect()
 }
 
 /// Formats `time` in the local time zone, with its date.
 pub(crate) fn local_time(time: Timestamp) -> String {
-    time.to_zoned(TimeZone::system()).strftime("%Y-%m-%d %H:%M:%S").to_string()
+    time.to_zoned_datetime(TimeZone::system()).strftime("%Y-%m-%d %H:%M:%S").to_string()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn wide_and_combining_characters_keep_the_columns_aligned() {
+        let rows = [["東京", "x"], ["e\u{301}", "y"]].map(|row| row.map(String::from).to_vec());
+        assert_eq!(render_lines(&["A", "B"], &rows, None), ["A     B\n", "東京  x\n", "e\u{301}     y\n"]);
+        assert_eq!(elide_middle("東京大阪京都", 8), "東…京都");
+        assert_eq!(wrap_text("東京大阪京", 5), ["東京", "大阪", "京"]);
+    }
 
     #[test]
     fn columns_line_up_and_empty_cells_show_a_dash() {
@@ -144,7 +170,7 @@ mod tests {
              a-service…7.service  m1/8cd4acaf  m2 conflicts with\n\
              \x20                                 web@1.service; m3 is cordoned\n"
         );
-        assert!(lines.concat().lines().all(|line| line.chars().count() <= 64));
+        assert!(lines.concat().lines().all(|line| line.width() <= 64));
         assert_eq!(wrap_text("aaaa bb", 3), ["aaa", "a", "bb"]);
     }
 

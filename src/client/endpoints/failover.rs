@@ -46,7 +46,7 @@ impl Client {
         let mut running = FuturesUnordered::new();
         let mut attempts = Vec::new();
         loop {
-            if let Some(position) = waiting.next() {
+            if let Some(position) = waiting.next().filter(|_| asked.is_empty() || Instant::now() < deadline) {
                 asked.push(position);
                 running.push(try_at(position));
             }

@@ -54,8 +54,9 @@ impl V3Client {
         };
         let (mut running, mut attempts) = (FuturesUnordered::new(), Vec::new());
         loop {
-            if let Some(position) =
-                untried.next().filter(|_| attempts.is_empty() || Instant::now() < deadline)
+            if let Some(position) = untried
+                .next()
+                .filter(|_| Instant::now() < deadline || (attempts.is_empty() && running.is_empty()))
             {
                 running.push(try_at(position));
             }

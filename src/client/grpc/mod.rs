@@ -28,7 +28,7 @@ use muster_proto::{
 use muster_trust as trust;
 
 use super::endpoints::Endpoints;
-use super::{CONNECT_TIMEOUT, HANDSHAKE_TIMEOUT, access_denied, http};
+use super::{access_denied, connect_timeout, http};
 use transport::{CallKind, GrpcCall, MAX_RESPONSE_BYTES, RawResponseStream};
 
 /// Practically infinite timeout, for calls that block until another client acts, such as acquiring a lock.
@@ -112,11 +112,6 @@ impl V3Client {
         let tls = trust::TlsClient::new(&settings.tls)
             .map_err(|error| setup(&access_denied::tls_setup_error(error)))?;
         let uses_tls = settings.endpoints.iter().any(|url| url.scheme() == "https");
-        let connect_timeout = match (settings.endpoints.len(), uses_tls) {
-            (1, _) => settings.request_timeout,
-            (_, true) => HANDSHAKE_TIMEOUT,
-            (_, false) => CONNECT_TIMEOUT,
-        };
         let mut headers = HeaderMap::new();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         headers.insert(TE, HeaderValue::from_static("trailers"));
@@ -130,7 +125,7 @@ impl V3Client {
             .user_agent(concat!("muster/", env!("CARGO_PKG_VERSION")))
             .default_headers(headers)
             .redirect(reqwest::redirect::Policy::none())
-            .connect_timeout(options.connect_timeout.unwrap_or(connect_timeout))
+            .connect_timeout(options.connect_timeout.unwrap_or_else(|| connect_timeout(settings, uses_tls)))
             .http2_prior_knowledge()
             .http2_keep_alive_interval(options.ping_interval)
             .http2_keep_alive_timeout(options.ping_timeout)

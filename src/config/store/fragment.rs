@@ -151,6 +151,11 @@ declare_store_settings! {
         #[arg(value_name = "BOOL", value_parser = parse_bool)]
         enable_grpc_gateway: bool = "true", "Serve the v3 API as JSON below /v3/", etcd: Switch;
 
+        #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        #[arg(value_name = "BOOL", value_parser = parse_bool)]
+        anonymous_status: bool = "true",
+            "With only v3 auth enabled, let anonymous v3 clients list members and alarms and read the status";
+
         #[arg(value_name = "N")]
         max_watchers: u64 = "100000", "Maximum number of concurrent watches; further ones are rejected";
 

@@ -30,6 +30,8 @@ pub struct V3Settings {
     pub auto_compaction: Option<AutoCompaction>,
     pub history_bytes: u64,
     pub etcd_version: EtcdVersion,
+    /// Whether `MemberList`, `Status` and `Alarm` accept anonymous clients while only v3 auth is enabled.
+    pub anonymous_status: bool,
 }
 
 /// How much history the automatic compaction keeps.
@@ -63,6 +65,9 @@ impl V3Settings {
             auto_compaction: parse_auto_compaction(fragment)?,
             history_bytes,
             etcd_version: EtcdVersion::from_settings(fragment)?,
+            anonymous_status: fragment
+                .anonymous_status
+                .unwrap_or_else(|| setting_default("anonymous_status")),
         })
     }
 }
@@ -128,6 +133,7 @@ mod tests {
             auto_compaction: None,
             history_bytes: 128 << 20,
             etcd_version: parse("etcd_version = '3.5.30'").unwrap().etcd_version,
+            anonymous_status: true,
         };
         assert_eq!(parse(""), Ok(expected));
         assert_eq!(

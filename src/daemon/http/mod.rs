@@ -1,10 +1,8 @@
 //! Small HTTP/1 server for the daemons, with optional TLS. The store has its own server in `store::http`.
 
 mod body;
-mod metrics_text;
 
 pub use body::HttpBody;
-pub use metrics_text::{MetricKind, MetricsText};
 
 use std::convert::Infallible;
 use std::io;

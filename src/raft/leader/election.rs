@@ -8,10 +8,11 @@ use std::time::{Duration, Instant};
 
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{Fatal, RaftError};
-use openraft::raft::{TransferLeaderRequest, VoteRequest, VoteResponse};
+use openraft::raft::{TransferLeaderRequest, VoteResponse};
 
 use super::ticker::Ticker;
 use crate::node::RaftNode;
+use crate::peer::wire::VoteRequest;
 use crate::types::{RaftVote, TypeConfig};
 
 /// Longest time between two updates of the cluster clock on the leader.
@@ -95,16 +96,22 @@ pub(crate) async fn run_heartbeat_timer(node: Arc<RaftNode>, interval: Duration,
 pub(crate) async fn handle_vote_request(
     node: &RaftNode,
     kind: VoteRequestKind,
-    request: VoteRequest<TypeConfig>,
+    request: VoteRequest,
 ) -> Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>> {
     let vote = node.vote();
     let has_live_leader = vote.committed
         && node.statistics().leader_contact_age() < node.timeouts().leader_lease_duration()
         && !has_leader_crashed(node, &vote);
-    if has_live_leader && !request.leadership_transfer {
+    if has_live_leader && !request.is_leadership_transfer {
         return Ok(VoteResponse::new(vote, None, false));
     }
     end_openraft_lease(node).await?;
+    let request = openraft::raft::VoteRequest {
+        vote: request.vote,
+        last_log_id: request.last_log_id,
+        // The message does not name the leader that asked. A request from an earlier transfer fails on its term.
+        leadership_transfer_from: request.is_leadership_transfer.then_some(vote),
+    };
     match kind {
         VoteRequestKind::PreVote => node.raft().pre_vote(request).await,
         VoteRequestKind::Vote => node.raft().vote(request).await,

@@ -27,6 +27,14 @@ impl RaftNode {
         self.leader().filter(|_| has_contact)
     }
 
+    /// Like [`Self::healthy_leader`], but first waits up to one election timeout if an election is under way.
+    pub async fn healthy_leader_after_election(&self) -> Option<u64> {
+        if self.leader().is_none() {
+            self.wait_for_leader_change(None, self.timeouts().quorum_loss_timeout()).await;
+        }
+        self.healthy_leader()
+    }
+
     /// Whether this node is the leader and its last acknowledgement from a quorum is too old.
     pub(crate) fn has_lost_quorum(&self) -> bool {
         self.quorum_ack_age() > self.timeouts().quorum_loss_timeout()

@@ -9,6 +9,7 @@ pub(crate) mod crash;
 pub(crate) mod election;
 mod leadership;
 pub(crate) mod ping;
+pub(crate) mod reachability;
 pub(crate) mod read_index;
 pub(crate) mod ticker;
 pub(crate) mod timeouts;

@@ -12,12 +12,12 @@ use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::AppendEntriesRequest;
 use openraft::{RaftState, ServerState};
 
 use crate::membership::plan::has_quorum;
 use crate::peer::network::{PeerNetwork, TrafficClass};
-use crate::peer::wire::{PeerRequest, PeerResponse};
+use crate::peer::wire::{AppendResponse, PeerRequest, PeerResponse};
 use crate::types::{RaftMembership, RaftVote, TypeConfig};
 
 /// Number of unanswered requests at which a voter counts as overloaded. If the other voters form a quorum, ReadIndex
@@ -82,7 +82,7 @@ impl UnconfirmedRead {
             let sent = connections[&id].send(&heartbeat);
             async move {
                 let Ok((_, reply)) = sent else { return false };
-                matches!(reply.await, Ok(PeerResponse::Append(AppendEntriesResponse::Success)))
+                matches!(reply.await, Ok(PeerResponse::Append(AppendResponse::Success)))
             }
         };
         let voters = Voters { me, responsive, overloaded, overloaded_delay };

@@ -13,8 +13,6 @@ use std::time::Instant;
 use futures_util::{Stream, TryStreamExt, stream};
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{EntryPayload, LogState, RaftLogReader};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use tokio::sync::{Notify, oneshot, watch};
 
 use muster_format::{self as format, MIN_VERSION};
@@ -26,6 +24,7 @@ use super::filesystem::OsFilesystem;
 use super::wal::{DurableCallback, RecoveredRaftState, SEGMENT_SIZES, Wal};
 use crate::data_version;
 use crate::data_version::CORRUPTION_RECOVERY_HINT;
+use crate::encoding::Encode;
 use crate::metrics::{RaftLayerMetrics, observe_duration};
 use crate::types::{Peer, RaftEntry, RaftLogId, RaftVote, TypeConfig};
 
@@ -330,14 +329,15 @@ fn damaged_log_error(data_dir: &Path, message: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
-fn encode<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
-    format::encode(value).map_err(io::Error::other)
+fn encode(value: &impl Encode) -> io::Result<Vec<u8>> {
+    format::encode(&value.to_encoded()).map_err(io::Error::other)
 }
 
-pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8], what: &str) -> io::Result<T> {
-    format::decode(bytes).map_err(|e| {
-        io::Error::new(io::ErrorKind::InvalidData, format!("damaged {what} in the raft log: {e}"))
-    })
+pub(crate) fn decode<T: Encode>(bytes: &[u8], what: &str) -> io::Result<T> {
+    let damaged = |error: &dyn std::fmt::Display| {
+        io::Error::new(io::ErrorKind::InvalidData, format!("damaged {what} in the raft log: {error}"))
+    };
+    T::from_encoded(format::decode(bytes).map_err(|error| damaged(&error))?).map_err(|error| damaged(&error))
 }
 
 impl RaftLogReader<TypeConfig> for LogStore {

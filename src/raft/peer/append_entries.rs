@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::AppendEntriesRequest;
 use tokio::sync::Mutex;
 use tokio::task::unconstrained;
 
 use super::network::APPEND_TIMEOUT;
-use super::wire::PeerResponse;
+use super::wire::{AppendResponse, PeerResponse};
 use crate::node::RaftNode;
 use crate::types::TypeConfig;
 
@@ -59,6 +59,7 @@ pub(crate) async fn handle_append_entries(
         Poll::Ready(answer) => answer,
         Poll::Pending => answer.await,
     };
+    let answer = answer.map(AppendResponse::from);
     if answer.as_ref().is_ok_and(is_from_current_leader) {
         node.state().sync_clock_to_leader(term, clock);
     }
@@ -67,8 +68,8 @@ pub(crate) async fn handle_append_entries(
 
 /// Returns whether this node's AppendEntries response recognizes the sender as the current leader. Every response except
 /// `HigherVote` does, including a log conflict.
-fn is_from_current_leader(answer: &AppendEntriesResponse<TypeConfig>) -> bool {
-    !matches!(answer, AppendEntriesResponse::HigherVote(_))
+fn is_from_current_leader(answer: &AppendResponse) -> bool {
+    !matches!(answer, AppendResponse::HigherVote(_))
 }
 
 #[cfg(test)]
@@ -78,8 +79,8 @@ mod tests {
 
     #[test]
     fn only_a_higher_vote_marks_the_sender_as_deposed() {
-        assert!(is_from_current_leader(&AppendEntriesResponse::Success));
-        assert!(is_from_current_leader(&AppendEntriesResponse::Conflict));
-        assert!(!is_from_current_leader(&AppendEntriesResponse::HigherVote(RaftVote::new(2, 1))));
+        assert!(is_from_current_leader(&AppendResponse::Success));
+        assert!(is_from_current_leader(&AppendResponse::Conflict));
+        assert!(!is_from_current_leader(&AppendResponse::HigherVote(RaftVote::new(2, 1))));
     }
 }

@@ -11,8 +11,8 @@ use futures_util::{Stream, StreamExt, stream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 use openraft::{LogIdOptionExt, RaftNetworkFactory, RaftNetworkV2};
 use tokio::sync::watch;
@@ -24,7 +24,7 @@ use super::pipeline::pipeline_requests;
 use super::registry::PeerRegistry;
 use super::round_trips::{MIN_RTT_FOR_PIPELINING, RoundTripTimes};
 use super::snapshot_sender::send_snapshot;
-use super::wire::{PeerRequest, PeerResponse, unexpected_response_error};
+use super::wire::{AppendResponse, PeerRequest, PeerResponse, unexpected_response_error};
 use crate::log::purge_holds::LogRetentionHolds;
 use crate::metrics::PeerMetrics;
 use crate::settings::RaftSettings;
@@ -183,16 +183,16 @@ impl AppendStatistics {
     /// reordering, so the follower is then marked as having lost data.
     fn check_response(
         &self,
-        answer: AppendEntriesResponse<TypeConfig>,
+        answer: AppendResponse,
         term: u64,
         prev: Option<u64>,
         last: Option<u64>,
         was_acknowledged: bool,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
+    ) -> Result<AppendResponse, RpcError> {
         let match_index = match &answer {
-            AppendEntriesResponse::Success => last,
-            AppendEntriesResponse::PartialSuccess(upto) => upto.map(|id| id.index),
-            AppendEntriesResponse::Conflict => {
+            AppendResponse::Success => last,
+            AppendResponse::PartialSuccess(upto) => upto.map(|id| id.index),
+            AppendResponse::Conflict => {
                 if let Some(prev) =
                     prev.filter(|prev| self.registry.has_acknowledged(self.target, term, *prev))
                 {
@@ -205,7 +205,7 @@ impl AppendStatistics {
                 }
                 None
             }
-            AppendEntriesResponse::HigherVote(_) => None,
+            AppendResponse::HigherVote(_) => None,
         };
         if let Some(match_index) = match_index {
             self.registry.record_ack(self.target, term, match_index);
@@ -309,8 +309,8 @@ impl PeerClient {
         &'a self,
         connection: PeerConnection,
         entries: AppendEntriesRequest<TypeConfig>,
-    ) -> (usize, impl Future<Output = Result<AppendEntriesResponse<TypeConfig>, RpcError>> + Send + use<'a>)
-    {
+    ) -> (usize, impl Future<Output = Result<AppendResult<TypeConfig>, RpcError>> + Send + use<'a>) {
+        let (prev_id, last_id) = (entries.prev_log_id, entries.last_log_id());
         let heartbeat = (self.class == TrafficClass::Control).then(|| entries.clone());
         let request = self.build_append_request(entries);
         let AppendRange { term, prev, last } = append_range(&request);
@@ -343,7 +343,7 @@ impl PeerClient {
                 Err(error) => Err(to_rpc_error(&error)),
             };
             self.append_statistics.record_response(started_at, reply.is_ok());
-            reply
+            reply?.into_result(prev_id, last_id).map_err(|error| to_rpc_error(&error))
         };
         (bytes, reply)
     }
@@ -405,7 +405,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         _: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
+    ) -> Result<AppendResult<TypeConfig>, RpcError> {
         self.send_append(self.connection(&request).await?, request).1.await
     }
 
@@ -413,7 +413,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         &'s mut self,
         input: S,
         _: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RpcError>>, RpcError>>
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<TypeConfig>, RpcError>>, RpcError>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
@@ -429,12 +429,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                 client.target,
                 client.peers.follower_reads().clone(),
             );
-            let requests = input.map(move |request| {
-                let prev = request.prev_log_id;
-                let last = request.entries.last().map(|entry| entry.log_id).or(prev);
-                let (bytes, reply) = client.send_append(connection.clone(), request);
-                (bytes, async move { Ok(reply.await?.into_stream_result(prev, last)) })
-            });
+            let requests = input.map(move |request| client.send_append(connection.clone(), request));
             let is_distant =
                 || client.peers.round_trips().member_rtt(client.target) >= MIN_RTT_FOR_PIPELINING;
             Ok(pipeline_requests(requests, is_distant).boxed())
@@ -446,7 +441,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        self.request_vote(PeerRequest::Vote(request), option.hard_ttl()).await
+        self.request_vote(PeerRequest::Vote(request.into()), option.hard_ttl()).await
     }
 
     async fn pre_vote(
@@ -454,7 +449,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        self.request_vote(PeerRequest::PreVote(request), option.hard_ttl()).await
+        self.request_vote(PeerRequest::PreVote(request.into()), option.hard_ttl()).await
     }
 
     async fn full_snapshot(
@@ -539,7 +534,7 @@ mod tests {
         }
 
         async fn acknowledge(&mut self, number: u64) {
-            let answer = PeerResponse::Append(AppendEntriesResponse::Success);
+            let answer = PeerResponse::Append(AppendResponse::Success);
             self.0.send(wire::encode(number, &answer, CURRENT_VERSION).unwrap()).await.unwrap();
         }
     }
@@ -670,7 +665,7 @@ mod tests {
         for is_lost in [false, true] {
             let (_, reply) = link.send_append(connection.clone(), request.clone());
             link.peers.registry().record_ack(2, 1, 7);
-            let conflict = PeerResponse::Append(AppendEntriesResponse::Conflict);
+            let conflict = PeerResponse::Append(AppendResponse::Conflict);
             let frame = wire::encode(follower.request().await, &conflict, CURRENT_VERSION).unwrap();
             follower.0.send(frame).await.unwrap();
             reply.await.unwrap_err();

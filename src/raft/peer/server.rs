@@ -246,6 +246,8 @@ async fn serve_requests(
                 }
                 if matches!(request, PeerRequest::Append { .. }) {
                     node.statistics().record_append_received(bytes);
+                } else if !hello.is_anonymous() {
+                    node.connections.record_request(hello.identity.member);
                 }
                 match request {
                     PeerRequest::Chunk { id, offset, data } => {
@@ -464,7 +466,7 @@ async fn install_snapshot(node: &RaftNode, vote: RaftVote, part: &PartialSnapsho
 #[cfg(test)]
 mod tests {
     use openraft::EntryPayload;
-    use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+    use openraft::raft::AppendEntriesRequest;
     use tokio::io::AsyncWriteExt;
     use tokio::net::TcpListener;
 
@@ -660,7 +662,7 @@ mod tests {
         .await;
         let (entries, heartbeats) = (server.channel(member_hello()), server.channel(member_hello()));
         let answer = heartbeats.call(&append(TERM, None, 0..0), TEST_TIMEOUT).await.unwrap();
-        assert!(matches!(answer, PeerResponse::Append(AppendEntriesResponse::Success)), "{answer:?}");
+        assert!(matches!(answer, PeerResponse::Append(wire::AppendResponse::Success)), "{answer:?}");
         let last = server.node.log.last_id().unwrap().unwrap();
         let heartbeat = || append(TERM, Some(last), 0..0);
         let disk_limit = server.node.log.disk_limit();
@@ -678,14 +680,14 @@ mod tests {
         let (mut first, mut second) = (Box::pin(first), Box::pin(second));
         for _ in 0..50 {
             let answer = heartbeats.call(&heartbeat(), TEST_TIMEOUT).await.unwrap();
-            assert!(matches!(answer, PeerResponse::Append(AppendEntriesResponse::Success)), "{answer:?}");
+            assert!(matches!(answer, PeerResponse::Append(wire::AppendResponse::Success)), "{answer:?}");
             assert!((&mut first).now_or_never().is_none() && (&mut second).now_or_never().is_none());
         }
         assert_eq!(server.node.log.last_id().unwrap(), Some(last), "nothing is written meanwhile");
         disk_limit.subtract(1 << 60);
         disk_limit.set_limit(u64::MAX);
         for answer in [first.await.unwrap(), second.await.unwrap()] {
-            assert!(matches!(answer, PeerResponse::Append(AppendEntriesResponse::Success)), "{answer:?}");
+            assert!(matches!(answer, PeerResponse::Append(wire::AppendResponse::Success)), "{answer:?}");
         }
         // The sender gets an error before its own timeout.
         fill();
@@ -718,7 +720,7 @@ mod tests {
             };
             for reply in (0..500).map(send).collect::<Vec<_>>() {
                 let reply = reply.await.unwrap();
-                assert!(matches!(reply, PeerResponse::Append(AppendEntriesResponse::Success)), "{reply:?}");
+                assert!(matches!(reply, PeerResponse::Append(wire::AppendResponse::Success)), "{reply:?}");
             }
         }
         server.shutdown().await;

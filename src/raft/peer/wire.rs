@@ -8,8 +8,7 @@ use std::collections::BTreeMap;
 use std::io;
 
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, VoteRequest,
-    VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest, VoteResponse,
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio_util::bytes::{Buf, Bytes, BytesMut};
@@ -20,7 +19,7 @@ use muster_format::{DecodeError, Version, max_supported_version, with_encoding_v
 use super::identity::PeerRejection;
 use crate::membership::bootstrap_decision::{BootstrapState, DataDirStatus};
 use crate::membership::progress::ReplicationProgress;
-use crate::types::{BatchId, Peer, RaftVote, TypeConfig};
+use crate::types::{BatchId, Peer, RaftLogId, RaftVote, TypeConfig};
 
 /// Maximum size of a frame. The largest valid frame holds one entry with a value of about 10 MiB.
 pub(crate) const MAX_FRAME_BYTES: usize = 64 << 20;
@@ -37,14 +36,15 @@ pub(crate) enum PeerRequest {
     Append {
         /// The leader's reading of the cluster clock, in nanoseconds.
         clock: i64,
+        #[serde(with = "crate::encoding")]
         entries: AppendEntriesRequest<TypeConfig>,
     },
     /// Raft's RequestVote.
-    Vote(VoteRequest<TypeConfig>),
+    Vote(VoteRequest),
     /// Raft's Pre-Vote: asks whether the sender could win an election.
-    PreVote(VoteRequest<TypeConfig>),
+    PreVote(VoteRequest),
     /// The leader asks the receiver to take over.
-    Transfer(TransferLeaderRequest<TypeConfig>),
+    Transfer(#[serde(with = "crate::encoding")] TransferLeaderRequest<TypeConfig>),
     /// Carries the bytes at `offset` of snapshot transfer `id`.
     Chunk {
         id: u64,
@@ -56,6 +56,7 @@ pub(crate) enum PeerRequest {
     Install {
         id: u64,
         /// Vote of the sending leader.
+        #[serde(with = "crate::encoding")]
         vote: RaftVote,
         /// Total file size in bytes.
         length: u64,
@@ -106,13 +107,13 @@ pub(crate) enum PeerRequest {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum PeerResponse {
-    Append(AppendEntriesResponse<TypeConfig>),
+    Append(AppendResponse),
     /// Response to `Vote` and `PreVote`.
-    Vote(VoteResponse<TypeConfig>),
+    Vote(#[serde(with = "crate::encoding")] VoteResponse<TypeConfig>),
     /// Response to `Transfer`. The error says why the receiver will not take over leadership.
     Transfer(Result<(), String>),
     Chunk,
-    Installed(SnapshotResponse<TypeConfig>),
+    Installed(#[serde(with = "crate::encoding")] SnapshotResponse<TypeConfig>),
     /// The batch is committed, and applied on the leader.
     Proposed,
     ReadIndex(u64),
@@ -147,6 +148,64 @@ pub(crate) enum PeerResponse {
     NotEntered(DataDirStatus),
     /// Response to `Propose`: the leader has no quorum and did not append the batch.
     NoQuorum,
+}
+
+/// The encoding must not change.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct VoteRequest {
+    #[serde(with = "crate::encoding")]
+    pub vote: RaftVote,
+    #[serde(with = "crate::encoding")]
+    pub last_log_id: Option<RaftLogId>,
+    /// Whether the leader has asked the candidate to take over.
+    pub is_leadership_transfer: bool,
+}
+
+impl From<openraft::raft::VoteRequest<TypeConfig>> for VoteRequest {
+    fn from(request: openraft::raft::VoteRequest<TypeConfig>) -> Self {
+        let is_leadership_transfer = request.leadership_transfer_from.is_some();
+        Self { vote: request.vote, last_log_id: request.last_log_id, is_leadership_transfer }
+    }
+}
+
+/// The encoding must not change.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum AppendResponse {
+    Success,
+    /// The receiver has accepted the entries up to this one.
+    PartialSuccess(#[serde(with = "crate::encoding")] Option<RaftLogId>),
+    /// The receiver lacks the entry that precedes the request's entries.
+    Conflict,
+    HigherVote(#[serde(with = "crate::encoding")] RaftVote),
+}
+
+impl AppendResponse {
+    /// Interprets the response to a request whose entries follow `prev` and end with `last`.
+    pub(crate) fn into_result(
+        self,
+        prev: Option<RaftLogId>,
+        last: Option<RaftLogId>,
+    ) -> io::Result<AppendResult<TypeConfig>> {
+        Ok(match self {
+            Self::Success => Ok(last),
+            Self::PartialSuccess(accepted) => Ok(accepted),
+            Self::Conflict => {
+                let log_id = prev.ok_or_else(|| unexpected_response_error(PeerResponse::Append(self)))?;
+                Err(AppendError::Conflict { log_id, hint: None })
+            }
+            Self::HigherVote(vote) => Err(AppendError::HigherVote(vote)),
+        })
+    }
+}
+
+impl From<AppendResult<TypeConfig>> for AppendResponse {
+    fn from(result: AppendResult<TypeConfig>) -> Self {
+        match result {
+            Ok(_) => Self::Success,
+            Err(AppendError::Conflict { .. }) => Self::Conflict,
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote),
+        }
+    }
 }
 
 /// Random ids that identify this bootstrap of the cluster and each member's data directory. A joining member uses them

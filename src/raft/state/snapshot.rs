@@ -37,8 +37,9 @@ const MAX_FRAME_BYTES: usize = 64 << 20;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct SnapshotHeader {
     /// Last log entry included in the snapshot.
-    #[serde(rename = "last")]
+    #[serde(rename = "last", with = "crate::encoding")]
     pub last_log_id: Option<RaftLogId>,
+    #[serde(with = "crate::encoding")]
     pub membership: RaftMembership,
     #[serde(rename = "sessions")]
     pub deduplicator: BatchDeduplicator,

@@ -235,14 +235,16 @@ impl<H: RebootHost> FleetLockGrants<H> {
     }
 
     /// Returns the Prometheus metrics, or `None` if they are disabled.
-    pub async fn metrics(&self) -> Option<Result<String, RebootError>> {
+    pub async fn metrics(&self) -> Option<Result<String, String>> {
         if !self.context.settings().serves_metrics {
             return None;
         }
         let now = wall_time();
         let is_open = self.context.check_window().is_ok();
         let overview = RebootGroupStatus::read(&self.context.client, self.context.records.group()).await;
-        Some(overview.map(|overview| metrics::render(&overview, &self.context.id, is_open, now)))
+        Some(overview.map_err(|error| error.to_string()).and_then(|overview| {
+            metrics::render(&overview, &self.context.id, is_open, now).map_err(|error| error.to_string())
+        }))
     }
 
     /// Returns the machine id of a FleetLock client. The client sends either its machine id or an id that Zincati

@@ -18,7 +18,8 @@ pub enum TimestampStyle {
 
 /// Formats a journal entry. Each line of the message is prefixed with the machine's `name`, the time and the source.
 pub fn format_entry(entry: &JournalEntry, name: &str, style: TimestampStyle) -> String {
-    let time = Timestamp::from_microsecond(entry.time).unwrap_or_default().to_zoned(TimeZone::system());
+    let time =
+        Timestamp::from_microsecond(entry.time).unwrap_or_default().to_zoned_datetime(TimeZone::system());
     let time = match style {
         TimestampStyle::Short => time.strftime("%b %d %H:%M:%S"),
         TimestampStyle::Long => time.strftime("%Y-%m-%dT%H:%M:%S%.6f%:z"),

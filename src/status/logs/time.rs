@@ -20,8 +20,10 @@ pub fn parse_time(text: &str, now: Timestamp, zone: &TimeZone) -> Result<Timesta
     if let Ok(time) = humantime::parse_duration(ago) {
         return subtract_duration(now, time).ok_or_else(bad);
     }
-    let today = now.to_zoned(zone.clone()).date();
-    let at = |date: DateTime| date.to_zoned(zone.clone()).map(|zoned| zoned.timestamp()).map_err(|_| bad());
+    let today = now.to_zoned_datetime(zone.clone()).date();
+    let at = |date: DateTime| {
+        date.to_zoned_datetime(zone.clone()).map(|zoned| zoned.timestamp()).map_err(|_| bad())
+    };
     match text {
         "now" => return Ok(now),
         "today" => return at(today.into()),

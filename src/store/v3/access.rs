@@ -14,9 +14,11 @@ use crate::access::is_cross_site;
 enum AuthRequirement {
     /// The method needs no credentials and does not verify any.
     Nothing,
-    /// Any authenticated caller is accepted. Credentials are required only while v2 auth is enabled; otherwise
-    /// anonymous callers are accepted too, as in etcd 3.4.
-    Name,
+    /// The caller is identified, but only the handler checks its rights.
+    CheckedLater,
+    /// Any authenticated caller is accepted. Without v2 auth, the setting `anonymous_status` admits anonymous callers
+    /// too, as etcd 3.4 does.
+    Status,
     /// The caller must be a v3 user. The method's handler checks the user's permissions on the keys.
     User,
     Root,
@@ -30,9 +32,9 @@ enum AuthRequirement {
 fn auth_requirement(path: &str, is_v2_auth_enabled: bool) -> AuthRequirement {
     match path.split_once('.').and_then(|(_, rest)| rest.split_once('/')).unwrap_or_default() {
         ("Auth", "Authenticate") => AuthRequirement::Nothing,
-        ("Cluster", "MemberList") | ("Maintenance", "Status" | "Alarm") => AuthRequirement::Name,
+        ("Cluster", "MemberList") | ("Maintenance", "Status" | "Alarm") => AuthRequirement::Status,
         // Let the watch stream open and deny later. etcd's clients renew their token only on a denial in the stream.
-        ("Watch", _) if !is_v2_auth_enabled => AuthRequirement::Name,
+        ("Watch", _) if !is_v2_auth_enabled => AuthRequirement::CheckedLater,
         // Only this check requires root. The state machine must accept what members of earlier releases accept.
         ("KV", "Compact") => AuthRequirement::Root,
         ("KV" | "Watch" | "Lease" | "Lock" | "Election", _) | ("Auth", "UserGet" | "RoleGet") => {
@@ -63,12 +65,14 @@ impl V3Call {
 
     fn check_method_access(&self, auth: &CombinedAuthState) -> Result<(), V3Error> {
         let is_v2_auth_enabled = auth.v2.is_enabled();
+        let status_needs_login =
+            is_v2_auth_enabled || (auth.v3.is_enabled() && !self.store.v3_settings().anonymous_status);
         let principal = || self.caller()?.principal(auth);
         match auth_requirement(self.method, is_v2_auth_enabled) {
-            AuthRequirement::Name if is_v2_auth_enabled && principal()? == V3Principal::Anonymous => {
+            AuthRequirement::Status if status_needs_login && principal()? == V3Principal::Anonymous => {
                 Err(V3Error::UserEmpty)
             }
-            AuthRequirement::Nothing | AuthRequirement::Name => Ok(()),
+            AuthRequirement::Nothing | AuthRequirement::CheckedLater | AuthRequirement::Status => Ok(()),
             AuthRequirement::User => auth.rights(&principal()?).require_user(),
             AuthRequirement::Root => match auth.rights(&principal()?) {
                 // etcd's "user name not found" would mislead a client that is a v2 user.
@@ -153,7 +157,7 @@ mod tests {
             names
         };
         assert_eq!(with(AuthRequirement::Nothing), ["Authenticate"]);
-        assert_eq!(with(AuthRequirement::Name), ["Alarm", "MemberList", "Status"]);
+        assert_eq!(with(AuthRequirement::Status), ["Alarm", "MemberList", "Status"]);
         assert_eq!(
             auth_requirement("/etcdserverpb.Maintenance/Snapshot", true),
             AuthRequirement::ClusterAdmin

@@ -35,7 +35,7 @@ pub(crate) async fn dispatch(
 }
 
 async fn admit_call(call: &V3Call) -> Result<(), V3Error> {
-    if call.requires_leader && call.store.node().healthy_leader().is_none() {
+    if call.requires_leader && Box::pin(call.store.node().healthy_leader_after_election()).await.is_none() {
         return Err(V3Error::NoLeader);
     }
     if call.store.node().state().cluster_version().current() < VERSION_0_2 {

@@ -4,7 +4,7 @@ use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::net::TcpStream;
 use tokio_rustls::rustls::ServerConfig;
@@ -42,6 +42,8 @@ struct TlsServerState {
     /// Host names for a self-signed certificate.
     hosts: Vec<String>,
     current: Mutex<LoadedServerFiles>,
+    /// When the latest check of the files began. The lock is held during a check.
+    last_check: Arc<tokio::sync::Mutex<Instant>>,
     handshakes: HandshakeLimiter,
 }
 
@@ -93,6 +95,7 @@ impl TlsServer {
             listener,
             hosts,
             current,
+            last_check: Arc::new(Instant::now().into()),
             handshakes: HandshakeLimiter::default(),
         })))
     }
@@ -111,13 +114,21 @@ impl TlsServer {
         self.config().await;
     }
 
+    /// Returns the configuration after a check of the files that began during this call. Waiting handshakes share one
+    /// check, so a listener needs one blocking thread, however many clients connect at once.
     async fn config(&self) -> Arc<ServerConfig> {
-        let inner = self.0.clone();
-        match tokio::task::spawn_blocking(move || inner.reload_if_changed()).await {
-            Ok(config) => config,
-            // The runtime is shutting down.
-            Err(_) => self.0.current.lock().expect("certificates lock poisoned").loaded.config.clone(),
+        let asked_at = Instant::now();
+        let mut last_check = self.0.last_check.clone().lock_owned().await;
+        if *last_check <= asked_at {
+            let inner = self.0.clone();
+            let checking = tokio::task::spawn_blocking(move || {
+                *last_check = Instant::now();
+                inner.reload_if_changed();
+            });
+            // This fails only if the runtime is shutting down.
+            let _ = checking.await;
         }
+        self.0.current.lock().expect("certificates lock poisoned").loaded.config.clone()
     }
 
     /// Performs the TLS handshake with the client at address `from`. If the client is rejected, the connection stays
@@ -194,8 +205,8 @@ impl TlsServer {
 }
 
 impl TlsServerState {
-    /// Returns the current configuration, or the last usable one if reloading fails.
-    fn reload_if_changed(&self) -> Arc<ServerConfig> {
+    /// Keeps the last usable configuration if reloading fails.
+    fn reload_if_changed(&self) {
         let file_metadata = FileMetadataSnapshot::from_paths(watched_files(&self.tls));
         let now = clock::wall_time().as_second();
         let mut current = self.current.lock().expect("certificates lock poisoned");
@@ -227,7 +238,6 @@ impl TlsServerState {
             }
             current.file_metadata = file_metadata;
         }
-        current.loaded.config.clone()
     }
 }
 

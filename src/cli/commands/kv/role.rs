@@ -2,6 +2,7 @@
 
 use clap::Subcommand;
 use serde_json::json;
+use unicode_width::UnicodeWidthStr;
 
 use muster_base::ids::MachineId;
 use muster_client::{AuthRole, Client, ClientError, PermissionKind};
@@ -170,9 +171,9 @@ pub(crate) async fn list_roles(client: &Client, output: &KvOutput) -> Result<(),
 /// Prints all role names, with the purpose of each built-in role.
 async fn list_roles_with_descriptions(client: &Client, output: &KvOutput) -> Result<(), Failure> {
     let names = client.roles().await.map_err(|error| output.report_admin_error(error))?;
-    let width = names.iter().map(|name| name.chars().count()).max().unwrap_or(0);
+    let width = names.iter().map(|name| name.width()).max().unwrap_or(0);
     let line = |name: &String| match builtin_roles::role_description(name) {
-        Some(purpose) => format!("{name:width$}  {purpose}\n"),
+        Some(purpose) => format!("{}  {purpose}\n", crate::terminal::table::pad(name, width)),
         None => format!("{name}\n"),
     };
     output.print_text_or_json(&names.iter().map(line).collect::<String>(), &names)

@@ -1,6 +1,7 @@
 //! Formats a reboot group's status as text.
 
 use jiff::Timestamp;
+use unicode_width::UnicodeWidthStr;
 
 use muster_base::clock::wall_time;
 use muster_base::ids::MachineId;
@@ -60,7 +61,7 @@ pub(super) fn format_pause_end(until: Option<RecordTime>) -> String {
 }
 
 pub(super) fn format_local_time(time: Timestamp) -> String {
-    time.to_zoned(jiff::tz::TimeZone::system()).strftime("%a %Y-%m-%d %H:%M %Z").to_string()
+    time.to_zoned_datetime(jiff::tz::TimeZone::system()).strftime("%a %Y-%m-%d %H:%M %Z").to_string()
 }
 
 /// Returns one line per paused machine.
@@ -102,7 +103,7 @@ fn fit_machine_table(rows: &[Vec<String>], width: Option<usize>) -> String {
     const COLUMNS: [&str; 7] = ["MACHINE", "LOCK", "PHASE", "AGE", "REASON", "BLOCKED BY", "NOTE"];
     const KEPT_COLUMNS: usize = 5;
     let wide = table::render_untruncated(&COLUMNS, rows);
-    let Some(width) = width.filter(|width| wide.lines().any(|line| line.chars().count() > *width)) else {
+    let Some(width) = width.filter(|width| wide.lines().any(|line| line.width() > *width)) else {
         return wide;
     };
     let mut lines = table::render_lines(&COLUMNS[..KEPT_COLUMNS], rows, Some(width));

@@ -151,7 +151,6 @@ fn status_report(printer: ResponsePrinter, name: String, status: &StatusResponse
     fields.write_field("Leader", status.leader);
     fields.write_field("IsLearner", status.is_learner);
     fields.write_field("RaftIndex", status.raft_index);
-    fields.write_field("RaftTerm", status.raft_term);
     fields.write_field("RaftAppliedIndex", status.raft_applied_index);
     fields.write_field("Errors", format!("[{}]", status.errors.join(" ")));
     fields.write_field("Endpoint", quote(&name));

@@ -1,20 +1,21 @@
 //! `muster unit diff`.
 
-use std::process::Stdio;
+use std::time::Duration;
 
-use tokio::process::Command;
+use similar::TextDiff;
 
-use muster_base::ids::UnitName;
 use muster_client::Client;
 use muster_ops as ops;
 
 use crate::arguments::unit_name;
 use crate::commands::unit::source;
-use crate::temp_dir::PrivateTempDir;
 use crate::{Failure, Format};
 
 /// Exit status of `muster unit diff` if the files differ.
 const FILES_DIFFER_EXIT_STATUS: u8 = 2;
+
+/// Time after which the comparison settles for a correct diff that is not the shortest.
+const DIFF_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// One of the two unit files that `muster unit diff` compares, with its label.
 struct LabeledText {
@@ -51,7 +52,7 @@ pub(super) async fn print_diff(
             (revision(from.unwrap_or(to - 1)).await?, new)
         }
     };
-    let diff = if old.text == new.text { String::new() } else { unified_diff(unit, &old, &new).await? };
+    let diff = unified_diff(&old, &new);
     if format == Format::Json {
         let fields = serde_json::json!({"unit": unit, "from": old.label, "to": new.label, "diff": diff});
         jsonln!(serde_json::to_string_pretty(&fields)?);
@@ -61,15 +62,23 @@ pub(super) async fn print_diff(
     if diff.is_empty() { Ok(()) } else { Err(Failure::with_code(FILES_DIFFER_EXIT_STATUS, "")) }
 }
 
-/// Compares two different texts with diff(1).
-async fn unified_diff(unit: &UnitName, old: &LabeledText, new: &LabeledText) -> Result<String, Failure> {
-    let (old_dir, new_dir) = (PrivateTempDir::new()?, PrivateTempDir::new()?);
-    let mut command = Command::new("diff");
-    command.args(["-u", "-L", &old.label, "-L", &new.label]).stdin(Stdio::null());
-    command.args([old_dir.write(unit, &old.text)?, new_dir.write(unit, &new.text)?]);
-    let output = command.output().await.map_err(|error| Failure::new(format!("cannot run diff: {error}")))?;
-    match output.status.code() {
-        Some(1) => Ok(String::from_utf8_lossy(&output.stdout).into()),
-        _ => Err(Failure::new(format!("diff failed: {}", String::from_utf8_lossy(&output.stderr).trim()))),
+/// Returns the difference in the format of `diff -u`; empty if the texts are equal.
+fn unified_diff(old: &LabeledText, new: &LabeledText) -> String {
+    let diff = TextDiff::configure().timeout(DIFF_TIMEOUT).diff_lines(&old.text, &new.text);
+    diff.unified_diff().header(&old.label, &new.label).to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_format_is_that_of_diff() {
+        let text = |label: &str, text: &str| LabeledText { label: label.into(), text: text.into() };
+        assert_eq!(unified_diff(&text("old", "a\n"), &text("new", "a\n")), "");
+        assert_eq!(
+            unified_diff(&text("old", "a\nb\n"), &text("new", "a\nc")),
+            "--- old\n+++ new\n@@ -1,2 +1,2 @@\n a\n-b\n+c\n\\ No newline at end of file\n"
+        );
     }
 }
