@@ -17,6 +17,12 @@ macro_rules! messages {
             $(#[prost($($union_kind)*)] pub $union: Option<$union_type>,)?
         }
 
+        impl super::HeapSize for $name {
+            fn heap_bytes(&self) -> usize {
+                0 $(+ self.$field.heap_bytes())* $(+ self.$union.heap_bytes())?
+            }
+        }
+
         #[allow(unused_variables, reason = "some messages have no fields")]
         impl super::json::JsonMessage for $name {
             fn write_fields(&self, object: &mut super::json::ObjectWriter<'_>) {
@@ -39,6 +45,14 @@ macro_rules! oneof {
         #[derive(Clone, PartialEq, Eq, prost::Oneof)]
         pub enum $name {
             $(#[prost($($kind)*, tag = $tag)] $variant($type),)*
+        }
+
+        impl super::HeapSize for $name {
+            fn heap_bytes(&self) -> usize {
+                match self {
+                    $(Self::$variant(value) => value.heap_bytes(),)*
+                }
+            }
         }
 
         impl $name {

@@ -46,6 +46,18 @@ impl Change {
         }
     }
 
+    /// Returns the lowest and the highest changed key.
+    pub(crate) fn key_bounds(&self) -> Option<(&[u8], &[u8])> {
+        match self {
+            Self::Put { entry, .. } | Self::Delete { previous: entry, .. } => {
+                Some((entry.key(), entry.key()))
+            }
+            Self::DeleteMany { previous, .. } => {
+                Some((previous.first()?.key(), previous.get(previous.len() - 1)?.key()))
+            }
+        }
+    }
+
     /// Returns the changes of the keys in `range`.
     pub(crate) fn key_changes<'a>(
         &'a self,

@@ -10,6 +10,7 @@ use muster_proto::{
     TxnOperation, TxnRequest, V3Error,
 };
 
+use super::change::Change;
 use super::command::V3Request;
 use super::key_range::KeyRange;
 use super::list::ListTotals;
@@ -19,8 +20,20 @@ use super::view::V3View;
 /// Memory of one key in a response message. The key and its value are shared with the keyspace.
 pub(super) const BYTES_PER_RESULT_KEY: u64 = 128;
 
-/// Memory of one key in a sorted or rolled back copy of the key list.
-const BYTES_PER_SELECTED_KEY: u64 = 32;
+/// Memory of one key while the key list is sorted or filtered.
+const BYTES_PER_SELECTED_KEY: u64 = 80;
+
+/// Memory of one key that is rolled back to an earlier revision, with the tree nodes that this copies.
+const BYTES_PER_ROLLED_BACK_KEY: u64 = 96;
+
+/// Memory of one operation of a transaction, and of its response without keys.
+const BYTES_PER_OPERATION: u64 = 384;
+
+/// The estimate of a rollback looks into each delete that has at least this share of the deleted keys, as a divisor.
+const LARGE_DELETE_DIVISOR: usize = 16;
+
+/// With fewer deleted keys than this, the estimate of a rollback counts them all.
+const MIN_INSPECTED_DELETES: usize = 64;
 
 /// Allowance for the tree nodes that a transaction's later writes copy, because one of its ranges holds a view.
 const BYTES_PER_VIEW: u64 = 64 << 10;
@@ -98,7 +111,7 @@ impl RequestCost {
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct WriteCost {
-    /// Cost of the compares, and of the values that puts with `ignore_value` copy.
+    /// Cost of the compares and operations, and of the values that puts with `ignore_value` copy.
     pub apply: RequestCost,
     /// Cost of the ranges and of the previous values of deletes.
     pub result: RequestCost,
@@ -141,7 +154,7 @@ impl V3View {
 
     pub(super) fn txn_range_cost(&self, request: &RangeRequest) -> RequestCost {
         let (select, keys) = self.select_cost_and_result_keys(request);
-        let cost = RequestCost { held_bytes: 0, ..select } + RequestCost::of_result_keys(keys);
+        let cost = select + RequestCost::of_result_keys(keys);
         let view_bytes = if cost.visited_keys > 1 { BYTES_PER_VIEW } else { 0 };
         RequestCost { held_bytes: cost.held_bytes + view_bytes, ..cost }
     }
@@ -149,7 +162,7 @@ impl V3View {
     fn select_cost_and_result_keys(&self, request: &RangeRequest) -> (RequestCost, usize) {
         let range = KeyRange::new(&request.key, &request.range_end);
         let undone = match self.needs_rollback(range, request.revision) {
-            true => self.history.totals_in(self.history_position(request.revision + 1)..self.history.len()),
+            true => self.changes_to_undo(range, request.revision),
             false => ListTotals::default(),
         };
         let mut cost = RequestCost {
@@ -157,22 +170,42 @@ impl V3View {
             compared_bytes: undone.key_bytes,
             held_bytes: 0,
         };
-        if request.count_only || request.range_end.is_empty() {
+        if request.range_end.is_empty() {
             return (cost, usize::from(!request.count_only));
         }
         let current = self.totals_in(range);
         let candidates = current.items + undone.deleted;
+        cost.held_bytes = cost.visited_keys.min(candidates as u64) * BYTES_PER_ROLLED_BACK_KEY;
+        if request.count_only {
+            return (cost, 0);
+        }
         let returned = candidates.min(key_limit(request));
         if !is_unfiltered_ascending_scan(request) {
             cost.visited_keys += candidates as u64;
+            cost.held_bytes += returned as u64 * BYTES_PER_SELECTED_KEY;
         }
         if request.sort_target() == SortTarget::Value {
             cost.compared_bytes += (current.bytes + undone.bytes) * u64::from((returned + 1).ilog2());
         }
-        if cost.visited_keys > 0 {
-            cost.held_bytes = returned as u64 * BYTES_PER_SELECTED_KEY;
-        }
         (cost, returned)
+    }
+
+    /// Returns the totals of the history after `revision`. Of a large delete, only the keys in `range` count, because a
+    /// rollback finds them by a search.
+    fn changes_to_undo(&self, range: KeyRange<'_>, revision: i64) -> ListTotals {
+        let positions = self.history_position(revision + 1)..self.history.len();
+        let mut undone = self.history.totals_in(positions.clone());
+        if undone.deleted >= MIN_INSPECTED_DELETES {
+            let large = undone.deleted / LARGE_DELETE_DIVISOR;
+            let skip_other_keys = |change: &Change| {
+                if let Change::DeleteMany { previous, .. } = change {
+                    let outside = previous.totals() - previous.totals_in(range.positions(previous));
+                    undone = undone - ListTotals { items: 0, leased: 0, deleted: outside.items, ..outside };
+                }
+            };
+            self.history.for_each_from(positions.start, |totals| totals.deleted >= large, skip_other_keys);
+        }
+        undone
     }
 
     /// Counts the more expensive branch, because evaluating the compares is part of the work.
@@ -194,7 +227,13 @@ impl V3View {
             TxnOperation::DeleteRange(delete) => self.delete_cost(delete),
             TxnOperation::Txn(nested) => self.txn_cost(nested),
         });
-        costs.fold(WriteCost::default(), |sum, cost| sum.combine(cost, u64::saturating_add))
+        let count = branch.len() as u64;
+        let operations = WriteCost {
+            apply: RequestCost { visited_keys: count, ..RequestCost::default() },
+            result: RequestCost { held_bytes: count * BYTES_PER_OPERATION, ..RequestCost::default() },
+            ..WriteCost::default()
+        };
+        costs.fold(operations, |sum, cost| sum.combine(cost, u64::saturating_add))
     }
 
     fn compare_cost(&self, compare: &Compare) -> RequestCost {

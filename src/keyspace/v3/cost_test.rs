@@ -230,3 +230,28 @@ fn full_lease_refuses_new_keys_only_before_they_are_proposed() {
     let cost = state.check_lease_cost(&V3Request::LeaseRevoke(LeaseRevokeRequest { id: 1 })).unwrap();
     assert_eq!(cost.visited_keys, RequestCost::MAX_APPLY.visited_keys);
 }
+
+#[test]
+fn a_large_delete_costs_narrow_reads_and_watches_little_also_after_a_restart() {
+    let mut live = state_with_leased_keys(std::iter::repeat_n(0, 20_000));
+    let revision = live.revision();
+    live.delete_range(KeyRange::new(b"k", b"l"), revision + 1);
+    let mut loaded = V3State::default();
+    live.records(false).for_each(|record| loaded.load_record(record).unwrap());
+    for view in [live.current(), loaded.current()] {
+        for (range_end, count) in [("", 1), ("k010010", 10)] {
+            let read =
+                RangeRequest { key: "k010000".into(), range_end: range_end.into(), revision, ..all_keys() };
+            let (response, work) = measure(|| view.range(&read).unwrap());
+            assert_eq!(response.kvs.len(), count);
+            assert!(view.select_cost(&read).visited_keys < 30 && work.visited_keys < 60, "{work:?}");
+        }
+        let page = view.events(view::ALL_KEYS, revision, usize::MAX).unwrap();
+        let large = page.large.unwrap();
+        assert_eq!((page.events.len(), large.revision, page.next_revision), (1, revision + 1, revision + 2));
+        assert_eq!(large.key_bounds(), Some((&b"k000000"[..], &b"k019999"[..])));
+        assert_eq!(large.events(view::ALL_KEYS).count(), 20_000);
+        let narrow = KeyRange::new(b"k010000", b"k010010");
+        assert!(large.events(narrow).eq(view.events(narrow, revision + 1, 1).unwrap().events));
+    }
+}

@@ -162,7 +162,7 @@ impl LeaseTable {
         if self.by_id.len() < deleted.totals().leased {
             self.by_id.keys().copied().for_each(detach_from);
         } else {
-            deleted.for_each_leased(|entry| detach_from(entry.metadata().lease));
+            deleted.for_each_from(0, |totals| totals.leased > 0, |entry| detach_from(entry.metadata().lease));
         }
     }
 }

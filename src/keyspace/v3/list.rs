@@ -165,9 +165,14 @@ impl<T: ListItem> SharedList<T> {
         items.take(positions.len())
     }
 
-    /// Calls `visit` for each item that has a lease. Skips subtrees without one.
-    pub(crate) fn for_each_leased(&self, mut visit: impl FnMut(&T)) {
-        self.0.iter().for_each(|root| root.for_each_leased(&mut visit));
+    /// Calls `visit` for each item from position `start` on whose totals `qualify`. Skips each subtree whose totals do not.
+    pub(crate) fn for_each_from(
+        &self,
+        start: usize,
+        qualify: impl Fn(ListTotals) -> bool,
+        mut visit: impl FnMut(&T),
+    ) {
+        self.0.iter().for_each(|root| root.for_each_from(start, &qualify, &mut visit));
     }
 
     /// Finds the tree leaf that holds `position`, and returns the leaf's items from that position on.
@@ -302,11 +307,21 @@ impl<T: ListItem> Subtree<T> {
         Self { first: node.first().clone(), totals, node: Arc::new(node) }
     }
 
-    fn for_each_leased(&self, visit: &mut impl FnMut(&T)) {
+    fn for_each_from(
+        &self,
+        mut start: usize,
+        qualify: &impl Fn(ListTotals) -> bool,
+        visit: &mut impl FnMut(&T),
+    ) {
         match &*self.node {
-            _ if self.totals.leased == 0 => {}
-            Node::Leaf(items) => items.iter().filter(|item| item.totals().leased > 0).for_each(visit),
-            Node::Branch(children) => children.iter().for_each(|child| child.for_each_leased(visit)),
+            _ if start >= self.totals.items || !qualify(self.totals) => {}
+            Node::Leaf(items) => items[start..].iter().filter(|item| qualify(item.totals())).for_each(visit),
+            Node::Branch(children) => {
+                for child in children {
+                    child.for_each_from(start, qualify, visit);
+                    start = start.saturating_sub(child.totals.items);
+                }
+            }
         }
     }
 

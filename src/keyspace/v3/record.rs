@@ -16,6 +16,7 @@ use super::key_range::KeyRange;
 use super::lease::{Lease, MAX_LEASE_TTL_SECONDS};
 use super::list::SharedList;
 use super::view::ALL_KEYS;
+use super::write::DELETE_MANY_THRESHOLD;
 use crate::Blob;
 
 /// Exclusive upper bound on revisions and versions in a record, so that incrementing them cannot overflow.
@@ -188,10 +189,42 @@ impl V3State {
             V3Record::Delete { revision, key } => {
                 let previous =
                     self.remove_entry(&key).ok_or("its v3 history deletes a key that it does not hold")?;
-                self.current.history.push(Change::Delete { revision, previous });
+                self.load_deletion(revision, previous);
             }
         }
         Ok(())
+    }
+
+    /// Appends a deletion to the history. A snapshot has one record for each key of a large delete. They become one item
+    /// again, so that reads and watches cost no more on a member that has restarted.
+    fn load_deletion(&mut self, revision: i64, entry: KeyEntry) {
+        let history = &mut self.current.history;
+        let (mut start, end) = (history.len(), history.len());
+        let precedes = |last: Option<&KeyEntry>| last.is_some_and(|last| last.key() < entry.key());
+        let mut deleted = SharedList::default();
+        match history.get(end.wrapping_sub(1)).filter(|last| last.revision() == revision) {
+            Some(Change::DeleteMany { previous, .. }) if precedes(previous.get(previous.len() - 1)) => {
+                (start, deleted) = (end - 1, SharedList::clone(previous));
+            }
+            Some(Change::Delete { previous, .. }) if precedes(Some(previous)) => {
+                let first = end.saturating_sub(DELETE_MANY_THRESHOLD);
+                let run = history.range(first..end).map_while(|change| match change {
+                    Change::Delete { revision: at, previous } if *at == revision => Some(previous),
+                    _ => None,
+                });
+                let run: Vec<_> = run.collect();
+                if run.len() == DELETE_MANY_THRESHOLD && run.is_sorted_by(|a, b| a.key() < b.key()) {
+                    (start, deleted) = (first, run.into_iter().cloned().collect());
+                }
+            }
+            _ => {}
+        }
+        if start == end {
+            return history.push(Change::Delete { revision, previous: entry });
+        }
+        history.remove(start..end);
+        deleted.push(entry);
+        history.push(Change::DeleteMany { revision, previous: Box::new(deleted) });
     }
 
     /// Removes a key without adding a change to the history. Returns the removed entry.

@@ -120,7 +120,8 @@ impl UnfinishedResponse {
                     *range = view.select_unchecked(request, cancel).to_response();
                 }
                 (KeyListSource::Deleted(entries), _, Some(delete)) => {
-                    delete.prev_kvs = entries.iter().map(KeyEntry::to_key_value).collect();
+                    delete.prev_kvs.reserve_exact(entries.len());
+                    delete.prev_kvs.extend(entries.iter().map(KeyEntry::to_key_value));
                 }
                 _ => unreachable!("a missing part has the path of its operation"),
             }

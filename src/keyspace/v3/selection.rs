@@ -47,7 +47,7 @@ impl RangeSelection {
             let candidates =
                 entries.range(positions).take(if is_cut_first { limit.saturating_add(1) } else { count });
             let selected = cancel.until_cancelled(candidates).filter(|entry| passes_filter(request, entry));
-            let sorted = first_in_sort_order(selected, request, limit.saturating_add(1), cancel);
+            let sorted = first_in_sort_order(selected, request, limit.saturating_add(1).min(count), cancel);
             positions = 0..sorted.len();
             entries = sorted;
         }
@@ -93,7 +93,10 @@ impl RangeSelection {
     }
 
     pub fn to_response(&self) -> RangeResponse {
-        RangeResponse { kvs: self.key_values().collect(), ..self.summary() }
+        // Growing the vector would take up to three times the estimated memory.
+        let mut kvs = Vec::with_capacity(self.len());
+        kvs.extend(self.key_values());
+        RangeResponse { kvs, ..self.summary() }
     }
 
     /// Returns the keys in pieces. A piece ends once its size reaches `piece_bytes`.
@@ -152,7 +155,7 @@ fn first_in_sort_order<'a>(
     if target == SortTarget::Key && !is_descending {
         return entries.take(count).cloned().collect();
     }
-    let mut heap = BinaryHeap::new();
+    let mut heap = BinaryHeap::with_capacity(count);
     for (position, entry) in (0..).zip(entries) {
         let key = match target {
             SortTarget::Key => SortKey::Number(position),
@@ -168,7 +171,8 @@ fn first_in_sort_order<'a>(
             *last = item;
         }
     }
-    let reversed: Vec<_> = cancel.until_cancelled(std::iter::from_fn(|| Some(heap.pop()?.entry))).collect();
+    let mut reversed = Vec::with_capacity(heap.len());
+    reversed.extend(cancel.until_cancelled(std::iter::from_fn(|| Some(heap.pop()?.entry))));
     reversed.into_iter().rev().cloned().collect()
 }
 

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 
 use muster_proto::{
-    Code, Event, EventType, KeyValue, RangeRequest, RangeResponse, ResponseOp, TxnOperation, TxnRequest,
-    TxnResponse, TxnResult, V3Error,
+    Code, KeyValue, RangeRequest, RangeResponse, ResponseOp, TxnOperation, TxnRequest, TxnResponse,
+    TxnResult, V3Error,
 };
 
 use super::cancel::CancelFlag;
@@ -17,9 +17,6 @@ use super::entry::KeyEntry;
 use super::key_range::KeyRange;
 use super::list::SharedList;
 use super::selection::{RangeSelection, header};
-
-/// Number of history items after which [`V3View::events`] returns, even if none of them matched.
-const MAX_SCANNED_CHANGES_PER_PAGE: usize = 16_384;
 
 pub(super) const ALL_KEYS: KeyRange<'static> = KeyRange { key: &[], range_end: &[0] };
 
@@ -33,43 +30,6 @@ pub struct V3View {
     pub(super) revision: i64,
     pub(super) compact_revision: i64,
     pub(super) overwritten_bytes: u64,
-}
-
-/// A page of events for a watch, in order. It never ends in the middle of a revision.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct EventPage {
-    pub events: Vec<Event>,
-    /// Revision from which to continue. If it is above the view's revision, the watcher has caught up.
-    pub next_revision: i64,
-}
-
-impl EventPage {
-    /// Builds a page from `events`. If one transaction put a key and then deleted it, the delete event is changed to
-    /// report the value from before the transaction, as in etcd.
-    fn new(mut events: Vec<Event>, next_revision: i64) -> Self {
-        let revision_of = |event: &Event| event.kv.as_ref().map(|kv| kv.mod_revision);
-        for revision in events.chunk_by_mut(|a, b| revision_of(a) == revision_of(b)) {
-            if revision.iter().all(|event| event.kind == revision[0].kind) {
-                continue;
-            }
-            let mut first_values = BTreeMap::new();
-            for event in revision {
-                let key = event.kv.as_ref().map(|kv| kv.key.clone());
-                let first_value = first_values.entry(key).or_insert_with(|| event.prev_kv.clone());
-                if event.kind == i32::from(EventType::Delete) {
-                    event.prev_kv.clone_from(first_value);
-                }
-            }
-        }
-        Self { events, next_revision }
-    }
-}
-
-/// The events that a watcher asked for are no longer in the history.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct EventsCompactedError {
-    /// Oldest revision from which a watch can start.
-    pub compact_revision: i64,
 }
 
 impl Default for V3View {
@@ -228,39 +188,6 @@ impl V3View {
             Ok(ResponseOp { response: Some(result) })
         });
         Ok(TxnResponse { header: header(0), succeeded, responses: responses.collect::<Result<_, _>>()? })
-    }
-
-    /// Returns the events for the keys in `range` from revision `from` on, with their previous values.
-    ///
-    /// The page holds whole revisions and ends once it reaches `max_bytes`. It also ends after a fixed amount of work,
-    /// so it may be empty although the watcher has not caught up.
-    pub fn events(
-        &self,
-        range: KeyRange<'_>,
-        from: i64,
-        max_bytes: usize,
-    ) -> Result<EventPage, EventsCompactedError> {
-        // Revision 1 has no events, so none can be missing.
-        let is_complete =
-            self.compact_revision <= 1 || self.first_history_revision() <= self.compact_revision;
-        let oldest = self.compact_revision + i64::from(!is_complete);
-        if from < oldest {
-            return Err(EventsCompactedError { compact_revision: oldest });
-        }
-        let (mut events, mut bytes, mut last_revision) = (Vec::new(), 0, 0);
-        for (scanned, change) in self.changes_from(from).enumerate() {
-            let revision = change.revision();
-            let is_full = bytes >= max_bytes.max(1) as u64 || scanned >= MAX_SCANNED_CHANGES_PER_PAGE;
-            if is_full && revision != last_revision {
-                return Ok(EventPage::new(events, revision));
-            }
-            last_revision = revision;
-            for key_change in change.key_changes(range) {
-                bytes += key_change.size_bytes();
-                events.push(key_change.to_event(self.compact_revision));
-            }
-        }
-        Ok(EventPage::new(events, from.max(self.revision + 1)))
     }
 
     /// Returns a checksum of the keys and history as of `revision`; 0 means the current revision. Members with the same

@@ -22,7 +22,7 @@ use super::selection::header;
 pub(super) const MAX_COMPARED_KEYS: usize = 1_000_000;
 
 /// Minimum number of keys for which a delete is stored in the history as one `DeleteMany` item.
-const DELETE_MANY_THRESHOLD: usize = 32;
+pub(super) const DELETE_MANY_THRESHOLD: usize = 32;
 
 /// The operations that a transaction will run, chosen by evaluating all its conditions before the first write. As in
 /// etcd, the conditions of nested transactions do not see earlier writes of the same request.

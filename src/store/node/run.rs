@@ -222,6 +222,31 @@ fn log_ready(settings: &StoreSettings, cluster: u64) {
     tracing::info!("ready to serve client requests");
 }
 
+/// Starts a node of its own cluster that accepts no connections.
+#[cfg(test)]
+pub(crate) async fn start_without_serving(settings: &StoreSettings, runtimes: RuntimeHandles) -> Arc<Store> {
+    let listeners = StoreListeners::open(settings).await.expect("the ports are free");
+    let StartedNode { feed, node, start_epoch } =
+        start_raft_node(settings, &listeners, |_| ()).await.expect("Raft starts");
+    let tokens = TokenProvider::new(&settings.auth_token).expect("simple tokens");
+    let (options, limits) = (StoreOptions::from_settings(settings, tokens), ClientLimits::new(1024, 64));
+    let store = {
+        let _entered = runtimes.clients.enter();
+        Store::start(
+            node,
+            feed,
+            options,
+            limits.expect("enough files"),
+            runtimes.clone(),
+            &CancellationToken::new(),
+        )
+    };
+    let store = store.expect("the store starts");
+    publish_member(&store, settings, start_epoch).await.expect("the node leads");
+    store.mark_member_published();
+    store
+}
+
 struct StartedNode {
     feed: Arc<AppliedFeed>,
     node: Arc<RaftNode>,

@@ -18,6 +18,8 @@ mod call;
 mod caller;
 pub(super) mod compaction;
 mod dispatch;
+#[cfg(test)]
+mod memory_test;
 mod methods;
 mod pieces;
 mod pools;

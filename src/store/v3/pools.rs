@@ -70,6 +70,15 @@ impl Default for ResourcePools {
 }
 
 impl ResourcePools {
+    #[cfg(test)]
+    pub(super) fn reserved_bytes(&self) -> usize {
+        let free = |pools: &Self| {
+            let all = [&pools.ordinary.memory, &pools.expensive.memory, &pools.stream_chunks.whole];
+            all.map(|pool| pool.available_permits()).iter().sum::<usize>()
+        };
+        free(&Self::default()) - free(self)
+    }
+
     pub(crate) fn for_cost(&self, cost: RequestCost) -> &ReadPool {
         if cost.is_within(MAX_ORDINARY_COST) { &self.ordinary } else { &self.expensive }
     }

@@ -105,7 +105,7 @@ impl<T: Message + JsonMessage> ResponseSender<T> {
     }
 }
 
-fn append_grpc_frame(out: &mut Vec<u8>, message: &impl Message) {
+pub(super) fn append_grpc_frame(out: &mut Vec<u8>, message: &impl Message) {
     let length = message.encoded_len();
     out.reserve(GRPC_PREFIX_BYTES + length);
     append_grpc_prefix(out, length);

@@ -10,7 +10,7 @@ use futures_util::stream::BoxStream;
 use tokio::time::Instant;
 use tokio_util::bytes::{Buf, BytesMut};
 
-use muster_proto::{Bytes, Code, JsonMessage, Message, V3Error};
+use muster_proto::{Bytes, Code, HeapSize, JsonMessage, Message, V3Error};
 
 use super::call::{Encoding, GRPC_PREFIX_BYTES, V3Call};
 use crate::limits::{ClientClass, MAX_SMALL_BODY_BYTES, ResourcePermit};
@@ -26,6 +26,10 @@ const JSON_SIZE_LIMIT_FACTOR: usize = 2;
 /// Base timeout for receiving one request message. It is extended by the time that the received bytes would take at the
 /// minimum transfer rate.
 const MESSAGE_STALL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Most memory that one decoded message reserves. A message of this size has too many operations, and is refused for
+/// that reason before it waits for anything.
+const MAX_DECODED_RESERVATION_BYTES: usize = 32 << 20;
 
 /// Maximum number of bytes that are read and discarded from the body of a rejected request.
 const MAX_DRAINED_BYTES: usize = 10 << 20;
@@ -68,12 +72,17 @@ impl RequestReader {
     }
 
     /// Reads the whole body and decodes its first message. An empty JSON body is the default message.
-    pub(super) async fn read_unary<T: Message + JsonMessage>(&mut self, call: &V3Call) -> Result<T, V3Error> {
+    pub(super) async fn read_unary<T: Message + JsonMessage + HeapSize>(
+        &mut self,
+        call: &V3Call,
+    ) -> Result<T, V3Error> {
         while self.chunks.is_some() {
             self.message_length(call)?;
             self.read_chunk(call, true).await?;
         }
-        match self.take_message(call).await? {
+        let message = self.take_message(call).await?;
+        self.buffer = BytesMut::new();
+        match message {
             Some(message) => Ok(message),
             None if call.encoding == Encoding::Json => Ok(T::default()),
             None => Err(V3Error::Other(Code::Internal, "grpc: the request has no message".into())),
@@ -81,7 +90,10 @@ impl RequestReader {
     }
 
     /// Returns the next message, or `None` at the end of the body. Cancel-safe.
-    async fn next<T: Message + JsonMessage>(&mut self, call: &V3Call) -> Result<Option<T>, V3Error> {
+    async fn next<T: Message + JsonMessage + HeapSize>(
+        &mut self,
+        call: &V3Call,
+    ) -> Result<Option<T>, V3Error> {
         loop {
             if self.buffer.is_empty() {
                 (self.buffer, self.reservation) = (BytesMut::new(), None);
@@ -97,7 +109,11 @@ impl RequestReader {
     /// Appends the next chunk of the body to the buffer. If `has_timeout` is false, waits for it indefinitely.
     async fn read_chunk(&mut self, call: &V3Call, has_timeout: bool) -> Result<(), V3Error> {
         if self.buffer.len() > MAX_SMALL_BODY_BYTES {
-            Box::pin(self.reserve_memory(call, self.buffer.len())).await?;
+            let (buffered, max) = (self.buffer.len(), max_message_bytes(call) * JSON_SIZE_LIMIT_FACTOR);
+            if buffered > max {
+                return Err(message_too_large_error(buffered, max));
+            }
+            Box::pin(self.reserve_memory(call, buffered, 2 * buffered)).await?;
         }
         let Some(chunks) = &mut self.chunks else { return Ok(()) };
         let chunk = if has_timeout {
@@ -116,26 +132,21 @@ impl RequestReader {
         Ok(())
     }
 
-    /// Grows the memory reservation to twice `buffered` bytes if they have outgrown it. Only the first
-    /// reservation waits for free memory. Later ones fail instead, because calls that wait while holding memory could
-    /// deadlock.
-    async fn reserve_memory(&mut self, call: &V3Call, buffered: usize) -> Result<(), V3Error> {
+    /// Grows the memory reservation to `target` bytes if it is below `needed`. Only the first reservation waits for free
+    /// memory. Later ones fail instead, because calls that wait while holding memory could deadlock.
+    async fn reserve_memory(&mut self, call: &V3Call, needed: usize, target: usize) -> Result<(), V3Error> {
         let limits = call.store.limits();
-        let max = max_message_bytes(call) * JSON_SIZE_LIMIT_FACTOR;
-        if buffered > max {
-            return Err(message_too_large_error(buffered, max));
-        }
         match &mut self.reservation {
-            Some((_, reserved, _)) if *reserved >= buffered => {}
+            Some((_, reserved, _)) if *reserved >= needed => {}
             Some((permit, reserved, class)) => {
-                let more = limits.try_reserve_body_memory(*class, 2 * buffered - *reserved);
+                let more = limits.try_reserve_body_memory(*class, target - *reserved);
                 permit.merge(more.ok_or(V3Error::TooManyRequests)?);
-                *reserved = 2 * buffered;
+                *reserved = target;
             }
             None => {
                 let class = client_class(call);
-                let permit = limits.reserve_body_memory(class, 2 * buffered).await;
-                self.reservation = Some((permit.ok_or(V3Error::TooManyRequests)?, 2 * buffered, class));
+                let permit = limits.reserve_body_memory(class, target).await;
+                self.reservation = Some((permit.ok_or(V3Error::TooManyRequests)?, target, class));
             }
         }
         Ok(())
@@ -165,7 +176,7 @@ impl RequestReader {
             return Err(message_too_large_error(size, max_message_bytes(call)));
         }
         if size > MAX_SMALL_BODY_BYTES {
-            self.reserve_memory(call, size).await?;
+            self.reserve_memory(call, size, 2 * size).await?;
             // One chunk can hold many such messages; let other clients run between them.
             tokio::task::yield_now().await;
         }
@@ -182,31 +193,46 @@ impl RequestReader {
         ))
     }
 
-    async fn take_message<T: Message + JsonMessage>(&mut self, call: &V3Call) -> Result<Option<T>, V3Error> {
+    async fn take_message<T: Message + JsonMessage + HeapSize>(
+        &mut self,
+        call: &V3Call,
+    ) -> Result<Option<T>, V3Error> {
         let length = match self.message_length(call)? {
             Some(length) => length,
             None if self.chunks.is_some() || self.buffer.is_empty() => return Ok(None),
             None => return Err(V3Error::Other(Code::InvalidArgument, "unexpected EOF".into())),
         };
-        // Decoding from a slice copies the fields, so a stored key does not keep the buffer alive.
-        let message = match call.encoding {
-            Encoding::Protobuf if self.buffer[0] == 0 => {
-                decode_protobuf(&self.buffer[GRPC_PREFIX_BYTES..length])?
-            }
-            Encoding::Protobuf => decode_protobuf(&Box::pin(self.decompress(call, length)).await?)?,
-            Encoding::Json => decode_json(&self.buffer[..length], max_message_bytes(call))?,
-        };
+        let mut message: T = self.decode(call, length).await?;
+        let needed = message.heap_bytes().min(MAX_DECODED_RESERVATION_BYTES);
+        if needed > self.reservation.as_ref().map_or(MAX_SMALL_BODY_BYTES, |(_, reserved, _)| *reserved) {
+            // Hold only the encoded message while waiting for memory.
+            drop(message);
+            Box::pin(self.reserve_memory(call, needed, needed)).await?;
+            message = self.decode(call, length).await?;
+        }
         call.metrics().received_bytes.inc_by(length as u64);
         self.buffer.advance(length);
         (self.scanner, self.waiting_since) = (JsonScanner::default(), None);
         Ok(Some(message))
+    }
+
+    /// Decodes the message in the first `length` bytes of the buffer. Cancel-safe.
+    async fn decode<T: Message + JsonMessage>(&mut self, call: &V3Call, length: usize) -> Result<T, V3Error> {
+        // Decoding from a slice copies the fields, so a stored key does not keep the buffer alive.
+        match call.encoding {
+            Encoding::Protobuf if self.buffer[0] == 0 => {
+                decode_protobuf(&self.buffer[GRPC_PREFIX_BYTES..length])
+            }
+            Encoding::Protobuf => decode_protobuf(&Box::pin(self.decompress(call, length)).await?),
+            Encoding::Json => decode_json(&self.buffer[..length], max_message_bytes(call)),
+        }
     }
 }
 
 /// Stream of request messages in a client-streaming call.
 pub(crate) struct RequestStream<T>(RequestReader, PhantomData<T>);
 
-impl<T: Message + JsonMessage> RequestStream<T> {
+impl<T: Message + JsonMessage + HeapSize> RequestStream<T> {
     pub(super) fn new(reader: RequestReader) -> Self {
         Self(reader, PhantomData)
     }

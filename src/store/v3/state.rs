@@ -9,7 +9,7 @@ use muster_proto::{Code, V3Error};
 use super::pools::ResourcePools;
 use super::watch::WatchHub;
 
-/// Memory budget for large results whose size is not estimated in advance, such as pages of watch events.
+/// Memory budget for large results whose size is not estimated in advance, such as lists of users.
 const RESULT_MEMORY_BUDGET_BYTES: u32 = 512 << 20;
 
 pub(crate) struct V3NodeState {
@@ -24,6 +24,12 @@ impl V3NodeState {
     pub(crate) fn new(max_watchers: u64) -> Self {
         let result_memory = Arc::new(Semaphore::new(RESULT_MEMORY_BUDGET_BYTES as usize));
         Self { max_watchers, hub: WatchHub::default(), pools: ResourcePools::default(), result_memory }
+    }
+
+    #[cfg(test)]
+    pub(super) fn reserved_bytes(&self) -> usize {
+        RESULT_MEMORY_BUDGET_BYTES as usize - self.result_memory.available_permits()
+            + self.pools.reserved_bytes()
     }
 
     /// Reserves `bytes` from the memory budget for large results. Fails at once if the budget is exhausted. Waiting

@@ -249,3 +249,38 @@ fn stalled_watch_is_cut_off_only_if_it_may_pin_too_much() {
     wait_for_metric(node, "muster_http_slow_readers_total", 1);
     wait_for_metric(node, "etcd_debugging_mvcc_watcher_total", 8 * 64);
 }
+
+#[test]
+fn watches_get_a_large_delete_whole_and_in_order_live_and_from_the_history() {
+    let cluster = start(5000, 256);
+    let url = cluster.nodes[0].url();
+    let watch = |fields: Value| JsonStream::watch(&url, &all_keys(fields));
+    let live = watch(json!({"prev_kv": true}));
+    let mut puts_only = watch(json!({"filters": ["NODELETE"]}));
+    let mut narrow = JsonStream::watch(&url, &json!({"key": base64("a0007")}));
+    let revision = number(&call(&url, "kv/deleterange", &all_keys(json!({})))["header"]["revision"]);
+    put(&url, "after", "v");
+    let past = watch(json!({"prev_kv": true, "start_revision": revision}));
+    for mut stream in [live, past] {
+        let deleted = stream.next()["result"].take();
+        assert_eq!(number(&deleted["header"]["revision"]), revision);
+        let keys =
+            deleted["events"].as_array().expect("events").iter().map(|event| event["prev_kv"]["key"].clone());
+        assert!(keys.eq((0..5000).map(|number| json!(base64(&format!("a{number:04}"))))));
+        assert_eq!(stream.next()["result"]["events"][0]["kv"]["key"], base64("after"));
+    }
+    assert_eq!(puts_only.next()["result"]["events"][0]["kv"]["key"], base64("after"));
+    assert_eq!(narrow.next()["result"]["events"].as_array().map(Vec::len), Some(1));
+}
+
+#[test]
+fn the_status_can_be_closed_to_anonymous_clients() {
+    let cluster = Cluster::start(1, &["--anonymous-status=false"]);
+    let gateway = Gateway::new(cluster.nodes[0].url());
+    gateway.ok("maintenance/status", json!({}));
+    let [_, user] = enable_auth(&cluster.nodes[0]);
+    for route in ["maintenance/status", "cluster/member/list"] {
+        assert_eq!(gateway.error(route, json!({})), "etcdserver: user name is empty");
+        gateway.with_token(&user).ok(route, json!({}));
+    }
+}

@@ -50,7 +50,7 @@ pub(crate) async fn delete_range(
 }
 
 pub(crate) async fn txn(call: &V3Call, request: TxnRequest) -> Result<ReservedResult<TxnResponse>, V3Error> {
-    // Check this before any wait: a decoded transaction can be many times the size of its message.
+    // Check this before any wait: a transaction over the limit can exceed the memory that was reserved for it.
     validate_txn_size(&request, call.store.v3_settings().max_txn_ops)?;
     let mut response = if is_read_only(&request) {
         read_only_txn(call, request).await?

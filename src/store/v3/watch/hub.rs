@@ -6,12 +6,12 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;
 
-use muster_keyspace::v3::V3View;
+use muster_keyspace::v3::{LargeRevision, V3View};
 use muster_proto::{Event, V3Error};
 use muster_raft::drop_in_background;
 
 use super::index::{EventsByKey, RangeIndex, WatchedRange};
-use super::replay::{ALL_KEYS, EVENT_PAGE_BYTES, event_bytes, event_revision};
+use super::replay::{ALL_KEYS, EVENT_PAGE_BYTES, EventBatch, event_bytes, event_revision};
 use crate::limits::MAX_SMALL_RESPONSE_BYTES;
 use crate::v3::pools::PINNED_BUDGET_BYTES;
 use crate::{Store, StoreError};
@@ -48,7 +48,7 @@ struct HubState {
 
 #[derive(Default)]
 struct EventQueue {
-    events: Vec<Arc<Event>>,
+    batch: EventBatch,
     bytes: usize,
     missed_from: Option<i64>,
     wake: Arc<Notify>,
@@ -56,11 +56,11 @@ struct EventQueue {
 
 /// Events in a subscription's watched ranges since the last [`Subscription::take`].
 pub(crate) struct QueuedEvents {
-    /// Queued events in revision order. A revision's events are never split. Empty if `missed_from` is set.
-    pub events: Vec<Arc<Event>>,
+    /// Empty if `missed_from` is set.
+    pub batch: EventBatch,
     /// Set if events were dropped from the queue. The stream must read the history from this revision on.
     pub missed_from: Option<i64>,
-    /// Latest revision that this result covers. Every event up to it is in `events` or, if `missed_from` is set, must
+    /// Latest revision that this result covers. Every event up to it is in `batch` or, if `missed_from` is set, must
     /// be read from the history.
     pub revision: i64,
 }
@@ -68,25 +68,43 @@ pub(crate) struct QueuedEvents {
 impl EventQueue {
     /// Queues `event`. Returns `true` if the queue has just overflowed and was emptied.
     fn push(&mut self, event: &Arc<Event>) -> bool {
-        match self.events.last() {
-            _ if self.missed_from.is_some() => return false,
-            Some(last) if self.bytes > MAX_QUEUED_BYTES && event_revision(last) != event_revision(event) => {
-                self.fall_back_to_history(event_revision(event));
-                return true;
-            }
-            Some(_) => {}
-            None => self.wake.notify_one(),
+        let was_behind = self.missed_from.is_some();
+        if !self.has_room_for(event_revision(event)) {
+            return !was_behind;
         }
         self.bytes += event_bytes(event);
-        self.events.push(event.clone());
+        self.batch.events.push(event.clone());
         false
+    }
+
+    fn push_large(&mut self, large: &LargeRevision) {
+        if self.has_room_for(large.revision) {
+            self.bytes += large.pinned_bytes() as usize;
+            self.batch.large = Some(large.clone());
+        }
+    }
+
+    /// Wakes the stream, and returns whether the queue takes events of `revision`. If not, the stream reads the history.
+    fn has_room_for(&mut self, revision: i64) -> bool {
+        let is_full = match self.batch.events.last() {
+            _ if self.missed_from.is_some() => return false,
+            _ if self.batch.large.is_some() => true,
+            Some(last) => self.bytes > MAX_QUEUED_BYTES && event_revision(last) != revision,
+            None => {
+                self.wake.notify_one();
+                false
+            }
+        };
+        if is_full {
+            self.fall_back_to_history(revision);
+        }
+        !is_full
     }
 
     /// Drops the queued events and makes the stream read from the history instead. The stream starts at the first
     /// dropped event, or at `revision` if the queue was empty.
     fn fall_back_to_history(&mut self, revision: i64) {
-        let events = std::mem::take(&mut self.events);
-        self.missed_from.get_or_insert(events.first().map_or(revision, |first| event_revision(first)));
+        self.missed_from.get_or_insert(std::mem::take(&mut self.batch).first_revision().unwrap_or(revision));
         self.wake.notify_one();
     }
 }
@@ -127,6 +145,11 @@ impl HubState {
             let Ok(page) = view.events(ALL_KEYS, self.dispatched + 1, EVENT_PAGE_BYTES) else { return false };
             let overflows = self.queue_page(&page.events.into_iter().map(Arc::new).collect::<Vec<_>>());
             store.metrics().v3.watch_overflows.inc_by(overflows);
+            if let Some(large) = &page.large {
+                for id in self.index.candidates_for(large) {
+                    self.queues.entry(id).and_modify(|queue| queue.push_large(large));
+                }
+            }
             self.dispatched = page.next_revision - 1;
         }
         true
@@ -175,7 +198,7 @@ impl HubState {
         }
         self.last_release = (overwritten_bytes, current_revision);
         for queue in self.queues.values_mut().filter(|queue| queue.bytes > MAX_SMALL_RESPONSE_BYTES) {
-            if queue.events.first().is_some_and(|first| event_revision(first) <= revision) {
+            if queue.batch.first_revision().is_some_and(|first| first <= revision) {
                 queue.fall_back_to_history(revision);
             }
         }
@@ -276,7 +299,7 @@ impl Subscription {
         let queue = hub.queues.get_mut(&self.id).expect("a subscription has a queue");
         queue.bytes = 0;
         QueuedEvents {
-            events: std::mem::take(&mut queue.events),
+            batch: std::mem::take(&mut queue.batch),
             missed_from: queue.missed_from.take(),
             revision,
         }
@@ -325,10 +348,10 @@ mod tests {
         for event in [&event(4, 0), &large, &event(5, 0)] {
             assert!(!queue.push(event));
         }
-        assert_eq!((queue.events.len(), queue.missed_from), (3, None));
+        assert_eq!((queue.batch.events.len(), queue.missed_from), (3, None));
         assert!(queue.push(&event(6, 0)) && !queue.push(&event(7, 0)));
         queue.fall_back_to_history(8);
-        assert_eq!((queue.events.len(), queue.missed_from), (0, Some(4)));
+        assert_eq!((queue.batch.events.len(), queue.missed_from), (0, Some(4)));
     }
 
     fn hub_with_streams(count: usize) -> HubState {
@@ -347,7 +370,7 @@ mod tests {
         let mut hub = hub_with_streams(fitting + 1);
         assert_eq!(hub.queue_page(&events), 1);
         assert_eq!(
-            hub.queues.values().map(|queue| queue.events.len()).sum::<usize>(),
+            hub.queues.values().map(|queue| queue.batch.events.len()).sum::<usize>(),
             MAX_QUEUED_EVENTS_PER_PAGE
         );
         assert_eq!(hub.queues[&(fitting as i64)].missed_from, Some(5));
@@ -362,7 +385,7 @@ mod tests {
             hub.release_stale_queues(PINNED_BUDGET_BYTES + 1, 5);
             hub.queue_page(&[event(6, 0)]);
             hub.release_stale_queues(2 * PINNED_BUDGET_BYTES + 1, 7);
-            assert_eq!(hub.queues[&0].events.len(), 2);
+            assert_eq!(hub.queues[&0].batch.events.len(), 2);
             hub.release_stale_queues(2 * PINNED_BUDGET_BYTES + 2, 8);
             assert_eq!(hub.queues[&0].missed_from, missed_from);
         }

@@ -7,6 +7,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::ops::Range;
 use std::sync::Arc;
 
+use muster_keyspace::v3::LargeRevision;
 use muster_proto::{Bytes, Event};
 
 use super::replay::event_key;
@@ -46,6 +47,15 @@ impl WatchedRange {
 enum UpperBound {
     Before(Bytes),
     Unbounded,
+}
+
+impl UpperBound {
+    fn is_above(&self, key: &[u8]) -> bool {
+        match self {
+            Self::Before(end) => *key < **end,
+            Self::Unbounded => true,
+        }
+    }
 }
 
 /// Some of a batch's events, sorted by key.
@@ -132,6 +142,23 @@ impl RangeIndex {
         let mut found = Vec::new();
         self.collect_matches(events, &events.positions, &mut found);
         found
+    }
+
+    /// Adds the ids of each range that overlaps the keys from `low` to `high`, inclusive.
+    fn collect_overlapping(&self, (low, high): (&[u8], &[u8]), ids: &mut BTreeSet<i64>) {
+        let Some(node) = self.0.as_ref().filter(|node| node.max_end.is_above(low)) else { return };
+        node.left.collect_overlapping((low, high), ids);
+        if *node.range.start <= *high {
+            ids.extend(node.ids.iter().filter(|_| node.end.is_above(low)));
+            node.right.collect_overlapping((low, high), ids);
+        }
+    }
+
+    /// Returns the ids of the ranges in which `large` may have events.
+    pub(crate) fn candidates_for(&self, large: &LargeRevision) -> BTreeSet<i64> {
+        let mut ids = BTreeSet::new();
+        large.key_bounds().into_iter().for_each(|bounds| self.collect_overlapping(bounds, &mut ids));
+        ids
     }
 
     fn collect_matches<'a>(

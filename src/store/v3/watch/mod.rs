@@ -12,6 +12,7 @@ mod index;
 mod key_watch;
 mod replay;
 mod stream;
+mod watcher;
 
 pub(crate) use hub::WatchHub;
 pub(crate) use key_watch::KeyWatch;

@@ -6,77 +6,29 @@ use std::sync::Arc;
 use futures_util::FutureExt;
 use tokio::time::Instant;
 
-use muster_keyspace::v3::KeyRange;
 use muster_keyspace::v3::auth::RangeAccess;
+use muster_keyspace::v3::{KeyRange, LargeRevision};
 use muster_proto::{
-    Bytes, Event, EventType, Message, ResponseHeader, V3Error, WatchCreateRequest, WatchFilter,
-    WatchOperation, WatchRequest, WatchResponse,
+    Bytes, Event, EventType, ResponseHeader, V3Error, WatchCreateRequest, WatchOperation, WatchRequest,
+    WatchResponse,
 };
 
 use super::hub::Subscription;
 use super::index::{EventsByKey, WatchedRange};
-use super::replay::{ALL_KEYS, EVENT_PAGE_BYTES, ReplayCursor, event_bytes, event_revision};
+use super::replay::{ALL_KEYS, EVENT_PAGE_BYTES, EventBatch, ReplayCursor, event_bytes, event_revision};
+use super::watcher::{Watcher, write_events};
 use crate::limits::MAX_SMALL_RESPONSE_BYTES;
 use crate::v3::call::V3Call;
 use crate::v3::caller::AuthChangeWatcher;
 use crate::v3::reply::ResponseSender;
 use crate::v3::requests::RequestStream;
-use crate::v3::writer::{MessageField, MessageWriter, repeated_field_encoded_len};
+use crate::v3::writer::MessageWriter;
 
 /// Watch id of a response that belongs to no single watch.
 const NO_WATCH_ID: i64 = -1;
 
-const EVENTS_FIELD: MessageField = MessageField(11, "events");
-
-/// A batch with more watch events than this counts as large. While a large batch is sent, a client that stops reading
-/// is disconnected, to free the batch's memory.
-const MAX_SMALL_BATCH_EVENTS: usize = 16_384;
-
 /// Maximum number of waiting requests that are handled before their responses are flushed together.
 const MAX_REQUESTS_PER_FLUSH: usize = 64;
-
-struct Watcher {
-    /// First revision whose events this watch still needs.
-    next_revision: i64,
-    wants_puts: bool,
-    wants_deletes: bool,
-    wants_previous: bool,
-    wants_fragments: bool,
-    wants_progress: bool,
-    /// Whether an event was sent since the last round of progress notifications.
-    has_new_events: bool,
-}
-
-impl Watcher {
-    fn new(request: &WatchCreateRequest, next_revision: i64) -> Self {
-        Self {
-            next_revision,
-            wants_puts: !request.filters.contains(&(WatchFilter::NoPut as i32)),
-            wants_deletes: !request.filters.contains(&(WatchFilter::NoDelete as i32)),
-            wants_previous: request.prev_kv,
-            wants_fragments: request.fragment,
-            wants_progress: request.progress_notify,
-            has_new_events: false,
-        }
-    }
-
-    /// Returns the positions of the events in `range` that pass this watch's filters, in order.
-    fn filter(&self, range: &WatchedRange, puts: &EventsByKey<'_>, deletes: &EventsByKey<'_>) -> Vec<usize> {
-        let mut positions = Vec::new();
-        for (is_wanted, events) in [(self.wants_puts, puts), (self.wants_deletes, deletes)] {
-            if is_wanted {
-                positions.extend_from_slice(&events.positions[events.span(range)]);
-            }
-        }
-        positions.sort_unstable();
-        positions
-    }
-
-    fn to_message(&self, event: &Event) -> Event {
-        let prev_kv = event.prev_kv.as_ref().filter(|_| self.wants_previous).cloned();
-        Event { kind: event.kind, kv: event.kv.clone(), prev_kv }
-    }
-}
 
 struct WatchStream<'a> {
     call: &'a V3Call,
@@ -250,15 +202,15 @@ impl WatchStream<'_> {
         }
         let call = self.call;
         let sending = async {
-            let mut rest = &queued.events[..];
-            while let Some(batch) =
-                rest.split_off(..next_batch_event_count(rest)).filter(|batch| !batch.is_empty())
+            let mut rest = &queued.batch.events[..];
+            while let Some(events) =
+                rest.split_off(..next_batch_event_count(rest)).filter(|events| !events.is_empty())
             {
-                self.send_batch(batch, None, None).await?;
+                self.send_events(events, None, None).await?;
             }
-            Ok(())
+            self.send_large(queued.batch.large.as_ref(), None).await
         };
-        limit_pinned_events(call, &queued.events, sending).await?;
+        limit_pinned_events(call, &queued.batch, sending).await?;
         Ok(queued.revision)
     }
 
@@ -273,14 +225,14 @@ impl WatchStream<'_> {
         let only = only.map(|(id, _)| id);
         while !replay.is_finished() && only.is_none_or(|id| self.watchers.contains_key(&id)) {
             match replay.next_page(self.call.view(), range) {
-                Ok(events) => {
-                    let unshared_memory_bytes = events.len() * size_of::<Event>();
-                    let is_large = events.len() > MAX_SMALL_BATCH_EVENTS;
-                    let _memory = is_large
-                        .then(|| self.call.store.v3.reserve_result_memory(unshared_memory_bytes))
-                        .transpose()?;
-                    let (call, sending) = (self.call, self.send_batch(&events, only, Some(replay.next - 1)));
-                    limit_pinned_events(call, &events, sending).await?;
+                Ok(batch) => {
+                    let call = self.call;
+                    let revision = batch.large.as_ref().map_or(replay.next, |large| large.revision) - 1;
+                    let sending = async {
+                        self.send_events(&batch.events, only, Some(revision)).await?;
+                        self.send_large(batch.large.as_ref(), only).await
+                    };
+                    limit_pinned_events(call, &batch, sending).await?;
                 }
                 Err(compacted) => {
                     replay.next = compacted.compact_revision;
@@ -311,7 +263,7 @@ impl WatchStream<'_> {
     ///
     /// The response header reports `revision`, or the revision of the response's last event if `revision` is `None`.
     /// Clients resume from the reported revision, so reporting a later one would make them skip events.
-    async fn send_batch(
+    async fn send_events(
         &mut self,
         events: &[Arc<Event>],
         only: Option<i64>,
@@ -332,7 +284,6 @@ impl WatchStream<'_> {
         let [puts, deletes] = [EventType::Put, EventType::Delete]
             .map(|kind| EventsByKey::new(events, |event| event.kind() == kind));
         let header = self.call.header(0).unwrap_or_default();
-        self.writer.set_stall_timeout_enabled(events.len() > MAX_SMALL_BATCH_EVENTS);
         for (range, watch_id) in matches {
             tokio::task::coop::consume_budget().await;
             let Some(watcher) = self.watchers.get_mut(&watch_id) else { continue };
@@ -349,8 +300,37 @@ impl WatchStream<'_> {
             (watcher.next_revision, watcher.has_new_events) = (last + 1, true);
             let header = Some(ResponseHeader { revision: revision.unwrap_or(last), ..header.clone() });
             let response = WatchResponse { header, watch_id, ..Default::default() };
-            write_events(&mut self.writer, response, watcher, &wanted, self.call.max_request_bytes()).await?;
+            let messages = || (0..wanted.len()).map(|index| watcher.to_message(wanted[index]));
+            write_events(&mut self.writer, response, messages, watcher.fragment_bytes(self.call)).await?;
             self.call.metrics().events.inc_by(wanted.len() as u64);
+        }
+        Ok(())
+    }
+
+    /// Sends each watch, or `only` one, its events of a large revision. A client that stops reading meanwhile is
+    /// disconnected, to free the deleted keys.
+    async fn send_large(&mut self, large: Option<&LargeRevision>, only: Option<i64>) -> Result<(), V3Error> {
+        let Some(large) = large else { return Ok(()) };
+        if self.auth.changed_since_last_check(&self.call.store) {
+            Box::pin(self.cancel_unauthorized_watches()).await?;
+        }
+        self.writer.set_stall_timeout_enabled(true);
+        for watch_id in only.map_or_else(|| self.subscription.index().candidates_for(large), |id| [id].into())
+        {
+            tokio::task::yield_now().await;
+            let watcher =
+                self.watchers.get_mut(&watch_id).filter(|watcher| watcher.next_revision <= large.revision);
+            let Some((watcher, range)) = watcher.zip(self.subscription.range(watch_id)) else { continue };
+            let response =
+                WatchResponse { header: self.call.header(large.revision), watch_id, ..Default::default() };
+            let messages = || watcher.large_messages(large, range);
+            let writing =
+                write_events(&mut self.writer, response, messages, watcher.fragment_bytes(self.call));
+            let count = Box::pin(writing).await?;
+            if count > 0 {
+                (watcher.next_revision, watcher.has_new_events) = (large.revision + 1, true);
+                self.call.metrics().events.inc_by(count as u64);
+            }
         }
         self.writer.set_stall_timeout_enabled(false);
         Ok(())
@@ -372,13 +352,13 @@ impl WatchStream<'_> {
     }
 }
 
-/// Runs `sending`, which holds `events`, within the node's limit on pinned data.
+/// Runs `sending`, which holds `batch`, within the node's limit on pinned data.
 async fn limit_pinned_events(
     call: &V3Call,
-    events: &[Arc<Event>],
+    batch: &EventBatch,
     sending: impl Future<Output = Result<(), V3Error>>,
 ) -> Result<(), V3Error> {
-    let (bytes, sending) = (events.iter().map(|event| event_bytes(event)).sum::<usize>(), Box::pin(sending));
+    let (bytes, sending) = (batch.bytes(), Box::pin(sending));
     if bytes <= MAX_SMALL_RESPONSE_BYTES {
         return sending.await;
     }
@@ -398,38 +378,6 @@ fn progress_recipients(watchers: &BTreeMap<i64, Watcher>, revision: i64) -> Vec<
 
 fn next_progress_time(call: &V3Call) -> Instant {
     Instant::now() + call.store.v3_settings().watch_progress_interval
-}
-
-/// Writes `events` as one response. If the watcher asked for fragments, splits the response into messages of up to
-/// `fragment_bytes`.
-async fn write_events(
-    writer: &mut MessageWriter<'_>,
-    mut response: WatchResponse,
-    watcher: &Watcher,
-    mut events: &[&Event],
-    fragment_bytes: usize,
-) -> Result<(), V3Error> {
-    while !events.is_empty() {
-        let mut count = events.len();
-        if watcher.wants_fragments {
-            let mut bytes = response.encoded_len();
-            let is_too_much = |event: &&Event| {
-                bytes += repeated_field_encoded_len(EVENTS_FIELD, std::iter::once(watcher.to_message(event)));
-                bytes >= fragment_bytes
-            };
-            count = events.iter().position(is_too_much).unwrap_or(count).max(1);
-        }
-        let (fragment, rest) = events.split_at(count);
-        (response.fragment, events) = (!rest.is_empty(), rest);
-        let messages = || (0..count).map(|index| watcher.to_message(fragment[index]));
-        writer.begin_message(|| {
-            response.encoded_len() + repeated_field_encoded_len(EVENTS_FIELD, messages())
-        })?;
-        writer.write_fields(&response);
-        writer.write_list(EVENTS_FIELD, messages()).await?;
-        writer.end_message().await?;
-    }
-    Ok(())
 }
 
 /// Returns how many of the leading `events` go into one response. Adds whole revisions until their size reaches
