@@ -14,12 +14,13 @@ use muster_client::{Client, MemberInfo};
 use muster_cluster::patch::child_names;
 use muster_enrollment::certificates::{indicates_machine_removed, is_rejected_by_members};
 use muster_model::REBOOT_DIR;
+use muster_model::journal::{JournalQuery, JournalSelector, STORE_TOPIC};
 use muster_model::records::patch::PATCH_DIR;
 use muster_model::records::reboot::{RebootGroup, RebootdInfo, parse_group_from_key, parse_rebootd_info_key};
-use muster_status::ClusterView;
 use muster_status::problems::{Problem, abridge, reboot_request_command_line};
 use muster_status::report::fetch;
 use muster_status::report::health::{OverallHealth, assess_health};
+use muster_status::{ClusterView, format_duration};
 
 use super::{Finding, SettingsSource, placements, records};
 
@@ -72,6 +73,7 @@ pub(super) async fn check_cluster(source: &impl SettingsSource) -> Vec<Finding> 
         findings.extend(check_agent_ports(&view).await);
         findings.push(check_versions(&view));
     }
+    findings.extend(check_timeline_reach(&client).await);
     findings.extend(records::check_records(&client).await);
     findings.extend(Box::pin(placements::check_placements(&client)).await);
     findings.extend(check_rebootd_reports(&client).await);
@@ -187,6 +189,24 @@ async fn check_clocks(client: &Client, members: &[MemberInfo]) -> Vec<Finding> {
         (false, true) => vec![Finding::ok("clock", "in sync with the store members")],
         (false, false) => findings,
     }
+}
+
+/// Warns if the journal of the member that answers is too small for its age limit.
+async fn check_timeline_reach(client: &Client) -> Option<Finding> {
+    let query = JournalQuery::new(JournalSelector::Topics(vec![STORE_TOPIC.into()]));
+    let page = client.read_journal(&JournalQuery { limit: 1, newest_first: true, ..query }).await.ok()?;
+    let [reach, configured] =
+        page.short_reach.map(|reach| [reach.seconds, reach.configured_seconds])?.map(format_duration);
+    Some(Finding {
+        suggested_fix: Some(
+            "look for a restarting unit or a frequent job in `muster timeline`, or raise store.journal_bytes"
+                .into(),
+        ),
+        ..Finding::warning(
+            "timeline",
+            format!("at its present rate, the timeline reaches back {reach} instead of {configured}"),
+        )
+    })
 }
 
 /// Reports machines that run a different version than this binary.

@@ -138,6 +138,16 @@ pub struct JournalPage {
     /// Time of the oldest entry.
     #[serde(default, with = "rfc3339::optional", skip_serializing_if = "Option::is_none")]
     pub begins_at: Option<Timestamp>,
+    /// Set if the journal's size limit will drop changes before its age limit does.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub short_reach: Option<JournalReach>,
+}
+
+/// How far back a journal reaches once it is full, estimated from its growth so far.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JournalReach {
+    pub seconds: u64,
+    pub configured_seconds: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

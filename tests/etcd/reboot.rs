@@ -1161,7 +1161,7 @@ async fn a_required_reboot_is_reported_when_the_strategy_is_off() {
     std::fs::write(&sentinel, "").expect("the file");
     fixture.start_rebootd(RebootdSettings { strategy: RebootStrategy::Off, ..sentinel_settings(&sentinel) });
     let seen = fixture.until("required", |seen| !seen.required_reboots.is_empty()).await;
-    let metrics = muster_reboot::metrics::render(&seen, &id("m1"), true, Timestamp::now());
+    let metrics = muster_reboot::metrics::render(&seen, &id("m1"), true, Timestamp::now()).expect("metrics");
     assert!(metrics.contains("muster_reboot_required{group=\"default\"} 1"), "{metrics}");
     let (_, status) = run_reboot_cli(&fixture, &["status"]);
     assert!(status.contains("m1 needs a reboot") && status.contains("exists (libc6 dbus)"), "{status}");

@@ -17,6 +17,7 @@ mod adopt_apply;
 mod applications;
 mod availability;
 mod budgets;
+mod churn;
 mod cloudinit;
 mod commands;
 mod conditions;

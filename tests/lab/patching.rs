@@ -343,7 +343,8 @@ fn a_new_codename_fails_the_freeze(lab: &Lab, repository: &Repository) {
     let release = repository.directory.path().join("Release");
     let rename = |name: &str| {
         repository.publish(&[]);
-        fs::write(&release, format!("Codename: {name}\n{}", fs::read_to_string(&release).unwrap())).unwrap();
+        fs::write(&release, format!("Codename: {name}\n{}", fs::read_to_string(&release).expect("a file")))
+            .expect("a file");
     };
     rename("old");
     lab.machines().for_each(|machine| drop(sh(&machine, "rm /var/lib/apt/lists/*Release; apt-get update")));
@@ -352,7 +353,7 @@ fn a_new_codename_fails_the_freeze(lab: &Lab, repository: &Repository) {
     lab.machines().for_each(|machine| drop(sh(&machine, "rm /var/lib/apt/lists/*Release")));
     repository.publish(&["base-files", "99"]);
     assert_prints(lab, "patch plan", 1, &["the sources offer another release"]);
-    fs::remove_file(repository.directory.path().join("base-files_99.deb")).unwrap();
+    fs::remove_file(repository.directory.path().join("base-files_99.deb")).expect("a file");
 }
 
 fn daemons_and_edited_files_outlast_an_installation(lab: &Lab, repository: &Repository) {

@@ -100,7 +100,7 @@ fn only_the_target_of_an_open_order_gets_data(lab: &Lab) {
     wait_until(one, "muster why counter | grep 'move with data to m2'");
     wait_until(one, "muster unit ls | grep 'its data is being copied to m2'");
     let order = sh(one, "muster kv get /muster/balance/orders/counter.service");
-    let id = &serde_json::from_str::<serde_json::Value>(&order).unwrap()["id"];
+    let id = &serde_json::from_str::<serde_json::Value>(&order).expect("a number")["id"];
     let fetch = format!(
         "curl -sk -o /dev/null -w '%{{http_code}}' --cert /etc/muster/tls/machine.crt --key /etc/muster/tls/machine.key \
          'https://{}:2390/muster/v1/data/archive?unit=counter.service&id={id}&index=0'",

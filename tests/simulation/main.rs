@@ -23,6 +23,7 @@ mod faults;
 mod fixed_seeds;
 mod group_scenarios;
 mod groups;
+mod leftovers;
 mod liveness;
 mod machine;
 mod network;

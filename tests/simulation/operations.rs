@@ -101,6 +101,8 @@ pub struct Operator {
     /// The latest command for each unit. An operator waits for it before giving the next one.
     unit_commands: BTreeMap<UnitName, Process>,
     command_count: u32,
+    /// Number of commands that store or delete a unit's file, and that have failed, were killed or still run.
+    pub unfinished_unit_commands: u32,
 }
 
 impl World {
@@ -119,9 +121,23 @@ impl World {
         record(EventKind::Change, format!("OPERATION {operation:?}"));
         self.operator.command_count += 1;
         let serial = self.operator.command_count;
+        let changes_files = matches!(
+            operation,
+            Operation::Unit(
+                _,
+                UnitOperation::Start
+                    | UnitOperation::Stop
+                    | UnitOperation::Update
+                    | UnitOperation::BrokenUpdate
+                    | UnitOperation::Rollback
+                    | UnitOperation::Destroy
+            )
+        );
+        self.operator.unfinished_unit_commands += u32::from(changes_files);
         process.start(Box::pin(async move {
-            if let Err(error) = execute(&client(None), &operation, serial).await {
-                record(EventKind::Change, format!("OPERATION {operation:?} failed: {error}"));
+            match execute(&client(None), &operation, serial).await {
+                Ok(()) => with(|world| world.operator.unfinished_unit_commands -= u32::from(changes_files)),
+                Err(error) => record(EventKind::Change, format!("OPERATION {operation:?} failed: {error}")),
             }
         }));
         process

@@ -7,6 +7,7 @@ use tokio::time::sleep;
 use muster_ops::patch::PatchChange;
 
 use crate::faults::{CallFault, Fault, Trigger};
+use crate::leftovers::remove_everything;
 use crate::liveness::settle;
 use crate::operations::Operation;
 use crate::process::Role;
@@ -250,6 +251,9 @@ impl Generator {
             }
         }
         settle().await;
+        if self.rng.percent(50) {
+            remove_everything().await;
+        }
     }
 
     fn step(&mut self, unit_share: usize) {

@@ -129,7 +129,8 @@ fn units_follow_the_versions_of_their_secrets() {
     store.run("secret get db --version 2", 0, "two");
     store.run("unit destroy web@ --no-block", 0, "");
     store.run("secret rm db", 0, "removed");
-    assert_eq!(store.run("kv ls /muster/secrets", 0, ""), "");
+    assert!(!store.run("kv ls /muster/secrets", 0, "").contains("db"));
+    wait_for("the record to go", TIMEOUT, || store.run("kv ls /muster/settings/secrets", 0, "").is_empty());
     store.pipe(b"four", "secret set db", 0, "stored version 4");
 }
 

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use futures_util::{StreamExt, stream};
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
 use serde_json::json;
@@ -15,6 +16,7 @@ use tokio_util::bytes::Bytes;
 use url::form_urlencoded;
 
 use muster_base::ids::UnitName;
+use muster_client::MAX_UNITS_PER_STATUS_REQUEST;
 use muster_daemon::http::{self, HttpBody};
 use muster_systemd::journal::{JournalEntryStream, JournalError, JournalQuery, JournalReadMode, last_lines};
 use muster_systemd::systemctl;
@@ -38,6 +40,9 @@ const MAX_BUFFERED_BYTES: usize = 8 << 20;
 /// Default number of journal lines in a unit status response, the same as in `systemctl status`.
 const DEFAULT_STATUS_LINES: u32 = 10;
 
+/// Number of units whose status one request reads at a time. Each takes two processes in turn.
+const CONCURRENT_STATUS_READS: usize = 8;
+
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Interval at which a client's permissions are checked again while the journal is being streamed to that client.
@@ -50,11 +55,12 @@ const REAUTHORIZE_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) async fn handle_request(api: &AgentApi, request: &Request<Bytes>) -> Option<Response<HttpBody>> {
     let page = request.uri().path().strip_prefix("/muster/v1/")?;
     let response = match (page, request.method()) {
-        ("journal" | "status" | "tail" | "unit-usage", method) if method != Method::GET => {
+        ("journal" | "status" | "statuses" | "tail" | "unit-usage", method) if method != Method::GET => {
             Err(AgentApiError::new(StatusCode::METHOD_NOT_ALLOWED, "only GET is supported here"))
         }
         ("journal", _) => journal_response(api, request).await,
         ("status", _) => status_response(api, request).await,
+        ("statuses", _) => statuses_response(api, request).await,
         ("tail", _) => tail_response(api, request).await,
         ("unit-usage", _) => unit_usage_response(api, request).await,
         _ => Err(AgentApiError::not_found("page not found")),
@@ -98,9 +104,7 @@ async fn journal_response(
 ) -> Result<Response<HttpBody>, AgentApiError> {
     let (query, mode) = parse_query(request.uri().query().unwrap_or_default())?;
     api.clients.authorize_logs(request, &query.units).await?;
-    let busy = format!("too many clients are reading this machine's journal (limit {MAX_JOURNAL_READERS})");
-    let permit = api.journal_permits.clone().try_acquire_owned();
-    let permit = permit.map_err(|_| AgentApiError::new(StatusCode::SERVICE_UNAVAILABLE, busy))?;
+    let permit = acquire_journal_permit(api)?;
     let (chunks, receiver) = mpsc::channel(CHUNK_QUEUE_LEN);
     let (clients, request, units) = (api.clients.clone(), request.clone(), query.units.clone());
     let access_lost = async move {
@@ -111,9 +115,19 @@ async fn journal_response(
         }
     };
     tokio::spawn(stream_journal(query, mode, chunks, access_lost, permit));
-    let mut response = Response::new(HttpBody::Stream(receiver));
+    Ok(line_stream_response(receiver))
+}
+
+fn acquire_journal_permit(api: &AgentApi) -> Result<OwnedSemaphorePermit, AgentApiError> {
+    let busy = format!("too many clients are reading this machine's journal (limit {MAX_JOURNAL_READERS})");
+    let permit = api.journal_permits.clone().try_acquire_owned();
+    permit.map_err(|_| AgentApiError::new(StatusCode::SERVICE_UNAVAILABLE, busy))
+}
+
+fn line_stream_response(lines: mpsc::Receiver<Bytes>) -> Response<HttpBody> {
+    let mut response = Response::new(HttpBody::Stream(lines));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/x-ndjson"));
-    Ok(response)
+    response
 }
 
 /// Waits until a client loses its authorization, by calling `authorize` every `interval`. Returns the denial, or a 503
@@ -274,15 +288,75 @@ async fn authorize_single_unit(
 }
 
 /// Handles `GET /muster/v1/status?unit=web.service`, which returns the output and exit status of `systemctl status`.
-///
-/// The journal lines are read with a separate journalctl call. In a container, systemctl may look for them under the
-/// wrong boot id and find none.
 async fn status_response(
     api: &AgentApi,
     request: &Request<Bytes>,
 ) -> Result<Response<HttpBody>, AgentApiError> {
     let (unit, query) = authorize_single_unit(api, request).await?;
-    let result = systemctl::status(&unit).await;
+    let (code, text) = read_status(&unit, query).await?;
+    let text = api.secret_mask().apply(&text);
+    Ok(http::json_response(StatusCode::OK, &json!({ "code": code, "text": text })).map(Into::into))
+}
+
+/// Handles `GET /muster/v1/statuses?unit=a.service&unit=b.service`. Returns a line for each unit, with `unit` and either
+/// the `text` of its status or an `error`.
+async fn statuses_response(
+    api: &AgentApi,
+    request: &Request<Bytes>,
+) -> Result<Response<HttpBody>, AgentApiError> {
+    let (mut query, _) = parse_query(request.uri().query().unwrap_or_default())?;
+    if query.units.len() > MAX_UNITS_PER_STATUS_REQUEST {
+        return Err(AgentApiError::bad_request(format!(
+            "more than {MAX_UNITS_PER_STATUS_REQUEST} unit parameters"
+        )));
+    }
+    let is_all_allowed = api.clients.authorize_logs(request, &query.units).await.is_ok();
+    let mut units = Vec::new();
+    for unit in std::mem::take(&mut query.units) {
+        let allowed = match is_all_allowed {
+            true => Ok(()),
+            false => api.clients.authorize_logs(request, std::slice::from_ref(&unit)).await,
+        };
+        units.push((unit, allowed));
+    }
+    let needs_permit = units.iter().any(|(_, allowed)| allowed.is_ok());
+    let permit = needs_permit.then(|| acquire_journal_permit(api)).transpose()?;
+    let (mask, (lines, receiver)) = (api.secret_mask(), mpsc::channel(CHUNK_QUEUE_LEN));
+    tokio::spawn(async move {
+        let _permit = permit;
+        let read = |(unit, allowed): (UnitName, Result<(), AgentApiError>)| {
+            let query = JournalQuery { units: vec![unit.clone()], ..query.clone() };
+            async move {
+                (
+                    async {
+                        allowed?;
+                        read_status(&unit, query).await
+                    }
+                    .await,
+                    unit,
+                )
+            }
+        };
+        let mut statuses = stream::iter(units).map(read).buffer_unordered(CONCURRENT_STATUS_READS);
+        while let Some((status, unit)) = statuses.next().await {
+            let line = match status {
+                Ok((_, text)) => json!({ "unit": unit, "text": mask.apply(&text) }),
+                Err(error) => json!({ "unit": unit, "error": error.message }),
+            };
+            if lines.send(format!("{line}\n").into()).await.is_err() {
+                return;
+            }
+        }
+    });
+    Ok(line_stream_response(receiver))
+}
+
+/// Returns the exit status and the output of `systemctl status`, followed by the unit's latest journal lines.
+///
+/// The journal lines are read with a separate journalctl call. In a container, systemctl may look for them under the
+/// wrong boot id and find none.
+async fn read_status(unit: &UnitName, query: JournalQuery) -> Result<(i32, String), AgentApiError> {
+    let result = systemctl::status(unit).await;
     let (code, mut text) = result.map_err(|error| AgentApiError::internal(format!("systemctl: {error}")))?;
     let recent = JournalQuery { lines: query.lines.or(Some(DEFAULT_STATUS_LINES)), this_boot: true, ..query };
     let mut lines =
@@ -291,8 +365,7 @@ async fn status_response(
     while let Some(line) = lines.next().await.map_err(internal_error)? {
         text.push_str(&String::from_utf8_lossy(&line));
     }
-    let text = api.secret_mask().apply(&text);
-    Ok(http::json_response(StatusCode::OK, &json!({ "code": code, "text": text })).map(Into::into))
+    Ok((code, text))
 }
 
 /// Handles `GET /muster/v1/tail?unit=web.service`, which returns the unit's last lines with the secrets masked.

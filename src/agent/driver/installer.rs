@@ -12,6 +12,7 @@ use super::DriverContext;
 use super::install_section::{should_enable_unit, would_change_enabled_unit};
 use super::jobs::daemon_reload_error;
 use super::problems::ProblemKind;
+use super::slices::stop_unused_slices;
 use super::unit_table::UnitTable;
 use crate::units::containers::podman_name;
 use crate::units::files::ManagedUnit;
@@ -227,6 +228,7 @@ pub(super) async fn remove_units(context: &DriverContext, units: &mut UnitTable,
         return;
     }
     let names = unlink_units(context, units, names).await;
+    let names = stop_unused_slices(context, units, names).await;
     // systemd keeps failed units loaded until they are reset.
     let has_failed =
         |unit: &UnitName| units[unit].status.as_ref().is_none_or(|status| status.active.is_failed());

@@ -19,6 +19,7 @@ mod offline_start;
 mod problems;
 mod publish;
 mod recovery_program;
+mod slices;
 mod triggers;
 mod unit_table;
 

@@ -11,7 +11,7 @@ use serde::Deserialize;
 use tokio_util::bytes::{Buf, Bytes, BytesMut};
 use url::Url;
 
-use muster_base::ids::MachineId;
+use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::limited_read::{self, MAX_SMALL_FILE_BYTES};
 use muster_config::{ClientSettings, ClientTls};
 use muster_model::records::machine::MachineInfo;
@@ -34,6 +34,15 @@ const READ_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum length of one line in an agent's response. Agents never send longer lines.
 const MAX_LINE_BYTES: usize = 2 << 20;
 
+/// Limit on the units in one request to the route `statuses`.
+pub const MAX_UNITS_PER_STATUS_REQUEST: usize = 500;
+
+/// Approximate limit on the length of their names together, well within that of a request's head.
+const MAX_STATUS_QUERY_BYTES: usize = 12 << 10;
+
+/// An agent's error for a route that it lacks.
+const NO_ROUTE_MESSAGE: &str = "page not found";
+
 /// HTTP client for the agents of a set of machines.
 #[derive(Clone, Debug)]
 pub struct AgentClient {
@@ -49,6 +58,15 @@ pub struct ResponseLineReader {
     response: Response,
     /// Received bytes that have not been returned yet.
     buffer: BytesMut,
+}
+
+/// An agent's answer about one unit.
+#[derive(Deserialize)]
+struct UnitStatusText {
+    unit: Option<UnitName>,
+    #[serde(default)]
+    text: String,
+    error: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -142,6 +160,53 @@ impl AgentClient {
         let (http, mut url) = self.route_url(machine, route)?;
         url.query_pairs_mut().extend_pairs(parameters);
         Self::send(http.get(url)).await
+    }
+
+    /// Returns the output of `systemctl status` for each of `units`, or why it is missing.
+    pub async fn status_texts(
+        &self,
+        machine: &MachineId,
+        units: &[UnitName],
+    ) -> BTreeMap<UnitName, Result<String, String>> {
+        let longest = units.iter().map(|unit| unit.as_str().len()).max().unwrap_or_default();
+        let mut texts = BTreeMap::new();
+        for units in units.chunks(
+            (MAX_STATUS_QUERY_BYTES / (longest + "&unit=%40".len())).min(MAX_UNITS_PER_STATUS_REQUEST),
+        ) {
+            let outcome = self.read_status_texts(machine, "statuses", units, &mut texts).await;
+            for unit in units {
+                let outcome = match &outcome {
+                    // The agents of 0.2 take one unit at a time.
+                    Err(reason) if reason == NO_ROUTE_MESSAGE => {
+                        self.read_status_texts(machine, "status", std::slice::from_ref(unit), &mut texts)
+                            .await
+                    }
+                    outcome => outcome.clone(),
+                };
+                texts
+                    .entry(unit.clone())
+                    .or_insert_with(|| outcome.and(Err("its answer ended early".into())));
+            }
+        }
+        texts
+    }
+
+    async fn read_status_texts(
+        &self,
+        machine: &MachineId,
+        route: &str,
+        units: &[UnitName],
+        texts: &mut BTreeMap<UnitName, Result<String, String>>,
+    ) -> Result<(), String> {
+        let parameters = Vec::from_iter(units.iter().map(|unit| ("unit", unit.to_string())));
+        let mut lines = self.get(machine, route, &parameters).await?;
+        for first_unit in units {
+            let Some(line) = lines.next().await? else { break };
+            let status: UnitStatusText = serde_json::from_slice(&line).map_err(|error| error.to_string())?;
+            let unit = status.unit.filter(|unit| units.contains(unit)).unwrap_or_else(|| first_unit.clone());
+            texts.insert(unit, status.error.map_or(Ok(status.text), Err));
+        }
+        Ok(())
     }
 
     /// Like [`Self::get`], over TLS or the local socket only.

@@ -10,11 +10,11 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::bounded::bounded_records;
 
 use super::budget::MaxUnavailable;
 use super::reboot::RebootSchedule;
 use crate::RecordTime;
-use crate::bounded::bounded_records;
 
 pub const PATCH_DIR: &str = "/muster/patch";
 

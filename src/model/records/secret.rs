@@ -22,6 +22,9 @@ pub const CIPHERTEXTS_DIR: &str = "/muster/secrets";
 /// Directory of the records. One watch on its parent sees selections and machine labels change in order.
 pub const SECRETS_DIR: &str = "/muster/settings/secrets";
 
+/// Key of the [`RemovedSecrets`]. No secret's name begins with a dot.
+pub const REMOVED_SECRETS_KEY: &str = "/muster/secrets/.removed";
+
 pub const SECRETS_PATH: &str = "/muster/v1/secrets";
 pub const REENCRYPT_PATH: &str = "/muster/v1/secret-keys";
 pub const MAX_SECRET_BYTES: usize = MAX_CREDENTIAL_BYTES;
@@ -131,7 +134,26 @@ impl SecretSelection {
     }
 }
 
-/// `/muster/settings/secrets/NAME`. A removed secret keeps a record without versions, so that no number is used twice.
+/// The last version numbers of the most recently removed secrets, oldest first. A secret that is set again continues
+/// from its number, because machines tell values apart by name and number alone.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct RemovedSecrets(Vec<(SecretName, u64)>);
+
+impl RemovedSecrets {
+    const MAX_ENTRIES: usize = 1000;
+
+    pub fn add(&mut self, name: SecretName, version: u64) {
+        self.0.retain(|(other, _)| *other != name);
+        self.0.push((name, version));
+        self.0.drain(..self.0.len().saturating_sub(Self::MAX_ENTRIES));
+    }
+
+    pub fn last_version(&self, name: &SecretName) -> u64 {
+        self.0.iter().find(|(other, _)| other == name).map_or(0, |(_, version)| *version)
+    }
+}
+
+/// `/muster/settings/secrets/NAME`. A removed secret has no versions, until it becomes one of the [`RemovedSecrets`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretRecord {
     /// The highest version number so far.

@@ -84,9 +84,20 @@ impl UnitWriter<'_> {
                 outcomes.extend(self.write_batch(level).await);
             }
         }
-        let replaced = effects.iter().filter(|it| it.after.is_none() || it.replaces_file());
-        let hashes =
-            replaced.flat_map(|it| &it.before).flat_map(UnitRecord::file_hashes_in_use).cloned().collect();
+        // The scheduler and other commands also end updates. Their files go when they drop out of the history.
+        let dropped = |effect: &UnitEffect| {
+            let in_use = |record: &Option<UnitRecord>| {
+                BTreeSet::from_iter(record.iter().flat_map(UnitRecord::file_hashes_in_use).cloned())
+            };
+            let in_history = |record: &Option<UnitRecord>| {
+                BTreeSet::from_iter(
+                    record.iter().flat_map(|it| &it.history).map(|revision| revision.hash.clone()),
+                )
+            };
+            let (before, after) = (&effect.before, &effect.after);
+            &(&in_use(before) - &in_use(after)) | &(&in_history(before) - &in_history(after))
+        };
+        let hashes = effects.iter().flat_map(dropped).collect();
         if let Err(error) = delete_unused_unit_files(self.client, hashes).await {
             outcomes.splice(0..0, effects.first().map(|it| (it.change.unit.clone(), Err(error))));
         }

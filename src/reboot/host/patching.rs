@@ -70,7 +70,8 @@ impl SystemdPatchHost {
                 ("MUSTER_PATCH_REMOVE_KERNELS", call.remove_old_kernels),
             ]
             .into_iter()
-            .filter_map(|(name, is_set)| is_set.then(|| (name.into(), "1".into())))
+            .filter(|(_, is_set)| *is_set)
+            .map(|(name, _)| (name.into(), "1".into()))
             .collect(),
             user: None,
             working_dir: None,

@@ -202,6 +202,7 @@ impl Journal {
                 JournalSelector::Topics(_) => Some(view.last_entry_with_topic) > query.after,
             })
         };
+        let _following = self.recorder.follow();
         // If the writer has ended, the next read reports it.
         let _ = self.state.clone().wait_for(has_news).await;
     }

@@ -2,7 +2,7 @@
 //!
 //! | key | value |
 //! |---|---|
-//! | `c`, segment, chunk, piece | entries |
+//! | `c`, segment, chunk, piece | entries, perhaps compressed |
 //! | `l`, segment, 0, piece | the segment's list of chunks |
 //! | `t`, topic, 0, segment | the chunks that have the topic |
 //! | `s`, segment | the summary; written last, so it commits the segment |
@@ -20,7 +20,7 @@ use muster_base::util::atomic_file::{self, DEFAULT_MODE};
 
 use super::database::JournalDatabase;
 use super::entry::corruption_error;
-use super::segment::{Segment, SegmentSummary};
+use super::segment::{Segment, SegmentSummary, compress_chunk, expand_chunk};
 
 /// Format identifier at the start of a journal part's `seal` file. Change it whenever the on-disk format changes.
 const FORMAT_ID: &str = "muster-journal-1";
@@ -124,11 +124,10 @@ impl JournalPart {
         let copy = Self { database: JournalDatabase::open_or_create(&directory)?, directory, ..self.clone() };
         for segment in 1..self.segment_count {
             for slot in 0..self.summary(segment)?.chunk_count as u8 {
-                let chunk = self.chunk(segment, slot)?;
-                copy.insert_split_value(
-                    segment_db_key(b'c', segment, &[slot]),
-                    edit(&chunk)?.unwrap_or(chunk),
-                )?;
+                let key = segment_db_key(b'c', segment, &[slot]);
+                let stored = self.read_split_value(&key)?;
+                let edited = edit(&expand_chunk(stored.clone())?)?;
+                copy.insert_split_value(key, edited.map_or(stored, |entries| compress_chunk(&entries)))?;
             }
         }
         // All other keys sort after those of the chunks.
@@ -233,7 +232,7 @@ impl JournalPart {
 
     pub(crate) fn chunk(&self, segment: u32, slot: u8) -> io::Result<Vec<u8>> {
         self.database.count_cached_bytes(APPROX_SLED_PAGE_BYTES);
-        self.read_split_value(&segment_db_key(b'c', segment, &[slot]))
+        expand_chunk(self.read_split_value(&segment_db_key(b'c', segment, &[slot]))?)
     }
 
     pub(crate) fn read_chunk_list(&self, segment: u32) -> io::Result<Vec<u8>> {

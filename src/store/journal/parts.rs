@@ -14,6 +14,7 @@ use nix::sys::statvfs::statvfs;
 
 use muster_config::JournalLimits;
 use muster_model::erasure::Erasures;
+use muster_model::journal::JournalReach;
 
 use super::entry::corruption_error;
 use super::erase::{erase_in_chunk, has_values_to_erase};
@@ -37,6 +38,9 @@ const WRITE_AMPLIFICATION_FACTOR: u64 = 4;
 /// Size from which a journal segment is flushed as soon as it is stored. This keeps the unflushed data, which the
 /// measured file size omits, below [`DISK_SIZE_MARGIN_BYTES`].
 const SEGMENT_FLUSH_THRESHOLD_BYTES: usize = 320 << 10;
+
+/// Age from which the journal's growth says how far it will reach.
+const MIN_SPAN_FOR_ESTIMATE: Duration = Duration::from_mins(15);
 
 pub(crate) struct JournalParts {
     directory: PathBuf,
@@ -194,6 +198,21 @@ impl JournalParts {
             self.closed.remove(0).0.delete()?;
         }
         require_free_space(&self.directory)
+    }
+
+    /// Returns how far back the journal will reach at its present rate, if its size limit makes that less than its age
+    /// limit. Returns `None` while it is too young to tell.
+    pub(crate) fn short_reach(&self, now: i64) -> Option<JournalReach> {
+        let begins_at = self.closed.first().map_or(&self.newest, |(part, _)| part).begins_at?;
+        let span = Duration::from_millis(now.saturating_sub(begins_at).max(0).cast_unsigned());
+        let bytes = self.closed.iter().map(|(_, size)| size).sum::<u64>() + self.newest_bytes;
+        // A part is deleted whole, so one part's room cannot be counted on.
+        let usable = self.limits.max_bytes - self.limits.max_bytes / u64::from(TARGET_JOURNAL_PART_COUNT);
+        let grown = bytes.saturating_sub(DISK_SIZE_MARGIN_BYTES / 2).max(1).min(usable);
+        let (seconds, configured_seconds) =
+            (span.as_secs().saturating_mul(usable) / grown, self.limits.max_age.as_secs());
+        let is_known = span >= MIN_SPAN_FOR_ESTIMATE || !self.closed.is_empty();
+        (is_known && seconds < configured_seconds).then_some(JournalReach { seconds, configured_seconds })
     }
 
     /// Returns the time until [`Self::enforce_limits`] must next close or delete a journal part because of its age.

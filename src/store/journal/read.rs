@@ -322,5 +322,5 @@ pub(crate) fn read_page(
         entries.insert(0, JournalEntry { index: begins_after, time, user: None, change });
     }
     let begins_at = view.parts.iter().find_map(|part| part.begins_at).map(timestamp_from_millis);
-    Ok(JournalPage { entries, next, head: view.head, begins_after, begins_at })
+    Ok(JournalPage { entries, next, head: view.head, begins_after, begins_at, short_reach: view.short_reach })
 }

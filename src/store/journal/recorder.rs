@@ -25,9 +25,13 @@ const IMMEDIATE_WRITE_THRESHOLD_BYTES: u64 = 4 << 20;
 /// Maximum time that an event stays queued, so that several events can be written to the journal together.
 const WRITE_DELAY: Duration = Duration::from_millis(500);
 
-/// Maximum time that a cluster event or a change to Muster's own keys stays queued. Shorter than [`WRITE_DELAY`],
-/// because the timeline shows these live.
+/// Maximum time that a cluster event stays queued, or a change to Muster's own keys while a reader follows the journal.
+/// Shorter than [`WRITE_DELAY`], because the timeline shows these live.
 const TIMELINE_EVENT_WRITE_DELAY: Duration = Duration::from_millis(50);
+
+/// Maximum time that a change to Muster's own keys stays queued while no reader follows the journal. Each write has an
+/// index of its own, and changes compress well only together. After a crash, they are recovered from the Raft log.
+const UNFOLLOWED_WRITE_DELAY: Duration = Duration::from_secs(60);
 
 /// Time after a command without a journal entry, such as a v3 write, until the writer checks the free disk space.
 const DISK_CHECK_DELAY: Duration = Duration::from_secs(1);
@@ -97,6 +101,10 @@ struct RecorderQueue {
     bytes: u64,
     /// Time at which the writer thread should process the queue; `None` while there is nothing to do.
     due: Option<Instant>,
+    /// Time at which the writer thread should check the free disk space, without writing the queued entries.
+    disk_check_due: Option<Instant>,
+    /// Number of readers that wait for new entries.
+    followers: usize,
     /// Whether the node has loaded its keyspace at startup. Until then `input.baseline` is not valid.
     is_loaded: bool,
 }
@@ -135,6 +143,18 @@ pub(crate) struct JournalRecorder {
     wakeup: Condvar,
 }
 
+/// See [`JournalRecorder::follow`].
+pub(crate) struct Following<'a>(&'a JournalRecorder);
+
+impl Drop for Following<'_> {
+    fn drop(&mut self) {
+        // Skip a poisoned lock: panicking during an unwind would abort the process.
+        if let Ok(mut queue) = self.0.queue.lock() {
+            queue.followers -= 1;
+        }
+    }
+}
+
 impl JournalRecorder {
     fn queue(&self) -> MutexGuard<'_, RecorderQueue> {
         self.queue.lock().expect("journal queue lock poisoned")
@@ -171,9 +191,10 @@ impl JournalRecorder {
     ) {
         let time = at.wall / NANOS_PER_MILLI;
         let mut changes = changes.iter().peekable();
-        let (mut user, mut has_topic) = (None, false);
+        let (mut user, mut delay) = (None, Duration::MAX);
         let mut queue = self.queue();
-        let bytes_before = queue.bytes;
+        let record_delay =
+            if queue.followers > 0 { TIMELINE_EVENT_WRITE_DELAY } else { UNFOLLOWED_WRITE_DELAY };
         for (command, result) in results {
             if let Command::Author { user: name } = command {
                 user = name.as_deref().map(Arc::<str>::from);
@@ -185,7 +206,8 @@ impl JournalRecorder {
                 queue.input.index = change.event.index;
                 if !change.event.is_ttl_refresh {
                     let is_own = own_event.is_some() && change.event.index == index;
-                    has_topic |= is_muster_or_locksmith_key(change.event.key().as_bytes());
+                    let is_record = is_muster_or_locksmith_key(change.event.key().as_bytes());
+                    delay = delay.min(if is_record { record_delay } else { WRITE_DELAY });
                     queue.push_change(change, time, user.as_ref().filter(|_| is_own));
                 }
             }
@@ -193,18 +215,30 @@ impl JournalRecorder {
                 && let Some(body) =
                     result.as_ref().ok().and_then(|applied| describe_non_key_command(command, applied))
             {
-                has_topic = true;
+                delay = TIMELINE_EVENT_WRITE_DELAY;
                 queue.push(QueuedEntry { index, time, user: user.clone(), body }, APPROX_NON_KEY_ENTRY_BYTES);
             }
             queue.input.index = index;
         }
         if queue.bytes >= IMMEDIATE_WRITE_THRESHOLD_BYTES {
             self.schedule_write(&mut queue, Duration::ZERO);
-        } else if queue.bytes > bytes_before {
-            self.schedule_write(&mut queue, if has_topic { TIMELINE_EVENT_WRITE_DELAY } else { WRITE_DELAY });
-        } else if queue.due.is_none() {
-            self.schedule_write(&mut queue, DISK_CHECK_DELAY);
+        } else if delay < Duration::MAX {
+            self.schedule_write(&mut queue, delay);
         }
+        if queue.disk_check_due.is_none() {
+            queue.disk_check_due = Some(Instant::now() + DISK_CHECK_DELAY);
+            self.wakeup.notify_one();
+        }
+    }
+
+    /// Has new entries written promptly until the guard is dropped.
+    pub(crate) fn follow(&self) -> Following<'_> {
+        let mut queue = self.queue();
+        queue.followers += 1;
+        if !queue.input.entries.is_empty() {
+            self.schedule_write(&mut queue, TIMELINE_EVENT_WRITE_DELAY);
+        }
+        Following(self)
     }
 
     fn queue_non_key_entry(&self, index: Option<u64>, body: QueuedEntryBody) {
@@ -255,13 +289,17 @@ impl JournalRecorder {
         self.schedule_write(&mut queue, Duration::ZERO);
     }
 
-    /// Takes all queued work for the writer thread. Blocks until the work is due or `timeout` has passed. Returns
+    /// Takes the queued work that is due. Blocks until some is, or until `timeout` has passed. Returns
     /// `None` if the node stopped before loading its keyspace.
     pub(crate) fn take(&self, timeout: Option<Duration>) -> Option<WriterInput> {
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         let mut queue = self.queue();
         while !queue.input.is_closed {
-            let due = queue.due.into_iter().chain(deadline).min().filter(|_| queue.is_loaded);
+            let due = [queue.due, queue.disk_check_due, deadline]
+                .into_iter()
+                .flatten()
+                .min()
+                .filter(|_| queue.is_loaded);
             queue = match due.map(|due| due.saturating_duration_since(Instant::now())) {
                 Some(Duration::ZERO) => break,
                 Some(left) => self.wakeup.wait_timeout(queue, left).expect("journal queue lock poisoned").0,
@@ -269,6 +307,10 @@ impl JournalRecorder {
             };
         }
         let WriterInput { baseline, index, request, is_closed, .. } = queue.input;
+        queue.disk_check_due = None;
+        if !is_closed && queue.due.is_some_and(|due| due > Instant::now()) {
+            return Some(WriterInput { baseline, index: baseline.index, request, ..Default::default() });
+        }
         // Ignore elections when finding the last change. The writer skips known elections, which would look like a gap.
         let is_change =
             |it: &&QueuedEntry| !matches!(&it.body, QueuedEntryBody::Note(note) if note.is_local());

@@ -2,7 +2,11 @@
 //! summary.
 
 use std::collections::BTreeMap;
-use std::io;
+use std::io::{self, Read, Write};
+
+use flate2::Compression;
+use flate2::bufread::DeflateDecoder;
+use flate2::write::DeflateEncoder;
 
 use muster_model::journal::{CLUSTER_TOPIC, JournalPosition, STORE_TOPIC, journal_topics_for_key};
 use muster_model::{LOCKSMITH_DIR, ROOT};
@@ -15,6 +19,13 @@ use super::entry::{
 /// Size at which a chunk of journal entries is closed. It is small because a query decodes whole chunks, and sled loads
 /// up to 16 chunks at once.
 const TARGET_CHUNK_BYTES: usize = 3 << 10;
+
+/// Factor by which the changes of Muster's own records typically shrink in a compressed chunk. Each is JSON that differs
+/// little from the previous value, which is stored beside it.
+const RECORD_COMPRESSION_FACTOR: usize = 12;
+
+/// First byte of a compressed chunk. The tag of an entry is lower.
+const COMPRESSED_CHUNK_MARKER: u8 = 0xff;
 
 /// Maximum number of chunks in a journal segment, because the topic index stores a 64-bit bitmap of chunks.
 const MAX_CHUNKS: usize = 64;
@@ -87,6 +98,18 @@ pub(crate) fn decode_chunk_list(bytes: &[u8]) -> io::Result<Vec<(u64, &[u8])>> {
     Ok(chunks)
 }
 
+pub(crate) fn compress_chunk(entries: &[u8]) -> Vec<u8> {
+    let mut encoder = DeflateEncoder::new(vec![COMPRESSED_CHUNK_MARKER], Compression::default());
+    encoder.write_all(entries).and_then(|()| encoder.finish()).expect("writing to a vector cannot fail")
+}
+
+/// Returns the encoded entries of a stored chunk, which may be compressed.
+pub(crate) fn expand_chunk(stored: Vec<u8>) -> io::Result<Vec<u8>> {
+    let Some(compressed) = stored.strip_prefix(&[COMPRESSED_CHUNK_MARKER]) else { return Ok(stored) };
+    let mut entries = Vec::new();
+    DeflateDecoder::new(compressed).read_to_end(&mut entries).map(|_| entries)
+}
+
 /// Returns whether `key` is one of Muster's or locksmith's keys. Only these keys are indexed by topic.
 pub(crate) fn is_muster_or_locksmith_key(key: &[u8]) -> bool {
     key.starts_with(ROOT.as_bytes()) || key.starts_with(LOCKSMITH_DIR.as_bytes())
@@ -124,6 +147,8 @@ pub(crate) struct Segment {
     pub topics: BTreeMap<String, u64>,
     pub bytes: usize,
     open_chunk: Vec<u8>,
+    /// Bytes of the open chunk that compression is expected to save.
+    compressible_bytes: usize,
     /// Store index and time of the last entry in the open chunk. The next entry stores its own as deltas from these.
     base: (u64, i64),
     hashes: Vec<u64>,
@@ -146,6 +171,7 @@ impl Segment {
             topics: BTreeMap::new(),
             bytes: 0,
             open_chunk: Vec::new(),
+            compressible_bytes: 0,
             base: (0, 0),
             hashes: Vec::new(),
             previous_path: Vec::new(),
@@ -165,6 +191,7 @@ impl Segment {
         if self.open_chunk.is_empty() {
             self.open_chunk.reserve(TARGET_CHUNK_BYTES + TARGET_CHUNK_BYTES / 4);
         }
+        let start = self.open_chunk.len();
         entry.encode(self.base, &mut self.open_chunk);
         self.base = (entry.position.index, entry.time);
         let summary = &mut self.summary;
@@ -180,8 +207,12 @@ impl Segment {
         }
         if let StoredEntryBody::Change(change) = &entry.body {
             self.add_key(change.key, change.node.content == StoredNodeContent::RemovedDirectory);
+            if is_muster_or_locksmith_key(change.key) {
+                let bytes = self.open_chunk.len() - start;
+                self.compressible_bytes += bytes - bytes / RECORD_COMPRESSION_FACTOR;
+            }
         }
-        if self.open_chunk.len() >= TARGET_CHUNK_BYTES {
+        if self.open_chunk.len() - self.compressible_bytes >= TARGET_CHUNK_BYTES {
             self.close_chunk();
         }
     }
@@ -207,6 +238,10 @@ impl Segment {
         }
         write_leb128(&mut self.chunk_list, self.base.0);
         write_length_prefixed(&mut self.chunk_list, &bloom::build(&self.hashes));
+        // Other chunks stay as they are: an application may write thousands of keys per second.
+        if std::mem::take(&mut self.compressible_bytes) * 2 > self.open_chunk.len() {
+            self.open_chunk = compress_chunk(&self.open_chunk);
+        }
         self.bytes += self.open_chunk.len();
         self.chunks.push(std::mem::take(&mut self.open_chunk));
         self.summary.chunk_count = self.chunks.len() as u64;

@@ -177,6 +177,30 @@ async fn the_size_limit_drops_the_oldest_changes() {
 }
 
 #[tokio::test]
+async fn a_crash_loop_takes_less_room_than_its_records_and_a_short_reach_is_reported() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut node =
+        Node::start(directory.path(), JournalLimits { max_bytes: 16 << 20, ..LIMITS }, Keyspace::new(1));
+    let (key, now, mut written) = ("/muster/machines/m1/units/crash.service", node.time, 0);
+    for restart in 0..20_000 {
+        node.time = now - (20_000 - restart) * 1000;
+        let state = format!(
+            r#"{{"load":"loaded","active":"active","sub":"running","result":"success","hash":"742a6145fb9d352e7c3e287810ac90a7c0472e14","main_pid":{restart},"crash_loop":{{"restarts":{restart},"last_exit":"exit status 1"}},"sent":{}}}"#,
+            node.time
+        );
+        node.apply(&[set(key, &state)]);
+        written += state.len() as u64;
+        if restart % 60 == 0 {
+            node.wait_for_writer().await;
+        }
+    }
+    assert_eq!(node.read(JournalQuery::for_key(key, false)).await.len(), 20_000);
+    assert!(disk_usage(directory.path()) < written, "{} bytes for {written}", disk_usage(directory.path()));
+    let reach = node.journal.current_view().await.unwrap().short_reach.unwrap();
+    assert!((20_000..reach.configured_seconds).contains(&reach.seconds), "{reach:?}");
+}
+
+#[tokio::test]
 async fn a_full_part_is_closed_and_opens_again_for_readers() {
     let directory = tempfile::tempdir().unwrap();
     let mut node =

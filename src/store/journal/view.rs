@@ -39,4 +39,5 @@ pub(crate) struct JournalView {
     pub complete_after: u64,
     /// Store index of the last erasure request that this process has carried out.
     pub last_erasure: Option<u64>,
+    pub short_reach: Option<muster_model::journal::JournalReach>,
 }

@@ -153,6 +153,12 @@ impl ServiceManager for Connection {
     }
 
     fn stop<'a>(&'a self, unit: &'a UnitName) -> Reply<'a, JobResult> {
+        if unit.suffix() == "slice" {
+            return self.ask("StopUnit of a slice", |manager| {
+                manager.slices.remove(unit);
+                JobResult::Done
+            });
+        }
         self.run_job(unit, JobKind::Stop, &|| {}).boxed()
     }
 
@@ -304,6 +310,8 @@ impl ServiceManager for Connection {
     fn look_up_units<'a>(&'a self, units: &'a [UnitName]) -> Reply<'a, Vec<UnitLookupResult>> {
         let look_up = |manager: &mut Manager, unit: &UnitName| {
             let UnitStatus { load, active, .. } = manager.status(unit);
+            let active =
+                if manager.slices.contains(unit) { muster_model::ActiveState::Active } else { active };
             let is_linked = load == "loaded" && !manager.other_files.contains_key(unit);
             let path = is_linked.then(|| manager.drop_in_dir.join(unit.as_str()).display().to_string());
             UnitLookupResult { id: unit.to_string(), load, fragment_path: path.unwrap_or_default(), active }

@@ -99,6 +99,8 @@ enum Effect {
 pub struct Manager {
     pub units: BTreeMap<UnitName, Unit>,
     pub links: BTreeMap<UnitName, PathBuf>,
+    /// The slices that systemd has started for instances. The model has no jobs for them.
+    pub slices: std::collections::BTreeSet<UnitName>,
     pub is_shutting_down: bool,
     machine: usize,
     drop_in_dir: PathBuf,

@@ -158,6 +158,7 @@ impl Manager {
             return self.end_job(name, JobResult::Dependency);
         }
         self.starts.insert(name.clone(), self.wall_us as i64);
+        self.slices.extend(name.instance().map(|_| super::name(&format!("system-{}.slice", name.prefix()))));
         let unit = self.load(name);
         (unit.failure, unit.exit_status, unit.has_main_exited, unit.started_with) =
             (None, 0, false, spec.clone());

@@ -12,6 +12,8 @@ use muster_status::LiveClusterView;
 use muster_status::drain::{DrainState, drain_state, units_to_drain, unplaced_reasons};
 
 use crate::Failure;
+use crate::terminal::brief::ManyReplicas;
+use crate::terminal::say;
 
 /// Timeout for the initial read of the cluster state.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(10);
@@ -46,9 +48,9 @@ pub(crate) async fn drain(
     let units = units.ok_or_else(|| Failure::new("timed out waiting for the store"))?;
     // The status of each unit that has not arrived; `None` while it is not placed elsewhere.
     let mut open: BTreeMap<UnitName, Option<String>> = units.into_iter().map(|unit| (unit, None)).collect();
+    let mut many = ManyReplicas::among(open.keys(), say::shows_progress());
     if !open.is_empty() {
-        let names: Vec<&str> = open.keys().map(UnitName::as_str).collect();
-        errln!("waiting for units to move to other machines: {}", names.join(", "));
+        errln!("waiting for units to move to other machines: {}", many.list(open.keys()));
     }
     ask().await?;
     let mut drained = DrainResult::default();
@@ -56,7 +58,7 @@ pub(crate) async fn drain(
     loop {
         let until = (began + patience).min(Instant::now() + EXPLANATION_INTERVAL);
         if live
-            .wait_until(until, |view| note_arrivals(view, machine, &mut open, &mut drained))
+            .wait_until(until, |view| note_arrivals(view, machine, &mut open, &mut drained, &mut many))
             .await
             .is_some()
         {
@@ -70,8 +72,12 @@ pub(crate) async fn drain(
             drained.remaining.extend(statuses);
             return Ok(drained);
         }
-        for (unit, status) in statuses.iter().filter(|(unit, status)| explained.get(*unit) != Some(*status)) {
-            errln!("{unit}: still waiting: {status}");
+        let mut news =
+            Vec::from_iter(statuses.iter().filter(|(unit, status)| explained.get(*unit) != Some(*status)));
+        let more = many.abridge(&mut news);
+        news.iter().for_each(|(unit, status)| errln!("{unit}: still waiting: {status}"));
+        if more > 0 {
+            errln!("… and {more} more replicas");
         }
         explained = statuses;
     }
@@ -83,10 +89,11 @@ fn note_arrivals(
     machine: &MachineId,
     open: &mut BTreeMap<UnitName, Option<String>>,
     drained: &mut DrainResult,
+    many: &mut ManyReplicas,
 ) -> Option<()> {
     open.retain(|unit, at| match drain_state(view, unit, machine) {
         DrainState::Moved(how) => {
-            errln!("{unit}: {how}");
+            many.line_for_done(unit, &how, "moved").inspect(|line| errln!("{line}"));
             drained.moved.push(unit.clone());
             false
         }

@@ -103,7 +103,13 @@ enum UnitSubcommand {
     /// Print stored unit files
     Cat(UnitNamesArgs),
     /// Show the cluster state and systemd status of units
-    Status(UnitNamesArgs),
+    Status {
+        #[command(flatten)]
+        names: UnitNamesArgs,
+        /// Show every replica; on a terminal, a template with more than 5 is otherwise summarized
+        #[arg(short, long)]
+        all: bool,
+    },
     #[command(visible_alias = "journal")]
     Logs(logs::Args),
 }
@@ -301,9 +307,9 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
                 adopt::refuse_adopted_units(&client, &units).await?;
                 show::print_unit_files(&client, &units).await
             }
-            UnitSubcommand::Status(args) => {
-                show::print_unit_status(&client, &settings, &expand_all_braces(&args.units)?, context.output)
-                    .await
+            UnitSubcommand::Status { names, all } => {
+                let units = expand_all_braces(&names.units)?;
+                show::print_unit_status(&client, &settings, &units, all, context.output).await
             }
             UnitSubcommand::Logs(args) => logs::print_logs(&client, &settings, &args, context.output).await,
         }

@@ -1,9 +1,8 @@
 //! `muster unit cat` and `muster unit status`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{StreamExt, stream};
-use serde::Deserialize;
 use serde_json::json;
 
 use muster_base::clock::wall_time;
@@ -23,8 +22,9 @@ use muster_status::update_status;
 use muster_status::{ClusterView, job_status};
 
 use super::{adopt, combine_failures, names, source};
+use crate::terminal::brief::MAX_LISTED_REPLICAS;
 use crate::terminal::say::{self, strip_controls};
-use crate::terminal::this_machine;
+use crate::terminal::{screen, this_machine};
 use crate::{Failure, Format};
 
 pub(super) async fn print_unit_files(client: &Client, arguments: &[String]) -> Result<(), Failure> {
@@ -47,6 +47,9 @@ pub(super) async fn print_unit_files(client: &Client, arguments: &[String]) -> R
 
 const MAX_CONCURRENT_REQUESTS: usize = 32;
 
+/// Number of replicas in trouble that a summary shows in full.
+const MAX_DETAILED_REPLICAS: usize = 3;
+
 /// Exit status of `muster unit status` if a unit is not active, as in systemctl(1).
 const NOT_ACTIVE_EXIT_STATUS: u8 = 3;
 
@@ -54,11 +57,12 @@ pub(super) async fn print_unit_status(
     client: &Client,
     settings: &ClientSettings,
     arguments: &[String],
+    shows_all: bool,
     format: Format,
 ) -> Result<(), Failure> {
     let units = names::resolve_units(client, arguments).await?;
     let view = ClusterView::load_all(client).await?;
-    let (units, unknown): (Vec<UnitName>, Vec<UnitName>) =
+    let (named, unknown): (Vec<UnitName>, Vec<UnitName>) =
         units.into_iter().partition(|unit| is_cluster_unit(&view, unit) || is_adopted_only(&view, unit));
     let unknown = unknown.iter().map(source::unknown_unit_error).collect();
     // Show a template together with its replicas.
@@ -67,7 +71,7 @@ pub(super) async fn print_unit_status(
             .collect::<Vec<_>>();
         std::iter::once(unit).chain(instances)
     };
-    let units: Vec<UnitName> = units.into_iter().flat_map(with_replicas).collect();
+    let units: Vec<UnitName> = named.iter().cloned().flat_map(with_replicas).collect();
     if units.is_empty() {
         return combine_failures(unknown);
     }
@@ -75,9 +79,14 @@ pub(super) async fn print_unit_status(
         let all: Vec<_> = units.iter().map(|unit| unit_status_json(&view, unit)).collect();
         jsonln!(serde_json::to_string_pretty(&all)?);
     } else {
-        let systemd_texts = fetch_systemd_status(settings, &view, &units).await?;
-        let blocks: Vec<String> =
-            units.iter().map(|unit| format_status(&view, unit, &systemd_texts)).collect();
+        let (mut shown, is_brief) = (units.clone(), !shows_all && screen::usable_width().is_some());
+        let summaries =
+            if is_brief { summarize_replicas(&view, &mut shown, &named) } else { BTreeMap::new() };
+        let systemd_texts = fetch_systemd_status(settings, &view, &shown).await?;
+        let block = |unit| {
+            format_status(&view, unit, &systemd_texts) + summaries.get(unit).map_or("", String::as_str)
+        };
+        let blocks: Vec<String> = shown.iter().map(block).collect();
         out!("{}", blocks.join("\n"));
     }
     combine_failures(unknown)?;
@@ -104,37 +113,85 @@ async fn fetch_systemd_status(
 ) -> Result<SystemdStatusTexts, Failure> {
     let local_id = this_machine::machine_id_or_local(None).ok();
     let agents = AgentClient::new(settings, &view.machines, local_id)?;
-    let locations = |unit: &UnitName| {
-        let machines = view.states.get(unit).into_iter().flat_map(|states| states.keys().cloned());
-        let machines = machines.chain(view.adoptions_of(unit).map(|adopted| adopted.machine.clone()));
-        machines.map(|machine| (unit.clone(), machine)).collect::<Vec<_>>()
-    };
-    let locations = units.iter().flat_map(locations).filter(|(_, machine)| agents.has_address(machine));
-    let fetch = async |(unit, machine): (UnitName, MachineId)| {
-        let fetch = async {
-            let response =
-                agents.get(&machine, "status", &[("unit", unit.to_string())]).await?.read_to_end().await?;
-            serde_json::from_str::<AgentStatusText>(&response).map_err(|error| error.to_string())
+    let mut units_by_machine: BTreeMap<&MachineId, Vec<UnitName>> = BTreeMap::new();
+    for unit in units {
+        let machines = view.states.get(unit).into_iter().flat_map(|states| states.keys());
+        let machines = machines.chain(view.adoptions_of(unit).map(|adopted| &adopted.machine));
+        for machine in machines.filter(|machine| agents.has_address(machine)) {
+            units_by_machine.entry(machine).or_default().push(unit.clone());
+        }
+    }
+    let fetch = async |(machine, units): (&MachineId, Vec<UnitName>)| {
+        let printable = |(unit, text): (UnitName, Result<String, String>)| {
+            // An error is not fatal: the state from the store is still printed.
+            let text = text.unwrap_or_else(|reason| {
+                format!(
+                    "cannot get the systemd status from {}: {}",
+                    view.machine_name(machine),
+                    strip_controls(&reason)
+                )
+            });
+            ((unit, machine.clone()), text.lines().map(|line| strip_controls(line) + "\n").collect())
         };
-        let text = match fetch.await {
-            Ok(status) => status.text.lines().map(|line| strip_controls(line) + "\n").collect(),
-            // Not fatal: the state from the store is still printed.
-            Err(reason) => {
-                strip_controls(&format!(
-                    "cannot get the systemd status from {}: {reason}",
-                    view.machine_name(&machine)
-                )) + "\n"
-            }
-        };
-        ((unit, machine), text)
+        stream::iter(Vec::from_iter(agents.status_texts(machine, &units).await.into_iter().map(printable)))
     };
-    Ok(stream::iter(locations).map(fetch).buffer_unordered(MAX_CONCURRENT_REQUESTS).collect().await)
+    Ok(stream::iter(units_by_machine)
+        .map(fetch)
+        .buffer_unordered(MAX_CONCURRENT_REQUESTS)
+        .flatten()
+        .collect()
+        .await)
 }
 
-/// Body of an agent's response to a unit status request.
-#[derive(Deserialize)]
-struct AgentStatusText {
-    text: String,
+/// Removes from `units` the replicas of large templates, but for a few that are in trouble. Returns a summary for each
+/// such template. Replicas that were `named` stay.
+fn summarize_replicas(
+    view: &ClusterView,
+    units: &mut Vec<UnitName>,
+    named: &[UnitName],
+) -> BTreeMap<UnitName, String> {
+    let mut summaries = BTreeMap::new();
+    for template in named {
+        let Some(count) = replica_count(view, template).filter(|count| *count as usize > MAX_LISTED_REPLICAS)
+        else {
+            continue;
+        };
+        let is_launched =
+            view.units.get(template).is_some_and(|record| record.desired == DesiredUnitState::Launched);
+        let mut counts: BTreeMap<String, usize> = BTreeMap::new();
+        let (mut hidden, mut troubled) = (BTreeSet::new(), 0);
+        for replica in replicas::instance_names(template, count) {
+            let (machine, is_fine) = (view.machine_running_unit(&replica), is_active(view, &replica));
+            if let Some(machine) = machine.filter(|_| is_fine) {
+                *counts.entry(view.machine_name(machine)).or_default() += 1;
+            }
+            let is_troubled =
+                !is_fine && (is_launched || !unit_problems(view, &replica, wall_time()).is_empty());
+            troubled += usize::from(is_troubled);
+            if !is_troubled || troubled > MAX_DETAILED_REPLICAS {
+                hidden.insert(replica);
+            }
+        }
+        units.retain(|unit| !hidden.contains(unit) || named.contains(unit));
+        let mut text = format!("  Running:  {} of {count}", counts.values().sum::<usize>());
+        if counts.len() > MAX_LISTED_REPLICAS {
+            text += &format!(", on {} machines", counts.len());
+        } else if !counts.is_empty() {
+            let counts =
+                Vec::from_iter(counts.iter().map(|(machine, count)| format!("{count} on {machine}")));
+            text += &format!(": {}", strip_controls(&counts.join(", ")));
+        }
+        let shown = match troubled {
+            0 => String::new(),
+            1..=MAX_DETAILED_REPLICAS => format!("{troubled} in trouble, see below; "),
+            _ => format!("{troubled} in trouble, see the first {MAX_DETAILED_REPLICAS} below; "),
+        };
+        summaries.insert(
+            template.clone(),
+            format!("{text}\n  Details:  {shown}`muster unit status --all {template}` shows all\n"),
+        );
+    }
+    summaries
 }
 
 fn replica_count(view: &ClusterView, unit: &UnitName) -> Option<u32> {

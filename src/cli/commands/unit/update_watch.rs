@@ -16,6 +16,8 @@ use muster_status::{ClusterView, LiveClusterView};
 
 use super::wait::{self, DEFAULT_TIMEOUT, INTERRUPTED_EXIT_STATUS};
 use super::{WaitArgs, combine_failures};
+use crate::terminal::brief::StepLines;
+use crate::terminal::screen;
 use crate::{Failure, Format};
 
 /// Like [`wait::wait_for_unit_states`], but if the command started a rolling update, prints the progress
@@ -79,7 +81,7 @@ pub(super) async fn watch_update(
     timeout: Option<Duration>,
     format: Format,
 ) -> Result<(), Failure> {
-    let (mut watch, mut shown) = (ProgressWatch::new(client, unit, "update", timeout), None::<UpdateStatus>);
+    let mut watch = ProgressWatch::new(client, unit, "update", timeout);
     loop {
         let view = watch.next_view().await?;
         let Some(status) = UpdateStatus::latest(&view, unit).filter(|status| status.id == id) else {
@@ -87,13 +89,16 @@ pub(super) async fn watch_update(
         };
         let has_begun = view.updates.get(unit).is_some_and(|progress| progress.target == id);
         watch.has_begun = has_begun;
-        if shown.as_ref() != Some(&status) && (has_begun || status.is_finished_or_awaits_user()) {
+        let is_step = status.state == UpdateState::Running && !status.is_blocked && format != Format::Json;
+        let progress = is_step.then_some((status.updated, status.replicas));
+        if (has_begun || status.is_finished_or_awaits_user())
+            && watch.lines.should_print(format!("{status:?}"), progress, Instant::now())
+        {
             print_update_status(&status, format)?;
         }
         if status.is_finished_or_awaits_user() {
             return conclude_update(client, &status).await;
         }
-        shown = Some(status);
     }
 }
 
@@ -114,7 +119,7 @@ async fn watch_restart(
     id: u64,
     timeout: Option<Duration>,
 ) -> Result<(), Failure> {
-    let (mut watch, mut shown) = (ProgressWatch::new(client, unit, "restart", timeout), String::new());
+    let mut watch = ProgressWatch::new(client, unit, "restart", timeout);
     loop {
         let view = watch.next_view().await?;
         // A later restart includes this one.
@@ -127,9 +132,9 @@ async fn watch_restart(
         if !progress.failure.is_empty() {
             return Err(Failure::new(line));
         }
-        if watch.has_begun && line != shown {
+        let step = (!has_ended).then_some((progress.restarted, progress.copies));
+        if watch.has_begun && watch.lines.should_print(line.clone(), step, Instant::now()) {
             outln!("{line}");
-            shown = line;
         }
         if has_ended {
             return Ok(());
@@ -148,6 +153,7 @@ struct ProgressWatch<'a> {
     deadline: Instant,
     /// Once the scheduler has begun, only an explicit `timeout` applies.
     has_begun: bool,
+    lines: StepLines,
 }
 
 impl<'a> ProgressWatch<'a> {
@@ -159,15 +165,18 @@ impl<'a> ProgressWatch<'a> {
     ) -> Self {
         let (live, deadline) =
             (LiveClusterView::open(client), Instant::now() + timeout.unwrap_or(DEFAULT_TIMEOUT));
-        Self { client, unit, operation, live, timeout, deadline, has_begun: false }
+        let lines = StepLines::new(screen::usable_width().is_some());
+        Self { client, unit, operation, live, timeout, deadline, has_begun: false, lines }
     }
 
     async fn next_view(&mut self) -> Result<Arc<ClusterView>, Failure> {
         let Self { unit, operation, .. } = *self;
         let continues = format!("the {operation} continues; run `muster unit status {unit}` to check it");
+        let mut awaits_slow_step = self.has_begun && self.lines.due.is_some();
         loop {
             tokio::select! {
                 () = self.live.changed() => {}
+                () = sleep_until(self.lines.due.unwrap_or(self.deadline)), if awaits_slow_step => awaits_slow_step = false,
                 _ = tokio::signal::ctrl_c() => {
                     return Err(Failure::with_code(INTERRUPTED_EXIT_STATUS, format!("interrupted; {continues}")));
                 }

@@ -8,12 +8,14 @@ use tokio_util::sync::CancellationToken;
 
 use muster_base::ids::{SecretName, UnitName};
 use muster_keyspace::{Command, CompareCondition, TreeNode};
-use muster_model::records::secret::{self, CIPHERTEXTS_DIR};
+use muster_model::records::secret::{
+    self, CIPHERTEXTS_DIR, REMOVED_SECRETS_KEY, RemovedSecrets, SecretRecord,
+};
 use muster_model::records::unit::UnitRecord;
 use muster_model::{UNITS_DIR, parse_unit_key};
 
 use super::SecretError;
-use crate::access::admission::{decode_record, parse_record_key};
+use crate::access::admission::{StoredRecord, decode_record, parse_record_key};
 use crate::{Store, StoreError};
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
@@ -61,7 +63,44 @@ impl Store {
             })
             .await?;
         }
-        self.delete_dropped_ciphertexts().await.map(|()| unused)
+        self.delete_dropped_ciphertexts().await?;
+        self.delete_records_of_removed_secrets().await.map(|()| unused)
+    }
+
+    /// Moves the last version number of each removed secret to [`REMOVED_SECRETS_KEY`], and then deletes its record.
+    async fn delete_records_of_removed_secrets(&self) -> Result<(), SecretError> {
+        let mut removed = self.secret_records();
+        removed.retain(|(_, record)| record.versions.is_empty());
+        if removed.is_empty() {
+            return Ok(());
+        }
+        let ciphertexts = self.stored_secret_versions();
+        for (name, _) in
+            removed.into_iter().filter(|(name, _)| ciphertexts.iter().all(|(other, _)| other != name))
+        {
+            let key = secret::record_key(&name);
+            let record =
+                self.read_record::<SecretRecord>(&key)?.filter(|record| record.value.versions.is_empty());
+            let Some(record) = record else { continue };
+            let stored = self.read_record::<RemovedSecrets>(REMOVED_SECRETS_KEY)?;
+            let mut list = stored.as_ref().map(|list| list.value.clone()).unwrap_or_default();
+            list.add(name, record.value.version);
+            let is_listed = match stored {
+                Some(stored) => {
+                    self.replace_record(REMOVED_SECRETS_KEY, &StoredRecord { value: list, ..stored }).await?
+                }
+                None => self.create_record(REMOVED_SECRETS_KEY, &list).await?,
+            };
+            if is_listed {
+                let compare = CompareCondition { value: None, index: Some(record.modified_index) };
+                match self.propose(Command::CompareAndDelete { key: parse_record_key(&key), compare }).await {
+                    // The secret has been set again.
+                    Ok(_) | Err(StoreError::Refused(_)) => {}
+                    Err(error) => return Err(error.into()),
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Fails if a record that mentions secrets is invalid, because it could need any version.

@@ -4,7 +4,8 @@ use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, SecretName};
 use muster_model::records::machine::MachineSettings;
 use muster_model::records::secret::{
-    self, SecretRecord, SecretValue, SecretVersion, SetSecretRequest, SetSecretResponse,
+    self, REMOVED_SECRETS_KEY, RemovedSecrets, SecretRecord, SecretValue, SecretVersion, SetSecretRequest,
+    SetSecretResponse,
 };
 use muster_model::{RecordTime, machine_settings_key};
 
@@ -26,7 +27,14 @@ impl Store {
         let mut is_new = false;
         for _ in 0..MAX_CAS_ATTEMPTS {
             let stored = self.read_record::<SecretRecord>(&key)?;
-            let mut record = stored.as_ref().map(|it| it.value.clone()).unwrap_or_default();
+            let mut record = match &stored {
+                Some(stored) => stored.value.clone(),
+                None => {
+                    let removed = self.read_record::<RemovedSecrets>(REMOVED_SECRETS_KEY)?;
+                    let version = removed.map_or(0, |removed| removed.value.last_version(name));
+                    SecretRecord { version, ..SecretRecord::default() }
+                }
+            };
             record.selection = request.selection.clone().unwrap_or(record.selection);
             let is_unchanged = record.newest().is_some_and(|it| !it.is_lost)
                 && self.decrypt_version(&keys, name, record.version).is_ok_and(|it| it == request.value);

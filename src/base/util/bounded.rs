@@ -27,22 +27,21 @@ pub fn line(text: &str, max_bytes: usize) -> Cow<'_, str> {
     text.into()
 }
 
-pub(crate) fn hostname<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+pub fn hostname<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
     Ok(line(&String::deserialize(deserializer)?, MAX_HOSTNAME_BYTES).into())
 }
 
-pub(crate) fn optional_hostname<'de, D: Deserializer<'de>>(
-    deserializer: D,
-) -> Result<Option<String>, D::Error> {
+pub fn optional_hostname<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
     Ok(Option::<String>::deserialize(deserializer)?.map(|name| line(&name, MAX_HOSTNAME_BYTES).into()))
 }
 
 /// Applies the limits wherever the given records are parsed. Each needs `#[serde(remote = "Self")]`.
+#[macro_export]
 macro_rules! bounded_records {
     ($($record:ty),+) => {$(
         impl<'de> serde::Deserialize<'de> for $record {
             fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-                Self::deserialize($crate::bounded::Limited(deserializer))
+                Self::deserialize($crate::util::bounded::Limited(deserializer))
             }
         }
 
@@ -53,7 +52,7 @@ macro_rules! bounded_records {
         }
     )+};
 }
-pub(crate) use bounded_records;
+pub use crate::bounded_records;
 
 /// Parses a `T` within the limits, for a record that has no type of its own.
 #[derive(Clone, Debug, Default)]
@@ -66,7 +65,7 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Bounded<T> {
 }
 
 /// Wraps each of serde's parties, so that every nested value passes the [`Visitor`] below.
-pub(crate) struct Limited<T>(pub T);
+pub struct Limited<T>(pub T);
 
 macro_rules! forward_to_deserializer {
     ($($method:ident($($name:ident: $type:ty),*))+) => {$(
