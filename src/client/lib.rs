@@ -24,7 +24,7 @@ mod scripted_server;
 mod tests;
 mod watch;
 
-pub use api::agents::{AgentClient, ResponseLineReader};
+pub use api::agents::{AgentClient, MAX_UNITS_PER_STATUS_REQUEST, ResponseLineReader};
 pub use api::auth::{AuthRole, PermissionKind, RolePermissions};
 pub use api::backup::{BackupDownload, BackupTransferError, RestoreUpload};
 pub use api::batch::WriteOp;
@@ -209,6 +209,11 @@ impl Client {
     /// Sets the timeout for each endpoint that a v2 request tries.
     pub fn with_attempt_timeout(self, attempt_timeout: Duration) -> Self {
         Self { attempt_timeout, ..self }
+    }
+
+    /// Replaces the timeout of a request across all endpoints.
+    pub fn with_timeout(self, timeout: Duration) -> Self {
+        Self { timeout, attempt_timeout: timeout, ..self }
     }
 
     /// Returns a clone that shares no connections with this client, for use in another runtime.

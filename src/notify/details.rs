@@ -13,7 +13,7 @@ use muster_base::util::text::abridged_list;
 use muster_client::{AgentClient, Client};
 use muster_config::ClientSettings;
 use muster_model::records::machine::MachineInfo;
-use muster_model::{CLUSTER_NAME_KEY, Key, machine_info_key};
+use muster_model::{CLUSTER_NAME_KEY, Key, RecordTime, machine_info_key};
 use muster_status::ClusterView;
 use muster_status::problems::{Problem, ProblemKind, ProblemSubject, StoreHealth};
 use muster_timeline::{self as timeline, EventKind, ExplanationSubject, TimelineEvent, TimelineQuery};
@@ -23,6 +23,9 @@ use super::message::{Details, Message};
 
 /// Time after which a message goes out without a detail.
 const DETAIL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same for the lost members. Their endpoints may be tried first, and a survivor then waits 3 s for a quorum.
+const LOST_MEMBERS_TIMEOUT: Duration = Duration::from_secs(12);
+
 /// Limit on the causes, and on the logs, that are looked up for one message.
 const MAX_LOOKUPS: usize = 3;
 const MAX_MACHINE_EVENTS: usize = 5000;
@@ -58,7 +61,9 @@ pub(super) async fn build_message(
             || it.cause.is_none() && it.unit().is_some()
     };
     let notes = problems.iter().filter(has_history).take(MAX_LOOKUPS).map(|problem| async move {
-        let note = timeout(DETAIL_TIMEOUT, describe_cause(client, &problem.subject)).await.ok()??;
+        let limit =
+            if problem.subject == ProblemSubject::Store { LOST_MEMBERS_TIMEOUT } else { DETAIL_TIMEOUT };
+        let note = timeout(limit, describe_cause(client, problem)).await.ok()??;
         Some((problem.subject.clone(), note))
     });
     let copies = problems
@@ -81,10 +86,10 @@ pub(super) async fn build_message(
 }
 
 /// Returns `None` if the journal has nothing to add, or the store keeps none.
-async fn describe_cause(client: &Client, subject: &ProblemSubject) -> Option<String> {
-    match subject {
+async fn describe_cause(client: &Client, problem: &Problem) -> Option<String> {
+    match &problem.subject {
         ProblemSubject::Store => {
-            let client = client.with_stale_reads();
+            let client = client.with_stale_reads().with_timeout(LOST_MEMBERS_TIMEOUT);
             let (members, view) = tokio::join!(client.member_statuses(), ClusterView::load_units(&client));
             describe_lost_members(&StoreHealth::from_statuses(&members.ok()??), &view.unwrap_or_default())
         }
@@ -106,7 +111,10 @@ async fn describe_cause(client: &Client, subject: &ProblemSubject) -> Option<Str
                 cause.kind,
                 EventKind::StartRequested | EventKind::UnitSubmitted | EventKind::JobTriggered
             );
-            is_telling.then(|| format!("Before that, {}.", shorten(&cause.text, MAX_DETAIL_BYTES)))
+            // Times of problems are cut to whole seconds.
+            let is_earlier = problem.since.is_none_or(|since| RecordTime::new(cause.time) <= since);
+            (is_telling && is_earlier)
+                .then(|| format!("Before that, {}.", shorten(&cause.text, MAX_DETAIL_BYTES)))
         }
         _ => None,
     }

@@ -8,6 +8,7 @@ use tokio::time::{sleep, timeout};
 
 use muster_heartbeat::expected::JobResult;
 use muster_heartbeat::sender::HeartbeatSender;
+use muster_systemd::systemctl;
 
 use crate::Failure;
 
@@ -36,14 +37,14 @@ pub(super) async fn keep_trying(sender: &HeartbeatSender, result: JobResult) -> 
     timeout(MAX_WAIT, attempts).await.map_err(|_| Failure::new("the store is still away; the result is lost"))
 }
 
-/// Leaves the result to a copy of this process, so that the caller need not wait. A timer waits for nothing, and systemd
-/// would end the copy with the service, so this process stays then, until `interrupted`.
+/// Leaves the result to a copy of this process, so that the caller need not wait. systemd would end that copy with a
+/// job's service, so this process stays then, until `interrupted`.
 pub(super) async fn deliver_later(sender: &HeartbeatSender, result: JobResult, interrupted: impl Future) {
     errln!(
         "muster: the store does not respond; if the heartbeat is expected, its result follows within {}",
         humantime::format_duration(MAX_WAIT)
     );
-    let outcome = if std::env::var("TRIGGER_UNIT").is_ok_and(|unit| unit.ends_with(".timer")) {
+    let outcome = if runs_as_systemd_job().await {
         tokio::select! {
             outcome = keep_trying(sender, result) => outcome,
             _ = interrupted => Err(Failure::new("interrupted; the result is lost")),
@@ -54,6 +55,21 @@ pub(super) async fn deliver_later(sender: &HeartbeatSender, result: JobResult, i
     if let Err(failure) = outcome {
         errln!("muster: {}", failure.message);
     }
+}
+
+/// Returns whether a timer has started this process, or a service that systemd does not restart. cron and sshd pass on no
+/// `INVOCATION_ID`.
+async fn runs_as_systemd_job() -> bool {
+    if std::env::var("TRIGGER_UNIT").is_ok_and(|unit| unit.ends_with(".timer")) {
+        return true;
+    }
+    let Ok(invocation) = std::env::var("INVOCATION_ID") else { return false };
+    let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let Some(unit) = groups.rsplit(['/', '\n']).find(|name| name.ends_with(".service")) else { return false };
+    let properties =
+        systemctl::read_properties(unit, &["InvocationID", "Restart", "KillMode"]).await.unwrap_or_default();
+    let has = |name: &str, value: &str| properties.get(name).is_some_and(|actual| actual == value);
+    has("InvocationID", &invocation) && has("Restart", "no") && !has("KillMode", "process")
 }
 
 /// Repeats the command line with `--result`, because its options say how to reach the store.
