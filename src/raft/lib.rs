@@ -17,7 +17,6 @@
 
 mod cluster_version;
 mod data_version;
-mod encoding;
 #[cfg(any(test, feature = "test-hooks"))]
 pub mod fuzz_test;
 mod latency;

@@ -24,7 +24,6 @@ use muster_keyspace::{
     Blob, Command, CompareCondition, Key, Keyspace, KeyspaceRecord, RestoreStep, Ttl, WriteContent, batch,
 };
 
-use super::encoding::Encode;
 use super::membership::bootstrap_decision::{BootstrapProposal, BootstrapState, DataDirStatus};
 use super::membership::progress::{MemberProgress, ReplicationProgress};
 use super::peer::handshake::{HandshakeRequest, HandshakeResponse, PREFACE, check_preface};
@@ -34,6 +33,7 @@ use super::peer::wire::{
 };
 use super::recorded_v3_test as v3;
 use super::state::snapshot::SnapshotHeader;
+use super::types::encoding::Encode;
 use super::types::{
     BatchId, CommittedLeader, Peer, Proposal, RaftEntry, RaftLogId, RaftMembership, RaftVote,
 };

@@ -113,7 +113,7 @@ impl Network {
 
     /// Replaces all rules that answer packets to `port` with a reset, as a firewall or a failing proxy does. That
     /// ends or refuses a connection that the sender has opened.
-    pub fn reset_connections(&self, resets: &[Loss], port: u16) {
+    pub fn reset_connections(&self, resets: &[Loss], port: impl std::fmt::Display) {
         self.replace_rules("resets", resets, &format!("tcp dport {port} reject with tcp reset"));
     }
 

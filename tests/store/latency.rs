@@ -45,6 +45,10 @@ fn a_cluster_forms_and_fails_over_beside_forty_busy_processes() {
 mod privileged {
     use super::*;
 
+    fn peer_port(node: &Node) -> String {
+        node.peer_url().rsplit(':').next().unwrap().into()
+    }
+
     #[test]
     fn a_distant_member_joins_a_single_node_and_both_serve() {
         let Some(mut network) = Network::enter_new(2) else { return };
@@ -170,8 +174,8 @@ mod privileged {
         let term =
             || leader.request("PUT", "/v2/keys/k", Some("value=1")).header("x-raft-term").map(String::from);
         let before = term();
-        let port = leader.peer_url().rsplit(':').next().unwrap().parse().unwrap();
-        network.reset_connections(&followers.map(|from| Loss { from, to: place, percent: 100 }), port);
+        let port = peer_port(leader);
+        network.reset_connections(&followers.map(|from| Loss { from, to: place, percent: 100 }), &port);
         let followers = followers.map(|it| &cluster.nodes[it]);
         for follower in followers {
             wait_for("a refusal", TIMEOUT, || follower.log().contains("member became unreachable"));
@@ -190,8 +194,8 @@ mod privileged {
         let cluster = Cluster::start_on(&network, &[]);
         let place = cluster.leader();
         let (leader, followers) = (&cluster.nodes[place], [(place + 1) % 3, (place + 2) % 3]);
-        let port = leader.peer_url().rsplit(':').next().unwrap().parse().unwrap();
-        network.reset_connections(&followers.map(|from| Loss { from, to: place, percent: 100 }), port);
+        let port = peer_port(leader);
+        network.reset_connections(&followers.map(|from| Loss { from, to: place, percent: 100 }), &port);
         let [one, other] = followers.map(|follower| &cluster.nodes[follower]);
         wait_for("a write", TIMEOUT, || one.request("PUT", "/v2/keys/k", Some("value=1")).status < 300);
         write_and_read(other, one, "refused");
@@ -209,8 +213,8 @@ mod privileged {
         let leader = &cluster.nodes[place];
         let followers = [(place + 1) % 3, (place + 2) % 3];
         let losses = followers.map(|from| (0..3).map(move |to| Loss { from, to, percent: 100 }));
-        let port = leader.peer_url().rsplit(':').next().unwrap().parse().unwrap();
-        network.reset_connections(&losses.into_iter().flatten().collect::<Vec<_>>(), port);
+        let ports = format!("{{ {} }}", Vec::from_iter(cluster.nodes.iter().map(peer_port)).join(", "));
+        network.reset_connections(&losses.into_iter().flatten().collect::<Vec<_>>(), ports);
         wait_for("the hand-over", TIMEOUT, || leader.log().contains("handing over leadership"));
         wait_for("a write", TIMEOUT, || leader.request("PUT", "/v2/keys/k", Some("value=1")).status < 300);
     }

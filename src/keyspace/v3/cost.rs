@@ -46,6 +46,8 @@ pub struct RequestCost {
     pub compared_bytes: u64,
     /// Memory that the result needs until it is sent.
     pub held_bytes: u64,
+    /// The part of `held_bytes` that one operation needs only while it runs. The next one reuses it.
+    pub scratch_bytes: u64,
 }
 
 impl Add for RequestCost {
@@ -58,29 +60,41 @@ impl Add for RequestCost {
 
 impl RequestCost {
     /// Work that may run on any thread, including Raft's.
-    pub const MAX_INLINE: Self = Self { visited_keys: 256, compared_bytes: 256 << 10, held_bytes: 1 << 20 };
+    pub const MAX_INLINE: Self =
+        Self { visited_keys: 256, compared_bytes: 256 << 10, held_bytes: 1 << 20, scratch_bytes: 0 };
 
     /// Limit on a read, and on building the result of a write.
     pub const MAX_READ: Self =
-        Self { visited_keys: 20_000_000, compared_bytes: 8 << 30, held_bytes: 512 << 20 };
+        Self { visited_keys: 20_000_000, compared_bytes: 8 << 30, held_bytes: 512 << 20, scratch_bytes: 0 };
 
     /// Limit on the part of a write that determines the new state, and therefore runs on Raft's thread.
-    pub const MAX_APPLY: Self = Self { visited_keys: 1_000_000, compared_bytes: 256 << 20, held_bytes: 0 };
+    pub const MAX_APPLY: Self =
+        Self { visited_keys: 1_000_000, compared_bytes: 256 << 20, held_bytes: 0, scratch_bytes: 0 };
 
     pub(super) fn of_result_keys(keys: usize) -> Self {
-        Self { visited_keys: keys as u64, compared_bytes: 0, held_bytes: keys as u64 * BYTES_PER_RESULT_KEY }
+        Self {
+            visited_keys: keys as u64,
+            compared_bytes: 0,
+            held_bytes: keys as u64 * BYTES_PER_RESULT_KEY,
+            scratch_bytes: 0,
+        }
     }
 
     fn combine(self, other: Self, combine: fn(u64, u64) -> u64) -> Self {
+        let kept = |cost: Self| cost.held_bytes - cost.scratch_bytes;
+        let scratch_bytes = self.scratch_bytes.max(other.scratch_bytes);
         Self {
             visited_keys: combine(self.visited_keys, other.visited_keys),
             compared_bytes: combine(self.compared_bytes, other.compared_bytes),
-            held_bytes: combine(self.held_bytes, other.held_bytes),
+            held_bytes: combine(kept(self), kept(other)).saturating_add(scratch_bytes),
+            scratch_bytes,
         }
     }
 
     pub fn is_within(self, limit: Self) -> bool {
-        self.combine(limit, u64::max) == limit
+        self.visited_keys <= limit.visited_keys
+            && self.compared_bytes <= limit.compared_bytes
+            && self.held_bytes <= limit.held_bytes
     }
 
     pub fn check_read(self) -> Result<(), V3Error> {
@@ -111,21 +125,29 @@ impl RequestCost {
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct WriteCost {
-    /// Cost of the compares and operations, and of the values that puts with `ignore_value` copy.
+    /// Cost of the compares, and of the values that puts with `ignore_value` copy.
     pub apply: RequestCost,
     /// Cost of the ranges and of the previous values of deletes.
     pub result: RequestCost,
     /// Whether a compare reads the values of a range. Keys that are added before the write is applied can then raise
     /// its cost by many times their size.
     pub compares_range_values: bool,
+    /// Number of operations of a transaction. Each costs as much as a visited key, but they have a limit of their own.
+    pub operations: u64,
 }
 
 impl WriteCost {
+    /// Returns the cost of the compares and of the operations themselves.
+    pub fn apply_with_operations(self) -> RequestCost {
+        self.apply + RequestCost { visited_keys: self.operations, ..RequestCost::default() }
+    }
+
     fn combine(self, other: Self, combine: fn(u64, u64) -> u64) -> Self {
         Self {
             apply: self.apply.combine(other.apply, combine),
             result: self.result.combine(other.result, combine),
             compares_range_values: self.compares_range_values || other.compares_range_values,
+            operations: combine(self.operations, other.operations),
         }
     }
 }
@@ -139,7 +161,7 @@ impl V3View {
     /// Returns the cost of [`Self::txn`].
     pub fn read_only_txn_cost(&self, request: &TxnRequest) -> RequestCost {
         let cost = self.txn_cost(request);
-        cost.apply + cost.result
+        cost.apply_with_operations() + cost.result
     }
 
     /// Returns the cost of a write, as if each of its operations ran on this view.
@@ -154,7 +176,8 @@ impl V3View {
 
     pub(super) fn txn_range_cost(&self, request: &RangeRequest) -> RequestCost {
         let (select, keys) = self.select_cost_and_result_keys(request);
-        let cost = select + RequestCost::of_result_keys(keys);
+        let cost =
+            RequestCost { scratch_bytes: select.held_bytes, ..select } + RequestCost::of_result_keys(keys);
         let view_bytes = if cost.visited_keys > 1 { BYTES_PER_VIEW } else { 0 };
         RequestCost { held_bytes: cost.held_bytes + view_bytes, ..cost }
     }
@@ -169,6 +192,7 @@ impl V3View {
             visited_keys: (undone.items + undone.deleted) as u64,
             compared_bytes: undone.key_bytes,
             held_bytes: 0,
+            scratch_bytes: 0,
         };
         if request.range_end.is_empty() {
             return (cost, usize::from(!request.count_only));
@@ -229,7 +253,7 @@ impl V3View {
         });
         let count = branch.len() as u64;
         let operations = WriteCost {
-            apply: RequestCost { visited_keys: count, ..RequestCost::default() },
+            operations: count,
             result: RequestCost { held_bytes: count * BYTES_PER_OPERATION, ..RequestCost::default() },
             ..WriteCost::default()
         };
@@ -242,7 +266,12 @@ impl V3View {
             _ => 0,
         };
         if compare.range_end.is_empty() {
-            return RequestCost { visited_keys: 1, compared_bytes: operand_bytes, held_bytes: 0 };
+            return RequestCost {
+                visited_keys: 1,
+                compared_bytes: operand_bytes,
+                held_bytes: 0,
+                scratch_bytes: 0,
+            };
         }
         let totals = self.totals_in(KeyRange::new(&compare.key, &compare.range_end));
         let visited_keys = totals.items as u64;
@@ -250,6 +279,7 @@ impl V3View {
             visited_keys,
             compared_bytes: totals.bytes.min(visited_keys * operand_bytes),
             held_bytes: 0,
+            scratch_bytes: 0,
         }
     }
 

@@ -26,6 +26,7 @@ fn measure<T>(work: impl FnOnce() -> T) -> (T, RequestCost) {
         visited_keys: VISITED_ITEMS.take(),
         compared_bytes: COMPARED_BYTES.take() / COMPARISONS_PER_LEVEL,
         held_bytes: RESULT_KEYS.take() * BYTES_PER_RESULT_KEY,
+        scratch_bytes: 0,
     };
     take();
     (work(), take())

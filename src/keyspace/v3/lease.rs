@@ -78,8 +78,12 @@ impl LeaseTable {
     pub fn keys_cost(&self, id: i64) -> RequestCost {
         let totals = self.key_totals(id);
         // The response holds a copy of each key, and its JSON encoding holds two more in Base64.
-        RequestCost { visited_keys: 0, compared_bytes: totals.key_bytes, held_bytes: 4 * totals.key_bytes }
-            + RequestCost::of_result_keys(totals.items)
+        RequestCost {
+            visited_keys: 0,
+            compared_bytes: totals.key_bytes,
+            held_bytes: 4 * totals.key_bytes,
+            scratch_bytes: 0,
+        } + RequestCost::of_result_keys(totals.items)
     }
 
     pub(super) fn key_totals(&self, id: i64) -> ListTotals {

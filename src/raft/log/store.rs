@@ -24,8 +24,8 @@ use super::filesystem::OsFilesystem;
 use super::wal::{DurableCallback, RecoveredRaftState, SEGMENT_SIZES, Wal};
 use crate::data_version;
 use crate::data_version::CORRUPTION_RECOVERY_HINT;
-use crate::encoding::Encode;
 use crate::metrics::{RaftLayerMetrics, observe_duration};
+use crate::types::encoding::Encode;
 use crate::types::{Peer, RaftEntry, RaftLogId, RaftVote, TypeConfig};
 
 pub(crate) const SEGMENT_BYTES: u64 = SEGMENT_SIZES.segment;

@@ -244,11 +244,7 @@ async fn serve_requests(
                     sink.send(encode(number, &refusal)?).await?;
                     continue;
                 }
-                if matches!(request, PeerRequest::Append { .. }) {
-                    node.statistics().record_append_received(bytes);
-                } else if !hello.is_anonymous() {
-                    node.connections.record_request(hello.identity.member);
-                }
+                record_request(node, hello, &request, bytes);
                 match request {
                     PeerRequest::Chunk { id, offset, data } => {
                         let received = incoming.receive_chunk(id, offset, &data).await;
@@ -279,6 +275,14 @@ async fn serve_requests(
                 SinkExt::<Bytes>::flush(&mut sink).await?;
             }
         }
+    }
+}
+
+fn record_request(node: &RaftNode, hello: &HandshakeRequest, request: &PeerRequest, bytes: usize) {
+    if matches!(request, PeerRequest::Append { .. }) {
+        node.statistics().record_append_received(bytes);
+    } else if !hello.is_anonymous() {
+        node.connections.record_request(hello.identity.member);
     }
 }
 

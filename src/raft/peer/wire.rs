@@ -36,7 +36,7 @@ pub(crate) enum PeerRequest {
     Append {
         /// The leader's reading of the cluster clock, in nanoseconds.
         clock: i64,
-        #[serde(with = "crate::encoding")]
+        #[serde(with = "crate::types::encoding")]
         entries: AppendEntriesRequest<TypeConfig>,
     },
     /// Raft's RequestVote.
@@ -44,7 +44,7 @@ pub(crate) enum PeerRequest {
     /// Raft's Pre-Vote: asks whether the sender could win an election.
     PreVote(VoteRequest),
     /// The leader asks the receiver to take over.
-    Transfer(#[serde(with = "crate::encoding")] TransferLeaderRequest<TypeConfig>),
+    Transfer(#[serde(with = "crate::types::encoding")] TransferLeaderRequest<TypeConfig>),
     /// Carries the bytes at `offset` of snapshot transfer `id`.
     Chunk {
         id: u64,
@@ -56,7 +56,7 @@ pub(crate) enum PeerRequest {
     Install {
         id: u64,
         /// Vote of the sending leader.
-        #[serde(with = "crate::encoding")]
+        #[serde(with = "crate::types::encoding")]
         vote: RaftVote,
         /// Total file size in bytes.
         length: u64,
@@ -109,11 +109,11 @@ pub(crate) enum PeerRequest {
 pub(crate) enum PeerResponse {
     Append(AppendResponse),
     /// Response to `Vote` and `PreVote`.
-    Vote(#[serde(with = "crate::encoding")] VoteResponse<TypeConfig>),
+    Vote(#[serde(with = "crate::types::encoding")] VoteResponse<TypeConfig>),
     /// Response to `Transfer`. The error says why the receiver will not take over leadership.
     Transfer(Result<(), String>),
     Chunk,
-    Installed(#[serde(with = "crate::encoding")] SnapshotResponse<TypeConfig>),
+    Installed(#[serde(with = "crate::types::encoding")] SnapshotResponse<TypeConfig>),
     /// The batch is committed, and applied on the leader.
     Proposed,
     ReadIndex(u64),
@@ -153,9 +153,9 @@ pub(crate) enum PeerResponse {
 /// The encoding must not change.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct VoteRequest {
-    #[serde(with = "crate::encoding")]
+    #[serde(with = "crate::types::encoding")]
     pub vote: RaftVote,
-    #[serde(with = "crate::encoding")]
+    #[serde(with = "crate::types::encoding")]
     pub last_log_id: Option<RaftLogId>,
     /// Whether the leader has asked the candidate to take over.
     pub is_leadership_transfer: bool,
@@ -173,10 +173,10 @@ impl From<openraft::raft::VoteRequest<TypeConfig>> for VoteRequest {
 pub(crate) enum AppendResponse {
     Success,
     /// The receiver has accepted the entries up to this one.
-    PartialSuccess(#[serde(with = "crate::encoding")] Option<RaftLogId>),
+    PartialSuccess(#[serde(with = "crate::types::encoding")] Option<RaftLogId>),
     /// The receiver lacks the entry that precedes the request's entries.
     Conflict,
-    HigherVote(#[serde(with = "crate::encoding")] RaftVote),
+    HigherVote(#[serde(with = "crate::types::encoding")] RaftVote),
 }
 
 impl AppendResponse {

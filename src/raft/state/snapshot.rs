@@ -37,9 +37,9 @@ const MAX_FRAME_BYTES: usize = 64 << 20;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct SnapshotHeader {
     /// Last log entry included in the snapshot.
-    #[serde(rename = "last", with = "crate::encoding")]
+    #[serde(rename = "last", with = "crate::types::encoding")]
     pub last_log_id: Option<RaftLogId>,
-    #[serde(with = "crate::encoding")]
+    #[serde(with = "crate::types::encoding")]
     pub membership: RaftMembership,
     #[serde(rename = "sessions")]
     pub deduplicator: BatchDeduplicator,

@@ -241,7 +241,7 @@ impl Client {
 
 fn reserved_bytes(store: &Store) -> usize {
     store.limits().reserved_body_bytes()
-        + (store.limits().large_response_count() * 192 << 10)
+        + store.limits().large_response_count() * (192 << 10)
         + store.v3.reserved_bytes()
 }
 

@@ -8,7 +8,7 @@ use muster_keyspace::v3::{RequestCost, WriteCost};
 
 /// Calls up to this cost have a pool of their own, so that they never wait for expensive calls.
 const MAX_ORDINARY_COST: RequestCost =
-    RequestCost { visited_keys: 200_000, compared_bytes: 64 << 20, held_bytes: 16 << 20 };
+    RequestCost { visited_keys: 200_000, compared_bytes: 64 << 20, held_bytes: 16 << 20, scratch_bytes: 0 };
 
 const ORDINARY_RESULT_BUDGET_BYTES: u64 = 256 << 20;
 const THREADS_PER_POOL: usize = 2;
@@ -105,7 +105,7 @@ mod tests {
     fn concurrent_writes_share_the_limit_of_one() {
         let total = ResourcePools::default().apply_work.available_permits() as u64;
         let concurrent_writes = |visited_keys, compared_bytes| {
-            let apply = RequestCost { visited_keys, compared_bytes, held_bytes: 0 };
+            let apply = RequestCost { visited_keys, compared_bytes, held_bytes: 0, scratch_bytes: 0 };
             total.checked_div(apply_permits(WriteCost { apply, ..WriteCost::default() }))
         };
         assert_eq!(concurrent_writes(256, 256 << 10), None);

@@ -49,7 +49,7 @@ impl Store {
             let cost = state.current().write_cost(request);
             cost.apply.check_apply()?;
             cost.result.check_read()?;
-            Ok(WriteCost { apply: cost.apply + state.check_lease_cost(request)?, ..cost })
+            Ok(WriteCost { apply: cost.apply_with_operations() + state.check_lease_cost(request)?, ..cost })
         };
         // A single operation is checked under the lock, because a clone makes concurrent writes copy tree nodes.
         if !matches!(request, V3Request::Txn(_)) {

@@ -15,6 +15,8 @@ const CLIENT_DIFFERENCES: &[&str] = &[
     "-w json txn",
     "-w simple endpoint health",
     "endpoint health --user",
+    // etcdctl prints `RaftTerm` twice.
+    "-w fields endpoint status",
 ];
 
 /// Steps whose transcript differs because of the server. The manual gives the reasons.

@@ -1,5 +1,7 @@
 //! openraft's type parameters and the payload of log entries.
 
+pub(crate) mod encoding;
+
 use std::fmt;
 
 use openraft::impls::leader_id_std;

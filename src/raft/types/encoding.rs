@@ -1,7 +1,7 @@
 //! The encoding of openraft's types in the log, in snapshots and in peer messages.
 //!
 //! Each type is converted to one of ours, so that an update of openraft cannot change a byte. The encodings must not
-//! change. Use this module with `#[serde(with = "crate::encoding")]`.
+//! change. Use this module with `#[serde(with = "crate::types::encoding")]`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,9 +11,7 @@ use openraft::raft::{AppendEntriesRequest, SnapshotResponse, TransferLeaderReque
 use serde::de::{DeserializeOwned, Error};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::types::{
-    CommittedLeader, Peer, Proposal, RaftEntry, RaftLogId, RaftMembership, RaftVote, TypeConfig,
-};
+use super::{CommittedLeader, Peer, Proposal, RaftEntry, RaftLogId, RaftMembership, RaftVote, TypeConfig};
 
 type RaftVoters = openraft::Membership<u64, Peer>;
 
