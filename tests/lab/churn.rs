@@ -20,7 +20,7 @@ printf '[Service]\nExecStart=sleep infinity\n[X-Muster]\nReplicas=3\nHeartbeat=y
 printf '[Service]\nType=oneshot\nExecStart=true\n' >"once$1.service"
 muster unit start "web-$1@.service" "once$1.service"
 sed -i s/infinity/1d/ "web-$1@.service"
-muster unit update "web-$1@.service"
+muster unit update --watch "web-$1@.service"
 muster unit status "web-$1@.service" | grep -c 'Active: active' | grep -x 3
 muster unit destroy "web-$1@.service" "once$1.service"
 muster secret rm "pw$1""#;

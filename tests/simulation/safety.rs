@@ -383,7 +383,7 @@ impl World {
         } else if model::records::budget::parse_budget_key(key).is_some() {
             self.check_reservations(parse(before), self.store.read(key));
         } else if let Some((run, machine)) =
-            key.strip_prefix(RUNS_DIR).and_then(|it| it[1..].split_once("/machines/m"))
+            key.strip_prefix(RUNS_DIR).and_then(|it| it.strip_prefix('/')?.split_once("/machines/m"))
         {
             let unit = run.parse::<RunId>().expect("a run id").unit_name();
             let has_succeeded =
