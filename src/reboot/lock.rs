@@ -95,6 +95,16 @@ impl RebootLock {
         self.update_semaphore(|semaphore| Ok(semaphore.release(id))).await
     }
 
+    /// Releases the slot of `id`, and writes the key even if `id` has none. An [`Self::acquire`] that has timed out may
+    /// still be on its way; the write makes its compare-and-swap fail.
+    pub async fn release_and_fence(&self, id: &MachineId) -> Result<(), RebootError> {
+        let release = |semaphore: &mut RebootSemaphore| {
+            semaphore.release(id);
+            Ok(SemaphoreChange::Changed)
+        };
+        self.update_semaphore(release).await.map(drop)
+    }
+
     /// Sets the number of slots, which must be at least 1.
     pub async fn set_max(&self, max: i64) -> Result<LockChange, RebootError> {
         self.update_semaphore(|semaphore| Ok(semaphore.set_max(max)?)).await

@@ -56,6 +56,23 @@ async fn concurrent_acquires_never_exceed_max() {
 }
 
 #[tokio::test]
+async fn an_acquire_that_arrives_after_the_release_takes_no_slot() {
+    let Some(etcd) = Etcd::start() else { return };
+    let client = client(&etcd);
+    let lock = RebootLock::new(client.clone(), &RebootGroup::default());
+    lock.create().await.expect("the lock");
+    let read = client.get(lock.key(), &GetOptions::linearizable()).await.expect("the document");
+    let late = PutOptions {
+        value: Some(r#"{"semaphore":0,"max":1,"holders":["a"]}"#.into()),
+        prev_index: Some(read.node.modified_index),
+        ..PutOptions::default()
+    };
+    lock.release_and_fence(&id("a")).await.expect("a release");
+    assert!(client.put(lock.key(), &late).await.expect_err("too late").is_conflict());
+    assert_eq!(lock.read().await.expect("the lock").semaphore.free_slots(), 1);
+}
+
+#[tokio::test]
 async fn semaphore_format_matches_locksmith() {
     let Some(etcd) = Etcd::start() else { return };
     let client = client(&etcd);

@@ -247,18 +247,18 @@ async fn explain_expectation(client: &Client, status: &ExpectationStatus) -> Res
     }
     let Expectation { every_seconds, grace_seconds, .. } = status.expectation;
     let [every, grace] = [every_seconds, grace_seconds].map(|seconds| format_duration(seconds.into()));
-    let last =
-        status.last_beat().map(|beat| format!("; the last beat came at {}", local_time(beat.at.into())));
+    let last = match status.last_beat() {
+        Some(beat) => format!("; the last beat came at {}", local_time(beat.at.into())),
+        None if status.instances == 0 => "; no beat is on record".into(),
+        None => String::new(),
+    };
     Ok(Explanation {
         subject: ExplanationSubject::Heartbeat(status.name.to_string()),
         state: Some(state),
         since: causes.first().map(|cause| cause.time),
         summary: expectation_summary(status),
         causes,
-        notes: vec![format!(
-            "it is expected every {every}, with a grace period of {grace}{}",
-            last.unwrap_or_default()
-        )],
+        notes: vec![format!("it is expected every {every}, with a grace period of {grace}{last}")],
     })
 }
 

@@ -165,7 +165,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// [`Self::undo_pre_hooks_if_aborted`] releases the lock in that case.
     pub(super) async fn release_lock(&self, reboot: &ActiveReboot) -> Result<(), RebootError> {
         if reboot.record.took_lock && !reboot.record.pre_hooks_started {
-            self.context.lock.release(&self.context.id).await?;
+            self.context.lock.release_and_fence(&self.context.id).await?;
         }
         Ok(())
     }

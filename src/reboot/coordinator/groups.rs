@@ -42,7 +42,9 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 return Err(RebootError::Unfinished(group.clone()));
             }
             if record.is_none_or(|record| record.took_lock) {
-                RebootLock::new(self.context.client.clone(), group).release(&self.context.id).await?;
+                RebootLock::new(self.context.client.clone(), group)
+                    .release_and_fence(&self.context.id)
+                    .await?;
             }
             RebootRecords::new(self.context.client.clone(), group.clone())
                 .remove_reboot_record(&self.context.id)

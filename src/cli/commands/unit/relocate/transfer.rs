@@ -20,7 +20,7 @@ use muster_status::problems::{ProblemKind, unit_problems};
 use muster_status::{ClusterView, LiveClusterView};
 
 use super::super::wait::no_scheduler_hint;
-use crate::terminal::this_machine;
+use crate::terminal::{signals, this_machine};
 use crate::{Failure, Format};
 
 /// Default limit on each phase other than the copy, which takes as long as the data needs.
@@ -120,7 +120,12 @@ impl Transfers {
     ) -> (usize, Vec<String>) {
         let (mut moved, mut failures, mut live) = (0, Vec::new(), LiveClusterView::open(client));
         let joined = self.joined.iter().map(|(unit, order)| (unit, order));
-        for (unit, order) in joined.chain(self.new.iter().map(|it| (&it.unit, &it.order))) {
+        let orders: Vec<_> = joined.chain(self.new.iter().map(|it| (&it.unit, &it.order))).collect();
+        if let Some((first, _)) = orders.first() {
+            let words = format!("muster: the move continues; see `muster unit status {first}`");
+            failures.extend(signals::exit_on_signal(words).err().map(|failure| failure.message));
+        }
+        for (unit, order) in orders {
             match (TransferWatch { client, unit, order, output }).follow(&mut live, deadline).await {
                 Ok(Ok(())) => moved += order.units.len(),
                 Ok(Err(failure)) => failures.push(failure),
