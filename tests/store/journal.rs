@@ -1,5 +1,6 @@
 //! The journal of a real node: history, past values, old watches, restarts, damage, rights and secrets.
 
+use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
@@ -39,8 +40,8 @@ fn history(node: &Node, arguments: &str, field: &str) -> Vec<String> {
 }
 
 fn files_below(directory: &Path) -> Vec<PathBuf> {
-    let paths =
-        std::fs::read_dir(directory).expect("a directory").map(|entry| entry.expect("an entry").path());
+    // A running node may delete a directory meanwhile.
+    let paths = std::fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
     paths.flat_map(|path| if path.is_dir() { files_below(&path) } else { vec![path] }).collect()
 }
 
@@ -193,10 +194,8 @@ fn secrets_stay_out_of_the_journal() {
     let watch = node.request("GET", &format!("/v2/keys/?wait=true&recursive=true&waitIndex={first}"), None);
     assert_eq!(watch.json()["errorCode"], 401);
     node.terminate();
-    let files = files_below(&node.data_dir().join("journal"));
-    let bytes: Vec<u8> = files.iter().flat_map(|file| std::fs::read(file).expect("a file")).collect();
-    let text = String::from_utf8_lossy(&bytes);
-    assert!(text.contains("harmless") && !text.contains("SECRET"));
+    let journal = node.data_dir().join("journal");
+    assert!(is_on_disk(&journal, "harmless") && !is_on_disk(&journal, "SECRET"));
 }
 
 #[tokio::test]
@@ -260,6 +259,19 @@ async fn every_member_names_the_user_and_shows_only_what_the_caller_may_read() {
 /// Returns whether a file below `directory` contains `text`.
 fn is_on_disk(directory: &Path, text: &str) -> bool {
     Command::new("grep").args(["-rqsF", text]).arg(directory).status().expect("grep runs").success()
+        || files_below(directory).iter().any(|file| is_in_compressed_chunk(file, text))
+}
+
+/// A compressed chunk of the journal is the byte 0xff and a DEFLATE stream.
+fn is_in_compressed_chunk(file: &Path, text: &str) -> bool {
+    let is_journal = file.iter().any(|name| name == "journal");
+    // A running node may have deleted the file.
+    let bytes = is_journal.then(|| std::fs::read(file).ok()).flatten().unwrap_or_default();
+    (0..bytes.len()).filter(|at| bytes[*at] == 0xff).any(|at| {
+        let mut expanded = Vec::new();
+        let _ = flate2::bufread::DeflateDecoder::new(&bytes[at + 1..]).read_to_end(&mut expanded);
+        String::from_utf8_lossy(&expanded).contains(text)
+    })
 }
 
 #[test]

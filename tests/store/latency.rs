@@ -46,7 +46,7 @@ mod privileged {
     use super::*;
 
     fn peer_port(node: &Node) -> String {
-        node.peer_url().rsplit(':').next().unwrap().into()
+        node.peer_url().rsplit(':').next().expect("a port").into()
     }
 
     #[test]
