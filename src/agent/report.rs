@@ -35,6 +35,7 @@ pub(crate) fn unit_state(
         failed_moves: FailedMoves::new(),
         withdrawn: false,
         stopped_with: Vec::new(),
+        was_stopped: false,
         error: problem.into(),
     }
 }
@@ -63,6 +64,7 @@ pub(crate) fn not_installed_state(problem: &str) -> UnitState {
         failed_moves: FailedMoves::new(),
         withdrawn: false,
         stopped_with: Vec::new(),
+        was_stopped: false,
         error: problem.into(),
     }
 }

@@ -23,7 +23,8 @@ pub enum PatchRecordError {
     Invalid(#[from] ParseRecordError),
 }
 
-pub const ROLE_ADVICE: &str = "; if an older Muster created this cluster, run `muster role setup` as root";
+pub const ROLE_ADVICE: &str =
+    "; if an older Muster created the roles, upgrade all members or run `muster role setup` as root";
 
 impl From<ClientError> for PatchRecordError {
     fn from(error: ClientError) -> Self {

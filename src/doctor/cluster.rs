@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use url::Url;
 
 use muster_base::clock::wall_time;
-use muster_client::{Client, MemberInfo};
+use muster_client::{Client, MemberInfo, MemberStatuses};
 use muster_cluster::patch::child_names;
 use muster_enrollment::certificates::{indicates_machine_removed, is_rejected_by_members};
 use muster_model::REBOOT_DIR;
@@ -71,7 +71,7 @@ pub(super) async fn check_cluster(source: &impl SettingsSource) -> Vec<Finding> 
     findings.extend(check_clocks(&client, &members).await);
     if let Ok(view) = ClusterView::load_units(&client).await {
         findings.extend(check_agent_ports(&view).await);
-        findings.push(check_versions(&view));
+        findings.push(check_versions(&view, client.member_statuses().await.ok().flatten()));
     }
     findings.extend(check_timeline_reach(&client).await);
     findings.extend(records::check_records(&client).await);
@@ -209,15 +209,20 @@ async fn check_timeline_reach(client: &Client) -> Option<Finding> {
     })
 }
 
-/// Reports machines that run a different version than this binary.
-fn check_versions(view: &ClusterView) -> Finding {
+/// Reports machines and store members that run a different version than this binary.
+fn check_versions(view: &ClusterView, members: Option<MemberStatuses>) -> Finding {
     let own_version = env!("CARGO_PKG_VERSION");
     let mut others: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for info in view.machines.values().filter(|info| info.version != own_version) {
         others.entry(&info.version).or_default().push(&info.hostname);
     }
-    let descriptions: Vec<String> =
+    let mut descriptions: Vec<String> =
         others.iter().map(|(version, names)| format!("{} on {}", version, names.join(", "))).collect();
+    // A member reports only its release series.
+    descriptions.extend(members.iter().flat_map(|it| &it.members).filter_map(|status| {
+        let series = status.version.as_ref().filter(|it| !own_version.starts_with(&format!("{it}.")))?;
+        Some(format!("{series} on store member {}", status.member.name))
+    }));
     match descriptions.is_empty() {
         true => Finding::ok("version", format!("{own_version} on all machines")),
         false => Finding::failed(

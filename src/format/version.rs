@@ -9,13 +9,16 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Version(u16);
 
-/// Oldest version that this build supports: the previous release series, if there is one.
+/// Oldest version that this build supports. The data of every release must stay readable.
 pub const MIN_VERSION: Version = Version::new(0, 1);
 
 /// First data format version that supports the v3 keyspace and records in the Raft log which user made a change.
 pub const VERSION_0_2: Version = Version::new(0, 2);
 
-pub const CURRENT_VERSION: Version = VERSION_0_2;
+/// Adds no command or field. It shows that all members keep the key of the secrets in their backups.
+pub const VERSION_0_3: Version = Version::new(0, 3);
+
+pub const CURRENT_VERSION: Version = VERSION_0_3;
 
 impl Version {
     pub const fn new(major: u8, minor: u8) -> Self {

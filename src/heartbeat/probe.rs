@@ -195,6 +195,12 @@ impl HealthChecker {
                 .await
             }
             HealthCheck::Command(argv) => self.check_command(argv, is_quiet).await,
+            HealthCheck::EitherCommand { quoted, unquoted } => {
+                match self.check_command(quoted, is_quiet).await {
+                    Err(error) => self.check_command(unquoted, is_quiet).await.or(Err(error)),
+                    passed => passed,
+                }
+            }
         }
     }
 

@@ -1,5 +1,5 @@
 //! Muster's built-in roles. They grant exactly the keys that the daemons and commands use, so any newly used key must be
-//! added here.
+//! added here, and to [`BuiltinRole::upgrade_permissions`].
 //!
 //! A trailing `*` matches a key prefix and is required to read or watch a whole directory. A `*` component in the middle
 //! matches any one name, but only below `/muster/`.
@@ -88,6 +88,36 @@ impl BuiltinRole {
         };
         excess.read.retain(|pattern| self.name != MACHINE || covers_tokens(pattern));
         excess
+    }
+
+    /// Returns the built-in role of this name, if it is one.
+    pub fn named(name: &str) -> Option<Self> {
+        let shared = cluster_wide_roles().into_iter().find(|role| role.name == name);
+        shared.or_else(|| parse_machine_user(name).as_ref().map(machine_role))
+    }
+
+    /// Returns the permissions that version 0.3 has added and that `current` lacks. Older ones that an administrator has
+    /// revoked stay revoked, and a role that only shares this role's name gets nothing.
+    pub fn upgrade_permissions(&self, current: &RolePermissions) -> RolePermissions {
+        let new_keys = [
+            EXPECTED_DIR,
+            FLAGS_DIR,
+            MOVES_DIR,
+            NOTIFY_DIR,
+            NOTIFY_LEASE_KEY,
+            PATCH_DIR,
+            transfer::ORDERS_DIR,
+            transfer::REPORTS_DIR,
+        ];
+        let mut missing = self.permissions.without(current);
+        let is_builtin = missing != self.permissions;
+        let is_new = |pattern: &String| {
+            is_builtin
+                && (new_keys.iter().any(|key| pattern.starts_with(key)) || pattern.ends_with("/policy"))
+        };
+        missing.read.retain(is_new);
+        missing.write.retain(is_new);
+        missing
     }
 
     fn new(
@@ -338,6 +368,18 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn an_upgrade_grants_only_new_permissions_and_only_to_musters_roles() {
+        let operator = BuiltinRole::named(OPERATOR).unwrap();
+        let narrowed = RolePermissions { read: vec![subtree_pattern(UNITS_DIR)], write: Vec::new() };
+        let granted = operator.upgrade_permissions(&narrowed).write;
+        assert!(granted.contains(&descendants_pattern(FLAGS_DIR)), "{granted:?}");
+        assert!(!granted.contains(&descendants_pattern(UNITS_DIR)), "{granted:?}");
+        let foreign = RolePermissions { read: vec!["/shop/*".into()], write: Vec::new() };
+        assert!(operator.upgrade_permissions(&foreign).is_empty());
+        assert!(operator.upgrade_permissions(&operator.permissions).is_empty());
     }
 
     #[test]

@@ -240,10 +240,7 @@ impl RebootRecords {
         info: &RebootdInfo,
     ) -> Result<RebootdInfo, RebootError> {
         let key = self.group.rebootd_info_key(id);
-        let (stored, _) = self.read_key(&key, "read the machine's rebootd record").await?;
-        let stored = stored.and_then(|response| {
-            serde_json::from_str::<RebootdInfo>(value_or_empty(&response.node.value)).ok()
-        });
+        let stored = self.read_rebootd_info(id).await?;
         // Keep the stored reboot duration unless there is a new one.
         let reboot_seconds =
             info.last_reboot_seconds.or(stored.as_ref().and_then(|stored| stored.last_reboot_seconds));
@@ -263,6 +260,13 @@ impl RebootRecords {
             self.put_json(&key, &info, "write the machine's rebootd record").await?;
         }
         Ok(info)
+    }
+
+    /// Returns `None` also for an invalid record.
+    pub(crate) async fn read_rebootd_info(&self, id: &MachineId) -> Result<Option<RebootdInfo>, RebootError> {
+        let key = self.group.rebootd_info_key(id);
+        let (stored, _) = self.read_key(&key, "read the machine's rebootd record").await?;
+        Ok(stored.and_then(|response| serde_json::from_str(value_or_empty(&response.node.value)).ok()))
     }
 
     /// Returns the reboot group that machine `id` belongs to, if that differs from this group.

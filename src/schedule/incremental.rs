@@ -72,6 +72,7 @@ fn is_unconstrained(options: &UnitOptions) -> bool {
         failure_limit: _,
         update: _,
         has_heartbeat: _,
+        has_quoted_commands: _,
         heartbeat_service: _,
         conditions: _,
         image_pull: _,

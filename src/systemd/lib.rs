@@ -114,6 +114,8 @@ pub struct UnitStatus {
     pub restarts: u32,
     /// How the last process of a restarted service ended, such as `exit status 3`.
     pub last_exit: Option<String>,
+    /// A job or a signal has ended the service while this process watched it.
+    pub was_stopped: bool,
     /// The `Condition…=` or `ExecCondition=` that prevented the last start; empty if none did.
     pub failed_condition: String,
     /// Path of the unit file; empty if there is none.
@@ -147,6 +149,7 @@ impl UnitStatus {
             exit_status: None,
             restarts: 0,
             last_exit: None,
+            was_stopped: false,
             failed_condition: String::new(),
             fragment_path: String::new(),
             drop_ins: Vec::new(),

@@ -112,6 +112,15 @@ fn apply_starts_a_unit_that_is_inactive(one: Machine<'_>) {
     sh(one, "systemctl stop part");
     wait_until(one, "muster apply --dry-run /root/app | grep 'start.*part.service.*inactive on m1'");
     sh(one, "muster apply /root/app; systemctl is-active part");
+
+    // The same exit status, once after SIGTERM and once by itself.
+    let script = "trap 'exit 0' TERM; until rm /root/done; do sleep 0.2; done 2>/dev/null";
+    one.write("/root/once/once.service", &format!("[Service]\nExecStart=/bin/sh -c \"{script}\""));
+    sh(one, "muster apply /root/once; systemctl stop once");
+    wait_until(one, "muster apply --dry-run /root/once | grep 'start.*inactive on m1'");
+    sh(one, "muster apply /root/once; touch /root/done");
+    wait_until(one, "muster unit ls once | grep dead");
+    sh(one, "muster apply --dry-run /root/once");
 }
 
 #[test]

@@ -63,4 +63,5 @@ mod transfers;
 mod trust;
 mod units;
 mod updates;
+mod upgrade;
 mod watchdog;

@@ -26,7 +26,7 @@ fn is_active(machine: Machine<'_>, unit: &str) -> bool {
 }
 
 /// Builds packages of the binary under test. Returns their directory and paths.
-fn build_packages(kind: &str, options: &[&str]) -> (TempDir, Vec<PathBuf>) {
+pub fn build_packages(kind: &str, options: &[&str]) -> (TempDir, Vec<PathBuf>) {
     let directory = tempfile::tempdir().expect("create a directory");
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("packaging").join(kind);
     let mut make = Command::new(script);
@@ -36,7 +36,7 @@ fn build_packages(kind: &str, options: &[&str]) -> (TempDir, Vec<PathBuf>) {
 }
 
 /// Copies a file to `/root` on a machine and returns its path there.
-fn copy(machine: Machine<'_>, file: &Path) -> String {
+pub fn copy(machine: Machine<'_>, file: &Path) -> String {
     let remote_path = format!("/root/{}", file.file_name().expect("a file").to_string_lossy());
     let mut copy = machine.command(&["sh", "-c", &format!("cat >{remote_path}")]);
     expect_success(copy.stdin(Stdio::from(std::fs::File::open(file).expect("the file"))));
@@ -108,10 +108,10 @@ const SIMULATE_NEXT_VERSION: &str = "for unit in muster-store muster-agent; do m
 
 #[test]
 fn concurrent_upgrade_loses_no_write_and_restarts_no_unit() {
-    let (_folder, built) = build_packages("deb", &["--version", "0.3.0-rc.1"]);
+    let (_folder, built) = build_packages("deb", &["--version", "0.4.0-rc.1"]);
     let package = built
         .iter()
-        .find(|path| path.to_string_lossy().contains("/muster_0.3.0~rc.1_"))
+        .find(|path| path.to_string_lossy().contains("/muster_0.4.0~rc.1_"))
         .expect("the package");
     let lab = Lab::up_timed(3);
     let machines: Vec<Machine<'_>> = lab.machines().collect();
@@ -149,7 +149,7 @@ fn concurrent_upgrade_loses_no_write_and_restarts_no_unit() {
         processes("muster-agent").iter().zip(&agents).all(|(now, before)| now != before)
     });
     wait_for("the next version", TIMEOUT, || {
-        one.ok(&["muster", "member", "ls"]).ends_with("Cluster version: 0.3")
+        one.ok(&["muster", "member", "ls"]).ends_with("Cluster version: 0.4")
     });
     let written = writing.stop();
     for machine in &machines {

@@ -89,6 +89,9 @@ impl UnitDriver {
                     failed_moves,
                     withdrawn: self.pending_moves.is_withdrawn(unit),
                     stopped_with,
+                    was_stopped: status.active.is_inactive()
+                        && completed.is_some_and(|it| it.request.launched)
+                        && self.context.events.was_stopped(unit),
                     ..self.with_observations(unit, state)
                 },
             ))

@@ -121,6 +121,10 @@ impl UnitEventLog {
         self.queues().get(unit).map_or(0, |queue| queue.tracker.ended_us)
     }
 
+    pub(super) fn was_stopped(&self, unit: &UnitName) -> bool {
+        self.queues().get(unit).is_some_and(|queue| queue.tracker.was_stopped)
+    }
+
     /// Records whether the unit's current invocation has been told to stop.
     pub(super) fn set_interrupted(&self, unit: &UnitName, is_interrupted: bool) {
         if let Some(queue) = self.queues().get_mut(unit)

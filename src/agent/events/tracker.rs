@@ -28,11 +28,15 @@ pub(super) struct InvocationTracker {
     is_interrupted: bool,
     /// Time of the last end. systemd forgets it when it unloads the unit.
     pub ended_us: u64,
+    /// Whether a job or a signal caused the last end.
+    pub was_stopped: bool,
 }
 
 impl InvocationTracker {
     /// Returns the events since the previous status, oldest first.
     pub(crate) fn observe(&mut self, status: &UnitStatus, now: Timestamp) -> Vec<UnitEvent> {
+        let is_new = status.invocation.as_ref().is_some_and(|it| !it.id.is_empty() && it.id != self.id);
+        self.was_stopped = status.was_stopped || self.was_stopped && !is_new;
         let Some(invocation) = &status.invocation else {
             // The brief status of a unit that is being removed has no timestamp.
             let has_stopped = status.since_us == 0 && status.active.is_inactive();
@@ -43,7 +47,6 @@ impl InvocationTracker {
             UnitEvent { kind, time: time.unwrap_or(now), reason }
         };
         let has_ended = ENDED_SUB_STATES.iter().any(|prefix| status.sub.starts_with(prefix));
-        let is_new = !invocation.id.is_empty() && invocation.id != self.id;
         let mut events = Vec::new();
         let restarts = status.restarts.saturating_sub(std::mem::replace(&mut self.restarts, status.restarts));
         if restarts > 0 && is_new && self.is_running {

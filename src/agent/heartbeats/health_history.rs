@@ -7,6 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use muster_model::records::health::{DEFAULT_START_PERIOD, FailingCheck};
 
+/// Limits the default start period to about an hour.
+const MAX_START_PERIOD_DOUBLINGS: u32 = 6;
+
 /// Identifies one invocation of a unit: `(Some(main PID), 0)`, or `(None, placement generation)` if the unit has no
 /// main process.
 pub(crate) type InvocationKey = (Option<u32>, u64);
@@ -20,6 +23,9 @@ pub(crate) struct HealthHistory {
     /// Longest time that the unit has needed to become healthy after a start, in seconds.
     #[serde(rename = "warm_up")]
     max_warm_up_seconds: u64,
+    /// Number of consecutive invocations whose heartbeat was lost before they became healthy.
+    #[serde(default)]
+    pub failed_starts: u32,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failing_check: Option<FailingCheck>,
     /// The unit's current invocation, and the monotonic time at which the agent first saw it.
@@ -36,6 +42,10 @@ impl HealthHistory {
     pub(crate) fn record_health(&mut self, run: InvocationKey, is_healthy: bool, now: Duration) -> bool {
         let since = match self.current_run {
             Some((known, since)) if known == run => since,
+            Some((known, _)) if self.is_lost && self.last_healthy_run != Some(known) => {
+                self.failed_starts = self.failed_starts.saturating_add(1);
+                now
+            }
             _ => now,
         };
         self.current_run = Some((run, since));
@@ -43,7 +53,7 @@ impl HealthHistory {
         if !is_healthy || self.last_healthy_run == Some(run) {
             return false;
         }
-        self.last_healthy_run = Some(run);
+        (self.last_healthy_run, self.failed_starts) = (Some(run), 0);
         self.max_warm_up_seconds = self.max_warm_up_seconds.max(now.saturating_sub(since).as_secs());
         true
     }
@@ -56,11 +66,14 @@ impl HealthHistory {
         start_period: Option<Duration>,
     ) -> Duration {
         let usual_start = ttl.saturating_add(Duration::from_secs(self.max_warm_up_seconds).saturating_mul(2));
+        // A service that is merely slow must come up in the end.
+        let extended =
+            |period: Duration| period.saturating_mul(1 << self.failed_starts.min(MAX_START_PERIOD_DOUBLINGS));
         match start_period {
             _ if self.last_healthy_run == Some(run) => ttl,
             Some(period) => period.max(ttl),
-            None if self.is_lost && self.last_healthy_run.is_some() => usual_start,
-            None => usual_start.max(DEFAULT_START_PERIOD),
+            None if self.is_lost && self.last_healthy_run.is_some() => extended(usual_start),
+            None => extended(usual_start.max(DEFAULT_START_PERIOD)),
         }
     }
 
@@ -96,6 +109,19 @@ mod tests {
 
     fn seconds(time: u64) -> Duration {
         Duration::from_secs(time)
+    }
+
+    #[test]
+    fn the_default_start_period_doubles_until_a_start_succeeds() {
+        let (mut history, ttl, now) = (HealthHistory::default(), Duration::from_secs(10), Duration::ZERO);
+        for (pid, seconds) in [(1, 60), (2, 120), (3, 240)] {
+            history.record_health((Some(pid), 0), false, now);
+            history.mark_lost();
+            assert_eq!(history.max_unhealthy_duration((Some(pid), 0), ttl, None).as_secs(), seconds);
+            assert_eq!(history.max_unhealthy_duration((Some(pid), 0), ttl, Some(ttl)), ttl);
+        }
+        history.record_health((Some(3), 0), true, now);
+        assert_eq!(history.max_unhealthy_duration((Some(4), 0), ttl, None), DEFAULT_START_PERIOD);
     }
 
     #[test]

@@ -4,6 +4,7 @@ mod adopted;
 mod health_history;
 mod key_sync;
 mod stored_keys;
+mod stored_options;
 mod unit_heartbeat;
 mod withdrawn;
 
@@ -18,7 +19,7 @@ use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::error_chain::format_error_chain;
 use muster_base::util::log_throttle::LogThrottle;
-use muster_client::{Backoff, Client, Mirror};
+use muster_client::{Backoff, Client, ClientError, Mirror};
 use muster_cluster::id_claim::MachineIdClaim;
 use muster_config::AgentSettings;
 use muster_heartbeat::probe::{HealthChecker, HealthMonitor, HealthThresholds};
@@ -32,6 +33,7 @@ use muster_model::records::heartbeat::{
     HeartbeatName, HeartbeatRecord, HeartbeatSource, ServiceInfo, heartbeat_key, machine_heartbeat_key,
 };
 use muster_model::records::unit::UnitState;
+use muster_model::unitfile::command_line::CommandQuoting;
 use muster_schedule::first_seen::FirstSeenTracker;
 use muster_systemd::Systemd;
 
@@ -39,7 +41,7 @@ use super::driver::{DriverContext, HealthReports, LostHeartbeat};
 use super::presence::UnitStates;
 use super::report;
 use super::units::files::AgentFiles;
-use health_history::InvocationKey;
+use health_history::{HealthHistory, InvocationKey};
 use key_sync::{DesiredHeartbeat, HeartbeatKeyCache};
 use unit_heartbeat::{UnitHeartbeat, current_invocation};
 
@@ -186,7 +188,7 @@ impl UnitHeartbeatSender {
         muster_base::process::run_blocking(move || access(&files, &unit)).await
     }
 
-    /// Reads the heartbeat options from new or changed unit files. Returns false if a file could not be read.
+    /// Reads the heartbeat options from new or changed unit files. Returns false if some could not be read.
     async fn load_unit_options(&self, states: &UnitStates, heartbeats: &mut UnitHeartbeats) -> bool {
         let mut is_complete = true;
         let host_units: BTreeSet<&UnitName> = self.host_units.iter().collect();
@@ -213,16 +215,10 @@ impl UnitHeartbeatSender {
                     continue;
                 }
             };
-            // The options were validated when the unit was submitted.
-            let config = heartbeat::parse_options(unit, &text).ok().flatten();
-            let options = UnitOptions::parse(unit, &text).unwrap_or_default();
-            let heartbeat = config.map(|config| UnitHeartbeat {
-                checked_run: Some(current_invocation(state)),
-                on_lost: options.on_heartbeat_lost,
-                gives_up_on_failure: options.on_failure.leaves_unit_failed(),
-                history: serde_json::from_str(&history).unwrap_or_default(),
-                ..self.new_heartbeat(unit, config)
-            });
+            let Ok(heartbeat) = self.parse_heartbeat(unit, state, &text, &history).await else {
+                is_complete = false;
+                continue;
+            };
             heartbeats.insert(unit.clone(), (state.hash.clone(), heartbeat));
         }
         for unit in host_units {
@@ -231,6 +227,36 @@ impl UnitHeartbeatSender {
             });
         }
         is_complete
+    }
+
+    /// Returns the heartbeat that a unit's file asks for. Needs the store if a command depends on its quoting.
+    async fn parse_heartbeat(
+        &self,
+        unit: &UnitName,
+        state: &UnitState,
+        text: &str,
+        history: &str,
+    ) -> Result<Option<UnitHeartbeat>, ClientError> {
+        // The options were validated when the unit was submitted.
+        let (mut options, mut quoting) =
+            (UnitOptions::parse(unit, text).unwrap_or_default(), CommandQuoting::Systemd);
+        if options.has_quoted_commands {
+            let stored = stored_options::read_options(&self.client, unit, &state.hash).await?;
+            quoting = stored.as_ref().map_or(CommandQuoting::Unknown, UnitOptions::command_quoting);
+            options = stored.unwrap_or(options);
+        }
+        let Ok(Some(config)) = heartbeat::parse_stored_options(unit, text, quoting) else { return Ok(None) };
+        let mut history: HealthHistory = serde_json::from_str(history).unwrap_or_default();
+        let failures =
+            stored_options::failures_elsewhere(&self.client, unit, state, &options.on_heartbeat_lost);
+        history.failed_starts = history.failed_starts.max(failures.await);
+        Ok(Some(UnitHeartbeat {
+            checked_run: Some(current_invocation(state)),
+            on_lost: options.on_heartbeat_lost,
+            gives_up_on_failure: options.on_failure.leaves_unit_failed(),
+            history,
+            ..self.new_heartbeat(unit, config)
+        }))
     }
 
     /// Keeps a new process from inheriting the passed checks of the previous one, and with them losing its start period.

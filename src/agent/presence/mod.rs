@@ -13,6 +13,8 @@ mod publish;
 mod refresh;
 mod tracked_client;
 
+pub use refresh::extend_for_restart;
+
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

@@ -6,9 +6,28 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 use muster_base::util::log_throttle::LogThrottle;
-use muster_client::{Backoff, PutOptions};
+use muster_client::{Backoff, Client, ClientError, PutOptions};
+use muster_cluster::id_claim;
+use muster_model::duplicate_id::MachineIdOwner;
+use muster_model::records::machine::MachineInfo;
 
 use super::tracked_client::ReachabilityTrackingClient;
+
+/// Time for which a machine stays present while systemd restarts its agent.
+const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(90);
+
+/// Keeps this machine's registration until the next agent takes it over, but at most for the grace period.
+pub async fn extend_for_restart(
+    client: &Client,
+    info: &MachineInfo,
+    ttl: Duration,
+) -> Result<(), ClientError> {
+    let found = id_claim::read_registration(client, &info.id, &info.boot_id).await?;
+    if let Some(found) = found.filter(|found| matches!(found.owner, MachineIdOwner::ThisBoot)) {
+        client.put(&found.dir.key, &refresh_options(ttl.max(RESTART_GRACE_PERIOD))).await?;
+    }
+    Ok(())
+}
 
 /// Returns the options that refresh an existing machine directory.
 pub(super) fn refresh_options(ttl: Duration) -> PutOptions {

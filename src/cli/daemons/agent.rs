@@ -7,7 +7,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use muster_agent::api::AgentApiServer;
 use muster_agent::fencing::cluster_watchdog;
-use muster_agent::presence::{certificates, facts, members};
+use muster_agent::presence::{self, certificates, facts, members};
 use muster_agent::transfers::host::HostDataReceiver;
 use muster_agent::transfers::host::disk::DiskRequest;
 use muster_agent::{self as agent, AgentError, AgentMetrics, finished_updates};
@@ -33,12 +33,35 @@ pub(crate) struct Args {
     /// Only run one step of a move with data; the agent starts this outside its sandbox
     #[arg(long, hide = true, value_name = "JSON", value_parser = |text: &str| serde_json::from_str::<DiskRequest>(text))]
     data: Option<DiskRequest>,
+
+    /// Only keep this machine present if systemd is restarting UNIT; for its ExecStopPost=
+    #[arg(long, hide = true, value_name = "UNIT", conflicts_with = "data")]
+    stopped: Option<String>,
 }
 
 pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
-    match args.data {
-        Some(request) => request.run().map_err(Failure::new),
-        None => run_agent(context),
+    match (args.data, args.stopped) {
+        (Some(request), _) => request.run().map_err(Failure::new),
+        (_, Some(unit)) => block_on(bridge_restart(&unit, context)),
+        _ => run_agent(context),
+    }
+}
+
+/// Runs as a process of its own, so that it also follows an agent of an earlier release during an upgrade.
+async fn bridge_restart(unit: &str, context: &Context) -> Result<(), Failure> {
+    if !systemd1::is_restarting(&Bus::system(), unit).await.map_err(failure_with_causes)? {
+        return Ok(());
+    }
+    let settings: AgentSettings = context.section::<AgentFragment>()?.try_into()?;
+    let info = facts::gather_machine_info(&settings, String::new()).map_err(failure_with_causes)?;
+    let client = Client::new(&context.machine_client_settings()?)?;
+    // An unreachable store must not delay the next agent.
+    let extension = presence::extend_for_restart(&client, &info, settings.presence_ttl);
+    match tokio::time::timeout(settings.presence_ttl / 3, extension).await {
+        Ok(extended) => extended.map_err(failure_with_causes),
+        Err(_) => {
+            Err(Failure::new("the store does not answer; this machine's units move if the restart is slow"))
+        }
     }
 }
 

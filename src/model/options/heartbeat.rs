@@ -9,9 +9,10 @@ use url::Url;
 
 use muster_base::ids::UnitName;
 
-use super::{HEARTBEAT_OPTIONS, MUSTER_SECTION, ON_HEARTBEAT_LOST_OPTION, expand_specifiers};
+use super::{HEARTBEAT_OPTIONS, MUSTER_SECTION, ON_HEARTBEAT_LOST_OPTION, UnitOptions, expand_specifiers};
 use crate::records::heartbeat::{ServiceInfo, validate_tag};
-use crate::unitfile::{self, UnitFileEntry, UnitFileError, command_line};
+use crate::unitfile::command_line::{self, CommandQuoting};
+use crate::unitfile::{self, UnitFileEntry, UnitFileError};
 
 const MAX_CHECK_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
@@ -26,6 +27,8 @@ pub enum HealthCheck {
     Http(Url),
     /// This command exits with status 0. The program is an absolute path and runs without a shell.
     Command(Vec<String>),
+    /// A command of [`CommandQuoting::Unknown`], split by each rule. One of the two exits with status 0.
+    EitherCommand { quoted: Vec<String>, unquoted: Vec<String> },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -76,7 +79,7 @@ impl fmt::Display for HealthCheck {
             Self::Http(url) => {
                 write!(f, "{}://{}", url.scheme(), &url[url::Position::BeforeHost..url::Position::AfterPath])
             }
-            Self::Command(argv) => write!(
+            Self::Command(argv) | Self::EitherCommand { quoted: argv, .. } => write!(
                 f,
                 "{}{}",
                 argv.first().map_or("", String::as_str),
@@ -171,6 +174,15 @@ fn expand_credentials_dir(command: &str, entries: &[UnitFileEntry]) -> String {
 
 /// Parses the heartbeat options of a unit file. Returns `None` if the unit has no heartbeat.
 pub fn parse_options(unit: &UnitName, text: &str) -> Result<Option<HeartbeatOptions>, UnitFileError> {
+    parse_stored_options(unit, text, CommandQuoting::Systemd)
+}
+
+/// Like [`parse_options`], for a unit file that an earlier release may have stored.
+pub fn parse_stored_options(
+    unit: &UnitName,
+    text: &str,
+    quoting: CommandQuoting,
+) -> Result<Option<HeartbeatOptions>, UnitFileError> {
     let entries = unitfile::parse(text)?;
     let is_heartbeat_option = |key: &str| HEARTBEAT_OPTIONS.contains(&key) || key == ON_HEARTBEAT_LOST_OPTION;
     let heartbeat_entries =
@@ -214,6 +226,10 @@ pub fn parse_options(unit: &UnitName, text: &str) -> Result<Option<HeartbeatOpti
             "HealthCheckUser" => {
                 CheckAccount::parse(&value, unit, &entries).map(|it| options.check_options.account = it)
             }
+            "HealthCheck" if quoting != CommandQuoting::Systemd && value.starts_with('/') => {
+                options.checks.push(earlier_command(&value, &expand_specifiers(unit, &entry.value), quoting));
+                Ok(())
+            }
             key => set_option(&mut options, key, &value),
         };
         outcome.map_err(|problem| value_error(entry, problem))?;
@@ -222,6 +238,34 @@ pub fn parse_options(unit: &UnitName, text: &str) -> Result<Option<HeartbeatOpti
         (None, Some(entry)) => Err(value_error(entry, "requires Heartbeat=yes".into())),
         (Some(true), _) => Ok(Some(options)),
         _ => Ok(None),
+    }
+}
+
+impl UnitOptions {
+    /// Returns the quoting with which a unit was stored. It applies to a unit whose commands depend on it. Quoting came
+    /// together with fields that older records lack, but a template with `Replicas=` may need none of them.
+    pub fn command_quoting(&self) -> CommandQuoting {
+        let has_later_field = self.has_heartbeat && self.replicas.is_none()
+            || self.heartbeat_service.is_some()
+            || self.conditions.is_some()
+            || self.sticky.is_some()
+            || self.has_files
+            || !self.secrets.is_empty()
+            || !self.ties.is_none();
+        match () {
+            () if self.has_quoted_commands || has_later_field => CommandQuoting::Systemd,
+            () if self.has_heartbeat => CommandQuoting::Unknown,
+            () => CommandQuoting::None,
+        }
+    }
+}
+
+/// `escaped` and `literal` are the same command line, with its specifiers expanded for each rule.
+fn earlier_command(escaped: &str, literal: &str, quoting: CommandQuoting) -> HealthCheck {
+    let (quoted, unquoted) = (command_line::split_leniently(escaped), command_line::split_at_spaces(literal));
+    match quoting == CommandQuoting::Unknown && quoted != unquoted {
+        true => HealthCheck::EitherCommand { quoted, unquoted },
+        false => HealthCheck::Command(unquoted),
     }
 }
 
@@ -275,6 +319,29 @@ mod tests {
             &"web@8080.service".parse().unwrap(),
             &format!("[Service]\nExecStart=/bin/x\n[X-Muster]\n{lines}"),
         )
+    }
+
+    #[test]
+    fn a_stored_check_keeps_the_quoting_of_the_release_that_stored_it() {
+        let unit: UnitName = "web@1.service".parse().unwrap();
+        let text = "[X-Muster]\nHeartbeat=yes\nHealthCheck=/bin/grep -E \"a\":\\bup\n";
+        let words = |last: &str| ["/bin/grep", "-E", last].map(String::from).to_vec();
+        let (quoted, unquoted) = (words("a:\x08up"), words("\"a\":\\bup"));
+        let current =
+            serde_json::to_string(&UnitOptions::parse(&unit, &format!("{text}Replicas=2")).unwrap());
+        for (record, check) in [
+            ("{}", HealthCheck::Command(unquoted.clone())),
+            (r#"{"heartbeat":true}"#, HealthCheck::Command(quoted.clone())),
+            (&current.unwrap(), HealthCheck::Command(quoted.clone())),
+            (r#"{"heartbeat":true,"replicas":2}"#, HealthCheck::EitherCommand { quoted, unquoted }),
+        ] {
+            let quoting = serde_json::from_str::<UnitOptions>(record).unwrap().command_quoting();
+            assert_eq!(
+                parse_stored_options(&unit, text, quoting).unwrap().unwrap().checks,
+                [check],
+                "{record}"
+            );
+        }
     }
 
     #[test]

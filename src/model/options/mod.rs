@@ -21,8 +21,8 @@ use muster_base::ids::{SecretName, UnitName};
 
 use super::nearest::most_similar_word;
 use super::records::job::JobOptions;
-use super::unitfile::quadlet;
 use super::unitfile::{self, OptionsError, UnitFileEntry, UnitFileError};
+use super::unitfile::{command_line, quadlet};
 use affinity::Affinity;
 use conditions::ConditionOptions;
 use credentials::CredentialOptions;
@@ -88,6 +88,9 @@ pub struct UnitOptions {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "heartbeat")]
     pub has_heartbeat: bool,
+    /// A check or action has the quotes or escapes of `ExecStart=`. Earlier releases did not store this.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_quoted_commands: bool,
     /// The service name in `Heartbeat=NAME`, by which conditions can refer to this unit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub heartbeat_service: Option<String>,
@@ -232,6 +235,7 @@ impl UnitOptions {
         self.has_heartbeat = heartbeat.is_some_and(|entry| unitfile::parse_bool(&entry.value) != Some(false));
         let named = heartbeat.filter(|entry| unitfile::parse_bool(&entry.value).is_none());
         self.heartbeat_service = named.map(|entry| expand_specifiers(unit, &entry.value));
+        self.has_quoted_commands = command_line::depends_on_quoting(entries);
         Ok(())
     }
 
@@ -358,7 +362,7 @@ impl UnitOptions {
                     continue;
                 }
                 let value = match option {
-                    ON_HEARTBEAT_LOST_OPTION => unitfile::command_line::expand_specifiers(unit, &value),
+                    ON_HEARTBEAT_LOST_OPTION => command_line::expand_specifiers(unit, &value),
                     _ => expand_specifiers(unit, &value),
                 };
                 options.set_option(option, &value).map_err(|problem| value_error(&problem))?;

@@ -184,3 +184,43 @@ fn errors_say_line_and_value() {
         assert!(error.to_string().starts_with(problem), "{error}");
     }
 }
+
+/// Returns the name and the default of each row in the manual's index of options.
+fn documented_options() -> Vec<(&'static str, &'static str)> {
+    let rows =
+        include_str!("../../../contrib/doc/options.md").lines().filter_map(|line| line.strip_prefix("| `"));
+    rows.map(|row| (row.split('=').next().unwrap(), row.split(" | ").nth(1).unwrap())).collect()
+}
+
+#[test]
+fn the_index_lists_every_option_once() {
+    let mut documented: Vec<_> = documented_options().into_iter().map(|(name, _)| name).collect();
+    documented.sort_unstable();
+    assert_eq!(documented, Vec::from_iter(BTreeSet::from_iter(UnitOptions::muster_option_names())));
+}
+
+#[test]
+fn a_documented_default_has_the_same_effect_as_no_option() {
+    let effects = |line: &str| {
+        let unit = unit("web@.service");
+        let text =
+            format!("[X-Muster]\nReplicas=10\nUpdate=rolling\nHeartbeat=yes\nHealthCheck=tcp:80\n{line}");
+        let options = UnitOptions::parse(&unit, &text).unwrap();
+        let (update, beat) =
+            (options.update.clone().unwrap(), heartbeat::parse_options(&unit, &text).unwrap());
+        let failures = (options.on_failure, options.failure_limit.unwrap_or(failure::DEFAULT_FAILURE_LIMIT));
+        let placement = (options.is_sticky(), options.resources.priority, options.resources.preempt);
+        let steps = (update.max_unavailable(10), update.max_surge(10), update.reverts_on_failure());
+        let start = beat.unwrap().start_period.unwrap_or(crate::records::health::DEFAULT_START_PERIOD);
+        let times = (update.min_healthy_time(), update.drain_time(), start);
+        (failures, placement, steps, times, partition::parse_policy(&unit, &text).unwrap().0)
+    };
+    let mut count = 0;
+    for (name, default) in documented_options().into_iter().filter(|(name, _)| !name.starts_with("Heartbeat"))
+    {
+        let Some(value) = default.strip_prefix('`').and_then(|it| it.strip_suffix('`')) else { continue };
+        assert_eq!(effects(&format!("{name}={value}")), effects(""), "{name}");
+        count += 1;
+    }
+    assert_eq!(count, 12);
+}

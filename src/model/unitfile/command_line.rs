@@ -4,6 +4,30 @@ use muster_base::ids::UnitName;
 
 use super::{UnitFileEntry, UnitFileError};
 
+/// The rule by which the commands of a stored unit's checks and actions are split into arguments.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CommandQuoting {
+    /// As [`split`] does.
+    Systemd,
+    /// At spaces only, as in the first releases.
+    None,
+    /// The record does not tell which release stored it.
+    Unknown,
+}
+
+/// Returns whether a command of `[X-Muster]` has a different meaning under each [`CommandQuoting`].
+pub fn depends_on_quoting(entries: &[UnitFileEntry]) -> bool {
+    let mut own = entries.iter().filter(|entry| &*entry.section == "X-Muster");
+    own.any(|entry| {
+        (entry.key == "OnHeartbeatLost" || entry.key == "HealthCheck" && entry.value.starts_with('/'))
+            && split_leniently(&entry.value) != split_at_spaces(&entry.value)
+    })
+}
+
+pub fn split_at_spaces(line: &str) -> Vec<String> {
+    line.split_whitespace().map(Into::into).collect()
+}
+
 /// Splits a command line into its arguments. As in systemd, an unknown escape keeps its backslash.
 pub fn split(line: &str) -> Result<Vec<String>, &'static str> {
     let (mut words, mut word, mut quote, mut rest) = (Vec::new(), None::<Vec<u8>>, None, line.as_bytes());
@@ -41,7 +65,7 @@ pub fn split(line: &str) -> Result<Vec<String>, &'static str> {
 
 /// Splits a line with invalid quoting at its spaces, as version 0.2 does, so that its stored units keep working.
 pub fn split_leniently(line: &str) -> Vec<String> {
-    split(line).unwrap_or_else(|_| line.split_whitespace().map(Into::into).collect())
+    split(line).unwrap_or_else(|_| split_at_spaces(line))
 }
 
 /// Rejects invalid quoting in the commands of a new unit file.

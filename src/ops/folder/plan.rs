@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 
 use muster_base::ids::{MachineId, UnitName};
-use muster_model::records::unit::{DesiredUnitState, PartitionPolicy, UnitRecord};
+use muster_model::records::unit::{DesiredUnitState, PartitionPolicy, UnitRecord, UnitState};
 use muster_model::replicas;
 use muster_model::unitfile::specifiers::HostSpecifiers;
 use muster_model::unitfile::trigger;
@@ -305,7 +305,8 @@ fn plan_step_for_file(
         .filter(|stored| stored.options.replicas == record.options.replicas)
         .and_then(|stored| replicas::count(unit, stored));
     let scale_to = count.filter(|count| stored_count.is_some_and(|stored| stored != *count));
-    let stopped_on = machine_with_stopped_copy(view, unit).filter(|_| desired == DesiredUnitState::Launched);
+    let stopped_on =
+        machine_with_inactive_copy(view, unit, false).filter(|_| desired == DesiredUnitState::Launched);
     let action = match stored {
         None => ApplyAction::Create,
         Some(stored) if stored.hash != record.hash && !has_same_text => ApplyAction::Update,
@@ -380,7 +381,12 @@ pub(crate) fn should_be_running(view: &ClusterView, unit: &UnitName) -> bool {
 }
 
 /// Returns a machine on which `unit` or one of its replicas should run but is inactive, if a start can change that.
-fn machine_with_stopped_copy<'a>(view: &'a ClusterView, unit: &UnitName) -> Option<&'a MachineId> {
+/// `has_exited` selects the copies that have exited by themselves, or the others.
+fn machine_with_inactive_copy<'a>(
+    view: &'a ClusterView,
+    unit: &UnitName,
+    has_exited: bool,
+) -> Option<&'a MachineId> {
     if UpdateStatus::latest(view, unit).is_some_and(|update| update.state != UpdateState::Done) {
         return None;
     }
@@ -390,14 +396,23 @@ fn machine_with_stopped_copy<'a>(view: &'a ClusterView, unit: &UnitName) -> Opti
             let is_expected = state.finished
                 || state.refused
                 || condition_state(view, unit, id).is_some_and(|it| it.stopped)
-                || state.is_skipped_by_systemd();
+                || state.is_skipped_by_systemd()
+                || has_exited_by_itself(unit, state) != has_exited;
             state.active.is_inactive() && !is_expected && (is_global || view.placed_on(unit) == Some(*id))
         })?;
         Some(id)
     })
 }
 
-/// Returns a note for the plan if a unit's file is unchanged, but the unit has failed or its rolling update is
+/// Returns whether an inactive service has done its work, as far as its machine knows. A start would repeat that work.
+fn has_exited_by_itself(unit: &UnitName, state: &UnitState) -> bool {
+    unit.suffix() == "service"
+        && !state.was_stopped
+        && state.stopped_with.is_empty()
+        && state.error.is_empty()
+}
+
+/// Returns a note for the plan if a unit's file is unchanged, but the unit has failed or exited, or its rolling update is
 /// incomplete.
 fn unchanged_unit_note(view: &ClusterView, unit: &UnitName) -> Option<String> {
     if let Some(update) = UpdateStatus::latest(view, unit).filter(|update| update.state != UpdateState::Done)
@@ -406,7 +421,13 @@ fn unchanged_unit_note(view: &ClusterView, unit: &UnitName) -> Option<String> {
     }
     let units = replicas_or_self(view, unit);
     let mut states = units.iter().filter_map(|unit| view.states.get(unit)).flatten();
-    let (id, _) = states.find(|(_, state)| state.active.is_failed())?;
+    let Some((id, _)) = states.find(|(_, state)| state.active.is_failed()) else {
+        let id = machine_with_inactive_copy(view, unit, true)?;
+        return Some(format!(
+            "exited on {}; run `muster unit start {unit}` to repeat it",
+            view.machine_name(id)
+        ));
+    };
     let is_job = view.units.get(unit).is_some_and(|record| record.options.job.is_scheduled());
     let command = if is_job { "run-now" } else { "start" };
     Some(format!("failed on {}; run `muster unit {command} {unit}` to retry", view.machine_name(id)))
@@ -557,7 +578,7 @@ mod tests {
     }
 
     #[test]
-    fn a_unit_that_should_run_and_is_inactive_is_started() {
+    fn a_unit_that_should_run_and_was_stopped_is_started() {
         let files = [("a.service", SERVICE), ("b@.service", REPLICAS)];
         let changes_with = |unit: &str, machine: &str, fields: &str| {
             let mut view = applied(&files);
@@ -569,11 +590,13 @@ mod tests {
             view.states.insert(unit.parse().unwrap(), serde_json::from_str(&state).unwrap());
             changes(&plan(&files, &view, "prod"))
         };
-        assert_eq!(changes_with("a.service", "m1", ""), ["start a.service launched"]);
-        assert_eq!(changes_with("b@2.service", "m1", ""), ["start b@.service launched"]);
-        assert_eq!(changes_with("a.service", "m2", ""), [""; 0]);
+        let stopped = r#","was_stopped":true"#;
+        assert_eq!(changes_with("a.service", "m1", stopped), ["start a.service launched"]);
+        assert_eq!(changes_with("b@2.service", "m1", stopped), ["start b@.service launched"]);
+        assert_eq!(changes_with("a.service", "m2", stopped), [""; 0]);
+        assert_eq!(changes_with("a.service", "m1", ""), [""; 0], "it has exited by itself");
         for expected in [r#","finished":true"#, r#","refused":true"#, r#","problem":"not started: x""#] {
-            assert_eq!(changes_with("a.service", "m1", expected), [""; 0]);
+            assert_eq!(changes_with("a.service", "m1", &format!("{stopped}{expected}")), [""; 0]);
         }
     }
 }

@@ -9,6 +9,7 @@ use muster_cluster::{MachineLookup, Snapshot, expand_units, machine_infos};
 use muster_model::options::credentials::{credential_warnings, podman_secret_names};
 use muster_model::records::secret;
 use muster_model::records::unit::{DesiredUnitState, PartitionPolicy, UnitRecord};
+use muster_model::unitfile::command_line::{self, CommandQuoting};
 use muster_model::unitfile::passwords::password_warnings;
 use muster_model::unitfile::reserved_units::reserved_name_reason;
 use muster_model::unitfile::{self, image, lint};
@@ -78,6 +79,7 @@ pub(super) async fn admit(
             found.extend(unitfile::warnings::setting_warnings(&effect.change.unit, &file.text));
             found.extend(image::unrecorded_image_warning(&file.text));
             found.extend(surge_warning(client, effect).await);
+            found.extend(quoting_warning(client, effect, file).await);
             found.extend(effect.starts_former_job().then(|| FORMER_JOB_NOTE.into()));
             warnings.extend(found.iter().map(|warning| format!("{}: {warning}", effect.change.unit)));
         }
@@ -110,6 +112,21 @@ pub(super) async fn admit_file(
         require_current_agents(client, unit, "Sticky=").await?;
     }
     require_job_support(client, unit, &file.record).await
+}
+
+/// Returns a warning if a command may change its meaning, because an earlier release stored the file that is replaced.
+async fn quoting_warning(client: &Client, effect: &UnitEffect, file: &ParsedUnit) -> Option<String> {
+    let before = effect.before.as_ref().filter(|_| file.record.options.has_quoted_commands)?;
+    if before.options.command_quoting() == CommandQuoting::Systemd {
+        return None;
+    }
+    let stored = read_stored_unit_file(client, &effect.change.unit, &before.hash).await.ok()?;
+    command_line::depends_on_quoting(&unitfile::parse(&stored).ok()?).then(|| {
+        "HealthCheck= and OnHeartbeatLost= of the new file have the quoting of ExecStart=, while Muster 0.2 passed \
+         quotes and backslashes on to the program; to keep them, put the argument in single quotes and double each \
+         backslash"
+            .into()
+    })
 }
 
 /// Returns a warning if the change begins an update that relies on `MaxSurge=`, and no extra replica could be placed.

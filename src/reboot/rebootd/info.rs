@@ -106,6 +106,7 @@ impl<H: RebootHost> InfoPublisher<H> {
         let (method, capabilities) = (self.context.settings().method, self.context.host.capabilities().await);
         let info = RebootdInfo {
             method_error: choose_reboot_method(method, RebootScope::All, capabilities).err().map(Into::into),
+            preexisting_kernel: self.triggers.preexisting_kernel().await?,
             ignored_hooks,
             other_installers,
             policy: self.context.live_settings.get().policy,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::io::AsyncReadExt;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, OnceCell};
 use tokio::time::Instant;
 
 use muster_base::clock::wall_time;
@@ -54,15 +54,39 @@ pub(crate) struct TriggerDetector<H> {
     check_results: Mutex<BTreeMap<&'static str, (Instant, Option<i32>)>>,
     /// Calendar schedule for periodic reboots.
     schedule: Mutex<Option<RebootSchedule>>,
+    /// Set by [`Self::preexisting_kernel`], which rebootd calls before it waits for triggers.
+    preexisting_kernel: OnceCell<Option<String>>,
 }
 
 impl<H: RebootHost> TriggerDetector<H> {
     pub(crate) fn new(context: Arc<RebootdContext<H>>) -> Self {
-        Self { context, check_results: Mutex::default(), schedule: Mutex::default() }
+        Self {
+            context,
+            check_results: Mutex::default(),
+            schedule: Mutex::default(),
+            preexisting_kernel: OnceCell::new(),
+        }
     }
 
     pub(crate) async fn set_schedule(&self, schedule: Option<RebootSchedule>) {
         *self.schedule.lock().await = schedule;
+    }
+
+    /// Returns the newer kernel that this machine had before any rebootd looked for one. Installing or upgrading Muster
+    /// must not reboot the machine for it.
+    pub(crate) async fn preexisting_kernel(&self) -> Result<Option<String>, RebootError> {
+        let load = async || {
+            let stored = self.context.records.read_rebootd_info(&self.context.id).await?;
+            // Policies came with the same release as the trigger.
+            let known = stored.filter(|info| info.policy.is_some());
+            Ok(known.map_or_else(newer_installed_kernel, |info| info.preexisting_kernel))
+        };
+        self.preexisting_kernel.get_or_try_init(load).await.cloned()
+    }
+
+    fn is_preexisting(&self, trigger: &RebootTrigger) -> bool {
+        let kernel = self.preexisting_kernel.get().and_then(Option::as_deref);
+        kernel.is_some_and(|release| kernel_trigger(release).fingerprint == trigger.fingerprint)
     }
 
     /// Makes the next check run its commands again.
@@ -77,15 +101,19 @@ impl<H: RebootHost> TriggerDetector<H> {
             return Vec::new();
         }
         let mut triggers = self.file_and_command_triggers().await;
+        triggers.retain(|trigger| !self.is_preexisting(trigger));
         triggers.extend(self.calendar_trigger().await);
         triggers
     }
 
-    /// Returns why this machine needs a reboot while automatic reboots are off. Returns `None` if no reboot is needed or
-    /// automatic reboots are on.
+    /// Returns why this machine needs a reboot that no trigger will start.
     pub(crate) async fn manual_reboot_reason(&self) -> Option<String> {
         if self.context.settings().strategy != RebootStrategy::Off {
-            return None;
+            let release = self.preexisting_kernel.get()?.as_ref()?;
+            let is_due =
+                self.context.settings().detects_new_kernel() && newer_installed_kernel()? == *release;
+            return is_due
+                .then(|| format!("the newer kernel {release} was installed before Muster looked for one"));
         }
         self.file_and_command_triggers().await.into_iter().next().map(|trigger| trigger.description)
     }
@@ -104,7 +132,7 @@ impl<H: RebootHost> TriggerDetector<H> {
             }
         }
         if self.context.settings().detects_new_kernel() {
-            triggers.extend(kernel_trigger());
+            triggers.extend(newer_installed_kernel().as_deref().map(kernel_trigger));
         }
         triggers.extend(self.command_trigger().await);
         // A userspace update needs no reboot if no process uses the old files.
@@ -362,11 +390,10 @@ async fn sentinel_file_trigger(path: &Path) -> Option<RebootTrigger> {
     })
 }
 
-fn kernel_trigger() -> Option<RebootTrigger> {
-    let release = newer_installed_kernel()?;
-    Some(RebootTrigger {
-        fingerprint: TriggerFingerprint { content_hash: unitfile::hash(&release), mtime_nanos: 0 },
+fn kernel_trigger(release: &str) -> RebootTrigger {
+    RebootTrigger {
+        fingerprint: TriggerFingerprint { content_hash: unitfile::hash(release), mtime_nanos: 0 },
         description: format!("the newer kernel {release} is installed"),
         scope: RebootScope::Kernel,
-    })
+    }
 }

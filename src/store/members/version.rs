@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use muster_format::{Version, max_supported_version};
+use muster_format::{VERSION_0_3, Version, max_supported_version};
 use muster_keyspace::Command;
+use muster_keyspace::auth::{AuthCommand, AuthState, Permissions};
 use muster_keyspace::batch::BatchError;
+use muster_model::builtin_roles::{BuiltinRole, RolePermissions};
 
 use crate::{Store, StoreError};
 
@@ -71,12 +73,36 @@ pub(crate) async fn run_version_upgrade_loop(store: Arc<Store>, stop: Cancellati
         };
         if store.node().is_leader() {
             tracing::info!(%version, "all members support a newer version; raising the cluster version");
-            if let Err(error) = store.propose(Command::RaiseVersion { version }).await {
+            if let Err(error) = raise_version(&store, version).await {
                 tracing::info!(%error, "cannot raise the cluster version; retrying");
             }
         }
         stop.run_until_cancelled(tokio::time::sleep(RETRY_DELAY)).await;
     }
+}
+
+/// Extends the built-in roles before it raises the version, so that the next leader repeats an interrupted attempt.
+async fn raise_version(store: &Store, version: Version) -> Result<(), StoreError> {
+    let is_new = store.node().state().cluster_version().current() < VERSION_0_3 && version >= VERSION_0_3;
+    let grants = if is_new { role_upgrades(&store.auth().borrow()) } else { Vec::new() };
+    for command in grants {
+        if let Some(Err(error)) = store.propose(Command::Auth(Box::new(command))).await?.output.into_auth() {
+            tracing::warn!(%error, "cannot extend a built-in role; run `muster role setup`");
+        }
+    }
+    store.propose(Command::RaiseVersion { version }).await.map(drop)
+}
+
+fn role_upgrades(auth: &AuthState) -> Vec<AuthCommand> {
+    let upgrade = |name: &str| {
+        let builtin = BuiltinRole::named(name)?;
+        let Permissions { read, write } = auth.role(name.as_bytes())?.permissions.clone();
+        let current = RolePermissions { read: read.unwrap_or_default(), write: write.unwrap_or_default() };
+        let RolePermissions { read, write } = builtin.upgrade_permissions(&current);
+        let grant = Some(Permissions { read: Some(read), write: Some(write) }).filter(|it| !it.is_empty())?;
+        Some(AuthCommand::UpdateRole { name: name.into(), grant: Some(grant), revoke: None })
+    };
+    auth.role_names().into_iter().filter_map(upgrade).collect()
 }
 
 /// For upgrade tests only: proposes a dummy command that belongs to a simulated future Muster version. Does nothing

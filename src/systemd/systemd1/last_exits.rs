@@ -1,28 +1,47 @@
-//! Remembers how the last process of a restarting service ended.
+//! Remembers how the last process of a service ended, and whether a job stopped it.
 //!
-//! systemd resets a service's result when it starts the next process, which can be sooner than any query. Only its
-//! signals reliably have the result.
+//! systemd resets a service's result when it starts the next process, which can be sooner than any query, and it keeps no
+//! trace of a stop job. Only its signals reliably have both.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use zbus::OwnedVariant;
+use zbus::{OwnedObjectPath, OwnedVariant};
 
 use muster_base::ids::UnitName;
 use muster_model::records::unit_event::describe_exit;
 
-/// Has an entry for each service that was running or had restarted when it was last queried.
+type Properties = BTreeMap<String, OwnedVariant>;
+
+#[derive(Default)]
+struct LastExit {
+    description: Option<String>,
+    /// A job or a signal has ended the last run, and not the service itself.
+    was_stopped: bool,
+}
+
+/// Has an entry for each service that was running, had restarted or had been stopped when it was last queried.
 #[derive(Clone, Default)]
-pub(super) struct LastExits(Arc<Mutex<BTreeMap<UnitName, Option<String>>>>);
+pub(super) struct LastExits(Arc<Mutex<BTreeMap<UnitName, LastExit>>>);
 
 impl LastExits {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<UnitName, Option<String>>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<UnitName, LastExit>> {
         self.0.lock().expect("last exits lock poisoned")
     }
 
     /// Follows the unit's signals from now on, and returns the last exit that they have reported.
     pub(crate) fn follow(&self, unit: &UnitName) -> Option<String> {
-        self.lock().entry(unit.clone()).or_default().clone()
+        self.lock().entry(unit.clone()).or_default().description.clone()
+    }
+
+    /// Returns whether something stopped a service that has ended. Otherwise forgets the service.
+    pub(crate) fn conclude(&self, unit: &UnitName) -> bool {
+        let mut exits = self.lock();
+        let was_stopped = exits.remove(unit).is_some_and(|exit| exit.was_stopped);
+        if was_stopped {
+            exits.insert(unit.clone(), LastExit { description: None, was_stopped });
+        }
+        was_stopped
     }
 
     pub(crate) fn forget(&self, unit: &UnitName) {
@@ -30,15 +49,30 @@ impl LastExits {
     }
 
     pub(crate) fn handle_properties_changed(&self, unit: &UnitName, message: &zbus::Message) {
-        if let Some(last) = self.lock().get_mut(unit) {
-            *last = parse_exit(message).or(last.take());
+        if let Some(last) = self.lock().get_mut(unit)
+            && let Ok((_, mut values, _)) = message.body().deserialize::<(String, Properties, Vec<String>)>()
+        {
+            last.was_stopped = is_being_stopped(&mut values).unwrap_or(last.was_stopped);
+            if let Some(exit) = parse_exit(values) {
+                last.was_stopped |= !exit.starts_with("exit status");
+                last.description = Some(exit);
+            }
         }
     }
 }
 
-fn parse_exit(message: &zbus::Message) -> Option<String> {
-    let (_, mut values, _): (String, BTreeMap<String, OwnedVariant>, Vec<String>) =
-        message.body().deserialize().ok()?;
+/// Returns `None` if the signal does not tell. A unit that is active has a job only if somebody has asked for a change.
+fn is_being_stopped(values: &mut Properties) -> Option<bool> {
+    let state = String::try_from(values.remove("ActiveState")?).ok()?;
+    let (job, _) = <(u32, OwnedObjectPath)>::try_from(values.remove("Job")?).ok()?;
+    match state.as_str() {
+        "active" => Some(job != 0),
+        "activating" => Some(false),
+        _ => (state == "deactivating" && job != 0).then_some(true),
+    }
+}
+
+fn parse_exit(mut values: Properties) -> Option<String> {
     let result = String::try_from(values.remove("Result")?).ok()?;
     let mut number = |name: &str| i32::try_from(values.remove(name)?).ok();
     let (code, status) = (number("ExecMainCode")?, number("ExecMainStatus")?);

@@ -112,6 +112,12 @@ pub async fn active_units(bus: &Bus, units: &[&str]) -> Result<BTreeSet<String>,
     Ok(active.map(|(name, _)| name.to_string()).collect())
 }
 
+/// Returns whether `unit` is being stopped in order to start it again.
+pub async fn is_restarting(bus: &Bus, unit: &str) -> Result<bool, BusError> {
+    let rows: Vec<SystemdUnitRow> = bus.call(MANAGER, "ListUnitsByNames", &vec![unit]).await?;
+    Ok(rows.iter().any(|(.., job_type, _)| job_type == "restart"))
+}
+
 /// Returns the units that have failed, including services that wait for their restart after a failure.
 pub async fn failed_units(bus: &Bus) -> Result<BTreeSet<String>, BusError> {
     let rows: Vec<SystemdUnitRow> =
@@ -341,6 +347,7 @@ impl ServiceManager for DbusServiceManager {
     fn unlink<'a>(&'a self, units: &'a [UnitName]) -> BoxFuture<'a, Result<(), BusError>> {
         async move {
             links::remove_unit_links(Path::new(RUNTIME_UNIT_DIR), units)?;
+            units.iter().for_each(|unit| self.last_exits.forget(unit));
             futures_util::future::join_all(units.iter().map(|unit| self.unref_unit(unit))).await;
             Ok(())
         }

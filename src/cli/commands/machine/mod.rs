@@ -5,6 +5,8 @@ mod resources;
 mod set;
 mod show;
 
+use std::collections::BTreeSet;
+
 use clap::Subcommand;
 
 use muster_base::ids::MachineId;
@@ -156,8 +158,15 @@ fn wide_rows(view: &ClusterView, usage: &MachineUsage) -> Vec<Vec<String>> {
 pub(crate) const COLUMNS: [&str; 7] =
     ["MACHINE", "HOSTNAME", "ADDRESSES", "METADATA", "UNITS", "SINCE", "NOTE"];
 
+/// Adds a last column with the versions while they differ.
 fn render_machine_table(view: &ClusterView) -> String {
-    table::render(&COLUMNS, &machine_rows(view, false).into_iter().map(|(_, row)| row).collect::<Vec<_>>())
+    let is_mixed = view.machines.values().map(|info| &info.version).collect::<BTreeSet<_>>().len() > 1;
+    let header = Vec::from_iter(COLUMNS.into_iter().chain(is_mixed.then_some("VERSION")));
+    let rows = machine_rows(view, false).into_iter().map(|(id, mut row)| {
+        row.extend(view.machines.get(id).filter(|_| is_mixed).map(|info| info.version.clone()));
+        row
+    });
+    table::render(&header, &rows.collect::<Vec<_>>())
 }
 
 /// Returns the table rows of `muster machine ls`, one per machine. If `extended` is set, the rows also show resources,

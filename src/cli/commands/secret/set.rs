@@ -154,7 +154,8 @@ async fn update_units(
     if !skipped.is_empty() {
         let names = skipped.join(" ");
         failures.push(Failure::new(format!(
-            "not updated: {names}; repeat the command, with --no-block to go on despite failures"
+            "not updated: {names}; repeat the command, with --no-block to go on despite failures. Only \
+             `muster unit resume` retries a failed update"
         )));
     }
     if !failures.is_empty()

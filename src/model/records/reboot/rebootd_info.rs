@@ -43,10 +43,14 @@ pub struct RebootdInfo {
     /// never registers, so it must not be considered down for being unregistered.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_agent: bool,
-    /// Reboot that the machine needs but that rebootd does not start, because `strategy` is `off`.
+    /// Reboot that the machine needs but that rebootd does not start, because `strategy` is `off` or it is for
+    /// `preexisting_kernel`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "required")]
     pub required_reboot: Option<PendingManualReboot>,
+    /// The newer kernel that was installed before any rebootd looked for one. It triggers no reboot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub preexisting_kernel: Option<String>,
     /// `None` if rebootd is of version 0.2 or earlier, which knows neither policies nor patch rollouts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policy: Option<PolicyStatus>,

@@ -416,6 +416,9 @@ pub struct UnitState {
     /// The dependencies with which systemd has stopped this started unit. It starts again when they are back.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub stopped_with: Vec<UnitName>,
+    /// Something other than the agent has stopped this started service, which did not exit by itself.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub was_stopped: bool,
     /// Human-readable error that keeps the unit from its desired state.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[serde(rename = "problem")]
@@ -510,6 +513,7 @@ mod tests {
             failed_moves: FailedMoves::new(),
             withdrawn: false,
             stopped_with: Vec::new(),
+            was_stopped: false,
             error: String::new(),
         };
         let text = serde_json::to_string(&state).unwrap();

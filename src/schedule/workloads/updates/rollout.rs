@@ -94,6 +94,7 @@ impl UnitUpdate<'_> {
             update: None,
             replicas: None,
             image_pull: None,
+            has_quoted_commands: false,
             secrets: options.secrets.keys().map(|name| (name.clone(), None)).collect(),
             ..options.clone()
         };
