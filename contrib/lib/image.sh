@@ -6,7 +6,7 @@ image_packages=systemd,systemd-sysv,dbus,polkitd,iproute2,iputils-ping,procps,cu
 # Packages added for a release named like "trixie+podman". Busybox is the content of the lab's container images.
 image_podman_packages=podman,crun,netavark,aardvark-dns,nftables,catatonit,busybox-static,docker-registry
 # That image also has the programs that the manual's guides use.
-image_podman_packages+=,git,haproxy,iputils-arping,nginx,openssl,valkey-server
+image_podman_packages+=,caddy,git,haproxy,iputils-arping,nginx,openssl,valkey-server
 # The maintenance test runs PostgreSQL, and connects to it from Perl.
 image_podman_packages+=,libdbd-pg-perl,postgresql
 # Units that cannot work in a container or could start in the middle of a test.
@@ -129,7 +129,7 @@ image_build_podman() {
     image_build "$@"
     rm "$root/etc/systemd/system-generators/podman-system-generator"
     # Tests start a server when they need one. Podman's own services would only prolong the boot.
-    rm -f "$root"/etc/systemd/system/*.wants/{docker-registry,haproxy,netavark,nginx,podman,postgresql,valkey}*
+    rm -f "$root"/etc/systemd/system/*.wants/{caddy,docker-registry,haproxy,netavark,nginx,podman,postgresql,valkey}*
     # PostgreSQL's package has created a database cluster. A test creates its own.
     rm -rf "$root"/{etc,var/lib}/postgresql/*
     # The host's dpkg installs Muster's package, and fails on an override that names an owner whom the host lacks.

@@ -91,7 +91,7 @@ fn example_folders_pass_a_dry_run(one: Machine<'_>) {
             .map(|entry| entry.expect("list the examples").path())
     };
     let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("contrib/examples");
-    one.ok(&["echo password | muster secret set shop-db"]);
+    one.ok(&["for name in shop-db db-passwords; do echo password | muster secret set $name; done"]);
     for folder in entries(&examples).filter(|path| path.is_dir()) {
         let copy = |path: &Path| {
             format!(

@@ -206,7 +206,9 @@ fn example_rotates_its_password_without_a_failed_request() {
         (lab.machine(1), Path::new(env!("CARGO_MANIFEST_DIR")).join("contrib/examples/shop"));
     for name in ["shop@.container", "shop.env", "httpd.conf", "visits.cgi"] {
         let text = std::fs::read_to_string(example.join(name)).expect("read the example");
-        machine.write(&format!("/srv/shop/{name}"), &text.replace("db.example.com", "127.0.0.1"));
+        // The test has a database of its own, on the host.
+        let text = text.replace("db.service.muster", "127.0.0.1").replace("WaitFor=heartbeat:db", "");
+        machine.write(&format!("/srv/shop/{name}"), &text.replace("PublishPort=809%i:809%i", "Network=host"));
     }
     machine.write("/srv/database", DATABASE);
     shell(machine, "lab-image docker.io/library/busybox:1.37; systemd-run perl /srv/database");

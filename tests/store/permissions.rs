@@ -192,7 +192,7 @@ async fn builtin_role_reconciliation_is_idempotent() {
     assert!(matches!(nobody, Err(ClientError::AccessDenied { .. })), "{nobody:?}");
 }
 
-/// A row of the table in `contrib/doc/security.md`.
+/// A row of the table in `contrib/doc/appendix/stolen-machines.md`.
 struct PermissionRow<'a> {
     /// A key or an API path.
     path: String,
@@ -238,8 +238,11 @@ async fn machine_permissions_match_the_documented_table() {
     let roles = builtin_roles::machine_role_names(&id(ID));
     let (cluster, _root) = start_with_auth(&[("stolen", &roles)]).await;
     let node = &cluster.nodes[0];
-    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/contrib/doc/security.md"));
-    let page = page.expect("the page about security");
+    let page = std::fs::read_to_string(concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/contrib/doc/appendix/stolen-machines.md"
+    ));
+    let page = page.expect("the page about stolen machines");
     let rows = parse_permission_table(&page);
     assert!(rows.len() > 25, "{} rows", rows.len());
     for PermissionRow { path, reads, writes } in &rows {
@@ -263,7 +266,7 @@ async fn machine_permissions_match_the_documented_table() {
         WRITES.iter().for_each(|(method, query, body)| check(writes, method, query, body));
     }
     // The table must cover every key prefix in keys.md.
-    let keys = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/contrib/doc/keys.md"));
+    let keys = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/contrib/doc/appendix/keys.md"));
     let keys = keys.expect("the page about keys");
     for family in keys.lines().filter_map(|line| line.strip_prefix("| `/muster/")) {
         let name = family.split(['/', '`']).next().expect("a name");

@@ -5,15 +5,17 @@ use std::borrow::Cow;
 use clap_mangen::roff::{Inline, Roff, bold, italic, roman};
 use pulldown_cmark::{Event, HeadingLevel, Options, Parser, Tag, TagEnd};
 
-/// Extracts the sections with the given level-2 headings, in that order. Returns the whole document if `headings` is
-/// empty.
+/// Extracts the sections with the given headings of level 2 or 3, in that order and at level 2. Returns the whole document if
+/// `headings` is empty.
 pub(super) fn extract_sections<'a>(document: &'a str, headings: &[&str]) -> Cow<'a, str> {
     if headings.is_empty() {
         return document.into();
     }
     let section = |heading: &&str| {
         let begin = format!("\n## {heading}\n");
-        let after = document.split_once(&begin).map_or("", |(_, after)| after);
+        let subsection = || document.split_once(&format!("\n### {heading}\n"))?.1.split("\n### ").next();
+        let after =
+            document.split_once(&begin).map(|(_, after)| after).or_else(subsection).unwrap_or_default();
         let text = after.split_once("\n## ").map_or(after, |(section, _)| section);
         format!("{begin}{text}\n")
     };

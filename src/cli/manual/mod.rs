@@ -24,6 +24,11 @@ const DAEMON_COMMANDS: [&str; 6] = ["agent", "dns", "guard", "rebootd", "store",
 const REBOOTS_DOC: &str = include_str!("../../../contrib/doc/reboots.md");
 const HEARTBEATS_DOC: &str = include_str!("../../../contrib/doc/heartbeats.md");
 const UNITS_DOC: &str = include_str!("../../../contrib/doc/units.md");
+const PLACEMENT_DOC: &str = include_str!("../../../contrib/doc/placement.md");
+const FAILURES_DOC: &str = include_str!("../../../contrib/doc/failures.md");
+const SYSTEMD_DOC: &str = include_str!("../../../contrib/doc/systemd.md");
+const OPTIONS_DOC: &str = include_str!("../../../contrib/doc/options.md");
+const BUDGETS_DOC: &str = include_str!("../../../contrib/doc/budgets.md");
 const RESOURCES_DOC: &str = include_str!("../../../contrib/doc/resources.md");
 const UPDATES_DOC: &str = include_str!("../../../contrib/doc/updates.md");
 const ETCDCTL_DOC: &str = include_str!("../../../contrib/doc/etcdctl.md");
@@ -34,14 +39,12 @@ const RUN_DOC: &str = include_str!("../../../contrib/doc/run.md");
 
 /// Documentation to append to the manual pages of commands. Each entry has a command name, a Markdown document and the
 /// headings of the sections to include. An empty list includes the whole document.
-const COMMAND_PAGE_APPENDICES: [(&str, &str, &[&str]); 9] = [
-    (
-        "agent",
-        UNITS_DOC,
-        &["How the agent runs units", "Placement", "Local and reserved unit names", "Logs", "Machines"],
-    ),
+const COMMAND_PAGE_APPENDICES: [(&str, &str, &[&str]); 11] = [
+    ("agent", SYSTEMD_DOC, &[]),
+    ("agent", PLACEMENT_DOC, &["Machines", "How a machine is chosen", "Duplicate machine IDs"]),
+    ("agent", UNITS_DOC, &["Logs"]),
     ("agent", SETTINGS_DOC, &["[agent]"]),
-    ("budget", REBOOTS_DOC, &["Budgets"]),
+    ("budget", BUDGETS_DOC, &[]),
     ("dns", SETTINGS_DOC, &["[dns]"]),
     ("notify", include_str!("../../../contrib/doc/notifications.md"), &[]),
     ("rebootd", REBOOTS_DOC, &[]),
@@ -55,13 +58,19 @@ const COMMAND_PAGE_APPENDICES: [(&str, &str, &[&str]); 9] = [
 type DocSections = &'static [(&'static str, &'static [&'static str])];
 
 /// Manual pages that describe file formats (section 5). Each entry has the page's name, summary and content.
-const FILE_FORMAT_PAGES: [(&str, &str, DocSections); 2] = [
+const FILE_FORMAT_PAGES: [(&str, &str, DocSections); 3] = [
+    ("muster.options", "index of the [X-Muster] options of unit files", &[(OPTIONS_DOC, &[])]),
     ("muster.toml", "Muster configuration file", &[(SETTINGS_DOC, &[])]),
     (
         "muster.unit",
         "cluster options in unit files",
         &[
-            (UNITS_DOC, &["Unit files", "Replicas", "Units that fail", "Units that must not run twice"]),
+            (UNITS_DOC, &["Unit files", "Replicas"]),
+            (PLACEMENT_DOC, &["Constraints", "Rules for constraints"]),
+            (
+                FAILURES_DOC,
+                &["Units that fail", "Units that must not run twice", "Restrictions of OnPartition=stop"],
+            ),
             (RESOURCES_DOC, &["Claims", "Capacity", "Preemption"]),
             (UPDATES_DOC, &["Update options", "Failed updates"]),
             (HEARTBEATS_DOC, &["Sending heartbeats", "Recovery actions"]),
@@ -247,14 +256,14 @@ mod tests {
         let pages = FILE_FORMAT_PAGES.iter().chain(&EMULATED_PROGRAM_PAGES).flat_map(|(.., parts)| *parts);
         for (document, headings) in appendices.iter().chain(pages) {
             for heading in *headings {
-                assert!(document.contains(&format!("\n## {heading}\n")), "{heading}");
+                assert!(document.contains(&format!("## {heading}\n")), "{heading}");
             }
         }
     }
 
     #[test]
-    fn unit_files_have_a_page_with_every_option() {
-        let page = page_of("muster.unit.5");
+    fn unit_files_and_their_options_have_pages() {
+        let page = page_of("muster.unit.5") + &page_of("muster.options.5");
         for part in [
             ".TH MUSTER.UNIT 5",
             ".SH REPLICAS",

@@ -44,7 +44,9 @@ const GUIDES: &[Topic] = topics! { "guides/":
     "patch-and-reboot",
     "floating-address",
     "load-balancer",
+    "https",
     "deploy-from-git",
+    "image-updates",
     "dead-machine",
     "lost-cluster",
     "dashboard-proxy",
@@ -53,13 +55,16 @@ const GUIDES: &[Topic] = topics! { "guides/":
 const REFERENCE: &[Topic] = topics! { "":
     "adopt" as "adoption",
     "backup" as "backups",
+    "budgets",
     "certificates",
+    "concepts",
     "conditions",
     "containers",
     "dashboard",
     "store" as "etcd-api",
     "etcd-v3",
     "etcdctl",
+    "failures",
     "files",
     "apply" as "folders",
     "glossary",
@@ -67,14 +72,15 @@ const REFERENCE: &[Topic] = topics! { "":
     "heartbeats",
     "install",
     "jobs",
-    "keys",
     "locks",
     "members",
     "metrics",
     "moving",
     "notifications",
+    "options",
     "patching",
     "performance",
+    "placement",
     "problems",
     "reboots",
     "resources",
@@ -83,11 +89,14 @@ const REFERENCE: &[Topic] = topics! { "":
     "security",
     "services",
     "settings",
+    "systemd",
     "timeline",
     "trouble",
     "units",
     "updates",
 };
+
+const APPENDIX: &[Topic] = topics! { "appendix/": "keys", "stolen-machines" };
 
 /// Released names of topics that have become part of another topic.
 const ALIASES: [(&str, &str); 7] = [
@@ -101,7 +110,7 @@ const ALIASES: [(&str, &str); 7] = [
 ];
 
 fn all_topics() -> impl Iterator<Item = &'static Topic> {
-    GUIDES.iter().chain(REFERENCE)
+    GUIDES.iter().chain(REFERENCE).chain(APPENDIX)
 }
 
 fn find_topic(name: &str) -> Option<&'static Topic> {
@@ -149,10 +158,11 @@ pub(crate) fn add_help_topics(command: Command) -> Command {
 fn print_topic(topic: &str) -> Result<(), Failure> {
     if topic == "topics" {
         let line = |topic: &Topic| format!("  {:<18}{}\n", topic.name, page_title(topic.markdown));
-        let [guides, reference] = [GUIDES, REFERENCE].map(|part| part.iter().map(line).collect::<String>());
+        let [guides, reference, appendix] =
+            [GUIDES, REFERENCE, APPENDIX].map(|part| part.iter().map(line).collect::<String>());
         out!(
-            "Run `muster help TOPIC` to read a topic, or `muster help COMMAND` for help on a command.\n\n\
-             Guides:\n{guides}\nReference:\n{reference}"
+            "Run `muster help TOPIC` to read a topic, or `muster help COMMAND` for help on a command.\n\
+             Begin with `muster help concepts`.\n\nGuides:\n{guides}\nReference:\n{reference}\nAppendix:\n{appendix}"
         );
         return Ok(());
     }
@@ -229,7 +239,7 @@ mod tests {
 
     #[test]
     fn every_page_for_users_is_a_topic() {
-        for directory in ["", "guides"] {
+        for directory in ["", "appendix", "guides"] {
             let directory = format!("{}/../../contrib/doc/{directory}", env!("CARGO_MANIFEST_DIR"));
             for entry in std::fs::read_dir(directory).unwrap() {
                 let path = entry.unwrap().path().display().to_string();

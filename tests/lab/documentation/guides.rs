@@ -17,14 +17,16 @@ use crate::patching::Repository;
 const STEP_TIMEOUT: Duration = Duration::from_secs(600);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-const SERVICE_GUIDES: [&str; 9] = [
+const SERVICE_GUIDES: [&str; 11] = [
     "follow-a-key",
     "standby",
     "dead-man-switch",
     "failure-messages",
     "floating-address",
     "load-balancer",
+    "https",
     "deploy-from-git",
+    "image-updates",
     "application",
     "dashboard-proxy",
 ];
