@@ -106,7 +106,9 @@ fn logs_roles_and_a_lost_quorum() {
     one.write("/root/web.service", &format!("{DAEMON}\n[X-Fleet]\nGlobal=true"));
     one.ok(&["muster unit start /root/web.service"]);
     // The command returns once a global unit runs on one machine.
-    wait_for("web on all machines", TIMEOUT, || one.ok(&["muster unit ls web"]).matches("running").count() == 3);
+    wait_for("web on all machines", TIMEOUT, || {
+        one.ok(&["muster unit ls web"]).matches("running").count() == 3
+    });
     lab.machines().skip(1).for_each(|machine| machine.kill());
     let gone = "m2 does not answer; it ran web.service. m3 does not answer; it ran web.service.";
     expect_message(&receiver, "quorum", 1, "open", &["m1 finds no quorum", gone]);
