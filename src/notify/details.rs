@@ -23,7 +23,9 @@ use super::message::{Details, Message};
 
 /// Time after which a message goes out without a detail.
 const DETAIL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The same for the lost members. Their endpoints may be tried first, and a survivor then waits 3 s for a quorum.
+
+/// Time after which a message about a lost quorum goes out without the names of the lost members. Their endpoints may be
+/// tried first, and a survivor then waits 3 s for a quorum.
 const LOST_MEMBERS_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Limit on the causes, and on the logs, that are looked up for one message.

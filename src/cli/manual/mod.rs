@@ -256,7 +256,8 @@ mod tests {
         let pages = FILE_FORMAT_PAGES.iter().chain(&EMULATED_PROGRAM_PAGES).flat_map(|(.., parts)| *parts);
         for (document, headings) in appendices.iter().chain(pages) {
             for heading in *headings {
-                assert!(document.contains(&format!("## {heading}\n")), "{heading}");
+                let section = markdown::extract_sections(document, &[heading]);
+                assert_ne!(section.trim(), format!("## {heading}"), "the section is missing or empty");
             }
         }
     }
