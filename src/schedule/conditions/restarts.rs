@@ -74,7 +74,10 @@ fn available_at(
     now: Duration,
 ) -> Option<Duration> {
     let id = copy.machine_id?;
-    let is_healthy = copy.is_finished || is_healthy(facts.cluster.copy(copy.unit, id));
+    let status = facts.cluster.copy(copy.unit, id);
+    // A machine refuses a restart whose keys have changed again. The old process serves until the next one.
+    let awaits_next_restart = is_restart_pending(copy) && status.has_error && is_working(status);
+    let is_healthy = copy.is_finished || is_healthy(status) || awaits_next_restart;
     let main_pid = facts.state(copy.unit, id).and_then(|state| state.main_pid);
     let configured = copy.record.options.update.as_ref().and_then(|policy| policy.configured_healthy_time());
     let healthy_time = configured.unwrap_or(DEFAULT_HEALTHY_TIME);
