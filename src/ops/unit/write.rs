@@ -95,7 +95,9 @@ impl UnitWriter<'_> {
                 )
             };
             let (before, after) = (&effect.before, &effect.after);
-            &(&in_use(before) - &in_use(after)) | &(&in_history(before) - &in_history(after))
+            // The write decides which earlier versions stay in use.
+            let current = BTreeSet::from_iter(after.iter().map(|record| record.hash.clone()));
+            &(&in_use(before) - &current) | &(&in_history(before) - &in_history(after))
         };
         let hashes = effects.iter().flat_map(dropped).collect();
         if let Err(error) = delete_unused_unit_files(self.client, hashes).await {
