@@ -123,14 +123,23 @@ impl<'a> StartResourceCheck<'a> {
             cluster.units.get(unit).filter(|record| record.options.resources.requires_free_resources());
         let Some(record) = record.filter(|record| !record.options.global) else { return false };
         let Some(placement) = cluster.placements.get(unit) else { return false };
+        let may_hold_victim = || {
+            self.machines_with_preempted_unit
+                .get_or_init(|| machines_with_preempted_unit(cluster))
+                .contains(id)
+        };
+        if is_assigned(cluster, id, unit, &wanted.hash) {
+            // The unit was stopped, and so loaded, while it waited for its victims.
+            let stored = cluster.assignments.get(id).and_then(|units| units.get(unit)?.as_ref());
+            let mut preemptions = cluster.placements.values().filter_map(|other| other.preempted.as_ref());
+            return wanted.desired == DesiredUnitState::Launched
+                && stored.is_some_and(|stored| stored.desired == DesiredUnitState::Loaded)
+                && may_hold_victim()
+                && preemptions.any(|preemption| preemption.by == *unit && preemption.machine == *id);
+        }
         // For a scheduled job, delay even the loading, because a loaded job may start a run at any time.
         (wanted.desired == DesiredUnitState::Launched || record.options.job.is_scheduled())
-            && !is_assigned(cluster, id, unit, &wanted.hash)
-            && (record.options.resources.claim.exceeds(&placement.claim)
-                || self
-                    .machines_with_preempted_unit
-                    .get_or_init(|| machines_with_preempted_unit(cluster))
-                    .contains(id))
+            && (record.options.resources.claim.exceeds(&placement.claim) || may_hold_victim())
     }
 }
 
