@@ -39,6 +39,7 @@ pub(super) struct MoveProgress {
     has_crashed: bool,
     /// The old copy has been in service discovery. Its file, which says so too, may have been deleted.
     may_have_clients: bool,
+    had_heartbeat: bool,
     drain: DrainTimer,
 }
 
@@ -55,6 +56,7 @@ impl MoveProgress {
         policy: &UpdatePolicy,
         now: Duration,
     ) -> Option<MoveVerdict> {
+        self.had_heartbeat |= old.has_heartbeat;
         // A start job can outlast automatic restarts, and the generation is reported only when it ends.
         let is_restarting = new.status.health == Health::Down(DownCause::Restarting);
         let health = Some(new.status.health).filter(|_| !new.status.lag.placement).unwrap_or(Health::Unknown);
@@ -91,7 +93,9 @@ impl MoveProgress {
     }
 
     fn drain_old_copy(&mut self, old: CopyStatus, drain_time: Duration, now: Duration) -> MoveVerdict {
-        self.may_have_clients |= old.has_heartbeat || old.health == Health::Starting(StartStage::Unchecked);
+        self.may_have_clients |= old.has_heartbeat
+            || old.health == Health::Starting(StartStage::Unchecked)
+            || old.health.is_serving() && self.had_heartbeat;
         if self.may_have_clients
             && self.drain.observe(old.has_heartbeat, now).is_none_or(|time| time < drain_time)
         {
