@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use muster_base::ids::UnitName;
 
 use crate::unitfile::quadlet::{data_volume_name, is_relative_volume_source};
-use crate::unitfile::{self, UnitFileEntry};
+use crate::unitfile::{self, UnitFileEntry, command_line};
 
 /// Paths whose content does not outlive a boot, or belongs to the machine rather than to a unit.
 const TRANSIENT_PATHS: [&str; 10] =
@@ -99,7 +99,9 @@ pub fn data_locations(unit: &UnitName, entries: &[UnitFileEntry]) -> BTreeSet<Da
         let before_colon = |text| str::split(text, ':').next().unwrap_or_default().trim_matches('"');
         match entry.key.as_str() {
             "StateDirectory" => {
-                let paths = entry.value.split_whitespace().map(|it| before_colon(it).trim_end_matches('/'));
+                let words = command_line::split_leniently(&entry.value);
+                let paths =
+                    words.iter().map(|word| word.split(':').next().unwrap_or_default().trim_end_matches('/'));
                 locations.extend(paths.map(|path| DataLocation::StateDirectory(path.into())))
             }
             "Volume" => locations.extend([location(before_colon(&entry.value))]),
@@ -121,13 +123,15 @@ fn mount_sources(value: &str) -> impl Iterator<Item = &str> {
     value.split(',').filter_map(|it| it.strip_prefix("source=").or(it.strip_prefix("src=")))
 }
 
+/// Returns whether the source of a mount can hold a unit's data.
+pub fn is_persistent(source: &str) -> bool {
+    let is_below =
+        |path: &&str| source.strip_prefix(path).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
+    !TRANSIENT_PATHS.iter().any(is_below)
+}
+
 fn keeps_data(entry: &UnitFileEntry) -> bool {
     let is_read_only = |option: &str| matches!(option, "ro" | "readonly" | "ro=true" | "readonly=true" | "O");
-    let is_persistent = |source: &str| {
-        let is_below =
-            |path: &&str| source.strip_prefix(path).is_some_and(|it| it.is_empty() || it.starts_with('/'));
-        !TRANSIENT_PATHS.iter().any(is_below)
-    };
     match (&*entry.section, entry.key.as_str()) {
         ("Service", "StateDirectory") => !entry.value.is_empty(),
         // A volume without a source is removed with its container.
@@ -178,6 +182,16 @@ mod tests {
         let expected = ["muster-db_data", "named", "systemd-a", "/var/lib/one", "/var/lib/two", "/srv/db"];
         assert_eq!(Vec::from_iter(found.iter().map(DataLocation::to_string)), expected);
         assert_eq!(found.iter().filter(|it| it.is_portable()).count(), 5);
+    }
+
+    #[test]
+    fn a_quoted_state_directory_is_one_location() {
+        let entries = unitfile::parse("[Service]\nStateDirectory=\"my db\" 'a b:link' c/").unwrap();
+        let found = data_locations(&"db.service".parse().unwrap(), &entries);
+        assert_eq!(
+            Vec::from_iter(found.iter().map(DataLocation::to_string)),
+            ["/var/lib/a b", "/var/lib/c", "/var/lib/my db"]
+        );
     }
 
     #[test]
