@@ -121,14 +121,14 @@ async fn run_services(
         saved_units: saved_sender,
         states,
         events: UnitEventLog::open(&settings.run_directory),
+        old_data: units::old_data::OldData::load(&settings.state_directory, &info.id),
         id_claim: id_claim.clone(),
         health_reports: lost,
         metrics: metrics.clone(),
         container_dns: settings.container_dns,
     };
     let (executor, events) = (RunExecutor::new(&context), context.events.clone());
-    let transfers =
-        data_receiver.map(|it| TransferService::new(&context, settings.state_directory.clone(), it));
+    let transfers = data_receiver.map(|data| TransferService::new(&context, &settings.state_directory, data));
     let directory = Mirror::open(&client, &model::machine_dir(&info.id));
     let sender = UnitHeartbeatSender::new(&context, settings, directory.clone(), published.clone(), losses);
     let adopted = AdoptedUnitObserver::new(&context, info.since.clone(), ttl);

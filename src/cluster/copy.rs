@@ -22,6 +22,8 @@ pub struct CopyStatus {
     pub is_withdrawn: bool,
     /// The machine reports why it cannot bring the copy to its desired state.
     pub has_error: bool,
+    /// One of systemd's `Condition…=` settings has kept the copy from starting.
+    pub is_skipped: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -159,6 +161,7 @@ impl CopyStatus {
         has_heartbeat: false,
         is_withdrawn: false,
         has_error: false,
+        is_skipped: false,
     };
 
     /// Returns whether the copy serves, and has not been told to leave service discovery.
@@ -173,9 +176,12 @@ impl Snapshot {
         let copy = (unit.clone(), id.clone());
         let Some(record) = record else { return self.copy_status_for(&copy, CopyGoal::default()) };
         let placement = self.placements.valid(unit).filter(|_| !record.options.global);
+        // An update withdraws a copy in its version, from which the assignment's `withdrawn` follows.
+        let mut replaced = placement.and_then(|it| replaced_file_hash(record, it)).cloned();
         let (record, generation, unit_generation) = match placement.map(|it| (it, it.machine.as_ref())) {
             _ if record.options.global => {
                 let global = GlobalCopy::new(record, self.assignments.valid(&copy));
+                replaced = global.version.and_then(|version| version.withdrawn);
                 (global.record, global.generation, record.generation)
             }
             Some((placement, Some(placed))) if placed == id => {
@@ -183,14 +189,17 @@ impl Snapshot {
             }
             // A unit that waits for a machine keeps running as it is; new requests do not reach it.
             Some((_, None)) => (record, 0, 0),
-            _ => (record, 0, record.generation),
+            // The old copy of a move follows no version.
+            _ => {
+                replaced = None;
+                (record, 0, record.generation)
+            }
         };
         let needs_heartbeat = record.options.has_heartbeat;
         let goal = CopyGoal { hash: Some(&record.hash), generation, unit_generation, needs_heartbeat };
         let mut status = self.copy_status_for(&copy, goal);
-        // An update withdraws a replica in its placement, from which the assignment follows.
-        let replaced = placement.and_then(|it| replaced_file_hash(record, it));
-        status.is_withdrawn |= replaced.is_some() && replaced == self.states.valid(&copy).map(|it| &it.hash);
+        status.is_withdrawn |=
+            self.states.valid(&copy).is_some_and(|state| replaced.as_ref() == Some(&state.hash));
         status
     }
 
@@ -220,6 +229,7 @@ impl Snapshot {
                     .zip(info)
                     .is_some_and(|(it, info)| it.withholds(unit, &info.boot_id)),
             has_error: !state.error.is_empty(),
+            is_skipped: state.is_skipped_by_systemd(),
         }
     }
 

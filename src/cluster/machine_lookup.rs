@@ -90,6 +90,11 @@ impl MachineLookup {
         lookup::find(&current.collect::<Vec<_>>(), text).cloned().or(found)
     }
 
+    /// Like [`Self::find`], but a name that a present machine shares with an absent one is ambiguous.
+    pub fn find_among_all(&self, text: &str) -> Result<MachineId, MachineLookupError> {
+        lookup::find(&self.known_machines, text).cloned()
+    }
+
     /// Like [`Self::find`], but also accepts the full ID of a machine that has not joined yet.
     pub fn find_or_parse_id(&self, text: &str) -> Result<MachineId, MachineLookupError> {
         let is_id = text.len() == MACHINE_ID_HEX_DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit());

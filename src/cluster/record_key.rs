@@ -17,7 +17,10 @@ pub enum RecordKey {
     Unit(UnitName),
     Placement(UnitName),
     Update(UnitName),
+    LastCopyWait(UnitName),
     Home(UnitName),
+    OldDataReport(MachineId),
+    OldDataNotice(MachineId),
     Move(UnitName),
     TransferOrder(UnitName),
     Transfer(UnitName),
@@ -77,6 +80,7 @@ impl RecordKey {
                 .map(Self::Update)
                 .or_else(|| model::images::parse_key(key).map(|_| Self::ImageDigests))
                 .or_else(|| homes::parse_home_key(key).map(Self::Home))
+                .or_else(|| model::withdrawal::parse_last_copy_wait_key(key).map(Self::LastCopyWait))
                 .or_else(|| transfer::parse_progress_key(key).map(Self::Transfer))
                 .or_else(|| model::parse_unit_key(key).map(Self::Placement)),
             "machines" => match model::parse_machine_key(key) {
@@ -90,6 +94,7 @@ impl RecordKey {
                 .map(|(id, unit)| Self::Assignment((unit, id)))
                 .or_else(|| model::withdrawal::parse_withdrawal_key(key).map(Self::Withdrawal))
                 .or_else(|| transfer::parse_notice_key(key).map(Self::TransferNotice))
+                .or_else(|| homes::parse_old_data_notice_key(key).map(Self::OldDataNotice))
                 .or_else(|| run::parse_run_assignment_key(key).map(Self::RunAssignment))
                 .or_else(|| run::parse_failure_notice_key(key).map(Self::RunFailureNotice)),
             "settings" => adoption::parse_record_key(key)
@@ -120,6 +125,7 @@ impl RecordKey {
             "balance" => homes::parse_move_key(key)
                 .map(Self::Move)
                 .or_else(|| transfer::parse_order_key(key).map(Self::TransferOrder))
+                .or_else(|| homes::parse_old_data_report_key(key).map(Self::OldDataReport))
                 .or_else(|| transfer::parse_report_key(key).map(Self::TransferReport)),
             _ if key == CA_RECORD_KEY => Some(Self::Authority),
             _ if key == store_nodes::STORE_NODES_KEY => Some(Self::StoreNodes),

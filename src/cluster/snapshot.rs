@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 use muster_base::ids::{AdmissionId, MachineId, SecretName, UnitName};
 use muster_config::{ClientApi, RebootPolicy};
 use muster_model::homes::transfer::{self, TransferNotice, TransferOrder, TransferProgress, TransferReport};
-use muster_model::homes::{Home, MoveRequest};
+use muster_model::homes::{Home, MoveRequest, OldDataNotice, OldDataReport};
 use muster_model::images::ImageDigests;
 use muster_model::records::adoption::{AdoptedUnit, AdoptedUnitReport, AdoptionRecord};
 use muster_model::records::budget::{Budget, MaxUnavailable};
@@ -24,7 +24,7 @@ use muster_model::records::store_nodes::StoreNodes;
 use muster_model::records::unit::{AssignmentRecord, PlacementRecord, UnitRecord, UnitState};
 use muster_model::records::update::{UpdateProgress, parse_progress_key};
 use muster_model::tree::{VersionedValue, is_at_or_below};
-use muster_model::withdrawal::{MachineWithdrawal, parse_withdrawal_key};
+use muster_model::withdrawal::{LastCopyWait, MachineWithdrawal, parse_withdrawal_key};
 
 use super::record_key::RecordKey;
 use super::table::{Invalid, Row, Table, set_entry};
@@ -36,7 +36,10 @@ pub struct Snapshot {
     pub units: Table<UnitName, UnitRecord>,
     pub placements: Table<UnitName, PlacementRecord>,
     pub updates: Table<UnitName, UpdateProgress>,
+    pub last_copy_waits: Table<UnitName, LastCopyWait>,
     pub homes: Table<UnitName, Home>,
+    pub old_data_reports: Table<MachineId, OldDataReport>,
+    pub old_data_notices: Table<MachineId, OldDataNotice>,
     pub moves: Table<UnitName, MoveRequest>,
     pub transfer_orders: Table<UnitName, TransferOrder>,
     pub transfers: Table<UnitName, TransferProgress>,
@@ -136,11 +139,26 @@ impl Snapshot {
         let path = key.to_string();
         set_entry(&mut self.indexes, &path, file.map(|file| file.modified_index));
         let record = RecordKey::parse(key)?;
-        let invalid = match &record {
+        let invalid = self.set_record(&record, &path, file);
+        set_entry(&mut self.invalid, &path, invalid);
+        Some(record)
+    }
+
+    /// Puts a record into its table. Returns why it is invalid, if it is.
+    fn set_record(
+        &mut self,
+        record: &RecordKey,
+        key: &String,
+        file: Option<&VersionedValue>,
+    ) -> Option<Invalid> {
+        match record {
             RecordKey::Unit(unit) => self.units.set(unit, key, file),
             RecordKey::Placement(unit) => self.placements.set(unit, key, file),
             RecordKey::Update(unit) => self.updates.set(unit, key, file),
+            RecordKey::LastCopyWait(unit) => self.last_copy_waits.set(unit, key, file),
             RecordKey::Home(unit) => self.homes.set(unit, key, file),
+            RecordKey::OldDataReport(id) => self.old_data_reports.set(id, key, file),
+            RecordKey::OldDataNotice(id) => self.old_data_notices.set(id, key, file),
             RecordKey::Move(unit) => self.moves.set(unit, key, file),
             RecordKey::TransferOrder(unit) => self.transfer_orders.set(unit, key, file),
             RecordKey::Transfer(unit) => self.transfers.set(unit, key, file),
@@ -181,7 +199,7 @@ impl Snapshot {
                 Some(Invalid::new(key, &file.value.trim().parse::<MaxUnavailable>().err()?))
             }),
             RecordKey::RebootPause => validate::<RebootPause>(key, file),
-            RecordKey::RebootdInfo => self.rebootd_infos.set(&path, key, file),
+            RecordKey::RebootdInfo => self.rebootd_infos.set(key, key, file),
             RecordKey::HandledTriggers => validate::<HandledTriggers>(key, file),
             RecordKey::RebootPolicy => {
                 file.and_then(|file| Some(Invalid::new(key, &RebootPolicy::from_json(&file.value).err()?)))
@@ -196,9 +214,7 @@ impl Snapshot {
             RecordKey::RunExecution => validate::<ExecutionRecord>(key, file),
             RecordKey::Authority => validate::<AuthorityRecord>(key, file),
             RecordKey::StoreNodes => validate::<StoreNodes>(key, file),
-        };
-        set_entry(&mut self.invalid, &path, invalid);
-        Some(record)
+        }
     }
 
     /// Like [`Self::set`], and adds the change to `changes`.

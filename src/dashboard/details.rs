@@ -20,10 +20,10 @@ use muster_model::records::machine::MachineInfo;
 use muster_model::records::reboot::RebootGroup;
 use muster_model::records::unit::{UnitRecord, UnitState};
 use muster_model::unitfile::secret_versions::unpin;
-use muster_model::{self as model, CLUSTER_NAME_KEY, RecordTime, replicas};
+use muster_model::{self as model, CLUSTER_NAME_KEY, replicas};
 use muster_ops as ops;
 use muster_reboot::records::RebootRecords;
-use muster_reboot::rollout::{RebootForecast, simulate_drain};
+use muster_reboot::rollout::{RebootForecast, simulate_drain, units_that_stop};
 use muster_schedule::budget;
 use muster_status::ClusterView;
 use muster_status::job_status::{is_job, job_state, next_run_text, result_text, run_cause_text};
@@ -239,9 +239,10 @@ pub(crate) async fn show_reboot_plan(call: &ApiCall, client: &Client) -> ApiResu
     cluster.may_declare_dead = true;
     let simulate = move || {
         let turns = reboots.iter().enumerate().map(|(position, reboot)| {
-            let (from, to) = reboot.downtime.map(|(from, to)| (RecordTime::new(from), RecordTime::new(to))).unzip();
-            let moves = if position < MAX_SIMULATED_DRAINS { simulate_drain(&mut cluster, reboot) } else { Vec::new() };
-            json!({ "machine": reboot.id, "from": from, "to": to, "moves": moves, "blocked_by": blocked.get(&reboot.id) })
+            let simulated = (position < MAX_SIMULATED_DRAINS)
+                .then(|| (simulate_drain(&mut cluster, reboot), units_that_stop(&cluster, reboot)));
+            let (moves, stops) = simulated.unwrap_or_default();
+            reboot.to_json(&moves, &stops, &blocked)
         });
         turns.collect::<Vec<_>>()
     };

@@ -1,6 +1,8 @@
-//! Taking a copy out of service discovery before a planned stop, and the wait that lets its clients notice.
+//! The waits before a planned stop: for another copy of the service, and for clients to notice that this one has left
+//! service discovery.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -8,6 +10,9 @@ use serde::{Deserialize, Serialize};
 use muster_base::ids::{MachineId, UnitName};
 
 use crate::ASSIGNMENTS_DIR;
+
+/// Directory of the [`LastCopyWait`] records, except those of reboots.
+pub const LAST_COPY_WAITS_DIR: &str = "/muster/schedule/waits";
 
 /// Maximum time to wait for an agent to delete the heartbeat of a withdrawn copy. Agents of version 0.1 never delete it.
 pub const HEARTBEAT_REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -23,6 +28,69 @@ pub struct MachineWithdrawal {
     pub units: BTreeMap<UnitName, String>,
     /// The longest `UpdateDrain=` of the units.
     pub drain_ms: u64,
+    /// Set while the reboot may not go on. `units` is then empty.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub waits_for: Option<LastCopyWait>,
+}
+
+/// `/muster/schedule/waits/UNIT`: a planned step that would stop the last serving copy of a service.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LastCopyWait {
+    pub step: PlannedStepKind,
+    pub service: String,
+    /// The unit of the last serving copy.
+    pub unit: UnitName,
+    /// The unit of the copy that must serve first.
+    pub awaited: UnitName,
+    /// Human-readable words that follow the name of `awaited`, such as "on m2, which is starting".
+    pub state: String,
+    /// No other copy is on its way, so the wait will not end by itself.
+    pub is_broken: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum PlannedStepKind {
+    Update,
+    Restart,
+    Move,
+    Preemption,
+    Reboot,
+    /// A command of `muster run` that uses budgets.
+    Run,
+    /// An operator's order to stop or remove a copy.
+    Stop,
+}
+
+impl fmt::Display for PlannedStepKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(serde_json::json!(self).as_str().unwrap_or_default())
+    }
+}
+
+impl LastCopyWait {
+    /// Returns the words that follow "waiting for", with the way out if the wait will not end by itself.
+    pub fn reason(&self) -> String {
+        let Self { service, unit, awaited, state, .. } = self;
+        let last = if unit == awaited { "the copy that would stop" } else { unit.as_str() };
+        let reason = format!("{awaited} {state}, because {last} is the last serving copy of {service}");
+        if !self.is_broken {
+            return reason;
+        }
+        let budget = service.replace(|letter: char| !letter.is_ascii_alphanumeric(), "-");
+        format!(
+            "{reason}; repair that, or accept an outage with `muster budget set {budget}-outage \
+             --units '{unit}' --max-unavailable 100%` and remove that budget afterwards"
+        )
+    }
+}
+
+pub fn last_copy_wait_key(unit: &UnitName) -> String {
+    format!("{LAST_COPY_WAITS_DIR}/{unit}")
+}
+
+pub fn parse_last_copy_wait_key(key: &str) -> Option<UnitName> {
+    key.strip_prefix(LAST_COPY_WAITS_DIR)?.strip_prefix('/')?.parse().ok()
 }
 
 impl MachineWithdrawal {

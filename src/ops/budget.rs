@@ -77,6 +77,35 @@ pub(super) fn budget_excess(
     })
 }
 
+/// Returns a warning for each budget that stopping all copies of these global `units` exceeds. Budgets hold only the planned
+/// steps of a global unit, and refuse no order.
+pub(super) async fn global_stop_warnings(
+    client: &Client,
+    units: &[&UnitName],
+) -> Result<Vec<String>, OpsError> {
+    let budgets = if units.is_empty() { Vec::new() } else { read_budgets(client).await.unwrap_or_default() };
+    if budgets.is_empty() {
+        return Ok(Vec::new());
+    }
+    let cluster = match read_cluster(client).await {
+        Err(error) if error.is_denied() => return Ok(Vec::new()),
+        cluster => cluster?,
+    };
+    let warning = |(name, budget): &(String, Budget)| {
+        let covered = budget_members(&cluster, name, budget);
+        let copies = covered
+            .members
+            .difference(&covered.down)
+            .filter_map(|member| budget::parse_copy_member_name(member));
+        let count = copies.filter(|(unit, _)| units.contains(&unit)).count();
+        let limit = budget.max_unavailable.to_count(covered.members.len());
+        (count > limit).then(|| {
+            format!("this exceeds a budget: {count} copies stop at once, but budget {name} allows {limit}")
+        })
+    };
+    Ok(budgets.iter().filter_map(warning).collect())
+}
+
 /// Returns a warning if interrupting `units` now exceeds a budget: when `muster apply` would refuse or wait.
 pub(super) async fn interruption_warning(
     client: &Client,

@@ -21,17 +21,36 @@ pub struct LeftData {
     pub data: BTreeSet<String>,
     /// Whether a unit of this name would start on the machine again.
     pub is_home: bool,
+    /// Whether a move with `--force` has found the data in its way.
+    pub is_set_aside: bool,
 }
 
-/// Lists the data of each unit, its home last.
+/// Lists the data of each unit, its home last. Data that another unit now uses is not left behind.
 pub fn list(cluster: &ClusterState) -> Vec<LeftData> {
+    let homes = cluster.homes.iter().filter(|(unit, _)| is_home_in_use(cluster, unit));
+    let in_use: BTreeSet<(&MachineId, &String)> =
+        homes.flat_map(|(_, home)| home.data.iter().map(|location| (&home.machine, location))).collect();
+    let mut all = remembered(cluster);
+    all.retain_mut(|left| {
+        let has_names = !left.data.is_empty();
+        left.data.retain(|location| !in_use.contains(&(&left.machine, location)));
+        !has_names || !left.data.is_empty()
+    });
+    all
+}
+
+fn remembered(cluster: &ClusterState) -> Vec<LeftData> {
     let of_all_units = cluster.homes.iter().flat_map(|(unit, home)| {
-        home.left_behind(is_home_in_use(cluster, unit)).map(|place| LeftData {
+        let set_aside = home.set_aside.iter().map(|place| (place, true));
+        let places =
+            set_aside.chain(home.left_behind(is_home_in_use(cluster, unit)).map(|place| (place, false)));
+        places.map(|(place, is_set_aside)| LeftData {
             unit: unit.clone(),
             machine: place.machine.clone(),
             hostname: place.hostname.clone(),
             data: place.data.clone(),
-            is_home: place.machine == home.machine,
+            is_home: place.machine == home.machine && !is_set_aside,
+            is_set_aside,
         })
     });
     of_all_units.collect()
@@ -52,7 +71,7 @@ pub async fn forget(
 
 /// Forgets the data on a machine that has left the cluster, so that no new unit waits for it.
 pub async fn forget_machine(client: &Client, cluster: &ClusterState, id: &MachineId) -> Result<(), OpsError> {
-    for left in list(cluster).iter().filter(|left| left.machine == *id) {
+    for left in remembered(cluster).iter().filter(|left| left.machine == *id) {
         forget(client, &left.unit, id).await?;
     }
     Ok(())

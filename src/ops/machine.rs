@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
-use muster_client::{Client, ClientError, PutOptions};
-use muster_cluster::machine_infos;
+use muster_client::{Client, ClientError, PutOptions, RecordError};
+use muster_cluster::{Snapshot, machine_infos};
+use muster_model::homes::transfer::{ORDERS_DIR, order_key};
 use muster_model::records::machine::{MachineInfo, MachineSettings};
 use muster_model::{self as model, Key, REBALANCE_REQUEST_KEY, RecordTime};
 use muster_schedule::ClusterState;
 
 use super::OpsError;
-use super::placement::transfer::call_off_drain;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MachineChange {
@@ -100,4 +100,19 @@ pub async fn request_rebalance(client: &Client) -> Result<u64, ClientError> {
         .await?
         .node
         .modified_index)
+}
+
+/// Deletes the orders that a drain of machine `id` has given. A group whose data has arrived stays on its target.
+async fn call_off_drain(client: &Client, id: &MachineId) -> Result<(), RecordError> {
+    let snapshot = match Snapshot::load(client, &[ORDERS_DIR]).await {
+        // A user with rights on machines alone has given no orders.
+        Err(error) if error.is_denied() => return Ok(()),
+        snapshot => snapshot?,
+    };
+    for (unit, _) in
+        snapshot.transfer_orders.all_valid().filter(|(_, order)| order.drain && order.from == *id)
+    {
+        client.delete_if_present(order_key(unit).path(), false).await?;
+    }
+    Ok(())
 }

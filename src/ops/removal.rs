@@ -8,6 +8,7 @@ use tokio::time::Instant;
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::{Client, ClientError};
 use muster_cluster::EnrolledMachines;
+use muster_model::homes::transfer::REPORTS_DIR;
 use muster_model::options::partition;
 use muster_model::records::patch::PATCH_DIR;
 use muster_model::records::store_nodes::{STORE_NODES_KEY, StoreNodeEntry, StoreNodes};
@@ -67,7 +68,8 @@ pub async fn revoked_machines(client: &Client) -> Result<BTreeMap<MachineId, Opt
 async fn delete_machine_keys(client: &Client, id: &MachineId) -> Result<(), OpsError> {
     client.delete_if_present(&model::lease_guard_key(id), true).await?;
     let write_patterns = builtin_roles::machine_role(id).permissions.write;
-    for directory in [MACHINES_DIR, REFUSED_MACHINES_DIR, HEARTBEATS_DIR, REBOOT_DIR, PATCH_DIR] {
+    for directory in [MACHINES_DIR, REFUSED_MACHINES_DIR, HEARTBEATS_DIR, REBOOT_DIR, PATCH_DIR, REPORTS_DIR]
+    {
         let files = client.read_tree(directory).await?.files;
         let writable_prefix = |key: &String| {
             write_patterns

@@ -191,7 +191,7 @@ async fn require_budget_covers_machines(
     let budget =
         books::parse_budget(name, &client.read_value(&budget::record_key(name)).await?.ok_or_else(unknown)?)?;
     let cluster = books::read_cluster(client).await?;
-    let budget::BudgetMembers { members: counted, adopted, .. } =
+    let budget::BudgetMembers { members: counted, by_machine: adopted, .. } =
         books::budget_members(&cluster, name, &budget);
     let runs_there = |unit: &String| {
         let unit = unit.parse().ok();

@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use jiff::Timestamp;
+use serde_json::{Value, json};
 
 use muster_base::clock::wall_time;
-use muster_base::ids::MachineId;
+use muster_base::ids::{MachineId, UnitName};
 use muster_client::Client;
-use muster_model::records::budget::MaxUnavailable;
+use muster_model::records::budget::{BudgetMembers, MaxUnavailable};
 use muster_model::records::machine::MachineInfo;
 use muster_model::records::reboot::{RebootPhase, RebootdInfo};
 use muster_model::time::window;
@@ -137,10 +138,12 @@ async fn suspending_budgets(client: &Client) -> Result<RebootBlockers, RebootErr
     }
     let cluster = budget::read_cluster(client).await.map_err(RebootError::store("read the units"))?;
     for (name, budget) in budgets {
-        let members = budget::budget_members(&cluster, &name, &budget).members;
+        let BudgetMembers { members, by_machine, .. } = budget::budget_members(&cluster, &name, &budget);
+        let is_covered =
+            |id: &&MachineId| members.contains(id.as_str()) || by_machine.contains_key(id.as_str());
         let of_units =
             cluster.running.iter().filter(|(unit, _)| members.contains(unit.as_str())).flat_map(|it| it.1);
-        for id in of_units.chain(cluster.machines.keys().filter(|id| members.contains(id.as_str()))) {
+        for id in of_units.chain(cluster.machines.keys().filter(is_covered)) {
             blocked.insert(id.clone(), format!("budget {name} allows nothing to be unavailable"));
         }
     }
@@ -281,4 +284,27 @@ pub fn simulate_drain(cluster: &mut ClusterState, reboot: &PlannedReboot) -> Vec
         (machine.will_reboot, machine.will_shut_down) = (false, false);
     }
     moves
+}
+
+/// Returns the units that run on a machine and go down with it. Call this after [`simulate_drain`].
+pub fn units_that_stop(cluster: &ClusterState, reboot: &PlannedReboot) -> BTreeSet<UnitName> {
+    let Some(id) = reboot.downtime.map(|_| &reboot.id) else { return BTreeSet::new() };
+    let running = cluster.running.iter().filter(|(_, machines)| machines.contains(id)).map(|(unit, _)| unit);
+    let adopted =
+        cluster.adopted.iter().filter(|adopted| adopted.machine == *id).map(|adopted| &adopted.unit);
+    running.chain(adopted).cloned().collect()
+}
+
+impl PlannedReboot {
+    /// Returns the turn as `muster reboot plan` and the dashboard show it.
+    pub fn to_json(
+        &self,
+        moves: &[(String, MachineId)],
+        stops: &BTreeSet<UnitName>,
+        blocked: &RebootBlockers,
+    ) -> Value {
+        let (from, to) = self.downtime.map(|(from, to)| (RecordTime::new(from), RecordTime::new(to))).unzip();
+        let blocked_by = blocked.get(&self.id);
+        json!({ "machine": self.id, "from": from, "to": to, "moves": moves, "stops": stops, "blocked_by": blocked_by })
+    }
 }

@@ -6,8 +6,8 @@ use std::time::Duration;
 use muster_base::ids::{MachineId, UnitName};
 use muster_cluster::{Changes, CopyStatus, Row, Snapshot, expand_units, set_entry};
 use muster_model::ActiveState;
-use muster_model::homes::Home;
 use muster_model::homes::transfer::{TransferPhase, TransferProgress};
+use muster_model::homes::{Home, OldDataReport};
 use muster_model::options::resources::ResourceAmounts;
 use muster_model::records::adoption::AdoptedUnit;
 use muster_model::records::budget::{BUDGETS_DIR, Budget};
@@ -18,7 +18,7 @@ use muster_model::records::unit::{
     AssignmentRecord, DesiredUnitState, FailedMoves, PlacementRecord, UnitRecord, UnitState,
 };
 use muster_model::records::update::{self, UpdateProgress};
-use muster_model::withdrawal::MachineWithdrawal;
+use muster_model::withdrawal::{LastCopyWait, MachineWithdrawal};
 
 use super::conditions::ConditionStep;
 use super::secret_access::{SecretAccess, SecretRecords};
@@ -39,6 +39,10 @@ pub struct ClusterState {
     /// The current placements.
     pub placements: BTreeMap<UnitName, PlacementRecord>,
     pub homes: BTreeMap<UnitName, Home>,
+    /// The old copies that each machine reports, without those that it has been told to forget.
+    pub old_data: BTreeMap<MachineId, OldDataReport>,
+    /// The moves with data whose target has begun to set aside what it has, by the unit in their key.
+    pub installing_transfers: BTreeSet<UnitName>,
     /// The machine to which a user has asked to move each unit.
     pub moves: BTreeMap<UnitName, MachineId>,
     /// The machine on which a user has asked to forget each unit's data.
@@ -66,6 +70,12 @@ pub struct ClusterState {
     /// Machines whose copies must leave service discovery for a reboot, with the id of the boot that ends.
     pub leaving_discovery: BTreeMap<MachineId, String>,
     pub withdrawals: BTreeMap<MachineId, MachineWithdrawal>,
+    /// Machines that are shutting down or installing updates.
+    pub shutting_down: BTreeSet<MachineId>,
+    /// The steps that the last round has refused, because they would stop the last serving copy of a service.
+    pub last_copy_waits: BTreeMap<UnitName, LastCopyWait>,
+    /// Copies whose preemption, or whose restart as a global copy, this round has not admitted.
+    pub held_copies: BTreeSet<CopyKey>,
     /// The restarts of global copies that `RestartOn=` asks for now.
     pub global_restarts: Vec<ConditionStep>,
     /// The `oneshot` services that have succeeded. Each value has the machine that ran the service and the generation of
@@ -238,8 +248,10 @@ impl ClusterState {
             let requests = snapshot.moves.all_valid().filter(|(_, it)| it.forget == forget);
             requests.map(|(unit, it)| (unit.clone(), it.machine.clone())).collect()
         });
+        self.last_copy_waits = snapshot.last_copy_waits.to_map();
         let active = snapshot.transfers.all_valid().filter(|(_, it)| it.phase.is_active());
         self.transfers = active.map(|(unit, it)| (unit.clone(), it.clone())).collect();
+        self.refresh_data_reports(snapshot);
         let mut machines: BTreeSet<_> = changes.machines.union(&changes.reboots).collect();
         if changes.has_secrets {
             self.secrets = snapshot.secrets.to_map().into();
@@ -272,6 +284,20 @@ impl ClusterState {
     /// Derives replicas, timer links and groups again, after the caller has changed `units` or the version in a placement.
     pub fn expand_units(&mut self) {
         expand_units(&mut self.units, &self.placements, &self.updates);
+    }
+
+    fn refresh_data_reports(&mut self, snapshot: &Snapshot) {
+        self.old_data = snapshot.old_data_reports.to_map();
+        for (id, report) in &mut self.old_data {
+            let notice = snapshot.old_data_notices.valid(id);
+            report.retain(|unit, _| notice.and_then(|notice| notice.get(unit)) != Some(&None));
+        }
+        let is_installing = |(unit, progress): &(&UnitName, &TransferProgress)| {
+            let report = snapshot.transfer_reports.valid(&((*unit).clone(), progress.order.to.clone()));
+            report.is_some_and(|report| report.id == progress.order.id && report.is_installing)
+        };
+        self.installing_transfers =
+            self.transfers.iter().filter(is_installing).map(|(unit, _)| unit.clone()).collect();
     }
 
     /// Returns whether the machine's state has changed.

@@ -1,13 +1,57 @@
-//! Keeps the status and the heartbeat of each copy in the [`ClusterState`] current.
+//! Keeps the status, the heartbeat and the withdrawal of each copy in the [`ClusterState`] current.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_cluster::{Changes, CopyStatus, Row, Snapshot, set_entry};
+use muster_model::records::reboot::RebootPhase;
+use muster_model::records::unit::{AssignmentRecord, DesiredUnitState};
+use muster_model::withdrawal::DrainTimer;
 
-use super::cluster::ClusterState;
+use super::cluster::{ClusterState, CopyKey};
+
+/// The timers of all withdrawn copies. They restart with the scheduler, which never hastens a stop.
+#[derive(Default)]
+pub(crate) struct DrainTimers(BTreeMap<CopyKey, DrainTimer>);
+
+impl DrainTimers {
+    /// Sets [`ClusterState::unlisted_for`]. Must be called in every round.
+    pub(crate) fn observe(&mut self, cluster: &mut ClusterState, now: Duration) {
+        let mut earlier = std::mem::take(&mut self.0);
+        cluster.unlisted_for.clear();
+        for (unit, copies) in &cluster.copies {
+            for (id, _) in copies.iter().filter(|(_, status)| status.is_withdrawn) {
+                let copy = (unit.clone(), id.clone());
+                let mut timer = earlier.remove(&copy).unwrap_or_default();
+                let time = timer.observe(cluster.services.contains_key(&copy), now);
+                cluster.unlisted_for.extend(time.map(|time| (copy.clone(), time)));
+                self.0.insert(copy, timer);
+            }
+        }
+    }
+}
 
 impl ClusterState {
+    /// Returns the machines that have been told to load or run a global unit, absent ones included.
+    pub fn global_assignments<'a>(
+        &'a self,
+        unit: &'a UnitName,
+    ) -> impl Iterator<Item = (&'a MachineId, &'a AssignmentRecord)> {
+        let assigned =
+            self.assignments.iter().filter_map(|(id, units)| Some((id, units.get(unit)?.as_ref()?)));
+        assigned.filter(|(_, assignment)| assignment.desired > DesiredUnitState::Inactive)
+    }
+
+    /// Returns whether a machine's reboot has been admitted, and may stop its copies at any moment.
+    pub(crate) fn is_going_down(&self, id: &MachineId) -> bool {
+        let withdrawal = self.withdrawals.get(id).zip(self.leaving_discovery.get(id));
+        self.shutting_down.contains(id)
+            || withdrawal.is_some_and(|(withdrawal, boot_id)| {
+                withdrawal.boot_id == *boot_id && withdrawal.waits_for.is_none()
+            })
+    }
+
     /// Derives again the copies of `units`, those on `machines`, and those with a changed heartbeat.
     pub(super) fn refresh_copies(
         &mut self,
@@ -50,14 +94,22 @@ impl ClusterState {
             .collect()
     }
 
-    /// Returns whether the machine's withdrawal record, or the need for one, has changed.
+    /// Returns whether the machine's withdrawal record, the need for one, or its shutdown has changed.
     pub(super) fn refresh_withdrawal(&mut self, snapshot: &Snapshot, id: &MachineId) -> bool {
         let reboot = snapshot.reboots.of_machine(id).filter_map(Row::valid).find(|it| it.leaves_discovery);
         let boot_id = reboot.map(|it| &it.boot_id);
         let has_need_changed =
             set_entry(&mut self.leaving_discovery, id, boot_id.cloned()).as_ref() != boot_id;
+        let mut reboots = snapshot.reboots.of_machine(id).filter_map(Row::valid);
+        let has_shutdown_changed =
+            match reboots.any(|reboot| reboot.phase == RebootPhase::Leaving || reboot.is_installing()) {
+                true => self.shutting_down.insert(id.clone()),
+                false => self.shutting_down.remove(id),
+            };
         let stored = snapshot.withdrawals.valid(id);
-        set_entry(&mut self.withdrawals, id, stored.cloned()).as_ref() != stored || has_need_changed
+        set_entry(&mut self.withdrawals, id, stored.cloned()).as_ref() != stored
+            || has_need_changed
+            || has_shutdown_changed
     }
 }
 

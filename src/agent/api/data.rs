@@ -11,15 +11,15 @@ use muster_base::ids::{MachineId, UnitName};
 use muster_daemon::http::HttpBody;
 use muster_model::Key;
 use muster_model::builtin_roles::parse_machine_user;
-use muster_model::homes::transfer::{
-    ARCHIVE_ROUTE, TransferReport, TransferStage, USAGE_ROUTE, order_key, report_key,
-};
+use muster_model::homes::transfer::{ARCHIVE_ROUTE, SURVEY_ROUTE, USAGE_ROUTE, order_key, report_key};
 use muster_model::options::local_data::DataLocation;
 
 use super::clients::{StoreClients, client_certificate};
 use super::fleet::AgentApiError;
 use crate::transfers::host::disk::DiskRequest;
+use crate::transfers::host::needs::UnitNeeds;
 use crate::transfers::host::stream_from_disk;
+use crate::units::unit_text::fetch_unit_file;
 
 /// Limit on the measurements and archives in progress.
 const MAX_DATA_READERS: usize = 8;
@@ -38,6 +38,7 @@ pub(super) async fn handle_request(
     let response = match route {
         _ if request.method() != Method::GET => return None,
         USAGE_ROUTE => usage_response(clients, request).await,
+        SURVEY_ROUTE => survey_response(clients, request).await,
         ARCHIVE_ROUTE => archive_response(clients, me, request).await,
         _ => return None,
     };
@@ -66,8 +67,27 @@ async fn usage_response(
 ) -> Result<Response<HttpBody>, AgentApiError> {
     clients.authorize_operator(request, "measuring the data of units").await?;
     let location: DataLocation = parameter(request, "location", |text| serde_json::from_str(text).ok())?;
+    answer_from_disk(&DiskRequest::Measure(location)).await
+}
+
+async fn survey_response(
+    clients: &StoreClients,
+    request: &Request<Bytes>,
+) -> Result<Response<HttpBody>, AgentApiError> {
+    clients.authorize_operator(request, "examining a unit for its move").await?;
+    let unit: UnitName = parameter(request, "unit", |text| text.parse().ok())?;
+    let hash: String = parameter(request, "hash", |text| {
+        text.bytes().all(|byte| byte.is_ascii_hexdigit()).then(|| text.into())
+    })?;
+    let text =
+        fetch_unit_file(&clients.machine_client, &unit, &hash).await.map_err(AgentApiError::internal)?;
+    answer_from_disk(&DiskRequest::Survey(UnitNeeds::new(&unit, &text))).await
+}
+
+/// Runs a request whose output fits into the queue.
+async fn answer_from_disk(request: &DiskRequest) -> Result<Response<HttpBody>, AgentApiError> {
     let (_permit, (sender, receiver)) = (reserve_reader()?, mpsc::channel(QUEUED_CHUNKS));
-    stream_from_disk(&DiskRequest::Measure(location), &sender).await.map_err(AgentApiError::internal)?;
+    stream_from_disk(request, &sender).await.map_err(AgentApiError::internal)?;
     Ok(Response::new(HttpBody::Stream(receiver)))
 }
 
@@ -111,8 +131,8 @@ async fn authorize_archive(
     let index: usize = parameter(request, "index", |text| text.parse().ok())?;
     let order = read(clients, &order_key(&unit)).await?;
     let order = order.filter(|it| it.id == id && it.to == caller && it.from == *me).ok_or_else(denied)?;
-    let is_open = read(clients, &report_key(&unit, &order.from)).await?
-        == Some(TransferReport { id, stage: TransferStage::Stopped });
+    let is_open =
+        read(clients, &report_key(&unit, &order.from)).await?.is_some_and(|report| report.offers(id));
     order.data.get(index).filter(|_| is_open).cloned().ok_or_else(denied)
 }
 

@@ -22,6 +22,7 @@ use super::unit_table::{ConvertedUnit, RunningJob, UnitPrefetchHandle, UnitTable
 use crate::steps::UnitAssignment;
 use crate::units::containers;
 use crate::units::credentials::{DeliveryError, SecretSource};
+use crate::units::host_units::describe_name_conflict;
 use crate::units::image_digest::{DigestError, DigestResolver};
 use crate::units::saved_units::SavedUnit;
 use crate::units::unit_text::fetch_unit_file;
@@ -86,6 +87,49 @@ pub(super) fn spawn_fetch(
         DriverTaskResult::Fetched { unit, hash, outcome }
     });
     units.track_job(name, RunningJob { number, is_start: false, missing_target: None, task });
+}
+
+/// Does what the first start of a unit on this machine would, up to its installation: checks its name, delivers its secrets
+/// and pulls its images. Returns `Ok(false)` if the store has not answered.
+pub(crate) async fn rehearse_start(
+    resolver: &DigestResolver<'_>,
+    hash: &str,
+    dns: Option<Ipv4Addr>,
+) -> Result<bool, String> {
+    let DigestResolver { client, systemd, files, unit, cancel } = *resolver;
+    let looked_up =
+        tokio::try_join!(systemd.unit_search_path(), systemd.look_up_units(std::slice::from_ref(unit)));
+    let Ok((directories, origins)) = looked_up else { return Ok(false) };
+    let host_files = files.find_local_unit_files(unit, &directories);
+    if let Some(conflict) = origins
+        .first()
+        .and_then(|origin| describe_name_conflict(unit, origin, &host_files, &files.fragment_paths(unit)))
+    {
+        return Err(conflict);
+    }
+    let prepare = async {
+        let text = fetch_unit_file(client, unit, hash).await.map_err(FetchOutcome::ReadFailed)?;
+        let delivered =
+            files.credentials.deliver(systemd, SecretSource::Store(client), unit, hash, &text).await;
+        let text = delivered.map_err(FetchOutcome::DeliveryFailed)?.unwrap_or(text);
+        if let Some(service) =
+            convert(resolver, &translate_dependencies(&text).unwrap_or(text), None, dns).await?
+        {
+            containers::pull_images(systemd, files, unit, &service, cancel)
+                .await
+                .map_err(FetchOutcome::PullFailed)?;
+        }
+        Ok(())
+    };
+    match prepare.await {
+        Ok(()) => Ok(true),
+        Err(FetchOutcome::PullFailed(problem)) => Err(problem),
+        Err(FetchOutcome::ConversionFailed(error)) => Err(error.to_string()),
+        Err(FetchOutcome::DeliveryFailed(error)) if !matches!(error, DeliveryError::Unreachable(_)) => {
+            Err(error.to_string())
+        }
+        Err(_) => Ok(false),
+    }
 }
 
 /// Converts a Quadlet to a service that names its image by the recorded digest. `saved` replaces the unreachable store.

@@ -8,7 +8,7 @@
 mod apply;
 mod dependencies;
 mod dependents;
-mod fetch;
+pub(crate) mod fetch;
 mod health_reports;
 mod install_section;
 mod installer;
@@ -53,6 +53,7 @@ use crate::presence::UnitStates;
 use crate::steps::UnitAssignment;
 use crate::units::drift::detect_drift;
 use crate::units::files::{AgentFileError, AgentFiles};
+use crate::units::old_data::OldData;
 use crate::units::saved_units::SavedUnits;
 use dependents::DependentTracker;
 use fetch::cancel_obsolete_fetches;
@@ -85,6 +86,7 @@ pub(crate) struct DriverContext {
     /// Channel that passes the current unit states to the task that writes them to the store.
     pub states: watch::Sender<UnitStates>,
     pub events: UnitEventLog,
+    pub old_data: OldData,
     /// Tells whether this machine still owns its machine id in the store. The driver applies assignments only while it
     /// does.
     pub id_claim: MachineIdClaim,
@@ -159,6 +161,8 @@ impl UnitDriver {
             id_claim.clone(),
         );
         let _cleanup = AbortOnDropHandle::new(process::spawn(cleanup));
+        let report = self.context.old_data.report(client.clone(), id_claim.clone());
+        let _report = AbortOnDropHandle::new(process::spawn(report));
         let variables = self.context.followed_keys.clone().follow_assignments(assignments.clone());
         let _variables = AbortOnDropHandle::new(process::spawn(variables));
         loop {
@@ -274,6 +278,8 @@ impl UnitDriver {
         let mut desired = assignments::parse_assignments(&assignments, &managed);
         desired
             .postpone_outdated_starts(&self.context.agent_session, |unit| self.units.completed_request(unit));
+        let on_old_data = self.context.old_data.update(&assignments);
+        desired.units.extend(on_old_data.into_iter().map(|unit| (unit, UnitAssignment::Unchanged)));
         // A moved unit keeps running here until it is healthy on its new machine.
         let is_running = |unit: &UnitName| self.units[unit].status.as_ref().is_none_or(UnitStatus::is_alive);
         desired.moved_away.retain(|unit, _| is_running(unit));

@@ -32,6 +32,7 @@ async fn start_offline(directory: &Path, systemd: &FakeSystemd, units: &[(&str, 
         (AgentFiles::open(directory, &directory.join("systemd")).unwrap(), "m1".parse().unwrap());
     let context = DriverContext {
         followed_keys: FollowedKeys::new(&client, &files, &machine_id),
+        old_data: crate::units::old_data::OldData::load(directory, &machine_id),
         agent_session: String::new(),
         assignments: Mirror::open(&client, "/muster/assignments/m1"),
         client,

@@ -76,6 +76,7 @@ pub fn gather_machine_info(settings: &AgentSettings, since: String) -> Result<Ma
         can_adopt: true,
         can_follow_conditions: true,
         can_separate_volumes: true,
+        can_survey_units: true,
         can_deliver_credentials: true,
     })
 }

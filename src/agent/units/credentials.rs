@@ -76,6 +76,15 @@ impl CredentialDirectory {
         Self(run_directory.join("credentials"))
     }
 
+    /// Returns a directory beside this one, for the units that the order `id` is about to move here.
+    pub(crate) fn for_transfer(&self, id: u32) -> Self {
+        Self(self.0.with_file_name(format!("credentials-{id:08x}")))
+    }
+
+    pub(crate) fn remove(&self) -> io::Result<()> {
+        remove_directory(&self.0)
+    }
+
     /// Returns the mask for the secrets of all units here, because one unit may print what another has passed to it.
     pub fn secret_mask(&self) -> SecretMask {
         let entries = |directory: PathBuf| fs::read_dir(directory).into_iter().flatten().flatten();

@@ -10,11 +10,11 @@ use tokio::sync::watch;
 
 use muster_base::ids::UnitName;
 use muster_base::process;
-use muster_base::util::atomic_file::{self, DEFAULT_MODE};
 use muster_model::images::ImageDigest;
 use muster_model::records::unit::AssignmentRecord;
 
 use super::credentials::SealedSecrets;
+use super::state_file;
 
 /// File with the UUID of the hardware or VM. Unlike the machine id, this UUID is not copied with a disk.
 const PRODUCT_UUID_PATH: &str = "/sys/class/dmi/id/product_uuid";
@@ -79,7 +79,7 @@ pub fn load(directory: &Path, identity: &str) -> SavedUnits {
 pub async fn save_changes(state_dir: PathBuf, mut updates: watch::Receiver<SavedUnits>) {
     while updates.changed().await.is_ok() {
         let (saved, target_dir) = (updates.borrow_and_update().clone(), state_dir.clone());
-        let written = process::run_blocking(move || write_saved_units(&target_dir, &saved)).await;
+        let written = process::run_blocking(move || state_file::save(&target_dir, FILE_NAME, &saved)).await;
         if let Err(error) = written {
             // The outdated list may name a unit that has moved away. Removing it works on a full disk too.
             let _ = remove(&state_dir);
@@ -96,12 +96,6 @@ pub fn remove(directory: &Path) -> std::io::Result<()> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
         result => result,
     }
-}
-
-fn write_saved_units(directory: &Path, saved: &SavedUnits) -> std::io::Result<()> {
-    std::fs::create_dir_all(directory)?;
-    let temp_path = directory.join(format!(".{FILE_NAME}.new"));
-    atomic_file::replace(&directory.join(FILE_NAME), &temp_path, DEFAULT_MODE, &serde_json::to_vec(saved)?)
 }
 
 #[cfg(test)]
@@ -121,7 +115,7 @@ mod tests {
         let units = BTreeMap::from([("a.service".parse().unwrap(), unit)]);
         let saved = SavedUnits { machine: "one".into(), units };
         assert_eq!(load(directory.path(), "one").units.len(), 0);
-        write_saved_units(directory.path(), &saved).unwrap();
+        state_file::save(directory.path(), FILE_NAME, &saved).unwrap();
         assert_eq!(load(directory.path(), "one"), saved);
         assert_eq!(load(directory.path(), "two").units.len(), 0);
         std::fs::write(directory.path().join(FILE_NAME), "half of").unwrap();

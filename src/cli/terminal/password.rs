@@ -39,6 +39,23 @@ pub(crate) fn read_line() -> Result<String, Failure> {
         .map_err(|error| Failure::new(format!("cannot read a line of standard input: {error}")))
 }
 
+/// Asks `question` and fails unless the answer is "yes". Without a terminal it asks nothing, so that scripts go on.
+pub(crate) fn confirm_on_terminal(question: &str) -> Result<(), Failure> {
+    match ask_on_terminal(&format!("{question} Type yes: "))? {
+        Some(answer) if answer != "yes" => Err(Failure::new("cancelled; nothing was changed")),
+        _ => Ok(()),
+    }
+}
+
+/// Returns the answer to `prompt`, or `None` without a terminal.
+pub(crate) fn ask_on_terminal(prompt: &str) -> Result<Option<String>, Failure> {
+    if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
+        return Ok(None);
+    }
+    err!("{prompt}");
+    Ok(Some(read_line()?.trim().into()))
+}
+
 fn read_password_line() -> io::Result<String> {
     let input = io::stdin();
     let _no_echo = if input.is_terminal() { Some(NoEchoGuard::new(&input)?) } else { None };

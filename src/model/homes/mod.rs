@@ -2,11 +2,14 @@
 
 pub mod transfer;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use muster_base::ids::{MachineId, UnitName};
+
+use crate::records::unit::is_zero;
+use crate::{ASSIGNMENTS_DIR, Key};
 
 /// Directory of the [`Home`] records. It is inside the placements directory, so one watch sees both in order.
 pub const HOMES_DIR: &str = "/muster/schedule/homes";
@@ -26,19 +29,50 @@ pub struct Home {
     /// The homes that the unit has moved away from. Their own lists are empty.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub earlier: Vec<Home>,
+    /// The directories into which a move with `--force` has put the data that it found, by machine.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub set_aside: Vec<Home>,
+    /// Rises with each move, so that a machine can tell a record from before the unit left it.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub moves: u64,
 }
+
+/// The machine to which a unit has moved, as its former home remembers it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewerHome {
+    pub machine: MachineId,
+    #[serde(deserialize_with = "muster_base::util::bounded::hostname")]
+    pub hostname: String,
+    /// [`Home::moves`] after that move.
+    pub moves: u64,
+}
+
+/// `/muster/balance/reports/ID/old-data`: the units of which a machine has an old copy. The machine keeps this on its disk
+/// too, so that it outlasts the store.
+pub type OldDataReport = BTreeMap<UnitName, NewerHome>;
+
+/// `/muster/assignments/ID/old-data`: what a machine has yet to add to its [`OldDataReport`], or to remove from it for `None`.
+pub type OldDataNotice = BTreeMap<UnitName, Option<NewerHome>>;
 
 impl Home {
     pub fn new(machine: MachineId, hostname: &str) -> Self {
-        Self { machine, hostname: hostname.into(), data: BTreeSet::new(), earlier: Vec::new() }
+        Self {
+            machine,
+            hostname: hostname.into(),
+            data: BTreeSet::new(),
+            earlier: Vec::new(),
+            set_aside: Vec::new(),
+            moves: 0,
+        }
     }
 
     /// Returns the record of a unit that has moved from this home to `machine`.
-    pub fn moved_to(mut self, machine: MachineId, hostname: &str) -> Self {
-        let mut earlier = std::mem::take(&mut self.earlier);
+    pub fn moved_to(mut self, NewerHome { machine, hostname, moves }: NewerHome) -> Self {
+        let (mut earlier, set_aside) =
+            (std::mem::take(&mut self.earlier), std::mem::take(&mut self.set_aside));
         let known = earlier.extract_if(.., |home| home.machine == machine).next();
-        earlier.push(self);
-        Self { earlier, ..known.unwrap_or_else(|| Self::new(machine, hostname)) }
+        earlier.push(Self { moves: 0, ..self });
+        Self { earlier, set_aside, moves, ..known.unwrap_or_else(|| Self::new(machine, &hostname)) }
     }
 
     /// Returns the places whose data is not in use. `is_in_use` is about the present home.
@@ -62,6 +96,22 @@ pub fn home_key(unit: &UnitName) -> String {
 
 pub fn parse_home_key(key: &str) -> Option<UnitName> {
     key.strip_prefix(HOMES_DIR)?.strip_prefix('/')?.parse().ok()
+}
+
+pub fn old_data_report_key(id: &MachineId) -> Key<OldDataReport> {
+    Key::new(format!("{}/{id}/old-data", transfer::REPORTS_DIR))
+}
+
+pub fn parse_old_data_report_key(key: &str) -> Option<MachineId> {
+    key.strip_prefix(transfer::REPORTS_DIR)?.strip_prefix('/')?.strip_suffix("/old-data")?.parse().ok()
+}
+
+pub fn old_data_notice_key(id: &MachineId) -> String {
+    format!("{ASSIGNMENTS_DIR}/{id}/old-data")
+}
+
+pub fn parse_old_data_notice_key(key: &str) -> Option<MachineId> {
+    key.strip_prefix(ASSIGNMENTS_DIR)?.strip_prefix('/')?.strip_suffix("/old-data")?.parse().ok()
 }
 
 pub fn move_key(unit: &UnitName) -> String {

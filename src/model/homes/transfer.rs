@@ -24,6 +24,8 @@ pub const TRANSFER_TTL_SECONDS: u64 = 7 * 24 * 60 * 60;
 
 /// The route of an agent's API that measures data.
 pub const USAGE_ROUTE: &str = "data/usage";
+/// The route of an agent's API that returns a [`UnitSurvey`].
+pub const SURVEY_ROUTE: &str = "data/survey";
 /// The route of an agent's API that hands data to the target of a transfer.
 pub const ARCHIVE_ROUTE: &str = "data/archive";
 
@@ -46,8 +48,14 @@ pub struct TransferOrder {
     pub private: Vec<DataLocation>,
     /// Size of the data at the time of the order.
     pub bytes: u64,
-    /// Data that already lies on the target may be replaced.
+    /// Data that already lies on the target may be set aside.
     pub force: bool,
+    /// The directories into which the target puts that data.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub set_aside: Vec<String>,
+    /// For each volume that has them, podman's options for its owner, such as `uid=70,gid=70`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub owners: BTreeMap<String, String>,
     /// The order belongs to a drain of `from`, and ends with it.
     pub drain: bool,
     pub since: RecordTime,
@@ -84,12 +92,23 @@ pub struct TransferReport {
     /// The [`TransferOrder::id`].
     pub id: u32,
     pub stage: TransferStage,
+    /// The target has begun to set its data aside, whatever came of it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(rename = "installing")]
+    pub is_installing: bool,
+}
+
+impl TransferReport {
+    /// Returns whether this report of the source opens the data of the order `id`.
+    pub fn offers(&self, id: u32) -> bool {
+        self.id == id && self.stage == TransferStage::Stopped
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum TransferStage {
-    /// The agent is ready for the transfer.
+    /// The agent is ready for the transfer. The target has the images of the units.
     Accepted,
     /// The source no longer has the units, and hands out their data.
     Stopped,
@@ -117,6 +136,34 @@ pub struct DataUsage {
     /// Identifies the file system that holds the location, or would hold it.
     pub device: u64,
     pub free_bytes: u64,
+    /// The mount points below the location, relative to it. They are no part of its data.
+    #[serde(default)]
+    pub mounts: Vec<String>,
+    /// The first few symbolic links that lead out of the location, as `NAME -> TARGET`, and the number of all.
+    #[serde(default)]
+    pub outward_links: (Vec<String>, u64),
+    /// The directory into which the present data would be set aside, without the order's id. Agents of earlier releases
+    /// report none, and would delete the data.
+    #[serde(default)]
+    pub aside_prefix: Option<String>,
+    /// podman's options for the owner of a volume.
+    #[serde(default)]
+    pub owner: Option<String>,
+}
+
+/// What one machine knows of a unit beyond its file.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnitSurvey {
+    /// What podman has mounted into the unit's container, each with whether it is writable. `None` if there is no container.
+    pub mounts: Option<Vec<(DataLocation, bool)>>,
+    /// The programs, users and groups that the unit needs and the machine lacks, such as "the user postgres".
+    pub missing: Vec<String>,
+    pub has_tar: bool,
+}
+
+/// Returns the name of a directory that belongs to the order `id`.
+pub fn with_order_id(prefix: &str, id: u32) -> String {
+    format!("{prefix}{id:08x}")
 }
 
 /// `/muster/assignments/MACHINE/transfers`: the orders that a machine should look at. It spares agents a watch of their own.

@@ -114,7 +114,7 @@ impl AdoptedUnit {
     /// Returns the name under which budgets list this unit. It includes the machine, because several machines can adopt
     /// units of the same name.
     pub fn budget_member_name(&self) -> String {
-        format!("{} on {}", self.unit, self.machine)
+        super::budget::copy_member_name(&self.unit, &self.machine)
     }
 }
 

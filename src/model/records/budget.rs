@@ -7,7 +7,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 
-use muster_base::ids::MachineId;
+use muster_base::ids::{MachineId, UnitName};
 
 use crate::RecordTime;
 use crate::options::UnitPatterns;
@@ -92,16 +92,28 @@ pub struct BudgetMembers {
     pub down: BTreeSet<String>,
     /// The units in `down` that may still be serving. Disrupting one of them needs room in the budget.
     pub unconfirmed: BTreeSet<String>,
-    /// The budget's adopted units, by machine id. Adopted units cannot move, so reserving a slot for a machine also
-    /// counts its adopted units as unavailable.
-    pub adopted: BTreeMap<String, Vec<String>>,
+    /// The budget's adopted units and copies of global units, by machine id. They cannot move, so a slot for a machine
+    /// counts them as unavailable too.
+    pub by_machine: BTreeMap<String, Vec<String>>,
+    /// The members that are copies of global units, with their machines.
+    pub global_copies: BTreeMap<String, MachineId>,
+}
+
+/// Returns the name under which budgets list an adopted unit, or one copy of a global unit.
+pub fn copy_member_name(unit: &UnitName, id: &MachineId) -> String {
+    format!("{unit} on {id}")
+}
+
+pub fn parse_copy_member_name(name: &str) -> Option<(UnitName, MachineId)> {
+    let (unit, id) = name.split_once(" on ")?;
+    Some((unit.parse().ok()?, id.parse().ok()?))
 }
 
 impl BudgetMembers {
     /// Returns the units and machines that the disruption reserved by `slot` makes unavailable.
     pub fn members_disrupted_by(&self, slot: &BudgetSlot) -> Vec<&String> {
-        let adopted = self.adopted.get(&slot.unit_or_machine).into_iter().flatten();
-        self.members.get(&slot.unit_or_machine).into_iter().chain(adopted).collect()
+        let copies = self.by_machine.get(&slot.unit_or_machine).into_iter().flatten();
+        self.members.get(&slot.unit_or_machine).into_iter().chain(copies).collect()
     }
 }
 
@@ -199,12 +211,19 @@ impl Budget {
         unavailable_after.extend(counted.iter().flat_map(|slot| covered.members_disrupted_by(slot)).cloned());
         let limit = self.max_unavailable.to_count(covered.members.len());
         let may_be_serving = |slot: &&BudgetSlot| {
-            covered.unconfirmed.contains(&slot.unit_or_machine)
+            covered.members_disrupted_by(slot).iter().any(|member| covered.unconfirmed.contains(*member))
                 && self.reserved_slots.iter().all(|held| held.unit_or_machine != slot.unit_or_machine)
         };
         // Allow a reservation that makes no further unit or machine unavailable, even above the limit.
         let is_disruptive = unavailable_after != unavailable || counted.iter().any(may_be_serving);
-        if unavailable_after.len() > limit && is_disruptive {
+        // Nothing can part a machine from its global copies, so they share a slot with whatever else stops there.
+        let is_bound_here = |member: &&String| {
+            let machine = covered.global_copies.get(*member);
+            machine.is_some() && counted.iter().all(|slot| slot.machine.as_ref() == machine)
+        };
+        let [others, others_after] = [&unavailable, &unavailable_after]
+            .map(|members| members.iter().filter(|member| !is_bound_here(member)).count());
+        if others_after.max(others + 1).min(unavailable_after.len()) > limit && is_disruptive {
             let names = unavailable.iter().cloned().collect::<Vec<_>>().join(", ");
             let unavailable = if names.is_empty() {
                 "currently unavailable: none".into()
@@ -243,6 +262,25 @@ pub fn parse_budget_key(key: &str) -> Option<&str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_global_copies_of_a_machine_share_a_slot_with_its_other_units() {
+        let mut covered = budget_members(&["db", "web"], &[]);
+        for (unit, id) in [("a", "m1"), ("b", "m1"), ("a", "m2")] {
+            let member = format!("{unit} on {id}");
+            covered.members.insert(member.clone());
+            covered.by_machine.entry(id.into()).or_default().push(member.clone());
+            covered.global_copies.insert(member, id.parse().unwrap());
+        }
+        let mut budget: Budget = serde_json::from_str(r#"{"max_unavailable":1}"#).unwrap();
+        let mut is_granted = |what: &str, id: &str| {
+            let slot = serde_json::json!({"what": what, "by": "reboot", "machine": id, "since": "2030-01-01T00:00:00Z", "reason": ""});
+            budget.reserve_slots(&covered, &[serde_json::from_value(slot).unwrap()]).is_ok()
+        };
+        let granted =
+            [("m1", "m1"), ("m2", "m2"), ("db", "m1"), ("web", "m1")].map(|(what, id)| is_granted(what, id));
+        assert_eq!(granted, [true, false, true, false]);
+    }
 
     fn slot(what: &str, by: DisruptionCause) -> BudgetSlot {
         let since = RecordTime::new("2026-01-31T12:00:00Z".parse().unwrap());
@@ -324,7 +362,7 @@ mod tests {
     #[test]
     fn slot_of_a_machine_covers_its_adopted_units() {
         let adopted = ["m1", "m2"].map(|id| (id.to_string(), vec![format!("a on {id}")])).into();
-        let covered = BudgetMembers { adopted, ..budget_members(&["a on m1", "a on m2"], &[]) };
+        let covered = BudgetMembers { by_machine: adopted, ..budget_members(&["a on m1", "a on m2"], &[]) };
         let mut budget = budget_with_limit("1");
         assert_eq!(budget.reserve_slots(&covered, &[slot("m1", DisruptionCause::Reboot)]), Ok(true));
         assert_eq!(

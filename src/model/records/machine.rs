@@ -74,6 +74,9 @@ pub struct MachineInfo {
     /// Whether this machine's agent can give each replica its own volume for a directory such as `./data`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub can_separate_volumes: bool,
+    /// Whether this machine's agent answers [`SURVEY_ROUTE`](crate::homes::transfer::SURVEY_ROUTE).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub can_survey_units: bool,
 }
 
 bounded_records!(MachineInfo);

@@ -7,12 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::concurrent::run_concurrently;
 use muster_client::{Client, PutOptions};
+use muster_cluster::EnrolledMachines;
 use muster_model::groups::group_members;
 use muster_model::homes::{MoveRequest, move_key};
 use muster_model::options::local_data::local_data_setting;
 use muster_model::records::unit::{DesiredUnitState, UnitRecord};
 use muster_model::replicas;
-use muster_schedule::budget::{BudgetError, budget_slots_for_stop, check_slots};
+use muster_model::withdrawal::{LastCopyWait, PlannedStepKind};
+use muster_schedule::budget::{BudgetError, PlannedStep, ServiceGate, budget_slots_for_stop, check_slots};
 use muster_schedule::planner::homes::{home_of, hostname, is_home_in_use};
 use muster_schedule::{ClusterState, plan};
 use muster_status::placement_notes::may_leave_data_behind;
@@ -88,6 +90,8 @@ impl UnitMove {
             }
         };
         warnings.extend(units.iter().filter(leaves_home).map(consequence));
+        warnings.extend(old_copy_warnings(client, &cluster, units.iter().filter(leaves_home)).await?);
+        warnings.extend(outage_warning(&cluster, &units));
         let calls_off = transfer::open_order(client, unit)
             .await?
             .is_some_and(|(_, it)| it.to != *target || !units.is_empty());
@@ -107,6 +111,41 @@ impl UnitMove {
         let index = client.put(&key, &put).await?.node.modified_index;
         Ok((key, index))
     }
+}
+
+/// Warns of the sticky `units` whose home Muster cannot reach, and therefore cannot stop.
+async fn old_copy_warnings<'a>(
+    client: &Client,
+    cluster: &ClusterState,
+    units: impl Iterator<Item = &'a UnitName>,
+) -> Result<Vec<String>, OpsError> {
+    let homes = units.filter_map(|unit| Some((unit, home_of(cluster, unit)?)));
+    let absent = Vec::from_iter(homes.filter(|(_, home)| !cluster.machines.contains_key(*home)));
+    let removed =
+        if absent.is_empty() { BTreeMap::new() } else { EnrolledMachines::load(client).await?.revoked };
+    let warning = |(unit, home): (&UnitName, &MachineId)| {
+        let state = match removed.contains_key(home) {
+            true => {
+                "was removed, so Muster will never stop that copy; stop it there, or power the machine off"
+            }
+            false => "is unreachable; that copy stops when the machine returns",
+        };
+        format!("the old copy of {unit} may still run on {}, which {state}", hostname(cluster, home))
+    };
+    Ok(absent.into_iter().map(warning).collect())
+}
+
+/// Warns if moving `units` stops the last serving copy of a service whose other copies are broken.
+pub(super) fn outage_warning<'a>(
+    cluster: &ClusterState,
+    units: impl IntoIterator<Item = &'a UnitName>,
+) -> Option<String> {
+    let stopping =
+        units.into_iter().filter(|unit| cluster.units.get(*unit).is_some_and(|record| !record.may_overlap()));
+    let wait = ServiceGate::default()
+        .check(cluster, &PlannedStep::of_units(cluster, PlannedStepKind::Move, stopping))?;
+    let LastCopyWait { unit, service, awaited, state, is_broken, .. } = wait;
+    is_broken.then(|| format!("{unit} is the last serving copy of {service}, and stops for its move; that leaves {awaited} {state}"))
 }
 
 /// Returns the warning for a unit file that keeps data on its machine.

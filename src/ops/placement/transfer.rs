@@ -2,26 +2,32 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
+use std::path::Path;
 use std::time::Duration;
+
+use serde::de::DeserializeOwned;
 
 use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
 use muster_base::process;
 use muster_base::util::concurrent::run_concurrently;
-use muster_client::{AgentClient, Client, RecordError, Swap};
+use muster_client::{AgentClient, Client, Swap};
 use muster_cluster::Snapshot;
-use muster_model::RecordTime;
 use muster_model::groups::group_members;
 use muster_model::homes::transfer::{
-    DataUsage, ORDERS_DIR, PROGRESS_DIR, TRANSFER_TTL_SECONDS, TransferOrder, USAGE_ROUTE, order_key,
+    DataUsage, ORDERS_DIR, PROGRESS_DIR, SURVEY_ROUTE, TRANSFER_TTL_SECONDS, TransferOrder, TransferPhase,
+    USAGE_ROUTE, UnitSurvey, order_key, with_order_id,
 };
 use muster_model::options::expand_specifiers;
 use muster_model::options::local_data::{DataLocation, data_locations};
 use muster_model::options::resources::Resource;
-use muster_model::unitfile;
+use muster_model::records::machine::MachineInfo;
+use muster_model::{Key, RecordTime, machine_info_key, unitfile};
 use muster_schedule::planner::homes::{home_of, hostname};
 use muster_schedule::{ClusterState, PlacementAction, plan};
 
+use super::outage_warning;
+use crate::machine::require_current_agents;
 use crate::{OpsError, read_stored_unit_file};
 
 /// Time in which an agent must measure one volume or directory.
@@ -37,6 +43,10 @@ pub struct GroupTransfer {
     pub to: String,
     /// Says for each location whether it is copied, and for the target whether it has room.
     pub details: Vec<String>,
+    /// The locations of the other units on the source and the target.
+    neighbors: Vec<(UnitName, DataLocation)>,
+    /// The locations of the group, portable or not.
+    locations: BTreeSet<DataLocation>,
 }
 
 /// The bytes that earlier transfers of one command will put on each file system of each machine.
@@ -66,6 +76,42 @@ pub async fn open_order(
     Ok(open.map(|(first, order)| (first.clone(), order.clone())))
 }
 
+/// Deletes the order of the unit's group if it has failed, which ends the problem about it.
+pub async fn dismiss_failed_move(client: &Client, unit: &UnitName) -> Result<(), OpsError> {
+    let snapshot = Snapshot::load(client, &[ORDERS_DIR, PROGRESS_DIR]).await?;
+    for (first, progress) in
+        snapshot.transfers.all_valid().filter(|(_, progress)| progress.phase == TransferPhase::Failed)
+    {
+        if snapshot.transfer_orders.valid(first) == Some(&progress.order)
+            && progress.order.units.contains_key(unit)
+        {
+            client.delete_if_present(order_key(first).path(), false).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Gets a JSON answer from the agent of machine `id`.
+async fn ask<T: DeserializeOwned>(
+    agents: &AgentClient,
+    id: &MachineId,
+    route: &str,
+    parameters: &[(&str, String)],
+) -> Result<T, String> {
+    let text = agents.get(id, route, parameters).await?.read_to_end().await?;
+    serde_json::from_str(&text).map_err(|error| error.to_string())
+}
+
+async fn ask_usage(
+    agents: &AgentClient,
+    id: &MachineId,
+    name: &str,
+    location: &DataLocation,
+) -> Result<DataUsage, OpsError> {
+    let usage = ask(agents, id, USAGE_ROUTE, &[("location", serde_json::json!(location).to_string())]).await;
+    usage.map_err(|error| OpsError::Refused(format!("cannot measure {location} on {name}: {error}")))
+}
+
 async fn read_locations<'a>(
     client: &Client,
     cluster: &ClusterState,
@@ -85,7 +131,7 @@ async fn read_locations<'a>(
 }
 
 impl GroupTransfer {
-    /// Writes nothing. `force` allows replacing data on the target.
+    /// Writes nothing. `force` allows setting aside data on the target.
     pub async fn new(
         client: &Client,
         cluster: &ClusterState,
@@ -93,6 +139,7 @@ impl GroupTransfer {
         target: &MachineId,
         force: bool,
     ) -> Result<Self, OpsError> {
+        require_current_agents(client, unit, "a move with data").await?;
         let refuse = |reason: &str| OpsError::Refused(format!("cannot move {unit} with its data: {reason}"));
         let first = first_sticky_unit(cluster, unit)
             .ok_or_else(|| refuse("it would not stay with the copy; set Sticky=yes in [X-Muster]"))?;
@@ -110,68 +157,159 @@ impl GroupTransfer {
         } else if !cluster.machines.contains_key(source) {
             return Err(refuse(&format!("{from}, which has it, is unreachable")));
         }
-        let all = BTreeSet::from_iter(
-            read_locations(client, cluster, members.iter().copied()).await?.into_iter().map(|it| it.1),
-        );
-        let (portable, local): (Vec<_>, Vec<_>) = all.into_iter().partition(DataLocation::is_portable);
-        let is_outermost =
-            |inner: &&DataLocation| !portable.iter().any(|it| it != *inner && it.contains(inner));
-        let data: Vec<DataLocation> = portable.iter().filter(is_outermost).cloned().collect();
+        let locations = read_locations(client, cluster, members.iter().copied()).await?;
         let is_neighbor = |other: &&UnitName| {
             let placed = cluster.placements.get(*other).and_then(|it| it.machine.as_ref());
             let mut machines = cluster.reported_by.get(*other).into_iter().flatten().chain(placed);
             !members.contains(other) && machines.any(|id| id == source || id == target)
         };
-        for (other, theirs) in
-            read_locations(client, cluster, cluster.units.keys().filter(is_neighbor)).await?
-        {
-            if let Some(shared) = data.iter().find(|it| it.contains(&theirs) || theirs.contains(it)) {
-                return Err(refuse(&format!(
-                    "{other} also writes to {shared} on {from} or {to}; unload it first"
-                )));
-            }
-        }
-        let local = local.iter().filter(|path| !data.iter().any(|it| it.contains(path)));
-        let details = local
-            .map(|path| format!("{first}: {path} is not copied, because it belongs to {from}"))
-            .collect();
+        let neighbors = read_locations(client, cluster, cluster.units.keys().filter(is_neighbor)).await?;
         let order = TransferOrder {
             id: process::random_u64() as u32,
             units: members.iter().map(|it| ((*it).clone(), cluster.units[*it].hash.clone())).collect(),
             from: source.clone(),
             to: target.clone(),
-            data,
+            data: Vec::new(),
             private: Vec::new(),
+            set_aside: Vec::new(),
+            owners: BTreeMap::new(),
             bytes: 0,
             force,
             drain: false,
             since: RecordTime::new(wall_time()),
         };
-        Ok(Self { unit: first.clone(), order, from, to, details })
+        let mut transfer = Self {
+            unit: first.clone(),
+            details: Vec::from_iter(outage_warning(cluster, order.units.keys())),
+            order,
+            from,
+            to,
+            neighbors: neighbors.into_iter().map(|(unit, location)| (unit.clone(), location)).collect(),
+            locations: locations.into_iter().map(|(_, location)| location).collect(),
+        };
+        transfer.choose_data().map_err(|reason| refuse(&reason))?;
+        Ok(transfer)
     }
 
-    /// Asks both agents about each location, and checks that the copy fits and replaces nothing unasked.
+    /// Puts the outermost portable locations into the order. Fails if another unit uses one.
+    fn choose_data(&mut self) -> Result<(), String> {
+        let portable = || self.locations.iter().filter(|location| location.is_portable());
+        let is_outermost =
+            |inner: &&DataLocation| !portable().any(|outer| outer != *inner && outer.contains(inner));
+        self.order.data = portable().filter(is_outermost).cloned().collect();
+        for (other, theirs) in &self.neighbors {
+            if let Some(shared) =
+                self.order.data.iter().find(|own| own.contains(theirs) || theirs.contains(own))
+            {
+                return Err(format!(
+                    "{other} also writes to {shared} on {} or {}; unload it first",
+                    self.from, self.to
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Asks both agents about each unit and location, and checks all that can be known before the stop.
     pub async fn measure(
         &mut self,
+        client: &Client,
         agents: &AgentClient,
         claimed: &mut ClaimedSpace,
     ) -> Result<(), OpsError> {
-        let ask = async |id: &MachineId, name: &str, location: &DataLocation| {
-            let failed =
-                |error: String| OpsError::Refused(format!("cannot measure {location} on {name}: {error}"));
-            let parameters = [("location", serde_json::json!(location).to_string())];
-            let text = agents.get(id, USAGE_ROUTE, &parameters).await.map_err(failed)?.read_to_end().await;
-            serde_json::from_str::<DataUsage>(&text.map_err(failed)?)
-                .map_err(|error| failed(error.to_string()))
-        };
+        let unit = self.unit.clone();
+        let refuse = |reason| OpsError::Refused(format!("cannot move {unit} with its data: {reason}"));
+        self.survey(client, agents).await?.map_err(refuse)?;
+        let Self { order, from, to, locations, details, .. } = self;
+        let local = locations.iter().filter(|path| !order.data.iter().any(|copied| copied.contains(path)));
+        details
+            .extend(local.map(|path| format!("{unit}: {path} is not copied, because it belongs to {from}")));
         let mut usages = Vec::new();
-        for location in &self.order.data {
-            let (source, target) =
-                (ask(&self.order.from, &self.from, location), ask(&self.order.to, &self.to, location));
-            usages.push(tokio::try_join!(source, target)?);
+        for location in &order.data {
+            let (source, target) = tokio::try_join!(
+                ask_usage(agents, &order.from, from, location),
+                ask_usage(agents, &order.to, to, location)
+            )?;
+            let is_outside_source_mounts =
+                |point: &&String| !source.mounts.iter().any(|own| Path::new(point).starts_with(own));
+            for point in target.mounts.iter().filter(is_outside_source_mounts) {
+                let inner = location.clone().map_name(|name| format!("{name}/{point}"));
+                if !inner.is_portable() || ask_usage(agents, &order.from, from, &inner).await?.has_data {
+                    return Err(refuse(format!(
+                        "{to} has a mount at {inner}, where the copy needs room; unmount it, or mount it on {from} too"
+                    )));
+                }
+            }
+            usages.push((source, target));
         }
-        self.check_usages(usages, claimed)
-            .map_err(|reason| OpsError::Refused(format!("cannot move {} with its data: {reason}", self.unit)))
+        self.check_usages(usages, claimed).map_err(refuse)
+    }
+
+    /// Adds what podman has mounted into the group's containers. The inner error says what a machine lacks.
+    async fn survey(
+        &mut self,
+        client: &Client,
+        agents: &AgentClient,
+    ) -> Result<Result<(), String>, OpsError> {
+        for (id, name) in [(&self.order.from, &self.from), (&self.order.to, &self.to)] {
+            let info = client.read_record(&Key::<MachineInfo>::new(machine_info_key(id))).await?;
+            if info.is_some_and(|info| !info.record.can_survey_units) {
+                self.details.push(format!(
+                    "{}: the agent on {name} is too old to look for mounts, links and missing programs",
+                    self.unit
+                ));
+                return Ok(Ok(()));
+            }
+        }
+        for (unit, hash) in self.order.units.clone() {
+            let parameters = [("unit", unit.to_string()), ("hash", hash.clone())];
+            let survey = async |id: &MachineId, name: &str| {
+                let survey = ask(agents, id, SURVEY_ROUTE, &parameters).await;
+                survey.map_err(|error| OpsError::Refused(format!("cannot examine {unit} on {name}: {error}")))
+            };
+            let (source, target) =
+                tokio::try_join!(survey(&self.order.from, &self.from), survey(&self.order.to, &self.to))?;
+            let entries =
+                unitfile::parse(&read_stored_unit_file(client, &unit, &hash).await?).unwrap_or_default();
+            if is_absent_container(&source, &entries) {
+                self.details.push(format!(
+                    "{unit}: podman has no container of it, so only the writable volumes in Volume= and Mount=type=volume are copied"
+                ));
+            }
+            if let Err(reason) = self.add_survey(&unit, source, &target) {
+                return Ok(Err(reason));
+            }
+        }
+        Ok(self.choose_data())
+    }
+
+    fn add_survey(&mut self, unit: &UnitName, source: UnitSurvey, target: &UnitSurvey) -> Result<(), String> {
+        if let Some((name, _)) =
+            [(&self.from, &source), (&self.to, target)].into_iter().find(|(_, survey)| !survey.has_tar)
+        {
+            return Err(format!("{name} lacks GNU tar"));
+        }
+        // What the source lacks too, the unit gets in another way.
+        if let Some(missing) = target.missing.iter().find(|missing| !source.missing.contains(missing)) {
+            return Err(format!("{} lacks {missing}, which {unit} needs", self.to));
+        }
+        for (location, is_writable) in source.mounts.into_iter().flatten() {
+            let name = location.to_string();
+            let cause = match is_writable {
+                _ if self.locations.contains(&location) => continue,
+                // podman names a volume without a source by 64 hexadecimal digits.
+                _ if name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit()) => {
+                    "podman deletes it with the container"
+                }
+                false => "the unit only reads it",
+                true => {
+                    self.locations.insert(location);
+                    continue;
+                }
+            };
+            self.details.push(format!("{unit}: {name} is not copied, because {cause}"));
+        }
+        Ok(())
     }
 
     /// `usages` has the source's and the target's usage of each location. Keeps in the order only what is copied.
@@ -180,14 +318,14 @@ impl GroupTransfer {
         usages: Vec<(DataUsage, DataUsage)>,
         claimed: &mut ClaimedSpace,
     ) -> Result<(), String> {
-        let Self { unit, order, from, to, details } = self;
+        let Self { unit, order, from, to, details, .. } = self;
         let occupied =
             order.data.iter().zip(&usages).filter(|(_, (_, target))| target.has_data && !order.force);
         let occupied =
             Vec::from_iter(occupied.map(|(it, (_, target))| format!("{it} ({})", format_size(target.bytes))));
         if !occupied.is_empty() {
             return Err(format!(
-                "{to} already has data in {}; `muster unit move {unit} --to {to} --with-data --force` replaces that",
+                "{to} already has data in {}; `muster unit move {unit} --to {to} --with-data --force` sets that aside",
                 occupied.join(", ")
             ));
         }
@@ -199,14 +337,21 @@ impl GroupTransfer {
                 details.push(format!("{unit}: {location} is not copied, because {cause} on {from}"));
                 continue;
             }
-            let replaces =
-                target.has_data.then(|| format!(" and replaces {} there", format_size(target.bytes)));
-            details.push(format!(
-                "{unit}: {location} ({}) goes to {to}, which has {} free{}",
-                format_size(source.bytes),
-                format_size(target.free_bytes),
-                replaces.map_or(String::new(), |it| format!(",{it}"))
-            ));
+            let [size, free] = [source.bytes, target.free_bytes].map(format_size);
+            details.push(format!("{unit}: {location} ({size}) goes to {to}, which has {free} free"));
+            if target.has_data {
+                let too_old = || format!("the agent on {to} would delete the data in {location}; upgrade it");
+                let aside = with_order_id(target.aside_prefix.as_ref().ok_or_else(too_old)?, order.id);
+                details.push(format!(
+                    "{unit}: {to} sets aside its own {} in {aside}",
+                    format_size(target.bytes)
+                ));
+                order.set_aside.push(aside);
+            }
+            details.extend(
+                exclusions(&location, &source, &target).into_iter().map(|text| format!("{unit}: {text}")),
+            );
+            order.owners.extend(source.owner.map(|owner| (location.to_string(), owner)));
             let key = (order.to.clone(), target.device);
             let total: &mut u64 =
                 needed.entry(key.clone()).or_insert(claimed.get(&key).copied().unwrap_or_default());
@@ -247,6 +392,31 @@ impl GroupTransfer {
         let write = |current| ready(if current == seen { Ok((put.clone(), ())) } else { Err(busy()) });
         client.compare_and_swap(key.path(), write).await
     }
+}
+
+/// Returns whether a container that does not run may have volumes which its file does not show plainly.
+fn is_absent_container(source: &UnitSurvey, entries: &[unitfile::UnitFileEntry]) -> bool {
+    source.mounts.is_none() && entries.iter().any(|entry| &*entry.section == "Container")
+}
+
+/// Names what the copy of a location leaves out.
+fn exclusions(location: &DataLocation, source: &DataUsage, target: &DataUsage) -> Vec<String> {
+    let mount = |point: &String| {
+        let remark = if target.mounts.contains(point) { "" } else { ", and the target lacks it" };
+        format!("{location}/{point} is a mount point{remark}; its content is neither copied nor changed")
+    };
+    let mut lines = Vec::from_iter(
+        BTreeSet::from_iter(source.mounts.iter().chain(&target.mounts)).into_iter().map(mount),
+    );
+    let (links, count) = &source.outward_links;
+    if *count > 0 {
+        let more = if *count > links.len() as u64 { ", …" } else { "" };
+        lines.push(format!(
+            "{count} link(s) lead out of {location}, and what they point to is not copied: {}{more}",
+            links.join(", ")
+        ));
+    }
+    lines
 }
 
 /// Chooses a machine for each sticky group on machine `id` as a drain would for other units, or says why there is none.
@@ -292,19 +462,6 @@ fn planned_machine(cluster: &ClusterState, unit: &UnitName) -> Result<MachineId,
     outcome.unwrap_or_else(|| Err("no other machine can run it".into()))
 }
 
-/// Deletes the orders that a drain of machine `id` has given. A group whose data has arrived stays on its target.
-pub(crate) async fn call_off_drain(client: &Client, id: &MachineId) -> Result<(), RecordError> {
-    let snapshot = match Snapshot::load(client, &[ORDERS_DIR]).await {
-        // A user with rights on machines alone has given no orders.
-        Err(error) if error.is_denied() => return Ok(()),
-        snapshot => snapshot?,
-    };
-    for (unit, _) in snapshot.transfer_orders.all_valid().filter(|(_, it)| it.drain && it.from == *id) {
-        client.delete_if_present(order_key(unit).path(), false).await?;
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -318,7 +475,8 @@ mod tests {
             "since": "2030-01-01T00:00:00Z",
         });
         let (unit, order) = ("db.service".parse().unwrap(), serde_json::from_value(order).unwrap());
-        GroupTransfer { unit, order, from: "one".into(), to: "two".into(), details: Vec::new() }
+        let (details, neighbors, locations) = Default::default();
+        GroupTransfer { unit, order, from: "one".into(), to: "two".into(), details, neighbors, locations }
     }
 
     fn usage(mebibytes: u64) -> DataUsage {
@@ -328,6 +486,7 @@ mod tests {
             has_data: exists,
             bytes: mebibytes << 20,
             free_bytes: 100 << 20,
+            aside_prefix: Some("/a.old-".into()),
             ..Default::default()
         }
     }
@@ -354,6 +513,28 @@ mod tests {
         };
         assert!(check(false).unwrap_err().starts_with("two already has data in a (2M)"));
         assert_eq!(check(true), Ok(()));
+        let of_old_agent = vec![(usage(1), DataUsage { aside_prefix: None, ..usage(2) })];
+        let refusal = transfer(&["a"], true).check_usages(of_old_agent, &mut ClaimedSpace::new());
+        assert!(refusal.unwrap_err().contains("would delete"));
+    }
+
+    #[test]
+    fn each_mount_of_a_container_is_copied_or_named() {
+        let (mut transfer, unit) = (transfer(&[], false), "db.service".parse().unwrap());
+        let volumes = [("extra".into(), true), ("seed".into(), false), ("ab".repeat(32), true)];
+        let mounts = volumes.map(|(name, is_writable)| (DataLocation::Volume(name), is_writable));
+        let target = UnitSurvey { has_tar: true, ..UnitSurvey::default() };
+        transfer
+            .add_survey(&unit, UnitSurvey { mounts: Some(mounts.into()), ..target.clone() }, &target)
+            .unwrap();
+        transfer.choose_data().unwrap();
+        assert_eq!((transfer.order.data.len(), transfer.details.len()), (1, 2));
+        let lacking = UnitSurvey { missing: vec!["the user db".into()], ..target.clone() };
+        assert!(transfer.add_survey(&unit, lacking.clone(), &lacking).is_ok());
+        assert_eq!(
+            transfer.add_survey(&unit, target, &lacking).unwrap_err(),
+            "two lacks the user db, which db.service needs"
+        );
     }
 
     #[test]

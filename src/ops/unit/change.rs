@@ -7,6 +7,7 @@ use muster_model::options::MAX_REPLICAS;
 use muster_model::records::unit::DesiredUnitState::{Inactive, Launched, Loaded};
 use muster_model::records::unit::{UnitJobType, UnitRecord, UpdateRequest};
 use muster_model::{RecordTime, replicas};
+use muster_schedule::ClusterState;
 use muster_status::progress::AwaitedUnitState;
 
 use super::history::add_revision;
@@ -25,6 +26,8 @@ pub enum UnitCommand {
     Restart,
     /// A restart that does not stop all copies at once. A [`Plan`](super::plan::Plan) derives it from `Restart`.
     RestartInSteps,
+    /// The start of a replica that its template already runs, which changes nothing. A plan derives it from `Start`.
+    StartReplica,
     Reload,
     Unload,
     Destroy,
@@ -39,7 +42,7 @@ impl UnitCommand {
         match self {
             Self::Submit => ("submit", "submitted"),
             Self::Load => ("load", "loaded"),
-            Self::Start => ("start", "started"),
+            Self::Start | Self::StartReplica => ("start", "started"),
             Self::Stop => ("stop", "stopped"),
             Self::Restart | Self::RestartInSteps => ("restart", "restarted"),
             Self::Reload => ("reload", "reloaded"),
@@ -140,6 +143,11 @@ impl ChangeRequest {
         context: &WriteContext,
     ) -> Result<UnitEffect, OpsError> {
         let unit = &self.unit;
+        if let Some(template) = unit.template().filter(|_| self.request == UnitCommand::StartReplica) {
+            let (change, record) = (self.clone(), records.get(&template)?);
+            let (copies, surplus) = Default::default();
+            return Ok(UnitEffect { change, before: record.clone(), after: record, copies, surplus });
+        }
         let before = match records.get(unit) {
             Err(_) if self.request == UnitCommand::Destroy => None,
             before => before?,
@@ -219,7 +227,7 @@ impl ChangeRequest {
             (record.generation, record.job_type) = (record.generation + 1, UnitJobType::Start);
         }
         match self.request {
-            UnitCommand::Submit | UnitCommand::RestartInSteps => {}
+            UnitCommand::Submit | UnitCommand::RestartInSteps | UnitCommand::StartReplica => {}
             UnitCommand::Load => record.desired = record.desired.max(Loaded),
             UnitCommand::Start => record.desired = Launched,
             UnitCommand::Stop => record.desired = record.desired.min(Loaded),
@@ -263,6 +271,30 @@ fn request_restart(record: &mut UnitRecord, index: u64) {
     let request =
         record.update.get_or_insert_with(|| Box::new(UpdateRequest { policy, ..UpdateRequest::default() }));
     request.restart = index.max(request.restart + 1);
+}
+
+/// Gives `cluster` the unit records that result from `effects`.
+pub(super) fn simulate_effects(effects: &[UnitEffect], cluster: &mut ClusterState) {
+    for effect in effects {
+        let ChangeRequest { unit, request, .. } = &effect.change;
+        let mut record = effect.after.clone();
+        let mut outdated = &effect.copies;
+        match (&mut record, &effect.before) {
+            // The preview shows the end of a rolling update.
+            (Some(record), _) if effect.replaces_file() => record.update = None,
+            (Some(record), Some(before))
+                if record.desired == before.desired && *request != UnitCommand::Restart =>
+            {
+                (record.generation, outdated) = (before.generation, &effect.surplus);
+            }
+            _ => {}
+        }
+        for unit in outdated.iter().chain([unit]) {
+            cluster.units.remove(unit);
+        }
+        cluster.units.extend(record.map(|record| (unit.clone(), record)));
+    }
+    cluster.expand_units();
 }
 
 impl UnitEffect {
@@ -335,7 +367,9 @@ impl UnitEffect {
         let goal = match request {
             UnitCommand::Submit | UnitCommand::Scale(_) if !self.was_started() => return Vec::new(),
             UnitCommand::RestartInSteps => return Vec::new(),
-            UnitCommand::Load if self.was_started() => AwaitedUnitState::Started(0),
+            UnitCommand::Load | UnitCommand::StartReplica if self.was_started() => {
+                AwaitedUnitState::Started(0)
+            }
             UnitCommand::Load => AwaitedUnitState::Loaded(generation),
             UnitCommand::Stop => AwaitedUnitState::Stopped(generation),
             UnitCommand::Unload | UnitCommand::Destroy => AwaitedUnitState::Removed(request.words().1),

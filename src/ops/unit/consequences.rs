@@ -1,4 +1,5 @@
-//! Finds what a plan costs beyond its own units: data that it separates from a unit, and other units that it breaks.
+//! Finds what a plan costs beyond its own units: data that it separates from a unit, other units that it breaks, and services
+//! that it takes down.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,15 +9,16 @@ use muster_client::Client;
 use muster_model::homes::Home;
 use muster_model::options::expand_specifiers;
 use muster_model::options::local_data::data_locations;
-use muster_model::records::unit::DesiredUnitState;
+use muster_model::records::unit::{DesiredUnitState, UnitRecord};
 use muster_model::replicas;
 use muster_model::unitfile::{self, quadlet};
-use muster_schedule::ClusterState;
-use muster_schedule::budget::read_cluster;
+use muster_model::withdrawal::PlannedStepKind;
+use muster_schedule::budget::{PlannedStep, ServiceGate, read_cluster_for_gate};
 use muster_schedule::planner::homes::is_home_in_use;
+use muster_schedule::{ClusterState, PlacementAction, forecast};
 
-use super::change::{UnitCommand, UnitEffect};
-use crate::{OpsError, read_stored_unit_file};
+use super::change::{UnitCommand, UnitEffect, simulate_effects};
+use crate::{OpsError, left_behind, read_stored_unit_file};
 
 #[derive(Debug, Default)]
 pub struct Consequences {
@@ -24,6 +26,8 @@ pub struct Consequences {
     pub notes: Vec<(UnitName, String)>,
     /// New units that seem to replace another one, whose data they do not get.
     pub empty_starts: Vec<UnitName>,
+    /// The services whose last serving copy the plan stops, although it keeps others that do not serve.
+    pub outages: Vec<String>,
     /// The unreachable homes of destroyed units, which are forgotten.
     pub(super) lost_homes: Vec<(UnitName, MachineId)>,
 }
@@ -37,12 +41,16 @@ impl Consequences {
     ) -> Result<Self, OpsError> {
         let matters = |effect: &UnitEffect| {
             let is_sticky = effect.before.iter().chain(&effect.after).any(|it| it.options.is_sticky());
-            is_removal(effect) || is_sticky && effect.new_file().is_some()
+            let has_heartbeat = effect.before.as_ref().is_some_and(|record| record.options.has_heartbeat);
+            is_removal(effect)
+                || is_sticky
+                    && (effect.new_file().is_some() || matches!(effect.change.request, UnitCommand::Scale(_)))
+                || has_heartbeat && interrupted_copies(effect).next().is_some()
         };
         if !effects.iter().any(matters) {
             return Ok(Self::default());
         }
-        let mut cluster = match read_cluster(client).await {
+        let mut cluster = match read_cluster_for_gate(client).await {
             // The user's rights cover only some units.
             Err(error) if error.is_denied() => return Ok(Self::default()),
             cluster => cluster?,
@@ -81,7 +89,88 @@ impl Consequences {
             }
         }
         found.add_broken_dependents(cluster, effects);
+        found.add_outages(cluster, effects);
+        found.add_inherited_data(cluster, effects);
         found
+    }
+
+    fn add_outages(&mut self, cluster: &ClusterState, effects: &[UnitEffect]) {
+        let gate = ServiceGate::default();
+        let step = PlannedStep::of_units(
+            cluster,
+            PlannedStepKind::Stop,
+            effects.iter().flat_map(interrupted_copies),
+        );
+        if let Some(wait) = gate.check(cluster, &step) {
+            let (unit, service) = (&wait.unit, &wait.service);
+            let text = format!(
+                "is the last serving copy of {service}, and stops; that leaves {} {}",
+                wait.awaited, wait.state
+            );
+            self.notes.push((unit.clone(), text));
+            self.outages.push(wait.service);
+        }
+        let mut listed: BTreeMap<&str, Vec<_>> = BTreeMap::new();
+        cluster.services.iter().for_each(|(copy, service)| listed.entry(service).or_default().push(copy));
+        // An operator who only stops a service knows that it will be down.
+        for effect in effects {
+            let (unit, is_started) =
+                (&effect.change.unit, |record: &&UnitRecord| record.desired == DesiredUnitState::Launched);
+            let Some(options) = effect.after.as_ref().filter(is_started).map(|record| &record.options) else {
+                continue;
+            };
+            let service = options.heartbeat_service.as_deref().unwrap_or(unit.prefix());
+            let copies = listed.remove(service).filter(|_| options.has_heartbeat).unwrap_or_default();
+            if copies.len() < 2
+                || !copies.iter().all(|copy| step.copies.contains(*copy))
+                || !self.outages.is_empty()
+            {
+                continue;
+            }
+            let (count, is_own) =
+                (copies.len(), copies.iter().all(|(other, _)| effect.copies.contains(other)));
+            let text = match is_own && options.update.is_none() {
+                true => format!(
+                    "its {count} copies restart together; Update=rolling in [X-Muster] keeps them serving"
+                ),
+                false => format!(
+                    "all {count} serving copies of {service} stop together; to keep one serving, change them in turn"
+                ),
+            };
+            self.notes.push((unit.clone(), text));
+        }
+    }
+
+    /// Notes the sticky units without a home that will be placed on data which another unit has left behind.
+    fn add_inherited_data(&mut self, cluster: &ClusterState, effects: &[UnitEffect]) {
+        let left = left_behind::list(cluster);
+        if left.is_empty()
+            || !effects
+                .iter()
+                .filter_map(UnitEffect::new_record)
+                .any(|(_, record)| record.options.is_sticky())
+        {
+            return;
+        }
+        let mut after = cluster.clone();
+        simulate_effects(effects, &mut after);
+        for action in forecast(&after) {
+            let PlacementAction::Place { unit, machine, .. } = action else { continue };
+            let Some(record) = after.units.get(&unit).filter(|_| !cluster.homes.contains_key(&unit)) else {
+                continue;
+            };
+            let wanted = BTreeSet::from_iter(
+                record.options.data.iter().map(|location| expand_specifiers(&unit, location)),
+            );
+            for old in left.iter().filter(|old| old.machine == machine && !old.data.is_disjoint(&wanted)) {
+                let data = abridged_list(old.data.intersection(&wanted).map(String::as_str));
+                let text = format!(
+                    "starts on {} and finds the data that {} has left in {data}",
+                    old.hostname, old.unit
+                );
+                self.notes.push((unit.clone(), text));
+            }
+        }
     }
 
     fn add_destroyed(&mut self, cluster: &ClusterState, owner: &UnitName) {
@@ -90,6 +179,13 @@ impl Consequences {
                 format!(
                     "leaves {}; `muster unit forget {unit}` keeps a new {unit} from returning to it",
                     describe(home)
+                )
+            } else if let Some(older) = home.earlier.last() {
+                format!(
+                    "leaves {}, which is unreachable; a new {unit} waits for that until `muster unit forget {unit}`, \
+                     because {} has an older copy",
+                    describe(home),
+                    older.hostname
                 )
             } else {
                 self.lost_homes.push((unit.clone(), home.machine.clone()));
@@ -183,6 +279,12 @@ impl Consequences {
             }
         }
     }
+}
+
+/// Returns the copies that a change stops or restarts at once.
+fn interrupted_copies(effect: &UnitEffect) -> impl Iterator<Item = &UnitName> {
+    let surplus = effect.surplus.iter().filter(|_| !effect.starts_rolling_update());
+    effect.stopped_copies().0.iter().chain(effect.interrupted_copies()).chain(surplus)
 }
 
 fn is_removal(effect: &UnitEffect) -> bool {

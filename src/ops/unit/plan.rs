@@ -14,10 +14,10 @@ use super::change::{ChangeRequest, UnitEffect, WriteContext};
 use super::consequences::Consequences;
 use super::pinning::SecretPinner;
 use super::records::UnitRecords;
-use super::restart::choose_restarts_in_steps;
+use super::restart::{choose_restarts_in_steps, keep_replicas_in_template};
 use super::write::UnitWriter;
 use crate::adoption::require_not_adopted;
-use crate::budget::interruption_warning;
+use crate::budget::{global_stop_warnings, interruption_warning};
 use crate::conditions::describe_waits;
 use crate::{OpsError, left_behind};
 
@@ -48,11 +48,11 @@ impl Plan {
         let records = UnitRecords::read(client, &units).await?;
         units.retain(|unit| !records.contains(unit));
         require_not_adopted(client, &units).await?;
+        let mut warnings = keep_replicas_in_template(client, &records, &mut changes).await?;
         let mut refusals = pin_secrets(client, &records, &mut changes).await?;
-        let mut warnings = match caller.ignores_budgets {
-            true => Vec::new(),
-            false => choose_restarts_in_steps(client, &records, &mut changes).await?,
-        };
+        if !caller.ignores_budgets {
+            warnings.extend(choose_restarts_in_steps(client, &records, &mut changes).await?);
+        }
         let checks = changes.iter().map(|change| check_change(client, &records, change, &caller)).collect();
         let mut effects = Vec::new();
         for (outcome, change) in run_concurrently(checks).await.into_iter().zip(&changes) {
@@ -108,6 +108,13 @@ impl Plan {
             }
         }
         warnings.extend(interruption_warning(client, &interrupted).await?);
+        let is_global = |effect: &&UnitEffect| {
+            effect.was_started() && effect.before.iter().any(|record| record.options.global)
+        };
+        let globals = self.effects.iter().filter(is_global).filter(|_| !self.caller.ignores_budgets);
+        let stopped =
+            globals.flat_map(|effect| effect.stopped_copies().0.iter().chain(effect.interrupted_copies()));
+        warnings.extend(global_stop_warnings(client, &Vec::from_iter(stopped)).await?);
         Ok(warnings)
     }
 

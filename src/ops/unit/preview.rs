@@ -7,34 +7,14 @@ use muster_status::ClusterView;
 use muster_status::job_status::job_state;
 use muster_status::placement_notes::placement_notes;
 
-use super::change::{UnitCommand, UnitEffect};
+use super::change::{UnitCommand, UnitEffect, simulate_effects};
 use super::plan::Plan;
-use crate::ChangeRequest;
 use crate::preview::{PlanPreview, actions_caused_by_change};
 
 impl Plan {
     /// Makes the changes in a copy of the cluster state.
     pub fn simulate(&self, cluster: &mut ClusterState) {
-        for effect in &self.effects {
-            let ChangeRequest { unit, request, .. } = &effect.change;
-            let mut record = effect.after.clone();
-            let mut outdated = &effect.copies;
-            match (&mut record, &effect.before) {
-                // The preview shows the end of a rolling update.
-                (Some(record), _) if effect.replaces_file() => record.update = None,
-                (Some(record), Some(before))
-                    if record.desired == before.desired && *request != UnitCommand::Restart =>
-                {
-                    (record.generation, outdated) = (before.generation, &effect.surplus);
-                }
-                _ => {}
-            }
-            for unit in outdated.iter().chain([unit]) {
-                cluster.units.remove(unit);
-            }
-            cluster.units.extend(record.map(|record| (unit.clone(), record)));
-        }
-        cluster.expand_units();
+        simulate_effects(&self.effects, cluster);
     }
 
     /// Returns the units that would start in place, and the placements that would change.

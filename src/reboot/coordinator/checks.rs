@@ -5,15 +5,23 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use muster_client::GetOptions;
+use muster_cluster::Snapshot;
 use muster_model::assignments_dir;
-use muster_model::records::reboot::{RebootBlocker, RebootPhase};
+use muster_model::homes::transfer::{PROGRESS_DIR, TransferPhase};
+use muster_model::records::reboot::{BlockerKind, RebootBlocker, RebootPhase};
 use muster_model::records::run::{RunRecord, parse_run_assignment_key};
 
+use super::withdraw::REPAIR_CHECK_INTERVAL;
 use super::{ActiveReboot, BLOCKED_RETRY_DELAY, RebootCoordinator};
 use crate::RebootError;
 use crate::host::RebootHost;
-use crate::policy::health::find_stuck_machine;
+use crate::member_probe::local_member_id;
+use crate::policy::health::{self, find_stuck_machine};
 use crate::policy::lifecycle::RebootEvent;
+use crate::policy::method::{self, RebootScope};
+
+/// Why the reboot is blocked, and the delay until the next check.
+type BlockReasonAndDelay = (RebootBlocker, Duration);
 
 /// Selects which reboot records to read when looking for a stuck machine. A stuck machine has stayed unhealthy after
 /// its reboot, and blocks all other reboots in its group.
@@ -72,7 +80,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         reboot.record.ignore_windows = request.is_some_and(|(request, _)| request.ignore_windows);
         let event = if self.context.check_pause_and_window(&reboot.record).await?.is_err() {
             RebootEvent::WindowClosed
-        } else if let Some(reason) = self.describe_blocking_run().await? {
+        } else if let Some(reason) = Box::pin(self.describe_blocking_work()).await? {
             return self
                 .postpone_reboot(reboot, reason, self.context.settings().check_interval)
                 .await
@@ -125,9 +133,79 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(Some(format!("{reason}. Only `muster reboot request` reboots it meanwhile")))
     }
 
-    /// Returns a message if a `muster run` command on this machine blocks the reboot. Only commands started with
-    /// `--budget` or `--max-away` block reboots.
-    pub(super) async fn describe_blocking_run(&self) -> Result<Option<String>, RebootError> {
+    /// Checks the preconditions of a reboot before the reboot lock is taken. Also saves systemd's system state and the
+    /// id of the local store member in the reboot record, for the health check after the reboot.
+    pub(super) async fn check_preconditions(
+        &self,
+        reboot: &mut ActiveReboot,
+        is_requested: bool,
+    ) -> Result<Result<(), BlockReasonAndDelay>, RebootError> {
+        let retry_delay = self.context.settings().check_interval;
+        let state = match self.context.host.system_state().await {
+            Ok(state) => state,
+            Err(error) => return Ok(Err((error.to_string().into(), retry_delay))),
+        };
+        if health::is_starting_or_stopping(&state) {
+            return Ok(Err((format!("the system state is {state}").into(), retry_delay)));
+        }
+        if let Some(inhibitor) = self.describe_inhibitors().await? {
+            return Ok(Err((inhibitor.into(), retry_delay)));
+        }
+        if !is_requested && let Some(reason) = self.describe_unfinished_update().await? {
+            return Ok(Err((reason.into(), BLOCKED_RETRY_DELAY)));
+        }
+        // Do not drain if the configured method is unavailable.
+        if let Err(reason) = method::choose_reboot_method(
+            self.context.settings().method,
+            RebootScope::All,
+            self.context.host.capabilities().await,
+        ) {
+            return Ok(Err((reason.into(), retry_delay)));
+        }
+        if let Some(stopped) = self.describe_stuck_machine(reboot, StuckMachineSearchScope::Holders).await? {
+            return Ok(Err((stopped.into(), retry_delay)));
+        }
+        if let Some(work) = Box::pin(self.describe_blocking_work()).await? {
+            return Ok(Err((work.into(), retry_delay)));
+        }
+        // Only a reboot that has been refused once pays for this read.
+        if reboot.record.blocker_kind == Some(BlockerKind::LastCopy)
+            && let Some(blocker) = self.read_wait_for_repair().await?
+        {
+            return Ok(Err((blocker, REPAIR_CHECK_INTERVAL)));
+        }
+        reboot.record.system_state_before = Some(state);
+        let member_id = local_member_id(&self.context.client, &self.context.host.addresses()?).await;
+        reboot.record.store_member_id = member_id.map_err(RebootError::store("list the store members"))?;
+        if let Err(reason) = self.quorum.check_quorum(|_, _, _| true).await? {
+            return Ok(Err((reason, retry_delay)));
+        }
+        Ok(self
+            .context
+            .check_configured_blockers(&reboot.record.reason)
+            .await
+            .map_err(|reason| (reason.into(), BLOCKED_RETRY_DELAY)))
+    }
+
+    /// Returns a message if work on this machine blocks the reboot: a run, or a move that copies data from or to it. The
+    /// scheduler begins neither once it has seen the phase `draining`.
+    async fn describe_blocking_work(&self) -> Result<Option<String>, RebootError> {
+        let snapshot = Snapshot::load(&self.context.client, &[PROGRESS_DIR]).await;
+        let snapshot = snapshot.map_err(RebootError::store("read the moves with data"))?;
+        let copying = snapshot.transfers.all_valid().find(|(_, progress)| {
+            progress.phase == TransferPhase::Copying
+                && [&progress.order.from, &progress.order.to].contains(&&self.context.id)
+        });
+        match copying {
+            Some((unit, _)) => {
+                Ok(Some(format!("{unit} is moving with its data; see `muster unit status {unit}`")))
+            }
+            None => self.describe_blocking_run().await,
+        }
+    }
+
+    /// Only commands started with `--budget` or `--max-away` block reboots.
+    async fn describe_blocking_run(&self) -> Result<Option<String>, RebootError> {
         let store_error = RebootError::store("list this machine's run assignments");
         let assignments =
             self.context.client.read_tree(&assignments_dir(&self.context.id)).await.map_err(store_error)?;

@@ -14,6 +14,7 @@ use muster_model::records::unit::{AssignmentRecord, DesiredUnitState, PlacementR
 use muster_schedule::budget;
 
 use super::checks::StuckMachineSearchScope;
+use super::withdraw::REPAIR_CHECK_INTERVAL;
 use super::{ActiveReboot, RebootCoordinator};
 use crate::RebootError;
 use crate::host::RebootHost;
@@ -63,12 +64,16 @@ impl<H: RebootHost> RebootCoordinator<H> {
             return Ok(event);
         }
         // A hook or an installation may already stop a service.
-        if let Some(event) = Box::pin(self.leave_discovery(reboot)).await? {
+        let mut withdrawn = BTreeSet::new();
+        if let Some(event) = Box::pin(self.leave_discovery(reboot, &mut withdrawn)).await? {
             return Ok(event);
         }
         if let Err(failure) = self.run_pre_hooks(reboot).await? {
             tracing::warn!(error = %failure, "pre-reboot.d failed; the reboot is aborted and will be retried");
             return self.postpone_reboot(reboot, failure, super::BLOCKED_RETRY_DELAY).await;
+        }
+        if let Some(event) = Box::pin(self.wait_for_late_withdrawals(reboot, &mut withdrawn)).await? {
+            return Ok(event);
         }
         // A scheduler that had not seen this reboot yet may have assigned more units.
         if let Some(event) = self.reserve_budget(reboot, self.units_still_assigned().await?).await? {
@@ -147,6 +152,11 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 last_obstacle_check = Instant::now();
                 let obstacles = budget::read_move_obstacles(&self.context.client, &remaining).await;
                 let first = obstacles.ok().and_then(|obstacles| obstacles.into_values().next());
+                if first.is_some()
+                    && let Some(blocker) = self.read_wait_for_repair().await?
+                {
+                    return self.postpone_reboot(reboot, blocker, REPAIR_CHECK_INTERVAL).await.map(Some);
+                }
                 obstacle = first.map(|reason| format!("; blocked by {reason}")).unwrap_or_default();
             }
             self.set_wait_reason(reboot, format!("waiting for units to move: {names}{obstacle}")).await?;

@@ -18,6 +18,8 @@ use crate::policy::method::{self, RebootScope};
 /// Time to wait for a requested shutdown before requesting it again. It is long because systemd allows each unit 90 s to
 /// stop.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(600);
+/// Time between two checks for a unit that has begun to serve while the shutdown is delayed.
+const LATE_UNIT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time within which a FleetLock client must reboot the machine after it has received permission.
 const EXTERNAL_REBOOT_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
@@ -128,7 +130,12 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// Waits for the requested shutdown to end this process. If the machine is still running after [`SHUTDOWN_TIMEOUT`],
     /// notes that in the reboot record and returns.
     async fn wait_for_shutdown(&self, reboot: &mut ActiveReboot) -> Result<(), RebootError> {
-        tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
+        let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
+        // The store may be out of reach by now, which must not make this machine request another shutdown.
+        while Instant::now() < deadline && Box::pin(self.note_late_units(reboot)).await.unwrap_or(true) {
+            tokio::time::sleep(LATE_UNIT_POLL_INTERVAL).await;
+        }
+        tokio::time::sleep_until(deadline).await;
         let minutes = SHUTDOWN_TIMEOUT.as_secs() / 60;
         let reason = format!("shutdown was requested {minutes} min ago, but the machine is still running");
         self.set_wait_reason(reboot, &reason).await?;

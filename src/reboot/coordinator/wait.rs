@@ -8,17 +8,14 @@ use tokio::time::Instant;
 use muster_base::clock::wall_time;
 use muster_config::RebootStrategy;
 use muster_model::RecordTime;
-use muster_model::records::reboot::{RebootBlocker, RebootPhase, RebootRecord, RebootRequest};
+use muster_model::records::reboot::{RebootPhase, RebootRecord, RebootRequest};
 
-use super::checks::StuckMachineSearchScope;
-use super::{ActiveReboot, BLOCKED_RETRY_DELAY, RebootCoordinator};
+use super::{ActiveReboot, RebootCoordinator};
 use crate::RebootError;
 use crate::host::RebootHost;
 use crate::lock::LockSnapshot;
-use crate::member_probe::local_member_id;
 use crate::policy::health::{self, find_stuck_machine};
 use crate::policy::lifecycle::RebootEvent;
-use crate::policy::method::{self, RebootScope};
 use crate::policy::queue::{QueueSortKey, RebootQueueState};
 use crate::policy::semaphore::SemaphoreError;
 
@@ -47,9 +44,6 @@ struct QueuePredecessor {
     key: QueueSortKey,
     state: RebootQueueState,
 }
-
-/// Why the reboot is blocked, and the delay until the next check.
-type BlockReasonAndDelay = (RebootBlocker, Duration);
 
 impl<H: RebootHost> RebootCoordinator<H> {
     /// Waits for a request or trigger and creates the reboot record.
@@ -427,54 +421,6 @@ impl<H: RebootHost> RebootCoordinator<H> {
 
     pub(super) fn needs_lock(&self) -> bool {
         self.context.settings().strategy != RebootStrategy::Reboot
-    }
-
-    /// Checks the preconditions of a reboot before the reboot lock is taken. Also saves systemd's system state and the
-    /// id of the local store member in the reboot record, for the health check after the reboot.
-    async fn check_preconditions(
-        &self,
-        reboot: &mut ActiveReboot,
-        is_requested: bool,
-    ) -> Result<Result<(), BlockReasonAndDelay>, RebootError> {
-        let retry_delay = self.context.settings().check_interval;
-        let state = match self.context.host.system_state().await {
-            Ok(state) => state,
-            Err(error) => return Ok(Err((error.to_string().into(), retry_delay))),
-        };
-        if health::is_starting_or_stopping(&state) {
-            return Ok(Err((format!("the system state is {state}").into(), retry_delay)));
-        }
-        if let Some(inhibitor) = self.describe_inhibitors().await? {
-            return Ok(Err((inhibitor.into(), retry_delay)));
-        }
-        if !is_requested && let Some(reason) = self.describe_unfinished_update().await? {
-            return Ok(Err((reason.into(), BLOCKED_RETRY_DELAY)));
-        }
-        // Do not drain if the configured method is unavailable.
-        if let Err(reason) = method::choose_reboot_method(
-            self.context.settings().method,
-            RebootScope::All,
-            self.context.host.capabilities().await,
-        ) {
-            return Ok(Err((reason.into(), retry_delay)));
-        }
-        if let Some(stopped) = self.describe_stuck_machine(reboot, StuckMachineSearchScope::Holders).await? {
-            return Ok(Err((stopped.into(), retry_delay)));
-        }
-        if let Some(command) = self.describe_blocking_run().await? {
-            return Ok(Err((command.into(), retry_delay)));
-        }
-        reboot.record.system_state_before = Some(state);
-        let member_id = local_member_id(&self.context.client, &self.context.host.addresses()?).await;
-        reboot.record.store_member_id = member_id.map_err(RebootError::store("list the store members"))?;
-        if let Err(reason) = self.quorum.check_quorum(|_, _, _| true).await? {
-            return Ok(Err((reason, retry_delay)));
-        }
-        Ok(self
-            .context
-            .check_configured_blockers(&reboot.record.reason)
-            .await
-            .map_err(|reason| (reason.into(), BLOCKED_RETRY_DELAY)))
     }
 
     /// Waits until the reboot lock may have changed. `index` is the store index at which the lock was last read.

@@ -7,7 +7,9 @@ use tokio::time::{Instant, sleep};
 
 use muster_base::ids::UnitName;
 use muster_cluster::{CopyStatus, Health};
-use muster_model::withdrawal::{DrainTimer, HEARTBEAT_REMOVAL_TIMEOUT};
+use muster_model::records::reboot::{BlockerKind, RebootBlocker};
+use muster_model::withdrawal::{DrainTimer, HEARTBEAT_REMOVAL_TIMEOUT, LastCopyWait};
+use muster_schedule::budget;
 
 use super::checks::StuckMachineSearchScope;
 use super::{ActiveReboot, RebootCoordinator};
@@ -17,6 +19,14 @@ use crate::policy::lifecycle::RebootEvent;
 use crate::rebootd::copies::{MachineCopies, status_after_move};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Time between two checks of a reboot that waits for the repair of a copy. Each reads the whole cluster.
+pub(super) const REPAIR_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Describes a wait for another copy of a service.
+fn last_copy_blocker(wait: &LastCopyWait) -> RebootBlocker {
+    let kind = if wait.is_broken { BlockerKind::LastCopy } else { BlockerKind::Other };
+    RebootBlocker { kind, text: format!("waiting for {}", wait.reason()) }
+}
 
 impl<H: RebootHost> RebootCoordinator<H> {
     async fn read_own_copies(&self) -> Result<MachineCopies, RebootError> {
@@ -33,11 +43,36 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(copies.serving().filter(|unit| copies.started[*unit].0.sticky).cloned().collect())
     }
 
-    /// Takes the copies that the reboot will stop out of service discovery, and waits for their `UpdateDrain=`. Returns
-    /// an event if the reboot is aborted in the meantime.
+    /// Predicts whether the scheduler would refuse this reboot until an operator repairs a copy.
+    pub(super) async fn read_wait_for_repair(&self) -> Result<Option<RebootBlocker>, RebootError> {
+        let wait = self.read_last_copy_wait(self.context.settings().drain_timeout.is_some()).await?;
+        Ok(wait.filter(|wait| wait.is_broken).as_ref().map(last_copy_blocker))
+    }
+
+    async fn read_last_copy_wait(&self, drains: bool) -> Result<Option<LastCopyWait>, RebootError> {
+        let read = Box::pin(budget::read_reboot_wait(&self.context.client, &self.context.id, drains));
+        read.await.map_err(RebootError::store("read the copies of this machine's services"))
+    }
+
+    /// Adds the units that have begun to serve since the drain to the record. Returns whether more of them may follow.
+    pub(super) async fn note_late_units(&self, reboot: &mut ActiveReboot) -> Result<bool, RebootError> {
+        let copies = self.read_own_copies().await?;
+        if copies.serving().any(|unit| !reboot.record.interrupted_units.contains(unit)) {
+            reboot.record.interrupted_units.extend(copies.serving().cloned());
+            self.write_record(reboot).await?;
+        }
+        let is_awaited = |unit| reboot.record.interrupted_units.contains(unit);
+        Ok(copies
+            .staying()
+            .any(|(unit, status)| matches!(status.health, Health::Starting(_)) && !is_awaited(unit)))
+    }
+
+    /// Asks the scheduler to admit the reboot, and waits until the copies that it will stop have left service discovery.
+    /// Returns an event if the reboot is aborted in the meantime.
     pub(super) async fn leave_discovery(
         &self,
         reboot: &mut ActiveReboot,
+        withdrawn: &mut BTreeSet<UnitName>,
     ) -> Result<Option<RebootEvent>, RebootError> {
         let copies = self.read_own_copies().await?;
         self.update_interrupted_units(reboot, &copies).await?;
@@ -54,6 +89,34 @@ impl<H: RebootHost> RebootCoordinator<H> {
             return Ok(None);
         }
         self.write_record(reboot).await?;
+        self.wait_for_withdrawal(reboot, withdrawn).await
+    }
+
+    /// Waits for the units that the scheduler has withdrawn after those in `withdrawn`, because another copy has appeared.
+    pub(super) async fn wait_for_late_withdrawals(
+        &self,
+        reboot: &mut ActiveReboot,
+        withdrawn: &mut BTreeSet<UnitName>,
+    ) -> Result<Option<RebootEvent>, RebootError> {
+        if !reboot.record.leaves_discovery {
+            return Ok(None);
+        }
+        let snapshot = self.read_own_copies().await?.snapshot;
+        let withdrawal = snapshot.withdrawals.valid(&self.context.id);
+        match withdrawal
+            .is_some_and(|withdrawal| withdrawal.units.keys().any(|unit| !withdrawn.contains(unit)))
+        {
+            true => self.wait_for_withdrawal(reboot, withdrawn).await,
+            false => Ok(None),
+        }
+    }
+
+    /// Waits until the withdrawn units, which it adds to `withdrawn`, have had no heartbeat for their `UpdateDrain=`.
+    async fn wait_for_withdrawal(
+        &self,
+        reboot: &mut ActiveReboot,
+        withdrawn: &mut BTreeSet<UnitName>,
+    ) -> Result<Option<RebootEvent>, RebootError> {
         let (began, mut timer, mut last_check) = (Instant::now(), DrainTimer::default(), Instant::now());
         loop {
             sleep(POLL_INTERVAL).await;
@@ -63,20 +126,42 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 if began.elapsed() < HEARTBEAT_REMOVAL_TIMEOUT {
                     continue;
                 }
+                if let Some(wait) = self.read_last_copy_wait(false).await? {
+                    return self
+                        .postpone_reboot(reboot, last_copy_blocker(&wait), REPAIR_CHECK_INTERVAL)
+                        .await
+                        .map(Some);
+                }
                 tracing::warn!(
                     "no scheduler has withdrawn this machine's copies; they stay in service discovery until they stop"
                 );
                 return Ok(None);
             };
+            if withdrawal.units.keys().any(|unit| !withdrawn.contains(unit)) {
+                withdrawn.extend(withdrawal.units.keys().cloned());
+                timer = DrainTimer::default();
+            }
             let is_listed =
                 withdrawal.units.keys().any(|unit| snapshot.heartbeat_of(unit, &self.context.id).is_some());
             let drain_time = Duration::from_millis(withdrawal.drain_ms);
-            if timer.observe(is_listed, began.elapsed()).is_some_and(|time| time >= drain_time) {
-                return Ok(None);
-            }
-            let names = Vec::from_iter(withdrawal.units.keys().map(UnitName::as_str)).join(", ");
-            self.set_wait_reason(reboot, format!("waiting for units to leave service discovery: {names}"))
-                .await?;
+            let blocker = match &withdrawal.waits_for {
+                // Give up the slot, because the reboot of another machine may be the repair.
+                Some(wait) if wait.is_broken => {
+                    return self
+                        .postpone_reboot(reboot, last_copy_blocker(wait), REPAIR_CHECK_INTERVAL)
+                        .await
+                        .map(Some);
+                }
+                Some(wait) => last_copy_blocker(wait),
+                None if timer.observe(is_listed, began.elapsed()).is_some_and(|time| time >= drain_time) => {
+                    return Ok(None);
+                }
+                None => {
+                    let names = Vec::from_iter(withdrawal.units.keys().map(UnitName::as_str)).join(", ");
+                    format!("waiting for units to leave service discovery: {names}").into()
+                }
+            };
+            self.set_wait_reason(reboot, blocker).await?;
             if last_check.elapsed() >= self.context.settings().check_interval {
                 last_check = Instant::now();
                 if let Some(event) = self.check_for_abort(reboot, StuckMachineSearchScope::Holders).await? {

@@ -24,6 +24,7 @@ use super::cluster::ClusterState;
 use super::conditions::{ConditionStep, awaits_conditions, gate_assignment, is_stranded};
 use super::planner::claims::{self, StartResourceCheck};
 use super::planner::constraints::global_unit_copies;
+use super::planner::homes::moves_at;
 use super::workloads::jobs::assignment_for_scheduled_job;
 use dependencies::{handler_assignments, hold_back_dependents};
 use planned_stops::without_planned_stop;
@@ -56,7 +57,7 @@ pub(crate) struct AssignmentChanges {
 
 /// Action for an assignment that names a machine on which the unit should no longer run.
 enum StaleAssignmentAction {
-    Write(AssignmentRecord),
+    Write(Box<AssignmentRecord>),
     Delete,
     /// Delete the assignment once a linearizable read confirms that the machine reports no state for the unit.
     DeleteIfUnreported,
@@ -143,7 +144,7 @@ fn diff_assignments(
                 None => record.clone(),
             }),
             None => match stale_assignment_action(cluster, id, unit, before.flatten()) {
-                StaleAssignmentAction::Write(record) => Some(record),
+                StaleAssignmentAction::Write(record) => Some(*record),
                 StaleAssignmentAction::Delete => None,
                 StaleAssignmentAction::DeleteIfUnreported => {
                     evidence.push(StopEvidence::NoUnitState(id.clone()));
@@ -233,7 +234,12 @@ fn assignment_for_placement(
     if cluster.is_stopped_for_transfer(unit) {
         return None;
     }
-    let assigned = new_assignment(record, placement.generation);
+    let moves = placement
+        .machine
+        .as_ref()
+        .filter(|_| record.options.is_sticky())
+        .map(|id| moves_at(cluster, unit, id));
+    let assigned = AssignmentRecord { moves, ..new_assignment(record, placement.generation) };
     if record.options.job.is_scheduled() {
         return Some(assignment_for_scheduled_job(placement, assigned));
     }
@@ -255,6 +261,10 @@ fn assignment_for_placement(
     )
 }
 
+fn is_held(cluster: &ClusterState, id: &MachineId, unit: &UnitName) -> bool {
+    cluster.held_copies.contains(&(unit.clone(), id.clone()))
+}
+
 fn stored_assignment<'a>(
     cluster: &'a ClusterState,
     id: &MachineId,
@@ -271,7 +281,8 @@ fn global_assignment(cluster: &ClusterState, id: &MachineId, unit: &UnitName) ->
         (&step.unit, step.global_on.as_ref()) == (unit, Some(id))
             && stored.is_some_and(|it| it.generation < step.generation)
     };
-    if let Some(restart) = cluster.global_restarts.iter().find(is_due) {
+    if let Some(restart) = cluster.global_restarts.iter().find(is_due).filter(|_| !is_held(cluster, id, unit))
+    {
         return global_assignment_after_step(cluster, id, restart);
     }
     let copy = GlobalCopy::new(&cluster.units[unit], stored);
@@ -344,6 +355,7 @@ fn new_assignment(record: &UnitRecord, generation: u64) -> AssignmentRecord {
         conditions: None,
         moved_to: None,
         sticky: record.options.stays_with_data(),
+        moves: None,
     }
 }
 
@@ -406,6 +418,7 @@ fn assignment_to_remove_unit(current: Option<&AssignmentRecord>) -> AssignmentRe
             conditions: None,
             moved_to: None,
             sticky: false,
+            moves: None,
         },
     }
 }
@@ -423,11 +436,14 @@ fn stale_assignment_action(
     let revoked = || assignment_to_remove_unit(assigned);
     let machine = cluster.machines.get(id);
     let record = cluster.units.get(unit).filter(|record| record.desired > DesiredUnitState::Inactive);
+    let has_stopped = machine.is_some_and(|machine| !machine.agent_stopped)
+        && cluster.reported_by.get(unit).is_none_or(|machines| !machines.contains(id));
     let leaving = match record {
         // A global unit depends on the machine's metadata, which is unknown while the machine is absent.
         Some(record) if record.options.global && machine.is_none() => return StaleAssignmentAction::Keep,
         // A scheduled job never keeps running during a move, because moving it ends the current run.
         Some(record) if record.options.job.is_scheduled() => revoked(),
+        Some(_) if is_held(cluster, id, unit) => return StaleAssignmentAction::Keep,
         Some(_) if claims::is_preempted_on(cluster, unit, id) => revoked(),
         Some(_) if cluster.transfer_of(unit).is_some_and(|it| it.order.to != *id) => revoked(),
         Some(_) if cluster.move_failure(unit, id).is_some() => revoked(),
@@ -455,15 +471,15 @@ fn stale_assignment_action(
                 {
                     revoked()
                 }
+                // The copy has handed over to a successor that must now move as well.
+                None if has_stopped && assigned.is_some_and(|record| record.moved_to.is_some()) => revoked(),
                 None => return StaleAssignmentAction::Keep,
             }
         }
         _ => revoked(),
     };
-    let has_stopped = machine.is_some_and(|machine| !machine.agent_stopped)
-        && cluster.reported_by.get(unit).is_none_or(|machines| !machines.contains(id));
     if !has_stopped {
-        return StaleAssignmentAction::Write(leaving);
+        return StaleAssignmentAction::Write(Box::new(leaving));
     }
     let is_guarded = assigned.is_some_and(|assigned| assigned.stop_seconds.is_some())
         || record.is_some_and(|record| record.on_partition == PartitionPolicy::Stop);
@@ -474,7 +490,7 @@ fn stale_assignment_action(
         Some(assigned) if assigned.desired == DesiredUnitState::Inactive => {
             StaleAssignmentAction::DeleteIfUnreported
         }
-        _ => StaleAssignmentAction::Write(revoked()),
+        _ => StaleAssignmentAction::Write(Box::new(revoked())),
     }
 }
 

@@ -8,12 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use muster_base::ids::{MachineId, UnitName};
-use muster_cluster::Health;
+use muster_cluster::{Health, StartStage};
 use muster_model::options::update_policy::DEFAULT_DRAIN_TIME;
 use muster_model::records::unit::AssignmentRecord;
-use muster_model::withdrawal::MachineWithdrawal;
+use muster_model::withdrawal::{MachineWithdrawal, PlannedStepKind};
 
 use super::{AssignmentChange, stored_assignment};
+use crate::budget::ServiceGate;
 use crate::cluster::{ClusterState, CopyKey};
 
 /// Time between two checks for a heartbeat that an agent should have deleted.
@@ -46,15 +47,18 @@ fn service_of<'a>(cluster: &'a ClusterState, copy: &'a CopyKey) -> Option<&'a st
     cluster.services.get(copy).map(String::as_str).or(awaited)
 }
 
-/// Returns the stored assignment if `change` stops or restarts an active copy. A stop by `RunWhile=` does not count,
+/// Returns the stored assignment if `change` stops or restarts a copy that is active, or may be by now. A stop by `RunWhile=` does not count,
 /// because it must not wait.
 fn interrupted_assignment<'a>(
     cluster: &'a ClusterState,
     change: &AssignmentChange,
 ) -> Option<&'a AssignmentRecord> {
     let before = stored_assignment(cluster, &change.machine, &change.unit)?;
+    let health = cluster.copy(&change.unit, &change.machine).health;
+    let is_reported =
+        cluster.reported_by.get(&change.unit).is_some_and(|machines| machines.contains(&change.machine));
     let is_planned_stop = change.record.as_ref().is_some_and(|after| after.interrupts(before))
-        && cluster.copy(&change.unit, &change.machine).health.is_active()
+        && (health.is_active() || is_reported && health == Health::Starting(StartStage::Activating))
         && !cluster.is_stopped_by_condition(&change.unit);
     is_planned_stop.then_some(before)
 }
@@ -86,7 +90,16 @@ pub(super) fn delay_stops(cluster: &ClusterState, changes: &mut Vec<AssignmentCh
         .filter_map(|change| {
             let before = interrupted_assignment(cluster, change)?;
             // A restart follows the options of the new file, as an update does. A removal keeps those of the old one.
-            Some((copy_of(change), change.record.as_ref().unwrap_or(before).drain_time()))
+            let drain_time = change.record.as_ref().unwrap_or(before).drain_time();
+            // A copy that is warming up has no clients, and its stop has needed no room. It must not begin to serve first.
+            let is_warming_up = matches!(
+                cluster.copy(&change.unit, &change.machine).health,
+                Health::Starting(StartStage::Activating | StartStage::WarmingUp)
+            );
+            Some((
+                copy_of(change),
+                if is_warming_up { drain_time.min(HEARTBEAT_POLL_INTERVAL) } else { drain_time },
+            ))
         })
         .collect();
     let staying = LazyCell::new(|| services_that_stay(cluster, |copy| stops.contains_key(copy)));
@@ -146,10 +159,25 @@ fn are_tied(cluster: &ClusterState, one: &UnitName, other: &UnitName) -> bool {
 }
 
 /// Returns the withdrawal records of the machines that are about to reboot. Each names the machine's units whose service has
-/// another copy in service discovery, so a unit returns to it if that copy goes.
-pub(crate) fn machine_withdrawals(cluster: &ClusterState) -> BTreeMap<&MachineId, MachineWithdrawal> {
+/// another copy in service discovery, so a unit returns to it if that copy goes. A reboot passes the `gate` only once,
+/// because rebootd does not ask again.
+pub(crate) fn machine_withdrawals<'a>(
+    cluster: &'a ClusterState,
+    gate: &mut ServiceGate,
+) -> BTreeMap<&'a MachineId, MachineWithdrawal> {
     let mut planned: BTreeMap<&MachineId, MachineWithdrawal> = BTreeMap::new();
     for (id, boot_id) in &cluster.leaving_discovery {
+        if !cluster.is_going_down(id) {
+            let waits_for = gate.check(cluster, &gate.machine_step(cluster, PlannedStepKind::Reboot, id));
+            if waits_for.is_some() {
+                planned.insert(
+                    id,
+                    MachineWithdrawal { boot_id: boot_id.clone(), waits_for, ..Default::default() },
+                );
+                continue;
+            }
+            gate.commit_machine(id);
+        }
         let staying = services_that_stay(cluster, |(unit, other)| {
             other == id || planned.get(other).is_some_and(|it| it.units.contains_key(unit))
         });
@@ -179,7 +207,7 @@ pub(crate) fn machine_withdrawals(cluster: &ClusterState) -> BTreeMap<&MachineId
         };
         let drain_ms = units.keys().map(drain_time).max().unwrap_or_default().as_millis();
         let drain_ms = drain_ms.try_into().unwrap_or(u64::MAX);
-        planned.insert(id, MachineWithdrawal { boot_id: boot_id.clone(), units, drain_ms });
+        planned.insert(id, MachineWithdrawal { boot_id: boot_id.clone(), units, drain_ms, waits_for: None });
     }
     planned
 }
@@ -295,7 +323,10 @@ mod tests {
             ];
             let mut cluster = cluster(&[&own, other_heartbeat].concat());
             cluster.leaving_discovery.insert("m1".parse().unwrap(), "b".into());
-            machine_withdrawals(&cluster).into_values().map(|it| it.units.len()).sum::<usize>()
+            machine_withdrawals(&cluster, &mut ServiceGate::default())
+                .into_values()
+                .map(|it| it.units.len())
+                .sum::<usize>()
         };
         assert_eq!(withdrawn(&[]), 1);
         assert_eq!(withdrawn(&[("machines/m2/beats/web@2.service", Value::Null)]), 0);
@@ -305,7 +336,8 @@ mod tests {
     fn two_rebooting_machines_do_not_both_withdraw_the_last_copies() {
         let mut cluster = cluster(&[]);
         cluster.leaving_discovery = cluster.machines.keys().map(|id| (id.clone(), "b".into())).collect();
-        let planned = machine_withdrawals(&cluster).into_values().map(|it| (it.units.len(), it.drain_ms));
-        assert_eq!(planned.collect::<Vec<_>>(), [(1, 20_000), (0, 0)]);
+        let planned = machine_withdrawals(&cluster, &mut ServiceGate::default()).into_values();
+        let planned = planned.map(|it| (it.units.len(), it.drain_ms, it.waits_for.is_some()));
+        assert_eq!(planned.collect::<Vec<_>>(), [(1, 20_000, false), (0, 0, true)]);
     }
 }

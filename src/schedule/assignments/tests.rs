@@ -56,6 +56,7 @@ fn cluster(desired: DesiredUnitState, on: Option<&str>) -> ClusterState {
 fn assignment_record(desired: DesiredUnitState, moved_to: Option<&str>) -> AssignmentRecord {
     let (generation, request, verb) = (7, 3, UnitJobType::Start);
     AssignmentRecord {
+        moves: None,
         hash: "h".into(),
         desired,
         generation,
@@ -146,6 +147,7 @@ fn stopping_a_unit_also_stops_stray_copies() {
     let mut cluster = cluster(DesiredUnitState::Loaded, Some("m2"));
     set_reported_by(&mut cluster, &["m1"]);
     let inactive = AssignmentRecord {
+        moves: None,
         hash: String::new(),
         desired: DesiredUnitState::Inactive,
         generation: 0,

@@ -1,7 +1,10 @@
 //! Reads and updates the disruption budgets in the store. Before a caller takes units or machines down, it reserves
 //! budget slots by compare-and-swap. The scheduler releases the slots when the units or machines are available again.
+//!
+//! The budget that every service has without a record is in `gate`.
 
-pub(super) mod turns;
+mod gate;
+mod services;
 pub(super) mod updates;
 
 use std::cell::LazyCell;
@@ -13,21 +16,27 @@ use tokio::sync::OnceCell;
 use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::{Client, ClientError, RecordError, Swap};
-use muster_cluster::{CopyStatus, Directories, Health, Snapshot, StartStage};
+use muster_cluster::{Directories, Health, Snapshot, StartStage};
 use muster_model::groups::group_members;
 use muster_model::records::budget::{
-    BUDGETS_DIR, Budget, BudgetMembers, BudgetSlot, DisruptionCause, parse_budget_key, record_key,
+    BUDGETS_DIR, Budget, BudgetMembers, BudgetSlot, DisruptionCause, copy_member_name, parse_budget_key,
+    record_key,
 };
-use muster_model::records::unit::DesiredUnitState;
+use muster_model::records::unit::{DesiredUnitState, UnitRecord};
 use muster_model::records::update::is_surge_replica;
 use muster_model::timer_services::timers_with_services;
 use muster_model::tree::{DirectoryTree, VersionedValue};
+use muster_model::withdrawal::{LastCopyWait, PlannedStepKind};
 use muster_model::{
-    HEARTBEATS_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, REBOOT_DIR, RecordTime, UNITS_DIR,
+    ASSIGNMENTS_DIR, HEARTBEATS_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, REBOOT_DIR,
+    RecordTime, UNITS_DIR,
 };
 
 use super::cluster::ClusterState;
+use super::plan::{PlacementAction, plan};
 use super::planner::claims;
+
+pub use gate::{PlannedStep, ServiceGate};
 
 #[derive(Debug, thiserror::Error)]
 pub enum BudgetError {
@@ -89,8 +98,12 @@ pub fn budget_members(cluster: &ClusterState, name: &str, budget: &Budget) -> Bu
     let mut coverage = BudgetMembers::default();
     let patterns = budget.unit_patterns();
     let timer_services = LazyCell::new(|| services_with_running_timer(cluster));
-    for (unit, record) in cluster.units_to_schedule().filter(|(_, record)| !record.options.global) {
+    for (unit, record) in cluster.units_to_schedule() {
         if !patterns.matches(unit) && !record.options.budgets.iter().any(|known| known == name) {
+            continue;
+        }
+        if record.options.global {
+            add_global_copies(&mut coverage, cluster, unit, record);
             continue;
         }
         // Skip the temporary replicas of `MaxSurge=`. Otherwise the budget could block removing them or reverting the
@@ -112,7 +125,7 @@ pub fn budget_members(cluster: &ClusterState, name: &str, budget: &Budget) -> Bu
         if named || patterns.matches(&adopted.unit) {
             let member = adopted.budget_member_name();
             coverage.down.extend((!adopted.is_healthy()).then(|| member.clone()));
-            coverage.adopted.entry(adopted.machine.to_string()).or_default().push(member.clone());
+            coverage.by_machine.entry(adopted.machine.to_string()).or_default().push(member.clone());
             coverage.members.insert(member);
         }
     }
@@ -133,6 +146,29 @@ pub fn budget_members(cluster: &ClusterState, name: &str, budget: &Budget) -> Bu
     coverage
 }
 
+/// Adds each copy of a started global unit as a member of its own.
+fn add_global_copies(
+    coverage: &mut BudgetMembers,
+    cluster: &ClusterState,
+    unit: &UnitName,
+    record: &UnitRecord,
+) {
+    let assignments =
+        cluster.global_assignments(unit).filter(|_| record.desired == DesiredUnitState::Launched);
+    for (id, assignment) in assignments {
+        let member = copy_member_name(unit, id);
+        if services::rests(record, cluster.copy(unit, id), assignment.conditions.as_deref()) {
+            continue;
+        }
+        let availability = copy_availability(cluster, unit, record, id);
+        coverage.down.extend((availability != Availability::Available).then(|| member.clone()));
+        coverage.unconfirmed.extend((availability == Availability::Unconfirmed).then(|| member.clone()));
+        coverage.by_machine.entry(id.to_string()).or_default().push(member.clone());
+        coverage.global_copies.insert(member.clone(), id.clone());
+        coverage.members.insert(member);
+    }
+}
+
 /// How a unit counts in its budgets, from worst to best.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Availability {
@@ -150,25 +186,31 @@ fn availability(cluster: &ClusterState, unit: &UnitName) -> Availability {
     let Some(record) = cluster.units.get(unit).filter(|it| it.desired == DesiredUnitState::Launched) else {
         return Availability::Down;
     };
-    let of_copy = |(id, status): (&MachineId, &CopyStatus)| {
-        let is_being_updated = status.lag.file && record.update.is_some();
-        // A machine that reports an error may never catch up, and its old process serves meanwhile.
-        let may_restart = (status.lag.request || status.lag.placement) && !status.has_error;
-        match status.health {
-            _ if cluster.is_stopped_for_transfer(unit) => Availability::Down,
-            _ if status.is_withdrawn || is_being_updated || claims::is_preempted_on(cluster, unit, id) => {
-                Availability::Down
-            }
-            Health::Serving { .. } if !may_restart => Availability::Available,
-            Health::Serving { .. } | Health::Starting(StartStage::Unchecked) | Health::Unknown => {
-                Availability::Unconfirmed
-            }
-            Health::Starting(_) | Health::Finished | Health::Unhealthy | Health::Down(_) => {
-                Availability::Down
-            }
+    let machines = cluster.copies.get(unit).into_iter().flat_map(BTreeMap::keys);
+    machines.map(|id| copy_availability(cluster, unit, record, id)).max().unwrap_or(Availability::Down)
+}
+
+fn copy_availability(
+    cluster: &ClusterState,
+    unit: &UnitName,
+    record: &UnitRecord,
+    id: &MachineId,
+) -> Availability {
+    let status = cluster.copy(unit, id);
+    let is_being_updated = status.lag.file && record.update.is_some();
+    // A machine that reports an error may never catch up, and its old process serves meanwhile.
+    let may_restart = (status.lag.request || status.lag.placement) && !status.has_error;
+    match status.health {
+        _ if cluster.is_stopped_for_transfer(unit) => Availability::Down,
+        _ if status.is_withdrawn || is_being_updated || claims::is_preempted_on(cluster, unit, id) => {
+            Availability::Down
         }
-    };
-    cluster.copies.get(unit).into_iter().flatten().map(of_copy).max().unwrap_or(Availability::Down)
+        Health::Serving { .. } if !may_restart => Availability::Available,
+        Health::Serving { .. } | Health::Starting(StartStage::Unchecked) | Health::Unknown => {
+            Availability::Unconfirmed
+        }
+        Health::Starting(_) | Health::Finished | Health::Unhealthy | Health::Down(_) => Availability::Down,
+    }
 }
 
 /// Returns whether stopping a unit may take it out of service, and therefore needs room in its budgets.
@@ -214,9 +256,40 @@ pub const PLANNING_DIRS: Directories<'static> = Directories {
     optional: &[HEARTBEATS_DIR],
 };
 
-/// Reads the current cluster state from the store, without assignments and budgets.
+/// Reads the current cluster state from the store, without budgets.
 pub async fn read_cluster(client: &Client) -> Result<ClusterState, ClientError> {
-    Ok(ClusterState::new(&Snapshot::load_permitted(client, PLANNING_DIRS).await?))
+    let directories = Directories { optional: &[HEARTBEATS_DIR, ASSIGNMENTS_DIR], ..PLANNING_DIRS };
+    Ok(ClusterState::new(&Snapshot::load_permitted(client, directories).await?))
+}
+
+/// Reads the state that a [`ServiceGate`] needs outside the scheduler, to warn or to explain.
+pub async fn read_cluster_for_gate(client: &Client) -> Result<ClusterState, ClientError> {
+    let directories =
+        Directories { optional: &[HEARTBEATS_DIR, ASSIGNMENTS_DIR, BUDGETS_DIR], ..PLANNING_DIRS };
+    let cluster = ClusterState::new(&Snapshot::load_permitted(client, directories).await?);
+    Ok(ClusterState { may_declare_dead: true, ..cluster })
+}
+
+/// Reads what a reboot of machine `id` would have to wait for. With `drains`, the copies that can hand over to a successor
+/// elsewhere do not count.
+pub async fn read_reboot_wait(
+    client: &Client,
+    id: &MachineId,
+    drains: bool,
+) -> Result<Option<LastCopyWait>, ClientError> {
+    let (mut cluster, gate) = (read_cluster_for_gate(client).await?, ServiceGate::default());
+    let mut step = gate.machine_step(&cluster, PlannedStepKind::Reboot, id);
+    if drains && gate.check(&cluster, &step).is_some() {
+        cluster.machines.entry(id.clone()).and_modify(|machine| machine.will_reboot = true);
+        for action in plan(&cluster) {
+            if let PlacementAction::Place { unit, .. } = action
+                && cluster.units.get(&unit).is_some_and(UnitRecord::may_overlap)
+            {
+                step.copies.remove(&(unit, id.clone()));
+            }
+        }
+    }
+    Ok(gate.check(&cluster, &step))
 }
 
 /// Reserves `slots` in each disruption budget that covers the affected units or machines. If one budget refuses, undoes
@@ -250,21 +323,23 @@ pub async fn check_slots(client: &Client, slots: &[BudgetSlot]) -> Result<(), Bu
     if budgets.is_empty() {
         return Ok(());
     }
-    check_slots_in(&read_cluster(client).await?, budgets, slots)
+    check_slots_in(&read_cluster(client).await?, budgets, slots).map(drop)
 }
 
+/// Returns whether any of `budgets` needs a new slot.
 pub(crate) fn check_slots_in(
     cluster: &ClusterState,
     budgets: impl IntoIterator<Item = (String, Budget)>,
     slots: &[BudgetSlot],
-) -> Result<(), BudgetError> {
+) -> Result<bool, BudgetError> {
+    let mut needs_slot = false;
     for (name, mut budget) in budgets {
-        reserve_in_budget(cluster, &name, &mut budget, slots)?;
+        needs_slot |= reserve_in_budget(cluster, &name, &mut budget, slots)?;
     }
-    Ok(())
+    Ok(needs_slot)
 }
 
-/// Reads what keeps the scheduler from moving each of `units`: a budget, or another replica whose turn it is.
+/// Reads what keeps the scheduler from moving each of `units`: a budget, or another copy that must serve first.
 pub async fn read_move_obstacles<'a>(
     client: &Client,
     units: impl IntoIterator<Item = &'a UnitName>,
@@ -282,8 +357,10 @@ pub async fn read_move_obstacles<'a>(
         let refusal = budgets
             .iter()
             .find_map(|(name, budget)| reserve_in_budget(&cluster, name, &mut budget.clone(), &slots).err());
-        let turn = || members.iter().find_map(|member| turns::wait_reason(&cluster, member));
-        Some((unit.clone(), refusal.map(|error| error.wait_reason()).or_else(turn)?))
+        let wait = || {
+            members.iter().find_map(|member| cluster.last_copy_waits.get(*member)).map(LastCopyWait::reason)
+        };
+        Some((unit.clone(), refusal.map(|error| error.wait_reason()).or_else(wait)?))
     };
     Ok(units.into_iter().filter_map(obstacle).collect())
 }

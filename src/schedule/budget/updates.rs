@@ -7,16 +7,22 @@ use std::time::Duration;
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_model::RecordTime;
-use muster_model::records::budget::{Budget, BudgetMembers, BudgetSlot, DisruptionCause};
+use muster_model::records::budget::{
+    Budget, BudgetMembers, BudgetSlot, DisruptionCause, parse_copy_member_name,
+};
 use muster_model::records::run::RunId;
 use muster_model::records::unit::DesiredUnitState;
+use muster_model::withdrawal::PlannedStepKind;
 
+use super::gate::{PlannedStep, ServiceGate};
 use super::{
     budget_members, is_resting, may_be_serving, newly_covered_machines, services_with_running_timer,
 };
 use crate::cluster::ClusterState;
 use crate::plan::PlacementAction;
+use crate::planner::claims::is_preempted_on;
 use crate::workloads::runs::{self, RunBlocker, RunStep, RunsSnapshot};
+use crate::workloads::updates::step_for_gate;
 
 /// Time that a client has to stop a unit after reserving a slot in a disruption budget. After this time, the scheduler
 /// releases the slot.
@@ -32,6 +38,8 @@ pub(crate) struct BudgetUpdates {
     /// Approved scheduler actions for `muster run` commands, such as starting a command on a machine. Each action is
     /// paired with the disruption budgets in which it reserved slots. Write those budgets to the store first.
     pub run_steps: Vec<(RunStep, BTreeSet<String>)>,
+    /// Knows the allowed actions and runs. The other planned steps of the round must pass it too.
+    pub gate: ServiceGate,
 }
 
 /// Releases the disruption budget slots that are no longer needed, and reserves slots for `actions` and `runs`.
@@ -49,6 +57,10 @@ pub(crate) fn update_budget_slots(
 ) -> BudgetUpdates {
     let mut working = BudgetsWorkingCopy::new(cluster, budgets, runs, slot_ages);
     let mut updates = BudgetUpdates::default();
+    let gate = &mut updates.gate;
+    for id in cluster.machines.keys().filter(|id| runs.has_disruptive_run_on(id)) {
+        gate.commit_machine(id);
+    }
     let mut reserve = |slots: &[BudgetSlot]| match read_error {
         Some(error) if !slots.is_empty() => Err(error.to_string()),
         _ => working.reserve(slots),
@@ -60,18 +72,16 @@ pub(crate) fn update_budget_slots(
             .iter()
             .filter(|_| is_planned)
             .filter_map(|action| required_budget_slot(cluster, action, now));
+        let step = planned_step(cluster, &batch);
         // A denied action is planned again after the next change.
-        if let Ok(needed) = reserve(&slots.collect::<Vec<_>>()) {
+        if (!is_planned || step.as_ref().is_none_or(|step| gate.allows(cluster, step)))
+            && let Ok(needed) = reserve(&slots.collect::<Vec<_>>())
+        {
+            step.into_iter().for_each(|step| gate.commit(step));
             updates.actions.extend(batch.into_iter().map(|action| (action, needed.clone())));
         }
     }
-    let running = LazyCell::new(|| {
-        let mut by_machine: BTreeMap<&MachineId, Vec<&UnitName>> = BTreeMap::new();
-        for (unit, machines) in &cluster.running {
-            machines.iter().for_each(|id| by_machine.entry(id).or_default().push(unit));
-        }
-        by_machine
-    });
+    let running = LazyCell::new(|| running_by_machine(cluster));
     let slots = |run: &RunId, machine: &MachineId| {
         runs::required_budget_slots(running.get(machine).map_or(&[], Vec::as_slice), run, machine, now)
     };
@@ -79,7 +89,16 @@ pub(crate) fn update_budget_slots(
         runs::plan_steps(cluster, runs, |run, machine| match (&cluster.reboot_lock_holders, read_error) {
             (None, _) => Err(RunBlocker::Temporary("the reboot records have not been loaded".into())),
             (_, Some(error)) => Err(RunBlocker::Temporary(error.into())),
-            _ => working.reserve_for_run(&slots(run, machine)),
+            _ => {
+                let step = PlannedStep {
+                    is_ordered: true,
+                    ..gate.machine_step(cluster, PlannedStepKind::Run, machine)
+                };
+                if let Some(wait) = gate.check(cluster, &step) {
+                    return Err(RunBlocker::Temporary(format!("waiting for {}", wait.reason())));
+                }
+                working.reserve_for_run(&slots(run, machine)).inspect(|_| gate.commit_machine(machine))
+            }
         });
     // A slot that is released and reserved again can leave its budget unchanged, but its action still awaits a write.
     let awaited: BTreeSet<&String> = updates
@@ -96,11 +115,42 @@ pub(crate) fn update_budget_slots(
     updates
 }
 
+fn running_by_machine(cluster: &ClusterState) -> BTreeMap<&MachineId, Vec<&UnitName>> {
+    let mut by_machine: BTreeMap<&MachineId, Vec<&UnitName>> = BTreeMap::new();
+    for (unit, machines) in &cluster.running {
+        machines.iter().for_each(|id| by_machine.entry(id).or_default().push(unit));
+    }
+    by_machine
+}
+
+/// Returns the step in which a batch of actions takes copies out of service, if it does. A preemption changes only the
+/// placement, and its stop passes the gate later.
+fn planned_step(cluster: &ClusterState, batch: &[PlacementAction]) -> Option<PlannedStep> {
+    let (mut step, mut is_ordered) = (None::<PlannedStep>, false);
+    for action in batch {
+        match action {
+            PlacementAction::Update { unit, step } => return step_for_gate(cluster, unit, None, *step),
+            PlacementAction::Restart { unit, .. } => {
+                return Some(PlannedStep::of_units(cluster, PlannedStepKind::Restart, [unit]));
+            }
+            PlacementAction::Place { unit, machine, .. } => {
+                is_ordered |= cluster.moves.contains_key(unit);
+                // The old copy of any other unit serves until its successor does.
+                if cluster.units.get(unit).is_some_and(|record| !record.may_overlap()) {
+                    let mut moved = PlannedStep::of_units(cluster, PlannedStepKind::Move, [unit]);
+                    moved.copies.retain(|(_, id)| id != machine && !is_preempted_on(cluster, unit, id));
+                    moved.copies.extend(step.into_iter().flat_map(|step| step.copies));
+                    step = Some(moved);
+                }
+            }
+            _ => {}
+        }
+    }
+    step.map(|step| PlannedStep { is_ordered, ..step })
+}
+
 /// Splits `actions` into batches that are allowed or denied as a whole: the moves of one group, or any other action.
-pub(super) fn batch_group_moves(
-    cluster: &ClusterState,
-    actions: Vec<PlacementAction>,
-) -> Vec<Vec<PlacementAction>> {
+fn batch_group_moves(cluster: &ClusterState, actions: Vec<PlacementAction>) -> Vec<Vec<PlacementAction>> {
     let (mut batches, mut batch_of_group) = (Vec::<Vec<PlacementAction>>::new(), BTreeMap::new());
     for action in actions {
         let group = match &action {
@@ -253,6 +303,12 @@ fn can_release_slot(
             slot.machine.as_ref().is_none_or(|id| !cluster.rebooting.contains(id) && !locked.contains(id))
         }),
         DisruptionCause::Move => {
+            if let Some((unit, id)) = parse_copy_member_name(&slot.unit_or_machine) {
+                // From then on, the copy's own health decides whether it counts.
+                let status = cluster.copy(&unit, &id);
+                return !status.health.is_active()
+                    || !status.is_withdrawn && (!status.lag.any() || status.has_error);
+            }
             let Ok(unit) = slot.unit_or_machine.parse() else { return true };
             let Some(record) = cluster.units.get(&unit) else { return true };
             match cluster.running.get(&unit) {

@@ -13,7 +13,7 @@ use muster_model::records::run::RUNS_DIR;
 use muster_model::{LOCKSMITH_DIR, REBOOT_DIR};
 
 use super::{ActiveScheduler, RETRY_DELAY};
-use crate::budget::{BudgetError, updates};
+use crate::budget::{BudgetError, ServiceGate, updates};
 use crate::cluster::ClusterState;
 use crate::plan::PlacementAction;
 use crate::workloads::runs::{RunStep, RunWrite, RunWriteTarget, RunsSnapshot};
@@ -25,6 +25,7 @@ pub(super) struct BudgetApprovedActions {
     pub steps: Vec<RunStep>,
     /// Time at which to check the budgets again.
     pub recheck_at: Option<Instant>,
+    pub gate: ServiceGate,
 }
 
 impl ActiveScheduler<'_> {
@@ -128,9 +129,6 @@ impl ActiveScheduler<'_> {
     ) -> BudgetApprovedActions {
         let (budgets, error) = &self.usable_budgets();
         self.budget_error.take_if(|logged| error.as_ref() != Some(&*logged));
-        if error.is_none() && budgets.is_empty() && runs.is_empty() {
-            return BudgetApprovedActions { actions, steps: Vec::new(), recheck_at: None };
-        }
         let are_reboots_known = self.confirm_ended_reboots(cluster, budgets).await;
         let named = |(name, budget): (&String, &Budget)| {
             budget.reserved_slots.iter().map(|slot| (name.clone(), slot.clone())).collect::<Vec<_>>()
@@ -168,6 +166,11 @@ impl ActiveScheduler<'_> {
         let recheck_at = left.min().map(|left| Instant::now() + left).into_iter().chain(retry).min();
         let steps = updates.run_steps.into_iter().filter(|(_, needed)| is_reserved(needed));
         let actions = actions.map(|(action, _)| action).collect();
-        BudgetApprovedActions { actions, steps: steps.map(|(step, _)| step).collect(), recheck_at }
+        BudgetApprovedActions {
+            actions,
+            steps: steps.map(|(step, _)| step).collect(),
+            recheck_at,
+            gate: updates.gate,
+        }
     }
 }

@@ -1,23 +1,47 @@
-//! Writes the homes of sticky units, and deletes the move requests that have been handled.
+//! Writes the homes of sticky units, tells machines of their old copies, and deletes the move requests that have been handled.
 
 use muster_base::ids::UnitName;
-use muster_model::homes::{home_key, move_key};
+use muster_model::REBALANCE_DIR;
+use muster_model::homes::{Home, home_key, move_key, old_data_notice_key};
 
 use super::ActiveScheduler;
 use crate::cluster::ClusterState;
 use crate::plan::{PlacementAction, new_placements};
-use crate::planner::homes::plan_homes;
+use crate::planner::homes::{old_data_notices, plan_homes};
 
 impl ActiveScheduler<'_> {
     /// Returns whether all homes were written. Only then may `actions` be, because they can erase the placement that a
     /// home is derived from.
     pub(super) async fn write_homes(&mut self, cluster: &ClusterState, actions: &[PlacementAction]) -> bool {
-        let mut writes = Vec::new();
-        for (unit, home) in plan_homes(cluster, &new_placements(actions)) {
+        let (changes, mut writes) = (plan_homes(cluster, &new_placements(actions)), Vec::new());
+        // A machine that still reports a forgotten home would bring it back.
+        if !self.write_old_data_notices(cluster, &changes).await {
+            return false;
+        }
+        for (unit, home) in changes {
             let machine = home.as_ref().map(|home| home.machine.as_str());
             tracing::info!(%unit, machine, "writing the home of a sticky unit");
             writes.push((home_key(&unit), home.and_then(|home| serde_json::to_string(&home).ok())));
         }
+        self.write_all(writes).await
+    }
+
+    async fn write_old_data_notices(
+        &mut self,
+        cluster: &ClusterState,
+        changes: &[(UnitName, Option<Home>)],
+    ) -> bool {
+        let snapshot = &self.cache.snapshot;
+        if !snapshot.has_loaded(REBALANCE_DIR) {
+            return true;
+        }
+        let notices = old_data_notices(cluster, snapshot, changes);
+        let ended = snapshot.old_data_notices.names().filter(|id| !notices.contains_key(*id));
+        let changed =
+            notices.iter().filter(|(id, notice)| snapshot.old_data_notices.valid(id) != Some(notice));
+        let writes =
+            changed.map(|(id, notice)| (old_data_notice_key(id), serde_json::to_string(notice).ok()));
+        let writes = writes.chain(ended.map(|id| (old_data_notice_key(id), None))).collect();
         self.write_all(writes).await
     }
 

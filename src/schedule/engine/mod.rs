@@ -35,9 +35,9 @@ use muster_model::{self as model, REBALANCE_REQUEST_KEY};
 use super::StoreReachability;
 use super::assignments;
 use super::balance;
-use super::budget::turns::defer_last_moves;
 use super::cluster::{ClusterState, UnitFailure};
 use super::cluster_cache::{ChangeScope, ClusterCache};
+use super::copies::DrainTimers;
 use super::first_seen::FirstSeenTracker;
 use super::incremental::IncrementalPlanner;
 use super::patching;
@@ -149,7 +149,7 @@ struct ActiveScheduler<'a> {
     budget_error: Option<String>,
     updates: RunningUpdates,
     conditions: conditions::ConditionStage,
-    drain_timers: withdrawals::DrainTimers,
+    drain_timers: DrainTimers,
 }
 
 impl<'a> ActiveScheduler<'a> {
@@ -310,48 +310,51 @@ impl<'a> ActiveScheduler<'a> {
             if actions.is_empty() { self.next_rebalance_move(cluster).await } else { (None, None) };
         actions.extend(rebalance_move);
         metrics.record_plan_time(began.elapsed());
-        self.next_update_check_at = self.advance_updates(cluster, &mut actions).await;
+        let mut global_steps = Vec::new();
+        self.next_update_check_at = self.advance_updates(cluster, &mut actions, &mut global_steps).await;
         self.delete_unused_image_digests().await;
         self.conditions.add_restarts(cluster, &mut actions);
         let jobs_at = add_job_steps(cluster, &mut actions, wall_time()).map(|wait| Instant::now() + wait);
         let runs = self.read_runs().await;
         let wants_balance =
             self.scheduler.rebalance_interval.is_some() || self.cache.is_rebalance_requested();
-        let is_settled = actions.is_empty() && !wants_balance && runs.all_finished();
-        let has_deferred_moves = defer_last_moves(cluster, &mut actions);
-        let BudgetApprovedActions { actions, steps, recheck_at: slots } =
+        let is_settled =
+            actions.is_empty() && global_steps.is_empty() && !wants_balance && runs.all_finished();
+        let BudgetApprovedActions { actions, steps, recheck_at: slots, mut gate } =
             self.update_budget_slots(actions, &runs, cluster).await;
+        let has_written_steps = self.write_global_steps(cluster, &mut gate, global_steps).await;
         // A request to move a unit calls off its transfer, so the request must outlast that write.
-        let transfers = self.advance_transfers(cluster).await;
+        let transfers = self.advance_transfers(cluster, &mut gate).await;
         let placed = self.write_homes(cluster, &actions).await
             && self.write_placements(actions, cluster, index).await
             && transfers.is_written
             && self.delete_move_requests(&moved).await;
+        let placed = self.hold_copies(cluster, &mut gate).await && placed && has_written_steps;
         let changes = assignments::plan_assignments(cluster);
+        let has_waits = gate.has_waits(cluster);
         let is_settled = is_settled
+            && !has_waits
             && changes.to_write.is_empty()
             && steps.is_empty()
             && !transfers.is_busy
             && self.cache.snapshot.budgets.all_valid().all(|(_, budget)| budget.reserved_slots.is_empty());
         let has_budgets = !self.cache.snapshot.budgets.is_empty();
-        self.cache.waits_for_heartbeats = has_deferred_moves
-            || transfers.is_busy
-            || changes.next_stop_after.is_some()
-            || !cluster.leaving_discovery.is_empty();
+        self.cache.waits_for_heartbeats =
+            has_waits || transfers.is_busy || changes.next_stop_after.is_some() || !runs.all_finished();
         let (assigned, next) = self.write_assignments(changes).await;
-        let assigned = self.write_machine_withdrawals(cluster).await && assigned;
+        let assigned = self.write_withdrawals_and_waits(cluster, &mut gate).await && assigned;
         let steps_written = self.write_run_steps(steps).await;
-        let retry = (!placed || !assigned || !steps_written || !are_leases_known)
-            .then(|| Instant::now() + RETRY_DELAY);
-        if retry.is_some() {
+        let is_complete = placed && assigned && steps_written && are_leases_known;
+        let retry = (!is_complete).then(|| Instant::now() + RETRY_DELAY);
+        if !is_complete {
             self.cache.invalidate();
         }
-        let wait =
-            retry::failed_unit_retries(cluster).map(|retry| retry.backoff.max(MIN_SCHEDULING_DELAY)).min();
-        let next = next.into_iter().chain(wait.map(|wait| Instant::now() + wait)).min();
+        let backoff = retry::failed_unit_retries(cluster).map(|retry| retry.backoff).min();
+        let backoff = backoff.map(|wait| Instant::now() + wait.max(MIN_SCHEDULING_DELAY));
         // Poll the store's member list, because it cannot be watched.
         let members = runs.needs_store_members().then(|| Instant::now() + MEMBER_POLL_INTERVAL);
-        let next = [recheck_at, retry, next, rebalance_at, slots, members].into_iter().flatten().min();
+        let next =
+            [recheck_at, retry, next, backoff, rebalance_at, slots, members].into_iter().flatten().min();
         self.incremental_planner =
             if is_settled && next.is_none() { IncrementalPlanner::new(cluster) } else { None };
         self.cache.waits_for_heartbeats |= has_budgets && self.incremental_planner.is_none();

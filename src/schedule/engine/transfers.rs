@@ -5,9 +5,13 @@ use muster_model::homes::transfer::{
     TransferOrder, TransferPhase, TransferProgress, notice_key, progress_key,
 };
 use muster_model::records::budget::{BudgetSlot, DisruptionCause};
+use muster_model::withdrawal::PlannedStepKind;
 
 use super::ActiveScheduler;
-use crate::budget::{BudgetError, budget_slots_for_stop, check_slots_in, may_be_serving, reserve_slots};
+use crate::budget::{
+    BudgetError, PlannedStep, ServiceGate, budget_slots_for_stop, check_slots_in, may_be_serving,
+    reserve_slots,
+};
 use crate::cluster::ClusterState;
 use crate::workloads::transfers::plan_transfers;
 
@@ -19,12 +23,20 @@ pub(super) struct TransferRound {
 
 impl ActiveScheduler<'_> {
     /// The new phases take effect in the next round, which reads them from the store.
-    pub(super) async fn advance_transfers(&mut self, cluster: &ClusterState) -> TransferRound {
+    pub(super) async fn advance_transfers(
+        &mut self,
+        cluster: &ClusterState,
+        gate: &mut ServiceGate,
+    ) -> TransferRound {
         let snapshot = &self.cache.snapshot;
         if !snapshot.has_loaded(REBALANCE_DIR) {
             return TransferRound { is_written: true, is_busy: !cluster.transfers.is_empty() };
         }
         let exhausted_budget = |order: &TransferOrder| {
+            let step = planned_step(cluster, order);
+            if !gate.allows(cluster, &step) {
+                return Some(gate.check(cluster, &step)?.reason());
+            }
             let budgets = cluster.budgets.clone().into_iter().flatten();
             Some(check_slots_in(cluster, budgets, &budget_slots(cluster, order)).err()?.wait_reason())
         };
@@ -37,8 +49,13 @@ impl ActiveScheduler<'_> {
         let mut is_written = true;
         for (unit, mut progress) in plan.progress {
             if let Some(next) = progress.as_mut().filter(|it| it.phase == TransferPhase::Copying) {
+                // An earlier transfer of this round may have taken the other copy.
+                let step = planned_step(cluster, &next.order);
+                if !gate.allows(cluster, &step) {
+                    continue;
+                }
                 match reserve_slots(&self.scheduler.client, &budget_slots(cluster, &next.order)).await {
-                    Ok(()) => {}
+                    Ok(()) => gate.commit(step),
                     Err(error @ (BudgetError::Exhausted { .. } | BudgetError::Unreadable { .. })) => {
                         (next.phase, next.reason) = (TransferPhase::Waiting, error.wait_reason());
                     }
@@ -60,6 +77,13 @@ impl ActiveScheduler<'_> {
             ));
         }
         TransferRound { is_written: self.write_all(writes).await && is_written, is_busy: plan.is_busy }
+    }
+}
+
+fn planned_step(cluster: &ClusterState, order: &TransferOrder) -> PlannedStep {
+    PlannedStep {
+        is_ordered: !order.drain,
+        ..PlannedStep::of_units(cluster, PlannedStepKind::Move, order.units.keys())
     }
 }
 

@@ -5,17 +5,18 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use muster_base::ids::{MachineId, UnitName};
+use muster_base::ids::UnitName;
 use muster_client::GetOptions;
 use muster_model::images::{self, IMAGES_DIR};
-use muster_model::records::unit::AssignmentRecord;
 use muster_model::records::update::{UpdateProgress, progress_key};
 use muster_model::{HEARTBEATS_DIR, unit_assignment_key, unit_record_key};
 
 use super::ActiveScheduler;
+use super::withdrawals::Admission;
+use crate::budget::ServiceGate;
 use crate::cluster::ClusterState;
 use crate::plan::PlacementAction;
-use crate::workloads::updates::{self, ReplicaTimers, UpdatePlan};
+use crate::workloads::updates::{self, GlobalStep, ReplicaTimers, UpdatePlan};
 
 /// Time between two checks of an update's heartbeats and timers.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -34,20 +35,21 @@ pub(super) struct RunningUpdates {
 }
 
 impl ActiveScheduler<'_> {
-    /// Checks the updates without planning all units. A step needs budget slots, so it is left to a full round.
+    /// Checks the updates without planning all units. A step must pass the gate and the budgets, so it is left to a full round.
     pub(super) async fn check_updates(&mut self, cluster: &ClusterState) {
-        let mut steps = Vec::new();
-        self.next_update_check_at = self.advance_updates(cluster, &mut steps).await;
-        if !steps.is_empty() {
+        let (mut steps, mut global_steps) = (Vec::new(), Vec::new());
+        self.next_update_check_at = self.advance_updates(cluster, &mut steps, &mut global_steps).await;
+        if !steps.is_empty() || !global_steps.is_empty() {
             self.next_full_plan_at = Some(Instant::now());
         }
     }
 
-    /// Adds the next steps of updates to `actions`, and writes their progress. Returns the time of the next check.
+    /// Adds the next steps of updates to `actions` and `global_steps`, and writes their progress. Returns the time of the next check.
     pub(super) async fn advance_updates(
         &mut self,
         cluster: &ClusterState,
         actions: &mut Vec<PlacementAction>,
+        global_steps: &mut Vec<GlobalStep>,
     ) -> Option<Instant> {
         let is_unfinished = !updates::unfinished_updates(cluster).is_empty();
         let retry_at = Some(Instant::now() + POLL_INTERVAL);
@@ -65,8 +67,8 @@ impl ActiveScheduler<'_> {
             _ => self.updates.quorum_confirmed_at = None,
         }
         plan.add_steps_to(actions);
-        let UpdatePlan { progress, assignments, is_advancing, .. } = plan;
-        let has_written_steps = self.write_global_steps(&assignments).await;
+        let UpdatePlan { progress, global_steps: planned, is_advancing, .. } = plan;
+        global_steps.extend(planned);
         let write = |(template, progress): (&UnitName, &Option<UpdateProgress>)| {
             (progress_key(template), progress.as_ref().and_then(|it| serde_json::to_string(it).ok()))
         };
@@ -75,7 +77,7 @@ impl ActiveScheduler<'_> {
         for ((template, next), _) in progress.iter().zip(&written).filter(|(_, written)| **written) {
             log_phase_change(template, cluster.updates.get(template), next.as_ref());
         }
-        let has_failed_write = written.contains(&false) || !has_written_steps;
+        let has_failed_write = written.contains(&false);
         if has_failed_write {
             self.cache.invalidate();
         }
@@ -85,14 +87,26 @@ impl ActiveScheduler<'_> {
         is_unfinished.then(|| Instant::now() + IDLE_POLL_INTERVAL)
     }
 
-    /// Returns whether all writes succeeded. The cache keeps the old indexes until its next refresh, so the rest of this round
+    /// Writes the steps that are admitted, and returns whether all writes succeeded. The cache keeps the old indexes until its next refresh, so the rest of this round
     /// cannot overwrite a step with an assignment that was derived before it.
-    async fn write_global_steps(&mut self, steps: &[(MachineId, UnitName, AssignmentRecord)]) -> bool {
+    pub(super) async fn write_global_steps(
+        &mut self,
+        cluster: &ClusterState,
+        gate: &mut ServiceGate,
+        steps: Vec<GlobalStep>,
+    ) -> bool {
         let (mut indexes, mut writes) = (BTreeMap::new(), Vec::new());
-        for (id, unit, record) in steps {
-            let key = unit_assignment_key(id, unit);
+        for GlobalStep { copy, step, assignment } in steps {
+            let planned = updates::step_for_gate(cluster, &copy.0, Some(&copy.1), step);
+            // An update is polled, so it also asks again after an undecided admission.
+            if step.is_disruptive()
+                && self.admit_global_step(cluster, gate, &copy, planned).await != Admission::Granted
+            {
+                continue;
+            }
+            let key = unit_assignment_key(&copy.1, &copy.0);
             indexes.extend(self.cache.modified_indexes.get(&key).map(|index| (key.clone(), *index)));
-            writes.push((key, serde_json::to_string(record).ok()));
+            writes.push((key, serde_json::to_string(&assignment).ok()));
         }
         writes.is_empty() || !self.writer.write_if_unchanged(&mut indexes, writes).await.contains(&false)
     }

@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_cluster::Snapshot;
 use muster_model::groups::group_members;
-use muster_model::homes::Home;
 use muster_model::homes::transfer::{TransferPhase, TransferProgress};
+use muster_model::homes::{Home, NewerHome, OldDataNotice};
 use muster_model::options::{UnitOptions, expand_specifiers};
 use muster_model::records::unit::DesiredUnitState;
 
@@ -23,10 +24,54 @@ pub fn home_of<'a>(cluster: &'a ClusterState, unit: &UnitName) -> Option<&'a Mac
     copied.map(|it| &it.order.to).or_else(|| settled_home_of(cluster, unit))
 }
 
+/// Returns the home that a unit's former homes point to, if the store lacks that move, as it does after a restore.
+fn remembered_home<'a>(cluster: &'a ClusterState, unit: &UnitName) -> Option<&'a NewerHome> {
+    let reported_by =
+        |id: &MachineId, moves: u64| cluster.old_data.get(id)?.get(unit).filter(|newer| newer.moves > moves);
+    let first = match cluster.homes.get(unit) {
+        Some(home) => reported_by(&home.machine, home.moves),
+        None if cluster.running.contains_key(unit) => None,
+        None => {
+            cluster.old_data.values().filter_map(|report| report.get(unit)).max_by_key(|newer| newer.moves)
+        }
+    };
+    std::iter::successors(first, |newer| reported_by(&newer.machine, newer.moves)).last()
+}
+
+/// An earlier release has left the count at 0 when it moved a home.
+fn count_moves(home: &Home) -> u64 {
+    home.moves.max((!home.earlier.is_empty()).into())
+}
+
+/// Returns the home that a unit has after an operator has moved it to machine `id`.
+fn home_after_move(cluster: &ClusterState, unit: &UnitName, id: &MachineId) -> NewerHome {
+    let recorded = cluster.homes.get(unit).map_or(0, count_moves);
+    // A restored record may count fewer moves than the machines remember. They may also have heard of this move already.
+    let remembered = cluster.old_data.values().filter_map(|report| report.get(unit));
+    let counts = remembered.map(|newer| newer.moves.saturating_add((newer.machine != *id).into()));
+    let moves = counts.fold(recorded.saturating_add(1), u64::max);
+    NewerHome { machine: id.clone(), hostname: hostname(cluster, id).into(), moves }
+}
+
+/// Returns the home that a sticky unit has after a move with data, once its target may start it and until that is recorded.
+fn home_after_transfer(cluster: &ClusterState, unit: &UnitName) -> Option<NewerHome> {
+    let to =
+        &cluster.transfer_of(unit).filter(|transfer| transfer.phase == TransferPhase::Starting)?.order.to;
+    (cluster.homes.get(unit)?.machine != *to).then(|| home_after_move(cluster, unit, to))
+}
+
+/// Returns [`AssignmentRecord::moves`](muster_model::records::unit::AssignmentRecord::moves) for a sticky unit on machine `id`.
+pub(crate) fn moves_at(cluster: &ClusterState, unit: &UnitName, id: &MachineId) -> u64 {
+    let recorded = cluster.homes.get(unit).map(|home| (home.machine.clone(), home.moves));
+    let newest = home_after_transfer(cluster, unit).map(|newer| (newer.machine, newer.moves)).or(recorded);
+    newest.filter(|(home, _)| home == id).map_or(0, |(_, moves)| moves)
+}
+
 /// Returns the recorded home of a sticky unit, or else a machine on which it may have written data.
 fn settled_home_of<'a>(cluster: &'a ClusterState, unit: &UnitName) -> Option<&'a MachineId> {
-    if let Some(home) = cluster.homes.get(unit) {
-        return Some(&home.machine);
+    let recorded = cluster.homes.get(unit).map(|home| &home.machine);
+    if let Some(id) = remembered_home(cluster, unit).map(|newer| &newer.machine).or(recorded) {
+        return Some(id);
     }
     let (placement, running) = (cluster.placements.get(unit)?, cluster.running.get(unit));
     let Some(id) = &placement.machine else { return running?.first() };
@@ -100,12 +145,35 @@ pub fn plan_homes(cluster: &ClusterState, placements: &NewPlacements<'_>) -> Vec
     let mut changes = BTreeMap::new();
     for (unit, record) in cluster.units_to_schedule().filter(|(_, record)| record.options.is_sticky()) {
         let Some(id) = moved.get(unit).copied().or_else(|| settled_home_of(cluster, unit)) else { continue };
-        let mut home = match cluster.homes.get(unit).cloned() {
-            Some(home) if home.machine == *id => home,
-            Some(home) => home.moved_to(id.clone(), hostname(cluster, id)),
-            None => Home::new(id.clone(), hostname(cluster, id)),
+        let (recorded, remembered) = (cluster.homes.get(unit), remembered_home(cluster, unit));
+        let is_moved = moved.contains_key(unit)
+            && (remembered.is_some() || recorded.is_some_and(|home| home.machine != *id));
+        // The source of a move with data remembers it already before the unit is healthy on the target.
+        let lost_move = remembered.filter(|_| home_after_transfer(cluster, unit).is_none());
+        let newer = if is_moved { Some(home_after_move(cluster, unit, id)) } else { lost_move.cloned() };
+        let data = || record.options.data.iter().map(|location| expand_specifiers(unit, location));
+        let mut home = match (recorded.cloned(), newer) {
+            (Some(home), None) => home,
+            (None, None) => Home::new(id.clone(), hostname(cluster, id)),
+            (Some(home), Some(newer)) if home.machine == newer.machine => Home { moves: newer.moves, ..home },
+            (Some(home), Some(newer)) => home.moved_to(newer),
+            (None, Some(newer)) => {
+                let left = cluster
+                    .old_data
+                    .iter()
+                    .filter(|(id, report)| **id != newer.machine && report.contains_key(unit));
+                let earlier = left.map(|(id, _)| Home {
+                    data: data().collect(),
+                    ..Home::new(id.clone(), hostname(cluster, id))
+                });
+                Home {
+                    moves: newer.moves,
+                    earlier: earlier.collect(),
+                    ..Home::new(newer.machine.clone(), &newer.hostname)
+                }
+            }
         };
-        home.data.extend(record.options.data.iter().map(|location| expand_specifiers(unit, location)));
+        home.data.extend(data());
         changes.extend((cluster.homes.get(unit) != Some(&home)).then_some((unit, Some(home))));
     }
     for (first, transfer) in cluster.transfers.iter().filter(|(_, it)| has_arrived(cluster, it)) {
@@ -116,26 +184,86 @@ pub fn plan_homes(cluster: &ClusterState, placements: &NewPlacements<'_>) -> Vec
         {
             // Units without `Sticky=yes` have no record of their own for what they leave behind.
             home.data.extend(order.data.iter().filter(|_| unit == first).map(ToString::to_string));
-            let (data, moved) =
-                (home.data.clone(), home.moved_to(order.to.clone(), hostname(cluster, &order.to)));
+            let (data, moved) = (home.data.clone(), home.moved_to(home_after_move(cluster, unit, &order.to)));
             changes.insert(unit, Some(Home { data, ..moved }));
         }
     }
-    for (unit, home) in &cluster.homes {
-        let forgotten = cluster.data_to_forget.get(unit);
-        // A unit may have been submitted again since it was destroyed.
-        let is_abandoned = !is_home_in_use(cluster, unit) || !cluster.machines.contains_key(&home.machine);
-        if cluster.units.get(unit).is_some_and(|record| !record.options.is_sticky())
-            || forgotten == Some(&home.machine) && is_abandoned
+    for (first, transfer) in
+        cluster.transfers.iter().filter(|(unit, _)| cluster.installing_transfers.contains(*unit))
+    {
+        let order = &transfer.order;
+        let data = order.set_aside.iter().cloned().collect();
+        let place = Home { data, ..Home::new(order.to.clone(), hostname(cluster, &order.to)) };
+        let is_new = |home: &&Home| !place.data.is_empty() && !home.set_aside.contains(&place);
+        if let Some(home) = cluster.homes.get(first).filter(is_new)
+            && let Some(next) = changes.entry(first).or_insert_with(|| Some(home.clone()))
         {
-            changes.insert(unit, None);
-        } else if home.earlier.iter().any(|it| Some(&it.machine) == forgotten)
-            && let Some(next) = changes.entry(unit).or_insert_with(|| Some(home.clone()))
-        {
-            next.earlier.retain(|it| Some(&it.machine) != forgotten);
+            next.set_aside.push(place);
         }
     }
+    forget_data(cluster, &mut changes);
     changes.into_iter().map(|(unit, home)| (unit.clone(), home)).collect()
+}
+
+/// Removes from the homes what users have asked to forget, and the homes of units that are no longer sticky.
+fn forget_data<'a>(cluster: &'a ClusterState, changes: &mut BTreeMap<&'a UnitName, Option<Home>>) {
+    for (unit, home) in &cluster.homes {
+        let is_forgotten = |place: &Home| cluster.data_to_forget.get(unit) == Some(&place.machine);
+        let has_forgotten_part = home.earlier.iter().chain(&home.set_aside).any(is_forgotten);
+        // A unit may have been submitted again since it was destroyed.
+        let is_abandoned = !is_home_in_use(cluster, unit)
+            || !cluster.machines.contains_key(&home.machine) && !has_forgotten_part;
+        // Without its home, the unit could start on an older copy.
+        let is_abandoned = is_abandoned && home.earlier.is_empty();
+        if cluster.units.get(unit).is_some_and(|record| !record.options.is_sticky())
+            || is_forgotten(home) && is_abandoned
+        {
+            changes.insert(unit, None);
+        } else if has_forgotten_part
+            && let Some(next) = changes.entry(unit).or_insert_with(|| Some(home.clone()))
+        {
+            next.earlier.retain(|place| !is_forgotten(place));
+            next.set_aside.retain(|place| !is_forgotten(place));
+        }
+    }
+}
+
+/// Returns what each machine has yet to remember or forget about its old copies. `changes` are those of [`plan_homes`].
+pub(crate) fn old_data_notices(
+    cluster: &ClusterState,
+    snapshot: &Snapshot,
+    changes: &[(UnitName, Option<Home>)],
+) -> BTreeMap<MachineId, OldDataNotice> {
+    let mut notices: BTreeMap<MachineId, OldDataNotice> = BTreeMap::new();
+    let changed: BTreeMap<_, _> = changes.iter().map(|(unit, home)| (unit, home.as_ref())).collect();
+    for (id, report) in snapshot.old_data_reports.all_valid() {
+        let is_forgotten = |unit: &&UnitName| {
+            changed.get(*unit) == Some(&None)
+                || cluster.data_to_forget.get(*unit) == Some(id)
+                || !cluster.old_data.get(id).is_some_and(|remembered| remembered.contains_key(*unit))
+        };
+        for unit in report.keys().filter(is_forgotten) {
+            notices.entry(id.clone()).or_default().insert(unit.clone(), None);
+        }
+    }
+    for (unit, stored) in &cluster.homes {
+        let Some(home) = changed.get(unit).copied().unwrap_or(Some(stored)) else { continue };
+        let recorded = || NewerHome {
+            machine: home.machine.clone(),
+            hostname: home.hostname.clone(),
+            moves: count_moves(home),
+        };
+        let newer = home_after_transfer(cluster, unit).unwrap_or_else(recorded);
+        for id in
+            home.earlier.iter().chain([home]).map(|place| &place.machine).filter(|id| **id != newer.machine)
+        {
+            let known = cluster.old_data.get(id).and_then(|report| report.get(unit));
+            if cluster.machines.contains_key(id) && known.is_none_or(|known| known.moves < newer.moves) {
+                notices.entry(id.clone()).or_default().insert(unit.clone(), Some(newer.clone()));
+            }
+        }
+    }
+    notices
 }
 
 /// Returns the units whose request is fulfilled or impossible, given all `placements` that the planner wants.

@@ -137,10 +137,6 @@ impl RunsSnapshot {
         })
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.by_id.is_empty() && self.assignments.is_empty() && self.failure_notices.is_empty()
-    }
-
     /// Returns whether all runs have ended and no assignment remains.
     pub(crate) fn all_finished(&self) -> bool {
         self.assignments.is_empty() && self.by_id.values().all(RunProgress::is_finished)

@@ -12,7 +12,6 @@ use muster_model::homes::transfer::{
     CALLED_OFF, TransferNotice, TransferOrder, TransferPhase, TransferProgress, TransferStage,
 };
 
-use crate::budget::turns;
 use crate::cluster::ClusterState;
 use crate::plan::move_obstacle;
 use crate::planner::homes::{has_arrived, home_of, hostname};
@@ -37,11 +36,11 @@ struct Transfer<'a> {
 
 type Step = (TransferPhase, String);
 
-/// `exhausted_budget` says why the budgets do not allow an order now, if they do not.
+/// `exhausted_budget` says why the budgets, the built-in one included, do not allow an order now, if they do not.
 pub(crate) fn plan_transfers(
     cluster: &ClusterState,
     snapshot: &Snapshot,
-    exhausted_budget: impl Fn(&TransferOrder) -> Option<String>,
+    mut exhausted_budget: impl FnMut(&TransferOrder) -> Option<String>,
 ) -> TransferPlan {
     let mut plan = TransferPlan::default();
     let mut orders: Vec<_> = snapshot.transfer_orders.all_valid().collect();
@@ -78,7 +77,7 @@ pub(crate) fn plan_transfers(
             TransferPhase::Waiting if cluster.transfers.contains_key(unit) => continue,
             TransferPhase::Waiting => {
                 // A group that has to wait anyway takes no turn.
-                let awaited = transfer.awaited_unit().or_else(|| exhausted_budget(order)).or_else(|| {
+                let awaited = transfer.awaited_job().or_else(|| exhausted_budget(order)).or_else(|| {
                     let first = *turns.entry(&order.from).or_insert(unit);
                     (first != unit).then(|| format!("the move of {first}"))
                 });
@@ -110,13 +109,12 @@ impl Transfer<'_> {
         [(&self.order.from, self.source), (&self.order.to, self.target)]
     }
 
-    fn awaited_unit(&self) -> Option<String> {
+    fn awaited_job(&self) -> Option<String> {
         let is_mid_run = |unit: &&UnitName| {
             let job = self.cluster.placements.get(*unit).and_then(|it| it.job.as_ref());
             job.is_some_and(|job| job.current.is_some())
         };
-        let job = self.order.units.keys().find(is_mid_run).map(|job| format!("the end of the run of {job}"));
-        job.or_else(|| self.order.units.keys().find_map(|unit| turns::wait_reason(self.cluster, unit)))
+        self.order.units.keys().find(is_mid_run).map(|job| format!("the end of the run of {job}"))
     }
 
     fn step_from_waiting(&self, awaited: Option<String>) -> Step {
@@ -127,8 +125,15 @@ impl Transfer<'_> {
             stage.is_none()
                 || self.cluster.machines.get(*id).is_none_or(|it| it.agent_stopped || it.will_shut_down)
         };
-        let agent = self.parties().into_iter().find(is_unready);
-        match awaited.or(agent.map(|(id, _)| format!("the agent on {}", hostname(self.cluster, id)))) {
+        let agent = self.parties().into_iter().find(is_unready).map(|(id, stage)| {
+            let is_preparing = *id == self.order.to && stage.is_none();
+            format!(
+                "the agent on {}{}",
+                hostname(self.cluster, id),
+                if is_preparing { " to prepare the units" } else { "" }
+            )
+        });
+        match awaited.or(agent) {
             Some(awaited) => (TransferPhase::Waiting, awaited),
             None => self.obstacle().unwrap_or((TransferPhase::Copying, String::new())),
         }

@@ -8,6 +8,7 @@ mod machines;
 mod monitoring;
 mod problem;
 mod reboots;
+mod steps;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -64,6 +65,7 @@ pub fn cluster_problems(sources: &ProblemSources<'_>, now: Timestamp) -> Vec<Pro
     problems.extend(monitoring::heartbeat_problems(view).chain(monitoring::channel_problems(view)));
     problems.extend(monitoring::sender_problem(view));
     problems.extend(machines::machine_problems(view, now));
+    problems.extend(steps::blocked_steps(view).chain(steps::failed_moves(view)));
     problems.extend(sources.reboots.iter().flat_map(|group| reboots::reboot_problems(group, view, now)));
     problems
 }

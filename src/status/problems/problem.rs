@@ -80,6 +80,8 @@ pub enum ProblemKind {
     UnitPending,
     UnitWaiting,
     JobFailed,
+    MoveFailed,
+    StepBlocked,
     RebootStuck,
     RebootRequestIgnored,
     PatchStopped,

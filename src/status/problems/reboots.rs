@@ -2,7 +2,7 @@
 
 use jiff::Timestamp;
 
-use muster_model::records::reboot::{RebootPhase, group_flag};
+use muster_model::records::reboot::{BlockerKind, RebootPhase, group_flag};
 use muster_reboot::overview::{MachineRebootStatus, RebootGroupStatus};
 
 use super::machines::{command_on, host_name, is_reboot_overdue, is_rebooting};
@@ -68,6 +68,14 @@ fn machine_problem(
     let record =
         view.snapshot.reboots.of_machine(id).find_map(|row| row.valid()).filter(|_| status.is_pending());
     let reason = status.wait_reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
+    if record.is_some_and(|record| record.blocker_kind == Some(BlockerKind::LastCopy)) {
+        return problem(
+            ProblemKind::StepBlocked,
+            format!("the reboot of {name} is blocked{reason}"),
+            show_status,
+            None,
+        );
+    }
     let is_lost = view.absent_machines.contains_key(id) && !is_rebooting(view, id, now);
     let text = match record {
         _ if status.stuck => format!("{name} is unhealthy after its reboot and blocks the rollout{reason}"),

@@ -3,6 +3,7 @@
 //! The archive is unpacked once into a new directory. tar then writes nowhere else: it refuses names with `..`, makes absolute
 //! ones relative, and creates the links that point outside only after all other members (tar manual, "Security").
 
+use std::ffi::OsString;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read, Write};
 use std::os::fd::AsRawFd;
@@ -12,20 +13,21 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 
 use nix::fcntl::OFlag;
 use nix::unistd::{Uid, syncfs};
+use rustix::io::Errno;
 
-use super::checksum::{LOST_AND_FOUND, STAGING_PREFIX, is_data, is_staging, tree_checksum};
+use muster_model::homes::transfer::with_order_id;
+
+use super::checksum::{ASIDE_PREFIX, LOST_AND_FOUND, STAGING_PREFIX, is_data, is_staging, tree_checksum};
+use super::mounts::Mounts;
 
 /// ACLs and file capabilities are extended attributes too.
 const COMMON_OPTIONS: [&str; 5] =
     ["--file=-", "--numeric-owner", "--xattrs", "--xattrs-include=*", "--blocking-factor=512"];
 const CREATE_OPTIONS: [&str; 4] = ["--create", "--format=posix", "--sparse", "--warning=no-file-ignored"];
-const EXTRACT_OPTIONS: [&str; 5] = [
-    "--extract",
-    "--same-owner",
-    "--same-permissions",
-    "--delay-directory-restore",
-    "--warning=no-timestamp",
-];
+/// `--delay-directory-restore` would take quadratic time. tar's own archives do not need it: they finish each directory
+/// before the next.
+const EXTRACT_OPTIONS: [&str; 4] =
+    ["--extract", "--same-owner", "--same-permissions", "--warning=no-timestamp"];
 
 const TRAILER_PREFIX: &str = "checksum ";
 const TRAILER_BYTES: usize = TRAILER_PREFIX.len() + 16;
@@ -68,13 +70,23 @@ fn run_tar<T>(command: &mut Command, feed: impl FnOnce(ChildStdin) -> io::Result
 /// Writes the stream of `directory`. After a failure the stream has no checksum.
 pub(super) fn export(directory: &Path, mut output: File) -> io::Result<()> {
     let mut command = tar(directory, &CREATE_OPTIONS);
-    command.args([
-        "--anchored",
-        &format!("--exclude=./{LOST_AND_FOUND}"),
-        &format!("--exclude=./{STAGING_PREFIX}{}", "[0-9a-fA-F]".repeat(8)),
-    ]);
-    let checksum = run_tar(command.arg(".").stdout(output.try_clone()?), |_| tree_checksum(directory))?;
+    command.args(["--anchored", &format!("--exclude=./{LOST_AND_FOUND}")]);
+    command.args(
+        [STAGING_PREFIX, ASIDE_PREFIX]
+            .map(|prefix| format!("--exclude=./{prefix}{}", "[0-9a-fA-F]".repeat(8))),
+    );
+    let mounts = Mounts::of(directory)?;
+    let exclusion = |point: &PathBuf| OsString::from_iter(["--exclude=./".as_ref(), point.as_os_str()]);
+    command.arg("--no-wildcards").args(mounts.below.iter().map(exclusion));
+    let checksum =
+        run_tar(command.arg(".").stdout(output.try_clone()?), |_| tree_checksum(directory, &mounts))?;
     output.write_all(trailer(checksum).as_bytes())
+}
+
+/// Returns whether this machine has GNU tar. Other programs of that name lack its options.
+pub(super) fn has_gnu_tar() -> bool {
+    let output = Command::new("tar").arg("--version").env("LC_ALL", "C").output();
+    output.is_ok_and(|output| output.stdout.starts_with(b"tar (GNU tar)"))
 }
 
 fn trailer(checksum: u64) -> String {
@@ -94,6 +106,41 @@ fn copy_until_trailer(mut input: impl Read, mut output: impl Write) -> io::Resul
         buffer.copy_within(ready..filled, 0);
         filled -= ready;
     }
+}
+
+/// Returns the directory that takes the displaced data of `destination`, without the order's id. It lies beside the destination
+/// if a rename can get there.
+pub(super) fn aside_prefix(destination: &Path, mounts: &Mounts) -> String {
+    format!("{}{}{ASIDE_PREFIX}", destination.display(), if mounts.is_root { "/" } else { "" })
+}
+
+/// Returns the entries that hold the data of `directory`, relative to it. Moving them leaves every mount point in its place.
+pub(super) fn movable_entries(directory: &Path, mounts: &Mounts) -> io::Result<Vec<PathBuf>> {
+    let (parents, mut entries) = (mounts.parents(), Vec::new());
+    for parent in &parents {
+        let listing = match fs::read_dir(directory.join(parent)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            listing => listing?,
+        };
+        for entry in listing {
+            let path = parent.join(entry?.file_name());
+            let stays =
+                !is_data(path.as_os_str()) || parents.contains(&*path) || mounts.below.contains(&path);
+            entries.extend((!stays).then_some(path));
+        }
+    }
+    Ok(entries)
+}
+
+/// Removes a directory's ACLs. Whatever is created in it would inherit the default one.
+fn remove_acls(directory: &File) -> io::Result<()> {
+    for name in ["system.posix_acl_default", "system.posix_acl_access"] {
+        match rustix::fs::fremovexattr(directory, name) {
+            Ok(()) | Err(Errno::NODATA | Errno::NOTSUP) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(())
 }
 
 /// The directory in which a copy is assembled. It lies inside the destination, which may be a mount point.
@@ -129,7 +176,7 @@ impl Staging {
     }
 
     fn path(destination: &Path, id: u32) -> PathBuf {
-        destination.join(format!("{STAGING_PREFIX}{id:08x}"))
+        destination.join(with_order_id(STAGING_PREFIX, id))
     }
 
     fn data(&self) -> PathBuf {
@@ -138,6 +185,7 @@ impl Staging {
 
     /// Unpacks a stream and compares the result with the stream's checksum.
     pub(super) fn import(&self, input: impl Read) -> io::Result<()> {
+        remove_acls(&self.handle)?;
         fs::create_dir(self.data())?;
         let mut last_bytes = None;
         let unpacked = run_tar(&mut tar(&self.data(), &EXTRACT_OPTIONS), |tar_input| {
@@ -148,7 +196,7 @@ impl Staging {
             return Err(io::Error::other("the source has stopped sending; see the log of its agent"));
         }
         unpacked?;
-        if last_bytes != Some(trailer(tree_checksum(&self.data())?).into_bytes()) {
+        if last_bytes != Some(trailer(tree_checksum(&self.data(), &Mounts::default())?).into_bytes()) {
             return Err(io::Error::other(
                 "the copy differs from the original; is a process still writing to it?",
             ));
@@ -156,28 +204,62 @@ impl Staging {
         Ok(syncfs(&self.handle)?)
     }
 
-    /// Replaces the destination's data with the copy, and gives the destination the owner, mode and attributes of the original.
-    pub(super) fn install(self) -> io::Result<()> {
-        let root_archive = self.data().with_file_name("root.tar");
-        let mut pack_root = tar(&self.data(), &CREATE_OPTIONS);
-        run_tar(pack_root.args(["--no-recursion", "."]).stdout(File::create(&root_archive)?), |_| Ok(()))?;
-        let root_archive = fs::read(root_archive)?;
-        // The original's mode may not allow its entries to be moved.
-        fs::set_permissions(self.data(), Permissions::from_mode(0o700))?;
-        for entry in fs::read_dir(&self.destination)? {
-            match entry? {
-                old if !is_data(&old.file_name()) => {}
-                old if old.file_type()?.is_dir() => fs::remove_dir_all(old.path())?,
-                old => fs::remove_file(old.path())?,
+    /// Fails unless the copy fits around the destination's `mounts`. Returns the directories above them that it has too.
+    fn parents_in_copy<'a>(&self, mounts: &'a Mounts) -> io::Result<Vec<&'a Path>> {
+        let conflict = |path: &Path| {
+            io::Error::other(format!(
+                "the copy has data at {}, where this machine has a mount",
+                path.display()
+            ))
+        };
+        let mut found = Vec::new();
+        for path in mounts.parents().into_iter().chain(mounts.below.iter().map(PathBuf::as_path)) {
+            match fs::symlink_metadata(self.data().join(path)) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(error),
+                Ok(metadata) if !metadata.is_dir() => return Err(conflict(path)),
+                Ok(_) if !mounts.below.contains(path) => found.push(path),
+                Ok(_) if fs::read_dir(self.data().join(path))?.next().is_some() => {
+                    return Err(conflict(path));
+                }
+                Ok(_) => {}
             }
         }
-        for entry in fs::read_dir(self.data())? {
-            let entry = entry?;
-            fs::rename(entry.path(), self.destination.join(entry.file_name()))?;
+        Ok(found)
+    }
+
+    /// Sets the destination's data aside and puts the copy in its place. The directories that stay get the owner, mode and
+    /// attributes of the original.
+    pub(super) fn install(self, id: u32) -> io::Result<()> {
+        let (destination, mounts) = (self.destination.clone(), Mounts::of(&self.destination)?);
+        let parents = self.parents_in_copy(&mounts)?;
+        let parents_archive = self.data().with_file_name("parents.tar");
+        let mut pack = tar(&self.data(), &CREATE_OPTIONS);
+        pack.args(["--no-recursion", "--no-unquote"])
+            .args(parents.iter().map(|path| Path::new(".").join(path)));
+        run_tar(pack.stdout(File::create(&parents_archive)?), |_| Ok(()))?;
+        let parents_archive = fs::read(parents_archive)?;
+        let (aside, displaced) = (
+            PathBuf::from(with_order_id(&aside_prefix(&destination, &mounts), id)),
+            movable_entries(&destination, &mounts)?,
+        );
+        if !displaced.is_empty() {
+            fs::DirBuilder::new().mode(0o700).create(&aside)?;
         }
-        let destination = self.destination.clone();
+        for entry in displaced {
+            fs::create_dir_all(aside.join(&entry).with_file_name(""))?;
+            fs::rename(destination.join(&entry), aside.join(&entry))?;
+        }
+        for parent in parents {
+            // The original's mode may not allow its entries to be moved.
+            fs::set_permissions(self.data().join(parent), Permissions::from_mode(0o700))?;
+            remove_acls(&File::open(destination.join(parent))?)?;
+        }
+        for entry in movable_entries(&self.data(), &mounts)? {
+            fs::rename(self.data().join(&entry), destination.join(&entry))?;
+        }
         self.remove()?;
-        run_tar(&mut tar(&destination, &EXTRACT_OPTIONS), |mut input| input.write_all(&root_archive))?;
+        run_tar(&mut tar(&destination, &EXTRACT_OPTIONS), |mut input| input.write_all(&parents_archive))?;
         Ok(syncfs(File::open(destination)?)?)
     }
 

@@ -23,7 +23,7 @@ fn import_error(root: &Path, stream: &[u8]) -> String {
 }
 
 #[test]
-fn a_copy_replaces_the_old_data_and_keeps_all_metadata() {
+fn a_copy_sets_the_old_data_aside_and_keeps_all_metadata() {
     let root = prepare(
         "mkdir to/lost+found to/stale to/.muster-move-00000000; touch to/lost+found/kept to/old; cd from
          mkdir -p a/lost+found lost+found .muster-move-mine; echo x > a/file; ln a/file hard; ln -s /etc/passwd link; mkfifo pipe
@@ -35,7 +35,8 @@ fn a_copy_replaces_the_old_data_and_keeps_all_metadata() {
     assert!(stream.len() < 1 << 20, "the holes are in the archive");
     Staging::create(&to, 7).unwrap().import(&stream[..]).unwrap();
     assert!(to.join("old").exists());
-    Staging::open(&to, 7).unwrap().install().unwrap();
+    Staging::open(&to, 7).unwrap().install(7).unwrap();
+    assert_eq!(sh(root, "ls to.muster-old-00000007"), "old\nstale\n");
     let list = "find . -path ./lost+found -prune -o -printf '%p %M %U:%G %T@ %l' ! -type d -printf ' %n %s' -printf '\\n' \
                 -o -printf '\\n' | sort";
     assert_eq!(sh(&to, list), sh(&root.join("from"), list));

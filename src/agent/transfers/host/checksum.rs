@@ -5,35 +5,52 @@ use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
 use crc32fast::Hasher;
 use nix::errno::Errno;
 use nix::unistd::{Whence, lseek};
 
+use super::mounts::Mounts;
+
 /// Start of the name of a directory in which a copy is assembled. Eight hexadecimal digits follow.
 pub(super) const STAGING_PREFIX: &str = ".muster-move-";
+/// The same for a directory that holds the data which a copy has displaced.
+pub(super) const ASIDE_PREFIX: &str = ".muster-old-";
 /// Belongs to the file system, if the data has one of its own.
 pub(super) const LOST_AND_FOUND: &str = "lost+found";
 
 const BLOCK_BYTES: usize = 64 << 10;
+const MAX_NAMED_LINKS: usize = 5;
 
 /// Returns whether an entry at the top of a volume or state directory is part of its data.
 pub(super) fn is_data(name: &OsStr) -> bool {
-    name != LOST_AND_FOUND && !is_staging(name)
+    name != LOST_AND_FOUND && !is_staging(name) && !has_order_id(name, ASIDE_PREFIX)
 }
 
 pub(super) fn is_staging(name: &OsStr) -> bool {
-    let id = name.as_bytes().strip_prefix(STAGING_PREFIX.as_bytes());
+    has_order_id(name, STAGING_PREFIX)
+}
+
+fn has_order_id(name: &OsStr, prefix: &str) -> bool {
+    let id = name.as_bytes().strip_prefix(prefix.as_bytes());
     id.is_some_and(|id| id.len() == 8 && id.iter().all(u8::is_ascii_hexdigit))
 }
 
-/// Visits `root` and all data below it, in no particular order. Follows no link, and skips files that have just vanished.
-fn walk(root: &Path, mut visit: impl FnMut(&Path, &Metadata) -> io::Result<()>) -> io::Result<()> {
+/// Visits `root` and all data below it, in no particular order. Follows no link, and skips `mounts` and files that have just
+/// vanished.
+fn walk(
+    root: &Path,
+    mounts: &Mounts,
+    mut visit: impl FnMut(&Path, &Metadata) -> io::Result<()>,
+) -> io::Result<()> {
     let mut visit_directory = |directory: &Path, pending: &mut Vec<PathBuf>| {
         visit(directory, &fs::metadata(directory)?)?;
         for entry in fs::read_dir(directory)? {
             let entry = entry?;
+            if entry.path().strip_prefix(root).is_ok_and(|path| mounts.below.contains(path)) {
+                continue;
+            }
             match entry.metadata() {
                 _ if directory == root && !is_data(&entry.file_name()) => {}
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -53,21 +70,46 @@ fn walk(root: &Path, mut visit: impl FnMut(&Path, &Metadata) -> io::Result<()>) 
     Ok(())
 }
 
-/// Returns the disk space that the data takes, as du(1) does.
-pub(super) fn used_bytes(root: &Path) -> io::Result<u64> {
-    let mut total = 0;
-    walk(root, |_, metadata| {
+/// Returns the disk space that the data takes, as du(1) does, and its
+/// [`outward_links`](muster_model::homes::transfer::DataUsage::outward_links). `alias` is the path by which units reach `root`.
+pub(super) fn examine(root: &Path, alias: &Path, mounts: &Mounts) -> io::Result<(u64, (Vec<String>, u64))> {
+    let (mut total, mut links, mut link_count) = (0, Vec::new(), 0);
+    walk(root, mounts, |path, metadata| {
+        let target = metadata.is_symlink().then(|| fs::read_link(path).ok()).flatten();
+        let is_inside = |target: &PathBuf| {
+            let resolved = normalize(&path.with_file_name("").join(target));
+            resolved.starts_with(root) || resolved.starts_with(alias)
+        };
+        if let Some(target) = target.filter(|target| !is_inside(target)) {
+            let name = path.strip_prefix(root).unwrap_or(path);
+            links.extend(
+                (links.len() < MAX_NAMED_LINKS)
+                    .then(|| format!("{} -> {}", name.display(), target.display())),
+            );
+            link_count += 1;
+        }
         total += metadata.blocks() * 512 / if metadata.is_dir() { 1 } else { metadata.nlink().max(1) };
         Ok(())
     })?;
-    Ok(total)
+    Ok((total, (links, link_count)))
+}
+
+/// Removes each `..` from a path, without looking at the disk.
+fn normalize(path: &Path) -> PathBuf {
+    path.components().fold(PathBuf::new(), |mut normal, part| {
+        match part {
+            Component::ParentDir => drop(normal.pop()),
+            part => normal.push(part),
+        }
+        normal
+    })
 }
 
 /// Returns a checksum of the names, types, modes, owners, modification times, link targets and contents below `root`. It
 /// detects accidents; TLS prevents tampering.
-pub(super) fn tree_checksum(root: &Path) -> io::Result<u64> {
+pub(super) fn tree_checksum(root: &Path, mounts: &Mounts) -> io::Result<u64> {
     let (mut sum, mut block) = (0_u64, vec![0; BLOCK_BYTES]);
-    walk(root, |path, metadata| {
+    walk(root, mounts, |path, metadata| {
         // tar(1) leaves sockets out.
         if metadata.file_type().is_socket() {
             return Ok(());

@@ -8,15 +8,23 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use nix::sys::statvfs::statvfs;
+use nix::unistd::{Group, User};
 use serde::{Deserialize, Serialize};
 
-use muster_model::homes::transfer::DataUsage;
-use muster_model::options::local_data::DataLocation;
+use muster_model::homes::transfer::{DataUsage, UnitSurvey};
+use muster_model::options::local_data::{DataLocation, is_persistent};
 
-use super::archive::{self, Staging};
-use super::checksum::{is_data, used_bytes};
+use super::archive::{self, Staging, aside_prefix, has_gnu_tar, movable_entries};
+use super::checksum::examine;
+use super::mounts::Mounts;
+use super::needs::UnitNeeds;
 
 const PRIVATE_DIRECTORY: &str = "/var/lib/private";
+/// Time after which a call of podman is ended. It is below the time for which the target waits for the source.
+const PODMAN_TIMEOUT_SECONDS: &str = "60";
+/// The directories in which systemd looks for a program without a path (systemd.service(5)).
+const PROGRAM_DIRECTORIES: [&str; 6] =
+    ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
 
 /// `id` and `force` are those of the order.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -24,6 +32,8 @@ const PRIVATE_DIRECTORY: &str = "/var/lib/private";
 pub enum DiskRequest {
     /// Prints the [`DataUsage`] as JSON.
     Measure(DataLocation),
+    /// Prints the [`UnitSurvey`] as JSON.
+    Survey(UnitNeeds),
     /// Writes the data to standard output.
     Export(DataLocation),
     /// Reads the data from standard input, and keeps it apart.
@@ -32,6 +42,9 @@ pub enum DiskRequest {
         id: u32,
         force: bool,
         is_private: bool,
+        /// podman's options for the owner of a new volume.
+        #[serde(default)]
+        owner: Option<String>,
     },
     Install {
         locations: Vec<DataLocation>,
@@ -54,11 +67,25 @@ struct VolumeInfo {
     options: serde_json::Value,
 }
 
+/// An element of `Mounts` in `podman container inspect`.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct MountInfo {
+    r#type: String,
+    #[serde(default)]
+    name: String,
+    #[serde(default)]
+    source: String,
+    #[serde(rename = "RW")]
+    is_writable: bool,
+}
+
 /// What a location is on this machine.
 enum Place {
     Missing,
     External,
-    Directory(PathBuf),
+    /// The second field has podman's options for the owner of a volume.
+    Directory(PathBuf, Option<String>),
 }
 
 impl DiskRequest {
@@ -69,18 +96,24 @@ impl DiskRequest {
             Self::Measure(location) => {
                 at(location, || io::stdout().write_all(&serde_json::to_vec(&measure(location)?)?))
             }
+            Self::Survey(needs) => survey(needs)
+                .and_then(|survey| io::stdout().write_all(&serde_json::to_vec(&survey)?))
+                .map_err(|error| error.to_string()),
             Self::Export(location) => at(location, || {
                 archive::export(&directory(location)?, File::from(io::stdout().as_fd().try_clone_to_owned()?))
             }),
-            Self::Import { location, id, force, is_private } => at(location, || {
-                create(location, *is_private)?;
+            Self::Import { location, id, force, is_private, owner } => at(location, || {
+                create(location, *is_private, owner.as_deref())?;
                 let input = File::from(io::stdin().as_fd().try_clone_to_owned()?);
                 Staging::create(&destination(location, *force)?, *id)?.import(input)
             }),
             Self::Install { locations, id, force } => {
                 let open = |location| at(location, || Staging::open(&destination(location, *force)?, *id));
                 let copies = locations.iter().map(open).collect::<Result<Vec<_>, _>>()?;
-                locations.iter().zip(copies).try_for_each(|(location, copy)| at(location, || copy.install()))
+                locations
+                    .iter()
+                    .zip(copies)
+                    .try_for_each(|(location, copy)| at(location, || copy.install(*id)))
             }
             Self::Discard { locations, id } => locations.iter().try_for_each(|location| {
                 at(location, || match directory(location).and_then(|it| Staging::open(&it, *id)) {
@@ -101,9 +134,14 @@ fn at<T>(location: &DataLocation, step: impl FnOnce() -> io::Result<T>) -> Resul
 }
 
 fn podman(arguments: &[&str]) -> io::Result<String> {
-    let output = Command::new("podman").args(arguments).output();
+    let output = Command::new("timeout")
+        .args(["--kill-after=5", PODMAN_TIMEOUT_SECONDS, "podman"])
+        .args(arguments)
+        .output();
     let output = output.map_err(|error| io::Error::other(format!("cannot run podman: {error}")))?;
-    if !output.status.success() {
+    if matches!(output.status.code(), None | Some(124 | 137)) {
+        return Err(io::Error::other(format!("podman has not answered within {PODMAN_TIMEOUT_SECONDS} s")));
+    } else if !output.status.success() {
         return Err(io::Error::other(format!("podman: {}", String::from_utf8_lossy(&output.stderr).trim())));
     }
     Ok(String::from_utf8_lossy(&output.stdout).trim().into())
@@ -114,7 +152,7 @@ fn find(location: &DataLocation) -> io::Result<Place> {
         // With `DynamicUser=`, the directory is a link into `/var/lib/private`.
         return match fs::canonicalize(location.to_string()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Place::Missing),
-            path => path.map(Place::Directory),
+            path => Ok(Place::Directory(path?, None)),
         };
     };
     // `inspect` alone would also accept the name as a prefix of another volume's.
@@ -123,12 +161,21 @@ fn find(location: &DataLocation) -> io::Result<Place> {
     }
     let [info]: [VolumeInfo; 1] = serde_json::from_str(&podman(&["volume", "inspect", name])?)?;
     let is_external = info.driver != "local" || info.options.get("device").is_some();
-    Ok(if is_external { Place::External } else { Place::Directory(info.mountpoint) })
+    let id = |name: &str| {
+        Some(format!("{}={}", name.to_lowercase(), info.options.get(name)?.as_str()?.parse::<u32>().ok()?))
+    };
+    let owner = Some(Vec::from_iter(["UID", "GID"].into_iter().filter_map(id)).join(","))
+        .filter(|owner| !owner.is_empty());
+    Ok(if is_external {
+        Place::External
+    } else {
+        Place::Directory(fs::canonicalize(info.mountpoint)?, owner)
+    })
 }
 
 fn directory(location: &DataLocation) -> io::Result<PathBuf> {
     match find(location)? {
-        Place::Directory(path) => Ok(path),
+        Place::Directory(path, _) => Ok(path),
         Place::Missing => Err(io::ErrorKind::NotFound.into()),
         Place::External => {
             Err(io::Error::other("podman mounts this volume from a device or through a plugin"))
@@ -136,9 +183,14 @@ fn directory(location: &DataLocation) -> io::Result<PathBuf> {
     }
 }
 
-fn create(location: &DataLocation, is_private: bool) -> io::Result<()> {
+/// Without an `owner`, podman before 5.1 gives a new volume to the user of the first container that mounts it.
+fn create(location: &DataLocation, is_private: bool, owner: Option<&str>) -> io::Result<()> {
+    let option = owner.map(|owner| format!("--opt=o={owner}"));
     match (find(location)?, location) {
-        (Place::Missing, DataLocation::Volume(name)) => podman(&["volume", "create", name]).map(drop),
+        (Place::Missing, DataLocation::Volume(name)) => podman(&Vec::from_iter(
+            ["volume", "create"].into_iter().chain(option.as_deref()).chain([name.as_str()]),
+        ))
+        .map(drop),
         (Place::Missing, DataLocation::StateDirectory(name)) if is_private => create_private_directory(name),
         (Place::Missing, _) => fs::create_dir_all(location.to_string()),
         _ => Ok(()),
@@ -157,27 +209,63 @@ fn create_private_directory(name: &str) -> io::Result<()> {
 /// Returns the location's directory if a copy may be installed in it.
 fn destination(location: &DataLocation, force: bool) -> io::Result<PathBuf> {
     let path = directory(location)?;
-    if has_data(&path)? && !force {
-        return Err(io::Error::other("it already has data; --force replaces that"));
+    if !force && !movable_entries(&path, &Mounts::of(&path)?)?.is_empty() {
+        return Err(io::Error::other("it already has data; --force sets that aside"));
     }
     Ok(path)
 }
 
-fn has_data(directory: &Path) -> io::Result<bool> {
-    for entry in fs::read_dir(directory)? {
-        if is_data(&entry?.file_name()) {
-            return Ok(true);
-        }
+fn survey(needs: &UnitNeeds) -> io::Result<UnitSurvey> {
+    let is_installed = |program: &String| {
+        PROGRAM_DIRECTORIES.iter().any(|directory| Path::new(directory).join(program).exists())
+    };
+    let missing = [
+        needs
+            .program
+            .as_ref()
+            .filter(|program| !is_installed(program))
+            .map(|program| format!("the program {program}")),
+        needs
+            .user
+            .as_ref()
+            .filter(|user| User::from_name(user) == Ok(None))
+            .map(|user| format!("the user {user}")),
+        needs
+            .group
+            .as_ref()
+            .filter(|group| Group::from_name(group) == Ok(None))
+            .map(|group| format!("the group {group}")),
+    ];
+    let mounts = needs.container.as_deref().map(container_mounts).transpose()?.flatten();
+    Ok(UnitSurvey { mounts, missing: missing.into_iter().flatten().collect(), has_tar: has_gnu_tar() })
+}
+
+fn container_mounts(name: &str) -> io::Result<Option<Vec<(DataLocation, bool)>>> {
+    if !podman(&["ps", "--all", "--format={{.Names}}"])?.lines().any(|listed| listed == name) {
+        return Ok(None);
     }
-    Ok(false)
+    let mounts: Option<Vec<MountInfo>> =
+        serde_json::from_str(&podman(&["container", "inspect", "--format={{json .Mounts}}", "--", name])?)?;
+    let location = |mount: MountInfo| match mount.r#type.as_str() {
+        "volume" => Some((DataLocation::Volume(mount.name), mount.is_writable)),
+        "bind" if mount.is_writable && is_persistent(&mount.source) => {
+            Some((DataLocation::HostPath(mount.source), true))
+        }
+        _ => None,
+    };
+    Ok(Some(mounts.into_iter().flatten().filter_map(location).collect()))
 }
 
 fn measure(location: &DataLocation) -> io::Result<DataUsage> {
     let mut usage = DataUsage { exists: true, ..DataUsage::default() };
     let path = match (find(location)?, location) {
         (Place::External, _) => return Ok(DataUsage { is_external: true, ..usage }),
-        (Place::Directory(path), _) => {
-            (usage.has_data, usage.bytes) = (has_data(&path)?, used_bytes(&path)?);
+        (Place::Directory(path, owner), _) => {
+            let mounts = Mounts::of(&path)?;
+            (usage.bytes, usage.outward_links) = examine(&path, Path::new(&location.to_string()), &mounts)?;
+            usage.has_data = !movable_entries(&path, &mounts)?.is_empty();
+            usage.mounts = mounts.below.iter().map(|point| point.display().to_string()).collect();
+            (usage.aside_prefix, usage.owner) = (Some(aside_prefix(&path, &mounts)), owner);
             usage.is_private = path.starts_with(PRIVATE_DIRECTORY);
             path
         }

@@ -1,9 +1,12 @@
 //! Moves data on a real machine. The agent's sandbox cannot read or write the data of units, so each step runs as a
-//! transient service (`muster agent --data`) whose standard streams are pipes to the agent.
+//! transient service (`muster agent --data`) whose standard streams are sockets of the agent. Fedora's SELinux policy lets
+//! D-Bus pass those, but no pipes.
 
 mod archive;
 mod checksum;
 pub mod disk;
+pub mod mounts;
+pub mod needs;
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
@@ -12,9 +15,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use nix::fcntl::{FcntlArg, fcntl};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::unix::pipe;
+use tokio::net::UnixStream;
 use tokio::sync::mpsc;
 use tokio_util::bytes::{Bytes, BytesMut};
 
@@ -32,10 +34,10 @@ use muster_systemd::transient::{self, TransientCommand, TransientOptions, Transi
 use super::DataReceiver;
 use disk::DiskRequest;
 
-/// Size of a pipe's buffer, and of the chunks that are read from it.
+/// Size of the chunks that are read from a step.
 const CHUNK_BYTES: usize = 256 << 10;
 const MAX_ERROR_BYTES: u64 = 2000;
-/// Time for which the source may send nothing. The scheduler notices a lost machine much earlier.
+/// Time for which the source may send nothing, or the import take nothing. The scheduler notices a lost machine much earlier.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub struct HostDataReceiver {
@@ -62,11 +64,17 @@ impl HostDataReceiver {
                 [("unit", unit.to_string()), ("id", order.id.to_string()), ("index", index.to_string())];
             let mut body =
                 source.get_confidential(&order.from, ARCHIVE_ROUTE, &parameters).await.map_err(failed)?;
-            let (mut sender, input) = open_pipe().map_err(describe)?;
+            let (mut sender, input) = open_stream().map_err(describe)?;
             let feed = async move {
                 while let Some(chunk) = body.next_chunk().await.map_err(failed)? {
                     // The import has ended, and has the reason.
-                    if sender.write_all(&chunk).await.is_err() {
+                    let written = tokio::time::timeout(STALL_TIMEOUT, sender.write_all(&chunk)).await;
+                    if written
+                        .map_err(|_| {
+                            format!("the disk has taken no data of {location} for {STALL_TIMEOUT:?}")
+                        })?
+                        .is_err()
+                    {
                         break;
                     }
                     bytes.fetch_add(chunk.len() as u64, Ordering::Relaxed);
@@ -74,8 +82,8 @@ impl HostDataReceiver {
                 Ok(())
             };
             let (id, force, is_private) = (order.id, order.force, order.private.contains(location));
-            let request = DiskRequest::Import { location: location.clone(), id, force, is_private };
-            let input = input.into_blocking_fd().map_err(describe)?;
+            let owner = order.owners.get(&location.to_string()).cloned();
+            let request = DiskRequest::Import { location: location.clone(), id, force, is_private, owner };
             tokio::try_join!(feed, run_on_disk(&request, Some(input), None))?;
         }
         Ok(())
@@ -109,7 +117,7 @@ pub(crate) async fn stream_from_disk(
     request: &DiskRequest,
     chunks: &mpsc::Sender<Bytes>,
 ) -> Result<(), String> {
-    let (output, mut reader) = open_pipe().map_err(describe)?;
+    let (mut reader, output) = open_stream().map_err(describe)?;
     let forward = async move {
         loop {
             let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
@@ -119,7 +127,6 @@ pub(crate) async fn stream_from_disk(
             chunks.send(chunk.freeze()).await.map_err(|_| "the caller has closed the connection")?;
         }
     };
-    let output = output.into_blocking_fd().map_err(describe)?;
     tokio::try_join!(forward, run_on_disk(request, None, Some(output))).map(drop)
 }
 
@@ -129,9 +136,8 @@ async fn run_on_disk(
     input: Option<OwnedFd>,
     output: Option<OwnedFd>,
 ) -> Result<(), String> {
-    let (errors, mut error_reader) = pipe::pipe().map_err(describe)?;
-    let streams =
-        [input, output, Some(errors.into_blocking_fd().map_err(describe)?)].map(|it| it.map(Arc::new));
+    let (mut error_reader, errors) = open_stream().map_err(describe)?;
+    let streams = [input, output, Some(errors)].map(|it| it.map(Arc::new));
     let request = serde_json::to_string(request).map_err(describe)?;
     let command = TransientCommand {
         purpose: "data",
@@ -142,7 +148,7 @@ async fn run_on_disk(
         timeout: Duration::MAX,
         options: TransientOptions { streams, ..TransientOptions::default() },
     };
-    // The pipes end only when `command` is dropped too.
+    // The streams end only when `command` is dropped too.
     let run = async move { transient::run(&Bus::system(), &command).await.map_err(describe) };
     let read_errors = async {
         let mut text = Vec::new();
@@ -157,11 +163,11 @@ async fn run_on_disk(
     }
 }
 
-fn open_pipe() -> std::io::Result<(pipe::Sender, pipe::Receiver)> {
-    let (sender, receiver) = pipe::pipe()?;
-    // The default size works too, with more context switches.
-    let _ = fcntl(&sender, FcntlArg::F_SETPIPE_SZ(CHUNK_BYTES as i32));
-    Ok((sender, receiver))
+/// Returns the agent's end of a stream, and the blocking one for a step.
+fn open_stream() -> std::io::Result<(UnixStream, OwnedFd)> {
+    let (own, other) = std::os::unix::net::UnixStream::pair()?;
+    own.set_nonblocking(true)?;
+    Ok((UnixStream::from_std(own)?, other.into()))
 }
 
 fn describe(error: impl std::error::Error) -> String {

@@ -62,11 +62,12 @@ enum MachineSubcommand {
     /// Remove a lost, broken or stolen machine from the cluster
     ///
     /// Its certificates are revoked on every listener within a second, its store member is removed, and its units are
-    /// placed elsewhere. If the machine still works, run `muster leave` on it instead.
+    /// placed elsewhere. If the machine still works, run `muster leave` on it instead: its units would keep running.
+    /// On a terminal, the command then asks first.
     Remove {
         /// Host name, machine-id, or a prefix of either
         machine: String,
-        /// Revoke its certificates even if too few store members are running to remove its member
+        /// Ask nothing, and revoke its certificates even if too few store members are running to remove its member
         #[arg(long)]
         force: bool,
     },
@@ -106,7 +107,7 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             block_on(set::update_labels(&client, &machine, &changes))
         }
         MachineSubcommand::Remove { machine, force } => {
-            block_on(remove::remove_machine(&client, &machine, force))
+            block_on(remove::remove_machine(&client, &settings, &machine, force))
         }
     }
 }

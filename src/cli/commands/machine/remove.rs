@@ -3,35 +3,42 @@
 use std::collections::BTreeMap;
 
 use muster_agent::presence::facts;
-use muster_base::ids::SecretName;
+use muster_base::ids::{MachineId, SecretName, UnitName};
 use muster_client::{Client, MemberInfo};
-use muster_cluster::MachineLookup;
+use muster_cluster::{EnrolledMachines, MachineLookup};
+use muster_config::ClientSettings;
 use muster_enrollment::certificates::revoke_machine;
+use muster_model::lookup::MachineLookupError;
 use muster_model::records::secret::CHANNEL_SECRET_PREFIX;
 use muster_ops::left_behind;
 use muster_ops::placement::units_at_home;
 use muster_ops::preview::load_cluster;
 use muster_ops::removal::{delete_machine, revoked_machines, store_member_record};
+use muster_schedule::ClusterState;
 use muster_status::ClusterView;
 use muster_status::secrets::secrets_exposed_to;
 
+use super::set::{DrainArgs, drain_machine};
 use crate::Failure;
+use crate::terminal::password::ask_on_terminal;
 
 /// Removes a machine from the cluster, whether it is online or not. `text` is its host name or ID.
 ///
 /// If the machine's store member cannot be removed, nothing is changed. With `force`, the machine's certificates are
 /// revoked anyway.
-pub(super) async fn remove_machine(client: &Client, text: &str, force: bool) -> Result<(), Failure> {
+pub(super) async fn remove_machine(
+    client: &Client,
+    settings: &ClientSettings,
+    text: &str,
+    force: bool,
+) -> Result<(), Failure> {
     let view = ClusterView::load(client).await?;
-    let cluster = load_cluster(client).await?;
-    // A restored cluster knows its former machines only by their assignments.
-    let former = view.assigned_machines.values().flatten().map(|id| (id.clone(), None));
-    let known: BTreeMap<_, _> = former.chain(revoked_machines(client).await?).collect();
-    let machines = MachineLookup::load(client, known).await?;
-    let id = machines.find(text)?;
-    let name = machines.display_name(&id);
-    if facts::machine_id().is_ok_and(|own| own == id) {
-        return Err(Failure::new(format!("{name} is this machine; run `muster leave` instead")));
+    let mut cluster = load_cluster(client).await?;
+    let (id, name) = find_other_machine(client, &view, text).await?;
+    let is_up = cluster.machines.contains_key(&id);
+    if is_up && wants_drain_first(&cluster, &id, &name, force)? {
+        drain_machine(client, settings, &DrainArgs::with_data(&id)).await?;
+        cluster = load_cluster(client).await?;
     }
     // Remove the store member before revoking its certificates. The removal may need that member's vote for a quorum,
     // and a revoked member cannot vote.
@@ -70,8 +77,9 @@ pub(super) async fn remove_machine(client: &Client, text: &str, force: bool) -> 
     delete_machine(client, &id, &name, |notice| errln!("{notice}")).await?;
     left_behind::forget_machine(client, &cluster, &id).await?;
     for unit in units_at_home(&cluster, &id) {
+        let first = if is_up { "it may still run there, so stop it and copy its data" } else { "restore it" };
         outln!(
-            "{name}: had the data of {unit}, which waits; restore it elsewhere and run `muster unit move {unit} --to MACHINE`"
+            "{name}: had the data of {unit}, which waits; {first} elsewhere and run `muster unit move {unit} --to MACHINE`"
         );
     }
     if let (Some(error), Some(member)) = (removal_error, member) {
@@ -83,6 +91,67 @@ pub(super) async fn remove_machine(client: &Client, text: &str, force: bool) -> 
     }
     outln!("{name}: removed");
     Ok(())
+}
+
+/// Returns the ID and the display name of the one machine, dead or alive, that `text` names.
+async fn find_other_machine(
+    client: &Client,
+    view: &ClusterView,
+    text: &str,
+) -> Result<(MachineId, String), Failure> {
+    // A restored cluster knows its former machines only by their assignments.
+    let former = view.assigned_machines.values().flatten().map(|id| (id.clone(), None));
+    // A dead machine keeps its name here, although a new one has it too.
+    let enrolled =
+        EnrolledMachines::load(client).await?.unrevoked.into_iter().map(|(id, name)| (id, Some(name)));
+    let known: BTreeMap<_, _> = former.chain(revoked_machines(client).await?).chain(enrolled).collect();
+    let machines = MachineLookup::load(client, known).await?;
+    let id = machines.find_among_all(text).map_err(|error| match &error {
+        MachineLookupError::Ambiguous { .. } => {
+            let up = machines
+                .find(text)
+                .ok()
+                .map(|id| format!("; {} is the one that is up", machines.display_name(&id)));
+            let failure = Failure::from(error);
+            Failure {
+                message: format!("{}{}; name the machine by its ID", failure.message, up.unwrap_or_default()),
+                ..failure
+            }
+        }
+        MachineLookupError::Unknown { .. } => error.into(),
+    })?;
+    let name = machines.display_name(&id);
+    if facts::machine_id().is_ok_and(|own| own == id) {
+        return Err(Failure::new(format!("{name} is this machine; run `muster leave` instead")));
+    }
+    Ok((id, name))
+}
+
+/// Warns that the machine is up, and asks on a terminal how to go on. Fails if the user cancels.
+fn wants_drain_first(
+    cluster: &ClusterState,
+    id: &MachineId,
+    name: &str,
+    force: bool,
+) -> Result<bool, Failure> {
+    let running = cluster.running.iter().filter(|(_, machines)| machines.contains(id));
+    let units = Vec::from_iter(running.map(|(unit, _)| unit).map(UnitName::as_str)).join(", ");
+    let drain = format!("muster machine drain {} --with-data", id.short());
+    match units.is_empty() {
+        true => errln!("muster: warning: {name} is up; it runs no units"),
+        false => errln!(
+            "muster: warning: {name} is up and runs {units}; Muster cannot stop them once it is removed. `{drain}` moves them first"
+        ),
+    }
+    let prompt = match units.is_empty() {
+        true => "Remove it? Type yes: ",
+        false => "Type drain to do that and then remove it, or yes to remove it now: ",
+    };
+    match if force { None } else { ask_on_terminal(prompt)? }.as_deref() {
+        None | Some("yes") => Ok(false),
+        Some("drain") => Ok(true),
+        Some(_) => Err(Failure::new("cancelled; nothing was changed")),
+    }
 }
 
 /// Names the command that replaces each exposed secret.

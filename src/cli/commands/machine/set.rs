@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use muster_base::ids::MachineId;
 use muster_client::Client;
 use muster_config::ClientSettings;
 use muster_ops::MachineChange;
@@ -48,6 +49,19 @@ pub(super) struct DrainArgs {
     no_block: bool,
     #[command(flatten)]
     caution: DryRunArgs,
+}
+
+impl DrainArgs {
+    /// Returns the arguments of `muster machine drain ID --with-data`.
+    pub(super) fn with_data(id: &MachineId) -> Self {
+        Self {
+            machine: id.to_string(),
+            with_data: true,
+            wait: None,
+            no_block: false,
+            caution: DryRunArgs::default(),
+        }
+    }
 }
 
 const DEFAULT_DRAIN_TIMEOUT: Duration = Duration::from_secs(300);

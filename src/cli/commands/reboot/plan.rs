@@ -7,11 +7,10 @@ use serde_json::json;
 use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::Client;
-use muster_model::RecordTime;
 use muster_model::records::reboot::{RebootGroup, RebootdInfo};
 use muster_ops::placement::data_warnings;
 use muster_reboot::records::RebootRecords;
-use muster_reboot::rollout::{RebootForecast, simulate_drain};
+use muster_reboot::rollout::{RebootForecast, simulate_drain, units_that_stop};
 use muster_schedule::budget;
 
 use super::load_machine_lookup;
@@ -19,7 +18,7 @@ use super::render::{self, format_local_time};
 use crate::terminal::table;
 use crate::{Failure, Format};
 
-/// Forecast when each machine will reboot and where its units will move.
+/// Forecast when each machine will reboot, and which of its units will move or stop.
 #[derive(clap::Args, Debug)]
 pub(super) struct Args {
     /// How far to look ahead, such as 3days
@@ -45,24 +44,21 @@ pub(super) async fn print_plan(
             .await?;
     let mut cluster = budget::read_cluster(&client).await?;
     cluster.may_declare_dead = true;
-    let moves: Vec<_> = reboots.iter().map(|reboot| simulate_drain(&mut cluster, reboot)).collect();
+    let simulate = |reboot| (simulate_drain(&mut cluster, reboot), units_that_stop(&cluster, reboot));
+    let (moves, stops): (Vec<_>, Vec<_>) = reboots.iter().map(simulate).unzip();
     let lookup = load_machine_lookup(&client, &overview).await?;
     let name = |id: &MachineId| {
         let hostname = rebootd_infos.get(id).map(|(info, _)| format!("{}/{}", info.hostname, id.short()));
         hostname.unwrap_or_else(|| lookup.display_name(id))
     };
     if output == Format::Json {
-        let documents: Vec<_> = reboots
-            .iter()
-            .zip(&moves)
-            .map(|(reboot, moves)| {
-                let (from, to) = reboot.downtime.map(|(from, to)| (RecordTime::new(from), RecordTime::new(to))).unzip();
-                json!({ "machine": reboot.id, "from": from, "to": to, "moves": moves, "blocked_by": blocked.get(&reboot.id) })
-            })
-            .collect();
+        let effects = reboots.iter().zip(moves.iter().zip(&stops));
+        let documents = effects.map(|(reboot, (moves, stops))| reboot.to_json(moves, stops, &blocked));
         let (paused, pauses) = (&overview.pause_reason, &overview.machine_pause_reasons);
         let group = group.as_str();
-        jsonln!(json!({ "group": group, "paused": paused, "pauses": pauses, "turns": documents }));
+        jsonln!(
+            json!({ "group": group, "paused": paused, "pauses": pauses, "turns": Vec::from_iter(documents) })
+        );
         return Ok(());
     }
     if let Some(reason) = &overview.pause_reason {
@@ -93,6 +89,10 @@ pub(super) async fn print_plan(
     let moving: Vec<UnitName> = moves.iter().flatten().filter_map(|(unit, _)| unit.parse().ok()).collect();
     for warning in data_warnings(&client, &cluster.units, &moving).await? {
         errln!("muster: warning: {warning}");
+    }
+    for (reboot, stops) in reboots.iter().zip(&stops).filter(|(_, stops)| !stops.is_empty()) {
+        let units = Vec::from_iter(stops.iter().map(UnitName::as_str)).join(", ");
+        outln!("down while {} reboots: {units}", name(&reboot.id));
     }
     for (id, reason) in &blocked {
         outln!("{} is blocked: {}", name(id), lookup.replace_ids_with_names(reason));

@@ -16,6 +16,7 @@ use super::wait::wait_for_unit_states;
 use super::{DryRunArgs, UnitActionArgs, WaitArgs, combine_failures, names, source, unit_names};
 use crate::Failure;
 use crate::arguments::{expand_all_braces, unit_name};
+use crate::terminal::password::confirm_on_terminal;
 
 /// Runs `muster unit submit`, `load` or `start`, whose arguments may name local files.
 pub(super) async fn offer_units(
@@ -165,6 +166,12 @@ impl Changes {
             if !dry_run.print_or_verify_plan(client, |cluster| plan.preview(&view, cluster, &notes)).await? {
                 return Ok(());
             }
+        }
+        if !plan.consequences.outages.is_empty() && !wait_args.force {
+            confirm_on_terminal(&format!(
+                "Leave {} without a serving copy?",
+                plan.consequences.outages.join(", ")
+            ))?;
         }
         let (mut goals, mut restarts) = (Vec::new(), Vec::new());
         for (unit, outcome) in plan.apply(client).await.map_err(abort)? {

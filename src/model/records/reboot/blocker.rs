@@ -7,6 +7,8 @@ use serde::{Deserialize, Serialize};
 pub enum BlockerKind {
     Quorum,
     Budget,
+    /// The machine has the last serving copy of a service whose other copies are broken.
+    LastCopy,
     #[serde(other)]
     Other,
 }
@@ -14,7 +16,7 @@ pub enum BlockerKind {
 impl BlockerKind {
     /// Returns whether the wait may end when another machine finishes its reboot.
     pub fn ends_with_other_reboots(self) -> bool {
-        self != Self::Other
+        matches!(self, Self::Quorum | Self::Budget)
     }
 
     /// Classifies the text in a record of version 0.1 or 0.2, which store no kind. The prefixes must never change.

@@ -69,6 +69,10 @@ pub struct AssignmentRecord {
     /// The unit stays with its data during a drain, so a reboot need not wait for it to move.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub sticky: bool,
+    /// For a `Sticky=yes` unit, [`Home::moves`](crate::homes::Home::moves) if this machine is its home, and otherwise 0. A
+    /// machine that remembers a later move away does not start the unit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub moves: Option<u64>,
 }
 
 const MAX_STOP_SECONDS: u64 = 365 * 24 * 60 * 60;

@@ -206,7 +206,7 @@ pub struct VersionOrigin {
     pub versions: Vec<UnitRecord>,
 }
 
-fn is_zero(number: &u64) -> bool {
+pub(crate) fn is_zero(number: &u64) -> bool {
     *number == 0
 }
 

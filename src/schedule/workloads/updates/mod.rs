@@ -14,10 +14,10 @@ mod restart;
 mod rollout;
 mod step;
 
-pub(crate) use plan::{UpdatePlan, plan_updates, unfinished_updates};
+pub(crate) use plan::{GlobalStep, UpdatePlan, plan_updates, unfinished_updates};
 pub(crate) use replica::ReplicaTimers;
 pub(crate) use step::UpdateStep;
-pub(crate) use step::{apply_step, current_version};
+pub(crate) use step::{apply_step, current_version, step_for_gate};
 
 #[cfg(test)]
 mod simulation_test;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use muster_base::ids::{MachineId, UnitName};
+use muster_base::ids::UnitName;
 use muster_cluster::Snapshot;
 use muster_model::records::unit::{AssignmentRecord, DesiredUnitState, UnitRecord, UpdateRequest};
 use muster_model::records::update::{self, ReplicaCounts, RestartProgress, UpdatePhase, UpdateProgress};
@@ -13,7 +13,7 @@ use super::replica::{Replica, ReplicaSteps, ReplicaTimers};
 use super::restart::plan_restart;
 use super::rollout::UnitUpdate;
 use super::step::{UpdateStep, apply_global_step};
-use crate::cluster::ClusterState;
+use crate::cluster::{ClusterState, CopyKey};
 use crate::plan::PlacementAction;
 use crate::planner::constraints::unmet_machine_constraint;
 
@@ -22,12 +22,20 @@ pub(crate) struct UpdatePlan {
     /// Changed progress records by unit; `None` deletes one.
     pub progress: BTreeMap<UnitName, Option<UpdateProgress>>,
     steps: Vec<(UnitName, UpdateStep)>,
-    /// The steps of global units, which have no placements and no budgets.
-    pub assignments: Vec<(MachineId, UnitName, AssignmentRecord)>,
+    pub global_steps: Vec<GlobalStep>,
     /// At least one update is neither finished nor waiting for a user.
     pub is_advancing: bool,
     /// A unit whose update or restart this plan fails while one of its replicas has exceeded a time limit.
     pub timed_out: Option<UnitName>,
+}
+
+/// A step of one copy of a global unit, which has no placement to record it in.
+#[derive(Debug)]
+pub(crate) struct GlobalStep {
+    pub copy: CopyKey,
+    pub step: UpdateStep,
+    /// The copy's assignment after the step.
+    pub assignment: AssignmentRecord,
 }
 
 impl UpdatePlan {
@@ -45,9 +53,14 @@ impl UpdatePlan {
         for (CopyId { unit, global_on }, step) in steps {
             match global_on {
                 None => self.steps.push((unit, step)),
-                Some(id) => self
-                    .assignments
-                    .extend(apply_global_step(cluster, &unit, &id, step).map(|it| (id, unit, it))),
+                Some(id) => {
+                    let assignment = apply_global_step(cluster, &unit, &id, step);
+                    self.global_steps.extend(assignment.map(|assignment| GlobalStep {
+                        copy: (unit, id),
+                        step,
+                        assignment,
+                    }))
+                }
             }
         }
     }
@@ -111,7 +124,13 @@ pub(crate) fn plan_updates(
         let mut own_timers = earlier_timers.remove(&key).unwrap_or_default();
         let replicas = own_timers.evaluate_replicas(cluster, &request.policy, &reports, now);
         timers.insert(key, own_timers);
-        let (next, steps) = plan_unit(cluster, unit, request, progress, &replicas);
+        let (mut next, steps) = plan_unit(cluster, unit, request, progress, &replicas);
+        if let Some(wait) = steps.iter().find_map(|(copy, _)| cluster.last_copy_waits.get(&copy.unit)) {
+            match next.restart.as_mut().filter(|_| next.waiting_for.is_empty()) {
+                Some(restart) => restart.waiting_for = wait.reason(),
+                None => next.waiting_for = wait.reason(),
+            }
+        }
         let has_new_failure =
             failures(&next).iter().any(|it| !it.is_empty() && !failures(progress).contains(it));
         if has_new_failure && replicas.iter().any(|replica| replica.exceeded_limit.is_some()) {

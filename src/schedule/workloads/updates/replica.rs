@@ -7,7 +7,6 @@ use muster_cluster::{CopyStatus, DownCause, Health, StartStage};
 use muster_model::options::update_policy::UpdatePolicy;
 use muster_model::records::conditions::WaitKind;
 use muster_model::records::unit::UnitState;
-use muster_model::withdrawal::HEARTBEAT_REMOVAL_TIMEOUT;
 
 use super::copy::{CopyId, StoredCopy};
 use super::step::UpdateStep;
@@ -100,8 +99,6 @@ enum TimedReplicaCondition {
     Healthy { main_pid: Option<u32> },
     Unhealthy,
     Unverified,
-    Withdrawn,
-    Draining,
     WithoutMachine,
 }
 
@@ -124,7 +121,7 @@ impl ReplicaTimers {
         reports: &[(StoredCopy<'_>, Option<&UnitState>)],
         now: Duration,
     ) -> Vec<Replica> {
-        use TimedReplicaCondition::{Draining, Healthy, Unhealthy, Unverified, Withdrawn, WithoutMachine};
+        use TimedReplicaCondition::{Healthy, Unhealthy, Unverified, WithoutMachine};
         // A new reason for being pending raises the generation, and must not restart the timers.
         let key = |copy: &StoredCopy<'_>, condition| {
             let generation = if copy.machine.is_some() { copy.generation } else { copy.version.id };
@@ -133,13 +130,11 @@ impl ReplicaTimers {
         let mut replicas = Vec::new();
         let mut conditions = BTreeSet::new();
         for (copy, state) in reports {
-            let replica = Replica::new(cluster, copy, *state);
+            let replica = Replica::new(cluster, policy, copy, *state);
             let healthy = Healthy { main_pid: state.and_then(|state| state.main_pid) };
             let current = [
                 (healthy, replica.health == ReplicaHealth::Healthy),
                 (Unhealthy, matches!(replica.health, ReplicaHealth::Unhealthy(_))),
-                (Withdrawn, replica.is_withdrawn),
-                (Draining, replica.is_withdrawn && !replica.has_heartbeat),
                 (WithoutMachine, !replica.has_machine),
             ];
             conditions.extend(current.into_iter().filter(|(_, holds)| *holds).map(|(it, _)| key(copy, it)));
@@ -148,8 +143,6 @@ impl ReplicaTimers {
         let ages = self.conditions.update(conditions, now);
         for (replica, copy, healthy) in &mut replicas {
             let lasted = |condition, time| ages.get(&key(copy, condition)).is_some_and(|age| *age >= time);
-            replica.is_drained = lasted(Draining, policy.drain_time())
-                || lasted(Withdrawn, policy.drain_time() + HEARTBEAT_REMOVAL_TIMEOUT);
             replica.exceeded_limit = Some(policy.unhealthy_timeout()).filter(|it| lasted(Unhealthy, *it));
             replica.is_verified = lasted(*healthy, policy.min_healthy_time());
             replica.has_stayed_up = lasted(*healthy, policy.min_healthy_time().min(REVERT_HEALTHY_TIME));
@@ -181,7 +174,12 @@ pub(super) fn min_available(count: usize, stranded: &[&Replica], max_unavailable
 }
 
 impl Replica {
-    fn new(cluster: &ClusterState, copy: &StoredCopy<'_>, state: Option<&UnitState>) -> Self {
+    fn new(
+        cluster: &ClusterState,
+        policy: &UpdatePolicy,
+        copy: &StoredCopy<'_>,
+        state: Option<&UnitState>,
+    ) -> Self {
         let (CopyId { unit, global_on }, record) = (&copy.id, copy.record);
         let status = copy.machine.map_or(CopyStatus::UNKNOWN, |id| cluster.copy(unit, id));
         let wait = copy.conditions.and_then(|it| it.waits_for.as_ref());
@@ -195,7 +193,7 @@ impl Replica {
         let machine = copy.machine.and_then(|id| cluster.machines.get(id));
         let global_on = global_on.as_ref().zip(machine);
         let is_stopped_by_condition = copy.conditions.is_some_and(|it| it.stopped);
-        let is_skipped_by_systemd = state.is_some_and(UnitState::is_skipped_by_systemd);
+        let unlisted_for = copy.machine.and_then(|id| cluster.unlisted_for.get(&(unit.clone(), id.clone())));
         let newest = &cluster.units[unit].latest().options;
         Self {
             id: copy.id.clone(),
@@ -210,7 +208,7 @@ impl Replica {
                 copy.machine.is_none_or(|it| it == id)
                     && cluster.assignments.get(id).is_some_and(|it| it.contains_key(unit))
             }),
-            is_idle: global_on.is_some() && (is_stopped_by_condition || is_skipped_by_systemd),
+            is_idle: global_on.is_some() && (is_stopped_by_condition || status.is_skipped),
             is_excluded: global_on.is_some_and(|(id, it)| unmet_machine_constraint(newest, id, it).is_some()),
             is_confirmed: state.is_some() && !status.lag.placement,
             is_stopped_by_condition,
@@ -223,7 +221,9 @@ impl Replica {
             runs_withdrawn_copy: state
                 .is_some_and(|state| copy.version.withdrawn.as_ref() == Some(&state.hash)),
             has_latest_request: !status.lag.request,
-            is_drained: false,
+            // A machine that does not run the withdrawn file has nothing to drain.
+            is_drained: copy.is_withdrawn()
+                && (!status.is_withdrawn || unlisted_for.is_some_and(|time| *time >= policy.drain_time())),
             is_verified: false,
             has_stayed_up: false,
             exceeded_limit: None,

@@ -20,6 +20,7 @@ use super::{ReplicaTimers, plan_updates, unfinished_updates};
 use crate::assignments::plan_assignments;
 use crate::budget::updates::update_budget_slots;
 use crate::cluster::ClusterState;
+use crate::copies::DrainTimers;
 use crate::placement::placement_record;
 use crate::workloads::runs::RunsSnapshot;
 use crate::{PlacementAction, plan};
@@ -69,6 +70,7 @@ struct Simulation {
     copies: BTreeMap<(MachineId, UnitName), RunningCopy>,
     budgets: BTreeMap<String, Budget>,
     timers: BTreeMap<(UnitName, u64), ReplicaTimers>,
+    drain_timers: DrainTimers,
     /// A replica that fails with every version.
     broken_replica: Option<UnitName>,
     round: u64,
@@ -107,6 +109,7 @@ impl Simulation {
             copies,
             budgets,
             timers,
+            drain_timers: DrainTimers::default(),
             broken_replica: None,
             round: 0,
             fewest_listed: 0,
@@ -181,7 +184,8 @@ impl Simulation {
     }
 
     fn run_scheduler(&mut self) {
-        let (cluster, snapshot) = (self.cluster(), self.snapshot());
+        let (mut cluster, snapshot) = (self.cluster(), self.snapshot());
+        self.drain_timers.observe(&mut cluster, Duration::from_secs(self.round));
         let updates = plan_updates(&cluster, &snapshot, &mut self.timers, Duration::from_secs(self.round));
         let mut actions = plan(&cluster);
         updates.add_steps_to(&mut actions);

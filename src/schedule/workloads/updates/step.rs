@@ -4,8 +4,12 @@ use std::fmt;
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_model::records::unit::{AssignmentRecord, PlacedVersion, PlacementRecord, StartCause};
+use muster_model::records::update::is_updated_replica;
+use muster_model::replicas;
+use muster_model::withdrawal::PlannedStepKind;
 
 use super::copy::StoredCopy;
+use crate::budget::PlannedStep;
 use crate::cluster::ClusterState;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,6 +67,34 @@ impl fmt::Display for UpdateStep {
             Self::Switch { .. } => "switched to another version",
         })
     }
+}
+
+/// Returns what the gate must admit for `step`, on the machine `global_on` if the unit is global. Returns `None` if the step
+/// stops nothing, or if `MaxUnavailable=` lets all copies stop together.
+pub(crate) fn step_for_gate(
+    cluster: &ClusterState,
+    unit: &UnitName,
+    global_on: Option<&MachineId>,
+    step: UpdateStep,
+) -> Option<PlannedStep> {
+    let record = cluster.units.get(unit).filter(|_| step.is_disruptive())?;
+    let owner = unit.template().filter(|_| is_updated_replica(unit, record)).unwrap_or_else(|| unit.clone());
+    let latest = cluster.units.get(&owner).unwrap_or(record).latest();
+    let count = match global_on {
+        Some(_) => cluster.global_assignments(unit).count().try_into().unwrap_or(u32::MAX),
+        None => replicas::count(&owner, latest).unwrap_or(1),
+    };
+    if count > 1
+        && latest.update.as_ref().is_some_and(|request| request.policy.max_unavailable(count) >= count)
+    {
+        return None;
+    }
+    let is_restart = cluster.updates.get(&owner).is_some_and(|progress| progress.waiting_for.is_empty());
+    let kind = if is_restart { PlannedStepKind::Restart } else { PlannedStepKind::Update };
+    Some(match global_on {
+        Some(id) => PlannedStep::of_copy(kind, (unit.clone(), id.clone())),
+        None => PlannedStep::of_units(cluster, kind, [unit]),
+    })
 }
 
 /// Returns the replica's placement record after `step`. If the step restarts the replica, the record gets the new

@@ -5,7 +5,6 @@
 mod execute;
 mod folder;
 
-use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
@@ -19,7 +18,7 @@ use muster_status::update_status::UpdateStatus;
 use self::folder::read_folder;
 use super::preview::CHANGES_FOUND_EXIT_STATUS;
 use super::{DryRunArgs, WaitArgs, change, verify};
-use crate::terminal::password::read_line;
+use crate::terminal::password::confirm_on_terminal;
 use crate::terminal::{say, table};
 use crate::{Context, Failure, Format, block_on};
 
@@ -95,13 +94,11 @@ pub(crate) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
 
 /// Asks on a terminal before a renamed unit starts without its data.
 fn confirm_empty_starts(plan: &ApplyPlan) -> Result<(), Failure> {
-    if plan.empty_starts.is_empty() || !std::io::stdin().is_terminal() || !std::io::stderr().is_terminal() {
+    if plan.empty_starts.is_empty() {
         return Ok(());
     }
     let names: Vec<&str> = plan.empty_starts.iter().map(UnitName::as_str).collect();
-    err!("Start {} without that data? Type yes: ", names.join(", "));
-    let answer = read_line()?;
-    if answer.trim() == "yes" { Ok(()) } else { Err(Failure::new("cancelled; nothing was changed")) }
+    confirm_on_terminal(&format!("Start {} without that data?", names.join(", ")))
 }
 
 /// Fails if the plan leaves a unit's file unchanged and the unit's last rolling update has failed.

@@ -1,5 +1,7 @@
 //! `muster unit data` and `muster unit forget`.
 
+use std::collections::BTreeSet;
+
 use muster_client::Client;
 use muster_ops::left_behind::{self, LeftData};
 use muster_ops::preview::load_cluster;
@@ -11,7 +13,7 @@ use crate::{Failure, Format};
 
 /// Forget the data that a unit has left behind; deletes none
 ///
-/// A new unit of that name may then start on any machine. `muster unit data` lists what Muster remembers.
+/// A new unit of that name may then start on any machine, even on an old copy of its data. `muster unit data` lists what Muster remembers.
 #[derive(clap::Args, Debug)]
 pub(in super::super) struct ForgetArgs {
     /// Name of a unit, replica or template
@@ -27,7 +29,11 @@ pub(in super::super) async fn list(client: &Client, format: Format) -> Result<()
     }
     let row = |left: &LeftData| {
         let data = Vec::from_iter(left.data.iter().map(String::as_str)).join(" ");
-        let note = if left.is_home { "a unit of this name returns to it" } else { "the unit has moved away" };
+        let note = match left {
+            LeftData { is_home: true, .. } => "a unit of this name returns to it",
+            LeftData { is_set_aside: true, .. } => "a move with --force has set it aside",
+            _ => "the unit has moved away",
+        };
         vec![left.unit.to_string(), format!("{}/{}", left.hostname, left.machine.short()), data, note.into()]
     };
     out!(
@@ -59,8 +65,8 @@ pub(in super::super) async fn forget(client: &Client, args: &ForgetArgs) -> Resu
             "the scheduler has not forgotten the data of {unit}; upgrade all agents"
         )));
     }
-    for left in &wanted {
-        outln!("{}: forgot its data on {}, which is not deleted", left.unit, left.hostname);
+    for (unit, hostname) in BTreeSet::from_iter(wanted.iter().map(|left| (&left.unit, &left.hostname))) {
+        outln!("{unit}: forgot its data on {hostname}, which is not deleted");
     }
     Ok(())
 }

@@ -14,7 +14,7 @@ use muster_config::ClientSettings;
 use muster_model::REBALANCE_DIR;
 use muster_model::records::unit::DesiredUnitState;
 use muster_ops::placement::UnitMove;
-use muster_ops::placement::transfer::{GroupTransfer, open_order};
+use muster_ops::placement::transfer::{GroupTransfer, dismiss_failed_move, open_order};
 use muster_ops::preview::{PlanPreview, actions_caused_by_change, load_cluster};
 use muster_schedule::ClusterState;
 use muster_schedule::planner::homes::hostname;
@@ -44,7 +44,7 @@ pub(super) struct MoveArgs {
     /// Stop the group, copy its podman volumes and state directories, and start it on the copy
     #[arg(long)]
     with_data: bool,
-    /// Replace data that already lies on the machine
+    /// Set aside the data that already lies on the machine, and use the copy in its place
     #[arg(long, requires = "with_data")]
     force: bool,
     #[command(flatten)]
@@ -71,6 +71,7 @@ pub(super) async fn move_unit(
     }
     let (name, change) = (machines.display_name(&target), UnitMove::new(client, &unit, &target).await?);
     if change.units.is_empty() && !change.calls_off && !args.caution.needs_plan() {
+        dismiss_failed_move(client, &unit).await?;
         outln!("{unit}: already on {name}");
         return Ok(());
     }

@@ -55,7 +55,7 @@ impl Transfers {
         settings: &ClientSettings,
         mut transfer: GroupTransfer,
     ) -> Result<Self, Failure> {
-        transfer.measure(&agents(client, settings).await?, &mut ClaimedSpace::new()).await?;
+        transfer.measure(client, &agents(client, settings).await?, &mut ClaimedSpace::new()).await?;
         Ok(Self { new: vec![transfer], ..Self::default() })
     }
 
@@ -78,7 +78,7 @@ impl Transfers {
                     target.map_err(|reason| Failure::new(format!("cannot move {unit}: {reason}")))?;
                 let mut transfer = GroupTransfer::new(client, cluster, &unit, &target, false).await?;
                 transfer.order.drain = true;
-                transfer.measure(&agents, &mut claimed).await?;
+                transfer.measure(client, &agents, &mut claimed).await?;
                 Ok::<_, Failure>(transfer)
             };
             match prepare.await {

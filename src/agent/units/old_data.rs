@@ -1,0 +1,191 @@
+//! Remembers on this machine's disk which sticky units have moved away, and keeps them from starting on the copy that they
+//! have left. That holds also if the store returns to an earlier state, or is replaced.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::future::ready;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::log_throttle::LogThrottle;
+use muster_client::{Client, RecordError, Swap};
+use muster_cluster::id_claim::MachineIdClaim;
+use muster_model::homes::{OldDataNotice, OldDataReport, old_data_notice_key, old_data_report_key};
+use muster_model::records::unit::{AssignmentRecord, DesiredUnitState};
+use muster_model::tree::{DirectoryTree, VersionedValue};
+
+use super::state_file;
+use crate::assignments::valid_records;
+
+const FILE_NAME: &str = "old-data.json";
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+pub(crate) struct OldData {
+    state_directory: PathBuf,
+    me: MachineId,
+    remembered: OldDataReport,
+    /// What the disk has. It is `None` on a machine that no unit has ever left.
+    saved: watch::Sender<Option<OldDataReport>>,
+    /// The units whose assignments predate their move away.
+    refused: BTreeSet<UnitName>,
+}
+
+impl OldData {
+    pub(crate) fn load(state_directory: &Path, me: &MachineId) -> Self {
+        let saved: Option<OldDataReport> = state_file::load(state_directory, FILE_NAME);
+        Self {
+            state_directory: state_directory.into(),
+            me: me.clone(),
+            remembered: saved.clone().unwrap_or_default(),
+            saved: watch::Sender::new(saved),
+            refused: BTreeSet::new(),
+        }
+    }
+
+    /// Follows this machine's `assignments`, and returns the units that must be left as they are. The scheduler corrects their
+    /// assignments once it has this machine's report.
+    pub(crate) fn update(&mut self, assignments: &DirectoryTree) -> BTreeSet<UnitName> {
+        let notice = assignments.files.get(&old_data_notice_key(&self.me));
+        let notice: OldDataNotice =
+            notice.and_then(|file| serde_json::from_str(&file.value).ok()).unwrap_or_default();
+        if notice.is_empty() && self.remembered.is_empty() && self.is_saved() {
+            return BTreeSet::new();
+        }
+        let is_placed_here =
+            |(_, record): &(UnitName, AssignmentRecord)| record.desired > DesiredUnitState::Inactive;
+        let assigned: BTreeMap<_, _> = valid_records(assignments).filter(is_placed_here).collect();
+        let refused = follow(&mut self.remembered, notice, &assigned);
+        if !self.is_saved() {
+            match state_file::save(&self.state_directory, FILE_NAME, &self.remembered) {
+                Ok(()) => drop(self.saved.send_replace(Some(self.remembered.clone()))),
+                Err(error) => log_save_error(&error),
+            }
+        }
+        if refused != self.refused {
+            for unit in refused.difference(&self.refused) {
+                tracing::warn!(%unit, "this machine's copy of the unit's data is old; the unit does not start here");
+            }
+            // A store that has lost the move may have lost the report too.
+            self.saved.send_modify(|_| {});
+            self.refused = refused;
+        }
+        // The other units of a sticky group may have old data too.
+        let groups = assigned.into_iter().filter(|(_, record)| record.sticky && !self.refused.is_empty());
+        groups.map(|(unit, _)| unit).collect()
+    }
+
+    fn is_saved(&self) -> bool {
+        self.saved.borrow().as_ref().map_or(self.remembered.is_empty(), |saved| *saved == self.remembered)
+    }
+
+    /// Returns the task that keeps the report in the store current.
+    pub(crate) fn report(
+        &self,
+        client: Client,
+        mut id_claim: MachineIdClaim,
+    ) -> impl Future<Output = Infallible> + use<> {
+        let (mut saved, key) = (self.saved.subscribe(), old_data_report_key(&self.me));
+        async move {
+            loop {
+                let report = saved.borrow_and_update().clone();
+                if let Some(report) = report {
+                    // A claim that has lapsed becomes valid again without a notification.
+                    if !id_claim.is_valid() {
+                        tokio::time::sleep(RETRY_DELAY).await;
+                        continue;
+                    }
+                    let write = |stored| ready(Ok::<_, RecordError>((swap_to(&report, stored), ())));
+                    if let Err(error) = client.compare_and_swap(key.path(), write).await {
+                        log_report_error(&error);
+                        tokio::time::sleep(RETRY_DELAY).await;
+                        continue;
+                    }
+                }
+                tokio::select! {
+                    Ok(()) = saved.changed() => {}
+                    () = id_claim.changed() => {}
+                }
+            }
+        }
+    }
+}
+
+/// Brings `remembered` up to date, and returns the `assigned` units whose data is old.
+fn follow(
+    remembered: &mut OldDataReport,
+    notice: OldDataNotice,
+    assigned: &BTreeMap<UnitName, AssignmentRecord>,
+) -> BTreeSet<UnitName> {
+    for (unit, newer) in notice {
+        match newer {
+            Some(newer) => drop(remembered.insert(unit, newer)),
+            None => drop(remembered.remove(&unit)),
+        }
+    }
+    // An operator has moved the unit back, or it is no longer sticky.
+    remembered.retain(|unit, newer| {
+        assigned.get(unit).is_none_or(|record| record.moves.is_some_and(|moves| moves < newer.moves))
+    });
+    remembered.keys().filter(|unit| assigned.contains_key(*unit)).cloned().collect()
+}
+
+fn swap_to(report: &OldDataReport, stored: Option<VersionedValue>) -> Swap {
+    match stored {
+        None if report.is_empty() => Swap::Keep,
+        Some(_) if report.is_empty() => Swap::Delete,
+        Some(file) if serde_json::from_str(&file.value).ok().as_ref() == Some(report) => Swap::Keep,
+        _ => Swap::record(report),
+    }
+}
+
+fn log_save_error(error: &std::io::Error) {
+    static LOG_THROTTLE: LogThrottle = LogThrottle::new();
+    if LOG_THROTTLE.should_log(&()).is_some() {
+        tracing::warn!(%error, "cannot save the list of old copies; after a restore a unit could start on one");
+    }
+}
+
+fn log_report_error(error: &RecordError) {
+    static LOG_THROTTLE: LogThrottle = LogThrottle::new();
+    if LOG_THROTTLE.should_log(&()).is_some() {
+        tracing::warn!(%error, "cannot report this machine's old copies; retrying");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn assignments(values: &[(&str, Value)]) -> DirectoryTree {
+        let file = |(name, value): &(&str, Value)| {
+            (
+                format!("/muster/assignments/m1/{name}"),
+                VersionedValue { value: value.to_string(), modified_index: 1 },
+            )
+        };
+        DirectoryTree { exists: true, files: values.iter().map(file).collect(), index: 1 }
+    }
+
+    fn assigned(moves: Option<u64>) -> Value {
+        json!({"hash": "h", "desired": "launched", "generation": 1, "request": 1, "sticky": true, "moves": moves})
+    }
+
+    #[test]
+    fn only_a_later_move_or_an_order_to_forget_lets_a_unit_start_on_its_old_copy() {
+        let notice = ("old-data", json!({"db.service": {"machine": "m2", "hostname": "m2", "moves": 3}}));
+        let group = |moves| vec![("db.service", assigned(Some(moves))), ("app.service", assigned(None))];
+        for release in [group(3), vec![("old-data", json!({"db.service": null}))]] {
+            let directory = tempfile::tempdir().unwrap();
+            let restarted = || OldData::load(directory.path(), &"m1".parse().unwrap());
+            restarted().update(&assignments(std::slice::from_ref(&notice)));
+            assert_eq!(restarted().update(&assignments(&group(2))).len(), 2);
+            assert!(restarted().update(&assignments(&release)).is_empty());
+            assert!(restarted().update(&assignments(&group(0))).is_empty());
+        }
+    }
+}
