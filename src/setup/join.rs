@@ -6,6 +6,7 @@ use url::Url;
 
 use muster_base::clock::wall_time;
 use muster_client::{Client, ClientError};
+use muster_cluster::EnrolledMachines;
 use muster_enrollment::certificates::{MACHINE_REMOVED_MESSAGE, indicates_machine_removed};
 use muster_enrollment::{
     EnrollmentDir, EnrollmentFile, GeneratedConfig, JoiningMemberConfig, MachineRole, has_unedited_config,
@@ -45,6 +46,9 @@ pub async fn join_cluster(setup: &MachineSetup, token: &ParsedJoinToken) -> Resu
     if is_new || !configured {
         write_config(setup, token, has_store).await?;
     }
+    if is_new {
+        report_namesakes(setup, token).await;
+    }
     if has_store {
         services.start(STORE_UNIT, is_new).await?;
         let endpoint = parse_urls(&[GeneratedConfig::client_url(advertised_host)])?;
@@ -55,6 +59,30 @@ pub async fn join_cluster(setup: &MachineSetup, token: &ParsedJoinToken) -> Resu
     }
     services.start_daemons(is_new).await?;
     Ok(JoinOutcome { is_new, has_store })
+}
+
+/// Points out the other machines of this name, which are most likely this one before it was reinstalled. Only a store member
+/// may read the certificates; any other machine knows them by their rebootd.
+async fn report_namesakes(setup: &MachineSetup, token: &ParsedJoinToken) {
+    let MachineSetup { directory, host, progress, .. } = setup;
+    let read = async {
+        let is_member = directory.read(EnrollmentFile::Root)?.is_some();
+        let certificate = if is_member { EnrollmentFile::Root } else { EnrollmentFile::Machine };
+        let client = Client::new(&directory.client_settings(token_endpoints(token)?, Some(certificate)))?;
+        Ok::<_, SetupError>(EnrolledMachines::load_with_fallback(&client).await?.unrevoked)
+    };
+    match read.await {
+        Ok(machines) => {
+            for (id, name) in machines.iter().filter(|(id, name)| **name == host.hostname && **id != host.id)
+            {
+                let id = id.short();
+                progress(&format!(
+                    "the cluster has another machine named {name}, {name}/{id}; if this one replaces it, run `muster machine remove {id}`"
+                ));
+            }
+        }
+        Err(error) => progress(&format!("cannot look for other machines of this name: {error}")),
+    }
 }
 
 /// Obtains this machine's certificates from the cluster and saves them. Returns `false` if the machine already has them.
