@@ -18,6 +18,8 @@ use std::process::Command;
 const PURE_MODULES: &[&str] = &[
     "cluster/copy",
     "cluster/record_key",
+    "cluster/restore/classes",
+    "cluster/restore/merge",
     "cluster/snapshot",
     "cluster/table",
     "cluster/units",
@@ -37,7 +39,8 @@ const PURE_MODULES: &[&str] = &[
     "schedule/patching/decide",
     "schedule/patching/waves",
     "schedule/assignments/planned_stops",
-    "schedule/budget/turns",
+    "schedule/budget/gate",
+    "schedule/budget/services",
     "schedule/budget/updates",
     "schedule/plan",
     "schedule/workloads/runs",

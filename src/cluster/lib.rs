@@ -18,6 +18,7 @@ pub mod patch;
 #[cfg(any(test, feature = "test-hooks"))]
 pub mod random_test;
 mod record_key;
+pub mod restore;
 mod snapshot;
 mod table;
 mod units;

@@ -44,6 +44,23 @@ pub fn is_at_or_below(path: &str, ancestor: &str) -> bool {
     path == ancestor || path.strip_prefix(ancestor).is_some_and(|rest| rest.starts_with('/'))
 }
 
+/// A key or directory with all that a backup records of it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StoredNode {
+    /// `None` for a directory.
+    pub value: Option<String>,
+    pub created_index: u64,
+    pub modified_index: u64,
+    /// Remaining TTL in seconds.
+    pub ttl: Option<i64>,
+}
+
+/// Keys and directories by their absolute path.
+pub type StoredNodes = BTreeMap<String, StoredNode>;
+
+/// Replacements for the nodes of a backup; `None` leaves a node out.
+pub type NodeEdits = BTreeMap<String, Option<StoredNode>>;
+
 impl DirectoryTree {
     /// Returns the key `path`, or the keys below it if it is a directory.
     pub fn files_at(&self, path: &str) -> impl Iterator<Item = (&String, &VersionedValue)> + use<'_> {

@@ -673,3 +673,44 @@ fn a_form_1_backup_restores_keys_ttls_users_and_roles() {
         run_failing(nodes, &["--username", "ann:wrong", "kv", "set", "/app/new", "1"]);
     }
 }
+
+#[test]
+fn the_built_in_roles_are_current_after_the_restore_of_an_earlier_release() {
+    let cluster = Cluster::start(1, &[]);
+    let as_root =
+        |arguments: &[&str]| run_ok(&cluster.nodes, &[&["--username", "root:p"], arguments].concat());
+    let auth = |path: &str, body: &str| {
+        let answer =
+            request_with_bytes(&cluster.nodes[0], "PUT", &format!("/v2/auth/{path}"), body.as_bytes());
+        assert!(answer.status < 300, "{path}");
+    };
+    auth("users/root", r#"{"user":"root","password":"p"}"#);
+    auth("roles/operator", r#"{"role":"operator","permissions":{"kv":{"write":["/muster/units/*"]}}}"#);
+    auth("enable", "");
+    let ((current, current_name), (earlier, earlier_name)) =
+        (path(&cluster, "current"), path(&cluster, "earlier"));
+    as_root(&["backup", &current_name]);
+    let file = std::fs::read(current).expect("the backup");
+    let mut records = Vec::new();
+    let summary = read_backup(&mut &file[..], |chunk| {
+        let collect = |record| {
+            records.push(record);
+            Ok::<_, BackupError>(())
+        };
+        backup::for_each_record(chunk, collect).map_err(OfflineBackupError::from)
+    });
+    let (mut encoder, start) =
+        backup::BackupEncoder::begin(&summary.expect("a summary").info, muster_format::VERSION_0_2)
+            .expect("a header");
+    let mut file = start.to_vec();
+    records
+        .iter()
+        .for_each(|record| file.extend(encoder.push(record).expect("a record").unwrap_or_default()));
+    file.extend(encoder.finish().expect("an end"));
+    std::fs::write(earlier, file).expect("write the backup");
+
+    for (name, is_extended) in [(current_name, false), (earlier_name, true)] {
+        as_root(&["restore", "--yes", &name]);
+        assert_eq!(as_root(&["role", "get", "operator"]).contains("/muster/flags/"), is_extended, "{name}");
+    }
+}

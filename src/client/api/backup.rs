@@ -92,6 +92,22 @@ impl Client {
         Err(ClientError::Unavailable { attempts }.into())
     }
 
+    /// Returns the cluster id that the first reachable endpoint sends with its v2 responses.
+    pub async fn cluster_id(&self) -> Option<u64> {
+        for position in self.endpoints.failover_order() {
+            let request = EndpointRequest::get("/v2/members");
+            let sent =
+                tokio::time::timeout(self.timeout, request.send(&self.http, self.endpoints.url(position)))
+                    .await;
+            if let Ok(Ok(response)) = sent
+                && let Some(id) = response.headers().get("x-etcd-cluster-id")
+            {
+                return u64::from_str_radix(id.to_str().ok()?, 16).ok();
+            }
+        }
+        None
+    }
+
     /// Prepares a restore; nothing is sent yet.
     pub fn prepare_restore(&self) -> RestoreUpload {
         // The hasher's random seed gives each restore a unique id.

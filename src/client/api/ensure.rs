@@ -87,6 +87,21 @@ impl Client {
         .await
     }
 
+    /// Gives the built-in roles the permissions that an upgrade adds; see [`BuiltinRole::upgrade_permissions`].
+    pub async fn extend_builtin_roles(&self) -> Result<(), ClientError> {
+        for role in self.roles().await?.iter().filter_map(|name| BuiltinRole::named(name)) {
+            retry_on_conflict(async || {
+                let grant = role.upgrade_permissions(&self.role(&role.name).await?.permissions);
+                if !grant.is_empty() {
+                    self.change_permissions(&role.name, &grant, &Default::default()).await?;
+                }
+                Ok(!grant.is_empty())
+            })
+            .await?;
+        }
+        Ok(())
+    }
+
     /// Ensures that a user exists and has at least `roles`, which must exist. A new user gets a random password. Returns
     /// whether anything changed.
     pub async fn ensure_user(&self, name: &str, roles: &[String]) -> Result<bool, ClientError> {

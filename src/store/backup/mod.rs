@@ -1,5 +1,6 @@
 //! Backups of running and stopped nodes, and readers of etcd's snapshots.
 
+pub mod edited;
 pub mod etcd04_snapshot;
 pub mod etcd_snapshot;
 pub(crate) mod etcdctl_backup;

@@ -1,5 +1,6 @@
 //! Restores a backup into the data directory of a member of a new cluster.
 
+use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use serde::Serialize;
@@ -11,6 +12,7 @@ use muster_store::{self as store, OfflineBackupError, V3Counts};
 
 use super::super::backup::{display_name, render_key_count, render_v3_counts, verify_backup_file};
 use super::NewMemberArgs;
+use super::merged::MergedBackup;
 use super::warnings::warn_about_new_cluster;
 use crate::{Context, Failure, Format};
 
@@ -31,16 +33,23 @@ pub(super) fn run(path: &Path, args: NewMemberArgs, context: &Context) -> Result
     let settings = build_store_settings(args, context.section()?)?;
     require_empty_dir(&settings.data_dir)?;
     let mut summary = verify_backup_file(path)?;
+    let merged = MergedBackup::new(path, &summary)?;
+    // The members' ids follow from the content, so members whose builds edit it differently form no cluster.
+    let (content, mut input): (_, Box<dyn Read>) = match merged.open_edited()?.zip(merged.open_edited()?) {
+        Some((mut first, second)) => {
+            let content = store::read_backup(&mut first, |_| Ok::<_, OfflineBackupError>(()));
+            (content.map_err(|error| Failure::new(format!("{}: {error}", display_name(path))))?, second)
+        }
+        None => (summary.clone(), Box::new(open_backup(path)?)),
+    };
     let restored =
-        store::restore_data_dir(&settings, &summary, bump, &mut open_backup(path)?).map_err(|error| {
-            match &error {
-                OfflineBackupError::CreateDataDir { .. } | OfflineBackupError::ReadDataDir { .. } => {
-                    Failure::new(error)
-                }
-                OfflineBackupError::RevisionBumpTooLarge => Failure::usage(error),
-                OfflineBackupError::Backup(_) | OfflineBackupError::Read(_) => {
-                    Failure::new(format!("{}: {error}", display_name(path)))
-                }
+        store::restore_data_dir(&settings, &content, bump, &mut input).map_err(|error| match &error {
+            OfflineBackupError::CreateDataDir { .. } | OfflineBackupError::ReadDataDir { .. } => {
+                Failure::new(error)
+            }
+            OfflineBackupError::RevisionBumpTooLarge => Failure::usage(error),
+            OfflineBackupError::Backup(_) | OfflineBackupError::Read(_) => {
+                Failure::new(format!("{}: {error}", display_name(path)))
             }
         })?;
     warn_about_new_cluster(&summary, bump);

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod data_dir;
+mod merged;
 mod secrets;
 pub(crate) mod warnings;
 
@@ -16,7 +17,8 @@ use crate::{Context, Failure};
 ///
 /// The whole file is verified before it is sent, and again by every member. The keys are replaced atomically on all
 /// members, and the membership does not change. Watchers are told to read again. Keys resume with the TTL that they had
-/// left when the backup was taken.
+/// left when the backup was taken. What has happened on machines stays: where units run, where their data is, and that an
+/// order was carried out.
 ///
 /// With --data-dir, the command works offline and creates the data directory of one member of a new cluster. Run it for
 /// each member with the same file and --initial-cluster. Then start the members with `muster store` and the same flags.

@@ -1,0 +1,104 @@
+//! Says for every kind of key whether a restore takes it from the backup or leaves it as it is.
+//!
+//! A restore brings back what the operator wanted. It must not rewind what has happened on machines.
+
+use muster_base::ids::UnitName;
+use muster_model::records::budget::BUDGETS_DIR;
+use muster_model::records::expectation::EXPECTED_DIR;
+use muster_model::records::notify::NOTIFY_DIR;
+use muster_model::records::patch::PATCH_DIR;
+use muster_model::records::run::RUNS_DIR;
+use muster_model::{self as model, LOCKSMITH_DIR};
+
+use crate::RecordKey;
+
+/// The directories of all keys whose class is not [`KeyClass::Wanted`].
+pub const MERGED_DIRS: [&str; 18] = [
+    model::UNITS_DIR,
+    model::PLACEMENTS_DIR,
+    model::ASSIGNMENTS_DIR,
+    model::MACHINES_DIR,
+    model::REFUSED_MACHINES_DIR,
+    model::LEASE_GUARDS_DIR,
+    model::REBALANCE_DIR,
+    model::HEARTBEATS_DIR,
+    model::LOCKS_DIR,
+    model::REBOOT_DIR,
+    LOCKSMITH_DIR,
+    BUDGETS_DIR,
+    PATCH_DIR,
+    RUNS_DIR,
+    EXPECTED_DIR,
+    NOTIFY_DIR,
+    "/muster/lease",
+    "/muster/erasures",
+];
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum KeyClass {
+    /// What an operator has set. It comes from the backup.
+    Wanted,
+    /// An order that is carried out once, or a sign of life. It never comes from a backup.
+    Momentary,
+    /// What has happened. It stays as it is; only the backup of another cluster adds what this one lacks.
+    Happened,
+    /// What has happened to a unit. Another cluster's backup adds it only if this cluster does not know the unit.
+    HappenedTo(UnitName),
+    /// Like [`Self::HappenedTo`], but a unit that the restore brings back also needs its data, and its finished run.
+    Home(UnitName),
+    Placement(UnitName),
+    Assignment(UnitName),
+    /// Which revision of a unit's file runs. It stays if the file does.
+    OfFile(UnitName),
+    /// Wanted, apart from the requests that its generation counts.
+    Unit(UnitName),
+    /// A wanted limit, together with the holders of its slots, which stay as they are.
+    Limit,
+}
+
+impl KeyClass {
+    pub(super) fn of(key: &str) -> Self {
+        use RecordKey::*;
+        let Some(record) = RecordKey::parse(key) else { return Self::of_plain_key(key) };
+        match record {
+            Settings(_) | Adoption(_) | Secret(_) | RebootPause | RebootShare | RebootPolicy
+            | PatchSchedule => Self::Wanted,
+            Expectation(_) | Channel(_) | Mute(_) => Self::Wanted,
+            // The store itself keeps these, if the cluster has its own CA.
+            Admission(_) | Revocation(_) | Authority | StoreNodes => Self::Wanted,
+            Move(_) | TransferOrder(_) | TransferReport(_) | TransferNotice(_) | RebalanceRequest
+            | RebootRequest => Self::Momentary,
+            Run | RunExecution | RunAssignment(_) | RunFailureNotice(_) => Self::Momentary,
+            Machine(_) | State(_) | AdoptionReport(_) | RefusedMachine(_) | Heartbeat(_)
+            | MachineHeartbeat(_) => Self::Momentary,
+            Withdrawal(_) | LastCopyWait(_) | OldDataNotice(_) => Self::Momentary,
+            OldDataReport(_) | LeaseGuard(_) | Reboot(_) | RebootdInfo | HandledTriggers => Self::Happened,
+            PatchOrder | PatchProgress | PatchReport | PatchPackages | Receipt(_) | Overdue(_)
+            | Delivery(_) => Self::Happened,
+            Transfer(unit) => Self::HappenedTo(unit),
+            Home(unit) => Self::Home(unit),
+            Placement(unit) => Self::Placement(unit),
+            Assignment((unit, _)) => Self::Assignment(unit),
+            Update(unit) => Self::OfFile(unit),
+            ImageDigests => model::images::parse_key(key).map_or(Self::Wanted, Self::OfFile),
+            Unit(unit) => Self::Unit(unit),
+            Budget(_) => Self::Limit,
+        }
+    }
+
+    /// Classifies a key that is no [`RecordKey`]. Whatever Muster does not write belongs to users.
+    fn of_plain_key(key: &str) -> Self {
+        let is_below =
+            |directory: &str| key.strip_prefix(directory).is_some_and(|rest| rest.starts_with('/'));
+        match key {
+            _ if is_below(LOCKSMITH_DIR) && key.ends_with("/semaphore") => Self::Limit,
+            _ if [model::MACHINES_DIR, RUNS_DIR, "/muster/lease"].into_iter().any(is_below) => {
+                Self::Momentary
+            }
+            _ if [model::LOCKS_DIR, NOTIFY_DIR, "/muster/erasures"].into_iter().any(is_below) => {
+                Self::Happened
+            }
+            _ => Self::Wanted,
+        }
+    }
+}

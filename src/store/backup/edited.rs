@@ -1,0 +1,227 @@
+//! Reads some v2 nodes of a backup, and streams the backup with some of them replaced. The store decides none of that.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io::{self, Read};
+use std::sync::Arc;
+
+use muster_base::clock::NANOS_PER_SECOND;
+use muster_keyspace::backup::{BackupEncoder, BackupError, BackupReader, BackupSummary, for_each_record};
+use muster_keyspace::{Deadline, Key, KeyspaceRecord, NodeKind, TreeNode};
+use muster_model::tree::{NodeEdits, StoredNode, StoredNodes};
+
+const READ_BUFFER_BYTES: usize = 1 << 20;
+
+/// Decodes a backup that has been verified, a part at a time.
+struct Records<R> {
+    input: R,
+    /// `None` after the end.
+    reader: Option<BackupReader>,
+    expected: BackupSummary,
+    buffer: Vec<u8>,
+}
+
+impl<R: Read> Records<R> {
+    fn new(input: R, summary: &BackupSummary) -> Self {
+        Self {
+            input,
+            reader: Some(BackupReader::default()),
+            expected: summary.clone(),
+            buffer: vec![0; READ_BUFFER_BYTES],
+        }
+    }
+
+    /// Returns the next records, of which there may be none yet, or `None` at the end.
+    fn next(&mut self) -> io::Result<Option<Vec<KeyspaceRecord>>> {
+        let Some(mut reader) = self.reader.take() else { return Ok(None) };
+        let length = self.input.read(&mut self.buffer)?;
+        if length == 0 {
+            let is_unchanged = reader.finish().map_err(io::Error::other)? == self.expected;
+            return if is_unchanged {
+                Ok(None)
+            } else {
+                Err(io::Error::other("the file changed while being read"))
+            };
+        }
+        reader.push(&self.buffer[..length]);
+        let mut records = Vec::new();
+        while let Some(chunk) = reader.next_chunk().map_err(io::Error::other)? {
+            let collect = |record| {
+                records.push(record);
+                Ok::<_, BackupError>(())
+            };
+            for_each_record(&chunk, collect).map_err(io::Error::other)?;
+        }
+        self.reader = Some(reader);
+        Ok(Some(records))
+    }
+}
+
+/// Returns `directories` and the nodes below them. Leaves out hidden keys, as a listing does, and nodes that are not text.
+pub fn read_nodes(
+    input: impl Read,
+    summary: &BackupSummary,
+    directories: &[&str],
+) -> io::Result<StoredNodes> {
+    let (mut records, mut nodes, mut clock) = (Records::new(input, summary), StoredNodes::new(), 0);
+    while let Some(part) = records.next()? {
+        for record in part {
+            match record {
+                KeyspaceRecord::Head { now, .. } => clock = now.clock,
+                KeyspaceRecord::Node(node) => {
+                    let contains = |directory: &[u8]| {
+                        node.key.as_bytes() == directory
+                            || node.key.is_below(directory) && !node.key.is_hidden_from(directory)
+                    };
+                    if directories.iter().any(|directory| contains(directory.as_bytes())) {
+                        nodes.extend(stored_node(&node, clock));
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+    Ok(nodes)
+}
+
+fn stored_node(node: &TreeNode, clock: i64) -> Option<(String, StoredNode)> {
+    let [key, value] =
+        [node.key.as_bytes(), node.value()].map(|bytes| str::from_utf8(bytes).ok().map(String::from));
+    let stored = StoredNode {
+        value: Some(value?).filter(|_| !node.is_dir()),
+        created_index: node.created,
+        modified_index: node.modified,
+        ttl: node.deadline.as_ref().map(|deadline| deadline.seconds_left(clock)),
+    };
+    Some((key?, stored))
+}
+
+/// A backup file with edited nodes. A directory that is left out takes its content along, and one that an added node needs is
+/// added.
+pub struct EditedBackup<R> {
+    records: Records<R>,
+    /// `None` after the end.
+    encoder: Option<BackupEncoder>,
+    output: VecDeque<u8>,
+    /// The edits whose place in the order of the keys has not come yet.
+    edits: BTreeMap<Key, Option<StoredNode>>,
+    /// The directories that added nodes need, until their place has come.
+    parents: BTreeSet<Key>,
+    /// The last node that was left out, or replaced by a value.
+    dropped: Option<Key>,
+    /// The backup's index, raised to that of the newest edit.
+    index: u64,
+    /// The time of the backup on the cluster clock and the wall clock, from which its TTLs count.
+    taken_at: (i64, i64),
+}
+
+impl<R: Read> EditedBackup<R> {
+    pub fn new(input: R, summary: &BackupSummary, edits: NodeEdits) -> io::Result<Self> {
+        let (encoder, start) =
+            BackupEncoder::begin(&summary.info, summary.required_version).map_err(io::Error::other)?;
+        let edits = BTreeMap::from_iter(
+            edits.into_iter().filter_map(|(key, node)| Some((Key::parse(key.as_bytes())?, node))),
+        );
+        let added = edits.iter().filter(|(_, node)| node.is_some());
+        let parents = added
+            .flat_map(|(key, _)| key.ancestors().filter_map(Key::parse))
+            .filter(|key| !key.is_root())
+            .collect();
+        Ok(Self {
+            records: Records::new(input, summary),
+            encoder: Some(encoder),
+            output: start.to_vec().into(),
+            index: edits.values().flatten().map(|node| node.modified_index).fold(summary.index, u64::max),
+            edits,
+            parents,
+            dropped: None,
+            taken_at: (0, 0),
+        })
+    }
+
+    fn push(&mut self, record: &KeyspaceRecord) -> Result<(), BackupError> {
+        if let Some(encoder) = &mut self.encoder {
+            self.output.extend(encoder.push(record)?.as_deref().unwrap_or_default());
+        }
+        Ok(())
+    }
+
+    /// Writes the node that `key` has after the edits. `original` is the backup's.
+    fn push_node(&mut self, key: Key, original: Option<Arc<TreeNode>>) -> Result<(), BackupError> {
+        let is_dropped = self.dropped.as_ref().is_some_and(|dropped| key.is_below(dropped.as_bytes()));
+        let node = match self.edits.remove(&key) {
+            Some(edit) => edit.map(|node| self.tree_node(&key, node)),
+            None => original.filter(|_| !is_dropped),
+        };
+        let node = match self.parents.remove(&key) {
+            true if node.as_ref().is_none_or(|node| !node.is_dir()) => Some(self.tree_node(
+                &key,
+                StoredNode { created_index: self.index, modified_index: self.index, ..Default::default() },
+            )),
+            _ => node,
+        };
+        if !is_dropped && node.as_ref().is_none_or(|node| !node.is_dir()) {
+            self.dropped = Some(key);
+        }
+        node.map_or(Ok(()), |node| self.push(&KeyspaceRecord::Node(node)))
+    }
+
+    fn tree_node(&self, key: &Key, node: StoredNode) -> Arc<TreeNode> {
+        let (clock, wall) = self.taken_at;
+        let nanos = node.ttl.map(|seconds| seconds.max(1).saturating_mul(NANOS_PER_SECOND));
+        Arc::new(TreeNode {
+            key: key.clone(),
+            kind: node.value.map_or(NodeKind::Dir, |value| NodeKind::File(value.as_str().into())),
+            created: node.created_index,
+            modified: node.modified_index,
+            deadline: nanos.map(|nanos| {
+                Box::new(Deadline { clock: clock.saturating_add(nanos), wall: wall.saturating_add(nanos) })
+            }),
+        })
+    }
+
+    /// Writes the added nodes that sort before `end`, or all that remain.
+    fn push_added_nodes(&mut self, end: Option<&Key>) -> Result<(), BackupError> {
+        loop {
+            let next = self.edits.keys().next().into_iter().chain(self.parents.first()).min();
+            let Some(key) = next.filter(|key| end.is_none_or(|end| *key < end)).cloned() else {
+                return Ok(());
+            };
+            self.push_node(key, None)?;
+        }
+    }
+
+    fn edit(&mut self, record: KeyspaceRecord) -> Result<(), BackupError> {
+        match record {
+            KeyspaceRecord::Head { now, members, .. } => {
+                self.taken_at = (now.clock, now.wall);
+                self.push(&KeyspaceRecord::Head { index: self.index, now, members })
+            }
+            KeyspaceRecord::Node(node) => {
+                self.push_added_nodes(Some(&node.key))?;
+                self.push_node(node.key.clone(), Some(node))
+            }
+            other => self.push(&other),
+        }
+    }
+
+    fn finish(&mut self) -> Result<(), BackupError> {
+        self.push_added_nodes(None)?;
+        if let Some(encoder) = self.encoder.take() {
+            self.output.extend(&encoder.finish()?[..]);
+        }
+        Ok(())
+    }
+}
+
+impl<R: Read> Read for EditedBackup<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.output.is_empty() && self.encoder.is_some() {
+            let edited = match self.records.next()? {
+                Some(part) => part.into_iter().try_for_each(|record| self.edit(record)),
+                None => self.finish(),
+            };
+            edited.map_err(io::Error::other)?;
+        }
+        self.output.read(buffer)
+    }
+}
