@@ -238,6 +238,8 @@ export interface RebootPlan {
     to: Time | null;
     /** Empty after the first ten turns. */
     moves: [unit: string, to: MachineId][];
+    /** The units that go down with the machine. Empty after the first ten turns. */
+    stops: string[];
     blocked_by: string | null;
   }[];
 }

@@ -9,7 +9,7 @@ import { type Column, Table, byAge } from "./Table";
 import { ActionButton } from "./actions";
 import { Age, ErrorNote, MachineLink, State } from "./basics";
 
-const MAX_LISTED_MOVES = 3;
+const MAX_LISTED_UNITS = 3;
 /** Predicted times move on while nothing else changes. */
 const PLAN_POLL_INTERVAL_MS = 30_000;
 
@@ -75,10 +75,10 @@ export function RebootControls({ group, status }: { group: RebootGroup; status: 
 
 const withMachineNames = (text: string) => text.replace(/\b[0-9a-f]{32}\b/g, machineName);
 
-function describeMoves(moves: RebootPlan["turns"][number]["moves"]): string {
-  const listed = moves.slice(0, MAX_LISTED_MOVES).map(([unit, to]) => `${unit} to ${machineName(to)}`);
-  const more = moves.length > listed.length ? ` and ${moves.length - listed.length} more` : "";
-  return moves.length > 0 ? `moves ${listed.join(", ")}${more}` : "";
+function describeUnits(verb: string, items: string[]): string {
+  const listed = items.slice(0, MAX_LISTED_UNITS);
+  const more = items.length > listed.length ? ` and ${items.length - listed.length} more` : "";
+  return items.length > 0 ? `${verb} ${listed.join(", ")}${more}` : "";
 }
 
 export function RebootQueue({ group, maxRows }: { group: RebootGroup; maxRows?: number }) {
@@ -93,7 +93,9 @@ export function RebootQueue({ group, maxRows }: { group: RebootGroup; maxRows?: 
   };
   const details = (status: RebootStatus) => {
     const turn = turns.get(status.machine);
-    const parts = [status.holds && "holds the lock", status.reason, turn?.blocked_by ?? status.waits_for, describeMoves(turn?.moves ?? [])];
+    const moves = turn?.moves.map(([unit, to]) => `${unit} to ${machineName(to)}`) ?? [];
+    const effects = [describeUnits("moves", moves), describeUnits("takes down", turn?.stops ?? [])];
+    const parts = [status.holds && "holds the lock", status.reason, turn?.blocked_by ?? status.waits_for, ...effects];
     return (
       <div class="spread">
         <span>{withMachineNames(parts.filter(Boolean).join("; "))}</span>
