@@ -21,6 +21,9 @@ use crate::world::{World, millis, now, seconds};
 /// Time that a client needs to learn of a changed heartbeat. It is below the `UpdateDrain=` of every workload.
 const CLIENT_DELAY: Duration = millis(1500);
 
+/// Time from a passed health check until rebootd knows of it.
+const REPORT_DELAY: Duration = seconds(3);
+
 /// Longest time from an event to the stop or move that it explains.
 const MAX_CAUSE_AGE: Duration = seconds(120);
 
@@ -68,16 +71,21 @@ impl ServiceHistory {
         }
     }
 
+    /// Returns whether an order of the last minute has stopped all copies of `unit`.
+    pub fn is_ordered(&self, unit: &UnitName, faults_end: Duration) -> bool {
+        self.orders.get(&service_of(unit)).is_some_and(|at| now() < faults_end.max(*at) + MAX_CAUSE_AGE / 2)
+    }
+
     pub fn forget_faults(&mut self) {
         self.fault_end = None;
     }
 
     /// Returns whether no fault can explain what has happened since `time`.
-    fn is_faultless_since(&self, time: Duration) -> bool {
+    pub fn is_faultless_since(&self, time: Duration) -> bool {
         self.fault_end.is_none_or(|end| end + MAX_CAUSE_AGE < time)
     }
 
-    fn note_move_cause(&mut self, machine: Option<usize>, end: Duration) {
+    pub fn note_move_cause(&mut self, machine: Option<usize>, end: Duration) {
         let latest = self.move_causes.entry(machine).or_default();
         *latest = end.max(*latest);
     }
@@ -136,14 +144,17 @@ impl World {
         peers.retain(|peer| *peer != copy);
         let is_global = spec.text.contains("Global=");
         let is_for_reboot = origin == Origin::Shutdown || !is_global && self.placed_on(unit) != Some(number);
+        // A copy that has passed its check only just now is not known to have served.
+        let has_served =
+            self.history.copies.get(&copy).is_some_and(|history| history.healthy_at + REPORT_DELAY < now());
         if is_for_reboot
+            && has_served
             && self.lock_holders().contains(&number)
             && (is_global || peers.iter().all(|peer| peer.1 != *unit))
         {
             self.history.services.down_by_reboot.insert(copy.clone(), now());
         }
-        let ordered_at = self.history.services.orders.get(&service_of(unit));
-        let is_ordered = ordered_at.is_some_and(|at| now() < self.faults.end.max(*at) + MAX_CAUSE_AGE / 2);
+        let is_ordered = self.history.services.is_ordered(unit, self.faults.end);
         let adoption = self.history.services.adopted_at.get(&number).filter(|_| unit.as_str() == LOCAL_UNIT);
         let is_adopted_late = adoption.is_some_and(|at| *at + CLIENT_DELAY > self.history.locked_at(number));
         if is_ordered || is_adopted_late || spec.text.contains("RunWhile=") {
@@ -181,7 +192,10 @@ impl World {
             let is_moving = placement.machine != Some(id(number));
             let awaited = self.history.starts.keys().find(|other| is_starting(other));
             require!(
-                !self.history.services.is_faultless_since(now()) || !is_moving || awaited.is_none(),
+                !self.history.services.is_faultless_since(now())
+                    || !is_moving
+                    || awaited.is_none()
+                    || self.history.last_copies.accepted_outages.contains(unit),
                 "A3: m{number} stops {unit}, the last serving copy, while {awaited:?} is down by plan"
             );
             return;

@@ -1,14 +1,15 @@
-//! Scripted planned steps of services that start slowly and have clients. The properties A1 to A4 and S5 judge them.
+//! Scripted planned steps of services that start slowly and have clients. The properties A1 to A5 and S5 judge them.
 
 use muster_model::records::reboot::{RebootGroup, RebootRecord};
 
+use crate::faults::CallFault::DelayRequest;
 use crate::faults::Fault::*;
 use crate::machine::id;
 use crate::operations::Operation::{self, *};
 use crate::operations::UnitOperation as Do;
 use crate::scenarios::{check, check_with, launch, usual};
 use crate::script::*;
-use crate::systemd::name;
+use crate::systemd::{State, name};
 use crate::workloads::*;
 use crate::world::{Setup, World, seconds, with};
 
@@ -196,5 +197,229 @@ fn an_outage_of_the_store_moves_nothing() {
     check_with(Setup::default(), async || {
         start(WEB).await;
         inject(0, Outage(seconds(25)));
+    });
+}
+
+/// Starts two copies on m1 and m2, and waits until clients know them.
+async fn start_two(workloads: &[Workload]) {
+    run(SetEdge(0, false)).await;
+    run(Cordon(0, true)).await;
+    for workload in workloads {
+        submit(*workload).await;
+    }
+    wait(2).await;
+    run(Cordon(0, false)).await;
+    wait(130).await;
+}
+
+fn serving_machine(service: &str) -> usize {
+    with(|world| {
+        let (unit, global_on) = world.serving_members(service).pop_first().expect("a serving copy");
+        global_on.or(world.placed_on(&unit)).expect("a placed unit")
+    })
+}
+
+#[test]
+fn a_reboot_waits_for_the_copy_that_an_update_has_restarted() {
+    let cases: [(&[Workload], &str); 3] =
+        [(&[PAIR], "pair"), (&[WARMING_GLOBAL], "gate"), (&[BLUE, GREEN], "shop")];
+    for (workloads, service) in cases {
+        check_with(Setup { drains_before_reboot: false, ..usual() }, async move || {
+            start_two(workloads).await;
+            change(workloads[0], Do::Update).await;
+            until("a restart", |world| world.serving_members(service).len() == 1).await;
+            let number = serving_machine(service);
+            run(Reboot(number)).await;
+            until("the wait", |world| reboot_blocker(world, number).contains("is the last serving copy"))
+                .await;
+        });
+    }
+}
+
+#[test]
+fn the_updates_of_two_units_of_one_service_take_turns() {
+    check(async || {
+        start_two(&[BLUE, GREEN]).await;
+        change(BLUE, Do::Update).await;
+        change(GREEN, Do::Update).await;
+    });
+}
+
+#[test]
+fn preempted_replicas_leave_in_turn() {
+    const EXCLUSIVE_VICTIMS: Workload = Workload {
+        file: "[Service]; ExecStart=/root/work hold 0-2; TimeoutStopSec=3; Environment=WARM_UP=15; [X-Muster]; \
+               Replicas=2; Memory=300M; Heartbeat=yes; HealthCheck=/root/check %n; OnPartition=stop",
+        ..SMALL_PAIR
+    };
+    for victims in [SMALL_PAIR, EXCLUSIVE_VICTIMS] {
+        check(async move || {
+            launch(&[victims]).await;
+            wait(130).await;
+            submit(Workload { operations: &[Do::Start], ..OVERSIZED }).await;
+            until_state(OVERSIZED.unit, State::Running).await;
+        });
+    }
+}
+
+#[test]
+fn a_reboot_waits_without_its_slot_until_a_broken_copy_is_repaired() {
+    check(async || {
+        start_two(&[PAIR]).await;
+        let (broken, number) = (machine_of("pair@1.service"), machine_of("pair@2.service"));
+        inject(broken, FailHealthCheck(name("pair@1.service"), seconds(200)));
+        wait(20).await;
+        with(|world| world.history.services.forget_faults());
+        run(Reboot(number)).await;
+        until("the advice", |world| reboot_blocker(world, number).contains("--max-unavailable 100%")).await;
+        wait(100).await;
+        require!(with(|world| world.lock_holders().is_empty()), "the blocked reboot holds a slot");
+        until("the reboot", |world| !world.machines[number].is_on()).await;
+    });
+}
+
+#[test]
+fn a_budget_covers_the_copies_of_a_global_unit() {
+    check(async || {
+        run(SetRebootSlots(3)).await;
+        run(SetBudget(name(WARMING_GLOBAL.unit), 1)).await;
+        start(WARMING_GLOBAL).await;
+        change(WARMING_GLOBAL, Do::Update).await;
+        reboot_all().await;
+        for _ in 0..400 {
+            let serving = with(|world| serving_count(world, WARMING_GLOBAL));
+            require!(serving >= 2, "S5: only {serving} copies serve");
+            wait(1).await;
+        }
+    });
+}
+
+#[test]
+fn an_update_a_drain_and_a_reboot_rollout_overlap() {
+    check(async || {
+        run(SetRebootSlots(2)).await;
+        let workloads = [PAIR, EXCLUSIVE_PAIR, WARMING_GLOBAL, BLUE, GREEN];
+        start_two(&workloads).await;
+        for workload in workloads {
+            change(workload, Do::Update).await;
+        }
+        run(Drain(1, true)).await;
+        reboot_all().await;
+        wait(200).await;
+        run(Drain(1, false)).await;
+    });
+}
+
+#[test]
+fn a_reboot_waits_for_a_copy_that_began_to_serve_during_the_shutdown() {
+    check(async || {
+        submit(WARMING_SHARDS).await;
+        wait(30).await;
+        let number = machine_of("cold@1.service");
+        inject(number, DelayNextShutdown(seconds(45)));
+        run(Reboot(number)).await;
+        with(|world| world.history.services.forget_faults());
+        wait(5).await;
+        run(Reboot((number + 1) % 3)).await;
+    });
+}
+
+#[test]
+fn replicas_that_a_key_restarts_during_their_warm_up_do_not_serve_first() {
+    check(async || {
+        run(SetBudget(name(TUNED.unit), 1)).await;
+        // The other two replicas start when their machines are uncordoned.
+        let cordon_others = async |is_on| {
+            run(Cordon(0, is_on)).await;
+            run(Cordon(2, is_on)).await;
+        };
+        cordon_others(true).await;
+        submit(Workload { file: format!("{}; MaxPerMachine=1", TUNED.file).leak(), ..TUNED }).await;
+        wait(70).await;
+        cordon_others(false).await;
+        wait(1).await;
+        run(SetFlag(CONFIG, 1, None)).await;
+    });
+}
+
+#[test]
+fn a_reboot_drains_a_copy_whose_successor_appears_during_the_hook() {
+    check_with(Setup { drains_before_reboot: false, hook_time: seconds(10), ..usual() }, async || {
+        launch(&[WEB]).await;
+        wait(130).await;
+        run(Reboot(1)).await;
+        // The successors pass their checks less than a second before the hook ends.
+        wait(6).await;
+        run(Drain(1, true)).await;
+        wait(60).await;
+        run(Drain(1, false)).await;
+    });
+}
+
+#[test]
+fn replicas_that_all_refuse_an_outdated_restart_take_the_next_one() {
+    check(async || {
+        submit(TUNED).await;
+        // All three are warming up, so one write restarts them. It takes effect when they serve, after another change.
+        at_next("write /muster/schedule/tuned@1.service, write", DelayRequest(seconds(4)));
+        with(|world| world.faults.triggers[0].skip = 1);
+        wait(1).await;
+        run(SetFlag(CONFIG, 1, None)).await;
+        wait(2).await;
+        run(SetFlag(CONFIG, 2, None)).await;
+    });
+}
+
+#[test]
+fn a_move_back_in_an_update_drains_the_copy_that_has_stayed() {
+    check(async || {
+        start_two(&[BLUE, GREEN]).await;
+        let (home, other) = (machine_of(GREEN.unit), machine_of(BLUE.unit));
+        change(GREEN, Do::Move(3 - home - other)).await;
+        wait(2).await;
+        change(GREEN, Do::BrokenUpdate).await;
+        wait(25).await;
+        change(GREEN, Do::Move(home)).await;
+    });
+}
+
+#[test]
+fn a_global_service_leaves_its_old_machines_when_a_new_one_serves() {
+    check(async || {
+        start_two(&[WARMING_GLOBAL]).await;
+        for (number, is_edge) in [(0, true), (1, false), (2, false)] {
+            run(SetEdge(number, is_edge)).await;
+        }
+        for _ in 0..60 {
+            require!(with(|world| serving_count(world, WARMING_GLOBAL)) > 0, "A5: no copy serves");
+            wait(1).await;
+        }
+        until_serving(WARMING_GLOBAL, 1).await;
+    });
+}
+
+#[test]
+fn a_unit_that_is_stopped_and_started_still_waits_for_its_victims() {
+    check(async || {
+        launch(&[SMALL_PAIR]).await;
+        wait(130).await;
+        submit(Workload { operations: &[Do::Start], ..OVERSIZED }).await;
+        for operation in [Do::Stop, Do::Start] {
+            wait(2).await;
+            change(OVERSIZED, operation).await;
+        }
+    });
+}
+
+#[test]
+fn a_drain_ends_although_the_successor_has_nowhere_to_move_on() {
+    check(async || {
+        launch(&[WEB]).await;
+        run(Cordon(0, true)).await;
+        run(Reboot(1)).await;
+        wait(2).await;
+        run(Drain(2, true)).await;
+        until("the reboot", |world| !world.machines[1].is_on()).await;
+        run(Cordon(0, false)).await;
     });
 }

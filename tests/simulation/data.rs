@@ -58,8 +58,10 @@ impl World {
     /// Returns what the source's agent would send now.
     fn read_data(&self, unit: &UnitName, order: &TransferOrder) -> Result<BTreeMap<UnitName, u64>, String> {
         let [source, target] = [&order.from, &order.to].map(number_of);
-        let is_open = self.store.read(report_key(unit, &order.from).path())
-            == Some(TransferReport { id: order.id, stage: TransferStage::Stopped });
+        let is_open = self
+            .store
+            .read::<TransferReport>(report_key(unit, &order.from).path())
+            .is_some_and(|report| report.id == order.id && report.stage == TransferStage::Stopped);
         if !is_open
             || self.machines[source].process(Role::Agent).is_none()
             || [source, target].iter().any(|it| self.machines[*it].is_partitioned())

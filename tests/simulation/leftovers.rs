@@ -26,6 +26,7 @@ const LASTING_KEYS: &[&str] = &[
     "/muster/schedule/updates",
     "/muster/schedule/images",
     "/muster/schedule/transfers",
+    "/muster/schedule/waits",
     "/muster/balance/moves",
     "/muster/balance/orders",
     "/muster/balance/reports",
@@ -33,6 +34,7 @@ const LASTING_KEYS: &[&str] = &[
     // Empty directories, which a real store member removes.
     "/muster/heartbeats/*",
     // Until `muster unit forget`, because they name data on a machine.
+    "/muster/balance/reports/*/old-data",
     "/muster/schedule/homes",
     "/muster/schedule/homes/**",
 ];

@@ -60,6 +60,10 @@ pub async fn settle() {
         if let Some(number) = with(|world| world.machine_awaiting_abandoned_unit()) {
             run(Operation::Unlock(number)).await;
         }
+        if let Some(unit) = with(World::unit_with_accepted_outage) {
+            run(Operation::AcceptOutage(unit)).await;
+            with(|world| world.history.last_progress = now());
+        }
         let (healed_at, progress_at, (written_at, key)) = with(|world| {
             (world.faults.end.max(began), world.history.last_progress, world.history.last_write.clone())
         });
@@ -146,7 +150,7 @@ impl World {
                 return Ok(());
             }
             ensure!(
-                placed.is_some() || is_preempted,
+                placed.is_some() || is_preempted || is_pinned && record.desired == DesiredUnitState::Loaded,
                 "L1: {unit} is not placed: {:?}",
                 placement.map(|it| it.reason)
             );
@@ -296,8 +300,8 @@ impl World {
             Some(RecordKey::TransferOrder(unit)) => {
                 self.store.text(transfer::progress_key(&unit).path()).is_none()
             }
-            Some(RecordKey::TransferReport(_)) => false,
-            Some(RecordKey::TransferNotice(_)) => true,
+            Some(RecordKey::TransferReport(_) | RecordKey::OldDataReport(_)) => false,
+            Some(RecordKey::TransferNotice(_) | RecordKey::OldDataNotice(_)) => true,
             _ => !key.starts_with(model::ASSIGNMENTS_DIR),
         };
         if let Some(key) = &directories.iter().flat_map(|it| self.store.keys(it)).find(is_pending) {

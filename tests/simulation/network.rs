@@ -218,7 +218,8 @@ impl Connection {
             "/v2/members" | "/muster/v1/members" => {
                 (200, json!({ "members": Vec::from_iter((0..world.store.members.len()).map(member)) }))
             }
-            "/muster/v1/journal" | "/muster/v1/rights" | "/v2/auth/roles/machine" => (404, json!({})),
+            "/muster/v1/journal" | "/muster/v1/rights" => (404, json!({})),
+            _ if path.starts_with("/v2/auth/") => (404, json!({ "message": "not found" })),
             _ => panic!("the store model does not serve {path}"),
         };
         response(status, 0, body.to_string().into())

@@ -22,11 +22,12 @@ use muster_ops::{ChangeOrigin, ChangeRequest, MachineChange, Plan, Replaces, Uni
 use muster_reboot::lock::RebootLock;
 use muster_reboot::records::RebootRecords;
 
+use crate::faults::Fault;
 use crate::machine::id;
 use crate::process::{Process, Role};
 use crate::services::client;
 use crate::systemd::{LOCAL_UNIT, name};
-use crate::world::{EventKind, World, record, true_time, with};
+use crate::world::{EventKind, World, now, record, seconds, true_time, with};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum UnitOperation {
@@ -68,7 +69,14 @@ pub enum Operation {
     SetRebootSlots(i64),
     /// Limits how many of the units with this stem may be unavailable.
     SetBudget(UnitName, u32),
+    /// Lifts the built-in budget of a unit, as a blocked step advises.
+    AcceptOutage(UnitName),
     Rebalance,
+    Backup,
+    /// Restores the last backup, if there is one. With `true`, the store has been lost and replaced.
+    Restore(bool),
+    /// `muster machine remove`. The machine is cut off meanwhile, and then joins again.
+    RemoveMachine(usize),
     /// `muster run` on all machines, optionally within the budgets.
     RunCommand(bool),
     /// Sets a key to a number, with an optional TTL.
@@ -101,6 +109,9 @@ pub struct Operator {
     /// The latest command for each unit. An operator waits for it before giving the next one.
     unit_commands: BTreeMap<UnitName, Process>,
     command_count: u32,
+    backup: Option<Vec<u8>>,
+    /// When the operator last changed the machines of the global units.
+    pub edges_changed_at: Option<std::time::Duration>,
     /// Number of commands that store or delete a unit's file, and that have failed, were killed or still run.
     pub unfinished_unit_commands: u32,
 }
@@ -158,6 +169,7 @@ async fn execute(client: &Client, operation: &Operation, serial: u32) -> Result<
         Operation::Drain(number, is_on) => set(number, MachineChange::Drain(is_on)).await?,
         Operation::Cordon(number, is_on) => set(number, MachineChange::Cordon(is_on)).await?,
         Operation::SetEdge(number, is_on) => {
+            with(|world| world.operator.edges_changed_at = Some(now()));
             let role = ("role".into(), Some(if is_on { "edge" } else { "" }.into()));
             set(number, MachineChange::Metadata([role].into())).await?
         }
@@ -206,6 +218,16 @@ async fn execute(client: &Client, operation: &Operation, serial: u32) -> Result<
                 .put(key, &muster_client::PutOptions { value: Some(value.clone()), ..Default::default() })
                 .await?,
         ),
+        Operation::AcceptOutage(ref unit) => {
+            let name = format!("{}-outage", unit.stem().replace('@', "-"));
+            put(&budget::record_key(&name), json!({ "units": [unit], "max_unavailable": "100%" })).await?
+        }
+        Operation::Backup => with(|world| world.operator.backup = Some(world.back_up())),
+        Operation::Restore(is_store_lost) => with(|world| {
+            let file = world.operator.backup.clone().filter(|_| world.store.leader.is_some());
+            file.inspect(|file| world.restore(file, is_store_lost));
+        }),
+        Operation::RemoveMachine(number) => remove_machine(client, number).await?,
         Operation::Rebalance => put(model::REBALANCE_REQUEST_KEY, json!({ "since": since })).await?,
         Operation::RunCommand(is_disruptive) => {
             let machines: Vec<_> = (0..with(|world| world.machines.len())).map(id).collect();
@@ -217,6 +239,22 @@ async fn execute(client: &Client, operation: &Operation, serial: u32) -> Result<
         }
     }
     Ok(())
+}
+
+async fn remove_machine(client: &Client, number: usize) -> Result<(), ops::OpsError> {
+    /// The revocation outlasts the command, which waits for the stop deadlines of the machine's units.
+    const REMOVAL_TIMEOUT: std::time::Duration = seconds(60);
+    let is_cut_off = with(|world| {
+        let is_idle = world.machines[number].is_on()
+            && world.store.keys(model::REBOOT_DIR).iter().all(|key| !key.contains("/holders/"));
+        is_idle.then(|| world.inject(number, Fault::Partition(REMOVAL_TIMEOUT + seconds(10)))).is_some()
+    });
+    let remove = async {
+        let cluster = ops::preview::load_cluster(client).await?;
+        ops::removal::delete_machine(client, &id(number), "", |_| {}).await?;
+        ops::left_behind::forget_machine(client, &cluster, &id(number)).await
+    };
+    if is_cut_off { tokio::time::timeout(REMOVAL_TIMEOUT, remove).await.unwrap_or(Ok(())) } else { Ok(()) }
 }
 
 /// Returns the key of the budget that covers a unit.

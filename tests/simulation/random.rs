@@ -15,7 +15,9 @@ use crate::script::{boot, inject, run, submit, submit_on};
 use crate::seeded_rng::SeededRng;
 use crate::store::MemberState;
 use crate::systemd::{LOCAL_UNIT, name};
-use crate::workloads::{CONDITION_GROUPS, CONFIG, GROUPS, ON, PLAIN, QUICK, READY, Workload};
+use crate::workloads::{
+    CONDITION_GROUPS, CONFIG, DATA_GROUPS, GROUPS, ON, PLAIN, QUICK, READY, SERVICE_GROUPS, Workload,
+};
 use crate::world::{Outcome, Setup, millis, now, seconds, simulate, with};
 
 const ACTIVE_TIME: Duration = seconds(180);
@@ -138,12 +140,32 @@ const OPERATIONS: &[Draw<Vec<Operation>>] = &[
     |it| vec![Operation::RunCommand(it.rng.percent(50))],
 ];
 
+/// The operations that runs of [`Theme::Data`] add.
+const DATA_OPERATIONS: &[Draw<Vec<Operation>>] = &[
+    |_| vec![Operation::Backup],
+    |_| vec![Operation::Restore(false)],
+    |_| vec![Operation::Restore(false)],
+    |it| Vec::from_iter(it.rng.percent(30).then(|| Operation::RemoveMachine(it.machine()))),
+];
+
+/// What a run concentrates on.
+#[derive(Clone, Copy, PartialEq)]
+enum Theme {
+    General,
+    /// Units with conditions, and changes of their keys.
+    Conditions,
+    /// Planned steps that overlap, without a fault or a budget.
+    Overlap,
+    /// Sticky units, with restores and removed machines.
+    Data,
+}
+
 struct Generator {
     rng: SeededRng,
     machines: usize,
     /// Without faults, the properties allow for less delay.
     has_faults: bool,
-    has_conditions: bool,
+    theme: Theme,
     workloads: Vec<Workload>,
     faults: Vec<Draw<Fault>>,
     operations: Vec<Draw<Vec<Operation>>>,
@@ -166,16 +188,26 @@ pub fn run_seed(seed: u64) -> Outcome {
         hook_time: *rng.pick(&[millis(10), seconds(1), seconds(10)]),
         latency: millis(*rng.pick(&[2, 2, 10, 40])),
     };
-    let has_conditions = seed.is_multiple_of(4);
-    let workloads = subset(&mut rng, if has_conditions { CONDITION_GROUPS } else { GROUPS }, 1, 4).concat();
-    let (faults, operations, calls) =
+    let (theme, groups) = match seed % 8 {
+        0 | 4 => (Theme::Conditions, CONDITION_GROUPS),
+        1 => (Theme::Overlap, SERVICE_GROUPS),
+        3 => (Theme::Data, DATA_GROUPS),
+        _ => (Theme::General, GROUPS),
+    };
+    let workloads = subset(&mut rng, groups, 1, 4).concat();
+    let (faults, mut operations, calls) =
         (subset(&mut rng, FAULTS, 1, 5), subset(&mut rng, OPERATIONS, 0, 3), subset(&mut rng, CALLS, 1, 5));
-    let has_faults = rng.percent(90);
+    match theme {
+        Theme::Overlap => operations = subset(&mut rng, OPERATIONS, 3, 6),
+        Theme::Data => operations.extend(DATA_OPERATIONS),
+        Theme::General | Theme::Conditions => {}
+    }
+    let has_faults = rng.percent(if theme == Theme::Data { 50 } else { 90 }) && theme != Theme::Overlap;
     let generator = Generator {
         rng,
         machines,
         has_faults,
-        has_conditions,
+        theme,
         workloads,
         faults,
         operations,
@@ -197,7 +229,7 @@ impl Generator {
     async fn run(mut self) {
         boot().await;
         run(Operation::SetRebootSlots(1 + self.rng.below(3) as i64)).await;
-        let units = self.workloads.iter().map(|it| name(it.unit));
+        let units = self.workloads.iter().map(|it| name(it.unit)).filter(|_| self.theme != Theme::Overlap);
         let budgeted: Vec<_> =
             units.filter(|it| self.rng.percent(if it.is_template() { 70 } else { 20 })).collect();
         for template in &budgeted {
@@ -210,10 +242,19 @@ impl Generator {
                 submit(*workload).await;
             }
         }
+        match self.theme {
+            Theme::Overlap => sleep(seconds(70)).await,
+            Theme::Data => {
+                sleep(seconds(5)).await;
+                run(Operation::Backup).await;
+            }
+            Theme::General | Theme::Conditions => {}
+        }
         // Later operations often repair what a fault has left behind, so many runs end early.
         let end = now()
             + if self.rng.percent(35) { ACTIVE_TIME } else { self.rng.between(seconds(10), ACTIVE_TIME / 2) };
         let (pause, unit_share) = (*self.rng.pick(&[3, 6, 15]), *self.rng.pick(&[0, 15, 40]));
+        let unit_share = if matches!(self.theme, Theme::Overlap | Theme::Data) { 40 } else { unit_share };
         while now() < end {
             self.step(unit_share);
             let limit = *self.rng.pick(&[millis(100), seconds(2), seconds(pause), seconds(pause)]);
@@ -226,7 +267,7 @@ impl Generator {
             run(Operation::Drain(number, false)).await;
         }
         if !with(|world| world.setup.drains_before_reboot)
-            || self.workloads.iter().any(|it| it.file.contains("Sticky="))
+            || self.workloads.iter().any(|it| it.file.contains("Sticky=") || it.file.contains("Global="))
         {
             // If they do not move, a machine that has two replicas rightly waits for a higher limit.
             with(|world| world.faults.triggers.clear());
@@ -242,7 +283,7 @@ impl Generator {
                 }
             }
         }
-        if self.has_conditions {
+        if self.theme == Theme::Conditions {
             // A move or update rightly waits for ever while its `WaitFor=` is false.
             with(|world| world.faults.triggers.clear());
             sleep(with(|world| world.faults.end.saturating_sub(now())) + seconds(30)).await;
@@ -257,7 +298,7 @@ impl Generator {
     }
 
     fn step(&mut self, unit_share: usize) {
-        if self.has_conditions && self.rng.percent(35) {
+        if self.theme == Theme::Conditions && self.rng.percent(35) {
             let (flag, value) = (*self.rng.pick(&[ON, READY]), now().as_millis() as u64);
             let changes = [
                 Operation::SetFlag(flag, 0, None),

@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 
 use muster_agent::fencing::start_permission::StartPermissionError;
 use muster_base::ids::UnitName;
-use muster_model::records::budget::{Budget, DisruptionCause};
+use muster_model::records::budget::{Budget, DisruptionCause, MaxUnavailable};
 use muster_model::records::job::RunOutcome;
 use muster_model::records::reboot::{RebootGroup, lock_holders};
 use muster_model::records::run::{ExecutionOutcome, ExecutionRecord, RUNS_DIR, RunId};
@@ -21,7 +21,7 @@ use crate::machine::{Power, id, number_of};
 use crate::operations::budget_key;
 use crate::store::MemberState;
 use crate::systemd::spec::Spec;
-use crate::systemd::{JobKind, Origin, UnitEvent, name};
+use crate::systemd::{JobKind, Origin, UnitEvent};
 use crate::workloads::MIN_REPLICAS;
 use crate::world::{EventKind, World, now, record, seconds};
 
@@ -47,7 +47,7 @@ pub struct CopyHistory {
     pub exits: Vec<(u64, i32)>,
     pub last_event: Option<UnitEvent>,
     pub began_at: Duration,
-    healthy_at: Duration,
+    pub healthy_at: Duration,
 }
 
 #[derive(Default)]
@@ -56,6 +56,7 @@ pub struct History {
     pub data: crate::data::DataHistory,
     pub timeline: crate::timeline::TimelineCheck,
     pub services: crate::availability::ServiceHistory,
+    pub last_copies: crate::last_copy::LastCopyHistory,
     /// Number of healthy copies that an agent or a reboot has stopped.
     pub planned_stops: usize,
     /// Time and generation of each start.
@@ -137,6 +138,13 @@ impl History {
         self.disrupted.remove(unit);
     }
 
+    /// Allows for a store that has returned to an earlier state, with the generations of that time.
+    pub fn forget_generations(&mut self) {
+        self.placed_generations.clear();
+        self.started_generations.clear();
+        self.copies.values_mut().for_each(|copy| copy.allowed_starts += 1);
+    }
+
     pub fn note_machine_failure(&mut self, number: usize) {
         let assigned = self
             .copies_on(number)
@@ -216,6 +224,7 @@ impl World {
                 copy.healthy_at = now();
                 self.history.disrupted.remove(unit);
                 self.history.services.note_serving(number, unit, spec);
+                self.note_redundancy(unit, spec);
             }
             UnitEvent::Exited(status) => {
                 copy.exits.push((spec.generation, status));
@@ -230,6 +239,7 @@ impl World {
                 was_healthy: true,
             } => {
                 self.history.planned_stops += 1;
+                self.check_last_copy(number, unit, origin, spec);
                 self.check_planned_stop(number, unit, origin, spec);
                 self.check_disruption(number, unit, origin, spec)
             }
@@ -416,6 +426,7 @@ impl World {
         );
         let left =
             old.as_ref().and_then(|it| it.machine.as_ref()).filter(|it| new.machine.as_ref() != Some(it));
+        let left = left.filter(|_| new.preempted.is_none());
         left.into_iter().for_each(|machine| self.check_move(unit, number_of(machine)));
         let is_finished = new.finished_generation.is_some()
             && old.as_ref().is_some_and(|it| {
@@ -481,14 +492,15 @@ impl World {
 
     /// Checks that a new slot leaves room for the replicas that the store has shown as down for long enough.
     fn check_reservations(&mut self, old: Option<Budget>, new: Option<Budget>) {
-        let Some((old, new)) = old.zip(new) else { return };
+        let is_counted = |budget: &Budget| !matches!(budget.max_unavailable, MaxUnavailable::Percent(_));
+        let Some((old, new)) = old.zip(new.filter(is_counted)) else { return };
         let held = |budget: &Budget| {
             BTreeSet::from_iter(
                 budget
                     .reserved_slots
                     .iter()
                     .filter(|it| it.cause != DisruptionCause::Stop)
-                    .map(|it| name(&it.unit_or_machine))
+                    .filter_map(|slot| slot.unit_or_machine.parse().ok())
                     .filter(is_permanent_replica),
             )
         };
@@ -539,7 +551,12 @@ impl World {
             self.history.note_machine_failure(number);
         }
         let templates = self.operator.files.keys().filter(|it| it.is_template());
-        let all = templates.flat_map(|it| replicas::instance_names(it, MIN_REPLICAS));
+        let all = templates.flat_map(|it| {
+            replicas::instance_names(
+                it,
+                if self.operator.files[it].contains("Replicas=2") { 2 } else { MIN_REPLICAS },
+            )
+        });
         for unit in all.filter(|unit| registered.is_some() || key.ends_with(unit.as_str())) {
             let mut states = (0..self.machines.len())
                 .filter_map(|it| self.store.read::<UnitState>(&model::unit_state_key(&id(it), &unit)));

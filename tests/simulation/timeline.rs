@@ -253,6 +253,20 @@ impl World {
         }
     }
 
+    /// A restore yields no event for the placements that it changes.
+    pub fn note_restore_in_timeline(&mut self) {
+        let placement = |key: &String| {
+            let Some(muster_cluster::RecordKey::Placement(unit)) = muster_cluster::RecordKey::parse(key)
+            else {
+                return None;
+            };
+            Some((unit.to_string(), id(self.placed_on(&unit)?).to_string()))
+        };
+        let placements = self.store.keys(muster_model::PLACEMENTS_DIR).iter().filter_map(placement).collect();
+        self.history.timeline.placements = placements;
+        self.history.timeline.note_late_reports(now());
+    }
+
     /// Checks the events that one change of the store yields.
     pub fn check_timeline(&mut self, change: &AppliedChange, writer: Option<&Process>) {
         for event in self.history.timeline.interpreter.events_of(&journal_entry(change)) {

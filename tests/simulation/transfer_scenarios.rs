@@ -8,7 +8,7 @@ use crate::faults::Fault::*;
 use crate::liveness::settle;
 use crate::machine::id;
 use crate::operations::Operation::*;
-use crate::operations::UnitOperation::{self, MoveWithData};
+use crate::operations::UnitOperation::{self, Destroy, Move, MoveWithData, Start, Stop};
 use crate::process::Role;
 use crate::scenarios::{check, launch, usual};
 use crate::script::*;
@@ -150,5 +150,82 @@ fn the_groups_of_one_machine_move_in_turn_and_within_their_budget() {
             count(world, |it| it == TransferPhase::Done) == 2
         })
         .await;
+    });
+}
+
+#[test]
+fn a_restore_starts_no_unit_on_its_old_copy() {
+    for (is_store_lost, has_home) in [(false, true), (true, true), (true, false)] {
+        check(async move || {
+            if !has_home {
+                submit(Workload { operations: &[Stop], ..VAULT }).await;
+                run(Backup).await;
+                run(Unit(name(VAULT.unit), Destroy)).await;
+                wait(5).await;
+            }
+            launch(&[VAULT, TELLER]).await;
+            if has_home {
+                run(Backup).await;
+            }
+            change(VAULT, MoveWithData(2)).await;
+            until_ended(TransferPhase::Done, 2).await;
+            wait(5).await;
+            run(Restore(is_store_lost)).await;
+            wait(30).await;
+            change(VAULT, Start).await;
+            wait(30).await;
+            require!(with(|world| machines(world)) == [2], "the unit is not with its newest data");
+            // Only an operator's move leads back.
+            change(VAULT, Move(1)).await;
+            until("the start on the old copy", |world| machines(world) == [1]).await;
+        });
+    }
+}
+
+#[test]
+fn a_reboot_of_either_machine_waits_for_the_copy() {
+    for number in [1, 2] {
+        check(async move || {
+            begin_copy().await;
+            run(Reboot(number)).await;
+            until("the end", |world| phase(world).is_some_and(TransferPhase::has_ended)).await;
+            require!(with(|world| phase(world)) == Some(TransferPhase::Done), "the move has failed");
+        });
+    }
+}
+
+#[test]
+fn a_target_cleans_up_after_an_order_that_was_replaced_while_it_was_down() {
+    check(async || {
+        begin_copy().await;
+        inject(2, PowerCut(seconds(90)));
+        until_ended(TransferPhase::Failed, 1).await;
+        change(VAULT, MoveWithData(0)).await;
+        until_ended(TransferPhase::Done, 0).await;
+        wait(120).await;
+        require!(with(|world| world.history.data.fetched.is_empty()), "an incomplete copy is left");
+    });
+}
+
+#[test]
+fn a_move_after_the_loss_of_the_store_outranks_all_earlier_ones() {
+    check(async || {
+        launch(&[VAULT]).await;
+        let back_up = || with(World::back_up);
+        let (first, mut last) = (back_up(), Vec::new());
+        for target in [2, 0, 1] {
+            last = back_up();
+            change(VAULT, MoveWithData(target)).await;
+            until_ended(TransferPhase::Done, target).await;
+            wait(5).await;
+        }
+        with(|world| world.restore(&first, true));
+        wait(30).await;
+        change(VAULT, MoveWithData(2)).await;
+        until_ended(TransferPhase::Done, 2).await;
+        wait(5).await;
+        with(|world| world.restore(&last, true));
+        wait(30).await;
+        require!(with(|world| machines(world)) == [2], "the unit is not with its newest data");
     });
 }

@@ -204,6 +204,65 @@ pub const EXCLUSIVE: Workload = Workload {
     operations: &[Start, Scale(3), Scale(4)],
 };
 
+/// Two sticky replicas, of which an update takes one down for long.
+pub const PAIR: Workload = Workload {
+    unit: "pair@.service",
+    file: "[Service]; ExecStart=/root/work hold 0-2; Restart=always; RestartSec=3; Environment=WARM_UP=40; \
+           [X-Muster]; Replicas=2; Sticky=yes; Heartbeat=yes; HealthCheck=/root/check %n; \
+           Update=rolling; UpdateHealthy=5s; UpdateDeadline=90s; UpdateDrain=3s",
+    operations: &[Start, Update, Update, BrokenUpdate, RestartInSteps],
+};
+pub const EXCLUSIVE_PAIR: Workload = Workload {
+    unit: "duo@.service",
+    file: "[Service]; ExecStart=/root/work hold 0-2; Restart=always; RestartSec=3; TimeoutStopSec=3; \
+           Environment=WARM_UP=15; [X-Muster]; Replicas=2; OnPartition=stop; Heartbeat=yes; \
+           HealthCheck=/root/check %n; Update=rolling; UpdateHealthy=5s; UpdateDeadline=90s",
+    ..PAIR
+};
+pub const WARMING_GLOBAL: Workload = Workload {
+    unit: "gate.service",
+    file: "[Service]; ExecStart=/root/work hold 0-2; Restart=always; RestartSec=3; Environment=WARM_UP=40; \
+           [X-Fleet]; Global=true; MachineMetadata=role=edge; [X-Muster]; Heartbeat=yes; \
+           HealthCheck=/root/check %n; Update=rolling; UpdateHealthy=5s; UpdateDeadline=90s; UpdateDrain=3s",
+    ..PAIR
+};
+/// Forms one service with [`GREEN`].
+pub const BLUE: Workload = Workload {
+    unit: "blue.service",
+    file: "[Service]; ExecStart=/root/work hold 0-2; Restart=always; RestartSec=3; Environment=WARM_UP=15; \
+           [X-Muster]; Heartbeat=shop; HealthCheck=/root/check %n; Update=rolling; UpdateHealthy=5s; UpdateDeadline=60s",
+    operations: &[Start, Update, Update, BrokenUpdate],
+};
+pub const GREEN: Workload = Workload { unit: "green.service", ..BLUE };
+/// Leaves m1 for [`OVERSIZED`].
+pub const SMALL_PAIR: Workload = Workload {
+    unit: "small@.service",
+    file: "[Service]; ExecStart=/root/work hold 0-2; Restart=always; RestartSec=3; Environment=WARM_UP=15; \
+           [X-Muster]; Replicas=2; Memory=300M; Heartbeat=yes; HealthCheck=/root/check %n",
+    operations: &[Start],
+};
+pub const OVERSIZED: Workload = Workload {
+    file: "[Service]; ExecStart=/root/work hold; Restart=always; RestartSec=3; \
+           [X-Fleet]; MachineID=m1; [X-Muster]; Memory=900M; Priority=10; Preempt=yes",
+    operations: &[Stop, Start, Start, Destroy],
+    ..PREEMPTING
+};
+
+/// The groups of the runs in which planned steps overlap.
+pub const SERVICE_GROUPS: &[&[Workload]] = &[
+    &[PAIR],
+    &[EXCLUSIVE_PAIR],
+    &[WARMING_GLOBAL],
+    &[BLUE, GREEN],
+    &[SMALL_PAIR, OVERSIZED],
+    &[WEB],
+    &[SURGING],
+];
+
+/// The groups of the runs that also restore backups and remove machines.
+pub const DATA_GROUPS: &[&[Workload]] =
+    &[&[VAULT, TELLER], &[VAULT], &[LEDGER, CLERK], &[ONCE], &[GUARDED], &[CHECKED]];
+
 /// Units that are submitted together.
 pub const GROUPS: &[&[Workload]] = &[
     &[PLAIN],

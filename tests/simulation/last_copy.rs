@@ -1,0 +1,150 @@
+//! The property A5: without a fault, a service that had two serving copies always has one.
+//!
+//! Its exceptions are those of `contrib/doc/concepts.md`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde_json::Value;
+
+use muster_base::ids::UnitName;
+use muster_model::records::reboot::RebootGroup;
+use muster_model::records::unit::{DesiredUnitState, PlacementRecord, UnitRecord};
+use muster_model::{self as model, replicas};
+
+use crate::machine::id;
+use crate::safety::History;
+use crate::systemd::spec::Spec;
+use crate::systemd::{Origin, name};
+use crate::world::{World, now, seconds};
+
+/// Time for which the operator looks at a blocked step before accepting an outage.
+const REPAIR_TIMEOUT: Duration = seconds(60);
+
+#[derive(Default)]
+pub struct LastCopyHistory {
+    /// The services that have had two serving copies.
+    redundant: BTreeSet<String>,
+    /// The units for which the operator has lifted the built-in budget.
+    pub accepted_outages: BTreeSet<UnitName>,
+    /// When a step of each unit was first seen to wait for a repair.
+    blocked_since: BTreeMap<UnitName, Duration>,
+}
+
+/// A unit, with its machine if it is global. The two copies of a moving unit are one member.
+type Member = (UnitName, Option<usize>);
+
+/// Returns the name of the heartbeat that a unit with this file sends.
+fn service_name(unit: &UnitName, text: &str) -> Option<String> {
+    let value = text.lines().find_map(|line| line.strip_prefix("Heartbeat="))?;
+    Some(if value == "yes" { unit.prefix() } else { value }.into())
+}
+
+impl World {
+    pub fn serving_members(&self, service: &str) -> BTreeSet<Member> {
+        let of_machines = self.machines.iter().enumerate().flat_map(|(number, machine)| {
+            let units = machine.manager.units.iter();
+            let serving = units.filter(|(unit, it)| {
+                it.is_healthy && service_name(unit, &it.spec.text).as_deref() == Some(service)
+            });
+            serving.map(move |(unit, it)| (unit.clone(), it.spec.text.contains("Global=").then_some(number)))
+        });
+        of_machines.collect()
+    }
+
+    /// Returns the members that the operator has started.
+    fn wanted_members(&self, service: &str) -> Vec<Member> {
+        let files = self
+            .operator
+            .files
+            .iter()
+            .filter(|(unit, text)| service_name(unit, text).as_deref() == Some(service));
+        let mut members = Vec::new();
+        for (unit, _) in files {
+            let record = self.store.read::<UnitRecord>(&model::unit_record_key(unit));
+            let Some(record) = record.filter(|record| record.desired == DesiredUnitState::Launched) else {
+                continue;
+            };
+            if record.options.global {
+                let is_edge = |number: &usize| {
+                    self.settings(*number).metadata.get("role").is_none_or(|role| role == "edge")
+                };
+                members.extend(
+                    (0..self.machines.len()).filter(is_edge).map(|number| (unit.clone(), Some(number))),
+                );
+            } else {
+                members.extend(
+                    replicas::copies(unit, Some(&record), |_| false).into_iter().map(|unit| (unit, None)),
+                );
+            }
+        }
+        members
+    }
+
+    pub fn note_redundancy(&mut self, unit: &UnitName, spec: &Spec) {
+        let service =
+            service_name(unit, &spec.text).filter(|service| self.serving_members(service).len() > 1);
+        self.history.last_copies.redundant.extend(service);
+    }
+
+    /// Checks the stop of a healthy copy by the agent or by a reboot.
+    pub fn check_last_copy(&self, number: usize, unit: &UnitName, origin: Origin, spec: &Spec) {
+        let History { last_copies, services, .. } = &self.history;
+        let Some(service) =
+            service_name(unit, &spec.text).filter(|service| last_copies.redundant.contains(service))
+        else {
+            return;
+        };
+        let (member, wanted) =
+            ((unit.clone(), spec.text.contains("Global=").then_some(number)), self.wanted_members(&service));
+        let is_ordered = |(unit, _): &Member| services.is_ordered(unit, self.faults.end);
+        let is_excepted = !services.is_faultless_since(now())
+            || !wanted.contains(&member)
+                && wanted
+                    .iter()
+                    .all(|(other, _)| other.template().is_none() || other.template() != unit.template())
+            || wanted.iter().any(is_ordered)
+            || self
+                .operator
+                .edges_changed_at
+                .is_some_and(|at| member.1.is_some() && now() < at + REPAIR_TIMEOUT)
+            || last_copies.accepted_outages.contains(unit);
+        // A reboot cannot wait for a copy on its own machine, nor a preemption for one that has no room.
+        let can_stand_in = |(other, global_on): &&Member| {
+            let placement = self.store.read::<PlacementRecord>(&model::placement_key(other));
+            let has_copy_here =
+                global_on.is_none() && self.machines[number].manager.units.contains_key(other);
+            let is_here = has_copy_here || global_on.or(self.placed_on(other)) == Some(number);
+            !(origin == Origin::Shutdown && is_here)
+                && placement.is_none_or(|it| it.machine.is_some() || it.preempted.is_none())
+        };
+        let others = Vec::from_iter(wanted.iter().filter(|other| **other != member).filter(can_stand_in));
+        require!(
+            is_excepted || others.is_empty() || !self.serving_members(&service).is_empty(),
+            "A5: m{number} stops {unit}, the last serving copy of {service}, although {others:?} should serve too"
+        );
+    }
+
+    /// Returns a unit whose step has long waited for a repair, which the operator then gives up on.
+    pub fn unit_with_accepted_outage(&mut self) -> Option<UnitName> {
+        let of_steps = self.store.keys("/muster/schedule/waits").into_iter().filter_map(|key| {
+            let wait = self.store.read::<Value>(&key).filter(|wait| wait["is_broken"] == true)?;
+            Some(name(wait["unit"].as_str()?))
+        });
+        // A reboot record has the unit only in the command that it advises.
+        let of_reboots = (0..self.machines.len()).filter_map(|number| {
+            let record = self.store.read::<Value>(&RebootGroup::default().record_key(&id(number)))?;
+            Some(name(record["waits_for"].as_str()?.split_once("--units '")?.1.split_once('\'')?.0))
+        });
+        let blocked = BTreeSet::from_iter(of_steps.chain(of_reboots));
+        let history = &mut self.history.last_copies;
+        history.blocked_since.retain(|unit, _| blocked.contains(unit));
+        let mut is_overdue = |unit: &UnitName| {
+            *history.blocked_since.entry(unit.clone()).or_insert(now()) + REPAIR_TIMEOUT < now()
+        };
+        let unit =
+            blocked.into_iter().find(|unit| is_overdue(unit) && !history.accepted_outages.contains(unit))?;
+        history.accepted_outages.insert(unit.clone());
+        Some(unit)
+    }
+}
