@@ -156,3 +156,27 @@ fn a_drain_keeps_the_old_copy_until_a_new_one_is_healthy() {
     wait_until(one, "! systemctl is-active web");
     wait_until(two, "! systemctl is-active crash db sick@1");
 }
+
+#[test]
+fn an_order_says_when_it_leaves_a_service_without_a_serving_copy() {
+    let lab = Lab::up(1);
+    let one = lab.machine(1);
+    let options =
+        "Replicas=2\nHeartbeat=yes\nHealthCheck=/bin/test ! -e /run/sick-%i\nHealthCheckStartPeriod=1s";
+    sh(one, "mkdir /root/app");
+    one.write("/root/app/web@.service", &format!("{DAEMON}\n[X-Muster]\n{options}\n"));
+    sh(one, "muster apply /root/app; muster unit start web@2");
+    assert_eq!(sh(one, "muster kv ls /muster/units"), "/muster/units/web@.service");
+    wait_until(one, "test $(muster heartbeat ls web | grep -c web@) = 2");
+    let plan = sh(one, "echo '#' >>/root/app/web@.service; muster apply --dry-run /root/app");
+    assert!(plan.contains("2 copies restart together; Update=rolling"), "{plan}");
+
+    sh(one, "touch /run/sick-1");
+    wait_until(one, "muster unit ls | grep 'web@1.*unhealthy'");
+    let asked = one.run(&["sh", "-c", "echo no | script -qec 'muster unit scale web@ 1' /dev/null"]);
+    assert!(String::from_utf8_lossy(&asked.stdout).contains("cancelled; nothing was changed"), "{asked:?}");
+    let output = sh(one, "muster unit scale web@ 1 2>&1");
+    for expected in ["web@2.service: is the last serving copy of web", "scaled from 2 to 1"] {
+        assert!(output.contains(expected), "{output}");
+    }
+}

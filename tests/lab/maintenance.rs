@@ -140,6 +140,17 @@ type Steps = Vec<(&'static str, Range<SystemTime>)>;
 
 #[test]
 fn planned_maintenance_fails_no_request_and_loses_no_row() {
+    // The database's machine reboots once on request, and once for the patch.
+    check_requests_during(maintain, 2);
+}
+
+#[test]
+#[ignore = "takes minutes; tests/run --long runs it"]
+fn long_an_update_a_drain_and_a_reboot_rollout_overlap_without_a_budget() {
+    check_requests_during(overlap, 1);
+}
+
+fn check_requests_during(work: fn(&Lab, Machine<'_>, &Repository) -> Steps, database_reboots: usize) {
     if Command::new("nginx").arg("-v").output().is_err() {
         return common::skip("needs nginx");
     }
@@ -150,7 +161,7 @@ fn planned_maintenance_fails_no_request_and_loses_no_row() {
     let _proxy = Proxy::start(&lab);
     wait_for_copies(&lab, REPLICAS, |_| true);
 
-    let (steps, requests) = requests_during(|| maintain(&lab, database, &repository));
+    let (steps, requests) = requests_during(|| work(&lab, database, &repository));
 
     let outages = database_outages(database);
     print_table(&steps, &requests, &outages);
@@ -159,7 +170,7 @@ fn planned_maintenance_fails_no_request_and_loses_no_row() {
     let acknowledged = requests.iter().filter(|it| it.error.is_none()).filter_map(|it| it.row);
     let lost: Vec<u64> = acknowledged.filter(|row| !stored.contains(row)).collect();
     assert!(lost.is_empty(), "PostgreSQL lacks acknowledged rows: {lost:?}");
-    assert_eq!(outages.len(), 2, "the database's machine reboots once on request, and once for the patch");
+    assert_eq!(outages.len(), database_reboots);
     let failed = requests.iter().filter(|it| it.error.is_some() && !it.needed_database_during(&outages));
     assert_eq!(failed.count(), 0, "requests failed; see the table");
 }
@@ -217,7 +228,7 @@ impl Proxy {
     }
 }
 
-/// Runs all steps. Their periods adjoin, so that each request belongs to one.
+/// Runs all steps, one after the other.
 fn maintain(lab: &Lab, database: Machine<'_>, repository: &Repository) -> Steps {
     let actions: [(&str, &dyn Fn()); 10] = [
         ("update", &|| update(lab)),
@@ -231,6 +242,40 @@ fn maintain(lab: &Lab, database: Machine<'_>, repository: &Repository) -> Steps 
         ("reboot", &|| reboot_machines(lab, "reboot request --all --wait")),
         ("patch", &|| patch(lab, repository)),
     ];
+    run_steps(&actions)
+}
+
+/// Leaves two replicas that need 20 s to start, and then orders all three steps at once.
+fn overlap(lab: &Lab, database: Machine<'_>, _: &Repository) -> Steps {
+    let all_at_once = || {
+        let before = wait_for_copies(lab, REPLICAS - 1, |_| true);
+        let boot_ids: Vec<_> = lab.machines().map(|machine| machine.boot_id()).collect();
+        let drained =
+            lab.machines().find(|machine| machine.name() != database.name() && has_copy(&before, *machine));
+        let drained = drained.expect("two copies run on two machines").name();
+        let script = format!(
+            "cd /root; sed -i 's/^sleep 2;/sleep 20;/' web.pl; sed -i s/Replicas=3/Replicas=2/ web@.service; \
+             muster unit update web@.service; muster machine drain {drained} --wait 1s || true"
+        );
+        sh(&lab.machine(1), &script);
+        assert_prints(lab, "reboot request --all --wait", 0, &[]);
+        lab.machines()
+            .zip(boot_ids)
+            .for_each(|(machine, before)| machine.wait_until_booted(before.as_deref()));
+        assert_prints(lab, "wait heartbeat:db --timeout 5m", 0, &[]);
+        wait_for("the end of the update", TIMEOUT, || {
+            sh(&lab.machine(1), "muster kv get /muster/schedule/updates/web@.service")
+                .contains(r#""phase":"done""#)
+        });
+        wait_for_copies(lab, REPLICAS - 1, |copies| {
+            copies.values().all(|page| !before.values().any(|old| old == page))
+        });
+    };
+    run_steps(&[("scale down", &|| scale(lab, REPLICAS - 1)), ("all three", &all_at_once)])
+}
+
+/// The periods of the steps adjoin, so that each request belongs to one.
+fn run_steps(actions: &[(&'static str, &dyn Fn())]) -> Steps {
     let mut start = SystemTime::UNIX_EPOCH;
     let run = |(name, action)| {
         step(name, action);
@@ -238,7 +283,7 @@ fn maintain(lab: &Lab, database: Machine<'_>, repository: &Repository) -> Steps 
         start = period.end;
         (name, period)
     };
-    actions.into_iter().map(run).collect()
+    actions.iter().copied().map(run).collect()
 }
 
 fn update(lab: &Lab) {

@@ -60,7 +60,8 @@ fn a_sticky_group_moves_with_its_data() {
     step!(start_counter(&lab));
     step!(a_full_disk_leaves_the_unit_at_home(&lab));
     step!(only_the_target_of_an_open_order_gets_data(&lab));
-    step!(old_data_is_replaced_only_by_force(&lab));
+    step!(old_data_is_set_aside_only_by_force(&lab));
+    step!(a_restore_leaves_the_unit_with_its_newest_data(&lab));
     step!(a_drain_takes_volumes_along(&lab));
 }
 
@@ -76,6 +77,7 @@ fn a_full_disk_leaves_the_unit_at_home(lab: &Lab) {
     sh(two, "mount -o remount,size=2M /var/lib/counter; rm /run/hold-copy");
     wait_until(one, "muster unit status counter | grep 'has failed: m2: .*no space is left'");
     wait_until(one, "systemctl is-active counter");
+    wait_until(one, "{ muster status || :; } | grep 'counter.service has not moved to m2'");
     assert_eq!(
         sh(
             two,
@@ -122,27 +124,61 @@ fn only_the_target_of_an_open_order_gets_data(lab: &Lab) {
     assert_eq!(sh(two, &attribute(&read)), "yes");
 }
 
-fn old_data_is_replaced_only_by_force(lab: &Lab) {
+fn old_data_is_set_aside_only_by_force(lab: &Lab) {
     let one = lab.machine(1);
     assert_fails(
         one,
         "muster unit move counter --to m1 --with-data",
         "m1 already has data in /var/lib/counter",
     );
-    sh(one, "touch /var/lib/counter/stale; muster unit move counter --to m1 --with-data --force");
+    sh(one, "muster backup /root/on-m2; cd /var/lib/counter; touch stale; mkdir share /srv/share");
+    sh(one, "touch /srv/share/photo; mount --bind /srv/share /var/lib/counter/share");
+    let output = sh(one, "muster unit move counter --to m1 --with-data --force 2>&1");
+    assert!(output.contains("/var/lib/counter/share is a mount point"), "{output}");
+    assert_eq!(
+        sh(one, "ls /srv/share; umount /var/lib/counter/share; rmdir /var/lib/counter/share"),
+        "photo"
+    );
     assert_eq!(sh(one, "cd /var/lib/counter; ls -A; cat starts"), "blob\nstarts\nm1\nm1\nm2\nm1");
+    sh(one, "ls $(muster unit data | grep -o '/var/lib/[^ ]*muster-old-[0-9a-f]*')/stale");
+}
+
+fn a_restore_leaves_the_unit_with_its_newest_data(lab: &Lab) {
+    let (one, two) = (lab.machine(1), lab.machine(2));
+    let (show_pid, key) = ("systemctl show -P MainPID counter", "/muster/schedule/homes/counter.service");
+    let pid = sh(one, show_pid);
+    let summary = sh(one, "muster restore /root/on-m2 --yes");
+    assert!(summary.contains("Keeps: counter.service on m1"), "{summary}");
+    // The old home corrects a store that has lost the move.
+    wait_until(two, "muster kv get /muster/balance/reports/$(cat /etc/machine-id)/old-data");
+    let id = sh(two, "cat /etc/machine-id");
+    sh(one, &format!(r#"muster kv set {key} '{{"machine":"{id}","hostname":"m2","moves":1}}'"#));
+    wait_until(one, &format!("muster kv get {key} | grep \"^{{.machine.:.$(cat /etc/machine-id)\""));
+    assert_eq!(sh(one, show_pid), pid);
+    assert!(!two.succeeds(&["systemctl", "is-active", "counter"]));
 }
 
 fn a_drain_takes_volumes_along(lab: &Lab) {
     let one = lab.machine(1);
     lab.machines().for_each(|machine| drop(sh(machine, "lab-image localhost/web:1; mkdir /srv/host")));
     let container = "[Container]\nImage=localhost/web:1\nVolume=./data:/data\nVolume=/srv/host:/host\nRunInit=true\n\
-        Exec=sh -c 'echo started >>/data/log; exec sleep infinity'\n[X-Muster]\nSticky=yes";
+        PodmanArgs=-v extra:/extra\nExec=sh -c 'echo started >>/data/log; exec sleep infinity'\n[X-Muster]\nSticky=yes";
     start_on_first(lab, "notes.container", container);
     let log = "cat /var/lib/containers/storage/volumes/muster-notes_data/_data/log";
     wait_until(one, log);
+    let (three, show_pid) = (lab.machine(3), "systemctl show -P MainPID notes");
+    let pid = sh(one, show_pid);
+    sh(three, "podman tag localhost/web:1 localhost/other; podman untag localhost/other localhost/web:1");
+    assert_fails(one, "muster unit move notes --to m3 --with-data", "cannot pull localhost/web:1");
+    assert_eq!(sh(one, show_pid), pid);
+    sh(three, "podman tag localhost/other localhost/web:1");
     let output = sh(one, "muster machine drain m1 --with-data 2>&1");
-    for expected in ["/srv/host is not copied", "counter.service: moved to m3", "2 unit(s) moved"] {
+    for expected in [
+        "/srv/host is not copied",
+        "notes.service: extra (",
+        "counter.service: moved to m3",
+        "2 unit(s) moved",
+    ] {
         assert!(output.contains(expected), "{output}");
     }
     wait_until(lab.machine_running("notes.service"), &format!("test $({log} | wc -l) = 2"));
@@ -193,6 +229,31 @@ fn long_the_newest_data_is_used_after_a_power_cut_at_each_step() {
         wait_until(other, "! systemctl is-active counter && ! ls -d /var/lib/counter/.muster-move-*");
         println!("{step}, power cut of the {}: {outcome}", if kills_source { "source" } else { "target" });
     }
+}
+
+#[test]
+#[ignore = "takes a minute; tests/run --long runs it"]
+fn long_a_machine_is_removed_only_by_an_unambiguous_name_and_after_a_warning() {
+    let lab = Lab::up_with_releases(3, "trixie+podman");
+    let (one, two, three) = (lab.machine(1), lab.machine(2), lab.machine(3));
+    wait_until(three, "muster kv get /muster/reboot/default/members/$(cat /etc/machine-id) | grep has_agent");
+    let old_id = sh(three, "cut -c1-8 /etc/machine-id");
+    sh(three, "systemctl stop muster-rebootd muster-agent muster-store; umount /etc/machine-id || true");
+    sh(three, "rm -rf /var/lib/muster*/* /etc/muster/tls/*; systemd-id128 new >/etc/machine-id");
+    wait_until(one, "muster machine ls | grep unreachable");
+    let token = sh(one, "muster token create | grep -o 'muster1_[^ ]*'");
+    let output = sh(three, &format!("echo {token} | muster join - 2>&1"));
+    assert!(output.contains(&format!("`muster machine remove {old_id}`")), "{output}");
+    assert_fails(one, "muster machine remove m3", "is ambiguous");
+    sh(one, &format!("muster machine remove {old_id}"));
+
+    start_on_first(&lab, "counter.service", COUNTER);
+    sh(one, "muster unit move counter --to m3");
+    let output = sh(one, "muster machine remove m3 2>&1; muster unit move counter --to m2 2>&1");
+    for expected in ["is up and runs counter.service", "may still run on m3"] {
+        assert!(output.contains(expected), "{output}");
+    }
+    wait_until(two, "systemctl is-active counter");
 }
 
 const POSTGRES: &str = "/usr/lib/postgresql/17/bin";
