@@ -315,14 +315,15 @@ fn prepare_start(
     let (client, me) = (context.client.clone(), context.machine_id.clone());
     let (followed_keys, unit) = (context.followed_keys.clone(), unit.clone());
     async move {
-        followed_keys.prepare_job(&unit, request, job).await?;
+        // The failure of a request that has been replaced meanwhile must not delay its successor.
+        let prepared = followed_keys.prepare_job(&unit, request, job).await;
         match confirm_assignment(&client, &me, &unit, request.generation).await {
-            Ok(()) => Ok(true),
+            Ok(()) => prepared.map(|()| true),
             Err(StartPermissionError::NotAssigned) => {
                 let _ = timeout(RETRY_DELAY, assignments.changed()).await;
                 Ok(false)
             }
-            Err(error) => Err(error.to_string()),
+            Err(error) => prepared.and(Err(error.to_string())),
         }
     }
 }
