@@ -434,6 +434,8 @@ fn stale_assignment_action(
         return StaleAssignmentAction::Keep;
     }
     let revoked = || assignment_to_remove_unit(assigned);
+    let is_leaving =
+        |old: &AssignmentRecord| old.moved_to.is_some() || old.desired == DesiredUnitState::Inactive;
     let machine = cluster.machines.get(id);
     let record = cluster.units.get(unit).filter(|record| record.desired > DesiredUnitState::Inactive);
     let has_stopped = machine.is_some_and(|machine| !machine.agent_stopped)
@@ -471,8 +473,7 @@ fn stale_assignment_action(
                 {
                     revoked()
                 }
-                // The copy has handed over to a successor that must now move as well.
-                None if has_stopped && assigned.is_some_and(|record| record.moved_to.is_some()) => revoked(),
+                None if has_stopped && assigned.is_some_and(is_leaving) => revoked(),
                 None => return StaleAssignmentAction::Keep,
             }
         }
