@@ -6,7 +6,7 @@ use muster_base::ids::{MachineId, UnitName};
 use muster_cluster::{CopyStatus, DownCause, Health};
 use muster_model::records::adoption::AdoptedUnit;
 use muster_model::records::conditions::{ConditionState, WaitKind};
-use muster_model::records::unit::{DesiredUnitState, UnitRecord};
+use muster_model::records::unit::{DesiredUnitState, PartitionPolicy, UnitRecord};
 
 use crate::cluster::{ClusterState, CopyKey};
 
@@ -206,7 +206,8 @@ pub(super) fn rests(record: &UnitRecord, status: CopyStatus, conditions: Option<
     let may_stand_by = has_run_while || record.options.replicas.is_none() && !record.options.global;
     let wait = conditions.filter(|state| state.stopped).and_then(|state| state.waits_for.as_ref());
     status.health == Health::Finished
-        || status.is_skipped
+        // The start check of an `OnPartition=stop` unit is a condition too, and is repeated.
+        || status.is_skipped && record.on_partition != PartitionPolicy::Stop
         || may_stand_by && wait.is_some_and(|wait| wait.kind == WaitKind::Idle)
 }
 
