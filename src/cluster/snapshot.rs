@@ -139,18 +139,13 @@ impl Snapshot {
         let path = key.to_string();
         set_entry(&mut self.indexes, &path, file.map(|file| file.modified_index));
         let record = RecordKey::parse(key)?;
-        let invalid = self.set_record(&record, &path, file);
+        let invalid = self.set_row(&record, key, file);
         set_entry(&mut self.invalid, &path, invalid);
         Some(record)
     }
 
     /// Puts a record into its table. Returns why it is invalid, if it is.
-    fn set_record(
-        &mut self,
-        record: &RecordKey,
-        key: &String,
-        file: Option<&VersionedValue>,
-    ) -> Option<Invalid> {
+    fn set_row(&mut self, record: &RecordKey, key: &str, file: Option<&VersionedValue>) -> Option<Invalid> {
         match record {
             RecordKey::Unit(unit) => self.units.set(unit, key, file),
             RecordKey::Placement(unit) => self.placements.set(unit, key, file),
@@ -199,7 +194,7 @@ impl Snapshot {
                 Some(Invalid::new(key, &file.value.trim().parse::<MaxUnavailable>().err()?))
             }),
             RecordKey::RebootPause => validate::<RebootPause>(key, file),
-            RecordKey::RebootdInfo => self.rebootd_infos.set(key, key, file),
+            RecordKey::RebootdInfo => self.rebootd_infos.set(&key.to_string(), key, file),
             RecordKey::HandledTriggers => validate::<HandledTriggers>(key, file),
             RecordKey::RebootPolicy => {
                 file.and_then(|file| Some(Invalid::new(key, &RebootPolicy::from_json(&file.value).err()?)))

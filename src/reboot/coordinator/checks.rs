@@ -11,7 +11,6 @@ use muster_model::homes::transfer::{PROGRESS_DIR, TransferPhase};
 use muster_model::records::reboot::{BlockerKind, RebootBlocker, RebootPhase};
 use muster_model::records::run::{RunRecord, parse_run_assignment_key};
 
-use super::withdraw::REPAIR_CHECK_INTERVAL;
 use super::{ActiveReboot, BLOCKED_RETRY_DELAY, RebootCoordinator};
 use crate::RebootError;
 use crate::host::RebootHost;
@@ -19,6 +18,9 @@ use crate::member_probe::local_member_id;
 use crate::policy::health::{self, find_stuck_machine};
 use crate::policy::lifecycle::RebootEvent;
 use crate::policy::method::{self, RebootScope};
+
+/// Time between two checks of a reboot that waits for the repair of a copy. Each reads the whole cluster.
+pub(super) const REPAIR_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Why the reboot is blocked, and the delay until the next check.
 type BlockReasonAndDelay = (RebootBlocker, Duration);

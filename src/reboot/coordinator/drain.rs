@@ -13,8 +13,7 @@ use muster_model::records::reboot::{BlockerKind, PatchStep, RebootBlocker, Reboo
 use muster_model::records::unit::{AssignmentRecord, DesiredUnitState, PlacementRecord};
 use muster_schedule::budget;
 
-use super::checks::StuckMachineSearchScope;
-use super::withdraw::REPAIR_CHECK_INTERVAL;
+use super::checks::{REPAIR_CHECK_INTERVAL, StuckMachineSearchScope};
 use super::{ActiveReboot, RebootCoordinator};
 use crate::RebootError;
 use crate::host::RebootHost;

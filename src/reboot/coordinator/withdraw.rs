@@ -11,7 +11,7 @@ use muster_model::records::reboot::{BlockerKind, RebootBlocker};
 use muster_model::withdrawal::{DrainTimer, HEARTBEAT_REMOVAL_TIMEOUT, LastCopyWait};
 use muster_schedule::budget;
 
-use super::checks::StuckMachineSearchScope;
+use super::checks::{REPAIR_CHECK_INTERVAL, StuckMachineSearchScope};
 use super::{ActiveReboot, RebootCoordinator};
 use crate::RebootError;
 use crate::host::RebootHost;
@@ -19,8 +19,6 @@ use crate::policy::lifecycle::RebootEvent;
 use crate::rebootd::copies::{MachineCopies, status_after_move};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Time between two checks of a reboot that waits for the repair of a copy. Each reads the whole cluster.
-pub(super) const REPAIR_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Describes a wait for another copy of a service.
 fn last_copy_blocker(wait: &LastCopyWait) -> RebootBlocker {

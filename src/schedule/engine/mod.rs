@@ -331,16 +331,13 @@ impl<'a> ActiveScheduler<'a> {
             && self.delete_move_requests(&moved).await;
         let placed = self.hold_copies(cluster, &mut gate).await && placed && has_written_steps;
         let changes = assignments::plan_assignments(cluster);
-        let has_waits = gate.has_waits(cluster);
-        let is_settled = is_settled
-            && !has_waits
-            && changes.to_write.is_empty()
-            && steps.is_empty()
-            && !transfers.is_busy
-            && self.cache.snapshot.budgets.all_valid().all(|(_, budget)| budget.reserved_slots.is_empty());
-        let has_budgets = !self.cache.snapshot.budgets.is_empty();
+        let has_waits = gate.has_waits(cluster) || transfers.is_busy;
+        let budgets = &self.cache.snapshot.budgets;
+        let has_slots = budgets.all_valid().any(|(_, budget)| !budget.reserved_slots.is_empty());
+        let is_settled = is_settled && !has_waits && !has_slots && changes.to_write.is_empty();
+        let (is_settled, has_budgets) = (is_settled && steps.is_empty(), !budgets.is_empty());
         self.cache.waits_for_heartbeats =
-            has_waits || transfers.is_busy || changes.next_stop_after.is_some() || !runs.all_finished();
+            has_waits || changes.next_stop_after.is_some() || !runs.all_finished();
         let (assigned, next) = self.write_assignments(changes).await;
         let assigned = self.write_withdrawals_and_waits(cluster, &mut gate).await && assigned;
         let steps_written = self.write_run_steps(steps).await;

@@ -87,8 +87,8 @@ impl ActiveScheduler<'_> {
         is_unfinished.then(|| Instant::now() + IDLE_POLL_INTERVAL)
     }
 
-    /// Writes the steps that are admitted, and returns whether all writes succeeded. The cache keeps the old indexes until its next refresh, so the rest of this round
-    /// cannot overwrite a step with an assignment that was derived before it.
+    /// Writes the steps that are admitted, and returns whether all writes succeeded. The cache keeps the old indexes until
+    /// its next refresh, so the rest of this round cannot overwrite a step with an assignment that was derived before it.
     pub(super) async fn write_global_steps(
         &mut self,
         cluster: &ClusterState,
