@@ -21,8 +21,8 @@ use crate::world::{World, millis, now, seconds};
 /// Time that a client needs to learn of a changed heartbeat. It is below the `UpdateDrain=` of every workload.
 const CLIENT_DELAY: Duration = millis(1500);
 
-/// Time from a passed health check until rebootd knows of it.
-const REPORT_DELAY: Duration = seconds(3);
+/// Time from a passed health check until a planned step can know of it.
+pub const REPORT_DELAY: Duration = seconds(3);
 
 /// Longest time from an event to the stop or move that it explains.
 const MAX_CAUSE_AGE: Duration = seconds(120);

@@ -12,6 +12,7 @@ use muster_model::records::reboot::RebootGroup;
 use muster_model::records::unit::{DesiredUnitState, PlacementRecord, UnitRecord};
 use muster_model::{self as model, replicas};
 
+use crate::availability::REPORT_DELAY;
 use crate::machine::id;
 use crate::safety::History;
 use crate::systemd::spec::Spec;
@@ -98,7 +99,9 @@ impl World {
         let (member, wanted) =
             ((unit.clone(), spec.text.contains("Global=").then_some(number)), self.wanted_members(&service));
         let is_ordered = |(unit, _): &Member| services.is_ordered(unit, self.faults.end);
+        let healthy_at = self.history.copies.get(&(number, unit.clone())).map(|copy| copy.healthy_at);
         let is_excepted = !services.is_faultless_since(now())
+            || spec.text.contains("HealthCheck=") && healthy_at.is_some_and(|at| now() < at + REPORT_DELAY)
             || !wanted.contains(&member)
                 && wanted
                     .iter()

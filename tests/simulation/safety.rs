@@ -17,6 +17,7 @@ use muster_model::records::unit::{
 use muster_model::{self as model, replicas};
 use muster_reboot::patch::driver::DriverVerb;
 
+use crate::availability::REPORT_DELAY;
 use crate::machine::{Power, id, number_of};
 use crate::operations::budget_key;
 use crate::store::MemberState;
@@ -298,6 +299,8 @@ impl World {
         if !is_permanent_replica(unit)
             || is_served
             || follows_failure
+            || spec.text.contains("HealthCheck=")
+                && now() < self.history.copy(number, unit).healthy_at + REPORT_DELAY
             || self.history.reserved_while_down.contains(unit)
         {
             return;
