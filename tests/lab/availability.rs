@@ -168,7 +168,7 @@ fn an_order_says_when_it_leaves_a_service_without_a_serving_copy() {
     sh(one, "muster apply /root/app; muster unit start web@2");
     assert_eq!(sh(one, "muster kv ls /muster/units"), "/muster/units/web@.service");
     wait_until(one, "test $(muster heartbeat ls web | grep -c web@) = 2");
-    let plan = sh(one, "echo '#' >>/root/app/web@.service; muster apply --dry-run /root/app");
+    let plan = sh(one, "echo '#' >>/root/app/web@.service; muster apply --dry-run /root/app || test $? = 2");
     assert!(plan.contains("2 copies restart together; Update=rolling"), "{plan}");
 
     sh(one, "touch /run/sick-1");

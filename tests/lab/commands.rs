@@ -71,11 +71,14 @@ fn replicas_scale_up_and_down(machine: Machine<'_>) {
         assert!(output.contains("one of 2 replicas"), "{verb}: {output}");
     }
     assert!(expect_exit(machine, 0, &["muster", "unit", "status", "rep@"]).contains("Replicas: 2"));
-    // A replica that is started by name becomes an independent unit, without a restart.
+    // A replica that is started by name stays one. Any other instance is an independent unit.
     expect_exit(machine, 0, &["muster", "unit", "start", "rep@1"]);
+    assert_eq!(main_pid(machine, "rep@1.service"), pid);
     expect_exit(machine, 0, &["muster", "unit", "scale", "rep@", "0"]);
-    assert_eq!((active(), main_pid(machine, "rep@1.service")), (1, pid));
+    assert_eq!(active(), 0);
+    expect_exit(machine, 0, &["muster", "unit", "start", "rep@1"]);
     expect_exit(machine, 0, &["muster", "unit", "scale", "rep@", "2"]);
+    assert_eq!(active(), 2);
     expect_exit(machine, 0, &["muster", "unit", "destroy", "rep@1"]);
     // A changed `Replicas=` overrides an earlier `unit scale`.
     let text = "[Service]\nExecStart=/bin/sleep infinity\n[X-Muster]\nReplicas=";
