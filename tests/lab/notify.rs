@@ -110,8 +110,8 @@ fn logs_roles_and_a_lost_quorum() {
         one.ok(&["muster unit ls web"]).matches("running").count() == 3
     });
     lab.machines().skip(1).for_each(|machine| machine.kill());
-    let gone = "m2 does not answer; it ran web.service. m3 does not answer; it ran web.service.";
-    expect_message(&receiver, "quorum", 1, "open", &["m1 finds no quorum", gone]);
+    let [two, three] = [2, 3].map(|number| format!("m{number} does not answer; it ran web.service."));
+    expect_message(&receiver, "quorum", 1, "open", &["m1 finds no quorum", &two, &three]);
     assert!(!one.succeeds(&[&format!(
         "journalctl -o export | grep -a {URL_MARKER} || grep -r {URL_MARKER} /var/lib/muster"
     )]));
