@@ -62,6 +62,7 @@ fn a_sticky_group_moves_with_its_data() {
     step!(only_the_target_of_an_open_order_gets_data(&lab));
     step!(old_data_is_set_aside_only_by_force(&lab));
     step!(a_restore_leaves_the_unit_with_its_newest_data(&lab));
+    step!(a_move_crosses_no_mount_point(&lab));
     step!(a_drain_takes_volumes_along(&lab));
 }
 
@@ -131,16 +132,23 @@ fn old_data_is_set_aside_only_by_force(lab: &Lab) {
         "muster unit move counter --to m1 --with-data",
         "m1 already has data in /var/lib/counter",
     );
-    sh(one, "muster backup /root/on-m2; cd /var/lib/counter; touch stale; mkdir share /srv/share");
-    sh(one, "touch /srv/share/photo; mount --bind /srv/share /var/lib/counter/share");
-    let output = sh(one, "muster unit move counter --to m1 --with-data --force 2>&1");
-    assert!(output.contains("/var/lib/counter/share is a mount point"), "{output}");
-    assert_eq!(
-        sh(one, "ls /srv/share; umount /var/lib/counter/share; rmdir /var/lib/counter/share"),
-        "photo"
-    );
+    sh(one, "muster backup /root/on-m2; touch /var/lib/counter/stale");
+    sh(one, "muster unit move counter --to m1 --with-data --force");
     assert_eq!(sh(one, "cd /var/lib/counter; ls -A; cat starts"), "blob\nstarts\nm1\nm1\nm2\nm1");
     sh(one, "ls $(muster unit data | grep -o '/var/lib/[^ ]*muster-old-[0-9a-f]*')/stale");
+}
+
+fn a_move_crosses_no_mount_point(lab: &Lab) {
+    let (one, two) = (lab.machine(1), lab.machine(2));
+    let file = "[Service]\nStateDirectory=app\nExecStart=/bin/sleep infinity\n[X-Muster]\nSticky=yes";
+    start_on_first(lab, "app.service", file);
+    for machine in [one, two] {
+        sh(machine, "mkdir -p /srv/share /var/lib/app/share; mount --bind /srv/share /var/lib/app/share");
+        sh(machine, "hostname | tee /var/lib/app/own >/srv/share/photo");
+    }
+    let output = sh(one, "muster unit move app --to m2 --with-data --force 2>&1; muster unit destroy app");
+    assert!(output.contains("/var/lib/app/share is a mount point"), "{output}");
+    assert_eq!(sh(two, "cd /var/lib; cat app/own app/share/photo app.muster-old-*/own"), "m1\nm2\nm2");
 }
 
 fn a_restore_leaves_the_unit_with_its_newest_data(lab: &Lab) {
