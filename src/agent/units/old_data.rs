@@ -27,7 +27,7 @@ pub(crate) struct OldData {
     state_directory: PathBuf,
     me: MachineId,
     remembered: OldDataReport,
-    /// What the disk has. It is `None` on a machine that no unit has ever left.
+    /// The report as saved on disk. It is `None` on a machine that no unit has ever left.
     saved: watch::Sender<Option<OldDataReport>>,
     /// The units whose assignments predate their move away.
     refused: BTreeSet<UnitName>,

@@ -36,13 +36,13 @@ pub const MERGED_DIRS: [&str; 18] = [
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum KeyClass {
-    /// What an operator has set. It comes from the backup.
+    /// A key that an operator has set. It comes from the backup.
     Wanted,
     /// An order that is carried out once, or a sign of life. It never comes from a backup.
     Momentary,
-    /// What has happened. It stays as it is; only the backup of another cluster adds what this one lacks.
+    /// A record of an event. It stays as it is; only the backup of another cluster adds what this one lacks.
     Happened,
-    /// What has happened to a unit. Another cluster's backup adds it only if this cluster does not know the unit.
+    /// A record of a unit's event. Another cluster's backup adds it only if this cluster does not know the unit.
     HappenedTo(UnitName),
     /// Like [`Self::HappenedTo`], but a unit that the restore brings back also needs its data, and its finished run.
     Home(UnitName),

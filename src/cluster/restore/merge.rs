@@ -24,7 +24,7 @@ pub struct RestoreMerge {
     pub is_same_cluster: bool,
 }
 
-/// What a restore does to the units of the running cluster.
+/// The effects of a restore on the units of the running cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct RestoreEffects {
     /// The sticky units that have moved since the backup, each with the host name of the home that it keeps.

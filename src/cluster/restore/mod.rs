@@ -1,4 +1,4 @@
-//! What a restore takes from a backup, and what it keeps of the running cluster.
+//! Chooses the keys that a restore takes from a backup, and those that it keeps of the running cluster.
 
 mod classes;
 mod merge;

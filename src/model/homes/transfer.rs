@@ -151,7 +151,7 @@ pub struct DataUsage {
     pub owner: Option<String>,
 }
 
-/// What one machine knows of a unit beyond its file.
+/// One machine's report on a unit's mounts and missing requirements.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnitSurvey {
     /// What podman has mounted into the unit's container, each with whether it is writable. `None` if there is no container.

@@ -15,7 +15,7 @@ use super::mounts::Mounts;
 
 /// Start of the name of a directory in which a copy is assembled. Eight hexadecimal digits follow.
 pub(super) const STAGING_PREFIX: &str = ".muster-move-";
-/// The same for a directory that holds the data which a copy has displaced.
+/// Name prefix of a directory that holds the data which a copy has displaced.
 pub(super) const ASIDE_PREFIX: &str = ".muster-old-";
 /// Belongs to the file system, if the data has one of its own.
 pub(super) const LOST_AND_FOUND: &str = "lost+found";
