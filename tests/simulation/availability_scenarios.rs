@@ -360,12 +360,11 @@ fn a_reboot_drains_a_copy_whose_successor_appears_during_the_hook() {
 fn replicas_that_all_refuse_an_outdated_restart_take_the_next_one() {
     check(async || {
         submit(TUNED).await;
+        wait(3).await;
         // All three are warming up, so one write restarts them. It takes effect when they serve, after another change.
-        at_next("write /muster/schedule/tuned@1.service, write", DelayRequest(seconds(4)));
-        with(|world| world.faults.triggers[0].skip = 1);
-        wait(1).await;
+        at_next("write /muster/assignments/m0/tuned@1.service, write", DelayRequest(seconds(2)));
         run(SetFlag(CONFIG, 1, None)).await;
-        wait(2).await;
+        wait(1).await;
         run(SetFlag(CONFIG, 2, None)).await;
     });
 }
