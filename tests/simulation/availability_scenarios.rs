@@ -370,15 +370,24 @@ fn replicas_that_all_refuse_an_outdated_restart_take_the_next_one() {
 }
 
 #[test]
-fn a_move_back_in_an_update_drains_the_copy_that_has_stayed() {
+fn a_move_back_in_an_update_waits_before_it_restarts_the_copy_that_has_stayed() {
     check(async || {
         start_two(&[BLUE, GREEN]).await;
         let (home, other) = (machine_of(GREEN.unit), machine_of(BLUE.unit));
+        // The successor warms up and takes the new version, while the old copy serves with the old one.
         change(GREEN, Do::Move(3 - home - other)).await;
         wait(2).await;
         change(GREEN, Do::BrokenUpdate).await;
-        wait(25).await;
-        change(GREEN, Do::Move(home)).await;
+        wait(10).await;
+        inject(other, FailHealthCheck(name(BLUE.unit), seconds(40)));
+        wait(15).await;
+        with(|world| world.history.services.forget_faults());
+        run(Cordon(other, true)).await;
+        run(Drain(3 - home - other, true)).await;
+        for _ in 0..20 {
+            require!(with(|world| !world.serving_members("shop").is_empty()), "A5: no copy serves");
+            wait(1).await;
+        }
     });
 }
 

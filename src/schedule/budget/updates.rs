@@ -11,7 +11,7 @@ use muster_model::records::budget::{
     Budget, BudgetMembers, BudgetSlot, DisruptionCause, parse_copy_member_name,
 };
 use muster_model::records::run::RunId;
-use muster_model::records::unit::DesiredUnitState;
+use muster_model::records::unit::{AssignmentRecord, DesiredUnitState};
 use muster_model::withdrawal::PlannedStepKind;
 
 use super::gate::{PlannedStep, ServiceGate};
@@ -135,18 +135,30 @@ fn planned_step(cluster: &ClusterState, batch: &[PlacementAction]) -> Option<Pla
             }
             PlacementAction::Place { unit, machine, .. } => {
                 is_ordered |= cluster.moves.contains_key(unit);
-                // The old copy of any other unit serves until its successor does.
-                if cluster.units.get(unit).is_some_and(|record| !record.may_overlap()) {
-                    let mut moved = PlannedStep::of_units(cluster, PlannedStepKind::Move, [unit]);
-                    moved.copies.retain(|(_, id)| id != machine && !is_preempted_on(cluster, unit, id));
-                    moved.copies.extend(step.into_iter().flat_map(|step| step.copies));
-                    step = Some(moved);
-                }
+                let mut moved = PlannedStep::of_units(cluster, PlannedStepKind::Move, [unit]);
+                moved.copies.retain(|(_, id)| is_stopped_by_move(cluster, unit, id, machine));
+                moved.copies.extend(step.into_iter().flat_map(|step| step.copies));
+                step = Some(moved);
             }
             _ => {}
         }
     }
     step.map(|step| PlannedStep { is_ordered, ..step })
+}
+
+/// Returns whether placing `unit` on `target` stops its copy on machine `id` before a successor serves.
+fn is_stopped_by_move(cluster: &ClusterState, unit: &UnitName, id: &MachineId, target: &MachineId) -> bool {
+    let Some(record) = cluster.units.get(unit) else { return false };
+    if id != target {
+        return !record.may_overlap() && !is_preempted_on(cluster, unit, id);
+    }
+    // A copy that an earlier move has left on the target restarts if the unit has changed since.
+    let assignment_on = |id| cluster.assignments.get(id)?.get(unit)?.as_ref();
+    let Some(left) = assignment_on(id) else { return false };
+    let current =
+        cluster.placements.get(unit).and_then(|placement| assignment_on(placement.machine.as_ref()?));
+    let (hash, current) = (record.hash.clone(), current.unwrap_or(left).clone());
+    AssignmentRecord { hash, generation: u64::MAX, moved_to: None, ..current }.interrupts(left)
 }
 
 /// Splits `actions` into batches that are allowed or denied as a whole: the moves of one group, or any other action.
