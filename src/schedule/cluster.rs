@@ -6,7 +6,7 @@ use std::time::Duration;
 use muster_base::ids::{MachineId, UnitName};
 use muster_cluster::{Changes, CopyStatus, Row, Snapshot, expand_units, set_entry};
 use muster_model::ActiveState;
-use muster_model::homes::transfer::{TransferPhase, TransferProgress};
+use muster_model::homes::transfer::{TransferOrder, TransferPhase, TransferProgress, TransferStage};
 use muster_model::homes::{Home, OldDataReport};
 use muster_model::options::resources::ResourceAmounts;
 use muster_model::records::adoption::AdoptedUnit;
@@ -43,6 +43,8 @@ pub struct ClusterState {
     pub old_data: BTreeMap<MachineId, OldDataReport>,
     /// The moves with data whose target has begun to set aside what it has, by the unit in their key.
     pub installing_transfers: BTreeSet<UnitName>,
+    /// The moves with data that have failed although their target has installed the copy, by the unit in their key.
+    pub abandoned_copies: BTreeMap<UnitName, TransferOrder>,
     /// The machine to which a user has asked to move each unit.
     pub moves: BTreeMap<UnitName, MachineId>,
     /// The machine on which a user has asked to forget each unit's data.
@@ -292,12 +294,16 @@ impl ClusterState {
             let notice = snapshot.old_data_notices.valid(id);
             report.retain(|unit, _| notice.and_then(|notice| notice.get(unit)) != Some(&None));
         }
-        let is_installing = |(unit, progress): &(&UnitName, &TransferProgress)| {
-            let report = snapshot.transfer_reports.valid(&((*unit).clone(), progress.order.to.clone()));
-            report.is_some_and(|report| report.id == progress.order.id && report.is_installing)
-        };
-        self.installing_transfers =
-            self.transfers.iter().filter(is_installing).map(|(unit, _)| unit.clone()).collect();
+        (self.installing_transfers, self.abandoned_copies) = Default::default();
+        for (unit, TransferProgress { order, phase, .. }) in snapshot.transfers.all_valid() {
+            let report = snapshot.transfer_reports.valid(&(unit.clone(), order.to.clone()));
+            let Some(report) = report.filter(|report| report.id == order.id) else { continue };
+            if phase.is_active() && report.is_installing {
+                self.installing_transfers.insert(unit.clone());
+            } else if *phase == TransferPhase::Failed && report.stage == TransferStage::Received {
+                self.abandoned_copies.insert(unit.clone(), order.clone());
+            }
+        }
     }
 
     /// Returns whether the machine's state has changed.

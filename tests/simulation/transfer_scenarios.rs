@@ -3,6 +3,7 @@
 use muster_model::homes::transfer::{
     TransferPhase, TransferProgress, TransferReport, TransferStage, progress_key, report_key,
 };
+use muster_model::homes::{Home, home_key};
 
 use crate::faults::Fault::*;
 use crate::liveness::settle;
@@ -107,6 +108,22 @@ fn a_move_to_the_source_or_an_update_calls_the_copy_off() {
         until("the second copy", |world| phase(world) == Some(TransferPhase::Copying)).await;
         change(VAULT, UnitOperation::Update).await;
         until_ended(TransferPhase::Failed, 1).await;
+    });
+}
+
+#[test]
+fn a_complete_copy_counts_as_left_behind_if_its_move_is_called_off() {
+    check(async || {
+        begin_copy().await;
+        until("the installation", |world| world.history.data.versions[&name(VAULT.unit)].contains_key(&2))
+            .await;
+        change(VAULT, Move(1)).await;
+        until_ended(TransferPhase::Failed, 1).await;
+        until("the record of the copy", |world| {
+            let home = world.store.read::<Home>(&home_key(&name(VAULT.unit)));
+            home.is_some_and(|home| home.left_behind(true).any(|place| place.machine == id(2)))
+        })
+        .await;
     });
 }
 

@@ -26,7 +26,8 @@ pub struct Home {
     /// The volumes and directories that the unit's files have named while it was there.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub data: BTreeSet<String>,
-    /// The homes that the unit has moved away from. Their own lists are empty.
+    /// The homes that the unit has moved away from, and the targets on which a failed move has left a copy. Their own lists
+    /// are empty.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub earlier: Vec<Home>,
     /// The directories into which a move with `--force` has put the data that it found, by machine.

@@ -188,12 +188,19 @@ pub fn plan_homes(cluster: &ClusterState, placements: &NewPlacements<'_>) -> Vec
             changes.insert(unit, Some(Home { data, ..moved }));
         }
     }
+    record_data_on_targets(cluster, &mut changes);
+    forget_data(cluster, &mut changes);
+    changes.into_iter().map(|(unit, home)| (unit.clone(), home)).collect()
+}
+
+/// Adds to the homes what moves with data leave on their targets: the data that `--force` has set aside, and the copy of a
+/// move that has failed after all.
+fn record_data_on_targets<'a>(cluster: &'a ClusterState, changes: &mut BTreeMap<&'a UnitName, Option<Home>>) {
+    let place = |id: &MachineId, data| Home { data, ..Home::new(id.clone(), hostname(cluster, id)) };
     for (first, transfer) in
         cluster.transfers.iter().filter(|(unit, _)| cluster.installing_transfers.contains(*unit))
     {
-        let order = &transfer.order;
-        let data = order.set_aside.iter().cloned().collect();
-        let place = Home { data, ..Home::new(order.to.clone(), hostname(cluster, &order.to)) };
+        let place = place(&transfer.order.to, transfer.order.set_aside.iter().cloned().collect());
         let is_new = |home: &&Home| !place.data.is_empty() && !home.set_aside.contains(&place);
         if let Some(home) = cluster.homes.get(first).filter(is_new)
             && let Some(next) = changes.entry(first).or_insert_with(|| Some(home.clone()))
@@ -201,8 +208,15 @@ pub fn plan_homes(cluster: &ClusterState, placements: &NewPlacements<'_>) -> Vec
             next.set_aside.push(place);
         }
     }
-    forget_data(cluster, &mut changes);
-    changes.into_iter().map(|(unit, home)| (unit.clone(), home)).collect()
+    for (first, order) in &cluster.abandoned_copies {
+        let lacks_target = |home: &Home| home.left_behind(false).all(|place| place.machine != order.to);
+        if let Some(home) = cluster.homes.get(first).filter(|home| lacks_target(home))
+            && let Some(next) = changes.entry(first).or_insert_with(|| Some(home.clone()))
+            && lacks_target(next)
+        {
+            next.earlier.push(place(&order.to, order.data.iter().map(ToString::to_string).collect()));
+        }
+    }
 }
 
 /// Removes from the homes what users have asked to forget, and the homes of units that are no longer sticky.

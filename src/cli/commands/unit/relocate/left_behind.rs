@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use muster_client::Client;
 use muster_ops::left_behind::{self, LeftData};
+use muster_ops::placement::transfer::dismiss_failed_move;
 use muster_ops::preview::load_cluster;
 
 use super::super::wait::{DEFAULT_TIMEOUT, no_scheduler_hint};
@@ -32,7 +33,7 @@ pub(in super::super) async fn list(client: &Client, format: Format) -> Result<()
         let note = match left {
             LeftData { is_home: true, .. } => "a unit of this name returns to it",
             LeftData { is_set_aside: true, .. } => "a move with --force has set it aside",
-            _ => "the unit has moved away",
+            _ => "the unit's newest data is elsewhere",
         };
         vec![left.unit.to_string(), format!("{}/{}", left.hostname, left.machine.short()), data, note.into()]
     };
@@ -55,6 +56,8 @@ pub(in super::super) async fn forget(client: &Client, args: &ForgetArgs) -> Resu
         return Err(Failure::new(format!("{unit} has left no data behind; see `muster unit data`")));
     }
     for left in &wanted {
+        // The record of a failed move would bring its copy back into the list.
+        dismiss_failed_move(client, &left.unit).await?;
         let (key, index) = left_behind::forget(client, &left.unit, &left.machine).await?;
         if !super::wait_until_handled(client, &key, index, DEFAULT_TIMEOUT).await {
             return Err(Failure::new(format!("{}: timed out{}", left.unit, no_scheduler_hint(client).await)));
