@@ -149,6 +149,9 @@ pub struct DataUsage {
     /// podman's options for the owner of a volume.
     #[serde(default)]
     pub owner: Option<String>,
+    /// The state directory is a symbolic link that systemd has not made for `DynamicUser=`.
+    #[serde(default)]
+    pub is_link: bool,
 }
 
 /// One machine's report on a unit's mounts and missing requirements.

@@ -337,6 +337,12 @@ impl GroupTransfer {
                 details.push(format!("{unit}: {location} is not copied, because {cause} on {from}"));
                 continue;
             }
+            // Whether systemd follows such a link depends on its version and on the unit's options.
+            if target.is_link && !source.is_link {
+                return Err(format!(
+                    "{location} is a symbolic link on {to}, which systemd may refuse as a StateDirectory=; use a bind mount"
+                ));
+            }
             let [size, free] = [source.bytes, target.free_bytes].map(format_size);
             details.push(format!("{unit}: {location} ({size}) goes to {to}, which has {free} free"));
             if target.has_data {
@@ -516,6 +522,16 @@ mod tests {
         let of_old_agent = vec![(usage(1), DataUsage { aside_prefix: None, ..usage(2) })];
         let refusal = transfer(&["a"], true).check_usages(of_old_agent, &mut ClaimedSpace::new());
         assert!(refusal.unwrap_err().contains("would delete"));
+    }
+
+    #[test]
+    fn a_state_directory_may_be_a_link_on_the_target_only_if_it_is_one_on_the_source() {
+        let check = |is_link| {
+            let usages = vec![(DataUsage { is_link, ..usage(1) }, DataUsage { is_link: true, ..usage(0) })];
+            transfer(&["a"], false).check_usages(usages, &mut ClaimedSpace::new())
+        };
+        assert!(check(false).unwrap_err().contains("is a symbolic link on two"));
+        assert_eq!(check(true), Ok(()));
     }
 
     #[test]

@@ -257,7 +257,10 @@ fn container_mounts(name: &str) -> io::Result<Option<Vec<(DataLocation, bool)>>>
 }
 
 fn measure(location: &DataLocation) -> io::Result<DataUsage> {
-    let mut usage = DataUsage { exists: true, ..DataUsage::default() };
+    let is_link = matches!(location, DataLocation::StateDirectory(_))
+        && fs::read_link(location.to_string())
+            .is_ok_and(|target| target.iter().all(|part| part != "private"));
+    let mut usage = DataUsage { exists: true, is_link, ..DataUsage::default() };
     let path = match (find(location)?, location) {
         (Place::External, _) => return Ok(DataUsage { is_external: true, ..usage }),
         (Place::Directory(path, owner), _) => {
