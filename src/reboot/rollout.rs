@@ -289,7 +289,16 @@ pub fn simulate_drain(cluster: &mut ClusterState, reboot: &PlannedReboot) -> Vec
 /// Returns the units that run on a machine and go down with it. Call this after [`simulate_drain`].
 pub fn units_that_stop(cluster: &ClusterState, reboot: &PlannedReboot) -> BTreeSet<UnitName> {
     let Some(id) = reboot.downtime.map(|_| &reboot.id) else { return BTreeSet::new() };
+    // The old copy of a move hands over to its successor before the reboot.
+    let is_leaving = |unit: &UnitName| {
+        cluster
+            .placements
+            .get(unit)
+            .and_then(|placement| placement.machine.as_ref())
+            .is_some_and(|to| to != id)
+    };
     let running = cluster.running.iter().filter(|(_, machines)| machines.contains(id)).map(|(unit, _)| unit);
+    let running = running.filter(|unit| !is_leaving(unit));
     let adopted =
         cluster.adopted.iter().filter(|adopted| adopted.machine == *id).map(|adopted| &adopted.unit);
     running.chain(adopted).cloned().collect()
