@@ -14,7 +14,7 @@ use muster_model::records::machine::MachineInfo;
 use muster_model::records::reboot::{RebootPhase, RebootdInfo};
 use muster_model::time::window;
 use muster_model::{MACHINES_DIR, RecordTime};
-use muster_schedule::budget::BudgetError;
+use muster_schedule::budget::{BudgetError, ServiceGate};
 use muster_schedule::{ClusterState, PlacementAction, budget, plan};
 
 use super::blockers::{RebootBlockers, RebootGroupSnapshot};
@@ -78,13 +78,16 @@ impl RebootForecast {
         let snapshot =
             RebootGroupSnapshot { group_status: &overview, records: &holders, offline_machines: &down, now };
         let (mut blocked, slots) = snapshot.find_blocked_reboots(&candidates);
-        // rebootd checks the quorum only for requested reboots, so check it here for `--all`. Skip the check during a
-        // reboot, when a member is expected to be down.
+        // rebootd checks the quorum and the services only for requested reboots, so check them here for `--all`. Skip the
+        // checks during a reboot, when a member and some copies are expected to be down.
         if all && !candidates.iter().any(|it| it.holds_slot && !blocked.contains_key(&it.id)) {
             for (id, reason) in reboots_blocked_by_quorum(client, &store_members).await? {
                 if rebootd_infos.get(&id).is_some_and(|(info, _)| info.keep_quorum) {
                     blocked.entry(id).or_insert(reason);
                 }
+            }
+            for (id, reason) in reboots_blocked_by_last_copy(client, &candidates).await? {
+                blocked.entry(id).or_insert(reason);
             }
         }
         candidates.retain(|candidate| !blocked.contains_key(&candidate.id));
@@ -218,6 +221,24 @@ async fn reboots_blocked_by_quorum(
     let blocked = store_members.iter().filter_map(|(id, member_ids)| {
         probed.iter_mut().for_each(|member| member.is_local = member_ids.contains(&member.id));
         Some((id.clone(), health::check_quorum(&probed, &BTreeSet::new()).err()?))
+    });
+    Ok(blocked.collect())
+}
+
+/// Returns the machines that have the last serving copy of a service whose other copies are broken, and cannot move it away.
+async fn reboots_blocked_by_last_copy(
+    client: &Client,
+    candidates: &[RebootCandidate],
+) -> Result<RebootBlockers, RebootError> {
+    let cluster = match budget::read_cluster_for_gate(client).await {
+        // The user's rights cover only reboots.
+        Err(error) if error.is_denied() => return Ok(RebootBlockers::new()),
+        cluster => cluster.map_err(RebootError::store("read the copies of the services"))?,
+    };
+    let gate = ServiceGate::default();
+    let blocked = candidates.iter().filter_map(|RebootCandidate { id, .. }| {
+        let wait = gate.reboot_wait(&cluster, id, true).filter(|wait| wait.is_broken)?;
+        Some((id.clone(), format!("waiting for {}", wait.reason())))
     });
     Ok(blocked.collect())
 }

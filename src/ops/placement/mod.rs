@@ -135,17 +135,28 @@ async fn old_copy_warnings<'a>(
     Ok(absent.into_iter().map(warning).collect())
 }
 
-/// Warns if moving `units` stops the last serving copy of a service whose other copies are broken.
+/// Returns the wait if moving `units` stops the last serving copy of a service whose other copies are broken.
+fn wait_for_repair<'a>(
+    cluster: &ClusterState,
+    gate: &ServiceGate,
+    units: impl IntoIterator<Item = &'a UnitName>,
+) -> Option<LastCopyWait> {
+    let stopping =
+        units.into_iter().filter(|unit| cluster.units.get(*unit).is_some_and(|record| !record.may_overlap()));
+    let step = PlannedStep::of_units(cluster, PlannedStepKind::Move, stopping);
+    gate.check(cluster, &step).filter(|wait| wait.is_broken)
+}
+
+/// Warns if an operator's move of `units` leaves a service without a serving copy.
 pub(super) fn outage_warning<'a>(
     cluster: &ClusterState,
     units: impl IntoIterator<Item = &'a UnitName>,
 ) -> Option<String> {
-    let stopping =
-        units.into_iter().filter(|unit| cluster.units.get(*unit).is_some_and(|record| !record.may_overlap()));
-    let wait = ServiceGate::default()
-        .check(cluster, &PlannedStep::of_units(cluster, PlannedStepKind::Move, stopping))?;
-    let LastCopyWait { unit, service, awaited, state, is_broken, .. } = wait;
-    is_broken.then(|| format!("{unit} is the last serving copy of {service}, and stops for its move; that leaves {awaited} {state}"))
+    let LastCopyWait { unit, service, awaited, state, .. } =
+        wait_for_repair(cluster, &ServiceGate::default(), units)?;
+    Some(format!(
+        "{unit} is the last serving copy of {service}, and stops for its move; that leaves {awaited} {state}"
+    ))
 }
 
 /// Returns the warning for a unit file that keeps data on its machine.
@@ -198,7 +209,8 @@ pub fn units_at_home<'a>(cluster: &'a ClusterState, id: &'a MachineId) -> BTreeS
     recorded.chain(units_on(cluster, id).filter(|unit| cluster.units[*unit].options.is_sticky())).collect()
 }
 
-/// Names the units that a drain of machine `id` leaves there, and those whose data it leaves there.
+/// Names the units that a drain of machine `id` leaves there, those whose data it leaves there, and those that cannot move
+/// until another copy is repaired.
 pub async fn drain_warnings(
     client: &Client,
     cluster: &ClusterState,
@@ -212,6 +224,11 @@ pub async fn drain_warnings(
         format!("{unit} stays with {data}; `muster unit move {unit} --to MACHINE --with-data` moves both")
     };
     warnings.extend(sticky_units_on(cluster, id).into_iter().filter(|_| !moves_data).map(stays));
+    let gate = ServiceGate::default();
+    let leaving =
+        units_on(cluster, id).filter(|unit| moves_data || !cluster.units[*unit].options.stays_with_data());
+    let waits = leaving.filter_map(|unit| wait_for_repair(cluster, &gate, [unit]));
+    warnings.extend(waits.map(|wait| format!("the drain will wait for {}", wait.reason())));
     Ok(warnings)
 }
 

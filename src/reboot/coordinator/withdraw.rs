@@ -9,7 +9,7 @@ use muster_base::ids::UnitName;
 use muster_cluster::{CopyStatus, Health};
 use muster_model::records::reboot::{BlockerKind, RebootBlocker};
 use muster_model::withdrawal::{DrainTimer, HEARTBEAT_REMOVAL_TIMEOUT, LastCopyWait};
-use muster_schedule::budget;
+use muster_schedule::budget::{ServiceGate, read_cluster_for_gate};
 
 use super::checks::{REPAIR_CHECK_INTERVAL, StuckMachineSearchScope};
 use super::{ActiveReboot, RebootCoordinator};
@@ -48,8 +48,9 @@ impl<H: RebootHost> RebootCoordinator<H> {
     }
 
     async fn read_last_copy_wait(&self, drains: bool) -> Result<Option<LastCopyWait>, RebootError> {
-        let read = Box::pin(budget::read_reboot_wait(&self.context.client, &self.context.id, drains));
-        read.await.map_err(RebootError::store("read the copies of this machine's services"))
+        let cluster = Box::pin(read_cluster_for_gate(&self.context.client)).await;
+        let cluster = cluster.map_err(RebootError::store("read the copies of this machine's services"))?;
+        Ok(ServiceGate::default().reboot_wait(&cluster, &self.context.id, drains))
     }
 
     /// Adds the units that have begun to serve since the drain to the record. Returns whether more of them may follow.

@@ -55,6 +55,18 @@ fn step_of(cluster: &ClusterState, unit: &str) -> PlannedStep {
     PlannedStep::of_units(cluster, PlannedStepKind::Update, [&unit.parse().unwrap()])
 }
 
+#[test]
+fn a_reboot_that_drains_waits_only_for_the_copies_that_cannot_hand_over() {
+    let waits = |options: Value, drains| {
+        let broken = vec![(OTHER_STATE, state("failed")), (OTHER_HEARTBEAT, Value::Null)];
+        let cluster = cluster(&[broken, vec![("units/web@1.service", record(options))]].concat());
+        ServiceGate::default().reboot_wait(&cluster, &"m1".parse().unwrap(), drains).is_some()
+    };
+    assert!(waits(json!({"heartbeat": true}), false));
+    assert!(!waits(json!({"heartbeat": true}), true));
+    assert!(waits(json!({"heartbeat": true, "sticky": true}), true));
+}
+
 /// Returns whether stopping `web@1` waits for a repair, or `None` if it need not wait.
 fn wait(differences: &Differences, is_ordered: bool) -> Option<bool> {
     let cluster = cluster(differences);
