@@ -15,10 +15,11 @@ use muster_model::journal::{
 };
 use muster_model::options::conditions::Condition;
 use muster_model::providers::Providers;
+use muster_model::withdrawal::{LAST_COPY_WAITS_DIR, LastCopyWait};
 use muster_model::{MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, SCHEDULER_LEASE_KEY, UNITS_DIR};
 
 use super::event::{Cause, EventKind, Explanation, ExplanationSubject};
-use super::explain::explain;
+use super::explain::{explain, is_template_of};
 use super::interpret::{JournalInterpreter, describe_key_change, hostname_or_id};
 use super::lookups::{
     key_change_of, look_up_context, machine_ids_in, parse_hostname, read_last_changes, read_tree_if_allowed,
@@ -100,7 +101,19 @@ async fn explain_with_conditions(
         explanation.causes.extend(of_provider.causes);
         awaited = next;
     }
+    if let ExplanationSubject::Unit(unit) = subject {
+        explanation.notes.extend(waiting_steps(unit, &records));
+    }
     Ok(explanation)
+}
+
+/// Describes the planned steps of a unit, or of a template's instances, that wait for another copy of their service.
+fn waiting_steps(unit: &str, records: &[JournalEntry]) -> Vec<String> {
+    let waits =
+        records.iter().filter_map(key_change_of).filter(|change| change.key.starts_with(LAST_COPY_WAITS_DIR));
+    let waits = waits.filter_map(|change| serde_json::from_str::<LastCopyWait>(change.value.as_ref()?).ok());
+    let own = waits.filter(|wait| wait.unit.as_str() == unit || is_template_of(unit, wait.unit.as_str()));
+    own.map(|wait| format!("the {} of {} waits for {}", wait.step, wait.unit, wait.reason())).collect()
 }
 
 fn key_change_cause(entry: &JournalEntry) -> Option<Cause> {
