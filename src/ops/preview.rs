@@ -3,6 +3,7 @@
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::{Client, ClientError};
 use muster_cluster::{Directories, Snapshot};
+use muster_model::homes::transfer::REPORTS_DIR;
 use muster_model::records::budget::BUDGETS_DIR;
 use muster_model::unitfile;
 use muster_schedule::{ClusterState, PlacementAction, budget, forecast};
@@ -63,17 +64,13 @@ impl PlanPreview {
 
 /// Loads the cluster state that the scheduler plans with.
 pub async fn load_cluster(client: &Client) -> Result<ClusterState, ClientError> {
-    // The budgets limit preemptions.
-    let cluster = ClusterState::new(
-        &Snapshot::load_permitted(
-            client,
-            Directories {
-                required: &[budget::PLANNING_DIRS.required, &[BUDGETS_DIR]].concat(),
-                ..budget::PLANNING_DIRS
-            },
-        )
-        .await?,
-    );
+    let directories = Directories {
+        // The budgets limit preemptions.
+        required: &[budget::PLANNING_DIRS.required, &[BUDGETS_DIR]].concat(),
+        // After a restore, only the machines' reports may tell where the newest data of a unit is.
+        optional: &[budget::PLANNING_DIRS.optional, &[REPORTS_DIR]].concat(),
+    };
+    let cluster = ClusterState::new(&Snapshot::load_permitted(client, directories).await?);
     Ok(ClusterState { may_declare_dead: true, ..cluster })
 }
 
