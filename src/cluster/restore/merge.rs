@@ -6,7 +6,8 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use muster_base::ids::UnitName;
-use muster_model::homes::{Home, home_key, parse_home_key};
+use muster_model::homes::transfer::REPORTS_DIR;
+use muster_model::homes::{Home, OldDataReport, home_key, parse_home_key, parse_old_data_report_key};
 use muster_model::records::unit::{DesiredUnitState, PlacementRecord, UnitRecord};
 use muster_model::tree::{NodeEdits, StoredNode, StoredNodes};
 use muster_model::{self as model, replicas};
@@ -33,6 +34,8 @@ pub struct RestoreEffects {
     pub starts: Vec<UnitName>,
     /// Started units that get another file or another number of replicas.
     pub changes: Vec<UnitName>,
+    /// Sticky units whose file in the backup is not sticky, so that Muster forgets where their data is.
+    pub loses_home: Vec<UnitName>,
 }
 
 fn record<T: DeserializeOwned>(nodes: &StoredNodes, key: &str) -> Option<T> {
@@ -77,15 +80,17 @@ impl RestoreMerge {
         let is_started = |record: &UnitRecord| record.desired == DesiredUnitState::Launched;
         for key in BTreeSet::from_iter(files(&self.backup).chain(files(&self.live))) {
             if let Some(unit) = parse_home_key(key) {
-                let homes = record::<Home>(&self.live, key).zip(record::<Home>(&self.backup, key));
-                effects.keeps.extend(
-                    homes
-                        .filter(|(now, then)| now.machine != then.machine)
-                        .map(|(now, _)| (unit, now.hostname)),
-                );
+                let then = record::<Home>(&self.backup, key);
+                let newest = then.and_then(|then| self.newer_home(&unit, &then));
+                effects.keeps.extend(newest.map(|hostname| (unit, hostname)));
             } else if let KeyClass::Unit(unit) = KeyClass::of(key) {
-                let [now, then] =
-                    [&self.live, &self.backup].map(|nodes| record(nodes, key).filter(is_started));
+                let [now, then] = [&self.live, &self.backup].map(|nodes| record::<UnitRecord>(nodes, key));
+                let is_sticky =
+                    |record: &Option<UnitRecord>| record.as_ref().map(|record| record.options.is_sticky());
+                if (is_sticky(&now), is_sticky(&then)) == (Some(true), Some(false)) {
+                    effects.loses_home.push(unit.clone());
+                }
+                let [now, then] = [now, then].map(|record| record.filter(is_started));
                 let version = |record: &UnitRecord| (record.hash.clone(), replicas::count(&unit, record));
                 match (now.as_ref().map(version), then.as_ref().map(version)) {
                     (Some(now), Some(then)) if now != then => effects.changes.push(unit),
@@ -97,6 +102,23 @@ impl RestoreMerge {
             }
         }
         effects
+    }
+
+    /// Returns the host name of the machine to which a unit has moved since it had the home `then`. After the loss of a store,
+    /// only the reports of its former homes know that.
+    fn newer_home(&self, unit: &UnitName, then: &Home) -> Option<String> {
+        let recorded = record::<Home>(&self.live, &home_key(unit)).map(|home| (home.machine, home.hostname));
+        let remembered = || {
+            let below = self
+                .live
+                .range(REPORTS_DIR.to_string()..)
+                .take_while(|(key, _)| key.starts_with(REPORTS_DIR));
+            let reports = below.filter(|(key, _)| parse_old_data_report_key(key).is_some());
+            let homes = reports.filter_map(|(key, _)| record::<OldDataReport>(&self.live, key)?.remove(unit));
+            let newest = homes.filter(|home| home.moves > then.moves).max_by_key(|home| home.moves)?;
+            Some((newest.machine, newest.hostname))
+        };
+        recorded.or_else(remembered).filter(|(id, _)| *id != then.machine).map(|(_, hostname)| hostname)
     }
 
     fn merged(&self, key: &str) -> Option<StoredNode> {

@@ -91,6 +91,31 @@ fn a_unit_stays_where_it_has_moved_in_any_cluster_that_knows_it() {
 }
 
 #[test]
+fn the_summary_of_a_new_cluster_names_the_home_that_machines_remember() {
+    let backup = [("schedule/homes/db.service", json!({"machine": "m1", "hostname": "m1", "moves": 2}))];
+    let keeps = |moves: u64| {
+        let report = json!({"db.service": {"machine": "m2", "hostname": "m2", "moves": moves}});
+        merge(&backup, &[("balance/reports/m1/old-data", report)], false).effects().keeps
+    };
+    assert_eq!(keeps(3), [("db.service".parse().unwrap(), "m2".to_string())]);
+    assert_eq!(keeps(1), []);
+}
+
+#[test]
+fn the_summary_names_a_unit_that_was_not_sticky_yet() {
+    let (plain, mut sticky) = (unit("old", "launched", 1), unit("new", "launched", 2));
+    sticky["options"] = json!({"sticky": true});
+    let loses_home = |then: &Value, now: &Value| {
+        let [backup, live] = [then, now].map(|record| [("units/db.service", record.clone())]);
+        merge(&backup, &live, true).effects().loses_home.len()
+    };
+    assert_eq!(
+        [loses_home(&plain, &sticky), loses_home(&sticky, &plain), loses_home(&sticky, &sticky)],
+        [1, 0, 0]
+    );
+}
+
+#[test]
 fn a_unit_that_returns_finds_its_home_and_is_checked_against_old_data() {
     let backup = [
         ("units/db.service", unit("h", "launched", 1)),

@@ -96,6 +96,7 @@ pub(super) fn render_effects(effects: &RestoreEffects) -> String {
         ("Stops", names(&effects.stops)),
         ("Starts", names(&effects.starts)),
         ("Changes", names(&effects.changes)),
+        ("No longer sticky, and free to start on an old copy", names(&effects.loses_home)),
     ];
     let lists = lists.into_iter().filter(|(_, items)| !items.is_empty());
     lists.map(|(title, items)| format!("{title}: {}\n", items.join(", "))).collect()
