@@ -9,7 +9,7 @@ use crate::operations::Operation::*;
 use crate::operations::UnitOperation;
 use crate::scenarios::{check, launch};
 use crate::script::*;
-use crate::systemd::name;
+use crate::systemd::{State, name};
 use crate::workloads::*;
 use crate::world::{World, seconds, with};
 
@@ -136,5 +136,23 @@ fn destroying_a_unit_forgets_its_unreachable_home() {
         submit(LEDGER).await;
         wait(30).await;
         require!(with(|world| only_machine(world, &[LEDGER])).is_some_and(|it| it != 1), "the unit waits");
+    });
+}
+
+#[test]
+fn a_replica_that_starts_while_it_is_scaled_away_gets_its_home() {
+    check(async || {
+        let file = "[Service]; ExecStart=/root/work hold; [X-Muster]; Replicas=1; Sticky=yes";
+        let shards = Workload { file, ..SHARDS };
+        launch(&[shards]).await;
+        // The scheduler learns of the start and of the removal at once.
+        at_next("write /muster/assignments/", DelayReply(seconds(2)));
+        change(shards, UnitOperation::Scale(2)).await;
+        until_state("shard@2.service", State::Running).await;
+        change(shards, UnitOperation::Scale(1)).await;
+        until("the home", |world| {
+            world.store.text(&model::homes::home_key(&name("shard@2.service"))).is_some()
+        })
+        .await;
     });
 }

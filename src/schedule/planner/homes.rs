@@ -188,9 +188,34 @@ pub fn plan_homes(cluster: &ClusterState, placements: &NewPlacements<'_>) -> Vec
             changes.insert(unit, Some(Home { data, ..moved }));
         }
     }
+    changes.extend(homes_of_removed_units(cluster).map(|(unit, home)| (unit, Some(home))));
     record_data_on_targets(cluster, &mut changes);
     forget_data(cluster, &mut changes);
     changes.into_iter().map(|(unit, home)| (unit.clone(), home)).collect()
+}
+
+/// Returns the homes of the sticky units that run although they were unloaded, destroyed or scaled away before they had one.
+fn homes_of_removed_units(cluster: &ClusterState) -> impl Iterator<Item = (&UnitName, Home)> {
+    cluster.running.iter().filter_map(|(unit, machines)| {
+        let record = cluster.units.get(unit);
+        if record
+            .is_some_and(|record| record.desired > DesiredUnitState::Inactive || !record.options.is_sticky())
+            || cluster.homes.contains_key(unit)
+        {
+            return None;
+        }
+        let is_sticky_on = |id: &&MachineId| {
+            let assignment = cluster.assignments.get(*id).and_then(|units| units.get(unit)?.as_ref());
+            assignment.is_some_and(|assignment| assignment.moves.is_some())
+        };
+        let id = machines.iter().find(is_sticky_on)?;
+        let record = record.or_else(|| cluster.units.get(&unit.template()?));
+        let data = record
+            .iter()
+            .flat_map(|record| &record.options.data)
+            .map(|location| expand_specifiers(unit, location));
+        Some((unit, Home { data: data.collect(), ..Home::new(id.clone(), hostname(cluster, id)) }))
+    })
 }
 
 /// Adds to the homes what moves with data leave on their targets: the data that `--force` has set aside, and the copy of a
