@@ -7,6 +7,7 @@ use crate::faults::CallFault::*;
 use crate::faults::Fault::*;
 use crate::operations::Operation::*;
 use crate::operations::UnitOperation;
+use crate::process::Role;
 use crate::scenarios::{check, launch};
 use crate::script::*;
 use crate::systemd::{State, name};
@@ -136,6 +137,18 @@ fn destroying_a_unit_forgets_its_unreachable_home() {
         submit(LEDGER).await;
         wait(30).await;
         require!(with(|world| only_machine(world, &[LEDGER])).is_some_and(|it| it != 1), "the unit waits");
+    });
+}
+
+#[test]
+fn a_dependent_does_not_start_the_old_file_of_its_requirement_after_a_reboot() {
+    check(async || {
+        launch(&[VAULT, TELLER]).await;
+        inject(1, Kill(Role::Agent, seconds(4)));
+        inject(1, Crash(name(TELLER.unit)));
+        inject(1, StopByHand(name(VAULT.unit)));
+        change(VAULT, UnitOperation::Update).await;
+        change(TELLER, UnitOperation::Restart).await;
     });
 }
 

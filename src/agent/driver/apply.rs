@@ -1,6 +1,6 @@
 //! Applies the planned steps: changes unit files inline, starts background tasks and handles their results.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::UnitName;
 use muster_model::options::failure::OnHeartbeatLost;
@@ -9,14 +9,15 @@ use muster_model::unitfile::trigger::is_trigger_unit;
 use super::DriverContext;
 use super::UnitDriver;
 use super::dependencies::{
-    must_wait_for_dependency, must_wait_for_victim, units_with_resolved_dependency, with_pulling_units,
+    must_wait_for_dependency, must_wait_for_victim, units_awaiting_new_file, units_with_resolved_dependency,
+    with_pulling_units,
 };
 use super::fetch::{handle_fetch_outcome, spawn_fetch};
 use super::installer::{daemon_reload, install_units, remove_units};
 use super::jobs::{DriverTaskResult, handle_job_end};
 use super::recovery_program::run_recovery_program;
 use super::triggers::{retry_failed_trigger_units, services_awaiting_sockets, start_trigger_unit};
-use super::unit_table::UnitSlot;
+use super::unit_table::{UnitSlot, UnitTable};
 use crate::steps::{ObservedUnit, RecoveryAction, UnitAssignment, UnitStep, plan_steps};
 use crate::units::files::CompletedRequest;
 
@@ -45,7 +46,7 @@ impl UnitDriver {
             _ => None,
         });
         remove_units(context, units, removals.collect()).await;
-        let deferred = with_pulling_units(context, units, services_awaiting_sockets(context, units, desired));
+        let deferred = units_with_deferred_start(context, units, desired);
         // Reload systemd only if a file has changed. Otherwise every retry of a failing write would cause a reload.
         let has_new_files =
             !written.is_empty() || units.any(|slot| slot.needs_reload && slot.retry_at.is_none());
@@ -153,6 +154,17 @@ impl UnitDriver {
             Err(_) => {}
         }
     }
+}
+
+/// Returns the units that must not start yet, with those whose start would pull one of them in.
+fn units_with_deferred_start(
+    context: &DriverContext,
+    units: &UnitTable,
+    desired: &BTreeMap<UnitName, UnitAssignment>,
+) -> BTreeSet<UnitName> {
+    let mut unready = services_awaiting_sockets(context, units, desired);
+    unready.extend(units_awaiting_new_file(units, desired));
+    with_pulling_units(context, units, unready)
 }
 
 fn recovery_action(context: &DriverContext, unit: &UnitName) -> Option<RecoveryAction> {

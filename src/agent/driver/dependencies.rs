@@ -46,6 +46,27 @@ pub(super) fn with_pulling_units(
     services
 }
 
+/// Returns the units that are down and about to get another file. A start that pulls one in would run its old file.
+pub(super) fn units_awaiting_new_file<'a>(
+    units: &'a UnitTable,
+    desired: &'a BTreeMap<UnitName, UnitAssignment>,
+) -> impl Iterator<Item = UnitName> + 'a {
+    let outdated = units.managed().filter(|(unit, installed)| {
+        matches!(desired.get(*unit), Some(UnitAssignment::Assigned { hash, .. }) if *hash != installed.hash)
+    });
+    outdated
+        .map(|(unit, _)| unit)
+        .filter(|unit| !units[*unit].is_alive() && can_be_installed(units, unit))
+        .cloned()
+}
+
+/// Returns whether nothing known keeps the agent from writing a unit's file now.
+fn can_be_installed(units: &UnitTable, unit: &UnitName) -> bool {
+    units[unit].retry_at.is_none()
+        && !units.may_have_name_conflict(unit)
+        && units.problems.error_message(unit).is_none()
+}
+
 /// Returns the units that failed to start because of a missing dependency that has since been installed.
 pub(super) fn units_with_resolved_dependency(units: &UnitTable) -> Vec<UnitName> {
     let names = units.managed().filter_map(|(unit, installed)| {
@@ -94,10 +115,7 @@ fn is_load_pending(units: &UnitTable, unit: &UnitName, desired: &BTreeMap<UnitNa
     let Some(UnitAssignment::Assigned { request, .. }) = desired.get(unit) else { return false };
     let is_loaded =
         units.is_installed(unit) && (request.launched || units.completed_request(unit) == Some(*request));
-    !is_loaded
-        && units[unit].retry_at.is_none()
-        && !units.may_have_name_conflict(unit)
-        && units.problems.error_message(unit).is_none()
+    !is_loaded && can_be_installed(units, unit)
 }
 
 /// Returns whether a unit with `Preempt=yes` must wait for a unit that it may have preempted. The scheduler waits too,
