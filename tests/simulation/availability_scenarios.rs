@@ -1,6 +1,8 @@
 //! Scripted planned steps of services that start slowly and have clients. The properties A1 to A5 and S5 judge them.
 
 use muster_model::records::reboot::{RebootGroup, RebootRecord};
+use muster_model::records::unit::AssignmentRecord;
+use muster_model::unit_assignment_key;
 
 use crate::faults::CallFault::DelayRequest;
 use crate::faults::Fault::*;
@@ -429,5 +431,18 @@ fn a_drain_ends_although_the_successor_has_nowhere_to_move_on() {
         run(Drain(2, true)).await;
         until("the reboot", |world| !world.machines[1].is_on()).await;
         run(Cordon(0, false)).await;
+    });
+}
+
+#[test]
+fn a_replica_that_is_scaled_away_during_its_warm_up_is_withdrawn_first() {
+    check(async || {
+        start(WEB).await;
+        change(WEB, Do::Scale(4)).await;
+        wait(2).await;
+        let key = unit_assignment_key(&id(machine_of("web@4.service")), &name("web@4.service"));
+        change(WEB, Do::Scale(3)).await;
+        let is_withdrawn = |assignment: AssignmentRecord| assignment.withdrawn.is_some();
+        until("the withdrawal", |world| world.store.read(&key).is_some_and(is_withdrawn)).await;
     });
 }

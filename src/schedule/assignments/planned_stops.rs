@@ -41,8 +41,15 @@ fn services_that_stay(cluster: &ClusterState, leaves: impl Fn(&CopyKey) -> bool)
 /// Returns the service under which a copy is in service discovery, or which it may enter at any moment.
 fn service_of<'a>(cluster: &'a ClusterState, copy: &'a CopyKey) -> Option<&'a str> {
     let (unit, id) = copy;
-    let is_starting = matches!(cluster.copy(unit, id).health, Health::Starting(_));
-    let record = cluster.units.get(unit).filter(|it| is_starting && it.options.has_heartbeat);
+    let health = cluster.copy(unit, id).health;
+    let record = match cluster.units.get(unit) {
+        Some(record) => Some(record).filter(|_| matches!(health, Health::Starting(_))),
+        // Without a record, the status of a replica that was scaled away does not show that its heartbeat is missing.
+        None => {
+            unit.template().filter(|_| health != Health::Unhealthy).and_then(|name| cluster.units.get(&name))
+        }
+    };
+    let record = record.filter(|record| record.options.has_heartbeat);
     let awaited = record.map(|it| it.options.heartbeat_service.as_deref().unwrap_or(unit.prefix()));
     cluster.services.get(copy).map(String::as_str).or(awaited)
 }
