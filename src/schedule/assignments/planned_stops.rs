@@ -19,6 +19,8 @@ use crate::cluster::{ClusterState, CopyKey};
 
 /// Time between two checks for a heartbeat that an agent should have deleted.
 const HEARTBEAT_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Time within which an agent tries a new assignment. Until then, the error that it reports may be that of an earlier one.
+const AGENT_RETRY_TIME: Duration = Duration::from_secs(3);
 
 fn copy_of(change: &AssignmentChange) -> CopyKey {
     (change.unit.clone(), change.machine.clone())
@@ -124,6 +126,7 @@ pub(super) fn delay_stops(cluster: &ClusterState, changes: &mut Vec<AssignmentCh
             || delayed.keys().any(|(other, id)| *id == copy.1 && are_tied(cluster, &copy.0, other))
     };
     let waiting: BTreeSet<&CopyKey> = stops.keys().filter(|copy| waits(copy)).collect();
+    let mut retry_ends = Vec::new();
     changes.retain_mut(|change| {
         let (copy, before) = (copy_of(change), stored_assignment(cluster, &change.machine, &change.unit));
         if let Some(before) = before.filter(|_| delayed.contains_key(&copy)) {
@@ -141,14 +144,22 @@ pub(super) fn delay_stops(cluster: &ClusterState, changes: &mut Vec<AssignmentCh
         let Some((before, after)) = before.zip(change.record.as_mut()) else { return true };
         // The old process must not return to service discovery just before its restart.
         let status = cluster.copy(&copy.0, &copy.1);
-        let will_stop =
-            stops.contains_key(&copy) || status.health.is_active() && status.lag.any() && !status.has_error;
+        let is_lagging = status.health.is_active() && status.lag.any();
+        let retry_left = time_for_retry(cluster, &copy, after).filter(|_| is_lagging && status.has_error);
+        let will_stop = stops.contains_key(&copy) || is_lagging && !status.has_error || retry_left.is_some();
         if will_stop && before.withdrawn.as_ref() == Some(running_file(cluster, &copy, before)) {
             after.withdrawn.clone_from(&before.withdrawn);
+            retry_ends.extend(retry_left);
         }
         after != before
     });
-    delayed.into_values().min()
+    delayed.into_values().chain(retry_ends).min()
+}
+
+/// Returns for how much longer a drained copy stays out of service discovery although its machine reports an error.
+fn time_for_retry(cluster: &ClusterState, copy: &CopyKey, assignment: &AssignmentRecord) -> Option<Duration> {
+    let left = (assignment.drain_time() + AGENT_RETRY_TIME).saturating_sub(*cluster.unlisted_for.get(copy)?);
+    (!left.is_zero()).then_some(left)
 }
 
 /// Returns whether one of two units on a machine may need the other, so that they must stop together.

@@ -1,5 +1,6 @@
 //! Tests of assignment planning.
 
+use muster_cluster::{CopyStatus, Health, Lag};
 use muster_model::options::UnitOptions;
 use muster_model::records::unit::{PartitionPolicy, PlacementRecord};
 
@@ -112,6 +113,28 @@ fn accept_template_is_assigned_with_its_socket() {
         changes.iter().map(of).collect::<Vec<_>>(),
         expected.map(|(name, desired)| (name.into(), Some(desired)))
     );
+}
+
+#[test]
+fn a_drained_copy_with_an_error_returns_to_discovery_only_after_its_agent_has_retried() {
+    let mut cluster = cluster(DesiredUnitState::Launched, Some("m1"));
+    let (name, running) = (unit("a.service"), assignment_record(DesiredUnitState::Launched, None));
+    let withdrawn = AssignmentRecord { withdrawn: Some(running.hash.clone()), ..running.clone() };
+    cluster.assignments.insert(id("m1"), [(name.clone(), Some(withdrawn))].into());
+    let status = CopyStatus {
+        health: Health::Serving { pid: None },
+        lag: Lag { placement: true, ..Lag::default() },
+        is_withdrawn: true,
+        has_error: true,
+        ..CopyStatus::UNKNOWN
+    };
+    cluster.copies.insert(name.clone(), [(id("m1"), status)].into());
+    cluster.unlisted_for.insert((name.clone(), id("m1")), running.drain_time());
+    let changes = plan_assignments(&cluster);
+    assert_eq!(changes.to_write, []);
+    let retry_time = changes.next_stop_after.expect("a time for the next plan");
+    cluster.unlisted_for.insert((name, id("m1")), running.drain_time() + retry_time);
+    assert_eq!(apply(&mut cluster), [("m1".into(), Some(running))]);
 }
 
 #[test]
