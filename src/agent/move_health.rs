@@ -10,6 +10,8 @@ use muster_model::withdrawal::DrainTimer;
 const MIN_HEALTHY_TIME: Duration = Duration::from_secs(3);
 /// Replaces [`MIN_HEALTHY_TIME`] for a copy that has already crashed.
 const MIN_HEALTHY_TIME_AFTER_CRASH: Duration = Duration::from_secs(10);
+/// Time for which an old copy that is warming up is withdrawn. Its first heartbeat may already be on its way.
+const WARM_UP_DRAIN_TIME: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum MoveVerdict {
@@ -96,12 +98,15 @@ impl MoveProgress {
         self.may_have_clients |= old.has_heartbeat
             || old.health == Health::Starting(StartStage::Unchecked)
             || old.health.is_serving() && self.had_heartbeat;
-        if self.may_have_clients
-            && self.drain.observe(old.has_heartbeat, now).is_none_or(|time| time < drain_time)
-        {
-            return MoveVerdict::Draining;
+        let drain_time = match old.health {
+            _ if self.may_have_clients => drain_time,
+            Health::Starting(StartStage::WarmingUp) => drain_time.min(WARM_UP_DRAIN_TIME),
+            _ => return MoveVerdict::Complete,
+        };
+        match self.drain.observe(old.has_heartbeat, now).is_some_and(|time| time >= drain_time) {
+            true => MoveVerdict::Complete,
+            false => MoveVerdict::Draining,
         }
-        MoveVerdict::Complete
     }
 
     fn failure(&self, policy: &UpdatePolicy, now: Duration) -> Option<String> {
@@ -182,6 +187,18 @@ mod tests {
         assert_eq!(outcome(0, Health::Unhealthy, |_| Health::Unhealthy), (None, Some(3)));
         assert_eq!(outcome(0, RESTARTING, |_| RESTARTING), (None, Some(0)));
         assert_eq!(outcome(0, STARTING, |_| EXITED), (None, None));
+    }
+
+    #[test]
+    fn an_old_copy_that_passes_its_first_check_at_the_last_moment_keeps_serving() {
+        let warming = CopyStatus { health: Health::Starting(StartStage::WarmingUp), ..CopyStatus::UNKNOWN };
+        let listed = CopyStatus { health: HEALTHY, has_heartbeat: true, ..CopyStatus::UNKNOWN };
+        for (old, verdict) in [(warming, Some(MoveVerdict::Complete)), (listed, None)] {
+            let progress = &mut MoveProgress::new(0);
+            assert_eq!(observe(progress, warming, warming.health, 0), None);
+            assert_eq!(observe(progress, warming, warming.health, 3), Some(MoveVerdict::Draining));
+            assert_eq!(observe(progress, old, warming.health, 4), verdict);
+        }
     }
 
     #[test]
