@@ -446,3 +446,16 @@ fn a_replica_that_is_scaled_away_during_its_warm_up_is_withdrawn_first() {
         until("the withdrawal", |world| world.store.read(&key).is_some_and(is_withdrawn)).await;
     });
 }
+
+#[test]
+fn an_old_copy_stays_out_of_discovery_if_its_unit_returns_during_its_stop() {
+    check(async || {
+        start(WEB).await;
+        let (unit, home) = (name("web@1.service"), machine_of("web@1.service"));
+        at_next("systemd StopUnit web@1.service", DelayRequest(seconds(1)));
+        run(Unit(unit.clone(), Do::Move((home + 1) % 3))).await;
+        until("the stop", |world| world.faults.triggers.is_empty()).await;
+        with(|world| world.history.services.forget_faults());
+        run(Unit(unit, Do::Move(home))).await;
+    });
+}

@@ -87,7 +87,7 @@ impl UnitDriver {
                     drift,
                     finished,
                     failed_moves,
-                    withdrawn: self.pending_moves.is_withdrawn(unit),
+                    withdrawn: self.is_withdrawn_for_move(unit),
                     stopped_with,
                     was_stopped: status.active.is_inactive()
                         && completed.is_some_and(|it| it.request.launched)
@@ -111,6 +111,13 @@ impl UnitDriver {
             .collect();
         self.add_unknown_states(&mut states);
         self.send_states(states);
+    }
+
+    /// The stop that ends a move is carried out even if the unit returns meanwhile, so the copy stays withdrawn until then.
+    fn is_withdrawn_for_move(&self, unit: &UnitName) -> bool {
+        let was_withdrawn = || self.context.states.borrow().get(unit).is_some_and(|state| state.withdrawn);
+        self.pending_moves.is_withdrawn(unit)
+            || self.units[unit].job.as_ref().is_some_and(|job| !job.is_start) && was_withdrawn()
     }
 
     /// Publishes an "unknown" state rather than none. The scheduler takes a missing state as proof that the unit does
