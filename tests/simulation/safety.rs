@@ -14,6 +14,7 @@ use muster_model::records::run::{ExecutionOutcome, ExecutionRecord, RUNS_DIR, Ru
 use muster_model::records::unit::{
     AssignmentRecord, DesiredUnitState, PlacementRecord, UnitRecord, UnitState,
 };
+use muster_model::withdrawal::{MachineWithdrawal, withdrawal_key};
 use muster_model::{self as model, replicas};
 use muster_reboot::patch::driver::DriverVerb;
 
@@ -321,9 +322,11 @@ impl World {
         let has_its_turn = |it: AssignmentRecord| {
             is_launched(&it) && (it.hash != spec.hash || it.withdrawn.is_some() && it.restart > 0)
         };
-        self.history
-            .disrupted
-            .insert(unit.clone(), origin == Origin::Agent && assignment.is_some_and(has_its_turn));
+        // An update costs nothing if a reboot has already taken the copy out of service.
+        let withdrawal = self.store.read::<MachineWithdrawal>(&withdrawal_key(&id(number)));
+        let is_withheld = withdrawal.is_some_and(|withdrawal| withdrawal.units.contains_key(unit));
+        let is_update = origin == Origin::Agent && !is_withheld && assignment.is_some_and(has_its_turn);
+        self.history.disrupted.insert(unit.clone(), is_update);
         let down: BTreeMap<_, _> =
             self.history.disrupted.iter().filter(|(other, _)| other.template() == unit.template()).collect();
         let limit = self
