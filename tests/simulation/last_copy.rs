@@ -10,10 +10,11 @@ use serde_json::Value;
 use muster_base::ids::UnitName;
 use muster_model::records::reboot::RebootGroup;
 use muster_model::records::unit::{DesiredUnitState, PlacementRecord, UnitRecord};
+use muster_model::withdrawal::{MachineWithdrawal, parse_withdrawal_key};
 use muster_model::{self as model, replicas};
 
 use crate::availability::REPORT_DELAY;
-use crate::machine::id;
+use crate::machine::{id, number_of};
 use crate::safety::History;
 use crate::systemd::spec::Spec;
 use crate::systemd::{Origin, name};
@@ -30,6 +31,10 @@ pub struct LastCopyHistory {
     pub accepted_outages: BTreeSet<UnitName>,
     /// When a step of each unit was first seen to wait for a repair.
     blocked_since: BTreeMap<UnitName, Duration>,
+    /// Until when each preempted unit has had no room; `Duration::MAX` while that lasts.
+    roomless_until: BTreeMap<UnitName, Duration>,
+    /// When the scheduler admitted the present reboot of each machine.
+    admitted_at: BTreeMap<usize, Duration>,
 }
 
 /// A unit, with its machine if it is global. The two copies of a moving unit are one member.
@@ -88,6 +93,24 @@ impl World {
         self.history.last_copies.redundant.extend(service);
     }
 
+    /// Notes the changes of the store that decide what a step had to wait for when it was admitted.
+    pub fn observe_admission_key(&mut self, key: &str) {
+        let history = &mut self.history.last_copies;
+        if let Some(number) = parse_withdrawal_key(key).map(|machine| number_of(&machine)) {
+            match self.store.read::<MachineWithdrawal>(key).is_some_and(|record| record.waits_for.is_none()) {
+                true => drop(history.admitted_at.entry(number).or_insert(now())),
+                false => drop(history.admitted_at.remove(&number)),
+            }
+        } else if let Some(unit) = model::parse_unit_key(key).filter(|unit| key == model::placement_key(unit))
+        {
+            let placement = self.store.read::<PlacementRecord>(key);
+            let is_roomless = placement
+                .is_some_and(|placement| placement.machine.is_none() && placement.preempted.is_some());
+            let until = history.roomless_until.entry(unit).or_default();
+            *until = if is_roomless { Duration::MAX } else { now().min(*until) };
+        }
+    }
+
     /// Checks the stop of a healthy copy by the agent or by a reboot.
     pub fn check_last_copy(&self, number: usize, unit: &UnitName, origin: Origin, spec: &Spec) {
         let History { last_copies, services, .. } = &self.history;
@@ -100,8 +123,11 @@ impl World {
             ((unit.clone(), spec.text.contains("Global=").then_some(number)), self.wanted_members(&service));
         let is_ordered = |(unit, _): &Member| services.is_ordered(unit, self.faults.end);
         let healthy_at = self.history.copies.get(&(number, unit.clone())).map(|copy| copy.healthy_at);
+        let reboot_admitted_at = last_copies.admitted_at.get(&number).filter(|_| origin == Origin::Shutdown);
+        let admitted_at = reboot_admitted_at.copied().unwrap_or(now());
         let is_excepted = !services.is_faultless_since(now())
-            || spec.text.contains("HealthCheck=") && healthy_at.is_some_and(|at| now() < at + REPORT_DELAY)
+            || spec.text.contains("HealthCheck=")
+                && healthy_at.is_some_and(|at| admitted_at < at + REPORT_DELAY)
             || !wanted.contains(&member)
                 && wanted
                     .iter()
@@ -112,14 +138,13 @@ impl World {
                 .edges_changed_at
                 .is_some_and(|at| member.1.is_some() && now() < at + REPAIR_TIMEOUT)
             || last_copies.accepted_outages.contains(unit);
-        // A reboot cannot wait for a copy on its own machine, nor a preemption for one that has no room.
+        // A reboot cannot wait for a copy on its own machine, nor any step for one that had no room when it was admitted.
         let can_stand_in = |(other, global_on): &&Member| {
-            let placement = self.store.read::<PlacementRecord>(&model::placement_key(other));
             let has_copy_here =
                 global_on.is_none() && self.machines[number].manager.units.contains_key(other);
             let is_here = has_copy_here || global_on.or(self.placed_on(other)) == Some(number);
             !(origin == Origin::Shutdown && is_here)
-                && placement.is_none_or(|it| it.machine.is_some() || it.preempted.is_none())
+                && last_copies.roomless_until.get(other).is_none_or(|until| *until <= admitted_at)
         };
         let others = Vec::from_iter(wanted.iter().filter(|other| **other != member).filter(can_stand_in));
         require!(

@@ -381,6 +381,7 @@ impl World {
         self.check_condition_write(key, before);
         self.note_move_request(key);
         self.observe_service_key(key);
+        self.observe_admission_key(key);
         if let Some((machine, unit)) = model::parse_assignment_key(key) {
             let (old, new) = (parse::<AssignmentRecord>(before), self.store.read(key));
             let request = |it: &Option<AssignmentRecord>| {
