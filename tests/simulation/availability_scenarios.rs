@@ -3,6 +3,7 @@
 use muster_model::records::reboot::{RebootGroup, RebootRecord};
 use muster_model::records::unit::AssignmentRecord;
 use muster_model::unit_assignment_key;
+use muster_reboot::patch::driver::DriverVerb;
 
 use crate::faults::CallFault::DelayRequest;
 use crate::faults::Fault::*;
@@ -457,5 +458,21 @@ fn an_old_copy_stays_out_of_discovery_if_its_unit_returns_during_its_stop() {
         until("the stop", |world| world.faults.triggers.is_empty()).await;
         with(|world| world.history.services.forget_faults());
         run(Unit(unit, Do::Move(home))).await;
+    });
+}
+
+#[test]
+fn a_reboot_drains_a_copy_whose_successor_appears_during_the_installation() {
+    check_with(Setup { drains_before_reboot: false, ..usual() }, async || {
+        launch(&[WEB]).await;
+        wait(130).await;
+        run(Publish).await;
+        run(Operation::start_patching(5)).await;
+        until("the installation", |world| world.running_verb(1) == Some(DriverVerb::Install)).await;
+        // The successors pass their checks less than a second before the driver ends.
+        wait(5).await;
+        run(Drain(1, true)).await;
+        wait(60).await;
+        run(Drain(1, false)).await;
     });
 }

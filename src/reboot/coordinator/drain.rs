@@ -92,7 +92,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
         match Box::pin(self.check_patch_request(reboot)).await? {
             Some(event) => Ok(event),
-            None => Box::pin(self.install(reboot)).await,
+            None => Box::pin(self.install(reboot, withdrawn)).await,
         }
     }
 

@@ -1,7 +1,9 @@
 //! Installs a patch rollout's updates between the drain and the shutdown.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use muster_base::ids::UnitName;
 use muster_model::records::reboot::PatchStep;
 
 use super::{ActiveReboot, RebootCoordinator};
@@ -31,8 +33,12 @@ impl<H: RebootHost> RebootCoordinator<H> {
     }
 
     /// Runs the installation, which nothing aborts. A reboot follows only if it is needed and still allowed; the
-    /// health checks follow in any case.
-    pub(super) async fn install(&self, reboot: &mut ActiveReboot) -> Result<RebootEvent, RebootError> {
+    /// health checks follow in any case. `withdrawn` has the units that have already left service discovery.
+    pub(super) async fn install(
+        &self,
+        reboot: &mut ActiveReboot,
+        mut withdrawn: BTreeSet<UnitName>,
+    ) -> Result<RebootEvent, RebootError> {
         if !reboot.record.is_installing() || reboot.needs_write {
             reboot.record.patch = Some(PatchStep::Installing);
             reboot.record.set_blocker(None);
@@ -40,6 +46,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
         if let Some(installer) = &self.installer
             && installer.install().await?
+            && Box::pin(self.wait_for_late_withdrawals(reboot, &mut withdrawn)).await?.is_none()
             && self.context.check_pause_and_window(&reboot.record).await?.is_ok()
         {
             return Ok(RebootEvent::Drained);

@@ -269,7 +269,9 @@ impl<H: RebootHost> RebootCoordinator<H> {
             RebootPhase::Idle => RebootEvent::Requested,
             RebootPhase::WaitingForWindow => self.wait_for_window(active).await?,
             RebootPhase::WaitingForLock => self.wait_for_lock(active).await?,
-            RebootPhase::Draining if active.record.is_installing() => Box::pin(self.install(active)).await?,
+            RebootPhase::Draining if active.record.is_installing() => {
+                Box::pin(self.install(active, Default::default())).await?
+            }
             RebootPhase::Draining => self.drain(active).await?,
             RebootPhase::Leaving => self.shut_down(active).await?,
             RebootPhase::Back => self.run_post_boot_phase(active).await?,

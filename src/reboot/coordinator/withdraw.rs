@@ -161,7 +161,10 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 }
             };
             self.set_wait_reason(reboot, blocker).await?;
-            if last_check.elapsed() >= self.context.settings().check_interval {
+            // The health checks must follow an installation, so nothing aborts the short wait after it.
+            if last_check.elapsed() >= self.context.settings().check_interval
+                && !reboot.record.is_installing()
+            {
                 last_check = Instant::now();
                 if let Some(event) = self.check_for_abort(reboot, StuckMachineSearchScope::Holders).await? {
                     return Ok(Some(event));
