@@ -31,8 +31,9 @@ pub struct LastCopyHistory {
     pub accepted_outages: BTreeSet<UnitName>,
     /// When a step of each unit was first seen to wait for a repair.
     blocked_since: BTreeMap<UnitName, Duration>,
-    /// Until when each preempted unit has had no room; `Duration::MAX` while that lasts.
-    roomless_until: BTreeMap<UnitName, Duration>,
+    /// Since when a step can wait for each placed unit: it exists, and is not preempted without room. `Duration::MAX` while
+    /// it has none.
+    awaitable_since: BTreeMap<UnitName, Duration>,
     /// When the scheduler admitted the present reboot of each machine.
     admitted_at: BTreeMap<usize, Duration>,
 }
@@ -104,10 +105,14 @@ impl World {
         } else if let Some(unit) = model::parse_unit_key(key).filter(|unit| key == model::placement_key(unit))
         {
             let placement = self.store.read::<PlacementRecord>(key);
+            if placement.is_none() {
+                history.awaitable_since.remove(&unit);
+                return;
+            }
             let is_roomless = placement
                 .is_some_and(|placement| placement.machine.is_none() && placement.preempted.is_some());
-            let until = history.roomless_until.entry(unit).or_default();
-            *until = if is_roomless { Duration::MAX } else { now().min(*until) };
+            let since = history.awaitable_since.entry(unit).or_insert(now());
+            *since = if is_roomless { Duration::MAX } else { now().min(*since) };
         }
     }
 
@@ -138,13 +143,14 @@ impl World {
                 .edges_changed_at
                 .is_some_and(|at| member.1.is_some() && now() < at + REPAIR_TIMEOUT)
             || last_copies.accepted_outages.contains(unit);
-        // A reboot cannot wait for a copy on its own machine, nor any step for one that had no room when it was admitted.
+        // A reboot cannot wait for a copy on its own machine, nor any step for one that did not exist or had no room
+        // when it was admitted.
         let can_stand_in = |(other, global_on): &&Member| {
             let has_copy_here =
                 global_on.is_none() && self.machines[number].manager.units.contains_key(other);
             let is_here = has_copy_here || global_on.or(self.placed_on(other)) == Some(number);
             !(origin == Origin::Shutdown && is_here)
-                && last_copies.roomless_until.get(other).is_none_or(|until| *until <= admitted_at)
+                && last_copies.awaitable_since.get(other).is_none_or(|since| *since <= admitted_at)
         };
         let others = Vec::from_iter(wanted.iter().filter(|other| **other != member).filter(can_stand_in));
         require!(
