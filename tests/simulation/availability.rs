@@ -165,10 +165,12 @@ impl World {
             Origin::Shutdown => self.history.locked_at(number),
             _ => self.history.assigned_at(number, unit),
         };
+        // Only a placed unit moves, so only its copies succeed each other.
+        let is_placed = !is_global && unit.as_str() != LOCAL_UNIT;
         let is_listed = |peer: &CopyId| {
             let listing = self.history.services.listings.get(peer);
             listing.is_some_and(|(entered, left)| {
-                left.is_none() && (peer.1 == *unit && !is_global || *entered + CLIENT_DELAY < began_at)
+                left.is_none() && (peer.1 == *unit && is_placed || *entered + CLIENT_DELAY < began_at)
             })
         };
         require!(
