@@ -1,13 +1,19 @@
 //! Backups and restores of the model's store, with the merge of `muster restore`. Unlike the command, it is atomic.
 
+use std::time::Duration;
+
 use muster_cluster::restore::{MERGED_DIRS, RestoreMerge};
 use muster_keyspace::backup::{BackupEncoder, BackupInfo, BackupReader, BackupSummary};
 use muster_keyspace::{Command, RestoreStep};
 use muster_model::tree::StoredNodes;
 use muster_store::backup::edited::{EditedBackup, read_nodes};
 
+use crate::faults::Fault;
 use crate::operations::UnitOperation;
-use crate::world::World;
+use crate::world::{World, seconds};
+
+/// Time for which the machines reach no store while a lost one is replaced.
+const REPLACEMENT_TIME: Duration = seconds(10);
 
 fn decode(file: &[u8]) -> (BackupSummary, Vec<Vec<u8>>) {
     let (mut reader, mut chunks) = (BackupReader::default(), Vec::new());
@@ -80,6 +86,7 @@ impl World {
         self.history.requested_at.values_mut().for_each(|time| *time = Default::default());
         if is_store_lost {
             self.history.forget_generations();
+            self.inject(0, Fault::Outage(REPLACEMENT_TIME));
         }
     }
 }
