@@ -8,12 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_model::records::budget::MaxUnavailable;
-use muster_model::records::unit::UnitRecord;
 use muster_model::withdrawal::{LastCopyWait, PlannedStepKind};
 
 use super::services::{CopyKind, CopyRole, ServiceCopy, ServiceName, Services};
 use crate::cluster::{ClusterState, CopyKey};
-use crate::plan::{PlacementAction, plan};
 use crate::planner::homes::hostname;
 
 /// A step that takes copies out of service.
@@ -94,24 +92,6 @@ impl ServiceGate {
         let others = cluster.copies.iter().filter(|(_, copies)| copies.contains_key(id));
         let copies = serving.cloned().chain(others.map(|(unit, _)| (unit.clone(), id.clone())));
         PlannedStep { kind, copies: copies.collect(), is_ordered: false }
-    }
-
-    /// Predicts what a reboot of machine `id` would have to wait for. With `drains`, the copies that can hand over to a
-    /// successor elsewhere do not count.
-    pub fn reboot_wait(&self, cluster: &ClusterState, id: &MachineId, drains: bool) -> Option<LastCopyWait> {
-        let mut step = self.machine_step(cluster, PlannedStepKind::Reboot, id);
-        if drains && self.check(cluster, &step).is_some() {
-            let mut draining = cluster.clone();
-            draining.machines.entry(id.clone()).and_modify(|machine| machine.will_reboot = true);
-            for action in plan(&draining) {
-                if let PlacementAction::Place { unit, .. } = action
-                    && cluster.units.get(&unit).is_some_and(UnitRecord::may_overlap)
-                {
-                    step.copies.remove(&(unit, id.clone()));
-                }
-            }
-        }
-        self.check(cluster, &step)
     }
 
     fn services(&self, cluster: &ClusterState) -> &Services {
