@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
 use openraft::async_runtime::WatchReceiver;
@@ -54,8 +54,6 @@ pub struct RaftNode {
     pub(super) election_timeout: Duration,
     pub(super) tasks: NodeTasks,
     pub housekeeping_timer: HousekeepingTimer,
-    /// The latest term in which this node began a leadership transfer; 0 if none.
-    pub(super) leader_transfer_term: AtomicU64,
     /// The term whose leader has just been seen to crash; 0 if none.
     pub(super) crashed_leader_term: AtomicU64,
 }
@@ -145,7 +143,6 @@ impl RaftNode {
             election_timeout: settings.election_timeout,
             tasks,
             housekeeping_timer: timer,
-            leader_transfer_term: AtomicU64::new(0),
             crashed_leader_term: AtomicU64::new(0),
         }))
     }
@@ -402,7 +399,7 @@ impl RaftNode {
     pub(super) async fn propose_as_leader(&self, batch_id: BatchId, commands: Bytes) -> PeerResponse {
         // Refuse the proposal if the quorum is lost. An appended entry could not be committed now, but might still take
         // effect later.
-        if self.has_lost_quorum() {
+        if self.has_lost_quorum() || self.leader().is_none() {
             return PeerResponse::NoQuorum;
         }
         if tokio::time::timeout(FULL_LOG_WAIT_TIMEOUT, self.log.disk_limit().wait_below_limit())
@@ -426,11 +423,8 @@ impl RaftNode {
     /// Returns the read index once a quorum has confirmed this node's leadership.
     pub(super) async fn read_index_as_leader(&self) -> PeerResponse {
         let read = match self.raft.with_raft_state(UnconfirmedRead::from_state).await {
-            // Refuse reads for the rest of the term once a leadership transfer has begun. If the transfer fails,
-            // openraft recovers only through a new election. The heartbeats sent for reads would keep followers from
-            // starting that election.
-            Ok(Some(read)) if read.term() > self.leader_transfer_term.load(Ordering::Acquire) => read,
-            Ok(_) => return PeerResponse::NotLeader(self.leader()),
+            Ok(Some(read)) => read,
+            Ok(None) => return PeerResponse::NotLeader(self.leader()),
             Err(error) => return PeerResponse::Failed(error.to_string()),
         };
         let clock = self.state.clock().reading();

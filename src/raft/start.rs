@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 
 use super::leader::ticker::Ticker;
-use super::leader::{crash, election, ping, reachability};
+use super::leader::{crash, election, ping};
 use super::membership::{reconcile, record_bootstrap, rejection_monitor};
 use super::node::RaftNode;
 use super::settings::RaftSettings;
@@ -39,7 +39,6 @@ impl RaftNode {
                 election::run_heartbeat_timer(node.clone(), settings.heartbeat_interval, heartbeat_ticker),
             );
             node.spawn_supervised("leader crash detection", crash::run(node.clone()));
-            node.spawn_supervised("the leader's reachability check", reachability::run(node.clone()));
             node.spawn_supervised("the member ping task", ping::run(node.clone()));
             node.spawn_supervised("membership reconciliation", reconcile::run(node.clone()));
             node.spawn_supervised("removal detection", rejection_monitor::run(node.clone()));

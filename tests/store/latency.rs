@@ -189,7 +189,7 @@ mod privileged {
     }
 
     #[test]
-    fn a_leader_whose_port_keeps_refusing_its_followers_hands_over() {
+    fn a_leader_whose_port_keeps_refusing_its_followers_steps_down() {
         let Some(network) = Network::enter_new(3) else { return };
         let cluster = Cluster::start_on(&network, &[]);
         let place = cluster.leader();
@@ -199,14 +199,14 @@ mod privileged {
         let [one, other] = followers.map(|follower| &cluster.nodes[follower]);
         wait_for("a write", TIMEOUT, || one.request("PUT", "/v2/keys/k", Some("value=1")).status < 300);
         write_and_read(other, one, "refused");
-        assert!(leader.log().contains("handing over leadership"), "{}", leader.log());
+        assert!(leader.log().contains("too few followers can connect"), "{}", leader.log());
         network.reset_connections(&[], port);
         wait_for("the former leader", TIMEOUT, || leader.is_healthy());
         write_and_read(leader, other, "healed");
     }
 
     #[test]
-    fn a_leader_serves_again_if_no_follower_can_take_over() {
+    fn a_leader_keeps_serving_if_no_follower_can_take_over() {
         let Some(network) = Network::enter_new(3) else { return };
         let cluster = Cluster::start_on(&network, &[]);
         let place = cluster.leader();
@@ -215,8 +215,10 @@ mod privileged {
         let losses = followers.map(|from| (0..3).map(move |to| Loss { from, to, percent: 100 }));
         let ports = format!("{{ {} }}", Vec::from_iter(cluster.nodes.iter().map(peer_port)).join(", "));
         network.reset_connections(&losses.into_iter().flatten().collect::<Vec<_>>(), ports);
-        wait_for("the hand-over", TIMEOUT, || leader.log().contains("handing over leadership"));
+        // The follower gives up after 7 s, longer than the leader takes to step down.
+        assert!(cluster.nodes[followers[0]].request("GET", "/v2/keys/", None).status >= 500);
         wait_for("a write", TIMEOUT, || leader.request("PUT", "/v2/keys/k", Some("value=1")).status < 300);
+        assert!(!leader.log().contains("too few followers can connect"), "{}", leader.log());
     }
 
     #[test]

@@ -10,6 +10,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{Fatal, RaftError};
 use openraft::raft::{TransferLeaderRequest, VoteResponse};
 
+use super::check_quorum::QuorumCheck;
 use super::ticker::Ticker;
 use crate::node::RaftNode;
 use crate::peer::wire::VoteRequest;
@@ -17,6 +18,10 @@ use crate::types::{RaftVote, TypeConfig};
 
 /// Longest time between two updates of the cluster clock on the leader.
 const MAX_CLOCK_UPDATE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Number of campaigns in a row that a member leaves to a voter with better links. Then it campaigns itself, because that
+/// voter's log may be too short to win.
+const MAX_SKIPPED_CAMPAIGNS: u32 = 8;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum VoteRequestKind {
@@ -31,12 +36,13 @@ pub(crate) async fn run_election_timer(node: Arc<RaftNode>) {
     // Count failed elections as the number of terms since the last term that had a leader.
     let mut vote = node.vote();
     let mut last_led_term = vote.leader_id.term;
+    let mut skipped_campaigns = 0;
     if node.voters() == [node.identity.member].into() && campaign(&node).await.is_err() {
         return;
     }
     loop {
         if node.vote() != vote {
-            (vote, reset_at) = (node.vote(), Instant::now());
+            (vote, reset_at, skipped_campaigns) = (node.vote(), Instant::now(), 0);
         }
         if vote.committed {
             last_led_term = vote.leader_id.term;
@@ -62,15 +68,19 @@ pub(crate) async fn run_election_timer(node: Arc<RaftNode>) {
         // A timer that fires very late means that this process was suspended. Do not start an election then, because the
         // leader's messages may be waiting unread in the socket.
         let was_suspended = vote.committed && reset_at > due + timeouts.quorum_loss_timeout();
-        if !was_suspended && campaign(&node).await.is_err() {
+        if skipped_campaigns < MAX_SKIPPED_CAMPAIGNS && node.is_another_voter_better_linked() {
+            skipped_campaigns += 1;
+        } else if !was_suspended && campaign(&node).await.is_err() {
             return;
         }
     }
 }
 
-/// Sends a heartbeat every `interval` and advances the cluster clock while this node leads. Runs until Raft ends.
+/// While this node leads, checks its quorum and sends a heartbeat every `interval`, and advances the cluster clock. Runs
+/// until Raft ends.
 pub(crate) async fn run_heartbeat_timer(node: Arc<RaftNode>, interval: Duration, mut ticker: Ticker) {
     let ticks_per_heartbeat = interval.div_duration_f64(MAX_CLOCK_UPDATE_INTERVAL).ceil() as u32;
+    let mut quorum_check = QuorumCheck::new(&node);
     let mut metrics = node.raft().server_metrics();
     loop {
         while !node.is_leader() {
@@ -78,7 +88,9 @@ pub(crate) async fn run_heartbeat_timer(node: Arc<RaftNode>, interval: Duration,
                 return;
             }
         }
-        if node.raft().trigger().heartbeat().await.is_err() {
+        if quorum_check.run(&node, interval).await.is_err()
+            || node.raft().trigger().heartbeat().await.is_err()
+        {
             return;
         }
         for _ in 0..ticks_per_heartbeat {

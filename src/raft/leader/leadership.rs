@@ -1,7 +1,6 @@
 //! Leadership queries and leadership transfer.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use openraft::ServerState;
@@ -112,7 +111,6 @@ impl RaftNode {
         let until = Instant::now() + limit;
         while self.leader() == Some(me) {
             let Some(heir) = self.best_successor(heirs) else { return false };
-            self.leader_transfer_term.store(self.vote().leader_id.term, Ordering::Release);
             if self.raft().trigger().transfer_leader(heir).await.is_err() {
                 return false;
             }

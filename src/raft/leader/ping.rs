@@ -1,4 +1,5 @@
-//! Pings every other member to measure the round trip. This also keeps open the connections that an election needs.
+//! Pings every other member to measure the round trip and to learn about its links. This also keeps open the connections
+//! that an election needs.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -12,7 +13,7 @@ use crate::node::RaftNode;
 use crate::peer::dial::CONNECT_TIMEOUT;
 use crate::peer::network::TrafficClass;
 use crate::peer::round_trips::PingResult;
-use crate::peer::wire::PeerRequest;
+use crate::peer::wire::{LinkReport, PeerRequest};
 use crate::types::Peer;
 
 const PING_RETRY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -160,7 +161,8 @@ async fn ping(node: &RaftNode, id: u64, peer: &Peer) -> io::Result<Duration> {
     control.get_or_connect().await?;
     node.peers.channel(id, peer, TrafficClass::Log).connect_in_background();
     let sent_at = Instant::now();
-    control.call(&PeerRequest::Belong, CONNECT_TIMEOUT).await?;
+    let response = control.call(&PeerRequest::Belong, CONNECT_TIMEOUT).await?;
+    node.peers.round_trips().record_link_report(id, LinkReport::from_response(&response));
     Ok(sent_at.elapsed())
 }
 

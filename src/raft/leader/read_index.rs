@@ -49,10 +49,6 @@ impl UnconfirmedRead {
         Some(Self { index, vote, membership: state.membership_state.effective().clone() })
     }
 
-    pub(crate) fn term(&self) -> u64 {
-        self.vote.leader_id.term
-    }
-
     /// Confirms that this node is still the leader by sending a heartbeat to the voters. Returns the read index once a
     /// quorum has accepted the heartbeat. The caller must apply a timeout.
     ///

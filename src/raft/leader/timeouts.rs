@@ -8,6 +8,9 @@ const MAX_BACKOFF_DOUBLINGS: u32 = 5;
 /// Number of times that a follower campaigns early after its leader has crashed.
 const CAMPAIGNS_AFTER_CRASH: u32 = 3;
 
+/// Lower bound of [`RaftTimeouts::link_timeout`]. It spans several pings.
+const MIN_LINK_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// Computes the timeouts between members from the configured election timeout and the measured round-trip time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftTimeouts {
@@ -67,7 +70,8 @@ impl RaftTimeouts {
         self.add_latency_allowance(self.election_timeout / 2)
     }
 
-    /// Returns how long the leader waits for a quorum's acknowledgement before it refuses writes.
+    /// Returns how long the leader waits for a quorum's acknowledgement before it refuses writes. It steps down
+    /// after as long again.
     pub fn quorum_loss_timeout(self) -> Duration {
         self.add_latency_allowance(self.election_timeout)
     }
@@ -75,6 +79,11 @@ impl RaftTimeouts {
     /// Time without a message after which a member counts as unreachable.
     pub fn member_loss_timeout(self) -> Duration {
         self.add_latency_allowance(self.election_timeout * 2)
+    }
+
+    /// Time without an answer to a ping after which a member's link counts as broken.
+    pub fn link_timeout(self) -> Duration {
+        self.member_loss_timeout().max(MIN_LINK_TIMEOUT)
     }
 
     /// Returns the range of the random delay added to election timeouts. The range grows with the round trip, because

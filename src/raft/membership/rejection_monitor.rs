@@ -32,10 +32,9 @@ pub(crate) async fn run(node: Arc<RaftNode>) {
         if !members.is_empty() {
             node.peers.update_members(&members);
         }
-        // A leader that was removed while unreachable still acts as leader, so a leader must check its quorum.
-        let has_leader_contact = node.statistics().leader_contact_age()
-            < HOUSEKEEPING_INTERVAL.max(node.timeouts().member_loss_timeout());
-        let has_contact = if node.is_leader() { node.healthy_leader().is_some() } else { has_leader_contact };
+        let has_contact = node.is_leader()
+            || node.statistics().leader_contact_age()
+                < HOUSEKEEPING_INTERVAL.max(node.timeouts().member_loss_timeout());
         let (registry, me) = (node.peers.registry(), node.identity().member);
         // If this node has rejected itself, it dialed a peer's address and reached its own listener. A leader knows the
         // current addresses, so this leader must be listening at an address that belongs to another member.

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
 
 use muster_base::util::log_throttle::LogThrottle;
 
@@ -37,8 +36,6 @@ pub(crate) enum PeerLimitError {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PeerServerState {
     counts: Arc<Mutex<PeerConnectionCounts>>,
-    /// When each member last sent a request.
-    last_requests: Arc<Mutex<BTreeMap<u64, Instant>>>,
     pub snapshot_transfers: IncomingSnapshots,
     refusal_log_throttle: Arc<LogThrottle<(IpAddr, String)>>,
     /// Throttles the logging of accept errors, by errno.
@@ -84,14 +81,6 @@ impl PeerServerState {
     /// Returns whether `member` has a connection to this node.
     pub(crate) fn is_connected(&self, member: u64) -> bool {
         self.counts.lock().expect("peer connection counts lock poisoned").members.contains_key(&member)
-    }
-
-    pub(crate) fn record_request(&self, member: u64) {
-        self.last_requests.lock().expect("last requests lock poisoned").insert(member, Instant::now());
-    }
-
-    pub(crate) fn last_request(&self, member: u64) -> Option<Instant> {
-        self.last_requests.lock().expect("last requests lock poisoned").get(&member).copied()
     }
 
     /// Decides whether to log a refused connection, with a rate limit for each address and reason. Returns `None` to

@@ -1,9 +1,11 @@
-//! The measured round trip to each other member.
+//! The results of pings: the round trip to each other member, and what it reports about its links.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::ErrorKind;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Duration;
+use std::time::{Duration, Instant};
+
+use super::wire::LinkReport;
 
 /// Minimum round-trip time at which requests are pipelined. On faster links, waiting for each reply costs little and
 /// produces larger batches.
@@ -32,6 +34,8 @@ struct PingHistory {
     /// member is unreachable.
     median: Duration,
     latest_error: Option<ErrorKind>,
+    /// The latest answer, with the time of its arrival.
+    latest_report: Option<(LinkReport, Instant)>,
 }
 
 impl RoundTripTimes {
@@ -52,6 +56,16 @@ impl RoundTripTimes {
         let mut sorted = Vec::from(history.samples.clone());
         sorted.sort_unstable();
         history.median = sorted[(sorted.len() - 1) / 2];
+    }
+
+    pub(crate) fn record_link_report(&self, id: u64, report: LinkReport) {
+        self.lock().members.entry(id).or_default().latest_report = Some((report, Instant::now()));
+    }
+
+    /// Returns the latest answer of member `id`, unless it is older than `max_age`.
+    pub(crate) fn link_report(&self, id: u64, max_age: Duration) -> Option<LinkReport> {
+        let (report, received_at) = self.lock().members.get(&id)?.latest_report?;
+        (received_at.elapsed() <= max_age).then_some(report)
     }
 
     /// Returns the median round-trip time to member `id`, or an error if the latest ping failed. Returns `None` before

@@ -244,7 +244,9 @@ async fn serve_requests(
                     sink.send(encode(number, &refusal)?).await?;
                     continue;
                 }
-                record_request(node, hello, &request, bytes);
+                if matches!(request, PeerRequest::Append { .. }) {
+                    node.statistics().record_append_received(bytes);
+                }
                 match request {
                     PeerRequest::Chunk { id, offset, data } => {
                         let received = incoming.receive_chunk(id, offset, &data).await;
@@ -261,7 +263,7 @@ async fn serve_requests(
                     request => {
                         let (node, order) = (node.clone(), order.clone());
                         open_bytes += bytes;
-                        open.push(async move { (number, bytes, handle_request(&node, &order, request).await) });
+                        open.push(async move { (number, bytes, handle_request(&node, hello, &order, request).await) });
                     }
                 }
             }
@@ -275,14 +277,6 @@ async fn serve_requests(
                 SinkExt::<Bytes>::flush(&mut sink).await?;
             }
         }
-    }
-}
-
-fn record_request(node: &RaftNode, hello: &HandshakeRequest, request: &PeerRequest, bytes: usize) {
-    if matches!(request, PeerRequest::Append { .. }) {
-        node.statistics().record_append_received(bytes);
-    } else if !hello.is_anonymous() {
-        node.connections.record_request(hello.identity.member);
     }
 }
 
@@ -401,7 +395,12 @@ fn refusal_response(
         .then(|| PeerResponse::Dismissed(build_rejection(node, RejectionReason::LostEntries)))
 }
 
-async fn handle_request(node: &RaftNode, order: &AppendOrderLock, request: PeerRequest) -> PeerResponse {
+async fn handle_request(
+    node: &RaftNode,
+    hello: &HandshakeRequest,
+    order: &AppendOrderLock,
+    request: PeerRequest,
+) -> PeerResponse {
     let failed = |error: &dyn std::fmt::Display| PeerResponse::Failed(error.to_string());
     match request {
         PeerRequest::Append { clock, entries } => {
@@ -433,7 +432,7 @@ async fn handle_request(node: &RaftNode, order: &AppendOrderLock, request: PeerR
         PeerRequest::Enter { member, folder: data_dir_id, run: start_epoch, ticket: batch_id } => {
             node.register_data_dir(member, data_dir_id, start_epoch, batch_id).await
         }
-        PeerRequest::Belong => PeerResponse::Belongs,
+        PeerRequest::Belong => node.link_report(hello.identity.member).to_response(node.identity.member),
         PeerRequest::Progress => node.progress_response(),
         PeerRequest::MoveLeader { to } => node.transfer_leadership(to).await,
         PeerRequest::Chunk { .. } | PeerRequest::Install { .. } => {
@@ -586,7 +585,7 @@ mod tests {
             assert!(is_closed(stream).await);
         }
         let answer = server.channel(member_hello()).call(&PeerRequest::Belong, TEST_TIMEOUT).await.unwrap();
-        assert!(matches!(answer, PeerResponse::Belongs));
+        assert!(wire::LinkReport::from_response(&answer).is_linked_to_quorum);
         server.shutdown().await;
     }
 

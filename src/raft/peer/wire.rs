@@ -74,7 +74,7 @@ pub(crate) enum PeerRequest {
         /// The caller's advertised peer URLs.
         peer_urls: Vec<String>,
     },
-    /// Checks that the receiver still accepts the caller as a member. Also used as a ping.
+    /// Checks that the receiver still accepts the caller as a member. Also used as a ping; see [`LinkReport`].
     Belong,
     /// Asks the leader for every member's replication progress.
     Progress,
@@ -148,6 +148,36 @@ pub(crate) enum PeerResponse {
     NotEntered(DataDirStatus),
     /// Response to `Propose`: the leader has no quorum and did not append the batch.
     NoQuorum,
+}
+
+/// The state of a member's links, as its own pings show it. It is the answer to a ping.
+///
+/// Each state is sent as a response that every version can read, and accepts as an answer to a ping. Members that do not
+/// report their links always answer `Belongs`, so their links count as working.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct LinkReport {
+    /// Whether the member that asks has answered recent pings.
+    pub reaches_caller: bool,
+    /// Whether pings are answered in both directions between the member and a quorum.
+    pub is_linked_to_quorum: bool,
+}
+
+impl LinkReport {
+    /// `sender` is the id of the member that reports.
+    pub(crate) fn to_response(self, sender: u64) -> PeerResponse {
+        match (self.reaches_caller, self.is_linked_to_quorum) {
+            (true, true) => PeerResponse::Belongs,
+            (true, false) => PeerResponse::NoQuorum,
+            (false, is_linked_to_quorum) => PeerResponse::NotLeader(is_linked_to_quorum.then_some(sender)),
+        }
+    }
+
+    pub(crate) fn from_response(response: &PeerResponse) -> Self {
+        Self {
+            reaches_caller: matches!(response, PeerResponse::Belongs | PeerResponse::NoQuorum),
+            is_linked_to_quorum: matches!(response, PeerResponse::Belongs | PeerResponse::NotLeader(Some(_))),
+        }
+    }
 }
 
 /// The encoding must not change.
@@ -299,6 +329,16 @@ mod tests {
         assert!(
             matches!(back, Ok(PeerRequest::Propose { ticket: t, commands }) if t == batch_id && commands == "abc")
         );
+    }
+
+    #[test]
+    fn link_reports_round_trip() {
+        for (reaches_caller, is_linked_to_quorum) in
+            [(false, false), (false, true), (true, false), (true, true)]
+        {
+            let report = LinkReport { reaches_caller, is_linked_to_quorum };
+            assert_eq!(LinkReport::from_response(&report.to_response(1)), report);
+        }
     }
 
     #[test]
