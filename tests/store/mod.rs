@@ -24,6 +24,7 @@ mod interruption;
 mod journal;
 mod latency;
 mod limits;
+mod links;
 mod listings;
 mod lost_data_directory;
 mod members;
