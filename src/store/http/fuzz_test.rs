@@ -3,7 +3,9 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, LazyLock};
 
+use futures_util::FutureExt;
 use serde::de::IgnoredAny;
+use tokio::io::AsyncReadExt;
 use warp::http::header::{HeaderName, HeaderValue, LOCATION};
 use warp::http::{HeaderMap, Method, Uri};
 
@@ -20,7 +22,8 @@ use super::head::RequestHead;
 use super::origin::ClientConnectionInfo;
 use super::response::KeysApiError;
 use super::router::canonical_uri;
-use super::server::target::RequestTargetRewriter;
+use super::server::authority::AuthorityHeaderRewriter;
+use super::server::target::{HTTP2_PREFACE, RequestTargetRewriter};
 
 static ORIGIN: LazyLock<Arc<ClientConnectionInfo>> = LazyLock::new(|| {
     Arc::new(ClientConnectionInfo {
@@ -33,6 +36,9 @@ static ORIGIN: LazyLock<Arc<ClientConnectionInfo>> = LazyLock::new(|| {
 
 /// Fuzzes the parsing of a raw HTTP request, with a stand-in for hyper's parser.
 pub fn request(input: &[u8]) {
+    if input.starts_with(HTTP2_PREFACE) {
+        assert_eq!(mask_authorities(input, 3), mask_authorities(input, input.len()));
+    }
     assert_eq!(
         rewrite_targets(input, 3),
         rewrite_targets(input, input.len().max(1)),
@@ -103,6 +109,15 @@ fn rewrite_targets(input: &[u8], step: usize) -> Vec<u8> {
             out.extend(taken.replacement.as_deref().unwrap_or(now));
             part = later;
         }
+    }
+    out
+}
+
+/// Passes the HTTP/2 connection `input` through [`AuthorityHeaderRewriter`] in chunks of `step` bytes.
+pub(super) fn mask_authorities(input: &[u8], step: usize) -> Vec<u8> {
+    let (mut socket, mut chunk, mut out) = (AuthorityHeaderRewriter::new(input), vec![0; step], Vec::new());
+    while let Some(Ok(length @ 1..)) = socket.read(&mut chunk).now_or_never() {
+        out.extend(&chunk[..length]);
     }
     out
 }

@@ -62,6 +62,15 @@ def send_a_burst_of_small_messages():
     responses.cancel()
 
 
+def use_a_list_of_addresses():
+    # gRPC's C library sends the whole list as the authority, and again whenever other headers have evicted it.
+    target = "ipv4:" + ",".join([url.netloc] * 3)
+    check = grpc.insecure_channel(target, options=[("grpc.enable_http_proxy", 0)]).unary_unary
+    for number in range(200):
+        assert status_of(lambda: check(f"/etcdserverpb.KV/{'x' * 100}{number}")(b""))[0] == "UNIMPLEMENTED"
+        assert check("/grpc.health.v1.Health/Check")(b"") == b"\x08\x01"
+
+
 def use_gateway():
     client = Etcd3Client(url.hostname, url.port, protocol=url.scheme, ca_cert=ca)
     client.session.trust_env = False
@@ -77,6 +86,7 @@ def use_gateway():
 use_grpc()
 if not ca:
     send_a_burst_of_small_messages()
+    use_a_list_of_addresses()
 use_gateway()
 print("ok", flush=True)
 # The libraries leave threads behind that wait for events.

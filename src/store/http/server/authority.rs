@@ -1,141 +1,182 @@
-//! Repairs the invalid `:authority` header that etcd's Go clients 3.4 and 3.5.0 send.
+//! Masks an invalid `:authority` header, which etcd accepts and for which Muster's HTTP/2 library resets the stream.
 //!
-//! Client 3.4 sends a whole URL as the authority when it calls one particular endpoint, as `etcdctl endpoint status`
-//! does. etcd accepts this, but Muster's HTTP/2 library resets the stream. This module therefore changes `://` to
-//! `B--`. Both strings have the same length, also when Huffman-coded, so frames and HPACK tables keep their sizes (RFC
-//! 7541).
+//! gRPC clients put their target there: a URL (etcd's Go client 3.4), `#initially=[URL;URL]` (3.5.0), or a list of
+//! addresses (gRPC's C library). A client repeats the value whenever its HPACK table has evicted it, so every request is
+//! checked.
 //!
-//! Client 3.5.0 sends the endpoint list `#initially=[URL;URL]` as the authority of every call. This module overwrites
-//! each byte of it with an `X`. If the value is Huffman-coded, the server's HPACK table entry becomes smaller than the
-//! client's. That is harmless: the server only evicts entries later.
-//!
-//! Client 3.5.0 repeats the value whenever its HPACK table has evicted it, so all of its requests are scanned. For
-//! other clients, only the first request of a connection is scanned. The server never uses the authority.
+//! Each byte of the value becomes an `X`, so frames keep their lengths. If the value is Huffman-coded, the server's HPACK
+//! table entry becomes smaller than the client's, provided that the coding saved bytes. That is harmless: the server only
+//! evicts entries later (RFC 7541). An empty value, and one beyond the request's first frame, stay as they are.
 
+use std::borrow::Cow;
 use std::io::{self, IoSlice};
+use std::ops::Range;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use hyper::http::uri::Authority;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-const HTTP2_PREFACE_BYTES: usize = 24;
+use super::target::HTTP2_PREFACE;
+
 const FRAME_HEADER_BYTES: usize = 9;
-/// HTTP/2's default maximum frame size. At most one frame is buffered while the `:authority` header is repaired.
+/// HTTP/2's default maximum frame size. The library closes the connection at a larger frame.
 const MAX_FRAME_BYTES: usize = 16 << 10;
 const HEADERS_FRAME_TYPE: u8 = 1;
+const PADDED_FLAG: u8 = 0x08;
+const PRIORITY_FLAG: u8 = 0x20;
 
-/// Huffman codes of `http` and `https`, with their lengths in bits.
-const SCHEME_HUFFMAN_CODES: [(u64, u32); 2] = [(0x27_4a6b, 22), (0x4e9_4d68, 27)];
-/// HPACK Huffman code of `://`.
-const SCHEME_SEPARATOR_HUFFMAN_CODE: u64 = 0x5_c618;
-/// HPACK Huffman code of `B--`, which replaces `://` and has the same length.
-const SEPARATOR_REPLACEMENT_HUFFMAN_CODE: u64 = 0x5_d596;
-const SCHEME_SEPARATOR_HUFFMAN_BITS: u32 = 19;
+/// Index of `:authority` in HPACK's static table.
+const AUTHORITY_INDEX: usize = 1;
+
+/// The characters whose Huffman codes have 5, 6, … 13 bits, in the order of their codes (RFC 7541, appendix B). No valid
+/// authority has a character with a longer code.
+const HUFFMAN_CHARACTERS: [&[u8]; 9] = [
+    b"012aceiost",
+    b" %-./3456789=A_bdfghlmnpru",
+    b":BCDEFGHIJKLMNOPQRSTUVWYjkqvwxyz",
+    b"&*,;XZ",
+    b"",
+    b"!\"()?",
+    b"'+|",
+    b"#>",
+    b"\0$@[]~",
+];
+const MIN_HUFFMAN_CODE_BITS: usize = 5;
 /// Huffman code of `X`, which fills exactly one byte.
 const LETTER_X_HUFFMAN_CODE: u8 = 0xfc;
 
-/// Socket wrapper that repairs an invalid HTTP/2 `:authority` header and leaves all other data unchanged.
+/// Socket wrapper that masks invalid `:authority` headers and leaves all other data unchanged.
 pub(crate) struct AuthorityHeaderRewriter<S> {
     socket: S,
+    /// Number of upcoming input bytes that need no scan. The next frame starts after them.
+    skipped_bytes: usize,
+    /// Input that was held back because it ended within a frame's header or within a HEADERS frame.
     held: Vec<u8>,
-    /// Number of upcoming input bytes that need no further scanning. The next HTTP/2 frame starts after them.
-    checked: usize,
-    is_done: bool,
-    /// Whether the `:authority` header of every request is checked, instead of only the first request's. Set once the
-    /// client has sent a list of endpoints in that header, as etcd's Go client 3.5.0 does.
-    checks_all_requests: bool,
+    /// Number of bytes at the start of `held` that have been scanned since.
+    scanned_bytes: usize,
 }
 
 impl<S> AuthorityHeaderRewriter<S> {
     pub(crate) fn new(socket: S) -> Self {
-        Self {
-            socket,
-            held: Vec::new(),
-            checked: HTTP2_PREFACE_BYTES,
-            is_done: false,
-            checks_all_requests: false,
-        }
+        Self { socket, skipped_bytes: HTTP2_PREFACE.len(), held: Vec::new(), scanned_bytes: 0 }
     }
+}
 
-    fn scan_buffered_frames(&mut self) {
-        while !self.is_done {
-            let Some(&[a, b, c, kind, ..]) = self.held.get(self.checked..) else { return };
-            let length = u32::from_be_bytes([0, a, b, c]) as usize;
-            let start = self.checked + FRAME_HEADER_BYTES;
-            self.is_done = length > MAX_FRAME_BYTES;
-            let Some(payload) = self.held.get_mut(start..start + length) else { return };
-            if kind == HEADERS_FRAME_TYPE {
-                if let Some((value, is_huffman_coded)) = find_authority(payload) {
-                    self.checks_all_requests |= overwrite_endpoint_list(value, is_huffman_coded);
-                    replace_scheme_separator(value, is_huffman_coded);
+/// Masks the invalid authorities in `input`, whose first frame starts after `skipped_bytes`. Returns how many bytes are
+/// done; the rest must be scanned again with more input.
+fn scan_frames(input: &mut [u8], skipped_bytes: &mut usize) -> usize {
+    let mut position = *skipped_bytes;
+    while let Some(&[a, b, c, kind, flags, ..]) = input.get(position..) {
+        let length = u32::from_be_bytes([0, a, b, c]) as usize;
+        let payload = position + FRAME_HEADER_BYTES..position + FRAME_HEADER_BYTES + length;
+        if kind == HEADERS_FRAME_TYPE && length <= MAX_FRAME_BYTES {
+            let Some(payload) = input.get_mut(payload.clone()) else { break };
+            mask_invalid_authority(payload, flags);
+        }
+        position = payload.end;
+    }
+    *skipped_bytes = position.saturating_sub(input.len());
+    position.min(input.len())
+}
+
+fn mask_invalid_authority(payload: &mut [u8], flags: u8) {
+    let position = usize::from(flags & PADDED_FLAG != 0) + 5 * usize::from(flags & PRIORITY_FLAG != 0);
+    let Some(value) = (HeaderBlockReader { payload, position }).find_authority() else { return };
+    if value.decode(payload).is_none_or(|text| Authority::try_from(&*text).is_err()) {
+        payload[value.span].fill(if value.is_huffman_coded { LETTER_X_HUFFMAN_CODE } else { b'X' });
+    }
+}
+
+/// A literal name or value in a HEADERS frame.
+struct HpackString {
+    span: Range<usize>,
+    is_huffman_coded: bool,
+}
+
+impl HpackString {
+    /// Returns `None` if the string has a character that is not in [`HUFFMAN_CHARACTERS`].
+    fn decode<'a>(&self, payload: &'a [u8]) -> Option<Cow<'a, [u8]>> {
+        let bytes = &payload[self.span.clone()];
+        if !self.is_huffman_coded {
+            return Some(bytes.into());
+        }
+        // The code is canonical: `offset` counts the codes of the current length that come before the bits read so far.
+        let (mut text, mut offset, mut bits) = (Vec::new(), 0, 0_usize);
+        for bit in bytes.iter().flat_map(|byte| (0..8).rev().map(move |shift| (byte >> shift) & 1)) {
+            (offset, bits) = (offset * 2 + usize::from(bit), bits + 1);
+            let Some(extra_bits) = bits.checked_sub(MIN_HUFFMAN_CODE_BITS) else { continue };
+            let characters = HUFFMAN_CHARACTERS.get(extra_bits)?;
+            match characters.get(offset) {
+                Some(character) => {
+                    text.push(*character);
+                    (offset, bits) = (0, 0);
                 }
-                self.is_done = !self.checks_all_requests;
+                None => offset -= characters.len(),
             }
-            self.checked = start + length;
         }
+        Some(text.into())
     }
 }
 
-/// Returns the `:authority` value in an HPACK header block, and whether it is Huffman-coded. Supports only the header
-/// order of Go clients, which send method, scheme and path first.
-fn find_authority(block: &mut [u8]) -> Option<(&mut [u8], bool)> {
-    let mut position = 0;
-    loop {
-        let (kind, prefix) = (*block.get(position)?, *block.get(position + 1)?);
-        let (start, length) = (position + 2, usize::from(prefix & 0x7f));
-        match kind {
-            // An indexed HPACK header. An index of 127 or more takes a second byte.
-            0x80..=0xfe => position += 1,
-            0xff if prefix < 0x80 => position += 2,
-            // A literal `:path` header. Longer values, whose length takes several bytes, are not supported.
-            0x44 | 0x45 if length < 0x7f => position = start + length,
-            // A literal `:authority` header.
-            0x41 => {
-                // Decode the length (RFC 7541, 5.1). Any length that fits in a frame needs at most two more bytes.
-                let (start, length) = match (length, block.get(start..)?) {
-                    (..0x7f, _) => (start, length),
-                    (_, &[low @ ..0x80, ..]) => (start + 1, length + usize::from(low)),
-                    (_, &[low, high @ ..0x80, ..]) => {
-                        (start + 2, length + usize::from(low & 0x7f) + (usize::from(high) << 7))
-                    }
-                    _ => return None,
-                };
-                return Some((block.get_mut(start..start + length)?, prefix & 0x80 != 0));
+/// Reads the representations of HPACK (RFC 7541, 5 and 6). Each method returns `None` at the end of the frame.
+struct HeaderBlockReader<'a> {
+    payload: &'a [u8],
+    position: usize,
+}
+
+impl HeaderBlockReader<'_> {
+    /// Returns the literal value of `:authority`. A value from the HPACK table was checked when it was added.
+    fn find_authority(&mut self) -> Option<HpackString> {
+        loop {
+            let name_index = match self.payload.get(self.position)? {
+                // An indexed field, or a new size of the table.
+                first @ (0x80.. | 0x20..0x40) => {
+                    self.integer(if *first >= 0x80 { 7 } else { 5 })?;
+                    continue;
+                }
+                0x40.. => self.integer(6)?,
+                _ => self.integer(4)?,
+            };
+            let is_authority = match name_index {
+                0 => self.string()?.decode(self.payload).is_some_and(|name| *name == *b":authority"),
+                index => index == AUTHORITY_INDEX,
+            };
+            let value = self.string()?;
+            if is_authority {
+                return Some(value);
             }
-            _ => return None,
         }
     }
-}
 
-/// Overwrites the `:authority` value with `X` characters if it starts with `#`, which marks a list of endpoints.
-/// Returns whether the value was overwritten.
-fn overwrite_endpoint_list(value: &mut [u8], is_huffman_coded: bool) -> bool {
-    match (is_huffman_coded, &*value) {
-        (false, [b'#', ..]) => value.fill(b'X'),
-        // The Huffman code of `#` is 0xffa.
-        (true, [0xff, 0xa0..=0xaf, ..]) => value.fill(LETTER_X_HUFFMAN_CODE),
-        _ => return false,
+    fn string(&mut self) -> Option<HpackString> {
+        let is_huffman_coded = *self.payload.get(self.position)? >= 0x80;
+        let length = self.integer(7)?;
+        let span = self.position..self.position + length;
+        self.position = span.end;
+        (span.end <= self.payload.len()).then_some(HpackString { span, is_huffman_coded })
     }
-    true
-}
 
-fn replace_scheme_separator(value: &mut [u8], is_huffman_coded: bool) {
-    if !is_huffman_coded {
-        if let Some(prefix) =
-            ["http://", "https://"].iter().find(|prefix| value.starts_with(prefix.as_bytes()))
-        {
-            value[prefix.len() - 3..prefix.len()].copy_from_slice(b"B--");
+    fn integer(&mut self, prefix_bits: u32) -> Option<usize> {
+        let max_prefix = (1 << prefix_bits) - 1;
+        let mut value = self.byte()? & max_prefix;
+        if value < max_prefix {
+            return Some(value);
         }
-        return;
+        // The library accepts at most four more bytes.
+        for shift in [0, 7, 14, 21] {
+            let byte = self.byte()?;
+            value += (byte & 0x7f) << shift;
+            if byte < 0x80 {
+                return Some(value);
+            }
+        }
+        None
     }
-    let Some(start) = value.first_chunk_mut::<8>() else { return };
-    let bits = u64::from_be_bytes(*start);
-    for (scheme, scheme_bits) in SCHEME_HUFFMAN_CODES {
-        let shift = u64::BITS - scheme_bits - SCHEME_SEPARATOR_HUFFMAN_BITS;
-        if bits >> shift == (scheme << SCHEME_SEPARATOR_HUFFMAN_BITS) | SCHEME_SEPARATOR_HUFFMAN_CODE {
-            *start = (bits ^ ((SCHEME_SEPARATOR_HUFFMAN_CODE ^ SEPARATOR_REPLACEMENT_HUFFMAN_CODE) << shift))
-                .to_be_bytes();
-        }
+
+    fn byte(&mut self) -> Option<usize> {
+        self.position += 1;
+        self.payload.get(self.position - 1).map(|byte| usize::from(*byte))
     }
 }
 
@@ -145,25 +186,25 @@ impl<S: AsyncRead + Unpin> AsyncRead for AuthorityHeaderRewriter<S> {
         context: &mut Context<'_>,
         out: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let this = self.get_mut();
-        loop {
-            let available = if this.is_done { this.held.len() } else { this.checked.min(this.held.len()) };
-            if available > 0 {
-                let count = available.min(out.remaining());
-                out.put_slice(&this.held[..count]);
-                (this.held, this.checked) = (this.held.split_off(count), this.checked.saturating_sub(count));
+        let (this, start) = (self.get_mut(), out.filled().len());
+        while this.scanned_bytes == 0 {
+            ready!(Pin::new(&mut this.socket).poll_read(context, out))?;
+            let input = &mut out.filled_mut()[start..];
+            if input.is_empty() {
                 return Poll::Ready(Ok(()));
             }
-            if this.is_done {
-                return Pin::new(&mut this.socket).poll_read(context, out);
+            let done = if this.held.is_empty() { scan_frames(input, &mut this.skipped_bytes) } else { 0 };
+            this.held.extend_from_slice(&input[done..]);
+            out.set_filled(start + done);
+            if done > 0 {
+                return Poll::Ready(Ok(()));
             }
-            let mut chunk = [0; 1024];
-            let mut chunk = ReadBuf::new(&mut chunk);
-            ready!(Pin::new(&mut this.socket).poll_read(context, &mut chunk))?;
-            this.is_done = chunk.filled().is_empty();
-            this.held.extend_from_slice(chunk.filled());
-            this.scan_buffered_frames();
+            this.scanned_bytes = scan_frames(&mut this.held, &mut this.skipped_bytes);
         }
+        let count = this.scanned_bytes.min(out.remaining());
+        out.put_slice(&this.held[..count]);
+        (this.held, this.scanned_bytes) = (this.held.split_off(count), this.scanned_bytes - count);
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -199,50 +240,89 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for AuthorityHeaderRewriter<S> {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+    use proptest::prelude::*;
     use tokio::io::AsyncReadExt;
 
     use super::*;
+    use crate::http::fuzz_test::mask_authorities;
 
-    /// Returns a preface, a SETTINGS frame, a HEADERS frame with `authority`, and the start of another frame.
-    fn connection(authority: &[u8], huffman_flag: u8) -> Vec<u8> {
-        let block =
-            [&[0x83, 0x86, 0x45, 2, b'/', b'a', 0x41, authority.len() as u8 | huffman_flag], authority]
-                .concat();
-        let frames = [0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0, block.len() as u8, 1, 4, 0, 0, 0, 1];
-        [&[b'P'; HTTP2_PREFACE_BYTES][..], &frames, &block, b"http://"].concat()
+    fn frame(kind: u8, flags: u8, payload: &[u8]) -> Vec<u8> {
+        [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags, 0, 0, 0, 1], payload].concat()
     }
 
-    #[tokio::test]
-    async fn only_a_url_in_the_first_authority_changes_wherever_the_input_is_split() {
-        // The start of `https://www.example.com` in RFC 7541, C.6.1.
-        let coded = [0x9d, 0x29, 0xad, 0x17, 0x18, 0x63, 0xc7, 0x8f];
-        let repaired = [0x9d, 0x29, 0xad, 0x17, 0x56, 0x5b, 0xc7, 0x8f];
-        for (sent, expected) in [
-            (connection(b"http://a:1", 0), connection(b"httpB--a:1", 0)),
-            (connection(b"http:2379", 0), connection(b"http:2379", 0)),
-            (connection(b"#initially=[a:1]", 0), connection(&[b'X'; 16], 0)),
-            (connection(&[0xff, 0xa3, 0x54], 0x80), connection(&[LETTER_X_HUFFMAN_CODE; 3], 0x80)),
-            (connection(&coded, 0x80), connection(&repaired, 0x80)),
+    /// Returns a connection that sends `authority` in each form that HPACK has. Its DATA frames look like headers.
+    fn connection(authority: &[u8], huffman_flag: u8) -> Vec<u8> {
+        let length = match authority.len().checked_sub(127) {
+            None => vec![authority.len() as u8 | huffman_flag],
+            Some(rest) => vec![127 | huffman_flag, rest as u8],
+        };
+        let forms: [(u8, &[u8]); 6] = [
+            // Go: method, scheme, a path from entry 128 of the table, and an indexed name.
+            (0, b"\x83\x86\xff\x01\x41"),
+            // gRPC's C library: literal names.
+            (0, b"\x40\x05:path\x02/a\x40\x0a:authority"),
+            (0, b"\x00\x88\xb8\x3b\x53\x39\xec\x32\x7d\x7f"),
+            (0, b"\x3f\xe1\x1f\x04\x02/a\x11"),
+            (PADDED_FLAG, b"\x00\x01"),
+            (PADDED_FLAG | PRIORITY_FLAG, b"\x00\x00\x00\x00\x00\x41\x41"),
+        ];
+        let requests = forms.iter().flat_map(|(flags, start)| {
+            let headers = frame(HEADERS_FRAME_TYPE, *flags, &[start, &length[..], authority].concat());
+            [headers, frame(0, 0, b"\x41\x03a,/")].concat()
+        });
+        HTTP2_PREFACE.iter().copied().chain(requests).collect()
+    }
+
+    #[test]
+    fn only_invalid_authorities_change_wherever_the_input_is_split() {
+        // `www.example.com` and `https://www.example.com` from RFC 7541, C.4.1 and C.6.1.
+        let host = b"\xf1\xe3\xc2\xe5\xf2\x3a\x6b\xa0\xab\x90\xf4\xff";
+        let url = b"\x9d\x29\xad\x17\x18\x63\xc7\x8f\x0b\x97\xc8\xe9\xae\x82\xae\x43\xd3";
+        let long_list = "10.0.0.1:2379,".repeat(10);
+        for (sent, huffman_flag, mask) in [
+            (&b"[fd00::1]:2379"[..], 0, None),
+            (host, 0x80, None),
+            (b"http://a:1", 0, Some(b'X')),
+            (b"#initially=[a:1]", 0, Some(b'X')),
+            (long_list.as_bytes(), 0, Some(b'X')),
+            (url, 0x80, Some(LETTER_X_HUFFMAN_CODE)),
         ] {
-            for split in 0..sent.len() {
-                let mut received = Vec::new();
-                let mut socket = AuthorityHeaderRewriter::new(sent[..split].chain(&sent[split..]));
-                socket.read_to_end(&mut received).await.unwrap();
-                assert_eq!(received, expected, "split at {split}");
+            let expected =
+                connection(&mask.map_or(sent.to_vec(), |mask| vec![mask; sent.len()]), huffman_flag);
+            let sent = connection(sent, huffman_flag);
+            for chunk_bytes in 1..=sent.len() {
+                assert_eq!(mask_authorities(&sent, chunk_bytes), expected, "chunks of {chunk_bytes}");
             }
         }
     }
 
-    #[tokio::test]
-    async fn an_endpoint_list_is_overwritten_again_in_a_later_request() {
-        let two_requests = |authority: &[u8; 130]| {
-            // The path is entry 128 of the header table, and the authority's length is 127 + 3.
-            let frame =
-                [&[0, 0, 137, 1, 4, 0, 0, 0, 1, 0x83, 0x86, 0xff, 1, 0x41, 0x7f, 3][..], authority].concat();
-            [&[b'P'; HTTP2_PREFACE_BYTES][..], &frame, &frame].concat()
-        };
-        let (sent, mut received) = (two_requests(&[b'#'; 130]), Vec::new());
-        AuthorityHeaderRewriter::new(sent.as_slice()).read_to_end(&mut received).await.unwrap();
-        assert_eq!(received, two_requests(&[b'X'; 130]));
+    /// Returns what the HTTP/2 library sends for a request to `authority`. It Huffman-codes every value.
+    async fn encoded_request(authority: &str) -> Vec<u8> {
+        let (client, mut server) = tokio::io::duplex(1 << 16);
+        let (mut requests, connection) = h2::client::handshake(client).await.unwrap();
+        let request = hyper::Request::get(format!("http://{authority}/")).body(()).unwrap();
+        let _response = requests.send_request(request, true).unwrap();
+        let mut sent = Vec::with_capacity(1 << 16);
+        let mut connection = std::pin::pin!(connection);
+        assert!(connection.as_mut().now_or_never().is_none());
+        server.read_buf(&mut sent).await.unwrap();
+        sent
+    }
+
+    proptest! {
+        #[test]
+        fn valid_authorities_are_decoded_as_the_library_encodes_them(
+            authority in "([-a-zA-Z0-9._~!$&'()*+,;=%]+@)?([-a-zA-Z0-9._~]{1,40}|\\[f::1\\])(:[0-9]{1,4})?",
+        ) {
+            let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+            let sent = runtime.block_on(encoded_request(&authority));
+            // A SETTINGS frame follows the preface.
+            let settings = &sent[HTTP2_PREFACE.len()..];
+            let payload = &settings[usize::from(settings[2]) + 2 * FRAME_HEADER_BYTES..];
+            let value = HeaderBlockReader { payload, position: 0 }.find_authority().unwrap();
+            prop_assert!(value.is_huffman_coded);
+            prop_assert_eq!(value.decode(payload).unwrap(), authority.as_bytes());
+        }
     }
 }

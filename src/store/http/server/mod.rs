@@ -1,6 +1,6 @@
 //! Client connections: handshake, request loop, and streaming of watches and large responses.
 
-mod authority;
+pub(crate) mod authority;
 pub(crate) mod connection;
 pub(crate) mod framing;
 pub(crate) mod http2;
