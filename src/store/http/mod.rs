@@ -43,6 +43,7 @@ use super::limits::{ClientConnectionPermit, ResourcePermit};
 use router::Router;
 use scope::ListenerScope;
 use server::connection::serve_connection;
+pub(crate) use server::open::ClientSchemes;
 use server::open::open;
 use server::refusals;
 
@@ -75,10 +76,10 @@ static ACCEPT_ERROR_LOG_THROTTLE: LogThrottle<Option<i32>> = LogThrottle::new();
 
 /// Accepts clients on `listener` until `stop` is cancelled. Each open connection then finishes its current request. The
 /// connections' tasks are tracked in `connections`.
-pub async fn serve(
+pub(crate) async fn serve(
     store: Arc<Store>,
     listener: TcpListener,
-    tls: Option<trust::TlsServer>,
+    schemes: ClientSchemes,
     scope: ListenerScope,
     stop: CancellationToken,
     connections: TaskTracker,
@@ -106,8 +107,14 @@ pub async fn serve(
                 match permit {
                     Some(ClientConnectionPermit::Client(permit)) => {
                         let stop = if is_metrics { stop.child_token() } else { stop.clone() };
-                        let serving =
-                            serve_connection(stream, peer, permit, tls.clone(), router.clone(), stop.clone());
+                        let serving = serve_connection(
+                            stream,
+                            peer,
+                            permit,
+                            schemes.clone(),
+                            router.clone(),
+                            stop.clone(),
+                        );
                         match is_metrics {
                             true => connections.spawn(limit_lifetime(serving, stop)),
                             false => connections.spawn(serving),
@@ -119,7 +126,7 @@ pub async fn serve(
                             stream,
                             peer,
                             permit,
-                            tls.clone(),
+                            schemes.clone(),
                             store.clone(),
                         ));
                     }
@@ -152,14 +159,13 @@ async fn refuse_connection(
     stream: TcpStream,
     peer: SocketAddr,
     _permit: ResourcePermit,
-    tls: Option<trust::TlsServer>,
+    schemes: ClientSchemes,
     store: Arc<Store>,
 ) {
-    if tls.is_none() {
+    if schemes.https.is_none() {
         return trust::send_and_close(stream, refusals::TOO_MANY_CONNECTIONS_RESPONSE).await;
     }
-    let opened =
-        tokio::time::timeout(REFUSED_CLIENT_HANDSHAKE_TIMEOUT, open(stream, peer, tls.as_ref(), &store));
+    let opened = tokio::time::timeout(REFUSED_CLIENT_HANDSHAKE_TIMEOUT, open(stream, peer, &schemes, &store));
     if let Ok(Some((stream, _))) = opened.await {
         trust::send_and_close(stream, refusals::TOO_MANY_CONNECTIONS_RESPONSE).await;
     }

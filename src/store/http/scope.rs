@@ -2,7 +2,7 @@
 
 /// The part of the client API that one listener serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ListenerScope {
+pub(crate) enum ListenerScope {
     All,
     Grpc,
     Http,

@@ -13,6 +13,7 @@ use muster_raft::{Dialer, PeerListener};
 use muster_trust as trust;
 
 use super::run_error::StoreNodeError;
+use crate::http::ClientSchemes;
 use crate::http::scope::ListenerScope;
 
 /// Accept queue length; the kernel caps it at its own maximum (listen(2)).
@@ -20,8 +21,7 @@ const LISTEN_BACKLOG: u32 = 65_535;
 
 /// A node's sockets, bound but not yet served.
 pub(crate) struct StoreListeners {
-    /// Client listeners, with TLS for `https` URLs.
-    pub clients: Vec<(TcpListener, Option<trust::TlsServer>, ListenerScope)>,
+    pub clients: Vec<(TcpListener, ClientSchemes, ListenerScope)>,
     pub peers: Vec<Arc<PeerListener>>,
     pub dialer: Dialer,
     /// TLS servers whose certificates are monitored for expiry.
@@ -41,20 +41,19 @@ impl StoreListeners {
         let dialer_tls = settings.peer_tls.as_ref().map_or_else(ClientTls::default, ListenerTls::client_tls);
         let dialer = trust::TlsClient::new(&dialer_tls)
             .map_err(|cause| StoreNodeError::Trust { table: ListenerKind::Peers.table(), cause })?;
-        let tls_for =
-            |url: &Url, tls: &Option<trust::TlsServer>| tls.clone().filter(|_| url.scheme() == "https");
-        let urls: Vec<Url> = client_urls(settings).map(|(url, _)| url.clone()).collect();
-        let clients = bind(&urls).await?.into_iter().zip(client_urls(settings));
-        let peers = bind(&settings.listen_peer_urls).await?.into_iter().zip(&settings.listen_peer_urls);
-        let servers =
-            [(ListenerKind::Clients, clients_tls.clone()), (ListenerKind::Peers, peers_tls.clone())];
+        let mut bound = BoundAddresses::default();
+        let clients = bind_clients(settings, clients_tls.as_ref(), &mut bound).await?;
+        let mut peers = Vec::new();
+        for url in &settings.listen_peer_urls {
+            let tls = peers_tls.clone().filter(|_| url.scheme() == "https");
+            peers.push(Arc::new(PeerListener::new(bound.listen(url, resolve(url).await?)?, tls)));
+        }
+        let servers = [(ListenerKind::Clients, clients_tls), (ListenerKind::Peers, peers_tls)];
         warn_of_plaintext_urls(settings);
         Ok(Self {
             tls_servers: servers.into_iter().filter_map(|(listener, tls)| Some((listener, tls?))).collect(),
-            clients: clients.map(|(tcp, (url, scope))| (tcp, tls_for(url, &clients_tls), scope)).collect(),
-            peers: peers
-                .map(|(tcp, url)| Arc::new(PeerListener::new(tcp, tls_for(url, &peers_tls))))
-                .collect(),
+            clients,
+            peers,
             dialer: Dialer::new(dialer),
         })
     }
@@ -122,19 +121,63 @@ pub(crate) fn move_to_runtime(listener: TcpListener, runtime: &Handle) -> io::Re
     TcpListener::from_std(listener)
 }
 
-async fn bind(urls: &[Url]) -> Result<Vec<TcpListener>, StoreNodeError> {
-    let mut listeners = Vec::new();
-    for url in urls {
-        let failed = |cause| StoreNodeError::Listen { url: url.clone(), cause };
-        let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
-        let port = url.port_or_known_default().unwrap_or_default();
-        let addresses = tokio::net::lookup_host((host, port)).await.map_err(failed)?;
-        // Prefer IPv4 for names such as localhost, as Go does.
-        let address = addresses.min_by_key(|address| address.is_ipv6());
-        let Some(address) = address else { return Err(failed(io::ErrorKind::NotFound.into())) };
-        listeners.push(listen(address).map_err(failed)?);
+/// Binds the client URLs. As in etcd, URLs of one setting that have the same address share a socket.
+async fn bind_clients(
+    settings: &StoreSettings,
+    tls: Option<&trust::TlsServer>,
+    bound: &mut BoundAddresses,
+) -> Result<Vec<(TcpListener, ClientSchemes, ListenerScope)>, StoreNodeError> {
+    let mut listeners: Vec<(TcpListener, ClientSchemes, ListenerScope)> = Vec::new();
+    for (url, scope) in client_urls(settings) {
+        let address = resolve(url).await?;
+        let shared = listeners.iter().position(|(socket, _, other_scope)| {
+            *other_scope == scope && socket.local_addr().is_ok_and(|other| other == address)
+        });
+        let position = shared.unwrap_or(listeners.len());
+        if shared.is_none() {
+            listeners.push((bound.listen(url, address)?, ClientSchemes { http: false, https: None }, scope));
+        }
+        let (_, schemes, _) = &mut listeners[position];
+        match url.scheme() {
+            "https" => schemes.https = tls.cloned(),
+            _ => schemes.http = true,
+        }
     }
     Ok(listeners)
+}
+
+async fn resolve(url: &Url) -> Result<SocketAddr, StoreNodeError> {
+    let failed = |cause| StoreNodeError::Listen { url: url.clone(), cause };
+    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+    let port = url.port_or_known_default().unwrap_or_default();
+    let addresses = tokio::net::lookup_host((host, port)).await.map_err(failed)?;
+    // Prefer IPv4 for names such as localhost, as Go does.
+    addresses.min_by_key(SocketAddr::is_ipv6).ok_or_else(|| failed(io::ErrorKind::NotFound.into()))
+}
+
+/// The URLs on which this node listens so far, with their addresses.
+#[derive(Default)]
+struct BoundAddresses(Vec<(Url, SocketAddr)>);
+
+impl BoundAddresses {
+    /// Listens on the `address` of `url`. If this node itself has taken it, the error names the other URL.
+    fn listen(&mut self, url: &Url, address: SocketAddr) -> Result<TcpListener, StoreNodeError> {
+        let overlaps = |other: &SocketAddr| {
+            let is_any = other.ip().is_unspecified() || address.ip().is_unspecified();
+            other.port() == address.port() && (is_any || other.ip() == address.ip())
+        };
+        let listener = listen(address).map_err(|cause| {
+            let cause = match self.0.iter().find(|(_, other)| overlaps(other)) {
+                Some((other, _)) if cause.kind() == io::ErrorKind::AddrInUse => io::Error::other(format!(
+                    "this node also listens on {other}; change one of the two ports"
+                )),
+                _ => cause,
+            };
+            StoreNodeError::Listen { url: url.clone(), cause }
+        })?;
+        self.0.push((url.clone(), address));
+        Ok(listener)
+    }
 }
 
 fn listen(address: SocketAddr) -> io::Result<TcpListener> {

@@ -119,11 +119,11 @@ async fn start_and_serve(
     }
     let client_stop = CancellationToken::new();
     let connections = TaskTracker::new();
-    for (listener, tls, scope) in listeners.clients {
+    for (listener, schemes, scope) in listeners.clients {
         let listener = move_to_runtime(listener, &runtimes.clients)
             .map_err(|cause| StoreNodeError::Failed(cause.to_string()))?;
         let (stop, tracker) = (client_stop.clone(), connections.clone());
-        let serving = http::serve(store.clone(), listener, tls, scope, stop, tracker, dashboard.clone());
+        let serving = http::serve(store.clone(), listener, schemes, scope, stop, tracker, dashboard.clone());
         connections.spawn_on(serving, &runtimes.clients);
     }
 

@@ -4,21 +4,20 @@ use std::process::Command;
 
 use super::metric;
 use crate::common::certs::Authority;
-use crate::common::ports::free_ports;
 use crate::common::skip;
 use crate::common::store::Cluster;
 
 /// Debian's interpreter, which sees Debian's Python packages.
 const PYTHON: &str = "/usr/bin/python3";
 
-/// Starts a node with a plain and a TLS listener. Returns the URL of the second and the file of its CA.
+/// Starts a node that serves `http` and `https` on one port. Returns the second URL and the file of its CA.
 fn start_with_tls() -> (Cluster, String, String) {
     let mut cluster = Cluster::prepare(1, &[]);
     let authority = Authority::new(cluster.directory(), "ca");
     let pair = authority.issue("store", &["127.0.0.1"]);
     let [cert, key, ca] = [pair.cert, pair.key, authority.file].map(|path| path.display().to_string());
     let node = &mut cluster.nodes[0];
-    let (plain, secure) = (node.url(), format!("https://127.0.0.1:{}", free_ports(1)[0]));
+    let (plain, secure) = (node.url(), node.url().replace("http", "https"));
     node.remove_arguments(&["--listen-client-urls", "--advertise-client-urls", &plain]);
     node.add_arguments(&[
         "--advertise-client-urls",

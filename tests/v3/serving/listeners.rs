@@ -12,7 +12,7 @@ use super::{JsonStream, TIMEOUT, base64, grpc_frames, put, wait_for, wait_for_me
 use crate::common::enrolled::EnrolledCluster;
 use crate::common::http::{self, Connection};
 use crate::common::ports::free_ports;
-use crate::common::store::Cluster;
+use crate::common::store::{Cluster, Node};
 use crate::v3::gateway::Gateway;
 
 /// Returns the HTTP status, or 0 if the request fails.
@@ -42,6 +42,24 @@ async fn each_listener_serves_only_its_part() {
     assert_eq!(statuses("POST", "/v3/maintenance/status"), [404, 200, 404]);
     for (url, expected) in urls.iter().zip([Code::Ok, Code::Unimplemented, Code::Unimplemented]) {
         assert_eq!(grpc_frames::send(url, StatusRequest::PATH, "identity", &[]).await, expected);
+    }
+}
+
+#[test]
+fn a_node_whose_own_urls_collide_does_not_blame_another_program() {
+    for flag in ["--listen-metrics-urls", "--listen-client-http-urls"] {
+        for url_of in [Node::url, Node::peer_url] {
+            let mut cluster = Cluster::prepare(1, &[]);
+            let node = &mut cluster.nodes[0];
+            let url = url_of(node);
+            node.add_arguments(&[flag, &url]);
+            assert!(node.try_start().is_err());
+            let log = node.log();
+            assert!(
+                log.contains(&format!("also listens on {url}")) && !log.contains("another program"),
+                "{log}"
+            );
+        }
     }
 }
 

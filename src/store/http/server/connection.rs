@@ -23,7 +23,7 @@ use muster_base::clock::wall_time;
 use muster_base::util::log_throttle::LogThrottle;
 use muster_trust::{self as trust, Certificate, MaybeTlsStream};
 
-use super::open::open;
+use super::open::{ClientSchemes, open};
 use super::service::{DeferredResponse, HttpExchangeState, RouterService};
 use super::socket::HyperSocket;
 use super::target::HTTP2_PREFACE;
@@ -62,15 +62,15 @@ pub(crate) async fn serve_connection(
     stream: TcpStream,
     peer: SocketAddr,
     _permit: ResourcePermit,
-    tls: Option<trust::TlsServer>,
+    schemes: ClientSchemes,
     router: Arc<Router>,
     stop: CancellationToken,
 ) {
     // Boxed, so that the handshake state is freed afterwards.
-    let opened = Box::pin(open(stream, peer, tls.as_ref(), router.store()));
+    let opened = Box::pin(open(stream, peer, &schemes, router.store()));
     let Some(Some((stream, origin))) = stop.run_until_cancelled(opened).await else { return };
     let peer = origin.address;
-    drop(tls);
+    drop(schemes);
     let revocations = router.store().node().revocations();
     if revocations.is_rejected(origin.certificate.as_deref()) {
         // Boxed, to keep the connection's future small.

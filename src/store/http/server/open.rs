@@ -21,24 +21,31 @@ const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Rate-limits the log lines about failed TLS handshakes, per client address and failure reason.
 static HANDSHAKE_LOG_THROTTLE: LogThrottle<(IpAddr, String)> = LogThrottle::new();
 
-/// Waits for the first byte and performs the TLS handshake if configured. Returns `None` if the connection failed or was
+/// The schemes that a client listener accepts. The first byte of a connection tells them apart.
+#[derive(Clone)]
+pub(crate) struct ClientSchemes {
+    pub http: bool,
+    pub https: Option<trust::TlsServer>,
+}
+
+/// Waits for the first byte and performs the TLS handshake if the client begins one. Returns `None` if the connection failed or was
 /// refused.
 pub(crate) async fn open(
     stream: TcpStream,
     peer: SocketAddr,
-    tls: Option<&trust::TlsServer>,
+    schemes: &ClientSchemes,
     store: &Store,
 ) -> Option<(MaybeTlsStream, Arc<ClientConnectionInfo>)> {
     let speaks_tls = async {
         let mut first = [0];
         io::Result::Ok((stream.peek(&mut first).await? > 0).then_some(first[0] == TLS_HANDSHAKE_CONTENT_TYPE))
     };
-    let speaks_tls = match tls {
-        None => speaks_tls.await,
-        Some(_) => tokio::time::timeout(FIRST_BYTE_TIMEOUT, speaks_tls).await.unwrap_or(Ok(None)),
+    let speaks_tls = match schemes.http {
+        true => speaks_tls.await,
+        false => tokio::time::timeout(FIRST_BYTE_TIMEOUT, speaks_tls).await.unwrap_or(Ok(None)),
     };
-    match (speaks_tls.ok()??, tls) {
-        (false, None) => Some((
+    match (speaks_tls.ok()??, &schemes.https) {
+        (false, _) if schemes.http => Some((
             MaybeTlsStream::Plain(stream),
             Arc::new(ClientConnectionInfo {
                 address: peer,
@@ -69,7 +76,7 @@ pub(crate) async fn open(
                 None
             }
         },
-        (false, Some(_)) => {
+        (false, _) => {
             report_failed_handshake(
                 store,
                 peer,
