@@ -8,6 +8,7 @@ use std::process::{Command, Output};
 use common::daemon::Daemon;
 use common::etcd::Etcd;
 use common::ports::free_ports;
+use common::store::Cluster;
 use common::wait_for;
 use common::{TIMEOUT, http};
 use tempfile::TempDir;
@@ -62,6 +63,20 @@ fn cluster_starts_with_etcd_flags_and_logs_like_etcd() {
     let id = put.header("x-etcd-cluster-id").expect("a cluster id").to_string();
     assert!(nodes[0].log().contains(&format!("to cluster {id}")));
     assert!(nodes[0].terminate().success());
+}
+
+#[test]
+fn a_removed_member_exits_with_0_like_etcd() {
+    let (_directory, link) = create_link();
+    let mut cluster = Cluster::prepare(2, &[]);
+    cluster.nodes[1].program = [link.into(), "--enable-v2".into()];
+    cluster.start_all();
+    let [staying, removed] = &mut cluster.nodes[..] else { unreachable!() };
+    staying.muster(&["--timeout", "60s", "member", "remove", removed.name()]);
+    assert_eq!(removed.wait_for_exit(TIMEOUT).code(), Some(0), "{}", removed.log());
+    removed.launch();
+    assert_eq!(removed.wait_for_exit(TIMEOUT).code(), Some(0), "{}", removed.log());
+    assert_eq!(removed.log().matches("etcd: member").count(), 2, "{}", removed.log());
 }
 
 #[test]

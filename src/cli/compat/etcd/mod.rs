@@ -21,6 +21,7 @@ use muster_config::{
     setting_key_for_env_var,
 };
 use muster_daemon::logging::{self, LogOutput};
+use muster_store::StoreNodeError;
 
 use crate::Failure;
 use crate::daemons::store;
@@ -54,7 +55,8 @@ impl EtcdStartError {
     }
 }
 
-/// Entry point of `etcd`. Exits with status 2 on a syntax error and 1 on any other failure, as etcd does.
+/// Entry point of `etcd`. As etcd does, exits with 0 if the member was removed, 2 on a syntax error, and 1 on any other
+/// failure.
 pub(crate) fn main() -> ExitCode {
     let arguments: Vec<String> =
         std::env::args_os().skip(1).map(|a| a.to_string_lossy().into_owned()).collect();
@@ -95,7 +97,11 @@ fn run(arguments: &[String]) -> Result<(), EtcdStartError> {
     for warning in &options.warnings {
         tracing::warn!("{warning}");
     }
-    store::run_node(options.settings, Failure::new).map_err(to_start_error)
+    // A restart cannot help a removed member, so it must not look like a failure to `Restart=on-failure`.
+    let to_failure =
+        |error| Failure::with_code(u8::from(!matches!(error, StoreNodeError::Removed { .. })), error);
+    store::run_node(options.settings, to_failure)
+        .map_err(|failure| EtcdStartError { code: failure.code.min(1), ..to_start_error(failure) })
 }
 
 /// Store and log settings derived from etcd's flags and variables.
