@@ -25,13 +25,21 @@ pub struct SettingValue {
 pub struct SettingsListing {
     pub settings: BTreeMap<String, SettingValue>,
     pub warnings: Vec<String>,
+    /// Sections that their services refuse. No default takes effect in them, and `warnings` has their errors.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub invalid_sections: Vec<String>,
 }
 
 impl SettingsListing {
     /// Lists the defaults, overridden by `policy` and then by `config`.
     pub fn new(config: &Config, policy: &RebootPolicy) -> Self {
-        let mut listing = Self { settings: documented_defaults(), warnings: config.ignored_file_warnings() };
-        listing.warnings.extend(config.errors.values().map(ToString::to_string));
+        let invalid = config.invalid_sections();
+        let mut listing = Self {
+            settings: documented_defaults(),
+            warnings: config.ignored_file_warnings(),
+            invalid_sections: invalid.keys().map(ToString::to_string).collect(),
+        };
+        listing.warnings.extend(invalid.values().map(ToString::to_string));
         let overridden = policy.overridden_keys(&config.section().unwrap_or_default());
         for (key, value) in policy.values().iter().filter(|(key, _)| !overridden.contains(key)) {
             listing.settings.insert(
@@ -39,10 +47,17 @@ impl SettingsListing {
                 SettingValue { value: json!(value), source: "reboot policy".into() },
             );
         }
+        listing.settings.retain(|key, _| !invalid.contains_key(section_of(key)));
         for (section, value) in &config.merged {
             listing.add(config, section, &json!(value));
         }
         listing
+    }
+
+    /// Keeps only the section or the setting `key`.
+    pub fn select(&mut self, key: &str) {
+        self.settings.retain(|name, _| name == key || name.starts_with(&format!("{key}.")));
+        self.invalid_sections.retain(|section| section == section_of(key));
     }
 
     fn add(&mut self, config: &Config, key: &str, value: &Value) {
@@ -69,6 +84,10 @@ impl SettingsListing {
             }
         }
     }
+}
+
+fn section_of(key: &str) -> &str {
+    key.split_once('.').map_or(key, |(section, _)| section)
 }
 
 fn without_passwords(key: &str, value: &Value) -> Value {

@@ -162,6 +162,29 @@ impl Config {
             .collect()
     }
 
+    /// Returns the sections that their services would refuse, each with its error.
+    fn invalid_sections(&self) -> BTreeMap<&'static str, ConfigError> {
+        let errors = [
+            self.section_error(StoreSettings::try_from as fn(StoreFragment) -> _),
+            self.section_error(AgentSettings::try_from as fn(AgentFragment) -> _),
+            self.section_error(RebootdSettings::try_from as fn(RebootdFragment) -> _),
+            self.section_error(HeartbeatSettings::try_from as fn(HeartbeatFragment) -> _),
+            self.section_error(DnsSettings::try_from as fn(DnsFragment) -> _),
+            // The services may be allowed to read a password file that this user is not.
+            self.section_error(|client| {
+                ClientSettings::try_from(ClientFragment { password_file: None, ..client })
+            }),
+        ];
+        errors.into_iter().flatten().collect()
+    }
+
+    fn section_error<Fragment: ConfigSection, Settings>(
+        &self,
+        validate: fn(Fragment) -> Result<Settings, ConfigError>,
+    ) -> Option<(&'static str, ConfigError)> {
+        Some((Fragment::NAME, self.section().and_then(validate).err()?))
+    }
+
     /// Returns one merged section.
     ///
     /// # Errors

@@ -5,6 +5,8 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
+use crate::common::ports::free_ports;
+
 /// Exit status of wrong use or configuration.
 const EXIT_USAGE: i32 = 64;
 
@@ -171,6 +173,37 @@ fn invalid_configuration_is_one_line_error() {
     assert!(error.contains("/no/such/file"), "{error}");
     let error = expect_usage_error(&muster_with(&["store"], &[("MUSTER_STORE_NAEM", "a")]));
     assert!(error.contains("MUSTER_STORE_NAEM"), "{error}");
+}
+
+#[test]
+fn config_show_fails_for_each_section_that_its_service_refuses() {
+    let directory = tempfile::tempdir().expect("create a directory");
+    let (file, nowhere) = (directory.path().join("muster.toml"), format!("127.0.0.1:{}", free_ports(1)[0]));
+    for (section, line) in [
+        ("store", "quota_backend_bytes = '8589934592'"),
+        ("store", "election_timeout = '1ms'"),
+        ("agent", "rebalance_moves = 0"),
+        ("rebootd", "strategy = 'sometimes'"),
+        ("heartbeat", "ttl = '1500ms'"),
+        ("dns", "domain = 'a b'"),
+        ("client", "request_timeout = '0s'"),
+    ] {
+        std::fs::write(&file, format!("[{section}]\n{line}\n")).expect("written");
+        let show = |key: &[&str]| {
+            muster(&[&["--config", path(&file), "--endpoints", &nowhere, "config", "show"], key].concat())
+        };
+        let (key, _) = line.split_once(' ').expect("a key");
+        for output in [show(&[]), show(&[section]), show(&[&format!("{section}.{key}")])] {
+            assert!(
+                output.status.code() == Some(64) && text(&output.stderr).contains(key),
+                "{line}: {output:?}"
+            );
+            let is_default = |row: &str| row.starts_with(section) && row.contains(" default ");
+            assert!(!text(&output.stdout).lines().any(is_default), "{line}: {output:?}");
+        }
+        let other = show(&[if section == "dns" { "store" } else { "dns" }]);
+        assert!(other.status.success() && text(&other.stdout).contains(" default "), "{line}: {other:?}");
+    }
 }
 
 #[test]

@@ -25,7 +25,8 @@ pub(crate) struct Args {
 enum ConfigSubcommand {
     /// Show the effective settings, each with its source
     ///
-    /// Reads the files as they are now; a running service has read them at its start. Passwords are hidden.
+    /// Reads the files as they are now; a running service has read them at its start. Passwords are hidden. Exits
+    /// with 64 if a section that is asked for is invalid.
     Show {
         /// Only this section or key, such as rebootd or rebootd.strategy
         #[arg(value_name = "KEY")]
@@ -51,21 +52,25 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
         errln!("muster: {warning}");
     }
     if let Some(key) = key {
-        listing.settings.retain(|name, _| *name == key || name.starts_with(&format!("{key}.")));
-        if listing.settings.is_empty() {
+        listing.select(&key);
+        if listing.settings.is_empty() && listing.invalid_sections.is_empty() {
             return Err(Failure::new(format!("{key} is unset or unknown; see `muster help settings`")));
         }
     }
     if context.output == Format::Json {
         jsonln!(json!(listing));
-    } else {
+    } else if !listing.settings.is_empty() {
         let rows = listing
             .settings
             .into_iter()
             .map(|(key, it)| vec![key, it.source, format_setting_value(&it.value)]);
         out!("{}", table::render_untruncated(&["SETTING", "SOURCE", "VALUE"], &Vec::from_iter(rows)));
     }
-    Ok(())
+    if listing.invalid_sections.is_empty() {
+        return Ok(());
+    }
+    let sections = listing.invalid_sections.join("], [");
+    Err(Failure::usage(format!("invalid settings in [{sections}]")))
 }
 
 async fn fetch_listing(client: &Client, context: &Context, name: &str) -> Result<SettingsListing, Failure> {
