@@ -1,10 +1,11 @@
 //! Sets a secret and updates its units. Each step is derived from the store, so repeating an interrupted change finishes it.
 
 use muster_base::ids::{SecretName, UnitName};
-use muster_client::Client;
+use muster_client::{Client, ClientError};
 use muster_cluster::MachineLookup;
 use muster_model::records::secret::{
-    SecretSelection, SetSecretRequest, SetSecretResponse, is_reserved, versions_in_use,
+    SecretRecord, SecretSelection, SetSecretRequest, SetSecretResponse, is_reserved, record_key,
+    versions_in_use,
 };
 use muster_model::records::unit::{DesiredUnitState, UnitRecord};
 use muster_model::records::update::stable_version;
@@ -120,6 +121,17 @@ pub async fn set_secret(
             .map_err(|error| OpsError::Refused(format!("{error}; nothing was changed")))?;
     }
     Ok(client.set_secret(name, request).await?)
+}
+
+/// Removes all versions of a secret, and returns whether there were any.
+pub async fn remove_secret(client: &Client, name: &SecretName) -> Result<bool, ClientError> {
+    // The answer alone cannot tell: a slow request is repeated on another member, which may find the secret removed.
+    let before = match client.read_value(&record_key(name)).await {
+        // The removal has the better message for a user who lacks the role.
+        Err(error) if error.is_denied() => None,
+        read => read?.and_then(|file| serde_json::from_str::<SecretRecord>(&file.value).ok()),
+    };
+    Ok(client.remove_secret(name).await? || before.is_some_and(|record| record.newest().is_some()))
 }
 
 /// The step that brings one unit to the newest version of a secret.

@@ -27,6 +27,7 @@ mod limits;
 mod links;
 mod listings;
 mod lost_data_directory;
+mod lost_responses;
 mod members;
 mod metrics;
 mod notify;

@@ -68,7 +68,8 @@ impl Client {
         reply.parse(&endpoint)
     }
 
-    /// Removes all versions, and returns whether there were any. Fails with 409 while a unit uses the secret.
+    /// Removes all versions. Returns `false` if there were none, or if an earlier attempt of this call has removed them.
+    /// Fails with 409 while a unit uses the secret.
     pub async fn remove_secret(&self, name: &SecretName) -> Result<bool, ClientError> {
         let request = EndpointRequest::without_body(Method::DELETE, &format!("{SECRETS_PATH}/{name}"));
         match self.send_secret_request(&request).await {

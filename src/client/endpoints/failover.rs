@@ -23,6 +23,8 @@ const HEDGED_REQUEST_DELAY: Duration = Duration::from_secs(1);
 
 impl Client {
     /// Sends an idempotent request with failover. Returns the reply and the endpoint that sent it.
+    ///
+    /// The reply to a write may come from a second attempt, so it cannot tell whether the write changed anything.
     pub(crate) async fn send_idempotent(
         &self,
         request: &EndpointRequest,

@@ -133,7 +133,7 @@ async fn remove(client: &Client, names: &[SecretName], format: Format) -> Result
     names.iter().try_for_each(ops::secret::require_unreserved)?;
     let (mut removed, mut failures) = (Vec::new(), Vec::new());
     for name in names {
-        match client.remove_secret(name).await {
+        match ops::secret::remove_secret(client, name).await {
             Ok(true) => {
                 outln!("{name}: removed");
                 removed.push(name);
