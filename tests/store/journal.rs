@@ -69,6 +69,21 @@ fn history_and_past_values_survive_restarts() {
 }
 
 #[test]
+fn a_crash_after_a_snapshot_leaves_no_gap() {
+    let mut cluster = Cluster::start(1, &["--snapshot-count", "100"]);
+    let node = &mut cluster.nodes[0];
+    // The journal collects changes to Muster's own keys for a minute.
+    let values = Vec::from_iter((0..150).map(|number| number.to_string()));
+    for value in &values {
+        put(node, "/muster/k", value);
+    }
+    wait_for("a snapshot", TIMEOUT, || node.log().contains("snapshot written"));
+    node.kill();
+    node.start();
+    assert_eq!(history(node, "/muster/k", "value"), values);
+}
+
+#[test]
 fn an_outage_is_in_the_timeline_and_why_works_during_it() {
     let mut cluster = Cluster::start(3, &[]);
     let [one, two, three] = &mut cluster.nodes[..] else { panic!("three nodes") };

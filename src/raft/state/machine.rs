@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Instant;
 
+use futures_util::future::BoxFuture;
 use futures_util::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, RaftSnapshotBuilder};
@@ -73,6 +74,11 @@ pub trait ApplyObserver: Send + Sync + 'static {
     fn on_loaded(&self, _keyspace: &Keyspace) {}
     /// Called after a snapshot replaced the state, with the new users, roles, store index and v3 state.
     fn on_state_replaced(&self, auth: Arc<AuthState>, index: u64, v3: V3Announcement);
+    /// Resolves once the observer has saved what it needs of the batches so far. A snapshot waits for this, because a
+    /// restart does not apply the entries in it again.
+    fn flush(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
 }
 
 /// The node's Raft state machine. All clones refer to the same state.
@@ -321,6 +327,7 @@ pub struct StateSnapshotBuilder {
     snapshot_dir: SnapshotDir,
     is_urgent: Arc<AtomicBool>,
     metrics: Arc<RaftLayerMetrics>,
+    observer: Arc<dyn ApplyObserver>,
 }
 
 impl Drop for StateSnapshotBuilder {
@@ -336,6 +343,7 @@ impl RaftSnapshotBuilder<TypeConfig> for StateSnapshotBuilder {
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let path = self.snapshot_dir.snapshot_path_for(self.meta.last_log_id);
+        self.observer.flush().await;
         if let Some(mut contents) = self.keyspace.take() {
             let started_at = Instant::now();
             let (meta, snapshot_dir, target) = (self.meta.clone(), self.snapshot_dir.clone(), path.clone());
@@ -399,7 +407,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let (meta, contents) = self.read().take_snapshot();
         let (snapshot_dir, is_urgent, metrics) =
             (self.0.snapshot_dir.clone(), self.0.is_snapshot_urgent.clone(), self.0.metrics.clone());
-        StateSnapshotBuilder { meta, keyspace: Some(contents), snapshot_dir, is_urgent, metrics }
+        let observer = self.0.observer.clone();
+        StateSnapshotBuilder { meta, keyspace: Some(contents), snapshot_dir, is_urgent, metrics, observer }
     }
 
     async fn install_snapshot(&mut self, _: &SnapshotMeta, received: SnapshotFile) -> io::Result<()> {

@@ -55,9 +55,8 @@ const READ_WAIT_TIMEOUT: Duration = Duration::from_secs(4);
 /// this delay two polls would wake each other in a busy loop.
 const MIN_KEY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Maximum wait for the journal writer at shutdown. Unwritten entries are recovered from the Raft log at the next
-/// start.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum wait for the journal writer before a snapshot and at shutdown.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum JournalReadError {
@@ -120,12 +119,26 @@ impl Journal {
         }
     }
 
+    /// Writes the queued entries to the journal's files. Gives up after [`FLUSH_TIMEOUT`], or if the journal is unavailable.
+    pub(crate) async fn flush(&self) {
+        let flushing = async {
+            self.view_after(self.recorder.request_write()).await?;
+            // The writer answers a request before it flushes, and takes the next one afterwards.
+            self.view_after(self.recorder.request_write()).await
+        };
+        if tokio::time::timeout(FLUSH_TIMEOUT, flushing).await.is_err() {
+            tracing::warn!(
+                "the store's change journal is behind a snapshot; a crash now would leave a gap in it"
+            );
+        }
+    }
+
     /// Writes the queued entries and stops the writer thread.
     pub(crate) async fn stop(&self) {
         self.recorder.close();
         let mut state = self.state.clone();
         // The wait ends with an error when the writer drops its sender.
-        if tokio::time::timeout(SHUTDOWN_TIMEOUT, state.wait_for(|_| false)).await.is_err() {
+        if tokio::time::timeout(FLUSH_TIMEOUT, state.wait_for(|_| false)).await.is_err() {
             tracing::warn!(
                 "the store's change journal was not flushed before shutdown; it may lack the latest changes"
             );

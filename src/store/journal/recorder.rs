@@ -30,7 +30,8 @@ const WRITE_DELAY: Duration = Duration::from_millis(500);
 const TIMELINE_EVENT_WRITE_DELAY: Duration = Duration::from_millis(50);
 
 /// Maximum time that a change to Muster's own keys stays queued while no reader follows the journal. Each write has an
-/// index of its own, and changes compress well only together. After a crash, they are recovered from the Raft log.
+/// index of its own, and changes compress well only together. After a crash, they are recovered from the Raft log;
+/// a snapshot has them written first.
 const UNFOLLOWED_WRITE_DELAY: Duration = Duration::from_secs(60);
 
 /// Time after a command without a journal entry, such as a v3 write, until the writer checks the free disk space.

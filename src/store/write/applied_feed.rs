@@ -3,6 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 
 use muster_keyspace::auth::AuthState;
@@ -112,5 +113,13 @@ impl ApplyObserver for AppliedFeed {
         if let Some(journal) = &self.journal {
             journal.recorder().record_snapshot(index);
         }
+    }
+
+    fn flush(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            if let Some(journal) = &self.journal {
+                journal.flush().await;
+            }
+        })
     }
 }
