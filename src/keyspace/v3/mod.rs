@@ -225,7 +225,9 @@ impl V3State {
 
     /// Fails if the sender of `command` lacks permission, or if a raised alarm forbids the command.
     pub(super) fn check_command(&self, command: &V3Command, is_v2_auth_enabled: bool) -> Result<(), V3Error> {
-        self.auth.rights(&command.user, is_v2_auth_enabled).check_request(&command.request, &self.leases)?;
+        self.auth
+            .rights(&command.user, is_v2_auth_enabled)
+            .check_committed_request(&command.request, &self.leases)?;
         self.check_alarms(&command.request)
     }
 

@@ -1,7 +1,7 @@
 //! Decides who may call each v3 method, and lets handlers check the caller's rights on keys.
 
 use muster_keyspace::v3::auth::{CombinedAuthState, V3Principal, V3Rights};
-use muster_keyspace::v3::{LeaseTable, V3Command, V3Request, V3Response};
+use muster_keyspace::v3::{RequestCost, V3Command, V3Request, V3Response};
 use muster_proto::V3Error;
 
 use super::budget::ReservedResult;
@@ -83,28 +83,30 @@ impl V3Call {
         }
     }
 
-    /// Runs `check` on the caller's current permissions and, if it passes, returns the caller's principal. Takes the
-    /// state machine's lock.
-    pub(super) fn check_rights(
+    /// Runs `check` on the caller's current permissions and, if it passes, returns the caller's principal and the result.
+    /// Takes the state machine's lock.
+    pub(super) fn check_rights<T>(
         &self,
-        check: impl Fn(V3Rights<'_>) -> Result<(), V3Error>,
-    ) -> Result<V3Principal, V3Error> {
+        check: impl Fn(V3Rights<'_>) -> Result<T, V3Error>,
+    ) -> Result<(V3Principal, T), V3Error> {
         let auth = self.store.auth_states();
         let principal = self.caller()?.principal(&auth)?;
-        check(auth.rights(&principal))?;
-        Ok(principal)
+        let result = check(auth.rights(&principal))?;
+        Ok((principal, result))
     }
 
-    /// Runs `check` on the caller's permissions and returns the caller's principal. If the check fails, catches up with
-    /// the leader and checks once more.
-    pub(super) async fn authorize(
+    /// Like [`Self::check_rights`], but if the check fails, catches up with the leader and checks once more.
+    pub(super) async fn authorize<T: Default>(
         &self,
-        check: impl Fn(V3Rights<'_>) -> Result<(), V3Error>,
-    ) -> Result<V3Principal, V3Error> {
+        check: impl Fn(V3Rights<'_>) -> Result<T, V3Error>,
+    ) -> Result<(V3Principal, T), V3Error> {
         if !self.store.is_any_auth_enabled() {
             // Keep the user's name, in case auth is enabled before the write is applied.
             let name = self.caller()?.identity.name();
-            return Ok(name.map_or(V3Principal::Anonymous, |name| V3Principal::User(name.into())));
+            return Ok((
+                name.map_or(V3Principal::Anonymous, |name| V3Principal::User(name.into())),
+                T::default(),
+            ));
         }
         self.check_with_catch_up_retry(|| self.check_rights(&check)).await
     }
@@ -120,12 +122,18 @@ impl V3Call {
         request: V3Request,
     ) -> Result<ReservedResult<V3Response>, V3Error> {
         let entry = self.audit_write(&request).await?;
-        // Authorize first, to keep denied writes out of the Raft log. A lease's keys are checked later, on apply.
-        let result =
-            match self.authorize(|rights| rights.check_request(&request, &LeaseTable::default())).await {
-                Ok(user) => self.propose_within_budget(V3Command { request, user }).await,
-                Err(denied) => Err(denied),
-            };
+        let check = |rights: V3Rights<'_>| {
+            if rights.is_root() {
+                return Ok(RequestCost::default());
+            }
+            let leases = self.store.node().state().read().keyspace.v3().leases().clone();
+            rights.check_request(&request, &leases)
+        };
+        // Authorize first, to keep denied writes out of the Raft log.
+        let result = match self.authorize(check).await {
+            Ok((user, cost)) => self.propose_within_budget(V3Command { request, user }, cost).await,
+            Err(denied) => Err(denied),
+        };
         // Audit first: the write has taken effect even if its result cannot be built.
         entry.finish_write(result.as_ref().map(|applied| applied.value.summary()));
         self.finish_response(result?).await

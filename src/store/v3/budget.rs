@@ -61,8 +61,10 @@ impl V3Call {
     pub(super) async fn propose_within_budget(
         &self,
         command: V3Command,
+        permission_cost: RequestCost,
     ) -> Result<ReservedResult<V3Response>, V3Error> {
         let cost = self.store.check_v3_write(&command.request)?;
+        let cost = WriteCost { apply: cost.apply + permission_cost, ..cost };
         if !cost.compares_range_values && (cost.apply + cost.result).is_within(RequestCost::MAX_INLINE) {
             return self.store.propose_v3(command).await.map(ReservedResult::small);
         }

@@ -3,6 +3,7 @@
 //! The rules and errors are those of etcd 3.4. The state is separate from v2's ([`crate::auth`]) and has its
 //! own revision. [`V3AuthState::rights`] joins the two: rights are enforced as soon as either API has auth enabled.
 
+mod check;
 mod command;
 mod identity;
 mod merge;

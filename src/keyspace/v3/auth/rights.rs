@@ -1,12 +1,16 @@
 //! Permission checks for v3 requests. The member that receives a request runs them, and every member runs them again
 //! when it applies a write, because rights may change in between.
 
-use muster_proto::{DeleteRangeRequest, PutRequest, TxnOperation, TxnRequest, V3Error};
+use muster_proto::{TxnRequest, V3Error};
 
-use super::role::{roles_allow_keys, roles_allow_range};
+use super::check::PermissionCheck;
 use super::{RangeAccess, V3AuthState, V3Principal, V3User};
 use crate::v3::command::V3Request;
+use crate::v3::cost::RequestCost;
 use crate::v3::lease::LeaseTable;
+
+/// Limit on the steps of a check by the member that receives a request. A step costs as much as a visited key.
+const MAX_STEPS: u64 = RequestCost::MAX_APPLY.visited_keys;
 
 /// A client's permissions in the v3 API, according to the users and roles at the time of the check.
 #[derive(Clone, Copy, Debug)]
@@ -59,63 +63,66 @@ impl V3Rights<'_> {
     }
 
     pub fn check_range(self, access: RangeAccess, key: &[u8], range_end: &[u8]) -> Result<(), V3Error> {
-        let Self::Roles(state, user) = self else { return self.require_user() };
-        let roles = user.roles.iter().filter_map(|name| state.role(name));
-        if roles_allow_range(roles, access, key, range_end) { Ok(()) } else { Err(V3Error::PermissionDenied) }
+        self.run_check(MAX_STEPS, |check| check.range(access, key, range_end)).map(drop)
     }
 
     /// Checks access to every key that is attached to lease `id`.
     pub fn check_lease(self, access: RangeAccess, leases: &LeaseTable, id: i64) -> Result<(), V3Error> {
-        let Self::Roles(state, user) = self else { return self.require_user() };
-        let roles = user.roles.iter().filter_map(|name| state.role(name));
-        let is_allowed = roles_allow_keys(roles, access, |start| leases.first_key_from(id, start));
-        if is_allowed { Ok(()) } else { Err(V3Error::PermissionDenied) }
+        self.run_check(MAX_STEPS, |check| check.lease(access, leases, id)).map(drop)
+    }
+
+    pub fn check_read_only_txn(self, txn: &TxnRequest) -> Result<(), V3Error> {
+        self.run_check(MAX_STEPS, |check| check.txn(txn, &LeaseTable::default())).map(drop)
     }
 
     /// Checks that the client may make the write `request`. To use, renew or revoke a lease, the client needs write
-    /// access to all keys of that lease.
-    pub fn check_request(self, request: &V3Request, leases: &LeaseTable) -> Result<(), V3Error> {
-        match request {
-            V3Request::Put(put) => self.check_put(put, leases),
-            V3Request::DeleteRange(delete) => self.check_delete(delete),
-            V3Request::Txn(txn) => self.check_txn(txn, leases),
-            V3Request::Compact(_) | V3Request::LeaseGrant(_) => self.require_user(),
-            V3Request::LeaseRevoke(revoke) => self.check_lease(RangeAccess::Write, leases, revoke.id),
-            V3Request::LeaseKeepAlive(renewal) => self.check_lease(RangeAccess::Write, leases, renewal.id),
-            _ => self.require_root(),
-        }
+    /// access to all keys of that lease. Returns the cost of repeating the check on Raft's thread.
+    pub fn check_request(self, request: &V3Request, leases: &LeaseTable) -> Result<RequestCost, V3Error> {
+        self.check_request_within(MAX_STEPS, request, leases)
     }
 
-    /// Checks the client's permissions for the conditions and all operations of `txn`, including nested transactions.
-    /// Both branches are checked, although only one will run.
-    pub fn check_txn(self, txn: &TxnRequest, leases: &LeaseTable) -> Result<(), V3Error> {
-        if self.is_root() {
-            return Ok(());
+    /// Like [`Self::check_request`], but without a limit, because members of other versions apply the same log.
+    pub(crate) fn check_committed_request(
+        self,
+        request: &V3Request,
+        leases: &LeaseTable,
+    ) -> Result<(), V3Error> {
+        self.check_request_within(u64::MAX, request, leases).map(drop)
+    }
+
+    fn check_request_within(
+        self,
+        max_steps: u64,
+        request: &V3Request,
+        leases: &LeaseTable,
+    ) -> Result<RequestCost, V3Error> {
+        if matches!(request, V3Request::Alarm(_) | V3Request::Auth(_)) {
+            self.require_root()?;
         }
-        self.require_user()?;
-        for compare in &txn.compare {
-            self.check_range(RangeAccess::Read, &compare.key, &compare.range_end)?;
-        }
-        let mut operations = txn.success.iter().chain(&txn.failure).filter_map(|op| op.request.as_ref());
-        operations.try_for_each(|operation| match operation {
-            TxnOperation::Range(range) => self.check_range(RangeAccess::Read, &range.key, &range.range_end),
-            TxnOperation::Put(put) => self.check_put(put, leases),
-            TxnOperation::DeleteRange(delete) => self.check_delete(delete),
-            TxnOperation::Txn(nested) => self.check_txn(nested, leases),
+        self.run_check(max_steps, |check| match request {
+            V3Request::Put(put) => check.put(put, leases),
+            V3Request::DeleteRange(delete) => check.delete(delete),
+            V3Request::Txn(txn) => check.txn(txn, leases),
+            V3Request::LeaseRevoke(revoke) => check.lease(RangeAccess::Write, leases, revoke.id),
+            V3Request::LeaseKeepAlive(renewal) => check.lease(RangeAccess::Write, leases, renewal.id),
+            V3Request::Compact(_) | V3Request::LeaseGrant(_) | V3Request::Alarm(_) | V3Request::Auth(_) => {
+                Ok(())
+            }
         })
     }
 
-    fn check_put(self, put: &PutRequest, leases: &LeaseTable) -> Result<(), V3Error> {
-        self.check_write(&put.key, b"", put.prev_kv)?;
-        if put.lease == 0 { Ok(()) } else { self.check_lease(RangeAccess::Write, leases, put.lease) }
-    }
-
-    fn check_delete(self, delete: &DeleteRangeRequest) -> Result<(), V3Error> {
-        self.check_write(&delete.key, &delete.range_end, delete.prev_kv)
-    }
-
-    fn check_write(self, key: &[u8], range_end: &[u8], returns_old_values: bool) -> Result<(), V3Error> {
-        self.check_range(RangeAccess::Write, key, range_end)?;
-        if returns_old_values { self.check_range(RangeAccess::Read, key, range_end) } else { Ok(()) }
+    /// Runs `run` if the client's rights come from roles, and returns its cost.
+    fn run_check(
+        self,
+        max_steps: u64,
+        run: impl FnOnce(&mut PermissionCheck<'_>) -> Result<(), V3Error>,
+    ) -> Result<RequestCost, V3Error> {
+        let Self::Roles(state, user) = self else {
+            return self.require_user().map(|()| RequestCost::default());
+        };
+        let mut check =
+            PermissionCheck::new(user.roles.iter().filter_map(|name| state.role(name)).collect(), max_steps);
+        run(&mut check)?;
+        Ok(RequestCost { visited_keys: check.steps, ..RequestCost::default() })
     }
 }

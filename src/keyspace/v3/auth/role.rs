@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::Blob;
 
 /// The `range_end` that means "no upper bound".
-const UNBOUNDED_RANGE_END: &[u8] = b"\0";
+pub(super) const UNBOUNDED_RANGE_END: &[u8] = b"\0";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RangeAccess {
@@ -31,7 +31,7 @@ impl V3Permission {
 
 /// Exclusive end of a range of keys.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum RangeEnd {
+pub(super) enum RangeEnd {
     Before(Vec<u8>),
     Unbounded,
 }
@@ -109,54 +109,11 @@ impl V3Role {
         &self.permissions
     }
 
-    fn ranges(&self, access: RangeAccess) -> &MergedRanges {
+    /// Returns the end of the largest range around `key` to which this role gives `access`.
+    pub(super) fn end_of_allowed_range(&self, access: RangeAccess, key: &[u8]) -> Option<&RangeEnd> {
         match access {
-            RangeAccess::Read => &self.readable,
-            RangeAccess::Write => &self.writable,
-        }
-    }
-}
-
-/// Returns whether `roles` together allow `access` to every key in a set, such as the keys of a lease.
-/// `first_key_from(k)` must return the smallest key in the set that is at least `k`. The running time depends on the
-/// number of permissions, not on the size of the set.
-pub(super) fn roles_allow_keys<'a, 'k>(
-    roles: impl Iterator<Item = &'a V3Role> + Clone,
-    access: RangeAccess,
-    first_key_from: impl Fn(&[u8]) -> Option<&'k [u8]>,
-) -> bool {
-    let mut next = first_key_from(b"");
-    while let Some(key) = next {
-        match roles.clone().filter_map(|role| role.ranges(access).end_of_range_containing(key)).max() {
-            None => return false,
-            Some(RangeEnd::Unbounded) => break,
-            Some(RangeEnd::Before(end)) => next = first_key_from(end),
-        }
-    }
-    true
-}
-
-/// Returns whether `roles` together allow `access` to every key from `key` to `range_end`. Access to `key` itself is
-/// required even if that range is empty.
-pub(super) fn roles_allow_range<'a>(
-    roles: impl Iterator<Item = &'a V3Role> + Clone,
-    access: RangeAccess,
-    key: &[u8],
-    range_end: &[u8],
-) -> bool {
-    let mut first_unchecked = key;
-    loop {
-        let ends =
-            roles.clone().filter_map(|role| role.ranges(access).end_of_range_containing(first_unchecked));
-        match ends.max() {
-            None => return false,
-            Some(RangeEnd::Unbounded) => return true,
-            Some(RangeEnd::Before(end))
-                if range_end != UNBOUNDED_RANGE_END && range_end <= end.as_slice() =>
-            {
-                return true;
-            }
-            Some(RangeEnd::Before(end)) => first_unchecked = end,
+            RangeAccess::Read => self.readable.end_of_range_containing(key),
+            RangeAccess::Write => self.writable.end_of_range_containing(key),
         }
     }
 }

@@ -115,6 +115,45 @@ proptest! {
     }
 }
 
+#[test]
+fn a_check_visits_each_lease_once_and_is_limited_only_before_the_commit() {
+    let mut keyspace = Keyspace::new(10);
+    let keys = Vec::from_iter((0..1000).map(|number| format!("k{number:03}")));
+    let puts = |lease| {
+        let put =
+            |key: &String| TxnOperation::Put(PutRequest { key: key.clone().into(), ..put("", lease, false) });
+        let success = keys.iter().map(|key| RequestOp { request: Some(put(key)) }).collect();
+        V3Request::Txn(TxnRequest { success, ..Default::default() })
+    };
+    // The two roles take turns, so their adjacent ranges cannot be merged.
+    let grants = keys.windows(2).zip(["a", "b"].into_iter().cycle());
+    let grants =
+        grants.map(|(pair, role)| grant_permission(role, pair[0].as_bytes(), pair[1].as_bytes(), true, true));
+    let auth = enable_auth_commands()
+        .into_iter()
+        .chain(grants)
+        .chain([grant_permission("b", b"k999", b"l", true, true)]);
+    for request in auth
+        .map(V3Request::Auth)
+        .chain([V3Request::LeaseGrant(LeaseGrantRequest { id: 1, ttl: 60 }), puts(1)])
+    {
+        apply(&mut keyspace, V3Principal::Unrestricted, request).unwrap();
+    }
+    let check = |request: &V3Request| {
+        let rights = keyspace.v3().auth().rights(&ann_principal(), false);
+        rights.check_request(request, keyspace.v3().leases()).map(|cost| cost.visited_keys)
+    };
+    assert_eq!([check(&puts(0)), check(&puts(1))], [Ok(2000), Ok(12_000)]);
+    let compares = |count| {
+        let compare =
+            vec![Compare { key: "k000".into(), range_end: "l".into(), ..Default::default() }; count];
+        V3Request::Txn(TxnRequest { compare, ..Default::default() })
+    };
+    assert_eq!(check(&compares(500)), Ok(1_000_000));
+    assert!(check(&compares(501)).unwrap_err().to_string().contains("more than 1000000 steps"));
+    assert_eq!(apply(&mut keyspace, ann_principal(), compares(501)), Ok(()));
+}
+
 fn short_key() -> impl Strategy<Value = Vec<u8>> {
     prop::collection::vec(0..3u8, 0..3)
 }

@@ -2,7 +2,7 @@
 
 use muster_keyspace::v3::auth::RangeAccess;
 use muster_keyspace::v3::{
-    LeaseTable, V3Request, V3Response, is_read_only, validate_range, validate_txn, validate_txn_size,
+    V3Request, V3Response, is_read_only, validate_range, validate_txn, validate_txn_size,
 };
 use muster_proto::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
@@ -67,7 +67,7 @@ pub(crate) async fn txn(call: &V3Call, request: TxnRequest) -> Result<ReservedRe
 async fn read_only_txn(call: &V3Call, request: TxnRequest) -> Result<ReservedResult<TxnResponse>, V3Error> {
     validate_txn(&request, call.store.v3_settings().max_txn_ops)?;
     call.wait_for_consistency(consistency(is_serializable(&request))).await?;
-    call.authorize(|rights| rights.check_txn(&request, &LeaseTable::default())).await?;
+    call.authorize(|rights| rights.check_read_only_txn(&request)).await?;
     let view = call.view();
     call.run_read(view.read_only_txn_cost(&request), move |cancel| view.txn(&request, cancel)).await
 }
