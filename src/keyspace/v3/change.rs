@@ -46,15 +46,11 @@ impl Change {
         }
     }
 
-    /// Returns the lowest and the highest changed key.
-    pub(crate) fn key_bounds(&self) -> Option<(&[u8], &[u8])> {
+    /// Returns the entries of the lowest and the highest changed key.
+    pub(crate) fn bounds(&self) -> Option<(&KeyEntry, &KeyEntry)> {
         match self {
-            Self::Put { entry, .. } | Self::Delete { previous: entry, .. } => {
-                Some((entry.key(), entry.key()))
-            }
-            Self::DeleteMany { previous, .. } => {
-                Some((previous.first()?.key(), previous.get(previous.len() - 1)?.key()))
-            }
+            Self::Put { entry, .. } | Self::Delete { previous: entry, .. } => Some((entry, entry)),
+            Self::DeleteMany { previous, .. } => Some((previous.first()?, previous.get(previous.len() - 1)?)),
         }
     }
 
@@ -121,5 +117,51 @@ impl KeyChange<'_> {
             kv: Some(kv),
             prev_kv: previous.filter(|_| self.revision > compact_revision),
         }
+    }
+}
+
+/// Finds the changes of one revision by key, so that each watch need not read them all. It is sorted by lowest key.
+#[derive(Debug)]
+pub(super) struct ChangeIndex(Vec<IndexedChange>);
+
+#[derive(Debug)]
+struct IndexedChange {
+    /// Position of the change within its revision.
+    position: usize,
+    lowest: KeyEntry,
+    /// The highest key of this change and of all that sort before it.
+    highest_so_far: KeyEntry,
+}
+
+impl ChangeIndex {
+    pub(super) fn new(changes: &SharedList<Change>) -> Self {
+        let index_change = |(position, change): (usize, &Change)| {
+            let (lowest, highest) = change.bounds()?;
+            Some(IndexedChange { position, lowest: lowest.clone(), highest_so_far: highest.clone() })
+        };
+        let mut index = Vec::from_iter(changes.iter().enumerate().filter_map(index_change));
+        index.sort_by(|a, b| a.lowest.key().cmp(b.lowest.key()));
+        for next in 1..index.len() {
+            if index[next].highest_so_far.key() < index[next - 1].highest_so_far.key() {
+                index[next].highest_so_far = index[next - 1].highest_so_far.clone();
+            }
+        }
+        Self(index)
+    }
+
+    /// Returns the lowest and the highest changed key.
+    pub(super) fn key_bounds(&self) -> Option<(&[u8], &[u8])> {
+        Some((self.0.first()?.lowest.key(), self.0.last()?.highest_so_far.key()))
+    }
+
+    /// Returns the positions of the changes that may have keys in `range`, in order. It includes others only where the
+    /// bounds of a delete enclose further changes.
+    pub(super) fn positions(&self, range: KeyRange<'_>) -> Vec<usize> {
+        let first = self.0.partition_point(|change| change.highest_so_far.key() < range.key);
+        let overlapping =
+            self.0[first..].iter().take_while(|change| range.contains(range.key.max(change.lowest.key())));
+        let mut positions = Vec::from_iter(overlapping.map(|change| change.position));
+        positions.sort_unstable();
+        positions
     }
 }

@@ -256,3 +256,34 @@ fn a_large_delete_costs_narrow_reads_and_watches_little_also_after_a_restart() {
         assert!(large.events(narrow).eq(view.events(narrow, revision + 1, 1).unwrap().events));
     }
 }
+
+proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::with_cases(16) })]
+
+    #[test]
+    fn a_watch_finds_its_events_in_a_large_revision(
+        writes in vec((0..20_000usize, prop_oneof![20 => Just(0), 8 => 1..100usize, 1 => 1..5000usize]), 0..200),
+        watches in vec((0..25_000usize, prop_oneof![Just(0), 1..200usize]), 50),
+    ) {
+        let key = |number: usize| format!("k{number:06}");
+        let end = |start: usize, length: usize| if length == 0 { String::new() } else { key(start + length) };
+        let operations = writes.into_iter().chain([(20_000, 5000)]).map(|(start, length)| match length {
+            0 => TxnOperation::Put(put_request(&key(start), "new", 0)),
+            _ => {
+                let (key, range_end) = (key(start).into(), end(start, length).into());
+                TxnOperation::DeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false })
+            }
+        });
+        let mut state = state_with_leased_keys(std::iter::repeat_n(0, 25_000));
+        state.apply_txn(&txn(operations)).unwrap();
+        let (view, revision) = (state.current(), state.revision());
+        let large = view.events(view::ALL_KEYS, revision, usize::MAX).unwrap().large.unwrap();
+        for (start, length) in watches {
+            let bounds = [key(start), end(start, length)];
+            let range = KeyRange::new(bounds[0].as_bytes(), bounds[1].as_bytes());
+            let (events, work) = measure(|| Vec::from_iter(large.events(range)));
+            prop_assert!(work.visited_keys <= events.len() as u64, "{work:?}");
+            prop_assert_eq!(events, view.events(range, revision, usize::MAX).unwrap().events);
+        }
+    }
+}

@@ -1,10 +1,11 @@
 //! Reads the history as watch events.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use muster_proto::{Bytes, Event, EventType, KeyValue};
 
-use super::change::Change;
+use super::change::{Change, ChangeIndex};
 use super::key_range::KeyRange;
 use super::list::SharedList;
 use super::view::V3View;
@@ -12,8 +13,9 @@ use super::view::V3View;
 /// Number of history items after which [`V3View::events`] returns, even if none of them matched.
 const MAX_SCANNED_CHANGES_PER_PAGE: usize = 16_384;
 
-/// A revision with more events than this is a [`LargeRevision`].
-const MAX_BUILT_EVENTS_PER_REVISION: usize = 4096;
+/// A revision that deletes more keys than this is a [`LargeRevision`]. Puts do not count, because the size of a request
+/// limits them.
+const MAX_BUILT_DELETES_PER_REVISION: usize = 4096;
 
 /// A page of events for a watch, in order. It never ends in the middle of a revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -64,6 +66,7 @@ impl FirstValues {
 #[derive(Clone, Debug)]
 pub struct LargeRevision {
     changes: SharedList<Change>,
+    index: Arc<ChangeIndex>,
     pub revision: i64,
     compact_revision: i64,
 }
@@ -79,12 +82,14 @@ impl Eq for LargeRevision {}
 impl LargeRevision {
     /// Returns the events for the keys in `range`, with their previous values.
     pub fn events<'a>(&'a self, range: KeyRange<'a>) -> Box<dyn Iterator<Item = Event> + Send + 'a> {
-        let put_keys = self.changes.iter().filter_map(|change| match change {
+        let positions = self.index.positions(range);
+        let put_keys = positions.iter().filter_map(|position| match self.changes.get(*position)? {
             Change::Put { entry, .. } if range.contains(entry.key()) => Some(entry.to_key_value().key),
             _ => None,
         });
         let mut first_values = FirstValues::of(put_keys);
-        Box::new(self.changes.iter().flat_map(move |change| change.key_changes(range)).map(move |change| {
+        let changes = positions.into_iter().filter_map(|position| self.changes.get(position));
+        Box::new(changes.flat_map(move |change| change.key_changes(range)).map(move |change| {
             let mut event = change.to_event(self.compact_revision);
             first_values.correct(&mut event);
             event
@@ -93,8 +98,7 @@ impl LargeRevision {
 
     /// Returns the lowest and the highest key that the revision changes.
     pub fn key_bounds(&self) -> Option<(&[u8], &[u8])> {
-        let bounds = self.changes.iter().filter_map(Change::key_bounds);
-        bounds.reduce(|(low, high), (first, last)| (low.min(first), high.max(last)))
+        self.index.key_bounds()
     }
 
     /// Returns the size of the old keys and values that this keeps in memory.
@@ -129,17 +133,20 @@ impl V3View {
             return Err(EventsCompactedError { compact_revision: oldest });
         }
         let (mut events, mut bytes, mut last_revision, mut revision_start) = (Vec::new(), 0, 0, 0);
+        let mut deletes = 0;
         for (scanned, change) in self.changes_from(from).enumerate() {
             let revision = change.revision();
             if revision != last_revision {
                 if bytes >= max_bytes.max(1) as u64 || scanned >= MAX_SCANNED_CHANGES_PER_PAGE {
                     return Ok(EventPage::new(events, None, revision));
                 }
-                (last_revision, revision_start) = (revision, events.len());
+                (last_revision, revision_start, deletes) = (revision, events.len(), 0);
             }
             for key_change in change.key_changes(range) {
-                if events.len() - revision_start == MAX_BUILT_EVENTS_PER_REVISION {
+                deletes += usize::from(key_change.entry.is_none());
+                if deletes > MAX_BUILT_DELETES_PER_REVISION {
                     events.truncate(revision_start);
+                    events.shrink_to_fit();
                     return Ok(EventPage::new(events, Some(self.large_revision(revision)), revision + 1));
                 }
                 bytes += key_change.size_bytes();
@@ -152,6 +159,7 @@ impl V3View {
     fn large_revision(&self, revision: i64) -> LargeRevision {
         let changes =
             self.history.slice(self.history_position(revision)..self.history_position(revision + 1));
-        LargeRevision { changes, revision, compact_revision: self.compact_revision }
+        let index = Arc::new(ChangeIndex::new(&changes));
+        LargeRevision { changes, index, revision, compact_revision: self.compact_revision }
     }
 }

@@ -20,6 +20,10 @@ use crate::{Store, StoreError};
 /// revision may exceed this size.
 const MAX_QUEUED_BYTES: usize = 1 << 20;
 
+/// Number of large revisions above which a stream's queue is discarded. Their size does not count, because all queues
+/// share them.
+const MAX_QUEUED_LARGE_REVISIONS: usize = 16;
+
 /// Limit on the events that one page adds to all queues together. Further streams read the page from the history.
 const MAX_QUEUED_EVENTS_PER_PAGE: usize = 16 << 20;
 
@@ -48,7 +52,10 @@ struct HubState {
 
 #[derive(Default)]
 struct EventQueue {
-    batch: EventBatch,
+    /// Batches that end with a large revision. They come before `events`.
+    batches: Vec<EventBatch>,
+    events: Vec<Arc<Event>>,
+    /// Size of all events, without the large revisions.
     bytes: usize,
     missed_from: Option<i64>,
     wake: Arc<Notify>,
@@ -57,10 +64,10 @@ struct EventQueue {
 /// Events in a subscription's watched ranges since the last [`Subscription::take`].
 pub(crate) struct QueuedEvents {
     /// Empty if `missed_from` is set.
-    pub batch: EventBatch,
+    pub batches: Vec<EventBatch>,
     /// Set if events were dropped from the queue. The stream must read the history from this revision on.
     pub missed_from: Option<i64>,
-    /// Latest revision that this result covers. Every event up to it is in `batch` or, if `missed_from` is set, must
+    /// Latest revision that this result covers. Every event up to it is in `batches` or, if `missed_from` is set, must
     /// be read from the history.
     pub revision: i64,
 }
@@ -73,28 +80,28 @@ impl EventQueue {
             return !was_behind;
         }
         self.bytes += event_bytes(event);
-        self.batch.events.push(event.clone());
+        self.events.push(event.clone());
         false
     }
 
     fn push_large(&mut self, large: &LargeRevision) {
         if self.has_room_for(large.revision) {
-            self.bytes += large.pinned_bytes() as usize;
-            self.batch.large = Some(large.clone());
+            self.batches
+                .push(EventBatch { events: std::mem::take(&mut self.events), large: Some(large.clone()) });
         }
     }
 
     /// Wakes the stream, and returns whether the queue takes events of `revision`. If not, the stream reads the history.
     fn has_room_for(&mut self, revision: i64) -> bool {
-        let is_full = match self.batch.events.last() {
-            _ if self.missed_from.is_some() => return false,
-            _ if self.batch.large.is_some() => true,
-            Some(last) => self.bytes > MAX_QUEUED_BYTES && event_revision(last) != revision,
-            None => {
-                self.wake.notify_one();
-                false
-            }
-        };
+        if self.missed_from.is_some() {
+            return false;
+        }
+        if self.first_revision().is_none() {
+            self.wake.notify_one();
+        }
+        let continues_revision = self.events.last().is_some_and(|last| event_revision(last) == revision);
+        let is_full = !continues_revision
+            && (self.bytes > MAX_QUEUED_BYTES || self.batches.len() > MAX_QUEUED_LARGE_REVISIONS);
         if is_full {
             self.fall_back_to_history(revision);
         }
@@ -104,8 +111,20 @@ impl EventQueue {
     /// Drops the queued events and makes the stream read from the history instead. The stream starts at the first
     /// dropped event, or at `revision` if the queue was empty.
     fn fall_back_to_history(&mut self, revision: i64) {
-        self.missed_from.get_or_insert(std::mem::take(&mut self.batch).first_revision().unwrap_or(revision));
+        self.missed_from.get_or_insert(self.first_revision().unwrap_or(revision));
+        self.take_batches();
         self.wake.notify_one();
+    }
+
+    fn first_revision(&self) -> Option<i64> {
+        let first_event = || self.events.first().map(|event| event_revision(event));
+        self.batches.first().map_or_else(first_event, EventBatch::first_revision)
+    }
+
+    fn take_batches(&mut self) -> Vec<EventBatch> {
+        self.bytes = 0;
+        self.batches.push(EventBatch { events: std::mem::take(&mut self.events), large: None });
+        std::mem::take(&mut self.batches)
     }
 }
 
@@ -197,8 +216,9 @@ impl HubState {
             return;
         }
         self.last_release = (overwritten_bytes, current_revision);
-        for queue in self.queues.values_mut().filter(|queue| queue.bytes > MAX_SMALL_RESPONSE_BYTES) {
-            if queue.batch.first_revision().is_some_and(|first| first <= revision) {
+        for queue in self.queues.values_mut() {
+            let is_large = queue.bytes > MAX_SMALL_RESPONSE_BYTES || !queue.batches.is_empty();
+            if is_large && queue.first_revision().is_some_and(|first| first <= revision) {
                 queue.fall_back_to_history(revision);
             }
         }
@@ -297,12 +317,7 @@ impl Subscription {
         let mut hub = lock_hub(&self.store);
         let revision = hub.dispatched;
         let queue = hub.queues.get_mut(&self.id).expect("a subscription has a queue");
-        queue.bytes = 0;
-        QueuedEvents {
-            batch: std::mem::take(&mut queue.batch),
-            missed_from: queue.missed_from.take(),
-            revision,
-        }
+        QueuedEvents { batches: queue.take_batches(), missed_from: queue.missed_from.take(), revision }
     }
 }
 
@@ -348,10 +363,10 @@ mod tests {
         for event in [&event(4, 0), &large, &event(5, 0)] {
             assert!(!queue.push(event));
         }
-        assert_eq!((queue.batch.events.len(), queue.missed_from), (3, None));
+        assert_eq!((queue.events.len(), queue.missed_from), (3, None));
         assert!(queue.push(&event(6, 0)) && !queue.push(&event(7, 0)));
         queue.fall_back_to_history(8);
-        assert_eq!((queue.batch.events.len(), queue.missed_from), (0, Some(4)));
+        assert_eq!((queue.events.len(), queue.missed_from), (0, Some(4)));
     }
 
     fn hub_with_streams(count: usize) -> HubState {
@@ -370,7 +385,7 @@ mod tests {
         let mut hub = hub_with_streams(fitting + 1);
         assert_eq!(hub.queue_page(&events), 1);
         assert_eq!(
-            hub.queues.values().map(|queue| queue.batch.events.len()).sum::<usize>(),
+            hub.queues.values().map(|queue| queue.events.len()).sum::<usize>(),
             MAX_QUEUED_EVENTS_PER_PAGE
         );
         assert_eq!(hub.queues[&(fitting as i64)].missed_from, Some(5));
@@ -385,7 +400,7 @@ mod tests {
             hub.release_stale_queues(PINNED_BUDGET_BYTES + 1, 5);
             hub.queue_page(&[event(6, 0)]);
             hub.release_stale_queues(2 * PINNED_BUDGET_BYTES + 1, 7);
-            assert_eq!(hub.queues[&0].batch.events.len(), 2);
+            assert_eq!(hub.queues[&0].events.len(), 2);
             hub.release_stale_queues(2 * PINNED_BUDGET_BYTES + 2, 8);
             assert_eq!(hub.queues[&0].missed_from, missed_from);
         }

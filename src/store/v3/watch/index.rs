@@ -137,6 +137,17 @@ impl RangeIndex {
         is_unused
     }
 
+    /// Returns the smallest range that covers all others, or `None` if there are none.
+    pub(crate) fn hull(&self) -> Option<WatchedRange> {
+        let root = self.0.as_deref()?;
+        let first = std::iter::successors(Some(root), |node| node.left.0.as_deref()).last()?;
+        let end = match &root.max_end {
+            UpperBound::Before(end) => end.clone(),
+            UpperBound::Unbounded => Bytes::from_static(UNBOUNDED_RANGE_END),
+        };
+        Some(WatchedRange { start: first.range.start.clone(), end })
+    }
+
     /// Returns each range that contains one of `events`, with that range's ids, in order.
     pub(crate) fn matches(&self, events: &EventsByKey<'_>) -> Vec<(&WatchedRange, &BTreeSet<i64>)> {
         let mut found = Vec::new();
@@ -271,6 +282,8 @@ mod tests {
             let scanned = kept.iter().filter(|(_, range)| keys.iter().any(|key| range.contains(key))).map(|(id, _)| *id);
             prop_assert_eq!(found, scanned.collect::<Vec<_>>());
             for (id, range) in &kept {
+                let hull = index.hull().unwrap();
+                prop_assert!(keys.iter().all(|key| hull.contains(key) || !range.contains(key)));
                 prop_assert_eq!(sorted.span(range).len(), keys.iter().filter(|key| range.contains(key)).count());
                 index.remove(range, *id);
             }

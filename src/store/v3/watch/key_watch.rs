@@ -42,23 +42,24 @@ impl<'a> KeyWatch<'a> {
     /// `Compacted` if events were lost or are too many to hold. Read the keys again and start a new watch.
     pub(crate) async fn next(&mut self) -> Result<Vec<Event>, V3Error> {
         loop {
-            let batch = if self.replay.is_finished() {
+            let batches = if self.replay.is_finished() {
                 self.subscription.changed().await;
                 let queued = self.subscription.take();
                 if let Some(missed_from) = queued.missed_from {
                     self.replay =
                         ReplayCursor { next: missed_from.max(self.start_revision), last: queued.revision };
                 }
-                queued.batch
+                queued.batches
             } else {
                 tokio::task::yield_now().await;
                 let range = KeyRange::new(&self.range.start, &self.range.end);
-                self.replay.next_page(self.call.view(), range).map_err(|_| V3Error::Compacted)?
+                vec![self.replay.next_page(self.call.view(), range).map_err(|_| V3Error::Compacted)?]
             };
-            if batch.large.is_some() {
+            if batches.iter().any(|batch| batch.large.is_some()) {
                 return Err(V3Error::Compacted);
             }
-            let wanted = batch.events.iter().filter(|event| event_revision(event) >= self.start_revision);
+            let queued = batches.iter().flat_map(|batch| &batch.events);
+            let wanted = queued.filter(|event| event_revision(event) >= self.start_revision);
             let events: Vec<_> = wanted.map(|event| Event::clone(event)).collect();
             if !events.is_empty() {
                 return Ok(events);

@@ -15,7 +15,7 @@ use muster_proto::{
 
 use super::hub::Subscription;
 use super::index::{EventsByKey, WatchedRange};
-use super::replay::{ALL_KEYS, EVENT_PAGE_BYTES, EventBatch, ReplayCursor, event_bytes, event_revision};
+use super::replay::{EVENT_PAGE_BYTES, EventBatch, ReplayCursor, event_bytes, event_revision};
 use super::watcher::{Watcher, write_events};
 use crate::limits::MAX_SMALL_RESPONSE_BYTES;
 use crate::v3::call::V3Call;
@@ -159,7 +159,7 @@ impl WatchStream<'_> {
             self.progress_due.get_or_insert(next_progress_time(self.call));
         }
         self.writer.write_message(&WatchResponse { watch_id, ..created }).await?;
-        self.send_history(ReplayCursor { next: first, last: queued_after }, Some((watch_id, &range))).await?;
+        self.send_history(ReplayCursor { next: first, last: queued_after }, Some(watch_id)).await?;
         if let Some(watcher) = self.watchers.get_mut(&watch_id) {
             // The shared queue may hold earlier events for other watches; this watch must skip them.
             watcher.next_revision = watcher.next_revision.max(queued_after + 1);
@@ -202,27 +202,28 @@ impl WatchStream<'_> {
         }
         let call = self.call;
         let sending = async {
-            let mut rest = &queued.batch.events[..];
-            while let Some(events) =
-                rest.split_off(..next_batch_event_count(rest)).filter(|events| !events.is_empty())
-            {
-                self.send_events(events, None, None).await?;
+            for batch in &queued.batches {
+                let mut rest = &batch.events[..];
+                while let Some(events) =
+                    rest.split_off(..next_batch_event_count(rest)).filter(|events| !events.is_empty())
+                {
+                    self.send_events(events, None, None).await?;
+                }
+                self.send_large(batch.large.as_ref(), None).await?;
             }
-            self.send_large(queued.batch.large.as_ref(), None).await
+            Ok(())
         };
-        limit_pinned_events(call, &queued.batch, sending).await?;
+        limit_pinned_events(call, &queued.batches, sending).await?;
         Ok(queued.revision)
     }
 
     /// Sends events from the history to all watches, or to a single watch if `only` is set. Cancels any watch that
     /// needs a compacted revision.
-    async fn send_history(
-        &mut self,
-        mut replay: ReplayCursor,
-        only: Option<(i64, &WatchedRange)>,
-    ) -> Result<(), V3Error> {
-        let range = only.map_or(ALL_KEYS, |(_, range)| KeyRange::new(&range.start, &range.end));
-        let only = only.map(|(id, _)| id);
+    async fn send_history(&mut self, mut replay: ReplayCursor, only: Option<i64>) -> Result<(), V3Error> {
+        let range =
+            only.map_or_else(|| self.subscription.index().hull(), |id| self.subscription.range(id).cloned());
+        let Some(range) = &range else { return Ok(()) };
+        let range = KeyRange::new(&range.start, &range.end);
         while !replay.is_finished() && only.is_none_or(|id| self.watchers.contains_key(&id)) {
             match replay.next_page(self.call.view(), range) {
                 Ok(batch) => {
@@ -232,7 +233,7 @@ impl WatchStream<'_> {
                         self.send_events(&batch.events, only, Some(revision)).await?;
                         self.send_large(batch.large.as_ref(), only).await
                     };
-                    limit_pinned_events(call, &batch, sending).await?;
+                    limit_pinned_events(call, std::slice::from_ref(&batch), sending).await?;
                 }
                 Err(compacted) => {
                     replay.next = compacted.compact_revision;
@@ -352,13 +353,13 @@ impl WatchStream<'_> {
     }
 }
 
-/// Runs `sending`, which holds `batch`, within the node's limit on pinned data.
+/// Runs `sending`, which holds `batches`, within the node's limit on pinned data.
 async fn limit_pinned_events(
     call: &V3Call,
-    batch: &EventBatch,
+    batches: &[EventBatch],
     sending: impl Future<Output = Result<(), V3Error>>,
 ) -> Result<(), V3Error> {
-    let (bytes, sending) = (batch.bytes(), Box::pin(sending));
+    let (bytes, sending) = (batches.iter().map(EventBatch::bytes).sum::<usize>(), Box::pin(sending));
     if bytes <= MAX_SMALL_RESPONSE_BYTES {
         return sending.await;
     }
