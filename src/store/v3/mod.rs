@@ -29,6 +29,8 @@ mod services;
 mod state;
 mod tokens;
 mod watch;
+#[cfg(test)]
+mod workload_test;
 pub(super) mod write;
 mod writer;
 
