@@ -160,7 +160,7 @@ pub(crate) async fn serve_requests(
         return;
     };
     if read_ahead.starts_with(HTTP2_PREFACE) {
-        let socket = HyperSocket::new(&mut stream, read_ahead, Arc::default());
+        let socket = HyperSocket::for_http2(&mut stream, read_ahead);
         return Box::pin(http2::serve(socket, v3_connection(origin, router, stop), router.clone())).await;
     }
     loop {

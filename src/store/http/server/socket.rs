@@ -47,6 +47,11 @@ impl<'a> HyperSocket<'a> {
         }
     }
 
+    /// Like [`Self::new`], but for HTTP/2, whose frames have no request lines to rewrite.
+    pub(crate) fn for_http2(stream: &'a mut MaybeTlsStream, read_ahead: Bytes) -> Self {
+        Self { rewriter: RequestTargetRewriter::DISABLED, ..Self::new(stream, read_ahead, Arc::default()) }
+    }
+
     /// Returns all client input that hyper has not parsed: `parsed_last` (the rest of hyper's read buffer), followed by
     /// the bytes buffered in this wrapper.
     pub(crate) fn into_unparsed_input(self, parsed_last: &[u8]) -> Vec<u8> {

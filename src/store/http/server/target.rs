@@ -47,6 +47,9 @@ pub(crate) struct RewrittenInput {
 }
 
 impl RequestTargetRewriter {
+    /// Leaves all input unchanged.
+    pub(crate) const DISABLED: Self = Self(RewriterState::Unknown);
+
     /// Processes the next `bytes` from the client and percent-encodes any request target in them. `bytes` must not be
     /// empty. After a request's headers, calls `body` to get the length of the request body, which is left unchanged.
     pub(crate) fn rewrite(
@@ -60,10 +63,6 @@ impl RequestTargetRewriter {
                 Some(Some(length)) => RewriterState::Body(length),
                 Some(None) | None => RewriterState::Unknown,
             };
-        }
-        // Pass HTTP/2 through unchanged. Its frames have no request targets.
-        if self.0 == RewriterState::Start && bytes.starts_with(HTTP2_PREFACE) {
-            self.0 = RewriterState::Unknown;
         }
         match self.0 {
             RewriterState::Unknown => RewrittenInput { consumed_bytes: bytes.len(), replacement: None },
