@@ -561,7 +561,7 @@ fn backup_credentials_come_from_flags_environment_or_config() {
     assert_eq!(request_with_bytes(node, "PUT", "/v2/auth/enable", b"").status, 200);
 
     run_ok(&cluster.nodes, &["backup", "-u", "root:p:w", &closed]);
-    for credentials in ["root:b4d", "u:pw", "nobody:pw"] {
+    for credentials in ["root:mistyped", "u:pw", "nobody:pw"] {
         let (status, stderr) =
             run_failing(&cluster.nodes, &["backup", "--force", "-u", credentials, &closed]);
         assert!(
@@ -573,7 +573,7 @@ fn backup_credentials_come_from_flags_environment_or_config() {
             status == 1 && stderr.contains("Insufficient credentials"),
             "{credentials}: {status}: {stderr}"
         );
-        assert!(!stderr.contains(":pw") && !stderr.contains("b4d"), "{stderr}");
+        assert!(!stderr.contains(":pw") && !stderr.contains("mistyped"), "{stderr}");
     }
     let whole = read_backup_keys(&file);
     assert_eq!(whole.get("/a").map(Vec::as_slice), Some(&b"1"[..]));
