@@ -13,6 +13,8 @@ use std::time::Duration;
 use openraft::errors::RaftError;
 use openraft::raft::VoteRequest;
 
+use muster_format::VERSION_0_2;
+
 use crate::membership::plan::has_quorum;
 use crate::node::RaftNode;
 use crate::peer::wire::LinkReport;
@@ -22,8 +24,8 @@ use crate::types::{CommittedLeader, RaftLogId, RaftVote, TypeConfig};
 const NO_MEMBER: u64 = 0;
 
 impl RaftNode {
-    /// Returns what this node answers to a ping of member `caller`.
-    pub(crate) fn link_report(&self, caller: u64) -> LinkReport {
+    pub(crate) fn answer_ping(&self, caller: u64) -> LinkReport {
+        self.peers.round_trips().record_ping_received(caller);
         LinkReport {
             reaches_caller: self.recent_link_report(caller).is_some(),
             is_linked_to_quorum: self.is_linked_to_quorum(&self.voters()),
@@ -39,9 +41,13 @@ impl RaftNode {
     }
 
     fn is_linked_to_quorum(&self, voters: &BTreeSet<u64>) -> bool {
+        // Members up to 0.3.0 always seem to reach the caller, so their pings must also arrive. Those of 0.1 send none.
+        let do_members_ping = self.state().cluster_version().current() >= VERSION_0_2;
+        let timeout = self.timeouts().link_timeout();
+        let is_heard = |id| !do_members_ping || self.peers.round_trips().has_received_ping(id, timeout);
         let is_linked = |id: &u64| {
             *id == self.identity.member
-                || self.recent_link_report(*id).is_some_and(|report| report.reaches_caller)
+                || is_heard(*id) && self.recent_link_report(*id).is_some_and(|report| report.reaches_caller)
         };
         has_quorum(voters, &voters.iter().copied().filter(is_linked).collect())
     }

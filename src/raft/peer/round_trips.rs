@@ -36,6 +36,8 @@ struct PingHistory {
     latest_error: Option<ErrorKind>,
     /// The latest answer, with the time of its arrival.
     latest_report: Option<(LinkReport, Instant)>,
+    /// Arrival of the member's latest own ping.
+    latest_ping_received: Option<Instant>,
 }
 
 impl RoundTripTimes {
@@ -60,6 +62,17 @@ impl RoundTripTimes {
 
     pub(crate) fn record_link_report(&self, id: u64, report: LinkReport) {
         self.lock().members.entry(id).or_default().latest_report = Some((report, Instant::now()));
+    }
+
+    pub(crate) fn record_ping_received(&self, id: u64) {
+        if let Some(history) = self.lock().members.get_mut(&id) {
+            history.latest_ping_received = Some(Instant::now());
+        }
+    }
+
+    pub(crate) fn has_received_ping(&self, id: u64, max_age: Duration) -> bool {
+        let received_at = self.lock().members.get(&id).and_then(|history| history.latest_ping_received);
+        received_at.is_some_and(|received_at| received_at.elapsed() <= max_age)
     }
 
     /// Returns the latest answer of member `id`, unless it is older than `max_age`.

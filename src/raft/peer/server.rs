@@ -432,7 +432,7 @@ async fn handle_request(
         PeerRequest::Enter { member, folder: data_dir_id, run: start_epoch, ticket: batch_id } => {
             node.register_data_dir(member, data_dir_id, start_epoch, batch_id).await
         }
-        PeerRequest::Belong => node.link_report(hello.identity.member).to_response(node.identity.member),
+        PeerRequest::Belong => node.answer_ping(hello.identity.member).to_response(node.identity.member),
         PeerRequest::Progress => node.progress_response(),
         PeerRequest::MoveLeader { to } => node.transfer_leadership(to).await,
         PeerRequest::Chunk { .. } | PeerRequest::Install { .. } => {
