@@ -1,6 +1,7 @@
 //! Lists the settings of a machine with their values and sources.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -75,6 +76,12 @@ impl SettingsListing {
                 table.iter().for_each(|(name, value)| self.add(config, &format!("{key}.{name}"), value));
             }
             _ => {
+                let file = value.as_str().filter(|_| key.ends_with("_file")).map(Path::new);
+                if let Some(file) =
+                    file.filter(|file| file.is_absolute() && matches!(file.try_exists(), Ok(false)))
+                {
+                    self.warnings.push(format!("{key}: {} does not exist", file.display()));
+                }
                 let value =
                     if SECRET_KEYS.contains(&key) { "…".into() } else { without_passwords(key, value) };
                 self.settings.insert(

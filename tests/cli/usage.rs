@@ -182,6 +182,8 @@ fn config_show_fails_for_each_section_that_its_service_refuses() {
     for (section, line) in [
         ("store", "quota_backend_bytes = '8589934592'"),
         ("store", "election_timeout = '1ms'"),
+        ("store", "data_dir = ''"),
+        ("store", "listen_metrics_urls = 'http://localhost:2379'"),
         ("agent", "rebalance_moves = 0"),
         ("rebootd", "strategy = 'sometimes'"),
         ("heartbeat", "ttl = '1500ms'"),
@@ -204,6 +206,16 @@ fn config_show_fails_for_each_section_that_its_service_refuses() {
         let other = show(&[if section == "dns" { "store" } else { "dns" }]);
         assert!(other.status.success() && text(&other.stdout).contains(" default "), "{line}: {other:?}");
     }
+}
+
+#[test]
+fn config_show_names_a_missing_file() {
+    let directory = tempfile::tempdir().expect("create a directory");
+    let (file, nowhere) = (directory.path().join("muster.toml"), format!("127.0.0.1:{}", free_ports(1)[0]));
+    let settings = format!("[store.tls]\ncert_file = '{0}.crt'\nkey_file = '{0}'\n", path(&file));
+    std::fs::write(&file, settings).expect("written");
+    let error = text(&muster(&["--config", path(&file), "--endpoints", &nowhere, "config", "show"]).stderr);
+    assert!(error.contains("muster.toml.crt does not exist") && !error.contains("key_file"), "{error}");
 }
 
 #[test]

@@ -10,7 +10,7 @@ use url::Url;
 use super::bootstrap::{self, BootstrapMethod};
 use super::fragment::setting_default;
 use super::journal::{JournalLimits, parse_journal_limits, parse_omitted_prefixes};
-use super::urls::{format_urls, parse_urls, setting_error, url_lists_match};
+use super::urls::{check_distinct_addresses, format_urls, parse_urls, setting_error, url_lists_match};
 use super::{
     AuditScope, AuthTokenSettings, AuthorityFiles, ClientApiSettings, StoreFragment, V3Settings, join,
     legacy, v3,
@@ -92,7 +92,7 @@ impl TryFrom<StoreFragment> for StoreSettings {
         let (v3, capped) = (V3Settings::parse(&f)?, v3::capped_settings(&f));
         let (journal, client_api) = (parse_journal_limits(&f)?, ClientApiSettings::parse(&f)?);
         let name = validate_name(f.name)?;
-        let data_dir = f.data_dir.unwrap_or_else(|| PathBuf::from(format!("{name}.muster")));
+        let data_dir = validate_data_dir(f.data_dir, &name)?;
         let urls = |key, given: Option<Vec<String>>| {
             parse_urls(key, given.unwrap_or_else(|| vec![setting_default(key)]))
         };
@@ -102,6 +102,7 @@ impl TryFrom<StoreFragment> for StoreSettings {
         if f.legacy_ports == Some(true) {
             legacy::add_legacy_port_listeners(&mut listen_client, &mut listen_peer);
         }
+        check_listen_urls(&listen_client, &listen_peer, &client_api)?;
         let advertise_peer =
             format_urls(&urls("initial_advertise_peer_urls", f.initial_advertise_peer_urls)?);
         let is_new_cluster = parse_initial_cluster_state(f.initial_cluster_state.as_deref())?;
@@ -177,6 +178,22 @@ fn validate_read_replica(given: Option<bool>, joins_a_cluster: bool) -> Result<b
         return Err(setting_error("read_replica", reason));
     }
     Ok(given.unwrap_or_default())
+}
+
+fn validate_data_dir(data_dir: Option<PathBuf>, name: &str) -> Result<PathBuf, ConfigError> {
+    match data_dir {
+        Some(path) if path.as_os_str().is_empty() => Err(setting_error("data_dir", "must not be empty")),
+        path => Ok(path.unwrap_or_else(|| format!("{name}.muster").into())),
+    }
+}
+
+fn check_listen_urls(clients: &[Url], peers: &[Url], api: &ClientApiSettings) -> Result<(), ConfigError> {
+    check_distinct_addresses(&[
+        ("listen_client_urls", clients),
+        ("listen_peer_urls", peers),
+        ("listen_client_http_urls", &api.listen_http_urls),
+        ("listen_metrics_urls", &api.listen_metrics_urls),
+    ])
 }
 
 fn validate_name(name: Option<String>) -> Result<String, ConfigError> {

@@ -1,5 +1,6 @@
 //! Parsing, comparison and display of URLs in settings.
 
+use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
 
 use url::Url;
@@ -9,6 +10,22 @@ use crate::ConfigError;
 /// Builds an error for an invalid value of a `[store]` key.
 pub(super) fn setting_error(key: &str, message: impl std::fmt::Display) -> ConfigError {
     ConfigError::for_key("store", key, message)
+}
+
+/// Fails if two settings have a listen URL with the same host and port. The node finds less obvious collisions when it
+/// binds its addresses.
+pub(super) fn check_distinct_addresses(settings: &[(&str, &[Url])]) -> Result<(), ConfigError> {
+    let mut owners = BTreeMap::new();
+    for (key, url) in settings.iter().flat_map(|(key, urls)| urls.iter().map(move |url| (*key, url))) {
+        let owner = *owners.entry((url.host_str(), url.port_or_known_default())).or_insert(key);
+        if owner != key && url.port() != Some(0) {
+            return Err(setting_error(
+                key,
+                format!("{owner} also listens on {url}; change one of the two ports"),
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Parses a non-empty list of `http://host:port` or `https://host:port` URLs without paths.

@@ -164,7 +164,8 @@ impl BoundAddresses {
     fn listen(&mut self, url: &Url, address: SocketAddr) -> Result<TcpListener, StoreNodeError> {
         let overlaps = |other: &SocketAddr| {
             let is_any = other.ip().is_unspecified() || address.ip().is_unspecified();
-            other.port() == address.port() && (is_any || other.ip() == address.ip())
+            other.port() == address.port()
+                && (is_any || other.ip().to_canonical() == address.ip().to_canonical())
         };
         let listener = listen(address).map_err(|cause| {
             let cause = match self.0.iter().find(|(_, other)| overlaps(other)) {

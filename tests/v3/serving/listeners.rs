@@ -48,17 +48,17 @@ async fn each_listener_serves_only_its_part() {
 #[test]
 fn a_node_whose_own_urls_collide_does_not_blame_another_program() {
     for flag in ["--listen-metrics-urls", "--listen-client-http-urls"] {
-        for url_of in [Node::url, Node::peer_url] {
+        // The settings show the first collision, and only binding shows the second.
+        for (url_of, is_mapped) in [(Node::url as fn(&Node) -> String, false), (Node::peer_url, true)] {
             let mut cluster = Cluster::prepare(1, &[]);
             let node = &mut cluster.nodes[0];
             let url = url_of(node);
+            let (host, port) = url.strip_prefix("http://").and_then(|it| it.split_once(':')).expect("a URL");
+            let url = if is_mapped { format!("http://[::ffff:{host}]:{port}") } else { url.clone() };
             node.add_arguments(&[flag, &url]);
             assert!(node.try_start().is_err());
             let log = node.log();
-            assert!(
-                log.contains(&format!("also listens on {url}")) && !log.contains("another program"),
-                "{log}"
-            );
+            assert!(log.contains("also listens on http") && !log.contains("another program"), "{log}");
         }
     }
 }
