@@ -91,8 +91,7 @@ impl TryFrom<StoreFragment> for StoreSettings {
         let bootstrap = bootstrap::parse_bootstrap_method(&f)?;
         let (v3, capped) = (V3Settings::parse(&f)?, v3::capped_settings(&f));
         let (journal, client_api) = (parse_journal_limits(&f)?, ClientApiSettings::parse(&f)?);
-        let name = validate_name(f.name)?;
-        let data_dir = validate_data_dir(f.data_dir, &name)?;
+        let (name, data_dir) = validate_name_and_data_dir(f.name, f.data_dir)?;
         let urls = |key, given: Option<Vec<String>>| {
             parse_urls(key, given.unwrap_or_else(|| vec![setting_default(key)]))
         };
@@ -180,13 +179,6 @@ fn validate_read_replica(given: Option<bool>, joins_a_cluster: bool) -> Result<b
     Ok(given.unwrap_or_default())
 }
 
-fn validate_data_dir(data_dir: Option<PathBuf>, name: &str) -> Result<PathBuf, ConfigError> {
-    match data_dir {
-        Some(path) if path.as_os_str().is_empty() => Err(setting_error("data_dir", "must not be empty")),
-        path => Ok(path.unwrap_or_else(|| format!("{name}.muster").into())),
-    }
-}
-
 fn check_listen_urls(clients: &[Url], peers: &[Url], api: &ClientApiSettings) -> Result<(), ConfigError> {
     check_distinct_addresses(&[
         ("listen_client_urls", clients),
@@ -196,12 +188,19 @@ fn check_listen_urls(clients: &[Url], peers: &[Url], api: &ClientApiSettings) ->
     ])
 }
 
-fn validate_name(name: Option<String>) -> Result<String, ConfigError> {
+fn validate_name_and_data_dir(
+    name: Option<String>,
+    data_dir: Option<PathBuf>,
+) -> Result<(String, PathBuf), ConfigError> {
     let name = name.unwrap_or_else(|| setting_default("name"));
     if name.is_empty() || name.contains(['=', ',']) {
         return Err(setting_error("name", "must not be empty or contain '=' or ','"));
     }
-    Ok(name)
+    let data_dir = data_dir.unwrap_or_else(|| format!("{name}.muster").into());
+    if data_dir.as_os_str().is_empty() {
+        return Err(setting_error("data_dir", "must not be empty"));
+    }
+    Ok((name, data_dir))
 }
 
 /// Requires the certificates of peers to be valid for `domain`, the domain used for SRV discovery. As in etcd, this
