@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use muster_base::util::text::shell_word;
 use muster_base::util::text::strip_controls;
 use muster_client::Client;
 use muster_cluster::{Directories, RecordKey, Snapshot};
@@ -15,7 +16,7 @@ use muster_model::records::update::UPDATES_DIR;
 use muster_model::tree::is_at_or_below;
 use muster_model::{LEASE_GUARDS_DIR, MACHINE_SETTINGS_DIR, PLACEMENTS_DIR, REBALANCE_DIR, UNITS_DIR};
 use muster_status::ALL_RECORDS;
-use muster_status::invalid_records::{repair_advice, shell_word};
+use muster_status::invalid_records::repair_advice;
 
 use super::Finding;
 

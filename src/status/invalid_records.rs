@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use muster_base::util::bounded;
+use muster_base::util::text::shell_word;
 use muster_cluster::{Invalid, RecordKey, Snapshot};
 use muster_config::ClientApi;
 
@@ -75,13 +76,6 @@ pub fn repair_advice(key: &str, api: ClientApi) -> String {
         _ => ("the record cannot be used", remove),
     };
     format!("{effect}; {repair}")
-}
-
-/// Quotes a key for a shell command. Key names are untrusted.
-pub fn shell_word(key: &str) -> String {
-    let is_plain =
-        key.chars().all(|character| character.is_ascii_alphanumeric() || "/-_.@:".contains(character));
-    if is_plain { key.into() } else { format!("'{}'", key.replace('\'', r"'\''")) }
 }
 
 #[cfg(test)]

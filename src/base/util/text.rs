@@ -61,6 +61,16 @@ pub fn abridged_list<'a>(mut names: impl Iterator<Item = &'a str>) -> String {
     }
 }
 
+/// Quotes untrusted text as one word of a shell command.
+pub fn shell_word(text: &str) -> String {
+    let is_plain = |character: char| character.is_ascii_alphanumeric() || "/-_.@:".contains(character);
+    if !text.is_empty() && text.chars().all(is_plain) {
+        text.into()
+    } else {
+        format!("'{}'", text.replace('\'', r"'\''"))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 
 use muster_base::ids::MachineId;
+use muster_base::util::text::shell_word;
 use muster_model::RecordTime;
 use muster_model::records::reboot::{RebootPhase, RebootRecord};
 use muster_model::records::unit::DesiredUnitState;
 
 use super::problem::{Problem, ProblemKind, ProblemSubject};
-use crate::invalid_records::shell_word;
 use crate::view::ClusterView;
 
 /// Time from the shutdown during which a reboot excuses its effects.

@@ -1,5 +1,6 @@
 //! Problems of expected heartbeats and of notification channels.
 
+use muster_base::util::text::shell_word;
 use muster_heartbeat::expected::{ExpectationState, ExpectationStatus, expectation_statuses};
 use muster_model::RecordTime;
 use muster_model::records::expectation::ReceiptSource;
@@ -9,7 +10,6 @@ use muster_model::records::notify::SENDER_ALIVE_KEY;
 use super::machines::host_name;
 use super::problem::{Problem, ProblemKind, ProblemSubject};
 use crate::duration::format_duration;
-use crate::invalid_records::shell_word;
 use crate::view::ClusterView;
 
 pub(super) fn heartbeat_problems(view: &ClusterView) -> impl Iterator<Item = Problem> {

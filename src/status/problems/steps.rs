@@ -1,11 +1,11 @@
 //! Problems of planned steps that cannot go on, or have failed.
 
 use muster_base::ids::UnitName;
+use muster_base::util::text::shell_word;
 use muster_model::homes::transfer::{CALLED_OFF, TransferPhase};
 
 use super::machines::{explain_command, host_name};
 use super::problem::{Problem, ProblemKind, ProblemSubject};
-use crate::invalid_records::shell_word;
 use crate::view::ClusterView;
 
 /// Returns the steps that wait for the repair of a copy, because they would stop the last one that serves.

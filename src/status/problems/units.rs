@@ -3,6 +3,7 @@
 use jiff::Timestamp;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::text::shell_word;
 use muster_model::groups::group_members;
 use muster_model::options::conditions::ConditionSubject;
 use muster_model::records::adoption::AdoptedUnit;
@@ -12,7 +13,6 @@ use super::machines::{explain_command, host_name, is_rebooting};
 use super::problem::{Problem, ProblemKind, ProblemSeverity, ProblemSubject};
 use super::unit_fault::{UnitFault, adopted_fault, copy_fault};
 use crate::conditions::condition_state;
-use crate::invalid_records::shell_word;
 use crate::job_status::job_state;
 use crate::placement_notes::copying_note;
 use crate::secrets::restore_command;
