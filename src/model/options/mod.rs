@@ -10,6 +10,7 @@ pub mod partition;
 pub mod ports;
 pub mod resources;
 pub mod ties;
+mod unknown_option;
 pub mod update_policy;
 mod values;
 
@@ -19,7 +20,6 @@ use serde::{Deserialize, Serialize};
 
 use muster_base::ids::{SecretName, UnitName};
 
-use super::nearest::most_similar_word;
 use super::records::job::JobOptions;
 use super::unitfile::{self, OptionsError, UnitFileEntry, UnitFileError};
 use super::unitfile::{command_line, quadlet};
@@ -328,13 +328,11 @@ impl UnitOptions {
                 _ => continue,
             };
             let Some(option) = option else {
-                let (line, section, key) = (entry.line, entry.section.to_string(), entry.key.clone());
-                let known: Vec<&str> = match section.as_str() {
-                    "X-Fleet" => FLEET_OPTIONS.to_vec(),
-                    _ => Self::muster_option_names().collect(),
-                };
-                let meant = most_similar_word(&key, known);
-                return Err(UnitFileError::UnknownKey { line, section, key, meant });
+                return Err(unknown_option::error(
+                    entry,
+                    &FLEET_OPTIONS,
+                    &Vec::from_iter(Self::muster_option_names()),
+                ));
             };
             let value_error = |problem: &str| UnitFileError::Value {
                 line: entry.line,

@@ -224,3 +224,12 @@ fn a_documented_default_has_the_same_effect_as_no_option() {
     }
     assert_eq!(count, 12);
 }
+
+#[test]
+fn an_option_in_the_wrong_section_names_the_right_one() {
+    for (text, section) in [("[X-Muster]\nGlobal=true", "[X-Fleet]"), ("[X-Fleet]\nSticky=yes", "[X-Muster]")]
+    {
+        let error = UnitOptions::parse(&"a.service".parse().unwrap(), text).unwrap_err().to_string();
+        assert!(error.ends_with(&format!("it belongs in {section}")), "{error}");
+    }
+}

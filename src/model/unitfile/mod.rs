@@ -76,6 +76,8 @@ pub enum UnitFileError {
         /// Most similar valid option.
         meant: Option<&'static str>,
     },
+    #[error("line {line}: [{section}] has no option {key}=: it belongs in [{right_section}]")]
+    WrongSection { line: usize, section: String, key: String, right_section: &'static str },
     /// An option has an invalid value.
     #[error("line {line}: {key}={value}: {problem}")]
     Value { line: usize, key: String, value: String, problem: String },
