@@ -52,7 +52,7 @@ pub(super) struct CancelArgs {
 #[derive(clap::Args, Debug)]
 struct RebootTargetArgs {
     /// Machine ids, host names, or prefixes of either (m1 for m1.example.org) [default: this machine]
-    #[arg(long = "machine", value_name = "MACHINE", value_delimiter = ',')]
+    #[arg(short, long = "machine", value_name = "MACHINE", value_delimiter = ',')]
     machines: Vec<String>,
 }
 
