@@ -40,23 +40,27 @@ pub(crate) fn render_lines(header: &[&str], rows: &[Vec<String>], max_width: Opt
     };
     let mut widths: Vec<usize> = (0..header.len()).map(width).collect();
     if let Some(max_width) = max_width {
-        shrink_columns(&mut widths, max_width);
+        let has_url = |column| {
+            cells.iter().any(|row| row.get(column).is_some_and(|cell: &String| cell.contains("://")))
+        };
+        shrink_columns(&mut widths, max_width, &Vec::from_iter((0..header.len()).map(has_url)));
     }
     cells.iter().map(|row| render_row(row, &widths)).collect()
 }
 
-/// Shrinks the columns until a row fits in `max_width` characters or they reach their minimum widths.
-fn shrink_columns(widths: &mut [usize], max_width: usize) {
+/// Shrinks the columns until a row fits in `max_width` characters or they reach their minimum widths. A shortened
+/// URL is useless, so those columns shrink only after the last column has become as narrow as the others.
+fn shrink_columns(widths: &mut [usize], max_width: usize, has_url: &[bool]) {
     let available = max_width.saturating_sub(2 * widths.len().saturating_sub(1));
     let excess = |widths: &[usize]| widths.iter().sum::<usize>().saturating_sub(available);
     let Some(last) = widths.len().checked_sub(1) else { return };
     widths[last] = widths[last].saturating_sub(excess(widths)).max(widths[last].min(MIN_LAST_COLUMN_WIDTH));
+    let rank = |column: usize| if column == last { 1 } else { 2 * u8::from(!has_url[column]) };
+    let columns = if has_url[..last].contains(&true) { 0..last + 1 } else { 0..last };
     while excess(widths) > 0 {
-        let widest = (0..last)
-            .max_by_key(|column| widths[*column])
-            .filter(|column| widths[*column] > MIN_COLUMN_WIDTH);
-        let Some(widest) = widest else { return };
-        widths[widest] -= 1;
+        let shrinkable = columns.clone().filter(|column| widths[*column] > MIN_COLUMN_WIDTH);
+        let Some(next) = shrinkable.max_by_key(|column| (rank(*column), widths[*column])) else { return };
+        widths[next] -= 1;
     }
 }
 
@@ -172,6 +176,19 @@ mod tests {
         );
         assert!(lines.concat().lines().all(|line| line.width() <= 64));
         assert_eq!(wrap_text("aaaa bb", 3), ["aaa", "a", "bb"]);
+    }
+
+    #[test]
+    fn a_url_is_shortened_last() {
+        let row = [
+            "a-member-with-a-long-name",
+            "https://10.77.0.11:2379",
+            "a note that has more than thirty letters",
+        ];
+        let render =
+            |width| render_lines(&["A", "B", "C"], &[row.map(String::from).to_vec()], Some(width)).concat();
+        assert!(render(59).contains(row[1]) && !render(58).contains(row[1]), "{}", render(59));
+        assert!(render(58).lines().all(|line| line.width() <= 58));
     }
 
     #[test]
