@@ -1,12 +1,15 @@
 //! The `[dns]` section.
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use serde::Deserialize;
 
 use super::lists::deserialize_string_list;
 use super::{ConfigError, ConfigSection, HumanDuration};
+
+/// Address whose port 53 serves all names to this machine's programs. resolv.conf(5) cannot name another port.
+pub const MACHINE_RESOLVER_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 86);
 
 /// Unvalidated `[dns]` settings; see [`DnsSettings`] for their meaning.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -18,6 +21,7 @@ pub struct DnsFragment {
     pub ttl: Option<HumanDuration>,
     pub stale: Option<HumanDuration>,
     pub metrics: Option<String>,
+    pub forwarding: Option<bool>,
 }
 
 impl ConfigSection for DnsFragment {
@@ -36,6 +40,8 @@ pub struct DnsSettings {
     pub stale: Duration,
     /// Listen address for Prometheus metrics about heartbeats; `None` disables them.
     pub metrics: Option<SocketAddr>,
+    /// Whether [`MACHINE_RESOLVER_ADDRESS`] is served.
+    pub forwarding: bool,
 }
 
 impl TryFrom<DnsFragment> for DnsSettings {
@@ -64,6 +70,7 @@ impl TryFrom<DnsFragment> for DnsSettings {
             domain,
             ttl: u32::try_from(ttl).map_err(|_| invalid("ttl", "is too long".into()))?,
             metrics: fragment.metrics.map(|text| address("metrics", text)).transpose()?,
+            forwarding: fragment.forwarding.unwrap_or_default(),
             stale: fragment.stale.map_or(Duration::from_secs(24 * 60 * 60), |span| span.0),
         })
     }

@@ -32,7 +32,7 @@ mod tls;
 pub use address::{AddressSelector, is_routable};
 pub use agent::{AgentFragment, AgentSettings, CONTAINER_DNS_ADDRESS};
 pub use client::{ClientApi, ClientFragment, ClientSettings, Credentials};
-pub use dns::{DnsFragment, DnsSettings};
+pub use dns::{DnsFragment, DnsSettings, MACHINE_RESOLVER_ADDRESS};
 pub use duration::HumanDuration;
 pub(crate) use duration::MillisDuration;
 pub use effective::{SettingsListing, format_setting_value};

@@ -3,6 +3,7 @@
 mod cluster;
 mod disk;
 mod files;
+mod names;
 mod placements;
 mod records;
 mod services;
@@ -101,6 +102,7 @@ pub async fn check_all(source: &impl SettingsSource) -> Vec<Finding> {
     all.extend(services::check_services().await);
     all.extend(files::check_certificates_and_keys(wall_time()));
     all.extend(disk::check_data_disk(source));
+    all.extend(names::check_names(source));
     match setup_fault {
         Some(fault) => all.push(Finding::unknown(
             "cluster",

@@ -178,6 +178,7 @@ impl Departure {
             services.stop(cluster_watchdog::WATCHDOG_SERVICE).await?;
         }
         stop_cluster_units(services, &options.agent, options.keep_units).await?;
+        self.ignore_error_if_forced(crate::resolver::disable())?;
         if let Some(cluster) = &self.cluster {
             let result =
                 deregister_machine(cluster.other_nodes.as_ref(), &self.host.id, options.progress).await;

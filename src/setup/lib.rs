@@ -12,6 +12,7 @@ pub mod join;
 pub mod leave;
 pub mod machine_id;
 mod promotion;
+pub mod resolver;
 pub mod restart;
 pub mod services;
 pub mod store_node;

@@ -3,11 +3,14 @@
 use std::net::{SocketAddr, SocketAddrV4};
 
 use muster_client::Client;
-use muster_config::{AgentFragment, CONTAINER_DNS_ADDRESS, DnsFragment, DnsSettings};
+use muster_config::{
+    AgentFragment, CONTAINER_DNS_ADDRESS, DnsFragment, DnsSettings, MACHINE_RESOLVER_ADDRESS,
+};
 use muster_daemon::http::HttpServer;
 use muster_daemon::logging;
 use muster_heartbeat::dns::{self, DnsServerSettings};
 use muster_heartbeat::metrics;
+use muster_setup::resolver;
 use muster_systemd::{notify, watchdog};
 
 use crate::failure::listen_failure;
@@ -19,7 +22,11 @@ use crate::{Context, Failure, block_on};
 /// web.service.muster resolves to every machine with a heartbeat named web (A, AAAA, SRV, TXT). m1.machine.muster
 /// resolves to the machine m1. Responses come from a local copy of the keys, even while the store is unavailable.
 #[derive(clap::Args, Debug)]
+#[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct Args {
+    #[command(subcommand)]
+    command: Option<ResolverCommand>,
+
     /// Address to listen on, over UDP and TCP; may be repeated [default: 127.0.0.1:8600]
     #[arg(long, value_name = "ADDRESS:PORT", value_delimiter = ',')]
     listen: Option<Vec<String>>,
@@ -33,14 +40,49 @@ pub(crate) struct Args {
     metrics: Option<String>,
 }
 
+#[derive(clap::Subcommand, Debug)]
+enum ResolverCommand {
+    /// Make the names resolve for all programs on this machine
+    ///
+    /// Starts muster-dns, and registers it with systemd-resolved, or else in /etc/resolv.conf. Other names keep their
+    /// servers.
+    Enable,
+    /// Undo `muster dns enable`
+    Disable,
+    /// Add muster-dns to /etc/resolv.conf again, after another program has rewritten that file
+    #[command(hide = true)]
+    Repair,
+}
+
 pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
+    let Some(command) = &args.command else { return serve(args, context) };
+    muster_setup::require_root()?;
+    match command {
+        ResolverCommand::Enable => {
+            errln!("{}", resolver::enable(&context.section::<DnsFragment>()?.try_into()?)?)
+        }
+        ResolverCommand::Disable if resolver::disable()? => {
+            errln!("this machine no longer resolves the cluster's names")
+        }
+        ResolverCommand::Disable => {
+            errln!("nothing to undo: `muster dns enable` has not run on this machine")
+        }
+        ResolverCommand::Repair => resolver::repair()?,
+    }
+    Ok(())
+}
+
+fn serve(args: Args, context: &Context) -> Result<(), Failure> {
     let mut fragment: DnsFragment = context.section()?;
     fragment.listen = args.listen.or(fragment.listen);
     fragment.domain = args.domain.or(fragment.domain);
     fragment.metrics = args.metrics.or(fragment.metrics);
-    let DnsSettings { listen, domain, ttl, stale, metrics } = DnsSettings::try_from(fragment)?;
+    let DnsSettings { listen, domain, ttl, stale, metrics, forwarding } = DnsSettings::try_from(fragment)?;
     let serves_containers = context.section::<AgentFragment>()?.container_dns.unwrap_or_default();
-    let container_listen = serves_containers.then_some(SocketAddrV4::new(CONTAINER_DNS_ADDRESS, 53));
+    let forwarders =
+        [serves_containers.then_some(CONTAINER_DNS_ADDRESS), forwarding.then_some(MACHINE_RESOLVER_ADDRESS)];
+    let forwarding_listen =
+        forwarders.into_iter().flatten().map(|address| SocketAddrV4::new(address, 53)).collect();
     let client_settings = context.machine_client_settings()?;
     logging::init()?;
     block_on(async {
@@ -48,12 +90,12 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
         let _endpoint_refresh = client.spawn_endpoint_refresh();
         let mut signals = ShutdownSignals::listen()?;
         tokio::spawn(watchdog::keep_alive(Vec::new()));
-        let settings = DnsServerSettings { listen, container_listen, domain, ttl, max_staleness: stale };
+        let settings = DnsServerSettings { listen, forwarding_listen, domain, ttl, max_staleness: stale };
         let addresses: Vec<String> = settings
             .listen
             .iter()
             .map(SocketAddr::to_string)
-            .chain(container_listen.map(|it| it.to_string()))
+            .chain(settings.forwarding_listen.iter().map(SocketAddrV4::to_string))
             .collect();
         let ready = || {
             tracing::info!(domain = %settings.domain, listen = %addresses.join(","), "DNS server is ready");

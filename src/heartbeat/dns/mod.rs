@@ -1,7 +1,7 @@
 //! DNS server for machines and for services with heartbeats. It answers from a mirror of their keys.
 
 mod answer;
-mod containers;
+mod forwarder;
 mod wildcard;
 pub(crate) mod zone;
 
@@ -28,7 +28,7 @@ use muster_client::{Client, GetOptions};
 use muster_model::SCHEDULER_LEASE_KEY;
 
 use super::mirror::HeartbeatMirror;
-use containers::ContainerResolver;
+use forwarder::Forwarder;
 use wildcard::WildcardSocket;
 use zone::Zone;
 
@@ -45,8 +45,8 @@ const STORE_PROBE_INTERVAL: Duration = Duration::from_secs(3);
 pub struct DnsServerSettings {
     /// Addresses to listen on, for both UDP and TCP.
     pub listen: Vec<SocketAddr>,
-    /// Address on which queries for other domains are forwarded to the machine's name servers.
-    pub container_listen: Option<SocketAddrV4>,
+    /// Addresses on which queries for other domains are forwarded to the machine's name servers.
+    pub forwarding_listen: Vec<SocketAddrV4>,
     /// Domain for which this server answers queries.
     pub domain: String,
     /// TTL of records, in seconds.
@@ -99,16 +99,17 @@ async fn bind_and_serve(
             MAX_QUEUED_RESPONSES,
         );
     }
-    if let Some(address) = settings.container_listen {
-        let (domain, resolv_conf) = (handler.domain.clone(), "/etc/resolv.conf".into());
-        match containers::bind(address) {
-            Ok(sockets) => drop(
-                own_servers.spawn(ContainerResolver { handler, domain, resolv_conf, address }.serve(sockets)),
-            ),
+    for &address in &settings.forwarding_listen {
+        let (handler, domain, resolv_conf) =
+            (handler.clone(), handler.domain.clone(), "/etc/resolv.conf".into());
+        match forwarder::bind(address) {
+            Ok(sockets) => {
+                drop(own_servers.spawn(Forwarder { handler, domain, resolv_conf, address }.serve(sockets)))
+            }
             // Another attempt could take the port from a container that is restarting.
             Err(error) => tracing::error!(
                 %address, %error,
-                "cannot serve containers, which resolve no names until the port is free and muster-dns is restarted"
+                "cannot serve this address until the port is free and muster-dns is restarted"
             ),
         }
     }

@@ -1,5 +1,5 @@
-//! The name server of this machine's containers. A container asks one server for all names, so this one passes the
-//! queries outside the cluster's domain to the machine's name servers.
+//! The name server of this machine's containers and resolv.conf. A resolver asks one server for all names, so this one
+//! passes the queries outside the cluster's domain to the machine's other name servers.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
@@ -33,7 +33,7 @@ const SOCKET_ERROR_DELAY: Duration = Duration::from_millis(100);
 const RESPONSE_FLAG: u8 = 0x80;
 const RECURSION_AVAILABLE_FLAG: u8 = 0x80;
 
-pub(crate) struct ContainerResolver<H> {
+pub(crate) struct Forwarder<H> {
     pub handler: H,
     pub domain: Name,
     /// File that lists the machine's name servers. It is read for each query, because DHCP clients rewrite it.
@@ -55,7 +55,7 @@ pub(crate) fn bind(address: SocketAddrV4) -> io::Result<(UdpSocket, TcpListener)
     Ok((UdpSocket::from_std(udp.into())?, tcp.listen(MAX_CONCURRENT_CLIENTS as u32)?))
 }
 
-impl<H: RequestHandler> ContainerResolver<H> {
+impl<H: RequestHandler> Forwarder<H> {
     /// Serves until the future is dropped.
     pub(crate) async fn serve(self, (udp, tcp): (UdpSocket, TcpListener)) {
         let (this, udp) = (Arc::new(self), Arc::new(udp));
@@ -76,7 +76,7 @@ impl<H: RequestHandler> ContainerResolver<H> {
                 }
             };
             if let Err(error) = accepted {
-                tracing::debug!(%error, "cannot receive a container's DNS query");
+                tracing::debug!(%error, "cannot receive a DNS query");
                 tokio::time::sleep(SOCKET_ERROR_DELAY).await;
             }
         }
@@ -207,7 +207,7 @@ mod tests {
             query_counter: Arc::default(),
         };
         tokio::spawn(
-            ContainerResolver { handler, domain, resolv_conf: file.path().into(), address }.serve((udp, tcp)),
+            Forwarder { handler, domain, resolv_conf: file.path().into(), address }.serve((udp, tcp)),
         );
         let ask = async |name: &str, protocol| {
             let reply =
