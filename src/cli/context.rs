@@ -8,7 +8,8 @@ use clap::{Args, ValueEnum};
 
 use muster_client::StoreFault;
 use muster_config::{
-    ClientFragment, ClientSettings, ClientTlsFragment, Config, ConfigSection, DEFAULT_PATHS, HumanDuration,
+    ClientFragment, ClientSettings, ClientTlsFragment, Config, ConfigSection, HumanDuration, default_paths,
+    user_config_dir,
 };
 use muster_heartbeat::export::ServiceListFormat;
 
@@ -122,6 +123,8 @@ pub(crate) struct Context {
     /// formats.
     pub service_format: Option<ServiceListFormat>,
     config: Config,
+    /// The directory that is read for the user's own settings, if there is one.
+    pub access_directory: Option<PathBuf>,
     endpoints: Option<Vec<String>>,
     timeout: Option<Duration>,
     username: Option<String>,
@@ -131,13 +134,34 @@ pub(crate) struct Context {
     may_prompt: bool,
 }
 
+/// Returns whether `muster init` has written `file` for a cluster that has none of `endpoints`. Its TLS settings would
+/// keep the command from connecting.
+fn is_access_to_another_store(file: &Path, endpoints: &[String]) -> bool {
+    let text = std::fs::read_to_string(file).unwrap_or_default();
+    let is_listed = |endpoint: &String| text.contains(endpoint.trim_end_matches('/'));
+    muster_enrollment::is_generated_config(&text) && !endpoints.iter().any(is_listed)
+}
+
 impl Context {
     /// Loads the configuration from `--config` or the default paths. Fails with status 64 if it is invalid.
     pub(crate) fn load(global: GlobalArgs) -> Result<Self, Failure> {
         if let Some(missing) = global.config.iter().flatten().find(|path| !path.exists()) {
             return Err(Failure::usage(format!("--config: {} does not exist", missing.display())));
         }
-        let paths = global.config.unwrap_or_else(|| DEFAULT_PATHS.iter().map(PathBuf::from).collect());
+        let access_directory = match global.config.as_deref() {
+            None => user_config_dir(),
+            Some([directory]) if directory.is_dir() => Some(std::path::absolute(directory)?),
+            Some(_) => None,
+        };
+        let paths = global.config.unwrap_or_else(|| {
+            let mut paths = default_paths();
+            if let (Some(directory), Some(endpoints)) = (&access_directory, &global.endpoints) {
+                paths.retain(|path| {
+                    !path.starts_with(directory) || !is_access_to_another_store(path, endpoints)
+                });
+            }
+            paths
+        });
         let config = Config::load(&paths, std::env::vars())?;
         let GlobalArgs { output, endpoints, timeout, username, cacert, cert, key, .. } = global;
         let (output, service_format) = output.to_formats();
@@ -145,6 +169,7 @@ impl Context {
             output,
             service_format,
             config,
+            access_directory,
             endpoints,
             timeout,
             username,
@@ -155,6 +180,10 @@ impl Context {
 
     pub(crate) fn config(&self) -> &Config {
         &self.config
+    }
+
+    pub(crate) fn has_endpoints_flag(&self) -> bool {
+        self.endpoints.is_some()
     }
 
     /// Makes a missing password an error instead of prompting for it.

@@ -3,7 +3,7 @@
 //! A *fragment* holds the unvalidated values of one section, with every field optional. Fragments from all sources are
 //! merged key by key and then validated once into *settings*.
 //!
-//! Files are read in the order of [`DEFAULT_PATHS`]. Later files override earlier ones, and `MUSTER_SECTION_KEY`
+//! Files are read in the order of [`default_paths`]. Later files override earlier ones, and `MUSTER_SECTION_KEY`
 //! variables override files.
 
 mod address;
@@ -62,13 +62,29 @@ use std::path::PathBuf;
 use serde::de::DeserializeOwned;
 use toml::Table;
 
-/// Configuration paths in reading order. A directory stands for its `*.toml` files, sorted by name.
-pub const DEFAULT_PATHS: [&str; 4] = [
+const MACHINE_CONFIG_FILE: &str = "/etc/muster/muster.toml";
+const SYSTEM_PATHS: [&str; 4] = [
     "/usr/lib/muster/muster.toml.d",
-    "/etc/muster/muster.toml",
+    MACHINE_CONFIG_FILE,
     "/etc/muster/muster.toml.d",
     "/run/muster/muster.toml.d",
 ];
+
+/// Returns the configuration paths in reading order. A directory stands for its `*.toml` files, sorted by name.
+pub fn default_paths() -> Vec<PathBuf> {
+    let user_paths = user_config_dir()
+        .into_iter()
+        .flat_map(|path| ["muster.toml", "muster.toml.d"].map(|name| path.join(name)));
+    SYSTEM_PATHS.iter().map(PathBuf::from).chain(user_paths).collect()
+}
+
+/// Returns `~/.config/muster`, or `None` on a cluster's machine: there, commands and units must not use another cluster.
+pub fn user_config_dir() -> Option<PathBuf> {
+    let directory =
+        |variable| std::env::var_os(variable).map(PathBuf::from).filter(|path| path.is_absolute());
+    let base = directory("XDG_CONFIG_HOME").or_else(|| Some(directory("HOME")?.join(".config")))?;
+    (!std::path::Path::new(MACHINE_CONFIG_FILE).exists()).then(|| base.join("muster"))
+}
 
 /// One table of the configuration, such as `[store]`.
 pub trait ConfigSection: DeserializeOwned + Default {
@@ -98,12 +114,12 @@ pub struct Config {
 }
 
 impl Config {
-    /// Loads the configuration from the paths in `MUSTER_CONFIG`, or from [`DEFAULT_PATHS`] if that variable is unset.
+    /// Loads the configuration from the paths in `MUSTER_CONFIG`, or from [`default_paths`] if that variable is unset.
     /// Used by programs that have no flag for the configuration path.
     pub fn load_default() -> Result<Self, ConfigError> {
         let paths: Vec<PathBuf> = match std::env::var("MUSTER_CONFIG") {
             Ok(text) if !text.is_empty() => text.split(':').map(PathBuf::from).collect(),
-            _ => DEFAULT_PATHS.iter().map(PathBuf::from).collect(),
+            _ => default_paths(),
         };
         // `env::vars` would panic if any variable is not UTF-8.
         let text = |word: std::ffi::OsString| word.to_string_lossy().into_owned();

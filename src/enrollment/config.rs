@@ -1,5 +1,7 @@
 //! The configuration that `muster init` and `muster join` write.
 
+use std::path::Path;
+
 use muster_trust::authority::STORE_DNS_NAME;
 
 use super::{EnrollmentDir, EnrollmentError, EnrollmentFile};
@@ -8,11 +10,13 @@ use super::{EnrollmentDir, EnrollmentError, EnrollmentFile};
 /// which reveals manual edits.
 const CHECKSUM_LINE_PREFIX: &str = "# Written by muster, checksum ";
 
-/// etcd's standard client port.
-const CLIENT_PORT: u16 = 2379;
-const PEER_PORT: u16 = 2380;
+const DO_NOT_EDIT_LINE: &str = "# Do not edit. To override these settings, add a file to the muster.toml.d directory next to this file.\n";
 
-const AGENT_PORT: u16 = 2390;
+/// etcd's standard client port.
+pub const CLIENT_PORT: u16 = 2379;
+pub const PEER_PORT: u16 = 2380;
+
+pub const AGENT_PORT: u16 = 2390;
 
 /// Time after expiry during which a certificate can still be renewed.
 const RENEWAL_GRACE_PERIOD: &str = "60days";
@@ -81,20 +85,12 @@ impl GeneratedConfig {
     /// # Errors
     /// The existing file was written or edited by hand, or I/O fails.
     pub fn write(&self, directory: &EnrollmentDir) -> Result<bool, EnrollmentError> {
-        has_unedited_config(directory)?;
-        let text = self.to_toml(directory);
-        let text = format!("{CHECKSUM_LINE_PREFIX}{:08x}\n{text}", crc32fast::hash(text.as_bytes()));
-        if directory.read(EnrollmentFile::Config)?.as_ref() == Some(&text) {
-            return Ok(false);
-        }
-        directory.write(EnrollmentFile::Config, &text).map(|()| true)
+        write_generated(directory, &self.to_toml(directory))
     }
 
     fn to_toml(&self, directory: &EnrollmentDir) -> String {
         let path = |file| toml_string(&directory.path(file).display().to_string());
-        let mut text =
-            "# Do not edit. To override these settings, add a file to the muster.toml.d directory next to this file.\n"
-                .to_string();
+        let mut text = DO_NOT_EDIT_LINE.to_string();
         match &self.role {
             MachineRole::FirstMember(FirstMemberConfig {
                 name,
@@ -121,11 +117,7 @@ impl GeneratedConfig {
             }
             MachineRole::Helper => {}
         }
-        text += &format!("\n[client]\nendpoints = {}\n\n[client.tls]\n", toml_array(&self.endpoints));
-        text += &format!(
-            "trusted_ca_file = {}\nserver_name = \"{STORE_DNS_NAME}\"\n",
-            path(EnrollmentFile::Authority)
-        );
+        text += &client_sections(directory, &self.endpoints);
         if self.role != MachineRole::Helper {
             text += &format!(
                 "cert_file = {}\nkey_file = {}\n",
@@ -144,6 +136,45 @@ impl GeneratedConfig {
         );
         text + &format!("trusted_ca_file = {}\nclient_cert_auth = true\n", path(EnrollmentFile::Authority))
     }
+}
+
+/// Writes the configuration of a computer that only runs commands. Fails like [`GeneratedConfig::write`].
+pub fn write_workstation_config(
+    directory: &EnrollmentDir,
+    endpoints: &[String],
+    cert_file: &Path,
+    key_file: &Path,
+) -> Result<(), EnrollmentError> {
+    let [cert_file, key_file] = [cert_file, key_file].map(|path| toml_string(&path.display().to_string()));
+    let client = client_sections(directory, endpoints);
+    write_generated(
+        directory,
+        &format!("{DO_NOT_EDIT_LINE}{client}cert_file = {cert_file}\nkey_file = {key_file}\n"),
+    )
+    .map(drop)
+}
+
+fn write_generated(directory: &EnrollmentDir, text: &str) -> Result<bool, EnrollmentError> {
+    has_unedited_config(directory)?;
+    let text = format!("{CHECKSUM_LINE_PREFIX}{:08x}\n{text}", crc32fast::hash(text.as_bytes()));
+    if directory.read(EnrollmentFile::Config)?.as_ref() == Some(&text) {
+        return Ok(false);
+    }
+    directory.write(EnrollmentFile::Config, &text).map(|()| true)
+}
+
+/// Returns `[client]` and the start of `[client.tls]`.
+fn client_sections(directory: &EnrollmentDir, endpoints: &[String]) -> String {
+    format!(
+        "\n[client]\nendpoints = {}\n\n[client.tls]\ntrusted_ca_file = {}\nserver_name = \"{STORE_DNS_NAME}\"\n",
+        toml_array(endpoints),
+        toml_string(&directory.path(EnrollmentFile::Authority).display().to_string())
+    )
+}
+
+/// Returns whether Muster has written the configuration file that begins with `text`.
+pub fn is_generated_config(text: &str) -> bool {
+    text.starts_with(CHECKSUM_LINE_PREFIX)
 }
 
 /// Returns whether a generated configuration file exists.

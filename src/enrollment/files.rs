@@ -59,7 +59,7 @@ enum FileReaders {
 #[derive(Clone, Debug)]
 pub struct EnrollmentDir {
     config_dir: PathBuf,
-    /// uid of the daemon user and gid of the keys group. `None` in tests, where the caller owns all files.
+    /// uid of the daemon user and gid of the keys group. `None` if the caller owns all files.
     daemon_ids: Option<(u32, u32)>,
 }
 
@@ -115,7 +115,7 @@ impl EnrollmentDir {
         Ok(Self { config_dir: CONFIG_DIR.into(), daemon_ids: Some((user.uid.as_raw(), group.gid.as_raw())) })
     }
 
-    /// Uses the directory `etc` instead of `/etc/muster`, for tests. The current user owns all files written there.
+    /// Uses the directory `etc` instead of `/etc/muster`, for a workstation or a test. The current user owns all files written there.
     pub fn at(etc: impl Into<PathBuf>) -> Self {
         Self { config_dir: etc.into(), daemon_ids: None }
     }

@@ -17,8 +17,9 @@ mod sync;
 
 pub use access::insecure_client_settings;
 pub use config::{
-    FirstMemberConfig, GeneratedConfig, JoiningMemberConfig, MachineRole, STORE_DATA_DIR,
-    has_unedited_config, is_store_loopback_only,
+    AGENT_PORT, CLIENT_PORT, FirstMemberConfig, GeneratedConfig, JoiningMemberConfig, MachineRole, PEER_PORT,
+    STORE_DATA_DIR, has_unedited_config, is_generated_config, is_store_loopback_only,
+    write_workstation_config,
 };
 pub use error::EnrollmentError;
 pub use files::{EnrollmentDir, EnrollmentFile};

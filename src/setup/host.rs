@@ -45,13 +45,10 @@ impl LocalMachine {
     /// # Errors
     /// Fails if `explicit_host` is invalid, or if no single address can be chosen.
     pub fn advertised_host(&self, explicit_host: Option<&str>) -> Result<String, SetupError> {
-        let host = match explicit_host {
-            Some(explicit_host) => explicit_host.to_string(),
-            None => self.default_address()?.to_string(),
-        };
-        let address = TokenAddress::new(&host, 0).map_err(|error| usage(format!("--listen: {error}")))?;
-        let formatted = address.to_string();
-        Ok(formatted.strip_suffix(":0").unwrap_or(&formatted).into())
+        match explicit_host {
+            Some(explicit_host) => url_host(explicit_host),
+            None => url_host(&self.default_address()?.to_string()),
+        }
     }
 
     fn default_address(&self) -> Result<IpAddr, SetupError> {
@@ -73,6 +70,13 @@ impl LocalMachine {
             }
         }
     }
+}
+
+/// Validates an address or host name, and returns it as in a URL.
+pub(crate) fn url_host(host: &str) -> Result<String, SetupError> {
+    let address = TokenAddress::new(host, 0).map_err(|error| usage(format!("--listen: {error}")))?;
+    let formatted = address.to_string();
+    Ok(formatted.strip_suffix(":0").unwrap_or(&formatted).into())
 }
 
 /// Checks that the advertised host resolves to an address of this machine, because the store must listen there.

@@ -1,5 +1,5 @@
 //! Procedures that set up this machine: `install`, `init`, `join` and `leave`, its certificates, and restarts of its
-//! store node.
+//! store node. [`remote`] runs them on other machines.
 //!
 //! These procedures combine the files of `enrollment` with the store and Muster's own services. Each can be repeated after a
 //! failure, and reports its steps through a [`Progress`] function.
@@ -12,6 +12,7 @@ pub mod join;
 pub mod leave;
 pub mod machine_id;
 mod promotion;
+pub mod remote;
 pub mod resolver;
 pub mod restart;
 pub mod services;

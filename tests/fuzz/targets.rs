@@ -39,6 +39,7 @@ targets! {
     patch_driver: muster_reboot::patch::driver::fuzz_freeze_output, "the output of patch drivers";
     peer_hello: muster_raft::fuzz_test::peer_hello, "what comes to the peer port before anybody is known";
     peer_message: muster_raft::fuzz_test::peer_message, "what members say to each other";
+    probe_output: muster_setup::remote::fuzz_probe_output, "what a machine says about itself over ssh";
     record: muster_schedule::fuzz_test::record, "records of the helpers, and what the engine makes of them";
     request: muster_store::http::fuzz_test::request, "requests of clients, with their forms and other bodies";
     revocation_list: muster_trust::fuzz_test::revocation_list, "lists of revoked certificates";

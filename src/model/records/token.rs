@@ -1,5 +1,7 @@
 //! Join token records and the rules for using a token. The store keeps only the hash of a token's secret.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
 use muster_base::ids::{AdmissionId, MachineId};
@@ -19,6 +21,10 @@ pub const TOKEN_RETENTION_SECONDS: u64 = 24 * 60 * 60;
 /// Joining machines automatically become store members until the store has this many members. Three members tolerate one
 /// failure.
 pub const DEFAULT_STORE_MEMBER_COUNT: usize = 3;
+
+/// Largest accepted clock difference between a joining machine and the store. New certificates are backdated by twice
+/// this amount, so they are valid at once on both clocks.
+pub const MAX_JOIN_CLOCK_SKEW: Duration = Duration::from_secs(150);
 
 pub fn key(hash: &str) -> String {
     format!("{TOKENS_DIR}/{hash}")

@@ -18,6 +18,7 @@ use muster_status::ClusterView;
 use muster_status::machines::{claimed_amounts, machine_note};
 use muster_status::report::machines_to_json;
 
+use crate::commands::cluster::remote::AddArgs;
 use crate::terminal::table;
 use crate::{Context, Failure, Format, block_on};
 use resources::{MachineUsage, fetch_usage, format_amounts};
@@ -38,6 +39,7 @@ enum MachineSubcommand {
     /// machine uses now.
     #[command(visible_alias = "list")]
     Ls,
+    Add(AddArgs),
     /// Show details of machines and their units
     Status(MachineNamesArgs),
     /// Place no new units on machines; existing units stay
@@ -92,9 +94,14 @@ async fn resolve_machines(client: &Client, names: &[String]) -> Result<Vec<(Mach
 }
 
 pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
+    // Adding machines works over ssh, even with a certificate that has expired.
+    if let MachineSubcommand::Add(args) = args.command {
+        return args.run(context);
+    }
     let settings = context.client_settings()?;
     let client = Client::new(&settings)?;
     match args.command {
+        MachineSubcommand::Add(_) => unreachable!("handled above"),
         MachineSubcommand::Ls => block_on(list_machines(&client, &settings, context.output)),
         MachineSubcommand::Status(names) => {
             block_on(show::print_machine_status(&client, &settings, &names.machines, context.output))

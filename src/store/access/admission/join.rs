@@ -14,7 +14,9 @@ use muster_model::records::certificate::{
 };
 use muster_model::records::machine::MachineInfo;
 use muster_model::records::store_nodes::{STORE_NODES_KEY, StoreNodeEntry, StoreNodeExists, StoreNodes};
-use muster_model::records::token::{self, JoinRole, JoinToken, TOKEN_RETENTION_SECONDS, TokenUse};
+use muster_model::records::token::{
+    self, JoinRole, JoinToken, MAX_JOIN_CLOCK_SKEW, TOKEN_RETENTION_SECONDS, TokenUse,
+};
 use muster_model::{self as model, RecordTime};
 use muster_trust::authority::{CERTIFICATE_LIFETIME, CertificateSubject, SigningRequest, new_admission_id};
 use muster_trust::token::JoinSecret;
@@ -26,10 +28,6 @@ use crate::{Consistency, Store};
 
 /// Delays the response to a wrong token, to slow down guessing. Other requests are not delayed.
 const WRONG_TOKEN_DELAY: Duration = Duration::from_secs(1);
-
-/// Largest accepted clock difference between a joining machine and this node. New certificates are backdated by twice
-/// this amount, so they are valid at once on both clocks.
-const MAX_CLOCK_SKEW: Duration = Duration::from_secs(150);
 
 /// Boot id that stands for a joining machine in the check for duplicate machine ids. It matches no real boot id, so the
 /// check treats every registered machine with the same machine id as a duplicate.
@@ -254,5 +252,9 @@ impl JoinSigningRequests {
 fn check_clock_skew(theirs: RecordTime, now: Timestamp) -> Result<(), AdmissionError> {
     let ours = RecordTime::new(now);
     let skew = theirs.age_seconds(now).max(ours.age_seconds(theirs.into()));
-    if skew > MAX_CLOCK_SKEW.as_secs() { Err(AdmissionError::ClockSkew { theirs, ours }) } else { Ok(()) }
+    if skew > MAX_JOIN_CLOCK_SKEW.as_secs() {
+        Err(AdmissionError::ClockSkew { theirs, ours })
+    } else {
+        Ok(())
+    }
 }

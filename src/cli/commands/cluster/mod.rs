@@ -1,19 +1,22 @@
 //! `muster init`, `muster join` and `muster leave`: add this machine to a cluster or remove it.
 
+pub(super) mod remote;
+
 use std::time::Duration;
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::limited_read;
 use muster_base::util::text::abridged_list;
 use muster_client::Client;
-use muster_config::AgentFragment;
+use muster_config::{AgentFragment, DnsFragment};
 use muster_enrollment::EnrollmentDir;
 use muster_ops::machine::set_machine_leaving;
 use muster_ops::placement::units_at_home;
 use muster_schedule::budget::read_cluster;
 use muster_setup::host::{LocalMachine, require_local_address};
 use muster_setup::leave::{self, Departure, LeaveOptions};
-use muster_setup::{MachineSetup, init, join, machine_id, require_root};
+use muster_setup::remote::RemoteGoal;
+use muster_setup::{MachineSetup, init, join, machine_id, require_root, resolver};
 use muster_trust::token::{ParsedJoinToken, TokenError};
 
 use super::install::offer_install_if_missing;
@@ -25,28 +28,39 @@ use crate::{Context, Failure, Format, block_on};
 /// Argument that makes the command read the token from standard input.
 const TOKEN_FROM_STDIN_ARG: &str = "-";
 
-/// Create a new cluster with this machine as its first member
+/// Create a new cluster, on this machine or on others over ssh
 ///
-/// Creates the cluster's CA, the first store node, and this machine's certificates and configuration. Then enables
-/// access control, starts the services and prints the join command for the next two machines. From then on, clients need
-/// a certificate.
+/// With machines, checks all of them before it changes one. Then installs Muster where it is missing, forms the cluster,
+/// and gives this computer an operator's certificate. With a store member alone, it only issues a new certificate.
+///
+/// Without machines, makes this machine the first member: creates the cluster's CA, the store node, certificates and
+/// configuration, and prints the join command for the next two machines. From then on, clients need a certificate.
 ///
 /// If the command fails, fix the reported error and run it again to resume.
 #[derive(clap::Args, Debug)]
 pub(crate) struct Init {
-    /// Address or host name at which other machines reach this one [default: the source address of the default route]
-    #[arg(long, value_name = "ADDRESS")]
-    listen: Option<String>,
+    #[command(flatten)]
+    machines: remote::RemoteArgs,
 }
 
 impl Init {
     pub(crate) fn run(self, context: &Context) -> Result<(), Failure> {
+        if !self.machines.destinations.is_empty() {
+            return self.machines.run(RemoteGoal::Init, context);
+        }
+        let listen = &self.machines.listen;
+        if listen.len() > 1 {
+            return Err(Failure::usage("--listen: this machine takes one address"));
+        }
         require_root()?;
-        let setup = prepare_machine(self.listen.as_deref())?;
-        if self.listen.is_some() {
+        let setup = prepare_machine(listen.first().map(String::as_str))?;
+        if !listen.is_empty() {
             init::require_unchanged_address(&setup.directory, &setup.advertised_host)?;
         }
         let (new_token, changed) = block_on(async { Ok(init::create_cluster(&setup).await?) })?;
+        if self.machines.dns {
+            enable_resolver(context)?;
+        }
         match context.output {
             Format::Json => jsonln!(new_token.to_json()),
             Format::Simple | Format::Extended => {
@@ -79,15 +93,22 @@ pub(crate) struct Join {
     /// Address or host name at which other machines reach this one [default: the source address of the default route]
     #[arg(long, value_name = "ADDRESS")]
     listen: Option<String>,
+
+    /// Make names such as db.service.muster resolve on this machine, like `muster dns enable`
+    #[arg(long)]
+    dns: bool,
 }
 
 impl Join {
-    pub(crate) fn run(self, _context: &Context) -> Result<(), Failure> {
+    pub(crate) fn run(self, context: &Context) -> Result<(), Failure> {
         require_root()?;
         let token = read_token(&self.token)?;
         let setup = prepare_machine(self.listen.as_deref())?;
         let join::JoinOutcome { is_new, has_store } =
             block_on(async { Ok(join::join_cluster(&setup, &token).await?) })?;
+        if self.dns {
+            enable_resolver(context)?;
+        }
         let role = if has_store { "a store member" } else { "a machine without a store node" };
         let outcome = if is_new {
             "has joined the cluster as"
@@ -97,6 +118,11 @@ impl Join {
         outln!("{} {outcome} {role}", setup.host.hostname);
         Ok(())
     }
+}
+
+fn enable_resolver(context: &Context) -> Result<(), Failure> {
+    print_progress(&resolver::enable(&context.section::<DnsFragment>()?.try_into()?)?);
+    Ok(())
 }
 
 fn prepare_machine(listen: Option<&str>) -> Result<MachineSetup, Failure> {
@@ -209,8 +235,8 @@ async fn require_no_sticky_unit(store: &Client, id: &MachineId) -> Result<(), St
         return Ok(());
     }
     Err(format!(
-        "this machine has the data of {units}; first copy it and run `muster unit move` (see `muster help groups`), or \
-         destroy them"
+        "this machine has the data of {units}; first run `muster machine drain --with-data {}`, or destroy them",
+        id.short()
     ))
 }
 

@@ -1,0 +1,122 @@
+//! `muster init DESTINATION...` and `muster machine add`: set up machines over ssh.
+
+use std::path::PathBuf;
+
+use muster_setup::remote::{
+    self, MachineOutcome, RemoteGoal, RemoteOutcome, RemoteRequest, SshDestination, Workstation,
+};
+
+use crate::temp_dir::PrivateTempDir;
+use crate::terminal::say::print_progress;
+use crate::terminal::table;
+use crate::{Context, Failure, Format};
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct RemoteArgs {
+    /// Machines to set up over ssh, as root or as a user with sudo
+    #[arg(value_name = "[USER@]HOST")]
+    pub(super) destinations: Vec<SshDestination>,
+
+    /// Address or host name at which the others reach each machine, in the same order [default: where ssh arrives, or
+    /// for this machine the source address of the default route]
+    #[arg(long, value_name = "ADDRESS", value_delimiter = ',')]
+    pub(super) listen: Vec<String>,
+
+    /// Make names such as db.service.muster resolve on the machines, like `muster dns enable`
+    #[arg(long)]
+    pub(super) dns: bool,
+
+    /// Debian or RPM package for machines that have no Muster [default: copy this binary]
+    #[arg(long, value_name = "FILE", requires = "destinations")]
+    package: Option<PathBuf>,
+
+    /// Only check the machines
+    #[arg(long, requires = "destinations")]
+    dry_run: bool,
+}
+
+/// Add machines to the cluster over ssh
+///
+/// Checks all machines before it changes one. Then installs Muster where it is missing, and joins the machines. After an
+/// interruption, run the same command again.
+#[derive(clap::Args, Debug)]
+#[command(mut_arg("destinations", |argument| argument.required(true)))]
+pub(crate) struct AddArgs {
+    #[command(flatten)]
+    machines: RemoteArgs,
+
+    /// Store member that admits the machines [default: this machine, or one that was set up from here]
+    #[arg(long, value_name = "[USER@]HOST")]
+    via: Option<SshDestination>,
+}
+
+impl AddArgs {
+    pub(crate) fn run(self, context: &Context) -> Result<(), Failure> {
+        self.machines.run(RemoteGoal::Add { via: self.via }, context)
+    }
+}
+
+impl RemoteArgs {
+    pub(super) fn run(&self, goal: RemoteGoal, context: &Context) -> Result<(), Failure> {
+        if context.has_endpoints_flag() {
+            return Err(Failure::usage(
+                "this command finds the cluster over ssh: omit --endpoints and MUSTER_ENDPOINTS",
+            ));
+        }
+        let workstation = Workstation::new(context.access_directory.clone(), &context.section()?)?;
+        let sockets = PrivateTempDir::new()?;
+        let request = RemoteRequest {
+            goal,
+            destinations: &self.destinations,
+            listen: &self.listen,
+            package: self.package.as_deref(),
+            wants_dns: self.dns,
+            is_dry_run: self.dry_run,
+            socket_directory: sockets.path(),
+            progress: print_progress,
+        };
+        let outcome = remote::set_up(&request, workstation)?;
+        if context.output == Format::Json {
+            jsonln!(serde_json::to_string_pretty(&outcome)?);
+        } else if outcome.obstacles.is_empty() {
+            self.print_outcome(&outcome, &request.goal)?;
+        }
+        let obstacles =
+            outcome.obstacles.iter().map(|obstacle| format!("\n  {}: {}", obstacle.machine, obstacle.text));
+        match outcome.obstacles.len() {
+            0 => Ok(()),
+            _ => Err(Failure::new(format!(
+                "nothing was changed, because of these obstacles:{}",
+                String::from_iter(obstacles)
+            ))),
+        }
+    }
+
+    fn print_outcome(&self, outcome: &RemoteOutcome, goal: &RemoteGoal) -> Result<(), Failure> {
+        let row = |machine: &MachineOutcome| {
+            let store = if machine.store_member { "member" } else { "no" };
+            vec![machine.hostname.clone(), machine.address.clone().unwrap_or_default(), store.into()]
+        };
+        out!(
+            "{}",
+            table::render(
+                &["MACHINE", "ADDRESS", "STORE"],
+                &Vec::from_iter(outcome.machines.iter().map(row))
+            )
+        );
+        match (&outcome.user, &outcome.config_file) {
+            _ if self.dry_run => outln!("no obstacles; nothing was changed"),
+            (Some(user), Some(file)) => {
+                outln!(
+                    "wrote {} for the operator {user}, valid for 30 days; next: muster status",
+                    file.display()
+                );
+            }
+            _ if *goal == RemoteGoal::Init => {
+                outln!("this computer keeps its settings, and has no new certificate")
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}

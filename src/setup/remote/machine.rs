@@ -1,0 +1,125 @@
+//! One machine behind its shell: how it is inspected, and the commands that are run there.
+
+use std::io;
+use std::path::Path;
+
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use url::Url;
+
+use muster_base::clock::wall_time;
+use muster_base::util::text::shell_word;
+
+use super::facts::{MachineFacts, PROBE_SCRIPT, values};
+use super::preflight::{Candidate, THIS_COMPUTER, TargetCluster};
+use super::shell::{RootShell, SshDestination};
+use crate::host::url_host;
+use crate::{SetupError, failed};
+
+/// Time after which a port that does not answer counts as blocked.
+pub(super) const CONNECT_TIMEOUT_SECONDS: u64 = 5;
+
+pub(super) struct RemoteMachine {
+    pub shell: RootShell,
+    pub candidate: Candidate,
+}
+
+/// The result of `muster init` and `muster token create`.
+#[derive(Deserialize)]
+pub(super) struct TokenDocument {
+    pub token: String,
+    pub id: String,
+}
+
+/// A row of `muster member ls -o json`.
+#[derive(Deserialize)]
+pub(super) struct MemberDocument {
+    #[serde(rename = "peerURLs")]
+    peer_urls: Vec<String>,
+    #[serde(rename = "clientURLs")]
+    pub client_urls: Vec<String>,
+    running: Option<bool>,
+}
+
+impl RemoteMachine {
+    /// Logs in to `destination`, or uses this computer for `None`, and reads the machine's facts. `listen` overrides the address at which ssh arrives.
+    pub(super) fn inspect(
+        destination: Option<&SshDestination>,
+        listen: Option<&str>,
+        socket: &Path,
+    ) -> Result<Self, SetupError> {
+        let shell = RootShell::open(destination, socket)?;
+        let started_at = wall_time().as_second();
+        let output = shell.run("sh -s", PROBE_SCRIPT.as_bytes())?;
+        let facts =
+            MachineFacts::parse(&output, started_at).ok_or_else(|| failed("its answer is incomplete"))?;
+        let connected =
+            shell.connected_address.filter(muster_config::is_routable).map(|address| address.to_string());
+        let host = match (listen.map(url_host).transpose()?, &facts.advertised_host) {
+            (Some(listen), Some(configured)) if listen != *configured => {
+                return Err(failed(format!("--listen: it has the address {configured} in its cluster")));
+            }
+            (listen, configured) => {
+                configured.clone().or(listen).or(connected.as_deref().map(url_host).transpose()?)
+            }
+        };
+        let label = destination.map_or(THIS_COMPUTER.into(), ToString::to_string);
+        Ok(Self { shell, candidate: Candidate { label, facts, host } })
+    }
+
+    /// Runs `muster ARGUMENTS` with `input`. The arguments must be quoted.
+    pub(super) fn muster(&self, arguments: &str, input: &str) -> Result<String, SetupError> {
+        // The mark separates the output from whatever a login shell prints.
+        let output = self
+            .shell
+            .run_step(&format!("echo muster.output; /usr/bin/muster {arguments}"), input.as_bytes())?;
+        Ok(output.split_once("muster.output\n").unwrap_or_default().1.into())
+    }
+
+    pub(super) fn muster_json<T: DeserializeOwned>(&self, arguments: &str) -> Result<T, SetupError> {
+        serde_json::from_str(&self.muster(&format!("-o json {arguments}"), "")?)
+            .map_err(|error| failed(format!("cannot parse the output of `muster {arguments}`: {error}")))
+    }
+
+    /// Returns the `--listen` flag of `muster init` and `muster join`.
+    pub(super) fn listen_flag(&self) -> String {
+        let host = self.candidate.host.as_ref().map(|host| shell_word(host.trim_matches(['[', ']'])));
+        host.map(|host| format!("--listen {host}")).unwrap_or_default()
+    }
+
+    /// Returns what is known of this machine's cluster, which may not exist yet.
+    pub(super) fn cluster(&self) -> Result<TargetCluster, SetupError> {
+        let facts = &self.candidate.facts;
+        let (authorities, clock_offset_seconds) = (facts.authorities.clone(), facts.clock_offset_seconds);
+        let mut cluster = TargetCluster { authorities, clock_offset_seconds, ..TargetCluster::default() };
+        if facts.is_store_member && facts.are_daemons_running {
+            let host = |member: &MemberDocument| {
+                Some(Url::parse(member.peer_urls.first()?).ok()?.host_str()?.to_string())
+            };
+            let members: Vec<MemberDocument> = self.muster_json("member ls")?;
+            cluster.members =
+                members.iter().filter_map(|it| Some((host(it)?, it.running == Some(true)))).collect();
+            cluster.machines = self.muster_json("machine ls")?;
+        }
+        Ok(cluster)
+    }
+
+    /// Returns those of the `HOST:PORT` addresses that a firewall or a missing route hides from this machine. Nothing
+    /// listens there yet, so a refused connection is a good sign. A machine without bash finds nothing.
+    pub(super) fn blocked_addresses(&self, targets: &[(String, u16)]) -> Result<Vec<String>, SetupError> {
+        let attempt = |(host, port): &(String, u16)| {
+            let [bare, address] = [host.trim_matches(['[', ']']), &format!("{host}:{port}")].map(shell_word);
+            format!(
+                r#"{{ LC_ALL=C timeout {CONNECT_TIMEOUT_SECONDS} bash -c 'exec 3<>"/dev/tcp/$0/$1" && echo open' {bare} {port} 2>&1 | grep -q -e ^open -e refused || echo muster.blocked={address}; }} & "#
+            )
+        };
+        let script = format!(
+            "command -v bash >/dev/null || exit 0; echo; {}wait",
+            String::from_iter(targets.iter().map(attempt))
+        );
+        let mut blocked =
+            Vec::from_iter(values(&self.shell.run(&script, io::empty())?, "blocked").map(Into::into));
+        blocked.sort();
+        Ok(blocked)
+    }
+}

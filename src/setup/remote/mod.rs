@@ -1,0 +1,209 @@
+//! Creates or extends a cluster from another computer, over ssh.
+//!
+//! [`survey`] inspects every machine before one is changed. Then Muster is installed where it is missing, and each machine
+//! runs its own `muster init` or `muster join`. Progress is read from the machines, and every step can be repeated, so the
+//! same request continues after an interruption. Tokens and keys travel on standard input and output.
+
+mod facts;
+mod machine;
+mod preflight;
+mod shell;
+mod software;
+mod survey;
+mod workstation;
+
+#[cfg(any(test, feature = "test-hooks"))]
+pub use facts::fuzz_probe_output;
+pub use preflight::Obstacle;
+pub use shell::SshDestination;
+pub use workstation::{Workstation, remembered_machines};
+
+use std::path::{Path, PathBuf};
+
+use serde::Serialize;
+
+use crate::{Progress, SetupError, failed, usage};
+use machine::{MemberDocument, RemoteMachine, TokenDocument};
+use software::Software;
+use survey::Survey;
+
+/// Number of machines that are worked on at once.
+const MAX_PARALLEL_MACHINES: usize = 8;
+
+#[derive(Debug, PartialEq, Eq)]
+pub enum RemoteGoal {
+    /// Creates a cluster on the first machine, adds the others, and gives this computer access.
+    Init,
+    /// Adds the machines to the cluster of the store member `via`, or to this computer's.
+    Add { via: Option<SshDestination> },
+}
+
+pub struct RemoteRequest<'a> {
+    pub goal: RemoteGoal,
+    pub destinations: &'a [SshDestination],
+    /// One address for each destination, or none.
+    pub listen: &'a [String],
+    pub package: Option<&'a Path>,
+    pub wants_dns: bool,
+    pub is_dry_run: bool,
+    /// A private directory for ssh's control sockets.
+    pub socket_directory: &'a Path,
+    pub progress: Progress,
+}
+
+#[derive(Debug, Default, Serialize)]
+pub struct RemoteOutcome {
+    /// If there are any, nothing was changed.
+    pub obstacles: Vec<Obstacle>,
+    pub machines: Vec<MachineOutcome>,
+    /// The user whose certificate this computer has received.
+    pub user: Option<String>,
+    /// This computer's settings, if they were written.
+    pub config_file: Option<PathBuf>,
+}
+
+#[derive(Debug, Serialize)]
+pub struct MachineOutcome {
+    pub destination: String,
+    pub hostname: String,
+    pub id: String,
+    pub address: Option<String>,
+    pub store_member: bool,
+    /// Version of the Muster that the machine had before.
+    pub installed_version: Option<String>,
+}
+
+pub fn set_up(request: &RemoteRequest, mut workstation: Workstation) -> Result<RemoteOutcome, SetupError> {
+    if ![0, request.destinations.len()].contains(&request.listen.len()) {
+        return Err(usage("--listen needs one address for each machine, in the same order"));
+    }
+    request.listen.iter().try_for_each(|address| crate::host::url_host(address).map(drop))?;
+    let software = Software::select(request.package)?;
+    let Survey { machines, is_member, obstacles } = survey::survey(request, &workstation, &software);
+    if !obstacles.is_empty() {
+        return Ok(RemoteOutcome { obstacles, ..RemoteOutcome::default() });
+    }
+    let named = machines.iter().zip(is_member).skip(machines.len() - request.destinations.len());
+    let mut outcome = RemoteOutcome { machines: named.map(describe).collect(), ..RemoteOutcome::default() };
+    if request.is_dry_run {
+        return Ok(outcome);
+    }
+    let own_id = crate::host::LocalMachine::detect().map(|host| host.id.to_string()).ok();
+    // Saved first, so that a repeated `muster init` recognizes the cluster as its own.
+    let ids = outcome.machines.iter().map(|machine| machine.id.clone());
+    workstation.remember_machines(ids.zip(request.destinations.iter().cloned()).collect())?;
+    if outcome.machines.iter().any(|machine| Some(&machine.id) == own_id.as_ref()) {
+        workstation.use_machine_settings();
+    }
+    let steps = Steps { request, first: &machines[0] };
+    in_parallel(&machines, |machine| steps.install(machine, &software))
+        .into_iter()
+        .collect::<Result<(), _>>()?;
+    steps.create_cluster()?;
+    steps.join(&machines[1..])?;
+    if request.wants_dns {
+        for machine in &machines[machines.len() - request.destinations.len()..] {
+            steps.run(machine, "enabling the cluster's DNS names", || machine.muster("dns enable", ""))?;
+        }
+    }
+    if request.goal == RemoteGoal::Init {
+        outcome.user = steps
+            .run(steps.first, "granting access", || workstation.obtain_certificate(&steps.first.shell))?;
+    }
+    let members: Vec<MemberDocument> =
+        steps.first.muster_json("member ls").map_err(|error| step_error(steps.first, &error))?;
+    outcome.config_file =
+        workstation.write_settings(&Vec::from_iter(members.into_iter().flat_map(|it| it.client_urls)))?;
+    Ok(outcome)
+}
+
+fn describe((machine, store_member): (&RemoteMachine, bool)) -> MachineOutcome {
+    let preflight::Candidate { label, facts, host } = machine.candidate.clone();
+    MachineOutcome {
+        destination: label,
+        hostname: facts.hostname,
+        id: facts.machine_id,
+        address: host,
+        store_member,
+        installed_version: facts.muster_version,
+    }
+}
+
+/// The steps that change machines.
+struct Steps<'a> {
+    request: &'a RemoteRequest<'a>,
+    /// The store member that admits the others.
+    first: &'a RemoteMachine,
+}
+
+impl Steps<'_> {
+    fn run<T>(
+        &self,
+        machine: &RemoteMachine,
+        title: &str,
+        step: impl FnOnce() -> Result<T, SetupError>,
+    ) -> Result<T, SetupError> {
+        (self.request.progress)(&format!("{}: {title}", machine.candidate.label));
+        step().map_err(|error| step_error(machine, &error))
+    }
+
+    fn install(&self, machine: &RemoteMachine, software: &Software) -> Result<(), SetupError> {
+        if machine.candidate.facts.muster_version.is_some() {
+            return Ok(());
+        }
+        self.run(machine, &format!("installing {}", software.description()), || {
+            software.install(&machine.shell)
+        })
+    }
+
+    fn create_cluster(&self) -> Result<(), SetupError> {
+        if self.first.candidate.facts.are_daemons_running {
+            return Ok(());
+        }
+        self.run(self.first, "creating the cluster", || {
+            self.revoke(&self.first.muster_json(&format!("init {}", self.first.listen_flag()))?)
+        })
+    }
+
+    /// Joins the machines in turn, each with a token of its own. A machine that has joined only checks that.
+    fn join(&self, machines: &[RemoteMachine]) -> Result<(), SetupError> {
+        machines.iter().try_for_each(|machine| {
+            let title =
+                if machine.candidate.facts.are_daemons_running { "has joined already" } else { "joining" };
+            self.run(machine, title, || {
+                let token: TokenDocument = self.first.muster_json("token create --ttl 10m")?;
+                let joined = machine.muster(&format!("join {} -", machine.listen_flag()), &token.token);
+                // An interrupted or needless join leaves the token unused.
+                let revoked = self.revoke(&token);
+                joined.and(revoked)
+            })
+        })
+    }
+
+    fn revoke(&self, token: &TokenDocument) -> Result<(), SetupError> {
+        self.first
+            .muster(&format!("token revoke {}", muster_base::util::text::shell_word(&token.id)), "")
+            .map(drop)
+    }
+}
+
+fn step_error(machine: &RemoteMachine, error: &SetupError) -> SetupError {
+    const ADVICE: &str = "run the same command again";
+    let text = format!("{}: {error}", machine.candidate.label);
+    failed(if text.contains(ADVICE) {
+        text
+    } else {
+        format!("{text}\nWhen that is fixed, {ADVICE} to resume")
+    })
+}
+
+/// Returns the results of `work` for all items, in their order.
+fn in_parallel<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> R + Sync) -> Vec<R> {
+    let run_batch = |batch: &[T]| {
+        std::thread::scope(|scope| {
+            let threads = Vec::from_iter(batch.iter().map(|item| scope.spawn(|| work(item))));
+            Vec::from_iter(threads.into_iter().map(|thread| thread.join().expect("the work does not panic")))
+        })
+    };
+    items.chunks(MAX_PARALLEL_MACHINES).flat_map(run_batch).collect()
+}

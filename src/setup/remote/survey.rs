@@ -1,0 +1,203 @@
+//! Inspects all machines and collects every obstacle. Changes nothing.
+
+use std::net::{TcpStream, ToSocketAddrs};
+use std::path::Path;
+use std::time::Duration;
+
+use muster_enrollment::{CLIENT_PORT, PEER_PORT};
+
+use super::machine::{CONNECT_TIMEOUT_SECONDS, RemoteMachine};
+use super::preflight::{self, Candidate, Obstacle, THIS_COMPUTER, TargetCluster};
+use super::shell::SshDestination;
+use super::software::Software;
+use super::workstation::Workstation;
+use super::{RemoteGoal, RemoteRequest, in_parallel};
+use crate::{SetupError, failed};
+
+pub(super) struct Survey {
+    /// The machines that have answered. Without obstacles, the first is the store member that admits the others.
+    pub machines: Vec<RemoteMachine>,
+    /// Whether each of the machines is or becomes a store member.
+    pub is_member: Vec<bool>,
+    pub obstacles: Vec<Obstacle>,
+}
+
+fn obstacle(machine: &impl ToString, text: impl ToString) -> Obstacle {
+    Obstacle { machine: machine.to_string(), text: text.to_string() }
+}
+
+pub(super) fn survey(request: &RemoteRequest, workstation: &Workstation, software: &Software) -> Survey {
+    let (mut machines, mut obstacles) = (Vec::new(), Vec::new());
+    if let RemoteGoal::Add { via } = &request.goal {
+        match find_member(via.as_ref(), workstation, request.socket_directory) {
+            Ok(member) => machines.push(member),
+            Err(error) => obstacles.push(obstacle(&THIS_COMPUTER, error)),
+        }
+    }
+    let mut has_first = obstacles.is_empty();
+    // One at a time, because ssh may ask for a password or about a host key.
+    for (position, destination) in request.destinations.iter().enumerate() {
+        (request.progress)(&format!("{destination}: checking"));
+        let socket = request.socket_directory.join(position.to_string());
+        match RemoteMachine::inspect(
+            Some(destination),
+            request.listen.get(position).map(String::as_str),
+            &socket,
+        ) {
+            Ok(machine) => machines.push(machine),
+            Err(error) => {
+                has_first &= !machines.is_empty();
+                obstacles.push(obstacle(destination, error));
+            }
+        }
+    }
+    let candidates = Vec::from_iter(machines.iter().map(|machine| &machine.candidate));
+    let mut cluster = TargetCluster::default();
+    if let Some(first) = machines.first() {
+        cluster = first.cluster().unwrap_or_else(|error| {
+            obstacles.push(obstacle(&first.candidate.label, format!("cannot read its cluster: {error}")));
+            TargetCluster {
+                authorities: first.candidate.facts.authorities.clone(),
+                ..TargetCluster::default()
+            }
+        });
+    }
+    if has_first && request.goal == RemoteGoal::Init {
+        obstacles.extend(access_obstacles(&candidates, workstation));
+    }
+    obstacles.extend(preflight::find_obstacles(&candidates, &cluster, software, request.wants_dns));
+    let is_member = preflight::store_members(&candidates, &cluster);
+    let mut members =
+        Vec::from_iter(cluster.members.iter().filter(|(_, runs)| *runs).map(|(host, _)| host.clone()));
+    members.extend(
+        candidates
+            .iter()
+            .zip(&is_member)
+            .filter(|(_, is_member)| **is_member)
+            .filter_map(|(it, _)| it.host.clone()),
+    );
+    members.sort();
+    members.dedup();
+    let pairs = Vec::from_iter(machines.iter().zip(is_member.iter().copied()));
+    obstacles.extend(
+        in_parallel(&pairs, |(machine, is_member)| try_machine(machine, *is_member, &members, software))
+            .concat(),
+    );
+    if obstacles.is_empty()
+        && request.goal == RemoteGoal::Init
+        && !in_parallel(&members, |host| is_reachable(host)).contains(&true)
+    {
+        (request.progress)(&format!(
+            "warning: this computer cannot reach port {CLIENT_PORT} of {}; its commands will need a VPN or an open port",
+            members.join(", ")
+        ));
+    }
+    obstacles.sort_by_key(|it| {
+        request.destinations.iter().position(|destination| destination.to_string() == it.machine)
+    });
+    Survey { machines, is_member, obstacles }
+}
+
+/// Returns a running store member of this computer's cluster: `via`, or else this computer or a remembered machine.
+fn find_member(
+    via: Option<&SshDestination>,
+    workstation: &Workstation,
+    sockets: &Path,
+) -> Result<RemoteMachine, SetupError> {
+    let mut choices =
+        Vec::from_iter(workstation.machines().into_iter().map(|(_, destination)| Some(destination)));
+    if via.is_some() || Path::new("/etc/muster/tls/store.crt").exists() {
+        choices = vec![via.cloned()];
+    }
+    let mut errors = String::new();
+    for (position, destination) in choices.iter().enumerate() {
+        let inspected =
+            RemoteMachine::inspect(destination.as_ref(), None, &sockets.join(format!("via{position}")));
+        let checked =
+            inspected.and_then(|machine| match (&machine.candidate.facts, &workstation.authorities) {
+                (facts, _) if !facts.is_store_member || !facts.are_daemons_running => {
+                    Err(failed("it is no running store member"))
+                }
+                (facts, Some(ours)) if !facts.trusts_any(ours) => {
+                    Err(failed("it is in another cluster than this computer's"))
+                }
+                _ => Ok(machine),
+            });
+        match checked {
+            Ok(machine) => return Ok(machine),
+            Err(error) => {
+                let name = destination.as_ref().map_or(THIS_COMPUTER.into(), ToString::to_string);
+                errors += &format!("\n    {name}: {error}");
+            }
+        }
+    }
+    Err(failed(format!("a store member must admit the machines; name one with --via [USER@]HOST{errors}")))
+}
+
+/// Checks that `muster init` continues this computer's own cluster, or only fetches access to an existing one.
+fn access_obstacles(machines: &[&Candidate], workstation: &Workstation) -> Vec<Obstacle> {
+    let Candidate { label, facts, .. } = machines[0];
+    let has_begun = workstation.machines().first().is_some_and(|(id, _)| *id == facts.machine_id);
+    let adds_machines = machines.iter().any(|machine| !machine.facts.trusts_any(&facts.authorities));
+    let found = match &workstation.authorities {
+        Some(ours) if !facts.trusts_any(ours) => Some(obstacle(
+            &THIS_COMPUTER,
+            format!(
+                "it is set up for a cluster that {label} is not in (see `muster config show client`). To extend that \
+                 cluster, run `muster machine add`; for a second one, pass --config with an empty directory"
+            ),
+        )),
+        _ if facts.are_daemons_running && !facts.is_store_member => {
+            Some(obstacle(label, "it is no store member; name one first"))
+        }
+        None if facts.is_enrolled() && !has_begun && adds_machines => Some(obstacle(
+            label,
+            format!(
+                "it belongs to another cluster. To extend that one, run `muster init {label}`, then `muster machine add`"
+            ),
+        )),
+        _ => None,
+    };
+    let clock =
+        preflight::clock_obstacle(-facts.clock_offset_seconds).map(|text| obstacle(&THIS_COMPUTER, text));
+    found.into_iter().chain(clock).collect()
+}
+
+/// Returns the obstacles that only an attempt shows: a package that does not fit, and ports of `members` that are blocked.
+fn try_machine(
+    machine: &RemoteMachine,
+    is_member: bool,
+    members: &[String],
+    software: &Software,
+) -> Vec<Obstacle> {
+    let Candidate { label, facts, host } = &machine.candidate;
+    let mut obstacles = Vec::new();
+    if facts.muster_version.is_none()
+        && let Err(error) = software.try_package(&machine.shell)
+    {
+        obstacles.push(obstacle(label, format!("it refuses the package: {error}")));
+    }
+    let ports: &[u16] = if is_member { &[CLIENT_PORT, PEER_PORT] } else { &[CLIENT_PORT] };
+    let others = members.iter().filter(|member| Some(*member) != host.as_ref());
+    let targets = Vec::from_iter(others.flat_map(|member| ports.iter().map(|port| (member.clone(), *port))));
+    match machine.blocked_addresses(&targets) {
+        Ok(blocked) if blocked.is_empty() => {}
+        Ok(blocked) => obstacles.push(obstacle(
+            label,
+            format!("it cannot reach {}; check firewalls and routes", blocked.join(", ")),
+        )),
+        Err(error) => obstacles.push(obstacle(label, error)),
+    }
+    obstacles
+}
+
+/// Returns whether this computer's packets reach the client port of `host`, whether or not anything listens there.
+fn is_reachable(host: &str) -> bool {
+    let mut addresses = format!("{host}:{CLIENT_PORT}").to_socket_addrs().into_iter().flatten();
+    addresses.any(|address| {
+        match TcpStream::connect_timeout(&address, Duration::from_secs(CONNECT_TIMEOUT_SECONDS)) {
+            Ok(_) => true,
+            Err(error) => error.kind() == std::io::ErrorKind::ConnectionRefused,
+        }
+    })
+}
