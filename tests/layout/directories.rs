@@ -22,6 +22,7 @@ const COMPOSITE_COMMANDS: &[(&str, &str)] = &[
     ("member", "lock"),          // restarts under a lock
     ("restore", "backup"),       // verifies and describes the backup
     ("secret", "unit"),          // waits for the updates of units
+    ("unit", "ssh"),             // logs in to a unit's machine
     ("status", "heartbeat machine reboot unit"), // shows their tables
 ];
 

@@ -112,6 +112,7 @@ enum UnitSubcommand {
     },
     #[command(visible_alias = "journal")]
     Logs(logs::Args),
+    Exec(crate::commands::ssh::exec::ExecArgs),
 }
 
 #[derive(clap::Args, Debug)]
@@ -312,6 +313,7 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
                 show::print_unit_status(&client, &settings, &units, all, context.output).await
             }
             UnitSubcommand::Logs(args) => logs::print_logs(&client, &settings, &args, context.output).await,
+            UnitSubcommand::Exec(args) => args.run(&client, context).await,
         }
     })
 }

@@ -1,4 +1,6 @@
-//! `muster ssh`.
+//! `muster ssh`, and `muster unit exec`, which builds on it.
+
+pub(super) mod exec;
 
 use std::net::IpAddr;
 use std::process::{Command, Stdio};
@@ -7,6 +9,7 @@ use url::Url;
 
 use muster_base::ids::MachineId;
 use muster_client::Client;
+use muster_setup::remote::remembered_machines;
 use muster_status::ClusterView;
 
 use crate::arguments::unit_name;
@@ -15,13 +18,24 @@ use crate::{Context, Failure, block_on};
 
 /// Log in with ssh(1) to a machine, or to the machine that runs a unit
 ///
-/// Connects to the machine's address, using your ssh configuration. Exits with the status of ssh.
+/// Connects as `muster init` did from this computer, or else to the machine's address, using your ssh configuration.
+/// Exits with the status of ssh.
 #[derive(clap::Args, Debug)]
 pub(crate) struct Args {
     /// Machine (host name, machine ID or a prefix of either) or unit
     #[arg(value_name = "MACHINE|UNIT")]
     target: String,
 
+    #[command(flatten)]
+    login: LoginArgs,
+
+    /// Command to run instead of a shell
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "COMMAND")]
+    command: Vec<String>,
+}
+
+#[derive(clap::Args, Debug)]
+struct LoginArgs {
     /// User to log in as
     #[arg(short, long, value_name = "USER")]
     login: Option<String>,
@@ -29,26 +43,40 @@ pub(crate) struct Args {
     /// Port to connect to instead of 22
     #[arg(short, long)]
     port: Option<u16>,
-
-    /// Command to run instead of a shell
-    #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "COMMAND")]
-    command: Vec<String>,
 }
 
 pub(crate) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let client = Client::new(&context.client_settings()?)?;
     let view = block_on(async { Ok(ClusterView::load(&client).await?) })?;
-    let machine = resolve_target(&view, &args.target)?;
-    let address = ssh_address(&view, &machine)
-        .ok_or_else(|| Failure::new(format!("{} reports no valid address", view.machine_name(&machine))))?;
-    let mut ssh = Command::new("ssh");
-    ssh.args(args.login.iter().flat_map(|user| ["-l", user.as_str()]));
-    ssh.args(args.port.iter().flat_map(|port| ["-p".to_string(), port.to_string()]));
-    // `--` keeps ssh from parsing the address as an option. The address is untrusted, because the remote machine reports
-    // it.
-    ssh.arg("--").arg(address).args((!args.command.is_empty()).then_some("--")).args(&args.command);
-    let status = ssh.stdin(Stdio::inherit()).status();
-    propagate_exit_status(status.map_err(|error| Failure::new(format!("cannot run ssh: {error}")))?)
+    args.login.run_ssh(context, &view, &resolve_target(&view, &args.target)?, &[], &args.command)
+}
+
+impl LoginArgs {
+    /// Runs `command` on `machine`, or a shell if it is empty. Fails silently with the status of ssh.
+    fn run_ssh(
+        &self,
+        context: &Context,
+        view: &ClusterView,
+        machine: &MachineId,
+        flags: &[&str],
+        command: &[String],
+    ) -> Result<(), Failure> {
+        let remembered = context.access_directory.iter().flat_map(|directory| remembered_machines(directory));
+        let mut destinations = remembered
+            .filter(|(id, _)| id == machine.as_str())
+            .map(|(_, destination)| destination.to_string());
+        let address = destinations.next().or_else(|| ssh_address(view, machine)).ok_or_else(|| {
+            Failure::new(format!("{} reports no valid address", view.machine_name(machine)))
+        })?;
+        let mut ssh = Command::new("ssh");
+        ssh.args(flags).args(self.login.iter().flat_map(|user| ["-l", user.as_str()]));
+        ssh.args(self.port.iter().flat_map(|port| ["-p".to_string(), port.to_string()]));
+        // `--` keeps ssh from parsing the address as an option. The address is untrusted, because the remote machine reports
+        // it.
+        ssh.arg("--").arg(address).args(command);
+        let status = ssh.stdin(Stdio::inherit()).status();
+        propagate_exit_status(status.map_err(|error| Failure::new(format!("cannot run ssh: {error}")))?)
+    }
 }
 
 /// Returns the machine named `target`. If there is none, treats `target` as a unit name and returns that unit's machine.
