@@ -9,6 +9,8 @@ image_podman_packages=podman,crun,netavark,aardvark-dns,nftables,catatonit,busyb
 image_podman_packages+=,caddy,git,haproxy,iputils-arping,nginx,openssl,valkey-server
 # The maintenance test runs PostgreSQL, and connects to it from Perl.
 image_podman_packages+=,libdbd-pg-perl,postgresql
+# The tests of a first setup log in to machines, and resolve names with and without systemd-resolved.
+image_podman_packages+=,openssh-server,sudo,systemd-resolved
 # Units that cannot work in a container or could start in the middle of a test.
 image_masked="apt-daily.timer apt-daily-upgrade.timer dpkg-db-backup.timer e2scrub_all.timer e2scrub_reap.service
     fstrim.timer systemd-tmpfiles-clean.timer console-getty.service systemd-timesyncd.service proc-sys-fs-binfmt_misc.automount"
@@ -129,7 +131,8 @@ image_build_podman() {
     image_build "$@"
     rm "$root/etc/systemd/system-generators/podman-system-generator"
     # Tests start a server when they need one. Podman's own services would only prolong the boot.
-    rm -f "$root"/etc/systemd/system/*.wants/{caddy,docker-registry,haproxy,netavark,nginx,podman,postgresql,valkey}*
+    rm -f "$root"/etc/systemd/system/*.wants/{caddy,docker-registry,haproxy,netavark,nginx,podman,postgresql,ssh,valkey}*
+    rm -f "$root"/etc/systemd/system/{*.wants/systemd-resolved*,dbus-org.freedesktop.resolve1.service,sshd.service}
     # PostgreSQL's package has created a database cluster. A test creates its own.
     rm -rf "$root"/{etc,var/lib}/postgresql/*
     # The host's dpkg installs Muster's package, and fails on an override that names an owner whom the host lacks.

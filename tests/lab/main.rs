@@ -52,6 +52,7 @@ mod placement;
 mod problems;
 mod reboot_waits;
 mod reboots;
+mod remote_setup;
 mod resources;
 mod restore;
 mod rollout;

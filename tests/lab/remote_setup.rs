@@ -1,0 +1,215 @@
+//! Sets up bare machines from a workstation over ssh, and uses the cluster from there.
+
+use std::fs::File;
+
+use crate::common::TIMEOUT;
+use crate::common::lab::{Lab, Machine, binary, expect_success, wait_for};
+
+const INIT: &str = "muster init --dns root@m1 root@m2 admin@m3";
+
+#[track_caller]
+fn shell(machine: Machine<'_>, script: &str) -> String {
+    machine.ok(&["sh", "-ec", script])
+}
+
+/// Runs a command as the workstation's user. Returns its status and all of its output.
+fn run_as_ann(workstation: Machine<'_>, command: &str) -> (i32, String) {
+    let output =
+        workstation.run(&["runuser", "-l", "ann", "-c", &format!("exec 2>&1 </dev/null; {command}")]);
+    (output.status.code().expect("a status"), String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+#[track_caller]
+fn expect(workstation: Machine<'_>, command: &str, status: i32, words: &[&str]) -> String {
+    let (actual, output) = run_as_ann(workstation, command);
+    println!("$ {command}\n{output}");
+    assert!(
+        actual == status && words.iter().all(|word| output.contains(word)),
+        "{command}: {actual}: {output}"
+    );
+    output
+}
+
+/// Boots `servers` bare machines with sshd, and after them a workstation whose user has only the binary and a key.
+fn boot(servers: usize) -> Lab {
+    let lab = Lab::boot(servers + 1, &["--bare"], &[("MUSTER_LAB_SUITE", "trixie+podman")]);
+    let workstation = lab.machine(servers + 1);
+    let mut copy =
+        workstation.command(&["sh", "-ec", "cat >/usr/local/bin/muster; chmod 755 /usr/local/bin/muster"]);
+    expect_success(copy.stdin(File::open(binary()).expect("the binary")));
+    shell(workstation, "useradd -m ann");
+    let hosts = lab.machines().map(|it| format!("Host {}\n  HostName {}\n", it.name(), it.address()));
+    let config = String::from_iter(hosts) + "Host *\n  StrictHostKeyChecking accept-new\n  LogLevel ERROR";
+    let setup = format!(
+        "mkdir .ssh; echo '{config}' >.ssh/config; chmod 600 .ssh/config; ssh-keygen -qt ed25519 -N '' -f .ssh/id_ed25519"
+    );
+    expect(workstation, &setup, 0, &[]);
+    let key = shell(workstation, "cat ~ann/.ssh/id_ed25519.pub");
+    for server in lab.machines().take(servers) {
+        shell(
+            server,
+            &format!(
+                "useradd -m -s /bin/bash admin; echo 'admin ALL=NOPASSWD: ALL' >/etc/sudoers.d/admin
+                 for home in ~root ~admin; do mkdir -p $home/.ssh; echo '{key}' >$home/.ssh/authorized_keys; done
+                 sed -i '1i echo Welcome' ~admin/.bashrc; systemctl start ssh"
+            ),
+        );
+    }
+    lab
+}
+
+fn all_obstacles_are_reported_before_any_change(lab: &Lab, workstation: Machine<'_>) {
+    let (first, second, third) = (lab.machine(1), lab.machine(2), lab.machine(3));
+    shell(
+        first,
+        "nft 'add table inet wall; add chain inet wall in { type filter hook input priority 0; }; add rule inet wall in tcp dport 2380 drop'",
+    );
+    shell(second, "hostname m1; systemd-run --unit squatter busybox httpd -f -p 2379");
+    shell(third, "mv /etc/sudoers.d/admin /root/");
+    let obstacles = [
+        "root@m2: port 2379 is in use",
+        "root@m2: it has the same host name as root@m1",
+        "root@m2: it cannot reach 10.77.0.11:2380",
+        "admin@m3: this user needs sudo",
+        "ssh://m3:23: ssh: connect to host",
+    ];
+    expect(workstation, &format!("{INIT} ssh://m3:23"), 1, &obstacles);
+    shell(first, "nft delete table inet wall");
+    shell(second, "hostname m2; systemctl stop squatter");
+    shell(third, "mv /root/admin /etc/sudoers.d/");
+    expect(workstation, &format!("{INIT} --dry-run"), 0, &["no obstacles", "10.77.0.13"]);
+    assert!(lab.machines().all(|machine| !machine.succeeds(&["test", "-e", "/usr/bin/muster"])));
+    expect(workstation, "test -e .config", 1, &[]);
+}
+
+fn a_failed_setup_continues(lab: &Lab, workstation: Machine<'_>) {
+    shell(
+        lab.machine(2),
+        "systemctl start systemd-resolved; ln -sf /run/systemd/resolve/stub-resolv.conf /etc/resolv.conf",
+    );
+    shell(lab.machine(3), "systemctl mask muster-store");
+    expect(workstation, INIT, 1, &["root@m2: joining", "admin@m3: cannot", "run the same command again"]);
+    shell(lab.machine(3), "systemctl unmask muster-store");
+    let output = expect(workstation, INIT, 0, &["root@m2: has joined already", "for the operator ann@"]);
+    assert!(!output.contains("installing") && !output.contains("muster1_"), "{output}");
+    wait_for("a healthy cluster", TIMEOUT, || run_as_ann(workstation, "muster status").0 == 0);
+    expect(workstation, "muster token create", 1, &[]);
+    expect(workstation, "muster --endpoints 10.77.0.12:2379 unit ls", 0, &["UNIT"]);
+    expect(workstation, "muster --endpoints 127.0.0.1:1 kv ls", 4, &["http://127.0.0.1:1"]);
+    assert!(!shell(lab.machine(3), "journalctl -t sudo").contains("muster1_"));
+}
+
+fn other_clusters_are_refused(lab: &Lab, workstation: Machine<'_>) {
+    expect(workstation, "muster init root@m4", 1, &["this computer: it is set up for a cluster"]);
+    expect(
+        workstation,
+        "mkdir other; muster --config other init root@m1 root@m4",
+        1,
+        &["root@m1: it belongs to another"],
+    );
+    expect(workstation, "muster --config other init root@m4 && muster --config other machine ls", 0, &["m4"]);
+    expect(workstation, "muster machine add root@m4", 1, &["root@m4: it belongs to another cluster"]);
+    shell(lab.machine(4), "muster leave --force");
+    expect(workstation, "muster machine add root@m4", 0, &["root@m4: joining"]);
+    wait_for("four machines", TIMEOUT, || {
+        run_as_ann(workstation, "muster machine ls").1.contains("10.77.0.14")
+    });
+    expect(
+        workstation,
+        "rm .config/muster/tls/user.crt; muster init root@m2 && muster unit ls",
+        0,
+        &["ann@"],
+    );
+}
+
+fn names_resolve_with_and_without_resolved(lab: &Lab, workstation: Machine<'_>) {
+    let resolves = |machine: Machine<'_>| machine.succeeds(&["getent", "hosts", "m1.machine.muster"]);
+    assert!(lab.machines().take(3).all(resolves));
+    assert!(lab.machine(2).succeeds(&["resolvectl", "query", "m1.machine.muster"]));
+    // A DHCP client rewrites the file.
+    shell(
+        lab.machine(1),
+        "echo 'nameserver 127.0.0.9' >/etc/resolv.new; mv /etc/resolv.new /etc/resolv.conf",
+    );
+    wait_for("the repair of resolv.conf", TIMEOUT, || resolves(lab.machine(1)));
+    let unit = "[Service]\nEnvironment=DB=db.service.muster\nExecStart=/bin/sleep infinity\nDynamicUser=yes\nStateDirectory=app\n\
+                WorkingDirectory=/var/lib/app\n[X-Fleet]\nGlobal=true";
+    expect(workstation, &format!("echo '{unit}' >app.service; muster unit start ./app.service"), 0, &[]);
+    for machine in [lab.machine(1), lab.machine(2)] {
+        wait_for("the unit", TIMEOUT, || machine.succeeds(&["systemctl", "is-active", "app"]));
+        let doctor = || shell(machine, "muster doctor | grep names");
+        assert!(doctor().starts_with("ok"), "{}", doctor());
+        shell(machine, "muster dns disable");
+        assert!(!resolves(machine) && doctor().contains("app.service: muster dns enable"), "{}", doctor());
+        assert_eq!(
+            shell(machine, "find /etc -name '*muster-dns*' -o -name '*muster-resolv*' -o -name 'dns-forw*'"),
+            ""
+        );
+    }
+    assert_eq!(shell(lab.machine(1), "cat /etc/resolv.conf"), "nameserver 127.0.0.9");
+    assert!(shell(lab.machine(1), "! muster dns enable 2>&1").contains("has its own name server"));
+}
+
+fn exec_enters_a_unit(lab: &Lab, workstation: Machine<'_>) {
+    expect(workstation, "muster ssh m2 uname -n", 0, &["m2\n"]);
+    let copies = || run_as_ann(workstation, "muster unit ls").1.matches("running").count();
+    wait_for("all copies", TIMEOUT, || copies() == 4);
+    expect(workstation, "muster unit exec app -- id", 64, &["--machine"]);
+    let script =
+        r#"sh -c 'touch file && pwd && [ $(id -u) != 0 ] && echo "$1" && exit 7' sh 'a "$HOME" ${b} %n'"#;
+    expect(
+        workstation,
+        &format!("muster unit exec app -m m3 -- {script}"),
+        7,
+        &["/app\n", "a \"$HOME\" ${b} %n"],
+    );
+    shell(lab.machine(4), "lab-image localhost/web:1");
+    let unit =
+        "[Container]\nImage=localhost/web:1\nExec=sleep infinity\nNetwork=none\n[X-Fleet]\nMachineID=m4";
+    expect(workstation, &format!("echo '{unit}' >web.container; muster unit start ./web.container"), 0, &[]);
+    expect(workstation, "echo 'cat /www/index.html' | muster unit exec web", 0, &["localhost/web:1"]);
+    let on_terminal = "script -qec 'muster unit exec web -- tty' /dev/null";
+    expect(workstation, on_terminal, 0, &["/dev/pts/"]);
+}
+
+#[test]
+fn a_workstation_makes_and_uses_a_cluster() {
+    let lab = boot(4);
+    let workstation = lab.machine(5);
+    step!(all_obstacles_are_reported_before_any_change(&lab, workstation));
+    step!(a_failed_setup_continues(&lab, workstation));
+    step!(other_clusters_are_refused(&lab, workstation));
+    step!(names_resolve_with_and_without_resolved(&lab, workstation));
+    step!(exec_enters_a_unit(&lab, workstation));
+}
+
+#[test]
+#[ignore = "takes minutes; tests/run --long runs it"]
+fn long_a_setup_continues_after_an_interruption_at_each_step() {
+    let lab = boot(3);
+    let workstation = lab.machine(4);
+    let steps = [
+        "m3: checking",
+        "m3: installing",
+        "m1: creating",
+        "m2: joining",
+        "m3: joining",
+        "m1: enabling",
+        "m1: granting",
+    ];
+    for step in steps {
+        // The pause lets the step begin on the machine. Then the command dies with all of its connections.
+        let interrupt = format!(
+            "setsid {INIT} >log 2>&1 & until grep -q '{step}' log || ! kill -0 $!; do sleep 0.02; done; sleep 0.2
+             kill -9 -$!; for socket in /tmp/muster-*/*; do ssh -O exit -S $socket any; done; cat log"
+        );
+        expect(workstation, &interrupt, 0, &[step]);
+    }
+    expect(workstation, INIT, 0, &["for the operator"]);
+    wait_for("a healthy cluster", TIMEOUT, || run_as_ann(workstation, "muster status").0 == 0);
+    assert_eq!(expect(workstation, "muster member ls", 0, &["leader"]).matches("voter").count(), 2);
+    assert!(lab.machines().take(3).all(|machine| {
+        shell(machine, "find /usr/lib /run -maxdepth 1 -name 'muster-upload.*' -o -name 'muster-cert.*'")
+            .is_empty()
+    }));
+}
