@@ -123,7 +123,9 @@ fn missing_or_unknown_subcommand_is_one_line_error() {
     for (path, help) in commands().into_iter().filter(|(_, help)| help.contains("\nCommands:\n")) {
         let mut arguments: Vec<&str> = path.iter().map(String::as_str).collect();
         // A global option set in the environment must not change the error.
-        for environment in [&[][..], &[("MUSTER_ENDPOINTS", "http://127.0.0.1:1")]] {
+        let environments = [&[][..], &[("MUSTER_ENDPOINTS", "http://127.0.0.1:1")]];
+        // Without a subcommand, `muster dns` is the server.
+        for environment in environments.into_iter().filter(|_| path != ["dns"]) {
             let error = expect_usage_error(&muster_with(&arguments, environment));
             for (command, _) in section_entries(&help, "Commands:") {
                 assert!(command == "help" || error.contains(&command), "{arguments:?}: {error}");
