@@ -67,17 +67,7 @@ pub(super) fn survey(request: &RemoteRequest, workstation: &Workstation, softwar
     }
     obstacles.extend(preflight::find_obstacles(&candidates, &cluster, software, request.wants_dns));
     let is_member = preflight::store_members(&candidates, &cluster);
-    let mut members =
-        Vec::from_iter(cluster.members.iter().filter(|(_, runs)| *runs).map(|(host, _)| host.clone()));
-    members.extend(
-        candidates
-            .iter()
-            .zip(&is_member)
-            .filter(|(_, is_member)| **is_member)
-            .filter_map(|(it, _)| it.host.clone()),
-    );
-    members.sort();
-    members.dedup();
+    let members = member_hosts(&cluster, &candidates, &is_member);
     let pairs = Vec::from_iter(machines.iter().zip(is_member.iter().copied()));
     obstacles.extend(
         in_parallel(&pairs, |(machine, is_member)| try_machine(machine, *is_member, &members, software))
@@ -96,6 +86,22 @@ pub(super) fn survey(request: &RemoteRequest, workstation: &Workstation, softwar
         request.destinations.iter().position(|destination| destination.to_string() == it.machine)
     });
     Survey { machines, is_member, obstacles }
+}
+
+/// Returns the hosts of the running and the future store members.
+fn member_hosts(cluster: &TargetCluster, candidates: &[&Candidate], is_member: &[bool]) -> Vec<String> {
+    let mut members =
+        Vec::from_iter(cluster.members.iter().filter(|(_, runs)| *runs).map(|(host, _)| host.clone()));
+    members.extend(
+        candidates
+            .iter()
+            .zip(is_member)
+            .filter(|(_, is_member)| **is_member)
+            .filter_map(|(it, _)| it.host.clone()),
+    );
+    members.sort();
+    members.dedup();
+    members
 }
 
 /// Returns a running store member of this computer's cluster: `via`, or else this computer or a remembered machine.
