@@ -1,4 +1,4 @@
-//! What `probe.sh` finds out about a machine.
+//! The facts of a machine, parsed from the output of `probe.sh`.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
