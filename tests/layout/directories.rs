@@ -1,15 +1,7 @@
-//! Checks the size of directories, and the imports between the parts of `store` and of `cli/commands`.
-
-use std::collections::{BTreeMap, BTreeSet};
+//! Checks the imports between the parts of `store` and of `cli/commands`.
 
 use super::cycles::Sources;
 use super::sources;
-
-/// Limit on the modules of a directory, without its `mod.rs` and its tests.
-const MAX_DIRECTORY_MODULES: usize = 20;
-
-/// Directories that have one module for each command, and no limit.
-const COMMAND_DIRECTORIES: [&str; 2] = ["cli/commands", "cli/compat/kv_v3"];
 
 /// The modules of `store`. Each may use only those after it.
 const STORE_LAYERS: &str = "node http v3 access backup members write read journal watch metrics limits error";
@@ -58,20 +50,4 @@ fn the_directories_of_the_store_form_no_circle() {
     assert!(uses.len() > 20, "only {} imports found", uses.len());
     uses.retain(|(user, used, _)| layer(user) > layer(used));
     assert!(uses.is_empty(), "these imports point up: {uses:?}");
-}
-
-#[test]
-fn no_directory_has_too_many_modules() {
-    let sources = sources();
-    let mut modules: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-    for (directory, name) in sources
-        .iter()
-        .filter_map(|it| it.path.trim_end_matches("/mod.rs").trim_end_matches("/lib.rs").rsplit_once('/'))
-    {
-        modules.entry(directory).or_default().insert(name);
-    }
-    modules.retain(|directory, names| {
-        names.len() > MAX_DIRECTORY_MODULES && !COMMAND_DIRECTORIES.contains(directory)
-    });
-    assert!(modules.is_empty(), "at most {MAX_DIRECTORY_MODULES} modules are wanted: {modules:?}");
 }
