@@ -47,8 +47,9 @@ impl RemoteMachine {
         destination: Option<&SshDestination>,
         listen: Option<&str>,
         socket: &Path,
+        progress: crate::Progress,
     ) -> Result<Self, SetupError> {
-        let shell = RootShell::open(destination, socket)?;
+        let shell = RootShell::open(destination, socket, progress)?;
         let started_at = wall_time().as_second();
         let output = shell.run("sh -s", PROBE_SCRIPT.as_bytes())?;
         let facts =

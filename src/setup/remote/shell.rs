@@ -1,22 +1,26 @@
 //! Runs shell scripts as root on a machine, through the user's ssh(1).
 
 use std::fmt;
-use std::io::{self, Read};
+use std::io::{self, BufRead, BufReader, Read};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::str::FromStr;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
 
 use muster_base::util::text::shell_word;
 
 use super::facts::values;
-use crate::{SetupError, failed};
+use crate::{Progress, SetupError, failed};
 
 /// Status with which ssh reports its own errors.
 const SSH_ERROR_STATUS: i32 = 255;
 
 /// A step that has lost its connection may still be running. The next step waits for it on this lock.
 const STEP_LOCK_FILE: &str = "/run/muster-setup.lock";
+
+const RELAY_DELAY: Duration = Duration::from_secs(1);
 
 /// Number of a failed script's last lines that its error quotes.
 const MAX_ERROR_LINES: usize = 8;
@@ -58,11 +62,18 @@ pub(super) struct RootShell {
 
 impl RootShell {
     /// Logs in to `destination`, or uses this computer for `None`.
-    pub(super) fn open(destination: Option<&SshDestination>, socket: &Path) -> Result<Self, SetupError> {
+    pub(super) fn open(
+        destination: Option<&SshDestination>,
+        socket: &Path,
+        progress: Progress,
+    ) -> Result<Self, SetupError> {
         let ssh = destination.map(|destination| (destination.clone(), socket.into()));
         let mut shell = Self { ssh, needs_sudo: false, connected_address: None };
-        let login = shell
-            .run(r#"echo; echo "muster.uid=$(id -u)"; echo "muster.ssh=$SSH_CONNECTION""#, io::empty())?;
+        // ssh may wait for the user, who has to touch a security key or open a link.
+        let relay =
+            |line: &str| destination.into_iter().for_each(|host| progress(&format!("{host}: {line}")));
+        let script = r#"echo; echo "muster.uid=$(id -u)"; echo "muster.ssh=$SSH_CONNECTION""#;
+        let login = shell.run_and_relay(script, io::empty(), relay)?;
         let server_address = values(&login, "ssh").find_map(|fields| fields.split(' ').nth(2)?.parse().ok());
         shell.connected_address = server_address.as_ref().map(IpAddr::to_canonical);
         let uid = values(&login, "uid").next();
@@ -83,19 +94,47 @@ impl RootShell {
 
     /// Runs a script of one line, and returns its standard output. Secrets belong into `input`, because the script
     /// appears in the process lists of both computers.
-    pub(super) fn run(&self, script: &str, mut input: impl Read + Send) -> Result<String, SetupError> {
+    pub(super) fn run(&self, script: &str, input: impl Read + Send) -> Result<String, SetupError> {
+        self.run_and_relay(script, input, |_| {})
+    }
+
+    /// Passes the lines of standard error to `relay`, if the script goes on for [`RELAY_DELAY`] after them.
+    fn run_and_relay(
+        &self,
+        script: &str,
+        mut input: impl Read + Send,
+        relay: impl Fn(&str),
+    ) -> Result<String, SetupError> {
         let mut command = self.command(script);
         let program = command.get_program().display().to_string();
         let cannot_run = |error| failed(format!("cannot run {program}: {error}"));
         let piped = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = piped.spawn().map_err(cannot_run)?;
         let mut stdin = child.stdin.take().expect("standard input is piped");
+        let errors = BufReader::new(child.stderr.take().expect("standard error is piped"));
+        let (sender, receiver) = mpsc::channel();
+        let (mut lines, mut relayed) = (Vec::<String>::new(), 0);
         let output = std::thread::scope(|scope| {
             // A script that misses a part of its input fails, and says why.
             scope.spawn(move || io::copy(&mut input, &mut stdin));
-            child.wait_with_output().map_err(cannot_run)
+            scope.spawn(move || {
+                errors.split(b'\n').map_while(Result::ok).try_for_each(|line| sender.send(line))
+            });
+            let output = scope.spawn(|| child.wait_with_output());
+            loop {
+                match receiver.recv_timeout(RELAY_DELAY) {
+                    Ok(line) => lines.push(String::from_utf8_lossy(&line).trim_end().into()),
+                    Err(RecvTimeoutError::Timeout) => {
+                        lines[std::mem::replace(&mut relayed, lines.len())..]
+                            .iter()
+                            .for_each(|line| relay(line));
+                    }
+                    Err(RecvTimeoutError::Disconnected) => break,
+                }
+            }
+            output.join().expect("waiting does not panic").map_err(cannot_run)
         })?;
-        let message = last_lines(&String::from_utf8_lossy(&output.stderr));
+        let message = last_lines(&lines.join("\n"));
         match output.status.code() {
             Some(0) => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
             Some(SSH_ERROR_STATUS) if message.is_empty() => Err(failed("the ssh connection was lost")),

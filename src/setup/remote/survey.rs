@@ -29,7 +29,7 @@ fn obstacle(machine: &impl ToString, text: impl ToString) -> Obstacle {
 pub(super) fn survey(request: &RemoteRequest, workstation: &Workstation, software: &Software) -> Survey {
     let (mut machines, mut obstacles) = (Vec::new(), Vec::new());
     if let RemoteGoal::Add { via } = &request.goal {
-        match find_member(via.as_ref(), workstation, request.socket_directory) {
+        match find_member(via.as_ref(), workstation, request) {
             Ok(member) => machines.push(member),
             Err(error) => obstacles.push(obstacle(&THIS_COMPUTER, error)),
         }
@@ -43,6 +43,7 @@ pub(super) fn survey(request: &RemoteRequest, workstation: &Workstation, softwar
             Some(destination),
             request.listen.get(position).map(String::as_str),
             &socket,
+            request.progress,
         ) {
             Ok(machine) => machines.push(machine),
             Err(error) => {
@@ -108,7 +109,7 @@ fn member_hosts(cluster: &TargetCluster, candidates: &[&Candidate], is_member: &
 fn find_member(
     via: Option<&SshDestination>,
     workstation: &Workstation,
-    sockets: &Path,
+    request: &RemoteRequest,
 ) -> Result<RemoteMachine, SetupError> {
     let mut choices =
         Vec::from_iter(workstation.machines().into_iter().map(|(_, destination)| Some(destination)));
@@ -117,8 +118,12 @@ fn find_member(
     }
     let mut errors = String::new();
     for (position, destination) in choices.iter().enumerate() {
-        let inspected =
-            RemoteMachine::inspect(destination.as_ref(), None, &sockets.join(format!("via{position}")));
+        let inspected = RemoteMachine::inspect(
+            destination.as_ref(),
+            None,
+            &request.socket_directory.join(format!("via{position}")),
+            request.progress,
+        );
         let checked =
             inspected.and_then(|machine| match (&machine.candidate.facts, &workstation.authorities) {
                 (facts, _) if !facts.is_store_member || !facts.are_daemons_running => {
