@@ -1,6 +1,7 @@
 //! Makes the cluster's names resolve for all programs on this machine, and undoes that.
 //!
-//! systemd-resolved can send one domain to a server of its own. Without it, `muster-dns` becomes the first server in
+//! systemd-resolved can send one domain to a server of its own. If it has global servers, that takes a network
+//! interface for the domain. Without systemd-resolved, `muster-dns` becomes the first server in
 //! `/etc/resolv.conf` and forwards other names to the rest. If it is down, the C library moves on to them at once.
 //! `/etc/hosts` is no option: podman copies that file into containers, where its entries would go stale.
 
@@ -22,6 +23,8 @@ const DNS_UNIT: &str = "muster-dns.service";
 const RESOLVED_UNIT: &str = "systemd-resolved.service";
 const REPAIR_PATH_UNIT: &str = "muster-resolv-conf.path";
 const REPAIR_SERVICE_UNIT: &str = "muster-resolv-conf.service";
+
+const LINK_UNIT: &str = "muster-dns-link.service";
 
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 const RESOLVED_DROP_IN: &str = "/etc/systemd/resolved.conf.d/muster-dns.conf";
@@ -88,16 +91,24 @@ pub fn enable(settings: &DnsSettings) -> Result<String, SetupError> {
 fn register(settings: &DnsSettings) -> Result<&'static str, SetupError> {
     fs::create_dir_all(Path::new(DNS_LINK).parent().expect("the link has a directory"))?;
     symlink(Path::new("/usr/lib/systemd/system").join(DNS_UNIT), DNS_LINK)?;
-    if let Some(server) = settings.listen.first().filter(|_| can_resolved_delegate()) {
+    if let Some((server, delegation)) = settings.listen.first().zip(resolved_delegation()) {
         let server = if server.ip().is_unspecified() {
             SocketAddr::from((Ipv4Addr::LOCALHOST, server.port()))
         } else {
             *server
         };
-        write_file(RESOLVED_DROP_IN, &format!("[Resolve]\nDNS={server}\nDomains=~{}\n", settings.domain))?;
-        systemctl(&["daemon-reload"])?;
+        if delegation == Delegation::OwnLink {
+            write_file(&format!("{UNIT_DIR}/{LINK_UNIT}"), &link_unit(server, &settings.domain))?;
+            systemctl(&["enable", "--now", LINK_UNIT])?;
+        } else {
+            write_file(
+                RESOLVED_DROP_IN,
+                &format!("[Resolve]\nDNS={server}\nDomains=~{}\n", settings.domain),
+            )?;
+            systemctl(&["daemon-reload"])?;
+            systemctl(&["restart", RESOLVED_UNIT])?;
+        }
         systemctl(&["start", DNS_UNIT])?;
-        systemctl(&["restart", RESOLVED_UNIT])?;
         return Ok("systemd-resolved");
     }
     if let Some(reason) =
@@ -135,15 +146,35 @@ fn resolv_conf_conflict(text: &str, has_listener: impl Fn(Ipv4Addr) -> bool) -> 
         || has_listener(MACHINE_RESOLVER_ADDRESS);
     if has_local_server {
         return Some(
-            "this machine has its own name server, such as dnsmasq, or systemd-resolved with global servers",
+            "this machine has its own name server, such as dnsmasq, or systemd-resolved with only fallback servers",
         );
     }
     values("options").any(|option| option == "rotate").then_some("/etc/resolv.conf has the option rotate")
 }
 
-/// Returns whether programs ask systemd-resolved, and it uses no global name servers. It would treat configured ones and
-/// `muster-dns` as equals, and would stop using its fallback servers.
-fn can_resolved_delegate() -> bool {
+/// The way in which systemd-resolved learns of `muster-dns`.
+#[derive(PartialEq, Eq)]
+enum Delegation {
+    GlobalServer,
+    /// systemd-resolved would treat other global servers and `muster-dns` as equals.
+    OwnLink,
+}
+
+/// Returns a service that adds an interface. systemd-resolved uses only one with a carrier and an address, and some
+/// kernels lack the type `dummy`.
+fn link_unit(server: SocketAddr, domain: &str) -> String {
+    format!(
+        "[Unit]\nDescription=Send .{domain} to muster-dns\nAfter={RESOLVED_UNIT}\nBefore=muster-agent.service\n\n\
+         [Service]\nType=oneshot\nRemainAfterExit=yes\nExecStart=ip link add muster-dns up type veth peer name muster-dns-peer\n\
+         ExecStart=ip link set muster-dns-peer up\nExecStart=ip address add 169.254.53.54/32 dev muster-dns\n\
+         ExecStart=resolvectl default-route muster-dns no\nExecStart=resolvectl domain muster-dns ~{domain}\n\
+         ExecStart=resolvectl dns muster-dns {server}\nExecStopPost=-ip link delete muster-dns\n\n\
+         [Install]\nWantedBy=multi-user.target\n"
+    )
+}
+
+/// Returns `None` if programs do not ask systemd-resolved, or if it relies on fallback servers, which any other server ends.
+fn resolved_delegation() -> Option<Delegation> {
     let has_word = |path, key: &str, word| {
         let text = fs::read_to_string(path).unwrap_or_default();
         text.lines().any(|line| line.starts_with(key) && line.split_whitespace().any(|found| found == word))
@@ -152,16 +183,19 @@ fn can_resolved_delegate() -> bool {
         let output = Command::new("resolvectl").arg(verb).output();
         output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default()
     };
-    let uses_no_global_server = || {
-        let servers = resolvectl("dns");
-        let has_link_server =
-            servers.lines().any(|line| line.starts_with("Link") && !line.trim_end().ends_with("):"));
-        servers.lines().any(|line| line.trim() == "Global:")
-            && (has_link_server || !resolvectl("status").contains("Fallback DNS Servers"))
-    };
-    (has_word(RESOLV_CONF, "nameserver", "127.0.0.53") || has_word("/etc/nsswitch.conf", "hosts:", "resolve"))
-        && systemctl(&["is-active", RESOLVED_UNIT]).is_ok()
-        && uses_no_global_server()
+    let is_asked = has_word(RESOLV_CONF, "nameserver", "127.0.0.53")
+        || has_word("/etc/nsswitch.conf", "hosts:", "resolve");
+    if !is_asked || systemctl(&["is-active", RESOLVED_UNIT]).is_err() {
+        return None;
+    }
+    let servers = resolvectl("dns");
+    if !servers.lines().any(|line| line.trim() == "Global:") {
+        return Some(Delegation::OwnLink);
+    }
+    let has_link_server =
+        servers.lines().any(|line| line.starts_with("Link") && !line.trim_end().ends_with("):"));
+    (has_link_server || !resolvectl("status").contains("Fallback DNS Servers"))
+        .then_some(Delegation::GlobalServer)
 }
 
 /// Undoes [`enable`], also one that was interrupted. Returns whether there was anything to undo.
@@ -170,7 +204,7 @@ pub fn disable() -> Result<bool, SetupError> {
     if [DNS_LINK, SETTINGS_FILE, RESOLVED_DROP_IN].iter().all(|path| fs::symlink_metadata(path).is_err()) {
         return Ok(false);
     }
-    for (name, _) in REPAIR_UNITS {
+    for name in [REPAIR_PATH_UNIT, REPAIR_SERVICE_UNIT, LINK_UNIT] {
         let path = format!("{UNIT_DIR}/{name}");
         if Path::new(&path).exists() {
             systemctl(&["disable", "--now", name])?;

@@ -150,6 +150,17 @@ fn names_resolve_with_and_without_resolved(lab: &Lab, workstation: Machine<'_>) 
     assert!(shell(lab.machine(1), "! muster dns enable 2>&1").contains("has its own name server"));
 }
 
+fn global_name_servers_stay_in_use(machine: Machine<'_>) {
+    machine.write("/etc/systemd/resolved.conf.d/own.conf", "[Resolve]\nDNS=127.0.0.9");
+    shell(
+        machine,
+        "systemctl restart systemd-resolved; muster dns enable; systemctl restart systemd-resolved",
+    );
+    assert!(machine.succeeds(&["getent", "hosts", "m1.machine.muster"]));
+    assert!(shell(machine, "resolvectl dns").starts_with("Global: 127.0.0.9\n"));
+    assert!(!shell(machine, "muster dns disable; ip link").contains("muster-dns"));
+}
+
 fn exec_enters_a_unit(lab: &Lab, workstation: Machine<'_>) {
     expect(workstation, "muster ssh m2 uname -n", 0, &["m2\n"]);
     let copies = || run_as_ann(workstation, "muster unit ls").1.matches("running").count();
@@ -180,6 +191,7 @@ fn a_workstation_makes_and_uses_a_cluster() {
     step!(a_failed_setup_continues(&lab, workstation));
     step!(other_clusters_are_refused(&lab, workstation));
     step!(names_resolve_with_and_without_resolved(&lab, workstation));
+    step!(global_name_servers_stay_in_use(lab.machine(2)));
     step!(exec_enters_a_unit(&lab, workstation));
 }
 
