@@ -497,6 +497,23 @@ fn backup_fails_over_to_a_reachable_node() {
 }
 
 #[test]
+fn a_command_that_cannot_verify_the_backup_is_told_that_it_is_too_old() {
+    let cluster = Cluster::start(1, &[]);
+    let download = |agent: &str| {
+        let url = format!("{}/muster/v1/backup", cluster.nodes[0].url());
+        text(
+            &Command::new("curl")
+                .args(["-s", "--noproxy", "*", "-A", agent, &url])
+                .output()
+                .expect("curl")
+                .stdout,
+        )
+    };
+    wait_for("the refusal", TIMEOUT, || download("muster/0.2.0").contains("Muster 0.2 is too old"));
+    assert!(!download("muster/0.3.0").contains("too old") && !download("curl/0.1.0").contains("too old"));
+}
+
+#[test]
 fn offline_backup_requires_a_stopped_node() {
     let mut cluster = Cluster::start(1, &["--snapshot-count", "10"]);
     for n in 0..35 {

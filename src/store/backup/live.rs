@@ -105,6 +105,10 @@ impl LiveBackup {
         self.index
     }
 
+    pub fn version(&self) -> Version {
+        self.version
+    }
+
     pub fn include_secret_keys(&mut self, keys: &[SecretKey]) {
         self.info.secret_keys = keys.iter().map(|key| key.0).collect();
     }

@@ -3,7 +3,7 @@
 
 use futures_util::stream;
 use warp::Reply;
-use warp::http::header::{CONTENT_TYPE, HeaderName, HeaderValue};
+use warp::http::header::{CONTENT_TYPE, HeaderName, HeaderValue, USER_AGENT};
 use warp::http::{HeaderMap, Method, StatusCode};
 use warp::reply::Response;
 
@@ -51,6 +51,13 @@ async fn stream_backup(api: &HandlerContext, head: RequestHead<'_>) -> Response 
         Err(error @ LiveBackupError::Busy) => return error_response(StatusCode::SERVICE_UNAVAILABLE, &error),
         Err(LiveBackupError::Store(error)) => return store_error_response(&error),
     };
+    if let Some(client) = muster_version_of(head.headers).filter(|client| *client < backup.version()) {
+        let reason = format!(
+            "this command of Muster {client} is too old to back up a cluster of version {0}; use Muster {0} or later",
+            backup.version()
+        );
+        return error_response(StatusCode::NOT_ACCEPTABLE, &reason);
+    }
     if head.query == "secret-key=true" {
         let keys = api.store.secret_keys_for_backup().await;
         match keys.and_then(|keys| {
@@ -78,6 +85,12 @@ async fn stream_backup(api: &HandlerContext, head: RequestHead<'_>) -> Response 
     headers.insert(HeaderName::from_static("x-etcd-index"), index.into());
     set_cluster_header(headers, api.store.node().identity().cluster);
     response
+}
+
+/// Returns the release series of a `muster` command. It verifies a backup, and would call a newer one invalid.
+fn muster_version_of(headers: &HeaderMap) -> Option<Version> {
+    let release = headers.get(USER_AGENT)?.to_str().ok()?.strip_prefix("muster/")?;
+    Version::parse(release.rsplit_once('.')?.0)
 }
 
 fn parse_restore_begin_or_abort(method: &Method, id: &str, query: &str) -> ParsedRestoreStep {
