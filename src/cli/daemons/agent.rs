@@ -2,7 +2,11 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use muster_agent::api::AgentApiServer;
@@ -22,6 +26,8 @@ use muster_systemd::{Bus, sockets, systemd1, watchdog};
 use crate::terminal::signals::ShutdownSignals;
 use crate::{Context, EX_USAGE, Failure, block_on};
 
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
 /// Run this machine's agent: presence, units, scheduling.
 ///
 /// The agent keeps the machine registered in the cluster and runs the units placed on it. While it holds the engine
@@ -34,7 +40,7 @@ pub(crate) struct Args {
     #[arg(long, hide = true, value_name = "JSON", value_parser = |text: &str| serde_json::from_str::<DiskRequest>(text))]
     data: Option<DiskRequest>,
 
-    /// Only keep this machine present if systemd is restarting UNIT; for its ExecStopPost=
+    /// Only stop the agent and keep this machine present, if systemd is restarting UNIT; for its ExecStop=
     #[arg(long, hide = true, value_name = "UNIT", conflicts_with = "data")]
     stopped: Option<String>,
 }
@@ -47,7 +53,8 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     }
 }
 
-/// Runs as a process of its own, so that it also follows an agent of an earlier release during an upgrade.
+/// Stops the agent for a restart, and keeps the machine present from before the signal until after the exit. Runs as a
+/// process of its own, so that it also serves an agent of an earlier release during an upgrade.
 async fn bridge_restart(unit: &str, context: &Context) -> Result<(), Failure> {
     if !systemd1::is_restarting(&Bus::system(), unit).await.map_err(failure_with_causes)? {
         return Ok(());
@@ -55,13 +62,38 @@ async fn bridge_restart(unit: &str, context: &Context) -> Result<(), Failure> {
     let settings: AgentSettings = context.section::<AgentFragment>()?.try_into()?;
     let info = facts::gather_machine_info(&settings, String::new()).map_err(failure_with_causes)?;
     let client = Client::new(&context.machine_client_settings()?)?;
-    // An unreachable store must not delay the next agent.
-    let extension = presence::extend_for_restart(&client, &info, settings.presence_ttl);
-    match tokio::time::timeout(settings.presence_ttl / 3, extension).await {
+    // An unreachable store must not delay the next agent for long.
+    let interval = settings.presence_ttl / 3;
+    let extend = || timeout(interval, presence::extend_for_restart(&client, &info, settings.presence_ttl));
+    if let Some(agent) = std::env::var("MAINPID").ok().and_then(|pid| pid.parse().ok()).filter(|pid| *pid > 1)
+    {
+        // The agent's own last refresh can shorten the registration again, so only the last extension is reported.
+        let _ = extend().await;
+        let keep_extending = async {
+            loop {
+                sleep(interval).await;
+                let _ = extend().await;
+            }
+        };
+        tokio::select! {
+            () = terminate(Pid::from_raw(agent)) => {}
+            () = keep_extending => {}
+        }
+    }
+    match extend().await {
         Ok(extended) => extended.map_err(failure_with_causes),
         Err(_) => {
             Err(Failure::new("the store does not answer; this machine's units move if the restart is slow"))
         }
+    }
+}
+
+/// Returns when the process is gone. `TimeoutStopSec=` limits the wait.
+async fn terminate(process: Pid) {
+    // Like systemd, also wake a stopped process.
+    let _ = kill(process, Signal::SIGTERM).and_then(|()| kill(process, Signal::SIGCONT));
+    while kill(process, None).is_ok() {
+        sleep(EXIT_POLL_INTERVAL).await;
     }
 }
 
