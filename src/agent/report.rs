@@ -75,6 +75,11 @@ pub(crate) fn unknown_state(hash: &str) -> UnitState {
     UnitState { load, active: ActiveState::unknown(), sub, hash: hash.into(), ..not_installed_state("") }
 }
 
+/// Returns a state that never reaches the store: the publisher leaves the stored state as it is.
+pub(crate) fn withheld_state() -> UnitState {
+    UnitState { sub: "withheld".into(), ..unknown_state("") }
+}
+
 /// Returns the state that the start check writes if the agent has not published one for the unit.
 pub(crate) fn placeholder_state() -> UnitState {
     UnitState { active: ActiveState::Activating, ..not_installed_state("") }

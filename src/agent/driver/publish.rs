@@ -53,7 +53,9 @@ impl UnitDriver {
         let before = self.context.states.borrow().clone();
         let state = |(unit, status): (&UnitName, &UnitStatus)| {
             if keeps_previous_state(&self.units[unit]) {
-                return Some((unit.clone(), before.get(unit)?.clone()));
+                // A restarted agent has no previous state, and a missing one would delete what the store has.
+                let withheld = || awaits_output(&self.units[unit]).then(report::withheld_state);
+                return Some((unit.clone(), before.get(unit).cloned().or_else(withheld)?));
             }
             let (output, starts) = (self.units[unit].exit_output.as_ref(), self.units[unit].is_starting());
             let installed = self.units[unit].managed.as_ref();
@@ -75,12 +77,7 @@ impl UnitDriver {
             let state = if status.is_alive() { state } else { self.mark_if_refused(unit, state) };
             let log = output.and_then(|(_, lines)| lines.clone()).unwrap_or_default();
             let drift = self.units[unit].drift.clone();
-            // If a started oneshot service is no longer loaded, it has succeeded, because systemd keeps failed units
-            // loaded.
-            let was_done = status.is_unloaded_oneshot
-                && completed.is_some_and(|completed| completed.request.launched && !completed.failed);
-            let finished = state.finished && !completed.is_some_and(|it| it.request.conditions.is_waiting)
-                || was_done && problem.is_empty();
+            let finished = self.has_finished(status, completed, problem);
             let failed_moves = self.pending_moves.failures(unit);
             Some((
                 unit.clone(),
@@ -113,6 +110,20 @@ impl UnitDriver {
             .collect();
         self.add_unknown_states(&mut states);
         self.send_states(states);
+    }
+
+    fn has_finished(&self, status: &UnitStatus, completed: Option<&CompletedRequest>, problem: &str) -> bool {
+        let is_waiting = completed.is_some_and(|completed| completed.request.conditions.is_waiting);
+        // After a service has finished, the scheduler only keeps it loaded.
+        let has_run = |completed: &CompletedRequest| {
+            completed.request.launched
+                || !is_waiting && self.context.events.has_ended_without_failure(&status.name)
+        };
+        // If a oneshot service that has run is no longer loaded, it has succeeded, because systemd keeps failed units
+        // loaded.
+        let was_done = status.is_unloaded_oneshot
+            && completed.is_some_and(|completed| has_run(completed) && !completed.failed);
+        status.finished && !is_waiting || was_done && problem.is_empty()
     }
 
     /// The stop that ends a move is carried out even if the unit returns meanwhile, so the copy stays withdrawn until then.
@@ -155,14 +166,17 @@ impl UnitDriver {
     }
 }
 
+fn awaits_output(slot: &UnitSlot) -> bool {
+    slot.exit_output.as_ref().is_some_and(|(_, lines)| lines.is_none())
+}
+
 /// Returns whether the unit's status must not be published yet.
 fn keeps_previous_state(slot: &UnitSlot) -> bool {
-    let awaits_output = slot.exit_output.as_ref().is_some_and(|(_, lines)| lines.is_none());
     // Until the result of a start job is recorded, a new state would carry the generations of the previous request.
     let awaits_job = |status: &UnitStatus| {
         slot.is_starting() && (status.active == ActiveState::Active || status.load == "not-found")
     };
-    slot.is_status_stale || awaits_output || slot.status.as_ref().is_some_and(awaits_job)
+    slot.is_status_stale || awaits_output(slot) || slot.status.as_ref().is_some_and(awaits_job)
 }
 
 /// Returns why systemd has left a unit inactive without an error, or an empty string.

@@ -79,6 +79,10 @@ impl InvocationTracker {
         events
     }
 
+    pub(crate) fn has_ended_without_failure(&self) -> bool {
+        !self.id.is_empty() && !self.is_running && !self.has_failed
+    }
+
     /// Returns whether the mark has changed. A running invocation keeps it until its end has been seen.
     pub(crate) fn set_interrupted(&mut self, is_interrupted: bool) -> bool {
         let mark = is_interrupted || self.is_interrupted && self.is_running;

@@ -188,20 +188,25 @@ fn plan_state_writes(
             .is_some_and(|old| report::is_placeholder(&old.value))
     };
     let removed = events.keys().filter(|unit| !states.contains_key(*unit) && !has_placeholder(*unit));
-    let puts = states.iter().chain(removed.map(|unit| (unit, &not_installed))).filter_map(|(unit, state)| {
-        let (key, events) =
-            (model::unit_state_key(id, unit), events.get(unit).map_or(&[][..], Vec::as_slice));
-        let old = stored.files.get(&key);
-        let value = next_state_record(old.map(|old| old.value.as_str()), state, events, now)?;
-        let prev_index = old.map(|old| old.modified_index);
-        let put = PutOptions {
-            value: Some(value),
-            prev_index,
-            prev_exist: old.is_none().then_some(false),
-            ..Default::default()
-        };
-        Some(WriteOp::Put(key, put))
-    });
+    let withheld = report::withheld_state();
+    let puts = states
+        .iter()
+        .filter(|(_, state)| **state != withheld)
+        .chain(removed.map(|unit| (unit, &not_installed)))
+        .filter_map(|(unit, state)| {
+            let (key, events) =
+                (model::unit_state_key(id, unit), events.get(unit).map_or(&[][..], Vec::as_slice));
+            let old = stored.files.get(&key);
+            let value = next_state_record(old.map(|old| old.value.as_str()), state, events, now)?;
+            let prev_index = old.map(|old| old.modified_index);
+            let put = PutOptions {
+                value: Some(value),
+                prev_index,
+                prev_exist: old.is_none().then_some(false),
+                ..Default::default()
+            };
+            Some(WriteOp::Put(key, put))
+        });
     let deletes = stored.files.iter().filter_map(|(key, old)| {
         let (_, MachineKey::Unit(unit)) = model::parse_machine_key(key)? else { return None };
         let delete = DeleteOptions { prev_index: Some(old.modified_index), ..Default::default() };
