@@ -75,7 +75,14 @@ impl Plan {
         caller: ChangeOrigin,
     ) -> Result<Self, OpsError> {
         let mut plan = Self::new(client, changes, caller).await?;
-        if plan.refusals.is_empty() { Ok(plan) } else { Err(plan.refusals.remove(0).1) }
+        match plan.refusals.len() {
+            0 => Ok(plan),
+            2.. if plan.refusals.iter().all(|(_, error)| matches!(error, OpsError::Refused(_))) => {
+                let reasons = plan.refusals.iter().map(|(_, error)| error.to_string());
+                Err(OpsError::Refused(Vec::from_iter(reasons).join("\n")))
+            }
+            _ => Err(plan.refusals.remove(0).1),
+        }
     }
 
     /// Returns a note for each started unit that would wait for a condition.
