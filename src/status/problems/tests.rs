@@ -77,6 +77,11 @@ fn a_unit_has_one_id_for_every_fault_and_its_row_agrees() {
             "failed",
             Some("has failed on one: killed by signal 9"),
         ),
+        (
+            json!({"problem": "reload failed"}),
+            "active",
+            Some("runs on one, but its last change cannot be applied: reload failed"),
+        ),
         (json!({"active": "inactive"}), "inactive", Some("has failed on one: exited or stopped by hand")),
     ] {
         let view = view(json!({"machines/m1/units/a.service": state}));
@@ -199,6 +204,17 @@ fn a_reverted_update_is_a_problem_until_the_next_one() {
             texts(&view).iter().filter(|text| text.contains("failed and was reverted")).count(),
             count
         );
+    }
+}
+
+#[test]
+fn only_an_update_that_was_not_reverted_is_advised_a_rollback() {
+    for (phase, verb) in [("failed", "rollback"), ("reverting", "status"), ("reverted", "status")] {
+        let view = view(json!({
+            "units/a.service": {"generation": 1, "update": {"id": 1}},
+            "schedule/updates/a.service": {"target": 1, "stable": 0, "phase": phase, "failure": "it broke"},
+        }));
+        assert_eq!(problems(&view, &store(&[true]), 0)[0].command, format!("muster unit {verb} a.service"));
     }
 }
 

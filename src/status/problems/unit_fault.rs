@@ -59,7 +59,8 @@ pub(crate) fn copy_fault(
             return None;
         }
         let kind = if is_waiting { ProblemKind::UnitWaiting } else { ProblemKind::UnitFailed };
-        fault(kind, &state.error, parse_time(&state.since))
+        // A unit that still runs has been in its state since before the error.
+        fault(kind, &state.error, parse_time(&state.since).filter(|_| !state.active.is_running()))
     };
     if let Some(id) = machine.filter(|id| should_run && view.machines.contains_key(*id))
         && let Some(is_problem) = is_wait_a_problem(view, unit, id, now)

@@ -16,7 +16,7 @@ use crate::conditions::condition_state;
 use crate::job_status::job_state;
 use crate::placement_notes::copying_note;
 use crate::secrets::restore_command;
-use crate::update_status::UpdateStatus;
+use crate::update_status::{UpdateState, UpdateStatus};
 use crate::view::ClusterView;
 
 /// Number of waiting units that are followed to find a first cause. The limit also ends a cycle.
@@ -72,6 +72,8 @@ fn describe_fault(
     let UnitFault { kind, detail, since } = fault;
     let place = machine.map(|id| format!(" on {}", host_name(view, id))).unwrap_or_default();
     let why = explain_command(view, "unit", unit.as_str());
+    let is_running =
+        machine.and_then(|id| view.states.get(unit)?.get(id)).is_some_and(|state| state.active.is_running());
     let [logs, runs] =
         ["logs", "runs"].map(|verb| format!("muster unit {verb} {}", shell_word(unit.as_str())));
     let (text, command) = match kind {
@@ -95,6 +97,9 @@ fn describe_fault(
         ProblemKind::UnitUnhealthy => (format!("{unit} is unhealthy{place}: {detail}"), logs),
         ProblemKind::UnitRestarting => (format!("{unit} is restarting{place}: {detail}"), logs),
         ProblemKind::JobFailed => (format!("{unit}: {detail}"), runs),
+        _ if is_running => {
+            (format!("{unit} runs{place}, but its last change cannot be applied: {detail}"), logs)
+        }
         _ => (format!("{unit} has failed{place}: {detail}"), logs),
     };
     let id = match machine.filter(|_| is_per_machine) {
@@ -236,10 +241,12 @@ fn has_failed_update(view: &ClusterView, template: &UnitName) -> bool {
 fn update_problem(view: &ClusterView, template: &UnitName) -> Option<Problem> {
     let status = has_failed_update(view, template).then(|| UpdateStatus::latest(view, template))??;
     let text = format!("{template}: {}", status.failure_summary());
-    // A rollback would submit the file that has just failed too.
-    let verb = if status.revert_failure.is_some() { "logs" } else { "rollback" };
-    let command = restore_command(view, template)
-        .unwrap_or_else(|| format!("muster unit {verb} {}", shell_word(template.as_str())));
+    let unit_command = |verb: &str| format!("muster unit {verb} {}", shell_word(template.as_str()));
+    let command = restore_command(view, template).unwrap_or_else(|| match status.state {
+        _ if status.revert_failure.is_some() => unit_command("logs"),
+        UpdateState::Failed => unit_command("rollback"),
+        _ => explain_command(view, "unit", template.as_str()),
+    });
     let problem = Problem::new(
         format!("update/{template}"),
         ProblemKind::UpdateFailed,
