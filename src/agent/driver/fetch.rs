@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use muster_base::ids::UnitName;
+use muster_daemon::logging::UNIT_LOG_TARGET;
 use muster_model::unitfile::image::TaggedImage;
 use muster_model::unitfile::quadlet::{
     ContainerService, UPDATE_FAILED_MESSAGE_SUFFIX, translate_dependencies,
@@ -225,6 +226,10 @@ pub(super) fn handle_fetch_outcome(
         FetchOutcome::PullFailed(problem) => (ProblemKind::Transient, problem),
     };
     let suffix = if units[&unit].prefetch.is_some() { UPDATE_FAILED_MESSAGE_SUFFIX } else { "" };
-    units.retry_later(unit.clone(), kind, format!("{problem}{suffix}"));
+    let problem = format!("{problem}{suffix}");
+    if units.problems.error_message(&unit) != Some(&problem) {
+        tracing::error!(target: UNIT_LOG_TARGET, object_systemd_unit = %unit, "{problem}");
+    }
+    units.retry_later(unit.clone(), kind, problem);
     units.slot(&unit).retry_at = Some(Instant::now() + REJECTION_RETRY_DELAY);
 }

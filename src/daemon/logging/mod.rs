@@ -28,6 +28,10 @@ const LOG_LEVEL_ENV_VAR: &str = "MUSTER_LOG";
 /// Tracing target of audit lines, by which the logger identifies them.
 pub const AUDIT_LOG_TARGET: &str = "muster::audit";
 
+/// Tracing target of lines that belong in the journal of the unit that their field `object_systemd_unit` names. Without
+/// a journal they are dropped.
+pub const UNIT_LOG_TARGET: &str = "muster::unit_log";
+
 /// Modules whose log lines have moved since a release, so that `MUSTER_LOG` keeps selecting them. Each line has the
 /// released path and a current path, without `muster::`.
 const MOVED_MODULES: &str = include_str!("moved_modules.txt");
@@ -82,7 +86,9 @@ fn build_log_subscriber(output: LogOutput) -> impl Subscriber + Send + Sync {
     let to_journal = output == LogOutput::Journal && is_stderr_connected_to_journal();
     let lines = layer().fmt_fields(SanitizingFieldFormatter);
     let json = layer().event_format(JsonAuditFormat);
-    let (lines, audit) = match (tracing_journald::layer().ok().filter(|_| to_journal), output) {
+    let journal = tracing_journald::layer().ok().filter(|_| to_journal);
+    let has_journal = journal.is_some();
+    let (lines, audit) = match (journal, output) {
         (Some(journal), _) => (
             lines.event_format(JournalLogFormat).with_writer(std::io::stderr).with_ansi(false).boxed(),
             // Audit fields keep their names in the journal, without a prefix.
@@ -94,8 +100,12 @@ fn build_log_subscriber(output: LogOutput) -> impl Subscriber + Send + Sync {
             json.with_writer(std::io::stderr).boxed(),
         ),
     };
-    let lines = lines.with_filter(filter_fn(|event| !is_audit_event(event)));
-    tracing_subscriber::registry().with(lines.and_then(audit.with_filter(filter_fn(is_audit_event))))
+    let lines =
+        lines.with_filter(filter_fn(|event| ![AUDIT_LOG_TARGET, UNIT_LOG_TARGET].contains(&event.target())));
+    let is_native = move |event: &Metadata<'_>| {
+        event.target() == AUDIT_LOG_TARGET || has_journal && event.target() == UNIT_LOG_TARGET
+    };
+    tracing_subscriber::registry().with(lines.and_then(audit.with_filter(filter_fn(is_native))))
 }
 
 /// Log field formatter that strips terminal escape sequences. The default formatter of `tracing` does not strip them
@@ -108,10 +118,6 @@ impl<'writer> FormatFields<'writer> for SanitizingFieldFormatter {
         DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
         writer.write_str(&strip_controls_per_line(&text))
     }
-}
-
-fn is_audit_event(event: &Metadata<'_>) -> bool {
-    event.target() == AUDIT_LOG_TARGET
 }
 
 /// Parses the value of `MUSTER_LOG`. Rejects a bare word that is not a level: `tracing` would treat it as a module name
