@@ -6,7 +6,7 @@ image_packages=systemd,systemd-sysv,dbus,polkitd,iproute2,iputils-ping,procps,cu
 # Packages added for a release named like "trixie+podman". Busybox is the content of the lab's container images.
 image_podman_packages=podman,crun,netavark,aardvark-dns,nftables,catatonit,busybox-static,docker-registry
 # That image also has the programs that the manual's guides use.
-image_podman_packages+=,caddy,git,haproxy,iputils-arping,nginx,openssl,valkey-server
+image_podman_packages+=,caddy,git,haproxy,iputils-arping,nginx,openssl,restic,skopeo,valkey-server
 # The maintenance test runs PostgreSQL, and connects to it from Perl.
 image_podman_packages+=,libdbd-pg-perl,postgresql
 # The tests of a first setup log in to machines, and resolve names with and without systemd-resolved.

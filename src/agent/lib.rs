@@ -5,6 +5,7 @@
 //! - [`lease_guard`], [`start_permission`] and [`stop_deadline`] keep `OnPartition=stop` units from running twice.
 //! - [`events`] keeps the starts and ends of units for the timeline.
 //! - `heartbeats` sends unit heartbeats and observes adopted units.
+//! - `images` removes the container images that this agent has pulled and no unit needs.
 //! - [`transfers`] hands over and receives the data of sticky units that move.
 //! - `executions` runs `muster run` commands, and [`api`] serves HTTP.
 //!
@@ -19,7 +20,9 @@ pub mod fencing;
 pub mod finished_updates;
 mod handover;
 mod heartbeats;
+pub mod images;
 mod metrics;
+pub mod mounts;
 mod move_health;
 pub mod presence;
 mod report;
@@ -111,6 +114,7 @@ async fn run_services(
     let files = AgentFiles::open(&settings.run_directory, &settings.systemd_directory)?;
     let context = DriverContext {
         client: client.clone(),
+        images: images::PulledImages::load(&settings.state_directory, systemd.clone()),
         systemd,
         followed_keys: FollowedKeys::new(&client, &files, &info.id),
         agent_session: info.agent_session(),

@@ -4,10 +4,11 @@
 //! children end with it by default, and its output goes to the journal under the unit's name. Commands run from a terminal stay
 //! child processes instead.
 
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures_util::StreamExt;
+use tokio::net::UnixStream;
 use zbus::wire::Variant;
 use zbus::{Connection, MatchRule, MessageStream, OwnedObjectPath};
 
@@ -27,6 +28,14 @@ pub const EXEC_FAILED_EXIT_STATUS: i32 = 203;
 
 const STREAM_PROPERTIES: [&str; 3] =
     ["StandardInputFileDescriptor", "StandardOutputFileDescriptor", "StandardErrorFileDescriptor"];
+
+/// Returns the caller's end of a stream, and the blocking one for [`TransientOptions::streams`]. Fedora's SELinux policy
+/// lets D-Bus pass sockets, but no pipes.
+pub fn open_stream() -> std::io::Result<(UnixStream, OwnedFd)> {
+    let (own, other) = std::os::unix::net::UnixStream::pair()?;
+    own.set_nonblocking(true)?;
+    Ok((UnixStream::from_std(own)?, other.into()))
+}
 
 /// Runs `command` and waits for it to exit. Dropping the future does not stop the command.
 ///

@@ -35,7 +35,8 @@ targets! {
     forwarded_for: muster_dashboard::fuzz_test::forwarded_for, "X-Forwarded-For headers of dashboard requests";
     identity: muster_raft::fuzz_test::identity, "what a member knows of itself: version, watermark, id";
     log_segment: muster_raft::fuzz_test::log_segment, "segments of the log, damaged and forged ones";
-    mount_table: muster_agent::transfers::host::mounts::fuzz_mount_table, "the kernel's list of mounts";
+    image_name: muster_agent::images::fuzz_image_name, "the names of container images";
+    mount_table: muster_agent::mounts::fuzz_mount_table, "the kernel's list of mounts";
     patch_driver: muster_reboot::patch::driver::fuzz_freeze_output, "the output of patch drivers";
     peer_hello: muster_raft::fuzz_test::peer_hello, "what comes to the peer port before anybody is known";
     peer_message: muster_raft::fuzz_test::peer_message, "what members say to each other";

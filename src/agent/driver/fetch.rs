@@ -39,7 +39,7 @@ pub(super) fn spawn_fetch(
     unit: UnitName,
     hash: String,
 ) {
-    let (client, name) = (context.client.clone(), unit.clone());
+    let (client, name, images) = (context.client.clone(), unit.clone(), context.images.clone());
     let (systemd, files, dns) = (context.systemd.clone(), context.files.clone(), context.container_dns);
     // Pull images in advance only if an old version is running. Otherwise the service pulls them when it starts,
     // unless their digest must be recorded first.
@@ -72,14 +72,18 @@ pub(super) fn spawn_fetch(
                 client: &client,
                 systemd: &systemd,
                 files: &files,
+                images: &images,
                 unit: &unit,
                 cancel: &cancel,
             };
             let service =
                 convert(&resolver, rewritten.as_ref().unwrap_or(&text), saved.as_ref(), dns).await?;
-            if let Some(service) = service.as_ref().filter(|_| is_update) {
-                let pulled = containers::pull_images(&systemd, &files, &unit, service, &cancel).await;
-                pulled.map_err(FetchOutcome::PullFailed)?;
+            match &service {
+                Some(service) if is_update => {
+                    drop(resolver.pull(service).await.map_err(FetchOutcome::PullFailed)?)
+                }
+                Some(service) => images.expect_pull(&service.images).await,
+                None => {}
             }
             Ok(FetchOutcome::Ready(text, service.map(|service| service.text).or(rewritten)))
         };
@@ -97,7 +101,7 @@ pub(crate) async fn rehearse_start(
     hash: &str,
     dns: Option<Ipv4Addr>,
 ) -> Result<bool, String> {
-    let DigestResolver { client, systemd, files, unit, cancel } = *resolver;
+    let DigestResolver { client, systemd, files, unit, .. } = *resolver;
     let looked_up =
         tokio::try_join!(systemd.unit_search_path(), systemd.look_up_units(std::slice::from_ref(unit)));
     let Ok((directories, origins)) = looked_up else { return Ok(false) };
@@ -116,9 +120,7 @@ pub(crate) async fn rehearse_start(
         if let Some(service) =
             convert(resolver, &translate_dependencies(&text).unwrap_or(text), None, dns).await?
         {
-            containers::pull_images(systemd, files, unit, &service, cancel)
-                .await
-                .map_err(FetchOutcome::PullFailed)?;
+            resolver.pull(&service).await.map_err(FetchOutcome::PullFailed)?;
         }
         Ok(())
     };

@@ -48,6 +48,7 @@ use crate::assignments;
 use crate::events::UnitEventLog;
 use crate::fencing::start_permission::clean_up_placeholder_states;
 use crate::handover::PendingMoves;
+use crate::images::PulledImages;
 use crate::metrics::AgentMetrics;
 use crate::presence::UnitStates;
 use crate::steps::UnitAssignment;
@@ -87,6 +88,7 @@ pub(crate) struct DriverContext {
     pub states: watch::Sender<UnitStates>,
     pub events: UnitEventLog,
     pub old_data: OldData,
+    pub images: PulledImages,
     /// Tells whether this machine still owns its machine id in the store. The driver applies assignments only while it
     /// does.
     pub id_claim: MachineIdClaim,
@@ -165,6 +167,8 @@ impl UnitDriver {
         let _report = AbortOnDropHandle::new(process::spawn(report));
         let variables = self.context.followed_keys.clone().follow_assignments(assignments.clone());
         let _variables = AbortOnDropHandle::new(process::spawn(variables));
+        let removal = self.context.images.clone().remove_unneeded(client.clone(), assignments.clone());
+        let _removal = AbortOnDropHandle::new(process::spawn(removal));
         loop {
             let wake = self.reconcile_once().await;
             if stop.run_until_cancelled(self.wait_for_changes(wake)).await.is_none() {

@@ -33,6 +33,7 @@ async fn start_offline(directory: &Path, systemd: &FakeSystemd, units: &[(&str, 
     let context = DriverContext {
         followed_keys: FollowedKeys::new(&client, &files, &machine_id),
         old_data: crate::units::old_data::OldData::load(directory, &machine_id),
+        images: crate::images::PulledImages::load(directory, Systemd::new(systemd.clone())),
         agent_session: String::new(),
         assignments: Mirror::open(&client, "/muster/assignments/m1"),
         client,

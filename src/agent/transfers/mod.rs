@@ -34,6 +34,7 @@ use muster_systemd::Systemd;
 
 use crate::driver::DriverContext;
 use crate::driver::fetch::rehearse_start;
+use crate::images::PulledImages;
 use crate::units::files::AgentFiles;
 use crate::units::image_digest::DigestResolver;
 use crate::units::{saved_units, state_file};
@@ -72,6 +73,7 @@ pub(crate) struct TransferService {
     assignments: Mirror,
     id_claim: MachineIdClaim,
     files: AgentFiles,
+    images: PulledImages,
     state_directory: PathBuf,
     receiver: Arc<dyn DataReceiver>,
     systemd: Systemd,
@@ -97,6 +99,7 @@ impl TransferService {
             assignments: context.assignments.clone(),
             id_claim: context.id_claim.clone(),
             files: context.files.clone(),
+            images: context.images.clone(),
             state_directory: state_directory.into(),
             receiver,
         }
@@ -245,13 +248,14 @@ impl TransferPart {
 
     /// Fails if a unit of the group could not start here. The source keeps running meanwhile.
     async fn rehearse_starts(&self) -> Result<(), String> {
-        let TransferService { client, systemd, files, container_dns, .. } = &self.service;
+        let TransferService { client, systemd, files, images, container_dns, .. } = &self.service;
         let (mut files, cancel) = (files.clone(), CancellationToken::new());
         // The driver removes the credentials of units that are not assigned here.
         files.credentials = files.credentials.for_transfer(self.order.id);
         let rehearse = async {
             for (unit, hash) in &self.order.units {
-                let resolver = DigestResolver { client, systemd, files: &files, unit, cancel: &cancel };
+                let resolver =
+                    DigestResolver { client, systemd, files: &files, images, unit, cancel: &cancel };
                 while !rehearse_start(&resolver, hash, *container_dns)
                     .await
                     .map_err(|problem| format!("{unit}: {problem}"))?

@@ -13,6 +13,7 @@ use muster_systemd::Systemd;
 
 use super::containers::pull_images;
 use super::files::AgentFiles;
+use crate::images::PulledImages;
 
 const DIGEST_LINE_PREFIX: &str = "muster-digest ";
 
@@ -55,11 +56,18 @@ pub(crate) struct DigestResolver<'a> {
     pub client: &'a Client,
     pub systemd: &'a Systemd,
     pub files: &'a AgentFiles,
+    pub images: &'a PulledImages,
     pub unit: &'a UnitName,
     pub cancel: &'a CancellationToken,
 }
 
 impl DigestResolver<'_> {
+    /// Calls [`pull_images`], and takes note of the images that it brings.
+    pub(crate) async fn pull(&self, service: &ContainerService) -> Result<String, String> {
+        let pull = pull_images(self.systemd, self.files, self.unit, service, self.cancel);
+        self.images.track_pull(&service.images, pull).await
+    }
+
     /// Returns the digest to run, or `None` if the image is in no registry. `service` names the image by its tag.
     pub(crate) async fn resolve(
         &self,
@@ -115,7 +123,7 @@ impl DigestResolver<'_> {
         let service = service
             .with_pull_script(&image.name, &script)
             .ok_or_else(|| format!("podman's generator wrote no command that pulls {}", image.name))?;
-        let output = pull_images(self.systemd, self.files, self.unit, &service, self.cancel).await?;
+        let output = self.pull(&service).await?;
         let line = output.lines().find_map(|line| line.strip_prefix(DIGEST_LINE_PREFIX));
         let Some(line) = line else { return Ok((None, false)) };
         let text = line.trim_end_matches(" list");

@@ -18,7 +18,7 @@ use rustix::io::Errno;
 use muster_model::homes::transfer::with_order_id;
 
 use super::checksum::{ASIDE_PREFIX, LOST_AND_FOUND, STAGING_PREFIX, is_data, is_staging, tree_checksum};
-use super::mounts::Mounts;
+use crate::mounts::Mounts;
 
 /// ACLs and file capabilities are extended attributes too.
 const COMMON_OPTIONS: [&str; 5] =

@@ -11,7 +11,7 @@ use crc32fast::Hasher;
 use nix::errno::Errno;
 use nix::unistd::{Whence, lseek};
 
-use super::mounts::Mounts;
+use crate::mounts::Mounts;
 
 /// Start of the name of a directory in which a copy is assembled. Eight hexadecimal digits follow.
 pub(super) const STAGING_PREFIX: &str = ".muster-move-";

@@ -16,8 +16,8 @@ use muster_model::options::local_data::{DataLocation, is_persistent};
 
 use super::archive::{self, Staging, aside_prefix, has_gnu_tar, movable_entries};
 use super::checksum::examine;
-use super::mounts::Mounts;
 use super::needs::UnitNeeds;
+use crate::mounts::Mounts;
 
 const PRIVATE_DIRECTORY: &str = "/var/lib/private";
 /// Time after which a call of podman is ended. It is below the time for which the target waits for the source.

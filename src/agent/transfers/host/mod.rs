@@ -1,11 +1,9 @@
 //! Moves data on a real machine. The agent's sandbox cannot read or write the data of units, so each step runs as a
-//! transient service (`muster agent --data`) whose standard streams are sockets of the agent. Fedora's SELinux policy lets
-//! D-Bus pass those, but no pipes.
+//! transient service (`muster agent --data`) whose standard streams are sockets of the agent.
 
 mod archive;
 mod checksum;
 pub mod disk;
-pub mod mounts;
 pub mod needs;
 
 use std::collections::BTreeMap;
@@ -16,7 +14,6 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::UnixStream;
 use tokio::sync::mpsc;
 use tokio_util::bytes::{Bytes, BytesMut};
 
@@ -29,7 +26,9 @@ use muster_model::records::machine::MachineInfo;
 use muster_model::unitfile::start_check::MUSTER_BINARY_PATH;
 use muster_model::{Key, machine_info_key};
 use muster_systemd::Bus;
-use muster_systemd::transient::{self, TransientCommand, TransientOptions, TransientUnitOutcome};
+use muster_systemd::transient::{
+    self, TransientCommand, TransientOptions, TransientUnitOutcome, open_stream,
+};
 
 use super::DataReceiver;
 use disk::DiskRequest;
@@ -161,13 +160,6 @@ async fn run_on_disk(
         (outcome, text) if text.is_empty() => Err(format!("`muster agent --data` {outcome}")),
         (_, text) => Err(text),
     }
-}
-
-/// Returns the agent's end of a stream, and the blocking one for a step.
-fn open_stream() -> std::io::Result<(UnixStream, OwnedFd)> {
-    let (own, other) = std::os::unix::net::UnixStream::pair()?;
-    own.set_nonblocking(true)?;
-    Ok((UnixStream::from_std(own)?, other.into()))
 }
 
 fn describe(error: impl std::error::Error) -> String {

@@ -1,4 +1,4 @@
-//! Finds the mount points in and below a directory. A move crosses none of them: they belong to the machine, and may be shared.
+//! Reads the kernel's list of mounts.
 //!
 //! A device number would miss a bind mount, and take a subvolume for a mount. Reading the kernel's list also touches no
 //! network file system that hangs.
@@ -10,9 +10,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-/// The paths are relative to one directory.
+/// The mount points in and below one directory, relative to it. A move with data crosses none of them: they belong to the
+/// machine, and may be shared.
 #[derive(Debug, Default)]
-pub(super) struct Mounts {
+pub(crate) struct Mounts {
     /// The outermost mount points below the directory.
     pub below: BTreeSet<PathBuf>,
     /// The directory and its parent lie on different mounts, so nothing can be renamed out of it.
@@ -20,7 +21,7 @@ pub(super) struct Mounts {
 }
 
 impl Mounts {
-    pub(super) fn of(directory: &Path) -> io::Result<Self> {
+    pub(crate) fn of(directory: &Path) -> io::Result<Self> {
         let directory = fs::canonicalize(directory)?;
         let mut mounts = Self::parse(&fs::read("/proc/self/mountinfo")?, &directory);
         mounts.is_root |= fs::metadata(&directory)?.dev() != fs::metadata(directory.join(".."))?.dev();
@@ -40,9 +41,38 @@ impl Mounts {
 
     /// Returns the directories that must stay in place for the mount points to do so, outermost first. The first is the
     /// empty path.
-    pub(super) fn parents(&self) -> BTreeSet<&Path> {
+    pub(crate) fn parents(&self) -> BTreeSet<&Path> {
         self.below.iter().flat_map(|point| point.ancestors().skip(1)).chain([Path::new("")]).collect()
     }
+}
+
+/// A mounted file system.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct FileSystem {
+    /// `MAJOR:MINOR`, which is the same for all mounts and subvolumes of a file system.
+    pub device: Vec<u8>,
+    pub mount_point: PathBuf,
+    /// The file system itself is read-only, and not merely this mount of it, as in a sandbox.
+    pub is_read_only: bool,
+}
+
+/// Returns the file system that holds `path`, which must be canonical.
+pub(crate) fn file_system_of(table: &[u8], path: &Path) -> Option<FileSystem> {
+    let parse = |line: &[u8]| {
+        let fields: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
+        let is_read_only = fields.last()?.split(|byte| *byte == b',').next() == Some(b"ro");
+        Some(FileSystem {
+            device: fields.get(2)?.to_vec(),
+            mount_point: unescape(fields.get(4)?),
+            is_read_only,
+        })
+    };
+    let above = table
+        .split(|byte| *byte == b'\n')
+        .filter_map(parse)
+        .filter(|mount| path.starts_with(&mount.mount_point));
+    // The last of equally long mount points covers the others.
+    above.max_by_key(|mount| mount.mount_point.as_os_str().len())
 }
 
 /// The kernel writes white space and backslashes as three octal digits.
@@ -60,7 +90,9 @@ fn unescape(mut field: &[u8]) -> PathBuf {
 /// Fuzz target for the kernel's list of mounts; see `tests/fuzz`.
 #[cfg(feature = "test-hooks")]
 pub fn fuzz_mount_table(input: &[u8]) {
-    let mounts = Mounts::parse(input, Path::new("/var/lib"));
+    let directory = Path::new("/var/lib");
+    assert!(file_system_of(input, directory).is_none_or(|mount| directory.starts_with(mount.mount_point)));
+    let mounts = Mounts::parse(input, directory);
     assert!(
         mounts.below.iter().all(|point| point.is_relative() && !mounts.parents().contains(point.as_path()))
     );
@@ -69,6 +101,13 @@ pub fn fuzz_mount_table(input: &[u8]) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_read_only_mount_is_no_read_only_file_system() {
+        let table = b"1 0 0:31 / / ro - overlay composefs ro,redirect_dir=on\n2 1 8:4 /var /var ro - xfs /dev/sda4 rw,attr2\n";
+        let is_read_only = |path| file_system_of(table, Path::new(path)).unwrap().is_read_only;
+        assert_eq!(["/", "/variant", "/var/lib"].map(is_read_only), [true, true, false]);
+    }
 
     #[test]
     fn only_the_outermost_mounts_below_the_directory_count() {

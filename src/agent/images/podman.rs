@@ -1,0 +1,62 @@
+//! Lists and removes images. podman runs as a transient service, because it cannot work in the agent's sandbox.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::io::AsyncReadExt;
+
+use muster_base::util::error_chain::format_error_chain;
+use muster_systemd::Systemd;
+use muster_systemd::transient::{TransientCommand, TransientOptions, TransientUnitOutcome, open_stream};
+
+use super::ledger::LocalImage;
+
+const PODMAN_TIMEOUT: Duration = Duration::from_secs(60);
+const MAX_OUTPUT_BYTES: u64 = 32 << 20;
+
+pub(super) async fn list_images(systemd: &Systemd) -> Result<Vec<LocalImage>, String> {
+    let output = run(systemd, &["images", "--all", "--format=json"]).await?;
+    let mut images: Vec<LocalImage> = serde_json::from_slice(&output)
+        .map_err(|error| format!("cannot parse podman's list of images: {error}"))?;
+    images.dedup_by(|later, earlier| later.id == earlier.id);
+    Ok(images)
+}
+
+/// podman refuses to remove an image with several names, unless `--force` also removes its containers.
+pub(super) async fn remove_image(systemd: &Systemd, image: &LocalImage) -> Result<(), String> {
+    if image.names.len() > 1 {
+        run(systemd, &["untag", &image.id]).await?;
+    }
+    run(systemd, &["rmi", "--no-prune", &image.id]).await.map(drop)
+}
+
+async fn run(systemd: &Systemd, arguments: &[&str]) -> Result<Vec<u8>, String> {
+    let (reader, output) = open_stream().map_err(|error| error.to_string())?;
+    let command = TransientCommand {
+        purpose: "images",
+        argv: ["/usr/bin/env", "podman"].iter().chain(arguments).map(ToString::to_string).collect(),
+        environment: BTreeMap::new(),
+        user: None,
+        working_dir: None,
+        timeout: PODMAN_TIMEOUT,
+        options: TransientOptions {
+            streams: [None, Some(Arc::new(output)), None],
+            ..TransientOptions::default()
+        },
+    };
+    // The stream ends only when `command` is dropped too.
+    let run = async move { systemd.run_command(&command).await.map_err(|error| format_error_chain(&error)) };
+    let read = async move {
+        let mut bytes = Vec::new();
+        reader.take(MAX_OUTPUT_BYTES).read_to_end(&mut bytes).await.map_err(|error| error.to_string())?;
+        Ok(bytes)
+    };
+    match tokio::try_join!(run, read)? {
+        (TransientUnitOutcome::Exited(0), bytes) => Ok(bytes),
+        (outcome, _) => Err(format!(
+            "`podman {}` {outcome}; see `journalctl -u 'muster-run-images-*'`",
+            arguments.join(" ")
+        )),
+    }
+}
