@@ -61,10 +61,11 @@ pub fn gather_machine_info(settings: &AgentSettings, since: String) -> Result<Ma
         id,
         metadata: settings.metadata.clone(),
         resources: machine_resources(settings),
-        // `MachinePresence` sets the addresses and podman's version, and keeps them current.
+        // `MachinePresence` sets the addresses, podman's version and the shortages, and keeps them current.
         addresses: Vec::new(),
         announced: Vec::new(),
         podman: None,
+        disk_shortages: Vec::new(),
         fleetlock_id: machine_id().ok().as_ref().and_then(machine::zincati_id),
         version: env!("CARGO_PKG_VERSION").into(),
         boot_id: boot_id()?,

@@ -7,6 +7,7 @@
 
 pub mod address;
 pub mod certificates;
+mod disks;
 pub mod facts;
 pub mod members;
 mod publish;
@@ -39,6 +40,7 @@ use muster_schedule::StoreReachability;
 
 use crate::events::UnitEventLog;
 use address::AddressAnnouncer;
+use disks::DiskProbe;
 use facts::PodmanProbe;
 use publish::{PublishError, StatePublisher};
 use refresh::PresenceRefresher;
@@ -55,6 +57,7 @@ pub struct MachinePresence {
     info: MachineInfo,
     addresses: AddressAnnouncer,
     podman: PodmanProbe,
+    disks: DiskProbe,
     ttl: Duration,
     states: watch::Receiver<UnitStates>,
     /// Channel that tells other tasks about this machine's registration. It holds `None` while the machine is
@@ -83,7 +86,16 @@ impl MachinePresence {
         let (addresses, ttl) = (AddressAnnouncer::new(settings, &client.endpoints()), settings.presence_ttl);
         let store =
             ReachabilityTrackingClient { client: client.clone(), reachability: reachability.clone(), epoch };
-        Self { store, info, addresses, podman: PodmanProbe::default(), ttl, states, registered }
+        Self {
+            store,
+            info,
+            addresses,
+            podman: PodmanProbe::default(),
+            disks: DiskProbe::default(),
+            ttl,
+            states,
+            registered,
+        }
     }
 
     /// Keeps this machine registered in the store until `stop` is cancelled. Then records that the agent has stopped,
@@ -177,12 +189,17 @@ impl MachinePresence {
                 () = wait_for_change(&mut states) => {}
                 () = wait_for_change(&mut expiry) => {
                     self.refresh_addresses().await;
-                    self.info.podman = self.podman.version().await;
+                    self.refresh_facts().await;
                 }
                 () = directory.changed() => {}
                 () = sleep_until(retry_at), if outcome.is_err() => {}
             }
         }
+    }
+
+    async fn refresh_facts(&mut self) {
+        self.info.podman = self.podman.version().await;
+        self.info.disk_shortages = self.disks.shortages().await;
     }
 
     async fn refresh_addresses(&mut self) {
@@ -194,7 +211,7 @@ impl MachinePresence {
     /// machine owns it, reuses the directory.
     async fn register(&mut self) -> Result<MachineRegistration, DuplicateMachineId> {
         // Include podman's version from the start, or the scheduler would move this machine's containers away.
-        self.info.podman = self.podman.version().await;
+        self.refresh_facts().await;
         let mut backoff = Backoff::for_ttl_refresh(self.ttl);
         let outage_log = LogThrottle::log_once_until_reset();
         loop {

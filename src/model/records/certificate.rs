@@ -73,6 +73,24 @@ pub struct AdmissionRecord {
     pub ca_state: CaFingerprints,
 }
 
+/// Remaining validity below which a certificate of the cluster's CA is overdue: a quarter of its 30 days, as in `muster
+/// doctor`. Agents renew at half.
+const MIN_VALIDITY_SECONDS: u64 = 30 * 24 * 60 * 60 / 4;
+
+/// Returns the machines whose certificates are overdue for renewal. `admissions` must not be revoked.
+pub fn overdue_admissions<'a>(
+    admissions: impl IntoIterator<Item = &'a AdmissionRecord>,
+    now: RecordTime,
+) -> BTreeMap<&'a MachineId, &'a AdmissionRecord> {
+    // A machine that has joined again has several admissions, and uses the latest.
+    let mut by_expiry = Vec::from_iter(admissions);
+    by_expiry.sort_by_key(|record| record.expires_at);
+    let mut latest: BTreeMap<_, _> =
+        by_expiry.into_iter().filter_map(|record| Some((record.machine.as_ref()?, record))).collect();
+    latest.retain(|_, record| now.age_seconds(record.expires_at.into()) < MIN_VALIDITY_SECONDS);
+    latest
+}
+
 /// Public keys for which certificates were issued.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CertifiedPublicKeys {

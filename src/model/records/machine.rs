@@ -77,6 +77,31 @@ pub struct MachineInfo {
     /// Whether this machine's agent answers [`SURVEY_ROUTE`](crate::homes::transfer::SURVEY_ROUTE).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub can_survey_units: bool,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub disk_shortages: Vec<DiskShortage>,
+}
+
+/// A file system that is nearly full. The record holds no amount, so that a growing file causes no writes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiskShortage {
+    pub mount_point: String,
+    pub resource: DiskResource,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum DiskResource {
+    Space,
+    Inodes,
+}
+
+impl DiskResource {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Space => "space",
+            Self::Inodes => "inodes",
+        }
+    }
 }
 
 bounded_records!(MachineInfo);

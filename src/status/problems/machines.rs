@@ -1,12 +1,12 @@
-//! Problems of machines and their certificates.
-
-use std::collections::BTreeMap;
+//! Problems of machines, their certificates and their disks.
 
 use jiff::Timestamp;
 
 use muster_base::ids::MachineId;
 use muster_base::util::text::shell_word;
 use muster_model::RecordTime;
+use muster_model::records::certificate::overdue_admissions;
+use muster_model::records::machine::{DiskResource, DiskShortage, MachineInfo};
 use muster_model::records::reboot::{RebootPhase, RebootRecord};
 use muster_model::records::unit::DesiredUnitState;
 
@@ -15,9 +15,8 @@ use crate::view::ClusterView;
 
 /// Time from the shutdown during which a reboot excuses its effects.
 const MAX_PLANNED_REBOOT_SECONDS: u64 = 10 * 60;
-/// Remaining validity below which a certificate of the cluster's CA is overdue: a quarter of its 30 days, as in `muster
-/// doctor`. Agents renew at half.
-const MIN_CERTIFICATE_VALIDITY_SECONDS: u64 = 30 * 24 * 60 * 60 / 4;
+/// An agent watches two resources of at most three file systems.
+const MAX_DISK_SHORTAGES: usize = 6;
 
 /// Returns the record of a reboot that has reached its shutdown.
 fn started_reboot<'a>(view: &'a ClusterView, id: &'a MachineId) -> Option<&'a RebootRecord> {
@@ -69,6 +68,14 @@ pub(super) fn machine_problems(view: &ClusterView, now: Timestamp) -> Vec<Proble
         problems.push(Problem { since: Some(first.since), ..problem });
     }
     problems.extend(certificate_problems(view, now));
+    for (id, info) in &view.machines {
+        problems.extend(
+            info.disk_shortages
+                .iter()
+                .take(MAX_DISK_SHORTAGES)
+                .map(|shortage| disk_problem(info, id, shortage)),
+        );
+    }
     problems
 }
 
@@ -126,26 +133,28 @@ fn no_machines_problem(view: &ClusterView) -> Option<Problem> {
 }
 
 fn certificate_problems(view: &ClusterView, now: Timestamp) -> Vec<Problem> {
-    // A machine that has joined again has several admissions, and uses the latest.
-    let mut expiries = BTreeMap::<&MachineId, RecordTime>::new();
-    for (admission, record) in view.snapshot.admissions.all_valid() {
-        if let Some(id) =
-            record.machine.as_ref().filter(|_| view.snapshot.revocations.row(admission).is_none())
-        {
-            let expiry = expiries.entry(id).or_insert(record.expires_at);
-            *expiry = record.expires_at.max(*expiry);
-        }
-    }
-    let now = RecordTime::new(now);
-    expiries.retain(|id, expiry| {
-        view.machines.contains_key(*id)
-            && now.age_seconds((*expiry).into()) < MIN_CERTIFICATE_VALIDITY_SECONDS
-    });
+    let (snapshot, now) = (&view.snapshot, RecordTime::new(now));
+    let admissions = snapshot.admissions.all_valid().filter(|(id, _)| snapshot.revocations.row(id).is_none());
+    let overdue = overdue_admissions(admissions.map(|(_, record)| record), now).into_iter();
+    let expiries =
+        overdue.filter(|(id, _)| view.machines.contains_key(*id)).map(|(id, record)| (id, record.expires_at));
     let problem = |(id, expiry): (&MachineId, RecordTime)| {
         let (name, verb) = (host_name(view, id), if expiry <= now { "expired" } else { "expires" });
         let text = format!("the certificate of {name} is overdue for renewal and {verb} at {expiry}");
         let (subject, command) = (ProblemSubject::Machine(id.clone()), command_on(name, "muster cert renew"));
         Problem::new(format!("certificate/{id}"), ProblemKind::CertificateOverdue, subject, text, command)
     };
-    expiries.into_iter().map(problem).collect()
+    expiries.map(problem).collect()
+}
+
+fn disk_problem(info: &MachineInfo, id: &MachineId, shortage: &DiskShortage) -> Problem {
+    let (DiskShortage { mount_point, resource }, host) = (shortage, &info.hostname);
+    let option = if *resource == DiskResource::Inodes { "-i" } else { "-h" };
+    Problem::new(
+        format!("disk/{id}/{}{mount_point}", resource.name()),
+        ProblemKind::DiskFilling,
+        ProblemSubject::Machine(id.clone()),
+        format!("the file system {mount_point} of {host} is running out of {}", resource.name()),
+        command_on(host, &format!("df {option}")),
+    )
 }

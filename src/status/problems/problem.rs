@@ -71,6 +71,7 @@ pub enum ProblemKind {
     QuorumAtRisk,
     SlowLink,
     CertificateOverdue,
+    DiskFilling,
     InvalidRecord,
     UnknownUnits,
     UpdateFailed,
@@ -114,9 +115,11 @@ impl ProblemKind {
     fn severity(self) -> ProblemSeverity {
         match self {
             Self::NoQuorum | Self::Alarm | Self::NoMachines => ProblemSeverity::Critical,
-            Self::QuorumAtRisk | Self::SlowLink | Self::CertificateOverdue | Self::RebootRequestIgnored => {
-                ProblemSeverity::Warning
-            }
+            Self::QuorumAtRisk
+            | Self::SlowLink
+            | Self::CertificateOverdue
+            | Self::DiskFilling
+            | Self::RebootRequestIgnored => ProblemSeverity::Warning,
             Self::MachineRebooting => ProblemSeverity::Planned,
             _ => ProblemSeverity::Error,
         }

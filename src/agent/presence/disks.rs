@@ -1,0 +1,115 @@
+//! Finds the file systems of this machine that are nearly full.
+
+use std::collections::BTreeSet;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use nix::sys::statvfs::statvfs;
+use tokio::task::JoinHandle;
+
+use muster_base::process;
+use muster_model::records::machine::{DiskResource, DiskShortage};
+
+use crate::mounts::file_system_of;
+
+/// podman reads only the first of these that exists (containers-storage.conf(5)).
+const STORAGE_CONFIG_PATHS: [&str; 2] =
+    ["/etc/containers/storage.conf", "/usr/share/containers/storage.conf"];
+const DEFAULT_STORAGE_PATH: &str = "/var/lib/containers/storage";
+
+/// Free bytes from which a large file system has enough space, unless they are less than 3 % of it.
+const AMPLE_BYTES: u64 = 10 << 30;
+
+/// Time after which the registration goes on without the answer of a file system that hangs.
+const MEASUREMENT_TIMEOUT: Duration = Duration::from_millis(500);
+
+#[derive(Default)]
+pub(super) struct DiskProbe {
+    shortages: Vec<DiskShortage>,
+    measurement: Option<JoinHandle<io::Result<Vec<DiskShortage>>>>,
+}
+
+impl DiskProbe {
+    pub(super) async fn shortages(&mut self) -> Vec<DiskShortage> {
+        if process::simulated().is_some() {
+            return Vec::new();
+        }
+        let known = self.shortages.clone();
+        let measurement = self
+            .measurement
+            .get_or_insert_with(|| process::spawn(process::run_blocking(move || Ok(measure(&known)))));
+        if let Ok(result) = tokio::time::timeout(MEASUREMENT_TIMEOUT, measurement).await {
+            (self.shortages, self.measurement) =
+                (result.ok().and_then(Result::ok).unwrap_or(self.shortages.clone()), None);
+        }
+        self.shortages.clone()
+    }
+}
+
+fn podman_storage() -> PathBuf {
+    let text = STORAGE_CONFIG_PATHS.iter().find_map(|path| std::fs::read_to_string(path).ok());
+    let config = text.and_then(|text| text.parse::<toml::Table>().ok()).unwrap_or_default();
+    let path = config.get("storage").and_then(|storage| storage.get("graphroot")?.as_str());
+    path.filter(|path| !path.is_empty()).unwrap_or(DEFAULT_STORAGE_PATH).into()
+}
+
+/// Resolves the part of `path` that exists.
+fn canonical(path: &Path) -> Option<PathBuf> {
+    let mut resolved = path.ancestors().map(std::fs::canonicalize);
+    resolved.find(|result| !result.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound))?.ok()
+}
+
+#[allow(clippy::useless_conversion, reason = "the counts have 32 bits on some systems")]
+fn measure(known: &[DiskShortage]) -> Vec<DiskShortage> {
+    let table = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
+    let (mut devices, mut shortages) = (BTreeSet::new(), Vec::new());
+    for path in [Path::new("/"), Path::new("/var/lib"), &podman_storage()].into_iter().filter_map(canonical) {
+        // An image, such as the root of Fedora CoreOS, is always full.
+        let mount = file_system_of(&table, &path)
+            .filter(|mount| !mount.is_read_only && devices.insert(mount.device.clone()));
+        let Some((mount, counts)) = mount.zip(statvfs(&path).ok()) else { continue };
+        let bytes = |blocks| u64::from(blocks).saturating_mul(counts.fragment_size().into());
+        let used_bytes = bytes(counts.blocks().saturating_sub(counts.blocks_free()));
+        let used_inodes = counts.files().saturating_sub(counts.files_free());
+        for (resource, used, available) in [
+            (DiskResource::Space, used_bytes, bytes(counts.blocks_available())),
+            (DiskResource::Inodes, used_inodes.into(), counts.files_available().into()),
+        ] {
+            let shortage = DiskShortage { mount_point: mount.mount_point.display().to_string(), resource };
+            if is_short(resource, used, available, known.contains(&shortage)) {
+                shortages.push(shortage);
+            }
+        }
+    }
+    shortages
+}
+
+/// Like df(1), leaves out what is reserved for root. A shortage ends only at a higher limit, so that it does not flap.
+fn is_short(resource: DiskResource, used: u64, available: u64, was_short: bool) -> bool {
+    let total = used.saturating_add(available);
+    let limit = match resource {
+        DiskResource::Space => (total / 10).min(AMPLE_BYTES.max(total / 100 * 3)),
+        DiskResource::Inodes => total / 10,
+    };
+    available < if was_short { limit + limit / 4 } else { limit }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_shortage_depends_on_the_size_and_ends_later_than_it_begins() {
+        let is_short = |total: u64, free: u64, was_short| {
+            is_short(DiskResource::Space, (total - free) << 30, free << 30, was_short)
+        };
+        assert_eq!(
+            [(50, 4), (50, 6), (250, 9), (250, 11)].map(|(total, free)| is_short(total, free, false)),
+            [true, false, true, false]
+        );
+        assert_eq!([(2000, 59), (2000, 61)].map(|(total, free)| is_short(total, free, false)), [true, false]);
+        assert!(is_short(50, 6, true) && !is_short(50, 7, true));
+        assert!(!super::is_short(DiskResource::Inodes, 0, 0, false), "btrfs counts no inodes");
+    }
+}
