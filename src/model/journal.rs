@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::{LOCKSMITH_DIR, ROOT};
 use crate::homes::transfer::TransferProgress;
 use crate::records::expectation::{Receipt, parse_overdue_key, parse_receipt_key};
+use crate::time::rfc3339;
 
 pub const JOURNAL_PATH: &str = "/muster/v1/journal";
 
@@ -176,6 +177,9 @@ pub enum JournalChange {
         text: String,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         observation: Option<MemberObservation>,
+        /// Set if `text` describes a problem. A new kind of `observation` would be unreadable for release 0.3.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        problem: Option<ObservedProblem>,
     },
     /// Users, roles or the access control setting changed.
     Access {
@@ -191,7 +195,12 @@ pub enum JournalChange {
 impl JournalChange {
     /// Returns whether the entry comes from the store node itself. It then shares the index of the preceding change.
     pub fn is_local(&self) -> bool {
-        matches!(self, Self::Leader { .. } | Self::Member { observation: Some(_), .. })
+        matches!(
+            self,
+            Self::Leader { .. }
+                | Self::Member { observation: Some(_), .. }
+                | Self::Member { problem: Some(_), .. }
+        )
     }
 }
 
@@ -203,6 +212,15 @@ pub enum MemberObservation {
     Reachable(String),
     QuorumLost,
     QuorumRestored,
+}
+
+/// The beginning or end of a problem that no key's change marks, as one store node sees it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ObservedProblem {
+    Warning,
+    Error,
+    Ended,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -309,6 +327,13 @@ pub enum TimelineKey<'a> {
     SchedulerLease,
     /// The record of a secret, which does not hold its value.
     Secret(&'a str),
+    /// A planned step of this unit waits for another copy.
+    StepWait(&'a str),
+    /// A second machine has used this machine id.
+    RefusedMachine(&'a str),
+    /// The deliveries to this notification channel.
+    Delivery(&'a str),
+    SenderAlive,
     /// Any other record, such as a budget or a join token. The values are the record's kind and name, for display.
     Record(&'static str, &'a str),
 }
@@ -321,10 +346,16 @@ impl<'a> TimelineKey<'a> {
         let parts: Vec<&str> = key.strip_prefix(ROOT)?.strip_prefix('/')?.splitn(5, '/').collect();
         Some(match parts[..] {
             ["units", unit] => Self::Unit(unit),
-            ["schedule", "updates" | "homes" | "transfers"] | ["settings", "adopted"] => return None,
+            ["schedule", "updates" | "homes" | "transfers" | "waits"] | ["settings", "adopted"] => {
+                return None;
+            }
             ["schedule", unit] => Self::Placement(unit),
             ["schedule", "updates", unit] => Self::Update(unit),
             ["schedule", "transfers", _] => Self::Transfer,
+            ["schedule", "waits", unit] => Self::StepWait(unit),
+            ["refused", id, _] => Self::RefusedMachine(id),
+            ["notify", "deliveries", channel] => Self::Delivery(channel),
+            ["notify", "alive"] => Self::SenderAlive,
             ["balance", "orders", unit] => Self::Record("order to move the data of", unit),
             ["assignments", machine, unit] => Self::Assignment { machine, unit },
             ["flags", _, ..] => Self::Flag,
@@ -375,6 +406,11 @@ pub fn journal_topics_for_key(path: &str, values: [&[u8]; 2]) -> Vec<String> {
         let records = values.into_iter().filter_map(|it| serde_json::from_slice::<MachineIdFields>(it).ok());
         records.flat_map(|record| record.machine.into_iter().chain(record.holders))
     };
+    let is_set = |flag: &str| {
+        values
+            .iter()
+            .any(|json| str::from_utf8(json).is_ok_and(|json| json.contains(&format!("\"{flag}\":true"))))
+    };
     let mut topics = vec![CLUSTER_TOPIC.to_string()];
     let mut add_unit = |unit: &str| {
         topics.push(format!("unit:{unit}"));
@@ -383,6 +419,10 @@ pub fn journal_topics_for_key(path: &str, values: [&[u8]; 2]) -> Vec<String> {
     };
     match key {
         TimelineKey::Unit(unit) | TimelineKey::Update(unit) => add_unit(unit),
+        // These records change with every step or message, but only a problem gives an event.
+        TimelineKey::StepWait(_) if !is_set("is_broken") => return Vec::new(),
+        TimelineKey::Delivery(_) if !is_set("is_problem") => return Vec::new(),
+        TimelineKey::StepWait(unit) => add_unit(unit),
         TimelineKey::Transfer => {
             let progress = serde_json::from_slice::<TransferProgress>(values[1]).ok();
             progress.iter().flat_map(|it| it.order.units.keys()).for_each(|unit| add_unit(unit.as_str()));
@@ -415,6 +455,7 @@ pub fn journal_topics_for_key(path: &str, values: [&[u8]; 2]) -> Vec<String> {
         | TimelineKey::RebootRequest(id)
         | TimelineKey::Reboot(id)
         | TimelineKey::PatchReport(id)
+        | TimelineKey::RefusedMachine(id)
         | TimelineKey::RebootPause { machine: Some(id), .. } => topics.push(machine_topic(id)),
         TimelineKey::RebootLock => topics.extend(referenced().map(|id| machine_topic(&id))),
         TimelineKey::RebootPause { .. }
@@ -422,6 +463,8 @@ pub fn journal_topics_for_key(path: &str, values: [&[u8]; 2]) -> Vec<String> {
         | TimelineKey::PatchProgress(_)
         | TimelineKey::SchedulerLease
         | TimelineKey::Flag
+        | TimelineKey::Delivery(_)
+        | TimelineKey::SenderAlive
         | TimelineKey::Secret(_)
         | TimelineKey::Record(..) => {}
     }
@@ -431,39 +474,6 @@ pub fn journal_topics_for_key(path: &str, values: [&[u8]; 2]) -> Vec<String> {
 fn explains_conditions(assignment: &[u8]) -> bool {
     str::from_utf8(assignment)
         .is_ok_and(|json| json.contains("\"waits_for\":") || json.contains("\"cause\":"))
-}
-
-/// Serializes a [`Timestamp`] as RFC 3339 text with milliseconds.
-pub mod rfc3339 {
-    use jiff::Timestamp;
-    use serde::{Deserialize, Deserializer, Serializer, de::Error};
-
-    pub fn serialize<S: Serializer>(time: &Timestamp, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(&format_args!("{time:.3}"))
-    }
-
-    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Timestamp, D::Error> {
-        String::deserialize(deserializer)?.parse().map_err(Error::custom)
-    }
-
-    pub mod optional {
-        use super::{Deserialize, Deserializer, Error, Serializer, Timestamp};
-
-        pub fn serialize<S: Serializer>(time: &Option<Timestamp>, serializer: S) -> Result<S::Ok, S::Error> {
-            match time {
-                Some(time) => super::serialize(time, serializer),
-                None => serializer.serialize_none(),
-            }
-        }
-
-        pub fn deserialize<'de, D: Deserializer<'de>>(
-            deserializer: D,
-        ) -> Result<Option<Timestamp>, D::Error> {
-            Option::<String>::deserialize(deserializer)?
-                .map(|text| text.parse().map_err(Error::custom))
-                .transpose()
-        }
-    }
 }
 
 #[cfg(test)]

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use muster_base::ids::MachineId;
 use muster_client::{Client, GetOptions};
 use muster_model::records::reboot::{
-    BlockerKind, HandledTriggers, PendingManualReboot, PolicyStatus, RebootGroup, RebootPhase, RebootRecord,
-    RebootRequest, RebootdInfo,
+    BlockerKind, HandledTriggers, PendingManualReboot, PolicyStatus, REQUEST_PICKUP_GRACE_SECONDS,
+    RebootGroup, RebootPhase, RebootRecord, RebootRequest, RebootdInfo,
 };
 use muster_model::{MACHINES_DIR, RecordTime};
 
@@ -29,9 +29,6 @@ const PHASE_REQUESTED: &str = "requested";
 /// Hint that is displayed for a machine whose rebootd has not picked up its reboot request.
 const REQUEST_NOT_PICKED_UP_HINT: &str =
     "rebootd has not picked up the request; check that it is running and configured for this group";
-/// Number of seconds for which a reboot request counts as new. During this time, it is normal that rebootd has not seen
-/// the request yet.
-const REQUEST_PICKUP_GRACE_SECONDS: u64 = 10;
 /// Phase name that is displayed while a machine ignores a reboot trigger, such as a sentinel file. This happens if the
 /// trigger survived the last reboot, or if the reboot rate limit is reached.
 const PHASE_TRIGGER_IGNORED: &str = "answered";

@@ -3,7 +3,8 @@
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use muster_model::journal::{JournalPosition, rfc3339};
+use muster_model::journal::JournalPosition;
+use muster_model::time::rfc3339;
 
 /// One line of the timeline.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -141,6 +142,9 @@ pub enum EventKind {
     QuorumLost,
     QuorumRestored,
     AccessChanged,
+    /// A problem has begun that no other kind describes, such as a failed reload or a full disk.
+    ProblemBegan,
+    ProblemEnded,
     /// A change to any other record below `/muster`, for example to a budget.
     RecordChanged,
     /// A gap in the journal: some changes were not recorded.

@@ -15,7 +15,7 @@ const MIN_REPEATS: usize = 3;
 const MAX_PAUSE: SignedDuration = SignedDuration::from_hours(2);
 
 /// Any other event of a unit or its template, such as a request or a move, ends the series of that unit.
-const REPEATING_KINDS: [EventKind; 18] = [
+const REPEATING_KINDS: [EventKind; 20] = [
     UnitStarting,
     UnitStarted,
     UnitStopped,
@@ -34,6 +34,8 @@ const REPEATING_KINDS: [EventKind; 18] = [
     HeartbeatStopped,
     MemberDown,
     MemberUp,
+    ProblemBegan,
+    ProblemEnded,
 ];
 
 /// Replaces each series of equal events with its newest one. `events` is oldest first.

@@ -72,7 +72,21 @@ impl Scenario {
         self.push(user, JournalChange::Key(change))
     }
 
-    fn set_as(&mut self, user: &str, key: &str, value: Value) -> &mut Self {
+    fn set_as(&mut self, user: &str, key: &str, mut value: Value) -> &mut Self {
+        // An incomplete record would give the event of an invalid one.
+        let required = match key.split('/').collect::<Vec<_>>()[..] {
+            ["machines", id, "info"] => json!({"id": id, "hostname": "", "boot_id": ""}),
+            ["machines", _, "units", _] => json!({"load": "loaded", "sub": "", "generation": 0}),
+            ["units", _] => json!({"options": {}}),
+            ["schedule", _] => json!({"generation": 0, "since": ""}),
+            ["reboot", _, "holders", _] => {
+                json!({"since": "2030-01-01T00:00:00Z", "boot_id": "", "reason": ""})
+            }
+            _ => json!({}),
+        };
+        for (name, default) in required.as_object().unwrap() {
+            value.as_object_mut().unwrap().entry(name).or_insert(default.clone());
+        }
         self.write(user, "set", format!("/muster/{key}"), Some(value))
     }
 

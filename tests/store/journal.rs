@@ -108,6 +108,20 @@ fn an_outage_is_in_the_timeline_and_why_works_during_it() {
 }
 
 #[test]
+fn problems_that_time_causes_are_in_the_timeline() {
+    let cluster = Cluster::start(1, &[]);
+    let node = &cluster.nodes[0];
+    let admission = r#"{"names":[],"machine":"m1","hostname":"one","since":"2020-01-01T00:00:00Z","until":"2020-02-01T00:00:00Z"}"#;
+    put(node, &format!("/muster/certificates/admissions/{}", "a".repeat(16)), admission);
+    put(node, "/muster/reboot/default/requests/m1", "why not");
+    let wait_for_event = |text: &str| wait_for(text, TIMEOUT, || printed(node, "timeline").contains(text));
+    wait_for_event("the certificate of one is overdue for renewal");
+    wait_for_event("the reboot request for machine m1 is not picked up: the machine is unreachable");
+    node.request("DELETE", "/v2/keys/muster/reboot/default/requests/m1", None);
+    wait_for_event("the reboot request for machine m1 is no longer ignored");
+}
+
+#[test]
 fn a_directory_exists_from_its_first_key_until_its_removal() {
     let cluster = Cluster::start(1, &[]);
     let node = &cluster.nodes[0];

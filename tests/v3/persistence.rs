@@ -142,10 +142,18 @@ fn quota_raises_an_alarm_that_outlasts_the_compaction() {
         Command::new(env!("CARGO_BIN_EXE_muster")).args(["--endpoints", &node.url(), "status"]).output();
     let status = String::from_utf8(status.expect("run muster status").stdout).expect("text");
     assert!(status.contains("Degraded") && status.contains("the alarm NOSPACE is raised"), "{status}");
+    let has_event = |text: &str| {
+        let mut timeline = Command::new(env!("CARGO_BIN_EXE_muster"));
+        let output =
+            timeline.args(["--endpoints", &node.url(), "timeline"]).output().expect("run muster timeline");
+        String::from_utf8_lossy(&output.stdout).contains(text)
+    };
+    wait_for("the alarm's event", TIMEOUT, || has_event("the alarm NOSPACE is raised"));
     let raised = call(node, "maintenance/alarm", &AlarmRequest::default()).expect("the alarms").alarms;
     let [AlarmMember { member_id, alarm }] = raised[..] else { panic!("{raised:?}") };
     let disarm = AlarmRequest { action: AlarmAction::Deactivate.into(), member_id, alarm };
     call(node, "maintenance/alarm", &disarm).expect("disarm the alarm");
+    wait_for("the end of the alarm", TIMEOUT, || has_event("the alarm NOSPACE was disarmed"));
     assert_eq!(put(node, "a", &"x".repeat(30_000), 0), Ok(5));
 }
 

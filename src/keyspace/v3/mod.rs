@@ -154,6 +154,13 @@ impl V3State {
         self.alarms.iter().map(|&(member_id, alarm)| AlarmMember { member_id, alarm }).collect()
     }
 
+    pub fn alarm_names(&self) -> impl Iterator<Item = &'static str> {
+        [AlarmType::NoSpace, AlarmType::Corrupt]
+            .into_iter()
+            .filter(|alarm| self.has_alarm(*alarm))
+            .map(|alarm| alarm.name())
+    }
+
     pub fn has_alarm(&self, alarm: AlarmType) -> bool {
         self.alarms.iter().any(|(_, raised)| *raised == i32::from(alarm))
     }

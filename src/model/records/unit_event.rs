@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::unit::UnitState;
-use crate::journal::rfc3339;
+use crate::time::rfc3339;
 
 /// Start of the [`UnitEventBatch`] in a stored state. It cannot occur in a JSON string, where quotes are escaped.
 const BATCH_MARKER: &str = ",\"events\":[";

@@ -2,4 +2,5 @@
 
 pub mod calendar;
 pub(super) mod record_time;
+pub mod rfc3339;
 pub mod window;

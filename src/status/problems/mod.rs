@@ -4,6 +4,8 @@
 //! A [`Problem`] is a state and not an event: it is in the list for as long as it lasts, under the same id. The list is a
 //! pure function of the cluster's records, the health of the store's members and the time.
 
+#[cfg(test)]
+mod events_test;
 mod machines;
 mod monitoring;
 mod patching;

@@ -10,14 +10,14 @@ use muster_reboot::policy::semaphore::RebootSemaphore;
 use super::*;
 use crate::unit_rows;
 
-const TIME: &str = "2026-01-31T12:00:00Z";
+pub(super) const TIME: &str = "2026-01-31T12:00:00Z";
 
 fn after(seconds: i64) -> Timestamp {
     TIME.parse::<Timestamp>().unwrap() + jiff::SignedDuration::from_secs(seconds)
 }
 
-/// Builds a cluster in which `a.service` runs on `m1`. Each change sets fields of a record; null removes the record.
-fn view(changes: Value) -> ClusterView {
+/// Returns the records of a cluster in which `a.service` runs on `m1`. Each change sets fields of a record; null removes the record.
+pub(super) fn records(changes: Value) -> Value {
     let mut records = json!({
         "machines/m1/info": {"id": "m1", "hostname": "one", "boot_id": "b"},
         "units/a.service": {"hash": "h", "options": {}, "desired": "launched", "generation": 1},
@@ -30,11 +30,16 @@ fn view(changes: Value) -> ClusterView {
             None => drop(records.as_object_mut().unwrap().remove(key)),
         }
     }
+    records
+}
+
+pub(super) fn view(changes: Value) -> ClusterView {
+    let records = records(changes);
     let records = records.as_object().unwrap().iter();
     ClusterView::new(Snapshot::from_values(records.map(|(key, value)| (format!("/muster/{key}"), value))))
 }
 
-fn store(reachable: &[bool]) -> StoreHealth {
+pub(super) fn store(reachable: &[bool]) -> StoreHealth {
     let member = |(name, is_reachable): (&str, &bool)| MemberHealth {
         id: name.into(),
         name: name.into(),
@@ -46,7 +51,7 @@ fn store(reachable: &[bool]) -> StoreHealth {
     StoreHealth { members, ..StoreHealth::default() }
 }
 
-fn problems(view: &ClusterView, store: &StoreHealth, seconds: i64) -> Vec<Problem> {
+pub(super) fn problems(view: &ClusterView, store: &StoreHealth, seconds: i64) -> Vec<Problem> {
     list_problems(&ProblemSources { view: Some(view), store, reboots: &[] }, after(seconds))
 }
 

@@ -11,7 +11,7 @@ use muster_raft::RaftNode;
 use super::recorder::JournalRecorder;
 
 /// Time for which a failure must last to be recorded. An ordinary election or restart takes less.
-const MIN_OUTAGE: Duration = Duration::from_secs(3);
+pub(super) const MIN_OUTAGE: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Default)]
 struct OutageTracker {
@@ -32,7 +32,11 @@ impl OutageTracker {
 pub(super) async fn record_outages(recorder: &JournalRecorder, node: &RaftNode) {
     let (mut quorum, mut peers) = (OutageTracker::default(), BTreeMap::<u64, OutageTracker>::new());
     let record = |text, observation| {
-        recorder.record_local_change(JournalChange::Member { text, observation: Some(observation) });
+        recorder.record_local_change(JournalChange::Member {
+            text,
+            observation: Some(observation),
+            problem: None,
+        });
     };
     let name_of = |id| node.state().read().member_name(id);
     loop {

@@ -16,6 +16,7 @@ mod erase;
 mod members;
 mod part;
 mod parts;
+mod problems;
 mod read;
 mod recorder;
 mod segment;
@@ -96,11 +97,12 @@ impl Journal {
         &self.recorder
     }
 
-    /// Records the elections and outages that `node` sees, until Raft stops.
+    /// Records the elections, outages and other problems that `node` sees, until Raft stops.
     pub(crate) async fn record_raft_events(&self, node: &RaftNode) {
         tokio::select! {
             () = self.record_elections(node) => {}
             () = members::record_outages(&self.recorder, node) => {}
+            () = problems::record_problems(&self.recorder, node) => {}
         }
     }
 

@@ -331,7 +331,7 @@ impl JournalRecorder {
 
 /// Describes a command that has advanced the store index without changing a key. Password hashes are left out.
 fn describe_non_key_command(command: &Command, applied: &AppliedCommand) -> Option<QueuedEntryBody> {
-    let member = |text: String| JournalChange::Member { text, observation: None };
+    let member = |text: String| JournalChange::Member { text, observation: None, problem: None };
     let change = match command {
         Command::Restore(RestoreStep::Commit { .. }) => {
             return Some(QueuedEntryBody::Gap("a backup was restored"));

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 use muster_base::clock::wall_nanos;
 use muster_client::{MemberInfo, MemberStatus, MemberStatuses, Reachability, ReportedMemberRole};
 use muster_keyspace::{Command, KeyError, MemberError};
-use muster_proto::AlarmType;
 use muster_raft::{MemberProgress, NodeError, has_quorum};
 
 use super::list::generate_member_id;
@@ -215,17 +214,8 @@ impl Store {
             members,
             version,
             election_timeout_ms: Some(duration_to_millis(self.node.timeouts().election_timeout)),
-            alarms: self.raised_alarm_names(),
+            alarms: self.node.state().read().keyspace.v3().alarm_names().map(Into::into).collect(),
         }
-    }
-
-    fn raised_alarm_names(&self) -> Vec<String> {
-        let replica = self.node.state().read();
-        let alarms = [AlarmType::NoSpace, AlarmType::Corrupt].into_iter();
-        alarms
-            .filter(|alarm| replica.keyspace.v3().has_alarm(*alarm))
-            .map(|alarm| alarm.name().into())
-            .collect()
     }
 }
 

@@ -9,6 +9,7 @@ mod conditions;
 mod expectations;
 mod machines;
 mod patching;
+mod problems;
 mod transfers;
 mod unit_states;
 mod units;
@@ -75,7 +76,10 @@ impl JournalInterpreter {
                 let text = format!("{member} became the store's leader (term {term})");
                 vec![blank.with_kind(EventKind::LeaderElected, text)]
             }
-            JournalChange::Member { text, observation: Some(seen) } => {
+            JournalChange::Member { text, problem: Some(problem), .. } => {
+                vec![problems::observed_problem_event(blank, text, *problem)]
+            }
+            JournalChange::Member { text, observation: Some(seen), .. } => {
                 vec![self.outage_event(blank, text, seen)]
             }
             JournalChange::Member { text, .. } => vec![blank.with_kind(EventKind::MemberChanged, text)],
@@ -147,6 +151,21 @@ impl JournalInterpreter {
             self.note_machine_info(id, &old);
         }
         let change = RecordChange { raw, old, new, blank, hostnames: &self.hostnames };
+        let problems = problems::problem_events(&change, key);
+        let RecordChange { old, new, blank, .. } = change;
+        let mut events = self.events_of_record(key, raw, [old, new], blank);
+        events.extend(problems);
+        events
+    }
+
+    fn events_of_record(
+        &mut self,
+        key: TimelineKey<'_>,
+        raw: &JournalKeyChange,
+        [old, new]: [Value; 2],
+        blank: TimelineEvent,
+    ) -> Vec<TimelineEvent> {
+        let change = RecordChange { raw, old, new, blank, hostnames: &self.hostnames };
         let event = match key {
             TimelineKey::Unit(unit) => return units::unit_record_events(&change, unit),
             TimelineKey::Presence(id) => {
@@ -199,6 +218,10 @@ impl JournalInterpreter {
             TimelineKey::PatchReport(id) => patching::report_event(&change, id),
             TimelineKey::SchedulerLease => machines::scheduler_lease_event(&change),
             TimelineKey::Secret(name) => units::secret_event(&change, name),
+            TimelineKey::StepWait(_)
+            | TimelineKey::RefusedMachine(_)
+            | TimelineKey::Delivery(_)
+            | TimelineKey::SenderAlive => None,
             TimelineKey::Record(noun, name) => generic_record_event(&change, noun, name),
         };
         event.into_iter().collect()

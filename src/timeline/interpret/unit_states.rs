@@ -292,10 +292,15 @@ impl StateChange<'_> {
         } else if is_unhealthy(old) && new["failing_check"].is_null() && is_same_run {
             events.push(self.event(EventKind::UnitHealthy, "is healthy again"));
         }
-        if let (Value::Null, crash_loop @ Value::Object(_)) = (&old["crash_loop"], &new["crash_loop"]) {
+        // A service on which systemd has given up keeps its crash loop in the record.
+        let is_looping = |state: &Value| state["crash_loop"].is_object() && state["active"] != "failed";
+        if is_looping(new) && !is_looping(old) {
             let event = self.event(EventKind::UnitRestarting, "keeps restarting").into_error();
-            events.push(event.with_reason(str_or_empty(&crash_loop["last_exit"])));
-        } else if old["crash_loop"].is_object() && new["crash_loop"].is_null() {
+            events.push(event.with_reason(str_or_empty(&new["crash_loop"]["last_exit"])));
+        } else if is_looping(old) && new["active"] == "failed" {
+            let event = self.event(EventKind::CrashLoopEnded, "stays failed").into_error();
+            events.push(event.with_reason("systemd has given up restarting it"));
+        } else if is_looping(old) && !is_looping(new) {
             events.push(self.event(EventKind::CrashLoopEnded, "no longer counts as restarting"));
         }
         if !new["lost"].is_null() && new["lost"] != old["lost"] {

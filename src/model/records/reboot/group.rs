@@ -134,6 +134,11 @@ pub fn parse_reboot_record_key(key: &str) -> Option<MachineId> {
     parse_machine_id_from_key(key, "holders")
 }
 
+/// Returns the machine id in the key of a `RebootRequest` of any group.
+pub fn parse_reboot_request_key(key: &str) -> Option<MachineId> {
+    parse_machine_id_from_key(key, "requests")
+}
+
 /// Returns the machine id in the key of a `RebootdInfo` of any group.
 pub fn parse_rebootd_info_key(key: &str) -> Option<MachineId> {
     parse_machine_id_from_key(key, "members")

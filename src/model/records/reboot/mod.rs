@@ -6,7 +6,8 @@ mod rebootd_info;
 
 pub use blocker::{BlockerKind, RebootBlocker};
 pub use group::{
-    RebootGroup, group_flag, parse_group_from_key, parse_reboot_record_key, parse_rebootd_info_key,
+    RebootGroup, group_flag, parse_group_from_key, parse_reboot_record_key, parse_reboot_request_key,
+    parse_rebootd_info_key,
 };
 pub use rebootd_info::{PendingManualReboot, PolicyStatus, RebootSchedule, RebootdInfo};
 
@@ -298,6 +299,9 @@ pub struct RebootRequest {
 }
 
 bounded_records!(RebootRequest);
+
+/// Number of seconds for which it is normal that rebootd has not picked up a request.
+pub const REQUEST_PICKUP_GRACE_SECONDS: u64 = 10;
 
 /// Record of a machine's last automatic reboot, stored at `/muster/reboot/GROUP/answered/ID`. It prevents a reboot loop
 /// if a trigger, such as the file `/run/reboot-required`, still exists after the reboot.
