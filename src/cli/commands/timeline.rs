@@ -7,11 +7,14 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 
 use muster_base::clock::wall_time;
-use muster_client::Client;
+use muster_client::{AgentClient, Client};
 use muster_cluster::MachineLookup;
+use muster_config::ClientSettings;
 use muster_heartbeat::expected::{ExpectationState, ExpectationStatus, read_statuses};
 use muster_model::records::expectation::Expectation;
 use muster_model::records::heartbeat::HeartbeatName;
+use muster_status::ClusterView;
+use muster_status::explanation::FullExplanation;
 use muster_status::logs::parse_time;
 use muster_timeline::{
     self as timeline, Cause, EventKind, Explanation, ExplanationReader, ExplanationSubject, MAX_EVENTS,
@@ -21,6 +24,7 @@ use muster_timeline::{
 use crate::arguments::unit_name;
 use crate::terminal::screen::{Colour, ColourMode};
 use crate::terminal::table::{format_duration, local_time};
+use crate::terminal::this_machine;
 use crate::{Context, Failure, Format, block_on};
 
 /// Number of events shown if neither `--since` nor `--lines` is given.
@@ -174,20 +178,29 @@ fn print_events(events: &[TimelineEvent], format: Format) -> Result<(), Failure>
 
 impl WhyArgs {
     pub(crate) fn run(self, context: &Context) -> Result<(), Failure> {
-        let client = Client::new(&context.client_settings()?)?;
-        let explanation = block_on(self.explain(&client))?;
+        let settings = context.client_settings()?;
+        let client = Client::new(&settings)?;
+        let explanation = block_on(self.explain(&client, &settings))?;
         if context.output == Format::Json {
             jsonln!(serde_json::to_string_pretty(&explanation)?);
         } else {
-            out!("{}", format_explanation(&explanation, wall_time(), &TimeZone::system()));
+            for line in explanation.problem_lines() {
+                outln!("{line}");
+            }
+            out!("{}", format_explanation(&explanation.history, wall_time(), &TimeZone::system()));
         }
         Ok(())
     }
 
     /// Explains the state of the machine or unit given on the command line. Looks for an exact machine name or ID
     /// first, then for a unit, and last for a prefix of a machine name or ID.
-    async fn explain(&self, client: &Client) -> Result<Explanation, Failure> {
+    async fn explain(&self, client: &Client, settings: &ClientSettings) -> Result<FullExplanation, Failure> {
         let reader = ExplanationReader::connect(client).await;
+        let explain = async |subject: ExplanationSubject| {
+            let local_id = this_machine::machine_id_or_local(None).ok();
+            let connect = |view: &ClusterView| AgentClient::new(settings, &view.machines, local_id);
+            Box::pin(FullExplanation::fetch(&reader, &subject, connect)).await
+        };
         let machines = MachineLookup::load(reader.client(), []).await?;
         let is_machine = machines.names_and_ids().any(|name| name == self.name);
         if !is_machine {
@@ -195,24 +208,29 @@ impl WhyArgs {
             let name = self.name.parse::<HeartbeatName>().ok().map(|name| name.canonical());
             let expected = statuses.extract_if(.., |it| Some(&it.name) == name.as_ref()).next();
             if let Ok(unit) = unit_name(&self.name) {
-                let mut explanation = reader.explain(&ExplanationSubject::Unit(unit.to_string())).await?;
-                if explanation.state.is_some() {
+                let mut explanation = explain(ExplanationSubject::Unit(unit.to_string())).await?;
+                if explanation.history.state.is_some() {
                     explanation
+                        .history
                         .notes
                         .extend(expected.filter(|it| it.is_problem()).map(|it| expectation_summary(&it)));
                     return Ok(explanation);
                 }
             }
             if let Some(status) = expected {
-                return explain_expectation(reader.client(), &status).await;
+                return Ok(explain_expectation(reader.client(), &status).await?.into());
             }
         }
         let id = machines.find_or_parse_id(&self.name).map_err(|error| match is_machine {
             true => Failure::from(error),
             false => Failure::new(format!("no unit is named {}, and {error}", self.name)),
         })?;
-        let explanation = reader.explain(&ExplanationSubject::Machine(id.to_string())).await?;
-        if explanation.state.is_some() { Ok(explanation) } else { Err(Failure::new(explanation.summary)) }
+        let explanation = explain(ExplanationSubject::Machine(id.to_string())).await?;
+        if explanation.history.state.is_some() {
+            Ok(explanation)
+        } else {
+            Err(Failure::new(explanation.history.summary))
+        }
     }
 }
 

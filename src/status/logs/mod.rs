@@ -3,12 +3,14 @@
 mod entry;
 mod follow;
 mod history;
+mod last_lines;
 mod time;
 
 pub use crate::log_entry::JournalEntry;
 pub use entry::{TimestampStyle, format_entry};
 pub use follow::{FollowEvent, JournalFollowers};
 pub use history::{JournalHistory, read_history};
+pub use last_lines::{LogExcerpt, read_last_lines};
 pub use time::parse_time;
 
 use muster_base::ids::{MachineId, UnitName};

@@ -226,9 +226,11 @@ pub(super) async fn conclude_update(client: &Client, status: &UpdateStatus) -> R
 /// Returns an error if the update has ended in a failure.
 fn require_update_not_failed(status: &UpdateStatus) -> Result<(), Failure> {
     match status.state {
-        UpdateState::Reverted | UpdateState::Failed => {
-            Err(Failure::new(format!("{}: {}", status.unit, status.summary())))
-        }
+        UpdateState::Reverted | UpdateState::Failed => Err(Failure::new(format!(
+            "{0}: {1}; `muster why {0}` shows its last lines",
+            status.unit,
+            status.summary()
+        ))),
         _ => Ok(()),
     }
 }

@@ -1,0 +1,151 @@
+//! The answer of `muster why`: the present problems of a unit or machine, and the history that has led to its state.
+
+use jiff::Timestamp;
+use serde::Serialize;
+
+use muster_base::clock::wall_time;
+use muster_base::ids::{MachineId, UnitName};
+use muster_client::{AgentClient, Client, ClientError};
+use muster_timeline::{
+    self as timeline, EventKind, Explanation, ExplanationReader, ExplanationSubject, TimelineError,
+    TimelineQuery,
+};
+
+use crate::ClusterView;
+use crate::logs::{LogExcerpt, read_last_lines};
+use crate::problems::{
+    Problem, ProblemKind, ProblemSources, ProblemSubject, StoreHealth, list_problems, summarize,
+};
+use crate::update_status::{UpdateState, UpdateStatus};
+
+/// Number of a unit's last events that are searched for the copy that has failed an update.
+const MAX_SEARCHED_EVENTS: usize = 2000;
+
+#[derive(Debug, Serialize)]
+pub struct FullExplanation {
+    #[serde(flatten)]
+    pub history: Explanation,
+    /// The subject's entries in the list of `muster status`.
+    pub problems: Vec<Problem>,
+    /// The output of the copy that has caused the first of `problems`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub log: Option<LogExcerpt>,
+}
+
+impl From<Explanation> for FullExplanation {
+    fn from(history: Explanation) -> Self {
+        Self { history, problems: Vec::new(), log: None }
+    }
+}
+
+impl FullExplanation {
+    /// `connect` returns a client for the agents of the view's machines.
+    pub async fn fetch(
+        reader: &ExplanationReader,
+        subject: &ExplanationSubject,
+        connect: impl FnOnce(&ClusterView) -> Result<AgentClient, ClientError>,
+    ) -> Result<Self, TimelineError> {
+        let mut explanation = Self::from(reader.explain(subject).await?);
+        let view = match ClusterView::load_all(reader.client()).await {
+            Err(error) if error.is_denied() => {
+                explanation
+                    .history
+                    .notes
+                    .push("problems are not shown, because you may not read all records".into());
+                return Ok(explanation);
+            }
+            view => view?,
+        };
+        let sources = ProblemSources { view: Some(&view), store: &StoreHealth::default(), reboots: &[] };
+        explanation.problems = list_problems(&sources, wall_time());
+        explanation.problems.retain(|problem| is_about(problem, subject));
+        let Some((unit, problem)) =
+            explanation.problems.iter().find_map(|problem| problem.unit().zip(Some(problem)))
+        else {
+            return Ok(explanation);
+        };
+        let source = match problem.kind {
+            ProblemKind::UpdateFailed => {
+                explanation.history.notes.extend(revert_note(&view, unit));
+                failed_copy_of_update(reader.client(), unit).await?.map(|(copy, time)| (copy, Some(time)))
+            }
+            ProblemKind::UnitFailed | ProblemKind::UnitRestarting | ProblemKind::UnitUnhealthy => {
+                // The error of the agent is already in the problem's text.
+                let state = |id: &MachineId| view.states.get(unit)?.get(id);
+                let machine = problem
+                    .machine
+                    .clone()
+                    .filter(|id| state(id).is_some_and(|state| state.error.is_empty()));
+                machine.map(|id| ((unit.clone(), id), None))
+            }
+            _ => None,
+        };
+        if let Some((copy, until)) = source {
+            explanation.log = Some(read_last_lines(&connect(&view)?, &view, copy, until).await);
+        }
+        Ok(explanation)
+    }
+
+    /// Returns the lines that precede the history.
+    pub fn problem_lines(&self) -> Vec<String> {
+        let without_advice_to_ask =
+            |problem: &Problem| match problem.command.starts_with("muster why ") && problem.cause.is_none() {
+                true => Problem { command: String::new(), ..problem.clone() },
+                false => problem.clone(),
+            };
+        let mut lines = summarize(&Vec::from_iter(self.problems.iter().map(without_advice_to_ask)));
+        lines.extend(
+            self.log.iter().flat_map(|log| Vec::from_iter(log.to_string().lines().map(String::from))),
+        );
+        lines
+    }
+}
+
+/// An instance shares the problems of its template, and a template has those of all its instances.
+fn is_about(problem: &Problem, subject: &ExplanationSubject) -> bool {
+    match (&problem.subject, subject) {
+        (ProblemSubject::Unit(unit), ExplanationSubject::Unit(name)) => {
+            name.parse().is_ok_and(|named: UnitName| {
+                named == *unit || named.template().as_ref() == Some(unit) || unit.template() == Some(named)
+            })
+        }
+        (ProblemSubject::Machine(id), ExplanationSubject::Machine(named)) => id.as_str() == named,
+        _ => false,
+    }
+}
+
+fn revert_note(view: &ClusterView, unit: &UnitName) -> Option<String> {
+    let status = UpdateStatus::latest(view, unit)?;
+    (status.state == UpdateState::Reverted && status.revert_failure.is_none()).then(|| {
+        format!("the failed file is still the stored one; replace it, or discard it with `muster unit rollback {unit}`")
+    })
+}
+
+/// Returns the copy that the last failure of the unit's update names, and the time of that failure.
+async fn failed_copy_of_update(
+    client: &Client,
+    unit: &UnitName,
+) -> Result<Option<((UnitName, MachineId), Timestamp)>, TimelineError> {
+    let query = TimelineQuery {
+        unit: Some(unit.to_string()),
+        limit: Some(MAX_SEARCHED_EVENTS),
+        ..Default::default()
+    };
+    let events = timeline::fetch(client, &query).await?.events;
+    let Some(at) = events.iter().rposition(|event| event.kind == EventKind::UpdateFailed) else {
+        return Ok(None);
+    };
+    let words: Vec<&str> =
+        events[at].reason.iter().flat_map(|reason| reason.split([' ', ':', ','])).collect();
+    let is_named = |name: &Option<String>| name.as_ref().is_some_and(|name| words.contains(&name.as_str()));
+    let mut reports =
+        events[..at].iter().rev().filter(|event| event.state.is_some() && event.machine.is_some());
+    // The copies of a global unit differ only in their machine.
+    let report = reports
+        .clone()
+        .find(|event| is_named(&event.hostname))
+        .or_else(|| reports.find(|event| is_named(&event.unit)));
+    let copy = report
+        .and_then(|event| Some((event.unit.as_ref()?.parse().ok()?, event.machine.as_ref()?.parse().ok()?)));
+    Ok(copy.map(|copy| (copy, events[at].time)))
+}
