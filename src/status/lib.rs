@@ -2,7 +2,7 @@
 //!
 //! - [`ClusterView`] holds the parsed records of units and machines.
 //! - [`unit_rows`], [`job_status`], [`update_status`] and [`machines`] explain each state; [`problems`] lists what is wrong.
-//! - [`progress`], [`drain`] and [`run_now`] tell how far a request has come.
+//! - [`progress`], [`readiness`], [`drain`] and [`run_now`] tell how far a request has come.
 //! - [`explanation`] joins the problems of a unit or machine with its history, for `muster why`.
 //! - [`log_entry`] parses the logs that agents serve; [`logs`] merges those of many machines.
 //! - [`report`] gathers everything that `muster status` shows, including the health of the store's [`members`].
@@ -21,6 +21,7 @@ pub mod patch;
 pub mod placement_notes;
 pub mod problems;
 pub mod progress;
+pub mod readiness;
 pub mod report;
 pub mod run_now;
 pub mod secrets;

@@ -215,7 +215,7 @@ fn missing_trigger_target(view: &ClusterView, trigger: &UnitName, state: &UnitSt
 }
 
 /// Returns whether the scheduler will retry the failed unit.
-fn will_retry(view: &ClusterView, unit: &UnitName) -> bool {
+pub(crate) fn will_retry(view: &ClusterView, unit: &UnitName) -> bool {
     let (Some(record), Some(placement)) = (view.units.get(unit), view.placements.get(unit)) else {
         return false;
     };

@@ -92,7 +92,7 @@ pub(super) async fn wait_for_unit_states(
     combine_failures(failures)
 }
 
-fn interrupted<'a>(pending: impl Iterator<Item = &'a UnitName>) -> Failure {
+pub(super) fn interrupted<'a>(pending: impl Iterator<Item = &'a UnitName>) -> Failure {
     let units = pending.map(UnitName::as_str).collect::<Vec<_>>().join(" ");
     let reason = format!(
         "interrupted; the operation continues in the cluster; run `muster unit status {units}` to check it"

@@ -1,9 +1,11 @@
 //! `muster apply`: makes the cluster run the unit files in a folder.
 //!
 //! `folder` reads the files, [`muster_ops::folder`] compares them with the store, and `execute` follows the plan.
+//! `health` waits for the first health checks.
 
 mod execute;
 mod folder;
+mod health;
 
 use std::path::{Path, PathBuf};
 
@@ -25,6 +27,7 @@ use crate::{Context, Failure, Format, block_on};
 /// Make the cluster run the unit files in a folder
 ///
 /// Validates all files and prints a plan. Then creates and starts new units, and replaces and restarts changed ones.
+/// Waits until those with HealthCheck= have passed it, unless --no-block is given.
 /// Files that a unit names travel with it; other files are skipped, and so are subfolders without --recursive. See `muster help folders`.
 #[derive(clap::Args, Debug)]
 pub(crate) struct Args {
@@ -54,7 +57,8 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let mut folder = read_folder(&args.directory, args.recursive).map_err(append_nothing_changed_note)?;
     folder.add_activated_instances().map_err(|error| append_nothing_changed_note(error.into()))?;
-    let client = Client::new(&context.client_settings()?)?;
+    let settings = context.client_settings()?;
+    let client = Client::new(&settings)?;
     block_on(async {
         let (plan, view) = build_plan(&client, args, &folder).await.map_err(append_nothing_changed_note)?;
         let (id, is_json) = (plan.id(), context.output == Format::Json);
@@ -88,6 +92,14 @@ pub(crate) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
             confirm_empty_starts(&plan)?;
         }
         execute::execute(&client, &plan, &folder, &view, args.how).await?;
+        health::wait_for_first_checks(
+            &client,
+            &settings,
+            health::checked_units(&plan, &folder),
+            &view,
+            args.how,
+        )
+        .await?;
         require_no_failed_update(&plan, &view)
     })
 }

@@ -1,0 +1,130 @@
+//! Waits until the units that `muster apply` has started pass their health checks.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep_until};
+
+use muster_base::ids::{MachineId, UnitName};
+use muster_client::{AgentClient, Client};
+use muster_config::ClientSettings;
+use muster_model::options::heartbeat;
+use muster_ops::folder::{ApplyAction, ApplyPlan, ApplyStep, UnitFolder};
+use muster_status::logs::read_last_lines;
+use muster_status::readiness::{Readiness, new_copies};
+use muster_status::{ALL_RECORDS, ClusterView, LiveClusterView};
+
+use crate::Failure;
+use crate::commands::unit::wait::{DEFAULT_TIMEOUT, interrupted};
+use crate::commands::unit::{WaitArgs, combine_failures};
+use crate::terminal::status_lines::StatusLines;
+use crate::terminal::this_machine;
+
+/// Time for which a process must go on after its first passing check. Another program that holds the unit's port can
+/// pass that check too, while the unit is about to fail.
+const SETTLE_TIME: Duration = Duration::from_secs(3);
+
+/// Number of failed copies whose last lines are shown.
+const MAX_LOG_EXCERPTS: usize = 3;
+
+type JudgedCopies = Vec<((UnitName, MachineId), Readiness)>;
+
+/// Returns the changed units that have `HealthCheck=`. An update in steps has waited for the checks already.
+pub(super) fn checked_units(plan: &ApplyPlan, folder: &UnitFolder) -> Vec<UnitName> {
+    let is_checked = |unit: &UnitName| {
+        let options = folder.files.get(unit).map(|file| heartbeat::parse_options(unit, &file.parsed.text));
+        matches!(options, Some(Ok(Some(options))) if !options.checks.is_empty())
+    };
+    let is_stepwise = |step: &&ApplyStep| {
+        step.action == ApplyAction::Update
+            && folder.files.get(&step.unit).is_some_and(|file| file.parsed.record.options.update.is_some())
+    };
+    plan.changes()
+        .filter(|step| !is_stepwise(step))
+        .map(|step| step.unit.clone())
+        .filter(is_checked)
+        .collect()
+}
+
+/// Does nothing with `--no-block`. Without `--wait`, a longer start period extends the default timeout.
+pub(super) async fn wait_for_first_checks(
+    client: &Client,
+    settings: &ClientSettings,
+    units: Vec<UnitName>,
+    before: &ClusterView,
+    wait_args: WaitArgs,
+) -> Result<(), Failure> {
+    if wait_args.no_block || units.is_empty() {
+        return Ok(());
+    }
+    let (mut live, mut lines) = (LiveClusterView::with_directories(client, ALL_RECORDS), StatusLines::new());
+    let deadline = Instant::now() + wait_args.wait.unwrap_or(DEFAULT_TIMEOUT);
+    let (mut copies, mut changed_at) = (JudgedCopies::new(), Instant::now());
+    let view = loop {
+        let (view, now) = (live.view(), Instant::now());
+        let mut wake = Some(deadline).filter(|deadline| *deadline > now);
+        if let Some(view) = view {
+            let judged: JudgedCopies =
+                units.iter().flat_map(|unit| new_copies(before, &view, unit)).collect();
+            if judged != copies {
+                (copies, changed_at) = (judged, now);
+            }
+            let any =
+                |is_such: fn(&Readiness) -> bool| copies.iter().any(|(_, readiness)| is_such(readiness));
+            let is_undecided = any(|copy| matches!(copy, Readiness::WarmingUp(_) | Readiness::Pending(_)));
+            let may_overrun = wait_args.wait.is_none() && any(|copy| matches!(copy, Readiness::WarmingUp(_)));
+            if !is_undecided
+                && any(|copy| matches!(copy, Readiness::Ready { .. }))
+                && now < changed_at + SETTLE_TIME
+            {
+                wake = Some(changed_at + SETTLE_TIME);
+            } else if !is_undecided || wake.is_none() && !may_overrun {
+                break view;
+            }
+            lines.show(
+                copies.iter().filter_map(|((unit, _), copy)| Some(format!("{unit} {}", unready_text(copy)?))),
+            );
+        } else if wake.is_none() {
+            return Err(Failure::new("timed out waiting for the health checks: no response from the store"));
+        }
+        tokio::select! {
+            () = live.changed() => {}
+            () = sleep_until(wake.unwrap_or(now)), if wake.is_some() => {}
+            _ = tokio::signal::ctrl_c() => return Err(interrupted(units.iter())),
+        }
+    };
+    lines.clear();
+    for unit in &units {
+        let own = new_copies(before, &view, unit);
+        if !own.is_empty() && own.iter().all(|(_, copy)| unready_text(copy).is_none()) {
+            outln!("{unit}: healthy");
+        }
+    }
+    report_failures(settings, &view, copies).await
+}
+
+fn unready_text(readiness: &Readiness) -> Option<&str> {
+    match readiness {
+        Readiness::Ready { .. } => None,
+        Readiness::WarmingUp(text) | Readiness::Pending(text) | Readiness::Failed(text) => Some(text),
+    }
+}
+
+async fn report_failures(
+    settings: &ClientSettings,
+    view: &ClusterView,
+    copies: JudgedCopies,
+) -> Result<(), Failure> {
+    let mut failures = Vec::new();
+    for (copy, readiness) in copies {
+        let Some(text) = unready_text(&readiness) else { continue };
+        let label = if matches!(readiness, Readiness::Failed(_)) { "" } else { "timed out: " };
+        let mut message = format!("{label}{} {text}", copy.0);
+        if failures.len() < MAX_LOG_EXCERPTS {
+            let agents =
+                AgentClient::new(settings, &view.machines, this_machine::machine_id_or_local(None).ok())?;
+            message += &format!("; {}", read_last_lines(&agents, view, copy, None).await);
+        }
+        failures.push(Failure::new(message));
+    }
+    combine_failures(failures)
+}
