@@ -41,6 +41,7 @@ const GUIDES: &[Topic] = topics! { "guides/":
     "dead-man-switch",
     "failure-messages",
     "application",
+    "restic",
     "patch-and-reboot",
     "floating-address",
     "load-balancer",

@@ -14,10 +14,10 @@ use crate::common::receiver::Receiver;
 use crate::patching::Repository;
 
 /// Time after which a command counts as hung, or a query's result as final.
-const STEP_TIMEOUT: Duration = Duration::from_secs(600);
+pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(600);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-const SERVICE_GUIDES: [&str; 11] = [
+const SERVICE_GUIDES: [&str; 12] = [
     "follow-a-key",
     "standby",
     "dead-man-switch",
@@ -28,6 +28,7 @@ const SERVICE_GUIDES: [&str; 11] = [
     "deploy-from-git",
     "image-updates",
     "application",
+    "restic",
     "dashboard-proxy",
 ];
 const MACHINE_GUIDES: [&str; 3] = ["production", "patch-and-reboot", "dead-machine"];
