@@ -4,6 +4,7 @@ use std::fs::File;
 
 use crate::common::TIMEOUT;
 use crate::common::lab::{Lab, Machine, binary, expect_success, wait_for};
+use crate::documentation::follow_readme;
 
 const INIT: &str = "muster init --dns root@m1 root@m2 admin@m3";
 
@@ -51,7 +52,7 @@ fn boot(servers: usize) -> Lab {
             &format!(
                 "useradd -m -s /bin/bash admin; echo 'admin ALL=NOPASSWD: ALL' >/etc/sudoers.d/admin
                  for home in ~root ~admin; do mkdir -p $home/.ssh; echo '{key}' >$home/.ssh/authorized_keys; done
-                 sed -i '1i echo Welcome' ~admin/.bashrc; systemctl start ssh"
+                 sed -i '1i echo Welcome' ~admin/.bashrc; systemctl enable --now ssh"
             ),
         );
     }
@@ -184,10 +185,18 @@ fn exec_enters_a_unit(lab: &Lab, workstation: Machine<'_>) {
 }
 
 #[test]
-fn a_workstation_makes_and_uses_a_cluster() {
+fn a_workstation_makes_a_cluster_as_the_readme_says() {
+    let lab = boot(3);
+    let workstation = lab.machine(4);
+    step!(all_obstacles_are_reported_before_any_change(&lab, workstation));
+    step!(follow_readme(&lab, 4));
+}
+
+#[test]
+#[ignore = "takes minutes; tests/run --long runs it"]
+fn long_a_workstation_continues_a_setup_and_enters_units() {
     let lab = boot(4);
     let workstation = lab.machine(5);
-    step!(all_obstacles_are_reported_before_any_change(&lab, workstation));
     step!(a_failed_setup_continues(&lab, workstation));
     step!(other_clusters_are_refused(&lab, workstation));
     step!(names_resolve_with_and_without_resolved(&lab, workstation));

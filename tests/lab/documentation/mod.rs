@@ -137,7 +137,11 @@ struct Shell {
 
 impl Shell {
     fn start(lab: &Lab, machine: usize) -> Self {
-        let mut command = lab.machine(machine).command(&["bash", "-c", "cd /root && exec 2>&1 && exec bash"]);
+        Self::run_as(lab, machine, &["bash", "-c", "cd /root && exec 2>&1 && exec bash"])
+    }
+
+    fn run_as(lab: &Lab, machine: usize, shell: &[&str]) -> Self {
+        let mut command = lab.machine(machine).command(shell);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("a shell");
         let (stdin, output) = (child.stdin.take().expect("keys"), child.stdout.take().expect("output"));
         let actual = Arc::new(Mutex::new(Vec::new()));
@@ -378,6 +382,25 @@ fn assert_no_mismatches(mismatches: &[String]) {
         mismatches.len(),
         mismatches.join("\n\n")
     );
+}
+
+/// Follows the README as the user ann of the `workstation`. Each command must succeed, and print no undocumented line.
+pub fn follow_readme(lab: &Lab, workstation: usize) {
+    let (mut shells, started) = (BTreeMap::new(), Instant::now());
+    for step in read_steps("README.md") {
+        let shell = shells.entry(step.machine).or_insert_with(|| match step.machine {
+            Some(machine) => Shell::start(lab, machine),
+            None => Shell::run_as(lab, workstation, &["runuser", "-l", "ann", "-c", "exec 2>&1; exec bash"]),
+        });
+        let (output, status) = shell.run(&step.command, guides::STEP_TIMEOUT, |_| false);
+        println!("$ {}    (ended after {:.1?})\n{}", step.command, started.elapsed(), output.join("\n"));
+        assert_eq!(
+            (status, differences(&step.expected, &output)),
+            (Some(0), Vec::new()),
+            "README.md:{}",
+            step.line
+        );
+    }
 }
 
 #[test]
