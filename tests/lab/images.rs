@@ -40,7 +40,16 @@ pub fn only_pulled_images_go_with_their_unit(machine: Machine<'_>) {
     publish(machine, "theirs", "theirs");
     let theirs = machine.ok(&[&format!("podman pull -q {REPOSITORY}:theirs")]);
     write_container(machine, "theirs");
-    machine.ok(&["muster unit start --replace /root/site.container && muster unit destroy site"]);
+    machine.ok(&["muster unit start --replace /root/site.container"]);
+    // The removal of another unit's image shows that the agent has also judged that of the first revision.
+    publish(machine, "brief", "brief");
+    machine.ok(&["sed s/:theirs/:brief/ /root/site.container >/root/brief.container &&
+        muster unit start /root/brief.container && muster unit destroy brief"]);
+    let has_tag =
+        |tag: &str| machine.succeeds(&["podman", "image", "exists", &format!("{REPOSITORY}:{tag}")]);
+    wait_for("the removal", TIMEOUT, || !has_tag("brief"));
+    assert!(has_tag("1"));
+    machine.ok(&["muster unit destroy site"]);
     wait_for("the removal", TIMEOUT, || image_count(machine) == 1);
     assert!(machine.succeeds(&["podman", "image", "exists", &theirs]));
 }

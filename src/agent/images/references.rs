@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use muster_client::Client;
 use muster_model::images::{self, IMAGES_DIR, ImageDigests};
-use muster_model::records::unit::UnitRecord;
+use muster_model::records::unit::{UnitRecord, UnitRevision};
 use muster_model::unitfile::{self, image::TaggedImage};
-use muster_model::{UNITS_DIR, parse_unit_key, unit_file_key};
+use muster_model::{UNITS_DIR, parse_unit_key};
+use muster_ops::{self as ops, OpsError};
 
 use super::ledger::ImageName;
 
@@ -63,14 +64,14 @@ impl ReferenceReader {
             let recorded: ImageDigests = recorded
                 .map_or(Ok(ImageDigests::default()), |file| serde_json::from_str(&file.value))
                 .map_err(|error| unreadable(digests_key.path(), &error))?;
-            let kept = record.history.iter().map(|revision| &revision.hash);
-            for hash in kept.chain(record.file_hashes_in_use()) {
+            for UnitRevision { revision, hash, .. } in &ops::revisions(&record) {
                 if !self.texts.contains_key(hash) {
-                    let key = unit_file_key(hash);
-                    let text =
-                        self.client.read_value(&key).await.map_err(|error| unreadable(&key, &error))?;
-                    let Some(text) = text else { continue };
-                    self.texts.insert(hash.clone(), NamedImages::parse(&text.value));
+                    match ops::read_revision(&self.client, &unit, &record, *revision).await {
+                        Ok(text) => self.texts.insert(hash.clone(), NamedImages::parse(&text)),
+                        // No rollback can return to a revision whose text was erased.
+                        Err(OpsError::Corrupt(_)) if *hash != record.hash => continue,
+                        Err(error) => return Err(unreadable(key, &error)),
+                    };
                 }
                 let NamedImages { names, tagged } = &self.texts[hash];
                 let pinned = tagged
