@@ -8,7 +8,8 @@ use muster_base::ids::{MachineId, UnitName};
 use muster_client::{AgentClient, Client};
 use muster_config::ClientSettings;
 use muster_model::options::heartbeat;
-use muster_ops::folder::{ApplyAction, ApplyPlan, ApplyStep, UnitFolder};
+use muster_model::replicas;
+use muster_ops::folder::{ApplyAction, ApplyPlan, ApplyStep, FolderFile, UnitFolder};
 use muster_status::logs::read_last_lines;
 use muster_status::readiness::{Readiness, new_copies};
 use muster_status::{ALL_RECORDS, ClusterView, LiveClusterView};
@@ -31,8 +32,16 @@ type JudgedCopies = Vec<((UnitName, MachineId), Readiness)>;
 /// Returns the changed units that have `HealthCheck=`. An update in steps has waited for the checks already.
 pub(super) fn checked_units(plan: &ApplyPlan, folder: &UnitFolder) -> Vec<UnitName> {
     let is_checked = |unit: &UnitName| {
-        let options = folder.files.get(unit).map(|file| heartbeat::parse_options(unit, &file.parsed.text));
-        matches!(options, Some(Ok(Some(options))) if !options.checks.is_empty())
+        // A template's options are valid only with an instance in place of `%i`.
+        let instance = replicas::instance_names(unit, 1).find(|_| unit.is_template());
+        let parse = |file: &FolderFile| {
+            heartbeat::parse_options(instance.as_ref().unwrap_or(unit), &file.parsed.text)
+        };
+        folder
+            .files
+            .get(unit)
+            .and_then(|file| parse(file).transpose())
+            .is_some_and(|options| !options.is_ok_and(|options| options.checks.is_empty()))
     };
     let is_stepwise = |step: &&ApplyStep| {
         step.action == ApplyAction::Update
