@@ -11,6 +11,7 @@ use muster_model::unitfile::trigger::parse_missing_target;
 use crate::ClusterView;
 use crate::conditions::wait_after_request;
 use crate::job_status::{is_job, job_start_text, job_state};
+use crate::logs::is_from_podman;
 
 /// Length of a `MachineOf=` chain that is followed. The limit also ends a cycle.
 const MAX_TARGET_DEPTH: usize = 4;
@@ -230,7 +231,11 @@ fn failure_text(state: &UnitState) -> String {
         ("signal" | "core-dump", Some(signal)) => format!("{}, signal {signal}", state.result),
         _ => state.result.clone(),
     };
-    state.log.iter().fold(status, |text, line| format!("{text}\n    {line}"))
+    state
+        .log
+        .iter()
+        .filter(|line| !is_from_podman(line))
+        .fold(status, |text, line| format!("{text}\n    {line}"))
 }
 
 fn unit_load_status(view: &ClusterView, unit: &UnitName, generation: u64) -> UnitOperationStatus {

@@ -71,12 +71,14 @@ pub async fn read_last_lines(
     LogExcerpt { machine_name: view.machine_name(&machine), unit, machine, lines, error }
 }
 
+/// Returns whether a line is one of podman's events, or the id of a new container.
+pub(crate) fn is_from_podman(line: &str) -> bool {
+    line.contains(" m=+") || line.len() == 64 && line.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
 /// Omits what precedes the last stop, systemd's messages, podman's events and ids, and the repeats of a crash loop.
 fn program_output(entries: &[JournalEntry]) -> Vec<String> {
     let is_from_systemd = |entry: &JournalEntry| entry.pid == "1";
-    let is_from_podman = |text: &str| {
-        text.contains(" m=+") || text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
-    };
     let is_output = |entry: &JournalEntry| !is_from_systemd(entry) && !is_from_podman(&entry.message);
     let is_stop = |entry: &JournalEntry| is_from_systemd(entry) && entry.message.starts_with("Stopped ");
     let is_restart =

@@ -10,6 +10,7 @@ pub use crate::log_entry::JournalEntry;
 pub use entry::{TimestampStyle, format_entry};
 pub use follow::{FollowEvent, JournalFollowers};
 pub use history::{JournalHistory, read_history};
+pub(crate) use last_lines::is_from_podman;
 pub use last_lines::{LogExcerpt, read_last_lines};
 pub use time::parse_time;
 
