@@ -31,9 +31,9 @@ fn write_service(machine: Machine<'_>, path: &str, script: &str, more: &str) {
 }
 
 fn apply_waits_for_the_first_check(machine: Machine<'_>) {
-    let check = "[X-Muster]\nHeartbeat=yes\nHealthCheck=http://127.0.0.1:8000/hostname";
+    let check = "[X-Muster]\nHeartbeat=yes\nReplicas=1\nHealthCheck=http://127.0.0.1:800%i/hostname";
     let apply = |script: &str, options: &str| {
-        write_service(machine, "units/web.service", script, &format!("{check}\n{options}"));
+        write_service(machine, "units/web@.service", script, &format!("{check}\n{options}"));
         let (status, output) = run(machine, "muster apply units");
         println!("{output}");
         (status, output)
@@ -44,10 +44,10 @@ fn apply_waits_for_the_first_check(machine: Machine<'_>) {
         status == 1 && output.contains("fails its health check") && output.contains("a miracle"),
         "{output}"
     );
-    let (status, output) = apply("sleep 1; exec busybox httpd -f -p 8000 -h /etc", "");
-    assert!(status == 0 && output.contains("web.service: healthy"), "{output}");
-    machine.ok(&["muster unit destroy web && systemd-run busybox httpd -f -p 8000 -h /etc"]);
-    let (status, output) = apply("sleep 0.3; exec busybox httpd -f -p 8000", "");
+    let (status, output) = apply("sleep 1; exec busybox httpd -f -p 8001 -h /etc", "");
+    assert!(status == 0 && output.contains("web@.service: healthy"), "{output}");
+    machine.ok(&["muster unit destroy web@ && systemd-run busybox httpd -f -p 8001 -h /etc"]);
+    let (status, output) = apply("sleep 0.3; exec busybox httpd -f -p 8001", "");
     assert!(status == 1 && output.contains("Address already in use"), "{output}");
 }
 
@@ -64,7 +64,7 @@ fn why_shows_the_line_that_failed_an_update(machine: Machine<'_>) {
     machine.ok(&["muster unit start /root/app@.service"]);
     write_service(machine, "app@.service", "echo unknown directive; exit 1", options);
     assert_eq!(run(machine, "muster unit start --replace ./app@.service").0, 1);
-    let why = wait_for_words(machine, "muster why app@", &["    unknown directive"]);
+    let why = wait_for_words(machine, "muster why app", &["    unknown directive"]);
     assert!(
         why.starts_with("app@.service: update to revision 2 failed and was reverted")
             && !why.contains("serving")

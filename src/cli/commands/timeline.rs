@@ -207,7 +207,9 @@ impl WhyArgs {
             let mut statuses = read_statuses(reader.client(), Some(&self.name)).await.unwrap_or_default();
             let name = self.name.parse::<HeartbeatName>().ok().map(|name| name.canonical());
             let expected = statuses.extract_if(.., |it| Some(&it.name) == name.as_ref()).next();
-            if let Ok(unit) = unit_name(&self.name) {
+            for unit in
+                [&self.name, &format!("{}@", self.name)].into_iter().filter_map(|name| unit_name(name).ok())
+            {
                 let mut explanation = explain(ExplanationSubject::Unit(unit.to_string())).await?;
                 if explanation.history.state.is_some() {
                     explanation
