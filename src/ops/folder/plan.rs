@@ -412,8 +412,8 @@ fn has_exited_by_itself(unit: &UnitName, state: &UnitState) -> bool {
         && state.error.is_empty()
 }
 
-/// Returns a note for the plan if a unit's file is unchanged, but the unit has failed or exited, or its rolling update is
-/// incomplete.
+/// Returns a note for the plan if a unit's file is unchanged, but the unit is unhealthy, has failed or exited, or its
+/// rolling update is incomplete.
 fn unchanged_unit_note(view: &ClusterView, unit: &UnitName) -> Option<String> {
     if let Some(update) = UpdateStatus::latest(view, unit).filter(|update| update.state != UpdateState::Done)
     {
@@ -421,6 +421,9 @@ fn unchanged_unit_note(view: &ClusterView, unit: &UnitName) -> Option<String> {
     }
     let units = replicas_or_self(view, unit);
     let mut states = units.iter().filter_map(|unit| view.states.get(unit)).flatten();
+    if let Some((id, _)) = states.clone().find(|(_, state)| state.unhealthy_check().is_some()) {
+        return Some(format!("unhealthy on {}; see `muster unit status {unit}`", view.machine_name(id)));
+    }
     let Some((id, _)) = states.find(|(_, state)| state.active.is_failed()) else {
         let id = machine_with_inactive_copy(view, unit, true)?;
         return Some(format!(
