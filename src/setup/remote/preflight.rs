@@ -165,6 +165,8 @@ fn network_obstacles(machine: &Candidate, is_member: bool) -> Vec<String> {
     let address = host.as_ref().and_then(|host| host.trim_matches(['[', ']']).parse::<IpAddr>().ok());
     if host.is_none() {
         texts.push("ssh arrives at no address that other machines can reach; pass --listen".into());
+    } else if let Some(address) = address.filter(IpAddr::is_loopback) {
+        texts.push(format!("--listen: other machines cannot reach {address}"));
     } else if let Some(address) =
         address.filter(|it| !facts.addresses.is_empty() && !facts.addresses.contains(it))
     {
@@ -275,7 +277,7 @@ mod tests {
             (|it| it.facts.config_header = Some("[store]".into()), "muster.toml is not from"),
             (|it| it.host = Some("10.9.9.9".into()), "not one of its addresses"),
         ];
-        let others: [(Fault, &str); 11] = [
+        let others: [(Fault, &str); 12] = [
             (|it| it.facts.are_daemons_running = true, "uses another store"),
             (|it| it.facts.systemd_version = None, "not booted with systemd"),
             (|it| it.facts.has_dbus = false, "D-Bus"),
@@ -286,6 +288,7 @@ mod tests {
             (|it| it.facts.authorities = vec![Fingerprint([2; 32])], "another cluster"),
             (|it| it.facts.muster_version = Some("0.3.0".into()), "has no --dns"),
             (|it| it.host = None, "pass --listen"),
+            (|it| it.host = Some("127.0.0.1".into()), "cannot reach 127.0.0.1"),
             (|it| (it.facts, it.host) = (bare(1).facts, bare(1).host), "same machine as root@m1"),
         ];
         assert_eq!(obstacles(|_| {}), [""; 0]);
