@@ -92,6 +92,10 @@ fn elide_middle(cell: &str, width: usize) -> String {
     if cell.width() <= width {
         return cell.into();
     }
+    // The address matters more than the usual scheme.
+    if cell.contains("https://") {
+        return elide_middle(&cell.replace("https://", ""), width);
+    }
     let (begin, end) = ((width - 1) / 2, width - 1 - (width - 1) / 2);
     let (head, tail) = (fitting_bytes(cell.chars(), begin), fitting_bytes(cell.chars().rev(), end));
     format!("{}…{}", &cell[..head], &cell[cell.len() - tail..])
@@ -188,6 +192,7 @@ mod tests {
         let render =
             |width| render_lines(&["A", "B", "C"], &[row.map(String::from).to_vec()], Some(width)).concat();
         assert!(render(59).contains(row[1]) && !render(58).contains(row[1]), "{}", render(59));
+        assert!(render(52).contains("  10.77.0.11:2379  "), "{}", render(52));
         assert!(render(58).lines().all(|line| line.width() <= 58));
     }
 
