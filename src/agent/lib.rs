@@ -137,12 +137,12 @@ async fn run_services(
     let sender = UnitHeartbeatSender::new(&context, settings, directory.clone(), published.clone(), losses);
     let adopted = AdoptedUnitObserver::new(&context, info.since.clone(), ttl);
     let mut driver = UnitDriver::new(context).await?;
-    let (me, store_status) = (info.id.clone(), Arc::clone(&reachability));
+    let (machine_id, store_status) = (info.id.clone(), Arc::clone(&reachability));
     let presence = MachinePresence::new(&client, info, settings, &reachability, epoch, published, registered);
     report_ready();
     let engine = settings.may_run_scheduler.then(|| Scheduler {
         client,
-        machine_id: me,
+        machine_id,
         lease_ttl: settings.lease_ttl,
         rebalance_interval: settings.rebalance_interval,
         reachability,
@@ -162,9 +162,8 @@ async fn run_services(
         let units = Box::pin(driver.run(shutdown.clone()));
         tokio::join!(units, Box::pin(executor.run(shutdown.clone())), scheduling);
     };
-    let keep_presence =
-        shut_down_after(Box::pin(presence.run(directory, events, shutdown.clone())), &shutdown);
-    Ok(sender.run_until(adopted, Box::pin(async { tokio::join!(keep_presence, work) })).await.0?)
+    let presence = shut_down_after(Box::pin(presence.run(directory, events, shutdown.clone())), &shutdown);
+    Ok(sender.run_until(adopted, Box::pin(async { tokio::join!(presence, work) })).await.0?)
 }
 
 /// Stops the agent's other services when `service` ends.

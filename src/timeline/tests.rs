@@ -75,7 +75,9 @@ impl Scenario {
     fn set_as(&mut self, user: &str, key: &str, mut value: Value) -> &mut Self {
         // An incomplete record would give the event of an invalid one.
         let required = match key.split('/').collect::<Vec<_>>()[..] {
-            ["machines", id, "info"] => json!({"id": id, "hostname": "", "boot_id": ""}),
+            ["machines", id, "info"] => {
+                json!({"id": id, "hostname": "", "boot_id": self.entries.len().to_string()})
+            }
             ["machines", _, "units", _] => json!({"load": "loaded", "sub": "", "generation": 0}),
             ["units", _] => json!({"options": {}}),
             ["schedule", _] => json!({"generation": 0, "since": ""}),
@@ -215,7 +217,8 @@ fn machine_lost() {
     let moved = "web.service moved from m2 to m3: m2 is absent; least loaded (0)";
     assert_eq!(scenario.explain_lines(WEB), ["web.service runs on m3", moved, lost]);
     assert_eq!(scenario.explain_lines("m2")[..2], UNANNOUNCED_LOSS);
-    assert_eq!(scenario.boot("m2").explain_lines("m2"), ["m2 is up", "m2 came online", lost]);
+    let back = "m2 came online after a new boot; it had announced no shutdown, as in a power loss or crash";
+    assert_eq!(scenario.boot("m2").explain_lines("m2"), ["m2 is up", back, lost]);
 }
 
 #[test]
@@ -246,7 +249,7 @@ fn reboot_asked_for_by_a_user() {
         .remove("delete", &format!("reboot/default/holders/{}", id("m2")));
     assert_eq!(
         scenario.explain_lines("m2"),
-        ["m2 is up", "m2 came online", REBOOT_CAUSES[0], REBOOT_CAUSES[1]]
+        ["m2 is up", "m2 came online after a new boot", REBOOT_CAUSES[0], REBOOT_CAUSES[1]]
     );
     let events = scenario.events();
     assert!(events.iter().any(|event| event.text == "m2 took the reboot lock (holders: m2)"));

@@ -83,6 +83,28 @@ fn all_obstacles_are_reported_before_any_change(lab: &Lab, workstation: Machine<
     expect(workstation, "test -e .config", 1, &[]);
 }
 
+/// The machine's own programs are replaced, because a container has the kernel and the clock of its host.
+fn other_systems_are_obstacles(lab: &Lab, workstation: Machine<'_>) {
+    let (first, second) = (lab.machine(1), lab.machine(2));
+    for (program, script) in [
+        ("uname", "[ $1 = -m ] && echo riscv64 || /usr/bin/uname $1"),
+        ("getconf", "echo glibc 2.17"),
+        ("systemctl", "echo systemd 239"),
+        ("date", "/usr/bin/date -d -1hour $1"),
+    ] {
+        second.write(&format!("/usr/local/bin/{program}"), &format!("#!/bin/sh\n{script}"));
+    }
+    let id = shell(first, "cat /etc/machine-id");
+    shell(
+        second,
+        &format!("chmod +x /usr/local/bin/*; echo {id} >/run/id; mount --bind /run/id /etc/machine-id"),
+    );
+    expect(workstation, INIT, 1, &["riscv64", "systemd 239", "s behind", "same machine ID as root@m1"]);
+    shell(second, "rm /usr/local/bin/uname");
+    expect(workstation, INIT, 1, &["glibc 2.17"]);
+    shell(second, "cd /usr/local/bin; rm getconf systemctl date; umount /etc/machine-id");
+}
+
 fn a_failed_setup_continues(lab: &Lab, workstation: Machine<'_>) {
     shell(
         lab.machine(2),
@@ -158,7 +180,7 @@ fn global_name_servers_stay_in_use(machine: Machine<'_>) {
         "systemctl restart systemd-resolved; muster dns enable; systemctl restart systemd-resolved",
     );
     assert!(machine.succeeds(&["getent", "hosts", "m1.machine.muster"]));
-    assert!(shell(machine, "resolvectl dns").starts_with("Global: 127.0.0.9\n"));
+    assert!(shell(machine, "resolvectl domain").contains("(muster-dns): ~muster"));
     assert!(!shell(machine, "muster dns disable; ip link").contains("muster-dns"));
 }
 
@@ -197,6 +219,7 @@ fn a_workstation_makes_a_cluster_as_the_readme_says() {
 fn long_a_workstation_continues_a_setup_and_enters_units() {
     let lab = boot(4);
     let workstation = lab.machine(5);
+    step!(other_systems_are_obstacles(&lab, workstation));
     step!(a_failed_setup_continues(&lab, workstation));
     step!(other_clusters_are_refused(&lab, workstation));
     step!(names_resolve_with_and_without_resolved(&lab, workstation));

@@ -231,6 +231,9 @@ mod privileged {
         wait_for("the advice of status", TIMEOUT, || {
             node.muster(&["status"]).contains("set store.election_timeout = 1000")
         });
+        wait_for("the event", TIMEOUT, || {
+            node.muster(&["timeline"]).contains("exceeds the election timeout: ")
+        });
         assert!(node.log().contains("raise store.election_timeout"), "{}", node.log());
     }
 
