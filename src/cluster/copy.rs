@@ -1,7 +1,7 @@
 //! The one definition of a healthy copy. A *copy* is a unit on one machine.
 //!
-//! [`CopyStatus`] states facts. Budgets, updates, conditions, moves, reboots and problems each match on it, with their own
-//! policy and timers.
+//! [`CopyStatus`] states facts. Budgets, updates, conditions, moves, reboots, problems and views each match on it, with
+//! their own policy and timers.
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_model::ActiveState;
@@ -108,6 +108,15 @@ impl Health {
         }
     }
 
+    pub fn has_failed(self) -> bool {
+        matches!(self, Self::Down(DownCause::Refused | DownCause::Failed | DownCause::Restarting))
+    }
+
+    /// Returns the health that a report shows by itself, whatever has become of its agent and its heartbeat.
+    pub fn of_report(state: &UnitState) -> Self {
+        Self::of_state(state, state.failing_check.is_some())
+    }
+
     /// Returns the words that follow the copy's name in a message.
     pub fn description(self) -> &'static str {
         match self {
@@ -131,7 +140,10 @@ impl Health {
         if info.is_none_or(|info| info.agent_stopped || info.registering) {
             return Self::Unknown;
         }
-        let Some(state) = state else { return Self::Starting(StartStage::Activating) };
+        state.map_or(Self::Starting(StartStage::Activating), |state| Self::of_state(state, lacks_heartbeat))
+    }
+
+    fn of_state(state: &UnitState, lacks_heartbeat: bool) -> Self {
         match state.active {
             _ if state.active.is_running() => match &state.failing_check {
                 _ if state.unhealthy_check().is_some() || state.heartbeat_lost_at.is_some() => {
@@ -167,6 +179,11 @@ impl CopyStatus {
     /// Returns whether the copy serves, and has not been told to leave service discovery.
     pub fn is_in_service(&self) -> bool {
         self.health.is_serving() && !self.is_withdrawn
+    }
+
+    /// Returns whether the copy counts in a figure such as "2 of 3 healthy".
+    pub fn is_healthy(&self) -> bool {
+        self.is_in_service() || self.health == Health::Finished
     }
 }
 

@@ -39,10 +39,8 @@ impl ClusterRowBuilder {
     /// jobs, and of units that wait for a condition or a heartbeat, or have a problem.
     pub(crate) fn changed_rows(&mut self, update: ViewUpdate, is_timer_due: bool) -> Option<ClusterRows> {
         let ViewUpdate { view, changes, affected_units: mut units } = update;
-        // On an agent of version 0.2, only a missing heartbeat shows that a unit is unhealthy.
-        let is_old_agent = |id: &MachineId| view.machines.get(id).is_some_and(|info| !info.reports_health());
-        let old_beats = changes.heartbeats.iter().filter(|(_, id)| is_old_agent(id));
-        units.extend(old_beats.filter_map(|(name, _)| name.as_str().parse::<UnitName>().ok()));
+        units
+            .extend(changes.heartbeats.iter().filter_map(|(name, _)| name.as_str().parse::<UnitName>().ok()));
         if !changes.has_reloaded
             && !is_timer_due
             && units.is_empty()
@@ -66,6 +64,9 @@ impl ClusterRowBuilder {
             units.extend(self.units.keys().filter(|unit| unit.as_str().starts_with(prefix)).cloned());
         }
         if is_timer_due {
+            // On an agent of version 0.2, only a missing heartbeat shows that a unit is unhealthy.
+            let is_old_agent =
+                |id: &MachineId| view.machines.get(id).is_some_and(|info| !info.reports_health());
             let on_old_agents = view.states.iter().filter(|(_, states)| states.keys().any(is_old_agent));
             units.extend(on_old_agents.map(|(unit, _)| unit.clone()));
             let with_conditions = view.units.iter().filter(|(_, it)| it.options.conditions.is_some());

@@ -6,9 +6,10 @@ use serde::Serialize;
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::MemberStatuses;
+use muster_cluster::Health;
 use muster_model::options::resources::ResourceAmounts;
 use muster_model::records::machine::effective_metadata;
-use muster_model::records::unit::{DesiredUnitState, UnitState};
+use muster_model::records::unit::DesiredUnitState;
 use muster_model::{RecordTime, replicas};
 use muster_reboot::overview::{MachineRebootStatus, RebootGroupStatus};
 use muster_reboot::patch::summary::PatchSummary;
@@ -141,13 +142,14 @@ pub(crate) fn unit_row(view: &ClusterView, id: String, row: UnitRow, attention: 
         && conditions.is_some_and(|it| it.waits_for.is_some())
         && row.state.as_ref().is_none_or(|state| state.active.is_inactive());
     let state = if is_waiting { "waiting" } else { row.state_word() }.to_string();
-    let is_working = match is_job(view, &row.unit) {
-        true => is_healthy_job(view, &row.unit),
-        false => {
-            let is_ready =
-                |it: &UnitState| it.finished || it.active.is_running() && it.failing_check.is_none();
-            row.state.as_ref().is_some_and(is_ready) || view.is_finished(&row.unit)
+    let is_working = match (&row.machine, &row.state) {
+        _ if is_job(view, &row.unit) => is_healthy_job(view, &row.unit),
+        _ if view.is_finished(&row.unit) => true,
+        (_, Some(state)) if row.adopted => {
+            matches!(Health::of_report(state), Health::Serving { .. } | Health::Finished)
         }
+        (Some(id), _) => view.snapshot.copy_status(&row.unit, id, view.units.get(&row.unit)).is_healthy(),
+        (None, _) => false,
     };
     let update = UpdateStatus::latest(view, &row.unit);
     let (active, sub, since) =
@@ -228,4 +230,43 @@ pub(crate) fn reboot_rows(groups: Vec<RebootGroupStatus>) -> Table<RebootGroupRo
         (group.group, row)
     };
     groups.into_iter().map(row).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use muster_cluster::Snapshot;
+
+    use super::*;
+
+    #[test]
+    fn a_copy_is_healthy_only_with_its_heartbeat_and_until_it_is_withdrawn() {
+        let is_healthy = |has_beat: bool, is_withdrawn: bool| {
+            let records = [
+                ("machines/m1/info", json!({"id": "m1", "hostname": "m1", "boot_id": "b"})),
+                (
+                    "units/a.service",
+                    json!({"hash": "h", "options": {"heartbeat": true}, "desired": "launched", "generation": 1}),
+                ),
+                (
+                    "machines/m1/units/a.service",
+                    json!({"load": "loaded", "active": "active", "sub": "running", "generation": 1, "withdrawn": is_withdrawn}),
+                ),
+                (
+                    "machines/m1/beats/a.service",
+                    json!({"since": "2030-01-01T00:00:00Z", "ttl": 10, "source": "agent"}),
+                ),
+            ];
+            let stored = records.iter().take(3 + usize::from(has_beat));
+            let view = ClusterView::new(Snapshot::from_values(
+                stored.map(|(key, value)| (format!("/muster/{key}"), value)),
+            ));
+            unit_row(&view, String::new(), muster_status::unit_rows(&view, false).remove(0), false).healthy
+        };
+        assert_eq!(
+            [is_healthy(true, false), is_healthy(false, false), is_healthy(true, true)],
+            [true, false, false]
+        );
+    }
 }

@@ -2,7 +2,7 @@
 
 use muster_base::ids::{SecretName, UnitName};
 use muster_client::{Client, ClientError};
-use muster_cluster::MachineLookup;
+use muster_cluster::{Health, MachineLookup};
 use muster_model::records::secret::{
     SecretRecord, SecretSelection, SetSecretRequest, SetSecretResponse, is_reserved, record_key,
     versions_in_use,
@@ -174,9 +174,12 @@ fn plan_step(view: &ClusterView, unit: &UnitName, record: &UnitRecord, name: &Se
     let Some((status, request)) = status.zip(record.update.as_ref()) else {
         let should_run = record.desired == DesiredUnitState::Launched && !record.options.job.is_scheduled();
         let copies = replicas::copies(unit, Some(record), |it| view.is_stored(it));
-        let states = || copies.iter().filter_map(|it| view.states.get(it)).flat_map(|it| it.values());
-        let has_finished = copies.iter().any(|it| view.is_finished(it)) || states().any(|it| it.finished);
-        let has_failed = states().any(|it| it.active.is_failed() || it.sub.starts_with("auto-restart"));
+        let states =
+            copies.iter().filter_map(|copy| view.states.get(copy)).flat_map(|states| states.values());
+        let healths = Vec::from_iter(states.map(Health::of_report));
+        let has_finished =
+            copies.iter().any(|copy| view.is_finished(copy)) || healths.contains(&Health::Finished);
+        let has_failed = healths.iter().any(|health| health.has_failed());
         return match is_outdated(pinned) {
             true if should_run && has_finished => SecretStep::Rerun { revision: current_revision(record) },
             true => current,

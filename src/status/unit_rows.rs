@@ -6,6 +6,7 @@ use serde::Serialize;
 
 use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
+use muster_cluster::{Health, StartStage};
 use muster_model::ActiveState;
 use muster_model::records::adoption::AdoptedUnit;
 use muster_model::records::unit::{DesiredUnitState, UnitRecord, UnitState};
@@ -64,7 +65,9 @@ impl UnitRow {
             (Some(ProblemKind::UnitUnhealthy), _) => "unhealthy",
             (Some(ProblemKind::UnitRestarting), _) => "restarting",
             (_, None) => "pending",
-            (_, Some(state)) if state.active.is_running() && state.failing_check.is_some() => "starting",
+            (_, Some(state)) if Health::of_report(state) == Health::Starting(StartStage::WarmingUp) => {
+                "starting"
+            }
             (_, Some(state)) => state.active.as_str(),
         }
     }

@@ -134,8 +134,10 @@ impl UpdateStatus {
             UpdatePhase::Failed => UpdateState::Failed,
         };
         let copies = copy_states(view, template);
-        let is_updated =
-            |state: &UnitState| state.hash == record.hash && (state.active.is_running() || state.finished);
+        let is_updated = |state: &UnitState| {
+            let health = Health::of_report(state);
+            state.hash == record.hash && (health.is_active() || health == Health::Finished)
+        };
         Some(Self {
             unit: template.clone(),
             id: request.id,

@@ -307,13 +307,15 @@ impl<'a> ConditionFacts<'a> {
         let is_left_running = placement
             .is_some_and(|it| it.machine.is_none() || it.is_waiting() && !it.is_stopped_by_condition());
         let activity = |(id, state): (&MachineId, &UnitState)| {
-            if state.active.is_stopped() || state.active.is_starting() || state.active.is_stopping() {
-                return Some(false);
+            match Health::of_report(state) {
+                Health::Unknown => return None,
+                health if !health.is_active() => return Some(false),
+                _ => {}
             }
             // Without a process, the state is that of an earlier run with `RemainAfterExit=`.
             let is_current = runs_wanted_file(record, state) && state.unit_generation >= record.generation
                 || is_left_running && state.main_pid.is_some();
-            (state.active.is_running() && is_current && !self.has_no_agent(id)).then_some(true)
+            (is_current && !self.has_no_agent(id)).then_some(true)
         };
         self.states_of(unit).map(activity).collect()
     }
