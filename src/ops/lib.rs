@@ -5,7 +5,7 @@
 //! - [`MachineChange`] changes a machine's settings, and [`removal`] deletes what a lost machine has left.
 //! - [`adoption`], [`budget`] and [`run`] change adopted units, disruption budgets and `muster run` commands.
 //! - [`notify`] and [`expectation`] change notification channels, mutes and expected heartbeats.
-//! - [`UpdateChange`] pauses and resumes rolling updates, and [`reboot`] requests and cancels reboots.
+//! - [`UpdateChange`] pauses and resumes rolling updates, and [`reboot`] requests, cancels and pauses reboots.
 //! - [`placement`] moves a unit on request, with or without its data, and warns about the data that moves leave behind; [`left_behind`] lists it.
 //! - [`secret`] sets secrets and updates their units.
 //! - [`preview`] runs the scheduler's planner on a changed copy of the cluster state.

@@ -1,4 +1,4 @@
-//! Requests and cancels reboots. Each machine's rebootd carries out the requests in its own group.
+//! Requests, cancels and pauses reboots. Each machine's rebootd carries out the requests in its own group.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use muster_base::clock::wall_time;
 use muster_base::ids::MachineId;
 use muster_client::Client;
 use muster_model::records::reboot::{
-    RebootGroup, RebootPhase, RebootRequest, parse_group_from_key, parse_rebootd_info_key,
+    RebootGroup, RebootPause, RebootPhase, RebootRequest, parse_group_from_key, parse_rebootd_info_key,
 };
 use muster_model::{REBOOT_DIR, RecordTime};
 use muster_reboot::RebootError;
@@ -46,6 +46,39 @@ pub fn manual_request(reason: String, ignore_windows: bool) -> RebootRequest {
         via_fleetlock: false,
         patch: false,
     }
+}
+
+/// Pauses the reboots of one machine, or of the whole group for `None`. Replaces an earlier pause.
+pub async fn pause(
+    client: &Client,
+    group: &RebootGroup,
+    machine: Option<&MachineId>,
+    reason: String,
+    until: Option<RecordTime>,
+) -> Result<(), RebootError> {
+    let pause = RebootPause { since: RecordTime::new(wall_time()), reason, until };
+    pause_records(client, group, machine).await?.put_pause(machine, &pause).await
+}
+
+/// Ends a [`pause`]. Returns whether there was one.
+pub async fn resume(
+    client: &Client,
+    group: &RebootGroup,
+    machine: Option<&MachineId>,
+) -> Result<bool, RebootError> {
+    pause_records(client, group, machine).await?.remove_pause(machine).await
+}
+
+/// Refuses an unknown group, because the pause of a mistyped one would hold nothing back.
+async fn pause_records(
+    client: &Client,
+    group: &RebootGroup,
+    machine: Option<&MachineId>,
+) -> Result<RebootRecords, RebootError> {
+    if machine.is_none() {
+        RebootLock::new(client.clone(), group).require_group_exists().await?;
+    }
+    Ok(RebootRecords::new(client.clone(), group.clone()))
 }
 
 /// Whether a user may cancel a machine's reboot.

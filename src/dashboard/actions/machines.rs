@@ -1,10 +1,9 @@
 //! Actions on machines and reboots.
 
-use muster_base::clock::wall_time;
 use muster_base::ids::MachineId;
 use muster_cluster::MachineLookup;
-use muster_model::records::reboot::{RebootGroup, RebootPause};
-use muster_model::{RecordTime, machine_settings_key};
+use muster_model::machine_settings_key;
+use muster_model::records::reboot::RebootGroup;
 use muster_ops::MachineChange;
 use muster_ops::placement::drain_warnings;
 use muster_ops::preview::{PlanPreview, actions_caused_by_change, load_cluster};
@@ -146,8 +145,7 @@ pub(crate) async fn pause_reboots(
     let group = writable_group(context, &group, RebootGroup::pause_key).await?;
     let status = RebootGroupStatus::read(context.client, &group).await?;
     let change = PreparedChange::new(format!("pause the reboots of group {group}: {reason}"), async move {
-        let pause = RebootPause { since: RecordTime::new(wall_time()), reason, until: None };
-        RebootRecords::new(context.client.clone(), group).put_pause(None, &pause).await?;
+        reboot::pause(context.client, &group, None, reason, None).await?;
         Ok(Vec::new())
     });
     let is_rebooting = status.machines.iter().any(|it| it.holds_lock && it.is_pending());
@@ -166,7 +164,7 @@ pub(crate) async fn resume_reboots(
     let change = PreparedChange::new(
         format!("resume the reboots of group {group}, paused for: {reason}"),
         async move {
-            RebootRecords::new(context.client.clone(), group).remove_pause(None).await?;
+            reboot::resume(context.client, &group, None).await?;
             Ok(Vec::new())
         },
     );

@@ -9,8 +9,8 @@ use jiff::tz::TimeZone;
 use muster_base::clock::wall_time;
 use muster_client::Client;
 use muster_model::RecordTime;
-use muster_model::records::reboot::{RebootGroup, RebootPause};
-use muster_reboot::lock::RebootLock;
+use muster_model::records::reboot::RebootGroup;
+use muster_ops::reboot;
 use muster_reboot::records::RebootRecords;
 
 use super::SelectedMachines;
@@ -45,7 +45,6 @@ pub(super) struct PauseTargetArgs {
 }
 
 pub(super) async fn pause_reboots(args: Args, client: Client, group: RebootGroup) -> Result<(), Failure> {
-    let records = RebootRecords::new(client.clone(), group.clone());
     let now = wall_time();
     let until = args
         .until
@@ -54,23 +53,19 @@ pub(super) async fn pause_reboots(args: Args, client: Client, group: RebootGroup
                 .map_err(|reason| Failure::usage(format!("invalid end of the pause \"{text}\": {reason}")))
         })
         .transpose()?;
-    let pause =
-        RebootPause { since: RecordTime::new(now), reason: args.reason, until: until.map(RecordTime::new) };
+    let reason = &args.reason;
+    let pause = |machine| reboot::pause(&client, &group, machine, reason.clone(), until.map(RecordTime::new));
     let end = until.map(|until| format!("{} or ", format_local_time(until))).unwrap_or_default();
     if args.whom.machines.is_empty() {
-        RebootLock::new(client, &group).require_group_exists().await?;
-        records.put_pause(None, &pause).await?;
-        outln!("paused reboots of group {group} until {end}`muster reboot resume`: {}", pause.reason);
+        pause(None).await?;
+        outln!("paused reboots of group {group} until {end}`muster reboot resume`: {reason}");
         return Ok(());
     }
     let selected = SelectedMachines::from_names(&client, &group, &args.whom.machines).await?;
     for id in &selected.machines {
-        records.put_pause(Some(id), &pause).await?;
+        pause(Some(id)).await?;
         let name = selected.lookup.display_name(id);
-        outln!(
-            "paused reboots of {name} until {end}`muster reboot resume --machine {name}`: {}",
-            pause.reason
-        );
+        outln!("paused reboots of {name} until {end}`muster reboot resume --machine {name}`: {reason}");
     }
     Ok(())
 }
@@ -80,11 +75,9 @@ pub(super) async fn resume_reboots(
     client: Client,
     group: RebootGroup,
 ) -> Result<(), Failure> {
-    let records = RebootRecords::new(client.clone(), group.clone());
     if targets.machines.is_empty() {
-        RebootLock::new(client, &group).require_group_exists().await?;
-        if !records.remove_pause(None).await? {
-            let paused = !records.machine_pauses().await?.is_empty();
+        if !reboot::resume(&client, &group, None).await? {
+            let paused = !RebootRecords::new(client, group.clone()).machine_pauses().await?.is_empty();
             let hint = if paused { "; use --machine to resume the individually paused machines" } else { "" };
             return Err(Failure::new(format!("the reboots of group {group} are not paused{hint}")));
         }
@@ -94,7 +87,7 @@ pub(super) async fn resume_reboots(
     let selected = SelectedMachines::from_names(&client, &group, &targets.machines).await?;
     let mut not_paused = Vec::new();
     for id in &selected.machines {
-        match records.remove_pause(Some(id)).await? {
+        match reboot::resume(&client, &group, Some(id)).await? {
             true => outln!("resumed reboots of {}", selected.lookup.display_name(id)),
             false => not_paused.push(selected.lookup.display_name(id)),
         }
