@@ -239,8 +239,8 @@ async fn only_stopped_heartbeats_are_reported_lost_and_on_time() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes 11 min: cargo nextest run --profile long --test integration ten_thousand_beats --run-ignored all"]
-async fn ten_thousand_beats_cost_a_refresh_for_each_machine() {
+#[ignore = "takes 11 minutes; tests/run --long runs it"]
+async fn long_ten_thousand_beats_cost_a_refresh_for_each_machine() {
     run_scenario(1000, test_duration(600), 100).await;
 }
 

@@ -258,10 +258,10 @@ async fn erasure_reaches_closed_parts_and_survives_a_crash_during_the_swap() {
     assert!(!part("00000002.new").exists());
 }
 
-/// Measures the query for one unit's day. Run it in a release build with `--ignored --nocapture`.
+/// Measures the query for one unit's day.
 #[tokio::test]
-#[ignore = "writes 10 million events"]
-async fn a_day_of_one_unit_among_ten_million_events() {
+#[ignore = "writes 10 million events; tests/run --long runs it"]
+async fn long_a_day_of_one_unit_among_ten_million_events() {
     const EVENT_COUNT: i64 = 10_000_000;
     let directory = tempfile::tempdir().unwrap();
     let mut node =

@@ -351,6 +351,8 @@ fn default_settings_tolerate_high_store_latency() {
         launch(&client, "a.service", HEARTBEAT_UNIT).await;
         start_with_settings(&mut machine, &relay.url, "");
         until("the heartbeat", async || exists(&client, BEAT_KEY).await).await;
+        wait_for_state(&client, "a.service", "active").await;
+        assert!(creations.load(SeqCst) >= 2, "the presence and the lease have not passed the slow relay");
         machine.stop_agent().await.expect("a clean stop");
         assert_in_time!(!is_registered(&client, "m1").await, "the agent has not reported its stop");
         // The latency leaves so little of the TTLs that a stall can expire them.
