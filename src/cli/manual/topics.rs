@@ -97,7 +97,7 @@ const REFERENCE: &[Topic] = topics! { "":
     "updates",
 };
 
-const APPENDIX: &[Topic] = topics! { "appendix/": "keys", "stolen-machines" };
+const APPENDIX: &[Topic] = topics! { "appendix/": "keys", "stolen-machines", "version-0.1" };
 
 /// Released names of topics that have become part of another topic.
 const ALIASES: [(&str, &str); 7] = [
