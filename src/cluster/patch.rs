@@ -7,8 +7,8 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use muster_base::ids::MachineId;
-use muster_base::util::bounded::Bounded;
 use muster_client::{Client, ClientError, DeleteOptions, GetOptions, PutOptions, RecordError};
+use muster_model::bounded::Bounded;
 use muster_model::records::patch::{
     FrozenPackages, PATCH_DIR, PatchExclusion, PatchReport, RolloutOrder, RolloutRecords,
 };

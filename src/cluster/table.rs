@@ -6,8 +6,8 @@ use std::sync::Arc;
 use serde::de::DeserializeOwned;
 
 use muster_base::ids::{MachineId, UnitName};
-use muster_base::util::bounded;
 use muster_model::Stored;
+use muster_model::bounded;
 use muster_model::tree::VersionedValue;
 
 /// A record that cannot be parsed.

@@ -5,6 +5,7 @@
 //! build paths, and `parse_…_key` functions take them apart.
 
 mod active_state;
+pub mod bounded;
 pub mod builtin_roles;
 pub mod duplicate_id;
 pub mod erasure;

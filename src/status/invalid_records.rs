@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use muster_base::util::bounded;
 use muster_base::util::text::shell_word;
 use muster_cluster::{Invalid, RecordKey, Snapshot};
 use muster_config::ClientApi;
+use muster_model::bounded;
 
 const MAX_LISTED_RECORDS: usize = 20;
 

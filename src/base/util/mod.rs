@@ -1,7 +1,6 @@
 //! Small tools that know nothing of the cluster.
 
 pub mod atomic_file;
-pub mod bounded;
 pub mod concurrent;
 pub mod error_chain;
 pub mod limited_read;

@@ -42,7 +42,7 @@ pub struct Home {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewerHome {
     pub machine: MachineId,
-    #[serde(deserialize_with = "muster_base::util::bounded::hostname")]
+    #[serde(deserialize_with = "crate::bounded::hostname")]
     pub hostname: String,
     /// [`Home::moves`] after that move.
     pub moves: u64,

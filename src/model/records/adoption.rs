@@ -6,11 +6,11 @@
 use serde::{Deserialize, Serialize};
 
 use muster_base::ids::{MachineId, UnitName};
-use muster_base::util::bounded::bounded_records;
 
 use super::heartbeat::{ServiceInfo, validate_tag};
 use super::unit::UnitState;
 use crate::ActiveState;
+use crate::bounded::bounded_records;
 use crate::options::heartbeat::{HealthCheck, HeartbeatOptions};
 use crate::{MACHINES_DIR, RecordTime};
 

@@ -6,8 +6,8 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use muster_base::ids::{MachineId, NameError, UnitName};
-use muster_base::util::bounded::bounded_records;
 
+use crate::bounded::bounded_records;
 use crate::{HEARTBEATS_DIR, MACHINES_DIR, RecordTime};
 
 /// Name of a heartbeat, often a unit name.

@@ -6,10 +6,10 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use muster_base::ids::MachineId;
-use muster_base::util::bounded::bounded_records;
 use muster_base::util::text::to_hex;
 
 use crate::RecordTime;
+use crate::bounded::bounded_records;
 use crate::options::resources::ResourceAmounts;
 
 /// Facts about a machine, which its agent publishes at `/muster/machines/ID/info`. The key expires when the machine goes
@@ -18,7 +18,7 @@ use crate::options::resources::ResourceAmounts;
 #[serde(remote = "Self")]
 pub struct MachineInfo {
     pub id: MachineId,
-    #[serde(deserialize_with = "muster_base::util::bounded::hostname")]
+    #[serde(deserialize_with = "crate::bounded::hostname")]
     pub hostname: String,
     /// IP addresses of the machine, excluding loopback and link-local addresses and those of podman's bridges. The
     /// announced address comes first.
@@ -128,7 +128,7 @@ impl MachineInfo {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
 pub struct RefusedMachineRecord {
-    #[serde(deserialize_with = "muster_base::util::bounded::hostname")]
+    #[serde(deserialize_with = "crate::bounded::hostname")]
     pub hostname: String,
     #[serde(default)]
     pub addresses: Vec<String>,

@@ -15,9 +15,9 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use muster_base::ids::{MachineId, UnitName};
-use muster_base::util::bounded::bounded_records;
 
 use super::budget::{Budget, MaxUnavailable};
+use crate::bounded::bounded_records;
 use crate::{ASSIGNMENTS_DIR, RecordTime};
 
 /// Store directory with one subdirectory for each `muster run` command.

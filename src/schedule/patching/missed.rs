@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::Timestamp;
 
 use muster_base::ids::MachineId;
-use muster_base::util::bounded;
 use muster_cluster::patch::PatchMember;
 use muster_model::RecordTime;
+use muster_model::bounded;
 use muster_model::records::patch::{
     MachinePatchState, MissedUpdates, PatchSchedules, RolloutProgress, RolloutStage,
 };

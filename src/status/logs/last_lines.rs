@@ -7,8 +7,8 @@ use jiff::Timestamp;
 use serde::Serialize;
 
 use muster_base::ids::{MachineId, UnitName};
-use muster_base::util::bounded;
 use muster_client::AgentClient;
+use muster_model::bounded;
 
 use super::{JournalEntry, JournalReadError, JournalResponse, LogQuery};
 use crate::ClusterView;

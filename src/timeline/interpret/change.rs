@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use muster_base::util::bounded::Bounded;
+use muster_model::bounded::Bounded;
 use muster_model::journal::JournalKeyChange;
 
 use crate::event::{EventKind, Severity, State, TimelineEvent};

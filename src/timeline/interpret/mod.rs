@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use muster_base::util::bounded;
+use muster_model::bounded;
 use muster_model::builtin_roles::{MACHINE_USER_PREFIX, STORE_USER_PREFIX};
 use muster_model::journal::{JournalChange, JournalEntry, JournalKeyChange, MemberObservation, TimelineKey};
 

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use muster_base::ids::MachineId;
-use muster_base::util::bounded::bounded_records;
 
 use super::order::{DesiredRolloutState, RolloutOrder, UpdateKind};
 use crate::RecordTime;
+use crate::bounded::bounded_records;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]

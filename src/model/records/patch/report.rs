@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use muster_base::ids::UnitName;
-use muster_base::util::bounded::bounded_records;
 
 use super::order::{RolloutOrder, UpdateKind};
 use crate::RecordTime;
+use crate::bounded::bounded_records;
 
 /// A machine's steps through a rollout, in order. A failed installation returns to `Frozen`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -17,9 +17,9 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use muster_base::ids::{MachineId, UnitName};
-use muster_base::util::bounded::{self, bounded_records};
 
 use crate::RecordTime;
+use crate::bounded::{self, bounded_records};
 
 /// Phases of a reboot, in order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -72,7 +72,7 @@ pub struct RebootRecord {
     pub triggers: Vec<TriggerFingerprint>,
     /// Host name of the machine. It is stored here because the machine's info record expires while the machine is down.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[serde(deserialize_with = "muster_base::util::bounded::optional_hostname")]
+    #[serde(deserialize_with = "crate::bounded::optional_hostname")]
     pub hostname: Option<String>,
     /// Whether rebootd itself acquired the reboot lock, or is about to. rebootd never releases a lock that a user or
     /// another client took for this machine.

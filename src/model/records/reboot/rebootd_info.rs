@@ -6,9 +6,8 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 
-use muster_base::util::bounded::bounded_records;
-
 use crate::RecordTime;
+use crate::bounded::bounded_records;
 use crate::time::calendar::CalendarSpec;
 use crate::time::window::TimeWindow;
 
@@ -16,7 +15,7 @@ use crate::time::window::TimeWindow;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
 pub struct RebootdInfo {
-    #[serde(deserialize_with = "muster_base::util::bounded::hostname")]
+    #[serde(deserialize_with = "crate::bounded::hostname")]
     pub hostname: String,
     /// Configured reboot strategy: `off`, `lock` or `reboot`.
     pub strategy: String,

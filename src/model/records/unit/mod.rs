@@ -10,13 +10,13 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use muster_base::ids::{MachineId, UnitName};
-use muster_base::util::bounded::bounded_records;
 
 use super::conditions::ConditionState;
 use super::health::{CrashLoop, FailingCheck};
 use super::job::JobState;
 use crate::ActiveState;
 use crate::RecordTime;
+use crate::bounded::bounded_records;
 use crate::options::UnitOptions;
 use crate::options::failure::FailureHistory;
 use crate::options::resources::ResourceAmounts;

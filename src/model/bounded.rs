@@ -41,7 +41,7 @@ macro_rules! bounded_records {
     ($($record:ty),+) => {$(
         impl<'de> serde::Deserialize<'de> for $record {
             fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-                Self::deserialize($crate::util::bounded::Limited(deserializer))
+                Self::deserialize($crate::bounded::Limited(deserializer))
             }
         }
 
