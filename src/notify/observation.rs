@@ -66,7 +66,7 @@ fn with_short_texts(mut problem: Problem) -> Problem {
     if problem.id.len() > MAX_TEXT_BYTES {
         problem.id = to_hex(&Sha256::digest(&problem.id));
     }
-    // A part of a command might do something else.
+    // Replace a long command instead of cutting it: a truncated command could act on something else.
     if problem.command.len() > MAX_TEXT_BYTES {
         problem.command = "muster status --all".into();
     }

@@ -22,7 +22,7 @@ use super::pacing::{
     MIN_REQUEST_GAP_SECONDS, Timing, has_rested, may_attempt, note_lasting_failure, record_attempt,
 };
 
-enum Payload {
+enum RequestContent {
     Message(Batch),
     Test(u32),
     Ping,
@@ -31,7 +31,7 @@ enum Payload {
 pub(super) struct Attempt {
     name: ChannelName,
     revision: u32,
-    payload: Payload,
+    content: RequestContent,
     result: Result<(), WebhookError>,
 }
 
@@ -125,7 +125,9 @@ impl Outbox {
         let timing = self.timing;
         self.send(|name, state| {
             may_attempt(&state.status, now).then_some(())?;
-            ledger.due_batch(name, mutes, now, &timing.for_host(&state.channel.host)).map(Payload::Message)
+            ledger
+                .due_batch(name, mutes, now, &timing.for_host(&state.channel.host))
+                .map(RequestContent::Message)
         });
         // A retry that has found nothing to send, because of a mute, must not hold up the pings.
         for (name, ChannelState { channel, status, .. }) in &mut self.channels {
@@ -144,7 +146,7 @@ impl Outbox {
     pub(crate) fn send_tests(&mut self, now: RecordTime) {
         self.send(|_, ChannelState { channel, status, .. }| {
             let id = channel.test.filter(|id| status.test.as_ref().is_none_or(|result| result.id != *id))?;
-            has_rested(status, MIN_REQUEST_GAP_SECONDS, now).then_some(Payload::Test(id))
+            has_rested(status, MIN_REQUEST_GAP_SECONDS, now).then_some(RequestContent::Test(id))
         });
     }
 
@@ -157,32 +159,34 @@ impl Outbox {
                 // Healthchecks may drop more than five pings a minute.
                 let rest = if state.status.retry.is_some() { interval / 4 } else { interval };
                 (is_ping(state) && may_attempt(&state.status, now) && has_rested(&state.status, rest, now))
-                    .then_some(Payload::Ping)
+                    .then_some(RequestContent::Ping)
             });
         }
     }
 
-    fn send(&mut self, choose: impl Fn(&ChannelName, &ChannelState) -> Option<Payload>) {
+    fn send(&mut self, choose: impl Fn(&ChannelName, &ChannelState) -> Option<RequestContent>) {
         for (name, state) in &self.channels {
             if self.busy.contains(name) {
                 continue;
             }
-            let Some(payload) = choose(name, state) else { continue };
+            let Some(content) = choose(name, state) else { continue };
             self.busy.insert(name.clone());
             let (name, channel, url) = (name.clone(), state.channel.clone(), state.url.clone());
             let (client, cluster, hostname) =
                 (self.client.clone(), self.cluster.clone(), self.hostname.clone());
             let log_access = channel.content.logs.then(|| self.settings.clone());
             self.requests.spawn_local(async move {
-                let request = match &payload {
-                    Payload::Message(batch) => build_message(&client, log_access.as_ref(), batch, &cluster)
-                        .await
-                        .to_request(channel.format),
-                    Payload::Test(id) => {
+                let request = match &content {
+                    RequestContent::Message(batch) => {
+                        build_message(&client, log_access.as_ref(), batch, &cluster)
+                            .await
+                            .to_request(channel.format)
+                    }
+                    RequestContent::Test(id) => {
                         let cluster = read_cluster_name(&client).await.unwrap_or(cluster);
                         Message::test(*id, &cluster, &hostname).to_request(channel.format)
                     }
-                    Payload::Ping => WebhookRequest::default(),
+                    RequestContent::Ping => WebhookRequest::default(),
                 };
                 let url =
                     if let Some(url) = url { Ok(url) } else { read_url(&client, &name, &channel).await };
@@ -193,12 +197,12 @@ impl Outbox {
                     }
                 };
                 // A repeated ping does no harm, unlike a missing one.
-                let is_ping = matches!(payload, Payload::Ping);
+                let is_ping = matches!(content, RequestContent::Ping);
                 let result = result.map_err(|error| WebhookError {
                     may_have_arrived: error.may_have_arrived && !is_ping,
                     ..error
                 });
-                Attempt { name, revision: channel.revision, payload, result }
+                Attempt { name, revision: channel.revision, content, result }
             });
         }
     }
@@ -211,7 +215,7 @@ impl Outbox {
     /// Records the result of a request, and returns the message if one has arrived.
     pub(crate) fn finish(
         &mut self,
-        Attempt { name, revision, payload, result }: Attempt,
+        Attempt { name, revision, content, result }: Attempt,
         now: RecordTime,
     ) -> Option<Batch> {
         self.busy.remove(&name);
@@ -223,19 +227,19 @@ impl Outbox {
         if let Err(error) = &result {
             tracing::warn!(channel = %name, error = error.text, "cannot deliver a notification");
         }
-        match payload {
-            Payload::Message(batch) if result.is_ok() => {
+        match content {
+            RequestContent::Message(batch) if result.is_ok() => {
                 tracing::info!(channel = %name, id = batch.id, "delivered a notification");
                 return Some(batch);
             }
-            Payload::Test(id) => {
+            RequestContent::Test(id) => {
                 // A test is not retried, so its temporary failure would stop the pings until the next message.
                 if result.as_ref().is_err_and(|error| !error.is_permanent) {
                     status.retry = retry_before;
                 }
                 status.test = Some(TestResult { id, error: result.err().map(|error| error.text) });
             }
-            Payload::Message(_) | Payload::Ping => {}
+            RequestContent::Message(_) | RequestContent::Ping => {}
         }
         None
     }

@@ -23,9 +23,9 @@ pub enum SecretObstacle {
 }
 
 impl SecretAccess {
-    /// An unknown secret or version is no obstacle. Units and secrets arrive through different watches, and a record that
-    /// is late must not evict a unit.
-    pub fn obstacle(
+    /// Returns why machine `id` cannot read the secret, if it cannot. An unknown secret or version counts as readable:
+    /// units and secrets arrive through different watches, and a late record must not evict a unit.
+    pub fn find_obstacle(
         &self,
         id: &MachineId,
         name: &SecretName,

@@ -76,7 +76,7 @@ impl Home {
         Self { earlier, set_aside, moves, ..known.unwrap_or_else(|| Self::new(machine, &hostname)) }
     }
 
-    /// Returns the places whose data is not in use. `is_in_use` is about the present home.
+    /// Returns the homes whose data no unit uses: the earlier ones, and this one unless `is_in_use`.
     pub fn left_behind(&self, is_in_use: bool) -> impl Iterator<Item = &Self> {
         self.earlier.iter().chain((!is_in_use).then_some(self))
     }

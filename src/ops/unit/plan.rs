@@ -27,7 +27,7 @@ pub struct Plan {
     pub effects: Vec<UnitEffect>,
     /// Changes that were refused for a reason of their own. The others can still be applied.
     pub refusals: Vec<(UnitName, OpsError)>,
-    /// These include the notes of `consequences`.
+    /// All warnings, including those that `consequences` produces.
     pub warnings: Vec<String>,
     pub consequences: Consequences,
     records: UnitRecords,

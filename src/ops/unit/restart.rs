@@ -29,7 +29,7 @@ pub(super) async fn choose_restarts_in_steps(
             continue;
         }
         let budgets = match read_budgets(client).await {
-            // The budgets never refuse an order for a global unit, so it needs no right to read them.
+            // Budgets never refuse an operator's restart of a global unit, so the user need not be able to read them.
             Err(_) if record.options.global => Vec::new(),
             budgets => budgets?,
         };

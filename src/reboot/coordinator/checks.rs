@@ -170,7 +170,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         if let Some(work) = Box::pin(self.describe_blocking_work()).await? {
             return Ok(Err((work.into(), retry_delay)));
         }
-        // Only a reboot that has been refused once pays for this read.
+        // This read is expensive, so it is done only after the scheduler has refused the reboot once.
         if reboot.record.blocker_kind == Some(BlockerKind::LastCopy)
             && let Some(blocker) = self.read_wait_for_repair().await?
         {

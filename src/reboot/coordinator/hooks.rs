@@ -56,7 +56,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         let is_aborted = reboot.record.pre_hooks_started || !reboot.record.has_rebooted();
         loop {
             self.wait_for_earlier_commands(reboot).await?;
-            // A request in the trigger's place would not wait for the repair of an update.
+            // Leave the retry to the trigger: unlike a request, it waits until an unfinished update is repaired.
             let is_retried = is_aborted && self.describe_unfinished_update().await?.is_none();
             let trigger = if is_retried { self.triggers.due_trigger().await? } else { None };
             let run = async {

@@ -316,7 +316,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             self.context.records.remove_withdrawal(&self.context.id).await?;
             reboot.record.leaves_discovery = false;
         }
-        // Without a slot, no machine takes its turn after this one.
+        // If this machine holds no slot of the reboot lock, no other machine is waiting for it.
         let has_slot = reboot.record.took_lock || reboot.record.external_lock;
         reboot.record.interrupted_units.retain(|_| has_slot && to > RebootPhase::Draining);
         if to < RebootPhase::Draining || matches!(event, RebootEvent::Withdrawn | RebootEvent::RebootSkipped)

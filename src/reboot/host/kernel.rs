@@ -10,7 +10,7 @@ pub(crate) fn newer_installed_kernel() -> Option<String> {
     let (running, files, modules) =
         (running.release().to_str()?, file_names("/boot"), file_names("/usr/lib/modules"));
     let mut releases: Vec<&str> = files.iter().filter_map(|name| release_of_image(name)).collect();
-    // Listing the partition without a reason would keep it mounted.
+    // List the EFI system partition only if there are modules of a newer kernel: each access keeps it automounted.
     if modules.iter().any(|it| numbers(it) > numbers(running) && !releases.contains(&it.as_str())) {
         let images: Vec<String> = UNIFIED_IMAGE_DIRS.into_iter().flat_map(file_names).collect();
         let has_image = |release: &&str| images.iter().any(|name| is_unified_image_of(name, release));

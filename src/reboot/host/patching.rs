@@ -51,7 +51,8 @@ impl SystemdPatchHost {
 
     async fn run_once(&self, call: DriverCall) -> Result<DriverOutcome, RebootError> {
         let verb = call.verb.as_str();
-        // The name without a retry must stay, because an installation may upgrade rebootd while it runs.
+        // The first attempt keeps its unit name without a suffix, so that a rebootd which the installation has upgraded
+        // still finds the unit.
         let retry = if call.freeze_retries > 0 { format!(".{}", call.freeze_retries) } else { String::new() };
         let results = format!("{RESULTS_DIR}/{}-{}{retry}-{verb}", call.rollout, call.attempt);
         let command = TransientCommand {

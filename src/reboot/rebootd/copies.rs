@@ -56,7 +56,7 @@ impl MachineCopies {
         staying.map(|(unit, (_, status))| (unit, *status))
     }
 
-    /// Returns the units that serve, counting those that have only left service discovery.
+    /// Returns the units that serve, including those that are withdrawn from service discovery but still run.
     pub(crate) fn serving(&self) -> impl Iterator<Item = &UnitName> {
         let serves = |status: &CopyStatus| {
             status.health.is_serving()

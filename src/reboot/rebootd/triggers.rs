@@ -77,7 +77,7 @@ impl<H: RebootHost> TriggerDetector<H> {
     pub(crate) async fn preexisting_kernel(&self) -> Result<Option<String>, RebootError> {
         let load = async || {
             let stored = self.context.records.read_rebootd_info(&self.context.id).await?;
-            // Policies came with the same release as the trigger.
+            // A record without a policy was written by a release that did not look for new kernels.
             let known = stored.filter(|info| info.policy.is_some());
             Ok(known.map_or_else(newer_installed_kernel, |info| info.preexisting_kernel))
         };

@@ -70,12 +70,16 @@ fn interrupted_assignment<'a>(
     is_planned_stop.then_some(before)
 }
 
-/// Returns the hash by which an assignment withdraws the copy.
-fn running_file<'a>(cluster: &'a ClusterState, copy: &CopyKey, stored: &'a AssignmentRecord) -> &'a String {
+/// Returns the hash of the unit file that the copy runs. An assignment withdraws the copy by naming this hash.
+fn running_file_hash<'a>(
+    cluster: &'a ClusterState,
+    copy: &CopyKey,
+    stored: &'a AssignmentRecord,
+) -> &'a String {
     cluster.outdated_files.get(copy).unwrap_or(&stored.hash)
 }
 
-/// Returns `stored` without the withdrawal that [`delay_stops`] may have added. Only that of an update remains.
+/// Returns `stored` without the withdrawal that [`delay_stops`] may have added. A withdrawal by an update is kept.
 pub(super) fn without_planned_stop(
     cluster: &ClusterState,
     unit: &UnitName,
@@ -128,7 +132,7 @@ pub(super) fn delay_stops(cluster: &ClusterState, changes: &mut Vec<AssignmentCh
     changes.retain_mut(|change| {
         let (copy, before) = (copy_of(change), cluster.assignment(&change.machine, &change.unit));
         if let Some(before) = before.filter(|_| delayed.contains_key(&copy)) {
-            let withdrawn = Some(running_file(cluster, &copy, before).clone());
+            let withdrawn = Some(running_file_hash(cluster, &copy, before).clone());
             change.record = Some(AssignmentRecord { withdrawn, ..before.clone() });
             change.stop_evidence.clear();
             return change.record.as_ref() != Some(before);
@@ -145,7 +149,7 @@ pub(super) fn delay_stops(cluster: &ClusterState, changes: &mut Vec<AssignmentCh
         let is_lagging = status.health.is_active() && status.lag.any();
         let retry_left = time_for_retry(cluster, &copy, after).filter(|_| is_lagging && status.has_error);
         let will_stop = stops.contains_key(&copy) || is_lagging && !status.has_error || retry_left.is_some();
-        if will_stop && before.withdrawn.as_ref() == Some(running_file(cluster, &copy, before)) {
+        if will_stop && before.withdrawn.as_ref() == Some(running_file_hash(cluster, &copy, before)) {
             after.withdrawn.clone_from(&before.withdrawn);
             retry_ends.extend(retry_left);
         }

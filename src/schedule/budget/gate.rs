@@ -44,7 +44,7 @@ impl PlannedStep {
 /// Admits the planned steps of one scheduling round.
 #[derive(Debug, Default)]
 pub struct ServiceGate {
-    /// Most rounds have no step, and never need this.
+    /// Computed on first use, because most rounds have no step to check.
     services: OnceCell<Services>,
     /// The copies that the steps of this round stop.
     leaving: BTreeSet<CopyKey>,

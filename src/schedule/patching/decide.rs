@@ -150,7 +150,7 @@ fn may_retry_freeze(
         members[id].report.as_ref().is_some_and(|report| report.state >= MachinePatchState::Frozen)
     };
     match ages.iter().filter(|(id, _)| has_frozen(id)).map(|(_, age)| *age).max() {
-        // The others need most of the period for their installations.
+        // Limit the wait: the other machines need most of the schedule's period for their installations.
         Some(waited) => waited < FREEZE_RETRY_TIME.min(period / 4),
         None => stage_age < COMMON_FREEZE_RETRY_TIME.min(period),
     }

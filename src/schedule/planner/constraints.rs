@@ -122,7 +122,10 @@ pub fn unmet_machine_constraint(
         .or(lacks_quadlet.then_some(UnmetConstraint::MissingQuadlet))
         .or_else(|| {
             options.secrets.iter().find_map(|(name, version)| {
-                Some(UnmetConstraint::Secret(name.clone(), machine.secrets.obstacle(id, name, *version)?))
+                Some(UnmetConstraint::Secret(
+                    name.clone(),
+                    machine.secrets.find_obstacle(id, name, *version)?,
+                ))
             })
         })
 }

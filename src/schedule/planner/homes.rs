@@ -38,7 +38,7 @@ fn remembered_home<'a>(cluster: &'a ClusterState, unit: &UnitName) -> Option<&'a
     std::iter::successors(first, |newer| reported_by(&newer.machine, newer.moves)).last()
 }
 
-/// An earlier release has left the count at 0 when it moved a home.
+/// Returns how often the home has moved. Earlier releases moved homes without raising `moves`.
 fn count_moves(home: &Home) -> u64 {
     home.moves.max((!home.earlier.is_empty()).into())
 }

@@ -67,7 +67,7 @@ impl<'a> MachineIndex<'a> {
         name: &SecretName,
         version: Option<u64>,
     ) -> Option<SecretObstacle> {
-        self.states[machine].secrets.obstacle(self.ids[machine], name, version)
+        self.states[machine].secrets.find_obstacle(self.ids[machine], name, version)
     }
 
     /// Returns the registered machines among `ids`.

@@ -135,7 +135,7 @@ impl Transfer<'_> {
         });
         match awaited.or(agent) {
             Some(awaited) => (TransferPhase::Waiting, awaited),
-            None => self.obstacle().unwrap_or((TransferPhase::Copying, String::new())),
+            None => self.failure_if_target_unfit().unwrap_or((TransferPhase::Copying, String::new())),
         }
     }
 
@@ -149,7 +149,8 @@ impl Transfer<'_> {
             return Some((TransferPhase::Failed, reason));
         }
         let can_start = self.cluster.machines.get(&self.order.to).is_some_and(|it| !it.agent_stopped);
-        (has_data && can_start).then(|| self.obstacle().unwrap_or((TransferPhase::Starting, String::new())))
+        (has_data && can_start)
+            .then(|| self.failure_if_target_unfit().unwrap_or((TransferPhase::Starting, String::new())))
     }
 
     /// Returns why the order no longer applies, or which machine has given up.
@@ -185,7 +186,7 @@ impl Transfer<'_> {
         Some(format!("{} is unreachable", hostname(self.cluster, lost)))
     }
 
-    fn obstacle(&self) -> Option<Step> {
+    fn failure_if_target_unfit(&self) -> Option<Step> {
         move_obstacle(self.cluster, self.unit, &self.order.to).map(|reason| (TransferPhase::Failed, reason))
     }
 }

@@ -92,7 +92,7 @@ pub(super) fn install(root: &Path, binary: &[u8]) -> Result<bool, SetupError> {
             outdated.push((path, content, mode));
         }
     }
-    // A link is no reason to touch a file that is not Muster's.
+    // A link must not replace a file that Muster has not installed.
     let is_free = |name: &String| manifest.contains(name) || root.join(name).symlink_metadata().is_err();
     let links: Vec<_> = program_links().filter(|(name, _)| is_free(name)).collect();
     manifest.extend(links.iter().map(|(name, _)| name.clone()));

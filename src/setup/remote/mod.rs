@@ -53,7 +53,7 @@ pub struct RemoteRequest<'a> {
 
 #[derive(Debug, Default, Serialize)]
 pub struct RemoteOutcome {
-    /// If there are any, nothing was changed.
+    /// Reasons not to begin. If there are any, no machine was changed.
     pub obstacles: Vec<Obstacle>,
     pub machines: Vec<MachineOutcome>,
     /// The user whose certificate this computer has received.

@@ -101,7 +101,7 @@ impl UnitStateInterpreter {
         let duplicate = self.copies.get(unit).and_then(|copies| change.duplicate(copies, &events));
         let is_job = self.scheduled_jobs.contains(unit);
         let copy = self.copy(unit, machine);
-        events.extend(change.obstacle(copy.is_lost));
+        events.extend(change.start_error_event(copy.is_lost));
         if events.is_empty() {
             events.extend(if record.is_new() {
                 change.first_report(copy)
@@ -200,7 +200,7 @@ impl StateChange<'_> {
     }
 
     /// Returns the event for an error that keeps the agent from starting the unit.
-    fn obstacle(&self, was_lost: bool) -> Option<TimelineEvent> {
+    fn start_error_event(&self, was_lost: bool) -> Option<TimelineEvent> {
         let problem = str_or_empty(&self.new["problem"]);
         let is_changed = |field: &str| self.old[field] != self.new[field];
         let event = if self.new["refused"] == true {

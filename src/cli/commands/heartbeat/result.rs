@@ -17,8 +17,8 @@ use muster_systemd::systemctl;
 use crate::Failure;
 use crate::terminal::say::print_text;
 
-/// Time for which a result waits for the store. Without it, the heartbeat becomes overdue.
-const MAX_WAIT: Duration = Duration::from_secs(15 * 60);
+/// How long to retry writing a result while the store is unavailable. A lost result makes the heartbeat overdue.
+const STORE_OUTAGE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Returns whether the result needs no further attempt.
@@ -46,7 +46,9 @@ async fn keep_trying(sender: &HeartbeatSender, result: JobResult) -> Result<(), 
             sleep(RETRY_DELAY).await;
         }
     };
-    timeout(MAX_WAIT, attempts).await.map_err(|_| Failure::new("the store is still away; the result is lost"))
+    timeout(STORE_OUTAGE_TIMEOUT, attempts)
+        .await
+        .map_err(|_| Failure::new("the store is still away; the result is lost"))
 }
 
 /// Leaves the result to a courier, so that the job's next run need not wait. systemd would end the courier with a job's service,
@@ -60,7 +62,7 @@ pub(super) async fn deliver_later(sender: &HeartbeatSender, result: JobResult, i
     }
     errln!(
         "muster: the store does not respond; if the heartbeat is expected, its result follows within {}",
-        humantime::format_duration(MAX_WAIT)
+        humantime::format_duration(STORE_OUTAGE_TIMEOUT)
     );
     if will_wait {
         let outcome = tokio::select! {
