@@ -263,7 +263,7 @@ impl Keyspace {
             result.is_ok() || self.index == index_after_expiry,
             "rejected command {command:?} consumed an index"
         );
-        self.counters.count_command(command, &result);
+        self.counters.count_command(command, result.as_ref().err());
         debug_assert!(
             self.tree.len() > MAX_NODES_FOR_EXPIRY_CHECK
                 || self.deadlines.count() == self.tree.iter().filter(|n| n.deadline.is_some()).count(),

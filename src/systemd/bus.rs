@@ -54,6 +54,11 @@ impl Bus {
         Self { address: Some(address.into()), ..Self::default() }
     }
 
+    /// Reads systemd's `SystemState` property without subscribing to signals.
+    pub(crate) async fn system_state(&self) -> Result<String, BusError> {
+        self.property(MANAGER, "SystemState").await
+    }
+
     /// Returns the open connection, or connects if there is none.
     pub async fn connection(&self) -> Result<Connection, BusError> {
         let mut current = self.current.lock().await;

@@ -66,7 +66,7 @@ pub async fn running_units(bus: &Bus, purposes: &[&str]) -> Result<Vec<String>, 
 /// Returns systemd's `SystemState` as if Muster's transient units did not exist. A failed health check leaves its unit
 /// failed until the result has been read, which makes the system `degraded` for a moment.
 pub async fn system_state_without_commands(bus: &Bus) -> Result<String, BusError> {
-    let state = super::systemd1::system_state(bus).await?;
+    let state = bus.system_state().await?;
     if state != "degraded" {
         return Ok(state);
     }

@@ -2,7 +2,7 @@
 //!
 //! A file depends on another if it names an item defined there. Paths that start with `crate`, `super`, `self` or a
 //! child module are resolved through `use` declarations to the defining file. A re-export (`pub use`) is not a
-//! dependency. A `mod.rs` and its children may refer to each other, so module roots are never part of a cycle.
+//! dependency. A module may use what its ancestors define, so that is no dependency either.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,12 +37,8 @@ impl Sources {
 
     /// Returns the groups of files that form a dependency cycle.
     pub fn cycles(&self) -> Vec<Vec<&str>> {
-        let uses: BTreeMap<&Module, BTreeSet<&Module>> = self
-            .0
-            .iter()
-            .filter(|(_, file)| !file.is_module_root())
-            .map(|(module, file)| (module, self.dependencies_of(module, file)))
-            .collect();
+        let uses: BTreeMap<&Module, BTreeSet<&Module>> =
+            self.0.iter().map(|(module, file)| (module, self.dependencies_of(module, file))).collect();
         let reach = |from: &Module| {
             let (mut reached, mut open) = (BTreeSet::new(), vec![from]);
             while let Some(module) = open.pop() {
@@ -81,10 +77,10 @@ impl Sources {
         uses
     }
 
-    /// Returns the files that `module` depends on, excluding module roots.
+    /// Returns the files that `module` depends on, excluding itself and its ancestors.
     fn dependencies_of(&self, module: &Module, file: &File) -> BTreeSet<&Module> {
         let ends = file.paths.iter().filter_map(|path| self.resolve(module, path, 0));
-        ends.filter(|end| *end != module && !self.0[*end].is_module_root()).collect()
+        ends.filter(|end| !module.starts_with(end)).collect()
     }
 
     /// Resolves `path`, as written in `module`, to the defining file. Returns `None` for other crates.
@@ -125,10 +121,6 @@ fn child(module: &Module, name: &str) -> Module {
 }
 
 impl File {
-    fn is_module_root(&self) -> bool {
-        self.path == "main.rs" || self.path.ends_with("/lib.rs") || self.path.ends_with("/mod.rs")
-    }
-
     fn scan(&mut self, code: &str) {
         let mut rest = code;
         while let Some((before, statement, after)) = next_use(rest) {
@@ -233,6 +225,8 @@ fn cycle_is_found_through_every_import_form() {
     for code in ["use super::Door;", "pub use super::b::B;", "use other::a::b::B;", "mod b {}"] {
         assert_eq!(cycles(&[module_root, b, ("k/a/c.rs", code)]), Vec::<Vec<String>>::new(), "{code}");
     }
+    let outside = [("k/a/mod.rs", "use crate::x::X;\npub struct A;"), ("k/x.rs", "use crate::a::A;")];
+    assert_eq!(cycles(&outside), [["k/a/mod.rs", "k/x.rs"]]);
     let three = [
         ("k/x.rs", "use crate::y::Y;"),
         ("k/y.rs", "use super::z;"),

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{AppliedCommand, Command, KeyError};
+use crate::{Command, KeyError};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OperationCount {
@@ -38,8 +38,7 @@ pub struct OperationCounters {
 impl OperationCounters {
     /// Counts `command` as a success or a failure. To match etcd's statistics, some errors count as successes (see etcd
     /// `store/store.go`).
-    pub(crate) fn count_command(&mut self, command: &Command, result: &Result<AppliedCommand, KeyError>) {
-        let error = result.as_ref().err();
+    pub(crate) fn count_command(&mut self, command: &Command, error: Option<&KeyError>) {
         match command {
             Command::Set { .. } => self.sets.count(error.is_none()),
             Command::Create { .. } | Command::CreateInOrder { .. } => {

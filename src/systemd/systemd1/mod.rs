@@ -87,11 +87,6 @@ pub async fn connect(bus: Bus) -> Result<Systemd, BusError> {
     }))
 }
 
-/// Reads the `SystemState` property without subscribing to signals.
-pub async fn system_state(bus: &Bus) -> Result<String, BusError> {
-    bus.property(MANAGER, "SystemState").await
-}
-
 /// Returns systemd's major version, or 0 if it cannot be parsed.
 pub async fn version(bus: &Bus) -> Result<u32, BusError> {
     let text: String = bus.property(MANAGER, "Version").await?;
@@ -460,7 +455,7 @@ impl ServiceManager for DbusServiceManager {
     }
 
     fn system_state(&self) -> BoxFuture<'_, Result<String, BusError>> {
-        system_state(&self.bus).boxed()
+        self.bus.system_state().boxed()
     }
 
     fn subscribe_to_changes(&self) -> broadcast::Receiver<UnitChange> {
