@@ -76,11 +76,14 @@
 //! - Pure modules use no runtime, disk, D-Bus, clock, socket or hash-ordered collection.
 //! - Within `store`, only `http` uses `warp` and only `journal` uses `sled`.
 //! - Files have no dependency cycles.
-//! - Only `clock` reads the wall clock.
 //! - Simulated code starts tasks and threads only through `process`, and reaches systemd only through its traits.
+//!
+//! Clippy enforces these (`.clippy.toml`):
+//!
+//! - Only `clock` reads the wall clock.
 //! - Lock poisoning is never ignored.
 //!
-//! Neither covers these:
+//! No tool checks these:
 //!
 //! - A rule about a change lives in `ops`, and the scheduler and all views read records through `cluster`.
 //! - Time in the keyspace advances only through the leader's stamp on each log entry.

@@ -2,6 +2,7 @@
 //! their helpers are compiled and linked once.
 
 #![allow(unreachable_pub)] // a program exports nothing
+#![allow(clippy::disallowed_methods)] // tests read the real clock, and report after a panic
 
 #[macro_use]
 mod common;

@@ -125,17 +125,6 @@ const SEAM_BYPASSES: [&str; 14] = [
     "Bus",
 ];
 
-/// APIs of the standard library and of dependencies that read the wall clock.
-const WALL_CLOCK_APIS: [&str; 7] = [
-    "SystemTime::now",
-    "UNIX_EPOCH",
-    "Timestamp::now",
-    "ZonedDateTime::now",
-    "Utc::now",
-    "Local::now",
-    "CLOCK_REALTIME",
-];
-
 /// Libraries that only a part of a crate may use: the crate's directory, the library, and the path prefix of that part.
 const CONFINED_LIBRARIES: [(&str, &str, &str); 4] = [
     ("store/", "warp", "store/http/"),
@@ -206,20 +195,6 @@ fn libraries_are_confined_to_their_part_of_a_crate() {
         for (directory, name, part) in CONFINED_LIBRARIES {
             let is_forbidden = path.starts_with(directory) && !path.starts_with(part);
             assert!(!(is_forbidden && contains_word(&code, name)), "src/{path} names {name}: see src/{part}");
-        }
-    }
-}
-
-/// Data behind a poisoned lock may be partly updated, so no code may recover it.
-#[test]
-fn lock_poisoning_is_never_ignored() {
-    for source in sources() {
-        for word in ["PoisonError", "clear_poison"] {
-            assert!(
-                !contains_word(&source.code, word),
-                "src/{} names {word}: use expect(\"… poisoned\")",
-                source.path
-            );
         }
     }
 }
@@ -304,19 +279,6 @@ fn files_have_no_dependency_cycles() {
         cycles::Sources::read(files.iter().map(|source| (source.path.as_str(), source.code.as_str())));
     let circles = files.cycles();
     assert!(circles.is_empty(), "these files form a dependency cycle: {circles:#?}");
-}
-
-#[test]
-fn one_file_reads_the_wall_clock() {
-    for source in sources().iter().filter(|source| source.path != "base/clock.rs") {
-        for api in WALL_CLOCK_APIS {
-            assert!(
-                !source.code.contains(api),
-                "src/{} reads the wall clock: ask src/base/clock.rs",
-                source.path
-            );
-        }
-    }
 }
 
 #[test]

@@ -19,6 +19,7 @@ pub struct LogEntryTimestamp {
 }
 
 /// Returns the local wall time in nanoseconds since the Unix epoch. Do not use it for timeouts or expiry.
+#[expect(clippy::disallowed_methods, reason = "only this module reads the wall clock")]
 pub fn wall_nanos() -> i64 {
     match SystemTime::now().duration_since(UNIX_EPOCH) {
         Ok(since) => i64::try_from(since.as_nanos()).unwrap_or(i64::MAX),
@@ -27,6 +28,7 @@ pub fn wall_nanos() -> i64 {
 }
 
 /// Returns the local wall time. Do not use it for timeouts or expiry.
+#[expect(clippy::disallowed_methods, reason = "only this module reads the wall clock")]
 pub fn wall_time() -> Timestamp {
     crate::process::simulated().map_or_else(Timestamp::now, |process| process.wall_time())
 }

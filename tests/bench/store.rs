@@ -1,6 +1,7 @@
 //! Benchmarks three local Muster nodes against three etcd nodes and prints the ratios. See `contrib/bench`.
 
 #![allow(unreachable_pub)] // a program exports nothing
+#![allow(clippy::disallowed_methods)] // tests read the real clock, and report after a panic
 
 mod client;
 mod common;

@@ -38,6 +38,7 @@ pub struct CertOverrides {
     pub second_name: Option<&'static str>,
 }
 
+#[allow(clippy::disallowed_methods)] // TLS checks certificates against the real clock
 fn params_valid_from(seconds: i64) -> rcgen::CertificateParams {
     let mut params = CertificateParams::default();
     let now =

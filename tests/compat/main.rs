@@ -4,6 +4,7 @@
 //! binary. The tests replay them on the current binary, which must show every recorded fact and may show more.
 
 #![allow(unreachable_pub)] // a program exports nothing
+#![allow(clippy::disallowed_methods)] // tests read the real clock, and report after a panic
 
 #[allow(dead_code)] // shared with other test binaries
 #[path = "../common"]

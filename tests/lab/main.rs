@@ -1,6 +1,7 @@
 //! Tests on real systemd machines. Each test boots its own lab with `contrib/lab`.
 
 #![allow(unreachable_pub)] // a program exports nothing
+#![allow(clippy::disallowed_methods)] // tests read the real clock, and report after a panic
 
 #[macro_use]
 #[path = "../common/mod.rs"]

@@ -4,6 +4,7 @@
 //! scenario's traffic. The PID namespace ends all of the scenario's processes when the child exits.
 
 #![allow(unreachable_pub)] // a program exports nothing
+#![allow(clippy::disallowed_methods)] // tests read the real clock, and report after a panic
 
 #[path = "../common/certs.rs"]
 #[allow(dead_code)]
