@@ -6,11 +6,30 @@
 //!
 //! # Overview
 //!
-//! One binary runs five daemons. `muster store` is a store node, built on openraft and warp. The other four are
-//! *helpers*: `muster agent` (presence, units, scheduling), `muster rebootd`, `muster heartbeat` and `muster notify serve`.
-//! Helpers use only the store's public API, so they work on machines without a node, work against etcd, and restart
-//! independently.
-//! Helpers communicate by writing and watching keys. The other commands and the dashboard use the same keys.
+//! One binary has two halves. **The store** is `muster store`, a node built on openraft and warp. **The services**, also
+//! called *helpers*, use only the store's public API. They therefore work on machines without a node, work against
+//! etcd, and restart independently. They communicate by writing and watching keys, as the commands do.
+//!
+//! ```text
+//!              cli
+//!       ┌───────┴──────────────────────────────┐
+//!   the store                              the services
+//!   store     HTTP and gRPC  ◄── client ── agent, schedule, reboot, heartbeat, notify, dashboard, …
+//!   raft      log and peers                status    what the records mean: reasons, problems, progress
+//!   keyspace  state machine                cluster   all records, parsed once into a snapshot
+//!                                          model     one record: its key, its fields, its rules
+//! ```
+//!
+//! | service | job |
+//! |---|---|
+//! | `muster agent` | presence, this machine's units, the scheduler, fleet's API |
+//! | `muster guard` | stops `OnPartition=stop` units when their machine has lost the store |
+//! | `muster watchdog` | feeds the hardware watchdog |
+//! | `muster rebootd` | reboots and patching |
+//! | `muster heartbeat` | heartbeats of local units and commands |
+//! | `muster dns` | DNS names for heartbeats |
+//! | `muster notify serve` | notifications |
+//! | `muster ui` | the dashboard |
 //!
 //! The store has two keyspaces on one Raft log: the v2 tree and the flat v3 keys. Helpers use the v2 tree; with
 //! `[client] api = 3`, `client` maps it to v3 keys and leases.
@@ -30,12 +49,12 @@
 //! | `doctor` | checks of this machine and its cluster, returned as findings | |
 //! | `notify` | messages about problems: the sender on the members, and `muster notify watch` | delays, ledger, wording |
 //! | `setup` | installing Muster; creating, joining and leaving a cluster; join tokens | promotion of members |
-//! | `agent` | this machine's presence, facts, units and command executions; the agent API | desired state, next steps |
+//! | `agent` | this machine's presence, facts, units and command executions; the agent API and fleet's | desired state, next steps |
 //! | `ops` | every change of units, machines, budgets and runs: rules, preview and writes, for all front ends | effect of a change, plan of a folder |
 //! | `status` | the cluster's state as people see it: rows, reasons, problems, progress and logs | |
 //! | `reboot` | the reboot lock, the phases of a reboot, and a machine's part in patching | semaphore, lifecycle, preconditions |
 //! | `schedule` | unit placement, conditions, updates, scheduled jobs and patch waves; the engine holds the scheduler lease and writes placements | all planning |
-//! | `heartbeat` | refreshing TTL keys; detecting lost and recovered heartbeats | tracker |
+//! | `heartbeat` | refreshing TTL keys; detecting lost and recovered heartbeats; the DNS server | tracker |
 //! | `timeline` | events and their causes, from the store's journal | interpretation, causes |
 //! | `lock` | locks and elections for applications, as queues of TTL keys | queue |
 //! | `enrollment` | certificates, keys and configuration in `/etc/muster`; renewal; CA rotation | |
