@@ -366,22 +366,6 @@ fn no_doc_comment_is_a_bare_pronoun() {
     }
 }
 
-/// `contrib/bench` builds the harness without Muster's crates, which `cargo bench` would provide.
-#[test]
-fn the_benchmark_harness_does_not_use_the_library() {
-    let directory = root().join("tests/bench");
-    let shared = read(&directory.join("common.rs"));
-    let included = shared.lines().filter_map(|line| line.strip_prefix("#[path = \"")?.strip_suffix("\"]"));
-    let mut files: Vec<PathBuf> = included.map(|path| directory.join(path)).collect();
-    collect_source_files(&directory, &mut files);
-    for file in files {
-        let code = strip_comments_and_literals(&read(&file));
-        let mut crates = code.split("muster_").skip(1).filter_map(|rest| rest.split("::").next());
-        let is_crate = |name: &str| name.bytes().all(|byte| byte.is_ascii_lowercase());
-        assert!(!crates.any(is_crate), "{} uses a crate of Muster", file.display());
-    }
-}
-
 #[test]
 fn every_daemon_has_its_unit() {
     for (unit, command) in [

@@ -1,5 +1,6 @@
 //! Benchmarks three local Muster nodes against three etcd nodes and prints the ratios. See `contrib/bench`.
 
+#![cfg_attr(not(feature = "aws-lc"), allow(deprecated))] // rustls deprecates ring, which lacks post-quantum key exchange
 #![allow(unreachable_pub)] // a program exports nothing
 #![allow(clippy::disallowed_methods)] // tests read the real clock, and report after a panic
 
@@ -64,8 +65,6 @@ impl Options {
                 "--pairs" => options.pairs = number(value()?)?,
                 "--keys" => options.keys = number(value()?)?,
                 "--only" => options.only = value()?.split(',').map(str::to_string).collect(),
-                // `cargo bench` passes this flag.
-                "--bench" => {}
                 other => return Err(format!("{other}: unknown; see contrib/bench --help")),
             }
         }
