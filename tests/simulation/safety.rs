@@ -216,12 +216,15 @@ impl World {
     pub fn check_unit_event(&mut self, number: usize, unit: &UnitName, event: UnitEvent, spec: &Spec) {
         record(EventKind::Call, format!("m{number} {unit} {event:?}"));
         let copy = self.history.copy(number, unit);
-        copy.last_event = Some(event);
+        if event != UnitEvent::StartCanceled {
+            copy.last_event = Some(event);
+        }
         copy.has_started_in_boot |=
             matches!(event, UnitEvent::Active | UnitEvent::Exited(_) | UnitEvent::Stopping { .. });
         match event {
             UnitEvent::Began(origin) => self.check_start(number, unit, origin, spec),
             UnitEvent::Active => {}
+            UnitEvent::StartCanceled => copy.allowed_starts += 1,
             UnitEvent::Healthy => {
                 copy.healthy_at = now();
                 self.history.disrupted.remove(unit);

@@ -4,7 +4,7 @@ use muster_base::ids::UnitName;
 use muster_systemd::journal::LoggedEventKind;
 use muster_systemd::{BusError, JobResult};
 
-use super::{Effect, Manager, State, Unit};
+use super::{Effect, Manager, State, Unit, UnitEvent};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum JobKind {
@@ -61,6 +61,14 @@ impl Manager {
 
     pub fn enqueue(&mut self, unit: &UnitName, kind: JobKind, origin: Origin) -> u64 {
         if self.load(unit).job.is_some_and(|job| (job.kind == JobKind::Stop) != (kind == JobKind::Stop)) {
+            let is_restarting = self.load(unit).job.is_some_and(|job| job.origin == Origin::Systemd);
+            if is_restarting
+                && kind == JobKind::Stop
+                && origin == Origin::Dependency
+                && self.state(unit).is_down()
+            {
+                self.report(unit, UnitEvent::StartCanceled);
+            }
             self.end_job(unit, JobResult::Canceled);
         }
         let new = Job { id: self.next_number(), kind, origin, is_running: false };

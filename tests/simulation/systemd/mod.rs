@@ -80,6 +80,8 @@ pub enum UnitEvent {
     },
     /// A process has ended the unit without having been asked to stop.
     Exited(i32),
+    /// The stop of a dependency has cancelled systemd's own start of a unit that is down.
+    StartCanceled,
 }
 
 type Action = Box<dyn FnOnce(&mut Manager)>;

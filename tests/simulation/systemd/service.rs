@@ -127,7 +127,7 @@ impl Manager {
         }
     }
 
-    fn report(&mut self, name: &UnitName, event: UnitEvent) {
+    pub(super) fn report(&mut self, name: &UnitName, event: UnitEvent) {
         let spec = Box::new(self.load(name).started_with.clone());
         self.effects.push(Effect::Event(name.clone(), event, spec));
     }
