@@ -126,11 +126,14 @@ const SEAM_BYPASSES: [&str; 14] = [
 ];
 
 /// Libraries that only a part of a crate may use: the crate's directory, the library, and the path prefix of that part.
-const CONFINED_LIBRARIES: [(&str, &str, &str); 4] = [
+const CONFINED_LIBRARIES: [(&str, &str, &str); 6] = [
     ("store/", "warp", "store/http/"),
     ("store/", "sled", "store/journal/database.rs"),
     ("heartbeat/", "hickory_server", "heartbeat/dns/"),
     ("heartbeat/", "minijinja", "heartbeat/render"),
+    // These constants lead to the wall clock, and clippy can forbid only calls.
+    ("", "UNIX_EPOCH", "base/clock.rs"),
+    ("", "CLOCK_REALTIME", "base/clock.rs"),
 ];
 
 /// Doc comments that are rejected because they carry no information.
