@@ -8,7 +8,7 @@ mod etcd_link;
 mod etcdctl_link;
 mod etcdctl_pairs;
 mod live;
-mod rustc_wrapper;
+mod package_build;
 mod status_watch;
 mod unit_files;
 mod units_security;
