@@ -29,11 +29,11 @@ impl PlanPreview {
             None => id.short().into(),
         };
         let line = |action: &PlacementAction| match action {
-            PlacementAction::Place { unit, machine, reason }
+            PlacementAction::Place { unit, machine, reason, .. }
             | PlacementAction::Retry { unit, machine, reason, .. } => {
                 format!("{unit}: to {} ({reason})", name(machine))
             }
-            PlacementAction::Wait { unit, reason } => format!("{unit}: pending ({reason})"),
+            PlacementAction::Wait { unit, reason, .. } => format!("{unit}: pending ({reason})"),
             PlacementAction::Preempt { unit, reason, .. } => format!("{unit}: stopped ({reason})"),
             PlacementAction::Resize { unit, claim } => format!("{unit}: now claims {claim}"),
             PlacementAction::Restart { unit, .. } => format!("{unit}: restarted"),

@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_model::records::unit::PlacementCause;
 use muster_model::records::unit::{DesiredUnitState, PartitionPolicy};
 
 use super::cluster::ClusterState;
@@ -41,6 +42,7 @@ pub(super) fn next_return(
             unit: unit.clone(),
             machine: machine.clone(),
             reason: "returned to its patched machine".into(),
+            cause: PlacementCause::Other,
         })
     })
 }
@@ -153,7 +155,12 @@ impl<'a> Balancer<'a> {
         self.movable_units[from].retain(|other| *other != unit);
         self.is_stale = !planner.units[unit].record.options.replaces.is_empty()
             || self.global_units.iter().any(|global| planner.are_in_conflict(unit, *global));
-        PlacementAction::Place { unit: planner.units[unit].name.clone(), machine: id.clone(), reason }
+        PlacementAction::Place {
+            unit: planner.units[unit].name.clone(),
+            machine: id.clone(),
+            reason,
+            cause: PlacementCause::Other,
+        }
     }
 }
 
@@ -271,7 +278,7 @@ mod tests {
         uneven.units.get_mut(&unit).unwrap().options.machine_id = Some("m9".into());
         assert_eq!(units_in_transition(&uneven), [unit.clone()].into(), "the placement is not updated yet");
         for action in plan(&uneven) {
-            let PlacementAction::Wait { unit, reason } = action else { panic!("{action:?}") };
+            let PlacementAction::Wait { unit, reason, .. } = action else { panic!("{action:?}") };
             let placement = uneven.placements.get_mut(&unit).unwrap();
             (placement.machine, placement.reason) = (None, reason);
         }

@@ -10,6 +10,7 @@ use muster_base::ids::{MachineId, UnitName};
 use muster_model::options::resources::{ResourceAmounts, ResourceOptions};
 use muster_model::options::{UnitOptions, UnitPatterns};
 use muster_model::records::unit::DesiredUnitState;
+use muster_model::records::unit::PlacementCause;
 
 use super::cluster::ClusterState;
 use super::plan::PlacementAction;
@@ -201,7 +202,12 @@ impl IncrementalPlanner {
             }
             self.record_placement(unit, &id);
             let reason = format!("least loaded ({load})");
-            actions.push(PlacementAction::Place { unit: unit.clone(), machine: id, reason });
+            actions.push(PlacementAction::Place {
+                unit: unit.clone(),
+                machine: id,
+                reason,
+                cause: PlacementCause::Other,
+            });
         }
         Some(actions)
     }

@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use muster_base::ids::{MachineId, UnitName};
 use muster_model::options::resources::ResourceAmounts;
 use muster_model::records::conditions::ConditionState;
-use muster_model::records::unit::{PlacementRecord, Preemption};
+use muster_model::records::unit::{PlacementCause, PlacementRecord, Preemption};
 
 use super::cluster::ClusterState;
 use super::conditions;
@@ -35,17 +35,20 @@ pub(super) fn placement_record(
     generation: u64,
     since: &str,
 ) -> (UnitName, Option<PlacementRecord>) {
-    let (mut failures, mut preempted) = (None, None);
-    let (unit, machine, reason) = match action {
-        PlacementAction::Place { unit, machine, reason } => (unit, Some(machine), reason),
-        PlacementAction::Retry { unit, machine, reason, failures: previous } => {
+    let (mut failures, mut preempted, mut cordoned) = (None, None, Vec::new());
+    let (unit, machine, reason, cause) = match action {
+        PlacementAction::Place { unit, machine, reason, cause } => (unit, Some(machine), reason, cause),
+        PlacementAction::Retry { unit, machine, reason, cause, failures: previous } => {
             failures = Some(previous);
-            (unit, Some(machine), reason)
+            (unit, Some(machine), reason, cause)
         }
-        PlacementAction::Wait { unit, reason } => (unit, None, reason),
+        PlacementAction::Wait { unit, reason, cause, cordoned: machines } => {
+            cordoned = machines;
+            (unit, None, reason, cause)
+        }
         PlacementAction::Preempt { unit, preemption, reason } => {
             preempted = Some(preemption);
-            (unit, None, reason)
+            (unit, None, reason, PlacementCause::Other)
         }
         PlacementAction::Resize { unit, claim } => {
             let previous = cluster.placements.get(&unit).cloned();
@@ -71,33 +74,40 @@ pub(super) fn placement_record(
         }
     };
     let unit_generation = cluster.units.get(&unit).map_or(0, |record| record.generation);
-    // A finished unit starts again only after a failure, or to prepare a new machine for units that name it in
-    // `MachineOf=`.
     let is_restart = failures.is_some() && !cluster.refused.contains_key(&unit);
-    let moves = cluster.placements.get(&unit).is_some_and(|previous| previous.machine != machine);
-    let runs_again = || is_restart || moves && has_unfinished_dependent(cluster, &unit);
-    let finished = (cluster.is_finished(&unit) && !runs_again()).then_some(unit_generation);
+    let finished = stays_finished(cluster, &unit, machine.as_ref(), is_restart).then_some(unit_generation);
     let (previous, since) = (cluster.placements.get(&unit), since.into());
     // The failure history survives every move.
     let failures = failures.or_else(|| previous.map(|it| it.failures.clone())).unwrap_or_default();
-    let claim = claim_for_placement(cluster, &unit, machine.as_ref()).unwrap_or_default();
-    let preempted = preempted.or_else(|| ongoing_preemption(cluster, &unit, machine.as_ref()));
     let record = PlacementRecord {
-        machine,
         generation,
         reason,
+        cause: Some(cause),
+        cordoned,
         since,
         unit_generation,
         finished_generation: finished,
         failures,
         is_retry: is_restart,
-        claim,
-        preempted,
+        claim: claim_for_placement(cluster, &unit, machine.as_ref()).unwrap_or_default(),
+        preempted: preempted.or_else(|| ongoing_preemption(cluster, &unit, machine.as_ref())),
         version: updates::current_version(cluster, &unit),
         job: previous.and_then(|it| it.job.clone()),
         conditions: previous.and_then(|it| it.conditions.clone()),
+        machine,
     };
     (unit, Some(record))
+}
+
+/// A finished unit starts again only after a failure, or to prepare a new machine for units that name it in `MachineOf=`.
+fn stays_finished(
+    cluster: &ClusterState,
+    unit: &UnitName,
+    machine: Option<&MachineId>,
+    is_restart: bool,
+) -> bool {
+    let moves = cluster.placements.get(unit).is_some_and(|previous| previous.machine.as_ref() != machine);
+    cluster.is_finished(unit) && !is_restart && !(moves && has_unfinished_dependent(cluster, unit))
 }
 
 /// Returns the CPU and memory claim to record when the unit is placed on `machine`.

@@ -12,12 +12,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use muster_base::ids::{MachineId, UnitName};
 use muster_model::options::failure::FailureHistory;
 use muster_model::options::resources::ResourceAmounts;
-use muster_model::records::unit::{DesiredUnitState, Preemption};
+use muster_model::records::unit::{DesiredUnitState, PlacementCause, Preemption};
 
 use super::cluster::ClusterState;
 use super::conditions::ConditionStep;
 use super::finished;
-use super::planner::explain;
+use super::planner::explain::{self, Eviction};
 use super::planner::homes::{self, NewPlacements};
 use super::planner::{MachineChoice, Planner, Preemptor, UnplacedReasonCache, UnplacedUnits};
 use super::workloads::jobs::JobStep;
@@ -33,6 +33,7 @@ pub enum PlacementAction {
         machine: MachineId,
         /// Human-readable reason for choosing the machine.
         reason: String,
+        cause: PlacementCause,
     },
     /// Start a failed unit again, on the same or another machine.
     Retry {
@@ -40,6 +41,7 @@ pub enum PlacementAction {
         machine: MachineId,
         /// Human-readable description of the failure.
         reason: String,
+        cause: PlacementCause,
         /// The failure history, including this failure.
         failures: FailureHistory,
     },
@@ -48,6 +50,9 @@ pub enum PlacementAction {
         unit: UnitName,
         /// Human-readable list of the unmet constraints.
         reason: String,
+        cause: PlacementCause,
+        /// Machines that only a cordon or drain keeps from running the unit.
+        cordoned: Vec<MachineId>,
     },
     /// Take a unit off its machine and stop it there, to free room for a unit of higher priority.
     Preempt { unit: UnitName, preemption: Preemption, reason: String },
@@ -129,7 +134,7 @@ pub fn plan(cluster: &ClusterState) -> Vec<PlacementAction> {
         if let Some(obstacle) = preemptor.obstacles.get(&unit) {
             reason = format!("{reason}; cannot preempt: {obstacle}").into();
         }
-        actions.extend(planner.plan_pending_reason(unit, &reason, eviction.as_deref()));
+        actions.extend(planner.plan_pending_reason(unit, &reason, eviction));
     }
     for retry in retry::all_retries(cluster) {
         let (followers, retry) = planner.plan_retry(retry).unzip();
@@ -203,17 +208,20 @@ impl<'a> Planner<'a> {
             self.plan_moved_units(&members, &format!("moved with {unit}"), &mut UnplacedUnits::new());
         let hostname = self.cluster.machines.get(from).map_or(from.short(), |machine| &machine.hostname);
         let limit = if limit == u32::MAX { String::new() } else { format!(" of {limit}") };
-        let reason = match (self.cluster.refused.get(unit), self.cluster.move_failure(unit, from)) {
-            (Some((_, cause)), _) => format!("refused by {hostname}: {cause}"),
-            (_, Some(cause)) => format!("move to {hostname} failed: {cause}"),
-            _ if retry.is_heartbeat_lost => {
-                format!("heartbeat lost on {hostname}; retry {}{limit}", failures.count)
+        let (cause, reason) = match (self.cluster.refused.get(unit), self.cluster.move_failure(unit, from)) {
+            (Some((_, error)), _) => (PlacementCause::UnitFailed, format!("refused by {hostname}: {error}")),
+            (_, Some(error)) => (PlacementCause::Other, format!("move to {hostname} failed: {error}")),
+            _ if retry.is_heartbeat_lost => (
+                PlacementCause::HeartbeatLost,
+                format!("heartbeat lost on {hostname}; retry {}{limit}", failures.count),
+            ),
+            _ => {
+                (PlacementCause::UnitFailed, format!("failed on {hostname}; retry {}{limit}", failures.count))
             }
-            _ => format!("failed on {hostname}; retry {}{limit}", failures.count),
         };
         Some((
             followers,
-            PlacementAction::Retry { unit: unit.clone(), machine: id.clone(), reason, failures },
+            PlacementAction::Retry { unit: unit.clone(), machine: id.clone(), reason, cause, failures },
         ))
     }
 
@@ -258,11 +266,12 @@ impl<'a> Planner<'a> {
         let action = |number: &usize| {
             let unit = &self.units[*number];
             let (machine, eviction) = (unit.placed_on?.clone(), unplaced.remove(number).flatten());
-            let reason = eviction.map_or_else(|| reason.into(), |cause| format!("{cause}; {reason}"));
+            let (cause, reason) = Eviction::explain_placement(eviction, reason);
             (!unit.stays_on_same_machine()).then(|| PlacementAction::Place {
                 unit: unit.name.clone(),
                 machine,
                 reason,
+                cause,
             })
         };
         units.iter().filter_map(action).collect()
@@ -361,7 +370,7 @@ impl<'a> Planner<'a> {
         &mut self,
         number: usize,
         choice: MachineChoice,
-        eviction: Option<String>,
+        eviction: Option<Eviction>,
     ) -> Option<PlacementAction> {
         let MachineChoice { machine, is_new_machine, spread_counts, load } = choice;
         let (unit, id) = (self.units[number].name, self.machines.ids[machine]);
@@ -369,7 +378,7 @@ impl<'a> Planner<'a> {
         if self.cluster.placements.get(unit).is_some_and(|record| record.machine.as_ref() == Some(id)) {
             return None;
         }
-        let mut reason = eviction.map(|cause| format!("{cause}; ")).unwrap_or_default();
+        let mut reason = String::new();
         let spread = &self.units[number].record.options.affinity.spread_keys;
         for (key, others) in spread.iter().zip(spread_counts).filter(|_| is_new_machine) {
             let value = self.machines.states[machine].metadata.get(key).map_or("none", String::as_str);
@@ -384,7 +393,8 @@ impl<'a> Planner<'a> {
         } else {
             format!("least loaded ({load})")
         });
-        Some(PlacementAction::Place { unit: unit.clone(), machine: id.clone(), reason })
+        let (cause, reason) = Eviction::explain_placement(eviction, &reason);
+        Some(PlacementAction::Place { unit: unit.clone(), machine: id.clone(), reason, cause })
     }
 
     /// Returns an action that records why a unit is unplaced, unless that reason is already stored.
@@ -392,7 +402,7 @@ impl<'a> Planner<'a> {
         &self,
         number: usize,
         reason: &str,
-        eviction: Option<&str>,
+        eviction: Option<Eviction>,
     ) -> Option<PlacementAction> {
         let (unit, unit_generation) = (self.units[number].name, self.units[number].record.generation);
         let is_recorded = self.cluster.placements.get(unit).is_some_and(|record| {
@@ -407,11 +417,17 @@ impl<'a> Planner<'a> {
             });
             record.machine.is_none() && record.unit_generation == unit_generation && same && is_current
         });
+        let cause = eviction.as_ref().map_or(PlacementCause::Other, |eviction| eviction.cause);
         let reason = match eviction {
-            Some(cause) if !reason.contains(cause) => format!("{reason} ({cause})"),
+            Some(Eviction { message, .. }) if !reason.contains(&message) => format!("{reason} ({message})"),
             _ => reason.into(),
         };
-        (!is_recorded).then(|| PlacementAction::Wait { unit: unit.clone(), reason })
+        (!is_recorded).then(|| PlacementAction::Wait {
+            unit: unit.clone(),
+            reason,
+            cause,
+            cordoned: self.cordoned_candidates(number),
+        })
     }
 }
 

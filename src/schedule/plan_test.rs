@@ -73,6 +73,8 @@ fn placed(on: &str, generation: u64) -> PlacementRecord {
         since: String::new(),
         unit_generation: 1,
         finished_generation: None,
+        cause: None,
+        cordoned: Vec::new(),
         is_retry: false,
         failures: Default::default(),
         claim: Default::default(),
@@ -113,7 +115,7 @@ fn planned_placements(actions: &[PlacementAction]) -> Vec<(&str, &str)> {
 
 fn pending_reasons(actions: &[PlacementAction]) -> Vec<String> {
     let text = |action: &PlacementAction| match action {
-        PlacementAction::Wait { unit, reason } => Some(format!("{unit}: {reason}")),
+        PlacementAction::Wait { unit, reason, .. } => Some(format!("{unit}: {reason}")),
         _ => None,
     };
     actions.iter().filter_map(text).collect()
@@ -462,4 +464,27 @@ fn a_unit_avoids_a_machine_that_has_refused_it() {
     cluster.machines.remove(&machine("m2"));
     cluster.machines.insert(machine("m3"), MachineState::default());
     assert_eq!(planned_placements(&plan(&cluster)), [("a.service", "m3"), ("b.service", "m3")]);
+}
+
+#[test]
+fn placements_state_their_cause_and_the_cordons_that_they_wait_for() {
+    let cause_after = |change: fn(&mut MachineState)| {
+        let mut cluster = ClusterState { may_declare_dead: true, ..ClusterState::default() };
+        cluster.machines = ["m1", "m2"].map(|name| (name.parse().unwrap(), MachineState::default())).into();
+        let record = r#"{"hash":"a","options":{},"desired":"launched","generation":1}"#;
+        cluster.units.insert("a.service".parse().unwrap(), serde_json::from_str(record).unwrap());
+        cluster.placements.insert("a.service".parse().unwrap(), placed("m1", 1));
+        change(cluster.machines.values_mut().next().unwrap());
+        let [PlacementAction::Place { cause, .. }] = plan(&cluster)[..] else { panic!("no move") };
+        cluster.machines.pop_first();
+        cluster.machines.values_mut().for_each(|machine| machine.cordon = true);
+        let [PlacementAction::Wait { cause: lost, cordoned, .. }] = &plan(&cluster)[..] else {
+            panic!("no wait")
+        };
+        assert_eq!((*lost, &cordoned[..]), (PlacementCause::MachineLost, &["m2".parse().unwrap()][..]));
+        cause
+    };
+    assert_eq!(cause_after(|machine| machine.drained = true), PlacementCause::Drain);
+    assert_eq!(cause_after(|machine| machine.will_reboot = true), PlacementCause::Reboot);
+    assert_eq!(cause_after(|machine| machine.leaving = true), PlacementCause::MachineChanged);
 }

@@ -4,6 +4,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use muster_model::journal::JournalPosition;
+use muster_model::records::unit::PlacementCause;
 use muster_model::time::rfc3339;
 
 /// One line of the timeline.
@@ -37,6 +38,8 @@ pub struct TimelineEvent {
     /// Reason given by a user or the scheduler, or the cause of a unit's failure. It is also part of `text`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
+    #[serde(skip)]
+    pub placement: Option<PlacementDetails>,
     /// The condition that the unit waits or has waited for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub condition: Option<String>,
@@ -54,6 +57,14 @@ impl TimelineEvent {
     pub(super) fn true_time(&self) -> Timestamp {
         self.occurred.unwrap_or(self.time)
     }
+}
+
+/// What the scheduler has recorded about the cause of a placement.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PlacementDetails {
+    pub cause: PlacementCause,
+    /// Ids or host names of the cordoned or drained machines that keep the unit pending.
+    pub cordoned: Vec<String>,
 }
 
 /// The length of a series of equal events, and the time of its first one.

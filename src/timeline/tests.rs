@@ -333,6 +333,26 @@ fn cordon() {
 }
 
 #[test]
+fn recorded_cause_counts_whatever_the_reason_says() {
+    let mut scenario = Scenario::with_running_unit();
+    scenario.set_machine_settings("m2", json!({"cordon": true, "drain": true}));
+    scenario.set_machine_settings("m3", json!({"cordon": true}));
+    let key = format!("schedule/{WEB}");
+    scenario.set(
+        &key,
+        json!({"machine": null, "reason": "x failed on", "cause": "drain", "cordoned": [id("m3")]}),
+    );
+    let lines = scenario.stop(WEB, "m2").explain_lines(WEB);
+    for cause in ["m3 was cordoned, asked for by bob", "m2 was drained, asked for by bob"] {
+        assert!(lines.iter().any(|line| line == cause), "{lines:?}");
+    }
+    scenario.set(&key, json!({"machine": null, "reason": "m3 is cordoned", "cause": "of_a_later_release"}));
+    let lines = scenario.explain_lines(WEB);
+    assert_eq!(lines[1], "web.service cannot be placed: m3 is cordoned");
+    assert!(!lines[2].contains("m3 was cordoned"), "{lines:?}");
+}
+
+#[test]
 fn preemption() {
     let mut scenario = Scenario::with_running_unit();
     let placement = json!({"machine": null, "preempted": {"machine": id("m2"), "by": "db.service"}});

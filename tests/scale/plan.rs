@@ -152,8 +152,10 @@ fn add_units(cluster: &mut ClusterState, count: usize, options: &str) {
 /// Records the planned placements and marks their units as running.
 fn apply(cluster: &mut ClusterState, actions: Vec<PlacementAction>) {
     for action in actions {
-        let PlacementAction::Place { unit, machine, reason } = action else { continue };
+        let PlacementAction::Place { unit, machine, reason, .. } = action else { continue };
         let record = PlacementRecord {
+            cause: None,
+            cordoned: Vec::new(),
             is_retry: false,
             machine: Some(machine.clone()),
             generation: 1,

@@ -209,10 +209,10 @@ fn add_placement_notes(plan: &mut ApplyPlan, cluster: &ClusterState) {
     let actions = schedule::forecast(cluster);
     for step in plan.steps.iter_mut().filter(|step| step.action != ApplyAction::Unchanged) {
         let note = actions.iter().find_map(|action| match action {
-            PlacementAction::Wait { unit, reason } if *unit == step.unit => {
+            PlacementAction::Wait { unit, reason, .. } if *unit == step.unit => {
                 Some(format!("pending: {reason}"))
             }
-            PlacementAction::Wait { unit, reason } if unit.template().as_ref() == Some(&step.unit) => {
+            PlacementAction::Wait { unit, reason, .. } if unit.template().as_ref() == Some(&step.unit) => {
                 Some(format!("{unit} pending: {reason}"))
             }
             _ => None,

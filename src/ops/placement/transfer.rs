@@ -468,7 +468,7 @@ pub fn drain_targets(cluster: &ClusterState, id: &MachineId) -> Vec<(UnitName, R
 fn planned_machine(cluster: &ClusterState, unit: &UnitName) -> Result<MachineId, String> {
     let outcome = plan(cluster).into_iter().find_map(|action| match action {
         PlacementAction::Place { unit: planned, machine, .. } if planned == *unit => Some(Ok(machine)),
-        PlacementAction::Wait { unit: planned, reason } if planned == *unit => Some(Err(reason)),
+        PlacementAction::Wait { unit: planned, reason, .. } if planned == *unit => Some(Err(reason)),
         _ => None,
     });
     outcome.unwrap_or_else(|| Err("no other machine can run it".into()))

@@ -141,7 +141,7 @@ async fn surge_warning(client: &Client, effect: &UnitEffect) -> Option<String> {
     let extra = replicas::instance_names(template, count + 1).last()?;
     cluster.units.entry(extra.clone()).or_insert_with(|| UnitRecord { update: None, ..record.clone() });
     let reason = forecast(&cluster).into_iter().find_map(|action| match action {
-        PlacementAction::Wait { unit, reason } if unit == extra => Some(reason),
+        PlacementAction::Wait { unit, reason, .. } if unit == extra => Some(reason),
         _ => None,
     })?;
     let outcome = match policy.forbids_unavailable() {

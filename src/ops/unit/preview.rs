@@ -144,7 +144,12 @@ mod tests {
         assert_eq!(line("new", "active", &[]).unwrap(), "a.service: unit file replaced, restarted on one/m1");
         assert_eq!(line("old", "inactive", &[]).unwrap(), "a.service: started on one/m1");
         assert_eq!(line("old", "active", &[]), None);
-        let moves = PlacementAction::Wait { unit: unit.clone(), reason: String::new() };
+        let moves = PlacementAction::Wait {
+            unit: unit.clone(),
+            reason: String::new(),
+            cause: muster_model::records::unit::PlacementCause::Other,
+            cordoned: Vec::new(),
+        };
         assert_eq!(line("new", "active", &[moves]).unwrap(), "a.service: unit file replaced");
     }
 }

@@ -42,6 +42,8 @@ fn cluster(desired: DesiredUnitState, on: Option<&str>) -> ClusterState {
         since: String::new(),
         unit_generation: 3,
         finished_generation: None,
+        cause: None,
+        cordoned: Vec::new(),
         is_retry: false,
         failures: Default::default(),
         claim: Default::default(),

@@ -273,7 +273,7 @@ fn required_budget_slot(
     now: RecordTime,
 ) -> Option<BudgetSlot> {
     let (unit, to, reason) = match action {
-        PlacementAction::Place { unit, machine, reason } => (unit, Some(machine), reason.as_str()),
+        PlacementAction::Place { unit, machine, reason, .. } => (unit, Some(machine), reason.as_str()),
         PlacementAction::Preempt { unit, reason, .. } => (unit, None, reason.as_str()),
         PlacementAction::Update { unit, step } if step.is_disruptive() => (unit, None, "update"),
         PlacementAction::Restart { unit, .. } => (unit, None, "RestartOn="),

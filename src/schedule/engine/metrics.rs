@@ -154,6 +154,7 @@ mod tests {
             unit: "a.service".parse().unwrap(),
             machine: "m2".parse().unwrap(),
             reason: String::new(),
+            cause: muster_model::records::unit::PlacementCause::Other,
         };
         assert_eq!(reason_label(&cluster, &place), "new");
         let record = r#"{"machine":"m1","generation":7,"reason":"","since":"","request":1}"#;

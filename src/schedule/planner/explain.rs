@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use muster_model::records::secret::lost_key_message;
-use muster_model::records::unit::Preemption;
+use muster_model::records::unit::{PlacementCause, Preemption};
 
 use super::constraints::UnmetConstraint;
 use crate::cluster::{ClusterState, MachineState};
 use crate::secret_access::SecretObstacle;
 
 /// Maximum number of machines that an explanation lists by name. Further machines are only counted, as in "and 5 more".
-const MAX_LISTED_MACHINES: usize = 8;
+pub(super) const MAX_LISTED_MACHINES: usize = 8;
 const MAX_LISTED_CONSTRAINTS: usize = 12;
 
 /// The reasons why machines cannot run a unit, grouped by constraint. It keeps only the data that appears in the message
@@ -99,6 +99,39 @@ impl<'a> UnmetConstraintSummary<'a> {
             parts.push(format!("and {more} more reasons"));
         }
         parts.join("; ")
+    }
+}
+
+/// Why a unit has had to leave its machine.
+#[derive(Clone, Debug)]
+pub(crate) struct Eviction {
+    pub cause: PlacementCause,
+    pub message: String,
+}
+
+impl Eviction {
+    pub(crate) fn other(message: String) -> Self {
+        Self { cause: PlacementCause::Other, message }
+    }
+
+    pub(crate) fn for_constraint(machine: &MachineState, constraint: &UnmetConstraint) -> Self {
+        let cause = match constraint {
+            UnmetConstraint::Drained => PlacementCause::Drain,
+            UnmetConstraint::Rebooting => PlacementCause::Reboot,
+            UnmetConstraint::Leaving
+            | UnmetConstraint::MissingMetadata { .. }
+            | UnmetConstraint::MissingQuadlet => PlacementCause::MachineChanged,
+            _ => PlacementCause::Other,
+        };
+        Self { cause, message: eviction_message(machine, constraint) }
+    }
+
+    /// Returns the cause of the placement that follows `eviction`, and its `reason` with the eviction in front.
+    pub(crate) fn explain_placement(eviction: Option<Self>, reason: &str) -> (PlacementCause, String) {
+        match eviction {
+            Some(Self { cause, message }) => (cause, format!("{message}; {reason}")),
+            None => (PlacementCause::Other, reason.into()),
+        }
     }
 }
 

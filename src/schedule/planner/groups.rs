@@ -74,7 +74,7 @@ impl<'a> Planner<'a> {
 
     /// Returns the machine on which a group should gather: its home, or else the machine of the unit that is most likely
     /// to have data. The newest placement breaks ties, so that an interrupted move is completed.
-    fn anchor(&self, members: &[usize]) -> Option<&'a MachineId> {
+    pub(super) fn anchor(&self, members: &[usize]) -> Option<&'a MachineId> {
         let units = || members.iter().map(|unit| &self.units[*unit]);
         let placed = units().filter(|unit| unit.placed_on.is_some()).max_by_key(|unit| {
             let options = &unit.record.options;

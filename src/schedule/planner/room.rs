@@ -2,6 +2,7 @@
 
 use muster_model::options::resources::Resource;
 
+use super::explain::Eviction;
 use super::machine_set::MachineSet;
 use super::state::Planner;
 use crate::planner::claims;
@@ -59,13 +60,16 @@ impl Planner<'_> {
 
     /// Evicts each unit whose CPU or memory claim has grown and no longer fits on its machine. Returns the evicted
     /// units, each with the reason. A unit with an unchanged claim stays, even on an over-committed machine.
-    pub(crate) fn evict_units_that_no_longer_fit(&mut self) -> Vec<(usize, Option<String>)> {
+    pub(crate) fn evict_units_that_no_longer_fit(&mut self) -> Vec<(usize, Option<Eviction>)> {
         let mut evicted = Vec::new();
         for unit in 0..self.units.len() {
             if let Some(machine) = self.outgrown_machine(unit) {
                 self.remove_unit(unit);
                 let hostname = &self.machines.states[machine].hostname;
-                evicted.push((unit, Some(format!("its larger claim does not fit on {hostname}"))));
+                evicted.push((
+                    unit,
+                    Some(Eviction::other(format!("its larger claim does not fit on {hostname}"))),
+                ));
             }
         }
         evicted

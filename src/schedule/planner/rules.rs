@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 
 use muster_base::ids::{MachineId, SecretName, UnitName};
 use muster_model::options::resources::Resource;
-use muster_model::records::unit::DesiredUnitState;
+use muster_model::records::unit::{DesiredUnitState, PlacementCause};
 
 use super::machine_set::MachineSet;
 use super::state::Planner;
 use crate::finished;
 use crate::planner::constraints::{self, UnmetConstraint};
-use crate::planner::explain;
+use crate::planner::explain::{self, Eviction};
 
 /// The units that need a machine, by unit index. If a unit had to leave its previous machine, the value is the reason.
-pub(crate) type UnplacedUnits = BTreeMap<usize, Option<String>>;
+pub(crate) type UnplacedUnits = BTreeMap<usize, Option<Eviction>>;
 
 /// A unit option that can exclude machines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -79,7 +79,9 @@ impl<'a> Planner<'a> {
                 Some(placement) => placed.push(placement),
                 None => {
                     let preemption = record.and_then(|record| record.preempted.as_ref());
-                    unplaced.insert(unit, preemption.map(|it| explain::preemption_message(cluster, it)));
+                    let message =
+                        preemption.map(|preemption| explain::preemption_message(cluster, preemption));
+                    unplaced.insert(unit, message.map(Eviction::other));
                 }
             }
         }
@@ -92,9 +94,9 @@ impl<'a> Planner<'a> {
         let colocated = std::cell::LazyCell::new(|| finished::colocated_units(cluster));
         for (_, unit, id) in placed {
             let name = self.units[unit].name;
-            let may_move = |_: &String| !cluster.is_finished(name) || colocated.contains(name);
-            if let Some(cause) = self.eviction_cause(unit, id).filter(may_move) {
-                unplaced.insert(unit, Some(cause));
+            let may_move = |_: &Eviction| !cluster.is_finished(name) || colocated.contains(name);
+            if let Some(eviction) = self.find_eviction(unit, id).filter(may_move) {
+                unplaced.insert(unit, Some(eviction));
             } else if let Some(machine) = self.units[unit].machines.first() {
                 self.add_unit_to_machine(unit, machine);
             }
@@ -103,13 +105,16 @@ impl<'a> Planner<'a> {
         unplaced
     }
 
-    fn eviction_cause(&self, unit: usize, id: &MachineId) -> Option<String> {
+    fn find_eviction(&self, unit: usize, id: &MachineId) -> Option<Eviction> {
         let (cluster, planned) = (self.cluster, &self.units[unit]);
         let Some(number) = planned.machines.first() else {
-            return self.cluster.may_declare_dead.then(|| format!("machine {} is unreachable", id.short()));
+            return self.cluster.may_declare_dead.then(|| Eviction {
+                cause: PlacementCause::MachineLost,
+                message: format!("machine {} is unreachable", id.short()),
+            });
         };
         if planned.home.is_some_and(|home| home != id) {
-            return Some("it has a new home".into());
+            return Some(Eviction::other("it has a new home".into()));
         }
         let machine = self.machines.states[number];
         let outcome = self.apply_rules(unit, &planned.machines, PlacementKind::Existing);
@@ -123,7 +128,7 @@ impl<'a> Planner<'a> {
             !planned.record.options.stays_with_data() && !self.group_of(unit).into_iter().any(is_starting)
         };
         let unmet = unmet.or_else(|| constraints::eviction_reason(machine).filter(may_leave))?;
-        Some(explain::eviction_message(machine, &unmet))
+        Some(Eviction::for_constraint(machine, &unmet))
     }
 
     /// Adds each global unit to every machine that can run it, by the same rules as [`constraints::global_units_on`].
@@ -146,7 +151,7 @@ impl<'a> Planner<'a> {
             let missing = planned.record.options.machine_of.iter().find(is_missing)?;
             self.find_unit_by_name(missing).filter(|target| target.record.options.global)?;
             let unmet = self.unmet_constraint(unit, PlacementRule::MachineOf(missing), machine)?;
-            Some((unit, Some(explain::eviction_message(self.machines.states[machine], &unmet))))
+            Some((unit, Some(Eviction::for_constraint(self.machines.states[machine], &unmet))))
         });
         let evicted: UnplacedUnits = evicted.collect();
         evicted.keys().for_each(|unit| self.remove_unit(*unit));
@@ -156,6 +161,20 @@ impl<'a> Planner<'a> {
     /// Returns the machines on which an unplaced unit can be placed.
     pub(crate) fn eligible_machines(&self, unit: usize) -> MachineSet {
         self.apply_rules(unit, &self.open_machines(&[unit]), PlacementKind::New).allowed
+    }
+
+    /// Returns the first machines that the rules allow for an unplaced unit, but that are cordoned or drained.
+    pub(crate) fn cordoned_candidates(&self, unit: usize) -> Vec<MachineId> {
+        let closed = [UnmetConstraint::Cordoned, UnmetConstraint::Drained];
+        let closed = closed.iter().filter_map(|reason| self.machines.unschedulable.get(reason));
+        let allowed = closed.flat_map(|machines| {
+            Vec::from_iter(self.apply_rules(unit, machines, PlacementKind::New).allowed.iter())
+        });
+        let anchor = self.anchor(&self.group_of(unit));
+        let ids = allowed
+            .map(|machine| self.machines.ids[machine])
+            .filter(|id| anchor.is_none_or(|anchor| anchor == *id));
+        ids.take(explain::MAX_LISTED_MACHINES).cloned().collect()
     }
 
     /// Returns the machines that accept `units`. A drained or cordoned home accepts them if it still runs one that has lost

@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use muster_model::records::unit::PlacementCause;
+
 use super::{CORDON_AND_DRAIN_EVENTS, EventHistory, machine_name_of};
 use crate::event::EventKind::{self, *};
-use crate::event::TimelineEvent;
+use crate::event::{PlacementDetails, TimelineEvent};
 
 /// Events by which a user, an update or a condition makes a unit start.
 const START_REQUEST_EVENTS: [EventKind; 7] = [
@@ -102,28 +104,26 @@ impl EventHistory<'_> {
         ordered.max(requested).filter(is_unanswered).or(booted.max(broke).filter(is_unanswered))
     }
 
-    /// Returns the events that caused the placement event at position `at`, based on the scheduler's stated reason.
+    /// Returns the events that caused the placement event at position `at`.
     fn causes_of_placement(&self, at: usize) -> Vec<usize> {
         let event = &self.events[at];
-        let reason = event.reason.as_deref().unwrap_or_default();
-        let says = |phrases: &[&str]| phrases.iter().any(|phrase| reason.contains(phrase));
+        let Some(PlacementDetails { cause, cordoned }) = &event.placement else { return Vec::new() };
         let from = event.from_machine.as_deref();
         let of_source = |kinds: &[EventKind]| self.last_machine_event(at, from, kinds);
-        let evicted = match () {
-            () if says(&["is absent", "is unreachable"]) => of_source(&[MachineLost]),
-            () if says(&["heartbeat lost on"]) => self.last_unit_event(at, &[HeartbeatLost]),
-            () if says(&["failed on", "refused by"]) => self.last_unit_event(at, &[UnitFailed]),
-            () if says(&["about to reboot"]) => of_source(&[RebootProgress, RebootStarted]),
-            () if says(&["drained"]) => of_source(&[MachineDrained]),
-            () if says(&["stopped agent"]) => of_source(&[AgentStopped]),
-            () if says(&["leaving the cluster", "lacks"]) => of_source(&[MachineChanged]),
-            () => None,
+        let evicted = match cause {
+            PlacementCause::MachineLost => of_source(&[MachineLost]),
+            PlacementCause::HeartbeatLost => self.last_unit_event(at, &[HeartbeatLost]),
+            PlacementCause::UnitFailed => self.last_unit_event(at, &[UnitFailed]),
+            PlacementCause::Reboot => of_source(&[RebootProgress, RebootStarted]),
+            PlacementCause::Drain => of_source(&[MachineDrained]),
+            PlacementCause::MachineChanged => of_source(&[MachineChanged]),
+            PlacementCause::Other => None,
         };
         let mut causes = Vec::new();
         let earlier = self.last_unit_event(at, &[UnitPending, UnitPreempted, UnitPlaced, UnitMoved]);
         let waited = earlier.filter(|it| self.has_kind(*it, &[UnitPending, UnitPreempted]));
-        if event.kind == UnitPending && says(&["cordoned", "drained"]) {
-            causes = self.cordons_and_drains_in_reason(at, reason);
+        if event.kind == UnitPending && !cordoned.is_empty() {
+            causes = self.cordons_and_drains_of(at, cordoned);
             causes.retain(|cause| Some(*cause) != evicted);
         } else if waited.is_some() {
             let freed = self.last_machine_event(
@@ -138,11 +138,12 @@ impl EventHistory<'_> {
         causes
     }
 
-    /// Returns the indexes of the events that cordoned or drained a machine named in the scheduler's `reason`. Includes
-    /// only cordons and drains that were still in effect at index `at`.
-    fn cordons_and_drains_in_reason(&self, at: usize, reason: &str) -> Vec<usize> {
+    /// Returns the indexes of the cordons and drains of `machines` that were still in effect at index `at`.
+    fn cordons_and_drains_of(&self, at: usize, machines: &[String]) -> Vec<usize> {
         let is_named = |event: &TimelineEvent| {
-            reason.split([' ', ',', ';', '(']).any(|word| word == machine_name_of(event))
+            machines
+                .iter()
+                .any(|machine| event.machine.as_ref() == Some(machine) || machine == machine_name_of(event))
         };
         let changes = self.events[..at].iter().enumerate();
         let changes =

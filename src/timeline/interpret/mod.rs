@@ -9,6 +9,7 @@ mod conditions;
 mod expectations;
 mod machines;
 mod patching;
+mod placement_cause;
 mod problems;
 mod transfers;
 mod unit_states;
@@ -65,6 +66,7 @@ impl JournalInterpreter {
             user: entry.user.clone().filter(is_person),
             state: None,
             reason: None,
+            placement: None,
             condition: None,
             text: String::new(),
             occurred: None,

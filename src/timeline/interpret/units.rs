@@ -5,6 +5,7 @@ use serde_json::Value;
 use muster_base::ids::UnitName;
 
 use super::change::{RecordChange, str_or_empty};
+use super::placement_cause::placement_details;
 use crate::event::{EventKind, State, TimelineEvent};
 
 pub(super) fn unit_record_events(change: &RecordChange, unit: &str) -> Vec<TimelineEvent> {
@@ -107,6 +108,7 @@ pub(super) fn placement_event(change: &RecordChange, unit: &str) -> Option<Timel
     }
     let event = |kind, what: String| TimelineEvent {
         from_machine: from.filter(|_| from != to).map(String::from),
+        placement: Some(placement_details(new)),
         ..change.event(kind, format!("{unit} {what}")).with_unit(unit)
     };
     let placed = match (from, to) {

@@ -1,6 +1,7 @@
 //! Unit records: desired state, placement, assignment and reported state.
 
 mod assignment;
+mod cause;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -23,6 +24,7 @@ use crate::options::resources::ResourceAmounts;
 use crate::options::update_policy::UpdatePolicy;
 
 pub use assignment::{AssignmentRecord, UNBOUNDED_STOP_SECONDS};
+pub use cause::PlacementCause;
 
 /// Desired state of a unit, as in fleet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -274,6 +276,12 @@ pub struct PlacementRecord {
     pub generation: u64,
     /// Human-readable reason for the placement, or why there is none.
     pub reason: String,
+    /// `None` in the records of releases up to 0.3.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<PlacementCause>,
+    /// Some of the machines that could run the pending unit, but are cordoned or drained.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub cordoned: Vec<MachineId>,
     /// Time of the decision (RFC 3339).
     pub since: String,
     /// Generation of the unit record that this placement is based on.
