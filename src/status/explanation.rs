@@ -6,6 +6,7 @@ use serde::Serialize;
 use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::{AgentClient, Client, ClientError};
+use muster_model::records::update::FailedCopy;
 use muster_timeline::{
     self as timeline, EventKind, Explanation, ExplanationReader, ExplanationSubject, TimelineError,
     TimelineQuery,
@@ -18,7 +19,7 @@ use crate::problems::{
 };
 use crate::update_status::{UpdateState, UpdateStatus};
 
-/// Number of a unit's last events that are searched for the copy that has failed an update.
+/// Number of a unit's last events that are searched for the failure of its update.
 const MAX_SEARCHED_EVENTS: usize = 2000;
 
 #[derive(Debug, Serialize)]
@@ -67,7 +68,13 @@ impl FullExplanation {
         let source = match problem.kind {
             ProblemKind::UpdateFailed => {
                 explanation.history.notes.extend(revert_note(&view, unit));
-                failed_copy_of_update(reader.client(), unit).await?.map(|(copy, time)| (copy, Some(time)))
+                match view.updates.get(unit).and_then(|progress| progress.failed_copy.clone()) {
+                    Some(FailedCopy { unit: copy, machine }) => {
+                        let failed_at = time_of_update_failure(reader.client(), unit).await?;
+                        failed_at.map(|time| ((copy, machine), Some(time)))
+                    }
+                    None => None,
+                }
             }
             ProblemKind::UnitFailed | ProblemKind::UnitRestarting | ProblemKind::UnitUnhealthy => {
                 // The error of the agent is already in the problem's text.
@@ -121,31 +128,15 @@ fn revert_note(view: &ClusterView, unit: &UnitName) -> Option<String> {
     })
 }
 
-/// Returns the copy that the last failure of the unit's update names, and the time of that failure.
-async fn failed_copy_of_update(
+async fn time_of_update_failure(
     client: &Client,
     unit: &UnitName,
-) -> Result<Option<((UnitName, MachineId), Timestamp)>, TimelineError> {
+) -> Result<Option<Timestamp>, TimelineError> {
     let query = TimelineQuery {
         unit: Some(unit.to_string()),
         limit: Some(MAX_SEARCHED_EVENTS),
         ..Default::default()
     };
     let events = timeline::fetch(client, &query).await?.events;
-    let Some(at) = events.iter().rposition(|event| event.kind == EventKind::UpdateFailed) else {
-        return Ok(None);
-    };
-    let words: Vec<&str> =
-        events[at].reason.iter().flat_map(|reason| reason.split([' ', ':', ','])).collect();
-    let is_named = |name: &Option<String>| name.as_ref().is_some_and(|name| words.contains(&name.as_str()));
-    let mut reports =
-        events[..at].iter().rev().filter(|event| event.state.is_some() && event.machine.is_some());
-    // The copies of a global unit differ only in their machine.
-    let report = reports
-        .clone()
-        .find(|event| is_named(&event.hostname))
-        .or_else(|| reports.find(|event| is_named(&event.unit)));
-    let copy = report
-        .and_then(|event| Some((event.unit.as_ref()?.parse().ok()?, event.machine.as_ref()?.parse().ok()?)));
-    Ok(copy.map(|copy| (copy, events[at].time)))
+    Ok(events.iter().rfind(|event| event.kind == EventKind::UpdateFailed).map(|event| event.time))
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use muster_base::ids::UnitName;
+use muster_base::ids::{MachineId, UnitName};
 
 use super::unit::{
     AssignmentRecord, DesiredUnitState, PlacedVersion, PlacementRecord, UnitRecord, UpdateRequest,
@@ -72,8 +72,17 @@ pub struct UpdateProgress {
     /// Human-readable cause of the update's failure.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub failure: String,
+    /// The copy that `failure` is about, if it was on a machine.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failed_copy: Option<FailedCopy>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restart: Option<RestartProgress>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailedCopy {
+    pub unit: UnitName,
+    pub machine: MachineId,
 }
 
 /// The progress of a unit's latest restart in steps.

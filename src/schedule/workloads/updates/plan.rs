@@ -224,6 +224,7 @@ fn initial_update_progress(
         waiting_for: if has_one_version { String::new() } else { "the scheduler".into() },
         blocked: false,
         failure: String::new(),
+        failed_copy: None,
         restart: before.and_then(|it| it.restart.clone()),
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use muster_base::ids::MachineId;
 use muster_cluster::{CopyStatus, DownCause, Health, StartStage};
 use muster_model::options::update_policy::UpdatePolicy;
 use muster_model::records::conditions::WaitKind;
@@ -48,6 +49,7 @@ pub(super) struct Replica {
     pub id: CopyId,
     /// The unit's name, followed by its machine if it is global.
     pub name: String,
+    pub machine: Option<MachineId>,
     pub version: u64,
     /// The latest restart in which the replica has had its turn.
     pub restart: u64,
@@ -198,6 +200,7 @@ impl Replica {
         Self {
             id: copy.id.clone(),
             name: global_on.map_or_else(|| unit.to_string(), |(_, it)| format!("{unit} on {}", it.hostname)),
+            machine: copy.machine.cloned(),
             version: copy.version.id,
             restart: copy.version.restart,
             hash: record.hash.clone(),

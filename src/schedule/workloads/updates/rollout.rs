@@ -4,7 +4,7 @@ use muster_model::options::UnitOptions;
 use muster_model::options::update_policy::{UpdatePolicy, UpdateStrategy};
 use muster_model::records::conditions::WaitKind;
 use muster_model::records::unit::{DesiredUnitState, UnitRecord, UpdateRequest};
-use muster_model::records::update::{ReplicaCounts, UpdatePhase, UpdateProgress};
+use muster_model::records::update::{FailedCopy, ReplicaCounts, UpdatePhase, UpdateProgress};
 
 use super::replica::{Replica, ReplicaHealth, ReplicaSteps, min_available};
 use super::step::UpdateStep;
@@ -117,9 +117,11 @@ impl UnitUpdate<'_> {
         let mut updated = self.all_replicas().filter(|it| it.version == target && !self.is_excused(it));
         let no_machine =
             self.excludes_all_machines.then(|| "no machine is eligible for the new unit file".into());
-        if let Some(failure) =
-            updated.find_map(Replica::failure_reason).or_else(|| self.surge_failure()).or(no_machine)
-        {
+        let (failed, reason) = updated.find_map(|replica| Some((replica, replica.failure_reason()?))).unzip();
+        if let Some(failure) = reason.or_else(|| self.surge_failure()).or(no_machine) {
+            next.failed_copy = failed.and_then(|replica| {
+                Some(FailedCopy { unit: replica.id.unit.clone(), machine: replica.machine.clone()? })
+            });
             (next.failure, next.phase) = (failure, UpdatePhase::Failed);
             if self.policy().reverts_on_failure() {
                 (next.phase, next.waiting_for) = (UpdatePhase::Reverting, "the scheduler".into());
