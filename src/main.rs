@@ -50,15 +50,15 @@
 //! | `notify` | messages about problems: the sender on the members, and `muster notify watch` | delays, ledger, wording |
 //! | `setup` | installing Muster; creating, joining and leaving a cluster; join tokens | promotion of members |
 //! | `agent` | this machine's presence, facts, units and command executions; the agent API and fleet's | desired state, next steps |
-//! | `ops` | every change of units, machines, budgets and runs: rules, preview and writes, for all front ends | effect of a change, plan of a folder |
 //! | `status` | the cluster's state as people see it: rows, reasons, problems, progress and logs | |
+//! | `ops` | every change of units, machines, budgets and runs: rules, preview and writes, for all front ends | effect of a change, plan of a folder |
 //! | `reboot` | the reboot lock, the phases of a reboot, and a machine's part in patching | semaphore, lifecycle, preconditions |
 //! | `schedule` | unit placement, conditions, updates, scheduled jobs and patch waves; the engine holds the scheduler lease and writes placements | all planning |
 //! | `heartbeat` | refreshing TTL keys; detecting lost and recovered heartbeats; the DNS server | tracker |
 //! | `timeline` | events and their causes, from the store's journal | interpretation, causes |
 //! | `lock` | locks and elections for applications, as queues of TTL keys | queue |
 //! | `enrollment` | certificates, keys and configuration in `/etc/muster`; renewal; CA rotation | |
-//! | `cluster` | the records of the cluster, parsed once, as a snapshot that is loaded or kept live; machine names and ids | tables |
+//! | `cluster` | the records of the cluster, parsed once, as a snapshot that is loaded or kept live; the states of updates, jobs and conditions; machine names and ids | tables |
 //! | `store` | one node: reads, writes, watches, members, bootstrap, certificate issuing, backups | |
 //! | `store::http` | the node's HTTP API: server, routing, authorization, Go-compatible parsing; gRPC and its JSON gateway | |
 //! | `store::v3` | the v3 services, independent of the transport | |

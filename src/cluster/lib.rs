@@ -4,6 +4,7 @@
 //! - A record that cannot be parsed stays in its table as [`Invalid`], so that no reader mistakes it for a missing one.
 //! - [`Snapshot::load`] reads the store once. A [`SnapshotFeed`] keeps a snapshot current and reports the [`Changes`].
 //! - `units` adds what is implied but not stored: replicas, their versions, and the links between timers and services.
+//! - A [`ClusterView`] indexes a snapshot by unit and machine; [`view`] derives the states of updates, jobs and conditions.
 //! - [`CopyStatus`] says whether a unit is serving on a machine.
 //! - [`MachineLookup`] resolves machine names, and [`id_claim`] guards a machine id.
 //!
@@ -22,6 +23,7 @@ pub mod restore;
 mod snapshot;
 mod table;
 mod units;
+pub mod view;
 
 pub use copy::{CopyGoal, CopyStatus, DownCause, Health, Lag, StartStage};
 pub use enrolled::EnrolledMachines;
@@ -31,3 +33,4 @@ pub use record_key::{RecordKey, reboot_groups};
 pub use snapshot::{Changes, Snapshot, machine_infos};
 pub use table::{Invalid, Row, set_entry};
 pub use units::expand_units;
+pub use view::{ALL_RECORDS, AwaitedUnitState, ClusterView, LiveClusterView, ViewUpdate};

@@ -5,11 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
 use muster_cluster::set_entry;
+use muster_cluster::{ClusterView, ViewUpdate};
 use muster_model::options::resources::ResourceAmounts;
 use muster_model::records::heartbeat::parse_heartbeat_key;
+use muster_status as status;
 use muster_status::machines::claimed_amounts;
 use muster_status::problems::{Problem, ProblemKind, unit_problems};
-use muster_status::{self as status, ClusterView, ViewUpdate};
 
 use super::rows::{MachineRow, Table, UnitTableRow, machine_row, unit_row};
 

@@ -8,7 +8,10 @@ use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::{Client, GetOptions, KeyNode};
 use muster_cluster::patch::{PatchRecordError, PatchRecords};
-use muster_cluster::{Directories, Snapshot};
+use muster_cluster::view::job_status::{is_job, job_state, next_run_text, result_text, run_cause_text};
+use muster_cluster::view::secrets::secret_rows;
+use muster_cluster::view::update_status::UpdateStatus;
+use muster_cluster::{ClusterView, Directories, Snapshot};
 use muster_heartbeat::expected::expectation_statuses;
 use muster_heartbeat::list::{HeartbeatStatus, list_heartbeats};
 use muster_model::records::certificate::{
@@ -25,11 +28,7 @@ use muster_ops as ops;
 use muster_reboot::records::RebootRecords;
 use muster_reboot::rollout::{RebootForecast, simulate_drain, units_that_stop};
 use muster_schedule::budget;
-use muster_status::ClusterView;
-use muster_status::job_status::{is_job, job_state, next_run_text, result_text, run_cause_text};
 use muster_status::patch::PatchStatus;
-use muster_status::secrets::secret_rows;
-use muster_status::update_status::UpdateStatus;
 
 use super::account::Account;
 use super::error::ApiError;

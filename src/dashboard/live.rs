@@ -12,7 +12,9 @@ use tokio_util::bytes::Bytes;
 
 use muster_base::clock::wall_time;
 use muster_client::{Client, Mirror};
-use muster_cluster::{Mirrors, Snapshot, reboot_groups};
+use muster_cluster::{
+    ALL_RECORDS, ClusterView, LiveClusterView, Mirrors, Snapshot, ViewUpdate, reboot_groups,
+};
 use muster_config::ClientSettings;
 use muster_model::records::reboot::RebootGroup;
 use muster_model::tree::DirectoryTree;
@@ -22,7 +24,6 @@ use muster_reboot::overview::RebootGroupStatus;
 use muster_reboot::records::{RebootRecords, RebootRecordsSnapshot};
 use muster_status::members::has_quorum;
 use muster_status::problems::StoreHealth;
-use muster_status::{ALL_RECORDS, ClusterView, LiveClusterView, ViewUpdate};
 
 use super::account::StoreConnection;
 use super::cluster_rows::ClusterRowBuilder;

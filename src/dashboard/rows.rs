@@ -6,19 +6,19 @@ use serde::Serialize;
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::MemberStatuses;
-use muster_cluster::Health;
+use muster_cluster::view::conditions::condition_state;
+use muster_cluster::view::job_status::{is_healthy_job, is_job};
+use muster_cluster::view::update_status::{UpdateState, UpdateStatus};
+use muster_cluster::{ClusterView, Health};
 use muster_model::options::resources::ResourceAmounts;
 use muster_model::records::machine::effective_metadata;
 use muster_model::records::unit::DesiredUnitState;
 use muster_model::{RecordTime, replicas};
 use muster_reboot::overview::{MachineRebootStatus, RebootGroupStatus};
 use muster_reboot::patch::summary::PatchSummary;
-use muster_status::conditions::condition_state;
-use muster_status::job_status::{is_healthy_job, is_job};
+use muster_status::UnitRow;
 use muster_status::machines::{machine_needs_attention, machine_note};
 use muster_status::members::MemberRow;
-use muster_status::update_status::{UpdateState, UpdateStatus};
-use muster_status::{ClusterView, UnitRow};
 use muster_timeline::{EventKind, Repeats, Severity, State, TimelineEvent};
 
 /// Rows by their id.

@@ -6,8 +6,8 @@ use jiff::Timestamp;
 use serde::{Serialize, Serializer};
 use serde_json::json;
 
+use muster_cluster::ClusterView;
 use muster_reboot::overview::RebootGroupStatus;
-use muster_status::ClusterView;
 use muster_status::problems::{
     Problem, ProblemKind, ProblemSources, ProblemSubject, StoreHealth, cluster_problems, sort_problems,
 };

@@ -127,7 +127,7 @@ mod tests {
 
     use muster_cluster::random_test::{apply_writes, some_batches};
     use muster_cluster::{Changes, Snapshot};
-    use muster_status::{ClusterView, ViewUpdate};
+    use muster_cluster::{ClusterView, ViewUpdate};
 
     use super::*;
     use crate::cluster_rows::ClusterRowBuilder;

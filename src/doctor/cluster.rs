@@ -10,7 +10,9 @@ use tokio::time::timeout;
 use url::Url;
 
 use muster_base::clock::wall_time;
+use muster_base::util::duration::format_duration;
 use muster_client::{Client, MemberInfo, MemberStatuses};
+use muster_cluster::ClusterView;
 use muster_cluster::patch::child_names;
 use muster_enrollment::certificates::{indicates_machine_removed, is_rejected_by_members};
 use muster_model::REBOOT_DIR;
@@ -20,7 +22,6 @@ use muster_model::records::reboot::{RebootGroup, RebootdInfo, parse_group_from_k
 use muster_status::problems::{Problem, abridge, reboot_request_command_line};
 use muster_status::report::fetch;
 use muster_status::report::health::{OverallHealth, assess_health};
-use muster_status::{ClusterView, format_duration};
 
 use super::{Finding, SettingsSource, placements, records};
 

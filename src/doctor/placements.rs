@@ -1,10 +1,10 @@
 //! Warns about units that a drain or the loss of one machine would hurt more than expected.
 
 use muster_client::Client;
+use muster_cluster::ClusterView;
+use muster_cluster::view::placement_notes::templates_on_one_machine;
 use muster_model::records::unit::DesiredUnitState;
 use muster_ops::placement::data_warnings;
-use muster_status::ClusterView;
-use muster_status::placement_notes::templates_on_one_machine;
 
 use super::Finding;
 

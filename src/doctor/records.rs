@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use muster_base::util::text::shell_word;
 use muster_base::util::text::strip_controls;
 use muster_client::Client;
-use muster_cluster::{Directories, RecordKey, Snapshot};
+use muster_cluster::{ALL_RECORDS, Directories, RecordKey, Snapshot};
 use muster_model::homes::{HOMES_DIR, MOVES_DIR, transfer};
 use muster_model::records::adoption::ADOPTED_UNITS_DIR;
 use muster_model::records::budget::BUDGETS_DIR;
@@ -15,7 +15,6 @@ use muster_model::records::run::RUNS_DIR;
 use muster_model::records::update::UPDATES_DIR;
 use muster_model::tree::is_at_or_below;
 use muster_model::{LEASE_GUARDS_DIR, MACHINE_SETTINGS_DIR, PLACEMENTS_DIR, REBALANCE_DIR, UNITS_DIR};
-use muster_status::ALL_RECORDS;
 use muster_status::invalid_records::repair_advice;
 
 use super::Finding;

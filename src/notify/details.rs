@@ -11,10 +11,10 @@ use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::text::abridged_list;
 use muster_client::{AgentClient, Client};
+use muster_cluster::ClusterView;
 use muster_config::ClientSettings;
 use muster_model::records::machine::MachineInfo;
 use muster_model::{CLUSTER_NAME_KEY, Key, RecordTime, machine_info_key};
-use muster_status::ClusterView;
 use muster_status::problems::{Problem, ProblemKind, ProblemSubject, StoreHealth};
 use muster_timeline::{self as timeline, EventKind, ExplanationSubject, TimelineEvent, TimelineQuery};
 

@@ -6,11 +6,11 @@ use jiff::{Timestamp, ZonedDateTime};
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use muster_base::util::duration::format_duration;
 use muster_base::util::text::strip_controls_per_line;
 use muster_client::webhook::WebhookRequest;
 use muster_model::RecordTime;
 use muster_model::records::notify::ChannelFormat;
-use muster_status::format_duration;
 use muster_status::problems::{Problem, ProblemKind, ProblemSubject};
 
 use super::ledger::{Batch, Incident, Topic};

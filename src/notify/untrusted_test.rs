@@ -6,7 +6,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use muster_client::MemberStatuses;
-use muster_cluster::Snapshot;
+use muster_cluster::{ClusterView, Snapshot};
 use muster_model::homes::transfer::TransferReport;
 use muster_model::journal::{JournalChange, JournalEntry, JournalKeyChange};
 use muster_model::records::adoption::AdoptedUnitReport;
@@ -17,7 +17,6 @@ use muster_model::records::patch::PatchReport;
 use muster_model::records::reboot::{HandledTriggers, RebootRecord, RebootRequest, RebootdInfo};
 use muster_model::records::run::ExecutionRecord;
 use muster_model::records::unit::UnitState;
-use muster_status::ClusterView;
 use muster_status::problems::{Problem, ProblemKind, ProblemSources, StoreHealth, list_problems};
 use muster_timeline::JournalInterpreter;
 

@@ -6,13 +6,12 @@ use tokio::time::Instant;
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::{Client, ClientError, DeleteOptions, PutOptions};
-use muster_cluster::Snapshot;
+use muster_cluster::{ClusterView, Snapshot};
 use muster_model as model;
 use muster_model::records::adoption::{
     self, ADOPTED_UNITS_DIR, AdoptedUnit, AdoptionRecord, MAX_ADOPTED_UNITS_PER_MACHINE,
 };
 use muster_model::tree::VersionedValue;
-use muster_status::ClusterView;
 
 use super::OpsError;
 use super::budget::require_budget_name;

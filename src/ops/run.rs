@@ -11,6 +11,7 @@ use muster_base::ids::MachineId;
 use muster_base::util::concurrent::run_concurrently;
 use muster_base::util::text::abridged_list;
 use muster_client::{AgentClient, Client, DeleteOptions, PutOptions};
+use muster_cluster::ClusterView;
 use muster_config::ClientSettings;
 use muster_model::records::budget::{self, MaxUnavailable};
 use muster_model::records::machine::effective_metadata;
@@ -18,7 +19,6 @@ use muster_model::records::run::{RUN_INPUT_ROUTE, RUN_TTL_SECONDS, RunId, RunPro
 use muster_model::tree::DirectoryTree;
 use muster_model::{Key, RecordTime, machine_info_key};
 use muster_schedule::budget as books;
-use muster_status::ClusterView;
 
 use super::OpsError;
 use super::machine::parse_metadata_pair;

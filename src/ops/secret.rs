@@ -2,7 +2,8 @@
 
 use muster_base::ids::{SecretName, UnitName};
 use muster_client::{Client, ClientError};
-use muster_cluster::{Health, MachineLookup};
+use muster_cluster::view::update_status::{UpdateState, UpdateStatus};
+use muster_cluster::{ClusterView, Health, MachineLookup};
 use muster_model::records::secret::{
     SecretRecord, SecretSelection, SetSecretRequest, SetSecretResponse, is_reserved, record_key,
     versions_in_use,
@@ -13,8 +14,6 @@ use muster_model::{lookup, replicas};
 use muster_schedule::ClusterState;
 use muster_schedule::budget::{budget_slots_for_stop, read_budgets, reserve_slots};
 use muster_schedule::planner::constraints::unmet_machine_constraint;
-use muster_status::ClusterView;
-use muster_status::update_status::{UpdateState, UpdateStatus};
 
 use super::budget::budget_excess;
 use super::machine::{is_metadata_key, parse_metadata_pair};

@@ -7,12 +7,12 @@ use tokio::time::timeout;
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::Client;
+use muster_cluster::view::job_status::job_state;
+use muster_cluster::{AwaitedUnitState, ClusterView};
 use muster_model::records::unit::{DesiredUnitState, PlacementRecord};
 use muster_schedule::budget::read_move_obstacles;
 
-use super::ClusterView;
-use super::job_status::job_state;
-use super::progress::{AwaitedUnitState, UnitOperationStatus, unit_operation_status};
+use super::progress::{UnitOperationStatus, unit_operation_status};
 
 const BUDGET_READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// Explains why each of `units` has not been placed elsewhere yet, as far as the store answers in time.

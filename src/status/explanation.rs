@@ -6,18 +6,18 @@ use serde::Serialize;
 use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::{AgentClient, Client, ClientError};
+use muster_cluster::ClusterView;
+use muster_cluster::view::update_status::{UpdateState, UpdateStatus};
 use muster_model::records::update::FailedCopy;
 use muster_timeline::{
     self as timeline, EventKind, Explanation, ExplanationReader, ExplanationSubject, TimelineError,
     TimelineQuery,
 };
 
-use crate::ClusterView;
 use crate::logs::{LogExcerpt, read_last_lines};
 use crate::problems::{
     Problem, ProblemKind, ProblemSources, ProblemSubject, StoreHealth, list_problems, summarize,
 };
-use crate::update_status::{UpdateState, UpdateStatus};
 
 /// Number of a unit's last events that are searched for the failure of its update.
 const MAX_SEARCHED_EVENTS: usize = 2000;

@@ -4,13 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use muster_base::ids::MachineId;
+use muster_cluster::ClusterView;
 use muster_cluster::set_entry;
 use muster_model::options::resources::ResourceAmounts;
 use muster_model::records::machine::RefusedMachineRecord;
 use muster_schedule::planner::claims;
 use muster_schedule::{ClusterState, MachineState};
-
-use super::view::ClusterView;
 
 /// One way in which a machine differs from an ordinary online machine.
 #[derive(Clone, Copy, Debug)]

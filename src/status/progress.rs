@@ -3,35 +3,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_cluster::AwaitedUnitState;
+use muster_cluster::ClusterView;
+use muster_cluster::view::conditions::wait_after_request;
+use muster_cluster::view::job_status::{is_job, job_start_text, job_state};
 use muster_model::ActiveState;
 use muster_model::records::conditions::WaitKind;
 use muster_model::records::unit::{DesiredUnitState, UnitJobType, UnitState};
 use muster_model::unitfile::trigger::parse_missing_target;
 
-use crate::ClusterView;
-use crate::conditions::wait_after_request;
-use crate::job_status::{is_job, job_start_text, job_state};
 use crate::logs::is_from_podman;
 
 /// Length of a `MachineOf=` chain that is followed. The limit also ends a cycle.
 const MAX_TARGET_DEPTH: usize = 4;
-
-/// The unit state that a command waits for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AwaitedUnitState {
-    /// Wait until the unit is active. The number is the version (generation) of the unit's record that its machine must
-    /// have processed.
-    Started(u64),
-    /// Wait until the unit is loaded. The number is the version (generation) of the unit's record that its machine must
-    /// have processed.
-    Loaded(u64),
-    /// Wait until the unit is inactive. The number is the version (generation) of the unit's record that its machine
-    /// must have processed.
-    Stopped(u64),
-    /// Wait until the unit is removed from all machines. The string is the status to print afterwards, such as
-    /// `unloaded`.
-    Removed(&'static str),
-}
 
 /// Status of an operation on a unit, such as a start or stop, that a command is waiting for. Each variant holds a
 /// message for the user.

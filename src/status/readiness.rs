@@ -1,13 +1,11 @@
 //! Tells whether the new copies of a started unit have passed their first health check.
 
 use muster_base::ids::{MachineId, UnitName};
-use muster_cluster::{DownCause, Health, StartStage};
+use muster_cluster::view::conditions::condition_state;
+use muster_cluster::view::job_status::is_job;
+use muster_cluster::{ClusterView, DownCause, Health, StartStage};
 use muster_model::records::unit::DesiredUnitState;
 use muster_model::replicas;
-
-use crate::ClusterView;
-use crate::conditions::condition_state;
-use crate::job_status::is_job;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Readiness {

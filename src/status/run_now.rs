@@ -1,10 +1,9 @@
 //! Derives the progress of a `muster unit run-now` request from the cluster state.
 
 use muster_base::ids::UnitName;
+use muster_cluster::ClusterView;
+use muster_cluster::view::job_status::{job_state, result_text, run_machine_name};
 use muster_model::records::job::FinishedRun;
-
-use super::ClusterView;
-use super::job_status::{job_state, result_text, run_machine_name};
 
 /// Progress of a `run-now` request. The strings are status messages.
 #[derive(Debug, PartialEq, Eq)]

@@ -6,19 +6,18 @@ use serde::Serialize;
 
 use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
-use muster_cluster::{Health, StartStage};
+use muster_cluster::view::conditions::condition_note;
+use muster_cluster::view::job_status::{job_note, job_state, next_run_text};
+use muster_cluster::view::placement_notes::copying_note;
+use muster_cluster::view::update_status;
+use muster_cluster::{ClusterView, Health, StartStage};
 use muster_model::ActiveState;
 use muster_model::records::adoption::AdoptedUnit;
 use muster_model::records::unit::{DesiredUnitState, UnitRecord, UnitState};
 use muster_model::records::unit_event::describe_exit;
 use muster_model::replicas;
 
-use super::conditions::condition_note;
-use super::job_status::{job_note, job_state, next_run_text};
-use super::placement_notes::copying_note;
 use super::problems::{ProblemKind, adopted_fault, copy_fault, health_note};
-use super::update_status;
-use super::view::ClusterView;
 
 /// One row of `muster unit ls`: a unit on one machine, or an unplaced unit.
 #[derive(Debug, Serialize)]

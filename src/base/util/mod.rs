@@ -2,6 +2,7 @@
 
 pub mod atomic_file;
 pub mod concurrent;
+pub mod duration;
 pub mod error_chain;
 pub mod limited_read;
 pub mod log_throttle;

@@ -8,12 +8,11 @@ use jiff::tz::TimeZone;
 
 use muster_base::clock::wall_time;
 use muster_client::{AgentClient, Client};
-use muster_cluster::MachineLookup;
+use muster_cluster::{ClusterView, MachineLookup};
 use muster_config::ClientSettings;
 use muster_heartbeat::expected::{ExpectationState, ExpectationStatus, read_statuses};
 use muster_model::records::expectation::Expectation;
 use muster_model::records::heartbeat::HeartbeatName;
-use muster_status::ClusterView;
 use muster_status::explanation::FullExplanation;
 use muster_status::logs::parse_time;
 use muster_timeline::{

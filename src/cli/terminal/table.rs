@@ -1,6 +1,6 @@
 //! Formats tables, times and durations.
 
-pub(crate) use muster_status::format_duration;
+pub(crate) use muster_base::util::duration::format_duration;
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;

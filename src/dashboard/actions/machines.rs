@@ -1,7 +1,7 @@
 //! Actions on machines and reboots.
 
 use muster_base::ids::MachineId;
-use muster_cluster::MachineLookup;
+use muster_cluster::{ClusterView, MachineLookup};
 use muster_model::machine_settings_key;
 use muster_model::records::reboot::RebootGroup;
 use muster_ops::MachineChange;
@@ -12,7 +12,6 @@ use muster_reboot::lock::RebootLock;
 use muster_reboot::overview::RebootGroupStatus;
 use muster_reboot::records::RebootRecords;
 use muster_reboot::unlock;
-use muster_status::ClusterView;
 
 use super::{ActionContext, PreparedChange};
 use crate::error::ApiError;

@@ -1,13 +1,13 @@
 //! Actions on units.
 
 use muster_base::ids::UnitName;
+use muster_cluster::ClusterView;
 use muster_model::unit_record_key;
 use muster_ops::preview::load_cluster;
 use muster_ops::{
     self as ops, ChangeOrigin, ChangeRequest, Plan, Replaces, UnitCommand, UnitEffect, UpdateChange,
     UpdateCommand,
 };
-use muster_status::ClusterView;
 
 use super::{ActionContext, PreparedChange};
 use crate::error::ApiError;

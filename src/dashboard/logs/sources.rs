@@ -6,10 +6,10 @@ use jiff::Timestamp;
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::{AgentClient, Client};
+use muster_cluster::ClusterView;
 use muster_model::builtin_roles::parse_machine_or_store_user;
 use muster_model::unit_record_key;
 use muster_ops as ops;
-use muster_status::ClusterView;
 use muster_status::logs::LogQuery;
 use muster_timeline::{self as timeline, TimelineError, TimelineQuery};
 

@@ -7,11 +7,11 @@ use std::collections::BTreeSet;
 use muster_base::ids::UnitName;
 use muster_base::util::concurrent::run_concurrently;
 use muster_client::Client;
+use muster_cluster::ClusterView;
+use muster_cluster::view::placement_notes::placement_notes;
+use muster_cluster::view::secrets::changed_versions;
 use muster_schedule::budget::{BudgetError, budget_slots_for_stop, read_budgets, reserve_slots};
 use muster_schedule::{self as schedule, ClusterState, PlacementAction};
-use muster_status::ClusterView;
-use muster_status::placement_notes::placement_notes;
-use muster_status::secrets::changed_versions;
 
 use self::plan::{replicas_or_self, running_replicas_or_self, should_be_running, stored_record};
 use super::adoption::require_not_adopted;

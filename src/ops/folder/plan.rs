@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_cluster::ClusterView;
+use muster_cluster::view::conditions::condition_state;
+use muster_cluster::view::update_status::{UpdateState, UpdateStatus};
 use muster_model::records::unit::{DesiredUnitState, PartitionPolicy, UnitRecord, UnitState};
 use muster_model::replicas;
 use muster_model::unitfile::specifiers::HostSpecifiers;
 use muster_model::unitfile::trigger;
-use muster_status::ClusterView;
-use muster_status::conditions::condition_state;
-use muster_status::update_status::{UpdateState, UpdateStatus};
 
 use crate::preview::plan_id;
 use crate::unit::change::{ChangeRequest, Replaces, UnitCommand};

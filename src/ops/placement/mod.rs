@@ -8,6 +8,7 @@ use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::concurrent::run_concurrently;
 use muster_client::{Client, PutOptions};
 use muster_cluster::EnrolledMachines;
+use muster_cluster::view::placement_notes::may_leave_data_behind;
 use muster_model::groups::group_members;
 use muster_model::homes::{MoveRequest, move_key};
 use muster_model::options::local_data::local_data_setting;
@@ -17,7 +18,6 @@ use muster_model::withdrawal::{LastCopyWait, PlannedStepKind};
 use muster_schedule::budget::{BudgetError, PlannedStep, ServiceGate, budget_slots_for_stop, check_slots};
 use muster_schedule::planner::homes::{home_of, hostname, is_home_in_use};
 use muster_schedule::{ClusterState, plan};
-use muster_status::placement_notes::may_leave_data_behind;
 
 use super::machine::require_current_agents;
 use super::preview::load_cluster;

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 
 use muster_base::ids::UnitName;
 use muster_client::{Client, EarlyExpiryRisk};
-use muster_cluster::{MachineLookup, Snapshot, expand_units, machine_infos};
+use muster_cluster::view::placement_notes::may_leave_data_behind;
+use muster_cluster::{ClusterView, MachineLookup, Snapshot, expand_units, machine_infos};
 use muster_model::options::credentials::{credential_warnings, podman_secret_names};
 use muster_model::records::secret;
 use muster_model::records::unit::{DesiredUnitState, PartitionPolicy, UnitRecord};
@@ -15,8 +16,6 @@ use muster_model::unitfile::reserved_units::reserved_name_reason;
 use muster_model::unitfile::{self, image, lint};
 use muster_model::{self as model, replicas};
 use muster_schedule::{PlacementAction, forecast};
-use muster_status::ClusterView;
-use muster_status::placement_notes::may_leave_data_behind;
 
 use super::change::{UnitCommand, UnitEffect};
 use super::records::UnitRecords;

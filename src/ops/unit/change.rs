@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use muster_base::ids::UnitName;
+use muster_cluster::AwaitedUnitState;
 use muster_model::options::MAX_REPLICAS;
 use muster_model::records::unit::DesiredUnitState::{Inactive, Launched, Loaded};
 use muster_model::records::unit::{UnitJobType, UnitRecord, UpdateRequest};
 use muster_model::{RecordTime, replicas};
 use muster_schedule::ClusterState;
-use muster_status::progress::AwaitedUnitState;
 
 use super::history::add_revision;
 use super::records::UnitRecords;

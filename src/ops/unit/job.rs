@@ -2,10 +2,11 @@
 
 use muster_base::clock::wall_time;
 use muster_base::ids::UnitName;
+use muster_base::util::duration::format_duration;
 use muster_client::Client;
+use muster_cluster::ClusterView;
+use muster_cluster::view::job_status::{job_state, run_machine_name};
 use muster_model::records::unit::UnitRecord;
-use muster_status::job_status::{job_state, run_machine_name};
-use muster_status::{ClusterView, format_duration};
 
 use super::change::{ChangeRequest, UnitCommand};
 use crate::OpsError;

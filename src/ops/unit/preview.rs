@@ -1,11 +1,11 @@
 //! Describes what a plan of unit changes would do.
 
 use muster_base::ids::UnitName;
+use muster_cluster::ClusterView;
+use muster_cluster::view::job_status::job_state;
+use muster_cluster::view::placement_notes::placement_notes;
 use muster_model::records::unit::UnitRecord;
 use muster_schedule::{ClusterState, PlacementAction};
-use muster_status::ClusterView;
-use muster_status::job_status::job_state;
-use muster_status::placement_notes::placement_notes;
 
 use super::change::{UnitCommand, UnitEffect, simulate_effects};
 use super::plan::Plan;

@@ -2,10 +2,10 @@
 
 use muster_base::ids::UnitName;
 use muster_client::Client;
+use muster_cluster::ClusterView;
+use muster_cluster::view::update_status::{UpdateState, UpdateStatus};
 use muster_model::options::update_policy::UpdateStrategy;
 use muster_model::records::unit::UnitRecord;
-use muster_status::ClusterView;
-use muster_status::update_status::{UpdateState, UpdateStatus};
 
 use super::history::{read_revision, revisions};
 use super::pinning::SecretPinner;

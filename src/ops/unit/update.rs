@@ -4,13 +4,12 @@ use std::collections::BTreeSet;
 
 use muster_base::ids::UnitName;
 use muster_client::Client;
-use muster_cluster::Snapshot;
+use muster_cluster::view::update_status::{UpdateState, UpdateStatus};
+use muster_cluster::{ClusterView, Snapshot};
 use muster_model::options::UnitOptions;
 use muster_model::records::unit::{DesiredUnitState, UnitJobType, UnitRecord, UnitVersion, UpdateRequest};
 use muster_model::records::update::{UpdateProgress, stable_version};
 use muster_model::{ASSIGNMENTS_DIR, PLACEMENTS_DIR};
-use muster_status::ClusterView;
-use muster_status::update_status::{UpdateState, UpdateStatus};
 
 use super::files::delete_unused_unit_files;
 use super::records::{edit_record, require_record};

@@ -8,10 +8,10 @@ use serde::Serialize;
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::AgentClient;
+use muster_cluster::ClusterView;
 use muster_model::bounded;
 
 use super::{JournalEntry, JournalReadError, JournalResponse, LogQuery};
-use crate::ClusterView;
 
 const MAX_SHOWN_LINES: usize = 10;
 /// Exceeds [`MAX_SHOWN_LINES`], because systemd and podman log several lines for each start and end.

@@ -4,6 +4,7 @@ use jiff::Timestamp;
 
 use muster_base::ids::MachineId;
 use muster_base::util::text::shell_word;
+use muster_cluster::ClusterView;
 use muster_model::RecordTime;
 use muster_model::records::certificate::overdue_admissions;
 use muster_model::records::machine::{DiskResource, DiskShortage, MachineInfo};
@@ -11,7 +12,6 @@ use muster_model::records::reboot::{RebootPhase, RebootRecord};
 use muster_model::records::unit::DesiredUnitState;
 
 use super::problem::{Problem, ProblemKind, ProblemSubject};
-use crate::view::ClusterView;
 
 /// Time from the shutdown during which a reboot excuses its effects.
 const MAX_PLANNED_REBOOT_SECONDS: u64 = 10 * 60;

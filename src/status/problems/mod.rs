@@ -22,11 +22,10 @@ use std::collections::BTreeSet;
 
 use jiff::Timestamp;
 
-use muster_cluster::RecordKey;
+use muster_cluster::{ClusterView, RecordKey};
 use muster_reboot::overview::RebootGroupStatus;
 
 use super::invalid_records::{invalid_record_problems, invalid_records_in_turns};
-use super::view::ClusterView;
 
 pub use monitoring::failed_run_problem;
 pub use patching::patch_problems;

@@ -1,6 +1,8 @@
 //! Problems of expected heartbeats and of notification channels.
 
+use muster_base::util::duration::format_duration;
 use muster_base::util::text::shell_word;
+use muster_cluster::ClusterView;
 use muster_heartbeat::expected::{ExpectationState, ExpectationStatus, expectation_statuses};
 use muster_model::RecordTime;
 use muster_model::records::expectation::ReceiptSource;
@@ -9,8 +11,6 @@ use muster_model::records::notify::SENDER_ALIVE_KEY;
 
 use super::machines::host_name;
 use super::problem::{Problem, ProblemKind, ProblemSubject};
-use crate::duration::format_duration;
-use crate::view::ClusterView;
 
 pub(super) fn heartbeat_problems(view: &ClusterView) -> impl Iterator<Item = Problem> {
     let statuses = expectation_statuses(&view.snapshot).into_iter();

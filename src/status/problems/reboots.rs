@@ -2,12 +2,12 @@
 
 use jiff::Timestamp;
 
+use muster_cluster::ClusterView;
 use muster_model::records::reboot::{BlockerKind, RebootPhase, group_flag};
 use muster_reboot::overview::{MachineRebootStatus, RebootGroupStatus};
 
 use super::machines::{command_on, host_name, is_reboot_overdue, is_rebooting};
 use super::problem::{Problem, ProblemKind, ProblemSubject};
-use crate::view::ClusterView;
 
 /// The command line that requests a reboot of `machine`.
 pub fn reboot_request_command_line(group: &str, machine: &str) -> String {

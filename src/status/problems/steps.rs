@@ -2,11 +2,11 @@
 
 use muster_base::ids::UnitName;
 use muster_base::util::text::shell_word;
+use muster_cluster::ClusterView;
 use muster_model::homes::transfer::{CALLED_OFF, TransferPhase};
 
 use super::machines::{explain_command, host_name};
 use super::problem::{Problem, ProblemKind, ProblemSubject};
-use crate::view::ClusterView;
 
 /// Returns the steps that wait for the repair of a copy, because they would stop the last one that serves.
 pub(super) fn blocked_steps(view: &ClusterView) -> impl Iterator<Item = Problem> {

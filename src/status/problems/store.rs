@@ -4,11 +4,11 @@ use jiff::Timestamp;
 
 use muster_base::ids::MachineId;
 use muster_client::{MemberStatus, MemberStatuses, ReportedMemberRole};
+use muster_cluster::ClusterView;
 
 use super::machines::{host_name, is_rebooting};
 use super::problem::{Problem, ProblemKind, ProblemSeverity, ProblemSubject};
 use crate::members::MemberRow;
-use crate::view::ClusterView;
 
 const LIST_MEMBERS_COMMAND: &str = "muster member ls";
 

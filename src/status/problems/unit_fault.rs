@@ -3,7 +3,10 @@
 use jiff::Timestamp;
 
 use muster_base::ids::{MachineId, UnitName};
-use muster_cluster::{DownCause, Health, StartStage};
+use muster_cluster::view::conditions::{condition_state, is_wait_a_problem, waits_as_intended};
+use muster_cluster::view::job_status::{job_state, result_text};
+use muster_cluster::view::placement_notes::copying_note;
+use muster_cluster::{ClusterView, DownCause, Health, StartStage};
 use muster_model::records::adoption::AdoptedUnit;
 use muster_model::records::health::{DEFAULT_START_PERIOD, MIN_CRASH_LOOP_RESTARTS};
 use muster_model::records::job::{JobState, RunOutcome};
@@ -13,10 +16,6 @@ use muster_model::{HEARTBEATS_DIR, RecordTime};
 
 use super::machines::host_name;
 use super::problem::ProblemKind;
-use crate::conditions::{condition_state, is_wait_a_problem, waits_as_intended};
-use crate::job_status::{job_state, result_text};
-use crate::placement_notes::copying_note;
-use crate::view::ClusterView;
 
 /// Time for which a unit must run before repeated restarts by the scheduler are over.
 const STABLE_RUN_SECONDS: u64 = 60;

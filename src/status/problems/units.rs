@@ -4,6 +4,12 @@ use jiff::Timestamp;
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::text::shell_word;
+use muster_cluster::ClusterView;
+use muster_cluster::view::conditions::condition_state;
+use muster_cluster::view::job_status::job_state;
+use muster_cluster::view::placement_notes::copying_note;
+use muster_cluster::view::secrets::restore_command;
+use muster_cluster::view::update_status::{UpdateState, UpdateStatus};
 use muster_model::groups::group_members;
 use muster_model::options::conditions::ConditionSubject;
 use muster_model::records::adoption::AdoptedUnit;
@@ -12,12 +18,6 @@ use muster_model::records::unit::DesiredUnitState;
 use super::machines::{explain_command, host_name, is_rebooting};
 use super::problem::{Problem, ProblemKind, ProblemSeverity, ProblemSubject};
 use super::unit_fault::{UnitFault, adopted_fault, copy_fault};
-use crate::conditions::condition_state;
-use crate::job_status::job_state;
-use crate::placement_notes::copying_note;
-use crate::secrets::restore_command;
-use crate::update_status::{UpdateState, UpdateStatus};
-use crate::view::ClusterView;
 
 /// Number of waiting units that are followed to find a first cause. The limit also ends a cycle.
 const MAX_DEPENDENCY_DEPTH: usize = 8;

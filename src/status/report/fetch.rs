@@ -6,6 +6,7 @@ use futures_util::future::join_all;
 use url::Url;
 
 use muster_client::{Client, ClientError};
+use muster_cluster::ClusterView;
 use muster_cluster::patch::child_names;
 use muster_cluster::reboot_groups;
 use muster_enrollment::EnrollmentError;
@@ -20,7 +21,6 @@ use muster_reboot::overview::RebootGroupStatus;
 use muster_reboot::records::{RebootRecords, RebootRecordsSnapshot};
 
 use super::{MachinesAndUnits, MemberReport, ReportPart, StatusReport};
-use crate::ClusterView;
 use crate::members::member_name;
 use crate::problems::{MemberHealth, StoreHealth};
 

@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout};
 use muster_base::ids::MachineId;
 use muster_client::{ChangeFeed, ChangedMirrorKeys, Client, ClientError, Mirror};
 use muster_cluster::patch::PatchRecords;
-use muster_cluster::{Snapshot, reboot_groups};
+use muster_cluster::{ALL_RECORDS, ClusterView, LiveClusterView, Snapshot, reboot_groups};
 use muster_enrollment::certificates::ca_warnings;
 use muster_heartbeat::HeartbeatError;
 use muster_heartbeat::list::{HeartbeatStatus, list_heartbeats};
@@ -20,7 +20,6 @@ use muster_model::{CERTIFICATES_DIR, MACHINES_DIR, REBOOT_DIR};
 use muster_reboot::records::RebootRecordsSnapshot;
 
 use super::{MachinesAndUnits, StatusReport, fetch};
-use crate::{ALL_RECORDS, ClusterView, LiveClusterView};
 
 /// Maximum time to wait for the local copies of the store's directories to load before the first report is printed.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(2);

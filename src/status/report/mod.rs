@@ -12,6 +12,7 @@ use serde_json::json;
 
 use muster_base::ids::MachineId;
 use muster_client::{MemberInfo, StoreFault};
+use muster_cluster::ClusterView;
 use muster_heartbeat::list::HeartbeatStatus as Heartbeat;
 use muster_model::options::resources::ResourceAmounts;
 use muster_model::records::machine::{self, MachineInfo};
@@ -20,7 +21,7 @@ use muster_reboot::policy::health::StoreMemberHealth;
 
 use crate::machines::{claimed_amounts, machines_with_duplicate_id};
 use crate::problems::StoreHealth;
-use crate::{ClusterView, UnitRow, unit_rows};
+use crate::{UnitRow, unit_rows};
 
 /// One part of the report, or the error from fetching it.
 #[derive(Debug, Serialize)]

@@ -4,10 +4,10 @@ use jiff::Timestamp;
 
 use muster_base::clock::wall_time;
 use muster_client::Client;
+use muster_cluster::ClusterView;
 use muster_config::{DnsFragment, DnsSettings};
 use muster_heartbeat::export;
 use muster_heartbeat::list::{HeartbeatStatus, list_heartbeats};
-use muster_status::ClusterView;
 
 use super::expect;
 use crate::terminal::{say, table};

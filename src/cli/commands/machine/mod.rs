@@ -11,10 +11,9 @@ use clap::Subcommand;
 
 use muster_base::ids::MachineId;
 use muster_client::Client;
-use muster_cluster::MachineLookup;
+use muster_cluster::{ClusterView, MachineLookup};
 use muster_config::ClientSettings;
 use muster_model::records::machine::{self, MachineInfo};
-use muster_status::ClusterView;
 use muster_status::machines::{claimed_amounts, machine_note};
 use muster_status::report::machines_to_json;
 

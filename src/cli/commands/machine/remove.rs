@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use muster_agent::presence::facts;
 use muster_base::ids::{MachineId, SecretName, UnitName};
 use muster_client::{Client, MemberInfo};
-use muster_cluster::{EnrolledMachines, MachineLookup};
+use muster_cluster::view::secrets::secrets_exposed_to;
+use muster_cluster::{ClusterView, EnrolledMachines, MachineLookup};
 use muster_config::ClientSettings;
 use muster_enrollment::certificates::revoke_machine;
 use muster_model::lookup::MachineLookupError;
@@ -15,8 +16,6 @@ use muster_ops::placement::units_at_home;
 use muster_ops::preview::load_cluster;
 use muster_ops::removal::{delete_machine, revoked_machines, store_member_record};
 use muster_schedule::ClusterState;
-use muster_status::ClusterView;
-use muster_status::secrets::secrets_exposed_to;
 
 use super::set::{DrainArgs, drain_machine};
 use crate::Failure;

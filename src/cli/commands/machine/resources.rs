@@ -9,9 +9,9 @@ use tokio::time::{Instant, timeout_at};
 
 use muster_base::ids::MachineId;
 use muster_client::AgentClient;
+use muster_cluster::ClusterView;
 use muster_config::ClientSettings;
 use muster_model::options::resources::ResourceAmounts;
-use muster_status::ClusterView;
 
 use crate::terminal::this_machine;
 

@@ -6,13 +6,14 @@ use serde_json::json;
 
 use muster_base::ids::MachineId;
 use muster_client::Client;
+use muster_cluster::ClusterView;
 use muster_config::ClientSettings;
 use muster_model::options::resources::ResourceAmounts;
 use muster_model::records::machine;
 use muster_status::invalid_records::describe_invalid_record;
 use muster_status::machines::{MachineNote, claimed_amounts, machines_with_duplicate_id};
 use muster_status::report::{absent_machine_json, present_machine_json};
-use muster_status::{ClusterView, unit_rows};
+use muster_status::unit_rows;
 
 use super::resolve_machines;
 use super::resources::{MachineUsage, fetch_usage, format_amounts};

@@ -7,11 +7,11 @@ use serde_json::json;
 
 use muster_base::ids::MachineId;
 use muster_client::{AgentClient, Client, Mirror};
+use muster_cluster::ClusterView;
 use muster_config::ClientSettings;
 use muster_model::records::run::{ExecutionOutcome, ExecutionRecord, RunId, RunProgress};
 use muster_model::tree::DirectoryTree;
 use muster_ops as ops;
-use muster_status::ClusterView;
 use muster_status::logs::{FollowEvent, JournalEntry, JournalFollowers, LogQuery};
 
 use super::list;

@@ -10,10 +10,10 @@ use serde_json::json;
 use muster_base::clock::wall_time;
 use muster_base::ids::SecretName;
 use muster_client::Client;
+use muster_cluster::ClusterView;
+use muster_cluster::view::secrets::{SecretRow, SecretUser, secret_rows};
 use muster_model::records::secret::lost_key_message;
 use muster_ops as ops;
-use muster_status::ClusterView;
-use muster_status::secrets::{SecretRow, SecretUser, secret_rows};
 
 use super::unit::combine_failures;
 use crate::terminal::{say, table};

@@ -9,12 +9,11 @@ use tokio::time::Instant;
 
 use muster_base::ids::{SecretName, UnitName};
 use muster_client::Client;
+use muster_cluster::view::secrets::{is_selected, restore_command};
+use muster_cluster::{AwaitedUnitState, ClusterView};
 use muster_model::records::secret::{MAX_SECRET_BYTES, SecretValue, SetSecretRequest};
 use muster_ops::secret::{self, SecretStep};
 use muster_ops::{ChangeOrigin, OpsError, UnitEffect, current_revision};
-use muster_status::ClusterView;
-use muster_status::progress::AwaitedUnitState;
-use muster_status::secrets::{is_selected, restore_command};
 
 use crate::commands::unit::{DEFAULT_TIMEOUT, WaitArgs, combine_failures, wait_for_states_and_updates};
 use crate::terminal::password;

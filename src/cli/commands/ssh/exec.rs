@@ -5,7 +5,7 @@ use std::io::IsTerminal;
 use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::text::{abridged_list, shell_word};
 use muster_client::Client;
-use muster_status::ClusterView;
+use muster_cluster::ClusterView;
 
 use super::LoginArgs;
 use crate::arguments::unit_name;

@@ -9,8 +9,8 @@ use url::Url;
 
 use muster_base::ids::MachineId;
 use muster_client::Client;
+use muster_cluster::ClusterView;
 use muster_setup::remote::remembered_machines;
-use muster_status::ClusterView;
 
 use crate::arguments::unit_name;
 use crate::failure::propagate_exit_status;

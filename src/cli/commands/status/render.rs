@@ -298,7 +298,7 @@ fn indent_lines(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use muster_status::ClusterView;
+    use muster_cluster::ClusterView;
     use muster_status::report::MachinesAndUnits;
 
     use super::*;

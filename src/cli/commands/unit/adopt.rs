@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::Client;
-use muster_cluster::{MachineLookup, Snapshot};
+use muster_cluster::{ClusterView, MachineLookup, Snapshot};
 use muster_model::RecordTime;
 use muster_model::records::adoption::{ADOPTED_UNITS_DIR, AdoptedUnit, AdoptionRecord};
 use muster_model::records::budget::{self, BUDGETS_DIR};
@@ -16,7 +16,6 @@ use muster_ops as ops;
 use muster_ops::adoption::{
     adopt_unit, release_unit, require_adoptable_name, require_valid_adoption, resolve_machine_for_adoption,
 };
-use muster_status::ClusterView;
 
 use super::{combine_failures, names, unit_names};
 use crate::arguments::{expand_all_braces, unit_name};

@@ -3,11 +3,11 @@
 use muster_base::ids::UnitName;
 use muster_base::util::concurrent::run_concurrently;
 use muster_client::Client;
+use muster_cluster::ClusterView;
 use muster_ops::placement::submitted_requirements;
 use muster_ops::{
     self as ops, ChangeOrigin, ChangeRequest, OpsError, Plan, Replaces, UnitCommand, UnitEffect, UnitRecords,
 };
-use muster_status::ClusterView;
 
 use super::failures::{append_unprocessed_units, label_failures_by_unit};
 use super::update_watch::{wait_for_states_and_updates, watch_restarts};

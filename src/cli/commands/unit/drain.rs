@@ -7,8 +7,7 @@ use tokio::time::Instant;
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::Client;
-use muster_status::ClusterView;
-use muster_status::LiveClusterView;
+use muster_cluster::{ClusterView, LiveClusterView};
 use muster_status::drain::{DrainState, drain_state, units_to_drain, unplaced_reasons};
 
 use crate::Failure;

@@ -1,7 +1,7 @@
 //! `muster unit drift`.
 
 use muster_client::Client;
-use muster_status::ClusterView;
+use muster_cluster::ClusterView;
 use muster_status::UnitRow;
 
 use super::list::{self, UnitFilter};

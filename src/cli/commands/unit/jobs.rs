@@ -8,11 +8,13 @@ use tokio::time::{Instant, sleep_until};
 use muster_base::clock::wall_time;
 use muster_base::ids::UnitName;
 use muster_client::Client;
+use muster_cluster::view::job_status::{
+    job_state, next_run_text, result_text, run_cause_text, run_machine_name,
+};
+use muster_cluster::{ClusterView, LiveClusterView};
 use muster_model::records::job::{FinishedRun, JobState, RunOutcome, RunStartInfo};
 use muster_ops::{require_job, run_now_change};
-use muster_status::job_status::{job_state, next_run_text, result_text, run_cause_text, run_machine_name};
 use muster_status::run_now::{RunNowProgress, run_now_progress};
-use muster_status::{ClusterView, LiveClusterView};
 
 use super::change::apply_change;
 use super::wait::{DEFAULT_TIMEOUT, INTERRUPTED_EXIT_STATUS, no_scheduler_hint};

@@ -2,9 +2,9 @@
 
 use muster_base::ids::MachineId;
 use muster_client::Client;
+use muster_cluster::{ClusterView, LiveClusterView};
 use muster_model::options::UnitPatterns;
 use muster_model::records::unit::UnitState;
-use muster_status::{ClusterView, LiveClusterView};
 use muster_status::{UnitRow, unit_rows};
 
 use super::{combine_failures, names};

@@ -7,12 +7,12 @@ use jiff::tz::TimeZone;
 use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::{AgentClient, Client};
+use muster_cluster::{ClusterView, LiveClusterView};
 use muster_config::ClientSettings;
 use muster_status::logs::{
     FollowEvent, JournalEntry, JournalFollowers, LogQuery, TimestampStyle, format_entry, parse_time,
     read_history,
 };
-use muster_status::{ClusterView, LiveClusterView};
 
 use super::{names, source};
 use crate::arguments::expand_all_braces;

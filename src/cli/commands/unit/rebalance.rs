@@ -6,11 +6,11 @@ use tokio::time::{Instant, sleep_until};
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::{Client, Mirror};
+use muster_cluster::{ClusterView, LiveClusterView};
 use muster_model::{REBALANCE_DIR, REBALANCE_REQUEST_KEY};
 use muster_ops::machine::request_rebalance;
 use muster_ops::preview::load_cluster;
 use muster_schedule::balance::{plan_all_moves, units_in_transition};
-use muster_status::{ClusterView, LiveClusterView};
 
 use super::wait::DEFAULT_TIMEOUT;
 use super::{DryRunArgs, WaitArgs};

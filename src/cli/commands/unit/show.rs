@@ -8,6 +8,10 @@ use serde_json::json;
 use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::{AgentClient, Client};
+use muster_cluster::ClusterView;
+use muster_cluster::view::conditions::condition_state;
+use muster_cluster::view::placement_notes::{describe_group, describe_transfer};
+use muster_cluster::view::{job_status, update_status};
 use muster_config::ClientSettings;
 use muster_model::options::failure::FailureHistory;
 use muster_model::records::unit::{
@@ -15,11 +19,7 @@ use muster_model::records::unit::{
 };
 use muster_model::replicas;
 use muster_ops as ops;
-use muster_status::conditions::condition_state;
-use muster_status::placement_notes::{describe_group, describe_transfer};
 use muster_status::problems::{ProblemKind, unit_problems};
-use muster_status::update_status;
-use muster_status::{ClusterView, job_status};
 
 use super::{adopt, combine_failures, names, source};
 use crate::terminal::brief::MAX_LISTED_REPLICAS;

@@ -9,10 +9,9 @@ use tokio::time::{Instant, sleep_until};
 
 use muster_base::ids::UnitName;
 use muster_client::Client;
+use muster_cluster::view::update_status::{UpdateState, UpdateStatus, restart_progress, restart_summary};
+use muster_cluster::{AwaitedUnitState, ClusterView, LiveClusterView};
 use muster_ops::{self as ops, UnitRecords};
-use muster_status::progress::AwaitedUnitState;
-use muster_status::update_status::{UpdateState, UpdateStatus, restart_progress, restart_summary};
-use muster_status::{ClusterView, LiveClusterView};
 
 use super::wait::{self, DEFAULT_TIMEOUT, INTERRUPTED_EXIT_STATUS};
 use super::{WaitArgs, combine_failures};

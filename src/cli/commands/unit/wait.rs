@@ -7,9 +7,9 @@ use tokio::time::Instant;
 
 use muster_base::ids::UnitName;
 use muster_client::{Client, GetOptions};
+use muster_cluster::{AwaitedUnitState, ClusterView, LiveClusterView};
 use muster_model::SCHEDULER_LEASE_KEY;
-use muster_status::progress::{AwaitedUnitState, UnitOperationStatus, unit_operation_status};
-use muster_status::{ClusterView, LiveClusterView};
+use muster_status::progress::{UnitOperationStatus, unit_operation_status};
 
 use super::{WaitArgs, combine_failures};
 use crate::Failure;

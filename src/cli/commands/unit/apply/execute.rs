@@ -6,12 +6,11 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use muster_client::Client;
+use muster_cluster::{AwaitedUnitState, ClusterView};
 use muster_ops::ChangeRequest;
 use muster_ops::folder::{
     ApplyAction, ApplyPlan, ApplyStep, UnitFolder, mark_folder_units, reserve_next_round, units_left_down,
 };
-use muster_status::ClusterView;
-use muster_status::progress::AwaitedUnitState;
 
 use crate::Failure;
 use crate::commands::unit::change::Changes;

@@ -6,13 +6,13 @@ use tokio::time::{Instant, sleep_until};
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::{AgentClient, Client};
+use muster_cluster::{ALL_RECORDS, ClusterView, LiveClusterView};
 use muster_config::ClientSettings;
 use muster_model::options::heartbeat;
 use muster_model::replicas;
 use muster_ops::folder::{ApplyAction, ApplyPlan, ApplyStep, FolderFile, UnitFolder};
 use muster_status::logs::read_last_lines;
 use muster_status::readiness::{Readiness, new_copies};
-use muster_status::{ALL_RECORDS, ClusterView, LiveClusterView};
 
 use crate::Failure;
 use crate::commands::unit::wait::{DEFAULT_TIMEOUT, interrupted};

@@ -13,9 +13,9 @@ use serde_json::json;
 
 use muster_base::ids::UnitName;
 use muster_client::Client;
+use muster_cluster::ClusterView;
+use muster_cluster::view::update_status::UpdateStatus;
 use muster_ops::folder::{ApplyAction, ApplyPlan, UnitFolder, check_folder_plan, plan_folder};
-use muster_status::ClusterView;
-use muster_status::update_status::UpdateStatus;
 
 use self::folder::read_folder;
 use super::preview::CHANGES_FOUND_EXIT_STATUS;

@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout_at};
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::{Client, Mirror};
-use muster_cluster::MachineLookup;
+use muster_cluster::{AwaitedUnitState, ClusterView, MachineLookup};
 use muster_config::ClientSettings;
 use muster_model::REBALANCE_DIR;
 use muster_model::records::unit::DesiredUnitState;
@@ -18,8 +18,6 @@ use muster_ops::placement::transfer::{GroupTransfer, dismiss_failed_move, open_o
 use muster_ops::preview::{PlanPreview, actions_caused_by_change, load_cluster};
 use muster_schedule::ClusterState;
 use muster_schedule::planner::homes::hostname;
-use muster_status::ClusterView;
-use muster_status::progress::AwaitedUnitState;
 
 use super::wait::{DEFAULT_TIMEOUT, no_scheduler_hint, wait_for_unit_states};
 use super::{DryRunArgs, WaitArgs};

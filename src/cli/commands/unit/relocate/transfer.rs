@@ -7,6 +7,7 @@ use tokio::time::Instant;
 use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::{AgentClient, Client};
+use muster_cluster::{ClusterView, LiveClusterView};
 use muster_config::ClientSettings;
 use muster_model::homes::transfer::{
     CALLED_OFF, TransferOrder, TransferPhase, TransferStage, order_key, report_key,
@@ -17,7 +18,6 @@ use muster_ops::placement::transfer::{
 use muster_ops::preview::PlanPreview;
 use muster_schedule::ClusterState;
 use muster_status::problems::{ProblemKind, unit_problems};
-use muster_status::{ClusterView, LiveClusterView};
 
 use super::super::wait::no_scheduler_hint;
 use crate::terminal::{signals, this_machine};

@@ -6,11 +6,11 @@ use serde::Serialize;
 
 use muster_base::ids::{SecretName, UnitName};
 use muster_client::Client;
+use muster_cluster::ClusterView;
+use muster_cluster::view::update_status::{UpdateState, UpdateStatus};
 use muster_model::records::unit::UnitRevision;
 use muster_model::unitfile::image::TaggedImage;
 use muster_ops as ops;
-use muster_status::ClusterView;
-use muster_status::update_status::{UpdateState, UpdateStatus};
 
 use crate::arguments::unit_name;
 use crate::commands::unit::WaitArgs;

@@ -9,7 +9,7 @@ use muster_model::providers::Providers;
 use muster_model::records::conditions::{ConditionState, WaitKind};
 use muster_model::records::unit::DesiredUnitState;
 
-use super::view::ClusterView;
+use super::ClusterView;
 
 /// Time after which a wait for a heartbeat or unit counts as a problem.
 const LONG_WAIT_SECONDS: u64 = 60;
@@ -57,7 +57,7 @@ pub fn is_wait_a_problem(
 }
 
 /// Returns whether a copy is a standby, is switched off by a key, or waits only for units that do so.
-pub(crate) fn waits_as_intended(view: &ClusterView, unit: &UnitName, id: &MachineId, depth: usize) -> bool {
+pub fn waits_as_intended(view: &ClusterView, unit: &UnitName, id: &MachineId, depth: usize) -> bool {
     if depth > MAX_CHAIN_LENGTH {
         return false;
     }

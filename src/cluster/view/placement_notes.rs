@@ -43,7 +43,7 @@ pub fn describe_transfer(view: &ClusterView, unit: &UnitName) -> Option<String> 
 }
 
 /// Explains why a unit runs nowhere, if its data is being copied.
-pub(crate) fn copying_note(view: &ClusterView, unit: &UnitName) -> Option<String> {
+pub fn copying_note(view: &ClusterView, unit: &UnitName) -> Option<String> {
     let copying = view.snapshot.transfer_of(unit).filter(|it| it.phase == TransferPhase::Copying)?;
     Some(format!("its data is being copied to {}", view.machine_name(&copying.order.to)))
 }

@@ -1,4 +1,12 @@
-//! The state of units and machines as commands and the dashboard look it up, derived from a [`Snapshot`].
+//! The state of units and machines as `ops` and `status` look it up, derived from a [`Snapshot`].
+//!
+//! The modules derive one aspect each: of a unit's conditions, job, placement, secrets or update.
+
+pub mod conditions;
+pub mod job_status;
+pub mod placement_notes;
+pub mod secrets;
+pub mod update_status;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -7,7 +15,6 @@ use tokio::time::{Instant, timeout_at};
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::{Client, ClientError};
-use muster_cluster::{Changes, Directories, EnrolledMachines, Mirrors, Snapshot, SnapshotFeed, set_entry};
 use muster_model::lookup::{self, KnownMachine};
 use muster_model::records::adoption::{ADOPTED_UNITS_DIR, AdoptedUnit};
 use muster_model::records::budget::BUDGETS_DIR;
@@ -23,6 +30,8 @@ use muster_model::{
     ASSIGNMENTS_DIR, CERTIFICATES_DIR, HEARTBEATS_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR,
     REBOOT_DIR, REFUSED_MACHINES_DIR, REVOCATIONS_DIR, UNITS_DIR, timer_services,
 };
+
+use crate::{Changes, Directories, EnrolledMachines, Mirrors, Snapshot, SnapshotFeed, set_entry};
 
 /// Every directory whose records count for the cluster's health. The results of runs and the package lists of patch
 /// rollouts are too large to read for every status.
@@ -44,7 +53,7 @@ pub const ALL_RECORDS: Directories<'static> = Directories {
 pub struct ClusterView {
     /// The records as stored, from which all other fields are derived.
     pub snapshot: Snapshot,
-    /// Unit records with replicas and timer links; see [`muster_cluster::expand_units`].
+    /// Unit records with replicas and timer links; see [`crate::expand_units`].
     pub units: BTreeMap<UnitName, UnitRecord>,
     /// Maps each service to the first loaded or started timer that starts it.
     pub timers_by_service: BTreeMap<UnitName, UnitName>,
@@ -84,7 +93,7 @@ impl ClusterView {
         Ok(Self::new(Snapshot::load_permitted(client, Directories { optional, ..ALL_RECORDS }).await?))
     }
 
-    /// Loads everything that [problems](super::problems) depend on.
+    /// Loads everything that the list of problems depends on.
     pub async fn load_all(client: &Client) -> Result<Self, ClientError> {
         Ok(Self::new(Snapshot::load_permitted(client, ALL_RECORDS).await?))
     }
@@ -323,6 +332,23 @@ impl LiveClusterView {
             timeout_at(deadline, self.changed()).await.ok()?;
         }
     }
+}
+
+/// The unit state that a command waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AwaitedUnitState {
+    /// Wait until the unit is active. The number is the version (generation) of the unit's record that its machine must
+    /// have processed.
+    Started(u64),
+    /// Wait until the unit is loaded. The number is the version (generation) of the unit's record that its machine must
+    /// have processed.
+    Loaded(u64),
+    /// Wait until the unit is inactive. The number is the version (generation) of the unit's record that its machine
+    /// must have processed.
+    Stopped(u64),
+    /// Wait until the unit is removed from all machines. The string is the status to print afterwards, such as
+    /// `unloaded`.
+    Removed(&'static str),
 }
 
 #[cfg(test)]

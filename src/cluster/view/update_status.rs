@@ -4,14 +4,14 @@ use std::fmt;
 
 use serde::Serialize;
 
+use crate::{DownCause, Health, StartStage};
 use muster_base::ids::{MachineId, UnitName};
-use muster_cluster::{DownCause, Health, StartStage};
 use muster_model::records::unit::{DesiredUnitState, UnitRecord, UnitState};
 use muster_model::records::update::{self, RestartProgress, UpdatePhase};
 use muster_model::replicas;
 
+use super::ClusterView;
 use super::conditions::condition_state;
-use super::view::ClusterView;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]

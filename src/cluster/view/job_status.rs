@@ -4,12 +4,12 @@ use jiff::Timestamp;
 
 use muster_base::clock::wall_time;
 use muster_base::ids::UnitName;
+use muster_base::util::duration::format_duration;
 use muster_model::RecordTime;
 use muster_model::records::job::{FinishedRun, JobState, RunOutcome, RunStartInfo};
 use muster_model::records::unit::DesiredUnitState;
 
-use super::duration::format_duration;
-use super::view::ClusterView;
+use super::ClusterView;
 
 /// A job's run is described as late if it starts this long after its scheduled time.
 const LATE_RUN_THRESHOLD_SECONDS: u64 = 10;
