@@ -54,7 +54,8 @@
 //! | `ops` | every change of units, machines, budgets and runs: rules, preview and writes, for all front ends | effect of a change, plan of a folder |
 //! | `reboot` | the reboot lock, the phases of a reboot, and a machine's part in patching | semaphore, lifecycle, preconditions |
 //! | `schedule` | unit placement, conditions, updates, scheduled jobs and patch waves; the engine holds the scheduler lease and writes placements | all planning |
-//! | `heartbeat` | refreshing TTL keys; detecting lost and recovered heartbeats; the DNS server | tracker |
+//! | `dns` | the DNS server, which answers from heartbeats and forwards other names | zone |
+//! | `heartbeat` | refreshing TTL keys; detecting lost and recovered heartbeats | tracker |
 //! | `timeline` | events and their causes, from the store's journal | interpretation, causes |
 //! | `lock` | locks and elections for applications, as queues of TTL keys | queue |
 //! | `enrollment` | certificates, keys and configuration in `/etc/muster`; renewal; CA rotation | |

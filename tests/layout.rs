@@ -126,10 +126,9 @@ const SEAM_BYPASSES: [&str; 14] = [
 ];
 
 /// Libraries that only a part of a crate may use: the crate's directory, the library, and the path prefix of that part.
-const CONFINED_LIBRARIES: [(&str, &str, &str); 6] = [
+const CONFINED_LIBRARIES: [(&str, &str, &str); 5] = [
     ("store/", "warp", "store/http/"),
     ("store/", "sled", "store/journal/database.rs"),
-    ("heartbeat/", "hickory_server", "heartbeat/dns/"),
     ("heartbeat/", "minijinja", "heartbeat/render"),
     // These constants lead to the wall clock, and clippy can forbid only calls.
     ("", "UNIX_EPOCH", "base/clock.rs"),

@@ -7,7 +7,6 @@
 //! - A key created again after expiry means that the service is back.
 //! - A beat only refreshes the TTL and wakes no watcher.
 
-pub mod dns;
 mod error;
 pub mod expected;
 pub mod export;

@@ -8,7 +8,7 @@ use muster_config::{
 };
 use muster_daemon::http::HttpServer;
 use muster_daemon::logging;
-use muster_heartbeat::dns::{self, DnsServerSettings};
+use muster_dns::{self as dns, DnsServerSettings};
 use muster_heartbeat::metrics;
 use muster_setup::resolver;
 use muster_systemd::{notify, watchdog};

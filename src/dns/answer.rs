@@ -116,7 +116,7 @@ fn soa_rdata(domain: &Name) -> RData {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dns::zone::tests::zone;
+    use crate::zone::tests::zone;
 
     #[test]
     fn two_instances_on_one_machine_give_one_address_and_two_ports() {

@@ -25,9 +25,9 @@ use tokio::time::Instant;
 
 use muster_base::util::log_throttle::LogThrottle;
 use muster_client::{Client, GetOptions};
+use muster_heartbeat::mirror::HeartbeatMirror;
 use muster_model::SCHEDULER_LEASE_KEY;
 
-use super::mirror::HeartbeatMirror;
 use forwarder::Forwarder;
 use wildcard::WildcardSocket;
 use zone::Zone;
