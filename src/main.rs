@@ -48,16 +48,17 @@
 //! | `dashboard` | the web dashboard's server: sign-in, the event stream, actions; a client of the store | deltas, sessions |
 //! | `doctor` | checks of this machine and its cluster, returned as findings | |
 //! | `notify` | messages about problems: the sender on the members, and `muster notify watch` | delays, ledger, wording |
-//! | `setup` | installing Muster; creating, joining and leaving a cluster; join tokens | promotion of members |
+//! | `setup` | installing Muster; creating, joining, leaving and restoring a cluster; join tokens; the demo's cluster | promotion of members |
+//! | `loader` | reading and verifying the unit files that a command names: drop-ins, Quadlet files, folders | |
 //! | `agent` | this machine's presence, facts, units and command executions; the agent API and fleet's | desired state, next steps |
 //! | `status` | the cluster's state as people see it: rows, reasons, problems, progress and logs | |
 //! | `ops` | every change of units, machines, budgets and runs: rules, preview and writes, for all front ends | effect of a change, plan of a folder |
 //! | `reboot` | the reboot lock, the phases of a reboot, and a machine's part in patching | semaphore, lifecycle, preconditions |
 //! | `schedule` | unit placement, conditions, updates, scheduled jobs and patch waves; the engine holds the scheduler lease and writes placements | all planning |
 //! | `dns` | the DNS server, which answers from heartbeats and forwards other names | zone |
-//! | `heartbeat` | refreshing TTL keys; detecting lost and recovered heartbeats | tracker |
+//! | `heartbeat` | refreshing TTL keys, for units and wrapped commands; detecting lost and recovered heartbeats | tracker |
 //! | `timeline` | events and their causes, from the store's journal | interpretation, causes |
-//! | `lock` | locks and elections for applications, as queues of TTL keys | queue |
+//! | `lock` | locks and elections for applications, as queues of TTL keys; running a command under a lock | queue |
 //! | `enrollment` | certificates, keys and configuration in `/etc/muster`; renewal; CA rotation | |
 //! | `cluster` | the records of the cluster, parsed once, as a snapshot that is loaded or kept live; the states of updates, jobs and conditions; machine names and ids | tables |
 //! | `store` | one node: reads, writes, watches, members, bootstrap, certificate issuing, backups | |
@@ -65,8 +66,8 @@
 //! | `store::v3` | the v3 services, independent of the transport | |
 //! | `store::journal` | this node's past v2 changes, on disk and not replicated | |
 //! | `raft` | openraft integration: log, snapshots, peer protocol, membership | bootstrap and membership decisions |
-//! | `client` | etcd v2 and v3 clients: failover, typed records, compare-and-swap, resumable watches, users, members, backups | the v2 tree in v3 keys |
-//! | `daemon` | HTTP serving, log setup and instance locks of the daemons | |
+//! | `client` | etcd v2 and v3 clients: failover, typed records, compare-and-swap, resumable watches, users, members, backups, copying between stores | the v2 tree in v3 keys |
+//! | `daemon` | HTTP serving, log setup, signals and instance locks of the daemons | |
 //! | `trust` | TLS, the cluster's certificate authority, join tokens | |
 //! | `config` | settings from files, environment and flags | |
 //! | `systemd` | systemd and logind over D-Bus; service notifications; transient units | |

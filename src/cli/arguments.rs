@@ -1,11 +1,6 @@
-//! Turns arguments into unit names, with shell-style brace expansion.
+//! Expands the braces in unit names and patterns, as a shell does.
 
-use muster_base::ids::{UNIT_SUFFIXES, UnitName};
-use muster_base::util::limited_read;
-use muster_model::nearest::most_similar_word;
 use muster_model::options::UnitPatterns;
-use muster_model::options::credentials::MAX_TEXT_BYTES;
-use muster_model::unitfile::quadlet;
 
 use super::Failure;
 
@@ -74,35 +69,6 @@ pub(super) fn parse_unit_patterns(units: &[String]) -> Result<Vec<String>, Failu
         )));
     }
     Ok(expand_all_braces(units)?.iter().map(with_suffix).collect())
-}
-
-/// Parses an argument as a unit name. Strips the directory and appends `.service` if there is no suffix.
-/// `web.container` names `web.service`, and `app.pod` names `app-pod.service`.
-pub(crate) fn unit_name(argument: &str) -> Result<UnitName, Failure> {
-    let name = argument.rsplit('/').next().unwrap_or_default();
-    // Older releases accepted a plain service in a file such as `a.pod`, as `a.pod.service`.
-    let is_plain_service = name.ends_with(quadlet::POD_SUFFIX)
-        && limited_read::text_file(argument, MAX_TEXT_BYTES)
-            .is_ok_and(|text| text.contains("ExecStart=") && !text.contains("[Pod]"));
-    if let Some(service) = quadlet::service_name(name).filter(|_| !is_plain_service) {
-        return service.parse().map_err(Failure::usage);
-    }
-    if let Some((stem, suffix)) = name.rsplit_once('.')
-        && name.parse::<UnitName>().is_err()
-        && format!("{name}.service").parse::<UnitName>().is_ok()
-        && let Some(meant) = most_similar_word(suffix, UNIT_SUFFIXES.iter().map(|suffix| &suffix[1..]))
-    {
-        return Err(Failure::usage(format!(
-            "unknown unit type in \"{name}\": did you mean {stem}.{meant} or {name}.service?"
-        )));
-    }
-    let service = || format!("{name}.service").parse();
-    let has_suffix = UNIT_SUFFIXES.iter().any(|suffix| name.ends_with(suffix));
-    name.parse()
-        .or_else(|refusal| {
-            service().map_err(|other| if has_suffix || name.is_empty() { refusal } else { other })
-        })
-        .map_err(Failure::usage)
 }
 
 #[cfg(test)]

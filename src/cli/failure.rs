@@ -3,15 +3,16 @@
 use std::any::Any;
 use std::fmt::Display;
 use std::io::ErrorKind;
-use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 
+use muster_base::util::exit_status::{CANNOT_RUN_STATUS, shell_status};
 use muster_client::{BackupTransferError, ClientError, JournalError, RecordError, StoreFault};
 use muster_config::ConfigError;
 use muster_daemon::logging::LogFilterError;
 use muster_enrollment::EnrollmentError;
 use muster_heartbeat::HeartbeatError;
-use muster_lock::LockSessionError;
+use muster_heartbeat::wrapper::WrapperError;
+use muster_lock::{LockSessionError, RunError};
 use muster_ops::OpsError;
 use muster_reboot::RebootError;
 use muster_schedule::budget::BudgetError;
@@ -51,33 +52,33 @@ impl Failure {
     }
 }
 
-/// Shells report a process killed by a signal as this value plus the signal number.
-const SIGNAL_EXIT_STATUS_OFFSET: i32 = 128;
-
 /// Converts a child process's exit status into a result that makes `muster` exit silently with the same status.
 pub(super) fn propagate_exit_status(status: ExitStatus) -> Result<(), Failure> {
-    let code = status.code().unwrap_or_else(|| SIGNAL_EXIT_STATUS_OFFSET + status.signal().unwrap_or(0));
-    match u8::try_from(code) {
-        Ok(0) => Ok(()),
-        Ok(code) => Err(Failure::with_code(code, "")),
-        Err(_) => Err(Failure::new("")),
+    match shell_status(status) {
+        0 => Ok(()),
+        code => Err(Failure::with_code(code, "")),
     }
 }
 
-/// Lets `?` convert any error. The status is 64 for invalid usage or configuration, 75 for a temporary failure, and else 1.
+/// Lets `?` convert any error. The status is 64 for invalid usage or configuration, 75 for a temporary failure, 127 for
+/// a program that cannot be run, and else 1.
 impl<E: Display + Any> From<E> for Failure {
     fn from(error: E) -> Self {
         let any: &dyn Any = &error;
         let is_usage = any.is::<ConfigError>()
             || any.is::<LogFilterError>()
             || any.downcast_ref().is_some_and(OpsError::is_usage)
+            || matches!(any.downcast_ref(), Some(RunError::NoSystemd))
             || matches!(any.downcast_ref(), Some(BackupFileError::NotAFile(_)));
+        let cannot_run = matches!(any.downcast_ref(), Some(RunError::Spawn(..)))
+            || matches!(any.downcast_ref(), Some(WrapperError::Spawn(..)));
         match any.downcast_ref() {
             Some(SetupError::Temporary(_)) => Self::with_code(EX_TEMPFAIL, error),
             Some(SetupError::Usage(_) | SetupError::Config(_)) => Self::usage(error),
             _ if matches!(any.downcast_ref(), Some(OpsError::OverBudget(_))) => {
                 Self::new(format!("{error}; use --force to override"))
             }
+            _ if cannot_run => Self::with_code(CANNOT_RUN_STATUS, error),
             _ if is_usage => Self::usage(error),
             _ => Self { fault: find_store_fault(any), ..Self::new(&error) },
         }

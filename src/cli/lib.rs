@@ -17,7 +17,6 @@ mod context;
 mod daemons;
 mod failure;
 mod manual;
-mod temp_dir;
 
 #[cfg(any(test, feature = "test-hooks"))]
 pub use compat::etcd::fuzz_test;

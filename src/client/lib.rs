@@ -11,6 +11,7 @@
 mod access_denied;
 mod api;
 mod backend;
+pub mod copy;
 mod endpoints;
 mod error;
 pub mod grpc;

@@ -3,3 +3,4 @@
 pub mod http;
 pub mod instance;
 pub mod logging;
+pub mod signals;

@@ -7,6 +7,7 @@
 //! - A key created again after expiry means that the service is back.
 //! - A beat only refreshes the TTL and wakes no watcher.
 
+pub mod courier;
 mod error;
 pub mod expected;
 pub mod export;
@@ -21,5 +22,6 @@ pub mod statistics;
 pub mod supervise;
 pub mod tracker;
 pub mod watch;
+pub mod wrapper;
 
 pub use error::HeartbeatError;

@@ -3,8 +3,15 @@
 //! Each contender creates a ticket: an in-order key (`POST`) whose TTL it keeps refreshing. The first tickets in the
 //! queue hold the lock. A holder that cannot refresh its ticket stops working before the key expires, and only then does
 //! the next ticket move up.
+//!
+//! [`LockedCommand`] runs a program only while the lock is held, and [`transient_unit`] has systemd enforce that.
 
+mod command;
+mod foreground;
 pub mod queue;
+pub mod transient_unit;
+
+pub use command::{LockedCommand, RunError};
 
 use std::time::Duration;
 

@@ -1,10 +1,11 @@
 //! Procedures that set up this machine: `install`, `init`, `join` and `leave`, its certificates, and restarts of its
-//! store node. [`remote`] runs them on other machines.
+//! store node. [`remote`] runs them on other machines. [`restore`] fills a cluster from a backup, and [`demo`] simulates one.
 //!
 //! These procedures combine the files of `enrollment` with the store and Muster's own services. Each can be repeated after a
 //! failure, and reports its steps through a [`Progress`] function.
 
 pub mod certificates;
+pub mod demo;
 pub mod host;
 pub mod init;
 pub mod install;
@@ -15,6 +16,7 @@ mod promotion;
 pub mod remote;
 pub mod resolver;
 pub mod restart;
+pub mod restore;
 pub mod services;
 pub mod store_node;
 pub mod tokens;

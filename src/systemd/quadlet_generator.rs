@@ -5,12 +5,22 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
 use tokio::process::Command;
 use tokio::sync::Semaphore;
+
+/// Directories in which systemd looks for generators, by descending priority (systemd.generator(7)).
+pub const GENERATOR_DIRECTORIES: [&str; 4] = [
+    "/run/systemd/system-generators",
+    "/etc/systemd/system-generators",
+    "/usr/local/lib/systemd/system-generators",
+    "/usr/lib/systemd/system-generators",
+];
+pub const QUADLET_GENERATOR_NAME: &str = "podman-system-generator";
 
 const GENERATOR_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -25,6 +35,28 @@ pub enum GeneratorError {
     Rejected(String),
     #[error("cannot run podman's Quadlet generator: {0}")]
     Io(io::Error),
+}
+
+/// Returns the path of podman's Quadlet generator, or `None` if it is missing or masked.
+pub fn installed_path() -> Option<PathBuf> {
+    find_quadlet_generator(&GENERATOR_DIRECTORIES).map(|generator| generator.path)
+}
+
+/// Identifies one version of the Quadlet generator's executable, so that an upgrade of podman can be detected.
+#[derive(Debug, PartialEq, Eq)]
+pub struct GeneratorFileIdentity {
+    pub path: PathBuf,
+    inode: u64,
+    /// Time of the inode's last change, in seconds.
+    changed_at: i64,
+}
+
+pub fn find_quadlet_generator(directories: &[impl AsRef<Path>]) -> Option<GeneratorFileIdentity> {
+    let mut paths = directories.iter().map(|directory| directory.as_ref().join(QUADLET_GENERATOR_NAME));
+    let (file, path) = paths.find_map(|path| Some((path.metadata().ok()?, path)))?;
+    // An empty file or a link to /dev/null masks the generators of lower priority.
+    let is_program = file.is_file() && file.len() > 0 && file.mode() & 0o111 != 0;
+    is_program.then(|| GeneratorFileIdentity { path, inode: file.ino(), changed_at: file.ctime() })
 }
 
 /// Converts Quadlet files to systemd services by running the program `generator`. `files` and the result both map file

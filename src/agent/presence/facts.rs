@@ -2,8 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -14,6 +13,9 @@ use muster_base::process;
 use muster_config::{AgentSettings, is_routable};
 use muster_model::options::resources::ResourceAmounts;
 use muster_model::records::machine::{self, MachineInfo, MachineResources};
+use muster_systemd::quadlet_generator::{
+    GENERATOR_DIRECTORIES, GeneratorFileIdentity, find_quadlet_generator,
+};
 use muster_systemd::{self as systemd, BOOT_ID_PATH};
 
 const MACHINE_ID_PATH: &str = "/etc/machine-id";
@@ -23,14 +25,6 @@ const STAT_PATH: &str = "/proc/stat";
 /// Time over which CPU use is averaged.
 const CPU_SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Directories in which systemd looks for generators, by descending priority (systemd.generator(7)).
-const GENERATOR_DIRECTORIES: [&str; 4] = [
-    "/run/systemd/system-generators",
-    "/etc/systemd/system-generators",
-    "/usr/local/lib/systemd/system-generators",
-    "/usr/lib/systemd/system-generators",
-];
-const QUADLET_GENERATOR_NAME: &str = "podman-system-generator";
 const PODMAN_VERSION_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_PODMAN_VERSION_BYTES: usize = 64;
 
@@ -127,28 +121,6 @@ fn cpu_ticks(stat: &str) -> Option<(u64, u64)> {
     Some((busy, busy + idle + iowait + steal))
 }
 
-/// Returns the path of podman's Quadlet generator, or `None` if it is missing or masked.
-pub fn quadlet_generator() -> Option<PathBuf> {
-    find_quadlet_generator(&GENERATOR_DIRECTORIES).map(|generator| generator.path)
-}
-
-/// Identifies one version of the Quadlet generator's executable, so that an upgrade of podman can be detected.
-#[derive(Debug, PartialEq, Eq)]
-struct GeneratorFileIdentity {
-    path: PathBuf,
-    inode: u64,
-    /// Time of the inode's last change, in seconds.
-    changed_at: i64,
-}
-
-fn find_quadlet_generator(directories: &[impl AsRef<Path>]) -> Option<GeneratorFileIdentity> {
-    let mut paths = directories.iter().map(|directory| directory.as_ref().join(QUADLET_GENERATOR_NAME));
-    let (file, path) = paths.find_map(|path| Some((path.metadata().ok()?, path)))?;
-    // An empty file or a link to /dev/null masks the generators of lower priority.
-    let is_program = file.is_file() && file.len() > 0 && file.mode() & 0o111 != 0;
-    is_program.then(|| GeneratorFileIdentity { path, inode: file.ino(), changed_at: file.ctime() })
-}
-
 /// Reads podman's version from its Quadlet generator. Runs the generator only when its file has changed.
 #[derive(Debug, Default)]
 pub struct PodmanProbe {
@@ -232,6 +204,8 @@ fn meminfo_bytes(meminfo: &str, label: &str) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
+    use muster_systemd::quadlet_generator::QUADLET_GENERATOR_NAME;
+
     use super::*;
 
     #[test]

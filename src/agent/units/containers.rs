@@ -12,7 +12,6 @@ use muster_systemd::quadlet_generator::{self, GeneratorError};
 use muster_systemd::{JobResult, Systemd};
 
 use super::files::AgentFiles;
-use crate::presence::facts;
 
 /// Maximum length of podman's error message in a unit's state.
 const MAX_PULL_ERROR_CHARS: usize = 400;
@@ -29,7 +28,7 @@ pub(crate) async fn convert_quadlet(
     if let Some(address) = container_dns {
         files.use_cluster_dns(address);
     }
-    let generator = facts::quadlet_generator().ok_or(GeneratorError::NotInstalled)?;
+    let generator = quadlet_generator::installed_path().ok_or(GeneratorError::NotInstalled)?;
     let generated = quadlet_generator::generate(&generator, &files.generator_input(unit)).await?;
     files.assemble_service(unit, &generated).map(Some).map_err(GeneratorError::Rejected)
 }

@@ -11,6 +11,7 @@ use muster_client::{AgentClient, Client};
 use muster_cluster::{ClusterView, MachineLookup};
 use muster_config::ClientSettings;
 use muster_heartbeat::expected::{ExpectationState, ExpectationStatus, read_statuses};
+use muster_loader::unit_name;
 use muster_model::records::expectation::Expectation;
 use muster_model::records::heartbeat::HeartbeatName;
 use muster_status::explanation::FullExplanation;
@@ -20,7 +21,6 @@ use muster_timeline::{
     Severity, State, TimelineError, TimelineEvent, TimelineFeed, TimelineQuery,
 };
 
-use crate::arguments::unit_name;
 use crate::terminal::screen::{Colour, ColourMode};
 use crate::terminal::table::{format_duration, local_time};
 use crate::terminal::this_machine;

@@ -19,11 +19,11 @@ use muster_base::clock::wall_time;
 use muster_base::util::error_chain::format_error_chain;
 use muster_client::Client;
 use muster_config::{AgentFragment, AgentSettings, ClientSettings};
+use muster_daemon::signals::ShutdownSignals;
 use muster_daemon::{instance, logging};
 use muster_setup::machine_id;
 use muster_systemd::{Bus, sockets, systemd1, watchdog};
 
-use crate::terminal::signals::ShutdownSignals;
 use crate::{Context, EX_USAGE, Failure, block_on};
 
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -8,13 +8,13 @@ use muster_config::{
 };
 use muster_daemon::http::HttpServer;
 use muster_daemon::logging;
+use muster_daemon::signals::ShutdownSignals;
 use muster_dns::{self as dns, DnsServerSettings};
 use muster_heartbeat::metrics;
 use muster_setup::resolver;
 use muster_systemd::{notify, watchdog};
 
 use crate::failure::listen_failure;
-use crate::terminal::signals::ShutdownSignals;
 use crate::{Context, Failure, block_on};
 
 /// Serve DNS records for machines and for services with heartbeats.

@@ -8,9 +8,9 @@ use muster_base::ids::UnitName;
 use muster_base::util::error_chain::format_error_chain;
 use muster_client::Client;
 use muster_config::{AgentFragment, AgentSettings};
+use muster_daemon::signals::ShutdownSignals;
 use muster_daemon::{instance, logging};
 
-use crate::terminal::signals::ShutdownSignals;
 use crate::{Context, Failure, block_on};
 
 /// Run the lease guard for units that must not run twice.

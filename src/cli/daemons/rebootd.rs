@@ -78,7 +78,7 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
         let serving =
             server.map(|server| tokio::spawn(fleetlock::serve(server, driver.fleetlock_grants(), secret)));
         let _serving = serving.map(AbortOnDropHandle::new);
-        let mut signals = crate::terminal::signals::ShutdownSignals::listen()?;
+        let mut signals = muster_daemon::signals::ShutdownSignals::listen()?;
         tokio::spawn(watchdog::keep_alive(Vec::new()));
         notify::ready();
         tokio::select! {

@@ -9,11 +9,11 @@ use muster_base::util::limited_read::{self, MAX_SMALL_FILE_BYTES};
 use muster_client::{Client, GetOptions};
 use muster_config::ClientSettings;
 use muster_daemon::http::HttpServer;
+use muster_daemon::signals::ShutdownSignals;
 use muster_dashboard::{Dashboard, DashboardOptions, SIGN_IN_LINK_LIFETIME};
 use muster_model::UNITS_DIR;
 use muster_trust::Certificate;
 
-use crate::terminal::signals::ShutdownSignals;
 use crate::terminal::this_machine;
 use crate::{Context, Failure, Format, block_on};
 

@@ -3,9 +3,9 @@
 use muster_agent::fencing::cluster_watchdog;
 use muster_client::Client;
 use muster_config::{AgentFragment, AgentSettings};
+use muster_daemon::signals::ShutdownSignals;
 use muster_daemon::{instance, logging};
 
-use crate::terminal::signals::ShutdownSignals;
 use crate::terminal::this_machine;
 use crate::{Context, Failure, block_on};
 

@@ -5,7 +5,6 @@ pub(crate) mod say;
 
 pub(crate) mod blockers;
 pub(crate) mod brief;
-pub(crate) mod foreground;
 pub(crate) mod password;
 pub(crate) mod screen;
 pub(crate) mod signals;

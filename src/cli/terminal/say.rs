@@ -152,6 +152,10 @@ pub(crate) fn print_progress(line: &str) {
     errln!("{line}");
 }
 
+pub(crate) fn print_warning(line: &str) {
+    errln!("muster: warning: {line}");
+}
+
 pub(crate) fn print_notice(line: &str) {
     errln!("muster: {line}");
 }

@@ -1,62 +1,8 @@
-//! Handles the signals that request a shutdown.
+//! Ends a command on a signal.
 
-use nix::sys::signal::Signal;
-use tokio::signal::unix::{self, SignalKind, signal};
-use tokio_util::sync::CancellationToken;
+use muster_daemon::signals::ShutdownSignals;
 
 use crate::Failure;
-
-/// Listens for SIGTERM and SIGINT, and optionally for SIGHUP and SIGQUIT.
-pub(crate) struct ShutdownSignals {
-    terminate: unix::Signal,
-    interrupt: unix::Signal,
-    /// Listeners for SIGHUP and SIGQUIT.
-    hangup_and_quit: Option<(unix::Signal, unix::Signal)>,
-}
-
-impl ShutdownSignals {
-    /// Installs handlers for SIGTERM and SIGINT, which then no longer terminate the process.
-    pub(crate) fn listen() -> Result<Self, Failure> {
-        let (terminate, interrupt) =
-            (install_handler(SignalKind::terminate())?, install_handler(SignalKind::interrupt())?);
-        Ok(Self { terminate, interrupt, hangup_and_quit: None })
-    }
-
-    /// Returns a token that SIGTERM or SIGINT cancels. Must be called inside a tokio runtime.
-    pub(crate) fn cancellation_token() -> Result<CancellationToken, Failure> {
-        let (mut signals, stop) = (Self::listen()?, CancellationToken::new());
-        let stopping = stop.clone();
-        tokio::spawn(async move {
-            signals.recv().await;
-            stopping.cancel();
-        });
-        Ok(stop)
-    }
-
-    /// Like [`Self::listen`], but also handles SIGHUP and SIGQUIT.
-    pub(crate) fn listen_with_hup_and_quit() -> Result<Self, Failure> {
-        let terminal = Some((install_handler(SignalKind::hangup())?, install_handler(SignalKind::quit())?));
-        Ok(Self { hangup_and_quit: terminal, ..Self::listen()? })
-    }
-
-    /// Waits for the next signal.
-    pub(crate) async fn recv(&mut self) -> Signal {
-        let from_terminal = async {
-            match &mut self.hangup_and_quit {
-                Some((hangup, quit)) => tokio::select! {
-                    _ = hangup.recv() => Signal::SIGHUP,
-                    _ = quit.recv() => Signal::SIGQUIT,
-                },
-                None => std::future::pending().await,
-            }
-        };
-        tokio::select! {
-            _ = self.terminate.recv() => Signal::SIGTERM,
-            _ = self.interrupt.recv() => Signal::SIGINT,
-            signal = from_terminal => signal,
-        }
-    }
-}
 
 /// Exit status that shells report for a process killed by SIGINT.
 pub(crate) const SIGINT_STATUS: u8 = 130;
@@ -71,7 +17,7 @@ pub(crate) fn exit_on_signal(words: String) -> Result<(), Failure> {
         runtime.block_on(async {
             let mut ending = match ShutdownSignals::listen() {
                 Ok(ending) => ending,
-                Err(failure) => return drop(ready.send(Err(failure))),
+                Err(error) => return drop(ready.send(Err(error.into()))),
             };
             // The caller blocks until the handlers are installed.
             let _ = ready.send(Ok(()));
@@ -82,8 +28,4 @@ pub(crate) fn exit_on_signal(words: String) -> Result<(), Failure> {
     };
     std::thread::Builder::new().name("signals".into()).spawn(wait)?;
     is_ready.recv().unwrap_or_else(|error| Err(Failure::new(error)))
-}
-
-fn install_handler(kind: SignalKind) -> Result<unix::Signal, Failure> {
-    signal(kind).map_err(|error| Failure::new(format!("cannot listen for signals: {error}")))
 }

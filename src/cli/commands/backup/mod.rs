@@ -210,12 +210,16 @@ impl ProgressLine {
         say::erase_lines(0);
         err!("{}: {} MiB{keys}", self.label, bytes >> 20);
     }
+
+    pub(crate) fn erase(&mut self) {
+        if self.last_drawn.take().is_some() {
+            say::erase_lines(0);
+        }
+    }
 }
 
 impl Drop for ProgressLine {
     fn drop(&mut self) {
-        if self.last_drawn.is_some() {
-            say::erase_lines(0);
-        }
+        self.erase();
     }
 }

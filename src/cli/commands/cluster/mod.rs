@@ -9,6 +9,7 @@ use muster_base::util::limited_read;
 use muster_base::util::text::abridged_list;
 use muster_client::Client;
 use muster_config::{AgentFragment, DnsFragment};
+use muster_daemon::signals::ShutdownSignals;
 use muster_enrollment::EnrollmentDir;
 use muster_ops::machine::set_machine_leaving;
 use muster_ops::placement::units_at_home;
@@ -22,7 +23,7 @@ use muster_trust::token::{ParsedJoinToken, TokenError};
 use super::install::offer_install_if_missing;
 use crate::commands::unit::drain;
 use crate::terminal::say::print_progress;
-use crate::terminal::signals::{SIGINT_STATUS, ShutdownSignals};
+use crate::terminal::signals::SIGINT_STATUS;
 use crate::{Context, Failure, Format, block_on};
 
 /// Argument that makes the command read the token from standard input.

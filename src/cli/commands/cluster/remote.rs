@@ -2,11 +2,11 @@
 
 use std::path::PathBuf;
 
+use muster_base::util::temp_dir::PrivateTempDir;
 use muster_setup::remote::{
     self, MachineOutcome, RemoteGoal, RemoteOutcome, RemoteRequest, SshDestination, Workstation,
 };
 
-use crate::temp_dir::PrivateTempDir;
 use crate::terminal::say::print_progress;
 use crate::terminal::table;
 use crate::{Context, Failure, Format};

@@ -1,15 +1,13 @@
 //! `muster heartbeat`.
 
-mod command;
 mod expect;
 mod ls;
 mod remove;
 mod render;
-mod result;
 mod watch;
 
-use std::ffi::OsString;
-use std::path::PathBuf;
+use std::ffi::{OsStr, OsString};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Subcommand;
@@ -20,19 +18,23 @@ use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::Client;
 use muster_config::{AddressSelector, AgentFragment, HeartbeatFragment, HeartbeatSettings, HumanDuration};
+use muster_daemon::signals::ShutdownSignals;
 use muster_daemon::{instance, logging};
+use muster_heartbeat::courier::Courier;
 use muster_heartbeat::expected::JobResult;
 use muster_heartbeat::probe::{HealthChecker, HealthMonitor, HealthThresholds};
 use muster_heartbeat::sender::{HeartbeatOutcome, HeartbeatSender};
 use muster_heartbeat::supervise::{self, FINAL_HEARTBEAT_TIMEOUT, LoggingHeartbeatSender};
+use muster_heartbeat::wrapper;
+use muster_loader::unit_name;
 use muster_model::options::heartbeat::{CheckOptions, HealthCheck, parse_check_timeout};
 use muster_model::records::expectation::Receipt;
 use muster_model::records::heartbeat::{HeartbeatName, HeartbeatSource, ServiceInfo, validate_tag};
 use muster_setup::machine_id;
 use muster_systemd::{Bus, Systemd, systemd1};
 
-use crate::arguments::unit_name;
-use crate::terminal::signals::ShutdownSignals;
+use crate::failure::propagate_exit_status;
+use crate::terminal::say::{print_notice, print_text};
 use crate::terminal::this_machine;
 use crate::{Context, Failure, block_on};
 
@@ -262,15 +264,23 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             }
             let name = match args.name {
                 Some(name) => name,
-                None => command::default_heartbeat_name(&args.command[0])?,
+                None => default_heartbeat_name(&args.command[0])?,
             };
             let (sender, address_tracker) =
                 args.beat.into_sender(&name, HeartbeatSource::Command, context)?;
             if let Some(result) = args.result {
-                return block_on(result::run_courier(&sender, result));
+                // The wrapper waits for the first byte. The result matters even if the wrapper has been killed meanwhile.
+                let _ = print_text(format_args!("\n"));
+                return block_on(async {
+                    Ok(Courier { sender: &sender, notice: print_notice }.keep_trying(result).await?)
+                });
             }
             logging::init()?;
-            command::run(&args.command, sender, address_tracker, args.checking)
+            block_on(async {
+                tokio::spawn(address_tracker);
+                let monitor = || args.checking.spawn_health_monitor(None, sender.interval());
+                propagate_exit_status(wrapper::run(&args.command, &sender, monitor, print_notice).await?)
+            })
         }
     }
 }
@@ -300,4 +310,21 @@ async fn send_unit_heartbeats(
         let _ = tokio::time::timeout(FINAL_HEARTBEAT_TIMEOUT, reporter.stop()).await;
     }
     Ok(())
+}
+
+/// Returns the default heartbeat name: the program's file name.
+fn default_heartbeat_name(program: &OsStr) -> Result<HeartbeatName, Failure> {
+    let file = Path::new(program).file_name().unwrap_or(program).to_string_lossy();
+    file.parse().map_err(|e| Failure::usage(format!("{e}; use --name NAME")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn default_name_is_the_program_name() {
+        assert_eq!(default_heartbeat_name(OsStr::new("/usr/bin/backup")).unwrap().as_str(), "backup");
+        assert!(default_heartbeat_name(OsStr::new("/opt/my\ntool")).unwrap_err().message.contains("--name"));
+    }
 }

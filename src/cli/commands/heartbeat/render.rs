@@ -13,11 +13,11 @@ use muster_base::util::atomic_file::{self, DEFAULT_MODE};
 use muster_base::util::limited_read;
 use muster_client::Client;
 use muster_daemon::logging;
+use muster_daemon::signals::ShutdownSignals;
 use muster_heartbeat::mirror::HeartbeatMirror;
 use muster_heartbeat::render::{check_template, render_template};
 
 use crate::terminal::say;
-use crate::terminal::signals::ShutdownSignals;
 use crate::{Context, Failure, block_on};
 
 /// How long `--once` waits for the store.

@@ -8,11 +8,11 @@ use nix::unistd::Pid;
 use tokio::process::{Child, Command};
 
 use muster_client::{Client, KeyWatch, WatchEvent};
+use muster_daemon::signals::ShutdownSignals;
 
 use super::output::{KvOutput, report_invalid_argument};
 use super::watch::WatchScopeArgs;
 use crate::Failure;
-use crate::terminal::signals::ShutdownSignals;
 
 /// Run a command on every change of a key
 #[derive(clap::Args, Debug)]

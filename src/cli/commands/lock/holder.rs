@@ -1,31 +1,23 @@
-//! Acquires the lock, runs the command, and terminates it if the lock is lost.
+//! Waits for the lock, runs the command, and releases the lock.
 
-use std::process::ExitStatus;
 use std::time::Duration;
 
-use nix::sys::signal::{Signal, killpg};
-use nix::unistd::Pid;
-use tokio::process::{Child, Command};
-use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use muster_base::clock::wall_time;
 use muster_client::Client;
 use muster_daemon::logging;
+use muster_daemon::signals::ShutdownSignals;
 use muster_lock::queue::{LockQueueEntry, LockTicket};
-use muster_lock::{LockLossReason, LockSession, LockSessionError};
+use muster_lock::{LockSession, LockSessionError, LockedCommand};
 use muster_model::RecordTime;
 use muster_systemd::notify;
 
 use super::{LOCK_NOT_HELD_EXIT_STATUS, LockRequest};
 use crate::failure::propagate_exit_status;
-use crate::terminal::foreground::ForegroundGroup;
-use crate::terminal::signals::ShutdownSignals;
+use crate::terminal::say::print_notice;
 use crate::terminal::this_machine;
 use crate::{Context, Failure, block_on};
-
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Time to wait for killed processes to disappear.
-const REAP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Minimum time to wait for a response from the store, even if `--wait` is shorter.
 const MIN_STORE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -91,7 +83,13 @@ async fn acquire_and_run(request: &LockRequest, client: Client) -> Result<(), Fa
         }
     };
     notify::ready();
-    let outcome = match run_command_under_lock(request, token, &mut session, &mut signals).await {
+    let command = LockedCommand {
+        lock_name: &request.name,
+        token,
+        argv: &request.options.command,
+        notice: print_notice,
+    };
+    let outcome = match command.run(&mut session, &mut signals).await {
         Ok(None) => {
             return Err(Failure::with_code(
                 LOCK_NOT_HELD_EXIT_STATUS,
@@ -99,7 +97,7 @@ async fn acquire_and_run(request: &LockRequest, client: Client) -> Result<(), Fa
             ));
         }
         Ok(Some(status)) => propagate_exit_status(status),
-        Err(failure) => Err(failure),
+        Err(error) => Err(error.into()),
     };
     release_lock(session).await;
     outcome
@@ -134,98 +132,5 @@ fn lock_failure(error: LockSessionError) -> Failure {
     match error {
         LockSessionError::Timeout => Failure::with_code(LOCK_NOT_HELD_EXIT_STATUS, error),
         _ => error.into(),
-    }
-}
-
-/// Runs the command while the lock is held. Returns `None` if the lock was lost and the command was terminated.
-async fn run_command_under_lock(
-    request: &LockRequest,
-    token: u64,
-    session: &mut LockSession,
-    signals: &mut ShutdownSignals,
-) -> Result<Option<ExitStatus>, Failure> {
-    let argv = &request.options.command;
-    let mut command = Command::new(&argv[0]);
-    command.args(&argv[1..]).process_group(0).kill_on_drop(true);
-    command.env("MUSTER_LOCK", &request.name).env("MUSTER_FENCING_TOKEN", token.to_string());
-    // Hide systemd's notification variables from the command: only this process may notify systemd.
-    for variable in ["NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"] {
-        command.env_remove(variable);
-    }
-    let mut child = command
-        .spawn()
-        .map_err(|error| Failure::with_code(127, format!("cannot run {}: {error}", argv[0].display())))?;
-    let group = ProcessGroup::from_child(&child);
-    // Move the command to the foreground so that it gets terminal input and Ctrl-C.
-    let foreground = group.0.and_then(ForegroundGroup::give_terminal_to_group);
-    let resume_loop = async {
-        match &foreground {
-            Some(foreground) => foreground.resume_whenever_suspended().await,
-            None => std::future::pending().await,
-        }
-    };
-    let mut status = None;
-    // Keep the lock until the command's leftover processes have exited too.
-    let work = async {
-        loop {
-            tokio::select! {
-                outcome = child.wait() => {
-                    status = Some(outcome?);
-                    break;
-                }
-                _ = signals.recv() => group.signal(Signal::SIGTERM),
-            }
-        }
-        group.signal(Signal::SIGTERM);
-        group.wait_or_kill(Instant::now() + request.options.ttl / 3).await;
-        Ok::<(), Failure>(())
-    };
-    let loss = tokio::select! {
-        done = work => {
-            done?;
-            return Ok(status);
-        }
-        loss = session.keep_alive(notify::ping_watchdog) => loss,
-        never = resume_loop => match never {},
-    };
-    // From here on, systemd's stop timeout applies.
-    notify::stopping();
-    errln!("muster: the lock may be lost; terminating the command");
-    group.signal(Signal::SIGTERM);
-    // Send SIGKILL immediately if the lock is already lost. Otherwise wait until only a third of the lock's TTL
-    // remains.
-    let kill_at = match loss {
-        LockLossReason::MayExpire => session.earliest_expiry() - request.options.ttl / 3,
-        LockLossReason::Lost => Instant::now(),
-    };
-    // Reap the child concurrently: a zombie would keep the process group alive.
-    let _ = tokio::join!(timeout_at(kill_at + REAP_TIMEOUT, child.wait()), group.wait_or_kill(kill_at));
-    Ok(None)
-}
-
-/// The command's process group.
-struct ProcessGroup(Option<Pid>);
-
-impl ProcessGroup {
-    fn from_child(child: &Child) -> Self {
-        Self(child.id().and_then(|pid| i32::try_from(pid).ok()).map(Pid::from_raw))
-    }
-
-    fn signal(&self, signal: Signal) {
-        if let Some(group) = self.0 {
-            let _ = killpg(group, signal);
-        }
-    }
-
-    /// Waits until all processes in the group have exited. Sends SIGKILL once `kill_at` has passed.
-    async fn wait_or_kill(&self, kill_at: Instant) {
-        let Some(group) = self.0 else { return };
-        // Give up after `REAP_TIMEOUT`: unreaped zombies stay in the group but are harmless.
-        while killpg(group, None).is_ok() && Instant::now() < kill_at + REAP_TIMEOUT {
-            if Instant::now() >= kill_at {
-                self.signal(Signal::SIGKILL);
-            }
-            sleep(POLL_INTERVAL).await;
-        }
     }
 }

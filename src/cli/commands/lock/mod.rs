@@ -1,7 +1,6 @@
 //! `muster lock` and `muster elect`.
 
 mod holder;
-mod launcher;
 mod observe;
 
 use std::ffi::OsString;
@@ -9,7 +8,11 @@ use std::time::Duration;
 
 use clap::Subcommand;
 
-use crate::{Context, Failure};
+use muster_lock::transient_unit;
+
+use crate::failure::propagate_exit_status;
+use crate::terminal::say::print_notice;
+use crate::{Context, Failure, block_on};
 
 pub(crate) use holder::{new_lock_ticket, release_lock};
 
@@ -160,7 +163,10 @@ fn run_with_lock(request: LockRequest, context: &Context) -> Result<(), Failure>
     if *ttl < MIN_TTL || ttl.subsec_nanos() > 0 {
         return Err(Failure::usage(format!("--ttl: expected whole seconds, at least {}", MIN_TTL.as_secs())));
     }
-    if *inside || *unguarded { holder::run(request, context) } else { launcher::run(&request) }
+    if *inside || *unguarded {
+        return holder::run(request, context);
+    }
+    block_on(async { propagate_exit_status(transient_unit::run(&request.name, *ttl, print_notice).await?) })
 }
 
 /// Checks that a lock name is valid as one path component of a store key.

@@ -5,12 +5,12 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use muster_client::Client;
+use muster_daemon::signals::ShutdownSignals;
 use muster_setup::restart::{RollingRestart, require_local_store_node, restart_node, temporary_failure};
 
 use crate::Failure;
 use crate::commands::lock;
 use crate::terminal::say::print_notice;
-use crate::terminal::signals::ShutdownSignals;
 
 /// Restart this machine's store node once all other members are healthy
 ///

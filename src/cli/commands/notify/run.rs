@@ -11,12 +11,12 @@ use tokio::io::AsyncWriteExt;
 use muster_agent::presence::facts;
 use muster_config::{ClientSettings, KeyPairFiles};
 use muster_daemon::logging;
+use muster_daemon::signals::ShutdownSignals;
 use muster_enrollment::{EnrollmentDir, EnrollmentFile};
 use muster_model::records::notify::ChannelContent;
 use muster_notify::{self as notify, Message, Timing};
 use muster_systemd::{self as systemd, watchdog};
 
-use crate::terminal::signals::ShutdownSignals;
 use crate::{Context, Failure, Format};
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);

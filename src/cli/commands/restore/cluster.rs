@@ -1,30 +1,25 @@
 //! Restores a backup into the running cluster.
 
-use std::io::{IsTerminal, Read};
+use std::io::IsTerminal;
 use std::path::Path;
 
 use serde::Serialize;
-use tokio_util::bytes::Bytes;
 
+use muster_base::ids::UnitName;
 use muster_base::util::text::to_hex;
-use muster_client::{BackupTransferError, Client, RestoreUpload};
+use muster_client::Client;
 use muster_cluster::restore::RestoreEffects;
 use muster_format::VERSION_0_3;
-use muster_store::backup::file::open_backup;
-use muster_store::{BackupReader, BackupSummary, V3Counts};
+use muster_setup::restore::{MergedBackup, UploadObserver};
+use muster_store::{BackupSummary, KeyCounts, V3Counts};
 
 use super::super::backup::{
-    ProgressLine, display_name, render_key_count, render_summary, render_v3_counts, verify_backup_file,
+    ProgressLine, render_key_count, render_summary, render_v3_counts, verify_backup_file,
 };
-use super::merged::{MergedBackup, render_effects};
 use super::secrets::restore_secrets;
 use super::warnings::warn_of_open_apis;
 use crate::terminal::password::read_line;
 use crate::{Context, Failure, Format, block_on};
-
-const READ_BUFFER_BYTES: usize = 1 << 20;
-/// Number of uploads after which a restore goes on although the scheduler keeps writing.
-const MAX_UPLOADS: u32 = 4;
 
 #[derive(Serialize)]
 struct RestoreResultJson {
@@ -45,7 +40,7 @@ pub(super) fn run(path: &Path, is_confirmed: bool, context: &Context) -> Result<
         if !is_confirmed {
             confirm_restore(path, &summary, &mut merged, &client).await?;
         }
-        let index = upload_and_commit(path, &summary, &mut merged, &client).await?;
+        let index = merged.upload_and_commit(&client, &mut ProgressLine::new("sent")).await?;
         if summary.required_version < VERSION_0_3
             && summary.access.is_v2_enabled
             && let Err(error) = client.extend_builtin_roles().await
@@ -105,87 +100,32 @@ async fn confirm_restore(
     if answer.trim() == "yes" { Ok(()) } else { Err(Failure::new("restore cancelled; nothing was changed")) }
 }
 
-async fn upload_and_commit(
-    path: &Path,
-    summary: &BackupSummary,
-    merged: &mut MergedBackup<'_>,
-    client: &Client,
-) -> Result<u64, Failure> {
-    let mut upload = client.prepare_restore();
-    let checksum = match upload_merged(path, summary, merged, client, &mut upload).await {
-        Ok(checksum) => checksum,
-        Err(failure) => {
-            upload.abort().await;
-            return Err(failure);
-        }
-    };
-    upload.commit(&checksum).await.map_err(|error| match &error {
-        BackupTransferError::Client(_) => Failure::new(format!(
-            "the keys may or may not have been replaced: {error}; check the keys, or repeat the restore"
-        )),
-        BackupTransferError::Refused(_)
-        | BackupTransferError::Unsupported(_)
-        | BackupTransferError::Interrupted(_) => restore_aborted_error(&error),
-    })
+/// Returns a line for each kind of effect that the restore has.
+fn render_effects(effects: &RestoreEffects) -> String {
+    let names = |units: &[UnitName]| Vec::from_iter(units.iter().map(UnitName::to_string));
+    let keeps = effects
+        .keeps
+        .iter()
+        .map(|(unit, home)| format!("{unit} on {home} (moved since the backup)"))
+        .collect();
+    let lists = [
+        ("Keeps", keeps),
+        ("Stops", names(&effects.stops)),
+        ("Starts", names(&effects.starts)),
+        ("Changes", names(&effects.changes)),
+        ("No longer sticky, and free to start on an old copy", names(&effects.loses_home)),
+    ];
+    let lists = lists.into_iter().filter(|(_, items)| !items.is_empty());
+    lists.map(|(title, items)| format!("{title}: {}\n", items.join(", "))).collect()
 }
 
-/// Stages the backup with what it keeps of the cluster, and returns the checksum to commit. The commit would undo the
-/// scheduler's decisions during the upload, so these make it begin again.
-async fn upload_merged(
-    path: &Path,
-    summary: &BackupSummary,
-    merged: &mut MergedBackup<'_>,
-    client: &Client,
-    upload: &mut RestoreUpload,
-) -> Result<[u8; 32], Failure> {
-    let mut count = 1;
-    loop {
-        upload.begin(&summary.required_version.to_string()).await.map_err(|e| restore_aborted_error(&e))?;
-        merged.read_cluster(client).await?;
-        let checksum = match merged.open_edited()? {
-            Some(mut edited) => upload_chunks(path, &mut edited, upload).await?.chunks_checksum,
-            // With the checksum of the verified file, the store rejects one that has changed since.
-            None => {
-                upload_chunks(path, &mut open_backup(path)?, upload).await.map(|_| summary.chunks_checksum)?
-            }
-        };
-        if !merged.has_scheduler_moved_on(client).await? {
-            return Ok(checksum);
-        } else if count == MAX_UPLOADS {
-            errln!(
-                "muster: warning: the scheduler is busy; the restore undoes what it has decided during the upload"
-            );
-            return Ok(checksum);
-        }
-        (*upload, count) = (client.prepare_restore(), count + 1);
+impl UploadObserver for ProgressLine {
+    fn sent(&mut self, bytes: u64, counts: KeyCounts) {
+        self.show(bytes, Some(counts));
     }
-}
 
-async fn upload_chunks(
-    path: &Path,
-    input: &mut dyn Read,
-    upload: &mut RestoreUpload,
-) -> Result<BackupSummary, Failure> {
-    let corruption_error = |e| Failure::new(format!("{}: {e}; nothing was changed", display_name(path)));
-    let mut reader = BackupReader::default();
-    let mut progress = ProgressLine::new("sent");
-    let mut bytes = vec![0; READ_BUFFER_BYTES];
-    loop {
-        let length = match input.read(&mut bytes) {
-            Ok(0) => break,
-            Ok(length) => length,
-            Err(error) => return Err(Failure::new(format!("cannot read {}: {error}", display_name(path)))),
-        };
-        reader.push(&bytes[..length]);
-        while let Some(chunk) = reader.next_chunk().map_err(corruption_error)? {
-            upload.send_chunk(Bytes::clone(&chunk)).await.map_err(|e| restore_aborted_error(&e))?;
-        }
-        let (bytes, counts) = reader.progress();
-        progress.show(bytes, Some(counts));
+    fn warn(&mut self, message: &str) {
+        self.erase();
+        errln!("muster: warning: {message}");
     }
-    reader.finish().map_err(corruption_error)
-}
-
-fn restore_aborted_error(error: &BackupTransferError) -> Failure {
-    Failure::new(format!("{error}; nothing was changed"))
 }

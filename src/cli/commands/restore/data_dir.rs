@@ -7,12 +7,12 @@ use serde::Serialize;
 
 use muster_base::util::text::to_hex;
 use muster_config::{StoreFragment, StoreSettings};
+use muster_setup::restore::MergedBackup;
 use muster_store::backup::file::open_backup;
 use muster_store::{self as store, OfflineBackupError, V3Counts};
 
 use super::super::backup::{display_name, render_key_count, render_v3_counts, verify_backup_file};
 use super::NewMemberArgs;
-use super::merged::MergedBackup;
 use super::warnings::warn_about_new_cluster;
 use crate::{Context, Failure, Format};
 

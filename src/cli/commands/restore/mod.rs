@@ -2,7 +2,6 @@
 
 mod cluster;
 mod data_dir;
-mod merged;
 mod secrets;
 pub(crate) mod warnings;
 

@@ -6,9 +6,9 @@ use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::text::{abridged_list, shell_word};
 use muster_client::Client;
 use muster_cluster::ClusterView;
+use muster_loader::unit_name;
 
 use super::LoginArgs;
-use crate::arguments::unit_name;
 use crate::{Context, Failure};
 
 const EXEC_SCRIPT: &str = include_str!("exec.sh");

@@ -10,9 +10,9 @@ use url::Url;
 use muster_base::ids::MachineId;
 use muster_client::Client;
 use muster_cluster::ClusterView;
+use muster_loader::unit_name;
 use muster_setup::remote::remembered_machines;
 
-use crate::arguments::unit_name;
 use crate::failure::propagate_exit_status;
 use crate::{Context, Failure, block_on};
 

@@ -9,6 +9,7 @@ use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::Client;
 use muster_cluster::{ClusterView, MachineLookup, Snapshot};
+use muster_loader::unit_name;
 use muster_model::RecordTime;
 use muster_model::records::adoption::{ADOPTED_UNITS_DIR, AdoptedUnit, AdoptionRecord};
 use muster_model::records::budget::{self, BUDGETS_DIR};
@@ -18,7 +19,7 @@ use muster_ops::adoption::{
 };
 
 use super::{combine_failures, names, unit_names};
-use crate::arguments::{expand_all_braces, unit_name};
+use crate::arguments::expand_all_braces;
 use crate::{Failure, Format};
 
 const MAX_CONCURRENT_ADOPTIONS: usize = 32;

@@ -4,6 +4,10 @@ use muster_base::ids::UnitName;
 use muster_base::util::concurrent::run_concurrently;
 use muster_client::Client;
 use muster_cluster::ClusterView;
+use muster_loader::{
+    differs_from_stored, find_companion, find_unit_file, pod_arguments, unit_name, verify_new_files,
+    verify_unit_texts,
+};
 use muster_ops::placement::submitted_requirements;
 use muster_ops::{
     self as ops, ChangeOrigin, ChangeRequest, OpsError, Plan, Replaces, UnitCommand, UnitEffect, UnitRecords,
@@ -11,12 +15,12 @@ use muster_ops::{
 
 use super::failures::{append_unprocessed_units, label_failures_by_unit};
 use super::update_watch::{wait_for_states_and_updates, watch_restarts};
-use super::verify::{verify_new_files, verify_unit_texts};
 use super::wait::wait_for_unit_states;
-use super::{DryRunArgs, UnitActionArgs, WaitArgs, combine_failures, names, source, unit_names};
+use super::{DryRunArgs, UnitActionArgs, WaitArgs, combine_failures, names, unit_names};
 use crate::Failure;
-use crate::arguments::{expand_all_braces, unit_name};
+use crate::arguments::expand_all_braces;
 use crate::terminal::password::confirm_on_terminal;
+use crate::terminal::say::print_warning;
 
 /// Runs `muster unit submit`, `load` or `start`, whose arguments may name local files.
 pub(super) async fn offer_units(
@@ -34,7 +38,7 @@ pub(super) async fn offer_units(
             UnitCommand::Submit => arguments.clone(),
             _ => names::expand_patterns(client, &arguments).await?,
         };
-        for path in source::pod_arguments(&arguments, request) {
+        for path in pod_arguments(&arguments, request) {
             // Submitting a container leaves its stored pod alone.
             if request != UnitCommand::Submit
                 || replace
@@ -47,7 +51,8 @@ pub(super) async fn offer_units(
         ops::require_not_adopted(client, &units).await?;
         ops::require_allowed_names(&units)?;
         let records = UnitRecords::read(client, &units).await?;
-        verify_new_files(&arguments, |unit| Some(records.get(unit).ok()??.hash), replace).await?;
+        verify_new_files(&arguments, |unit| Some(records.get(unit).ok()??.hash), replace, print_warning)
+            .await?;
         let mut changes = Changes::default();
         let found = arguments.iter().map(|it| change_for_argument(client, request, it, &records, replace));
         for (change, argument) in run_concurrently(found.collect()).await.into_iter().zip(&arguments) {
@@ -119,9 +124,9 @@ impl Changes {
     ) {
         let add = async {
             let change = change?;
-            if let Some(service) = source::find_companion(client, argument, &change).await? {
+            if let Some(service) = find_companion(client, argument, &change).await? {
                 let text = service.file.as_ref().map(|file| (service.unit.clone(), file.text.clone()));
-                verify_unit_texts(text.as_slice()).await?;
+                verify_unit_texts(text.as_slice(), print_warning).await?;
                 self.companions.push(service);
             }
             self.requested.push(change);
@@ -229,7 +234,7 @@ async fn change_for_argument(
     let file = match records.get(&unit)? {
         Some(_) if request == UnitCommand::Load => None,
         Some(stored) if !replace => {
-            match (source::differs_from_stored(client, argument, &unit, &stored).await?, request) {
+            match (differs_from_stored(client, argument, &unit, &stored).await?, request) {
                 (false, _) => {}
                 (true, UnitCommand::Submit) => {
                     let advice = "use --replace to overwrite it";
@@ -244,7 +249,7 @@ async fn change_for_argument(
             }
             None
         }
-        _ => source::find_unit_file(client, argument, &unit).await?,
+        _ => find_unit_file(client, argument, &unit).await?,
     };
     // The plan refuses to start a template, which is the more helpful message.
     if file.is_none() && !records.contains(&unit) && (request == UnitCommand::Submit || !unit.is_template()) {

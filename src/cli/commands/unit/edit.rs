@@ -4,19 +4,20 @@ use std::env;
 use std::process::Command;
 
 use muster_base::util::limited_read;
+use muster_base::util::temp_dir::PrivateTempDir;
 use muster_client::Client;
+use muster_loader::{unit_name, verify_unit_texts};
 use muster_model::options::credentials::MAX_TEXT_BYTES;
 use muster_model::unitfile::secret_versions;
+use muster_ops::OpsError;
 use muster_ops::{self as ops, ChangeRequest};
 
+use super::WaitArgs;
 use super::change::apply_change;
 use super::update_watch::wait_for_states_and_updates;
-use super::verify::verify_unit_texts;
-use super::{WaitArgs, source};
 use crate::Failure;
-use crate::arguments::unit_name;
-use crate::temp_dir::PrivateTempDir;
 use crate::terminal::password::read_line;
+use crate::terminal::say::print_warning;
 
 /// Variables that select the editor, in order of precedence. `FALLBACK_EDITORS` applies if none is set.
 const EDITOR_VARIABLES: [&str; 3] = ["SYSTEMD_EDITOR", "VISUAL", "EDITOR"];
@@ -27,10 +28,10 @@ pub(super) async fn edit(client: &Client, argument: &str, wait_args: WaitArgs) -
     let unit = unit_name(argument)?;
     ops::require_not_adopted(client, std::slice::from_ref(&unit)).await?;
     let stored = ops::read_record(client, &unit).await?;
-    let record = stored.ok_or_else(|| source::unknown_unit_error(&unit))?.record;
+    let record = stored.ok_or_else(|| OpsError::UnknownUnit(unit.clone()))?.record;
     let before = secret_versions::unpin(&ops::read_stored_unit_file(client, &unit, &record.hash).await?);
     let directory = PrivateTempDir::new()?;
-    let path = directory.write(&unit, &before)?;
+    let path = directory.write(unit.as_str(), &before)?;
     let text = loop {
         run_editor(&path)?;
         let read = limited_read::text_file(&path, MAX_TEXT_BYTES);
@@ -40,10 +41,12 @@ pub(super) async fn edit(client: &Client, argument: &str, wait_args: WaitArgs) -
             return Ok(());
         }
         let checked = match ops::parse_unit(&unit, text) {
-            Ok(text) => verify_unit_texts(&[(unit.clone(), text.text.clone())]).await.map(|()| text),
-            Err(error) => Err(error.into()),
+            Ok(text) => {
+                verify_unit_texts(&[(unit.clone(), text.text.clone())], print_warning).await.map(|()| text)
+            }
+            Err(error) => Err(error),
         };
-        match checked {
+        match checked.map_err(Failure::from) {
             Ok(text) => break text,
             Err(failure) if prompt_retry(&failure)? => {}
             Err(failure) => return Err(failure),

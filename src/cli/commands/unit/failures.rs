@@ -1,6 +1,7 @@
 //! Builds the error messages of commands that change many units. The messages name every unit that was not changed.
 
-use crate::arguments::unit_name;
+use muster_loader::unit_name;
+
 use crate::{EX_USAGE, Failure};
 
 fn display_name(argument: &str) -> String {

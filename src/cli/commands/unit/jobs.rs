@@ -12,13 +12,13 @@ use muster_cluster::view::job_status::{
     job_state, next_run_text, result_text, run_cause_text, run_machine_name,
 };
 use muster_cluster::{ClusterView, LiveClusterView};
+use muster_loader::unit_name;
 use muster_model::records::job::{FinishedRun, JobState, RunOutcome, RunStartInfo};
 use muster_ops::{require_job, run_now_change};
 use muster_status::run_now::{RunNowProgress, run_now_progress};
 
 use super::change::apply_change;
 use super::wait::{DEFAULT_TIMEOUT, INTERRUPTED_EXIT_STATUS, no_scheduler_hint};
-use crate::arguments::unit_name;
 use crate::terminal::status_lines::StatusLines;
 use crate::terminal::table::{self, format_duration};
 use crate::{Failure, Format};

@@ -9,12 +9,13 @@ use muster_base::ids::{MachineId, UnitName};
 use muster_client::{AgentClient, Client};
 use muster_cluster::{ClusterView, LiveClusterView};
 use muster_config::ClientSettings;
+use muster_ops::OpsError;
 use muster_status::logs::{
     FollowEvent, JournalEntry, JournalFollowers, LogQuery, TimestampStyle, format_entry, parse_time,
     read_history,
 };
 
-use super::{names, source};
+use super::names;
 use crate::arguments::expand_all_braces;
 use crate::terminal::this_machine;
 use crate::{Failure, Format};
@@ -147,7 +148,7 @@ async fn require_journal_entries(
         Ok::<_, Failure>(())
     };
     read_history(agents, machines, &query, found).await?;
-    if has_entries { Ok(()) } else { Err(source::unknown_unit_error(&unit)) }
+    if has_entries { Ok(()) } else { Err(OpsError::UnknownUnit(unit).into()) }
 }
 
 /// Prints new journal entries of `units` as they arrive, also after a unit moves to another machine. If `selected` is

@@ -15,19 +15,15 @@ mod preview;
 mod rebalance;
 mod relocate;
 mod show;
-mod source;
 mod update;
 mod update_watch;
-mod verify;
 mod wait;
 
 pub(crate) use drain::{DrainResult, drain};
 pub(crate) use list::{COLUMNS, row_cells, simple_table as table};
 pub(crate) use preview::DryRunArgs;
 pub(crate) use relocate::transfer::Transfers;
-pub(crate) use source::{UnitReader, local_unit_path};
 pub(super) use update_watch::wait_for_states_and_updates;
-pub(crate) use verify::{print_reader_warnings, verify_unit_texts};
 pub(super) use wait::DEFAULT_TIMEOUT;
 
 use std::time::Duration;
@@ -36,11 +32,12 @@ use clap::Subcommand;
 
 use muster_base::ids::UnitName;
 use muster_client::Client;
+use muster_loader::unit_name;
 use muster_model::options::MAX_REPLICAS;
 use muster_ops::{ChangeRequest, UnitCommand};
 
 use self::change::{Changes, change_units, offer_units};
-use crate::arguments::{expand_all_braces, unit_name};
+use crate::arguments::expand_all_braces;
 use crate::{Context, Failure, block_on};
 
 /// Submit, start, stop and inspect units.
@@ -334,26 +331,4 @@ pub(super) fn combine_failures(failures: Vec<Failure>) -> Result<(), Failure> {
     let Some(code) = failures.iter().map(|failure| failure.code).max() else { return Ok(()) };
     let lines: Vec<&str> = failures.iter().map(|failure| failure.message.as_str()).collect();
     Err(Failure { code, message: lines.join("\nmuster: "), fault: failures.iter().find_map(|it| it.fault) })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn unit_name_defaults_to_service_and_ignores_directories() {
-        for (argument, name) in [
-            ("web", "web.service"),
-            ("web@1", "web@1.service"),
-            ("units/a.timer", "a.timer"),
-            ("a.b", "a.b.service"),
-            ("units/web@.container", "web@.service"),
-        ] {
-            assert_eq!(unit_name(argument).unwrap().as_str(), name);
-        }
-        assert!(unit_name("web@3.servic").unwrap_err().message.contains("web@3.service"));
-        assert!(unit_name("units/").is_err());
-        assert!(!unit_name(&"x".repeat(300)).unwrap_err().message.contains("must end in"));
-        assert_eq!(unit_name("a b").unwrap_err().code, crate::EX_USAGE);
-    }
 }

@@ -2,12 +2,12 @@
 
 use muster_base::ids::UnitName;
 use muster_client::Client;
+use muster_loader::unit_name;
 use muster_model::options::UnitPatterns;
 use muster_model::{self as model, UNITS_DIR};
 
 use super::unit_names;
 use crate::Failure;
-use crate::arguments::unit_name;
 
 /// Converts command-line arguments to unit names. A pattern such as `web@*` expands to the matching units in the store.
 ///

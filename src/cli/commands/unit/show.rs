@@ -19,9 +19,10 @@ use muster_model::records::unit::{
 };
 use muster_model::replicas;
 use muster_ops as ops;
+use muster_ops::OpsError;
 use muster_status::problems::{ProblemKind, unit_problems};
 
-use super::{adopt, combine_failures, names, source};
+use super::{adopt, combine_failures, names};
 use crate::terminal::brief::MAX_LISTED_REPLICAS;
 use crate::terminal::say::{self, strip_controls};
 use crate::terminal::{screen, this_machine};
@@ -32,7 +33,7 @@ pub(super) async fn print_unit_files(client: &Client, arguments: &[String]) -> R
     let several = units.len() > 1;
     for unit in units {
         let stored = ops::read_record(client, &unit).await?;
-        let record = stored.ok_or_else(|| source::unknown_unit_error(&unit))?.record;
+        let record = stored.ok_or_else(|| OpsError::UnknownUnit(unit.clone()))?.record;
         let text = ops::read_stored_unit_file(client, &unit, &record.hash).await?;
         if several {
             outln!("# {unit}");
@@ -64,7 +65,7 @@ pub(super) async fn print_unit_status(
     let view = ClusterView::load_all(client).await?;
     let (named, unknown): (Vec<UnitName>, Vec<UnitName>) =
         units.into_iter().partition(|unit| is_cluster_unit(&view, unit) || is_adopted_only(&view, unit));
-    let unknown = unknown.iter().map(source::unknown_unit_error).collect();
+    let unknown = unknown.iter().map(|unit| OpsError::UnknownUnit(unit.clone()).into()).collect();
     // Show a template together with its replicas.
     let with_replicas = |unit: UnitName| {
         let instances = replicas::instance_names(&unit, replica_count(&view, &unit).unwrap_or_default())

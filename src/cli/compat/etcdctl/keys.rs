@@ -7,6 +7,7 @@ use std::path::Path;
 use nix::sys::signal::Signal;
 
 use muster_client::{DeleteOptions, GetOptions, KeyWatch, PutOptions};
+use muster_daemon::signals::ShutdownSignals;
 
 use super::context::EtcdctlContext;
 use super::flags::EtcdctlArgs;
@@ -17,7 +18,6 @@ use crate::commands::kv::input::value_or_stdin;
 use crate::commands::kv::output::report_invalid_argument;
 use crate::commands::kv::watch::{PrintChangesError, print_changes};
 use crate::commands::kv::{import, read, remove, write};
-use crate::terminal::signals::ShutdownSignals;
 
 /// Exit status that shells report for a process killed by SIGTERM.
 const SIGTERM_EXIT_STATUS: u8 = 143;

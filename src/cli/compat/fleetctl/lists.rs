@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use muster_agent::api::fleet::entity::{self, FleetApiUnit};
+use muster_loader::unit_name;
 use muster_model::unitfile;
 
 use super::args::FleetctlArgs;
 use super::fleet::{FleetClient, ListedMachine};
 use crate::Failure;
-use crate::arguments::unit_name;
 use crate::terminal::say;
 
 const SHORT_ID_LEN: usize = 8;
@@ -174,7 +174,7 @@ pub(super) async fn list_machines(fleet: &FleetClient, args: &FleetctlArgs) -> R
 
 pub(super) async fn print_unit_file(fleet: &FleetClient, names: &[String]) -> Result<(), Failure> {
     let [name] = names else { return Err(Failure::new("One unit file must be provided")) };
-    let name = unit_name(name).map_err(|error| Failure::new(error.message))?;
+    let name = unit_name(name).map_err(Failure::new)?;
     let unit =
         fleet.fetch_unit(&name).await?.ok_or_else(|| Failure::new(format!("Unit {name} not found")))?;
     let text = entity::format_options(&unit.options.unwrap_or_default())?;

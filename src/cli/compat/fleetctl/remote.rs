@@ -8,11 +8,11 @@ use tokio::process::Command;
 
 use muster_base::ids::UnitName;
 use muster_client::ResponseLineReader;
+use muster_loader::unit_name;
 
 use super::args::FleetctlArgs;
 use super::fleet::{FleetClient, ListedMachine};
 use crate::Failure;
-use crate::arguments::unit_name;
 use crate::commands::ssh::is_safe_ssh_host;
 use crate::failure::propagate_exit_status;
 use crate::terminal::say::strip_controls;
@@ -112,7 +112,7 @@ pub(super) async fn print_unit_status(
         if index > 0 {
             outln!();
         }
-        let name = unit_name(name).map_err(|error| Failure::new(error.message))?;
+        let name = unit_name(name).map_err(Failure::new)?;
         let machine = machine_of_unit(fleet, &name).await?;
         if let Some(response) = query_agent(fleet, &machine, "status", &[("unit", name.to_string())]).await {
             let response = response.read_to_end().await?;
@@ -137,7 +137,7 @@ pub(super) async fn print_journal(
     args: &FleetctlArgs,
 ) -> Result<(), Failure> {
     let [name] = names else { return Err(Failure::new("One unit file must be provided.")) };
-    let name = unit_name(name).map_err(|error| Failure::new(error.message))?;
+    let name = unit_name(name).map_err(Failure::new)?;
     let machine = machine_of_unit(fleet, &name).await?;
     let (lines, output_format) =
         (args.number_flag("lines", 10)?, args.flag("output").unwrap_or_else(|| "short".into()));
@@ -199,7 +199,7 @@ pub(super) async fn run_ssh(
             return Err(Failure::new(format!("Machine {target} does not exist")));
         }
         _ => {
-            let name = unit_name(&target).map_err(|error| Failure::new(error.message))?;
+            let name = unit_name(&target).map_err(Failure::new)?;
             machine_of_unit(fleet, &name).await?
         }
     };

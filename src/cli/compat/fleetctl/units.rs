@@ -6,6 +6,7 @@ use serde_json::json;
 
 use muster_agent::api::fleet::entity::{self, FleetApiUnit, UnitOption};
 use muster_base::ids::UnitName;
+use muster_loader::{UnitReader, local_unit_path, unit_name, verify_unit_texts};
 use muster_model::unitfile::quadlet::QuadletFiles;
 use muster_model::unitfile::sections::append_section;
 
@@ -14,13 +15,13 @@ use super::fleet::FleetClient;
 use super::lists::is_global;
 use super::wait::{UnitStateWaiter, wait_until_units_active};
 use crate::Failure;
-use crate::arguments::{expand_all_braces, unit_name};
-use crate::commands::unit::{UnitReader, local_unit_path, print_reader_warnings, verify_unit_texts};
+use crate::arguments::expand_all_braces;
+use crate::terminal::say::print_warning;
 
 /// Expands braces and pairs each argument with its unit name.
 fn parse_unit_arguments(arguments: &[String]) -> Result<Vec<(String, UnitName)>, Failure> {
     let named = |argument: String| {
-        let unit = unit_name(&argument).map_err(|error| Failure::new(error.message))?;
+        let unit = unit_name(&argument).map_err(Failure::new)?;
         Ok((argument, unit))
     };
     expand_all_braces(arguments)?.into_iter().map(named).collect()
@@ -31,7 +32,7 @@ fn parse_unit_arguments(arguments: &[String]) -> Result<Vec<(String, UnitName)>,
 fn read_unit_file_options(path: &Path, unit: &UnitName) -> Result<Option<Vec<UnitOption>>, Failure> {
     let mut reader = UnitReader::default();
     let Some(mut text) = reader.read(path, unit).map_err(Failure::new)? else { return Ok(None) };
-    print_reader_warnings(&reader);
+    reader.report_warnings(print_warning);
     // fleet's API keeps no empty section, so a file that has nothing else gets a description.
     for file in QuadletFiles::parse(&text).ok().flatten().unwrap_or_default().empty_companions() {
         append_section(&mut text, &format!("{file}/Unit"), &format!("Description={file}\n"));
@@ -83,7 +84,8 @@ async fn create_or_replace_unit(
     if let Some(existing) = fleet.fetch_unit(name).await? {
         match on_disk.filter(|options| existing.options.as_ref() != Some(options)) {
             Some(options) if replace => {
-                verify_unit_texts(&[(name.clone(), entity::format_options(&options)?)]).await?;
+                verify_unit_texts(&[(name.clone(), entity::format_options(&options)?)], print_warning)
+                    .await?;
                 fleet.put_unit(name, &json!({ "name": name, "options": options })).await?;
             }
             Some(_) => errln!(
@@ -109,7 +111,7 @@ async fn create_or_replace_unit(
         return Err(Failure::new(format!("unable to find Unit({name}) in Registry or on filesystem")));
     };
     if !is_stored {
-        verify_unit_texts(&[(name.clone(), entity::format_options(&options)?)]).await?;
+        verify_unit_texts(&[(name.clone(), entity::format_options(&options)?)], print_warning).await?;
     }
     let body = json!({ "name": name, "desiredState": "inactive", "options": options });
     fleet.put_unit(name, &body).await?;

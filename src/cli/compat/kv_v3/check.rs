@@ -7,6 +7,7 @@ use futures_util::{StreamExt, stream};
 use tokio::time::{Instant, sleep_until};
 
 use muster_client::Client;
+use muster_daemon::signals::ShutdownSignals;
 use muster_proto::{
     Bytes, CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest, RangeRequest,
 };
@@ -16,7 +17,6 @@ use super::context::{V3Context, header_revision};
 use super::keys::prefix_range;
 use super::output::{invalid_input, print_json, unsupported_error};
 use crate::Failure;
-use crate::terminal::signals::ShutdownSignals;
 
 const PERF_TEST_SECONDS: u32 = 60;
 const MIN_FRACTION_OF_TARGET_RATE: f64 = 0.9;

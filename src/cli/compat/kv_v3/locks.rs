@@ -9,6 +9,7 @@ use nix::unistd::Pid;
 use tokio::time::Instant;
 
 use muster_client::{V3ClientError, V3Watch};
+use muster_daemon::signals::ShutdownSignals;
 use muster_proto::{
     Bytes, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest, RangeResponse, SortOrder,
     SortTarget, V3Error, WatchCreateRequest, WatchFilter, WatchResponse,
@@ -22,7 +23,6 @@ use super::output::bad_arguments;
 use super::watch::describe_exit;
 use crate::Failure;
 use crate::failure::propagate_exit_status;
-use crate::terminal::signals::ShutdownSignals;
 
 const DEFAULT_TTL_SECONDS: i64 = 60;
 const SESSION_EXPIRED_MESSAGE: &str = "session expired";

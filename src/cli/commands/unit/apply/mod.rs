@@ -4,7 +4,6 @@
 //! `health` waits for the first health checks.
 
 mod execute;
-mod folder;
 mod health;
 
 use std::path::{Path, PathBuf};
@@ -15,12 +14,13 @@ use muster_base::ids::UnitName;
 use muster_client::Client;
 use muster_cluster::ClusterView;
 use muster_cluster::view::update_status::UpdateStatus;
+use muster_loader::{read_folder, verify_unit_texts};
 use muster_ops::folder::{ApplyAction, ApplyPlan, UnitFolder, check_folder_plan, plan_folder};
 
-use self::folder::read_folder;
 use super::preview::CHANGES_FOUND_EXIT_STATUS;
-use super::{DryRunArgs, WaitArgs, change, verify};
+use super::{DryRunArgs, WaitArgs, change};
 use crate::terminal::password::confirm_on_terminal;
+use crate::terminal::say::print_warning;
 use crate::terminal::{say, table};
 use crate::{Context, Failure, Format, block_on};
 
@@ -55,7 +55,8 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
-    let mut folder = read_folder(&args.directory, args.recursive).map_err(append_nothing_changed_note)?;
+    let mut folder = read_folder(&args.directory, args.recursive, print_warning)
+        .map_err(|error| append_nothing_changed_note(error.into()))?;
     folder.add_activated_instances().map_err(|error| append_nothing_changed_note(error.into()))?;
     let settings = context.client_settings()?;
     let client = Client::new(&settings)?;
@@ -143,7 +144,7 @@ async fn build_plan(
     let changed = plan.changes().filter(|step| step.hash != step.stored_hash);
     let texts = changed
         .filter_map(|step| Some((step.unit.clone(), folder.files.get(&step.unit)?.parsed.text.clone())));
-    verify::verify_unit_texts(&texts.collect::<Vec<_>>()).await?;
+    verify_unit_texts(&texts.collect::<Vec<_>>(), print_warning).await?;
     check_folder_plan(client, &mut plan, folder, &view, change::caller(args.how.force)).await?;
     Ok((plan, view))
 }

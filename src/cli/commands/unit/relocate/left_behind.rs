@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use muster_client::Client;
+use muster_loader::unit_name;
 use muster_ops::left_behind::{self, LeftData};
 use muster_ops::preview::load_cluster;
 
 use super::super::wait::{DEFAULT_TIMEOUT, no_scheduler_hint};
-use crate::arguments::unit_name;
 use crate::terminal::table;
 use crate::{Failure, Format};
 

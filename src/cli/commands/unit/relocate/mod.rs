@@ -11,6 +11,7 @@ use muster_base::ids::{MachineId, UnitName};
 use muster_client::{Client, Mirror};
 use muster_cluster::{AwaitedUnitState, ClusterView, MachineLookup};
 use muster_config::ClientSettings;
+use muster_loader::unit_name;
 use muster_model::REBALANCE_DIR;
 use muster_model::records::unit::DesiredUnitState;
 use muster_ops::placement::UnitMove;
@@ -22,7 +23,6 @@ use muster_schedule::planner::homes::hostname;
 use super::wait::{DEFAULT_TIMEOUT, no_scheduler_hint, wait_for_unit_states};
 use super::{DryRunArgs, WaitArgs};
 use crate::Failure;
-use crate::arguments::unit_name;
 use transfer::Transfers;
 
 /// Move a unit and its group to another machine

@@ -4,17 +4,17 @@ use std::path::Path;
 
 use muster_base::ids::UnitName;
 use muster_client::Client;
+use muster_loader::{read_local_unit, unit_name, verify_unit_texts};
 use muster_model::records::unit::UnitRecord;
 use muster_ops::{self as ops, ChangeRequest, ParsedUnit, Plan, UpdateChange};
 
-use crate::arguments::unit_name;
+use crate::commands::unit::WaitArgs;
 use crate::commands::unit::change::{caller, print_warnings};
 use crate::commands::unit::update_watch::{
     conclude_update, print_update_status, wait_for_states_and_updates, watch_update,
 };
-use crate::commands::unit::verify::verify_unit_texts;
-use crate::commands::unit::{WaitArgs, source};
 use crate::terminal::say;
+use crate::terminal::say::print_warning;
 use crate::{Failure, Format};
 
 /// Submits the local file of a unit if it has changed, and shows the unit's latest update. `pull` makes a new revision in
@@ -30,7 +30,7 @@ pub(super) async fn update(
     let record = ops::require_updatable(client, &unit).await?;
     let file = changed_local_file(client, argument, &unit, &record).await?;
     if let Some(file) = &file {
-        verify_unit_texts(&[(unit.clone(), file.text.clone())]).await?;
+        verify_unit_texts(&[(unit.clone(), file.text.clone())], print_warning).await?;
     }
     let (change, done) = match file {
         _ if pull => {
@@ -83,7 +83,7 @@ async fn changed_local_file(
     unit: &UnitName,
     record: &UnitRecord,
 ) -> Result<Option<ParsedUnit>, Failure> {
-    let local = source::read_local_unit(argument, unit)?.filter(|text| !ops::is_stored_file(text, record));
+    let local = read_local_unit(argument, unit)?.filter(|text| !ops::is_stored_file(text, record));
     let Some(text) = local else { return Ok(None) };
     if Path::new(argument).is_file() {
         return Ok(Some(text));

@@ -5,10 +5,9 @@ use std::time::Duration;
 use similar::TextDiff;
 
 use muster_client::Client;
+use muster_loader::{read_local_unit, unit_name};
 use muster_ops as ops;
 
-use crate::arguments::unit_name;
-use crate::commands::unit::source;
 use crate::{Failure, Format};
 
 /// Exit status of `muster unit diff` if the files differ.
@@ -36,7 +35,7 @@ pub(super) async fn print_diff(
         let text = ops::read_revision(client, unit, &record, number).await?;
         Ok::<_, Failure>(LabeledText { label: format!("{unit} (revision {number})"), text })
     };
-    let local = if to.is_none() { source::read_local_unit(argument, unit)? } else { None };
+    let local = if to.is_none() { read_local_unit(argument, unit)? } else { None };
     let (old, new) = match local {
         Some(mut local) => {
             match ops::SecretPinner::new(client).pin(unit, &mut local, Some(&record)).await {

@@ -8,11 +8,11 @@ use muster_base::ids::{SecretName, UnitName};
 use muster_client::Client;
 use muster_cluster::ClusterView;
 use muster_cluster::view::update_status::{UpdateState, UpdateStatus};
+use muster_loader::unit_name;
 use muster_model::records::unit::UnitRevision;
 use muster_model::unitfile::image::TaggedImage;
 use muster_ops as ops;
 
-use crate::arguments::unit_name;
 use crate::commands::unit::WaitArgs;
 use crate::commands::unit::change::apply_change;
 use crate::commands::unit::update_watch::wait_for_states_and_updates;

@@ -14,6 +14,7 @@ use muster_model::unitfile::quadlet::{self, CONTAINER_SUFFIX, POD_SUFFIX, Quadle
 use muster_model::unitfile::{self, sections};
 
 use super::search::QuadletSearch;
+use crate::Warn;
 
 /// Limit for the entries below a directory that travels with a container.
 const MAX_DIRECTORY_ENTRIES: usize = 512;
@@ -42,15 +43,15 @@ const UNIT_SECTIONS: [&str; 16] = [
 const PLACEHOLDER_FILES: [&str; 3] = [".gitignore", ".gitkeep", ".keep"];
 
 #[derive(Default)]
-pub(crate) struct UnitReader {
+pub struct UnitReader {
     /// Canonical path of the folder of `muster apply`. Its drop-ins also apply to the units in its subfolders.
     applied_folder: Option<PathBuf>,
     search: QuadletSearch,
     /// The drop-in directories and Quadlet files that have become part of a unit, below canonical paths.
-    pub used_paths: BTreeSet<PathBuf>,
+    pub(crate) used_paths: BTreeSet<PathBuf>,
     /// The `.pod` files that containers have named.
-    pub pods: BTreeSet<PathBuf>,
-    pub warnings: BTreeSet<String>,
+    pub(crate) pods: BTreeSet<PathBuf>,
+    pub(crate) warnings: BTreeSet<String>,
 }
 
 impl UnitReader {
@@ -58,8 +59,13 @@ impl UnitReader {
         Self { applied_folder: Some(canonical_folder), ..Self::default() }
     }
 
+    /// Passes on the warnings about all files that have been read.
+    pub fn report_warnings(&self, warn: Warn) {
+        self.warnings.iter().for_each(|warning| warn(warning));
+    }
+
     /// Returns the text to store for `unit`, whose own file or template is `path`. Returns `None` if that is no file.
-    pub(crate) fn read(&mut self, path: &Path, unit: &UnitName) -> Result<Option<String>, String> {
+    pub fn read(&mut self, path: &Path, unit: &UnitName) -> Result<Option<String>, String> {
         let Some(text) = read_text(path)? else { return Ok(None) };
         if let Some(folder) = &self.applied_folder {
             check_linked_file(path, folder, &text)?;

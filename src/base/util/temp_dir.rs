@@ -1,32 +1,29 @@
 //! Temporary directory for files passed to other programs.
 
 use std::env;
+use std::io;
 use std::path::{Path, PathBuf};
 
-use muster_base::ids::UnitName;
-
-use crate::Failure;
-
 /// A temporary directory with mode 0700, removed on drop.
-pub(crate) struct PrivateTempDir(PathBuf);
+pub struct PrivateTempDir(PathBuf);
 
 impl PrivateTempDir {
-    pub(crate) fn new() -> Result<Self, Failure> {
+    pub fn new() -> io::Result<Self> {
         let template = env::temp_dir().join("muster-XXXXXX");
         nix::unistd::mkdtemp(&template)
             .map(Self)
-            .map_err(|error| Failure::new(format!("cannot create {}: {error}", template.display())))
+            .map_err(|error| io::Error::other(format!("cannot create {}: {error}", template.display())))
     }
 
-    pub(crate) fn path(&self) -> &Path {
+    pub fn path(&self) -> &Path {
         &self.0
     }
 
-    /// Writes a unit file and returns its path.
-    pub(crate) fn write(&self, unit: &UnitName, text: &str) -> Result<PathBuf, Failure> {
-        let path = self.0.join(unit.as_str());
+    /// Writes a file and returns its path.
+    pub fn write(&self, name: &str, text: &str) -> io::Result<PathBuf> {
+        let path = self.0.join(name);
         let written = std::fs::write(&path, text);
-        written.map_err(|error| Failure::new(format!("{}: {error}", path.display())))?;
+        written.map_err(|error| io::Error::other(format!("{}: {error}", path.display())))?;
         Ok(path)
     }
 }

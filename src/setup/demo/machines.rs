@@ -14,7 +14,7 @@ use muster_config::{AgentFragment, AgentSettings, ClientFragment, ClientSettings
 use muster_systemd::Systemd;
 use muster_systemd::fake::FakeSystemd;
 
-use crate::{Failure, block_on};
+use crate::{SetupError, failed};
 
 const MACHINE_COUNT: usize = 3;
 /// TTL of the store key that marks a simulated machine as online. It is shorter than the default, so that the demo shows
@@ -29,7 +29,7 @@ const OUTAGE_DURATION: Duration = Duration::from_secs(12);
 const AGENT_STACK_BYTES: usize = 8 << 20;
 
 /// The simulated machines of `muster demo`. One machine after another suffers a simulated power outage.
-pub(super) struct SimulatedMachines {
+pub struct SimulatedMachines {
     directory: PathBuf,
     endpoints: Vec<String>,
     power_off_tokens: Vec<CancellationToken>,
@@ -40,7 +40,7 @@ pub(super) struct SimulatedMachines {
 }
 
 impl SimulatedMachines {
-    pub(crate) fn boot(directory: &Path, endpoints: &[String]) -> Self {
+    pub fn boot(directory: &Path, endpoints: &[String]) -> Self {
         let (directory, endpoints) = (directory.to_path_buf(), endpoints.to_vec());
         let mut machines = Self {
             directory,
@@ -56,7 +56,7 @@ impl SimulatedMachines {
     }
 
     /// Starts or ends a power outage if one is due. Returns a status line.
-    pub(crate) fn advance_outage_simulation(&mut self) -> String {
+    pub fn advance_outage_simulation(&mut self) -> String {
         let name = machine_name(self.outage_machine_index);
         if self.last_power_change.elapsed()
             > if self.is_outage_active { OUTAGE_DURATION } else { OUTAGE_INTERVAL }
@@ -93,11 +93,11 @@ impl SimulatedMachines {
             (self.directory.join(format!("machine-{number}-{boot}")), self.endpoints.clone(), power.clone());
         let run_machine = move || {
             // Errors are ignored: they are expected after a power loss and at the end of the demo.
-            let _ = block_on(async {
-                Ok(power_loss
-                    .run_until_cancelled(run_simulated_agent(directory, endpoints, number, boot))
-                    .await)
-            });
+            if let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() {
+                runtime.block_on(
+                    power_loss.run_until_cancelled(run_simulated_agent(directory, endpoints, number, boot)),
+                );
+            }
         };
         // If the thread cannot start, the machine simply appears to be off.
         let _ = std::thread::Builder::new().stack_size(AGENT_STACK_BYTES).spawn(run_machine);
@@ -115,7 +115,7 @@ async fn run_simulated_agent(
     endpoints: Vec<String>,
     number: usize,
     boot: usize,
-) -> Result<(), Failure> {
+) -> Result<(), SetupError> {
     let fragment = AgentFragment {
         presence_ttl: Some(HumanDuration(PRESENCE_TTL)),
         hostname: Some(machine_name(number)),
@@ -130,13 +130,13 @@ async fn run_simulated_agent(
         std::fs::create_dir_all(directory)?;
     }
     let now = wall_time();
-    let mut info = facts::gather_machine_info(&settings, format!("{now:.0}"))?;
+    let mut info = facts::gather_machine_info(&settings, format!("{now:.0}")).map_err(failed)?;
     info.boot_id = format!("{}-{boot}", info.boot_id);
     let fragment = ClientFragment { endpoints: Some(endpoints), ..ClientFragment::default() };
     let client = Client::new(&ClientSettings::try_from(fragment)?)?;
     let systemd = Systemd::new(FakeSystemd::with_wall_clock());
-    let metrics = AgentMetrics::new()?;
+    let metrics = AgentMetrics::new().map_err(failed)?;
     agent::run(&settings, client, systemd, info, metrics, None, CancellationToken::new())
         .await
-        .map_err(Failure::new)
+        .map_err(failed)
 }

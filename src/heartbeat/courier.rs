@@ -10,67 +10,68 @@ use nix::fcntl::OFlag;
 use nix::unistd::geteuid;
 use tokio::time::{sleep, timeout};
 
-use muster_heartbeat::expected::JobResult;
-use muster_heartbeat::sender::HeartbeatSender;
 use muster_systemd::systemctl;
 
-use crate::Failure;
-use crate::terminal::say::print_text;
+use crate::expected::JobResult;
+use crate::sender::HeartbeatSender;
 
 /// How long to retry writing a result while the store is unavailable. A lost result makes the heartbeat overdue.
 const STORE_OUTAGE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// Returns whether the result needs no further attempt.
-pub(super) async fn try_to_deliver(sender: &HeartbeatSender, result: JobResult) -> bool {
-    match sender.report_result(result).await {
-        Ok(()) => true,
-        Err(error) if error.is_unavailable() => false,
-        Err(error) => {
-            errln!("muster: {error}");
-            true
+#[derive(Debug, thiserror::Error)]
+#[error("{0}; the result is lost")]
+pub struct LostResult(&'static str);
+
+pub struct Courier<'a> {
+    pub sender: &'a HeartbeatSender,
+    /// Receives a message for the user.
+    pub notice: fn(&str),
+}
+
+impl Courier<'_> {
+    /// Returns whether the result needs no further attempt.
+    pub(crate) async fn try_to_deliver(&self, result: JobResult) -> bool {
+        match self.sender.report_result(result).await {
+            Ok(()) => true,
+            Err(error) if error.is_unavailable() => false,
+            Err(error) => {
+                (self.notice)(&error.to_string());
+                true
+            }
         }
     }
-}
 
-/// Runs the courier: the process that holds a result in place of the wrapper, which waits for its first byte.
-pub(super) async fn run_courier(sender: &HeartbeatSender, result: JobResult) -> Result<(), Failure> {
-    // The result matters even if the wrapper has been killed meanwhile.
-    let _ = print_text(format_args!("\n"));
-    keep_trying(sender, result).await
-}
-
-async fn keep_trying(sender: &HeartbeatSender, result: JobResult) -> Result<(), Failure> {
-    let attempts = async {
-        while !try_to_deliver(sender, result).await {
-            sleep(RETRY_DELAY).await;
-        }
-    };
-    timeout(STORE_OUTAGE_TIMEOUT, attempts)
-        .await
-        .map_err(|_| Failure::new("the store is still away; the result is lost"))
-}
-
-/// Leaves the result to a courier, so that the job's next run need not wait. systemd would end the courier with a job's service,
-/// so it then needs a scope of its own. If systemd refuses that, this process stays until `interrupted`.
-pub(super) async fn deliver_later(sender: &HeartbeatSender, result: JobResult, interrupted: impl Future) {
-    let needs_scope = runs_as_systemd_job().await;
-    let spawned = spawn_courier(result, needs_scope);
-    let will_wait = spawned.is_err() && needs_scope && !result.was_stopped;
-    if let Some(error) = spawned.err().filter(|_| !will_wait) {
-        return errln!("muster: the store does not respond, and the result is lost: {error}");
-    }
-    errln!(
-        "muster: the store does not respond; if the heartbeat is expected, its result follows within {}",
-        humantime::format_duration(STORE_OUTAGE_TIMEOUT)
-    );
-    if will_wait {
-        let outcome = tokio::select! {
-            outcome = keep_trying(sender, result) => outcome,
-            _ = interrupted => Err(Failure::new("interrupted; the result is lost")),
+    pub async fn keep_trying(&self, result: JobResult) -> Result<(), LostResult> {
+        let attempts = async {
+            while !self.try_to_deliver(result).await {
+                sleep(RETRY_DELAY).await;
+            }
         };
-        if let Err(failure) = outcome {
-            errln!("muster: {}", failure.message);
+        timeout(STORE_OUTAGE_TIMEOUT, attempts).await.map_err(|_| LostResult("the store is still away"))
+    }
+
+    /// Leaves the result to another process, so that the job's next run need not wait. systemd would end that process with a
+    /// job's service, so it then needs a scope of its own. If systemd refuses that, this process stays until `interrupted`.
+    pub(crate) async fn deliver_later(&self, result: JobResult, interrupted: impl Future) {
+        let needs_scope = runs_as_systemd_job().await;
+        let spawned = spawn_courier(result, needs_scope);
+        let will_wait = spawned.is_err() && needs_scope && !result.was_stopped;
+        if let Some(error) = spawned.err().filter(|_| !will_wait) {
+            return (self.notice)(&format!("the store does not respond, and the result is lost: {error}"));
+        }
+        (self.notice)(&format!(
+            "the store does not respond; if the heartbeat is expected, its result follows within {}",
+            humantime::format_duration(STORE_OUTAGE_TIMEOUT)
+        ));
+        if will_wait {
+            let outcome = tokio::select! {
+                outcome = self.keep_trying(result) => outcome,
+                _ = interrupted => Err(LostResult("interrupted")),
+            };
+            if let Err(error) = outcome {
+                (self.notice)(&error.to_string());
+            }
         }
     }
 }

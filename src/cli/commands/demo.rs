@@ -1,8 +1,5 @@
 //! `muster demo`: a simulated cluster on one computer, without root.
 
-mod machines;
-mod nodes;
-
 use std::ffi::OsString;
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
@@ -11,14 +8,15 @@ use std::time::Duration;
 use nix::sys::signal::Signal;
 use tokio::time::{Instant, sleep};
 
+use muster_base::util::temp_dir::PrivateTempDir;
 use muster_client::{Client, GetOptions};
 use muster_config::{ClientFragment, ClientSettings};
+use muster_daemon::signals::ShutdownSignals;
+use muster_setup::demo::{machines, nodes};
 
 use super::status;
 use crate::failure::propagate_exit_status;
-use crate::temp_dir::PrivateTempDir;
 use crate::terminal::screen::RefreshingScreen;
-use crate::terminal::signals::ShutdownSignals;
 use crate::{Failure, block_on};
 use machines::SimulatedMachines;
 use nodes::DemoNodes;
@@ -58,7 +56,7 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: Args) -> Result<(), Failure> {
     if args.node {
-        return nodes::exec_node(&args.command);
+        return Ok(nodes::exec_node(&args.command)?);
     }
     let directory = PrivateTempDir::new()?;
     block_on(async {

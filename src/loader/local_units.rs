@@ -1,11 +1,4 @@
 //! Finds a unit's text in a local file or a template.
-//!
-//! `reader` adds drop-ins and named files to a unit file, and `search` finds Quadlet files in other folders.
-
-mod reader;
-mod search;
-#[cfg(test)]
-pub(super) mod tests;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -20,13 +13,11 @@ use muster_ops::{
     read_stored_unit_file, require_allowed_names, text_with_stored_versions,
 };
 
-use crate::Failure;
-use crate::arguments::unit_name;
-
-pub(crate) use self::reader::UnitReader;
+use crate::names::unit_name;
+use crate::reader::{self, UnitReader};
 
 /// Reads and validates the file that `argument` names, if it exists.
-pub(super) fn read_local_unit(argument: &str, unit: &UnitName) -> Result<Option<ParsedUnit>, Failure> {
+pub fn read_local_unit(argument: &str, unit: &UnitName) -> Result<Option<ParsedUnit>, OpsError> {
     read_and_parse(&mut UnitReader::default(), local_unit_path(argument, unit)?, unit)
 }
 
@@ -34,19 +25,18 @@ pub(super) fn read_and_parse(
     reader: &mut UnitReader,
     path: Option<PathBuf>,
     unit: &UnitName,
-) -> Result<Option<ParsedUnit>, Failure> {
+) -> Result<Option<ParsedUnit>, OpsError> {
     let Some(path) = path else { return Ok(None) };
-    let Some(text) = reader.read(&path, unit).map_err(Failure::new)? else { return Ok(None) };
+    let Some(text) = reader.read(&path, unit).map_err(OpsError::Refused)? else { return Ok(None) };
     let note = drop_ins::line_number_note(&text);
-    parse_unit(unit, text).map(Some).map_err(|error| {
-        let failure = Failure::from(error);
-        let note = note.filter(|_| failure.message.contains(": line ")).unwrap_or_default();
-        Failure { message: failure.message + &note, ..failure }
+    parse_unit(unit, text).map(Some).map_err(|error| match note {
+        Some(note) if error.to_string().contains(": line ") => OpsError::Refused(format!("{error}{note}")),
+        _ => error,
     })
 }
 
 /// Returns the file that `argument` names. An instance that has only drop-ins of its own takes its template's file.
-pub(crate) fn local_unit_path(argument: &str, unit: &UnitName) -> Result<Option<PathBuf>, Failure> {
+pub fn local_unit_path(argument: &str, unit: &UnitName) -> Result<Option<PathBuf>, OpsError> {
     let own =
         Some(PathBuf::from(argument)).filter(|path| path.is_file()).or_else(|| sibling_path(argument, unit));
     let Some(template) = unit.template().filter(|_| own.is_none() && !unit.is_template()) else {
@@ -56,7 +46,7 @@ pub(crate) fn local_unit_path(argument: &str, unit: &UnitName) -> Result<Option<
     let Some(drop_ins) = names.iter().find(|name| Path::new(argument).with_file_name(name).is_dir()) else {
         return Ok(None);
     };
-    let missing = || Failure::new(format!("{drop_ins} needs the file of {template} next to it"));
+    let missing = || OpsError::Refused(format!("{drop_ins} needs the file of {template} next to it"));
     sibling_path(argument, &template).ok_or_else(missing).map(Some)
 }
 
@@ -77,7 +67,7 @@ pub(super) fn sibling_path(argument: &str, name: &UnitName) -> Option<PathBuf> {
 
 /// Returns the local files that belong to a command with `arguments`: the pod of each container, and the containers
 /// that start with each pod. Ignores invalid files, which the command reports later.
-pub(super) fn pod_arguments(arguments: &[String], request: UnitCommand) -> Vec<String> {
+pub fn pod_arguments(arguments: &[String], request: UnitCommand) -> Vec<String> {
     let (mut reader, mut paths) = (UnitReader::default(), Vec::new());
     let mut units: BTreeSet<UnitName> = arguments.iter().filter_map(|it| unit_name(it).ok()).collect();
     for argument in arguments {
@@ -111,11 +101,11 @@ fn containers_started_with(pod_path: &Path, pod: &str) -> Vec<PathBuf> {
 }
 
 /// Returns the local file of a unit, or else its template's: the stored one, or the one next to the path `argument`.
-pub(super) async fn find_unit_file(
+pub async fn find_unit_file(
     client: &Client,
     argument: &str,
     unit: &UnitName,
-) -> Result<Option<ParsedUnit>, Failure> {
+) -> Result<Option<ParsedUnit>, OpsError> {
     let local = read_local_unit(argument, unit)?;
     let Some(template) = unit.template().filter(|_| local.is_none()) else { return Ok(local) };
     let Some(stored) = read_record(client, &template).await? else {
@@ -125,12 +115,12 @@ pub(super) async fn find_unit_file(
 }
 
 /// Returns whether a local file differs from the stored one in more than whitespace, which fleetctl reformats.
-pub(super) async fn differs_from_stored(
+pub async fn differs_from_stored(
     client: &Client,
     argument: &str,
     unit: &UnitName,
     stored: &UnitRecord,
-) -> Result<bool, Failure> {
+) -> Result<bool, OpsError> {
     let Some(local) = read_local_unit(argument, unit)?.filter(|it| it.record.hash != stored.hash) else {
         return Ok(false);
     };
@@ -142,11 +132,11 @@ pub(super) async fn differs_from_stored(
 
 /// Returns the change that submits the service of a timer, or of a socket with `Accept=yes`, if it is not stored yet.
 /// Looks next to the path `argument`.
-pub(super) async fn find_companion(
+pub async fn find_companion(
     client: &Client,
     argument: &str,
     change: &ChangeRequest,
-) -> Result<Option<ChangeRequest>, Failure> {
+) -> Result<Option<ChangeRequest>, OpsError> {
     let ChangeRequest { unit, request, file, .. } = change;
     let record = match file {
         None if unit.suffix() == "timer" && *request == UnitCommand::Start => {
@@ -164,7 +154,7 @@ pub(super) async fn find_companion(
     }
     let path = Path::new(argument).with_file_name(service.as_str());
     match find_unit_file(client, &path.to_string_lossy(), &service).await? {
-        None if unit.suffix() == "socket" => Err(Failure::new(format!(
+        None if unit.suffix() == "socket" => Err(OpsError::Refused(format!(
             "{unit} has Accept=yes and needs {service}, which was not found in the store or next to the socket file"
         ))),
         None => Ok(None),
@@ -175,8 +165,4 @@ pub(super) async fn find_companion(
             replaces: Replaces::Nothing,
         })),
     }
-}
-
-pub(super) fn unknown_unit_error(unit: &UnitName) -> Failure {
-    OpsError::UnknownUnit(unit.clone()).into()
 }

@@ -7,11 +7,13 @@ use std::path::{Path, PathBuf};
 use muster_base::ids::UNIT_SUFFIXES;
 use muster_model::nearest::most_similar_word;
 use muster_model::options::credentials::CredentialOptions;
+use muster_ops::OpsError;
 use muster_ops::folder::{FolderFile, UnitFolder};
 
-use crate::Failure;
-use crate::arguments::unit_name;
-use crate::commands::unit::{UnitReader, combine_failures, print_reader_warnings, source};
+use crate::local_units::read_and_parse;
+use crate::names::unit_name;
+use crate::reader::UnitReader;
+use crate::{Warn, refuse_if_any};
 
 const MAX_FOLDER_ENTRIES: usize = 10_000;
 
@@ -43,7 +45,7 @@ struct FolderReader<'a> {
     reader: UnitReader,
     folder: UnitFolder,
     /// Errors by path relative to the root.
-    failures: Vec<(String, Failure)>,
+    failures: Vec<(String, String)>,
     drop_in_directories: Vec<String>,
     entry_count: usize,
 }
@@ -53,7 +55,7 @@ struct FolderReader<'a> {
 ///
 /// # Errors
 /// The folder has no unit file, or a file is invalid. The message names every invalid file.
-pub(super) fn read_folder(root: &Path, is_recursive: bool) -> Result<UnitFolder, Failure> {
+pub fn read_folder(root: &Path, is_recursive: bool, warn: Warn) -> Result<UnitFolder, OpsError> {
     let canonical_root = root.canonicalize().map_err(|error| read_error(root, &error))?;
     let mut state = FolderReader {
         root,
@@ -70,7 +72,7 @@ pub(super) fn read_folder(root: &Path, is_recursive: bool) -> Result<UnitFolder,
     let pods: Vec<String> = state.reader.pods.iter().filter_map(relative).collect();
     for pod in pods.iter().filter(|pod| !is_recursive && pod.contains('/')) {
         if let Err(failure) = state.add_unit(pod) {
-            state.fail(pod, &failure.message);
+            state.fail(pod, &failure.to_string());
         }
     }
     let mut used: BTreeSet<String> =
@@ -86,7 +88,7 @@ pub(super) fn read_folder(root: &Path, is_recursive: bool) -> Result<UnitFolder,
     used.extend(attached_paths(&folder, root));
     // A file that a unit names is data, even if its name resembles a misspelled unit type.
     failures.retain(|(name, _)| !used.contains(name) || classify_entry(name, false).is_ok());
-    combine_failures(failures.into_iter().map(|(_, failure)| failure).collect())?;
+    refuse_if_any(failures.into_iter().map(|(_, message)| message).collect())?;
     let is_used_drop_in = |name: &str| {
         name.ends_with(".conf")
             && name
@@ -99,20 +101,20 @@ pub(super) fn read_folder(root: &Path, is_recursive: bool) -> Result<UnitFolder,
     });
     if folder.files.is_empty() {
         let hint = if is_recursive { "" } else { "; use --recursive to read its subfolders" };
-        return Err(Failure::new(format!("{} has no unit files{hint}", root.display())));
+        return Err(OpsError::Refused(format!("{} has no unit files{hint}", root.display())));
     }
-    print_reader_warnings(&reader);
+    reader.report_warnings(warn);
     Ok(folder)
 }
 
 impl FolderReader<'_> {
     /// Reads the subfolder `prefix`, which is empty or ends in a slash.
-    fn read_directory(&mut self, prefix: &str) -> Result<(), Failure> {
+    fn read_directory(&mut self, prefix: &str) -> Result<(), OpsError> {
         let names = entry_names(&self.root.join(prefix))?;
         self.entry_count += names.len();
         if self.entry_count > MAX_FOLDER_ENTRIES {
             let root = self.root.display();
-            return Err(Failure::new(format!("{root} has more than {MAX_FOLDER_ENTRIES} entries")));
+            return Err(OpsError::Refused(format!("{root} has more than {MAX_FOLDER_ENTRIES} entries")));
         }
         for name in names {
             let relative = format!("{prefix}{name}");
@@ -126,7 +128,7 @@ impl FolderReader<'_> {
                 Ok(FolderEntryKind::DropIns) => self.drop_in_directories.push(relative),
                 Ok(FolderEntryKind::Unit) => {
                     if let Err(failure) = self.add_unit(&relative) {
-                        self.fail(&relative, &failure.message);
+                        self.fail(&relative, &failure.to_string());
                     }
                 }
                 Ok(FolderEntryKind::Skipped) if !path.is_dir() => self.folder.skipped.push(relative),
@@ -141,20 +143,20 @@ impl FolderReader<'_> {
         Ok(())
     }
 
-    fn add_unit(&mut self, relative: &str) -> Result<(), Failure> {
+    fn add_unit(&mut self, relative: &str) -> Result<(), OpsError> {
         let path = self.root.join(relative);
         let unit = unit_name(&path.to_string_lossy())?;
-        let parsed = source::read_and_parse(&mut self.reader, Some(path.clone()), &unit)?;
-        let parsed = parsed.ok_or_else(|| Failure::new("not a regular file or a link to one"))?;
+        let parsed = read_and_parse(&mut self.reader, Some(path.clone()), &unit)?;
+        let parsed = parsed.ok_or_else(|| OpsError::Refused("not a regular file or a link to one".into()))?;
         if let Some(other) = self.folder.files.get(&unit) {
-            return Err(Failure::new(format!("{} also defines {unit}; rename one of them", other.path)));
+            return Err(OpsError::Refused(format!("{} also defines {unit}; rename one of them", other.path)));
         }
         self.folder.files.insert(unit, FolderFile { path: path.to_string_lossy().into_owned(), parsed });
         Ok(())
     }
 
     fn fail(&mut self, relative: &str, message: &str) {
-        self.failures.push((relative.into(), failure_with_path(&self.root.join(relative), message)));
+        self.failures.push((relative.into(), message_with_path(&self.root.join(relative), message)));
     }
 }
 
@@ -178,19 +180,19 @@ fn attached_paths(folder: &UnitFolder, root: &Path) -> Vec<String> {
     folder.files.values().filter_map(paths).flatten().collect()
 }
 
-/// Builds a failure whose message starts with the file's full path instead of only its name.
-fn failure_with_path(path: &Path, message: &str) -> Failure {
+/// Returns `message` so that it starts with the file's full path instead of only its name.
+fn message_with_path(path: &Path, message: &str) -> String {
     let (name, path) = (path.file_name().unwrap_or_default().to_string_lossy(), path.display().to_string());
     let rest = message.strip_prefix(&format!("{name}: ")).unwrap_or(message);
-    Failure::new(if rest.contains(&path) { rest.into() } else { format!("{path}: {rest}") })
+    if rest.contains(&path) { rest.into() } else { format!("{path}: {rest}") }
 }
 
-fn read_error(directory: &Path, error: &std::io::Error) -> Failure {
-    Failure::new(format!("cannot read the folder {}: {error}", directory.display()))
+fn read_error(directory: &Path, error: &std::io::Error) -> OpsError {
+    OpsError::Refused(format!("cannot read the folder {}: {error}", directory.display()))
 }
 
 /// Returns at most one name more than a folder may have.
-fn entry_names(directory: &Path) -> Result<Vec<String>, Failure> {
+fn entry_names(directory: &Path) -> Result<Vec<String>, OpsError> {
     let entries = std::fs::read_dir(directory).map_err(|error| read_error(directory, &error))?;
     let names = entries
         .take(MAX_FOLDER_ENTRIES + 1)
@@ -268,7 +270,7 @@ mod tests {
 
     #[test]
     fn subfolders_give_pods_and_networks_but_other_units_only_on_request() {
-        let directory = source::tests::folder_with(&[
+        let directory = crate::tests::folder_with(&[
             ("web.container", "[Container]\nImage=a\nPod=app.pod\n"),
             ("container.d/a.conf", "[Container]\nLabel=all\n"),
             ("pods/app.pod", "[Pod]\nNetwork=n.network\n"),
@@ -277,7 +279,8 @@ mod tests {
             ("old/db.env", "A=b\n"),
             ("old/a.servce", ""),
         ]);
-        let read = |is_recursive| read_folder(directory.path(), is_recursive).map_err(|it| it.message);
+        let read =
+            |is_recursive| read_folder(directory.path(), is_recursive, |_| {}).map_err(|it| it.to_string());
         let units = |folder: &UnitFolder| Vec::from_iter(folder.files.keys().map(|it| it.stem())).join(" ");
         let (top, all) = (read(false).unwrap(), read(true).unwrap());
         assert_eq!([units(&top), top.skipped.join(" ")], ["app-pod web", "old/"]);
@@ -294,7 +297,8 @@ mod tests {
         let folders: Vec<_> = paths.filter(|path| path.is_dir()).collect();
         assert!(!folders.is_empty());
         for path in folders {
-            let folder = read_folder(&path, false).unwrap_or_else(|failure| panic!("{}", failure.message));
+            let folder =
+                read_folder(&path, false, |_| {}).unwrap_or_else(|failure| panic!("{}", failure.to_string()));
             for file in folder.files.values() {
                 assert!(
                     muster_model::unitfile::lint::check_unit_file(&file.parsed.text).is_ok(),

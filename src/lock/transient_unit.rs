@@ -5,15 +5,14 @@ use std::fmt::Display;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use tokio::process::Command;
 
-use super::LockRequest;
-use crate::failure::propagate_exit_status;
-use crate::terminal::signals::ShutdownSignals;
-use crate::{Failure, block_on};
+use muster_daemon::signals::ShutdownSignals;
+
+use crate::RunError;
 
 /// Directory that exists only if the machine was booted with systemd (sd_booted(3)).
 const SYSTEMD_RUNTIME_DIR: &str = "/run/systemd/system";
@@ -24,22 +23,18 @@ const UNIT_NOT_LOADED_EXIT_STATUS: i32 = 5;
 const STOP_RETRY_DELAY: Duration = Duration::from_millis(250);
 const MAX_STOP_ATTEMPTS: usize = 20;
 
-/// Runs the current `muster` command again in a transient systemd unit and propagates its exit status. The added flag
+/// Runs the current `muster` command again in a transient systemd unit and returns its exit status. The added flag
 /// `--inside` tells the new process that it already runs in that unit.
-pub(super) fn run(request: &LockRequest) -> Result<(), Failure> {
+pub async fn run(lock_name: &str, ttl: Duration, notice: fn(&str)) -> Result<ExitStatus, RunError> {
     if !Path::new(SYSTEMD_RUNTIME_DIR).exists() {
-        return Err(Failure::usage(
-            "systemd is not running, so the command is not guaranteed to stop if the lock is lost; use --unguarded to \
-             run it anyway",
-        ));
+        return Err(RunError::NoSystemd);
     }
     let program = std::env::current_exe()?;
-    let unit =
-        format!("muster-lock-{}-{}.service", request.name.replace([':', '@'], "-"), std::process::id());
-    let timeout_seconds = request.options.ttl.as_secs() / 3;
+    let unit = format!("muster-lock-{}-{}.service", lock_name.replace([':', '@'], "-"), std::process::id());
+    let timeout_seconds = ttl.as_secs() / 3;
     let mut command = Command::new("systemd-run");
     command.args(["--quiet", "--pipe", "--wait", "--collect", "--same-dir", "--service-type=notify"]);
-    command.arg(format!("--unit={unit}")).arg(format!("--description=muster lock {}", request.name));
+    command.arg(format!("--unit={unit}")).arg(format!("--description=muster lock {lock_name}"));
     for property in [
         "NotifyAccess=main".to_string(),
         // The lock holder pings the watchdog only after refreshing the lock, so systemd ends the unit if the refreshes
@@ -73,41 +68,38 @@ pub(super) fn run(request: &LockRequest) -> Result<(), Failure> {
     if nix::unistd::geteuid().is_root() {
         command.process_group(0);
     }
-    run_unit(command, &unit)
+    run_unit(command, &unit, notice).await
 }
 
 /// Runs `systemd-run` until `unit` ends, and stops the unit on a signal.
-fn run_unit(mut command: Command, unit: &str) -> Result<(), Failure> {
-    let status = block_on(async {
-        let mut signals = ShutdownSignals::listen_with_hup_and_quit()?;
-        let mut child = command
-            .stdin(Stdio::inherit())
-            .spawn()
-            .map_err(|error| Failure::with_code(127, format!("cannot run systemd-run: {error}")))?;
-        let mut is_stop_pending = false;
-        loop {
-            tokio::select! {
-                status = child.wait() => {
-                    let status = status?;
-                    // The unit keeps running if systemd-run is killed.
-                    if status.signal().is_some() {
-                        stop_unit(unit).await?;
-                    }
-                    return Ok(status);
+async fn run_unit(mut command: Command, unit: &str, notice: fn(&str)) -> Result<ExitStatus, RunError> {
+    let mut signals = ShutdownSignals::listen_with_hup_and_quit()?;
+    let mut child = command
+        .stdin(Stdio::inherit())
+        .spawn()
+        .map_err(|error| RunError::Spawn("systemd-run".into(), error))?;
+    let mut is_stop_pending = false;
+    loop {
+        tokio::select! {
+            status = child.wait() => {
+                let status = status?;
+                // The unit keeps running if systemd-run is killed.
+                if status.signal().is_some() {
+                    stop_unit(unit, notice).await?;
                 }
-                _ = signals.recv() => {}
-                () = tokio::time::sleep(STOP_RETRY_DELAY), if is_stop_pending => {}
+                return Ok(status);
             }
-            // A signal can arrive before systemd-run has created the unit.
-            is_stop_pending = stop_unit(unit).await? == StopOutcome::NoSuchUnit;
+            _ = signals.recv() => {}
+            () = tokio::time::sleep(STOP_RETRY_DELAY), if is_stop_pending => {}
         }
-    })?;
-    propagate_exit_status(status)
+        // A signal can arrive before systemd-run has created the unit.
+        is_stop_pending = stop_unit(unit, notice).await? == StopOutcome::NoSuchUnit;
+    }
 }
 
 #[derive(PartialEq)]
 enum StopOutcome {
-    /// The unit has stopped, or systemctl's error has been printed.
+    /// The unit has stopped, or systemctl's error has been reported.
     Done,
     NoSuchUnit,
 }
@@ -116,8 +108,8 @@ enum StopOutcome {
 ///
 /// Runs it again if a signal kills it. When systemd stops the service that this process belongs to, it also signals the
 /// processes that start at that moment.
-async fn stop_unit(unit: &str) -> Result<StopOutcome, Failure> {
-    let failure = |reason: &dyn Display| Failure::new(format!("cannot stop {unit}: {reason}"));
+async fn stop_unit(unit: &str, notice: fn(&str)) -> Result<StopOutcome, RunError> {
+    let failure = |reason: &dyn Display| RunError::Stop { unit: unit.into(), reason: reason.to_string() };
     for _ in 0..MAX_STOP_ATTEMPTS {
         // systemctl may need the terminal for a password prompt.
         let output = Command::new("systemctl").args(["stop", unit]).stdin(Stdio::inherit()).output().await;
@@ -126,7 +118,7 @@ async fn stop_unit(unit: &str) -> Result<StopOutcome, Failure> {
             Some(0) => return Ok(StopOutcome::Done),
             Some(UNIT_NOT_LOADED_EXIT_STATUS) => return Ok(StopOutcome::NoSuchUnit),
             Some(_) => {
-                errln!("muster: {}", String::from_utf8_lossy(&output.stderr).trim_end());
+                notice(String::from_utf8_lossy(&output.stderr).trim_end());
                 return Ok(StopOutcome::Done);
             }
             None => tokio::time::sleep(STOP_RETRY_DELAY).await,

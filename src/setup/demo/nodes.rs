@@ -1,7 +1,6 @@
 //! Runs the demo's three store nodes as child processes on loopback.
 
 use std::cell::RefCell;
-use std::convert::Infallible;
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::net::Ipv4Addr;
@@ -13,13 +12,13 @@ use rustix::process::{Signal, set_parent_process_death_signal};
 use tokio::net::TcpSocket;
 use tokio::process::{Child, Command};
 
-use crate::Failure;
+use crate::{SetupError, failed};
 
 const NODE_NAMES: [&str; 3] = ["a", "b", "c"];
 const EMPTY_CONFIG_DIR: &str = "configuration";
 
 /// Store node processes, killed on drop.
-pub(super) struct DemoNodes {
+pub struct DemoNodes {
     client_ports: Vec<u16>,
     processes: RefCell<Vec<Child>>,
     directory: PathBuf,
@@ -28,10 +27,10 @@ pub(super) struct DemoNodes {
 
 impl DemoNodes {
     /// Spawns the nodes with their data and logs in `directory`. Does not wait until they are ready.
-    pub(crate) fn start(directory: &Path) -> Result<Self, Failure> {
+    pub fn start(directory: &Path) -> Result<Self, SetupError> {
         std::fs::create_dir(directory.join(EMPTY_CONFIG_DIR))?;
-        let (ports, port_reservations) = reserve_ports(2 * NODE_NAMES.len())
-            .map_err(|error| Failure::new(format!("no free port: {error}")))?;
+        let (ports, port_reservations) =
+            reserve_ports(2 * NODE_NAMES.len()).map_err(|error| failed(format!("no free port: {error}")))?;
         let (clients, peers) = ports.split_at(NODE_NAMES.len());
         let cluster: Vec<String> = NODE_NAMES
             .iter()
@@ -67,7 +66,7 @@ impl DemoNodes {
             .zip(clients.iter().zip(peers))
             .map(start)
             .collect::<Result<_, std::io::Error>>();
-        let running = running.map_err(|error| Failure::new(format!("cannot start a node: {error}")))?;
+        let running = running.map_err(|error| failed(format!("cannot start a node: {error}")))?;
         Ok(Self {
             client_ports: clients.to_vec(),
             processes: RefCell::new(running),
@@ -78,7 +77,7 @@ impl DemoNodes {
 
     /// Checks that all of the demo's store nodes are still running. If one has exited, the error quotes the last error
     /// message in that node's log.
-    pub(crate) fn require_running(&self) -> Result<(), Failure> {
+    pub fn require_running(&self) -> Result<(), SetupError> {
         for (name, node) in NODE_NAMES.iter().zip(self.processes.borrow_mut().iter_mut()) {
             if let Ok(Some(status)) = node.try_wait() {
                 let error_text =
@@ -86,19 +85,19 @@ impl DemoNodes {
                 let last = error_text.lines().rev().find_map(|line| line.strip_prefix("muster: "));
                 let fallback =
                     format!("{status}; check that {} has a few megabytes free", self.directory.display());
-                return Err(Failure::new(format!("a store node exited: {}", last.unwrap_or(&fallback))));
+                return Err(failed(format!("a store node exited: {}", last.unwrap_or(&fallback))));
             }
         }
         Ok(())
     }
 
     /// Returns the nodes' client URLs.
-    pub(crate) fn endpoints(&self) -> Vec<String> {
+    pub fn endpoints(&self) -> Vec<String> {
         self.client_ports.iter().map(|port| loopback_url(*port)).collect()
     }
 
     /// Builds a command whose `MUSTER_ENDPOINTS` points to the demo nodes.
-    pub(crate) fn command(&self, program: &OsStr, directory: &Path) -> Command {
+    pub fn command(&self, program: &OsStr, directory: &Path) -> Command {
         let mut command = isolated_command(program, directory);
         // Keep the user's environment, because the command may be an interactive shell.
         command.envs(std::env::vars_os().filter(|(name, _)| !is_config_variable(name)));
@@ -107,32 +106,28 @@ impl DemoNodes {
     }
 
     /// Runs a `muster` subcommand against the demo nodes and waits for it.
-    pub(crate) async fn run_muster(
+    pub async fn run_muster(
         &self,
         directory: &Path,
         arguments: &[&str],
         files: &[PathBuf],
-    ) -> Result<(), Failure> {
+    ) -> Result<(), SetupError> {
         let program = executable_path()?;
         let output = self.command(&program, directory).args(arguments).args(files).output().await?;
         match output.status.success() {
             true => Ok(()),
             false => {
                 let error_text = String::from_utf8_lossy(&output.stderr);
-                Err(Failure::new(error_text.trim().trim_start_matches("muster: ")))
+                Err(failed(error_text.trim().trim_start_matches("muster: ")))
             }
         }
     }
 }
 
 /// Replaces this process with a store node that is killed when its parent exits.
-pub(super) fn exec_node(arguments: &[OsString]) -> Result<(), Failure> {
-    set_parent_process_death_signal(Some(Signal::KILL))?;
-    let failed: Result<Infallible, std::io::Error> =
-        executable_path().and_then(|program| Err(std::process::Command::new(program).args(arguments).exec()));
-    match failed {
-        Err(error) => Err(Failure::new(error)),
-    }
+pub fn exec_node(arguments: &[OsString]) -> Result<(), SetupError> {
+    set_parent_process_death_signal(Some(Signal::KILL)).map_err(failed)?;
+    Err(std::process::Command::new(executable_path()?).args(arguments).exec().into())
 }
 
 /// Builds a command that is isolated from this computer's environment and configuration.

@@ -1,7 +1,11 @@
+use muster_model::unitfile;
+use muster_ops::UnitCommand;
+
 use super::*;
+use crate::local_units::read_and_parse;
 
 /// Returns a directory with these files.
-pub(in crate::commands::unit) fn folder_with(files: &[(&str, &str)]) -> tempfile::TempDir {
+pub(crate) fn folder_with(files: &[(&str, &str)]) -> tempfile::TempDir {
     let folder = tempfile::tempdir().unwrap();
     for (name, text) in files {
         std::fs::create_dir_all(folder.path().join(name).parent().unwrap()).unwrap();
@@ -13,7 +17,7 @@ pub(in crate::commands::unit) fn folder_with(files: &[(&str, &str)]) -> tempfile
 fn read(folder: &tempfile::TempDir, name: &str) -> Result<String, String> {
     let argument = folder.path().join(name).display().to_string();
     let found = read_local_unit(&argument, &unit_name(&argument).unwrap());
-    found.map(|parsed| parsed.unwrap().text).map_err(|failure| failure.message)
+    found.map(|parsed| parsed.unwrap().text).map_err(|failure| failure.to_string())
 }
 
 #[test]
@@ -122,7 +126,7 @@ fn nearest_network_is_taken_from_within_the_checkout() {
     assert!(reader.read(&path, &unit).unwrap().unwrap().ends_with("[n.network/Network]\n"));
     assert!(reader.warnings.first().unwrap().starts_with("n.network was not found"));
     let applied = read_and_parse(&mut UnitReader::for_folder(folder.path().join("other")), Some(path), &unit);
-    assert!(applied.unwrap_err().message.contains("n.network was not found"));
+    assert!(applied.unwrap_err().to_string().contains("n.network was not found"));
 }
 
 #[test]

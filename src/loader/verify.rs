@@ -5,16 +5,17 @@ use std::time::Duration;
 
 use tokio::process::Command;
 
-use muster_agent::presence::facts;
 use muster_base::ids::UnitName;
+use muster_base::util::temp_dir::PrivateTempDir;
 use muster_model::unitfile::lint;
 use muster_model::unitfile::quadlet::{self, QuadletFiles};
+use muster_ops::OpsError;
 use muster_systemd::quadlet_generator::{self, GeneratorError};
 
-use super::source::{self, UnitReader};
-use crate::Failure;
-use crate::arguments::unit_name;
-use crate::temp_dir::PrivateTempDir;
+use crate::local_units::{local_unit_path, read_and_parse, sibling_path};
+use crate::names::unit_name;
+use crate::reader::UnitReader;
+use crate::{Warn, refuse_if_any};
 
 /// Timeout for systemd-analyze. If it expires, the unit files are stored unverified, and any errors appear later on the
 /// machines.
@@ -25,11 +26,12 @@ const BAD_SETTING_MESSAGE_SUFFIX: &str = " has a bad unit file setting.";
 
 /// Verifies the local unit files that a command is about to store. If several instances share a template file, only the
 /// first instance is verified.
-pub(super) async fn verify_new_files(
+pub async fn verify_new_files(
     arguments: &[String],
     stored_hash: impl Fn(&UnitName) -> Option<String>,
     replace: bool,
-) -> Result<(), Failure> {
+    warn: Warn,
+) -> Result<(), OpsError> {
     let (mut texts, mut templates) = (Vec::new(), BTreeSet::new());
     let mut reader = UnitReader::default();
     for argument in arguments {
@@ -38,64 +40,61 @@ pub(super) async fn verify_new_files(
         if stored.is_some() && !replace {
             continue;
         }
-        let mut path = source::local_unit_path(argument, &unit)?;
+        let mut path = local_unit_path(argument, &unit)?;
         if path.is_none()
             && let Some(template) = unit.template().filter(|template| stored_hash(template).is_none())
             && templates.insert(template.clone())
         {
-            path = source::sibling_path(argument, &template);
+            path = sibling_path(argument, &template);
         }
-        let text = source::read_and_parse(&mut reader, path, &unit)?;
+        let text = read_and_parse(&mut reader, path, &unit)?;
         texts.extend(
             text.filter(|text| stored.as_ref() != Some(&text.record.hash)).map(|text| (unit, text.text)),
         );
     }
-    print_reader_warnings(&reader);
-    verify_unit_texts(&texts).await
+    reader.report_warnings(warn);
+    verify_unit_texts(&texts, warn).await
 }
 
-pub(crate) fn print_reader_warnings(reader: &UnitReader) {
-    for warning in &reader.warnings {
-        errln!("muster: warning: {warning}");
-    }
-}
-
-/// Checks unit files with `systemd-analyze verify` and prints its warnings. Fails if systemd would refuse to load a
+/// Checks unit files with `systemd-analyze verify` and reports its warnings. Fails if systemd would refuse to load a
 /// file. Missing executables are ignored, because they may exist on the machines that run the units.
-pub(crate) async fn verify_unit_texts(texts: &[(UnitName, String)]) -> Result<(), Failure> {
+pub async fn verify_unit_texts(texts: &[(UnitName, String)], warn: Warn) -> Result<(), OpsError> {
     if texts.is_empty() {
         return Ok(());
     }
     let mut files_to_analyze = Vec::new();
     for (unit, text) in texts {
-        lint::check_unit_file(text).map_err(|error| Failure::new(format!("{unit}: {error}")))?;
-        print_warnings(unit, lint::compatibility_warnings(text));
+        lint::check_unit_file(text).map_err(|error| OpsError::Refused(format!("{unit}: {error}")))?;
+        report_warnings(warn, unit, lint::compatibility_warnings(text));
         let text = &quadlet::translate_dependencies(text).unwrap_or_else(|| text.clone());
         if let Ok(Some(files)) = QuadletFiles::parse(text) {
-            verify_quadlet(unit, &files).await?;
+            verify_quadlet(unit, &files, warn).await?;
             files_to_analyze.push((unit.clone(), quadlet::to_systemd_analyze_input(text)));
         } else {
             files_to_analyze.push((unit.clone(), text.clone()));
         }
     }
-    analyze_unit_files(&files_to_analyze).await
+    analyze_unit_files(&files_to_analyze, warn).await
 }
 
 /// Checks Quadlet files with the local podman generator. Succeeds without a check if podman is not installed here.
-async fn verify_quadlet(unit: &UnitName, files: &QuadletFiles) -> Result<(), Failure> {
-    let Some(generator) = facts::quadlet_generator() else { return Ok(()) };
+async fn verify_quadlet(unit: &UnitName, files: &QuadletFiles, warn: Warn) -> Result<(), OpsError> {
+    let Some(generator) = quadlet_generator::installed_path() else { return Ok(()) };
     match quadlet_generator::generate(&generator, &files.generator_input(unit)).await {
         Ok(_) => {}
-        Err(error @ GeneratorError::Rejected(_)) => return Err(Failure::new(format!("{unit}: {error}"))),
-        Err(error) => print_warnings(unit, vec![format!("not verified: {error}")]),
+        Err(error @ GeneratorError::Rejected(_)) => {
+            return Err(OpsError::Refused(format!("{unit}: {error}")));
+        }
+        Err(error) => report_warnings(warn, unit, vec![format!("not verified: {error}")]),
     }
     Ok(())
 }
 
-async fn analyze_unit_files(texts: &[(UnitName, String)]) -> Result<(), Failure> {
-    let folder = PrivateTempDir::new()?;
-    let files: Vec<_> =
-        texts.iter().map(|(unit, text)| folder.write(unit, text)).collect::<Result<_, _>>()?;
+async fn analyze_unit_files(texts: &[(UnitName, String)], warn: Warn) -> Result<(), OpsError> {
+    let refused = |error: std::io::Error| OpsError::Refused(error.to_string());
+    let folder = PrivateTempDir::new().map_err(refused)?;
+    let files = texts.iter().map(|(unit, text)| folder.write(unit.as_str(), text));
+    let files: Vec<_> = files.collect::<Result<_, _>>().map_err(refused)?;
     let mut analyze = Command::new("systemd-analyze");
     analyze.args(["verify", "--man=no"]).args(&files);
     // Skip this computer's own units: they are irrelevant and slow to load.
@@ -110,7 +109,7 @@ async fn analyze_unit_files(texts: &[(UnitName, String)]) -> Result<(), Failure>
         // The CLI may run on a computer without systemd.
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
         Err(error) => {
-            errln!("muster: warning: unit files were not verified: systemd-analyze: {error}");
+            warn(&format!("unit files were not verified: systemd-analyze: {error}"));
             return Ok(());
         }
     };
@@ -120,15 +119,15 @@ async fn analyze_unit_files(texts: &[(UnitName, String)]) -> Result<(), Failure>
         let prefix = format!("{}:", file.display());
         match rejection_reason(unit, &output, &prefix) {
             Some(reason) => refusals.push(reason),
-            None => print_warnings(unit, extract_warnings(unit, text, &output, &prefix)),
+            None => report_warnings(warn, unit, extract_warnings(unit, text, &output, &prefix)),
         }
     }
-    if refusals.is_empty() { Ok(()) } else { Err(Failure::new(refusals.join("\nmuster: "))) }
+    refuse_if_any(refusals)
 }
 
-fn print_warnings(unit: &UnitName, warnings: Vec<String>) {
+fn report_warnings(warn: Warn, unit: &UnitName, warnings: Vec<String>) {
     for warning in warnings {
-        errln!("muster: warning: {unit}: {warning}");
+        warn(&format!("{unit}: {warning}"));
     }
 }
 

@@ -1,0 +1,179 @@
+//! Restores a backup without what has happened on machines since, or must not happen again.
+
+use std::io::Read;
+use std::path::Path;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tokio_util::bytes::Bytes;
+
+use muster_client::{BackupTransferError, Client, RestoreUpload};
+use muster_cluster::restore::{MERGED_DIRS, RestoreEffects, RestoreMerge, read_live_nodes};
+use muster_model::tree::StoredNodes;
+use muster_model::{ASSIGNMENTS_DIR, PLACEMENTS_DIR};
+use muster_store::backup::edited::{EditedBackup, read_nodes};
+use muster_store::backup::file::open_backup;
+use muster_store::{BackupReader, BackupSummary, KeyCounts};
+
+use crate::{SetupError, failed};
+
+/// Time for which a restore waits for the store to answer, as each of its steps does.
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+const READ_BUFFER_BYTES: usize = 1 << 20;
+/// Number of uploads after which a restore goes on although the scheduler keeps writing.
+const MAX_UPLOADS: u32 = 4;
+
+pub trait UploadObserver {
+    /// Receives the totals of the current upload.
+    fn sent(&mut self, bytes: u64, counts: KeyCounts);
+    fn warn(&mut self, message: &str);
+}
+
+/// A verified backup file, and the cluster that it is restored into. That is empty until [`Self::read_cluster`].
+pub struct MergedBackup<'a> {
+    path: &'a Path,
+    summary: &'a BackupSummary,
+    merge: RestoreMerge,
+}
+
+impl<'a> MergedBackup<'a> {
+    pub fn new(path: &'a Path, summary: &'a BackupSummary) -> Result<Self, SetupError> {
+        let backup = read_nodes(open_backup(path).map_err(failed)?, summary, &MERGED_DIRS)
+            .map_err(|error| read_error(path, &error))?;
+        Ok(Self { path, summary, merge: RestoreMerge { backup, ..RestoreMerge::default() } })
+    }
+
+    pub async fn read_cluster(&mut self, client: &Client) -> Result<(), SetupError> {
+        let id = client.cluster_id().await;
+        (self.merge.live, self.merge.live_index) = read_with_retries(client).await?;
+        // A new cluster with the same URLs has the same id, but fewer writes.
+        self.merge.is_same_cluster =
+            id == Some(self.summary.info.cluster_id) && self.merge.live_index >= self.summary.index;
+        Ok(())
+    }
+
+    /// Returns whether a placement, home or assignment has changed since [`Self::read_cluster`].
+    async fn has_scheduler_moved_on(&self, client: &Client) -> Result<bool, SetupError> {
+        let (now, _) = read_with_retries(client).await?;
+        let is_decision =
+            |(key, _): &(&String, _)| key.starts_with(PLACEMENTS_DIR) || key.starts_with(ASSIGNMENTS_DIR);
+        Ok(now.iter().filter(is_decision).ne(self.merge.live.iter().filter(is_decision)))
+    }
+
+    pub fn effects(&self) -> RestoreEffects {
+        self.merge.effects()
+    }
+
+    /// Opens the content to restore, in the format of a backup file. Returns `None` if that is the file itself.
+    pub fn open_edited(&self) -> Result<Option<Box<dyn Read>>, SetupError> {
+        let edits = self.merge.edits();
+        if edits.is_empty() {
+            return Ok(None);
+        }
+        let edited = EditedBackup::new(open_backup(self.path).map_err(failed)?, self.summary, edits);
+        Ok(Some(Box::new(edited.map_err(|error| read_error(self.path, &error))?)))
+    }
+
+    /// Replaces all keys of the cluster, and returns the index of that change.
+    pub async fn upload_and_commit(
+        &mut self,
+        client: &Client,
+        observer: &mut impl UploadObserver,
+    ) -> Result<u64, SetupError> {
+        let mut upload = client.prepare_restore();
+        let checksum = match self.upload_merged(client, observer, &mut upload).await {
+            Ok(checksum) => checksum,
+            Err(failure) => {
+                upload.abort().await;
+                return Err(failure);
+            }
+        };
+        upload.commit(&checksum).await.map_err(|error| match &error {
+            BackupTransferError::Client(_) => failed(format!(
+                "the keys may or may not have been replaced: {error}; check the keys, or repeat the restore"
+            )),
+            BackupTransferError::Refused(_)
+            | BackupTransferError::Unsupported(_)
+            | BackupTransferError::Interrupted(_) => restore_aborted_error(&error),
+        })
+    }
+
+    /// Stages the backup with what it keeps of the cluster, and returns the checksum to commit. The commit would undo the
+    /// scheduler's decisions during the upload, so these make it begin again.
+    async fn upload_merged(
+        &mut self,
+        client: &Client,
+        observer: &mut impl UploadObserver,
+        upload: &mut RestoreUpload,
+    ) -> Result<[u8; 32], SetupError> {
+        let (path, summary, mut count) = (self.path, self.summary, 1);
+        loop {
+            upload
+                .begin(&summary.required_version.to_string())
+                .await
+                .map_err(|e| restore_aborted_error(&e))?;
+            self.read_cluster(client).await?;
+            let checksum = match self.open_edited()? {
+                Some(mut edited) => upload_chunks(path, &mut edited, upload, observer).await?.chunks_checksum,
+                // With the checksum of the verified file, the store rejects one that has changed since.
+                None => upload_chunks(path, &mut open_backup(path).map_err(failed)?, upload, observer)
+                    .await
+                    .map(|_| summary.chunks_checksum)?,
+            };
+            if !self.has_scheduler_moved_on(client).await? {
+                return Ok(checksum);
+            } else if count == MAX_UPLOADS {
+                observer
+                    .warn("the scheduler is busy; the restore undoes what it has decided during the upload");
+                return Ok(checksum);
+            }
+            (*upload, count) = (client.prepare_restore(), count + 1);
+        }
+    }
+}
+
+async fn upload_chunks(
+    path: &Path,
+    input: &mut dyn Read,
+    upload: &mut RestoreUpload,
+    observer: &mut impl UploadObserver,
+) -> Result<BackupSummary, SetupError> {
+    let corruption_error = |e| failed(format!("{}: {e}; nothing was changed", path.display()));
+    let mut reader = BackupReader::default();
+    let mut bytes = vec![0; READ_BUFFER_BYTES];
+    loop {
+        let length = match input.read(&mut bytes) {
+            Ok(0) => break,
+            Ok(length) => length,
+            Err(error) => return Err(failed(format!("cannot read {}: {error}", path.display()))),
+        };
+        reader.push(&bytes[..length]);
+        while let Some(chunk) = reader.next_chunk().map_err(corruption_error)? {
+            upload.send_chunk(Bytes::clone(&chunk)).await.map_err(|e| restore_aborted_error(&e))?;
+        }
+        let (bytes, counts) = reader.progress();
+        observer.sent(bytes, counts);
+    }
+    reader.finish().map_err(corruption_error)
+}
+
+fn restore_aborted_error(error: &BackupTransferError) -> SetupError {
+    failed(format!("{error}; nothing was changed"))
+}
+
+async fn read_with_retries(client: &Client) -> Result<(StoredNodes, u64), SetupError> {
+    let deadline = Instant::now() + READ_TIMEOUT;
+    loop {
+        match read_live_nodes(client).await {
+            Err(error) if error.is_unavailable() && Instant::now() < deadline => {
+                tokio::time::sleep(RETRY_DELAY).await
+            }
+            read => return read.map_err(|error| failed(format!("{error}; nothing was changed"))),
+        }
+    }
+}
+
+fn read_error(path: &Path, error: &std::io::Error) -> SetupError {
+    failed(format!("cannot read {}: {error}; nothing was changed", path.display()))
+}
