@@ -11,7 +11,7 @@
 //! etcd, and restart independently. They communicate by writing and watching keys, as the commands do.
 //!
 //! ```text
-//!              cli
+//!              cli, compat
 //!       ┌───────┴──────────────────────────────┐
 //!   the store                              the services
 //!   store     HTTP and gRPC  ◄── client ── agent, schedule, reboot, heartbeat, notify, dashboard, …
@@ -44,7 +44,8 @@
 //!
 //! | crate | job | pure parts |
 //! |---|---|---|
-//! | `cli` | argument parsing and output: commands, emulated programs, entry points of the daemons | |
+//! | `compat` | the command lines of the emulated programs: etcd, etcdctl, etcdutl, fleetctl, locksmithctl | |
+//! | `cli` | argument parsing and output: commands, and the entry points of the daemons | |
 //! | `dashboard` | the web dashboard's server: sign-in, the event stream, actions; a client of the store | deltas, sessions |
 //! | `doctor` | checks of this machine and its cluster, returned as findings | |
 //! | `notify` | messages about problems: the sender on the members, and `muster notify watch` | delays, ledger, wording |
@@ -150,5 +151,5 @@ use std::process::ExitCode;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    muster_cli::main()
+    muster_compat::run().unwrap_or_else(muster_cli::main)
 }

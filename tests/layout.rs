@@ -208,17 +208,17 @@ const OUTPUT_WRITERS: [&str; 5] = [
     "cli/terminal/say.rs",
     "daemon/logging/mod.rs",
     "cli/commands/backup/file.rs",
-    "cli/compat/etcdctl/context.rs",
+    "compat/etcdctl/context.rs",
 ];
 
 /// Files that print unfiltered text other than JSON: values that programs read, and cursor movements.
 const VERBATIM_WRITERS: [&str; 12] = [
     "cli/manual/completion/mod.rs",
-    "cli/compat/fleetctl/lists.rs",
+    "compat/fleetctl/lists.rs",
     "cli/commands/heartbeat/ls.rs",
     "cli/commands/heartbeat/render.rs",
     "cli/commands/kv/output.rs",
-    "cli/compat/kv_v3/output.rs",
+    "cli/commands/kv/v3/output.rs",
     "cli/commands/lock/observe.rs",
     "cli/commands/secret/mod.rs",
     "cli/terminal/say.rs",

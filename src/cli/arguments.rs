@@ -10,7 +10,7 @@ const MAX_EXPANDED_NAMES: usize = 10_000;
 ///
 /// # Errors
 /// The expansion yields too many names.
-pub(super) fn expand_all_braces(arguments: &[String]) -> Result<Vec<String>, Failure> {
+pub fn expand_all_braces(arguments: &[String]) -> Result<Vec<String>, Failure> {
     let mut all = Vec::new();
     for argument in arguments {
         expand_braces(argument, &mut all)?;

@@ -117,7 +117,7 @@ impl OutputFlag {
 
 /// Global flags and the loaded configuration.
 #[derive(Debug)]
-pub(crate) struct Context {
+pub struct Context {
     pub output: Format,
     /// Export format selected by `--output`, such as `hosts` or `haproxy`. Only `muster heartbeat ls` accepts these
     /// formats.

@@ -27,7 +27,7 @@ const EX_TEMPFAIL: u8 = 75;
 
 /// A command's failure: one line for standard error and the exit status.
 #[derive(Debug)]
-pub(crate) struct Failure {
+pub struct Failure {
     pub code: u8,
     /// Error message for the user, including what to do next. If it is empty, the command fails without printing a
     /// message.
@@ -38,22 +38,22 @@ pub(crate) struct Failure {
 
 impl Failure {
     /// Creates a runtime failure with status 1.
-    pub(crate) fn new(message: impl Display) -> Self {
+    pub fn new(message: impl Display) -> Self {
         Self::with_code(1, message)
     }
 
     /// Creates a usage or configuration failure with status 64.
-    pub(crate) fn usage(message: impl Display) -> Self {
+    pub fn usage(message: impl Display) -> Self {
         Self::with_code(EX_USAGE, message)
     }
 
-    pub(crate) fn with_code(code: u8, message: impl Display) -> Self {
+    pub fn with_code(code: u8, message: impl Display) -> Self {
         Self { code, message: message.to_string(), fault: None }
     }
 }
 
 /// Converts a child process's exit status into a result that makes `muster` exit silently with the same status.
-pub(super) fn propagate_exit_status(status: ExitStatus) -> Result<(), Failure> {
+pub fn propagate_exit_status(status: ExitStatus) -> Result<(), Failure> {
     match shell_status(status) {
         0 => Ok(()),
         code => Err(Failure::with_code(code, "")),

@@ -5,24 +5,24 @@
 //! - `context` holds the global flags and the configuration.
 //! - `failure` defines the error type and its exit statuses.
 //! - `terminal` provides printing, tables, prompts and signal handling.
-//! - `compat` has the emulations of `etcd`, `etcdctl`, `etcdutl`, `fleetctl` and `locksmithctl`.
+//!
+//! Apart from [`main`], public items are for the emulated programs in `muster-compat`.
 
 #[macro_use]
-mod terminal;
+pub mod terminal;
 
-mod arguments;
-mod commands;
-mod compat;
+pub mod arguments;
+pub mod commands;
 mod context;
-mod daemons;
-mod failure;
+pub mod daemons;
+pub mod failure;
 mod manual;
 
-#[cfg(any(test, feature = "test-hooks"))]
-pub use compat::etcd::fuzz_test;
-pub(crate) use context::{Context, GlobalArgs};
-pub(crate) use failure::{EX_USAGE, Failure};
-pub(crate) use terminal::say::Format;
+pub use context::Context;
+pub(crate) use context::GlobalArgs;
+pub(crate) use failure::EX_USAGE;
+pub use failure::Failure;
+pub use terminal::say::Format;
 
 use std::process::ExitCode;
 
@@ -34,7 +34,6 @@ use commands::{
     backup, budget, cert, cluster, demo, doctor, heartbeat, install, kv, lock, machine, member, reboot,
     restore, run, ssh, status, timeline, token, unit,
 };
-use compat::{kv_v3, multicall};
 use daemons::{agent, dns, guard, rebootd, store, ui, watchdog};
 use manual::{completion, help_groups};
 
@@ -120,12 +119,8 @@ enum Command {
 
 /// Parses the command line and runs the command. Returns 0 on success, 64 for invalid usage or configuration, and 1 for
 /// other failures unless the command documents further statuses.
-///
-/// When invoked through a link named after an emulated program, uses that program's syntax and exit statuses.
 pub fn main() -> ExitCode {
-    if let Some(code) =
-        multicall::run().or_else(completion::handle_completion_request).or_else(manual::handle_help_topic)
-    {
+    if let Some(code) = completion::handle_completion_request().or_else(manual::handle_help_topic) {
         return code;
     }
     if std::env::args_os().len() == 1 {
@@ -134,10 +129,10 @@ pub fn main() -> ExitCode {
         let _ = terminal::say::print_text(format_args!("{help}"));
         return ExitCode::from(EX_USAGE);
     }
-    if kv_v3::native::is_v3_kv_command(std::env::args_os()) {
-        return match kv_v3::native::clap_command().try_get_matches() {
-            Ok(matches) => exit_code(kv_v3::native::run(&matches)),
-            Err(error) => match kv_v3::native::explain_v2_command(&error, &Cli::command()) {
+    if kv::v3::native::is_v3_kv_command(std::env::args_os()) {
+        return match kv::v3::native::clap_command().try_get_matches() {
+            Ok(matches) => exit_code(kv::v3::native::run(&matches)),
+            Err(error) => match kv::v3::native::explain_v2_command(&error, &Cli::command()) {
                 Some(failure) => exit_code(Err(failure)),
                 None => report_parse_error(&error),
             },
@@ -145,7 +140,7 @@ pub fn main() -> ExitCode {
     }
     let cli = match parse_arguments() {
         Ok(cli) => cli,
-        Err(error) => match kv_v3::native::explain_missing_api_flag(&error, std::env::args_os()) {
+        Err(error) => match kv::v3::native::explain_missing_api_flag(&error, std::env::args_os()) {
             Some(failure) => return exit_code(Err(failure)),
             None => return report_parse_error(&error),
         },
@@ -157,7 +152,7 @@ fn parse_arguments() -> Result<Cli, clap::Error> {
     Cli::from_arg_matches(&help_groups::with_grouped_help(Cli::command()).try_get_matches()?)
 }
 
-fn exit_code(outcome: Result<(), Failure>) -> ExitCode {
+pub fn exit_code(outcome: Result<(), Failure>) -> ExitCode {
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
@@ -271,7 +266,7 @@ fn report_parse_error(error: &clap::Error) -> ExitCode {
 }
 
 /// Runs `work` on a single-threaded runtime, which suffices for I/O-bound commands and daemons.
-fn block_on<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+pub fn block_on<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(work)
 }
 

@@ -31,7 +31,7 @@ targets! {
     condition: muster_model::fuzz_test::condition, "conditions in unit files and of `muster wait`";
     config: muster_config::fuzz_test::config, "configuration files and variables";
     dns_answer: muster_client::srv::fuzz_test::dns_answer, "SRV records";
-    etcd_config: muster_cli::fuzz_test::config_file, "etcd's YAML configuration file";
+    etcd_config: muster_compat::fuzz_test::config_file, "etcd's YAML configuration file";
     forwarded_for: muster_dashboard::fuzz_test::forwarded_for, "X-Forwarded-For headers of dashboard requests";
     identity: muster_raft::fuzz_test::identity, "what a member knows of itself: version, watermark, id";
     log_segment: muster_raft::fuzz_test::log_segment, "segments of the log, damaged and forged ones";

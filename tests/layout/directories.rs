@@ -10,6 +10,7 @@ const STORE_LAYERS: &str = "node http v3 access backup members write read journa
 const COMPOSITE_COMMANDS: &[(&str, &str)] = &[
     ("cluster", "install unit"), // offers to install; drains before leaving
     ("demo", "status"),          // shows the status screen
+    ("kv", "backup restore"),    // saves and restores v3 snapshots
     ("machine", "cluster unit"), // joins machines; lists and drains a machine's units
     ("member", "lock"),          // restarts under a lock
     ("restore", "backup"),       // verifies and describes the backup

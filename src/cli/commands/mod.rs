@@ -1,6 +1,6 @@
 //! Muster's own commands, one module for each.
 
-pub(super) mod backup;
+pub mod backup;
 pub(super) mod budget;
 pub(super) mod cert;
 pub(super) mod cluster;
@@ -9,7 +9,7 @@ pub(super) mod demo;
 pub(super) mod doctor;
 pub(super) mod heartbeat;
 pub(super) mod install;
-pub(super) mod kv;
+pub mod kv;
 pub(super) mod lock;
 pub(super) mod machine;
 pub(super) mod member;
@@ -19,7 +19,7 @@ pub(super) mod reboot;
 pub(super) mod restore;
 pub(super) mod run;
 pub(super) mod secret;
-pub(super) mod ssh;
+pub mod ssh;
 pub(super) mod status;
 pub(super) mod timeline;
 pub(super) mod token;

@@ -4,6 +4,6 @@ pub(super) mod agent;
 pub(super) mod dns;
 pub(super) mod guard;
 pub(super) mod rebootd;
-pub(super) mod store;
+pub mod store;
 pub(super) mod ui;
 pub(super) mod watchdog;

@@ -78,10 +78,7 @@ fn notify_systemd(phase: store::StoreNodePhase) {
 }
 
 /// Runs a node until SIGTERM or SIGINT. Logging must already be initialized.
-pub(crate) fn run_node(
-    settings: StoreSettings,
-    to_failure: fn(StoreNodeError) -> Failure,
-) -> Result<(), Failure> {
+pub fn run_node(settings: StoreSettings, to_failure: fn(StoreNodeError) -> Failure) -> Result<(), Failure> {
     for (setting, maximum) in &settings.capped {
         tracing::warn!(setting, %maximum, "a setting exceeds the supported maximum; using the maximum");
     }

@@ -17,7 +17,7 @@ const CTRL_C: u8 = 3;
 ///
 /// # Errors
 /// Fails with exit status 1 on a read error, and silently with status 130 on Ctrl-C.
-pub(crate) fn prompt(prompt: &str, voice: MessageStyle) -> Result<String, Failure> {
+pub fn prompt(prompt: &str, voice: MessageStyle) -> Result<String, Failure> {
     match voice {
         MessageStyle::Muster => err!("{prompt}"),
         MessageStyle::Etcdctl => out!("{prompt}"),

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::Failure;
 
-pub(crate) use muster_base::util::text::{strip_controls, strip_controls_per_line};
+pub use muster_base::util::text::{strip_controls, strip_controls_per_line};
 
 /// Exit status that shells report for a process killed by SIGPIPE.
 const BROKEN_PIPE_STATUS: u8 = 141;
@@ -20,7 +20,7 @@ static IS_PROGRESS_HIDDEN: AtomicBool = AtomicBool::new(false);
 
 /// Output format selected by `--output`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Format {
+pub enum Format {
     /// Human-readable values and tables.
     #[default]
     Simple,
@@ -32,19 +32,19 @@ pub(crate) enum Format {
 
 /// Selects Muster's or etcdctl's conventions for messages and prompts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum MessageStyle {
+pub enum MessageStyle {
     Muster,
     /// Uses etcdctl's wording, because existing scripts may depend on it.
     Etcdctl,
 }
 
 /// Prints text to standard error, with terminal control sequences removed.
-pub(crate) fn print_error(text: Arguments<'_>) {
+pub fn print_error(text: Arguments<'_>) {
     write_stderr(&strip_controls_per_line(&text.to_string()));
 }
 
 /// Turns off progress lines. A program that reads JSON from a terminal would find them in front of the document.
-pub(crate) fn hide_progress() {
+pub fn hide_progress() {
     IS_PROGRESS_HIDDEN.store(true, Ordering::Relaxed);
 }
 
@@ -72,7 +72,7 @@ pub(crate) fn send_text_to_stderr() {
 }
 
 /// Prints text to standard output, with terminal control sequences removed. Returns the same errors as [`verbatim`].
-pub(crate) fn print_text(text: Arguments<'_>) -> Result<(), Failure> {
+pub fn print_text(text: Arguments<'_>) -> Result<(), Failure> {
     if REDIRECT_TEXT_TO_STDERR.load(Ordering::Relaxed) {
         print_error(text);
         return Ok(());
@@ -88,7 +88,7 @@ pub(crate) fn print_formatted(format: Format, text: &str) -> Result<(), Failure>
 
 /// Prints stored data, such as keys, values or unit files. Removes control sequences if standard output is a terminal; a
 /// pipe or file gets the exact bytes. Returns the same errors as [`verbatim`].
-pub(crate) fn print_data(text: &str) -> Result<(), Failure> {
+pub fn print_data(text: &str) -> Result<(), Failure> {
     if std::io::stdout().is_terminal() { verbatim(&strip_controls_per_line(text)) } else { verbatim(text) }
 }
 
@@ -105,7 +105,7 @@ pub(crate) fn print_binary_data(bytes: &[u8]) -> Result<(), Failure> {
 ///
 /// # Errors
 /// Fails on a write error. A closed pipe fails silently with status 141.
-pub(crate) fn verbatim(text: &str) -> Result<(), Failure> {
+pub fn verbatim(text: &str) -> Result<(), Failure> {
     write_stdout(text.as_bytes())
 }
 
@@ -118,11 +118,13 @@ fn write_stdout(bytes: &[u8]) -> Result<(), Failure> {
 }
 
 /// Like `print!`, but removes terminal control sequences and propagates a write error with `?`.
+#[macro_export]
 macro_rules! out {
     ($($what:tt)*) => { $crate::terminal::say::print_text(format_args!($($what)*))? };
 }
 
 /// Like `println!`, but removes terminal control sequences and propagates a write error with `?`.
+#[macro_export]
 macro_rules! outln {
     () => { $crate::terminal::say::print_text(format_args!("\n"))? };
     ($($what:tt)+) => { $crate::terminal::say::print_text(format_args!("{}\n", format_args!($($what)+)))? };
@@ -130,6 +132,7 @@ macro_rules! outln {
 
 /// Prints a JSON document unchanged, followed by a line feed. Removing control characters would corrupt values, because
 /// JSON strings may contain unescaped DEL and C1 characters.
+#[macro_export]
 macro_rules! jsonln {
     ($document:expr) => {
         $crate::terminal::say::verbatim(&format!("{}\n", $document))?
@@ -137,14 +140,16 @@ macro_rules! jsonln {
 }
 
 /// Like `eprint!`, but removes terminal control sequences.
+#[macro_export]
 macro_rules! err {
     ($($what:tt)+) => { $crate::terminal::say::print_error(format_args!($($what)+)) };
 }
 
 /// Like `eprintln!`, but removes terminal control sequences.
+#[macro_export]
 macro_rules! errln {
-    () => { err!("\n") };
-    ($($what:tt)+) => { err!("{}\n", format_args!($($what)+)) };
+    () => { $crate::err!("\n") };
+    ($($what:tt)+) => { $crate::err!("{}\n", format_args!($($what)+)) };
 }
 
 /// Prints a progress message to standard error. Standard output is reserved for results.
@@ -152,10 +157,10 @@ pub(crate) fn print_progress(line: &str) {
     errln!("{line}");
 }
 
-pub(crate) fn print_warning(line: &str) {
+pub fn print_warning(line: &str) {
     errln!("muster: warning: {line}");
 }
 
-pub(crate) fn print_notice(line: &str) {
+pub fn print_notice(line: &str) {
     errln!("muster: {line}");
 }

@@ -6,7 +6,7 @@ use muster_base::ids::MachineId;
 use crate::Failure;
 
 /// Returns the given machine ID, or the local machine's ID if the argument is `None`.
-pub(crate) fn machine_id_or_local(given: Option<MachineId>) -> Result<MachineId, Failure> {
+pub fn machine_id_or_local(given: Option<MachineId>) -> Result<MachineId, Failure> {
     match given {
         Some(id) => Ok(id),
         None => facts::machine_id().map_err(|error| {

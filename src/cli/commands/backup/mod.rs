@@ -97,7 +97,7 @@ fn local_secret_keys(context: &Context) -> Vec<SecretKey> {
 }
 
 /// Reads and validates a whole backup file.
-pub(crate) fn verify_backup_file(path: &Path) -> Result<BackupSummary, Failure> {
+pub fn verify_backup_file(path: &Path) -> Result<BackupSummary, Failure> {
     let mut input = open_backup(path)?;
     let mut progress = ProgressLine::new("checked");
     let mut bytes = 0;
@@ -164,7 +164,7 @@ async fn receive_backup(
 }
 
 /// Writes a backup from the data directory of a stopped node.
-pub(crate) fn write_backup_from_data_dir(
+pub fn write_backup_from_data_dir(
     directory: &Path,
     secret_keys: &[SecretKey],
     mut write: impl FnMut(&[u8]) -> Result<(), Failure>,

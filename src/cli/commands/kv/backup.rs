@@ -31,6 +31,6 @@ impl Backup {
 }
 
 /// Copies a data directory. Prints nothing on success.
-pub(crate) async fn back_up_data_dir(from: &Path, to: &Path) -> Result<(), Failure> {
+pub async fn back_up_data_dir(from: &Path, to: &Path) -> Result<(), Failure> {
     store::copy_data_dir(from, to).await.map_err(report_invalid_argument)
 }

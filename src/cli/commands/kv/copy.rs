@@ -7,7 +7,7 @@ use muster_client::{Client, ClientError, FailureKind, GetOptions, V3Client};
 use muster_config::{ClientFragment, ClientSettings, ClientTlsFragment};
 
 use super::output::{KvOutput, KvOutputFormat};
-use crate::compat::kv_v3::copy::copy_keys;
+use super::v3::copy::copy_keys;
 use crate::{Failure, Format};
 
 /// Copy keys from another store with the etcd v2 or v3 API

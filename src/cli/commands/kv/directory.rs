@@ -25,7 +25,7 @@ impl DirectoryArgs {
 
 /// Creates or updates a directory in the store. If `exists` is `Some`, the write succeeds only if the key already exists
 /// (`true`) or does not exist (`false`).
-pub(crate) async fn put_directory(
+pub async fn put_directory(
     key: &str,
     ttl: Option<u64>,
     exists: Option<bool>,

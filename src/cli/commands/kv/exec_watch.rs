@@ -58,7 +58,7 @@ impl ExecWatch {
 }
 
 /// Runs `command` for each change in turn until a signal arrives. Returns that signal.
-pub(crate) async fn run_on_changes(
+pub async fn run_on_changes(
     watch: &mut KeyWatch,
     command: &[OsString],
     signals: &mut ShutdownSignals,

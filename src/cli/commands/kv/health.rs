@@ -32,11 +32,7 @@ impl ClusterHealth {
 }
 
 /// Prints the members' health. With `forever`, repeats until interrupted.
-pub(crate) async fn print_cluster_health(
-    forever: bool,
-    client: &Client,
-    output: &KvOutput,
-) -> Result<(), Failure> {
+pub async fn print_cluster_health(forever: bool, client: &Client, output: &KvOutput) -> Result<(), Failure> {
     let members = match client.members().await {
         Ok(members) => members,
         Err(error) => {

@@ -45,7 +45,7 @@ impl Import {
 
 /// Imports the keys of an etcd 0.4 snapshot file. Hidden keys, whose names start with `_`, are imported only if `hidden`
 /// lists them.
-pub(crate) async fn import_snapshot(
+pub async fn import_snapshot(
     path: &Path,
     hidden: &[String],
     clients: NonZeroUsize,

@@ -26,7 +26,7 @@ pub(super) fn nonzero_ttl(ttl: Option<u64>) -> Option<u64> {
 
 /// Returns the value given on the command line. If there is none, reads the value from standard input and fails if that
 /// is empty.
-pub(crate) fn value_or_stdin(given: Option<String>) -> Result<String, Failure> {
+pub fn value_or_stdin(given: Option<String>) -> Result<String, Failure> {
     if let Some(value) = given {
         return Ok(value);
     }

@@ -59,7 +59,7 @@ impl MemberCommand {
     }
 }
 
-pub(crate) async fn list_members(client: &Client, output: &KvOutput) -> Result<(), Failure> {
+pub async fn list_members(client: &Client, output: &KvOutput) -> Result<(), Failure> {
     let members = client.members().await.map_err(|error| output.report_admin_error(error))?;
     let leader = client.leader().await.map_err(|error| {
         errln!("Failed to get leader:  {}", output.error_text(&error));
@@ -88,7 +88,7 @@ fn format_member_line(member: &MemberInfo, is_leader: bool) -> String {
 }
 
 /// Adds a store member and prints the `ETCD_*` environment variables needed to start it.
-pub(crate) async fn add_member(
+pub async fn add_member(
     name: &str,
     peer_url: &str,
     client: &Client,
@@ -124,7 +124,7 @@ pub(crate) async fn add_member(
 }
 
 /// Removes a member after checking that its ID is in the member list.
-pub(crate) async fn remove_member(id: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+pub async fn remove_member(id: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
     let members = client.members().await.map_err(|error| {
         errln!("Error while verifying ID against known members: {}", output.error_text(&error));
         Failure::with_code(1, "")
@@ -150,7 +150,7 @@ pub(crate) async fn remove_member(id: &str, client: &Client, output: &KvOutput) 
     output.print_text_or_json(&format!("Removed member {id} from cluster\n"), &json!({"id": id}))
 }
 
-pub(crate) async fn update_member(
+pub async fn update_member(
     id: &str,
     peer_urls: &str,
     client: &Client,

@@ -3,23 +3,24 @@
 //! Each file holds the flags and the implementation of a group of commands. `cli::etcdctl` calls the same
 //! implementations.
 
-pub(crate) mod backup;
+pub mod backup;
 mod copy;
-pub(crate) mod directory;
-pub(crate) mod exec_watch;
-pub(crate) mod health;
+pub mod directory;
+pub mod exec_watch;
+pub mod health;
 mod history;
-pub(crate) mod import;
-pub(crate) mod input;
-pub(crate) mod member;
-pub(crate) mod output;
-pub(crate) mod read;
-pub(crate) mod remove;
+pub mod import;
+pub mod input;
+pub mod member;
+pub mod output;
+pub mod read;
+pub mod remove;
 mod render;
-pub(crate) mod role;
-pub(crate) mod user;
-pub(crate) mod watch;
-pub(crate) mod write;
+pub mod role;
+pub mod user;
+pub mod v3;
+pub mod watch;
+pub mod write;
 
 use clap::Subcommand;
 
@@ -41,7 +42,7 @@ use output::{KvOutput, KvOutputFormat};
      --recursive --sort /app\n  muster kv watch --recursive --forever /app"
 )]
 pub(crate) struct Args {
-    // With `--api 3`, `cli::kv_v3` parses the command line instead of this struct.
+    // With `--api 3`, `v3` parses the command line instead of this struct.
     /// Version of etcd's API; for the commands of version 3, see `muster kv --api 3 --help` [default: the setting
     /// client.api, or 2]
     #[arg(long, global = true, value_name = "VERSION", value_parser = ["2", "3"])]

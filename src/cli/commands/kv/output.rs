@@ -10,17 +10,17 @@ use crate::terminal::say::{self, MessageStyle};
 use crate::{Failure, Format};
 
 /// Exit status if the store rejects a request or is unreachable.
-pub(crate) const STORE_ERROR_EXIT_STATUS: u8 = 4;
+pub const STORE_ERROR_EXIT_STATUS: u8 = 4;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum KvOutputFormat {
+pub enum KvOutputFormat {
     Known(Format),
     /// Unsupported format name. Like etcdctl, the command still runs, then prints an error instead of the result.
     Unknown(String),
 }
 
 /// Prints results and errors in the requested format and style.
-pub(crate) struct KvOutput {
+pub struct KvOutput {
     pub format: KvOutputFormat,
     pub style: MessageStyle,
     /// Hint that is printed after the error message if no store endpoint answers.
@@ -100,7 +100,7 @@ impl KvOutput {
     }
 
     /// Prints a store error as etcdctl does, and returns a failure with status 4.
-    pub(crate) fn report_store_error(&self, error: ClientError) -> Failure {
+    pub fn report_store_error(&self, error: ClientError) -> Failure {
         errln!("Error:  {}", self.error_text(&error));
         Failure::with_code(STORE_ERROR_EXIT_STATUS, "")
     }
@@ -113,7 +113,7 @@ impl KvOutput {
     }
 
     /// Formats an error in Muster's or etcdctl's style.
-    pub(crate) fn error_text(&self, error: &ClientError) -> String {
+    pub fn error_text(&self, error: &ClientError) -> String {
         match (self.style, error) {
             (MessageStyle::Etcdctl, ClientError::Unavailable { attempts }) => {
                 let list: Vec<String> =
@@ -132,7 +132,7 @@ impl KvOutput {
 }
 
 /// Prints an argument error found after parsing, and returns a failure with status 1.
-pub(crate) fn report_invalid_argument(problem: impl Display) -> Failure {
+pub fn report_invalid_argument(problem: impl Display) -> Failure {
     errln!("Error:  {problem}");
     Failure::with_code(1, "")
 }

@@ -41,7 +41,7 @@ impl GetKeyArgs {
 }
 
 /// Prints a key's value. Fails with status 1 for a directory.
-pub(crate) async fn print_key_value(
+pub async fn print_key_value(
     key: &str,
     options: &GetOptions,
     client: &Client,
@@ -87,7 +87,7 @@ impl ListKeysArgs {
 }
 
 /// Prints the keys in a directory, or `key` itself if it is not a directory.
-pub(crate) async fn list_keys(
+pub async fn list_keys(
     key: &str,
     options: &GetOptions,
     mark_directories: bool,

@@ -58,7 +58,7 @@ impl Rmdir {
 }
 
 /// Removes a key and prints its value, or nothing for a directory.
-pub(crate) async fn remove_key(
+pub async fn remove_key(
     key: &str,
     options: &DeleteOptions,
     client: &Client,

@@ -113,7 +113,7 @@ impl RoleCommand {
 }
 
 /// Normalizes a permission path: absolute, without empty, `.` or `..` components. Keeps a trailing slash.
-pub(crate) fn canonical_path(path: &str) -> String {
+pub fn canonical_path(path: &str) -> String {
     let mut components: Vec<&str> = Vec::new();
     for component in path.split('/') {
         match component {
@@ -134,7 +134,7 @@ fn parse_canonical_path(path: &str) -> Result<String, String> {
 }
 
 /// Creates a role. Fails if it exists.
-pub(crate) async fn add_role(name: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+pub async fn add_role(name: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
     if client.role(name).await.is_ok() {
         errln!("Role {name} already exists");
         return Err(Failure::with_code(1, ""));
@@ -143,13 +143,13 @@ pub(crate) async fn add_role(name: &str, client: &Client, output: &KvOutput) -> 
     output.print_change("Role", name, "created")
 }
 
-pub(crate) async fn remove_role(name: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+pub async fn remove_role(name: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
     client.remove_role(name).await.map_err(|error| output.report_admin_error(error))?;
     output.print_change("Role", name, "removed")
 }
 
 /// Prints a role's permissions.
-pub(crate) async fn print_role(name: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+pub async fn print_role(name: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
     let role = client.role(name).await.map_err(|error| output.report_admin_error(error))?;
     output.print_text_or_json(&format_role(&role), &role_to_json(&role))
 }
@@ -164,7 +164,7 @@ fn role_to_json(role: &AuthRole) -> serde_json::Value {
     json!({"role": role.name, "read": role.permissions.read, "write": role.permissions.write})
 }
 
-pub(crate) async fn list_roles(client: &Client, output: &KvOutput) -> Result<(), Failure> {
+pub async fn list_roles(client: &Client, output: &KvOutput) -> Result<(), Failure> {
     output.print_names(&client.roles().await.map_err(|error| output.report_admin_error(error))?)
 }
 
@@ -205,7 +205,7 @@ async fn set_up_builtin_roles(
     output.print_text_or_json(&text, &changed)
 }
 
-pub(crate) async fn grant_permission(
+pub async fn grant_permission(
     name: &str,
     path: &str,
     right: PermissionKind,
@@ -216,7 +216,7 @@ pub(crate) async fn grant_permission(
     apply_role_change(before, client.grant_permission(name, path, right), "granted", output).await
 }
 
-pub(crate) async fn revoke_permission(
+pub async fn revoke_permission(
     name: &str,
     path: &str,
     right: PermissionKind,
@@ -264,7 +264,7 @@ impl AuthArgs {
     }
 }
 
-pub(crate) async fn set_auth_enabled(on: bool, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+pub async fn set_auth_enabled(on: bool, client: &Client, output: &KvOutput) -> Result<(), Failure> {
     client.set_auth_enabled(on).await.map_err(|error| output.report_admin_error(error))?;
     let text = if on { "Authentication Enabled\n" } else { "Authentication Disabled\n" };
     output.print_text_or_json(text, &json!({"enabled": on}))

@@ -144,7 +144,7 @@ impl UserCommand {
 }
 
 /// Creates a user from `NAME[:PASSWORD]`, and prompts for the password if it is omitted.
-pub(crate) async fn add_user(given: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+pub async fn add_user(given: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
     let (name, password) = match given.split_once(':') {
         Some((name, password)) => (name, password.to_string()),
         None => (given, password::prompt("New password: ", output.style)?),
@@ -153,13 +153,13 @@ pub(crate) async fn add_user(given: &str, client: &Client, output: &KvOutput) ->
     output.print_change("User", name, "created")
 }
 
-pub(crate) async fn remove_user(name: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+pub async fn remove_user(name: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
     client.remove_user(name).await.map_err(|error| output.report_admin_error(error))?;
     output.print_change("User", name, "removed")
 }
 
 /// Prints a user's roles.
-pub(crate) async fn print_user(name: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+pub async fn print_user(name: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
     let user = client.user(name).await.map_err(|error| output.report_admin_error(error))?;
     // etcdctl prints one extra leading space per role.
     let blanks =
@@ -170,11 +170,11 @@ pub(crate) async fn print_user(name: &str, client: &Client, output: &KvOutput) -
     )
 }
 
-pub(crate) async fn list_users(client: &Client, output: &KvOutput) -> Result<(), Failure> {
+pub async fn list_users(client: &Client, output: &KvOutput) -> Result<(), Failure> {
     output.print_names(&client.users().await.map_err(|error| output.report_admin_error(error))?)
 }
 
-pub(crate) async fn grant_roles(
+pub async fn grant_roles(
     name: &str,
     roles: &[String],
     client: &Client,
@@ -184,7 +184,7 @@ pub(crate) async fn grant_roles(
     output.print_change("User", name, "updated")
 }
 
-pub(crate) async fn revoke_roles(
+pub async fn revoke_roles(
     name: &str,
     roles: &[String],
     client: &Client,
@@ -195,7 +195,7 @@ pub(crate) async fn revoke_roles(
 }
 
 /// Prompts for a new password and sets it. Unlike etcdctl, does not create the user if the name is unknown.
-pub(crate) async fn change_password(name: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
+pub async fn change_password(name: &str, client: &Client, output: &KvOutput) -> Result<(), Failure> {
     let password = password::prompt("New password: ", output.style)?;
     client.user(name).await.map_err(|error| output.report_admin_error(error))?;
     client.put_user(name, &password).await.map_err(|error| output.report_admin_error(error))?;

@@ -92,7 +92,7 @@ impl Watch {
     }
 }
 
-pub(crate) enum PrintChangesError {
+pub enum PrintChangesError {
     /// The store rejected the watch.
     Store(ClientError),
     /// Standard output cannot be written.
@@ -100,7 +100,7 @@ pub(crate) enum PrintChangesError {
 }
 
 /// Prints the first change, or every change with `forever`. Skips changes to directories.
-pub(crate) async fn print_changes(
+pub async fn print_changes(
     watch: &mut client::KeyWatch,
     recursive: bool,
     forever: bool,

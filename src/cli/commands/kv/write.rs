@@ -48,7 +48,7 @@ impl SetKeyArgs {
 }
 
 /// Writes a key and prints the result.
-pub(crate) async fn put_key(
+pub async fn put_key(
     key: &str,
     options: &PutOptions,
     client: &Client,
@@ -58,7 +58,7 @@ pub(crate) async fn put_key(
 }
 
 /// Creates an automatically numbered key in the directory `dir` and prints the result.
-pub(crate) async fn create_in_order_key(
+pub async fn create_in_order_key(
     dir: &str,
     value: &str,
     ttl: Option<u64>,

@@ -103,7 +103,7 @@ fn ssh_address(view: &ClusterView, machine: &MachineId) -> Option<String> {
 
 /// Returns whether `word` is a plain IP address or host name, and so is safe to pass to ssh. Addresses reported by
 /// machines are untrusted, and ssh interprets special characters in a destination.
-pub(crate) fn is_safe_ssh_host(word: &str) -> bool {
+pub fn is_safe_ssh_host(word: &str) -> bool {
     let is_name = |word: &str| {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
         !word.is_empty() && !word.starts_with('-') && word.chars().all(is_allowed)

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use clap::CommandFactory;
 use clap_complete::env::{CompleteEnv, Elvish, Fish, Powershell, Shells, Zsh};
 
-use crate::compat::kv_v3;
+use crate::commands::kv;
 use crate::terminal::say;
 use crate::{Cli, Failure, manual};
 
@@ -49,8 +49,8 @@ pub(crate) fn run(args: Args) -> Result<(), Failure> {
 /// Handles a shell's completion request. Returns `None` for a normal invocation.
 pub(crate) fn handle_completion_request() -> Option<ExitCode> {
     let command = || {
-        if kv_v3::native::is_v3_kv_command(std::env::args_os().skip_while(|word| word != "--").skip(1)) {
-            return kv_v3::native::clap_command();
+        if kv::v3::native::is_v3_kv_command(std::env::args_os().skip_while(|word| word != "--").skip(1)) {
+            return kv::v3::native::clap_command();
         }
         candidates::attach_completers(manual::add_help_topics(Cli::command()))
     };
