@@ -14,7 +14,7 @@ use muster_model::records::heartbeat::{HeartbeatName, HeartbeatRecord, Heartbeat
 use muster_model::{HEARTBEATS_DIR, MACHINES_DIR, RecordTime};
 
 /// Age from which a result counts as late. Ages are whole seconds, so it has then waited for at least one.
-const LATE_SECONDS: u64 = 2;
+const MIN_LATE_RESULT_AGE_SECONDS: u64 = 2;
 
 /// Returns the expectations that match `name`, if the user may read them.
 pub async fn read_statuses(
@@ -83,7 +83,8 @@ pub(super) async fn report_to_expectations(
 async fn merge_receipt(client: &Client, key: &str, receipt: Receipt, ttl: u64) -> Result<(), ClientError> {
     loop {
         let (file, now) = (client.read_value(key).await?, wall_time());
-        let receipt = Receipt { is_late: receipt.at.age_seconds(now) >= LATE_SECONDS, ..receipt };
+        let receipt =
+            Receipt { is_late: receipt.at.age_seconds(now) >= MIN_LATE_RESULT_AGE_SECONDS, ..receipt };
         let stored = file.as_ref().and_then(|file| serde_json::from_str::<Receipt>(&file.value).ok());
         let merged = stored.map_or(receipt, |stored| receipt.merged_with(&stored, now));
         if stored == Some(merged) {
@@ -155,7 +156,7 @@ pub fn expectation_statuses(snapshot: &Snapshot) -> Vec<ExpectationStatus> {
     if snapshot.expectations.is_empty() {
         return Vec::new();
     }
-    let mut evidence = BTreeMap::<&str, Evidence>::new();
+    let mut evidence = BTreeMap::<&str, ExpectationEvidence>::new();
     for ((name, source), row) in
         snapshot.receipts.rows().filter(|((_, source), _)| *source != ReceiptSource::Timer)
     {
@@ -181,7 +182,7 @@ pub fn expectation_statuses(snapshot: &Snapshot) -> Vec<ExpectationStatus> {
 
 /// The records that bear on one expectation.
 #[derive(Default)]
-struct Evidence<'a> {
+struct ExpectationEvidence<'a> {
     /// Each with the store index of its write.
     receipts: Vec<(u64, &'a ReceiptSource, Receipt)>,
     /// A heartbeat in its machine's directory needs no record.
@@ -204,7 +205,7 @@ fn judge(
     snapshot: &Snapshot,
     name: &HeartbeatName,
     expectation: &Expectation,
-    Evidence { receipts, heartbeats }: Evidence<'_>,
+    ExpectationEvidence { receipts, heartbeats }: ExpectationEvidence<'_>,
 ) -> ExpectationStatus {
     let receipts = newest_first(receipts);
     let has_receipt =

@@ -13,7 +13,7 @@ use super::pacing::{Timing, has_elapsed};
 const MIN_APPEARANCES: usize = 3;
 
 #[derive(Debug)]
-struct History {
+struct AppearanceHistory {
     problem: Problem,
     /// The latest appearances, oldest first.
     appearances: Vec<RecordTime>,
@@ -21,14 +21,14 @@ struct History {
     longest_pause_seconds: u64,
 }
 
-impl History {
+impl AppearanceHistory {
     fn is_flapping(&self) -> bool {
         self.appearances.len() >= MIN_APPEARANCES
     }
 }
 
 #[derive(Debug, Default)]
-pub(super) struct FlapDetector(BTreeMap<String, History>);
+pub(super) struct FlapDetector(BTreeMap<String, AppearanceHistory>);
 
 impl FlapDetector {
     /// Replaces the sightings of flapping problems by ones that last through the pauses. `sightings` must be complete.
@@ -41,7 +41,7 @@ impl FlapDetector {
                 continue;
             };
             present.insert(id.clone());
-            let history = self.0.entry(id.clone()).or_insert_with(|| History {
+            let history = self.0.entry(id.clone()).or_insert_with(|| AppearanceHistory {
                 problem: problem.clone(),
                 appearances: Vec::new(),
                 gone_since: Some(now),
@@ -61,7 +61,7 @@ impl FlapDetector {
                 if history.is_flapping() { 2 * history.longest_pause_seconds } else { timing.flapping };
             present.contains(id) || !has_elapsed(*history.gone_since.get_or_insert(now), memory, now)
         });
-        sightings.retain(|sighting| !self.0.get(&sighting.id).is_some_and(History::is_flapping));
+        sightings.retain(|sighting| !self.0.get(&sighting.id).is_some_and(AppearanceHistory::is_flapping));
         sightings.extend(self.0.iter().filter(|(_, it)| it.is_flapping()).map(|(id, history)| {
             let problem = Problem {
                 kind: ProblemKind::Flapping,

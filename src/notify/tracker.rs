@@ -86,7 +86,7 @@ impl Tracker {
             self.flapping.observe(&mut sightings, now, timing);
             sightings.extend(take_past_failures(ledger, observation));
         }
-        let due = self.follow_sightings(ledger, &sightings, now, timing);
+        let due = self.update_incidents(ledger, &sightings, now, timing);
         let shared = self.open_incidents(ledger, due);
         self.candidates.retain(|_, candidate| !has_elapsed(candidate.last_seen, timing.recovery, now));
         if observation.is_complete {
@@ -98,7 +98,7 @@ impl Tracker {
     }
 
     /// Updates the open incidents and the candidates. Returns the candidates that are due, with their first sighting.
-    fn follow_sightings<'a>(
+    fn update_incidents<'a>(
         &mut self,
         ledger: &mut Ledger,
         sightings: &'a [Sighting],

@@ -31,7 +31,7 @@ pub fn list(cluster: &ClusterState) -> Vec<LeftData> {
     let homes = cluster.homes.iter().filter(|(unit, _)| is_home_in_use(cluster, unit));
     let in_use: BTreeSet<(&MachineId, &String)> =
         homes.flat_map(|(_, home)| home.data.iter().map(|location| (&home.machine, location))).collect();
-    let mut all = remembered(cluster);
+    let mut all = recorded_data(cluster);
     all.retain_mut(|left| {
         let has_names = !left.data.is_empty();
         left.data.retain(|location| !in_use.contains(&(&left.machine, location)));
@@ -40,7 +40,7 @@ pub fn list(cluster: &ClusterState) -> Vec<LeftData> {
     all
 }
 
-fn remembered(cluster: &ClusterState) -> Vec<LeftData> {
+fn recorded_data(cluster: &ClusterState) -> Vec<LeftData> {
     let of_all_units = cluster.homes.iter().flat_map(|(unit, home)| {
         let set_aside = home.set_aside.iter().map(|place| (place, true));
         let places =
@@ -74,7 +74,7 @@ pub async fn forget(
 
 /// Forgets the data on a machine that has left the cluster, so that no new unit waits for it.
 pub async fn forget_machine(client: &Client, cluster: &ClusterState, id: &MachineId) -> Result<(), OpsError> {
-    for left in remembered(cluster).iter().filter(|left| left.machine == *id) {
+    for left in recorded_data(cluster).iter().filter(|left| left.machine == *id) {
         forget(client, &left.unit, id).await?;
     }
     Ok(())

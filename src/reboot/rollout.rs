@@ -98,7 +98,7 @@ impl RebootForecast {
 }
 
 /// Returns what would keep each machine of the group from rebooting until an operator acts.
-pub async fn lasting_blockers(
+pub async fn persistent_blockers(
     client: &Client,
     records: &RebootRecords,
     ignores_windows: bool,

@@ -8,7 +8,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use muster_model::RecordTime;
 
 /// Time for which a starting service has to pull its image. One that arrives later counts as the machine's own.
-const CLAIM_SECONDS: u64 = 2 * 60 * 60;
+const PULL_CLAIM_TTL_SECONDS: u64 = 2 * 60 * 60;
 
 /// An entry of `podman images --format=json`.
 #[derive(Clone, Debug, Deserialize)]
@@ -82,7 +82,7 @@ impl ImageName {
 
 /// A pull that has begun, or that a service is about to make.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Claim {
+struct PullClaim {
     name: ImageName,
     /// Ids of all images from before the pull.
     earlier: BTreeSet<String>,
@@ -93,7 +93,7 @@ struct Claim {
 pub(super) struct ImageLedger {
     /// Ids of the pulled images, each with the tags that the pulls have given it.
     pulled: BTreeMap<String, BTreeSet<String>>,
-    claims: Vec<Claim>,
+    claims: Vec<PullClaim>,
 }
 
 impl ImageLedger {
@@ -107,7 +107,11 @@ impl ImageLedger {
         // A name with a variable could match what anyone pulls meanwhile.
         let exact = names.iter().filter(|name| !matches!(name, ImageName::Prefix(_)));
         let since = RecordTime::new(now);
-        self.claims.extend(exact.map(|name| Claim { name: name.clone(), earlier: earlier.clone(), since }));
+        self.claims.extend(exact.map(|name| PullClaim {
+            name: name.clone(),
+            earlier: earlier.clone(),
+            since,
+        }));
     }
 
     pub(super) fn release(&mut self, names: &[ImageName]) {
@@ -117,8 +121,8 @@ impl ImageLedger {
     /// Adds the images that have arrived for a claim, and drops those that are gone.
     pub(super) fn observe(&mut self, listing: &[LocalImage], now: Timestamp) {
         self.pulled.retain(|id, _| listing.iter().any(|image| image.id == *id));
-        self.claims.retain(|Claim { name, earlier, since }| {
-            let mut is_open = since.age_seconds(now) < CLAIM_SECONDS;
+        self.claims.retain(|PullClaim { name, earlier, since }| {
+            let mut is_open = since.age_seconds(now) < PULL_CLAIM_TTL_SECONDS;
             for image in listing.iter().filter(|image| name.matches(image)) {
                 let is_new = is_open && !earlier.contains(&image.id);
                 if is_new || self.pulled.contains_key(&image.id) {

@@ -31,7 +31,7 @@ const REMOVAL_DELAY: Duration = Duration::from_secs(10);
 /// Time between two removals without such a change. A revision can also leave the history of a unit that runs elsewhere.
 const REMOVAL_INTERVAL: Duration = Duration::from_secs(3600);
 /// Pause after a removal for each unit record that it has read, which limits the load on the store of a large cluster.
-const PAUSE_PER_UNIT: Duration = Duration::from_millis(100);
+const DELAY_PER_UNIT: Duration = Duration::from_millis(100);
 
 /// The images that this machine has pulled; cheap to clone.
 #[derive(Clone)]
@@ -135,7 +135,7 @@ impl PulledImages {
             }
             sleep(REMOVAL_DELAY).await;
             let is_complete = log_failure(self.remove_once(&mut reader).await) != Some(false);
-            sleep(PAUSE_PER_UNIT * reader.unit_count()).await;
+            sleep(DELAY_PER_UNIT * reader.unit_count()).await;
             if is_complete {
                 let _ = timeout(REMOVAL_INTERVAL, assignments.changed()).await;
             }

@@ -77,7 +77,7 @@ fn measure(known: &[DiskShortage]) -> Vec<DiskShortage> {
             (DiskResource::Inodes, used_inodes.into(), counts.files_available().into()),
         ] {
             let shortage = DiskShortage { mount_point: mount.mount_point.display().to_string(), resource };
-            if is_short(resource, used, available, known.contains(&shortage)) {
+            if has_shortage(resource, used, available, known.contains(&shortage)) {
                 shortages.push(shortage);
             }
         }
@@ -86,7 +86,7 @@ fn measure(known: &[DiskShortage]) -> Vec<DiskShortage> {
 }
 
 /// Like df(1), leaves out what is reserved for root. A shortage ends only at a higher limit, so that it does not flap.
-fn is_short(resource: DiskResource, used: u64, available: u64, was_short: bool) -> bool {
+fn has_shortage(resource: DiskResource, used: u64, available: u64, was_short: bool) -> bool {
     let total = used.saturating_add(available);
     let limit = match resource {
         DiskResource::Space => (total / 10).min(AMPLE_BYTES.max(total / 100 * 3)),
@@ -101,15 +101,18 @@ mod tests {
 
     #[test]
     fn a_shortage_depends_on_the_size_and_ends_later_than_it_begins() {
-        let is_short = |total: u64, free: u64, was_short| {
-            is_short(DiskResource::Space, (total - free) << 30, free << 30, was_short)
+        let has_shortage = |total: u64, free: u64, was_short| {
+            has_shortage(DiskResource::Space, (total - free) << 30, free << 30, was_short)
         };
         assert_eq!(
-            [(50, 4), (50, 6), (250, 9), (250, 11)].map(|(total, free)| is_short(total, free, false)),
+            [(50, 4), (50, 6), (250, 9), (250, 11)].map(|(total, free)| has_shortage(total, free, false)),
             [true, false, true, false]
         );
-        assert_eq!([(2000, 59), (2000, 61)].map(|(total, free)| is_short(total, free, false)), [true, false]);
-        assert!(is_short(50, 6, true) && !is_short(50, 7, true));
-        assert!(!super::is_short(DiskResource::Inodes, 0, 0, false), "btrfs counts no inodes");
+        assert_eq!(
+            [(2000, 59), (2000, 61)].map(|(total, free)| has_shortage(total, free, false)),
+            [true, false]
+        );
+        assert!(has_shortage(50, 6, true) && !has_shortage(50, 7, true));
+        assert!(!super::has_shortage(DiskResource::Inodes, 0, 0, false), "btrfs counts no inodes");
     }
 }

@@ -117,7 +117,8 @@ impl TransferService {
             let notice = notice.flatten().unwrap_or_default();
             tasks.retain(|_, task| !task.is_finished());
             for unit in notice.iter().filter(|_| self.id_claim.is_valid()) {
-                let spawn = || AbortOnDropHandle::new(process::spawn(self.clone().take_part(unit.clone())));
+                let spawn =
+                    || AbortOnDropHandle::new(process::spawn(self.clone().run_transfer_role(unit.clone())));
                 tasks.entry(unit.clone()).or_insert_with(spawn);
             }
             tokio::select! {
@@ -172,7 +173,7 @@ impl TransferService {
     }
 
     /// Any machine can write a notice, so the order itself must name this machine.
-    async fn take_part(self, unit: UnitName) {
+    async fn run_transfer_role(self, unit: UnitName) {
         let order = self.read(&order_key(&unit)).await;
         let Some(order) = order.filter(|it| it.from == self.me || it.to == self.me) else { return };
         let part = TransferPart { service: self, unit, order, is_installing: AtomicBool::new(false) };

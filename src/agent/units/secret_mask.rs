@@ -32,10 +32,10 @@ impl SecretMask {
             let parts = value.lines().flat_map(parts_of_line).filter(|part| part.len() >= MIN_PART_BYTES);
             for part in parts.chain([value]) {
                 // The journal's reader drops control characters, and a program may print what it has decoded.
-                let decoded = readings(part).into_iter().skip(1).map(|reading| reading.bytes);
+                let decoded = decodings(part).into_iter().skip(1).map(|reading| reading.bytes);
                 patterns.extend(decoded.filter(|bytes| bytes.len() >= MIN_PART_BYTES));
                 patterns.extend(
-                    [part, &part.replace(char::is_control, "")].map(|text| Reading::plain(text).bytes),
+                    [part, &part.replace(char::is_control, "")].map(|text| DecodedText::plain(text).bytes),
                 );
             }
         }
@@ -49,7 +49,7 @@ impl SecretMask {
             return text.into();
         }
         let mut is_hidden = vec![false; text.len()];
-        for reading in readings(text) {
+        for reading in decodings(text) {
             for found in self.patterns.iter().flat_map(|pattern| find(pattern, &reading.bytes)) {
                 // One escape may stand for several bytes, and is hidden as a whole.
                 let end = reading.offsets.partition_point(|offset| *offset <= reading.offsets[found.end - 1]);
@@ -110,14 +110,14 @@ fn find(pattern: &[u8], text: &[u8]) -> Vec<Range<usize>> {
 }
 
 /// A text after some decoding.
-struct Reading {
+struct DecodedText {
     /// A plus sign is read as a space, as in forms.
     bytes: Vec<u8>,
     /// For each byte and for the end, the position in the original text.
     offsets: Vec<usize>,
 }
 
-impl Reading {
+impl DecodedText {
     fn plain(text: &str) -> Self {
         Self { bytes: text.replace('+', " ").into(), offsets: (0..=text.len()).collect() }
     }
@@ -147,8 +147,8 @@ impl Reading {
 }
 
 /// Returns `text` as it stands, and then after each sequence of decoders that changes it.
-fn readings(text: &str) -> Vec<Reading> {
-    let (mut all, mut start) = (vec![Reading::plain(text)], 0);
+fn decodings(text: &str) -> Vec<DecodedText> {
+    let (mut all, mut start) = (vec![DecodedText::plain(text)], 0);
     for _ in 0..MAX_DEPTH {
         let deeper: Vec<_> = all[start..]
             .iter()
@@ -159,7 +159,7 @@ fn readings(text: &str) -> Vec<Reading> {
         all.extend(deeper);
     }
     // These decoders take any word for an escape, so nothing is decoded after them.
-    let raw = Reading { bytes: text.into(), offsets: all[0].offsets.clone() };
+    let raw = DecodedText { bytes: text.into(), offsets: all[0].offsets.clone() };
     all.extend([decode_hex_digits, decode_base64].into_iter().filter_map(|decoder| raw.decode(decoder)));
     all
 }

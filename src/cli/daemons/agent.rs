@@ -48,14 +48,14 @@ pub(crate) struct Args {
 pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     match (args.data, args.stopped) {
         (Some(request), _) => request.run().map_err(Failure::new),
-        (_, Some(unit)) => block_on(bridge_restart(&unit, context)),
+        (_, Some(unit)) => block_on(keep_presence_during_restart(&unit, context)),
         _ => run_agent(context),
     }
 }
 
 /// Stops the agent for a restart, and keeps the machine present from before the signal until after the exit. Runs as a
 /// process of its own, so that it also serves an agent of an earlier release during an upgrade.
-async fn bridge_restart(unit: &str, context: &Context) -> Result<(), Failure> {
+async fn keep_presence_during_restart(unit: &str, context: &Context) -> Result<(), Failure> {
     if !systemd1::is_restarting(&Bus::system(), unit).await.map_err(failure_with_causes)? {
         return Ok(());
     }

@@ -8,7 +8,7 @@ use muster_client::Client;
 use muster_cluster::MachineLookup;
 use muster_model::records::reboot::RebootGroup;
 use muster_reboot::records::RebootRecords;
-use muster_reboot::rollout::lasting_blockers;
+use muster_reboot::rollout::persistent_blockers;
 
 use crate::Failure;
 
@@ -21,7 +21,7 @@ pub(crate) async fn warn_of_blockers(
 ) {
     let warn = async {
         let records = RebootRecords::new(client.clone(), group.clone());
-        let mut blocked = lasting_blockers(client, &records, ignores_windows).await?;
+        let mut blocked = persistent_blockers(client, &records, ignores_windows).await?;
         blocked.retain(|id, _| machines.is_none_or(|it| it.contains(id)));
         if blocked.is_empty() {
             return Ok(());

@@ -11,7 +11,7 @@ use muster_base::ids::UnitName;
 pub(crate) const MAX_LISTED_REPLICAS: usize = 5;
 
 /// Time after which a step that has not ended is shown after all.
-const SLOW_STEP: Duration = Duration::from_secs(20);
+const SLOW_STEP_THRESHOLD: Duration = Duration::from_secs(20);
 
 /// The templates that have many instances among the units of a command.
 pub(crate) struct ManyReplicas {
@@ -20,7 +20,7 @@ pub(crate) struct ManyReplicas {
 }
 
 impl ManyReplicas {
-    pub(crate) fn among<'a>(units: impl Iterator<Item = &'a UnitName>, is_terminal: bool) -> Self {
+    pub(crate) fn for_units<'a>(units: impl Iterator<Item = &'a UnitName>, is_terminal: bool) -> Self {
         let mut counts: BTreeMap<UnitName, (usize, usize)> = BTreeMap::new();
         for template in units.filter(|_| is_terminal).filter_map(UnitName::template) {
             counts.entry(template).or_default().0 += 1;
@@ -97,7 +97,7 @@ impl StepLines {
         let reached = reached.map(|(done, total)| quarters(done, total));
         let is_held = reached.is_some() && reached <= self.printed_quarters;
         (self.due, self.printed_quarters) =
-            (is_held.then(|| now + SLOW_STEP), reached.max(self.printed_quarters));
+            (is_held.then(|| now + SLOW_STEP_THRESHOLD), reached.max(self.printed_quarters));
         !is_held
     }
 }
@@ -111,12 +111,12 @@ mod tests {
         let names = (1..=100).map(|number| format!("web@{number}.service")).chain(["db.service".into()]);
         let units: Vec<UnitName> = names.map(|name| name.parse().unwrap()).collect();
         let lines = |is_terminal| {
-            let mut many = ManyReplicas::among(units.iter(), is_terminal);
+            let mut many = ManyReplicas::for_units(units.iter(), is_terminal);
             Vec::from_iter(units.iter().filter_map(|unit| many.line_for_done(unit, "moved to m2", "moved")))
         };
         assert_eq!(lines(true)[3..], ["web@.service: 100 of 100 moved", "db.service: moved to m2"]);
         assert_eq!(lines(false).len(), 101);
-        let list = ManyReplicas::among(units.iter(), true).list(units.iter());
+        let list = ManyReplicas::for_units(units.iter(), true).list(units.iter());
         assert_eq!(list, "db.service, 100 replicas of web@.service");
     }
 
@@ -126,7 +126,10 @@ mod tests {
         let printed = (0..60).filter(|done| lines.should_print(done.to_string(), Some((*done, 100)), now));
         assert_eq!(Vec::from_iter(printed), [0, 25, 50]);
         let mut again = |now| lines.should_print("59".into(), Some((59, 100)), now);
-        assert_eq!([now, now + SLOW_STEP, now + SLOW_STEP * 2].map(&mut again), [false, true, false]);
+        assert_eq!(
+            [now, now + SLOW_STEP_THRESHOLD, now + SLOW_STEP_THRESHOLD * 2].map(&mut again),
+            [false, true, false]
+        );
         assert!(lines.should_print("reverting".into(), None, now));
     }
 }

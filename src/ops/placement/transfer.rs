@@ -98,7 +98,7 @@ pub async fn dismiss_failed_move(
 }
 
 /// Gets a JSON answer from the agent of machine `id`.
-async fn ask<T: DeserializeOwned>(
+async fn get_from_agent<T: DeserializeOwned>(
     agents: &AgentClient,
     id: &MachineId,
     route: &str,
@@ -114,7 +114,9 @@ async fn ask_usage(
     name: &str,
     location: &DataLocation,
 ) -> Result<DataUsage, OpsError> {
-    let usage = ask(agents, id, USAGE_ROUTE, &[("location", serde_json::json!(location).to_string())]).await;
+    let usage =
+        get_from_agent(agents, id, USAGE_ROUTE, &[("location", serde_json::json!(location).to_string())])
+            .await;
     usage.map_err(|error| OpsError::Refused(format!("cannot measure {location} on {name}: {error}")))
 }
 
@@ -270,7 +272,7 @@ impl GroupTransfer {
         for (unit, hash) in self.order.units.clone() {
             let parameters = [("unit", unit.to_string()), ("hash", hash.clone())];
             let survey = async |id: &MachineId, name: &str| {
-                let survey = ask(agents, id, SURVEY_ROUTE, &parameters).await;
+                let survey = get_from_agent(agents, id, SURVEY_ROUTE, &parameters).await;
                 survey.map_err(|error| OpsError::Refused(format!("cannot examine {unit} on {name}: {error}")))
             };
             let (source, target) =

@@ -231,12 +231,12 @@ impl Consequences {
             leaving.contains(unit) || unit.template().is_some_and(|it| leaving.contains(&it))
         };
         let wanted = BTreeSet::from_iter(
-            record.options.data.iter().map(|it| unnamed(&first, &expand_specifiers(&first, it))),
+            record.options.data.iter().map(|it| without_unit_name(&first, &expand_specifiers(&first, it))),
         );
         let candidates =
             cluster.homes.iter().filter(|(unit, _)| is_leaving(unit) || !is_home_in_use(cluster, unit));
         let matches = candidates.filter_map(|(unit, home)| {
-            Some((unit, home, home.data.iter().find(|it| wanted.contains(&unnamed(unit, it)))?))
+            Some((unit, home, home.data.iter().find(|it| wanted.contains(&without_unit_name(unit, it)))?))
         });
         let Some((old, home, location)) = matches.min_by_key(|(unit, ..)| !is_leaving(unit)) else { return };
         let host = &home.hostname;
@@ -301,7 +301,7 @@ fn homes_of<'a>(
 }
 
 /// Returns a location without the unit's name, so that it is the same after a rename.
-fn unnamed(unit: &UnitName, location: &str) -> String {
+fn without_unit_name(unit: &UnitName, location: &str) -> String {
     location
         .strip_prefix(&quadlet::data_volume_prefix(unit))
         .map_or_else(|| location.into(), |path| format!("./{path}"))

@@ -62,7 +62,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
         let is_awaited = |unit| reboot.record.interrupted_units.contains(unit);
         Ok(copies
-            .staying()
+            .units_not_moving()
             .any(|(unit, status)| matches!(status.health, Health::Starting(_)) && !is_awaited(unit)))
     }
 

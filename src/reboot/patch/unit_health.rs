@@ -39,7 +39,7 @@ impl BrokenUnits {
         failed.extend(states.filter(|(_, state)| has_failed(state)).map(|((unit, _), _)| unit.to_string()));
         let adopted = copies.snapshot.adopted_units().into_iter().filter(|it| !it.is_healthy());
         let mut unhealthy: BTreeSet<String> = adopted.map(|it| it.unit.to_string()).collect();
-        for (unit, status) in copies.staying() {
+        for (unit, status) in copies.units_not_moving() {
             let is_unhealthy = match status.health {
                 Health::Starting(StartStage::Unchecked) => !status.is_withdrawn,
                 Health::Starting(StartStage::WarmingUp) | Health::Unhealthy | Health::Unknown => true,
@@ -108,5 +108,5 @@ pub(super) async fn launched_units<H>(
     context: &RebootdContext<H>,
 ) -> Result<BTreeSet<UnitName>, RebootError> {
     let copies = MachineCopies::read(&context.client, &context.id, |_| true).await?;
-    Ok(copies.staying().map(|(unit, _)| unit.clone()).collect())
+    Ok(copies.units_not_moving().map(|(unit, _)| unit.clone()).collect())
 }

@@ -51,7 +51,7 @@ impl MachineCopies {
     }
 
     /// Returns the started units that are not moving away.
-    pub(crate) fn staying(&self) -> impl Iterator<Item = (&UnitName, CopyStatus)> {
+    pub(crate) fn units_not_moving(&self) -> impl Iterator<Item = (&UnitName, CopyStatus)> {
         let staying = self.started.iter().filter(|(_, (assignment, _))| assignment.moved_to.is_none());
         staying.map(|(unit, (_, status))| (unit, *status))
     }

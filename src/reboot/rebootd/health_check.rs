@@ -78,7 +78,7 @@ impl<H: RebootHost> MachineHealthCheck<H> {
         let (client, id) = (&self.context.client, &self.context.id);
         let copies = MachineCopies::read(client, id, |_| true).await?;
         let has_reports = self.has_current_reports(&copies, reboot)?;
-        for (unit, status) in copies.staying() {
+        for (unit, status) in copies.units_not_moving() {
             let state = copies.snapshot.states.valid(&(unit.clone(), id.clone())).filter(|_| has_reports);
             let Some(state) = state else { return Ok(Some(format!("{unit} has not started yet"))) };
             match status.health {
@@ -95,7 +95,10 @@ impl<H: RebootHost> MachineHealthCheck<H> {
                 | Health::Down(DownCause::Failed | DownCause::Refused) => {}
             }
         }
-        for unit in reboot.interrupted_units.iter().filter(|unit| copies.staying().all(|(it, _)| it != *unit))
+        for unit in reboot
+            .interrupted_units
+            .iter()
+            .filter(|unit| copies.units_not_moving().all(|(it, _)| it != *unit))
         {
             let status = status_after_move(client, unit, id).await?;
             if let Some(status) = status.filter(|it| !it.health.is_serving() && it.health != Health::Finished)

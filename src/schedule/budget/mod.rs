@@ -113,7 +113,7 @@ pub fn budget_members(cluster: &ClusterState, name: &str, budget: &Budget) -> Bu
         }
         coverage.members.insert(unit.to_string());
         let availability = availability(cluster, unit);
-        if availability != Availability::Available && !is_resting(cluster, unit, &timer_services) {
+        if availability != Availability::Available && !is_idle_on_purpose(cluster, unit, &timer_services) {
             coverage.down.insert(unit.to_string());
             coverage
                 .unconfirmed
@@ -157,7 +157,8 @@ fn add_global_copies(
         cluster.global_assignments(unit).filter(|_| record.desired == DesiredUnitState::Launched);
     for (id, assignment) in assignments {
         let member = copy_member_name(unit, id);
-        if services::rests(record, cluster.copy(unit, id), assignment.conditions.as_deref()) {
+        if services::is_copy_idle_on_purpose(record, cluster.copy(unit, id), assignment.conditions.as_deref())
+        {
             continue;
         }
         let availability = copy_availability(cluster, unit, record, id);
@@ -219,7 +220,7 @@ pub fn may_be_serving(cluster: &ClusterState, unit: &UnitName) -> bool {
 }
 
 /// Returns whether a unit is idle on purpose: finished, a loaded job, stopped by a condition, or among `timer_services`.
-fn is_resting<'a>(
+fn is_idle_on_purpose<'a>(
     cluster: &ClusterState,
     unit: &UnitName,
     timer_services: &impl Deref<Target = BTreeSet<&'a UnitName>>,

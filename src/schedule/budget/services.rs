@@ -199,7 +199,11 @@ fn placed_copies(cluster: &ClusterState, unit: &UnitName, record: &UnitRecord) -
 }
 
 /// Returns whether a copy of a started unit is idle on purpose, as a standby is.
-pub(super) fn rests(record: &UnitRecord, status: CopyStatus, conditions: Option<&ConditionState>) -> bool {
+pub(super) fn is_copy_idle_on_purpose(
+    record: &UnitRecord,
+    status: CopyStatus,
+    conditions: Option<&ConditionState>,
+) -> bool {
     let has_run_while =
         record.options.conditions.as_ref().is_some_and(|options| !options.run_while.is_empty());
     // If a replica or a global copy waits for a key, the others would not start again either.
@@ -225,7 +229,7 @@ fn cluster_copy(
     let will_restart = status.lag.any() && !status.has_error && wait.is_none();
     let described = |role| (role, status.health.description());
     let (role, state) = match status.health {
-        _ if rests(record, status, conditions) => return None,
+        _ if is_copy_idle_on_purpose(record, status, conditions) => return None,
         _ if cluster.is_stopped_for_transfer(unit) => (OnItsWay, "is moving with its data"),
         _ if cluster.is_going_down(id) => (OnItsWay, REBOOTS),
         _ if conditions.is_some_and(|state| state.stopped) => {

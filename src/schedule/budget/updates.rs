@@ -16,7 +16,7 @@ use muster_model::withdrawal::PlannedStepKind;
 
 use super::gate::{PlannedStep, ServiceGate};
 use super::{
-    budget_members, is_resting, may_be_serving, newly_covered_machines, services_with_running_timer,
+    budget_members, is_idle_on_purpose, may_be_serving, newly_covered_machines, services_with_running_timer,
 };
 use crate::cluster::ClusterState;
 use crate::plan::PlacementAction;
@@ -309,8 +309,9 @@ fn can_release_slot(
     slot: &BudgetSlot,
     slot_age: Duration,
 ) -> bool {
-    let is_resting =
-        |unit: &UnitName| is_resting(cluster, unit, &LazyCell::new(|| services_with_running_timer(cluster)));
+    let is_idle_on_purpose = |unit: &UnitName| {
+        is_idle_on_purpose(cluster, unit, &LazyCell::new(|| services_with_running_timer(cluster)))
+    };
     match slot.cause {
         DisruptionCause::Reboot => cluster.reboot_lock_holders.as_ref().is_some_and(|locked| {
             slot.machine.as_ref().is_none_or(|id| !cluster.rebooting.contains(id) && !locked.contains(id))
@@ -326,7 +327,7 @@ fn can_release_slot(
             let Some(record) = cluster.units.get(&unit) else { return true };
             match cluster.running.get(&unit) {
                 Some(machines) => machines.len() == 1 && has_arrived(cluster, &unit),
-                None => record.desired != DesiredUnitState::Launched || is_resting(&unit),
+                None => record.desired != DesiredUnitState::Launched || is_idle_on_purpose(&unit),
             }
         }
         DisruptionCause::Stop => slot_age >= STOP_GRACE_PERIOD,
@@ -345,7 +346,7 @@ fn can_release_slot(
             machine.is_none_or(is_idle)
                 && wanted.is_none_or(|unit| {
                     cluster.copies.get(&unit).into_iter().flatten().any(|(_, it)| it.health.is_active())
-                        || is_resting(&unit)
+                        || is_idle_on_purpose(&unit)
                         // A preempted unit may never run again.
                         || cluster.placements.get(&unit).is_some_and(|it| it.machine.is_none() && it.preempted.is_some())
                 })

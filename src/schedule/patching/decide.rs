@@ -134,7 +134,7 @@ pub(crate) fn advance(
     }
     progress.excluded.extend(excluded);
     if let Some(request) = inputs.return_request.filter(|_| progress.stage == RolloutStage::Returning) {
-        judge_returns(progress, members, request, stage_age);
+        check_returned_units(progress, members, request, stage_age);
     } else if is_ready && progress.order.desired == DesiredRolloutState::Running {
         enter_next_stage(progress, members);
     }
@@ -156,7 +156,12 @@ fn may_retry_freeze(
     }
 }
 
-fn judge_returns(progress: &mut RolloutProgress, members: &Members, request: &ReturnRequest, age: Duration) {
+fn check_returned_units(
+    progress: &mut RolloutProgress,
+    members: &Members,
+    request: &ReturnRequest,
+    age: Duration,
+) {
     if let Some((unit, reason)) = &request.failed {
         stop(
             progress,

@@ -14,7 +14,7 @@ mod workstation;
 
 #[cfg(any(test, feature = "test-hooks"))]
 pub use facts::fuzz_probe_output;
-pub use preflight::Obstacle;
+pub use preflight::PreflightError;
 pub use shell::SshDestination;
 pub use workstation::{Workstation, remembered_machines};
 
@@ -54,7 +54,8 @@ pub struct RemoteRequest<'a> {
 #[derive(Debug, Default, Serialize)]
 pub struct RemoteOutcome {
     /// Reasons not to begin. If there are any, no machine was changed.
-    pub obstacles: Vec<Obstacle>,
+    #[serde(rename = "obstacles")]
+    pub preflight_errors: Vec<PreflightError>,
     pub machines: Vec<MachineOutcome>,
     /// The user whose certificate this computer has received.
     pub user: Option<String>,
@@ -79,9 +80,9 @@ pub fn set_up(request: &RemoteRequest, mut workstation: Workstation) -> Result<R
     }
     request.listen.iter().try_for_each(|address| crate::host::url_host(address).map(drop))?;
     let software = Software::select(request.package)?;
-    let Survey { machines, is_member, obstacles } = survey::survey(request, &workstation, &software);
-    if !obstacles.is_empty() {
-        return Ok(RemoteOutcome { obstacles, ..RemoteOutcome::default() });
+    let Survey { machines, is_member, preflight_errors } = survey::survey(request, &workstation, &software);
+    if !preflight_errors.is_empty() {
+        return Ok(RemoteOutcome { preflight_errors, ..RemoteOutcome::default() });
     }
     let named = machines.iter().zip(is_member).skip(machines.len() - request.destinations.len());
     let mut outcome = RemoteOutcome { machines: named.map(describe).collect(), ..RemoteOutcome::default() };
@@ -95,7 +96,7 @@ pub fn set_up(request: &RemoteRequest, mut workstation: Workstation) -> Result<R
     if outcome.machines.iter().any(|machine| Some(&machine.id) == own_id.as_ref()) {
         workstation.use_machine_settings();
     }
-    let steps = Steps { request, first: &machines[0] };
+    let steps = SetupSteps { request, first: &machines[0] };
     in_parallel(&machines, |machine| steps.install(machine, &software))
         .into_iter()
         .collect::<Result<(), _>>()?;
@@ -130,13 +131,13 @@ fn describe((machine, store_member): (&RemoteMachine, bool)) -> MachineOutcome {
 }
 
 /// The steps that change machines.
-struct Steps<'a> {
+struct SetupSteps<'a> {
     request: &'a RemoteRequest<'a>,
     /// The store member that admits the others.
     first: &'a RemoteMachine,
 }
 
-impl Steps<'_> {
+impl SetupSteps<'_> {
     fn run<T>(
         &self,
         machine: &RemoteMachine,

@@ -18,7 +18,7 @@ pub(super) const THIS_COMPUTER: &str = "this computer";
 
 /// A reason not to begin.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Obstacle {
+pub struct PreflightError {
     /// The machine's ssh destination, or "this computer".
     pub machine: String,
     pub text: String,
@@ -69,28 +69,29 @@ pub(super) fn store_members(machines: &[&Candidate], cluster: &TargetCluster) ->
     machines.iter().map(is_member).collect()
 }
 
-pub(super) fn find_obstacles(
+pub(super) fn find_preflight_errors(
     machines: &[&Candidate],
     cluster: &TargetCluster,
     software: &Software,
     wants_dns: bool,
-) -> Vec<Obstacle> {
-    let mut obstacles = Vec::new();
+) -> Vec<PreflightError> {
+    let mut preflight_errors = Vec::new();
     for ((position, machine), is_member) in machines.iter().enumerate().zip(store_members(machines, cluster))
     {
         let texts = [
-            system_obstacles(&machine.facts, cluster),
-            software_obstacles(&machine.facts, software, wants_dns),
-            network_obstacles(machine, is_member),
-            identity_obstacles(machine, &machines[..position], cluster),
+            check_system(&machine.facts, cluster),
+            check_software(&machine.facts, software, wants_dns),
+            check_network(machine, is_member),
+            check_identity(machine, &machines[..position], cluster),
         ];
-        obstacles
-            .extend(texts.concat().into_iter().map(|text| Obstacle { machine: machine.label.clone(), text }));
+        preflight_errors.extend(
+            texts.concat().into_iter().map(|text| PreflightError { machine: machine.label.clone(), text }),
+        );
     }
-    obstacles
+    preflight_errors
 }
 
-fn system_obstacles(facts: &MachineFacts, cluster: &TargetCluster) -> Vec<String> {
+fn check_system(facts: &MachineFacts, cluster: &TargetCluster) -> Vec<String> {
     let mut texts = Vec::new();
     match facts.systemd_version {
         None => texts.push("it was not booted with systemd".into()),
@@ -100,7 +101,7 @@ fn system_obstacles(facts: &MachineFacts, cluster: &TargetCluster) -> Vec<String
         Some(_) if !facts.has_dbus => texts.push("D-Bus is not running; install and start dbus".into()),
         Some(_) => {}
     }
-    texts.extend(clock_obstacle(facts.clock_offset_seconds - cluster.clock_offset_seconds));
+    texts.extend(check_clock(facts.clock_offset_seconds - cluster.clock_offset_seconds));
     if facts.is_enrolled() && !facts.trusts_any(&cluster.authorities) {
         texts.push("it belongs to another cluster; to take it out, run `muster leave` there".into());
     } else if facts.are_daemons_running && !facts.is_enrolled() {
@@ -116,7 +117,7 @@ fn system_obstacles(facts: &MachineFacts, cluster: &TargetCluster) -> Vec<String
 }
 
 /// Checks a clock that is `seconds` ahead of the first machine's. Certificates would not be valid on both.
-pub(super) fn clock_obstacle(seconds: i64) -> Option<String> {
+pub(super) fn check_clock(seconds: i64) -> Option<String> {
     let (distance, limit) = (seconds.unsigned_abs(), MAX_JOIN_CLOCK_SKEW.as_secs());
     let direction = if seconds > 0 { "ahead of" } else { "behind" };
     (distance > limit).then(|| {
@@ -124,7 +125,7 @@ pub(super) fn clock_obstacle(seconds: i64) -> Option<String> {
     })
 }
 
-fn software_obstacles(facts: &MachineFacts, software: &Software, wants_dns: bool) -> Vec<String> {
+fn check_software(facts: &MachineFacts, software: &Software, wants_dns: bool) -> Vec<String> {
     let mut texts = Vec::new();
     if let Some(version) = &facts.muster_version {
         if wants_dns && !facts.has_dns_flag {
@@ -152,7 +153,7 @@ fn software_obstacles(facts: &MachineFacts, software: &Software, wants_dns: bool
     texts
 }
 
-fn network_obstacles(machine: &Candidate, is_member: bool) -> Vec<String> {
+fn check_network(machine: &Candidate, is_member: bool) -> Vec<String> {
     let Candidate { facts, host, .. } = machine;
     // Muster's own services may be listening already.
     if facts.is_enrolled() && (host.is_some() || facts.are_daemons_running) {
@@ -175,7 +176,7 @@ fn network_obstacles(machine: &Candidate, is_member: bool) -> Vec<String> {
     texts
 }
 
-fn identity_obstacles(machine: &Candidate, earlier: &[&Candidate], cluster: &TargetCluster) -> Vec<String> {
+fn check_identity(machine: &Candidate, earlier: &[&Candidate], cluster: &TargetCluster) -> Vec<String> {
     const NEW_ID_ADVICE: &str = "on a clone, empty /etc/machine-id and reboot";
     let MachineFacts { hostname, machine_id, .. } = &machine.facts;
     let mut texts = Vec::new();
@@ -253,17 +254,17 @@ mod tests {
         TargetCluster { authorities: vec![OURS], machines: vec![machine], members, clock_offset_seconds: 0 }
     }
 
-    /// Returns the obstacles of the second of two machines after `change`.
-    fn obstacles(change: impl Fn(&mut Candidate)) -> Vec<String> {
+    /// Returns the preflight errors of the second of two machines after `change`.
+    fn preflight_errors(change: impl Fn(&mut Candidate)) -> Vec<String> {
         let mut second = bare(2);
         change(&mut second);
-        let found = find_obstacles(&[&bare(1), &second], &cluster(), &BINARY, true);
-        assert!(found.iter().all(|obstacle| obstacle.machine == "root@m2"), "{found:?}");
-        found.into_iter().map(|obstacle| obstacle.text).collect()
+        let found = find_preflight_errors(&[&bare(1), &second], &cluster(), &BINARY, true);
+        assert!(found.iter().all(|preflight_error| preflight_error.machine == "root@m2"), "{found:?}");
+        found.into_iter().map(|preflight_error| preflight_error.text).collect()
     }
 
     #[test]
-    fn each_fault_is_one_obstacle_and_all_are_reported_at_once() {
+    fn each_fault_is_one_error_and_all_are_reported_at_once() {
         type Fault = fn(&mut Candidate);
         let independent: [(Fault, &str); 10] = [
             (|it| it.facts.systemd_version = Some(247), "systemd 247"),
@@ -291,18 +292,18 @@ mod tests {
             (|it| it.host = Some("127.0.0.1".into()), "cannot reach 127.0.0.1"),
             (|it| (it.facts, it.host) = (bare(1).facts, bare(1).host), "same machine as root@m1"),
         ];
-        assert_eq!(obstacles(|_| {}), [""; 0]);
+        assert_eq!(preflight_errors(|_| {}), [""; 0]);
         for (fault, words) in independent.iter().chain(&others) {
-            let found = obstacles(fault);
+            let found = preflight_errors(fault);
             assert!(found.len() == 1 && found[0].contains(words), "{words}: {found:?}");
         }
-        let all = obstacles(|machine| independent.iter().for_each(|(fault, _)| fault(machine)));
+        let all = preflight_errors(|machine| independent.iter().for_each(|(fault, _)| fault(machine)));
         assert_eq!(all.len(), independent.len(), "{all:?}");
     }
 
     #[test]
-    fn an_installed_muster_and_its_ports_are_no_obstacle() {
-        let found = obstacles(|machine| {
+    fn an_installed_muster_and_its_ports_are_no_preflight_error() {
+        let found = preflight_errors(|machine| {
             let facts = &mut machine.facts;
             (facts.muster_version, facts.has_dns_flag) = (Some("0.4.0".into()), true);
             (facts.architecture, facts.glibc) = ("riscv64".into(), None);
@@ -316,7 +317,10 @@ mod tests {
         let mut machines = [bare(1), bare(2), bare(3)];
         machines[2].facts.listening_ports = [CLIENT_PORT].into();
         assert_eq!(store_members(&machines.each_ref(), &cluster()), [true, true, false]);
-        assert_eq!(find_obstacles(&machines.each_ref(), &cluster(), &BINARY, false), []);
-        assert_eq!(find_obstacles(&machines.each_ref(), &TargetCluster::default(), &BINARY, false).len(), 1);
+        assert_eq!(find_preflight_errors(&machines.each_ref(), &cluster(), &BINARY, false), []);
+        assert_eq!(
+            find_preflight_errors(&machines.each_ref(), &TargetCluster::default(), &BINARY, false).len(),
+            1
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! Inspects all machines and collects every obstacle. Changes nothing.
+//! Inspects all machines and collects every preflight error. Changes nothing.
 
 use std::net::{TcpStream, ToSocketAddrs};
 use std::path::Path;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use muster_enrollment::{CLIENT_PORT, PEER_PORT};
 
 use super::machine::{CONNECT_TIMEOUT_SECONDS, RemoteMachine};
-use super::preflight::{self, Candidate, Obstacle, THIS_COMPUTER, TargetCluster};
+use super::preflight::{self, Candidate, PreflightError, THIS_COMPUTER, TargetCluster};
 use super::shell::SshDestination;
 use super::software::Software;
 use super::workstation::Workstation;
@@ -15,26 +15,26 @@ use super::{RemoteGoal, RemoteRequest, in_parallel};
 use crate::{SetupError, failed};
 
 pub(super) struct Survey {
-    /// The machines that have answered. Without obstacles, the first is the store member that admits the others.
+    /// The machines that have answered. Without preflight errors, the first is the store member that admits the others.
     pub machines: Vec<RemoteMachine>,
     /// Whether each of the machines is or becomes a store member.
     pub is_member: Vec<bool>,
-    pub obstacles: Vec<Obstacle>,
+    pub preflight_errors: Vec<PreflightError>,
 }
 
-fn obstacle(machine: &impl ToString, text: impl ToString) -> Obstacle {
-    Obstacle { machine: machine.to_string(), text: text.to_string() }
+fn preflight_error(machine: &impl ToString, text: impl ToString) -> PreflightError {
+    PreflightError { machine: machine.to_string(), text: text.to_string() }
 }
 
 pub(super) fn survey(request: &RemoteRequest, workstation: &Workstation, software: &Software) -> Survey {
-    let (mut machines, mut obstacles) = (Vec::new(), Vec::new());
+    let (mut machines, mut preflight_errors) = (Vec::new(), Vec::new());
     if let RemoteGoal::Add { via } = &request.goal {
         match find_member(via.as_ref(), workstation, request) {
             Ok(member) => machines.push(member),
-            Err(error) => obstacles.push(obstacle(&THIS_COMPUTER, error)),
+            Err(error) => preflight_errors.push(preflight_error(&THIS_COMPUTER, error)),
         }
     }
-    let mut has_first = obstacles.is_empty();
+    let mut has_first = preflight_errors.is_empty();
     // One at a time, because ssh may ask for a password or about a host key.
     for (position, destination) in request.destinations.iter().enumerate() {
         (request.progress)(&format!("{destination}: checking"));
@@ -48,7 +48,7 @@ pub(super) fn survey(request: &RemoteRequest, workstation: &Workstation, softwar
             Ok(machine) => machines.push(machine),
             Err(error) => {
                 has_first &= !machines.is_empty();
-                obstacles.push(obstacle(destination, error));
+                preflight_errors.push(preflight_error(destination, error));
             }
         }
     }
@@ -56,7 +56,8 @@ pub(super) fn survey(request: &RemoteRequest, workstation: &Workstation, softwar
     let mut cluster = TargetCluster::default();
     if let Some(first) = machines.first() {
         cluster = first.cluster().unwrap_or_else(|error| {
-            obstacles.push(obstacle(&first.candidate.label, format!("cannot read its cluster: {error}")));
+            preflight_errors
+                .push(preflight_error(&first.candidate.label, format!("cannot read its cluster: {error}")));
             TargetCluster {
                 authorities: first.candidate.facts.authorities.clone(),
                 ..TargetCluster::default()
@@ -64,17 +65,22 @@ pub(super) fn survey(request: &RemoteRequest, workstation: &Workstation, softwar
         });
     }
     if has_first && request.goal == RemoteGoal::Init {
-        obstacles.extend(access_obstacles(&candidates, workstation));
+        preflight_errors.extend(check_access(&candidates, workstation));
     }
-    obstacles.extend(preflight::find_obstacles(&candidates, &cluster, software, request.wants_dns));
+    preflight_errors.extend(preflight::find_preflight_errors(
+        &candidates,
+        &cluster,
+        software,
+        request.wants_dns,
+    ));
     let is_member = preflight::store_members(&candidates, &cluster);
     let members = member_hosts(&cluster, &candidates, &is_member);
     let pairs = Vec::from_iter(machines.iter().zip(is_member.iter().copied()));
-    obstacles.extend(
+    preflight_errors.extend(
         in_parallel(&pairs, |(machine, is_member)| try_machine(machine, *is_member, &members, software))
             .concat(),
     );
-    if obstacles.is_empty()
+    if preflight_errors.is_empty()
         && request.goal == RemoteGoal::Init
         && !in_parallel(&members, |host| is_reachable(host)).contains(&true)
     {
@@ -83,10 +89,10 @@ pub(super) fn survey(request: &RemoteRequest, workstation: &Workstation, softwar
             members.join(", ")
         ));
     }
-    obstacles.sort_by_key(|it| {
+    preflight_errors.sort_by_key(|it| {
         request.destinations.iter().position(|destination| destination.to_string() == it.machine)
     });
-    Survey { machines, is_member, obstacles }
+    Survey { machines, is_member, preflight_errors }
 }
 
 /// Returns the hosts of the running and the future store members.
@@ -146,12 +152,12 @@ fn find_member(
 }
 
 /// Checks that `muster init` continues this computer's own cluster, or only fetches access to an existing one.
-fn access_obstacles(machines: &[&Candidate], workstation: &Workstation) -> Vec<Obstacle> {
+fn check_access(machines: &[&Candidate], workstation: &Workstation) -> Vec<PreflightError> {
     let Candidate { label, facts, .. } = machines[0];
     let has_begun = workstation.machines().first().is_some_and(|(id, _)| *id == facts.machine_id);
     let adds_machines = machines.iter().any(|machine| !machine.facts.trusts_any(&facts.authorities));
     let found = match &workstation.authorities {
-        Some(ours) if !facts.trusts_any(ours) => Some(obstacle(
+        Some(ours) if !facts.trusts_any(ours) => Some(preflight_error(
             &THIS_COMPUTER,
             format!(
                 "it is set up for a cluster that {label} is not in (see `muster config show client`). To extend that \
@@ -159,9 +165,9 @@ fn access_obstacles(machines: &[&Candidate], workstation: &Workstation) -> Vec<O
             ),
         )),
         _ if facts.are_daemons_running && !facts.is_store_member => {
-            Some(obstacle(label, "it is no store member; name one first"))
+            Some(preflight_error(label, "it is no store member; name one first"))
         }
-        None if facts.is_enrolled() && !has_begun && adds_machines => Some(obstacle(
+        None if facts.is_enrolled() && !has_begun && adds_machines => Some(preflight_error(
             label,
             format!(
                 "it belongs to another cluster. To extend that one, run `muster init {label}`, then `muster machine add`"
@@ -170,36 +176,36 @@ fn access_obstacles(machines: &[&Candidate], workstation: &Workstation) -> Vec<O
         _ => None,
     };
     let clock =
-        preflight::clock_obstacle(-facts.clock_offset_seconds).map(|text| obstacle(&THIS_COMPUTER, text));
+        preflight::check_clock(-facts.clock_offset_seconds).map(|text| preflight_error(&THIS_COMPUTER, text));
     found.into_iter().chain(clock).collect()
 }
 
-/// Returns the obstacles that only an attempt shows: a package that does not fit, and ports of `members` that are blocked.
+/// Returns the preflight errors that only an attempt shows: a package that does not fit, and ports of `members` that are blocked.
 fn try_machine(
     machine: &RemoteMachine,
     is_member: bool,
     members: &[String],
     software: &Software,
-) -> Vec<Obstacle> {
+) -> Vec<PreflightError> {
     let Candidate { label, facts, host } = &machine.candidate;
-    let mut obstacles = Vec::new();
+    let mut preflight_errors = Vec::new();
     if facts.muster_version.is_none()
         && let Err(error) = software.try_package(&machine.shell)
     {
-        obstacles.push(obstacle(label, format!("it refuses the package: {error}")));
+        preflight_errors.push(preflight_error(label, format!("it refuses the package: {error}")));
     }
     let ports: &[u16] = if is_member { &[CLIENT_PORT, PEER_PORT] } else { &[CLIENT_PORT] };
     let others = members.iter().filter(|member| Some(*member) != host.as_ref());
     let targets = Vec::from_iter(others.flat_map(|member| ports.iter().map(|port| (member.clone(), *port))));
     match machine.blocked_addresses(&targets) {
         Ok(blocked) if blocked.is_empty() => {}
-        Ok(blocked) => obstacles.push(obstacle(
+        Ok(blocked) => preflight_errors.push(preflight_error(
             label,
             format!("it cannot reach {}; check firewalls and routes", blocked.join(", ")),
         )),
-        Err(error) => obstacles.push(obstacle(label, error)),
+        Err(error) => preflight_errors.push(preflight_error(label, error)),
     }
-    obstacles
+    preflight_errors
 }
 
 /// Returns whether this computer's packets reach the client port of `host`, whether or not anything listens there.

@@ -202,7 +202,7 @@ impl JournalParts {
 
     /// Returns how far back the journal will reach at its present rate, if its size limit makes that less than its age
     /// limit. Returns `None` while it is too young to tell.
-    pub(crate) fn short_reach(&self, now: i64) -> Option<JournalReach> {
+    pub(crate) fn reach_if_limited_by_size(&self, now: i64) -> Option<JournalReach> {
         let begins_at = self.closed.first().map_or(&self.newest, |(part, _)| part).begins_at?;
         let span = Duration::from_millis(now.saturating_sub(begins_at).max(0).cast_unsigned());
         let bytes = self.closed.iter().map(|(_, size)| size).sum::<u64>() + self.newest_bytes;

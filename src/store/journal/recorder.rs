@@ -145,9 +145,9 @@ pub(crate) struct JournalRecorder {
 }
 
 /// See [`JournalRecorder::follow`].
-pub(crate) struct Following<'a>(&'a JournalRecorder);
+pub(crate) struct FollowGuard<'a>(&'a JournalRecorder);
 
-impl Drop for Following<'_> {
+impl Drop for FollowGuard<'_> {
     fn drop(&mut self) {
         // Skip a poisoned lock: panicking during an unwind would abort the process.
         if let Ok(mut queue) = self.0.queue.lock() {
@@ -233,13 +233,13 @@ impl JournalRecorder {
     }
 
     /// Has new entries written promptly until the guard is dropped.
-    pub(crate) fn follow(&self) -> Following<'_> {
+    pub(crate) fn follow(&self) -> FollowGuard<'_> {
         let mut queue = self.queue();
         queue.followers += 1;
         if !queue.input.entries.is_empty() {
             self.schedule_write(&mut queue, TIMELINE_EVENT_WRITE_DELAY);
         }
-        Following(self)
+        FollowGuard(self)
     }
 
     fn queue_non_key_entry(&self, index: Option<u64>, body: QueuedEntryBody) {

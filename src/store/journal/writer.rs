@@ -239,7 +239,7 @@ impl JournalWriter {
             last_entry_with_topic: self.last_entry_with_topic,
             complete_after,
             last_erasure: self.last_erasure,
-            short_reach: parts.short_reach(now),
+            short_reach: parts.reach_if_limited_by_size(now),
         })
     }
 }

@@ -131,7 +131,7 @@ impl DbusServiceManager {
                 // The first restart can also be faster than a query.
                 self.last_exits.follow(&status.name);
             } else {
-                status.was_stopped = self.last_exits.conclude(&status.name);
+                status.was_stopped = self.last_exits.was_stopped_or_forget(&status.name);
             }
             (status.result, status.restarts) = (result, restarts);
         }

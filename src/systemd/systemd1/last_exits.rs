@@ -35,7 +35,7 @@ impl LastExits {
     }
 
     /// Returns whether something stopped a service that has ended. Otherwise forgets the service.
-    pub(crate) fn conclude(&self, unit: &UnitName) -> bool {
+    pub(crate) fn was_stopped_or_forget(&self, unit: &UnitName) -> bool {
         let mut exits = self.lock();
         let was_stopped = exits.remove(unit).is_some_and(|exit| exit.was_stopped);
         if was_stopped {

@@ -17,7 +17,9 @@ use rustix::io::Errno;
 
 use muster_model::homes::transfer::with_order_id;
 
-use super::checksum::{ASIDE_PREFIX, LOST_AND_FOUND, STAGING_PREFIX, is_data, is_staging, tree_checksum};
+use super::checksum::{
+    LOST_AND_FOUND, OLD_DATA_DIR_PREFIX, STAGING_PREFIX, is_data, is_staging, tree_checksum,
+};
 use crate::mounts::Mounts;
 
 /// ACLs and file capabilities are extended attributes too.
@@ -72,7 +74,7 @@ pub(super) fn export(directory: &Path, mut output: File) -> io::Result<()> {
     let mut command = tar(directory, &CREATE_OPTIONS);
     command.args(["--anchored", &format!("--exclude=./{LOST_AND_FOUND}")]);
     command.args(
-        [STAGING_PREFIX, ASIDE_PREFIX]
+        [STAGING_PREFIX, OLD_DATA_DIR_PREFIX]
             .map(|prefix| format!("--exclude=./{prefix}{}", "[0-9a-fA-F]".repeat(8))),
     );
     let mounts = Mounts::of(directory)?;
@@ -111,7 +113,7 @@ fn copy_until_trailer(mut input: impl Read, mut output: impl Write) -> io::Resul
 /// Returns the directory that takes the displaced data of `destination`, without the order's id. It lies beside the destination
 /// if a rename can get there.
 pub(super) fn aside_prefix(destination: &Path, mounts: &Mounts) -> String {
-    format!("{}{}{ASIDE_PREFIX}", destination.display(), if mounts.is_root { "/" } else { "" })
+    format!("{}{}{OLD_DATA_DIR_PREFIX}", destination.display(), if mounts.is_root { "/" } else { "" })
 }
 
 /// Returns the entries that hold the data of `directory`, relative to it. Moving them leaves every mount point in its place.
@@ -144,14 +146,14 @@ fn remove_acls(directory: &File) -> io::Result<()> {
 }
 
 /// The directory in which a copy is assembled. It lies inside the destination, which may be a mount point.
-pub(super) struct Staging {
+pub(super) struct StagingDirectory {
     destination: PathBuf,
     path: PathBuf,
     /// All access goes through this handle, because the destination's owner could put a link in the directory's place.
     handle: File,
 }
 
-impl Staging {
+impl StagingDirectory {
     /// Also deletes what interrupted copies have left.
     pub(super) fn create(destination: &Path, id: u32) -> io::Result<Self> {
         for entry in fs::read_dir(destination)? {

@@ -19,7 +19,7 @@ fn exported(root: &Path) -> Vec<u8> {
 }
 
 fn import_error(root: &Path, stream: &[u8]) -> String {
-    Staging::create(&root.join("to"), 1).unwrap().import(stream).unwrap_err().to_string()
+    StagingDirectory::create(&root.join("to"), 1).unwrap().import(stream).unwrap_err().to_string()
 }
 
 #[test]
@@ -33,9 +33,9 @@ fn a_copy_sets_the_old_data_aside_and_keeps_all_metadata() {
     let (root, to) = (root.path(), root.path().join("to"));
     let stream = exported(root);
     assert!(stream.len() < 1 << 20, "the holes are in the archive");
-    Staging::create(&to, 7).unwrap().import(&stream[..]).unwrap();
+    StagingDirectory::create(&to, 7).unwrap().import(&stream[..]).unwrap();
     assert!(to.join("old").exists());
-    Staging::open(&to, 7).unwrap().install(7).unwrap();
+    StagingDirectory::open(&to, 7).unwrap().install(7).unwrap();
     assert_eq!(sh(root, "ls to.muster-old-00000007"), "old\nstale\n");
     let list = "find . -path ./lost+found -prune -o -printf '%p %M %U:%G %T@ %l' ! -type d -printf ' %n %s' -printf '\\n' \
                 -o -printf '\\n' | sort";

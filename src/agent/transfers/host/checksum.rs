@@ -16,7 +16,7 @@ use crate::mounts::Mounts;
 /// Start of the name of a directory in which a copy is assembled. Eight hexadecimal digits follow.
 pub(super) const STAGING_PREFIX: &str = ".muster-move-";
 /// Name prefix of a directory that holds the data which a copy has displaced.
-pub(super) const ASIDE_PREFIX: &str = ".muster-old-";
+pub(super) const OLD_DATA_DIR_PREFIX: &str = ".muster-old-";
 /// Belongs to the file system, if the data has one of its own.
 pub(super) const LOST_AND_FOUND: &str = "lost+found";
 
@@ -25,7 +25,7 @@ const MAX_NAMED_LINKS: usize = 5;
 
 /// Returns whether an entry at the top of a volume or state directory is part of its data.
 pub(super) fn is_data(name: &OsStr) -> bool {
-    name != LOST_AND_FOUND && !is_staging(name) && !has_order_id(name, ASIDE_PREFIX)
+    name != LOST_AND_FOUND && !is_staging(name) && !has_order_id(name, OLD_DATA_DIR_PREFIX)
 }
 
 pub(super) fn is_staging(name: &OsStr) -> bool {
@@ -72,7 +72,11 @@ fn walk(
 
 /// Returns the disk space that the data takes, as du(1) does, and its
 /// [`outward_links`](muster_model::homes::transfer::DataUsage::outward_links). `alias` is the path by which units reach `root`.
-pub(super) fn examine(root: &Path, alias: &Path, mounts: &Mounts) -> io::Result<(u64, (Vec<String>, u64))> {
+pub(super) fn measure_size_and_links(
+    root: &Path,
+    alias: &Path,
+    mounts: &Mounts,
+) -> io::Result<(u64, (Vec<String>, u64))> {
     let (mut total, mut links, mut link_count) = (0, Vec::new(), 0);
     walk(root, mounts, |path, metadata| {
         let target = metadata.is_symlink().then(|| fs::read_link(path).ok()).flatten();

@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 use muster_model::homes::transfer::{DataUsage, UnitSurvey};
 use muster_model::options::local_data::{DataLocation, is_persistent};
 
-use super::archive::{self, Staging, aside_prefix, has_gnu_tar, movable_entries};
-use super::checksum::examine;
+use super::archive::{self, StagingDirectory, aside_prefix, has_gnu_tar, movable_entries};
+use super::checksum::measure_size_and_links;
 use super::needs::UnitNeeds;
 use crate::mounts::Mounts;
 
@@ -81,7 +81,7 @@ struct MountInfo {
 }
 
 /// What a location is on this machine.
-enum Place {
+enum ResolvedLocation {
     Missing,
     External,
     /// The second field has podman's options for the owner of a volume.
@@ -105,10 +105,11 @@ impl DiskRequest {
             Self::Import { location, id, force, is_private, owner } => at(location, || {
                 create(location, *is_private, owner.as_deref())?;
                 let input = File::from(io::stdin().as_fd().try_clone_to_owned()?);
-                Staging::create(&destination(location, *force)?, *id)?.import(input)
+                StagingDirectory::create(&destination(location, *force)?, *id)?.import(input)
             }),
             Self::Install { locations, id, force } => {
-                let open = |location| at(location, || Staging::open(&destination(location, *force)?, *id));
+                let open =
+                    |location| at(location, || StagingDirectory::open(&destination(location, *force)?, *id));
                 let copies = locations.iter().map(open).collect::<Result<Vec<_>, _>>()?;
                 locations
                     .iter()
@@ -116,7 +117,7 @@ impl DiskRequest {
                     .try_for_each(|(location, copy)| at(location, || copy.install(*id)))
             }
             Self::Discard { locations, id } => locations.iter().try_for_each(|location| {
-                at(location, || match directory(location).and_then(|it| Staging::open(&it, *id)) {
+                at(location, || match directory(location).and_then(|it| StagingDirectory::open(&it, *id)) {
                     Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
                     staging => staging?.remove(),
                 })
@@ -147,17 +148,17 @@ fn podman(arguments: &[&str]) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).trim().into())
 }
 
-fn find(location: &DataLocation) -> io::Result<Place> {
+fn find(location: &DataLocation) -> io::Result<ResolvedLocation> {
     let DataLocation::Volume(name) = location else {
         // With `DynamicUser=`, the directory is a link into `/var/lib/private`.
         return match fs::canonicalize(location.to_string()) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Place::Missing),
-            path => Ok(Place::Directory(path?, None)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(ResolvedLocation::Missing),
+            path => Ok(ResolvedLocation::Directory(path?, None)),
         };
     };
     // `inspect` alone would also accept the name as a prefix of another volume's.
     if !podman(&["volume", "ls", "--quiet"])?.lines().any(|it| it == name) {
-        return Ok(Place::Missing);
+        return Ok(ResolvedLocation::Missing);
     }
     let [info]: [VolumeInfo; 1] = serde_json::from_str(&podman(&["volume", "inspect", name])?)?;
     let is_external = info.driver != "local" || info.options.get("device").is_some();
@@ -167,17 +168,17 @@ fn find(location: &DataLocation) -> io::Result<Place> {
     let owner = Some(Vec::from_iter(["UID", "GID"].into_iter().filter_map(id)).join(","))
         .filter(|owner| !owner.is_empty());
     Ok(if is_external {
-        Place::External
+        ResolvedLocation::External
     } else {
-        Place::Directory(fs::canonicalize(info.mountpoint)?, owner)
+        ResolvedLocation::Directory(fs::canonicalize(info.mountpoint)?, owner)
     })
 }
 
 fn directory(location: &DataLocation) -> io::Result<PathBuf> {
     match find(location)? {
-        Place::Directory(path, _) => Ok(path),
-        Place::Missing => Err(io::ErrorKind::NotFound.into()),
-        Place::External => {
+        ResolvedLocation::Directory(path, _) => Ok(path),
+        ResolvedLocation::Missing => Err(io::ErrorKind::NotFound.into()),
+        ResolvedLocation::External => {
             Err(io::Error::other("podman mounts this volume from a device or through a plugin"))
         }
     }
@@ -187,12 +188,14 @@ fn directory(location: &DataLocation) -> io::Result<PathBuf> {
 fn create(location: &DataLocation, is_private: bool, owner: Option<&str>) -> io::Result<()> {
     let option = owner.map(|owner| format!("--opt=o={owner}"));
     match (find(location)?, location) {
-        (Place::Missing, DataLocation::Volume(name)) => podman(&Vec::from_iter(
+        (ResolvedLocation::Missing, DataLocation::Volume(name)) => podman(&Vec::from_iter(
             ["volume", "create"].into_iter().chain(option.as_deref()).chain([name.as_str()]),
         ))
         .map(drop),
-        (Place::Missing, DataLocation::StateDirectory(name)) if is_private => create_private_directory(name),
-        (Place::Missing, _) => fs::create_dir_all(location.to_string()),
+        (ResolvedLocation::Missing, DataLocation::StateDirectory(name)) if is_private => {
+            create_private_directory(name)
+        }
+        (ResolvedLocation::Missing, _) => fs::create_dir_all(location.to_string()),
         _ => Ok(()),
     }
 }
@@ -267,17 +270,18 @@ fn measure(location: &DataLocation) -> io::Result<DataUsage> {
         && fs::read_link(location.to_string()).is_ok_and(|target| !is_private_link(&target));
     let mut usage = DataUsage { exists: true, is_link, ..DataUsage::default() };
     let path = match (find(location)?, location) {
-        (Place::External, _) => return Ok(DataUsage { is_external: true, ..usage }),
-        (Place::Directory(path, owner), _) => {
+        (ResolvedLocation::External, _) => return Ok(DataUsage { is_external: true, ..usage }),
+        (ResolvedLocation::Directory(path, owner), _) => {
             let mounts = Mounts::of(&path)?;
-            (usage.bytes, usage.outward_links) = examine(&path, Path::new(&location.to_string()), &mounts)?;
+            (usage.bytes, usage.outward_links) =
+                measure_size_and_links(&path, Path::new(&location.to_string()), &mounts)?;
             usage.has_data = !movable_entries(&path, &mounts)?.is_empty();
             usage.mounts = mounts.below.iter().map(|point| point.display().to_string()).collect();
             (usage.aside_prefix, usage.owner) = (Some(aside_prefix(&path, &mounts)), owner);
             usage.is_private = path.starts_with(PRIVATE_DIRECTORY);
             path
         }
-        (Place::Missing, location) => {
+        (ResolvedLocation::Missing, location) => {
             usage.exists = false;
             match location {
                 DataLocation::Volume(_) => podman(&["info", "--format", "{{.Store.VolumePath}}"])?.into(),

@@ -78,16 +78,18 @@ impl RemoteArgs {
         let outcome = remote::set_up(&request, workstation)?;
         if context.output == Format::Json {
             jsonln!(serde_json::to_string_pretty(&outcome)?);
-        } else if outcome.obstacles.is_empty() {
+        } else if outcome.preflight_errors.is_empty() {
             self.print_outcome(&outcome, &request.goal)?;
         }
-        let obstacles =
-            outcome.obstacles.iter().map(|obstacle| format!("\n  {}: {}", obstacle.machine, obstacle.text));
-        match outcome.obstacles.len() {
+        let preflight_errors = outcome
+            .preflight_errors
+            .iter()
+            .map(|preflight_error| format!("\n  {}: {}", preflight_error.machine, preflight_error.text));
+        match outcome.preflight_errors.len() {
             0 => Ok(()),
             _ => Err(Failure::new(format!(
                 "nothing was changed, because of these obstacles:{}",
-                String::from_iter(obstacles)
+                String::from_iter(preflight_errors)
             ))),
         }
     }

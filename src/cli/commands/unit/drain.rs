@@ -47,7 +47,7 @@ pub(crate) async fn drain(
     let units = units.ok_or_else(|| Failure::new("timed out waiting for the store"))?;
     // The status of each unit that has not arrived; `None` while it is not placed elsewhere.
     let mut open: BTreeMap<UnitName, Option<String>> = units.into_iter().map(|unit| (unit, None)).collect();
-    let mut many = ManyReplicas::among(open.keys(), say::shows_progress());
+    let mut many = ManyReplicas::for_units(open.keys(), say::shows_progress());
     if !open.is_empty() {
         errln!("waiting for units to move to other machines: {}", many.list(open.keys()));
     }

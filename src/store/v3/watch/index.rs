@@ -138,7 +138,7 @@ impl RangeIndex {
     }
 
     /// Returns the smallest range that covers all others, or `None` if there are none.
-    pub(crate) fn hull(&self) -> Option<WatchedRange> {
+    pub(crate) fn covering_range(&self) -> Option<WatchedRange> {
         let root = self.0.as_deref()?;
         let first = std::iter::successors(Some(root), |node| node.left.0.as_deref()).last()?;
         let end = match &root.max_end {
@@ -282,7 +282,7 @@ mod tests {
             let scanned = kept.iter().filter(|(_, range)| keys.iter().any(|key| range.contains(key))).map(|(id, _)| *id);
             prop_assert_eq!(found, scanned.collect::<Vec<_>>());
             for (id, range) in &kept {
-                let hull = index.hull().unwrap();
+                let hull = index.covering_range().unwrap();
                 prop_assert!(keys.iter().all(|key| hull.contains(key) || !range.contains(key)));
                 prop_assert_eq!(sorted.span(range).len(), keys.iter().filter(|key| range.contains(key)).count());
                 index.remove(range, *id);

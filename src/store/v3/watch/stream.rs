@@ -220,8 +220,10 @@ impl WatchStream<'_> {
     /// Sends events from the history to all watches, or to a single watch if `only` is set. Cancels any watch that
     /// needs a compacted revision.
     async fn send_history(&mut self, mut replay: ReplayCursor, only: Option<i64>) -> Result<(), V3Error> {
-        let range =
-            only.map_or_else(|| self.subscription.index().hull(), |id| self.subscription.range(id).cloned());
+        let range = only.map_or_else(
+            || self.subscription.index().covering_range(),
+            |id| self.subscription.range(id).cloned(),
+        );
         let Some(range) = &range else { return Ok(()) };
         let range = KeyRange::new(&range.start, &range.end);
         while !replay.is_finished() && only.is_none_or(|id| self.watchers.contains_key(&id)) {

@@ -22,12 +22,12 @@ use crate::terminal::this_machine;
 
 /// Time for which a process must go on after its first passing check. Another program that holds the unit's port can
 /// pass that check too, while the unit is about to fail.
-const SETTLE_TIME: Duration = Duration::from_secs(3);
+const MIN_HEALTHY_TIME: Duration = Duration::from_secs(3);
 
 /// Number of failed copies whose last lines are shown.
 const MAX_LOG_EXCERPTS: usize = 3;
 
-type JudgedCopies = Vec<((UnitName, MachineId), Readiness)>;
+type ReadinessByCopy = Vec<((UnitName, MachineId), Readiness)>;
 
 /// Returns the changed units that have `HealthCheck=`. An update in steps has waited for the checks already.
 pub(super) fn checked_units(plan: &ApplyPlan, folder: &UnitFolder) -> Vec<UnitName> {
@@ -67,12 +67,12 @@ pub(super) async fn wait_for_first_checks(
     }
     let (mut live, mut lines) = (LiveClusterView::with_directories(client, ALL_RECORDS), StatusLines::new());
     let deadline = Instant::now() + wait_args.wait.unwrap_or(DEFAULT_TIMEOUT);
-    let (mut copies, mut changed_at) = (JudgedCopies::new(), Instant::now());
+    let (mut copies, mut changed_at) = (ReadinessByCopy::new(), Instant::now());
     let view = loop {
         let (view, now) = (live.view(), Instant::now());
         let mut wake = Some(deadline).filter(|deadline| *deadline > now);
         if let Some(view) = view {
-            let judged: JudgedCopies =
+            let judged: ReadinessByCopy =
                 units.iter().flat_map(|unit| new_copies(before, &view, unit)).collect();
             if judged != copies {
                 (copies, changed_at) = (judged, now);
@@ -83,9 +83,9 @@ pub(super) async fn wait_for_first_checks(
             let may_overrun = wait_args.wait.is_none() && any(|copy| matches!(copy, Readiness::WarmingUp(_)));
             if !is_undecided
                 && any(|copy| matches!(copy, Readiness::Ready { .. }))
-                && now < changed_at + SETTLE_TIME
+                && now < changed_at + MIN_HEALTHY_TIME
             {
-                wake = Some(changed_at + SETTLE_TIME);
+                wake = Some(changed_at + MIN_HEALTHY_TIME);
             } else if !is_undecided || wake.is_none() && !may_overrun {
                 break view;
             }
@@ -121,7 +121,7 @@ fn unready_text(readiness: &Readiness) -> Option<&str> {
 async fn report_failures(
     settings: &ClientSettings,
     view: &ClusterView,
-    copies: JudgedCopies,
+    copies: ReadinessByCopy,
 ) -> Result<(), Failure> {
     let mut failures = Vec::new();
     for (copy, readiness) in copies {
