@@ -96,7 +96,6 @@ const UNSIMULATED_PARTS: &[&str] = &[
     "agent/transfers/host/",
     "client/api/ensure",
     "client/backend/v3/",
-    "client/scripted_server",
     "client/grpc/",
     "ops/expectation",
     "ops/run",
@@ -309,6 +308,15 @@ fn no_function_is_too_long() {
 }
 
 #[test]
+fn tests_are_in_a_module_named_tests() {
+    for Source { path, code, .. } in sources() {
+        let stray =
+            ["#[path", "#[test]", "#[tokio::test", "#[cfg(test)]\nmod ", "#[cfg(test)]\npub(crate) mod "];
+        assert_eq!(stray.iter().find(|text| code.contains(*text)), None, "src/{path}");
+    }
+}
+
+#[test]
 fn every_file_starts_with_a_module_comment() {
     for source in sources() {
         assert!(source.text.starts_with("//! "), "src/{} has no module comment", source.path);
@@ -447,9 +455,11 @@ fn collect_source_files(directory: &Path, files: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(directory).expect("access the directory") {
         let path = entry.expect("an entry").path();
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        if path.is_dir() {
+        if ["tests", "tests.rs", "fuzz.rs"].contains(&name) {
+            continue;
+        } else if path.is_dir() {
             collect_source_files(&path, files);
-        } else if name.ends_with(".rs") && name != "tests.rs" && !name.ends_with("_test.rs") {
+        } else if name.ends_with(".rs") {
             files.push(path);
         }
     }
@@ -457,7 +467,12 @@ fn collect_source_files(directory: &Path, files: &mut Vec<PathBuf>) {
 
 /// Strips the test module, which must come last in the file.
 fn without_tests(text: &str) -> &str {
-    text.split_once("\n#[cfg(test)]\nmod tests {").map_or(text, |(before, _)| before)
+    let declares_tests =
+        |at: &usize| text[*at..].lines().nth(2).is_some_and(|line| line.contains("mod tests"));
+    text.match_indices("\n#[cfg(test)]\n")
+        .map(|(at, _)| at)
+        .find(declares_tests)
+        .map_or(text, |at| &text[..at])
 }
 
 /// Removes comments and string and character literals, preserving line numbers.

@@ -19,10 +19,6 @@ mod http;
 mod options;
 mod request;
 mod response;
-#[cfg(test)]
-mod scripted_server;
-#[cfg(test)]
-mod tests;
 mod watch;
 
 pub use api::agents::{AgentClient, MAX_UNITS_PER_STATUS_REQUEST, ResponseLineReader};
@@ -367,3 +363,6 @@ fn redirect_policy(attempt: redirect::Attempt<'_>) -> redirect::Action {
     let keeps_method = matches!(attempt.status().as_u16(), 307 | 308);
     if keeps_method && attempt.previous().len() <= MAX_REDIRECTS { attempt.follow() } else { attempt.stop() }
 }
+
+#[cfg(test)]
+mod tests;

@@ -17,7 +17,7 @@ pub mod id_claim;
 mod machine_lookup;
 pub mod patch;
 #[cfg(any(test, feature = "test-hooks"))]
-pub mod random_test;
+pub mod random_writes;
 mod record_key;
 pub mod restore;
 mod snapshot;

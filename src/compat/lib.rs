@@ -16,7 +16,7 @@ mod go_flags;
 mod locksmithctl;
 
 #[cfg(any(test, feature = "test-hooks"))]
-pub use etcd::fuzz_test;
+pub use etcd::fuzz;
 
 use std::path::Path;
 use std::process::ExitCode;

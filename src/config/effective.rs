@@ -10,7 +10,7 @@ use super::Config;
 use super::reboot_policy::RebootPolicy;
 use super::store::urls::redact_userinfo;
 
-/// The source of the default values. `documented_test.rs` keeps it equal to the code.
+/// The source of the default values. A test keeps it equal to the code.
 const SETTINGS_REFERENCE: &str = include_str!("../../contrib/doc/settings.md");
 const SECRET_KEYS: [&str; 3] = ["client.password", "rebootd.listen_secret", "store.discovery"];
 

@@ -15,7 +15,7 @@ mod details;
 mod error;
 mod files;
 #[cfg(any(test, feature = "test-hooks"))]
-pub mod fuzz_test;
+pub mod fuzz;
 mod history;
 mod keys;
 mod live;

@@ -125,7 +125,7 @@ mod tests {
     use proptest::test_runner::RngSeed;
     use serde_json::{Value, json};
 
-    use muster_cluster::random_test::{apply_writes, some_batches};
+    use muster_cluster::random_writes::{apply_writes, some_batches};
     use muster_cluster::{Changes, Snapshot};
     use muster_cluster::{ClusterView, ViewUpdate};
 

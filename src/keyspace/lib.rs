@@ -13,7 +13,7 @@ mod command;
 mod deferred_drop;
 mod error;
 #[cfg(any(test, feature = "test-hooks"))]
-pub mod fuzz_test;
+pub mod fuzz;
 mod members;
 mod output;
 mod record;
@@ -453,9 +453,5 @@ impl Keyspace {
     }
 }
 
-#[cfg(test)]
-mod members_test;
-#[cfg(test)]
-mod naive_test;
 #[cfg(test)]
 mod tests;

@@ -10,8 +10,6 @@ mod local_units;
 mod names;
 mod reader;
 mod search;
-#[cfg(test)]
-mod tests;
 mod verify;
 
 pub use folder::read_folder;
@@ -31,3 +29,6 @@ pub type Warn = fn(&str);
 fn refuse_if_any(reasons: Vec<String>) -> Result<(), OpsError> {
     if reasons.is_empty() { Ok(()) } else { Err(OpsError::Refused(reasons.join("\nmuster: "))) }
 }
+
+#[cfg(test)]
+mod tests;

@@ -20,12 +20,8 @@ mod observe;
 mod outbox;
 mod pacing;
 mod sender;
-#[cfg(test)]
-mod tests;
 mod timers;
 mod tracker;
-#[cfg(test)]
-mod untrusted_test;
 mod watch;
 
 pub use message::Message;
@@ -33,3 +29,6 @@ pub use outbox::read_url_file;
 pub use pacing::Timing;
 pub use sender::run_sender;
 pub use watch::watch;
+
+#[cfg(test)]
+mod tests;

@@ -18,7 +18,7 @@
 mod cluster_version;
 mod data_version;
 #[cfg(any(test, feature = "test-hooks"))]
-pub mod fuzz_test;
+pub mod fuzz;
 mod latency;
 mod leader;
 mod log;
@@ -26,8 +26,6 @@ mod membership;
 mod metadata_store;
 pub mod metrics;
 mod node;
-#[cfg(test)]
-mod node_test;
 mod offline;
 mod peer;
 mod revocation;
@@ -76,6 +74,4 @@ pub fn random_id() -> io::Result<u64> {
 }
 
 #[cfg(test)]
-mod recorded_test;
-#[cfg(test)]
-mod recorded_v3_test;
+mod tests;

@@ -500,9 +500,9 @@ mod tests {
     use muster_keyspace::{Command, batch};
 
     use super::*;
-    use crate::node_test::start_single_node;
     use crate::offline::data_dir::NoopObserver;
     use crate::state::machine::AppliedBatch;
+    use crate::tests::node::start_single_node;
 
     /// An observer that panics in the apply task.
     struct PanickingObserver;

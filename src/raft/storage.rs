@@ -169,8 +169,8 @@ pub(super) fn create_dir_durably(data_dir: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node_test::start_single_node;
     use crate::offline::data_dir::NoopObserver;
+    use crate::tests::node::start_single_node;
 
     #[tokio::test]
     async fn locked_data_directory_is_left_untouched() {

@@ -21,7 +21,7 @@ mod finished;
 pub mod first_seen;
 mod forecast;
 #[cfg(any(test, feature = "test-hooks"))]
-pub mod fuzz_test;
+pub mod fuzz;
 pub mod incremental;
 mod patching;
 mod placement;

@@ -16,8 +16,6 @@ mod fold;
 mod interpret;
 mod lookups;
 mod past_value;
-#[cfg(test)]
-mod tests;
 
 pub use event::{
     Cause, EventKind, Explanation, ExplanationSubject, MAX_EVENTS, Repeats, Severity, State, TimelineEvent,
@@ -28,3 +26,6 @@ pub use fetch_explanation::{ExplanationReader, fetch_explanation};
 pub use interpret::JournalInterpreter;
 pub use muster_client::JournalError as TimelineError;
 pub use past_value::{PastValue, PointInTime, read_past_value};
+
+#[cfg(test)]
+mod tests;

@@ -13,7 +13,7 @@ mod certificate;
 mod error;
 pub mod fingerprint;
 #[cfg(any(test, feature = "test-hooks"))]
-pub mod fuzz_test;
+pub mod fuzz;
 pub mod jwt;
 mod pem;
 pub mod secret_key;

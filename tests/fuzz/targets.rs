@@ -24,30 +24,30 @@ macro_rules! targets {
 }
 
 targets! {
-    backup: muster_keyspace::fuzz_test::backup, "backups";
-    certificate: muster_trust::fuzz_test::certificate, "what a caller's certificate says, and whether it is let in";
-    command: muster_keyspace::fuzz_test::command, "commands in the log, and what they do to the keys";
-    command_line: muster_model::fuzz_test::command_line, "commands of health checks and recovery actions";
-    condition: muster_model::fuzz_test::condition, "conditions in unit files and of `muster wait`";
-    config: muster_config::fuzz_test::config, "configuration files and variables";
-    dns_answer: muster_client::srv::fuzz_test::dns_answer, "SRV records";
-    etcd_config: muster_compat::fuzz_test::config_file, "etcd's YAML configuration file";
-    forwarded_for: muster_dashboard::fuzz_test::forwarded_for, "X-Forwarded-For headers of dashboard requests";
-    identity: muster_raft::fuzz_test::identity, "what a member knows of itself: version, watermark, id";
-    log_segment: muster_raft::fuzz_test::log_segment, "segments of the log, damaged and forged ones";
+    backup: muster_keyspace::fuzz::backup, "backups";
+    certificate: muster_trust::fuzz::certificate, "what a caller's certificate says, and whether it is let in";
+    command: muster_keyspace::fuzz::command, "commands in the log, and what they do to the keys";
+    command_line: muster_model::fuzz::command_line, "commands of health checks and recovery actions";
+    condition: muster_model::fuzz::condition, "conditions in unit files and of `muster wait`";
+    config: muster_config::fuzz::config, "configuration files and variables";
+    dns_answer: muster_client::srv::fuzz::dns_answer, "SRV records";
+    etcd_config: muster_compat::fuzz::config_file, "etcd's YAML configuration file";
+    forwarded_for: muster_dashboard::fuzz::forwarded_for, "X-Forwarded-For headers of dashboard requests";
+    identity: muster_raft::fuzz::identity, "what a member knows of itself: version, watermark, id";
+    log_segment: muster_raft::fuzz::log_segment, "segments of the log, damaged and forged ones";
     image_name: muster_agent::images::fuzz_image_name, "the names of container images";
     mount_table: muster_agent::mounts::fuzz_mount_table, "the kernel's list of mounts";
     patch_driver: muster_reboot::patch::driver::fuzz_freeze_output, "the output of patch drivers";
-    peer_hello: muster_raft::fuzz_test::peer_hello, "what comes to the peer port before anybody is known";
-    peer_message: muster_raft::fuzz_test::peer_message, "what members say to each other";
+    peer_hello: muster_raft::fuzz::peer_hello, "what comes to the peer port before anybody is known";
+    peer_message: muster_raft::fuzz::peer_message, "what members say to each other";
     probe_output: muster_setup::remote::fuzz_probe_output, "what a machine says about itself over ssh";
-    record: muster_schedule::fuzz_test::record, "records of the helpers, and what the engine makes of them";
-    request: muster_store::http::fuzz_test::request, "requests of clients, with their forms and other bodies";
-    revocation_list: muster_trust::fuzz_test::revocation_list, "lists of revoked certificates";
+    record: muster_schedule::fuzz::record, "records of the helpers, and what the engine makes of them";
+    request: muster_store::http::fuzz::request, "requests of clients, with their forms and other bodies";
+    revocation_list: muster_trust::fuzz::revocation_list, "lists of revoked certificates";
     secret_mask: muster_agent::units::secret_mask::fuzz_masking, "the output of units, in which secrets are hidden";
-    signing_request: muster_trust::fuzz_test::signing_request, "what a machine wants signed that joins";
-    snapshot: muster_raft::fuzz_test::snapshot, "snapshots";
-    token: muster_trust::fuzz_test::token, "join tokens";
-    url: muster_model::fuzz_test::url, "URLs of notification channels, and ping URLs";
-    unit_file: muster_model::fuzz_test::unit_file, "unit files";
+    signing_request: muster_trust::fuzz::signing_request, "what a machine wants signed that joins";
+    snapshot: muster_raft::fuzz::snapshot, "snapshots";
+    token: muster_trust::fuzz::token, "join tokens";
+    url: muster_model::fuzz::url, "URLs of notification channels, and ping URLs";
+    unit_file: muster_model::fuzz::unit_file, "unit files";
 }

@@ -235,7 +235,7 @@ fn to_json(body: &MemberChangeBody<'_>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::scripted_server::{ScriptedReply, ScriptedServer};
+    use crate::tests::scripted_server::{ScriptedReply, ScriptedServer};
 
     async fn client(script: impl IntoIterator<Item = ScriptedReply>) -> (Client, ScriptedServer) {
         let server = ScriptedServer::start(script).await;

@@ -7,7 +7,7 @@ mod args;
 mod config_file;
 mod flags;
 #[cfg(any(test, feature = "test-hooks"))]
-pub mod fuzz_test;
+pub mod fuzz;
 mod help;
 mod yaml;
 

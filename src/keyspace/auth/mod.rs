@@ -249,6 +249,4 @@ impl AuthExecutor<'_> {
 }
 
 #[cfg(test)]
-mod naive_test;
-#[cfg(test)]
 mod tests;

@@ -81,7 +81,7 @@ impl KeyEntry {
     /// Converts the entry to a protobuf `KeyValue` without copying the key or the value.
     pub(super) fn to_key_value(&self) -> KeyValue {
         #[cfg(test)]
-        super::work_counter_test::count_result_key();
+        super::tests::work_counter::count_result_key();
         let (EntryMetadata { mod_revision, create_revision, version, lease }, value) =
             self.metadata_and_value();
         let mut key = Bytes::from_owner(self.0.clone());
@@ -94,7 +94,7 @@ impl KeyEntry {
 
 pub(super) fn compare_values(a: &[u8], b: &[u8]) -> std::cmp::Ordering {
     #[cfg(test)]
-    super::work_counter_test::count_comparison(a.len().min(b.len()));
+    super::tests::work_counter::count_comparison(a.len().min(b.len()));
     a.cmp(b)
 }
 

@@ -161,7 +161,7 @@ impl<T: ListItem> SharedList<T> {
         });
         let items = leaves.flatten();
         #[cfg(test)]
-        let items = items.inspect(|_| super::work_counter_test::count_visit());
+        let items = items.inspect(|_| super::tests::work_counter::count_visit());
         items.take(positions.len())
     }
 
@@ -212,7 +212,7 @@ impl<T: ListItem> SharedList<T> {
     /// of the list shares them.
     pub(crate) fn remove(&mut self, positions: Range<usize>) {
         #[cfg(test)]
-        super::work_counter_test::count_removal();
+        super::tests::work_counter::count_removal();
         let Some(root) = self.0.as_mut().filter(|_| !positions.is_empty()) else { return };
         if positions.len() == root.totals.items {
             self.0 = None;

@@ -325,12 +325,4 @@ impl V3State {
 }
 
 #[cfg(test)]
-mod compact_test;
-#[cfg(test)]
-mod cost_test;
-#[cfg(test)]
-mod model_test;
-#[cfg(test)]
 mod tests;
-#[cfg(test)]
-mod work_counter_test;

@@ -163,8 +163,8 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
-    use crate::node_test::start_single_node;
     use crate::offline::data_dir::NoopObserver;
+    use crate::tests::node::start_single_node;
 
     #[tokio::test]
     async fn disk_pressure_cancels_transfers_of_old_snapshots() {

@@ -11,7 +11,7 @@ mod erase;
 pub(crate) mod faults;
 pub(crate) mod filesystem;
 #[cfg(any(test, feature = "test-hooks"))]
-pub(crate) mod fuzz_test;
+pub(crate) mod fuzz;
 pub(crate) mod purge_holds;
 pub(crate) mod store;
 mod wal;

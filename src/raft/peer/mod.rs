@@ -11,7 +11,7 @@ pub(crate) mod commit_notify;
 pub(crate) mod connection_limits;
 pub(crate) mod dial;
 #[cfg(any(test, feature = "test-hooks"))]
-pub(crate) mod fuzz_test;
+pub(crate) mod fuzz;
 pub(crate) mod handshake;
 pub(crate) mod identity;
 pub(crate) mod listener;

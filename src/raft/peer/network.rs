@@ -498,9 +498,9 @@ mod tests {
     use super::*;
     use crate::metadata_store::MetadataStore;
     use crate::metrics::RaftLayerMetrics;
-    use crate::node_test::test_raft_settings;
     use crate::offline::data_dir::NoopObserver;
     use crate::state::snapshot::SnapshotDir;
+    use crate::tests::node::test_raft_settings;
     use crate::types::{CommittedLeader, RaftLogId};
 
     /// A fake follower that responds only when the test says so.

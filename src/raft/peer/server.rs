@@ -477,9 +477,9 @@ mod tests {
     use super::super::handshake::PREFACE;
     use super::super::identity::PeerIdentity;
     use super::*;
-    use crate::node_test::{start_first_member, test_raft_settings};
     use crate::offline::data_dir::NoopObserver;
     use crate::settings::RaftSettings;
+    use crate::tests::node::{start_first_member, test_raft_settings};
     use crate::types::{CommittedLeader, RaftEntry, RaftLogId};
 
     /// A node that serves its peer port until the test ends.

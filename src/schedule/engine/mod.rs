@@ -487,5 +487,4 @@ impl<'a> ActiveScheduler<'a> {
 }
 
 #[cfg(test)]
-#[path = "engine_test.rs"]
 mod tests;

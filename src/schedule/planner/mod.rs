@@ -24,11 +24,12 @@ mod room;
 mod room_index;
 mod rules;
 mod state;
-#[cfg(test)]
-mod work_test;
 
 pub(super) use preemption::Preemptor;
 pub(super) use ranking::MachineChoice;
 pub(super) use reasons::UnplacedReasonCache;
 pub(super) use rules::UnplacedUnits;
 pub(super) use state::Planner;
+
+#[cfg(test)]
+mod tests;

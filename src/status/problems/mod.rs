@@ -4,8 +4,6 @@
 //! A [`Problem`] is a state and not an event: it is in the list for as long as it lasts, under the same id. The list is a
 //! pure function of the cluster's records, the health of the store's members and the time.
 
-#[cfg(test)]
-mod events_test;
 mod machines;
 mod monitoring;
 mod patching;
@@ -13,8 +11,6 @@ mod problem;
 mod reboots;
 mod steps;
 mod store;
-#[cfg(test)]
-mod tests;
 mod unit_fault;
 mod units;
 
@@ -122,3 +118,6 @@ fn record_problems(view: &ClusterView) -> Vec<Problem> {
     });
     invalid.chain(unknown).collect()
 }
+
+#[cfg(test)]
+mod tests;

@@ -14,7 +14,7 @@ mod body;
 pub mod dashboard;
 mod deferred_body;
 #[cfg(any(test, feature = "test-hooks"))]
-pub mod fuzz_test;
+pub mod fuzz;
 pub(super) mod go_compat;
 mod handlers;
 mod head;

@@ -20,8 +20,6 @@ mod problems;
 mod read;
 mod recorder;
 mod segment;
-#[cfg(test)]
-mod tests;
 mod view;
 mod watch;
 mod writer;
@@ -228,3 +226,6 @@ impl Drop for Journal {
         self.recorder.close();
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -18,8 +18,6 @@ mod call;
 mod caller;
 pub(super) mod compaction;
 mod dispatch;
-#[cfg(test)]
-mod memory_test;
 mod methods;
 mod pieces;
 mod pools;
@@ -29,8 +27,6 @@ mod services;
 mod state;
 mod tokens;
 mod watch;
-#[cfg(test)]
-mod workload_test;
 pub(super) mod write;
 mod writer;
 
@@ -42,3 +38,6 @@ pub(crate) use reply::{Reply, ReplyStream};
 pub(crate) use requests::RequestReader;
 pub(crate) use state::V3NodeState;
 pub(crate) use tokens::TokenProvider;
+
+#[cfg(test)]
+mod tests;

@@ -6,8 +6,6 @@ mod issuer;
 mod key;
 mod request;
 mod subject;
-#[cfg(test)]
-mod tests;
 mod trusted_authorities;
 
 pub use error::AuthorityError;
@@ -16,3 +14,6 @@ pub use key::PrivateKey;
 pub use request::SigningRequest;
 pub use subject::{CertificateSubject, STORE_DNS_NAME, machine_dns_name};
 pub use trusted_authorities::{TrustedAuthorities, is_cluster_ca, issuer_fingerprint, pair_cas_with_keys};
+
+#[cfg(test)]
+mod tests;

@@ -9,7 +9,7 @@ mod close;
 mod explain;
 mod files;
 #[cfg(any(test, feature = "test-hooks"))]
-pub(crate) mod fuzz_test;
+pub(crate) mod fuzz;
 mod handshakes;
 mod material;
 mod origin;
@@ -18,8 +18,6 @@ mod revocation;
 mod self_signed;
 mod server;
 mod stream;
-#[cfg(test)]
-mod tests;
 mod verify;
 
 pub use client::TlsClient;
@@ -29,3 +27,6 @@ pub(super) use files::read_file_with_size_limit;
 pub(super) use provider::provider;
 pub use server::{TLS_HANDSHAKE_CONTENT_TYPE, TlsServer};
 pub use stream::{MaybeTlsStream, ReadHalf, WriteHalf};
+
+#[cfg(test)]
+mod tests;

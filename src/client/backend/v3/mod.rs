@@ -19,8 +19,6 @@ mod leases;
 mod path;
 mod plan;
 mod state;
-#[cfg(test)]
-mod tests;
 mod watch;
 
 use std::sync::Arc;
@@ -213,3 +211,6 @@ impl Backend for V3Backend {
         Box::pin(self.is_healthy(endpoint))
     }
 }
+
+#[cfg(test)]
+mod tests;

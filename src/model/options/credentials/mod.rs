@@ -10,8 +10,6 @@ mod container;
 mod delivery;
 mod parse;
 mod sandbox;
-#[cfg(test)]
-mod tests;
 mod warnings;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -145,3 +143,6 @@ impl CredentialOptions {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests;

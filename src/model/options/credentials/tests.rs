@@ -1,5 +1,5 @@
 use super::*;
-use crate::fuzz_test;
+use crate::fuzz;
 
 /// Attaches `content` as each file that `text` names, except those that are missing or directories.
 fn with_files(text: &str, content: &[u8]) -> Result<(String, CredentialOptions), String> {
@@ -32,7 +32,7 @@ fn any_content_survives_and_stays_data() {
         "\u{feff}\"%i\" $A\u{ffff}",
         &long_line,
     ];
-    texts.map(str::as_bytes).into_iter().chain([&all_bytes[..]]).for_each(fuzz_test::attached_file);
+    texts.map(str::as_bytes).into_iter().chain([&all_bytes[..]]).for_each(fuzz::attached_file);
 }
 
 #[test]

@@ -5,7 +5,7 @@
 
 mod flush_thread;
 #[cfg(any(test, feature = "test-hooks"))]
-pub(crate) mod fuzz_test;
+pub(crate) mod fuzz;
 mod record;
 mod recover;
 mod segment;
@@ -482,9 +482,5 @@ impl<'a> PendingRecords<'a> {
     }
 }
 
-#[cfg(test)]
-mod crash_test;
-#[cfg(test)]
-mod simulated_test;
 #[cfg(test)]
 mod tests;

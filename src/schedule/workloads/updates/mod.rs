@@ -20,4 +20,4 @@ pub(crate) use step::UpdateStep;
 pub(crate) use step::{apply_step, current_version, step_for_gate};
 
 #[cfg(test)]
-mod simulation_test;
+mod tests;

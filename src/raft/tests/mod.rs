@@ -1,0 +1,3 @@
+pub(crate) mod node;
+mod recorded;
+mod recorded_v3;

@@ -1,0 +1,315 @@
+//! The problems that records and members give rise to.
+
+mod events;
+
+use serde_json::{Value, json};
+
+use muster_cluster::Snapshot;
+use muster_model::options::failure::FailureHistory;
+use muster_model::records::reboot::RebootGroup;
+use muster_reboot::policy::semaphore::RebootSemaphore;
+
+use super::*;
+use crate::unit_rows;
+
+pub(super) const TIME: &str = "2026-01-31T12:00:00Z";
+
+fn after(seconds: i64) -> Timestamp {
+    TIME.parse::<Timestamp>().unwrap() + jiff::SignedDuration::from_secs(seconds)
+}
+
+/// Returns the records of a cluster in which `a.service` runs on `m1`. Each change sets fields of a record; null removes the record.
+pub(super) fn records(changes: Value) -> Value {
+    let mut records = json!({
+        "machines/m1/info": {"id": "m1", "hostname": "one", "boot_id": "b"},
+        "units/a.service": {"hash": "h", "options": {}, "desired": "launched", "generation": 1},
+        "schedule/a.service": {"machine": "m1", "generation": 1, "reason": "", "since": TIME},
+        "machines/m1/units/a.service": {"load": "loaded", "active": "active", "sub": "running", "hash": "h", "generation": 1, "request": 1},
+    });
+    for (key, change) in changes.as_object().unwrap() {
+        match change.as_object() {
+            Some(fields) => fields.iter().for_each(|(name, value)| records[key][name] = value.clone()),
+            None => drop(records.as_object_mut().unwrap().remove(key)),
+        }
+    }
+    records
+}
+
+pub(super) fn view(changes: Value) -> ClusterView {
+    let records = records(changes);
+    let records = records.as_object().unwrap().iter();
+    ClusterView::new(Snapshot::from_values(records.map(|(key, value)| (format!("/muster/{key}"), value))))
+}
+
+pub(super) fn store(reachable: &[bool]) -> StoreHealth {
+    let member = |(name, is_reachable): (&str, &bool)| MemberHealth {
+        id: name.into(),
+        name: name.into(),
+        is_voter: true,
+        is_reachable: *is_reachable,
+        ..MemberHealth::default()
+    };
+    let members = ["one", "two", "three", "four", "five"].into_iter().zip(reachable).map(member).collect();
+    StoreHealth { members, ..StoreHealth::default() }
+}
+
+pub(super) fn problems(view: &ClusterView, store: &StoreHealth, seconds: i64) -> Vec<Problem> {
+    list_problems(&ProblemSources { view: Some(view), store, reboots: &[] }, after(seconds))
+}
+
+fn texts(view: &ClusterView) -> Vec<String> {
+    problems(view, &store(&[true]), 0).into_iter().map(|problem| problem.text).collect()
+}
+
+#[test]
+fn a_unit_has_one_id_for_every_fault_and_its_row_agrees() {
+    let check = |starting| json!({"error": "http://h/: status 503", "since": TIME, "starting": starting});
+    let crashes = json!({"restarts": 6, "last_exit": "exit status 3", "since": TIME});
+    for (state, word, text) in [
+        (json!({}), "active", None),
+        (json!({"failing_check": check(true)}), "starting", None),
+        (
+            json!({"failing_check": check(false)}),
+            "unhealthy",
+            Some("is unhealthy on one: check http://h/: status 503"),
+        ),
+        (json!({"lost": TIME}), "unhealthy", Some("is unhealthy on one: its heartbeat is lost")),
+        (
+            json!({"crash_loop": crashes}),
+            "restarting",
+            Some("is restarting on one: 6 restarts, last: exit status 3"),
+        ),
+        (
+            json!({"active": "failed", "result": "signal", "exit": 9}),
+            "failed",
+            Some("has failed on one: killed by signal 9"),
+        ),
+        (
+            json!({"problem": "reload failed"}),
+            "active",
+            Some("runs on one, but its last change cannot be applied: reload failed"),
+        ),
+        (json!({"active": "inactive"}), "inactive", Some("has failed on one: exited or stopped by hand")),
+    ] {
+        let view = view(json!({"machines/m1/units/a.service": state}));
+        assert_eq!(texts(&view), Vec::from_iter(text.map(|text| format!("a.service {text}"))));
+        assert!(problems(&view, &store(&[]), 0).iter().all(|problem| problem.id == "unit/a.service"));
+        let row = &unit_rows(&view, false)[0];
+        assert_eq!((row.state_word(), row.needs_attention(&view)), (word, text.is_some()));
+    }
+}
+
+#[test]
+fn a_unit_that_was_stopped_with_its_dependency_waits_for_it() {
+    let note = "stopped until b.service runs again";
+    let broken = Some(ProblemSubject::Unit("b.service".parse().unwrap()));
+    for (desired, active, command, cause) in [
+        ("loaded", "inactive", "muster unit start b.service", None),
+        ("launched", "failed", "muster unit status a.service", broken),
+    ] {
+        let view = view(json!({
+            "units/b.service": {"hash": "h", "options": {}, "desired": desired, "generation": 1},
+            "schedule/b.service": {"machine": "m1", "generation": 1, "reason": "", "since": TIME},
+            "machines/m1/units/a.service": {"active": "inactive", "request": 0, "problem": note, "stopped_with": ["b.service"]},
+            "machines/m1/units/b.service": {"load": "loaded", "active": active, "sub": "", "hash": "h", "generation": 1, "request": 1},
+        }));
+        let problems = problems(&view, &store(&[true]), 0);
+        let problem = problems.iter().find(|it| it.id == "unit/a.service").unwrap();
+        assert_eq!(problem.text, format!("a.service is waiting on one: {note}"));
+        assert_eq!((problem.command.as_str(), &problem.cause), (command, &cause));
+    }
+}
+
+#[test]
+fn a_wait_that_comes_from_an_intended_wait_is_intended() {
+    let unit = json!({"hash": "h", "options": {"conditions": {}}, "desired": "launched", "generation": 1});
+    let waiting = |condition: &str, kind: &str| {
+        let wait = json!({"condition": condition, "reason": "r", "kind": kind, "since": TIME, "request": 1});
+        json!({"machine": "m1", "generation": 1, "reason": "", "since": TIME, "conditions": {"stopped": true, "waits_for": wait}})
+    };
+    for (first, count) in [
+        (waiting("key:/on", "idle"), 0),
+        (waiting("unit:gone", "dependency"), 3),
+        (waiting("unit:c.service", "dependency"), 3),
+    ] {
+        let view = view(json!({
+            "units/a.service": unit, "units/b.service": unit, "units/c.service": unit, "machines/m1/units/a.service": null,
+            "schedule/a.service": first,
+            "schedule/b.service": waiting("unit:a.service", "dependency"),
+            "schedule/c.service": waiting("unit:b.service", "dependency"),
+        }));
+        assert_eq!(problems(&view, &store(&[true]), 61).len(), count);
+    }
+}
+
+#[test]
+fn a_row_blames_no_user_for_a_pending_start_or_a_requirement() {
+    let note = |changes| unit_rows(&view(changes), false).remove(0).note;
+    let pending = json!({"schedule/a.service": {"generation": 2}, "machines/m1/units/a.service": {"active": "inactive"}});
+    assert_eq!(note(pending), "about to start");
+    for (active, expected) in [("active", "required by b.service"), ("inactive", "started by hand")] {
+        let required = json!({
+            "units/a.service": {"desired": "loaded"},
+            "units/b.service": {"hash": "h", "options": {"ties": {"requires": ["a.service"]}}, "desired": "launched", "generation": 1},
+            "machines/m1/units/b.service": {"load": "loaded", "active": active, "sub": "", "hash": "h", "generation": 1, "request": 1},
+        });
+        assert_eq!(note(required), expected);
+    }
+}
+
+#[test]
+fn a_lost_machine_is_the_cause_of_its_effects_and_a_reboot_excuses_them_for_a_while() {
+    let reboot = json!({"since": TIME, "left": TIME, "boot_id": "b", "reason": "", "phase": "leaving"});
+    for (reboot, seconds, is_planned) in
+        [(&Value::Null, 0, false), (&reboot, 600, true), (&reboot, 601, false)]
+    {
+        let mut view = view(json!({
+            "machines/m1/units/a.service": null,
+            "schedule/a.service": {"machine": null, "reason": "no machine has role=db"},
+            "assignments/m2/a.service": {"hash": "h", "desired": "launched", "generation": 1, "request": 1},
+            "reboot/default/holders/m2": reboot,
+        }));
+        view.absent_machines.insert("m2".parse().unwrap(), Some("two".into()));
+        let problems = problems(&view, &store(&[true, false, true]), seconds);
+        let ids: BTreeSet<_> = problems.iter().map(|problem| problem.id.as_str()).collect();
+        assert_eq!(ids, BTreeSet::from(["machine/m2", "member/two", "quorum-risk", "unit/a.service"]));
+        for problem in &problems {
+            assert_eq!(problem.first_cause(), &ProblemSubject::Machine("m2".parse().unwrap()), "{problem}");
+            assert_eq!(problem.is_planned(), is_planned, "{problem}");
+        }
+    }
+}
+
+#[test]
+fn the_quorum_is_at_risk_without_a_spare_voter() {
+    let is_at_risk = |reachable: &[bool]| {
+        problems(&view(json!({})), &store(reachable), 0).iter().any(|it| it.kind == ProblemKind::QuorumAtRisk)
+    };
+    assert!(is_at_risk(&[true, true]) && is_at_risk(&[true, true, true, false]));
+    assert!(!is_at_risk(&[true]) && !is_at_risk(&[true; 3]) && !is_at_risk(&[true, true, true, true, false]));
+}
+
+#[test]
+fn started_units_need_a_machine() {
+    let view = view(
+        json!({"machines/m1/info": null, "machines/m1/units/a.service": null, "schedule/a.service": null}),
+    );
+    assert_eq!(
+        texts(&view),
+        ["1 unit is started, but no machine runs an agent", "a.service is pending: no machine is present"]
+    );
+}
+
+#[test]
+fn a_reverted_update_is_a_problem_until_the_next_one() {
+    for (id, count) in [(5, 1), (6, 0)] {
+        let view = view(json!({
+            "units/w@.service": {"hash": "h", "options": {"replicas": 1}, "desired": "launched", "generation": id, "update": {"id": id}},
+            "schedule/updates/w@.service": {"target": 5, "stable": 1, "phase": "reverted", "failure": "it broke"},
+        }));
+        assert_eq!(
+            texts(&view).iter().filter(|text| text.contains("failed and was reverted")).count(),
+            count
+        );
+    }
+}
+
+#[test]
+fn only_an_update_that_was_not_reverted_is_advised_a_rollback() {
+    for (phase, verb) in [("failed", "rollback"), ("reverting", "status"), ("reverted", "status")] {
+        let view = view(json!({
+            "units/a.service": {"generation": 1, "update": {"id": 1}},
+            "schedule/updates/a.service": {"target": 1, "stable": 0, "phase": phase, "failure": "it broke"},
+        }));
+        assert_eq!(problems(&view, &store(&[true]), 0)[0].command, format!("muster unit {verb} a.service"));
+    }
+}
+
+#[test]
+fn a_unit_whose_home_is_lost_names_the_move() {
+    let view = view(json!({
+        "units/a.service": {"options": {"sticky": true}},
+        "schedule/a.service": {"machine": null, "reason": "waits for two, which has its data"},
+        "schedule/homes/a.service": {"machine": "m2", "hostname": "two"},
+        "machines/m1/units/a.service": null,
+    }));
+    assert_eq!(problems(&view, &store(&[true]), 0)[0].command, "muster unit move a.service --to MACHINE");
+}
+
+#[test]
+fn a_revert_has_failed_if_the_old_file_fails_too() {
+    let view = view(json!({
+        "units/a.service": {"update": {"id": 1}},
+        "schedule/updates/a.service": {"target": 1, "stable": 0, "phase": "reverted", "failure": "it broke"},
+        "machines/m1/units/a.service": {"active": "failed"},
+    }));
+    let problems = problems(&view, &store(&[true]), 0);
+    let update = problems.iter().find(|it| it.kind == ProblemKind::UpdateFailed).unwrap();
+    assert!(update.text.ends_with("failed too: a.service has failed"), "{}", update.text);
+}
+
+#[test]
+fn a_certificate_is_overdue_in_its_last_quarter() {
+    for (days, count) in [(7, 2), (8, 0)] {
+        let until = after(days * 86_400 - 1);
+        let admission = json!({"names": [], "machine": "m1", "since": TIME, "until": until.to_string()});
+        let (view, mut store) =
+            (view(json!({"certificates/admissions/0123456789abcdef": admission})), store(&[true]));
+        store.members[0].certificate_validity = Some((0, until.as_second()));
+        assert_eq!(problems(&view, &store, 0).len(), count);
+    }
+}
+
+#[test]
+fn an_ignored_request_and_a_stuck_machine_without_a_slot_are_problems() {
+    let stuck = json!({"since": TIME, "boot_id": "b", "reason": "", "phase": "checking", "stuck": true, "took_lock": true});
+    let view = view(json!({"reboot/default/holders/m1": stuck}));
+    let reboots = serde_json::from_value(json!({"m1": [stuck, 1]})).unwrap();
+    let requests = serde_json::from_value(json!({"m2": [{"since": TIME, "reason": ""}, 1]})).unwrap();
+    let (handled, present) = Default::default();
+    let group = RebootGroupStatus::new(
+        &RebootGroup::default(),
+        &RebootSemaphore::default(),
+        &reboots,
+        &requests,
+        &handled,
+        &present,
+    );
+    let kinds = |seconds| {
+        Vec::from_iter(reboots::reboot_problems(&group, &view, after(seconds)).into_iter().map(|it| it.kind))
+    };
+    assert_eq!(kinds(9), [ProblemKind::RebootStuck]);
+    assert_eq!(kinds(10), [ProblemKind::RebootStuck, ProblemKind::RebootRequestIgnored]);
+}
+
+#[test]
+fn a_summary_counts_the_excess_of_each_kind() {
+    let problem = |kind| Problem::new("id", kind, ProblemSubject::Cluster, "a\nb", "c");
+    let lines = summarize(
+        &[vec![problem(ProblemKind::UnitFailed); 50], vec![problem(ProblemKind::JobFailed)]].concat(),
+    );
+    assert_eq!(lines[5..], ["… and 45 more like this; run `muster status --all`", "a b; run `c`"]);
+}
+
+#[test]
+fn without_the_ca_the_records_of_rebootd_reveal_a_lost_machine() {
+    let info =
+        |name: &str, has_agent: bool| json!({"hostname": name, "strategy": "off", "has_agent": has_agent});
+    let view = view(
+        json!({"reboot/db/members/m2": info("two", true), "reboot/db/members/m3": info("three", false)}),
+    );
+    assert_eq!(texts(&view), ["two is unreachable"]);
+}
+
+#[test]
+fn a_new_placement_hides_a_stop_and_a_start_period_unless_a_failure_caused_it() {
+    let failures = FailureHistory::default().with_failure_on(1, &"m2".parse().unwrap());
+    let starting = json!({"generation": 2, "failing_check": {"error": "e", "since": TIME, "starting": true}});
+    for state in [starting, json!({"active": "inactive"})] {
+        for is_retry in [false, true] {
+            let placement = json!({"generation": 2, "failures": failures, "retry": is_retry});
+            let view = view(json!({"machines/m1/units/a.service": state, "schedule/a.service": placement}));
+            assert_eq!(texts(&view).len(), usize::from(is_retry), "{state}");
+        }
+    }
+}
