@@ -269,11 +269,7 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             let (sender, address_tracker) =
                 args.beat.into_sender(&name, HeartbeatSource::Command, context)?;
             if let Some(result) = args.result {
-                // The wrapper waits for the first byte. The result matters even if the wrapper has been killed meanwhile.
-                let _ = print_text(format_args!("\n"));
-                return block_on(async {
-                    Ok(Courier { sender: &sender, notice: print_notice }.keep_trying(result).await?)
-                });
+                return block_on(run_courier(&sender, result));
             }
             logging::init()?;
             block_on(async {
@@ -283,6 +279,13 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             })
         }
     }
+}
+
+/// Holds a result in place of the wrapper, which waits for the first byte of output.
+async fn run_courier(sender: &HeartbeatSender, result: JobResult) -> Result<(), Failure> {
+    // The result matters even if the wrapper has been killed meanwhile.
+    let _ = print_text(format_args!("\n"));
+    Ok(Courier { sender, notice: print_notice }.keep_trying(result).await?)
 }
 
 /// Sends heartbeats for `unit` until a termination signal arrives.

@@ -89,18 +89,11 @@ async fn acquire_and_run(request: &LockRequest, client: Client) -> Result<(), Fa
         argv: &request.options.command,
         notice: print_notice,
     };
-    let outcome = match command.run(&mut session, &mut signals).await {
-        Ok(None) => {
-            return Err(Failure::with_code(
-                LOCK_NOT_HELD_EXIT_STATUS,
-                "the lock was lost; the command was terminated",
-            ));
-        }
-        Ok(Some(status)) => propagate_exit_status(status),
-        Err(error) => Err(error.into()),
-    };
+    let outcome = command.run(&mut session, &mut signals).await.transpose().ok_or_else(|| {
+        Failure::with_code(LOCK_NOT_HELD_EXIT_STATUS, "the lock was lost; the command was terminated")
+    })?;
     release_lock(session).await;
-    outcome
+    propagate_exit_status(outcome?)
 }
 
 /// Releases the lock or leaves its queue, and reports a failure on standard error.
