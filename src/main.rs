@@ -56,7 +56,7 @@
 //! | `ops` | every change of units, machines, budgets and runs: rules, preview and writes, for all front ends | effect of a change, plan of a folder |
 //! | `reboot` | the reboot lock, the phases of a reboot, and a machine's part in patching | semaphore, lifecycle, preconditions |
 //! | `schedule` | unit placement, conditions, updates, scheduled jobs and patch waves; the engine holds the scheduler lease and writes placements | all planning |
-//! | `dns` | the DNS server, which answers from heartbeats and forwards other names | zone |
+//! | `dns` | the DNS server, which answers from heartbeats and forwards other names | |
 //! | `heartbeat` | refreshing TTL keys, for units and wrapped commands; detecting lost and recovered heartbeats | tracker |
 //! | `timeline` | events and their causes, from the store's journal | interpretation, causes |
 //! | `lock` | locks and elections for applications, as queues of TTL keys; running a command under a lock | queue |
@@ -68,7 +68,7 @@
 //! | `store::journal` | this node's past v2 changes, on disk and not replicated | |
 //! | `raft` | openraft integration: log, snapshots, peer protocol, membership | bootstrap and membership decisions |
 //! | `client` | etcd v2 and v3 clients: failover, typed records, compare-and-swap, resumable watches, users, members, backups, copying between stores | the v2 tree in v3 keys |
-//! | `daemon` | HTTP serving, log setup, signals and instance locks of the daemons | |
+//! | `daemon` | what long-running processes share: HTTP serving, log setup, signals, instance locks | |
 //! | `trust` | TLS, the cluster's certificate authority, join tokens | |
 //! | `config` | settings from files, environment and flags | |
 //! | `systemd` | systemd and logind over D-Bus; service notifications; transient units | |
