@@ -273,6 +273,19 @@ fn only_tests_turn_on_the_test_hooks() {
     assert!(!has_hooks("normal"), "see `cargo tree --edges normal,features --invert muster-base`");
 }
 
+/// No test builds `contrib/fuzz`.
+#[test]
+fn the_fuzzer_depends_on_the_crate_of_every_target() {
+    let manifest = read(&root().join("contrib/fuzz/Cargo.toml"));
+    let targets = read(&root().join("tests/fuzz/targets.rs"));
+    let crates: BTreeSet<&str> =
+        targets.split(" muster_").skip(1).filter_map(|rest| Some(rest.split_once("::")?.0)).collect();
+    assert!(crates.len() > 5, "{crates:?}");
+    for name in crates {
+        assert!(manifest.contains(&format!("\nmuster-{name} = {{ path")), "add muster-{name}");
+    }
+}
+
 #[test]
 fn files_have_no_dependency_cycles() {
     let files = sources();
