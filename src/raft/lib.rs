@@ -29,6 +29,7 @@ mod node;
 mod offline;
 mod peer;
 mod revocation;
+mod role_watch;
 mod settings;
 mod start;
 mod state;

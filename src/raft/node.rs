@@ -28,6 +28,7 @@ use super::peer::registry::PeerRegistry;
 use super::peer::round_trips::MIN_RTT_FOR_PIPELINING;
 use super::peer::wire::{PeerRequest, PeerResponse};
 use super::revocation::CertificateRevocations;
+use super::role_watch::RoleWatch;
 use super::settings::RaftSettings;
 use super::state::machine::{ApplyObserver, Raft, StateMachine};
 use super::statistics::{self, RaftStatistics};
@@ -44,6 +45,7 @@ pub struct RaftNode {
     pub(super) identity: MemberIdentity,
     pub(super) join_record: JoinRecord,
     raft: Raft,
+    pub(super) role: RoleWatch,
     state: StateMachine,
     pub(super) log: LogStore,
     pub(super) metadata: MetadataStore,
@@ -120,7 +122,9 @@ impl RaftNode {
         }
         let (tasks, signal, revocations) =
             (NodeTasks::default(), state.panic_signal().clone(), CertificateRevocations::default());
-        let leader_task = statistics::track_leader_changes(raft.clone(), statistics.clone());
+        let role = RoleWatch::start(&raft);
+        let leader_task =
+            statistics::track_leader_changes(raft.clone(), role.subscribe(), statistics.clone());
         tasks.spawn(&signal, "leader tracking", leader_task);
         let (holds, timer) = (peers.log_retention_holds().clone(), HousekeepingTimer::default());
         let compacting =
@@ -133,6 +137,7 @@ impl RaftNode {
             identity,
             join_record,
             raft,
+            role,
             state,
             log,
             metadata,
@@ -381,10 +386,10 @@ impl RaftNode {
         if Instant::now() + RETRY_DELAY >= deadline {
             return Err(NodeError::TimedOut);
         }
-        let mut metrics = self.raft.server_metrics();
+        let mut role = self.role.subscribe();
         let leader_changed = async {
-            while metrics.borrow_watched().current_leader.is_none_or(|leader| Some(leader) == known_leader) {
-                if metrics.changed().await.is_err() {
+            while self.leader().is_none_or(|leader| Some(leader) == known_leader) {
+                if role.changed().await.is_err() {
                     // Raft has stopped, so no new leader will appear.
                     std::future::pending().await
                 }
@@ -450,15 +455,9 @@ impl RaftNode {
     }
 
     async fn wait_for_raft_failure(&self) -> String {
-        let mut metrics = self.raft.metrics();
-        loop {
-            if let Err(fatal) = &metrics.borrow_watched().running_state {
-                return fatal.to_string();
-            }
-            if metrics.changed().await.is_err() {
-                return "raft has stopped".into();
-            }
-        }
+        self.role.subscribe().wait_until_stopped().await;
+        let state = self.raft.metrics().borrow_watched().running_state.clone();
+        state.map_or_else(|fatal| fatal.to_string(), |()| "raft has stopped".into())
     }
 
     /// Stops Raft and the node's tasks and waits for them. Acknowledged writes are already durable.

@@ -12,6 +12,7 @@ use muster_base::clock::wall_time;
 
 use super::latency::{FollowerLatency, MessageRates};
 use super::metrics::RaftLayerMetrics;
+use super::role_watch::RoleWatch;
 use super::state::machine::Raft;
 
 /// AppendEntries counts and rates, follower latencies, and leader contact times.
@@ -124,8 +125,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// Logs and records leader changes until Raft stops.
-pub(crate) async fn track_leader_changes(raft: Raft, statistics: Arc<RaftStatistics>) {
-    let mut metrics = raft.server_metrics();
+pub(crate) async fn track_leader_changes(raft: Raft, mut role: RoleWatch, statistics: Arc<RaftStatistics>) {
+    let metrics = raft.server_metrics();
     let mut known_leader = None;
     loop {
         let leader = metrics.borrow_watched().current_leader;
@@ -141,7 +142,7 @@ pub(crate) async fn track_leader_changes(raft: Raft, statistics: Arc<RaftStatist
             lock(&statistics.follower_latencies).clear();
             *lock(&statistics.leader_tenure) = LeaderTenure::starting_now(leader);
         }
-        if metrics.changed().await.is_err() {
+        if role.changed().await.is_err() {
             return;
         }
     }

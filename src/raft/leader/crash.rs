@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use openraft::async_runtime::WatchReceiver;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::election::{campaign, has_leader_crashed};
@@ -22,7 +21,7 @@ const RECONNECT_DELAYS_MS: [u64; 10] = [0, 1, 2, 4, 8, 16, 32, 64, 128, 256];
 
 /// Watches the connection to each leader that this node follows. Runs until Raft stops.
 pub(crate) async fn run(node: Arc<RaftNode>) {
-    let mut metrics = node.raft().server_metrics();
+    let mut role = node.role.subscribe();
     loop {
         let (vote, members) = (node.vote(), node.members());
         let leader = vote.leader_id.voted_for;
@@ -38,7 +37,7 @@ pub(crate) async fn run(node: Arc<RaftNode>) {
         };
         let changed = async {
             while node.vote() == vote && node.members() == members {
-                metrics.changed().await.ok()?;
+                role.changed().await.ok()?;
             }
             Some(())
         };

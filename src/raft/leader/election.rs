@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{Fatal, RaftError};
 use openraft::raft::{TransferLeaderRequest, VoteResponse};
 
@@ -31,7 +30,7 @@ pub(crate) enum VoteRequestKind {
 
 /// Starts an election whenever the leader has been silent for too long. Runs until Raft stops.
 pub(crate) async fn run_election_timer(node: Arc<RaftNode>) {
-    let mut metrics = node.raft().server_metrics();
+    let mut role = node.role.subscribe();
     let (mut reset_at, mut jitter) = (Instant::now(), random_fraction());
     // Count failed elections as the number of terms since the last term that had a leader.
     let mut vote = node.vote();
@@ -55,7 +54,7 @@ pub(crate) async fn run_election_timer(node: Arc<RaftNode>) {
             due = due.max(last_contact + timeouts.leader_loss_timeout(jitter));
         }
         tokio::select! {
-            changed = metrics.changed() => match changed {
+            changed = role.changed() => match changed {
                 Ok(()) => continue,
                 Err(_) => return,
             },
@@ -81,10 +80,10 @@ pub(crate) async fn run_election_timer(node: Arc<RaftNode>) {
 pub(crate) async fn run_heartbeat_timer(node: Arc<RaftNode>, interval: Duration, mut ticker: Ticker) {
     let ticks_per_heartbeat = interval.div_duration_f64(MAX_CLOCK_UPDATE_INTERVAL).ceil() as u32;
     let mut quorum_check = QuorumCheck::new(&node);
-    let mut metrics = node.raft().server_metrics();
+    let mut role = node.role.subscribe();
     loop {
         while !node.is_leader() {
-            if metrics.changed().await.is_err() {
+            if role.changed().await.is_err() {
                 return;
             }
         }

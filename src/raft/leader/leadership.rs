@@ -62,9 +62,9 @@ impl RaftNode {
 
     /// Waits until this node leads. Never returns if Raft stops first.
     pub async fn wait_until_leader(&self) {
-        let mut metrics = self.raft().server_metrics();
+        let mut role = self.role.subscribe();
         while !self.is_leader() {
-            if metrics.changed().await.is_err() {
+            if role.changed().await.is_err() {
                 std::future::pending().await
             }
         }
@@ -72,10 +72,10 @@ impl RaftNode {
 
     /// Waits until the leader differs from `known_leader`, for at most `timeout`.
     pub async fn wait_for_leader_change(&self, known_leader: Option<u64>, timeout: Duration) {
-        let mut metrics = self.raft().server_metrics();
+        let mut role = self.role.subscribe();
         let changed = async {
-            while metrics.borrow_watched().current_leader == known_leader {
-                if metrics.changed().await.is_err() {
+            while self.leader() == known_leader {
+                if role.changed().await.is_err() {
                     return;
                 }
             }
@@ -86,16 +86,17 @@ impl RaftNode {
 
     /// Waits until a leader is known in a term after `term`, and returns its id and term; `None` once Raft has stopped.
     pub async fn wait_for_leader_after_term(&self, term: u64) -> Option<(u64, u64)> {
-        let mut metrics = self.raft().server_metrics();
+        let mut role = self.role.subscribe();
         loop {
             let known = {
+                let metrics = self.raft().server_metrics();
                 let metrics = metrics.borrow_watched();
                 metrics.current_leader.map(|leader| (leader, metrics.vote.leader_id.term))
             };
             if known.is_some_and(|(_, leader_term)| leader_term > term) {
                 return known;
             }
-            metrics.changed().await.ok()?;
+            role.changed().await.ok()?;
         }
     }
 

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use openraft::async_runtime::WatchReceiver;
 
 use crate::node::RaftNode;
 use crate::peer::dial::CONNECT_TIMEOUT;
@@ -59,7 +58,7 @@ impl RaftNode {
 
 /// Pings all other members periodically until Raft stops.
 pub(crate) async fn run(node: Arc<RaftNode>) {
-    let mut metrics = node.raft().server_metrics();
+    let mut role = node.role.subscribe();
     loop {
         let members = node.members();
         // Ping only if this node is in the membership. A new member first replays old memberships, whose addresses may
@@ -70,7 +69,7 @@ pub(crate) async fn run(node: Arc<RaftNode>) {
         let members_changed = async {
             while node.members() == members {
                 node.peers.round_trips().set_members(&members.keys().copied().collect(), node.voters());
-                metrics.changed().await.ok()?;
+                role.changed().await.ok()?;
             }
             Some(())
         };

@@ -35,7 +35,7 @@ pub(crate) async fn run(
         // transfer may end or keys may be deleted.
         tokio::select! {
             () = log.wait_for_growth() => {}
-            () = wait_for_snapshot(&raft, snapshot_index) => {}
+            () = wait_for_snapshot(&raft, &state, snapshot_index) => {}
             () = timer.tick() => {}
             () = tokio::time::sleep(LOW_SPACE_POLL_INTERVAL), if is_urgent => {}
         }
@@ -81,7 +81,9 @@ pub(crate) async fn run(
 }
 
 /// Waits until a snapshot exists whose last log index is greater than `snapshot_index`.
-async fn wait_for_snapshot(raft: &Raft, snapshot_index: u64) {
+async fn wait_for_snapshot(raft: &Raft, state: &StateMachine, snapshot_index: u64) {
+    // Raft's metrics change several times for each write, so watch them only while a snapshot is on its way.
+    let _ = state.watch_begun_snapshot().wait_for(|begun| *begun > snapshot_index).await;
     let mut metrics = raft.metrics();
     while metrics.borrow_watched().snapshot.is_none_or(|id| id.index <= snapshot_index) {
         if metrics.changed().await.is_err() {

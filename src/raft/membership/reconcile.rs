@@ -99,11 +99,10 @@ pub(crate) async fn run(node: Arc<RaftNode>) {
 
 /// Waits until this node leads and the Raft membership differs from the member list. Returns `None` if Raft stops.
 async fn wait_for_pending_change(node: &RaftNode) -> Option<()> {
-    let (mut metrics, mut cluster) =
-        (node.raft().server_metrics(), node.state().signals().watch_cluster_changes());
+    let (mut role, mut cluster) = (node.role.subscribe(), node.state().signals().watch_cluster_changes());
     while !node.is_leader() || is_reconciled(node) {
         tokio::select! {
-            changed = metrics.changed() => changed.ok()?,
+            changed = role.changed() => changed.ok()?,
             changed = cluster.changed() => changed.ok()?,
         }
     }

@@ -4,8 +4,6 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use openraft::async_runtime::WatchReceiver;
-
 use crate::leader::ticker::HOUSEKEEPING_INTERVAL;
 use crate::node::RaftNode;
 use crate::peer::identity::confirmed_rejection_reason;
@@ -21,11 +19,11 @@ const ELECTION_TIMEOUTS_UNTIL_ISOLATED: u32 = 20;
 /// Whenever this node loses contact with the cluster, asks the peers whether they still accept it. Runs until Raft
 /// stops or the cluster rejects this node.
 pub(crate) async fn run(node: Arc<RaftNode>) {
-    let mut metrics = node.raft().server_metrics();
+    let mut role = node.role.subscribe();
     let mut isolated_since: Option<Instant> = None;
     loop {
         tokio::select! {
-            changed = metrics.changed() => if changed.is_err() { return },
+            changed = role.changed() => if changed.is_err() { return },
             () = node.housekeeping_timer.tick() => {}
         }
         let members = node.members();

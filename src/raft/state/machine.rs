@@ -92,6 +92,8 @@ struct StateMachineInner {
     metrics: Arc<RaftLayerMetrics>,
     observer: Arc<dyn ApplyObserver>,
     applied: watch::Sender<u64>,
+    /// Last log index of the newest snapshot that exists or has been begun.
+    begun_snapshot: watch::Sender<u64>,
     signals: StateChangeNotifier,
     clock: Mutex<ClusterClock>,
     panic_signal: PanicSignal,
@@ -155,6 +157,7 @@ impl StateMachine {
             metrics,
             observer,
             applied,
+            begun_snapshot: watch::Sender::new(last.map_or(0, |id| id.index)),
             signals,
             clock,
             panic_signal: alarm,
@@ -171,6 +174,10 @@ impl StateMachine {
     /// Watches the last applied index.
     pub fn watch_applied(&self) -> watch::Receiver<u64> {
         self.0.applied.subscribe()
+    }
+
+    pub(crate) fn watch_begun_snapshot(&self) -> watch::Receiver<u64> {
+        self.0.begun_snapshot.subscribe()
     }
 
     pub fn signals(&self) -> &StateChangeNotifier {
@@ -405,6 +412,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn get_snapshot_builder(&mut self) -> StateSnapshotBuilder {
         let (meta, contents) = self.read().take_snapshot();
+        self.0.begun_snapshot.send_replace(meta.last_log_id.map_or(0, |id| id.index));
         let (snapshot_dir, is_urgent, metrics) =
             (self.0.snapshot_dir.clone(), self.0.is_snapshot_urgent.clone(), self.0.metrics.clone());
         let observer = self.0.observer.clone();
@@ -441,6 +449,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         background::drop_in_background(old);
         self.0.observer.on_state_replaced(auth, index, v3);
         self.0.applied.send_replace(last.map_or(0, |id| id.index));
+        self.0.begun_snapshot.send_replace(last.map_or(0, |id| id.index));
         Ok(())
     }
 
