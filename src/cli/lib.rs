@@ -267,7 +267,10 @@ fn report_parse_error(error: &clap::Error) -> ExitCode {
 
 /// Runs `work` on a single-threaded runtime, which suffices for I/O-bound commands and daemons.
 pub fn block_on<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(work)
+    muster_base::util::runtime::block_on(
+        &tokio::runtime::Builder::new_current_thread().enable_all().build()?,
+        work,
+    )
 }
 
 #[cfg(test)]

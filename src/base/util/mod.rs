@@ -8,5 +8,6 @@ pub mod exit_status;
 pub mod limited_read;
 pub mod log_throttle;
 pub mod random;
+pub mod runtime;
 pub mod temp_dir;
 pub mod text;

@@ -8,6 +8,7 @@ use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
+use muster_base::util::runtime::block_on;
 use muster_config::{ClientFragment, ClientSettings, ClientTls, StoreFragment, StoreSettings, StoreTlsFlags};
 use muster_daemon::logging;
 use muster_dashboard::{Dashboard, DashboardOptions};
@@ -87,7 +88,7 @@ pub fn run_node(settings: StoreSettings, to_failure: fn(StoreNodeError) -> Failu
     let runtimes = NodeRuntimes::start()?;
     let threads = runtimes.handles();
     let runtime = Builder::new_current_thread().enable_all().build()?;
-    let result = runtime.block_on(async {
+    let result = block_on(&runtime, async {
         let stop = CancellationToken::new();
         stop_on_signals(&stop)?;
         let stopping = stop.clone();

@@ -76,7 +76,7 @@ pub fn run(
     stop: CancellationToken,
     report: fn(StoreNodePhase),
 ) -> LocalBoxFuture<'_, Result<(), StoreNodeError>> {
-    // Boxed, so that this crate compiles the node. The command line, which awaits it, is not optimized.
+    // Boxed, so that this crate compiles the node. The command line, which awaits it, is less optimized.
     Box::pin(start_and_serve(settings, limits, runtimes, dashboard, stop, report))
 }
 
