@@ -79,7 +79,17 @@ impl RequestTargetRewriter {
 
     fn rewrite_head(&mut self, bytes: &[u8]) -> RewrittenInput {
         let mut replacement: Option<Vec<u8>> = None;
-        for (at, byte) in bytes.iter().enumerate() {
+        let mut rest = bytes.iter().enumerate();
+        loop {
+            // Most bytes leave the state as it is.
+            let next = match self.0 {
+                RewriterState::Line if replacement.is_none() => rest.find(|(_, byte)| **byte == b'\n'),
+                RewriterState::Target if replacement.is_none() => {
+                    rest.find(|(_, byte)| matches!(byte, b' ' | b'\n') || must_be_encoded(**byte))
+                }
+                _ => rest.next(),
+            };
+            let Some((at, byte)) = next else { break };
             if self.0 == RewriterState::Target && must_be_encoded(*byte) {
                 let replacement = replacement.get_or_insert_with(|| bytes[..at].to_vec());
                 replacement.extend_from_slice(&percent_encode_byte(*byte));
