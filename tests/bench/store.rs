@@ -52,11 +52,13 @@ struct Options {
     pairs: usize,
     keys: usize,
     only: Vec<String>,
+    /// Whether the targets are those of the profile `dist`, and not of `release`.
+    is_dist: bool,
 }
 
 impl Options {
     fn parse() -> Result<Self, String> {
-        let mut options = Self { pairs: 5, keys: 1_000_000, only: Vec::new() };
+        let mut options = Self { pairs: 5, keys: 1_000_000, only: Vec::new(), is_dist: true };
         let mut args = std::env::args().skip(1);
         while let Some(word) = args.next() {
             let mut value = || args.next().ok_or(format!("{word} needs a value"));
@@ -65,6 +67,13 @@ impl Options {
                 "--pairs" => options.pairs = number(value()?)?,
                 "--keys" => options.keys = number(value()?)?,
                 "--only" => options.only = value()?.split(',').map(str::to_string).collect(),
+                "--profile" => {
+                    options.is_dist = match value()?.as_str() {
+                        "dist" => true,
+                        "release" => false,
+                        other => return Err(format!("--profile {other}: expected release or dist")),
+                    }
+                }
                 other => return Err(format!("{other}: unknown; see contrib/bench --help")),
             }
         }
@@ -88,7 +97,7 @@ fn group(name: &'static str, rows: Vec<Row>, measure: impl Fn(&mut Cluster) -> V
     }
 }
 
-fn groups(keys: usize) -> Vec<Group> {
+fn groups(&Options { keys, is_dist, .. }: &Options) -> Vec<Group> {
     use Target::{AtLeast, AtMost, OwnAtLeast, OwnAtMost};
     let none = Target::None;
     vec![
@@ -96,7 +105,7 @@ fn groups(keys: usize) -> Vec<Group> {
             "put1",
             vec![
                 row("PUT, 1 connection", "1/s", none),
-                row("PUT, 1 connection, median", "ms", AtMost(0.5)),
+                row("PUT, 1 connection, median", "ms", AtMost(if is_dist { 0.45 } else { 0.7 })),
                 row("PUT, 1 connection, p99", "ms", none),
             ],
             |cluster| measurements::puts(cluster, 1),
@@ -104,7 +113,7 @@ fn groups(keys: usize) -> Vec<Group> {
         group(
             "put64",
             vec![
-                row("PUT, 64 connections", "1/s", AtLeast(4.0)),
+                row("PUT, 64 connections", "1/s", AtLeast(if is_dist { 4.5 } else { 3.5 })),
                 row("PUT, 64 connections, median", "ms", none),
                 row("PUT, 64 connections, p99", "ms", AtMost(0.3)),
             ],
@@ -174,7 +183,7 @@ fn groups(keys: usize) -> Vec<Group> {
             ..group(
                 "memory",
                 vec![
-                    row("memory, idle", "MiB", AtMost(1.5)),
+                    row("memory, idle", "MiB", OwnAtMost(30.0)),
                     row("memory after 300,000 PUTs", "MiB", AtMost(1.2)),
                 ],
                 measurements::memory,
@@ -208,11 +217,15 @@ fn groups(keys: usize) -> Vec<Group> {
     ]
 }
 
-fn grpc_groups(keys: usize) -> Vec<Group> {
+fn grpc_groups(&Options { keys, is_dist, .. }: &Options) -> Vec<Group> {
     use Target::{AtLeast, AtMost};
     let memory = vec![row("v3 memory with 1,000,000 keys", "MiB", AtMost(0.7))];
     let groups = [
-        group("v3put", vec![row("v3 put, 64 connections", "1/s", AtLeast(2.0))], grpc::puts),
+        group(
+            "v3put",
+            vec![row("v3 put, 64 connections", "1/s", AtLeast(if is_dist { 4.0 } else { 3.0 }))],
+            grpc::puts,
+        ),
         group("v3range", vec![row("v3 range, linearizable", "1/s", AtLeast(3.0))], grpc::ranges),
         group("v3fan", vec![row("v3 fan-out, 10,000 watchers, 100 streams", "ms", AtMost(0.5))], |cluster| {
             grpc::fanout(cluster, 100)
@@ -244,7 +257,7 @@ fn main() {
     raise_file_limit();
     let wanted =
         |group: &Group| options.only.is_empty() || options.only.iter().any(|name| name == group.name);
-    let all = [groups(options.keys), grpc_groups(options.keys), observer_groups()];
+    let all = [groups(&options), grpc_groups(&options), observer_groups()];
     let mut groups: Vec<Group> = all.into_iter().flatten().filter(wanted).collect();
     let version = servers::etcd_output("--version");
     println!("{}", version.lines().next().unwrap_or_default());

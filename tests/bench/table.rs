@@ -32,16 +32,16 @@ pub struct RowResult {
 }
 
 impl RowResult {
-    /// Returns the median ratio of Muster to etcd over the paired runs.
-    fn ratio(&self) -> f64 {
-        quantile(self.muster.iter().zip(&self.etcd).map(|(ours, theirs)| ours / theirs).collect(), 0.5)
+    /// Returns a quantile of the ratios of Muster to etcd in the paired runs.
+    fn ratio(&self, rank: f64) -> f64 {
+        quantile(self.muster.iter().zip(&self.etcd).map(|(ours, theirs)| ours / theirs).collect(), rank)
     }
 
     fn verdict(&self) -> &'static str {
         let own = quantile(self.muster.clone(), 0.5);
         let reached = match self.row.target {
-            Target::AtLeast(bound) => self.ratio() >= bound,
-            Target::AtMost(bound) => self.ratio() <= bound,
+            Target::AtLeast(bound) => self.ratio(0.5) >= bound,
+            Target::AtMost(bound) => self.ratio(0.5) <= bound,
             Target::OwnAtMost(bound) => own <= bound,
             Target::OwnAtLeast(bound) => own >= bound,
             Target::None => return "",
@@ -50,9 +50,12 @@ impl RowResult {
     }
 }
 
-/// Prints all rows: medians of both, the median ratio, and the target.
+/// Prints all rows: medians of both, the median ratio, the range of the ratios, and the target.
 pub fn print(results: &[RowResult]) {
-    println!("{:<44} {:>12} {:>12} {:>8}  {:<10} ", "figure", "Muster", "etcd", "ratio", "target");
+    println!(
+        "{:<44} {:>12} {:>12} {:>8} {:>14}  {:<10} ",
+        "figure", "Muster", "etcd", "ratio", "range", "target"
+    );
     for result in results {
         let median = |values: &[f64]| quantile(values.to_vec(), 0.5);
         let show = |value: f64| match value {
@@ -69,10 +72,11 @@ pub fn print(results: &[RowResult]) {
         };
         let name = format!("{} [{}]", result.row.name, result.row.unit);
         println!(
-            "{name:<44} {:>12} {:>12} {:>8}  {target:<10} {}",
+            "{name:<44} {:>12} {:>12} {:>8} {:>14}  {target:<10} {}",
             show(median(&result.muster)),
             show(median(&result.etcd)),
-            show(result.ratio()),
+            show(result.ratio(0.5)),
+            format!("{} to {}", show(result.ratio(0.0)), show(result.ratio(1.0))),
             result.verdict()
         );
     }
