@@ -64,7 +64,7 @@ pub fn serve<'a>(
     settings: &'a DnsServerSettings,
     ready: &'a dyn Fn(),
 ) -> LocalBoxFuture<'a, io::Result<Infallible>> {
-    // Boxed, so that this crate compiles the server. The command line, which awaits it, is not optimized.
+    // Boxed, so that this crate compiles the server. The command line, which awaits it, is less optimized.
     Box::pin(bind_and_serve(client, settings, ready))
 }
 
