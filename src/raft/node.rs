@@ -123,9 +123,8 @@ impl RaftNode {
         let (tasks, signal, revocations) =
             (NodeTasks::default(), state.panic_signal().clone(), CertificateRevocations::default());
         let role = RoleWatch::start(&raft);
-        let leader_task =
-            statistics::track_leader_changes(raft.clone(), role.subscribe(), statistics.clone());
-        tasks.spawn(&signal, "leader tracking", leader_task);
+        let tracking = statistics::track_leader_changes(raft.clone(), role.subscribe(), statistics.clone());
+        tasks.spawn(&signal, "leader tracking", tracking);
         let (holds, timer) = (peers.log_retention_holds().clone(), HousekeepingTimer::default());
         let compacting =
             compaction::run(raft.clone(), log.clone(), state.clone(), holds, settings.clone(), timer.clone());

@@ -728,4 +728,24 @@ mod tests {
         }
         server.shutdown().await;
     }
+
+    #[tokio::test]
+    async fn a_new_leader_wakes_the_role_watch_but_its_heartbeats_do_not() {
+        let settings = RaftSettings { election_timeout: TEST_TIMEOUT * 100, ..test_raft_settings() };
+        let server = TestServer::start_among(2, &settings).await;
+        let channel = server.channel(member_hello());
+        let mut role = server.node.role.subscribe();
+        let heartbeats = async |term| {
+            for _ in 0..20 {
+                channel.call(&append(term, None, 0..0), TEST_TIMEOUT).await.unwrap();
+            }
+        };
+        for term in [1000, 1001] {
+            heartbeats(term).await;
+            assert!(matches!(role.changed().now_or_never(), Some(Ok(()))));
+            heartbeats(term).await;
+            assert!(role.changed().now_or_never().is_none());
+        }
+        server.shutdown().await;
+    }
 }
