@@ -59,7 +59,7 @@ impl TimelineEvent {
     }
 }
 
-/// What the scheduler has recorded about the cause of a placement.
+/// The cause of a placement, as the scheduler has recorded it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlacementDetails {
     pub cause: PlacementCause,

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// What has made the scheduler take a unit off its machine, or start it again.
+/// The event that has made the scheduler take a unit off its machine, or start it again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PlacementCause {
