@@ -102,7 +102,7 @@ impl<'a> UnmetConstraintSummary<'a> {
     }
 }
 
-/// Why a unit has had to leave its machine.
+/// The removal of a unit from its machine, with its cause.
 #[derive(Clone, Debug)]
 pub(crate) struct Eviction {
     pub cause: PlacementCause,

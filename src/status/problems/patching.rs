@@ -52,8 +52,8 @@ pub fn patch_problems(status: &RebootGroupStatus, now: Timestamp) -> Vec<Problem
     }
     let mut oldest = BTreeMap::<&MachineId, MissingUpdates>::new();
     for schedule in scheduled.schedules.iter() {
-        for (id, missing) in skipped_machine_problems(scheduled, schedule)
-            .chain(unreached_machine_problems(status, schedule, now))
+        for (id, missing) in
+            skipped_machines(scheduled, schedule).chain(unreached_machines(status, schedule, now))
         {
             if oldest.get(id).is_none_or(|known| missing.since < known.since) {
                 oldest.insert(id, missing);
@@ -75,7 +75,7 @@ pub fn patch_problems(status: &RebootGroupStatus, now: Timestamp) -> Vec<Problem
 }
 
 /// Lists the machines that a rollout has left behind.
-fn skipped_machine_problems<'a>(
+fn skipped_machines<'a>(
     scheduled: &'a ScheduledPatching,
     schedule: &'a PatchSchedule,
 ) -> impl Iterator<Item = (&'a MachineId, MissingUpdates)> {
@@ -92,7 +92,7 @@ fn skipped_machine_problems<'a>(
 }
 
 /// Lists the machines that no rollout has reached yet, once that has taken too long.
-fn unreached_machine_problems<'a>(
+fn unreached_machines<'a>(
     status: &'a RebootGroupStatus,
     schedule: &PatchSchedule,
     now: Timestamp,
@@ -133,7 +133,7 @@ fn unreached_machine_problems<'a>(
 
 /// Lists the machines that a rollout has still to patch.
 fn unpatched<'a>(status: &'a RebootGroupStatus, progress: &'a RolloutProgress) -> Vec<&'a MachineId> {
-    let current = pending_machine_problems(status, progress).map(|machine| &machine.machine);
+    let current = pending_machines(status, progress).map(|machine| &machine.machine);
     // A paused rollout withdraws its requests, so they do not show which machines of its wave are done.
     let is_wave_open = is_paused(progress) && progress.stage == RolloutStage::Installing;
     let waves = progress.waves.iter().skip(progress.wave.saturating_add((!is_wave_open).into()));
@@ -156,7 +156,7 @@ fn explain_waits<'a>(
     };
     let waits: BTreeMap<&MachineId, String> = active
         .into_iter()
-        .flat_map(|progress| pending_machine_problems(status, progress))
+        .flat_map(|progress| pending_machines(status, progress))
         .filter_map(|machine| Some((&machine.machine, with_hostnames(machine.wait_reason.as_ref()?))))
         .collect();
     let common = match (active, waits.first_key_value()) {
@@ -174,7 +174,7 @@ fn is_paused(progress: &RolloutProgress) -> bool {
 }
 
 /// Lists the machines of the current wave whose installation or reboot is pending.
-fn pending_machine_problems<'a>(
+fn pending_machines<'a>(
     status: &'a RebootGroupStatus,
     progress: &'a RolloutProgress,
 ) -> impl Iterator<Item = &'a MachineRebootStatus> {
@@ -197,6 +197,6 @@ fn is_advancing(status: &RebootGroupStatus, progress: &RolloutProgress, is_due_a
         RebootPhase::Draining => !machine.is_obstructed,
         _ => true,
     };
-    let mut machines = pending_machine_problems(status, progress).peekable();
+    let mut machines = pending_machines(status, progress).peekable();
     !is_paused(progress) && (machines.peek().is_none() || machines.any(is_busy))
 }
