@@ -23,6 +23,8 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
     static PROVIDER: OnceLock<Arc<CryptoProvider>> = OnceLock::new();
     let quickest_first = || {
         let mut provider = library::default_provider();
+        #[cfg(feature = "aws-lc")]
+        super::kernel_entropy::install(&mut provider);
         let rank =
             |suite: &SupportedCipherSuite| CIPHER_SUITES.iter().position(|(_, id)| *id == suite.suite());
         provider.cipher_suites.sort_by_key(|suite| rank(suite).unwrap_or(CIPHER_SUITES.len()));
