@@ -33,6 +33,22 @@ pub fn wall_time() -> Timestamp {
     crate::process::simulated().map_or_else(Timestamp::now, |process| process.wall_time())
 }
 
+/// Returns the time from now until a key with this `ttl` is refreshed again, which is at most a third of `ttl`.
+///
+/// Refreshes are due at multiples of that third on the wall clock. Those of all machines therefore reach the store
+/// together, and share a disk flush. A wrong wall clock costs only that saving.
+pub fn until_next_refresh(ttl: Duration) -> Duration {
+    aligned_refresh_delay(ttl, wall_time())
+}
+
+fn aligned_refresh_delay(ttl: Duration, now: Timestamp) -> Duration {
+    // Multiply the time, because a third of the TTL is no whole number of nanoseconds.
+    let elapsed = (now.as_nanosecond() * 3).rem_euclid(ttl.as_nanos().max(1).cast_signed());
+    let delay = (ttl - Duration::from_nanos_u128(elapsed.cast_unsigned())) / 3;
+    // The minimum limits the rate of refreshes if the wall clock stands still.
+    delay.max(ttl / 12)
+}
+
 /// Maximum amount by which the cluster clock advances in one update. This limit keeps keys from expiring because the
 /// store process was suspended. Clients cannot refresh their keys during such a pause.
 pub const MAX_CLOCK_STEP: Duration = Duration::from_millis(500);
@@ -159,5 +175,20 @@ mod tests {
         assert!(old.advance(start + SECOND * 3) <= stamped + NANOS_PER_SECOND);
         old.sync_to_leader(2, stamped, start + SECOND * 3);
         assert_eq!(old.peek(start + SECOND * 3), leader_time, "a stale message is ignored");
+    }
+
+    #[test]
+    fn refreshes_of_all_machines_become_due_together_and_are_never_late() {
+        let (presence, lease) = (Duration::from_secs(10), Duration::from_secs(5));
+        let after = |ttl, now: Timestamp| now + aligned_refresh_delay(ttl, now);
+        for start_ms in (0..10_000).step_by(7) {
+            let start = Timestamp::from_millisecond(1_800_000_000_000 + start_ms).unwrap();
+            assert!((presence / 12..=presence / 3).contains(&aligned_refresh_delay(presence, start)));
+            // A timer fires a little late.
+            let late = Duration::from_millis(1);
+            let second = after(presence, after(presence, start) + late) + late;
+            let until_lease = aligned_refresh_delay(lease, second);
+            assert!((lease / 3 - until_lease).abs_diff(late) < Duration::from_micros(1), "{start}");
+        }
     }
 }

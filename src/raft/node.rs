@@ -13,6 +13,7 @@ use tokio_util::bytes::Bytes;
 use muster_base::clock::{LogEntryTimestamp, wall_nanos};
 
 use super::leader::read_index::UnconfirmedRead;
+use super::leader::refresh_window::RefreshWindow;
 use super::leader::ticker::HousekeepingTimer;
 use super::leader::timeouts::RaftTimeouts;
 use super::log::compaction;
@@ -56,6 +57,7 @@ pub struct RaftNode {
     pub(super) election_timeout: Duration,
     pub(super) tasks: NodeTasks,
     pub housekeeping_timer: HousekeepingTimer,
+    pub(super) refresh_window: RefreshWindow,
     /// The term whose leader has just been seen to crash; 0 if none.
     pub(super) crashed_leader_term: AtomicU64,
 }
@@ -147,6 +149,7 @@ impl RaftNode {
             election_timeout: settings.election_timeout,
             tasks,
             housekeeping_timer: timer,
+            refresh_window: RefreshWindow::default(),
             crashed_leader_term: AtomicU64::new(0),
         }))
     }
@@ -399,8 +402,22 @@ impl RaftNode {
         Ok(())
     }
 
-    /// Adds the leader's timestamp to a batch of commands and proposes it. Returns once this node has applied the batch.
+    /// Proposes a batch of commands. Returns once this node has applied the batch.
     pub(super) async fn propose_as_leader(&self, batch_id: BatchId, commands: Bytes) -> PeerResponse {
+        let until_expiry = || {
+            let next = self.state.signals().watch_next_expiry().borrow().unwrap_or(i64::MAX);
+            Duration::from_nanos(next.saturating_sub(self.read_clock()).max(0).cast_unsigned())
+        };
+        match self.refresh_window.admit(batch_id, &commands, Instant::now(), until_expiry) {
+            Some(response) => {
+                response.await.unwrap_or_else(|_| PeerResponse::Failed("the leader has stopped".into()))
+            }
+            None => self.append_proposal(batch_id, commands).await,
+        }
+    }
+
+    /// Adds the leader's timestamp to a batch and passes it to openraft.
+    pub(super) async fn append_proposal(&self, batch_id: BatchId, commands: Bytes) -> PeerResponse {
         // Refuse the proposal if the quorum is lost. An appended entry could not be committed now, but might still take
         // effect later.
         if self.has_lost_quorum() || self.leader().is_none() {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
+use muster_base::clock::until_next_refresh;
 use muster_base::util::log_throttle::LogThrottle;
 use muster_client::{Backoff, Client, ClientError, PutOptions};
 use muster_cluster::id_claim;
@@ -63,7 +64,7 @@ impl PresenceRefresher {
         let outage_log = LogThrottle::log_once_until_reset();
         loop {
             sleep_until(refresh_at).await;
-            let sent = Instant::now();
+            let (sent, interval) = (Instant::now(), until_next_refresh(self.ttl));
             match self.store.track_request(self.store.client.put(&self.dir, &refresh)).await {
                 Ok(response) if response.node.created_index != self.created_index => {
                     return "recreated by another process";
@@ -73,7 +74,7 @@ impl PresenceRefresher {
                         tracing::info!("store reachable again; refreshed this machine's registration");
                     }
                     self.valid_until.send_replace(sent + self.ttl);
-                    refresh_at = sent + self.ttl / 3;
+                    refresh_at = sent + interval;
                     backoff.reset();
                 }
                 Err(error) if error.is_not_found() => return "expired",

@@ -12,5 +12,6 @@ pub(crate) mod election;
 mod leadership;
 pub(crate) mod ping;
 pub(crate) mod read_index;
+pub(crate) mod refresh_window;
 pub(crate) mod ticker;
 pub(crate) mod timeouts;

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use muster_base::clock::wall_time;
+use muster_base::clock::{until_next_refresh, wall_time};
 use muster_base::ids::MachineId;
 use muster_client::{Backoff, Client, ClientError, DeleteOptions, GetOptions, KeyNode, PutOptions};
 use muster_model::SCHEDULER_LEASE_KEY;
@@ -169,19 +169,19 @@ impl LeaseClient {
     ) {
         let mut until = acquired.expires_at;
         // Count the interval from when the last renewal was sent, so that latency is not added to it.
-        let lead_time = self.ttl - self.ttl / 3;
-        let mut next = until - lead_time;
+        let mut next = until - (self.ttl - self.ttl / 3);
         loop {
             tokio::time::sleep_until(next.min(until)).await;
             if Instant::now() >= until {
                 tracing::warn!("the scheduler lease expired before it was renewed");
                 return;
             }
+            let next_renewal = Instant::now() + until_next_refresh(self.ttl);
             next = match timeout(until - Instant::now(), self.renew_once()).await {
                 Ok(Ok(Some(renewed))) => {
                     until = renewed.expires_at;
                     lease_sender.send_replace(Some(HeldLease { term: acquired.term, ..renewed }));
-                    until - lead_time
+                    next_renewal
                 }
                 Ok(Ok(None)) => return,
                 Ok(Err(error)) => {
