@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{Output, Stdio};
 use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
@@ -116,12 +116,33 @@ async fn run_systemctl_show(arguments: &[&str], timeout: Duration) -> Option<Str
 /// # Errors
 /// systemctl cannot be run or times out.
 pub async fn status(unit: &UnitName) -> io::Result<(i32, String)> {
-    let mut command = Command::new("systemctl");
-    command.args(["status", "--no-pager", "--full", "--lines=0", "--", unit.as_str()]);
-    command.stdin(Stdio::null()).kill_on_drop(true);
-    let output = tokio::time::timeout(SYSTEMCTL_TIMEOUT, command.output()).await??;
+    let output = run_systemctl_status(std::slice::from_ref(unit)).await?;
     let text = [output.stdout, output.stderr].concat();
     Ok((output.status.code().unwrap_or(-1), String::from_utf8_lossy(&text).into_owned()))
+}
+
+/// Returns the text of [`status`] for each of `units`, from one process. Returns `None` if the output cannot be divided
+/// among the units, as after a warning or for an alias.
+pub async fn status_texts(units: &[UnitName]) -> Option<Vec<String>> {
+    let output = run_systemctl_status(units).await.ok().filter(|output| output.stderr.is_empty())?;
+    split_status_output(&String::from_utf8_lossy(&output.stdout), units)
+}
+
+async fn run_systemctl_status(units: &[UnitName]) -> io::Result<Output> {
+    let mut command = Command::new("systemctl");
+    command
+        .args(["status", "--no-pager", "--full", "--lines=0", "--"])
+        .args(units.iter().map(UnitName::as_str));
+    command.stdin(Stdio::null()).kill_on_drop(true);
+    tokio::time::timeout(SYSTEMCTL_TIMEOUT, command.output()).await?
+}
+
+/// Splits the output at its empty lines. Each block must begin with a symbol and the name of its unit.
+fn split_status_output(output: &str, units: &[UnitName]) -> Option<Vec<String>> {
+    let blocks: Vec<&str> = output.strip_suffix('\n')?.split("\n\n").collect();
+    let names = blocks.iter().map(|block| block.split_whitespace().nth(1));
+    let is_complete = names.eq(units.iter().map(|unit| Some(unit.as_str())));
+    is_complete.then(|| blocks.iter().map(|block| format!("{block}\n")).collect())
 }
 
 /// Parses one block of `Key=value` lines per unit, separated by empty lines.
@@ -215,6 +236,19 @@ mod tests {
         {
             let all = cgroup_processes(if own == "/" { "" } else { own });
             assert!(all.contains(&nix::unistd::getpid()), "{own}: {all:?}");
+        }
+    }
+
+    #[test]
+    fn the_status_of_several_units_is_split_only_if_each_has_its_block() {
+        let units = ["a@1.service", "b.timer"].map(|name| name.parse().unwrap());
+        let (first, second) =
+            ("● a@1.service - A\n     Loaded: loaded\n", "* b.timer\n     Active: inactive\n");
+        assert_eq!(split_status_output(&format!("{first}\n{second}"), &units).unwrap(), [first, second]);
+        for output in
+            [first.into(), format!("{second}\n{first}"), format!("{first}\nx y\n\n{second}"), String::new()]
+        {
+            assert_eq!(split_status_output(&output, &units), None, "{output}");
         }
     }
 }

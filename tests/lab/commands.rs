@@ -36,6 +36,7 @@ fn unit_commands_report_actual_outcomes() {
     let lab = Lab::up(1);
     let machine = lab.machine(1);
     step!(start_reports_outcome(machine));
+    step!(status_shows_each_replica_its_own_log(machine));
     step!(failed_units_are_retried_up_to_limit(machine));
     step!(a_unit_that_is_still_starting_can_be_stopped(machine));
     step!(units_are_restarted_and_reloaded(machine));
@@ -229,6 +230,29 @@ fn start_reports_outcome(machine: Machine<'_>) {
     machine.ok(&["muster", "kv", "set", "/muster/units/odd.service", "nonsense"]);
     machine.ok(&["muster", "unit", "destroy", "odd", "*.timer", "{unmet,skipped,once,fails,runs}"]);
     assert!(!machine.ok(&["muster", "unit", "ls", "-a"]).contains(".service"));
+}
+
+fn status_shows_each_replica_its_own_log(machine: Machine<'_>) {
+    // The third replica logs more than is read for all of them together.
+    let text =
+        "[Service]\nExecStart=/bin/sh -c 'echo said-%i; test %i != 3 || seq 200; exec sleep infinity'\n";
+    for count in [2, 3] {
+        machine.write("/root/talk@.service", text);
+        let names: Vec<String> = (1..=count).map(|number| format!("talk@{number}")).collect();
+        machine.ok(&["muster", "unit", "start", &format!("/root/talk@{{1..{count}}}.service")]);
+        let lines = |units: &[String]| {
+            let command = ["muster", "unit", "status"].into_iter().chain(units.iter().map(String::as_str));
+            let shown = machine.ok(&command.collect::<Vec<_>>());
+            shown.lines().filter(|line| line.contains("]: ")).map(String::from).collect::<Vec<_>>()
+        };
+        let has_logged = |name: &String| {
+            let last = if name == "talk@3" { ": 200".into() } else { name.replace("talk@", "said-") };
+            lines(std::slice::from_ref(name)).last().is_some_and(|line| line.ends_with(&last))
+        };
+        wait_for("the last line of each replica", TIMEOUT, || names.iter().all(has_logged));
+        assert_eq!(lines(&names), names.chunks(1).flat_map(lines).collect::<Vec<_>>());
+    }
+    machine.ok(&["muster", "unit", "destroy", "talk@*"]);
 }
 
 fn failed_units_are_retried_up_to_limit(machine: Machine<'_>) {

@@ -4,6 +4,7 @@
 //! `{"position":"…"}` follows the existing entries; pass its value as `after=` to resume. With `follow=true`, new
 //! entries are streamed, with empty lines as keepalives. An error is sent as a line `{"error":"…"}`.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
@@ -24,6 +25,7 @@ use muster_systemd::systemctl;
 use super::AgentApi;
 use super::clients::client_certificate;
 use super::fleet::AgentApiError;
+use super::unit_status::{read_status, read_status_texts};
 
 /// Limit on concurrent journal streams, each of which needs a journalctl process.
 pub(super) const MAX_JOURNAL_READERS: usize = 64;
@@ -36,12 +38,6 @@ const MAX_CHUNK_BYTES: usize = 32 << 10;
 /// Maximum total size of the journal entries that are buffered so that they can be sent oldest first. Beyond this size,
 /// the oldest entries are dropped.
 const MAX_BUFFERED_BYTES: usize = 8 << 20;
-
-/// Default number of journal lines in a unit status response, the same as in `systemctl status`.
-const DEFAULT_STATUS_LINES: u32 = 10;
-
-/// Number of units whose status one request reads at a time. Each takes two processes in turn.
-const CONCURRENT_STATUS_READS: usize = 8;
 
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -311,36 +307,25 @@ async fn statuses_response(
         )));
     }
     let is_all_allowed = api.clients.authorize_logs(request, &query.units).await.is_ok();
-    let mut units = Vec::new();
+    let (mut allowed, mut denied) = (Vec::new(), Vec::new());
     for unit in std::mem::take(&mut query.units) {
-        let allowed = match is_all_allowed {
+        let access = match is_all_allowed {
             true => Ok(()),
             false => api.clients.authorize_logs(request, std::slice::from_ref(&unit)).await,
         };
-        units.push((unit, allowed));
+        match access {
+            Ok(()) => allowed.push(unit),
+            Err(error) => denied.push((Err(error), unit)),
+        }
     }
-    let needs_permit = units.iter().any(|(_, allowed)| allowed.is_ok());
-    let permit = needs_permit.then(|| acquire_journal_permit(api)).transpose()?;
+    let permit = (!allowed.is_empty()).then(|| acquire_journal_permit(api)).transpose()?;
     let (mask, (lines, receiver)) = (api.secret_mask(), mpsc::channel(CHUNK_QUEUE_LEN));
     tokio::spawn(async move {
         let _permit = permit;
-        let read = |(unit, allowed): (UnitName, Result<(), AgentApiError>)| {
-            let query = JournalQuery { units: vec![unit.clone()], ..query.clone() };
-            async move {
-                (
-                    async {
-                        allowed?;
-                        read_status(&unit, query).await
-                    }
-                    .await,
-                    unit,
-                )
-            }
-        };
-        let mut statuses = stream::iter(units).map(read).buffer_unordered(CONCURRENT_STATUS_READS);
+        let mut statuses = pin!(stream::iter(denied).chain(read_status_texts(&allowed, &query)));
         while let Some((status, unit)) = statuses.next().await {
             let line = match status {
-                Ok((_, text)) => json!({ "unit": unit, "text": mask.apply(&text) }),
+                Ok(text) => json!({ "unit": unit, "text": mask.apply(&text) }),
                 Err(error) => json!({ "unit": unit, "error": error.message }),
             };
             if lines.send(format!("{line}\n").into()).await.is_err() {
@@ -349,23 +334,6 @@ async fn statuses_response(
         }
     });
     Ok(line_stream_response(receiver))
-}
-
-/// Returns the exit status and the output of `systemctl status`, followed by the unit's latest journal lines.
-///
-/// The journal lines are read with a separate journalctl call. In a container, systemctl may look for them under the
-/// wrong boot id and find none.
-async fn read_status(unit: &UnitName, query: JournalQuery) -> Result<(i32, String), AgentApiError> {
-    let result = systemctl::status(unit).await;
-    let (code, mut text) = result.map_err(|error| AgentApiError::internal(format!("systemctl: {error}")))?;
-    let recent = JournalQuery { lines: query.lines.or(Some(DEFAULT_STATUS_LINES)), this_boot: true, ..query };
-    let mut lines =
-        recent.read(&JournalReadMode::Formatted("short".into(), false)).map_err(internal_error)?;
-    text.push('\n');
-    while let Some(line) = lines.next().await.map_err(internal_error)? {
-        text.push_str(&String::from_utf8_lossy(&line));
-    }
-    Ok((code, text))
 }
 
 /// Handles `GET /muster/v1/tail?unit=web.service`, which returns the unit's last lines with the secrets masked.
@@ -387,10 +355,6 @@ async fn unit_usage_response(
     let usage = systemctl::unit_usage(&unit).await;
     let usage = usage.ok_or_else(|| AgentApiError::internal(format!("systemctl cannot show {unit}")))?;
     Ok(http::json_response(StatusCode::OK, &json!(usage)).map(Into::into))
-}
-
-fn internal_error(error: JournalError) -> AgentApiError {
-    AgentApiError::internal(error.to_string())
 }
 
 #[cfg(test)]

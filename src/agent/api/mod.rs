@@ -8,6 +8,7 @@ pub mod fleet;
 mod journal;
 mod problem_metrics;
 mod server;
+mod unit_status;
 
 pub use server::AgentApiServer;
 

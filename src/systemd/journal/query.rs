@@ -81,8 +81,7 @@ struct EntryCursor {
 impl JournalQuery {
     /// Starts journalctl for this query.
     pub fn read(&self, mode: &JournalReadMode) -> Result<JournalEntryStream, JournalError> {
-        let mut command = Command::new("journalctl");
-        command.args(["--no-pager", "--quiet"]).args(self.journalctl_args());
+        let mut command = self.journalctl();
         if *mode == JournalReadMode::Once && self.is_reversed() {
             command.arg("--reverse");
         }
@@ -118,7 +117,6 @@ impl JournalQuery {
                 }
             }
         }
-        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
         let mut journalctl = command.spawn()?;
         let output = journalctl.stdout.take().ok_or_else(|| io::Error::from(io::ErrorKind::BrokenPipe))?;
         let lines = BufReader::with_capacity(64 << 10, output);
@@ -130,6 +128,14 @@ impl JournalQuery {
             cursor_to_skip,
             _waker: waker,
         })
+    }
+
+    /// Returns the journalctl command that selects this query's entries, except for `after`.
+    pub(super) fn journalctl(&self) -> Command {
+        let mut command = Command::new("journalctl");
+        command.args(["--no-pager", "--quiet"]).args(self.journalctl_args());
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+        command
     }
 
     fn journalctl_args(&self) -> Vec<String> {
