@@ -346,7 +346,7 @@ impl RebootRecords {
 
     /// Reads `key` from the store. Returns the response, or `None` if the key is missing, together with the current
     /// store index.
-    async fn read_key(
+    pub(super) async fn read_key(
         &self,
         key: &str,
         operation: &'static str,

@@ -100,7 +100,11 @@ impl ClusterCache {
     pub(crate) fn refresh(&mut self) -> Option<(ChangeScope, u64)> {
         let changes = self.feed.update(&mut self.snapshot)?;
         let touches = |directory: &str| {
-            changes.has_reloaded || changes.keys.iter().any(|key| key.starts_with(directory))
+            changes.has_reloaded
+                || changes
+                    .keys
+                    .iter()
+                    .any(|key| key.starts_with(directory) && !reboot::is_queue_outline_key(key))
         };
         self.has_new_heartbeats |= !changes.heartbeats.is_empty();
         if touches(RUNS_DIR) {

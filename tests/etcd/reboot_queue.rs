@@ -3,16 +3,15 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use muster_base::ids::MachineId;
 use muster_model::RecordTime;
 use muster_model::records::reboot::{RebootPhase, RebootRecord};
 
 use crate::common::reboot::*;
 use crate::common::relay::{Relay, RelayAction};
 
-#[tokio::test]
-async fn a_queued_machine_lists_the_records_four_times_however_many_reboot_or_cancel_before_it() {
-    let Some(mut story) = RebootFixture::start() else { return };
-    let (lock, records) = (story.lock(), story.records());
+/// Returns a relay to the store, and the number of times that its clients have listed the reboot records.
+fn count_listings(story: &RebootFixture) -> (Relay, Arc<AtomicUsize>) {
     let listings = Arc::new(AtomicUsize::new(0));
     let counter = listings.clone();
     let relay = Relay::start(&story.etcd.url(), move |request| {
@@ -21,6 +20,12 @@ async fn a_queued_machine_lists_the_records_four_times_however_many_reboot_or_ca
         counter.fetch_add(usize::from(is_listing), Ordering::SeqCst);
         RelayAction::Forward
     });
+    (relay, listings)
+}
+
+/// Writes the records of machines that run no rebootd.
+async fn queue_twenty_machines(story: &RebootFixture) -> Vec<MachineId> {
+    let records = story.records();
     let ahead: Vec<_> = (10..30).map(|number| id(&format!("ahead{number}"))).collect();
     let queued = RebootRecord {
         phase: RebootPhase::WaitingForLock,
@@ -30,24 +35,31 @@ async fn a_queued_machine_lists_the_records_four_times_however_many_reboot_or_ca
     for machine in &ahead {
         records.put_reboot_record(machine, &queued).await.expect("a record");
     }
-    let mut holder = id("operator");
-    lock.acquire(&holder).await.expect("the slot");
-    story.tasks.spawn(run_machine(
-        story.machine.clone(),
-        Arc::default(),
-        client_for_url(&relay.url),
-        settings(),
-    ));
-    story.request_reboot().await;
+    ahead
+}
+
+async fn join_queue(story: &mut RebootFixture, relay: &Relay, machine: Arc<Machine>) {
+    story.tasks.spawn(run_machine(machine.clone(), Arc::default(), client_for_url(&relay.url), settings()));
+    request_reboot(&story.client, &machine.id).await;
     story
         .until("queued", |status| {
             status.machines.last().is_some_and(|last| {
-                last.machine == story.machine.id
-                    && last.phase == "waiting-for-lock"
-                    && last.wait_reason.is_some()
+                last.machine == machine.id && last.phase == "waiting-for-lock" && last.wait_reason.is_some()
             })
         })
         .await;
+}
+
+#[tokio::test]
+async fn a_queued_machine_lists_the_records_four_times_however_many_reboot_or_cancel_before_it() {
+    let Some(mut story) = RebootFixture::start() else { return };
+    let (lock, records) = (story.lock(), story.records());
+    let (relay, listings) = count_listings(&story);
+    let ahead = queue_twenty_machines(&story).await;
+    let mut holder = id("operator");
+    lock.acquire(&holder).await.expect("the slot");
+    let machine = story.machine.clone();
+    join_queue(&mut story, &relay, machine).await;
 
     // The first five reboot and the others cancel. With 15 ahead, a free slot is reserved for over 10 s.
     for (position, machine) in ahead.into_iter().enumerate() {
@@ -62,4 +74,22 @@ async fn a_queued_machine_lists_the_records_four_times_however_many_reboot_or_ca
     lock.release(&holder).await.expect("a free slot");
     story.until_done(2).await;
     assert_eq!(listings.load(Ordering::SeqCst), 4);
+}
+
+#[tokio::test]
+async fn only_the_first_machine_to_join_a_long_queue_lists_it_and_all_reboot_although_those_ahead_are_dead() {
+    let Some(mut story) = RebootFixture::start() else { return };
+    let (relay, listings) = count_listings(&story);
+    queue_twenty_machines(&story).await;
+    story.lock().acquire(&id("operator")).await.expect("the slot");
+    let machines = ["m1", "m2", "m3"].map(Machine::new);
+    for machine in &machines {
+        join_queue(&mut story, &relay, machine.clone()).await;
+    }
+    assert_eq!(listings.load(Ordering::SeqCst), 1);
+
+    // The machine that has read the queue leaves it, so the others must notice the dead machines by themselves.
+    story.records().remove_request(&machines[0].id, None).await.expect("a cancellation");
+    story.lock().release(&id("operator")).await.expect("a free slot");
+    story.until("the reboots", |_| machines[1..].iter().all(|machine| machine.boots() == 2)).await;
 }

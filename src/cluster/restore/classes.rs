@@ -92,6 +92,7 @@ impl KeyClass {
             |directory: &str| key.strip_prefix(directory).is_some_and(|rest| rest.starts_with('/'));
         match key {
             _ if is_below(LOCKSMITH_DIR) && key.ends_with("/semaphore") => Self::Limit,
+            _ if model::records::reboot::is_queue_outline_key(key) => Self::Momentary,
             _ if [model::MACHINES_DIR, RUNS_DIR, "/muster/lease"].into_iter().any(is_below) => {
                 Self::Momentary
             }

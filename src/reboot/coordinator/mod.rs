@@ -1,7 +1,8 @@
 //! Drives one machine through the phases of a reboot. Each phase depends only on the record in the store, so the
 //! coordinator can be stopped at any point and resumes in this boot or the next.
 //!
-//! `wait` handles the phases up to acquiring the lock; `drain`, `withdraw`, `shutdown` and `post_reboot` handle the rest. `checks`
+//! `wait` and `long_queue` handle the phases up to acquiring the lock;
+//! `drain`, `withdraw`, `shutdown` and `post_reboot` handle the rest. `checks`
 //! decides whether a reboot may proceed.
 
 mod checks;
@@ -9,6 +10,7 @@ mod drain;
 mod groups;
 mod hooks;
 mod install;
+mod long_queue;
 mod post_reboot;
 mod shutdown;
 mod wait;

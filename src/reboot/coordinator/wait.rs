@@ -16,6 +16,7 @@ use crate::host::RebootHost;
 use crate::lock::LockSnapshot;
 use crate::policy::health::{self, find_stuck_machine};
 use crate::policy::lifecycle::RebootEvent;
+use crate::policy::outline::QueueOutline;
 use crate::policy::queue::{QueueSortKey, RebootQueueState};
 use crate::policy::semaphore::SemaphoreError;
 
@@ -31,18 +32,18 @@ const LATE_WRITE_DELAY: Duration = Duration::from_secs(15);
 /// of the reboot lock has gone offline.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// A machine far back in the reboot queue checks for offline lock holders only once in this many polls of the lock.
-const POLLS_BETWEEN_OFFLINE_CHECKS: u32 = 10;
+pub(super) const POLLS_BETWEEN_OFFLINE_CHECKS: u32 = 10;
 /// Maximum number of reboot records to read one by one when looking for a waiting machine further ahead in the reboot
 /// queue. After that many, the whole queue is reloaded.
 const MAX_PREDECESSOR_READS: usize = 32;
 /// Status text that a machine stores while it waits in the reboot queue. The text names no other machine, so it needs no
 /// update when the queue advances.
-const QUEUED_STATUS_TEXT: &str = "queued behind machines that have waited longer";
+pub(super) const QUEUED_STATUS_TEXT: &str = "queued behind machines that have waited longer";
 
 /// A machine further ahead in the reboot queue. Its reboot record is watched to detect when the queue advances.
-struct QueuePredecessor {
-    key: QueueSortKey,
-    state: RebootQueueState,
+pub(super) struct QueuePredecessor {
+    pub key: QueueSortKey,
+    pub state: RebootQueueState,
 }
 
 impl<H: RebootHost> RebootCoordinator<H> {
@@ -127,11 +128,6 @@ impl<H: RebootHost> RebootCoordinator<H> {
             };
             self.set_wait_reason(reboot, &reason).await?;
             self.evict_offline_holder_if_lock_full().await?;
-            if self.needs_lock() && !reboot.queue.has_loaded_queue() {
-                // Read the queue now. Otherwise all machines would read it at the same moment, when the window opens.
-                self.load_reboot_queue(reboot, &[RebootQueueState::Queued, RebootQueueState::Suspended])
-                    .await?;
-            }
             let max_wait =
                 self.context.settings().lost_after.map_or(MAX_WATCH_WAIT_WHILE_PAUSED, |lost_after| {
                     (lost_after / POLLS_BETWEEN_OFFLINE_CHECKS)
@@ -147,7 +143,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     }
 
     /// Waits until the reboot window opens or closes, or the policy changes. It polls, because the wall clock may jump.
-    async fn wait_for_window_change(&self, was_open: bool) {
+    pub(super) async fn wait_for_window_change(&self, was_open: bool) {
         let mut settings = self.context.live_settings.subscribe();
         while self.context.check_window().is_ok() == was_open {
             if tokio::time::timeout(POLL_INTERVAL, settings.changed()).await.is_ok() {
@@ -176,10 +172,6 @@ impl<H: RebootHost> RebootCoordinator<H> {
         // back in the queue.
         let mut is_percentage_applied = false;
         loop {
-            if !is_percentage_applied && reboot.queue.is_near_front() {
-                self.context.lock.apply_percentage_limit(&self.context.records).await?;
-                is_percentage_applied = true;
-            }
             let (request, index) = self.context.records.read_request(&self.context.id).await?;
             if request.is_none() && self.triggers.due_trigger().await?.is_none() {
                 return Ok(RebootEvent::Withdrawn);
@@ -189,6 +181,17 @@ impl<H: RebootHost> RebootCoordinator<H> {
             if self.context.check_pause_and_window(&reboot.record).await?.is_err() {
                 self.release_lock_and_clear_flag(reboot).await?;
                 return Ok(RebootEvent::WindowClosed);
+            }
+            if self.needs_lock() && !reboot.queue.has_loaded_queue() {
+                if self.wait_far_back(reboot, index).await? {
+                    continue;
+                }
+                self.load_reboot_queue(reboot, &[RebootQueueState::Queued, RebootQueueState::Blocked])
+                    .await?;
+            }
+            if !is_percentage_applied && reboot.queue.is_near_front() {
+                self.context.lock.apply_percentage_limit(&self.context.records).await?;
+                is_percentage_applied = true;
             }
             if self.needs_lock() && self.wait_in_queue(reboot, index).await? {
                 continue;
@@ -240,6 +243,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     ) -> Result<(), RebootError> {
         let records = self.context.records.list_reboot_records().await?;
         reboot.queue.load_queue(&records, &(reboot.record.since, self.context.id.clone()), states);
+        self.publish_outline(QueueOutline::new(&records, None)).await;
         Ok(())
     }
 
@@ -255,11 +259,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
             return Ok(None);
         }
         let records = self.context.records.list_reboot_records().await?;
-        reboot.queue.load_queue(
-            &records,
-            &(reboot.record.since, self.context.id.clone()),
-            &[RebootQueueState::Queued],
-        );
+        let own = (reboot.record.since, self.context.id.clone());
+        reboot.queue.load_queue(&records, &own, &[RebootQueueState::Queued]);
         let snapshot = self.observe_lock(reboot).await?;
         if let Some((machine, _)) = find_stuck_machine(&records, &snapshot.semaphore, &self.context.id) {
             // Remember the unhealthy machine, so that the next `check_preconditions` reports it.
@@ -270,6 +271,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             || snapshot.semaphore.is_held_by(&self.context.id)
             || reboot.queue.may_acquire(self.context.started_at.elapsed())
         {
+            self.publish_outline(QueueOutline::new(&records, Some(&own))).await;
             return Ok(Some(snapshot));
         }
         self.report_queued(reboot, &snapshot).await?;
@@ -310,9 +312,6 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// Returns true after waiting; the caller must then check the queue again. Returns false without waiting if this
     /// machine should try to take the reboot lock now.
     async fn wait_in_queue(&self, reboot: &mut ActiveReboot, index: u64) -> Result<bool, RebootError> {
-        if !reboot.queue.has_loaded_queue() {
-            self.load_reboot_queue(reboot, &[RebootQueueState::Queued, RebootQueueState::Blocked]).await?;
-        }
         let mut snapshot = self.observe_lock(reboot).await?;
         let predecessor = self.find_predecessor(reboot).await?;
         let should_try = |reboot: &ActiveReboot, snapshot: &LockSnapshot| {
@@ -382,7 +381,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
 
     /// Waits until `predecessor`, a machine ahead in the reboot queue, changes its state after store index `index`.
     /// Waits forever if `predecessor` is `None`.
-    async fn wait_for_predecessor(&self, predecessor: Option<&QueuePredecessor>, index: u64) {
+    pub(super) async fn wait_for_predecessor(&self, predecessor: Option<&QueuePredecessor>, index: u64) {
         let Some(QueuePredecessor { key: (_, id), state }) = predecessor else {
             return std::future::pending().await;
         };

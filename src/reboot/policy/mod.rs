@@ -3,6 +3,7 @@
 pub mod health;
 pub(crate) mod lifecycle;
 pub mod method;
+pub(super) mod outline;
 pub(super) mod queue;
 pub mod semaphore;
 pub(crate) mod trigger_policy;

@@ -1,7 +1,8 @@
 //! Orders the machines that wait for the reboot lock. The machine that has waited longest goes first.
 //!
-//! Reading the whole queue is expensive. A machine reads it only when it starts to wait and before it takes the lock,
-//! and estimates its position in between. To update the estimate, it watches one *predecessor*: the machine halfway
+//! Reading the whole queue is expensive. A machine reads it only when it gets [near the front](super::outline) and
+//! before it takes the lock, and estimates its position in between.
+//! To update the estimate, it watches one *predecessor*: the machine halfway
 //! between itself and the head of the queue. It therefore wakes about log2(N) times. It also polls the lock in case the
 //! predecessor dies. Machines further back poll less often.
 //!
@@ -20,7 +21,7 @@ use crate::records::WithStoreIndex;
 
 /// Minimum time for which a free slot of the reboot lock is reserved for the machines at the front of the queue. If they
 /// do not take it in time, they are presumed dead and a later machine may take it.
-const SLOT_RESERVATION_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const SLOT_RESERVATION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay added for each position in the reboot queue. A machine further back polls the lock less often and waits longer
 /// before it takes a free slot. This lets the machines at the front go first.
 const DELAY_PER_QUEUE_POSITION: Duration = Duration::from_millis(500);
@@ -29,7 +30,7 @@ const MAX_QUEUE_POSITION_DELAY: Duration = Duration::from_secs(60);
 /// alive. A machine that does not is presumed dead, and machines behind it may overtake it.
 const KEEPALIVE_DELAY: Duration = Duration::from_secs(1);
 /// Number of machines at the front of the reboot queue that watch the lock. The other machines poll it.
-const MAX_LOCK_WATCHERS: usize = 3;
+pub(super) const MAX_LOCK_WATCHERS: usize = 3;
 
 /// Sort key of the reboot queue: the time of the request, and then the machine id.
 pub(crate) type QueueSortKey = (RecordTime, MachineId);
@@ -194,7 +195,7 @@ impl RebootQueuePosition {
     }
 }
 
-fn delay_for_queue_position(rank: usize) -> Duration {
+pub(crate) fn delay_for_queue_position(rank: usize) -> Duration {
     DELAY_PER_QUEUE_POSITION
         .saturating_mul(u32::try_from(rank).unwrap_or(u32::MAX))
         .min(MAX_QUEUE_POSITION_DELAY)

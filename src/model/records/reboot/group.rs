@@ -40,6 +40,11 @@ impl RebootGroup {
         }
     }
 
+    /// Returns the key of the outline of the group's queue. It is beside the locks, which every machine may write.
+    pub fn queue_outline_key(&self) -> String {
+        format!("{LOCKSMITH_DIR}/groups/{}/queue", url_query_escape(&self.0))
+    }
+
     /// Returns the directory of the group's `RebootRecord`s.
     pub fn records_dir(&self) -> String {
         format!("{REBOOT_DIR}/{}/holders", url_query_escape(&self.0))
@@ -151,6 +156,10 @@ fn parse_machine_id_from_key(key: &str, kind: &str) -> Option<MachineId> {
         return None;
     }
     id.parse().ok()
+}
+
+pub fn is_queue_outline_key(key: &str) -> bool {
+    key.starts_with(LOCKSMITH_DIR) && key.ends_with("/queue")
 }
 
 /// Returns the group that a key below `REBOOT_DIR` belongs to.

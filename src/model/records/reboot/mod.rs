@@ -6,8 +6,8 @@ mod rebootd_info;
 
 pub use blocker::{BlockerKind, RebootBlocker};
 pub use group::{
-    RebootGroup, group_flag, parse_group_from_key, parse_reboot_record_key, parse_reboot_request_key,
-    parse_rebootd_info_key,
+    RebootGroup, group_flag, is_queue_outline_key, parse_group_from_key, parse_reboot_record_key,
+    parse_reboot_request_key, parse_rebootd_info_key,
 };
 pub use rebootd_info::{PendingManualReboot, PolicyStatus, RebootSchedule, RebootdInfo};
 
