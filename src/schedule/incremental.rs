@@ -88,6 +88,20 @@ fn is_unconstrained(options: &UnitOptions) -> bool {
     has_none && conflicts.is_empty() && replaces.is_empty() && !global && affinity.is_none()
 }
 
+/// Returns the units for which `actions` has a step of an update that can make no room for another unit. The incremental
+/// planner can take over right after such a step. Call it before the steps are applied to `cluster`.
+pub(crate) fn units_with_isolated_step(
+    cluster: &ClusterState,
+    actions: &[PlacementAction],
+) -> BTreeSet<UnitName> {
+    let is_isolated = |options: &UnitOptions| is_unconstrained(options) && options.resources.claim.is_zero();
+    let stepped = actions.iter().filter_map(|action| match action {
+        PlacementAction::Update { unit, .. } => cluster.units.get_key_value(unit),
+        _ => None,
+    });
+    stepped.filter(|(_, record)| is_isolated(&record.options)).map(|(unit, _)| unit.clone()).collect()
+}
+
 impl IncrementalPlanner {
     /// Creates an incremental planner. All placements in `cluster` must be up to date. Returns `None` if a delayed
     /// action is pending, such as the retry of a failed unit, because only the full planner handles those.

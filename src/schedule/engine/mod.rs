@@ -40,7 +40,7 @@ use super::cluster::{ClusterState, UnitFailure};
 use super::cluster_cache::{ChangeScope, ClusterCache};
 use super::copies::DrainTimers;
 use super::first_seen::FirstSeenTracker;
-use super::incremental::IncrementalPlanner;
+use super::incremental::{IncrementalPlanner, units_with_isolated_step};
 use super::patching;
 use super::placement::{add_job_steps, log_placement, placement_record};
 use super::plan::{PlacementAction, new_placements, plan};
@@ -317,10 +317,8 @@ impl<'a> ActiveScheduler<'a> {
         self.conditions.add_restarts(cluster, &mut actions);
         let jobs_at = add_job_steps(cluster, &mut actions, wall_time()).map(|wait| Instant::now() + wait);
         let runs = self.read_runs().await;
-        let wants_balance =
-            self.scheduler.rebalance_interval.is_some() || self.cache.is_rebalance_requested();
-        let is_settled =
-            actions.is_empty() && global_steps.is_empty() && !wants_balance && runs.all_finished();
+        let stepped = units_with_isolated_step(cluster, &actions);
+        let has_only_steps = stepped.len() == actions.len() && global_steps.is_empty();
         let BudgetApprovedActions { actions, steps, recheck_at: slots, mut gate } =
             self.update_budget_slots(actions, &runs, cluster).await;
         let has_written_steps = self.write_global_steps(cluster, &mut gate, global_steps).await;
@@ -335,8 +333,10 @@ impl<'a> ActiveScheduler<'a> {
         let has_waits = gate.has_waits(cluster) || transfers.is_busy;
         let budgets = &self.cache.snapshot.budgets;
         let has_slots = budgets.all_valid().any(|(_, budget)| !budget.reserved_slots.is_empty());
-        let is_settled = is_settled && !has_waits && !has_slots && changes.to_write.is_empty();
-        let (is_settled, has_budgets) = (is_settled && steps.is_empty(), !budgets.is_empty());
+        let has_only_steps = has_only_steps && changes.to_write.iter().all(|it| stepped.contains(&it.unit));
+        let is_idle = !self.wants_balance() && runs.all_finished() && steps.is_empty();
+        let is_settled = has_only_steps && is_idle && !has_waits && !has_slots;
+        let has_budgets = !budgets.is_empty();
         self.cache.waits_for_heartbeats =
             has_waits || changes.next_stop_after.is_some() || !runs.all_finished();
         let (assigned, next) = self.write_assignments(changes).await;
@@ -347,17 +347,19 @@ impl<'a> ActiveScheduler<'a> {
         if !is_complete {
             self.cache.invalidate();
         }
-        let backoff = retry::failed_unit_retries(cluster).map(|retry| retry.backoff).min();
-        let backoff = backoff.map(|wait| Instant::now() + wait.max(MIN_SCHEDULING_DELAY));
         // Poll the store's member list, because it cannot be watched.
         let members = runs.needs_store_members().then(|| Instant::now() + MEMBER_POLL_INTERVAL);
-        let next =
-            [recheck_at, retry, next, backoff, rebalance_at, slots, members].into_iter().flatten().min();
+        let due_times = [recheck_at, retry, next, next_retry_at(cluster), rebalance_at, slots, members];
+        let next = due_times.into_iter().flatten().min();
         self.incremental_planner =
             if is_settled && next.is_none() { IncrementalPlanner::new(cluster) } else { None };
         self.cache.waits_for_heartbeats |= has_budgets && self.incremental_planner.is_none();
         // Add the next due time of scheduled jobs last. Any time in `next` disables the incremental planner.
         next.into_iter().chain(jobs_at).min()
+    }
+
+    fn wants_balance(&self) -> bool {
+        self.scheduler.rebalance_interval.is_some() || self.cache.is_rebalance_requested()
     }
 
     /// Returns the next rebalancing move, if any, and the time at which to check again. There is a move only if
@@ -484,6 +486,12 @@ impl<'a> ActiveScheduler<'a> {
         }
         cluster.reboot_lock_holders = self.cache.reboot_lock_holders();
     }
+}
+
+/// Returns when the backoff of a failed unit ends next.
+fn next_retry_at(cluster: &ClusterState) -> Option<Instant> {
+    let backoff = retry::failed_unit_retries(cluster).map(|retry| retry.backoff).min()?;
+    Some(Instant::now() + backoff.max(MIN_SCHEDULING_DELAY))
 }
 
 #[cfg(test)]
