@@ -80,11 +80,17 @@ impl DbusServiceManager {
         let Ok(name) = name.parse::<UnitName>() else { return Ok(None) };
         let object = |interface| BusObject { service: SYSTEMD_BUS_NAME, path: path.as_str(), interface };
         let unit = object(UNIT_INTERFACE);
-        let (since_us, fragment, drop_ins) = tokio::try_join!(
-            self.bus.property(unit, "StateChangeTimestamp"),
-            self.bus.property(unit, "FragmentPath"),
-            self.bus.property(unit, "DropInPaths"),
-        )?;
+        let is_referenced =
+            self.referenced_units.lock().expect("unit references lock poisoned").contains(&name);
+        let (since_us, fragment, drop_ins) = match (load.as_str(), active.as_str()) {
+            // Such a unit has no files, and systemd would search for them again at each query.
+            ("not-found", "inactive") if !is_referenced => Default::default(),
+            _ => tokio::try_join!(
+                self.bus.property(unit, "StateChangeTimestamp"),
+                self.bus.property(unit, "FragmentPath"),
+                self.bus.property(unit, "DropInPaths"),
+            )?,
+        };
         let defaults = UnitStatus::not_found(name);
         let mut status = UnitStatus {
             load,

@@ -194,12 +194,31 @@ impl DbusServiceManager {
         self.call_manager("LoadUnit", unit.as_str(), &unit.as_str()).await
     }
 
-    async fn look_up_unit(&self, unit: &UnitName) -> Result<UnitLookupResult, BusError> {
+    /// Finds the unknown names, which are the rule, with one call. systemd searches its directories for such a name at
+    /// every call that mentions it.
+    async fn look_up_all(&self, units: &[UnitName]) -> Result<Vec<UnitLookupResult>, BusError> {
+        let names: Vec<&str> =
+            units.iter().filter(|unit| !unit.is_template()).map(UnitName::as_str).collect();
+        let rows: Vec<SystemdUnitRow> = if names.is_empty() {
+            Vec::new()
+        } else {
+            self.call_manager("ListUnitsByNames", "", &names).await?
+        };
+        let unknown: BTreeSet<&str> = rows
+            .iter()
+            .filter(|(_, _, load, active, ..)| load == "not-found" && active == "inactive")
+            .map(|(name, ..)| name.as_str())
+            .collect();
+        let lookups = units.iter().map(|unit| self.look_up_unit(unit, unknown.contains(unit.as_str())));
+        futures_util::future::try_join_all(lookups).await
+    }
+
+    async fn look_up_unit(&self, unit: &UnitName, is_unknown: bool) -> Result<UnitLookupResult, BusError> {
         let not_found = || {
             let (id, load, active) = (unit.to_string(), "not-found".into(), ActiveState::Inactive);
             Ok(UnitLookupResult { id, load, fragment_path: String::new(), active })
         };
-        if unit.is_template() {
+        if is_unknown || unit.is_template() {
             return not_found();
         }
         let path = match self.load_unit(unit).await {
@@ -420,7 +439,7 @@ impl ServiceManager for DbusServiceManager {
         &'a self,
         units: &'a [UnitName],
     ) -> BoxFuture<'a, Result<Vec<UnitLookupResult>, BusError>> {
-        futures_util::future::try_join_all(units.iter().map(|unit| self.look_up_unit(unit))).boxed()
+        self.look_up_all(units).boxed()
     }
 
     fn unit_search_path(&self) -> BoxFuture<'_, Result<Vec<PathBuf>, BusError>> {
