@@ -122,9 +122,8 @@ impl<H: RebootHost> TriggerDetector<H> {
     pub(crate) async fn file_and_command_triggers(&self) -> Vec<RebootTrigger> {
         let (mut triggers, mut seen) = (Vec::new(), BTreeSet::new());
         for path in &self.context.settings().sentinel_files {
-            // Sentinel paths often resolve to the same file.
-            let canonical = tokio::fs::canonicalize(path).await.unwrap_or_else(|_| path.clone());
-            if seen.insert(canonical)
+            // Sentinel paths often resolve to the same file. This polls, so it does not wake another thread for one call.
+            if std::fs::canonicalize(path).is_ok_and(|canonical| seen.insert(canonical))
                 && let Some(trigger) = sentinel_file_trigger(path).await
                 && !self.is_download_only_sentinel(path).await
             {
