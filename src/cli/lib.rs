@@ -26,7 +26,7 @@ pub use terminal::say::Format;
 
 use std::process::ExitCode;
 
-use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, error::ErrorKind};
+use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand, error::ErrorKind};
 
 use muster_config::{ClientApi, ClientFragment};
 
@@ -149,7 +149,26 @@ pub fn main() -> ExitCode {
 }
 
 fn parse_arguments() -> Result<Cli, clap::Error> {
-    Cli::from_arg_matches(&help_groups::with_grouped_help(Cli::command()).try_get_matches()?)
+    let service = std::env::args_os().nth(1).and_then(|name| service_command(name.to_str()?));
+    // Help and errors come from the whole command line.
+    let matches = match service.map(clap::Command::try_get_matches) {
+        Some(Ok(matches)) => matches,
+        _ => help_groups::with_grouped_help(Cli::command()).try_get_matches()?,
+    };
+    Cli::from_arg_matches(&matches)
+}
+
+/// Returns the command line with only the subcommand `name`, if that runs on every member. Building all subcommands
+/// would leave megabytes resident for as long as the service runs.
+fn service_command(name: &str) -> Option<clap::Command> {
+    let subcommand = match name {
+        "store" => store::Args::augment_args(clap::Command::new("store")),
+        "agent" => agent::Args::augment_args(clap::Command::new("agent")),
+        "rebootd" => rebootd::Args::augment_args(clap::Command::new("rebootd")),
+        "notify" => commands::notify::Args::augment_args(clap::Command::new("notify")),
+        _ => return None,
+    };
+    Some(GlobalArgs::augment_args(clap::Command::new("muster")).subcommand(subcommand))
 }
 
 pub fn exit_code(outcome: Result<(), Failure>) -> ExitCode {
@@ -281,5 +300,18 @@ mod tests {
     #[test]
     fn the_command_line_is_consistent() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn a_service_parses_its_arguments_as_the_whole_command_line_does() {
+        for line in
+            ["store --name a --name b", "agent --config /x", "rebootd --timeout 1s", "notify serve -o json"]
+        {
+            let words: Vec<&str> = ["muster"].into_iter().chain(line.split(' ')).collect();
+            let matches = service_command(words[1]).unwrap().try_get_matches_from(&words).unwrap();
+            let (alone, whole) =
+                (Cli::from_arg_matches(&matches).unwrap(), Cli::try_parse_from(&words).unwrap());
+            assert_eq!(format!("{alone:?}"), format!("{whole:?}"));
+        }
     }
 }
