@@ -7,10 +7,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
 use openraft::async_runtime::WatchReceiver;
-use openraft::errors::{ClientWriteError, RaftError};
 use tokio_util::bytes::Bytes;
-
-use muster_base::clock::{LogEntryTimestamp, wall_nanos};
 
 use super::leader::read_index::UnconfirmedRead;
 use super::leader::refresh_window::RefreshWindow;
@@ -35,12 +32,9 @@ use super::state::machine::{ApplyObserver, Raft, StateMachine};
 use super::statistics::{self, RaftStatistics};
 use super::storage::{IDENTITY_KEY, Storage};
 use super::tasks::NodeTasks;
-use super::types::{BatchId, Peer, Proposal, RaftVote};
+use super::types::{BatchId, Peer, RaftVote};
 
 const RETRY_DELAY: Duration = Duration::from_millis(20);
-
-/// Maximum time that a proposal waits while the leader's log is full.
-const FULL_LOG_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub struct RaftNode {
     pub(super) identity: MemberIdentity,
@@ -400,45 +394,6 @@ impl RaftNode {
         // The caller retries in either case.
         let _ = tokio::time::timeout(RETRY_DELAY, leader_changed).await;
         Ok(())
-    }
-
-    /// Proposes a batch of commands. Returns once this node has applied the batch.
-    pub(super) async fn propose_as_leader(&self, batch_id: BatchId, commands: Bytes) -> PeerResponse {
-        let until_expiry = || {
-            let next = self.state.signals().watch_next_expiry().borrow().unwrap_or(i64::MAX);
-            Duration::from_nanos(next.saturating_sub(self.read_clock()).max(0).cast_unsigned())
-        };
-        match self.refresh_window.admit(batch_id, &commands, Instant::now(), until_expiry) {
-            Some(response) => {
-                response.await.unwrap_or_else(|_| PeerResponse::Failed("the leader has stopped".into()))
-            }
-            None => self.append_proposal(batch_id, commands).await,
-        }
-    }
-
-    /// Adds the leader's timestamp to a batch and passes it to openraft.
-    pub(super) async fn append_proposal(&self, batch_id: BatchId, commands: Bytes) -> PeerResponse {
-        // Refuse the proposal if the quorum is lost. An appended entry could not be committed now, but might still take
-        // effect later.
-        if self.has_lost_quorum() || self.leader().is_none() {
-            return PeerResponse::NoQuorum;
-        }
-        if tokio::time::timeout(FULL_LOG_WAIT_TIMEOUT, self.log.disk_limit().wait_below_limit())
-            .await
-            .is_err()
-        {
-            return PeerResponse::Failed("the leader's log is full until a snapshot completes".into());
-        }
-        // The request may have reached a follower, which must not advance the cluster clock.
-        let clock = if self.is_leader() { self.advance_clock() } else { self.read_clock() };
-        let at = LogEntryTimestamp { clock, wall: wall_nanos() };
-        match self.raft.client_write(Proposal { proposed_at: at, batch_id, commands }).await {
-            Ok(_) => PeerResponse::Proposed,
-            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to))) => {
-                PeerResponse::NotLeader(to.leader_id)
-            }
-            Err(error) => PeerResponse::Failed(error.to_string()),
-        }
     }
 
     /// Returns the read index once a quorum has confirmed this node's leadership.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 
 use super::leader::ticker::Ticker;
-use super::leader::{crash, election, ping, refresh_window};
+use super::leader::{crash, election, ping, propose};
 use super::membership::{reconcile, record_bootstrap, rejection_monitor};
 use super::node::RaftNode;
 use super::settings::RaftSettings;
@@ -40,7 +40,7 @@ impl RaftNode {
             );
             node.spawn_supervised("leader crash detection", crash::run(node.clone()));
             node.spawn_supervised("the member ping task", ping::run(node.clone()));
-            node.spawn_supervised("the refresh window", refresh_window::run(node.clone()));
+            node.spawn_supervised("the refresh window", propose::run_refresh_windows(node.clone()));
             node.spawn_supervised("membership reconciliation", reconcile::run(node.clone()));
             node.spawn_supervised("removal detection", rejection_monitor::run(node.clone()));
             node.spawn_supervised("the bootstrap record task", record_bootstrap::run(node.clone()));

@@ -11,6 +11,7 @@ pub(crate) mod crash;
 pub(crate) mod election;
 mod leadership;
 pub(crate) mod ping;
+pub(crate) mod propose;
 pub(crate) mod read_index;
 pub(crate) mod refresh_window;
 pub(crate) mod ticker;

@@ -3,16 +3,14 @@
 //! Muster's services refresh their keys at the same instants ([`muster_base::clock::until_next_refresh`]), but through
 //! different members. A busy leader delays nothing, because its proposals share flushes anyway.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
 use tokio::sync::{Notify, oneshot};
 use tokio_util::bytes::Bytes;
 
 use muster_keyspace::batch;
 
-use crate::node::RaftNode;
 use crate::peer::wire::PeerResponse;
 use crate::types::BatchId;
 
@@ -39,8 +37,10 @@ pub(crate) struct RefreshWindow {
 #[derive(Default)]
 struct WindowState {
     last_proposal_at: Option<Instant>,
-    waiting: Vec<(BatchId, Bytes, oneshot::Sender<PeerResponse>)>,
+    waiting: Vec<WaitingBatch>,
 }
+
+type WaitingBatch = (BatchId, Bytes, oneshot::Sender<PeerResponse>);
 
 impl RefreshWindow {
     /// Takes over a batch if it should wait, and returns the receiver of the response. Call it for every proposal.
@@ -64,32 +64,19 @@ impl RefreshWindow {
         state.waiting.push((batch_id, commands.clone(), sender));
         Some(receiver)
     }
+
+    /// Waits until a window has opened and ended. Returns its batches, each with the sender for its response.
+    pub(crate) async fn next_batches(&self) -> Vec<WaitingBatch> {
+        self.opened.notified().await;
+        tokio::time::sleep(WINDOW).await;
+        std::mem::take(&mut self.state.lock().expect("refresh window lock poisoned").waiting)
+    }
 }
 
 fn has_only_refreshes(commands: &[u8]) -> bool {
     commands.len() <= MAX_BATCH_BYTES
         && batch::decode(commands)
             .is_ok_and(|all| all.iter().all(|command| command.refreshed_key().is_some()))
-}
-
-/// Proposes the waiting batches at the end of each window. It must run on Raft's thread: openraft then finds them all
-/// in its queue, and appends them together.
-pub(crate) async fn run(node: Arc<RaftNode>) {
-    loop {
-        node.refresh_window.opened.notified().await;
-        tokio::time::sleep(WINDOW).await;
-        let waiting = {
-            let mut state = node.refresh_window.state.lock().expect("refresh window lock poisoned");
-            std::mem::take(&mut state.waiting)
-        };
-        let proposals = waiting.into_iter().map(|(batch_id, commands, sender)| {
-            let node = node.clone();
-            // The proposer may have timed out.
-            async move { drop(sender.send(node.append_proposal(batch_id, commands).await)) }
-        });
-        let proposals = join_all(proposals);
-        node.spawn_supervised("a window of refreshes", async { drop(proposals.await) });
-    }
 }
 
 #[cfg(test)]
