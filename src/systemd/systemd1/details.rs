@@ -75,16 +75,18 @@ impl DbusServiceManager {
         Ok(is_unchanged.then(|| Invocation { id: to_hex(&id), activated_us }))
     }
 
+    fn is_referenced(&self, unit: &UnitName) -> bool {
+        self.referenced_units.lock().expect("unit references lock poisoned").contains(unit)
+    }
+
     async fn read_state(&self, row: SystemdUnitRow) -> Result<Option<UnitStatus>, BusError> {
         let (name, _, load, active, sub, _, path, _, job_type, _) = row;
         let Ok(name) = name.parse::<UnitName>() else { return Ok(None) };
         let object = |interface| BusObject { service: SYSTEMD_BUS_NAME, path: path.as_str(), interface };
         let unit = object(UNIT_INTERFACE);
-        let is_referenced =
-            self.referenced_units.lock().expect("unit references lock poisoned").contains(&name);
         let (since_us, fragment, drop_ins) = match (load.as_str(), active.as_str()) {
             // Such a unit has no files, and systemd would search for them again at each query.
-            ("not-found", "inactive") if !is_referenced => Default::default(),
+            ("not-found", "inactive") if !self.is_referenced(&name) => Default::default(),
             _ => tokio::try_join!(
                 self.bus.property(unit, "StateChangeTimestamp"),
                 self.bus.property(unit, "FragmentPath"),
