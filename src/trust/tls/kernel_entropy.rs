@@ -25,6 +25,8 @@ pub(super) fn install(provider: &mut CryptoProvider) {
     for group in provider.kx_groups.iter_mut().filter(|group| group.name() == HybridGroup.name()) {
         *group = &HybridGroup;
     }
+    // A client also sends a key share for the first classical group. That of X25519 is part of the hybrid one.
+    provider.kx_groups.sort_by_key(|group| ![HybridGroup.name(), NamedGroup::X25519].contains(&group.name()));
 }
 
 #[derive(Debug)]
@@ -112,9 +114,18 @@ impl ActiveKeyExchange for ClientExchange {
 mod tests {
     use super::aws_lc_rs::kx_group::{X25519, X25519MLKEM768};
     use super::*;
+    use tokio_rustls::rustls::client::{KeyShareSelection, KeyShareSelector, PostQuantumAndClassical};
 
     fn start_client() -> Box<dyn ActiveKeyExchange> {
         crate::tls::provider().kx_groups[0].start().unwrap()
+    }
+
+    #[test]
+    fn a_hello_needs_no_other_key_exchange() {
+        let groups = &crate::tls::provider().kx_groups;
+        let selected = PostQuantumAndClassical.select_key_shares(None, groups);
+        assert_eq!(selected, KeyShareSelection::new().with(0).with(1));
+        assert_eq!(groups[1].name(), start_client().hybrid_component().unwrap().0);
     }
 
     #[test]
