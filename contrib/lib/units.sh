@@ -57,6 +57,72 @@ done
 SCRIPT
 }
 
+# Prints a script like that of on_one_machine, for units that are spread over all machines.
+on_all_machines() {
+    cat <<'SCRIPT'
+set -euo pipefail
+cd /root
+timed() { local name=$1 began=${EPOCHREALTIME/./}; shift; "$@" | cat >/dev/null; echo "$name $((${EPOCHREALTIME/./} - began))"; }
+for _ in $(seq 21); do
+    timed status muster status
+    timed unit_ls muster unit ls
+    timed machine_ls muster machine ls
+done
+text='[Service]\nExecStart=/bin/sleep infinity\n'
+printf %b "$text" >/run/systemd/system/plain@.service
+systemctl daemon-reload
+for count in 100 300; do
+    printf %b "${text}[X-Muster]\nReplicas=$count\n" >web@.service
+    for _ in 1 2 3 4 5; do
+        timed "plain_$count" systemctl start $(seq -f plain@%g "$count")
+        systemctl stop 'plain@*'
+        sleep 2
+        timed "replicas_$count" muster unit start --wait 5m ./web@.service
+        sleep 1
+        timed "status_$count" muster unit status web@
+        muster unit destroy web@.service >/dev/null
+        sleep 2
+    done
+done
+SCRIPT
+}
+
+# Prints "NAME VALUE" lines with the sums over the Muster processes of all machines, and the flushes of m1's log.
+usage_counters() {
+    local machine
+    for machine in 1 2 3; do
+        on "$machine" bash -s <<'SCRIPT'
+for process in /proc/[0-9]*; do
+    [ "$(cat "$process/comm" 2>/dev/null)" != muster ] || cat "$process/status" "$process"/task/*/schedstat
+done
+SCRIPT
+    done | awk '$1 == "RssAnon:" { kib += $2 } /^[0-9]/ { ns += $1 } END { printf "anonymous_kib %d\ncpu_us %.0f\n", kib, ns / 1000 }'
+    on 1 'cd /etc/muster/tls && curl -sSfk --cert root.crt --key root.key https://m1:2379/metrics' |
+        awk '$1 == "etcd_disk_wal_fsync_duration_seconds_count" { print "flushes", $2 }'
+}
+
+measure_idle_cluster() {
+    local figures cpu flushes
+    sleep 15
+    figures=$(usage_counters)
+    cpu=$(of cpu_us) flushes=$(of flushes)
+    sleep 60
+    figures=$(usage_counters)
+    row "idle cluster: flushes per member and minute" "$(($(of flushes) - flushes))" 40
+    row "idle cluster: CPU of all processes, share of a core" "$(ratio "$(($(of cpu_us) - cpu))" 600000) %" "Nomad x 0.25"
+    row "idle cluster: anonymous memory of all processes" "$(($(of anonymous_kib) / 1024)) MiB" "Nomad x 0.6"
+}
+
+measure_replicas() {
+    local figures command count
+    figures=$(on_all_machines | on 1 bash -s)
+    for command in status unit_ls machine_ls; do row "muster ${command/_/ }" "$(ms "$(of "$command")")" "40 ms"; done
+    for count in 100 300; do
+        row "starting $count replicas : one systemctl start on one machine" "$(ratio "$(of "replicas_$count")" "$(of "plain_$count")")" 1.3
+    done
+    row "muster unit status of 100 replicas, into a pipe" "$(ms "$(of status_100)")" "400 ms"
+}
+
 # The median of a figure: of NAME
 of() { awk -v name="$1" '$1 == name { print $2 }' <<<"$figures" | sort -n | awk '{ all[NR] = $1 } END { print all[int((NR + 1) / 2)] }'; }
 
@@ -70,13 +136,15 @@ measure_units() {
     local times=21 many=100 idle=300 figures began index cpu writes seconds machine address
     contrib/lab up 3 >&2
     trap 'contrib/lab down >&2' EXIT
+    row figure measured target
+    measure_idle_cluster
+    measure_replicas
     # Keep all units on m1.
     on 1 muster machine cordon m2 >&2
     on 1 muster machine cordon m3 >&2
     figures=$(on_one_machine | on 1 bash -s "$times" "$many")
     on 1 muster machine uncordon m2 >&2
     on 1 muster machine uncordon m3 >&2
-    row figure measured target
     row "start of a loaded unit, beyond systemd's own time" "$(ms "$(($(of loaded) - $(of alone)))")" "25 ms"
     row "start of a new unit, beyond systemd's own time" "$(ms "$(($(of new) - $(of alone)))")" "50 ms"
     row "$many units until all are active : StartUnit one after the other" "$(ratio "$(of start_many)" "$(of start_many_alone)")" 1.2
