@@ -93,8 +93,7 @@ impl RaftNode {
         let (history, state_metrics) = (settings.history, metrics.clone());
         let open = move || StateMachine::open(snapshot_dir, history, observer, state_metrics);
         let state = tokio::task::spawn_blocking(open).await.map_err(io::Error::other)??;
-        let applied = state.read().applied;
-        log.check_no_gap_after(applied)?;
+        log.check_no_gap_after(state.read().applied)?;
         let statistics = Arc::new(RaftStatistics::new(metrics));
         let own = PeerIdentity {
             cluster: identity.cluster,
