@@ -2,12 +2,15 @@
 //!
 //! Muster's services refresh their keys at the same instants ([`muster_base::clock::until_next_refresh`]), but through
 //! different members. A busy leader delays nothing, because its proposals share flushes anyway.
+//!
+//! Proposals keep their order: one that cannot wait ends the window, and is appended after the refreshes.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use tokio::sync::{Notify, oneshot};
 use tokio_util::bytes::Bytes;
+use tokio_util::sync::CancellationToken;
 
 use muster_keyspace::batch;
 
@@ -38,12 +41,15 @@ pub(crate) struct RefreshWindow {
 struct WindowState {
     last_proposal_at: Option<Instant>,
     waiting: Vec<WaitingBatch>,
+    /// Cancelled to end the open window early.
+    early_end: CancellationToken,
 }
 
 type WaitingBatch = (BatchId, Bytes, oneshot::Sender<PeerResponse>);
 
 impl RefreshWindow {
-    /// Takes over a batch if it should wait, and returns the receiver of the response. Call it for every proposal.
+    /// Takes over a batch if it opens a window or finds one open, and returns the receiver of the response. Call it
+    /// for every proposal.
     pub(crate) fn admit(
         &self,
         batch_id: BatchId,
@@ -53,12 +59,14 @@ impl RefreshWindow {
     ) -> Option<oneshot::Receiver<PeerResponse>> {
         let mut state = self.state.lock().expect("refresh window lock poisoned");
         let is_idle = state.last_proposal_at.replace(now).is_none_or(|last| now - last >= MIN_IDLE_TIME);
-        let has_room = (1..MAX_WAITING_BATCHES).contains(&state.waiting.len());
-        if !((is_idle || has_room) && until_expiry() > MIN_TIME_TO_EXPIRY && has_only_refreshes(commands)) {
-            return None;
-        }
+        let may_wait = || until_expiry() > MIN_TIME_TO_EXPIRY && has_only_refreshes(commands);
         if state.waiting.is_empty() {
+            if !(is_idle && may_wait()) {
+                return None;
+            }
             self.opened.notify_one();
+        } else if state.waiting.len() >= MAX_WAITING_BATCHES || !may_wait() {
+            state.early_end.cancel();
         }
         let (sender, receiver) = oneshot::channel();
         state.waiting.push((batch_id, commands.clone(), sender));
@@ -68,8 +76,12 @@ impl RefreshWindow {
     /// Waits until a window has opened and ended. Returns its batches, each with the sender for its response.
     pub(crate) async fn next_batches(&self) -> Vec<WaitingBatch> {
         self.opened.notified().await;
-        tokio::time::sleep(WINDOW).await;
-        std::mem::take(&mut self.state.lock().expect("refresh window lock poisoned").waiting)
+        let lock = || self.state.lock().expect("refresh window lock poisoned");
+        let early_end = lock().early_end.clone();
+        early_end.run_until_cancelled(tokio::time::sleep(WINDOW)).await;
+        let mut state = lock();
+        state.early_end = CancellationToken::new();
+        std::mem::take(&mut state.waiting)
     }
 }
 
@@ -81,6 +93,8 @@ fn has_only_refreshes(commands: &[u8]) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+
     use muster_format::MIN_VERSION;
     use muster_keyspace::{Command, Key, WriteContent};
 
@@ -96,12 +110,27 @@ mod tests {
         window.admit(batch_id, &commands, now, || until_expiry).is_some()
     }
 
+    fn ends_early(window: &RefreshWindow) -> bool {
+        window.state.lock().unwrap().early_end.is_cancelled()
+    }
+
     #[test]
-    fn refreshes_join_the_window_that_one_has_opened_on_an_idle_leader() {
+    fn refreshes_join_the_window_that_one_has_opened_on_an_idle_leader_until_it_is_full() {
         let (window, now) = (RefreshWindow::default(), Instant::now());
-        assert!(waits(&window, true, now, FAR));
-        assert!(!waits(&window, false, now, FAR));
-        assert_eq!((0..100).filter(|_| waits(&window, true, now, FAR)).count(), MAX_WAITING_BATCHES - 1);
+        assert!((0..MAX_WAITING_BATCHES).all(|_| waits(&window, true, now, FAR) && !ends_early(&window)));
+        assert!(waits(&window, true, now, FAR) && ends_early(&window));
+    }
+
+    #[tokio::test]
+    async fn a_batch_that_cannot_wait_ends_the_window_and_overtakes_no_refresh() {
+        for (is_refresh, until_expiry) in [(false, FAR), (true, Duration::ZERO)] {
+            let (window, now) = (RefreshWindow::default(), Instant::now());
+            assert!(waits(&window, true, now, FAR) && waits(&window, is_refresh, now, until_expiry));
+            let batches = window.next_batches().now_or_never().expect("the window has ended");
+            let kinds: Vec<_> = batches.iter().map(|(_, commands, _)| has_only_refreshes(commands)).collect();
+            assert_eq!(kinds, [true, is_refresh]);
+            assert!(waits(&window, true, now + MIN_IDLE_TIME, FAR) && !ends_early(&window));
+        }
     }
 
     #[test]
