@@ -69,6 +69,9 @@ async fn complete_text(
     query: &JournalQuery,
 ) -> (Result<String, AgentApiError>, UnitName) {
     let StatusParts { unit, status, log } = parts;
+    if status.is_none() || log.is_none() {
+        tracing::debug!(%unit, "the shared output does not cover the unit's status or log; reading it alone");
+    }
     let text = async {
         let status = match status {
             Some(status) => status,
