@@ -206,6 +206,16 @@ pub fn active_state(properties: &BTreeMap<String, String>) -> ActiveState {
     properties.get("ActiveState").map_or_else(ActiveState::unknown, |word| word.as_str().into())
 }
 
+/// Fuzz target for the output of `systemctl status` about two units; see `tests/fuzz`.
+#[cfg(feature = "test-hooks")]
+pub fn fuzz_status_output(input: &[u8]) {
+    let units = ["a@1.service", "b.timer"].map(|name| name.parse().expect("a unit name"));
+    let output = String::from_utf8_lossy(input);
+    if let Some(texts) = split_status_output(&output, &units) {
+        assert_eq!((texts.len(), texts.join("\n").as_str()), (units.len(), &*output));
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -34,6 +34,7 @@ targets! {
     etcd_config: muster_compat::fuzz::config_file, "etcd's YAML configuration file";
     forwarded_for: muster_dashboard::fuzz::forwarded_for, "X-Forwarded-For headers of dashboard requests";
     identity: muster_raft::fuzz::identity, "what a member knows of itself: version, watermark, id";
+    journal_outputs: muster_systemd::journal::fuzz_journal_outputs, "the journal of several units, as text and as JSON";
     log_segment: muster_raft::fuzz::log_segment, "segments of the log, damaged and forged ones";
     image_name: muster_agent::images::fuzz_image_name, "the names of container images";
     mount_table: muster_agent::mounts::fuzz_mount_table, "the kernel's list of mounts";
@@ -47,6 +48,7 @@ targets! {
     secret_mask: muster_agent::units::secret_mask::fuzz_masking, "the output of units, in which secrets are hidden";
     signing_request: muster_trust::fuzz::signing_request, "what a machine wants signed that joins";
     snapshot: muster_raft::fuzz::snapshot, "snapshots";
+    status_output: muster_systemd::systemctl::fuzz_status_output, "`systemctl status` of several units";
     token: muster_trust::fuzz::token, "join tokens";
     url: muster_model::fuzz::url, "URLs of notification channels, and ping URLs";
     unit_file: muster_model::fuzz::unit_file, "unit files";

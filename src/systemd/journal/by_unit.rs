@@ -15,7 +15,11 @@ const MAX_ENTRIES: u32 = 2000;
 const MAX_OUTPUT_BYTES: u64 = 4 << 20;
 
 /// The fields by which `journalctl --unit` selects an entry of a unit that is no slice.
-const ORIGIN_FIELDS: &str = "--output-fields=_SYSTEMD_UNIT,UNIT,OBJECT_SYSTEMD_UNIT,COREDUMP_UNIT,_PID,_UID";
+const ORIGIN_FIELDS: &str =
+    "--output-fields=_SYSTEMD_UNIT,UNIT,OBJECT_SYSTEMD_UNIT,COREDUMP_UNIT,MESSAGE_ID,_PID,_UID";
+
+/// `MESSAGE_ID` of the entries of systemd-coredump(8).
+const COREDUMP_MESSAGE_ID: &str = "fc2e22bc6ee647b6b90729ab34a250b1";
 
 #[derive(Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
@@ -31,16 +35,18 @@ struct EntryOrigin {
     unit: Option<String>,
     object_systemd_unit: Option<String>,
     coredump_unit: Option<String>,
+    message_id: Option<String>,
 }
 
 impl EntryOrigin {
     /// Returns whether the entry is from `unit`, or about it. Only systemd and root may speak about another unit.
     fn belongs_to(&self, unit: &UnitName) -> bool {
         let names = |field: &Option<String>| field.as_deref() == Some(unit.as_str());
+        let is_coredump = self.message_id.as_deref() == Some(COREDUMP_MESSAGE_ID);
         names(&self.writer)
             || self.pid.as_deref() == Some("1") && names(&self.unit)
             || self.uid.as_deref() == Some("0")
-                && (names(&self.object_systemd_unit) || names(&self.coredump_unit))
+                && (names(&self.object_systemd_unit) || is_coredump && names(&self.coredump_unit))
     }
 }
 
@@ -100,6 +106,19 @@ fn latest_lines(
     is_complete.then(|| own[own.len().saturating_sub(lines)..].concat())
 }
 
+/// Fuzz target for journalctl's two outputs, which a NUL byte separates in `input`; see `tests/fuzz`.
+#[cfg(feature = "test-hooks")]
+pub fn fuzz_journal_outputs(input: &[u8]) {
+    let input = String::from_utf8_lossy(input);
+    let Some((json, text)) = input.split_once('\0') else { return };
+    let Some(entries) = pair_entries(json, text) else { return };
+    let texts: String = entries.iter().map(|(_, text)| text.as_str()).collect();
+    assert!(text.strip_prefix(&texts).is_some_and(|rest| rest.starts_with("-- cursor: ")));
+    let unit = "a.service".parse().expect("a unit name");
+    let latest = |lines| latest_lines(&entries, usize::MAX, &unit, lines).expect("no entry is cut off");
+    assert!(latest(10).ends_with(&latest(1)));
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -132,6 +151,16 @@ mod tests {
     fn outputs_that_differ_are_not_paired() {
         for text in [TEXT.replace("cursor: 3", "cursor: 4"), TEXT.replace("started a\n", ""), String::new()] {
             assert!(pair_entries(JSON, &text).is_none(), "{text}");
+        }
+    }
+
+    #[test]
+    fn only_a_core_dump_belongs_to_the_unit_that_it_names() {
+        for (id, expected) in [(COREDUMP_MESSAGE_ID, true), ("0", false)] {
+            let entry =
+                format!(r#"{{"__CURSOR":"1","_UID":"0","COREDUMP_UNIT":"a.service","MESSAGE_ID":"{id}"}}"#);
+            let origin: EntryOrigin = serde_json::from_str(&entry).unwrap();
+            assert_eq!(origin.belongs_to(&"a.service".parse().unwrap()), expected);
         }
     }
 }

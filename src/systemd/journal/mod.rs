@@ -6,6 +6,8 @@ mod starts;
 mod tail;
 mod wakeup;
 
+#[cfg(feature = "test-hooks")]
+pub use by_unit::fuzz_journal_outputs;
 pub use by_unit::latest_lines_by_unit;
 pub use query::{JournalEntryStream, JournalError, JournalQuery, JournalReadMode};
 pub use starts::{LoggedEvent, LoggedEventKind};
