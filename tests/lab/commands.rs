@@ -247,10 +247,13 @@ fn status_shows_each_replica_its_own_log(machine: Machine<'_>) {
         };
         let has_logged = |name: &String| {
             let last = if name == "talk@3" { ": 200".into() } else { name.replace("talk@", "said-") };
-            lines(std::slice::from_ref(name)).last().is_some_and(|line| line.ends_with(&last))
+            lines(std::slice::from_ref(name)).iter().any(|line| line.ends_with(&last))
         };
         wait_for("the last line of each replica", TIMEOUT, || names.iter().all(has_logged));
-        assert_eq!(lines(&names), names.chunks(1).flat_map(lines).collect::<Vec<_>>());
+        // systemd's own line about the start may come after the replica's output.
+        wait_for("the same lines together as alone", TIMEOUT, || {
+            lines(&names) == names.chunks(1).flat_map(lines).collect::<Vec<_>>()
+        });
     }
     machine.ok(&["muster", "unit", "destroy", "talk@*"]);
 }
