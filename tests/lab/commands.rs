@@ -251,9 +251,9 @@ fn status_shows_each_replica_its_own_log(machine: Machine<'_>) {
         };
         wait_for("the last line of each replica", TIMEOUT, || names.iter().all(has_logged));
         // systemd's own line about the start may come after the replica's output.
-        wait_for("the same lines together as alone", TIMEOUT, || {
-            lines(&names) == names.chunks(1).flat_map(lines).collect::<Vec<_>>()
-        });
+        let has_started = |name: &String| machine.ok(&["journalctl", "-u", name]).contains("Started");
+        wait_for("systemd's line about each start", TIMEOUT, || names.iter().all(has_started));
+        assert_eq!(lines(&names), names.chunks(1).flat_map(lines).collect::<Vec<_>>());
     }
     machine.ok(&["muster", "unit", "destroy", "talk@*"]);
 }
