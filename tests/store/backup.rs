@@ -514,6 +514,25 @@ fn a_command_that_cannot_verify_the_backup_is_told_that_it_is_too_old() {
 }
 
 #[test]
+fn an_offline_backup_has_the_state_of_the_running_member_after_a_restore() {
+    let mut cluster = Cluster::start(1, &[]);
+    let [(_, early), (live, live_name), (offline, offline_name)] =
+        ["early", "live", "offline"].map(|name| path(&cluster, name));
+    put(&cluster.nodes[0], "/a", "value=good");
+    run_ok(&cluster.nodes, &["backup", &early]);
+    run_ok(&cluster.nodes, &["kv", "rm", "/a"]);
+    put(&cluster.nodes[0], "/junk", "value=1");
+    run_ok(&cluster.nodes, &["restore", &early, "--yes"]);
+    put(&cluster.nodes[0], "/a", "value=newer&prevValue=good");
+    run_ok(&cluster.nodes, &["backup", &live_name]);
+    cluster.nodes[0].kill();
+    let directory = cluster.nodes[0].data_dir().display().to_string();
+    run_ok(&[], &["backup", "--data-dir", &directory, &offline_name]);
+    assert_eq!(read_backup_keys(&offline), read_backup_keys(&live));
+    assert_eq!(read_backup_keys(&offline)["/a"], b"newer");
+}
+
+#[test]
 fn offline_backup_requires_a_stopped_node() {
     let mut cluster = Cluster::start(1, &["--snapshot-count", "10"]);
     for n in 0..35 {

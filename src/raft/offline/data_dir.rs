@@ -5,7 +5,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use openraft::{EntryPayload, Membership};
+use openraft::Membership;
 
 use muster_keyspace::auth::AuthState;
 use muster_keyspace::{Keyspace, KeyspaceSnapshot};
@@ -20,7 +20,7 @@ use crate::state::machine::{AppliedBatch, ApplyObserver, StateMachine};
 use crate::state::snapshot;
 use crate::state::snapshot::{SnapshotDir, SnapshotHeader};
 use crate::storage::{IDENTITY_KEY, Storage, create_dir_durably};
-use crate::types::{CommittedLeader, Peer, RaftEntry, RaftLogId, RaftMembership};
+use crate::types::{CommittedLeader, Peer, RaftLogId, RaftMembership};
 
 /// Creates the data directory of one initial member of a new cluster. All `members` must get the same `keyspace`.
 ///
@@ -69,10 +69,7 @@ pub fn read_keyspace(data_dir: &Path) -> io::Result<(MemberIdentity, KeyspaceSna
     let state = StateMachine::load(newest, snapshot_dir, u64::MAX.into(), Arc::new(NoopObserver), metrics)?;
     let next = state.read().applied.map_or(0, |id| id.index + 1);
     for bytes in log::read_offline(&OsFilesystem::read_only(data_dir), next)? {
-        let entry: RaftEntry = log::store::decode(&bytes?, "entry")?;
-        if let EntryPayload::Normal(proposal) = entry.payload {
-            state.apply_batch(entry.log_id, &proposal)?;
-        }
+        state.apply_entry(log::store::decode(&bytes?, "entry")?)?;
     }
     let contents = state.read().keyspace.snapshot();
     Ok((identity, contents))

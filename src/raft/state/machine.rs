@@ -30,7 +30,7 @@ use crate::log::disk_budget::DiskBudget;
 use crate::log::faults;
 use crate::metrics::{GaugeGuard, RaftLayerMetrics, observe_duration};
 use crate::tasks::PanicSignal;
-use crate::types::{BatchId, Proposal, RaftLogId, RaftMembership, TypeConfig};
+use crate::types::{BatchId, Proposal, RaftEntry, RaftLogId, RaftMembership, TypeConfig};
 
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
@@ -233,7 +233,27 @@ impl StateMachine {
         self.0.state.write().expect("replica lock poisoned")
     }
 
-    pub(crate) fn apply_batch(&self, log_id: RaftLogId, proposal: &Proposal) -> io::Result<AppliedBatch> {
+    /// Applies one log entry. An offline replay uses this too, so that it reaches the state of the running member.
+    pub(crate) fn apply_entry(&self, RaftEntry { log_id, payload }: RaftEntry) -> io::Result<()> {
+        match payload {
+            EntryPayload::Blank => self.write().applied = Some(log_id),
+            EntryPayload::Normal(proposal) => {
+                let outcome = self.apply_batch(log_id, &proposal)?;
+                self.0.observer.on_applied(outcome);
+            }
+            EntryPayload::Membership(membership) => {
+                let mut replica = self.write();
+                replica.membership = RaftMembership::new(Some(log_id), membership);
+                replica.applied = Some(log_id);
+                replica.seed_member_list();
+                self.0.signals.notify_cluster_changed();
+            }
+        }
+        self.0.applied.send_replace(log_id.index);
+        Ok(())
+    }
+
+    fn apply_batch(&self, log_id: RaftLogId, proposal: &Proposal) -> io::Result<AppliedBatch> {
         let _timer = self.0.metrics.apply_duration.start_timer();
         // Decode the whole batch before applying any command.
         let commands = batch::decode(&proposal.commands)
@@ -387,22 +407,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let _guard = self.0.panic_signal.guard("the state machine");
         while let Some(item) = entries.next().await {
             let (entry, responder) = item?;
-            let log_id = entry.log_id;
-            match entry.payload {
-                EntryPayload::Blank => self.write().applied = Some(log_id),
-                EntryPayload::Normal(proposal) => {
-                    let outcome = self.apply_batch(log_id, &proposal)?;
-                    self.0.observer.on_applied(outcome);
-                }
-                EntryPayload::Membership(membership) => {
-                    let mut replica = self.write();
-                    replica.membership = RaftMembership::new(Some(log_id), membership);
-                    replica.applied = Some(log_id);
-                    replica.seed_member_list();
-                    self.0.signals.notify_cluster_changed();
-                }
-            }
-            self.0.applied.send_replace(log_id.index);
+            self.apply_entry(entry)?;
             if let Some(responder) = responder {
                 responder.send(());
             }
@@ -518,7 +523,7 @@ mod tests {
             let batch_id = BatchId { node: 1, start_epoch: 1, seq: 1 };
             let proposal =
                 Proposal { proposed_at: LogEntryTimestamp::default(), batch_id, commands: commands.into() };
-            let entry = crate::types::RaftEntry { log_id, payload: EntryPayload::Normal(proposal) };
+            let entry = RaftEntry { log_id, payload: EntryPayload::Normal(proposal) };
             let applied = state.apply(futures_util::stream::iter([Ok((entry, None))])).await;
             let error = applied.unwrap_err().to_string();
             assert!(error.contains(reason), "{error}");
@@ -579,7 +584,7 @@ mod tests {
         let batch_id = BatchId { node: 1, start_epoch: 1, seq: 1 };
         let payload =
             EntryPayload::Normal(Proposal { proposed_at: LogEntryTimestamp::default(), batch_id, commands });
-        let entry = crate::types::RaftEntry { log_id, payload };
+        let entry = RaftEntry { log_id, payload };
         state.apply(futures_util::stream::iter([Ok((entry, None))])).await.unwrap();
 
         let meta = state.read().take_snapshot().0;
