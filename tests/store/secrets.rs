@@ -136,7 +136,7 @@ fn units_follow_the_versions_of_their_secrets() {
 
 #[test]
 fn values_survive_a_backup_only_with_the_key() {
-    let (old, new) = (Store::with_key("a"), Store::with_key("b"));
+    let (mut old, new) = (Store::with_key("a"), Store::with_key("b"));
     let value: Vec<u8> = (0..=255).cycle().take(MAX_SECRET_BYTES).collect();
     old.pipe(&[&value[..], b"x"].concat(), "secret set db", 1, "larger than 1 MiB");
     old.pipe(b"", "secret set db", 1, "empty");
@@ -156,6 +156,18 @@ fn values_survive_a_backup_only_with_the_key() {
         assert!(new.pipe(b"", "secret get db", 0, "") == value);
     }
     Store(Cluster::start(1, &[])).pipe(b"x", "secret set db", 1, "secret_key_file");
+
+    old.0.nodes[0].kill();
+    for (machine, expected) in [(&old, "Secret key: included"), (&new, "Secret key: not included")] {
+        let mut command = Command::new(binary());
+        command.env("MUSTER_STORE_SECRET_KEY_FILE", machine.0.directory().join("key"));
+        command
+            .args(["backup", "--data-dir"])
+            .arg(old.0.nodes[0].data_dir())
+            .arg(machine.0.directory().join("offline"));
+        let output = command.output().expect("muster runs");
+        assert!(String::from_utf8_lossy(&output.stdout).contains(expected), "{output:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

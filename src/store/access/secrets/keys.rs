@@ -20,6 +20,10 @@ pub(super) struct Ciphertext {
     data: SecretValue,
 }
 
+pub(crate) fn key_id_of_ciphertext(stored: &[u8]) -> Option<String> {
+    serde_json::from_slice::<Ciphertext>(stored).ok().map(|ciphertext| ciphertext.key_id)
+}
+
 pub struct Keyring {
     /// The key that encrypts.
     pub(super) current: SecretKey,

@@ -13,3 +13,4 @@ mod keys;
 mod values;
 
 pub(crate) use error::SecretError;
+pub(crate) use keys::key_id_of_ciphertext;

@@ -1,7 +1,7 @@
 //! Offline backup and restore: writes a backup from a stopped node's data directory, and creates a new cluster's data
 //! directories from a backup.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
@@ -15,6 +15,7 @@ use muster_raft as raft;
 use muster_raft::{MemberIdentity, Peer};
 use muster_trust::secret_key::SecretKey;
 
+use crate::access::secrets::key_id_of_ciphertext;
 use crate::{cluster_id, member_id};
 
 const READ_BUFFER_BYTES: usize = 1 << 20;
@@ -68,7 +69,7 @@ pub fn read_backup<E: From<OfflineBackupError>>(
 }
 
 /// Encodes a stopped node's data as a backup and passes the bytes to `on_chunk`. Includes log entries that may not have been
-/// committed. `secret_keys` are included if there are secrets.
+/// committed. Includes those of `secret_keys` that encrypt a secret, because the directory may be another cluster's.
 ///
 /// # Errors
 /// `ReadDataDir` if the directory is in use or unreadable, or the error of `on_chunk`.
@@ -79,14 +80,16 @@ pub fn backup_data_dir<E: From<OfflineBackupError>>(
 ) -> Result<(), E> {
     let unreadable = |cause| OfflineBackupError::ReadDataDir { folder: data_dir.into(), cause };
     let (MemberIdentity { member, cluster }, snapshot) = raft::read_keyspace(data_dir).map_err(unreadable)?;
-    let has_secrets =
-        snapshot.backup_records(0).any(|it| matches!(it, KeyspaceRecord::Node(node) if node.is_secret()));
+    let key_ids = BTreeSet::from_iter(snapshot.backup_records(0).filter_map(|record| match record {
+        KeyspaceRecord::Node(node) if node.is_secret() => key_id_of_ciphertext(node.value()),
+        _ => None,
+    }));
     let info = BackupInfo {
         cluster_id: cluster,
         member_id: member,
         created_unix_nanos: wall_nanos(),
         version: env!("CARGO_PKG_VERSION").into(),
-        secret_keys: secret_keys.iter().filter(|_| has_secrets).map(|key| key.0).collect(),
+        secret_keys: secret_keys.iter().filter(|key| key_ids.contains(&key.id())).map(|key| key.0).collect(),
     };
     let (mut writer, first) =
         BackupEncoder::begin(&info, snapshot.version()).map_err(OfflineBackupError::from)?;
