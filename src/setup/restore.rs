@@ -35,13 +35,25 @@ pub struct MergedBackup<'a> {
     path: &'a Path,
     summary: &'a BackupSummary,
     merge: RestoreMerge,
+    revision_bump: u64,
 }
 
 impl<'a> MergedBackup<'a> {
     pub fn new(path: &'a Path, summary: &'a BackupSummary) -> Result<Self, SetupError> {
         let backup = read_nodes(open_backup(path).map_err(failed)?, summary, &MERGED_DIRS)
             .map_err(|error| read_error(path, &error))?;
-        Ok(Self { path, summary, merge: RestoreMerge { backup, ..RestoreMerge::default() } })
+        let merge = RestoreMerge { backup, ..RestoreMerge::default() };
+        Ok(Self { path, summary, merge, revision_bump: 0 })
+    }
+
+    /// See [`EditedBackup::with_bumped_revision`].
+    pub fn with_bumped_revision(self, amount: u64) -> Self {
+        Self { revision_bump: amount, ..self }
+    }
+
+    /// Returns whether the backup is of the cluster that [`Self::read_cluster`] has read, as far as its v2 keys tell.
+    pub fn is_same_cluster(&self) -> bool {
+        self.merge.is_same_cluster
     }
 
     pub async fn read_cluster(&mut self, client: &Client) -> Result<(), SetupError> {
@@ -68,11 +80,12 @@ impl<'a> MergedBackup<'a> {
     /// Opens the content to restore, in the format of a backup file. Returns `None` if that is the file itself.
     pub fn open_edited(&self) -> Result<Option<Box<dyn Read>>, SetupError> {
         let edits = self.merge.edits();
-        if edits.is_empty() {
+        if edits.is_empty() && self.revision_bump == 0 {
             return Ok(None);
         }
         let edited = EditedBackup::new(open_backup(self.path).map_err(failed)?, self.summary, edits);
-        Ok(Some(Box::new(edited.map_err(|error| read_error(self.path, &error))?)))
+        let edited = edited.map_err(|error| read_error(self.path, &error))?;
+        Ok(Some(Box::new(edited.with_bumped_revision(self.revision_bump))))
     }
 
     /// Replaces all keys of the cluster, and returns the index of that change.

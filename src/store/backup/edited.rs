@@ -5,7 +5,9 @@ use std::io::{self, Read};
 use std::sync::Arc;
 
 use muster_base::clock::NANOS_PER_SECOND;
+use muster_format::VERSION_0_2;
 use muster_keyspace::backup::{BackupEncoder, BackupError, BackupReader, BackupSummary, for_each_record};
+use muster_keyspace::v3::V3Record;
 use muster_keyspace::{Deadline, Key, KeyspaceRecord, NodeKind, TreeNode};
 use muster_model::tree::{NodeEdits, StoredNode, StoredNodes};
 
@@ -112,6 +114,9 @@ pub struct EditedBackup<R> {
     index: u64,
     /// The time of the backup on the cluster clock and the wall clock, from which its TTLs count.
     taken_at: (i64, i64),
+    revision_bump: u64,
+    /// The backup's format can hold a v3 revision, and the backup has none.
+    lacks_v3_head: bool,
 }
 
 impl<R: Read> EditedBackup<R> {
@@ -135,7 +140,14 @@ impl<R: Read> EditedBackup<R> {
             parents,
             dropped: None,
             taken_at: (0, 0),
+            revision_bump: 0,
+            lacks_v3_head: summary.v3.is_none() && summary.required_version >= VERSION_0_2,
         })
+    }
+
+    /// Adds `amount` to the store index and to the v3 revision, and marks all earlier revisions as compacted.
+    pub fn with_bumped_revision(self, amount: u64) -> Self {
+        Self { revision_bump: amount, ..self }
     }
 
     fn push(&mut self, record: &KeyspaceRecord) -> Result<(), BackupError> {
@@ -194,7 +206,15 @@ impl<R: Read> EditedBackup<R> {
         match record {
             KeyspaceRecord::Head { now, members, .. } => {
                 self.taken_at = (now.clock, now.wall);
-                self.push(&KeyspaceRecord::Head { index: self.index, now, members })
+                let index = self.index.saturating_add(self.revision_bump);
+                self.push(&KeyspaceRecord::Head { index, now, members })
+            }
+            KeyspaceRecord::V3(V3Record::Head { revision, last_lease_id, alarms, .. })
+                if self.revision_bump > 0 =>
+            {
+                let revision = revision.saturating_add_unsigned(self.revision_bump);
+                let head = V3Record::Head { revision, compact_revision: revision, last_lease_id, alarms };
+                self.push(&KeyspaceRecord::V3(head))
             }
             KeyspaceRecord::Node(node) => {
                 self.push_added_nodes(Some(&node.key))?;
@@ -206,6 +226,11 @@ impl<R: Read> EditedBackup<R> {
 
     fn finish(&mut self) -> Result<(), BackupError> {
         self.push_added_nodes(None)?;
+        if self.revision_bump > 0 && self.lacks_v3_head {
+            let head =
+                V3Record::Head { revision: 1, compact_revision: -1, last_lease_id: 0, alarms: Vec::new() };
+            self.edit(KeyspaceRecord::V3(head))?;
+        }
         if let Some(encoder) = self.encoder.take() {
             self.output.extend(&encoder.finish()?[..]);
         }

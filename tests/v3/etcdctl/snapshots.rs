@@ -61,6 +61,37 @@ fn a_bumped_revision_cancels_the_watches_of_the_old_cluster() {
 }
 
 #[test]
+fn a_restore_into_another_running_cluster_repeats_no_revision_unnoticed() {
+    let (_old, old_url, file) = start_and_save();
+    let restore = |url: &str, flags: &str| {
+        let output = link(url, &format!("muster restore {file} --yes --endpoints {url} {flags}")).output();
+        let output = output.expect("muster runs");
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8_lossy(&output.stderr).into_owned()
+    };
+    succeed(v3_link(&old_url, "lease grant 600"));
+    let warnings = restore(&old_url, "");
+    assert!(warnings.contains("can get a second holder") && !warnings.contains("miss writes"), "{warnings}");
+    let plain = Cluster::start(1, &[]);
+    assert!(restore(&plain.nodes[0].url(), "").contains("will miss writes"));
+
+    let mut bumped = Cluster::start(1, &["--snapshot-count", "5"]);
+    let url = bumped.nodes[0].url();
+    assert!(!restore(&url, "--bump-revision 1000 --mark-compacted").contains("miss writes"));
+    for _ in 0..10 {
+        succeed(v3_link(&url, "put b 1"));
+    }
+    bumped.nodes[0].terminate();
+    bumped.nodes[0].start();
+    let found = succeed(v3_link(&url, "get a -w json"));
+    assert!(found.contains(r#""mod_revision":3,"#) && found.contains(r#""revision":1013,"#), "{found}");
+    for revision in [3, 10, 1002] {
+        assert!(fail(v3_link(&url, &format!("watch a --rev {revision}")), 5).contains("compacted"));
+    }
+    assert_eq!(bumped.nodes[0].request("GET", "/v2/keys/a?wait=true&waitIndex=500", None).status, 400);
+}
+
+#[test]
 fn a_bump_needs_both_flags_and_the_same_number_on_all_members() {
     let (_cluster, _, file) = start_and_save();
     let restore =
@@ -69,7 +100,7 @@ fn a_bump_needs_both_flags_and_the_same_number_on_all_members() {
         fail(restore(flags), 128);
         fail(link(NO_SERVER, &format!("muster restore {file} --data-dir {file}.d {flags}")), 64);
     }
-    fail(muster(NO_SERVER, &["restore", &file, "--yes", "--bump-revision=5", "--mark-compacted"]), 64);
+    fail(muster(NO_SERVER, &["restore", &file, "--yes", "--bump-revision=5"]), 64);
     for bump in [(1 << 61) - 3, i64::MAX] {
         assert!(fail(restore(&format!("--mark-compacted --bump-revision {bump}")), 1).contains("too large"));
     }

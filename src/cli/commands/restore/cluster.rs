@@ -8,8 +8,11 @@ use serde::Serialize;
 use muster_base::ids::UnitName;
 use muster_base::util::text::to_hex;
 use muster_client::Client;
+use muster_client::grpc::V3Client;
 use muster_cluster::restore::RestoreEffects;
+use muster_config::ClientSettings;
 use muster_format::VERSION_0_3;
+use muster_proto::LeaseLeasesRequest;
 use muster_setup::restore::{MergedBackup, UploadObserver};
 use muster_store::{BackupSummary, KeyCounts, V3Counts};
 
@@ -17,9 +20,12 @@ use super::super::backup::{
     ProgressLine, render_key_count, render_summary, render_v3_counts, verify_backup_file,
 };
 use super::secrets::restore_secrets;
-use super::warnings::warn_of_open_apis;
+use super::warnings::{warn_of_open_apis, warn_of_repeated_revisions};
 use crate::terminal::password::read_line;
 use crate::{Context, Failure, Format, block_on};
+
+/// Leaves room for the revisions to come.
+const MAX_REVISION_BUMP: u64 = 1 << 60;
 
 #[derive(Serialize)]
 struct RestoreResultJson {
@@ -32,15 +38,35 @@ struct RestoreResultJson {
     units: RestoreEffects,
 }
 
-pub(super) fn run(path: &Path, is_confirmed: bool, context: &Context) -> Result<(), Failure> {
-    let client = Client::new(&context.client_settings()?)?;
-    let summary = verify_backup_file(path)?;
-    let mut merged = MergedBackup::new(path, &summary)?;
+pub(super) fn run(
+    path: &Path,
+    is_confirmed: bool,
+    revision_bump: u64,
+    context: &Context,
+) -> Result<(), Failure> {
+    let settings = context.client_settings()?;
+    let (client, summary) = (Client::new(&settings)?, verify_backup_file(path)?);
+    if revision_bump >= MAX_REVISION_BUMP {
+        return Err(Failure::usage("--bump-revision is too large: it must be below 2^60"));
+    }
+    let mut merged = MergedBackup::new(path, &summary)?.with_bumped_revision(revision_bump);
     let (index, secrets) = block_on(async {
+        let live = read_v3_state(&settings).await;
+        if let Some((_, leases @ 1..)) = live {
+            errln!(
+                "muster: warning: the restore replaces the cluster's {leases} v3 lease(s); a lock or election that \
+                 rests on one can get a second holder"
+            );
+        }
         if !is_confirmed {
             confirm_restore(path, &summary, &mut merged, &client).await?;
         }
         let index = merged.upload_and_commit(&client, &mut ProgressLine::new("sent")).await?;
+        // A new cluster with the same URLs has the same id, but fewer writes.
+        let is_behind = live.zip(summary.v3).is_some_and(|((revision, _), v3)| revision < v3.revision);
+        if is_behind || !merged.is_same_cluster() {
+            warn_of_repeated_revisions(&summary, revision_bump);
+        }
         if summary.required_version < VERSION_0_3
             && summary.access.is_v2_enabled
             && let Err(error) = client.extend_builtin_roles().await
@@ -80,6 +106,12 @@ pub(super) fn run(path: &Path, is_confirmed: bool, context: &Context) -> Result<
         }
     }
     secrets
+}
+
+/// Returns the cluster's v3 revision and its number of leases. Only warnings depend on them, so any error gives `None`.
+async fn read_v3_state(settings: &ClientSettings) -> Option<(i64, usize)> {
+    let response = V3Client::new(settings).ok()?.call_idempotent(LeaseLeasesRequest {}).await.ok()?;
+    Some((response.header?.revision, response.leases.len()))
 }
 
 /// Prompts for confirmation. Fails if standard input is not a terminal.

@@ -28,7 +28,7 @@ pub(crate) struct Args {
     file: PathBuf,
 
     /// Replace all keys without asking for confirmation
-    #[arg(long, short, conflicts_with_all = ["data_dir", "bump_revision"])]
+    #[arg(long, short, conflicts_with = "data_dir")]
     yes: bool,
 
     /// Accept an etcd database without a checksum, as copied from etcd's data directory
@@ -36,7 +36,7 @@ pub(crate) struct Args {
     skip_hash_check: bool,
 
     /// Replace no keys; use the backup's secret key to make the cluster's secrets readable
-    #[arg(long, conflicts_with = "data_dir")]
+    #[arg(long, conflicts_with_all = ["data_dir", "bump_revision"])]
     only_secret_key: bool,
 
     #[command(flatten)]
@@ -68,7 +68,7 @@ struct NewMemberArgs {
     initial_cluster_token: Option<String>,
 
     /// Add this number to the v3 revision and the v2 index; it must exceed the number of writes since the backup
-    #[arg(long, value_name = "NUMBER", requires_all = ["data_dir", "mark_compacted"])]
+    #[arg(long, value_name = "NUMBER", requires = "mark_compacted")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     bump_revision: Option<u64>,
 
@@ -92,6 +92,6 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     } else if args.new.data_dir.is_some() {
         data_dir::run(&source.path, args.new, context)
     } else {
-        cluster::run(&source.path, args.yes, context)
+        cluster::run(&source.path, args.yes, args.new.bump_revision.unwrap_or(0), context)
     }
 }

@@ -29,6 +29,11 @@ pub(crate) fn warn_about_new_cluster(summary: &BackupSummary, revision_bump: u64
             "muster: the backup has secrets; once the cluster runs, run `muster restore --only-secret-key` with this file"
         );
     }
+    warn_of_repeated_revisions(summary, revision_bump);
+}
+
+/// Warns that a cluster other than the backup's goes on from the backup's revision.
+pub(super) fn warn_of_repeated_revisions(summary: &BackupSummary, revision_bump: u64) {
     if let (Some(v3), 0) = (summary.v3, revision_bump) {
         errln!(
             "muster: a client that has seen a revision after {} will miss writes; restart such clients, or restore \
