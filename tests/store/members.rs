@@ -382,6 +382,29 @@ fn force_new_cluster_keeps_the_survivors_data() {
 }
 
 #[test]
+fn the_raft_index_of_a_lone_member_counts_its_v3_writes() {
+    let mut cluster = Cluster::start(3, &[]);
+    let leader = cluster.leader();
+    let (lagging, current) = ((leader + 1) % 3, (leader + 2) % 3);
+    cluster.nodes[lagging].kill();
+    for number in 0..20 {
+        run_ok(&cluster.nodes[leader].url(), &["kv", "--api", "3", "put", &format!("k{number}"), "v"]);
+    }
+    cluster.nodes[leader].kill();
+    cluster.nodes[current].kill();
+    let [behind, ahead] = [lagging, current].map(|number| {
+        let node = &mut cluster.nodes[number];
+        node.launch();
+        wait_for("the lone member to answer", TIMEOUT, || node.try_request("GET", "/version", None).is_ok());
+        let status = run_ok(&node.url(), &["kv", "--api", "3", "endpoint", "status", "-w", "json"]);
+        node.kill();
+        let status: serde_json::Value = serde_json::from_str(&status).expect("JSON");
+        status[0]["Status"]["raftIndex"].as_u64().unwrap_or_default()
+    });
+    assert!(ahead >= behind + 20, "{behind} and {ahead}");
+}
+
+#[test]
 fn move_leader_transfers_leadership_to_the_target() {
     let cluster = Cluster::start(3, &[]);
     for step in [1, 2] {

@@ -243,6 +243,9 @@ fn render_members(reports: &[MemberReport], now: Timestamp, options: RenderOptio
             "  A store with two members may lose its quorum if one is unreachable; add a third member\n",
         );
     }
+    if reports.iter().all(|member| !member.healthy) {
+        text.push_str("  If most members are lost for good, `muster help members` has the recovery\n");
+    }
     let urls = reports.iter().flat_map(|member| member.client_urls.iter().chain(&member.peer_urls));
     let plaintext_urls: Vec<&str> = urls
         .filter(|url| Url::parse(url).is_ok_and(|url| is_remote_plain_http(&url)))
