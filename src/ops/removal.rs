@@ -10,6 +10,7 @@ use muster_client::{Client, ClientError};
 use muster_cluster::EnrolledMachines;
 use muster_model::homes::transfer::REPORTS_DIR;
 use muster_model::options::partition;
+use muster_model::records::certificate::{AdmissionRecord, admission_record_key};
 use muster_model::records::patch::PATCH_DIR;
 use muster_model::records::store_nodes::{STORE_NODES_KEY, StoreNodeEntry, StoreNodes};
 use muster_model::records::unit::{AssignmentRecord, DesiredUnitState};
@@ -32,6 +33,25 @@ pub async fn store_member_record(
 ) -> Result<Option<StoreNodeEntry>, OpsError> {
     let nodes = client.read_record(&Key::<StoreNodes>::new(STORE_NODES_KEY)).await?;
     Ok(nodes.and_then(|mut nodes| nodes.record.0.remove(id)))
+}
+
+/// Returns whether a machine that has joined later has the same peer URL, as a reinstalled one with a new id does. The store
+/// member at that URL may then be the new machine's.
+pub async fn has_successor(client: &Client, node: &StoreNodeEntry) -> Result<bool, OpsError> {
+    let admitted_at = async |node: &StoreNodeEntry| {
+        let key = Key::<AdmissionRecord>::new(admission_record_key(&node.admission));
+        Ok::<_, OpsError>(client.read_record(&key).await?.map(|stored| stored.record.since))
+    };
+    let nodes = client.read_record(&Key::<StoreNodes>::new(STORE_NODES_KEY)).await?;
+    for other in nodes.iter().flat_map(|stored| stored.record.0.values()) {
+        if other != node
+            && other.peer_url == node.peer_url
+            && admitted_at(other).await? > admitted_at(node).await?
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Deletes the users and records of a machine whose certificates are revoked. `notify` gets lines for the user.

@@ -253,11 +253,12 @@ fn long_a_machine_is_removed_only_by_an_unambiguous_name_and_after_a_warning() {
     sh(three, "systemctl stop muster-rebootd muster-agent muster-store; umount /etc/machine-id || true");
     sh(three, "rm -rf /var/lib/muster*/* /etc/muster/tls/*; systemd-id128 new >/etc/machine-id");
     wait_until(one, "muster machine ls | grep unreachable");
-    let token = sh(one, "muster token create | grep -o 'muster1_[^ ]*'");
+    let token = sh(one, "muster member remove m3 >&2; muster token create --store | grep -o 'muster1_[^ ]*'");
     let output = sh(three, &format!("echo {token} | muster join - 2>&1"));
     assert!(output.contains(&format!("`muster machine remove {old_id}`")), "{output}");
     assert_fails(one, "muster machine remove m3", "is ambiguous");
-    sh(one, &format!("muster machine remove {old_id}"));
+    wait_until(one, "muster member ls | grep m3 | grep voter");
+    sh(one, &format!("muster machine remove {old_id}; muster member ls | grep m3"));
 
     start_on_first(&lab, "counter.service", COUNTER);
     sh(one, "muster unit move counter --to m3");

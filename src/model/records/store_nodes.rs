@@ -32,7 +32,7 @@ pub struct StoreNodeExists;
 impl StoreNodes {
     /// Records the joining `machine` as a store node, if its join token's `role` requires that. First removes the nodes
     /// that are listed in `revoked`. Returns the number of other store nodes, or `None` if the machine does not become
-    /// one.
+    /// one. The nodes in `departed` are no members any more, and do not count.
     ///
     /// # Errors
     /// [`StoreNodeExists`] if a store node has the same machine id and `role` does not permit replacing it. The role
@@ -43,17 +43,19 @@ impl StoreNodes {
         machine: &MachineId,
         entry: StoreNodeEntry,
         revoked: &BTreeSet<AdmissionId>,
+        departed: &BTreeSet<AdmissionId>,
     ) -> Result<Option<usize>, StoreNodeExists> {
         self.0.retain(|_, entry| !revoked.contains(&entry.admission));
         let existing = self.0.get(machine);
-        let others = self.0.len() - usize::from(existing.is_some());
+        let counted = || self.0.iter().filter(|(_, entry)| !departed.contains(&entry.admission));
+        let others = counted().filter(|(id, _)| *id != machine).count();
         // An entry with the same admission id means that the machine is retrying after a lost response.
         let is_retry = existing.is_some_and(|existing| existing.admission == entry.admission);
         if !is_retry {
             if !role.becomes_store_member(others) {
                 return Ok(None);
             }
-            if !role.becomes_store_member(self.0.len()) {
+            if !role.becomes_store_member(counted().count()) {
                 return Err(StoreNodeExists);
             }
         }
@@ -75,7 +77,7 @@ mod tests {
         };
         let machine = |number: u64| format!("m{number}").parse::<MachineId>().unwrap();
         let mut assign = |number, role, revoked: &_| {
-            nodes.add_joining_machine(role, &machine(number), entry(number), revoked)
+            nodes.add_joining_machine(role, &machine(number), entry(number), revoked, &BTreeSet::new())
         };
         let given = [1, 2, 3, 4].map(|n| assign(n, JoinRole::Auto, &revoked));
         assert_eq!(given, [Some(0), Some(1), Some(2), None].map(Ok));
@@ -95,7 +97,7 @@ mod tests {
         };
         let machine = |name: &str| name.parse::<MachineId>().unwrap();
         let mut assign = |name, number, role, revoked: &_| {
-            nodes.add_joining_machine(role, &machine(name), entry(number), revoked)
+            nodes.add_joining_machine(role, &machine(name), entry(number), revoked, &BTreeSet::new())
         };
         assert_eq!(assign("a", 1, JoinRole::Auto, &revoked), Ok(Some(0)));
         assert_eq!(
@@ -111,5 +113,19 @@ mod tests {
         assert_eq!(assign("c", 5, JoinRole::Store, &revoked), Ok(Some(2)));
         revoked.insert(AdmissionId::new(5));
         assert_eq!(assign("c", 7, JoinRole::Auto, &revoked), Ok(Some(2)), "its old node was taken out");
+    }
+
+    #[test]
+    fn a_node_that_is_no_member_any_more_leaves_room_and_keeps_its_record() {
+        let mut nodes = StoreNodes::default();
+        let mut join = |number: u64, departed: &[u64]| {
+            let entry = StoreNodeEntry { admission: AdmissionId::new(number), peer_url: String::new() };
+            let departed = departed.iter().copied().map(AdmissionId::new).collect();
+            let machine = format!("m{number}").parse().unwrap();
+            nodes.add_joining_machine(JoinRole::Auto, &machine, entry, &BTreeSet::new(), &departed).unwrap()
+        };
+        assert_eq!([1, 2, 3, 4].map(|number| join(number, &[])), [Some(0), Some(1), Some(2), None]);
+        assert_eq!([4, 5, 6].map(|number| join(number, &[2, 3])), [Some(1), Some(2), None]);
+        assert_eq!(nodes.0.len(), 5);
     }
 }

@@ -11,10 +11,11 @@ use muster_config::ClientSettings;
 use muster_enrollment::certificates::revoke_machine;
 use muster_model::lookup::MachineLookupError;
 use muster_model::records::secret::CHANNEL_SECRET_PREFIX;
+use muster_model::records::store_nodes::StoreNodeEntry;
 use muster_ops::left_behind;
 use muster_ops::placement::units_at_home;
 use muster_ops::preview::load_cluster;
-use muster_ops::removal::{delete_machine, revoked_machines, store_member_record};
+use muster_ops::removal::{delete_machine, has_successor, revoked_machines, store_member_record};
 use muster_schedule::ClusterState;
 
 use super::set::{DrainArgs, drain_machine};
@@ -43,11 +44,10 @@ pub(super) async fn remove_machine(
     // and a revoked member cannot vote.
     let node_entry = store_member_record(client, &id).await?;
     let exposed = secrets_exposed_to(&view, &id, node_entry.is_some());
-    let members = if node_entry.is_some() { client.members().await? } else { Vec::new() };
-    let is_its_member = |member: &MemberInfo| {
-        node_entry.as_ref().is_some_and(|node_entry| member.peer_urls.contains(&node_entry.peer_url))
+    let member = match &node_entry {
+        Some(node) => find_store_member(client, node, &name).await?,
+        None => None,
     };
-    let member = members.into_iter().find(is_its_member);
     let mut removal_error = None;
     if let Some(member) = &member {
         match client.remove_member(&member.id, Some(false)).await {
@@ -93,6 +93,20 @@ pub(super) async fn remove_machine(
     }
     outln!("{name}: removed");
     Ok(())
+}
+
+async fn find_store_member(
+    client: &Client,
+    node: &StoreNodeEntry,
+    name: &str,
+) -> Result<Option<MemberInfo>, Failure> {
+    if has_successor(client, node).await? {
+        outln!(
+            "{name}: a newer machine has its address, so no store member is removed; see `muster member ls`"
+        );
+        return Ok(None);
+    }
+    Ok(client.members().await?.into_iter().find(|member| member.peer_urls.contains(&node.peer_url)))
 }
 
 /// Returns the ID and the display name of the one machine, dead or alive, that `text` names.

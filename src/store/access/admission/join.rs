@@ -1,6 +1,7 @@
 //! Admits a machine that presents a join token: records the token use and issues the certificates for the machine's
 //! roles.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -28,6 +29,9 @@ use crate::{Consistency, Store};
 
 /// Delays the response to a wrong token, to slow down guessing. Other requests are not delayed.
 const WRONG_TOKEN_DELAY: Duration = Duration::from_secs(1);
+
+/// Time after its admission for which a node counts although it is no member yet, so that machines can join together.
+const MAX_NODE_START_SECONDS: u64 = 120;
 
 /// Boot id that stands for a joining machine in the check for duplicate machine ids. It matches no real boot id, so the
 /// check treats every registered machine with the same machine id as a duplicate.
@@ -147,7 +151,9 @@ impl Store {
                 revoked.iter().filter_map(|(key, _)| certificate::parse_admission_key(key)).collect();
             let stored = self.read_record::<StoreNodes>(STORE_NODES_KEY)?;
             let mut nodes = stored.as_ref().map(|record| record.value.clone()).unwrap_or_default();
-            let others = nodes.add_joining_machine(role, &request.machine, entry.clone(), &revoked);
+            let departed = self.departed_store_nodes(&nodes);
+            let others =
+                nodes.add_joining_machine(role, &request.machine, entry.clone(), &revoked, &departed);
             let others = others
                 .map_err(|StoreNodeExists| AdmissionError::StoreNodeExists { id: request.machine.clone() })?;
             let written = match stored {
@@ -163,6 +169,25 @@ impl Store {
             self.wait_for_consistency(Consistency::Linearizable).await?;
         }
         Err(AdmissionError::Contended)
+    }
+
+    /// Returns the admissions of the nodes that have been removed from the store, as by `--force-new-cluster`, or that
+    /// a reinstalled machine has replaced.
+    fn departed_store_nodes(&self, nodes: &StoreNodes) -> BTreeSet<AdmissionId> {
+        let (members, now) = (self.members(), wall_time());
+        let admitted_at = |node: &StoreNodeEntry| {
+            let key = certificate::admission_record_key(&node.admission);
+            Some(self.read_record::<AdmissionRecord>(&key).ok()??.value.since)
+        };
+        let has_departed = |node: &&StoreNodeEntry| {
+            let is_successor = |other: &StoreNodeEntry| {
+                other.peer_url == node.peer_url && admitted_at(other) > admitted_at(node)
+            };
+            nodes.0.values().any(is_successor)
+                || !members.iter().any(|member| member.peer_urls.contains(&node.peer_url))
+                    && admitted_at(node).is_some_and(|at| at.age_seconds(now) > MAX_NODE_START_SECONDS)
+        };
+        nodes.0.values().filter(has_departed).map(|node| node.admission.clone()).collect()
     }
 
     /// Signs the machine's certificates. `members` is the number of other store nodes, or `None` if the machine runs no
