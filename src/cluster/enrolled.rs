@@ -61,6 +61,11 @@ impl EnrolledMachines {
         enrolled
     }
 
+    /// Returns whether the machine cannot return: it was removed, or belonged to the cluster that a backup came from.
+    pub fn is_locked_out(&self, id: &MachineId) -> bool {
+        self.revoked.contains_key(id) || !self.unrevoked.is_empty() && !self.unrevoked.contains_key(id)
+    }
+
     /// Returns the offline machines: those that have an unrevoked certificate but are not in `present`. Each ID maps to
     /// the machine's host name, or to `None` if an online machine now uses that name.
     pub fn absent_machines(
@@ -73,5 +78,19 @@ impl EnrolledMachines {
         absent
             .map(|(id, name)| (id.clone(), Some(name.clone()).filter(|name| !used_names.contains(name))))
             .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_machine_that_the_ca_does_not_know_is_locked_out() {
+        let [known, other] = ["m1", "m2"].map(|id| id.parse::<MachineId>().unwrap());
+        let mut enrolled = EnrolledMachines::default();
+        assert!(!enrolled.is_locked_out(&other), "a cluster without a CA admits every machine");
+        enrolled.unrevoked.insert(known.clone(), String::new());
+        assert!(enrolled.is_locked_out(&other) && !enrolled.is_locked_out(&known));
     }
 }

@@ -121,10 +121,10 @@ async fn old_copy_warnings<'a>(
 ) -> Result<Vec<String>, OpsError> {
     let homes = units.filter_map(|unit| Some((unit, home_of(cluster, unit)?)));
     let absent = Vec::from_iter(homes.filter(|(_, home)| !cluster.machines.contains_key(*home)));
-    let removed =
-        if absent.is_empty() { BTreeMap::new() } else { EnrolledMachines::load(client).await?.revoked };
+    let enrolled =
+        if absent.is_empty() { EnrolledMachines::default() } else { EnrolledMachines::load(client).await? };
     let warning = |(unit, home): (&UnitName, &MachineId)| {
-        let state = match removed.contains_key(home) {
+        let state = match enrolled.is_locked_out(home) {
             true => {
                 "was removed, so Muster will never stop that copy; stop it there, or power the machine off"
             }
