@@ -68,7 +68,7 @@ pub struct PatchReport {
     /// Boot of the installation, and later the boot that last passed the health checks.
     pub boot_id: Option<String>,
     pub needs_reboot: bool,
-    /// Boot in which an earlier rollout installed updates, and then ended before their reboot.
+    /// Boot in which an earlier rollout installed updates or failed to, and then ended before their reboot.
     pub reboot_owed_in: Option<String>,
     /// Units that broke in an earlier rollout and are still broken. They must recover with this one.
     pub suspect_units: BTreeSet<String>,
@@ -106,7 +106,9 @@ impl PatchReport {
                     && !self.failed_before.contains(unit)
                     && !self.unhealthy_before.contains(unit)
         });
-        let owed_in = if self.needs_reboot { &self.boot_id } else { &self.reboot_owed_in };
+        // A failed installation has changed an unknown part of the machine, and its repair by hand changes more.
+        let has_failed = self.has_begun_installation() && self.state < MachinePatchState::Installed;
+        let owed_in = if self.needs_reboot || has_failed { &self.boot_id } else { &self.reboot_owed_in };
         Self {
             rollout: order.number,
             rollout_since: Some(order.since),
@@ -164,3 +166,28 @@ impl PatchReport {
 
 /// `packages/ID`: the version of each package that a machine would install, by name.
 pub type FrozenPackages = BTreeMap<String, String>;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_next_rollout_owes_the_reboot_of_an_installation_that_did_not_end_well() {
+        use MachinePatchState::*;
+        let order = r#"{"number":2,"desired":"running","since":"2030-01-01T00:00:00Z","options":{"waves":[],"soak_seconds":0}}"#;
+        let order = serde_json::from_str(order).unwrap();
+        for (state, boot_id, needs_reboot, is_owed) in [
+            (Frozen, None, false, false),
+            (Frozen, Some("now"), false, true),
+            (Frozen, Some("earlier"), false, false),
+            (Installed, Some("now"), false, false),
+            (Installed, Some("now"), true, true),
+            (Patched, Some("now"), true, false),
+        ] {
+            let boot_id = boot_id.map(String::from);
+            let report = PatchReport { state, boot_id, needs_reboot, ..PatchReport::default() };
+            let next = report.successor(&order, "now", &BTreeSet::new());
+            assert_eq!(next.reboot_owed_in.is_some(), is_owed, "{report:?}");
+        }
+    }
+}
