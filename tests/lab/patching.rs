@@ -190,6 +190,7 @@ fn failures_stop_a_rollout_at_the_canary() {
     step!(a_bad_package_reaches_only_the_canary(&lab, &repository));
     step!(dpkg_outlives_a_cancellation_and_restarts(&lab, &repository));
     step!(a_power_failure_names_the_repair(&lab, &repository));
+    step!(a_stopped_instance_stops_the_rollout(&lab, &repository));
     step!(a_file_source_is_installed(&lab));
     step!(settings_show_their_sources(&lab));
 }
@@ -266,6 +267,24 @@ fn a_power_failure_names_the_repair(lab: &Lab, repository: &Repository) {
     assert_prints(lab, "patch resume", 0, &[]);
     assert_prints(lab, "patch watch", 0, &["done: 2 patched"]);
     assert_eq!(versions(lab), ["4", "4"]);
+}
+
+/// The units are arranged like those of Debian's PostgreSQL.
+fn a_stopped_instance_stops_the_rollout(lab: &Lab, repository: &Repository) {
+    let two = lab.machine(2);
+    let umbrella =
+        "[Service]\nType=oneshot\nRemainAfterExit=yes\nExecStart=true\n[Install]\nWantedBy=multi-user.target";
+    two.write("/etc/systemd/system/pg.service", umbrella);
+    two.write(
+        "/etc/systemd/system/pg@.service",
+        "[Unit]\nPartOf=pg.service\n[Service]\nExecStart=sleep infinity",
+    );
+    sh(&two, "systemctl --runtime add-wants pg.service pg@main.service; systemctl enable --now pg");
+    repository.publish(&["app", "4.1", "systemctl stop pg"]);
+    let stop = "m2: pg@main.service ran before the installation";
+    assert_prints(lab, "patch start --canary role=staging --soak 1min --wait", 2, &[stop]);
+    assert_prints(lab, "patch cancel", 0, &[]);
+    sh(&two, "systemctl start pg");
 }
 
 fn a_file_source_is_installed(lab: &Lab) {

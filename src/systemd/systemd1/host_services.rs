@@ -50,12 +50,13 @@ fn object<'a>(path: &'a str, interface: &'a str) -> BusObject<'a> {
     BusObject { service: SYSTEMD_BUS_NAME, path, interface }
 }
 
-/// A generated service, such as that of a Quadlet, is enabled if another unit wants it.
+/// Returns whether the service starts at boot. Generators enable services at run time, as for Debian's PostgreSQL. A service
+/// that is not enabled itself, such as that of a Quadlet, starts if another unit pulls it in.
 async fn is_enabled(bus: &Bus, path: &str) -> Result<bool, BusError> {
     let unit = object(path, UNIT_INTERFACE);
     Ok(match bus.property::<String>(unit, "UnitFileState").await?.as_str() {
-        "enabled" => true,
-        "generated" => !bus.property::<Vec<String>>(unit, "WantedBy").await?.is_empty(),
+        "enabled" | "enabled-runtime" => true,
+        "generated" | "static" | "indirect" | "disabled" => !pulling_units(bus, path).await?.is_empty(),
         _ => false,
     })
 }
@@ -69,14 +70,27 @@ async fn starts_on_demand(bus: &Bus, path: &str) -> Result<bool, BusError> {
 }
 
 /// Returns whether a unit that is up or starting pulls the service in. A server enables services such as udisks2 for
-/// `graphical.target`, and only D-Bus ever starts them.
+/// `graphical.target`, and only D-Bus ever starts them. An update may also stop a service that only pulls in others, such as
+/// `postgresql.service`, so the search goes on through inactive services.
 async fn is_wanted(bus: &Bus, path: &str) -> Result<bool, BusError> {
+    let (mut pending, mut seen) = (vec![path.to_string()], BTreeSet::new());
+    while let Some(path) = pending.pop() {
+        for (name, _, _, state, _, _, path, job, ..) in list(bus, pulling_units(bus, &path).await?).await? {
+            if state != "inactive" || job != 0 {
+                return Ok(true);
+            }
+            pending.extend((name.ends_with(".service") && seen.insert(name)).then(|| path.to_string()));
+        }
+    }
+    Ok(false)
+}
+
+async fn pulling_units(bus: &Bus, path: &str) -> Result<Vec<String>, BusError> {
     let mut names = Vec::new();
     for property in ["WantedBy", "RequiredBy", "UpheldBy"] {
         names.extend(bus.property::<Vec<String>>(object(path, UNIT_INTERFACE), property).await?);
     }
-    let wanting = list(bus, names).await?;
-    Ok(wanting.iter().any(|(_, _, _, state, _, _, _, job, ..)| state != "inactive" || *job != 0))
+    Ok(names)
 }
 
 /// Returns whether the main process has exited by itself with status 0. A stop ends the active state before the process.
