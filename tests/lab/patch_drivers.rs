@@ -58,6 +58,8 @@ fn apt_tells_security_updates_from_others_and_kept_from_held_ones() {
     let (lib, new, held) = ("package lib 2 security", "package new 1", "note held: held");
     let all = ["kept stuck", held, "package app 3 security", lib, new, "package tool 2"];
     assert_eq!(freeze(&directory, "driver apt freeze"), all);
+    let quiet = r#"echo 'quiet "2";' >root/etc/apt/apt.conf.d/quiet; driver apt freeze"#;
+    assert_eq!(freeze(&directory, quiet), all);
     let security = [held, "only security", "package app 2 security", lib, new];
     assert_eq!(freeze(&directory, "MUSTER_PATCH_SECURITY=1 driver apt freeze"), security);
     let install = "MUSTER_PATCH_SECURITY=1 driver apt install >&2; dpkg-query -Wf '${Version}' app lib tool";
