@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::Client;
 use muster_cluster::{Directories, Mirrors, Snapshot, SnapshotFeed, set_entry};
-use muster_model::homes::transfer;
+use muster_model::homes::{parse_old_data_notice_key, transfer};
 use muster_model::records::budget::BUDGETS_DIR;
 use muster_model::records::patch::ReturnRequest;
 use muster_model::records::reboot;
@@ -141,7 +141,9 @@ impl ClusterCache {
             || have_machines_changed
             || awaited.is_some_and(|before| before != self.cluster.heartbeat_facts(&changes))
             || FULL_ROUND_DIRS.into_iter().any(touches)
-            || changes.keys.iter().any(|key| parse_run_assignment_key(key).is_some());
+            || changes.keys.iter().any(|key| parse_run_assignment_key(key).is_some())
+            // A write that the scheduler has given up on may still create a notice.
+            || changes.keys.iter().any(|key| parse_old_data_notice_key(key).is_some());
         Some((if needs_full_round { ChangeScope::Everything } else { self.scope_of(units) }, index))
     }
 

@@ -246,3 +246,13 @@ fn a_move_after_the_loss_of_the_store_outranks_all_earlier_ones() {
         require!(with(|world| machines(world)) == [2], "the unit is not with its newest data");
     });
 }
+
+#[test]
+fn a_notice_of_old_data_that_arrives_after_its_repetition_is_deleted() {
+    check(async || {
+        begin_copy().await;
+        at_next("write /muster/assignments/m1/old-data", crate::faults::CallFault::DelayRequest(seconds(6)));
+        until_ended(TransferPhase::Done, 2).await;
+        wait(10).await;
+    });
+}
