@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_model::options::UnitPatterns;
 use muster_model::records::conditions::ConditionState;
 use muster_model::records::unit::{
     AssignmentRecord, DesiredUnitState, PartitionPolicy, PlacementRecord, UnitRecord,
@@ -24,7 +25,7 @@ use muster_model::unitfile::trigger::is_trigger_unit;
 use super::cluster::ClusterState;
 use super::conditions::{ConditionStep, current_permit, gate_assignment};
 use super::planner::claims::StartResourceCheck;
-use super::planner::constraints::global_unit_copies;
+use super::planner::constraints::{global_unit_copies, unmet_machine_constraint};
 use super::planner::homes::moves_at;
 use super::workloads::jobs::assignment_for_scheduled_job;
 use dependencies::{handler_assignments, hold_back_dependents};
@@ -155,7 +156,12 @@ fn diff_assignments(
             (Some(record), Some(before)) => before.is_some_and(|before| before == record),
             (record, before) => record.is_none() && before.is_none(),
         };
-        if is_unchanged || desired.is_some_and(|record| gate.must_delay_start(id, unit, record)) {
+        let must_wait = |record: &AssignmentRecord| {
+            let is_new_file = before.flatten().is_some_and(|before| before.hash != record.hash);
+            gate.must_delay_start(id, unit, record)
+                || is_new_file && is_excluded_from(cluster, unit, id, record)
+        };
+        if is_unchanged || desired.is_some_and(must_wait) {
             return None;
         }
         let is_start = record.as_ref().is_some_and(|record| {
@@ -181,6 +187,29 @@ fn diff_assignments(
     let next_stop_after = planned_stops::delay_stops(cluster, &mut to_write);
     hold_back_dependents(cluster, &mut to_write);
     AssignmentChanges { to_write, next_stop_after, ..changes }
+}
+
+/// Returns whether `assignment` would run a file on a machine that the file's own options exclude. An update switches the
+/// file first, and only the next plan moves the unit.
+fn is_excluded_from(
+    cluster: &ClusterState,
+    unit: &UnitName,
+    id: &MachineId,
+    assignment: &AssignmentRecord,
+) -> bool {
+    let record =
+        cluster.units.get(unit).filter(|record| record.hash == assignment.hash && !record.options.global);
+    let Some((record, machine)) = record.zip(cluster.machines.get(id)) else { return false };
+    let conflicts = UnitPatterns::new(&record.options.conflicts);
+    let is_in_conflict = |other: &UnitName| {
+        other != unit
+            && conflicts.matches(other)
+            && !cluster.is_finished(other)
+            && cluster.placements.get(other).is_some_and(|placement| placement.machine.as_ref() == Some(id))
+    };
+    assignment.desired == DesiredUnitState::Launched
+        && (unmet_machine_constraint(&record.options, id, machine).is_some()
+            || !conflicts.is_empty() && cluster.assignments[id].keys().any(is_in_conflict))
 }
 
 /// Returns the assignments that follow from the placements and global units.

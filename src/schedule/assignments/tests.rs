@@ -99,6 +99,20 @@ fn set_reported_by(cluster: &mut ClusterState, machines: &[&str]) {
 }
 
 #[test]
+fn a_machine_gets_no_file_that_excludes_it() {
+    let mut cluster = cluster(DesiredUnitState::Launched, Some("m1"));
+    cluster.units.insert(unit("b.service"), cluster.units[&unit("a.service")].clone());
+    cluster.placements.insert(unit("b.service"), cluster.placements[&unit("a.service")].clone());
+    apply(&mut cluster);
+    for (line, writes) in [("MachineMetadata=role=db", 0), ("Conflicts=b.*", 0), ("Conflicts=c.*", 1)] {
+        let record = cluster.units.get_mut(&unit("a.service")).unwrap();
+        record.options = UnitOptions::parse(&unit("a.service"), &format!("[X-Fleet]\n{line}")).unwrap();
+        record.hash = "new".into();
+        assert_eq!(plan_assignments(&cluster).to_write.len(), writes, "{line}");
+    }
+}
+
+#[test]
 fn accept_template_is_assigned_with_its_socket() {
     let mut cluster = cluster(DesiredUnitState::Launched, Some("m1"));
     let template =
