@@ -126,6 +126,7 @@ async fn run_services(
         states,
         events: UnitEventLog::open(&settings.run_directory),
         old_data: units::old_data::OldData::load(&settings.state_directory, &info.id),
+        known_data: units::known_data::KnownData::load(&settings.state_directory),
         id_claim: id_claim.clone(),
         health_reports: lost,
         metrics: metrics.clone(),

@@ -22,6 +22,7 @@ mod recovery_program;
 mod slices;
 mod triggers;
 mod unit_table;
+mod vanished_data;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -54,6 +55,7 @@ use crate::presence::UnitStates;
 use crate::steps::UnitAssignment;
 use crate::units::drift::detect_drift;
 use crate::units::files::{AgentFileError, AgentFiles};
+use crate::units::known_data::KnownData;
 use crate::units::old_data::OldData;
 use crate::units::saved_units::SavedUnits;
 use dependents::DependentTracker;
@@ -88,6 +90,7 @@ pub(crate) struct DriverContext {
     pub states: watch::Sender<UnitStates>,
     pub events: UnitEventLog,
     pub old_data: OldData,
+    pub known_data: KnownData,
     pub images: PulledImages,
     /// Tells whether this machine still owns its machine id in the store. The driver applies assignments only while it
     /// does.

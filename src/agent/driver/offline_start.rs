@@ -159,6 +159,7 @@ mod tests {
         let context = DriverContext {
             followed_keys: FollowedKeys::new(&client, &files, &machine_id),
             old_data: crate::units::old_data::OldData::load(directory, &machine_id),
+            known_data: crate::units::known_data::KnownData::load(directory),
             images: crate::images::PulledImages::load(directory, Systemd::new(systemd.clone())),
             agent_session: String::new(),
             assignments: Mirror::open(&client, "/muster/assignments/m1"),

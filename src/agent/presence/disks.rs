@@ -47,7 +47,7 @@ impl DiskProbe {
     }
 }
 
-fn podman_storage() -> PathBuf {
+pub(crate) fn podman_storage() -> PathBuf {
     let text = STORAGE_CONFIG_PATHS.iter().find_map(|path| std::fs::read_to_string(path).ok());
     let config = text.and_then(|text| text.parse::<toml::Table>().ok()).unwrap_or_default();
     let path = config.get("storage").and_then(|storage| storage.get("graphroot")?.as_str());

@@ -7,7 +7,7 @@
 
 pub mod address;
 pub mod certificates;
-mod disks;
+pub(crate) mod disks;
 pub mod facts;
 pub mod members;
 mod publish;

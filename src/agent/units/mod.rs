@@ -8,6 +8,7 @@ pub mod files;
 pub(crate) mod followed_keys;
 pub(crate) mod host_units;
 pub(super) mod image_digest;
+pub(crate) mod known_data;
 pub(super) mod name_check;
 pub(crate) mod old_data;
 pub mod saved_units;

@@ -261,7 +261,9 @@ fn assignment_for_placement(
         .as_ref()
         .filter(|_| record.options.is_sticky())
         .map(|id| moves_at(cluster, unit, id));
-    let assigned = AssignmentRecord { moves, ..new_assignment(record, placement.generation) };
+    let home = cluster.homes.get(unit).map(|home| &home.machine);
+    let is_home = moves.is_some() && home == placement.machine.as_ref();
+    let assigned = AssignmentRecord { moves, is_home, ..new_assignment(record, placement.generation) };
     if record.options.job.is_scheduled() {
         return Some(assignment_for_scheduled_job(placement, assigned));
     }
@@ -368,6 +370,7 @@ fn new_assignment(record: &UnitRecord, generation: u64) -> AssignmentRecord {
         moved_to: None,
         sticky: record.options.stays_with_data(),
         moves: None,
+        is_home: false,
     }
 }
 

@@ -81,6 +81,7 @@ fn assignment_to_remove_unit(current: Option<&AssignmentRecord>) -> AssignmentRe
             moved_to: None,
             sticky: false,
             moves: None,
+            is_home: false,
         },
     }
 }

@@ -60,6 +60,7 @@ fn assignment_record(desired: DesiredUnitState, moved_to: Option<&str>) -> Assig
     let (generation, request, verb) = (7, 3, UnitJobType::Start);
     AssignmentRecord {
         moves: None,
+        is_home: false,
         hash: "h".into(),
         desired,
         generation,
@@ -187,6 +188,7 @@ fn stopping_a_unit_also_stops_stray_copies() {
     set_reported_by(&mut cluster, &["m1"]);
     let inactive = AssignmentRecord {
         moves: None,
+        is_home: false,
         hash: String::new(),
         desired: DesiredUnitState::Inactive,
         generation: 0,

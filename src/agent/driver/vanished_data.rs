@@ -1,0 +1,51 @@
+//! Keeps a sticky unit from starting if its data has vanished from its home.
+
+use std::collections::BTreeSet;
+
+use muster_base::ids::UnitName;
+use muster_model::records::unit::DesiredUnitState;
+
+use super::DriverContext;
+use super::dependencies::with_pulling_units;
+use super::unit_table::UnitTable;
+use crate::assignments::valid_records;
+use crate::steps::UnitStep;
+
+/// Notes the data that the installed sticky units have now.
+pub(super) fn observe_data(context: &mut DriverContext, units: &UnitTable) {
+    let assigned = context.assignments.read(|tree| Vec::from_iter(valid_records(tree))).unwrap_or_default();
+    for (unit, assignment) in assigned {
+        let is_placed = assignment.desired > DesiredUnitState::Inactive && assignment.moved_to.is_none();
+        if (assignment.is_home || context.known_data.units().any(|known| *known == unit))
+            && is_placed
+            && units.is_installed(&unit)
+            && let Ok(text) = context.files.read_unit_source(&unit)
+        {
+            context.known_data.observe(&unit, &assignment, &text);
+        }
+    }
+}
+
+/// Postpones the starts among `steps` that would run a unit without its data, also through a dependency.
+pub(super) fn postpone_starts_without_data(
+    context: &DriverContext,
+    units: &mut UnitTable,
+    steps: &[UnitStep],
+) {
+    let starting = steps.iter().filter_map(|step| match step {
+        UnitStep::Start { unit, .. } => Some(unit),
+        _ => None,
+    });
+    let starting = BTreeSet::<UnitName>::from_iter(starting.cloned());
+    for unit in context.known_data.units().filter(|_| !starting.is_empty()) {
+        let may_start = starting.contains(unit) || !units[unit].is_alive();
+        let text = context.files.read_unit_source(unit).ok().filter(|_| may_start);
+        let Some(location) = text.and_then(|text| context.known_data.vanished(unit, &text)) else { continue };
+        let problem = format!(
+            "{location} has vanished with the data of {unit}; stop the unit and restore it, or create it empty to do without"
+        );
+        for blocked in with_pulling_units(context, units, [unit.clone()].into()).intersection(&starting) {
+            units.retry_after_transient_error(blocked.clone(), problem.clone());
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! Remembers on this machine's disk which volumes and directories its sticky units have had. systemd and podman create a
+//! missing one without a word, so a unit whose data was pruned or moved would start empty.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use muster_base::ids::UnitName;
+use muster_model::options::expand_specifiers;
+use muster_model::options::local_data::{DataLocation, data_locations};
+use muster_model::records::unit::AssignmentRecord;
+use muster_model::unitfile;
+
+use super::state_file;
+use crate::presence::disks::podman_storage;
+
+const FILE_NAME: &str = "known-data.json";
+
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct SeenLocations {
+    /// [`AssignmentRecord::moves`] at the time. After a move, the operator has decided which data the unit gets.
+    moves: Option<u64>,
+    locations: BTreeSet<DataLocation>,
+}
+
+pub(crate) struct KnownData {
+    state_directory: PathBuf,
+    seen: BTreeMap<UnitName, SeenLocations>,
+}
+
+impl KnownData {
+    pub(crate) fn load(state_directory: &Path) -> Self {
+        let seen = state_file::load(state_directory, FILE_NAME).unwrap_or_default();
+        Self { state_directory: state_directory.into(), seen }
+    }
+
+    /// Notes the locations that exist, of a sticky unit with this assignment and installed `text`.
+    pub(crate) fn observe(&mut self, unit: &UnitName, assignment: &AssignmentRecord, text: &str) {
+        self.observe_with(unit, assignment, text, |location| exists(location) == Some(true));
+    }
+
+    /// Returns a location in the unit's `text` that has existed, and is gone.
+    pub(crate) fn vanished(&self, unit: &UnitName, text: &str) -> Option<DataLocation> {
+        self.seen_locations(unit, text).find(|location| exists(location) == Some(false))
+    }
+
+    pub(crate) fn units(&self) -> impl Iterator<Item = &UnitName> {
+        self.seen.keys()
+    }
+
+    fn seen_locations(&self, unit: &UnitName, text: &str) -> impl Iterator<Item = DataLocation> {
+        let seen = self.seen.get(unit);
+        locations(unit, text)
+            .filter(move |location| seen.is_some_and(|seen| seen.locations.contains(location)))
+    }
+
+    fn observe_with(
+        &mut self,
+        unit: &UnitName,
+        assignment: &AssignmentRecord,
+        text: &str,
+        exists: impl Fn(&DataLocation) -> bool,
+    ) {
+        let before = self.seen.remove(unit);
+        // A unit without a home is new, or `muster unit forget` has given up its data.
+        if assignment.is_home {
+            let known =
+                before.clone().filter(|seen| seen.moves == assignment.moves).unwrap_or_default().locations;
+            let found = locations(unit, text).filter(|location| known.contains(location) || exists(location));
+            let seen = SeenLocations { moves: assignment.moves, locations: &found.collect() | &known };
+            self.seen.extend((!seen.locations.is_empty()).then(|| (unit.clone(), seen)));
+        }
+        if self.seen.get(unit) != before.as_ref()
+            && let Err(error) = state_file::save(&self.state_directory, FILE_NAME, &self.seen)
+        {
+            tracing::warn!(%error, "cannot save the list of known data; after a restart a unit could start without its data");
+        }
+    }
+}
+
+/// Leaves out host paths. podman refuses to start a container if one is missing.
+fn locations(unit: &UnitName, text: &str) -> impl Iterator<Item = DataLocation> {
+    let all = data_locations(unit, &unitfile::parse(text).unwrap_or_default()).into_iter();
+    all.map(|location| location.map_name(|name| expand_specifiers(unit, name)))
+        .filter(DataLocation::is_portable)
+}
+
+/// Returns `None` if the agent may not look.
+fn exists(location: &DataLocation) -> Option<bool> {
+    let path = match location {
+        DataLocation::Volume(name) => podman_storage().join("volumes").join(name),
+        DataLocation::StateDirectory(_) | DataLocation::HostPath(_) => location.to_string().into(),
+    };
+    path.try_exists().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_location_is_remembered_until_the_unit_moves_or_loses_its_home() {
+        let (unit, text) = ("db@1.service".parse().unwrap(), "[Service]\nStateDirectory=db-%i new");
+        let assigned = |moves: u64, is_home: bool| {
+            let record = serde_json::json!({"hash": "h", "desired": "launched", "generation": 1, "request": 1, "moves": moves, "home": is_home});
+            serde_json::from_value::<AssignmentRecord>(record).unwrap()
+        };
+        for (later, expected) in [
+            (assigned(0, true), vec!["/var/lib/db-1"]),
+            (assigned(2, true), vec![]),
+            (assigned(0, false), vec![]),
+        ] {
+            let directory = tempfile::tempdir().unwrap();
+            let restarted = || KnownData::load(directory.path());
+            restarted().observe_with(&unit, &assigned(0, true), text, |location| {
+                location.to_string().ends_with("-1")
+            });
+            restarted().observe_with(&unit, &later, text, |_| false);
+            let known = restarted();
+            assert_eq!(
+                Vec::from_iter(known.seen_locations(&unit, text).map(|location| location.to_string())),
+                expected
+            );
+            assert_eq!(known.seen_locations(&unit, "[Service]\nStateDirectory=other").count(), 0);
+        }
+    }
+}
