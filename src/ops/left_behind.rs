@@ -8,7 +8,7 @@ use muster_base::ids::{MachineId, UnitName};
 use muster_client::{Client, PutOptions};
 use muster_model::homes::{MoveRequest, move_key};
 use muster_schedule::ClusterState;
-use muster_schedule::planner::homes::is_home_in_use;
+use muster_schedule::planner::homes::{is_home_in_use, unused_data};
 
 use super::OpsError;
 use super::placement::transfer::dismiss_failed_move;
@@ -25,14 +25,32 @@ pub struct LeftData {
     pub is_home: bool,
     /// Whether a move with `--force` has found the data in its way.
     pub is_set_aside: bool,
+    /// Whether the unit runs on the machine, with a file that names other data.
+    pub is_unused: bool,
 }
 
 /// Lists the data of each unit, its home last. Data that another unit now uses is not left behind.
 pub fn list(cluster: &ClusterState) -> Vec<LeftData> {
     let homes = cluster.homes.iter().filter(|(unit, _)| is_home_in_use(cluster, unit));
-    let in_use: BTreeSet<(&MachineId, &String)> =
-        homes.flat_map(|(_, home)| home.data.iter().map(|location| (&home.machine, location))).collect();
-    let mut all = recorded_data(cluster);
+    let (mut all, mut in_use) = (recorded_data(cluster), BTreeSet::new());
+    for (unit, home) in homes {
+        let data = unused_data(cluster, unit);
+        in_use.extend(
+            home.data
+                .iter()
+                .filter(|location| !data.contains(*location))
+                .map(|location| (&home.machine, location)),
+        );
+        all.extend((!data.is_empty()).then(|| LeftData {
+            unit: unit.clone(),
+            machine: home.machine.clone(),
+            hostname: home.hostname.clone(),
+            data,
+            is_home: false,
+            is_set_aside: false,
+            is_unused: true,
+        }));
+    }
     all.retain_mut(|left| {
         let has_names = !left.data.is_empty();
         left.data.retain(|location| !in_use.contains(&(&left.machine, location)));
@@ -60,6 +78,7 @@ fn recorded_data(cluster: &ClusterState) -> Vec<LeftData> {
             data: place.data.clone(),
             is_home: place.machine == home.machine && !is_set_aside,
             is_set_aside,
+            is_unused: false,
         })
     });
     of_all_units.collect()

@@ -3,7 +3,7 @@
 //! Until a unit has run, its placement stands in for its home: drains leave it alone, but it may still move because a
 //! machine refuses it or because its group does not fit there.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_cluster::Snapshot;
@@ -99,6 +99,17 @@ pub(super) fn required_machine<'a>(
 /// Returns whether the unit exists. Otherwise its data is left behind.
 pub fn is_home_in_use(cluster: &ClusterState, unit: &UnitName) -> bool {
     cluster.units.contains_key(unit) || cluster.unreadable_units.contains(unit)
+}
+
+/// Returns the locations on a unit's home that only its earlier files have named. The home of a group also records the data
+/// of other units.
+pub fn unused_data(cluster: &ClusterState, unit: &UnitName) -> BTreeSet<String> {
+    let record = cluster
+        .units
+        .get(unit)
+        .filter(|record| record.options.group.is_none() && !record.options.data.is_empty());
+    let Some((record, home)) = record.zip(cluster.homes.get(unit)) else { return BTreeSet::new() };
+    &home.data - &record.options.data.iter().map(|location| expand_specifiers(unit, location)).collect()
 }
 
 /// Returns a machine's host name, which a home remembers while the machine is not registered.
@@ -273,7 +284,9 @@ fn record_data_on_targets<'a>(cluster: &'a ClusterState, changes: &mut BTreeMap<
 fn forget_data<'a>(cluster: &'a ClusterState, changes: &mut BTreeMap<&'a UnitName, Option<Home>>) {
     for (unit, home) in &cluster.homes {
         let is_forgotten = |place: &Home| cluster.data_to_forget.get(unit) == Some(&place.machine);
-        let has_forgotten_part = home.earlier.iter().chain(&home.set_aside).any(is_forgotten);
+        let unused = if is_forgotten(home) { unused_data(cluster, unit) } else { BTreeSet::new() };
+        let has_forgotten_part =
+            !unused.is_empty() || home.earlier.iter().chain(&home.set_aside).any(is_forgotten);
         // A unit may have been submitted again since it was destroyed.
         let is_abandoned = !is_home_in_use(cluster, unit)
             || !cluster.machines.contains_key(&home.machine) && !has_forgotten_part;
@@ -286,6 +299,7 @@ fn forget_data<'a>(cluster: &'a ClusterState, changes: &mut BTreeMap<&'a UnitNam
         } else if has_forgotten_part
             && let Some(next) = changes.entry(unit).or_insert_with(|| Some(home.clone()))
         {
+            next.data = &next.data - &unused;
             next.earlier.retain(|place| !is_forgotten(place));
             next.set_aside.retain(|place| !is_forgotten(place));
         }
