@@ -65,6 +65,7 @@ fn is_unconstrained(options: &UnitOptions) -> bool {
         // The callers check these.
         resources: _,
         replicas: _,
+        checked_port: _,
         job: _,
         // These choose no machine, or only through `group` and `loaded_handlers`.
         on_failure: _,
@@ -140,6 +141,11 @@ impl IncrementalPlanner {
             }
         }
         planner.placed = placed.into_iter().collect();
+        // A unit may be pending because of another one's port.
+        let with_port = || rules.iter().filter(|(_, rules)| rules.options.checked_port.is_some());
+        if with_port().any(|(unit, rules)| !rules.options.global && !planner.placed.contains_key(*unit)) {
+            planner.constrained_units.extend(with_port().map(|(unit, _)| (*unit).clone()));
+        }
         let globals: UnitsOnMachine<'_> = rules
             .iter()
             .filter(|(_, rules)| rules.options.global)
@@ -288,11 +294,13 @@ impl IncrementalPlanner {
                 .machines
                 .get(id)
                 .is_some_and(|machine| constraints::eviction_reason(machine).is_none()),
-            // Only the full planner spreads replicas.
+            // Only the full planner spreads replicas, and units with the same port.
             None => {
                 placement.is_none()
                     && !cluster.running.contains_key(unit)
-                    && cluster.units.get(unit).is_none_or(|record| record.options.replicas.is_none())
+                    && cluster.units.get(unit).is_none_or(|record| {
+                        record.options.replicas.is_none() && record.options.checked_port.is_none()
+                    })
             }
         };
         let is_resized = placement

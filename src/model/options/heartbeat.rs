@@ -1,5 +1,6 @@
 //! `Heartbeat=`, `HealthCheck=` and related options of `[X-Muster]`.
 
+use core::net::IpAddr;
 use std::fmt;
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -65,6 +66,21 @@ fn is_command(check: &str) -> bool {
 }
 
 impl HealthCheck {
+    pub fn uses_network(&self) -> bool {
+        matches!(self, Self::Tcp(..) | Self::Http(_))
+    }
+
+    /// Returns the port to which the check connects on loopback, where any program of the machine may answer.
+    fn loopback_port(&self) -> Option<u16> {
+        let (host, port) = match self {
+            Self::Tcp(host, port) => (host.as_str(), *port),
+            Self::Http(url) => (url.host_str()?.trim_matches(['[', ']']), url.port_or_known_default()?),
+            _ => return None,
+        };
+        (host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback()))
+            .then_some(port)
+    }
+
     pub fn is_https(&self) -> bool {
         matches!(self, Self::Http(url) if url.scheme() == "https")
     }
@@ -175,6 +191,19 @@ fn expand_credentials_dir(command: &str, entries: &[UnitFileEntry]) -> String {
 /// Parses the heartbeat options of a unit file. Returns `None` if the unit has no heartbeat.
 pub fn parse_options(unit: &UnitName, text: &str) -> Result<Option<HeartbeatOptions>, UnitFileError> {
     parse_stored_options(unit, text, CommandQuoting::Systemd)
+}
+
+/// Returns the value of `Port=` if a check connects to that port on loopback. The value may have specifiers.
+pub(super) fn checked_port(unit: &UnitName, entries: &[UnitFileEntry]) -> Option<String> {
+    let instance =
+        format!("{}@1.{}", unit.prefix(), unit.suffix()).parse().ok().filter(|_| unit.is_template());
+    let expand = |entry: &UnitFileEntry| expand_specifiers(instance.as_ref().unwrap_or(unit), &entry.value);
+    let named =
+        |key| entries.iter().filter(move |entry| &*entry.section == MUSTER_SECTION && entry.key == key);
+    let port = named("Port").next_back()?;
+    let number = expand(port).parse().ok()?;
+    let mut checks = named("HealthCheck").filter_map(|entry| expand(entry).parse::<HealthCheck>().ok());
+    checks.any(|check| check.loopback_port() == Some(number)).then(|| port.value.clone())
 }
 
 /// Like [`parse_options`], for a unit file that an earlier release may have stored.

@@ -120,6 +120,9 @@ pub struct UnitOptions {
     /// The values of `PublishPort=`. Earlier releases did not store them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<String>,
+    /// The value of `Port=`, if a check connects to that port on loopback. Earlier releases did not store it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub checked_port: Option<String>,
     #[serde(skip_serializing_if = "Ties::is_none")]
     pub ties: Ties,
     /// Derived from all units, and never stored.
@@ -204,6 +207,7 @@ impl UnitOptions {
         options.ties = Ties::parse(unit, &entries);
         options.quadlet = quadlet::is_quadlet(&entries);
         options.ports = ports::published_ports(&entries);
+        options.checked_port = heartbeat::checked_port(unit, &entries);
         options.has_replica_volumes = quadlet::has_replica_volumes(&entries);
         if options.is_sticky() {
             options.data =

@@ -47,7 +47,7 @@ pub enum UnmetConstraint {
         /// Whether the conflicting unit is loaded but not started. The conflict applies in either case.
         stopped: bool,
     },
-    /// A unit on the machine has the same `PublishPort=`.
+    /// A unit on the machine has the same `PublishPort=`, or checks the same `Port=`.
     PortInUse {
         port: u16,
         by: UnitName,

@@ -9,6 +9,7 @@
 //! - `groups` keeps the units of a group on one machine, and `homes` keeps sticky units with their data.
 //! - `room_index` and `room` compare claims with free CPU and memory, and `preemption` frees room.
 
+mod checked_ports;
 pub mod claims;
 pub mod constraints;
 pub(super) mod explain;

@@ -31,7 +31,7 @@ impl Planner<'_> {
     /// Chooses the best machine for a unit from `candidates`. In order of priority, prefers a machine that:
     ///
     /// 1. already runs the unit,
-    /// 2. is not in `failed`,
+    /// 2. is not in `failed`, and then has no unit that checks the same `Port=`,
     /// 3. announces its capacity, if the unit requires room,
     /// 4. spreads the instances best according to `Spread=`,
     /// 5. has room for a claim that is not enforced, or else is not known to be full,
@@ -49,7 +49,8 @@ impl Planner<'_> {
             self.machines.machine_set_from_ids(self.cluster.running.get(planned.name).into_iter().flatten());
         let prefer = |preferred: MachineSet, all| if preferred.is_empty() { all } else { preferred };
         let candidates = prefer(candidates.intersection(&running), candidates);
-        let mut candidates = prefer(candidates.difference(failed), candidates);
+        let candidates = prefer(candidates.difference(failed), candidates);
+        let mut candidates = prefer(candidates.difference(&self.machines_of_port_rivals(unit)), candidates);
         let resources = &planned.record.options.resources;
         if resources.requires_free_resources() {
             candidates = prefer(candidates.intersection(&self.room.known), candidates);

@@ -263,6 +263,9 @@ impl<'a> Planner<'a> {
                 outcome.allowed.iter().filter(|it| self.find_port_clash(unit, *it).is_some()).collect();
             outcome.exclude(PlacementRule::Ports, &taken);
         }
+        if kind == PlacementKind::New && self.owns_checked_port(unit) {
+            outcome.exclude(PlacementRule::Ports, &self.machines_of_port_rivals(unit));
+        }
         let mut replaced = self.replaces.machines_excluding_unit(unit).intersection(&outcome.allowed);
         // Two units that replace each other may share a machine. Check the machines where that is possible one by one.
         let mutual = replaced.intersection(&self.replaces.machines_excluded_by_unit(unit));
@@ -331,7 +334,8 @@ impl<'a> Planner<'a> {
                 UnmetConstraint::Conflict { with: other.name.clone(), stopped }
             }
             PlacementRule::Ports => {
-                let (other, port) = self.find_port_clash(unit, machine)?;
+                let (other, port) =
+                    self.find_port_clash(unit, machine).or_else(|| self.port_rival_on(unit, machine))?;
                 UnmetConstraint::PortInUse { port, by: self.units[other].name.clone() }
             }
             PlacementRule::MaxPerMachine(limit) => UnmetConstraint::InstanceLimit { limit },

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_model::options::expand_specifiers;
 use muster_model::options::ports::HostPorts;
 use muster_model::options::resources::ResourceAmounts;
 use muster_model::records::unit::{DesiredUnitState, PlacementRecord, UnitRecord};
@@ -30,6 +31,7 @@ pub(crate) struct Planner<'a> {
     pub(super) units_by_machine: Vec<BTreeSet<usize>>,
     /// The units with `Replaces=` on each machine.
     pub(super) units_with_replaces: Vec<BTreeSet<usize>>,
+    pub(super) units_by_checked_port: BTreeMap<u16, Vec<usize>>,
     pub(super) conflicts: PatternIndex,
     pub(super) replaces: PatternIndex,
     templates: Vec<InstanceCounts<'a>>,
@@ -49,6 +51,7 @@ pub(crate) struct PlannedUnit<'a> {
     /// The only machine that a sticky unit may run on.
     pub home: Option<&'a MachineId>,
     pub(super) ports: Vec<HostPorts>,
+    pub(super) checked_port: Option<u16>,
     /// Index of the unit's template in `Planner::templates`, or `None` if the unit is not an instance of a template.
     template_index: Option<usize>,
     /// Machines on which the unit is still installed, according to their state reports. The unit occupies `copy_claim`
@@ -88,6 +91,12 @@ impl PlannedUnit<'_> {
 fn host_ports(unit: &UnitName, record: &UnitRecord) -> Vec<HostPorts> {
     let runs = record.desired == DesiredUnitState::Launched && !record.options.job.is_scheduled();
     record.options.ports.iter().filter(|_| runs).filter_map(|value| HostPorts::parse(unit, value)).collect()
+}
+
+fn checked_port(unit: &UnitName, record: &UnitRecord) -> Option<u16> {
+    let value =
+        record.options.checked_port.as_ref().filter(|_| record.desired == DesiredUnitState::Launched)?;
+    expand_specifiers(unit, value).parse().ok()
 }
 
 /// Number of instances of one template on each machine. Global instances are not counted.
@@ -138,12 +147,17 @@ impl<'a> Planner<'a> {
                 group,
                 home: homes::required_machine(cluster, name, &record.options),
                 ports: host_ports(name, record),
+                checked_port: checked_port(name, record),
                 template_index: template,
             });
         }
         let names: Vec<&UnitName> = units.iter().map(|unit| unit.name).collect();
         let mut room = FreeResourceIndex::new(&machines.states, units.iter().map(PlannedUnit::claim));
-        for unit in &units {
+        let mut units_by_checked_port = BTreeMap::<_, Vec<_>>::new();
+        for (index, unit) in units.iter().enumerate() {
+            if let Some(port) = unit.checked_port {
+                units_by_checked_port.entry(port).or_default().push(index);
+            }
             for machine in unit.copies.iter() {
                 room.replace_claim(machine, &ResourceAmounts::default(), &unit.copy_claim);
             }
@@ -155,6 +169,7 @@ impl<'a> Planner<'a> {
             loads: PerMachineCounts::default(),
             units_by_machine: vec![BTreeSet::new(); cluster.machines.len()],
             units_with_replaces: vec![BTreeSet::new(); cluster.machines.len()],
+            units_by_checked_port,
             conflicts: PatternIndex::new(&names, units.iter().map(|unit| &unit.record.options.conflicts)),
             replaces: PatternIndex::new(&names, units.iter().map(|unit| &unit.record.options.replaces)),
             units,

@@ -301,3 +301,22 @@ fn a_quadlet_unit_goes_only_to_machines_with_podman() {
         [("m2", 2)]
     );
 }
+
+#[test]
+fn units_that_check_one_port_share_a_machine_only_to_start_at_all() {
+    let (mut all, lines) = (machines(&[0, 0]), "Heartbeat=yes Port=8500 HealthCheck=http://localhost:8500/");
+    start(&mut all, "a", lines);
+    ["x", "y"].into_iter().for_each(|name| start(&mut all, name, "[X-Fleet] MachineID=m2"));
+    start(&mut all, "b", lines);
+    assert_eq!(["a", "b"].map(|name| location(&all, name)), ["m1", "m2"]);
+
+    let mut drained = all.clone();
+    drained.machines.get_mut(&machine("m1")).unwrap().drained = true;
+    schedule(&mut drained);
+    assert!(location(&drained, "a").contains("port 8500 for b.service"), "{}", location(&drained, "a"));
+
+    start(&mut all, "c", lines);
+    all.machines.get_mut(&machine("m1")).unwrap().drained = true;
+    schedule(&mut all);
+    assert_eq!(["a", "c"].map(|name| location(&all, name)), ["m2", "m2"], "they have shared the port before");
+}

@@ -1,0 +1,42 @@
+//! Keeps units apart that check the same `Port=` on loopback. On one machine, either would answer the check of the other,
+//! and get its clients.
+//!
+//! Units may also share a port on purpose, as behind one proxy. A shared port therefore evicts no unit, and keeps none
+//! from starting. It only keeps a running unit from moving to the other one.
+
+use super::machine_set::MachineSet;
+use super::state::Planner;
+
+impl Planner<'_> {
+    /// Returns the units with the port of `unit`, apart from those that are tied to it.
+    fn port_rivals(&self, unit: usize) -> impl Iterator<Item = usize> {
+        let own = &self.units[unit];
+        let sharing = own.checked_port.and_then(|port| self.units_by_checked_port.get(&port));
+        sharing.into_iter().flatten().copied().filter(move |index| {
+            let other = &self.units[*index];
+            *index != unit
+                && (own.group.is_none() || own.group != other.group)
+                && !own.record.options.machine_of.contains(other.name)
+                && !other.record.options.machine_of.contains(own.name)
+        })
+    }
+
+    pub(super) fn machines_of_port_rivals(&self, unit: usize) -> MachineSet {
+        self.port_rivals(unit).flat_map(|other| self.units[other].machines.iter()).collect()
+    }
+
+    /// Returns a unit on `machine` that has the port of `unit`, and that port.
+    pub(super) fn port_rival_on(&self, unit: usize, machine: usize) -> Option<(usize, u16)> {
+        self.port_rivals(unit)
+            .find(|other| self.units[*other].machines.contains(machine))
+            .zip(self.units[unit].checked_port)
+    }
+
+    /// Returns whether the unit runs, and has its port to itself there.
+    pub(super) fn owns_checked_port(&self, unit: usize) -> bool {
+        let running = |unit: usize| self.cluster.running.get(self.units[unit].name);
+        self.units[unit].checked_port.and_then(|_| running(unit)).is_some_and(|own| {
+            self.port_rivals(unit).filter_map(running).all(|other| !other.iter().any(|id| own.contains(id)))
+        })
+    }
+}
