@@ -5,6 +5,7 @@
 //! - [`lease_guard`], [`start_permission`] and [`stop_deadline`] keep `OnPartition=stop` units from running twice.
 //! - [`events`] keeps the starts and ends of units for the timeline.
 //! - `heartbeats` sends unit heartbeats and observes adopted units.
+//! - `timer_runs` records how the runs of timers end.
 //! - `images` removes the container images that this agent has pulled and no unit needs.
 //! - [`transfers`] hands over and receives the data of sticky units that move.
 //! - `executions` runs `muster run` commands, and [`api`] serves HTTP.
@@ -28,6 +29,7 @@ pub mod presence;
 mod report;
 mod run_inputs;
 mod steps;
+mod timer_runs;
 pub mod transfers;
 pub mod units;
 
@@ -137,6 +139,7 @@ async fn run_services(
     let directory = Mirror::open(&client, &model::machine_dir(&info.id));
     let sender = UnitHeartbeatSender::new(&context, settings, directory.clone(), published.clone(), losses);
     let adopted = AdoptedUnitObserver::new(&context, info.since.clone(), ttl);
+    let timer_runs = timer_runs::TimerRunRecorder::new(&context, published.clone(), adopted.records());
     let mut driver = UnitDriver::new(context).await?;
     let (machine_id, store_status) = (info.id.clone(), Arc::clone(&reachability));
     let presence = MachinePresence::new(&client, info, settings, &reachability, epoch, published, registered);
@@ -158,6 +161,7 @@ async fn run_services(
         }
         report_registered();
         let _transfers = transfers.map(|service| AbortOnDropHandle::new(process::spawn(service.run())));
+        let _timer_runs = AbortOnDropHandle::new(process::spawn(timer_runs.run()));
         // Box these large futures, because an unoptimized build copies nested futures on the stack.
         let scheduling = OptionFuture::from(engine.map(|engine| Box::pin(engine.run(shutdown.clone()))));
         let units = Box::pin(driver.run(shutdown.clone()));

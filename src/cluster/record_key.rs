@@ -9,7 +9,7 @@ use muster_model::records::heartbeat::{HeartbeatName, parse_heartbeat_key};
 use muster_model::records::notify::ChannelName;
 use muster_model::records::reboot::{RebootGroup, parse_group_from_key};
 use muster_model::records::run::{self, RunId, RunKeyKind};
-use muster_model::records::{adoption, budget, certificate, secret, store_nodes, update};
+use muster_model::records::{adoption, budget, certificate, secret, store_nodes, timer_run, update};
 use muster_model::{self as model, CA_RECORD_KEY, MachineKey, REBALANCE_REQUEST_KEY, homes};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,6 +26,7 @@ pub enum RecordKey {
     Transfer(UnitName),
     TransferReport((UnitName, MachineId)),
     TransferNotice(MachineId),
+    TimerRun((UnitName, MachineId)),
     State((UnitName, MachineId)),
     Assignment((UnitName, MachineId)),
     Withdrawal(MachineId),
@@ -126,6 +127,7 @@ impl RecordKey {
                 .map(Self::Move)
                 .or_else(|| transfer::parse_order_key(key).map(Self::TransferOrder))
                 .or_else(|| homes::parse_old_data_report_key(key).map(Self::OldDataReport))
+                .or_else(|| timer_run::parse_timer_run_key(key).map(Self::TimerRun))
                 .or_else(|| transfer::parse_report_key(key).map(Self::TransferReport)),
             _ if key == CA_RECORD_KEY => Some(Self::Authority),
             _ if key == store_nodes::STORE_NODES_KEY => Some(Self::StoreNodes),

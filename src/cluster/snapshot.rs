@@ -21,6 +21,7 @@ use muster_model::records::reboot::{HandledTriggers, RebootPause, RebootRecord, 
 use muster_model::records::run::{ExecutionRecord, RunAssignment, RunId, RunRecord};
 use muster_model::records::secret::SecretRecord;
 use muster_model::records::store_nodes::StoreNodes;
+use muster_model::records::timer_run::TimerRun;
 use muster_model::records::unit::{AssignmentRecord, PlacementRecord, UnitRecord, UnitState};
 use muster_model::records::update::{UpdateProgress, parse_progress_key};
 use muster_model::tree::{VersionedValue, is_at_or_below};
@@ -45,6 +46,8 @@ pub struct Snapshot {
     pub transfers: Table<UnitName, TransferProgress>,
     pub transfer_reports: Table<(UnitName, MachineId), TransferReport>,
     pub transfer_notices: Table<MachineId, TransferNotice>,
+    /// By timer and machine.
+    pub timer_runs: Table<(UnitName, MachineId), TimerRun>,
     pub states: Table<(UnitName, MachineId), UnitState>,
     pub assignments: Table<(UnitName, MachineId), AssignmentRecord>,
     pub withdrawals: Table<MachineId, MachineWithdrawal>,
@@ -159,6 +162,7 @@ impl Snapshot {
             RecordKey::Transfer(unit) => self.transfers.set(unit, key, file),
             RecordKey::TransferReport(name) => self.transfer_reports.set(name, key, file),
             RecordKey::TransferNotice(id) => self.transfer_notices.set(id, key, file),
+            RecordKey::TimerRun(name) => self.timer_runs.set(name, key, file),
             RecordKey::State(copy) => self.states.set(copy, key, file),
             RecordKey::Assignment(copy) => self.assignments.set(copy, key, file),
             RecordKey::Withdrawal(id) => self.withdrawals.set(id, key, file),
@@ -252,6 +256,11 @@ impl Snapshot {
                 changes.updates.insert(unit);
             }
             Some(RecordKey::State(copy) | RecordKey::Assignment(copy)) => changes.copies.extend([copy]),
+            Some(RecordKey::TimerRun((timer, id))) => {
+                let service = self.timer_runs.valid(&(timer, id.clone())).map(|run| run.service.clone());
+                changes.copies.extend(service.map(|service| (service, id)));
+                changes.has_adoptions = true;
+            }
             Some(RecordKey::Machine(id) | RecordKey::Settings(id) | RecordKey::RefusedMachine(id)) => {
                 changes.machines.extend([id])
             }

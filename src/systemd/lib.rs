@@ -114,6 +114,10 @@ pub struct UnitStatus {
     pub restarts: u32,
     /// How the last process of a restarted service ended, such as `exit status 3`.
     pub last_exit: Option<String>,
+    /// For a service that runs again, how its previous run ended, if this process saw that: `Err` has the failure.
+    pub previous_run: Option<Result<(), String>>,
+    /// For a timer, the unit that it starts.
+    pub triggered_unit: Option<UnitName>,
     /// A job or a signal has ended the service while this process watched it.
     pub was_stopped: bool,
     /// The `Condition…=` or `ExecCondition=` that prevented the last start; empty if none did.
@@ -149,6 +153,8 @@ impl UnitStatus {
             exit_status: None,
             restarts: 0,
             last_exit: None,
+            previous_run: None,
+            triggered_unit: None,
             was_stopped: false,
             failed_condition: String::new(),
             fragment_path: String::new(),

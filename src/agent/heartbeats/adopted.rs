@@ -112,6 +112,11 @@ impl AdoptedUnitObserver {
         }
     }
 
+    /// Returns the mirror of this machine's adoption records.
+    pub(crate) fn records(&self) -> Mirror {
+        self.records.clone()
+    }
+
     /// Reads the state of the adopted units and adds their heartbeats to `wanted`. Returns false until the adoption
     /// records have loaded. Until then the caller must not write heartbeats, because it would delete the existing
     /// heartbeat keys of the adopted units.
@@ -266,7 +271,7 @@ impl AdoptedUnitObserver {
     }
 }
 
-fn records_by_unit(tree: &DirectoryTree) -> BTreeMap<UnitName, VersionedValue> {
+pub(crate) fn records_by_unit(tree: &DirectoryTree) -> BTreeMap<UnitName, VersionedValue> {
     let record =
         |(key, file): (&String, &VersionedValue)| Some((adoption::parse_record_key(key)?.1, file.clone()));
     tree.files.iter().filter_map(record).take(MAX_ADOPTED_UNITS_PER_MACHINE).collect()

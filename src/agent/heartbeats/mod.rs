@@ -43,9 +43,9 @@ use super::report;
 use super::units::files::AgentFiles;
 use health_history::{HealthHistory, InvocationKey};
 use key_sync::{DesiredHeartbeat, HeartbeatKeyCache};
-use unit_heartbeat::{UnitHeartbeat, current_invocation};
+use unit_heartbeat::{UnitHeartbeat, announced_address, current_invocation};
 
-pub(super) use adopted::AdoptedUnitObserver;
+pub(super) use adopted::{AdoptedUnitObserver, records_by_unit as adoption_records};
 
 /// Maximum time between two updates of the unit heartbeats. This limits the delay if a change notification is missed.
 const MAX_UPDATE_INTERVAL: Duration = Duration::from_secs(30);

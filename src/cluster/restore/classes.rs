@@ -72,6 +72,7 @@ impl KeyClass {
             Machine(_) | State(_) | AdoptionReport(_) | RefusedMachine(_) | Heartbeat(_)
             | MachineHeartbeat(_) => Self::Momentary,
             Withdrawal(_) | LastCopyWait(_) | OldDataNotice(_) => Self::Momentary,
+            TimerRun(_) => Self::Happened,
             OldDataReport(_) | LeaseGuard(_) | Reboot(_) | RebootdInfo | HandledTriggers => Self::Happened,
             PatchOrder | PatchProgress | PatchReport | PatchPackages | Receipt(_) | Overdue(_)
             | Delivery(_) => Self::Happened,

@@ -15,6 +15,7 @@ use tokio::time::{Instant, timeout_at};
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::{Client, ClientError};
+use muster_model::homes::transfer::REPORTS_DIR;
 use muster_model::lookup::{self, KnownMachine};
 use muster_model::records::adoption::{ADOPTED_UNITS_DIR, AdoptedUnit};
 use muster_model::records::budget::BUDGETS_DIR;
@@ -45,6 +46,7 @@ pub const ALL_RECORDS: Directories<'static> = Directories {
         HEARTBEATS_DIR,
         EXPECTED_DIR,
         NOTIFY_DIR,
+        REPORTS_DIR,
     ],
 };
 
@@ -89,7 +91,7 @@ impl ClusterView {
     }
 
     pub async fn load(client: &Client) -> Result<Self, ClientError> {
-        let optional = &[REFUSED_MACHINES_DIR, ADMISSIONS_DIR, REVOCATIONS_DIR];
+        let optional = &[REFUSED_MACHINES_DIR, ADMISSIONS_DIR, REVOCATIONS_DIR, REPORTS_DIR];
         Ok(Self::new(Snapshot::load_permitted(client, Directories { optional, ..ALL_RECORDS }).await?))
     }
 

@@ -16,6 +16,7 @@ pub mod reboot;
 pub mod run;
 pub mod secret;
 pub mod store_nodes;
+pub mod timer_run;
 pub mod token;
 pub mod unit;
 pub mod unit_event;

@@ -138,10 +138,15 @@ impl DbusServiceManager {
             } else if status.is_alive() {
                 // The first restart can also be faster than a query.
                 self.last_exits.follow(&status.name);
+                status.previous_run = self.last_exits.previous_run(&status.name);
             } else {
                 status.was_stopped = self.last_exits.was_stopped_or_forget(&status.name);
             }
             (status.result, status.restarts) = (result, restarts);
+        }
+        if status.name.suffix() == "timer" {
+            let target: String = self.bus.property(object("org.freedesktop.systemd1.Timer"), "Unit").await?;
+            status.triggered_unit = target.parse().ok();
         }
         if has_ended {
             status.failed_condition = self.failed_condition(unit, &status.result).await?;

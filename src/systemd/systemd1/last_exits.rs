@@ -18,6 +18,8 @@ struct LastExit {
     description: Option<String>,
     /// A job or a signal has ended the last run, and not the service itself.
     was_stopped: bool,
+    /// Whether the last run that has ended left the service failed.
+    has_failed: Option<bool>,
 }
 
 /// Has an entry for each service that was running, had restarted or had been stopped when it was last queried.
@@ -34,12 +36,23 @@ impl LastExits {
         self.lock().entry(unit.clone()).or_default().description.clone()
     }
 
+    /// Returns how the last run of a followed service ended.
+    pub(crate) fn previous_run(&self, unit: &UnitName) -> Option<Result<(), String>> {
+        let exits = self.lock();
+        let LastExit { description, has_failed, .. } = exits.get(unit)?;
+        Some(if (*has_failed)? {
+            Err(description.clone().unwrap_or_else(|| "see its log".into()))
+        } else {
+            Ok(())
+        })
+    }
+
     /// Returns whether something stopped a service that has ended. Otherwise forgets the service.
     pub(crate) fn was_stopped_or_forget(&self, unit: &UnitName) -> bool {
         let mut exits = self.lock();
         let was_stopped = exits.remove(unit).is_some_and(|exit| exit.was_stopped);
         if was_stopped {
-            exits.insert(unit.clone(), LastExit { description: None, was_stopped });
+            exits.insert(unit.clone(), LastExit { was_stopped, ..LastExit::default() });
         }
         was_stopped
     }
@@ -52,7 +65,11 @@ impl LastExits {
         if let Some(last) = self.lock().get_mut(unit)
             && let Ok((_, mut values, _)) = message.body().deserialize::<(String, Properties, Vec<String>)>()
         {
-            last.was_stopped = is_being_stopped(&mut values).unwrap_or(last.was_stopped);
+            if let Some(state) = values.remove("ActiveState").and_then(|state| String::try_from(state).ok()) {
+                last.was_stopped = is_being_stopped(&state, &mut values).unwrap_or(last.was_stopped);
+                let has_ended = matches!(state.as_str(), "inactive" | "failed");
+                last.has_failed = has_ended.then(|| state == "failed").or(last.has_failed);
+            }
             if let Some(exit) = parse_exit(values) {
                 last.was_stopped |= !exit.starts_with("exit status");
                 last.description = Some(exit);
@@ -62,10 +79,9 @@ impl LastExits {
 }
 
 /// Returns `None` if the signal does not tell. A unit that is active has a job only if somebody has asked for a change.
-fn is_being_stopped(values: &mut Properties) -> Option<bool> {
-    let state = String::try_from(values.remove("ActiveState")?).ok()?;
+fn is_being_stopped(state: &str, values: &mut Properties) -> Option<bool> {
     let (job, _) = <(u32, OwnedObjectPath)>::try_from(values.remove("Job")?).ok()?;
-    match state.as_str() {
+    match state {
         "active" => Some(job != 0),
         "activating" => Some(false),
         _ => (state == "deactivating" && job != 0).then_some(true),
