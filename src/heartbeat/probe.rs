@@ -183,6 +183,7 @@ impl HealthChecker {
     async fn run_check(&self, check: &HealthCheck, is_quiet: bool) -> Result<(), String> {
         match check {
             HealthCheck::Watchdog => self.check_watchdog().await,
+            HealthCheck::InvalidOption(_) => Err("the value is invalid for this instance".into()),
             HealthCheck::Tcp(host, port) => {
                 let stream = tokio::net::TcpStream::connect((host.as_str(), *port)).await;
                 stream.map(drop).map_err(|error| error.to_string())

@@ -237,7 +237,6 @@ impl UnitHeartbeatSender {
         text: &str,
         history: &str,
     ) -> Result<Option<UnitHeartbeat>, ClientError> {
-        // The options were validated when the unit was submitted.
         let (mut options, mut quoting) =
             (UnitOptions::parse(unit, text).unwrap_or_default(), CommandQuoting::Systemd);
         if options.has_quoted_commands {
@@ -245,7 +244,15 @@ impl UnitHeartbeatSender {
             quoting = stored.as_ref().map_or(CommandQuoting::Unknown, UnitOptions::command_quoting);
             options = stored.unwrap_or(options);
         }
-        let Ok(Some(config)) = heartbeat::parse_stored_options(unit, text, quoting) else { return Ok(None) };
+        let config = match heartbeat::parse_stored_options(unit, text, quoting) {
+            Ok(Some(config)) => config,
+            // No recovery action can repair the file.
+            Err(error) if options.has_heartbeat => {
+                options.on_heartbeat_lost = Default::default();
+                HeartbeatOptions::never_healthy(&error)
+            }
+            Ok(None) | Err(_) => return Ok(None),
+        };
         let mut history: HealthHistory = serde_json::from_str(history).unwrap_or_default();
         let failures =
             stored_options::failures_elsewhere(&self.client, unit, state, &options.on_heartbeat_lost);

@@ -30,6 +30,8 @@ pub enum HealthCheck {
     Command(Vec<String>),
     /// A command of [`CommandQuoting::Unknown`], split by each rule. One of the two exits with status 0.
     EitherCommand { quoted: Vec<String>, unquoted: Vec<String> },
+    /// Never passes. It stands for the option of this name, whose value a stored unit's instance cannot use.
+    InvalidOption(String),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -51,6 +53,7 @@ impl FromStr for HealthCheck {
             return Ok(Self::Command(command_line::split_leniently(text)));
         }
         if let Some(address) = text.strip_prefix("tcp:") {
+            let address = address.strip_prefix("//").map_or(address, |url| url.trim_end_matches('/'));
             let (host, port) = address.rsplit_once(':').unwrap_or(("127.0.0.1", address));
             let port = port.parse().ok().filter(|port| *port > 0).ok_or_else(parse_error)?;
             let host = host.trim_matches(['[', ']']);
@@ -91,6 +94,7 @@ impl fmt::Display for HealthCheck {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Watchdog => f.write_str("the watchdog"),
+            Self::InvalidOption(key) => write!(f, "{key}="),
             Self::Tcp(host, port) => write!(f, "{host}:{port}"),
             Self::Http(url) => {
                 write!(f, "{}://{}", url.scheme(), &url[url::Position::BeforeHost..url::Position::AfterPath])
@@ -115,6 +119,16 @@ pub struct HeartbeatOptions {
     pub check_options: CheckOptions,
     /// Time that each process of the unit has to pass its checks for the first time.
     pub start_period: Option<Duration>,
+}
+
+impl HeartbeatOptions {
+    /// Returns the options for a unit whose own cannot be parsed. They make it unhealthy at once.
+    pub fn never_healthy(error: &UnitFileError) -> Self {
+        // The value may hold a password, and notifications send the text of a failed check.
+        let key = if let UnitFileError::Value { key, .. } = error { key } else { "Heartbeat" };
+        let checks = vec![HealthCheck::InvalidOption(key.into())];
+        Self { checks, start_period: Some(Duration::ZERO), ..Self::default() }
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -411,6 +425,7 @@ mod tests {
     #[test]
     fn check_type_is_parsed_from_its_prefix() {
         let check = |text: &str| text.parse::<HealthCheck>().map(|check| check.to_string()).ok();
+        assert_eq!(check("tcp://127.0.0.1:80/").as_deref(), Some("127.0.0.1:80"));
         assert_eq!(check("tcp:[::1]:80").as_deref(), Some("::1:80"));
         assert_eq!(check("http://127.0.0.1:8080/health").as_deref(), Some("http://127.0.0.1:8080/health"));
         assert_eq!(check("/usr/bin/check  -v").as_deref(), Some("/usr/bin/check …"));

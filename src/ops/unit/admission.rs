@@ -18,6 +18,7 @@ use muster_model::{self as model, replicas};
 use muster_schedule::{PlacementAction, forecast};
 
 use super::change::{UnitCommand, UnitEffect};
+use super::files::check_replica_options;
 use super::records::UnitRecords;
 use crate::conditions::check_conditions;
 use crate::machine::require_current_agents;
@@ -62,6 +63,9 @@ pub(super) async fn admit(
         effects.iter().filter(|it| it.change.file.is_some() || it.change.request.places_unit()).collect();
     let names: Vec<UnitName> = offered.iter().map(|it| it.change.unit.clone()).collect();
     require_allowed_names(&names)?;
+    for effect in effects {
+        require_valid_replicas(client, effect).await?;
+    }
     // Only a unit that has been placed can have been refused by a machine.
     if offered.iter().filter_map(|it| it.before.as_ref()).any(|it| it.desired > DesiredUnitState::Inactive) {
         require_no_name_conflict(client, &names).await?;
@@ -111,6 +115,25 @@ pub(super) async fn admit_file(
         require_current_agents(client, unit, "Sticky=").await?;
     }
     require_job_support(client, unit, &file.record).await
+}
+
+/// Fails if a new file or more replicas give a replica an invalid option.
+async fn require_valid_replicas(client: &Client, effect: &UnitEffect) -> Result<(), OpsError> {
+    let template = &effect.change.unit;
+    let [before, after] = [&effect.before, &effect.after].map(|record| {
+        let record = record.as_ref().filter(|record| record.options.has_heartbeat)?;
+        replicas::count(template, record).or(replicas::sidecar_target(template, record).map(|_| 1))
+    });
+    let (Some(count), Some(record)) = (after, &effect.after) else { return Ok(()) };
+    let count = count + record.options.update.as_ref().map_or(0, |policy| policy.max_surge(count));
+    match effect.new_file() {
+        Some(file) => check_replica_options(template, &file.text, count),
+        None if after > before => {
+            let text = read_stored_unit_file(client, template, &record.hash).await?;
+            check_replica_options(template, &text, count)
+        }
+        None => Ok(()),
+    }
 }
 
 /// Returns a warning if a command may change its meaning, because an earlier release stored the file that is replaced.

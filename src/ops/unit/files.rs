@@ -8,7 +8,7 @@ use muster_model::options::{UnitOptions, heartbeat, partition};
 use muster_model::records::unit::{DesiredUnitState, UnitRecord};
 use muster_model::tree::VersionedValue;
 use muster_model::unitfile::{self, socket};
-use muster_model::{self as model, UNITS_DIR};
+use muster_model::{self as model, UNITS_DIR, replicas};
 
 use crate::OpsError;
 
@@ -56,6 +56,17 @@ pub fn parse_unit(unit: &UnitName, text: String) -> Result<ParsedUnit, OpsError>
         folder: None,
     };
     Ok(ParsedUnit { text, record, is_earlier_revision: false })
+}
+
+/// Validates the options with `%i` for the first and the last of a template's `count` replicas.
+pub(super) fn check_replica_options(template: &UnitName, text: &str, count: u32) -> Result<(), OpsError> {
+    let names = || replicas::instance_names(template, count);
+    for unit in names().next().into_iter().chain(names().last()) {
+        if let Err(cause) = heartbeat::parse_options(&unit, text) {
+            return Err(OpsError::InvalidFile { unit, cause: Box::new(cause) });
+        }
+    }
+    Ok(())
 }
 
 /// Stores a unit file under its hash and returns the store index.
@@ -141,5 +152,17 @@ mod tests {
         for option in UnitOptions::muster_option_names() {
             assert!(texts.contains(&format!("\n{option}=")), "no example has {option}=");
         }
+    }
+
+    #[test]
+    fn options_with_an_instance_name_are_validated_for_the_replicas() {
+        let check = |line: &str, count| {
+            let text = format!("[X-Muster]\nHeartbeat=yes\n{line}");
+            check_replica_options(&"web@.service".parse().unwrap(), &text, count)
+                .map_err(|error| error.to_string())
+        };
+        assert_eq!(check("Port=808%i", 9), Ok(()));
+        assert!(check("Port=808%i", 10).unwrap_err().contains("web@10.service"));
+        assert!(check("HealthCheck=127.0.0.1:808%i/", 1).is_err());
     }
 }
