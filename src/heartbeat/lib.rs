@@ -7,6 +7,7 @@
 //! - A key created again after expiry means that the service is back.
 //! - A beat only refreshes the TTL and wakes no watcher.
 
+pub mod address_probe;
 pub mod courier;
 mod error;
 pub mod expected;

@@ -1,5 +1,6 @@
 //! Periodic health checks: systemd watchdog, TCP, HTTP or a command.
 
+use std::net::SocketAddr;
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
@@ -18,6 +19,8 @@ use muster_model::options::heartbeat::{CheckAccount, CheckOptions, HealthCheck};
 use muster_model::records::health::FailingCheck;
 use muster_systemd::transient::{self, TransientOptions, TransientUnitOutcome};
 use muster_systemd::{Systemd, systemctl};
+
+use crate::address_probe::{AddressProbe, AddressSource};
 
 /// Limit on a check and on its result in the description of a failure, which the agent publishes.
 const MAX_DESCRIPTION_CHARS: usize = 200;
@@ -77,6 +80,8 @@ pub struct HealthChecker {
     pub options: CheckOptions,
     pub interval: Duration,
     pub thresholds: HealthThresholds,
+    /// The address that clients get. A check on loopback or on another port says nothing about it.
+    pub announced: Option<AddressSource>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -85,6 +90,7 @@ struct HealthCheckState {
     is_healthy: bool,
     /// Start time of the last successful check.
     last_success: Option<Instant>,
+    refusing_address: Option<SocketAddr>,
 }
 
 /// Runs a service's health checks in the background until dropped.
@@ -99,6 +105,8 @@ impl HealthMonitor {
         let task = process::spawn(async move {
             let mut history = HealthHysteresis::default();
             let (mut has_newly_failed, spawned) = (false, Instant::now());
+            let has_network_check = checker.checks.iter().any(HealthCheck::uses_network);
+            let mut announced = AddressProbe::new(checker.announced.clone().filter(|_| has_network_check));
             let mut ticks = tokio::time::interval(checker.interval);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
             loop {
@@ -122,6 +130,10 @@ impl HealthMonitor {
                 if let (true, Err(why)) = (has_newly_failed, outcome) {
                     tracing::warn!(reason = %why, "health check failed; the service is unhealthy");
                 }
+                let refusing = if is_healthy { announced.refusing_address().await } else { None };
+                sender.send_if_modified(|state| {
+                    std::mem::replace(&mut state.refusing_address, refusing) != refusing
+                });
                 // A service that is still starting should not have to wait a whole interval.
                 if sender.borrow().last_success.is_none() {
                     ticks.reset_at(
@@ -141,6 +153,11 @@ impl HealthMonitor {
     /// Returns why the service is unhealthy. Also returns `None` until the first checks have ended.
     pub fn failure(&self) -> Option<FailingCheck> {
         self.state.borrow().failure.clone()
+    }
+
+    /// Returns the announced address if it refuses connections although the checks pass.
+    pub fn refusing_address(&self) -> Option<SocketAddr> {
+        self.state.borrow().refusing_address
     }
 
     /// Returns the time since the last successful check, or zero if there was none.
@@ -280,6 +297,7 @@ mod tests {
             options: CheckOptions::default(),
             interval: CHECK_TIMEOUT,
             thresholds: HealthThresholds::default(),
+            announced: None,
         };
         assert!(checker.check_all(true).await.unwrap_err().contains("panicked"));
     }

@@ -1,6 +1,7 @@
 //! Failing checks and lost heartbeats, which the heartbeat sender reports to the unit driver.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 
 use tokio::sync::watch;
 
@@ -14,6 +15,7 @@ pub(crate) struct HealthReports {
     /// Units that have lost their heartbeat and have an `OnHeartbeatLost=` action.
     pub lost: BTreeMap<UnitName, LostHeartbeat>,
     pub failing_checks: BTreeMap<UnitName, Box<FailingCheck>>,
+    pub refusing_addresses: BTreeMap<UnitName, SocketAddr>,
 }
 
 /// Describes the loss of a unit's heartbeat. The agent detects the loss locally, even while the store is unreachable.

@@ -24,6 +24,11 @@ impl UnitDriver {
         UnitState {
             heartbeat_lost_at: reports.lost.get(unit).map(|loss| loss.since),
             failing_check: reports.failing_checks.get(unit).filter(|_| !state.active.is_stopped()).cloned(),
+            refusing_address: reports
+                .refusing_addresses
+                .get(unit)
+                .filter(|_| state.active.is_running())
+                .copied(),
             crash_loop: self.units[unit].restarts.crash_loop(),
             ..state
         }

@@ -28,6 +28,7 @@ use muster_model::tree::{DirectoryTree, VersionedValue};
 use muster_systemd::{Systemd, UnitChange};
 
 use super::key_sync::DesiredHeartbeat;
+use super::unit_heartbeat::announced_address;
 use crate::driver::DriverContext;
 use crate::report;
 use crate::units::crash_loop::CrashLoopDetector;
@@ -123,6 +124,7 @@ impl AdoptedUnitObserver {
     pub(super) async fn observe(
         &mut self,
         wanted: &mut BTreeMap<String, DesiredHeartbeat>,
+        machine_dir: &Mirror,
         now: Duration,
     ) -> bool {
         let Some(records) = self.records.read(records_by_unit) else { return false };
@@ -130,7 +132,7 @@ impl AdoptedUnitObserver {
             .retain(|unit, it| records.get(unit).is_some_and(|file| file.modified_index == it.record_index));
         for (unit, file) in &records {
             if !self.units.contains_key(unit) {
-                self.units.insert(unit.clone(), self.start_observing(unit, file));
+                self.units.insert(unit.clone(), self.start_observing(unit, file, machine_dir));
             }
         }
         self.reports.clear();
@@ -167,6 +169,7 @@ impl AdoptedUnitObserver {
             }
             let failure = observed.health.as_ref().and_then(HealthMonitor::failure);
             state.failing_check = failure.filter(|_| state.active.is_running()).map(Box::new);
+            state.refusing_address = observed.health.as_ref().and_then(HealthMonitor::refusing_address);
             let healthy = observed.health(&state) == UnitHealth::Healthy;
             let report = AdoptedUnitReport { state, healthy, agent_since: self.agent_since.clone() };
             let value = serde_json::to_string(&report).unwrap_or_default();
@@ -175,7 +178,12 @@ impl AdoptedUnitObserver {
         true
     }
 
-    fn start_observing(&self, unit: &UnitName, file: &VersionedValue) -> ObservedAdoptedUnit {
+    fn start_observing(
+        &self,
+        unit: &UnitName,
+        file: &VersionedValue,
+        machine_dir: &Mirror,
+    ) -> ObservedAdoptedUnit {
         let observed =
             ObservedAdoptedUnit { record_index: file.modified_index, ..ObservedAdoptedUnit::default() };
         let options = serde_json::from_str::<AdoptionRecord>(&file.value)
@@ -192,6 +200,7 @@ impl AdoptedUnitObserver {
             options: options.check_options,
             interval: self.presence_ttl / 3,
             thresholds: HealthThresholds::default(),
+            announced: announced_address(machine_dir, &self.me, &options.service_info),
         });
         ObservedAdoptedUnit {
             service_info: options.service_info,

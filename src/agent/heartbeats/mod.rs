@@ -168,7 +168,11 @@ impl UnitHeartbeatSender {
         let failing = heartbeats.iter().filter_map(|(unit, (_, heartbeat))| {
             Some((unit.clone(), Box::new(heartbeat.as_ref()?.history.failing_check.clone()?)))
         });
-        let reports = HealthReports { lost: losses, failing_checks: failing.collect() };
+        let refusing = heartbeats.iter().filter_map(|(unit, (_, heartbeat))| {
+            Some((unit.clone(), heartbeat.as_ref()?.health.as_ref()?.refusing_address()?))
+        });
+        let (failing_checks, refusing_addresses) = (failing.collect(), refusing.collect());
+        let reports = HealthReports { lost: losses, failing_checks, refusing_addresses };
         self.health_reports.send_if_modified(|known| {
             let differs = *known != reports;
             *known = reports;
@@ -283,6 +287,7 @@ impl UnitHeartbeatSender {
             options: config.check_options.clone(),
             interval: ttl / 3,
             thresholds: HealthThresholds::default(),
+            announced: announced_address(&self.directory, &self.me, &config.service_info),
         });
         let (on_lost, gives_up_on_failure, history, statistics, status_text) = Default::default();
         UnitHeartbeat {
@@ -447,7 +452,8 @@ impl HeartbeatLoop for AgentHeartbeatLoop {
             }
             wanted.insert(key, entry);
         }
-        let has_adoptions_loaded = adopted.observe(&mut wanted, sender.epoch.elapsed()).await;
+        let has_adoptions_loaded =
+            adopted.observe(&mut wanted, &sender.directory, sender.epoch.elapsed()).await;
         let withdrawn = sender
             .assignments
             .read(|tree| withdrawn::withdrawn_units(&sender.me, &sender.boot_id, tree, &states));

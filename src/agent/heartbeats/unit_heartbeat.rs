@@ -1,13 +1,20 @@
 //! The heartbeat of one unit: its options, its checks and their history.
 
+use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
+use muster_base::ids::MachineId;
+use muster_client::Mirror;
+use muster_heartbeat::address_probe::AddressSource;
 use muster_heartbeat::probe::HealthMonitor;
 use muster_heartbeat::statistics::HeartbeatStatistics;
-use muster_model::ActiveState;
 use muster_model::options::failure::OnHeartbeatLost;
 use muster_model::options::heartbeat::HeartbeatOptions;
+use muster_model::records::heartbeat::ServiceInfo;
+use muster_model::records::machine::MachineInfo;
 use muster_model::records::unit::UnitState;
+use muster_model::{ActiveState, machine_info_key};
 
 use super::health_history::{HealthHistory, InvocationKey};
 
@@ -77,4 +84,18 @@ impl UnitHeartbeat {
 
 pub(super) fn current_invocation(state: &UnitState) -> InvocationKey {
     (state.main_pid, if state.main_pid.is_some() { 0 } else { state.generation })
+}
+
+/// Returns the address at which clients look for a service. `directory` mirrors the directory of the machine `me`.
+pub(super) fn announced_address(
+    directory: &Mirror,
+    me: &MachineId,
+    service: &ServiceInfo,
+) -> Option<AddressSource> {
+    let (port, directory, key) = (service.port?, directory.clone(), machine_info_key(me));
+    Some(Arc::new(move || {
+        let info: MachineInfo =
+            directory.read(|tree| serde_json::from_str(&tree.files.get(&key)?.value).ok())??;
+        Some(SocketAddr::new(info.addresses.first()?.parse().ok()?, port))
+    }))
 }

@@ -78,6 +78,7 @@ pub enum ProblemKind {
     UnitFailed,
     UnitRestarting,
     UnitUnhealthy,
+    AddressRefused,
     UnitPending,
     UnitWaiting,
     JobFailed,

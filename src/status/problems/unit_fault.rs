@@ -9,7 +9,7 @@ use muster_cluster::view::placement_notes::copying_note;
 use muster_cluster::{ClusterView, DownCause, Health, StartStage};
 use muster_model::records::adoption::AdoptedUnit;
 use muster_model::records::health::{DEFAULT_START_PERIOD, MIN_CRASH_LOOP_RESTARTS};
-use muster_model::records::job::{JobState, RunOutcome};
+use muster_model::records::job::{JobState, RunOutcome, RunStartInfo};
 use muster_model::records::unit::{DesiredUnitState, PlacementRecord, UnitState};
 use muster_model::records::unit_event::describe_exit;
 use muster_model::{HEARTBEATS_DIR, RecordTime};
@@ -19,6 +19,9 @@ use super::problem::ProblemKind;
 
 /// Time for which a unit must run before repeated restarts by the scheduler are over.
 const STABLE_RUN_SECONDS: u64 = 60;
+
+/// Time for which a job's run may hold up the next one, unless an earlier run has succeeded after more than half of it.
+const MAX_RUN_DELAY_SECONDS: u64 = 3600;
 
 /// The part of a unit's problem that does not depend on its cause.
 pub(crate) struct UnitFault {
@@ -37,6 +40,48 @@ fn parse_time(text: &str) -> Option<RecordTime> {
 
 /// Judges the copy of a cluster unit on `machine`, or the unplaced unit for `None`.
 pub(crate) fn copy_fault(
+    view: &ClusterView,
+    unit: &UnitName,
+    machine: Option<&MachineId>,
+    now: Timestamp,
+) -> Option<UnitFault> {
+    let failed_run = || {
+        let timer = view.timers_by_service.get(unit)?;
+        let record = view.units.get(timer)?;
+        let only_on = if record.options.global { Some(machine?) } else { None };
+        timer_run_fault(view, timer, record.generation, only_on)
+    };
+    present_fault(view, unit, machine, now)
+        .or_else(|| address_fault(view.states.get(unit)?.get(machine?)?))
+        .or_else(failed_run)
+}
+
+/// Judges the latest run that `timer` has started on any machine, or `only_on` one. Runs before the user's request
+/// `unit_generation` do not count.
+fn timer_run_fault(
+    view: &ClusterView,
+    timer: &UnitName,
+    unit_generation: u64,
+    only_on: Option<&MachineId>,
+) -> Option<UnitFault> {
+    let runs = &view.snapshot.timer_runs;
+    let (id, run) = match only_on {
+        Some(id) => (id, runs.valid(&(timer.clone(), id.clone()))?),
+        None => runs
+            .of_unit(timer)
+            .filter_map(|(id, row)| Some((id, row.valid()?)))
+            .max_by_key(|(_, run)| run.ended)?,
+    };
+    let reason = run.failure.as_ref().filter(|_| run.unit_generation >= unit_generation)?;
+    let detail = format!("the last run of {} on {} failed: {reason}", run.service, host_name(view, id));
+    fault(ProblemKind::JobFailed, detail, Some(RecordTime::new(run.ended)))
+}
+
+fn address_fault(state: &UnitState) -> Option<UnitFault> {
+    fault(ProblemKind::AddressRefused, state.refusing_address?.to_string(), None)
+}
+
+fn present_fault(
     view: &ClusterView,
     unit: &UnitName,
     machine: Option<&MachineId>,
@@ -72,7 +117,7 @@ pub(crate) fn copy_fault(
         return wait.or_else(error);
     }
     let job = job_state(view, unit);
-    let failed_run = || job.filter(|_| should_run).and_then(job_fault);
+    let failed_run = || job.filter(|_| should_run).and_then(|job| job_fault(job, now));
     let Some((id, state)) = machine.zip(state) else {
         return should_run.then(|| pending_fault(view, unit, machine)).flatten().or_else(failed_run);
     };
@@ -106,7 +151,11 @@ pub(crate) fn adopted_fault(view: &ClusterView, adopted: &AdoptedUnit) -> Option
     {
         return fault(ProblemKind::UnitRestarting, crashes.to_string(), Some(crashes.since));
     }
-    let reason = adopted.unhealthy_reason()?;
+    let Some(reason) = adopted.unhealthy_reason() else {
+        let failed_run =
+            || timer_run_fault(view, &adopted.unit, state?.unit_generation, Some(&adopted.machine));
+        return address_fault(state?).or_else(failed_run);
+    };
     match state {
         Some(state) if state.active.is_stopped() => {
             fault(ProblemKind::UnitFailed, reason, parse_time(&state.since))
@@ -193,9 +242,18 @@ fn retry_placement<'a>(view: &'a ClusterView, unit: &UnitName) -> Option<&'a Pla
     (placement.failures.unit_generation == view.units.get(unit)?.generation).then_some(placement)
 }
 
-fn job_fault(job: &JobState) -> Option<UnitFault> {
+fn job_fault(job: &JobState, now: Timestamp) -> Option<UnitFault> {
     if let Some(schedule) = job.schedule.as_ref().filter(|it| !it.problem.is_empty()) {
         return fault(ProblemKind::JobFailed, format!("no next run: {}", schedule.problem), None);
+    }
+    if let Some((run, due)) = job.current.as_ref().zip(job.next_due()) {
+        let succeeded = job.history.iter().filter(|run| run.outcome == RunOutcome::Succeeded);
+        let limit = succeeded.map(|run| run.seconds.saturating_mul(2)).fold(MAX_RUN_DELAY_SECONDS, u64::max);
+        if due.max(run.start.started).age_seconds(now) > limit {
+            let RunStartInfo { number, hostname, .. } = &run.start;
+            let detail = format!("run {number} on {hostname} has not ended, and holds up the run of {due}");
+            return fault(ProblemKind::JobFailed, detail, Some(due));
+        }
     }
     // An interrupted run has no result, and the scheduler repeats it.
     let ended = || job.history.iter().rev().filter(|run| run.outcome != RunOutcome::Interrupted);

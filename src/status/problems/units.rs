@@ -98,7 +98,15 @@ fn describe_fault(
         }
         ProblemKind::UnitUnhealthy => (format!("{unit} is unhealthy{place}: {detail}"), logs),
         ProblemKind::UnitRestarting => (format!("{unit} is restarting{place}: {detail}"), logs),
-        ProblemKind::JobFailed => (format!("{unit}: {detail}"), runs),
+        ProblemKind::AddressRefused => (
+            format!(
+                "{unit} passes its checks{place}, but {detail} refuses clients; compare Port= with where it listens"
+            ),
+            String::new(),
+        ),
+        ProblemKind::JobFailed => {
+            (format!("{unit}: {detail}"), if job_state(view, unit).is_some() { runs } else { logs })
+        }
         _ if is_running => {
             (format!("{unit} runs{place}, but its last change cannot be applied: {detail}"), logs)
         }

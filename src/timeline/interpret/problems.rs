@@ -74,6 +74,12 @@ fn shown_problems(change: &RecordChange, key: TimelineKey<'_>, record: &Value) -
         problems.insert(format!("{subject} {end}"), (format!("{subject} {state}"), reason.into()));
     };
     let list = |value: &'_ Value| value.as_array().cloned().unwrap_or_default();
+    if let (TimelineKey::UnitState { machine, unit }, Some(address)) =
+        (key, record["refusing_address"].as_str())
+    {
+        let subject = format!("the address {address} of {unit} on {}", change.hostname(machine));
+        add(subject, ["refuses clients", "no longer refuses clients"], "");
+    }
     match key {
         TimelineKey::UnitState { machine, unit }
             if record["problem"].is_string() && systemd_state(record) == Some(State::Running) =>

@@ -160,6 +160,7 @@ impl HealthCheckArgs {
             options,
             interval,
             thresholds,
+            announced: None,
         };
         (!checker.checks.is_empty()).then(|| HealthMonitor::spawn(checker))
     }

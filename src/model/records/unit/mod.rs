@@ -3,6 +3,7 @@
 mod assignment;
 mod cause;
 
+use core::net::SocketAddr;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
@@ -419,6 +420,9 @@ pub struct UnitState {
     pub failing_check: Option<Box<FailingCheck>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub crash_loop: Option<Box<CrashLoop>>,
+    /// The address and port of the unit's heartbeat, if they refuse connections although the checks pass.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub refusing_address: Option<SocketAddr>,
     /// Set by the machine that a unit is leaving, while its copy waits for a healthy successor.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub failed_moves: FailedMoves,
@@ -525,6 +529,7 @@ mod tests {
             heartbeat_lost_at: None,
             failing_check: None,
             crash_loop: None,
+            refusing_address: None,
             failed_moves: FailedMoves::new(),
             withdrawn: false,
             stopped_with: Vec::new(),

@@ -69,6 +69,7 @@ fn source(kind: ProblemKind) -> Source {
             json!({STATE: {"failing_check": {"error": "refused", "since": TIME}}}),
             Event::UnitUnhealthy,
         ),
+        AddressRefused => Records(json!({STATE: {"refusing_address": "10.0.0.1:80"}}), Event::ProblemBegan),
         UnitPending => Records(
             json!({STATE: null, "schedule/a.service": {"machine": null, "reason": "no machine has role=db"}}),
             Event::UnitPending,

@@ -195,6 +195,44 @@ fn a_drain_excuses_a_pending_job_until_a_run_is_late() {
 }
 
 #[test]
+fn a_run_that_holds_up_the_next_for_long_is_a_problem() {
+    let start = json!({"number": 2, "machine": "m1", "hostname": "one", "started": TIME, "generation": 1, "request": 1, "hash": "h"});
+    let is_problem = |earlier_seconds: u64, seconds| {
+        let earlier = json!({"number": 1, "machine": "m1", "hostname": "one", "started": TIME, "seconds": earlier_seconds, "outcome": "succeeded"});
+        let view = view(json!({
+            "units/a.service": {"options": {"job": {"schedule": ["daily"]}}},
+            "schedule/a.service": {"job": {"schedule": {"calendars": ["daily"], "next": TIME}, "current": start, "history": [earlier]}},
+        }));
+        problems(&view, &store(&[true]), seconds).iter().any(|problem| problem.text.contains("has not ended"))
+    };
+    assert_eq!([is_problem(5, 3600), is_problem(5, 3601), is_problem(2000, 3601)], [false, true, false]);
+}
+
+#[test]
+fn a_timers_failed_run_is_a_problem_until_a_later_one_succeeds_on_any_machine() {
+    let run = |seconds, request: u64, failure: Option<&str>| json!({"service": "a.service", "request": request, "ended": after(seconds).to_string(), "failure": failure});
+    let texts = |on_first: Value, on_second: Value| {
+        let state = json!({"load": "loaded", "active": "active", "sub": "waiting", "hash": "h", "generation": 1, "request": 2});
+        texts(&view(json!({
+            "units/a.timer": {"hash": "h", "options": {"job": {"service": "a.service"}}, "desired": "launched", "generation": 2},
+            "units/a.service": {"desired": "inactive"},
+            "schedule/a.timer": {"machine": "m1", "generation": 1, "reason": "", "since": TIME},
+            "machines/m1/units/a.timer": state,
+            "machines/m1/units/a.service": {"active": "inactive", "sub": "dead"},
+            "balance/reports/m1/runs/a.timer": on_first,
+            "balance/reports/m2/runs/a.timer": on_second,
+        })))
+    };
+    let failed = |request| run(2, request, Some("exit status 3"));
+    assert_eq!(
+        texts(run(1, 2, None), failed(2)),
+        ["a.service: the last run of a.service on m2 failed: exit status 3"]
+    );
+    assert!(texts(run(3, 2, None), failed(2)).is_empty());
+    assert!(texts(Value::Null, failed(1)).is_empty(), "the user has restarted the timer");
+}
+
+#[test]
 fn the_quorum_is_at_risk_without_a_spare_voter() {
     let is_at_risk = |reachable: &[bool]| {
         problems(&view(json!({})), &store(reachable), 0).iter().any(|it| it.kind == ProblemKind::QuorumAtRisk)
