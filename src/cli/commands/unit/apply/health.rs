@@ -1,12 +1,12 @@
-//! Waits until the units that `muster apply` has started pass their health checks.
+//! Waits until the units that `muster apply` has started pass their health checks, or have at least survived their start.
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::{AgentClient, Client};
-use muster_cluster::{ALL_RECORDS, ClusterView, LiveClusterView};
+use muster_cluster::{ALL_RECORDS, ClusterView, Health, LiveClusterView};
 use muster_config::ClientSettings;
 use muster_model::options::heartbeat;
 use muster_model::replicas;
@@ -24,13 +24,16 @@ use crate::terminal::this_machine;
 /// pass that check too, while the unit is about to fail.
 const MIN_HEALTHY_TIME: Duration = Duration::from_secs(3);
 
+/// Time after which a service without a check has had its chance to fail.
+const EARLY_EXIT_TIME: Duration = Duration::from_secs(1);
+
 /// Number of failed copies whose last lines are shown.
 const MAX_LOG_EXCERPTS: usize = 3;
 
 type ReadinessByCopy = Vec<((UnitName, MachineId), Readiness)>;
 
-/// Returns the changed units that have `HealthCheck=`. An update in steps has waited for the checks already.
-pub(super) fn checked_units(plan: &ApplyPlan, folder: &UnitFolder) -> Vec<UnitName> {
+/// Returns the changed units that have `HealthCheck=`, and the others. An update in steps has judged its copies already.
+pub(super) fn changed_units(plan: &ApplyPlan, folder: &UnitFolder) -> (Vec<UnitName>, Vec<UnitName>) {
     let is_checked = |unit: &UnitName| {
         // A template's options are valid only with an instance in place of `%i`.
         let instance = replicas::instance_names(unit, 1).find(|_| unit.is_template());
@@ -47,11 +50,36 @@ pub(super) fn checked_units(plan: &ApplyPlan, folder: &UnitFolder) -> Vec<UnitNa
         step.action == ApplyAction::Update
             && folder.files.get(&step.unit).is_some_and(|file| file.parsed.record.options.update.is_some())
     };
-    plan.changes()
-        .filter(|step| !is_stepwise(step))
-        .map(|step| step.unit.clone())
-        .filter(is_checked)
-        .collect()
+    plan.changes().filter(|step| !is_stepwise(step)).map(|step| step.unit.clone()).partition(is_checked)
+}
+
+/// Fails if a new process of `units` fails at once. systemd calls a simple service active before it runs its program.
+pub(super) async fn require_no_early_exit(
+    client: &Client,
+    settings: &ClientSettings,
+    units: &[UnitName],
+    before: &ClusterView,
+    wait_args: WaitArgs,
+) -> Result<(), Failure> {
+    if wait_args.no_block || units.is_empty() {
+        return Ok(());
+    }
+    let copies =
+        |view: &ClusterView| Vec::from_iter(units.iter().flat_map(|unit| new_copies(before, view, unit)));
+    if copies(&ClusterView::load(client).await?).is_empty() {
+        return Ok(());
+    }
+    sleep(EARLY_EXIT_TIME).await;
+    let view = ClusterView::load(client).await?;
+    let failed = copies(&view).into_iter().filter_map(|(copy, _)| {
+        let state = view.states.get(&copy.0)?.get(&copy.1)?;
+        let restarts_before =
+            before.states.get(&copy.0).and_then(|states| states.get(&copy.1)).map(|old| old.restarts);
+        let has_crashed = state.restarts > 0 && restarts_before != Some(state.restarts);
+        let text = format!("has exited right after its start on {}", view.machine_name(&copy.1));
+        (has_crashed || Health::of_report(state).has_failed()).then_some((copy, Readiness::Failed(text)))
+    });
+    report_failures(settings, &view, failed.collect()).await
 }
 
 /// Does nothing with `--no-block`. Without `--wait`, a longer start period extends the default timeout.

@@ -93,14 +93,9 @@ pub(crate) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
             confirm_empty_starts(&plan)?;
         }
         execute::execute(&client, &plan, &folder, &view, args.how).await?;
-        health::wait_for_first_checks(
-            &client,
-            &settings,
-            health::checked_units(&plan, &folder),
-            &view,
-            args.how,
-        )
-        .await?;
+        let (checked, unchecked) = health::changed_units(&plan, &folder);
+        health::wait_for_first_checks(&client, &settings, checked, &view, args.how).await?;
+        health::require_no_early_exit(&client, &settings, &unchecked, &view, args.how).await?;
         require_no_failed_update(&plan, &view)
     })
 }
