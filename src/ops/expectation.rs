@@ -18,7 +18,7 @@ use muster_model::records::expectation::{
 };
 use muster_model::records::heartbeat::HeartbeatName;
 
-use super::OpsError;
+use super::{OpsError, read_record, read_stored_unit_file};
 
 const MAX_EXPECTATIONS: usize = 1000;
 const MAX_PERIOD_SECONDS: u32 = 366 * 86_400;
@@ -85,6 +85,19 @@ pub async fn expect(
     }
     client.put_record(&key, &new, None).await?;
     Ok(urls)
+}
+
+/// Returns a warning if `name` is that of a job which sends no beats. A failed read only loses the warning.
+pub async fn silent_job_warning(client: &Client, name: &HeartbeatName) -> Option<String> {
+    let unit = name.service_unit()?;
+    let record = read_record(client, &unit).await.ok()??.record;
+    let text = read_stored_unit_file(client, &unit, &record.hash).await.ok()?;
+    (record.options.job.is_scheduled() && !text.contains("heartbeat")).then(|| {
+        format!(
+            "a run of {unit} is no beat; wrap its command in `muster heartbeat --name {name} --`. Its failed and \
+             hanging runs are problems without that"
+        )
+    })
 }
 
 /// Starts the timer, then deletes the other receipts. In this order the heartbeat is never overdue in between.

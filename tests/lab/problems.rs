@@ -28,6 +28,9 @@ fn broken_services_are_problems_until_they_are_repaired() {
     step!(checks_follow_their_options(one));
     step!(a_check_that_never_passes(one));
     step!(a_crash_loop(one));
+    step!(a_port_that_only_loopback_has(one));
+    step!(failed_runs_of_timers(one));
+    step!(data_that_has_vanished(one));
     step!(a_reverted_update(one));
     one.ok(&["systemctl", "stop", "muster-rebootd"]);
     one.ok(&["muster", "reboot", "request"]);
@@ -106,6 +109,71 @@ fn a_crash_loop(one: Machine<'_>) {
     one.ok(&["muster", "unit", "release", "own"]);
     one.ok(&["muster", "unit", "restart", "crash"]);
     wait_until_prints(one, "muster status", "Healthy\n");
+}
+
+fn a_port_that_only_loopback_has(one: Machine<'_>) {
+    one.write("/etc/systemd/system/echo.socket", "[Socket]\nListenStream=127.0.0.1:8500\nAccept=yes");
+    one.write("/etc/systemd/system/echo@.service", "[Service]\nExecStart=/bin/true");
+    one.ok(&["systemctl", "start", "echo.socket"]);
+    start(one, "hidden", SLEEP, "Port=8500\nHealthCheck=tcp://127.0.0.1:8500\nHeartbeatTTL=3s");
+    wait_until_prints(
+        one,
+        "muster status",
+        "hidden.service passes its checks on m1, but 10.77.0.11:8500 refuses",
+    );
+    one.ok(&["muster", "unit", "destroy", "hidden"]);
+}
+
+/// The cluster's timer elapses during each run, so that its service is never seen failed.
+fn failed_runs_of_timers(one: Machine<'_>) {
+    let timer = "[Timer]\nOnCalendar=*:*:*\nAccuracySec=10ms";
+    let service = "[Unit]\nStartLimitIntervalSec=0\n[Service]\nType=oneshot\nExecStart=/bin/sh -c 'sleep 1.5; test -e /root/works'";
+    for stem in ["/root/report", "/etc/systemd/system/dump"] {
+        one.write(&format!("{stem}.timer"), timer);
+        one.write(&format!("{stem}.service"), service);
+    }
+    one.ok(&["muster unit start /root/report.timer && systemctl start dump.timer && muster unit adopt dump.timer -m m1"]);
+    for name in ["report", "dump"] {
+        wait_until_prints(
+            one,
+            "muster status",
+            &format!("the last run of {name}.service on m1 failed: exit status 1"),
+        );
+    }
+    one.write("/root/works", "");
+    wait_until_prints(one, "muster status", "Healthy\n");
+    one.ok(&[
+        "muster unit release dump.timer && systemctl stop dump.timer && muster unit destroy report.timer",
+    ]);
+}
+
+fn data_that_has_vanished(one: Machine<'_>) {
+    start(one, "db", &format!("{SLEEP}\nStateDirectory=db\nDynamicUser=yes"), "Sticky=yes");
+    start(one, "app", &format!("{SLEEP}\n[Unit]\nRequires=db.service"), "");
+    wait_until_prints(one, "cat /var/lib/muster-agent/known-data.json", "db.service");
+    one.ok(&[
+        "muster unit stop app db && mv /var/lib/private/db /root/db && muster unit start --no-block app db",
+    ]);
+    for unit in ["app", "db"] {
+        wait_until_prints(one, &format!("muster unit status {unit}"), "/var/lib/db has vanished");
+    }
+    one.ok(&["test ! -e /var/lib/private/db && mv /root/db /var/lib/private/db"]);
+    wait_until_prints(one, "muster status", "Healthy\n");
+    one.ok(&["muster unit destroy app && sed -i s/StateDirectory=db/StateDirectory=db2/ /root/db.service"]);
+    one.ok(&["muster unit start --replace /root/db.service"]);
+    wait_until_prints(one, "muster unit data | grep '/var/lib/db '", "no longer names it");
+    one.ok(&["muster unit forget db && systemctl is-active db"]);
+    one.write(
+        "/root/tick.service",
+        "[Service]\nType=oneshot\nExecStart=/bin/true\n[X-Muster]\nSchedule=daily",
+    );
+    one.ok(&[
+        "muster unit submit /root/tick.service && muster heartbeat expect tick 2>&1 | grep 'is no beat'",
+    ]);
+    one.ok(&["muster heartbeat rm tick && mkdir /root/typo"]);
+    one.write("/root/typo/typo.service", "[Service]\nExecStart=/opt/absent\nRestart=always");
+    assert_eq!(one.run(&["muster", "apply", "/root/typo"]).status.code(), Some(1));
+    one.ok(&["muster", "unit", "destroy", "typo"]);
 }
 
 fn a_reverted_update(one: Machine<'_>) {

@@ -49,6 +49,9 @@ pub(super) fn run(
     let client = Client::new(&context.client_settings()?)?;
     let request = ExpectRequest { every, grace, min, counts_running_command: running, wants_url: url };
     let (old, urls) = block_on(async {
+        if let Some(warning) = expectation::silent_job_warning(&client, &name).await {
+            errln!("muster: warning: {warning}");
+        }
         let old = client.read_record(&Expectation::key(&name.canonical())).await.ok().flatten();
         Ok((old.map(|stored| stored.record), expectation::expect(&client, &name, &request).await?))
     })?;
