@@ -42,6 +42,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+use muster_base::ids::MachineId;
 use muster_base::process;
 use muster_client::{Client, Mirror};
 use muster_cluster::id_claim::{DuplicateMachineId, MachineIdClaim};
@@ -144,16 +145,7 @@ async fn run_services(
     let (machine_id, store_status) = (info.id.clone(), Arc::clone(&reachability));
     let presence = MachinePresence::new(&client, info, settings, &reachability, epoch, published, registered);
     report_ready();
-    let engine = settings.may_run_scheduler.then(|| Scheduler {
-        client,
-        machine_id,
-        lease_ttl: settings.lease_ttl,
-        rebalance_interval: settings.rebalance_interval,
-        reachability,
-        epoch,
-        id_claim: id_claim.clone(),
-        metrics: metrics.scheduler.clone(),
-    });
+    let engine = new_scheduler(settings, client, machine_id, reachability, epoch, &id_claim, &metrics);
     let work = async {
         let is_registered = wait_for_registration(&mut driver, &mut id_claim, &saved, &store_status);
         if shutdown.run_until_cancelled(is_registered).await != Some(true) {
@@ -169,6 +161,28 @@ async fn run_services(
     };
     let presence = shut_down_after(Box::pin(presence.run(directory, events, shutdown.clone())), &shutdown);
     Ok(sender.run_until(adopted, Box::pin(async { tokio::join!(presence, work) })).await.0?)
+}
+
+/// Returns `None` if this agent may not run the scheduler.
+fn new_scheduler(
+    settings: &AgentSettings,
+    client: Client,
+    machine_id: MachineId,
+    reachability: Arc<Mutex<StoreReachability>>,
+    epoch: Instant,
+    id_claim: &MachineIdClaim,
+    metrics: &AgentMetrics,
+) -> Option<Scheduler> {
+    settings.may_run_scheduler.then(|| Scheduler {
+        client,
+        machine_id,
+        lease_ttl: settings.lease_ttl,
+        rebalance_interval: settings.rebalance_interval,
+        reachability,
+        epoch,
+        id_claim: id_claim.clone(),
+        metrics: metrics.scheduler.clone(),
+    })
 }
 
 /// Stops the agent's other services when `service` ends.

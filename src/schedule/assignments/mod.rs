@@ -152,16 +152,8 @@ fn diff_assignments(
                 }
             },
         };
-        let is_unchanged = match (&record, before) {
-            (Some(record), Some(before)) => before.is_some_and(|before| before == record),
-            (record, before) => record.is_none() && before.is_none(),
-        };
-        let must_wait = |record: &AssignmentRecord| {
-            let is_new_file = before.flatten().is_some_and(|before| before.hash != record.hash);
-            gate.must_delay_start(id, unit, record)
-                || is_new_file && is_excluded_from(cluster, unit, id, record)
-        };
-        if is_unchanged || desired.is_some_and(must_wait) {
+        let is_unchanged = before == record.as_ref().map(Some);
+        if is_unchanged || desired.is_some_and(|record| must_wait(cluster, &gate, unit, id, record)) {
             return None;
         }
         let is_start = record.as_ref().is_some_and(|record| {
@@ -187,6 +179,18 @@ fn diff_assignments(
     let next_stop_after = planned_stops::delay_stops(cluster, &mut to_write);
     hold_back_dependents(cluster, &mut to_write);
     AssignmentChanges { to_write, next_stop_after, ..changes }
+}
+
+/// Returns whether `record` must not be written to machine `id` yet.
+fn must_wait(
+    cluster: &ClusterState,
+    gate: &StartResourceCheck<'_>,
+    unit: &UnitName,
+    id: &MachineId,
+    record: &AssignmentRecord,
+) -> bool {
+    let is_new_file = cluster.assignment(id, unit).is_some_and(|before| before.hash != record.hash);
+    gate.must_delay_start(id, unit, record) || is_new_file && is_excluded_from(cluster, unit, id, record)
 }
 
 /// Returns whether `assignment` would run a file on a machine that the file's own options exclude. An update switches the
