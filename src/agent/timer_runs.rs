@@ -26,8 +26,7 @@ use crate::presence::UnitStates;
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 const SIGTERM: i32 = 15;
 
-/// The timers to observe, each with its [`TimerRun::unit_generation`].
-type Timers = BTreeMap<UnitName, u64>;
+type Timers = BTreeSet<UnitName>;
 
 pub(crate) struct TimerRunRecorder {
     client: Client,
@@ -78,30 +77,29 @@ impl TimerRunRecorder {
     fn timers(&self) -> Timers {
         let is_timer = |unit: &UnitName| unit.suffix() == "timer";
         let adopted = self.adoptions.read(adoption_records).into_iter().flatten();
-        let mut timers = Timers::from_iter(adopted.map(|(unit, file)| (unit, file.modified_index)));
-        timers.retain(|unit, _| is_timer(unit));
+        let mut timers = Timers::from_iter(adopted.map(|(unit, _)| unit).filter(is_timer));
         let states = self.states.borrow();
         let own = states.iter().filter(|(unit, state)| is_timer(unit) && state.unit_generation > 0);
-        timers.extend(own.map(|(unit, state)| (unit.clone(), state.unit_generation)));
+        timers.extend(own.map(|(unit, _)| unit.clone()));
         timers
     }
 
     async fn observe(&mut self, timers: &Timers) -> Result<(), BusError> {
-        self.trackers.retain(|timer, _| timers.contains_key(timer));
-        self.observed = timers.keys().cloned().collect();
+        self.trackers.retain(|timer, _| timers.contains(timer));
+        self.observed.clone_from(timers);
         if timers.is_empty() {
             return Ok(());
         }
-        for timer in self.systemd.status(&Vec::from_iter(timers.keys().cloned())).await? {
-            let Some((service, generation)) = timer.triggered_unit.zip(timers.get(&timer.name)) else {
+        for timer in self.systemd.status(&Vec::from_iter(timers.iter().cloned())).await? {
+            let Some(service) = timer.triggered_unit else { continue };
+            self.observed.insert(service.clone());
+            let Some(status) = self.systemd.status(std::slice::from_ref(&service)).await?.pop() else {
                 continue;
             };
-            self.observed.insert(service.clone());
-            let status = self.systemd.status(std::slice::from_ref(&service)).await?.pop();
             let tracker = self.trackers.entry(timer.name.clone()).or_default();
-            if let Some((ended, outcome)) = status.and_then(|status| tracker.observe(&status, wall_time())) {
-                let run = TimerRun { service, unit_generation: *generation, ended, failure: outcome.err() };
-                self.unwritten.insert(timer.name, run);
+            let run = tracker.observe(&status, wall_time());
+            if let Some((ended, outcome)) = tracker.observe_refused_start(timer.elapsed_us, &status).or(run) {
+                self.unwritten.insert(timer.name, TimerRun { service, ended, failure: outcome.err() });
             }
         }
         Ok(())
@@ -149,31 +147,54 @@ struct RunTracker {
     is_running: bool,
     /// The last result that was returned is a success.
     has_succeeded: bool,
+    /// The time of the last refused start that was returned.
+    refused_us: u64,
 }
+
+type RunEnd = (Timestamp, Result<(), String>);
 
 impl RunTracker {
     /// Returns the end of a run that is worth a write: each failure, and each success that does not follow another.
-    fn observe(&mut self, status: &UnitStatus, now: Timestamp) -> Option<(Timestamp, Result<(), String>)> {
+    fn observe(&mut self, status: &UnitStatus, now: Timestamp) -> Option<RunEnd> {
         let id = status.invocation.as_ref().map(|invocation| &invocation.id).filter(|id| !id.is_empty())?;
-        let is_running = !matches!(status.sub.as_str(), "dead" | "failed");
+        let is_running = !matches!(status.sub.as_str(), "dead" | "failed" | "exited")
+            && !status.sub.starts_with("auto-restart");
         let is_new = std::mem::replace(&mut self.invocation_id, id.clone()) != *id;
         let was_running = std::mem::replace(&mut self.is_running, is_running);
+        let interrupted = || Err("it was stopped before its end".into());
         let outcome = match status.result.as_str() {
-            // A timer that has elapsed during a run starts the next one before any query sees the end.
-            _ if is_running => status.previous_run.clone().filter(|_| is_new && was_running)?,
+            // `Restart=`, or a timer that has elapsed during a run, starts the next one before any query sees the end.
+            _ if is_running => {
+                let crash = status.last_exit.clone().filter(|exit| exit != "exit status 0").map(Err);
+                crash.or(status.previous_run.clone()).filter(|_| is_new && was_running)?
+            }
             _ if !is_new && !was_running => return None,
-            "success" if !status.was_stopped => Ok(()),
-            // A stop or a condition says nothing about the work.
-            "success" | "exec-condition" => return None,
-            "signal" if status.exit_status == Some(SIGTERM) => return None,
-            "exit-code" if status.was_stopped && status.exit_status != Some(0) => return None,
+            // A condition says nothing about the work.
+            "exec-condition" => return None,
+            "success" if status.was_stopped || status.was_killed => interrupted(),
+            "success" => Ok(()),
+            "signal" if status.exit_status == Some(SIGTERM) => interrupted(),
             result => Err(describe_failure(result, status.exit_status.map(Into::into))),
         };
         let is_repeated = std::mem::replace(&mut self.has_succeeded, outcome.is_ok()) && outcome.is_ok();
-        let ended =
-            Timestamp::from_microsecond(status.since_us.cast_signed()).ok().filter(|_| status.since_us > 0);
-        (!is_repeated).then(|| (ended.unwrap_or(now), outcome))
+        (!is_repeated).then(|| (to_timestamp(status.since_us).unwrap_or(now), outcome))
     }
+
+    /// Returns a failure if the timer has elapsed without any effect on its service. systemd keeps no other trace of a start
+    /// that a dependency or an assertion has prevented. `service` must be read after `elapsed_us`.
+    fn observe_refused_start(&mut self, elapsed_us: u64, service: &UnitStatus) -> Option<RunEnd> {
+        let is_untouched =
+            service.active.is_inactive() && service.load == "loaded" && service.since_us < elapsed_us;
+        if !is_untouched || !service.failed_condition.is_empty() || elapsed_us == self.refused_us {
+            return None;
+        }
+        (self.refused_us, self.has_succeeded) = (elapsed_us, false);
+        Some((to_timestamp(elapsed_us)?, Err("a dependency or an assertion kept it from starting".into())))
+    }
+}
+
+fn to_timestamp(unix_us: u64) -> Option<Timestamp> {
+    Timestamp::from_microsecond(unix_us.cast_signed()).ok().filter(|_| unix_us > 0)
 }
 
 #[cfg(test)]
@@ -196,6 +217,8 @@ mod tests {
             ("e", "dead", "exec-condition", None, None),
             ("f", "start", "success", None, None),
             ("g", "start", "success", Some(Ok(())), Some(Ok(()))),
+            ("g", "auto-restart", "exit-code", None, failed()),
+            ("h", "exited", "success", None, Some(Ok(()))),
         ] {
             let status = UnitStatus {
                 sub: sub.into(),
@@ -208,5 +231,24 @@ mod tests {
             let reports = [(); 2].map(|()| Some(tracker.observe(&status, Timestamp::UNIX_EPOCH)?.1));
             assert_eq!(reports, [expected, None], "{id} {sub}");
         }
+    }
+
+    #[test]
+    fn a_run_that_is_killed_or_never_begins_is_a_failure() {
+        let ended = UnitStatus {
+            load: "loaded".into(),
+            result: "success".into(),
+            since_us: 10,
+            invocation: Some(Invocation { id: "a".into(), activated_us: 0 }),
+            ..UnitStatus::not_found("a.service".parse().unwrap())
+        };
+        let mut tracker = RunTracker::default();
+        let killed = UnitStatus { was_killed: true, ..ended.clone() };
+        assert!(tracker.observe(&killed, Timestamp::UNIX_EPOCH).unwrap().1.is_err());
+        let refusals =
+            [0, 9, 11, 11, 12].map(|elapsed_us| tracker.observe_refused_start(elapsed_us, &ended).is_some());
+        assert_eq!(refusals, [false, false, true, false, true]);
+        let skipped = UnitStatus { failed_condition: "ConditionACPower=true".into(), ..ended };
+        assert_eq!(tracker.observe_refused_start(13, &skipped), None);
     }
 }

@@ -257,8 +257,9 @@ impl Snapshot {
             }
             Some(RecordKey::State(copy) | RecordKey::Assignment(copy)) => changes.copies.extend([copy]),
             Some(RecordKey::TimerRun((timer, id))) => {
-                let service = self.timer_runs.valid(&(timer, id.clone())).map(|run| run.service.clone());
-                changes.copies.extend(service.map(|service| (service, id)));
+                let copy = (timer, id.clone());
+                let service = self.timer_runs.valid(&copy).map(|run| (run.service.clone(), id));
+                changes.copies.extend(service.into_iter().chain([copy]));
                 changes.has_adoptions = true;
             }
             Some(RecordKey::Machine(id) | RecordKey::Settings(id) | RecordKey::RefusedMachine(id)) => {

@@ -118,6 +118,10 @@ pub struct UnitStatus {
     pub previous_run: Option<Result<(), String>>,
     /// For a timer, the unit that it starts.
     pub triggered_unit: Option<UnitName>,
+    /// For a timer, the time at which it last elapsed during this boot, in Unix microseconds; 0 if it has not.
+    pub elapsed_us: u64,
+    /// A signal has ended the service's main process, although systemd counts that as a success.
+    pub was_killed: bool,
     /// A job or a signal has ended the service while this process watched it.
     pub was_stopped: bool,
     /// The `Condition…=` or `ExecCondition=` that prevented the last start; empty if none did.
@@ -155,6 +159,8 @@ impl UnitStatus {
             last_exit: None,
             previous_run: None,
             triggered_unit: None,
+            elapsed_us: 0,
+            was_killed: false,
             was_stopped: false,
             failed_condition: String::new(),
             fragment_path: String::new(),

@@ -142,6 +142,14 @@ fn failed_runs_of_timers(one: Machine<'_>) {
     }
     one.write("/root/works", "");
     wait_until_prints(one, "muster status", "Healthy\n");
+    one.write(
+        "/etc/systemd/system/dump.service",
+        &format!("{service}\n[Unit]\nAssertPathExists=/root/absent"),
+    );
+    one.ok(&["systemctl daemon-reload"]);
+    wait_until_prints(one, "muster status", "dump.service on m1 failed: a dependency or an assertion");
+    one.write("/root/absent", "");
+    wait_until_prints(one, "muster status", "Healthy\n");
     one.ok(&[
         "muster unit release dump.timer && systemctl stop dump.timer && muster unit destroy report.timer",
     ]);

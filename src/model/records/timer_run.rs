@@ -18,9 +18,6 @@ pub const TIMER_RUN_TTL_SECONDS: u64 = 400 * 24 * 60 * 60;
 #[serde(remote = "Self")]
 pub struct TimerRun {
     pub service: UnitName,
-    /// Generation of the timer's unit record, or the store index of its adoption record.
-    #[serde(rename = "request")]
-    pub unit_generation: u64,
     /// Time on the machine's clock.
     #[serde(with = "rfc3339")]
     pub ended: Timestamp,

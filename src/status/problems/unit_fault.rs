@@ -23,6 +23,9 @@ const STABLE_RUN_SECONDS: u64 = 60;
 /// Time for which a job's run may hold up the next one, unless an earlier run has succeeded after more than half of it.
 const MAX_RUN_DELAY_SECONDS: u64 = 3600;
 
+/// The status with which a shell or a JVM exits when it is stopped.
+const SIGTERM_EXIT_STATUS: i32 = 143;
+
 /// The part of a unit's problem that does not depend on its cause.
 pub(crate) struct UnitFault {
     pub kind: ProblemKind,
@@ -46,24 +49,21 @@ pub(crate) fn copy_fault(
     now: Timestamp,
 ) -> Option<UnitFault> {
     let failed_run = || {
-        let timer = view.timers_by_service.get(unit)?;
-        let record = view.units.get(timer)?;
+        let timer = view.timers_by_service.get(unit).or((unit.suffix() == "timer").then_some(unit))?;
+        let record = view.units.get(timer).filter(|record| record.desired == DesiredUnitState::Launched)?;
         let only_on = if record.options.global { Some(machine?) } else { None };
-        timer_run_fault(view, timer, record.generation, only_on)
+        // The timer has the problem only if its service is no cluster unit.
+        let has_own_record = |service: &UnitName| view.units.contains_key(service);
+        let is_judged = timer != unit || !record.options.job.service.as_ref().is_some_and(has_own_record);
+        timer_run_fault(view, timer, only_on).filter(|_| is_judged)
     };
     present_fault(view, unit, machine, now)
         .or_else(|| address_fault(view.states.get(unit)?.get(machine?)?))
         .or_else(failed_run)
 }
 
-/// Judges the latest run that `timer` has started on any machine, or `only_on` one. Runs before the user's request
-/// `unit_generation` do not count.
-fn timer_run_fault(
-    view: &ClusterView,
-    timer: &UnitName,
-    unit_generation: u64,
-    only_on: Option<&MachineId>,
-) -> Option<UnitFault> {
+/// Judges the latest run that `timer` has started on any machine, or `only_on` one.
+fn timer_run_fault(view: &ClusterView, timer: &UnitName, only_on: Option<&MachineId>) -> Option<UnitFault> {
     let runs = &view.snapshot.timer_runs;
     let (id, run) = match only_on {
         Some(id) => (id, runs.valid(&(timer.clone(), id.clone()))?),
@@ -72,7 +72,7 @@ fn timer_run_fault(
             .filter_map(|(id, row)| Some((id, row.valid()?)))
             .max_by_key(|(_, run)| run.ended)?,
     };
-    let reason = run.failure.as_ref().filter(|_| run.unit_generation >= unit_generation)?;
+    let reason = run.failure.as_ref()?;
     let detail = format!("the last run of {} on {} failed: {reason}", run.service, host_name(view, id));
     fault(ProblemKind::JobFailed, detail, Some(RecordTime::new(run.ended)))
 }
@@ -127,6 +127,7 @@ fn present_fault(
     let failed = |detail: String| fault(ProblemKind::UnitFailed, detail, parse_time(&state.since));
     if state.active.is_failed() {
         return match &state.crash_loop {
+            None if !should_run && state.exit_status == Some(SIGTERM_EXIT_STATUS) => None,
             Some(crashes) => failed(crashes.to_string()),
             None => error().or_else(|| failed(last_exit(state))),
         };
@@ -152,8 +153,7 @@ pub(crate) fn adopted_fault(view: &ClusterView, adopted: &AdoptedUnit) -> Option
         return fault(ProblemKind::UnitRestarting, crashes.to_string(), Some(crashes.since));
     }
     let Some(reason) = adopted.unhealthy_reason() else {
-        let failed_run =
-            || timer_run_fault(view, &adopted.unit, state?.unit_generation, Some(&adopted.machine));
+        let failed_run = || timer_run_fault(view, &adopted.unit, Some(&adopted.machine));
         return address_fault(state?).or_else(failed_run);
     };
     match state {

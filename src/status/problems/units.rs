@@ -105,6 +105,9 @@ fn describe_fault(
             String::new(),
         ),
         ProblemKind::JobFailed => {
+            // The service of this timer belongs to the host.
+            let run = view.snapshot.timer_runs.of_unit(unit).find_map(|(_, row)| row.valid());
+            let logs = run.map_or(logs, |run| format!("journalctl -u {}", shell_word(run.service.as_str())));
             (format!("{unit}: {detail}"), if job_state(view, unit).is_some() { runs } else { logs })
         }
         _ if is_running => {

@@ -8,6 +8,9 @@ use super::{DbusServiceManager, unit_names};
 use crate::bus::{BusObject, SYSTEMD_BUS_NAME, SystemdUnitRow, UNIT_INTERFACE};
 use crate::{BusError, Invocation, UnitStatus};
 
+/// The `ExecMainCode` of a process that a signal has ended; see waitid(2).
+const CLD_KILLED: i32 = 2;
+
 impl DbusServiceManager {
     /// Queries systemd for `units`. Returns placeholder statuses for templates, which have no state in systemd, and
     /// `ListUnitsByNames` rows for all other units.
@@ -108,50 +111,64 @@ impl DbusServiceManager {
             self.last_exits.forget(&status.name);
             return Ok(Some(status));
         }
-        let has_ended = status.active.is_inactive();
         if status.name.suffix() == "service" {
-            let service = object("org.freedesktop.systemd1.Service");
-            let (result, pid, restarts): (String, u32, u32) = tokio::try_join!(
-                self.bus.property(service, "Result"),
-                self.bus.property(service, "MainPID"),
-                self.bus.property(service, "NRestarts")
-            )?;
-            status.main_pid = (pid != 0).then_some(pid);
-            if has_ended && result == "success" {
-                let kind: String = self.bus.property(service, "Type").await?;
-                if kind == "oneshot" {
-                    let (ended, remains): (u64, bool) = tokio::try_join!(
-                        self.bus.property(service, "ExecMainExitTimestampMonotonic"),
-                        self.bus.property(service, "RemainAfterExit"),
-                    )?;
-                    status.finished = ended != 0;
-                    status.is_unloaded_oneshot = !remains && since_us == 0;
-                }
-            }
-            let is_restarting = status.sub.starts_with("auto-restart");
-            if status.active.is_failed() || is_restarting {
-                status.exit_status = Some(self.bus.property(service, "ExecMainStatus").await?);
-            }
-            if is_restarting || restarts > 0 {
-                let queried = status.exit_status.and_then(|exit| describe_exit(&result, exit.into()));
-                status.last_exit = queried.or(self.last_exits.follow(&status.name));
-            } else if status.is_alive() {
-                // The first restart can also be faster than a query.
-                self.last_exits.follow(&status.name);
-                status.previous_run = self.last_exits.previous_run(&status.name);
-            } else {
-                status.was_stopped = self.last_exits.was_stopped_or_forget(&status.name);
-            }
-            (status.result, status.restarts) = (result, restarts);
+            self.read_service(object("org.freedesktop.systemd1.Service"), &mut status).await?;
         }
         if status.name.suffix() == "timer" {
-            let target: String = self.bus.property(object("org.freedesktop.systemd1.Timer"), "Unit").await?;
+            let timer = object("org.freedesktop.systemd1.Timer");
+            let (target, elapsed_us, since_boot_us): (String, u64, u64) = tokio::try_join!(
+                self.bus.property(timer, "Unit"),
+                self.bus.property(timer, "LastTriggerUSec"),
+                self.bus.property(timer, "LastTriggerUSecMonotonic"),
+            )?;
+            // A time that `Persistent=` has read from disk has no monotonic counterpart.
+            status.elapsed_us = if since_boot_us > 0 { elapsed_us } else { 0 };
             status.triggered_unit = target.parse().ok();
         }
-        if has_ended {
+        if status.active.is_inactive() {
             status.failed_condition = self.failed_condition(unit, &status.result).await?;
         }
         Ok(Some(status))
+    }
+
+    async fn read_service(&self, service: BusObject<'_>, status: &mut UnitStatus) -> Result<(), BusError> {
+        let (result, pid, restarts): (String, u32, u32) = tokio::try_join!(
+            self.bus.property(service, "Result"),
+            self.bus.property(service, "MainPID"),
+            self.bus.property(service, "NRestarts")
+        )?;
+        status.main_pid = (pid != 0).then_some(pid);
+        if status.active.is_inactive() && result == "success" {
+            let (kind, code): (String, i32) = tokio::try_join!(
+                self.bus.property(service, "Type"),
+                self.bus.property(service, "ExecMainCode")
+            )?;
+            status.was_killed = code == CLD_KILLED;
+            if kind == "oneshot" {
+                let (ended, remains): (u64, bool) = tokio::try_join!(
+                    self.bus.property(service, "ExecMainExitTimestampMonotonic"),
+                    self.bus.property(service, "RemainAfterExit"),
+                )?;
+                status.finished = ended != 0;
+                status.is_unloaded_oneshot = !remains && status.since_us == 0;
+            }
+        }
+        let is_restarting = status.sub.starts_with("auto-restart");
+        if status.active.is_failed() || is_restarting {
+            status.exit_status = Some(self.bus.property(service, "ExecMainStatus").await?);
+        }
+        if is_restarting || restarts > 0 {
+            let queried = status.exit_status.and_then(|exit| describe_exit(&result, exit.into()));
+            status.last_exit = queried.or(self.last_exits.follow(&status.name));
+        } else if status.is_alive() {
+            // The first restart can also be faster than a query.
+            self.last_exits.follow(&status.name);
+            status.previous_run = self.last_exits.previous_run(&status.name);
+        } else {
+            status.was_stopped = self.last_exits.was_stopped_or_forget(&status.name);
+        }
+        (status.result, status.restarts) = (result, restarts);
+        Ok(())
     }
 
     /// Returns the condition that prevented the last start, or an empty string.

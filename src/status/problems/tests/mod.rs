@@ -210,11 +210,11 @@ fn a_run_that_holds_up_the_next_for_long_is_a_problem() {
 
 #[test]
 fn a_timers_failed_run_is_a_problem_until_a_later_one_succeeds_on_any_machine() {
-    let run = |seconds, request: u64, failure: Option<&str>| json!({"service": "a.service", "request": request, "ended": after(seconds).to_string(), "failure": failure});
-    let texts = |on_first: Value, on_second: Value| {
+    let run = |seconds, failure: Option<&str>| json!({"service": "a.service", "ended": after(seconds).to_string(), "failure": failure});
+    let texts = |service: &str, on_first: Value, on_second: Value| {
         let state = json!({"load": "loaded", "active": "active", "sub": "waiting", "hash": "h", "generation": 1, "request": 2});
         texts(&view(json!({
-            "units/a.timer": {"hash": "h", "options": {"job": {"service": "a.service"}}, "desired": "launched", "generation": 2},
+            "units/a.timer": {"hash": "h", "options": {"job": {"service": service}}, "desired": "launched", "generation": 2},
             "units/a.service": {"desired": "inactive"},
             "schedule/a.timer": {"machine": "m1", "generation": 1, "reason": "", "since": TIME},
             "machines/m1/units/a.timer": state,
@@ -223,13 +223,17 @@ fn a_timers_failed_run_is_a_problem_until_a_later_one_succeeds_on_any_machine() 
             "balance/reports/m2/runs/a.timer": on_second,
         })))
     };
-    let failed = |request| run(2, request, Some("exit status 3"));
+    let failed = || run(2, Some("exit status 3"));
     assert_eq!(
-        texts(run(1, 2, None), failed(2)),
+        texts("a.service", run(1, None), failed()),
         ["a.service: the last run of a.service on m2 failed: exit status 3"]
     );
-    assert!(texts(run(3, 2, None), failed(2)).is_empty());
-    assert!(texts(Value::Null, failed(1)).is_empty(), "the user has restarted the timer");
+    assert!(texts("a.service", run(3, None), failed()).is_empty());
+    let of_local_service = texts("local.service", Value::Null, failed());
+    assert!(
+        of_local_service.iter().any(|text| text.starts_with("a.timer: the last run")),
+        "{of_local_service:?}"
+    );
 }
 
 #[test]
