@@ -11,6 +11,7 @@ use clap::Subcommand;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use serde_json::json;
 
+use muster_base::ids::UnitName;
 use muster_client::Client;
 use muster_cluster::{ClusterView, MachineLookup};
 use muster_model::records::heartbeat::HeartbeatName;
@@ -263,6 +264,14 @@ async fn warn_of_unmatched(client: &Client, patterns: &[String]) {
     for pattern in patterns {
         if !subjects.iter().any(|subject| matches_units(subject, std::slice::from_ref(pattern))) {
             errln!("muster: warning: no unit or expected heartbeat matches {pattern}");
+        }
+    }
+    let is_selected = |unit: &UnitName| matches_units(&ProblemSubject::Unit(unit.clone()), patterns);
+    for (service, timer) in &view.timers_by_service {
+        if is_selected(timer) && !is_selected(service) {
+            errln!(
+                "muster: warning: the failed runs of {timer} are problems of {service}, which --units does not select"
+            );
         }
     }
 }
