@@ -13,29 +13,35 @@ use tokio::time::timeout;
 const REFUSAL_TIMEOUT: Duration = Duration::from_millis(200);
 /// Number of refusals in a row that are reported. A service may open its main port after that of its check.
 const MIN_REFUSALS: u32 = 3;
+/// Number of checks without a probe after the address has listened, so that a working service gets few more connections.
+const SKIPPED_CHECKS: u32 = 20;
 
 /// Returns the announced address, or `None` while it is not known.
 pub type AddressSource = Arc<dyn Fn() -> Option<SocketAddr> + Send + Sync>;
 
 pub(crate) struct AddressProbe {
-    /// `None` once the address has been seen to listen, so that a working service gets only one more connection.
     source: Option<AddressSource>,
     refusals: u32,
+    skips_left: u32,
 }
 
 impl AddressProbe {
     pub(crate) fn new(source: Option<AddressSource>) -> Self {
-        Self { source, refusals: 0 }
+        Self { source, refusals: 0, skips_left: 0 }
     }
 
     /// Probes once more. Returns the address if it keeps refusing both TCP and UDP.
     pub(crate) async fn refusing_address(&mut self) -> Option<SocketAddr> {
+        if self.skips_left > 0 {
+            self.skips_left -= 1;
+            return None;
+        }
         let address = self.source.as_ref()?()?;
         let is_closed =
             is_refused(TcpStream::connect(address)).await && is_refused(send_empty_datagram(address)).await;
-        self.source.take_if(|_| !is_closed);
-        self.refusals = self.refusals.saturating_add(1);
-        (is_closed && self.refusals >= MIN_REFUSALS).then_some(address)
+        (self.refusals, self.skips_left) =
+            if is_closed { (self.refusals.saturating_add(1), 0) } else { (0, SKIPPED_CHECKS) };
+        (self.refusals >= MIN_REFUSALS).then_some(address)
     }
 }
 
@@ -72,5 +78,18 @@ mod tests {
         assert_eq!(reports(udp.local_addr().unwrap()).await, [false; 3]);
         let other_address = SocketAddr::from(([127, 0, 0, 2], tcp.local_addr().unwrap().port()));
         assert_eq!(reports(other_address).await, [false, false, true]);
+    }
+
+    #[tokio::test]
+    async fn an_address_that_has_listened_is_probed_again() {
+        let tcp = std::net::TcpListener::bind("127.0.0.3:0").unwrap();
+        let address = tcp.local_addr().unwrap();
+        let mut probe = AddressProbe::new(Some(Arc::new(move || Some(address))));
+        assert_eq!(probe.refusing_address().await, None);
+        drop(tcp);
+        for _ in 1..SKIPPED_CHECKS + MIN_REFUSALS {
+            assert_eq!(probe.refusing_address().await, None);
+        }
+        assert_eq!(probe.refusing_address().await, Some(address));
     }
 }

@@ -1,5 +1,6 @@
 //! The state of each replica during an update, and for how long it has been in that state.
 
+use core::net::SocketAddr;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -137,6 +138,14 @@ impl ReplicaTimers {
         let mut conditions = BTreeSet::new();
         for (copy, state) in reports {
             let mut replica = Replica::new(cluster, policy, copy, *state);
+            if replica.health == ReplicaHealth::Healthy
+                && let Some(state) =
+                    state.filter(|state| state.hash == cluster.units[&copy.id.unit].latest().hash)
+                && let Some(address) =
+                    newly_refusing_address(state, reports.iter().filter_map(|(_, other)| *other))
+            {
+                replica.health = ReplicaHealth::Unhealthy(format!("refuses clients at {address}"));
+            }
             if let Some(state) = state.filter(|state| replica.is_confirmed && state.hash == replica.hash) {
                 let key = (copy.id.clone(), state.generation);
                 let first = self.first_restart_counts.entry(key).or_insert(state.restarts);
@@ -283,6 +292,17 @@ impl Replica {
     }
 }
 
+/// Returns the address at which a copy refuses clients, if a copy with another file does not. Otherwise the file is not to blame.
+fn newly_refusing_address<'a>(
+    state: &UnitState,
+    mut copies: impl Iterator<Item = &'a UnitState>,
+) -> Option<SocketAddr> {
+    let accepts = |other: &UnitState| {
+        other.hash != state.hash && other.active.is_running() && other.refusing_address.is_none()
+    };
+    state.refusing_address.filter(|_| copies.any(accepts))
+}
+
 fn health_of_placed_replica(status: CopyStatus, state: Option<&UnitState>) -> ReplicaHealth {
     let Some(state) = state.filter(|_| status.health != Health::Unknown) else {
         return ReplicaHealth::Pending(Health::Unknown.description().into());
@@ -310,5 +330,26 @@ fn health_of_placed_replica(status: CopyStatus, state: Option<&UnitState>) -> Re
             ReplicaHealth::Unhealthy("has exited".into())
         }
         _ => ReplicaHealth::Pending("is starting".into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refused_address_counts_only_while_another_file_works() {
+        let state = |hash: &str, refuses: bool| {
+            let state = serde_json::json!({"load": "loaded", "active": "active", "sub": "", "hash": hash, "generation": 1, "request": 1});
+            UnitState {
+                refusing_address: refuses.then(|| ([127, 0, 0, 1], 80).into()),
+                ..serde_json::from_value(state).unwrap()
+            }
+        };
+        let others = [state("old", false), state("old", true), state("new", false)];
+        let counts = others
+            .each_ref()
+            .map(|other| newly_refusing_address(&state("new", true), [other].into_iter()).is_some());
+        assert_eq!(counts, [true, false, false]);
     }
 }
