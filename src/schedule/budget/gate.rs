@@ -7,6 +7,7 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_model::groups::group_members;
 use muster_model::records::budget::MaxUnavailable;
 use muster_model::withdrawal::{LastCopyWait, PlannedStepKind};
 
@@ -24,13 +25,25 @@ pub struct PlannedStep {
 }
 
 impl PlannedStep {
-    /// Returns a step, timed by Muster, that stops all copies of `units`.
+    /// Returns a step, timed by Muster, that stops all copies of `units`. systemd stops the units that require them too.
     pub fn of_units<'a>(
         cluster: &ClusterState,
         kind: PlannedStepKind,
         units: impl IntoIterator<Item = &'a UnitName>,
     ) -> Self {
-        let copies = units.into_iter().flat_map(|unit| {
+        let mut stopped = Vec::from_iter(units.into_iter().cloned());
+        let mut next = 0;
+        while let Some(unit) = stopped.get(next) {
+            let is_dependent = |member: &&UnitName| {
+                cluster.units.get(*member).is_some_and(|record| record.options.ties.requires.contains(unit))
+                    && !stopped.contains(member)
+            };
+            let dependents =
+                Vec::from_iter(group_members(&cluster.units, unit).into_iter().filter(is_dependent).cloned());
+            stopped.extend(dependents);
+            next += 1;
+        }
+        let copies = stopped.iter().flat_map(|unit| {
             cluster.copies.get(unit).into_iter().flatten().map(move |(id, _)| (unit.clone(), id.clone()))
         });
         Self { kind, copies: copies.collect(), is_ordered: false }
@@ -353,5 +366,21 @@ mod tests {
             reason,
             "web@1.service on m1, which is in a planned step, because web@2.service is the last serving copy of web"
         );
+    }
+
+    #[test]
+    fn a_step_of_a_required_unit_waits_for_the_service_that_stops_with_it() {
+        let mut cluster = cluster(&vec![
+            ("units/proxy.service", record(json!({}))),
+            (
+                "units/web@1.service",
+                record(json!({"heartbeat": true, "ties": {"requires": ["proxy.service"]}})),
+            ),
+            (OTHER_STATE, state("failed")),
+            (OTHER_HEARTBEAT, Value::Null),
+        ]);
+        muster_model::groups::link_units(&mut cluster.units);
+        let wait = ServiceGate::default().check(&cluster, &step_of(&cluster, "proxy.service"));
+        assert_eq!(wait.unwrap().unit.as_str(), "web@1.service");
     }
 }
