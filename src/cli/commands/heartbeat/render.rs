@@ -23,8 +23,9 @@ use crate::{Context, Failure, block_on};
 /// How long `--once` waits for the store.
 const STORE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Limits debouncing. The output file is normally updated once no heartbeat has changed for the `--quiet` duration. If
-/// changes keep arriving, the file is updated anyway after this many such durations.
-const MAX_DEBOUNCE_PERIODS: u32 = 10;
+/// changes keep arriving, the file is updated anyway after this many such durations. With the default, that is well
+/// within `UpdateDrain=`.
+const MAX_DEBOUNCE_PERIODS: u32 = 2;
 /// Delay before retrying a failed update of the output file.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 /// Suffixes stripped from the template's name to get the default output file.
