@@ -18,6 +18,7 @@ use muster_loader::{read_folder, verify_unit_texts};
 use muster_ops::folder::{ApplyAction, ApplyPlan, UnitFolder, check_folder_plan, plan_folder};
 
 use super::preview::CHANGES_FOUND_EXIT_STATUS;
+use super::update_watch::watch_update;
 use super::{DryRunArgs, WaitArgs, change};
 use crate::terminal::password::confirm_on_terminal;
 use crate::terminal::say::print_warning;
@@ -96,6 +97,7 @@ pub(crate) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         let (checked, unchecked) = health::changed_units(&plan, &folder);
         health::wait_for_first_checks(&client, &settings, checked, &view, args.how).await?;
         health::require_no_early_exit(&client, &settings, &unchecked, &view, args.how).await?;
+        wait_for_earlier_updates(&client, &plan, &view, args.how).await?;
         require_no_failed_update(&plan, &view)
     })
 }
@@ -109,12 +111,30 @@ fn confirm_empty_starts(plan: &ApplyPlan) -> Result<(), Failure> {
     confirm_on_terminal(&format!("Start {} without that data?", names.join(", ")))
 }
 
-/// Fails if the plan leaves a unit's file unchanged and the unit's last rolling update has failed.
-fn require_no_failed_update(plan: &ApplyPlan, view: &ClusterView) -> Result<(), Failure> {
+/// Returns the latest rolling updates of the units whose files the plan leaves unchanged.
+fn earlier_updates(plan: &ApplyPlan, view: &ClusterView) -> impl Iterator<Item = UpdateStatus> {
     let kept =
         plan.steps.iter().filter(|step| !matches!(step.action, ApplyAction::Update | ApplyAction::Prune));
-    let failed =
-        kept.filter_map(|step| UpdateStatus::latest(view, &step.unit)).filter(|it| !it.failure.is_empty());
+    kept.filter_map(|step| UpdateStatus::latest(view, &step.unit))
+}
+
+/// Follows the updates that an earlier command has begun, because the cluster runs the folder only if they succeed.
+async fn wait_for_earlier_updates(
+    client: &Client,
+    plan: &ApplyPlan,
+    view: &ClusterView,
+    how: WaitArgs,
+) -> Result<(), Failure> {
+    for update in
+        earlier_updates(plan, view).filter(|update| !how.no_block && !update.is_finished_or_awaits_user())
+    {
+        watch_update(client, &update.unit, update.id, how.wait, Format::Simple).await?;
+    }
+    Ok(())
+}
+
+fn require_no_failed_update(plan: &ApplyPlan, view: &ClusterView) -> Result<(), Failure> {
+    let failed = earlier_updates(plan, view).filter(|update| !update.failure.is_empty());
     super::combine_failures(failed.map(|it| Failure::new(format!("{}: {}", it.unit, it.summary()))).collect())
 }
 
