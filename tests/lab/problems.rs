@@ -157,8 +157,10 @@ fn failed_runs_of_timers(one: Machine<'_>) {
 
 fn data_that_has_vanished(one: Machine<'_>) {
     start(one, "db", &format!("{SLEEP}\nStateDirectory=db\nDynamicUser=yes"), "Sticky=yes");
-    start(one, "app", &format!("{SLEEP}\n[Unit]\nRequires=db.service"), "");
-    wait_until_prints(one, "cat /var/lib/muster-agent/known-data.json", "db.service");
+    start(one, "app", &format!("{SLEEP}\nStateDirectory=app\n[Unit]\nRequires=db.service"), "");
+    for unit in ["db.service", "app.service"] {
+        wait_until_prints(one, "cat /var/lib/muster-agent/known-data.json", unit);
+    }
     one.ok(&[
         "muster unit stop app db && mv /var/lib/private/db /root/db && muster unit start --no-block app db",
     ]);

@@ -10,6 +10,7 @@ use super::dependencies::with_pulling_units;
 use super::unit_table::UnitTable;
 use crate::assignments::valid_records;
 use crate::steps::UnitStep;
+use crate::units::known_data::would_create;
 
 /// Notes the data that the installed sticky units have now.
 pub(super) fn observe_data(context: &mut DriverContext, units: &UnitTable) {
@@ -26,7 +27,8 @@ pub(super) fn observe_data(context: &mut DriverContext, units: &UnitTable) {
     }
 }
 
-/// Postpones the starts among `steps` that would run a unit without its data, also through a dependency.
+/// Postpones the starts among `steps` that would run a unit without its data, also through a dependency, or that would
+/// create its location empty.
 pub(super) fn postpone_starts_without_data(
     context: &DriverContext,
     units: &mut UnitTable,
@@ -44,7 +46,16 @@ pub(super) fn postpone_starts_without_data(
         let problem = format!(
             "{location} has vanished with the data of {unit}; stop the unit and restore it, or create it empty to do without"
         );
-        for blocked in with_pulling_units(context, units, [unit.clone()].into()).intersection(&starting) {
+        let is_started = context.assignments.read(|tree| {
+            valid_records(tree)
+                .any(|(name, record)| name == *unit && record.desired == DesiredUnitState::Launched)
+        });
+        let creates_it = |other: &&UnitName| {
+            let text = context.files.read_unit_source(other);
+            text.is_ok_and(|text| would_create(other, &text, &location, is_started != Some(false)))
+        };
+        let users = units.managed_names().filter(creates_it).chain([unit]).cloned().collect();
+        for blocked in with_pulling_units(context, units, users).intersection(&starting) {
             units.retry_after_transient_error(blocked.clone(), problem.clone());
         }
     }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use muster_base::ids::UnitName;
 use muster_model::options::expand_specifiers;
-use muster_model::options::local_data::{DataLocation, data_locations};
+use muster_model::options::local_data::{DataLocation, data_locations, read_only_locations};
 use muster_model::records::unit::AssignmentRecord;
 use muster_model::unitfile;
 
@@ -86,6 +86,14 @@ fn locations(unit: &UnitName, text: &str) -> impl Iterator<Item = DataLocation> 
         .filter(DataLocation::is_portable)
 }
 
+/// Returns whether a start of this unit would create `location` empty. One that may write to it counts only
+/// `with_writers`, because it may be the restore.
+pub(crate) fn would_create(unit: &UnitName, text: &str, location: &DataLocation, with_writers: bool) -> bool {
+    let read = read_only_locations(unit, &unitfile::parse(text).unwrap_or_default()).into_iter();
+    let read = read.map(|read| read.map_name(|name| expand_specifiers(unit, name)));
+    read.chain(locations(unit, text).filter(|_| with_writers)).any(|used| location.contains(&used))
+}
+
 /// Returns `None` if the agent may not look.
 fn exists(location: &DataLocation) -> Option<bool> {
     let path = match location {
@@ -123,6 +131,21 @@ mod tests {
                 expected
             );
             assert_eq!(known.seen_locations(&unit, "[Service]\nStateDirectory=other").count(), 0);
+        }
+    }
+
+    #[test]
+    fn a_backup_would_create_a_vanished_volume_but_a_restore_may() {
+        let (unit, volume) = ("job@db.service".parse().unwrap(), DataLocation::Volume("db".into()));
+        for (mount, expected) in
+            [("%i:/data:ro", [true, true]), ("db:/data", [false, true]), ("db2:/data:ro", [false, false])]
+        {
+            let text = format!("[Container]\nVolume={mount}");
+            assert_eq!(
+                [false, true].map(|with_writers| would_create(&unit, &text, &volume, with_writers)),
+                expected,
+                "{mount}"
+            );
         }
     }
 }

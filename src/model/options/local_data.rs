@@ -82,6 +82,22 @@ pub fn local_data_setting(text: &str) -> Option<String> {
 
 /// Returns the unit's writable volumes and directories. They may have specifiers.
 pub fn data_locations(unit: &UnitName, entries: &[UnitFileEntry]) -> BTreeSet<DataLocation> {
+    locations_where(unit, entries, keeps_data)
+}
+
+/// Returns the volumes and directories that the unit mounts only for reading. They may have specifiers.
+pub fn read_only_locations(unit: &UnitName, entries: &[UnitFileEntry]) -> BTreeSet<DataLocation> {
+    let is_mount = |entry: &UnitFileEntry| {
+        matches!((&*entry.section, entry.key.as_str()), ("Container" | "Pod", "Volume" | "Mount"))
+    };
+    locations_where(unit, entries, |entry| is_mount(entry) && !keeps_data(entry))
+}
+
+fn locations_where(
+    unit: &UnitName,
+    entries: &[UnitFileEntry],
+    is_wanted: impl Fn(&UnitFileEntry) -> bool,
+) -> BTreeSet<DataLocation> {
     let location = |source: &str| match source.strip_suffix(".volume") {
         _ if is_relative_volume_source(source) => {
             DataLocation::Volume(data_volume_name(unit, source, entries))
@@ -95,7 +111,7 @@ pub fn data_locations(unit: &UnitName, entries: &[UnitFileEntry]) -> BTreeSet<Da
         None => DataLocation::Volume(source.into()),
     };
     let mut locations = BTreeSet::new();
-    for entry in effective_entries(entries, keeps_data) {
+    for entry in effective_entries(entries, is_wanted) {
         let before_colon = |text| str::split(text, ':').next().unwrap_or_default().trim_matches('"');
         match entry.key.as_str() {
             "StateDirectory" => {

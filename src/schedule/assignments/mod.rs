@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_model::groups::group_members;
 use muster_model::options::UnitPatterns;
 use muster_model::records::conditions::ConditionState;
 use muster_model::records::unit::{
@@ -265,8 +266,15 @@ fn assignment_for_placement(
         .as_ref()
         .filter(|_| record.options.is_sticky())
         .map(|id| moves_at(cluster, unit, id));
-    let home = cluster.homes.get(unit).map(|home| &home.machine);
-    let is_home = moves.is_some() && home == placement.machine.as_ref();
+    let is_at_home = |sticky: &UnitName| {
+        cluster.homes.get(sticky).is_some_and(|home| Some(&home.machine) == placement.machine.as_ref())
+    };
+    let is_home = match record.options.sticky {
+        None if record.options.stays_with_data() => {
+            group_members(&cluster.units, unit).into_iter().any(is_at_home)
+        }
+        _ => moves.is_some() && is_at_home(unit),
+    };
     let assigned = AssignmentRecord { moves, is_home, ..new_assignment(record, placement.generation) };
     if record.options.job.is_scheduled() {
         return Some(assignment_for_scheduled_job(placement, assigned));
