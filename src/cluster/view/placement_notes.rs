@@ -55,7 +55,7 @@ fn describe_split_group(units: &Units, homes: &Homes, unit: &UnitName) -> Option
     let (one, home) = at_home.next()?;
     let (other, away) = at_home.find(|(_, it)| it.machine != home.machine)?;
     Some(format!(
-        "{one} has its data on {} and {other} on {}, so the group cannot run; first run `muster unit move`",
+        "{one} has its data on {} and {other} on {}, so the group cannot run; unload the unit that ties them, and run `muster unit move --with-data`",
         home.hostname, away.hostname
     ))
 }

@@ -159,7 +159,9 @@ impl GroupTransfer {
                 && home_of(cluster, member).is_some_and(|it| it != source)
         };
         if let Some(other) = members.iter().find(is_apart) {
-            return Err(refuse(&format!("{first} and {other} have different homes")));
+            return Err(refuse(&format!(
+                "{first} and {other} have different homes; first unload the unit that ties them"
+            )));
         } else if source == target {
             return Err(refuse(&format!("{to} already has it")));
         } else if !cluster.machines.contains_key(source) {

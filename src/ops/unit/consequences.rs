@@ -90,6 +90,7 @@ impl Consequences {
             }
         }
         found.add_broken_dependents(cluster, effects);
+        found.add_released_units(cluster, effects);
         found.add_outages(cluster, effects);
         found.add_abandoned_services(cluster, effects);
         found.add_inherited_data(cluster, effects);
@@ -269,6 +270,34 @@ impl Consequences {
         self.empty_starts.extend(is_leaving(old).then(|| owner.clone()));
     }
 
+    /// Notes the units that may move once the plan has removed the sticky unit that requires them.
+    fn add_released_units(&mut self, cluster: &ClusterState, effects: &[UnitEffect]) {
+        let removed = BTreeSet::from_iter(
+            effects.iter().filter(|effect| is_removal(effect)).flat_map(|effect| &effect.copies),
+        );
+        for (sticky, home) in removed.iter().filter_map(|unit| cluster.homes.get_key_value(*unit)) {
+            let Some(record) = cluster.units.get(sticky) else { continue };
+            let is_released = |unit: &&UnitName| {
+                let relies_on_group =
+                    |other: &UnitRecord| other.options.sticky.is_none() && other.options.stays_with_data();
+                !removed.contains(*unit) && cluster.units.get(*unit).is_some_and(relies_on_group)
+            };
+            let text = format!(
+                "is no longer kept on {} by {sticky}; if it has data there, give it Sticky=yes",
+                home.hostname
+            );
+            self.notes.extend(
+                record
+                    .options
+                    .ties
+                    .requires
+                    .iter()
+                    .filter(is_released)
+                    .map(|unit| (unit.clone(), text.clone())),
+            );
+        }
+    }
+
     /// Notes the started units that require one which the plan takes off its machine, directly or through others.
     fn add_broken_dependents(&mut self, cluster: &ClusterState, effects: &[UnitEffect]) {
         let removals = effects.iter().filter(|effect| is_removal(effect));
@@ -442,5 +471,16 @@ mod tests {
         assert_eq!(["ture", "no", "web"].map(|heartbeat| is_noted(&cluster, heartbeat)), [true, true, false]);
         cluster.services.insert((name("other"), "m2".parse().unwrap()), "web".into());
         assert!(!is_noted(&cluster, "ture"));
+    }
+
+    #[test]
+    fn the_removal_of_a_sticky_unit_names_the_units_that_it_has_kept_in_place() {
+        let db = format!("{DB}[Unit]\nRequires=files.service");
+        let mut cluster = cluster(&[("db", &db), ("files", "[Service]\nExecStart=/a")]);
+        muster_model::groups::link_units(&mut cluster.units);
+        assert_eq!(
+            notes(&cluster, &[effect("db", Some(&db), None)])[1],
+            "files is no longer kept on m2 by db.service"
+        );
     }
 }
