@@ -36,6 +36,7 @@ pub struct MergedBackup<'a> {
     summary: &'a BackupSummary,
     merge: RestoreMerge,
     revision_bump: u64,
+    has_same_id: bool,
 }
 
 impl<'a> MergedBackup<'a> {
@@ -43,7 +44,7 @@ impl<'a> MergedBackup<'a> {
         let backup = read_nodes(open_backup(path).map_err(failed)?, summary, &MERGED_DIRS)
             .map_err(|error| read_error(path, &error))?;
         let merge = RestoreMerge { backup, ..RestoreMerge::default() };
-        Ok(Self { path, summary, merge, revision_bump: 0 })
+        Ok(Self { path, summary, merge, revision_bump: 0, has_same_id: false })
     }
 
     /// See [`EditedBackup::with_bumped_revision`].
@@ -53,15 +54,15 @@ impl<'a> MergedBackup<'a> {
 
     /// Returns whether the backup is of the cluster that [`Self::read_cluster`] has read, as far as its v2 keys tell.
     pub fn is_same_cluster(&self) -> bool {
-        self.merge.is_same_cluster
+        // A store without any of Muster's own keys has given no index.
+        self.merge.is_same_cluster || self.has_same_id && self.merge.live_index == 0
     }
 
     pub async fn read_cluster(&mut self, client: &Client) -> Result<(), SetupError> {
-        let id = client.cluster_id().await;
+        self.has_same_id = client.cluster_id().await == Some(self.summary.info.cluster_id);
         (self.merge.live, self.merge.live_index) = read_with_retries(client).await?;
         // A new cluster with the same URLs has the same id, but fewer writes.
-        self.merge.is_same_cluster =
-            id == Some(self.summary.info.cluster_id) && self.merge.live_index >= self.summary.index;
+        self.merge.is_same_cluster = self.has_same_id && self.merge.live_index >= self.summary.index;
         Ok(())
     }
 

@@ -5,7 +5,7 @@ mod merge;
 
 use futures_util::future::try_join_all;
 
-use muster_client::{Client, ClientError, GetOptions};
+use muster_client::{Client, ClientError, FailureKind, GetOptions};
 use muster_model::tree::{StoredNode, StoredNodes};
 
 pub use classes::MERGED_DIRS;
@@ -15,8 +15,11 @@ pub use merge::{RestoreEffects, RestoreMerge};
 pub async fn read_live_nodes(client: &Client) -> Result<(StoredNodes, u64), ClientError> {
     let options = GetOptions { recursive: true, ..GetOptions::linearizable() };
     let read = async |directory: &str| match client.get(directory, &options).await {
-        // A store without the v2 API answers with a plain 404.
         Err(error) if error.is_not_found() || matches!(error, ClientError::Http { status: 404, .. }) => {
+            Ok(None)
+        }
+        // The store runs without the v2 API.
+        Err(ClientError::Malformed { attempt }) if matches!(attempt.kind, FailureKind::NoRoute { .. }) => {
             Ok(None)
         }
         response => response.map(Some),

@@ -64,7 +64,8 @@ fn a_bumped_revision_cancels_the_watches_of_the_old_cluster() {
 fn a_restore_into_another_running_cluster_repeats_no_revision_unnoticed() {
     let (_old, old_url, file) = start_and_save();
     let restore = |url: &str, flags: &str| {
-        let output = link(url, &format!("muster restore {file} --yes --endpoints {url} {flags}")).output();
+        let output =
+            link(url, format!("muster restore {file} --yes --endpoints {url} {flags}").trim_end()).output();
         let output = output.expect("muster runs");
         assert!(output.status.success(), "{output:?}");
         String::from_utf8_lossy(&output.stderr).into_owned()
@@ -72,7 +73,7 @@ fn a_restore_into_another_running_cluster_repeats_no_revision_unnoticed() {
     succeed(v3_link(&old_url, "lease grant 600"));
     let warnings = restore(&old_url, "");
     assert!(warnings.contains("can get a second holder") && !warnings.contains("miss writes"), "{warnings}");
-    let plain = Cluster::start(1, &[]);
+    let plain = Cluster::start(1, &["--enable-v2=false"]);
     assert!(restore(&plain.nodes[0].url(), "").contains("will miss writes"));
 
     let mut bumped = Cluster::start(1, &["--snapshot-count", "5"]);
