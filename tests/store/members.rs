@@ -382,6 +382,18 @@ fn force_new_cluster_keeps_the_survivors_data() {
 }
 
 #[test]
+fn a_member_that_serves_another_cluster_is_a_problem() {
+    let mut cluster = Cluster::start(3, &[]);
+    let leader = cluster.leader();
+    let (url, forced) = (cluster.nodes[leader].url(), (leader + 1) % 3);
+    cluster.nodes[forced].kill();
+    cluster.nodes[forced].add_arguments(&["--force-new-cluster"]);
+    cluster.nodes[forced].start();
+    put(&cluster.nodes[forced], "a", "1");
+    wait_for("the problem", TIMEOUT, || muster(&url, &["status"]).status.code() == Some(1));
+}
+
+#[test]
 fn the_raft_index_of_a_lone_member_counts_its_v3_writes() {
     let mut cluster = Cluster::start(3, &[]);
     let leader = cluster.leader();
@@ -395,13 +407,15 @@ fn the_raft_index_of_a_lone_member_counts_its_v3_writes() {
     let [behind, ahead] = [lagging, current].map(|number| {
         let node = &mut cluster.nodes[number];
         node.launch();
-        wait_for("the lone member to answer", TIMEOUT, || node.try_request("GET", "/version", None).is_ok());
-        let status = run_ok(&node.url(), &["kv", "--api", "3", "endpoint", "status", "-w", "json"]);
+        let arguments = ["kv", "--api", "3", "endpoint", "status", "-w", "json"];
+        wait_for("the lone member to answer", TIMEOUT, || muster(&node.url(), &arguments).status.success());
+        let status = run_ok(&node.url(), &arguments);
         node.kill();
         let status: serde_json::Value = serde_json::from_str(&status).expect("JSON");
         status[0]["Status"]["raftIndex"].as_u64().unwrap_or_default()
     });
-    assert!(ahead >= behind + 20, "{behind} and {ahead}");
+    // A follower may not have heard that the last writes are committed.
+    assert!(ahead >= behind + 10, "{behind} and {ahead}");
 }
 
 #[test]

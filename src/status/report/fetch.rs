@@ -1,11 +1,12 @@
 //! Fetches all parts of the status report concurrently.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use url::Url;
 
-use muster_client::{Client, ClientError};
+use muster_client::{Client, ClientError, MemberStatuses};
 use muster_cluster::ClusterView;
 use muster_cluster::patch::child_names;
 use muster_cluster::reboot_groups;
@@ -23,6 +24,9 @@ use muster_reboot::records::{RebootRecords, RebootRecordsSnapshot};
 use super::{MachinesAndUnits, MemberReport, ReportPart, StatusReport};
 use crate::members::member_name;
 use crate::problems::{MemberHealth, StoreHealth};
+
+/// Time for a member to answer a leader that is new to it.
+const FIRST_ANSWER_TIME: Duration = Duration::from_secs(1);
 
 /// Number of reboot groups up to which reading them all is cheaper than finding out who has written them.
 const MAX_UNCHECKED_GROUPS: usize = 8;
@@ -119,10 +123,18 @@ async fn fetch_member_reports(client: &Client) -> Result<(Vec<MemberReport>, Sto
     // A missing leader is not an error: the table just marks no member as leader.
     let (members, leader) = (members?, leader.ok().map(|member| member.id));
     let mut reports = super::member_reports(&members, leader.as_deref(), &probes?);
+    // etcd reports no statuses.
+    let mut statuses = statuses.ok().flatten();
+    if reports.iter().any(|report| is_stranger(report, statuses.as_ref())) {
+        tokio::time::sleep(FIRST_ANSWER_TIME).await;
+        statuses = client.member_statuses().await.ok().flatten();
+    }
+    for report in &mut reports {
+        report.healthy &= !is_stranger(report, statuses.as_ref());
+    }
     let validities: Vec<_> = reports.iter().map(|report| certificate_validity(client, report)).collect();
     let validities = join_all(validities).await;
-    // etcd reports no statuses.
-    let mut store = statuses.ok().flatten().as_ref().map(StoreHealth::from_statuses).unwrap_or_default();
+    let mut store = statuses.as_ref().map(StoreHealth::from_statuses).unwrap_or_default();
     let reported = std::mem::take(&mut store.members);
     let has_quorum = reports.iter().any(|report| report.healthy);
     for (report, certificate_validity) in reports.iter_mut().zip(validities) {
@@ -140,6 +152,12 @@ async fn fetch_member_reports(client: &Client) -> Result<(Vec<MemberReport>, Sto
         });
     }
     Ok((reports, store))
+}
+
+/// Returns whether a member answers clients but not this cluster's leader, as one that is part of another cluster.
+fn is_stranger(report: &MemberReport, statuses: Option<&MemberStatuses>) -> bool {
+    let mut members = statuses.iter().flat_map(|statuses| &statuses.members);
+    report.healthy && members.any(|status| status.member.id == report.id && status.running == Some(false))
 }
 
 async fn certificate_validity(client: &Client, member: &MemberReport) -> Option<(i64, i64)> {
