@@ -398,6 +398,10 @@ fn the_raft_index_of_a_lone_member_counts_its_v3_writes() {
     let mut cluster = Cluster::start(3, &[]);
     let leader = cluster.leader();
     let (lagging, current) = ((leader + 1) % 3, (leader + 2) % 3);
+    // A member serves the v3 API alone only if it has stored the cluster's version.
+    for key in ["a", "b"] {
+        run_ok(&cluster.nodes[lagging].url(), &["kv", "--api", "3", "put", key, "v"]);
+    }
     cluster.nodes[lagging].kill();
     for number in 0..20 {
         run_ok(&cluster.nodes[leader].url(), &["kv", "--api", "3", "put", &format!("k{number}"), "v"]);
