@@ -194,4 +194,14 @@ fn a_reverted_update(one: Machine<'_>) {
     wait_until_prints(one, "muster status", "web@.service: update to revision 2 failed and was reverted");
     one.ok(&["muster", "unit", "rollback", "web@.service"]);
     wait_until_prints(one, "muster status", "Healthy\n");
+
+    // A second apply has nothing to change, and still reports how the update of the first one ends.
+    one.ok(&["mkdir /root/site"]);
+    let options = "[X-Muster]\nHeartbeat=yes\nReplicas=1\nUpdateHealthy=2s\nUpdateDrain=3s";
+    one.write("/root/site/site@.service", &format!("[Service]\nExecStart=/bin/sleep infinity\n{options}"));
+    one.ok(&["muster apply /root/site && sed -i 's,sleep infinity,false,' /root/site/*"]);
+    one.ok(&["muster apply --no-block /root/site"]);
+    assert_eq!(one.run(&["muster", "apply", "/root/site"]).status.code(), Some(1));
+    one.ok(&["muster unit destroy site@"]);
+    wait_until_prints(one, "muster status", "Healthy\n");
 }
