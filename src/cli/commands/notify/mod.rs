@@ -268,7 +268,7 @@ async fn warn_of_unmatched(client: &Client, patterns: &[String]) {
     }
     let is_selected = |unit: &UnitName| matches_units(&ProblemSubject::Unit(unit.clone()), patterns);
     for (service, timer) in &view.timers_by_service {
-        if is_selected(timer) && !is_selected(service) {
+        if view.units.contains_key(service) && is_selected(timer) && !is_selected(service) {
             errln!(
                 "muster: warning: the failed runs of {timer} are problems of {service}, which --units does not select"
             );
