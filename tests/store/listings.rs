@@ -417,8 +417,15 @@ fn listing_starts_only_after_the_request_is_complete() {
 fn only_a_listing_that_retains_too_much_memory_is_aborted() {
     let cluster = Cluster::start(1, &[]);
     let node = &cluster.nodes[0];
-    fill(node, 16 << 20);
+    // The slow readers need nine minutes for this, so that they outlast the writes on a busy computer too.
+    fill(node, 64 << 20);
     let form = format!("value={}", "x".repeat((10 << 20) - 6));
+    // A write is refused while the log waits for a snapshot.
+    let overwrite = |query: &str| {
+        wait_for("a write", TIMEOUT, || {
+            node.request("PUT", &format!("/v2/keys/over{query}"), Some(&form)).status < 300
+        });
+    };
     // Reads fast enough to avoid the stall timeout and returns whether the listing completed.
     let read_slowly = |stop: &AtomicBool| {
         let mut stream = connect_raw(node);
@@ -444,8 +451,7 @@ fn only_a_listing_that_retains_too_much_memory_is_aborted() {
         let mut writes = 0;
         while !old.is_finished() {
             // The equally large response to the write also keeps its value in memory.
-            let put = node.request("PUT", "/v2/keys/over", Some(&form));
-            assert!(put.status < 300, "{}", put.text());
+            overwrite("");
             writes += 1;
             assert!(writes < 80, "it goes on after {writes} writes");
         }
@@ -455,7 +461,7 @@ fn only_a_listing_that_retains_too_much_memory_is_aborted() {
         wait_for("the listing to start", TIMEOUT, || metric(node, "muster_http_large_answers") == 1);
         // A listing does not retain values that were both written and replaced after it started.
         for _ in 0..60 {
-            node.request("PUT", "/v2/keys/over?noValueOnSuccess=true", Some(&form));
+            overwrite("?noValueOnSuccess=true");
         }
         assert!(!young.is_finished());
         stop.store(true, Ordering::Relaxed);

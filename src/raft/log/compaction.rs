@@ -70,6 +70,8 @@ pub(crate) async fn run(
             && standing.should_snapshot(applied.saturating_sub(snapshot_index));
         tracing::trace!(?standing, ?verdict, "checked the disk budget");
         is_urgent = verdict.is_urgent;
+        // openraft drops a request while it builds a snapshot, and the end of that one may change no input.
+        last_inputs.take_if(|_| verdict.start_snapshot);
         let is_full = standing.log >= verdict.max_log_bytes;
         if execute_plan(&raft, &log, &state, if is_full { snapshot_index } else { purge_limit }, verdict)
             .await
@@ -151,7 +153,9 @@ async fn execute_plan(
         log.announce_purge(upto);
         raft.trigger().purge_log(upto).await.map_err(|_| ())?;
     }
-    if snapshot {
+    let applied = *state.watch_applied().borrow();
+    // A request that arrives just after the begun snapshot has ended would write the same one again.
+    if snapshot && applied > *state.watch_begun_snapshot().borrow() {
         tracing::debug!("starting a snapshot to stay within the disk budget");
         raft.trigger().snapshot().await.map_err(|_| ())?;
     }
@@ -163,10 +167,62 @@ mod tests {
     use std::sync::Arc;
 
     use futures_util::FutureExt;
+    use futures_util::future::{BoxFuture, try_join_all};
+
+    use muster_keyspace::auth::AuthState;
+    use muster_keyspace::v3::V3Announcement;
+    use muster_keyspace::{Command, batch};
 
     use super::*;
     use crate::offline::data_dir::NoopObserver;
-    use crate::tests::node::start_single_node;
+    use crate::state::machine::{AppliedBatch, ApplyObserver};
+    use crate::tests::node::{start_first_member, start_single_node, test_raft_settings};
+    use crate::types::{BatchId, Proposal};
+
+    /// Holds up snapshots while it is locked.
+    #[derive(Default)]
+    struct SnapshotLock(tokio::sync::Mutex<()>);
+
+    impl ApplyObserver for SnapshotLock {
+        fn on_applied(&self, _: AppliedBatch) {}
+
+        fn on_state_replaced(&self, _: Arc<AuthState>, _: u64, _: V3Announcement) {}
+
+        fn flush(&self) -> BoxFuture<'_, ()> {
+            self.0.lock().map(drop).boxed()
+        }
+    }
+
+    #[tokio::test]
+    async fn a_snapshot_that_becomes_due_during_a_redundant_one_is_taken() {
+        let (root, lock) = (tempfile::tempdir().unwrap(), Arc::new(SnapshotLock::default()));
+        let settings = RaftSettings { snapshot_count: None, ..test_raft_settings() };
+        let node = start_first_member(1, root.path(), lock.clone(), &settings).await;
+        let (raft, state) = (node.raft(), node.state());
+        let two_rounds = async || {
+            node.housekeeping_tick().await;
+            node.housekeeping_tick().await;
+        };
+        raft.wait(None).current_leader(1, "the election").await.unwrap();
+        two_rounds().await;
+        raft.trigger().snapshot().await.unwrap();
+        wait_for_snapshot(raft, state, 0).await;
+
+        let (held, mut begun) = (lock.0.lock().await, state.watch_begun_snapshot());
+        raft.trigger().snapshot().await.unwrap();
+        begun.changed().await.unwrap();
+        let writes = (1..=10_100).map(|seq| {
+            let commands = batch::encode(&[Command::Expire], muster_format::MIN_VERSION).unwrap().into();
+            let batch_id = BatchId { node: 2, start_epoch: 1, seq };
+            raft.client_write(Proposal { proposed_at: Default::default(), batch_id, commands })
+        });
+        try_join_all(writes).await.unwrap();
+        two_rounds().await;
+        drop(held);
+        let taken = tokio::time::timeout(Duration::from_secs(120), wait_for_snapshot(raft, state, 10_000));
+        taken.await.expect("the snapshot is requested again");
+        node.stop().await;
+    }
 
     #[tokio::test]
     async fn disk_pressure_cancels_transfers_of_old_snapshots() {
