@@ -132,6 +132,9 @@ pub struct MemberStatuses {
     /// Names of the raised v3 alarms, such as `NOSPACE`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub alarms: Vec<String>,
+    /// A member that `--force-new-cluster` has excluded still tries to connect to the server that sent this response.
+    #[serde(default, rename = "hearsExcludedMember", skip_serializing_if = "std::ops::Not::not")]
+    pub hears_excluded_member: bool,
 }
 
 /// Response to `GET /v2/members`.

@@ -391,6 +391,10 @@ fn a_member_that_serves_another_cluster_is_a_problem() {
     cluster.nodes[forced].start();
     put(&cluster.nodes[forced], "a", "1");
     wait_for("the problem", TIMEOUT, || muster(&url, &["status"]).status.code() == Some(1));
+    wait_for("the problem on the forced side", TIMEOUT, || {
+        let status = muster(&cluster.nodes[forced].url(), &["status", "-o", "json"]);
+        String::from_utf8_lossy(&status.stdout).contains("split_cluster")
+    });
 }
 
 #[test]

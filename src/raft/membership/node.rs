@@ -171,6 +171,11 @@ impl RaftNode {
         ClusterInfo { cluster: self.identity().cluster, member, members }
     }
 
+    /// Returns whether a member that `--force-new-cluster` has excluded still tries to connect to this node.
+    pub fn hears_excluded_member(&self) -> bool {
+        self.peers.registry().hears_excluded_member()
+    }
+
     /// Waits until the cluster rejects this node, and returns the reason. If the rejection is permanent, as after a
     /// removal, it is saved to disk before returning.
     pub async fn wait_until_rejected(&self) -> io::Result<RejectionReason> {

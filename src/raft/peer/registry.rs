@@ -19,6 +19,9 @@ const START_EPOCHS_KEY: &str = "runs";
 /// Time for which this member remembers that a peer rejected it.
 const REJECTION_TTL: Duration = Duration::from_secs(10);
 
+/// Time after its last attempt to connect for which an excluded member counts as running.
+const EXCLUDED_MEMBER_TTL: Duration = Duration::from_secs(30);
+
 pub(crate) struct PeerRegistry {
     identity: PeerIdentity,
     data_dir_ids: BTreeMap<u64, u64>,
@@ -32,6 +35,8 @@ pub(crate) struct PeerRegistry {
     /// Members that have lost log entries which they acknowledged earlier. Maps the member id to its data directory id.
     members_with_lost_entries: Mutex<BTreeMap<u64, u64>>,
     recent_rejections: Mutex<BTreeMap<u64, (PeerRejection, Instant)>>,
+    /// Time at which a member that `--force-new-cluster` has excluded last tried to connect.
+    excluded_member_seen_at: Mutex<Option<Instant>>,
     rejection: watch::Sender<Option<RejectionReason>>,
     log_throttle: LogThrottle<(u64, RejectionReason)>,
 }
@@ -58,6 +63,7 @@ impl PeerRegistry {
             acknowledged_indexes: Mutex::default(),
             members_with_lost_entries: Mutex::default(),
             recent_rejections: Mutex::default(),
+            excluded_member_seen_at: Mutex::default(),
             rejection: watch::Sender::new(None),
             log_throttle: LogThrottle::new(),
         })
@@ -95,8 +101,11 @@ impl PeerRegistry {
         if is_removed && other.cluster == self.identity.cluster {
             // Members excluded by `--force-new-cluster` may still form a working cluster of their own. Report
             // `LeftBehind` to them, because `Removed` would stop them immediately.
-            let same = other.incarnation == self.identity.incarnation;
-            return Err(if same { RejectionReason::Removed } else { RejectionReason::LeftBehind });
+            if other.incarnation == self.identity.incarnation {
+                return Err(RejectionReason::Removed);
+            }
+            *lock(&self.excluded_member_seen_at) = Some(Instant::now());
+            return Err(RejectionReason::LeftBehind);
         }
         let result = self.identity.check_peer(other, known);
         if result.is_ok() && other.run > recorded {
@@ -109,6 +118,10 @@ impl PeerRegistry {
             }
         }
         result
+    }
+
+    pub(crate) fn hears_excluded_member(&self) -> bool {
+        lock(&self.excluded_member_seen_at).is_some_and(|seen_at| seen_at.elapsed() < EXCLUDED_MEMBER_TTL)
     }
 
     /// Records and logs that a peer rejected this member.

@@ -62,6 +62,7 @@ pub enum ProblemKind {
     NoQuorum,
     ReadFailed,
     Alarm,
+    SplitCluster,
     NoMachines,
     MachineUnreachable,
     MachineRebooting,
@@ -115,7 +116,7 @@ impl ProblemKind {
 
     fn severity(self) -> ProblemSeverity {
         match self {
-            Self::NoQuorum | Self::Alarm | Self::NoMachines => ProblemSeverity::Critical,
+            Self::NoQuorum | Self::Alarm | Self::SplitCluster | Self::NoMachines => ProblemSeverity::Critical,
             Self::QuorumAtRisk
             | Self::SlowLink
             | Self::CertificateOverdue

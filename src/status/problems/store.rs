@@ -19,6 +19,8 @@ pub struct StoreHealth {
     pub members: Vec<MemberHealth>,
     /// Names of the raised v3 alarms.
     pub alarms: Vec<String>,
+    /// See [`MemberStatuses::hears_excluded_member`].
+    pub hears_excluded_member: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -52,6 +54,7 @@ impl StoreHealth {
             quorum_error: None,
             members: statuses.members.iter().map(member).collect(),
             alarms: statuses.alarms.clone(),
+            hears_excluded_member: statuses.hears_excluded_member,
         }
     }
 }
@@ -84,6 +87,11 @@ pub(super) fn store_problems(store: &StoreHealth, view: &ClusterView, now: Times
             "muster kv --api 3 alarm disarm",
         )
     }));
+    problems.extend(store.hears_excluded_member.then(|| {
+let text = "a member that --force-new-cluster has excluded still runs, perhaps in a second cluster that accepts \
+                    writes; stop and wipe the old members";
+Problem::new("split", ProblemKind::SplitCluster, ProblemSubject::Store, text, "muster help members")
+}));
     problems.extend(store.members.iter().filter_map(slow_link_problem));
     problems.extend(store.members.iter().filter_map(|member| certificate_problem(member, view, now)));
     problems

@@ -127,7 +127,7 @@ async fn fetch_member_reports(client: &Client) -> Result<(Vec<MemberReport>, Sto
     let mut statuses = statuses.ok().flatten();
     if reports.iter().any(|report| is_stranger(report, statuses.as_ref())) {
         tokio::time::sleep(FIRST_ANSWER_TIME).await;
-        statuses = client.member_statuses().await.ok().flatten();
+        statuses = client.member_statuses().await.ok().flatten().or(statuses);
     }
     for report in &mut reports {
         report.healthy &= !is_stranger(report, statuses.as_ref());

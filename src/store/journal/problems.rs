@@ -76,7 +76,7 @@ pub(super) async fn record_problems(recorder: &JournalRecorder, node: &RaftNode)
         }
     };
     tokio::join!(
-        record(CHECK_INTERVAL, |node| [alarms, slow_links, ignored_requests]
+        record(CHECK_INTERVAL, |node| [alarms, split_cluster, slow_links, ignored_requests]
             .into_iter()
             .flat_map(|find| find(node))
             .collect()),
@@ -92,6 +92,15 @@ fn alarms(node: &RaftNode) -> Vec<Symptom> {
         delay: Duration::ZERO,
     };
     node.state().read().keyspace.v3().alarm_names().map(symptom).collect()
+}
+
+fn split_cluster(node: &RaftNode) -> Vec<Symptom> {
+    Vec::from_iter(node.hears_excluded_member().then(|| Symptom {
+        end_text: "the members that --force-new-cluster has excluded are silent".into(),
+        text: "a member that --force-new-cluster has excluded still runs".into(),
+        severity: ObservedProblem::Error,
+        delay: Duration::ZERO,
+    }))
 }
 
 fn slow_links(node: &RaftNode) -> Vec<Symptom> {

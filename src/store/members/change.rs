@@ -215,6 +215,7 @@ impl Store {
             version,
             election_timeout_ms: Some(duration_to_millis(self.node.timeouts().election_timeout)),
             alarms: self.node.state().read().keyspace.v3().alarm_names().map(Into::into).collect(),
+            hears_excluded_member: self.node.hears_excluded_member(),
         }
     }
 }

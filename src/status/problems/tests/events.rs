@@ -38,7 +38,8 @@ fn source(kind: ProblemKind) -> Source {
  "wave": 0, "waves": [], "excluded": {}, name: value}})
     };
     match kind {
-        NoQuorum | MemberUnreachable | Alarm | SlowLink | CertificateOverdue | RebootRequestIgnored => Member,
+        NoQuorum | MemberUnreachable | Alarm | SplitCluster | SlowLink | CertificateOverdue
+        | RebootRequestIgnored => Member,
         QuorumAtRisk | NoMachines | UnknownUnits | Flapping | ReadFailed => Derived,
         MachineUnreachable => UnjudgedRecords(json!({"machines/m1/info": null}), Event::MachineLost),
         MachineRebooting => Records(reboot(json!({})), Event::RebootStarted),
