@@ -58,6 +58,10 @@ impl<'a> MergedBackup<'a> {
         self.merge.is_same_cluster || self.has_same_id && self.merge.live_index == 0
     }
 
+    pub fn has_same_id(&self) -> bool {
+        self.has_same_id
+    }
+
     pub async fn read_cluster(&mut self, client: &Client) -> Result<(), SetupError> {
         self.has_same_id = client.cluster_id().await == Some(self.summary.info.cluster_id);
         (self.merge.live, self.merge.live_index) = read_with_retries(client).await?;

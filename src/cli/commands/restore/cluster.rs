@@ -20,7 +20,7 @@ use super::super::backup::{
     ProgressLine, render_key_count, render_summary, render_v3_counts, verify_backup_file,
 };
 use super::secrets::restore_secrets;
-use super::warnings::{warn_of_open_apis, warn_of_repeated_revisions};
+use super::warnings::{warn_of_lower_term, warn_of_open_apis, warn_of_repeated_revisions};
 use crate::terminal::password::read_line;
 use crate::{Context, Failure, Format, block_on};
 
@@ -66,6 +66,9 @@ pub(super) fn run(
         let is_behind = live.zip(summary.v3).is_some_and(|((revision, _), v3)| revision < v3.revision);
         if is_behind || !merged.is_same_cluster() {
             warn_of_repeated_revisions(&summary, revision_bump);
+            if merged.has_same_id() {
+                warn_of_lower_term();
+            }
         }
         if summary.required_version < VERSION_0_3
             && summary.access.is_v2_enabled

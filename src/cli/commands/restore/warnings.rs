@@ -34,11 +34,22 @@ pub(crate) fn warn_about_new_cluster(summary: &BackupSummary, revision_bump: u64
 
 /// Warns that a cluster other than the backup's goes on from the backup's revision.
 pub(super) fn warn_of_repeated_revisions(summary: &BackupSummary, revision_bump: u64) {
-    if let (Some(v3), 0) = (summary.v3, revision_bump) {
+    if revision_bump == 0 {
+        let seen = match summary.v3 {
+            Some(v3) => format!("a revision after {}", v3.revision),
+            None => format!("an index after {}", summary.index),
+        };
         errln!(
-            "muster: a client that has seen a revision after {} will miss writes; restart such clients, or restore \
-             with --bump-revision 1000000000 --mark-compacted",
-            v3.revision
+            "muster: a client that has seen {seen} will miss writes; restart such clients, or restore with \
+             --bump-revision 1000000000 --mark-compacted"
         );
     }
+}
+
+/// Warns that a new cluster with the id of the backup's looks like a stale member of that one.
+pub(super) fn warn_of_lower_term() {
+    errln!(
+        "muster: this cluster has the id of the backup's, but counts its Raft term anew; restart the clients that refuse \
+         a lower term, such as Patroni"
+    );
 }
