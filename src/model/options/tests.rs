@@ -1,5 +1,6 @@
 //! Property tests of unit options: patterns against a brute-force matcher, and random option sections.
 
+use super::values::matches;
 use std::collections::BTreeSet;
 
 use proptest::collection::vec;
