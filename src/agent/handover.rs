@@ -176,6 +176,7 @@ async fn observe_move(
         }
         let new_copy = new.observe().await.unwrap_or(unknown);
         let policy = new.options.update.as_deref().cloned().unwrap_or_default();
+        let policy = policy.with_start_period(new.options.start_period_seconds);
         let verdict = match progress.observe(old_copy.status, new_copy, &policy, began.elapsed()) {
             Some(MoveVerdict::Failed(reason)) if failure.is_none() => {
                 tracing::warn!(unit = %new.unit, machine = %new.machine, %reason, "the new copy of a moved unit has failed; the local one keeps running");

@@ -89,6 +89,9 @@ pub struct UnitOptions {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "heartbeat")]
     pub has_heartbeat: bool,
+    /// `HealthCheckStartPeriod=`, if the file sets it. Earlier releases did not store it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub start_period_seconds: Option<u64>,
     /// A check or action has the quotes or escapes of `ExecStart=`. Earlier releases did not store this.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_quoted_commands: bool,
@@ -236,6 +239,9 @@ impl UnitOptions {
         self.has_heartbeat = heartbeat.is_some_and(|entry| unitfile::parse_bool(&entry.value) != Some(false));
         let named = heartbeat.filter(|entry| unitfile::parse_bool(&entry.value).is_none());
         self.heartbeat_service = named.map(|entry| expand_specifiers(unit, &entry.value));
+        let start_period = muster_entries().rfind(|entry| entry.key == "HealthCheckStartPeriod");
+        self.start_period_seconds =
+            start_period.and_then(|entry| update_policy::parse_start_period(&entry.value));
         self.has_quoted_commands = command_line::depends_on_quoting(entries);
         Ok(())
     }

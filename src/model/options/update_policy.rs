@@ -81,6 +81,15 @@ pub struct UpdatePolicy {
     drain_ms: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     auto_revert: Option<bool>,
+    /// Belongs to the file that a copy runs, so it is set by [`Self::with_start_period`].
+    #[serde(skip)]
+    start_period: Duration,
+}
+
+/// Returns the seconds of a `HealthCheckStartPeriod=` for which an update or a move waits. Neither waits for ever.
+pub(super) fn parse_start_period(value: &str) -> Option<u64> {
+    let span = if value == "infinity" { DEFAULT_START_TIMEOUT } else { unitfile::parse_time_span(value)? };
+    Some(span.min(MAX_OPTION_DURATION).as_secs())
 }
 
 impl UpdatePolicy {
@@ -206,17 +215,26 @@ impl UpdatePolicy {
         self.healthy_ms.map(Duration::from_millis)
     }
 
+    /// Returns this policy with default timeouts that allow for the start period of a copy.
+    pub fn with_start_period(&self, seconds: Option<u64>) -> Self {
+        Self {
+            start_period: Duration::from_secs(seconds.unwrap_or(0)).min(MAX_OPTION_DURATION),
+            ..self.clone()
+        }
+    }
+
     /// Returns the timeout for updating one replica. Within this time, the replica must start and then stay healthy for
     /// [`Self::min_healthy_time`].
     pub fn replica_update_timeout(&self) -> Duration {
-        self.deadline_ms
-            .map_or(DEFAULT_START_TIMEOUT.saturating_add(self.min_healthy_time()), Duration::from_millis)
+        let default = (DEFAULT_START_TIMEOUT + self.start_period).saturating_add(self.min_healthy_time());
+        self.deadline_ms.map_or(default, Duration::from_millis)
     }
 
     /// Returns how long an updated replica may be unhealthy before the update fails. A replica also counts as unhealthy
     /// while its machine reports an error for it.
     pub fn unhealthy_timeout(&self) -> Duration {
-        self.deadline_ms.map_or(self.min_healthy_time().max(MIN_UNHEALTHY_TIMEOUT), Duration::from_millis)
+        let default = self.min_healthy_time().max(MIN_UNHEALTHY_TIMEOUT).max(self.start_period);
+        self.deadline_ms.map_or(default, Duration::from_millis)
     }
 
     /// Returns `UpdateDrain=` in milliseconds if the unit file sets it.
@@ -317,6 +335,25 @@ mod tests {
             ("Update=rolling\n[Service]\nType=oneshot", "a oneshot service exits"),
         ] {
             assert!(error(lines).contains(message), "{lines}: {}", error(lines));
+        }
+    }
+
+    #[test]
+    fn the_default_timeouts_allow_for_the_start_period() {
+        for (lines, expected) in [
+            ("5s", [30, 635]),
+            ("20min", [1200, 1830]),
+            ("infinity", [600, 1230]),
+            ("2min\nUpdateDeadline=1min", [60, 60]),
+        ] {
+            let text = format!("[X-Muster]\nUpdate=rolling\nHealthCheckStartPeriod={lines}");
+            let options = UnitOptions::parse(&"web.service".parse().unwrap(), &text).unwrap();
+            let policy = options.update.unwrap().with_start_period(options.start_period_seconds);
+            assert_eq!(
+                [policy.unhealthy_timeout(), policy.replica_update_timeout()],
+                expected.map(Duration::from_secs),
+                "{lines}"
+            );
         }
     }
 }

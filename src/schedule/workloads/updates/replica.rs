@@ -162,9 +162,12 @@ impl ReplicaTimers {
             replicas.push((replica, copy, healthy));
         }
         let ages = self.conditions.update(conditions, now);
+        let limits =
+            |copy: &StoredCopy<'_>| policy.with_start_period(copy.record.options.start_period_seconds);
         for (replica, copy, healthy) in &mut replicas {
             let lasted = |condition, time| ages.get(&key(copy, condition)).is_some_and(|age| *age >= time);
-            replica.exceeded_limit = Some(policy.unhealthy_timeout()).filter(|it| lasted(Unhealthy, *it));
+            replica.exceeded_limit =
+                Some(limits(copy).unhealthy_timeout()).filter(|it| lasted(Unhealthy, *it));
             replica.is_verified = lasted(*healthy, policy.min_healthy_time());
             replica.has_stayed_up = lasted(*healthy, policy.min_healthy_time().min(REVERT_HEALTHY_TIME));
             replica.is_stranded = lasted(WithoutMachine, STRANDED_TIMEOUT);
@@ -177,8 +180,8 @@ impl ReplicaTimers {
                 && status.is_none_or(|it| !it.is_withdrawn || it.lag.any())
         });
         let ages = self.deadlines.update(unverified.map(|(_, copy, _)| key(copy, Unverified)).collect(), now);
-        let deadline = policy.replica_update_timeout();
         for (replica, copy, _) in &mut replicas {
+            let deadline = limits(copy).replica_update_timeout();
             if ages.get(&key(copy, Unverified)).is_some_and(|age| *age >= deadline) {
                 replica.exceeded_limit = Some(deadline);
             }

@@ -101,6 +101,7 @@ impl UnitUpdate<'_> {
             replicas: None,
             image_pull: None,
             has_quoted_commands: false,
+            start_period_seconds: None,
             secrets: options.secrets.keys().map(|name| (name.clone(), None)).collect(),
             ..options.clone()
         };
