@@ -202,6 +202,13 @@ fn a_reverted_update(one: Machine<'_>) {
     one.ok(&["muster apply /root/site && sed -i 's,sleep infinity,false,' /root/site/*"]);
     one.ok(&["muster apply --no-block /root/site"]);
     assert_eq!(one.run(&["muster", "apply", "/root/site"]).status.code(), Some(1));
+    one.write(
+        "/root/site/site@.service",
+        &format!("[Service]\n{SLEEP}\n{options}\nReplicas=2\nUpdate=canary"),
+    );
+    for _ in 0..2 {
+        one.ok(&["muster apply /root/site | grep 'muster unit resume'"]);
+    }
     one.ok(&["muster unit destroy site@"]);
     wait_until_prints(one, "muster status", "Healthy\n");
 }

@@ -154,6 +154,10 @@ impl UpdateStatus {
         })
     }
 
+    pub fn has_ended(&self) -> bool {
+        matches!(self.state, UpdateState::Done | UpdateState::Reverted | UpdateState::Failed)
+    }
+
     pub fn is_finished_or_awaits_user(&self) -> bool {
         self.is_blocked || !matches!(self.state, UpdateState::Running | UpdateState::Reverting)
     }

@@ -125,9 +125,7 @@ async fn wait_for_earlier_updates(
     view: &ClusterView,
     how: WaitArgs,
 ) -> Result<(), Failure> {
-    for update in
-        earlier_updates(plan, view).filter(|update| !how.no_block && !update.is_finished_or_awaits_user())
-    {
+    for update in earlier_updates(plan, view).filter(|update| !how.no_block && !update.has_ended()) {
         watch_update(client, &update.unit, update.id, how.wait, Format::Simple).await?;
     }
     Ok(())
