@@ -2,7 +2,9 @@
 //! and get its clients.
 //!
 //! Units may also share a port on purpose, as behind one proxy. A shared port therefore evicts no unit, and keeps none
-//! from starting. It only keeps a running unit from moving to the other one.
+//! from its first start. It keeps a running unit from moving to the other one, and a stand-in away from its siblings.
+
+use std::collections::BTreeMap;
 
 use super::machine_set::MachineSet;
 use super::state::Planner;
@@ -32,8 +34,35 @@ impl Planner<'_> {
             .zip(self.units[unit].checked_port)
     }
 
+    /// Returns the machines on which the unit must not be placed anew.
+    pub(super) fn machines_with_checked_port_taken(&self, unit: usize) -> MachineSet {
+        if self.owns_checked_port(unit) {
+            return self.machines_of_port_rivals(unit);
+        }
+        let (cluster, name) = (self.cluster, self.units[unit].name);
+        // A replica that has lost its machine, or an extra one of `MaxSurge=`, would add nothing beside a sibling.
+        let template = self.units[unit].checked_port.and_then(|_| name.template()).filter(|template| {
+            cluster.placements.contains_key(name)
+                || cluster.updates.get(template).is_some_and(|update| update.surge > 0)
+        });
+        let rivals = template.iter().flat_map(|_| self.port_rivals(unit));
+        let mut serving = BTreeMap::<usize, usize>::new();
+        for sibling in
+            rivals.map(|other| &self.units[other]).filter(|other| other.name.template() == template)
+        {
+            let running =
+                self.machines.machine_set_from_ids(cluster.running.get(sibling.name).into_iter().flatten());
+            running
+                .intersection(&sibling.machines)
+                .iter()
+                .for_each(|machine| *serving.entry(machine).or_default() += 1);
+        }
+        let is_shared = cluster.running.contains_key(name) || serving.values().any(|count| *count > 1);
+        serving.into_keys().filter(|_| !is_shared).collect()
+    }
+
     /// Returns whether the unit runs, and has its port to itself there.
-    pub(super) fn owns_checked_port(&self, unit: usize) -> bool {
+    fn owns_checked_port(&self, unit: usize) -> bool {
         let running = |unit: usize| self.cluster.running.get(self.units[unit].name);
         self.units[unit].checked_port.and_then(|_| running(unit)).is_some_and(|own| {
             self.port_rivals(unit).filter_map(running).all(|other| !other.iter().any(|id| own.contains(id)))

@@ -263,8 +263,8 @@ impl<'a> Planner<'a> {
                 outcome.allowed.iter().filter(|it| self.find_port_clash(unit, *it).is_some()).collect();
             outcome.exclude(PlacementRule::Ports, &taken);
         }
-        if kind == PlacementKind::New && self.owns_checked_port(unit) {
-            outcome.exclude(PlacementRule::Ports, &self.machines_of_port_rivals(unit));
+        if kind == PlacementKind::New && self.units[unit].checked_port.is_some() {
+            outcome.exclude(PlacementRule::Ports, &self.machines_with_checked_port_taken(unit));
         }
         let mut replaced = self.replaces.machines_excluding_unit(unit).intersection(&outcome.allowed);
         // Two units that replace each other may share a machine. Check the machines where that is possible one by one.

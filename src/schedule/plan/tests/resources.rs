@@ -320,3 +320,19 @@ fn units_that_check_one_port_share_a_machine_only_to_start_at_all() {
     schedule(&mut all);
     assert_eq!(["a", "c"].map(|name| location(&all, name)), ["m2", "m2"], "they have shared the port before");
 }
+
+#[test]
+fn a_lost_replica_joins_a_sibling_only_if_they_are_known_to_share_their_port() {
+    for (count, expected) in [(2, "port 8500 for web@1.service"), (3, "m1")] {
+        let mut all = machines(&[0, 0]);
+        for number in 1..=count {
+            start(&mut all, &format!("web@{number}"), "Heartbeat=yes Port=8500 HealthCheck=tcp:8500");
+        }
+        assert_eq!(location(&all, "web@2"), "m2");
+        all.machines.remove(&machine("m2"));
+        all.running.remove(&service("web@2"));
+        schedule(&mut all);
+        let found = location(&all, "web@2");
+        assert!(found.contains(expected) && (found == "m1") == (count == 3), "{found}");
+    }
+}
