@@ -62,6 +62,22 @@ pub fn group_members<'a>(units: &'a Units, unit: &'a UnitName) -> Vec<&'a UnitNa
     }
 }
 
+/// Returns `roots`, and the units of their groups that systemd stops with them.
+pub fn with_dependents(units: &Units, roots: impl IntoIterator<Item = UnitName>) -> Vec<UnitName> {
+    let mut stopped = Vec::from_iter(roots);
+    let mut next = 0;
+    while let Some(unit) = stopped.get(next) {
+        let is_dependent = |member: &&UnitName| {
+            units.get(*member).is_some_and(|record| record.options.ties.requires.contains(unit))
+                && !stopped.contains(member)
+        };
+        let dependents = Vec::from_iter(group_members(units, unit).into_iter().filter(is_dependent).cloned());
+        stopped.extend(dependents);
+        next += 1;
+    }
+    stopped
+}
+
 fn find_groups(units: &Units) -> BTreeMap<UnitName, UnitGroup> {
     let is_linked = |it: &UnitOptions| it.is_sticky() || it.ties.tied_units().next().is_some();
     if !units.values().any(|record| is_linked(&record.options)) {

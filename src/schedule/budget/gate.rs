@@ -7,7 +7,7 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::{MachineId, UnitName};
-use muster_model::groups::group_members;
+use muster_model::groups::with_dependents;
 use muster_model::records::budget::MaxUnavailable;
 use muster_model::withdrawal::{LastCopyWait, PlannedStepKind};
 
@@ -31,18 +31,7 @@ impl PlannedStep {
         kind: PlannedStepKind,
         units: impl IntoIterator<Item = &'a UnitName>,
     ) -> Self {
-        let mut stopped = Vec::from_iter(units.into_iter().cloned());
-        let mut next = 0;
-        while let Some(unit) = stopped.get(next) {
-            let is_dependent = |member: &&UnitName| {
-                cluster.units.get(*member).is_some_and(|record| record.options.ties.requires.contains(unit))
-                    && !stopped.contains(member)
-            };
-            let dependents =
-                Vec::from_iter(group_members(&cluster.units, unit).into_iter().filter(is_dependent).cloned());
-            stopped.extend(dependents);
-            next += 1;
-        }
+        let stopped = with_dependents(&cluster.units, units.into_iter().cloned());
         let copies = stopped.iter().flat_map(|unit| {
             cluster.copies.get(unit).into_iter().flatten().map(move |(id, _)| (unit.clone(), id.clone()))
         });

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_model::RecordTime;
+use muster_model::groups::{group_members, with_dependents};
 use muster_model::records::budget::{
     Budget, BudgetMembers, BudgetSlot, DisruptionCause, parse_copy_member_name,
 };
@@ -63,7 +64,7 @@ pub(crate) fn update_budget_slots(
     }
     let mut reserve = |slots: &[BudgetSlot]| match read_error {
         Some(error) if !slots.is_empty() => Err(error.to_string()),
-        _ => working.reserve(slots),
+        _ => working.reserve(&working.with_slots_of_dependents(cluster, slots)),
     };
     for batch in batch_group_moves(cluster, actions) {
         // A move after a failure is not planned, so the units that follow need no slots either.
@@ -241,6 +242,25 @@ impl BudgetsWorkingCopy {
         Self { budgets: updated, members }
     }
 
+    /// Adds slots for the units that stop because they require one in `slots`, unless no wait could make room for them all.
+    fn with_slots_of_dependents(&self, cluster: &ClusterState, slots: &[BudgetSlot]) -> Vec<BudgetSlot> {
+        let mut all = slots.to_vec();
+        for slot in slots.iter().filter(|_| !self.budgets.is_empty()) {
+            for unit in with_dependents(&cluster.units, slot.unit_or_machine.parse().ok()) {
+                if may_be_serving(cluster, &unit)
+                    && all.iter().all(|known| known.unit_or_machine != unit.as_str())
+                {
+                    all.push(BudgetSlot { unit_or_machine: unit.to_string(), ..slot.clone() });
+                }
+            }
+        }
+        let can_fit = self.members.iter().all(|(name, covered)| {
+            let needed = all.iter().flat_map(|slot| covered.members_disrupted_by(slot)).count();
+            needed <= self.budgets[name].max_unavailable.to_count(covered.members.len()).max(1)
+        });
+        if can_fit { all } else { slots.to_vec() }
+    }
+
     /// Reserves `slots` in each budget that covers the affected units or machines. If one budget refuses, no budget is
     /// changed. Returns the names of the changed budgets.
     ///
@@ -348,7 +368,11 @@ fn can_release_slot(
             let Ok(unit) = slot.unit_or_machine.parse() else { return true };
             let Some(record) = cluster.units.get(&unit) else { return true };
             match cluster.running.get(&unit) {
-                Some(machines) => machines.len() == 1 && has_arrived(cluster, &unit),
+                Some(machines) => {
+                    machines.len() == 1
+                        && has_arrived(cluster, &unit)
+                        && !will_stop_with_dependency(cluster, &unit)
+                }
                 None => record.desired != DesiredUnitState::Launched || is_idle_on_purpose(&unit),
             }
         }
@@ -374,6 +398,17 @@ fn can_release_slot(
                 })
         }
     }
+}
+
+/// Returns whether a unit requires another one that still runs, and whose step has been admitted.
+fn will_stop_with_dependency(cluster: &ClusterState, unit: &UnitName) -> bool {
+    let members = group_members(&cluster.units, unit).into_iter();
+    let stopping = members.filter(|member| {
+        cluster.units.get(*member).is_some_and(|record| record.desired == DesiredUnitState::Launched)
+            && cluster.running.contains_key(*member)
+            && !has_arrived(cluster, member)
+    });
+    with_dependents(&cluster.units, stopping.cloned()).contains(unit)
 }
 
 /// Returns whether a unit is active as its placement says. From then on its own health decides whether it counts against
@@ -603,5 +638,44 @@ mod tests {
             now(),
         );
         assert_eq!(names(&updates), ["db1.service"]);
+    }
+
+    #[test]
+    fn a_step_takes_the_slots_of_the_units_that_stop_with_it() {
+        let (mut cluster, budgets) = cluster_with_budget(&[
+            ("db1", "m1"),
+            ("side1", "m1"),
+            ("db2", "m2"),
+            ("side2", "m2"),
+            ("db3", "m2"),
+        ]);
+        let mut admit = |ties: &[(&str, &str)], stepping: &[&str]| {
+            for (name, required) in ties {
+                cluster.units.get_mut(&unit(name)).unwrap().options.ties.requires.extend([unit(required)]);
+            }
+            muster_model::groups::link_units(&mut cluster.units);
+            let step = crate::workloads::updates::UpdateStep::Withdraw;
+            let actions =
+                stepping.iter().map(|name| PlacementAction::Update { unit: unit(name), step }).collect();
+            update_budget_slots(
+                &cluster,
+                &budgets,
+                None,
+                actions,
+                &Default::default(),
+                &Default::default(),
+                now(),
+            )
+        };
+        let first = admit(&[("db1", "side1"), ("db2", "side2")], &["side1", "side2"]);
+        assert_eq!(first.actions.len(), 1);
+        assert_eq!(admit(&[("db3", "side2")], &["side2"]).actions.len(), 1, "two never fit into the budget");
+
+        let slot = &first.budgets["db"].reserved_slots[0];
+        for is_withdrawn in [true, false] {
+            cluster.copies.get_mut(&unit("side1")).unwrap().get_mut(&id("m1")).unwrap().is_withdrawn =
+                is_withdrawn;
+            assert_eq!(can_release_slot(&cluster, &Default::default(), slot, Duration::ZERO), !is_withdrawn);
+        }
     }
 }
