@@ -8,7 +8,7 @@ use muster_base::ids::{MachineId, UnitName};
 use muster_client::{Client, PutOptions};
 use muster_model::homes::{MoveRequest, move_key};
 use muster_schedule::ClusterState;
-use muster_schedule::planner::homes::{is_home_in_use, unused_data};
+use muster_schedule::planner::homes::{is_home_in_use, named_data, unused_data};
 
 use super::OpsError;
 use super::placement::transfer::dismiss_failed_move;
@@ -36,8 +36,7 @@ pub fn list(cluster: &ClusterState) -> Vec<LeftData> {
     for (unit, home) in homes {
         let data = unused_data(cluster, unit);
         in_use.extend(
-            home.data
-                .iter()
+            home.all_data()
                 .filter(|location| !data.contains(*location))
                 .map(|location| (&home.machine, location)),
         );
@@ -51,6 +50,13 @@ pub fn list(cluster: &ClusterState) -> Vec<LeftData> {
             is_unused: true,
         }));
     }
+    // A unit may outlast the sticky one that has recorded its data.
+    let owners = cluster.homes.values().flat_map(|home| home.group_data.keys());
+    let placed = owners.filter_map(|unit| {
+        Some((cluster.placements.get(unit)?.machine.as_ref()?, named_data(cluster, unit)))
+    });
+    let placed = Vec::from_iter(placed);
+    in_use.extend(placed.iter().flat_map(|(id, data)| data.iter().map(|location| (*id, location))));
     all.retain_mut(|left| {
         let has_names = !left.data.is_empty();
         left.data.retain(|location| !in_use.contains(&(&left.machine, location)));
@@ -75,7 +81,7 @@ fn recorded_data(cluster: &ClusterState) -> Vec<LeftData> {
             unit: unit.clone(),
             machine: place.machine.clone(),
             hostname: place.hostname.clone(),
-            data: place.data.clone(),
+            data: place.all_data().cloned().collect(),
             is_home: place.machine == home.machine && !is_set_aside,
             is_set_aside,
             is_unused: false,

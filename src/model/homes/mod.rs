@@ -26,6 +26,9 @@ pub struct Home {
     /// The volumes and directories that the unit's files have named while it was there.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub data: BTreeSet<String>,
+    /// The same for the units without `Sticky=yes`, in the home of their group's first sticky unit.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub group_data: BTreeMap<UnitName, BTreeSet<String>>,
     /// The homes that the unit has moved away from, and the targets on which a failed move has left a copy. Their own lists
     /// are empty.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -64,11 +67,16 @@ impl Home {
             machine,
             hostname: hostname.into(),
             data: BTreeSet::new(),
+            group_data: BTreeMap::new(),
             earlier: Vec::new(),
             set_aside: Vec::new(),
             moves: 0,
             not_copied_from: None,
         }
+    }
+
+    pub fn all_data(&self) -> impl Iterator<Item = &String> {
+        self.data.iter().chain(self.group_data.values().flatten())
     }
 
     /// Returns the record of a unit that has moved from this home to `machine`.

@@ -115,7 +115,8 @@ pub struct UnitOptions {
     /// `Sticky=`: whether the unit stays on the machine on which it first ran.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sticky: Option<bool>,
-    /// The [locations](local_data::data_locations) of a sticky unit's data. Earlier releases did not store them.
+    /// The [locations](local_data::data_locations) of the data of a unit that is sticky, or may be in a sticky group. Earlier
+    /// releases stored none, or only those of sticky units.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub data: BTreeSet<String>,
     /// The unit's text gives each replica its own volume for a directory such as `./data`.
@@ -209,7 +210,7 @@ impl UnitOptions {
         options.ports = ports::published_ports(&entries);
         options.checked_port = heartbeat::checked_port(unit, &entries);
         options.has_replica_volumes = quadlet::has_replica_volumes(&entries);
-        if options.is_sticky() {
+        if options.sticky != Some(false) && !options.global {
             options.data =
                 local_data::data_locations(unit, &entries).iter().map(ToString::to_string).collect();
         }

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::text::abridged_list;
 use muster_client::Client;
+use muster_model::groups::group_members;
 use muster_model::homes::Home;
 use muster_model::options::expand_specifiers;
 use muster_model::options::local_data::data_locations;
@@ -47,6 +48,7 @@ impl Consequences {
                     && (effect.new_file().is_some() || matches!(effect.change.request, UnitCommand::Scale(_)))
                 || has_heartbeat && interrupted_copies(effect).next().is_some()
                 || abandoned_service(effect).is_some()
+                || changed_data(effect).is_some()
         };
         if !effects.iter().any(matters) {
             return Ok(Self::default());
@@ -89,6 +91,7 @@ impl Consequences {
                 Some(_) => {}
             }
         }
+        effects.iter().for_each(|effect| found.add_changed_data(cluster, effect));
         found.add_broken_dependents(cluster, effects);
         found.add_released_units(cluster, effects);
         found.add_outages(cluster, effects);
@@ -173,7 +176,11 @@ impl Consequences {
         simulate_effects(effects, &mut after);
         for action in forecast(&after) {
             let PlacementAction::Place { unit, machine, .. } = action else { continue };
-            let Some(record) = after.units.get(&unit).filter(|_| !cluster.homes.contains_key(&unit)) else {
+            let Some(record) = after
+                .units
+                .get(&unit)
+                .filter(|record| record.options.is_sticky() && !cluster.homes.contains_key(&unit))
+            else {
                 continue;
             };
             let wanted = BTreeSet::from_iter(
@@ -240,7 +247,7 @@ impl Consequences {
                 add(format!("no longer uses {}", describe(&unused)));
             }
         }
-        if effect.before.is_some() || !homes.is_empty() {
+        if effect.before.is_some() || !homes.is_empty() || !record.options.is_sticky() {
             return;
         }
         let Some(first) = replicas::copies(owner, Some(record), |_| false).into_iter().next() else { return };
@@ -268,6 +275,32 @@ impl Consequences {
         );
         self.notes.push((owner.clone(), text));
         self.empty_starts.extend(is_leaving(old).then(|| owner.clone()));
+    }
+
+    /// Notes the data that a unit in a sticky group stops using, and the data that a new file expects in vain on its home.
+    fn add_changed_data(&mut self, cluster: &ClusterState, effect: &UnitEffect) {
+        let Some([dropped, added]) = changed_data(effect) else { return };
+        for unit in &effect.copies {
+            let own = cluster.homes.get(unit);
+            let of_group = || {
+                group_members(&cluster.units, unit).into_iter().find_map(|member| cluster.homes.get(member))
+            };
+            let Some(home) = own.or_else(of_group) else { continue };
+            let (host, expand) = (&home.hostname, |location: &String| expand_specifiers(unit, location));
+            let mut add = |text| self.notes.push((effect.change.unit.clone(), text));
+            for location in dropped.iter().filter(|_| own.is_none()).map(expand) {
+                add(format!("no longer uses the data in {location} on {host}"));
+            }
+            for location in added.iter().map(expand) {
+                let has_it = |place: &&Home| place.all_data().any(|known| *known == location);
+                if let Some(earlier) = home.earlier.iter().rfind(has_it).filter(|_| !has_it(&home)) {
+                    add(format!(
+                        "starts with an empty {location} on {host}, because that data has stayed on {}",
+                        earlier.hostname
+                    ));
+                }
+            }
+        }
     }
 
     /// Notes the units that may move once the plan has removed the sticky unit that requires them.
@@ -339,6 +372,13 @@ fn abandoned_service(effect: &UnitEffect) -> Option<&str> {
         record.options.has_heartbeat.then_some(service)
     });
     before.filter(|_| before != after)
+}
+
+/// Returns the locations that only the old file names and those that only the new one names, if there are any.
+fn changed_data(effect: &UnitEffect) -> Option<[BTreeSet<String>; 2]> {
+    let (before, after) = (&effect.before.as_ref()?.options, &effect.after.as_ref()?.options);
+    (before.data != after.data && after.sticky != Some(false))
+        .then(|| [&before.data - &after.data, &after.data - &before.data])
 }
 
 fn is_removal(effect: &UnitEffect) -> bool {
@@ -482,5 +522,20 @@ mod tests {
             notes(&cluster, &[effect("db", Some(&db), None)])[1],
             "files is no longer kept on m2 by db.service"
         );
+    }
+
+    #[test]
+    fn a_unit_in_a_sticky_group_names_the_data_that_it_drops_or_has_left_elsewhere() {
+        let app =
+            |name| format!("[Unit]\nRequires=db.service\n[Service]\nExecStart=/a\nStateDirectory={name}");
+        let mut cluster = cluster(&[("db", DB), ("app", &app("new"))]);
+        muster_model::groups::link_units(&mut cluster.units);
+        let earlier = Home { data: ["/var/lib/old".into()].into(), ..Home::new("m1".parse().unwrap(), "m1") };
+        cluster.homes.get_mut(&name("db")).unwrap().earlier.push(earlier);
+        let expected = [
+            "app no longer uses the data in /var/lib/new on m2",
+            "app starts with an empty /var/lib/old on m2, because that data has stayed on m1",
+        ];
+        assert_eq!(notes(&cluster, &[effect("app", Some(&app("new")), Some(&app("old")))]), expected);
     }
 }

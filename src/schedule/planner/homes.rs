@@ -101,15 +101,25 @@ pub fn is_home_in_use(cluster: &ClusterState, unit: &UnitName) -> bool {
     cluster.units.contains_key(unit) || cluster.unreadable_units.contains(unit)
 }
 
-/// Returns the locations on a unit's home that only its earlier files have named. The home of a group also records the data
-/// of other units.
+/// Returns the locations that the present file of a unit names.
+pub fn named_data(cluster: &ClusterState, unit: &UnitName) -> BTreeSet<String> {
+    let locations = cluster.units.get(unit).into_iter().flat_map(|record| &record.options.data);
+    locations.map(|location| expand_specifiers(unit, location)).collect()
+}
+
+/// Returns the locations on a unit's home that only earlier files of the unit or its group have named.
 pub fn unused_data(cluster: &ClusterState, unit: &UnitName) -> BTreeSet<String> {
-    let record = cluster
-        .units
-        .get(unit)
-        .filter(|record| record.options.group.is_none() && !record.options.data.is_empty());
-    let Some((record, home)) = record.zip(cluster.homes.get(unit)) else { return BTreeSet::new() };
-    &home.data - &record.options.data.iter().map(|location| expand_specifiers(unit, location)).collect()
+    let Some((record, home)) = cluster.units.get(unit).zip(cluster.homes.get(unit)) else {
+        return BTreeSet::new();
+    };
+    // A move with data adds what other units use, and a record of an earlier release does not name that.
+    let own = (record.options.group.is_none() || count_moves(home) == 0).then_some((unit, &home.data));
+    let is_known =
+        |owner: &UnitName| !is_home_in_use(cluster, owner) || !named_data(cluster, owner).is_empty();
+    let recorded = own.into_iter().chain(&home.group_data).filter(|(owner, _)| is_known(owner));
+    let users = home.group_data.keys().chain(group_members(&cluster.units, unit));
+    let in_use = BTreeSet::from_iter(users.flat_map(|user| named_data(cluster, user)));
+    recorded.flat_map(|(_, data)| data - &in_use).collect()
 }
 
 /// Returns a machine's host name, which a home remembers while the machine is not registered.
@@ -153,7 +163,12 @@ pub fn plan_homes(cluster: &ClusterState, placements: &NewPlacements<'_>) -> Vec
         let is_moved = |member: &&UnitName| placements.get(member) == Some(&target);
         moved.extend(group_members(&cluster.units, unit).into_iter().filter(is_moved).map(|it| (it, target)));
     }
-    let mut changes = BTreeMap::new();
+    let (mut changes, mut members) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());
+    for (unit, record) in cluster.units_to_schedule().filter(|(_, record)| !record.options.data.is_empty()) {
+        if let Some(group) = record.options.group.as_ref().filter(|_| !record.options.is_sticky()) {
+            members.entry(&group.name).or_default().push(unit);
+        }
+    }
     for (unit, record) in cluster.units_to_schedule().filter(|(_, record)| record.options.is_sticky()) {
         let Some(id) = moved.get(unit).copied().or_else(|| settled_home_of(cluster, unit)) else { continue };
         let (recorded, remembered) = (cluster.homes.get(unit), remembered_home(cluster, unit));
@@ -162,7 +177,6 @@ pub fn plan_homes(cluster: &ClusterState, placements: &NewPlacements<'_>) -> Vec
         // The source of a move with data remembers it already before the unit is healthy on the target.
         let lost_move = remembered.filter(|_| home_after_transfer(cluster, unit).is_none());
         let newer = if is_moved { Some(home_after_move(cluster, unit, id)) } else { lost_move.cloned() };
-        let data = || record.options.data.iter().map(|location| expand_specifiers(unit, location));
         let mut home = match (recorded.cloned(), newer) {
             (Some(home), None) => home,
             (None, None) => Home::new(id.clone(), hostname(cluster, id)),
@@ -177,7 +191,7 @@ pub fn plan_homes(cluster: &ClusterState, placements: &NewPlacements<'_>) -> Vec
                     .iter()
                     .filter(|(id, report)| **id != newer.machine && report.contains_key(unit));
                 let earlier = left.map(|(id, _)| Home {
-                    data: data().collect(),
+                    data: named_data(cluster, unit),
                     ..Home::new(id.clone(), hostname(cluster, id))
                 });
                 Home {
@@ -187,9 +201,24 @@ pub fn plan_homes(cluster: &ClusterState, placements: &NewPlacements<'_>) -> Vec
                 }
             }
         };
-        home.data.extend(data());
+        home.data.extend(named_data(cluster, unit));
+        for member in
+            record.options.group.as_ref().and_then(|group| members.remove(&group.name)).unwrap_or_default()
+        {
+            home.group_data.entry(member.clone()).or_default().extend(named_data(cluster, member));
+        }
         changes.extend((cluster.homes.get(unit) != Some(&home)).then_some((unit, Some(home))));
     }
+    record_arrivals(cluster, &mut changes);
+    changes.extend(homes_that_follow_their_data(cluster).map(|(unit, home)| (unit, Some(home))));
+    changes.extend(homes_of_removed_units(cluster).map(|(unit, home)| (unit, Some(home))));
+    record_data_on_targets(cluster, &mut changes);
+    forget_data(cluster, &mut changes);
+    changes.into_iter().map(|(unit, home)| (unit.clone(), home)).collect()
+}
+
+/// Moves the homes of the groups that have arrived with their data.
+fn record_arrivals<'a>(cluster: &'a ClusterState, changes: &mut BTreeMap<&'a UnitName, Option<Home>>) {
     for (first, transfer) in cluster.transfers.iter().filter(|(_, it)| has_arrived(cluster, it)) {
         let order = &transfer.order;
         let homes = order.units.keys().filter_map(|unit| cluster.homes.get_key_value(unit));
@@ -198,15 +227,12 @@ pub fn plan_homes(cluster: &ClusterState, placements: &NewPlacements<'_>) -> Vec
         {
             // Units without `Sticky=yes` have no record of their own for what they leave behind.
             home.data.extend(order.data.iter().filter(|_| unit == first).map(ToString::to_string));
-            let (data, moved) = (home.data.clone(), home.moved_to(home_after_move(cluster, unit, &order.to)));
-            changes.insert(unit, Some(Home { data, ..moved }));
+            let copied = &home.data & &order.data.iter().map(ToString::to_string).collect();
+            let mut moved = home.moved_to(home_after_move(cluster, unit, &order.to));
+            moved.data.extend(copied);
+            changes.insert(unit, Some(moved));
         }
     }
-    changes.extend(homes_that_follow_their_data(cluster).map(|(unit, home)| (unit, Some(home))));
-    changes.extend(homes_of_removed_units(cluster).map(|(unit, home)| (unit, Some(home))));
-    record_data_on_targets(cluster, &mut changes);
-    forget_data(cluster, &mut changes);
-    changes.into_iter().map(|(unit, home)| (unit.clone(), home)).collect()
 }
 
 /// Returns the new homes of destroyed units whose data another unit has taken along, as after a rename. A unit of the old
@@ -217,8 +243,7 @@ fn homes_that_follow_their_data(cluster: &ClusterState) -> impl Iterator<Item = 
         let movers = move || order.units.keys().filter_map(move |unit| cluster.homes.get(unit));
         let left = cluster.homes.iter().filter(move |(unit, home)| {
             home.machine == order.from
-                && !is_home_in_use(cluster, unit)
-                && order.data.iter().any(|location| home.data.contains(&location.to_string()))
+                && !is_home_in_use(cluster, unit) && !order.units.contains_key(*unit) && order.data.iter().any(|location| home.data.contains(&location.to_string()))
                 && home.data.iter().all(|location| movers().any(|mover| mover.data.contains(location)))
                 // Such a unit would follow without its own data.
                 && !cluster.units.values().any(|record| record.options.ties.requires.contains(*unit))
@@ -300,6 +325,8 @@ fn forget_data<'a>(cluster: &'a ClusterState, changes: &mut BTreeMap<&'a UnitNam
             && let Some(next) = changes.entry(unit).or_insert_with(|| Some(home.clone()))
         {
             next.data = &next.data - &unused;
+            next.group_data.values_mut().for_each(|data| *data = &*data - &unused);
+            next.group_data.retain(|_, data| !data.is_empty());
             next.earlier.retain(|place| !is_forgotten(place));
             next.set_aside.retain(|place| !is_forgotten(place));
         }

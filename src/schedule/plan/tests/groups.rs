@@ -306,3 +306,24 @@ fn a_handler_is_loaded_wherever_a_unit_names_it() {
     let loaded: Vec<_> = changes.map(|it| (it.machine, it.record.unwrap().desired)).collect();
     assert_eq!(loaded, ["m1", "m2"].map(|it| (machine(it), DesiredUnitState::Loaded)));
 }
+
+#[test]
+fn data_that_a_group_no_longer_names_is_unused_and_stays_behind_in_a_move() {
+    let (mut cluster, db) = (cluster(&["m1"]), unit("db.service"));
+    for version in [1, 2] {
+        start(&mut cluster, "db.service", &format!("[Service]; StateDirectory=db{version}; {STICKY}"));
+        start(&mut cluster, "web.service", &format!("[Service]; StateDirectory=web{version}; {WEB}"));
+        settle(&mut cluster);
+    }
+    assert_eq!(Vec::from_iter(homes::unused_data(&cluster, &db)), ["/var/lib/db1", "/var/lib/web1"]);
+
+    cluster.units.clear();
+    let order = serde_json::json!({"id": 1, "from": "m1", "to": "m2", "units": {"db.service": "h"}, "bytes": 0,
+        "since": "2030-01-01T00:00:00Z", "data": [{"state-directory": "db2"}, {"state-directory": "web2"}],
+        "force": false, "drain": false});
+    let transfer = serde_json::from_value(serde_json::json!({"order": order, "phase": "starting"})).unwrap();
+    cluster.transfers.insert(db, transfer);
+    let home = homes::plan_homes(&cluster, &BTreeMap::new()).remove(0).1.unwrap();
+    assert_eq!(Vec::from_iter(home.all_data()), ["/var/lib/db2", "/var/lib/web2"]);
+    assert!(home.earlier[0].all_data().any(|location| location == "/var/lib/web1"));
+}

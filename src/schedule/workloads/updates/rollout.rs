@@ -102,6 +102,7 @@ impl UnitUpdate<'_> {
             image_pull: None,
             has_quoted_commands: false,
             start_period_seconds: None,
+            data: BTreeSet::new(),
             secrets: options.secrets.keys().map(|name| (name.clone(), None)).collect(),
             ..options.clone()
         };
