@@ -29,6 +29,7 @@ fn broken_services_are_problems_until_they_are_repaired() {
     step!(a_check_that_never_passes(one));
     step!(a_crash_loop(one));
     step!(a_port_that_only_loopback_has(one));
+    step!(a_rendered_file_that_stays_stale(one));
     step!(failed_runs_of_timers(one));
     step!(data_that_has_vanished(one));
     step!(a_reverted_update(one));
@@ -211,4 +212,26 @@ fn a_reverted_update(one: Machine<'_>) {
     }
     one.ok(&["muster unit destroy site@"]);
     wait_until_prints(one, "muster status", "Healthy\n");
+}
+
+fn a_rendered_file_that_stays_stale(one: Machine<'_>) {
+    for command in ["true", "false"] {
+        one.write(&format!("/root/{command}.j2"), "text");
+        let service = format!("ExecStart=muster heartbeat render /root/{command}.j2 --exec {command}");
+        let seconds = if command == "true" { 600 } else { 2 };
+        start(
+            one,
+            &format!("render-{command}"),
+            &format!("{service}\nWatchdogSec={seconds}\nLimitCORE=0"),
+            "",
+        );
+    }
+    wait_until_prints(one, "muster status", "render-false.service has failed");
+    let time = |name: &str| format!("$(systemctl show --value -p {name}TimestampMonotonic render-true)");
+    wait_until_prints(
+        one,
+        &format!("test {} -gt {} && echo fed", time("Watchdog"), time("ActiveEnter")),
+        "fed",
+    );
+    one.ok(&["muster unit destroy render-true render-false"]);
 }

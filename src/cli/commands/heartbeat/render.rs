@@ -16,6 +16,7 @@ use muster_daemon::logging;
 use muster_daemon::signals::ShutdownSignals;
 use muster_heartbeat::mirror::HeartbeatMirror;
 use muster_heartbeat::render::{check_template, render_template};
+use muster_systemd::notify;
 
 use crate::terminal::say;
 use crate::{Context, Failure, block_on};
@@ -47,7 +48,7 @@ pub(super) struct Args {
     #[arg(long, value_name = "FILE")]
     to: Option<PathBuf>,
 
-    /// Shell command to run at startup and after each change; on failure the old file is restored and the update retried
+    /// Shell command to run at startup and after each change; on failure the old file is restored and the update retried, until WatchdogSec= ends the unit
     #[arg(long, value_name = "COMMAND")]
     exec: Option<String>,
 
@@ -115,7 +116,7 @@ impl Args {
                     Duration::MAX
                 }
                 Err(failure) => {
-                    tracing::error!(error = %failure.message, "cannot update the template's output file; retrying");
+                    tracing::error!(error = %failure.message, "cannot update the template's output file; retrying, and failing only with WatchdogSec=");
                     RETRY_DELAY
                 }
             };
@@ -126,9 +127,10 @@ impl Args {
                 while Instant::now() < until && timeout(self.quiet, mirror.changed()).await.is_ok() {}
             };
             tokio::select! {
-                () = quiet => {}
-                _ = shutdown.recv() => return,
-            }
+                            () = quiet => {}
+            () = feed_watchdog(), if delay == Duration::MAX => {}
+                            _ = shutdown.recv() => return,
+                        }
         }
     }
 
@@ -175,6 +177,15 @@ impl Args {
             }
             Err(error) => Err(Failure::new(format!("cannot run {command}: {error}"))),
         }
+    }
+}
+
+/// Tells systemd that the output file is current, until the future is dropped.
+async fn feed_watchdog() {
+    let Some(period) = notify::watchdog_period() else { return std::future::pending().await };
+    loop {
+        notify::ping_watchdog();
+        tokio::time::sleep(period).await;
     }
 }
 
