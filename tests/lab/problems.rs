@@ -31,6 +31,7 @@ fn broken_services_are_problems_until_they_are_repaired() {
     step!(a_port_that_only_loopback_has(one));
     step!(a_rendered_file_that_stays_stale(one));
     step!(failed_runs_of_timers(one));
+    step!(a_timer_whose_data_has_vanished(one));
     step!(data_that_has_vanished(one));
     step!(a_reverted_update(one));
     one.ok(&["systemctl", "stop", "muster-rebootd"]);
@@ -234,4 +235,17 @@ fn a_rendered_file_that_stays_stale(one: Machine<'_>) {
         "fed",
     );
     one.ok(&["muster unit destroy render-true render-false"]);
+}
+
+fn a_timer_whose_data_has_vanished(one: Machine<'_>) {
+    one.write("/root/sum.timer", "[Timer]\nOnCalendar=2199-01-01");
+    let service = "[Service]\nType=oneshot\nExecStart=/bin/true\nStateDirectory=sum\n[X-Muster]\nSticky=yes";
+    one.write("/root/sum.service", service);
+    one.ok(&["muster unit start /root/sum.timer && muster unit start sum.service"]);
+    wait_until_prints(one, "readlink /run/muster/data/*/*", "/var/lib/sum");
+    one.ok(&["mv /var/lib/sum /root/sum && ! systemctl start sum && test ! -e /var/lib/sum"]);
+    wait_until_prints(one, "muster status", "/var/lib/sum has vanished");
+    one.ok(&["mv /root/sum /var/lib/sum && systemctl start sum"]);
+    wait_until_prints(one, "muster status", "Healthy\n");
+    one.ok(&["muster unit destroy sum.timer sum.service"]);
 }

@@ -117,7 +117,10 @@ async fn complete_installation(
             continue;
         }
         let hash = units[unit].managed.as_ref().map_or("", |disk| &disk.hash);
-        if let Err(error) = context.files.write_drop_in(unit, hash, generation, stop_within) {
+        let write_drop_in = |assertions: String| {
+            context.files.write_drop_in(unit, hash, generation, stop_within, &assertions)
+        };
+        if let Err(error) = context.known_data.write_links(&context.files, unit).and_then(write_drop_in) {
             units.retry_later(unit.clone(), ProblemKind::MachineFault, format_error_chain(&error));
             continue;
         }

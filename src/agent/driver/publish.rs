@@ -72,6 +72,7 @@ impl UnitDriver {
             let stopped_with = awaited.filter(|_| problem.is_none()).unwrap_or_default();
             let problem = problem
                 .or(waiting.as_deref())
+                .or(self.context.known_data.errors.get(unit).map(String::as_str))
                 .or(completed.map(|completed| completed.problem.as_str()))
                 .unwrap_or_default();
             let hint = if problem.is_empty() { explain_inactive(status, completed) } else { String::new() };

@@ -20,6 +20,15 @@ fn unit_activated_by(context: &DriverContext, unit: &UnitName) -> Option<UnitNam
     trigger::triggered_unit(unit, &text, &read_host_specifiers(&text))
 }
 
+/// Returns whether a started timer, path unit or socket activates `unit`.
+pub(super) fn has_active_trigger(context: &DriverContext, units: &UnitTable, unit: &UnitName) -> bool {
+    units.managed_names().any(|other| {
+        trigger::is_trigger_unit(other)
+            && units.completed_request(other).is_some_and(|request| request.launched)
+            && unit_activated_by(context, other).as_ref() == Some(unit)
+    })
+}
+
 /// Starts a timer, path or socket unit. Does nothing while the file of the unit that it activates is still being
 /// fetched.
 pub(super) async fn start_trigger_unit(

@@ -3,18 +3,22 @@
 use std::collections::BTreeSet;
 
 use muster_base::ids::UnitName;
+use muster_model::options::local_data::DataLocation;
 use muster_model::records::unit::DesiredUnitState;
 
 use super::DriverContext;
 use super::dependencies::with_pulling_units;
+use super::triggers::has_active_trigger;
 use super::unit_table::UnitTable;
 use crate::assignments::valid_records;
 use crate::steps::UnitStep;
-use crate::units::known_data::would_create;
+use crate::units::known_data::{UnitLocations, would_create};
 
 /// Notes the data that the installed sticky units have now.
 pub(super) fn observe_data(context: &mut DriverContext, units: &UnitTable) {
     let assigned = context.assignments.read(|tree| Vec::from_iter(valid_records(tree))).unwrap_or_default();
+    let mut in_use = UnitLocations::new();
+    context.known_data.errors.clear();
     for (unit, assignment) in assigned {
         let is_placed = assignment.desired > DesiredUnitState::Inactive && assignment.moved_to.is_none();
         if (assignment.is_home || context.known_data.units().any(|known| *known == unit))
@@ -23,8 +27,25 @@ pub(super) fn observe_data(context: &mut DriverContext, units: &UnitTable) {
             && let Ok(text) = context.files.read_unit_source(&unit)
         {
             context.known_data.observe(&unit, &assignment, &text);
+            in_use.extend(
+                context.known_data.seen_locations(&unit, &text).map(|location| (unit.clone(), location)),
+            );
+            if !units[&unit].is_alive()
+                && let Some(location) = context.known_data.vanished(&unit, &text)
+                && (assignment.desired == DesiredUnitState::Launched
+                    || has_active_trigger(context, units, &unit))
+            {
+                context.known_data.errors.insert(unit.clone(), describe_loss(&unit, &location));
+            }
         }
     }
+    context.known_data.update_links(&context.files, in_use, units.managed_names());
+}
+
+fn describe_loss(unit: &UnitName, location: &DataLocation) -> String {
+    format!(
+        "{location} has vanished with the data of {unit}; stop the unit and restore it, or create it empty to do without"
+    )
 }
 
 /// Postpones the starts among `steps` that would run a unit without its data, also through a dependency, or that would
@@ -43,9 +64,7 @@ pub(super) fn postpone_starts_without_data(
         let may_start = starting.contains(unit) || !units[unit].is_alive();
         let text = context.files.read_unit_source(unit).ok().filter(|_| may_start);
         let Some(location) = text.and_then(|text| context.known_data.vanished(unit, &text)) else { continue };
-        let problem = format!(
-            "{location} has vanished with the data of {unit}; stop the unit and restore it, or create it empty to do without"
-        );
+        let problem = describe_loss(unit, &location);
         let is_started = context.assignments.read(|tree| {
             valid_records(tree)
                 .any(|(name, record)| name == *unit && record.desired == DesiredUnitState::Launched)

@@ -21,6 +21,7 @@ use muster_model::unitfile;
 use muster_model::unitfile::{start_check, trigger};
 
 use super::credentials::CredentialDirectory;
+use super::data_links::DataLinks;
 use crate::steps::UnitRequest;
 
 /// File name of the drop-in that the agent adds to every unit.
@@ -136,6 +137,7 @@ struct ConversionOrigin {
 #[derive(Clone, Debug)]
 pub struct AgentFiles {
     pub credentials: CredentialDirectory,
+    pub(super) data_links: DataLinks,
     units_dir: PathBuf,
     completed_requests_dir: PathBuf,
     /// Lies inside `completed_requests_dir`, so that a soft-reboot clears both.
@@ -157,6 +159,7 @@ impl AgentFiles {
             ["units", "acted", "acted/pending", "beats"].map(|name| run_dir.join(name));
         let files = Self {
             credentials: CredentialDirectory::below(run_dir),
+            data_links: DataLinks::below(run_dir),
             units_dir,
             completed_requests_dir,
             pending_starts_dir,
@@ -311,6 +314,7 @@ impl AgentFiles {
         hash: &str,
         generation: u64,
         stop_within: Option<u64>,
+        assertions: &str,
     ) -> Result<(), AgentFileError> {
         let path = self.drop_in_path(unit);
         let section = match unit.suffix() {
@@ -345,6 +349,7 @@ impl AgentFiles {
             text.push_str(&start_check::drop_in_directives(&unitfile::parse(&source()?).unwrap_or_default()));
             text.push_str(&format!("[Unit]\nBindsTo={0}\nAfter={0}\n", partition::LEASE_GUARD_SERVICE));
         }
+        text.push_str(assertions);
         if let Some(directory) = path.parent() {
             std::fs::create_dir_all(directory).map_err(file_error("cannot create", directory))?;
         }
@@ -428,6 +433,8 @@ impl AgentFiles {
         ] {
             remove_if_exists(path)?;
         }
+        // Most units have no such directory.
+        let _ = std::fs::remove_dir_all(self.data_links.directory(unit));
         // Fails harmlessly if the directory contains other drop-ins.
         if let Some(directory) = drop_in.parent() {
             let _ = std::fs::remove_dir(directory);
@@ -509,7 +516,7 @@ mod tests {
         let half = ManagedUnit { hash: unitfile::hash("abc"), ..ManagedUnit::default() };
         assert_eq!(files.scan_units().unwrap(), BTreeMap::from([(unit.clone(), half.clone())]));
 
-        files.write_drop_in(&unit, &half.hash, 42, Some(20)).unwrap();
+        files.write_drop_in(&unit, &half.hash, 42, Some(20), "").unwrap();
         let ticket = UnitRequest {
             generation: 42,
             request: 1,

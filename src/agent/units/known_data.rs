@@ -7,11 +7,13 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use muster_base::ids::UnitName;
+use muster_base::util::error_chain::format_error_chain;
 use muster_model::options::expand_specifiers;
 use muster_model::options::local_data::{DataLocation, data_locations, read_only_locations};
 use muster_model::records::unit::AssignmentRecord;
 use muster_model::unitfile;
 
+use super::files::{AgentFileError, AgentFiles};
 use super::state_file;
 use crate::presence::disks::podman_storage;
 
@@ -24,15 +26,21 @@ struct SeenLocations {
     locations: BTreeSet<DataLocation>,
 }
 
+pub(crate) type UnitLocations = BTreeSet<(UnitName, DataLocation)>;
+
 pub(crate) struct KnownData {
     state_directory: PathBuf,
     seen: BTreeMap<UnitName, SeenLocations>,
+    /// The seen locations that the placed units name now, once the links of all units reflect them.
+    linked: Option<UnitLocations>,
+    /// The error of each unit that is down, should run or be triggered, and has lost its data.
+    pub(crate) errors: BTreeMap<UnitName, String>,
 }
 
 impl KnownData {
     pub(crate) fn load(state_directory: &Path) -> Self {
         let seen = state_file::load(state_directory, FILE_NAME).unwrap_or_default();
-        Self { state_directory: state_directory.into(), seen }
+        Self { state_directory: state_directory.into(), seen, linked: None, errors: BTreeMap::new() }
     }
 
     /// Notes the locations that exist, of a sticky unit with this assignment and installed `text`.
@@ -49,7 +57,52 @@ impl KnownData {
         self.seen.keys()
     }
 
-    fn seen_locations(&self, unit: &UnitName, text: &str) -> impl Iterator<Item = DataLocation> {
+    /// Returns whether any unit has had data in `location`, and that is gone.
+    pub(crate) fn has_vanished(&self, location: &DataLocation) -> bool {
+        self.seen.values().any(|seen| seen.locations.contains(location)) && exists(location) == Some(false)
+    }
+
+    /// Updates the links of the `installed` units, if the seen locations that are `in_use` have changed.
+    pub(crate) fn update_links<'a>(
+        &mut self,
+        files: &AgentFiles,
+        in_use: UnitLocations,
+        mut installed: impl Iterator<Item = &'a UnitName>,
+    ) {
+        if self.linked.as_ref() != Some(&in_use) {
+            self.linked = Some(in_use);
+            if let Err(error) = installed.try_for_each(|unit| self.write_links(files, unit).map(drop)) {
+                tracing::warn!(error = %format_error_chain(&error), "cannot update the links to known data; a timer could start a unit without its data");
+                self.linked = None;
+            }
+        }
+    }
+
+    /// Writes the [links](super::data_links) of an installed unit, and returns the lines for its drop-in.
+    pub(crate) fn write_links(&self, files: &AgentFiles, unit: &UnitName) -> Result<String, AgentFileError> {
+        let text = files.read_unit_source(unit).ok().filter(|_| !unit.is_template()).unwrap_or_default();
+        let (written, seen) = (
+            BTreeSet::from_iter(locations(unit, &text)),
+            BTreeSet::from_iter(self.seen_locations(unit, &text)),
+        );
+        let link = |location: &DataLocation| {
+            let is_of_other_unit = self.linked.iter().flatten().any(|(_, used)| used == location);
+            // A unit that writes to the data of another one may be its restore.
+            let is_required =
+                if written.contains(location) { seen.contains(location) } else { is_of_other_unit };
+            let target = if is_required { path_of(location) } else { "/".into() };
+            files.data_links.write(unit, &location.to_string(), &target)
+        };
+        let read = read_locations(unit, &text).filter(DataLocation::is_portable).collect();
+        let lines: std::io::Result<String> = written.union(&read).map(link).collect();
+        lines.map_err(|cause| AgentFileError {
+            what: "cannot write",
+            path: files.data_links.directory(unit),
+            cause,
+        })
+    }
+
+    pub(crate) fn seen_locations(&self, unit: &UnitName, text: &str) -> impl Iterator<Item = DataLocation> {
         let seen = self.seen.get(unit);
         locations(unit, text)
             .filter(move |location| seen.is_some_and(|seen| seen.locations.contains(location)))
@@ -71,9 +124,11 @@ impl KnownData {
             let seen = SeenLocations { moves: assignment.moves, locations: &found.collect() | &known };
             self.seen.extend((!seen.locations.is_empty()).then(|| (unit.clone(), seen)));
         }
-        if self.seen.get(unit) != before.as_ref()
-            && let Err(error) = state_file::save(&self.state_directory, FILE_NAME, &self.seen)
-        {
+        if self.seen.get(unit) == before.as_ref() {
+            return;
+        }
+        self.linked = None;
+        if let Err(error) = state_file::save(&self.state_directory, FILE_NAME, &self.seen) {
             tracing::warn!(%error, "cannot save the list of known data; after a restart a unit could start without its data");
         }
     }
@@ -89,18 +144,25 @@ fn locations(unit: &UnitName, text: &str) -> impl Iterator<Item = DataLocation> 
 /// Returns whether a start of this unit would create `location` empty. One that may write to it counts only
 /// `with_writers`, because it may be the restore.
 pub(crate) fn would_create(unit: &UnitName, text: &str, location: &DataLocation, with_writers: bool) -> bool {
-    let read = read_only_locations(unit, &unitfile::parse(text).unwrap_or_default()).into_iter();
-    let read = read.map(|read| read.map_name(|name| expand_specifiers(unit, name)));
-    read.chain(locations(unit, text).filter(|_| with_writers)).any(|used| location.contains(&used))
+    let mut used = read_locations(unit, text).chain(locations(unit, text).filter(|_| with_writers));
+    used.any(|used| location.contains(&used))
+}
+
+fn read_locations(unit: &UnitName, text: &str) -> impl Iterator<Item = DataLocation> {
+    let all = read_only_locations(unit, &unitfile::parse(text).unwrap_or_default()).into_iter();
+    all.map(|location| location.map_name(|name| expand_specifiers(unit, name)))
+}
+
+fn path_of(location: &DataLocation) -> PathBuf {
+    match location {
+        DataLocation::Volume(name) => podman_storage().join("volumes").join(name),
+        DataLocation::StateDirectory(_) | DataLocation::HostPath(_) => location.to_string().into(),
+    }
 }
 
 /// Returns `None` if the agent may not look.
 fn exists(location: &DataLocation) -> Option<bool> {
-    let path = match location {
-        DataLocation::Volume(name) => podman_storage().join("volumes").join(name),
-        DataLocation::StateDirectory(_) | DataLocation::HostPath(_) => location.to_string().into(),
-    };
-    path.try_exists().ok()
+    path_of(location).try_exists().ok()
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 pub(super) mod containers;
 pub(super) mod crash_loop;
 pub(crate) mod credentials;
+mod data_links;
 pub(super) mod drift;
 pub mod files;
 pub(crate) mod followed_keys;

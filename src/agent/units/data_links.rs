@@ -1,0 +1,44 @@
+//! The symbolic links by which systemd checks a unit's data before each start, also one by a timer or a socket.
+//!
+//! The unit's drop-in has an `AssertPathExists=` for each link. A link leads to `/` until its location is known to hold
+//! data, and then to that location. Changing a link needs no daemon-reload.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use muster_base::ids::UnitName;
+use muster_model::unitfile;
+
+/// Number of characters of a location that its link's name repeats, for systemd's message about a failed assertion.
+const MAX_NAME_CHARS: usize = 100;
+
+#[derive(Clone, Debug)]
+pub(crate) struct DataLinks(PathBuf);
+
+impl DataLinks {
+    pub(crate) fn below(run_directory: &Path) -> Self {
+        Self(run_directory.join("data"))
+    }
+
+    /// Makes the link for `location` lead to `target`, and returns the lines for the drop-in.
+    pub(crate) fn write(&self, unit: &UnitName, location: &str, target: &Path) -> io::Result<String> {
+        let directory = self.directory(unit);
+        let name = location
+            .trim_start_matches('/')
+            .replace(|character: char| !character.is_ascii_alphanumeric(), "-");
+        let link = directory.join(format!("{name:.MAX_NAME_CHARS$}.{:.8}", unitfile::hash(location)));
+        if !link.read_link().is_ok_and(|present| present == target) {
+            let temporary = directory.join(".new");
+            std::fs::create_dir_all(directory)?;
+            // If a leftover cannot be removed, creating the link fails.
+            let _ = std::fs::remove_file(&temporary);
+            std::os::unix::fs::symlink(target, &temporary)?;
+            std::fs::rename(temporary, &link)?;
+        }
+        Ok(format!("[Unit]\nAssertPathExists={}\n", link.display()))
+    }
+
+    pub(crate) fn directory(&self, unit: &UnitName) -> PathBuf {
+        self.0.join(unitfile::hash(unit.as_str()))
+    }
+}
