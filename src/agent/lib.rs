@@ -140,7 +140,12 @@ async fn run_services(
     let directory = Mirror::open(&client, &model::machine_dir(&info.id));
     let sender = UnitHeartbeatSender::new(&context, settings, directory.clone(), published.clone(), losses);
     let adopted = AdoptedUnitObserver::new(&context, info.since.clone(), ttl);
-    let timer_runs = timer_runs::TimerRunRecorder::new(&context, published.clone(), adopted.records());
+    let timer_runs = timer_runs::TimerRunRecorder::new(
+        &context,
+        &settings.state_directory,
+        published.clone(),
+        adopted.records(),
+    );
     let mut driver = UnitDriver::new(context).await?;
     let (machine_id, store_status) = (info.id.clone(), Arc::clone(&reachability));
     let presence = MachinePresence::new(&client, info, settings, &reachability, epoch, published, registered);

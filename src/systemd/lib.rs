@@ -120,6 +120,8 @@ pub struct UnitStatus {
     pub triggered_unit: Option<UnitName>,
     /// For a timer, the time at which it last elapsed during this boot, in Unix microseconds; 0 if it has not.
     pub elapsed_us: u64,
+    /// For a timer that waits for its unit to end, the settings by which it would elapse again.
+    pub repetitions: Vec<TimerRepetition>,
     /// A signal has ended the service's main process, although systemd counts that as a success.
     pub was_killed: bool,
     /// A job or a signal has ended the service while this process watched it.
@@ -131,6 +133,14 @@ pub struct UnitStatus {
     pub drop_ins: Vec<String>,
     /// `None` in a brief status, and if the unit changed its state while the status was read.
     pub invocation: Option<Invocation>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TimerRepetition {
+    /// `OnCalendar=`
+    Calendar(String),
+    /// `OnUnitActiveSec=` or `OnUnitInactiveSec=`
+    Interval(std::time::Duration),
 }
 
 /// Identifies a unit's current or last run. Both fields are empty if the unit has not run since it was loaded.
@@ -160,6 +170,7 @@ impl UnitStatus {
             previous_run: None,
             triggered_unit: None,
             elapsed_us: 0,
+            repetitions: Vec::new(),
             was_killed: false,
             was_stopped: false,
             failed_condition: String::new(),

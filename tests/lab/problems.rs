@@ -31,6 +31,7 @@ fn broken_services_are_problems_until_they_are_repaired() {
     step!(a_port_that_only_loopback_has(one));
     step!(a_rendered_file_that_stays_stale(one));
     step!(failed_runs_of_timers(one));
+    step!(runs_of_timers_without_an_end(one));
     step!(a_timer_whose_data_has_vanished(one));
     step!(data_that_has_vanished(one));
     step!(a_reverted_update(one));
@@ -248,4 +249,19 @@ fn a_timer_whose_data_has_vanished(one: Machine<'_>) {
     one.ok(&["mv /root/sum /var/lib/sum && systemctl start sum"]);
     wait_until_prints(one, "muster status", "Healthy\n");
     one.ok(&["muster unit destroy sum.timer sum.service"]);
+}
+
+fn runs_of_timers_without_an_end(one: Machine<'_>) {
+    one.write("/root/stays.timer", "[Timer]\nOnCalendar=*:*:*\nAccuracySec=10ms");
+    one.write("/root/stays.service", "[Service]\nType=oneshot\nExecStart=/bin/true\nRemainAfterExit=yes");
+    one.write("/root/long.timer", "[Timer]\nOnCalendar=2199-01-01");
+    one.write("/root/long.service", &format!("[Service]\nType=oneshot\n{SLEEP}"));
+    one.ok(&["muster unit start /root/stays.timer /root/long.timer && systemctl start --no-block long"]);
+    wait_until_prints(one, "muster status", "RemainAfterExit=yes keeps it active");
+    wait_until_prints(one, "cat /var/lib/muster-agent/timer-runs.json", "long.service");
+    // systemd forgets the run, as in a reboot.
+    one.ok(&["systemctl stop muster-agent long.timer && systemctl stop long && systemctl reset-failed"]);
+    one.ok(&["systemctl start long.timer muster-agent"]);
+    wait_until_prints(one, "muster status", "long.service on m1 failed: the machine went down");
+    one.ok(&["muster unit destroy stays.timer long.timer"]);
 }

@@ -262,6 +262,11 @@ pub enum RunOutcome {
     Interrupted,
 }
 
+/// Returns for how long the run of a job or timer may hold up the next one before that is a problem.
+pub fn max_run_delay_seconds(longest_success_seconds: u64) -> u64 {
+    longest_success_seconds.saturating_mul(2).max(60 * 60)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

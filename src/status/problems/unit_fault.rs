@@ -9,7 +9,7 @@ use muster_cluster::view::placement_notes::copying_note;
 use muster_cluster::{ClusterView, DownCause, Health, StartStage};
 use muster_model::records::adoption::AdoptedUnit;
 use muster_model::records::health::{DEFAULT_START_PERIOD, MIN_CRASH_LOOP_RESTARTS};
-use muster_model::records::job::{JobState, RunOutcome, RunStartInfo};
+use muster_model::records::job::{JobState, RunOutcome, RunStartInfo, max_run_delay_seconds};
 use muster_model::records::unit::{DesiredUnitState, PlacementRecord, UnitState};
 use muster_model::records::unit_event::describe_exit;
 use muster_model::{HEARTBEATS_DIR, RecordTime};
@@ -19,9 +19,6 @@ use super::problem::ProblemKind;
 
 /// Time for which a unit must run before repeated restarts by the scheduler are over.
 const STABLE_RUN_SECONDS: u64 = 60;
-
-/// Time for which a job's run may hold up the next one, unless an earlier run has succeeded after more than half of it.
-const MAX_RUN_DELAY_SECONDS: u64 = 3600;
 
 /// The status with which a shell or a JVM exits when it is stopped.
 const SIGTERM_EXIT_STATUS: i32 = 143;
@@ -248,7 +245,7 @@ fn job_fault(job: &JobState, now: Timestamp) -> Option<UnitFault> {
     }
     if let Some((run, due)) = job.current.as_ref().zip(job.next_due()) {
         let succeeded = job.history.iter().filter(|run| run.outcome == RunOutcome::Succeeded);
-        let limit = succeeded.map(|run| run.seconds.saturating_mul(2)).fold(MAX_RUN_DELAY_SECONDS, u64::max);
+        let limit = max_run_delay_seconds(succeeded.map(|run| run.seconds).max().unwrap_or(0));
         if due.max(run.start.started).age_seconds(now) > limit {
             let RunStartInfo { number, hostname, .. } = &run.start;
             let detail = format!("run {number} on {hostname} has not ended, and holds up the run of {due}");

@@ -1,12 +1,14 @@
 //! Builds unit statuses from `ListUnitsByNames` and per-unit properties.
 
+use std::time::Duration;
+
 use muster_base::ids::UnitName;
 use muster_base::util::text::to_hex;
 use muster_model::records::unit_event::describe_exit;
 
 use super::{DbusServiceManager, unit_names};
 use crate::bus::{BusObject, SYSTEMD_BUS_NAME, SystemdUnitRow, UNIT_INTERFACE};
-use crate::{BusError, Invocation, UnitStatus};
+use crate::{BusError, Invocation, TimerRepetition, UnitStatus};
 
 /// The `ExecMainCode` of a process that a signal has ended; see waitid(2).
 const CLD_KILLED: i32 = 2;
@@ -124,11 +126,28 @@ impl DbusServiceManager {
             // A time that `Persistent=` has read from disk has no monotonic counterpart.
             status.elapsed_us = if since_boot_us > 0 { elapsed_us } else { 0 };
             status.triggered_unit = target.parse().ok();
+            if status.sub == "running" {
+                status.repetitions = self.read_repetitions(timer).await?;
+            }
         }
         if status.active.is_inactive() {
             status.failed_condition = self.failed_condition(unit, &status.result).await?;
         }
         Ok(Some(status))
+    }
+
+    async fn read_repetitions(&self, timer: BusObject<'_>) -> Result<Vec<TimerRepetition>, BusError> {
+        // Fields: the setting, its value, and a next time that is outdated while the timer's unit runs.
+        let calendars: Vec<(String, String, u64)> = self.bus.property(timer, "TimersCalendar").await?;
+        let spans: Vec<(String, u64, u64)> = self.bus.property(timer, "TimersMonotonic").await?;
+        let intervals = spans.into_iter().filter(|(setting, ..)| setting.starts_with("OnUnit"));
+        let intervals =
+            intervals.map(|(_, span_us, _)| TimerRepetition::Interval(Duration::from_micros(span_us)));
+        Ok(calendars
+            .into_iter()
+            .map(|(_, text, _)| TimerRepetition::Calendar(text))
+            .chain(intervals)
+            .collect())
     }
 
     async fn read_service(&self, service: BusObject<'_>, status: &mut UnitStatus) -> Result<(), BusError> {
