@@ -140,13 +140,18 @@ fn old_data_is_set_aside_only_by_force(lab: &Lab) {
 
 fn a_move_crosses_no_mount_point(lab: &Lab) {
     let (one, two) = (lab.machine(1), lab.machine(2));
-    let file = "[Service]\nStateDirectory=app\nExecStart=/bin/sleep infinity\n[X-Muster]\nSticky=yes";
+    let file = "[Service]\nStateDirectory=app uploads\nExecStart=/bin/sleep infinity\n[X-Muster]\nSticky=yes";
     start_on_first(lab, "app.service", file);
     for machine in [one, two] {
         sh(machine, "mkdir -p /srv/share /var/lib/app/share; mount --bind /srv/share /var/lib/app/share");
         sh(machine, "hostname | tee /var/lib/app/own >/srv/share/photo");
     }
-    sh(one, "muster unit move app --to m3");
+    sh(
+        one,
+        "until grep -q uploads /var/lib/muster-agent/known-data.json; do sleep 0.2; done; rmdir /var/lib/uploads",
+    );
+    assert_fails(one, "muster unit move app --to m3 --with-data", "it has vanished");
+    sh(one, "mkdir /var/lib/uploads; muster unit move app --to m3");
     assert_fails(one, "muster unit move app --to m3 --with-data", "which is still on m1");
     sh(one, "muster unit move app --to m1");
     let output = sh(one, "muster unit move app --to m2 --with-data --force 2>&1");

@@ -1,6 +1,7 @@
 //! The routes that measure the data of units for an operator, and hand it to the target of a move.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use hyper::{Method, Request, Response, StatusCode};
 use serde::de::DeserializeOwned;
@@ -19,6 +20,7 @@ use super::fleet::AgentApiError;
 use crate::transfers::host::disk::DiskRequest;
 use crate::transfers::host::needs::UnitNeeds;
 use crate::transfers::host::stream_from_disk;
+use crate::units::known_data::KnownData;
 use crate::units::unit_text::fetch_unit_file;
 
 /// Limit on the measurements and archives in progress.
@@ -32,12 +34,13 @@ const QUEUED_CHUNKS: usize = 4;
 pub(super) async fn handle_request(
     clients: &StoreClients,
     me: &MachineId,
+    state_directory: &Path,
     route: &str,
     request: &Request<Bytes>,
 ) -> Option<Response<HttpBody>> {
     let response = match route {
         _ if request.method() != Method::GET => return None,
-        USAGE_ROUTE => usage_response(clients, request).await,
+        USAGE_ROUTE => usage_response(clients, state_directory, request).await,
         SURVEY_ROUTE => survey_response(clients, request).await,
         ARCHIVE_ROUTE => archive_response(clients, me, request).await,
         _ => return None,
@@ -63,10 +66,18 @@ fn reserve_reader() -> Result<tokio::sync::SemaphorePermit<'static>, AgentApiErr
 
 async fn usage_response(
     clients: &StoreClients,
+    state_directory: &Path,
     request: &Request<Bytes>,
 ) -> Result<Response<HttpBody>, AgentApiError> {
     clients.authorize_operator(request, "measuring the data of units").await?;
     let location: DataLocation = parameter(request, "location", |text| serde_json::from_str(text).ok())?;
+    let is_source = parameter(request, "source", |text| text.parse().ok()).unwrap_or(false);
+    if is_source && KnownData::load(state_directory).has_vanished(&location) {
+        return Err(AgentApiError::new(
+            StatusCode::CONFLICT,
+            "it has vanished; restore it, or create it empty to do without",
+        ));
+    }
     answer_from_disk(&DiskRequest::Measure(location)).await
 }
 

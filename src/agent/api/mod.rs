@@ -44,6 +44,7 @@ pub struct AgentApi {
     has_user_certificate: bool,
     /// `None` if the API runs in a command.
     machine_id: Option<MachineId>,
+    state_directory: PathBuf,
     credentials: Option<CredentialDirectory>,
 }
 
@@ -67,6 +68,7 @@ impl AgentApi {
             problem_metrics: ProblemMetrics::default(),
             has_user_certificate: false,
             machine_id: None,
+            state_directory: PathBuf::new(),
             credentials: None,
         })
     }
@@ -77,8 +79,13 @@ impl AgentApi {
     }
 
     /// Enables the routes for the data of this machine's units, and masks their secrets.
-    pub fn with_machine(self, id: MachineId, run_directory: &Path) -> Self {
-        Self { machine_id: Some(id), credentials: Some(CredentialDirectory::below(run_directory)), ..self }
+    pub fn with_machine(self, id: MachineId, run_directory: &Path, state_directory: PathBuf) -> Self {
+        Self {
+            state_directory,
+            machine_id: Some(id),
+            credentials: Some(CredentialDirectory::below(run_directory)),
+            ..self
+        }
     }
 
     fn secret_mask(&self) -> SecretMask {
@@ -113,7 +120,8 @@ impl AgentApi {
                     return response.unwrap_or_else(|error| error.response()).map(HttpBody::from);
                 }
                 if let Some(me) = &api.machine_id
-                    && let Some(response) = data::handle_request(&api.clients, me, route, &request).await
+                    && let Some(response) =
+                        data::handle_request(&api.clients, me, &api.state_directory, route, &request).await
                 {
                     return response;
                 }

@@ -34,6 +34,7 @@ pub struct AgentApiServer {
     pub metrics: Arc<AgentMetrics>,
     pub machine_id: MachineId,
     pub run_directory: PathBuf,
+    pub state_directory: PathBuf,
 }
 
 impl AgentApiServer {
@@ -45,8 +46,16 @@ impl AgentApiServer {
     }
 
     async fn serve(self) {
-        let Self { sockets, listen, machine_settings, cli_settings, metrics, machine_id, run_directory } =
-            self;
+        let Self {
+            sockets,
+            listen,
+            machine_settings,
+            cli_settings,
+            metrics,
+            machine_id,
+            run_directory,
+            state_directory,
+        } = self;
         if sockets.is_empty() && listen.is_none() {
             return;
         }
@@ -57,7 +66,7 @@ impl AgentApiServer {
         let Ok(api) = START_BACKOFF.retry(open, start_error_logger::<ClientError>()).await;
         let identity = &cli_settings.tls.identity;
         let api = Arc::new(
-            api.with_machine(machine_id, &run_directory)
+            api.with_machine(machine_id, &run_directory, state_directory)
                 .with_metrics(metrics, identity.is_some() && *identity != machine_settings.tls.identity),
         );
         let mut serving = JoinSet::new();

@@ -122,6 +122,7 @@ fn run_agent(context: &Context) -> Result<(), Failure> {
             metrics,
             machine_id: id.clone(),
             run_directory: settings.run_directory.clone(),
+            state_directory: settings.state_directory.clone(),
         }
         .spawn()
     });

@@ -113,10 +113,11 @@ async fn ask_usage(
     id: &MachineId,
     name: &str,
     location: &DataLocation,
+    is_source: bool,
 ) -> Result<DataUsage, OpsError> {
-    let usage =
-        get_from_agent(agents, id, USAGE_ROUTE, &[("location", serde_json::json!(location).to_string())])
-            .await;
+    let parameters =
+        [("location", serde_json::json!(location).to_string()), ("source", is_source.to_string())];
+    let usage = get_from_agent(agents, id, USAGE_ROUTE, &parameters).await;
     usage.map_err(|error| OpsError::Refused(format!("cannot measure {location} on {name}: {error}")))
 }
 
@@ -237,14 +238,15 @@ impl GroupTransfer {
         let mut usages = Vec::new();
         for location in &order.data {
             let (source, target) = tokio::try_join!(
-                ask_usage(agents, &order.from, from, location),
-                ask_usage(agents, &order.to, to, location)
+                ask_usage(agents, &order.from, from, location, true),
+                ask_usage(agents, &order.to, to, location, false)
             )?;
             let is_outside_source_mounts =
                 |point: &&String| !source.mounts.iter().any(|own| Path::new(point).starts_with(own));
             for point in target.mounts.iter().filter(is_outside_source_mounts) {
                 let inner = location.clone().map_name(|name| format!("{name}/{point}"));
-                if !inner.is_portable() || ask_usage(agents, &order.from, from, &inner).await?.has_data {
+                if !inner.is_portable() || ask_usage(agents, &order.from, from, &inner, true).await?.has_data
+                {
                     return Err(refuse(format!(
                         "{to} has a mount at {inner}, where the copy needs room; unmount it, or mount it on {from} too"
                     )));

@@ -209,7 +209,10 @@ impl TransferWatch<'_> {
     fn print_result(&self, from: &str, to: &str) -> Result<(), Failure> {
         match self.output {
             Format::Json => jsonln!(serde_json::json!({ "unit": self.unit, "moved": self.order })),
-            _ => outln!("{}: moved to {to} with its data; the old copy stays on {from}", self.unit),
+            _ => {
+                let copied = Vec::from_iter(self.order.data.iter().map(ToString::to_string)).join(", ");
+                outln!("{}: moved to {to} with its data in {copied}; the old copy stays on {from}", self.unit)
+            }
         }
         Ok(())
     }
