@@ -63,6 +63,7 @@ fn a_sticky_group_moves_with_its_data() {
     step!(old_data_is_set_aside_only_by_force(&lab));
     step!(a_restore_leaves_the_unit_with_its_newest_data(&lab));
     step!(a_move_crosses_no_mount_point(&lab));
+    step!(a_moved_timer_leaves_no_stamp(&lab));
     step!(a_drain_takes_volumes_along(&lab));
 }
 
@@ -343,4 +344,18 @@ fn long_postgresql_moves_with_a_gigabyte_of_rows() {
         );
         sh(one, &format!("muster unit destroy {file}; rm -r /var/lib/piped"));
     }
+}
+
+fn a_moved_timer_leaves_no_stamp(lab: &Lab) {
+    let (one, stamp) = (lab.machine(1), "/var/lib/systemd/timers/stamp-nightly.timer");
+    one.write("/root/nightly.service", "[Service]\nType=oneshot\nExecStart=/bin/true");
+    one.write("/root/nightly.timer", "[Timer]\nOnCalendar=2199-01-01\nPersistent=true");
+    sh(one, "muster unit start /root/nightly.timer");
+    for (target, has_stamp) in [("m1", true), ("m2", false)] {
+        sh(one, &format!("muster unit move nightly.service --to {target}"));
+        wait_for("the stamp to follow the timer", TIMEOUT, || {
+            one.run(&["test", "-e", stamp]).status.success() == has_stamp
+        });
+    }
+    sh(one, "muster unit destroy nightly.timer");
 }

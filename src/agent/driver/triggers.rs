@@ -4,16 +4,24 @@
 //! target can arrive on a machine in either order.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use muster_base::ids::UnitName;
 use muster_base::util::error_chain::format_error_chain;
+use muster_model::parse_assignment_key;
+use muster_model::records::unit::AssignmentRecord;
 use muster_model::unitfile::trigger;
+use muster_systemd::transient::{TransientCommand, TransientUnitOutcome};
 
 use super::DriverContext;
 use super::install_section::read_host_specifiers;
 use super::jobs::DriverTasks;
 use super::unit_table::UnitTable;
 use crate::steps::{UnitAssignment, UnitRequest};
+
+const STAMP_PATH_PREFIX: &str = "/var/lib/systemd/timers/stamp-";
+const STAMP_REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn unit_activated_by(context: &DriverContext, unit: &UnitName) -> Option<UnitName> {
     let text = std::fs::read_to_string(context.files.unit_path(unit)).ok()?;
@@ -57,6 +65,44 @@ pub(super) async fn start_trigger_unit(
     tasks.spawn_job(context, units, unit.clone(), Some(request), true);
     if let Some(job) = &mut units.slot(&unit).job {
         job.missing_target = missing;
+    }
+}
+
+/// Deletes the stamps that `Persistent=true` has left of timers that have moved away. Such a timer would otherwise repeat,
+/// on its return, a run that another machine has made.
+pub(super) async fn remove_stamps_of_moved_timers(
+    context: &DriverContext,
+    units: &UnitTable,
+    search_path: &[PathBuf],
+) {
+    let moved = context.assignments.read(|tree| {
+        let timers = tree.files.iter().filter(|(key, _)| key.ends_with(".timer"));
+        Vec::from_iter(timers.filter_map(|(key, file)| {
+            serde_json::from_str::<AssignmentRecord>(&file.value).ok()?.moved_to?;
+            Some(parse_assignment_key(key)?.1)
+        }))
+    });
+    for timer in moved.into_iter().flatten().filter(|timer| units[timer].managed.is_none()) {
+        let stamp = format!("{STAMP_PATH_PREFIX}{timer}");
+        let may_be_local =
+            || search_path.is_empty() || !context.files.find_local_unit_files(&timer, search_path).is_empty();
+        if !Path::new(&stamp).exists() || may_be_local() {
+            continue;
+        }
+        // The agent's sandbox has the directory only for reading.
+        let command = TransientCommand {
+            purpose: "stamp",
+            argv: vec!["/bin/rm".into(), "-f".into(), stamp],
+            environment: BTreeMap::new(),
+            user: None,
+            working_dir: None,
+            timeout: STAMP_REMOVAL_TIMEOUT,
+            options: Default::default(),
+        };
+        let outcome = context.systemd.run_command(&command).await;
+        if !matches!(outcome, Ok(TransientUnitOutcome::Exited(0))) {
+            tracing::warn!(%timer, ?outcome, "cannot delete the stamp of a moved timer; it may repeat a run if it returns");
+        }
     }
 }
 

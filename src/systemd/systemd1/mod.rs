@@ -251,6 +251,10 @@ impl ServiceManager for DbusServiceManager {
         queued: JobQueuedCallback<'a>,
     ) -> BoxFuture<'a, Result<JobResult, BusError>> {
         async move {
+            // A timer that has stayed loaded counts from its previous start, and would elapse at once.
+            if unit.suffix() == "timer" {
+                self.unref_unit(unit).await;
+            }
             self.ref_unit(unit).await;
             self.run_job("StartUnit", unit, queued).await
         }
