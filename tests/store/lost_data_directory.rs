@@ -527,3 +527,22 @@ fn data_directory_of_another_member_is_rejected() {
 fn copy_of_leader_directory_is_rejected_and_leader_stays() {
     assert_foreign_directory_is_rejected(true);
 }
+
+#[test]
+fn a_restored_directory_joins_no_other_cluster() {
+    let mut cluster = Cluster::start(3, &[]);
+    let (url, file) = (cluster.nodes[0].url(), cluster.directory().join("backup").display().to_string());
+    write_five_keys(&cluster.nodes[0]);
+    muster(&url, &["backup", &file]);
+    let members =
+        Vec::from_iter(cluster.nodes.iter().map(|node| format!("{}={}", node.name(), node.peer_url())))
+            .join(",");
+    let node = &mut cluster.nodes[1];
+    node.kill();
+    node.wipe();
+    let (directory, peer_url) = (node.data_dir().display().to_string(), node.peer_url());
+    let identity =
+        ["--name", node.name(), "--initial-advertise-peer-urls", &peer_url, "--initial-cluster", &members];
+    muster(&url, &[&["restore", &file, "--data-dir", &directory][..], &identity].concat());
+    assert_refused(node, "was restored from a backup for cluster");
+}

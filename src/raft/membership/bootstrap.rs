@@ -82,6 +82,11 @@ pub enum RaftBootstrapError {
          and add it again (muster member add, or --join)"
     )]
     DataDirLost(u64),
+    #[error(
+        "the data directory was restored from a backup for cluster {restored:x}, but a peer is in cluster {found:x}. To \
+         join that one, empty the data directory; to replace it, stop all its members and restore each from the same backup"
+    )]
+    RestoredForOtherCluster { restored: u64, found: u64 },
     #[error("member {0:x} was permanently removed from its cluster")]
     Removed(u64),
     #[error(
@@ -233,6 +238,11 @@ impl BootstrapDriver {
                     (probes, results, _probe_tasks) = self.start_probes();
                 }
                 BootstrapStep::AdoptIdentity { cluster, member } => {
+                    let restored = self.config.identity.cluster;
+                    // This node would apply that cluster's log on top of the restored keys.
+                    if cluster != restored && storage.snapshot_dir.newest_path()?.is_some() {
+                        return Err(RaftBootstrapError::RestoredForOtherCluster { restored, found: cluster });
+                    }
                     // A cluster exists, so this node must not bootstrap one.
                     self.config.may_bootstrap = false;
                     self.adopt_identity(MemberIdentity { member, cluster });

@@ -338,7 +338,9 @@ async fn ensure_joined(
     let member = candidate.identity.member;
     let join_record =
         raft::join_or_bootstrap(storage, &listeners.peers, candidate).await.map_err(|error| match error {
-            RaftBootstrapError::DataDirLost(_) => StoreNodeError::DataLost(error),
+            RaftBootstrapError::DataDirLost(_) | RaftBootstrapError::RestoredForOtherCluster { .. } => {
+                StoreNodeError::DataLost(error)
+            }
             RaftBootstrapError::Removed(member) => StoreNodeError::Removed { member, folder: directory() },
             RaftBootstrapError::Disk(cause) => StoreNodeError::DataDir { folder: directory(), cause },
             error => StoreNodeError::Enter(error),
