@@ -98,14 +98,16 @@ impl PeerRegistry {
             let is_removed = member_list.is_removed(other.member) && !replica.has_member(other.member);
             (is_removed, KnownPeer { data_dir_id, start_epochs, has_lost_entries: lost })
         };
+        if other.cluster == self.identity.cluster
+            && ![0, self.identity.incarnation].contains(&other.incarnation)
+        {
+            *lock(&self.excluded_member_seen_at) = Some(Instant::now());
+        }
         if is_removed && other.cluster == self.identity.cluster {
             // Members excluded by `--force-new-cluster` may still form a working cluster of their own. Report
             // `LeftBehind` to them, because `Removed` would stop them immediately.
-            if other.incarnation == self.identity.incarnation {
-                return Err(RejectionReason::Removed);
-            }
-            *lock(&self.excluded_member_seen_at) = Some(Instant::now());
-            return Err(RejectionReason::LeftBehind);
+            let same = other.incarnation == self.identity.incarnation;
+            return Err(if same { RejectionReason::Removed } else { RejectionReason::LeftBehind });
         }
         let result = self.identity.check_peer(other, known);
         if result.is_ok() && other.run > recorded {
