@@ -54,8 +54,12 @@ impl<'a> MergedBackup<'a> {
 
     /// Returns whether the backup is of the cluster that [`Self::read_cluster`] has read, as far as its v2 keys tell.
     pub fn is_same_cluster(&self) -> bool {
-        // A store without any of Muster's own keys has given no index.
-        self.merge.is_same_cluster || self.has_same_id && self.merge.live_index == 0
+        self.merge.is_same_cluster
+    }
+
+    /// Returns whether only its id says that the cluster is the backup's. A store without Muster's own keys gives no index.
+    pub fn may_be_same_cluster(&self) -> bool {
+        self.has_same_id && self.merge.live_index == 0
     }
 
     pub fn has_same_id(&self) -> bool {

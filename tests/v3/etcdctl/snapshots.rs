@@ -73,6 +73,7 @@ fn a_restore_into_another_running_cluster_repeats_no_revision_unnoticed() {
     succeed(v3_link(&old_url, "lease grant 600"));
     let warnings = restore(&old_url, "");
     assert!(warnings.contains("can get a second holder") && !warnings.contains("miss writes"), "{warnings}");
+    assert!(warnings.contains("if this cluster was built anew"), "{warnings}");
     let plain = Cluster::start(1, &["--enable-v2=false"]);
     assert!(restore(&plain.nodes[0].url(), "").contains("will miss writes"));
 

@@ -20,7 +20,7 @@ use super::super::backup::{
     ProgressLine, render_key_count, render_summary, render_v3_counts, verify_backup_file,
 };
 use super::secrets::restore_secrets;
-use super::warnings::{warn_of_lower_term, warn_of_open_apis, warn_of_repeated_revisions};
+use super::warnings::{warn_of_open_apis, warn_of_other_cluster};
 use crate::terminal::password::read_line;
 use crate::{Context, Failure, Format, block_on};
 
@@ -62,14 +62,7 @@ pub(super) fn run(
             confirm_restore(path, &summary, &mut merged, &client).await?;
         }
         let index = merged.upload_and_commit(&client, &mut ProgressLine::new("sent")).await?;
-        // A new cluster with the same URLs has the same id, but fewer writes.
-        let is_behind = live.zip(summary.v3).is_some_and(|((revision, _), v3)| revision < v3.revision);
-        if is_behind || !merged.is_same_cluster() {
-            warn_of_repeated_revisions(&summary, revision_bump);
-            if merged.has_same_id() {
-                warn_of_lower_term();
-            }
-        }
+        warn_of_other_cluster(&merged, &summary, live.map(|(revision, _)| revision), revision_bump);
         if summary.required_version < VERSION_0_3
             && summary.access.is_v2_enabled
             && let Err(error) = client.extend_builtin_roles().await

@@ -1,5 +1,6 @@
 //! Warnings after a restore: which APIs need no credentials, and that revisions repeat.
 
+use muster_setup::restore::MergedBackup;
 use muster_store::BackupSummary;
 
 /// Warns of what anonymous clients may do in a cluster with the backup's users and roles.
@@ -32,8 +33,27 @@ pub(crate) fn warn_about_new_cluster(summary: &BackupSummary, revision_bump: u64
     warn_of_repeated_revisions(summary, revision_bump);
 }
 
+/// Warns if a running cluster is not the backup's, or may not be. `live_revision` is its v3 revision before the restore.
+pub(super) fn warn_of_other_cluster(
+    merged: &MergedBackup<'_>,
+    summary: &BackupSummary,
+    live_revision: Option<i64>,
+    revision_bump: u64,
+) {
+    // A new cluster with the same URLs has the same id, but fewer writes.
+    let is_behind = live_revision.zip(summary.v3).is_some_and(|(revision, v3)| revision < v3.revision);
+    if !is_behind && merged.may_be_same_cluster() {
+        warn_of_possibly_new_cluster();
+    } else if is_behind || !merged.is_same_cluster() {
+        warn_of_repeated_revisions(summary, revision_bump);
+        if merged.has_same_id() {
+            warn_of_lower_term();
+        }
+    }
+}
+
 /// Warns that a cluster other than the backup's goes on from the backup's revision.
-pub(super) fn warn_of_repeated_revisions(summary: &BackupSummary, revision_bump: u64) {
+fn warn_of_repeated_revisions(summary: &BackupSummary, revision_bump: u64) {
     if revision_bump == 0 {
         let seen = match summary.v3 {
             Some(v3) => format!("a revision after {}", v3.revision),
@@ -47,9 +67,16 @@ pub(super) fn warn_of_repeated_revisions(summary: &BackupSummary, revision_bump:
 }
 
 /// Warns that a new cluster with the id of the backup's looks like a stale member of that one.
-pub(super) fn warn_of_lower_term() {
+fn warn_of_lower_term() {
     errln!(
         "muster: this cluster has the id of the backup's, but counts its Raft term anew; restart the clients that refuse \
          a lower term, such as Patroni"
+    );
+}
+
+fn warn_of_possibly_new_cluster() {
+    errln!(
+        "muster: if this cluster was built anew after the backup, restart its clients: they may have seen higher \
+         revisions and Raft terms"
     );
 }
