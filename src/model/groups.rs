@@ -62,18 +62,24 @@ pub fn group_members<'a>(units: &'a Units, unit: &'a UnitName) -> Vec<&'a UnitNa
     }
 }
 
-/// Returns `roots`, and the units of their groups that systemd stops with them.
+/// Returns `roots`, and the units that systemd stops with them.
 pub fn with_dependents(units: &Units, roots: impl IntoIterator<Item = UnitName>) -> Vec<UnitName> {
     let mut stopped = Vec::from_iter(roots);
     let mut next = 0;
     while let Some(unit) = stopped.get(next) {
-        let is_dependent = |member: &&UnitName| {
-            units.get(*member).is_some_and(|record| record.options.ties.requires.contains(unit))
-                && !stopped.contains(member)
-        };
-        let dependents = Vec::from_iter(group_members(units, unit).into_iter().filter(is_dependent).cloned());
-        stopped.extend(dependents);
         next += 1;
+        // Only the units of its group share a machine with a unit, unless that is global.
+        let Some(own) =
+            units.get(unit).map(|record| &record.options).filter(|own| own.global || own.group.is_some())
+        else {
+            continue;
+        };
+        let dependents = units.iter().filter(|(other, UnitRecord { options, .. })| {
+            (options.ties.requires.contains(unit) || options.ties.part_of.contains(unit))
+                && (own.global || options.group == own.group)
+                && !stopped.contains(other)
+        });
+        stopped.extend(Vec::from_iter(dependents.map(|(other, _)| other.clone())));
     }
     stopped
 }

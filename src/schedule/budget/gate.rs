@@ -38,8 +38,13 @@ impl PlannedStep {
         Self { kind, copies: copies.collect(), is_ordered: false }
     }
 
-    pub(crate) fn of_copy(kind: PlannedStepKind, copy: CopyKey) -> Self {
-        Self { kind, copies: [copy].into(), is_ordered: false }
+    /// Like [`Self::of_units`], on one machine.
+    pub(crate) fn of_copy(cluster: &ClusterState, kind: PlannedStepKind, (unit, id): CopyKey) -> Self {
+        let is_there = |other: &UnitName| {
+            *other == unit || cluster.copies.get(other).is_some_and(|copies| copies.contains_key(&id))
+        };
+        let stopped = with_dependents(&cluster.units, [unit.clone()]).into_iter().filter(is_there);
+        Self { kind, copies: stopped.map(|other| (other, id.clone())).collect(), is_ordered: false }
     }
 }
 
@@ -359,17 +364,24 @@ mod tests {
 
     #[test]
     fn a_step_of_a_required_unit_waits_for_the_service_that_stops_with_it() {
-        let mut cluster = cluster(&vec![
-            ("units/proxy.service", record(json!({}))),
-            (
-                "units/web@1.service",
-                record(json!({"heartbeat": true, "ties": {"requires": ["proxy.service"]}})),
-            ),
-            (OTHER_STATE, state("failed")),
-            (OTHER_HEARTBEAT, Value::Null),
-        ]);
-        muster_model::groups::link_units(&mut cluster.units);
-        let wait = ServiceGate::default().check(&cluster, &step_of(&cluster, "proxy.service"));
-        assert_eq!(wait.unwrap().unit.as_str(), "web@1.service");
+        for (tie, is_global) in [("requires", false), ("part_of", false), ("requires", true)] {
+            let mut cluster = cluster(&vec![
+                ("units/proxy.service", record(json!({"global": is_global}))),
+                ("units/web@1.service", record(json!({"heartbeat": true, "ties": {tie: ["proxy.service"]}}))),
+                (OTHER_STATE, state("failed")),
+                (OTHER_HEARTBEAT, Value::Null),
+            ]);
+            muster_model::groups::link_units(&mut cluster.units);
+            let on = |id: &str| {
+                PlannedStep::of_copy(
+                    &cluster,
+                    PlannedStepKind::Update,
+                    ("proxy.service".parse().unwrap(), id.parse().unwrap()),
+                )
+            };
+            let waits = [step_of(&cluster, "proxy.service"), on("m1"), on("m2")]
+                .map(|step| ServiceGate::default().check(&cluster, &step).is_some());
+            assert_eq!(waits, [true, true, false], "{tie} {is_global}");
+        }
     }
 }

@@ -86,7 +86,7 @@ impl ActiveScheduler<'_> {
         let ineligible =
             ineligible_global_copies(cluster).into_iter().map(|copy| (PlannedStepKind::Move, copy));
         for (kind, copy) in preempted.chain(ineligible) {
-            let step = PlannedStep::of_copy(kind, copy.clone());
+            let step = PlannedStep::of_copy(cluster, kind, copy.clone());
             match gate.allows(cluster, &step) {
                 true => gate.commit(step),
                 false => drop(held.insert(copy)),
@@ -94,7 +94,7 @@ impl ActiveScheduler<'_> {
         }
         for restart in &cluster.global_restarts {
             let Some(copy) = restart.global_on.clone().map(|id| (restart.unit.clone(), id)) else { continue };
-            let step = PlannedStep::of_copy(PlannedStepKind::Restart, copy.clone());
+            let step = PlannedStep::of_copy(cluster, PlannedStepKind::Restart, copy.clone());
             let admission = self.admit_global_step(cluster, gate, &copy, Some(step)).await;
             is_decided &= admission != Admission::Undecided;
             held.extend((admission != Admission::Granted).then_some(copy));

@@ -92,7 +92,7 @@ pub(crate) fn step_for_gate(
     let is_restart = cluster.updates.get(&owner).is_some_and(|progress| progress.waiting_for.is_empty());
     let kind = if is_restart { PlannedStepKind::Restart } else { PlannedStepKind::Update };
     Some(match global_on {
-        Some(id) => PlannedStep::of_copy(kind, (unit.clone(), id.clone())),
+        Some(id) => PlannedStep::of_copy(cluster, kind, (unit.clone(), id.clone())),
         None => PlannedStep::of_units(cluster, kind, [unit]),
     })
 }
