@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::text::abridged_list;
 use muster_client::Client;
-use muster_model::groups::group_members;
+use muster_model::groups::{group_members, with_dependents};
 use muster_model::homes::Home;
 use muster_model::options::expand_specifiers;
 use muster_model::options::local_data::data_locations;
@@ -48,6 +48,7 @@ impl Consequences {
                     && (effect.new_file().is_some() || matches!(effect.change.request, UnitCommand::Scale(_)))
                 || has_heartbeat && interrupted_copies(effect).next().is_some()
                 || abandoned_service(effect).is_some()
+                || restarts_at_once(effect)
                 || changed_data(effect).is_some()
         };
         if !effects.iter().any(matters) {
@@ -95,6 +96,7 @@ impl Consequences {
         found.add_broken_dependents(cluster, effects);
         found.add_released_units(cluster, effects);
         found.add_outages(cluster, effects);
+        found.add_outages_of_dependents(cluster, effects);
         found.add_abandoned_services(cluster, effects);
         found.add_inherited_data(cluster, effects);
         found
@@ -144,6 +146,32 @@ impl Consequences {
                 ),
             };
             self.notes.push((unit.clone(), text));
+        }
+    }
+
+    /// Notes the services whose copies all stop because they depend on a unit that restarts.
+    fn add_outages_of_dependents(&mut self, cluster: &ClusterState, effects: &[UnitEffect]) {
+        for effect in effects.iter().filter(|effect| restarts_at_once(effect)) {
+            let owner = &effect.change.unit;
+            let instances = cluster
+                .units
+                .keys()
+                .filter(|unit| owner.is_template() && unit.template().as_ref() == Some(owner));
+            let own = Vec::from_iter(instances.chain([owner]).cloned());
+            let dependents =
+                BTreeSet::from_iter(with_dependents(&cluster.units, own.clone()).split_off(own.len()));
+            let (stopping, staying): (Vec<_>, Vec<_>) =
+                cluster.services.iter().partition(|((unit, _), _)| dependents.contains(unit));
+            for service in BTreeSet::from_iter(stopping.iter().map(|(_, service)| *service)) {
+                let [stop, stay] = [&stopping, &staying]
+                    .map(|copies| copies.iter().filter(|(_, name)| *name == service).count());
+                if stop > 1 && stay == 0 {
+                    let text = format!(
+                        "all {stop} serving copies of {service} depend on it and stop together, whatever their budgets"
+                    );
+                    self.notes.push((owner.clone(), text));
+                }
+            }
         }
     }
 
@@ -381,6 +409,12 @@ fn changed_data(effect: &UnitEffect) -> Option<[BTreeSet<String>; 2]> {
         .then(|| [&before.data - &after.data, &after.data - &before.data])
 }
 
+fn restarts_at_once(effect: &UnitEffect) -> bool {
+    effect.was_started()
+        && (effect.change.request == UnitCommand::Restart
+            || effect.replaces_file() && !effect.starts_rolling_update())
+}
+
 fn is_removal(effect: &UnitEffect) -> bool {
     let was_placed = effect.before.as_ref().is_some_and(|it| it.desired > DesiredUnitState::Inactive);
     effect.after.is_none() || effect.change.request == UnitCommand::Unload && was_placed
@@ -537,5 +571,27 @@ mod tests {
             "app starts with an empty /var/lib/old on m2, because that data has stayed on m1",
         ];
         assert_eq!(notes(&cluster, &[effect("app", Some(&app("new")), Some(&app("old")))]), expected);
+    }
+
+    #[test]
+    fn a_restart_names_the_service_that_stops_with_it() {
+        let (side, web) =
+            ("[Service]\nExecStart=/a", "[Unit]\nRequires=side@%i.service\n[Service]\nExecStart=/a");
+        let mut cluster = cluster(&[("side@1", side), ("side@2", side), ("web@1", web), ("web@2", web)]);
+        muster_model::groups::link_units(&mut cluster.units);
+        cluster
+            .services
+            .extend(["web@1", "web@2"].map(|unit| ((name(unit), "m2".parse().unwrap()), "web".into())));
+        for (unit, count) in [("side@", 1), ("side@1", 0)] {
+            let mut change = effect(unit, Some(side), Some("[Service]\nExecStart=/b"));
+            change.before.as_mut().unwrap().desired = DesiredUnitState::Launched;
+            assert_eq!(
+                notes(&cluster, &[change])
+                    .iter()
+                    .filter(|note| note.contains("2 serving copies of web"))
+                    .count(),
+                count
+            );
+        }
     }
 }
