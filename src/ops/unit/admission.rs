@@ -9,7 +9,7 @@ use muster_cluster::view::placement_notes::may_leave_data_behind;
 use muster_cluster::{ClusterView, MachineLookup, Snapshot, expand_units, machine_infos};
 use muster_model::options::credentials::{credential_warnings, podman_secret_names};
 use muster_model::records::secret;
-use muster_model::records::unit::{DesiredUnitState, PartitionPolicy, UnitRecord};
+use muster_model::records::unit::{DesiredUnitState, PartitionPolicy, PlacementRecord, UnitRecord};
 use muster_model::unitfile::command_line::{self, CommandQuoting};
 use muster_model::unitfile::passwords::password_warnings;
 use muster_model::unitfile::reserved_units::reserved_name_reason;
@@ -162,6 +162,12 @@ async fn surge_warning(client: &Client, effect: &UnitEffect) -> Option<String> {
     let mut cluster = load_cluster(client).await.ok()?;
     let extra = replicas::instance_names(template, count + 1).last()?;
     cluster.units.entry(extra.clone()).or_insert_with(|| UnitRecord { update: None, ..record.clone() });
+    // The update has no progress yet. A pending replica is kept from its siblings' ports as an extra one is.
+    let sibling =
+        replicas::instance_names(template, count).find_map(|unit| cluster.placements.get(&unit).cloned());
+    if let Some(sibling) = sibling {
+        cluster.placements.entry(extra.clone()).or_insert(PlacementRecord { machine: None, ..sibling });
+    }
     let reason = forecast(&cluster).into_iter().find_map(|action| match action {
         PlacementAction::Wait { unit, reason, .. } if unit == extra => Some(reason),
         _ => None,

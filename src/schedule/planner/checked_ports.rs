@@ -4,7 +4,7 @@
 //! Units may also share a port on purpose, as behind one proxy. A shared port therefore evicts no unit, and keeps none
 //! from its first start. It keeps a running unit from moving to the other one, and a stand-in away from its siblings.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use super::machine_set::MachineSet;
 use super::state::Planner;
@@ -46,19 +46,17 @@ impl Planner<'_> {
                 || cluster.updates.get(template).is_some_and(|update| update.surge > 0)
         });
         let rivals = template.iter().flat_map(|_| self.port_rivals(unit));
-        let mut serving = BTreeMap::<usize, usize>::new();
+        let (mut placed, mut serving) = (BTreeSet::new(), BTreeSet::new());
+        let mut is_shared = cluster.running.contains_key(name);
         for sibling in
             rivals.map(|other| &self.units[other]).filter(|other| other.name.template() == template)
         {
-            let running =
-                self.machines.machine_set_from_ids(cluster.running.get(sibling.name).into_iter().flatten());
-            running
-                .intersection(&sibling.machines)
-                .iter()
-                .for_each(|machine| *serving.entry(machine).or_default() += 1);
+            // A sibling keeps its port while it restarts.
+            placed.extend(sibling.machines.iter());
+            is_shared |=
+                cluster.running.get(sibling.name).into_iter().flatten().any(|id| !serving.insert(id));
         }
-        let is_shared = cluster.running.contains_key(name) || serving.values().any(|count| *count > 1);
-        serving.into_keys().filter(|_| !is_shared).collect()
+        placed.into_iter().filter(|_| !is_shared).collect()
     }
 
     /// Returns whether the unit runs, and has its port to itself there.

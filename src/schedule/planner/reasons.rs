@@ -17,7 +17,8 @@ type PatternCacheKey<'a> = [&'a UnitPatternIds; 2];
 /// change while the cache exists.
 pub(crate) struct UnplacedReasonCache<'a> {
     planner: &'a Planner<'a>,
-    reasons: BTreeMap<(PatternCacheKey<'a>, RuleOutcome<'a>), String>,
+    /// The key has the unit itself if one of its ports is taken, because units differ in those.
+    reasons: BTreeMap<(PatternCacheKey<'a>, RuleOutcome<'a>, Option<usize>), String>,
     /// Cached summaries of which units block a placement through `Conflicts=` or `Replaces=`. Building a summary is
     /// slow, because it needs a lookup for each machine.
     blocking_units:
@@ -33,29 +34,35 @@ impl<'a> UnplacedReasonCache<'a> {
         let (planner, index) = (self.planner, &self.planner.machines);
         let patterns = [&planner.conflicts.patterns_by_unit[unit], &planner.replaces.patterns_by_unit[unit]];
         let outcome = planner.apply_rules(unit, &index.all, PlacementKind::New);
-        self.reasons.entry((patterns, outcome)).or_insert_with_key(|(_, outcome)| {
-            let mut summary = UnmetConstraintSummary::default();
-            let state = |machine: usize| index.states[machine];
-            for (rule, machines) in &outcome.excluded {
-                let mut refusals = machines.iter().filter_map(|machine| {
-                    Some((state(machine), planner.unmet_constraint(unit, *rule, machine)?))
-                });
-                if matches!(rule, PlacementRule::Conflicts | PlacementRule::Replaces) {
-                    let cached = self.blocking_units.entry((patterns, *rule, machines.clone()));
-                    summary.merge(cached.or_insert_with(|| UnmetConstraintSummary::from_machines(refusals)));
-                } else if let PlacementRule::Room(resource, needed) = *rule
-                    && let Some(unmet) = planner.explain_insufficient_resource(resource, needed, machines)
-                {
-                    summary.add(unmet, machines.iter().map(state), machines.len());
-                } else if let Some((_, unmet)) = refusals.next() {
-                    summary.add(unmet, machines.iter().map(state), machines.len());
+        let lacks_port = outcome.excluded.iter().any(|(rule, _)| *rule == PlacementRule::Ports);
+        self.reasons.entry((patterns, outcome, lacks_port.then_some(unit))).or_insert_with_key(
+            |(_, outcome, _)| {
+                let mut summary = UnmetConstraintSummary::default();
+                let state = |machine: usize| index.states[machine];
+                for (rule, machines) in &outcome.excluded {
+                    let mut refusals = machines.iter().filter_map(|machine| {
+                        Some((state(machine), planner.unmet_constraint(unit, *rule, machine)?))
+                    });
+                    if matches!(rule, PlacementRule::Conflicts | PlacementRule::Replaces) {
+                        let cached = self.blocking_units.entry((patterns, *rule, machines.clone()));
+                        summary
+                            .merge(cached.or_insert_with(|| UnmetConstraintSummary::from_machines(refusals)));
+                    } else if *rule == PlacementRule::Ports {
+                        summary.merge(&UnmetConstraintSummary::from_machines(refusals));
+                    } else if let PlacementRule::Room(resource, needed) = *rule
+                        && let Some(unmet) = planner.explain_insufficient_resource(resource, needed, machines)
+                    {
+                        summary.add(unmet, machines.iter().map(state), machines.len());
+                    } else if let Some((_, unmet)) = refusals.next() {
+                        summary.add(unmet, machines.iter().map(state), machines.len());
+                    }
                 }
-            }
-            for (unmet, closed) in &index.unschedulable {
-                let machines = closed.intersection(&outcome.allowed);
-                summary.add(unmet.clone(), machines.iter().map(state), machines.len());
-            }
-            summary.into_reason()
-        })
+                for (unmet, closed) in &index.unschedulable {
+                    let machines = closed.intersection(&outcome.allowed);
+                    summary.add(unmet.clone(), machines.iter().map(state), machines.len());
+                }
+                summary.into_reason()
+            },
+        )
     }
 }

@@ -330,9 +330,24 @@ fn a_lost_replica_joins_a_sibling_only_if_they_are_known_to_share_their_port() {
         }
         assert_eq!(location(&all, "web@2"), "m2");
         all.machines.remove(&machine("m2"));
-        all.running.remove(&service("web@2"));
+        // A single sibling is in the middle of a restart.
+        all.running.retain(|unit, _| count == 3 && *unit != service("web@2"));
         schedule(&mut all);
         let found = location(&all, "web@2");
         assert!(found.contains(expected) && (found == "m1") == (count == 3), "{found}");
+    }
+}
+
+#[test]
+fn each_pending_replica_names_its_own_port() {
+    let mut all = machines(&[0, 0]);
+    for (name, port) in [("a@1", 81), ("a@2", 81), ("b@1", 82), ("b@2", 82)] {
+        start(&mut all, name, &format!("Heartbeat=yes Port={port} HealthCheck=tcp:{port}"));
+    }
+    all.machines.remove(&machine("m2"));
+    all.running.retain(|_, on| on.contains(&machine("m1")));
+    schedule(&mut all);
+    for (name, reason) in [("a@2", "port 81 for a@1"), ("b@2", "port 82 for b@1")] {
+        assert!(location(&all, name).contains(reason), "{}", location(&all, name));
     }
 }
