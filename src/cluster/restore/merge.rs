@@ -38,6 +38,8 @@ pub struct RestoreEffects {
     pub loses_home: Vec<UnitName>,
     /// Sticky units, each with a volume or directory that its file in the backup does not use.
     pub leaves_data: Vec<(UnitName, String)>,
+    /// Units, each with a location of its file in the backup, and the host name of another machine that has that data.
+    pub lacks_data: Vec<(UnitName, String, String)>,
 }
 
 fn record<T: DeserializeOwned>(nodes: &StoredNodes, key: &str) -> Option<T> {
@@ -46,6 +48,26 @@ fn record<T: DeserializeOwned>(nodes: &StoredNodes, key: &str) -> Option<T> {
 
 fn files(nodes: &StoredNodes) -> impl Iterator<Item = &String> {
     nodes.iter().filter(|(_, node)| node.value.is_some()).map(|(key, _)| key)
+}
+
+/// Returns the entries of [`RestoreEffects::lacks_data`] for a unit with the record `restored`.
+fn data_elsewhere(
+    homes: &[(UnitName, Home)],
+    owner: &UnitName,
+    restored: &UnitRecord,
+) -> Vec<(UnitName, String, String)> {
+    let mut found = Vec::new();
+    for unit in replicas::copies(owner, Some(restored), |_| false) {
+        for location in
+            restored.options.data.iter().map(|location| model::options::expand_specifiers(&unit, location))
+        {
+            let mut own = homes.iter().filter(|(sticky, home)| *sticky == unit || home.has_had_member(&unit));
+            let newer = own
+                .find_map(|(_, home)| model::homes::newer_copy_elsewhere(&[home], &location, &home.machine));
+            found.extend(newer.map(|place| (unit.clone(), location, place.hostname.clone())));
+        }
+    }
+    found
 }
 
 /// Returns the directories above `key` that belong to one machine, run or group.
@@ -79,6 +101,9 @@ impl RestoreMerge {
 
     pub fn effects(&self) -> RestoreEffects {
         let mut effects = RestoreEffects::default();
+        let homes = Vec::from_iter(
+            files(&self.live).filter_map(|key| Some((parse_home_key(key)?, record(&self.live, key)?))),
+        );
         let is_started = |record: &UnitRecord| record.desired == DesiredUnitState::Launched;
         for key in BTreeSet::from_iter(files(&self.backup).chain(files(&self.live))) {
             if let Some(unit) = parse_home_key(key) {
@@ -92,6 +117,7 @@ impl RestoreMerge {
                 if (is_sticky(&now), is_sticky(&then)) == (Some(true), Some(false)) {
                     effects.loses_home.push(unit.clone());
                 }
+                effects.lacks_data.extend(then.iter().flat_map(|then| data_elsewhere(&homes, &unit, then)));
                 // A record of an earlier release names no data.
                 if let Some((now, then)) = now.as_ref().zip(then.as_ref())
                     && !then.options.data.is_empty()
@@ -450,5 +476,16 @@ mod tests {
         );
         assert_eq!(restored(&merge, lock), json!({"semaphore": 1, "max": 3, "holders": ["m2", "m3"]}));
         assert_eq!(restored(&merge, "budgets/db"), json!({"max_unavailable": 1, "holders": []}));
+    }
+
+    #[test]
+    fn the_summary_names_the_data_that_has_stayed_on_an_earlier_home() {
+        let mut record = unit("h", "launched", 1);
+        record["options"] = json!({"sticky": true, "data": ["copied", "left"]});
+        let earlier = json!({"machine": "m1", "hostname": "one", "data": ["copied", "left"]});
+        let home = json!({"machine": "m2", "hostname": "two", "data": ["copied"], "earlier": [earlier]});
+        let effects =
+            merge(&[("units/db.service", record)], &[("schedule/homes/db.service", home)], true).effects();
+        assert_eq!(effects.lacks_data, [("db.service".parse().unwrap(), "left".into(), "one".into())]);
     }
 }

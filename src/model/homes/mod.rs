@@ -29,6 +29,9 @@ pub struct Home {
     /// The same for the units without `Sticky=yes`, in the home of their group's first sticky unit.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub group_data: BTreeMap<UnitName, BTreeSet<String>>,
+    /// The locations from an earlier stay of which a move with data has left a newer copy behind.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub outdated: BTreeSet<String>,
     /// The homes that the unit has moved away from, and the targets on which a failed move has left a copy. Their own lists
     /// are empty.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -68,6 +71,7 @@ impl Home {
             hostname: hostname.into(),
             data: BTreeSet::new(),
             group_data: BTreeMap::new(),
+            outdated: BTreeSet::new(),
             earlier: Vec::new(),
             set_aside: Vec::new(),
             moves: 0,
@@ -77,6 +81,15 @@ impl Home {
 
     pub fn all_data(&self) -> impl Iterator<Item = &String> {
         self.data.iter().chain(self.group_data.values().flatten())
+    }
+
+    pub fn has_current(&self, location: &String) -> bool {
+        self.all_data().any(|known| known == location) && !self.outdated.contains(location)
+    }
+
+    /// Returns whether this home or an earlier one has recorded data of a unit without `Sticky=yes`.
+    pub fn has_had_member(&self, unit: &UnitName) -> bool {
+        self.left_behind(false).any(|place| place.group_data.contains_key(unit))
     }
 
     /// Returns the record of a unit that has moved from this home to `machine`.
@@ -97,6 +110,19 @@ impl Home {
     pub fn left_behind(&self, is_in_use: bool) -> impl Iterator<Item = &Self> {
         self.earlier.iter().chain((!is_in_use).then_some(self))
     }
+}
+
+/// Returns the place that has the newest data in `location`, unless that is `machine`. `homes` are those of the sticky units
+/// with which the location's unit is or has been.
+pub fn newer_copy_elsewhere<'a>(
+    homes: &[&'a Home],
+    location: &String,
+    machine: &MachineId,
+) -> Option<&'a Home> {
+    let (here, elsewhere): (Vec<&Home>, Vec<&Home>) = homes.iter().partition(|home| home.machine == *machine);
+    let mut places =
+        here.into_iter().chain(elsewhere).chain(homes.iter().flat_map(|home| home.earlier.iter().rev()));
+    places.find(|place| place.has_current(location)).filter(|place| place.machine != *machine)
 }
 
 /// `/muster/balance/moves/UNIT`. The scheduler deletes it once the unit's group is placed on the machine, or cannot be.

@@ -7,7 +7,7 @@ use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::text::abridged_list;
 use muster_client::Client;
 use muster_model::groups::{group_members, with_dependents};
-use muster_model::homes::Home;
+use muster_model::homes::{Home, newer_copy_elsewhere};
 use muster_model::options::expand_specifiers;
 use muster_model::options::local_data::data_locations;
 use muster_model::records::unit::{DesiredUnitState, UnitRecord};
@@ -15,7 +15,7 @@ use muster_model::replicas;
 use muster_model::unitfile::{self, quadlet};
 use muster_model::withdrawal::PlannedStepKind;
 use muster_schedule::budget::{PlannedStep, ServiceGate, read_cluster_for_gate};
-use muster_schedule::planner::homes::is_home_in_use;
+use muster_schedule::planner::homes::{hostname, is_home_in_use, named_data};
 use muster_schedule::{ClusterState, PlacementAction, forecast};
 
 use super::change::{UnitCommand, UnitEffect, simulate_effects};
@@ -49,7 +49,7 @@ impl Consequences {
                 || has_heartbeat && interrupted_copies(effect).next().is_some()
                 || abandoned_service(effect).is_some()
                 || restarts_at_once(effect)
-                || changed_data(effect).is_some()
+                || may_change_data(effect)
         };
         if !effects.iter().any(matters) {
             return Ok(Self::default());
@@ -92,7 +92,7 @@ impl Consequences {
                 Some(_) => {}
             }
         }
-        effects.iter().for_each(|effect| found.add_changed_data(cluster, effect));
+        found.add_lost_data(cluster, effects);
         found.add_broken_dependents(cluster, effects);
         found.add_released_units(cluster, effects);
         found.add_outages(cluster, effects);
@@ -253,7 +253,10 @@ impl Consequences {
             |unit| BTreeSet::from_iter(record.options.data.iter().map(|it| expand_specifiers(unit, it)));
         let homes: Vec<_> = homes_of(cluster, owner).collect();
         for (unit, home) in &homes {
-            let unused = Home { data: &home.data - &locations(unit), ..(*home).clone() };
+            let unused = Home {
+                data: &home.data - &locations(unit),
+                ..Home::new(home.machine.clone(), &home.hostname)
+            };
             let was_named = |location: &String| {
                 let named = |it: &BTreeSet<String>| {
                     it.is_empty() || it.iter().any(|it| expand_specifiers(unit, it) == *location)
@@ -305,30 +308,52 @@ impl Consequences {
         self.empty_starts.extend(is_leaving(old).then(|| owner.clone()));
     }
 
-    /// Notes the data that a unit in a sticky group stops using, and the data that a new file expects in vain on its home.
-    fn add_changed_data(&mut self, cluster: &ClusterState, effect: &UnitEffect) {
-        let Some([dropped, added]) = changed_data(effect) else { return };
-        for unit in &effect.copies {
-            let own = cluster.homes.get(unit);
-            let of_group = || {
-                group_members(&cluster.units, unit).into_iter().find_map(|member| cluster.homes.get(member))
-            };
-            let Some(home) = own.or_else(of_group) else { continue };
-            let (host, expand) = (&home.hostname, |location: &String| expand_specifiers(unit, location));
-            let mut add = |text| self.notes.push((effect.change.unit.clone(), text));
-            for location in dropped.iter().filter(|_| own.is_none()).map(expand) {
-                add(format!("no longer uses the data in {location} on {host}"));
-            }
-            for location in added.iter().map(expand) {
-                let has_it = |place: &&Home| place.all_data().any(|known| *known == location);
-                if let Some(earlier) = home.earlier.iter().rfind(has_it).filter(|_| !has_it(&home)) {
-                    add(format!(
-                        "starts with an empty {location} on {host}, because that data has stayed on {}",
-                        earlier.hostname
-                    ));
+    /// Notes the data that a unit in a sticky group stops using, and the data that it does not find where it will run.
+    fn add_lost_data(&mut self, cluster: &ClusterState, effects: &[UnitEffect]) {
+        if cluster.homes.is_empty() || !effects.iter().any(may_change_data) {
+            return;
+        }
+        let mut after = cluster.clone();
+        simulate_effects(effects, &mut after);
+        let actions = forecast(&after);
+        for effect in effects.iter().filter(|effect| may_change_data(effect)) {
+            let owner = &effect.change.unit;
+            for unit in &effect.copies {
+                let present = cluster.placements.get(unit).and_then(|placement| placement.machine.as_ref());
+                let planned = actions.iter().rev().find_map(|action| match action {
+                    PlacementAction::Place { unit: placed, machine, .. } if placed == unit => Some(machine),
+                    _ => None,
+                });
+                let Some(machine) = planned.or(present) else { continue };
+                let (members, host) = (group_members(&after.units, unit), hostname(cluster, machine));
+                let homes = cluster
+                    .homes
+                    .iter()
+                    .filter(|(sticky, home)| members.contains(sticky) || home.has_had_member(unit));
+                let homes = Vec::from_iter(homes.map(|(_, home)| home));
+                let (old, new) = (named_data(cluster, unit), named_data(&after, unit));
+                // `add_new_file` has this note for a unit with a home of its own.
+                for location in
+                    old.difference(&new).filter(|_| !homes.is_empty() && !cluster.homes.contains_key(unit))
+                {
+                    let host = hostname(cluster, present.unwrap_or(machine));
+                    self.notes
+                        .push((owner.clone(), format!("no longer uses the data in {location} on {host}")));
+                }
+                for location in
+                    new.iter().filter(|location| present != Some(machine) || !old.contains(*location))
+                {
+                    let Some(newer) = newer_copy_elsewhere(&homes, location, machine) else { continue };
+                    let text = format!(
+                        "starts on {host} with an empty or old {location}, because its data is on {}",
+                        newer.hostname
+                    );
+                    self.notes.push((owner.clone(), text));
+                    self.empty_starts.push(owner.clone());
                 }
             }
         }
+        self.empty_starts.dedup();
     }
 
     /// Notes the units that may move once the plan has removed the sticky unit that requires them.
@@ -402,11 +427,12 @@ fn abandoned_service(effect: &UnitEffect) -> Option<&str> {
     before.filter(|_| before != after)
 }
 
-/// Returns the locations that only the old file names and those that only the new one names, if there are any.
-fn changed_data(effect: &UnitEffect) -> Option<[BTreeSet<String>; 2]> {
-    let (before, after) = (&effect.before.as_ref()?.options, &effect.after.as_ref()?.options);
-    (before.data != after.data && after.sticky != Some(false))
-        .then(|| [&before.data - &after.data, &after.data - &before.data])
+/// Returns whether a unit that has data gets another file or a machine.
+fn may_change_data(effect: &UnitEffect) -> bool {
+    let was_placed = effect.before.as_ref().is_some_and(|record| record.desired > DesiredUnitState::Inactive);
+    effect.after.as_ref().is_some_and(|record| record.options.sticky != Some(false))
+        && effect.before.iter().chain(&effect.after).any(|record| !record.options.data.is_empty())
+        && (effect.new_file().is_some() || !was_placed)
 }
 
 fn restarts_at_once(effect: &UnitEffect) -> bool {
@@ -436,7 +462,7 @@ fn without_unit_name(unit: &UnitName, location: &str) -> String {
 }
 
 fn describe(home: &Home) -> String {
-    let data = abridged_list(home.data.iter().map(String::as_str));
+    let data = abridged_list(BTreeSet::from_iter(home.all_data()).into_iter().map(String::as_str));
     if data.is_empty() {
         format!("its data on {}", home.hostname)
     } else {
@@ -562,15 +588,23 @@ mod tests {
     fn a_unit_in_a_sticky_group_names_the_data_that_it_drops_or_has_left_elsewhere() {
         let app =
             |name| format!("[Unit]\nRequires=db.service\n[Service]\nExecStart=/a\nStateDirectory={name}");
-        let mut cluster = cluster(&[("db", DB), ("app", &app("new"))]);
-        muster_model::groups::link_units(&mut cluster.units);
-        let earlier = Home { data: ["/var/lib/old".into()].into(), ..Home::new("m1".parse().unwrap(), "m1") };
-        cluster.homes.get_mut(&name("db")).unwrap().earlier.push(earlier);
+        let mut cluster =
+            cluster(&[("db", "[Service]\nExecStart=/a\n[X-Muster]\nSticky=yes"), ("app", &app("new"))]);
+        cluster.machines.values_mut().for_each(|machine| machine.hostname = "m2".into());
+        let mut other = Home::new("m1".parse().unwrap(), "m1");
+        other.group_data.insert(name("app"), ["/var/lib/old".into()].into());
+        let (mut moved, mut regrouped) = (cluster.clone(), cluster);
+        moved.homes.get_mut(&name("db")).unwrap().earlier.push(other.clone());
+        regrouped.homes.insert(name("former"), other);
         let expected = [
             "app no longer uses the data in /var/lib/new on m2",
-            "app starts with an empty /var/lib/old on m2, because that data has stayed on m1",
+            "app starts on m2 with an empty or old /var/lib/old, because its data is on m1",
         ];
-        assert_eq!(notes(&cluster, &[effect("app", Some(&app("new")), Some(&app("old")))]), expected);
+        for cluster in [moved, regrouped] {
+            let mut change = effect("app", Some(&app("new")), Some(&app("old")));
+            change.after.as_mut().unwrap().desired = DesiredUnitState::Launched;
+            assert_eq!(notes(&cluster, &[change]), expected);
+        }
     }
 
     #[test]

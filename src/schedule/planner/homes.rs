@@ -202,10 +202,12 @@ pub fn plan_homes(cluster: &ClusterState, placements: &NewPlacements<'_>) -> Vec
             }
         };
         home.data.extend(named_data(cluster, unit));
+        home.outdated.retain(|location| !named_data(cluster, unit).contains(location));
         for member in
             record.options.group.as_ref().and_then(|group| members.remove(&group.name)).unwrap_or_default()
         {
             home.group_data.entry(member.clone()).or_default().extend(named_data(cluster, member));
+            home.outdated.retain(|location| !named_data(cluster, member).contains(location));
         }
         changes.extend((cluster.homes.get(unit) != Some(&home)).then_some((unit, Some(home))));
     }
@@ -227,9 +229,11 @@ fn record_arrivals<'a>(cluster: &'a ClusterState, changes: &mut BTreeMap<&'a Uni
         {
             // Units without `Sticky=yes` have no record of their own for what they leave behind.
             home.data.extend(order.data.iter().filter(|_| unit == first).map(ToString::to_string));
-            let copied = &home.data & &order.data.iter().map(ToString::to_string).collect();
+            let ordered = BTreeSet::from_iter(order.data.iter().map(ToString::to_string));
+            let (copied, left) = (&home.data & &ordered, BTreeSet::from_iter(home.all_data().cloned()));
             let mut moved = home.moved_to(home_after_move(cluster, unit, &order.to));
             moved.data.extend(copied);
+            moved.outdated = &(&BTreeSet::from_iter(moved.all_data().cloned()) & &left) - &ordered;
             changes.insert(unit, Some(moved));
         }
     }
@@ -243,14 +247,16 @@ fn homes_that_follow_their_data(cluster: &ClusterState) -> impl Iterator<Item = 
         let movers = move || order.units.keys().filter_map(move |unit| cluster.homes.get(unit));
         let left = cluster.homes.iter().filter(move |(unit, home)| {
             home.machine == order.from
-                && !is_home_in_use(cluster, unit) && !order.units.contains_key(*unit) && order.data.iter().any(|location| home.data.contains(&location.to_string()))
-                && home.data.iter().all(|location| movers().any(|mover| mover.data.contains(location)))
+                && !is_home_in_use(cluster, unit)
+                && !order.units.contains_key(*unit)
+                && order.data.iter().any(|location| home.has_current(&location.to_string()))
+                && home.all_data().all(|location| movers().any(|mover| mover.has_current(location)))
                 // Such a unit would follow without its own data.
                 && !cluster.units.values().any(|record| record.options.ties.requires.contains(*unit))
         });
         left.map(move |(unit, home)| {
             let moved = home.clone().moved_to(home_after_move(cluster, unit, &order.to));
-            (unit, Home { data: home.data.clone(), ..moved })
+            (unit, Home { data: home.data.clone(), group_data: home.group_data.clone(), ..moved })
         })
     })
 }

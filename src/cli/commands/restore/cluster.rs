@@ -137,6 +137,8 @@ fn render_effects(effects: &RestoreEffects) -> String {
         .map(|(unit, home)| format!("{unit} on {home} (moved since the backup)"))
         .collect();
     let leaves = effects.leaves_data.iter().map(|(unit, data)| format!("{data} of {unit}")).collect();
+    let lacks =
+        effects.lacks_data.iter().map(|(unit, data, host)| format!("{data} of {unit} (on {host})")).collect();
     let lists = [
         ("Keeps", keeps),
         ("Stops", names(&effects.stops)),
@@ -144,6 +146,7 @@ fn render_effects(effects: &RestoreEffects) -> String {
         ("Changes", names(&effects.changes)),
         ("No longer sticky, and free to start on an old copy", names(&effects.loses_home)),
         ("Data that is no longer used, although it may be the newest", leaves),
+        ("Empty or old, because the data has stayed behind", lacks),
     ];
     let lists = lists.into_iter().filter(|(_, items)| !items.is_empty());
     lists.map(|(title, items)| format!("{title}: {}\n", items.join(", "))).collect()

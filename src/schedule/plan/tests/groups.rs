@@ -217,6 +217,8 @@ fn the_home_of_a_destroyed_unit_follows_its_data() {
         "since": "2030-01-01T00:00:00Z", "data": data, "bytes": 0, "force": false, "drain": false});
     let transfer = serde_json::from_value(serde_json::json!({"order": order, "phase": "starting"})).unwrap();
     cluster.transfers.insert(unit("renamed.service"), transfer);
+    let pod = cluster.homes.get_mut(&unit("db.service")).unwrap();
+    pod.group_data.insert(unit("container.service"), std::mem::take(&mut pod.data));
     let moved = homes::plan_homes(&cluster, &BTreeMap::new());
     let line = |(unit, home): &(UnitName, Option<Home>)| {
         format!("{} {}", unit.stem(), home.as_ref().unwrap().machine)
@@ -322,8 +324,13 @@ fn data_that_a_group_no_longer_names_is_unused_and_stays_behind_in_a_move() {
         "since": "2030-01-01T00:00:00Z", "data": [{"state-directory": "db2"}, {"state-directory": "web2"}],
         "force": false, "drain": false});
     let transfer = serde_json::from_value(serde_json::json!({"order": order, "phase": "starting"})).unwrap();
+    let earlier_stay = Home { data: ["/var/lib/db1".into()].into(), ..Home::new(machine("m2"), "m2") };
+    cluster.homes.get_mut(&db).unwrap().earlier.push(earlier_stay);
     cluster.transfers.insert(db, transfer);
     let home = homes::plan_homes(&cluster, &BTreeMap::new()).remove(0).1.unwrap();
-    assert_eq!(Vec::from_iter(home.all_data()), ["/var/lib/db2", "/var/lib/web2"]);
+    assert_eq!(
+        Vec::from_iter(home.all_data().filter(|location| home.has_current(location))),
+        ["/var/lib/db2", "/var/lib/web2"]
+    );
     assert!(home.earlier[0].all_data().any(|location| location == "/var/lib/web1"));
 }
