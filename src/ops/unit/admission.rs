@@ -82,6 +82,7 @@ pub(super) async fn admit(
             found.extend(unitfile::warnings::setting_warnings(&effect.change.unit, &file.text));
             found.extend(image::unrecorded_image_warning(&file.text));
             found.extend(surge_warning(client, effect).await);
+            found.extend(connection_data_warning(effect, effects));
             found.extend(quoting_warning(client, effect, file).await);
             found.extend(effect.starts_former_job().then(|| FORMER_JOB_NOTE.into()));
             warnings.extend(found.iter().map(|warning| format!("{}: {warning}", effect.change.unit)));
@@ -134,6 +135,19 @@ async fn require_valid_replicas(client: &Client, effect: &UnitEffect) -> Result<
         }
         None => Ok(()),
     }
+}
+
+/// Returns a warning if the template of a socket with `Accept=yes` keeps data. It is never placed, so it has no home.
+fn connection_data_warning(effect: &UnitEffect, all: &[UnitEffect]) -> Option<String> {
+    let (template, record) = effect.new_record()?;
+    let location = record.options.data.first()?;
+    let mut sockets = all
+        .iter()
+        .filter_map(|other| Some((&other.change.unit, other.after.as_ref()?.service_template.as_ref()?)));
+    let (socket, _) = sockets.find(|(_, accepted)| *accepted == template)?;
+    Some(format!(
+        "only Sticky=yes in {socket} keeps it with {location}, and Muster neither watches nor copies that data"
+    ))
 }
 
 /// Returns a warning if a command may change its meaning, because an earlier release stored the file that is replaced.
