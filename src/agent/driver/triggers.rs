@@ -28,13 +28,14 @@ fn unit_activated_by(context: &DriverContext, unit: &UnitName) -> Option<UnitNam
     trigger::triggered_unit(unit, &text, &read_host_specifiers(&text))
 }
 
-/// Returns whether a started timer, path unit or socket activates `unit`.
-pub(super) fn has_active_trigger(context: &DriverContext, units: &UnitTable, unit: &UnitName) -> bool {
-    units.managed_names().any(|other| {
+/// Returns the started timers, path units and sockets that activate `unit`.
+pub(super) fn started_triggers(context: &DriverContext, units: &UnitTable, unit: &UnitName) -> Vec<UnitName> {
+    let triggers = units.managed_names().filter(|other| {
         trigger::is_trigger_unit(other)
             && units.completed_request(other).is_some_and(|request| request.launched)
             && unit_activated_by(context, other).as_ref() == Some(unit)
-    })
+    });
+    triggers.cloned().collect()
 }
 
 /// Starts a timer, path or socket unit. Does nothing while the file of the unit that it activates is still being

@@ -8,17 +8,17 @@ use muster_model::records::unit::DesiredUnitState;
 
 use super::DriverContext;
 use super::dependencies::with_pulling_units;
-use super::triggers::has_active_trigger;
+use super::triggers::started_triggers;
 use super::unit_table::UnitTable;
 use crate::assignments::valid_records;
 use crate::steps::UnitStep;
 use crate::units::known_data::{UnitLocations, would_create};
 
 /// Notes the data that the installed sticky units have now.
-pub(super) fn observe_data(context: &mut DriverContext, units: &UnitTable) {
+pub(super) fn observe_data(context: &mut DriverContext, units: &mut UnitTable) {
     let assigned = context.assignments.read(|tree| Vec::from_iter(valid_records(tree))).unwrap_or_default();
     let mut in_use = UnitLocations::new();
-    context.known_data.errors.clear();
+    let earlier_errors = std::mem::take(&mut context.known_data.errors);
     for (unit, assignment) in assigned {
         let is_placed = assignment.desired > DesiredUnitState::Inactive && assignment.moved_to.is_none();
         if (assignment.is_home || context.known_data.units().any(|known| *known == unit))
@@ -27,19 +27,26 @@ pub(super) fn observe_data(context: &mut DriverContext, units: &UnitTable) {
             && let Ok(text) = context.files.read_unit_source(&unit)
         {
             context.known_data.observe(&unit, &assignment, &text);
+            let is_started = assignment.desired == DesiredUnitState::Launched;
             in_use.extend(
-                context.known_data.seen_locations(&unit, &text).map(|location| (unit.clone(), location)),
+                context.known_data.seen_locations(&unit, &text).map(|location| (location, is_started)),
             );
-            if !units[&unit].is_alive()
+            if units[&unit].status.as_ref().is_none_or(|status| !status.active.is_running())
                 && let Some(location) = context.known_data.vanished(&unit, &text)
-                && (assignment.desired == DesiredUnitState::Launched
-                    || has_active_trigger(context, units, &unit))
+                && (is_started || !started_triggers(context, units, &unit).is_empty())
             {
                 context.known_data.errors.insert(unit.clone(), describe_loss(&unit, &location));
             }
         }
     }
     context.known_data.update_links(&context.files, in_use, units.managed_names());
+    // A socket gives up while its service cannot start.
+    for unit in earlier_errors.keys().filter(|unit| !context.known_data.errors.contains_key(*unit)) {
+        let mut triggers = started_triggers(context, units, unit);
+        triggers
+            .retain(|trigger| units[trigger].status.as_ref().is_some_and(|status| status.active.is_failed()));
+        units.retry_unit_starts(triggers);
+    }
 }
 
 fn describe_loss(unit: &UnitName, location: &DataLocation) -> String {

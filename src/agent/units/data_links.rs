@@ -1,7 +1,10 @@
 //! The symbolic links by which systemd checks a unit's data before each start, also one by a timer or a socket.
 //!
-//! The unit's drop-in has an `AssertPathExists=` for each link. A link leads to `/` until its location is known to hold
-//! data, and then to that location. Changing a link needs no daemon-reload.
+//! A link leads to `/dev/null`. Once its location is known to hold data, it leads there by way of that location, and so
+//! dangles if that is gone. Changing a link needs no daemon-reload.
+//!
+//! The unit's drop-in asserts that the link resolves. Recent versions of systemd test no assertion for `Restart=`, so the
+//! link is also an `EnvironmentFile=`, which systemd reads before it creates a state directory or runs a command.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,6 +15,9 @@ use muster_model::unitfile;
 /// Number of characters of a location that its link's name repeats, for systemd's message about a failed assertion.
 const MAX_NAME_CHARS: usize = 100;
 
+/// Number of `..` that lead from any location to the root directory.
+const MAX_LOCATION_DEPTH: usize = 64;
+
 #[derive(Clone, Debug)]
 pub(crate) struct DataLinks(PathBuf);
 
@@ -20,8 +26,15 @@ impl DataLinks {
         Self(run_directory.join("data"))
     }
 
-    /// Makes the link for `location` lead to `target`, and returns the lines for the drop-in.
-    pub(crate) fn write(&self, unit: &UnitName, location: &str, target: &Path) -> io::Result<String> {
+    /// Makes the link for `location` lead through `required`, and returns the lines for the drop-in.
+    pub(crate) fn write(
+        &self,
+        unit: &UnitName,
+        location: &str,
+        required: Option<PathBuf>,
+    ) -> io::Result<String> {
+        let target =
+            required.map_or("/".into(), |path| path.join("../".repeat(MAX_LOCATION_DEPTH))).join("dev/null");
         let directory = self.directory(unit);
         let name = location
             .trim_start_matches('/')
@@ -35,7 +48,7 @@ impl DataLinks {
             std::os::unix::fs::symlink(target, &temporary)?;
             std::fs::rename(temporary, &link)?;
         }
-        Ok(format!("[Unit]\nAssertPathExists={}\n", link.display()))
+        Ok(format!("[Unit]\nAssertPathExists={0}\n[Service]\nEnvironmentFile={0}\n", link.display()))
     }
 
     pub(crate) fn directory(&self, unit: &UnitName) -> PathBuf {

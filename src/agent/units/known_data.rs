@@ -26,7 +26,8 @@ struct SeenLocations {
     locations: BTreeSet<DataLocation>,
 }
 
-pub(crate) type UnitLocations = BTreeSet<(UnitName, DataLocation)>;
+/// Locations, each with whether its unit is started.
+pub(crate) type UnitLocations = BTreeSet<(DataLocation, bool)>;
 
 pub(crate) struct KnownData {
     state_directory: PathBuf,
@@ -86,12 +87,13 @@ impl KnownData {
             BTreeSet::from_iter(self.seen_locations(unit, &text)),
         );
         let link = |location: &DataLocation| {
-            let is_of_other_unit = self.linked.iter().flatten().any(|(_, used)| used == location);
-            // A unit that writes to the data of another one may be its restore.
-            let is_required =
-                if written.contains(location) { seen.contains(location) } else { is_of_other_unit };
-            let target = if is_required { path_of(location) } else { "/".into() };
-            files.data_links.write(unit, &location.to_string(), &target)
+            // A unit that writes to the data of a stopped one may be its restore.
+            let is_of_other_unit =
+                self.linked.iter().flatten().any(|(used, is_started)| {
+                    used == location && (*is_started || !written.contains(location))
+                });
+            let required = (is_of_other_unit || seen.contains(location)).then(|| path_of(location));
+            files.data_links.write(unit, &location.to_string(), required)
         };
         let read = read_locations(unit, &text).filter(DataLocation::is_portable).collect();
         let lines: std::io::Result<String> = written.union(&read).map(link).collect();
@@ -208,6 +210,20 @@ mod tests {
                 expected,
                 "{mount}"
             );
+        }
+    }
+
+    #[test]
+    fn only_the_restore_of_a_stopped_unit_gets_past_the_link_to_a_vanished_volume() {
+        let (directory, unit) = (tempfile::tempdir().unwrap(), "job.service".parse().unwrap());
+        let files = AgentFiles::open(directory.path(), directory.path()).unwrap();
+        for (mode, is_started, may_start) in [("ro", false, false), ("rw", false, true), ("rw", true, false)]
+        {
+            files.write_unit(&unit, &format!("[Container]\nVolume=muster-absent:/data:{mode}")).unwrap();
+            let in_use = [(DataLocation::Volume("muster-absent".into()), is_started)].into();
+            KnownData::load(directory.path()).update_links(&files, in_use, [&unit].into_iter());
+            let link = files.data_links.directory(&unit).read_dir().unwrap().next().unwrap().unwrap();
+            assert_eq!(link.path().exists(), may_start, "{mode} {is_started}");
         }
     }
 }
