@@ -243,6 +243,7 @@ fn a_timer_whose_data_has_vanished(one: Machine<'_>) {
     let service = "[Service]\nType=oneshot\nExecStart=/bin/true\nStateDirectory=sum\n[X-Muster]\nSticky=yes";
     one.write("/root/sum.service", service);
     one.ok(&["muster unit start /root/sum.timer && muster unit start sum.service"]);
+    wait_until_prints(one, "grep -o 'sum.service[^}]*loaded' /var/lib/muster-agent/units.json", "loaded");
     wait_until_prints(one, "readlink /run/muster/data/*/*", "/var/lib/sum");
     one.ok(&["mv /var/lib/sum /root/sum && ! systemctl start sum && test ! -e /var/lib/sum"]);
     wait_until_prints(one, "muster status", "/var/lib/sum has vanished");

@@ -102,7 +102,8 @@ impl UnitDriver {
         let runs = |unit: &UnitName, assigned: &AssignmentRecord| {
             let written =
                 self.units[unit].managed.as_ref().is_some_and(|installed| installed.hash == assigned.hash);
-            written && assigned.desired == DesiredUnitState::Launched && assigned.moved_to.is_none()
+            // A timer or socket cannot start without its service, which is only loaded.
+            written && assigned.desired > DesiredUnitState::Inactive && assigned.moved_to.is_none()
         };
         let assigned: BTreeMap<_, _> =
             assigned.into_iter().filter(|(unit, assigned)| runs(unit, assigned)).collect();
