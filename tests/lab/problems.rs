@@ -31,6 +31,7 @@ fn broken_services_are_problems_until_they_are_repaired() {
     step!(a_port_that_only_loopback_has(one));
     step!(a_rendered_file_that_stays_stale(one));
     step!(failed_runs_of_timers(one));
+    step!(a_failed_backup(one));
     step!(runs_of_timers_without_an_end(one));
     step!(a_timer_whose_data_has_vanished(one));
     step!(data_that_has_vanished(one));
@@ -265,4 +266,12 @@ fn runs_of_timers_without_an_end(one: Machine<'_>) {
     one.ok(&["systemctl start long.timer muster-agent"]);
     wait_until_prints(one, "muster status", "long.service on m1 failed: the machine went down");
     one.ok(&["muster unit destroy stays.timer long.timer"]);
+}
+
+fn a_failed_backup(one: Machine<'_>) {
+    one.write("/etc/muster/backup.env", "MUSTER_ENDPOINTS=http://127.0.0.1:1");
+    one.ok(&["systemctl start muster-backup.timer && ! systemctl start muster-backup"]);
+    wait_until_prints(one, "muster status", "the last backup on m1 failed");
+    one.ok(&["systemctl stop muster-backup.timer && systemctl reset-failed"]);
+    wait_until_prints(one, "muster status", "Healthy\n");
 }

@@ -20,7 +20,6 @@ use super::jobs::DriverTasks;
 use super::unit_table::UnitTable;
 use crate::steps::{UnitAssignment, UnitRequest};
 
-const STAMP_PATH_PREFIX: &str = "/var/lib/systemd/timers/stamp-";
 const STAMP_REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn unit_activated_by(context: &DriverContext, unit: &UnitName) -> Option<UnitName> {
@@ -84,7 +83,7 @@ pub(super) async fn remove_stamps_of_moved_timers(
         }))
     });
     for timer in moved.into_iter().flatten().filter(|timer| units[timer].managed.is_none()) {
-        let stamp = format!("{STAMP_PATH_PREFIX}{timer}");
+        let stamp = trigger::timer_stamp_path(&timer);
         let may_be_local =
             || search_path.is_empty() || !context.files.find_local_unit_files(&timer, search_path).is_empty();
         if !Path::new(&stamp).exists() || may_be_local() {

@@ -18,7 +18,8 @@ use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::{Client, Mirror};
 use muster_cluster::id_claim::MachineIdClaim;
-use muster_model::records::timer_run::{TIMER_RUN_TTL_SECONDS, TimerRun, timer_run_key};
+use muster_model::records::timer_run::{TIMER_RUN_TTL_SECONDS, TimerRun, backup_timer, timer_run_key};
+use muster_model::unitfile::trigger::timer_stamp_path;
 use muster_systemd::{BusError, Systemd, UnitChange};
 
 use crate::driver::DriverContext;
@@ -109,6 +110,7 @@ impl TimerRunRecorder {
         let states = self.states.borrow();
         let own = states.iter().filter(|(unit, state)| is_timer(unit) && state.unit_generation > 0);
         timers.extend(own.map(|(unit, _)| unit.clone()));
+        timers.extend(Some(backup_timer()).filter(|timer| Path::new(&timer_stamp_path(timer)).exists()));
         timers
     }
 
@@ -139,6 +141,19 @@ impl TimerRunRecorder {
                 && status.invocation.as_ref().is_some_and(|run| run.id.is_empty())
             {
                 self.unwritten.insert(timer.name.clone(), run);
+            }
+            // The operator has given up the backups, which ends their failure.
+            if timer.name == backup_timer()
+                && timer.active.is_inactive()
+                && !self.systemd.is_shutting_down().await
+            {
+                let run = tracker.observe_retirement().then(|| TimerRun {
+                    service,
+                    ended: wall_time(),
+                    failure: None,
+                });
+                self.unwritten.extend(run.map(|run| (timer.name, run)));
+                continue;
             }
             let run = tracker.observe(&status, wall_time());
             let run = tracker.observe_refused_start(timer.elapsed_us, &status).or(run);
@@ -198,12 +213,20 @@ impl TimerRunRecorder {
                 Ok(()) = self.states.changed() => {}
                 () = self.adoptions.changed() => {}
                 () = sleep_until(retry_at.unwrap_or_else(Instant::now)), if retry_at.is_some() => return,
-                change = changes.recv(), if !self.observed.is_empty() => match change {
-                    Ok(UnitChange::Unit(unit)) if !self.observed.contains(&unit) => {}
-                    Ok(_) | Err(RecvError::Lagged(_)) => return,
-                    Err(RecvError::Closed) => std::future::pending().await,
-                },
+                () = wait_for_unit(&mut changes, &self.observed) => return,
             }
+        }
+    }
+}
+
+/// Waits until one of `units` or the timer of the backups may have changed.
+async fn wait_for_unit(changes: &mut Receiver<UnitChange>, units: &BTreeSet<UnitName>) {
+    let backup = backup_timer();
+    loop {
+        match changes.recv().await {
+            Ok(UnitChange::Unit(unit)) if !units.contains(&unit) && unit != backup => {}
+            Ok(_) | Err(RecvError::Lagged(_)) => return,
+            Err(RecvError::Closed) => std::future::pending().await,
         }
     }
 }

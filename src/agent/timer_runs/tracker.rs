@@ -70,6 +70,11 @@ impl RunTracker {
         (!is_repeated).then(|| (to_timestamp(status.since_us).unwrap_or(now), outcome))
     }
 
+    /// Forgets all runs, and returns whether a failure may still be recorded.
+    pub(super) fn observe_retirement(&mut self) -> bool {
+        !std::mem::replace(self, Self { has_succeeded: true, ..Self::default() }).has_succeeded
+    }
+
     /// Returns the time from which a service that stays active has held up its timer for too long, until that is reported.
     pub(super) fn overdue_at(&self, timer: &UnitStatus) -> Option<Timestamp> {
         let elapsed = to_timestamp(timer.elapsed_us).filter(|_| timer.elapsed_us != self.overdue_us)?;

@@ -13,6 +13,11 @@ use crate::time::rfc3339;
 /// Outlasts the period of a yearly timer, and then cleans up after one that is gone.
 pub const TIMER_RUN_TTL_SECONDS: u64 = 400 * 24 * 60 * 60;
 
+/// Returns the timer of the daily backups, whose runs are recorded without an adoption.
+pub fn backup_timer() -> UnitName {
+    "muster-backup.timer".parse().expect("the name is valid")
+}
+
 /// `/muster/balance/reports/ID/runs/TIMER`
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]

@@ -49,6 +49,11 @@ pub fn timer_service(unit: &UnitName, entries: &[UnitFileEntry]) -> Option<UnitN
     name.parse().ok().filter(|name: &UnitName| name.suffix() == "service" && !name.is_template())
 }
 
+/// Returns the file that systemd creates at the first start of a timer with `Persistent=true`.
+pub fn timer_stamp_path(timer: &UnitName) -> String {
+    format!("/var/lib/systemd/timers/stamp-{timer}")
+}
+
 /// Returns drop-in lines that make a timer elapse for the first time, using `OnActiveSec=`. A timer with only
 /// `OnUnitActiveSec=` or `OnUnitInactiveSec=` needs them, because those options count from a previous run of the
 /// service.

@@ -9,6 +9,7 @@ use muster_model::RecordTime;
 use muster_model::records::certificate::overdue_admissions;
 use muster_model::records::machine::{DiskResource, DiskShortage, MachineInfo};
 use muster_model::records::reboot::{RebootPhase, RebootRecord};
+use muster_model::records::timer_run::backup_timer;
 use muster_model::records::unit::DesiredUnitState;
 
 use super::problem::{Problem, ProblemKind, ProblemSubject};
@@ -68,6 +69,7 @@ pub(super) fn machine_problems(view: &ClusterView, now: Timestamp) -> Vec<Proble
         problems.push(Problem { since: Some(first.since), ..problem });
     }
     problems.extend(certificate_problems(view, now));
+    problems.extend(backup_problems(view));
     for (id, info) in &view.machines {
         problems.extend(
             info.disk_shortages
@@ -77,6 +79,20 @@ pub(super) fn machine_problems(view: &ClusterView, now: Timestamp) -> Vec<Proble
         );
     }
     problems
+}
+
+fn backup_problems(view: &ClusterView) -> Vec<Problem> {
+    let timer = backup_timer();
+    let runs = view.snapshot.timer_runs.of_unit(&timer).filter(|(id, _)| view.machines.contains_key(*id));
+    let problems = runs.filter_map(|(id, row)| {
+        let (run, name) = (row.valid()?, host_name(view, id));
+        let text = format!("the last backup on {name} failed: {}", run.failure.as_ref()?);
+        let (subject, command) =
+            (ProblemSubject::Machine(id.clone()), command_on(name, "journalctl -u muster-backup"));
+        let problem = Problem::new(format!("backup/{id}"), ProblemKind::JobFailed, subject, text, command);
+        Some(Problem { since: Some(muster_model::RecordTime::new(run.ended)), ..problem })
+    });
+    problems.collect()
 }
 
 fn presence_problem(view: &ClusterView, id: &MachineId, now: Timestamp) -> Problem {
