@@ -377,3 +377,22 @@ fn a_new_placement_hides_a_stop_and_a_start_period_unless_a_failure_caused_it() 
         }
     }
 }
+
+#[test]
+fn a_start_that_never_finishes_is_a_problem() {
+    for (options, sub, expected) in [
+        (json!({"heartbeat": true}), "start", [0, 1]),
+        (json!({}), "start-pre", [0, 1]),
+        (json!({}), "start", [0, 0]),
+        (json!({"heartbeat": true, "start_period_seconds": 900}), "start", [0, 0]),
+    ] {
+        let state = json!({"active": "activating", "sub": sub, "since": TIME});
+        let view =
+            view(json!({"units/a.service": {"options": options}, "machines/m1/units/a.service": state}));
+        assert_eq!(
+            [600, 601].map(|seconds| problems(&view, &store(&[true]), seconds).len()),
+            expected,
+            "{options} {sub}"
+        );
+    }
+}
