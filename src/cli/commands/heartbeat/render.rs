@@ -88,6 +88,11 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             }
             return args.update_file(&mirror, &target, false).await.map(drop);
         }
+        if std::env::var_os("WATCHDOG_USEC").is_some() && notify::watchdog_period().is_none() {
+            tracing::warn!(
+                "cannot feed the watchdog of another process; start this command directly, or with exec"
+            );
+        }
         args.keep_file_updated(&mut mirror, &target, &mut shutdown).await;
         Ok(())
     })
@@ -128,7 +133,7 @@ impl Args {
             };
             tokio::select! {
                             () = quiet => {}
-            () = feed_watchdog(), if delay == Duration::MAX => {}
+            () = feed_watchdog(), if is_loaded && delay == Duration::MAX => {}
                             _ = shutdown.recv() => return,
                         }
         }
