@@ -100,7 +100,7 @@ pub async fn silent_job_warning(client: &Client, name: &HeartbeatName) -> Option
     })
 }
 
-/// Starts the timer, then deletes the other receipts. In this order the heartbeat is never overdue in between.
+/// Starts the timer, then deletes the receipts of successes. In this order the heartbeat is never overdue in between.
 async fn restart_clock(
     client: &Client,
     name: &HeartbeatName,
@@ -108,8 +108,12 @@ async fn restart_clock(
 ) -> Result<(), OpsError> {
     write_receipt(client, name, expectation, &ReceiptSource::Timer, Receipt::new(wall_time(), 0)).await?;
     let timer = ReceiptSource::Timer.key(name);
-    for key in client.read_tree(&receipts_dir(name)).await?.files.keys().filter(|key| **key != timer) {
-        client.delete_if_present(key, false).await?;
+    for (key, file) in &client.read_tree(&receipts_dir(name)).await?.files {
+        let has_failed =
+            serde_json::from_str::<Receipt>(&file.value).is_ok_and(|receipt| receipt.status != 0);
+        if *key != timer && !has_failed {
+            client.delete_if_present(key, false).await?;
+        }
     }
     Ok(())
 }

@@ -430,3 +430,10 @@ fn with_etcd_the_url_comes_from_a_file() {
         it.ok("$M notify rm ops && $M heartbeat rm dump");
     }
 }
+
+#[test]
+fn new_terms_of_an_expectation_keep_its_failed_run() {
+    let (it, _cluster) = Fixture::with_store(1);
+    it.fail_job("dump");
+    it.ok("$M heartbeat expect dump --every 2day && $M heartbeat ls dump | grep 'failed (status 1)'");
+}
