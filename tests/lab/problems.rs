@@ -241,7 +241,7 @@ fn a_rendered_file_that_stays_stale(one: Machine<'_>) {
 
 fn a_timer_whose_data_has_vanished(one: Machine<'_>) {
     one.write("/root/sum.timer", "[Timer]\nOnCalendar=2199-01-01");
-    let service = "[Service]\nType=oneshot\nExecStart=/bin/true\nStateDirectory=sum\n[X-Muster]\nSticky=yes";
+    let service = "[Service]\nType=oneshot\nExecStart=/bin/true\nExecStopPost=/bin/sleep 1\nStateDirectory=sum\n[X-Muster]\nSticky=yes";
     one.write("/root/sum.service", service);
     one.ok(&["muster unit start /root/sum.timer && muster unit start sum.service"]);
     wait_until_prints(one, "grep -o 'sum.service[^}]*loaded' /var/lib/muster-agent/units.json", "loaded");

@@ -85,7 +85,7 @@ impl DbusServiceManager {
     }
 
     async fn read_state(&self, row: SystemdUnitRow) -> Result<Option<UnitStatus>, BusError> {
-        let (name, _, load, active, sub, _, path, _, job_type, _) = row;
+        let (name, _, load, active, sub, _, path, job, job_type, _) = row;
         let Ok(name) = name.parse::<UnitName>() else { return Ok(None) };
         let object = |interface| BusObject { service: SYSTEMD_BUS_NAME, path: path.as_str(), interface };
         let unit = object(UNIT_INTERFACE);
@@ -114,6 +114,9 @@ impl DbusServiceManager {
             return Ok(Some(status));
         }
         if status.name.suffix() == "service" {
+            if job_type == "start" {
+                self.last_exits.record_start_job(&status.name, job);
+            }
             self.read_service(object("org.freedesktop.systemd1.Service"), &mut status).await?;
         }
         if status.name.suffix() == "timer" {

@@ -20,6 +20,23 @@ struct LastExit {
     was_stopped: bool,
     /// Whether the last run that has ended left the service failed.
     has_failed: Option<bool>,
+    /// The id of the latest start job. That of a oneshot service lasts through its `ExecStop=` and `ExecStopPost=`.
+    start_job: u32,
+    is_activating: bool,
+}
+
+impl LastExit {
+    /// `job` is 0 if the unit has none. A unit that is active has a job only if somebody has asked for a change.
+    fn observe_state(&mut self, state: &str, job: u32) {
+        let was_activating = std::mem::replace(&mut self.is_activating, state == "activating");
+        match state {
+            "active" => self.was_stopped = job != 0,
+            "activating" if !was_activating => (self.was_stopped, self.start_job) = (false, job),
+            "activating" => self.was_stopped = false,
+            "deactivating" => self.was_stopped |= job != 0 && job != self.start_job,
+            _ => {}
+        }
+    }
 }
 
 /// Has an entry for each service that was running, had restarted or had been stopped when it was last queried.
@@ -34,6 +51,13 @@ impl LastExits {
     /// Follows the unit's signals from now on, and returns the last exit that they have reported.
     pub(crate) fn follow(&self, unit: &UnitName) -> Option<String> {
         self.lock().entry(unit.clone()).or_default().description.clone()
+    }
+
+    /// Notes a start job that a query has found, because its signal may have come before the service was followed.
+    pub(crate) fn record_start_job(&self, unit: &UnitName, job: u32) {
+        let mut exits = self.lock();
+        let last = exits.entry(unit.clone()).or_default();
+        (last.start_job, last.is_activating) = (job, true);
     }
 
     /// Returns how the last run of a followed service ended.
@@ -66,7 +90,9 @@ impl LastExits {
             && let Ok((_, mut values, _)) = message.body().deserialize::<(String, Properties, Vec<String>)>()
         {
             if let Some(state) = values.remove("ActiveState").and_then(|state| String::try_from(state).ok()) {
-                last.was_stopped = is_being_stopped(&state, &mut values).unwrap_or(last.was_stopped);
+                if let Some(Ok((job, _))) = values.remove("Job").map(<(u32, OwnedObjectPath)>::try_from) {
+                    last.observe_state(&state, job);
+                }
                 let has_ended = matches!(state.as_str(), "inactive" | "failed");
                 last.has_failed = has_ended.then(|| state == "failed").or(last.has_failed);
             }
@@ -75,16 +101,6 @@ impl LastExits {
                 last.description = Some(exit);
             }
         }
-    }
-}
-
-/// Returns `None` if the signal does not tell. A unit that is active has a job only if somebody has asked for a change.
-fn is_being_stopped(state: &str, values: &mut Properties) -> Option<bool> {
-    let (job, _) = <(u32, OwnedObjectPath)>::try_from(values.remove("Job")?).ok()?;
-    match state {
-        "active" => Some(job != 0),
-        "activating" => Some(false),
-        _ => (state == "deactivating" && job != 0).then_some(true),
     }
 }
 
@@ -98,5 +114,23 @@ fn parse_exit(mut values: Properties) -> Option<String> {
         ("success", 1) => Some(format!("exit status {status}")),
         ("success", _) => describe_exit("signal", status.into()),
         _ => describe_exit(&result, status.into()).or_else(|| Some(format!("result {result}"))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_another_job_than_the_start_stops_a_oneshot_service() {
+        for (job, expected) in [(7, false), (8, true)] {
+            let mut last = LastExit::default();
+            for (state, job) in
+                [("activating", 7), ("activating", job), ("deactivating", job), ("inactive", 0)]
+            {
+                last.observe_state(state, job);
+            }
+            assert_eq!(last.was_stopped, expected);
+        }
     }
 }
