@@ -86,7 +86,9 @@ pub(super) fn without_planned_stop(
     stored: &AssignmentRecord,
 ) -> AssignmentRecord {
     let of_global = stored.version.as_ref().and_then(|version| version.withdrawn.as_ref());
-    let of_update = of_global.or_else(|| cluster.replaced_file_hash(unit));
+    // The step of a pending unit cannot go on, so its old copy serves again.
+    let is_placed = cluster.placements.get(unit).is_some_and(|placement| placement.machine.is_some());
+    let of_update = of_global.or_else(|| cluster.replaced_file_hash(unit).filter(|_| is_placed));
     AssignmentRecord {
         withdrawn: stored.withdrawn.clone().filter(|it| Some(it) == of_update),
         ..stored.clone()

@@ -498,3 +498,17 @@ fn a_pending_unit_keeps_its_stopped_copy_unless_the_machine_lacks_the_replaced_f
         [("m1".into(), Some(assignment_record(DesiredUnitState::Inactive, None)))]
     );
 }
+
+#[test]
+fn a_copy_that_an_update_has_withdrawn_returns_while_its_unit_is_pending() {
+    let (mut cluster, name) = (cluster(DesiredUnitState::Launched, Some("m1")), unit("a.service"));
+    cluster.units.get_mut(&name).unwrap().update = serde_json::from_str(r#"{"id": 1}"#).unwrap();
+    cluster.placements.get_mut(&name).unwrap().version =
+        serde_json::from_str(r#"{"id": 1, "withdrawn": "h"}"#).unwrap();
+    for machine in [Some(id("m1")), None] {
+        cluster.placements.get_mut(&name).unwrap().machine = machine.clone();
+        apply(&mut cluster);
+        set_reported_by(&mut cluster, &["m1"]);
+        assert_eq!(cluster.assignment(&id("m1"), &name).unwrap().withdrawn.is_some(), machine.is_some());
+    }
+}
