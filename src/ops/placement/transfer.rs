@@ -446,7 +446,12 @@ pub fn drain_targets(cluster: &ClusterState, id: &MachineId) -> Vec<(UnitName, R
     let mut drained = cluster.clone();
     drained.starting.clear();
     drained.machines.entry(id.clone()).and_modify(|machine| machine.drained = true);
-    let mut targets = Vec::new();
+    let at_home = cluster.homes.iter().filter(|(_, home)| home.machine == *id);
+    let at_home = BTreeSet::from_iter(at_home.filter_map(|(unit, _)| first_sticky_unit(cluster, unit)));
+    let reason =
+        "its data is there, but it is not placed; undrain the machine, load the unit, and drain again";
+    let mut targets =
+        Vec::from_iter(at_home.difference(&firsts).map(|unit| ((*unit).clone(), Err(reason.into()))));
     for first in firsts {
         let members = group_members(&cluster.units, first);
         let mut unbound = drained.clone();
@@ -576,5 +581,19 @@ mod tests {
             (vec![DataLocation::Volume("c".into())], 3 << 20)
         );
         assert_eq!(transfer.details.iter().filter(|line| line.contains("is not copied")).count(), 2);
+    }
+
+    #[test]
+    fn a_drain_names_an_unloaded_unit_whose_data_stays() {
+        let record =
+            json!({"hash": "h", "options": {"sticky": true}, "desired": "inactive", "generation": 1});
+        let values = [
+            ("units/db.service", record),
+            ("schedule/homes/db.service", json!({"machine": "m1", "hostname": "one"})),
+        ];
+        let cluster = ClusterState::new(&Snapshot::from_values(
+            values.map(|(key, value)| (format!("/muster/{key}"), value)),
+        ));
+        assert!(matches!(drain_targets(&cluster, &"m1".parse().unwrap())[..], [(_, Err(_))]));
     }
 }
