@@ -546,3 +546,17 @@ fn a_restored_directory_joins_no_other_cluster() {
     muster(&url, &[&["restore", &file, "--data-dir", &directory][..], &identity].concat());
     assert_refused(node, "was restored from a backup for cluster");
 }
+
+#[test]
+fn a_removed_member_can_force_a_new_cluster() {
+    let mut cluster = Cluster::start(3, &[]);
+    let leader = cluster.leader();
+    let (url, node) = (cluster.nodes[(leader + 1) % 3].url(), &mut cluster.nodes[leader]);
+    write_five_keys(node);
+    muster(&url, &["member", "remove", &member_id(&url, node.name())]);
+    node.wait_for_exit(TIMEOUT);
+    node.add_arguments(&["--force-new-cluster"]);
+    node.start();
+    put(node, "after");
+    assert_five_keys(node);
+}
