@@ -40,7 +40,8 @@ mod tasks;
 mod types;
 
 pub use latency::FollowerLatency;
-pub use membership::bootstrap::{BootstrapConfig, RaftBootstrapError, join_or_bootstrap};
+pub use membership::bootstrap::{BootstrapConfig, join_or_bootstrap};
+pub use membership::bootstrap_error::RaftBootstrapError;
 pub use membership::peer_query::fetch_cluster_info;
 pub use membership::plan::has_quorum;
 pub use membership::progress::MemberProgress;

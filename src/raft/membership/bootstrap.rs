@@ -16,6 +16,7 @@ use super::bootstrap_decision::{
     BootstrapInputs, BootstrapProposal, BootstrapState, BootstrapStep, BootstrapWaitPhase,
     BootstrapWaitReason, DataDirStatus, PeerProbeResult, majority,
 };
+use super::bootstrap_error::{RaftBootstrapError, join_refused_error};
 use super::join_record;
 use super::join_record::JoinRecord;
 use super::peer_query::{self, PeerQueryError};
@@ -72,36 +73,6 @@ pub struct BootstrapConfig {
     pub heartbeat_interval: Duration,
     pub election_timeout: Duration,
     pub dialer: Dialer,
-}
-
-#[derive(Debug, thiserror::Error)]
-pub enum RaftBootstrapError {
-    #[error(
-        "member {0:x} has run before with a different data directory; starting it without that data could lose \
-         acknowledged writes. Put the original data directory back, or remove the member (muster member remove {0:x}) \
-         and add it again (muster member add, or --join)"
-    )]
-    DataDirLost(u64),
-    #[error(
-        "the data directory was restored from a backup for cluster {restored:x}, but a peer is in cluster {found:x}. To \
-         join that one, empty the data directory; to replace it, stop all its members and restore each from the same backup"
-    )]
-    RestoredForOtherCluster { restored: u64, found: u64 },
-    #[error("member {0:x} was permanently removed from its cluster")]
-    Removed(u64),
-    #[error(
-        "the cluster does not know member {0:x}: start this node with --join, which adds it unless `muster member \
-         add` already has"
-    )]
-    Unknown(u64),
-    #[error("{0}")]
-    VersionTooOld(String),
-    #[error(
-        "the data directory is a copy without cluster membership: start the node once with --force-new-cluster"
-    )]
-    NoMembers,
-    #[error("{0}")]
-    Disk(#[from] io::Error),
 }
 
 /// Joins an existing cluster or bootstraps a new one, and returns once this node may start Raft. There is no timeout.
@@ -474,16 +445,6 @@ impl BootstrapDriver {
     fn log_throttled(&self, reason: String) {
         if self.log_throttle.should_log(&reason).is_some() {
             tracing::info!(%reason, "this member cannot bootstrap or join the cluster yet; waiting");
-        }
-    }
-}
-
-fn join_refused_error(status: DataDirStatus, member: u64) -> RaftBootstrapError {
-    match status {
-        DataDirStatus::Removed => RaftBootstrapError::Removed(member),
-        DataDirStatus::Stranger => RaftBootstrapError::Unknown(member),
-        DataDirStatus::Other | DataDirStatus::Same | DataDirStatus::Unintroduced => {
-            RaftBootstrapError::DataDirLost(member)
         }
     }
 }

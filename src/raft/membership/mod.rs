@@ -6,6 +6,7 @@
 
 pub(crate) mod bootstrap;
 pub(crate) mod bootstrap_decision;
+pub(crate) mod bootstrap_error;
 mod data_dir_binding;
 pub(crate) mod join_record;
 mod node;
