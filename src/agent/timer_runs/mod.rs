@@ -48,7 +48,7 @@ pub(crate) struct TimerRunRecorder {
     trackers: BTreeMap<UnitName, (UnitName, RunTracker)>,
     /// The content of [`FILE_NAME`].
     saved: BTreeMap<UnitName, TimerRun>,
-    /// What an earlier agent has saved, until it has been compared with systemd's state.
+    /// The runs that an earlier agent has saved, until they have been compared with systemd's state.
     inherited: BTreeMap<UnitName, TimerRun>,
     /// The timers and their services.
     observed: BTreeSet<UnitName>,

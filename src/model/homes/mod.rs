@@ -26,7 +26,7 @@ pub struct Home {
     /// The volumes and directories that the unit's files have named while it was there.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub data: BTreeSet<String>,
-    /// The same for the units without `Sticky=yes`, in the home of their group's first sticky unit.
+    /// The volumes and directories of the units without `Sticky=yes`, in the home of their group's first sticky unit.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub group_data: BTreeMap<UnitName, BTreeSet<String>>,
     /// The locations from an earlier stay of which a move with data has left a newer copy behind.
