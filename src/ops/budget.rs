@@ -9,7 +9,7 @@ use muster_model::tree::VersionedValue;
 use muster_schedule::ClusterState;
 use muster_schedule::budget::{
     BudgetError, budget_members, budget_slots_for_stop, check_slots, may_be_serving, newly_covered_machines,
-    parse_budget, read_budgets, read_cluster,
+    parse_budget, read_budgets, read_cluster, with_slots_of_dependents,
 };
 
 use super::OpsError;
@@ -65,10 +65,11 @@ pub(super) fn budget_excess(
     budgets: &[(String, Budget)],
     units: &[UnitName],
 ) -> Option<String> {
-    let running: BTreeSet<&str> =
-        units.iter().filter(|it| may_be_serving(cluster, it)).map(UnitName::as_str).collect();
-    budgets.iter().filter(|_| !running.is_empty()).find_map(|(name, budget)| {
+    let slots = budget_slots_for_stop(units.iter().filter(|unit| may_be_serving(cluster, unit)), "");
+    budgets.iter().filter(|_| !slots.is_empty()).find_map(|(name, budget)| {
         let covered = budget_members(cluster, name, budget);
+        let slots = with_slots_of_dependents(cluster, budget, &covered, &slots);
+        let running = BTreeSet::from_iter(slots.iter().map(|slot| slot.unit_or_machine.as_str()));
         let count =
             covered.members.difference(&covered.down).filter(|it| running.contains(it.as_str())).count();
         let limit = budget.max_unavailable.to_count(covered.members.len());

@@ -166,9 +166,8 @@ impl Consequences {
                 let [stop, stay] = [&stopping, &staying]
                     .map(|copies| copies.iter().filter(|(_, name)| *name == service).count());
                 if stop > 1 && stay == 0 {
-                    let text = format!(
-                        "all {stop} serving copies of {service} depend on it and stop together, whatever their budgets"
-                    );
+                    let text =
+                        format!("all {stop} serving copies of {service} depend on it and stop together");
                     self.notes.push((owner.clone(), text));
                 }
             }

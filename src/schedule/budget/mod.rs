@@ -3,6 +3,7 @@
 //!
 //! The budget that every service has without a record is in `gate`.
 
+mod dependents;
 mod gate;
 mod reboot_forecast;
 mod services;
@@ -16,6 +17,7 @@ use tokio::sync::OnceCell;
 
 use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::text::abridged_list;
 use muster_client::{Client, ClientError, RecordError, Swap};
 use muster_cluster::{Directories, Health, Snapshot, StartStage};
 use muster_model::groups::group_members;
@@ -36,6 +38,7 @@ use muster_model::{
 use super::cluster::ClusterState;
 use super::planner::claims;
 
+pub use dependents::with_slots_of_dependents;
 pub use gate::{PlannedStep, ServiceGate};
 
 #[derive(Debug, thiserror::Error)]
@@ -282,11 +285,10 @@ pub async fn reserve_slots(client: &Client, slots: &[BudgetSlot]) -> Result<(), 
     let shared = LazyClusterState { budgets: &all, cluster: OnceCell::new() };
     for name in budget_names(&all) {
         match update_budget(client, &name, slots, BudgetChange::Reserve(&shared)).await {
-            Ok(true) => reserved.push(name),
-            Ok(false) => {}
+            Ok(added) => reserved.extend((!added.is_empty()).then_some((name, added))),
             Err(error) => {
-                for name in reserved {
-                    update_budget(client, &name, slots, BudgetChange::Release).await?;
+                for (name, added) in reserved {
+                    update_budget(client, &name, &added, BudgetChange::Release).await?;
                 }
                 return Err(error);
             }
@@ -352,8 +354,14 @@ fn reserve_in_budget(
     slots: &[BudgetSlot],
 ) -> Result<bool, BudgetError> {
     budget.known_machines.extend(newly_covered_machines(cluster, budget));
-    let reserved = budget.reserve_slots(&budget_members(cluster, name, budget), slots);
-    reserved.map_err(|reason| BudgetError::Exhausted { name: name.into(), why: reason })
+    let covered = budget_members(cluster, name, budget);
+    let all = with_slots_of_dependents(cluster, budget, &covered, slots);
+    budget.reserve_slots(&covered, &all).map_err(|reason| {
+        let dependents = abridged_list(all[slots.len()..].iter().map(|slot| slot.unit_or_machine.as_str()));
+        let why =
+            if dependents.is_empty() { reason } else { format!("{reason}; {dependents} would stop too") };
+        BudgetError::Exhausted { name: name.into(), why }
+    })
 }
 
 /// Returns the slots that a user's request to stop or restart `units` needs.
@@ -408,18 +416,19 @@ enum BudgetChange<'a> {
     RemoveMachine(&'a MachineId),
 }
 
-/// Changes one budget by compare-and-swap. Returns false if the budget does not exist or needs no change.
+/// Changes one budget by compare-and-swap. Returns the slots that it has added.
 async fn update_budget(
     client: &Client,
     name: &str,
     slots: &[BudgetSlot],
     change: BudgetChange<'_>,
-) -> Result<bool, BudgetError> {
+) -> Result<Vec<BudgetSlot>, BudgetError> {
     let key = &record_key(name);
     // Repeating a change is safe, because a slot that exists is not reserved again.
     let decide = |found: Option<VersionedValue>| async move {
-        let Some(found) = found else { return Ok((Swap::Keep, false)) };
+        let Some(found) = found else { return Ok((Swap::Keep, Vec::new())) };
         let mut budget = parse_budget(name, &found)?;
+        let held = budget.reserved_slots.len();
         let changed = match change {
             BudgetChange::Reserve(shared) => {
                 // Read the cluster after the budget. If another client reserves a slot between the two reads, the
@@ -434,9 +443,8 @@ async fn update_budget(
                 reserve_in_budget(cluster, name, &mut budget, slots)?
             }
             BudgetChange::Release => {
-                let before = budget.reserved_slots.len();
                 budget.reserved_slots.retain(|slot| !slots.contains(slot));
-                budget.reserved_slots.len() != before
+                budget.reserved_slots.len() != held
             }
             BudgetChange::RemoveMachine(id) => {
                 let before = (budget.known_machines.len(), budget.reserved_slots.len());
@@ -445,7 +453,8 @@ async fn update_budget(
                 (budget.known_machines.len(), budget.reserved_slots.len()) != before
             }
         };
-        Ok((if changed { Swap::record(&budget) } else { Swap::Keep }, changed))
+        let added = budget.reserved_slots.get(held..).unwrap_or_default().to_vec();
+        Ok((if changed { Swap::record(&budget) } else { Swap::Keep }, added))
     };
     client.compare_and_swap(key, decide).await
 }

@@ -11,10 +11,10 @@ use muster_model::groups::{group_members, with_dependents};
 use muster_model::records::budget::{
     Budget, BudgetMembers, BudgetSlot, DisruptionCause, parse_copy_member_name,
 };
-use muster_model::records::run::RunId;
 use muster_model::records::unit::{AssignmentRecord, DesiredUnitState};
 use muster_model::withdrawal::PlannedStepKind;
 
+use super::dependents::with_slots_of_dependents;
 use super::gate::{PlannedStep, ServiceGate};
 use super::{
     budget_members, is_idle_on_purpose, may_be_serving, newly_covered_machines, services_with_running_timer,
@@ -64,7 +64,7 @@ pub(crate) fn update_budget_slots(
     }
     let mut reserve = |slots: &[BudgetSlot]| match read_error {
         Some(error) if !slots.is_empty() => Err(error.to_string()),
-        _ => working.reserve(&working.with_slots_of_dependents(cluster, slots)),
+        _ => working.reserve(cluster, slots),
     };
     for batch in batch_group_moves(cluster, actions) {
         // A move after a failure is not planned, so the units that follow need no slots either.
@@ -84,9 +84,7 @@ pub(crate) fn update_budget_slots(
         }
     }
     let running = LazyCell::new(|| running_by_machine(cluster));
-    let slots = |run: &RunId, machine: &MachineId| {
-        runs::required_budget_slots(running.get(machine).map_or(&[], Vec::as_slice), run, machine, now)
-    };
+
     updates.run_steps =
         runs::plan_steps(cluster, runs, |run, machine| match (&cluster.reboot_lock_holders, read_error) {
             (None, _) => Err(RunBlocker::Temporary("the reboot records have not been loaded".into())),
@@ -99,7 +97,9 @@ pub(crate) fn update_budget_slots(
                 if let Some(wait) = gate.check(cluster, &step) {
                     return Err(RunBlocker::Temporary(format!("waiting for {}", wait.reason())));
                 }
-                working.reserve_for_run(&slots(run, machine)).inspect(|_| gate.commit_machine(machine))
+                let units = running.get(machine).map_or(&[][..], Vec::as_slice);
+                let slots = runs::required_budget_slots(units, run, machine, now);
+                working.reserve_for_run(cluster, &slots).inspect(|_| gate.commit_machine(machine))
             }
         });
     // A slot that is released and reserved again can leave its budget unchanged, but its action still awaits a write.
@@ -242,34 +242,16 @@ impl BudgetsWorkingCopy {
         Self { budgets: updated, members }
     }
 
-    /// Adds slots for the units that stop because they require one in `slots`, unless no wait could make room for them all.
-    fn with_slots_of_dependents(&self, cluster: &ClusterState, slots: &[BudgetSlot]) -> Vec<BudgetSlot> {
-        let mut all = slots.to_vec();
-        for slot in slots.iter().filter(|_| !self.budgets.is_empty()) {
-            for unit in with_dependents(&cluster.units, slot.unit_or_machine.parse().ok()) {
-                if may_be_serving(cluster, &unit)
-                    && all.iter().all(|known| known.unit_or_machine != unit.as_str())
-                {
-                    all.push(BudgetSlot { unit_or_machine: unit.to_string(), ..slot.clone() });
-                }
-            }
-        }
-        let can_fit = self.members.iter().all(|(name, covered)| {
-            let needed = all.iter().flat_map(|slot| covered.members_disrupted_by(slot)).count();
-            needed <= self.budgets[name].max_unavailable.to_count(covered.members.len()).max(1)
-        });
-        if can_fit { all } else { slots.to_vec() }
-    }
-
     /// Reserves `slots` in each budget that covers the affected units or machines. If one budget refuses, no budget is
     /// changed. Returns the names of the changed budgets.
     ///
     /// # Errors
     /// Returns a message that names the exhausted budget.
-    fn reserve(&mut self, slots: &[BudgetSlot]) -> Result<BTreeSet<String>, String> {
+    fn reserve(&mut self, cluster: &ClusterState, slots: &[BudgetSlot]) -> Result<BTreeSet<String>, String> {
         let mut changed = BTreeMap::new();
         for (name, coverage) in &self.members {
             let Some(budget) = self.budgets.get(name) else { continue };
+            let slots = &with_slots_of_dependents(cluster, budget, coverage, slots);
             if slots.iter().all(|slot| coverage.members_disrupted_by(slot).is_empty()) {
                 continue;
             }
@@ -285,8 +267,12 @@ impl BudgetsWorkingCopy {
 
     /// Like [`Self::reserve`], for the slots of one machine. A run moves no units, so the refusal is permanent if these
     /// slots alone exceed a budget's limit.
-    fn reserve_for_run(&mut self, slots: &[BudgetSlot]) -> Result<BTreeSet<String>, RunBlocker> {
-        self.reserve(slots).map_err(|reason| {
+    fn reserve_for_run(
+        &mut self,
+        cluster: &ClusterState,
+        slots: &[BudgetSlot],
+    ) -> Result<BTreeSet<String>, RunBlocker> {
+        self.reserve(cluster, slots).map_err(|reason| {
             let excess = self.members.iter().find_map(|(name, coverage)| {
                 // While slots are taken, a drain may still be moving units off the machine.
                 let budget = self.budgets.get(name).filter(|budget| budget.reserved_slots.is_empty())?;
@@ -361,9 +347,7 @@ fn can_release_slot(
         DisruptionCause::Move => {
             if let Some((unit, id)) = parse_copy_member_name(&slot.unit_or_machine) {
                 // From then on, the copy's own health decides whether it counts.
-                let status = cluster.copy(&unit, &id);
-                return !status.health.is_active()
-                    || !status.is_withdrawn && (!status.lag.any() || status.has_error);
+                return !will_stop_with_global_copy(cluster, &unit, &id);
             }
             let Ok(unit) = slot.unit_or_machine.parse() else { return true };
             let Some(record) = cluster.units.get(&unit) else { return true };
@@ -372,6 +356,7 @@ fn can_release_slot(
                     machines.len() == 1
                         && has_arrived(cluster, &unit)
                         && !will_stop_with_dependency(cluster, &unit)
+                        && !machines.iter().any(|id| will_stop_with_global_copy(cluster, &unit, id))
                 }
                 None => record.desired != DesiredUnitState::Launched || is_idle_on_purpose(&unit),
             }
@@ -407,6 +392,18 @@ fn will_stop_with_dependency(cluster: &ClusterState, unit: &UnitName) -> bool {
         cluster.units.get(*member).is_some_and(|record| record.desired == DesiredUnitState::Launched)
             && cluster.running.contains_key(*member)
             && !has_arrived(cluster, member)
+    });
+    with_dependents(&cluster.units, stopping.cloned()).contains(unit)
+}
+
+/// Returns whether `unit` is or requires a global unit that still runs on a machine, and whose step there has been admitted.
+fn will_stop_with_global_copy(cluster: &ClusterState, unit: &UnitName, id: &MachineId) -> bool {
+    let assigned = cluster.assignments.get(id).into_iter().flat_map(BTreeMap::keys);
+    let stopping = assigned.filter(|other| {
+        let status = cluster.copy(other, id);
+        status.health.is_active()
+            && (status.is_withdrawn || status.lag.any() && !status.has_error)
+            && cluster.units.get(*other).is_some_and(|record| record.options.global)
     });
     with_dependents(&cluster.units, stopping.cloned()).contains(unit)
 }
@@ -676,6 +673,36 @@ mod tests {
             cluster.copies.get_mut(&unit("side1")).unwrap().get_mut(&id("m1")).unwrap().is_withdrawn =
                 is_withdrawn;
             assert_eq!(can_release_slot(&cluster, &Default::default(), slot, Duration::ZERO), !is_withdrawn);
+        }
+    }
+
+    #[test]
+    fn a_stop_needs_room_for_its_dependents_unless_no_wait_could_make_it() {
+        let of_copy = |machine| muster_model::records::budget::copy_member_name(&unit("a"), &id(machine));
+        let (a, b) = (unit("a").to_string(), unit("b").to_string());
+        for (required, is_global, stopped, is_allowed) in [
+            (["a", "b"], false, vec![a.clone()], true),
+            (["a", "b"], false, vec![a.clone(), b], false),
+            (["a", "a"], false, vec![a], true),
+            (["a", "a"], true, vec![of_copy("m1")], true),
+            (["a", "a"], true, vec![of_copy("m1"), of_copy("m2")], false),
+        ] {
+            let (mut cluster, budgets) =
+                cluster_with_budget(&[("db1", "m1"), ("db2", "m2"), ("a", "m1"), ("b", "m2")]);
+            cluster.units.get_mut(&unit("a")).unwrap().options.global = is_global;
+            for (name, other) in ["db1", "db2"].into_iter().zip(required) {
+                cluster.units.get_mut(&unit(name)).unwrap().options.ties.requires.push(unit(other));
+            }
+            cluster.expand_units();
+            let stop = crate::budget::budget_slots_for_stop([&unit("a")], "").remove(0);
+            let slots = Vec::from_iter(
+                stopped.iter().map(|member| BudgetSlot { unit_or_machine: member.clone(), ..stop.clone() }),
+            );
+            assert_eq!(
+                crate::budget::check_slots_in(&cluster, budgets, &slots).is_ok(),
+                is_allowed,
+                "{required:?} {stopped:?}"
+            );
         }
     }
 }
