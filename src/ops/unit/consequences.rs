@@ -49,6 +49,7 @@ impl Consequences {
                 || has_heartbeat && interrupted_copies(effect).next().is_some()
                 || abandoned_service(effect).is_some()
                 || restarts_at_once(effect)
+                || !effect.surplus.is_empty()
                 || may_change_data(effect)
         };
         if !effects.iter().any(matters) {
@@ -388,6 +389,14 @@ impl Consequences {
         let removals = effects.iter().filter(|effect| is_removal(effect));
         let mut gone: BTreeSet<&UnitName> =
             removals.flat_map(|it| it.copies.iter().chain([&it.change.unit])).collect();
+        let surplus = BTreeSet::from_iter(effects.iter().flat_map(|effect| &effect.surplus));
+        // The instance of a sidecar template is removed with its replica.
+        let sidecars = cluster.units.iter().filter(|(unit, UnitRecord { options, .. })| {
+            unit.template().is_some()
+                && options.replicas.is_none()
+                && options.machine_of.iter().any(|other| surplus.contains(other))
+        });
+        gone.extend(sidecars.map(|(unit, _)| unit).chain(surplus.iter().copied()));
         let changed: BTreeMap<_, _> = effects.iter().filter_map(UnitEffect::new_record).collect();
         loop {
             let started = cluster
@@ -626,5 +635,23 @@ mod tests {
                 count
             );
         }
+    }
+
+    #[test]
+    fn scaling_down_names_the_units_that_it_breaks_but_no_sidecar() {
+        let file = |lines: &str| format!("[Service]\nExecStart=/a\n{lines}");
+        let cluster = cluster(&[
+            ("cache@2", &file("")),
+            ("web@2", &file("[Unit]\nRequires=cache@%i.service")),
+            ("log@2", &file("[X-Fleet]\nMachineOf=cache@%i.service")),
+        ]);
+        let scaled = UnitEffect {
+            surplus: vec![name("cache@2")],
+            ..effect("cache@", Some(&file("")), Some(&file("")))
+        };
+        assert_eq!(
+            notes(&cluster, &[scaled]),
+            ["web@2 stops, and cannot start again without cache@2.service"]
+        );
     }
 }
