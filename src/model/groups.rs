@@ -75,7 +75,7 @@ pub fn with_dependents(units: &Units, roots: impl IntoIterator<Item = UnitName>)
             continue;
         };
         let dependents = units.iter().filter(|(other, UnitRecord { options, .. })| {
-            (options.ties.requires.contains(unit) || options.ties.part_of.contains(unit))
+            options.ties.stops_with().any(|needed| needed == unit)
                 && (own.global || options.group == own.group)
                 && !stopped.contains(other)
         });

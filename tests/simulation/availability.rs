@@ -161,7 +161,7 @@ impl World {
         }
     }
 
-    /// Checks the stop of a healthy copy by the agent or by a reboot.
+    /// Checks the stop of a healthy copy by the agent, with a dependency, or by a reboot.
     pub fn check_planned_stop(&mut self, number: usize, unit: &UnitName, origin: Origin, spec: &Spec) {
         let copy = (number, unit.clone());
         let mut peers = self.serving_copies(unit);
@@ -187,6 +187,7 @@ impl World {
         // The step began with the last change of the copy's assignment, or when its machine took the reboot lock.
         let began_at = match origin {
             Origin::Shutdown => self.history.locked_at(number),
+            Origin::Dependency => now(),
             _ => self.history.assigned_at(number, unit),
         };
         // Only a placed unit moves, so only its copies succeed each other.

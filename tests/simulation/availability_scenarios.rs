@@ -539,3 +539,37 @@ fn a_failed_move_does_not_replace_the_last_serving_copy_with_the_file_of_an_upda
         assert_eq!(with(|world| serving_count(world, BLUE)), 1);
     });
 }
+
+#[test]
+fn replicas_take_turns_and_leave_discovery_when_a_unit_that_they_require_restarts() {
+    let proxy = Workload {
+        unit: "proxy.service",
+        file: "[Service]; ExecStart=/root/work hold; [X-Fleet]; Global=true; \
+               [X-Muster]; Update=rolling; UpdateHealthy=1s; RestartOn=key:/muster/flags/config",
+        operations: &[Do::Start],
+    };
+    let app = Workload {
+        unit: "app@.service",
+        file: "[Unit]; Requires=proxy.service; After=proxy.service; \
+               [Service]; ExecStart=/root/work hold; Environment=WARM_UP=12; \
+               [X-Muster]; Replicas=3; Heartbeat=yes; HealthCheck=/root/check %n",
+        operations: &[Do::Start],
+    };
+    for step in [Some(Do::Update), Some(Do::RestartInSteps), None] {
+        check(async move || {
+            run(SetBudget(name(app.unit), 1)).await;
+            submit(proxy).await;
+            wait(5).await;
+            start(app).await;
+            run(step.map_or(SetFlag(CONFIG, 1, None), |step| Unit(name(proxy.unit), step))).await;
+            for count in [2, 3, 2, 3, 2, 3] {
+                until("the next turn", |world| {
+                    let serving = serving_count(world, app);
+                    require!(serving >= 2, "only {serving} replicas serve");
+                    serving == count
+                })
+                .await;
+            }
+        });
+    }
+}

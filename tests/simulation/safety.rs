@@ -248,8 +248,12 @@ impl World {
                 copy.exits.push((spec.generation, status));
                 self.history.note_unit_failure(unit);
             }
-            UnitEvent::Stopping { origin: Origin::Dependency, .. } => {
+            UnitEvent::Stopping { origin: Origin::Dependency, was_healthy } => {
                 copy.allowed_starts += 1;
+                // Only the lease guard is in `BindsTo=`, and its stop is not planned.
+                if was_healthy && spec.binds_to.is_empty() && unit.template().is_some() {
+                    self.check_planned_stop(number, unit, Origin::Dependency, spec);
+                }
                 self.history.note_unit_failure(unit);
             }
             UnitEvent::Stopping {

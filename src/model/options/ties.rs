@@ -77,6 +77,11 @@ impl Ties {
         *self == Self::default()
     }
 
+    /// Returns the units with which systemd stops this one.
+    pub fn stops_with(&self) -> impl Iterator<Item = &UnitName> {
+        self.requires.iter().chain(&self.part_of)
+    }
+
     /// Returns the units that belong on this unit's machine.
     pub fn tied_units(&self) -> impl Iterator<Item = &UnitName> {
         self.requires.iter().chain(&self.wants).chain(&self.part_of)

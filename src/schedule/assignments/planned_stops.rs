@@ -10,7 +10,7 @@ use std::time::Duration;
 use muster_base::ids::{MachineId, UnitName};
 use muster_cluster::{Health, StartStage};
 use muster_model::options::update_policy::DEFAULT_DRAIN_TIME;
-use muster_model::records::unit::AssignmentRecord;
+use muster_model::records::unit::{AssignmentRecord, DesiredUnitState};
 use muster_model::withdrawal::{MachineWithdrawal, PlannedStepKind, WARM_UP_DRAIN_TIME};
 
 use super::AssignmentChange;
@@ -95,26 +95,73 @@ pub(super) fn without_planned_stop(
     }
 }
 
+/// Returns whether systemd stops `copy` together with one that `is_stopping` selects, directly or through others.
+fn depends_on(cluster: &ClusterState, (unit, id): &CopyKey, is_stopping: impl Fn(&CopyKey) -> bool) -> bool {
+    let (mut pending, mut needed) = (vec![unit], BTreeSet::new());
+    while let Some(unit) = pending.pop() {
+        let direct = cluster.units.get(unit).into_iter().flat_map(|record| record.options.ties.stops_with());
+        pending.extend(direct.filter(|other| needed.insert(*other)));
+    }
+    needed.into_iter().any(|other| is_stopping(&(other.clone(), id.clone())))
+}
+
+/// Returns whether an active copy has an assignment that its machine has yet to carry out.
+fn awaits_its_agent(cluster: &ClusterState, copy: &CopyKey) -> bool {
+    let ((unit, id), status) = (copy, cluster.copy(&copy.0, &copy.1));
+    let is_new = |assigned: &AssignmentRecord| {
+        assigned.desired == DesiredUnitState::Inactive
+            || cluster.outdated_files.contains_key(copy)
+            || status.lag.placement
+                && cluster.placements.get(unit).is_none_or(|placed| placed.generation == assigned.generation)
+            || status.lag.request
+                && cluster.units.get(unit).is_some_and(|record| record.generation == assigned.unit_generation)
+    };
+    status.health.is_active() && !status.has_error && cluster.assignment(id, unit).is_some_and(is_new)
+}
+
+/// Returns the copies that `changes` stop, each with its drain time. A dependent gets a change, which keeps its assignment.
+fn collect_stops(cluster: &ClusterState, changes: &mut Vec<AssignmentChange>) -> BTreeMap<CopyKey, Duration> {
+    let ordered = changes.iter().filter_map(|change| {
+        let before = interrupted_assignment(cluster, change)?;
+        // A restart follows the options of the new file, as an update does. A removal keeps those of the old one.
+        Some((copy_of(change), change.record.as_ref().unwrap_or(before).drain_time()))
+    });
+    let mut stops = BTreeMap::from_iter(ordered);
+    for id in BTreeSet::from_iter(stops.keys().map(|(_, id)| id.clone())) {
+        for (unit, assigned) in &cluster.assignments[&id] {
+            let copy = (unit.clone(), id.clone());
+            if let Some(assigned) = assigned.as_ref().filter(|_| !stops.contains_key(&copy))
+                && depends_on(cluster, &copy, |other| stops.contains_key(other))
+                && cluster.units[unit].options.has_heartbeat
+                && cluster.copy(unit, &id).health.is_active()
+            {
+                if !changes.iter().any(|change| (&change.unit, &change.machine) == (unit, &id)) {
+                    changes.push(AssignmentChange {
+                        machine: id.clone(),
+                        unit: unit.clone(),
+                        record: Some(assigned.clone()),
+                        stop_evidence: Vec::new(),
+                    });
+                }
+                stops.insert(copy, assigned.drain_time());
+            }
+        }
+    }
+    for ((unit, id), drain_time) in &mut stops {
+        // A copy that is warming up has no clients, and its stop has needed no room. It must not begin to serve first.
+        if let Health::Starting(StartStage::Activating | StartStage::WarmingUp) =
+            cluster.copy(unit, id).health
+        {
+            *drain_time = WARM_UP_DRAIN_TIME.min(*drain_time);
+        }
+    }
+    stops
+}
+
 /// Replaces each change that would stop a copy too early with one that withdraws the copy. Returns the time after which
 /// the first of them may go ahead.
 pub(super) fn delay_stops(cluster: &ClusterState, changes: &mut Vec<AssignmentChange>) -> Option<Duration> {
-    let stops: BTreeMap<CopyKey, Duration> = changes
-        .iter()
-        .filter_map(|change| {
-            let before = interrupted_assignment(cluster, change)?;
-            // A restart follows the options of the new file, as an update does. A removal keeps those of the old one.
-            let drain_time = change.record.as_ref().unwrap_or(before).drain_time();
-            // A copy that is warming up has no clients, and its stop has needed no room. It must not begin to serve first.
-            let is_warming_up = matches!(
-                cluster.copy(&change.unit, &change.machine).health,
-                Health::Starting(StartStage::Activating | StartStage::WarmingUp)
-            );
-            Some((
-                copy_of(change),
-                if is_warming_up { drain_time.min(WARM_UP_DRAIN_TIME) } else { drain_time },
-            ))
-        })
-        .collect();
+    let stops = collect_stops(cluster, changes);
     let staying = LazyCell::new(|| services_that_stay(cluster, |copy| stops.contains_key(copy)));
     let time_left = |copy: &CopyKey, drain_time: Duration| match cluster.unlisted_for.get(copy) {
         Some(time) => Some(drain_time.saturating_sub(*time)).filter(|left| !left.is_zero()),
@@ -127,7 +174,9 @@ pub(super) fn delay_stops(cluster: &ClusterState, changes: &mut Vec<AssignmentCh
         stops.iter().filter_map(|(copy, time)| Some((copy, time_left(copy, *time)?))).collect();
     let waits = |copy: &CopyKey| {
         delayed.contains_key(copy)
-            || delayed.keys().any(|(other, id)| *id == copy.1 && are_tied(cluster, &copy.0, other))
+            || delayed.keys().filter(|(_, id)| *id == copy.1).any(|other| {
+                are_tied(cluster, &copy.0, &other.0) || depends_on(cluster, other, |needed| needed == copy)
+            })
     };
     let waiting: BTreeSet<&CopyKey> = stops.keys().filter(|copy| waits(copy)).collect();
     let mut retry_ends = Vec::new();
@@ -150,7 +199,11 @@ pub(super) fn delay_stops(cluster: &ClusterState, changes: &mut Vec<AssignmentCh
         let status = cluster.copy(&copy.0, &copy.1);
         let is_lagging = status.health.is_active() && status.lag.any();
         let retry_left = time_for_retry(cluster, &copy, after).filter(|_| is_lagging && status.has_error);
-        let will_stop = stops.contains_key(&copy) || is_lagging && !status.has_error || retry_left.is_some();
+        let will_stop = stops.contains_key(&copy)
+            || is_lagging && !status.has_error
+            || retry_left.is_some()
+            || status.health.is_active()
+                && depends_on(cluster, &copy, |needed| awaits_its_agent(cluster, needed));
         let running = running_file_hash(cluster, &copy, before);
         // rebootd may end its withdrawal before the stop.
         let is_withheld = stops.contains_key(&copy)
@@ -245,7 +298,6 @@ mod tests {
     use serde_json::{Value, json};
 
     use muster_cluster::Snapshot;
-    use muster_model::records::unit::DesiredUnitState;
 
     use super::super::plan_assignments;
     use super::*;
