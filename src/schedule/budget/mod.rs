@@ -380,6 +380,17 @@ pub fn budget_slots_for_stop<'a>(
     units.into_iter().map(slot).collect()
 }
 
+/// Returns the slot that a planned step of one global copy needs.
+pub(crate) fn budget_slot_for_copy(unit: &UnitName, id: &MachineId, reason: &str) -> BudgetSlot {
+    BudgetSlot {
+        unit_or_machine: copy_member_name(unit, id),
+        cause: DisruptionCause::Move,
+        machine: Some(id.clone()),
+        since: RecordTime::new(wall_time()),
+        reason: reason.into(),
+    }
+}
+
 /// Returns the budget names in the budgets directory, ignoring nested keys.
 pub fn budget_names(all: &DirectoryTree) -> Vec<String> {
     all.files.keys().filter_map(|key| parse_budget_key(key)).map(Into::into).collect()

@@ -5,14 +5,13 @@ use std::cell::LazyCell;
 use std::collections::BTreeSet;
 
 use muster_model::REBOOT_DIR;
-use muster_model::records::budget::{BudgetSlot, DisruptionCause, copy_member_name};
 use muster_model::records::unit::DesiredUnitState;
 use muster_model::withdrawal::{PlannedStepKind, last_copy_wait_key, withdrawal_key};
 
 use super::ActiveScheduler;
 use crate::assignments::machine_withdrawals;
 use crate::budget::{
-    BudgetError, PlannedStep, ServiceGate, budget_slots_for_stop, check_slots_in, reserve_slots,
+    BudgetError, PlannedStep, ServiceGate, budget_slot_for_copy, check_slots_in, reserve_slots,
 };
 use crate::cluster::{ClusterState, CopyKey};
 use crate::planner::constraints::global_unit_copies;
@@ -57,13 +56,7 @@ impl ActiveScheduler<'_> {
             return Admission::Refused;
         }
         let reason = step.as_ref().map_or(PlannedStepKind::Update, |step| step.kind).to_string();
-        let of_copy = |slot| BudgetSlot {
-            unit_or_machine: copy_member_name(unit, id),
-            cause: DisruptionCause::Move,
-            machine: Some(id.clone()),
-            ..slot
-        };
-        let slots = Vec::from_iter(budget_slots_for_stop([unit], &reason).into_iter().map(of_copy));
+        let slots = [budget_slot_for_copy(unit, id, &reason)];
         let reserved = match check_slots_in(cluster, budgets, &slots) {
             Ok(true) => reserve_slots(&self.scheduler.client, &slots).await,
             checked => checked.map(drop),

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use muster_base::ids::UnitName;
 use muster_cluster::Snapshot;
+use muster_model::groups::with_dependents;
 use muster_model::records::unit::{AssignmentRecord, DesiredUnitState, UnitRecord, UpdateRequest};
 use muster_model::records::update::{self, ReplicaCounts, RestartProgress, UpdatePhase, UpdateProgress};
 
@@ -13,6 +14,7 @@ use super::replica::{Replica, ReplicaSteps, ReplicaTimers};
 use super::restart::plan_restart;
 use super::rollout::UnitUpdate;
 use super::step::{UpdateStep, apply_global_step};
+use crate::budget::{budget_slot_for_copy, budget_slots_for_stop, check_slots_in};
 use crate::cluster::{ClusterState, CopyKey};
 use crate::plan::PlacementAction;
 use crate::planner::constraints::unmet_machine_constraint;
@@ -125,10 +127,10 @@ pub(crate) fn plan_updates(
         let replicas = own_timers.evaluate_replicas(cluster, &request.policy, &reports, now);
         timers.insert(key, own_timers);
         let (mut next, steps) = plan_unit(cluster, unit, request, progress, &replicas);
-        if let Some(wait) = steps.iter().find_map(|(copy, _)| cluster.last_copy_waits.get(&copy.unit)) {
+        if let Some(reason) = describe_refusal(cluster, &replicas, &steps) {
             match next.restart.as_mut().filter(|_| next.waiting_for.is_empty()) {
-                Some(restart) => restart.waiting_for = wait.reason(),
-                None => next.waiting_for = wait.reason(),
+                Some(restart) => restart.waiting_for = reason,
+                None => next.waiting_for = reason,
             }
         }
         let has_new_failure =
@@ -150,6 +152,24 @@ pub(crate) fn plan_updates(
         }
     }
     plan
+}
+
+/// Describes the copy or the budget for which `steps` must wait.
+fn describe_refusal(cluster: &ClusterState, replicas: &[Replica], steps: &ReplicaSteps) -> Option<String> {
+    let stopped =
+        with_dependents(&cluster.units, BTreeSet::from_iter(steps.iter().map(|(copy, _)| copy.unit.clone())));
+    if let Some(wait) = stopped.iter().find_map(|unit| cluster.last_copy_waits.get(unit)) {
+        return Some(wait.reason());
+    }
+    // A replica that leaves service discovery has its slot.
+    let (CopyId { unit, global_on }, _) = steps
+        .first()
+        .filter(|(_, step)| step.is_disruptive() && !replicas.iter().any(|replica| replica.is_withdrawn))?;
+    let slots = global_on
+        .as_ref()
+        .map_or_else(|| budget_slots_for_stop([unit], ""), |id| vec![budget_slot_for_copy(unit, id, "")]);
+    let refusal = check_slots_in(cluster, cluster.budgets.clone()?, &slots).err()?;
+    Some(format!("room in {refusal}"))
 }
 
 fn failures(progress: &UpdateProgress) -> [&str; 2] {

@@ -189,6 +189,7 @@ impl Simulation {
 
     fn run_scheduler(&mut self) {
         let (mut cluster, snapshot) = (self.cluster(), self.snapshot());
+        cluster.budgets = Some(self.budgets.clone().into_iter().collect());
         self.drain_timers.observe(&mut cluster, Duration::from_secs(self.round));
         let updates = plan_updates(&cluster, &snapshot, &mut self.timers, Duration::from_secs(self.round));
         let mut actions = plan(&cluster);
@@ -437,7 +438,10 @@ fn a_budget_limits_the_steps() {
     it.budgets.insert("web".into(), budget(0));
     it.submit("good2");
     (0..30).for_each(|_| it.step());
-    assert_eq!(it.progress().waiting_for, "the update of web@1.service to begin, if budgets allow");
+    assert_eq!(
+        it.progress().waiting_for,
+        "room in budget web: at most 0 of 5 may be unavailable, currently unavailable: none"
+    );
     it.budgets.insert("web".into(), budget(1));
     while !unfinished_updates(&it.cluster()).is_empty() {
         it.step();
