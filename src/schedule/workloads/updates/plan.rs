@@ -8,6 +8,7 @@ use muster_cluster::Snapshot;
 use muster_model::groups::with_dependents;
 use muster_model::records::unit::{AssignmentRecord, DesiredUnitState, UnitRecord, UpdateRequest};
 use muster_model::records::update::{self, ReplicaCounts, RestartProgress, UpdatePhase, UpdateProgress};
+use muster_model::replicas;
 
 use super::copy::{CopyId, StoredCopy};
 use super::replica::{Replica, ReplicaSteps, ReplicaTimers};
@@ -211,6 +212,7 @@ fn plan_unit(
         counts,
         excludes_all_machines: replicas.iter().any(|replica| record.options.global || replica.has_machine)
             && cluster.machines.iter().all(is_excluded),
+        missing_for_surge: counts.and_then(|counts| missing_for_surge(cluster, record, request, counts)),
         regular: &replicas[..regular],
         outgoing: &replicas[regular..lasting],
         extra: &replicas[lasting..],
@@ -222,6 +224,22 @@ fn plan_unit(
             Some(RestartProgress { id, copies: regular, waiting_for, ..RestartProgress::default() });
     }
     (next, steps)
+}
+
+/// See [`UnitUpdate::missing_for_surge`]. A sidecar without `Replicas=` follows the extra replicas.
+fn missing_for_surge(
+    cluster: &ClusterState,
+    record: &UnitRecord,
+    request: &UpdateRequest,
+    counts: ReplicaCounts,
+) -> Option<UnitName> {
+    let surge = Some(request.policy.max_surge(counts.regular)).filter(|surge| *surge > 0)?;
+    let last = counts.regular + counts.outgoing + surge;
+    let has_too_few = |template: &&UnitName| {
+        let own = cluster.units.get(*template).filter(|required| required.options.replicas.is_some());
+        own.and_then(|required| replicas::count(template, required)).is_some_and(|count| count < last)
+    };
+    replicas::instance_names(record.options.ties.requires.iter().find(has_too_few)?, last).last()
 }
 
 /// Returns the initial progress record of a newly requested update. `before` is the previous update's record.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use muster_base::ids::UnitName;
 use muster_model::options::UnitOptions;
 use muster_model::options::update_policy::{UpdatePolicy, UpdateStrategy};
 use muster_model::records::conditions::WaitKind;
@@ -20,6 +21,8 @@ pub(super) struct UnitUpdate<'a> {
     pub counts: Option<ReplicaCounts>,
     /// Whether the new file excludes every machine, also those that have a copy.
     pub excludes_all_machines: bool,
+    /// An instance that an extra replica of `MaxSurge=` would require, and that its own template does not have.
+    pub missing_for_surge: Option<UnitName>,
     pub regular: &'a [Replica],
     /// The replicas that a lower `Replicas=` removes if the update succeeds.
     pub outgoing: &'a [Replica],
@@ -154,7 +157,8 @@ impl UnitUpdate<'_> {
         }
         let (target, policy, count) = (self.request.id, self.policy(), self.replica_count());
         let is_canary = policy.strategy == UpdateStrategy::Canary && !self.request.promoted;
-        let max_surge = self.counts.map_or(0, |_| policy.max_surge(count));
+        let max_surge =
+            self.counts.filter(|_| self.missing_for_surge.is_none()).map_or(0, |_| policy.max_surge(count));
         next.surge = next.surge.max(if is_canary { max_surge.min(1) } else { max_surge });
         let is_canary_healthy =
             is_canary && self.all_replicas().any(|it| it.version == target && it.is_verified);
@@ -171,7 +175,7 @@ impl UnitUpdate<'_> {
             }
             _ => step_size.saturating_sub(self.updatable_replicas().filter(is_changing).count()),
         };
-        let is_in_place = self.lacks_room_for_surge();
+        let is_in_place = self.lacks_room_for_surge() || self.missing_for_surge.is_some();
         let max_unavailable = policy.max_unavailable(count).max(is_in_place.into()) as usize;
         let (stranded, skipped): (Vec<_>, Vec<_>) =
             self.regular.iter().filter(|it| self.is_exempt(it)).partition(|it| it.is_stranded);
@@ -191,7 +195,9 @@ impl UnitUpdate<'_> {
         };
         let is_stalled = steps.is_empty() && self.updatable_replicas().all(|it| self.is_available(it));
         if next.phase == UpdatePhase::Running && !self.request.paused {
-            if is_in_place {
+            if let Some(missing) = &self.missing_for_surge {
+                next.waiting_for.push_str(&format!(" (in place, because MaxSurge= would need {missing})"));
+            } else if is_in_place {
                 next.waiting_for.push_str(" (in place, because no machine has room for MaxSurge=)");
             } else if is_stalled && any_has_machine && !stranded.is_empty() {
                 next.waiting_for.push_str("; raise MaxUnavailable= to stop the last running copy");
@@ -209,6 +215,12 @@ impl UnitUpdate<'_> {
 
     /// Returns an error message if the update needs the extra replicas of `MaxSurge=`, but they cannot run.
     fn surge_failure(&self) -> Option<String> {
+        if let Some(missing) = self.missing_for_surge.as_ref().filter(|_| self.policy().forbids_unavailable())
+        {
+            return Some(format!(
+                "MaxSurge= needs {missing}; remove Replicas= from its template, or set MaxUnavailable=1"
+            ));
+        }
         let needs_surge = self.policy().max_unavailable(self.replica_count()) == 0 && self.progress.surge > 0;
         let counts = self.counts.filter(|_| needs_surge)?;
         match self.extra.first() {

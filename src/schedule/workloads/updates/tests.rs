@@ -571,3 +571,16 @@ proptest! {
         prop_assert_eq!(hashes.contains(&it.record.hash), it.record.hash.starts_with("good"));
     }
 }
+
+#[test]
+fn an_update_goes_in_place_if_an_extra_replica_would_lack_its_sidecar() {
+    for (sidecars, surge) in [(REPLICAS, 0), (REPLICAS + 1, 1)] {
+        let mut simulation = Simulation::new("MaxSurge=1\n[Unit]\nRequires=side@%i.service");
+        let side =
+            json!({"hash": "s", "options": {"replicas": sidecars}, "desired": "inactive", "generation": 1});
+        simulation.write("/muster/units/side@.service".into(), Some(side));
+        simulation.submit("good2");
+        simulation.finish();
+        assert_eq!((simulation.count("good2"), simulation.most_copies), (REPLICAS, REPLICAS + surge));
+    }
+}
