@@ -99,6 +99,14 @@ fn checked_port(unit: &UnitName, record: &UnitRecord) -> Option<u16> {
     expand_specifiers(unit, value).parse().ok()
 }
 
+/// Returns the other port that a replica will take in its step of an update with extra replicas.
+fn next_checked_port(cluster: &ClusterState, unit: &PlannedUnit<'_>) -> Option<u16> {
+    let template = unit.record.update.as_ref().and_then(|_| unit.name.template())?;
+    cluster.updates.get(&template).filter(|update| update.surge > 0)?;
+    checked_port(unit.name, cluster.units.get(&template)?.latest())
+        .filter(|port| Some(*port) != unit.checked_port)
+}
+
 /// Number of instances of one template on each machine. Global instances are not counted.
 #[derive(Default)]
 pub(super) struct InstanceCounts<'a> {
@@ -155,7 +163,7 @@ impl<'a> Planner<'a> {
         let mut room = FreeResourceIndex::new(&machines.states, units.iter().map(PlannedUnit::claim));
         let mut units_by_checked_port = BTreeMap::<_, Vec<_>>::new();
         for (index, unit) in units.iter().enumerate() {
-            if let Some(port) = unit.checked_port {
+            for port in unit.checked_port.into_iter().chain(next_checked_port(cluster, unit)) {
                 units_by_checked_port.entry(port).or_default().push(index);
             }
             for machine in unit.copies.iter() {

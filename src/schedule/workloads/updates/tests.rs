@@ -584,3 +584,15 @@ fn an_update_goes_in_place_if_an_extra_replica_would_lack_its_sidecar() {
         assert_eq!((simulation.count("good2"), simulation.most_copies), (REPLICAS, REPLICAS + surge));
     }
 }
+
+#[test]
+fn an_extra_replica_leaves_a_new_port_to_its_siblings() {
+    let lines = |port: u16| format!("MaxSurge=1\nPort={port}\nHealthCheck=tcp:{port}");
+    let mut simulation = Simulation::new(&lines(80));
+    simulation.record.replicas_override = Some(4);
+    (0..5).for_each(|_| simulation.step());
+    simulation.most_copies = 0;
+    simulation.submit_with("good2", &lines(81));
+    simulation.finish();
+    assert_eq!((simulation.count("good2"), simulation.most_copies), (4, 4));
+}
