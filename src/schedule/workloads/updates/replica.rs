@@ -76,6 +76,8 @@ pub(super) struct Replica {
     pub update_blocker: Option<(WaitKind, String)>,
     pub health: ReplicaHealth,
     pub has_heartbeat: bool,
+    /// Whether the replica fails its check within its start period.
+    pub is_warming_up: bool,
     /// Whether the update has taken the replica's current version out of service discovery.
     pub is_withdrawn: bool,
     /// Hash of the old unit file that the update is replacing, if any. The replica is hidden from service discovery
@@ -241,6 +243,7 @@ impl Replica {
             update_blocker: cluster.blocked_starts.get(unit).cloned(),
             health,
             has_heartbeat: status.has_heartbeat,
+            is_warming_up: status.health == Health::Starting(StartStage::WarmingUp),
             is_withdrawn: copy.is_withdrawn(),
             replaced_file_hash: copy.version.withdrawn.clone(),
             runs_withdrawn_copy: state
@@ -288,7 +291,8 @@ impl Replica {
                 Some(format!("{name} was not healthy for UpdateHealthy= before the deadline of {limit}"))
             }
             (ReplicaHealth::Pending(cause) | ReplicaHealth::Unhealthy(cause), Some(limit)) => {
-                Some(format!("{name} is not healthy after {limit}: it {cause}"))
+                let hint = if self.is_warming_up { " (UpdateDeadline= allows a slower start)" } else { "" };
+                Some(format!("{name} is not healthy after {limit}: it {cause}{hint}"))
             }
             (_, None) => None,
         }
