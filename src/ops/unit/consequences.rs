@@ -78,7 +78,7 @@ impl Consequences {
         Ok(Self::new(&cluster, effects, retired))
     }
 
-    pub(crate) fn warnings(&self) -> impl Iterator<Item = String> {
+    pub fn warnings(&self) -> impl Iterator<Item = String> {
         self.notes.iter().map(|(unit, text)| format!("{unit}: {text}"))
     }
 

@@ -8,6 +8,7 @@ use muster_loader::{
     differs_from_stored, find_companion, find_unit_file, pod_arguments, unit_name, verify_new_files,
     verify_unit_texts,
 };
+use muster_ops::folder::ApplyPlan;
 use muster_ops::placement::submitted_requirements;
 use muster_ops::{
     self as ops, ChangeOrigin, ChangeRequest, OpsError, Plan, Replaces, UnitCommand, UnitEffect, UnitRecords,
@@ -108,11 +109,17 @@ pub(super) struct Changes {
     /// Services that are submitted because a requested timer or socket needs them.
     companions: Vec<ChangeRequest>,
     failures: Vec<(String, Failure)>,
+    /// The warnings of a larger plan that these changes are part of. Its other parts may remove the reason for a warning.
+    warnings_of_whole: Option<Vec<String>>,
 }
 
 impl Changes {
     pub(crate) fn new(requested: impl IntoIterator<Item = ChangeRequest>) -> Self {
         Self { requested: requested.into_iter().collect(), ..Self::default() }
+    }
+
+    pub(crate) fn part_of(whole: &ApplyPlan) -> Self {
+        Self { warnings_of_whole: Some(whole.warnings.clone()), ..Self::default() }
     }
 
     /// Adds the change for `argument`, and the service that its unit needs from the same directory.
@@ -153,7 +160,7 @@ impl Changes {
         dry_run: &DryRunArgs,
         wait_args: WaitArgs,
     ) -> Result<(), Failure> {
-        let Self { requested, companions, mut failures } = self;
+        let Self { requested, companions, mut failures, warnings_of_whole } = self;
         let Some(request) = requested.first().map(|it| it.request) else {
             return combine_failures(label_failures_by_unit(failures));
         };
@@ -163,6 +170,11 @@ impl Changes {
             .await
             .map_err(abort)?;
         failures.extend(plan.refusals.drain(..).map(|(unit, error)| (unit.to_string(), error.into())));
+        if let Some(whole) = warnings_of_whole {
+            plan.warnings.retain(|warning| {
+                whole.contains(warning) || plan.consequences.warnings().any(|own| own == *warning)
+            });
+        }
         print_warnings(client, &plan).await.map_err(abort)?;
         if dry_run.needs_plan() {
             combine_failures(label_failures_by_unit(std::mem::take(&mut failures)))?;

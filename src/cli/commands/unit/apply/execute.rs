@@ -35,11 +35,11 @@ pub(super) async fn execute(
     let outcome = async {
         // If more steps follow, wait despite `--no-block`, so that no new unit starts while a pruned one still runs.
         let no_block = wait_args.no_block && pending.is_empty();
-        apply_steps(client, &pruned, folder, WaitArgs { no_block, ..wait_args }).await?;
+        apply_steps(client, plan, &pruned, folder, WaitArgs { no_block, ..wait_args }).await?;
         while !pending.is_empty() {
             let round = reserve_slots_for_next_steps(client, &pending, view, wait_args).await?;
             pending.retain(|step| !round.contains(step));
-            apply_steps(client, &round, folder, wait_args).await?;
+            apply_steps(client, plan, &round, folder, wait_args).await?;
         }
         if wait_args.no_block || plan.changes().next().is_none() {
             return Ok(());
@@ -87,13 +87,14 @@ async fn reserve_slots_for_next_steps<'a>(
 
 async fn apply_steps(
     client: &Client,
+    plan: &ApplyPlan,
     steps: &[&ApplyStep],
     folder: &UnitFolder,
     wait_args: WaitArgs,
 ) -> Result<(), Failure> {
     use muster_ops::UnitCommand::{Destroy, Load, Scale, Start, Submit};
     for kind in [Destroy, Submit, Load, Start, Scale(0)] {
-        let mut changes = Changes::default();
+        let mut changes = Changes::part_of(plan);
         for step in steps {
             let is_of_kind = |it: &ChangeRequest| discriminant(&it.request) == discriminant(&kind);
             if let Some(change) = step.unit_changes(folder).into_iter().find(is_of_kind) {
