@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use muster_base::ids::{MachineId, UnitName};
-use muster_cluster::{Changes, CopyStatus, Row, Snapshot, set_entry};
+use muster_cluster::{Changes, CopyStatus, Health, Row, Snapshot, StartStage, set_entry};
 use muster_model::records::reboot::RebootPhase;
 use muster_model::records::unit::{AssignmentRecord, DesiredUnitState};
+use muster_model::timer_services::timers_with_services;
 use muster_model::withdrawal::DrainTimer;
 
 use super::cluster::{ClusterState, CopyKey};
@@ -33,6 +34,13 @@ impl DrainTimers {
 }
 
 impl ClusterState {
+    /// Returns whether `unit` is the service of a timer, and is in the middle of a run.
+    pub(crate) fn is_in_timer_run(&self, unit: &UnitName) -> bool {
+        let is_mid_run = |id| self.copy(unit, id).health == Health::Starting(StartStage::Activating);
+        self.running.get(unit).is_some_and(|machines| machines.iter().any(is_mid_run))
+            && timers_with_services(&self.units).any(|(_, service)| service == unit)
+    }
+
     /// Returns the machines that have been told to load or run a global unit, absent ones included.
     pub fn global_assignments<'a>(
         &'a self,

@@ -38,7 +38,7 @@ pub fn units_to_drain(view: &ClusterView, machine: &MachineId) -> BTreeSet<UnitN
         {
             return false;
         }
-        if view.is_finished(unit) || is_job_with_stopped_schedule(view, unit) {
+        if runs_only_on_demand(view, unit) {
             return is_unit_running_on(view, unit, machine);
         }
         view.units
@@ -53,9 +53,15 @@ pub fn units_to_drain(view: &ClusterView, machine: &MachineId) -> BTreeSet<UnitN
     here.map(|(unit, _)| unit.clone()).filter(needs_drain).collect()
 }
 
-/// Returns whether `unit` is a job whose schedule is stopped, so that only `muster unit run-now` runs it.
-fn is_job_with_stopped_schedule(view: &ClusterView, unit: &UnitName) -> bool {
-    job_state(view, unit).is_some_and(|job| job.schedule.is_none())
+/// Returns whether `unit` has finished, is a timer's service, or is a job whose schedule is stopped. A drain waits only for its run.
+fn runs_only_on_demand(view: &ClusterView, unit: &UnitName) -> bool {
+    let is_loaded = view
+        .units
+        .get(unit)
+        .is_some_and(|record| record.desired == DesiredUnitState::Loaded && !record.options.global);
+    view.is_finished(unit)
+        || is_loaded && view.timers_by_service.contains_key(unit)
+        || job_state(view, unit).is_some_and(|job| job.schedule.is_none())
 }
 
 fn is_unit_running_on(view: &ClusterView, unit: &UnitName, machine: &MachineId) -> bool {
@@ -80,7 +86,7 @@ pub enum DrainState {
 }
 
 pub fn drain_state(view: &ClusterView, unit: &UnitName, machine: &MachineId) -> DrainState {
-    if view.is_finished(unit) || is_job_with_stopped_schedule(view, unit) {
+    if runs_only_on_demand(view, unit) {
         return if is_unit_running_on(view, unit, machine) {
             DrainState::Pending("still running its job".into())
         } else {

@@ -573,3 +573,24 @@ fn replicas_take_turns_and_leave_discovery_when_a_unit_that_they_require_restart
         });
     }
 }
+
+#[test]
+fn a_drain_and_a_reboot_wait_for_the_run_of_a_timer() {
+    let service = Workload { file: "[Service]; Type=oneshot; ExecStart=/root/work 30", ..TIMED };
+    let timer = Workload { file: "[Timer]; OnActiveSec=40", ..TIMER };
+    for is_reboot in [false, true] {
+        check(async move || {
+            submit(service).await;
+            submit(timer).await;
+            let running_on = |world: &World| world.machines_with_processes(&name(service.unit));
+            until("a run", |world| !running_on(world).is_empty()).await;
+            let number = machine_of(service.unit);
+            wait(2).await;
+            run(if is_reboot { Reboot(number) } else { Drain(number, true) }).await;
+            wait(20).await;
+            require!(machine_of(timer.unit) != number, "the timer has not moved");
+            require!(with(|world| running_on(world).contains(&number)), "the run was cut short");
+            wait(100).await;
+        });
+    }
+}

@@ -112,7 +112,7 @@ impl Transfer<'_> {
     fn awaited_job(&self) -> Option<String> {
         let is_mid_run = |unit: &&UnitName| {
             let job = self.cluster.placements.get(*unit).and_then(|it| it.job.as_ref());
-            job.is_some_and(|job| job.current.is_some())
+            job.is_some_and(|job| job.current.is_some()) || self.cluster.is_in_timer_run(unit)
         };
         self.order.units.keys().find(is_mid_run).map(|job| format!("the end of the run of {job}"))
     }
