@@ -24,7 +24,13 @@ pub(super) async fn should_enable_unit(
     text: &str,
 ) -> Result<bool, (ProblemKind, String)> {
     let entries = unitfile::parse(text).unwrap_or_default();
-    if unit.is_template() || !has_install_section(&entries) {
+    // timers.target would keep a stopped timer loaded, which then counts from its previous start and elapses at once.
+    let needs_link = |entry: &unitfile::UnitFileEntry| {
+        is_install_entry(entry)
+            && (unit.suffix(), entry.key.as_str(), entry.value.as_str())
+                != ("timer", "WantedBy", "timers.target")
+    };
+    if unit.is_template() || !entries.iter().any(needs_link) {
         return Ok(false);
     }
     let refusal = |text: String| (ProblemKind::Refusal, text);
@@ -60,12 +66,13 @@ pub(super) async fn should_enable_unit(
 
 /// Returns whether writing `text` would change an installed unit file that has an `[Install]` section.
 pub(super) fn would_change_enabled_unit(context: &DriverContext, unit: &UnitName, text: &str) -> bool {
-    read_to_string(context.files.unit_path(unit))
-        .is_ok_and(|old| old != text && has_install_section(&unitfile::parse(&old).unwrap_or_default()))
+    read_to_string(context.files.unit_path(unit)).is_ok_and(|old| {
+        old != text && unitfile::parse(&old).unwrap_or_default().iter().any(is_install_entry)
+    })
 }
 
-fn has_install_section(entries: &[unitfile::UnitFileEntry]) -> bool {
-    entries.iter().any(|entry| &*entry.section == "Install" && !entry.value.is_empty())
+fn is_install_entry(entry: &unitfile::UnitFileEntry) -> bool {
+    &*entry.section == "Install" && !entry.value.is_empty()
 }
 
 /// Reads this machine's values for systemd's `%` specifiers, if the unit file `text` may use them. Omits values that

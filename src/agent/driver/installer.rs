@@ -13,6 +13,7 @@ use super::install_section::{should_enable_unit, would_change_enabled_unit};
 use super::jobs::daemon_reload_error;
 use super::problems::ProblemKind;
 use super::slices::stop_unused_slices;
+use super::triggers::remove_stamp;
 use super::unit_table::UnitTable;
 use crate::units::containers::podman_name;
 use crate::units::files::ManagedUnit;
@@ -83,12 +84,28 @@ pub(super) async fn install_units(
             units.retry_later(unit.clone(), ProblemKind::MachineFault, format_error_chain(&error));
             continue;
         }
+        remove_stamp_of_replaced_timer(context, units, unit, hash).await;
         let completed = units.slot(unit).managed.take().and_then(|disk| disk.completed);
         units.slot(unit).managed =
             Some(ManagedUnit { hash: hash.into(), generation: None, completed, stop_within });
         written.push(UnitPendingLink { unit, generation, stop_within });
     }
     complete_installation(context, units, written, to_enable).await
+}
+
+/// A timer that has been active until now has missed no run, whatever the times of its new file.
+async fn remove_stamp_of_replaced_timer(
+    context: &DriverContext,
+    units: &UnitTable,
+    unit: &UnitName,
+    hash: &str,
+) {
+    if unit.suffix() == "timer"
+        && units[unit].managed.as_ref().is_some_and(|installed| installed.hash != hash)
+        && units.completed_request(unit).is_some_and(|request| request.launched)
+    {
+        remove_stamp(context, unit).await;
+    }
 }
 
 /// Returns podman's name for each installed container and pod. A second unit with that name would remove the first.

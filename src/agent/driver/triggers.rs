@@ -86,23 +86,31 @@ pub(super) async fn remove_stamps_of_moved_timers(
         let stamp = trigger::timer_stamp_path(&timer);
         let may_be_local =
             || search_path.is_empty() || !context.files.find_local_unit_files(&timer, search_path).is_empty();
-        if !Path::new(&stamp).exists() || may_be_local() {
-            continue;
+        if Path::new(&stamp).exists() && !may_be_local() {
+            remove_stamp(context, &timer).await;
         }
-        // The agent's sandbox has the directory only for reading.
-        let command = TransientCommand {
-            purpose: "stamp",
-            argv: vec!["/bin/rm".into(), "-f".into(), stamp],
-            environment: BTreeMap::new(),
-            user: None,
-            working_dir: None,
-            timeout: STAMP_REMOVAL_TIMEOUT,
-            options: Default::default(),
-        };
-        let outcome = context.systemd.run_command(&command).await;
-        if !matches!(outcome, Ok(TransientUnitOutcome::Exited(0))) {
-            tracing::warn!(%timer, ?outcome, "cannot delete the stamp of a moved timer; it may repeat a run if it returns");
-        }
+    }
+}
+
+/// Makes a timer with `Persistent=true` count from its next start.
+pub(super) async fn remove_stamp(context: &DriverContext, timer: &UnitName) {
+    let stamp = trigger::timer_stamp_path(timer);
+    if !Path::new(&stamp).exists() {
+        return;
+    }
+    // The agent's sandbox has the directory only for reading.
+    let command = TransientCommand {
+        purpose: "stamp",
+        argv: vec!["/bin/rm".into(), "-f".into(), stamp],
+        environment: BTreeMap::new(),
+        user: None,
+        working_dir: None,
+        timeout: STAMP_REMOVAL_TIMEOUT,
+        options: Default::default(),
+    };
+    let outcome = context.systemd.run_command(&command).await;
+    if !matches!(outcome, Ok(TransientUnitOutcome::Exited(0))) {
+        tracing::warn!(%timer, ?outcome, "cannot delete the stamp of a timer; it may run off schedule at its next start");
     }
 }
 

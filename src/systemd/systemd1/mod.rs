@@ -266,7 +266,14 @@ impl ServiceManager for DbusServiceManager {
         unit: &'a UnitName,
         queued: JobQueuedCallback<'a>,
     ) -> BoxFuture<'a, Result<JobResult, BusError>> {
-        self.run_job("RestartUnit", unit, queued).boxed()
+        async move {
+            if unit.suffix() != "timer" {
+                return self.run_job("RestartUnit", unit, queued).await;
+            }
+            self.stop(unit).await?;
+            self.start(unit, queued).await
+        }
+        .boxed()
     }
 
     fn reload_unit<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Result<JobResult, BusError>> {
