@@ -108,6 +108,8 @@ pub struct UnitStatus {
     /// Whether the unit is a `oneshot` service for which systemd cannot tell if it has already run. Without
     /// `RemainAfterExit=`, systemd unloads such a service after it exits and forgets the run.
     pub is_unloaded_oneshot: bool,
+    /// The service is starting, and is no `oneshot`, which is `activating` for all its run.
+    pub awaits_readiness: bool,
     /// Exit status or signal of the main process, if the service has failed or waits for its restart.
     pub exit_status: Option<i32>,
     /// Number of automatic restarts since the last requested start (`NRestarts`).
@@ -164,6 +166,7 @@ impl UnitStatus {
             since_us: 0,
             finished: false,
             is_unloaded_oneshot: false,
+            awaits_readiness: false,
             exit_status: None,
             restarts: 0,
             last_exit: None,

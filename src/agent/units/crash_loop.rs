@@ -22,6 +22,8 @@ pub(crate) struct CrashLoopDetector {
     series: Option<(CrashLoop, Instant)>,
     /// Set while the series counts as a crash loop.
     stable_at: Option<Instant>,
+    /// The service was not ready yet at the last observation.
+    was_starting: bool,
 }
 
 impl CrashLoopDetector {
@@ -37,6 +39,13 @@ impl CrashLoopDetector {
             u64::try_from(wall_time.as_microsecond()).unwrap_or_default().saturating_sub(status.since_us);
         let earlier = if Duration::from_micros(age_us) < MIN_STABLE_TIME { 0 } else { status.restarts };
         let counted = self.counted.replace(status.restarts).unwrap_or(earlier);
+        // The time that a start takes is no sign of stability.
+        if std::mem::replace(&mut self.was_starting, status.awaits_readiness)
+            && let Some((_, last)) = &mut self.series
+        {
+            self.stable_at = self.stable_at.map(|stable_at| stable_at + (now - *last));
+            *last = now;
+        }
         if status.restarts < counted || status.active.is_inactive() {
             (self.series, self.stable_at) = (None, None);
         } else if status.restarts > counted {
@@ -94,5 +103,23 @@ mod tests {
         assert_eq!(reported([(0, 0), (400, 1), (800, 2), (1200, 3)]), [0; 4]);
         assert_eq!(reported([(0, 50), (1, 51)]), [0; 2]);
         assert_eq!(reported([(0, 0), (1, 4), (2, 0), (3, 1)]), [0, 4, 0, 0]);
+    }
+
+    #[test]
+    fn starts_that_time_out_are_a_loop_however_long_each_takes() {
+        let (mut detector, start) = (CrashLoopDetector::default(), Instant::now());
+        let reported = [(0, 0), (400, 1), (800, 2), (1200, 3), (1590, 3), (1595, 3), (1655, 3)].map(
+            |(seconds, restarts)| {
+                let status = UnitStatus {
+                    active: "activating".into(),
+                    awaits_readiness: seconds < 1595,
+                    restarts,
+                    ..UnitStatus::not_found("a.service".parse().unwrap())
+                };
+                detector.observe(&status, start + Duration::from_secs(seconds), Timestamp::MAX);
+                detector.crash_loop().is_some()
+            },
+        );
+        assert_eq!(reported, [false, false, false, true, true, true, false]);
     }
 }

@@ -20,8 +20,8 @@ use super::problem::ProblemKind;
 /// Time for which a unit must run before repeated restarts by the scheduler are over.
 const STABLE_RUN_SECONDS: u64 = 60;
 
-/// Time for which a unit may stay in one stage of its start, unless its start period is longer.
-const MAX_START_SECONDS: u64 = 600;
+/// Time for which a unit may stay in one stage of its start or stop, unless its start period is longer.
+const MAX_STAGE_SECONDS: u64 = 600;
 
 /// The status with which a shell or a JVM exits when it is stopped.
 const SIGTERM_EXIT_STATUS: i32 = 143;
@@ -210,6 +210,9 @@ fn health_fault(view: &ClusterView, unit: &UnitName, id: &MachineId, now: Timest
         (Health::Starting(StartStage::Activating), None) if is_start_overdue(view, unit, state, now) => {
             return fault(ProblemKind::UnitUnhealthy, "its start has not finished", parse_time(&state.since));
         }
+        (Health::Down(DownCause::Stopping), None) if is_stop_overdue(state, now) => {
+            return fault(ProblemKind::UnitUnhealthy, "its stop has not finished", parse_time(&state.since));
+        }
         // Only the missing heartbeat tells, because an agent of version 0.2 publishes neither checks nor start periods.
         (Health::Starting(StartStage::Unchecked), None) if !view.machines.get(id)?.reports_health() => {
             let has_started = parse_time(&state.since)
@@ -239,15 +242,21 @@ fn health_fault(view: &ClusterView, unit: &UnitName, id: &MachineId, now: Timest
         .filter(|_| is_recent && placement.failures.count >= MIN_CRASH_LOOP_RESTARTS)
 }
 
-/// A oneshot service is `activating` for all its run, and a state does not tell the type. A unit with a heartbeat is meant to
-/// stay active, and no run has begun in `ExecStartPre=`.
+/// A oneshot service is `activating` for all its run, and earlier agents do not report the type. A unit with a heartbeat is
+/// meant to stay active, and no run has begun in `ExecStartPre=`.
 fn is_start_overdue(view: &ClusterView, unit: &UnitName, state: &UnitState, now: Timestamp) -> bool {
     view.units.get(unit).is_some_and(|record| {
-        let limit = record.options.start_period_seconds.unwrap_or(0).max(MAX_START_SECONDS);
+        let limit = record.options.start_period_seconds.unwrap_or(0).max(MAX_STAGE_SECONDS);
         record.desired == DesiredUnitState::Launched
-            && (record.options.has_heartbeat || state.sub == "start-pre")
+            && (state.awaits_readiness || record.options.has_heartbeat || state.sub == "start-pre")
             && parse_time(&state.since).is_some_and(|since| since.age_seconds(now) > limit)
     })
+}
+
+/// The sub state tells a stop that has begun from one that is queued, whose `since` is the time of the start.
+fn is_stop_overdue(state: &UnitState, now: Timestamp) -> bool {
+    (state.sub.starts_with("stop") || state.sub.starts_with("final"))
+        && parse_time(&state.since).is_some_and(|since| since.age_seconds(now) > MAX_STAGE_SECONDS)
 }
 
 /// Returns the unit's placement if a failure since the last user request has caused it.

@@ -160,6 +160,8 @@ impl DbusServiceManager {
             self.bus.property(service, "NRestarts")
         )?;
         status.main_pid = (pid != 0).then_some(pid);
+        status.awaits_readiness = status.sub.starts_with("start")
+            && self.bus.property::<String>(service, "Type").await? != "oneshot";
         if status.active.is_inactive() && result == "success" {
             let (kind, code): (String, i32) = tokio::try_join!(
                 self.bus.property(service, "Type"),

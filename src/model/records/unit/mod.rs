@@ -405,6 +405,9 @@ pub struct UnitState {
     /// The unit is a `oneshot` service that has completed successfully.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub finished: bool,
+    /// The service is starting, and is no `oneshot`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_readiness: bool,
     /// Whether the machine has refused to load the unit. If so, `error` holds the reason and `hash` identifies the
     /// refused unit file.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -534,6 +537,7 @@ mod tests {
             withdrawn: false,
             stopped_with: Vec::new(),
             was_stopped: false,
+            awaits_readiness: false,
             restarts: 0,
             error: String::new(),
         };

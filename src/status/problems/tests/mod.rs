@@ -396,3 +396,20 @@ fn a_start_that_never_finishes_is_a_problem() {
         );
     }
 }
+
+#[test]
+fn a_service_that_never_gets_ready_or_never_stops_is_a_problem() {
+    for (active, sub, expected) in [
+        ("activating", "start", [0, 1]),
+        ("deactivating", "stop-post", [0, 1]),
+        ("deactivating", "running", [0, 0]),
+    ] {
+        let state = json!({"active": active, "sub": sub, "since": TIME, "awaits_readiness": sub == "start"});
+        let view = view(json!({"units/a.service": {}, "machines/m1/units/a.service": state}));
+        assert_eq!(
+            [600, 601].map(|seconds| problems(&view, &store(&[true]), seconds).len()),
+            expected,
+            "{sub}"
+        );
+    }
+}
