@@ -13,6 +13,7 @@ use crate::unitfile;
 pub fn setting_warnings(unit: &UnitName, text: &str) -> Vec<String> {
     let entries = unitfile::parse(text).unwrap_or_default();
     let mut warnings: Vec<String> = resources::unclaimed_weight_warning(&entries).into_iter().collect();
+    warnings.extend(missing_watchdog_warning(&entries));
     let Ok(Some(files)) = QuadletFiles::parse(text) else { return warnings };
     if let Some((key, sign)) =
         files.entries().find_map(|(_, entry)| Some((&entry.key, rootless_sign(entry)?)))
@@ -71,6 +72,22 @@ pub fn setting_warnings(unit: &UnitName, text: &str) -> Vec<String> {
     warnings
 }
 
+/// Warns about a command of Muster that retries for ever, and shows that only through systemd's watchdog.
+fn missing_watchdog_warning(entries: &[UnitFileEntry]) -> Option<String> {
+    let value = |key: &str| {
+        Some(&entries.iter().rfind(|entry| &*entry.section == "Service" && entry.key == key)?.value)
+    };
+    let line = value("ExecStart").filter(|line| {
+        line.contains("--exec") && !line.contains("--once") && value("WatchdogSec").is_none()
+    })?;
+    let command = ["muster heartbeat render", "muster notify watch"]
+        .into_iter()
+        .find(|command| line.contains(command))?;
+    Some(format!(
+        "`{command}` retries a failing --exec for ever, and only its log says so; set WatchdogSec=90s and Restart=always"
+    ))
+}
+
 /// Returns the part of a value that depends on the user who runs podman.
 fn rootless_sign(entry: &UnitFileEntry) -> Option<&'static str> {
     let signs: &[&str] = match entry.key.as_str() {
@@ -115,5 +132,18 @@ mod tests {
             );
         }
         assert!(warnings("Volume=/a/%%h:/a\nPull=IfNotPresent\nUserNS=auto").is_empty());
+    }
+
+    #[test]
+    fn a_command_that_retries_for_ever_needs_a_watchdog() {
+        for (rest, count) in [
+            ("heartbeat render a --exec b", 1),
+            ("notify watch --exec b", 1),
+            ("heartbeat render a --exec b --once", 0),
+            ("notify watch --exec b\nWatchdogSec=90", 0),
+        ] {
+            let text = format!("[Service]\nExecStart=/usr/bin/muster {rest}");
+            assert_eq!(setting_warnings(&"a.service".parse().unwrap(), &text).len(), count, "{rest}");
+        }
     }
 }

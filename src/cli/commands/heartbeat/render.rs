@@ -16,7 +16,7 @@ use muster_daemon::logging;
 use muster_daemon::signals::ShutdownSignals;
 use muster_heartbeat::mirror::HeartbeatMirror;
 use muster_heartbeat::render::{check_template, render_template};
-use muster_systemd::notify;
+use muster_systemd::{notify, watchdog};
 
 use crate::terminal::say;
 use crate::{Context, Failure, block_on};
@@ -132,10 +132,10 @@ impl Args {
                 while Instant::now() < until && timeout(self.quiet, mirror.changed()).await.is_ok() {}
             };
             tokio::select! {
-                            () = quiet => {}
-            () = feed_watchdog(), if is_loaded && delay == Duration::MAX => {}
-                            _ = shutdown.recv() => return,
-                        }
+                () = quiet => {}
+                () = watchdog::keep_alive(Vec::new()), if is_loaded && delay == Duration::MAX => {}
+                _ = shutdown.recv() => return,
+            }
         }
     }
 
@@ -182,15 +182,6 @@ impl Args {
             }
             Err(error) => Err(Failure::new(format!("cannot run {command}: {error}"))),
         }
-    }
-}
-
-/// Tells systemd that the output file is current, until the future is dropped.
-async fn feed_watchdog() {
-    let Some(period) = notify::watchdog_period() else { return std::future::pending().await };
-    loop {
-        notify::ping_watchdog();
-        tokio::time::sleep(period).await;
     }
 }
 

@@ -1,5 +1,6 @@
 //! `muster notify serve` and `muster notify watch`, which run until they are stopped.
 
+use std::cell::RefCell;
 use std::io;
 use std::process::Stdio;
 use std::time::Duration;
@@ -59,6 +60,7 @@ pub(super) async fn watch(
     command: Option<&str>,
 ) -> Result<(), Failure> {
     let settings = context.user_or_machine_client_settings()?;
+    let feeder = RefCell::new(tokio::spawn(watchdog::keep_alive(Vec::new())));
     let deliver = async |message: &Message| -> Result<bool, Failure> {
         match context.output {
             Format::Json => jsonln!(message.to_json()),
@@ -66,6 +68,11 @@ pub(super) async fn watch(
         }
         let Some(command) = command else { return Ok(true) };
         let result = run_command(command, message).await;
+        // The watchdog is fed only while the last command has succeeded.
+        feeder.borrow().abort();
+        if result.is_ok() {
+            feeder.replace(tokio::spawn(watchdog::keep_alive(Vec::new())));
+        }
         Ok(result
             .inspect_err(|error| errln!("muster: the command of --exec failed ({error}); retrying"))
             .is_ok())
