@@ -15,10 +15,10 @@ use muster_model::unitfile::trigger;
 use muster_systemd::transient::{TransientCommand, TransientUnitOutcome};
 
 use super::DriverContext;
-use super::install_section::read_host_specifiers;
 use super::jobs::DriverTasks;
 use super::unit_table::UnitTable;
 use crate::steps::{UnitAssignment, UnitRequest};
+use crate::units::host_specifiers::read_host_specifiers;
 
 const STAMP_REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 

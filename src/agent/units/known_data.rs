@@ -8,12 +8,13 @@ use serde::{Deserialize, Serialize};
 
 use muster_base::ids::UnitName;
 use muster_base::util::error_chain::format_error_chain;
-use muster_model::options::expand_specifiers;
 use muster_model::options::local_data::{DataLocation, data_locations, read_only_locations};
 use muster_model::records::unit::AssignmentRecord;
 use muster_model::unitfile;
+use muster_model::unitfile::specifiers::{self, expand_location};
 
 use super::files::{AgentFileError, AgentFiles};
+use super::host_specifiers::read_host_specifiers;
 use super::state_file;
 use crate::presence::disks::podman_storage;
 
@@ -139,8 +140,7 @@ impl KnownData {
 /// Leaves out host paths. podman refuses to start a container if one is missing.
 fn locations(unit: &UnitName, text: &str) -> impl Iterator<Item = DataLocation> {
     let all = data_locations(unit, &unitfile::parse(text).unwrap_or_default()).into_iter();
-    all.map(|location| location.map_name(|name| expand_specifiers(unit, name)))
-        .filter(DataLocation::is_portable)
+    all.map(|location| location.map_name(|name| expand_here(unit, name))).filter(DataLocation::is_portable)
 }
 
 /// Returns whether a start of this unit would create `location` empty. One that may write to it counts only
@@ -152,7 +152,12 @@ pub(crate) fn would_create(unit: &UnitName, text: &str, location: &DataLocation,
 
 fn read_locations(unit: &UnitName, text: &str) -> impl Iterator<Item = DataLocation> {
     let all = read_only_locations(unit, &unitfile::parse(text).unwrap_or_default()).into_iter();
-    all.map(|location| location.map_name(|name| expand_specifiers(unit, name)))
+    all.map(|location| location.map_name(|name| expand_here(unit, name)))
+}
+
+fn expand_here(unit: &UnitName, location: &str) -> String {
+    let shared = expand_location(unit, location);
+    specifiers::expand(&shared, unit, &read_host_specifiers(&shared)).unwrap_or(shared)
 }
 
 fn path_of(location: &DataLocation) -> PathBuf {
@@ -225,5 +230,11 @@ mod tests {
             let link = files.data_links.directory(&unit).read_dir().unwrap().next().unwrap().unwrap();
             assert_eq!(link.path().exists(), may_start, "{mode} {is_started}");
         }
+    }
+
+    #[test]
+    fn locations_with_specifiers_are_watched() {
+        let unit = "db@1.service".parse().unwrap();
+        assert_eq!(locations(&unit, "[Service]\nStateDirectory=db/%I db-%H").count(), 2);
     }
 }

@@ -7,6 +7,7 @@ mod data_links;
 pub(super) mod drift;
 pub mod files;
 pub(crate) mod followed_keys;
+pub(crate) mod host_specifiers;
 pub(crate) mod host_units;
 pub(super) mod image_digest;
 pub(crate) mod known_data;

@@ -58,8 +58,11 @@ fn data_elsewhere(
 ) -> Vec<(UnitName, String, String)> {
     let mut found = Vec::new();
     for unit in replicas::copies(owner, Some(restored), |_| false) {
-        for location in
-            restored.options.data.iter().map(|location| model::options::expand_specifiers(&unit, location))
+        for location in restored
+            .options
+            .data
+            .iter()
+            .map(|location| model::unitfile::specifiers::expand_location(&unit, location))
         {
             let mut own = homes.iter().filter(|(sticky, home)| *sticky == unit || home.has_had_member(&unit));
             let newer = own

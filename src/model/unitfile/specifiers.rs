@@ -34,6 +34,38 @@ pub fn expand(text: &str, unit: &UnitName, host: &HostSpecifiers) -> Result<Stri
     Ok(expanded + rest)
 }
 
+/// Expands the specifiers in the location of a unit's data that have the same value on every machine. The others stay.
+pub fn expand_location(unit: &UnitName, location: &str) -> String {
+    let (mut expanded, mut chars) = (String::new(), location.chars());
+    while let Some(next) = chars.next() {
+        let Some(letter) = (next == '%').then(|| chars.next()).flatten() else {
+            expanded.push(next);
+            continue;
+        };
+        let value = |letter: char| expand(&format!("%{letter}"), unit, &HostSpecifiers::new()).ok();
+        let known = match letter {
+            'I' | 'J' | 'P' => value(letter.to_ascii_lowercase()).and_then(|escaped| unescape_name(&escaped)),
+            '%' => None,
+            _ => value(letter),
+        };
+        expanded += &known.unwrap_or_else(|| format!("%{letter}"));
+    }
+    expanded
+}
+
+/// Reverses systemd-escape(1).
+fn unescape_name(escaped: &str) -> Option<String> {
+    let path = escaped.replace('-', "/");
+    let mut parts = path.split("\\x");
+    let mut bytes = Vec::from(parts.next()?);
+    for part in parts {
+        let (digits, rest) = part.split_at_checked(2)?;
+        bytes.push(u8::from_str_radix(digits, 16).ok()?);
+        bytes.extend(rest.bytes());
+    }
+    String::from_utf8(bytes).ok()
+}
+
 /// Returns the unit names that the `[Install]` setting `key` lists, with specifiers expanded.
 ///
 /// # Errors
@@ -90,5 +122,15 @@ mod tests {
         }
         assert_eq!(aliases("%t.service").unwrap_err(), "Alias=%t.service: cannot expand %t in a unit name");
         assert!(aliases("%%p.service").is_err());
+    }
+
+    #[test]
+    fn a_location_keeps_only_the_specifiers_of_a_machine() {
+        let unit = r"my-db@a-b\x2dc.service".parse().unwrap();
+        for (location, expected) in
+            [("x/%I", "x/a/b-c"), ("%P_%j_%p", "my/db_db_my-db"), ("%H-%%i%", "%H-%%i%")]
+        {
+            assert_eq!(expand_location(&unit, location), expected);
+        }
     }
 }

@@ -18,10 +18,10 @@ use muster_model::homes::transfer::{
     DataUsage, ORDERS_DIR, PROGRESS_DIR, SURVEY_ROUTE, TRANSFER_TTL_SECONDS, TransferOrder, TransferPhase,
     USAGE_ROUTE, UnitSurvey, order_key, with_order_id,
 };
-use muster_model::options::expand_specifiers;
 use muster_model::options::local_data::{DataLocation, data_locations};
 use muster_model::options::resources::Resource;
 use muster_model::records::machine::MachineInfo;
+use muster_model::unitfile::specifiers::expand_location;
 use muster_model::{Key, RecordTime, machine_info_key, unitfile};
 use muster_schedule::planner::homes::{home_of, hostname};
 use muster_schedule::{ClusterState, PlacementAction, plan};
@@ -132,9 +132,7 @@ async fn read_locations<'a>(
     let mut found = Vec::new();
     for (text, unit) in run_concurrently(reads).await.into_iter().zip(units) {
         let locations = data_locations(unit, &unitfile::parse(&text?).unwrap_or_default());
-        found.extend(
-            locations.into_iter().map(|it| (unit, it.map_name(|name| expand_specifiers(unit, name)))),
-        );
+        found.extend(locations.into_iter().map(|it| (unit, it.map_name(|name| expand_location(unit, name)))));
     }
     Ok(found)
 }

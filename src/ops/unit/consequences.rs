@@ -8,10 +8,10 @@ use muster_base::util::text::abridged_list;
 use muster_client::Client;
 use muster_model::groups::{group_members, with_dependents};
 use muster_model::homes::{Home, newer_copy_elsewhere};
-use muster_model::options::expand_specifiers;
 use muster_model::options::local_data::data_locations;
 use muster_model::records::unit::{DesiredUnitState, UnitRecord};
 use muster_model::replicas;
+use muster_model::unitfile::specifiers::expand_location;
 use muster_model::unitfile::{self, quadlet};
 use muster_model::withdrawal::PlannedStepKind;
 use muster_schedule::budget::{PlannedStep, ServiceGate, read_cluster_for_gate};
@@ -73,7 +73,7 @@ impl Consequences {
             };
             let locations = data_locations(unit, &unitfile::parse(&text).unwrap_or_default());
             home.data =
-                locations.iter().map(|location| expand_specifiers(unit, &location.to_string())).collect();
+                locations.iter().map(|location| expand_location(unit, &location.to_string())).collect();
         }
         Ok(Self::new(&cluster, effects, retired))
     }
@@ -212,7 +212,7 @@ impl Consequences {
                 continue;
             };
             let wanted = BTreeSet::from_iter(
-                record.options.data.iter().map(|location| expand_specifiers(&unit, location)),
+                record.options.data.iter().map(|location| expand_location(&unit, location)),
             );
             for old in left.iter().filter(|old| old.machine == machine && !old.data.is_disjoint(&wanted)) {
                 let data = abridged_list(old.data.intersection(&wanted).map(String::as_str));
@@ -250,7 +250,7 @@ impl Consequences {
     fn add_new_file(&mut self, cluster: &ClusterState, effect: &UnitEffect, leaving: &BTreeSet<&UnitName>) {
         let Some((owner, record)) = effect.new_record() else { return };
         let locations =
-            |unit| BTreeSet::from_iter(record.options.data.iter().map(|it| expand_specifiers(unit, it)));
+            |unit| BTreeSet::from_iter(record.options.data.iter().map(|it| expand_location(unit, it)));
         let homes: Vec<_> = homes_of(cluster, owner).collect();
         for (unit, home) in &homes {
             let unused = Home {
@@ -259,7 +259,7 @@ impl Consequences {
             };
             let was_named = |location: &String| {
                 let named = |it: &BTreeSet<String>| {
-                    it.is_empty() || it.iter().any(|it| expand_specifiers(unit, it) == *location)
+                    it.is_empty() || it.iter().any(|it| expand_location(unit, it) == *location)
                 };
                 effect.before.as_ref().is_none_or(|before| named(&before.options.data))
             };
@@ -286,7 +286,7 @@ impl Consequences {
             leaving.contains(unit) || unit.template().is_some_and(|it| leaving.contains(&it))
         };
         let wanted = BTreeSet::from_iter(
-            record.options.data.iter().map(|it| without_unit_name(&first, &expand_specifiers(&first, it))),
+            record.options.data.iter().map(|it| without_unit_name(&first, &expand_location(&first, it))),
         );
         let candidates =
             cluster.homes.iter().filter(|(unit, _)| is_leaving(unit) || !is_home_in_use(cluster, unit));

@@ -10,8 +10,9 @@ use muster_cluster::Snapshot;
 use muster_model::groups::group_members;
 use muster_model::homes::transfer::{TransferPhase, TransferProgress};
 use muster_model::homes::{Home, NewerHome, OldDataNotice};
-use muster_model::options::{UnitOptions, expand_specifiers};
+use muster_model::options::UnitOptions;
 use muster_model::records::unit::DesiredUnitState;
+use muster_model::unitfile::specifiers::expand_location;
 
 use crate::cluster::ClusterState;
 
@@ -104,7 +105,7 @@ pub fn is_home_in_use(cluster: &ClusterState, unit: &UnitName) -> bool {
 /// Returns the locations that the present file of a unit names.
 pub fn named_data(cluster: &ClusterState, unit: &UnitName) -> BTreeSet<String> {
     let locations = cluster.units.get(unit).into_iter().flat_map(|record| &record.options.data);
-    locations.map(|location| expand_specifiers(unit, location)).collect()
+    locations.map(|location| expand_location(unit, location)).collect()
 }
 
 /// Returns the locations on a unit's home that only earlier files of the unit or its group have named.
@@ -201,7 +202,13 @@ pub fn plan_homes(cluster: &ClusterState, placements: &NewPlacements<'_>) -> Vec
                 }
             }
         };
-        home.data.extend(named_data(cluster, unit));
+        // Earlier releases left specifiers such as `%I` in the record.
+        home.data = home
+            .data
+            .iter()
+            .map(|location| expand_location(unit, location))
+            .chain(named_data(cluster, unit))
+            .collect();
         home.outdated.retain(|location| !named_data(cluster, unit).contains(location));
         for member in
             record.options.group.as_ref().and_then(|group| members.remove(&group.name)).unwrap_or_default()
@@ -280,7 +287,7 @@ fn homes_of_removed_units(cluster: &ClusterState) -> impl Iterator<Item = (&Unit
         let data = record
             .iter()
             .flat_map(|record| &record.options.data)
-            .map(|location| expand_specifiers(unit, location));
+            .map(|location| expand_location(unit, location));
         Some((unit, Home { data: data.collect(), ..Home::new(id.clone(), hostname(cluster, id)) }))
     })
 }
