@@ -26,6 +26,7 @@ pub(super) fn observe_data(context: &mut DriverContext, units: &mut UnitTable) {
             && units.is_installed(&unit)
             && let Ok(text) = context.files.read_unit_source(&unit)
         {
+            context.known_data.inherit(&unit, &assignment, &text, |other| units[other].managed.is_none());
             context.known_data.observe(&unit, &assignment, &text);
             let is_started = assignment.desired == DesiredUnitState::Launched;
             in_use.extend(

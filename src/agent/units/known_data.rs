@@ -50,6 +50,21 @@ impl KnownData {
         self.observe_with(unit, assignment, text, |location| exists(location) == Some(true));
     }
 
+    /// Lets a new member of a sticky group take over what is known of the units that `has_left` selects, as after a rename.
+    pub(crate) fn inherit(
+        &mut self,
+        unit: &UnitName,
+        assignment: &AssignmentRecord,
+        text: &str,
+        has_left: impl Fn(&UnitName) -> bool,
+    ) {
+        if !self.seen.contains_key(unit) && assignment.moves.is_none() {
+            let former = self.seen.iter().filter(|(other, _)| has_left(other));
+            let known = BTreeSet::from_iter(former.flat_map(|(_, seen)| seen.locations.clone()));
+            self.observe_with(unit, assignment, text, |location| known.contains(location));
+        }
+    }
+
     /// Returns a location in the unit's `text` that has existed, and is gone.
     pub(crate) fn vanished(&self, unit: &UnitName, text: &str) -> Option<DataLocation> {
         self.seen_locations(unit, text).find(|location| exists(location) == Some(false))
@@ -236,5 +251,22 @@ mod tests {
     fn locations_with_specifiers_are_watched() {
         let unit = "db@1.service".parse().unwrap();
         assert_eq!(locations(&unit, "[Service]\nStateDirectory=db/%I db-%H").count(), 2);
+    }
+
+    #[test]
+    fn a_renamed_member_misses_its_vanished_data_but_a_restore_does_not() {
+        let [old, new] = ["old.service", "new.service"].map(|name| name.parse().unwrap());
+        let text = "[Service]\nStateDirectory=muster-absent";
+        let assigned = serde_json::from_str(
+            r#"{"hash":"h","desired":"launched","generation":1,"request":1,"home":true}"#,
+        )
+        .unwrap();
+        for has_left in [true, false] {
+            let directory = tempfile::tempdir().unwrap();
+            let mut known = KnownData::load(directory.path());
+            known.observe_with(&old, &assigned, text, |_| true);
+            known.inherit(&new, &assigned, text, |_| has_left);
+            assert_eq!(known.vanished(&new, text).is_some(), has_left);
+        }
     }
 }
