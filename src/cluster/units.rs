@@ -88,6 +88,7 @@ impl Snapshot {
             versions
                 .chain([&record.options])
                 .any(|it| it.job.service.is_some() || it.group.is_some() || it.linked_units().any(is_stored))
+                || record.service_template.is_some()
         };
         if before.values().flat_map(|record| record.options.linked_units()).any(|unit| changed.contains(unit))
         {

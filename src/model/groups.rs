@@ -30,6 +30,7 @@ pub fn resolve_instance_names(units: &mut Units) {
 
 /// Sets [`UnitOptions::group`] and [`UnitOptions::loaded_handlers`] of all units.
 pub fn link_units(units: &mut Units) {
+    stick_sockets_to_their_services(units);
     let mut groups = find_groups(units);
     let mut handlers: BTreeMap<UnitName, Vec<UnitName>> = BTreeMap::new();
     for (unit, record) in units.iter().filter(|(_, record)| !record.options.ties.handlers.is_empty()) {
@@ -39,6 +40,19 @@ pub fn link_units(units: &mut Units) {
     for (unit, record) in units {
         record.options.group = groups.remove(unit);
         record.options.loaded_handlers = handlers.remove(unit).unwrap_or_default();
+    }
+}
+
+/// Gives a socket with `Accept=yes` the `Sticky=yes` of its template, which is never placed itself.
+fn stick_sockets_to_their_services(units: &mut Units) {
+    let sockets = units.iter().filter(|(_, socket)| {
+        let template = socket.service_template.as_ref().and_then(|template| units.get(template));
+        socket.options.sticky.is_none()
+            && !socket.options.global
+            && template.is_some_and(|template| template.options.is_sticky())
+    });
+    for socket in Vec::from_iter(sockets.map(|(socket, _)| socket.clone())) {
+        units.entry(socket).and_modify(|record| record.options.sticky = Some(true));
     }
 }
 

@@ -131,7 +131,15 @@ async fn read_locations<'a>(
         units.iter().map(|unit| read_stored_unit_file(client, unit, &cluster.units[*unit].hash)).collect();
     let mut found = Vec::new();
     for (text, unit) in run_concurrently(reads).await.into_iter().zip(units) {
-        let locations = data_locations(unit, &unitfile::parse(&text?).unwrap_or_default());
+        let mut locations = data_locations(unit, &unitfile::parse(&text?).unwrap_or_default());
+        // The instances for open connections outlast their socket, so their data cannot be copied, like a host's.
+        let template =
+            cluster.units[unit].service_template.as_ref().and_then(|template| cluster.units.get(template));
+        locations.extend(
+            template
+                .iter()
+                .flat_map(|template| template.options.data.iter().cloned().map(DataLocation::HostPath)),
+        );
         found.extend(locations.into_iter().map(|it| (unit, it.map_name(|name| expand_location(unit, name)))));
     }
     Ok(found)

@@ -82,7 +82,7 @@ pub(super) async fn admit(
             found.extend(unitfile::warnings::setting_warnings(&effect.change.unit, &file.text));
             found.extend(image::unrecorded_image_warning(&file.text));
             found.extend(surge_warning(client, effect).await);
-            found.extend(connection_data_warning(effect, effects));
+            found.extend(connection_data_warning(client, effect, effects).await);
             found.extend(quoting_warning(client, effect, file).await);
             found.extend(effect.starts_former_job().then(|| FORMER_JOB_NOTE.into()));
             warnings.extend(found.iter().map(|warning| format!("{}: {warning}", effect.change.unit)));
@@ -137,17 +137,29 @@ async fn require_valid_replicas(client: &Client, effect: &UnitEffect) -> Result<
     }
 }
 
-/// Returns a warning if the template of a socket with `Accept=yes` keeps data. It is never placed, so it has no home.
-fn connection_data_warning(effect: &UnitEffect, all: &[UnitEffect]) -> Option<String> {
-    let (template, record) = effect.new_record()?;
-    let location = record.options.data.first()?;
-    let mut sockets = all
-        .iter()
-        .filter_map(|other| Some((&other.change.unit, other.after.as_ref()?.service_template.as_ref()?)));
-    let (socket, _) = sockets.find(|(_, accepted)| *accepted == template)?;
-    Some(format!(
-        "only Sticky=yes in {socket} keeps it with {location}, and Muster neither watches nor copies that data"
-    ))
+/// Returns a warning if the change gives a socket with `Accept=yes` a template that keeps data.
+async fn connection_data_warning(client: &Client, effect: &UnitEffect, all: &[UnitEffect]) -> Option<String> {
+    let (unit, record) = effect.new_record()?;
+    let planned = |name: &UnitName| all.iter().find(|other| other.change.unit == *name);
+    // A failed read only loses the warning.
+    let location = match &record.service_template {
+        Some(template) if planned(template).is_some_and(|other| other.new_file().is_some()) => return None,
+        Some(template) => read_record(client, template).await.ok()??.record.options.data.pop_first()?,
+        None => {
+            let location = record
+                .options
+                .data
+                .first()
+                .filter(|_| unit.is_template() && record.options.replicas.is_none())?;
+            let socket = format!("{}.socket", unit.prefix()).parse().ok()?;
+            let socket = match planned(&socket) {
+                Some(other) => other.after.clone()?,
+                None => read_record(client, &socket).await.ok()??.record,
+            };
+            socket.service_template.map(|_| location.clone())?
+        }
+    };
+    Some(format!("with Accept=yes, Muster can neither copy {location} nor notice if it vanishes"))
 }
 
 /// Returns a warning if a command may change its meaning, because an earlier release stored the file that is replaced.

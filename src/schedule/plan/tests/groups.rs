@@ -334,3 +334,16 @@ fn data_that_a_group_no_longer_names_is_unused_and_stays_behind_in_a_move() {
     );
     assert!(home.earlier[0].all_data().any(|location| location == "/var/lib/web1"));
 }
+
+#[test]
+fn a_socket_stays_with_the_data_of_its_sticky_template() {
+    for (text, expected) in [(STICKY, "echo m1"), ("", "echo m2")] {
+        let mut cluster = cluster(&["m1", "m2"]);
+        start(&mut cluster, "echo.socket", "");
+        cluster.units.get_mut(&unit("echo.socket")).unwrap().service_template = Some(unit("echo@.service"));
+        start(&mut cluster, "echo@.service", text);
+        settle(&mut cluster);
+        state(&mut cluster, "m1").drained = true;
+        assert_eq!(settle(&mut cluster), [expected]);
+    }
+}
