@@ -46,7 +46,8 @@ pub(super) fn warn_of_other_cluster(
         warn_of_possibly_new_cluster();
     } else if is_behind || !merged.is_same_cluster() {
         warn_of_repeated_revisions(summary, revision_bump);
-        if merged.has_same_id() {
+        // A snapshot of etcd does not have the id of its cluster.
+        if merged.has_same_id() || summary.info.cluster_id == 0 {
             warn_of_lower_term();
         }
     }
@@ -69,7 +70,7 @@ fn warn_of_repeated_revisions(summary: &BackupSummary, revision_bump: u64) {
 /// Warns that a new cluster with the id of the backup's looks like a stale member of that one.
 fn warn_of_lower_term() {
     errln!(
-        "muster: this cluster has the id of the backup's, but counts its Raft term anew; restart the clients that refuse \
+        "muster: this cluster may have the id of the backup's, but counts its Raft term anew; restart the clients that refuse \
          a lower term, such as Patroni"
     );
 }
