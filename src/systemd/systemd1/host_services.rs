@@ -23,18 +23,19 @@ pub async fn running(bus: &Bus) -> Result<BTreeSet<String>, BusError> {
     Ok(services)
 }
 
-/// Returns those of `services` that are inactive and still enabled, unless they start on demand or have finished.
+/// Returns those of `services` that have no process and are still enabled, unless they start on demand or have finished.
 pub async fn stopped(bus: &Bus, services: &BTreeSet<String>) -> Result<BTreeSet<String>, BusError> {
     let mut stopped = BTreeSet::new();
-    for (name, _, _, state, _, _, path, job, ..) in
+    for (name, _, _, state, sub_state, _, path, job, ..) in
         list(bus, Vec::from_iter(services.iter().cloned())).await?
     {
         let path = path.as_str();
-        if state == "inactive"
+        // The service of an init script stays active without a process.
+        if (state == "inactive" || sub_state == "exited")
             && job == 0
             && is_enabled(bus, path).await?
             && !starts_on_demand(bus, path).await?
-            && !has_finished(bus, path).await?
+            && !has_finished(bus, path, &state).await?
         {
             stopped.insert(name);
         }
@@ -94,12 +95,15 @@ async fn pulling_units(bus: &Bus, path: &str) -> Result<Vec<String>, BusError> {
 }
 
 /// Returns whether the main process has exited by itself with status 0. A stop ends the active state before the process.
-async fn has_finished(bus: &Bus, path: &str) -> Result<bool, BusError> {
+async fn has_finished(bus: &Bus, path: &str, state: &str) -> Result<bool, BusError> {
     let service = object(path, SERVICE_INTERFACE);
     let started_us: u64 = bus.property(service, "ExecMainStartTimestampMonotonic").await?;
     let exited_us: u64 = bus.property(service, "ExecMainExitTimestampMonotonic").await?;
-    let active_until_us: u64 =
-        bus.property(object(path, UNIT_INTERFACE), "ActiveExitTimestampMonotonic").await?;
+    let active_until_us: u64 = if state == "active" {
+        u64::MAX
+    } else {
+        bus.property(object(path, UNIT_INTERFACE), "ActiveExitTimestampMonotonic").await?
+    };
     Ok((started_us + MIN_RUN_US..=active_until_us).contains(&exited_us)
         && bus.property::<i32>(service, "ExecMainCode").await? == CLD_EXITED)
 }
