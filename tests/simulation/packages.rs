@@ -1,6 +1,6 @@
 //! A package manager with one package, and the properties of patch rollouts.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -33,6 +33,7 @@ pub struct Packages {
     pub installations: u32,
     pub failing_verb: Option<DriverVerb>,
     pub failed_units: BTreeSet<String>,
+    pub restarts: u32,
     /// The reasons that `notify_command` has received.
     pub notifications: Vec<String>,
     frozen: u32,
@@ -62,6 +63,12 @@ impl PatchHost for PackageManager {
 
     fn failed_units(&self) -> BoxFuture<'_, Result<BTreeSet<String>, RebootError>> {
         Box::pin(async { Ok(with(|world| world.machines[self.0].packages.failed_units.clone())) })
+    }
+
+    fn restart_counts(&self) -> BoxFuture<'_, Result<BTreeMap<String, u32>, RebootError>> {
+        Box::pin(async {
+            Ok([("host.service".into(), with(|world| world.machines[self.0].packages.restarts))].into())
+        })
     }
 
     fn running_services(&self) -> BoxFuture<'_, Result<BTreeSet<String>, RebootError>> {

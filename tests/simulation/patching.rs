@@ -344,3 +344,24 @@ fn a_policy_applies_without_a_restart_and_an_invalid_one_blocks_reboots() {
         assert_eq!(reboots(), [1, 1, 1, 2]);
     });
 }
+
+#[test]
+fn only_a_new_crash_loop_of_a_host_service_stops_the_rollout() {
+    for earlier_restarts in [0, 50] {
+        check(async move || {
+            packages(1, |host| host.restarts = earlier_restarts);
+            run(Operation::start_patching(30)).await;
+            until_stage(RolloutStage::Soaking).await;
+            wait(10).await;
+            packages(1, |host| host.restarts += 3);
+            if earlier_restarts == 0 {
+                until_stopped("host.service keeps restarting").await;
+                resume(&[]).await;
+            }
+            until("the last installation", |world| {
+                world.machines.iter().all(|machine| machine.packages.installations > 0)
+            })
+            .await;
+        });
+    }
+}

@@ -1,6 +1,6 @@
 //! Runs patch drivers as transient units, and reads their outcomes from files.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -106,7 +106,11 @@ impl PatchHost for SystemdPatchHost {
     }
 
     fn failed_units(&self) -> BoxFuture<'_, Result<BTreeSet<String>, RebootError>> {
-        Box::pin(async { Ok(systemd1::failed_units(&self.bus).await?) })
+        Box::pin(async { Ok(host_services::failed_units(&self.bus).await?) })
+    }
+
+    fn restart_counts(&self) -> BoxFuture<'_, Result<BTreeMap<String, u32>, RebootError>> {
+        Box::pin(async { Ok(host_services::restart_counts(&self.bus).await?) })
     }
 
     fn running_services(&self) -> BoxFuture<'_, Result<BTreeSet<String>, RebootError>> {

@@ -1,6 +1,6 @@
 //! The interface to a patch driver, the program that knows the machine's package manager.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::BoxFuture;
 use jiff::Timestamp;
@@ -91,6 +91,9 @@ pub trait PatchHost: Send + Sync {
 
     /// Returns the systemd units that have failed, including those that wait for an automatic restart.
     fn failed_units(&self) -> BoxFuture<'_, Result<BTreeSet<String>, RebootError>>;
+
+    /// Returns systemd's count of automatic restarts for each service that runs.
+    fn restart_counts(&self) -> BoxFuture<'_, Result<BTreeMap<String, u32>, RebootError>>;
 
     /// Returns the enabled services that are running.
     fn running_services(&self) -> BoxFuture<'_, Result<BTreeSet<String>, RebootError>>;

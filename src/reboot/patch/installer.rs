@@ -11,6 +11,7 @@ use muster_base::ids::MachineId;
 use muster_client::jitter;
 use muster_cluster::patch::{PatchRecordError, PatchRecords};
 use muster_model::Key;
+use muster_model::records::health::MIN_CRASH_LOOP_RESTARTS;
 use muster_model::records::patch::{
     MachinePatchState, PatchFailure, PatchReport, RolloutOrder, RolloutProgress,
 };
@@ -234,7 +235,10 @@ impl<H: RebootHost> PatchInstaller<H> {
             tracing::info!(rollout = order.number, "installing the frozen updates");
             // The drain and the hooks have stopped what they are meant to.
             let services = running_host_services(&self.context, &*self.host).await?;
+            let mut restarts = self.host.restart_counts().await?;
+            restarts.retain(|_, count| *count >= MIN_CRASH_LOOP_RESTARTS);
             let begin = |report: &mut PatchReport| {
+                report.restarting_before.get_or_insert_with(|| restarts.keys().cloned().collect());
                 report.services_before.extend(services.iter().cloned());
                 (report.state, report.attempt) = (MachinePatchState::Installing, order.attempt);
                 (report.boot_id, report.failure) = (boot_id.clone(), None);

@@ -1,10 +1,12 @@
 //! Watches a patched machine's health until the rollout ends, and measures its soak.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
 use muster_model as model;
+use muster_model::records::health::MIN_CRASH_LOOP_RESTARTS;
 use muster_model::records::patch::{PatchReport, RolloutProgress, RolloutStage};
 use muster_model::records::reboot::RebootPhase;
 
@@ -17,6 +19,8 @@ use crate::rebootd::context::RebootdContext;
 
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(15);
+/// Time within which restarts add up to a crash loop. A worker may well end once an hour.
+const RESTART_WINDOW: Duration = Duration::from_secs(15 * 60);
 /// Number of health checks in a soak, within the limits on their interval.
 const CHECKS_PER_SOAK: u32 = 60;
 /// Number of failures of `health_command` in a row that stop the rollout.
@@ -38,6 +42,8 @@ pub(super) struct SoakMonitor {
     healthy_for: Duration,
     unhealthy_for: Duration,
     command_failures: u32,
+    /// Each service's count of restarts at the beginning of its present [`RESTART_WINDOW`].
+    first_restart_counts: BTreeMap<String, (u32, Instant)>,
 }
 
 impl SoakMonitor {
@@ -118,6 +124,19 @@ impl SoakMonitor {
         let units = BrokenUnits::read(context, &*installer.host, &report).await?.since(&report);
         if let Some(reason) = units.describe_failure() {
             return Ok(SoakCheck::Failed(reason));
+        }
+        // A restart takes 100 ms by default, which no sample of the states would see.
+        self.first_restart_counts.retain(|_, (_, since)| since.elapsed() < RESTART_WINDOW);
+        for (service, count) in installer.host.restart_counts().await? {
+            let (first, _) =
+                self.first_restart_counts.entry(service.clone()).or_insert((count, Instant::now()));
+            *first = count.min(*first);
+            if count - *first >= MIN_CRASH_LOOP_RESTARTS
+                && report.services_before.contains(&service)
+                && report.restarting_before.as_ref().is_some_and(|known| !known.contains(&service))
+            {
+                return Ok(SoakCheck::Failed(format!("{service} keeps restarting after the installation")));
+            }
         }
         if let Some(argv) = &context.settings().health_command
             && let Err(reason) = context.run_configured_command("health", argv, &rollout.describe()).await

@@ -1,6 +1,6 @@
-//! Finds the enabled services that run, and later those of them that are down although they are meant to run.
+//! Finds the enabled services that run, and later those of them that are down, have failed or keep restarting.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::bus::{BusObject, MANAGER, SYSTEMD_BUS_NAME, SystemdUnitRow, UNIT_INTERFACE};
 use crate::{Bus, BusError};
@@ -41,6 +41,31 @@ pub async fn stopped(bus: &Bus, services: &BTreeSet<String>) -> Result<BTreeSet<
         }
     }
     Ok(stopped)
+}
+
+/// Returns the units that have failed, including services that wait for their restart after a failure.
+pub async fn failed_units(bus: &Bus) -> Result<BTreeSet<String>, BusError> {
+    let rows: Vec<SystemdUnitRow> =
+        bus.call(MANAGER, "ListUnitsFiltered", &vec!["failed", "auto-restart"]).await?;
+    let mut failed = BTreeSet::new();
+    for (name, _, _, _, sub_state, _, path, ..) in rows {
+        let service = object(path.as_str(), SERVICE_INTERFACE);
+        if sub_state != "auto-restart" || bus.property::<String>(service, "Result").await? != "success" {
+            failed.insert(name);
+        }
+    }
+    Ok(failed)
+}
+
+/// Returns how often systemd has restarted each service that runs, apart from login prompts, which end with each session.
+pub async fn restart_counts(bus: &Bus) -> Result<BTreeMap<String, u32>, BusError> {
+    let rows: Vec<SystemdUnitRow> =
+        bus.call(MANAGER, "ListUnitsByPatterns", &(vec!["running", "activating"], vec!["*.service"])).await?;
+    let mut counts = BTreeMap::new();
+    for (name, _, _, _, _, _, path, ..) in rows.into_iter().filter(|(name, ..)| !name.contains("getty")) {
+        counts.insert(name, bus.property(object(path.as_str(), SERVICE_INTERFACE), "NRestarts").await?);
+    }
+    Ok(counts)
 }
 
 async fn list(bus: &Bus, names: Vec<String>) -> Result<Vec<SystemdUnitRow>, BusError> {

@@ -114,24 +114,6 @@ pub async fn is_restarting(bus: &Bus, unit: &str) -> Result<bool, BusError> {
     Ok(rows.iter().any(|(.., job_type, _)| job_type == "restart"))
 }
 
-/// Returns the units that have failed, including services that wait for their restart after a failure.
-pub async fn failed_units(bus: &Bus) -> Result<BTreeSet<String>, BusError> {
-    let rows: Vec<SystemdUnitRow> =
-        bus.call(MANAGER, "ListUnitsFiltered", &vec!["failed", "auto-restart"]).await?;
-    let mut failed = BTreeSet::new();
-    for (name, _, _, _, sub_state, _, path, ..) in rows {
-        let service = BusObject {
-            service: MANAGER.service,
-            path: path.as_str(),
-            interface: "org.freedesktop.systemd1.Service",
-        };
-        if sub_state != "auto-restart" || bus.property::<String>(service, "Result").await? != "success" {
-            failed.insert(name);
-        }
-    }
-    Ok(failed)
-}
-
 impl DbusServiceManager {
     pub(super) async fn call_manager<B, R>(
         &self,

@@ -65,6 +65,9 @@ pub struct PatchReport {
     pub unhealthy_before: BTreeSet<String>,
     /// The host's enabled services that ran just before the installation, and so must run afterwards.
     pub services_before: BTreeSet<String>,
+    /// Services that systemd had often restarted before the installation, or before that of an unfinished earlier rollout.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub restarting_before: Option<BTreeSet<String>>,
     /// Boot of the installation, and later the boot that last passed the health checks.
     pub boot_id: Option<String>,
     pub needs_reboot: bool,
@@ -115,6 +118,10 @@ impl PatchReport {
             attempt: order.attempt,
             updates: order.options.updates,
             services_before: &self.services_before & &suspect_units,
+            restarting_before: self
+                .restarting_before
+                .clone()
+                .filter(|_| is_unfinished || self.has_gone_wrong()),
             remove_old_kernels: order.options.remove_old_kernels,
             reboot_owed_in: owed_in.clone().filter(|owed_in| is_unfinished && owed_in == boot_id),
             suspect_units,
