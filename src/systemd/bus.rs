@@ -59,6 +59,12 @@ impl Bus {
         self.property(MANAGER, "SystemState").await
     }
 
+    pub(crate) async fn uptime(&self) -> Result<Duration, BusError> {
+        let started = Duration::from_micros(self.property(MANAGER, "UserspaceTimestampMonotonic").await?);
+        let now = nix::time::ClockId::CLOCK_MONOTONIC.now().expect("Linux has a monotonic clock");
+        Ok(Duration::from(now).saturating_sub(started))
+    }
+
     /// Returns the open connection, or connects if there is none.
     pub async fn connection(&self) -> Result<Connection, BusError> {
         let mut current = self.current.lock().await;

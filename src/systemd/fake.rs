@@ -452,6 +452,10 @@ impl ServiceManager for FakeSystemd {
         async { Ok(self.state().version) }.boxed()
     }
 
+    fn uptime(&self) -> BoxFuture<'_, Result<std::time::Duration, BusError>> {
+        async { Ok(std::time::Duration::ZERO) }.boxed()
+    }
+
     fn system_state(&self) -> BoxFuture<'_, Result<String, BusError>> {
         async { Ok("running".to_string()) }.boxed()
     }

@@ -413,6 +413,9 @@ pub trait ServiceManager: Send + Sync {
     /// The system's state: `running`, `degraded`, `starting`, `stopping`, …
     fn system_state(&self) -> BoxFuture<'_, Result<String, BusError>>;
 
+    /// Returns the time since the start of systemd, from which `OnStartupSec=` counts.
+    fn uptime(&self) -> BoxFuture<'_, Result<std::time::Duration, BusError>>;
+
     /// Subscribes to unit changes. A receiver that lags must reread all units.
     fn subscribe_to_changes(&self) -> broadcast::Receiver<UnitChange>;
 }

@@ -9,6 +9,7 @@ use muster_base::ids::UnitName;
 use muster_base::util::error_chain::format_error_chain;
 
 use super::DriverContext;
+use super::drop_ins::write_drop_in;
 use super::install_section::{should_enable_unit, would_change_enabled_unit};
 use super::jobs::daemon_reload_error;
 use super::problems::ProblemKind;
@@ -22,8 +23,6 @@ use crate::units::files::ManagedUnit;
 struct UnitPendingLink<'a> {
     unit: &'a UnitName,
     generation: u64,
-    /// Stop timeout of an `OnPartition=stop` unit, in seconds.
-    stop_within: Option<u64>,
 }
 
 /// Writes unit files and links them into systemd. Returns the units that were installed completely.
@@ -88,7 +87,7 @@ pub(super) async fn install_units(
         let completed = units.slot(unit).managed.take().and_then(|disk| disk.completed);
         units.slot(unit).managed =
             Some(ManagedUnit { hash: hash.into(), generation: None, completed, stop_within });
-        written.push(UnitPendingLink { unit, generation, stop_within });
+        written.push(UnitPendingLink { unit, generation });
     }
     complete_installation(context, units, written, to_enable).await
 }
@@ -125,7 +124,7 @@ async fn complete_installation(
     to_enable: BTreeSet<&UnitName>,
 ) -> BTreeSet<UnitName> {
     let mut installed = BTreeSet::new();
-    for UnitPendingLink { unit, generation, stop_within } in link_units(context, units, written).await {
+    for UnitPendingLink { unit, generation } in link_units(context, units, written).await {
         if to_enable.contains(unit)
             && let Err(error) = context.systemd.enable(&[context.files.unit_path(unit)]).await
         {
@@ -133,12 +132,9 @@ async fn complete_installation(
             units.retry_later(unit.clone(), kind, format_error_chain(&error));
             continue;
         }
-        let hash = units[unit].managed.as_ref().map_or("", |disk| &disk.hash);
-        let write_drop_in = |assertions: String| {
-            context.files.write_drop_in(unit, hash, generation, stop_within, &assertions)
-        };
-        if let Err(error) = context.known_data.write_links(&context.files, unit).and_then(write_drop_in) {
-            units.retry_later(unit.clone(), ProblemKind::MachineFault, format_error_chain(&error));
+        let Some(managed) = &units[unit].managed else { continue };
+        if let Err(problem) = write_drop_in(context, unit, managed, generation).await {
+            units.retry_later(unit.clone(), ProblemKind::MachineFault, problem);
             continue;
         }
         if units[unit].status.as_ref().is_none_or(|status| status.load != "not-found") {
@@ -177,9 +173,9 @@ async fn link_units<'a>(
     }
     // Retry one by one, so that one failure does not block the other units.
     let mut linked = Vec::new();
-    for UnitPendingLink { unit, generation, stop_within } in written {
+    for UnitPendingLink { unit, generation } in written {
         match context.systemd.link(&[context.files.unit_path(unit)]).await {
-            Ok(()) => linked.push(UnitPendingLink { unit, generation, stop_within }),
+            Ok(()) => linked.push(UnitPendingLink { unit, generation }),
             Err(error) => units.retry_later(
                 unit.clone(),
                 ProblemKind::from_bus_error(&error),

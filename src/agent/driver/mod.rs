@@ -8,6 +8,7 @@
 mod apply;
 mod dependencies;
 mod dependents;
+mod drop_ins;
 pub(crate) mod fetch;
 mod health_reports;
 mod install_section;

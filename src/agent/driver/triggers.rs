@@ -10,11 +10,12 @@ use std::time::Duration;
 use muster_base::ids::UnitName;
 use muster_base::util::error_chain::format_error_chain;
 use muster_model::parse_assignment_key;
-use muster_model::records::unit::AssignmentRecord;
+use muster_model::records::unit::{AssignmentRecord, UnitJobType};
 use muster_model::unitfile::trigger;
 use muster_systemd::transient::{TransientCommand, TransientUnitOutcome};
 
 use super::DriverContext;
+use super::drop_ins::reset_first_run;
 use super::jobs::DriverTasks;
 use super::unit_table::UnitTable;
 use crate::steps::{UnitAssignment, UnitRequest};
@@ -60,6 +61,12 @@ pub(super) async fn start_trigger_unit(
             Ok(_) => {}
             Err(error) => return units.retry_after_transient_error(unit, format_error_chain(&error)),
         }
+    }
+    let starts_anew = !units[&unit].is_alive() || units.job_type_for(&unit, request) == UnitJobType::Restart;
+    if let Some(installed) = units[&unit].managed.as_ref().filter(|_| starts_anew)
+        && let Err(problem) = reset_first_run(context, &unit, installed).await
+    {
+        return units.retry_after_transient_error(unit, problem);
     }
     // Try the start even if the target is missing, because a drop-in on the host may name another target.
     tasks.spawn_job(context, units, unit.clone(), Some(request), true);

@@ -18,7 +18,7 @@ use muster_base::util::atomic_file::{self, DEFAULT_MODE};
 use muster_model::options::conditions::ConditionOptions;
 use muster_model::options::partition;
 use muster_model::unitfile;
-use muster_model::unitfile::{start_check, trigger};
+use muster_model::unitfile::start_check;
 
 use super::credentials::CredentialDirectory;
 use super::data_links::DataLinks;
@@ -314,7 +314,7 @@ impl AgentFiles {
         hash: &str,
         generation: u64,
         stop_within: Option<u64>,
-        assertions: &str,
+        extra_lines: &str,
     ) -> Result<(), AgentFileError> {
         let path = self.drop_in_path(unit);
         let section = match unit.suffix() {
@@ -340,16 +340,13 @@ impl AgentFiles {
         {
             text.push_str(&format!("EnvironmentFile={}\n", self.environment_path(unit).display()));
         }
-        if unit.suffix() == "timer" {
-            text.push_str(&trigger::timer_first_run_directives(&source()?));
-        }
         if stop_within.is_some() {
             // Add an `ExecCondition=` that asks the store for permission before every start, even one by a timer or an
             // operator. If the unit file cannot be parsed, assume that it has no sandbox options.
             text.push_str(&start_check::drop_in_directives(&unitfile::parse(&source()?).unwrap_or_default()));
             text.push_str(&format!("[Unit]\nBindsTo={0}\nAfter={0}\n", partition::LEASE_GUARD_SERVICE));
         }
-        text.push_str(assertions);
+        text.push_str(extra_lines);
         if let Some(directory) = path.parent() {
             std::fs::create_dir_all(directory).map_err(file_error("cannot create", directory))?;
         }

@@ -54,25 +54,19 @@ pub fn timer_stamp_path(timer: &UnitName) -> String {
     format!("/var/lib/systemd/timers/stamp-{timer}")
 }
 
-/// Returns drop-in lines that make a timer elapse for the first time, using `OnActiveSec=`. A timer with only
-/// `OnUnitActiveSec=` or `OnUnitInactiveSec=` needs them, because those options count from a previous run of the
-/// service.
-pub fn timer_first_run_directives(text: &str) -> String {
+/// Returns the time spans of a timer that has only `OnUnitActiveSec=` or `OnUnitInactiveSec=`. Those
+/// count from a previous run of the service, so such a timer would never elapse by itself.
+pub fn timer_intervals(text: &str) -> Vec<String> {
     const UNIT_RELATIVE_TIMER_KEYS: [&str; 2] = ["OnUnitActiveSec", "OnUnitInactiveSec"];
     const UNIT_INDEPENDENT_TIMER_KEYS: [&str; 4] = ["OnActiveSec", "OnBootSec", "OnStartupSec", "OnCalendar"];
     let entries = unitfile::parse(text).unwrap_or_default();
     let is_tick =
         |key: &str| UNIT_RELATIVE_TIMER_KEYS.contains(&key) || UNIT_INDEPENDENT_TIMER_KEYS.contains(&key);
     let ticks = entries.iter().rev().filter(|it| &*it.section == "Timer" && is_tick(&it.key));
-    let mut lines = String::new();
     // An empty assignment to any of these settings resets them all.
-    for tick in ticks.take_while(|it| !it.value.is_empty()) {
-        if UNIT_INDEPENDENT_TIMER_KEYS.contains(&tick.key.as_str()) {
-            return String::new();
-        }
-        lines.push_str(&format!("[Timer]\nOnActiveSec={}\n", tick.value));
-    }
-    lines
+    let ticks = Vec::from_iter(ticks.take_while(|tick| !tick.value.is_empty()));
+    let has_only_intervals = ticks.iter().all(|tick| UNIT_RELATIVE_TIMER_KEYS.contains(&tick.key.as_str()));
+    ticks.iter().filter(|_| has_only_intervals).map(|tick| tick.value.clone()).collect()
 }
 
 /// Returns the error message that an agent reports if `unit`, such as a timer, triggers a unit that is not on the same
@@ -101,11 +95,11 @@ mod tests {
     #[test]
     fn only_a_timer_without_a_first_tick_gets_one() {
         for (lines, expected) in [
-            ("OnUnitActiveSec=1h 5min", "[Timer]\nOnActiveSec=1h 5min\n"),
-            ("OnBootSec=1\nOnCalendar=\nOnUnitInactiveSec=2", "[Timer]\nOnActiveSec=2\n"),
-            ("OnBootSec=1\nOnUnitActiveSec=2", ""),
+            ("OnUnitActiveSec=1h 5min", Some("1h 5min")),
+            ("OnBootSec=1\nOnCalendar=\nOnUnitInactiveSec=2", Some("2")),
+            ("OnBootSec=1\nOnUnitActiveSec=2", None),
         ] {
-            assert_eq!(timer_first_run_directives(&format!("[Timer]\n{lines}")), expected);
+            assert_eq!(timer_intervals(&format!("[Timer]\n{lines}")), expected.as_slice());
         }
     }
 

@@ -466,6 +466,10 @@ impl ServiceManager for DbusServiceManager {
         version(&self.bus).boxed()
     }
 
+    fn uptime(&self) -> BoxFuture<'_, Result<std::time::Duration, BusError>> {
+        self.bus.uptime().boxed()
+    }
+
     fn system_state(&self) -> BoxFuture<'_, Result<String, BusError>> {
         self.bus.system_state().boxed()
     }

@@ -333,6 +333,10 @@ impl ServiceManager for Connection {
         Box::pin(async { Ok(257) })
     }
 
+    fn uptime(&self) -> Reply<'_, std::time::Duration> {
+        panic!("the simulated timers have only OnActiveSec=")
+    }
+
     fn system_state(&self) -> Reply<'_, String> {
         self.ask("SystemState", |manager| {
             if manager.is_shutting_down { "stopping" } else { "running" }.into()
