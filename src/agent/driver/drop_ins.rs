@@ -48,3 +48,14 @@ pub(super) async fn reset_first_run(
     write_drop_in(context, unit, installed, generation).await?;
     context.systemd.reload().await.map_err(|error| format_error_chain(&error))
 }
+
+/// Adds the links to a unit's data to a drop-in that an earlier release has written.
+pub(super) async fn upgrade_drop_in(context: &DriverContext, unit: &UnitName, installed: &ManagedUnit) {
+    let lacks_links = !context.files.data_links.directory(unit).exists()
+        && context.known_data.write_links(&context.files, unit).is_ok_and(|lines| !lines.is_empty());
+    if let Some(generation) = installed.generation.filter(|_| lacks_links)
+        && let Err(error) = write_drop_in(context, unit, installed, generation).await
+    {
+        tracing::warn!(%unit, error, "cannot update the drop-in of an earlier release; the unit could start without its data");
+    }
+}

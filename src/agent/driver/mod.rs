@@ -141,6 +141,11 @@ impl UnitDriver {
         driver.refresh_statuses(None).await;
         driver.units.detect_crash_loops();
         driver.handle_lease_loss().await;
+        let context = &mut driver.context;
+        context.files.set_unit_environment(&context.machine_id, &context.client.endpoints());
+        for (unit, installed) in driver.units.managed() {
+            drop_ins::upgrade_drop_in(context, unit, installed).await;
+        }
         // A previous agent may have exited between writing a file and the daemon-reload.
         let units: Vec<UnitName> = driver.units.managed_names().cloned().collect();
         match driver.context.systemd.units_needing_reload(&units).await {

@@ -137,7 +137,7 @@ struct ConversionOrigin {
 #[derive(Clone, Debug)]
 pub struct AgentFiles {
     pub credentials: CredentialDirectory,
-    pub(super) data_links: DataLinks,
+    pub(crate) data_links: DataLinks,
     units_dir: PathBuf,
     completed_requests_dir: PathBuf,
     /// Lies inside `completed_requests_dir`, so that a soft-reboot clears both.
