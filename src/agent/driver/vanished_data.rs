@@ -12,12 +12,22 @@ use super::triggers::started_triggers;
 use super::unit_table::UnitTable;
 use crate::assignments::valid_records;
 use crate::steps::UnitStep;
-use crate::units::known_data::{UnitLocations, would_create};
+use crate::units::known_data::would_create;
 
 /// Notes the data that the installed sticky units have now.
 pub(super) fn observe_data(context: &mut DriverContext, units: &mut UnitTable) {
-    let assigned = context.assignments.read(|tree| Vec::from_iter(valid_records(tree))).unwrap_or_default();
-    let mut in_use = UnitLocations::new();
+    let saved = || {
+        Vec::from_iter(
+            context
+                .saved_units
+                .borrow()
+                .units
+                .iter()
+                .map(|(unit, saved)| (unit.clone(), saved.assignment.clone())),
+        )
+    };
+    let assigned = context.assignments.read(|tree| Vec::from_iter(valid_records(tree))).unwrap_or_else(saved);
+    let mut in_use = BTreeSet::new();
     let earlier_errors = std::mem::take(&mut context.known_data.errors);
     for (unit, assignment) in assigned {
         let is_placed = assignment.desired > DesiredUnitState::Inactive && assignment.moved_to.is_none();
@@ -29,9 +39,7 @@ pub(super) fn observe_data(context: &mut DriverContext, units: &mut UnitTable) {
             context.known_data.inherit(&unit, &assignment, &text, |other| units[other].managed.is_none());
             context.known_data.observe(&unit, &assignment, &text);
             let is_started = assignment.desired == DesiredUnitState::Launched;
-            in_use.extend(
-                context.known_data.seen_locations(&unit, &text).map(|location| (location, is_started)),
-            );
+            in_use.extend(context.known_data.seen_locations(&unit, &text).filter(|_| is_started));
             if units[&unit].status.as_ref().is_none_or(|status| !status.active.is_running())
                 && let Some(location) = context.known_data.vanished(&unit, &text)
                 && (is_started || !started_triggers(context, units, &unit).is_empty())

@@ -27,14 +27,11 @@ struct SeenLocations {
     locations: BTreeSet<DataLocation>,
 }
 
-/// Locations, each with whether its unit is started.
-pub(crate) type UnitLocations = BTreeSet<(DataLocation, bool)>;
-
 pub(crate) struct KnownData {
     state_directory: PathBuf,
     seen: BTreeMap<UnitName, SeenLocations>,
-    /// The seen locations that the placed units name now, once the links of all units reflect them.
-    linked: Option<UnitLocations>,
+    /// The seen locations that the started units name now, once the links of all units reflect them.
+    linked: Option<BTreeSet<DataLocation>>,
     /// The error of each unit that is down, should run or be triggered, and has lost its data.
     pub(crate) errors: BTreeMap<UnitName, String>,
 }
@@ -76,14 +73,18 @@ impl KnownData {
 
     /// Returns whether any unit has had data in `location`, and that is gone.
     pub(crate) fn has_vanished(&self, location: &DataLocation) -> bool {
-        self.seen.values().any(|seen| seen.locations.contains(location)) && exists(location) == Some(false)
+        self.has_seen(location) && exists(location) == Some(false)
+    }
+
+    fn has_seen(&self, location: &DataLocation) -> bool {
+        self.seen.values().any(|seen| seen.locations.contains(location))
     }
 
     /// Updates the links of the `installed` units, if the seen locations that are `in_use` have changed.
     pub(crate) fn update_links<'a>(
         &mut self,
         files: &AgentFiles,
-        in_use: UnitLocations,
+        in_use: BTreeSet<DataLocation>,
         mut installed: impl Iterator<Item = &'a UnitName>,
     ) {
         if self.linked.as_ref() != Some(&in_use) {
@@ -104,10 +105,10 @@ impl KnownData {
         );
         let link = |location: &DataLocation| {
             // A unit that writes to the data of a stopped one may be its restore.
-            let is_of_other_unit =
-                self.linked.iter().flatten().any(|(used, is_started)| {
-                    used == location && (*is_started || !written.contains(location))
-                });
+            let is_of_other_unit = match written.contains(location) {
+                true => self.linked.as_ref().is_some_and(|started| started.contains(location)),
+                false => self.has_seen(location),
+            };
             let required = (is_of_other_unit || seen.contains(location)).then(|| path_of(location));
             files.data_links.write(unit, &location.to_string(), required)
         };
@@ -240,8 +241,13 @@ mod tests {
         for (mode, is_started, may_start) in [("ro", false, false), ("rw", false, true), ("rw", true, false)]
         {
             files.write_unit(&unit, &format!("[Container]\nVolume=muster-absent:/data:{mode}")).unwrap();
-            let in_use = [(DataLocation::Volume("muster-absent".into()), is_started)].into();
-            KnownData::load(directory.path()).update_links(&files, in_use, [&unit].into_iter());
+            let (mut known, locations) = (
+                KnownData::load(directory.path()),
+                BTreeSet::from([DataLocation::Volume("muster-absent".into())]),
+            );
+            let in_use = if is_started { locations.clone() } else { BTreeSet::new() };
+            known.seen.insert("db.service".parse().unwrap(), SeenLocations { moves: None, locations });
+            known.update_links(&files, in_use, [&unit].into_iter());
             let link = files.data_links.directory(&unit).read_dir().unwrap().next().unwrap().unwrap();
             assert_eq!(link.path().exists(), may_start, "{mode} {is_started}");
         }
