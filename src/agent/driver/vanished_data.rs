@@ -37,7 +37,15 @@ pub(super) fn observe_data(context: &mut DriverContext, units: &mut UnitTable) {
             && let Ok(text) = context.files.read_unit_source(&unit)
         {
             context.known_data.inherit(&unit, &assignment, &text, |other| units[other].managed.is_none());
-            context.known_data.observe(&unit, &assignment, &text);
+            let is_current = units[&unit]
+                .completed()
+                .is_some_and(|completed| completed.request.request == assignment.unit_generation);
+            let has_run = is_current
+                && units[&unit]
+                    .status
+                    .as_ref()
+                    .is_some_and(|status| status.active.is_running() || status.finished);
+            context.known_data.observe(&unit, &assignment, &text, has_run);
             let is_started = assignment.desired == DesiredUnitState::Launched;
             in_use.extend(context.known_data.seen_locations(&unit, &text).filter(|_| is_started));
             if units[&unit].status.as_ref().is_none_or(|status| !status.active.is_running())

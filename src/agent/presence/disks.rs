@@ -47,11 +47,31 @@ impl DiskProbe {
     }
 }
 
-pub(crate) fn podman_storage() -> PathBuf {
-    let text = STORAGE_CONFIG_PATHS.iter().find_map(|path| std::fs::read_to_string(path).ok());
-    let config = text.and_then(|text| text.parse::<toml::Table>().ok()).unwrap_or_default();
-    let path = config.get("storage").and_then(|storage| storage.get("graphroot")?.as_str());
-    path.filter(|path| !path.is_empty()).unwrap_or(DEFAULT_STORAGE_PATH).into()
+fn configured_path(file: &Path, table: &str, key: &str) -> Option<PathBuf> {
+    let config: toml::Table = std::fs::read_to_string(file).ok()?.parse().ok()?;
+    config.get(table)?.get(key)?.as_str().filter(|path| !path.is_empty()).map(Into::into)
+}
+
+fn podman_storage() -> PathBuf {
+    let file = STORAGE_CONFIG_PATHS.iter().map(Path::new).find(|file| file.exists());
+    file.and_then(|file| configured_path(file, "storage", "graphroot"))
+        .unwrap_or_else(|| DEFAULT_STORAGE_PATH.into())
+}
+
+/// Returns the directory of podman's volumes. The last file that sets it counts (containers.conf(5)).
+pub(crate) fn podman_volumes() -> PathBuf {
+    let drop_ins = std::fs::read_dir("/etc/containers/containers.conf.d")
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path());
+    let drop_ins = BTreeSet::from_iter(
+        drop_ins.filter(|file| file.extension().is_some_and(|extension| extension == "conf")),
+    );
+    let mut files = drop_ins.into_iter().rev().chain(["/etc/containers/containers.conf".into()]);
+    files
+        .find_map(|file| configured_path(&file, "engine", "volume_path"))
+        .unwrap_or_else(|| podman_storage().join("volumes"))
 }
 
 /// Resolves the part of `path` that exists.

@@ -16,7 +16,7 @@ use muster_model::unitfile::specifiers::{self, expand_location};
 use super::files::{AgentFileError, AgentFiles};
 use super::host_specifiers::read_host_specifiers;
 use super::state_file;
-use crate::presence::disks::podman_storage;
+use crate::presence::disks::podman_volumes;
 
 const FILE_NAME: &str = "known-data.json";
 
@@ -42,9 +42,16 @@ impl KnownData {
         Self { state_directory: state_directory.into(), seen, linked: None, errors: BTreeMap::new() }
     }
 
-    /// Notes the locations that exist, of a sticky unit with this assignment and installed `text`.
-    pub(crate) fn observe(&mut self, unit: &UnitName, assignment: &AssignmentRecord, text: &str) {
-        self.observe_with(unit, assignment, text, |location| exists(location) == Some(true));
+    /// Notes the locations that exist, of a sticky unit with this assignment and installed `text`. The agent's sandbox may
+    /// hide one. It exists if the unit `has_run`, and only systemd notices if it vanishes.
+    pub(crate) fn observe(
+        &mut self,
+        unit: &UnitName,
+        assignment: &AssignmentRecord,
+        text: &str,
+        has_run: bool,
+    ) {
+        self.observe_with(unit, assignment, text, |location| exists(location).unwrap_or(has_run));
     }
 
     /// Lets a new member of a sticky group take over what is known of the units that `has_left` selects, as after a rename.
@@ -178,7 +185,7 @@ fn expand_here(unit: &UnitName, location: &str) -> String {
 
 fn path_of(location: &DataLocation) -> PathBuf {
     match location {
-        DataLocation::Volume(name) => podman_storage().join("volumes").join(name),
+        DataLocation::Volume(name) => podman_volumes().join(name),
         DataLocation::StateDirectory(_) | DataLocation::HostPath(_) => location.to_string().into(),
     }
 }
