@@ -1,10 +1,13 @@
 //! Keeps a sticky unit from starting if its data has vanished from its home.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use muster_base::ids::UnitName;
+use muster_base::process;
 use muster_model::options::local_data::DataLocation;
 use muster_model::records::unit::DesiredUnitState;
+use muster_systemd::transient::TransientCommand;
 
 use super::DriverContext;
 use super::dependencies::with_pulling_units;
@@ -12,7 +15,9 @@ use super::triggers::started_triggers;
 use super::unit_table::UnitTable;
 use crate::assignments::valid_records;
 use crate::steps::UnitStep;
-use crate::units::known_data::would_create;
+use crate::units::known_data::{path_of, would_create};
+
+const MOUNT_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Notes the data that the installed sticky units have now.
 pub(super) fn observe_data(context: &mut DriverContext, units: &mut UnitTable) {
@@ -89,6 +94,9 @@ pub(super) fn postpone_starts_without_data(
         let text = context.files.read_unit_source(unit).ok().filter(|_| may_start);
         let Some(location) = text.and_then(|text| context.known_data.vanished(unit, &text)) else { continue };
         let problem = describe_loss(unit, &location);
+        if starting.contains(unit) && units.problems.error_message(unit) != Some(&problem) {
+            request_mounts(context, &location);
+        }
         let is_started = context.assignments.read(|tree| {
             valid_records(tree)
                 .any(|(name, record)| name == *unit && record.desired == DesiredUnitState::Launched)
@@ -102,4 +110,20 @@ pub(super) fn postpone_starts_without_data(
             units.retry_after_transient_error(blocked.clone(), problem.clone());
         }
     }
+}
+
+/// Makes systemd mount the file system of `location`, as the unit's own start would. `WorkingDirectory=` implies that.
+fn request_mounts(context: &DriverContext, location: &DataLocation) {
+    let systemd = context.systemd.clone();
+    let command = TransientCommand {
+        purpose: "mount",
+        argv: vec!["/bin/true".into()],
+        environment: Default::default(),
+        user: None,
+        working_dir: Some(path_of(location)),
+        timeout: MOUNT_TIMEOUT,
+        options: Default::default(),
+    };
+    // The unit's next attempt shows whether the data is there.
+    process::spawn(async move { drop(systemd.run_command(&command).await) });
 }

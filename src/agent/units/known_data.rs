@@ -183,7 +183,7 @@ fn expand_here(unit: &UnitName, location: &str) -> String {
     specifiers::expand(&shared, unit, &read_host_specifiers(&shared)).unwrap_or(shared)
 }
 
-fn path_of(location: &DataLocation) -> PathBuf {
+pub(crate) fn path_of(location: &DataLocation) -> PathBuf {
     match location {
         DataLocation::Volume(name) => podman_volumes().join(name),
         DataLocation::StateDirectory(_) | DataLocation::HostPath(_) => location.to_string().into(),
