@@ -8,7 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use muster_base::ids::UnitName;
 use muster_base::util::error_chain::format_error_chain;
-use muster_model::options::local_data::{DataLocation, data_locations, read_only_locations};
+use muster_model::options::local_data::{
+    DataLocation, data_locations, external_volumes, read_only_locations,
+};
 use muster_model::records::unit::AssignmentRecord;
 use muster_model::unitfile;
 use muster_model::unitfile::specifiers::{self, expand_location};
@@ -162,7 +164,8 @@ impl KnownData {
 
 /// Leaves out host paths. podman refuses to start a container if one is missing.
 fn locations(unit: &UnitName, text: &str) -> impl Iterator<Item = DataLocation> {
-    let all = data_locations(unit, &unitfile::parse(text).unwrap_or_default()).into_iter();
+    let entries = unitfile::parse(text).unwrap_or_default();
+    let all = (&data_locations(unit, &entries) - &external_volumes(&entries)).into_iter();
     all.map(|location| location.map_name(|name| expand_here(unit, name))).filter(DataLocation::is_portable)
 }
 
@@ -280,6 +283,14 @@ mod tests {
             known.observe_with(&old, &assigned, text, |_| true);
             known.inherit(&new, &assigned, text, |_| has_left);
             assert_eq!(known.vanished(&new, text).is_some(), has_left);
+        }
+    }
+
+    #[test]
+    fn a_volume_on_a_device_is_not_watched() {
+        for (line, count) in [("Driver=local", 1), ("Device=/dev/vdb", 0), ("Driver=image", 0)] {
+            let text = format!("[Container]\nVolume=db.volume:/data\n[db.volume/Volume]\n{line}");
+            assert_eq!(locations(&"db.service".parse().unwrap(), &text).count(), count, "{line}");
         }
     }
 }

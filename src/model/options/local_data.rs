@@ -103,11 +103,7 @@ fn locations_where(
             DataLocation::Volume(data_volume_name(unit, source, entries))
         }
         _ if source.contains('/') => DataLocation::HostPath(source.into()),
-        Some(stem) => {
-            let section = format!("{source}/Volume");
-            let named = entries.iter().rfind(|it| *it.section == section && it.key == "VolumeName");
-            DataLocation::Volume(named.map_or_else(|| format!("systemd-{stem}"), |it| it.value.clone()))
-        }
+        Some(stem) => DataLocation::Volume(volume_name(stem, entries)),
         None => DataLocation::Volume(source.into()),
     };
     let mut locations = BTreeSet::new();
@@ -125,6 +121,24 @@ fn locations_where(
         }
     }
     locations
+}
+
+/// Returns podman's name of the volume in the attached file `STEM.volume`.
+fn volume_name(stem: &str, entries: &[UnitFileEntry]) -> String {
+    let section = format!("{stem}.volume/Volume");
+    let named = entries.iter().rfind(|entry| *entry.section == section && entry.key == "VolumeName");
+    named.map_or_else(|| format!("systemd-{stem}"), |entry| entry.value.clone())
+}
+
+/// Returns the volumes that podman mounts from a device, an image or a plugin. Removing one loses no data.
+pub fn external_volumes(entries: &[UnitFileEntry]) -> BTreeSet<DataLocation> {
+    let settings = effective_entries(entries, |entry| {
+        entry.key == "Device" || entry.key == "Driver" && entry.value != "local"
+    });
+    settings
+        .filter_map(|entry| entry.section.strip_suffix(".volume/Volume"))
+        .map(|stem| DataLocation::Volume(volume_name(stem, entries)))
+        .collect()
 }
 
 /// Returns a `Volume=` without a source. podman deletes such a volume with its container.
