@@ -73,10 +73,56 @@ pub(super) fn effective_entries(
     entries.iter().filter(move |it| is_wanted(it) && resets.get(&it.key) < Some(&it.line))
 }
 
+/// Returns the assignments that may name data, with each mount as a `Volume=` or `Mount=` of its own.
+fn storage_entries(entries: &[UnitFileEntry]) -> Vec<UnitFileEntry> {
+    let mut found = Vec::new();
+    for entry in effective_entries(entries, |_| true) {
+        let with = |key: &str, value: &str| UnitFileEntry {
+            section: entry.section.clone(),
+            key: key.into(),
+            value: value.into(),
+            line: entry.line,
+        };
+        let words = || command_line::split_leniently(&entry.value).into_iter();
+        match entry.key.as_str() {
+            "StateDirectory" => found.push(entry.clone()),
+            "Volume" => {
+                let upper = entry.value.split([':', ',']).find_map(|option| option.strip_prefix("upperdir="));
+                found.extend(
+                    [entry.clone()].into_iter().chain(upper.map(|path| with("Volume", &format!("{path}:…")))),
+                );
+            }
+            "Mount" => found.extend(words().map(|word| with("Mount", &word))),
+            "PodmanArgs" => {
+                let mut words = words();
+                while let Some(word) = words.next() {
+                    let (flag, value) = word
+                        .split_once('=')
+                        .map_or((word.as_str(), None), |(flag, value)| (flag, Some(value.to_string())));
+                    let key = match flag {
+                        "-v" | "--volume" => "Volume",
+                        "--mount" => "Mount",
+                        _ => continue,
+                    };
+                    // Only the relative source of a real `Volume=` becomes a volume.
+                    found.extend(
+                        value
+                            .or_else(|| words.next())
+                            .filter(|value| !value.starts_with('.'))
+                            .map(|value| with(key, &value)),
+                    );
+                }
+            }
+            _ => {}
+        }
+    }
+    found
+}
+
 /// Returns the first assignment that gives the unit a writable volume or a state directory, such as `StateDirectory=db`.
 pub fn local_data_setting(text: &str) -> Option<String> {
     let entries = unitfile::parse(text).ok()?;
-    let entry = effective_entries(&entries, keeps_data).next()?;
+    let entry = storage_entries(&entries).into_iter().find(keeps_data)?;
     Some(format!("{}={}", entry.key, entry.value))
 }
 
@@ -107,7 +153,7 @@ fn locations_where(
         None => DataLocation::Volume(source.into()),
     };
     let mut locations = BTreeSet::new();
-    for entry in effective_entries(entries, is_wanted) {
+    for entry in storage_entries(entries).into_iter().filter(is_wanted) {
         let before_colon = |text| str::split(text, ':').next().unwrap_or_default().trim_matches('"');
         match entry.key.as_str() {
             "StateDirectory" => {
@@ -231,5 +277,19 @@ mod tests {
             assert!(!DataLocation::Volume(name.into()).is_portable(), "{name}");
         }
         assert!(!DataLocation::Volume("--all".into()).is_portable());
+    }
+
+    #[test]
+    fn every_form_of_a_writable_mount_is_a_location() {
+        for (line, expected) in [
+            ("PodmanArgs=--init -v a:/a --volume=b:/b -v c:/c:ro", "a b"),
+            ("PodmanArgs=--mount type=volume,src=a,dst=/a", "a"),
+            ("Mount=\"type=volume,src=a,dst=/a\"", "a"),
+            ("Volume=/a:/a:O,upperdir=/u,workdir=/w", "/u"),
+        ] {
+            let entries = unitfile::parse(&format!("[Container]\n{line}")).unwrap();
+            let found = data_locations(&"a.service".parse().unwrap(), &entries);
+            assert_eq!(Vec::from_iter(found.iter().map(ToString::to_string)).join(" "), expected, "{line}");
+        }
     }
 }

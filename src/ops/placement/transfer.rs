@@ -291,7 +291,7 @@ impl GroupTransfer {
                 unitfile::parse(&read_stored_unit_file(client, &unit, &hash).await?).unwrap_or_default();
             if is_absent_container(&source, &entries) {
                 self.details.push(format!(
-                    "{unit}: podman has no container of it, so only the writable volumes in Volume= and Mount=type=volume are copied"
+                    "{unit}: podman has no container of it, so only the writable volumes that its file names are copied"
                 ));
             }
             if let Err(reason) = self.add_survey(&unit, source, &target) {
