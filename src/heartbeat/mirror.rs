@@ -50,6 +50,11 @@ impl HeartbeatMirror {
         }
     }
 
+    /// Returns whether the store refuses to let this mirror follow it.
+    pub fn is_denied(&self) -> bool {
+        self.heartbeats.is_denied() || self.machines.is_denied()
+    }
+
     /// Calls `reader` with the heartbeats directory and the machines directory. Returns `None` until both have loaded.
     pub fn read<T>(&self, reader: impl FnOnce(&DirectoryTree, &DirectoryTree) -> T) -> Option<T> {
         self.heartbeats

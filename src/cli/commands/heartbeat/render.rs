@@ -147,6 +147,9 @@ impl Args {
         target: &Path,
         force_command: bool,
     ) -> Result<bool, Failure> {
+        if mirror.is_denied() {
+            return Err(Failure::new("the store denies reading the heartbeats"));
+        }
         let Some(heartbeats) = mirror.statuses() else { return Ok(false) };
         let text = render_template(&read_template(&self.template)?, &heartbeats);
         let text = text.map_err(|reason| Failure::new(format!("{}: {reason}", self.template.display())))?;
