@@ -4,7 +4,7 @@
 //! Units form a group if their [ties](super::options::ties::Ties) connect them. `MachineOf=` adds its units to a group, and
 //! forms one around a `Sticky=yes` unit. Otherwise it only makes one unit follow another.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::UnitName;
 
@@ -18,7 +18,14 @@ type Units = BTreeMap<UnitName, UnitRecord>;
 pub fn resolve_instance_names(units: &mut Units) {
     for (unit, record) in units {
         let UnitOptions { machine_of, ties, .. } = &mut record.options;
-        let lists = [machine_of, &mut ties.requires, &mut ties.wants, &mut ties.part_of];
+        let lists = [
+            machine_of,
+            &mut ties.requires,
+            &mut ties.wants,
+            &mut ties.part_of,
+            &mut ties.stopped_by,
+            &mut ties.stops,
+        ];
         for name in lists.into_iter().flatten().filter(|name| name.is_template()) {
             let instance = unit.instance().unwrap_or_default();
             if let Ok(resolved) = format!("{}@{instance}.{}", name.prefix(), name.suffix()).parse() {
@@ -28,7 +35,7 @@ pub fn resolve_instance_names(units: &mut Units) {
     }
 }
 
-/// Sets [`UnitOptions::group`] and [`UnitOptions::loaded_handlers`] of all units.
+/// Sets [`UnitOptions::group`], [`UnitOptions::dependents`] and [`UnitOptions::loaded_handlers`] of all units.
 pub fn link_units(units: &mut Units) {
     stick_sockets_to_their_services(units);
     let mut groups = find_groups(units);
@@ -37,10 +44,46 @@ pub fn link_units(units: &mut Units) {
         let stored = record.options.ties.handlers.iter().filter_map(|name| stored_handler(units, name));
         handlers.insert(unit.clone(), stored.collect());
     }
-    for (unit, record) in units {
+    for (unit, record) in units.iter_mut() {
+        record.options.dependents.clear();
         record.options.group = groups.remove(unit);
         record.options.loaded_handlers = handlers.remove(unit).unwrap_or_default();
     }
+    link_dependents(units);
+}
+
+fn link_dependents(units: &mut Units) {
+    let edges = units.iter().filter(|(unit, _)| !unit.is_template()).flat_map(|(unit, record)| {
+        let ties = &record.options.ties;
+        ties.stops_with()
+            .map(move |needed| (needed, unit))
+            .chain(ties.stops.iter().map(move |dependent| (unit, dependent)))
+    });
+    let local = edges.filter(|(needed, dependent)| share_a_machine(units, needed, dependent));
+    for (needed, dependent) in
+        BTreeSet::from_iter(local.map(|(needed, dependent)| (needed.clone(), dependent.clone())))
+    {
+        units.entry(dependent.clone()).and_modify(|record| {
+            let ties = &mut record.options.ties;
+            if ties.stops_with().all(|known| *known != needed) {
+                ties.stopped_by.push(needed.clone());
+            }
+        });
+        units.entry(needed).and_modify(|record| record.options.dependents.push(dependent));
+    }
+}
+
+/// Returns whether the options of two units put a copy of `needed` beside `dependent`.
+fn share_a_machine(units: &Units, needed: &UnitName, dependent: &UnitName) -> bool {
+    let [Some(first), Some(second)] =
+        [needed, dependent].map(|unit| units.get(unit).map(|record| &record.options))
+    else {
+        return false;
+    };
+    first.global
+        || first.group.is_some() && first.group == second.group
+        || first.machine_id.is_some() && first.machine_id == second.machine_id
+        || !second.global && (first.machine_of.contains(dependent) || second.machine_of.contains(needed))
 }
 
 /// Gives a socket with `Accept=yes` the `Sticky=yes` of its template, which is never placed itself.
@@ -79,21 +122,11 @@ pub fn group_members<'a>(units: &'a Units, unit: &'a UnitName) -> Vec<&'a UnitNa
 /// Returns `roots`, and the units that systemd stops with them.
 pub fn with_dependents(units: &Units, roots: impl IntoIterator<Item = UnitName>) -> Vec<UnitName> {
     let mut stopped = Vec::from_iter(roots);
-    let mut next = 0;
+    let (mut known, mut next) = (BTreeSet::from_iter(stopped.iter().cloned()), 0);
     while let Some(unit) = stopped.get(next) {
         next += 1;
-        // Only the units of its group share a machine with a unit, unless that is global.
-        let Some(own) =
-            units.get(unit).map(|record| &record.options).filter(|own| own.global || own.group.is_some())
-        else {
-            continue;
-        };
-        let dependents = units.iter().filter(|(other, UnitRecord { options, .. })| {
-            options.ties.stops_with().any(|needed| needed == unit)
-                && (own.global || options.group == own.group)
-                && !stopped.contains(other)
-        });
-        stopped.extend(Vec::from_iter(dependents.map(|(other, _)| other.clone())));
+        let dependents = units.get(unit).into_iter().flat_map(|record| &record.options.dependents);
+        stopped.extend(dependents.filter(|other| known.insert((*other).clone())).cloned());
     }
     stopped
 }

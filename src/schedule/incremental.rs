@@ -83,6 +83,7 @@ fn is_unconstrained(options: &UnitOptions) -> bool {
         data: _,
         has_replica_volumes: _,
         ties: _,
+        dependents: _,
     } = options;
     let has_none = machine_id.is_none() && machine_metadata.is_empty() && machine_of.is_empty();
     let has_none = has_none && !quadlet && secrets.is_empty();

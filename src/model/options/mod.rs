@@ -136,6 +136,9 @@ pub struct UnitOptions {
     /// The cluster units and templates among [`Ties::handlers`], which are loaded wherever this unit is. Derived too.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub loaded_handlers: Vec<UnitName>,
+    /// The units that share this one's machine, and that systemd stops with it. Derived too.
+    #[serde(skip)]
+    pub dependents: Vec<UnitName>,
 }
 
 pub(super) const MUSTER_SECTION: &str = "X-Muster";
@@ -265,7 +268,12 @@ impl UnitOptions {
 
     /// Returns every unit whose record can affect what is derived for this one, apart from a timer's service.
     pub fn linked_units(&self) -> impl Iterator<Item = &UnitName> {
-        self.machine_of.iter().chain(self.ties.tied_units()).chain(&self.ties.handlers)
+        self.machine_of
+            .iter()
+            .chain(self.ties.tied_units())
+            .chain(&self.ties.handlers)
+            .chain(&self.ties.stopped_by)
+            .chain(&self.ties.stops)
     }
 
     pub fn is_sticky(&self) -> bool {

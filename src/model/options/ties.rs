@@ -23,6 +23,12 @@ pub struct Ties {
     /// `PartOf=`, and the targets in `WantedBy=` and `RequiredBy=`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub part_of: Vec<UnitName>,
+    /// `StopPropagatedFrom=`, which ties nothing. Earlier releases did not store it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub stopped_by: Vec<UnitName>,
+    /// The reverse of `stopped_by`: `PropagatesStopTo=`, and the services in `RequiredBy=`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub stops: Vec<UnitName>,
     /// `OnFailure=` and `OnSuccess=` in `[Unit]`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub handlers: Vec<UnitName>,
@@ -53,9 +59,14 @@ impl Ties {
                     ties.requires.extend(names())
                 }
                 ("Unit", "Wants") if unit.suffix() == "target" => ties.wants.extend(names()),
+                ("Unit", "StopPropagatedFrom") => ties.stopped_by.extend(names()),
+                ("Unit", "PropagatesStopTo") => ties.stops.extend(names()),
                 ("Unit", "PartOf") => ties.part_of.extend(names()),
                 ("Unit", "OnFailure" | "OnSuccess") => ties.handlers.extend(names()),
                 ("Install", "WantedBy" | "RequiredBy") => {
+                    ties.stops.extend(
+                        names().filter(|name| entry.key == "RequiredBy" && name.suffix() == "service"),
+                    );
                     ties.part_of.extend(names().filter(|name| name.suffix() == "target"))
                 }
                 ("Container" | "Pod", "Network") => match entry.value.split(':').next().unwrap_or_default() {
@@ -79,7 +90,7 @@ impl Ties {
 
     /// Returns the units with which systemd stops this one.
     pub fn stops_with(&self) -> impl Iterator<Item = &UnitName> {
-        self.requires.iter().chain(&self.part_of)
+        self.requires.iter().chain(&self.part_of).chain(&self.stopped_by)
     }
 
     /// Returns the units that belong on this unit's machine.

@@ -347,3 +347,23 @@ fn a_socket_stays_with_the_data_of_its_sticky_template() {
         assert_eq!(settle(&mut cluster), [expected]);
     }
 }
+
+#[test]
+fn every_setting_that_propagates_a_stop_makes_a_dependent() {
+    for (db, web, count) in [
+        ("", "[Unit]; PartOf=db.service; [X-Fleet]; Conflicts=other", 2),
+        ("", "[Unit]; StopPropagatedFrom=db.service", 2),
+        ("[Unit]; PropagatesStopTo=web.service", "", 2),
+        ("[Install]; RequiredBy=web.service", "", 2),
+        ("[Install]; WantedBy=web.service", "", 1),
+    ] {
+        let mut cluster = cluster(&["m1"]);
+        start(&mut cluster, "db.service", db);
+        start(&mut cluster, "web.service", &format!("{web}; [X-Fleet]; MachineOf=db.service"));
+        assert_eq!(
+            muster_model::groups::with_dependents(&cluster.units, [unit("db.service")]).len(),
+            count,
+            "{db}{web}"
+        );
+    }
+}
