@@ -13,6 +13,7 @@ use muster_model::options::partition;
 use muster_model::records::certificate::{AdmissionRecord, admission_record_key};
 use muster_model::records::patch::PATCH_DIR;
 use muster_model::records::store_nodes::{STORE_NODES_KEY, StoreNodeEntry, StoreNodes};
+use muster_model::records::timer_run::parse_timer_run_key;
 use muster_model::records::unit::{AssignmentRecord, DesiredUnitState};
 use muster_model::{
     self as model, ASSIGNMENTS_DIR, HEARTBEATS_DIR, Key, MACHINES_DIR, REBOOT_DIR, REFUSED_MACHINES_DIR,
@@ -91,13 +92,18 @@ async fn delete_machine_keys(client: &Client, id: &MachineId) -> Result<(), OpsE
     for directory in [MACHINES_DIR, REFUSED_MACHINES_DIR, HEARTBEATS_DIR, REBOOT_DIR, PATCH_DIR, REPORTS_DIR]
     {
         let files = client.read_tree(directory).await?.files;
+        // The last run of a timer still counts on the timer's next machine.
+        let is_own_run = |key: &String| parse_timer_run_key(key).is_some_and(|(_, machine)| machine == *id);
+        let has_runs = files.keys().any(is_own_run);
         let writable_prefix = |key: &String| {
             write_patterns
                 .iter()
                 .find_map(|pattern| key_prefix_matching_pattern(pattern, key))
-                .map(str::to_string)
+                .map(|prefix| if has_runs { key.clone() } else { prefix.into() })
         };
-        for key in files.keys().filter_map(writable_prefix).collect::<BTreeSet<_>>() {
+        for key in
+            files.keys().filter(|key| !is_own_run(key)).filter_map(writable_prefix).collect::<BTreeSet<_>>()
+        {
             client.delete_if_present(&key, true).await?;
         }
     }
