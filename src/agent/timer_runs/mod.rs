@@ -52,7 +52,8 @@ pub(crate) struct TimerRunRecorder {
     inherited: BTreeMap<UnitName, TimerRun>,
     /// The timers and their services.
     observed: BTreeSet<UnitName>,
-    unwritten: BTreeMap<UnitName, TimerRun>,
+    /// `None` deletes the record.
+    unwritten: BTreeMap<UnitName, Option<TimerRun>>,
 }
 
 impl TimerRunRecorder {
@@ -140,26 +141,21 @@ impl TimerRunRecorder {
             if let Some(run) = self.inherited.remove(&timer.name)
                 && status.invocation.as_ref().is_some_and(|run| run.id.is_empty())
             {
-                self.unwritten.insert(timer.name.clone(), run);
+                self.unwritten.insert(timer.name.clone(), Some(run));
             }
             // The operator has given up the backups, which ends their failure.
             if timer.name == backup_timer()
                 && timer.active.is_inactive()
                 && !self.systemd.is_shutting_down().await
             {
-                let run = tracker.observe_retirement().then(|| TimerRun {
-                    service,
-                    ended: wall_time(),
-                    failure: None,
-                });
-                self.unwritten.extend(run.map(|run| (timer.name, run)));
+                self.unwritten.extend(tracker.observe_retirement().then_some((timer.name, None)));
                 continue;
             }
             let run = tracker.observe(&status, wall_time());
             let run = tracker.observe_refused_start(timer.elapsed_us, &status).or(run);
             if let Some((ended, outcome)) = tracker.observe_overdue(&timer, wall_time()).or(run) {
                 self.unwritten
-                    .insert(timer.name.clone(), TimerRun { service, ended, failure: outcome.err() });
+                    .insert(timer.name.clone(), Some(TimerRun { service, ended, failure: outcome.err() }));
             }
             overdue_times.extend(tracker.overdue_at(&timer));
         }
@@ -169,7 +165,7 @@ impl TimerRunRecorder {
     /// Updates [`FILE_NAME`]. Returns the time after which another run may be due for it.
     fn save_open_runs(&mut self) -> Option<Duration> {
         let (mut runs, mut delay) = (self.inherited.clone(), None);
-        runs.extend(self.unwritten.clone());
+        runs.extend(self.unwritten.iter().filter_map(|(timer, run)| Some((timer.clone(), run.clone()?))));
         for (timer, (service, tracker)) in &self.trackers {
             let Some(began) = tracker.running_since else { continue };
             if wall_time().duration_since(began).unsigned_abs() < SAVE_DELAY {
@@ -191,7 +187,11 @@ impl TimerRunRecorder {
     async fn write_runs(&mut self) {
         while let Some(entry) = self.unwritten.first_entry().filter(|_| self.id_claim.is_valid()) {
             let key = timer_run_key(&self.me, entry.key());
-            match self.client.put_record(&key, entry.get(), Some(TIMER_RUN_TTL_SECONDS)).await {
+            let written = match entry.get() {
+                Some(run) => self.client.put_record(&key, run, Some(TIMER_RUN_TTL_SECONDS)).await,
+                None => self.client.delete_if_present(key.path(), false).await.map(drop),
+            };
+            match written {
                 Ok(()) => {}
                 Err(error) if error.is_denied() => {
                     tracing::warn!(timer = %entry.key(), %error, "cannot record a timer's run; run `muster role setup`");

@@ -27,6 +27,7 @@ pub(super) struct RunTracker {
     has_succeeded: bool,
     /// The time of the last refused start that was returned.
     refused_us: u64,
+    is_retired: bool,
 }
 
 pub(super) type RunEnd = (Timestamp, Result<(), String>);
@@ -34,6 +35,7 @@ pub(super) type RunEnd = (Timestamp, Result<(), String>);
 impl RunTracker {
     /// Returns the end of a run that is worth a write: each failure, and each success that does not follow another.
     pub(super) fn observe(&mut self, status: &UnitStatus, now: Timestamp) -> Option<RunEnd> {
+        self.is_retired = false;
         let id = &status.invocation.as_ref()?.id;
         if id.is_empty() {
             // systemd has unloaded the service, which it does not do with a failed one.
@@ -70,9 +72,9 @@ impl RunTracker {
         (!is_repeated).then(|| (to_timestamp(status.since_us).unwrap_or(now), outcome))
     }
 
-    /// Forgets all runs, and returns whether a failure may still be recorded.
+    /// Forgets all runs, and returns whether one may still be recorded.
     pub(super) fn observe_retirement(&mut self) -> bool {
-        !std::mem::replace(self, Self { has_succeeded: true, ..Self::default() }).has_succeeded
+        !std::mem::replace(self, Self { is_retired: true, ..Self::default() }).is_retired
     }
 
     /// Returns the time from which a service that stays active has held up its timer for too long, until that is reported.

@@ -92,7 +92,18 @@ fn backup_problems(view: &ClusterView) -> Vec<Problem> {
         let problem = Problem::new(format!("backup/{id}"), ProblemKind::JobFailed, subject, text, command);
         Some(Problem { since: Some(muster_model::RecordTime::new(run.ended)), ..problem })
     });
-    problems.collect()
+    problems.chain(lost_backup_problem(view)).collect()
+}
+
+/// Returns a problem if only machines that have left the cluster have taken daily backups.
+fn lost_backup_problem(view: &ClusterView) -> Option<Problem> {
+    let timer = backup_timer();
+    let takers = || view.snapshot.timer_runs.of_unit(&timer).map(|(id, _)| id);
+    let is_in_cluster = |id| view.machines.contains_key(id) || view.absent_machines.contains_key(id);
+    let id = takers().next().filter(|_| !takers().any(is_in_cluster))?;
+    let text = format!("no machine takes daily backups since {} has left", id.short());
+    let command = "systemctl enable --now muster-backup.timer && systemctl start muster-backup";
+    Some(Problem::new("backup".to_string(), ProblemKind::JobFailed, ProblemSubject::Cluster, text, command))
 }
 
 fn presence_problem(view: &ClusterView, id: &MachineId, now: Timestamp) -> Problem {

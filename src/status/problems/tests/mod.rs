@@ -413,3 +413,13 @@ fn a_service_that_never_gets_ready_or_never_stops_is_a_problem() {
         );
     }
 }
+
+#[test]
+fn daily_backups_are_missed_once_their_machine_has_left() {
+    let run = json!({"service": "muster-backup.service", "ended": TIME});
+    for (takers, count) in [(&["gone"][..], 1), (&["gone", "m1"], 0), (&[], 0)] {
+        let runs =
+            takers.iter().map(|id| (format!("balance/reports/{id}/runs/muster-backup.timer"), run.clone()));
+        assert_eq!(problems(&view(runs.collect()), &store(&[true]), 0).len(), count, "{takers:?}");
+    }
+}
