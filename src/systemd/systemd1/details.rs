@@ -12,6 +12,8 @@ use crate::{BusError, Invocation, TimerRepetition, UnitStatus};
 
 /// The `ExecMainCode` of a process that a signal has ended; see waitid(2).
 const CLD_KILLED: i32 = 2;
+/// Time that a run may take if `OnUnitInactiveSec=` counts from its end, so that it delays no other run.
+const MAX_UNTIMED_RUN: Duration = Duration::from_secs(24 * 60 * 60);
 
 impl DbusServiceManager {
     /// Queries systemd for `units`. Returns placeholder statuses for templates, which have no state in systemd, and
@@ -144,8 +146,10 @@ impl DbusServiceManager {
         let calendars: Vec<(String, String, u64)> = self.bus.property(timer, "TimersCalendar").await?;
         let spans: Vec<(String, u64, u64)> = self.bus.property(timer, "TimersMonotonic").await?;
         let intervals = spans.into_iter().filter(|(setting, ..)| setting.starts_with("OnUnit"));
-        let intervals =
-            intervals.map(|(_, span_us, _)| TimerRepetition::Interval(Duration::from_micros(span_us)));
+        let intervals = intervals.map(|(setting, span_us, _)| {
+            let run = if setting.starts_with("OnUnitInactive") { MAX_UNTIMED_RUN } else { Duration::ZERO };
+            TimerRepetition::Interval(run + Duration::from_micros(span_us))
+        });
         Ok(calendars
             .into_iter()
             .map(|(_, text, _)| TimerRepetition::Calendar(text))
