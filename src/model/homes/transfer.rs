@@ -152,11 +152,17 @@ pub struct DataUsage {
     /// The state directory is a symbolic link that systemd has not made for `DynamicUser=`.
     #[serde(default)]
     pub is_link: bool,
+    /// A running service that may write to the location.
+    #[serde(default)]
+    pub writer: Option<String>,
 }
 
 /// One machine's report on a unit's mounts and missing requirements.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnitSurvey {
+    /// The unit's checked port, if a program listens on it.
+    #[serde(default)]
+    pub taken_port: Option<u16>,
     /// What podman has mounted into the unit's container, each with whether it is writable. `None` if there is no container.
     pub mounts: Option<Vec<(DataLocation, bool)>>,
     /// The programs, users and groups that the unit needs and the machine lacks, such as "the user postgres".

@@ -307,6 +307,12 @@ impl GroupTransfer {
         {
             return Err(format!("{name} lacks GNU tar"));
         }
+        if let Some(port) = target.taken_port.filter(|_| !self.order.force) {
+            return Err(format!(
+                "a program on {} has port {port} of {unit}, and may use its directory too; stop it, or use --force",
+                self.to
+            ));
+        }
         // What the source lacks too, the unit gets in another way.
         if let Some(missing) = target.missing.iter().find(|missing| !source.missing.contains(missing)) {
             return Err(format!("{} lacks {missing}, which {unit} needs", self.to));
@@ -354,6 +360,9 @@ impl GroupTransfer {
                     if source.exists { "podman mounts it from elsewhere" } else { "it does not exist" };
                 details.push(format!("{unit}: {location} is not copied, because {cause} on {from}"));
                 continue;
+            }
+            if let Some(writer) = &target.writer {
+                return Err(format!("{writer} uses {location} on {to}; stop it first"));
             }
             // Whether systemd follows such a link depends on its version and on the unit's options.
             if target.is_link && !source.is_link {

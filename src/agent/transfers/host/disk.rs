@@ -2,10 +2,12 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write};
+use std::net::{Ipv4Addr, TcpStream};
 use std::os::fd::AsFd;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use nix::sys::statvfs::statvfs;
 use nix::unistd::{Group, User};
@@ -17,8 +19,10 @@ use muster_model::options::local_data::{DataLocation, is_persistent};
 use super::archive::{self, StagingDirectory, aside_prefix, has_gnu_tar, movable_entries};
 use super::checksum::measure_size_and_links;
 use super::needs::UnitNeeds;
+use super::writers::find_writer;
 use crate::mounts::Mounts;
 
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const PRIVATE_DIRECTORY: &str = "/var/lib/private";
 /// Time after which a call of podman is ended. It is below the time for which the target waits for the source.
 const PODMAN_TIMEOUT_SECONDS: &str = "60";
@@ -100,7 +104,10 @@ impl DiskRequest {
                 .and_then(|survey| io::stdout().write_all(&serde_json::to_vec(&survey)?))
                 .map_err(|error| error.to_string()),
             Self::Export(location) => at(location, || {
-                archive::export(&directory(location)?, File::from(io::stdout().as_fd().try_clone_to_owned()?))
+                archive::export(
+                    &idle_directory(location)?,
+                    File::from(io::stdout().as_fd().try_clone_to_owned()?),
+                )
             }),
             Self::Import { location, id, force, is_private, owner } => at(location, || {
                 create(location, *is_private, owner.as_deref())?;
@@ -184,6 +191,11 @@ fn directory(location: &DataLocation) -> io::Result<PathBuf> {
     }
 }
 
+fn idle_directory(location: &DataLocation) -> io::Result<PathBuf> {
+    let path = directory(location)?;
+    find_writer(&path).map_or(Ok(path), |writer| Err(io::Error::other(format!("{writer} still uses it"))))
+}
+
 /// Without an `owner`, podman before 5.1 gives a new volume to the user of the first container that mounts it.
 fn create(location: &DataLocation, is_private: bool, owner: Option<&str>) -> io::Result<()> {
     let option = owner.map(|owner| format!("--opt=o={owner}"));
@@ -211,7 +223,7 @@ fn create_private_directory(name: &str) -> io::Result<()> {
 
 /// Returns the location's directory if a copy may be installed in it.
 fn destination(location: &DataLocation, force: bool) -> io::Result<PathBuf> {
-    let path = directory(location)?;
+    let path = idle_directory(location)?;
     if !force && !movable_entries(&path, &Mounts::of(&path)?)?.is_empty() {
         return Err(io::Error::other("it already has data; --force sets that aside"));
     }
@@ -240,7 +252,15 @@ fn survey(needs: &UnitNeeds) -> io::Result<UnitSurvey> {
             .map(|group| format!("the group {group}")),
     ];
     let mounts = needs.container.as_deref().map(container_mounts).transpose()?.flatten();
-    Ok(UnitSurvey { mounts, missing: missing.into_iter().flatten().collect(), has_tar: has_gnu_tar() })
+    let taken_port = needs.port.filter(|port| {
+        TcpStream::connect_timeout(&(Ipv4Addr::LOCALHOST, *port).into(), CONNECT_TIMEOUT).is_ok()
+    });
+    Ok(UnitSurvey {
+        mounts,
+        taken_port,
+        missing: missing.into_iter().flatten().collect(),
+        has_tar: has_gnu_tar(),
+    })
 }
 
 fn container_mounts(name: &str) -> io::Result<Option<Vec<(DataLocation, bool)>>> {
@@ -279,6 +299,7 @@ fn measure(location: &DataLocation) -> io::Result<DataUsage> {
             usage.mounts = mounts.below.iter().map(|point| point.display().to_string()).collect();
             (usage.aside_prefix, usage.owner) = (Some(aside_prefix(&path, &mounts)), owner);
             usage.is_private = path.starts_with(PRIVATE_DIRECTORY);
+            usage.writer = find_writer(&path);
             path
         }
         (ResolvedLocation::Missing, location) => {

@@ -5,6 +5,7 @@ mod archive;
 mod checksum;
 pub mod disk;
 pub mod needs;
+mod writers;
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use muster_base::ids::UnitName;
+use muster_model::options::{UnitOptions, expand_specifiers};
 use muster_model::unitfile::{self, command_line};
 
 use crate::units::containers::podman_name;
@@ -16,6 +17,8 @@ pub struct UnitNeeds {
     pub program: Option<String>,
     pub user: Option<String>,
     pub group: Option<String>,
+    /// The `Port=` that the unit checks on loopback.
+    pub port: Option<u16>,
 }
 
 impl UnitNeeds {
@@ -51,6 +54,9 @@ impl UnitNeeds {
             program: program.filter(is_certain),
             user: account("User"),
             group: account("Group"),
+            port: UnitOptions::parse(unit, text)
+                .ok()
+                .and_then(|options| expand_specifiers(unit, &options.checked_port?).parse().ok()),
         }
     }
 }
@@ -62,7 +68,7 @@ mod tests {
     #[test]
     fn only_what_the_file_names_for_certain_is_needed() {
         let needs = |text: &str| {
-            let UnitNeeds { container, program, user, group } =
+            let UnitNeeds { container, program, user, group, .. } =
                 UnitNeeds::new(&"db.service".parse().unwrap(), text);
             Vec::from_iter([container, program, user, group].into_iter().flatten())
         };
