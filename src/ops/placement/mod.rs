@@ -1,5 +1,7 @@
 //! Moves a unit on request, and warns about data that a move leaves behind.
 
+mod locations;
+pub(crate) mod readers;
 pub mod transfer;
 
 use std::collections::{BTreeMap, BTreeSet};

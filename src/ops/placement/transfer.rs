@@ -10,7 +10,6 @@ use serde::de::DeserializeOwned;
 use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
 use muster_base::process;
-use muster_base::util::concurrent::run_concurrently;
 use muster_client::{AgentClient, Client, Swap};
 use muster_cluster::Snapshot;
 use muster_model::groups::group_members;
@@ -18,14 +17,14 @@ use muster_model::homes::transfer::{
     DataUsage, ORDERS_DIR, PROGRESS_DIR, SURVEY_ROUTE, TRANSFER_TTL_SECONDS, TransferOrder, TransferPhase,
     USAGE_ROUTE, UnitSurvey, order_key, with_order_id,
 };
-use muster_model::options::local_data::{DataLocation, data_locations};
+use muster_model::options::local_data::DataLocation;
 use muster_model::options::resources::Resource;
 use muster_model::records::machine::MachineInfo;
-use muster_model::unitfile::specifiers::expand_location;
 use muster_model::{Key, RecordTime, machine_info_key, unitfile};
 use muster_schedule::planner::homes::{home_of, hostname};
 use muster_schedule::{ClusterState, PlacementAction, plan};
 
+use super::locations::{read_locations, reader_warnings};
 use super::outage_warning;
 use crate::machine::require_current_agents;
 use crate::{OpsError, read_stored_unit_file};
@@ -121,30 +120,6 @@ async fn ask_usage(
     usage.map_err(|error| OpsError::Refused(format!("cannot measure {location} on {name}: {error}")))
 }
 
-async fn read_locations<'a>(
-    client: &Client,
-    cluster: &ClusterState,
-    units: impl Iterator<Item = &'a UnitName>,
-) -> Result<Vec<(&'a UnitName, DataLocation)>, OpsError> {
-    let units: Vec<&UnitName> = units.collect();
-    let reads =
-        units.iter().map(|unit| read_stored_unit_file(client, unit, &cluster.units[*unit].hash)).collect();
-    let mut found = Vec::new();
-    for (text, unit) in run_concurrently(reads).await.into_iter().zip(units) {
-        let mut locations = data_locations(unit, &unitfile::parse(&text?).unwrap_or_default());
-        // The instances for open connections outlast their socket, so their data cannot be copied, like a host's.
-        let template =
-            cluster.units[unit].service_template.as_ref().and_then(|template| cluster.units.get(template));
-        locations.extend(
-            template
-                .iter()
-                .flat_map(|template| template.options.data.iter().cloned().map(DataLocation::HostPath)),
-        );
-        found.extend(locations.into_iter().map(|it| (unit, it.map_name(|name| expand_location(unit, name)))));
-    }
-    Ok(found)
-}
-
 impl GroupTransfer {
     /// Writes nothing. `force` allows setting aside data on the target.
     pub async fn new(
@@ -180,7 +155,8 @@ impl GroupTransfer {
             let mut machines = cluster.reported_by.get(*other).into_iter().flatten().chain(placed);
             !members.contains(other) && machines.any(|id| id == source || id == target)
         };
-        let neighbors = read_locations(client, cluster, cluster.units.keys().filter(is_neighbor)).await?;
+        let others = Vec::from_iter(cluster.units.keys().filter(is_neighbor));
+        let neighbors = read_locations(client, cluster, others.iter().copied()).await?;
         let order = TransferOrder {
             id: process::random_u64() as u32,
             units: members.iter().map(|it| ((*it).clone(), cluster.units[*it].hash.clone())).collect(),
@@ -205,6 +181,7 @@ impl GroupTransfer {
             locations: locations.into_iter().map(|(_, location)| location).collect(),
         };
         transfer.choose_data().map_err(|reason| refuse(&reason))?;
+        transfer.details.extend(reader_warnings(client, cluster, &others, &transfer.order.data).await?);
         Ok(transfer)
     }
 
@@ -219,8 +196,8 @@ impl GroupTransfer {
                 self.order.data.iter().find(|own| own.contains(theirs) || theirs.contains(own))
             {
                 return Err(format!(
-                    "{other} also writes to {shared} on {} or {}; unload it first",
-                    self.from, self.to
+                    "{other} also writes to {shared} on {} or {}; give it MachineOf={}, or unload it first",
+                    self.from, self.to, self.unit
                 ));
             }
         }

@@ -23,6 +23,7 @@ use super::records::UnitRecords;
 use crate::conditions::check_conditions;
 use crate::machine::require_current_agents;
 use crate::placement::data_warning;
+use crate::placement::readers::{read_volumes, stray_reader_warning};
 use crate::preview::load_cluster;
 use crate::{OpsError, ParsedUnit, read_record, read_stored_unit_file};
 
@@ -222,7 +223,11 @@ async fn local_data_warnings(client: &Client, effects: &[&UnitEffect]) -> Result
         Some((&effect.change.unit, data_warning(&effect.change.unit, &file.text)?))
     });
     let mut warnings: Vec<_> = warnings.collect();
-    if warnings.is_empty() {
+    let readers = effects.iter().filter_map(|effect| Some((&effect.change.unit, &effect.new_file()?.text)));
+    let read = Vec::from_iter(
+        readers.flat_map(|(unit, text)| read_volumes(unit, text).map(move |volume| (unit, volume))),
+    );
+    if warnings.is_empty() && read.is_empty() {
         return Ok(Vec::new());
     }
     let mut units = match Snapshot::load(client, &[model::UNITS_DIR]).await {
@@ -237,7 +242,8 @@ async fn local_data_warnings(client: &Client, effects: &[&UnitEffect]) -> Result
     }
     expand_units(&mut units, &BTreeMap::new(), &BTreeMap::new());
     warnings.retain(|(unit, _)| may_leave_data_behind(&units, unit));
-    Ok(warnings.into_iter().map(|(_, warning)| warning).collect())
+    let of_readers = read.iter().filter_map(|(unit, volume)| stray_reader_warning(&units, unit, volume));
+    Ok(warnings.into_iter().map(|(_, warning)| warning).chain(of_readers).collect())
 }
 
 /// Fails if a sidecar template is started, but the template that it follows has no replicas, even after the changes `all`.
