@@ -85,7 +85,7 @@ impl UnitMove {
             let newest = home_of(&cluster, unit).map_or("", |home| hostname(&cluster, home));
             match places.find(|it| it.machine == *target) {
                 Some(old) => format!(
-                    "{unit} returns to its old data on {}; its newer data stays on {newest}",
+                    "{unit} returns to its old data on {}, and starts empty if that was deleted; its present data stays on {newest}",
                     old.hostname
                 ),
                 None => format!("{unit} gets a new home; its data is not copied"),
