@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::{MachineId, UnitName};
-use muster_client::Client;
+use muster_client::{Client, Mirror};
 use muster_cluster::{Directories, Mirrors, Snapshot, SnapshotFeed, set_entry};
 use muster_model::homes::{parse_old_data_notice_key, transfer};
 use muster_model::records::budget::BUDGETS_DIR;
@@ -52,6 +52,8 @@ pub(super) struct ClusterCache {
     /// The last full round has left something that a heartbeat can let proceed. Otherwise heartbeats cause no planning.
     pub waits_for_heartbeats: bool,
     feed: SnapshotFeed,
+    /// The number of history losses when the mirrors were last told to reload.
+    history_losses: u64,
     is_stale: bool,
     needs_full_round: bool,
 }
@@ -76,6 +78,7 @@ impl ClusterCache {
             has_new_heartbeats: false,
             waits_for_heartbeats: false,
             feed,
+            history_losses: 0,
             is_stale: true,
             needs_full_round: false,
         }
@@ -98,6 +101,9 @@ impl ClusterCache {
     /// Applies the store's changes. Returns which parts have changed and the store index, or `None` if a required
     /// directory has not loaded or is missing.
     pub(crate) fn refresh(&mut self) -> Option<(ChangeScope, u64)> {
+        if !self.align_mirrors() {
+            return None;
+        }
         let changes = self.feed.update(&mut self.snapshot)?;
         let touches = |directory: &str| {
             changes.has_reloaded
@@ -113,6 +119,10 @@ impl ClusterCache {
                     tree.files.iter().map(|(key, file)| (key.as_str(), file.value.as_str())),
                 )
             });
+        }
+        // A mirror may have lost its history during the update.
+        if !self.align_mirrors() {
+            return None;
         }
         let (has_units_dir, index) = self.mirrors().get(UNITS_DIR).read(|tree| (tree.exists, tree.index))?;
         let index = self.mirrors().get(PLACEMENTS_DIR).read(|tree| tree.index.max(index))?;
@@ -145,6 +155,23 @@ impl ClusterCache {
             // A write that the scheduler has given up on may still create a notice.
             || changes.keys.iter().any(|key| parse_old_data_notice_key(key).is_some());
         Some((if needs_full_round { ChangeScope::Everything } else { self.scope_of(units) }, index))
+    }
+
+    /// Returns whether the required mirrors all show the same side of any restore. Each notices one at its own time, and the old
+    /// units beside the restored placements would delete the record of a finished run.
+    fn align_mirrors(&mut self) -> bool {
+        let required = || DIRECTORIES.required.iter().map(|directory| self.feed.mirrors.get(directory));
+        // The busier directories may outrun the history again and again.
+        let losses = [UNITS_DIR, PLACEMENTS_DIR]
+            .iter()
+            .map(|directory| self.feed.mirrors.get(directory).history_losses())
+            .sum();
+        let has_new_loss = std::mem::replace(&mut self.history_losses, losses) != losses;
+        if has_new_loss {
+            required().for_each(Mirror::reload);
+            self.is_stale = true;
+        }
+        !has_new_loss && !required().any(Mirror::is_reloading)
     }
 
     fn scope_of(&self, units: BTreeSet<UnitName>) -> ChangeScope {

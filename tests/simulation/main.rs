@@ -35,6 +35,7 @@ mod patching;
 mod process;
 mod random;
 mod restore;
+mod restore_scenarios;
 mod safety;
 mod scenarios;
 mod script;

@@ -4,7 +4,7 @@
 //! that callers do not mistake lost data for an empty desired state.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
@@ -72,6 +72,10 @@ struct MirrorState {
     dir: String,
     tree: Mutex<Option<DirectoryTree>>,
     is_denied: AtomicBool,
+    history_losses: AtomicU64,
+    requested_reloads: watch::Sender<u64>,
+    /// The value of `requested_reloads` when the read of `tree` began.
+    completed_reloads: AtomicU64,
     /// Counter that is incremented whenever the mirrored directory changes, to wake waiting tasks.
     change_counter: watch::Sender<u64>,
     feeds: Mutex<Vec<Weak<Mutex<ChangedMirrorKeys>>>>,
@@ -82,9 +86,10 @@ impl MirrorState {
         self.tree.lock().expect("mirror lock poisoned")
     }
 
-    fn replace(&self, new_tree: DirectoryTree) {
+    fn replace(&self, new_tree: DirectoryTree, reloads: u64) {
         let mut tree = self.tree();
         *tree = Some(new_tree);
+        self.completed_reloads.store(reloads, Ordering::SeqCst);
         self.is_denied.store(false, Ordering::Relaxed);
         self.update_feeds(|changed| *changed = ChangedMirrorKeys::Everything);
         drop(tree);
@@ -132,6 +137,9 @@ impl Mirror {
             dir: dir.into(),
             tree: Mutex::new(None),
             is_denied: AtomicBool::new(false),
+            history_losses: AtomicU64::new(0),
+            requested_reloads: watch::Sender::new(0),
+            completed_reloads: AtomicU64::new(0),
             change_counter: changes,
             feeds: Mutex::default(),
         });
@@ -163,6 +171,21 @@ impl Mirror {
         self.shared.is_denied.load(Ordering::Relaxed)
     }
 
+    /// Returns how often the watch has missed events, as it does in a restore. The count rises before the copy changes.
+    pub fn history_losses(&self) -> u64 {
+        self.shared.history_losses.load(Ordering::SeqCst)
+    }
+
+    /// Reads the directory again in the background.
+    pub fn reload(&self) {
+        self.shared.requested_reloads.send_modify(|count| *count += 1);
+    }
+
+    /// Returns whether the copy may be older than the last call of [`Self::reload`].
+    pub fn is_reloading(&self) -> bool {
+        self.shared.completed_reloads.load(Ordering::SeqCst) < *self.shared.requested_reloads.borrow()
+    }
+
     /// Locks the local copy of the directory. Hold the guard only briefly, because it blocks updates to the copy.
     pub fn lock(&self) -> MirrorLockGuard<'_> {
         MirrorLockGuard(self.shared.tree())
@@ -185,14 +208,22 @@ impl Mirror {
 
 /// Reads and watches the directory, starting over whenever the watch fails.
 async fn mirror_directory(client: Client, shared: Arc<MirrorState>) {
-    let mut backoff = Backoff::default();
+    let (mut backoff, mut requests) = (Backoff::default(), shared.requested_reloads.subscribe());
     loop {
+        let reloads = *requests.borrow_and_update();
         match read_directory(&client, &shared.dir).await {
             Ok(tree) => {
                 let after = tree.index;
-                shared.replace(tree);
+                shared.replace(tree, reloads);
                 let since = Instant::now();
-                let (received_event, error) = apply_events(&client, &shared, after).await;
+                let (received_event, error) = tokio::select! {
+                    biased;
+                    Ok(()) = requests.changed() => continue,
+                    ended = apply_events(&client, &shared, after) => ended,
+                };
+                if matches!(error, ClientError::HistoryCleared { .. }) {
+                    shared.history_losses.fetch_add(1, Ordering::SeqCst);
+                }
                 if received_event || since.elapsed() >= BACKOFF_RESET_DELAY {
                     backoff.reset();
                 }

@@ -134,7 +134,7 @@ impl RestoreMerge {
                     (Some(now), Some(then)) if now != then => effects.changes.push(unit),
                     // The scheduler takes a missing directory for damage, and stops nothing.
                     (Some(_), None) if self.backup.contains_key(model::UNITS_DIR) => effects.stops.push(unit),
-                    (None, Some(_)) => effects.starts.push(unit),
+                    (None, Some(_)) if !self.is_finished_in_backup(&unit) => effects.starts.push(unit),
                     _ => {}
                 }
             }
@@ -169,6 +169,15 @@ impl RestoreMerge {
             KeyClass::Happened => live_or_backup(!self.is_same_cluster),
             KeyClass::HappenedTo(unit) => live_or_backup(is_new_here(&unit)),
             KeyClass::Home(unit) => live_or_backup(!self.is_same_cluster || has_unit(&self.backup, &unit)),
+            KeyClass::Placement(unit)
+                if self.is_finished_in_backup(&unit) && self.new_generation(&unit).is_some() =>
+            {
+                let node = live.or(backup)?;
+                let mut placement: PlacementRecord = serde_json::from_str(node.value.as_ref()?).ok()?;
+                placement.finished_generation = self.new_generation(&unit);
+                placement.generation = placement.generation.max(self.live_index);
+                Some(self.with_record(node, &placement))
+            }
             KeyClass::Placement(unit) if !self.is_same_cluster || self.knows(&unit) => {
                 live_or_backup(is_new_here(&unit))
             }
@@ -218,28 +227,47 @@ impl RestoreMerge {
     fn merged_unit(&self, unit: &UnitName, key: &str, node: &StoredNode) -> StoredNode {
         let Some(mut wanted) = record::<UnitRecord>(&self.backup, key) else { return node.clone() };
         let before = wanted.clone();
-        match record::<UnitRecord>(&self.live, key) {
-            Some(now) if (&now.hash, now.desired) == (&wanted.hash, wanted.desired) => {
+        match (record::<UnitRecord>(&self.live, key), self.new_generation(unit)) {
+            (Some(now), None) => {
                 (wanted.generation, wanted.job_type, wanted.run_now) =
                     (now.generation, now.job_type, now.run_now);
                 if self.has_same_version(unit) {
                     wanted.update = now.update;
                 }
             }
-            Some(now) => {
-                wanted.generation = now.generation.max(wanted.generation).saturating_add(1);
+            (Some(now), Some(generation)) => {
+                wanted.generation = generation;
                 (wanted.job_type, wanted.run_now) = (Default::default(), now.run_now);
             }
-            None => wanted.run_now = wanted.run_now.filter(|_| !self.is_same_cluster),
+            (None, _) => wanted.run_now = wanted.run_now.filter(|_| !self.is_same_cluster),
         }
         if wanted == before {
             return node.clone();
         }
+        self.with_record(node, &wanted)
+    }
+
+    /// The new index makes a conditional write fail that was prepared before the restore.
+    fn with_record(&self, node: &StoredNode, record: &impl serde::Serialize) -> StoredNode {
         StoredNode {
-            value: serde_json::to_string(&wanted).ok(),
+            value: serde_json::to_string(record).ok(),
             modified_index: self.live_index.max(node.modified_index),
             ..node.clone()
         }
+    }
+
+    /// Returns the generation of a unit whose file or desired state the restore changes.
+    fn new_generation(&self, unit: &UnitName) -> Option<u64> {
+        let (now, wanted) = (unit_record(&self.live, unit)?, unit_record(&self.backup, unit)?);
+        ((&now.hash, now.desired) != (&wanted.hash, wanted.desired))
+            .then(|| now.generation.max(wanted.generation).saturating_add(1))
+    }
+
+    fn is_finished_in_backup(&self, unit: &UnitName) -> bool {
+        let placement = record::<PlacementRecord>(&self.backup, &model::placement_key(unit));
+        placement
+            .zip(unit_record(&self.backup, unit))
+            .is_some_and(|(placement, record)| placement.finished_generation == Some(record.generation))
     }
 
     fn with_live_holders(&self, key: &str, node: &StoredNode) -> StoredNode {
@@ -257,6 +285,12 @@ impl RestoreMerge {
             }
         })
     }
+}
+
+/// Returns the record of a unit, or else that of its template.
+fn unit_record(nodes: &StoredNodes, unit: &UnitName) -> Option<UnitRecord> {
+    record(nodes, &model::unit_record_key(unit))
+        .or_else(|| record(nodes, &model::unit_record_key(&unit.template()?)))
 }
 
 fn has_unit(nodes: &StoredNodes, unit: &UnitName) -> bool {

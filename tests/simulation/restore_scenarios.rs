@@ -1,0 +1,31 @@
+//! Scripted restores of backups.
+
+use crate::operations::Operation::{Backup, Restore};
+use crate::operations::UnitOperation as Do;
+use crate::scenarios::check;
+use crate::script::*;
+use crate::systemd::name;
+use crate::workloads::{ONCE, Workload};
+use crate::world::with;
+
+#[test]
+fn a_restore_does_not_run_a_finished_unit_again() {
+    let job = Workload { file: "[Service]; Type=oneshot; ExecStart=/root/work 3", ..ONCE };
+    check(async move || {
+        submit(job).await;
+        wait(10).await;
+        run(Backup).await;
+        for step in [Do::Destroy; 6].into_iter().chain([Do::Stop, Do::Update]) {
+            change(job, step).await;
+            wait(10).await;
+            run(Restore(false)).await;
+            for _ in 0..15 {
+                wait(1).await;
+                require!(
+                    with(|world| world.machines_with_processes(&name(job.unit))).is_empty(),
+                    "it runs again after {step:?}"
+                );
+            }
+        }
+    });
+}
