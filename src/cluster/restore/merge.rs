@@ -109,7 +109,12 @@ impl RestoreMerge {
         );
         let is_started = |record: &UnitRecord| record.desired == DesiredUnitState::Launched;
         for key in BTreeSet::from_iter(files(&self.backup).chain(files(&self.live))) {
-            if let Some(unit) = parse_home_key(key) {
+            if let Some(unit) = parse_home_key(key)
+                && let Some((_, then)) = self.unrelated_homes(key)
+            {
+                let data = then.all_data().next().map_or("the data", String::as_str);
+                effects.lacks_data.push((unit, data.into(), then.hostname.clone()));
+            } else if let Some(unit) = parse_home_key(key) {
                 let then = record::<Home>(&self.backup, key);
                 let newest = then.and_then(|then| self.newer_home(&unit, &then));
                 effects.keeps.extend(newest.map(|hostname| (unit, hostname)));
@@ -168,7 +173,18 @@ impl RestoreMerge {
             KeyClass::Momentary => live.cloned(),
             KeyClass::Happened => live_or_backup(!self.is_same_cluster),
             KeyClass::HappenedTo(unit) => live_or_backup(is_new_here(&unit)),
-            KeyClass::Home(unit) => live_or_backup(!self.is_same_cluster || has_unit(&self.backup, &unit)),
+            KeyClass::Home(unit) => match self.unrelated_homes(key) {
+                Some((mut now, mut then)) => {
+                    now.not_copied_from = Some(then.machine.clone());
+                    let older = std::mem::take(&mut then.earlier)
+                        .into_iter()
+                        .filter(|old| old.machine != now.machine);
+                    now.set_aside.append(&mut then.set_aside);
+                    now.earlier = older.chain([then]).collect();
+                    Some(self.with_record(live?, &now))
+                }
+                None => live_or_backup(!self.is_same_cluster || has_unit(&self.backup, &unit)),
+            },
             KeyClass::Placement(unit)
                 if self.is_finished_in_backup(&unit) && self.new_generation(&unit).is_some() =>
             {
@@ -208,6 +224,13 @@ impl RestoreMerge {
             KeyClass::Limit if key.starts_with(model::ROOT) => Some(self.with_live_holders(key, backup?)),
             KeyClass::Limit => backup.map(|node| self.with_live_holders(key, node)).or(live.cloned()),
         }
+    }
+
+    /// Returns the present home and that of the backup, if a new cluster has started the unit away from its data.
+    fn unrelated_homes(&self, key: &str) -> Option<(Home, Home)> {
+        let (now, then): (Home, Home) = (record(&self.live, key)?, record(&self.backup, key)?);
+        let has_moved = now.moves > 0 || !now.earlier.is_empty();
+        (!self.is_same_cluster && !has_moved && now.machine != then.machine).then_some((now, then))
     }
 
     fn knows(&self, unit: &UnitName) -> bool {
@@ -350,7 +373,7 @@ mod tests {
     }
 
     fn home(name: &str) -> Value {
-        json!({"machine": name, "hostname": name})
+        json!({"machine": name, "hostname": name, "moves": u8::from(name != "m1")})
     }
 
     #[test]
@@ -524,5 +547,14 @@ mod tests {
         let effects =
             merge(&[("units/db.service", record)], &[("schedule/homes/db.service", home)], true).effects();
         assert_eq!(effects.lacks_data, [("db.service".parse().unwrap(), "left".into(), "one".into())]);
+    }
+
+    #[test]
+    fn a_unit_that_a_new_cluster_has_started_elsewhere_has_not_moved() {
+        let key = "schedule/homes/db.service";
+        let merge = merge(&[(key, home("m1"))], &[(key, json!({"machine": "m2", "hostname": "m2"}))], false);
+        let restored: Home = serde_json::from_value(restored(&merge, key)).unwrap();
+        assert_eq!(restored.home_of_uncopied_data().unwrap().hostname, "m1");
+        assert_eq!((merge.effects().keeps.len(), merge.effects().lacks_data.len()), (0, 1));
     }
 }
