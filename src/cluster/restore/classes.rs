@@ -2,7 +2,7 @@
 //!
 //! A restore brings back what the operator wanted. It must not rewind what has happened on machines.
 
-use muster_base::ids::UnitName;
+use muster_base::ids::{MachineId, UnitName};
 use muster_model::records::budget::BUDGETS_DIR;
 use muster_model::records::expectation::EXPECTED_DIR;
 use muster_model::records::notify::NOTIFY_DIR;
@@ -13,7 +13,8 @@ use muster_model::{self as model, LOCKSMITH_DIR};
 use crate::RecordKey;
 
 /// The directories of all keys whose class is not [`KeyClass::Wanted`].
-pub const MERGED_DIRS: [&str; 18] = [
+pub const MERGED_DIRS: [&str; 19] = [
+    model::MACHINE_SETTINGS_DIR,
     model::UNITS_DIR,
     model::PLACEMENTS_DIR,
     model::ASSIGNMENTS_DIR,
@@ -38,6 +39,8 @@ pub const MERGED_DIRS: [&str; 18] = [
 pub(super) enum KeyClass {
     /// A key that an operator has set. It comes from the backup.
     Wanted,
+    /// Wanted, unless the machine has joined since the backup.
+    WantedOf(MachineId),
     /// An order that is carried out once, or a sign of life. It never comes from a backup.
     Momentary,
     /// A record of an event. It stays as it is; only the backup of another cluster adds what this one lacks.
@@ -61,8 +64,8 @@ impl KeyClass {
         use RecordKey::*;
         let Some(record) = RecordKey::parse(key) else { return Self::of_plain_key(key) };
         match record {
-            Settings(_) | Adoption(_) | Secret(_) | RebootPause | RebootShare | RebootPolicy
-            | PatchSchedule => Self::Wanted,
+            Settings(id) | Adoption((id, _)) => Self::WantedOf(id),
+            Secret(_) | RebootPause | RebootShare | RebootPolicy | PatchSchedule => Self::Wanted,
             Expectation(_) | Channel(_) | Mute(_) => Self::Wanted,
             // The store itself keeps these, if the cluster has its own CA.
             Admission(_) | Revocation(_) | Authority | StoreNodes => Self::Wanted,

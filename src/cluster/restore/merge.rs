@@ -170,6 +170,9 @@ impl RestoreMerge {
         let is_new_here = |unit: &UnitName| !self.is_same_cluster && !self.knows(unit);
         match KeyClass::of(key) {
             KeyClass::Wanted => backup.cloned(),
+            KeyClass::WantedOf(id) => {
+                backup.or(live.filter(|_| !self.backup.contains_key(&model::machine_info_key(&id)))).cloned()
+            }
             KeyClass::Momentary => live.cloned(),
             KeyClass::Happened => live_or_backup(!self.is_same_cluster),
             KeyClass::HappenedTo(unit) => live_or_backup(is_new_here(&unit)),
@@ -556,5 +559,13 @@ mod tests {
         let restored: Home = serde_json::from_value(restored(&merge, key)).unwrap();
         assert_eq!(restored.home_of_uncopied_data().unwrap().hostname, "m1");
         assert_eq!((merge.effects().keeps.len(), merge.effects().lacks_data.len()), (0, 1));
+    }
+
+    #[test]
+    fn a_machine_that_has_joined_since_the_backup_keeps_its_settings() {
+        for key in ["settings/m2", "settings/adopted/m2/a.service"] {
+            let after = |known| restored(&merge(&[(known, json!({}))], &[(key, json!(1))], true), key);
+            assert_eq!(["machines/m1/info", "machines/m2/info"].map(after), [json!(1), Value::Null]);
+        }
     }
 }
