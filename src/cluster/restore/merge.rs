@@ -224,7 +224,9 @@ impl RestoreMerge {
             KeyClass::Assignment(_) => live.cloned(),
             KeyClass::OfFile(unit) => if self.has_same_version(&unit) { live } else { backup }.cloned(),
             KeyClass::Unit(unit) => Some(self.merged_unit(&unit, key, backup?)),
-            KeyClass::Limit if key.starts_with(model::ROOT) => Some(self.with_live_holders(key, backup?)),
+            KeyClass::Limit if key.starts_with(model::ROOT) => {
+                Some(self.without_former_machines(key, &self.with_live_holders(key, backup?)))
+            }
             KeyClass::Limit => backup.map(|node| self.with_live_holders(key, node)).or(live.cloned()),
         }
     }
@@ -294,6 +296,16 @@ impl RestoreMerge {
         placement
             .zip(unit_record(&self.backup, unit))
             .is_some_and(|(placement, record)| placement.finished_generation == Some(record.generation))
+    }
+
+    /// A budget counts each machine that it knows and misses as down.
+    fn without_former_machines(&self, key: &str, node: &StoredNode) -> StoredNode {
+        let live = record::<Value>(&self.live, key).and_then(|budget| budget.get("known").cloned());
+        edit(node, |budget| {
+            if let Some(known) = budget.get_mut("known") {
+                *known = live.unwrap_or(json!([]));
+            }
+        })
     }
 
     fn with_live_holders(&self, key: &str, node: &StoredNode) -> StoredNode {
@@ -567,5 +579,12 @@ mod tests {
             let after = |known| restored(&merge(&[(known, json!({}))], &[(key, json!(1))], true), key);
             assert_eq!(["machines/m1/info", "machines/m2/info"].map(after), [json!(1), Value::Null]);
         }
+    }
+
+    #[test]
+    fn a_budget_forgets_the_machines_that_are_gone() {
+        let [then, now] = [["m1", "m2"], ["m1", "m3"]].map(|known| [("budgets/a", json!({"known": known}))]);
+        assert_eq!(restored(&merge(&then, &now, true), "budgets/a"), now[0].1);
+        assert_eq!(restored(&merge(&then, &[], false), "budgets/a"), json!({"known": []}));
     }
 }
