@@ -27,6 +27,8 @@ pub struct LeftData {
     pub is_set_aside: bool,
     /// Whether the unit runs on the machine, with a file that names other data.
     pub is_unused: bool,
+    /// Whether the unit has moved away without the data.
+    pub is_uncopied: bool,
 }
 
 /// Lists the data of each unit, its home last. Data that another unit now uses is not left behind.
@@ -48,6 +50,7 @@ pub fn list(cluster: &ClusterState) -> Vec<LeftData> {
             is_home: false,
             is_set_aside: false,
             is_unused: true,
+            is_uncopied: false,
         }));
     }
     // A unit may outlast the sticky one that has recorded its data.
@@ -85,6 +88,7 @@ fn recorded_data(cluster: &ClusterState) -> Vec<LeftData> {
             is_home: place.machine == home.machine && !is_set_aside,
             is_set_aside,
             is_unused: false,
+            is_uncopied: !is_set_aside && home.not_copied_from.as_ref() == Some(&place.machine),
         })
     });
     of_all_units.collect()

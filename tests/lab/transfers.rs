@@ -154,6 +154,7 @@ fn a_move_crosses_no_mount_point(lab: &Lab) {
     assert_fails(one, "muster unit move app --to m3 --with-data", "it has vanished");
     sh(one, "mkdir /var/lib/uploads; muster unit move app --to m3");
     assert_fails(one, "muster unit move app --to m3 --with-data", "which is still on m1");
+    sh(one, "muster unit data | grep 'app.service .* moved without it'");
     sh(one, "muster unit move app --to m1");
     let output = sh(one, "muster unit move app --to m2 --with-data --force 2>&1");
     sh(one, "muster unit move app --to m2 --with-data; muster unit destroy app");

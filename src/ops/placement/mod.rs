@@ -226,12 +226,24 @@ pub async fn drain_warnings(
         format!("{unit} stays with {data}; `muster unit move {unit} --to MACHINE --with-data` moves both")
     };
     warnings.extend(sticky_units_on(cluster, id).into_iter().filter(|_| !moves_data).map(stays));
+    warnings.extend(uncopied_data_warnings(cluster, id));
     let gate = ServiceGate::default();
     let leaving =
         units_on(cluster, id).filter(|unit| moves_data || !cluster.units[*unit].options.stays_with_data());
     let waits = leaving.filter_map(|unit| wait_for_repair(cluster, &gate, [unit]));
     warnings.extend(waits.map(|wait| format!("the drain will wait for {}", wait.reason())));
     Ok(warnings)
+}
+
+/// Returns a warning for each unit that has moved off a machine without its data.
+pub fn uncopied_data_warnings(cluster: &ClusterState, id: &MachineId) -> Vec<String> {
+    let left = cluster.homes.iter().filter_map(|(unit, home)| {
+        Some((unit, home.home_of_uncopied_data().filter(|old| old.machine == *id)?))
+    });
+    left.map(|(unit, old)| {
+        format!("{unit} has left data on {} that was never copied; see `muster unit data`", old.hostname)
+    })
+    .collect()
 }
 
 fn units_on<'a>(cluster: &'a ClusterState, id: &'a MachineId) -> impl Iterator<Item = &'a UnitName> {

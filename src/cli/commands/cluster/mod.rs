@@ -13,7 +13,7 @@ use muster_daemon::signals::ShutdownSignals;
 use muster_enrollment::EnrollmentDir;
 use muster_ops::left_behind;
 use muster_ops::machine::set_machine_leaving;
-use muster_ops::placement::units_at_home;
+use muster_ops::placement::{uncopied_data_warnings, units_at_home};
 use muster_schedule::budget::read_cluster;
 use muster_setup::host::{LocalMachine, require_local_address};
 use muster_setup::leave::{self, Departure, LeaveOptions};
@@ -235,6 +235,9 @@ async fn require_no_sticky_unit(store: &Client, id: &MachineId) -> Result<(), St
     let units = abridged_list(units_at_home(&cluster, id).into_iter().map(UnitName::as_str));
     for unit in left_behind::destroyed_units_on(&cluster, id) {
         errln!("muster: warning: this machine has the newest data of the destroyed {unit}");
+    }
+    for warning in uncopied_data_warnings(&cluster, id) {
+        errln!("muster: warning: {warning}");
     }
     if units.is_empty() {
         return Ok(());

@@ -33,6 +33,7 @@ pub(in super::super) async fn list(client: &Client, format: Format) -> Result<()
             LeftData { is_home: true, .. } => "a unit of this name returns to it",
             LeftData { is_set_aside: true, .. } => "a move with --force has set it aside",
             LeftData { is_unused: true, .. } => "the unit's file no longer names it",
+            LeftData { is_uncopied: true, .. } => "the unit has moved without it",
             _ => "the unit's home is elsewhere",
         };
         vec![left.unit.to_string(), format!("{}/{}", left.hostname, left.machine.short()), data, note.into()]
