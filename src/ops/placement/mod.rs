@@ -132,7 +132,10 @@ async fn old_copy_warnings<'a>(
             }
             false => "is unreachable; that copy stops when the machine returns",
         };
-        format!("the old copy of {unit} may still run on {}, which {state}", hostname(cluster, home))
+        let name = hostname(cluster, home);
+        let is_reused = cluster.machines.values().any(|machine| machine.hostname == name);
+        let name = if is_reused { format!("the former {name}/{}", home.short()) } else { name.into() };
+        format!("the old copy of {unit} may still run on {name}, which {state}")
     };
     Ok(absent.into_iter().map(warning).collect())
 }
