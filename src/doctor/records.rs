@@ -77,12 +77,16 @@ fn removal_command(key: &str) -> String {
 
 /// Returns what is wrong with each invalid or foreign key, and how to repair it.
 fn invalid_keys(snapshot: &Snapshot) -> BTreeMap<String, (String, String)> {
-    let foreign = snapshot.indexes.keys().filter(|key| RecordKey::parse(key).is_none()).filter_map(|key| {
-        let directory = RESERVED_DIRS.iter().find(|directory| is_at_or_below(key, directory))?;
-        let key = key_to_delete_for_repair(directory, key);
-        let fix = format!("as root: {}", removal_command(&key));
-        Some((key, ("is not a Muster record".into(), fix)))
-    });
+    let foreign = snapshot
+        .indexes
+        .keys()
+        .filter(|key| RecordKey::parse(key).is_none() && *key != muster_model::CLUSTER_NAME_KEY)
+        .filter_map(|key| {
+            let directory = RESERVED_DIRS.iter().find(|directory| is_at_or_below(key, directory))?;
+            let key = key_to_delete_for_repair(directory, key);
+            let fix = format!("as root: {}", removal_command(&key));
+            Some((key, ("is not a Muster record".into(), fix)))
+        });
     let invalid = snapshot.invalid.iter().map(|(key, it)| {
         (key.clone(), (format!("cannot be parsed: {}", it.cause), repair_advice(key, snapshot.api)))
     });
@@ -145,5 +149,14 @@ mod tests {
             key_to_delete_for_repair(PLACEMENTS_DIR, "/muster/schedule/a.service"),
             "/muster/schedule/a.service"
         );
+    }
+
+    #[test]
+    fn the_name_of_the_cluster_is_no_foreign_key() {
+        for (key, count) in [(muster_model::CLUSTER_NAME_KEY, 0), ("/muster/settings/cluster/other", 1)] {
+            let mut snapshot = Snapshot::default();
+            snapshot.indexes.insert(key.into(), 1);
+            assert_eq!(invalid_keys(&snapshot).len(), count);
+        }
     }
 }
