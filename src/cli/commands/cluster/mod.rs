@@ -118,6 +118,11 @@ impl Join {
             "is already in the cluster, so the token was not used; it is"
         };
         outln!("{} {outcome} {role}", setup.host.hostname);
+        if !is_new && !has_store {
+            errln!(
+                "muster: to make it a store member, run `muster leave` and then join with a token from `--store`"
+            );
+        }
         Ok(())
     }
 }
