@@ -11,7 +11,7 @@ use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::text::abridged_list;
 use muster_client::{AgentClient, Client};
-use muster_cluster::ClusterView;
+use muster_cluster::{ClusterView, EnrolledMachines};
 use muster_config::ClientSettings;
 use muster_model::records::machine::MachineInfo;
 use muster_model::{CLUSTER_NAME_KEY, Key, RecordTime, machine_info_key};
@@ -83,8 +83,29 @@ pub(super) async fn build_message(
         )
     });
     let (notes, logs) = tokio::join!(join_all(notes), join_all(logs));
-    let details = Details { notes: notes.into_iter().flatten().collect(), logs: logs.into_iter().collect() };
+    let removed = timeout(DETAIL_TIMEOUT, removed_machines(client, batch)).await.unwrap_or_default();
+    let details =
+        Details { removed, notes: notes.into_iter().flatten().collect(), logs: logs.into_iter().collect() };
     Message::compose(batch, &details, cluster, &wall_time().to_zoned_datetime(TimeZone::system()))
+}
+
+async fn removed_machines(client: &Client, batch: &Batch) -> Vec<ProblemSubject> {
+    let ended = batch
+        .incidents
+        .values()
+        .filter(|incident| incident.ended.is_some())
+        .filter_map(|incident| incident.topic.problem());
+    let mut subjects = Vec::from_iter(
+        ended
+            .filter(|problem| problem.kind == ProblemKind::MachineUnreachable)
+            .map(|problem| problem.subject.clone()),
+    );
+    if !subjects.is_empty() {
+        let enrolled = EnrolledMachines::load(client).await.unwrap_or_default();
+        subjects
+            .retain(|subject| matches!(subject, ProblemSubject::Machine(id) if enrolled.is_locked_out(id)));
+    }
+    subjects
 }
 
 /// Returns `None` if the journal has nothing to add, or the store keeps none.

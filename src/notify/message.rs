@@ -25,13 +25,15 @@ const OMISSION_LINE_BYTES: usize = 80;
 /// Limit on the problems that are spelled out for one cause, so that it cannot crowd out the others.
 const MAX_LINES_PER_CAUSE: usize = 8;
 
-/// Facts that only the journals have.
+/// Facts that a problem does not have itself.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Details {
     /// A sentence about each cause, such as where a machine's units have moved.
     pub notes: BTreeMap<ProblemSubject, String>,
     /// Last log lines, by the id of the problem.
     pub logs: BTreeMap<String, Vec<String>>,
+    /// The machines whose problems have ended because they have left the cluster.
+    pub removed: Vec<ProblemSubject>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -194,7 +196,11 @@ fn paragraph(
     let mut headline = match (incident.ended, first.kind) {
         (Some(ended), _) => {
             let duration = format_duration(incident.since.age_seconds(ended.into()));
-            format!("Resolved at {}, after {duration}: {}.", format_time(ended, now), ended_text(first))
+            format!(
+                "Resolved at {}, after {duration}: {}.",
+                format_time(ended, now),
+                ended_text(first, details)
+            )
         }
         (None, ProblemKind::MachineUnreachable | ProblemKind::MemberUnreachable) => {
             format!("{reminder}{} since {since}.", text.replacen(" is ", " has been ", 1))
@@ -207,7 +213,11 @@ fn paragraph(
     let (mut headline, mut lines) = (Some(headline), Vec::new());
     let (listed, omitted) = group.split_at(group.len().min(MAX_LINES_PER_CAUSE));
     for (problem, _) in listed {
-        let text = if is_open { problem.text.clone() } else { format!("Resolved: {}", ended_text(problem)) };
+        let text = if is_open {
+            problem.text.clone()
+        } else {
+            format!("Resolved: {}", ended_text(problem, details))
+        };
         lines.push((headline.take().unwrap_or(text + "."), 1));
         lines.extend(
             details.logs.get(&problem.id).into_iter().flatten().map(|line| (format!("  | {line}"), 0)),
@@ -222,8 +232,13 @@ fn paragraph(
 }
 
 /// The subject may have been removed instead of repaired, so the text does not call it healthy.
-fn ended_text(problem: &Problem) -> String {
+fn ended_text(problem: &Problem, details: &Details) -> String {
     match problem.kind {
+        ProblemKind::MachineUnreachable | ProblemKind::MemberUnreachable
+            if details.removed.contains(problem.first_cause()) =>
+        {
+            problem.text.replacen(" is unreachable", " was removed", 1)
+        }
         ProblemKind::MachineUnreachable | ProblemKind::MemberUnreachable => {
             problem.text.replacen(" is ", " is no longer ", 1)
         }
