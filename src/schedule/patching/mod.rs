@@ -231,10 +231,17 @@ async fn read_candidates(
     members: &BTreeMap<MachineId, PatchMember>,
 ) -> Result<Vec<WaveCandidate>, PatchRecordError> {
     let mut packages = records.packages().await?;
-    let machines = budget::read_cluster(&records.client).await?.machines;
+    let cluster = budget::read_cluster(&records.client).await?;
     let candidate = |(id, member): (&MachineId, &PatchMember)| {
         let report = member.report.as_ref()?;
-        let metadata = machines.get(id).map(|machine| machine.metadata.clone()).unwrap_or_default();
+        let adopted = || {
+            cluster
+                .adopted
+                .iter()
+                .filter(|adopted| adopted.machine == *id)
+                .map(|adopted| adopted.unit.clone())
+        };
+        let metadata = cluster.machines.get(id).map(|machine| machine.metadata.clone()).unwrap_or_default();
         Some(WaveCandidate {
             id: id.clone(),
             platform: report.platform.clone(),
@@ -243,7 +250,8 @@ async fn read_candidates(
             has_broken_units: !report.broken_units.is_empty(),
             keeps_updates_back: !report.kept_back.is_empty(),
             owes_reboot: report.reboot_owed_in.is_some(),
-            runs_units: !report.units.is_empty(),
+            runs_units: !report.units.is_empty() || adopted().next().is_some(),
+            adopted: adopted().collect(),
             is_store_member: report.is_store_member,
         })
     };

@@ -1,9 +1,9 @@
 //! Divides the machines that have updates into waves.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use muster_base::ids::MachineId;
+use muster_base::ids::{MachineId, UnitName};
 use muster_model::records::patch::{FrozenPackages, PatchExclusion, RolloutProgress};
 
 #[derive(Clone, Debug)]
@@ -14,6 +14,7 @@ pub(crate) struct WaveCandidate {
     /// Whether the machine has the metadata of `--canary`.
     pub is_selected: bool,
     pub runs_units: bool,
+    pub adopted: BTreeSet<UnitName>,
     pub has_broken_units: bool,
     pub keeps_updates_back: bool,
     pub owes_reboot: bool,
@@ -50,7 +51,11 @@ pub(crate) fn assign_waves(progress: &mut RolloutProgress, mut candidates: Vec<W
             progress.excluded.insert(candidate.id.clone(), held);
             continue;
         }
-        let list = if known.is_empty() { &mut canaries } else { &mut others };
+        let list = if known.is_empty() || has_untried_service(candidate, &canaries) {
+            &mut canaries
+        } else {
+            &mut others
+        };
         list.push(candidate);
         known.extend(&candidate.packages);
     }
@@ -70,6 +75,17 @@ pub(crate) fn assign_waves(progress: &mut RolloutProgress, mut candidates: Vec<W
     }
 }
 
+/// Returns whether a machine has both an adopted unit and an update that no canary of its platform has.
+fn has_untried_service(candidate: &WaveCandidate, canaries: &[&WaveCandidate]) -> bool {
+    let peers = || canaries.iter().filter(|canary| canary.platform == candidate.platform);
+    candidate.is_selected
+        && candidate.adopted.iter().any(|unit| peers().all(|canary| !canary.adopted.contains(unit)))
+        && candidate
+            .packages
+            .keys()
+            .any(|package| peers().all(|canary| !canary.packages.contains_key(package)))
+}
+
 #[cfg(test)]
 mod tests {
     use muster_model::records::patch::{DesiredRolloutState, RolloutOptions, RolloutOrder, RolloutStage};
@@ -83,6 +99,7 @@ mod tests {
             packages: [("app".into(), "2".into())].into(),
             is_selected: true,
             runs_units: true,
+            adopted: BTreeSet::new(),
             has_broken_units: false,
             keeps_updates_back: false,
             owes_reboot: false,
@@ -158,5 +175,16 @@ mod tests {
             waves("1", |all| drop(all[1].packages.insert("app".into(), "3".into()))),
             ("a cdefghij".into(), 1)
         );
+    }
+
+    #[test]
+    fn an_adopted_service_with_its_own_update_gets_one_canary() {
+        let change = |all: &mut [WaveCandidate]| {
+            for machine in &mut all[8..] {
+                (machine.adopted, machine.packages) =
+                    (["nsd.service".parse().unwrap()].into(), [("nsd".into(), "2".into())].into());
+            }
+        };
+        assert_eq!(waves("1", change).0, "ai bcdefghj");
     }
 }
