@@ -113,9 +113,7 @@ impl ServiceGate {
     ) -> Option<LastCopyWait> {
         let (last, name, copies) = self.services(cluster).of_serving_copy(key)?;
         let (service, waits_for_repair) = match name {
-            ServiceName::Heartbeat(service) => {
-                (service.clone(), !step.is_ordered && last.kind != CopyKind::Observed)
-            }
+            ServiceName::Heartbeat(service) => (service.clone(), !step.is_ordered),
             ServiceName::Template(template) if step.kind == PlannedStepKind::Move => {
                 (template.to_string(), false)
             }
@@ -133,10 +131,7 @@ impl ServiceGate {
             }
         };
         let find = |role| {
-            let others = copies.iter().filter(|copy| !is_among(copy, &step.copies));
-            others
-                .filter(|copy| role != CopyRole::Broken || copy.kind != CopyKind::Observed)
-                .find(|copy| role_now(copy) == role)
+            copies.iter().filter(|copy| !is_among(copy, &step.copies)).find(|copy| role_now(copy) == role)
         };
         let is_second_copy = |copy: &ServiceCopy| {
             copy.unit != last.unit || copy.kind != CopyKind::Placed && copy.machine != last.machine
@@ -333,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn an_adopted_copy_is_awaited_only_while_it_is_on_its_way() {
+    fn an_adopted_copy_is_awaited_only_if_it_is_on_its_way_or_has_failed() {
         let adopted = |active| {
             let report = json!({"state": state(active), "healthy": false, "agent_since": ""});
             let unit = [
@@ -347,7 +342,10 @@ mod tests {
                 .check(&cluster, &step_of(&cluster, "web@1.service"))
                 .map(|wait| wait.is_broken)
         };
-        assert_eq!(["activating", "active"].map(adopted), [Some(false), None]);
+        assert_eq!(
+            ["activating", "active", "inactive", "failed"].map(adopted),
+            [Some(false), None, None, Some(true)]
+        );
     }
 
     #[test]

@@ -24,6 +24,8 @@ pub(super) enum CopyRole {
     /// The copy is expected to serve without an operator, perhaps after a stop.
     OnItsWay,
     Broken,
+    /// An adopted unit that may be stopped or fail its check by design, as the replica of a database does.
+    MayStandBy,
     /// The old copy of a move, which stops whenever its machine finds the successor healthy.
     HandsOver,
 }
@@ -45,7 +47,7 @@ pub(super) enum CopyKind {
     /// The copies of a placed unit are the stages of its move, and count as one.
     Placed,
     Global,
-    /// An adopted or local unit. It may fail its check by design, as the replica of a database does.
+    /// An adopted or local unit.
     Observed,
 }
 
@@ -278,7 +280,10 @@ fn adopted_copy(cluster: &ClusterState, adopted: &AdoptedUnit) -> ServiceCopy {
         true => (CopyRole::Stays, "is healthy"),
         false if cluster.rebooting.contains(id) => (CopyRole::OnItsWay, REBOOTS),
         false if is_starting => (CopyRole::OnItsWay, "is starting"),
-        false => (CopyRole::Broken, "is not healthy"),
+        false if adopted.report.as_ref().is_some_and(|report| report.state.active.is_failed()) => {
+            (CopyRole::Broken, "has failed")
+        }
+        false => (CopyRole::MayStandBy, "is not healthy"),
     };
     ServiceCopy {
         unit: unit.clone(),
