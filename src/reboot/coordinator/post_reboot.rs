@@ -51,7 +51,12 @@ impl<H: RebootHost> RebootCoordinator<H> {
                     self.set_wait_reason(reboot, "healthy; waiting for the settle period to end").await?;
                     tokio::time::sleep(remaining.min(self.context.settings().check_interval)).await;
                 }
-                Some(HealthProblem { reason, is_permanent }) => {
+                Some(HealthProblem { mut reason, is_permanent }) => {
+                    if let Some(installer) =
+                        self.installer.as_ref().filter(|_| is_permanent && reboot.record.patch.is_some())
+                    {
+                        reason = Box::pin(installer.describe_broken_unit()).await?.unwrap_or(reason);
+                    }
                     healthy_since = None;
                     if is_permanent || started_at.elapsed() >= self.context.settings().health_timeout {
                         self.mark_stuck_and_notify(reboot, &reason).await?;

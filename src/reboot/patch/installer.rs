@@ -280,6 +280,12 @@ impl<H: RebootHost> PatchInstaller<H> {
         .await
     }
 
+    /// Names a unit that the installation may have broken.
+    pub(crate) async fn describe_broken_unit(&self) -> Result<Option<String>, RebootError> {
+        let report = self.report().await?;
+        Ok(BrokenUnits::read(&self.context, &*self.host, &report).await?.since(&report).describe_failure())
+    }
+
     /// Records that the machine has passed the health checks of `reboot`. Call this before the lock is released.
     pub(crate) async fn confirm_health(&self, reboot: &RebootRecord) -> Result<(), RebootError> {
         let (report, boot_id) = (self.report().await?, Some(self.context.host.boot_id()?));

@@ -64,10 +64,13 @@ fn machine_problem(
         );
     }
     let is_lost = view.absent_machines.contains_key(id) && !is_rebooting(view, id, now);
+    let is_only_patched =
+        record.is_some_and(|record| record.patch.is_some() && record.shutdown_started_at.is_none());
+    let step = if is_only_patched { "updates" } else { "reboot" };
     let text = match record {
-        _ if status.stuck => format!("{name} is unhealthy after its reboot and blocks the rollout{reason}"),
+        _ if status.stuck => format!("{name} is unhealthy after its {step} and blocks the rollout{reason}"),
         Some(it) if it.health_timed_out => {
-            format!("{name} is still unhealthy after its reboot, and holds no slot{reason}")
+            format!("{name} is still unhealthy after its {step}, and holds no slot{reason}")
         }
         _ if !status.holds_lock => return None,
         Some(it)
