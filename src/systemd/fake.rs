@@ -456,6 +456,10 @@ impl ServiceManager for FakeSystemd {
         async { Ok(std::time::Duration::ZERO) }.boxed()
     }
 
+    fn starts_at_boot<'a>(&'a self, _: &'a UnitName) -> BoxFuture<'a, Result<bool, BusError>> {
+        async { Ok(true) }.boxed()
+    }
+
     fn system_state(&self) -> BoxFuture<'_, Result<String, BusError>> {
         async { Ok("running".to_string()) }.boxed()
     }

@@ -416,6 +416,9 @@ pub trait ServiceManager: Send + Sync {
     /// Returns the time since the start of systemd, from which `OnStartupSec=` counts.
     fn uptime(&self) -> BoxFuture<'_, Result<std::time::Duration, BusError>>;
 
+    /// Returns whether a local unit is enabled, or another one pulls it in or triggers it.
+    fn starts_at_boot<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Result<bool, BusError>>;
+
     /// Subscribes to unit changes. A receiver that lags must reread all units.
     fn subscribe_to_changes(&self) -> broadcast::Receiver<UnitChange>;
 }

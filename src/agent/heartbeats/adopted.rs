@@ -64,6 +64,7 @@ struct ObservedAdoptedUnit {
     health: Option<HealthMonitor>,
     statistics: HeartbeatStatistics,
     restarts: CrashLoopDetector,
+    is_disabled: bool,
 }
 
 impl ObservedAdoptedUnit {
@@ -132,7 +133,11 @@ impl AdoptedUnitObserver {
             .retain(|unit, it| records.get(unit).is_some_and(|file| file.modified_index == it.record_index));
         for (unit, file) in &records {
             if !self.units.contains_key(unit) {
-                self.units.insert(unit.clone(), self.start_observing(unit, file, machine_dir));
+                let is_disabled = matches!(self.systemd.starts_at_boot(unit).await, Ok(false));
+                self.units.insert(
+                    unit.clone(),
+                    ObservedAdoptedUnit { is_disabled, ..self.start_observing(unit, file, machine_dir) },
+                );
             }
         }
         self.reports.clear();
@@ -171,7 +176,12 @@ impl AdoptedUnitObserver {
             state.failing_check = failure.filter(|_| state.active.is_running()).map(Box::new);
             state.refusing_address = observed.health.as_ref().and_then(HealthMonitor::refusing_address);
             let healthy = observed.health(&state) == UnitHealth::Healthy;
-            let report = AdoptedUnitReport { state, healthy, agent_since: self.agent_since.clone() };
+            let report = AdoptedUnitReport {
+                state,
+                healthy,
+                disabled: observed.is_disabled,
+                agent_since: self.agent_since.clone(),
+            };
             let value = serde_json::to_string(&report).unwrap_or_default();
             self.reports.insert(adoption::report_key(&self.me, unit), value);
         }

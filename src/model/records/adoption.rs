@@ -69,6 +69,9 @@ pub struct AdoptedUnitReport {
     /// Time at which the reporting agent registered (`MachineInfo::since`). If the agent has restarted since, this time
     /// no longer matches and the report is ignored.
     pub agent_since: String,
+    /// Nothing would have started the unit at a boot, when the agent began to observe it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub disabled: bool,
 }
 
 bounded_records!(AdoptedUnitReport);

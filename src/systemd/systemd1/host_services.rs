@@ -87,6 +87,11 @@ async fn is_enabled(bus: &Bus, path: &str) -> Result<bool, BusError> {
     })
 }
 
+pub(super) async fn starts_at_boot(bus: &Bus, path: &str) -> Result<bool, BusError> {
+    Ok(is_enabled(bus, path).await?
+        || !bus.property::<Vec<String>>(object(path, UNIT_INTERFACE), "TriggeredBy").await?.is_empty())
+}
+
 async fn starts_on_demand(bus: &Bus, path: &str) -> Result<bool, BusError> {
     let unit = object(path, UNIT_INTERFACE);
     let triggers = list(bus, bus.property(unit, "TriggeredBy").await?).await?;

@@ -470,6 +470,10 @@ impl ServiceManager for DbusServiceManager {
         self.bus.uptime().boxed()
     }
 
+    fn starts_at_boot<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Result<bool, BusError>> {
+        async { host_services::starts_at_boot(&self.bus, self.load_unit(unit).await?.as_str()).await }.boxed()
+    }
+
     fn system_state(&self) -> BoxFuture<'_, Result<String, BusError>> {
         self.bus.system_state().boxed()
     }

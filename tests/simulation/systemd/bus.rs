@@ -337,6 +337,10 @@ impl ServiceManager for Connection {
         panic!("the simulated timers have only OnActiveSec=")
     }
 
+    fn starts_at_boot<'a>(&'a self, _: &'a UnitName) -> Reply<'a, bool> {
+        Box::pin(async { Ok(true) })
+    }
+
     fn system_state(&self) -> Reply<'_, String> {
         self.ask("SystemState", |manager| {
             if manager.is_shutting_down { "stopping" } else { "running" }.into()

@@ -106,6 +106,11 @@ fn print_adopted(adopted: &AdoptedUnit, machine: &str, format: Format) -> Result
     if let Some(report) = adopted.report.as_ref().filter(|_| format != Format::Json) {
         outln!("{unit}: adopted on {machine}, {} ({})", report.state.active, report.state.sub);
     }
+    if adopted.report.as_ref().is_some_and(|report| report.disabled) {
+        errln!(
+            "muster: warning: {unit} would stay down after a reboot of {machine}; run `systemctl enable {unit}` there"
+        );
+    }
     if let Some(problem) = adopted.unhealthy_reason() {
         errln!(
             "muster: warning: {unit} on {machine} is not healthy ({problem}); it counts as unavailable in budgets, \
