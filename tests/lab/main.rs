@@ -39,6 +39,7 @@ mod guard;
 mod hardening;
 mod harness;
 mod heartbeats;
+mod host_behavior;
 mod images;
 mod install;
 mod jobs;
