@@ -483,3 +483,38 @@ fn a_failed_package_reboots_nothing_and_stays_off_the_schedule(lab: &Lab, reposi
     assert_prints(lab, ROLL_OUT, 0, &["is done"]);
     assert_eq!(versions(lab), ["3", "3"]);
 }
+
+#[test]
+#[ignore = "takes minutes; tests/run --long runs it"]
+fn long_a_host_service_that_only_seems_to_run_stops_a_rollout() {
+    let lab = Lab::up(2);
+    let (one, repository) = (lab.machine(1), Repository::serve(&lab, &["app"]));
+    one.write("/etc/muster/muster.toml.d/test.toml", "[rebootd]\nkeep_quorum = false\nsettle = '0s'");
+    sh(&one, "systemctl restart muster-rebootd; muster machine label m1 role=staging");
+    let daemon = "until [ -e /run/broken ]; do sleep 0.2; done";
+    for (version, service, expected) in [
+        // systemd-sysv-generator gives an init script these settings.
+        (
+            "2",
+            format!("Type=forking\nGuessMainPID=no\nRemainAfterExit=yes\nExecStart=sh -c '{daemon} &'"),
+            "ran before the installation",
+        ),
+        // The status 0 keeps a sample of the state from seeing a failure.
+        ("3", format!("Restart=always\nExecStart=sh -c '{daemon}; sleep 3'"), "keeps restarting"),
+        ("4", format!("ExecStart=sh -c '{daemon}; exit 1'"), "has failed after the installation"),
+    ] {
+        one.write(
+            "/etc/systemd/system/host.service",
+            &format!("[Service]\n{service}\n[Install]\nWantedBy=multi-user.target"),
+        );
+        sh(&one, "rm -f /run/broken; systemctl enable host; systemctl daemon-reload; systemctl restart host");
+        repository.publish(&["app", version, "touch /run/broken; sleep 1"]);
+        assert_prints(
+            &lab,
+            "patch start --canary role=staging --soak 1min --wait",
+            2,
+            &[&format!("host.service {expected}")],
+        );
+        assert_prints(&lab, "patch cancel", 0, &[]);
+    }
+}
