@@ -16,7 +16,8 @@ fn the_first_seeds_find_nothing() {
 }
 
 #[test]
-fn the_next_seeds_find_nothing() {
+#[ignore = "takes minutes; tests/run --long runs it"]
+fn long_the_next_seeds_find_nothing() {
     check_seeds(61..=120);
 }
 
