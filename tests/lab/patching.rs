@@ -515,6 +515,12 @@ fn long_a_host_service_that_only_seems_to_run_stops_a_rollout() {
             2,
             &[&format!("host.service {expected}")],
         );
+        if version == "3" {
+            sh(&one, "rm /run/broken; dpkg --remove app");
+            assert_prints(&lab, "patch resume", 0, &[]);
+            wait_until_printed(&lab, "patch status", "app 3 is no longer installed");
+            sh(&one, &format!("curl -sO {REPOSITORY_URL}/app_3.deb; dpkg -i app_3.deb"));
+        }
         assert_prints(&lab, "patch cancel", 0, &[]);
     }
 }

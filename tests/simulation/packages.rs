@@ -187,6 +187,7 @@ impl Packages {
                 (self.installed, self.installed_at, self.is_service_down) =
                     (self.frozen, now(), self.stops_service);
             }
+            DriverVerb::Verify => outcome.status = Some(if self.installed == self.frozen { 0 } else { 10 }),
             DriverVerb::NeedsReboot => outcome.status = Some(i32::from(self.installed % 2 == 1)),
         }
         self.runs.last_mut().expect("a run").outcome = Some(outcome);

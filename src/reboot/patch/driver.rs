@@ -17,6 +17,7 @@ pub enum DriverVerb {
     Freeze,
     Install,
     NeedsReboot,
+    Verify,
 }
 
 impl DriverVerb {
@@ -25,6 +26,7 @@ impl DriverVerb {
             Self::Freeze => "freeze",
             Self::Install => "install",
             Self::NeedsReboot => "needs-reboot",
+            Self::Verify => "verify",
         }
     }
 }

@@ -10,6 +10,7 @@ use muster_model::records::health::MIN_CRASH_LOOP_RESTARTS;
 use muster_model::records::patch::{PatchReport, RolloutProgress, RolloutStage};
 use muster_model::records::reboot::RebootPhase;
 
+use super::driver::{DriverCall, DriverVerb};
 use super::installer::PatchInstaller;
 use super::unit_health::{BrokenUnits, describe_failed_unit, failed_cluster_unit};
 use crate::RebootError;
@@ -25,6 +26,8 @@ const RESTART_WINDOW: Duration = Duration::from_secs(15 * 60);
 const CHECKS_PER_SOAK: u32 = 60;
 /// Number of failures of `health_command` in a row that stop the rollout.
 const MAX_COMMAND_FAILURES: u32 = 3;
+/// The only exit status of `verify` that counts, because a driver need not know that verb.
+const CHANGED_PACKAGES_STATUS: i32 = 10;
 
 enum SoakCheck {
     Healthy,
@@ -77,6 +80,18 @@ impl SoakMonitor {
     ) -> Result<String, RebootError> {
         let (soak, is_soaking) = (rollout.order.options.soak(), rollout.stage == RolloutStage::Soaking);
         let interval = (soak / CHECKS_PER_SOAK).clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL);
+        if report.is_canary && rollout.order.attempt > report.attempt {
+            // The repair after a stop may have undone the installation.
+            let call =
+                DriverCall { attempt: rollout.order.attempt, ..DriverCall::new(DriverVerb::Verify, &report) };
+            let outcome = installer.host.run_driver(call).await?;
+            if outcome.status == Some(CHANGED_PACKAGES_STATUS) {
+                return Ok(format!(
+                    "{}, so this canary tests nothing; run `muster patch cancel`",
+                    outcome.log.join("; ")
+                ));
+            }
+        }
         let mut last_healthy: Option<Instant> = None;
         loop {
             let previous = last_healthy.take();
