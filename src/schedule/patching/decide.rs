@@ -254,7 +254,12 @@ fn judge_admitted(progress: &RolloutProgress, member: &PatchMember, age: Duratio
         return Verdict::Stop(failure.reason.clone());
     }
     if let Some(reboot) = member.reboot.as_ref().filter(|reboot| reboot.health_timed_out) {
-        return Verdict::Stop(format!("unhealthy: {}", reboot.blocked_by.as_deref().unwrap_or_default()));
+        let state = if report.has_begun_installation() {
+            "unhealthy"
+        } else {
+            "has installed nothing, and needs a repair by hand; still unhealthy"
+        };
+        return Verdict::Stop(format!("{state}: {}", reboot.blocked_by.as_deref().unwrap_or_default()));
     }
     let phase = member.reboot.as_ref().map_or(RebootPhase::Idle, |reboot| reboot.phase);
     let is_untouched = !report.has_begun_installation() && phase < RebootPhase::Draining;
