@@ -4,8 +4,9 @@ use core::net::SocketAddr;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use muster_base::ids::MachineId;
+use muster_base::ids::{MachineId, UnitName};
 use muster_cluster::{CopyStatus, DownCause, Health, StartStage};
+use muster_model::options::UnitOptions;
 use muster_model::options::update_policy::UpdatePolicy;
 use muster_model::records::conditions::WaitKind;
 use muster_model::records::unit::UnitState;
@@ -14,7 +15,7 @@ use super::copy::{CopyId, StoredCopy};
 use super::step::UpdateStep;
 use crate::cluster::ClusterState;
 use crate::first_seen::FirstSeenTracker;
-use crate::planner::constraints::unmet_machine_constraint;
+use crate::planner::constraints::{unmet_machine_constraint, unschedulable_reason};
 
 /// Time for which a reverted replica must stay healthy, unless `UpdateHealthy=` is shorter. systemd reports a simple
 /// service as active even if it exits at once.
@@ -61,6 +62,10 @@ pub(super) struct Replica {
     pub has_machine: bool,
     /// Whether the replica has had no such machine for [`STRANDED_TIMEOUT`].
     pub is_stranded: bool,
+    /// Whether the replica is pending, and the newest file admits a machine that its own excludes.
+    pub gains_machine: bool,
+    /// Whether the replica's data is on a machine that is gone.
+    pub has_lost_home: bool,
     /// Whether a planned reboot keeps the replica's machine away.
     pub is_rebooting: bool,
     /// Whether the replica is a copy of a global unit that a condition keeps from running on its machine.
@@ -231,6 +236,11 @@ impl Replica {
             is_placed: copy.placement.is_some() || global_on.is_some(),
             has_machine: machine.is_some_and(|it| !it.agent_stopped) || cluster.is_finished(unit),
             is_stranded: false,
+            gains_machine: copy.machine.is_none() && gains_machine(cluster, unit, &record.options),
+            has_lost_home: cluster
+                .homes
+                .get(unit)
+                .is_some_and(|home| !cluster.machines.contains_key(&home.machine)),
             is_rebooting: cluster.rebooting.iter().any(|id| {
                 copy.machine.is_none_or(|it| it == id)
                     && cluster.assignments.get(id).is_some_and(|it| it.contains_key(unit))
@@ -297,6 +307,16 @@ impl Replica {
             (_, None) => None,
         }
     }
+}
+
+fn gains_machine(cluster: &ClusterState, unit: &UnitName, present: &UnitOptions) -> bool {
+    let template = unit.template().and_then(|template| cluster.units.get(&template));
+    template.is_some_and(|template| {
+        cluster.machines.iter().any(|(id, machine)| {
+            let admits = |options| unmet_machine_constraint(options, id, machine).is_none();
+            unschedulable_reason(machine).is_none() && admits(&template.latest().options) && !admits(present)
+        })
+    })
 }
 
 /// Returns the address at which a copy refuses clients, if a copy with another file does not. Otherwise the file is not to blame.

@@ -93,7 +93,8 @@ impl UnitUpdate<'_> {
             return replica.is_stranded && self.is_excused(replica);
         }
         // If no replica has a machine, the new file may be the fix for that.
-        let is_left_behind = replica.is_stranded && self.all_replicas().any(|it| it.has_machine);
+        let is_left_behind =
+            replica.is_stranded && !replica.gains_machine && self.all_replicas().any(|it| it.has_machine);
         !replica.is_withdrawn && (replica.is_idle || replica.is_excluded || is_left_behind)
     }
 
@@ -112,6 +113,7 @@ impl UnitUpdate<'_> {
         let stable = self.request.previous.iter().find(|version| version.id == self.progress.stable);
         !replica.has_machine
             && (self.record.options.global
+                || replica.has_lost_home
                 || self.extra.iter().any(|it| it.id == replica.id)
                 || stable.is_none_or(|it| {
                     placement_options(&it.options) == placement_options(&self.record.options)
@@ -181,8 +183,9 @@ impl UnitUpdate<'_> {
             self.regular.iter().filter(|it| self.is_exempt(it)).partition(|it| it.is_stranded);
         let min_available = min_available(self.regular.len() - skipped.len(), &stranded, max_unavailable);
         let any_has_machine = self.all_replicas().any(|it| it.has_machine);
-        let replicas =
-            self.updatable_replicas().filter(|it| it.has_machine || it.is_withdrawn || !any_has_machine);
+        let replicas = self
+            .updatable_replicas()
+            .filter(|it| it.has_machine || it.gains_machine || it.is_withdrawn || !any_has_machine);
         let steps = self.plan_version_switches(
             target,
             replicas,

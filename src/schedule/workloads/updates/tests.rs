@@ -596,3 +596,28 @@ fn an_extra_replica_leaves_a_new_port_to_its_siblings() {
     simulation.finish();
     assert_eq!((simulation.count("good2"), simulation.most_copies), (4, 4));
 }
+
+#[test]
+fn a_pending_replica_gets_the_file_that_finds_it_a_machine() {
+    let mut simulation = Simulation::new("[X-Fleet]\nMachineID=m1");
+    (simulation.record.options, simulation.record.replicas_override) =
+        (options("MaxPerMachine=1\n[X-Fleet]\nMachineID=m1"), Some(2));
+    (0..15).for_each(|_| simulation.step());
+    simulation.submit_with("good2", "MaxPerMachine=1");
+    simulation.finish();
+    assert_eq!(simulation.count("good2"), 2);
+}
+
+#[test]
+fn a_lost_home_does_not_revert_the_file_that_names_another_machine() {
+    let mut simulation = Simulation::new("Sticky=yes\n[X-Fleet]\nMachineID=m1");
+    simulation.record.replicas_override = Some(1);
+    simulation.write(
+        "/muster/schedule/homes/web@1.service".into(),
+        Some(json!({"machine": "m1", "hostname": "m1"})),
+    );
+    simulation.lose_machine();
+    simulation.submit_with("good2", "Sticky=yes\n[X-Fleet]\nMachineID=m2");
+    (0..60).for_each(|_| simulation.step());
+    assert_eq!(simulation.cluster().units[&"web@1.service".parse().unwrap()].hash, "good2");
+}
