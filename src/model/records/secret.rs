@@ -188,7 +188,10 @@ pub fn versions_in_use(record: &UnitRecord) -> impl Iterator<Item = (&SecretName
 }
 
 pub fn lost_key_message(name: &SecretName) -> String {
-    format!("the key of secret {name} is missing; run `muster secret set {name}`")
+    match name.as_str().strip_prefix(CHANNEL_SECRET_PREFIX) {
+        Some(channel) => format!("the key of secret {name} is missing; repeat `muster notify add {channel}`"),
+        None => format!("the key of secret {name} is missing; run `muster secret set {name}`"),
+    }
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -40,7 +40,7 @@ pub(super) async fn restore_secrets(
     );
     if !response.lost.is_empty() {
         errln!(
-            "muster: neither the backup nor the cluster has the key of these secrets: {}; their units stay pending until you run `muster secret set` for each",
+            "muster: neither the backup nor the cluster has the key of these secrets: {}; their units stay pending until you run `muster secret set` for each, or `muster notify add` for a channel",
             Vec::from_iter(response.lost.iter().map(ToString::to_string)).join(", ")
         );
     }
