@@ -2,18 +2,20 @@
 //!
 //! A restore brings back what the operator wanted. It must not rewind what has happened on machines.
 
-use muster_base::ids::{MachineId, UnitName};
+use muster_base::ids::{MachineId, SecretName, UnitName};
 use muster_model::records::budget::BUDGETS_DIR;
 use muster_model::records::expectation::EXPECTED_DIR;
 use muster_model::records::notify::NOTIFY_DIR;
 use muster_model::records::patch::PATCH_DIR;
 use muster_model::records::run::RUNS_DIR;
+use muster_model::records::secret::{CIPHERTEXTS_DIR, parse_ciphertext_key};
 use muster_model::{self as model, LOCKSMITH_DIR};
 
 use crate::RecordKey;
 
 /// The directories of all keys whose class is not [`KeyClass::Wanted`].
-pub const MERGED_DIRS: [&str; 19] = [
+pub const MERGED_DIRS: [&str; 20] = [
+    CIPHERTEXTS_DIR,
     model::MACHINE_SETTINGS_DIR,
     model::UNITS_DIR,
     model::PLACEMENTS_DIR,
@@ -55,6 +57,8 @@ pub(super) enum KeyClass {
     OfFile(UnitName),
     /// Wanted, apart from the requests that its generation counts.
     Unit(UnitName),
+    /// A version of a secret. If the cluster has it too, that ciphertext stays, because the backup's key may be gone.
+    Ciphertext(SecretName, u64),
     /// A wanted limit, together with the holders of its slots, which stay as they are.
     Limit,
 }
@@ -103,7 +107,8 @@ impl KeyClass {
             _ if [model::LOCKS_DIR, NOTIFY_DIR, "/muster/erasures"].into_iter().any(is_below) => {
                 Self::Happened
             }
-            _ => Self::Wanted,
+            _ => parse_ciphertext_key(key)
+                .map_or(Self::Wanted, |(name, version)| Self::Ciphertext(name, version)),
         }
     }
 }

@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use muster_base::ids::UnitName;
+use muster_base::ids::{SecretName, UnitName};
 use muster_model::homes::transfer::REPORTS_DIR;
 use muster_model::homes::{Home, OldDataReport, home_key, parse_home_key, parse_old_data_report_key};
+use muster_model::records::secret::{self, SecretRecord};
 use muster_model::records::unit::{DesiredUnitState, PlacementRecord, UnitRecord};
 use muster_model::tree::{NodeEdits, StoredNode, StoredNodes};
 use muster_model::{self as model, replicas};
@@ -40,6 +41,9 @@ pub struct RestoreEffects {
     pub leaves_data: Vec<(UnitName, String)>,
     /// Units, each with a location of its file in the backup, and the host name of another machine that has that data.
     pub lacks_data: Vec<(UnitName, String, String)>,
+    /// Secrets of which the cluster has another version under the same number. Machines tell values apart only by that.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub clashing_secrets: BTreeSet<SecretName>,
 }
 
 fn record<T: DeserializeOwned>(nodes: &StoredNodes, key: &str) -> Option<T> {
@@ -118,6 +122,10 @@ impl RestoreMerge {
                 let then = record::<Home>(&self.backup, key);
                 let newest = then.and_then(|then| self.newer_home(&unit, &then));
                 effects.keeps.extend(newest.map(|hostname| (unit, hostname)));
+            } else if let KeyClass::Ciphertext(name, version) = KeyClass::of(key) {
+                effects
+                    .clashing_secrets
+                    .extend((self.is_same_secret(&name, version) == Some(false)).then_some(name));
             } else if let KeyClass::Unit(unit) = KeyClass::of(key) {
                 let [now, then] = [&self.live, &self.backup].map(|nodes| record::<UnitRecord>(nodes, key));
                 let is_sticky =
@@ -173,6 +181,10 @@ impl RestoreMerge {
             KeyClass::WantedOf(id) => {
                 backup.or(live.filter(|_| !self.backup.contains_key(&model::machine_info_key(&id)))).cloned()
             }
+            KeyClass::Ciphertext(name, version) => live
+                .filter(|_| self.is_same_cluster && self.is_same_secret(&name, version) == Some(true))
+                .or(backup)
+                .cloned(),
             KeyClass::Momentary => live.cloned(),
             KeyClass::Happened => live_or_backup(!self.is_same_cluster),
             KeyClass::HappenedTo(unit) => live_or_backup(is_new_here(&unit)),
@@ -236,6 +248,17 @@ impl RestoreMerge {
         let (now, then): (Home, Home) = (record(&self.live, key)?, record(&self.backup, key)?);
         let has_moved = now.moves > 0 || !now.earlier.is_empty();
         (!self.is_same_cluster && !has_moved && now.machine != then.machine).then_some((now, then))
+    }
+
+    /// Returns whether a version of a secret is the same in the cluster and the backup, if both can read one of that number.
+    fn is_same_secret(&self, name: &SecretName, version: u64) -> Option<bool> {
+        let [now, then] = [&self.live, &self.backup].map(|nodes| {
+            record::<SecretRecord>(nodes, &secret::record_key(name))?
+                .versions
+                .remove(&version)
+                .filter(|stored| !stored.is_lost)
+        });
+        Some(now? == then?)
     }
 
     fn knows(&self, unit: &UnitName) -> bool {
@@ -586,5 +609,23 @@ mod tests {
         let [then, now] = [["m1", "m2"], ["m1", "m3"]].map(|known| [("budgets/a", json!({"known": known}))]);
         assert_eq!(restored(&merge(&then, &now, true), "budgets/a"), now[0].1);
         assert_eq!(restored(&merge(&then, &[], false), "budgets/a"), json!({"known": []}));
+    }
+
+    #[test]
+    fn a_secret_keeps_its_present_ciphertext_only_if_it_is_the_same() {
+        let state = |user: &str, text: u8| {
+            let version = json!({"shape": secret::SecretValue(vec![1]).public_shape(), "since": "2030-01-01T00:00:00Z", "by": user});
+            [
+                ("settings/secrets/pw", json!({"version": 1, "versions": {"1": version}, "selection": {}})),
+                ("secrets/pw/1", json!(text)),
+            ]
+        };
+        for (user, text, clashes) in [("a", 2, 0), ("b", 1, 1)] {
+            let merge = merge(&state("a", 1), &state(user, 2), true);
+            assert_eq!(
+                (restored(&merge, "secrets/pw/1"), merge.effects().clashing_secrets.len()),
+                (json!(text), clashes)
+            );
+        }
     }
 }

@@ -58,6 +58,11 @@ pub(super) fn run(
                  rests on one can get a second holder"
             );
         }
+        if summary.has_secrets && summary.info.secret_keys.is_empty() {
+            errln!(
+                "muster: warning: the backup has no key, so a secret that the cluster has changed or never had may become unreadable"
+            );
+        }
         if !is_confirmed {
             confirm_restore(path, &summary, &mut merged, &client).await?;
         }
@@ -147,6 +152,10 @@ fn render_effects(effects: &RestoreEffects) -> String {
         ("No longer sticky, and free to start on an old copy", names(&effects.loses_home)),
         ("Data that is no longer used, although it may be the newest", leaves),
         ("Empty or old, because the data has stayed behind", lacks),
+        (
+            "Secrets whose present value a unit keeps until `muster unit unload` and `start`",
+            effects.clashing_secrets.iter().map(ToString::to_string).collect(),
+        ),
     ];
     let lists = lists.into_iter().filter(|(_, items)| !items.is_empty());
     lists.map(|(title, items)| format!("{title}: {}\n", items.join(", "))).collect()
