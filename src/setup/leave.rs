@@ -154,6 +154,17 @@ impl Departure {
         self.cluster.as_ref().map(|cluster| &cluster.store)
     }
 
+    /// Returns whether this machine has a store member, and no other member serves.
+    pub async fn may_have_last_copy(&self) -> bool {
+        match self.cluster.as_ref().filter(|cluster| self.has_store && !cluster.is_already_removed) {
+            Some(ClusterAccess { other_nodes: Some(others), .. }) => others
+                .read_value(&model::machine_info_key(&self.host.id))
+                .await
+                .is_err_and(|error| error.is_unavailable()),
+            cluster => cluster.is_some(),
+        }
+    }
+
     pub fn should_drain(&self) -> bool {
         !self.options.keep_units && self.cluster.as_ref().is_some_and(|cluster| !cluster.is_already_removed)
     }
@@ -206,6 +217,9 @@ impl Departure {
                 (self.options.progress)(&format!("skipping a failed step: {error}"));
                 Ok(None)
             }
+            Err(error) if self.has_store => Err(failed(format!(
+                "{error} (pass --force to clean up this machine anyway, which deletes its copy of the store)"
+            ))),
             Err(error) => Err(failed(format!("{error} (pass --force to clean up this machine anyway)"))),
             Ok(done) => Ok(Some(done)),
         }

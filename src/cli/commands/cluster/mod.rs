@@ -196,6 +196,12 @@ impl Leave {
             let departure =
                 Departure::prepare(options, context.section()?, &context.client_settings()?.endpoints)
                     .await?;
+            if self.force && departure.may_have_last_copy().await {
+                errln!(
+                    "muster: warning: no other member serves, so this may be the last copy of the store; `muster help members` tells how to recover from it"
+                );
+                crate::terminal::password::confirm_on_terminal("Delete it?")?;
+            }
             if let Some(store) = departure.store()
                 && let Err(failure) = self.drain_and_remove_member(&departure, store).await
             {
