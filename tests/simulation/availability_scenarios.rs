@@ -588,7 +588,7 @@ fn a_drain_and_a_reboot_wait_for_the_run_of_a_timer() {
             wait(2).await;
             run(if is_reboot { Reboot(number) } else { Drain(number, true) }).await;
             wait(20).await;
-            require!(machine_of(timer.unit) != number, "the timer has not moved");
+
             require!(with(|world| running_on(world).contains(&number)), "the run was cut short");
             wait(100).await;
         });

@@ -10,7 +10,7 @@ use muster_base::ids::{MachineId, UnitName};
 use muster_client::GetOptions;
 use muster_model as model;
 use muster_model::records::reboot::{BlockerKind, PatchStep, RebootBlocker, RebootPhase, RebootRecord};
-use muster_model::records::unit::{AssignmentRecord, DesiredUnitState, PlacementRecord};
+use muster_model::records::unit::{AssignmentRecord, DesiredUnitState, PlacementRecord, UnitState};
 use muster_schedule::budget;
 
 use super::checks::{REPAIR_CHECK_INTERVAL, StuckMachineSearchScope};
@@ -19,6 +19,7 @@ use crate::RebootError;
 use crate::host::RebootHost;
 use crate::overview::DRAIN_OBSTACLE_PREFIX;
 use crate::policy::lifecycle::RebootEvent;
+use crate::rebootd::copies::read_record;
 
 /// Delay before trying to take the reboot lock again, after a disruption budget did not allow the reboot.
 const BUDGET_RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -221,6 +222,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             let Ok(record) = serde_json::from_str::<AssignmentRecord>(&file.value) else { continue };
             let leaves = record.moved_to.is_some() || record.desired == DesiredUnitState::Inactive;
             if leaves
+                || record.desired == DesiredUnitState::Loaded && self.is_mid_run(&unit).await?
                 || record.desired == DesiredUnitState::Launched
                     && !record.sticky
                     && self.has_active_placement(&unit).await?
@@ -229,6 +231,14 @@ impl<H: RebootHost> RebootCoordinator<H> {
             }
         }
         Ok(remaining)
+    }
+
+    /// Returns whether a service that is only loaded, such as that of a timer, has been started and has not finished.
+    async fn is_mid_run(&self, unit: &UnitName) -> Result<bool, RebootError> {
+        let state =
+            read_record::<UnitState>(&self.context.client, &model::unit_state_key(&self.context.id, unit))
+                .await?;
+        Ok(state.is_some_and(|state| state.sub.starts_with("start")))
     }
 
     /// Returns whether `unit` is placed on a machine and is not a finished `oneshot` service. A drain waits only for

@@ -99,7 +99,7 @@ pub(crate) async fn sends_heartbeats(
 }
 
 /// Returns `None` if the record is missing or invalid.
-async fn read_record<T: serde::de::DeserializeOwned>(
+pub(crate) async fn read_record<T: serde::de::DeserializeOwned>(
     client: &Client,
     key: &str,
 ) -> Result<Option<T>, RebootError> {

@@ -23,14 +23,13 @@ pub(super) enum StaleAssignmentAction {
 
 /// Returns whether a moving unit may keep running on its old machine until it is healthy on the new one.
 ///
-/// The unit must allow an overlap, and its desired state must be `launched`. A timer's service and a finished oneshot
-/// service also qualify during a run.
+/// The unit must allow an overlap, and its desired state must be `launched`. A finished oneshot service also qualifies while it runs
+/// again, for example because its timer fired.
 fn may_run_during_move(cluster: &ClusterState, unit: &UnitName, record: &UnitRecord) -> bool {
     let is_mid_run = |id: &MachineId| cluster.starting.contains(&(unit.clone(), id.clone()));
     let is_triggered =
         || cluster.is_finished(unit) && cluster.running.get(unit).is_some_and(|on| on.iter().any(is_mid_run));
-    record.may_overlap()
-        && (record.desired == DesiredUnitState::Launched || is_triggered() || cluster.is_in_timer_run(unit))
+    record.may_overlap() && (record.desired == DesiredUnitState::Launched || is_triggered())
 }
 
 /// Returns whether `unit` must stay loaded on machine `id` so that a timer, path or socket unit can activate it. The
