@@ -104,6 +104,10 @@ impl GeneratedConfig {
                     toml_string(&format!("{name}=https://{host}:{PEER_PORT}"))
                 );
                 text += &format!("initial_cluster_token = {}\n", toml_string(token));
+                if !is_local_only {
+                    // After a loss of its data, the node would bootstrap a store without access control.
+                    text += "initial_cluster_state = \"existing\"\n";
+                }
                 text += &store_tls_sections(&path, *is_local_only);
             }
             MachineRole::Member(JoiningMemberConfig { name, host, join_urls: members, is_read_replica }) => {
@@ -284,7 +288,7 @@ mod tests {
             write(&directory, MachineRole::FirstMember(FirstMemberConfig { is_local_only: false, ..first }));
         assert!(!is_store_loopback_only(&directory).unwrap());
         let store: StoreSettings = config.section::<StoreFragment>().unwrap().try_into().unwrap();
-        assert_eq!((store.name.as_str(), store.is_new_cluster), ("m\"1", true));
+        assert_eq!((store.name.as_str(), store.is_new_cluster), ("m\"1", false));
         assert_eq!(store.advertise_client_urls, ["https://10.0.0.1:2379"]);
         assert_eq!(store.tls.unwrap().auth, ClientCertAuth::Optional, "others join");
         let client: ClientSettings = config.section::<ClientFragment>().unwrap().try_into().unwrap();

@@ -2,7 +2,7 @@
 //!
 //! `muster init` and `muster join` write only the members that exist at that time, so the cluster's first machine lists
 //! only itself. Without updates, that machine could not reach the store while its own member is down. After losing its
-//! data, it would bootstrap a new cluster instead of rejoining.
+//! data, it could not rejoin.
 
 use serde::Deserialize;
 
@@ -10,7 +10,8 @@ use muster_client::MemberInfo;
 use muster_model::records::token::DEFAULT_STORE_MEMBER_COUNT;
 
 use super::config::{
-    GeneratedConfig, JoiningMemberConfig, MachineRole, has_unedited_config, is_store_loopback_only,
+    FirstMemberConfig, GeneratedConfig, JoiningMemberConfig, MachineRole, has_unedited_config,
+    is_store_loopback_only,
 };
 use super::{EnrollmentDir, EnrollmentError, EnrollmentFile};
 
@@ -24,6 +25,7 @@ struct ExistingConfig {
 struct ExistingStoreSection {
     name: String,
     advertise_client_urls: Vec<String>,
+    initial_cluster_token: Option<String>,
 }
 
 /// Writes the client URLs of the store's current members into the generated configuration file. Returns whether the file
@@ -38,23 +40,31 @@ pub fn update_endpoints(directory: &EnrollmentDir, members: &[MemberInfo]) -> Re
     urls.sort();
     let role = match store {
         None => MachineRole::Helper,
-        Some(ExistingStoreSection { name, advertise_client_urls: own_urls }) => {
+        Some(ExistingStoreSection { name, advertise_client_urls: own_urls, initial_cluster_token }) => {
             let total_urls = urls.len();
             urls.retain(|url| !own_urls.contains(url));
             let host = own_urls.first().and_then(|url| GeneratedConfig::host_of_client_url(url));
-            // Leave the file unchanged if this member was removed from the cluster or is its only member.
+            // Leave the file unchanged if this member was removed from the cluster.
             let (Some(host), true) = (host, urls.len() < total_urls) else { return Ok(false) };
             let (members, is_read_replica) = (urls.clone(), members.len() < DEFAULT_STORE_MEMBER_COUNT);
-            if members.is_empty() {
-                return Ok(false);
-            }
             urls.insert(0, GeneratedConfig::client_url(host));
-            MachineRole::Member(JoiningMemberConfig {
-                name,
-                host: host.into(),
-                join_urls: members,
-                is_read_replica,
-            })
+            let host = host.into();
+            match (members.is_empty(), initial_cluster_token) {
+                (false, _) => MachineRole::Member(JoiningMemberConfig {
+                    name,
+                    host,
+                    join_urls: members,
+                    is_read_replica,
+                }),
+                // The file of an earlier release lets the only member bootstrap again.
+                (true, Some(cluster_token)) => MachineRole::FirstMember(FirstMemberConfig {
+                    name,
+                    host,
+                    cluster_token,
+                    is_local_only: false,
+                }),
+                (true, None) => return Ok(false),
+            }
         }
     };
     if urls.is_empty() {
@@ -68,7 +78,6 @@ mod tests {
     use muster_config::{ClientFragment, ClientSettings, Config, StoreFragment, StoreSettings};
 
     use super::*;
-    use crate::FirstMemberConfig;
 
     fn members(hosts: &[&str]) -> Vec<MemberInfo> {
         let member = |host: &&str| MemberInfo {
@@ -101,6 +110,8 @@ mod tests {
         };
         first.write(&directory).unwrap();
         assert!(!update_endpoints(&directory, &members(&["10.0.0.1"])).unwrap(), "it is alone");
+        let config = Config::load(&[directory.path(EnrollmentFile::Config)], []).unwrap();
+        assert!(!StoreSettings::try_from(config.section::<StoreFragment>().unwrap()).unwrap().is_new_cluster);
         assert!(
             !update_endpoints(&directory, &members(&["10.0.0.2", "10.0.0.3"])).unwrap(),
             "it was removed"
