@@ -34,6 +34,16 @@ impl DrainTimers {
 }
 
 impl ClusterState {
+    /// Returns whether systemd stops `copy` together with one that `is_stopping` selects, directly or through others.
+    pub(crate) fn depends_on(&self, (unit, id): &CopyKey, is_stopping: impl Fn(&CopyKey) -> bool) -> bool {
+        let (mut pending, mut needed) = (vec![unit], BTreeSet::new());
+        while let Some(unit) = pending.pop() {
+            let direct = self.units.get(unit).into_iter().flat_map(|record| record.options.ties.stops_with());
+            pending.extend(direct.filter(|other| needed.insert(*other)));
+        }
+        needed.into_iter().any(|other| is_stopping(&(other.clone(), id.clone())))
+    }
+
     /// Returns whether `unit` is the service of a timer, and is in the middle of a run.
     pub(crate) fn is_in_timer_run(&self, unit: &UnitName) -> bool {
         let is_mid_run = |id| self.copy(unit, id).health == Health::Starting(StartStage::Activating);

@@ -37,7 +37,7 @@ pub struct IncrementalPlanner {
     constrained_units: BTreeSet<UnitName>,
     /// All `Conflicts=` and `Replaces=` patterns.
     conflict_patterns: Vec<UnitPatterns>,
-    /// Units that others name in `MachineOf=` or as a handler.
+    /// Units that others name in `MachineOf=`, as a handler or as a dependency.
     linked_units: BTreeSet<UnitName>,
     /// Templates with affinity rules, whose instances affect each other's placement.
     affinity_templates: BTreeSet<UnitName>,
@@ -119,8 +119,13 @@ impl IncrementalPlanner {
             .collect();
         let constrained = rules.iter().filter(|(_, rules)| !is_unconstrained(rules.options));
         planner.constrained_units = constrained.map(|(unit, _)| (*unit).clone()).collect();
-        let linked =
-            rules.values().flat_map(|it| it.options.machine_of.iter().chain(&it.options.loaded_handlers));
+        let linked = rules.values().flat_map(|it| {
+            it.options
+                .machine_of
+                .iter()
+                .chain(&it.options.loaded_handlers)
+                .chain(it.options.ties.stops_with())
+        });
         planner.linked_units = linked.cloned().collect();
         let mut units_by_machine: BTreeMap<&MachineId, UnitsOnMachine<'_>> =
             cluster.machines.keys().map(|id| (id, UnitsOnMachine::new())).collect();

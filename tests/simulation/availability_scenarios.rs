@@ -555,8 +555,10 @@ fn replicas_take_turns_and_leave_discovery_when_a_unit_that_they_require_restart
                [X-Muster]; Replicas=3; Heartbeat=yes; HealthCheck=/root/check %n",
         operations: &[Do::Start],
     };
-    for step in [Some(Do::Update), Some(Do::RestartInSteps), None] {
+    let waiting = Workload { file: proxy.file.replace("RestartOn=", "WaitFor=").leak(), ..proxy };
+    for (proxy, step) in [(waiting, Some(Do::Update)), (proxy, Some(Do::RestartInSteps)), (proxy, None)] {
         check(async move || {
+            run(SetFlag(CONFIG, 2, None)).await;
             run(SetBudget(name(app.unit), 1)).await;
             submit(proxy).await;
             wait(5).await;

@@ -95,16 +95,6 @@ pub(super) fn without_planned_stop(
     }
 }
 
-/// Returns whether systemd stops `copy` together with one that `is_stopping` selects, directly or through others.
-fn depends_on(cluster: &ClusterState, (unit, id): &CopyKey, is_stopping: impl Fn(&CopyKey) -> bool) -> bool {
-    let (mut pending, mut needed) = (vec![unit], BTreeSet::new());
-    while let Some(unit) = pending.pop() {
-        let direct = cluster.units.get(unit).into_iter().flat_map(|record| record.options.ties.stops_with());
-        pending.extend(direct.filter(|other| needed.insert(*other)));
-    }
-    needed.into_iter().any(|other| is_stopping(&(other.clone(), id.clone())))
-}
-
 /// Returns whether an active copy has an assignment that its machine has yet to carry out.
 fn awaits_its_agent(cluster: &ClusterState, copy: &CopyKey) -> bool {
     let ((unit, id), status) = (copy, cluster.copy(&copy.0, &copy.1));
@@ -127,16 +117,19 @@ fn collect_stops(cluster: &ClusterState, changes: &mut Vec<AssignmentChange>) ->
         Some((copy_of(change), change.record.as_ref().unwrap_or(before).drain_time()))
     });
     let mut stops = BTreeMap::from_iter(ordered);
+    let (changed, mut kept) =
+        (LazyCell::new(|| BTreeSet::from_iter(changes.iter().map(copy_of))), Vec::new());
     for id in BTreeSet::from_iter(stops.keys().map(|(_, id)| id.clone())) {
         for (unit, assigned) in &cluster.assignments[&id] {
             let copy = (unit.clone(), id.clone());
             if let Some(assigned) = assigned.as_ref().filter(|_| !stops.contains_key(&copy))
-                && depends_on(cluster, &copy, |other| stops.contains_key(other))
+                && cluster.depends_on(&copy, |other| stops.contains_key(other))
                 && cluster.units[unit].options.has_heartbeat
+                && !cluster.is_stopped_by_condition(unit)
                 && cluster.copy(unit, &id).health.is_active()
             {
-                if !changes.iter().any(|change| (&change.unit, &change.machine) == (unit, &id)) {
-                    changes.push(AssignmentChange {
+                if !changed.contains(&copy) {
+                    kept.push(AssignmentChange {
                         machine: id.clone(),
                         unit: unit.clone(),
                         record: Some(assigned.clone()),
@@ -147,6 +140,8 @@ fn collect_stops(cluster: &ClusterState, changes: &mut Vec<AssignmentChange>) ->
             }
         }
     }
+    drop(changed);
+    changes.extend(kept);
     for ((unit, id), drain_time) in &mut stops {
         // A copy that is warming up has no clients, and its stop has needed no room. It must not begin to serve first.
         if let Health::Starting(StartStage::Activating | StartStage::WarmingUp) =
@@ -175,7 +170,7 @@ pub(super) fn delay_stops(cluster: &ClusterState, changes: &mut Vec<AssignmentCh
     let waits = |copy: &CopyKey| {
         delayed.contains_key(copy)
             || delayed.keys().filter(|(_, id)| *id == copy.1).any(|other| {
-                are_tied(cluster, &copy.0, &other.0) || depends_on(cluster, other, |needed| needed == copy)
+                are_tied(cluster, &copy.0, &other.0) || cluster.depends_on(other, |needed| needed == copy)
             })
     };
     let waiting: BTreeSet<&CopyKey> = stops.keys().filter(|copy| waits(copy)).collect();
@@ -203,7 +198,7 @@ pub(super) fn delay_stops(cluster: &ClusterState, changes: &mut Vec<AssignmentCh
             || is_lagging && !status.has_error
             || retry_left.is_some()
             || status.health.is_active()
-                && depends_on(cluster, &copy, |needed| awaits_its_agent(cluster, needed));
+                && cluster.depends_on(&copy, |needed| awaits_its_agent(cluster, needed));
         let running = running_file_hash(cluster, &copy, before);
         // rebootd may end its withdrawal before the stop.
         let is_withheld = stops.contains_key(&copy)

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_model::RecordTime;
-use muster_model::groups::{group_members, with_dependents};
 use muster_model::records::budget::{
     Budget, BudgetMembers, BudgetSlot, DisruptionCause, parse_copy_member_name,
 };
@@ -19,7 +18,7 @@ use super::gate::{PlannedStep, ServiceGate};
 use super::{
     budget_members, is_idle_on_purpose, may_be_serving, newly_covered_machines, services_with_running_timer,
 };
-use crate::cluster::ClusterState;
+use crate::cluster::{ClusterState, CopyKey};
 use crate::plan::PlacementAction;
 use crate::planner::claims::is_preempted_on;
 use crate::workloads::runs::{self, RunBlocker, RunStep, RunsSnapshot};
@@ -345,9 +344,9 @@ fn can_release_slot(
             slot.machine.as_ref().is_none_or(|id| !cluster.rebooting.contains(id) && !locked.contains(id))
         }),
         DisruptionCause::Move => {
-            if let Some((unit, id)) = parse_copy_member_name(&slot.unit_or_machine) {
+            if let Some(copy) = parse_copy_member_name(&slot.unit_or_machine) {
                 // From then on, the copy's own health decides whether it counts.
-                return !will_stop_with_global_copy(cluster, &unit, &id);
+                return !has_pending_step(cluster, &copy);
             }
             let Ok(unit) = slot.unit_or_machine.parse() else { return true };
             let Some(record) = cluster.units.get(&unit) else { return true };
@@ -355,8 +354,7 @@ fn can_release_slot(
                 Some(machines) => {
                     machines.len() == 1
                         && has_arrived(cluster, &unit)
-                        && !will_stop_with_dependency(cluster, &unit)
-                        && !machines.iter().any(|id| will_stop_with_global_copy(cluster, &unit, id))
+                        && !machines.iter().any(|id| has_pending_step(cluster, &(unit.clone(), id.clone())))
                 }
                 None => record.desired != DesiredUnitState::Launched || is_idle_on_purpose(&unit),
             }
@@ -385,27 +383,21 @@ fn can_release_slot(
     }
 }
 
-/// Returns whether a unit requires another one that still runs, and whose step has been admitted.
-fn will_stop_with_dependency(cluster: &ClusterState, unit: &UnitName) -> bool {
-    let members = group_members(&cluster.units, unit).into_iter();
-    let stopping = members.filter(|member| {
-        cluster.units.get(*member).is_some_and(|record| record.desired == DesiredUnitState::Launched)
-            && cluster.running.contains_key(*member)
-            && !has_arrived(cluster, member)
-    });
-    with_dependents(&cluster.units, stopping.cloned()).contains(unit)
-}
-
-/// Returns whether `unit` is or requires a global unit that still runs on a machine, and whose step there has been admitted.
-fn will_stop_with_global_copy(cluster: &ClusterState, unit: &UnitName, id: &MachineId) -> bool {
-    let assigned = cluster.assignments.get(id).into_iter().flat_map(BTreeMap::keys);
-    let stopping = assigned.filter(|other| {
-        let status = cluster.copy(other, id);
-        status.health.is_active()
-            && (status.is_withdrawn || status.lag.any() && !status.has_error)
-            && cluster.units.get(*other).is_some_and(|record| record.options.global)
-    });
-    with_dependents(&cluster.units, stopping.cloned()).contains(unit)
+/// Returns whether the step of a copy, or of one that it stops with, has been admitted and not been carried out.
+fn has_pending_step(cluster: &ClusterState, copy: &CopyKey) -> bool {
+    let is_pending = |(unit, id): &CopyKey| match cluster.units.get(unit) {
+        Some(record) if record.options.global => {
+            let status = cluster.copy(unit, id);
+            status.health.is_active() && (status.is_withdrawn || status.lag.any() && !status.has_error)
+        }
+        Some(record) => {
+            record.desired == DesiredUnitState::Launched
+                && cluster.running.get(unit).is_some_and(|machines| machines.contains(id))
+                && !has_arrived(cluster, unit)
+        }
+        None => false,
+    };
+    is_pending(copy) || cluster.depends_on(copy, is_pending)
 }
 
 /// Returns whether a unit is active as its placement says. From then on its own health decides whether it counts against

@@ -30,7 +30,9 @@ impl ConditionChanges {
             .placements
             .iter()
             .filter(|(_, it)| it.conditions.as_ref().is_some_and(|it| it.restart_pending));
-        let restarting: BTreeSet<&str> = pending.map(|(unit, _)| restart_group(unit)).collect();
+        let global = cluster.global_restarts.iter().map(|step| &step.unit);
+        let restarting: BTreeSet<&str> =
+            pending.map(|(unit, _)| unit).chain(global).map(restart_group).collect();
         move |unit, UnitRecord { options, .. }| {
             self.units.contains(unit)
                 || options.job.is_scheduled()
