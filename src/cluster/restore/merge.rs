@@ -179,7 +179,7 @@ impl RestoreMerge {
         match KeyClass::of(key) {
             KeyClass::Wanted => backup.cloned(),
             KeyClass::WantedOf(id) => {
-                backup.or(live.filter(|_| !self.backup.contains_key(&model::machine_info_key(&id)))).cloned()
+                backup.or(live.filter(|_| !has_machine(&self.backup, id.as_str()))).cloned()
             }
             KeyClass::Ciphertext(name, version) => live
                 .filter(|_| self.is_same_cluster && self.is_same_secret(&name, version) == Some(true))
@@ -237,7 +237,7 @@ impl RestoreMerge {
             KeyClass::OfFile(unit) => if self.has_same_version(&unit) { live } else { backup }.cloned(),
             KeyClass::Unit(unit) => Some(self.merged_unit(&unit, key, backup?)),
             KeyClass::Limit if key.starts_with(model::ROOT) => {
-                Some(self.without_former_machines(key, &self.with_live_holders(key, backup?)))
+                Some(self.without_former_machines(&self.with_live_holders(key, backup?)))
             }
             KeyClass::Limit => backup.map(|node| self.with_live_holders(key, node)).or(live.cloned()),
         }
@@ -322,11 +322,10 @@ impl RestoreMerge {
     }
 
     /// A budget counts each machine that it knows and misses as down.
-    fn without_former_machines(&self, key: &str, node: &StoredNode) -> StoredNode {
-        let live = record::<Value>(&self.live, key).and_then(|budget| budget.get("known").cloned());
+    fn without_former_machines(&self, node: &StoredNode) -> StoredNode {
         edit(node, |budget| {
-            if let Some(known) = budget.get_mut("known") {
-                *known = live.unwrap_or(json!([]));
+            if let Some(known) = budget.get_mut("known").and_then(Value::as_array_mut) {
+                known.retain(|id| id.as_str().is_some_and(|id| has_machine(&self.live, id)));
             }
         })
     }
@@ -352,6 +351,18 @@ impl RestoreMerge {
 fn unit_record(nodes: &StoredNodes, unit: &UnitName) -> Option<UnitRecord> {
     record(nodes, &model::unit_record_key(unit))
         .or_else(|| record(nodes, &model::unit_record_key(&unit.template()?)))
+}
+
+/// Returns whether a machine is present, or has left a record that only its removal deletes.
+fn has_machine(nodes: &StoredNodes, id: &str) -> bool {
+    let mut of_reboots = nodes
+        .range(model::REBOOT_DIR.to_string()..)
+        .map(|(key, _)| key)
+        .take_while(|key| key.starts_with(model::REBOOT_DIR));
+    [model::MACHINES_DIR, model::MACHINE_SETTINGS_DIR]
+        .iter()
+        .any(|directory| nodes.contains_key(&format!("{directory}/{id}")))
+        || of_reboots.any(|key| key.rsplit('/').next() == Some(id))
 }
 
 fn has_unit(nodes: &StoredNodes, unit: &UnitName) -> bool {
@@ -606,9 +617,9 @@ mod tests {
 
     #[test]
     fn a_budget_forgets_the_machines_that_are_gone() {
-        let [then, now] = [["m1", "m2"], ["m1", "m3"]].map(|known| [("budgets/a", json!({"known": known}))]);
-        assert_eq!(restored(&merge(&then, &now, true), "budgets/a"), now[0].1);
-        assert_eq!(restored(&merge(&then, &[], false), "budgets/a"), json!({"known": []}));
+        let then = [("budgets/a", json!({"known": ["up", "down", "gone"]}))];
+        let now = [("machines/up/info", json!({})), ("reboot/default/members/down", json!({}))];
+        assert_eq!(restored(&merge(&then, &now, true), "budgets/a"), json!({"known": ["up", "down"]}));
     }
 
     #[test]
