@@ -34,6 +34,9 @@ struct Transfer<'a> {
     target: Option<&'a TransferStage>,
 }
 
+/// A timer's run that begins this long after the order is not awaited, because one run may follow another without a gap.
+const MAX_TIMER_RUN_DELAY_SECONDS: u64 = 600;
+
 type Step = (TransferPhase, String);
 
 /// `exhausted_budget` says why the budgets, the built-in one included, do not allow an order now, if they do not.
@@ -77,10 +80,11 @@ pub(crate) fn plan_transfers(
             TransferPhase::Waiting if cluster.transfers.contains_key(unit) => continue,
             TransferPhase::Waiting => {
                 // A group that has to wait anyway takes no turn.
-                let awaited = transfer.awaited_job().or_else(|| exhausted_budget(order)).or_else(|| {
-                    let first = *turns.entry(&order.from).or_insert(unit);
-                    (first != unit).then(|| format!("the move of {first}"))
-                });
+                let awaited =
+                    transfer.awaited_job(snapshot).or_else(|| exhausted_budget(order)).or_else(|| {
+                        let first = *turns.entry(&order.from).or_insert(unit);
+                        (first != unit).then(|| format!("the move of {first}"))
+                    });
                 has_turn = awaited.is_none();
                 Some(transfer.step_from_waiting(awaited))
             }
@@ -109,10 +113,18 @@ impl Transfer<'_> {
         [(&self.order.from, self.source), (&self.order.to, self.target)]
     }
 
-    fn awaited_job(&self) -> Option<String> {
+    fn awaited_job(&self, snapshot: &Snapshot) -> Option<String> {
+        let has_begun_early = |unit: &UnitName| {
+            let began = snapshot
+                .states
+                .valid(&(unit.clone(), self.order.from.clone()))
+                .and_then(|state| state.since.parse().ok());
+            began.is_some_and(|began| self.order.since.age_seconds(began) < MAX_TIMER_RUN_DELAY_SECONDS)
+        };
         let is_mid_run = |unit: &&UnitName| {
             let job = self.cluster.placements.get(*unit).and_then(|it| it.job.as_ref());
-            job.is_some_and(|job| job.current.is_some()) || self.cluster.is_in_timer_run(unit)
+            job.is_some_and(|job| job.current.is_some())
+                || self.cluster.is_in_timer_run(unit) && has_begun_early(unit)
         };
         self.order.units.keys().find(is_mid_run).map(|job| format!("the end of the run of {job}"))
     }
