@@ -141,6 +141,16 @@ impl DbusServiceManager {
         Ok(Some(status))
     }
 
+    pub(super) async fn has_monotonic_times(&self, timer: &UnitName) -> Result<bool, BusError> {
+        let path = self.load_unit(timer).await?;
+        let object = BusObject {
+            service: SYSTEMD_BUS_NAME,
+            path: path.as_str(),
+            interface: "org.freedesktop.systemd1.Timer",
+        };
+        Ok(!self.bus.property::<Vec<(String, u64, u64)>>(object, "TimersMonotonic").await?.is_empty())
+    }
+
     async fn read_repetitions(&self, timer: BusObject<'_>) -> Result<Vec<TimerRepetition>, BusError> {
         // Fields: the setting, its value, and a next time that is outdated while the timer's unit runs.
         let calendars: Vec<(String, String, u64)> = self.bus.property(timer, "TimersCalendar").await?;

@@ -249,7 +249,8 @@ impl ServiceManager for DbusServiceManager {
         queued: JobQueuedCallback<'a>,
     ) -> BoxFuture<'a, Result<JobResult, BusError>> {
         async move {
-            if unit.suffix() != "timer" {
+            // An unloaded timer would repeat its `OnBootSec=`.
+            if unit.suffix() != "timer" || self.has_monotonic_times(unit).await? {
                 return self.run_job("RestartUnit", unit, queued).await;
             }
             self.stop(unit).await?;
