@@ -9,8 +9,8 @@ use muster_reboot::overview::{MachineRebootStatus, RebootGroupStatus};
 use super::machines::{command_on, host_name, is_reboot_overdue, is_rebooting};
 use super::problem::{Problem, ProblemKind, ProblemSubject};
 
-/// Exceeds the wait for a weekly window.
-const MAX_PENDING_DAYS: u64 = 8;
+/// Exceeds the wait for a monthly window.
+const MAX_PENDING_DAYS: u64 = 36;
 
 /// The command line that requests a reboot of `machine`.
 pub fn reboot_request_command_line(group: &str, machine: &str) -> String {
@@ -76,7 +76,8 @@ fn machine_problem(
             format!("{name} is still unhealthy after its {step}, and holds no slot{reason}")
         }
         Some(record)
-            if record.since.age_seconds(now) > MAX_PENDING_DAYS * 24 * 60 * 60
+            if record.phase < RebootPhase::Leaving
+                && record.since.age_seconds(now) > MAX_PENDING_DAYS * 24 * 60 * 60
                 && !view.absent_machines.contains_key(id) =>
         {
             format!("{name} has waited for its reboot for more than {MAX_PENDING_DAYS} days{reason}")

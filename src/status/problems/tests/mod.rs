@@ -425,14 +425,14 @@ fn daily_backups_are_missed_once_their_machine_has_left() {
 }
 
 #[test]
-fn a_reboot_that_outlasts_a_weekly_window_is_a_problem() {
+fn a_reboot_that_outlasts_a_monthly_window_is_a_problem() {
     let record = json!({"since": TIME, "boot_id": "b", "reason": "", "phase": muster_model::records::reboot::RebootPhase::Draining});
     let view = view(json!({"reboot/default/holders/m1": record}));
     let reboots = serde_json::from_value(json!({"m1": [record, 1]})).unwrap();
     let (name, semaphore, requests, handled, present) = Default::default();
     let group = RebootGroupStatus::new(&name, &semaphore, &reboots, &requests, &handled, &present);
     assert_eq!(
-        [7, 9].map(|days| reboots::reboot_problems(&group, &view, after(days * 86_400)).len()),
+        [35, 37].map(|days| reboots::reboot_problems(&group, &view, after(days * 86_400)).len()),
         [0, 1]
     );
 }
