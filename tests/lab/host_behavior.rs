@@ -144,7 +144,8 @@ fn a_move_copies_no_data_that_is_in_use(one: Machine<'_>, two: Machine<'_>) {
     let order = "muster unit move slow --to m2 --with-data";
     assert_prints(one, order, "rival.service (process");
     two.ok(&["systemctl stop rival"]);
-    assert_prints(one, order, "slow.service (process");
+    assert_prints(one, order, "has not moved");
+    wait_until(one, "journalctl -u muster-agent | grep -F 'slow.service (process'");
     assert!(!two.succeeds(&["test -e /var/lib/slow/rows"]));
 }
 
