@@ -170,3 +170,25 @@ fn the_output_of_dnf_4_and_5_is_understood() {
     let (status, output) = run(&directory, on_amazon_linux);
     assert!(status != 0 && output.contains("locked to one release"), "{output}");
 }
+
+#[test]
+fn dnf_notices_that_a_frozen_version_is_no_longer_installed() {
+    let directory = TempDir::new().expect("create a directory");
+    let install = r#"
+        export HOME=$PWD; mkdir frozen; echo "%_dbpath $PWD/database" >.rpmmacros
+        for version in 1.9 1.10; do
+            printf '%s\n' Name:app Version:$version Release:2 Summary:a License:a BuildArch:noarch %description %files >app.spec
+            rpmbuild --quiet -bb app.spec
+            rpm --install --justdb --nodeps rpmbuild/RPMS/noarch/app-$version-*
+        done"#;
+    assert_eq!(run(&directory, install).0, 0);
+    let verify = |frozen: &str| {
+        run(&directory, &format!("echo {frozen} >frozen/packages; HOME=$PWD driver dnf verify")).0
+    };
+    for (version, status) in
+        [("1.10-2", 0), ("1.9-5", 0), ("1.10~rc1-3", 0), ("1.10-10", 10), ("1.10.1-1", 10), ("1:1-1", 10)]
+    {
+        assert_eq!(verify(&format!("app.noarch {version}")), status, "{version}");
+    }
+    assert_eq!(verify("removed.noarch 1-1"), 10);
+}
