@@ -24,6 +24,14 @@ pub struct TransientCommand {
     pub options: TransientOptions,
 }
 
+impl TransientCommand {
+    /// Returns a command that root runs in `/`, with systemd's default environment.
+    pub fn new(purpose: &'static str, argv: Vec<String>, timeout: Duration) -> Self {
+        let (environment, user, working_dir, options) = Default::default();
+        Self { purpose, argv, environment, user, working_dir, timeout, options }
+    }
+}
+
 /// Settings that few commands need.
 #[derive(Clone, Debug, Default)]
 pub struct TransientOptions {

@@ -38,13 +38,8 @@ pub(super) fn run_recovery_program(
     let environment = [("MUSTER_HEARTBEAT_NAME", unit.as_str()), ("MUSTER_HEARTBEAT_EVENT", "lost")]
         .map(|(name, value)| (name.to_string(), value.to_string()));
     let command = TransientCommand {
-        purpose: "lost",
-        options: Default::default(),
-        argv,
         environment: environment.into(),
-        user: None,
-        working_dir: None,
-        timeout: RECOVERY_PROGRAM_TIMEOUT,
+        ..TransientCommand::new("lost", argv, RECOVERY_PROGRAM_TIMEOUT)
     };
     // Record completion first, so that a restarted agent does not run the program again.
     units.mark_completed(&unit, CompletedRequest::from(request));

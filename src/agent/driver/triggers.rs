@@ -106,15 +106,8 @@ pub(super) async fn remove_stamp(context: &DriverContext, timer: &UnitName) {
         return;
     }
     // The agent's sandbox has the directory only for reading.
-    let command = TransientCommand {
-        purpose: "stamp",
-        argv: vec!["/bin/rm".into(), "-f".into(), stamp],
-        environment: BTreeMap::new(),
-        user: None,
-        working_dir: None,
-        timeout: STAMP_REMOVAL_TIMEOUT,
-        options: Default::default(),
-    };
+    let command =
+        TransientCommand::new("stamp", vec!["/bin/rm".into(), "-f".into(), stamp], STAMP_REMOVAL_TIMEOUT);
     let outcome = context.systemd.run_command(&command).await;
     if !matches!(outcome, Ok(TransientUnitOutcome::Exited(0))) {
         tracing::warn!(%timer, ?outcome, "cannot delete the stamp of a timer; it may run off schedule at its next start");

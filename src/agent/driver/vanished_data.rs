@@ -116,14 +116,12 @@ pub(super) fn postpone_starts_without_data(
 fn request_mounts(context: &DriverContext, location: &DataLocation) {
     let systemd = context.systemd.clone();
     let command = TransientCommand {
-        purpose: "mount",
-        argv: vec!["/bin/true".into()],
-        environment: Default::default(),
-        user: None,
         working_dir: Some(path_of(location)),
-        timeout: MOUNT_TIMEOUT,
-        options: Default::default(),
+        ..TransientCommand::new("mount", vec!["/bin/true".into()], MOUNT_TIMEOUT)
     };
     // The unit's next attempt shows whether the data is there.
-    process::spawn(async move { drop(systemd.run_command(&command).await) });
+    process::spawn(async move {
+        let outcome = systemd.run_command(&command).await;
+        tracing::debug!(path = ?command.working_dir, ?outcome, "asked systemd to mount the data of a unit");
+    });
 }

@@ -1,6 +1,5 @@
 //! Lists and removes images. podman runs as a transient service, because it cannot work in the agent's sandbox.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,7 +7,7 @@ use tokio::io::AsyncReadExt;
 
 use muster_base::util::error_chain::format_error_chain;
 use muster_systemd::Systemd;
-use muster_systemd::transient::{TransientCommand, TransientOptions, TransientUnitOutcome, open_stream};
+use muster_systemd::transient::{TransientCommand, TransientUnitOutcome, open_stream};
 
 use super::ledger::LocalImage;
 
@@ -33,18 +32,9 @@ pub(super) async fn remove_image(systemd: &Systemd, image: &LocalImage) -> Resul
 
 async fn run(systemd: &Systemd, arguments: &[&str]) -> Result<Vec<u8>, String> {
     let (reader, output) = open_stream().map_err(|error| error.to_string())?;
-    let command = TransientCommand {
-        purpose: "images",
-        argv: ["/usr/bin/env", "podman"].iter().chain(arguments).map(ToString::to_string).collect(),
-        environment: BTreeMap::new(),
-        user: None,
-        working_dir: None,
-        timeout: PODMAN_TIMEOUT,
-        options: TransientOptions {
-            streams: [None, Some(Arc::new(output)), None],
-            ..TransientOptions::default()
-        },
-    };
+    let argv = ["/usr/bin/env", "podman"].iter().chain(arguments).map(ToString::to_string).collect();
+    let mut command = TransientCommand::new("images", argv, PODMAN_TIMEOUT);
+    command.options.streams = [None, Some(Arc::new(output)), None];
     // The stream ends only when `command` is dropped too.
     let run = async move { systemd.run_command(&command).await.map_err(|error| format_error_chain(&error)) };
     let read = async move {

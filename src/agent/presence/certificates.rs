@@ -1,7 +1,6 @@
 //! Renews this machine's certificates and follows CA rotations. The agent does this because it runs on every machine and
 //! may write the files.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
@@ -133,15 +132,11 @@ impl CertificateRenewer {
         if self.ca_keys_fetched.as_ref().is_some_and(is_known) {
             return Ok(());
         }
-        let command = TransientCommand {
-            purpose: "certificates",
-            options: Default::default(),
-            argv: FETCH_CA_KEY_COMMAND.map(str::to_string).to_vec(),
-            environment: BTreeMap::new(),
-            user: None,
-            working_dir: None,
-            timeout: CA_KEY_FETCH_TIMEOUT,
-        };
+        let command = TransientCommand::new(
+            "certificates",
+            FETCH_CA_KEY_COMMAND.map(String::from).into(),
+            CA_KEY_FETCH_TIMEOUT,
+        );
         match transient::run(&Bus::system(), &command).await {
             Ok(TransientUnitOutcome::Exited(0)) => {
                 self.ca_keys_fetched = Some((trusted, Instant::now()));

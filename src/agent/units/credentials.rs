@@ -3,7 +3,7 @@
 //! Each version of each unit has a directory of its own on the tmpfs, so the running version keeps its values while the
 //! next one is prepared. Secrets reach the disk only sealed by systemd-creds(1), as part of the saved units.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, Permissions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
@@ -255,17 +255,11 @@ impl SecretSealer<'_> {
     async fn run(&self, verb: &str, input: &[u8]) -> io::Result<Vec<u8>> {
         let directory = self.directory.join(verb);
         write_private(&directory.join("input"), input, 0o400)?;
+        // A copy that is bound to PCRs would be lost in the reboot after a firmware update.
+        let argv = [SYSTEMD_CREDS_PATH, verb, "--tpm2-pcrs=", "--name", &self.name, "input", "output"];
         let command = TransientCommand {
-            purpose: "seal",
-            // A copy that is bound to PCRs would be lost in the reboot after a firmware update.
-            argv: [SYSTEMD_CREDS_PATH, verb, "--tpm2-pcrs=", "--name", &self.name, "input", "output"]
-                .map(String::from)
-                .into(),
-            environment: BTreeMap::new(),
-            user: None,
             working_dir: Some(directory.clone()),
-            timeout: SYSTEMD_CREDS_TIMEOUT,
-            options: Default::default(),
+            ..TransientCommand::new("seal", argv.map(String::from).into(), SYSTEMD_CREDS_TIMEOUT)
         };
         let output = match self.systemd.run_command(&command).await {
             Ok(TransientUnitOutcome::Exited(0)) => fs::read(directory.join("output")),

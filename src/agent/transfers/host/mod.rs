@@ -7,7 +7,6 @@ pub mod disk;
 pub mod needs;
 mod writers;
 
-use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -27,9 +26,7 @@ use muster_model::records::machine::MachineInfo;
 use muster_model::unitfile::start_check::MUSTER_BINARY_PATH;
 use muster_model::{Key, machine_info_key};
 use muster_systemd::Bus;
-use muster_systemd::transient::{
-    self, TransientCommand, TransientOptions, TransientUnitOutcome, open_stream,
-};
+use muster_systemd::transient::{self, TransientCommand, TransientUnitOutcome, open_stream};
 
 use super::DataReceiver;
 use disk::DiskRequest;
@@ -139,15 +136,9 @@ async fn run_on_disk(
     let (mut error_reader, errors) = open_stream().map_err(describe)?;
     let streams = [input, output, Some(errors)].map(|it| it.map(Arc::new));
     let request = serde_json::to_string(request).map_err(describe)?;
-    let command = TransientCommand {
-        purpose: "data",
-        argv: vec![MUSTER_BINARY_PATH.into(), "agent".into(), "--data".into(), request],
-        environment: BTreeMap::new(),
-        user: None,
-        working_dir: None,
-        timeout: Duration::MAX,
-        options: TransientOptions { streams, ..TransientOptions::default() },
-    };
+    let argv = vec![MUSTER_BINARY_PATH.into(), "agent".into(), "--data".into(), request];
+    let mut command = TransientCommand::new("data", argv, Duration::MAX);
+    command.options.streams = streams;
     // The streams end only when `command` is dropped too.
     let run = async move { transient::run(&Bus::system(), &command).await.map_err(describe) };
     let read_errors = async {
