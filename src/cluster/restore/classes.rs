@@ -57,6 +57,8 @@ pub(super) enum KeyClass {
     OfFile(UnitName),
     /// Wanted, apart from the requests that its generation counts.
     Unit(UnitName),
+    /// Wanted, but a machine that has joined since the backup stays selected.
+    Secret,
     /// A version of a secret. If the cluster has it too, that ciphertext stays, because the backup's key may be gone.
     Ciphertext(SecretName, u64),
     /// A wanted limit, together with the holders of its slots, which stay as they are.
@@ -69,7 +71,8 @@ impl KeyClass {
         let Some(record) = RecordKey::parse(key) else { return Self::of_plain_key(key) };
         match record {
             Settings(id) | Adoption((id, _)) => Self::WantedOf(id),
-            Secret(_) | RebootPause | RebootShare | RebootPolicy | PatchSchedule => Self::Wanted,
+            Secret(_) => Self::Secret,
+            RebootPause | RebootShare | RebootPolicy | PatchSchedule => Self::Wanted,
             Expectation(_) | Channel(_) | Mute(_) => Self::Wanted,
             // The store itself keeps these, if the cluster has its own CA.
             Admission(_) | Revocation(_) | Authority | StoreNodes => Self::Wanted,

@@ -181,11 +181,11 @@ impl RestoreMerge {
             KeyClass::WantedOf(id) => {
                 backup.or(live.filter(|_| !has_machine(&self.backup, id.as_str()))).cloned()
             }
+            KeyClass::Secret => self.with_newer_machines(key).or(backup.cloned()),
             KeyClass::Ciphertext(name, version) => live
                 .filter(|_| self.is_same_cluster && self.is_same_secret(&name, version) == Some(true))
                 .or(backup)
                 .cloned(),
-            KeyClass::Momentary => live.cloned(),
             KeyClass::Happened => live_or_backup(!self.is_same_cluster),
             KeyClass::HappenedTo(unit) => live_or_backup(is_new_here(&unit)),
             KeyClass::Home(unit) => match self.unrelated_homes(key) {
@@ -233,7 +233,7 @@ impl RestoreMerge {
                     }
                 }))
             }
-            KeyClass::Assignment(_) => live.cloned(),
+            KeyClass::Momentary | KeyClass::Assignment(_) => live.cloned(),
             KeyClass::OfFile(unit) => if self.has_same_version(&unit) { live } else { backup }.cloned(),
             KeyClass::Unit(unit) => Some(self.merged_unit(&unit, key, backup?)),
             KeyClass::Limit if key.starts_with(model::ROOT) => {
@@ -248,6 +248,19 @@ impl RestoreMerge {
         let (now, then): (Home, Home) = (record(&self.live, key)?, record(&self.backup, key)?);
         let has_moved = now.moves > 0 || !now.earlier.is_empty();
         (!self.is_same_cluster && !has_moved && now.machine != then.machine).then_some((now, then))
+    }
+
+    /// Returns the backup's record of a secret with the newer machines that it selects now, if there are any.
+    fn with_newer_machines(&self, key: &str) -> Option<StoredNode> {
+        let (now, mut then): (SecretRecord, SecretRecord) =
+            (record(&self.live, key)?, record(&self.backup, key)?);
+        let mut newer = now.selection.machines;
+        newer.retain(|id| !has_machine(&self.backup, id.as_str()));
+        if newer.is_empty() || then.selection.is_all() {
+            return None;
+        }
+        then.selection.machines.append(&mut newer);
+        Some(self.with_record(self.backup.get(key)?, &then))
     }
 
     /// Returns whether a version of a secret is the same in the cluster and the backup, if both can read one of that number.
@@ -637,6 +650,18 @@ mod tests {
                 (restored(&merge, "secrets/pw/1"), merge.effects().clashing_secrets.len()),
                 (json!(text), clashes)
             );
+        }
+    }
+
+    #[test]
+    fn a_secret_still_selects_a_machine_that_has_joined_since_the_backup() {
+        let key = "settings/secrets/pw";
+        let secret =
+            |machines| (key, json!({"version": 1, "versions": {}, "selection": {"machines": machines}}));
+        for (then, expected) in [(json!(["m1"]), json!(["m1", "m3"])), (json!([]), json!([]))] {
+            let merge =
+                merge(&[secret(then), ("machines/m2/info", json!({}))], &[secret(json!(["m2", "m3"]))], true);
+            assert_eq!(restored(&merge, key)["selection"]["machines"], expected);
         }
     }
 }
