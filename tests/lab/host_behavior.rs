@@ -143,7 +143,12 @@ fn a_move_copies_no_data_that_is_in_use(one: Machine<'_>, two: Machine<'_>) {
     two.ok(&["systemd-run --unit rival -p Type=exec -p StateDirectory=slow sleep infinity"]);
     let order = "muster unit move slow --to m2 --with-data";
     assert_prints(one, order, "rival.service (process");
-    two.ok(&["systemctl stop rival"]);
+    two.ok(&["systemctl stop rival && chown daemon /var/lib/slow"]);
+    for sign in ["User=daemon", "WorkingDirectory=/var/lib/slow"] {
+        two.ok(&[&format!("systemd-run --unit quiet -p Type=exec -p {sign} sleep infinity")]);
+        assert_prints(one, order, "quiet.service may use /var/lib/slow");
+        two.ok(&["systemctl stop quiet"]);
+    }
     assert_prints(one, order, "has not moved");
     wait_until(one, "journalctl -u muster-agent | grep -F 'slow.service (process'");
     assert!(!two.succeeds(&["test -e /var/lib/slow/rows"]));

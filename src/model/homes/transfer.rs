@@ -155,6 +155,9 @@ pub struct DataUsage {
     /// A running service that may write to the location.
     #[serde(default)]
     pub writer: Option<String>,
+    /// The services that run as the owner of the location, or have it as their working directory.
+    #[serde(default)]
+    pub possible_writers: BTreeSet<String>,
 }
 
 /// One machine's report on a unit's mounts and missing requirements.

@@ -319,7 +319,7 @@ impl GroupTransfer {
         usages: Vec<(DataUsage, DataUsage)>,
         claimed: &mut ClaimedSpace,
     ) -> Result<(), String> {
-        let Self { unit, order, from, to, details, .. } = self;
+        let Self { unit, order, from, to, details, neighbors, .. } = self;
         let occupied =
             order.data.iter().zip(&usages).filter(|(_, (_, target))| target.has_data && !order.force);
         let occupied =
@@ -338,8 +338,15 @@ impl GroupTransfer {
                 details.push(format!("{unit}: {location} is not copied, because {cause} on {from}"));
                 continue;
             }
+            // A neighbor has named its own locations.
+            let is_unknown =
+                |service: &&String| !neighbors.iter().any(|(other, _)| other.as_str() == *service);
             if let Some(writer) = &target.writer {
                 return Err(format!("{writer} uses {location} on {to}; stop it first"));
+            } else if !order.force
+                && let Some(service) = target.possible_writers.iter().find(is_unknown)
+            {
+                return Err(format!("{service} may use {location} on {to}; stop it, or use --force"));
             }
             // Whether systemd follows such a link depends on its version and on the unit's options.
             if target.is_link && !source.is_link {

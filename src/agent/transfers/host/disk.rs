@@ -19,7 +19,7 @@ use muster_model::options::local_data::{DataLocation, is_persistent};
 use super::archive::{self, StagingDirectory, aside_prefix, has_gnu_tar, movable_entries};
 use super::checksum::measure_size_and_links;
 use super::needs::UnitNeeds;
-use super::writers::find_writer;
+use super::writers::{find_possible_writers, find_writer};
 use crate::mounts::Mounts;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -299,7 +299,7 @@ fn measure(location: &DataLocation) -> io::Result<DataUsage> {
             usage.mounts = mounts.below.iter().map(|point| point.display().to_string()).collect();
             (usage.aside_prefix, usage.owner) = (Some(aside_prefix(&path, &mounts)), owner);
             usage.is_private = path.starts_with(PRIVATE_DIRECTORY);
-            usage.writer = find_writer(&path);
+            (usage.writer, usage.possible_writers) = (find_writer(&path), find_possible_writers(&path));
             path
         }
         (ResolvedLocation::Missing, location) => {
