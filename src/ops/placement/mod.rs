@@ -1,5 +1,6 @@
 //! Moves a unit on request, and warns about data that a move leaves behind.
 
+pub mod drain_targets;
 mod locations;
 pub(crate) mod readers;
 pub mod transfer;

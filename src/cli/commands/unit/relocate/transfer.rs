@@ -12,8 +12,9 @@ use muster_config::ClientSettings;
 use muster_model::homes::transfer::{
     CALLED_OFF, TransferOrder, TransferPhase, TransferStage, order_key, report_key,
 };
+use muster_ops::placement::drain_targets::drain_targets;
 use muster_ops::placement::transfer::{
-    ClaimedSpace, GroupTransfer, MEASUREMENT_TIMEOUT, drain_targets, format_size, open_order,
+    ClaimedSpace, GroupTransfer, MEASUREMENT_TIMEOUT, format_size, open_order,
 };
 use muster_ops::preview::PlanPreview;
 use muster_schedule::ClusterState;
