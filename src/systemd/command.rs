@@ -42,6 +42,8 @@ pub struct TransientOptions {
     pub is_quiet: bool,
     /// Lets the processes that the command has started outlive it.
     pub keeps_children: bool,
+    /// Paths whose file systems systemd mounts first, as for `RequiresMountsFor=`.
+    pub required_mounts: Vec<String>,
     /// Standard input, output and error, in place of `/dev/null` and the journal.
     pub streams: [Option<Arc<OwnedFd>>; 3],
 }

@@ -163,12 +163,15 @@ pub(super) fn unit_properties(command: &TransientCommand) -> Vec<(&'static str, 
         is_dynamic_user,
         is_quiet,
         keeps_children,
+        required_mounts,
         ..
     } = command.options.clone();
     settings.extend(group.map(|group| ("Group", Variant::from(group))));
     settings.extend((!groups.is_empty()).then(|| ("SupplementaryGroups", Variant::from(groups))));
     settings.extend(is_dynamic_user.then(|| ("DynamicUser", Variant::from(true))));
     settings.extend(keeps_children.then(|| ("KillMode", Variant::from("process"))));
+    settings
+        .extend((!required_mounts.is_empty()).then(|| ("RequiresMountsFor", Variant::from(required_mounts))));
     if is_quiet {
         // systemd logs a failed start one level below `LOG_CRIT`.
         const LOG_CRIT: i32 = 2;

@@ -40,6 +40,7 @@ fn check_release(release: &str) {
     step!(hidden_data_of_an_earlier_agent_is_guarded(one));
     step!(commands_warn_only_with_a_reason(one));
     step!(a_move_copies_no_data_that_is_in_use(one, two));
+    step!(a_copy_lands_on_a_disk_that_was_not_mounted(one, two));
     step!(the_backups_of_a_removed_machine_are_missed(one));
 }
 
@@ -161,4 +162,21 @@ fn the_backups_of_a_removed_machine_are_missed(one: Machine<'_>) {
     wait_until(one, "muster status | grep 'no machine takes daily backups'");
     one.ok(&["systemctl enable --now muster-backup.timer && systemctl start muster-backup"]);
     wait_until(one, "! muster status | grep 'daily backups'");
+}
+
+/// Starts a sticky service on m1, with a file in its state directory.
+fn start_with_data(one: Machine<'_>, name: &str, service: &str) {
+    one.ok(&["muster machine cordon m2"]);
+    start(one, &format!("{name}.service"), &format!("{service}\nStateDirectory={name}\n{STICKY}"));
+    one.ok(&[&format!("touch /var/lib/{name}/rows && muster machine uncordon m2")]);
+}
+
+fn a_copy_lands_on_a_disk_that_was_not_mounted(one: Machine<'_>, two: Machine<'_>) {
+    start_with_data(one, "late", SLEEP);
+    two.write(
+        "/etc/systemd/system/var-lib-late.mount",
+        "[Mount]\nWhat=/srv/late\nWhere=/var/lib/late\nOptions=bind",
+    );
+    two.ok(&["mkdir /srv/late && systemctl daemon-reload && muster unit move late --to m2 --with-data"]);
+    two.ok(&["test -e /srv/late/rows && muster unit destroy late"]);
 }

@@ -191,6 +191,15 @@ impl GroupTransfer {
         let is_outermost =
             |inner: &&DataLocation| !portable().any(|outer| outer != *inner && outer.contains(inner));
         self.order.data = portable().filter(is_outermost).cloned().collect();
+        // The group's stop would unmount the data, and its start would mount another disk over the copy.
+        for mount in self.order.units.keys().filter(|unit| matches!(unit.suffix(), "mount" | "automount")) {
+            let point = DataLocation::HostPath(unitfile::specifiers::expand_location(mount, "/%P"));
+            if let Some(location) = self.order.data.iter().find(|location| point.contains(location)) {
+                return Err(format!(
+                    "{location} is on {mount}, which stops with the group; make that a global or a local unit"
+                ));
+            }
+        }
         for (other, theirs) in &self.neighbors {
             if let Some(shared) =
                 self.order.data.iter().find(|own| own.contains(theirs) || theirs.contains(own))
@@ -546,5 +555,17 @@ mod tests {
             values.map(|(key, value)| (format!("/muster/{key}"), value)),
         ));
         assert!(matches!(drain_targets(&cluster, &"m1".parse().unwrap())[..], [(_, Err(_))]));
+    }
+
+    #[test]
+    fn data_on_a_mount_of_the_group_is_refused() {
+        for (mount, is_refused) in
+            [("var-lib-db.mount", true), ("var.automount", true), ("var-lib-d.mount", false)]
+        {
+            let mut transfer = transfer(&[], true);
+            transfer.locations.insert(DataLocation::StateDirectory("db".into()));
+            transfer.order.units.insert(mount.parse().unwrap(), String::new());
+            assert_eq!(transfer.choose_data().is_err(), is_refused, "{mount}");
+        }
     }
 }

@@ -21,6 +21,7 @@ use super::checksum::measure_size_and_links;
 use super::needs::UnitNeeds;
 use super::writers::{find_possible_writers, find_writer};
 use crate::mounts::Mounts;
+use crate::units::known_data::path_of;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const PRIVATE_DIRECTORY: &str = "/var/lib/private";
@@ -93,6 +94,19 @@ enum ResolvedLocation {
 }
 
 impl DiskRequest {
+    /// Returns the paths that must be mounted, so that the step sees what the unit sees.
+    pub(super) fn paths(&self) -> Vec<String> {
+        let locations = match self {
+            Self::Survey(_) => &[][..],
+            Self::Measure(location) | Self::Export(location) | Self::Import { location, .. } => {
+                std::slice::from_ref(location)
+            }
+            Self::Install { locations, .. } | Self::Discard { locations, .. } => locations,
+        };
+        let portable = locations.iter().filter(|location| location.is_portable());
+        portable.map(|location| path_of(location).display().to_string()).collect()
+    }
+
     /// # Errors
     /// The message names the location and the cause.
     pub fn run(&self) -> Result<(), String> {

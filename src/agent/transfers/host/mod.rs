@@ -135,10 +135,11 @@ async fn run_on_disk(
 ) -> Result<(), String> {
     let (mut error_reader, errors) = open_stream().map_err(describe)?;
     let streams = [input, output, Some(errors)].map(|it| it.map(Arc::new));
-    let request = serde_json::to_string(request).map_err(describe)?;
-    let argv = vec![MUSTER_BINARY_PATH.into(), "agent".into(), "--data".into(), request];
+    let json = serde_json::to_string(request).map_err(describe)?;
+    let argv = vec![MUSTER_BINARY_PATH.into(), "agent".into(), "--data".into(), json];
     let mut command = TransientCommand::new("data", argv, Duration::MAX);
     command.options.streams = streams;
+    command.options.required_mounts = request.paths();
     // The streams end only when `command` is dropped too.
     let run = async move { transient::run(&Bus::system(), &command).await.map_err(describe) };
     let read_errors = async {
