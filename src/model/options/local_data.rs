@@ -24,6 +24,15 @@ pub enum DataLocation {
     HostPath(String),
 }
 
+/// Returns whether one of two recorded locations is the other, or lies inside it.
+pub fn overlaps(one: &str, other: &str) -> bool {
+    lies_in(one, other) || lies_in(other, one)
+}
+
+pub fn lies_in(inner: &str, outer: &str) -> bool {
+    inner.strip_prefix(outer).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
 impl DataLocation {
     pub fn map_name(self, change: impl FnOnce(&str) -> String) -> Self {
         match self {
@@ -49,8 +58,7 @@ impl DataLocation {
 
     /// Returns whether `other` is this location, or lies inside it.
     pub fn contains(&self, other: &Self) -> bool {
-        let (outer, inner) = (self.to_string(), other.to_string());
-        inner.strip_prefix(&outer).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+        lies_in(&other.to_string(), &self.to_string())
     }
 }
 

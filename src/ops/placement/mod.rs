@@ -14,12 +14,12 @@ use muster_cluster::EnrolledMachines;
 use muster_cluster::view::placement_notes::may_leave_data_behind;
 use muster_model::groups::group_members;
 use muster_model::homes::{MoveRequest, move_key};
-use muster_model::options::local_data::local_data_setting;
+use muster_model::options::local_data::{local_data_setting, overlaps};
 use muster_model::records::unit::{DesiredUnitState, UnitRecord};
 use muster_model::replicas;
 use muster_model::withdrawal::{LastCopyWait, PlannedStepKind};
 use muster_schedule::budget::{BudgetError, PlannedStep, ServiceGate, budget_slots_for_stop, check_slots};
-use muster_schedule::planner::homes::{home_of, hostname, is_home_in_use};
+use muster_schedule::planner::homes::{home_of, hostname, is_home_in_use, named_data};
 use muster_schedule::{ClusterState, plan};
 
 use super::machine::require_current_agents;
@@ -81,18 +81,8 @@ impl UnitMove {
         let leaves_home = |it: &&UnitName| {
             cluster.units[*it].options.is_sticky() && home_of(&cluster, it).is_some_and(|home| home != target)
         };
-        let consequence = |unit: &UnitName| {
-            let mut places = cluster.homes.get(unit).into_iter().flat_map(|home| home.left_behind(false));
-            let newest = home_of(&cluster, unit).map_or("", |home| hostname(&cluster, home));
-            match places.find(|it| it.machine == *target) {
-                Some(old) => format!(
-                    "{unit} returns to its old data on {}, and starts empty if that was deleted; its present data stays on {newest}",
-                    old.hostname
-                ),
-                None => format!("{unit} gets a new home; its data is not copied"),
-            }
-        };
-        warnings.extend(units.iter().filter(leaves_home).map(consequence));
+        warnings
+            .extend(units.iter().filter(leaves_home).map(|unit| describe_new_home(&cluster, unit, target)));
         warnings.extend(old_copy_warnings(client, &cluster, units.iter().filter(leaves_home)).await?);
         warnings.extend(outage_warning(&cluster, &units));
         let calls_off = transfer::open_order(client, unit)
@@ -113,6 +103,45 @@ impl UnitMove {
         let put = PutOptions { value: serde_json::to_string(&request).ok(), ..Default::default() };
         let index = client.put(&key, &put).await?.node.modified_index;
         Ok((key, index))
+    }
+}
+
+/// Returns the units outside the group of `unit` that have or had data in one of `locations` on a machine, with their location.
+fn other_users<'a>(
+    cluster: &'a ClusterState,
+    unit: &UnitName,
+    id: &MachineId,
+    locations: &BTreeSet<String>,
+) -> Vec<(&'a UnitName, &'a String)> {
+    let members = group_members(&cluster.units, unit);
+    let others = cluster.homes.iter().filter(|(other, _)| *other != unit && !members.contains(other));
+    let is_shared = |theirs: &&String| locations.iter().any(|own| overlaps(own, theirs));
+    others
+        .filter_map(|(other, home)| {
+            Some((
+                other,
+                home.left_behind(false).find(|place| place.machine == *id)?.all_data().find(is_shared)?,
+            ))
+        })
+        .collect()
+}
+
+/// Says which data a sticky unit finds after a move without data.
+fn describe_new_home(cluster: &ClusterState, unit: &UnitName, target: &MachineId) -> String {
+    let mut places = cluster.homes.get(unit).into_iter().flat_map(|home| home.left_behind(false));
+    let (newest, host) =
+        (home_of(cluster, unit).map_or("", |home| hostname(cluster, home)), hostname(cluster, target));
+    let text = match places.any(|place| place.machine == *target) {
+        true => format!(
+            "{unit} returns to its old data on {host}, and starts empty if that was deleted; its present data stays on {newest}"
+        ),
+        false => format!("{unit} gets a new home; its data is not copied"),
+    };
+    match other_users(cluster, unit, target, &named_data(cluster, unit)).first() {
+        Some((other, location)) => {
+            format!("{text}. It may find the data of {other} instead, which has also used {location} there")
+        }
+        None => text,
     }
 }
 

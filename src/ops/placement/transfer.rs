@@ -22,10 +22,10 @@ use muster_model::options::resources::Resource;
 use muster_model::records::machine::MachineInfo;
 use muster_model::{Key, RecordTime, machine_info_key, unitfile};
 use muster_schedule::ClusterState;
-use muster_schedule::planner::homes::{home_of, hostname};
+use muster_schedule::planner::homes::{home_of, hostname, unused_data};
 
 use super::locations::{read_locations, reader_warnings};
-use super::outage_warning;
+use super::{other_users, outage_warning, units_at_home};
 use crate::machine::require_current_agents;
 use crate::{OpsError, read_stored_unit_file};
 
@@ -58,6 +58,20 @@ pub fn format_size(bytes: u64) -> String {
 pub(super) fn first_sticky_unit<'a>(cluster: &'a ClusterState, unit: &'a UnitName) -> Option<&'a UnitName> {
     let is_sticky = |member: &&UnitName| cluster.units.get(*member).is_some_and(|it| it.options.is_sticky());
     group_members(&cluster.units, unit).into_iter().find(is_sticky)
+}
+
+/// Returns the units outside a group that one of the `machines` has or is to get.
+fn units_beside<'a>(
+    cluster: &'a ClusterState,
+    members: &[&UnitName],
+    machines: [&MachineId; 2],
+) -> Vec<&'a UnitName> {
+    let is_neighbor = |other: &&UnitName| {
+        let placed = cluster.placements.get(*other).and_then(|placement| placement.machine.as_ref());
+        let mut own = cluster.reported_by.get(*other).into_iter().flatten().chain(placed);
+        !members.contains(other) && own.any(|id| machines.contains(&id))
+    };
+    cluster.units.keys().filter(is_neighbor).collect()
 }
 
 /// Returns the order of the unit's group that has not ended, with the unit that names it.
@@ -150,12 +164,7 @@ impl GroupTransfer {
             return Err(refuse(&format!("{from}, which has it, is unreachable")));
         }
         let locations = read_locations(client, cluster, members.iter().copied()).await?;
-        let is_neighbor = |other: &&UnitName| {
-            let placed = cluster.placements.get(*other).and_then(|it| it.machine.as_ref());
-            let mut machines = cluster.reported_by.get(*other).into_iter().flatten().chain(placed);
-            !members.contains(other) && machines.any(|id| id == source || id == target)
-        };
-        let others = Vec::from_iter(cluster.units.keys().filter(is_neighbor));
+        let others = units_beside(cluster, &members, [source, target]);
         let neighbors = read_locations(client, cluster, others.iter().copied()).await?;
         let order = TransferOrder {
             id: process::random_u64() as u32,
@@ -181,8 +190,28 @@ impl GroupTransfer {
             locations: locations.into_iter().map(|(_, location)| location).collect(),
         };
         transfer.choose_data().map_err(|reason| refuse(&reason))?;
+
+        transfer.check_recorded_data(cluster).map_err(|reason| refuse(&reason))?;
         transfer.details.extend(reader_warnings(client, cluster, &others, &transfer.order.data).await?);
         Ok(transfer)
+    }
+
+    /// Fails if the copy would displace the present data of another unit, and notes the data that earlier moves have left.
+    fn check_recorded_data(&mut self, cluster: &ClusterState) -> Result<(), String> {
+        let Self { unit, order, to, details, .. } = self;
+        let (copied, at_home) =
+            (order.data.iter().map(ToString::to_string).collect(), units_at_home(cluster, &order.to));
+        for (other, location) in other_users(cluster, unit, &order.to, &copied) {
+            if at_home.contains(other) && !unused_data(cluster, other).contains(location) {
+                return Err(format!(
+                    "{other} has its data in {location} on {to}; move that unit first, or choose another machine"
+                ));
+            }
+            details.push(format!(
+                "{unit}: {other} has left data in {location} on {to}, and would find this copy there"
+            ));
+        }
+        Ok(())
     }
 
     /// Puts the outermost portable locations into the order. Fails if another unit uses one.
@@ -567,5 +596,22 @@ mod tests {
             transfer.order.units.insert(mount.parse().unwrap(), String::new());
             assert_eq!(transfer.choose_data().is_err(), is_refused, "{mount}");
         }
+    }
+
+    #[test]
+    fn force_never_displaces_the_present_data_of_another_unit() {
+        let (mut cluster, other) = (ClusterState::default(), "other.service".parse::<UnitName>().unwrap());
+        cluster.homes.insert(
+            other.clone(),
+            serde_json::from_value(json!({"machine": "m2", "hostname": "two", "data": ["a"]})).unwrap(),
+        );
+        let mut onto_destroyed = transfer(&["a"], true);
+        assert_eq!(onto_destroyed.check_recorded_data(&cluster), Ok(()));
+        assert!(onto_destroyed.details[0].contains("other.service has left data in a"));
+        cluster.unreadable_units.insert(other);
+        assert_eq!(
+            ["a", "b"].map(|volume| transfer(&[volume], true).check_recorded_data(&cluster).is_ok()),
+            [false, true]
+        );
     }
 }
