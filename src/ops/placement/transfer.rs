@@ -211,6 +211,16 @@ impl GroupTransfer {
                 "{unit}: {other} has left data in {location} on {to}, and would find this copy there"
             ));
         }
+        if let Some(old) = cluster.homes.get(unit).and_then(|home| home.home_of_uncopied_data()) {
+            let host = &old.hostname;
+            let text = format!(
+                "its last move has left its data on {host}, to which `muster unit move {unit} --to {host}` returns"
+            );
+            if old.machine == order.to && !order.force {
+                return Err(format!("{text}; --force replaces that data with the present one"));
+            }
+            details.push(format!("{unit}: {text}"));
+        }
         Ok(())
     }
 
@@ -613,5 +623,16 @@ mod tests {
             ["a", "b"].map(|volume| transfer(&[volume], true).check_recorded_data(&cluster).is_ok()),
             [false, true]
         );
+    }
+
+    #[test]
+    fn a_move_back_names_the_data_that_was_never_copied() {
+        let home = json!({"machine": "m1", "hostname": "one", "not_copied_from": "m2", "earlier": [{"machine": "m2", "hostname": "two"}]});
+        let mut cluster = ClusterState::default();
+        cluster.homes.insert("db.service".parse().unwrap(), serde_json::from_value(home).unwrap());
+        assert!(
+            transfer(&["a"], false).check_recorded_data(&cluster).unwrap_err().contains("--to two` returns")
+        );
+        assert_eq!(transfer(&["a"], true).check_recorded_data(&cluster), Ok(()));
     }
 }
