@@ -41,6 +41,7 @@ fn check_release(release: &str) {
     step!(commands_warn_only_with_a_reason(one));
     step!(a_move_copies_no_data_that_is_in_use(one, two));
     step!(a_copy_lands_on_a_disk_that_was_not_mounted(one, two));
+    step!(a_dynamic_user_returns_to_a_half_deleted_copy(one, two));
     step!(the_backups_of_a_removed_machine_are_missed(one));
 }
 
@@ -179,4 +180,16 @@ fn a_copy_lands_on_a_disk_that_was_not_mounted(one: Machine<'_>, two: Machine<'_
     );
     two.ok(&["mkdir /srv/late && systemctl daemon-reload && muster unit move late --to m2 --with-data"]);
     two.ok(&["test -e /srv/late/rows && muster unit destroy late"]);
+}
+
+fn a_dynamic_user_returns_to_a_half_deleted_copy(one: Machine<'_>, two: Machine<'_>) {
+    start_with_data(one, "dynamic", &format!("{SLEEP}\nDynamicUser=yes"));
+    one.ok(&["muster unit move dynamic --to m2 --with-data && rm -r /var/lib/private/dynamic"]);
+    one.ok(&["muster unit move dynamic --to m1 --with-data && test -e /var/lib/dynamic/rows"]);
+    assert_prints(
+        two,
+        "rm /var/lib/dynamic && muster unit move dynamic --to m2 --with-data --dry-run",
+        "m2 already has data",
+    );
+    one.ok(&["muster unit destroy dynamic"]);
 }

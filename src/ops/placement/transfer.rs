@@ -268,10 +268,21 @@ impl GroupTransfer {
             .extend(local.map(|path| format!("{unit}: {path} is not copied, because it belongs to {from}")));
         let mut usages = Vec::new();
         for location in &order.data {
-            let (source, target) = tokio::try_join!(
+            let (source, mut target) = tokio::try_join!(
                 ask_usage(agents, &order.from, from, location, true),
                 ask_usage(agents, &order.to, to, location, false)
             )?;
+            // The directory of `DynamicUser=` outlasts its link.
+            if source.is_private && !target.exists {
+                target = ask_usage(
+                    agents,
+                    &order.to,
+                    to,
+                    &location.clone().map_name(|name| format!("private/{name}")),
+                    false,
+                )
+                .await?;
+            }
             let is_outside_source_mounts =
                 |point: &&String| !source.mounts.iter().any(|own| Path::new(point).starts_with(own));
             for point in target.mounts.iter().filter(is_outside_source_mounts) {

@@ -232,6 +232,9 @@ fn create_private_directory(name: &str) -> io::Result<()> {
     fs::create_dir_all(Path::new(PRIVATE_DIRECTORY).join(name))?;
     let link = Path::new(PRIVATE_DIRECTORY).with_file_name(name);
     link.parent().map_or(Ok(()), fs::create_dir_all)?;
+    if fs::read_link(&link).is_ok_and(|target| is_private_link(&target)) {
+        return Ok(());
+    }
     symlink(format!("{}private/{name}", "../".repeat(name.matches('/').count())), link)
 }
 
