@@ -42,6 +42,7 @@ fn check_release(release: &str) {
     step!(a_move_copies_no_data_that_is_in_use(one, two));
     step!(a_copy_lands_on_a_disk_that_was_not_mounted(one, two));
     step!(a_dynamic_user_returns_to_a_half_deleted_copy(one, two));
+    step!(a_crash_on_the_target_fails_the_command(one, two));
     step!(the_backups_of_a_removed_machine_are_missed(one));
 }
 
@@ -192,4 +193,14 @@ fn a_dynamic_user_returns_to_a_half_deleted_copy(one: Machine<'_>, two: Machine<
         "m2 already has data",
     );
     one.ok(&["muster unit destroy dynamic"]);
+}
+
+fn a_crash_on_the_target_fails_the_command(one: Machine<'_>, two: Machine<'_>) {
+    start_with_data(
+        one,
+        "picky",
+        "[Service]\nExecStart=/bin/sh -c 'test %H = m1 && exec sleep infinity; sleep 1; exit 2'",
+    );
+    assert_prints(two, "muster unit move picky --to m2 --with-data", "--to m1` returns to the old data");
+    one.ok(&["muster unit destroy picky"]);
 }

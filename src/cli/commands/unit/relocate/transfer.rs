@@ -12,6 +12,7 @@ use muster_config::ClientSettings;
 use muster_model::homes::transfer::{
     CALLED_OFF, TransferOrder, TransferPhase, TransferStage, order_key, report_key,
 };
+use muster_model::records::unit::DesiredUnitState;
 use muster_ops::placement::drain_targets::drain_targets;
 use muster_ops::placement::transfer::{
     ClaimedSpace, GroupTransfer, MEASUREMENT_TIMEOUT, format_size, open_order,
@@ -26,6 +27,7 @@ use crate::{Failure, Format};
 
 /// Default limit on each phase other than the copy, which takes as long as the data needs.
 const PHASE_TIMEOUT: Duration = Duration::from_secs(300);
+const CRASH_WATCH_TIME: Duration = Duration::from_secs(3);
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Time between two lines about the bytes that have been copied.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(4);
@@ -181,7 +183,7 @@ impl TransferWatch<'_> {
                 }
                 Some((TransferPhase::Failed, reason)) => return Ok(Err(failed(reason))),
                 Some((TransferPhase::Done, _)) => {
-                    return Ok(self.print_result(&from, &to).map_err(|it| it.message));
+                    return Ok(self.finish(live, &from, &to).await);
                 }
             };
             let phase = seen.as_ref().map_or(TransferPhase::Waiting, |(phase, _)| *phase);
@@ -205,6 +207,31 @@ impl TransferWatch<'_> {
                 ));
             }
         }
+    }
+
+    /// Without a check, a service counts as healthy from its start, so this watches for an early crash.
+    async fn finish(&self, live: &mut LiveClusterView, from: &str, to: &str) -> Result<(), String> {
+        let crash = |view: &ClusterView| {
+            self.order.units.keys().find_map(|unit| {
+                let record = view.units.get(unit).filter(|record| {
+                    record.options.job.is_none() && record.desired == DesiredUnitState::Launched
+                })?;
+                let health = view.snapshot.copy_status(unit, &self.order.to, Some(record)).health;
+                health.has_failed().then(|| format!("{unit} {}", health.description()))
+            })
+        };
+        match live.wait_until(Instant::now() + CRASH_WATCH_TIME, crash).await {
+            Some(crash) => Err(format!("{crash} after its move to {to}; {}", self.way_back(from))),
+            None => self.print_result(from, to).map_err(|failure| failure.message),
+        }
+    }
+
+    fn way_back(&self, from: &str) -> String {
+        format!(
+            "`muster unit move {} --to {}` returns to the old data",
+            self.unit,
+            from.split('/').next().unwrap_or(from)
+        )
     }
 
     fn print_result(&self, from: &str, to: &str) -> Result<(), Failure> {
@@ -246,11 +273,10 @@ impl TransferWatch<'_> {
                 )
         });
         let Some(problem) = failure else { return Ok(()) };
-        let (unit, old) = (self.unit, from.split('/').next().unwrap_or(from));
         Err(format!(
-            "{}. It stays there with the copied data, and the move ends once it is healthy; `muster unit move {unit} --to \
-             {old}` returns to the old data",
-            problem.text
+            "{}. It stays there with the copied data, and the move ends once it is healthy; {}",
+            problem.text,
+            self.way_back(from)
         ))
     }
 }
