@@ -12,7 +12,7 @@ use muster_base::util::concurrent::run_concurrently;
 use muster_client::{Client, PutOptions};
 use muster_cluster::EnrolledMachines;
 use muster_cluster::view::placement_notes::may_leave_data_behind;
-use muster_model::groups::group_members;
+use muster_model::groups::{group_members, with_dependents};
 use muster_model::homes::{MoveRequest, move_key};
 use muster_model::options::local_data::{local_data_setting, overlaps};
 use muster_model::records::unit::{DesiredUnitState, UnitRecord};
@@ -43,6 +43,16 @@ pub struct UnitMove {
 impl UnitMove {
     /// Checks the move of `unit` and its group. Writes nothing.
     pub async fn new(client: &Client, unit: &UnitName, target: &MachineId) -> Result<Self, OpsError> {
+        Self::check(client, unit, target, false).await
+    }
+
+    /// Like [`Self::new`], but the group may also move `with_data`.
+    pub async fn check(
+        client: &Client,
+        unit: &UnitName,
+        target: &MachineId,
+        with_data: bool,
+    ) -> Result<Self, OpsError> {
         require_current_agents(client, unit, "`muster unit move`").await?;
         let cluster = load_cluster(client).await?;
         let record = cluster.units.get(unit).ok_or_else(|| OpsError::UnknownUnit(unit.clone()))?;
@@ -66,7 +76,9 @@ impl UnitMove {
         let units: Vec<UnitName> =
             group_members(&cluster.units, unit).into_iter().filter(is_apart).cloned().collect();
         let obstacle = || plan::move_obstacle(&cluster, unit, target).filter(|_| !units.is_empty());
-        if let Some(reason) = refusal.or_else(obstacle) {
+        let start =
+            || units.iter().filter(|_| !with_data).find_map(|member| unwanted_start(&cluster, member));
+        if let Some(reason) = refusal.or_else(obstacle).or_else(start) {
             return Err(OpsError::Refused(format!("cannot move {unit}: {reason}")));
         }
         let running = units.iter().filter(|unit| cluster.running.contains_key(*unit));
@@ -124,6 +136,23 @@ fn other_users<'a>(
             ))
         })
         .collect()
+}
+
+/// Names the units that would start a stopped sticky unit on its new machine, before its data is there.
+fn unwanted_start(cluster: &ClusterState, unit: &UnitName) -> Option<String> {
+    let record = cluster
+        .units
+        .get(unit)
+        .filter(|_| cluster.homes.contains_key(unit) && !cluster.running.contains_key(unit))?;
+    let pulls_in = |other: &UnitRecord| {
+        other.desired == DesiredUnitState::Launched && !other.options.ties.requires.is_empty()
+    };
+    let mut dependents = with_dependents(&cluster.units, [unit.clone()]);
+    dependents.retain(|other| cluster.units.get(other).is_some_and(pulls_in) && !cluster.is_finished(other));
+    let names = Vec::from_iter(dependents.iter().map(UnitName::as_str)).join(" ");
+    (record.desired == DesiredUnitState::Loaded && !dependents.is_empty()).then(|| {
+format!("the dependents of the stopped {unit} would start it without its data; first run `muster unit stop {names}`")
+})
 }
 
 /// Says which data a sticky unit finds after a move without data.
@@ -328,5 +357,26 @@ mod tests {
         cluster.unreadable_units.extend(replica.template());
         assert_eq!(units_at_home(&cluster, &home), BTreeSet::from([&replica]));
         assert!(units_at_home(&cluster, &other).is_empty());
+    }
+
+    #[test]
+    fn a_move_does_not_let_a_dependent_start_a_stopped_database() {
+        use DesiredUnitState::{Launched, Loaded};
+        let [db, app] = ["db.service", "app.service"].map(|name| name.parse::<UnitName>().unwrap());
+        for (of_db, of_app, is_refused) in
+            [(Loaded, Launched, true), (Loaded, Loaded, false), (Launched, Launched, false)]
+        {
+            let mut cluster = ClusterState::default();
+            for (unit, desired, lines) in
+                [(&db, of_db, "[X-Muster]\nSticky=yes"), (&app, of_app, "[Unit]\nRequires=db.service")]
+            {
+                let record =
+                    crate::parse_unit(unit, format!("[Service]\nExecStart=/a\n{lines}")).unwrap().record;
+                cluster.units.insert(unit.clone(), UnitRecord { desired, ..record });
+            }
+            muster_model::groups::link_units(&mut cluster.units);
+            cluster.homes.insert(db.clone(), Home::new("m1".parse().unwrap(), "m1"));
+            assert_eq!(unwanted_start(&cluster, &db).is_some(), is_refused);
+        }
     }
 }

@@ -123,7 +123,7 @@ async fn move_with_data(
                  {from} with `muster unit move {unit} --to {from}`"
             )));
         }
-        None if UnitMove::new(client, unit, target).await?.units.is_empty() => {
+        None if UnitMove::check(client, unit, target, true).await?.units.is_empty() => {
             require_data_at_home(&cluster, unit)?;
             if !args.caution.needs_plan() {
                 outln!("{unit}: already on {}", hostname(&cluster, target));
