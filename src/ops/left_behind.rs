@@ -7,6 +7,7 @@ use serde::Serialize;
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::{Client, PutOptions};
 use muster_model::homes::{MoveRequest, move_key};
+use muster_model::options::local_data::overlaps;
 use muster_schedule::ClusterState;
 use muster_schedule::planner::homes::{is_home_in_use, named_data, unused_data};
 
@@ -62,7 +63,9 @@ pub fn list(cluster: &ClusterState) -> Vec<LeftData> {
     in_use.extend(placed.iter().flat_map(|(id, data)| data.iter().map(|location| (*id, location))));
     all.retain_mut(|left| {
         let has_names = !left.data.is_empty();
-        left.data.retain(|location| !in_use.contains(&(&left.machine, location)));
+        left.data.retain(|location| {
+            !in_use.iter().any(|(id, used)| **id == left.machine && overlaps(used, location))
+        });
         !has_names || !left.data.is_empty()
     });
     all

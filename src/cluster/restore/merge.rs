@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use muster_base::ids::{SecretName, UnitName};
 use muster_model::homes::transfer::REPORTS_DIR;
 use muster_model::homes::{Home, OldDataReport, home_key, parse_home_key, parse_old_data_report_key};
+use muster_model::options::local_data::dropped_locations;
 use muster_model::records::secret::{self, SecretRecord};
 use muster_model::records::unit::{DesiredUnitState, PlacementRecord, UnitRecord};
 use muster_model::tree::{NodeEdits, StoredNode, StoredNodes};
@@ -138,8 +139,8 @@ impl RestoreMerge {
                 if let Some((now, then)) = now.as_ref().zip(then.as_ref())
                     && !then.options.data.is_empty()
                 {
-                    let unused = now.options.data.difference(&then.options.data);
-                    effects.leaves_data.extend(unused.map(|location| (unit.clone(), location.clone())));
+                    let unused = dropped_locations(&now.options.data, &then.options.data);
+                    effects.leaves_data.extend(unused.into_iter().map(|location| (unit.clone(), location)));
                 }
                 let [now, then] = [now, then].map(|record| record.filter(is_started));
                 let version = |record: &UnitRecord| (record.hash.clone(), replicas::count(&unit, record));

@@ -29,7 +29,12 @@ pub fn overlaps(one: &str, other: &str) -> bool {
     lies_in(one, other) || lies_in(other, one)
 }
 
-pub fn lies_in(inner: &str, outer: &str) -> bool {
+/// Returns the `old` locations that lie in none of the `new` ones.
+pub fn dropped_locations(old: &BTreeSet<String>, new: &BTreeSet<String>) -> BTreeSet<String> {
+    old.iter().filter(|location| !new.iter().any(|outer| lies_in(location, outer))).cloned().collect()
+}
+
+fn lies_in(inner: &str, outer: &str) -> bool {
     inner.strip_prefix(outer).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 

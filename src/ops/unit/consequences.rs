@@ -8,7 +8,7 @@ use muster_base::util::text::abridged_list;
 use muster_client::Client;
 use muster_model::groups::{group_members, with_dependents};
 use muster_model::homes::{Home, newer_copy_elsewhere};
-use muster_model::options::local_data::data_locations;
+use muster_model::options::local_data::{data_locations, dropped_locations};
 use muster_model::records::unit::{DesiredUnitState, UnitRecord};
 use muster_model::replicas;
 use muster_model::unitfile::specifiers::expand_location;
@@ -254,7 +254,7 @@ impl Consequences {
         let homes: Vec<_> = homes_of(cluster, owner).collect();
         for (unit, home) in &homes {
             let unused = Home {
-                data: &home.data - &locations(unit),
+                data: dropped_locations(&home.data, &locations(unit)),
                 ..Home::new(home.machine.clone(), &home.hostname)
             };
             let was_named = |location: &String| {
@@ -333,8 +333,9 @@ impl Consequences {
                 let homes = Vec::from_iter(homes.map(|(_, home)| home));
                 let (old, new) = (named_data(cluster, unit), named_data(&after, unit));
                 // `add_new_file` has this note for a unit with a home of its own.
-                for location in
-                    old.difference(&new).filter(|_| !homes.is_empty() && !cluster.homes.contains_key(unit))
+                for location in dropped_locations(&old, &new)
+                    .iter()
+                    .filter(|_| !homes.is_empty() && !cluster.homes.contains_key(unit))
                 {
                     let host = hostname(cluster, present.unwrap_or(machine));
                     self.notes

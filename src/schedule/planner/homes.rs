@@ -11,6 +11,7 @@ use muster_model::groups::group_members;
 use muster_model::homes::transfer::{TransferPhase, TransferProgress};
 use muster_model::homes::{Home, NewerHome, OldDataNotice};
 use muster_model::options::UnitOptions;
+use muster_model::options::local_data::overlaps;
 use muster_model::records::unit::DesiredUnitState;
 use muster_model::unitfile::specifiers::expand_location;
 
@@ -120,7 +121,11 @@ pub fn unused_data(cluster: &ClusterState, unit: &UnitName) -> BTreeSet<String> 
     let recorded = own.into_iter().chain(&home.group_data).filter(|(owner, _)| is_known(owner));
     let users = home.group_data.keys().chain(group_members(&cluster.units, unit));
     let in_use = BTreeSet::from_iter(users.flat_map(|user| named_data(cluster, user)));
-    recorded.flat_map(|(_, data)| data - &in_use).collect()
+    recorded
+        .flat_map(|(_, data)| data)
+        .filter(|old| !in_use.iter().any(|used| overlaps(old, used)))
+        .cloned()
+        .collect()
 }
 
 /// Returns a machine's host name, which a home remembers while the machine is not registered.

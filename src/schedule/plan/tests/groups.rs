@@ -367,3 +367,13 @@ fn every_setting_that_propagates_a_stop_makes_a_dependent() {
         );
     }
 }
+
+#[test]
+fn a_directory_around_or_inside_the_present_one_is_not_unused() {
+    let mut cluster = cluster(&["m1"]);
+    for directory in ["db", "db/1", "db/17/main", "db/17"] {
+        start(&mut cluster, "db.service", &format!("[Service]; StateDirectory={directory}; {STICKY}"));
+        settle(&mut cluster);
+    }
+    assert_eq!(Vec::from_iter(homes::unused_data(&cluster, &unit("db.service"))), ["/var/lib/db/1"]);
+}
