@@ -11,6 +11,7 @@ use muster_model::homes::{Home, OldDataReport, home_key, parse_home_key, parse_o
 use muster_model::options::local_data::dropped_locations;
 use muster_model::records::secret::{self, SecretRecord};
 use muster_model::records::unit::{DesiredUnitState, PlacementRecord, UnitRecord};
+use muster_model::records::update::{UpdatePhase, UpdateProgress, progress_key};
 use muster_model::tree::{NodeEdits, StoredNode, StoredNodes};
 use muster_model::{self as model, replicas};
 
@@ -128,7 +129,7 @@ impl RestoreMerge {
                     .clashing_secrets
                     .extend((self.is_same_secret(&name, version) == Some(false)).then_some(name));
             } else if let KeyClass::Unit(unit) = KeyClass::of(key) {
-                let [now, then] = [&self.live, &self.backup].map(|nodes| record::<UnitRecord>(nodes, key));
+                let [now, then] = [&self.live, &self.backup].map(|nodes| record_in_effect(nodes, &unit));
                 let is_sticky =
                     |record: &Option<UnitRecord>| record.as_ref().map(|record| record.options.is_sticky());
                 if (is_sticky(&now), is_sticky(&then)) == (Some(true), Some(false)) {
@@ -359,6 +360,20 @@ impl RestoreMerge {
             }
         })
     }
+}
+
+/// Returns the record of a unit with the file that runs, which after a revert is not the stored one.
+fn record_in_effect(nodes: &StoredNodes, unit: &UnitName) -> Option<UnitRecord> {
+    let mut stored: UnitRecord = record(nodes, &model::unit_record_key(unit))?;
+    if let Some((request, progress)) =
+        stored.update.as_ref().zip(record::<UpdateProgress>(nodes, &progress_key(unit)))
+        && progress.target == request.id
+        && matches!(progress.phase, UpdatePhase::Reverting | UpdatePhase::Reverted)
+        && let Some(stable) = request.previous.iter().find(|version| version.id == progress.stable)
+    {
+        (stored.hash, stored.options) = (stable.hash.clone(), stable.options.clone());
+    }
+    Some(stored)
 }
 
 /// Returns the record of a unit, or else that of its template.
@@ -663,6 +678,23 @@ mod tests {
             let merge =
                 merge(&[secret(then), ("machines/m2/info", json!({}))], &[secret(json!(["m2", "m3"]))], true);
             assert_eq!(restored(&merge, key)["selection"]["machines"], expected);
+        }
+    }
+
+    #[test]
+    fn the_summary_compares_the_file_to_which_an_update_has_reverted() {
+        let mut record = unit("h", "launched", 2);
+        record["options"] = json!({"sticky": true, "data": ["new"]});
+        let live = [("units/db.service", record.clone())];
+        let previous =
+            json!({"id": 1, "hash": "g", "partition": "keep", "options": {"sticky": true, "data": ["old"]}});
+        record["update"] = json!({"id": 2, "previous": [previous]});
+        for (phase, count) in [("reverted", 1), ("running", 0)] {
+            let backup = [
+                ("units/db.service", record.clone()),
+                ("schedule/updates/db.service", json!({"target": 2, "stable": 1, "phase": phase})),
+            ];
+            assert_eq!(merge(&backup, &live, true).effects().leaves_data.len(), count);
         }
     }
 }

@@ -261,7 +261,12 @@ impl Consequences {
                 let named = |it: &BTreeSet<String>| {
                     it.is_empty() || it.iter().any(|it| expand_location(unit, it) == *location)
                 };
-                effect.before.as_ref().is_none_or(|before| named(&before.options.data))
+                // After a revert, the stored file is not the one that runs.
+                cluster
+                    .units
+                    .get(*unit)
+                    .or(effect.before.as_ref())
+                    .is_none_or(|running| named(&running.options.data))
             };
             let mut add = |text| self.notes.push((owner.clone(), text));
             if !record.options.is_sticky() {
@@ -653,6 +658,16 @@ mod tests {
         assert_eq!(
             notes(&cluster, &[scaled]),
             ["web@2 stops, and cannot start again without cache@2.service"]
+        );
+    }
+
+    #[test]
+    fn after_a_revert_a_new_file_is_compared_with_the_one_that_runs() {
+        let failed = DB.replace("./data", "./other");
+        let repair = effect("db", Some(&failed), Some(&failed.replace("Image=a", "Image=b")));
+        assert_eq!(
+            notes(&cluster(&[("db", DB)]), &[repair]),
+            ["db no longer uses the data in muster-db_data on m2"]
         );
     }
 }

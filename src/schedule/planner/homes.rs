@@ -13,6 +13,7 @@ use muster_model::homes::{Home, NewerHome, OldDataNotice};
 use muster_model::options::UnitOptions;
 use muster_model::options::local_data::overlaps;
 use muster_model::records::unit::DesiredUnitState;
+use muster_model::records::update::stable_version;
 use muster_model::unitfile::specifiers::expand_location;
 
 use crate::cluster::ClusterState;
@@ -323,6 +324,18 @@ fn record_data_on_targets<'a>(cluster: &'a ClusterState, changes: &mut BTreeMap<
     }
 }
 
+/// Returns whether the last healthy file of a unit in an update has `Sticky=yes`.
+fn may_revert_to_sticky(cluster: &ClusterState, unit: &UnitName) -> bool {
+    std::iter::once(unit.clone()).chain(unit.template()).any(|owner| {
+        cluster.units.get(&owner).and_then(|record| record.latest().update.as_deref()).is_some_and(
+            |request| {
+                let stable = stable_version(request, cluster.updates.get(&owner));
+                request.previous.iter().any(|version| version.id == stable && version.options.is_sticky())
+            },
+        )
+    })
+}
+
 /// Removes from the homes what users have asked to forget, and the homes of units that are no longer sticky.
 fn forget_data<'a>(cluster: &'a ClusterState, changes: &mut BTreeMap<&'a UnitName, Option<Home>>) {
     for (unit, home) in &cluster.homes {
@@ -335,7 +348,10 @@ fn forget_data<'a>(cluster: &'a ClusterState, changes: &mut BTreeMap<&'a UnitNam
             || !cluster.machines.contains_key(&home.machine) && !has_forgotten_part;
         // Without its home, the unit could start on an older copy.
         let is_abandoned = is_abandoned && home.earlier.is_empty();
-        if cluster.units.get(unit).is_some_and(|record| !record.options.is_sticky())
+        if cluster
+            .units
+            .get(unit)
+            .is_some_and(|record| !record.options.is_sticky() && !may_revert_to_sticky(cluster, unit))
             || is_forgotten(home) && is_abandoned
         {
             changes.insert(unit, None);

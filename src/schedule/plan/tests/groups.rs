@@ -377,3 +377,17 @@ fn a_directory_around_or_inside_the_present_one_is_not_unused() {
     }
     assert_eq!(Vec::from_iter(homes::unused_data(&cluster, &unit("db.service"))), ["/var/lib/db/1"]);
 }
+
+#[test]
+fn a_home_outlasts_a_file_that_may_be_reverted() {
+    let (mut cluster, db) = (running_on_m1(STICKY), unit("db.service"));
+    let record = cluster.units.get_mut(&db).unwrap();
+    let previous =
+        serde_json::json!({"id": 1, "hash": "g", "partition": "keep", "options": {"sticky": true}});
+    record.update = serde_json::from_value(serde_json::json!({"id": 2, "previous": [previous]})).unwrap();
+    record.options.sticky = None;
+    assert_eq!(homes::plan_homes(&cluster, &BTreeMap::new()), []);
+    let done = serde_json::json!({"target": 2, "stable": 2, "phase": "done"});
+    cluster.updates.insert(db.clone(), serde_json::from_value(done).unwrap());
+    assert_eq!(homes::plan_homes(&cluster, &BTreeMap::new()), [(db, None)]);
+}
