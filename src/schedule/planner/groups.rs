@@ -3,7 +3,7 @@
 //! A unit that is apart from its group joins it. If the unit cannot run there, the whole group moves. If no machine can
 //! run the whole group, the placed units stay.
 
-use muster_base::ids::MachineId;
+use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::text::abridged_list;
 use muster_model::options::resources::Resource;
 
@@ -66,10 +66,23 @@ impl<'a> Planner<'a> {
             return;
         }
         for unit in strays {
-            if self.units[unit].placed_on.is_none() {
+            if self.units[unit].placed_on.is_none() && self.requirement_elsewhere(unit, anchor).is_none() {
                 self.move_together(&[unit], &there);
             }
         }
+    }
+
+    /// Returns a unit that `unit` requires and whose home is not `anchor`, with that home.
+    fn requirement_elsewhere(
+        &self,
+        unit: usize,
+        anchor: &MachineId,
+    ) -> Option<(&'a UnitName, &'a MachineId)> {
+        let (required, members) =
+            (&self.units[unit].record.options.ties.requires, self.group_of(unit).into_iter());
+        let mut homes =
+            members.filter_map(|member| Some((self.units[member].name, self.units[member].home?)));
+        homes.find(|(name, home)| *home != anchor && required.contains(name))
     }
 
     /// Returns the machine on which a group should gather: its home, or else the machine of the unit that is most likely
@@ -243,6 +256,14 @@ impl<'a> Planner<'a> {
             return format!("no machine can run its group ({names}): {}", summary.into_reason());
         };
         let host = hostname(self.cluster, anchor);
+        if let Some((other, home)) =
+            unplaced.iter().find_map(|unit| self.requirement_elsewhere(*unit, anchor))
+        {
+            let away = hostname(self.cluster, home);
+            return format!(
+                "its group has data on {host}, but {other} on {away}; unload the unit that ties them, and run `muster unit move --with-data`"
+            );
+        }
         let reason = match members.iter().any(|unit| self.units[*unit].home.is_some()) {
             true => format!("waits for {host}, which has its data"),
             false => format!("waits for {host}, which has its group ({names})"),

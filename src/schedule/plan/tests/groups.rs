@@ -391,3 +391,16 @@ fn a_home_outlasts_a_file_that_may_be_reverted() {
     cluster.updates.insert(db.clone(), serde_json::from_value(done).unwrap());
     assert_eq!(homes::plan_homes(&cluster, &BTreeMap::new()), [(db, None)]);
 }
+
+#[test]
+fn a_unit_that_requires_data_on_two_machines_waits_and_says_so() {
+    let mut cluster = cluster(&["m1", "m2"]);
+    for name in ["a.service", "b.service"] {
+        start(&mut cluster, name, STICKY);
+    }
+    assert_eq!(settle(&mut cluster), ["a m1", "b m2"]);
+    start(&mut cluster, "web.service", "[Unit]; Requires=a.service b.service");
+    let lines = settle(&mut cluster);
+    assert_eq!(lines[..2], ["a m1", "b m2"]);
+    assert!(lines[2].starts_with("web its group has data on "), "{lines:?}");
+}
