@@ -121,6 +121,12 @@ fn commands_warn_only_with_a_reason(one: Machine<'_>) {
         "cd /root && muster unit submit echo@.service && muster unit submit echo.socket",
         "neither copy /var/lib/echo",
     );
+    start(one, "port.service", &format!("{SLEEP}\n[X-Muster]\nHeartbeat=yes\nPort=7008"));
+    assert_prints(
+        one,
+        "sed -i /Port/d /root/port.service && muster unit start --replace /root/port.service",
+        "no longer has Port=",
+    );
     one.ok(&["mkdir /root/app"]);
     one.write("/root/app/db.service", &format!("{SLEEP}\nStateDirectory=db\n{STICKY}"));
     one.write(

@@ -19,6 +19,7 @@ use muster_schedule::planner::homes::{hostname, is_home_in_use, named_data};
 use muster_schedule::{ClusterState, PlacementAction, forecast};
 
 use super::change::{UnitCommand, UnitEffect, simulate_effects};
+use super::dropped_ports::dropped_port_notes;
 use crate::{OpsError, left_behind, read_stored_unit_file};
 
 #[derive(Debug, Default)]
@@ -36,6 +37,16 @@ pub struct Consequences {
 impl Consequences {
     /// `retired` are units that the user no longer wants, although the plan keeps them.
     pub(crate) async fn read(
+        client: &Client,
+        effects: &[UnitEffect],
+        retired: &[UnitName],
+    ) -> Result<Self, OpsError> {
+        let mut found = Self::read_from_cluster(client, effects, retired).await?;
+        found.notes.extend(dropped_port_notes(client, effects).await?);
+        Ok(found)
+    }
+
+    async fn read_from_cluster(
         client: &Client,
         effects: &[UnitEffect],
         retired: &[UnitName],

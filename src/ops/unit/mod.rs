@@ -10,6 +10,7 @@
 pub(super) mod admission;
 pub(super) mod change;
 pub(crate) mod consequences;
+mod dropped_ports;
 pub(super) mod files;
 pub(super) mod history;
 pub(super) mod image;
