@@ -2,6 +2,7 @@
 
 use std::process::Command;
 
+use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use crate::common::daemon::Daemon;
@@ -91,6 +92,39 @@ fn a_lock_passes_from_etcdctl_to_the_waiters_in_order() {
     assert!(fourth.try_wait().expect("a status").is_none());
     server.ok("lock/unlock", json!({"key": base64("l/3")}));
     assert_eq!(first_message(fourth)["key"], base64("l/4"));
+}
+
+#[test]
+fn an_abandoned_call_leaves_the_key_of_its_retry() {
+    let cluster = Cluster::start(3, &[]);
+    grant_leases(&Gateway::new(cluster.nodes[0].url()), 1..=2);
+    for (name, is_granted) in [("held", true), ("awaited", false)] {
+        let leader = cluster.leader();
+        let (server, follower) =
+            (Gateway::new(cluster.nodes[leader].url()), &cluster.nodes[(leader + 1) % 3]);
+        let request = |lease: i64| json!({"name": base64(name), "lease": lease});
+        let key = |lease: i64| json!({"key": base64(&format!("{name}/{lease}"))});
+        let version = || server.ok("kv/range", key(2))["kvs"][0]["version"].clone();
+        server.ok("lock/lock", request(1));
+        let abandoned = Gateway::new(follower.url()).start("lock/lock", request(2));
+        wait_for_queue_length(&Gateway::new(follower.url()), name, 2);
+        follower.signal(Signal::SIGSTOP);
+        end(abandoned);
+        if is_granted {
+            server.ok("lock/unlock", key(1));
+            server.ok("lock/lock", request(2));
+        }
+        let retry = server.start("lock/lock", request(2));
+        wait_for("the retry", TIMEOUT, || is_granted || version() == "2");
+        follower.signal(Signal::SIGCONT);
+        // The cleanup has no visible effect to wait for, so let later writes pass through the same member.
+        for _ in 0..5 {
+            Gateway::new(follower.url()).call("kv/put", json!({"key": base64("other")}));
+        }
+        assert!(!version().is_null(), "{name}");
+        server.ok("lock/unlock", key(1));
+        assert_eq!(first_message(retry)["key"], key(2)["key"]);
+    }
 }
 
 #[test]

@@ -34,14 +34,14 @@ pub(crate) struct QueueEntry {
 }
 
 /// Guard that deletes a lock waiter's key if its call fails or is cancelled, so that later waiters are not blocked.
-struct DeleteWaiterKeyOnDrop<'a>(&'a V3Call, Option<QueueEntry>);
+struct DeleteWaiterKeyOnDrop<'a>(&'a V3Call, Option<TxnRequest>);
 
 impl Drop for DeleteWaiterKeyOnDrop<'_> {
     fn drop(&mut self) {
-        let Some(entry) = self.1.take() else { return };
+        let Some(deletion) = self.1.take() else { return };
         let call = self.0.clone();
         self.0.store.runtimes().clients.spawn(async move {
-            if let Err(error) = call.propose(V3Request::Txn(entry.delete_txn())).await {
+            if let Err(error) = call.propose(V3Request::Txn(deletion)).await {
                 tracing::debug!(%error, "cannot delete a cancelled lock waiter's key; it stays until its lease ends");
             }
         });
@@ -62,6 +62,7 @@ impl<'a> KeyQueue<'a> {
         value: Option<Bytes>,
     ) -> Result<(QueueEntry, Option<ResponseHeader>), V3Error> {
         self.authorize_read().await?;
+        let has_own_lease = lease == 0;
         let lease = match lease {
             0 => {
                 lease::grant(self.call, LeaseGrantRequest { ttl: DEFAULT_LEASE_TTL_SECONDS, id: 0 }).await?.id
@@ -70,28 +71,72 @@ impl<'a> KeyQueue<'a> {
         };
         let sign = if lease < 0 { "-" } else { "" };
         let key = [&self.prefix, format!("{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat().into();
-        let mut entry = QueueEntry { key, lease, create_revision: 0 };
-        let mut insertion = entry.put_txn(value.clone().unwrap_or_default());
-        insertion.failure = to_request_ops(TxnOperation::Range(entry.range_request()));
-        let response = kv::txn(self.call, insertion).await?.value;
-        let existing = match response.responses.first().and_then(|op| op.response.as_ref()) {
-            Some(TxnResult::Range(range)) => range.kvs.first(),
-            _ => None,
-        };
-        entry.create_revision = existing.map_or(header_revision(&response.header), |kv| kv.create_revision);
-        let cleanup = DeleteWaiterKeyOnDrop(self.call, existing.is_none().then(|| entry.clone()));
-        if let Some(value) = value.filter(|value| existing.is_some_and(|kv| kv.value != value)) {
-            kv::txn(self.call, entry.put_txn(value)).await?;
-        }
-        let header = self.wait_until_first(&entry, cleanup).await?;
+        let (entry, revision) = self.enqueue(QueueEntry { key, lease, create_revision: 0 }, value).await?;
+        // No retry can share a lease that this call has granted.
+        let deletion = if has_own_lease { entry.delete_txn() } else { self.leave_txn(&entry, revision) };
+        let mut cleanup = DeleteWaiterKeyOnDrop(self.call, Some(deletion));
+        let header = self.wait_until_first(&entry).await?;
+        cleanup.1 = None;
         Ok((entry, header))
     }
 
-    async fn wait_until_first(
-        &self,
-        entry: &QueueEntry,
-        mut cleanup: DeleteWaiterKeyOnDrop<'_>,
-    ) -> Result<Option<ResponseHeader>, V3Error> {
+    /// Creates the key of `new`, or takes it over from an earlier call. Returns the entry and the current revision.
+    async fn enqueue(&self, new: QueueEntry, value: Option<Bytes>) -> Result<(QueueEntry, i64), V3Error> {
+        loop {
+            let mut insertion = new.put_txn(value.clone().unwrap_or_default());
+            insertion.failure = to_request_ops(TxnOperation::Range(new.range_request()));
+            let response = kv::txn(self.call, insertion).await?.value;
+            let existing = match response.responses.first().and_then(|op| op.response.as_ref()) {
+                Some(TxnResult::Range(range)) => range.kvs.first(),
+                _ => None,
+            };
+            let Some(existing) = existing else {
+                let revision = header_revision(&response.header);
+                return Ok((QueueEntry { create_revision: revision, ..new }, revision));
+            };
+            let entry = QueueEntry { create_revision: existing.create_revision, ..new.clone() };
+            // Writing the key again disables the earlier call's `leave_txn`. A holder's key needs no such write.
+            let takeover = match value.clone().filter(|value| *value != existing.value) {
+                Some(value) => entry.put_txn(value),
+                None => self.only_while_waiting(&entry, entry.put_txn(existing.value.clone())),
+            };
+            let response = kv::txn(self.call, takeover).await?.value;
+            if response.succeeded {
+                return Ok((entry, header_revision(&response.header)));
+            }
+        }
+    }
+
+    /// Returns the transaction that removes the key of an abandoned call, which joined the queue at `revision`.
+    ///
+    /// A retry with the same lease shares the key. The key therefore stays if a later call has written it, and also if
+    /// it is first, because another member may have granted the lock to the retry.
+    fn leave_txn(&self, entry: &QueueEntry, revision: i64) -> TxnRequest {
+        let mut deletion = self.only_while_waiting(entry, entry.delete_txn());
+        deletion.compare.push(Compare {
+            result: CompareResult::Less.into(),
+            target: CompareTarget::Mod.into(),
+            key: entry.key.clone(),
+            range_end: Bytes::new(),
+            target_union: Some(CompareOperand::ModRevision(revision + 1)),
+        });
+        deletion
+    }
+
+    /// Makes `txn` skip its success operations if `entry` is first in the queue.
+    fn only_while_waiting(&self, entry: &QueueEntry, txn: TxnRequest) -> TxnRequest {
+        let is_first = Compare {
+            result: CompareResult::Greater.into(),
+            target: CompareTarget::Create.into(),
+            key: self.prefix.clone(),
+            range_end: self.range_end.clone(),
+            target_union: Some(CompareOperand::CreateRevision(entry.create_revision - 1)),
+        };
+        let nested = TxnRequest { compare: vec![is_first], success: Vec::new(), failure: txn.success };
+        TxnRequest { success: to_request_ops(TxnOperation::Txn(nested)), ..txn }
+    }
+
+    async fn wait_until_first(&self, entry: &QueueEntry) -> Result<Option<ResponseHeader>, V3Error> {
         loop {
             // Read this contender's key and its predecessor in one request, so that both are from the same revision.
             let mut request = self.range_by_create_revision(SortOrder::Descend, 2);
@@ -103,10 +148,8 @@ impl<'a> KeyQueue<'a> {
                 return Err(V3Error::Other(Code::Unknown, "mutex: session is expired".into()));
             }
             let Some(predecessor) = response.kvs.iter().find(|kv| kv.key != entry.key) else {
-                cleanup.1 = None;
                 return Ok(response.header);
             };
-            cleanup.1 = Some(entry.clone());
             let since = header_revision(&response.header);
             tokio::select! {
                 deleted = self.wait_for_deletion(&predecessor.key, since) => deleted?,
