@@ -42,14 +42,14 @@ async fn write_node(client: &Client, node: &KeyNode) -> Result<(), CopyError> {
     // A key with no TTL left gets the minimum of one second.
     let ttl = node.ttl.map(|ttl| ttl.max(1).unsigned_abs());
     let options = PutOptions { value: node.value.clone(), dir: node.dir, ttl, ..PutOptions::default() };
-    match client.put(&node.key, &options).await {
-        Ok(_) => Ok(()),
-        // The directory already exists.
+    let outcome = match client.put(&node.key, &options).await {
+        // The directory already exists, possibly with the TTL of an earlier copy.
         Err(error) if node.dir && error.etcd_error().is_some_and(|api| api.code == NOT_A_FILE_ERROR_CODE) => {
-            Ok(())
+            client.put(&node.key, &PutOptions { prev_exist: Some(true), ..options }).await
         }
-        Err(error) => Err(CopyError::Write { key: node.key.clone(), reason: error.to_string() }),
-    }
+        outcome => outcome,
+    };
+    outcome.map(drop).map_err(|error| CopyError::Write { key: node.key.clone(), reason: error.to_string() })
 }
 
 /// etcd's error code for a write to a key that is a directory (error/error.go).

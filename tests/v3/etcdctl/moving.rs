@@ -1,7 +1,7 @@
 //! Moving data from etcd: snapshots, `copy` and `make-mirror`.
 
 use std::path::Path;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
@@ -154,5 +154,28 @@ fn copy_and_mirror_move_the_keys_of_a_running_etcd() {
     for change in [&["put", "other", "x"][..], &["put", "k/new", "x"], &["del", "k/", "--prefix"]] {
         succeed(kv(&source, change));
         wait_for("the mirror", TIMEOUT, || values(&url, "m/") == values(&source, "k/"));
+    }
+}
+
+fn copy_v2(source: &Cluster, destination: &Cluster) -> Command {
+    muster(&destination.nodes[0].url(), &["kv", "copy", "--from", &source.nodes[0].url()])
+}
+
+/// Sends a v2 request, and returns the node of the response.
+fn v2_node(cluster: &Cluster, method: &str, target: &str) -> Value {
+    let response = cluster.nodes[0].request(method, &format!("/v2/keys{target}"), None);
+    assert!(response.status < 300, "{}", response.text());
+    serde_json::from_str::<Value>(&response.text()).expect("JSON")["node"].take()
+}
+
+#[test]
+fn each_copy_gives_a_directory_the_ttl_of_the_source() {
+    let [source, destination] = [(); 2].map(|()| Cluster::start(1, &[]));
+    for (query, hours) in
+        [("ttl=5000", Some(1)), ("prevExist=true&ttl=9000", Some(2)), ("prevExist=true", None)]
+    {
+        v2_node(&source, "PUT", &format!("/d?dir=true&{query}"));
+        succeed(copy_v2(&source, &destination));
+        assert_eq!(v2_node(&destination, "GET", "/d")["ttl"].as_u64().map(|ttl| ttl / 3600), hours);
     }
 }
