@@ -16,6 +16,11 @@ pub enum CopyError {
     Write { key: String, reason: String },
     #[error("cannot grant lease {0:x}: {1}")]
     Grant(i64, V3ClientError),
+    #[error(
+        "the keys were copied, but new in-order keys in {directory}/ would sort before them; raise this store's index \
+         with `muster backup FILE` and `muster restore FILE --bump-revision {source_index} --mark-compacted`"
+    )]
+    IndexTooLow { directory: String, source_index: u64 },
     /// The watch of a mirror or one of its transactions has failed.
     #[error(transparent)]
     Replay(V3ClientError),

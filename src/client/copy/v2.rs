@@ -3,29 +3,71 @@
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::CopyError;
-use crate::{Client, KeyNode, PutOptions};
+use crate::{Client, ClientError, DeleteOptions, KeyNode, PutOptions, WriteOp};
 
 const MAX_CONCURRENT_WRITES: usize = 16;
+/// Largest amount by which a copy raises the destination's index. Each step costs one write.
+const MAX_INDEX_ADVANCE: u64 = 100_000;
+const MAX_REFRESHES_IN_FLIGHT: u64 = 512;
+const SCRATCH_KEY_TTL_SECONDS: u64 = 60;
+const IN_ORDER_NAME_DIGITS: usize = 20;
 
 pub struct CopiedTree {
     pub keys: usize,
     pub directories: usize,
+    /// The destination's index after the last write; 0 if nothing was written.
+    pub index: u64,
 }
 
-/// Writes the directories, values and remaining TTLs of `root`, which another store has returned.
-pub async fn write_tree(client: &Client, root: KeyNode) -> Result<CopiedTree, CopyError> {
+/// Writes the directories, values and remaining TTLs of `root`, which another store has returned at `source_index`.
+/// On success, new in-order keys sort after the copied ones.
+pub async fn write_tree(client: &Client, root: KeyNode, source_index: u64) -> Result<CopiedTree, CopyError> {
     let mut nodes = Vec::new();
     flatten_tree(root, &mut nodes);
-    let (directories, keys): (Vec<KeyNode>, Vec<KeyNode>) = nodes.into_iter().partition(|node| node.dir);
+    let (directories, keys): (Vec<&KeyNode>, Vec<&KeyNode>) = nodes.iter().partition(|node| node.dir);
+    let mut index = 0;
     // Create directories first, with their TTLs, because their keys expire with them.
     for directory in &directories {
-        write_node(client, directory).await?;
+        index = write_node(client, directory).await?;
     }
-    stream::iter(&keys)
-        .map(Ok)
-        .try_for_each_concurrent(MAX_CONCURRENT_WRITES, |key| write_node(client, key))
-        .await?;
-    Ok(CopiedTree { keys: keys.len(), directories: directories.len() })
+    let mut writes =
+        stream::iter(&keys).map(|key| write_node(client, key)).buffer_unordered(MAX_CONCURRENT_WRITES);
+    while let Some(written_at) = writes.try_next().await? {
+        index = index.max(written_at);
+    }
+    // A number above the source's index is a name that a client chose.
+    let in_order = nodes.iter().filter_map(parse_in_order_key).filter(|(number, _)| *number <= source_index);
+    if let Some((newest, directory)) = in_order.max().filter(|(newest, _)| *newest > index) {
+        if newest - index > MAX_INDEX_ADVANCE {
+            return Err(CopyError::IndexTooLow { directory: directory.into(), source_index });
+        }
+        let key = format!("{directory}/_muster-copy");
+        let outcome = advance_index(client, &key, newest).await;
+        index = outcome.map_err(|error| CopyError::Write { key, reason: error.to_string() })?;
+    }
+    Ok(CopiedTree { keys: keys.len(), directories: directories.len(), index })
+}
+
+/// Returns the index in the name of an in-order key, and the key's directory.
+fn parse_in_order_key(node: &KeyNode) -> Option<(u64, &str)> {
+    let (directory, name) =
+        node.key.rsplit_once('/').filter(|(_, name)| name.len() == IN_ORDER_NAME_DIGITS)?;
+    Some((name.parse().ok()?, directory))
+}
+
+/// Raises the store's index above `target` by refreshing `scratch_key`, which wakes no watcher. Returns the new index.
+async fn advance_index(client: &Client, scratch_key: &str, target: u64) -> Result<u64, ClientError> {
+    let options = PutOptions { ttl: Some(SCRATCH_KEY_TTL_SECONDS), ..PutOptions::default() };
+    let mut remaining = target.saturating_sub(client.put(scratch_key, &options).await?.index);
+    let refresh = WriteOp::Put(scratch_key.into(), PutOptions { refresh: true, ..options });
+    while remaining > 0 {
+        let count = remaining.min(MAX_REFRESHES_IN_FLIGHT);
+        for outcome in client.write_all(&vec![refresh.clone(); count as usize]).await {
+            outcome?;
+        }
+        remaining -= count;
+    }
+    Ok(client.delete(scratch_key, &DeleteOptions::default()).await?.index)
 }
 
 /// Flattens the key tree `node` into the list `nodes`, with each directory before its contents. Omits the root directory
@@ -38,7 +80,8 @@ fn flatten_tree(mut node: KeyNode, nodes: &mut Vec<KeyNode>) {
     children.into_iter().for_each(|node| flatten_tree(node, nodes));
 }
 
-async fn write_node(client: &Client, node: &KeyNode) -> Result<(), CopyError> {
+/// Returns the store's index after the write.
+async fn write_node(client: &Client, node: &KeyNode) -> Result<u64, CopyError> {
     // A key with no TTL left gets the minimum of one second.
     let ttl = node.ttl.map(|ttl| ttl.max(1).unsigned_abs());
     let options = PutOptions { value: node.value.clone(), dir: node.dir, ttl, ..PutOptions::default() };
@@ -49,7 +92,9 @@ async fn write_node(client: &Client, node: &KeyNode) -> Result<(), CopyError> {
         }
         outcome => outcome,
     };
-    outcome.map(drop).map_err(|error| CopyError::Write { key: node.key.clone(), reason: error.to_string() })
+    outcome
+        .map(|response| response.index)
+        .map_err(|error| CopyError::Write { key: node.key.clone(), reason: error.to_string() })
 }
 
 /// etcd's error code for a write to a key that is a directory (error/error.go).

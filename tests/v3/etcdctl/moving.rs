@@ -179,3 +179,36 @@ fn each_copy_gives_a_directory_the_ttl_of_the_source() {
         assert_eq!(v2_node(&destination, "GET", "/d")["ttl"].as_u64().map(|ttl| ttl / 3600), hours);
     }
 }
+
+#[test]
+fn a_new_in_order_key_sorts_after_the_copied_ones() {
+    let [source, destination] = [(); 2].map(|()| Cluster::start(1, &[]));
+    let bump = |cluster: &Cluster, amount: &str| {
+        let file = cluster.directory().join(amount);
+        cluster.nodes[0].muster(&["backup", text(&file)]);
+        cluster.nodes[0].muster(&[
+            "restore",
+            text(&file),
+            "--yes",
+            "--bump-revision",
+            amount,
+            "--mark-compacted",
+        ]);
+    };
+    let post = |cluster: &Cluster| v2_node(cluster, "POST", "/q")["key"].as_str().expect("a key").to_owned();
+    v2_node(&source, "PUT", "/ids/10000000000000000000");
+    bump(&source, "1000");
+    let copied = post(&source);
+    succeed(copy_v2(&source, &destination));
+    assert!(post(&destination) > copied);
+
+    bump(&source, "1000000");
+    let copied = post(&source);
+    let error = fail(copy_v2(&source, &destination), 1);
+    bump(
+        &destination,
+        error.split(' ').skip_while(|word| *word != "--bump-revision").nth(1).expect("an amount"),
+    );
+    succeed(copy_v2(&source, &destination));
+    assert!(post(&destination) > copied);
+}

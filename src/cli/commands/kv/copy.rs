@@ -76,7 +76,13 @@ impl CopyKeysArgs {
             }
             outcome => outcome.map_err(|error| output.report_store_error(error))?,
         };
-        let CopiedTree { keys, directories } = write_tree(client, response.node).await?;
+        let CopiedTree { keys, directories, index } =
+            write_tree(client, response.node, response.index).await?;
+        if (1..response.index).contains(&index) {
+            errln!(
+                "muster: restart the clients that watch: a watch that resumes from the source's index misses writes"
+            );
+        }
         let count = |number: usize, singular: &str, plural: &str| {
             format!("{number} {}", if number == 1 { singular } else { plural })
         };
