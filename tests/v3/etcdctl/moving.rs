@@ -212,3 +212,17 @@ fn a_new_in_order_key_sorts_after_the_copied_ones() {
     succeed(copy_v2(&source, &destination));
     assert!(post(&destination) > copied);
 }
+
+#[test]
+fn a_copy_that_reads_nothing_gives_advice_that_works() {
+    let [source, destination] = [(); 2].map(|()| Cluster::start(1, &[]));
+    assert!(fail(copy_v2(&source, &destination), 0).contains("--api 3"));
+    for line in ["user add root:r", "auth enable", "-u root:r role remove guest"] {
+        let mut command = super::link(&source.nodes[0].url(), &format!("etcdctl {line}"));
+        command.env("ETCDCTL_API", "2");
+        succeed(command);
+    }
+    assert!(fail(copy_v2(&source, &destination), 4).contains("USER:PASSWORD@"));
+    let from = source.nodes[0].url().replace("://", "://root:r@");
+    succeed(muster(&destination.nodes[0].url(), &["kv", "copy", "--from", &from]));
+}

@@ -74,11 +74,20 @@ impl CopyKeysArgs {
                 let prints_json = output.format == KvOutputFormat::Known(Format::Json);
                 return Box::pin(copy_keys(&source, &destination, prefix.as_bytes(), prints_json)).await;
             }
+            Err(ClientError::AccessDenied { refusal, .. }) => {
+                let failure = output.report_store_error(ClientError::clone(&refusal));
+                errln!(
+                    "muster: the source store denied access; use --from SCHEME://USER:PASSWORD@HOST:PORT or --from-cert"
+                );
+                return Err(failure);
+            }
             outcome => outcome.map_err(|error| output.report_store_error(error))?,
         };
         let CopiedTree { keys, directories, index } =
             write_tree(client, response.node, response.index).await?;
-        if (1..response.index).contains(&index) {
+        if keys + directories == 0 {
+            errln!("muster: the source store lists no v2 keys; `muster kv --api 3 copy` copies v3 keys");
+        } else if (1..response.index).contains(&index) {
             errln!(
                 "muster: restart the clients that watch: a watch that resumes from the source's index misses writes"
             );
