@@ -12,7 +12,7 @@ use muster_proto::{
 };
 
 use super::CopyError;
-use crate::V3Client;
+use crate::{V3Client, V3ClientError};
 
 /// Number of keys per range request. At etcd's default limit of 1.5 MiB per value, a response is about 400 MB.
 const KEYS_PER_PAGE: i64 = 256;
@@ -59,13 +59,14 @@ async fn put_all(client: &V3Client, requests: Vec<PutRequest>) -> Result<(), Cop
         match client.call(request).await {
             // The key's lease has just expired, so the key need not be copied.
             Err(error) if has_lease && error.is(&V3Error::LeaseNotFound) => Ok(()),
-            outcome => outcome.map(drop).map_err(|error| CopyError::Write {
-                key: String::from_utf8_lossy(&key).into(),
-                reason: error.to_string(),
-            }),
+            outcome => outcome.map(drop).map_err(|error| write_error(&key, &error)),
         }
     };
     stream::iter(requests).map(Ok).try_for_each_concurrent(MAX_CONCURRENT_WRITES, put).await
+}
+
+fn write_error(key: &[u8], error: &V3ClientError) -> CopyError {
+    CopyError::Write { key: String::from_utf8_lossy(key).into(), reason: error.to_string() }
 }
 
 pub struct CopiedKeys {
@@ -75,30 +76,83 @@ pub struct CopiedKeys {
     pub revision: i64,
 }
 
-/// Copies the keys of `range` and their leases.
+/// Copies the keys of `range` and their leases. The keys of a lock or an election keep their order.
 pub async fn copy_range(
     source: &V3Client,
     destination: &V3Client,
     range: KeyRange,
 ) -> Result<CopiedKeys, CopyError> {
     let mut pages = PagedRangeReader::new(source, range);
-    let (mut is_alive, mut keys) = (BTreeMap::new(), 0);
+    let (mut is_alive, mut keys, mut contenders) = (BTreeMap::new(), 0, Vec::new());
+    let mut ensure_lease = async |lease: i64| {
+        if lease != 0 && !is_alive.contains_key(&lease) {
+            is_alive.insert(lease, copy_lease(source, destination, lease).await?);
+        }
+        Ok::<_, CopyError>(is_alive.get(&lease) != Some(&false))
+    };
     while let Some(page) = pages.next().await? {
         let mut requests = Vec::new();
-        for KeyValue { key, value, lease, .. } in page {
-            if lease != 0 && !is_alive.contains_key(&lease) {
-                is_alive.insert(lease, copy_lease(source, destination, lease).await?);
-            }
-            if is_alive.get(&lease) != Some(&false) {
+        for KeyValue { key, value, lease, create_revision, .. } in page {
+            if let Some(name) = lock_name(&key, lease) {
+                // Copy the bytes, which would otherwise keep the whole page in memory.
+                let (key, value) = (Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value));
+                contenders.push((
+                    create_revision,
+                    name,
+                    PutRequest { key, value, lease, ..PutRequest::default() },
+                ));
+            } else if ensure_lease(lease).await? {
                 requests.push(PutRequest { key, value, lease, ..PutRequest::default() });
             }
         }
         keys += requests.len();
         put_all(destination, requests).await?;
     }
+    contenders.sort_by_key(|(create_revision, ..)| *create_revision);
+    let mut newest_by_lock = BTreeMap::new();
+    for (_, name, request) in contenders {
+        if !ensure_lease(request.lease).await? {
+            continue;
+        }
+        let newest = newest_by_lock.entry(name).or_insert(0);
+        match put_created_after(destination, &request, *newest).await {
+            Ok(created) => (*newest, keys) = (created, keys + 1),
+            Err(error) if error.is(&V3Error::LeaseNotFound) => {}
+            Err(error) => return Err(write_error(&request.key, &error)),
+        }
+    }
     let (leases, revision) =
         (is_alive.values().filter(|is_alive| **is_alive).count(), pages.request.revision);
     Ok(CopiedKeys { keys, leases, revision })
+}
+
+/// Returns what precedes the lease's id in `key`, if the key ends with that id like a contender for a lock or an election.
+fn lock_name(key: &[u8], lease: i64) -> Option<Vec<u8>> {
+    if lease == 0 {
+        return None;
+    }
+    let sign = if lease < 0 { "-" } else { "" };
+    let ids = [format!("{sign}{:x}", lease.unsigned_abs()), lease.to_string()];
+    ids.iter().find_map(|id| key.strip_suffix(id.as_bytes())).map(Vec::from)
+}
+
+/// Writes a key so that its create revision is not below `revision`, and returns that create revision.
+async fn put_created_after(
+    client: &V3Client,
+    request: &PutRequest,
+    revision: i64,
+) -> Result<i64, V3ClientError> {
+    loop {
+        let response = client.call(PutRequest { prev_kv: true, ..request.clone() }).await?;
+        match response.prev_kv {
+            None => return Ok(response.header.map_or(0, |header| header.revision)),
+            Some(previous) if previous.create_revision >= revision => return Ok(previous.create_revision),
+            // The contender has queued again since an earlier copy.
+            Some(_) => {
+                client.call(DeleteRangeRequest { key: request.key.clone(), ..Default::default() }).await?
+            }
+        };
+    }
 }
 
 /// Recreates a source lease at the destination with the same id and its full TTL, so that its holder can renew it

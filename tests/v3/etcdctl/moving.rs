@@ -226,3 +226,20 @@ fn a_copy_that_reads_nothing_gives_advice_that_works() {
     let from = source.nodes[0].url().replace("://", "://root:r@");
     succeed(muster(&destination.nodes[0].url(), &["kv", "copy", "--from", &from]));
 }
+
+#[test]
+fn each_copy_keeps_the_order_of_a_locks_queue() {
+    let [source, destination] = [(); 2].map(|()| Cluster::start(1, &[]));
+    let (source, url) = (source.nodes[0].url(), destination.nodes[0].url());
+    let leases = [(); 3].map(|()| grant_lease(&source, "900"));
+    let queue =
+        |url: &str| succeed(kv(url, &["get", "l/", "--prefix", "--sort-by=CREATE", "--order=ASCEND"]));
+    for order in [[2, 0, 1], [0, 1, 2], [2, 1, 0]] {
+        succeed(kv(&source, &["del", "l/", "--prefix"]));
+        for lease in order.map(|position| leases[position].trim_start_matches('0')) {
+            succeed(kv(&source, &["put", &format!("l/{lease}"), "x", "--lease", lease]));
+        }
+        succeed(kv(&url, &["copy", "--from", &source]));
+        assert_eq!(queue(&url), queue(&source));
+    }
+}
