@@ -4,6 +4,9 @@ use std::fs::File;
 use std::process::{Child, Command};
 use std::time::Duration;
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
 use super::{endpoints, etcdctl, fail, kv, muster, run_with_input, succeed};
 use crate::common::etcd::Etcd;
 use crate::common::store::Cluster;
@@ -115,4 +118,27 @@ fn a_rejected_token_is_replaced() {
     assert!(run_with_input(passwd, b"secret\n").status.success());
     succeed(as_root(&["put", "e/1", "second"]));
     observer.wait_for_output("second");
+}
+
+#[test]
+fn a_lock_that_ends_early_stops_and_awaits_the_children_of_its_command() {
+    let cluster = Cluster::start(1, &[]);
+    let url = cluster.nodes[0].url();
+    let script =
+        "(trap 'sleep 0.3; echo stopped; exit' TERM; sleep 100 & echo $ETCD_LOCK_KEY; wait); echo continued";
+    for cause in ["revoke", "del", "signal"] {
+        let mut holder =
+            Background::start(kv(&url, &["lock", "l", "--ttl", "600", "--", "sh", "-c", script]));
+        holder.wait_for_output("\n");
+        let key = holder.output();
+        match cause {
+            "revoke" => drop(succeed(kv(&url, &["lease", "revoke", key.trim().trim_start_matches("l/")]))),
+            "del" => drop(succeed(kv(&url, &["del", key.trim()]))),
+            _ => kill(Pid::from_raw(holder.0.id() as i32), Signal::SIGTERM).expect("a signal"),
+        }
+        wait_for("the holder's exit", WAIT_LIMIT, || {
+            holder.0.try_wait().is_ok_and(|status| status.is_some())
+        });
+        assert_eq!(holder.output(), format!("{key}stopped\n"), "{cause}");
+    }
 }

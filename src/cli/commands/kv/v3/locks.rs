@@ -3,8 +3,9 @@
 //! Each contender creates the key `NAME/LEASE`, attached to its lease. The key with the lowest create revision wins.
 
 use std::pin::pin;
+use std::time::Duration;
 
-use nix::sys::signal::{Signal, kill};
+use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use tokio::time::Instant;
 
@@ -20,11 +21,13 @@ use super::context::{V3Context, header_revision};
 use super::keys::{prefix_range, print_range};
 use super::leases::renew_until_lost;
 use super::output::bad_arguments;
+use super::process_tree::ProcessTree;
 use super::watch::describe_exit;
 use crate::Failure;
 use crate::failure::propagate_exit_status;
 
 const DEFAULT_TTL_SECONDS: i64 = 60;
+const WATCH_RETRY_DELAY: Duration = Duration::from_secs(1);
 const SESSION_EXPIRED_MESSAGE: &str = "session expired";
 
 pub(super) async fn lock(args: &V3CommandArgs, context: &V3Context) -> Result<(), Failure> {
@@ -140,7 +143,28 @@ async fn next_change(watch: &mut V3Watch, context: &V3Context) -> Result<Option<
     }
 }
 
-/// Runs `command` to its end. Sends it SIGTERM if the lock is lost or this process receives SIGTERM.
+/// Waits until `key` no longer exists. Retries after any error, because the lease decides while the key is unreadable.
+async fn wait_for_deletion(context: &V3Context, key: &Bytes) {
+    loop {
+        if let Ok(current) =
+            context.client.call(RangeRequest { key: key.clone(), ..Default::default() }).await
+        {
+            if current.kvs.is_empty() {
+                return;
+            }
+            let (start_revision, filters) =
+                (header_revision(&current.header), vec![WatchFilter::NoPut.into()]);
+            let request =
+                WatchCreateRequest { key: key.clone(), start_revision, filters, ..Default::default() };
+            if context.client.watch(request).next().await.is_ok_and(|response| !response.events.is_empty()) {
+                return;
+            }
+        }
+        tokio::time::sleep(WATCH_RETRY_DELAY).await;
+    }
+}
+
+/// Runs `command` to its end. Terminates and awaits all its processes if the lock is lost or this process receives SIGTERM.
 async fn run_command(
     context: &V3Context,
     command: &[Bytes],
@@ -148,25 +172,30 @@ async fn run_command(
     signals: &mut ShutdownSignals,
     mut lost: impl Future<Output = Failure> + Unpin,
 ) -> Result<(), Failure> {
-    let key = held.kvs.first().map(|pair| bytes_to_os_string(&pair.key)).unwrap_or_default();
+    let key = held.kvs.first().map(|pair| pair.key.clone()).unwrap_or_default();
+    let mut processes = ProcessTree::new();
     let mut child = tokio::process::Command::new(bytes_to_os_string(&command[0]))
         .args(command[1..].iter().map(|operand| bytes_to_os_string(operand)))
-        .env("ETCD_LOCK_KEY", key)
+        .env("ETCD_LOCK_KEY", bytes_to_os_string(&key))
         .env("ETCD_LOCK_REV", header_revision(&held.header).to_string())
         .spawn()
         .map_err(|error| Failure::new(format!("cannot run {}: {error}", lossy_text(&command[0]))))?;
     let mut failure = None;
+    let mut deleted = Box::pin(wait_for_deletion(context, &key));
     let status = loop {
+        let exited = async {
+            let status = child.wait().await;
+            processes.wait_if_terminated().await;
+            status
+        };
         tokio::select! {
-            status = child.wait() => break status?,
+            status = exited => break status?,
+            () = &mut deleted, if failure.is_none() => failure = Some(Failure::new(SESSION_EXPIRED_MESSAGE)),
             reason = &mut lost, if failure.is_none() => failure = Some(reason),
             // Do not forward SIGINT, because the terminal already sends it to the child.
             signal = signals.recv() => if signal == Signal::SIGINT { continue },
         }
-        if let Some(id) = child.id().and_then(|id| i32::try_from(id).ok()) {
-            // An error means that the child has just exited.
-            let _ = kill(Pid::from_raw(id), Signal::SIGTERM);
-        }
+        processes.terminate(child.id().and_then(|id| i32::try_from(id).ok()).map(Pid::from_raw));
     };
     match failure {
         Some(failure) => Err(failure),

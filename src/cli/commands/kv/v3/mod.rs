@@ -21,6 +21,7 @@ mod locks;
 mod members;
 pub(crate) mod native;
 pub mod output;
+mod process_tree;
 pub mod snapshot;
 mod txn;
 mod watch;
