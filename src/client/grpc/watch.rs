@@ -115,7 +115,10 @@ impl V3Watch {
                 Ok(response) => self.request.start_revision = resume_revision(self.next_revision(), response),
                 // A server may end a watch whose token is no longer valid. If a new token does not help, `connect` fails.
                 Err(V3ClientError::Server(
-                    V3Error::InvalidAuthToken | V3Error::AuthOldRevision | V3Error::PermissionDenied,
+                    V3Error::InvalidAuthToken
+                    | V3Error::AuthOldRevision
+                    | V3Error::PermissionDenied
+                    | V3Error::UserEmpty,
                 )) if self.client.credentials.is_some() => {
                     self.stream = None;
                     continue;

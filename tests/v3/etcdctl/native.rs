@@ -142,3 +142,17 @@ fn a_lock_that_ends_early_stops_and_awaits_the_children_of_its_command() {
         assert_eq!(holder.output(), format!("{key}stopped\n"), "{cause}");
     }
 }
+
+#[test]
+fn a_watch_with_credentials_continues_when_auth_is_enabled() {
+    let cluster = Cluster::start(1, &[]);
+    let url = cluster.nodes[0].url();
+    let as_root = |words: &[&str]| kv(&url, &[words, &["-u", "root:secret"]].concat());
+    succeed(as_root(&["put", "k", "first"]));
+    let watch = Background::start(as_root(&["watch", "k", "--rev", "1"]));
+    watch.wait_for_output("first");
+    for words in [&["user", "add", "root:secret"][..], &["auth", "enable"], &["put", "k", "second"]] {
+        succeed(as_root(words));
+    }
+    watch.wait_for_output("second");
+}

@@ -50,6 +50,11 @@ pub(super) async fn run_auth_command(
         }
         outcome => outcome.map_err(|error| context.to_failure(&error))?,
     };
+    if !context.is_etcdctl() {
+        errln!(
+            "muster: restart running etcd clients: until they log in, their watches and lease renewals fail"
+        );
+    }
     context.print_confirmation(&response, "Authentication Enabled")
 }
 
