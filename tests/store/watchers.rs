@@ -128,7 +128,7 @@ fn disconnected_watcher_is_removed() {
 }
 
 #[test]
-fn watches_end_properly_when_their_node_stops() {
+fn watches_are_interrupted_when_their_node_stops() {
     let mut cluster = Cluster::start(1, &[]);
     let open = |target: &str| {
         let mut connection = Connection::open(&cluster.nodes[0].url()).expect("set up the connection");
@@ -142,7 +142,7 @@ fn watches_end_properly_when_their_node_stops() {
     let mut watches = ["/a?wait=true", "/a?wait=true&stream=true"].map(open);
     cluster.nodes[0].terminate();
     for watch in &mut watches {
-        assert_eq!(watch.chunk().expect("an end"), None);
+        assert!(watch.chunk().is_err(), "a complete response would pass for an event");
     }
     assert!(completed.read_head().is_err(), "a connection whose watch is over is closed");
 }

@@ -353,7 +353,7 @@ async fn read_events(response: Response, endpoint: &Url) -> Result<VecDeque<Watc
     let reply = HttpReply::read(response).await?;
     let events = reply.parse_json_stream::<WatchEvent>(endpoint)?;
     if events.is_empty() {
-        // A server that shuts down ends its polls with an empty body.
+        // A restore ends polls with an empty body, and so does the shutdown of an older member.
         return Err(RequestFailure::long_poll_ended().into());
     }
     Ok(events.into_iter().map(|event| WatchEvent { index, ..event }).collect())

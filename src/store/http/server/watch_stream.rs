@@ -62,11 +62,8 @@ pub(crate) async fn stream_events(
                     break false;
                 }
             }
-            () = &mut cancelled => {
-                // Write errors do not matter at shutdown.
-                let _ = finish_body(&mut stream, framing).await;
-                return None;
-            }
+            // Close without terminating the body, as etcd does. Clients fail over only if they see an error.
+            () = &mut cancelled => return None,
             queued = next_event_or_idle(&mut subscription, &mut idle_timer) => match queued {
                 Ok(queued) => {
                     let last = subscription.should_end();
