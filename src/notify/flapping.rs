@@ -65,6 +65,7 @@ impl FlapDetector {
         sightings.extend(self.0.iter().filter(|(_, it)| it.is_flapping()).map(|(id, history)| {
             let problem = Problem {
                 kind: ProblemKind::Flapping,
+                escalation: 0,
                 text: format!("this keeps coming back: {}", history.problem.text),
                 since: history.appearances.first().copied(),
                 ..history.problem.clone()

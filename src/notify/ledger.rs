@@ -109,9 +109,25 @@ pub(crate) struct Incident {
     pub is_current: bool,
     /// The channels that the incident concerns, each with the time at which it was last reported there.
     pub reported: BTreeMap<ChannelName, Option<RecordTime>>,
+    /// The highest [`Problem::escalation`] so far. `None` for a rollout, and in the ledgers of earlier releases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub escalation: Option<u64>,
 }
 
 impl Incident {
+    pub(crate) fn is_escalated_by(&self, topic: &Topic) -> bool {
+        self.escalation.zip(topic.problem()).is_some_and(|(known, problem)| problem.escalation > known)
+    }
+
+    /// Replaces the topic. An escalation makes the incident news for all its channels again.
+    pub(crate) fn set_topic(&mut self, topic: Topic) {
+        if self.is_escalated_by(&topic) {
+            self.reported.values_mut().for_each(|reported_at| *reported_at = None);
+        }
+        self.escalation = self.escalation.max(topic.problem().map(|problem| problem.escalation));
+        self.topic = topic;
+    }
+
     fn is_muted(&self, mutes: &[Mute], now: RecordTime) -> bool {
         mutes.iter().any(|mute| now < mute.until && self.topic.is_within(&mute.scope))
     }
@@ -233,6 +249,9 @@ impl Ledger {
         (progress.last_message, progress.news_since) = (Some(now), None);
         for (id, sent) in &batch.incidents {
             let Some(incident) = self.incidents.get_mut(id) else { continue };
+            if sent.escalation.is_some() && sent.escalation < incident.escalation {
+                continue;
+            }
             match sent.ended {
                 Some(_) => incident.reported.remove(&batch.channel),
                 None => incident.reported.insert(batch.channel.clone(), Some(now)),
@@ -272,8 +291,11 @@ impl Ledger {
 
     /// Returns whether the ledgers differ in more than wording. A text with a growing count is not worth a write.
     pub(crate) fn differs_from(&self, other: &Self) -> bool {
-        let [ours, theirs] = [self, other]
-            .map(|ledger| ledger.incidents.iter().map(|(id, it)| (id, it.since, it.ended, &it.reported)));
+        let [ours, theirs] = [self, other].map(|ledger| {
+            ledger.incidents.iter().map(|(id, incident)| {
+                (id, incident.since, incident.ended, incident.escalation, &incident.reported)
+            })
+        });
         self.channels != other.channels || self.failed_runs != other.failed_runs || ours.ne(theirs)
     }
 }

@@ -68,7 +68,7 @@ pub(crate) struct Tracker {
     shared: BTreeMap<String, RecordTime>,
     /// Open incidents whose problem is gone, each with the time at which it was first missing.
     gone_since: BTreeMap<String, RecordTime>,
-    /// Open incidents whose problem has changed its kind, each with the time of the change.
+    /// Open incidents whose problem has changed its kind or escalated, each with the time of the change.
     changed_since: BTreeMap<String, RecordTime>,
     observed_at: Option<RecordTime>,
 }
@@ -117,8 +117,10 @@ impl Tracker {
                     let since = changed_before.get(id).copied().unwrap_or(now);
                     let [old, new] =
                         [&incident.topic, topic].map(|it| it.problem().map(|problem| problem.kind));
-                    if old == new || has_elapsed(since, timing.delay, now) {
-                        incident.topic = topic.clone();
+                    let applies_at_once =
+                        if incident.is_escalated_by(topic) { !topic.is_delayed() } else { old == new };
+                    if applies_at_once || has_elapsed(since, timing.delay, now) {
+                        incident.set_topic(topic.clone());
                     } else {
                         self.changed_since.insert(id.clone(), since);
                     }
@@ -283,13 +285,18 @@ fn open_incident<'a>(
     topic: Topic,
     first_seen: RecordTime,
 ) -> &'a mut Incident {
-    let (since, reported) = match ledger.incidents.remove(id) {
-        Some(earlier) => (earlier.since, earlier.reported),
-        None => {
-            let since = topic.problem().and_then(|problem| problem.since).unwrap_or(first_seen);
-            (since.min(first_seen), BTreeMap::new())
-        }
+    let mut incident = match ledger.incidents.remove(id) {
+        Some(earlier) => Incident { ended: None, is_current: true, ..earlier },
+        None => Incident {
+            topic: topic.clone(),
+            since: topic.problem().and_then(|problem| problem.since).unwrap_or(first_seen).min(first_seen),
+            ended: None,
+            is_current: true,
+            reported: BTreeMap::new(),
+            escalation: None,
+        },
     };
+    incident.set_topic(topic);
     if ledger.incidents.len() >= MAX_INCIDENTS {
         // The backlog of a dead receiver must not keep new problems from the others.
         let ended = ledger.incidents.iter().filter_map(|(id, incident)| Some((incident.ended?, id))).min();
@@ -297,6 +304,5 @@ fn open_incident<'a>(
             ledger.incidents.remove(&oldest);
         }
     }
-    let incident = Incident { topic, since, ended: None, is_current: true, reported };
     ledger.incidents.entry(id.into()).or_insert(incident)
 }

@@ -1,5 +1,6 @@
 //! Runs the decisions of a sender in virtual time.
 
+mod open_incidents;
 mod untrusted;
 
 use std::collections::BTreeMap;

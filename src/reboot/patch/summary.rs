@@ -20,6 +20,9 @@ pub struct PatchSummary {
     /// The machine whose failure has stopped the rollout.
     #[serde(skip)]
     pub stopped_by: Option<MachineId>,
+    /// Rises with each rollout, and each time that one is resumed after a stop. 0 if no rollout is active.
+    #[serde(skip)]
+    pub attempt_rank: u64,
 }
 
 /// The records that tell which machines lack the updates of a scheduled time. Empty without a schedule.
@@ -55,7 +58,8 @@ pub(crate) async fn read_patch_summary(
             Err(RebootError::Store { doing: "read the patch rollout", cause })
         }
         Err(invalid) => {
-            let summary = PatchSummary { text: invalid.to_string(), stopped: true, stopped_by: None };
+            let summary =
+                PatchSummary { text: invalid.to_string(), stopped: true, stopped_by: None, attempt_rank: 0 };
             Ok((Some(summary), ScheduledPatching::default()))
         }
     }
@@ -64,7 +68,13 @@ pub(crate) async fn read_patch_summary(
 fn summarize(rollout: &RolloutProgress, has_schedule: bool) -> Option<PatchSummary> {
     if rollout.is_active() {
         let stopped_by = rollout.stop.as_ref().and_then(|stop| stop.machine.clone());
-        return Some(PatchSummary { text: rollout.describe(), stopped: rollout.stop.is_some(), stopped_by });
+        let attempt_rank = (rollout.order.number << u32::BITS) | u64::from(rollout.order.attempt);
+        return Some(PatchSummary {
+            text: rollout.describe(),
+            stopped: rollout.stop.is_some(),
+            stopped_by,
+            attempt_rank,
+        });
     }
     let stop = rollout.open_stop().filter(|_| !rollout.stopped_versions.is_empty());
     if !has_schedule || stop.is_none() && !rollout.holds_stopped_versions() {
@@ -75,5 +85,5 @@ fn summarize(rollout: &RolloutProgress, has_schedule: bool) -> Option<PatchSumma
     let text = format!(
         "the patch schedule holds back updates, because {cause}; `muster patch start{flag}` installs them"
     );
-    Some(PatchSummary { text, stopped: true, stopped_by: None })
+    Some(PatchSummary { text, stopped: true, stopped_by: None, attempt_rank: 0 })
 }

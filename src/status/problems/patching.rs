@@ -41,6 +41,7 @@ pub fn patch_problems(status: &RebootGroupStatus, now: Timestamp) -> Vec<Problem
             &patch.text,
             &command,
         );
+        let problem = Problem { escalation: patch.attempt_rank, ..problem };
         match &patch.stopped_by {
             Some(id) => problem.caused_by_machine(id, false),
             None => problem,

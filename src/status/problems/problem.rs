@@ -24,6 +24,9 @@ pub struct Problem {
     pub since: Option<RecordTime>,
     /// The command to run next; empty if `text` says what to do.
     pub command: String,
+    /// Rises when the problem with this id gets worse, or a further attempt fails. Notifications then report it again.
+    #[serde(skip)]
+    pub escalation: u64,
 }
 
 /// Severities, the worst first.
@@ -114,6 +117,23 @@ impl ProblemKind {
         json_name(self)
     }
 
+    /// Ranks the kinds that share an id: 2 if the subject is down, 1 if it is impaired.
+    fn escalation(self) -> u64 {
+        match self {
+            Self::UnitFailed
+            | Self::UnitPending
+            | Self::UnitWaiting
+            | Self::MachineUnreachable
+            | Self::RebootStuck => 2,
+            Self::UnitRestarting
+            | Self::UnitUnhealthy
+            | Self::AddressRefused
+            | Self::JobFailed
+            | Self::StepBlocked => 1,
+            _ => 0,
+        }
+    }
+
     fn severity(self) -> ProblemSeverity {
         match self {
             Self::NoQuorum | Self::Alarm | Self::SplitCluster | Self::NoMachines => ProblemSeverity::Critical,
@@ -150,6 +170,7 @@ impl Problem {
             text,
             since: None,
             command,
+            escalation: kind.escalation(),
         }
     }
 

@@ -119,11 +119,11 @@ fn describe_fault(
         Some(id) => format!("unit/{unit}/{id}"),
         None => format!("unit/{unit}"),
     };
-    Problem {
-        since,
-        machine: machine.cloned(),
-        ..Problem::new(id, kind, ProblemSubject::Unit(unit.clone()), text, command)
-    }
+    let problem = Problem::new(id, kind, ProblemSubject::Unit(unit.clone()), text, command);
+    let still_serves = is_running
+        && matches!(kind, ProblemKind::UnitFailed | ProblemKind::UnitPending | ProblemKind::UnitWaiting);
+    let escalation = if still_serves { 0 } else { problem.escalation };
+    Problem { since, machine: machine.cloned(), escalation, ..problem }
 }
 
 /// Returns a unit in the group of `unit` whose home is unreachable, other than for a reboot.
@@ -276,6 +276,7 @@ fn update_problem(view: &ClusterView, template: &UnitName) -> Option<Problem> {
     );
     Some(Problem {
         since: view.units.get(template)?.latest().history.last().and_then(|revision| revision.since),
+        escalation: view.updates.get(template)?.target,
         ..problem
     })
 }

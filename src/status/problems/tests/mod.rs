@@ -436,3 +436,11 @@ fn a_reboot_that_outlasts_a_monthly_window_is_a_problem() {
         [0, 1]
     );
 }
+
+#[test]
+fn a_problem_escalates_as_its_unit_serves_less() {
+    let states =
+        [json!({"problem": "e"}), json!({"lost": TIME}), json!({"problem": "e", "active": "failed"})];
+    let views = states.map(|state| view(json!({"machines/m1/units/a.service": state})));
+    assert_eq!(views.map(|view| problems(&view, &store(&[true]), 0)[0].escalation), [0, 1, 2]);
+}
