@@ -91,7 +91,7 @@ impl Tracker {
         self.candidates.retain(|_, candidate| !has_elapsed(candidate.last_seen, timing.recovery, now));
         if observation.is_complete {
             let lasting = sightings.iter().filter(|it| it.presence != Presence::Gone).map(|it| &it.id);
-            let unknown = incidents_on_absent_machines(ledger, &sightings);
+            let unknown = unobservable_incidents(ledger, &sightings);
             self.end_incidents(ledger, &lasting.chain(&shared).chain(&unknown).collect(), now, timing);
         } else {
             self.gone_since.clear();
@@ -214,19 +214,27 @@ impl Tracker {
     }
 }
 
-/// Returns the incidents of copies that cannot move and whose machine is away. Nobody knows whether they are over.
-fn incidents_on_absent_machines(ledger: &Ledger, sightings: &[Sighting]) -> Vec<String> {
+/// Returns the incidents whose problems cannot be listed at present, and so may not be over: those that only an absent
+/// machine can report, and the missing updates that the stop of an active rollout stands for.
+fn unobservable_incidents(ledger: &Ledger, sightings: &[Sighting]) -> Vec<String> {
+    use ProblemKind::*;
     let problems = sightings.iter().filter_map(|sighting| sighting.topic.problem());
-    let absent = BTreeSet::from_iter(
-        problems
-            .filter(|problem| problem.kind == ProblemKind::MachineUnreachable)
-            .map(|problem| &problem.subject),
-    );
-    let is_unknown = |problem: &Problem| {
-        let is_own_and_absent = |id: &MachineId| {
-            problem.id.ends_with(&format!("/{id}")) && absent.contains(&ProblemSubject::Machine(id.clone()))
-        };
-        problem.unit().is_some() && problem.machine.as_ref().is_some_and(is_own_and_absent)
+    let hiding = problems.filter(|problem| {
+        matches!(
+            (problem.kind, problem.escalation),
+            (MachineUnreachable | MachineRebooting, _) | (PatchStopped, 1..)
+        )
+    });
+    let hidden = BTreeSet::from_iter(hiding.map(|problem| &problem.subject));
+    let is_unknown = |problem: &Problem| match (problem.unit(), &problem.machine) {
+        // Only a copy that cannot move has its machine in its id.
+        (Some(_), Some(id)) => {
+            problem.id.ends_with(&format!("/{id}")) && hidden.contains(&ProblemSubject::Machine(id.clone()))
+        }
+        _ => {
+            matches!(problem.kind, JobFailed | DiskFilling | CertificateOverdue | PatchOverdue)
+                && hidden.contains(&problem.subject)
+        }
     };
     let unknown =
         ledger.incidents.iter().filter(|(_, incident)| incident.topic.problem().is_some_and(is_unknown));

@@ -37,3 +37,27 @@ fn an_escalation_during_a_delivery_remains_news() {
     sender.ledger.record_delivery(&batch, time(30));
     assert_eq!(summary(&sender.run(900, &second)), ["330 open 1"]);
 }
+
+#[test]
+fn a_problem_that_cannot_be_observed_is_not_resolved() {
+    use ProblemKind::*;
+    let of_machine = |kind: ProblemKind| {
+        Problem::new(kind.name(), kind, ProblemSubject::Machine("m2".parse().unwrap()), "", "")
+    };
+    let of_group =
+        |kind: ProblemKind| Problem::new(kind.name(), kind, ProblemSubject::RebootGroup("db".into()), "", "");
+    let copy = Problem { id: "unit/edge/m2".into(), machine: "m2".parse().ok(), ..unit("edge", UnitFailed) };
+    let local = vec![copy, of_machine(JobFailed), of_machine(DiskFilling), of_machine(CertificateOverdue)];
+    for (open, hiding) in [
+        (local.clone(), of_machine(MachineRebooting)),
+        (local, of_machine(MachineUnreachable)),
+        (vec![of_group(PatchOverdue)], Problem { escalation: 1, ..of_group(PatchStopped) }),
+    ] {
+        let mut sender = VirtualSender::default();
+        sender.run(600, &open);
+        sender.run(600, &[hiding]);
+        assert!(open.iter().all(|problem| sender.ledger.incidents[&problem.id].ended.is_none()));
+        sender.run(600, &[]);
+        assert!(sender.ledger.incidents.is_empty());
+    }
+}

@@ -48,14 +48,12 @@ pub fn patch_problems(status: &RebootGroupStatus, now: Timestamp) -> Vec<Problem
         }
     }));
     // The stop says more, and concerns all machines that the rollout has not reached.
-    if scheduled.progress.as_ref().is_some_and(|progress| progress.stop.is_some() && progress.is_active()) {
-        return problems;
-    }
+    let is_stopped =
+        scheduled.progress.as_ref().is_some_and(|progress| progress.stop.is_some() && progress.is_active());
     let mut oldest = BTreeMap::<&MachineId, MissingUpdates>::new();
     for schedule in scheduled.schedules.iter() {
-        for (id, missing) in
-            skipped_machines(scheduled, schedule).chain(unreached_machines(status, schedule, now))
-        {
+        let unreached = if is_stopped { Vec::new() } else { unreached_machines(status, schedule, now) };
+        for (id, missing) in skipped_machines(scheduled, schedule).chain(unreached) {
             if oldest.get(id).is_none_or(|known| missing.since < known.since) {
                 oldest.insert(id, missing);
             }
