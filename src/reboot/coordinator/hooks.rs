@@ -3,6 +3,8 @@
 
 use std::path::PathBuf;
 
+use muster_base::clock::wall_time;
+use muster_model::RecordTime;
 use muster_model::records::reboot::{RebootPhase, RebootRequest};
 
 use super::{ActiveReboot, BLOCKED_RETRY_DELAY, RebootCoordinator};
@@ -45,6 +47,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         };
         if !programs.is_empty() {
             reboot.record.pre_hooks_started = true;
+            reboot.record.preparation_started_at = Some(RecordTime::new(wall_time()));
             self.write_record(reboot).await?;
         }
         Ok(self.run_hooks(&programs, &reboot.record.reason, false).await)

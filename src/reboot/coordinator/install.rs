@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use muster_base::clock::wall_time;
 use muster_base::ids::UnitName;
+use muster_model::RecordTime;
 use muster_model::records::reboot::PatchStep;
 
 use super::{ActiveReboot, RebootCoordinator};
@@ -41,6 +43,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     ) -> Result<RebootEvent, RebootError> {
         if !reboot.record.is_installing() || reboot.needs_write {
             reboot.record.patch = Some(PatchStep::Installing);
+            reboot.record.preparation_started_at = Some(RecordTime::new(wall_time()));
             reboot.record.set_blocker(None);
             self.write_record(reboot).await?;
         }

@@ -29,9 +29,23 @@ fn started_reboot<'a>(view: &'a ClusterView, id: &'a MachineId) -> Option<&'a Re
 }
 
 pub(super) fn is_reboot_overdue(record: &RebootRecord, now: Timestamp) -> bool {
+    !is_recent(record.shutdown_started_at.unwrap_or(record.since), now)
+}
+
+fn is_recent(started: RecordTime, now: Timestamp) -> bool {
     // A time far in the future would excuse the machine for ever.
-    let started = Timestamp::from(record.shutdown_started_at.unwrap_or(record.since));
-    started.as_second().abs_diff(now.as_second()) > MAX_PLANNED_REBOOT_SECONDS
+    Timestamp::from(started).as_second().abs_diff(now.as_second()) <= MAX_PLANNED_REBOOT_SECONDS
+}
+
+/// Returns whether a reboot, its hooks or an installation of updates may have stopped the services of a machine.
+pub(super) fn has_planned_downtime(view: &ClusterView, id: &MachineId, now: Timestamp) -> bool {
+    let is_preparing = |record: &RebootRecord| {
+        record.phase == RebootPhase::Draining
+            && record.preparation_started_at.is_some_and(|started| is_recent(started, now))
+    };
+    is_rebooting(view, id, now)
+        || view.machines.contains_key(id)
+            && view.snapshot.reboots.of_machine(id).filter_map(|row| row.valid()).any(is_preparing)
 }
 
 /// Returns whether a machine is between the shutdown and the end of a coordinated reboot that goes as planned.

@@ -4,18 +4,18 @@ use jiff::Timestamp;
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::text::shell_word;
-use muster_cluster::ClusterView;
 use muster_cluster::view::conditions::condition_state;
 use muster_cluster::view::job_status::job_state;
 use muster_cluster::view::placement_notes::copying_note;
 use muster_cluster::view::secrets::restore_command;
 use muster_cluster::view::update_status::{UpdateState, UpdateStatus};
+use muster_cluster::{ClusterView, Health};
 use muster_model::groups::group_members;
 use muster_model::options::conditions::ConditionSubject;
 use muster_model::records::adoption::AdoptedUnit;
-use muster_model::records::unit::DesiredUnitState;
+use muster_model::records::unit::{DesiredUnitState, UnitState};
 
-use super::machines::{explain_command, host_name, is_rebooting};
+use super::machines::{explain_command, has_planned_downtime, host_name, is_rebooting};
 use super::problem::{Problem, ProblemKind, ProblemSeverity, ProblemSubject};
 use super::unit_fault::{UnitFault, adopted_fault, copy_fault};
 
@@ -156,21 +156,32 @@ fn add_cause(view: &ClusterView, unit: &UnitName, problem: Problem, now: Timesta
             None => Problem { cause: view.machines.is_empty().then_some(ProblemSubject::Cluster), ..problem },
         };
     }
-    // A shutdown stops units. Any other fault is real, even on a machine that reboots.
     let is_stopped = |id: &MachineId| {
-        view.states.get(unit).and_then(|it| it.get(id)).is_some_and(|it| it.active.is_inactive())
+        view.states
+            .get(unit)
+            .and_then(|it| it.get(id))
+            .is_some_and(|state| state.active.is_inactive() && is_planned_stop(view, id, Some(state), now))
     };
     let has_ended = problem.kind == ProblemKind::UnitFailed
         || !stopped_with(view, unit, problem.machine.as_ref()).is_empty();
-    if let Some(id) =
-        problem.machine.clone().filter(|id| has_ended && is_stopped(id) && is_rebooting(view, id, now))
-    {
+    if let Some(id) = problem.machine.clone().filter(|id| has_ended && is_stopped(id)) {
         return problem.caused_by_machine(&id, true);
     }
     Problem {
         cause: unit.template().filter(|it| has_failed_update(view, it)).map(ProblemSubject::Unit),
         ..problem
     }
+}
+
+/// Returns whether planned work explains why a copy does not serve. Such work stops and starts units. Any other fault is
+/// real, even on a machine that reboots.
+fn is_planned_stop(view: &ClusterView, id: &MachineId, state: Option<&UnitState>, now: Timestamp) -> bool {
+    let is_broken = |state: &UnitState| {
+        let health = Health::of_report(state);
+        health.has_failed() || health == Health::Unhealthy || state.crash_loop.is_some()
+    };
+    let has_agent = view.machines.get(id).is_some_and(|info| !info.agent_stopped);
+    has_planned_downtime(view, id, now) && !(has_agent && state.is_some_and(is_broken))
 }
 
 fn is_late(view: &ClusterView, job: &UnitName, now: Timestamp) -> bool {
@@ -246,8 +257,9 @@ fn trace_wait(view: &ClusterView, problem: Problem, now: Timestamp) -> Problem {
 fn adopted_problem(view: &ClusterView, adopted: &AdoptedUnit, now: Timestamp) -> Option<Problem> {
     let (id, fault) = (&adopted.machine, adopted_fault(view, adopted)?);
     let is_lost = !view.machines.contains_key(id);
-    let (problem, is_planned) =
-        (describe_fault(view, &adopted.unit, Some(id), fault, true), is_rebooting(view, id, now));
+    let state = adopted.report.as_ref().map(|report| &report.state);
+    let is_planned = !adopted.is_healthy() && is_planned_stop(view, id, state, now);
+    let problem = describe_fault(view, &adopted.unit, Some(id), fault, true);
     Some(if is_lost || is_planned { problem.caused_by_machine(id, is_planned) } else { problem })
 }
 

@@ -141,6 +141,9 @@ pub struct RebootRecord {
     /// even if the reboot is aborted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub pre_hooks_started: bool,
+    /// Time at which `pre-reboot.d` or the installation last began. Both may stop services.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub preparation_started_at: Option<RecordTime>,
     /// Whether the machine has rebooted since this record was created, with or without the reboot lock. Version 0.1 never
     /// sets it, so use [`Self::has_rebooted`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -192,6 +195,7 @@ impl RebootRecord {
             health_timed_out: false,
             checks_passed: false,
             pre_hooks_started: false,
+            preparation_started_at: None,
             rebooted: false,
             patch: None,
         }

@@ -1,6 +1,7 @@
 //! The problems that records and members give rise to.
 
 mod events;
+mod maintenance;
 
 use serde_json::{Value, json};
 
