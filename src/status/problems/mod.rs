@@ -62,7 +62,7 @@ pub fn cluster_problems(sources: &ProblemSources<'_>, now: Timestamp) -> Vec<Pro
     let view = sources.view.unwrap_or(&unread);
     let mut problems = store::store_problems(sources.store, view, now);
     problems.extend(record_problems(view));
-    problems.extend(monitoring::heartbeat_problems(view).chain(monitoring::channel_problems(view)));
+    problems.extend(monitoring::heartbeat_problems(view, now).chain(monitoring::channel_problems(view)));
     problems.extend(monitoring::sender_problem(view));
     problems.extend(machines::machine_problems(view, now));
     problems.extend(steps::blocked_steps(view).chain(steps::failed_moves(view)));

@@ -1,5 +1,6 @@
 //! What reboots, installations and drains excuse, and what they do not.
 
+use muster_heartbeat::expected::{ExpectationState, ExpectationStatus};
 use muster_model::records::adoption::{AdoptedUnit, AdoptedUnitReport};
 
 use super::*;
@@ -34,5 +35,31 @@ fn planned_work_excuses_a_stopped_unit_for_ten_minutes_and_a_broken_one_never() 
             };
             assert_eq!([planned(600), planned(601)], [[is_planned; 2], [false; 2]], "{phase} {state}");
         }
+    }
+}
+
+#[test]
+fn an_overdue_heartbeat_has_the_absence_of_its_sender_as_its_cause() {
+    let expectation = json!({"every_seconds": 60, "grace_seconds": 1, "min": 1, "since": TIME});
+    let status = ExpectationStatus {
+        name: "a".parse().unwrap(),
+        expectation: serde_json::from_value(expectation).unwrap(),
+        state: ExpectationState::Overdue,
+        instances: 0,
+        live_instances: 0,
+        last: None,
+        timer_started: None,
+        overdue: None,
+    };
+    for (mut changes, expected) in [
+        (json!({}), (false, false)),
+        (json!({"machines/m1/info": null}), (true, false)),
+        (json!({"machines/m1/info": null, REBOOT: reboot("leaving")}), (true, true)),
+        (json!({REBOOT: reboot("checking")}), (true, true)),
+    ] {
+        changes["assignments/m1/a.service"] =
+            json!({"hash": "h", "desired": "launched", "generation": 1, "request": 1});
+        let problem = monitoring::heartbeat_problem(&view(changes), status.clone(), after(0));
+        assert_eq!((problem.cause.is_some(), problem.is_planned()), expected);
     }
 }
