@@ -69,7 +69,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         if let Some(event) = Box::pin(self.leave_discovery(reboot, &mut withdrawn)).await? {
             return Ok(event);
         }
-        if let Err(failure) = self.run_pre_hooks(reboot).await? {
+        reboot.record.pre_hook_failure = self.run_pre_hooks(reboot).await?.err();
+        if let Some(failure) = reboot.record.pre_hook_failure.clone() {
             tracing::warn!(error = %failure, "pre-reboot.d failed; the reboot is aborted and will be retried");
             return self.postpone_reboot(reboot, failure, super::BLOCKED_RETRY_DELAY).await;
         }

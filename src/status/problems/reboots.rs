@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 
 use muster_cluster::ClusterView;
-use muster_model::records::reboot::{BlockerKind, RebootPhase, group_flag};
+use muster_model::records::reboot::{BlockerKind, RebootPhase, RebootRecord, group_flag};
 use muster_reboot::overview::{MachineRebootStatus, RebootGroupStatus};
 
 use super::machines::{command_on, host_name, is_reboot_overdue, is_rebooting};
@@ -58,15 +58,11 @@ fn machine_problem(
     let record =
         view.snapshot.reboots.of_machine(id).find_map(|row| row.valid()).filter(|_| status.is_pending());
     let reason = status.wait_reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
-    if record.is_some_and(|record| record.blocker_kind == Some(BlockerKind::LastCopy)) {
-        return problem(
-            ProblemKind::StepBlocked,
-            format!("the reboot of {name} is blocked{reason}"),
-            show_status,
-            None,
-        );
-    }
     let is_lost = view.absent_machines.contains_key(id) && !is_rebooting(view, id, now);
+    if let Some(obstacle) = record.and_then(|record| lasting_obstacle(record, &reason, is_lost)) {
+        let text = format!("the reboot of {name} is blocked{obstacle}");
+        return problem(ProblemKind::StepBlocked, text, show_status, None);
+    }
     let is_only_patched =
         record.is_some_and(|record| record.patch.is_some() && record.shutdown_started_at.is_none());
     let step = if is_only_patched { "updates" } else { "reboot" };
@@ -94,4 +90,13 @@ fn machine_problem(
         _ => return None,
     };
     problem(ProblemKind::RebootStuck, text, show_status, record.and_then(|it| it.shutdown_started_at))
+}
+
+/// Returns what keeps a reboot from starting until an operator acts. Like `wait_reason`, the text begins with a colon.
+fn lasting_obstacle(record: &RebootRecord, wait_reason: &str, is_lost: bool) -> Option<String> {
+    if record.blocker_kind == Some(BlockerKind::LastCopy) {
+        return Some(wait_reason.into());
+    }
+    let is_retrying = record.phase < RebootPhase::Leaving && !record.health_timed_out && !is_lost;
+    record.pre_hook_failure.as_ref().filter(|_| is_retrying).map(|failure| format!(": {failure}"))
 }

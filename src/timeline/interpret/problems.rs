@@ -113,6 +113,10 @@ fn shown_problems(change: &RecordChange, key: TimelineKey<'_>, record: &Value) -
             let subject = format!("the reboot of {}", change.hostname(id));
             add(subject, ["is blocked", "is no longer blocked"], str_or_empty(&record["waits_for"]));
         }
+        TimelineKey::Reboot(id) if record["pre_hook_failure"].is_string() => {
+            let subject = format!("the reboot of {}", change.hostname(id));
+            add(subject, ["is blocked", "is no longer blocked"], str_or_empty(&record["pre_hook_failure"]));
+        }
         TimelineKey::PatchProgress(_) => {
             for missed in list(&record["missed"]) {
                 for id in list(&missed["machines"]) {

@@ -144,6 +144,9 @@ pub struct RebootRecord {
     /// Time at which `pre-reboot.d` or the installation last began. Both may stop services.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub preparation_started_at: Option<RecordTime>,
+    /// Why `pre-reboot.d` failed when it last ran. Unlike `blocked_by`, it lasts through the next attempt.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pre_hook_failure: Option<String>,
     /// Whether the machine has rebooted since this record was created, with or without the reboot lock. Version 0.1 never
     /// sets it, so use [`Self::has_rebooted`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -196,6 +199,7 @@ impl RebootRecord {
             checks_passed: false,
             pre_hooks_started: false,
             preparation_started_at: None,
+            pre_hook_failure: None,
             rebooted: false,
             patch: None,
         }

@@ -63,3 +63,19 @@ fn an_overdue_heartbeat_has_the_absence_of_its_sender_as_its_cause() {
         assert_eq!((problem.cause.is_some(), problem.is_planned()), expected);
     }
 }
+
+#[test]
+fn a_failed_pre_reboot_hook_is_a_problem_through_the_next_attempt() {
+    for (phase, is_blocked) in [("waiting-for-lock", true), ("draining", true), ("checking", false)] {
+        let mut record = reboot(phase);
+        record["pre_hook_failure"] = "10-flush exited with status 1".into();
+        let reboots = serde_json::from_value(json!({"m1": [record, 1]})).unwrap();
+        let (name, semaphore, requests, handled, present) = Default::default();
+        let group = RebootGroupStatus::new(&name, &semaphore, &reboots, &requests, &handled, &present);
+        let problems = reboots::reboot_problems(&group, &view(json!({REBOOT: record})), after(0));
+        assert_eq!(
+            problems.first().map(|problem| problem.text.as_str()),
+            is_blocked.then_some("the reboot of one is blocked: 10-flush exited with status 1")
+        );
+    }
+}
