@@ -76,6 +76,14 @@ impl ClusterRowBuilder {
                 view.placements.iter().filter(|(_, it)| it.job.is_some()).map(|(unit, _)| unit.clone()),
             );
         }
+        // A reboot decides whether a unit that runs without a placement has a problem.
+        if !changes.reboots.is_empty() {
+            let unplaced = view
+                .placements
+                .iter()
+                .filter(|(unit, placement)| placement.machine.is_none() && view.states.contains_key(*unit));
+            units.extend(unplaced.map(|(unit, _)| unit.clone()));
+        }
         // A reboot makes problems planned, and a waiting unit takes its cause from another unit.
         for (unit, problems) in &self.problems {
             if is_timer_due

@@ -10,7 +10,8 @@ use muster_cluster::{ClusterView, DownCause, Health, StartStage};
 use muster_model::records::adoption::AdoptedUnit;
 use muster_model::records::health::{DEFAULT_START_PERIOD, MIN_CRASH_LOOP_RESTARTS};
 use muster_model::records::job::{JobState, RunOutcome, RunStartInfo, max_run_delay_seconds};
-use muster_model::records::unit::{DesiredUnitState, PlacementRecord, UnitState};
+use muster_model::records::reboot::RebootPhase;
+use muster_model::records::unit::{DesiredUnitState, PlacementCause, PlacementRecord, UnitState};
 use muster_model::records::unit_event::describe_exit;
 use muster_model::{HEARTBEATS_DIR, RecordTime};
 
@@ -60,6 +61,35 @@ pub(crate) fn copy_fault(
     present_fault(view, unit, machine, now)
         .or_else(|| address_fault(view.states.get(unit)?.get(machine?)?))
         .or_else(failed_run)
+        .or_else(|| unplaced_fault(view, unit, machine?))
+}
+
+/// Judges a copy that runs on although its unit has no placement. No change reaches it, and nothing would start it again.
+fn unplaced_fault(view: &ClusterView, unit: &UnitName, id: &MachineId) -> Option<UnitFault> {
+    let placement = view.placements.get(unit).filter(|placement| {
+        placement.machine.is_none() && placement.job.is_none() && !placement.reason.is_empty()
+    })?;
+    let record = view
+        .units
+        .get(unit)
+        .filter(|record| record.desired == DesiredUnitState::Launched && !record.options.global)?;
+    let state = view.states.get(unit)?.get(id).filter(|state| state.active.is_running())?;
+    let is_outdated = state.hash != record.hash;
+    if copying_note(view, unit).is_some() || !is_outdated && waits_for_end_of_drain(view, placement, id) {
+        return None;
+    }
+    let version = if is_outdated { " with an outdated file or secret" } else { "" };
+    let detail = format!("{}; it still runs on {}{version}", placement.reason, host_name(view, id));
+    fault(ProblemKind::UnitPending, detail, parse_time(&placement.since))
+}
+
+/// Returns whether a drain or reboot of machine `id` explains why a unit that runs there has no placement.
+fn waits_for_end_of_drain(view: &ClusterView, placement: &PlacementRecord, id: &MachineId) -> bool {
+    let is_closed = view.settings.get(id).is_some_and(|settings| settings.drain || settings.cordon);
+    let would_fit =
+        !placement.cordoned.is_empty() || matches!(placement.cause, None | Some(PlacementCause::Drain));
+    let mut reboots = view.snapshot.reboots.of_machine(id).filter_map(|row| row.valid());
+    is_closed && would_fit || reboots.any(|reboot| reboot.phase >= RebootPhase::Draining)
 }
 
 /// Judges the latest run that `timer` has started on any machine, or `only_on` one.

@@ -79,3 +79,24 @@ fn a_failed_pre_reboot_hook_is_a_problem_through_the_next_attempt() {
         );
     }
 }
+
+#[test]
+fn a_unit_that_runs_without_a_placement_is_pending_unless_it_is_current_and_only_drained() {
+    for (is_drained, cordoned, hash, ending) in [
+        (false, json!([]), "h", Some("")),
+        (false, json!(["m1"]), "h", Some("")),
+        (true, json!([]), "h", Some("")),
+        (true, json!(["m1"]), "h", None),
+        (true, json!(["m1"]), "old", Some(" with an outdated file or secret")),
+    ] {
+        let view = view(json!({
+            STATE: {"hash": hash},
+            "settings/m1": {"drain": is_drained},
+            "schedule/a.service": {"machine": null, "reason": "no room", "cause": "other", "cordoned": cordoned},
+            "assignments/m1/a.service": {"hash": hash, "desired": "launched", "generation": 1, "request": 1},
+        }));
+        let text =
+            ending.map(|ending| format!("a.service is pending: no room; it still runs on one{ending}"));
+        assert_eq!(texts(&view), Vec::from_iter(text));
+    }
+}
