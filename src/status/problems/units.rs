@@ -15,7 +15,7 @@ use muster_model::options::conditions::ConditionSubject;
 use muster_model::records::adoption::AdoptedUnit;
 use muster_model::records::unit::{DesiredUnitState, UnitState};
 
-use super::machines::{explain_command, has_planned_downtime, host_name, is_rebooting};
+use super::machines::{command_on, explain_command, has_planned_downtime, host_name, is_rebooting};
 use super::problem::{Problem, ProblemKind, ProblemSeverity, ProblemSubject};
 use super::unit_fault::{UnitFault, adopted_fault, copy_fault};
 
@@ -105,9 +105,7 @@ fn describe_fault(
             String::new(),
         ),
         ProblemKind::JobFailed => {
-            // The service of this timer belongs to the host.
-            let run = view.snapshot.timer_runs.of_unit(unit).find_map(|(_, row)| row.valid());
-            let logs = run.map_or(logs, |run| format!("journalctl -u {}", shell_word(run.service.as_str())));
+            let logs = timer_log_command(view, unit, machine.filter(|_| is_per_machine)).unwrap_or(logs);
             (format!("{unit}: {detail}"), if job_state(view, unit).is_some() { runs } else { logs })
         }
         _ if is_running => {
@@ -124,6 +122,14 @@ fn describe_fault(
         && matches!(kind, ProblemKind::UnitFailed | ProblemKind::UnitPending | ProblemKind::UnitWaiting);
     let escalation = if still_serves { 0 } else { problem.escalation };
     Problem { since, machine: machine.cloned(), escalation, ..problem }
+}
+
+/// Returns the command that shows the latest run of a timer whose service belongs to the host.
+fn timer_log_command(view: &ClusterView, timer: &UnitName, only_on: Option<&MachineId>) -> Option<String> {
+    let rows =
+        view.snapshot.timer_runs.of_unit(timer).filter(|(id, _)| only_on.is_none_or(|only| only == *id));
+    let (id, run) = rows.filter_map(|(id, row)| Some((id, row.valid()?))).max_by_key(|(_, run)| run.ended)?;
+    Some(command_on(host_name(view, id), &format!("journalctl -u {}", shell_word(run.service.as_str()))))
 }
 
 /// Returns a unit in the group of `unit` whose home is unreachable, other than for a reboot.
