@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use muster_cluster::{CopyStatus, DownCause, Health, StartStage};
+use muster_cluster::{CopyStatus, DownCause, Health, PortState, StartStage};
 use muster_model::options::update_policy::UpdatePolicy;
 use muster_model::withdrawal::{DrainTimer, WARM_UP_DRAIN_TIME};
 
@@ -75,11 +75,12 @@ impl MoveProgress {
         if has_started {
             self.started_at.get_or_insert(now);
         }
+        let loses_clients = old.health.is_active() && !new.status.port.can_replace(old.port);
         // An old copy that serves nothing must not block a drain.
         let is_ready = match old.health {
             Health::Down(DownCause::Restarting) if self.has_crashed => return Some(MoveVerdict::Complete),
             Health::Unhealthy | Health::Starting(StartStage::WarmingUp) => health.is_active(),
-            _ => health.is_serving(),
+            _ => health.is_serving() && !loses_clients,
         };
         if is_ready && !has_new_process {
             let minimum = if self.has_crashed { MIN_HEALTHY_TIME_AFTER_CRASH } else { MIN_HEALTHY_TIME };
@@ -89,7 +90,15 @@ impl MoveProgress {
         }
         (self.ready_since, self.drain) = (None, DrainTimer::default());
         // A oneshot service that is finishing its run here need not start on the new machine.
-        self.failure(policy, now).filter(|_| old.health.is_active()).map(MoveVerdict::Failed)
+        let failure = self.failure(policy, now).filter(|_| old.health.is_active())?;
+        match new.status.port {
+            // The next probes decide, which a long TTL delays.
+            PortState::Closed if health.is_serving() && !self.has_crashed => None,
+            port @ PortState::Refusing => {
+                Some(MoveVerdict::Failed(format!("{failure}: it {}", port.description())))
+            }
+            _ => Some(MoveVerdict::Failed(failure)),
+        }
     }
 
     fn drain_old_copy(&mut self, old: CopyStatus, drain_time: Duration, now: Duration) -> MoveVerdict {
@@ -212,5 +221,21 @@ mod tests {
         assert_eq!(observe(progress, unlisted, HEALTHY, 10), Some(MoveVerdict::Draining));
         assert_eq!(observe(progress, unlisted, HEALTHY, 14), Some(MoveVerdict::Draining));
         assert_eq!(observe(progress, unlisted, HEALTHY, 15), Some(MoveVerdict::Complete));
+    }
+
+    #[test]
+    fn a_copy_that_refuses_clients_replaces_only_another_such_copy() {
+        let first_verdict = |old_port| {
+            let copy = |port| CopyStatus { health: HEALTHY, port, ..CopyStatus::UNKNOWN };
+            let mut progress = MoveProgress::new(0);
+            (0..100).find_map(|second| {
+                let status = copy(if second < 7 { PortState::Closed } else { PortState::Refusing });
+                let new = ObservedCopy { status, main_pid: Some(1) };
+                progress.observe(copy(old_port), new, &UpdatePolicy::default(), Duration::from_secs(second))
+            })
+        };
+        let failure = MoveVerdict::Failed("not healthy after 30s: it refuses clients".into());
+        assert_eq!(first_verdict(PortState::Open), Some(failure));
+        assert_eq!(first_verdict(PortState::Refusing), Some(MoveVerdict::Complete));
     }
 }

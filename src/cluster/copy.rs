@@ -24,6 +24,34 @@ pub struct CopyStatus {
     pub has_error: bool,
     /// One of systemd's `Condition…=` settings has kept the copy from starting.
     pub is_skipped: bool,
+    pub port: PortState,
+}
+
+/// The state of the address and port that a copy announces to clients.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PortState {
+    /// The port has not refused the latest probe, or is not probed.
+    Open,
+    /// The port has refused the latest probe. A service may open it after that of its check.
+    Closed,
+    /// The port keeps refusing, which is the problem `address_refused`.
+    Refusing,
+}
+
+impl PortState {
+    /// Returns whether a copy with this port may take over from one with the port `old`. If both refuse, clients lose nothing.
+    pub fn can_replace(self, old: Self) -> bool {
+        self == Self::Open || old != Self::Open
+    }
+
+    /// Returns the words that follow the copy's name in a message.
+    pub fn description(self) -> &'static str {
+        match self {
+            Self::Open => "accepts clients",
+            Self::Closed => "has not opened its port",
+            Self::Refusing => "refuses clients",
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -174,11 +202,16 @@ impl CopyStatus {
         is_withdrawn: false,
         has_error: false,
         is_skipped: false,
+        port: PortState::Open,
     };
 
     /// Returns whether the copy serves, and has not been told to leave service discovery.
     pub fn is_in_service(&self) -> bool {
         self.health.is_serving() && !self.is_withdrawn
+    }
+
+    pub fn accepts_clients(&self) -> bool {
+        self.health.is_serving() && self.port == PortState::Open
     }
 
     /// Returns whether the copy counts in a figure such as "2 of 3 healthy".
@@ -231,7 +264,8 @@ impl Snapshot {
                 assignment.is_some_and(|assigned| assigned.withdrawn.as_ref() == Some(&assigned.hash));
             return CopyStatus { health: Health::new(info, None, true), is_withdrawn, ..CopyStatus::UNKNOWN };
         };
-        let has_heartbeat = self.heartbeat_of(unit, id).is_some_and(|beat| beat.pid == state.main_pid);
+        let heartbeat = self.heartbeat_of(unit, id).filter(|beat| beat.pid == state.main_pid);
+        let has_heartbeat = heartbeat.is_some();
         // Unit records of version 0.1 do not say whether the unit has `Heartbeat=`.
         let needs_heartbeat = goal.needs_heartbeat || state.failing_check.is_some();
         CopyStatus {
@@ -251,6 +285,11 @@ impl Snapshot {
                     .is_some_and(|(it, info)| it.withholds(unit, &info.boot_id)),
             has_error: !state.error.is_empty(),
             is_skipped: state.is_skipped_by_systemd(),
+            port: match state.refusing_address {
+                Some(_) => PortState::Refusing,
+                None if heartbeat.is_some_and(|beat| beat.port_closed) => PortState::Closed,
+                None => PortState::Open,
+            },
         }
     }
 

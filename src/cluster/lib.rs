@@ -25,7 +25,7 @@ mod table;
 mod units;
 pub mod view;
 
-pub use copy::{CopyGoal, CopyStatus, DownCause, Health, Lag, StartStage};
+pub use copy::{CopyGoal, CopyStatus, DownCause, Health, Lag, PortState, StartStage};
 pub use enrolled::EnrolledMachines;
 pub use feed::{Directories, Mirrors, SnapshotFeed};
 pub use machine_lookup::MachineLookup;

@@ -30,6 +30,11 @@ impl AddressProbe {
         Self { source, refusals: 0, skips_left: 0 }
     }
 
+    /// Returns whether the latest probe was refused.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.refusals > 0
+    }
+
     /// Probes once more. Returns the address if it keeps refusing both TCP and UDP.
     pub(crate) async fn refusing_address(&mut self) -> Option<SocketAddr> {
         if self.skips_left > 0 {

@@ -91,6 +91,7 @@ struct HealthCheckState {
     /// Start time of the last successful check.
     last_success: Option<Instant>,
     refusing_address: Option<SocketAddr>,
+    is_port_closed: bool,
 }
 
 /// Runs a service's health checks in the background until dropped.
@@ -115,6 +116,13 @@ impl HealthMonitor {
                 let outcome = checker.check_all(!has_newly_failed).await;
                 let is_healthy = history.observe(outcome.is_ok(), checker.thresholds);
                 has_newly_failed = !is_healthy && sender.borrow().failure.is_none();
+                // The probe comes first, so that even the first heartbeat says whether the port is closed.
+                let refusing = if is_healthy { announced.refusing_address().await } else { None };
+                sender.send_if_modified(|state| {
+                    let before = (state.refusing_address, state.is_port_closed);
+                    (state.refusing_address, state.is_port_closed) = (refusing, announced.is_closed());
+                    before != (refusing, state.is_port_closed)
+                });
                 sender.send_if_modified(|state| {
                     if outcome.is_ok() {
                         state.last_success = Some(began);
@@ -130,10 +138,6 @@ impl HealthMonitor {
                 if let (true, Err(why)) = (has_newly_failed, outcome) {
                     tracing::warn!(reason = %why, "health check failed; the service is unhealthy");
                 }
-                let refusing = if is_healthy { announced.refusing_address().await } else { None };
-                sender.send_if_modified(|state| {
-                    std::mem::replace(&mut state.refusing_address, refusing) != refusing
-                });
                 // A service that is still starting should not have to wait a whole interval.
                 if sender.borrow().last_success.is_none() {
                     ticks.reset_at(
@@ -158,6 +162,11 @@ impl HealthMonitor {
     /// Returns the announced address if it refuses connections although the checks pass.
     pub fn refusing_address(&self) -> Option<SocketAddr> {
         self.state.borrow().refusing_address
+    }
+
+    /// Returns whether the announced address has refused the latest probe.
+    pub fn is_port_closed(&self) -> bool {
+        self.state.borrow().is_port_closed
     }
 
     /// Returns the time since the last successful check, or zero if there was none.

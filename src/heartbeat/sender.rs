@@ -178,6 +178,7 @@ impl HeartbeatSender {
             pid: self.pid,
             service_info: self.current_service_info(),
             counters: self.counts,
+            port_closed: false,
         };
         Ok(PutOptions {
             value: Some(serde_json::to_string(&beat)?),

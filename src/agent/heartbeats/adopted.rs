@@ -83,6 +83,7 @@ impl ObservedAdoptedUnit {
             pid: state.main_pid,
             service_info: self.service_info.clone(),
             counters: self.statistics.values_to_publish(None, now).0,
+            port_closed: self.health.as_ref().is_some_and(HealthMonitor::is_port_closed),
         };
         let failing = self.health.as_ref().filter(|monitor| !monitor.is_healthy());
         DesiredHeartbeat {

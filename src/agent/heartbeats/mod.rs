@@ -23,6 +23,7 @@ use muster_base::util::log_throttle::LogThrottle;
 use muster_client::{Backoff, Client, Mirror};
 use muster_cluster::id_claim::MachineIdClaim;
 use muster_config::AgentSettings;
+use muster_heartbeat::probe::HealthMonitor;
 use muster_heartbeat::rounds::{HeartbeatLoop, run_heartbeat_loop, wait_for_any_health_change};
 use muster_heartbeat::supervise::{self, FINAL_HEARTBEAT_TIMEOUT, UnitHealth, unit_health};
 use muster_model::ActiveState;
@@ -246,6 +247,7 @@ impl UnitHeartbeatSender {
             pid: state.main_pid,
             service_info: ServiceInfo { status, ..heartbeat.options.service_info.clone() },
             counters: counts,
+            port_closed: heartbeat.health.as_ref().is_some_and(HealthMonitor::is_port_closed),
         };
         // Keys in the machine's directory expire with that directory, so store a heartbeat with a longer TTL outside it.
         let key = if ttl > presence_ttl {

@@ -32,6 +32,9 @@ pub struct HeartbeatRecord {
     /// Process id of the service, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pid: Option<u32>,
+    /// The agent's latest connection to the announced port was refused.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub port_closed: bool,
     #[serde(flatten)]
     pub service_info: ServiceInfo,
     #[serde(flatten)]

@@ -69,6 +69,9 @@ pub struct UpdateProgress {
     /// The update waits for a condition of the unit that will not hold by itself soon.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub blocked: bool,
+    /// A copy accepted clients when the update began, so the new file is to blame if its copies refuse them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub accepted_clients: bool,
     /// Human-readable cause of the update's failure.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub failure: String,

@@ -283,6 +283,7 @@ mod tests {
         let (waiting_for, failure) = Default::default();
         let progress = UpdateProgress {
             blocked: false,
+            accepted_clients: false,
             target: 5,
             stable: 2,
             phase: UpdatePhase::Running,

@@ -7,6 +7,7 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_cluster::PortState;
 use muster_model::groups::with_dependents;
 use muster_model::records::budget::MaxUnavailable;
 use muster_model::withdrawal::{LastCopyWait, PlannedStepKind};
@@ -122,16 +123,21 @@ impl ServiceGate {
         let is_among = |copy: &ServiceCopy, keys: &BTreeSet<CopyKey>| {
             copy.machine.clone().is_some_and(|id| keys.contains(&(copy.unit.clone(), id)))
         };
+        let port_of = |copy: &ServiceCopy| {
+            copy.machine.as_ref().map_or(PortState::Open, |id| cluster.copy(&copy.unit, id).port)
+        };
         let role_now = |copy: &ServiceCopy| {
             let is_busy = copy.machine.as_ref().is_some_and(|id| self.busy_machines.contains(id));
-            if copy.role == CopyRole::Stays && (is_busy || is_among(copy, &self.leaving)) {
-                CopyRole::OnItsWay
-            } else {
-                copy.role
+            match port_of(copy) {
+                _ if copy.role != CopyRole::Stays => (copy.role, copy.state),
+                _ if is_busy || is_among(copy, &self.leaving) => (CopyRole::OnItsWay, "is in a planned step"),
+                port if port.can_replace(port_of(last)) => (CopyRole::Stays, copy.state),
+                port @ PortState::Refusing => (CopyRole::Broken, port.description()),
+                port => (CopyRole::OnItsWay, port.description()),
             }
         };
         let find = |role| {
-            copies.iter().filter(|copy| !is_among(copy, &step.copies)).find(|copy| role_now(copy) == role)
+            copies.iter().filter(|copy| !is_among(copy, &step.copies)).find(|copy| role_now(copy).0 == role)
         };
         let is_second_copy = |copy: &ServiceCopy| {
             copy.unit != last.unit || copy.kind != CopyKind::Placed && copy.machine != last.machine
@@ -146,14 +152,14 @@ impl ServiceGate {
             find(CopyRole::OnItsWay).or_else(|| find(CopyRole::Broken).filter(|_| waits_for_repair))?;
         let place =
             awaited.machine.as_ref().map(|id| format!("on {}, ", hostname(cluster, id))).unwrap_or_default();
-        let state = if awaited.role == CopyRole::Stays { "is in a planned step" } else { awaited.state };
+        let (role, state) = role_now(awaited);
         Some(LastCopyWait {
             step: step.kind,
             service,
             unit: last.unit.clone(),
             awaited: awaited.unit.clone(),
             state: if place.is_empty() { format!("(it {state})") } else { format!("{place}which {state}") },
-            is_broken: awaited.role == CopyRole::Broken,
+            is_broken: role == CopyRole::Broken,
         })
     }
 }
@@ -381,5 +387,18 @@ mod tests {
                 .map(|step| ServiceGate::default().check(&cluster, &step).is_some());
             assert_eq!(waits, [true, true, false], "{tie} {is_global}");
         }
+    }
+
+    #[test]
+    fn a_copy_that_refuses_clients_stands_in_only_for_another_such_copy() {
+        let closed =
+            json!({"since": "2030-01-01T00:00:00Z", "ttl": 10, "source": "agent", "port_closed": true});
+        assert_eq!(wait(&vec![(OTHER_HEARTBEAT, closed)], false), Some(false));
+        let mut refusing = state("active");
+        refusing["refusing_address"] = json!("10.0.0.2:80");
+        let mut differences = vec![(OTHER_STATE, refusing.clone())];
+        assert_eq!(wait(&differences, false), Some(true));
+        differences.push(("machines/m1/units/web@1.service", refusing));
+        assert_eq!(wait(&differences, false), None);
     }
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use muster_cluster::PortState;
 use muster_model::records::conditions::ConditionState;
 use muster_model::records::unit::DesiredUnitState;
 
@@ -35,8 +36,16 @@ pub(super) fn plan_restarts(
     if facts.trust != ReportTrust::Complete && group.len() > 1 {
         return (Vec::new(), None);
     }
-    let mut copies: Vec<_> =
-        group.iter().filter(should_run).map(|it| (it, available_at(facts, timers, it, now))).collect();
+    let status_of = |copy: &UnitCopy<'_>| copy.machine_id.map(|id| facts.cluster.copy(copy.unit, id));
+    let any_accepts = group.iter().filter_map(status_of).any(|status| status.accepts_clients());
+    let refuses_clients = |copy: &UnitCopy<'_>| {
+        any_accepts && status_of(copy).is_some_and(|status| status.port != PortState::Open)
+    };
+    let mut copies: Vec<_> = group
+        .iter()
+        .filter(should_run)
+        .map(|copy| (copy, available_at(facts, timers, copy, now).filter(|_| !refuses_clients(copy))))
+        .collect();
     // The copy that started longest ago goes first, so that frequent changes starve none.
     copies.sort_by_key(|(copy, _)| timers.with_copy(copy, |it| it.started_at));
     let mut unavailable = copies.iter().filter(|(_, at)| at.is_none_or(|at| at > now)).count();
@@ -45,8 +54,8 @@ pub(super) fn plan_restarts(
         let is_counted = available_at.is_none_or(|at| at > now);
         let has_room = unavailable - usize::from(is_counted) < max_unavailable(copy, copies.len());
         // A copy can be serving before its machine has confirmed the latest placement.
-        let is_down = available_at.is_none()
-            && !copy.machine_id.is_some_and(|id| is_working(facts.cluster.copy(copy.unit, id)));
+        let is_down =
+            available_at.is_none() && (refuses_clients(copy) || !status_of(copy).is_some_and(is_working));
         if (has_room || is_down)
             && let Some(step) = restart_step(facts, copy)
         {

@@ -130,6 +130,7 @@ mod tests {
             pid: None,
             service_info: ServiceInfo { port: Some(80), ..ServiceInfo::default() },
             counters: HeartbeatCounters::default(),
+            port_closed: false,
         };
         let heartbeat = HeartbeatStatus {
             name: "web".parse().unwrap(),

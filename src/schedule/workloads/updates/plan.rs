@@ -112,7 +112,7 @@ pub(crate) fn plan_updates(
         let (record, stored) = (cluster.units[unit].latest(), cluster.updates.get(unit));
         let Some(request) = record.update.as_deref() else { continue };
         let Some(progress) = stored.filter(|progress| progress.target == request.id) else {
-            plan.progress.insert(unit.clone(), Some(initial_update_progress(record, request, stored)));
+            plan.progress.insert(unit.clone(), Some(initial_update_progress(cluster, unit, request, stored)));
             plan.is_advancing = true;
             continue;
         };
@@ -125,7 +125,7 @@ pub(crate) fn plan_updates(
         // Each request, such as a start after a stop, restarts the timers.
         let key = (unit.clone(), record.generation);
         let mut own_timers = earlier_timers.remove(&key).unwrap_or_default();
-        let replicas = own_timers.evaluate_replicas(cluster, &request.policy, &reports, now);
+        let replicas = own_timers.evaluate_replicas(cluster, &request.policy, progress, &reports, now);
         timers.insert(key, own_timers);
         let (mut next, steps) = plan_unit(cluster, unit, request, progress, &replicas);
         if let Some(reason) = describe_refusal(cluster, &replicas, &steps) {
@@ -244,10 +244,15 @@ fn missing_for_surge(
 
 /// Returns the initial progress record of a newly requested update. `before` is the previous update's record.
 fn initial_update_progress(
-    record: &UnitRecord,
+    cluster: &ClusterState,
+    unit: &UnitName,
     request: &UpdateRequest,
     before: Option<&UpdateProgress>,
 ) -> UpdateProgress {
+    let record = cluster.units[unit].latest();
+    let accepts_clients = StoredCopy::all(cluster, unit)
+        .iter()
+        .any(|copy| copy.machine.is_some_and(|id| cluster.copy(&copy.id.unit, id).accepts_clients()));
     let stable = update::stable_version(request, before);
     let has_one_version = request.previous.is_empty();
     // An update back to the last healthy unit file is a return: it neither waits for `UpdateHealthy=` nor is reverted.
@@ -260,6 +265,12 @@ fn initial_update_progress(
         surge: update::surge_count(request, before),
         waiting_for: if has_one_version { String::new() } else { "the scheduler".into() },
         blocked: false,
+        // The update that this one interrupts may have replaced the last such copy.
+        accepted_clients: accepts_clients
+            || before.is_some_and(|earlier| {
+                earlier.accepted_clients
+                    && !matches!(earlier.phase, UpdatePhase::Done | UpdatePhase::Reverted)
+            }),
         failure: String::new(),
         failed_copy: None,
         unproven: (is_stable && !has_one_version).then(Default::default),

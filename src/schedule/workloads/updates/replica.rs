@@ -1,15 +1,15 @@
 //! The state of each replica during an update, and for how long it has been in that state.
 
-use core::net::SocketAddr;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use muster_base::ids::{MachineId, UnitName};
-use muster_cluster::{CopyStatus, DownCause, Health, StartStage};
+use muster_cluster::{CopyStatus, DownCause, Health, PortState, StartStage};
 use muster_model::options::UnitOptions;
 use muster_model::options::update_policy::UpdatePolicy;
 use muster_model::records::conditions::WaitKind;
 use muster_model::records::unit::UnitState;
+use muster_model::records::update::{UpdatePhase, UpdateProgress};
 
 use super::copy::{CopyId, StoredCopy};
 use super::step::UpdateStep;
@@ -132,6 +132,7 @@ impl ReplicaTimers {
         &mut self,
         cluster: &ClusterState,
         policy: &UpdatePolicy,
+        progress: &UpdateProgress,
         reports: &[(StoredCopy<'_>, Option<&UnitState>)],
         now: Duration,
     ) -> Vec<Replica> {
@@ -146,12 +147,9 @@ impl ReplicaTimers {
         for (copy, state) in reports {
             let mut replica = Replica::new(cluster, policy, copy, *state);
             if replica.health == ReplicaHealth::Healthy
-                && let Some(state) =
-                    state.filter(|state| state.hash == cluster.units[&copy.id.unit].latest().hash)
-                && let Some(address) =
-                    newly_refusing_address(state, reports.iter().filter_map(|(_, other)| *other))
+                && let Some(state) = state
             {
-                replica.health = ReplicaHealth::Unhealthy(format!("refuses clients at {address}"));
+                replica.health = health_of_port(cluster, progress, (copy, state), reports);
             }
             if let Some(state) = state.filter(|state| replica.is_confirmed && state.hash == replica.hash) {
                 let key = (copy.id.clone(), state.generation);
@@ -319,15 +317,31 @@ fn gains_machine(cluster: &ClusterState, unit: &UnitName, present: &UnitOptions)
     })
 }
 
-/// Returns the address at which a copy refuses clients, if a copy with another file does not. Otherwise the file is not to blame.
-fn newly_refusing_address<'a>(
-    state: &UnitState,
-    mut copies: impl Iterator<Item = &'a UnitState>,
-) -> Option<SocketAddr> {
-    let accepts = |other: &UnitState| {
+/// Returns the health of a copy that passes its checks. A closed port counts only if the newest file is to blame for it.
+fn health_of_port(
+    cluster: &ClusterState,
+    progress: &UpdateProgress,
+    (copy, state): (&StoredCopy<'_>, &UnitState),
+    reports: &[(StoredCopy<'_>, Option<&UnitState>)],
+) -> ReplicaHealth {
+    let port = copy.machine.map_or(PortState::Open, |id| cluster.copy(&copy.id.unit, id).port);
+    let is_rolling_out = matches!(progress.phase, UpdatePhase::Running | UpdatePhase::Canary);
+    let is_to_blame = port != PortState::Open
+        && copy.version.id == progress.target
+        && (is_rolling_out && progress.accepted_clients
+            || other_file_accepts(state, reports.iter().filter_map(|(_, other)| *other)));
+    match state.refusing_address {
+        _ if !is_to_blame => ReplicaHealth::Healthy,
+        Some(address) => ReplicaHealth::Unhealthy(format!("{} at {address}", port.description())),
+        None => ReplicaHealth::Pending(port.description().into()),
+    }
+}
+
+/// Returns whether one of `copies` accepts clients with another file than that of `state`.
+fn other_file_accepts<'a>(state: &UnitState, mut copies: impl Iterator<Item = &'a UnitState>) -> bool {
+    copies.any(|other| {
         other.hash != state.hash && other.active.is_running() && other.refusing_address.is_none()
-    };
-    state.refusing_address.filter(|_| copies.any(accepts))
+    })
 }
 
 fn health_of_placed_replica(status: CopyStatus, state: Option<&UnitState>) -> ReplicaHealth {
@@ -365,7 +379,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refused_address_counts_only_while_another_file_works() {
+    fn only_an_accepting_copy_of_another_file_puts_the_blame_on_the_new_one() {
         let state = |hash: &str, refuses: bool| {
             let state = serde_json::json!({"load": "loaded", "active": "active", "sub": "", "hash": hash, "generation": 1, "request": 1});
             UnitState {
@@ -374,9 +388,8 @@ mod tests {
             }
         };
         let others = [state("old", false), state("old", true), state("new", false)];
-        let counts = others
-            .each_ref()
-            .map(|other| newly_refusing_address(&state("new", true), [other].into_iter()).is_some());
+        let counts =
+            others.each_ref().map(|other| other_file_accepts(&state("new", true), [other].into_iter()));
         assert_eq!(counts, [true, false, false]);
     }
 }

@@ -30,6 +30,7 @@ const REPLICAS: usize = 5;
 const MAX_ROUNDS: usize = 400;
 
 /// A running copy. Its hash says how it behaves: `crashes…` fails, `hangs…` never passes its health check.
+/// `…closed` passes it, but refuses clients.
 #[derive(Clone, Debug)]
 struct RunningCopy {
     hash: String,
@@ -56,8 +57,10 @@ impl RunningCopy {
         } else {
             "active"
         };
+        let refusing = (self.hash.ends_with("closed") && self.age >= 9).then_some("10.0.0.1:80");
         let state = json!({"load": "loaded", "active": active, "sub": "", "result": "exit-code", "hash": self.hash,
-            "generation": self.generation, "request": self.request, "restarts": self.restarts});
+            "generation": self.generation, "request": self.request, "restarts": self.restarts,
+            "refusing_address": refusing});
         serde_json::from_value(state).unwrap()
     }
 }
@@ -169,8 +172,9 @@ impl Simulation {
             .map(|((id, unit), copy)| (model::unit_state_key(id, unit), entry(&copy.state())));
         let mut files: Entries = self.machines.iter().map(info).chain(states).collect();
         files.insert(model::unit_record_key(&template()), entry(&self.record));
-        for ((id, unit), _) in self.copies.iter().filter(|(_, copy)| copy.has_heartbeat()) {
-            let beat = json!({"since": "2030-01-01T00:00:00Z", "ttl": 10, "source": "agent"});
+        for ((id, unit), copy) in self.copies.iter().filter(|(_, copy)| copy.has_heartbeat()) {
+            let beat = json!({"since": "2030-01-01T00:00:00Z", "ttl": 10, "source": "agent",
+                "port_closed": copy.hash.ends_with("closed")});
             files.insert(format!("{}/beats/{unit}", model::machine_dir(id)), entry(&beat));
         }
         Snapshot::from_files(files.iter().chain(&self.schedule))
@@ -620,4 +624,27 @@ fn a_lost_home_does_not_revert_the_file_that_names_another_machine() {
     simulation.submit_with("good2", "Sticky=yes\n[X-Fleet]\nMachineID=m2");
     (0..60).for_each(|_| simulation.step());
     assert_eq!(simulation.cluster().units[&"web@1.service".parse().unwrap()].hash, "good2");
+}
+
+#[test]
+fn a_file_that_closes_the_port_is_reverted_unless_it_was_closed_before() {
+    for count in [1, 2, 5] {
+        let mut simulation = Simulation::new("Update=rolling");
+        simulation.record.replicas_override = Some(count);
+        (0..5).for_each(|_| simulation.step());
+        simulation.submit("good2-closed");
+        for _ in 0..60 {
+            simulation.step();
+            assert!(simulation.count("good2-closed") <= 1, "{count}");
+        }
+        assert!(simulation.progress().failure.contains("refuses clients"), "{:?}", simulation.progress());
+        assert_eq!(simulation.count("good1"), count as usize);
+    }
+    let mut simulation = Simulation::new("Update=rolling");
+    simulation.record.hash = "good1-closed".into();
+    simulation.copies.clear();
+    (0..15).for_each(|_| simulation.step());
+    simulation.submit("good2-closed");
+    simulation.finish();
+    assert_eq!(simulation.count("good2-closed"), REPLICAS);
 }
