@@ -10,11 +10,11 @@ use crate::faults::Fault::*;
 use crate::operations::Operation::*;
 use crate::operations::UnitOperation::{self, BrokenUpdate, RestartInSteps, Resume, Rollback, Update};
 use crate::process::Role::Agent;
-use crate::scenarios::check;
+use crate::scenarios::{check, check_with, usual};
 use crate::script::*;
 use crate::systemd::name;
 use crate::workloads::*;
-use crate::world::{World, seconds, with};
+use crate::world::{Setup, World, seconds, with};
 
 fn is_copy(workload: Workload, unit: &muster_base::ids::UnitName) -> bool {
     unit.template().as_ref().unwrap_or(unit).as_str() == workload.unit
@@ -193,4 +193,28 @@ fn a_rollback_does_not_stop_at_a_canary() {
         change_until(canary, Rollback, UpdatePhase::Done).await;
         require_copies(canary, &hash, 3);
     });
+}
+
+#[test]
+fn absent_machines_neither_promote_a_canary_nor_add_one() {
+    for (workload, old, new) in [
+        (WEB, "Update=rolling", "Update=canary; MaxPerMachine=1"),
+        (CHECKED_GLOBAL, "Update=rolling", "Update=canary"),
+    ] {
+        for absent in [&[0][..], &[1, 2]] {
+            check_with(Setup { schedulers: vec![0, 1], ..usual() }, async move || {
+                let canary = Workload { file: workload.file.replace(old, new).leak(), ..workload };
+                let hash = start(canary).await;
+                change_until(canary, Update, UpdatePhase::Canary).await;
+                absent.iter().for_each(|number| inject(*number, Partition(seconds(90))));
+                wait(200).await;
+                let copies = with(|world| healthy_copies(world, canary));
+                require!(
+                    copies.iter().filter(|file| **file == hash).count() == 2,
+                    "the copies run {copies:?}"
+                );
+                change_until(canary, Resume, UpdatePhase::Done).await;
+            });
+        }
+    }
 }

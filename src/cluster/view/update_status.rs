@@ -48,6 +48,9 @@ pub struct UpdateStatus {
     /// Number of replicas without a machine.
     #[serde(skip)]
     pub unplaced: usize,
+    /// The update waits at its canary, but no machine reports a copy that is active with the new unit file.
+    #[serde(skip)]
+    pub is_canary_missing: bool,
     pub waiting_for: String,
     /// The update waits for a condition that will not hold by itself soon.
     #[serde(skip)]
@@ -147,6 +150,12 @@ impl UpdateStatus {
             replicas: copies.len(),
             updated: copies.iter().flatten().flatten().filter(|state| is_updated(state)).count(),
             unplaced: copies.iter().filter(|it| it.is_none()).count(),
+            is_canary_missing: state == UpdateState::Canary
+                && !view
+                    .states
+                    .iter()
+                    .filter(|(unit, _)| unit.prefix() == template.prefix())
+                    .any(|(_, states)| states.values().any(is_updated)),
             waiting_for: waiting_for.into(),
             is_blocked: progress.is_some_and(|progress| progress.blocked),
             failure: progress.map(|progress| progress.failure.clone()).unwrap_or_default(),
@@ -189,6 +198,9 @@ impl UpdateStatus {
         match self.state {
             UpdateState::Running => format!("updating to {new}: {count}; waiting for {waiting_for}"),
             UpdateState::Paused => format!("update to {new} paused: {count}; {resume}"),
+            UpdateState::Canary if self.is_canary_missing => {
+                format!("the canary of {new} is down or unreachable; {resume}")
+            }
             UpdateState::Canary => format!("the canary of {new} is healthy; {resume}"),
             UpdateState::Done if self.unplaced > 0 => {
                 format!("updated to {new}; {} pending replica(s) get it when they are placed", self.unplaced)

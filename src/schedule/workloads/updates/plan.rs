@@ -213,6 +213,11 @@ fn plan_unit(
         excludes_all_machines: replicas.iter().any(|replica| record.options.global || replica.has_machine)
             && cluster.machines.iter().all(is_excluded),
         missing_for_surge: counts.and_then(|counts| missing_for_surge(cluster, record, request, counts)),
+        absent_versions: cluster
+            .global_assignments(unit)
+            .filter(|(id, _)| record.options.global && !cluster.machines.contains_key(*id))
+            .filter_map(|(id, _)| Some(StoredCopy::global(cluster, unit, id)?.version.id))
+            .collect(),
         regular: &replicas[..regular],
         outgoing: &replicas[regular..lasting],
         extra: &replicas[lasting..],

@@ -23,6 +23,8 @@ pub(super) struct UnitUpdate<'a> {
     pub excludes_all_machines: bool,
     /// An instance that an extra replica of `MaxSurge=` would require, and that its own template does not have.
     pub missing_for_surge: Option<UnitName>,
+    /// The versions of a global unit's copies on absent machines.
+    pub absent_versions: BTreeSet<u64>,
     pub regular: &'a [Replica],
     /// The replicas that a lower `Replicas=` removes if the update succeeds.
     pub outgoing: &'a [Replica],
@@ -124,6 +126,30 @@ impl UnitUpdate<'_> {
         self.regular.iter().chain(self.extra).filter(|it| !self.is_exempt(it))
     }
 
+    fn awaits_promotion(&self) -> bool {
+        self.policy().strategy == UpdateStrategy::Canary && !self.request.promoted
+    }
+
+    /// Returns the versions of all copies, whether or not they have a machine.
+    fn versions(&self) -> impl Iterator<Item = u64> {
+        self.all_replicas().map(|replica| replica.version).chain(self.absent_versions.iter().copied())
+    }
+
+    /// Returns whether only a user may end the update. A canary that is the unit's only copy from the start needs no promotion.
+    fn is_held_by_user(&self) -> bool {
+        let is_partial = self.updatable_replicas().next().is_some()
+            && self.versions().any(|version| version != self.request.id);
+        self.request.paused
+            || self.awaits_promotion() && (self.progress.phase == UpdatePhase::Canary || is_partial)
+    }
+
+    /// Returns whether a copy is the canary, or is about to be. One that has proved healthy stays it without its machine.
+    fn has_canary(&self) -> bool {
+        let target = self.request.id;
+        self.updatable_replicas().any(|replica| replica.is_withdrawn || replica.version == target)
+            || self.progress.phase == UpdatePhase::Canary && self.versions().any(|version| version == target)
+    }
+
     /// Ends the rollout if a replica has failed or all are verified. Returns whether it has ended.
     fn conclude_rollout(&self, next: &mut UpdateProgress) -> bool {
         let target = self.request.id;
@@ -143,7 +169,8 @@ impl UnitUpdate<'_> {
             return true;
         }
         let required: Vec<_> = self.regular.iter().filter(|it| !self.is_exempt(it)).collect();
-        let has_succeeded = required.iter().all(|it| it.version == target && it.is_verified)
+        let has_succeeded = !self.is_held_by_user()
+            && required.iter().all(|it| it.version == target && it.is_verified)
             && (!required.is_empty() || self.regular.iter().all(|it| it.has_machine));
         if has_succeeded {
             (next.phase, next.stable, next.waiting_for) = (UpdatePhase::Done, target, "the scheduler".into());
@@ -158,7 +185,7 @@ impl UnitUpdate<'_> {
             return ReplicaSteps::new();
         }
         let (target, policy, count) = (self.request.id, self.policy(), self.replica_count());
-        let is_canary = policy.strategy == UpdateStrategy::Canary && !self.request.promoted;
+        let is_canary = self.awaits_promotion();
         let max_surge =
             self.counts.filter(|_| self.missing_for_surge.is_none()).map_or(0, |_| policy.max_surge(count));
         next.surge = next.surge.max(if is_canary { max_surge.min(1) } else { max_surge });
@@ -172,9 +199,7 @@ impl UnitUpdate<'_> {
         let step_size = (policy.max_unavailable(count) + max_surge).max(1) as usize;
         let max_new_steps = match (self.request.paused, is_canary) {
             (true, _) => 0,
-            (_, true) => {
-                usize::from(!self.updatable_replicas().any(|it| it.is_withdrawn || it.version == target))
-            }
+            (_, true) => usize::from(!self.has_canary()),
             _ => step_size.saturating_sub(self.updatable_replicas().filter(is_changing).count()),
         };
         let is_in_place = self.lacks_room_for_surge() || self.missing_for_surge.is_some();
@@ -373,8 +398,7 @@ impl UnitUpdate<'_> {
         let mut available = self.all_replicas().filter(|replica| self.is_available(replica)).count();
         let mut replicas: Vec<&Replica> = replicas.filter(|replica| replica.is_placed).collect();
         replicas.sort_by_key(|replica| self.is_available(replica));
-        let awaits_user =
-            self.request.paused || self.policy().strategy == UpdateStrategy::Canary && !self.request.promoted;
+        let awaits_user = self.request.paused || self.awaits_promotion();
         let mut step_for = |replica: &Replica| {
             if replica.version == version {
                 return replica.is_withdrawn.then_some(UpdateStep::Restore);

@@ -648,3 +648,26 @@ fn a_file_that_closes_the_port_is_reverted_unless_it_was_closed_before() {
     simulation.finish();
     assert_eq!(simulation.count("good2-closed"), REPLICAS);
 }
+
+#[test]
+fn an_update_that_waits_for_the_user_does_not_end_with_its_other_replicas() {
+    for (lines, is_paused, count) in [
+        ("Update=canary", false, Some(1)),
+        ("Update=canary\nReplicas=1", false, None),
+        ("Update=rolling", true, Some(1)),
+    ] {
+        let mut simulation = Simulation::new("Update=rolling");
+        simulation.submit_with("good2", lines);
+        (0..if is_paused { 5 } else { 30 }).for_each(|_| simulation.step());
+        simulation.request().paused = is_paused;
+        simulation.record.replicas_override = count;
+        (0..30).for_each(|_| simulation.step());
+        simulation.record.replicas_override = None;
+        (0..30).for_each(|_| simulation.step());
+        assert_eq!((simulation.count("good1"), simulation.count("good2")), (4, 1), "{lines}");
+        simulation.request().paused = false;
+        simulation.request().promoted = true;
+        simulation.finish();
+        assert_eq!(simulation.count("good1"), 0, "{lines}");
+    }
+}
