@@ -208,9 +208,16 @@ impl UnitUpdate<'_> {
             self.regular.iter().filter(|it| self.is_exempt(it)).partition(|it| it.is_stranded);
         let min_available = min_available(self.regular.len() - skipped.len(), &stranded, max_unavailable);
         let any_has_machine = self.all_replicas().any(|it| it.has_machine);
+        // A new canary replaces that of an earlier update, and spares the working copies of the stable file.
+        let is_stable = |replica: &Replica| replica.hash == *self.hash_of(self.progress.stable);
+        let has_earlier_canary = is_canary
+            && self
+                .updatable_replicas()
+                .any(|replica| replica.has_machine && replica.version != target && !is_stable(replica));
         let replicas = self
             .updatable_replicas()
-            .filter(|it| it.has_machine || it.gains_machine || it.is_withdrawn || !any_has_machine);
+            .filter(|it| it.has_machine || it.gains_machine || it.is_withdrawn || !any_has_machine)
+            .filter(|replica| !(has_earlier_canary && is_stable(replica) && self.is_available(replica)));
         let steps = self.plan_version_switches(
             target,
             replicas,

@@ -671,3 +671,15 @@ fn an_update_that_waits_for_the_user_does_not_end_with_its_other_replicas() {
         assert_eq!(simulation.count("good1"), 0, "{lines}");
     }
 }
+
+#[test]
+fn a_second_canary_replaces_the_first() {
+    for (lines, stable) in [("Update=canary", 4), ("Update=canary\nMaxSurge=1", 5)] {
+        let mut simulation = Simulation::new(lines);
+        for hash in ["good2", "good3"] {
+            simulation.submit(hash);
+            (0..40).for_each(|_| simulation.step());
+        }
+        assert_eq!(["good1", "good2", "good3"].map(|hash| simulation.count(hash)), [stable, 0, 1], "{lines}");
+    }
+}
