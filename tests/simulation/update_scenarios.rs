@@ -218,3 +218,35 @@ fn absent_machines_neither_promote_a_canary_nor_add_one() {
         }
     }
 }
+
+/// Returns the number of copies in service discovery.
+fn listed_count(world: &World, workload: Workload) -> usize {
+    let is_listed = |number, unit: &muster_base::ids::UnitName| {
+        let key = format!("{}/beats/{unit}", muster_model::machine_dir(&crate::machine::id(number)));
+        is_copy(workload, unit) && world.store.text(&key).is_some()
+    };
+    let machines = world.machines.iter().enumerate();
+    machines
+        .map(|(number, machine)| machine.manager.units.keys().filter(|unit| is_listed(number, unit)).count())
+        .sum()
+}
+
+#[test]
+fn a_copy_stays_in_discovery_while_a_condition_blocks_its_restart() {
+    for workload in [WEB, CHECKED_GLOBAL] {
+        check(async move || {
+            let gated =
+                Workload { file: format!("{}; WaitFor=key:{READY}", workload.file).leak(), ..workload };
+            run(SetFlag(READY, 0, None)).await;
+            start(gated).await;
+            run(Remove(READY)).await;
+            change(gated, RestartInSteps).await;
+            wait(60).await;
+            let listed = with(|world| listed_count(world, gated));
+            require!(listed == 3, "{listed} copies are in service discovery");
+            run(SetFlag(READY, 0, None)).await;
+            until_phase(gated, UpdatePhase::Done).await;
+            require!(start_count(gated) == 6, "{} starts", start_count(gated));
+        });
+    }
+}

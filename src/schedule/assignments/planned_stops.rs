@@ -192,7 +192,8 @@ pub(super) fn delay_stops(cluster: &ClusterState, changes: &mut Vec<AssignmentCh
         let Some((before, after)) = before.zip(change.record.as_mut()) else { return true };
         // The old process must not return to service discovery just before its restart.
         let status = cluster.copy(&copy.0, &copy.1);
-        let is_lagging = status.health.is_active() && status.lag.any();
+        let is_lagging =
+            status.health.is_active() && status.lag.any() && !is_restart_blocked(cluster, &copy, after);
         let retry_left = time_for_retry(cluster, &copy, after).filter(|_| is_lagging && status.has_error);
         let will_stop = stops.contains_key(&copy)
             || is_lagging && !status.has_error
@@ -213,6 +214,15 @@ pub(super) fn delay_stops(cluster: &ClusterState, changes: &mut Vec<AssignmentCh
         after != before
     });
     delayed.into_values().chain(retry_ends).min()
+}
+
+/// Returns whether a condition keeps the copy's next start from being assigned, so that the present process runs on.
+fn is_restart_blocked(cluster: &ClusterState, copy: &CopyKey, assignment: &AssignmentRecord) -> bool {
+    let conditions =
+        cluster.placements.get(&copy.0).map_or(&assignment.conditions, |placed| &placed.conditions);
+    conditions.as_ref().is_some_and(|state| state.waits_for.is_some() && !state.stopped)
+        && assignment.desired == DesiredUnitState::Launched
+        && !cluster.outdated_files.contains_key(copy)
 }
 
 /// Returns for how much longer a drained copy stays out of service discovery although its machine reports an error.
