@@ -237,8 +237,11 @@ impl Snapshot {
             Some((placement, Some(placed))) if placed == id => {
                 (record, placement.generation, record.generation)
             }
-            // A unit that waits for a machine keeps running as it is; new requests do not reach it.
-            Some((_, None)) => (record, 0, 0),
+            // A unit that waits for a machine keeps running as it is; new requests and steps do not reach it.
+            Some((_, None)) => {
+                replaced = None;
+                (record, 0, 0)
+            }
             // The old copy of a move follows no version.
             _ => {
                 replaced = None;

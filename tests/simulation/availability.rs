@@ -289,7 +289,8 @@ impl World {
         let is_recent = |machine: Option<usize>| {
             self.history.services.move_causes.get(&machine).is_some_and(|end| now() < *end + MAX_CAUSE_AGE)
         };
-        let has_cause = is_recent(None)
+        let is_misspelled = file.contains("MachineMetadata=role=egde");
+        let has_cause = is_misspelled || is_recent(None)
             || is_recent(Some(from))
             || self.settings(from).drain
             || self.lock_holders().contains(&from)

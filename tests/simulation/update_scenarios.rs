@@ -250,3 +250,21 @@ fn a_copy_stays_in_discovery_while_a_condition_blocks_its_restart() {
         });
     }
 }
+
+#[test]
+fn pending_replicas_with_an_old_file_do_not_wait_for_each_other() {
+    const PLAIN: Workload = Workload {
+        file: "[Service]; ExecStart=/root/work hold 0-3; [X-Fleet]; MachineMetadata=role=edge; \
+               [X-Muster]; Replicas=2; Heartbeat=yes",
+        ..WEB
+    };
+    check(async || {
+        start(PLAIN).await;
+        for role in ["role=egde", "role=edge"] {
+            rewrite(PLAIN, "role=edge", role);
+            change(PLAIN, Update).await;
+            wait(60).await;
+        }
+        require_copies(PLAIN, &with(|world| stored(world, PLAIN).hash), 2);
+    });
+}

@@ -227,8 +227,14 @@ fn cluster_copy(
     use CopyRole::{Broken, OnItsWay, Stays};
     let status = cluster.copy(unit, id);
     let wait = conditions.and_then(|state| state.waits_for.as_ref());
+    // The copy of a pending unit gets no new assignment until the gate admits its placement.
+    let awaits_placement = cluster.placements.get(unit).is_some_and(|placed| placed.machine.is_none())
+        && cluster
+            .assignment(id, unit)
+            .is_some_and(|assigned| assigned.desired == DesiredUnitState::Launched)
+        && !cluster.outdated_files.contains_key(&(unit.clone(), id.clone()));
     // A machine that reports an error may never catch up, and neither may a copy that waits for a condition.
-    let will_restart = status.lag.any() && !status.has_error && wait.is_none();
+    let will_restart = status.lag.any() && !status.has_error && wait.is_none() && !awaits_placement;
     let described = |role| (role, status.health.description());
     let (role, state) = match status.health {
         _ if is_copy_idle_on_purpose(record, status, conditions) => return None,
