@@ -48,6 +48,9 @@ pub struct UpdateStatus {
     /// Number of replicas without a machine.
     #[serde(skip)]
     pub unplaced: usize,
+    /// The result of [`outdated_pending_copy`], once the update is done.
+    #[serde(skip)]
+    pub outdated_copy: Option<String>,
     /// The update waits at its canary, but no machine reports a copy that is active with the new unit file.
     #[serde(skip)]
     pub is_canary_missing: bool,
@@ -110,6 +113,23 @@ fn broken_copy(view: &ClusterView, owner: &UnitName) -> Option<String> {
     })
 }
 
+/// Describes a copy of a unit or template that runs on with a replaced file, because the unit has no machine.
+pub fn outdated_pending_copy(view: &ClusterView, owner: &UnitName) -> Option<String> {
+    let record = view.units.get(owner).filter(|record| record.desired == DesiredUnitState::Launched)?;
+    replicas::copies(owner, Some(record), |unit| view.is_stored(unit)).iter().find_map(|unit| {
+        let pending = view.placements.get(unit).filter(|placement| placement.machine.is_none())?;
+        let wanted = &view.units.get(unit)?.hash;
+        let (id, state) = view
+            .states
+            .get(unit)?
+            .iter()
+            .find(|(_, state)| state.active.is_running() && state.hash != *wanted)?;
+        let (old, machine) =
+            (revision_name(revision_of(record.latest(), &state.hash)), view.machine_name(id));
+        Some(format!("{unit} still runs {old} on {machine}, because it is pending: {}", pending.reason))
+    })
+}
+
 fn revision_name(revision: Option<u64>) -> String {
     revision.map_or_else(|| "an earlier revision".into(), |number| format!("revision {number}"))
 }
@@ -156,6 +176,9 @@ impl UpdateStatus {
                     .iter()
                     .filter(|(unit, _)| unit.prefix() == template.prefix())
                     .any(|(_, states)| states.values().any(is_updated)),
+            outdated_copy: (state == UpdateState::Done)
+                .then(|| outdated_pending_copy(view, template))
+                .flatten(),
             waiting_for: waiting_for.into(),
             is_blocked: progress.is_some_and(|progress| progress.blocked),
             failure: progress.map(|progress| progress.failure.clone()).unwrap_or_default(),

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use muster_base::ids::{SecretName, UnitName};
 use muster_client::Client;
 use muster_cluster::view::secrets::{is_selected, restore_command};
-use muster_cluster::view::update_status::UpdateState;
+use muster_cluster::view::update_status::{UpdateState, outdated_pending_copy};
 use muster_cluster::{AwaitedUnitState, ClusterView};
 use muster_model::records::secret::{MAX_SECRET_BYTES, SecretValue, SetSecretRequest};
 use muster_ops::secret::{self, SecretStep};
@@ -137,10 +137,14 @@ async fn update_units(
     steps: &[(UnitName, SecretStep)],
     args: &SetArgs,
 ) -> Result<(), Failure> {
-    let (mut failures, mut skipped) = (Vec::new(), Vec::new());
+    let (mut failures, mut skipped, mut outdated) = (Vec::new(), Vec::new(), Vec::new());
     for (unit, step) in steps {
         match step {
-            SecretStep::UpToDate => outln!("{unit}: up to date"),
+            SecretStep::UpToDate => match outdated_pending_copy(view, unit) {
+                None => outln!("{unit}: up to date"),
+                Some(copy) if args.no_update || args.how.no_block => outln!("{copy}"),
+                Some(copy) => outdated.push(Failure::new(format!("{copy}; it may have the old value"))),
+            },
             _ if args.no_update => {
                 outln!("{unit}: keeps its version; repeat without --no-update to update it")
             }
@@ -166,6 +170,7 @@ async fn update_units(
             "the new value stays the newest; retry it with `muster unit resume`, or go back with `{command}`"
         )));
     }
+    failures.extend(outdated);
     combine_failures(failures)
 }
 

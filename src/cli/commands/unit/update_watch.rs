@@ -96,7 +96,8 @@ pub(super) async fn watch_update(
             print_update_status(&status, format)?;
         }
         if status.is_finished_or_awaits_user() {
-            return conclude_update(client, &status).await;
+            conclude_update(client, &status).await?;
+            return status.outdated_copy.map_or(Ok(()), |copy| Err(Failure::new(copy)));
         }
     }
 }

@@ -8,7 +8,8 @@ use proptest::test_runner::RngSeed;
 use serde_json::json;
 
 use muster_base::ids::{MachineId, UnitName};
-use muster_cluster::Snapshot;
+use muster_cluster::view::update_status::UpdateStatus;
+use muster_cluster::{ClusterView, Snapshot};
 use muster_model::options::UnitOptions;
 use muster_model::records::budget::Budget;
 use muster_model::records::unit::{UnitRecord, UnitState, UnitVersion, UpdateRequest};
@@ -682,4 +683,23 @@ fn a_second_canary_replaces_the_first() {
         }
         assert_eq!(["good1", "good2", "good3"].map(|hash| simulation.count(hash)), [stable, 0, 1], "{lines}");
     }
+}
+
+#[test]
+fn a_finished_update_names_a_pending_replica_that_runs_the_old_file() {
+    let mut simulation = Simulation::new("Update=rolling");
+    simulation.submit("good2");
+    simulation.finish();
+    let outdated_copy = |simulation: &Simulation| {
+        UpdateStatus::latest(&ClusterView::new(simulation.snapshot()), &template()).unwrap().outdated_copy
+    };
+    let (id, unit) = simulation.copies.keys().next().unwrap().clone();
+    let mut placement = simulation.cluster().placements[&unit].clone();
+    placement.machine = None;
+    placement.version.as_mut().unwrap().withdrawn = Some("good1".into());
+    simulation.write(model::placement_key(&unit), Some(placement));
+    assert_eq!(outdated_copy(&simulation), None);
+    simulation.copies.values_mut().next().unwrap().hash = "good1".into();
+    assert!(outdated_copy(&simulation).unwrap().starts_with(&format!("{unit} still runs")));
+    assert!(simulation.cluster().copy(&unit, &id).is_in_service());
 }
