@@ -220,6 +220,9 @@ impl ChangeRequest {
         };
         if let Some(file) = replacement {
             record = with_file(&self.unit, record, file, context);
+            if let Some(update) = &mut record.update {
+                update.rollback = self.file.as_ref().is_some_and(|parsed| parsed.is_rollback);
+            }
         }
         if before.is_none() {
             record.generation = context.first_generation;

@@ -20,6 +20,8 @@ pub struct ParsedUnit {
     pub record: UnitRecord,
     /// The text is an earlier revision, which returns with its own container image.
     pub is_earlier_revision: bool,
+    /// The file is submitted by a rollback to a revision that was healthy.
+    pub is_rollback: bool,
 }
 
 /// Reads the unit file with this hash. Fails with `Corrupt` if it is missing.
@@ -55,7 +57,7 @@ pub fn parse_unit(unit: &UnitName, text: String) -> Result<ParsedUnit, OpsError>
         run_now: None,
         folder: None,
     };
-    Ok(ParsedUnit { text, record, is_earlier_revision: false })
+    Ok(ParsedUnit { text, record, is_earlier_revision: false, is_rollback: false })
 }
 
 /// Validates the options with `%i` for the first and the last of a template's `count` replicas.

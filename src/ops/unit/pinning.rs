@@ -72,7 +72,11 @@ impl<'a> SecretPinner<'a> {
         if text != file.text {
             // A rollback may have given the record an update policy that the text lacks.
             let policy = file.record.options.update.clone();
-            *file = ParsedUnit { is_earlier_revision: file.is_earlier_revision, ..parse_unit(unit, text)? };
+            *file = ParsedUnit {
+                is_earlier_revision: file.is_earlier_revision,
+                is_rollback: file.is_rollback,
+                ..parse_unit(unit, text)?
+            };
             file.record.options.update = policy;
         }
         Ok(())

@@ -29,6 +29,8 @@ pub async fn rollback_change(
         }
     };
     let mut file = revision_file(client, unit, &record, number).await?;
+    file.is_rollback =
+        record.history.iter().rev().skip(1).any(|earlier| earlier.revision == number && !earlier.unverified);
     if to.is_none() && file.record.hash == record.hash && !record.options.secrets.is_empty() {
         return Err(OpsError::refused(
             unit,

@@ -52,7 +52,8 @@ impl VersionsInUse {
         let progress = self.progress.as_ref().filter(|progress| progress.target == request.id);
         let stable = stable_version(request, self.progress.as_ref());
         let earlier = current.history.iter().rev().skip(1);
-        let is_rollback = earlier.filter(|revision| !revision.unverified).any(|it| it.hash == current.hash);
+        let is_rollback = request.rollback
+            || earlier.filter(|revision| !revision.unverified).any(|it| it.hash == current.hash);
         let is_taken_back =
             request.previous.iter().any(|version| version.id == stable && version.hash == hash);
         match progress {
@@ -328,5 +329,14 @@ mod tests {
             let request = build_update_request(&template(), &rollback, next, &in_use).unwrap();
             assert_eq!(stable_version(&request, in_use.progress.as_ref()), stable, "{phase}");
         }
+    }
+
+    #[test]
+    fn a_rollback_with_newer_secrets_is_reverted_to_as_well() {
+        let (mut rollback, in_use) = (record(3), VersionsInUse::default());
+        rollback.update = build_update_request(&template(), &record(2), &rollback, &in_use);
+        assert_eq!(in_use.fallback(&rollback, &record(4).hash), 0);
+        rollback.update.as_mut().unwrap().rollback = true;
+        assert_eq!(in_use.fallback(&rollback, &record(4).hash), 3);
     }
 }

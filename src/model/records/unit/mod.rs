@@ -201,6 +201,9 @@ pub struct UpdateRequest {
     /// healthy version is the one that the user wants to be rid of.
     #[serde(skip_serializing_if = "is_zero")]
     pub fallback: u64,
+    /// The update is a rollback to a healthy revision. Its hash does not show that if a secret has changed since.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub rollback: bool,
     #[serde(skip)]
     pub origin: Option<Arc<VersionOrigin>>,
 }
