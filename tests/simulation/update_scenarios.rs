@@ -268,3 +268,14 @@ fn pending_replicas_with_an_old_file_do_not_wait_for_each_other() {
         require_copies(PLAIN, &with(|world| stored(world, PLAIN).hash), 2);
     });
 }
+
+#[test]
+fn a_failed_update_names_the_check_that_has_failed() {
+    check(async || {
+        start(WEB).await;
+        change_until(WEB, BrokenUpdate, UpdatePhase::Reverted).await;
+        let progress = with(|world| world.store.read::<UpdateProgress>(&progress_key(&name(WEB.unit))));
+        let failure = progress.expect("a progress record").failure;
+        require!(failure.contains("/root/check"), "the failure is {failure:?}");
+    });
+}

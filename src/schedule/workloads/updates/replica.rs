@@ -83,6 +83,8 @@ pub(super) struct Replica {
     pub has_heartbeat: bool,
     /// Whether the replica fails its check within its start period.
     pub is_warming_up: bool,
+    /// The check that the replica fails, and its last result.
+    pub failing_check: Option<String>,
     /// Whether the update has taken the replica's current version out of service discovery.
     pub is_withdrawn: bool,
     /// Hash of the old unit file that the update is replacing, if any. The replica is hidden from service discovery
@@ -252,6 +254,9 @@ impl Replica {
             health,
             has_heartbeat: status.has_heartbeat,
             is_warming_up: status.health == Health::Starting(StartStage::WarmingUp),
+            failing_check: state
+                .filter(|_| !status.lag.file)
+                .and_then(|state| Some(state.failing_check.as_ref()?.error.clone())),
             is_withdrawn: copy.is_withdrawn(),
             replaced_file_hash: copy.version.withdrawn.clone(),
             runs_withdrawn_copy: state
@@ -300,7 +305,8 @@ impl Replica {
             }
             (ReplicaHealth::Pending(cause) | ReplicaHealth::Unhealthy(cause), Some(limit)) => {
                 let hint = if self.is_warming_up { " (UpdateDeadline= allows a slower start)" } else { "" };
-                Some(format!("{name} is not healthy after {limit}: it {cause}{hint}"))
+                let check = self.failing_check.as_ref().map(|check| format!(": {check}")).unwrap_or_default();
+                Some(format!("{name} is not healthy after {limit}: it {cause}{check}{hint}"))
             }
             (_, None) => None,
         }
