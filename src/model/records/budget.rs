@@ -225,7 +225,9 @@ impl Budget {
             .map(|members| members.iter().filter(|member| !is_bound_here(member)).count());
         if others_after.max(others + 1).min(unavailable_after.len()) > limit && is_disruptive {
             let names = unavailable.iter().cloned().collect::<Vec<_>>().join(", ");
-            let unavailable = if names.is_empty() {
+            let unavailable = if names.is_empty() && unavailable_after.len() > 1 {
+                format!("but this would stop {} at once", unavailable_after.len())
+            } else if names.is_empty() {
                 "currently unavailable: none".into()
             } else {
                 format!("currently unavailable: {names}")
