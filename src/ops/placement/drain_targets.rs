@@ -55,3 +55,25 @@ fn planned_machine(cluster: &ClusterState, unit: &UnitName) -> Result<MachineId,
     });
     outcome.unwrap_or_else(|| Err("no other machine can run it".into()))
 }
+
+#[cfg(test)]
+mod tests {
+    use muster_cluster::Snapshot;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_drain_names_an_unloaded_unit_whose_data_stays() {
+        let record =
+            json!({"hash": "h", "options": {"sticky": true}, "desired": "inactive", "generation": 1});
+        let values = [
+            ("units/db.service", record),
+            ("schedule/homes/db.service", json!({"machine": "m1", "hostname": "one"})),
+        ];
+        let cluster = ClusterState::new(&Snapshot::from_values(
+            values.map(|(key, value)| (format!("/muster/{key}"), value)),
+        ));
+        assert!(matches!(drain_targets(&cluster, &"m1".parse().unwrap())[..], [(_, Err(_))]));
+    }
+}

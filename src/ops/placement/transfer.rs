@@ -594,20 +594,6 @@ mod tests {
     }
 
     #[test]
-    fn a_drain_names_an_unloaded_unit_whose_data_stays() {
-        let record =
-            json!({"hash": "h", "options": {"sticky": true}, "desired": "inactive", "generation": 1});
-        let values = [
-            ("units/db.service", record),
-            ("schedule/homes/db.service", json!({"machine": "m1", "hostname": "one"})),
-        ];
-        let cluster = ClusterState::new(&Snapshot::from_values(
-            values.map(|(key, value)| (format!("/muster/{key}"), value)),
-        ));
-        assert!(matches!(drain_targets(&cluster, &"m1".parse().unwrap())[..], [(_, Err(_))]));
-    }
-
-    #[test]
     fn data_on_a_mount_of_the_group_is_refused() {
         for (mount, is_refused) in
             [("var-lib-db.mount", true), ("var.automount", true), ("var-lib-d.mount", false)]
