@@ -43,6 +43,7 @@ fn check_release(release: &str) {
     step!(a_copy_lands_on_a_disk_that_was_not_mounted(one, two));
     step!(a_dynamic_user_returns_to_a_half_deleted_copy(one, two));
     step!(a_crash_on_the_target_fails_the_command(one, two));
+    step!(a_directory_that_the_stop_unmounts_is_not_copied(one, two));
     step!(the_backups_of_a_removed_machine_are_missed(one));
 }
 
@@ -209,4 +210,15 @@ fn a_crash_on_the_target_fails_the_command(one: Machine<'_>, two: Machine<'_>) {
     );
     assert_prints(two, "muster unit move picky --to m2 --with-data", "--to m1` returns to the old data");
     one.ok(&["muster unit destroy picky"]);
+}
+
+fn a_directory_that_the_stop_unmounts_is_not_copied(one: Machine<'_>, two: Machine<'_>) {
+    start_with_data(
+        one,
+        "own",
+        &format!("{SLEEP}\nExecStartPre=mount --bind /srv %S/own\nExecStopPost=umount %S/own"),
+    );
+    assert_prints(two, "muster unit move own --to m2 --with-data", "has not moved");
+    wait_until(one, "journalctl -u muster-agent | grep 'unmounted or replaced'");
+    one.ok(&["muster unit destroy own"]);
 }

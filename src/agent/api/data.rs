@@ -107,13 +107,13 @@ async fn archive_response(
     me: &MachineId,
     request: &Request<Bytes>,
 ) -> Result<Response<HttpBody>, AgentApiError> {
-    let location = authorize_archive(clients, me, request).await?;
+    let (location, inode) = authorize_archive(clients, me, request).await?;
     let (permit, (sender, receiver)) = (reserve_reader()?, mpsc::channel(QUEUED_CHUNKS));
     let revoked =
         clients.certificate_checker.clone().wait_until_invalid(client_certificate(request).cloned());
     tracing::info!(%location, "sending data to the target of a move");
     tokio::spawn(async move {
-        let request = DiskRequest::Export(location);
+        let request = DiskRequest::Export { location, inode };
         let outcome = tokio::select! {
             outcome = stream_from_disk(&request, &sender) => outcome,
             _ = revoked => Err("the target's certificate is no longer valid".into()),
@@ -132,7 +132,7 @@ async fn authorize_archive(
     clients: &StoreClients,
     me: &MachineId,
     request: &Request<Bytes>,
-) -> Result<DataLocation, AgentApiError> {
+) -> Result<(DataLocation, Option<u64>), AgentApiError> {
     let denied = || AgentApiError::new(StatusCode::FORBIDDEN, "no open order moves this data to the caller");
     let certificate = client_certificate(request).ok_or_else(denied)?;
     clients.certificate_checker.verify(certificate).await?;
@@ -144,7 +144,8 @@ async fn authorize_archive(
     let order = order.filter(|it| it.id == id && it.to == caller && it.from == *me).ok_or_else(denied)?;
     let is_open =
         read(clients, &report_key(&unit, &order.from)).await?.is_some_and(|report| report.offers(id));
-    order.data.get(index).filter(|_| is_open).cloned().ok_or_else(denied)
+    let location = order.data.get(index).filter(|_| is_open).ok_or_else(denied)?;
+    Ok((location.clone(), order.inodes.get(&location.to_string()).copied()))
 }
 
 async fn read<T: DeserializeOwned>(clients: &StoreClients, key: &Key<T>) -> Result<Option<T>, AgentApiError> {

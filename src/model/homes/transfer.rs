@@ -56,6 +56,9 @@ pub struct TransferOrder {
     /// For each volume that has them, podman's options for its owner, such as `uid=70,gid=70`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub owners: BTreeMap<String, String>,
+    /// The [`DataUsage::inode`] of each location on the source, before the group stopped.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub inodes: BTreeMap<String, u64>,
     /// The order belongs to a drain of `from`, and ends with it.
     pub drain: bool,
     pub since: RecordTime,
@@ -155,6 +158,9 @@ pub struct DataUsage {
     /// A running service that may write to the location.
     #[serde(default)]
     pub writer: Option<String>,
+    /// Tells the directory from the mount point that it may cover.
+    #[serde(default)]
+    pub inode: Option<u64>,
     /// The services that run as the owner of the location, or have it as their working directory.
     #[serde(default)]
     pub possible_writers: BTreeSet<String>,

@@ -175,6 +175,7 @@ impl GroupTransfer {
             private: Vec::new(),
             set_aside: Vec::new(),
             owners: BTreeMap::new(),
+            inodes: BTreeMap::new(),
             bytes: 0,
             force,
             drain: false,
@@ -397,22 +398,7 @@ impl GroupTransfer {
                 details.push(format!("{unit}: {location} is not copied, because {cause} on {from}"));
                 continue;
             }
-            // A neighbor has named its own locations.
-            let is_unknown =
-                |service: &&String| !neighbors.iter().any(|(other, _)| other.as_str() == *service);
-            if let Some(writer) = &target.writer {
-                return Err(format!("{writer} uses {location} on {to}; stop it first"));
-            } else if !order.force
-                && let Some(service) = target.possible_writers.iter().find(is_unknown)
-            {
-                return Err(format!("{service} may use {location} on {to}; stop it, or use --force"));
-            }
-            // Whether systemd follows such a link depends on its version and on the unit's options.
-            if target.is_link && !source.is_link {
-                return Err(format!(
-                    "{location} is a symbolic link on {to}, which systemd may refuse as a StateDirectory=; use a bind mount"
-                ));
-            }
+            check_target(&location, [&source, &target], to, order.force, neighbors)?;
             let [size, free] = [source.bytes, target.free_bytes].map(format_size);
             details.push(format!("{unit}: {location} ({size}) goes to {to}, which has {free} free"));
             if target.has_data {
@@ -428,6 +414,7 @@ impl GroupTransfer {
                 exclusions(&location, &source, &target).into_iter().map(|text| format!("{unit}: {text}")),
             );
             order.owners.extend(source.owner.map(|owner| (location.to_string(), owner)));
+            order.inodes.extend(source.inode.map(|inode| (location.to_string(), inode)));
             let key = (order.to.clone(), target.device);
             let total: &mut u64 =
                 needed.entry(key.clone()).or_insert(claimed.get(&key).copied().unwrap_or_default());
@@ -468,6 +455,30 @@ impl GroupTransfer {
         let write = |current| ready(if current == seen { Ok((put.clone(), ())) } else { Err(busy()) });
         client.compare_and_swap(key.path(), write).await
     }
+}
+
+/// Fails if the directory on the target `to` is unfit for the copy.
+fn check_target(
+    location: &DataLocation,
+    [source, target]: [&DataUsage; 2],
+    to: &str,
+    force: bool,
+    neighbors: &[(UnitName, DataLocation)],
+) -> Result<(), String> {
+    // A neighbor has named its own locations.
+    let is_unknown = |service: &&String| !neighbors.iter().any(|(other, _)| other.as_str() == *service);
+    if let Some(writer) = &target.writer {
+        return Err(format!("{writer} uses {location} on {to}; stop it first"));
+    } else if !force && let Some(service) = target.possible_writers.iter().find(is_unknown) {
+        return Err(format!("{service} may use {location} on {to}; stop it, or use --force"));
+    }
+    // Whether systemd follows such a link depends on its version and on the unit's options.
+    if target.is_link && !source.is_link {
+        return Err(format!(
+            "{location} is a symbolic link on {to}, which systemd may refuse as a StateDirectory=; use a bind mount"
+        ));
+    }
+    Ok(())
 }
 
 /// Returns whether a container that does not run may have volumes which its file does not show plainly.

@@ -39,8 +39,11 @@ pub enum DiskRequest {
     Measure(DataLocation),
     /// Prints the [`UnitSurvey`] as JSON.
     Survey(UnitNeeds),
-    /// Writes the data to standard output.
-    Export(DataLocation),
+    /// Writes the data to standard output, unless the directory is no longer `inode`.
+    Export {
+        location: DataLocation,
+        inode: Option<u64>,
+    },
     /// Reads the data from standard input, and keeps it apart.
     Import {
         location: DataLocation,
@@ -98,7 +101,7 @@ impl DiskRequest {
     pub(super) fn paths(&self) -> Vec<String> {
         let locations = match self {
             Self::Survey(_) => &[][..],
-            Self::Measure(location) | Self::Export(location) | Self::Import { location, .. } => {
+            Self::Measure(location) | Self::Export { location, .. } | Self::Import { location, .. } => {
                 std::slice::from_ref(location)
             }
             Self::Install { locations, .. } | Self::Discard { locations, .. } => locations,
@@ -117,11 +120,12 @@ impl DiskRequest {
             Self::Survey(needs) => survey(needs)
                 .and_then(|survey| io::stdout().write_all(&serde_json::to_vec(&survey)?))
                 .map_err(|error| error.to_string()),
-            Self::Export(location) => at(location, || {
-                archive::export(
-                    &idle_directory(location)?,
-                    File::from(io::stdout().as_fd().try_clone_to_owned()?),
-                )
+            Self::Export { location, inode } => at(location, || {
+                let path = idle_directory(location)?;
+                if inode.is_some() && *inode != Some(fs::metadata(&path)?.ino()) {
+                    return Err(io::Error::other("it was unmounted or replaced since the move was planned"));
+                }
+                archive::export(&path, File::from(io::stdout().as_fd().try_clone_to_owned()?))
             }),
             Self::Import { location, id, force, is_private, owner } => at(location, || {
                 create(location, *is_private, owner.as_deref())?;
@@ -315,6 +319,7 @@ fn measure(location: &DataLocation) -> io::Result<DataUsage> {
             usage.has_data = !movable_entries(&path, &mounts)?.is_empty();
             usage.mounts = mounts.below.iter().map(|point| point.display().to_string()).collect();
             (usage.aside_prefix, usage.owner) = (Some(aside_prefix(&path, &mounts)), owner);
+            usage.inode = Some(fs::metadata(&path)?.ino());
             usage.is_private = path.starts_with(PRIVATE_DIRECTORY);
             (usage.writer, usage.possible_writers) = (find_writer(&path), find_possible_writers(&path));
             path
