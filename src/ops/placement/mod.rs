@@ -4,6 +4,7 @@ pub mod drain_targets;
 mod locations;
 pub(crate) mod readers;
 pub mod transfer;
+mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
 
