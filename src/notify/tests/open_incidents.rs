@@ -1,4 +1,4 @@
-//! What makes an open incident news again, and what does not end it.
+//! Tests of incidents that escalate, or whose problem cannot be observed.
 
 use super::*;
 

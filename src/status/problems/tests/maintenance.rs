@@ -1,4 +1,4 @@
-//! What reboots, installations and drains excuse, and what they do not.
+//! Tests of problems during reboots, installations and drains.
 
 use muster_heartbeat::expected::{ExpectationState, ExpectationStatus};
 use muster_model::records::adoption::{AdoptedUnit, AdoptedUnitReport};
