@@ -233,19 +233,22 @@ fn listed_count(world: &World, workload: Workload) -> usize {
 
 #[test]
 fn a_copy_stays_in_discovery_while_a_condition_blocks_its_restart() {
-    check(async || {
-        let gated = Workload { file: format!("{}; WaitFor=key:{READY}", WEB.file).leak(), ..WEB };
-        run(SetFlag(READY, 0, None)).await;
-        start(gated).await;
-        run(Remove(READY)).await;
-        change(gated, RestartInSteps).await;
-        wait(60).await;
-        let listed = with(|world| listed_count(world, gated));
-        require!(listed == 3, "{listed} copies are in service discovery");
-        run(SetFlag(READY, 0, None)).await;
-        until_phase(gated, UpdatePhase::Done).await;
-        require!(start_count(gated) == 6, "{} starts", start_count(gated));
-    });
+    for workload in [WEB, CHECKED_GLOBAL] {
+        check(async move || {
+            let gated =
+                Workload { file: format!("{}; WaitFor=key:{READY}", workload.file).leak(), ..workload };
+            run(SetFlag(READY, 0, None)).await;
+            start(gated).await;
+            run(Remove(READY)).await;
+            change(gated, RestartInSteps).await;
+            wait(60).await;
+            let listed = with(|world| listed_count(world, gated));
+            require!(listed == 3, "{listed} copies are in service discovery");
+            run(SetFlag(READY, 0, None)).await;
+            until_phase(gated, UpdatePhase::Done).await;
+            require!(start_count(gated) == 6, "{} starts", start_count(gated));
+        });
+    }
 }
 
 #[test]

@@ -90,7 +90,7 @@ impl ConditionStage {
             (plan.steps, plan.restarts) = Default::default();
             self.recheck_by(Instant::now() + RETRY_DELAY);
         }
-        plan.restarts.extend(plan.steps.extract_if(.., |step| stops_global_dependents(&cache.cluster, step)));
+        plan.restarts.extend(plan.steps.extract_if(.., |step| restarts_global_copy(&cache.cluster, step)));
         let (global, placed): (Vec<_>, Vec<_>) =
             plan.restarts.into_iter().partition(|it| it.global_on.is_some());
         let cluster = &mut cache.cluster;
@@ -251,13 +251,10 @@ impl ConditionStage {
     }
 }
 
-/// Returns whether `step` restarts a global copy in its turn, and others with it. Only a full round lets those drain first.
-fn stops_global_dependents(cluster: &ClusterState, step: &ConditionStep) -> bool {
-    let has_dependents = cluster
-        .units
-        .get(&step.unit)
-        .is_some_and(|record| record.update.is_some() && !record.options.dependents.is_empty());
-    let id = step.global_on.as_ref().filter(|_| has_dependents);
+/// Returns whether `step` restarts a global copy in its turn. Only a full round lets it and its dependents drain first.
+fn restarts_global_copy(cluster: &ClusterState, step: &ConditionStep) -> bool {
+    let has_steps = cluster.units.get(&step.unit).is_some_and(|record| record.update.is_some());
+    let id = step.global_on.as_ref().filter(|_| has_steps);
     let change = id.and_then(|id| {
         cluster.assignment(id, &step.unit).zip(global_assignment_after_step(cluster, id, step))
     });
