@@ -262,10 +262,12 @@ impl World {
         }
     }
 
-    /// Returns a rebooted machine that waits for a unit which a fault has ended for good.
+    /// Returns a rebooted machine that waits for a unit which a fault has ended for good, or which fits nowhere.
     pub fn machine_awaiting_abandoned_unit(&self) -> Option<usize> {
         let is_abandoned = |unit: &UnitName| {
-            let Some(number) = self.placed_on(unit) else { return false };
+            let Some(number) = self.placed_on(unit) else {
+                return self.store.text(&model::placement_key(unit)).is_some();
+            };
             let last = self.history.copies.get(&(number, unit.clone())).and_then(|copy| copy.last_event);
             self.machines[number].manager.state(unit).is_down()
                 && matches!(

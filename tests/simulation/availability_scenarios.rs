@@ -38,7 +38,7 @@ async fn reboot_all() {
     }
 }
 
-fn reboot_blocker(world: &World, number: usize) -> String {
+pub fn reboot_blocker(world: &World, number: usize) -> String {
     let record = world.store.read::<RebootRecord>(&RebootGroup::default().record_key(&id(number)));
     record.and_then(|it| it.blocked_by).unwrap_or_default()
 }

@@ -6,6 +6,7 @@ use muster_model::records::unit::UnitRecord;
 use muster_model::records::update::{UpdatePhase, UpdateProgress, progress_key};
 use muster_model::unit_record_key;
 
+use crate::availability_scenarios::reboot_blocker;
 use crate::faults::Fault::*;
 use crate::operations::Operation::*;
 use crate::operations::UnitOperation::{self, BrokenUpdate, RestartInSteps, Resume, Rollback, Update};
@@ -266,6 +267,29 @@ fn pending_replicas_with_an_old_file_do_not_wait_for_each_other() {
             wait(60).await;
         }
         require_copies(PLAIN, &with(|world| stored(world, PLAIN).hash), 2);
+    });
+}
+
+#[test]
+fn a_reboot_that_leaves_a_pending_unit_down_does_not_end() {
+    const SINGLE: Workload = Workload {
+        file: "[Service]; ExecStart=/root/work hold 0-3; [X-Fleet]; MachineMetadata=role=edge; [X-Muster]; Heartbeat=yes",
+        ..QUICK
+    };
+    check_with(Setup { drains_before_reboot: false, ..usual() }, async || {
+        start(SINGLE).await;
+        let number = with(|world| world.placed_on(&name(SINGLE.unit))).expect("a placed unit");
+        rewrite(SINGLE, "role=edge", "role=egde");
+        change(SINGLE, Update).await;
+        wait(20).await;
+        run(Reboot(number)).await;
+        let waits = |world: &World| reboot_blocker(world, number).contains("quick.service to serve again");
+        until("the wait for the unit", waits).await;
+        wait(60).await;
+        require!(with(|world| waits(world)), "the reboot has ended");
+        rewrite(SINGLE, "role=egde", "role=edge");
+        change(SINGLE, Update).await;
+        until("the end of the reboot", |world| world.lock_holders().is_empty()).await;
     });
 }
 

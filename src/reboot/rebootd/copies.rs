@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::Client;
-use muster_cluster::{CopyGoal, CopyStatus, Health, Snapshot, StartStage};
+use muster_cluster::{CopyGoal, CopyStatus, DownCause, Health, Snapshot, StartStage};
 use muster_model as model;
 use muster_model::records::heartbeat::heartbeat_key;
 use muster_model::records::unit::{AssignmentRecord, DesiredUnitState, PlacementRecord, UnitRecord};
@@ -66,20 +66,37 @@ impl MachineCopies {
     }
 }
 
-/// Returns the status of a unit that has left the machine `from`, on the machine where it is placed now. Returns `None` if
-/// the unit should not run on another machine.
+/// Returns the status of a unit that has left the machine `from`, on the machine where it is placed now. A unit for
+/// which there is no machine is down. Returns `None` if the unit should not run on another machine.
 pub(crate) async fn status_after_move(
     client: &Client,
     unit: &UnitName,
     from: &MachineId,
 ) -> Result<Option<CopyStatus>, RebootError> {
     let placement = read_record::<PlacementRecord>(client, &model::placement_key(unit)).await?;
-    let placed = placement.filter(|it| !it.is_waiting()).and_then(|it| it.machine);
-    let Some(id) = placed.filter(|id| id != from) else { return Ok(None) };
+    let Some(placement) = placement.filter(|placement| !placement.is_waiting()) else { return Ok(None) };
+    if lacks_machine(&placement) {
+        let record = read_unit_record(client, unit).await?;
+        let should_run = record.is_some_and(|record| {
+            record.desired == DesiredUnitState::Launched
+                && placement.finished_generation < Some(record.generation)
+        });
+        return Ok(should_run
+            .then_some(CopyStatus { health: Health::Down(DownCause::Inactive), ..CopyStatus::UNKNOWN }));
+    }
+    let Some(id) = placement.machine.filter(|id| id != from) else { return Ok(None) };
     let mut copies = MachineCopies::read(client, &id, |other| other == unit).await?;
     // An `OnPartition=stop` unit gets its assignment only after it has stopped on its old machine.
     let is_unassigned = copies.snapshot.assignments.row(&(unit.clone(), id)).is_none();
     Ok(copies.started.remove(unit).map(|(_, status)| status).or(is_unassigned.then_some(CopyStatus::UNKNOWN)))
+}
+
+/// Returns whether a service is pending for another cause than an operator's cordon, drain or priorities.
+fn lacks_machine(placement: &PlacementRecord) -> bool {
+    placement.machine.is_none()
+        && placement.job.is_none()
+        && placement.preempted.is_none()
+        && placement.cordoned.is_empty()
 }
 
 /// Returns whether the unit's file with this `hash` has `Heartbeat=`.
@@ -88,14 +105,20 @@ pub(crate) async fn sends_heartbeats(
     unit: &UnitName,
     hash: &str,
 ) -> Result<bool, RebootError> {
-    // A replica has only its template's record.
+    let Some(record) = read_unit_record(client, unit).await? else { return Ok(false) };
+    let earlier =
+        record.update.iter().flat_map(|update| &update.previous).find(|version| version.hash == hash);
+    Ok(earlier.map_or(&record.options, |version| &version.options).has_heartbeat)
+}
+
+/// Returns the record of a unit. A replica has only that of its template.
+async fn read_unit_record(client: &Client, unit: &UnitName) -> Result<Option<UnitRecord>, RebootError> {
     for name in std::iter::once(unit.clone()).chain(unit.template()) {
-        if let Some(record) = read_record::<UnitRecord>(client, &model::unit_record_key(&name)).await? {
-            let earlier = record.update.iter().flat_map(|update| &update.previous).find(|it| it.hash == hash);
-            return Ok(earlier.map_or(&record.options, |version| &version.options).has_heartbeat);
+        if let Some(record) = read_record(client, &model::unit_record_key(&name)).await? {
+            return Ok(Some(record));
         }
     }
-    Ok(false)
+    Ok(None)
 }
 
 /// Returns `None` if the record is missing or invalid.
