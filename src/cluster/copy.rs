@@ -39,6 +39,14 @@ pub enum PortState {
 }
 
 impl PortState {
+    pub fn new(state: &UnitState, has_refused_latest_probe: bool) -> Self {
+        match state.refusing_address {
+            Some(_) => Self::Refusing,
+            None if has_refused_latest_probe => Self::Closed,
+            None => Self::Open,
+        }
+    }
+
     /// Returns whether a copy with this port may take over from one with the port `old`. If both refuse, clients lose nothing.
     pub fn can_replace(self, old: Self) -> bool {
         self == Self::Open || old != Self::Open
@@ -288,11 +296,7 @@ impl Snapshot {
                     .is_some_and(|(it, info)| it.withholds(unit, &info.boot_id)),
             has_error: !state.error.is_empty(),
             is_skipped: state.is_skipped_by_systemd(),
-            port: match state.refusing_address {
-                Some(_) => PortState::Refusing,
-                None if heartbeat.is_some_and(|beat| beat.port_closed) => PortState::Closed,
-                None => PortState::Open,
-            },
+            port: PortState::new(state, heartbeat.is_some_and(|beat| beat.port_closed)),
         }
     }
 

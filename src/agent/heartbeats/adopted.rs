@@ -181,6 +181,7 @@ impl AdoptedUnitObserver {
                 state,
                 healthy,
                 disabled: observed.is_disabled,
+                port_closed: observed.health.as_ref().is_some_and(HealthMonitor::is_port_closed),
                 agent_since: self.agent_since.clone(),
             };
             let value = serde_json::to_string(&report).unwrap_or_default();

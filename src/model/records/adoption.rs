@@ -72,6 +72,9 @@ pub struct AdoptedUnitReport {
     /// Nothing would have started the unit at a boot, when the agent began to observe it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub disabled: bool,
+    /// The announced port has refused the latest probe.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub port_closed: bool,
 }
 
 bounded_records!(AdoptedUnitReport);

@@ -123,15 +123,12 @@ impl ServiceGate {
         let is_among = |copy: &ServiceCopy, keys: &BTreeSet<CopyKey>| {
             copy.machine.clone().is_some_and(|id| keys.contains(&(copy.unit.clone(), id)))
         };
-        let port_of = |copy: &ServiceCopy| {
-            copy.machine.as_ref().map_or(PortState::Open, |id| cluster.copy(&copy.unit, id).port)
-        };
         let role_now = |copy: &ServiceCopy| {
             let is_busy = copy.machine.as_ref().is_some_and(|id| self.busy_machines.contains(id));
-            match port_of(copy) {
+            match copy.port {
                 _ if copy.role != CopyRole::Stays => (copy.role, copy.state),
                 _ if is_busy || is_among(copy, &self.leaving) => (CopyRole::OnItsWay, "is in a planned step"),
-                port if port.can_replace(port_of(last)) => (CopyRole::Stays, copy.state),
+                port if port.can_replace(last.port) => (CopyRole::Stays, copy.state),
                 port @ PortState::Refusing => (CopyRole::Broken, port.description()),
                 port => (CopyRole::OnItsWay, port.description()),
             }
@@ -334,9 +331,8 @@ mod tests {
     }
 
     #[test]
-    fn an_adopted_copy_is_awaited_only_if_it_is_on_its_way_or_has_failed() {
-        let adopted = |active| {
-            let report = json!({"state": state(active), "healthy": false, "agent_since": ""});
+    fn an_adopted_copy_is_awaited_only_if_it_is_on_its_way_or_broken() {
+        let wait_for = |report: Value| {
             let unit = [
                 ("units/web@2.service", Value::Null),
                 ("settings/adopted/m2/web.service", json!({"since": "2030-01-01T00:00:00Z"})),
@@ -348,6 +344,13 @@ mod tests {
                 .check(&cluster, &step_of(&cluster, "web@1.service"))
                 .map(|wait| wait.is_broken)
         };
+        let mut report = json!({"state": state("active"), "healthy": true, "agent_since": ""});
+        assert_eq!(wait_for(report.clone()), None);
+        report["port_closed"] = json!(true);
+        assert_eq!(wait_for(report.clone()), Some(false));
+        report["state"]["refusing_address"] = json!("10.0.0.2:80");
+        assert_eq!(wait_for(report), Some(true));
+        let adopted = |active| wait_for(json!({"state": state(active), "healthy": false, "agent_since": ""}));
         assert_eq!(
             ["activating", "active", "inactive", "failed"].map(adopted),
             [Some(false), None, None, Some(true)]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use muster_base::ids::{MachineId, UnitName};
-use muster_cluster::{CopyStatus, DownCause, Health};
+use muster_cluster::{CopyStatus, DownCause, Health, PortState};
 use muster_model::records::adoption::AdoptedUnit;
 use muster_model::records::conditions::{ConditionState, WaitKind};
 use muster_model::records::unit::{DesiredUnitState, PartitionPolicy, UnitRecord};
@@ -37,6 +37,7 @@ pub(super) struct ServiceCopy {
     pub machine: Option<MachineId>,
     pub role: CopyRole,
     pub is_in_service: bool,
+    pub port: PortState,
     /// The words that follow the copy's name in a message, if it does not stay.
     pub state: &'static str,
     pub kind: CopyKind,
@@ -135,6 +136,7 @@ impl Services {
                 machine: Some(id),
                 role,
                 is_in_service,
+                port: PortState::Open,
                 state: REBOOTS,
                 kind: CopyKind::Observed,
             };
@@ -158,6 +160,7 @@ fn placed_copies(cluster: &ClusterState, unit: &UnitName, record: &UnitRecord) -
         machine: None,
         role,
         is_in_service: false,
+        port: PortState::Open,
         state,
         kind: CopyKind::Placed,
     };
@@ -270,6 +273,7 @@ fn cluster_copy(
         machine: Some(id.clone()),
         role,
         is_in_service: status.is_in_service(),
+        port: status.port,
         state,
         kind,
     })
@@ -296,6 +300,10 @@ fn adopted_copy(cluster: &ClusterState, adopted: &AdoptedUnit) -> ServiceCopy {
         machine: Some(id.clone()),
         role,
         is_in_service,
+        port: adopted
+            .report
+            .as_ref()
+            .map_or(PortState::Open, |report| PortState::new(&report.state, report.port_closed)),
         state,
         kind: CopyKind::Observed,
     }

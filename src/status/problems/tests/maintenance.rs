@@ -27,6 +27,7 @@ fn planned_work_excuses_a_stopped_unit_for_ten_minutes_and_a_broken_one_never() 
                 healthy: false,
                 agent_since: TIME.into(),
                 disabled: false,
+                port_closed: false,
             };
             let (unit, machine) = ("dns.service".parse().unwrap(), "m1".parse().unwrap());
             view.adopted.push(AdoptedUnit { unit, machine, record: None, report: Some(report) });
