@@ -119,7 +119,7 @@ impl UnitMove {
     }
 }
 
-/// Returns the units outside the group of `unit` that have or had data in one of `locations` on a machine, with their location.
+/// Returns the units outside the group of `unit` that have or had data in one of `locations` on a machine, once for each such location.
 fn other_users<'a>(
     cluster: &'a ClusterState,
     unit: &UnitName,
@@ -129,13 +129,11 @@ fn other_users<'a>(
     let members = group_members(&cluster.units, unit);
     let others = cluster.homes.iter().filter(|(other, _)| *other != unit && !members.contains(other));
     let is_shared = |theirs: &&String| locations.iter().any(|own| overlaps(own, theirs));
-    others
-        .filter_map(|(other, home)| {
-            Some((
-                other,
-                home.left_behind(false).find(|place| place.machine == *id)?.all_data().find(is_shared)?,
-            ))
-        })
+    let places = others.filter_map(|(other, home)| {
+        Some((other, home.left_behind(false).find(|place| place.machine == *id)?))
+    });
+    places
+        .flat_map(|(other, place)| place.all_data().filter(is_shared).map(move |location| (other, location)))
         .collect()
 }
 

@@ -166,7 +166,6 @@ impl GroupTransfer {
             locations: locations.into_iter().map(|(_, location)| location).collect(),
         };
         transfer.choose_data().map_err(|reason| refuse(&reason))?;
-
         transfer.check_recorded_data(cluster).map_err(|reason| refuse(&reason))?;
         transfer.details.extend(reader_warnings(client, cluster, &others, &transfer.order.data).await?);
         Ok(transfer)
@@ -175,6 +174,11 @@ impl GroupTransfer {
     /// Fails if the copy would displace the present data of another unit, and notes the data that earlier moves have left.
     fn check_recorded_data(&mut self, cluster: &ClusterState) -> Result<(), String> {
         let Self { unit, order, to, details, .. } = self;
+        let mut note = |text: String| {
+            if !details.contains(&text) {
+                details.push(text);
+            }
+        };
         let (copied, at_home) =
             (order.data.iter().map(ToString::to_string).collect(), units_at_home(cluster, &order.to));
         for (other, location) in other_users(cluster, unit, &order.to, &copied) {
@@ -183,7 +187,7 @@ impl GroupTransfer {
                     "{other} has its data in {location} on {to}; move that unit first, or choose another machine"
                 ));
             }
-            details.push(format!(
+            note(format!(
                 "{unit}: {other} has left data in {location} on {to}, and would find this copy there"
             ));
         }
@@ -195,7 +199,7 @@ impl GroupTransfer {
             if old.machine == order.to && !order.force {
                 return Err(format!("{text}; --force replaces that data with the present one"));
             }
-            details.push(format!("{unit}: {text}"));
+            note(format!("{unit}: {text}"));
         }
         Ok(())
     }
@@ -232,12 +236,15 @@ impl GroupTransfer {
     pub async fn measure(
         &mut self,
         client: &Client,
+        cluster: &ClusterState,
         agents: &AgentClient,
         claimed: &mut ClaimedSpace,
     ) -> Result<(), OpsError> {
         let unit = self.unit.clone();
         let refuse = |reason| OpsError::Refused(format!("cannot move {unit} with its data: {reason}"));
         self.survey(client, agents).await?.map_err(refuse)?;
+        // The survey may have added volumes.
+        self.check_recorded_data(cluster).map_err(refuse)?;
         let Self { order, from, to, locations, details, .. } = self;
         let local = locations.iter().filter(|path| !order.data.iter().any(|copied| copied.contains(path)));
         details
@@ -552,11 +559,12 @@ mod tests {
         let (mut cluster, other) = (ClusterState::default(), "other.service".parse::<UnitName>().unwrap());
         cluster.homes.insert(
             other.clone(),
-            serde_json::from_value(json!({"machine": "m2", "hostname": "two", "data": ["a"]})).unwrap(),
+            serde_json::from_value(json!({"machine": "m2", "hostname": "two", "data": ["a", "c"]})).unwrap(),
         );
-        let mut onto_destroyed = transfer(&["a"], true);
+        let mut onto_destroyed = transfer(&["a", "c"], true);
         assert_eq!(onto_destroyed.check_recorded_data(&cluster), Ok(()));
         assert!(onto_destroyed.details[0].contains("other.service has left data in a"));
+        assert!(onto_destroyed.details[1].contains("other.service has left data in c"));
         cluster.unreadable_units.insert(other);
         assert_eq!(
             ["a", "b"].map(|volume| transfer(&[volume], true).check_recorded_data(&cluster).is_ok()),

@@ -132,7 +132,7 @@ async fn move_with_data(
         }
         None => {
             let transfer = GroupTransfer::new(client, &cluster, unit, target, args.force).await?;
-            Transfers::of_group(client, settings, transfer).await?
+            Transfers::of_group(client, settings, &cluster, transfer).await?
         }
     };
     if !args.caution.print_or_verify_plan(client, |_| transfers.add_to_plan(PlanPreview::default())).await? {

@@ -56,9 +56,10 @@ impl Transfers {
     pub(super) async fn of_group(
         client: &Client,
         settings: &ClientSettings,
+        cluster: &ClusterState,
         mut transfer: GroupTransfer,
     ) -> Result<Self, Failure> {
-        transfer.measure(client, &agents(client, settings).await?, &mut ClaimedSpace::new()).await?;
+        transfer.measure(client, cluster, &agents(client, settings).await?, &mut ClaimedSpace::new()).await?;
         Ok(Self { new: vec![transfer], ..Self::default() })
     }
 
@@ -81,7 +82,7 @@ impl Transfers {
                     target.map_err(|reason| Failure::new(format!("cannot move {unit}: {reason}")))?;
                 let mut transfer = GroupTransfer::new(client, cluster, &unit, &target, false).await?;
                 transfer.order.drain = true;
-                transfer.measure(client, &agents, &mut claimed).await?;
+                transfer.measure(client, cluster, &agents, &mut claimed).await?;
                 Ok::<_, Failure>(transfer)
             };
             match prepare.await {
