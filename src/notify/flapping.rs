@@ -19,6 +19,7 @@ struct AppearanceHistory {
     appearances: Vec<RecordTime>,
     gone_since: Option<RecordTime>,
     longest_pause_seconds: u64,
+    longest_appearance_seconds: u64,
 }
 
 impl AppearanceHistory {
@@ -46,13 +47,24 @@ impl FlapDetector {
                 appearances: Vec::new(),
                 gone_since: Some(now),
                 longest_pause_seconds: 0,
+                longest_appearance_seconds: 0,
             });
             history.problem.clone_from(problem);
             history.appearances.retain(|at| !has_elapsed(*at, timing.flapping, now));
             if let Some(since) = history.gone_since.take() {
                 history.longest_pause_seconds =
                     history.longest_pause_seconds.max(since.age_seconds(now.into()));
+                let lasted = history.appearances.last().map_or(0, |began| began.age_seconds(since.into()));
+                history.longest_appearance_seconds = history.longest_appearance_seconds.max(lasted);
                 history.appearances.push(now);
+            }
+            // A problem that stays clearly longer than before no longer flaps.
+            let limit = timing.interval.max(2 * history.longest_appearance_seconds);
+            if history.is_flapping()
+                && let Some(&began) = history.appearances.last()
+                && has_elapsed(began, limit, now)
+            {
+                history.appearances = vec![began];
             }
         }
         self.0.retain(|id, history| {

@@ -116,7 +116,10 @@ pub(crate) struct Incident {
 
 impl Incident {
     pub(crate) fn is_escalated_by(&self, topic: &Topic) -> bool {
-        self.escalation.zip(topic.problem()).is_some_and(|(known, problem)| problem.escalation > known)
+        let flaps =
+            |topic: &Topic| topic.problem().is_some_and(|problem| problem.kind == ProblemKind::Flapping);
+        flaps(&self.topic) && !flaps(topic)
+            || self.escalation.zip(topic.problem()).is_some_and(|(known, problem)| problem.escalation > known)
     }
 
     /// Replaces the topic. An escalation makes the incident news for all its channels again.

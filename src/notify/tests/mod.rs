@@ -148,7 +148,9 @@ fn planned_work_and_short_problems_give_no_message() {
         .concat()
         .is_empty()
     );
-    assert_eq!(sender.run(600, &failed).len(), 1);
+    let kinds =
+        Vec::from_iter(sender.run(600, &failed).iter().map(|message| message["problems"][0]["kind"].clone()));
+    assert_eq!(kinds, ["flapping", "unit_failed"]);
     assert!(sender.run(600, &planned).is_empty(), "planned work resolves nothing");
 }
 
@@ -242,6 +244,18 @@ fn a_problem_that_keeps_coming_back_is_reported_once_and_ends_after_a_long_pause
     assert_eq!(summary(&messages), ["250 open 1", "3460 resolved 1"]);
     assert_eq!(messages[0]["text"], "this keeps coming back: web.service is down (since 00:00 UTC).");
     assert_eq!(messages[0]["problems"][0]["kind"], "flapping");
+}
+
+#[test]
+fn a_flapping_problem_that_stays_is_news() {
+    let (mut sender, failed) = (VirtualSender::default(), [unit("web", ProblemKind::UnitFailed)]);
+    for _ in 0..10 {
+        sender.run(20, &failed);
+        sender.run(20, &[]);
+    }
+    let messages = sender.run(420, &failed);
+    assert_eq!(messages.len(), 1);
+    assert_eq!(messages[0]["problems"][0]["kind"], "unit_failed");
 }
 
 #[test]
