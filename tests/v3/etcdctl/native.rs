@@ -144,6 +144,19 @@ fn a_lock_that_ends_early_stops_and_awaits_the_children_of_its_command() {
 }
 
 #[test]
+fn a_command_that_ignores_the_loss_of_its_lock_is_killed() {
+    let cluster = Cluster::start(1, &[]);
+    let url = cluster.nodes[0].url();
+    let script = "trap '' TERM; sleep 600 & echo $ETCD_LOCK_KEY; wait";
+    let mut holder = Background::start(kv(&url, &["lock", "l", "--ttl", "9", "--", "sh", "-c", script]));
+    holder.wait_for_output("\n");
+    succeed(kv(&url, &["del", holder.output().trim()]));
+    wait_for("the holder's failure", WAIT_LIMIT, || {
+        holder.0.try_wait().is_ok_and(|status| status.is_some_and(|status| status.code() == Some(1)))
+    });
+}
+
+#[test]
 fn a_watch_with_credentials_continues_when_auth_is_enabled() {
     let cluster = Cluster::start(1, &[]);
     let url = cluster.nodes[0].url();

@@ -78,7 +78,8 @@ async fn acquire_and_hold_lock(
             _ = signals.recv() => return Err(Failure::new("context canceled")),
         };
         if !command.is_empty() {
-            return run_command(context, command, &held, &mut signals, &mut lost).await;
+            let stop_time = Duration::from_secs(lease.ttl.unsigned_abs()) / 3;
+            return run_command(context, command, &held, stop_time, &mut signals, &mut lost).await;
         }
         print_range(context.printer, &held)?;
         tokio::select! {
@@ -165,10 +166,12 @@ async fn wait_for_deletion(context: &V3Context, key: &Bytes) {
 }
 
 /// Runs `command` to its end. Terminates and awaits all its processes if the lock is lost or this process receives SIGTERM.
+/// Kills those that outlast the lock by `stop_time`.
 async fn run_command(
     context: &V3Context,
     command: &[Bytes],
     held: &RangeResponse,
+    stop_time: Duration,
     signals: &mut ShutdownSignals,
     mut lost: impl Future<Output = Failure> + Unpin,
 ) -> Result<(), Failure> {
@@ -180,7 +183,9 @@ async fn run_command(
         .env("ETCD_LOCK_REV", header_revision(&held.header).to_string())
         .spawn()
         .map_err(|error| Failure::new(format!("cannot run {}: {error}", lossy_text(&command[0]))))?;
-    let mut failure = None;
+    let (mut failure, mut stop_signal) = (None, Signal::SIGTERM);
+    // The time begins with the first poll, which follows the loss.
+    let mut overdue = pin!(async { tokio::time::sleep(stop_time).await });
     let mut deleted = Box::pin(wait_for_deletion(context, &key));
     let status = loop {
         let exited = async {
@@ -192,10 +197,11 @@ async fn run_command(
             status = exited => break status?,
             () = &mut deleted, if failure.is_none() => failure = Some(Failure::new(SESSION_EXPIRED_MESSAGE)),
             reason = &mut lost, if failure.is_none() => failure = Some(reason),
+            () = &mut overdue, if failure.is_some() && stop_signal != Signal::SIGKILL => stop_signal = Signal::SIGKILL,
             // Do not forward SIGINT, because the terminal already sends it to the child.
             signal = signals.recv() => if signal == Signal::SIGINT { continue },
         }
-        processes.terminate(child.id().and_then(|id| i32::try_from(id).ok()).map(Pid::from_raw));
+        processes.terminate(child.id().and_then(|id| i32::try_from(id).ok()).map(Pid::from_raw), stop_signal);
     };
     match failure {
         Some(failure) => Err(failure),

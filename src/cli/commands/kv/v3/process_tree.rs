@@ -15,22 +15,28 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) struct ProcessTree {
     /// Children that this process had before the command, such as a `tee` of the shell that executed it.
     unrelated: Vec<Pid>,
+    signal: Signal,
     signalled: BTreeSet<Pid>,
 }
 
 impl ProcessTree {
     /// Must be called before the command starts.
     pub(super) fn new() -> Self {
-        Self { unrelated: children(&live_processes(), Pid::this()).collect(), signalled: BTreeSet::new() }
+        Self {
+            unrelated: children(&live_processes(), Pid::this()).collect(),
+            signal: Signal::SIGTERM,
+            signalled: BTreeSet::new(),
+        }
     }
 
-    /// Sends SIGTERM to all processes of the command. `child` gets it even if `/proc` is not mounted.
-    pub(super) fn terminate(&mut self, child: Option<Pid>) {
+    /// Sends `signal` to all processes of the command. `child` gets it even if `/proc` is not mounted.
+    pub(super) fn terminate(&mut self, child: Option<Pid>, signal: Signal) {
         // Adopt the processes whose parents exit from now on. If this fails, they are signalled but not awaited.
         let _ = set_child_subreaper(Some(getpid()));
         let processes = live_processes();
         let mut roots = self.roots(&processes);
         roots.extend(child);
+        self.signal = signal;
         self.signalled.clear();
         self.signal_once(roots, &processes);
     }
@@ -58,7 +64,7 @@ impl ProcessTree {
         while let Some(pid) = pending.pop() {
             if self.signalled.insert(pid) {
                 // An error means that the process has just exited or belongs to another user.
-                let _ = kill(pid, Signal::SIGTERM);
+                let _ = kill(pid, self.signal);
                 pending.extend(children(processes, pid));
             }
         }
