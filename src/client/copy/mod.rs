@@ -12,6 +12,8 @@ use crate::V3ClientError;
 pub enum CopyError {
     #[error("cannot read the source store: {0}")]
     Read(V3ClientError),
+    #[error("the keys were copied, but cannot be read back: {0}")]
+    ReadBack(V3ClientError),
     #[error("cannot write {key}: {reason}")]
     Write { key: String, reason: String },
     #[error("cannot grant lease {0:x}: {1}")]

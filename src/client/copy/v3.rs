@@ -1,7 +1,7 @@
 //! Copies and mirrors a range of v3 keys.
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 
@@ -37,11 +37,11 @@ impl<'a> PagedRangeReader<'a> {
         }
     }
 
-    async fn next(&mut self) -> Result<Option<Vec<KeyValue>>, CopyError> {
+    async fn next(&mut self) -> Result<Option<Vec<KeyValue>>, V3ClientError> {
         if !self.has_more {
             return Ok(None);
         }
-        let page = self.client.call(self.request.clone()).await.map_err(CopyError::Read)?;
+        let page = self.client.call(self.request.clone()).await?;
         if self.request.revision == 0 {
             self.request.revision = page.header.as_ref().map_or(0, |header| header.revision);
         }
@@ -74,6 +74,8 @@ pub struct CopiedKeys {
     pub leases: usize,
     /// The source's revision at which the keys were read.
     pub revision: i64,
+    /// Keys of locks and elections that only the destination has, such as those released since an earlier copy.
+    pub extra_contenders: Vec<Bytes>,
 }
 
 /// Copies the keys of `range` and their leases. The keys of a lock or an election keep their order.
@@ -82,7 +84,7 @@ pub async fn copy_range(
     destination: &V3Client,
     range: KeyRange,
 ) -> Result<CopiedKeys, CopyError> {
-    let mut pages = PagedRangeReader::new(source, range);
+    let mut pages = PagedRangeReader::new(source, range.clone());
     let (mut is_alive, mut keys, mut contenders) = (BTreeMap::new(), 0, Vec::new());
     let mut ensure_lease = async |lease: i64| {
         if lease != 0 && !is_alive.contains_key(&lease) {
@@ -90,7 +92,7 @@ pub async fn copy_range(
         }
         Ok::<_, CopyError>(is_alive.get(&lease) != Some(&false))
     };
-    while let Some(page) = pages.next().await? {
+    while let Some(page) = pages.next().await.map_err(CopyError::Read)? {
         let mut requests = Vec::new();
         for KeyValue { key, value, lease, create_revision, .. } in page {
             if let Some(name) = lock_name(&key, lease) {
@@ -108,6 +110,7 @@ pub async fn copy_range(
         keys += requests.len();
         put_all(destination, requests).await?;
     }
+    let copied = contenders.iter().map(|(.., request)| request.key.clone()).collect();
     contenders.sort_by_key(|(create_revision, ..)| *create_revision);
     let mut newest_by_lock = BTreeMap::new();
     for (_, name, request) in contenders {
@@ -123,7 +126,31 @@ pub async fn copy_range(
     }
     let (leases, revision) =
         (is_alive.values().filter(|is_alive| **is_alive).count(), pages.request.revision);
-    Ok(CopiedKeys { keys, leases, revision })
+    Ok(CopiedKeys {
+        keys,
+        leases,
+        revision,
+        extra_contenders: other_contenders(destination, range, &copied).await?,
+    })
+}
+
+/// Returns the keys of locks and elections in `range` that are not among `copied`. A user who may only write sees none.
+async fn other_contenders(
+    destination: &V3Client,
+    range: KeyRange,
+    copied: &BTreeSet<Bytes>,
+) -> Result<Vec<Bytes>, CopyError> {
+    let (mut pages, mut others) = (PagedRangeReader::new(destination, range), Vec::new());
+    pages.request.keys_only = true;
+    loop {
+        let page = match pages.next().await {
+            Ok(Some(page)) => page,
+            Err(error) if !error.is(&V3Error::PermissionDenied) => return Err(CopyError::ReadBack(error)),
+            Ok(None) | Err(_) => return Ok(others),
+        };
+        let contenders = page.into_iter().filter(|pair| lock_name(&pair.key, pair.lease).is_some());
+        others.extend(contenders.map(|pair| pair.key).filter(|key| !copied.contains(key)));
+    }
 }
 
 /// Returns what precedes the lease's id in `key`, if the key ends with that id like a contender for a lock or an election.
@@ -199,7 +226,7 @@ impl RangeMirror<'_> {
         // As in etcdctl, `--rev 1` also starts with a full copy.
         if start_revision <= 1 {
             let mut pages = PagedRangeReader::new(source, self.range.clone());
-            while let Some(page) = pages.next().await? {
+            while let Some(page) = pages.next().await.map_err(CopyError::Read)? {
                 put_all(destination, page.iter().map(put).collect()).await?;
                 total.set(total.get() + page.len());
             }

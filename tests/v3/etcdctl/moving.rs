@@ -242,4 +242,8 @@ fn each_copy_keeps_the_order_of_a_locks_queue() {
         succeed(kv(&url, &["copy", "--from", &source]));
         assert_eq!(queue(&url), queue(&source));
     }
+    let released = format!("l/{}", leases[2].trim_start_matches('0'));
+    succeed(kv(&source, &["del", &released]));
+    let warnings = fail(kv(&url, &["copy", "--from", &source]), 0);
+    assert!(warnings.lines().count() == 1 && warnings.contains(&released), "{warnings}");
 }

@@ -32,7 +32,14 @@ pub(crate) async fn copy_keys(
     prefix: &[u8],
     prints_json: bool,
 ) -> Result<(), Failure> {
-    let CopiedKeys { keys, leases, revision } = copy_range(source, destination, prefix_range(prefix)).await?;
+    let CopiedKeys { keys, leases, revision, extra_contenders } =
+        copy_range(source, destination, prefix_range(prefix)).await?;
+    for key in extra_contenders {
+        errln!(
+            "muster: the source lacks the lock key {}; if an earlier copy has left it here, delete it, or it blocks its lock",
+            key.escape_ascii()
+        );
+    }
     if prints_json {
         return print_json(&format!(r#"{{"keys":{keys},"leases":{leases},"revision":{revision}}}"#));
     }
