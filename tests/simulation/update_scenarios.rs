@@ -2,12 +2,13 @@
 
 use std::cell::Cell;
 
-use muster_model::records::unit::UnitRecord;
+use muster_model::records::unit::{PlacementRecord, UnitRecord};
 use muster_model::records::update::{UpdatePhase, UpdateProgress, progress_key};
-use muster_model::unit_record_key;
+use muster_model::{placement_key, unit_record_key};
 
 use crate::availability_scenarios::reboot_blocker;
 use crate::faults::Fault::*;
+use crate::machine::number_of;
 use crate::operations::Operation::*;
 use crate::operations::UnitOperation::{self, BrokenUpdate, RestartInSteps, Resume, Rollback, Update};
 use crate::process::Role::Agent;
@@ -250,6 +251,28 @@ fn a_copy_stays_in_discovery_while_a_condition_blocks_its_restart() {
             require!(start_count(gated) == 6, "{} starts", start_count(gated));
         });
     }
+}
+
+#[test]
+fn a_blocked_restart_waits_for_a_reboot_that_has_begun_meanwhile() {
+    check_with(Setup { drains_before_reboot: false, ..usual() }, async || {
+        let file = format!("{}; WaitFor=key:{READY}", WEB.file.replace("Replicas=3", "Replicas=2"));
+        let gated = Workload { file: file.leak(), ..WEB };
+        run(SetFlag(READY, 0, None)).await;
+        start(gated).await;
+        run(Remove(READY)).await;
+        change(gated, RestartInSteps).await;
+        wait(60).await;
+        let sibling = with(|world| {
+            let placement = |unit| world.store.read::<PlacementRecord>(&placement_key(&name(unit)));
+            let mut placements = ["web@1.service", "web@2.service"].into_iter().filter_map(placement);
+            placements.find(|placement| !placement.is_waiting())?.machine
+        });
+        run(Reboot(number_of(&sibling.expect("a replica that does not wait")))).await;
+        until("the sibling's stop", |world| healthy_copies(world, gated).len() == 1).await;
+        run(SetFlag(READY, 0, None)).await;
+        require!(until_phase(gated, UpdatePhase::Done).await > 0, "no copy was healthy");
+    });
 }
 
 #[test]

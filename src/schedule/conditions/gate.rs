@@ -27,6 +27,11 @@ pub(crate) fn awaits_conditions(cluster: &ClusterState, unit: &UnitName, record:
     placement.is_some_and(|it| is_undecided(record, it.conditions.as_deref(), it.generation))
 }
 
+/// Returns whether a unit that is updated or restarted in steps waits for a condition while its old process may run on.
+pub(crate) fn has_blocked_step(placement: &PlacementRecord) -> bool {
+    placement.version.is_some() && placement.is_waiting() && !placement.is_stopped_by_condition()
+}
+
 /// Returns whether an unplaced unit is down on its old machine, whose new agent may not start it. Only a placed unit gets a
 /// new permit, so a reboot would wait for this assignment for ever.
 pub(crate) fn is_stranded(

@@ -20,7 +20,7 @@ mod timers;
 pub(crate) use copy::{current_permit, restart_group};
 pub(crate) use facts::Verdict;
 pub use facts::{ConditionFacts, ReportTrust};
-pub(super) use gate::{apply_step, awaits_conditions, gate_assignment, is_stranded};
+pub(super) use gate::{apply_step, awaits_conditions, gate_assignment, has_blocked_step, is_stranded};
 pub use keys::KeyValues;
 pub(crate) use plan::ConditionPlan;
 pub use plan::plan_conditions;

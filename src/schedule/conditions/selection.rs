@@ -8,6 +8,7 @@ use muster_model::records::unit::UnitRecord;
 use muster_model::tree::is_at_or_below;
 
 use super::copy::restart_group;
+use super::gate::has_blocked_step;
 use crate::cluster::ClusterState;
 
 /// Number of changed keys above which comparing them with each unit does not pay.
@@ -26,10 +27,10 @@ impl ConditionChanges {
     /// Returns a test for the units to plan. It accepts all jobs and restarting groups, so that every plan has the complete
     /// `blocked_starts` and `restarts`.
     pub(super) fn selector(&self, cluster: &ClusterState) -> impl Fn(&UnitName, &UnitRecord) -> bool {
-        let pending = cluster
-            .placements
-            .iter()
-            .filter(|(_, it)| it.conditions.as_ref().is_some_and(|it| it.restart_pending));
+        let pending = cluster.placements.iter().filter(|(_, placement)| {
+            has_blocked_step(placement)
+                || placement.conditions.as_ref().is_some_and(|state| state.restart_pending)
+        });
         let global = cluster.global_restarts.iter().map(|step| &step.unit);
         let restarting: BTreeSet<&str> =
             pending.map(|(unit, _)| unit).chain(global).map(restart_group).collect();

@@ -20,7 +20,7 @@ use crate::cluster_cache::{ChangeScope, ClusterCache};
 use crate::condition_watch::{ConditionSources, FreshKeys};
 use crate::conditions::{
     ConditionChanges, ConditionPlan, ConditionStep, ConditionTimers, ReportTrust, apply_step,
-    plan_conditions, restart_group,
+    has_blocked_step, plan_conditions, restart_group,
 };
 use crate::placement::log_condition_change;
 use crate::plan::PlacementAction;
@@ -90,7 +90,9 @@ impl ConditionStage {
             (plan.steps, plan.restarts) = Default::default();
             self.recheck_by(Instant::now() + RETRY_DELAY);
         }
-        plan.restarts.extend(plan.steps.extract_if(.., |step| restarts_global_copy(&cache.cluster, step)));
+        plan.restarts.extend(plan.steps.extract_if(.., |step| {
+            restarts_global_copy(&cache.cluster, step) || resumes_blocked_restart(&cache.cluster, step)
+        }));
         let (global, placed): (Vec<_>, Vec<_>) =
             plan.restarts.into_iter().partition(|it| it.global_on.is_some());
         let cluster = &mut cache.cluster;
@@ -119,7 +121,7 @@ impl ConditionStage {
         true
     }
 
-    /// Appends the restarts of `RestartOn=`, except in groups that `actions` already changes.
+    /// Appends the restarts that conditions call for, except in groups that `actions` already changes.
     pub(crate) fn add_restarts(&self, cluster: &ClusterState, actions: &mut Vec<PlacementAction>) {
         if self.restarts.is_empty() {
             return;
@@ -128,7 +130,8 @@ impl ConditionStage {
         let busy: BTreeSet<_> = planned.iter().map(restart_group).collect();
         let is_current = |step: &&ConditionStep| {
             !busy.contains(restart_group(&step.unit))
-                && cluster.placements.get(&step.unit).is_some_and(|it| it.generation < step.generation)
+                && (cluster.placements.get(&step.unit).is_some_and(|it| it.generation < step.generation)
+                    || resumes_blocked_restart(cluster, step))
         };
         let action = |step: &ConditionStep| PlacementAction::Restart {
             unit: step.unit.clone(),
@@ -261,6 +264,19 @@ fn restarts_global_copy(cluster: &ClusterState, step: &ConditionStep) -> bool {
     change.is_some_and(|(before, after)| {
         after.interrupts(before) && after.desired == before.desired && before.generation < step.generation
     })
+}
+
+/// Returns whether `step` lets a placed copy restart that has gone on serving during its wait. Other steps may have come to
+/// rely on that copy, so the restart must be admitted again.
+fn resumes_blocked_restart(cluster: &ClusterState, step: &ConditionStep) -> bool {
+    let Some(placement) = cluster.placements.get(&step.unit).filter(|placement| has_blocked_step(placement))
+    else {
+        return false;
+    };
+    let status = placement.machine.as_ref().map(|id| cluster.copy(&step.unit, id));
+    placement.generation == step.generation
+        && step.state.as_ref().is_some_and(|state| state.waits_for.is_none() && state.permit.is_some())
+        && status.is_some_and(|status| status.is_in_service() && status.lag.placement)
 }
 
 fn write_for(cluster: &ClusterState, step: &ConditionStep, since: &str) -> Option<(String, Option<String>)> {
