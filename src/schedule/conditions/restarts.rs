@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use muster_cluster::PortState;
+use muster_cluster::{CopyStatus, PortState};
 use muster_model::records::conditions::ConditionState;
 use muster_model::records::unit::DesiredUnitState;
 
@@ -37,17 +37,18 @@ pub(super) fn plan_restarts(
         return (Vec::new(), None);
     }
     let status_of = |copy: &UnitCopy<'_>| copy.machine_id.map(|id| facts.cluster.copy(copy.unit, id));
-    let any_accepts = group.iter().filter_map(status_of).any(|status| status.accepts_clients());
-    let refuses_clients = |copy: &UnitCopy<'_>| {
-        any_accepts && status_of(copy).is_some_and(|status| status.port != PortState::Open)
-    };
+    let has_open_port =
+        |copy: &UnitCopy<'_>| status_of(copy).is_none_or(|status| status.port == PortState::Open);
+    // Beside a single open port, the closed ones may be standbys, which must take turns. The gate protects that last copy.
+    let has_no_standbys = group.iter().filter_map(status_of).filter(CopyStatus::accepts_clients).count() > 1;
+    let refuses_clients = |copy: &UnitCopy<'_>| has_no_standbys && !has_open_port(copy);
     let mut copies: Vec<_> = group
         .iter()
         .filter(should_run)
         .map(|copy| (copy, available_at(facts, timers, copy, now).filter(|_| !refuses_clients(copy))))
         .collect();
-    // The copy that started longest ago goes first, so that frequent changes starve none.
-    copies.sort_by_key(|(copy, _)| timers.with_copy(copy, |it| it.started_at));
+    // After those with a closed port, the copy that started longest ago goes first, so that frequent changes starve none.
+    copies.sort_by_key(|(copy, _)| (has_open_port(copy), timers.with_copy(copy, |it| it.started_at)));
     let mut unavailable = copies.iter().filter(|(_, at)| at.is_none_or(|at| at > now)).count();
     let mut steps = Vec::new();
     for (copy, available_at) in copies.iter().filter(|(copy, _)| is_restart_pending(copy)) {
