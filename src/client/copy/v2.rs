@@ -3,7 +3,7 @@
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::CopyError;
-use crate::{Client, ClientError, DeleteOptions, KeyNode, PutOptions, WriteOp};
+use crate::{Client, ClientError, DeleteOptions, GetOptions, KeyNode, PutOptions, WriteOp};
 
 const MAX_CONCURRENT_WRITES: usize = 16;
 /// Largest amount by which a copy raises the destination's index. Each step costs one write.
@@ -88,7 +88,17 @@ async fn write_node(client: &Client, node: &KeyNode) -> Result<u64, CopyError> {
     let outcome = match client.put(&node.key, &options).await {
         // The directory already exists, possibly with the TTL of an earlier copy.
         Err(error) if node.dir && error.etcd_error().is_some_and(|api| api.code == NOT_A_FILE_ERROR_CODE) => {
-            client.put(&node.key, &PutOptions { prev_exist: Some(true), ..options }).await
+            match client.get(&node.key, &GetOptions::linearizable()).await {
+                Ok(existing) if existing.node.ttl.is_some() => {
+                    client.put(&node.key, &PutOptions { prev_exist: Some(true), ..options }).await
+                }
+                // A permanent directory gets no TTL, because the destination's own keys would expire with it. A user who
+                // may only write cannot tell, and so changes none.
+                Err(denied) if denied.is_denied() => {
+                    return Ok(error.etcd_error().map_or(0, |api| api.index));
+                }
+                outcome => outcome,
+            }
         }
         outcome => outcome,
     };

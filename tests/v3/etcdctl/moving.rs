@@ -169,11 +169,14 @@ fn v2_node(cluster: &Cluster, method: &str, target: &str) -> Value {
 }
 
 #[test]
-fn each_copy_gives_a_directory_the_ttl_of_the_source() {
+fn each_copy_gives_an_expiring_directory_the_ttl_of_the_source() {
     let [source, destination] = [(); 2].map(|()| Cluster::start(1, &[]));
-    for (query, hours) in
-        [("ttl=5000", Some(1)), ("prevExist=true&ttl=9000", Some(2)), ("prevExist=true", None)]
-    {
+    for (query, hours) in [
+        ("ttl=5000", Some(1)),
+        ("prevExist=true&ttl=9000", Some(2)),
+        ("prevExist=true", None),
+        ("prevExist=true&ttl=5000", None),
+    ] {
         v2_node(&source, "PUT", &format!("/d?dir=true&{query}"));
         succeed(copy_v2(&source, &destination));
         assert_eq!(v2_node(&destination, "GET", "/d")["ttl"].as_u64().map(|ttl| ttl / 3600), hours);
