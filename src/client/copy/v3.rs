@@ -170,7 +170,11 @@ async fn put_created_after(
     revision: i64,
 ) -> Result<i64, V3ClientError> {
     loop {
-        let response = client.call(PutRequest { prev_kv: true, ..request.clone() }).await?;
+        let response = match client.call(PutRequest { prev_kv: true, ..request.clone() }).await {
+            // `prev_kv` needs the right to read. Without it, a key keeps its place from an earlier copy.
+            Err(error) if error.is(&V3Error::PermissionDenied) => client.call(request.clone()).await?,
+            outcome => outcome?,
+        };
         match response.prev_kv {
             None => return Ok(response.header.map_or(0, |header| header.revision)),
             Some(previous) if previous.create_revision >= revision => return Ok(previous.create_revision),

@@ -249,4 +249,16 @@ fn each_copy_keeps_the_order_of_a_locks_queue() {
     succeed(kv(&source, &["del", &released]));
     let warnings = fail(kv(&url, &["copy", "--from", &source]), 0);
     assert!(warnings.lines().count() == 1 && warnings.contains(&released), "{warnings}");
+
+    for line in [
+        "user add root:r",
+        "user add w:w",
+        "role add w",
+        "role grant-permission w write l/ --prefix",
+        "user grant-role w w",
+        "auth enable",
+    ] {
+        succeed(kv(&url, &Vec::from_iter(line.split(' '))));
+    }
+    assert!(succeed(kv(&url, &["copy", "--from", &source, "l/", "-u", "w:w"])).contains("2 keys"));
 }
