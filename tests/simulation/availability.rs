@@ -201,15 +201,27 @@ impl World {
                 left.is_none() && deadline.is_none_or(|deadline| *entered + CLIENT_DELAY < *deadline)
             })
         };
+        // An accepted outage lets one step stop all copies, and then clients have nowhere to go.
+        let stops_too = |(machine, peer): &CopyId| {
+            let assignment =
+                self.store.read::<AssignmentRecord>(&model::unit_assignment_key(&id(*machine), peer));
+            self.has_accepted_outage(unit)
+                && assignment.is_some_and(|assigned| assigned.desired == DesiredUnitState::Inactive)
+        };
         require!(
             !self.history.services.is_faultless_since(now())
                 || !self.history.services.is_known_to_clients(&copy)
-                || !peers.iter().any(is_listed),
+                || !peers.iter().any(|peer| is_listed(peer) && !stops_too(peer)),
             "A1: m{number} stops {unit} while clients still send requests to it"
         );
         if peers.is_empty() && origin == Origin::Agent && !is_global {
             self.check_stop_of_last_copy(number, unit, spec);
         }
+    }
+
+    /// Returns whether the operator has let a copy of the unit's service stop last. If a step stops several, any may end last.
+    pub fn has_accepted_outage(&self, unit: &UnitName) -> bool {
+        self.history.last_copies.accepted_outages.iter().any(|other| service_of(other) == service_of(unit))
     }
 
     fn check_stop_of_last_copy(&self, number: usize, unit: &UnitName, spec: &Spec) {
@@ -225,7 +237,7 @@ impl World {
                 !self.history.services.is_faultless_since(now())
                     || !is_moving
                     || awaited.is_none()
-                    || self.history.last_copies.accepted_outages.contains(unit),
+                    || self.has_accepted_outage(unit),
                 "A3: m{number} stops {unit}, the last serving copy, while {awaited:?} is down by plan"
             );
             return;

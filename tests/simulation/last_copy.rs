@@ -146,7 +146,7 @@ impl World {
                 .operator
                 .edges_changed_at
                 .is_some_and(|at| member.1.is_some() && now() < at + REPAIR_TIMEOUT)
-            || last_copies.accepted_outages.contains(unit);
+            || self.has_accepted_outage(unit);
         // A reboot cannot wait for a copy on its own machine, nor any step for one that did not exist or had no room
         // when it was admitted.
         let can_stand_in = |(other, global_on): &&Member| {
