@@ -113,10 +113,12 @@ pub(super) fn record_attempt(
     } else {
         before.delay_seconds.saturating_mul(2).min(timing.max_retry)
     };
+    // The delay counts from `now`, which is truncated and so lies up to a second before the answer.
+    let requested = error.retry_after_seconds.map_or(0, |seconds| seconds.min(MAX_RETRY_AFTER_SECONDS) + 1);
     status.last_error = Some(DeliveryError { at: now, text: error.text.clone() });
     status.retry = Some(DeliveryRetry {
         failing_since: before.failing_since,
-        delay_seconds: backoff.max(error.retry_after_seconds.unwrap_or(0).min(MAX_RETRY_AFTER_SECONDS)),
+        delay_seconds: backoff.max(requested),
         is_problem: before.is_problem
             || error.is_permanent
             || has_elapsed(before.failing_since, timing.interval, now),

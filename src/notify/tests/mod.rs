@@ -198,7 +198,7 @@ fn a_receiver_that_was_down_gets_one_summary() {
 #[test]
 fn retry_after_and_rejections_slow_the_attempts() {
     let throttled = WebhookError { retry_after_seconds: Some(200), ..WebhookError::temporary("429".into()) };
-    for (error, times) in [(throttled, [30, 230]), (WebhookError::permanent("404".into()), [30, 330])] {
+    for (error, times) in [(throttled, [30, 232]), (WebhookError::permanent("404".into()), [30, 330])] {
         let mut sender = VirtualSender { receiver_error: Some(error), ..Default::default() };
         sender.run(400, &[unit("dump", ProblemKind::JobFailed)]);
         assert_eq!(Vec::from_iter(sender.attempts.iter().map(|(at, _)| *at)), times);
