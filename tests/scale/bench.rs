@@ -81,7 +81,7 @@ fn parse_seconds(text: &str) -> Result<Duration, std::num::ParseIntError> {
 }
 
 fn main() -> ExitCode {
-    let args = match Args::try_parse_from(std::env::args().filter(|arg| arg != "--bench")) {
+    let args = match Args::try_parse() {
         Ok(args) => args,
         Err(error) => {
             eprint!("{error}");
@@ -117,8 +117,10 @@ fn run_all(args: &Args) -> bool {
 fn run_in_namespaces(scenario: Scenario, size: usize) -> bool {
     let name = format!("{scenario:?}").to_lowercase();
     println!("{name}: {size} machines, {} units", size * workload::UNITS_PER_MACHINE);
+    let program = std::env::current_exe().expect("find this program");
     // /tmp may be in memory, and the store must write to a disk.
-    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("create a directory");
+    let directory =
+        tempfile::tempdir_in(program.parent().expect("the build directory")).expect("create a directory");
     // All machines share one address, so they need more source ports than one machine does.
     let setup = format!(
         "ip link set lo up; ip address add {}/32 dev lo; mount -t tmpfs tmpfs /dev/shm
@@ -128,7 +130,7 @@ fn run_in_namespaces(scenario: Scenario, size: usize) -> bool {
     );
     let mut child = Command::new("unshare")
         .args(["--map-root-user", "--net", "--pid", "--kill-child", "--mount-proc", "sh", "-ec", &setup])
-        .arg(std::env::current_exe().expect("find this program"))
+        .arg(program)
         .args(["--child", &name, "--child-size", &size.to_string()])
         .args(std::env::args().skip(1))
         .current_dir(&directory)

@@ -60,7 +60,7 @@ pub fn member_client(member: usize) -> Client {
 }
 
 fn binary() -> String {
-    std::env::var("MUSTER_BIN").unwrap_or_else(|_| env!("CARGO_BIN_EXE_muster").into())
+    std::env::var("MUSTER_BIN").expect("contrib/scale sets MUSTER_BIN")
 }
 
 /// Returns a command that ignores this computer's configuration and logs to `muster.log`.
