@@ -31,8 +31,8 @@ const NOT_IN_CLUSTER_MESSAGE: &str =
 const NO_CREDENTIALS_MESSAGE: &str = "cannot authenticate to the cluster because some of this machine's files are missing: run `muster leave --force` to \
  clean up here, then `muster machine remove` on another machine";
 
-/// Maximum number of attempts to list the store's members.
-const MAX_MEMBER_LIST_ATTEMPTS: usize = 3;
+/// Maximum number of attempts for a request whose certificate may be revoked.
+const MAX_ATTEMPTS: usize = 3;
 const RETRY_DELAY: Duration = Duration::from_millis(300);
 
 pub struct LeaveOptions {
@@ -119,7 +119,7 @@ impl Departure {
         };
         // Fetch the member list, because the store may have members that the configuration does not list.
         let preferred = machine(if others.is_empty() { endpoints } else { &others })?;
-        let listed = list_members_with_retry(&preferred).await;
+        let listed = retry_unless_rejected(|| preferred.members()).await;
         let removed = indicates_machine_removed(&listed);
         if removed && !self.options.force {
             return Err(failed(MACHINE_REMOVED_MESSAGE));
@@ -266,18 +266,21 @@ fn remove_partial_join(directory: &EnrollmentDir) -> Result<(), SetupError> {
     Ok(())
 }
 
-/// Lists the store's members, with retries. A server sometimes rejects a revoked certificate by just closing the
-/// connection. A retry can then get the explicit rejection, which shows that this machine was removed.
-async fn list_members_with_retry(store: &Client) -> Result<Vec<MemberInfo>, ClientError> {
-    let mut listed = store.members().await;
-    for _ in 1..MAX_MEMBER_LIST_ATTEMPTS {
-        if listed.is_ok() || indicates_machine_removed(&listed) {
+/// Sends an idempotent request, with retries. A server closes a certificate's open connections when it is revoked. A
+/// retry then gets the explicit rejection, which shows that this machine was removed.
+async fn retry_unless_rejected<T, F>(send: impl Fn() -> F) -> Result<T, ClientError>
+where
+    F: Future<Output = Result<T, ClientError>>,
+{
+    let mut outcome = send().await;
+    for _ in 1..MAX_ATTEMPTS {
+        if outcome.is_ok() || indicates_machine_removed(&outcome) {
             break;
         }
         tokio::time::sleep(RETRY_DELAY).await;
-        listed = store.members().await;
+        outcome = send().await;
     }
-    listed
+    outcome
 }
 
 /// Returns this machine's store member, or `None` if it was already removed. Fails if it is the last member.
@@ -340,13 +343,13 @@ async fn deregister_machine(
             "cannot release this machine's adopted units: {error}; run `muster unit release UNIT --machine {id}`"
         ));
     }
-    report_revocation(store.revoke_own_certificates().await, progress)
+    revoke_certificates(store, progress).await
 }
 
-/// Reports the result of revoking this machine's certificates. Status 403 counts as success, because it means that they
-/// are already revoked.
-fn report_revocation(outcome: Result<(), ClientError>, progress: Progress) -> Result<(), SetupError> {
-    match outcome {
+/// Revokes this machine's certificates, which may close the connection before the response is sent. Status 403 counts
+/// as success, because it means that they are already revoked.
+async fn revoke_certificates(store: &Client, progress: Progress) -> Result<(), SetupError> {
+    match retry_unless_rejected(|| store.revoke_own_certificates()).await {
         Ok(()) | Err(ClientError::Http { status: 403, .. }) => {
             progress("this machine's certificates are revoked");
             Ok(())
@@ -369,4 +372,37 @@ fn delete_data_dir() -> Result<(), SetupError> {
 
 fn is_empty_dir(directory: &str) -> bool {
     std::fs::read_dir(directory).is_ok_and(|mut all| all.next().is_none())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead, BufReader, Write};
+    use std::net::TcpListener;
+
+    use muster_config::{ClientFragment, ClientSettings};
+
+    use super::*;
+
+    const NO_RESPONSE: &str = "";
+    const REJECTION: &str = "HTTP/1.1 403 Forbidden\r\n\r\n{\"message\":\"revoked\"}";
+
+    /// Returns a client whose only endpoint sends `responses`, one per connection, and then stops.
+    fn client_of_server(responses: &'static [&'static str]) -> Client {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let endpoints = vec![format!("http://{}", listener.local_addr().unwrap()).parse().unwrap()];
+        std::thread::spawn(move || {
+            for response in responses {
+                let (mut stream, _) = listener.accept().unwrap();
+                BufReader::new(&stream).lines().map(Result::unwrap).find(String::is_empty).unwrap();
+                stream.write_all(response.as_bytes()).unwrap();
+            }
+        });
+        Client::new(&ClientSettings { endpoints, ..ClientFragment::default().try_into().unwrap() }).unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_revocation_without_a_response_counts_only_if_a_retry_is_rejected() {
+        revoke_certificates(&client_of_server(&[NO_RESPONSE, REJECTION]), |_| {}).await.unwrap();
+        revoke_certificates(&client_of_server(&[NO_RESPONSE; MAX_ATTEMPTS]), |_| {}).await.unwrap_err();
+    }
 }
