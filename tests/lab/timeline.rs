@@ -1,5 +1,7 @@
 //! Real incidents, compared with what `muster why` and `muster timeline` say about them.
 
+use std::time::{Duration, Instant};
+
 use crate::common::TIMEOUT;
 use crate::common::lab::{Lab, Machine, wait_for};
 
@@ -34,14 +36,17 @@ fn contains_in_order(text: &str, parts: &[&str]) -> bool {
 
 /// Waits until `muster why NAME` prints `parts` in this order.
 fn expect_why(one: Machine<'_>, name: &str, parts: &[&str]) {
-    let mut last = String::new();
-    wait_for(&format!("why {name}: {parts:?}"), TIMEOUT, || {
+    let (mut last, started) = (String::new(), Instant::now());
+    wait_for("an explanation", Duration::MAX, || {
         let text = String::from_utf8_lossy(&one.run(&["muster", "why", name]).stdout).into_owned();
         if text != last {
             println!("{text}");
             last = text;
         }
-        contains_in_order(&last, parts)
+        let is_found = contains_in_order(&last, parts);
+        // A summary of failed tests has only the panic's message, so that includes the answer.
+        assert!(is_found || started.elapsed() < TIMEOUT, "why {name}: expected {parts:?}, got {last:?}");
+        is_found
     });
 }
 
@@ -77,6 +82,8 @@ fn cordon_and_drain(one: Machine<'_>) {
 }
 
 fn requested_reboot(one: Machine<'_>, two: Machine<'_>) {
+    // If a starved agent missed its TTL after the boot, `why` would rightly explain that instead of the reboot.
+    two.write("/etc/muster/muster.toml.d/presence.toml", "[agent]\npresence_ttl = '40s'");
     let boot = two.boot_id();
     one.ok(&["muster", "reboot", "request", "--machine", "m2", "--reason", "new kernel"]);
     two.wait_until_booted(boot.as_deref());
