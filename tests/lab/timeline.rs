@@ -38,14 +38,15 @@ fn contains_in_order(text: &str, parts: &[&str]) -> bool {
 fn expect_why(one: Machine<'_>, name: &str, parts: &[&str]) {
     let (mut last, started) = (String::new(), Instant::now());
     wait_for("an explanation", Duration::MAX, || {
-        let text = String::from_utf8_lossy(&one.run(&["muster", "why", name]).stdout).into_owned();
+        let output = one.run(&["muster", "why", name]);
+        let text = String::from_utf8_lossy(&output.stdout).into_owned();
         if text != last {
             println!("{text}");
             last = text;
         }
         let is_found = contains_in_order(&last, parts);
         // A summary of failed tests has only the panic's message, so that includes the answer.
-        assert!(is_found || started.elapsed() < TIMEOUT, "why {name}: expected {parts:?}, got {last:?}");
+        assert!(is_found || started.elapsed() < TIMEOUT, "why {name}: expected {parts:?}, got {output:?}");
         is_found
     });
 }
