@@ -117,3 +117,53 @@ fn restart_step(facts: &ConditionFacts<'_>, copy: &UnitCopy<'_>) -> Option<Condi
     };
     copy.step(generation, Some(state), Vec::new())
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use muster_cluster::Snapshot;
+    use muster_model::tree::DirectoryTree;
+
+    use super::*;
+    use crate::cluster::ClusterState;
+    use crate::conditions::{copy::copies_with_conditions, keys::KeyValues};
+
+    /// Returns the instances of `db@` that restart first. All four run, and the first `open_ports` of them accept clients.
+    fn first_restarts(open_ports: usize) -> Vec<String> {
+        let snapshot = Snapshot::from_values((1..=4).flat_map(|number| {
+            let (id, unit) = (format!("m{number}"), format!("db@{number}.service"));
+            let options = json!({"heartbeat": true, "conditions": {"restart_on": ["/config"]}});
+            let record = json!({"hash": "h", "desired": "launched", "generation": 1, "options": options});
+            let conditions = json!({"restart_pending": true});
+            let placement = json!({"machine": id, "generation": 7, "reason": "", "since": "", "conditions": conditions});
+            let assignment = json!({"hash": "h", "desired": "launched", "generation": 7, "request": 1});
+            let state = json!({"hash": "h", "generation": 7, "load": "loaded", "active": "active", "sub": "", "request": 1});
+            let heartbeat = json!({"since": "2030-01-01T00:00:00Z", "ttl": 10, "source": "agent", "port_closed": number > open_ports});
+            [
+                (format!("/muster/units/{unit}"), record),
+                (format!("/muster/schedule/{unit}"), placement),
+                (format!("/muster/assignments/{id}/{unit}"), assignment),
+                (format!("/muster/machines/{id}/info"), json!({"id": id, "hostname": id, "boot_id": "b"})),
+                (format!("/muster/machines/{id}/units/{unit}"), state),
+                (format!("/muster/machines/{id}/beats/{unit}"), heartbeat),
+            ]
+        }));
+        let (cluster, config) = (ClusterState::new(&snapshot), DirectoryTree::default());
+        let keys = KeyValues([("/config", Some(&config))].into());
+        let facts = ConditionFacts::new(&cluster, &snapshot, ReportTrust::Complete, keys);
+        let group = copies_with_conditions(&cluster, |_, _| true);
+        let (steps, _) = plan_restarts(&facts, &mut ConditionTimers::default(), &group, Duration::ZERO);
+        steps.iter().map(|step| step.unit.to_string()).collect()
+    }
+
+    #[test]
+    fn standbys_restart_in_turn_and_before_their_leader() {
+        assert_eq!(first_restarts(1), ["db@2.service"]);
+    }
+
+    #[test]
+    fn closed_ports_beside_several_open_ones_restart_at_once() {
+        assert_eq!(first_restarts(2), ["db@3.service", "db@4.service"]);
+    }
+}
