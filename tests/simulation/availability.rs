@@ -205,7 +205,7 @@ impl World {
         let stops_too = |(machine, peer): &CopyId| {
             let assignment =
                 self.store.read::<AssignmentRecord>(&model::unit_assignment_key(&id(*machine), peer));
-            self.has_accepted_outage(unit)
+            self.has_accepted_outage(number, unit)
                 && assignment.is_some_and(|assigned| assigned.desired == DesiredUnitState::Inactive)
         };
         require!(
@@ -219,9 +219,18 @@ impl World {
         }
     }
 
-    /// Returns whether the operator has let a copy of the unit's service stop last. If a step stops several, any may end last.
-    pub fn has_accepted_outage(&self, unit: &UnitName) -> bool {
-        self.history.last_copies.accepted_outages.iter().any(|other| service_of(other) == service_of(unit))
+    /// Returns whether the operator has let a copy stop last, or a sibling that was still listed when the copy left service
+    /// discovery. Two such copies stop together, so either may end last.
+    pub fn has_accepted_outage(&self, number: usize, unit: &UnitName) -> bool {
+        let (accepted, listings) =
+            (&self.history.last_copies.accepted_outages, &self.history.services.listings);
+        let left_at = listings.get(&(number, unit.clone())).and_then(|(_, left)| *left).unwrap_or(now());
+        accepted.contains(unit)
+            || listings.iter().any(|((_, other), (_, left))| {
+                accepted.contains(other)
+                    && service_of(other) == service_of(unit)
+                    && left.is_none_or(|left| left_at < left + CLIENT_DELAY)
+            })
     }
 
     fn check_stop_of_last_copy(&self, number: usize, unit: &UnitName, spec: &Spec) {
@@ -237,7 +246,7 @@ impl World {
                 !self.history.services.is_faultless_since(now())
                     || !is_moving
                     || awaited.is_none()
-                    || self.has_accepted_outage(unit),
+                    || self.has_accepted_outage(number, unit),
                 "A3: m{number} stops {unit}, the last serving copy, while {awaited:?} is down by plan"
             );
             return;
@@ -278,7 +287,8 @@ impl World {
     pub fn machine_awaiting_abandoned_unit(&self) -> Option<usize> {
         let is_abandoned = |unit: &UnitName| {
             let Some(number) = self.placed_on(unit) else {
-                return self.store.text(&model::placement_key(unit)).is_some();
+                return self.store.text(&model::placement_key(unit)).is_some()
+                    && (!self.fits(unit) || self.is_preempted(unit));
             };
             let last = self.history.copies.get(&(number, unit.clone())).and_then(|copy| copy.last_event);
             self.machines[number].manager.state(unit).is_down()

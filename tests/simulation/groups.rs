@@ -1,4 +1,4 @@
-//! The property of groups and homes: L5.
+//! The property of groups and homes: L6.
 
 use muster_base::ids::UnitName;
 use muster_model as model;
@@ -31,14 +31,14 @@ impl World {
                 if let Some(other) =
                     it.spec.requires.iter().find(|it| self.placed_on(it).is_some_and(|on| on != number))
                 {
-                    return Err(format!("L5: {unit} is on m{number} without {other}"));
+                    return Err(format!("L6: {unit} is on m{number} without {other}"));
                 }
                 if it.spec.text.contains("Sticky=yes")
                     && it.state.is_active()
                     && self.group_home(unit) != Some(number)
                 {
                     return Err(format!(
-                        "L5: {unit} runs on m{number}, but its home is {:?}",
+                        "L6: {unit} runs on m{number}, but its home is {:?}",
                         self.group_home(unit)
                     ));
                 }

@@ -73,12 +73,8 @@ impl World {
                 continue;
             };
             if record.options.global {
-                let is_edge = |number: &usize| {
-                    self.settings(*number).metadata.get("role").is_none_or(|role| role == "edge")
-                };
-                members.extend(
-                    (0..self.machines.len()).filter(is_edge).map(|number| (unit.clone(), Some(number))),
-                );
+                let edges = (0..self.machines.len()).filter(|number| self.is_edge(*number));
+                members.extend(edges.map(|number| (unit.clone(), Some(number))));
             } else {
                 members.extend(
                     replicas::copies(unit, Some(&record), |_| false).into_iter().map(|unit| (unit, None)),
@@ -146,7 +142,7 @@ impl World {
                 .operator
                 .edges_changed_at
                 .is_some_and(|at| member.1.is_some() && now() < at + REPAIR_TIMEOUT)
-            || self.has_accepted_outage(unit);
+            || self.has_accepted_outage(number, unit);
         // A reboot cannot wait for a copy on its own machine, nor any step for one that did not exist or had no room
         // when it was admitted.
         let can_stand_in = |(other, global_on): &&Member| {

@@ -85,6 +85,11 @@ pub async fn settle() {
     }
 }
 
+/// Returns whether the unit's file admits only m1.
+fn is_pinned(unit: &UnitName) -> bool {
+    [VICTIM.unit, PREEMPTING.unit].contains(&unit.as_str())
+}
+
 impl World {
     fn check_liveness(&mut self) -> Verdict {
         let mut wanted = BTreeSet::from([guard_unit(), name(LOCAL_UNIT)]);
@@ -117,8 +122,32 @@ impl World {
         self.store.read(&model::machine_settings_key(&id(number))).unwrap_or_default()
     }
 
+    /// Returns whether the global units belong on a machine.
+    pub fn is_edge(&self, number: usize) -> bool {
+        self.settings(number).metadata.get("role").is_none_or(|role| role == "edge")
+    }
+
     fn is_schedulable(&self, number: usize) -> bool {
         !self.settings(number).drain && !self.settings(number).cordon
+    }
+
+    /// Returns whether the operator's settings leave a machine for the unit.
+    pub fn fits(&self, unit: &UnitName) -> bool {
+        if self
+            .store
+            .read::<UnitRecord>(&model::unit_record_key(unit))
+            .is_some_and(|record| record.options.global)
+        {
+            return (0..self.machines.len()).any(|number| self.is_edge(number));
+        }
+        let home = self.group_home(unit);
+        let is_allowed = |number| (!is_pinned(unit) || number == 1) && home.is_none_or(|home| home == number);
+        (0..self.machines.len()).any(|number| self.is_schedulable(number) && is_allowed(number))
+    }
+
+    pub fn is_preempted(&self, unit: &UnitName) -> bool {
+        unit.as_str() == VICTIM.unit
+            && self.store.text(&model::unit_record_key(&name(PREEMPTING.unit))).is_some()
     }
 
     /// Returns a unit whose revert or rollback waits for a person, because a fault has hit a copy just after its return.
@@ -153,17 +182,14 @@ impl World {
         let placement = self.store.read::<PlacementRecord>(&model::placement_key(unit));
         let placed = placement.as_ref().and_then(|it| it.machine.as_ref()).map(number_of);
         if !record.options.global {
-            let is_pinned = [VICTIM.unit, PREEMPTING.unit].contains(&unit.as_str());
-            let is_preempted = unit.as_str() == VICTIM.unit
-                && self.store.text(&model::unit_record_key(&name(PREEMPTING.unit))).is_some();
             let home = self.group_home(unit);
-            let is_allowed = |number| (!is_pinned || number == 1) && home.is_none_or(|home| home == number);
-            let fits = (0..self.machines.len()).any(|it| self.is_schedulable(it) && is_allowed(it));
-            if !fits && (home.is_none() || placed.is_none()) {
+            if !self.fits(unit) && (home.is_none() || placed.is_none()) {
                 return Ok(());
             }
             ensure!(
-                placed.is_some() || is_preempted || is_pinned && record.desired == DesiredUnitState::Loaded,
+                placed.is_some()
+                    || self.is_preempted(unit)
+                    || is_pinned(unit) && record.desired == DesiredUnitState::Loaded,
                 "L1: {unit} is not placed: {:?}",
                 placement.map(|it| it.reason)
             );
@@ -174,8 +200,7 @@ impl World {
             );
         }
         for number in 0..self.machines.len() {
-            let is_edge = self.settings(number).metadata.get("role").is_none_or(|role| role == "edge");
-            let belongs = if record.options.global { is_edge } else { placed == Some(number) };
+            let belongs = if record.options.global { self.is_edge(number) } else { placed == Some(number) };
             let state = self.machines[number].manager.state(unit);
             if belongs
                 && self.may_run(unit)
