@@ -115,7 +115,7 @@ impl Operation {
 pub struct Operator {
     pub files: BTreeMap<UnitName, String>,
     /// The latest command for each unit. An operator waits for it before giving the next one.
-    unit_commands: BTreeMap<UnitName, Process>,
+    pub unit_commands: BTreeMap<UnitName, Process>,
     command_count: u32,
     backup: Option<Vec<u8>>,
     pub patch_problems: Option<Vec<Problem>>,

@@ -82,6 +82,10 @@ impl World {
         self.note_restore_in_timeline();
         // The backup may have been taken in the middle of a command.
         self.operator.unfinished_unit_commands += 1;
+        // A command whose unacknowledged write the restore has undone rightly repeats it.
+        for (unit, _) in self.operator.unit_commands.iter().filter(|(_, command)| command.is_alive()) {
+            self.history.note_request(unit);
+        }
         // A request that the backup brings back has been carried out.
         self.history.requested_at.values_mut().for_each(|time| *time = Default::default());
         if is_store_lost {
