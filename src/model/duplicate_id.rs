@@ -43,7 +43,7 @@ pub fn machine_id_owner(machine_info: Option<MachineInfo>, has_ttl: bool, boot_i
 pub struct RegistrationSample<'a> {
     pub boot_id: &'a str,
     pub remaining_ttl: Duration,
-    /// Expiration time as reported by the store. It changes only when the key is refreshed.
+    /// Expiration time as reported by the store. A refresh or a restore changes it.
     pub expires: &'a str,
 }
 
@@ -61,9 +61,19 @@ struct ObservedRegistration {
     first_seen_at: Duration,
     /// Largest remaining TTL that any read of the registration has returned.
     max_remaining_ttl: Duration,
-    /// Expiration time that the registration had when it was last read.
+    /// Expiration time and TTL that the registration had when it was last read.
     expires: String,
+    remaining_ttl: Duration,
     refreshes: u32,
+}
+
+impl ObservedRegistration {
+    /// Returns whether the key has been refreshed since the last read. A restore also moves the expiration time, but adds
+    /// no second to the TTL. A very short TTL reads as full all the time.
+    fn is_refreshed_in(&self, sample: &RegistrationSample<'_>) -> bool {
+        sample.expires != self.expires
+            && (sample.remaining_ttl > self.remaining_ttl || sample.remaining_ttl >= self.max_remaining_ttl)
+    }
 }
 
 impl DuplicateIdDetector {
@@ -87,8 +97,9 @@ impl DuplicateIdDetector {
                 observed.max_remaining_ttl = observed.max_remaining_ttl.max(observation.remaining_ttl);
                 let expiry_deadline =
                     observed.first_seen_at + observed.max_remaining_ttl + EXPIRY_GRACE_PERIOD;
-                let previous = std::mem::replace(&mut observed.expires, observation.expires.into());
-                observed.refreshes += u32::from(previous != observation.expires);
+                observed.refreshes += u32::from(observed.is_refreshed_in(observation));
+                (observed.expires, observed.remaining_ttl) =
+                    (observation.expires.into(), observation.remaining_ttl);
                 sent_at >= expiry_deadline && observed.refreshes >= 2
             }
             _ => {
@@ -97,6 +108,7 @@ impl DuplicateIdDetector {
                     first_seen_at: now,
                     max_remaining_ttl: observation.remaining_ttl,
                     expires: observation.expires.into(),
+                    remaining_ttl: observation.remaining_ttl,
                     refreshes: 0,
                 });
                 false
@@ -214,5 +226,18 @@ mod tests {
             s(12),
             s(12) + latency
         ));
+    }
+
+    #[test]
+    fn restores_that_move_the_expiration_time_are_no_refreshes() {
+        let mut detector = DuplicateIdDetector::default();
+        let mut confirms = |at, left, expires| {
+            detector.confirms_duplicate(&presence_observation("past", left, expires), s(at), s(at))
+        };
+        for (at, left, expires) in [(0, 8, "12:08"), (3, 7, "12:10"), (8, 7, "12:15"), (12, 5, "12:17")] {
+            assert!(!confirms(at, left, expires), "after {at} s");
+        }
+        assert!(!confirms(13, 7, "12:20"));
+        assert!(confirms(16, 8, "12:24"));
     }
 }

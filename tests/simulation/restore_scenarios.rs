@@ -1,12 +1,13 @@
 //! Scripted restores of backups.
 
+use crate::faults::Fault;
 use crate::operations::Operation::{Backup, Restore};
 use crate::operations::UnitOperation as Do;
 use crate::scenarios::check;
 use crate::script::*;
 use crate::systemd::name;
 use crate::workloads::{ONCE, Workload};
-use crate::world::with;
+use crate::world::{millis, seconds, with};
 
 #[test]
 fn a_restore_does_not_run_a_finished_unit_again() {
@@ -26,6 +27,19 @@ fn a_restore_does_not_run_a_finished_unit_again() {
                     "it runs again after {step:?}"
                 );
             }
+        }
+    });
+}
+
+/// Each restore rounds up the TTL of the previous boot's presence. S7 fails if the agent or rebootd exits.
+#[test]
+fn a_machine_that_boots_between_restores_is_not_its_own_duplicate() {
+    check(async || {
+        run(Backup).await;
+        inject(2, Fault::PowerCut(seconds(1)));
+        for _ in 0..10 {
+            tokio::time::sleep(millis(1700)).await;
+            run(Restore(false)).await;
         }
     });
 }
