@@ -326,3 +326,36 @@ fn a_failed_update_names_the_check_that_has_failed() {
         require!(failure.contains("/root/check"), "the failure is {failure:?}");
     });
 }
+
+/// Starts a global unit on m1 alone, and takes that machine away for a minute. Returns the hash of the file.
+async fn start_on_a_vanishing_machine() -> String {
+    run(SetEdge(0, false)).await;
+    run(SetEdge(2, false)).await;
+    let hash = start(CHECKED_GLOBAL).await;
+    inject(1, PowerCut(seconds(60)));
+    wait(20).await;
+    hash
+}
+
+#[test]
+fn a_global_update_waits_until_a_copy_can_test_it() {
+    check(async || {
+        let hash = start_on_a_vanishing_machine().await;
+        change_until(CHECKED_GLOBAL, BrokenUpdate, UpdatePhase::Reverted).await;
+        require_copies(CHECKED_GLOBAL, &hash, 1);
+    });
+}
+
+#[test]
+fn a_global_update_that_selects_other_machines_does_not_wait_for_an_absent_one() {
+    check(async || {
+        start_on_a_vanishing_machine().await;
+        rewrite(CHECKED_GLOBAL, " MachineMetadata=role=edge;", "");
+        change(CHECKED_GLOBAL, Update).await;
+        wait(20).await;
+        require_copies(CHECKED_GLOBAL, &with(|world| stored(world, CHECKED_GLOBAL).hash), 2);
+        // L1 expects this workload only on machines with the role.
+        run(SetEdge(0, true)).await;
+        run(SetEdge(2, true)).await;
+    });
+}

@@ -66,7 +66,7 @@ pub struct UpdateProgress {
     /// Human-readable description of what the update waits for; empty once it has ended.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub waiting_for: String,
-    /// The update waits for a condition of the unit that will not hold by itself soon.
+    /// The update waits for a condition of the unit that will not hold by itself soon, or for an absent machine.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub blocked: bool,
     /// A copy accepted clients when the update began, so the new file is to blame if its copies refuse them.

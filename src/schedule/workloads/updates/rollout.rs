@@ -78,6 +78,11 @@ impl UnitUpdate<'_> {
         if let Some((kind, reason)) = blocker.filter(|_| is_rolling_out && steps.is_empty()) {
             (next.waiting_for, next.blocked) =
                 (format!("a condition: {reason}"), *kind != WaitKind::Transient);
+        } else if is_rolling_out
+            && self.record.desired == DesiredUnitState::Launched
+            && self.awaits_absent_copy()
+        {
+            (next.waiting_for, next.blocked) = ("one of the unit's machines to return".into(), true);
         }
         (next, steps)
     }
@@ -120,6 +125,17 @@ impl UnitUpdate<'_> {
                 || stable.is_none_or(|it| {
                     placement_options(&it.options) == placement_options(&self.record.options)
                 }))
+    }
+
+    /// Returns whether only absent machines have a copy of a global unit that could test the new file. A file that selects
+    /// other machines does not wait, because it may be the fix for their loss.
+    fn awaits_absent_copy(&self) -> bool {
+        let stable = self.request.previous.iter().find(|version| version.id == self.progress.stable);
+        self.regular.is_empty()
+            && !self.absent_versions.is_empty()
+            && stable.is_some_and(|version| {
+                version.options.machine_metadata == self.record.options.machine_metadata
+            })
     }
 
     fn updatable_replicas(&self) -> impl Iterator<Item = &Replica> {
@@ -170,6 +186,7 @@ impl UnitUpdate<'_> {
         }
         let required: Vec<_> = self.regular.iter().filter(|it| !self.is_exempt(it)).collect();
         let has_succeeded = !self.is_held_by_user()
+            && !self.awaits_absent_copy()
             && required.iter().all(|it| it.version == target && it.is_verified)
             && (!required.is_empty() || self.regular.iter().all(|it| it.has_machine));
         if has_succeeded {
