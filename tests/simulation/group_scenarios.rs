@@ -209,3 +209,29 @@ fn a_dependent_returns_if_an_update_interrupts_the_automatic_restart_of_its_depe
         change(BASE, UnitOperation::Update).await;
     });
 }
+
+#[test]
+fn a_service_stays_with_its_timer_while_a_budget_blocks_the_move() {
+    const LASTING: Workload = Workload { file: "[Service]; ExecStart=/root/work hold 0-2", ..TIMED };
+    let placements = |world: &World| {
+        [TIMED, TIMER].map(|workload| {
+            world.store.read::<PlacementRecord>(&model::placement_key(&name(workload.unit)))?.machine
+        })
+    };
+    for service in [TIMED, LASTING] {
+        check(async move || {
+            launch(&[service, TIMER]).await;
+            run(SetBudget(name(TIMED.unit), 0)).await;
+            run(Drain(1, true)).await;
+            wait(20).await;
+            // The timer has no placement while a run holds its service on the machine.
+            let machines = with(|world| placements(world));
+            require!(machines.iter().flatten().all(|machine| *machine == id(1)), "placed on {machines:?}");
+            run(SetBudget(name(TIMED.unit), 1)).await;
+            let has_moved = |machine: &Option<_>| machine.is_some() && *machine != Some(id(1));
+            until("both to move", |world| placements(world).iter().all(has_moved)).await;
+            change(service, UnitOperation::Stop).await;
+            change(TIMER, UnitOperation::Stop).await;
+        });
+    }
+}

@@ -7,6 +7,7 @@ mod dependents;
 mod gate;
 mod reboot_forecast;
 mod services;
+mod triggers;
 pub(super) mod updates;
 
 use std::cell::LazyCell;

@@ -15,6 +15,7 @@ use muster_model::withdrawal::PlannedStepKind;
 
 use super::dependents::with_slots_of_dependents;
 use super::gate::{PlannedStep, ServiceGate};
+use super::triggers::{joins_its_service, share_slots_of_triggers, trigger_set_name};
 use super::{
     budget_members, is_idle_on_purpose, may_be_serving, newly_covered_machines, services_with_running_timer,
 };
@@ -184,16 +185,16 @@ fn is_stopped_by_move(cluster: &ClusterState, unit: &UnitName, id: &MachineId, t
     AssignmentRecord { hash, generation: u64::MAX, moved_to: None, ..current }.interrupts(left)
 }
 
-/// Splits `actions` into batches that are allowed or denied as a whole: the moves of one group, or any other action.
+/// Splits `actions` into batches that are allowed or denied as a whole: the moves of one group, those of a service
+/// and its triggers, or any other action.
 fn batch_group_moves(cluster: &ClusterState, actions: Vec<PlacementAction>) -> Vec<Vec<PlacementAction>> {
     let (mut batches, mut batch_of_group) = (Vec::<Vec<PlacementAction>>::new(), BTreeMap::new());
     for action in actions {
         let group = match &action {
             PlacementAction::Place { unit, machine, .. } | PlacementAction::Retry { unit, machine, .. } => {
-                cluster
-                    .units
-                    .get(unit)
-                    .and_then(|it| Some((&it.options.group.as_ref()?.name, machine.clone())))
+                let group = cluster.units.get(unit).and_then(|record| record.options.group.as_ref());
+                let name = group.map_or_else(|| trigger_set_name(cluster, unit), |group| &group.name);
+                Some((name.clone(), machine.clone()))
             }
             _ => None,
         };
@@ -250,7 +251,8 @@ impl BudgetsWorkingCopy {
         let mut changed = BTreeMap::new();
         for (name, coverage) in &self.members {
             let Some(budget) = self.budgets.get(name) else { continue };
-            let slots = &with_slots_of_dependents(cluster, budget, coverage, slots);
+            let shared = share_slots_of_triggers(cluster, coverage, slots);
+            let slots = &with_slots_of_dependents(cluster, budget, coverage, &shared);
             if slots.iter().all(|slot| coverage.members_disrupted_by(slot).is_empty()) {
                 continue;
             }
@@ -300,6 +302,9 @@ fn required_budget_slot(
     now: RecordTime,
 ) -> Option<BudgetSlot> {
     let (unit, to, reason) = match action {
+        PlacementAction::Place { unit, machine, .. } if joins_its_service(cluster, unit, machine) => {
+            return None;
+        }
         PlacementAction::Place { unit, machine, reason, .. } => (unit, Some(machine), reason.as_str()),
         PlacementAction::Preempt { unit, reason, .. } => (unit, None, reason.as_str()),
         PlacementAction::Update { unit, step } if step.is_disruptive() => (unit, None, "update"),
@@ -695,6 +700,44 @@ mod tests {
                 is_allowed,
                 "{required:?} {stopped:?}"
             );
+        }
+    }
+
+    /// Returns how many moves a budget for `db*` admits when m1 is drained. A service is loaded on `service_machine`.
+    fn admitted_moves(units: &[(&str, &str)], service_machine: &str, limit: u32) -> usize {
+        let (mut cluster, mut budgets) = cluster_with_budget(&[]);
+        budgets.get_mut("db").unwrap().max_unavailable = serde_json::from_value(limit.into()).unwrap();
+        for (name, options) in units {
+            let name: UnitName = name.parse().unwrap();
+            let (desired, on) =
+                if name == unit("db") { ("loaded", service_machine) } else { ("launched", "m1") };
+            let record =
+                format!(r#"{{"hash":"h","options":{options},"desired":"{desired}","generation":1}}"#);
+            let placement =
+                format!(r#"{{"machine":"{on}","generation":7,"reason":"","since":"","request":1}}"#);
+            cluster.units.insert(name.clone(), serde_json::from_str(&record).unwrap());
+            cluster.placements.insert(name.clone(), serde_json::from_str(&placement).unwrap());
+            if desired == "launched" {
+                cluster.set_only_copy(&name, &id(on), SERVING);
+            }
+        }
+        cluster.expand_units();
+        cluster.machines.get_mut(&id("m1")).unwrap().drained = true;
+        let (runs, slot_ages) = Default::default();
+        update_budget_slots(&cluster, &budgets, None, plan(&cluster), &runs, &slot_ages, now()).actions.len()
+    }
+
+    #[test]
+    fn a_budget_does_not_part_a_service_from_its_triggers() {
+        let timer = r#"{"job":{"service":"db.service"}}"#;
+        let timers = [("db.service", "{}"), ("db-daily.timer", timer), ("db-weekly.timer", timer)];
+        assert_eq!([0, 1].map(|limit| admitted_moves(&timers, "m1", limit)), [0, 3]);
+        assert_eq!(admitted_moves(&timers, "m2", 0), 2, "the service has moved for another reason");
+        for pair in [
+            [("db.service", r#"{"machine_of":["db.socket"]}"#), ("db.socket", "{}")],
+            [("db.service", "{}"), ("db.path", r#"{"machine_of":["db.service"]}"#)],
+        ] {
+            assert_eq!([0, 2].map(|limit| admitted_moves(&pair, "m1", limit)), [0, 2], "{pair:?}");
         }
     }
 }
