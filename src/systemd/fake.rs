@@ -273,7 +273,7 @@ impl ServiceManager for FakeSystemd {
     }
 
     /// The fake keeps no journal.
-    fn last_start_times(&self, _since_us: i64) -> BoxFuture<'_, std::io::Result<BTreeMap<UnitName, i64>>> {
+    fn last_start_times(&self, _since_us: u64) -> BoxFuture<'_, std::io::Result<BTreeMap<UnitName, u64>>> {
         async { Ok(BTreeMap::new()) }.boxed()
     }
 

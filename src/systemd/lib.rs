@@ -321,9 +321,14 @@ pub trait ServiceManager: Send + Sync {
     /// Returns the last journal lines of a unit's latest run in this boot, oldest first.
     fn last_lines<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Vec<String>>;
 
+    /// Reads the monotonic clock of systemd and the journal.
+    fn monotonic_us(&self) -> u64 {
+        systemctl::monotonic_us()
+    }
+
     /// Returns the time of the last start of each unit that has started since `since_us`, according to the journal.
-    /// Times are Unix microseconds.
-    fn last_start_times(&self, since_us: i64) -> BoxFuture<'_, std::io::Result<BTreeMap<UnitName, i64>>>;
+    /// Times are those of [`Self::monotonic_us`].
+    fn last_start_times(&self, since_us: u64) -> BoxFuture<'_, std::io::Result<BTreeMap<UnitName, u64>>>;
 
     /// Returns the latest events of a unit in this boot according to the journal, newest first.
     fn logged_events<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, std::io::Result<Vec<LoggedEvent>>>;

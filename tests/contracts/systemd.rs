@@ -197,7 +197,10 @@ impl<M: Machine> Contract<M> {
         self.systemd = self.machine.connect().await;
         self.until("good", "an unloaded unit", |it| it.is_unloaded_oneshot && !it.finished).await;
         let journal = self.systemd.last_start_times(1).await.expect("read the journal");
-        assert!(journal.contains_key(&name("good")));
+        assert!(journal[&name("good")] <= self.systemd.monotonic_us());
+        let later =
+            self.systemd.last_start_times(journal[&name("good")] + 1).await.expect("read the journal");
+        assert!(!later.contains_key(&name("good")));
         self.expect_logged("good", &[Starting]).await;
         assert_eq!(result(self.stop("bad")).await, JobResult::Done);
         assert_eq!(self.expect("bad", "failed failed exit-code").await.exit_status, Some(3));

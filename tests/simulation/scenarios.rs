@@ -379,3 +379,14 @@ fn a_start_from_an_outdated_assignment_is_no_failure_of_the_unit() {
         }
     });
 }
+
+#[test]
+fn a_lost_start_is_repeated_although_the_clock_was_set_back() {
+    check(async || {
+        launch(&[ONCE]).await;
+        inject(1, SetClockError(-3600));
+        at_next("m1/Agent systemd StartUnit once.service", LoseRequest);
+        change(ONCE, UnitOperation::Start).await;
+        until("the second run", |world| world.history.starts[&name(ONCE.unit)].len() == 2).await;
+    });
+}

@@ -1,12 +1,13 @@
 //! Resolves the starts whose reply was lost, because the agent died or lost its connection to systemd.
 
+use muster_base::clock::wall_time;
 use muster_base::ids::UnitName;
 use muster_base::util::error_chain::format_error_chain;
 use muster_model::ActiveState;
 
 use super::DriverContext;
 use super::unit_table::UnitTable;
-use crate::units::files::ManagedUnit;
+use crate::units::files::{ManagedUnit, PendingStart};
 
 /// Marks each pending start as completed if the journal shows that the unit has started. The others are repeated.
 ///
@@ -28,7 +29,13 @@ pub(super) async fn resolve_interrupted_starts(context: &DriverContext, units: &
             units.mark_completed(&unit, start.request.into());
         }
     }
-    let Some(earliest_us) = pending.iter().map(|(_, start)| start.requested_at_us).min() else { return };
+    let requested_at = |start: &PendingStart| {
+        start.requested_at_monotonic_us.unwrap_or_else(|| {
+            let now_us = context.systemd.monotonic_us();
+            now_us.saturating_add_signed(start.requested_at_us.saturating_sub(wall_time().as_microsecond()))
+        })
+    };
+    let Some(earliest_us) = pending.iter().map(|(_, start)| requested_at(start)).min() else { return };
     let start_times = match context.systemd.last_start_times(earliest_us).await {
         Ok(start_times) => start_times,
         Err(error) => {
@@ -40,7 +47,7 @@ pub(super) async fn resolve_interrupted_starts(context: &DriverContext, units: &
         }
     };
     for (unit, start) in pending {
-        if start_times.get(&unit).is_some_and(|started_us| *started_us >= start.requested_at_us) {
+        if start_times.get(&unit).is_some_and(|started_us| *started_us >= requested_at(&start)) {
             tracing::info!(%unit, "the unit has started, although the reply of systemd was lost");
             units.mark_completed(&unit, start.request.into());
             units.slot(&unit).is_status_stale = true;

@@ -170,7 +170,7 @@ impl DriverTasks {
                 tracing::debug!(error = %format_error_chain(&error), %unit, "cannot reset the failed unit; its start limit still applies");
             }
             if let Some(request) = request.filter(|_| start && is_stopped) {
-                record_pending_start(&files, &unit, request);
+                record_pending_start(&files, &unit, request, systemd.monotonic_us());
             }
             let began = Instant::now();
             // Only the job's result shows whether systemd has refused a trigger, so such a start is repeated if in doubt.
@@ -330,8 +330,12 @@ fn prepare_start(
 
 /// Records that the agent is about to start the unit. If the agent dies before systemd replies, its successor checks
 /// whether the unit has started.
-fn record_pending_start(files: &AgentFiles, unit: &UnitName, request: UnitRequest) {
-    let start = PendingStart { request, requested_at_us: clock::wall_time().as_microsecond() };
+fn record_pending_start(files: &AgentFiles, unit: &UnitName, request: UnitRequest, monotonic_us: u64) {
+    let start = PendingStart {
+        request,
+        requested_at_us: clock::wall_time().as_microsecond(),
+        requested_at_monotonic_us: Some(monotonic_us),
+    };
     if let Err(error) = files.write_pending_start(unit, &start) {
         tracing::warn!(error = %format_error_chain(&error), %unit, "cannot record that the unit is about to start");
     }

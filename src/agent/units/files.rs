@@ -92,8 +92,9 @@ impl From<UnitRequest> for CompletedRequest {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingStart {
     pub request: UnitRequest,
-    /// Unix microseconds.
+    /// Unix microseconds. Older agents know only this time, which a change of the clock makes wrong.
     pub requested_at_us: i64,
+    pub requested_at_monotonic_us: Option<u64>,
 }
 
 impl PendingStart {
@@ -566,7 +567,7 @@ mod tests {
             conditions: Default::default(),
             restart: 0,
         };
-        let start = PendingStart { request, requested_at_us: 7 };
+        let start = PendingStart { request, requested_at_us: 7, requested_at_monotonic_us: Some(3) };
         assert!(!files.pending_starts_dir.exists(), "the guard's sandbox could not create it");
         let changes: [&dyn Fn() -> Result<(), AgentFileError>; 3] = [
             &|| files.write_completed_request(&unit, &request.into()),
@@ -591,7 +592,8 @@ mod tests {
             launched: true,
             job_type: Default::default(),
         };
-        let start = PendingStart { request: request(4, 2), requested_at_us: 7 };
+        let start =
+            PendingStart { request: request(4, 2), requested_at_us: 7, requested_at_monotonic_us: Some(3) };
         let completed = [request(4, 2), request(4, 3), request(5, 2), request(4, 1), request(3, 2)];
         assert_eq!(
             completed.map(|completed| start.is_superseded_by(&completed)),

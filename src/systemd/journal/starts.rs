@@ -6,11 +6,12 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use serde::Deserialize;
+use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 
 use muster_base::ids::UnitName;
 
-use super::tail::{current_boot_option, since_option, sync_journal};
+use super::tail::{current_boot_option, sync_journal};
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -59,46 +60,78 @@ struct ManagerEntry {
     #[serde(rename = "UNIT")]
     unit: String,
     #[serde(rename = "_SOURCE_REALTIME_TIMESTAMP")]
-    time_us: String,
+    sent_wall_us: String,
+    #[serde(rename = "__REALTIME_TIMESTAMP")]
+    received_wall_us: String,
 }
 
-/// Returns the time of the last start of each unit that has started since `since_us`. Times are Unix microseconds.
+impl ManagerEntry {
+    /// Returns the monotonic time at which systemd sent the entry. A busy journald receives it much later.
+    fn sent_monotonic_us(&self) -> Option<u64> {
+        let delay_us =
+            self.received_wall_us.parse::<i64>().ok()?.checked_sub(self.sent_wall_us.parse().ok()?)?;
+        Some(self.monotonic_us.parse::<u64>().ok()?.saturating_sub(delay_us.try_into().unwrap_or(0)))
+    }
+}
+
+/// Returns the time of the last start of each unit that has started since `since_us`. Times are monotonic, which rules
+/// out `journalctl --since`.
 ///
 /// # Errors
 /// journalctl cannot be run, fails or times out.
-pub(crate) async fn last_start_times(since_us: i64) -> io::Result<BTreeMap<UnitName, i64>> {
-    let parse = |line| {
-        let entry: ManagerEntry = serde_json::from_str(line).ok()?;
-        Some((entry.unit.parse().ok()?, entry.time_us.parse().ok()?))
-    };
-    let arguments = START_MESSAGES.map(String::from).into_iter().chain([since_option(since_us)]);
-    Ok(query(arguments.collect()).await?.lines().filter_map(parse).collect())
+pub(crate) async fn last_start_times(since_us: u64) -> io::Result<BTreeMap<UnitName, u64>> {
+    let is_older =
+        |entry: &ManagerEntry| entry.monotonic_us.parse().is_ok_and(|time_us: u64| time_us < since_us);
+    let entries = query(START_MESSAGES.map(String::from).into(), is_older).await?;
+    let parse = |entry: &ManagerEntry| Some((entry.unit.parse().ok()?, entry.sent_monotonic_us()?));
+    Ok(entries.iter().rev().filter_map(parse).filter(|(_, time_us)| *time_us >= since_us).collect())
 }
 
 /// Returns the latest events of `unit` in this boot, newest first.
 pub(crate) async fn logged_events(unit: &UnitName) -> io::Result<Vec<LoggedEvent>> {
-    let parse = |line| {
-        let entry: ManagerEntry = serde_json::from_str(line).ok()?;
+    let parse = |entry: &ManagerEntry| {
         let (_, kind) = EVENT_MESSAGES.into_iter().find(|(id, _)| *id == entry.message_id)?;
         let is_wanted = kind != LoggedEventKind::DependencyFailed || entry.job_result == "dependency";
         is_wanted.then_some(LoggedEvent { kind, monotonic_us: entry.monotonic_us.parse().ok()? })
     };
-    let mut arguments =
-        vec!["--reverse".into(), format!("--lines={MAX_EVENTS}"), "_PID=1".into(), format!("UNIT={unit}")];
+    let mut arguments = vec![format!("--lines={MAX_EVENTS}"), "_PID=1".into(), format!("UNIT={unit}")];
     arguments.extend(EVENT_MESSAGES.map(|(id, _)| format!("MESSAGE_ID={id}")));
-    Ok(query(arguments).await?.lines().filter_map(parse).collect())
+    Ok(query(arguments, |_| false).await?.iter().filter_map(parse).collect())
 }
 
-/// Returns the matching entries of this boot as JSON lines.
-async fn query(arguments: Vec<String>) -> io::Result<String> {
+/// Returns the matching entries of this boot, from the newest back to the first that `is_older` rejects.
+async fn query(
+    arguments: Vec<String>,
+    is_older: impl Fn(&ManagerEntry) -> bool,
+) -> io::Result<Vec<ManagerEntry>> {
     sync_journal().await;
-    let mut journal = Command::new("journalctl");
-    journal.arg(current_boot_option()).args(["--quiet", "--no-pager", "--output=json"]).args(arguments);
-    let read = journal.stdin(Stdio::null()).kill_on_drop(true).output();
-    let output = tokio::time::timeout(QUERY_TIMEOUT, read).await??;
-    if !output.status.success() {
-        let message = String::from_utf8_lossy(&output.stderr);
-        return Err(io::Error::other(format!("journalctl failed: {}", message.trim())));
-    }
-    Ok(String::from_utf8_lossy(&output.stdout).into())
+    let mut command = Command::new("journalctl");
+    command
+        .arg(current_boot_option())
+        .args(["--quiet", "--no-pager", "--output=json", "--reverse"])
+        .args(arguments);
+    let mut journal = command
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()?;
+    let mut lines = BufReader::new(journal.stdout.take().expect("stdout is piped")).split(b'\n');
+    let read = async move {
+        let mut entries = Vec::new();
+        while let Some(line) = lines.next_segment().await? {
+            let Ok(entry) = serde_json::from_slice(&line) else { continue };
+            if is_older(&entry) {
+                return Ok(entries);
+            }
+            entries.push(entry);
+        }
+        let output = journal.wait_with_output().await?;
+        if !output.status.success() {
+            let message = String::from_utf8_lossy(&output.stderr);
+            return Err(io::Error::other(format!("journalctl failed: {}", message.trim())));
+        }
+        Ok(entries)
+    };
+    tokio::time::timeout(QUERY_TIMEOUT, read).await?
 }

@@ -123,7 +123,7 @@ pub(super) fn current_boot_option() -> String {
     format!("--boot={}", boot_id().unwrap_or_default().replace('-', ""))
 }
 
-pub(super) fn since_option(since_us: i64) -> String {
+fn since_option(since_us: i64) -> String {
     format!("--since=@{}.{:06}", since_us / 1_000_000, since_us % 1_000_000)
 }
 

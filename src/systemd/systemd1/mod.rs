@@ -281,7 +281,7 @@ impl ServiceManager for DbusServiceManager {
         super::journal::last_lines(unit).boxed()
     }
 
-    fn last_start_times(&self, since_us: i64) -> BoxFuture<'_, std::io::Result<BTreeMap<UnitName, i64>>> {
+    fn last_start_times(&self, since_us: u64) -> BoxFuture<'_, std::io::Result<BTreeMap<UnitName, u64>>> {
         super::journal::last_start_times(since_us).boxed()
     }
 

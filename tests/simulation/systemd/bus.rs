@@ -191,7 +191,11 @@ impl ServiceManager for Connection {
         self.last_lines(unit)
     }
 
-    fn last_start_times(&self, since_us: i64) -> BoxFuture<'_, std::io::Result<BTreeMap<UnitName, i64>>> {
+    fn monotonic_us(&self) -> u64 {
+        now().as_micros() as u64
+    }
+
+    fn last_start_times(&self, since_us: u64) -> BoxFuture<'_, std::io::Result<BTreeMap<UnitName, u64>>> {
         let starts = self.locally(|manager| manager.starts.clone());
         async move { Ok(starts.into_iter().filter(|(_, time)| *time >= since_us).collect()) }.boxed()
     }

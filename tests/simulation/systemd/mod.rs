@@ -109,7 +109,7 @@ pub struct Manager {
     /// Texts of the machine's own units and of transient ones.
     pub other_files: BTreeMap<UnitName, String>,
     /// The system journal: the time of each unit's last start, and other events.
-    starts: BTreeMap<UnitName, i64>,
+    starts: BTreeMap<UnitName, u64>,
     log: Vec<(UnitName, LoggedEvent)>,
     wall_us: u64,
     counter: u64,

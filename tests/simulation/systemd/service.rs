@@ -157,7 +157,7 @@ impl Manager {
         if spec.binds_to.iter().any(|other| !self.state(other).is_active()) {
             return self.end_job(name, JobResult::Dependency);
         }
-        self.starts.insert(name.clone(), self.wall_us as i64);
+        self.starts.insert(name.clone(), crate::world::now().as_micros() as u64);
         self.slices.extend(name.instance().map(|_| super::name(&format!("system-{}.slice", name.prefix()))));
         let unit = self.load(name);
         (unit.failure, unit.exit_status, unit.has_main_exited, unit.started_with) =
