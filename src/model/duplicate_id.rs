@@ -69,7 +69,7 @@ struct ObservedRegistration {
 
 impl ObservedRegistration {
     /// Returns whether the key has been refreshed since the last read. A restore also moves the expiration time, but adds
-    /// no second to the TTL. A very short TTL reads as full all the time.
+    /// only the time of its upload to the TTL. A very short TTL reads as full all the time.
     fn is_refreshed_in(&self, sample: &RegistrationSample<'_>) -> bool {
         sample.expires != self.expires
             && (sample.remaining_ttl > self.remaining_ttl || sample.remaining_ttl >= self.max_remaining_ttl)

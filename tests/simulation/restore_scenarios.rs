@@ -31,7 +31,7 @@ fn a_restore_does_not_run_a_finished_unit_again() {
     });
 }
 
-/// Each restore rounds up the TTL of the previous boot's presence. S7 fails if the agent or rebootd exits.
+/// Each restore moves the expiration time of the previous boot's presence. S7 fails if the agent or rebootd exits.
 #[test]
 fn a_machine_that_boots_between_restores_is_not_its_own_duplicate() {
     check(async || {

@@ -91,15 +91,17 @@ impl RestoreMerge {
         for key in BTreeSet::from_iter(files(&self.backup).chain(files(&self.live))) {
             let merged = self.merged(key);
             if merged.is_some() { &mut needed } else { &mut emptied }.extend(own_directories(key));
-            if merged.as_ref() == self.backup.get(key) {
-                continue;
-            }
-            // A machine's presence and a run expire with their directory.
+            // A machine's presence and a run expire with their directory, which keeps the time that it has left.
             for directory in own_directories(key).filter(|_| merged.is_some()) {
-                let expiring = self.live.get(directory).filter(|node| node.ttl.is_some());
+                let expiring = self
+                    .live
+                    .get(directory)
+                    .filter(|node| node.ttl.is_some() && self.backup.get(directory) != Some(node));
                 edits.extend(expiring.map(|node| (directory.into(), Some(node.clone()))));
             }
-            edits.insert(key.clone(), merged);
+            if merged.as_ref() != self.backup.get(key) {
+                edits.insert(key.clone(), merged);
+            }
         }
         for directory in emptied.difference(&needed).filter(|directory| self.backup.contains_key(**directory))
         {
