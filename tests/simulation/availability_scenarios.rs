@@ -5,7 +5,7 @@ use muster_model::records::unit::AssignmentRecord;
 use muster_model::unit_assignment_key;
 use muster_reboot::patch::driver::DriverVerb;
 
-use crate::faults::CallFault::DelayRequest;
+use crate::faults::CallFault::{DelayRequest, Then};
 use crate::faults::Fault::*;
 use crate::machine::{Power, id};
 use crate::operations::Operation::{self, *};
@@ -595,4 +595,18 @@ fn a_drain_and_a_reboot_wait_for_the_run_of_a_timer() {
             wait(100).await;
         });
     }
+}
+
+#[test]
+fn a_reboot_records_a_copy_that_has_begun_to_serve_during_its_hook() {
+    check_with(Setup { hook_time: seconds(50), ..usual() }, async || {
+        submit(WARMING_GLOBAL).await;
+        wait(5).await;
+        at_next("m1 shuts down", Then(PowerCut(seconds(5))));
+        run(Reboot(1)).await;
+        until("the shutdown", |world| world.faults.triggers.is_empty()).await;
+        let record =
+            with(|world| world.store.read::<RebootRecord>(&RebootGroup::default().record_key(&id(1))));
+        assert_eq!(record.expect("a reboot record").interrupted_units, [name(WARMING_GLOBAL.unit)].into());
+    });
 }

@@ -89,7 +89,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         if reboot.record.patch.is_none() {
             return Ok(RebootEvent::Drained);
         }
-        // An installation may restart the store member.
+        // An installation may restart any unit, and the store member.
+        Box::pin(self.note_serving_units(reboot)).await?;
         if let Err(reason) = self.quorum.check_quorum(goes_first).await? {
             return self.postpone_reboot(reboot, reason, self.context.settings().check_interval).await;
         }

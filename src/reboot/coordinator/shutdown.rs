@@ -142,11 +142,12 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(())
     }
 
-    /// Adds the reboot's causes and `leaving_index` to the reboot record, and stores the record if it changed.
+    /// Adds the reboot's causes, the serving units and `leaving_index` to the reboot record, and stores it if it changed.
     /// `leaving_index` decides the order in which machines shut down.
     async fn prepare_record_for_shutdown(&self, reboot: &mut ActiveReboot) -> Result<(), RebootError> {
         let before = reboot.record.clone();
         self.record_reboot_causes(reboot).await?;
+        Box::pin(self.note_serving_units(reboot)).await?;
         reboot.record.leaving_index.get_or_insert(reboot.index);
         if reboot.record != before || reboot.needs_write {
             self.write_record(reboot).await?;
