@@ -390,3 +390,13 @@ fn a_lost_start_is_repeated_although_the_clock_was_set_back() {
         until("the second run", |world| world.history.starts[&name(ONCE.unit)].len() == 2).await;
     });
 }
+
+#[test]
+fn a_guarded_unit_waits_for_an_old_copy_that_the_scheduler_has_not_seen_yet() {
+    check(async || {
+        inject(0, LagWatches("/muster/machines", seconds(20)));
+        submit(SLOW_GUARDED).await;
+        let first = until_state(SLOW_GUARDED.unit, State::Running).await;
+        change(SLOW_GUARDED, UnitOperation::Move((first + 1) % 3)).await;
+    });
+}
