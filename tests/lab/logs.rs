@@ -223,6 +223,15 @@ fn kill_and_wait(mut child: Child) {
     child.wait().expect("the process exited");
 }
 
+/// Requests the whole log of loud.service, and reads only its first byte.
+fn start_stalled_reader(one: Machine<'_>) -> Child {
+    let mut reader = one.spawn(&["muster", "unit", "logs", "-n", "all", "loud"]);
+    if reader.stdout.as_mut().expect("piped stdout").read_exact(&mut [0]).is_err() {
+        panic!("the reader printed no log: {:?}", reader.wait_with_output());
+    }
+    reader
+}
+
 /// Readers stall while 30 MB of logs are pending.
 fn stalled_readers_use_little_memory(one: Machine<'_>) {
     one.write(
@@ -230,6 +239,8 @@ fn stalled_readers_use_little_memory(one: Machine<'_>) {
         "[Service]\nType=oneshot\nRemainAfterExit=yes\nLogRateLimitIntervalSec=0\nExecStart=/bin/sh -c 'head -c 30000000 /dev/zero | tr \"\\\\0\" x | fold -w 1000'\n[X-Fleet]\nMachineID=m1\n",
     );
     one.ok(&["muster", "unit", "start", "--wait", "4m", "/root/loud.service"]);
+    // journald may still be writing after the service has exited.
+    one.ok(&["journalctl", "--sync"]);
     let memory = || {
         let pid = one.ok(&["systemctl", "show", "-P", "MainPID", "muster-agent"]);
         let status = one.ok(&["cat", &format!("/proc/{pid}/status")]);
@@ -237,12 +248,7 @@ fn stalled_readers_use_little_memory(one: Machine<'_>) {
         line.trim().trim_end_matches(" kB").parse::<u64>().expect("a number")
     };
     let before = memory();
-    let mut idle: Vec<Child> =
-        (0..4).map(|_| one.spawn(&["muster", "unit", "logs", "-n", "all", "loud"])).collect();
-    for reader in &mut idle {
-        let mut byte = [0];
-        reader.stdout.as_mut().expect("piped stdout").read_exact(&mut byte).expect("it has begun");
-    }
+    let idle: Vec<Child> = (0..4).map(|_| start_stalled_reader(one)).collect();
     // Wait long enough for the agent to read the whole log.
     thread::sleep(Duration::from_secs(3));
     let after = memory();
