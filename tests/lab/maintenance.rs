@@ -139,7 +139,8 @@ type Copies = BTreeMap<String, String>;
 type Steps = Vec<(&'static str, Range<SystemTime>)>;
 
 #[test]
-fn planned_maintenance_fails_no_request_and_loses_no_row() {
+#[ignore = "takes minutes; tests/run --long runs it"]
+fn long_planned_maintenance_fails_no_request_and_loses_no_row() {
     // The database's machine reboots once on request, and once for the patch.
     check_requests_during(maintain, 2);
 }

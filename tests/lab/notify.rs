@@ -40,7 +40,8 @@ fn wait_until_nothing_is_left_to_send(machine: Machine<'_>) {
 }
 
 #[test]
-fn a_killed_sender_with_fifty_units_gives_one_message_and_its_return_one_more() {
+#[ignore = "takes minutes; tests/run --long runs it"]
+fn long_a_killed_sender_with_fifty_units_gives_one_message_and_its_return_one_more() {
     let (lab, receiver) = start_lab();
     let (one, two) = (lab.machine(1), lab.machine(2));
     one.write("/root/web@.service", DAEMON);
@@ -70,7 +71,8 @@ fn a_killed_sender_with_fifty_units_gives_one_message_and_its_return_one_more() 
 }
 
 #[test]
-fn planned_work_gives_no_message() {
+#[ignore = "takes minutes; tests/run --long runs it"]
+fn long_planned_work_gives_no_message() {
     let (lab, receiver) = start_lab();
     let one = lab.machine(1);
     let write = |version: u32| {

@@ -177,7 +177,8 @@ fn one_command_patches_and_reboots_three_machines_without_a_failed_request() {
 }
 
 #[test]
-fn failures_stop_a_rollout_at_the_canary() {
+#[ignore = "takes minutes; tests/run --long runs it"]
+fn long_failures_stop_a_rollout_at_the_canary() {
     let lab = Lab::up_with_releases(2, "trixie");
     let repository = Repository::serve(&lab, &["app"]);
     for machine in lab.machines() {

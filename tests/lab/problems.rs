@@ -22,7 +22,8 @@ fn wait_until_prints(machine: Machine<'_>, script: &str, expected: &str) {
 }
 
 #[test]
-fn broken_services_are_problems_until_they_are_repaired() {
+#[ignore = "takes minutes; tests/run --long runs it"]
+fn long_broken_services_are_problems_until_they_are_repaired() {
     let lab = Lab::up(1);
     let one = lab.machine(1);
     step!(checks_follow_their_options(one));

@@ -64,7 +64,8 @@ fn replica_invocations(lab: &Lab) -> Vec<String> {
 }
 
 #[test]
-fn secrets_rotate_stay_hidden_and_survive_a_restore() {
+#[ignore = "takes minutes; tests/run --long runs it"]
+fn long_secrets_rotate_stay_hidden_and_survive_a_restore() {
     let lab = Lab::up_with_releases(4, "bookworm trixie");
     let one = lab.machine(1);
     one.write("/root/app/web.pl", SERVER);
