@@ -1,5 +1,7 @@
 //! Scripted runs. Each one keeps a bug from coming back; the properties are its assertions.
 
+use muster_model::records::reboot::{RebootGroup, RebootPhase, RebootRecord};
+
 use crate::faults::CallFault::*;
 use crate::faults::Fault::*;
 use crate::operations::Operation::*;
@@ -57,6 +59,33 @@ fn read_replicas_do_not_count_toward_the_quorum_of_a_reboot() {
     check_with(Setup { machines: 5, read_replicas: 2, ..usual() }, async || {
         inject(2, Member(MemberState::Down, seconds(40)));
         run(Reboot(1)).await;
+    });
+}
+
+#[test]
+fn a_voter_whose_shutdown_is_overdue_stays_ahead_of_the_next_voter() {
+    check_with(Setup { hook_time: seconds(10), ..usual() }, async || {
+        run(SetRebootSlots(2)).await;
+        // m1 asks first but drains second, so neither yields to the other before its last check.
+        at_next(
+            &format!("m1/Rebootd write {}", RebootGroup::default().semaphore_key()),
+            DelayReply(seconds(3)),
+        );
+        // After ten minutes, m2 notes the delay in its record, which is then newer than that of m1.
+        inject(2, DelayNextShutdown(seconds(620)));
+        run(Reboot(1)).await;
+        wait(1).await;
+        run(Reboot(2)).await;
+        until("both voters to be leaving", |world| {
+            [1, 2].into_iter().all(|number| {
+                let key = RebootGroup::default().record_key(&crate::machine::id(number));
+                world
+                    .store
+                    .read::<RebootRecord>(&key)
+                    .is_some_and(|record| record.phase == RebootPhase::Leaving)
+            })
+        })
+        .await;
     });
 }
 
