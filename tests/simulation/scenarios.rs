@@ -323,8 +323,11 @@ fn a_soft_reboot_does_not_trust_the_reports_of_a_killed_agent() {
     check_with(Setup { soft_reboots: true, drains_before_reboot: false, ..usual() }, async || {
         launch(&[QUICK]).await;
         at_next("m1 runs its hook", Then(Kill(Agent, seconds(30))));
-        at_next("m1 boots", Then(Kill(Agent, seconds(5))));
         run(Reboot(1)).await;
+        // The machine returns before its reports expire, and rebootd checks it before an agent has replaced them.
+        until("the shutdown", |world| world.machines[1].manager.is_shutting_down).await;
+        with(|world| world.power_off(1, seconds(1), true));
+        at_next("m1/Agent ", KillCaller(seconds(5)));
         wait(40).await;
     });
 }
