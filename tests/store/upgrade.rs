@@ -6,6 +6,7 @@
 use crate::common;
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -218,4 +219,27 @@ fn a_cluster_of_the_released_binary_is_upgraded_and_downgraded_one_member_at_a_t
     }
     assert!(cluster.nodes.iter().any(|node| node.log().contains("snapshot sent")));
     wait_for("this version", TIMEOUT, || cluster_version(&cluster.nodes[0]) == "0.3");
+    // An older version cannot join a cluster whose only member runs this one.
+    if version.starts_with(b"muster 0.3.") {
+        assert_a_joiner_follows_a_forced_cluster(released);
+    }
+}
+
+/// A removed member forces a new cluster. A member that runs `binary` must then replay its log with the same result.
+fn assert_a_joiner_follows_a_forced_cluster(binary: OsString) {
+    let mut cluster = start_current_cluster(&[]);
+    let removed = cluster.leader();
+    cluster.nodes[(removed + 1) % 3].muster(&["member", "remove", cluster.nodes[removed].name()]);
+    let node = &mut cluster.nodes[removed];
+    node.wait_for_exit(TIMEOUT);
+    node.add_arguments(&["--force-new-cluster"]);
+    node.start();
+    assert_eq!(node.request("PUT", "/v2/keys/forced", Some("value=1")).status, 201);
+    let url = node.url();
+    let joiner = cluster.add_node(&["--join", &url]);
+    let joiner = &mut cluster.nodes[joiner];
+    joiner.program[0] = binary;
+    joiner.start();
+    let reply = joiner.request("GET", "/v2/keys/forced", None);
+    assert_eq!(reply.status, 200, "{}", reply.text());
 }

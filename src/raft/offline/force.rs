@@ -45,11 +45,8 @@ impl Storage {
         let commands = batch::encode(&[alone, bootstrap], self.version).map_err(io::Error::other)?.into();
         // The cluster clock never moves backward, so a timestamp of `i64::MIN` leaves it unchanged.
         let at = LogEntryTimestamp { clock: i64::MIN, wall: wall_nanos() };
-        // Use the current start epoch for this batch only. Later batches get a higher epoch, so they are not mistaken
-        // for duplicates.
-        let start_epoch = self.start_epoch;
-        self.start_epoch = self.metadata.next_start_epoch(start_epoch)?;
-        let batch_id = BatchId { node: me, start_epoch, seq: 1 };
+        // The sender is not this member, because it may have been removed, and every release skips such a member's batches.
+        let batch_id = BatchId { node: incarnation, start_epoch: 1, seq: 1 };
         let alone = Membership::new(vec![BTreeSet::from([me])], BTreeMap::from([(me, peer)]));
         let alone = alone.map_err(io::Error::other)?;
         let log_id_at = |offset: u64| LogId::new(*last.committed_leader_id(), last.index + offset);

@@ -265,9 +265,7 @@ impl StateMachine {
         let before = replica.keyspace.auth().clone();
         let members = replica.keyspace.member_list().version();
         // Skip batches from removed members: no client waits for them, and duplicates can no longer be detected.
-        // The exception is the batch of `--force-new-cluster`, which reinstates its member.
-        let removed = replica.keyspace.member_list().is_removed(proposal.batch_id.node)
-            && !matches!(commands.first(), Some(Command::KeepOnlyMember { .. }));
+        let removed = replica.keyspace.member_list().is_removed(proposal.batch_id.node);
         let mut results = Vec::new();
         let mut replaced_after = None;
         if !removed && replica.deduplicator.record_if_new(proposal.batch_id) {
