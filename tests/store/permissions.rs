@@ -1,5 +1,7 @@
 //! Permissions of Muster's built-in roles, and what users with limited read access can see.
 
+use std::process::Command;
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
@@ -9,6 +11,7 @@ use muster_config::{ClientFragment, ClientSettings};
 use muster_model::builtin_roles;
 
 use crate::common;
+use common::daemon::Daemon;
 use common::http::{Connection, RawResponse};
 use common::store::{Cluster, Node};
 
@@ -315,4 +318,22 @@ async fn on_behalf_of_requires_root_and_uses_target_permissions() {
     let refused =
         client(node, "stranger").user_permissions_on_unit("op", &unit).await.expect_err("it is denied");
     assert!(refused.is_denied(), "{refused}");
+}
+
+/// Only a failed update stops `render` from feeding the watchdog, which is how its stale file becomes a problem.
+#[tokio::test(flavor = "multi_thread")]
+async fn render_fails_once_it_may_no_longer_read_the_heartbeats() {
+    let roles = ["viewer".to_string()];
+    let (cluster, root) = start_with_auth(&[("proxy", &roles)]).await;
+    let directory = tempfile::tempdir().expect("a directory");
+    let file = |name| directory.path().join(name);
+    std::fs::write(file("servers.j2"), "{{ instances | length }}").expect("a template");
+    let mut command = Command::new(env!("CARGO_BIN_EXE_muster"));
+    command.args(["--endpoints", &cluster.nodes[0].url(), "-u", "proxy:p", "heartbeat", "render"]);
+    let mut render = Daemon::start(command.arg(file("servers.j2")), &file("log"));
+    render.wait_until("the first output", || file("servers").exists());
+
+    root.revoke_roles("proxy", &roles).await.expect("a revocation");
+    render.wait_for_log("the store denies reading the heartbeats");
+    assert_eq!(std::fs::read_to_string(file("servers")).expect("the last output"), "0");
 }
