@@ -465,6 +465,17 @@ fn leave_moves_units_before_stopping_them() {
     let members = others[0].ok(&["muster", "member", "ls"]);
     assert!(!members.contains(&host.address()), "{members}");
     assert!(!host.succeeds(&["test", "-e", "/etc/muster/muster.toml"]));
+    step!(forced_leave_asks_before_it_deletes_the_last_copy(&others[0], &others[1]));
+}
+
+fn forced_leave_asks_before_it_deletes_the_last_copy(survivor: &Machine<'_>, other: &Machine<'_>) {
+    other.ok(&["systemctl", "stop", "muster-store"]);
+    let asked = survivor.run(&["sh", "-c", "echo no | script -qec 'muster leave --force' /dev/null"]);
+    let output = String::from_utf8_lossy(&asked.stdout).into_owned();
+    assert!(!asked.status.success() && output.contains("may be the last copy of the store"), "{output}");
+    assert!(output.contains("cancelled; nothing was changed"), "{output}");
+    other.ok(&["systemctl", "start", "muster-store"]);
+    wait_for("both members to serve", TIMEOUT, || survivor.status().matches(" healthy ").count() == 2);
 }
 
 /// The leave would break the quorum, which is detected only after the drain.
