@@ -85,9 +85,16 @@ fn cordon_and_drain(one: Machine<'_>) {
 fn requested_reboot(one: Machine<'_>, two: Machine<'_>) {
     // If a starved agent missed its TTL after the boot, `why` would rightly explain that instead of the reboot.
     two.write("/etc/muster/muster.toml.d/presence.toml", "[agent]\npresence_ttl = '40s'");
-    let boot = two.boot_id();
+    // The previous boot's registration may also expire while the agent takes it over, so the agent starts after that.
+    two.ok(&["systemctl", "disable", "muster-agent"]);
+    let (boot, id) = (two.boot_id(), two.ok(&["cat", "/etc/machine-id"]));
     one.ok(&["muster", "reboot", "request", "--machine", "m2", "--reason", "new kernel"]);
     two.wait_until_booted(boot.as_deref());
+    wait_for("the registration to expire", TIMEOUT, || {
+        let listing = one.run(&["muster", "kv", "ls", "/muster/machines"]);
+        listing.status.success() && !String::from_utf8_lossy(&listing.stdout).contains(&id)
+    });
+    two.ok(&["systemctl", "enable", "--now", "muster-agent"]);
     expect_why(one, "m2", &["m2 is up", "began to reboot", "new kernel, asked for by root"]);
 }
 
