@@ -552,6 +552,7 @@ fn machine_restores_units_when_booting_without_store() {
     let finished =
         || machine.ok(&["muster", "kv", "get", "/muster/schedule/job.service"]).contains("finished");
     wait_for("the job to be noted as done", TIMEOUT, finished);
+    start_timer_and_socket(machine);
 
     let before = machine.boot_id();
     machine.ok(&["systemctl", "disable", "muster-store"]);
@@ -559,6 +560,8 @@ fn machine_restores_units_when_booting_without_store() {
     machine.wait_until_booted(before.as_deref());
     wait_for("the unit", TIMEOUT, || state(machine, "web") == "active");
     assert_eq!(state(machine, "halted"), "inactive");
+    step!(timer_and_socket_start_their_services(machine));
+    assert_eq!(state(machine, "muster-store"), "inactive");
     let pid = main_pid(machine, "web");
     machine.ok(&["systemctl", "start", "muster-store"]);
     wait_for("the store", TIMEOUT, || machine.succeeds(&["muster", "unit", "start", "halted"]));
@@ -567,4 +570,26 @@ fn machine_restores_units_when_booting_without_store() {
     assert!(machine.ok(&["muster", "unit", "ls", "job"]).contains("finished"));
     machine.ok(&["muster", "unit", "start", "job"]);
     assert_eq!(machine.ok(&["cat", "/root/jobs"]), "done\ndone");
+}
+
+/// Their services are only loaded. A boot deletes the unit files and `/run/ticked`.
+fn start_timer_and_socket(machine: Machine<'_>) {
+    machine.write("/root/tick.service", "[Service]\nType=oneshot\nExecStart=/bin/touch /run/ticked");
+    start(machine, 0, "tick.timer", "[Timer]\nOnActiveSec=1\nAccuracySec=1");
+    let service = "[Service]\nExecStart=/bin/sleep infinity\n[X-Fleet]\nMachineOf=called.socket";
+    machine.write("/root/called.service", service);
+    machine.ok(&["muster", "unit", "load", "--no-block", "/root/called.service"]);
+    start(machine, 0, "called.socket", "[Socket]\nListenStream=127.0.0.1:7777");
+    wait_for("the list of units to be saved", TIMEOUT, || {
+        let saved = machine.ok(&["cat", "/var/lib/muster-agent/units.json"]);
+        ["called.socket", "called.service"].iter().all(|unit| saved.contains(&format!("\"{unit}\":")))
+    });
+}
+
+fn timer_and_socket_start_their_services(machine: Machine<'_>) {
+    wait_for("the timer's run", TIMEOUT, || machine.succeeds(&["test", "-e", "/run/ticked"]));
+    wait_for("the socket", TIMEOUT, || state(machine, "called.socket") == "active");
+    assert_eq!(state(machine, "called.service"), "inactive");
+    machine.ok(&["bash", "-c", "exec 3<>/dev/tcp/127.0.0.1/7777"]);
+    wait_for("the socket's service", TIMEOUT, || state(machine, "called.service") == "active");
 }
