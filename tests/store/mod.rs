@@ -32,6 +32,7 @@ mod members;
 mod metrics;
 mod notify;
 mod permissions;
+mod render;
 mod scale;
 mod secrets;
 mod sessions;
