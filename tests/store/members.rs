@@ -391,9 +391,30 @@ fn a_member_that_serves_another_cluster_is_a_problem() {
     cluster.nodes[forced].start();
     put(&cluster.nodes[forced], "a", "1");
     wait_for("the problem", TIMEOUT, || muster(&url, &["status"]).status.code() == Some(1));
+    wait_for_split_cluster(&cluster.nodes[forced]);
+}
+
+#[test]
+fn a_forced_member_reports_an_excluded_member_that_it_never_knew() {
+    let mut cluster = Cluster::start(3, &[]);
+    let leader = cluster.leader();
+    let (url, forced) = (cluster.nodes[leader].url(), (leader + 1) % 3);
+    cluster.nodes[forced].kill();
+    let stranger = cluster.add_node(&["--join", &url]);
+    cluster.nodes[stranger].start();
+    wait_for_role(&url, "n3", "voter");
+    for known in [leader, (leader + 2) % 3] {
+        cluster.nodes[known].kill();
+    }
+    cluster.nodes[forced].add_arguments(&["--force-new-cluster"]);
+    cluster.nodes[forced].start();
+    wait_for_split_cluster(&cluster.nodes[forced]);
+}
+
+#[track_caller]
+fn wait_for_split_cluster(forced: &Node) {
     wait_for("the problem on the forced side", TIMEOUT, || {
-        let status = muster(&cluster.nodes[forced].url(), &["status", "-o", "json"]);
-        String::from_utf8_lossy(&status.stdout).contains("split_cluster")
+        text(&muster(&forced.url(), &["status", "-o", "json"]).stdout).contains("split_cluster")
     });
 }
 
