@@ -245,3 +245,21 @@ fn replaced_file_is_retired_although_no_command_waits() {
     });
     assert_prints(&one, &["history", "web@.service", "--revision", "1"], 0, "1d");
 }
+
+#[test]
+fn apply_follows_an_update_that_an_earlier_command_has_begun() {
+    let lab = Lab::up(1);
+    let one = lab.machine(1);
+    let write = |command: &str, healthy_time: &str| {
+        let update =
+            format!("Update=rolling\nUpdateHealthy={healthy_time}\nUpdateDrain=0\nUpdateDeadline=2min");
+        one.write(FILE, &format!("[Service]\nExecStart={command}\n[X-Muster]\nReplicas=2\n{update}\n"));
+    };
+    write("/bin/sleep 1d", "1s");
+    one.ok(&["muster", "apply", "/root"]);
+    write("/bin/sh -c 'sleep 5; exit 1'", "1min");
+    one.ok(&["muster", "apply", "/root", "--no-block"]);
+    let repeated = one.run(&["muster", "apply", "/root"]);
+    let errors = String::from_utf8_lossy(&repeated.stderr);
+    assert!(repeated.status.code() == Some(1) && errors.contains("revision 2 failed"), "{repeated:?}");
+}
