@@ -61,6 +61,10 @@ fn partitioned_unit_stops_before_it_starts_elsewhere() {
     host.ok(&["systemctl", "daemon-reload"]);
     host.ok(&["systemctl", "daemon-reexec"]);
     host.ok(&["systemctl", "restart", "muster-agent"]);
+    // Until the new agent has registered, the restart keeps the machine present for 90 s.
+    wait_for("the new agent to register", TIMEOUT, || {
+        host.ok(&["systemctl", "show", "-P", "StatusText", "muster-agent"]) == "this machine is registered"
+    });
     assert!(!host.succeeds(&["systemctl", "stop", "muster-guard"]), "the guard must refuse a manual stop");
     assert_eq!(host.ok(&["systemctl", "show", "-P", "MainPID", "single"]), pid);
 
