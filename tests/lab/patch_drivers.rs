@@ -135,6 +135,25 @@ fn apt_obeys_each_way_to_rank_archives_and_names_the_fixes_that_it_hides() {
     assert!(lines.contains(&"package tool 5 security".into()), "{lines:?}");
 }
 
+#[test]
+fn apt_skips_the_servers_of_proxmox_but_not_its_clients() {
+    let directory = TempDir::new().expect("create a directory");
+    assert_eq!(run(&directory, APT_SETUP).0, 0);
+    let install = |name: &str| format!("publish local {name} 1; dpkg -i local/{name}_1.deb >&2");
+    for name in ["pve-manager", "proxmox-backup-server", "pmg-api"] {
+        let script = format!(
+            "{}; driver apt freeze; find frozen -name '*Packages*'; dpkg -r {name} >&2",
+            install(name)
+        );
+        let (status, output) = run(&directory, &script);
+        assert_eq!((status, output.lines().count()), (0, 1), "{output}");
+        assert!(output.starts_with("skip ") && output.contains("dist-upgrade"), "{output}");
+    }
+    // The removed servers have left their configuration files.
+    let others = ["proxmox-backup-client", "proxmox-kernel-6.8"].map(install).join(";");
+    assert!(freeze(&directory, &format!("{others}; driver apt freeze")).contains(&"package tool 2".into()));
+}
+
 /// Replays what dnf 4.24 and 5.4 have printed for one transaction.
 const DNF: &str = r#"#!/bin/sh
 case " $* " in
