@@ -35,14 +35,23 @@ fn freeze(directory: &TempDir, script: &str) -> Vec<String> {
     lines
 }
 
-/// Installs version 1 of some packages from an ordinary and a security archive, and empties apt's lists as cloud images do.
-const APT_SETUP: &str = r#"
+/// Creates a root directory for apt, with an ordinary and a security archive.
+const APT_ROOT: &str = r#"
     mkdir -p main security root/{etc/apt/{apt.conf.d,preferences.d},var/lib/{dpkg/{info,updates},apt/lists},var/{cache,log}/apt}
     touch root/var/lib/dpkg/status
     printf 'Origin: Debian\nLabel: Debian\nCodename: old\n' >main/fields
     printf 'Origin: Debian\nLabel: Debian-Security\n' >security/fields
     echo "Dir \"$PWD/root\"; APT::Sandbox::User root; DPkg::Options { \"--root=$PWD/root\"; \"--log=/dev/null\"; };" >apt.conf
-    printf "deb [trusted=yes] copy:$PWD/%s ./\n" main security >root/etc/apt/sources.list
+    printf "deb [trusted=yes] copy:$PWD/%s ./\n" main security >root/etc/apt/sources.list"#;
+
+fn apt_root(script: &str) -> TempDir {
+    let directory = TempDir::new().expect("create a directory");
+    assert_eq!(run(&directory, &format!("{APT_ROOT}\n{script}")).0, 0);
+    directory
+}
+
+/// Installs version 1 of some packages, empties apt's lists as cloud images do, and publishes updates.
+const APT_SETUP: &str = r#"
     names='app held lib phased stuck tool user'
     for name in $names; do publish main $name 1; done
     publish security other 1
@@ -53,8 +62,7 @@ const APT_SETUP: &str = r#"
 
 #[test]
 fn apt_tells_security_updates_from_others_and_kept_from_held_ones() {
-    let directory = TempDir::new().expect("create a directory");
-    assert_eq!(run(&directory, APT_SETUP).0, 0);
+    let directory = apt_root(APT_SETUP);
     let (lib, new, held) = ("package lib 2 security", "package new 1", "note held: held");
     let all = ["kept stuck", held, "package app 3 security", lib, new, "package tool 2"];
     assert_eq!(freeze(&directory, "driver apt freeze"), all);
@@ -91,15 +99,8 @@ fn apt_tells_security_updates_from_others_and_kept_from_held_ones() {
 
 #[test]
 fn apt_obeys_each_way_to_rank_archives_and_names_the_fixes_that_it_hides() {
-    let directory = TempDir::new().expect("create a directory");
-    assert_eq!(
-        run(
-            &directory,
-            &format!("{APT_SETUP}; publish main ssl 1; dpkg -i main/ssl_1.deb; publish security ssl 2")
-        )
-        .0,
-        0
-    );
+    let directory =
+        apt_root(&format!("{APT_SETUP}; publish main ssl 1; dpkg -i main/ssl_1.deb; publish security ssl 2"));
     let pin = |packages: &str, pin: &str| {
         format!(r"printf 'Package: {packages}\nPin: {pin}\nPin-Priority: 900' >$PINS")
     };
@@ -136,9 +137,31 @@ fn apt_obeys_each_way_to_rank_archives_and_names_the_fixes_that_it_hides() {
 }
 
 #[test]
+fn apt_finds_the_versions_of_new_packages_that_fit_a_security_update() {
+    let directory = apt_root(
+        r#"for name in base exact ordinary newer nested pinned hopeless; do publish local $name 1; done; dpkg -i local/*.deb
+        fix() { publish security $1 2 '' "Depends: $2"; }
+        fix exact 'a (= 2)'; publish security a 2; publish main a 3
+        fix ordinary 'b (= 2), only'; publish main only 1; publish local b 2; publish main b 3; cp local/b_2.deb main
+        fix newer 'c (>= 3)'; publish security c 2; publish main c 3
+        fix nested d; publish main d 3 '' 'Depends: base (>= 2)'; publish main base 2
+        publish security d 2 '' 'Pre-Depends: e (<< 3)'; publish security e 2; publish main e 3
+        fix pinned 'f (= 2)'; publish security f 2; publish main f 3
+        printf 'Package: f\nPin: version 3\nPin-Priority: 900' >root/etc/apt/preferences
+        fix hopeless 'c (= 2)'"#,
+    );
+    let lines =
+        freeze(&directory, "export MUSTER_PATCH_SECURITY=1; driver apt freeze; driver apt install >&2");
+    assert_eq!(lines[..3], ["kept hopeless", "kept pinned", "only security"]);
+    let installed =
+        "a=2 b=2 base=1 c=3 d=2 e=2 exact=2 hopeless=1 nested=2 newer=2 only=1 ordinary=2 pinned=1 ";
+    assert_eq!(run(&directory, "dpkg-query -Wf '${Package}=${Version} '").1, installed);
+    assert_eq!(run(&directory, "apt-mark showauto | xargs").1, "a b c d e only\n");
+}
+
+#[test]
 fn apt_skips_the_servers_of_proxmox_but_not_its_clients() {
-    let directory = TempDir::new().expect("create a directory");
-    assert_eq!(run(&directory, APT_SETUP).0, 0);
+    let directory = apt_root(APT_SETUP);
     let install = |name: &str| format!("publish local {name} 1; dpkg -i local/{name}_1.deb >&2");
     for name in ["pve-manager", "proxmox-backup-server", "pmg-api"] {
         let script = format!(
