@@ -159,6 +159,99 @@ fn apt_finds_the_versions_of_new_packages_that_fit_a_security_update() {
     assert_eq!(run(&directory, "apt-mark showauto | xargs").1, "a b c d e only\n");
 }
 
+/// Adds a vendor's source in a stanza that also names the ordinary archive, and installs packages from both.
+const VENDOR_SETUP: &str = r#"
+    mkdir -m 700 vendor keys; printf 'Origin: Vendor\nCodename: first\n' >vendor/fields
+    printf "deb [trusted=yes] copy:$PWD/security ./" >root/etc/apt/sources.list; mkdir root/etc/apt/sources.list.d
+    printf '%s\n' '# A comment' '' 'Types: deb' 'Enabled: no' 'URIs: copy:/unused' 'Suites: ./' '' \
+        'Types: deb' "URIs: copy:$PWD/main" " copy:$PWD/vendor" 'Suites: ./' 'Trusted: yes' >root/etc/apt/sources.list.d/all.sources
+    publish main app 1; publish main tool 1; publish security other 1
+    publish vendor agent 1; publish vendor database 1
+    sed s/Lab/Vendor/ "$CHECKOUT/contrib/dummy-package" | bash -s vendor server 1
+    apt-get update; apt-get -y install app tool agent database server; rm root/var/lib/apt/lists/_*
+    publish security app 2; publish main tool 2; publish vendor agent 2; publish main server 2; publish vendor server 3"#;
+
+/// Freezes and installs, and returns the lines about packages and the line about the failed source.
+#[track_caller]
+fn patch_without_source(directory: &TempDir, script: &str) -> (Vec<String>, String) {
+    let lines = freeze(directory, &format!("{script}; driver apt freeze; driver apt install >&2"));
+    let (mut failed, others): (Vec<_>, _) =
+        lines.into_iter().partition(|line| line.starts_with("failed-source "));
+    assert_eq!(failed.len(), 1, "{failed:?}");
+    (others, failed.remove(0))
+}
+
+#[test]
+fn apt_goes_on_without_a_vendor_and_leaves_its_packages_alone() {
+    let expired = "echo 'Valid-Until: Mon, 01 Jan 2024 00:00:00 UTC' >>vendor/fields; publish vendor";
+    let expired_key = r#"export GNUPGHOME=$PWD/keys; past='gpg --batch --faked-system-time 20200101T000000!'
+        $past --passphrase '' --quick-gen-key vendor ed25519 sign 1d; $past --clearsign -o vendor/InRelease vendor/Release
+        gpg --export >vendor.gpg; gpgconf --kill gpg-agent; sed -i '/^ copy/d' root/etc/apt/sources.list.d/all.sources
+        echo "deb [signed-by=$PWD/vendor.gpg] copy:$PWD/vendor ./" >root/etc/apt/sources.list.d/vendor.list"#;
+    let cases = [
+        ("apt-get update", "rm -r vendor", "No such file"),
+        (
+            "driver apt freeze",
+            "sed -i s/first/second/ vendor/fields; publish vendor",
+            "changed its 'Codename'",
+        ),
+        ("driver apt freeze", expired, "is expired"),
+        ("echo 'Acquire::GzipIndexes true;' >>apt.conf; apt-get update", expired_key, "KEYSIG"),
+    ];
+    for (earlier, failure, reason) in cases {
+        let directory = apt_root(&format!("{VENDOR_SETUP}; {earlier}; publish main database 2; {failure}"));
+        let (lines, failed) = patch_without_source(&directory, "true");
+        let kept = ["kept agent", "kept database", "kept server"];
+        assert_eq!(lines, [&kept[..], &["package app 2 security", "package tool 2"]].concat());
+        let source = format!("failed-source copy:{}/vendor ./: ", directory.path().display());
+        assert!(failed.starts_with(&source) && failed.contains(reason), "{failed}");
+        // The next freeze still knows the source as it was.
+        let (lines, failed) = patch_without_source(&directory, "true");
+        assert!(lines == kept && failed.contains(reason), "{lines:?} {failed}");
+    }
+}
+
+#[test]
+fn apt_needs_the_archives_of_the_distribution_even_without_earlier_lists() {
+    let directory = apt_root(VENDOR_SETUP);
+    let succeeds_without = |sources: &str, security: &str| {
+        let script = format!(
+            "mkdir -p away; mv {sources} away; trap 'mv away/* .' EXIT; MUSTER_PATCH_SECURITY={security} driver apt freeze"
+        );
+        run(&directory, &script).0 == 0
+    };
+    for earlier in ["rm -rf state", "driver apt freeze"] {
+        for (sources, expected) in
+            [("vendor", [true, true]), ("main", [false, true]), ("security", [false, false])]
+        {
+            let outcomes = ["", "1"]
+                .map(|security| run(&directory, earlier).0 == 0 && succeeds_without(sources, security));
+            assert_eq!(outcomes, expected, "{earlier}, without {sources}");
+        }
+    }
+    let hook = r#"echo 'APT::Update::Pre-Invoke { false; };' >root/etc/apt/apt.conf.d/hook; trap 'rm root/etc/apt/apt.conf.d/hook' EXIT"#;
+    assert_ne!(run(&directory, &format!("{hook}; driver apt freeze")).0, 0);
+
+    // Only the maintainer tells that a package has come from a source that is unknown.
+    let refused = "rm -r state; echo 'Acquire::Retries 0;' >>apt.conf
+        sed -i 's| copy:.*vendor| http://user:secret@127.0.0.1:1/vendor|' root/etc/apt/sources.list.d/all.sources";
+    let (lines, failed) = patch_without_source(&directory, refused);
+    assert_eq!(lines, ["kept server", "package app 2 security", "package tool 2"]);
+    assert!(failed.starts_with("failed-source http://127.0.0.1:1/vendor ./: Could not connect"), "{failed}");
+}
+
+#[test]
+fn apt_installs_security_updates_while_only_their_archive_works() {
+    let pin = r"printf 'Package: server\nPin: release o=Vendor\nPin-Priority: 900' >root/etc/apt/preferences";
+    let directory = apt_root(&format!(
+        "{VENDOR_SETUP}; {pin}; apt-get update; publish security server 2; rm -r main vendor"
+    ));
+    let lines =
+        freeze(&directory, "export MUSTER_PATCH_SECURITY=1; driver apt freeze; driver apt install >&2");
+    assert!(lines[..2].iter().all(|line| line.starts_with("failed-source ")), "{lines:?}");
+    assert_eq!(lines[2..], ["kept server", "only security", "package app 2 security"]);
+}
+
 #[test]
 fn apt_skips_the_servers_of_proxmox_but_not_its_clients() {
     let directory = apt_root(APT_SETUP);
