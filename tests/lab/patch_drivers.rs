@@ -270,22 +270,52 @@ fn apt_skips_the_servers_of_proxmox_but_not_its_clients() {
     assert!(freeze(&directory, &format!("{others}; driver apt freeze")).contains(&"package tool 2".into()));
 }
 
-/// Replays what dnf 4.24 and 5.4 have printed for one transaction.
-const DNF: &str = r#"#!/bin/sh
-case " $* " in
-    *' --version '*) cat "$RECORDED/version.txt" ;;
-    *' repoquery '*) cat "$RECORDED/repoquery.txt" ;;
-    *' upgrade '*) mkdir -p frozen/cache; touch frozen/cache/all.rpm; cat "$RECORDED/upgrade.txt" ;;
-esac"#;
+/// Replays what dnf 4.24, 5.4 and, with two repositories, 4.23 have printed. `dnf.conf` is that of RHEL and its rebuilds.
+const DNF: &str = r#"#!/bin/bash
+options=" $* "
+has() { [[ $options == *" $1 "* ]]; }
+replay() { cat "$RECORDED/$1.txt"; exit ${2:-0}; }
+download() {
+    mkdir -p frozen/cache
+    [ ! -e "$RECORDED/security.txt" ] || touch frozen/cache/updateinfo.xml
+    sed '/^Skipping/,$d; s/ 0:/ /' "$RECORDED/$1.txt" | awk '$2 == "noarch" { print $1 ".noarch", $3 >("frozen/cache/" $1 ".rpm") }'
+    replay "$@"
+}
+! has --version || replay version
+! has repoquery || replay repoquery
+has upgrade || exit 0
+if grep -qx best=True "$RECORDED/../dnf.conf" && ! has --setopt=best=False && ! has --nobest; then
+    replay ../4-two-repositories/best 1
+fi
+if has --security && [ -e "$RECORDED/security.txt" ]; then download security; else download upgrade; fi"#;
 const RPM: &str = r#"#!/bin/sh
-if [ $1 = -qa ]; then printf '%s\n' app gone lib stuck tool; else printf '%s.noarch %s-1\n' app 3 lib 2 newdep 1 tool 3; fi"#;
+if [ $1 = -qa ]; then printf '%s\n' agent app gone lib shared stuck tool user; else shift 4; cat "$@"; fi"#;
+const TWO_REPOSITORIES: &str = "export RECORDED=$CHECKOUT/tests/data/dnf/4-two-repositories";
 
-#[test]
-fn the_output_of_dnf_4_and_5_is_understood() {
+fn recorded_dnf() -> TempDir {
     let directory = TempDir::new().expect("create a directory");
     fs::write(directory.path().join("dnf"), DNF).expect("write a file");
     fs::write(directory.path().join("rpm"), RPM).expect("write a file");
     assert_eq!(run(&directory, "install -Dt bin dnf rpm").0, 0);
+    directory
+}
+
+#[test]
+fn dnf_keeps_back_only_the_update_that_it_cannot_install() {
+    let directory = recorded_dnf();
+    for (security, count) in [("", 7), ("1", 4)] {
+        let script = format!(
+            "{TWO_REPOSITORIES}; export MUSTER_PATCH_SECURITY={security}; driver dnf freeze; driver dnf install >&2"
+        );
+        let lines = freeze(&directory, &script);
+        assert_eq!(lines[0], "kept stuck");
+        assert_eq!(lines.iter().filter(|line| line.starts_with("package ")).count(), count, "{lines:?}");
+    }
+}
+
+#[test]
+fn the_output_of_dnf_4_and_5_is_understood() {
+    let directory = recorded_dnf();
     for (version, obsolete) in [(4, "gone.noarch"), (5, "gone")] {
         let script = format!("RECORDED=$CHECKOUT/tests/data/dnf/{version} driver dnf freeze");
         let expected = [
