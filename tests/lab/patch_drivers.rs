@@ -271,22 +271,31 @@ fn apt_skips_the_servers_of_proxmox_but_not_its_clients() {
 }
 
 /// Replays what dnf 4.24, 5.4 and, with two repositories, 4.23 have printed. `dnf.conf` is that of RHEL and its rebuilds.
+/// `FAULT` breaks the repository `vendor` or the disk, and `BASE` renames the other repository.
 const DNF: &str = r#"#!/bin/bash
 options=" $* "
+mkdir -p frozen/cache
 has() { [[ $options == *" $1 "* ]]; }
 replay() { cat "$RECORDED/$1.txt"; exit ${2:-0}; }
 download() {
-    mkdir -p frozen/cache
     [ ! -e "$RECORDED/security.txt" ] || touch frozen/cache/updateinfo.xml
     sed '/^Skipping/,$d; s/ 0:/ /' "$RECORDED/$1.txt" | awk '$2 == "noarch" { print $1 ".noarch", $3 >("frozen/cache/" $1 ".rpm") }'
     replay "$@"
 }
 ! has --version || replay version
-! has repoquery || replay repoquery
+if has repolist && ! has --verbose; then sed "s/^baseos/${BASE:-baseos}/" "$RECORDED/repolist.txt"; exit; fi
+! has --installed || replay origins
+if [ "${FAULT:-}" = gone ] && ! has --disablerepo=vendor && [[ $options != *--repo=[!v]* ]]; then replay gone 1; fi
+if has repoquery; then
+    case $options in *repoid*) replay offers ;; *arch*) replay repoquery ;; *) replay base-updates ;; esac
+fi
 has upgrade || exit 0
 if grep -qx best=True "$RECORDED/../dnf.conf" && ! has --setopt=best=False && ! has --nobest; then
     replay ../4-two-repositories/best 1
 fi
+if has --disablerepo=vendor && has --exclude=shared; then download base-upgrade; fi
+if [ "${FAULT:-}" = wrong-key ] && ! has --disablerepo=vendor && ! has app; then download wrong-key 1; fi
+[ "${FAULT:-}" != full-disk ] || { echo 'Error: No space left on device'; exit 1; }
 if has --security && [ -e "$RECORDED/security.txt" ]; then download security; else download upgrade; fi"#;
 const RPM: &str = r#"#!/bin/sh
 if [ $1 = -qa ]; then printf '%s\n' agent app gone lib shared stuck tool user; else shift 4; cat "$@"; fi"#;
@@ -310,6 +319,28 @@ fn dnf_keeps_back_only_the_update_that_it_cannot_install() {
         let lines = freeze(&directory, &script);
         assert_eq!(lines[0], "kept stuck");
         assert_eq!(lines.iter().filter(|line| line.starts_with("package ")).count(), count, "{lines:?}");
+    }
+}
+
+#[test]
+fn dnf_goes_on_without_a_vendor_and_leaves_its_packages_alone() {
+    let directory = recorded_dnf();
+    let not_found = "Status code: 404 for http://127.0.0.1:18472/gone/repodata/repomd.xml (IP: 127.0.0.1)";
+    for (fault, reason) in [("gone", not_found), ("wrong-key", "GPG check FAILED")] {
+        let script = format!("{TWO_REPOSITORIES}; export FAULT={fault}; driver dnf freeze");
+        let lines = freeze(&directory, &format!("{script}; driver dnf install >&2"));
+        assert_eq!(lines[..3], [&format!("failed-source vendor: {reason}"), "kept shared", "kept stuck"]);
+        let packages = lines.iter().filter_map(|line| line.strip_prefix("package ")?.split('.').next());
+        assert_eq!(Vec::from_iter(packages), ["app", "lib", "newdep", "tool", "user"]);
+        assert_ne!(run(&directory, &format!("export BASE=mirror; {script}")).0, 0);
+    }
+    // The last fault also hits the base repository, since its id begins like the vendor's.
+    for fault in ["FAULT=full-disk", "FAULT=gone BASE=vendor-baseos"] {
+        assert_ne!(
+            run(&directory, &format!("{TWO_REPOSITORIES}; {fault} driver dnf freeze")).0,
+            0,
+            "{fault}"
+        );
     }
 }
 
