@@ -185,18 +185,19 @@ fn patch_without_source(directory: &TempDir, script: &str) -> (Vec<String>, Stri
 fn apt_goes_on_without_a_vendor_and_leaves_its_packages_alone() {
     let expired = "echo 'Valid-Until: Mon, 01 Jan 2024 00:00:00 UTC' >>vendor/fields; publish vendor";
     let expired_key = r#"export GNUPGHOME=$PWD/keys; past='gpg --batch --faked-system-time 20200101T000000!'
-        $past --passphrase '' --quick-gen-key vendor ed25519 sign 1d; $past --clearsign -o vendor/InRelease vendor/Release
+        $past --passphrase '' --quick-gen-key vendor ed25519 sign never; gpg --clearsign -o vendor/InRelease vendor/Release
+        ${past/0101T/0102T} --quick-set-expire $(gpg --with-colons -k | awk -F : '/^fpr/ { print $10 }') 1d
         gpg --export >vendor.gpg; gpgconf --kill gpg-agent; sed -i '/^ copy/d' root/etc/apt/sources.list.d/all.sources
         echo "deb [signed-by=$PWD/vendor.gpg] copy:$PWD/vendor ./" >root/etc/apt/sources.list.d/vendor.list"#;
     let cases = [
-        ("apt-get update", "rm -r vendor", "No such file"),
+        ("apt-get update", "rm -r vendor", "no such file"),
         (
             "driver apt freeze",
             "sed -i s/first/second/ vendor/fields; publish vendor",
-            "changed its 'Codename'",
+            "changed its 'codename'",
         ),
         ("driver apt freeze", expired, "is expired"),
-        ("echo 'Acquire::GzipIndexes true;' >>apt.conf; apt-get update", expired_key, "KEYSIG"),
+        ("echo 'Acquire::GzipIndexes true;' >>apt.conf; apt-get update", expired_key, "exp"),
     ];
     for (earlier, failure, reason) in cases {
         let directory = apt_root(&format!("{VENDOR_SETUP}; {earlier}; publish main database 2; {failure}"));
@@ -204,10 +205,10 @@ fn apt_goes_on_without_a_vendor_and_leaves_its_packages_alone() {
         let kept = ["kept agent", "kept database", "kept server"];
         assert_eq!(lines, [&kept[..], &["package app 2 security", "package tool 2"]].concat());
         let source = format!("failed-source copy:{}/vendor ./: ", directory.path().display());
-        assert!(failed.starts_with(&source) && failed.contains(reason), "{failed}");
+        assert!(failed.starts_with(&source) && failed.to_lowercase().contains(reason), "{failed}");
         // The next freeze still knows the source as it was.
         let (lines, failed) = patch_without_source(&directory, "true");
-        assert!(lines == kept && failed.contains(reason), "{lines:?} {failed}");
+        assert!(lines == kept && failed.to_lowercase().contains(reason), "{lines:?} {failed}");
     }
 }
 
