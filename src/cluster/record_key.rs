@@ -6,6 +6,7 @@ use muster_base::ids::{AdmissionId, MachineId, SecretName, UnitName};
 use muster_model::homes::transfer;
 use muster_model::records::expectation::{self, ReceiptSource};
 use muster_model::records::heartbeat::{HeartbeatName, parse_heartbeat_key};
+use muster_model::records::host::HOST_MONITOR_KEY;
 use muster_model::records::notify::ChannelName;
 use muster_model::records::reboot::{RebootGroup, parse_group_from_key};
 use muster_model::records::run::{self, RunId, RunKeyKind};
@@ -34,6 +35,7 @@ pub enum RecordKey {
     AdoptionReport((MachineId, UnitName)),
     Machine(MachineId),
     Settings(MachineId),
+    HostMonitor,
     Secret(SecretName),
     RefusedMachine(MachineId),
     LeaseGuard(MachineId),
@@ -98,6 +100,7 @@ impl RecordKey {
                 .or_else(|| homes::parse_old_data_notice_key(key).map(Self::OldDataNotice))
                 .or_else(|| run::parse_run_assignment_key(key).map(Self::RunAssignment))
                 .or_else(|| run::parse_failure_notice_key(key).map(Self::RunFailureNotice)),
+            "settings" if key == HOST_MONITOR_KEY => Some(Self::HostMonitor),
             "settings" => adoption::parse_record_key(key)
                 .map(Self::Adoption)
                 .or_else(|| secret::parse_record_key(key).map(Self::Secret))

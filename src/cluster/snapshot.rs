@@ -14,6 +14,7 @@ use muster_model::records::budget::{Budget, MaxUnavailable};
 use muster_model::records::certificate::{AdmissionRecord, AuthorityRecord, RevocationRecord};
 use muster_model::records::expectation::{Expectation, OverdueMark, Receipt, ReceiptSource};
 use muster_model::records::heartbeat::{HeartbeatName, HeartbeatRecord};
+use muster_model::records::host::HostMonitorSettings;
 use muster_model::records::machine::{MachineInfo, MachineSettings, RefusedMachineRecord};
 use muster_model::records::notify::{Channel, ChannelName, DeliveryStatus, Mute};
 use muster_model::records::patch;
@@ -55,6 +56,7 @@ pub struct Snapshot {
     pub adoption_reports: Table<(MachineId, UnitName), AdoptedUnitReport>,
     pub machines: Table<MachineId, MachineInfo>,
     pub settings: Table<MachineId, MachineSettings>,
+    pub host_monitor: Table<(), HostMonitorSettings>,
     pub secrets: Table<SecretName, SecretRecord>,
     /// Machines that were refused for a duplicate id, by that id and their key.
     pub refused_machines: Table<(MachineId, String), RefusedMachineRecord>,
@@ -172,6 +174,7 @@ impl Snapshot {
                 (info.id != *id).then_some("the record names another machine")
             }),
             RecordKey::Settings(id) => self.settings.set(id, key, file),
+            RecordKey::HostMonitor => self.host_monitor.set(&(), key, file),
             RecordKey::RefusedMachine(id) => self.refused_machines.set(&(id.clone(), key.into()), key, file),
             RecordKey::Reboot(id) => self.reboots.set(&(id.clone(), key.into()), key, file),
             RecordKey::Secret(name) => self.secrets.set(name, key, file),

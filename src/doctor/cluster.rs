@@ -234,7 +234,7 @@ fn check_versions(view: &ClusterView, members: Option<MemberStatuses>) -> Findin
     }
 }
 
-/// Finds needed reboots without a request, ignored hooks and other installers, in all reboot groups.
+/// Finds needed reboots without a request, ignored hooks, other installers and services that are not enabled, in all reboot groups.
 async fn check_rebootd_reports(client: &Client) -> Vec<Finding> {
     let records = match client.read_tree(REBOOT_DIR).await {
         Ok(tree) => tree.files,
@@ -257,6 +257,10 @@ async fn check_rebootd_reports(client: &Client) -> Vec<Finding> {
                 reboot_request_command_line(group.as_str(), &name),
             ));
         }
+        findings.extend(member.host.describe_unenabled_services().map(|warning| Finding {
+            suggested_fix: Some("run `systemctl enable` for each, or stop it".into()),
+            ..Finding::warning("reboot", format!("{name}: {warning}"))
+        }));
         for path in member.ignored_hooks {
             findings.push(Finding::failed(
                 "reboot",

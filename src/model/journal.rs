@@ -319,6 +319,8 @@ pub enum TimelineKey<'a> {
         machine: Option<&'a str>,
     },
     RebootLock,
+    /// The value is the machine.
+    RebootdInfo(&'a str),
     /// The value is the reboot group.
     PatchOrder(&'a str),
     PatchProgress(&'a str),
@@ -368,6 +370,8 @@ impl<'a> TimelineKey<'a> {
             ["settings", id] => Self::MachineSettings(id),
             ["reboot", _, "requests", id] => Self::RebootRequest(id),
             ["reboot", _, "holders", id] => Self::Reboot(id),
+            ["reboot", _, "members", id] => Self::RebootdInfo(id),
+            ["settings", "cluster", "monitor"] => Self::Record("monitoring of", "host units"),
             ["reboot", group, "pause"] => Self::RebootPause { group, machine: None },
             ["reboot", group, "pauses", id] => Self::RebootPause { group, machine: Some(id) },
             ["reboot", group, "policy"] => Self::Record("reboot policy of group", group),
@@ -406,11 +410,9 @@ pub fn journal_topics_for_key(path: &str, values: [&[u8]; 2]) -> Vec<String> {
         let records = values.into_iter().filter_map(|it| serde_json::from_slice::<MachineIdFields>(it).ok());
         records.flat_map(|record| record.machine.into_iter().chain(record.holders))
     };
-    let is_set = |flag: &str| {
-        values
-            .iter()
-            .any(|json| str::from_utf8(json).is_ok_and(|json| json.contains(&format!("\"{flag}\":true"))))
-    };
+    let mentions =
+        |text: &str| values.iter().any(|json| str::from_utf8(json).is_ok_and(|json| json.contains(text)));
+    let is_set = |flag: &str| mentions(&format!("\"{flag}\":true"));
     let mut topics = vec![CLUSTER_TOPIC.to_string()];
     let mut add_unit = |unit: &str| {
         topics.push(format!("unit:{unit}"));
@@ -422,6 +424,9 @@ pub fn journal_topics_for_key(path: &str, values: [&[u8]; 2]) -> Vec<String> {
         // These records change with every step or message, but only a problem gives an event.
         TimelineKey::StepWait(_) if !is_set("is_broken") => return Vec::new(),
         TimelineKey::Delivery(_) if !is_set("is_problem") => return Vec::new(),
+        TimelineKey::RebootdInfo(_) if !mentions("\"lost_units\":") && !mentions("\"failed_sources\":") => {
+            return Vec::new();
+        }
         TimelineKey::StepWait(unit) => add_unit(unit),
         TimelineKey::Transfer => {
             let progress = serde_json::from_slice::<TransferProgress>(values[1]).ok();
@@ -454,6 +459,7 @@ pub fn journal_topics_for_key(path: &str, values: [&[u8]; 2]) -> Vec<String> {
         | TimelineKey::MachineSettings(id)
         | TimelineKey::RebootRequest(id)
         | TimelineKey::Reboot(id)
+        | TimelineKey::RebootdInfo(id)
         | TimelineKey::PatchReport(id)
         | TimelineKey::RefusedMachine(id)
         | TimelineKey::RebootPause { machine: Some(id), .. } => topics.push(machine_topic(id)),

@@ -239,12 +239,12 @@ impl RebootRecords {
         id: &MachineId,
         info: &RebootdInfo,
     ) -> Result<RebootdInfo, RebootError> {
-        let key = self.group.rebootd_info_key(id);
         let stored = self.read_rebootd_info(id).await?;
         // Keep the stored reboot duration unless there is a new one.
         let reboot_seconds =
             info.last_reboot_seconds.or(stored.as_ref().and_then(|stored| stored.last_reboot_seconds));
-        let mut info = RebootdInfo { last_reboot_seconds: reboot_seconds, ..info.clone() };
+        let host = stored.as_ref().unwrap_or(info).host.clone();
+        let mut info = RebootdInfo { last_reboot_seconds: reboot_seconds, host, ..info.clone() };
         if let Some(schedule) = &mut info.schedule
             && let Some(before) = stored.as_ref().and_then(|stored| stored.schedule.as_ref())
             && (&before.calendar, &before.time_zone) == (&schedule.calendar, &schedule.time_zone)
@@ -257,9 +257,19 @@ impl RebootRecords {
             required.since = before.since;
         }
         if stored.as_ref() != Some(&info) {
-            self.put_json(&key, &info, "write the machine's rebootd record").await?;
+            self.replace_rebootd_info(id, &info).await?;
         }
         Ok(info)
+    }
+
+    pub(crate) async fn replace_rebootd_info(
+        &self,
+        id: &MachineId,
+        info: &RebootdInfo,
+    ) -> Result<(), RebootError> {
+        self.put_json(&self.group.rebootd_info_key(id), info, "write the machine's rebootd record")
+            .await
+            .map(drop)
     }
 
     /// Returns `None` also for an invalid record.

@@ -1,22 +1,26 @@
 //! The answer of `muster why`: the present problems of a unit or machine, and the history that has led to its state.
 
+use std::collections::BTreeSet;
+
 use jiff::Timestamp;
 use serde::Serialize;
 
 use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::text::shell_word;
 use muster_client::{AgentClient, Client, ClientError};
 use muster_cluster::ClusterView;
 use muster_cluster::view::update_status::{UpdateState, UpdateStatus};
 use muster_model::records::update::FailedCopy;
 use muster_timeline::{
-    self as timeline, EventKind, Explanation, ExplanationReader, ExplanationSubject, TimelineError,
+    self as timeline, EventKind, Explanation, ExplanationReader, ExplanationSubject, State, TimelineError,
     TimelineQuery,
 };
 
 use crate::logs::{LogExcerpt, read_last_lines};
 use crate::problems::{
-    Problem, ProblemKind, ProblemSources, ProblemSubject, StoreHealth, list_problems, summarize,
+    Problem, ProblemKind, ProblemSources, ProblemSubject, StoreHealth, host_unit_problems, list_problems,
+    summarize,
 };
 
 /// Number of a unit's last events that are searched for the failure of its update.
@@ -59,13 +63,30 @@ impl FullExplanation {
         };
         let sources = ProblemSources { view: Some(&view), store: &StoreHealth::default(), reboots: &[] };
         explanation.problems = list_problems(&sources, wall_time());
-        explanation.problems.retain(|problem| is_about(problem, subject));
+        let host_problems =
+            BTreeSet::from_iter(host_unit_problems(&view).into_iter().map(|problem| problem.id));
+        explanation
+            .problems
+            .retain(|problem| is_about(problem, subject, host_problems.contains(&problem.id)));
         let Some((unit, problem)) =
             explanation.problems.iter().find_map(|problem| problem.unit().zip(Some(problem)))
         else {
             return Ok(explanation);
         };
         let source = match problem.kind {
+            _ if host_problems.contains(&problem.id) => {
+                // The journal of the store has no history of a host unit.
+                if explanation.history.state.is_none() {
+                    let history = &mut explanation.history;
+                    (history.state, history.since) = (Some(State::Failed), None);
+                    history.summary = format!("{unit} belongs to its host; Muster only reads its state");
+                    history.notes = vec![format!(
+                        "if it does not matter, run `muster machine monitor --ignore {}`",
+                        shell_word(unit.as_str())
+                    )];
+                }
+                problem.machine.clone().map(|id| ((unit.clone(), id), None))
+            }
             ProblemKind::UpdateFailed => {
                 explanation.history.notes.extend(revert_note(&view, unit));
                 match view.updates.get(unit).and_then(|progress| progress.failed_copy.clone()) {
@@ -108,8 +129,9 @@ impl FullExplanation {
     }
 }
 
-/// An instance shares the problems of its template, and a template has those of all its instances.
-fn is_about(problem: &Problem, subject: &ExplanationSubject) -> bool {
+/// An instance shares the problems of its template, and a template has those of all its instances. A machine has those of its
+/// host units.
+fn is_about(problem: &Problem, subject: &ExplanationSubject, is_of_host: bool) -> bool {
     match (&problem.subject, subject) {
         (ProblemSubject::Unit(unit), ExplanationSubject::Unit(name)) => {
             name.parse().is_ok_and(|named: UnitName| {
@@ -117,6 +139,9 @@ fn is_about(problem: &Problem, subject: &ExplanationSubject) -> bool {
             })
         }
         (ProblemSubject::Machine(id), ExplanationSubject::Machine(named)) => id.as_str() == named,
+        (_, ExplanationSubject::Machine(named)) if is_of_host => {
+            problem.machine.as_ref().is_some_and(|id| id.as_str() == named)
+        }
         _ => false,
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
-use muster_base::ids::MachineId;
+use muster_base::ids::{MachineId, UnitName};
 use muster_cluster::patch::{PatchMember, PatchRecordError, PatchRecords};
 use muster_model::RecordTime;
 use muster_model::records::patch::{
@@ -36,6 +36,8 @@ pub struct PatchMachineRow {
     pub hostname: String,
     /// Number of the machine's wave, from 1.
     pub wave: Option<usize>,
+    /// Whether the machine tries updates that no earlier wave has.
+    pub is_canary: bool,
     pub state: String,
     pub note: String,
     /// Last lines of a failed driver.
@@ -47,6 +49,12 @@ pub struct PatchMachineRow {
     pub platform: Option<String>,
     /// Packages whose update cannot be installed.
     pub kept_back: BTreeSet<String>,
+    /// Why updates that were installed before the freeze are not in effect, until the machine is patched.
+    pub reboot_reason: Option<String>,
+    /// Services that run, and would not come back after a reboot.
+    pub unenabled_services: BTreeSet<UnitName>,
+    /// The package sources that cannot be read, each with the reason.
+    pub failed_sources: BTreeMap<String, String>,
     /// Number of frozen updates, and how many of them are security updates. Both are set with the packages.
     pub updates: usize,
     pub security_updates: usize,
@@ -60,7 +68,7 @@ pub struct PackageRow {
     pub version: String,
     pub platform: String,
     pub machines: Vec<MachineId>,
-    /// Whether a machine of the first wave installs this version.
+    /// Whether a canary installs this version.
     pub has_canary: bool,
     pub is_security: bool,
 }
@@ -97,7 +105,7 @@ impl PatchStatus {
     pub async fn with_packages(mut self, records: &PatchRecords) -> Result<Self, PatchRecordError> {
         let (frozen, mut rows) = (records.packages().await?, BTreeMap::new());
         for machine in &mut self.machines {
-            let Some((wave, platform)) = machine.wave.zip(machine.platform.as_ref()) else { continue };
+            let Some(platform) = machine.wave.and(machine.platform.as_ref()) else { continue };
             for (name, version) in frozen.get(&machine.machine).into_iter().flatten() {
                 let row = rows.entry((name, version, platform)).or_insert_with(|| PackageRow {
                     name: name.clone(),
@@ -112,7 +120,7 @@ impl PatchStatus {
                 machine.security_updates += usize::from(is_security);
                 row.is_security |= is_security;
                 row.machines.push(machine.machine.clone());
-                row.has_canary |= wave == 1;
+                row.has_canary |= machine.is_canary;
             }
         }
         self.packages = rows.into_values().collect();
@@ -130,9 +138,19 @@ fn machine_row(rollout: &RolloutProgress, id: MachineId, member: PatchMember) ->
         (None, None) if is_culprit => ("failed".into(), String::new()),
         (None, None) => describe_step(rollout, &member, wave),
     };
+    let host = member.info.host;
+    let unpatched = member.report.as_ref().filter(|report| report.state < MachinePatchState::Patched);
+    let mut remarks = member.report.as_ref().map(freeze_remarks).unwrap_or_default();
+    remarks.extend(host.describe_unenabled_services());
+    remarks
+        .extend(host.failed_sources.iter().map(|(source, reason)| format!("cannot read {source}: {reason}")));
     PatchMachineRow {
+        is_canary: rollout.is_canary(&id),
         machine: id,
-        remarks: member.report.as_ref().map(freeze_remarks).unwrap_or_default(),
+        remarks,
+        reboot_reason: unpatched.and_then(|report| report.reboot_reason.clone()),
+        unenabled_services: host.unenabled_services,
+        failed_sources: host.failed_sources,
         wave: wave.map(|index| index + 1),
         state,
         note,
@@ -183,7 +201,14 @@ fn describe_step(rollout: &RolloutProgress, member: &PatchMember, wave: Option<u
         {
             ("frozen", "")
         }
-        MachinePatchState::Frozen if !report.kept_back.is_empty() => ("not up to date", ""),
+        MachinePatchState::Frozen if !report.kept_back.is_empty() || report.owes_reboot() => {
+            ("not up to date", "")
+        }
+        MachinePatchState::Frozen
+            if report.updates.is_all() && !member.info.host.failed_sources.is_empty() =>
+        {
+            ("unknown", "a source cannot be read; the others have no updates")
+        }
         MachinePatchState::Frozen => ("up to date", ""),
         MachinePatchState::Installing => ("installing", ""),
         MachinePatchState::Installed => {
@@ -207,7 +232,9 @@ fn freeze_remarks(report: &PatchReport) -> Vec<String> {
         .suspect_units
         .iter()
         .map(|unit| format!("{unit} broke in an earlier rollout, and must recover with this one"));
-    let owed_in = report.reboot_owed_in.iter().filter(|_| report.state < MachinePatchState::Patched);
-    let reboot = owed_in.map(|_| "an earlier rollout ended before its reboot".into());
+    let owed = report.reboot_owed_in.as_ref().map(|_| "an earlier rollout ended before its reboot".into());
+    let pending =
+        report.reboot_reason.as_ref().map(|reason| format!("installed updates need a reboot: {reason}"));
+    let reboot = owed.or(pending).filter(|_| report.state < MachinePatchState::Patched);
     report.notes.iter().cloned().chain(broken).chain(suspect).chain(reboot).collect()
 }

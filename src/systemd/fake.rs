@@ -456,6 +456,13 @@ impl ServiceManager for FakeSystemd {
         async { Ok(std::time::Duration::ZERO) }.boxed()
     }
 
+    fn host_units<'a>(
+        &'a self,
+        _: &'a BTreeSet<String>,
+    ) -> BoxFuture<'a, Result<Vec<crate::HostUnit>, BusError>> {
+        Box::pin(async { Ok(Vec::new()) })
+    }
+
     fn starts_at_boot<'a>(&'a self, _: &'a UnitName) -> BoxFuture<'a, Result<bool, BusError>> {
         async { Ok(true) }.boxed()
     }

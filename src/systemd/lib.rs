@@ -12,6 +12,7 @@ mod boot;
 mod bus;
 mod command;
 pub mod fake;
+mod host_unit;
 pub mod install;
 pub mod journal;
 pub mod login1;
@@ -25,7 +26,7 @@ pub mod transient;
 pub mod userspace;
 pub mod watchdog;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -40,6 +41,10 @@ use journal::LoggedEvent;
 
 pub use boot::{BOOT_ID_PATH, boot_id};
 pub use bus::Bus;
+pub use host_unit::{HostUnit, Startup};
+
+/// File name of the drop-in that the agent adds to every cluster unit.
+pub const CLUSTER_DROP_IN_NAME: &str = "50-muster.conf";
 
 /// Capacity of the channel for unit changes. A receiver that falls further behind misses changes and must read all units
 /// again.
@@ -423,6 +428,12 @@ pub trait ServiceManager: Send + Sync {
 
     /// Returns whether a local unit is enabled, or another one pulls it in or triggers it.
     fn starts_at_boot<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Result<bool, BusError>>;
+
+    /// Reads the host's own units; see [`systemd1::host_services::read`].
+    fn host_units<'a>(
+        &'a self,
+        names: &'a BTreeSet<String>,
+    ) -> BoxFuture<'a, Result<Vec<HostUnit>, BusError>>;
 
     /// Subscribes to unit changes. A receiver that lags must reread all units.
     fn subscribe_to_changes(&self) -> broadcast::Receiver<UnitChange>;

@@ -40,6 +40,7 @@ mod hardening;
 mod harness;
 mod heartbeats;
 mod host_behavior;
+mod host_state;
 mod images;
 mod install;
 mod jobs;

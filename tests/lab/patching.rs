@@ -79,7 +79,7 @@ pub fn sh(machine: &Machine<'_>, script: &str) -> String {
 }
 
 /// Runs `muster` outside the machines, which may reboot. Returns the exit status and all output.
-fn muster(lab: &Lab, line: &str) -> (i32, String) {
+pub fn muster(lab: &Lab, line: &str) -> (i32, String) {
     let output = lab.exec(&["timeout", "600", binary()]).args(line.split(' ')).output().expect("run muster");
     (
         output.status.code().unwrap_or(-1),

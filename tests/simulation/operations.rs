@@ -23,7 +23,7 @@ use muster_ops::{ChangeOrigin, ChangeRequest, MachineChange, Plan, Replaces, Uni
 use muster_reboot::lock::RebootLock;
 use muster_reboot::overview::RebootGroupStatus;
 use muster_reboot::records::RebootRecords;
-use muster_status::problems::{Problem, patch_problems};
+use muster_status::problems::{Problem, host_unit_problems, patch_problems, source_problems};
 
 use crate::faults::Fault;
 use crate::machine::id;
@@ -93,6 +93,7 @@ pub enum Operation {
     SchedulePatching(&'static str, u64, UpdateKind),
     RemovePatchSchedule(UpdateKind),
     /// Reads the problems of patching into [`Operator::patch_problems`], as `muster status` does.
+    /// Reads the problems of patching, and those of the hosts.
     ReadPatchProblems,
     /// `muster reboot lock`
     Lock(usize),
@@ -174,7 +175,10 @@ async fn execute_patch_command(records: &PatchRecords, operation: &Operation) ->
         Operation::RemovePatchSchedule(kind) => drop(replace_schedule(records, kind, None).await?),
         _ => {
             let status = RebootGroupStatus::read(&records.client, &records.group).await?;
-            with(|world| world.operator.patch_problems = Some(patch_problems(&status, true_time())));
+            let view = muster_cluster::ClusterView::load_all(&records.client).await?;
+            let problems =
+                [patch_problems(&status, true_time()), host_unit_problems(&view), source_problems(&view)];
+            with(|world| world.operator.patch_problems = Some(problems.concat()));
         }
     }
     Ok(())

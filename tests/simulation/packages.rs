@@ -1,6 +1,6 @@
 //! A package manager with one package, and the properties of patch rollouts.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -9,6 +9,7 @@ use muster_model::records::patch::{RolloutProgress, RolloutStage, UpdateKind};
 use muster_model::records::reboot::{RebootGroup, RebootRecord};
 use muster_reboot::RebootError;
 use muster_reboot::patch::driver::{DriverCall, DriverOutcome, DriverVerb, PatchHost};
+use muster_systemd::{HostUnit, Startup, UnitStatus};
 
 use crate::machine::{id, number_of};
 use crate::world::{World, after, now, seconds, with};
@@ -27,7 +28,14 @@ pub struct Packages {
     pub has_old_driver: bool,
     /// The host has one enabled service, which an installation stops if this is set.
     pub stops_service: bool,
-    is_service_down: bool,
+    pub is_service_down: bool,
+    /// Further enabled services.
+    pub services: BTreeSet<String>,
+    /// The boot in which somebody has started `manual.service`, which is not enabled.
+    pub manual_service_boot: Option<u64>,
+    /// The boot in which another installer has replaced a library that is in use.
+    pub outdated_in_boot: Option<u64>,
+    pub has_failed_source: bool,
     pub installed: u32,
     pub installed_at: Duration,
     pub installations: u32,
@@ -61,28 +69,6 @@ impl PatchHost for PackageManager {
         })
     }
 
-    fn failed_units(&self) -> BoxFuture<'_, Result<BTreeSet<String>, RebootError>> {
-        Box::pin(async { Ok(with(|world| world.machines[self.0].packages.failed_units.clone())) })
-    }
-
-    fn restart_counts(&self) -> BoxFuture<'_, Result<BTreeMap<String, u32>, RebootError>> {
-        Box::pin(async {
-            Ok([("host.service".into(), with(|world| world.machines[self.0].packages.restarts))].into())
-        })
-    }
-
-    fn running_services(&self) -> BoxFuture<'_, Result<BTreeSet<String>, RebootError>> {
-        let is_down = with(|world| world.machines[self.0].packages.is_service_down);
-        Box::pin(async move { Ok(BTreeSet::from_iter((!is_down).then(|| "host.service".into()))) })
-    }
-
-    fn stopped_services<'a>(
-        &'a self,
-        services: &'a BTreeSet<String>,
-    ) -> BoxFuture<'a, Result<BTreeSet<String>, RebootError>> {
-        Box::pin(async move { Ok(services - &self.running_services().await?) })
-    }
-
     fn other_installers(&self) -> BoxFuture<'_, Vec<String>> {
         Box::pin(async { Vec::new() })
     }
@@ -91,6 +77,37 @@ impl PatchHost for PackageManager {
 impl World {
     pub fn rollout(&self) -> Option<RolloutProgress> {
         self.store.read("/muster/patch/default/progress")
+    }
+
+    pub fn host_units(&self, number: usize, names: &BTreeSet<String>) -> Vec<HostUnit> {
+        let machine = &self.machines[number];
+        let host = &machine.packages;
+        let enabled = |name: &String| name == "host.service" || host.services.contains(name);
+        let runs = |name: &String| match name.as_str() {
+            "host.service" => !host.is_service_down,
+            "manual.service" => host.manual_service_boot == Some(machine.boots),
+            _ => enabled(name),
+        };
+        let known = ["host.service".into(), "manual.service".into()];
+        let active = known.iter().chain(&host.services).filter(|name| runs(name));
+        let unit = |name: &String| {
+            let (active, sub, startup) = match runs(name) {
+                _ if host.failed_units.contains(name) => ("failed", "failed", Startup::Incidental),
+                true => {
+                    ("active", "running", if enabled(name) { Startup::Automatic } else { Startup::Manual })
+                }
+                false => ("inactive", "dead", Startup::Incidental),
+            };
+            let status = UnitStatus {
+                load: "loaded".into(),
+                active: active.into(),
+                sub: sub.into(),
+                restarts: if name == "host.service" { host.restarts } else { 0 },
+                ..UnitStatus::not_found(name.parse().expect("a unit name"))
+            };
+            HostUnit { startup, is_missing: enabled(name) && !runs(name), ..HostUnit::new(status) }
+        };
+        BTreeSet::from_iter(active.chain(&host.failed_units).chain(names)).into_iter().map(unit).collect()
     }
 
     pub fn running_verb(&self, number: usize) -> Option<DriverVerb> {
@@ -174,6 +191,8 @@ impl Packages {
         };
         let is_security = !updates.is_all() && !self.has_old_driver;
         outcome.output += if is_security { "only security\n" } else { "" };
+        outcome.output +=
+            if self.has_failed_source { "failed-source vendor: its key has expired\n" } else { "" };
         let offered = if is_security { self.security_fix } else { self.offered };
         match verb {
             _ if self.failing_verb == Some(verb) => outcome.status = Some(100),

@@ -87,7 +87,7 @@ impl Obstacle {
     }
 }
 
-async fn read_problems() -> Vec<Problem> {
+pub async fn read_problems() -> Vec<Problem> {
     run(ReadPatchProblems).await;
     with(|world| world.operator.patch_problems.take()).expect("the problems have been read")
 }
@@ -216,9 +216,12 @@ fn all_machines_are_patched_after_a_long_outage_of_their_mirror() {
         fail(Some(DriverVerb::Freeze));
         run(SchedulePatching("00:01 UTC", 5, UpdateKind::All)).await;
         wait(420).await;
-        // The same schedule again forgets nothing.
-        run(SchedulePatching("00:01 UTC", 5, UpdateKind::All)).await;
-        assert_eq!(read_problems().await.len(), 4);
+        // Neither the same schedule again nor another time shows that a machine has its updates.
+        for times in ["00:01 UTC", "12:00 UTC"] {
+            run(SchedulePatching(times, 5, UpdateKind::All)).await;
+            wait(5).await;
+            assert_eq!(read_problems().await.len(), 4);
+        }
         fail(None);
         until_stage(RolloutStage::Installing).await;
         until_stage(RolloutStage::Done).await;

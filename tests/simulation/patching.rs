@@ -45,7 +45,7 @@ pub fn versions() -> [u32; 4] {
     std::array::from_fn(|number| packages(number, |it| it.installed))
 }
 
-fn reboots() -> [u64; 4] {
+pub fn reboots() -> [u64; 4] {
     std::array::from_fn(|number| with(|world| world.machines[number].boots - 1))
 }
 
@@ -58,7 +58,7 @@ async fn until_canary_installs() {
 }
 
 /// Waits for a stop, and checks that it is notified once.
-async fn until_stopped(reason: &str) {
+pub async fn until_stopped(reason: &str) {
     until("a stop", |world| world.rollout().is_some_and(|it| it.stop.is_some())).await;
     wait(40).await;
     let sent: Vec<_> =
@@ -66,7 +66,7 @@ async fn until_stopped(reason: &str) {
     require!(sent.len() == 1 && sent[0].contains(reason), "expected {reason:?}, notified {sent:?}");
 }
 
-async fn resume(skip: &[usize]) {
+pub async fn resume(skip: &[usize]) {
     run(Patch(PatchChange::Resume(skip.iter().copied().map(id).collect()))).await;
 }
 

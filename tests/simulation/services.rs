@@ -19,6 +19,7 @@ use muster_model::records::reboot::RebootMethod;
 use muster_reboot::host::RebootHost;
 use muster_reboot::policy::method::RebootCapabilities;
 use muster_reboot::{RebootCoordinator, RebootError};
+use muster_systemd::HostUnit;
 use muster_systemd::transient::TransientUnitOutcome;
 
 use crate::machine::{Power, address, endpoint, id};
@@ -172,17 +173,32 @@ impl RebootHost for Host {
         Ok(Vec::new())
     }
 
+    async fn host_units(&self, names: &BTreeSet<String>) -> Result<Vec<HostUnit>, RebootError> {
+        Ok(with(|world| world.host_units(self.0, names)))
+    }
+
+    async fn host_units_fingerprint(&self) -> Result<String, RebootError> {
+        let units = self.host_units(&BTreeSet::new()).await?;
+        Ok(units.iter().map(|unit| format!("{} {}", unit.name(), unit.status.sub)).collect())
+    }
+
     async fn logged_in_users(&self) -> Result<BTreeSet<String>, RebootError> {
         Ok(BTreeSet::new())
     }
 
-    /// Runs `notify_command`, or the pre-reboot hook, which outlives rebootd.
+    /// Runs `muster reboot outdated`, `notify_command`, or the pre-reboot hook, which outlives rebootd.
     async fn run(
         &self,
         purpose: &'static str,
         _: &[String],
         mut environment: BTreeMap<String, String>,
     ) -> Result<TransientUnitOutcome, RebootError> {
+        if purpose == "outdated" {
+            let is_outdated = with(|world| {
+                world.machines[self.0].packages.outdated_in_boot == Some(world.machines[self.0].boots)
+            });
+            return Ok(TransientUnitOutcome::Exited(is_outdated.into()));
+        }
         if purpose == "notify" {
             with(|world| {
                 world.machines[self.0].packages.notifications.extend(environment.remove("MUSTER_REASON"))

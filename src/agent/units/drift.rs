@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use muster_base::ids::UnitName;
-use muster_systemd::UnitStatus;
+use muster_systemd::{CLUSTER_DROP_IN_NAME, UnitStatus};
 
-use super::files::{AgentFiles, DROP_IN_FILE_NAME};
+use super::files::AgentFiles;
 
 /// Describes how `unit` was modified locally on this machine. Reports a mask, drop-ins, a unit file that no longer
 /// matches `hash`, and other files of the same name in `directories`. Ignores drop-ins for a whole unit type, such as
@@ -34,7 +34,7 @@ pub(crate) fn detect_drift(
         let path = Path::new(path);
         let directory = path.parent().and_then(Path::file_name);
         directory.is_some_and(|directory| *directory != *type_wide_dir)
-            && path.file_name().is_some_and(|name| name != DROP_IN_FILE_NAME)
+            && path.file_name().is_some_and(|name| name != CLUSTER_DROP_IN_NAME)
     };
     drift.extend(status.drop_ins.iter().filter(is_unit_specific).map(|path| format!("drop-in {path}")));
     drift

@@ -19,13 +19,12 @@ use muster_model::options::conditions::ConditionOptions;
 use muster_model::options::partition;
 use muster_model::unitfile;
 use muster_model::unitfile::start_check;
+use muster_systemd::CLUSTER_DROP_IN_NAME;
 
 use super::credentials::CredentialDirectory;
 use super::data_links::DataLinks;
 use crate::steps::UnitRequest;
 
-/// File name of the drop-in that the agent adds to every unit.
-pub(crate) const DROP_IN_FILE_NAME: &str = "50-muster.conf";
 /// Prefix of the first line of the agent's drop-in. The generation number of the unit's placement follows it.
 const GENERATION_LINE_PREFIX: &str = "# placement generation ";
 /// Prefix of the second line of the agent's drop-in. The hash of the unit file follows it.
@@ -223,7 +222,7 @@ impl AgentFiles {
     }
 
     fn drop_in_path(&self, unit: &UnitName) -> PathBuf {
-        self.systemd_dir.join(format!("{unit}.d")).join(DROP_IN_FILE_NAME)
+        self.systemd_dir.join(format!("{unit}.d")).join(CLUSTER_DROP_IN_NAME)
     }
 
     /// Searches `directories` for unit files that have the name of `unit` or of its template. Ignores symlinks that the

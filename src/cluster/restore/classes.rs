@@ -72,7 +72,7 @@ impl KeyClass {
         match record {
             Settings(id) | Adoption((id, _)) => Self::WantedOf(id),
             Secret(_) => Self::Secret,
-            RebootPause | RebootShare | RebootPolicy | PatchSchedule => Self::Wanted,
+            HostMonitor | RebootPause | RebootShare | RebootPolicy | PatchSchedule => Self::Wanted,
             Expectation(_) | Channel(_) | Mute(_) => Self::Wanted,
             // The store itself keeps these, if the cluster has its own CA.
             Admission(_) | Revocation(_) | Authority | StoreNodes => Self::Wanted,

@@ -11,6 +11,7 @@ use muster_base::util::text::to_hex;
 use crate::RecordTime;
 use crate::bounded::bounded_records;
 use crate::options::resources::ResourceAmounts;
+use crate::records::host::HostUnitReport;
 
 /// Facts about a machine, which its agent publishes at `/muster/machines/ID/info`. The key expires when the machine goes
 /// offline.
@@ -79,6 +80,11 @@ pub struct MachineInfo {
     pub can_survey_units: bool,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub disk_shortages: Vec<DiskShortage>,
+    /// Whether this machine's agent follows `muster machine monitor`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub can_monitor_host: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host_units: Option<HostUnitReport>,
 }
 
 /// A file system that is nearly full. The record holds no amount, so that a growing file causes no writes.

@@ -7,6 +7,7 @@ pub mod conditions;
 pub mod expectation;
 pub mod health;
 pub mod heartbeat;
+pub mod host;
 pub mod job;
 pub(super) mod key;
 pub mod machine;

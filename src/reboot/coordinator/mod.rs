@@ -43,6 +43,7 @@ use super::policy::lifecycle::{self, RebootEvent};
 use super::policy::queue::RebootQueuePosition;
 use super::rebootd::context::{MAX_RETRY_DELAY, RebootdContext};
 use super::rebootd::health_check::MachineHealthCheck;
+use super::rebootd::host_findings::HostObserver;
 use super::rebootd::info::InfoPublisher;
 use super::rebootd::known_machines::KnownMachineCache;
 use super::rebootd::lost_holders::LostHolderReaper;
@@ -60,7 +61,8 @@ pub struct RebootCoordinator<H> {
     grants: Arc<FleetLockGrants<H>>,
     quorum: QuorumCheck<H>,
     health: MachineHealthCheck<H>,
-    info: InfoPublisher<H>,
+    info: Arc<InfoPublisher<H>>,
+    host_observer: Arc<HostObserver<H>>,
     /// `None` if the machine has no patch driver.
     installer: Option<PatchInstaller<H>>,
 }
@@ -122,12 +124,17 @@ impl<H: RebootHost> RebootCoordinator<H> {
         let triggers = Arc::new(TriggerDetector::new(context.clone()));
         let reaper = Arc::new(LostHolderReaper::new(context.clone()));
         let machines = Arc::new(KnownMachineCache::new(context.clone()));
+        let info = Arc::new(InfoPublisher::new(context.clone(), triggers.clone(), patch_host.clone()));
+        let host_observer = Arc::new(HostObserver::new(context.clone(), info.clone()));
         Self {
             grants: Arc::new(FleetLockGrants::new(context.clone(), machines.clone(), reaper.clone())),
             quorum: QuorumCheck::new(context.clone(), machines),
             health: MachineHealthCheck::new(context.clone()),
-            info: InfoPublisher::new(context.clone(), triggers.clone(), patch_host.clone()),
-            installer: patch_host.map(|host| PatchInstaller::new(context.clone(), host, triggers.clone())),
+            installer: patch_host.map(|host| {
+                PatchInstaller::new(context.clone(), host, triggers.clone(), host_observer.clone())
+            }),
+            info,
+            host_observer,
             context,
             triggers,
             reaper,
@@ -150,6 +157,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         let outcome = tokio::select! {
             ended = async { loop { if let Err(error) = self.run_phase_loop(true).await { break Err(error) } } } => ended,
             never = self.info.keep_current() => match never {},
+            never = Box::pin(self.host_observer.keep_current()) => match never {},
             never = self.context.follow_policy() => match never {},
             Some(never) = OptionFuture::from(worker) => match never {},
         };

@@ -3,6 +3,7 @@
 use tokio::time::Instant;
 
 use muster_base::clock::wall_time;
+use muster_model::records::host::LossCause;
 use muster_model::records::reboot::RebootPhase;
 
 use super::{ActiveReboot, RebootCoordinator};
@@ -10,6 +11,7 @@ use crate::RebootError;
 use crate::host::RebootHost;
 use crate::policy::lifecycle::RebootEvent;
 use crate::rebootd::health_check::HealthProblem;
+use crate::rebootd::host_findings;
 
 impl<H: RebootHost> RebootCoordinator<H> {
     /// Runs the post-reboot hooks. This is the first phase after the machine has booted.
@@ -42,8 +44,12 @@ impl<H: RebootHost> RebootCoordinator<H> {
                 None => {
                     let healthy_for = healthy_since.get_or_insert_with(Instant::now).elapsed();
                     if healthy_for >= self.context.settings().settle_time {
+                        let unenabled = host_findings::names(&reboot.record.unenabled_services);
+                        let lost =
+                            Box::pin(self.host_observer.note_losses(&unenabled, LossCause::NotEnabled))
+                                .await?;
                         if let Some(installer) = &self.installer {
-                            Box::pin(installer.confirm_health(&reboot.record)).await?;
+                            Box::pin(installer.confirm_health(&reboot.record, &lost)).await?;
                         }
                         return Ok(RebootEvent::Healthy);
                     }

@@ -1,5 +1,6 @@
 //! The coordinator's interface to the local machine.
 
+pub mod checks;
 pub mod hooks;
 pub(crate) mod kernel;
 pub(crate) mod other_managers;
@@ -16,8 +17,9 @@ use jiff::Timestamp;
 
 use muster_base::clock::wall_time;
 use muster_model::records::reboot::RebootMethod;
+use muster_systemd::systemd1::host_services;
 use muster_systemd::transient::{self, TransientCommand, TransientUnitOutcome};
-use muster_systemd::{self as systemd, BOOT_ID_PATH, Bus, login1, systemctl, systemd1};
+use muster_systemd::{self as systemd, BOOT_ID_PATH, Bus, HostUnit, login1, systemctl, systemd1};
 
 use super::RebootError;
 use super::policy::method::RebootCapabilities;
@@ -56,6 +58,19 @@ pub trait RebootHost: Send + Sync {
     /// Returns whether dpkg has packages that are not completely installed.
     fn has_unfinished_packages(&self) -> impl Future<Output = Result<bool, RebootError>> + Send {
         std::future::ready(Ok(false))
+    }
+
+    /// Reads the host's own units; see [`host_services::read`].
+    fn host_units(
+        &self,
+        _names: &BTreeSet<String>,
+    ) -> impl Future<Output = Result<Vec<HostUnit>, RebootError>> + Send {
+        std::future::ready(Ok(Vec::new()))
+    }
+
+    /// Returns a value that changes whenever [`Self::host_units`] may; see [`host_services::fingerprint`].
+    fn host_units_fingerprint(&self) -> impl Future<Output = Result<String, RebootError>> + Send {
+        std::future::ready(Ok(String::new()))
     }
 
     /// Returns the names of logged-in users.
@@ -133,6 +148,14 @@ impl RebootHost for SystemdRebootHost {
                 Vec::new()
             }
         }
+    }
+
+    async fn host_units(&self, names: &BTreeSet<String>) -> Result<Vec<HostUnit>, RebootError> {
+        Ok(Box::pin(host_services::read(&self.bus, names)).await?)
+    }
+
+    async fn host_units_fingerprint(&self) -> Result<String, RebootError> {
+        Ok(host_services::fingerprint(&self.bus).await?)
     }
 
     async fn capabilities(&self) -> RebootCapabilities {

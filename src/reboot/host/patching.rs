@@ -1,6 +1,5 @@
 //! Runs patch drivers as transient units, and reads their outcomes from files.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -9,7 +8,6 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tokio::time::{sleep, timeout};
 
-use muster_systemd::systemd1::host_services;
 use muster_systemd::transient::{self, TransientCommand, TransientOptions};
 use muster_systemd::{Bus, systemd1};
 
@@ -103,25 +101,6 @@ impl SystemdPatchHost {
 impl PatchHost for SystemdPatchHost {
     fn run_driver(&self, call: DriverCall) -> BoxFuture<'_, Result<DriverOutcome, RebootError>> {
         Box::pin(self.run_once(call))
-    }
-
-    fn failed_units(&self) -> BoxFuture<'_, Result<BTreeSet<String>, RebootError>> {
-        Box::pin(async { Ok(host_services::failed_units(&self.bus).await?) })
-    }
-
-    fn restart_counts(&self) -> BoxFuture<'_, Result<BTreeMap<String, u32>, RebootError>> {
-        Box::pin(async { Ok(host_services::restart_counts(&self.bus).await?) })
-    }
-
-    fn running_services(&self) -> BoxFuture<'_, Result<BTreeSet<String>, RebootError>> {
-        Box::pin(async { Ok(host_services::running(&self.bus).await?) })
-    }
-
-    fn stopped_services<'a>(
-        &'a self,
-        services: &'a BTreeSet<String>,
-    ) -> BoxFuture<'a, Result<BTreeSet<String>, RebootError>> {
-        Box::pin(async { Ok(host_services::stopped(&self.bus, services).await?) })
     }
 
     fn other_installers(&self) -> BoxFuture<'_, Vec<String>> {

@@ -5,12 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures_util::future::BoxFuture;
 use jiff::Timestamp;
 
+use muster_model::bounded;
 use muster_model::records::patch::{FrozenPackages, PatchReport, UpdateKind};
 
 use crate::RebootError;
 
 /// Maximum size of what `freeze` prints, so that the frozen updates fit into one record.
 pub const MAX_FREEZE_OUTPUT_BYTES: usize = 256 << 10;
+/// Limits on the failed sources and on each of their texts, because `muster status` reads those of all machines.
+const MAX_FAILED_SOURCES: usize = 16;
+const MAX_SOURCE_BYTES: usize = 200;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DriverVerb {
@@ -91,21 +95,6 @@ pub trait PatchHost: Send + Sync {
     /// rebootd, returns the outcome of the first. Dropping the future does not stop the driver.
     fn run_driver(&self, call: DriverCall) -> BoxFuture<'_, Result<DriverOutcome, RebootError>>;
 
-    /// Returns the systemd units that have failed, including those that wait for an automatic restart.
-    fn failed_units(&self) -> BoxFuture<'_, Result<BTreeSet<String>, RebootError>>;
-
-    /// Returns systemd's count of automatic restarts for each service that runs.
-    fn restart_counts(&self) -> BoxFuture<'_, Result<BTreeMap<String, u32>, RebootError>>;
-
-    /// Returns the enabled services that are running.
-    fn running_services(&self) -> BoxFuture<'_, Result<BTreeSet<String>, RebootError>>;
-
-    /// Returns those of `services` that are down, unless they have ended by design or start on demand.
-    fn stopped_services<'a>(
-        &'a self,
-        services: &'a BTreeSet<String>,
-    ) -> BoxFuture<'a, Result<BTreeSet<String>, RebootError>>;
-
     /// Returns the names of other software that installs updates by itself.
     fn other_installers(&self) -> BoxFuture<'_, Vec<String>>;
 }
@@ -122,6 +111,8 @@ pub struct FreezeOutput {
     pub packages: FrozenPackages,
     pub security_packages: BTreeSet<String>,
     pub kept_back: BTreeSet<String>,
+    /// The sources that the freeze has gone on without, each with the reason.
+    pub failed_sources: BTreeMap<String, String>,
 }
 
 impl FreezeOutput {
@@ -138,6 +129,15 @@ impl FreezeOutput {
                 ["note", words @ ..] => output.notes.push(words.join(" ")),
                 ["skip", words @ ..] => output.skip = Some(words.join(" ")),
                 ["repair", words @ ..] => output.repair = Some(words.join(" ")),
+                ["failed-source", words @ ..] if !words.is_empty() => {
+                    let text = words.join(" ");
+                    let (source, reason) = text.split_once(": ").unwrap_or((&text, "no reason given"));
+                    let [source, reason] =
+                        [source, reason].map(|part| bounded::line(part, MAX_SOURCE_BYTES).into_owned());
+                    if output.failed_sources.len() < MAX_FAILED_SOURCES {
+                        output.failed_sources.insert(source, reason);
+                    }
+                }
                 ["only", "security"] => output.updates = UpdateKind::Security,
                 ["kept", name] => drop(output.kept_back.insert(name.to_string())),
                 ["package", name, version, mark @ ..] if matches!(mark, [] | ["security"]) => {
@@ -146,7 +146,7 @@ impl FreezeOutput {
                 }
                 _ => {
                     return Err(format!(
-                        "the driver printed \"{line:.100}\": expected platform, repair, note, skip, only security, kept NAME or package NAME VERSION"
+                        "the driver printed \"{line:.100}\": expected platform, repair, note, skip, only security, failed-source, kept NAME or package NAME VERSION"
                     ));
                 }
             }
@@ -173,6 +173,8 @@ mod tests {
     fn only_complete_output_counts_as_a_freeze() {
         let output = FreezeOutput::parse("platform debian 12\n\npackage a 1:2\n").unwrap();
         assert_eq!((output.platform.as_str(), output.packages["a"].as_str()), ("debian 12", "1:2"));
+        let output = FreezeOutput::parse("platform a\nfailed-source http://h:80/ ./: E: gone").unwrap();
+        assert_eq!(output.failed_sources["http://h:80/ ./"], "E: gone");
         let long = format!("platform a{}", "\n".repeat(MAX_FREEZE_OUTPUT_BYTES));
         for text in ["", "package a 1", "platform a\npackage b", "platform a\nReading lists", &long] {
             assert!(FreezeOutput::parse(text).is_err(), "{text:.30}");

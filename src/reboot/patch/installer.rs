@@ -1,5 +1,6 @@
 //! Freezes and installs this machine's updates, and keeps its report.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,17 +13,20 @@ use muster_client::jitter;
 use muster_cluster::patch::{PatchRecordError, PatchRecords};
 use muster_model::Key;
 use muster_model::records::health::MIN_CRASH_LOOP_RESTARTS;
+use muster_model::records::host::LossCause;
 use muster_model::records::patch::{
     MachinePatchState, PatchFailure, PatchReport, RolloutOrder, RolloutProgress,
 };
 use muster_model::records::reboot::RebootRecord;
+use muster_systemd::{HostUnit, Startup};
 
 use super::driver::{DriverCall, DriverVerb, FreezeOutput, PatchHost};
-use super::unit_health::{BrokenUnits, launched_units, running_host_services};
+use super::unit_health::{BrokenUnits, launched_units, restart_counts};
 use crate::RebootError;
 use crate::host::RebootHost;
 use crate::member_probe::local_member_id;
 use crate::rebootd::context::RebootdContext;
+use crate::rebootd::host_findings::{HostObserver, names};
 use crate::rebootd::triggers::TriggerDetector;
 
 const MIN_FREEZE_RETRY_DELAY: Duration = Duration::from_secs(15);
@@ -35,6 +39,7 @@ pub(crate) struct PatchInstaller<H> {
     /// Wakes the worker to withdraw a request that the rollout does not allow.
     pub(super) request_refused: Notify,
     triggers: Arc<TriggerDetector<H>>,
+    host_observer: Arc<HostObserver<H>>,
 }
 
 impl<H: RebootHost> PatchInstaller<H> {
@@ -42,9 +47,10 @@ impl<H: RebootHost> PatchInstaller<H> {
         context: Arc<RebootdContext<H>>,
         host: Arc<dyn PatchHost>,
         triggers: Arc<TriggerDetector<H>>,
+        host_observer: Arc<HostObserver<H>>,
     ) -> Self {
         let records = PatchRecords::new(&context.client, context.records.group());
-        Self { context, host, records, request_refused: Notify::new(), triggers }
+        Self { context, host, records, request_refused: Notify::new(), triggers, host_observer }
     }
 
     async fn read_report(&self) -> Result<PatchReport, RebootError> {
@@ -86,6 +92,10 @@ impl<H: RebootHost> PatchInstaller<H> {
         output: Vec<String>,
     ) -> Result<PatchReport, RebootError> {
         tracing::error!(rollout = seen.rollout, reason, "patching has failed on this machine");
+        // The failure itself must be recorded even if the update has broken D-Bus.
+        if let Err(error) = Box::pin(self.note_broken_units(seen)).await {
+            tracing::warn!(%error, "cannot record the units that the installation has broken; only the stop reports them");
+        }
         let failure = PatchFailure { attempt, reason, output };
         self.update(seen, |report| {
             (report.failure, report.waits_for) = (Some(failure.clone()), None);
@@ -94,6 +104,15 @@ impl<H: RebootHost> PatchInstaller<H> {
             }
         })
         .await
+    }
+
+    /// Makes the host's units that the installation has broken a problem of their own, which outlasts the rollout.
+    async fn note_broken_units(&self, report: &PatchReport) -> Result<(), RebootError> {
+        if report.has_begun_installation() {
+            let units = BrokenUnits::read(&self.context, report).await?.since(report);
+            self.host_observer.note_losses(&(&units.failed | &units.stopped), LossCause::Update).await?;
+        }
+        Ok(())
     }
 
     /// Returns the report, after recording the failure of an installation that a reboot has interrupted.
@@ -115,7 +134,7 @@ impl<H: RebootHost> PatchInstaller<H> {
         mut report: PatchReport,
     ) -> Result<(), RebootError> {
         if !report.belongs_to(order) || report.attempt != order.attempt {
-            let mut units = BrokenUnits::read(&self.context, &*self.host, &report).await?;
+            let mut units = BrokenUnits::read(&self.context, &report).await?;
             // After a rollout that went well, it is the operator who has stopped a service.
             units.stopped.retain(|unit| report.has_gone_wrong() || report.suspect_units.contains(unit));
             let broken = &(&units.failed | &units.unhealthy) | &units.stopped;
@@ -168,7 +187,13 @@ impl<H: RebootHost> PatchInstaller<H> {
         let is_store_member = member.map_err(RebootError::store("list the store members"))?.is_some();
         let units = launched_units(&self.context).await?;
         let had_agent = self.context.is_machine_registered(&self.context.id).await?;
+        let mut services = self.context.host.host_units(&BTreeSet::new()).await?;
+        services.retain(|unit| unit.has_processes() && unit.startup != Startup::Incidental);
+        let reboot_reason = Box::pin(self.triggers.describe_pending_updates()).await;
+        self.host_observer.set_failed_sources(&frozen.failed_sources).await?;
         let record_freeze = |report: &mut PatchReport| {
+            (report.services, report.reboot_reason) =
+                (names(services.iter().map(HostUnit::name)), reboot_reason.clone());
             (report.had_agent, report.notes) = (had_agent, frozen.notes.clone());
             (report.state, report.is_store_member) = (MachinePatchState::Frozen, is_store_member);
             (report.platform, report.repair, report.units) =
@@ -216,7 +241,7 @@ impl<H: RebootHost> PatchInstaller<H> {
         let report = self.report().await?;
         let is_allowed = self.permission(&report).await?.is_some();
         if is_allowed && !report.has_begun_installation() {
-            let health = BrokenUnits::read(&self.context, &*self.host, &report).await?;
+            let health = BrokenUnits::read(&self.context, &report).await?;
             self.update(&report, |report| {
                 report.failed_before.extend(&health.failed - &report.suspect_units);
                 report.unhealthy_before.extend(&health.unhealthy - &report.suspect_units);
@@ -230,19 +255,22 @@ impl<H: RebootHost> PatchInstaller<H> {
     pub(crate) async fn install(&self) -> Result<bool, RebootError> {
         let (mut report, boot_id) = (self.report().await?, Some(self.context.host.boot_id()?));
         if report.state == MachinePatchState::Frozen
-            && let Some(RolloutProgress { order, wave, waves, .. }) = self.permission(&report).await?
+            && let Some(rollout) = self.permission(&report).await?
         {
+            let order = &rollout.order;
             tracing::info!(rollout = order.number, "installing the frozen updates");
             // The drain and the hooks have stopped what they are meant to.
-            let services = running_host_services(&self.context, &*self.host).await?;
-            let mut restarts = self.host.restart_counts().await?;
+            let units = self.context.host.host_units(&BTreeSet::new()).await?;
+            let services = names(units.iter().filter(|unit| unit.has_processes()).map(HostUnit::name));
+            let mut restarts = restart_counts(&units);
             restarts.retain(|_, count| *count >= MIN_CRASH_LOOP_RESTARTS);
             let begin = |report: &mut PatchReport| {
                 report.restarting_before.get_or_insert_with(|| restarts.keys().cloned().collect());
                 report.services_before.extend(services.iter().cloned());
                 (report.state, report.attempt) = (MachinePatchState::Installing, order.attempt);
                 (report.boot_id, report.failure) = (boot_id.clone(), None);
-                report.is_canary = wave == 0 && waves.len() > 1;
+                report.is_canary =
+                    rollout.is_canary(&self.context.id) && rollout.wave + 1 < rollout.waves.len();
                 report.remove_old_kernels = order.options.remove_old_kernels;
             };
             report = self.update(&report, begin).await?;
@@ -271,7 +299,9 @@ impl<H: RebootHost> PatchInstaller<H> {
         self.triggers.forget_check_results().await;
         let needs_reboot = checked.status == Some(1)
             || report.reboot_owed_in == report.boot_id
-            || !self.triggers.file_and_command_triggers().await.is_empty();
+            || !self.triggers.file_and_command_triggers().await.is_empty()
+            || report.reboot_reason.is_some()
+                && Box::pin(self.triggers.describe_pending_updates()).await.is_some();
         let notes = installed.log.iter().filter_map(|line| line.strip_prefix("note "));
         self.update(report, |report| {
             report.notes.extend(notes.clone().map(String::from));
@@ -283,20 +313,24 @@ impl<H: RebootHost> PatchInstaller<H> {
     /// Names a unit that the installation may have broken.
     pub(crate) async fn describe_broken_unit(&self) -> Result<Option<String>, RebootError> {
         let report = self.report().await?;
-        Ok(BrokenUnits::read(&self.context, &*self.host, &report).await?.since(&report).describe_failure())
+        Ok(BrokenUnits::read(&self.context, &report).await?.since(&report).describe_failure())
     }
 
-    /// Records that the machine has passed the health checks of `reboot`. Call this before the lock is released.
-    pub(crate) async fn confirm_health(&self, reboot: &RebootRecord) -> Result<(), RebootError> {
+    /// Records that the machine has passed the health checks of `reboot`, after which the services `lost` are down because they
+    /// are not enabled. Call this before the lock is released.
+    pub(crate) async fn confirm_health(
+        &self,
+        reboot: &RebootRecord,
+        lost: &BTreeSet<String>,
+    ) -> Result<(), RebootError> {
         let (report, boot_id) = (self.report().await?, Some(self.context.host.boot_id()?));
         match report.state {
             // A soft-reboot has interrupted the driver.
             MachinePatchState::Installing => self.complete_installation(&report).await.map(drop),
             MachinePatchState::Installed => {
-                let failed = BrokenUnits::read(&self.context, &*self.host, &report)
-                    .await?
-                    .since(&report)
-                    .describe_failure();
+                let report = self.update(&report, |report| report.lost_services.extend(lost.clone())).await?;
+                let failed =
+                    BrokenUnits::read(&self.context, &report).await?.since(&report).describe_failure();
                 let attempt = self.records.read_rollout().await?.current().map_or(0, |it| it.order.attempt);
                 if let Some(reason) = failed {
                     self.fail(&report, attempt, reason, Vec::new()).await?;

@@ -136,13 +136,13 @@ impl SoakMonitor {
         if report.boot_id != Some(context.host.boot_id()?) {
             return Ok(SoakCheck::Failed("the machine has rebooted unexpectedly".into()));
         }
-        let units = BrokenUnits::read(context, &*installer.host, &report).await?.since(&report);
+        let units = BrokenUnits::read(context, &report).await?.since(&report);
         if let Some(reason) = units.describe_failure() {
             return Ok(SoakCheck::Failed(reason));
         }
         // A restart takes 100 ms by default, which no sample of the states would see.
         self.first_restart_counts.retain(|_, (_, since)| since.elapsed() < RESTART_WINDOW);
-        for (service, count) in installer.host.restart_counts().await? {
+        for (service, count) in units.restarts {
             let (first, _) =
                 self.first_restart_counts.entry(service.clone()).or_insert((count, Instant::now()));
             *first = count.min(*first);

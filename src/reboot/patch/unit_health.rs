@@ -1,39 +1,51 @@
 //! Finds the units of this machine that an update may have broken.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::UnitName;
 use muster_cluster::{Health, StartStage};
+use muster_model::records::host::{HostMonitorSettings, LossCause};
 use muster_model::records::patch::PatchReport;
 use muster_model::records::unit::UnitState;
 use muster_model::{self as model, MachineKey};
-use muster_systemd::transient;
+use muster_systemd::HostUnit;
 
-use super::driver::PatchHost;
 use crate::RebootError;
+use crate::host::RebootHost;
 use crate::rebootd::context::RebootdContext;
 use crate::rebootd::copies::{MachineCopies, sends_heartbeats};
-
-/// Prefixes of Muster's own units whose failure says nothing about the machine: users' commands and lost leases.
-const IGNORED_UNIT_PREFIXES: [&str; 2] = [transient::UNIT_PREFIX, "muster-guard"];
+use crate::rebootd::host_findings::{is_down, names};
 
 pub(super) struct BrokenUnits {
     pub failed: BTreeSet<String>,
     /// Units that do not pass their health checks, perhaps because they are still starting.
     pub unhealthy: BTreeSet<String>,
-    /// Services of the host that ran before the installation, and are down without having failed.
+    /// Enabled services of the host that ran before the installation, and are down without having failed.
     pub stopped: BTreeSet<String>,
+    /// Those of [`PatchReport::lost_services`] that are still down, and that no operator has declared as ignored.
+    pub lost: BTreeSet<String>,
+    /// systemd's count of automatic restarts for each service of the host that runs.
+    pub restarts: BTreeMap<String, u32>,
 }
 
 impl BrokenUnits {
-    pub(crate) async fn read<H>(
+    pub(crate) async fn read<H: RebootHost>(
         context: &RebootdContext<H>,
-        host: &dyn PatchHost,
         report: &PatchReport,
     ) -> Result<Self, RebootError> {
         let id = &context.id;
-        let mut failed = host.failed_units().await?;
-        failed.retain(|unit| !IGNORED_UNIT_PREFIXES.iter().any(|prefix| unit.starts_with(prefix)));
+        let host_units = context.host.host_units(&(&report.services_before | &report.lost_services)).await?;
+        let select = |is_selected: &dyn Fn(&HostUnit) -> bool| {
+            names(host_units.iter().filter(|unit| is_selected(unit)).map(HostUnit::name))
+        };
+        let mut failed = select(&|unit| unit.failure().is_some());
+        let stopped = &select(&|unit| unit.is_missing) & &report.services_before;
+        let mut lost = &select(&|unit| is_down(unit, LossCause::NotEnabled)) & &report.lost_services;
+        if !lost.is_empty() {
+            let settings = context.client.read_record(&HostMonitorSettings::key()).await?;
+            let ignored = settings.map(|stored| stored.record.ignored_units()).unwrap_or_default();
+            lost = &lost - &select(&|unit| ignored.contains(unit.name()));
+        }
         let copies = MachineCopies::read(&context.client, id, |_| true).await?;
         let states = copies.snapshot.states.all_valid();
         failed.extend(states.filter(|(_, state)| has_failed(state)).map(|((unit, _), _)| unit.to_string()));
@@ -52,7 +64,7 @@ impl BrokenUnits {
             };
             unhealthy.extend(is_unhealthy.then(|| unit.to_string()));
         }
-        Ok(Self { failed, unhealthy, stopped: host.stopped_services(&report.services_before).await? })
+        Ok(Self { failed, unhealthy, stopped, lost, restarts: restart_counts(&host_units) })
     }
 
     /// Leaves out the units that were broken before the installation.
@@ -68,7 +80,12 @@ impl BrokenUnits {
         let stopped = || {
             self.stopped.first().map(|unit| format!("{unit} ran before the installation, and no longer does"))
         };
-        self.failed.first().map(|unit| describe_failed_unit(unit)).or_else(stopped)
+        let lost = || {
+            self.lost.first().map(|unit| {
+                format!("{unit} is not enabled, and has not come back; run `systemctl enable --now {unit}` on each machine that needs it")
+            })
+        };
+        self.failed.first().map(|unit| describe_failed_unit(unit)).or_else(lost).or_else(stopped)
     }
 }
 
@@ -89,18 +106,9 @@ fn has_failed(state: &UnitState) -> bool {
         && !state.refused
 }
 
-/// Returns the host's own enabled services that are running. Muster may stop a cluster unit at any time.
-pub(super) async fn running_host_services<H>(
-    context: &RebootdContext<H>,
-    host: &dyn PatchHost,
-) -> Result<BTreeSet<String>, RebootError> {
-    let mut services = host.running_services().await?;
-    let copies = MachineCopies::read(&context.client, &context.id, |_| true).await?;
-    for ((unit, _), _) in copies.snapshot.states.all_valid() {
-        services.remove(unit.as_str());
-        services.remove(&format!("muster-heartbeat@{unit}"));
-    }
-    Ok(services)
+pub(super) fn restart_counts(units: &[HostUnit]) -> BTreeMap<String, u32> {
+    let running = units.iter().filter(|unit| unit.status.active.is_running_or_starting());
+    running.map(|unit| (unit.name().to_string(), unit.status.restarts)).collect()
 }
 
 /// Returns the cluster units that should run on this machine and are not leaving it.

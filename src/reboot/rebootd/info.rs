@@ -11,6 +11,7 @@ use muster_base::clock::wall_time;
 use muster_client::jitter;
 use muster_config::RebootStrategy;
 use muster_model::RecordTime;
+use muster_model::records::host::HostFindings;
 use muster_model::records::reboot::{PendingManualReboot, RebootSchedule, RebootdInfo};
 use muster_model::time::calendar::CalendarSpec;
 
@@ -81,6 +82,33 @@ impl<H: RebootHost> InfoPublisher<H> {
         }
     }
 
+    /// Returns `None` before the record has been published.
+    pub(crate) async fn host_findings(&self) -> Option<HostFindings> {
+        Some(self.published_info.lock().await.as_ref()?.host.clone())
+    }
+
+    /// Changes the part of the stored record that [`Self::publish`] leaves as it is.
+    pub(crate) async fn change_host_findings(
+        &self,
+        change: impl FnOnce(&mut HostFindings),
+    ) -> Result<(), RebootError> {
+        self.context.wait_until_machine_id_available().await?;
+        let mut published = self.published_info.lock().await;
+        let stored = self.context.records.read_rebootd_info(&self.context.id).await?;
+        // A machine without a record is in no rollout, and has no reboot.
+        let Some(info) = stored.or(published.clone()) else { return Ok(()) };
+        let mut host = info.host.clone();
+        change(&mut host);
+        if host != info.host {
+            let info = RebootdInfo { host: host.clone(), ..info };
+            self.context.records.replace_rebootd_info(&self.context.id, &info).await?;
+        }
+        if let Some(published) = published.as_mut() {
+            published.host = host;
+        }
+        Ok(())
+    }
+
     /// Writes this machine's `RebootdInfo` record to the store. `reboot_seconds` is the duration of the last reboot;
     /// `None` keeps the stored duration.
     pub(crate) async fn publish(&self, reboot_seconds: Option<u64>) -> Result<RebootdInfo, RebootError> {
@@ -108,6 +136,7 @@ impl<H: RebootHost> InfoPublisher<H> {
             method_error: choose_reboot_method(method, RebootScope::All, capabilities).err().map(Into::into),
             preexisting_kernel: self.triggers.preexisting_kernel().await?,
             ignored_hooks,
+            host: published.as_ref().map(|info| info.host.clone()).unwrap_or_default(),
             other_installers,
             policy: self.context.live_settings.get().policy,
             can_patch: self.patch_host.is_some(),

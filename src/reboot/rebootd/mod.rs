@@ -3,6 +3,7 @@
 pub(crate) mod context;
 pub(crate) mod copies;
 pub(crate) mod health_check;
+pub(crate) mod host_findings;
 pub(crate) mod info;
 pub(crate) mod known_machines;
 pub(crate) mod live_settings;

@@ -3,6 +3,7 @@
 //! Each machine measures its own soak. The timers here only skip machines or stop the rollout, so neither a new
 //! scheduler nor a wrong clock can shorten a soak.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -210,16 +211,34 @@ fn enter_next_stage(progress: &mut RolloutProgress, members: &Members) {
     };
 }
 
-/// Moves a machine into the current wave for each platform whose canaries were all skipped. Returns whether any moved.
+/// Moves a machine into the current wave for each platform and each service whose canaries were all skipped. Returns whether
+/// any moved.
 fn replace_missing_canaries(progress: &mut RolloutProgress, members: &Members) -> bool {
-    let platform = |id: &MachineId| Some(&members.get(id)?.report.as_ref()?.platform);
-    let mut tested: BTreeSet<&String> = progress.admitted().filter_map(platform).collect();
+    // A pair without a service stands for the platform itself.
+    let traits = |id: &MachineId| {
+        let report = members.get(id).and_then(|member| member.report.as_ref());
+        BTreeSet::from_iter(report.into_iter().flat_map(|report| {
+            report.services.iter().map(Some).chain([None]).map(|service| (&report.platform, service))
+        }))
+    };
+    let reached = progress.waves.iter().take(progress.wave.saturating_add(1)).flatten();
+    let planned = BTreeSet::from_iter(reached.flat_map(traits));
+    let mut tested = BTreeSet::from_iter(progress.admitted().flat_map(traits));
     let Some([current, later @ ..]) = progress.waves.get_mut(progress.wave..) else { return false };
     let size = current.len();
-    for wave in later {
-        current.extend(wave.extract_if(.., |id| {
-            !progress.excluded.contains_key(id) && platform(id).is_some_and(|it| tested.insert(it))
-        }));
+    loop {
+        let gain = |id: &MachineId| {
+            let untested = &traits(id) - &tested;
+            untested.iter().filter(|pair| pair.1.is_none() || planned.contains(*pair)).count()
+        };
+        let waiting = later.iter().flatten().filter(|id| !progress.excluded.contains_key(*id));
+        let Some(best) = waiting.min_by_key(|id| Reverse(gain(id))).filter(|id| gain(id) > 0).cloned() else {
+            break;
+        };
+        later.iter_mut().for_each(|wave| wave.retain(|id| *id != best));
+        tested.extend(traits(&best));
+        progress.later_canaries.extend((progress.wave > 0).then(|| best.clone()));
+        current.push(best);
     }
     let has_grown = current.len() > size;
     progress.waves.retain(|wave| !wave.is_empty());

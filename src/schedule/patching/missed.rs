@@ -37,10 +37,9 @@ pub(super) fn update_missed(
     for schedule in schedules.iter() {
         let kind = schedule.options.updates;
         let due = schedule
-            .first_from(progress.order.since)
+            .due_time_of(&progress.order)
             .filter(|due| *due <= now || progress.order.scheduled && kind == frozen_kind);
-        let listed =
-            earlier.iter().filter(|missed| missed.updates == kind && missed.since >= schedule.times.since);
+        let listed = earlier.iter().filter(|missed| missed.updates == kind);
         let listed: BTreeMap<&MachineId, &MissedUpdates> =
             listed.flat_map(|missed| missed.machines.iter().map(move |id| (id, missed))).collect();
         for (id, member) in members {

@@ -239,7 +239,7 @@ async fn read_candidates(
                 .adopted
                 .iter()
                 .filter(|adopted| adopted.machine == *id)
-                .map(|adopted| adopted.unit.clone())
+                .map(|adopted| adopted.unit.to_string())
         };
         let metadata = cluster.machines.get(id).map(|machine| machine.metadata.clone()).unwrap_or_default();
         Some(WaveCandidate {
@@ -249,9 +249,11 @@ async fn read_candidates(
             is_selected: options.selects_canary(&metadata),
             has_broken_units: !report.broken_units.is_empty(),
             keeps_updates_back: !report.kept_back.is_empty(),
-            owes_reboot: report.reboot_owed_in.is_some(),
-            runs_units: !report.units.is_empty() || adopted().next().is_some(),
-            adopted: adopted().collect(),
+            owes_reboot: report.owes_reboot(),
+            runs_units: !report.units.is_empty(),
+            has_adopted_units: adopted().next().is_some(),
+            // The rebootd of version 0.3 reports no services.
+            services: report.services.iter().cloned().chain(adopted()).collect(),
             is_store_member: report.is_store_member,
         })
     };

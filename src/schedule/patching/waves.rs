@@ -1,10 +1,17 @@
 //! Divides the machines that have updates into waves.
+//!
+//! The update of a service must soak on one machine before a second gets it. No package manager knows which packages a service
+//! depends on, so an update counts as a service's if most machines that run the service get it. Those machines form a *trial
+//! group*, of which one goes first. A library or an interpreter so counts for every service, and a tool on a few machines for none.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use muster_base::ids::{MachineId, UnitName};
+use muster_base::ids::MachineId;
 use muster_model::records::patch::{FrozenPackages, PatchExclusion, RolloutProgress};
+
+/// Stands for the updates that are installed already, and take effect with a machine's reboot. No package has this name.
+const PENDING_UPDATES: &str = " ";
 
 #[derive(Clone, Debug)]
 pub(crate) struct WaveCandidate {
@@ -14,7 +21,9 @@ pub(crate) struct WaveCandidate {
     /// Whether the machine has the metadata of `--canary`.
     pub is_selected: bool,
     pub runs_units: bool,
-    pub adopted: BTreeSet<UnitName>,
+    pub has_adopted_units: bool,
+    /// The services of the host that run.
+    pub services: BTreeSet<String>,
     pub has_broken_units: bool,
     pub keeps_updates_back: bool,
     pub owes_reboot: bool,
@@ -28,12 +37,28 @@ pub(crate) fn assign_waves(progress: &mut RolloutProgress, mut candidates: Vec<W
     let incomplete = candidates.iter().filter(|candidate| candidate.keeps_updates_back);
     progress.kept_back = incomplete.map(|candidate| candidate.id.clone()).collect();
     candidates.retain(|candidate| candidate.owes_reboot || !candidate.packages.is_empty());
-    candidates.sort_by_key(|it| {
-        (!it.is_selected, it.has_broken_units, !it.runs_units, it.is_store_member, Reverse(it.packages.len()))
+    // The versions of the machine that goes first count, so the order is settled before any machine is held.
+    let groups = trial_groups(&candidates);
+    let mut ranked = Vec::from_iter(candidates.into_iter().zip(groups));
+    ranked.sort_by_key(|(it, groups)| {
+        let preference = (!it.is_selected, it.has_broken_units, !it.runs_units);
+        (
+            preference,
+            Reverse(groups.len()),
+            !it.has_adopted_units,
+            it.is_store_member,
+            Reverse(it.packages.len()),
+        )
     });
+    let mut candidates = Vec::from_iter(ranked.into_iter().map(|(candidate, _)| candidate));
+    hold_differing_machines(progress, &candidates);
+    candidates.retain(|candidate| !progress.excluded.contains_key(&candidate.id));
+    fill_waves(progress, &candidates);
+}
+
+fn hold_differing_machines(progress: &mut RolloutProgress, candidates: &[WaveCandidate]) {
     let mut versions: BTreeMap<&str, BTreeMap<&String, &String>> = BTreeMap::new();
-    let (mut canaries, mut others) = (Vec::new(), Vec::new());
-    for candidate in &candidates {
+    for candidate in candidates {
         let known = versions.entry(&candidate.platform).or_default();
         let stopped = candidate.packages.iter().find(|(package, version)| {
             progress.order.scheduled && progress.stopped_versions.contains(&format!("{package} {version}"))
@@ -47,43 +72,81 @@ pub(crate) fn assign_waves(progress: &mut RolloutProgress, mut candidates: Vec<W
             let expected = known.get(package).filter(|expected| **expected != version)?.to_string();
             Some(PatchExclusion::Held { package: package.clone(), version: version.clone(), expected })
         });
-        if let Some(held) = stopped.or(difference) {
-            progress.excluded.insert(candidate.id.clone(), held);
-            continue;
-        }
-        let list = if known.is_empty() || has_untried_service(candidate, &canaries) {
-            &mut canaries
-        } else {
-            &mut others
-        };
-        list.push(candidate);
-        known.extend(&candidate.packages);
-    }
-    let (min_first, max_first) =
-        (canaries.len(), canaries.len() + others.iter().filter(|it| it.is_selected).count());
-    let machines: Vec<MachineId> = canaries.iter().chain(&others).map(|it| it.id.clone()).collect();
-    let total = machines.len();
-    let ends = progress.order.options.waves.iter().map(|size| size.to_count(total).min(total)).chain([total]);
-    let mut start = 0;
-    progress.waves.clear();
-    for end in ends {
-        let end = if start == 0 { end.clamp(min_first, max_first) } else { end };
-        if end > start {
-            progress.waves.push(machines[start..end].to_vec());
-            start = end;
+        match stopped.or(difference) {
+            Some(held) => drop(progress.excluded.insert(candidate.id.clone(), held)),
+            None => known.extend(&candidate.packages),
         }
     }
 }
 
-/// Returns whether a machine has both an adopted unit and an update that no canary of its platform has.
-fn has_untried_service(candidate: &WaveCandidate, canaries: &[&WaveCandidate]) -> bool {
-    let peers = || canaries.iter().filter(|canary| canary.platform == candidate.platform);
-    candidate.is_selected
-        && candidate.adopted.iter().any(|unit| peers().all(|canary| !canary.adopted.contains(unit)))
-        && candidate
-            .packages
-            .keys()
-            .any(|package| peers().all(|canary| !canary.packages.contains_key(package)))
+/// Returns the numbers of each candidate's trial groups.
+fn trial_groups(candidates: &[WaveCandidate]) -> Vec<BTreeSet<usize>> {
+    // Most services and packages are on the same machines, so only the distinct sets of machines are compared.
+    let machine_sets = |names: fn(&WaveCandidate) -> Vec<&str>| {
+        let mut sets = BTreeMap::<_, Vec<usize>>::new();
+        for (index, candidate) in candidates.iter().enumerate() {
+            for name in names(candidate) {
+                sets.entry((&candidate.platform, name)).or_default().push(index);
+            }
+        }
+        BTreeSet::from_iter(sets.into_values().filter(|machines| machines.len() > 1))
+    };
+    let updates = machine_sets(|candidate| {
+        let packages = candidate.packages.keys().map(String::as_str);
+        packages.chain(candidate.owes_reboot.then_some(PENDING_UPDATES)).collect()
+    });
+    let mut groups = BTreeSet::new();
+    for running in machine_sets(|candidate| candidate.services.iter().map(String::as_str).collect()) {
+        for updated in &updates {
+            let both =
+                Vec::from_iter(running.iter().copied().filter(|index| updated.binary_search(index).is_ok()));
+            groups.extend((2 * both.len() > running.len()).then_some(both));
+        }
+    }
+    let mut by_candidate = vec![BTreeSet::new(); candidates.len()];
+    for (number, group) in groups.into_iter().enumerate() {
+        for index in group {
+            by_candidate[index].insert(number);
+        }
+    }
+    by_candidate
+}
+
+/// Each wave takes its canaries, and then further machines up to its size. `candidates` has the preferred machines first.
+fn fill_waves(progress: &mut RolloutProgress, candidates: &[WaveCandidate]) {
+    let total = candidates.len();
+    let sizes = progress.order.options.waves.iter().map(|size| size.to_count(total));
+    let mut ends = sizes.chain(std::iter::repeat(total));
+    let mut waiting = Vec::from_iter(candidates.iter().zip(trial_groups(candidates)));
+    (progress.waves, progress.later_canaries) = Default::default();
+    while !waiting.is_empty() {
+        let (is_first, patched) = (progress.waves.is_empty(), total - waiting.len());
+        let size = ends.find(|end| is_first || *end > patched).unwrap_or(total) - patched;
+        let (mut platforms, mut tried) = (BTreeSet::new(), BTreeSet::new());
+        let mut wave = Vec::from_iter(waiting.extract_if(.., |(candidate, untried)| {
+            let is_canary = match is_first {
+                true => platforms.insert(&candidate.platform),
+                false => !untried.is_empty() && untried.is_disjoint(&tried),
+            };
+            if is_canary {
+                tried.extend(untried.iter().copied());
+            }
+            is_canary
+        }));
+        if !is_first {
+            progress.later_canaries.extend(wave.iter().map(|(candidate, _)| candidate.id.clone()));
+        }
+        // With a larger first wave, the operator has chosen to try the updates on several machines at once.
+        let others =
+            waiting.extract_if(
+                ..,
+                |(candidate, untried)| if is_first { candidate.is_selected } else { untried.is_empty() },
+            );
+        wave.extend(others.take(size.saturating_sub(wave.len())));
+        tried.extend(wave.iter().flat_map(|(_, groups)| groups));
+        waiting.iter_mut().for_each(|(_, untried)| untried.retain(|group| !tried.contains(group)));
+        progress.waves.push(wave.into_iter().map(|(candidate, _)| candidate.id.clone()).collect());
+    }
 }
 
 #[cfg(test)]
@@ -99,7 +162,8 @@ mod tests {
             packages: [("app".into(), "2".into())].into(),
             is_selected: true,
             runs_units: true,
-            adopted: BTreeSet::new(),
+            has_adopted_units: false,
+            services: ["ssh".into()].into(),
             has_broken_units: false,
             keeps_updates_back: false,
             owes_reboot: false,
@@ -177,14 +241,70 @@ mod tests {
         );
     }
 
+    fn give(machines: &mut [WaveCandidate], service: &str, package: &str) {
+        for machine in machines {
+            machine.services.insert(service.into());
+            machine.packages.insert(package.into(), "2".into());
+        }
+    }
+
     #[test]
-    fn an_adopted_service_with_its_own_update_gets_one_canary() {
-        let change = |all: &mut [WaveCandidate]| {
-            for machine in &mut all[8..] {
-                (machine.adopted, machine.packages) =
-                    (["nsd.service".parse().unwrap()].into(), [("nsd".into(), "2".into())].into());
-            }
+    fn each_shared_service_gets_one_canary() {
+        assert_eq!(waves("1", |all| give(&mut all[8..], "nginx", "nginx")).0, "i jabcdefgh");
+        let roles = |all: &mut [WaveCandidate]| {
+            give(&mut all[..2], "postgres", "app");
+            give(&mut all[2..5], "nginx", "app");
+            give(&mut all[5..8], "postfix", "app");
         };
-        assert_eq!(waves("1", change).0, "ai bcdefghj");
+        assert_eq!(waves("1,10%,100%", roles).0, "a cfbij degh");
+        assert_eq!(waves("100%", roles).0, "abcdefghij");
+    }
+
+    #[test]
+    fn a_tool_or_a_service_of_one_machine_needs_no_canary() {
+        let change = |all: &mut [WaveCandidate]| {
+            give(&mut all[..3], "ssh", "vim");
+            give(&mut all[3..6], "ssh", "nano");
+            give(&mut all[9..], "postgres", "postgres");
+        };
+        assert_eq!(waves("1", change).0.split(' ').count(), 2);
+    }
+
+    #[test]
+    fn no_two_machines_get_the_untried_update_of_a_service() {
+        // Each machine of four runs any of two services, and gets any of two updates.
+        for bits in 0..1_u32 << 16 {
+            let has = |machine: usize, feature: usize| bits >> (4 * machine + feature) & 1 == 1;
+            let candidates = ('a'..='d').enumerate().map(|(machine, name)| WaveCandidate {
+                services: (0..2).filter(|it| has(machine, *it)).map(|it| it.to_string()).collect(),
+                packages: has(machine, 2).then(|| ("app".into(), "2".into())).into_iter().collect(),
+                owes_reboot: has(machine, 3),
+                ..candidate(name)
+            });
+            let order = RolloutOrder::new(
+                1,
+                jiff::Timestamp::UNIX_EPOCH,
+                DesiredRolloutState::Running,
+                Default::default(),
+            );
+            let mut progress = RolloutProgress::new(order, None);
+            assign_waves(&mut progress, candidates.collect());
+            let wave_of = |machine: usize| {
+                progress
+                    .waves
+                    .iter()
+                    .position(|wave| wave.iter().any(|id| id.as_str() == &"abcd"[machine..=machine]))
+            };
+            assert!((0..4).all(|machine| wave_of(machine).is_some() == (has(machine, 2) || has(machine, 3))));
+            for (service, update) in [(0, 2), (0, 3), (1, 2), (1, 3)] {
+                let running = Vec::from_iter((0..4).filter(|it| has(*it, service) && wave_of(*it).is_some()));
+                let mut waves =
+                    Vec::from_iter(running.iter().filter(|it| has(**it, update)).map(|it| wave_of(*it)));
+                waves.sort();
+                if waves.len() > 1 && 2 * waves.len() > running.len() {
+                    assert_ne!(waves[0], waves[1], "{bits:016b}: {:?}", progress.waves);
+                }
+            }
+        }
     }
 }

@@ -4,6 +4,7 @@
 //! A [`Problem`] is a state and not an event: it is in the list for as long as it lasts, under the same id. The list is a
 //! pure function of the cluster's records, the health of the store's members and the time.
 
+mod host;
 mod machines;
 mod monitoring;
 mod patching;
@@ -23,8 +24,9 @@ use muster_reboot::overview::RebootGroupStatus;
 
 use super::invalid_records::{invalid_record_problems, invalid_records_in_turns};
 
+pub use host::{host_unit_problems, source_problems};
 pub use monitoring::failed_run_problem;
-pub use patching::patch_problems;
+pub use patching::{patch_problems, undecided_patch_problems};
 pub use problem::{Problem, ProblemKind, ProblemSeverity, ProblemSubject};
 pub use reboots::reboot_request_command_line;
 pub(crate) use store::MemberHealth;
@@ -65,6 +67,7 @@ pub fn cluster_problems(sources: &ProblemSources<'_>, now: Timestamp) -> Vec<Pro
     problems.extend(monitoring::heartbeat_problems(view, now).chain(monitoring::channel_problems(view)));
     problems.extend(monitoring::sender_problem(view));
     problems.extend(machines::machine_problems(view, now));
+    problems.extend(host_unit_problems(view).into_iter().chain(source_problems(view)));
     problems.extend(steps::blocked_steps(view).chain(steps::failed_moves(view)));
     problems.extend(sources.reboots.iter().flat_map(|group| reboots::reboot_problems(group, view, now)));
     problems.extend(sources.reboots.iter().flat_map(|group| patch_problems(group, now)));

@@ -62,7 +62,7 @@ pub fn patch_problems(status: &RebootGroupStatus, now: Timestamp) -> Vec<Problem
     problems.extend(oldest.into_iter().filter_map(|(id, MissingUpdates { kind, since, reason })| {
         let text = format!("{} lacks scheduled {}: {reason}", scheduled.hostnames.get(id)?, kind.noun());
         let problem = Problem::new(
-            format!("patch/{group}/{id}"),
+            overdue_problem_id(group, id),
             ProblemKind::PatchOverdue,
             subject.clone(),
             text,
@@ -73,21 +73,33 @@ pub fn patch_problems(status: &RebootGroupStatus, now: Timestamp) -> Vec<Problem
     problems
 }
 
+fn overdue_problem_id(group: &str, machine: &MachineId) -> String {
+    format!("patch/{group}/{machine}")
+}
+
+/// Returns the ids of the `patch_overdue` problems that cannot be over yet, although the list may lack them: those of the machines
+/// that an active rollout has still to judge or to patch.
+pub fn undecided_patch_problems(status: &RebootGroupStatus) -> Vec<String> {
+    let ScheduledPatching { progress, hostnames, .. } = &status.scheduled_patching;
+    let machines = match progress.as_ref().filter(|progress| progress.is_active()) {
+        None => Vec::new(),
+        Some(progress) if progress.stop.is_some() || progress.waves.is_empty() => hostnames.keys().collect(),
+        Some(progress) => unpatched(status, progress),
+    };
+    machines.into_iter().map(|id| overdue_problem_id(&status.group, id)).collect()
+}
+
 /// Lists the machines that a rollout has left behind.
 fn skipped_machines<'a>(
     scheduled: &'a ScheduledPatching,
     schedule: &'a PatchSchedule,
 ) -> impl Iterator<Item = (&'a MachineId, MissingUpdates)> {
     let all = scheduled.progress.iter().flat_map(|progress| &progress.missed);
-    all.filter(|missed| missed.updates == schedule.options.updates && missed.since >= schedule.times.since)
-        .flat_map(|missed| {
-            let missing = || MissingUpdates {
-                kind: missed.updates,
-                since: missed.since,
-                reason: missed.reason.clone(),
-            };
-            missed.machines.iter().map(move |id| (id, missing()))
-        })
+    all.filter(|missed| missed.updates == schedule.options.updates).flat_map(|missed| {
+        let missing =
+            || MissingUpdates { kind: missed.updates, since: missed.since, reason: missed.reason.clone() };
+        missed.machines.iter().map(move |id| (id, missing()))
+    })
 }
 
 /// Lists the machines that no rollout has reached yet, once that has taken too long.
@@ -102,7 +114,7 @@ fn unreached_machines<'a>(
     let serving = active.filter(|progress| progress.order.options.updates.includes(kind));
     let lapsed_until = progress.as_ref().and_then(|progress| progress.lapsed_until(kind));
     let due = match serving {
-        Some(progress) => schedule.first_from(progress.order.since),
+        Some(progress) => schedule.due_time_of(&progress.order),
         None => schedule.times.next(lapsed_until.unwrap_or(schedule.times.since).into()),
     };
     let Some(due) = due.filter(|due| *due <= now) else { return Vec::new() };

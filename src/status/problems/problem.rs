@@ -92,6 +92,7 @@ pub enum ProblemKind {
     RebootRequestIgnored,
     PatchStopped,
     PatchOverdue,
+    SourceFailed,
     HeartbeatOverdue,
     HeartbeatFailed,
     ChannelFailing,

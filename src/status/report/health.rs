@@ -63,10 +63,7 @@ impl StatusReport {
             return list_problems(&ProblemSources { view: None, store, reboots: &[] }, now);
         }
         let view = if let ReportPart::Read(cluster) = &self.cluster { Some(&*cluster.view) } else { None };
-        let mut reboots = self.other_reboot_groups.clone();
-        if let ReportPart::Read(group) = &self.reboot {
-            reboots.push(group.clone());
-        }
+        let reboots = Vec::from_iter(self.reboot_groups().cloned());
         let mut problems =
             list_problems(&ProblemSources { view, store: &self.store, reboots: &reboots }, now);
         let parts = [

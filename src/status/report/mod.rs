@@ -57,6 +57,13 @@ pub struct StatusReport {
     pub removed: bool,
 }
 
+impl StatusReport {
+    pub fn reboot_groups(&self) -> impl Iterator<Item = &RebootGroupStatus> {
+        let own = if let ReportPart::Read(group) = &self.reboot { Some(group) } else { None };
+        self.other_reboot_groups.iter().chain(own)
+    }
+}
+
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub struct MemberReport {
     pub id: String,

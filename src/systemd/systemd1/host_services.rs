@@ -1,71 +1,171 @@
-//! Finds the enabled services that run, and later those of them that are down, have failed or keep restarting.
+//! Reads the units that belong to the host and not to the cluster: which have failed, which run, and whether those would run
+//! again after a boot. Patch rollouts, reboots and the monitoring of hosts all judge by this one reading.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
+use muster_base::ids::UnitName;
+use muster_model::records::unit_event::describe_exit;
+
+use super::links::RUNTIME_UNIT_DIR;
 use crate::bus::{BusObject, MANAGER, SYSTEMD_BUS_NAME, SystemdUnitRow, UNIT_INTERFACE};
-use crate::{Bus, BusError};
+use crate::{Bus, BusError, CLUSTER_DROP_IN_NAME, HostUnit, Startup, UnitStatus, transient};
 
 const SERVICE_INTERFACE: &str = "org.freedesktop.systemd1.Service";
+const MESSAGE_BUS: BusObject<'static> = BusObject {
+    service: "org.freedesktop.DBus",
+    path: "/org/freedesktop/DBus",
+    interface: "org.freedesktop.DBus",
+};
 /// `ExecMainCode` of a process that has called exit(2).
 const CLD_EXITED: i32 = 1;
 /// A service that was once found running, and now exits sooner than this, has given up rather than finished its work.
 const MIN_RUN_US: u64 = 5_000_000;
+/// Prefixes of Muster's own units whose failure says nothing about the machine: users' commands and lost leases.
+const IGNORED_UNIT_PREFIXES: [&str; 2] = [transient::UNIT_PREFIX, "muster-guard"];
+const BOOT_TARGETS: [&str; 4] = ["sysinit.target", "basic.target", "multi-user.target", "graphical.target"];
 
-pub async fn running(bus: &Bus) -> Result<BTreeSet<String>, BusError> {
-    let rows: Vec<SystemdUnitRow> =
-        bus.call(MANAGER, "ListUnitsByPatterns", &(vec!["running"], vec!["*.service"])).await?;
-    let mut services = BTreeSet::new();
-    for (name, _, _, _, _, _, path, ..) in rows {
-        if is_enabled(bus, path.as_str()).await? {
-            services.insert(name);
-        }
+/// Returns the units that have failed, the services that are not inactive, and the units `names` in any state.
+pub async fn read(bus: &Bus, names: &BTreeSet<String>) -> Result<Vec<HostUnit>, BusError> {
+    let mut rows = list_failed_and_active(bus).await?;
+    let missing = names.iter().filter(|name| !rows.contains_key(*name)).cloned().collect();
+    rows.extend(list(bus, missing).await?.into_iter().map(|row| (row.0.clone(), row)));
+    let activatable: BTreeSet<String> = bus.call(MESSAGE_BUS, "ListActivatableNames", &()).await?;
+    let mut units = Vec::new();
+    for (name, row) in rows {
+        let Some(unit) = name.parse().ok().filter(is_host_unit) else { continue };
+        units.push(read_unit(bus, unit, row, names.contains(&name), &activatable).await?);
     }
-    Ok(services)
+    Ok(units)
 }
 
-/// Returns those of `services` that have no process and are still enabled, unless they start on demand or have finished.
-pub async fn stopped(bus: &Bus, services: &BTreeSet<String>) -> Result<BTreeSet<String>, BusError> {
-    let mut stopped = BTreeSet::new();
-    for (name, _, _, state, sub_state, _, path, job, ..) in
-        list(bus, Vec::from_iter(services.iter().cloned())).await?
-    {
+/// Returns a value that changes when a service starts, stops or fails, or units are enabled or disabled. It costs far less
+/// than [`read`].
+pub async fn fingerprint(bus: &Bus) -> Result<String, BusError> {
+    let reloaded_us: u64 = bus.property(MANAGER, "UnitsLoadTimestampMonotonic").await?;
+    let rows = list_failed_and_active(bus).await?.into_values();
+    Ok(rows.fold(reloaded_us.to_string(), |text, (name, _, _, _, sub_state, ..)| text + &name + &sub_state))
+}
+
+/// Returns whether a change of this unit can never concern the host, by its name alone.
+pub fn is_ignored(name: &str) -> bool {
+    // podman names the unit of each health check after its container's id.
+    let is_health_check = name.get(..64).is_some_and(|id| id.bytes().all(|byte| byte.is_ascii_hexdigit()));
+    is_health_check || IGNORED_UNIT_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+}
+
+async fn list_failed_and_active(bus: &Bus) -> Result<BTreeMap<String, SystemdUnitRow>, BusError> {
+    let mut rows: Vec<SystemdUnitRow> = bus.call(MANAGER, "ListUnitsFiltered", &vec!["failed"]).await?;
+    let services = (vec!["active", "activating", "deactivating", "reloading"], vec!["*.service"]);
+    rows.extend(bus.call::<_, Vec<SystemdUnitRow>>(MANAGER, "ListUnitsByPatterns", &services).await?);
+    Ok(rows.into_iter().filter(|(name, ..)| !is_ignored(name)).map(|row| (row.0.clone(), row)).collect())
+}
+
+/// The agent adds its drop-in to every cluster unit. A socket's instances have that of their template.
+fn is_host_unit(unit: &UnitName) -> bool {
+    let drop_in = |name: &UnitName| format!("{RUNTIME_UNIT_DIR}/{name}.d/{CLUSTER_DROP_IN_NAME}");
+    !unit.template().iter().chain([unit]).any(|name| Path::new(&drop_in(name)).exists())
+}
+
+async fn read_unit(
+    bus: &Bus,
+    name: UnitName,
+    row: SystemdUnitRow,
+    is_named: bool,
+    activatable: &BTreeSet<String>,
+) -> Result<HostUnit, BusError> {
+    let (_, _, load, active, sub, _, path, job, job_type, _) = row.clone();
+    let (path, is_service) = (path.as_str(), name.suffix() == "service");
+    let status = UnitStatus { load, active: active.as_str().into(), sub, ..UnitStatus::not_found(name) };
+    let mut unit = HostUnit::new(status);
+    if is_service && !unit.is_login() {
+        read_service(bus, path, &mut unit.status).await?;
+    }
+    if is_service && unit.status.active.is_running() {
+        unit.startup = read_startup(bus, &unit, row, activatable).await?;
+    }
+    if is_named || unit.failure().is_some() {
+        let triggers = list(bus, bus.property(object(path, UNIT_INTERFACE), "TriggeredBy").await?).await?;
+        let active_triggers = triggers.into_iter().filter(|(_, _, _, state, ..)| state == "active");
+        let mut timers = active_triggers.filter(|(name, ..)| name.ends_with(".timer"));
+        unit.timer = timers.find_map(|(name, ..)| name.parse().ok());
+        let started_us: u64 =
+            bus.property(object(path, UNIT_INTERFACE), "InactiveExitTimestampMonotonic").await?;
+        unit.has_started = started_us > 0;
+    }
+    // The service of an init script stays active without a process.
+    unit.is_missing = is_named
+        && is_service
+        && (unit.status.active.is_inactive() || unit.status.sub == "exited")
+        && job == 0
+        && is_enabled(bus, path).await?
+        && !starts_on_demand(bus, path).await?
+        && !has_finished(bus, path, &active).await?;
+    unit.status = unit.status.with_queued_job(&job_type);
+    Ok(unit)
+}
+
+async fn read_service(bus: &Bus, path: &str, status: &mut UnitStatus) -> Result<(), BusError> {
+    let service = object(path, SERVICE_INTERFACE);
+    if status.sub != "exited" {
+        status.restarts = bus.property(service, "NRestarts").await?;
+    }
+    if status.restarts > 0 {
+        status.since_us = bus.property(object(path, UNIT_INTERFACE), "StateChangeTimestamp").await?;
+        status.awaits_readiness = status.sub.starts_with("start");
+    }
+    if status.active.is_failed() || status.sub.starts_with("auto-restart") {
+        let exit_status: i32 = bus.property(service, "ExecMainStatus").await?;
+        status.result = bus.property(service, "Result").await?;
+        status.last_exit = describe_exit(&status.result, exit_status.into());
+        status.exit_status = Some(exit_status);
+    }
+    Ok(())
+}
+
+/// Searches the units that pull in or trigger an active service, and theirs, for one that starts by itself.
+async fn read_startup(
+    bus: &Bus,
+    service: &HostUnit,
+    row: SystemdUnitRow,
+    activatable: &BTreeSet<String>,
+) -> Result<Startup, BusError> {
+    if service.is_login() || service.status.name.as_str().starts_with("muster-") {
+        return Ok(Startup::Incidental);
+    }
+    let file_state =
+        async |path: &str| bus.property::<String>(object(path, UNIT_INTERFACE), "UnitFileState").await;
+    match file_state(row.6.as_str()).await?.as_str() {
+        "enabled" => return Ok(Startup::Automatic),
+        "transient" => return Ok(Startup::Transient),
+        // Scripts and udev rules start oneshot services that cannot be enabled, such as `ifup@eth0.service`.
+        state if service.status.sub == "exited" && state != "disabled" => return Ok(Startup::Incidental),
+        _ => {}
+    }
+    let (mut pending, mut seen) = (vec![row], BTreeSet::new());
+    while let Some((name, _, _, _, _, _, path, ..)) = pending.pop() {
         let path = path.as_str();
-        // The service of an init script stays active without a process.
-        if (state == "inactive" || sub_state == "exited")
-            && job == 0
-            && is_enabled(bus, path).await?
-            && !starts_on_demand(bus, path).await?
-            && !has_finished(bus, path, &state).await?
+        // Devices, mounts and sessions come and go by themselves, and the agent starts the cluster's units.
+        let needs_start = name.parse().is_ok_and(|unit: UnitName| {
+            ["service", "target", "socket", "timer", "path"].contains(&unit.suffix()) && is_host_unit(&unit)
+        });
+        if !needs_start || BOOT_TARGETS.contains(&name.as_str()) || file_state(path).await? == "enabled" {
+            return Ok(Startup::Automatic);
+        }
+        if name.ends_with(".service")
+            && activatable
+                .contains(&bus.property::<String>(object(path, SERVICE_INTERFACE), "BusName").await?)
         {
-            stopped.insert(name);
+            return Ok(Startup::Incidental);
         }
-    }
-    Ok(stopped)
-}
-
-/// Returns the units that have failed, including services that wait for their restart after a failure.
-pub async fn failed_units(bus: &Bus) -> Result<BTreeSet<String>, BusError> {
-    let rows: Vec<SystemdUnitRow> =
-        bus.call(MANAGER, "ListUnitsFiltered", &vec!["failed", "auto-restart"]).await?;
-    let mut failed = BTreeSet::new();
-    for (name, _, _, _, sub_state, _, path, ..) in rows {
-        let service = object(path.as_str(), SERVICE_INTERFACE);
-        if sub_state != "auto-restart" || bus.property::<String>(service, "Result").await? != "success" {
-            failed.insert(name);
+        let mut names = pulling_units(bus, path).await?;
+        for property in ["BoundBy", "TriggeredBy"] {
+            names.extend(bus.property::<Vec<String>>(object(path, UNIT_INTERFACE), property).await?);
         }
+        names.retain(|name| seen.insert(name.clone()));
+        pending.extend(list(bus, names).await?);
     }
-    Ok(failed)
-}
-
-/// Returns how often systemd has restarted each service that runs, apart from login prompts, which end with each session.
-pub async fn restart_counts(bus: &Bus) -> Result<BTreeMap<String, u32>, BusError> {
-    let rows: Vec<SystemdUnitRow> =
-        bus.call(MANAGER, "ListUnitsByPatterns", &(vec!["running", "activating"], vec!["*.service"])).await?;
-    let mut counts = BTreeMap::new();
-    for (name, _, _, _, _, _, path, ..) in rows.into_iter().filter(|(name, ..)| !name.contains("getty")) {
-        counts.insert(name, bus.property(object(path.as_str(), SERVICE_INTERFACE), "NRestarts").await?);
-    }
-    Ok(counts)
+    Ok(Startup::Manual)
 }
 
 async fn list(bus: &Bus, names: Vec<String>) -> Result<Vec<SystemdUnitRow>, BusError> {

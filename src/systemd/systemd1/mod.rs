@@ -30,7 +30,7 @@ use super::journal::LoggedEvent;
 use super::persistent_run;
 use super::transient::{self, TransientCommand, TransientUnitOutcome};
 use super::{
-    Bus, BusError, JobQueuedCallback, JobResult, ServiceManager, ServiceNotifyState, Systemd,
+    Bus, BusError, HostUnit, JobQueuedCallback, JobResult, ServiceManager, ServiceNotifyState, Systemd,
     UNIT_CHANGE_CHANNEL_CAPACITY, UnitChange, UnitLookupResult, UnitStatus,
 };
 use aliases::UnitAliases;
@@ -469,6 +469,13 @@ impl ServiceManager for DbusServiceManager {
 
     fn uptime(&self) -> BoxFuture<'_, Result<std::time::Duration, BusError>> {
         self.bus.uptime().boxed()
+    }
+
+    fn host_units<'a>(
+        &'a self,
+        names: &'a BTreeSet<String>,
+    ) -> BoxFuture<'a, Result<Vec<HostUnit>, BusError>> {
+        host_services::read(&self.bus, names).boxed()
     }
 
     fn starts_at_boot<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Result<bool, BusError>> {

@@ -222,6 +222,7 @@ impl JournalInterpreter {
             TimelineKey::Secret(name) => units::secret_event(&change, name),
             TimelineKey::StepWait(_)
             | TimelineKey::RefusedMachine(_)
+            | TimelineKey::RebootdInfo(_)
             | TimelineKey::Delivery(_)
             | TimelineKey::SenderAlive => None,
             TimelineKey::Record(noun, name) => generic_record_event(&change, noun, name),

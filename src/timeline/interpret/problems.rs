@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use muster_cluster::Snapshot;
 use muster_model::journal::{ObservedProblem, TimelineKey};
+use muster_model::records::host::{HostFindings, HostUnitReport};
 use muster_model::withdrawal::LastCopyWait;
 
 use super::change::{RecordChange, str_or_empty};
@@ -36,6 +37,7 @@ pub(super) fn problem_events(change: &RecordChange, key: TimelineKey<'_>) -> Vec
     }
     let [old, new] = [(&change.old, &raw.prev_value), (&change.new, &raw.value)].map(|(record, text)| {
         let mut problems = shown_problems(change, key, record);
+        problems.extend(shown_host_problems(change, key, record));
         problems.extend(text.as_ref().and_then(|text| parse_problem(&raw.key, text)));
         problems
     });
@@ -44,9 +46,10 @@ pub(super) fn problem_events(change: &RecordChange, key: TimelineKey<'_>) -> Vec
         TimelineKey::Unit(unit) | TimelineKey::Placement(unit) | TimelineKey::StepWait(unit) => {
             (Some(unit), None)
         }
-        TimelineKey::MachineInfo(id) | TimelineKey::RefusedMachine(id) | TimelineKey::Reboot(id) => {
-            (None, Some(id))
-        }
+        TimelineKey::MachineInfo(id)
+        | TimelineKey::RefusedMachine(id)
+        | TimelineKey::Reboot(id)
+        | TimelineKey::RebootdInfo(id) => (None, Some(id)),
         _ => (None, None),
     };
     let event = |kind, text: &String| TimelineEvent {
@@ -54,9 +57,10 @@ pub(super) fn problem_events(change: &RecordChange, key: TimelineKey<'_>) -> Vec
         machine: machine.map(Into::into),
         ..change.event(kind, text.clone())
     };
-    let severity =
-        if matches!(key, TimelineKey::MachineInfo(_)) { Severity::Warning } else { Severity::Error };
+    // Of a machine's info, only a disk shortage has no reason.
+    let is_warning = |reason: &str| matches!(key, TimelineKey::MachineInfo(_)) && reason.is_empty();
     let began = new.iter().filter(|(end_text, _)| !old.contains_key(*end_text)).map(|(_, (text, reason))| {
+        let severity = if is_warning(reason) { Severity::Warning } else { Severity::Error };
         TimelineEvent { severity, ..event(EventKind::ProblemBegan, text).with_reason(reason) }
     });
     let ended = old.keys().filter(|end_text| !new.contains_key(*end_text));
@@ -128,6 +132,34 @@ fn shown_problems(change: &RecordChange, key: TimelineKey<'_>, record: &Value) -
         TimelineKey::Delivery(channel) if record["retry"]["is_problem"] == true => {
             let reason = str_or_empty(&record["last_error"]["text"]);
             add(format!("notification channel {channel}"), ["is failing", "no longer fails"], reason);
+        }
+        _ => {}
+    }
+    problems
+}
+
+fn shown_host_problems(change: &RecordChange, key: TimelineKey<'_>, record: &Value) -> ShownProblems {
+    let mut problems = ShownProblems::new();
+    match key {
+        TimelineKey::MachineInfo(id) => {
+            let host = change.hostname(id);
+            for (unit, fault) in HostUnitReport::deserialize(&record["host_units"]).unwrap_or_default().faults
+            {
+                let text = format!("{unit} {} on {host}", fault.predicate());
+                problems.insert(format!("{unit} no longer counts as failed on {host}"), (text, fault.detail));
+            }
+        }
+        TimelineKey::RebootdInfo(_) => {
+            let host = str_or_empty(&record["hostname"]);
+            let findings = HostFindings::deserialize(&record["host"]).unwrap_or_default();
+            for (unit, lost) in findings.lost_units {
+                let began = (format!("{unit} is down on {host}"), lost.cause.describe().into());
+                problems.insert(format!("{unit} no longer counts as down on {host}"), began);
+            }
+            for (source, reason) in findings.failed_sources {
+                let began = (format!("{host} gets no updates from {source}"), reason);
+                problems.insert(format!("{source} no longer fails on {host}"), began);
+            }
         }
         _ => {}
     }

@@ -1,6 +1,6 @@
 //! The agent's D-Bus connection to the systemd model. Calls and signals take time, and the connection can break.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -13,8 +13,8 @@ use muster_base::ids::UnitName;
 use muster_systemd::journal::LoggedEvent;
 use muster_systemd::transient::{TransientCommand, TransientUnitOutcome};
 use muster_systemd::{
-    BusError, JobQueuedCallback, JobResult, ServiceManager, ServiceNotifyState, Systemd, UnitChange,
-    UnitLookupResult, UnitStatus,
+    BusError, HostUnit, JobQueuedCallback, JobResult, ServiceManager, ServiceNotifyState, Systemd,
+    UnitChange, UnitLookupResult, UnitStatus,
 };
 
 use super::jobs::refusal;
@@ -339,6 +339,10 @@ impl ServiceManager for Connection {
 
     fn uptime(&self) -> Reply<'_, std::time::Duration> {
         panic!("the simulated timers have only OnActiveSec=")
+    }
+
+    fn host_units<'a>(&'a self, names: &'a BTreeSet<String>) -> Reply<'a, Vec<HostUnit>> {
+        Box::pin(async { Ok(with(|world| world.host_units(self.number, names))) })
     }
 
     fn starts_at_boot<'a>(&'a self, _: &'a UnitName) -> Reply<'a, bool> {

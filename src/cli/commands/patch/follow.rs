@@ -57,11 +57,17 @@ pub(super) async fn print_plan(records: &PatchRecords, number: u64, output: Form
     errln!("The machines of group {} are downloading their updates", records.group);
     let (status, plan) = poll_until_at_rest(records, number, |_, _| Ok(())).await?;
     render::print_status(&status, output)?;
+    let has_failed_sources = status.machines.iter().any(|row| !row.failed_sources.is_empty());
     match (plan.stop, plan.waves.is_empty() && plan.kept_back.is_empty()) {
         (Some(_), _) => Err(Failure::new("")),
         (None, false) => Err(Failure::with_code(UPDATES_FOUND_EXIT_STATUS, "")),
-        (None, true) if plan.excluded.is_empty() => Ok(()),
-        (None, true) => Err(Failure::new("the skipped machines may have updates")),
+        (None, true) if !plan.excluded.is_empty() => {
+            Err(Failure::new("the skipped machines may have updates"))
+        }
+        (None, true) if plan.order.options.updates.is_all() && has_failed_sources => {
+            Err(Failure::new("the sources that cannot be read may have updates"))
+        }
+        (None, true) => Ok(()),
     }
 }
 

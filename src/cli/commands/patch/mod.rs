@@ -22,7 +22,7 @@ use muster_ops::patch::{
 use muster_reboot::lock::RebootLock;
 use muster_status::patch::PatchStatus;
 
-use crate::terminal::blockers::warn_of_blockers;
+use crate::terminal::blockers::{RequestedWork, warn_of_obstacles};
 use crate::{Context, Failure, Format, block_on};
 
 /// Install operating system updates in waves.
@@ -138,7 +138,7 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             PatchSubcommand::Start { options, if_plan, wait } => {
                 apply_and_print(records, PatchChange::Start(options.into(), if_plan), "started", output)
                     .await?;
-                warn_of_blockers(&client, &group, None, false).await;
+                warn_of_obstacles(&client, &group, RequestedWork::Patching).await;
                 if wait {
                     return follow::watch_rollout(records, output).await;
                 }
@@ -149,7 +149,7 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
                 let is_set = calendar.is_some();
                 change_schedule(records, calendar, options.into(), output).await?;
                 if is_set {
-                    warn_of_blockers(&client, &group, None, false).await;
+                    warn_of_obstacles(&client, &group, RequestedWork::Patching).await;
                 }
                 Ok(())
             }

@@ -1,5 +1,6 @@
 //! `muster reboot plan`.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde_json::json;
@@ -51,14 +52,26 @@ pub(super) async fn print_plan(
         let hostname = rebootd_infos.get(id).map(|(info, _)| format!("{}/{}", info.hostname, id.short()));
         hostname.unwrap_or_else(|| lookup.display_name(id))
     };
+    // A reboot that is not pending yet would lose these services too.
+    let hosts = rebootd_infos.iter().map(|(id, (info, _))| (id, &info.host));
+    let losing = hosts.filter(|(_, host)| !host.unenabled_services.is_empty());
+    let losses =
+        String::from_iter(losing.clone().filter_map(|(id, host)| {
+            Some(format!("{}: {}\n", name(id), host.describe_unenabled_services()?))
+        }));
     if output == Format::Json {
         let effects = reboots.iter().zip(moves.iter().zip(&stops));
         let documents = effects.map(|(reboot, (moves, stops))| reboot.to_json(moves, stops, &blocked));
         let (paused, pauses) = (&overview.pause_reason, &overview.machine_pause_reasons);
         let group = group.as_str();
-        jsonln!(
-            json!({ "group": group, "paused": paused, "pauses": pauses, "turns": Vec::from_iter(documents) })
-        );
+        let unenabled = BTreeMap::from_iter(losing.map(|(id, host)| (id, &host.unenabled_services)));
+        jsonln!(json!({
+            "group": group,
+            "paused": paused,
+            "pauses": pauses,
+            "turns": Vec::from_iter(documents),
+            "unenabled_services": unenabled,
+        }));
         return Ok(());
     }
     if let Some(reason) = &overview.pause_reason {
@@ -73,6 +86,7 @@ pub(super) async fn print_plan(
             true => outln!("no machine of group {group} has a reboot coordinator (muster-rebootd)"),
             false => outln!("{NO_REBOOTS_MESSAGE}"),
         }
+        out!("{losses}");
         return Ok(());
     }
     let rows = reboots.iter().zip(&moves).map(|(reboot, moves)| {
@@ -94,6 +108,7 @@ pub(super) async fn print_plan(
         let units = Vec::from_iter(stops.iter().map(UnitName::as_str)).join(", ");
         outln!("down while {} reboots: {units}", name(&reboot.id));
     }
+    out!("{losses}");
     for (id, reason) in &blocked {
         outln!("{} is blocked: {}", name(id), lookup.replace_ids_with_names(reason));
     }

@@ -13,7 +13,7 @@ use muster_reboot::records::RebootRecords;
 use super::SelectedMachines;
 use super::follow::GroupRebootWatcher;
 use super::retry::{MAX_ACCESS_DENIED_ERRORS, with_retries};
-use crate::terminal::blockers::warn_of_blockers;
+use crate::terminal::blockers::{RequestedWork, warn_of_obstacles};
 use crate::{Failure, Format};
 
 /// Request reboots; each machine reboots once it holds the lock.
@@ -69,8 +69,8 @@ pub(super) async fn request_reboots(
     };
     let records = RebootRecords::new(client.clone(), group.clone());
     // Check first, because the reboot may end this command.
-    warn_of_blockers(&client, &group, Some(&Vec::from_iter(selected.machines.iter().cloned())), args.now)
-        .await;
+    let machines = &Vec::from_iter(selected.machines.iter().cloned());
+    warn_of_obstacles(&client, &group, RequestedWork::Reboots { machines, ignores_windows: args.now }).await;
     let request = manual_request(args.reason, args.now);
     let reboot_watch =
         if args.wait { Some(GroupRebootWatcher::start(&client, &group, output).await?) } else { None };

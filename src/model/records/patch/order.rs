@@ -127,6 +127,15 @@ impl PatchSchedule {
     pub fn first_from(&self, time: RecordTime) -> Option<Timestamp> {
         self.times.next(Timestamp::from(time).checked_sub(Duration::from_secs(1)).ok()?)
     }
+
+    /// Returns the first scheduled time that `order` serves. A rollout that a schedule has started keeps its time if the
+    /// schedule changes.
+    pub fn due_time_of(&self, order: &RolloutOrder) -> Option<Timestamp> {
+        if order.scheduled && order.options.updates == self.options.updates {
+            return Some(order.since.into());
+        }
+        self.first_from(order.since)
+    }
 }
 
 /// `schedule`: the schedule for all updates, with the one for security updates in a field that version 0.3 ignores.

@@ -78,6 +78,9 @@ pub struct RolloutProgress {
     /// Index of the current wave.
     pub wave: usize,
     pub waves: Vec<Vec<MachineId>>,
+    /// Machines after the first wave that are the first to get an update of a service that later ones run too.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub later_canaries: BTreeSet<MachineId>,
     pub excluded: BTreeMap<MachineId, PatchExclusion>,
     pub stop: Option<RolloutStop>,
     /// End of the last rollout of all updates that was more than a plan. Earlier times lapse, so a catch-up leaves it unchanged.
@@ -120,6 +123,7 @@ impl RolloutProgress {
             stage_since,
             wave: 0,
             waves: Vec::new(),
+            later_canaries: BTreeSet::new(),
             excluded: BTreeMap::new(),
             stop: None,
             last_ended,
@@ -179,6 +183,11 @@ impl RolloutProgress {
     pub fn admitted(&self) -> impl Iterator<Item = &MachineId> {
         let machines = self.waves.iter().take(self.wave.saturating_add(1)).flatten();
         machines.filter(|id| !self.excluded.contains_key(*id))
+    }
+
+    /// Returns whether the machine tries updates that no earlier wave has.
+    pub fn is_canary(&self, id: &MachineId) -> bool {
+        self.waves.first().is_some_and(|wave| wave.contains(id)) || self.later_canaries.contains(id)
     }
 
     pub fn allows_installation(&self, id: &MachineId) -> bool {

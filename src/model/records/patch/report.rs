@@ -63,8 +63,12 @@ pub struct PatchReport {
     pub failed_before: BTreeSet<String>,
     /// Units that did not pass their health checks before the installation.
     pub unhealthy_before: BTreeSet<String>,
-    /// The host's enabled services that ran just before the installation, and so must run afterwards.
+    /// The host's services that ran at the freeze, apart from those that start on demand. They decide on canaries.
+    pub services: BTreeSet<String>,
+    /// The host's services that ran just before the installation. The enabled ones must run afterwards.
     pub services_before: BTreeSet<String>,
+    /// Services that were not enabled, and have not come back after the installation or its reboot.
+    pub lost_services: BTreeSet<String>,
     /// Services that systemd had often restarted before the installation, or before that of an unfinished earlier rollout.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restarting_before: Option<BTreeSet<String>>,
@@ -73,6 +77,8 @@ pub struct PatchReport {
     pub needs_reboot: bool,
     /// Boot in which an earlier rollout installed updates or failed to, and then ended before their reboot.
     pub reboot_owed_in: Option<String>,
+    /// Why updates that were installed before the freeze, by whoever, are not in effect.
+    pub reboot_reason: Option<String>,
     /// Units that broke in an earlier rollout and are still broken. They must recover with this one.
     pub suspect_units: BTreeSet<String>,
     /// Other units that were broken at the freeze. The soak cannot judge them.
@@ -136,6 +142,11 @@ impl PatchReport {
             && (self.state != MachinePatchState::Patched
                 || self.failure.is_some()
                 || self.waits_for.is_some())
+    }
+
+    /// Returns whether the machine takes part in the rollout even if it has nothing to install.
+    pub fn owes_reboot(&self) -> bool {
+        self.reboot_owed_in.is_some() || self.reboot_reason.is_some()
     }
 
     pub fn belongs_to(&self, order: &RolloutOrder) -> bool {

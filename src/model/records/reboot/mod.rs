@@ -127,6 +127,9 @@ pub struct RebootRecord {
     /// only when they serve again.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub interrupted_units: BTreeSet<UnitName>,
+    /// Services of the host that ran before and after the drain, although nothing starts them at boot.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub unenabled_services: BTreeSet<UnitName>,
     /// Whether the machine failed to become healthy in time. No other machine in the group reboots until this one
     /// recovers.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -195,6 +198,7 @@ impl RebootRecord {
             drains_units: false,
             leaves_discovery: false,
             interrupted_units: BTreeSet::new(),
+            unenabled_services: BTreeSet::new(),
             health_timed_out: false,
             checks_passed: false,
             pre_hooks_started: false,

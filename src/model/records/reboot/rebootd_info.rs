@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::RecordTime;
 use crate::bounded::bounded_records;
+use crate::records::host::HostFindings;
 use crate::time::calendar::CalendarSpec;
 use crate::time::window::TimeWindow;
 
@@ -71,6 +72,8 @@ pub struct RebootdInfo {
     /// Paths of the hooks that do not run, because they are not executable.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ignored_hooks: Vec<String>,
+    #[serde(default, skip_serializing_if = "HostFindings::is_empty")]
+    pub host: HostFindings,
 }
 
 bounded_records!(RebootdInfo);

@@ -110,6 +110,10 @@ fn source(kind: ProblemKind) -> Source {
             progress("missed", json!([{"updates": "all", "since": TIME, "reason": "r", "machines": ["m1"]}])),
             Event::ProblemBegan,
         ),
+        SourceFailed => Records(
+            json!({"reboot/default/members/m1": {"hostname": "one", "strategy": "off", "host": {"failed_sources": {"s": "404"}}}}),
+            Event::ProblemBegan,
+        ),
         HeartbeatOverdue => Records(
             json!({"expected/job": expectation, "expected/.receipts/job/@overdue": {"since": TIME}}),
             Event::HeartbeatOverdue,

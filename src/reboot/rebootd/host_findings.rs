@@ -1,0 +1,125 @@
+//! Keeps the part of rebootd's record that says which of the host's services a reboot would lose, and which it has lost.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use muster_base::clock::wall_time;
+use muster_base::ids::UnitName;
+use muster_base::util::log_throttle::LogThrottle;
+use muster_model::RecordTime;
+use muster_model::records::host::{HostFindings, LossCause, LostUnit, MAX_HOST_FAULTS};
+use muster_systemd::{HostUnit, Startup};
+
+use super::context::RebootdContext;
+use super::info::InfoPublisher;
+use crate::RebootError;
+use crate::host::RebootHost;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+pub(crate) struct HostObserver<H> {
+    context: Arc<RebootdContext<H>>,
+    info: Arc<InfoPublisher<H>>,
+}
+
+impl<H: RebootHost> HostObserver<H> {
+    pub(crate) fn new(context: Arc<RebootdContext<H>>, info: Arc<InfoPublisher<H>>) -> Self {
+        Self { context, info }
+    }
+
+    pub(crate) async fn keep_current(&self) -> Infallible {
+        let (mut seen, error_log) = (None, LogThrottle::log_once_until_reset());
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let Some(published) = self.info.host_findings().await else { continue };
+            let refresh = async {
+                let current = Some((self.context.host.host_units_fingerprint().await?, published.clone()));
+                // A shutdown stops every service, which is no recovery.
+                if current != seen && self.context.host.system_state().await? != "stopping" {
+                    self.refresh(&published).await?;
+                    seen = current;
+                }
+                Ok::<_, RebootError>(())
+            };
+            match refresh.await {
+                Ok(()) => drop(error_log.reset()),
+                Err(error) if error_log.should_log_now() => {
+                    tracing::warn!(%error, "cannot publish the state of the host's services; retrying");
+                }
+                Err(_) => {}
+            }
+        }
+    }
+
+    async fn refresh(&self, published: &HostFindings) -> Result<(), RebootError> {
+        let units = self.context.host.host_units(&names(published.lost_units.keys())).await?;
+        let unenabled = unenabled_services(&units);
+        let has_recovered = |(name, lost): &(&UnitName, &LostUnit)| {
+            !units.iter().any(|unit| unit.name() == *name && is_down(unit, lost.cause))
+        };
+        let recovered =
+            Vec::from_iter(published.lost_units.iter().filter(has_recovered).map(|(name, _)| name));
+        if recovered.is_empty() && unenabled == published.unenabled_services {
+            return Ok(());
+        }
+        self.info
+            .change_host_findings(|findings| {
+                findings.unenabled_services = unenabled;
+                findings.lost_units.retain(|name, _| !recovered.contains(&name));
+            })
+            .await
+    }
+
+    /// Returns the services that run now, and that nothing would start after a reboot.
+    pub(crate) async fn unenabled_services(&self) -> Result<BTreeSet<UnitName>, RebootError> {
+        Ok(unenabled_services(&self.context.host.host_units(&BTreeSet::new()).await?))
+    }
+
+    /// Records those of the units `suspects` as lost that are down, and returns them.
+    pub(crate) async fn note_losses(
+        &self,
+        suspects: &BTreeSet<String>,
+        cause: LossCause,
+    ) -> Result<BTreeSet<String>, RebootError> {
+        if suspects.is_empty() {
+            return Ok(BTreeSet::new());
+        }
+        let mut units = self.context.host.host_units(suspects).await?;
+        units.retain(|unit| suspects.contains(unit.name().as_str()) && is_down(unit, cause));
+        let lost = LostUnit { cause, since: RecordTime::new(wall_time()) };
+        let add = |findings: &mut HostFindings| {
+            for unit in units.iter().take(MAX_HOST_FAULTS.saturating_sub(findings.lost_units.len())) {
+                findings.lost_units.entry(unit.name().clone()).or_insert(lost);
+            }
+        };
+        self.info.change_host_findings(add).await?;
+        Ok(names(units.iter().map(HostUnit::name)))
+    }
+
+    pub(crate) async fn set_failed_sources(
+        &self,
+        sources: &BTreeMap<String, String>,
+    ) -> Result<(), RebootError> {
+        self.info.change_host_findings(|findings| findings.failed_sources.clone_from(sources)).await
+    }
+}
+
+pub(crate) fn names<'a>(units: impl IntoIterator<Item = &'a UnitName>) -> BTreeSet<String> {
+    units.into_iter().map(UnitName::to_string).collect()
+}
+
+fn unenabled_services(units: &[HostUnit]) -> BTreeSet<UnitName> {
+    units.iter().filter(|unit| unit.startup == Startup::Manual).map(|unit| unit.name().clone()).collect()
+}
+
+/// A unit that is starting or stopping has not shown yet that it has recovered.
+pub(crate) fn is_down(unit: &HostUnit, cause: LossCause) -> bool {
+    let active = &unit.status.active;
+    match cause {
+        _ if unit.is_removed() => false,
+        LossCause::NotEnabled => !active.is_running(),
+        LossCause::Update => unit.is_missing || !active.is_running() && !active.is_inactive(),
+    }
+}

@@ -1,0 +1,65 @@
+//! A unit that belongs to the host and not to the cluster, as [`crate::systemd1::host_services`] reads it.
+
+use muster_base::ids::UnitName;
+use muster_model::records::unit_event::describe_failure;
+
+use crate::UnitStatus;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HostUnit {
+    /// Has the states, and the restarts and the failure of a service.
+    pub status: UnitStatus,
+    pub startup: Startup,
+    /// The active timer that starts the unit. Like `has_started`, it is read only for a unit that has failed or was named.
+    pub timer: Option<UnitName>,
+    /// The unit has been started since the boot.
+    pub has_started: bool,
+    /// The service is enabled but has no process, although it neither starts on demand nor has finished its work. This is
+    /// read only for a unit that was named.
+    pub is_missing: bool,
+}
+
+/// What would start an active service again after a reboot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Startup {
+    /// The service is enabled, or a unit that starts by itself pulls it in or triggers it.
+    Automatic,
+    /// Nothing would.
+    Manual,
+    /// The service is not meant to outlast a reboot, as one of `systemd-run`.
+    Transient,
+    /// The unit is no active service, or says nothing about the host's job: it serves a login, D-Bus or Muster.
+    Incidental,
+}
+
+impl HostUnit {
+    pub fn new(status: UnitStatus) -> Self {
+        Self { status, startup: Startup::Incidental, timer: None, has_started: false, is_missing: false }
+    }
+
+    pub fn name(&self) -> &UnitName {
+        &self.status.name
+    }
+
+    pub fn has_processes(&self) -> bool {
+        self.status.active.is_running() && self.status.sub != "exited"
+    }
+
+    /// Returns whether the unit belongs to a login, and so ends with each session.
+    pub fn is_login(&self) -> bool {
+        let prefix = self.name().prefix();
+        prefix.contains("getty") || ["user", "user-runtime-dir"].contains(&prefix)
+    }
+
+    /// Says how the unit has failed, also if it is a service that waits for its restart.
+    pub fn failure(&self) -> Option<String> {
+        let UnitStatus { active, sub, result, exit_status, .. } = &self.status;
+        let awaits_restart = sub.starts_with("auto-restart") && !matches!(result.as_str(), "" | "success");
+        (active.is_failed() || awaits_restart).then(|| describe_failure(result, exit_status.map(Into::into)))
+    }
+
+    /// Returns whether the unit's file is gone or masked, which says that the unit is no longer wanted.
+    pub fn is_removed(&self) -> bool {
+        matches!(self.status.load.as_str(), "not-found" | "masked")
+    }
+}

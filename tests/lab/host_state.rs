@@ -1,0 +1,133 @@
+//! Servers that Muster judges by their state, without adoption: other installers, roles, services that are not enabled, and failed units.
+
+use crate::common::lab::{Lab, Machine};
+use crate::patching::{REPOSITORY_URL, Repository, assert_prints, muster, sh, wait_until_printed};
+
+const ROLL_OUT: &str = "patch start --soak 0s --wait";
+const INSTALL: &str = "[Install]\nWantedBy=multi-user.target";
+
+fn write_unit(machine: &Machine<'_>, name: &str, text: &str) {
+    machine.write(&format!("/etc/systemd/system/{name}"), text);
+}
+
+#[test]
+#[ignore = "takes minutes; tests/run --long runs it"]
+fn long_patching_sees_what_muster_has_not_installed() {
+    let lab = Lab::up_with_releases(3, "bookworm trixie bookworm");
+    let repository = Repository::serve(&lab, &["app"]);
+    for machine in lab.machines() {
+        machine.write("/etc/muster/muster.toml.d/test.toml", "[rebootd]\nsettle = '0s'");
+        sh(&machine, "systemctl restart muster-rebootd");
+    }
+    step!(an_update_by_hand_is_due_and_in_the_history(&lab, &repository));
+    step!(a_service_that_is_not_enabled_stops_the_rollout(&lab, &repository));
+    step!(a_source_that_is_gone_blocks_no_other(&lab, &repository));
+}
+
+fn an_update_by_hand_is_due_and_in_the_history(lab: &Lab, repository: &Repository) {
+    let two = lab.machine(2);
+    write_unit(&two, "app.service", &format!("[Service]\nExecStart=/opt/sleep infinity\n{INSTALL}"));
+    sh(&two, "cp /bin/sleep /opt; systemctl enable --now app");
+    repository.publish(&["app", "2", "cp --remove-destination /bin/sleep /opt"]);
+    lab.machines().for_each(|machine| {
+        drop(sh(&machine, "rm /var/lib/apt/lists/*Release; apt-get update; apt-get -y upgrade"))
+    });
+    let awaits = |answer: &str| format!("\"app\",\"1\",\"2\",\"{answer}\",\"unknown\"");
+    assert_prints(lab, "patch history -m m2 --package app -o csv", 0, &[&awaits("yes")]);
+    assert_prints(lab, "patch plan", 2, &["m2: installed updates need a reboot"]);
+    let boots = Vec::from_iter(lab.machines().map(|machine| machine.boot_id()));
+    assert_prints(lab, ROLL_OUT, 0, &["done: 1 patched"]);
+    let rebooted = lab.machines().zip(boots).map(|(machine, boot)| machine.boot_id() != boot);
+    assert_eq!(Vec::from_iter(rebooted), [false, true, false]);
+    sh(&lab.machine(3), "systemctl stop muster-fleet.socket muster-agent");
+    assert_prints(lab, "patch history --package app -o csv", 1, &[&awaits("no"), "m3: no answer"]);
+    sh(&lab.machine(3), "systemctl start muster-agent");
+    wait_until_printed(lab, "status", "Healthy");
+}
+
+fn a_service_that_is_not_enabled_stops_the_rollout(lab: &Lab, repository: &Repository) {
+    const SLEEP: &str = "[Service]\nExecStart=/bin/sleep infinity";
+    for machine in lab.machines() {
+        write_unit(&machine, "queue.service", &format!("[Unit]\nWants=worker.service\n{SLEEP}\n{INSTALL}"));
+        write_unit(&machine, "worker.service", SLEEP);
+        write_unit(&machine, "lazy.service", SLEEP);
+        write_unit(
+            &machine,
+            "lazy.socket",
+            "[Socket]\nListenStream=7777\n[Install]\nWantedBy=sockets.target",
+        );
+        sh(
+            &machine,
+            "systemctl enable --now lazy.socket; systemctl start queue lazy systemd-hostnamed; systemd-run sleep infinity",
+        );
+    }
+    let warning = "not back after a reboot: queue.service, worker.service\n";
+    wait_until_printed(lab, "reboot plan", warning);
+    assert!(sh(&lab.machine(1), "muster doctor").contains(warning.trim_end()));
+    repository.publish(&["app", "3", "touch /run/reboot-required"]);
+    assert_prints(lab, "patch plan", 2, &[warning]);
+    assert_prints(lab, ROLL_OUT, 2, &["queue.service is not enabled"]);
+    assert_prints(lab, "patch cancel", 0, &[]);
+    assert_prints(lab, "status", 1, &["queue.service is down on"]);
+    lab.machines().for_each(|machine| drop(sh(&machine, "systemctl enable --now queue")));
+    wait_until_printed(lab, "status", "Healthy");
+    assert_prints(lab, ROLL_OUT, 0, &["is done"]);
+    assert!(!muster(lab, "reboot plan").1.contains("not enabled"));
+}
+
+fn a_source_that_is_gone_blocks_no_other(lab: &Lab, repository: &Repository) {
+    const LIST: &str = "/etc/apt/sources.list.d/vendor.list";
+    lab.machine(1).write(LIST, &format!("deb [trusted=yes] {REPOSITORY_URL}/gone ./"));
+    repository.publish(&["app", "4"]);
+    assert_prints(lab, ROLL_OUT, 0, &["done: 3 patched"]);
+    assert_prints(lab, "status", 1, &[&format!("m1 gets no updates from {REPOSITORY_URL}/gone")]);
+    assert_prints(lab, "patch plan", 1, &["unknown"]);
+    sh(&lab.machine(1), &format!("rm {LIST}"));
+    assert_prints(lab, "patch plan", 0, &[]);
+    assert_prints(lab, "status", 0, &[]);
+}
+
+#[test]
+#[ignore = "takes minutes; tests/run --long runs it"]
+fn long_one_command_makes_failed_host_units_problems() {
+    let lab = Lab::up(1);
+    let one = lab.machine(1);
+    write_unit(
+        &one,
+        "dump.service",
+        "[Service]\nType=oneshot\nExecStart=sh -c 'echo disk is gone; test -e /root/disk'",
+    );
+    write_unit(&one, "dump.timer", "[Timer]\nOnCalendar=yearly\n[Install]\nWantedBy=timers.target");
+    write_unit(
+        &one,
+        "loop.service",
+        "[Service]\nExecStart=sh -c 'sleep 1; exit 3'\nRestart=always\nStartLimitInterval=0",
+    );
+    sh(
+        &one,
+        "systemctl enable --now dump.timer; systemctl start dump || systemd-run --wait --unit noise false || true",
+    );
+    assert_prints(&lab, "status", 0, &[]);
+    let dump = "dump.service has failed its last run on m1: exit status 1";
+    assert_prints(&lab, "machine monitor", 0, &[dump, "noise.service has failed on m1"]);
+    assert_prints(&lab, "machine monitor --ignore noi*", 0, &["is on", dump]);
+    assert!(!muster(&lab, "status").1.contains("noise"));
+    for subject in ["dump", "m1"] {
+        assert_prints(&lab, &format!("why {subject}"), 0, &[dump, "disk is gone"]);
+    }
+    sh(&one, "systemctl start loop");
+    wait_until_printed(&lab, "status", "loop.service is restarting on m1");
+
+    // systemd forgets the failed run at a reboot.
+    assert_prints(&lab, "machine monitor --ignore loop", 0, &[]);
+    let boot = one.boot_id();
+    one.kill();
+    one.start();
+    one.wait_until_booted(boot.as_deref());
+    wait_until_printed(&lab, "machine monitor --show", "is on");
+    // The command waits for a reading of the new agent.
+    assert_prints(&lab, "machine monitor --unignore loop", 0, &[dump]);
+    sh(&one, "touch /root/disk; systemctl start dump");
+    wait_until_printed(&lab, "status", "Healthy");
+    assert_prints(&lab, "timeline --lines 1000", 0, &["dump.service no longer counts as failed on m1"]);
+}
