@@ -32,6 +32,8 @@ pub(crate) struct Observation {
     pub sightings: Vec<Sighting>,
     /// The last failure of each job and machine, even if later runs have succeeded, by an id that tells it from all others.
     pub failed_runs: BTreeMap<String, Problem>,
+    /// Ids of problems that are not over, if they were ever listed: a patch rollout has yet to reach their machines.
+    pub undecided: Vec<String>,
     /// Everything was read, so that a problem that is not listed is gone.
     pub is_complete: bool,
 }
@@ -44,11 +46,7 @@ impl Observation {
             let presence = if problem.is_planned() { Presence::Suspended } else { Presence::Present };
             Sighting { id: problem.id.clone(), topic: Topic::Problem(problem), presence }
         };
-        Self {
-            sightings: problems.into_iter().map(sighting).collect(),
-            failed_runs: BTreeMap::new(),
-            is_complete,
-        }
+        Self { sightings: problems.into_iter().map(sighting).collect(), is_complete, ..Self::default() }
     }
 }
 

@@ -14,7 +14,7 @@ use muster_heartbeat::expected::{ExpectationStatus, expectation_statuses};
 use muster_model::REBOOT_DIR;
 use muster_model::records::notify::Mute;
 use muster_model::records::reboot::{RebootGroup, RebootPhase, parse_group_from_key};
-use muster_status::problems::{Problem, failed_run_problem};
+use muster_status::problems::{Problem, failed_run_problem, undecided_patch_problems};
 use muster_status::report::ReportPart;
 use muster_status::report::live::StatusWatcher;
 
@@ -43,6 +43,7 @@ pub(super) async fn read_cluster(
         return ClusterReading { observation, expectations: None, mutes: None };
     };
     let snapshot = &cluster.view.snapshot;
+    observation.undecided = report.reboot_groups().flat_map(undecided_patch_problems).collect();
     observation.failed_runs = failed_runs(&cluster.view);
     if wants_rollouts || snapshot.channels.all_valid().any(|(_, channel)| channel.content.reboots) {
         for (group, presence) in reboot_rollouts(snapshot) {

@@ -92,7 +92,8 @@ impl Tracker {
         if observation.is_complete {
             let lasting = sightings.iter().filter(|it| it.presence != Presence::Gone).map(|it| &it.id);
             let unknown = unobservable_incidents(ledger, &sightings);
-            self.end_incidents(ledger, &lasting.chain(&shared).chain(&unknown).collect(), now, timing);
+            let lasting = lasting.chain(&shared).chain(&unknown).chain(&observation.undecided);
+            self.end_incidents(ledger, &lasting.collect(), now, timing);
         } else {
             self.gone_since.clear();
         }
@@ -214,27 +215,20 @@ impl Tracker {
     }
 }
 
-/// Returns the incidents whose problems cannot be listed at present, and so may not be over: those that only an absent
-/// machine can report, and the missing updates that the stop of an active rollout stands for.
+/// Returns the incidents whose problems cannot be listed at present, and so may not be over. A problem about a machine or a store
+/// member ends only when that has been seen to be fine, so it lasts while its subject is away, whatever its kind.
 fn unobservable_incidents(ledger: &Ledger, sightings: &[Sighting]) -> Vec<String> {
     use ProblemKind::*;
     let problems = sightings.iter().filter_map(|sighting| sighting.topic.problem());
-    let hiding = problems.filter(|problem| {
-        matches!(
-            (problem.kind, problem.escalation),
-            (MachineUnreachable | MachineRebooting, _) | (PatchStopped, 1..)
-        )
-    });
-    let hidden = BTreeSet::from_iter(hiding.map(|problem| &problem.subject));
-    let is_unknown = |problem: &Problem| match (problem.unit(), &problem.machine) {
-        // Only a copy that cannot move has its machine in its id.
-        (Some(_), Some(id)) => {
-            problem.id.ends_with(&format!("/{id}")) && hidden.contains(&ProblemSubject::Machine(id.clone()))
-        }
-        _ => {
-            matches!(problem.kind, JobFailed | DiskFilling | CertificateOverdue | PatchOverdue)
-                && hidden.contains(&problem.subject)
-        }
+    let hiding = problems
+        .filter(|problem| matches!(problem.kind, MachineUnreachable | MachineRebooting | MemberUnreachable));
+    let away = BTreeSet::from_iter(hiding.map(|problem| &problem.subject));
+    let is_unknown = |problem: &Problem| {
+        // A problem that stays with its machine has the machine in its id. That of a unit which can move does not.
+        let machine =
+            problem.machine.as_ref().filter(|id| problem.id.split('/').any(|part| part == id.as_str()));
+        away.contains(&problem.subject)
+            || machine.is_some_and(|id| away.contains(&ProblemSubject::Machine(id.clone())))
     };
     let unknown =
         ledger.incidents.iter().filter(|(_, incident)| incident.topic.problem().is_some_and(is_unknown));

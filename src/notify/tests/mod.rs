@@ -392,6 +392,7 @@ fn rollouts_go_only_to_channels_that_ask_for_them() {
                     600,
                     &Observation {
                         failed_runs: BTreeMap::new(),
+                        undecided: Vec::new(),
                         sightings: vec![Sighting { id: "r".into(), topic, presence }],
                         is_complete: true,
                     },
