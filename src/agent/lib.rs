@@ -6,6 +6,7 @@
 //! - [`events`] keeps the starts and ends of units for the timeline.
 //! - `heartbeats` sends unit heartbeats and observes adopted units.
 //! - `timer_runs` records how the runs of timers end.
+//! - `host_units` reports the host's own units that have failed.
 //! - `images` removes the container images that this agent has pulled and no unit needs.
 //! - [`transfers`] hands over and receives the data of sticky units that move.
 //! - `executions` runs `muster run` commands, and [`api`] serves HTTP.
@@ -21,6 +22,7 @@ pub mod fencing;
 pub mod finished_updates;
 mod handover;
 mod heartbeats;
+mod host_units;
 pub mod images;
 mod metrics;
 pub mod mounts;
@@ -107,7 +109,7 @@ async fn run_services(
     data_receiver: Option<Arc<dyn DataReceiver>>,
     shutdown: CancellationToken,
 ) -> Result<(), AgentError> {
-    let (epoch, ttl) = (Instant::now(), settings.presence_ttl);
+    let (epoch, ttl, state_directory) = (Instant::now(), settings.presence_ttl, &settings.state_directory);
     let reachability = Arc::new(Mutex::new(StoreReachability::new(ttl, epoch.elapsed())));
     let (states, published) = watch::channel(UnitStates::new());
     let (registered, registrations) = watch::channel(None);
@@ -117,7 +119,7 @@ async fn run_services(
     let files = AgentFiles::open(&settings.run_directory, &settings.systemd_directory)?;
     let context = DriverContext {
         client: client.clone(),
-        images: images::PulledImages::load(&settings.state_directory, systemd.clone()),
+        images: images::PulledImages::load(state_directory, systemd.clone()),
         systemd,
         followed_keys: FollowedKeys::new(&client, &files, &info.id),
         agent_session: info.agent_session(),
@@ -128,24 +130,21 @@ async fn run_services(
         saved_units: saved_sender,
         states,
         events: UnitEventLog::open(&settings.run_directory),
-        old_data: units::old_data::OldData::load(&settings.state_directory, &info.id),
-        known_data: units::known_data::KnownData::load(&settings.state_directory),
+        old_data: units::old_data::OldData::load(state_directory, &info.id),
+        known_data: units::known_data::KnownData::load(state_directory),
         id_claim: id_claim.clone(),
         health_reports: lost,
         metrics: metrics.clone(),
         container_dns: settings.container_dns,
     };
     let (executor, events) = (RunExecutor::new(&context), context.events.clone());
-    let transfers = data_receiver.map(|data| TransferService::new(&context, &settings.state_directory, data));
+    let transfers = data_receiver.map(|data| TransferService::new(&context, state_directory, data));
     let directory = Mirror::open(&client, &model::machine_dir(&info.id));
     let sender = UnitHeartbeatSender::new(&context, settings, directory.clone(), published.clone(), losses);
     let adopted = AdoptedUnitObserver::new(&context, info.since.clone(), ttl);
-    let timer_runs = timer_runs::TimerRunRecorder::new(
-        &context,
-        &settings.state_directory,
-        published.clone(),
-        adopted.records(),
-    );
+    let timer_runs =
+        timer_runs::TimerRunRecorder::new(&context, state_directory, published.clone(), adopted.records());
+    let (host_units, _monitor) = host_units::spawn_monitor(&context, state_directory);
     let mut driver = UnitDriver::new(context).await?;
     let (machine_id, store_status) = (info.id.clone(), Arc::clone(&reachability));
     let presence = MachinePresence::new(&client, info, settings, &reachability, epoch, published, registered);
@@ -164,8 +163,9 @@ async fn run_services(
         let units = Box::pin(driver.run(shutdown.clone()));
         tokio::join!(units, Box::pin(executor.run(shutdown.clone())), scheduling);
     };
-    let presence = shut_down_after(Box::pin(presence.run(directory, events, shutdown.clone())), &shutdown);
-    Ok(sender.run_until(adopted, Box::pin(async { tokio::join!(presence, work) })).await.0?)
+    let presence = Box::pin(presence.with_host_units(host_units).run(directory, events, shutdown.clone()));
+    let services = async { tokio::join!(shut_down_after(presence, &shutdown), work) };
+    Ok(sender.run_until(adopted, Box::pin(services)).await.0?)
 }
 
 /// Returns `None` if this agent may not run the scheduler.

@@ -18,6 +18,7 @@ mod error;
 pub mod expectation;
 pub mod folder;
 pub mod heartbeat;
+pub mod host_monitor;
 pub mod left_behind;
 pub mod machine;
 pub mod notify;

@@ -23,6 +23,7 @@ mod faults;
 mod fixed_seeds;
 mod group_scenarios;
 mod groups;
+mod host_scenarios;
 mod last_copy;
 mod leftovers;
 mod liveness;

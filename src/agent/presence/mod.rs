@@ -33,6 +33,7 @@ use muster_client::{Backoff, Client, ClientError, Mirror, PutOptions};
 use muster_cluster::id_claim::{self, DuplicateMachineId, StoredRegistration};
 use muster_config::AgentSettings;
 use muster_model::duplicate_id::MachineIdOwner;
+use muster_model::records::host::HostUnitReport;
 use muster_model::records::machine::{MachineInfo, RefusedMachineRecord};
 use muster_model::records::unit::UnitState;
 use muster_model::{self as model, RecordTime};
@@ -58,6 +59,7 @@ pub struct MachinePresence {
     addresses: AddressAnnouncer,
     podman: PodmanProbe,
     disks: DiskProbe,
+    host_units: watch::Receiver<Option<HostUnitReport>>,
     ttl: Duration,
     states: watch::Receiver<UnitStates>,
     /// Channel that tells other tasks about this machine's registration. It holds `None` while the machine is
@@ -92,10 +94,15 @@ impl MachinePresence {
             addresses,
             podman: PodmanProbe::default(),
             disks: DiskProbe::default(),
+            host_units: watch::channel(None).1,
             ttl,
             states,
             registered,
         }
+    }
+
+    pub(crate) fn with_host_units(self, host_units: watch::Receiver<Option<HostUnitReport>>) -> Self {
+        Self { host_units, ..self }
     }
 
     /// Keeps this machine registered in the store until `stop` is cancelled. Then records that the agent has stopped,
@@ -172,6 +179,7 @@ impl MachinePresence {
         let mut backoff = Backoff::for_ttl_refresh(self.ttl);
         loop {
             let current = states.borrow_and_update().clone();
+            self.info.host_units = self.host_units.borrow_and_update().clone();
             let outcome = publisher.publish(&current, &self.info).await;
             if matches!(outcome, Err(PublishError::IdTaken)) {
                 return;
@@ -187,6 +195,7 @@ impl MachinePresence {
             let retry_at = Instant::now() + backoff.next_delay();
             tokio::select! {
                 () = wait_for_change(&mut states) => {}
+                () = wait_for_change(&mut self.host_units) => {}
                 () = wait_for_change(&mut expiry) => {
                     self.refresh_addresses().await;
                     self.refresh_facts().await;
@@ -216,6 +225,7 @@ impl MachinePresence {
         let outage_log = LogThrottle::log_once_until_reset();
         loop {
             self.addresses.update_info(&mut self.info);
+            self.info.host_units = self.host_units.borrow().clone();
             match self.try_register().await? {
                 Ok(registration) => return Ok(registration),
                 Err(error) => {

@@ -2,6 +2,7 @@
 
 import { useState } from "preact/hooks";
 import type { Problem, Timeline } from "../api";
+import { useCluster } from "../cluster";
 import { useFetched } from "../fetched";
 import { count } from "../format";
 import { withQuery } from "../http";
@@ -42,11 +43,17 @@ function useSince({ since, problem_kind, machine }: Problem, mayFetch: boolean) 
 function ProblemRow({ problem, effects, isFirst }: { problem: Problem; effects: Problem[]; isFirst: boolean }) {
   const { problem_kind, severity, subject, text, command } = problem;
   const since = useSince(problem, isFirst);
+  const { units } = useCluster();
+  // A unit of the host has no page of its own.
+  const host =
+    problem.id === `unit/${subject.name}/${problem.machine}` && !units.rows.some((unit) => unit.name === subject.name)
+      ? problem.machine
+      : null;
   return (
     <li>
       <span class={`state ${TONES[severity]}`} role="img" aria-label={severity} />
       <p>
-        <a href={PAGES[subject.type](subject.name ?? "", problem_kind)}>
+        <a href={host ? machineHref(host) : PAGES[subject.type](subject.name ?? "", problem_kind)}>
           {severity === "planned" && "planned: "}
           <WithCommands text={text} />
         </a>{" "}

@@ -1,5 +1,6 @@
 //! `muster machine`.
 
+mod monitor;
 mod remove;
 mod resources;
 mod set;
@@ -41,6 +42,7 @@ enum MachineSubcommand {
     Add(AddArgs),
     /// Show details of machines and their units
     Status(MachineNamesArgs),
+    Monitor(monitor::Args),
     /// Place no new units on machines; existing units stay
     Cordon(MachineNamesArgs),
     /// Allow new units on cordoned machines again
@@ -105,6 +107,7 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
         MachineSubcommand::Status(names) => {
             block_on(show::print_machine_status(&client, &settings, &names.machines, context.output))
         }
+        MachineSubcommand::Monitor(args) => block_on(monitor::run(&client, args, context.output)),
         MachineSubcommand::Cordon(names) => block_on(set::set_cordon(&client, &names.machines, true)),
         MachineSubcommand::Uncordon(names) => block_on(set::set_cordon(&client, &names.machines, false)),
         MachineSubcommand::Drain(args) => block_on(set::drain_machine(&client, &settings, &args)),

@@ -1,0 +1,138 @@
+//! Decides from readings of the host's units which of them are broken. Does no I/O.
+
+use std::collections::BTreeMap;
+
+use jiff::Timestamp;
+use tokio::time::Instant;
+
+use muster_base::ids::UnitName;
+use muster_model::RecordTime;
+use muster_model::records::host::HostFault;
+use muster_systemd::HostUnit;
+
+use crate::units::crash_loop::CrashLoopDetector;
+
+#[derive(Default)]
+pub(super) struct FaultTracker {
+    faults: BTreeMap<UnitName, HostFault>,
+    restarts: BTreeMap<UnitName, CrashLoopDetector>,
+}
+
+impl FaultTracker {
+    pub(super) fn new(faults: BTreeMap<UnitName, HostFault>) -> Self {
+        Self { faults, restarts: BTreeMap::new() }
+    }
+
+    pub(super) fn faults(&self) -> &BTreeMap<UnitName, HostFault> {
+        &self.faults
+    }
+
+    /// `units` must include those of [`Self::faults`]. Returns the time at which to observe again even without a change.
+    pub(super) fn observe(
+        &mut self,
+        units: &[HostUnit],
+        is_booting: bool,
+        now: Instant,
+        wall_time: Timestamp,
+    ) -> Option<Instant> {
+        let (mut before, mut due) = (std::mem::take(self), Vec::new());
+        for unit in units {
+            let mut restarts = before.restarts.remove(unit.name()).unwrap_or_default();
+            due.extend(restarts.observe(&unit.status, now, wall_time));
+            let known = before.faults.remove(unit.name());
+            // A reading finds the exit status only between two processes.
+            let last_detail = || known.as_ref().map_or("see its log".into(), |known| known.detail.clone());
+            let fault = match unit.failure().or_else(|| restarts.crash_loop().map(|_| last_detail())) {
+                Some(detail) => Some(HostFault {
+                    is_restarting: !unit.status.active.is_failed(),
+                    timer: unit.timer.clone(),
+                    detail,
+                    since: known.map_or(RecordTime::new(wall_time), |known| known.since),
+                }),
+                None => known.filter(|known| !has_recovered(unit, known, is_booting)),
+            };
+            self.faults.extend(fault.map(|fault| (unit.name().clone(), fault)));
+            self.restarts.insert(unit.name().clone(), restarts);
+        }
+        due.into_iter().min()
+    }
+}
+
+/// Judges a unit that shows no failure now. Neither a new attempt nor a reboot proves that the unit is fine.
+fn has_recovered(unit: &HostUnit, fault: &HostFault, is_booting: bool) -> bool {
+    let active = &unit.status.active;
+    match () {
+        _ if unit.is_removed() => true,
+        _ if active.is_running() => fault.timer.is_none() || !unit.has_processes(),
+        // The unit has succeeded, or an operator has stopped or reset it.
+        _ if active.is_inactive() && unit.has_started => true,
+        _ => active.is_inactive() && !is_booting && unit.timer.is_none() && !unit.is_missing,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use muster_systemd::UnitStatus;
+
+    use super::*;
+
+    /// Each state has the active state, the sub-state and further words. Returns the fault after each, 10 s apart.
+    fn faults(states: &[&str]) -> Vec<&'static str> {
+        let (mut tracker, start) = (FaultTracker::default(), Instant::now());
+        let observe = |(step, state): (u64, &&str)| {
+            let words = Vec::from_iter(state.split(' '));
+            let has = |word| words.contains(&word);
+            let status = UnitStatus {
+                load: if has("masked") { "masked" } else { "loaded" }.into(),
+                active: words[0].into(),
+                sub: words[1].into(),
+                result: "exit-code".into(),
+                restarts: words.iter().find_map(|word| word.parse().ok()).unwrap_or_default(),
+                ..UnitStatus::not_found("a.service".parse().unwrap())
+            };
+            let unit = HostUnit {
+                timer: "a.timer".parse().ok().filter(|_| has("timer")),
+                has_started: !has("rebooted"),
+                is_missing: has("enabled"),
+                ..HostUnit::new(status)
+            };
+            tracker.observe(&[unit], has("booting"), start + Duration::from_secs(10 * step), Timestamp::MAX);
+            tracker.faults().values().next().map_or("", HostFault::predicate)
+        };
+        (0..).zip(states).map(observe).collect()
+    }
+
+    #[test]
+    fn a_fault_ends_only_when_the_unit_is_seen_to_be_fine() {
+        for (failure, state, is_fine) in [
+            ("failed failed", "active running", true),
+            ("failed failed", "inactive dead enabled", true),
+            ("failed failed", "inactive dead rebooted", true),
+            ("failed failed", "activating start", false),
+            ("failed failed", "inactive dead rebooted booting", false),
+            ("failed failed", "inactive dead rebooted enabled", false),
+            ("failed failed timer", "inactive dead timer", true),
+            ("failed failed timer", "inactive dead rebooted", true),
+            ("failed failed timer", "inactive dead timer rebooted masked", true),
+            ("failed failed timer", "activating start timer", false),
+            ("failed failed timer", "active running timer", false),
+            ("failed failed timer", "inactive dead timer rebooted", false),
+        ] {
+            let faults = faults(&["active running", failure, state]);
+            assert_eq!([faults[0], faults[2]], ["", if is_fine { "" } else { faults[1] }], "{state}");
+            assert_ne!(faults[1], "");
+        }
+    }
+
+    #[test]
+    fn a_crash_loop_lasts_until_the_service_is_stable() {
+        let mut states =
+            vec!["active running 0", "active running 2", "active running 3", "activating auto-restart 3"];
+        states.extend(["active running 4"; 7]);
+        let mut expected = vec!["is restarting"; 11];
+        (expected[0], expected[1], expected[10]) = ("", "", "");
+        assert_eq!(faults(&states), expected);
+    }
+}

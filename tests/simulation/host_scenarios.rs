@@ -1,0 +1,169 @@
+//! Scripted scenarios of hosts with a life of their own: other installers, services that Muster was never told about, and roles.
+
+use muster_model::records::host::HOST_MONITOR_KEY;
+use muster_model::records::patch::{RolloutStage, UpdateKind};
+use muster_ops::patch::PatchChange;
+
+use crate::faults::Fault::*;
+use crate::operations::Operation::{self, *};
+use crate::patch_schedules::read_problems;
+use crate::patching::{check, packages, reboots, resume, until_stage, until_stopped, versions};
+use crate::process::Role::*;
+use crate::script::*;
+use crate::world::{seconds, with};
+
+fn boot_number(number: usize) -> Option<u64> {
+    Some(with(|world| world.machines[number].boots))
+}
+
+fn start_by_hand(number: usize) {
+    let boot = boot_number(number);
+    packages(number, |host| host.manual_service_boot = boot);
+}
+
+/// The model sends no signals for the host's units, but an agent reads them all after it has lost the bus.
+fn set_failed(number: usize, units: &[&str]) {
+    packages(number, |host| host.failed_units = units.iter().map(ToString::to_string).collect());
+    with(|world| world.disconnect_bus(number));
+}
+
+/// Returns the ids of the problems, once the machines have had time to report.
+async fn problem_ids() -> Vec<String> {
+    wait(10).await;
+    read_problems().await.into_iter().map(|problem| problem.id).collect()
+}
+
+#[test]
+fn an_update_of_another_installer_is_due_until_its_machine_has_rebooted() {
+    check(async || {
+        (0..4).for_each(|number| packages(number, |host| host.offered = 0));
+        for number in [0, 2, 3] {
+            let boot = boot_number(number);
+            packages(number, |host| host.outdated_in_boot = boot);
+        }
+        run(SchedulePatching("00:01 UTC", 20, UpdateKind::Security)).await;
+        until_stage(RolloutStage::Soaking).await;
+        assert_eq!(reboots(), [0, 0, 0, 1]);
+        // An administrator restarts the services of m0 before its turn.
+        packages(0, |host| host.outdated_in_boot = None);
+        until_stage(RolloutStage::Done).await;
+        assert_eq!((reboots(), problem_ids().await), ([0, 0, 1, 1], Vec::new()));
+    });
+}
+
+#[test]
+fn a_service_that_is_not_enabled_stops_the_rollout_and_is_a_problem_until_it_runs() {
+    check(async || {
+        (0..4).for_each(start_by_hand);
+        run(Operation::start_patching(5)).await;
+        until_stopped("m1: manual.service is not enabled").await;
+        resume(&[]).await;
+        wait(5).await;
+        until_stopped("m1: manual.service is not enabled").await;
+        assert_eq!(reboots(), [0, 1, 0, 0]);
+        run(Patch(PatchChange::Cancel)).await;
+        inject(1, PowerCut(seconds(20)));
+        wait(40).await;
+        assert_eq!(problem_ids().await, ["unit/manual.service/m1"]);
+        start_by_hand(1);
+        assert_eq!(problem_ids().await, [""; 0]);
+    });
+}
+
+#[test]
+fn a_plain_reboot_reports_the_loss_of_a_service_unless_that_is_ignored() {
+    check(async || {
+        (0..4).for_each(start_by_hand);
+        run(Reboot(2)).await;
+        wait(60).await;
+        assert_eq!(problem_ids().await, ["unit/manual.service/m2"]);
+        run(Write(HOST_MONITOR_KEY, r#"{"enabled":false,"ignore":["man*"]}"#.into())).await;
+        run(Operation::start_patching(5)).await;
+        until_stage(RolloutStage::Done).await;
+        assert_eq!(problem_ids().await, [""; 0]);
+    });
+}
+
+#[test]
+fn a_service_that_an_update_has_broken_outlasts_the_rollout_as_a_problem() {
+    check(async || {
+        packages(1, |host| host.stops_service = true);
+        run(Operation::start_patching(5)).await;
+        until_stopped("m1: host.service ran before the installation").await;
+        run(Patch(PatchChange::Cancel)).await;
+        inject(1, Restart(Rebootd));
+        assert_eq!(problem_ids().await, ["unit/host.service/m1"]);
+        packages(1, |host| host.is_service_down = false);
+        assert_eq!(problem_ids().await, [""; 0]);
+    });
+}
+
+#[test]
+fn the_update_of_a_service_soaks_on_one_of_its_machines_even_if_its_canary_is_skipped() {
+    check(async || {
+        for number in [0, 2, 3] {
+            packages(number, |host| host.services.insert("web.service".into()));
+        }
+        run(Operation::start_patching(60)).await;
+        for (canary, expected) in [(3, [0, 1, 0, 1]), (0, [1, 1, 0, 1])] {
+            until("a web server's soak", |world| {
+                world.machines[canary].packages.installed == 1
+                    && world.rollout().is_some_and(|rollout| rollout.stage == RolloutStage::Soaking)
+            })
+            .await;
+            wait(25).await;
+            set_failed(canary, &["web.service"]);
+            until_stopped("web.service has failed").await;
+            assert_eq!(versions(), expected);
+            resume(&[canary]).await;
+        }
+    });
+}
+
+#[test]
+fn a_failed_source_is_a_problem_until_a_freeze_has_read_it() {
+    check(async || {
+        packages(2, |host| host.has_failed_source = true);
+        run(Operation::start_patching(5)).await;
+        until_stage(RolloutStage::Done).await;
+        assert_eq!((versions(), problem_ids().await), ([1; 4], vec!["source/m2/vendor".into()]));
+        packages(2, |host| host.has_failed_source = false);
+        inject(2, Kill(Rebootd, seconds(120)));
+        for expected in [1, 0] {
+            run(Patch(PatchChange::Plan(Operation::soak(5)))).await;
+            until_stage(RolloutStage::Planned).await;
+            assert_eq!(problem_ids().await.len(), expected);
+            wait(40).await;
+        }
+    });
+}
+
+#[test]
+fn failed_host_units_are_problems_only_while_monitoring_is_on_and_are_written_once() {
+    check(async || {
+        let stored_info = || {
+            let info = with(|world| world.store.text("/muster/machines/m2/info").map(String::from));
+            info.expect("m2 is present")
+        };
+        set_failed(2, &["dump.service", "noise.service"]);
+        assert_eq!(problem_ids().await, [""; 0]);
+        inject(3, PowerCut(seconds(30)));
+        packages(3, |host| host.failed_units.insert("dump.service".into()));
+        run(Write(HOST_MONITOR_KEY, r#"{"enabled":true,"ignore":["noise"]}"#.into())).await;
+        assert_eq!(problem_ids().await, ["unit/dump.service/m2"]);
+        let before = stored_info();
+        set_failed(2, &["dump.service"]);
+        wait(40).await;
+        assert_eq!(stored_info(), before);
+        // A new agent registers with the open failures.
+        inject(2, Restart(Agent));
+        for _ in 0..20 {
+            assert_eq!(read_problems().await.len(), 2);
+            tokio::time::sleep(seconds(1) / 5).await;
+        }
+        set_failed(2, &[]);
+        assert_eq!(problem_ids().await, ["unit/dump.service/m3"]);
+        run(Write(HOST_MONITOR_KEY, r#"{"enabled":false}"#.into())).await;
+        assert_eq!(problem_ids().await, [""; 0]);
+    });
+}
