@@ -211,7 +211,7 @@ const OUTPUT_WRITERS: [&str; 5] = [
 ];
 
 /// Files that print unfiltered text other than JSON: values that programs read, and cursor movements.
-const VERBATIM_WRITERS: [&str; 12] = [
+const VERBATIM_WRITERS: [&str; 13] = [
     "cli/manual/completion/mod.rs",
     "compat/fleetctl/lists.rs",
     "cli/commands/heartbeat/ls.rs",
@@ -219,6 +219,7 @@ const VERBATIM_WRITERS: [&str; 12] = [
     "cli/commands/kv/output.rs",
     "cli/commands/kv/v3/output.rs",
     "cli/commands/lock/observe.rs",
+    "cli/commands/patch/history.rs",
     "cli/commands/secret/mod.rs",
     "cli/terminal/say.rs",
     "cli/terminal/screen.rs",

@@ -97,6 +97,8 @@ pub(super) enum OutputFlag {
     Haproxy,
     #[value(hide = true)]
     Prometheus,
+    #[value(hide = true)]
+    Csv,
 }
 
 impl OutputFlag {
@@ -104,7 +106,7 @@ impl OutputFlag {
     /// [`ServiceListFormat`] for `muster heartbeat ls`.
     fn to_formats(self) -> (Format, Option<ServiceListFormat>) {
         match self {
-            Self::Simple => (Format::Simple, None),
+            Self::Simple | Self::Csv => (Format::Simple, None),
             Self::Extended => (Format::Extended, None),
             Self::Json => (Format::Json, None),
             Self::Env => (Format::Simple, Some(ServiceListFormat::Env)),
@@ -122,6 +124,8 @@ pub struct Context {
     /// Export format selected by `--output`, such as `hosts` or `haproxy`. Only `muster heartbeat ls` accepts these
     /// formats.
     pub service_format: Option<ServiceListFormat>,
+    /// `--output csv`, which only `muster patch history` accepts.
+    pub wants_csv: bool,
     config: Config,
     /// The directory that is read for the user's own settings, if there is one.
     pub access_directory: Option<PathBuf>,
@@ -164,10 +168,12 @@ impl Context {
         });
         let config = Config::load(&paths, std::env::vars())?;
         let GlobalArgs { output, endpoints, timeout, username, cacert, cert, key, .. } = global;
+        let wants_csv = output == OutputFlag::Csv;
         let (output, service_format) = output.to_formats();
         Ok(Self {
             output,
             service_format,
+            wants_csv,
             config,
             access_directory,
             endpoints,

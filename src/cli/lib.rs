@@ -197,6 +197,9 @@ fn run(mut cli: Cli) -> Result<(), Failure> {
             "-o env, hosts, haproxy and prometheus are supported only by `muster heartbeat ls`",
         ));
     }
+    if context.wants_csv && !matches!(&cli.command, Command::Patch(args) if args.is_history_command()) {
+        return Err(Failure::usage("-o csv is supported only by `muster patch history`"));
+    }
     // These commands manage Muster's own store. Refuse them if `client.api` is 3, which suggests an external etcd.
     let needs_muster_store = matches!(
         cli.command,

@@ -18,6 +18,7 @@ pub mod journal;
 pub mod lookup;
 pub mod nearest;
 pub mod options;
+pub mod package_history;
 mod pattern;
 pub mod providers;
 pub mod records;

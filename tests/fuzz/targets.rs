@@ -38,6 +38,7 @@ targets! {
     log_segment: muster_raft::fuzz::log_segment, "segments of the log, damaged and forged ones";
     image_name: muster_agent::images::fuzz_image_name, "the names of container images";
     mount_table: muster_agent::mounts::fuzz_mount_table, "the kernel's list of mounts";
+    package_history: muster_model::package_history::fuzz_history, "queries of the patch history, and the output of its scripts";
     patch_driver: muster_reboot::patch::driver::fuzz_freeze_output, "the output of patch drivers";
     peer_hello: muster_raft::fuzz::peer_hello, "what comes to the peer port before anybody is known";
     peer_message: muster_raft::fuzz::peer_message, "what members say to each other";

@@ -51,6 +51,7 @@ mod monitoring;
 mod notify;
 mod package;
 mod patch_drivers;
+mod patch_history_scripts;
 mod patch_schedules;
 mod patching;
 mod placement;

@@ -44,6 +44,13 @@ pub(super) struct StoreClients {
     caller_clients: Mutex<VecDeque<(CallerIdentity, Client)>>,
 }
 
+/// The units about which a caller may ask who can only read their records.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReaderAccess {
+    ClusterUnits,
+    AllUnits,
+}
+
 impl StoreClients {
     /// Creates the store clients. `ca_file` is the path of the listener's trusted CA file.
     pub(super) fn new(
@@ -102,6 +109,15 @@ impl StoreClients {
         request: &Request<Bytes>,
         units: &[UnitName],
     ) -> Result<(), AgentApiError> {
+        self.authorize(request, units, ReaderAccess::ClusterUnits).await
+    }
+
+    async fn authorize(
+        &self,
+        request: &Request<Bytes>,
+        units: &[UnitName],
+        readers: ReaderAccess,
+    ) -> Result<(), AgentApiError> {
         if let Some(certificate) = client_certificate(request) {
             self.certificate_checker.verify(certificate).await?;
         }
@@ -140,7 +156,12 @@ impl StoreClients {
             match rights {
                 UnitPermissions { write: true, .. } => {}
                 UnitPermissions { read: true, .. } if !is_machine => {
-                    require_cluster_unit(&caller, unit).await?
+                    if !ops::is_cluster_unit(&caller, unit).await? && readers == ReaderAccess::ClusterUnits {
+                        let reason = format!(
+                            "{unit} is not a cluster unit: reading the logs of local units requires permission to change units"
+                        );
+                        return Err(AgentApiError::new(StatusCode::FORBIDDEN, reason));
+                    }
                 }
                 _ => {
                     let reason = format!("{name} may not read {unit}");
@@ -157,13 +178,32 @@ impl StoreClients {
         request: &Request<Bytes>,
         action: &str,
     ) -> Result<(), AgentApiError> {
+        self.authorize_for_machine(request, ReaderAccess::ClusterUnits, action, "change").await
+    }
+
+    /// Checks that the API caller is a user who may read units, and no machine.
+    pub(super) async fn authorize_viewer(
+        &self,
+        request: &Request<Bytes>,
+        action: &str,
+    ) -> Result<(), AgentApiError> {
+        self.authorize_for_machine(request, ReaderAccess::AllUnits, action, "read").await
+    }
+
+    async fn authorize_for_machine(
+        &self,
+        request: &Request<Bytes>,
+        readers: ReaderAccess,
+        action: &str,
+        verb: &str,
+    ) -> Result<(), AgentApiError> {
         let agent = "muster-agent.service"
             .parse::<UnitName>()
             .map_err(|error| AgentApiError::internal(error.to_string()))?;
-        self.authorize_logs(request, &[agent]).await.map_err(|error| match error.status {
+        self.authorize(request, &[agent], readers).await.map_err(|error| match error.status {
             StatusCode::FORBIDDEN => AgentApiError::new(
                 error.status,
-                format!("{action} requires a valid certificate that may change units"),
+                format!("{action} requires a valid certificate that may {verb} units"),
             ),
             _ => error,
         })
@@ -198,16 +238,6 @@ pub(super) fn client_certificate(request: &Request<Bytes>) -> Option<&Arc<Certif
 
 /// Checks that `unit` is a cluster unit, by reading its record from the store. Fails if there is no record or if
 /// `client` may not read it.
-async fn require_cluster_unit(client: &Client, unit: &UnitName) -> Result<(), AgentApiError> {
-    if ops::is_cluster_unit(client, unit).await? {
-        return Ok(());
-    }
-    let reason = format!(
-        "{unit} is not a cluster unit: reading the logs of local units requires permission to change units"
-    );
-    Err(AgentApiError::new(StatusCode::FORBIDDEN, reason))
-}
-
 /// Parses HTTP Basic credentials (RFC 7617).
 fn parse_basic_credentials(request: &Request<Bytes>) -> Option<Credentials> {
     let value = request.headers().get(AUTHORIZATION)?.to_str().ok()?;

@@ -1,4 +1,4 @@
-//! The agent's HTTP API: fleet's API for cluster units, and this machine's journal, unit status, resource usage, metrics and the data of its units.
+//! The agent's HTTP API: fleet's API for cluster units, and this machine's journal, unit status, resource usage, metrics, patch history and the data of its units.
 
 mod certificate_check;
 mod clients;
@@ -6,6 +6,7 @@ mod config;
 mod data;
 pub mod fleet;
 mod journal;
+mod patch_history;
 mod problem_metrics;
 mod server;
 mod unit_status;
@@ -23,6 +24,7 @@ use muster_base::ids::MachineId;
 use muster_client::{Client, ClientError};
 use muster_config::ClientSettings;
 use muster_daemon::http::{self, HttpBody, HttpServer};
+use muster_model::package_history::PATCH_HISTORY_ROUTE;
 use muster_model::records::run::{MAX_RUN_INPUT_BYTES, RUN_INPUT_ROUTE};
 
 use crate::AgentMetrics;
@@ -113,6 +115,10 @@ impl AgentApi {
                     return response.unwrap_or_else(|error| error.response()).map(HttpBody::from);
                 }
                 let route = request.uri().path().strip_prefix("/muster/v1/").unwrap_or_default();
+                if request.method() == Method::GET && route == PATCH_HISTORY_ROUTE {
+                    let response = patch_history::history_response(&api.clients, &request).await;
+                    return response.unwrap_or_else(|error| error.response()).map(HttpBody::from);
+                }
                 if let Some(run) =
                     route.strip_prefix(RUN_INPUT_ROUTE).filter(|_| request.method() == Method::PUT)
                 {

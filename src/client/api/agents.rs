@@ -41,7 +41,7 @@ pub const MAX_UNITS_PER_STATUS_REQUEST: usize = 500;
 const MAX_STATUS_QUERY_BYTES: usize = 12 << 10;
 
 /// An agent's error for a route that it lacks.
-const NO_ROUTE_MESSAGE: &str = "page not found";
+pub const NO_ROUTE_MESSAGE: &str = "page not found";
 
 /// HTTP client for the agents of a set of machines.
 #[derive(Clone, Debug)]

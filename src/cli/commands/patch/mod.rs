@@ -1,6 +1,7 @@
 //! `muster patch`.
 
 mod follow;
+mod history;
 mod render;
 
 use std::time::Duration;
@@ -70,6 +71,7 @@ enum PatchSubcommand {
     },
     /// Show the latest rollout and the schedule; `-o extended` adds the packages
     Status,
+    History(history::Args),
     /// Show progress until the rollout ends or stops
     ///
     /// Exit status: 0 done, 1 cancelled, 2 stopped. Waits while the store is unavailable.
@@ -121,15 +123,27 @@ impl From<RolloutArgs> for RolloutOverrides {
     }
 }
 
+impl Args {
+    pub(crate) fn is_history_command(&self) -> bool {
+        matches!(self.command, PatchSubcommand::History(_))
+    }
+}
+
 pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
-    let mut fragment: RebootdFragment = context.section()?;
-    fragment.group = args.group.or(fragment.group);
+    let (mut fragment, has_group): (RebootdFragment, _) = (context.section()?, args.group.is_some());
+    fragment.group = args.group.clone().or(fragment.group);
     let group = RebootdSettings::try_from(fragment)?.group;
-    let (client, output) = (Client::new(&context.client_settings()?)?, context.output);
+    let settings = context.client_settings()?;
+    let (client, output) = (Client::new(&settings)?, context.output);
     let records = &PatchRecords::new(&client, &group);
     block_on(async {
-        RebootLock::new(client.clone(), &group).require_group_exists().await?;
+        if has_group || !args.is_history_command() {
+            RebootLock::new(client.clone(), &group).require_group_exists().await?;
+        }
         match args.command {
+            PatchSubcommand::History(args) => {
+                Box::pin(history::run(args, &client, &settings, has_group.then_some(&group), context)).await
+            }
             PatchSubcommand::Plan(options) => {
                 let order =
                     change_rollout(records, &PatchChange::Plan(options.into())).await.map_err(to_failure)?;

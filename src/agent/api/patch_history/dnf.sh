@@ -1,6 +1,6 @@
 #!/bin/sh
 # Prints the changes in the history of dnf 4 and 5 since the Unix time $1, with the CVE ids from the installed changelogs and
-# the cached advisories. `muster help patching` describes the output. Does not run dnf, which needs to write logs and locks.
+# the cached advisories. mod.rs describes the output. Does not run dnf, which needs to write logs and locks.
 set -eu
 root=${MUSTER_PATCH_ROOT:-}
 export LC_ALL=C

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Prints the changes in dpkg's logs since the Unix time $1, with the CVE ids from the installed changelogs.
-# `muster help patching` describes the output. Takes no lock, and writes only temporary files.
+# mod.rs describes the output. Takes no lock, and writes only temporary files.
 set -eu
 root=${DPKG_ROOT:-}
 export LC_ALL=C DPKG_ADMINDIR="${DPKG_ADMINDIR:-$root/var/lib/dpkg}"
