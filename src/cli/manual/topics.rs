@@ -71,6 +71,7 @@ const REFERENCE: &[Topic] = topics! { "":
     "glossary",
     "groups",
     "heartbeats",
+    "hosts",
     "install",
     "jobs",
     "locks",
@@ -97,7 +98,7 @@ const REFERENCE: &[Topic] = topics! { "":
     "updates",
 };
 
-const APPENDIX: &[Topic] = topics! { "appendix/": "keys", "stolen-machines", "version-0.1" };
+const APPENDIX: &[Topic] = topics! { "appendix/": "keys", "patch-details", "stolen-machines", "version-0.1" };
 
 /// Released names of topics that have become part of another topic.
 const ALIASES: [(&str, &str); 7] = [
