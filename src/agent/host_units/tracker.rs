@@ -1,6 +1,7 @@
 //! Decides from readings of the host's units which of them are broken. Does no I/O.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use jiff::Timestamp;
 use tokio::time::Instant;
@@ -10,7 +11,10 @@ use muster_model::RecordTime;
 use muster_model::records::host::HostFault;
 use muster_systemd::HostUnit;
 
-use crate::units::crash_loop::CrashLoopDetector;
+use crate::units::crash_loop::{CrashLoopDetector, MIN_STABLE_TIME};
+
+/// Time after which a service that waits for its restart counts as broken even without a crash loop.
+const MAX_RESTART_WAIT: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
 pub(super) struct FaultTracker {
@@ -40,9 +44,13 @@ impl FaultTracker {
             let mut restarts = before.restarts.remove(unit.name()).unwrap_or_default();
             due.extend(restarts.observe(&unit.status, now, wall_time));
             let known = before.faults.remove(unit.name());
+            let is_looping = restarts.crash_loop().is_some();
+            let time_to_verdict = time_to_verdict(unit, known.as_ref(), wall_time).filter(|_| !is_looping);
+            due.extend(time_to_verdict.map(|time| now + time));
             // A reading finds the exit status only between two processes.
             let last_detail = || known.as_ref().map_or("see its log".into(), |known| known.detail.clone());
-            let fault = match unit.failure().or_else(|| restarts.crash_loop().map(|_| last_detail())) {
+            let fault = match unit.failure().or_else(|| is_looping.then(last_detail)) {
+                _ if time_to_verdict.is_some() => known,
                 Some(detail) => Some(HostFault {
                     is_restarting: !unit.status.active.is_failed(),
                     timer: unit.timer.clone(),
@@ -56,6 +64,21 @@ impl FaultTracker {
         }
         due.into_iter().min()
     }
+}
+
+/// Returns how much longer a service that systemd restarts must stay as it is before that changes whether it is broken. One
+/// quick restart is no fault, and one start is no recovery.
+fn time_to_verdict(unit: &HostUnit, known: Option<&HostFault>, wall_time: Timestamp) -> Option<Duration> {
+    let needed = match known {
+        None if unit.failure().is_some() && !unit.status.active.is_failed() => MAX_RESTART_WAIT,
+        Some(known) if known.is_restarting && unit.has_processes() && unit.status.restarts > 0 => {
+            MIN_STABLE_TIME
+        }
+        _ => return None,
+    };
+    let age =
+        Duration::from_micros(wall_time.as_microsecond().cast_unsigned().abs_diff(unit.status.since_us));
+    needed.checked_sub(age).filter(|rest| !rest.is_zero())
 }
 
 /// Judges a unit that shows no failure now. Neither a new attempt nor a reboot proves that the unit is fine.
@@ -72,8 +95,6 @@ fn has_recovered(unit: &HostUnit, fault: &HostFault, is_booting: bool) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use muster_systemd::UnitStatus;
 
     use super::*;
@@ -89,6 +110,11 @@ mod tests {
                 active: words[0].into(),
                 sub: words[1].into(),
                 result: "exit-code".into(),
+                since_us: states[..step as usize]
+                    .iter()
+                    .rposition(|it| it != state)
+                    .map_or(0, |before| before as u64 + 1)
+                    * 10_000_000,
                 restarts: words.iter().find_map(|word| word.parse().ok()).unwrap_or_default(),
                 ..UnitStatus::not_found("a.service".parse().unwrap())
             };
@@ -98,7 +124,12 @@ mod tests {
                 is_missing: has("enabled"),
                 ..HostUnit::new(status)
             };
-            tracker.observe(&[unit], has("booting"), start + Duration::from_secs(10 * step), Timestamp::MAX);
+            tracker.observe(
+                &[unit],
+                has("booting"),
+                start + Duration::from_secs(10 * step),
+                Timestamp::UNIX_EPOCH + Duration::from_secs(10 * step),
+            );
             tracker.faults().values().next().map_or("", HostFault::predicate)
         };
         (0..).zip(states).map(observe).collect()
@@ -126,13 +157,17 @@ mod tests {
         }
     }
 
+    /// Returns `x` for each reading with a fault. Each state comes with its number of readings.
+    fn restarts(states: &[(&str, usize)]) -> String {
+        let states = Vec::from_iter(states.iter().flat_map(|(state, count)| vec![*state; *count]));
+        faults(&states).into_iter().map(|fault| if fault == "is restarting" { 'x' } else { '.' }).collect()
+    }
+
     #[test]
-    fn a_crash_loop_lasts_until_the_service_is_stable() {
-        let mut states =
-            vec!["active running 0", "active running 2", "active running 3", "activating auto-restart 3"];
-        states.extend(["active running 4"; 7]);
-        let mut expected = vec!["is restarting"; 11];
-        (expected[0], expected[1], expected[10]) = ("", "", "");
-        assert_eq!(faults(&states), expected);
+    fn restarts_are_a_fault_if_they_repeat_or_take_long_and_until_the_service_is_stable() {
+        let (up, waiting) = ("active running 0", "activating auto-restart 0");
+        assert_eq!(restarts(&[(up, 1), (waiting, 1), ("active running 1", 2)]), "....");
+        assert_eq!(restarts(&[(up, 1), (waiting, 5), ("active running 1", 7)]), "....xxxxxxxx.");
+        assert_eq!(restarts(&[(up, 1), ("active running 2", 1), ("active running 3", 7)]), "..xxxxxx.");
     }
 }

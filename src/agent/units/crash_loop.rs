@@ -12,7 +12,7 @@ use muster_systemd::UnitStatus;
 /// Longest time between two restarts of one series.
 const MAX_RESTART_GAP: Duration = Duration::from_secs(5 * 60);
 /// Shortest time without a restart after which a service counts as stable.
-const MIN_STABLE_TIME: Duration = Duration::from_secs(60);
+pub(crate) const MIN_STABLE_TIME: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub(crate) struct CrashLoopDetector {

@@ -91,9 +91,19 @@ impl<H: RebootHost> RebootCoordinator<H> {
             &unenabled_before_drain & &self.host_observer.unenabled_services().await?;
         // New requests or triggers may have appeared during the drain.
         self.record_reboot_causes(reboot).await?;
-        if reboot.record.patch.is_none() {
-            return Ok(RebootEvent::Drained);
+        match reboot.record.patch {
+            None => Ok(RebootEvent::Drained),
+            Some(_) => Box::pin(self.begin_installation(reboot, withdrawn, goes_first)).await,
         }
+    }
+
+    /// Makes the last checks of a drained machine, and installs. `goes_first` selects the reboots that count for the quorum.
+    async fn begin_installation(
+        &self,
+        reboot: &mut ActiveReboot,
+        withdrawn: BTreeSet<UnitName>,
+        goes_first: impl Fn(&MachineId, &RebootRecord, u64) -> bool,
+    ) -> Result<RebootEvent, RebootError> {
         // An installation may restart any unit, and the store member.
         Box::pin(self.note_serving_units(reboot)).await?;
         if let Err(reason) = self.quorum.check_quorum(goes_first).await? {

@@ -110,11 +110,12 @@ async fn read_service(bus: &Bus, path: &str, status: &mut UnitStatus) -> Result<
     if status.sub != "exited" {
         status.restarts = bus.property(service, "NRestarts").await?;
     }
-    if status.restarts > 0 {
+    let awaits_restart = status.sub.starts_with("auto-restart");
+    if status.restarts > 0 || awaits_restart {
         status.since_us = bus.property(object(path, UNIT_INTERFACE), "StateChangeTimestamp").await?;
         status.awaits_readiness = status.sub.starts_with("start");
     }
-    if status.active.is_failed() || status.sub.starts_with("auto-restart") {
+    if status.active.is_failed() || awaits_restart {
         let exit_status: i32 = bus.property(service, "ExecMainStatus").await?;
         status.result = bus.property(service, "Result").await?;
         status.last_exit = describe_exit(&status.result, exit_status.into());

@@ -34,7 +34,7 @@ use crate::{Context, Failure, Format, block_on};
     installs like a reboot: in its window, with the lock and drained. See `muster help patching`."
 )]
 pub(crate) struct Args {
-    /// Reboot group to patch [default: this machine's group]
+    /// Reboot group to patch [default: this machine's group; for `history`, all groups]
     #[arg(long, global = true, value_name = "NAME")]
     group: Option<String>,
     #[command(subcommand)]

@@ -10,6 +10,7 @@ use muster_base::ids::{MachineId, UnitName};
 use muster_client::Client;
 use muster_model::records::reboot::{RebootGroup, RebootdInfo};
 use muster_ops::placement::data_warnings;
+use muster_reboot::overview::RebootGroupStatus;
 use muster_reboot::records::RebootRecords;
 use muster_reboot::rollout::{RebootForecast, simulate_drain, units_that_stop};
 use muster_schedule::budget;
@@ -49,45 +50,32 @@ pub(super) async fn print_plan(
     let (moves, stops): (Vec<_>, Vec<_>) = reboots.iter().map(simulate).unzip();
     let lookup = load_machine_lookup(&client, &overview).await?;
     let name = |id: &MachineId| {
-        let hostname = rebootd_infos.get(id).map(|(info, _)| format!("{}/{}", info.hostname, id.short()));
-        hostname.unwrap_or_else(|| lookup.display_name(id))
+        rebootd_infos.get(id).map_or_else(|| lookup.display_name(id), |(info, _)| display_name(id, info))
     };
-    // A reboot that is not pending yet would lose these services too.
-    let hosts = rebootd_infos.iter().map(|(id, (info, _))| (id, &info.host));
-    let losing = hosts.filter(|(_, host)| !host.unenabled_services.is_empty());
-    let losses =
-        String::from_iter(losing.clone().filter_map(|(id, host)| {
-            Some(format!("{}: {}\n", name(id), host.describe_unenabled_services()?))
-        }));
     if output == Format::Json {
         let effects = reboots.iter().zip(moves.iter().zip(&stops));
         let documents = effects.map(|(reboot, (moves, stops))| reboot.to_json(moves, stops, &blocked));
-        let (paused, pauses) = (&overview.pause_reason, &overview.machine_pause_reasons);
-        let group = group.as_str();
-        let unenabled = BTreeMap::from_iter(losing.map(|(id, host)| (id, &host.unenabled_services)));
+        let mut unenabled = BTreeMap::from_iter(
+            rebootd_infos.iter().map(|(id, (info, _))| (id, &info.host.unenabled_services)),
+        );
+        unenabled.retain(|_, services| !services.is_empty());
         jsonln!(json!({
-            "group": group,
-            "paused": paused,
-            "pauses": pauses,
+            "group": group.as_str(),
+            "paused": overview.pause_reason,
+            "pauses": overview.machine_pause_reasons,
             "turns": Vec::from_iter(documents),
             "unenabled_services": unenabled,
         }));
         return Ok(());
     }
-    if let Some(reason) = &overview.pause_reason {
-        let assumption =
-            if overview.paused_until.is_some() { "" } else { " Forecast if reboots resumed now:" };
-        outln!("Paused: {reason}{}.{assumption}", render::format_pause_end(overview.paused_until));
-    }
-    out!("{}", render::format_machine_pauses(&overview, &lookup));
+    out!("{}{}", format_pause(&overview), render::format_machine_pauses(&overview, &lookup));
     if reboots.is_empty() {
         match args.all {
             _ if !overview.machine_pause_reasons.is_empty() => {}
             true => outln!("no machine of group {group} has a reboot coordinator (muster-rebootd)"),
             false => outln!("{NO_REBOOTS_MESSAGE}"),
         }
-        out!("{losses}");
-        return Ok(());
+        return print_unenabled_services(&rebootd_infos);
     }
     let rows = reboots.iter().zip(&moves).map(|(reboot, moves)| {
         let moves: Vec<String> = moves.iter().map(|(unit, to)| format!("{unit} to {}", name(to))).collect();
@@ -108,12 +96,21 @@ pub(super) async fn print_plan(
         let units = Vec::from_iter(stops.iter().map(UnitName::as_str)).join(", ");
         outln!("down while {} reboots: {units}", name(&reboot.id));
     }
-    out!("{losses}");
     for (id, reason) in &blocked {
         outln!("{} is blocked: {}", name(id), lookup.replace_ids_with_names(reason));
     }
     for id in absent.iter().filter(|id| !blocked.contains_key(*id)) {
         outln!("{} {}", name(id), describe_absence(rebootd_infos.get(id).map(|(info, _)| info)));
+    }
+    print_unenabled_services(&rebootd_infos)
+}
+
+/// Covers all machines of the group, because a reboot that is not pending yet would lose these services too.
+fn print_unenabled_services(infos: &BTreeMap<MachineId, (RebootdInfo, u64)>) -> Result<(), Failure> {
+    for (id, (info, _)) in infos {
+        if let Some(warning) = info.host.describe_unenabled_services() {
+            outln!("{}: {warning}", display_name(id, info));
+        }
     }
     Ok(())
 }
@@ -124,4 +121,14 @@ fn describe_absence(rebootd: Option<&RebootdInfo>) -> &'static str {
         Some(info) if !info.has_agent => "has no agent; the forecast assumes that the machine is up",
         _ => "is unreachable; the forecast assumes that it returns from its reboot",
     }
+}
+
+fn format_pause(overview: &RebootGroupStatus) -> String {
+    let Some(reason) = &overview.pause_reason else { return String::new() };
+    let assumption = if overview.paused_until.is_some() { "" } else { " Forecast if reboots resumed now:" };
+    format!("Paused: {reason}{}.{assumption}\n", render::format_pause_end(overview.paused_until))
+}
+
+fn display_name(id: &MachineId, info: &RebootdInfo) -> String {
+    format!("{}/{}", info.hostname, id.short())
 }
