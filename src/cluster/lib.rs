@@ -14,6 +14,7 @@ mod copy;
 mod enrolled;
 mod feed;
 pub mod id_claim;
+mod ignored_units;
 mod machine_lookup;
 pub mod patch;
 #[cfg(any(test, feature = "test-hooks"))]
@@ -28,6 +29,7 @@ pub mod view;
 pub use copy::{CopyGoal, CopyStatus, DownCause, Health, Lag, PortState, StartStage};
 pub use enrolled::EnrolledMachines;
 pub use feed::{Directories, Mirrors, SnapshotFeed};
+pub use ignored_units::read_ignored_units;
 pub use machine_lookup::MachineLookup;
 pub use record_key::{RecordKey, reboot_groups};
 pub use snapshot::{Changes, Snapshot, machine_infos};

@@ -242,10 +242,13 @@ async fn check_rebootd_reports(client: &Client) -> Vec<Finding> {
     };
     // The roles of version 0.2 deny this read, and allow no rollouts either.
     let (patched_groups, _) = child_names(client, PATCH_DIR).await.unwrap_or_default();
+    // If this read fails, the findings only name more services.
+    let ignored = muster_cluster::read_ignored_units(client).await.unwrap_or_default();
     let mut findings = Vec::new();
     for (key, file) in &records {
         let Some((id, group)) = parse_rebootd_info_key(key).zip(parse_group_from_key(key)) else { continue };
-        let Ok(member) = serde_json::from_str::<RebootdInfo>(&file.value) else { continue };
+        let Ok(mut member) = serde_json::from_str::<RebootdInfo>(&file.value) else { continue };
+        member.host.leave_out(&ignored);
         let name = format!("{}/{}", member.hostname, id.short());
         if let Some(required) =
             member.required_reboot.filter(|_| !records.contains_key(&group.request_key(&id)))

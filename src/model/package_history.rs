@@ -65,7 +65,7 @@ impl HistoryQuery {
         match name {
             "since" => self.since = Some(value.parse().map_err(|_| invalid("a time"))?),
             "package" => {
-                let pattern = value.parse().ok().filter(|_| !value.is_empty());
+                let pattern = without_architecture(value).parse().ok().filter(|_| !value.is_empty());
                 self.packages.push((
                     value.into(),
                     pattern.ok_or_else(|| invalid("a name, or a pattern such as libssl*"))?,
@@ -95,14 +95,10 @@ impl HistoryQuery {
         &self.cves
     }
 
-    /// A name also selects the package of a foreign architecture, such as `libc6:i386` or `glibc.i686`.
+    /// Disregards the architecture, as in `libc6:amd64` or `glibc.i686`, because the history names only a foreign one.
     fn selects_package(&self, package: &str) -> bool {
-        let names = [Some(package), package.split(':').next(), package.strip_suffix(".i686")];
         self.packages.is_empty()
-            || self
-                .packages
-                .iter()
-                .any(|(_, pattern)| names.iter().flatten().any(|name| pattern.matches(name)))
+            || self.packages.iter().any(|(_, pattern)| pattern.matches(without_architecture(package)))
     }
 
     /// Parses what a history script prints, and returns the changes that this query selects.
@@ -143,6 +139,12 @@ impl HistoryQuery {
     }
 }
 
+fn without_architecture(package: &str) -> &str {
+    let of_rpm =
+        || [".i686", ".x86_64", ".aarch64", ".noarch"].iter().find_map(|suffix| package.strip_suffix(suffix));
+    package.split_once(':').map(|(name, _)| name).or_else(of_rpm).unwrap_or(package)
+}
+
 /// Fuzz target for a query, on the first line, and a script's output; see `tests/fuzz`.
 #[cfg(any(test, feature = "test-hooks"))]
 pub fn fuzz_history(input: &[u8]) {
@@ -179,7 +181,7 @@ mod tests {
     fn a_query_for_an_id_counts_the_changes_that_may_fix_it_too() {
         assert_eq!(select(&[]), ("libssl3 libssl3:i386 vim vendor".into(), 0));
         assert_eq!(
-            select(&[("package", "libssl3"), ("package", "vi?")]),
+            select(&[("package", "libssl3:amd64"), ("package", "vi?")]),
             ("libssl3 libssl3:i386 vim".into(), 0)
         );
         assert_eq!(select(&[("cve", "cve-2030-1234")]), ("libssl3".into(), 2));

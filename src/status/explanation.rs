@@ -81,7 +81,7 @@ impl FullExplanation {
                     (history.state, history.since) = (Some(State::Failed), None);
                     history.summary = format!("{unit} belongs to its host; Muster only reads its state");
                     history.notes = vec![format!(
-                        "if it does not matter, run `muster machine monitor --ignore {}`",
+                        "`systemctl reset-failed {0}` on the machine dismisses one failure, and `muster machine monitor --ignore {0}` all",
                         shell_word(unit.as_str())
                     )];
                 }

@@ -92,7 +92,9 @@ impl PatchStatus {
         if let Some(rollout) = &status.rollout {
             status.awaits_scheduler = !rollout.has_ended()
                 && stored.progress.is_none_or(|it| it.order.number != rollout.order.number);
-            let members = records.members(&rollout.order).await?;
+            let mut members = records.members(&rollout.order).await?;
+            let ignored = muster_cluster::read_ignored_units(&records.client).await?;
+            members.values_mut().for_each(|member| member.info.host.leave_out(&ignored));
             status.is_installing = members.values().any(PatchMember::is_installing);
             status.machines =
                 members.into_iter().map(|(id, member)| machine_row(rollout, id, member)).collect();

@@ -19,16 +19,18 @@ pub struct HostUnit {
     pub is_missing: bool,
 }
 
-/// What would start an active service again after a reboot.
+/// What would start an active unit again after a reboot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Startup {
-    /// The service is enabled, or a unit that starts by itself pulls it in or triggers it.
+    /// The unit is enabled, or a unit that starts by itself pulls it in or triggers it.
     Automatic,
+    /// Only a unit of the cluster pulls it in.
+    Cluster,
     /// Nothing would.
     Manual,
-    /// The service is not meant to outlast a reboot, as one of `systemd-run`.
+    /// The unit is not meant to outlast a reboot, as one of `systemd-run`.
     Transient,
-    /// The unit is no active service, or says nothing about the host's job: it serves a login, D-Bus or Muster.
+    /// The unit is not active, or says nothing about the host's job: it serves a login, a connection, D-Bus or Muster.
     Incidental,
 }
 
@@ -42,7 +44,7 @@ impl HostUnit {
     }
 
     pub fn has_processes(&self) -> bool {
-        self.status.active.is_running() && self.status.sub != "exited"
+        self.name().suffix() == "service" && self.status.active.is_running() && self.status.sub != "exited"
     }
 
     /// Returns whether the unit belongs to a login, and so ends with each session.

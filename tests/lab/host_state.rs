@@ -51,6 +51,25 @@ fn a_service_that_is_not_enabled_stops_the_rollout(lab: &Lab, repository: &Repos
         write_unit(&machine, "queue.service", &format!("[Unit]\nWants=worker.service\n{SLEEP}\n{INSTALL}"));
         write_unit(&machine, "worker.service", SLEEP);
         write_unit(&machine, "lazy.service", SLEEP);
+        write_unit(&machine, "worker.timer", "[Timer]\nOnCalendar=yearly\nUnit=lazy.service");
+        write_unit(&machine, "helper.service", SLEEP);
+        write_unit(&machine, "echo@.service", "[Service]\nExecStart=/bin/cat\nStandardInput=socket");
+        write_unit(
+            &machine,
+            "echo.socket",
+            "[Socket]\nListenStream=7778\nAccept=yes\n[Install]\nWantedBy=sockets.target",
+        );
+        write_unit(&machine, "app.target", "[Unit]");
+        write_unit(&machine, "part.service", &format!("{SLEEP}\n[Install]\nWantedBy=app.target"));
+        write_unit(&machine, "noise.service", &format!("[Service]\nExecStart=/bin/false\n{INSTALL}"));
+        sh(
+            &machine,
+            "systemctl enable --now echo.socket part; systemctl enable noise; systemctl start app.target worker.timer",
+        );
+        sh(
+            &machine,
+            "systemd-run bash -c 'sleep infinity </dev/tcp/127.0.0.1/7778'; until systemctl | grep -q echo@; do sleep 0.1; done",
+        );
         write_unit(
             &machine,
             "lazy.socket",
@@ -61,12 +80,30 @@ fn a_service_that_is_not_enabled_stops_the_rollout(lab: &Lab, repository: &Repos
             "systemctl enable --now lazy.socket; systemctl start queue lazy systemd-hostnamed; systemd-run sleep infinity",
         );
     }
+    // A cluster unit leaves its dependency running. Its installation also makes systemd reload.
+    let one = lab.machine(1);
+    one.write(
+        "/root/user.service",
+        &format!("[Unit]\nRequires=helper.service\n{SLEEP}\n[X-Fleet]\nGlobal=true"),
+    );
+    sh(&one, "muster unit start /root/user.service");
+    for machine in lab.machines() {
+        let record = format!("kv get /muster/reboot/default/members/{}", sh(&machine, "cat /etc/machine-id"));
+        wait_until_printed(lab, &record, r#""cluster_dependencies":["helper.service"]"#);
+    }
+    sh(&one, "muster unit destroy user");
+    wait_until_printed(
+        lab,
+        "reboot plan",
+        "reboot: part.service, queue.service, worker.service, worker.timer\n",
+    );
+    assert_prints(lab, "machine monitor --ignore part,*.timer,noise", 0, &["is off"]);
     let warning = "not back after a reboot: queue.service, worker.service\n";
     wait_until_printed(lab, "reboot plan", warning);
     assert!(sh(&lab.machine(1), "muster doctor").contains(warning.trim_end()));
     repository.publish(&["app", "3", "touch /run/reboot-required"]);
     assert_prints(lab, "patch plan", 2, &[warning]);
-    assert_prints(lab, ROLL_OUT, 2, &["queue.service is not enabled"]);
+    assert_prints(lab, ROLL_OUT, 2, &["queue.service, worker.service are not enabled"]);
     assert_prints(lab, "patch cancel", 0, &[]);
     assert_prints(lab, "status", 1, &["queue.service is down on"]);
     lab.machines().for_each(|machine| drop(sh(&machine, "systemctl enable --now queue")));

@@ -213,7 +213,7 @@ fn apt_goes_on_without_a_vendor_and_leaves_its_packages_alone() {
 }
 
 #[test]
-fn apt_needs_the_archives_of_the_distribution_even_without_earlier_lists() {
+fn apt_needs_the_archives_that_it_knows_as_the_distributions() {
     let directory = apt_root(VENDOR_SETUP);
     let succeeds_without = |sources: &str, security: &str| {
         let script = format!(
@@ -221,9 +221,9 @@ fn apt_needs_the_archives_of_the_distribution_even_without_earlier_lists() {
         );
         run(&directory, &script).0 == 0
     };
-    for earlier in ["rm -rf state", "driver apt freeze"] {
+    for (earlier, is_unknown) in [("rm -rf state", true), ("driver apt freeze", false)] {
         for (sources, expected) in
-            [("vendor", [true, true]), ("main", [false, true]), ("security", [false, false])]
+            [("vendor", [true, true]), ("main", [is_unknown, true]), ("security", [is_unknown, false])]
         {
             let outcomes = ["", "1"]
                 .map(|security| run(&directory, earlier).0 == 0 && succeeds_without(sources, security));

@@ -50,7 +50,7 @@ fn only_a_service_that_is_meant_to_run_stops_the_rollout(lab: &Lab, repository: 
     assert_prints(lab, ROLL_OUT, 0, &["done: 2 patched"]);
     repository.publish(&["runtime", "3", "systemctl stop runtime; systemctl start runtime"]);
     assert_prints(lab, ROLL_OUT, 2, &["bound.service ran before the installation"]);
-    lab.machines().for_each(|machine| drop(sh(&machine, "systemctl disable bound")));
+    lab.machines().for_each(|machine| drop(sh(&machine, "systemctl disable --now bound")));
     assert_prints(lab, "patch resume", 0, &[]);
     assert_prints(lab, "patch watch", 0, &["done: 2 patched"]);
 }

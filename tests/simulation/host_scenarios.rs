@@ -79,6 +79,8 @@ fn a_plain_reboot_reports_the_loss_of_a_service_unless_that_is_ignored() {
         assert_eq!(problem_ids().await, ["unit/manual.service/m2"]);
         run(Write(HOST_MONITOR_KEY, r#"{"enabled":false,"ignore":["man*"]}"#.into())).await;
         run(Operation::start_patching(5)).await;
+        until_stage(RolloutStage::Soaking).await;
+        set_failed(1, &["man-db.service"]);
         until_stage(RolloutStage::Done).await;
         assert_eq!(problem_ids().await, [""; 0]);
     });

@@ -3,7 +3,6 @@
 
 mod tracker;
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -119,15 +118,15 @@ impl HostUnitMonitor {
         let due = self.tracker.observe(&units, is_booting, Instant::now(), wall_time());
         let ignored = settings.ignored_units();
         // The daily backup has a problem of its own.
-        let mut faults = self.tracker.faults().clone().into_iter().filter(|(unit, fault)| {
-            !ignored.contains_fault(unit, fault) && fault.timer != Some(backup_timer())
-        });
-        let listed = BTreeMap::from_iter(faults.by_ref().take(MAX_HOST_FAULTS));
-        self.publish(Some(HostUnitReport {
-            settings_index: index,
-            faults: listed,
-            has_more: faults.next().is_some(),
+        let mut faults = Vec::from_iter(self.tracker.faults().clone().into_iter().filter(|(unit, fault)| {
+            !ignored.contains_run(unit, fault.timer.as_ref()) && fault.timer != Some(backup_timer())
         }));
+        // A fault that left the report would look as if it had ended.
+        let reported = self.report.borrow().clone().unwrap_or_default().faults;
+        faults.sort_by_key(|(unit, _)| !reported.contains_key(unit));
+        let has_more = faults.len() > MAX_HOST_FAULTS;
+        let faults = faults.into_iter().take(MAX_HOST_FAULTS).collect();
+        self.publish(Some(HostUnitReport { settings_index: index, faults, has_more }));
         // No signal of a unit announces the end of the boot.
         Ok(if is_booting { Some(Instant::now()) } else { due })
     }

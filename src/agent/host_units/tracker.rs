@@ -50,6 +50,8 @@ impl FaultTracker {
             // A reading finds the exit status only between two processes.
             let last_detail = || known.as_ref().map_or("see its log".into(), |known| known.detail.clone());
             let fault = match unit.failure().or_else(|| is_looping.then(last_detail)) {
+                // systemd keeps the failure of a unit whose file is gone.
+                _ if unit.is_removed() => None,
                 _ if time_to_verdict.is_some() => known,
                 Some(detail) => Some(HostFault {
                     is_restarting: !unit.status.active.is_failed(),
@@ -71,9 +73,7 @@ impl FaultTracker {
 fn time_to_verdict(unit: &HostUnit, known: Option<&HostFault>, wall_time: Timestamp) -> Option<Duration> {
     let needed = match known {
         None if unit.failure().is_some() && !unit.status.active.is_failed() => MAX_RESTART_WAIT,
-        Some(known) if known.is_restarting && unit.has_processes() && unit.status.restarts > 0 => {
-            MIN_STABLE_TIME
-        }
+        Some(known) if known.is_restarting && unit.has_processes() => MIN_STABLE_TIME,
         _ => return None,
     };
     let age =
@@ -85,7 +85,6 @@ fn time_to_verdict(unit: &HostUnit, known: Option<&HostFault>, wall_time: Timest
 fn has_recovered(unit: &HostUnit, fault: &HostFault, is_booting: bool) -> bool {
     let active = &unit.status.active;
     match () {
-        _ if unit.is_removed() => true,
         _ if active.is_running() => fault.timer.is_none() || !unit.has_processes(),
         // The unit has succeeded, or an operator has stopped or reset it.
         _ if active.is_inactive() && unit.has_started => true,
@@ -141,6 +140,7 @@ mod tests {
             ("failed failed", "active running", true),
             ("failed failed", "inactive dead enabled", true),
             ("failed failed", "inactive dead rebooted", true),
+            ("failed failed", "failed failed masked", true),
             ("failed failed", "activating start", false),
             ("failed failed", "inactive dead rebooted booting", false),
             ("failed failed", "inactive dead rebooted enabled", false),
@@ -167,6 +167,7 @@ mod tests {
     fn restarts_are_a_fault_if_they_repeat_or_take_long_and_until_the_service_is_stable() {
         let (up, waiting) = ("active running 0", "activating auto-restart 0");
         assert_eq!(restarts(&[(up, 1), (waiting, 1), ("active running 1", 2)]), "....");
+        assert_eq!(restarts(&[(waiting, 4), ("active running 0 rebooted", 7)]), "...xxxxxxx.");
         assert_eq!(restarts(&[(up, 1), (waiting, 5), ("active running 1", 7)]), "....xxxxxxxx.");
         assert_eq!(restarts(&[(up, 1), ("active running 2", 1), ("active running 3", 7)]), "..xxxxxx.");
     }

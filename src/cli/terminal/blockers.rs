@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use muster_base::ids::MachineId;
 use muster_base::util::text::abridged_list;
 use muster_client::Client;
-use muster_cluster::MachineLookup;
+use muster_cluster::{MachineLookup, read_ignored_units};
 use muster_model::records::reboot::{RebootGroup, RebootdInfo};
 use muster_reboot::records::RebootRecords;
 use muster_reboot::rollout::persistent_blockers;
@@ -29,7 +29,8 @@ pub(crate) async fn warn_of_obstacles(client: &Client, group: &RebootGroup, work
         let records = RebootRecords::new(client.clone(), group.clone());
         let ignores_windows = matches!(work, RequestedWork::Reboots { ignores_windows: true, .. });
         let blocked = persistent_blockers(client, &records, ignores_windows).await?;
-        let infos = records.list_rebootd_infos().await?;
+        let (mut infos, ignored) = (records.list_rebootd_infos().await?, read_ignored_units(client).await?);
+        infos.values_mut().for_each(|(info, _)| info.host.leave_out(&ignored));
         let mut warnings =
             Vec::from_iter(blocked.iter().map(|(id, reason)| (id, format!(" will wait: {reason}"))));
         for (id, (info, _)) in &infos {

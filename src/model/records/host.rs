@@ -59,9 +59,9 @@ impl IgnoredUnits {
         self.0.iter().any(|pattern| names.iter().flatten().any(|name| pattern.matches(name)))
     }
 
-    /// A timer stands for the service that it starts.
-    pub fn contains_fault(&self, unit: &UnitName, fault: &HostFault) -> bool {
-        self.contains(unit) || fault.timer.as_ref().is_some_and(|timer| self.contains(timer))
+    /// Like [`Self::contains`], for a service that `timer` may start. A timer stands for its service.
+    pub fn contains_run(&self, unit: &UnitName, timer: Option<&UnitName>) -> bool {
+        self.contains(unit) || timer.is_some_and(|timer| self.contains(timer))
     }
 }
 
@@ -106,9 +106,12 @@ impl HostFault {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HostFindings {
-    /// Services that run now, and that nothing would start after a reboot.
+    /// Services, timers and sockets that are active, and that nothing would start after a reboot.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub unenabled_services: BTreeSet<UnitName>,
+    /// Active units that a cluster unit has pulled in. They stay when that leaves, and then look as if started by hand.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub cluster_dependencies: BTreeSet<UnitName>,
     /// Units that a reboot or an installation has left down. Each stays until rebootd has seen it recover.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub lost_units: BTreeMap<UnitName, LostUnit>,
@@ -120,6 +123,10 @@ pub struct HostFindings {
 impl HostFindings {
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
+    }
+
+    pub fn leave_out(&mut self, ignored: &IgnoredUnits) {
+        self.unenabled_services.retain(|unit| !ignored.contains(unit));
     }
 
     /// Returns a warning to follow a machine's name, if a reboot would lose any service.
@@ -159,12 +166,7 @@ mod tests {
 
     #[test]
     fn patterns_select_units_as_people_name_them() {
-        let fault = HostFault {
-            is_restarting: false,
-            timer: "nightly.timer".parse().ok(),
-            detail: String::new(),
-            since: RecordTime::new(jiff::Timestamp::UNIX_EPOCH),
-        };
+        let timer = "nightly.timer".parse().ok();
         for (pattern, unit, is_ignored) in [
             ("fwupd*", "fwupd-refresh.service", true),
             ("dump", "dump.service", true),
@@ -177,7 +179,7 @@ mod tests {
             assert_eq!(HostMonitorSettings::check_pattern(pattern), Ok(()));
             let ignored = settings.ignored_units();
             assert_eq!(
-                ignored.contains_fault(&unit.parse().unwrap(), &fault),
+                ignored.contains_run(&unit.parse().unwrap(), timer.as_ref()),
                 is_ignored,
                 "{pattern} {unit}"
             );

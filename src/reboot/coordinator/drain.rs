@@ -54,8 +54,6 @@ impl<H: RebootHost> RebootCoordinator<H> {
         if let Some(event) = self.reserve_budget(reboot, vec![self.context.id.to_string()]).await? {
             return Ok(event);
         }
-        // A service that a cluster unit pulls in looks as if it was started by hand once that unit has left.
-        let unenabled_before_drain = self.host_observer.unenabled_services().await?;
         if let Some(event) = Box::pin(self.move_units_away(reboot)).await? {
             return Ok(event);
         }
@@ -87,8 +85,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             return Ok(event);
         }
         // The hooks have stopped what they are meant to.
-        reboot.record.unenabled_services =
-            &unenabled_before_drain & &self.host_observer.unenabled_services().await?;
+        reboot.record.unenabled_services = self.host_observer.unenabled_services().await?;
         // New requests or triggers may have appeared during the drain.
         self.record_reboot_causes(reboot).await?;
         match reboot.record.patch {

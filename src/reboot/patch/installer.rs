@@ -189,11 +189,13 @@ impl<H: RebootHost> PatchInstaller<H> {
         let had_agent = self.context.is_machine_registered(&self.context.id).await?;
         let mut services = self.context.host.host_units(&BTreeSet::new()).await?;
         services.retain(|unit| unit.has_processes() && unit.startup != Startup::Incidental);
+        // The instances of a template run the same program, whatever each machine calls them.
+        let services =
+            Vec::from_iter(services.iter().map(|unit| unit.name().template().unwrap_or(unit.name().clone())));
         let reboot_reason = Box::pin(self.triggers.describe_pending_updates()).await;
         self.host_observer.set_failed_sources(&frozen.failed_sources).await?;
         let record_freeze = |report: &mut PatchReport| {
-            (report.services, report.reboot_reason) =
-                (names(services.iter().map(HostUnit::name)), reboot_reason.clone());
+            (report.services, report.reboot_reason) = (names(&services), reboot_reason.clone());
             (report.had_agent, report.notes) = (had_agent, frozen.notes.clone());
             (report.state, report.is_store_member) = (MachinePatchState::Frozen, is_store_member);
             (report.platform, report.repair, report.units) =

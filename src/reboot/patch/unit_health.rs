@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::UnitName;
+use muster_base::util::text::abridged_list;
 use muster_cluster::{Health, StartStage};
-use muster_model::records::host::{HostMonitorSettings, LossCause};
+use muster_model::records::host::LossCause;
 use muster_model::records::patch::PatchReport;
 use muster_model::records::unit::UnitState;
 use muster_model::{self as model, MachineKey};
@@ -16,13 +17,14 @@ use crate::rebootd::context::RebootdContext;
 use crate::rebootd::copies::{MachineCopies, sends_heartbeats};
 use crate::rebootd::host_findings::{is_down, names};
 
+/// Has none of the host units that `muster machine monitor --ignore` names.
 pub(super) struct BrokenUnits {
     pub failed: BTreeSet<String>,
     /// Units that do not pass their health checks, perhaps because they are still starting.
     pub unhealthy: BTreeSet<String>,
     /// Enabled services of the host that ran before the installation, and are down without having failed.
     pub stopped: BTreeSet<String>,
-    /// Those of [`PatchReport::lost_services`] that are still down, and that no operator has declared as ignored.
+    /// Those of [`PatchReport::lost_services`] that are still down.
     pub lost: BTreeSet<String>,
     /// systemd's count of automatic restarts for each service of the host that runs.
     pub restarts: BTreeMap<String, u32>,
@@ -34,18 +36,16 @@ impl BrokenUnits {
         report: &PatchReport,
     ) -> Result<Self, RebootError> {
         let id = &context.id;
-        let host_units = context.host.host_units(&(&report.services_before | &report.lost_services)).await?;
+        let mut host_units =
+            context.host.host_units(&(&report.services_before | &report.lost_services)).await?;
+        let ignored = context.ignored_units().await?;
+        host_units.retain(|unit| !ignored.contains_run(unit.name(), unit.timer.as_ref()));
         let select = |is_selected: &dyn Fn(&HostUnit) -> bool| {
             names(host_units.iter().filter(|unit| is_selected(unit)).map(HostUnit::name))
         };
         let mut failed = select(&|unit| unit.failure().is_some());
         let stopped = &select(&|unit| unit.is_missing) & &report.services_before;
-        let mut lost = &select(&|unit| is_down(unit, LossCause::NotEnabled)) & &report.lost_services;
-        if !lost.is_empty() {
-            let settings = context.client.read_record(&HostMonitorSettings::key()).await?;
-            let ignored = settings.map(|stored| stored.record.ignored_units()).unwrap_or_default();
-            lost = &lost - &select(&|unit| ignored.contains(unit.name()));
-        }
+        let lost = &select(&|unit| is_down(unit, LossCause::NotEnabled)) & &report.lost_services;
         let copies = MachineCopies::read(&context.client, id, |_| true).await?;
         let states = copies.snapshot.states.all_valid();
         failed.extend(states.filter(|(_, state)| has_failed(state)).map(|((unit, _), _)| unit.to_string()));
@@ -81,9 +81,11 @@ impl BrokenUnits {
             self.stopped.first().map(|unit| format!("{unit} ran before the installation, and no longer does"))
         };
         let lost = || {
-            self.lost.first().map(|unit| {
-                format!("{unit} is not enabled, and has not come back; run `systemctl enable --now {unit}` on each machine that needs it")
-            })
+            let names = abridged_list(self.lost.iter().map(String::as_str));
+            let verbs =
+                if self.lost.len() > 1 { "are not enabled, and have" } else { "is not enabled, and has" };
+            let advice = "use `systemctl enable --now` here and on the other machines";
+            (!self.lost.is_empty()).then(|| format!("{names} {verbs} not come back; {advice}"))
         };
         self.failed.first().map(|unit| describe_failed_unit(unit)).or_else(lost).or_else(stopped)
     }

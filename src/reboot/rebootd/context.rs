@@ -14,6 +14,7 @@ use muster_cluster::id_claim;
 use muster_config::{RebootdFragment, RebootdSettings};
 use muster_model::duplicate_id::MachineIdOwner;
 use muster_model::records::budget::{BudgetSlot, DisruptionCause};
+use muster_model::records::host::IgnoredUnits;
 use muster_model::records::reboot::RebootRecord;
 use muster_model::time::window;
 use muster_model::{self as model, RecordTime};
@@ -67,6 +68,12 @@ impl<H: RebootHost> RebootdContext<H> {
 
     pub(crate) fn settings(&self) -> Arc<RebootdSettings> {
         self.live_settings.get().settings
+    }
+
+    pub(crate) async fn ignored_units(&self) -> Result<IgnoredUnits, RebootError> {
+        muster_cluster::read_ignored_units(&self.client)
+            .await
+            .map_err(RebootError::store("read the ignored units"))
     }
 
     /// Applies each change of the group's reboot policy.

@@ -42,7 +42,9 @@ impl<H: RebootHost> MachineHealthCheck<H> {
             Ok(state) => state,
             Err(error) => return Ok(Some(error.to_string().into())),
         };
-        if let Err(reason) = health::check_system_state(reboot.system_state_before.as_deref(), &state) {
+        if let Err(reason) = health::check_system_state(reboot.system_state_before.as_deref(), &state)
+            && !(state == "degraded" && self.have_only_ignored_units_failed().await?)
+        {
             return Ok(Some(HealthProblem {
                 reason,
                 is_permanent: !health::is_starting_or_stopping(&state),
@@ -71,6 +73,17 @@ impl<H: RebootHost> MachineHealthCheck<H> {
             return Ok(Some(reason.into()));
         }
         Ok(None)
+    }
+
+    /// Considers only the host's units. The cluster's have checks of their own.
+    async fn have_only_ignored_units_failed(&self) -> Result<bool, RebootError> {
+        let mut failed = self.context.host.host_units(&Default::default()).await?;
+        failed.retain(|unit| unit.status.active.is_failed());
+        if failed.is_empty() {
+            return Ok(false);
+        }
+        let ignored = self.context.ignored_units().await?;
+        Ok(failed.iter().all(|unit| ignored.contains_run(unit.name(), unit.timer.as_ref())))
     }
 
     /// Describes a unit that has not started, or does not serve as it did before the reboot.

@@ -55,18 +55,21 @@ impl<H: RebootHost> HostObserver<H> {
 
     async fn refresh(&self, published: &HostFindings) -> Result<(), RebootError> {
         let units = self.context.host.host_units(&names(published.lost_units.keys())).await?;
-        let unenabled = unenabled_services(&units);
+        let (dependencies, unenabled) = classify_unenabled(&units, &published.cluster_dependencies);
         let has_recovered = |(name, lost): &(&UnitName, &LostUnit)| {
             !units.iter().any(|unit| unit.name() == *name && is_down(unit, lost.cause))
         };
         let recovered =
             Vec::from_iter(published.lost_units.iter().filter(has_recovered).map(|(name, _)| name));
-        if recovered.is_empty() && unenabled == published.unenabled_services {
+        if recovered.is_empty()
+            && unenabled == published.unenabled_services
+            && dependencies == published.cluster_dependencies
+        {
             return Ok(());
         }
         self.info
             .change_host_findings(|findings| {
-                findings.unenabled_services = unenabled;
+                (findings.cluster_dependencies, findings.unenabled_services) = (dependencies, unenabled);
                 findings.lost_units.retain(|name, _| !recovered.contains(&name));
             })
             .await
@@ -74,7 +77,8 @@ impl<H: RebootHost> HostObserver<H> {
 
     /// Returns the services that run now, and that nothing would start after a reboot.
     pub(crate) async fn unenabled_services(&self) -> Result<BTreeSet<UnitName>, RebootError> {
-        Ok(unenabled_services(&self.context.host.host_units(&BTreeSet::new()).await?))
+        let known = self.info.host_findings().await.unwrap_or_default().cluster_dependencies;
+        Ok(classify_unenabled(&self.context.host.host_units(&BTreeSet::new()).await?, &known).1)
     }
 
     /// Records those of the units `suspects` as lost that are down, and returns them.
@@ -110,8 +114,19 @@ pub(crate) fn names<'a>(units: impl IntoIterator<Item = &'a UnitName>) -> BTreeS
     units.into_iter().map(UnitName::to_string).collect()
 }
 
-fn unenabled_services(units: &[HostUnit]) -> BTreeSet<UnitName> {
-    units.iter().filter(|unit| unit.startup == Startup::Manual).map(|unit| unit.name().clone()).collect()
+/// Divides the active units that nothing starts at boot into those that a cluster unit has pulled in, now or as one of
+/// `known_dependencies`, and the others.
+fn classify_unenabled(
+    units: &[HostUnit],
+    known_dependencies: &BTreeSet<UnitName>,
+) -> (BTreeSet<UnitName>, BTreeSet<UnitName>) {
+    let started_by = |startup| {
+        BTreeSet::from_iter(
+            units.iter().filter(|unit| unit.startup == startup).map(|unit| unit.name().clone()),
+        )
+    };
+    let manual = started_by(Startup::Manual);
+    (&started_by(Startup::Cluster) | &(&manual & known_dependencies), &manual - known_dependencies)
 }
 
 /// A unit that is starting or stopping has not shown yet that it has recovered.

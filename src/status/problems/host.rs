@@ -31,7 +31,7 @@ pub fn host_unit_problems(view: &ClusterView) -> Vec<Problem> {
         let Some(report) = &info.host_units else { continue };
         for (unit, fault) in report.faults.iter().take(MAX_HOST_FAULTS) {
             let is_timer_adopted = fault.timer.as_ref().is_some_and(|timer| is_adopted(view, id, timer));
-            if !ignored.contains_fault(unit, fault) && !is_timer_adopted {
+            if !ignored.contains_run(unit, fault.timer.as_ref()) && !is_timer_adopted {
                 problems
                     .insert((id.clone(), unit.clone()), fault_problem(view, id, &info.hostname, unit, fault));
             }

@@ -23,9 +23,18 @@ const CLD_EXITED: i32 = 1;
 const MIN_RUN_US: u64 = 5_000_000;
 /// Prefixes of Muster's own units whose failure says nothing about the machine: users' commands and lost leases.
 const IGNORED_UNIT_PREFIXES: [&str; 2] = [transient::UNIT_PREFIX, "muster-guard"];
-const BOOT_TARGETS: [&str; 4] = ["sysinit.target", "basic.target", "multi-user.target", "graphical.target"];
+const BOOT_TARGETS: [&str; 6] = [
+    "sysinit.target",
+    "sockets.target",
+    "timers.target",
+    "basic.target",
+    "multi-user.target",
+    "graphical.target",
+];
+/// Types of the units that do a host's work, or start it.
+const WORKING_UNIT_TYPES: [&str; 4] = ["service", "socket", "timer", "path"];
 
-/// Returns the units that have failed, the services that are not inactive, and the units `names` in any state.
+/// Returns the units that have failed, the services and their triggers that are not inactive, and the units `names` in any state.
 pub async fn read(bus: &Bus, names: &BTreeSet<String>) -> Result<Vec<HostUnit>, BusError> {
     let mut rows = list_failed_and_active(bus).await?;
     let missing = names.iter().filter(|name| !rows.contains_key(*name)).cloned().collect();
@@ -56,8 +65,9 @@ pub fn is_ignored(name: &str) -> bool {
 
 async fn list_failed_and_active(bus: &Bus) -> Result<BTreeMap<String, SystemdUnitRow>, BusError> {
     let mut rows: Vec<SystemdUnitRow> = bus.call(MANAGER, "ListUnitsFiltered", &vec!["failed"]).await?;
-    let services = (vec!["active", "activating", "deactivating", "reloading"], vec!["*.service"]);
-    rows.extend(bus.call::<_, Vec<SystemdUnitRow>>(MANAGER, "ListUnitsByPatterns", &services).await?);
+    let patterns = Vec::from(WORKING_UNIT_TYPES.map(|suffix| format!("*.{suffix}")));
+    let filter = (vec!["active", "activating", "deactivating", "reloading"], patterns);
+    rows.extend(bus.call::<_, Vec<SystemdUnitRow>>(MANAGER, "ListUnitsByPatterns", &filter).await?);
     Ok(rows.into_iter().filter(|(name, ..)| !is_ignored(name)).map(|row| (row.0.clone(), row)).collect())
 }
 
@@ -79,9 +89,9 @@ async fn read_unit(
     let status = UnitStatus { load, active: active.as_str().into(), sub, ..UnitStatus::not_found(name) };
     let mut unit = HostUnit::new(status);
     if is_service && !unit.is_login() {
-        read_service(bus, path, &mut unit.status).await?;
+        read_service(bus, path, &mut unit.status, is_named).await?;
     }
-    if is_service && unit.status.active.is_running() {
+    if WORKING_UNIT_TYPES.contains(&unit.name().suffix()) && unit.status.active.is_running() {
         unit.startup = read_startup(bus, &unit, row, activatable).await?;
     }
     if is_named || unit.failure().is_some() {
@@ -105,13 +115,18 @@ async fn read_unit(
     Ok(unit)
 }
 
-async fn read_service(bus: &Bus, path: &str, status: &mut UnitStatus) -> Result<(), BusError> {
+async fn read_service(
+    bus: &Bus,
+    path: &str,
+    status: &mut UnitStatus,
+    is_named: bool,
+) -> Result<(), BusError> {
     let service = object(path, SERVICE_INTERFACE);
     if status.sub != "exited" {
         status.restarts = bus.property(service, "NRestarts").await?;
     }
     let awaits_restart = status.sub.starts_with("auto-restart");
-    if status.restarts > 0 || awaits_restart {
+    if status.restarts > 0 || awaits_restart || is_named {
         status.since_us = bus.property(object(path, UNIT_INTERFACE), "StateChangeTimestamp").await?;
         status.awaits_readiness = status.sub.starts_with("start");
     }
@@ -124,49 +139,70 @@ async fn read_service(bus: &Bus, path: &str, status: &mut UnitStatus) -> Result<
     Ok(())
 }
 
-/// Searches the units that pull in or trigger an active service, and theirs, for one that starts by itself.
+/// Searches the units that pull in or trigger an active unit, and theirs, for one that starts by itself.
 async fn read_startup(
     bus: &Bus,
-    service: &HostUnit,
+    unit: &HostUnit,
     row: SystemdUnitRow,
     activatable: &BTreeSet<String>,
 ) -> Result<Startup, BusError> {
-    if service.is_login() || service.status.name.as_str().starts_with("muster-") {
+    if unit.is_login()
+        || unit.name().as_str().starts_with("muster-")
+        || is_connection(bus, unit.name()).await?
+    {
         return Ok(Startup::Incidental);
     }
     let file_state =
         async |path: &str| bus.property::<String>(object(path, UNIT_INTERFACE), "UnitFileState").await;
     match file_state(row.6.as_str()).await?.as_str() {
-        "enabled" => return Ok(Startup::Automatic),
         "transient" => return Ok(Startup::Transient),
         // Scripts and udev rules start oneshot services that cannot be enabled, such as `ifup@eth0.service`.
-        state if service.status.sub == "exited" && state != "disabled" => return Ok(Startup::Incidental),
+        state if unit.status.sub == "exited" && state != "disabled" => return Ok(Startup::Incidental),
         _ => {}
     }
-    let (mut pending, mut seen) = (vec![row], BTreeSet::new());
+    let (mut pending, mut seen, mut otherwise) = (vec![row], BTreeSet::new(), Startup::Manual);
     while let Some((name, _, _, _, _, _, path, ..)) = pending.pop() {
-        let path = path.as_str();
-        // Devices, mounts and sessions come and go by themselves, and the agent starts the cluster's units.
-        let needs_start = name.parse().is_ok_and(|unit: UnitName| {
-            ["service", "target", "socket", "timer", "path"].contains(&unit.suffix()) && is_host_unit(&unit)
-        });
-        if !needs_start || BOOT_TARGETS.contains(&name.as_str()) || file_state(path).await? == "enabled" {
+        let (path, Ok(name)) = (path.as_str(), name.parse::<UnitName>()) else { continue };
+        if !is_host_unit(&name) {
+            otherwise = Startup::Cluster;
+            continue;
+        }
+        // Devices, mounts and sessions come and go by themselves.
+        if name.suffix() != "target" && !WORKING_UNIT_TYPES.contains(&name.suffix()) {
             return Ok(Startup::Automatic);
         }
-        if name.ends_with(".service")
+        let mut names = Vec::new();
+        for property in ["WantedBy", "RequiredBy", "UpheldBy", "BoundBy", "TriggeredBy"] {
+            names.extend(bus.property::<Vec<String>>(object(path, UNIT_INTERFACE), property).await?);
+            if names.iter().any(|name| BOOT_TARGETS.contains(&name.as_str())) {
+                return Ok(Startup::Automatic);
+            }
+        }
+        let pullers = list(bus, names).await?;
+        // A unit that is enabled for an active target starts only if that target does.
+        let has_target =
+            pullers.iter().any(|(name, _, _, state, ..)| name.ends_with(".target") && state == "active");
+        if !has_target && file_state(path).await? == "enabled" {
+            return Ok(Startup::Automatic);
+        }
+        if name.suffix() == "service"
             && activatable
                 .contains(&bus.property::<String>(object(path, SERVICE_INTERFACE), "BusName").await?)
         {
             return Ok(Startup::Incidental);
         }
-        let mut names = pulling_units(bus, path).await?;
-        for property in ["BoundBy", "TriggeredBy"] {
-            names.extend(bus.property::<Vec<String>>(object(path, UNIT_INTERFACE), property).await?);
-        }
-        names.retain(|name| seen.insert(name.clone()));
-        pending.extend(list(bus, names).await?);
+        pending.extend(pullers.into_iter().filter(|(name, ..)| seen.insert(name.clone())));
     }
-    Ok(Startup::Manual)
+    Ok(otherwise)
+}
+
+/// Returns whether a socket with `Accept=yes` has started the service. A daemon-reload erases its `TriggeredBy=`.
+async fn is_connection(bus: &Bus, unit: &UnitName) -> Result<bool, BusError> {
+    if unit.suffix() != "service" || unit.instance().is_none() {
+        return Ok(false);
+    }
+    let filter = (vec!["active"], vec![format!("{}.socket", unit.prefix())]);
+    Ok(!bus.call::<_, Vec<SystemdUnitRow>>(MANAGER, "ListUnitsByPatterns", &filter).await?.is_empty())
 }
 
 async fn list(bus: &Bus, names: Vec<String>) -> Result<Vec<SystemdUnitRow>, BusError> {

@@ -82,8 +82,8 @@ pub(super) async fn run(client: &Client, args: Args, output: Format) -> Result<(
     match (problems.is_empty(), settings.enabled) {
         (true, true) if unreported.is_empty() => outln!("no unit has failed"),
         (true, true) => outln!("no unit has failed on the machines that have reported"),
-        (true, false) => {}
-        (false, _) => errln!("Next: repair each unit, or run `muster machine monitor --ignore PATTERN`"),
+        (_, false) => {}
+        (false, true) => errln!("Next: repair each unit, or run `muster machine monitor --ignore PATTERN`"),
     }
     let mut by_reason = BTreeMap::<_, Vec<_>>::new();
     unreported

@@ -8,6 +8,7 @@ use serde_json::json;
 use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::Client;
+use muster_model::records::host::HostFindings;
 use muster_model::records::reboot::{RebootGroup, RebootdInfo};
 use muster_ops::placement::data_warnings;
 use muster_reboot::overview::RebootGroupStatus;
@@ -44,21 +45,20 @@ pub(super) async fn print_plan(
     let RebootForecast { group_status: overview, rebootd_infos, reboots, blocked, absent_machines: absent } =
         RebootForecast::read(&client, &RebootRecords::new(client.clone(), group.clone()), args.all, until)
             .await?;
+    let losing = losing_hosts(&client, &rebootd_infos).await?;
     let mut cluster = budget::read_cluster(&client).await?;
     cluster.may_declare_dead = true;
     let simulate = |reboot| (simulate_drain(&mut cluster, reboot), units_that_stop(&cluster, reboot));
     let (moves, stops): (Vec<_>, Vec<_>) = reboots.iter().map(simulate).unzip();
     let lookup = load_machine_lookup(&client, &overview).await?;
     let name = |id: &MachineId| {
-        rebootd_infos.get(id).map_or_else(|| lookup.display_name(id), |(info, _)| display_name(id, info))
+        let hostname = rebootd_infos.get(id).map(|(info, _)| format!("{}/{}", info.hostname, id.short()));
+        hostname.unwrap_or_else(|| lookup.display_name(id))
     };
     if output == Format::Json {
         let effects = reboots.iter().zip(moves.iter().zip(&stops));
         let documents = effects.map(|(reboot, (moves, stops))| reboot.to_json(moves, stops, &blocked));
-        let mut unenabled = BTreeMap::from_iter(
-            rebootd_infos.iter().map(|(id, (info, _))| (id, &info.host.unenabled_services)),
-        );
-        unenabled.retain(|_, services| !services.is_empty());
+        let unenabled = BTreeMap::from_iter(losing.iter().map(|(id, host)| (id, &host.unenabled_services)));
         jsonln!(json!({
             "group": group.as_str(),
             "paused": overview.pause_reason,
@@ -75,7 +75,7 @@ pub(super) async fn print_plan(
             true => outln!("no machine of group {group} has a reboot coordinator (muster-rebootd)"),
             false => outln!("{NO_REBOOTS_MESSAGE}"),
         }
-        return print_unenabled_services(&rebootd_infos);
+        return print_unenabled_services(&losing, name);
     }
     let rows = reboots.iter().zip(&moves).map(|(reboot, moves)| {
         let moves: Vec<String> = moves.iter().map(|(unit, to)| format!("{unit} to {}", name(to))).collect();
@@ -102,15 +102,27 @@ pub(super) async fn print_plan(
     for id in absent.iter().filter(|id| !blocked.contains_key(*id)) {
         outln!("{} {}", name(id), describe_absence(rebootd_infos.get(id).map(|(info, _)| info)));
     }
-    print_unenabled_services(&rebootd_infos)
+    print_unenabled_services(&losing, name)
 }
 
-/// Covers all machines of the group, because a reboot that is not pending yet would lose these services too.
-fn print_unenabled_services(infos: &BTreeMap<MachineId, (RebootdInfo, u64)>) -> Result<(), Failure> {
-    for (id, (info, _)) in infos {
-        if let Some(warning) = info.host.describe_unenabled_services() {
-            outln!("{}: {warning}", display_name(id, info));
-        }
+/// Returns the machines with services that a reboot would lose, even if none is pending yet.
+async fn losing_hosts(
+    client: &Client,
+    infos: &BTreeMap<MachineId, (RebootdInfo, u64)>,
+) -> Result<BTreeMap<MachineId, HostFindings>, Failure> {
+    let ignored = muster_cluster::read_ignored_units(client).await?;
+    let mut hosts = BTreeMap::from_iter(infos.iter().map(|(id, (info, _))| (id.clone(), info.host.clone())));
+    hosts.values_mut().for_each(|host| host.leave_out(&ignored));
+    hosts.retain(|_, host| !host.unenabled_services.is_empty());
+    Ok(hosts)
+}
+
+fn print_unenabled_services(
+    hosts: &BTreeMap<MachineId, HostFindings>,
+    name: impl Fn(&MachineId) -> String,
+) -> Result<(), Failure> {
+    for (id, host) in hosts {
+        outln!("{}: {}", name(id), host.describe_unenabled_services().unwrap_or_default());
     }
     Ok(())
 }
@@ -127,8 +139,4 @@ fn format_pause(overview: &RebootGroupStatus) -> String {
     let Some(reason) = &overview.pause_reason else { return String::new() };
     let assumption = if overview.paused_until.is_some() { "" } else { " Forecast if reboots resumed now:" };
     format!("Paused: {reason}{}.{assumption}\n", render::format_pause_end(overview.paused_until))
-}
-
-fn display_name(id: &MachineId, info: &RebootdInfo) -> String {
-    format!("{}/{}", info.hostname, id.short())
 }

@@ -127,7 +127,7 @@ pub struct RebootRecord {
     /// only when they serve again.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub interrupted_units: BTreeSet<UnitName>,
-    /// Services of the host that ran before and after the drain, although nothing starts them at boot.
+    /// Services of the host that ran after the drain and the hooks, although nothing starts them at boot.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub unenabled_services: BTreeSet<UnitName>,
     /// Whether the machine failed to become healthy in time. No other machine in the group reboots until this one
