@@ -161,7 +161,8 @@ fn long_one_command_makes_failed_host_units_problems() {
     one.kill();
     one.start();
     one.wait_until_booted(boot.as_deref());
-    wait_until_printed(&lab, "machine monitor --show", "is on");
+    let info = format!("kv get /muster/machines/{}/info", sh(&one, "cat /etc/machine-id"));
+    wait_until_printed(&lab, &info, &one.boot_id().expect("a boot id"));
     // The command waits for a reading of the new agent.
     assert_prints(&lab, "machine monitor --unignore loop", 0, &[dump]);
     sh(&one, "touch /root/disk; systemctl start dump");

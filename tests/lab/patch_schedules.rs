@@ -82,10 +82,11 @@ fn a_forgotten_lock_is_a_problem_of_the_security_schedule(lab: &Lab, repository:
 
 fn a_failed_freeze_is_quoted_and_repeated(lab: &Lab, repository: &Repository) {
     repository.publish(&["app", "4"]);
-    fs::remove_file(repository.path().join("Packages")).expect("remove a file");
+    let [index, moved] = ["security/Packages", "moved"].map(|name| repository.path().join(name));
+    fs::rename(&index, &moved).expect("move a file");
     assert_prints(lab, "patch schedule --soak 0s *:*:5/20", 0, &["security updates, waves"]);
-    wait_until_printed(lab, "status", "the freeze failed with status 100: E: Failed to fetch");
-    repository.publish(&[]);
+    wait_until_printed(lab, "status", "the freeze failed with status 2: E: Failed to fetch");
+    fs::rename(&moved, &index).expect("move a file");
     lab.machines()
         .for_each(|machine| drop(sh(&machine, "until grep -q 'version 4' /etc/app.conf; do sleep 1; done")));
     wait_until_printed(lab, "status", "Healthy");
