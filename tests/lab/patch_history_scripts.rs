@@ -11,7 +11,7 @@ const DPKG: &str = r#"
     export DPKG_ROOT=$PWD/root DPKG_ADMINDIR=$PWD/root/var/lib/dpkg DPKG_FORCE=script-chrootless,not-root,bad-path,downgrade
     LOG=$DPKG_ROOT/var/log/dpkg.log DOC=$DPKG_ROOT/usr/share/doc NATIVE=$(dpkg --print-architecture)
     mkdir -p root/var/{lib/dpkg/{info,updates},log} $DOC; touch $DPKG_ADMINDIR/status
-    history() { "$CHECKOUT/units/patch-history/dpkg" "$@"; }
+    history() { sh "$CHECKOUT/src/agent/api/patch_history/dpkg.sh" "$@"; }
     # changelog FILE SOURCE 'VERSION TEXT'...
     changelog() {
         mkdir -p "$(dirname $DOC/$1)"
@@ -40,7 +40,7 @@ const DNF: &str = r#"
     printf '#!/bin/sh\nexec %s --dbpath %s "$@"\n' "$(command -v rpm)" $PWD/rpmdb >rpm
     printf '#!/bin/sh\necho x86_64\n' >uname
     install rpm uname bin; hash -r
-    history() { "$CHECKOUT/units/patch-history/dnf" "$@"; }
+    history() { sh "$CHECKOUT/src/agent/api/patch_history/dnf.sh" "$@"; }
     # Like dnf, leaves the data in the write-ahead log.
     load() {
         python3 -c 'import os, sqlite3, sys
