@@ -55,7 +55,7 @@ impl<H: RebootHost> HostObserver<H> {
 
     async fn refresh(&self, published: &HostFindings) -> Result<(), RebootError> {
         let units = self.context.host.host_units(&names(published.lost_units.keys())).await?;
-        let (dependencies, unenabled) = classify_unenabled(&units, &published.cluster_dependencies);
+        let (dependencies, unenabled) = classify_unenabled(&units, published);
         let has_recovered = |(name, lost): &(&UnitName, &LostUnit)| {
             !units.iter().any(|unit| unit.name() == *name && is_down(unit, lost.cause))
         };
@@ -77,7 +77,7 @@ impl<H: RebootHost> HostObserver<H> {
 
     /// Returns the services that run now, and that nothing would start after a reboot.
     pub(crate) async fn unenabled_services(&self) -> Result<BTreeSet<UnitName>, RebootError> {
-        let known = self.info.host_findings().await.unwrap_or_default().cluster_dependencies;
+        let known = self.info.host_findings().await.unwrap_or_default();
         Ok(classify_unenabled(&self.context.host.host_units(&BTreeSet::new()).await?, &known).1)
     }
 
@@ -114,19 +114,23 @@ pub(crate) fn names<'a>(units: impl IntoIterator<Item = &'a UnitName>) -> BTreeS
     units.into_iter().map(UnitName::to_string).collect()
 }
 
-/// Divides the active units that nothing starts at boot into those that a cluster unit has pulled in, now or as one of
-/// `known_dependencies`, and the others.
-fn classify_unenabled(
-    units: &[HostUnit],
-    known_dependencies: &BTreeSet<UnitName>,
-) -> (BTreeSet<UnitName>, BTreeSet<UnitName>) {
-    let started_by = |startup| {
-        BTreeSet::from_iter(
-            units.iter().filter(|unit| unit.startup == startup).map(|unit| unit.name().clone()),
-        )
-    };
-    let manual = started_by(Startup::Manual);
-    (&started_by(Startup::Cluster) | &(&manual & known_dependencies), &manual - known_dependencies)
+/// Divides the active units that nothing starts at boot into those that a cluster unit has pulled in, now or before, and the
+/// others. A unit that is between two processes stays as it is `known`, so that a crash loop causes no writes.
+fn classify_unenabled(units: &[HostUnit], known: &HostFindings) -> (BTreeSet<UnitName>, BTreeSet<UnitName>) {
+    let (mut dependencies, mut others) = (BTreeSet::new(), BTreeSet::new());
+    for unit in units {
+        let (name, active) = (unit.name(), &unit.status.active);
+        let is_in_transition = !(active.is_running() || active.is_inactive() || active.is_failed());
+        let is_manual = unit.startup == Startup::Manual;
+        if unit.startup == Startup::Cluster
+            || (is_manual || is_in_transition) && known.cluster_dependencies.contains(name)
+        {
+            dependencies.insert(name.clone());
+        } else if is_manual || is_in_transition && known.unenabled_services.contains(name) {
+            others.insert(name.clone());
+        }
+    }
+    (dependencies, others)
 }
 
 /// A unit that is starting or stopping has not shown yet that it has recovered.
@@ -136,5 +140,33 @@ pub(crate) fn is_down(unit: &HostUnit, cause: LossCause) -> bool {
         _ if unit.is_removed() => false,
         LossCause::NotEnabled => !active.is_running(),
         LossCause::Update => unit.is_missing || !active.is_running() && !active.is_inactive(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_systemd::UnitStatus;
+
+    use super::*;
+
+    #[test]
+    fn a_unit_keeps_its_class_until_it_comes_to_rest() {
+        for startup in [Startup::Manual, Startup::Cluster] {
+            let mut known = HostFindings::default();
+            let states =
+                ["activating", "active", "deactivating", "activating", "active", "failed", "activating"];
+            let counts = states.map(|state| {
+                let name = "a.service".parse().unwrap();
+                let mut unit =
+                    HostUnit::new(UnitStatus { active: state.into(), ..UnitStatus::not_found(name) });
+                if state == "active" {
+                    unit.startup = startup;
+                }
+                (known.cluster_dependencies, known.unenabled_services) = classify_unenabled(&[unit], &known);
+                (known.cluster_dependencies.len(), known.unenabled_services.len())
+            });
+            let (none, one) = ((0, 0), if startup == Startup::Cluster { (1, 0) } else { (0, 1) });
+            assert_eq!(counts, [none, one, one, one, one, none, none]);
+        }
     }
 }
