@@ -26,8 +26,13 @@ use sandbox::Sandbox;
 
 const CURRENT_BINARY: &str = env!("CARGO_BIN_EXE_muster");
 /// The commit of each release, and its directory in `tests/data`. `--version` does not tell bf8cfd50 from b3cab169.
-const RELEASES: [(&str, &str); 4] =
-    [("34dc8d2", "0.1"), ("bf8cfd50", "0.2"), ("b3cab169", "b3cab169"), ("98ea3344", "0.3")];
+const RELEASES: [(&str, &str); 5] = [
+    ("34dc8d2", "0.1"),
+    ("bf8cfd50", "0.2"),
+    ("b3cab169", "b3cab169"),
+    ("98ea3344", "0.3"),
+    ("68a32e3a", "0.3"),
+];
 
 /// Returns the path of a file that is named as `RELEASE/FILE`.
 fn data_path(name: &str) -> PathBuf {

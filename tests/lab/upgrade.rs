@@ -10,7 +10,7 @@ use crate::common::lab::{Lab, Machine, expect_success, wait_for};
 use crate::package::{build_packages, copy};
 
 /// The releases, oldest first.
-const RELEASES: [&str; 4] = ["34dc8d2", "bf8cfd50", "b3cab169", "98ea3344"];
+const RELEASES: [&str; 5] = ["34dc8d2", "bf8cfd50", "b3cab169", "98ea3344", "68a32e3a"];
 const LONG_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Units that together use every option. Each has the index of the first release that knows its options, its name, and
@@ -243,7 +243,8 @@ fn an_upgrade_from_the_package_of_the_released_binary_changes_nothing() {
     for machine in lab.machines() {
         step!(upgrade(machine, &packages));
         assert_unchanged(&lab, &before);
-        if machine.name() == "m1" {
+        // 68a32e3a has the current version number.
+        if machine.name() == "m1" && release < 4 {
             step!(a_mixed_cluster_is_named(one, release));
         }
     }
