@@ -1,5 +1,8 @@
 //! Fuzz target for unit files; see `tests/fuzz`.
 
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
+
 use muster_base::ids::UnitName;
 
 use super::options::conditions::{Condition, CopySpecifiers};
@@ -7,6 +10,7 @@ use super::options::credentials::{CredentialOptions, LocalPath, attach_files};
 use super::options::{UnitOptions, UnitPatterns};
 use super::records::expectation::{Expectation, Ping, parse_expectation_key};
 use super::records::notify::ChannelUrl;
+use super::time::job_calendar::JobCalendar;
 use super::unitfile::command_line::{join, split};
 use super::unitfile::quadlet::{self, QuadletFiles};
 use super::unitfile::{UnitFileEntry, drop_ins, parse, warnings};
@@ -79,6 +83,16 @@ pub fn condition(input: &[u8]) {
     if let Ok(condition) = String::from_utf8_lossy(input).parse::<Condition>() {
         assert_eq!(condition.to_string().parse().as_ref(), Ok(&condition));
         condition.expand(&CopySpecifiers::without_machine(&web())).has_specifier("Hm");
+    }
+}
+
+pub fn job_calendar(input: &[u8]) {
+    if let Ok(calendar) = JobCalendar::parse(&String::from_utf8_lossy(input), &TimeZone::UTC) {
+        let again =
+            JobCalendar::parse(calendar.as_str(), &TimeZone::unknown()).expect("the stored text is valid");
+        let now = Timestamp::constant(1_800_000_000, 0);
+        assert_eq!(calendar.next(now), again.next(now));
+        assert!(calendar.next(now).is_none_or(|run| run > now));
     }
 }
 

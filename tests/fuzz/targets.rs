@@ -34,6 +34,7 @@ targets! {
     etcd_config: muster_compat::fuzz::config_file, "etcd's YAML configuration file";
     forwarded_for: muster_dashboard::fuzz::forwarded_for, "X-Forwarded-For headers of dashboard requests";
     identity: muster_raft::fuzz::identity, "what a member knows of itself: version, watermark, id";
+    job_calendar: muster_model::fuzz::job_calendar, "calendars of expected heartbeats, in crontab's and systemd's notation";
     journal_outputs: muster_systemd::journal::fuzz_journal_outputs, "the journal of several units, as text and as JSON";
     log_segment: muster_raft::fuzz::log_segment, "segments of the log, damaged and forged ones";
     image_name: muster_agent::images::fuzz_image_name, "the names of container images";

@@ -143,6 +143,10 @@ impl CalendarSpec {
         &self.zone
     }
 
+    pub(super) fn in_zone(&self, zone: TimeZone) -> Self {
+        Self { zone, ..self.clone() }
+    }
+
     /// Returns the expression with an explicit time zone, so that it means the same on other machines.
     pub fn to_zoned_string(&self) -> String {
         let zone = self.zone.iana_name().unwrap_or("UTC");
