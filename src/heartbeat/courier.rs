@@ -1,4 +1,4 @@
-//! Delivers the result of `muster heartbeat -- COMMAND` to its expectation, even if the store is away at that moment.
+//! Delivers the result of `muster heartbeat -- COMMAND` on a machine without an agent, even if the store is away at that moment.
 
 use std::io::{self, Read};
 use std::os::fd::RawFd;
@@ -10,9 +10,9 @@ use nix::fcntl::OFlag;
 use nix::unistd::geteuid;
 use tokio::time::{sleep, timeout};
 
+use muster_model::watched_jobs::JobResult;
 use muster_systemd::systemctl;
 
-use crate::expected::JobResult;
 use crate::sender::HeartbeatSender;
 
 /// How long to retry writing a result while the store is unavailable. A lost result makes the heartbeat overdue.

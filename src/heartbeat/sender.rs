@@ -12,10 +12,11 @@ use muster_client::{Client, GetOptions, PutOptions};
 use muster_model::records::heartbeat::{
     HeartbeatCounters, HeartbeatName, HeartbeatRecord, HeartbeatSource, ServiceInfo, heartbeat_key,
 };
+use muster_model::watched_jobs::JobResult;
 use muster_model::{RecordTime, machine_info_key};
 
 use super::HeartbeatError;
-use super::expected::{JobResult, report_to_expectations};
+use super::receipts::report_to_expectations;
 
 const MAX_CREATE_ATTEMPTS: u32 = 5;
 
@@ -66,6 +67,11 @@ impl HeartbeatSender {
 
     pub fn with_pid(self, pid: Option<u32>) -> Self {
         Self { pid, ..self }
+    }
+
+    /// Returns the client URLs of the store that gets the heartbeats.
+    pub fn endpoints(&self) -> Vec<String> {
+        self.client.endpoints().into_iter().map(String::from).collect()
     }
 
     /// Sets the PID that later beats report, for example after a restart.
@@ -138,7 +144,8 @@ impl HeartbeatSender {
 
     /// Reports a single beat or a finished command with its exit status, if the heartbeat is expected.
     pub async fn report_result(&self, result: JobResult) -> Result<(), HeartbeatError> {
-        let reported = report_to_expectations(&self.client, &self.name, &self.machine, result).await;
+        let reported =
+            report_to_expectations(&self.client, &self.name, &self.machine, result, |_| true).await;
         reported.map_err(HeartbeatError::store("record the expected heartbeat"))
     }
 

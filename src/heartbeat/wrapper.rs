@@ -16,9 +16,9 @@ use tokio_util::sync::CancellationToken;
 use muster_base::clock::wall_time;
 use muster_base::util::exit_status::{CANNOT_RUN_STATUS, shell_status};
 use muster_model::records::expectation::Receipt;
+use muster_model::watched_jobs::JobResult;
 
 use crate::courier::Courier;
-use crate::expected::JobResult;
 use crate::probe::HealthMonitor;
 use crate::sender::HeartbeatSender;
 use crate::supervise::{
@@ -87,7 +87,7 @@ pub async fn run(
 fn job_result(code: u8, was_stopped: bool) -> JobResult {
     const TERMINATED: u8 = 128 + Signal::SIGTERM as u8;
     let receipt = Receipt::new(wall_time(), if was_stopped && code == 0 { TERMINATED } else { code });
-    JobResult { receipt: Receipt { is_retried: true, ..receipt }, was_stopped }
+    JobResult { receipt: Receipt { is_retried: true, ..receipt }, was_stopped, is_inferred: false }
 }
 
 /// Starts the command. If it cannot start, an expected heartbeat has failed.

@@ -27,6 +27,7 @@ pub mod time;
 pub mod timer_services;
 pub mod tree;
 pub mod unitfile;
+pub mod watched_jobs;
 pub mod withdrawal;
 
 pub use active_state::ActiveState;

@@ -11,6 +11,7 @@ use muster_client::Client;
 use muster_cluster::patch::PatchRecords;
 use muster_cluster::{ClusterView, RecordKey, Snapshot, reboot_groups};
 use muster_heartbeat::expected::{ExpectationStatus, expectation_statuses};
+use muster_heartbeat::selection::SelectionChange;
 use muster_model::REBOOT_DIR;
 use muster_model::records::notify::Mute;
 use muster_model::records::reboot::{RebootGroup, RebootPhase, parse_group_from_key};
@@ -29,6 +30,7 @@ pub(super) struct ClusterReading {
     /// `None` if the records could not be read, as for `mutes`.
     pub expectations: Option<Vec<ExpectationStatus>>,
     pub mutes: Option<Vec<Mute>>,
+    pub selection_changes: Vec<SelectionChange>,
 }
 
 /// Reads the problems. Reads the rollouts too with `wants_rollouts`, or if a channel reports them.
@@ -40,7 +42,12 @@ pub(super) async fn read_cluster(
     let report = watcher.report().await;
     let mut observation = Observation::of_problems(report.problems(wall_time()));
     let ReportPart::Read(cluster) = &report.cluster else {
-        return ClusterReading { observation, expectations: None, mutes: None };
+        return ClusterReading {
+            observation,
+            expectations: None,
+            mutes: None,
+            selection_changes: Vec::new(),
+        };
     };
     let snapshot = &cluster.view.snapshot;
     observation.undecided = report.reboot_groups().flat_map(undecided_patch_problems).collect();
@@ -61,6 +68,7 @@ pub(super) async fn read_cluster(
         observation,
         expectations: Some(expectation_statuses(snapshot)),
         mutes: Some(mutes_of(snapshot)),
+        selection_changes: SelectionChange::find_all(&cluster.view),
     }
 }
 
@@ -73,7 +81,7 @@ fn failed_runs(view: &ClusterView) -> BTreeMap<String, Problem> {
     let failures = receipts.filter_map(|((name, source), receipt)| {
         let run = receipt.last_failure()?;
         let id = to_hex(&Sha256::digest(json!([source.key(name), run]).to_string())[..8]);
-        Some((id, failed_run_problem(view, name, source, run.at, run.status)))
+        Some((id, failed_run_problem(view, name, source, &run)))
     });
     failures.take(MAX_FAILED_RUNS).collect()
 }

@@ -34,7 +34,7 @@ use super::observation::Observation;
 use super::observe::{mutes_of, read_cluster};
 use super::outbox::{Attempt, Outbox};
 use super::pacing::Timing;
-use super::timers::{OverdueMarker, may_have_lost_beat, needs_renewal, restart_timers};
+use super::timers::{OverdueMarker, may_have_lost_beat, needs_renewal, restart_timers, update_selections};
 use super::tracker::Tracker;
 
 const DIRECTORIES: Directories<'static> =
@@ -394,6 +394,7 @@ async fn observe(client: Client, timing: Timing, observed: mpsc::Sender<Observat
         if let Some(statuses) = &reading.expectations {
             marker.update(&client, statuses, now()).await;
         }
+        update_selections(&client, &reading.selection_changes).await;
         sleep(timing.poll_interval()).await;
     }
 }

@@ -187,7 +187,11 @@ impl Round {
             let _ = beat.beat().await;
             let receipt = muster_model::records::expectation::Receipt::new(jiff::Timestamp::now(), 0);
             let _ = beat
-                .report_result(muster_heartbeat::expected::JobResult { receipt, was_stopped: false })
+                .report_result(muster_model::watched_jobs::JobResult {
+                    receipt,
+                    was_stopped: false,
+                    is_inferred: false,
+                })
                 .await;
             // Report on a move with data, as an agent does.
             let report = PutOptions {

@@ -12,7 +12,6 @@ use muster_cluster::{ClusterView, MachineLookup};
 use muster_config::ClientSettings;
 use muster_heartbeat::expected::{ExpectationState, ExpectationStatus, read_statuses};
 use muster_loader::unit_name;
-use muster_model::records::expectation::Expectation;
 use muster_model::records::heartbeat::HeartbeatName;
 use muster_status::explanation::FullExplanation;
 use muster_status::logs::parse_time;
@@ -22,7 +21,7 @@ use muster_timeline::{
 };
 
 use crate::terminal::screen::{Colour, ColourMode};
-use crate::terminal::table::{format_duration, local_time};
+use crate::terminal::table::local_time;
 use crate::terminal::this_machine;
 use crate::{Context, Failure, Format, block_on};
 
@@ -219,7 +218,7 @@ impl WhyArgs {
                 }
             }
             if let Some(status) = expected {
-                return Ok(explain_expectation(reader.client(), &status).await?.into());
+                return Ok(explain_expectation(reader.client(), &status, &machines).await?.into());
             }
         }
         let id = machines.find_or_parse_id(&self.name).map_err(|error| match is_machine {
@@ -240,7 +239,11 @@ fn expectation_summary(status: &ExpectationStatus) -> String {
     format!("heartbeat {} {verb} {}", status.name, status.state_text())
 }
 
-async fn explain_expectation(client: &Client, status: &ExpectationStatus) -> Result<Explanation, Failure> {
+async fn explain_expectation(
+    client: &Client,
+    status: &ExpectationStatus,
+    machines: &MachineLookup,
+) -> Result<Explanation, Failure> {
     let (kind, state) = match status.state {
         ExpectationState::Overdue => (Some(EventKind::HeartbeatOverdue), State::Failed),
         ExpectationState::Failed => (Some(EventKind::HeartbeatFailed), State::Failed),
@@ -264,20 +267,20 @@ async fn explain_expectation(client: &Client, status: &ExpectationStatus) -> Res
             text,
         }));
     }
-    let Expectation { every_seconds, grace_seconds, .. } = status.expectation;
-    let [every, grace] = [every_seconds, grace_seconds].map(|seconds| format_duration(seconds.into()));
     let last = match status.last_beat() {
         Some(beat) => format!("; the last beat came at {}", local_time(beat.at.into())),
         None if status.instances == 0 => "; no beat is on record".into(),
         None => String::new(),
     };
+    let mut notes = vec![format!("it is {}{last}", status.expectation.terms_text())];
+    notes.extend(status.notes(|id| machines.display_name(id)));
     Ok(Explanation {
         subject: ExplanationSubject::Heartbeat(status.name.to_string()),
         state: Some(state),
         since: causes.first().map(|cause| cause.time),
         summary: expectation_summary(status),
         causes,
-        notes: vec![format!("it is expected every {every}, with a grace period of {grace}{last}")],
+        notes,
     })
 }
 

@@ -1,18 +1,24 @@
 //! Expected heartbeats, below `/muster/expected`.
 //!
-//! Each beat leaves a *receipt*: a key that expires after the period and the grace period. A heartbeat is overdue when
-//! too few receipts are left. TTLs run on the cluster clock, so neither a store outage nor a wrong wall clock counts.
+//! Each beat leaves a *receipt*: a key that expires a grace period after the next beat is due. A heartbeat is overdue when
+//! too few receipts are left. TTLs run on the cluster clock, so a store outage does not count, and only a calendar needs
+//! a correct wall clock.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use jiff::Timestamp;
+use jiff::tz::TimeZone;
+use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use muster_base::ids::MachineId;
-use muster_base::util::text::to_hex;
+use muster_base::util::duration::format_duration;
+use muster_base::util::text::{shell_word, to_hex};
 
 use super::heartbeat::HeartbeatName;
+use crate::time::job_calendar::JobCalendar;
 use crate::{Key, RecordTime};
 
 pub const EXPECTED_DIR: &str = "/muster/expected";
@@ -22,13 +28,30 @@ pub const PING_PATH: &str = "/muster/v1/ping";
 
 pub const TOKEN_RANDOM_BYTES: usize = 24;
 
+/// A beat that precedes its calendar's time by at most this belongs to that time. The job may run by another clock.
+const MAX_EARLY_BEAT: SignedDuration = SignedDuration::from_secs(2);
+
 /// `/muster/expected/NAME`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Expectation {
+    /// With a calendar, the longest time between two runs. That applies wherever the calendar cannot be read.
     pub every_seconds: u32,
+    /// A [`JobCalendar`] with its time zone.
+    #[serde(default, rename = "at", skip_serializing_if = "Option::is_none")]
+    pub calendar: Option<String>,
     pub grace_seconds: u32,
-    /// Number of instances that must beat. The ping URL is one instance.
+    /// Number of instances that must beat, unless `machines` has any. The ping URL is one instance.
     pub min: usize,
+    /// The machines that must each beat.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub machines: BTreeSet<MachineId>,
+    /// Metadata that selects `machines`. The sender of notifications keeps the list current, because an unreachable machine
+    /// publishes no metadata.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub metadata: BTreeMap<String, String>,
+    /// Names or ids of the users besides root whose results an agent passes on.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub users: BTreeSet<String>,
     /// Whether a running `muster heartbeat -- COMMAND` counts as a beat. Otherwise only its end does, because a job may
     /// hang.
     #[serde(default, rename = "running", skip_serializing_if = "std::ops::Not::not")]
@@ -37,6 +60,10 @@ pub struct Expectation {
     /// SHA-256 of the ping URL's token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token_hash: Option<String>,
+    /// Whether a run must end within the grace period after its ping to `/start`. False for a URL of version 0.3, whose grace
+    /// period may be shorter than its job.
+    #[serde(default, rename = "timed", skip_serializing_if = "std::ops::Not::not")]
+    pub limits_started_runs: bool,
 }
 
 impl Expectation {
@@ -44,9 +71,89 @@ impl Expectation {
         Key::new(format!("{EXPECTED_DIR}/{}", name.to_key_component()))
     }
 
-    pub fn receipt_ttl_seconds(&self) -> u64 {
-        u64::from(self.every_seconds) + u64::from(self.grace_seconds)
+    /// Returns the number of instances or machines that must beat.
+    pub fn required_instances(&self) -> usize {
+        if self.machines.is_empty() { self.min } else { self.machines.len() }
     }
+
+    /// Returns `None` without a calendar, and if this machine lacks the calendar's time zone.
+    pub fn parse_calendar(&self) -> Option<JobCalendar> {
+        JobCalendar::parse(self.calendar.as_ref()?, &TimeZone::UTC).ok()
+    }
+
+    /// Returns when the beat that follows one at `beat` is due.
+    pub fn next_due(&self, beat: RecordTime) -> Timestamp {
+        let beat = Timestamp::from(beat);
+        let by_calendar = || self.parse_calendar()?.next(beat.checked_add(MAX_EARLY_BEAT).ok()?);
+        by_calendar().unwrap_or_else(|| add_seconds(beat, self.every_seconds))
+    }
+
+    /// Returns when a beat at `beat` stops counting.
+    pub fn overdue_at(&self, beat: RecordTime) -> Timestamp {
+        add_seconds(self.next_due(beat), self.grace_seconds)
+    }
+
+    /// Returns the TTL for the receipt of a beat at `beat`. A period counts from the write, like the TTL itself.
+    pub fn receipt_ttl_seconds(&self, beat: RecordTime, now: Timestamp) -> u64 {
+        let until_due = match self.calendar {
+            Some(_) => RecordTime::new(now).age_seconds(self.next_due(beat)),
+            None => self.every_seconds.into(),
+        };
+        (until_due + u64::from(self.grace_seconds)).max(1)
+    }
+
+    /// Returns the time from which a run that starts belongs to a later turn of the job than `receipt`. One turn's runs on
+    /// several machines start at about the same time.
+    pub fn next_turn(&self, receipt: &Receipt) -> Timestamp {
+        match self.calendar {
+            Some(_) => {
+                self.next_due(receipt.start()).saturating_sub(MAX_EARLY_BEAT).unwrap_or(Timestamp::MAX)
+            }
+            None => add_seconds(receipt.start().into(), self.every_seconds.div_ceil(2)),
+        }
+    }
+
+    /// Returns `every 1d` or `at CALENDAR`.
+    pub fn schedule_text(&self) -> String {
+        match &self.calendar {
+            Some(calendar) => format!("at {calendar:?}"),
+            None => format!("every {}", format_duration(self.every_seconds.into())),
+        }
+    }
+
+    /// Returns a phrase such as `expected every 1d, with a grace period of 2h`.
+    pub fn terms_text(&self) -> String {
+        let sources = match (self.machines.len(), self.min) {
+            (0, ..=1) => String::new(),
+            (0, min) => format!(" from {min} instances"),
+            (1, _) => " on 1 machine".into(),
+            (count, _) => format!(" on each of {count} machines"),
+        };
+        let grace = format_duration(self.grace_seconds.into());
+        format!("expected {}{sources}, with a grace period of {grace}", self.schedule_text())
+    }
+
+    /// Returns the options of `muster heartbeat expect` that give these terms.
+    pub fn options_text(&self) -> String {
+        let mut options = vec![match &self.calendar {
+            Some(calendar) => format!("--at {}", shell_word(calendar)),
+            None => format!("--every {}s", self.every_seconds),
+        }];
+        options.push(format!("--grace {}s", self.grace_seconds));
+        let pairs = self.metadata.iter().map(|(key, value)| format!("{key}={value}"));
+        options.extend(pairs.map(|pair| format!("--on {}", shell_word(&pair))));
+        if self.metadata.is_empty() {
+            options.extend(self.machines.iter().map(|id| format!("--machine {id}")));
+            options.extend(self.machines.is_empty().then(|| format!("--min {}", self.min)));
+        }
+        options.extend(self.users.iter().map(|user| format!("--user {}", shell_word(user))));
+        options.extend(self.counts_running_command.then(|| "--running".into()));
+        options.join(" ")
+    }
+}
+
+fn add_seconds(time: Timestamp, seconds: u32) -> Timestamp {
+    time.saturating_add(SignedDuration::from_secs(seconds.into())).unwrap_or(Timestamp::MAX)
 }
 
 /// `/muster/expected/.receipts/NAME/SOURCE`.
@@ -67,6 +174,23 @@ pub struct Receipt {
     /// A failure of the same source that this result hides. The sender of notifications may not have seen it yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hidden_failure: Option<FailedRun>,
+    /// Time from the start of the run until `at`, if a wrapper has measured it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub duration_seconds: Option<u32>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub interruption: Option<Interruption>,
+    /// The receipt stands for no run. It gives a newly expected machine the time for its first.
+    #[serde(default, rename = "placeholder", skip_serializing_if = "std::ops::Not::not")]
+    pub is_placeholder: bool,
+}
+
+/// The outside cause of a run's failure.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Interruption {
+    /// The machine shut down or lost power.
+    Reboot,
+    WrapperKilled,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,6 +198,18 @@ pub struct FailedRun {
     pub at: RecordTime,
     pub millis: u16,
     pub status: u8,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub interruption: Option<Interruption>,
+}
+
+impl FailedRun {
+    pub fn reason(&self) -> String {
+        match self.interruption {
+            Some(Interruption::Reboot) => "a reboot or shutdown of the machine ended the job".into(),
+            Some(Interruption::WrapperKilled) => "`muster heartbeat` was killed while the job ran".into(),
+            None => format!("exit status {}", self.status),
+        }
+    }
 }
 
 /// Time for which later receipts pass on a failure.
@@ -89,7 +225,22 @@ impl Receipt {
             millis,
             is_late: false,
             hidden_failure: None,
+            duration_seconds: None,
+            interruption: None,
+            is_placeholder: false,
         }
+    }
+
+    /// Returns when the run started, or when it ended if its duration is unknown.
+    pub fn start(&self) -> RecordTime {
+        let duration = SignedDuration::from_secs(self.duration_seconds.unwrap_or(0).into());
+        Timestamp::from(self.at).checked_sub(duration).map_or(self.at, RecordTime::new)
+    }
+
+    /// Returns this run's failure.
+    pub fn failure(&self) -> Option<FailedRun> {
+        let Self { at, millis, status, interruption, .. } = *self;
+        (status != 0).then_some(FailedRun { at, millis, status, interruption })
     }
 
     /// Returns the time at which the run ended, for comparisons.
@@ -99,8 +250,7 @@ impl Receipt {
 
     /// Returns the failure that was written last: this run's, unless it hides another.
     pub fn last_failure(&self) -> Option<FailedRun> {
-        let own = FailedRun { at: self.at, millis: self.millis, status: self.status };
-        self.hidden_failure.or((self.status != 0).then_some(own))
+        self.hidden_failure.or(self.failure())
     }
 
     /// Returns the receipt to write over `stored`. It has the later result, and loses no failure.
@@ -152,6 +302,10 @@ pub enum ReceiptSource {
 }
 
 impl ReceiptSource {
+    pub fn machine(&self) -> Option<&MachineId> {
+        if let Self::Machine(id) = self { Some(id) } else { None }
+    }
+
     pub fn key(&self, name: &HeartbeatName) -> String {
         let source = match self {
             Self::Timer => "@timer",
@@ -194,23 +348,34 @@ pub fn hash_ping_token(token: &str) -> String {
 pub struct Ping {
     pub name: HeartbeatName,
     pub token_hash: String,
-    pub status: u8,
+    pub signal: PingSignal,
+}
+
+/// The meaning of what follows the token, as in the pinging API of Healthchecks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PingSignal {
+    Start,
+    /// The ping carries only the job's output, which the store discards.
+    Log,
+    End {
+        status: u8,
+    },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PingRefusal {
     #[error("unknown token; `muster heartbeat expect --url` prints a new URL")]
     UnknownToken,
-    #[error("only an exit status from 0 to 255 may follow the token")]
+    #[error("only start, fail, log or an exit status from 0 to 255 may follow the token")]
     InvalidStatus,
     #[error("too many pings with different statuses; send at most one a second")]
     TooFrequent,
 }
 
 impl Ping {
-    /// Parses `TOKEN` or `TOKEN/STATUS`.
+    /// Parses `TOKEN` or `TOKEN/SIGNAL`.
     pub fn parse(path: &str) -> Result<Self, PingRefusal> {
-        let (token, status) = path.split_once('/').unwrap_or((path, "0"));
+        let (token, signal) = path.split_once('/').unwrap_or((path, "0"));
         let name = || {
             let bytes = URL_SAFE_NO_PAD.decode(token).ok()?;
             str::from_utf8(bytes.get(TOKEN_RANDOM_BYTES..)?).ok()?.parse().ok()
@@ -218,7 +383,12 @@ impl Ping {
         Ok(Self {
             name: name().ok_or(PingRefusal::UnknownToken)?,
             token_hash: hash_ping_token(token),
-            status: status.parse().map_err(|_| PingRefusal::InvalidStatus)?,
+            signal: match signal {
+                "start" => PingSignal::Start,
+                "log" => PingSignal::Log,
+                "fail" => PingSignal::End { status: 1 },
+                status => PingSignal::End { status: status.parse().map_err(|_| PingRefusal::InvalidStatus)? },
+            },
         })
     }
 }
@@ -258,7 +428,8 @@ mod tests {
                 assert_eq!(parse_receipt_key(&source.key(&name)), Some((name.clone(), source)));
             }
             let token = ping_token(&name, &[255; TOKEN_RANDOM_BYTES]);
-            assert_eq!(Ping::parse(&format!("{token}/3")).map(|it| (it.name, it.status)), Ok((name, 3)));
+            let ping = Ping::parse(&format!("{token}/3")).unwrap();
+            assert_eq!((ping.name, ping.signal), (name, PingSignal::End { status: 3 }));
         }
     }
 }

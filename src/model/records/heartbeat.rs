@@ -1,5 +1,6 @@
 //! Heartbeat records, stored at `/muster/heartbeats/NAME/ID` or `/muster/machines/ID/beats/NAME`.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
@@ -157,6 +158,11 @@ impl HeartbeatName {
     pub fn canonical(&self) -> Self {
         let short = self.0.strip_suffix(".service").unwrap_or(&self.0).trim_end_matches('@');
         short.parse().unwrap_or_else(|_| self.clone())
+    }
+
+    /// Returns the names of the expectations that this heartbeat counts for, such as `web@1` and `web` for `web@1.service`.
+    pub fn expectation_names(&self) -> BTreeSet<Self> {
+        [self.canonical()].into_iter().chain(self.service().parse().ok()).collect()
     }
 
     /// Returns the service that an expected heartbeat of this name stands for.

@@ -1,15 +1,17 @@
 //! Problems of expected heartbeats and of notification channels.
 
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+
 use jiff::Timestamp;
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::duration::format_duration;
 use muster_base::util::text::shell_word;
 use muster_cluster::ClusterView;
-use muster_heartbeat::expected::{ExpectationState, ExpectationStatus, expectation_statuses};
-use muster_model::RecordTime;
+use muster_heartbeat::expected::{ExpectationStatus, expectation_statuses};
 use muster_model::providers::heartbeat_aliases;
-use muster_model::records::expectation::ReceiptSource;
+use muster_model::records::expectation::{FailedRun, ReceiptSource};
 use muster_model::records::heartbeat::HeartbeatName;
 use muster_model::records::notify::SENDER_ALIVE_KEY;
 use muster_model::records::unit::DesiredUnitState;
@@ -17,17 +19,41 @@ use muster_model::records::unit::DesiredUnitState;
 use super::machines::{has_planned_downtime, host_name};
 use super::problem::{Problem, ProblemKind, ProblemSubject};
 
+/// Limit on the failures that one problem lists.
+const MAX_LISTED_FAILURES: usize = 3;
+
 pub(super) fn heartbeat_problems(view: &ClusterView, now: Timestamp) -> impl Iterator<Item = Problem> {
     let statuses = expectation_statuses(&view.snapshot).into_iter();
-    statuses.filter(ExpectationStatus::is_problem).map(move |status| heartbeat_problem(view, status, now))
+    statuses.filter(ExpectationStatus::is_problem).flat_map(move |status| {
+        let mut problems = failure_problems(view, &status);
+        problems.extend(status.overdue_machines().map(|id| overdue_problem(view, &status, Some(id), now)));
+        if problems.is_empty() {
+            problems.push(overdue_problem(view, &status, None, now));
+        }
+        problems
+    })
 }
 
-fn problem_of_heartbeat(name: &HeartbeatName, kind: ProblemKind, text: &str) -> Problem {
+/// Each expected machine has a problem of its own. All other sources share one.
+fn problem_of_heartbeat(
+    name: &HeartbeatName,
+    machine: Option<&MachineId>,
+    kind: ProblemKind,
+    text: &str,
+) -> Problem {
     let (subject, command) = (
         ProblemSubject::Heartbeat(name.to_string()),
         format!("muster heartbeat ls {}", shell_word(name.as_str())),
     );
-    Problem::new(format!("heartbeat/{name}"), kind, subject, format!("heartbeat {name} {text}"), command)
+    let id = format!("heartbeat/{name}{}", machine.map(|id| format!("/{id}")).unwrap_or_default());
+    Problem {
+        machine: machine.cloned(),
+        ..Problem::new(id, kind, subject, format!("heartbeat {name} {text}"), command)
+    }
+}
+
+fn describe_place(view: &ClusterView, machine: Option<&MachineId>) -> String {
+    machine.map(|id| format!(" on {}", host_name(view, id))).unwrap_or_default()
 }
 
 /// Describes a failed run of an expected heartbeat's job.
@@ -35,38 +61,74 @@ pub fn failed_run_problem(
     view: &ClusterView,
     name: &HeartbeatName,
     source: &ReceiptSource,
-    at: RecordTime,
-    status: u8,
+    run: &FailedRun,
 ) -> Problem {
-    let machine = if let ReceiptSource::Machine(id) = source { Some(id.clone()) } else { None };
-    let place = machine.as_ref().map(|id| format!(" on {}", host_name(view, id))).unwrap_or_default();
-    let text = format!("failed{place}: exit status {status}");
-    Problem { machine, since: Some(at), ..problem_of_heartbeat(name, ProblemKind::HeartbeatFailed, &text) }
+    let is_expected =
+        |id: &&MachineId| view.snapshot.expectations.valid(name).is_some_and(|it| it.machines.contains(id));
+    let text = format!("failed{}: {}", describe_place(view, source.machine()), run.reason());
+    let problem =
+        problem_of_heartbeat(name, source.machine().filter(is_expected), ProblemKind::HeartbeatFailed, &text);
+    Problem { machine: source.machine().cloned(), since: Some(run.at), ..problem }
 }
 
-pub(super) fn heartbeat_problem(view: &ClusterView, status: ExpectationStatus, now: Timestamp) -> Problem {
-    let ExpectationStatus { name, expectation, instances, state, last, overdue, .. } = status;
-    if let Some((source, receipt)) = last.filter(|_| state == ExpectationState::Failed) {
-        return failed_run_problem(view, &name, &source, receipt.at, receipt.status);
+/// A failure that joins a shared problem escalates it, so that it is reported too.
+fn failure_problems(view: &ClusterView, status: &ExpectationStatus) -> Vec<Problem> {
+    let mut problems = BTreeMap::<String, Problem>::new();
+    for (source, run) in
+        status.failures.iter().filter_map(|(source, receipt)| Some((source, receipt.failure()?)))
+    {
+        let problem = failed_run_problem(view, &status.name, source, &run);
+        let join = |shared: &mut Problem| {
+            shared.escalation += 1;
+            match (shared.escalation as usize).cmp(&MAX_LISTED_FAILURES) {
+                Ordering::Less => {
+                    shared.text +=
+                        &format!("; also{}: {}", describe_place(view, source.machine()), run.reason())
+                }
+                Ordering::Equal => shared.text += "; and on further machines",
+                Ordering::Greater => {}
+            }
+        };
+        problems.entry(problem.id.clone()).and_modify(join).or_insert(problem);
     }
+    problems.into_values().collect()
+}
+
+/// Describes an overdue heartbeat, or one of its expected machines.
+pub(super) fn overdue_problem(
+    view: &ClusterView,
+    ExpectationStatus { name, expectation, instances, overdue, .. }: &ExpectationStatus,
+    machine: Option<&MachineId>,
+    now: Timestamp,
+) -> Problem {
     let beats = match instances {
-        0 => "no beat".into(),
-        _ => format!("beats from only {instances} of {} instances", expectation.min),
+        1.. if machine.is_none() => format!("beats from only {instances} of {} instances", expectation.min),
+        _ => "no beat".into(),
     };
-    let [period, every] =
-        [expectation.receipt_ttl_seconds(), expectation.every_seconds.into()].map(format_duration);
-    let text = format!("is overdue: {beats} within {period}, expected every {every}");
+    let (schedule, grace) = (expectation.schedule_text(), format_duration(expectation.grace_seconds.into()));
+    let period = format_duration(u64::from(expectation.every_seconds) + u64::from(expectation.grace_seconds));
+    let mut text = match expectation.calendar {
+        Some(_) => format!("{beats} within {grace} of a run that was due {schedule}"),
+        None => format!("{beats} within {period}, expected {schedule}"),
+    };
+    if expectation.limits_started_runs && machine.is_none() {
+        text += &format!("; or a run has not ended within {grace} of its ping to /start");
+    }
+    let text = format!("is overdue{}: {text}", describe_place(view, machine));
     let problem = Problem {
         since: overdue.map(|mark| mark.since),
-        ..problem_of_heartbeat(&name, ProblemKind::HeartbeatOverdue, &text)
+        ..problem_of_heartbeat(name, machine, ProblemKind::HeartbeatOverdue, &text)
     };
     let is_planned = |id: &MachineId| has_planned_downtime(view, id, now);
-    let (unavailable, available): (Vec<_>, Vec<_>) = sending_machines(view, &name)
-        .into_iter()
-        .partition(|id| !view.machines.contains_key(*id) || is_planned(id));
+    let (unavailable, available): (Vec<_>, Vec<_>) = match machine {
+        Some(id) => [id].into_iter().partition(|id| view.absent_machines.contains_key(*id) || is_planned(id)),
+        None => sending_machines(view, name)
+            .into_iter()
+            .partition(|id| !view.machines.contains_key(*id) || is_planned(id)),
+    };
     // A machine is the cause only if the copies on all others beat.
     match unavailable.into_iter().min_by_key(|id| is_planned(id)) {
-        Some(id) if instances >= available.len() => problem.caused_by_machine(id, is_planned(id)),
+        Some(id) if *instances >= available.len() => problem.caused_by_machine(id, is_planned(id)),
         _ => problem,
     }
 }

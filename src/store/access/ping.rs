@@ -6,9 +6,13 @@ use tokio::sync::Mutex;
 
 use muster_base::clock::{NANOS_PER_SECOND, wall_time};
 use muster_keyspace::Ttl;
-use muster_model::records::expectation::{Expectation, Ping, PingRefusal, Receipt, ReceiptSource};
+use muster_model::records::expectation::{
+    Expectation, Ping, PingRefusal, PingSignal, Receipt, ReceiptSource,
+};
+use muster_model::records::heartbeat::HeartbeatName;
 
 use super::admission::AdmissionError;
+use super::admission::records::StoredRecord;
 use crate::{Consistency, Store};
 
 /// A ping with a new status waits for the second after the last write, in this many steps of [`RETRY_DELAY`].
@@ -19,7 +23,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 static WRITE_LOCK: Mutex<()> = Mutex::const_new(());
 
 impl Store {
-    /// Leaves a receipt, unless an equal one is less than a second old.
+    /// Records a ping, unless it repeats one that is less than a second old.
     pub(crate) async fn record_ping(&self, ping: &Ping) -> Result<Result<(), PingRefusal>, AdmissionError> {
         for _ in 0..MAX_ATTEMPTS {
             self.wait_for_consistency(Consistency::Linearizable).await?;
@@ -28,7 +32,7 @@ impl Store {
             else {
                 return Ok(Err(PingRefusal::UnknownToken));
             };
-            if self.try_write_receipt(ping, stored.value.receipt_ttl_seconds()).await? {
+            if self.try_record_ping(ping, &stored.value).await? {
                 return Ok(Ok(()));
             }
             tokio::time::sleep(RETRY_DELAY).await;
@@ -36,23 +40,73 @@ impl Store {
         Ok(Err(PingRefusal::TooFrequent))
     }
 
-    /// Returns whether the store now has a current receipt with the ping's status.
-    async fn try_write_receipt(&self, ping: &Ping, ttl_seconds: u64) -> Result<bool, AdmissionError> {
+    /// Returns false if the ping must be tried again.
+    async fn try_record_ping(&self, ping: &Ping, expectation: &Expectation) -> Result<bool, AdmissionError> {
         let Ok(_guard) = tokio::time::timeout(RETRY_DELAY * 4, WRITE_LOCK.lock()).await else {
             return Ok(false);
         };
-        let (key, ttl) = (ReceiptSource::Url.key(&ping.name), Ttl::from_secs(ttl_seconds));
-        let receipt = Receipt::new(wall_time(), ping.status);
+        match ping.signal {
+            PingSignal::End { status } => self.try_write_receipt(&ping.name, expectation, status).await,
+            PingSignal::Start if expectation.limits_started_runs => {
+                self.try_limit_run(&ping.name, expectation).await
+            }
+            PingSignal::Start | PingSignal::Log => Ok(true),
+        }
+    }
+
+    /// Returns whether the store now has a current receipt with this status.
+    async fn try_write_receipt(
+        &self,
+        name: &HeartbeatName,
+        expectation: &Expectation,
+        status: u8,
+    ) -> Result<bool, AdmissionError> {
+        let (key, receipt) = (ReceiptSource::Url.key(name), Receipt::new(wall_time(), status));
+        let ttl_seconds = expectation.receipt_ttl_seconds(receipt.at, receipt.at.into());
         let Ok(Some(mut stored)) = self.read_record::<Receipt>(&key) else {
             self.write_record(&key, &receipt, ttl_seconds).await?;
             return Ok(true);
         };
-        // The remaining TTL gives the receipt's age on the cluster clock, whichever member wrote it.
-        if stored.remaining_ttl.is_some_and(|left| (ttl.nanos - left.nanos).abs() < NANOS_PER_SECOND) {
-            return Ok(stored.value.status == ping.status);
+        if is_fresh(&stored, expectation) {
+            return Ok(stored.value.status == status);
         }
         // The members' clocks may differ, so the ping that arrives last counts as the later one.
-        (stored.value, stored.remaining_ttl) = (receipt.replacing(&stored.value), Some(ttl));
+        (stored.value, stored.remaining_ttl) =
+            (receipt.replacing(&stored.value), Some(Ttl::from_secs(ttl_seconds)));
         Ok(self.replace_record(&key, &stored).await?)
     }
+
+    /// Lets what stands for the URL's last success expire within the grace period, so that a run which hangs is overdue then.
+    async fn try_limit_run(
+        &self,
+        name: &HeartbeatName,
+        expectation: &Expectation,
+    ) -> Result<bool, AdmissionError> {
+        let grace = Ttl::from_secs(expectation.grace_seconds.max(1).into());
+        let is_only_instance = expectation.min == 1 && expectation.machines.is_empty();
+        for source in [ReceiptSource::Url].into_iter().chain(is_only_instance.then_some(ReceiptSource::Timer))
+        {
+            let key = source.key(name);
+            let Ok(Some(mut stored)) = self.read_record::<Receipt>(&key) else { continue };
+            if stored.value.status != 0 || stored.remaining_ttl.is_some_and(|left| left.nanos <= grace.nanos)
+            {
+                continue;
+            }
+            if is_fresh(&stored, expectation) {
+                return Ok(false);
+            }
+            stored.remaining_ttl = Some(grace);
+            if !self.replace_record(&key, &stored).await? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}
+
+/// Returns whether a receipt is less than a second old. Its remaining TTL gives its age on the cluster clock, whichever member
+/// wrote it.
+fn is_fresh(stored: &StoredRecord<Receipt>, expectation: &Expectation) -> bool {
+    let ttl = Ttl::from_secs(expectation.receipt_ttl_seconds(stored.value.at, stored.value.at.into()));
+    stored.remaining_ttl.is_some_and(|left| (ttl.nanos - left.nanos).abs() < NANOS_PER_SECOND)
 }

@@ -168,8 +168,11 @@ fn bulk_write_route(api: &Arc<HandlerContext>) -> RouteFilter {
 
 /// Routes the ping URLs past the audit log, because their path is a secret. Link previews send GET, so it is refused.
 fn ping_route(api: &Arc<HandlerContext>) -> RouteFilter {
-    let handler = async |api: Arc<HandlerContext>, path: Tail| ping::handle(&api.store, path.as_str()).await;
-    let handler = warp::post().and(with_context(api)).and(warp::path::tail()).then(handler);
+    let handler = async |api: Arc<HandlerContext>, path: Tail, body| {
+        ping::handle(&api.store, path.as_str(), body).await
+    };
+    let handler =
+        warp::post().and(with_context(api)).and(warp::path::tail()).and(warp::body::stream()).then(handler);
     warp::path!("muster" / "v1" / "ping" / ..)
         .and(handler.or(method_not_allowed_filter("POST")).unify())
         .boxed()

@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 
-use muster_model::records::expectation::{Receipt, ReceiptSource, parse_overdue_key, parse_receipt_key};
+use muster_model::records::expectation::{Receipt, parse_overdue_key, parse_receipt_key};
 use muster_model::records::heartbeat::HeartbeatName;
 
 use super::change::RecordChange;
@@ -23,7 +23,7 @@ pub(super) fn receipt_event(change: &RecordChange) -> Option<TimelineEvent> {
         });
     }
     let (name, source) = parse_receipt_key(&change.raw.key)?;
-    let machine = if let ReceiptSource::Machine(id) = source { Some(id.to_string()) } else { None };
+    let machine = source.machine().map(ToString::to_string);
     let place = machine.as_ref().map(|id| format!(" on {}", change.hostname(id))).unwrap_or_default();
     let [old, new] = [&change.old, &change.new].map(|value| Receipt::deserialize(value).ok());
     let new = new?;
@@ -31,7 +31,7 @@ pub(super) fn receipt_event(change: &RecordChange) -> Option<TimelineEvent> {
     let event =
         match new.last_failure().filter(|failure| old.and_then(|old| old.last_failure()) != Some(*failure)) {
             Some(failure) => event(&name, EventKind::HeartbeatFailed, &format!("failed{place}"))
-                .with_reason(&format!("exit status {}", failure.status))
+                .with_reason(&failure.reason())
                 .into_error(),
             None if new.status == 0 && old?.status != 0 => {
                 event(&name, EventKind::HeartbeatRecovered, &format!("succeeded again{place}"))

@@ -4,7 +4,7 @@ use jiff::Timestamp;
 
 use muster_base::clock::wall_time;
 use muster_client::Client;
-use muster_cluster::ClusterView;
+use muster_cluster::{ClusterView, MachineLookup};
 use muster_config::{DnsFragment, DnsSettings};
 use muster_heartbeat::export;
 use muster_heartbeat::list::{HeartbeatStatus, list_heartbeats};
@@ -64,8 +64,12 @@ async fn list(args: Args, context: &Context) -> Result<(), Failure> {
         Format::Simple | Format::Extended => {
             let shows_alive = !args.expected && (expected.is_empty() || !heartbeats.is_empty());
             let alive = shows_alive.then(|| render_table(&heartbeats, wall_time()));
-            let expected =
-                (args.expected || !expected.is_empty()).then(|| expect::render_table(&expected, wall_time()));
+            let names = match expected.iter().any(|status| status.is_problem()) {
+                true => MachineLookup::load(&client, []).await.unwrap_or_default(),
+                false => MachineLookup::default(),
+            };
+            let expected = (args.expected || !expected.is_empty())
+                .then(|| expect::render_table(&expected, |id| names.display_name(id), wall_time()));
             out!("{}", Vec::from_iter(alive.into_iter().chain(expected)).join("\n"));
         }
     }

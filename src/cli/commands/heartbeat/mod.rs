@@ -21,7 +21,6 @@ use muster_config::{AddressSelector, AgentFragment, HeartbeatFragment, Heartbeat
 use muster_daemon::signals::ShutdownSignals;
 use muster_daemon::{instance, logging};
 use muster_heartbeat::courier::Courier;
-use muster_heartbeat::expected::JobResult;
 use muster_heartbeat::probe::{HealthChecker, HealthMonitor, HealthThresholds};
 use muster_heartbeat::sender::{HeartbeatOutcome, HeartbeatSender};
 use muster_heartbeat::supervise::{self, FINAL_HEARTBEAT_TIMEOUT, LoggingHeartbeatSender};
@@ -30,6 +29,7 @@ use muster_loader::unit_name;
 use muster_model::options::heartbeat::{CheckOptions, HealthCheck, parse_check_timeout};
 use muster_model::records::expectation::Receipt;
 use muster_model::records::heartbeat::{HeartbeatName, HeartbeatSource, ServiceInfo, validate_tag};
+use muster_model::watched_jobs::JobResult;
 use muster_setup::machine_id;
 use muster_systemd::{Bus, Systemd, systemd1};
 
@@ -229,7 +229,11 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
                 tokio::spawn(address_tracker);
                 let outcome = sender.beat().await?;
                 sender
-                    .report_result(JobResult { receipt: Receipt::new(wall_time(), 0), was_stopped: false })
+                    .report_result(JobResult {
+                        receipt: Receipt::new(wall_time(), 0),
+                        was_stopped: false,
+                        is_inferred: false,
+                    })
                     .await?;
                 if outcome == HeartbeatOutcome::Created && !sender.has_address().await {
                     errln!(

@@ -49,6 +49,10 @@ fn an_overdue_heartbeat_has_the_absence_of_its_sender_as_its_cause() {
         instances: 0,
         live_instances: 0,
         last: None,
+        failures: Vec::new(),
+        machines: Default::default(),
+        surplus_machines: 0,
+        good_beats: Vec::new(),
         timer_started: None,
         overdue: None,
     };
@@ -60,7 +64,7 @@ fn an_overdue_heartbeat_has_the_absence_of_its_sender_as_its_cause() {
     ] {
         changes["assignments/m1/a.service"] =
             json!({"hash": "h", "desired": "launched", "generation": 1, "request": 1});
-        let problem = monitoring::heartbeat_problem(&view(changes), status.clone(), after(0));
+        let problem = monitoring::overdue_problem(&view(changes), &status, None, after(0));
         assert_eq!((problem.cause.is_some(), problem.is_planned()), expected);
     }
 }

@@ -4,7 +4,7 @@
 mod error;
 mod files;
 mod join;
-mod records;
+pub(super) mod records;
 mod renew;
 mod users;
 

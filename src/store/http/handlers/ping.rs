@@ -1,4 +1,4 @@
-//! `POST /muster/v1/ping/TOKEN[/STATUS]`. The token is the only credential.
+//! `POST /muster/v1/ping/TOKEN[/SIGNAL]`. The token is the only credential.
 
 use warp::http::StatusCode;
 use warp::reply::Response;
@@ -6,14 +6,17 @@ use warp::reply::Response;
 use muster_model::records::expectation::{Ping, PingRefusal};
 
 use crate::Store;
+use crate::http::body::{BodyStream, read_small_body};
 use crate::http::response::{message_response, with_content_type};
 
 /// Answers success with an empty body, because cron mails whatever curl prints.
-pub(crate) async fn handle(store: &Store, path: &str) -> Response {
+pub(crate) async fn handle(store: &Store, path: &str, body: impl BodyStream) -> Response {
     let outcome = match Ping::parse(path) {
         Ok(ping) => store.record_ping(&ping).await,
         Err(refusal) => Ok(Err(refusal)),
     };
+    // Clients of Healthchecks send the job's output. It is discarded, but must be read for the answer to arrive.
+    let _ = read_small_body(body, 0).await;
     let (status, text) = match outcome {
         Ok(Ok(())) => return with_content_type(StatusCode::OK, "text/plain", Default::default()),
         Ok(Err(refusal @ PingRefusal::UnknownToken)) => (StatusCode::NOT_FOUND, refusal.to_string()),
