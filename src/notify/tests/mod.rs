@@ -2,6 +2,7 @@
 
 mod open_incidents;
 mod untrusted;
+mod weekday_job;
 
 use std::collections::BTreeMap;
 

@@ -106,7 +106,7 @@ fn troubled_cluster() -> Vec<(String, String)> {
         .collect()
 }
 
-fn problems_of(records: &[(String, String)]) -> Vec<Problem> {
+pub(super) fn problems_of(records: &[(String, String)]) -> Vec<Problem> {
     let member = |name: &str, running| json!({"id": name, "name": name, "peerURLs": [], "clientURLs": [], "role": "voter", "leader": false, "running": running});
     let members = json!({"members": [member("one", true), member("two", false), member("three", true)]});
     let store = StoreHealth::from_statuses(&serde_json::from_value::<MemberStatuses>(members).unwrap());
