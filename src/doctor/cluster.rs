@@ -15,6 +15,7 @@ use muster_client::{Client, MemberInfo, MemberStatuses};
 use muster_cluster::ClusterView;
 use muster_cluster::patch::child_names;
 use muster_enrollment::certificates::{indicates_machine_removed, is_rejected_by_members};
+use muster_heartbeat::expected::{ExpectationStatus, read_statuses};
 use muster_model::REBOOT_DIR;
 use muster_model::journal::{JournalQuery, JournalSelector, STORE_TOPIC};
 use muster_model::records::patch::PATCH_DIR;
@@ -78,6 +79,7 @@ pub(super) async fn check_cluster(source: &impl SettingsSource) -> Vec<Finding> 
     findings.extend(records::check_records(&client).await);
     findings.extend(Box::pin(placements::check_placements(&client)).await);
     findings.extend(check_rebootd_reports(&client).await);
+    findings.extend(check_expected_heartbeats(&client).await);
     let user_client = source.client_settings().ok().and_then(|settings| Client::new(&settings).ok());
     let problems = match &user_client {
         Some(user_client) => fetch_problems(user_client).await,
@@ -287,4 +289,17 @@ pub(crate) async fn fetch_problems(client: &Client) -> Option<Vec<Problem>> {
     let report = fetch::fetch_report(client, &RebootGroup::default()).await;
     let (health, problems) = assess_health(&report, wall_time());
     (health != OverallHealth::Refused && !report.is_access_denied).then_some(problems)
+}
+
+/// Warns of jobs that run on more machines than are expected.
+async fn check_expected_heartbeats(client: &Client) -> Vec<Finding> {
+    const CHECK_NAME: &str = "heartbeats";
+    match read_statuses(client, None).await {
+        Ok(statuses) => {
+            let warning =
+                |status: &ExpectationStatus| Some(format!("{}: {}", status.name, status.surplus_warning()?));
+            statuses.iter().filter_map(warning).map(|text| Finding::warning(CHECK_NAME, text)).collect()
+        }
+        Err(error) => vec![Finding::unknown(CHECK_NAME, error.to_string())],
+    }
 }
