@@ -206,8 +206,9 @@ pub(crate) async fn show_heartbeats(client: &Client) -> ApiResult {
             "name": it.name,
             "state": it.state,
             "every_seconds": it.expectation.every_seconds,
+            "at": it.expectation.calendar,
             "instances": it.instances,
-            "min": it.expectation.min,
+            "min": it.expectation.required_instances(),
             "last": it.last.map(|(_, receipt)| receipt),
         })
     });

@@ -313,6 +313,8 @@ export interface Heartbeats {
     name: string;
     state: "on_time" | "waiting" | "overdue" | "failed";
     every_seconds: number;
+    /** The calendar, which replaces `every_seconds`. */
+    at: string | null;
     instances: number;
     min: number;
     /** The last beat, unless it has expired. */

@@ -32,7 +32,7 @@ const LIVE_COLUMNS: typeof HEARTBEAT_COLUMNS = [
 const EXPECTED_COLUMNS: Column<HeartbeatLists["expected"][number]>[] = [
   { title: "Name", class: "name", sort: (row) => row.name, cell: (row) => <span>{row.name}</span> },
   { title: "State", sort: (row) => byState(row.state), cell: (row) => <State label={row.state.replace("_", " ")} /> },
-  { title: "Every", class: "number", sort: (row) => row.every_seconds, cell: (row) => duration(row.every_seconds * 1000) },
+  { title: "Every", class: "number", sort: (row) => row.every_seconds, cell: (row) => row.at ?? duration(row.every_seconds * 1000) },
   { title: "Instances", class: "number optional", sort: (row) => row.instances, cell: (row) => `${row.instances} of ${row.min}` },
   {
     title: "Last beat",
