@@ -57,7 +57,7 @@
 //! | `reboot` | the reboot lock, the phases of a reboot, and a machine's part in patching | semaphore, lifecycle, preconditions |
 //! | `schedule` | unit placement, conditions, updates, scheduled jobs and patch waves; the engine holds the scheduler lease and writes placements | all planning |
 //! | `dns` | the DNS server, which answers from heartbeats and forwards other names | |
-//! | `heartbeat` | refreshing TTL keys, for units and wrapped commands; detecting lost and recovered heartbeats | tracker |
+//! | `heartbeat` | refreshing TTL keys, for units and wrapped commands; the agent's socket for those commands; expected, lost and recovered heartbeats | tracker |
 //! | `timeline` | events and their causes, from the store's journal | interpretation, causes |
 //! | `lock` | locks and elections for applications, as queues of TTL keys; running a command under a lock | queue |
 //! | `enrollment` | certificates, keys and configuration in `/etc/muster`; renewal; CA rotation | |

@@ -8,7 +8,8 @@ use clap::{Args, ValueEnum};
 
 use muster_client::StoreFault;
 use muster_config::{
-    ClientFragment, ClientSettings, ClientTlsFragment, Config, ConfigSection, HumanDuration, default_paths,
+    AgentFragment, ClientFragment, ClientSettings, ClientTlsFragment, Config, ConfigSection,
+    DEFAULT_AGENT_RUN_DIRECTORY, DEFAULT_AGENT_STATE_DIRECTORY, HumanDuration, default_paths,
     user_config_dir,
 };
 use muster_heartbeat::export::ServiceListFormat;
@@ -313,6 +314,20 @@ impl Context {
             };
         }
         Ok(fragment.try_into()?)
+    }
+}
+
+pub(crate) struct AgentDirectories {
+    pub run: PathBuf,
+    pub state: PathBuf,
+}
+
+/// Returns the directories of this machine's agent, for the programs that must work despite an invalid configuration.
+pub(crate) fn agent_directories(context: Option<&Context>) -> AgentDirectories {
+    let agent = context.and_then(|context| context.section::<AgentFragment>().ok()).unwrap_or_default();
+    AgentDirectories {
+        run: agent.run_directory.unwrap_or_else(|| DEFAULT_AGENT_RUN_DIRECTORY.into()),
+        state: agent.state_directory.unwrap_or_else(|| DEFAULT_AGENT_STATE_DIRECTORY.into()),
     }
 }
 

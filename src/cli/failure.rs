@@ -26,7 +26,7 @@ pub(crate) const EX_USAGE: u8 = 64;
 const EX_TEMPFAIL: u8 = 75;
 
 /// A command's failure: one line for standard error and the exit status.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Failure {
     pub code: u8,
     /// Error message for the user, including what to do next. If it is empty, the command fails without printing a

@@ -186,7 +186,15 @@ pub fn exit_code(outcome: Result<(), Failure>) -> ExitCode {
 fn run(mut cli: Cli) -> Result<(), Failure> {
     // clap copies the `--timeout` of `muster wait` to the global flag, which limits each request.
     cli.global.timeout.take_if(|_| matches!(cli.command, Command::Wait(_)));
-    let context = Context::load(cli.global)?;
+    let context = match (Context::load(cli.global), cli.command) {
+        (Err(failure), Command::Heartbeat(args)) if args.reports_a_job() => {
+            return heartbeat::run_job(args, Err(&failure));
+        }
+        (context, command) => {
+            cli.command = command;
+            context?
+        }
+    };
     if context.output == Format::Json {
         terminal::say::hide_progress();
     }
@@ -243,6 +251,7 @@ fn dispatch(command: Command, context: &Context) -> Result<(), Failure> {
         Command::Patch(args) => commands::patch::run(args, context),
         Command::Config(args) => commands::config::run(args, context),
         Command::Reboot(args) => reboot::run(args, context),
+        Command::Heartbeat(args) if args.reports_a_job() => heartbeat::run_job(args, Ok(context)),
         Command::Heartbeat(args) => heartbeat::run(args, context),
         Command::Dns(args) => dns::run(args, context),
         Command::Lock(args) => lock::run(args, context),

@@ -18,6 +18,9 @@ use super::{
     is_remote_plain_http,
 };
 
+pub const DEFAULT_AGENT_RUN_DIRECTORY: &str = "/run/muster";
+pub const DEFAULT_AGENT_STATE_DIRECTORY: &str = "/var/lib/muster-agent";
+
 /// Policy for moving units to even out the load.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -144,11 +147,15 @@ impl TryFrom<AgentFragment> for AgentSettings {
             )?,
             hostname: fragment.hostname,
             machine_id: machine_id.map_err(|error| ConfigError::for_key("agent", "machine_id", error))?,
-            run_directory: validate_absolute_path("run_directory", fragment.run_directory, "/run/muster")?,
+            run_directory: validate_absolute_path(
+                "run_directory",
+                fragment.run_directory,
+                DEFAULT_AGENT_RUN_DIRECTORY,
+            )?,
             state_directory: validate_absolute_path(
                 "state_directory",
                 fragment.state_directory,
-                "/var/lib/muster-agent",
+                DEFAULT_AGENT_STATE_DIRECTORY,
             )?,
             systemd_directory: validate_absolute_path(
                 "systemd_directory",

@@ -28,7 +28,10 @@ mod store;
 mod tls;
 
 pub use address::{AddressSelector, is_routable};
-pub use agent::{AgentFragment, AgentSettings, CONTAINER_DNS_ADDRESS};
+pub use agent::{
+    AgentFragment, AgentSettings, CONTAINER_DNS_ADDRESS, DEFAULT_AGENT_RUN_DIRECTORY,
+    DEFAULT_AGENT_STATE_DIRECTORY,
+};
 pub use client::{ClientApi, ClientFragment, ClientSettings, Credentials};
 pub use dns::{DnsFragment, DnsSettings, MACHINE_RESOLVER_ADDRESS};
 pub use duration::HumanDuration;

@@ -17,6 +17,7 @@ pub mod metrics;
 pub mod mirror;
 pub mod probe;
 pub mod receipts;
+pub mod relay;
 pub mod render;
 pub mod rounds;
 pub mod selection;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use muster_base::ids::UnitName;
@@ -44,6 +45,16 @@ pub fn unit_health(active: &ActiveState) -> UnitHealth {
     }
 }
 
+/// The health of a wrapped command at one heartbeat interval.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Pulse {
+    Healthy,
+    /// The command has failed its checks for this long.
+    Unhealthy(Duration),
+    Suspended,
+}
+
 /// Sends heartbeats and logs outages and recoveries.
 #[derive(Debug)]
 pub struct LoggingHeartbeatSender {
@@ -62,6 +73,14 @@ impl LoggingHeartbeatSender {
             outage_log: LogThrottle::log_once_until_reset(),
             has_started: false,
             is_ttl_shortened: false,
+        }
+    }
+
+    pub(crate) async fn send_pulse(&mut self, pulse: Pulse) {
+        match pulse {
+            Pulse::Healthy => self.beat().await,
+            Pulse::Unhealthy(time) => self.shorten_ttl(time).await,
+            Pulse::Suspended => {}
         }
     }
 

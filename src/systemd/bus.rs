@@ -55,7 +55,7 @@ impl Bus {
     }
 
     /// Reads systemd's `SystemState` property without subscribing to signals.
-    pub(crate) async fn system_state(&self) -> Result<String, BusError> {
+    pub async fn system_state(&self) -> Result<String, BusError> {
         self.property(MANAGER, "SystemState").await
     }
 

@@ -41,5 +41,6 @@ mod tls_conformance;
 mod torture;
 mod upgrade;
 mod watch_then_get;
+mod watched_jobs;
 mod watchers;
 mod writes;

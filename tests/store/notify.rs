@@ -9,9 +9,9 @@ use crate::common::receiver::{NO_ANSWER, Receiver, URL_MARKER};
 use crate::common::store::Cluster;
 use crate::common::{TIMEOUT, http, wait_for};
 
-struct Fixture {
-    directory: tempfile::TempDir,
-    endpoints: String,
+pub(super) struct Fixture {
+    pub directory: tempfile::TempDir,
+    pub endpoints: String,
     api: &'static str,
     receiver: Receiver,
 }
@@ -26,7 +26,7 @@ impl Fixture {
         }
     }
 
-    fn with_store(members: usize) -> (Self, Cluster) {
+    pub(super) fn with_store(members: usize) -> (Self, Cluster) {
         let mut fixture = Self::new(String::new(), "2");
         fixture.ok("umask 077; head -c 32 /dev/urandom | base64 >key");
         let key = fixture.directory.path().join("key").display().to_string();
@@ -36,12 +36,13 @@ impl Fixture {
     }
 
     /// Returns a shell command in which `$M` is the program.
-    fn command(&self, script: &str) -> Command {
+    pub(super) fn command(&self, script: &str) -> Command {
         let mut command = Command::new("sh");
         command.args(["-c", script]).current_dir(&self.directory).envs([
             ("M", env!("CARGO_BIN_EXE_muster")),
             ("MUSTER_ENDPOINTS", &self.endpoints),
             ("MUSTER_CLIENT_API", self.api),
+            ("MUSTER_AGENT_RUN_DIRECTORY", &self.directory.path().display().to_string()),
             ("MUSTER_TEST_NOTIFY_SPEED", "30"),
         ]);
         command
@@ -55,19 +56,19 @@ impl Fixture {
     }
 
     #[track_caller]
-    fn expect(&self, script: &str, status: i32, part: &str) -> String {
+    pub(super) fn expect(&self, script: &str, status: i32, part: &str) -> String {
         let (actual, text) = self.run(script);
         assert!(actual == status && text.contains(part), "{script}: status {actual}: {text}");
         text
     }
 
     #[track_caller]
-    fn ok(&self, script: &str) -> String {
+    pub(super) fn ok(&self, script: &str) -> String {
         self.expect(script, 0, "")
     }
 
     #[track_caller]
-    fn wait_for_output(&self, script: &str, part: &str) {
+    pub(super) fn wait_for_output(&self, script: &str, part: &str) {
         wait_for(&format!("{part} from {script}"), TIMEOUT, || self.run(script).1.contains(part));
     }
 

@@ -11,3 +11,8 @@ pub mod random;
 pub mod runtime;
 pub mod temp_dir;
 pub mod text;
+
+/// Returns whether a process has this id. Unlike a look into `/proc`, this works for any user's process in a sandbox.
+pub fn process_exists(id: i32) -> bool {
+    id > 0 && nix::sys::signal::kill(nix::unistd::Pid::from_raw(id), None) != Err(nix::errno::Errno::ESRCH)
+}

@@ -16,11 +16,13 @@ use muster_agent::transfers::host::HostDataReceiver;
 use muster_agent::transfers::host::disk::DiskRequest;
 use muster_agent::{self as agent, AgentError, AgentMetrics, finished_updates};
 use muster_base::clock::wall_time;
+use muster_base::ids::MachineId;
 use muster_base::util::error_chain::format_error_chain;
 use muster_client::Client;
 use muster_config::{AgentFragment, AgentSettings, ClientSettings};
 use muster_daemon::signals::ShutdownSignals;
 use muster_daemon::{instance, logging};
+use muster_heartbeat::relay::RelayServer;
 use muster_setup::machine_id;
 use muster_systemd::{Bus, sockets, systemd1, watchdog};
 
@@ -139,6 +141,7 @@ fn run_agent(context: &Context) -> Result<(), Failure> {
         let endpoints = client_settings.endpoints.clone();
         let member_tracker = tokio::spawn(members::track_members(client.clone(), endpoints, stop.clone()));
         let _member_tracker = AbortOnDropHandle::new(member_tracker);
+        let _relay = spawn_relay(&client, &info.id, &settings).await;
         let systemd = systemd1::connect(Bus::system()).await.map_err(failure_with_causes)?;
         // Configure the cluster watchdog in the background. Starting its unit waits for the store's unit, which can be
         // slow.
@@ -165,6 +168,25 @@ fn run_agent(context: &Context) -> Result<(), Failure> {
             }
         })
     })
+}
+
+/// Serves `muster heartbeat` until the handle is dropped. A failure is not fatal: the machine's units matter more.
+async fn spawn_relay(
+    client: &Client,
+    machine: &MachineId,
+    settings: &AgentSettings,
+) -> Option<AbortOnDropHandle<()>> {
+    let bound = RelayServer::bind(
+        client.clone(),
+        machine.clone(),
+        &settings.run_directory,
+        &settings.state_directory,
+    )
+    .await;
+    let bound = bound.inspect_err(|error| {
+        tracing::error!(%error, "cannot open the socket for watched jobs; only those of root are reported");
+    });
+    Some(AbortOnDropHandle::new(tokio::spawn(bound.ok()?)))
 }
 
 /// Returns a client with the certificate that commands use, if this machine has one besides its own.

@@ -1,43 +1,39 @@
 //! `muster heartbeat`.
 
 mod expect;
+mod job;
 mod ls;
 mod remove;
 mod render;
 mod watch;
 
-use std::ffi::{OsStr, OsString};
-use std::path::{Path, PathBuf};
+use std::ffi::OsString;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Subcommand;
 use futures_util::future::{BoxFuture, FutureExt};
 
 use muster_agent::presence::address::track_address;
-use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::Client;
 use muster_config::{AddressSelector, AgentFragment, HeartbeatFragment, HeartbeatSettings, HumanDuration};
 use muster_daemon::signals::ShutdownSignals;
 use muster_daemon::{instance, logging};
-use muster_heartbeat::courier::Courier;
 use muster_heartbeat::probe::{HealthChecker, HealthMonitor, HealthThresholds};
-use muster_heartbeat::sender::{HeartbeatOutcome, HeartbeatSender};
+use muster_heartbeat::sender::HeartbeatSender;
 use muster_heartbeat::supervise::{self, FINAL_HEARTBEAT_TIMEOUT, LoggingHeartbeatSender};
-use muster_heartbeat::wrapper;
 use muster_loader::unit_name;
 use muster_model::options::heartbeat::{CheckOptions, HealthCheck, parse_check_timeout};
-use muster_model::records::expectation::Receipt;
 use muster_model::records::heartbeat::{HeartbeatName, HeartbeatSource, ServiceInfo, validate_tag};
 use muster_model::watched_jobs::JobResult;
 use muster_setup::machine_id;
 use muster_systemd::{Bus, Systemd, systemd1};
 
-use crate::failure::propagate_exit_status;
-use crate::terminal::say::{print_notice, print_text};
 use crate::terminal::this_machine;
 use crate::{Context, Failure, block_on};
 
+pub(crate) use job::run_job;
 pub(crate) use ls::{COLUMNS, table_row};
 
 /// Keep a key alive while a service is healthy, and watch these keys.
@@ -47,7 +43,9 @@ pub(crate) use ls::{COLUMNS, table_row};
     arg_required_else_help = false,
     after_help = "The key is /muster/heartbeats/NAME/MACHINE. It expires if no heartbeat arrives within its TTL (lost). It is \
      deleted after an intended stop (stopped): the unit became inactive, or the command succeeded or was asked to \
-     terminate. If the command fails, the key expires within a second."
+     terminate. If the command fails, the key expires within a second.\n\n\
+     Any user can run a command this way, and it runs even if it cannot be reported. `muster heartbeat expect --user` \
+     allows a user to report."
 )]
 pub(crate) struct Args {
     /// Send heartbeats while this systemd unit is active; the .service suffix is optional
@@ -64,7 +62,7 @@ pub(crate) struct Args {
     #[command(flatten)]
     checking: HealthCheckArgs,
 
-    /// Only deliver this result of the command; the wrapper starts this if the store is away
+    /// Only deliver this result of the command; without an agent, the wrapper starts this if the store is away
     #[arg(long, hide = true, value_name = "JSON", value_parser = |text: &str| serde_json::from_str::<JobResult>(text))]
     result: Option<JobResult>,
 
@@ -145,6 +143,13 @@ struct HealthCheckArgs {
 }
 
 impl HealthCheckArgs {
+    fn validate(&self) -> Result<(), Failure> {
+        if self.check_ca.is_some() && !self.checks.iter().any(HealthCheck::is_https) {
+            return Err(Failure::usage("--check-ca requires --check https://…"));
+        }
+        Ok(())
+    }
+
     fn spawn_health_monitor(
         self,
         systemd: Option<(Systemd, UnitName)>,
@@ -167,17 +172,28 @@ impl HealthCheckArgs {
 }
 
 impl HeartbeatArgs {
+    /// Returns the TTL in seconds. `configured` applies without the flag.
+    fn ttl(&self, configured: Option<HumanDuration>) -> Result<u64, Failure> {
+        Ok(HeartbeatSettings::try_from(HeartbeatFragment {
+            ttl: self.ttl.map(HumanDuration).or(configured),
+        })?
+        .ttl)
+    }
+
+    fn service_info(&self) -> ServiceInfo {
+        let address = self.address.map(|address| address.to_string());
+        ServiceInfo { address, port: self.port, tags: self.tags.clone(), ..ServiceInfo::default() }
+    }
+
     /// Returns the sender, and the task that gives it the machine's address. Spawn the task before the first beat.
-    fn into_sender(
-        self,
+    fn to_sender(
+        &self,
         name: &HeartbeatName,
         source: HeartbeatSource,
         context: &Context,
     ) -> Result<(HeartbeatSender, BoxFuture<'static, ()>), Failure> {
-        let mut fragment: HeartbeatFragment = context.section()?;
-        fragment.ttl = self.ttl.map(HumanDuration).or(fragment.ttl);
-        let ttl = HeartbeatSettings::try_from(fragment)?.ttl;
-        let machine = this_machine::machine_id_or_local(self.machine)?;
+        let ttl = self.ttl(context.section::<HeartbeatFragment>()?.ttl)?;
+        let machine = this_machine::machine_id_or_local(self.machine.clone())?;
         let store = context.machine_client_settings()?;
         // Skip the certificate check for `muster heartbeat -- COMMAND`: the command must run even if heartbeats are
         // denied.
@@ -185,11 +201,8 @@ impl HeartbeatArgs {
             machine_id::require_matching_certificate(&machine, &store)?;
         }
         let client = Client::new(&store)?;
-        let address = self.address.map(|address| address.to_string());
-        let service_info =
-            ServiceInfo { address, port: self.port, tags: self.tags, ..ServiceInfo::default() };
-        let sender =
-            HeartbeatSender::new(client.clone(), name, &machine, ttl, source).with_service_info(service_info);
+        let sender = HeartbeatSender::new(client.clone(), name, &machine, ttl, source)
+            .with_service_info(self.service_info());
         if self.address.is_some() {
             return Ok((sender, async {}.boxed()));
         }
@@ -212,37 +225,16 @@ impl Args {
     pub(crate) fn is_list_command(&self) -> bool {
         matches!(self.action, Some(HeartbeatSubcommand::Ls(_)))
     }
+
+    /// Returns whether [`run_job`] handles this command line, which needs no valid configuration.
+    pub(crate) fn reports_a_job(&self) -> bool {
+        !self.command.is_empty() || matches!(self.action, Some(HeartbeatSubcommand::Beat { .. }))
+    }
 }
 
 pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
-    if args.checking.check_ca.is_some() && !args.checking.checks.iter().any(HealthCheck::is_https) {
-        return Err(Failure::usage("--check-ca requires --check https://…"));
-    }
+    args.checking.validate()?;
     match (args.action, args.unit) {
-        (Some(HeartbeatSubcommand::Beat { name, beat }), _) => {
-            // Report the parent's PID, because the parent is the service or the script that runs
-            // `muster heartbeat beat`.
-            let caller = std::os::unix::process::parent_id();
-            let (sender, address_tracker) = beat.into_sender(&name, HeartbeatSource::Beat, context)?;
-            let sender = sender.with_pid(Some(caller));
-            block_on(async {
-                tokio::spawn(address_tracker);
-                let outcome = sender.beat().await?;
-                sender
-                    .report_result(JobResult {
-                        receipt: Receipt::new(wall_time(), 0),
-                        was_stopped: false,
-                        is_inferred: false,
-                    })
-                    .await?;
-                if outcome == HeartbeatOutcome::Created && !sender.has_address().await {
-                    errln!(
-                        "muster: heartbeat {name} has no address because this machine has no routable one; use --address"
-                    );
-                }
-                Ok(())
-            })
-        }
         (Some(HeartbeatSubcommand::Expect(args)), _) => expect::run(args, context),
         (Some(HeartbeatSubcommand::Ls(args)), _) => ls::run(args, context),
         (Some(HeartbeatSubcommand::Rm(args)), _) => remove::run(&args, context),
@@ -252,7 +244,7 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             let unit = unit_name(&unit)?;
             let name: HeartbeatName = unit.as_str().parse().map_err(Failure::usage)?;
             let machine = this_machine::machine_id_or_local(args.beat.machine.clone())?;
-            let (sender, address_tracker) = args.beat.into_sender(&name, HeartbeatSource::Unit, context)?;
+            let (sender, address_tracker) = args.beat.to_sender(&name, HeartbeatSource::Unit, context)?;
             logging::init()?;
             let service = format!("muster-heartbeat@{unit}");
             instance::ensure_single_instance(&service, &machine, &context.machine_client_settings()?)?;
@@ -261,36 +253,10 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
                 send_unit_heartbeats(unit, sender, args.checking).await
             })
         }
-        (None, None) => {
-            if args.command.is_empty() {
-                return Err(Failure::usage(
-                    "expected --unit NAME, -- COMMAND, or a subcommand: beat, expect, ls, rm, render, watch",
-                ));
-            }
-            let name = match args.name {
-                Some(name) => name,
-                None => default_heartbeat_name(&args.command[0])?,
-            };
-            let (sender, address_tracker) =
-                args.beat.into_sender(&name, HeartbeatSource::Command, context)?;
-            if let Some(result) = args.result {
-                return block_on(run_courier(&sender, result));
-            }
-            logging::init()?;
-            block_on(async {
-                tokio::spawn(address_tracker);
-                let monitor = || args.checking.spawn_health_monitor(None, sender.interval());
-                propagate_exit_status(wrapper::run(&args.command, &sender, monitor, print_notice).await?)
-            })
-        }
+        (None | Some(HeartbeatSubcommand::Beat { .. }), _) => Err(Failure::usage(
+            "expected --unit NAME, -- COMMAND, or a subcommand: beat, expect, ls, rm, render, watch",
+        )),
     }
-}
-
-/// Holds a result in place of the wrapper, which waits for the first byte of output.
-async fn run_courier(sender: &HeartbeatSender, result: JobResult) -> Result<(), Failure> {
-    // The result matters even if the wrapper has been killed meanwhile.
-    let _ = print_text(format_args!("\n"));
-    Ok(Courier { sender, notice: print_notice }.keep_trying(result).await?)
 }
 
 /// Sends heartbeats for `unit` until a termination signal arrives.
@@ -318,21 +284,4 @@ async fn send_unit_heartbeats(
         let _ = tokio::time::timeout(FINAL_HEARTBEAT_TIMEOUT, reporter.stop()).await;
     }
     Ok(())
-}
-
-/// Returns the default heartbeat name: the program's file name.
-fn default_heartbeat_name(program: &OsStr) -> Result<HeartbeatName, Failure> {
-    let file = Path::new(program).file_name().unwrap_or(program).to_string_lossy();
-    file.parse().map_err(|e| Failure::usage(format!("{e}; use --name NAME")))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn default_name_is_the_program_name() {
-        assert_eq!(default_heartbeat_name(OsStr::new("/usr/bin/backup")).unwrap().as_str(), "backup");
-        assert!(default_heartbeat_name(OsStr::new("/opt/my\ntool")).unwrap_err().message.contains("--name"));
-    }
 }
