@@ -6,12 +6,13 @@ use super::{ConfigError, RebootdFragment, RebootdSettings};
 
 /// Keys that a policy may set. Commands, paths and TLS settings are missing, because permission to write the policy
 /// must not allow running programs.
-pub(crate) const POLICY_KEYS: [&str; 9] = [
+pub(crate) const POLICY_KEYS: [&str; 10] = [
     "strategy",
     "schedule",
     "windows",
     "blackout_dates",
     "users_wait",
+    "jobs_wait",
     "drain_timeout",
     "health_timeout",
     "settle",
@@ -84,6 +85,7 @@ impl RebootPolicy {
             windows: local.windows.or(policy.windows.filter(|_| local.window_start.is_none())),
             blackout_dates: local.blackout_dates.or(policy.blackout_dates),
             users_wait: local.users_wait.or(policy.users_wait),
+            jobs_wait: local.jobs_wait.or(policy.jobs_wait),
             drain_timeout: local.drain_timeout.or(policy.drain_timeout),
             health_timeout: local.health_timeout.or(policy.health_timeout),
             settle: local.settle.or(policy.settle),
@@ -100,6 +102,7 @@ impl RebootPolicy {
             local.windows.is_some() || local.window_start.is_some(),
             local.blackout_dates.is_some(),
             local.users_wait.is_some(),
+            local.jobs_wait.is_some(),
             local.drain_timeout.is_some(),
             local.health_timeout.is_some(),
             local.settle.is_some(),

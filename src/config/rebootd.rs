@@ -50,6 +50,7 @@ pub struct RebootdFragment {
     pub prometheus_query: Option<String>,
     pub metrics: Option<bool>,
     pub users_wait: Option<HumanDuration>,
+    pub jobs_wait: Option<HumanDuration>,
     /// Whether units move to other machines before a reboot.
     pub drain: Option<bool>,
     pub drain_timeout: Option<HumanDuration>,
@@ -138,6 +139,8 @@ pub struct RebootdSettings {
     pub serves_metrics: bool,
     /// Maximum time to wait for users to log out before a reboot.
     pub users_wait: Duration,
+    /// Maximum total time for which one reboot waits for the jobs of expected heartbeats.
+    pub jobs_wait: Duration,
     /// Timeout for moving units to other machines; `None` disables draining.
     pub drain_timeout: Option<Duration>,
     /// Directory that contains `pre-reboot.d` and `post-reboot.d`.
@@ -210,6 +213,7 @@ impl TryFrom<RebootdFragment> for RebootdSettings {
                 fragment.listen.is_some(),
             )?,
             users_wait: duration_or_default(fragment.users_wait, 0),
+            jobs_wait: duration_or_default(fragment.jobs_wait, 2 * 60 * 60),
             drain_timeout: fragment
                 .drain
                 .unwrap_or(true)

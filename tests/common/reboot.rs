@@ -15,6 +15,7 @@ use muster_client::{Client, GetOptions};
 use muster_config::{ClientFragment, ClientSettings, RebootdFragment, RebootdSettings};
 use muster_model::REBOOT_DIR;
 use muster_model::records::reboot::{RebootGroup, RebootMethod, RebootRequest};
+use muster_model::watched_jobs::RunningJob;
 use muster_reboot::host::RebootHost;
 use muster_reboot::lock::RebootLock;
 use muster_reboot::overview::RebootGroupStatus;
@@ -65,6 +66,7 @@ pub struct Machine {
     /// System state that systemd reports after a reboot.
     pub state_after_boot: Mutex<&'static str>,
     pub inhibitors: Mutex<Vec<String>>,
+    pub watched_jobs: Mutex<Vec<RunningJob>>,
     /// An inhibitor that appears only when the shutdown is requested.
     pub late_inhibitor: Mutex<Option<String>>,
     /// A lock that passes to another machine at the next query of the system state.
@@ -90,6 +92,7 @@ impl Machine {
             system: Mutex::new("running"),
             state_after_boot: Mutex::new("running"),
             inhibitors: Mutex::default(),
+            watched_jobs: Mutex::default(),
             late_inhibitor: Mutex::default(),
             lock_to_lose: Mutex::default(),
             run_file: Mutex::default(),
@@ -135,6 +138,10 @@ impl RebootHost for Boot {
 
     fn hostname(&self) -> String {
         format!("host-{}", self.0.id)
+    }
+
+    fn watched_jobs(&self) -> Vec<RunningJob> {
+        self.0.watched_jobs.lock().expect("the jobs").clone()
     }
 
     async fn inhibitors(&self) -> Result<Vec<String>, RebootError> {

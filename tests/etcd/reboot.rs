@@ -348,6 +348,41 @@ async fn inhibitor_blocks_reboot_without_holding_lock() {
 }
 
 #[tokio::test]
+async fn only_the_permitted_job_of_an_expectation_blocks_a_reboot_and_only_up_to_the_limit() {
+    const SINCE: &str = "2026-01-31T12:00:00Z";
+    let job = |name: &str, user: &str| {
+        let job = serde_json::json!({"name": name, "user": {"id": 7, "name": user}, "since": SINCE});
+        serde_json::from_value(job).expect("a job")
+    };
+    for jobs_wait in [Duration::from_secs(3600), Duration::from_secs(1)] {
+        let Some(mut fixture) = RebootFixture::start() else { return };
+        for (name, is_service) in [("dump", false), ("server", true)] {
+            let value = serde_json::json!({
+                "every_seconds": 60, "grace_seconds": 1, "min": 1, "since": SINCE, "users": ["postgres"], "running": is_service,
+            });
+            let options = PutOptions { value: Some(value.to_string()), ..PutOptions::default() };
+            fixture.client.put(&format!("/muster/expected/{name}"), &options).await.expect("an expectation");
+        }
+        *fixture.machine.watched_jobs.lock().expect("the jobs") = vec![
+            job("other", "postgres"),
+            job("server", "postgres"),
+            job("dump", "ann"),
+            job("dump@1", "postgres"),
+        ];
+        fixture.start_rebootd(RebootdSettings { jobs_wait, ..settings() });
+        fixture.request_reboot().await;
+        if jobs_wait.as_secs() > 1 {
+            let reason = format!(
+                "the job dump@1 of user postgres is running since {SINCE}; waiting up to 1h (jobs_wait)"
+            );
+            wait_until_blocked_without_lock(&fixture, &reason).await;
+            fixture.machine.watched_jobs.lock().expect("the jobs").pop();
+        }
+        fixture.until_done(2).await;
+    }
+}
+
+#[tokio::test]
 async fn unsupported_method_blocks_reboot_without_holding_lock() {
     let Some(mut fixture) = RebootFixture::start() else { return };
     fixture.start_rebootd(RebootdSettings { method: Some(RebootMethod::SoftReboot), ..settings() });

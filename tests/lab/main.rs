@@ -74,3 +74,4 @@ mod units;
 mod updates;
 mod upgrade;
 mod watchdog;
+mod watched_jobs;

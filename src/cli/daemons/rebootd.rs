@@ -16,6 +16,7 @@ use muster_reboot::{RebootCoordinator, RebootError, fleetlock};
 use muster_setup::machine_id;
 use muster_systemd::{Bus, notify, watchdog};
 
+use crate::context::agent_directories;
 use crate::terminal::this_machine;
 use crate::{Context, Failure, block_on};
 
@@ -57,7 +58,8 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
                 .map(|host| Arc::new(host) as _);
             RebootCoordinator::with_policy(
                 client.clone(),
-                SystemdRebootHost::new(bus),
+                SystemdRebootHost::new(bus)
+                    .with_agent_state_directory(agent_directories(Some(context)).state),
                 id.clone(),
                 local,
                 patch_host,

@@ -153,6 +153,9 @@ impl<H: RebootHost> RebootCoordinator<H> {
         if let Some(inhibitor) = self.describe_inhibitors().await? {
             return Ok(Err((inhibitor.into(), retry_delay)));
         }
+        if let Some(job) = Box::pin(self.describe_awaited_job(reboot)).await? {
+            return Ok(Err((job.into(), retry_delay)));
+        }
         if !is_requested && let Some(reason) = self.describe_unfinished_update().await? {
             return Ok(Err((reason.into(), BLOCKED_RETRY_DELAY)));
         }

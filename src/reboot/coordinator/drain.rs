@@ -64,6 +64,9 @@ impl<H: RebootHost> RebootCoordinator<H> {
         if let Some(event) = self.wait_for_logouts(reboot).await? {
             return Ok(event);
         }
+        if let Some(event) = Box::pin(self.wait_for_jobs(reboot)).await? {
+            return Ok(event);
+        }
         // A hook or an installation may already stop a service.
         let mut withdrawn = BTreeSet::new();
         if let Some(event) = Box::pin(self.leave_discovery(reboot, &mut withdrawn)).await? {

@@ -2,8 +2,8 @@
 //! coordinator can be stopped at any point and resumes in this boot or the next.
 //!
 //! `wait` and `long_queue` handle the phases up to acquiring the lock;
-//! `drain`, `withdraw`, `shutdown` and `post_reboot` handle the rest. `checks`
-//! decides whether a reboot may proceed.
+//! `drain`, `withdraw`, `shutdown` and `post_reboot` handle the rest. `checks` and `watched_jobs`
+//! decide whether a reboot may proceed.
 
 mod checks;
 mod drain;
@@ -14,6 +14,7 @@ mod long_queue;
 mod post_reboot;
 mod shutdown;
 mod wait;
+mod watched_jobs;
 mod withdraw;
 
 use std::convert::Infallible;
@@ -83,6 +84,7 @@ struct ActiveReboot {
     queue: RebootQueuePosition,
     /// The machine that blocked the group's reboots at the last check, because it stayed unhealthy after its own reboot.
     stuck_machine: Option<MachineId>,
+    job_wait: watched_jobs::JobWait,
 }
 
 impl ActiveReboot {
@@ -95,6 +97,7 @@ impl ActiveReboot {
             is_shutdown_requested: false,
             queue: RebootQueuePosition::default(),
             stuck_machine: None,
+            job_wait: Default::default(),
         }
     }
 }

@@ -1,5 +1,6 @@
 //! The `leaving` phase: final checks and shutdown.
 
+use std::ops::ControlFlow;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -69,18 +70,10 @@ impl<H: RebootHost> RebootCoordinator<H> {
                     return Ok(event);
                 }
             }
-            // Check this last, because logind does not know of a package manager's lock.
-            if let Some(inhibitor) = self.describe_inhibitors().await?
-                && self.context.no_shutdown_pending().await
-            {
-                if !reboot.is_shutdown_requested {
-                    return self
-                        .postpone_reboot(reboot, inhibitor, self.context.settings().check_interval)
-                        .await;
-                }
-                // Keep the slot, because the earlier request may still take effect.
-                self.wait_with_slot(reboot, inhibitor.into()).await?;
-                continue;
+            match Box::pin(self.yield_to_running_work(reboot)).await? {
+                Some(ControlFlow::Break(event)) => return Ok(event),
+                Some(ControlFlow::Continue(())) => continue,
+                None => {}
             }
             if reboot.record.via_fleetlock {
                 self.mark_ready_to_reboot(reboot, "waiting for the FleetLock client to reboot the machine")
@@ -94,7 +87,32 @@ impl<H: RebootHost> RebootCoordinator<H> {
         }
     }
 
-    async fn wait_with_slot(
+    /// Checks for watched jobs and package managers, of which logind does not know, so call this last. Returns `None` if there
+    /// are none, `Continue` after a wait that makes all checks due again, and `Break` if the reboot is off.
+    async fn yield_to_running_work(
+        &self,
+        reboot: &mut ActiveReboot,
+    ) -> Result<Option<ControlFlow<RebootEvent>>, RebootError> {
+        if self.describe_awaited_job(reboot).await?.is_some() && self.context.no_shutdown_pending().await {
+            return Ok(Some(
+                self.wait_for_jobs(reboot).await?.map_or(ControlFlow::Continue(()), ControlFlow::Break),
+            ));
+        }
+        let Some(inhibitor) = self.describe_inhibitors().await? else { return Ok(None) };
+        if !self.context.no_shutdown_pending().await {
+            return Ok(None);
+        }
+        if !reboot.is_shutdown_requested {
+            let event =
+                self.postpone_reboot(reboot, inhibitor, self.context.settings().check_interval).await?;
+            return Ok(Some(ControlFlow::Break(event)));
+        }
+        // Keep the slot, because the earlier request may still take effect.
+        self.wait_with_slot(reboot, inhibitor.into()).await?;
+        Ok(Some(ControlFlow::Continue(())))
+    }
+
+    pub(super) async fn wait_with_slot(
         &self,
         reboot: &mut ActiveReboot,
         reason: RebootBlocker,

@@ -10,13 +10,15 @@ pub mod patching;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use jiff::Timestamp;
 
 use muster_base::clock::wall_time;
+use muster_base::util::process_exists;
 use muster_model::records::reboot::RebootMethod;
+use muster_model::watched_jobs::{RunningJob, WATCHED_JOBS_FILE, WatchedJobs};
 use muster_systemd::systemd1::host_services;
 use muster_systemd::transient::{self, TransientCommand, TransientUnitOutcome};
 use muster_systemd::{self as systemd, BOOT_ID_PATH, Bus, HostUnit, login1, systemctl, systemd1};
@@ -54,6 +56,11 @@ pub trait RebootHost: Send + Sync {
 
     /// Returns descriptions of what blocks a shutdown: logind's inhibitors and a package manager's lock.
     fn inhibitors(&self) -> impl Future<Output = Result<Vec<String>, RebootError>> + Send;
+
+    /// Returns the commands under `muster heartbeat` that the agent knows to be running.
+    fn watched_jobs(&self) -> Vec<RunningJob> {
+        Vec::new()
+    }
 
     /// Returns whether dpkg has packages that are not completely installed.
     fn has_unfinished_packages(&self) -> impl Future<Output = Result<bool, RebootError>> + Send {
@@ -103,12 +110,18 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// The real machine, accessed through systemd and logind.
 pub struct SystemdRebootHost {
     bus: Bus,
+    agent_state_directory: Option<PathBuf>,
 }
 
 impl SystemdRebootHost {
     /// Creates the host interface. The connection to `bus` is opened on first use.
     pub fn new(bus: Bus) -> Self {
-        Self { bus }
+        Self { bus, agent_state_directory: None }
+    }
+
+    /// Makes [`RebootHost::watched_jobs`] read the agent's file in `directory`.
+    pub fn with_agent_state_directory(self, directory: PathBuf) -> Self {
+        Self { agent_state_directory: Some(directory), ..self }
     }
 }
 
@@ -192,6 +205,17 @@ impl RebootHost for SystemdRebootHost {
         let inhibitors = login1::shutdown_inhibitors(&self.bus).await?;
         let package_lock = package_locks::describe_held_lock(Path::new("/"));
         Ok(inhibitors.iter().map(ToString::to_string).chain(package_lock).collect())
+    }
+
+    fn watched_jobs(&self) -> Vec<RunningJob> {
+        // The agent logs an unreadable file. It may be stopped, so the file can list wrappers that have ended.
+        let bytes = self
+            .agent_state_directory
+            .as_ref()
+            .and_then(|directory| std::fs::read(directory.join(WATCHED_JOBS_FILE)).ok());
+        let jobs: WatchedJobs =
+            bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
+        jobs.running.into_iter().filter(|(wrapper, _)| process_exists(*wrapper)).map(|(_, job)| job).collect()
     }
 
     async fn has_unfinished_packages(&self) -> Result<bool, RebootError> {
