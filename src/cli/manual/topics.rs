@@ -61,6 +61,7 @@ const REFERENCE: &[Topic] = topics! { "":
     "concepts",
     "conditions",
     "containers",
+    "cron-jobs",
     "dashboard",
     "store" as "etcd-api",
     "etcd-v3",
