@@ -72,7 +72,7 @@ fn count_event(event_counts: &mut EventCountsByService, change: &HeartbeatChange
     match change.event {
         HeartbeatEvent::Lost => events.lost += 1,
         HeartbeatEvent::Back => events.recovered += 1,
-        HeartbeatEvent::Stopped => {}
+        HeartbeatEvent::Alive | HeartbeatEvent::Stopped => {}
     }
 }
 

@@ -1,4 +1,4 @@
-//! Translates store events into the heartbeat events `lost`, `back` and `stopped`. Does no I/O.
+//! Translates store events into the heartbeat events `alive`, `lost`, `back` and `stopped`. Does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -17,6 +17,8 @@ pub type HeartbeatId = (HeartbeatName, MachineId);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum HeartbeatEvent {
+    /// The key was created for the first time, or after it had been deleted.
+    Alive,
     /// The key expired.
     Lost,
     /// The key was created again after it had expired.
@@ -68,10 +70,13 @@ impl HeartbeatTracker {
 
     fn mark_alive(&mut self, key: &str) -> Option<HeartbeatChange> {
         let id = parse_heartbeat_key(key)?;
-        if self.alive.insert(key.into(), id.clone()).is_none() {
-            *self.key_counts.entry(id.clone()).or_default() += 1;
+        if self.alive.insert(key.into(), id.clone()).is_some() {
+            return None;
         }
-        self.lost.remove(&id).then(|| heartbeat_change(id, HeartbeatEvent::Back))
+        let count = self.key_counts.entry(id.clone()).or_default();
+        *count += 1;
+        let event = if self.lost.remove(&id) { HeartbeatEvent::Back } else { HeartbeatEvent::Alive };
+        (*count == 1).then(|| heartbeat_change(id, event))
     }
 
     fn mark_ended(&mut self, key: &str, event: HeartbeatEvent) -> Vec<HeartbeatChange> {
@@ -106,6 +111,7 @@ fn heartbeat_change((name, machine): HeartbeatId, event: HeartbeatEvent) -> Hear
 impl fmt::Display for HeartbeatEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
+            Self::Alive => "alive",
             Self::Lost => "lost",
             Self::Back => "back",
             Self::Stopped => "stopped",
@@ -130,18 +136,18 @@ mod tests {
     #[test]
     fn expired_key_reports_lost_then_back() {
         let mut tracker = HeartbeatTracker::default();
-        assert!(tracker.handle_event("create", KEY).is_empty());
+        assert_eq!(describe_changes(tracker.handle_event("create", KEY)), ["web m1 alive"]);
         assert_eq!(describe_changes(tracker.handle_event("expire", KEY)), ["web m1 lost"]);
         assert_eq!(describe_changes(tracker.handle_event("create", KEY)), ["web m1 back"]);
         assert!(tracker.handle_event("update", KEY).is_empty());
     }
 
     #[test]
-    fn deleted_key_reports_stopped_but_never_back() {
+    fn deleted_key_reports_stopped_then_alive() {
         let mut tracker = HeartbeatTracker::default();
         tracker.handle_event("create", KEY);
         assert_eq!(describe_changes(tracker.handle_event("delete", KEY)), ["web m1 stopped"]);
-        assert!(tracker.handle_event("create", KEY).is_empty());
+        assert_eq!(describe_changes(tracker.handle_event("create", KEY)), ["web m1 alive"]);
     }
 
     #[test]
@@ -164,8 +170,8 @@ mod tests {
     #[test]
     fn resync_reports_missed_changes() {
         let mut tracker = HeartbeatTracker::default();
-        assert!(tracker.resync(&keys(&["a/m", "b/m"])).is_empty());
-        assert_eq!(describe_changes(tracker.resync(&keys(&["b/m", "c/m"]))), ["a m lost"]);
+        tracker.resync(&keys(&["a/m", "b/m"]));
+        assert_eq!(describe_changes(tracker.resync(&keys(&["b/m", "c/m"]))), ["a m lost", "c m alive"]);
         assert_eq!(describe_changes(tracker.resync(&keys(&["a/m", "c/m"]))), ["b m lost", "a m back"]);
     }
 
@@ -185,7 +191,7 @@ mod tests {
     fn heartbeat_with_two_keys_ends_with_the_last() {
         let mut tracker = HeartbeatTracker::default();
         tracker.handle_event("create", KEY);
-        tracker.handle_event("set", "/muster/machines/m1/beats/web");
+        assert!(tracker.handle_event("set", "/muster/machines/m1/beats/web").is_empty());
         assert!(tracker.handle_event("expire", KEY).is_empty());
         assert_eq!(
             describe_changes(tracker.handle_event("delete", "/muster/machines/m1/beats/web")),

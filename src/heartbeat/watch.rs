@@ -1,4 +1,4 @@
-//! Watches the store for heartbeats that expire, resume or are stopped.
+//! Watches the store for heartbeats that appear, expire, resume or are stopped.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -14,8 +14,8 @@ use super::tracker::{HeartbeatChange, HeartbeatTracker};
 
 const WATCH_RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(2));
 
-/// Watches the heartbeats that match `name`, or all heartbeats if `name` is `None`. Calls `on_change` for each change,
-/// in order. If the store is unavailable, calls `on_error` and catches up when the store is back.
+/// Watches the heartbeats that match `name`, or all heartbeats if `name` is `None`. Calls `on_change` for each change
+/// after the first listing, in order. If the store is unavailable, calls `on_error` and catches up when the store is back.
 ///
 /// # Errors
 /// Returns only when a callback fails.
@@ -43,13 +43,13 @@ pub async fn watch<E, Fut: Future<Output = Result<(), E>>>(
             }
         };
         outage_log.reset();
+        let mut changes = tracker.resync(&listing.keys);
         if let Some(report) = on_first_listing.take() {
+            changes.clear();
             report(listing.heartbeats.clone()).await?;
         }
         services.0.extend(listing.heartbeats.iter().map(|it| (it.name.clone(), it.service().to_string())));
-        for change in
-            tracker.resync(&listing.keys).into_iter().filter(|change| services.matches(change, name))
-        {
+        for change in changes.into_iter().filter(|change| services.matches(change, name)) {
             on_change(change).await?;
         }
         let mut heartbeats = client.watch(HEARTBEATS_DIR, true, Some(listing.index));

@@ -4,6 +4,7 @@ use std::process::Command;
 
 use crate::common::daemon::Daemon;
 use crate::common::store::Cluster;
+use crate::common::{TIMEOUT, wait_for};
 
 fn command(cluster: &Cluster, line: &str) -> Command {
     let mut command = Command::new(crate::common::lab::binary());
@@ -138,4 +139,35 @@ fn watches_can_begin_with_the_present_state() {
         Daemon::start(&mut command(&cluster, line), &cluster.directory().join(expected))
             .wait_for_log(expected);
     }
+}
+
+#[test]
+fn a_watch_reports_starts_only_if_it_began_with_the_present_state() {
+    let cluster = Cluster::start(1, &[]);
+    let start = |line, log| Daemon::start(&mut command(&cluster, line), &cluster.directory().join(log));
+    let change = |verb: &str, machine: &str| {
+        let value = if verb == "set" { " text" } else { "" };
+        expect(&cluster, &format!("kv {verb} /muster/heartbeats/web/{machine}{value}"), 0, "");
+    };
+    let report = "--exec printenv${IFS}MUSTER_HEARTBEAT_MACHINE${IFS}MUSTER_HEARTBEAT_EVENT|xargs>&2";
+    let [plain, initial] = ["", " --initial"].map(|flag| format!("heartbeat watch web {report}{flag}"));
+    let mut plain = start(&plain, "plain.log");
+    // Only an event shows that this watch has begun.
+    wait_for("the first event", TIMEOUT, || {
+        change("set", "m0");
+        change("rm", "m0");
+        plain.log().contains("m0 stopped")
+    });
+    change("set", "m1");
+    let mut initial = start(&initial, "initial.log");
+    initial.wait_for_log("m1 alive");
+    for (verb, machine) in [("rm", "m1"), ("set", "m1"), ("set", "m1"), ("set", "m2"), ("rm", "m2")] {
+        change(verb, machine);
+    }
+    initial.wait_for_log("m2 stopped");
+    plain.wait_for_log("m2 stopped");
+    let log = initial.log();
+    let events = Vec::from_iter(log.lines().filter(|line| line.starts_with('m')));
+    assert_eq!(events, ["m1 alive", "m1 stopped", "m1 alive", "m2 alive", "m2 stopped"]);
+    assert!(!plain.log().contains("alive"), "{}", plain.log());
 }

@@ -51,7 +51,10 @@ fn spawn_watcher(client: &Client) -> (mpsc::UnboundedReceiver<HeartbeatEvent>, J
     let client = client.clone();
     let task = tokio::spawn(async move {
         let forward = |change: HeartbeatChange| {
-            sender.send(change.event).expect("the test listens");
+            // Whether the watch began before a first beat is a matter of chance.
+            if change.event != HeartbeatEvent::Alive {
+                sender.send(change.event).expect("the test listens");
+            }
             std::future::ready(Ok::<_, Infallible>(()))
         };
         match watch(&client, None, async |_| Ok(()), forward, |error| eprintln!("{error}")).await {

@@ -8,7 +8,7 @@ use muster_base::clock::wall_time;
 use muster_client::Client;
 use muster_cluster::MachineLookup;
 use muster_heartbeat::list::HeartbeatStatus;
-use muster_heartbeat::tracker::HeartbeatChange;
+use muster_heartbeat::tracker::{HeartbeatChange, HeartbeatEvent};
 use muster_heartbeat::watch::watch;
 use muster_model::RecordTime;
 
@@ -26,7 +26,7 @@ pub(super) struct Args {
     /// MUSTER_HEARTBEAT_EVENT (lost, back or stopped)
     #[arg(long, value_name = "COMMAND")]
     exec: Option<String>,
-    /// First report the present state: the event "alive" for each heartbeat, or "missing" once if there is none
+    /// Also report "alive" for each heartbeat that exists or starts later, and "missing" once if none exists
     #[arg(long)]
     initial: bool,
 }
@@ -51,6 +51,9 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
         };
         let report = &report;
         let on_change = |it: HeartbeatChange| async move {
+            if it.event == HeartbeatEvent::Alive && !args.initial {
+                return Ok(());
+            }
             report(it.name.as_str(), it.machine.as_str(), &it.event.to_string()).await
         };
         let initial = async |all: Vec<HeartbeatStatus>| {
