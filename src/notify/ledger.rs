@@ -104,7 +104,7 @@ pub(crate) struct Incident {
     pub topic: Topic,
     pub since: RecordTime,
     pub ended: Option<RecordTime>,
-    /// This sender has seen that the problem still lasts. Otherwise no further channel is told of it.
+    /// This sender takes the problem to last. Otherwise no further channel is told of it.
     #[serde(skip)]
     pub is_current: bool,
     /// The channels that the incident concerns, each with the time at which it was last reported there.
@@ -156,6 +156,13 @@ pub(crate) struct Ledger {
     /// The ids of the failed runs that have had their incident.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub failed_runs: BTreeSet<String>,
+    /// Ids of the problems that are waiting out their delay, each with its start, so that the next sender continues it.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub delayed: BTreeMap<String, RecordTime>,
+    /// This sender has read the cluster. A message before that would have only the ends of problems, and would make the
+    /// open ones wait for a whole [`Timing::interval`].
+    #[serde(skip)]
+    pub is_observed: bool,
 }
 
 /// The content of one message.
@@ -212,7 +219,7 @@ impl Ledger {
         now: RecordTime,
         timing: &Timing,
     ) -> Option<Batch> {
-        let progress = self.channels.get(name)?;
+        let progress = self.channels.get(name).filter(|_| self.is_observed)?;
         // A problem that seems to be over waits until that is certain.
         let concerned = self.incidents.iter().filter(|(_, it)| {
             it.reported.contains_key(name)
@@ -299,6 +306,9 @@ impl Ledger {
                 (id, incident.since, incident.ended, incident.escalation, &incident.reported)
             })
         });
-        self.channels != other.channels || self.failed_runs != other.failed_runs || ours.ne(theirs)
+        self.channels != other.channels
+            || self.failed_runs != other.failed_runs
+            || self.delayed != other.delayed
+            || ours.ne(theirs)
     }
 }

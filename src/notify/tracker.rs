@@ -1,6 +1,9 @@
 //! Opens an incident when a problem has lasted long enough, and ends it when the problem has stayed away.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use jiff::Timestamp;
 
 use muster_base::ids::MachineId;
 use muster_model::RecordTime;
@@ -16,6 +19,8 @@ use super::pacing::{Timing, has_elapsed};
 pub(super) const MAX_INCIDENTS: usize = 1500;
 const MAX_INCIDENTS_PER_KIND: usize = 1000;
 const MAX_INCIDENTS_PER_MACHINE: usize = 100;
+/// Limit on [`Ledger::delayed`]. A new sender starts the delay of further problems again.
+const MAX_STORED_DELAYS: usize = 100;
 /// Start of the id of a shared incident.
 const SHARED_PREFIX: &str = "more/";
 /// Limit on the time that one observation accounts for, in case the clock jumps or the process was frozen.
@@ -59,7 +64,7 @@ impl Occupancy {
     }
 }
 
-/// The timers of one sender. A new sender starts them again.
+/// The timers of one sender. A new sender starts them again, except those in [`Ledger::delayed`].
 #[derive(Debug, Default)]
 pub(crate) struct Tracker {
     candidates: BTreeMap<String, Candidate>,
@@ -81,6 +86,12 @@ impl Tracker {
         now: RecordTime,
         timing: &Timing,
     ) {
+        if !std::mem::replace(&mut ledger.is_observed, true) {
+            // What the last sender was about to report lasts until a complete reading says otherwise.
+            for incident in ledger.incidents.values_mut() {
+                incident.is_current |= incident.reported.values().any(Option::is_none);
+            }
+        }
         let mut sightings = observation.sightings.clone();
         if observation.is_complete {
             self.flapping.observe(&mut sightings, now, timing);
@@ -94,8 +105,20 @@ impl Tracker {
             let unknown = unobservable_incidents(ledger, &sightings);
             let lasting = lasting.chain(&shared).chain(&unknown).chain(&observation.undecided);
             self.end_incidents(ledger, &lasting.collect(), now, timing);
+            ledger.delayed.clear();
         } else {
             self.gone_since.clear();
+        }
+        self.store_delays(ledger, now, timing);
+    }
+
+    /// Adds the present candidates to [`Ledger::delayed`]. A start stays the same while its problem lasts, which saves writes.
+    fn store_delays(&self, ledger: &mut Ledger, now: RecordTime, timing: &Timing) {
+        let waiting =
+            self.candidates.iter().filter(|(_, it)| it.last_seen == now && it.present_seconds < timing.delay);
+        for (id, candidate) in waiting.take(MAX_STORED_DELAYS.saturating_sub(ledger.delayed.len())) {
+            let start = Timestamp::from(now) - Duration::from_secs(candidate.present_seconds);
+            ledger.delayed.insert(id.clone(), RecordTime::new(start));
         }
     }
 
@@ -127,7 +150,9 @@ impl Tracker {
                     }
                 }
                 None if *presence == Presence::Present => {
-                    let first = Candidate { first_seen: now, last_seen: now, present_seconds: 0 };
+                    let first_seen = ledger.delayed.remove(id).unwrap_or(now).min(now);
+                    let present_seconds = first_seen.age_seconds(now.into());
+                    let first = Candidate { first_seen, last_seen: now, present_seconds };
                     let known = self.candidates.entry(id.clone());
                     let candidate = known
                         .and_modify(|it| it.present_seconds += step.min(MAX_STEP_SECONDS))

@@ -1,6 +1,7 @@
 //! Runs the decisions of a sender in virtual time.
 
 mod open_incidents;
+mod sender_changes;
 mod untrusted;
 mod weekday_job;
 
@@ -46,19 +47,22 @@ impl VirtualSender {
 
     /// Like [`Self::run`], with few readings of a long list.
     pub(super) fn run_sparsely(&mut self, seconds: i64, problems: &[Problem]) -> Vec<Value> {
-        self.run_in_steps(seconds, 20, &Observation::of_problems(problems.to_vec()))
+        self.run_in_steps(seconds, 20, Some(&Observation::of_problems(problems.to_vec())))
     }
 
     fn run_with(&mut self, seconds: i64, observation: &Observation) -> Vec<Value> {
-        self.run_in_steps(seconds, 2, observation)
+        self.run_in_steps(seconds, 2, Some(observation))
     }
 
-    fn run_in_steps(&mut self, seconds: i64, step: usize, observation: &Observation) -> Vec<Value> {
+    /// Without an `observation`, the sender is still waiting for its reading of the cluster.
+    fn run_in_steps(&mut self, seconds: i64, step: usize, observation: Option<&Observation>) -> Vec<Value> {
         let (timing, name, mut received) = (Timing::default(), "ops".parse().unwrap(), Vec::new());
         let channels = BTreeMap::from([(Clone::clone(&name), self.channel.clone())]);
         for second in (self.second..self.second + seconds).step_by(step) {
             let now = time(second);
-            self.tracker.observe(&mut self.ledger, observation, now, &timing);
+            if let Some(observation) = observation {
+                self.tracker.observe(&mut self.ledger, observation, now, &timing);
+            }
             self.ledger.route(&channels, &self.mutes, now);
             note_lasting_failure(&mut self.status, now, &timing);
             let batch = self.ledger.due_batch(&name, &self.mutes, now, &timing);
