@@ -1,5 +1,7 @@
 //! Constructors for published unit states.
 
+use muster_base::ids::UnitName;
+use muster_base::util::text::shell_word;
 use muster_model::ActiveState;
 use muster_model::records::unit::{FailedMoves, UnitState};
 use muster_systemd::UnitStatus;
@@ -102,6 +104,14 @@ pub(crate) fn format_timestamp(microseconds: u64) -> String {
         Ok(time) if milliseconds > 0 => time.to_string(),
         _ => String::new(),
     }
+}
+
+/// Returns the lines that stand in for the output of a unit with secrets.
+pub(crate) fn withheld_output(unit: &UnitName) -> Vec<String> {
+    vec![format!(
+        "(output withheld: the unit has secrets; run `muster unit logs {}`)",
+        shell_word(unit.as_str())
+    )]
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::text::shell_word;
 use muster_client::{AgentClient, Client, ClientError};
 use muster_cluster::ClusterView;
+use muster_cluster::view::job_status::job_state;
 use muster_cluster::view::update_status::{UpdateState, UpdateStatus};
 use muster_model::records::update::FailedCopy;
 use muster_timeline::{
@@ -75,16 +76,7 @@ impl FullExplanation {
         };
         let source = match problem.kind {
             _ if host_problems.contains(&problem.id) => {
-                // The journal of the store has no history of a host unit.
-                if explanation.history.state.is_none() {
-                    let history = &mut explanation.history;
-                    (history.state, history.since) = (Some(State::Failed), None);
-                    history.summary = format!("{unit} belongs to its host; Muster only reads its state");
-                    history.notes = vec![format!(
-                        "`systemctl reset-failed {0}` on the machine dismisses one failure, and `muster machine monitor --ignore {0}` all",
-                        shell_word(unit.as_str())
-                    )];
-                }
+                describe_host_unit(&mut explanation.history, unit);
                 problem.machine.clone().map(|id| ((unit.clone(), id), None))
             }
             ProblemKind::UpdateFailed => {
@@ -105,6 +97,9 @@ impl FullExplanation {
                     .clone()
                     .filter(|id| state(id).is_some_and(|state| state.error.is_empty()));
                 machine.map(|id| ((unit.clone(), id), None))
+            }
+            ProblemKind::JobFailed => {
+                machine_with_withheld_run(&view, unit).map(|id| ((unit.clone(), id), None))
             }
             _ => None,
         };
@@ -144,6 +139,24 @@ fn is_about(problem: &Problem, subject: &ExplanationSubject, is_of_host: bool) -
         }
         _ => false,
     }
+}
+
+/// Fills in the history of a failed host unit, of which the journal of the store has none.
+fn describe_host_unit(history: &mut Explanation, unit: &UnitName) {
+    if history.state.is_none() {
+        (history.state, history.since) = (Some(State::Failed), None);
+        history.summary = format!("{unit} belongs to its host; Muster only reads its state");
+        history.notes = vec![format!(
+            "`systemctl reset-failed {0}` on the machine dismisses one failure, and `muster machine monitor --ignore {0}` all",
+            shell_word(unit.as_str())
+        )];
+    }
+}
+
+/// Returns the machine of a job's last run, if the store lacks that run's output because the job has secrets.
+fn machine_with_withheld_run(view: &ClusterView, unit: &UnitName) -> Option<MachineId> {
+    let run = job_state(view, unit)?.history.last()?;
+    (!view.units.get(unit)?.options.secrets.is_empty()).then(|| run.start.machine.clone())
 }
 
 fn revert_note(view: &ClusterView, unit: &UnitName) -> Option<String> {

@@ -47,7 +47,6 @@ targets! {
     record: muster_schedule::fuzz::record, "records of the helpers, and what the engine makes of them";
     request: muster_store::http::fuzz::request, "requests of clients, with their forms and other bodies";
     revocation_list: muster_trust::fuzz::revocation_list, "lists of revoked certificates";
-    secret_mask: muster_agent::units::secret_mask::fuzz_masking, "the output of units, in which secrets are hidden";
     signing_request: muster_trust::fuzz::signing_request, "what a machine wants signed that joins";
     snapshot: muster_raft::fuzz::snapshot, "snapshots";
     status_output: muster_systemd::systemctl::fuzz_status_output, "`systemctl status` of several units";

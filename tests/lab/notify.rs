@@ -122,20 +122,23 @@ fn logs_roles_and_a_lost_quorum() {
 fn only_a_channel_with_logs_gets_them(one: Machine<'_>, receiver: &Receiver) {
     add_channel(one, receiver, "ops", "");
     add_channel(one, receiver, "logs", "--logs --units crash");
-    let crash = "[Service]\nExecStart=/bin/sh -c 'echo private words $PW; sleep 1; exit 3'\n[X-Muster]\nSecretEnvironment=PW=pw";
-    one.write("/root/crash.service", crash);
-    one.ok(&["printf zebra%s 4711 | muster secret set pw"]);
-    one.ok(&["muster unit start --no-block /root/crash.service"]);
-    expect_message(receiver, "logs", 1, "open", &["crash.service", "private words [secret]"]);
-    for command in ["unit status crash", "unit ls -o json", "unit logs crash"] {
+    add_channel(one, receiver, "secret", "--logs --units db");
+    one.write("/root/crash.service", "[Service]\nExecStart=/bin/sh -c 'echo private words; sleep 1; exit 3'");
+    // The unit prints a part of its secret.
+    let print = "ExecStart=/bin/sh -c 'printenv DB | cut -c26-34; sleep 1; exit 3'";
+    one.write("/root/db.service", &format!("[Service]\n{print}\n[X-Muster]\nSecretEnvironment=DB=db"));
+    one.ok(&[r#"printf '{"user":"db","password":"zebra%s"}' 4711 | muster secret set db"#]);
+    one.ok(&["muster unit start --no-block /root/crash.service /root/db.service"]);
+    expect_message(receiver, "logs", 1, "open", &["crash.service", "private words"]);
+    expect_message(receiver, "secret", 1, "open", &["output withheld", "muster unit logs db.service"]);
+    assert!(!receiver.request("secret", 1).body.contains("zebra4711"));
+    for command in ["unit status db", "why db", "unit logs db"] {
         let text = one.ok(&[&format!("muster {command} || true")]);
-        assert!(
-            text.contains("private words") && text.contains("zebra4711") == command.contains("logs"),
-            "{text}"
-        );
+        assert!(text.contains("zebra4711"), "{text}");
     }
+    assert!(!one.succeeds(&["grep -r zebra4711 /var/lib/muster"]));
     assert!(!receiver.request("ops", 1).body.contains("private words"));
-    one.ok(&["muster unit destroy crash"]);
+    one.ok(&["muster unit destroy crash db"]);
 }
 
 fn only_root_manages_channels(one: Machine<'_>, receiver: &Receiver) {

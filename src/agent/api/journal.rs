@@ -26,6 +26,7 @@ use super::AgentApi;
 use super::clients::client_certificate;
 use super::fleet::AgentApiError;
 use super::unit_status::{read_status, read_status_texts};
+use crate::report::withheld_output;
 
 /// Limit on concurrent journal streams, each of which needs a journalctl process.
 pub(super) const MAX_JOURNAL_READERS: usize = 64;
@@ -290,7 +291,6 @@ async fn status_response(
 ) -> Result<Response<HttpBody>, AgentApiError> {
     let (unit, query) = authorize_single_unit(api, request).await?;
     let (code, text) = read_status(&unit, query).await?;
-    let text = api.secret_mask().apply(&text);
     Ok(http::json_response(StatusCode::OK, &json!({ "code": code, "text": text })).map(Into::into))
 }
 
@@ -319,13 +319,13 @@ async fn statuses_response(
         }
     }
     let permit = (!allowed.is_empty()).then(|| acquire_journal_permit(api)).transpose()?;
-    let (mask, (lines, receiver)) = (api.secret_mask(), mpsc::channel(CHUNK_QUEUE_LEN));
+    let (lines, receiver) = mpsc::channel(CHUNK_QUEUE_LEN);
     tokio::spawn(async move {
         let _permit = permit;
         let mut statuses = pin!(stream::iter(denied).chain(read_status_texts(&allowed, &query)));
         while let Some((status, unit)) = statuses.next().await {
             let line = match status {
-                Ok(text) => json!({ "unit": unit, "text": mask.apply(&text) }),
+                Ok(text) => json!({ "unit": unit, "text": text }),
                 Err(error) => json!({ "unit": unit, "error": error.message }),
             };
             if lines.send(format!("{line}\n").into()).await.is_err() {
@@ -336,14 +336,15 @@ async fn statuses_response(
     Ok(line_stream_response(receiver))
 }
 
-/// Handles `GET /muster/v1/tail?unit=web.service`, which returns the unit's last lines with the secrets masked.
+/// Handles `GET /muster/v1/tail?unit=web.service`, which returns the unit's last lines for a notification.
 async fn tail_response(
     api: &AgentApi,
     request: &Request<Bytes>,
 ) -> Result<Response<HttpBody>, AgentApiError> {
     let (unit, _) = authorize_single_unit(api, request).await?;
-    let lines = last_lines(&unit).await;
-    Ok(http::json_response(StatusCode::OK, &json!(api.secret_mask().apply_to_lines(&lines))).map(Into::into))
+    let has_secrets = api.files.as_ref().is_some_and(|files| files.has_secrets(&unit));
+    let lines = if has_secrets { withheld_output(&unit) } else { last_lines(&unit).await };
+    Ok(http::json_response(StatusCode::OK, &json!(lines)).map(Into::into))
 }
 
 /// Handles `GET /muster/v1/unit-usage?unit=web.service`, which returns the unit's CPU time and memory.

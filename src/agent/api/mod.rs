@@ -13,7 +13,7 @@ mod unit_status;
 
 pub use server::AgentApiServer;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use hyper::{Method, Request, Response, StatusCode};
@@ -29,8 +29,7 @@ use muster_model::records::run::{MAX_RUN_INPUT_BYTES, RUN_INPUT_ROUTE};
 
 use crate::AgentMetrics;
 use crate::presence::facts;
-use crate::units::credentials::CredentialDirectory;
-use crate::units::secret_mask::SecretMask;
+use crate::units::files::AgentFiles;
 use clients::StoreClients;
 use fleet::ListCache;
 use problem_metrics::ProblemMetrics;
@@ -47,7 +46,7 @@ pub struct AgentApi {
     /// `None` if the API runs in a command.
     machine_id: Option<MachineId>,
     state_directory: PathBuf,
-    credentials: Option<CredentialDirectory>,
+    files: Option<AgentFiles>,
 }
 
 impl AgentApi {
@@ -71,7 +70,7 @@ impl AgentApi {
             has_user_certificate: false,
             machine_id: None,
             state_directory: PathBuf::new(),
-            credentials: None,
+            files: None,
         })
     }
 
@@ -80,18 +79,9 @@ impl AgentApi {
         Self { metrics: Some(metrics), has_user_certificate, ..self }
     }
 
-    /// Enables the routes for the data of this machine's units, and masks their secrets.
-    pub fn with_machine(self, id: MachineId, run_directory: &Path, state_directory: PathBuf) -> Self {
-        Self {
-            state_directory,
-            machine_id: Some(id),
-            credentials: Some(CredentialDirectory::below(run_directory)),
-            ..self
-        }
-    }
-
-    fn secret_mask(&self) -> SecretMask {
-        self.credentials.as_ref().map(CredentialDirectory::secret_mask).unwrap_or_default()
+    /// Enables the routes for the data of this machine's units.
+    pub fn with_machine(self, id: MachineId, files: AgentFiles, state_directory: PathBuf) -> Self {
+        Self { state_directory, machine_id: Some(id), files: Some(files), ..self }
     }
 
     /// Handles one request to fleet's API.

@@ -19,6 +19,7 @@ use muster_daemon::http::{HttpServer, HttpServerError};
 
 use super::AgentApi;
 use crate::AgentMetrics;
+use crate::units::files::AgentFiles;
 
 const START_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
 
@@ -33,7 +34,7 @@ pub struct AgentApiServer {
     pub cli_settings: ClientSettings,
     pub metrics: Arc<AgentMetrics>,
     pub machine_id: MachineId,
-    pub run_directory: PathBuf,
+    pub files: AgentFiles,
     pub state_directory: PathBuf,
 }
 
@@ -53,7 +54,7 @@ impl AgentApiServer {
             cli_settings,
             metrics,
             machine_id,
-            run_directory,
+            files,
             state_directory,
         } = self;
         if sockets.is_empty() && listen.is_none() {
@@ -66,7 +67,7 @@ impl AgentApiServer {
         let Ok(api) = START_BACKOFF.retry(open, start_error_logger::<ClientError>()).await;
         let identity = &cli_settings.tls.identity;
         let api = Arc::new(
-            api.with_machine(machine_id, &run_directory, state_directory)
+            api.with_machine(machine_id, files, state_directory)
                 .with_metrics(metrics, identity.is_some() && *identity != machine_settings.tls.identity),
         );
         let mut serving = JoinSet::new();

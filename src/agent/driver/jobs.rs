@@ -27,6 +27,7 @@ use super::problems::ProblemKind;
 use super::unit_table::{RunningJob, UnitTable};
 use super::{DriverContext, RETRY_DELAY};
 use crate::fencing::start_permission::{StartPermissionError, confirm_assignment};
+use crate::report::withheld_output;
 use crate::steps::UnitRequest;
 use crate::units::credentials::DeliveryError;
 use crate::units::files::{AgentFiles, CompletedRequest, PendingStart};
@@ -199,7 +200,7 @@ let queued = || {
     /// Starts reading the last journal lines of units that have just failed, and of scheduled jobs whose run has just
     /// ended.
     pub(crate) fn spawn_exit_log_readers(&mut self, context: &DriverContext, units: &mut UnitTable) {
-        let (mut new, mut mask) = (Vec::new(), None);
+        let mut new = Vec::new();
         for (unit, slot) in units.iter_mut() {
             let exit_id = slot.last_exit_id();
             slot.exit_output.take_if(|(id, _)| Some(*id) != exit_id);
@@ -213,11 +214,12 @@ let queued = || {
                 units.slot(&unit).exit_output = Some((last_exit_id, Some(Vec::new())));
                 continue;
             }
+            if context.files.has_secrets(&unit) {
+                units.slot(&unit).exit_output = Some((last_exit_id, Some(withheld_output(&unit))));
+                continue;
+            }
             units.slot(&unit).exit_output = Some((last_exit_id, None));
             let (systemd, readers) = (context.systemd.clone(), self.journal_permits.clone());
-            // The secrets of this version may be gone by the time the lines are read.
-            let mask =
-                Arc::clone(mask.get_or_insert_with(|| Arc::new(context.files.credentials.secret_mask())));
             let on_panic =
                 move |unit| DriverTaskResult::FailureOutput { unit, last_exit_id, lines: Vec::new() };
             self.spawn_task(unit.clone(), on_panic, async move {
@@ -226,7 +228,7 @@ let queued = || {
                     Some(read) => read.await,
                     None => systemd.last_lines(&unit).await,
                 };
-                DriverTaskResult::FailureOutput { unit, last_exit_id, lines: mask.apply_to_lines(&lines) }
+                DriverTaskResult::FailureOutput { unit, last_exit_id, lines }
             });
         }
     }

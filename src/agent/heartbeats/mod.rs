@@ -322,16 +322,14 @@ impl HeartbeatLoop for AgentHeartbeatLoop {
         let has_options = sender.load_unit_options(&states, heartbeats).await;
         let has_host_states = sender.update_host_unit_states(host_states).await;
         let start_period_left = sender.record_check_results(&states, heartbeats).await;
-        let (mut wanted, mut mask) = (BTreeMap::new(), None);
+        let mut wanted = BTreeMap::new();
         let mut interval = MAX_UPDATE_INTERVAL;
         for (unit, state) in states.iter().chain(&*host_states) {
             let Some((_, Some(heartbeat))) = heartbeats.get_mut(unit) else { continue };
             let time = sender.epoch.elapsed();
             if heartbeat.statistics.is_publish_due(time) {
                 let text = supervise::status_text(&sender.systemd, unit).await;
-                heartbeat.status_text = text.map(|text| {
-                    mask.get_or_insert_with(|| sender.files.credentials.secret_mask()).apply(&text)
-                });
+                heartbeat.status_text = text.filter(|_| !sender.files.has_secrets(unit));
             }
             let Some((key, entry)) = sender.desired_heartbeat(unit, state, heartbeat, time).await else {
                 continue;

@@ -25,7 +25,7 @@ pub(super) struct UnitHeartbeat {
     pub gives_up_on_failure: bool,
     pub history: HealthHistory,
     pub statistics: HeartbeatStatistics,
-    /// The service's last `STATUS=` text.
+    /// The service's last `STATUS=` text, unless it has secrets.
     pub status_text: Option<String>,
     pub health: Option<HealthMonitor>,
     /// The invocation that `health` has checked.

@@ -17,15 +17,11 @@ use muster_base::util::error_chain::format_error_chain;
 use muster_base::util::log_throttle::LogThrottle;
 use muster_client::{Client, ClientError};
 use muster_model::options::conditions::ConditionOptions;
-use muster_model::options::credentials::{
-    CredentialOptions, MOUNTED_DIRECTORIES, SECRETS_DIRECTORY, SecretShape, SecretValues,
-};
+use muster_model::options::credentials::{CredentialOptions, MOUNTED_DIRECTORIES, SecretShape, SecretValues};
 use muster_model::options::partition;
 use muster_model::unitfile::{self, UnitFileError};
 use muster_systemd::Systemd;
 use muster_systemd::transient::{TransientCommand, TransientUnitOutcome};
-
-use super::secret_mask::SecretMask;
 
 /// The first systemd that has all of `LoadCredential=`, systemd-creds and `%d`.
 const MIN_SYSTEMD_VERSION: u32 = 251;
@@ -83,14 +79,6 @@ impl CredentialDirectory {
 
     pub(crate) fn remove(&self) -> io::Result<()> {
         remove_directory(&self.0)
-    }
-
-    /// Returns the mask for the secrets of all units here, because one unit may print what another has passed to it.
-    pub fn secret_mask(&self) -> SecretMask {
-        let entries = |directory: PathBuf| fs::read_dir(directory).into_iter().flatten().flatten();
-        let files =
-            entries(self.0.clone()).flat_map(|version| entries(version.path().join(SECRETS_DIRECTORY)));
-        SecretMask::new(BTreeSet::from_iter(files.filter_map(|file| fs::read(file.path()).ok())))
     }
 
     /// Writes the files and secrets of the unit text `text`, and returns a text that uses them. Returns `None` if the

@@ -16,6 +16,7 @@ use url::Url;
 use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::atomic_file::{self, DEFAULT_MODE};
 use muster_model::options::conditions::ConditionOptions;
+use muster_model::options::credentials::CredentialOptions;
 use muster_model::options::partition;
 use muster_model::unitfile;
 use muster_model::unitfile::start_check;
@@ -258,6 +259,15 @@ impl AgentFiles {
             Some(origin) => Ok(origin.source),
             None => std::fs::read_to_string(self.unit_path(unit)),
         }
+    }
+
+    /// Returns whether the installed version of `unit` receives secrets. Its output may then have them in any form, so
+    /// that goes only to a caller who asks for the log, never to the store or into a notification.
+    pub(crate) fn has_secrets(&self, unit: &UnitName) -> bool {
+        let secrets =
+            |source: &str| Some(CredentialOptions::parse(unit, &unitfile::parse(source).ok()?).ok()?.secrets);
+        self.read_conversion_origin(unit)
+            .is_some_and(|origin| secrets(&origin.source).is_none_or(|secrets| !secrets.is_empty()))
     }
 
     fn read_conversion_origin(&self, unit: &UnitName) -> Option<ConversionOrigin> {
@@ -551,6 +561,22 @@ mod tests {
         assert!(files.scan_units().unwrap().is_empty() && !systemd.join("a@1.service.d").exists());
         assert_eq!(files.read_health_history(&unit), "");
         files.remove_unit(&unit).unwrap();
+    }
+
+    #[test]
+    fn only_the_installed_version_decides_whether_a_unit_has_secrets() {
+        let directory = tempfile::tempdir().unwrap();
+        let files = AgentFiles::open(directory.path(), directory.path()).unwrap();
+        let (unit, service) = ("a.service".parse().unwrap(), "[Service]\nExecStart=/bin/true\n");
+        assert!(!files.has_secrets(&unit));
+        for (option, expected) in [("Secret=db", true), ("", false), ("SecretEnvironment=DB=db", true)] {
+            files
+                .write_converted_service(&unit, &format!("{service}[X-Muster]\n{option}\n"), service)
+                .unwrap();
+            assert_eq!(files.has_secrets(&unit), expected, "{option}");
+        }
+        files.write_unit(&unit, service).unwrap();
+        assert!(!files.has_secrets(&unit));
     }
 
     #[test]

@@ -14,6 +14,5 @@ pub(crate) mod known_data;
 pub(super) mod name_check;
 pub(crate) mod old_data;
 pub mod saved_units;
-pub mod secret_mask;
 pub(crate) mod state_file;
 pub(super) mod unit_text;

@@ -14,6 +14,7 @@ use muster_agent::fencing::cluster_watchdog;
 use muster_agent::presence::{self, certificates, facts, members};
 use muster_agent::transfers::host::HostDataReceiver;
 use muster_agent::transfers::host::disk::DiskRequest;
+use muster_agent::units::files::AgentFiles;
 use muster_agent::{self as agent, AgentError, AgentMetrics, finished_updates};
 use muster_base::clock::wall_time;
 use muster_base::ids::MachineId;
@@ -123,7 +124,8 @@ fn run_agent(context: &Context) -> Result<(), Failure> {
             cli_settings: cli?,
             metrics,
             machine_id: id.clone(),
-            run_directory: settings.run_directory.clone(),
+            files: AgentFiles::open(&settings.run_directory, &settings.systemd_directory)
+                .map_err(io::Error::other)?,
             state_directory: settings.state_directory.clone(),
         }
         .spawn()

@@ -23,7 +23,7 @@ const MAX_READ_ATTEMPTS: usize = 3;
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Returns the last journal lines of a unit's latest run, oldest first. Returns none if the journal cannot be read. An earlier run
-/// may have printed a secret that has been replaced since, and that nothing can mask any more.
+/// may have printed a secret that the present version of the unit no longer has.
 pub async fn last_lines(unit: &UnitName) -> Vec<String> {
     sync_journal().await;
     for _ in 1..MAX_READ_ATTEMPTS {
@@ -84,7 +84,7 @@ fn lines_of_last_run(unit: &str, entries: &str) -> Vec<String> {
     };
     let last_run = entries.iter().rev().find_map(run);
     let other_run = entries.iter().rposition(|entry| run(entry).is_some_and(|other| Some(other) != last_run));
-    // A start that fails because of a dependency begins no run, but may follow a new secret all the same.
+    // A start that fails because of a dependency begins no run, but may be of a new version all the same.
     let refused_start = entries.iter().rposition(|entry| entry["JOB_RESULT"] == "dependency");
     let start = other_run.map(|index| index + 1).max(refused_start).unwrap_or(0);
     let message = |entry: &Value| match &entry["MESSAGE"] {

@@ -22,7 +22,7 @@ pub type SecretValues = BTreeMap<SecretName, Vec<u8>>;
 /// Parent of the directories that containers mount. Every user of a container must be able to enter those.
 pub const MOUNTED_DIRECTORIES: &str = "directories";
 /// Holds one file for each secret of a unit.
-pub const SECRETS_DIRECTORY: &str = "secrets";
+const SECRETS_DIRECTORY: &str = "secrets";
 
 /// A file for the agent to write. It has no `Debug`, because the content may be a secret.
 pub struct DeliveredFile {

@@ -22,7 +22,7 @@ use crate::unitfile::attached_files::{AttachedFiles, is_noncharacter};
 use container::MountTarget;
 
 pub use container::relative_volume_paths;
-pub use delivery::{MOUNTED_DIRECTORIES, SECRETS_DIRECTORY, SecretValues, environment_file_line};
+pub use delivery::{MOUNTED_DIRECTORIES, SecretValues, environment_file_line};
 pub use parse::{LocalPath, MAX_TEXT_BYTES, attach_files};
 pub use warnings::{credential_warnings, podman_secret_names};
 
