@@ -25,6 +25,7 @@ pub use api::agents::{AgentClient, MAX_UNITS_PER_STATUS_REQUEST, NO_ROUTE_MESSAG
 pub use api::auth::{AuthRole, PermissionKind, RolePermissions};
 pub use api::backup::{BackupDownload, BackupTransferError, RestoreUpload};
 pub use api::batch::WriteOp;
+pub use api::channel::ChannelError;
 pub use api::directory::EtcdDirectoryClient;
 pub use api::journal::JournalError;
 pub use api::members::EarlyExpiryRisk;

@@ -6,8 +6,8 @@ use std::path::Path;
 
 use tokio::task::JoinSet;
 
-use muster_client::webhook::{self, WebhookError, WebhookRequest};
-use muster_client::{Client, ClientError};
+use muster_client::webhook::{self, WebhookRequest};
+use muster_client::{ChannelError, Client, ClientError};
 use muster_cluster::Snapshot;
 use muster_config::ClientSettings;
 use muster_model::RecordTime;
@@ -32,7 +32,7 @@ pub(super) struct Attempt {
     name: ChannelName,
     revision: u32,
     content: RequestContent,
-    result: Result<(), WebhookError>,
+    result: Result<(), ChannelError>,
 }
 
 struct ChannelState {
@@ -193,12 +193,12 @@ impl Outbox {
                 let result = match url {
                     Ok(url) => webhook::post(&url, request).await,
                     Err(error) => {
-                        Err(WebhookError { text: format!("on {hostname}: {}", error.text), ..error })
+                        Err(ChannelError { text: format!("on {hostname}: {}", error.text), ..error })
                     }
                 };
                 // A repeated ping does no harm, unlike a missing one.
                 let is_ping = matches!(content, RequestContent::Ping);
-                let result = result.map_err(|error| WebhookError {
+                let result = result.map_err(|error| ChannelError {
                     may_have_arrived: error.may_have_arrived && !is_ping,
                     ..error
                 });
@@ -249,13 +249,13 @@ async fn read_url(
     client: &Client,
     name: &ChannelName,
     channel: &Channel,
-) -> Result<ChannelUrl, WebhookError> {
+) -> Result<ChannelUrl, ChannelError> {
     if let Some(path) = &channel.url_file {
-        return read_url_file(path).map_err(WebhookError::permanent);
+        return read_url_file(path).map_err(ChannelError::permanent);
     }
     match client.secret_value_without_quorum(&name.secret_name(), channel.secret_version).await {
-        Ok(value) => ChannelUrl::parse(&value.0).map_err(WebhookError::permanent),
-        Err(error) => Err(WebhookError::temporary(format!("cannot read the URL: {error}"))),
+        Ok(value) => ChannelUrl::parse(&value.0).map_err(ChannelError::permanent),
+        Err(error) => Err(ChannelError::temporary(format!("cannot read the URL: {error}"))),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use muster_client::webhook::WebhookError;
+use muster_client::ChannelError;
 use muster_model::RecordTime;
 use muster_model::records::notify::{DeliveryError, DeliveryRetry, DeliveryStatus};
 
@@ -94,7 +94,7 @@ pub(super) fn note_lasting_failure(status: &mut DeliveryStatus, now: RecordTime,
 
 pub(super) fn record_attempt(
     status: &mut DeliveryStatus,
-    result: &Result<(), WebhookError>,
+    result: &Result<(), ChannelError>,
     now: RecordTime,
     timing: &Timing,
 ) {

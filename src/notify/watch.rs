@@ -7,8 +7,7 @@ use std::convert::Infallible;
 use tokio::time::sleep;
 
 use muster_base::clock::wall_time;
-use muster_client::webhook::WebhookError;
-use muster_client::{Client, ClientError};
+use muster_client::{ChannelError, Client, ClientError};
 use muster_cluster::Snapshot;
 use muster_config::ClientSettings;
 use muster_model::RecordTime;
@@ -71,7 +70,7 @@ pub async fn watch<E: From<ClientError>>(
             let Some(batch) = batch.filter(|_| may_attempt(&status, now())) else { continue };
             cluster = read_cluster_name(&client).await.unwrap_or(cluster);
             let message = build_message(&client, content.logs.then_some(settings), &batch, &cluster).await;
-            let result = deliver(&message).await?.then_some(()).ok_or(WebhookError::temporary(String::new()));
+            let result = deliver(&message).await?.then_some(()).ok_or(ChannelError::temporary(String::new()));
             if result.is_ok() {
                 ledger.borrow_mut().record_delivery(&batch, now());
             }

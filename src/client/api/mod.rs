@@ -8,6 +8,7 @@ pub(crate) mod auth;
 pub(crate) mod backup;
 pub(crate) mod batch;
 pub(crate) mod certificates;
+pub(crate) mod channel;
 pub(crate) mod directory;
 pub(crate) mod ensure;
 mod followed_keys;

@@ -1,6 +1,4 @@
-//! Posts to the receivers of notifications.
-
-use std::time::Duration;
+//! Posts to the receivers of notifications. Errors leave out the response's body, because error pages often quote the path.
 
 use jiff::Timestamp;
 use reqwest::header::{CONTENT_LENGTH, RETRY_AFTER};
@@ -11,10 +9,8 @@ use muster_config::ClientTls;
 use muster_model::records::notify::ChannelUrl;
 use muster_trust as trust;
 
+use super::channel::{CONNECT_TIMEOUT, ChannelError, DELIVERY_TIMEOUT};
 use crate::request::RequestFailure;
-
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WebhookRequest {
@@ -24,45 +20,24 @@ pub struct WebhookRequest {
     pub parameter: Option<(&'static str, &'static str)>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct WebhookError {
-    /// Names only the URL's host. The response's body is left out, because error pages often quote the path.
-    pub text: String,
-    /// The request will fail again until somebody changes the channel or the receiver.
-    pub is_permanent: bool,
-    /// The receiver may have acted on the request, although it has not answered.
-    pub may_have_arrived: bool,
-    pub retry_after_seconds: Option<u64>,
-}
-
-impl WebhookError {
-    pub fn temporary(text: String) -> Self {
-        Self { text, is_permanent: false, may_have_arrived: false, retry_after_seconds: None }
-    }
-
-    pub fn permanent(text: String) -> Self {
-        Self { is_permanent: true, ..Self::temporary(text) }
-    }
-}
-
 /// Sends one POST. Trusts the system's CAs, presents no certificate and follows no redirect.
-pub async fn post(url: &ChannelUrl, request: WebhookRequest) -> Result<(), WebhookError> {
+pub async fn post(url: &ChannelUrl, request: WebhookRequest) -> Result<(), ChannelError> {
     let host = url.host();
     let describe = |error: reqwest::Error| {
         let may_have_arrived = error.is_timeout() && !error.is_connect();
         let text = match may_have_arrived {
-            true => format!("{host} did not answer within {WEBHOOK_TIMEOUT:?}"),
+            true => format!("{host} did not answer within {DELIVERY_TIMEOUT:?}"),
             false => format!("{host}: {}", RequestFailure::from_http(error).text),
         };
-        WebhookError { may_have_arrived, ..WebhookError::temporary(text) }
+        ChannelError { may_have_arrived, ..ChannelError::temporary(text) }
     };
     let tls = trust::TlsClient::new(&ClientTls::default())
-        .map_err(|error| WebhookError::permanent(error.to_string()))?;
+        .map_err(|error| ChannelError::permanent(error.to_string()))?;
     let http = crate::http::builder(&tls, url.expose().scheme() == "https")
         .user_agent(concat!("muster/", env!("CARGO_PKG_VERSION")))
         .redirect(redirect::Policy::none())
         .connect_timeout(CONNECT_TIMEOUT)
-        .timeout(WEBHOOK_TIMEOUT);
+        .timeout(DELIVERY_TIMEOUT);
     let mut target = url.expose().clone();
     if let Some((name, value)) = request.parameter {
         let others = url.expose().query_pairs().filter(|(other, _)| other != name);
@@ -80,7 +55,7 @@ pub async fn post(url: &ChannelUrl, request: WebhookRequest) -> Result<(), Webho
     }
     let advice = if status.is_redirection() { ", and redirects are not followed" } else { "" };
     let retry_after = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok());
-    Err(WebhookError {
+    Err(ChannelError {
         text: format!("{host} answered {status}{advice}"),
         is_permanent: !status.is_server_error() && status != StatusCode::TOO_MANY_REQUESTS,
         may_have_arrived: false,

@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use serde_json::Value;
 
-use muster_client::webhook::WebhookError;
+use muster_client::ChannelError;
 use muster_model::RecordTime;
 use muster_model::records::notify::{Channel, ChannelFormat, DeliveryStatus, Mute, MuteScope};
 use muster_status::problems::{Problem, ProblemKind, ProblemSeverity, ProblemSubject};
@@ -35,7 +35,7 @@ pub(super) struct VirtualSender {
     pub ledger: Ledger,
     tracker: Tracker,
     status: DeliveryStatus,
-    receiver_error: Option<WebhookError>,
+    receiver_error: Option<ChannelError>,
     attempts: Vec<(i64, Message)>,
 }
 
@@ -181,7 +181,7 @@ fn a_new_channel_hears_nothing_of_problems_that_ended_while_no_sender_ran() {
 #[test]
 fn a_receiver_that_was_down_gets_one_summary() {
     let mut sender =
-        VirtualSender { receiver_error: Some(WebhookError::temporary("503".into())), ..Default::default() };
+        VirtualSender { receiver_error: Some(ChannelError::temporary("503".into())), ..Default::default() };
     let problems = [unit("web", ProblemKind::UnitFailed), unit("dump", ProblemKind::JobFailed)];
     sender.run(200, &problems[..1]);
     assert!(!sender.status.retry.unwrap().is_problem);
@@ -202,8 +202,8 @@ fn a_receiver_that_was_down_gets_one_summary() {
 
 #[test]
 fn retry_after_and_rejections_slow_the_attempts() {
-    let throttled = WebhookError { retry_after_seconds: Some(200), ..WebhookError::temporary("429".into()) };
-    for (error, times) in [(throttled, [30, 232]), (WebhookError::permanent("404".into()), [30, 330])] {
+    let throttled = ChannelError { retry_after_seconds: Some(200), ..ChannelError::temporary("429".into()) };
+    for (error, times) in [(throttled, [30, 232]), (ChannelError::permanent("404".into()), [30, 330])] {
         let mut sender = VirtualSender { receiver_error: Some(error), ..Default::default() };
         sender.run(400, &[unit("dump", ProblemKind::JobFailed)]);
         assert_eq!(Vec::from_iter(sender.attempts.iter().map(|(at, _)| *at)), times);
@@ -485,9 +485,9 @@ fn a_failure_between_two_readings_is_reported_once_also_across_senders() {
 
 #[test]
 fn a_slow_or_throttling_receiver_gets_few_requests_and_becomes_a_problem() {
-    let error = WebhookError::temporary(String::new());
-    let slow = WebhookError { may_have_arrived: true, ..error.clone() };
-    for (error, attempts) in [(slow, 2), (WebhookError { retry_after_seconds: Some(3600), ..error }, 1)] {
+    let error = ChannelError::temporary(String::new());
+    let slow = ChannelError { may_have_arrived: true, ..error.clone() };
+    for (error, attempts) in [(slow, 2), (ChannelError { retry_after_seconds: Some(3600), ..error }, 1)] {
         let mut sender = VirtualSender { receiver_error: Some(error), ..VirtualSender::default() };
         let problems = [unit("dump", ProblemKind::JobFailed)];
         let [early, late] = [300, 240].map(|seconds| {
