@@ -89,7 +89,7 @@
 //! The manifests state these, and a crate can use only what its manifest names:
 //!
 //! - `openraft` appears only in `raft`, `sled` only in `raft` and `store`, `warp` only in `store`, `zbus` only in
-//!   `systemd`, `reqwest` only in `client`, and TLS and certificate crates only in `trust`.
+//!   `systemd`, `reqwest` and `lettre` only in `client`, and TLS and certificate crates only in `trust`.
 //! - Helpers never use `store`, `raft` or `keyspace`.
 //! - `store` may use `client`, because a node without data finds its cluster as a client.
 //!

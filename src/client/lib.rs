@@ -31,7 +31,7 @@ pub use api::journal::JournalError;
 pub use api::members::EarlyExpiryRisk;
 pub use api::one_off::send_json_request;
 pub use api::record::{RecordError, Swap};
-pub use api::{probe, prometheus, webhook};
+pub use api::{mail, probe, prometheus, webhook};
 pub use endpoints::backoff::{Backoff, jitter};
 pub use endpoints::srv;
 pub use error::{ClientError, EtcdError, FailedAttempt, FailureKind, StoreFault};

@@ -9,7 +9,7 @@ use super::options::conditions::{Condition, CopySpecifiers};
 use super::options::credentials::{CredentialOptions, LocalPath, attach_files};
 use super::options::{UnitOptions, UnitPatterns};
 use super::records::expectation::{Expectation, Ping, parse_expectation_key};
-use super::records::notify::ChannelUrl;
+use super::records::notify::{ChannelFormat, ChannelUrl};
 use super::time::job_calendar::JobCalendar;
 use super::unitfile::command_line::{join, split};
 use super::unitfile::quadlet::{self, QuadletFiles};
@@ -117,7 +117,7 @@ fn is_plain(entry: &UnitFileEntry) -> bool {
 }
 
 pub fn url(input: &[u8]) {
-    if let Ok(url) = ChannelUrl::parse(input) {
+    if let Ok(url) = ChannelUrl::parse(input, ChannelFormat::Json) {
         assert!(["http", "https"].contains(&url.expose().scheme()) && !url.host().is_empty());
     }
     if let Ok(ping) = Ping::parse(&String::from_utf8_lossy(input)) {

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use muster_base::util::duration::format_duration;
 use muster_base::util::text::strip_controls_per_line;
+use muster_client::mail::Mail;
 use muster_client::webhook::WebhookRequest;
 use muster_model::RecordTime;
 use muster_model::records::notify::ChannelFormat;
@@ -19,7 +20,8 @@ use super::ledger::{Batch, Incident, Topic};
 const MAX_DISCORD_BYTES: usize = 2000;
 /// Slack splits a longer message, and ntfy turns one of 4,096 bytes into an attachment.
 const MAX_CHAT_BYTES: usize = 4000;
-const MAX_JSON_TEXT_BYTES: usize = 64 << 10;
+/// Limit on the text in JSON and in mail.
+const MAX_TEXT_BYTES: usize = 64 << 10;
 /// Space for the line that counts the omitted problems.
 const OMISSION_LINE_BYTES: usize = 80;
 /// Limit on the problems that are spelled out for one cause, so that it cannot crowd out the others.
@@ -44,6 +46,12 @@ enum MessageState {
     /// The message is only about rollouts.
     Info,
     Test,
+}
+
+/// A message in the form that its receiver takes.
+pub(super) enum ChannelRequest {
+    Webhook(WebhookRequest),
+    Mail(Mail),
 }
 
 #[derive(Clone, Debug)]
@@ -117,21 +125,21 @@ impl Message {
     }
 
     pub fn text(&self) -> String {
-        self.fit("", MAX_JSON_TEXT_BYTES, str::to_string)
+        self.fit("", MAX_TEXT_BYTES, str::to_string)
     }
 
     pub fn to_json(&self) -> String {
         json!({"id": self.id, "cluster": self.cluster, "state": self.state, "text": self.text(), "problems": self.problems}).to_string()
     }
 
-    pub(super) fn to_request(&self, format: ChannelFormat) -> WebhookRequest {
+    pub(super) fn to_request(&self, format: ChannelFormat) -> ChannelRequest {
         let json = |body: String| WebhookRequest {
             headers: vec![("content-type", "application/json".into())],
             body,
             parameter: None,
         };
         let label = format!("[{}] ", self.cluster);
-        match format {
+        ChannelRequest::Webhook(match format {
             ChannelFormat::Json => json(self.to_json()),
             ChannelFormat::Slack => {
                 json(json!({"text": self.fit(&label, MAX_CHAT_BYTES, escape_for_slack)}).to_string())
@@ -161,8 +169,17 @@ impl Message {
                     parameter: None,
                 }
             }
+            ChannelFormat::Mail => return ChannelRequest::Mail(self.to_mail(&label)),
             ChannelFormat::Ping => WebhookRequest::default(),
-        }
+        })
+    }
+
+    /// The subject is the first line, after the number of problems if there are several.
+    fn to_mail(&self, label: &str) -> Mail {
+        let (text, count) = (self.text(), self.problems.len());
+        let count = if count > 1 { format!("(1 of {count}) ") } else { String::new() };
+        let subject = format!("{label}{count}{}", text.lines().next().unwrap_or_default());
+        Mail { id: self.id.clone(), subject, text }
     }
 
     /// Returns as many whole lines as fit in `max_bytes` after escaping, and counts the problems of the others.

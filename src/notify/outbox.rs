@@ -6,6 +6,7 @@ use std::path::Path;
 
 use tokio::task::JoinSet;
 
+use muster_client::mail::MailRoute;
 use muster_client::webhook::{self, WebhookRequest};
 use muster_client::{ChannelError, Client, ClientError};
 use muster_cluster::Snapshot;
@@ -17,7 +18,7 @@ use muster_model::records::notify::{
 
 use super::details::{DEFAULT_CLUSTER_NAME, build_message, read_cluster_name};
 use super::ledger::{Batch, Ledger};
-use super::message::Message;
+use super::message::{ChannelRequest, Message};
 use super::pacing::{
     MIN_REQUEST_GAP_SECONDS, Timing, has_rested, may_attempt, note_lasting_failure, record_attempt,
 };
@@ -186,12 +187,12 @@ impl Outbox {
                         let cluster = read_cluster_name(&client).await.unwrap_or(cluster);
                         Message::test(*id, &cluster, &hostname).to_request(channel.format)
                     }
-                    RequestContent::Ping => WebhookRequest::default(),
+                    RequestContent::Ping => ChannelRequest::Webhook(WebhookRequest::default()),
                 };
                 let url =
                     if let Some(url) = url { Ok(url) } else { read_url(&client, &name, &channel).await };
                 let result = match url {
-                    Ok(url) => webhook::post(&url, request).await,
+                    Ok(url) => deliver(&url, request, &hostname).await,
                     Err(error) => {
                         Err(ChannelError { text: format!("on {hostname}: {}", error.text), ..error })
                     }
@@ -245,21 +246,30 @@ impl Outbox {
     }
 }
 
+async fn deliver(url: &ChannelUrl, request: ChannelRequest, hostname: &str) -> Result<(), ChannelError> {
+    match request {
+        ChannelRequest::Webhook(request) => webhook::post(url, request).await,
+        ChannelRequest::Mail(mail) => {
+            MailRoute::parse(url).map_err(ChannelError::permanent)?.send(&mail, hostname).await
+        }
+    }
+}
+
 async fn read_url(
     client: &Client,
     name: &ChannelName,
     channel: &Channel,
 ) -> Result<ChannelUrl, ChannelError> {
     if let Some(path) = &channel.url_file {
-        return read_url_file(path).map_err(ChannelError::permanent);
+        return read_url_file(path, channel.format).map_err(ChannelError::permanent);
     }
     match client.secret_value_without_quorum(&name.secret_name(), channel.secret_version).await {
-        Ok(value) => ChannelUrl::parse(&value.0).map_err(ChannelError::permanent),
+        Ok(value) => ChannelUrl::parse(&value.0, channel.format).map_err(ChannelError::permanent),
         Err(error) => Err(ChannelError::temporary(format!("cannot read the URL: {error}"))),
     }
 }
 
-pub fn read_url_file(path: &Path) -> Result<ChannelUrl, String> {
+pub fn read_url_file(path: &Path, format: ChannelFormat) -> Result<ChannelUrl, String> {
     let read = || {
         // Opening a pipe would block the sender.
         if !path.metadata()?.is_file() {
@@ -267,7 +277,7 @@ pub fn read_url_file(path: &Path) -> Result<ChannelUrl, String> {
         }
         let mut bytes = Vec::new();
         std::fs::File::open(path)?.take(MAX_URL_BYTES as u64 + 1).read_to_end(&mut bytes)?;
-        ChannelUrl::parse(&bytes).map_err(std::io::Error::other)
+        ChannelUrl::parse(&bytes, format).map_err(std::io::Error::other)
     };
     read().map_err(|error| format!("cannot read a URL from {}: {error}", path.display()))
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use muster_base::clock::wall_time;
 use muster_base::process::random_u64;
+use muster_client::mail::MailRoute;
 use muster_client::{Client, PutOptions};
 use muster_cluster::Snapshot;
 use muster_model::records::notify::{
@@ -44,6 +45,9 @@ pub async fn add_channel(
     let NewChannel { format, content, url, url_file } = new;
     if format == ChannelFormat::Ping && content != ChannelContent::default() {
         return Err(OpsError::Usage("a ping has no content; omit --units, --reboots and --logs".into()));
+    }
+    if format == ChannelFormat::Mail {
+        MailRoute::parse(&url).map_err(OpsError::Usage)?;
     }
     let channels = Snapshot::load(client, &[CHANNELS_DIR]).await?.channels;
     if channels.names().filter(|other| *other != name).count() >= MAX_CHANNELS {

@@ -24,5 +24,5 @@ pub use certificate::Certificate;
 pub use error::TrustError;
 pub use tls::{
     MaybeTlsStream, ReadHalf, TLS_HANDSHAKE_CONTENT_TYPE, TlsClient, TlsServer, WriteHalf,
-    describe_tls_error, is_client_certificate_rejected, send_and_close,
+    describe_tls_error, install_default_provider, is_client_certificate_rejected, send_and_close,
 };

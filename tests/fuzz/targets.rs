@@ -38,6 +38,7 @@ targets! {
     journal_outputs: muster_systemd::journal::fuzz_journal_outputs, "the journal of several units, as text and as JSON";
     log_segment: muster_raft::fuzz::log_segment, "segments of the log, damaged and forged ones";
     image_name: muster_agent::images::fuzz_image_name, "the names of container images";
+    mail: muster_client::mail::fuzz_mail, "URLs of mail channels, and the headers of mail";
     mount_table: muster_agent::mounts::fuzz_mount_table, "the kernel's list of mounts";
     package_history: muster_model::package_history::fuzz_history, "queries of the patch history, and the output of its scripts";
     patch_driver: muster_reboot::patch::driver::fuzz_freeze_output, "the output of patch drivers";

@@ -1,5 +1,7 @@
 //! Notifications and expected heartbeats, with real stores and senders on loopback.
 
+mod mail;
+
 use std::process::Command;
 use std::time::{Duration, Instant};
 

@@ -1,7 +1,7 @@
 //! Requests other than single-key operations.
 //!
 //! The store serves users and roles, members, certificates, backups and batched writes. The remaining modules call other
-//! servers: discovery URLs, agents, fleet's API, Prometheus and HTTP health checks.
+//! servers: discovery URLs, agents, fleet's API, Prometheus, HTTP health checks and the receivers of notifications.
 
 pub(crate) mod agents;
 pub(crate) mod auth;
@@ -13,6 +13,7 @@ pub(crate) mod directory;
 pub(crate) mod ensure;
 mod followed_keys;
 pub(crate) mod journal;
+pub mod mail;
 pub(crate) mod members;
 pub(crate) mod one_off;
 mod permissions;

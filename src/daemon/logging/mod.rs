@@ -181,7 +181,11 @@ fn filter_for_level(level: LevelFilter) -> Targets {
         _ => LevelFilter::ERROR,
     };
     let dns_level = if level >= LevelFilter::DEBUG { level } else { level.min(LevelFilter::WARN) };
-    let all = Targets::new().with_default(level).with_target("openraft", raft);
+    // rustls would warn of each failed handshake, which Muster logs itself at a limited rate.
+    let all = Targets::new()
+        .with_default(level)
+        .with_target("openraft", raft)
+        .with_target("rustls", LevelFilter::OFF);
     all.with_target("hickory_server", dns_level).with_target(AUDIT_LOG_TARGET, LevelFilter::INFO)
 }
 

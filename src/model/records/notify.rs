@@ -28,6 +28,7 @@ pub const SENDER_ALIVE_TTL_SECONDS: u64 = 60;
 
 const MAX_CHANNEL_NAME_BYTES: usize = 32;
 pub const MAX_URL_BYTES: usize = 4096;
+pub const URL_ESCAPE_ADVICE: &str = "in a password, write special characters as escapes, such as %2F for /";
 
 /// Invariant: 1 to 32 letters, digits, `-` and `_`, beginning with a letter or digit.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -90,12 +91,13 @@ pub enum ChannelFormat {
     Slack,
     Discord,
     Ntfy,
+    Mail,
     /// An empty request each minute, for an outside monitor.
     Ping,
 }
 
 impl ChannelFormat {
-    pub const ALL: [Self; 5] = [Self::Json, Self::Slack, Self::Discord, Self::Ntfy, Self::Ping];
+    pub const ALL: [Self; 6] = [Self::Json, Self::Slack, Self::Discord, Self::Ntfy, Self::Mail, Self::Ping];
 
     pub fn name(self) -> &'static str {
         match self {
@@ -103,6 +105,7 @@ impl ChannelFormat {
             Self::Slack => "slack",
             Self::Discord => "discord",
             Self::Ntfy => "ntfy",
+            Self::Mail => "mail",
             Self::Ping => "ping",
         }
     }
@@ -213,29 +216,39 @@ pub struct SenderLease {
 pub struct ChannelUrl(Url);
 
 impl ChannelUrl {
-    /// Parses the content of a file that holds one URL. No error quotes the input.
-    pub fn parse(bytes: &[u8]) -> Result<Self, String> {
+    /// Parses the content of a file that holds one URL for `format`. No error quotes the input.
+    pub fn parse(bytes: &[u8], format: ChannelFormat) -> Result<Self, String> {
         if bytes.len() > MAX_URL_BYTES {
             return Err(format!("the URL is longer than {MAX_URL_BYTES} bytes"));
         }
         let text = str::from_utf8(bytes).ok().filter(|text| !text.contains('\0'));
         let text =
             text.ok_or("the URL is not in UTF-8; convert the file")?.trim_start_matches('\u{feff}').trim();
-        let has_scheme = text.split_once("://").is_some_and(|(scheme, rest)| {
-            ["http", "https"].contains(&scheme.to_lowercase().as_str()) && !rest.starts_with('/')
-        });
+        let has_scheme = |schemes: [&str; 2]| {
+            text.split_once("://").is_some_and(|(scheme, rest)| {
+                schemes.contains(&scheme.to_lowercase().as_str()) && !rest.starts_with('/')
+            })
+        };
+        let (is_mail, is_smtp) = (format == ChannelFormat::Mail, has_scheme(["smtp", "smtps"]));
+        let advice = if is_smtp { format!("; {URL_ESCAPE_ADVICE}") } else { String::new() };
         let error = if text.is_empty() {
             "the URL is empty"
         } else if text.contains(['"', '\'', '`', '<', '>', '“', '”', '‘', '’']) {
             "the URL contains quotes or angle brackets; remove them"
         } else if text.contains(|it: char| it.is_whitespace() || it.is_control() || it == '\\') {
             "the URL contains a space, a line break or a backslash; give exactly one URL"
-        } else if !has_scheme {
+        } else if is_mail && !is_smtp {
+            "the URL must begin with smtp://HOST or smtps://HOST"
+        } else if is_smtp && !is_mail {
+            return Err("the URL of a mail server needs --format mail".into());
+        } else if !is_mail && !has_scheme(["http", "https"]) {
             "the URL must begin with https://HOST or http://HOST"
         } else {
-            return Url::parse(text).map(Self).map_err(|error| format!("the URL is invalid: {error}"));
+            return Url::parse(text)
+                .map(Self)
+                .map_err(|error| format!("the URL is invalid: {error}{advice}"));
         };
-        Err(error.into())
+        Err(format!("{error}{advice}"))
     }
 
     pub fn host(&self) -> &str {
@@ -256,6 +269,7 @@ mod tests {
         for (text, cause) in [
             ("\"https://a.test/MARKER\"", "quotes"),
             ("https://a.test/MARKER'", "quotes"),
+            ("smtp://a:MARKER@a.test", "--format mail"),
             ("slack://MARKER", "must begin"),
             ("file:///MARKER", "must begin"),
             ("https:///MARKER", "must begin"),
@@ -265,11 +279,13 @@ mod tests {
             ("h\0t\0", "UTF-8"),
             ("\n", "empty"),
         ] {
-            let error = ChannelUrl::parse(text.as_bytes()).err().unwrap();
+            let error = ChannelUrl::parse(text.as_bytes(), ChannelFormat::Json).err().unwrap();
             assert!(error.contains(cause) && !error.contains("MARKER"), "{text}: {error}");
         }
         assert_eq!(
-            ChannelUrl::parse("\u{feff}HTTPS://ann:x@a.test/b\r\n".as_bytes()).unwrap().host(),
+            ChannelUrl::parse("\u{feff}HTTPS://ann:x@a.test/b\r\n".as_bytes(), ChannelFormat::Json)
+                .unwrap()
+                .host(),
             "a.test"
         );
     }

@@ -17,7 +17,7 @@ use muster_model::records::notify::{Channel, ChannelFormat, DeliveryStatus, Mute
 use muster_status::problems::{Problem, ProblemKind, ProblemSeverity, ProblemSubject};
 
 use super::ledger::{Ledger, Topic};
-use super::message::{Details, Message};
+use super::message::{ChannelRequest, Details, Message};
 use super::observation::{Observation, Presence, Sighting};
 use super::pacing::{Timing, may_attempt, note_lasting_failure, record_attempt};
 use super::tracker::{MAX_INCIDENTS, Tracker};
@@ -444,7 +444,11 @@ fn a_thousand_problems_fit_each_format() {
     let problems: Vec<_> = (0..MAX_INCIDENTS + 1).map(problem).collect();
     let mut sender = VirtualSender::default();
     assert_eq!(summary(&sender.run(32, &problems[..1000])), ["30 open 1000"]);
-    let body = |format| sender.attempts[0].1.to_request(format).body;
+    let body = |format| match sender.attempts[0].1.to_request(format) {
+        ChannelRequest::Webhook(request) => request.body,
+        ChannelRequest::Mail(mail) => mail.subject,
+    };
+    assert!(body(ChannelFormat::Mail).starts_with("[prod] (1 of 1000) <!channel>"));
     let [slack, discord] = [ChannelFormat::Slack, ChannelFormat::Discord]
         .map(|it| serde_json::from_str::<Value>(&body(it)).unwrap());
     assert_eq!(discord["allowed_mentions"]["parse"], serde_json::json!([]));
@@ -457,7 +461,8 @@ fn a_thousand_problems_fit_each_format() {
             "{text}"
         );
     }
-    assert_eq!(sender.attempts[0].1.to_request(ChannelFormat::Discord).parameter, Some(("wait", "true")));
+    let request = sender.attempts[0].1.to_request(ChannelFormat::Discord);
+    assert!(matches!(request, ChannelRequest::Webhook(it) if it.parameter == Some(("wait", "true"))));
     sender.run(2, &problems);
     assert_eq!(sender.ledger.incidents.len(), 1001);
 }

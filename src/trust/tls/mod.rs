@@ -26,6 +26,7 @@ pub use client::TlsClient;
 pub use close::send_and_close;
 pub use explain::{describe_tls_error, is_client_certificate_rejected};
 pub(super) use files::read_file_with_size_limit;
+pub use provider::install_default_provider;
 pub(super) use provider::provider;
 pub use server::{TLS_HANDSHAKE_CONTENT_TYPE, TlsServer};
 pub use stream::{MaybeTlsStream, ReadHalf, WriteHalf};

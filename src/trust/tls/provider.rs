@@ -37,6 +37,12 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
     PROVIDER.get_or_init(quickest_first).clone()
 }
 
+/// Makes Muster's provider the default of this process, for a library that builds its own TLS configuration.
+pub fn install_default_provider() {
+    // An error means that an earlier call has done so.
+    let _ = CryptoProvider::clone(&provider()).install_default();
+}
+
 /// Returns a crypto provider that offers only the cipher suites in `names`. An empty list enables all suites. If the
 /// list contains no TLS 1.3 suite, all TLS 1.3 suites stay enabled, as in etcd.
 ///

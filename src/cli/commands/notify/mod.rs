@@ -33,6 +33,7 @@ use crate::{Context, Failure, Format, block_on};
     subcommand_required = true,
     arg_required_else_help = false,
     after_help = "Examples:\n  muster notify add ops --format slack <webhook-url.txt\n  muster notify test ops\n  \
+                  muster notify add team --format mail   # URL: smtp://USER:PASSWORD@HOST?from=ADDRESS&to=ADDRESS\n  \
                   muster notify mute --for 2h --machine m2 --reason 'new disk'\n\nRun `muster help notifications` for more."
 )]
 pub(crate) struct Args {
@@ -287,14 +288,14 @@ impl AddArgs {
         let (content, url_file) =
             (self.content.parse()?, self.url_file.map(std::path::absolute).transpose()?);
         let url = match &url_file {
-            Some(path) => read_url_file(path),
+            Some(path) => read_url_file(path, self.format),
             None if std::io::stdin().is_terminal() => {
-                ChannelUrl::parse(password::prompt("URL: ", MessageStyle::Muster)?.as_bytes())
+                ChannelUrl::parse(password::prompt("URL: ", MessageStyle::Muster)?.as_bytes(), self.format)
             }
             None => {
                 let mut bytes = Vec::new();
                 std::io::stdin().take(MAX_URL_BYTES as u64 + 1).read_to_end(&mut bytes)?;
-                ChannelUrl::parse(&bytes)
+                ChannelUrl::parse(&bytes, self.format)
                     .map_err(|error| if bytes.is_empty() { format!("{error}; {advice}") } else { error })
             }
         };
