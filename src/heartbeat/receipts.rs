@@ -90,8 +90,10 @@ async fn merge_receipt(
 ) -> Result<(), ClientError> {
     loop {
         let (file, now) = (client.read_value(key).await?, wall_time());
-        let receipt =
-            Receipt { is_late: receipt.at.age_seconds(now) >= MIN_LATE_RESULT_AGE_SECONDS, ..receipt };
+        let receipt = Receipt {
+            is_late: receipt.at.age_seconds(now) >= MIN_LATE_RESULT_AGE_SECONDS,
+            ..receipt.written_at(now)
+        };
         let stored = file.as_ref().and_then(|file| serde_json::from_str::<Receipt>(&file.value).ok());
         let stored = stored.filter(|stored| !stored.is_placeholder);
         let merged = stored.map_or(receipt, |stored| receipt.merged_with(&stored, now));

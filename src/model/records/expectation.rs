@@ -179,6 +179,9 @@ pub struct Receipt {
     pub duration_seconds: Option<u32>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interruption: Option<Interruption>,
+    /// When the first of the source's consecutive failures was written, in milliseconds since 1970.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failing_since_ms: Option<u64>,
     /// The receipt stands for no run. It gives a newly expected machine the time for its first.
     #[serde(default, rename = "placeholder", skip_serializing_if = "std::ops::Not::not")]
     pub is_placeholder: bool,
@@ -227,8 +230,14 @@ impl Receipt {
             hidden_failure: None,
             duration_seconds: None,
             interruption: None,
+            failing_since_ms: None,
             is_placeholder: false,
         }
+    }
+
+    /// Returns the receipt as it is written at `now`, before it is merged with a stored one.
+    pub fn written_at(self, now: Timestamp) -> Self {
+        Self { failing_since_ms: now.as_millisecond().try_into().ok().filter(|_| self.status != 0), ..self }
     }
 
     /// Returns when the run started, or when it ended if its duration is unknown.
@@ -267,7 +276,8 @@ impl Receipt {
         let is_hidden = |failure: &FailedRun| {
             self.status == 0 && failure.at.age_seconds(self.at.into()) < FAILURE_MEMORY_SECONDS
         };
-        Self { hidden_failure: stored.last_failure().filter(is_hidden), ..self }
+        let failing_since_ms = self.failing_since_ms.map(|own| stored.failing_since_ms.unwrap_or(own));
+        Self { hidden_failure: stored.last_failure().filter(is_hidden), failing_since_ms, ..self }
     }
 }
 

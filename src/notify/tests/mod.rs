@@ -1,9 +1,9 @@
 //! Runs the decisions of a sender in virtual time.
 
+mod cron_jobs;
 mod open_incidents;
 mod sender_changes;
 mod untrusted;
-mod weekday_job;
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,5 @@
 //! Problems of expected heartbeats and of notification channels.
 
-use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
@@ -71,27 +70,27 @@ pub fn failed_run_problem(
     Problem { machine: source.machine().cloned(), since: Some(run.at), ..problem }
 }
 
-/// A failure that joins a shared problem escalates it, so that it is reported too.
+/// A source that begins to fail escalates its problem, so that it is reported although that problem is open.
 fn failure_problems(view: &ClusterView, status: &ExpectationStatus) -> Vec<Problem> {
-    let mut problems = BTreeMap::<String, Problem>::new();
-    for (source, run) in
-        status.failures.iter().filter_map(|(source, receipt)| Some((source, receipt.failure()?)))
-    {
-        let problem = failed_run_problem(view, &status.name, source, &run);
-        let join = |shared: &mut Problem| {
-            shared.escalation += 1;
-            match (shared.escalation as usize).cmp(&MAX_LISTED_FAILURES) {
-                Ordering::Less => {
-                    shared.text +=
-                        &format!("; also{}: {}", describe_place(view, source.machine()), run.reason())
-                }
-                Ordering::Equal => shared.text += "; and on further machines",
-                Ordering::Greater => {}
+    let mut problems = BTreeMap::<String, (Problem, usize)>::new();
+    for (source, receipt) in &status.failures {
+        let Some(run) = receipt.failure() else { continue };
+        let own = failed_run_problem(view, &status.name, source, &run);
+        let (problem, count) = problems.entry(own.id.clone()).or_insert((own, 0));
+        *count += 1;
+        problem.escalation = problem.escalation.max(receipt.failing_since_ms.unwrap_or(0));
+        // A mute of one machine must not hide the failures of others.
+        problem.machine.take_if(|_| *count > 1);
+        match *count {
+            2..=MAX_LISTED_FAILURES => {
+                problem.text +=
+                    &format!("; also{}: {}", describe_place(view, source.machine()), run.reason());
             }
-        };
-        problems.entry(problem.id.clone()).and_modify(join).or_insert(problem);
+            count if count == MAX_LISTED_FAILURES + 1 => problem.text += "; and on further machines",
+            _ => {}
+        }
     }
-    problems.into_values().collect()
+    problems.into_values().map(|(problem, _)| problem).collect()
 }
 
 /// Describes an overdue heartbeat, or one of its expected machines.

@@ -61,7 +61,8 @@ impl Store {
         expectation: &Expectation,
         status: u8,
     ) -> Result<bool, AdmissionError> {
-        let (key, receipt) = (ReceiptSource::Url.key(name), Receipt::new(wall_time(), status));
+        let (key, receipt) =
+            (ReceiptSource::Url.key(name), Receipt::new(wall_time(), status).written_at(wall_time()));
         let ttl_seconds = expectation.receipt_ttl_seconds(receipt.at, receipt.at.into());
         let Ok(Some(mut stored)) = self.read_record::<Receipt>(&key) else {
             self.write_record(&key, &receipt, ttl_seconds).await?;
