@@ -75,6 +75,7 @@ impl ExpectationStatus {
             ExpectationState::Failed => match self.last_beat().and_then(|receipt| receipt.interruption) {
                 Some(Interruption::Reboot) => "failed (reboot)".into(),
                 Some(Interruption::WrapperKilled) => "failed (killed)".into(),
+                Some(Interruption::ResultLost) => "failed (result lost)".into(),
                 None => format!("failed (status {})", self.last_beat().map_or(0, |receipt| receipt.status)),
             },
         }

@@ -148,7 +148,7 @@ impl Reporter {
         end.is_shutting_down |= is_stopping.is_none() && has_lost_agent && end.was_stopped;
         let (Some(mut direct), Ok(sender)) = (direct, &self.sender) else {
             let cause = self.sender.as_ref().err().filter(|_| matches!(error, RelayError::NoAgent(_)));
-            let cause = cause.map(|cause| format!("; {cause}")).unwrap_or_default();
+            let cause = cause.map(|cause| format!("; without one: {cause}")).unwrap_or_default();
             return (self.notice)(&format!("this run is not reported: {error}{cause}"));
         };
         let (courier, result) = (Courier { sender, notice: self.notice }, end.to_result());

@@ -90,7 +90,7 @@ impl WatchedJobs {
     /// Turns a running job into a failure, because its wrapper is gone.
     pub fn interrupt(&mut self, wrapper: i32, cause: Interruption, now: RecordTime) {
         let Some(RunningJob { name, user, since }) = self.running.remove(&wrapper) else { return };
-        let is_inferred = cause == Interruption::Reboot;
+        let is_inferred = cause != Interruption::WrapperKilled;
         let end = if is_inferred { since } else { now };
         let receipt = Receipt {
             is_retried: true,

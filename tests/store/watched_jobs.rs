@@ -117,7 +117,7 @@ fn a_run_outlasts_its_agent_and_fails_with_its_wrapper_or_its_machine() {
     let (fixture, _cluster) = Fixture::with_store(1);
     let agent = start_agent(&fixture);
     fixture.ok(&format!(
-        "for name in lasting killed rebooted; do $M heartbeat expect $name --every 1h {ALLOW_USER}; done"
+        "for name in lasting killed lost rebooted; do $M heartbeat expect $name --every 1h {ALLOW_USER}; done"
     ));
     drop(start_held_job(&fixture, "killed"));
     fixture.wait_for_output("$M status", "killed failed on m1: `muster heartbeat` was killed");
@@ -127,6 +127,10 @@ fn a_run_outlasts_its_agent_and_fails_with_its_wrapper_or_its_machine() {
     let agent = start_agent(&fixture);
     fixture.ok("rm hold");
     fixture.wait_for_output("$M status", "lasting failed on m1: exit status 5");
+    let lost = start_held_job(&fixture, "lost");
+    drop((agent, lost));
+    let agent = start_agent(&fixture);
+    fixture.wait_for_output("$M status", "lost failed on m1: the job ended while the agent was away");
     let rebooted = start_held_job(&fixture, "rebooted");
     drop((agent, rebooted));
     fixture.ok("rm hold jobs.sock");

@@ -61,14 +61,10 @@ impl RelayServer {
     ) -> io::Result<impl Future<Output = ()> + use<>> {
         let (socket, saved) = (run_directory.join(SOCKET_NAME), load(state_directory));
         let (mut jobs, has_rebooted) = (saved.clone(), !socket.exists());
-        for wrapper in saved.running.keys().copied() {
-            if has_rebooted {
-                jobs.interrupt(wrapper, Interruption::Reboot, RecordTime::new(wall_time()));
-            } else if !process_exists(wrapper) {
-                // The wrapper has reported by itself, or has told its user that it cannot.
-                jobs.running.remove(&wrapper);
-            }
+        for wrapper in saved.running.keys().filter(|_| has_rebooted) {
+            jobs.interrupt(*wrapper, Interruption::Reboot, RecordTime::new(wall_time()));
         }
+        let inherited = jobs.running.keys().copied().collect();
         let (jobs, saved, state_directory) =
             (watch::Sender::new(jobs), Mutex::new(saved), state_directory.into());
         let server = Arc::new(Self { client, machine, state_directory, jobs, saved });
@@ -80,8 +76,25 @@ impl RelayServer {
         fs::set_permissions(&temporary, Permissions::from_mode(0o666))?;
         fs::rename(temporary, socket)?;
         Ok(async move {
-            tokio::join!(server.deliver_results(), server.clone().accept(listener));
+            tokio::join!(
+                server.deliver_results(),
+                server.watch_inherited_jobs(inherited),
+                server.clone().accept(listener)
+            );
         })
+    }
+
+    /// Notices the end of wrappers that the previous agent has listed, and that may never connect to this one.
+    async fn watch_inherited_jobs(&self, mut wrappers: Vec<i32>) {
+        while !wrappers.is_empty() {
+            wrappers.retain(|wrapper| self.jobs.borrow().running.contains_key(wrapper));
+            for wrapper in wrappers.iter().filter(|wrapper| !process_exists(**wrapper)) {
+                let now = RecordTime::new(wall_time());
+                self.jobs.send_modify(|jobs| jobs.interrupt(*wrapper, Interruption::ResultLost, now));
+            }
+            self.save().await;
+            sleep(RETRY_DELAY).await;
+        }
     }
 
     async fn accept(self: Arc<Self>, listener: UnixListener) {

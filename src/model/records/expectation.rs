@@ -194,6 +194,8 @@ pub enum Interruption {
     /// The machine shut down or lost power.
     Reboot,
     WrapperKilled,
+    /// The wrapper ended while the agent was not running.
+    ResultLost,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -210,6 +212,9 @@ impl FailedRun {
         match self.interruption {
             Some(Interruption::Reboot) => "a reboot or shutdown of the machine ended the job".into(),
             Some(Interruption::WrapperKilled) => "`muster heartbeat` was killed while the job ran".into(),
+            Some(Interruption::ResultLost) => {
+                "the job ended while the agent was away, and its result is lost".into()
+            }
             None => format!("exit status {}", self.status),
         }
     }
