@@ -131,6 +131,11 @@ impl RelayServer {
         let Ok(run) = connection.receive_soon::<RunIntroduction>().await else { return };
         let user = look_up_user(user).await;
         let admission = self.admit(&run, &user).await;
+        if let (Err(reason), None) = (&admission, &run.endpoints)
+            && LOG_THROTTLE.should_log(&"refusal").is_some()
+        {
+            tracing::warn!(heartbeat = %run.name, user = user.name, reason, "refused the report of a watched job");
+        }
         if connection.send(&admission).await.is_err() || admission.is_err() {
             return;
         }

@@ -130,7 +130,9 @@ impl Expectation {
             (count, _) => format!(" on each of {count} machines"),
         };
         let grace = format_duration(self.grace_seconds.into());
-        format!("expected {}{sources}, with a grace period of {grace}", self.schedule_text())
+        let users = String::from_iter(self.users.iter().map(|user| format!(" or {user}")));
+        let users = if users.is_empty() { users } else { format!(", run by root{users}") };
+        format!("expected {}{sources}{users}, with a grace period of {grace}", self.schedule_text())
     }
 
     /// Returns the options of `muster heartbeat expect` that give these terms.
