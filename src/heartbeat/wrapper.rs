@@ -3,7 +3,7 @@
 //! The command runs whether or not it can be reported. Reports go through the machine's agent. If none runs or it refuses, they
 //! go straight to the store.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::io::{self, IsTerminal};
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
@@ -36,12 +36,19 @@ const FORWARDED_SIGNALS: [Signal; 6] =
 
 #[derive(Debug, thiserror::Error)]
 pub enum WrapperError {
-    #[error("cannot run {}: {}", .0.display(), .1)]
+    #[error("cannot run {}: {}{}", .0.display(), .1, shell_advice(.0))]
     Spawn(OsString, io::Error),
     #[error("cannot wait for the command: {0}")]
     Wait(io::Error),
     #[error("cannot listen for signals: {0}")]
     Signals(io::Error),
+}
+
+/// Returns advice for a crontab line that begins with a shell's syntax.
+fn shell_advice(program: &OsStr) -> &'static str {
+    let is_shell_syntax = ["cd", ".", "source", "umask", "ulimit"].iter().any(|word| program == *word)
+        || program.as_encoded_bytes().iter().any(|byte| b"= ".contains(byte));
+    if is_shell_syntax { "; to wrap a shell's command line, use -- bash -o pipefail -c '…'" } else { "" }
 }
 
 /// The two ways from a wrapper to the store.
