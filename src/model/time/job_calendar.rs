@@ -39,8 +39,8 @@ pub struct JobCalendar {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "invalid calendar {0:?}: expected crontab's \"30 2 * * 1-5\" or systemd's \"Mon..Fri 02:30\", optionally followed by a \
-     time zone that is installed here, such as Europe/Berlin"
+    "invalid calendar {0:?}: expected crontab's \"30 2 * * 1-5\" or systemd's \"Mon..Fri 02:30\", then a time zone that \
+     is installed here, such as Europe/Berlin. The zone is optional if /etc/localtime is a link"
 )]
 pub struct ParseJobCalendarError(String);
 
@@ -56,7 +56,7 @@ impl JobCalendar {
                 }
                 None => match TimeZone::get(words.last()?) {
                     Ok(zone) if zone.iana_name().is_some() => words.pop().map(|_| zone)?,
-                    _ => default_zone.iana_name().map_or(TimeZone::UTC, |_| default_zone.clone()),
+                    _ => named_zone(default_zone)?,
                 },
             };
             let expression = words.join(" ");
@@ -110,6 +110,13 @@ impl JobCalendar {
         }
         Some(longest)
     }
+}
+
+/// Returns `zone` if other machines can find it by name. One that is read from a copy in `/etc/localtime` has none.
+fn named_zone(zone: &TimeZone) -> Option<TimeZone> {
+    let is_utc =
+        || zone.to_offset(Timestamp::MAX).is_zero() && zone.preceding(Timestamp::MAX).next().is_none();
+    zone.iana_name().map(|_| zone.clone()).or_else(|| is_utc().then_some(TimeZone::UTC))
 }
 
 /// Returns the first clock change between `after` and `before` that skips a time of `calendar`.
@@ -224,6 +231,8 @@ mod tests {
         let calendar = JobCalendar::parse(" 0 4  * * 1-5", &berlin).unwrap();
         assert_eq!(calendar.as_str(), "0 4 * * 1-5 Europe/Berlin");
         assert_eq!(calendar.longest_gap_seconds(now), Some(73 * 3600));
+        assert_eq!(JobCalendar::parse("daily", &TimeZone::unknown()).unwrap().as_str(), "daily UTC");
+        assert!(JobCalendar::parse("daily", &TimeZone::posix("GMT0BST,M3.5.0/1,M10.5.0").unwrap()).is_err());
         for ending in ["2027-02-01", "0 0 30 2 *"] {
             assert_eq!(JobCalendar::parse(ending, &berlin).unwrap().longest_gap_seconds(now), None);
         }
