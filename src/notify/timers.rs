@@ -69,7 +69,8 @@ impl OverdueMarker {
                     .max_by_key(|it| it.at),
                 _ => Some(Receipt::new(now.into(), 0)),
             };
-            Some((status.name.clone(), last?))
+            // With expected machines, the last beat is not that of the overdue one.
+            Some((status.name.clone(), last.filter(|_| status.machines.is_empty())?))
         };
         self.last_beats = statuses.iter().filter_map(last_beat).collect();
         let is_overdue = |status: &ExpectationStatus| status.state == ExpectationState::Overdue;
