@@ -112,25 +112,7 @@ fn run_agent(context: &Context) -> Result<(), Failure> {
     instance::lock_directory("muster-agent", &settings.run_directory)?;
     let metrics = AgentMetrics::new().map_err(failure_with_causes)?;
     // A failure to start the API is not fatal: the machine's units matter more.
-    let api = sockets::take_inherited_listeners().and_then(|sockets| {
-        let (machine, cli) = (context.machine_client_settings(), context.client_settings());
-        let [machine, cli] =
-            [machine, cli].map(|settings| settings.map_err(|error| io::Error::other(error.message)));
-        let (listen, metrics) = (settings.listen.clone(), metrics.clone());
-        AgentApiServer {
-            sockets,
-            listen,
-            machine_settings: machine?,
-            cli_settings: cli?,
-            metrics,
-            machine_id: id.clone(),
-            files: AgentFiles::open(&settings.run_directory, &settings.systemd_directory)
-                .map_err(io::Error::other)?,
-            state_directory: settings.state_directory.clone(),
-        }
-        .spawn()
-    });
-    if let Err(error) = api {
+    if let Err(error) = spawn_api(context, &settings, id, &metrics) {
         tracing::error!(%error, "cannot start the agent's HTTP API; units keep running without it");
     }
     block_on(async {
@@ -170,6 +152,29 @@ fn run_agent(context: &Context) -> Result<(), Failure> {
             }
         })
     })
+}
+
+fn spawn_api(
+    context: &Context,
+    settings: &AgentSettings,
+    machine_id: MachineId,
+    metrics: &Arc<AgentMetrics>,
+) -> io::Result<()> {
+    let sockets = sockets::take_inherited_listeners()?;
+    let [machine, cli] = [context.machine_client_settings(), context.client_settings()]
+        .map(|settings| settings.map_err(|error| io::Error::other(error.message)));
+    let server = AgentApiServer {
+        sockets,
+        listen: settings.listen.clone(),
+        machine_settings: machine?,
+        cli_settings: cli?,
+        metrics: metrics.clone(),
+        machine_id,
+        files: AgentFiles::open(&settings.run_directory, &settings.systemd_directory)
+            .map_err(io::Error::other)?,
+        state_directory: settings.state_directory.clone(),
+    };
+    server.spawn().map(drop)
 }
 
 /// Serves `muster heartbeat` until the handle is dropped. A failure is not fatal: the machine's units matter more.
