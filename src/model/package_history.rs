@@ -1,4 +1,4 @@
-//! What a machine's package manager has installed and when, as its agent answers `muster patch history`. None of it is stored.
+//! The history of a machine's packages, as its agent answers `muster patch history`. None of it is stored.
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};

@@ -19,7 +19,7 @@ pub struct HostUnit {
     pub is_missing: bool,
 }
 
-/// What would start an active unit again after a reboot.
+/// The mechanism that would start an active unit again after a reboot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Startup {
     /// The unit is enabled, or a unit that starts by itself pulls it in or triggers it.

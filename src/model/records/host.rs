@@ -1,4 +1,4 @@
-//! What machines report about the *host*: the units and package sources that Muster does not manage.
+//! Reports of machines about the *host*: the units and package sources that Muster does not manage.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -24,7 +24,7 @@ pub(super) struct BrokenUnits {
     pub unhealthy: BTreeSet<String>,
     /// Enabled services of the host that ran before the installation, and are down without having failed.
     pub stopped: BTreeSet<String>,
-    /// Those of [`PatchReport::lost_services`] that are still down.
+    /// Services in [`PatchReport::lost_services`] that are still down.
     pub lost: BTreeSet<String>,
     /// systemd's count of automatic restarts for each service of the host that runs.
     pub restarts: BTreeMap<String, u32>,
