@@ -94,7 +94,7 @@ enum Command {
     /// Show a machine's effective settings
     Config(commands::config::Args),
     /// Keep a key alive while a service is healthy, and watch such keys
-    Heartbeat(heartbeat::Args),
+    Heartbeat(Box<heartbeat::Args>),
     Dns(dns::Args),
     Lock(lock::Args),
     Elect(lock::ElectArgs),
@@ -188,7 +188,7 @@ fn run(mut cli: Cli) -> Result<(), Failure> {
     cli.global.timeout.take_if(|_| matches!(cli.command, Command::Wait(_)));
     let context = match (Context::load(cli.global), cli.command) {
         (Err(failure), Command::Heartbeat(args)) if args.reports_a_job() => {
-            return heartbeat::run_job(args, Err(&failure));
+            return heartbeat::run_job(*args, Err(&failure));
         }
         (context, command) => {
             cli.command = command;
@@ -251,8 +251,8 @@ fn dispatch(command: Command, context: &Context) -> Result<(), Failure> {
         Command::Patch(args) => commands::patch::run(args, context),
         Command::Config(args) => commands::config::run(args, context),
         Command::Reboot(args) => reboot::run(args, context),
-        Command::Heartbeat(args) if args.reports_a_job() => heartbeat::run_job(args, Ok(context)),
-        Command::Heartbeat(args) => heartbeat::run(args, context),
+        Command::Heartbeat(args) if args.reports_a_job() => heartbeat::run_job(*args, Ok(context)),
+        Command::Heartbeat(args) => heartbeat::run(*args, context),
         Command::Dns(args) => dns::run(args, context),
         Command::Lock(args) => lock::run(args, context),
         Command::Wait(args) => commands::wait::run(args, context),
