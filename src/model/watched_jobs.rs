@@ -1,5 +1,5 @@
-//! What a machine's agent keeps on disk about the commands under `muster heartbeat`: which run, and which results the store
-//! does not have yet. rebootd reads the file too.
+//! The agent's file about the commands under `muster heartbeat`: those that run, and the results that the store does not have
+//! yet. rebootd reads the file too.
 
 use std::collections::BTreeMap;
 
