@@ -4,6 +4,8 @@ use std::ffi::OsStr;
 use std::path::Path;
 use std::time::Duration;
 
+use nix::unistd::geteuid;
+
 use muster_base::clock::wall_time;
 use muster_config::HeartbeatFragment;
 use muster_daemon::logging;
@@ -76,7 +78,8 @@ fn link_to_agent(
     Ok(AgentLink::new(&agent_directories(context).run, introduction))
 }
 
-/// Writes to the store itself if it can, so that a script learns of a failure. Otherwise hands the beat to the agent.
+/// Writes to the store itself if it can, so that a script learns of a failure. Only a user other than root, who lacks the
+/// certificate, hands the beat to the agent.
 fn send_single_beat(
     name: &HeartbeatName,
     beat: &HeartbeatArgs,
@@ -89,6 +92,7 @@ fn send_single_beat(
         .and_then(|context| beat.to_sender(name, HeartbeatSource::Beat, context));
     let (sender, address_tracker) = match direct {
         Ok((sender, address_tracker)) => (sender.with_pid(caller), address_tracker),
+        Err(failure) if geteuid().is_root() => return Err(failure),
         Err(failure) => {
             let mut agent = link_to_agent(name, beat, HeartbeatSource::Beat, context.ok())?;
             agent.introduction.pid = caller;
