@@ -126,14 +126,16 @@ async fn watch_restart(
         let Some(progress) = restart_progress(&view, unit).filter(|it| it.id >= id) else {
             return Err(watch.replaced());
         };
-        watch.has_begun = view.updates.get(unit).is_some_and(|it| it.restart.as_ref() == Some(&progress));
+        let is_stored = view.updates.get(unit).is_some_and(|it| it.restart.as_ref() == Some(&progress));
+        // The scheduler has yet to store a later restart, but the time for it to begin this one no longer applies.
+        watch.has_begun |= is_stored;
         let (line, has_ended) =
             (format!("{unit}: {}", restart_summary(&progress)), progress.waiting_for.is_empty());
         if !progress.failure.is_empty() {
             return Err(Failure::new(line));
         }
         let step = (!has_ended).then_some((progress.restarted, progress.copies));
-        if watch.has_begun && watch.lines.should_print(line.clone(), step, Instant::now()) {
+        if is_stored && watch.lines.should_print(line.clone(), step, Instant::now()) {
             outln!("{line}");
         }
         if has_ended {
