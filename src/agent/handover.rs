@@ -1,4 +1,4 @@
-//! Tracks moved units, which keep running here until they are healthy on their new machine and have drained here.
+//! Tracks moved units, which keep running here until they are healthy on their new machine.
 //!
 //! If a new copy fails, this machine says so in the state of its own copy, and the scheduler tries another machine.
 
@@ -127,10 +127,9 @@ impl PendingMoves {
             && self.group(unit).iter().all(|(_, it)| *it.verdict.borrow() == Some(MoveVerdict::Complete))
     }
 
-    /// Returns whether `unit` must stay out of service discovery here, because its successor has taken over.
-    pub(crate) fn is_withdrawn(&self, unit: &UnitName) -> bool {
-        let verdict = self.moves.get(unit).and_then(|tracked| tracked.verdict.borrow().clone());
-        matches!(verdict, Some(MoveVerdict::Draining | MoveVerdict::Complete))
+    /// Returns `unit`, if it is moving, and the moving units that may need it until they stop.
+    pub(crate) fn with_followers(&self, unit: &UnitName) -> impl Iterator<Item = &UnitName> {
+        self.group(unit).into_iter().map(|(name, _)| name)
     }
 
     /// Includes the failures of followers, because they can try another machine only if `unit` does.
@@ -160,7 +159,7 @@ impl PendingMoves {
 }
 
 /// Sends the verdicts on a move until the old copy stops. That may wait for other units, and returns to service discovery
-/// if its successor fails meanwhile. The first failure stands while the old copy does not drain.
+/// if its successor fails meanwhile. The first failure stands while the move is not complete.
 async fn observe_move(
     mut old: CopyObserver,
     mut new: CopyObserver,
@@ -183,7 +182,7 @@ async fn observe_move(
                 failure = Some(MoveVerdict::Failed(reason));
                 failure.clone()
             }
-            verdict @ Some(MoveVerdict::Draining | MoveVerdict::Complete) => verdict,
+            verdict @ Some(MoveVerdict::Complete) => verdict,
             Some(MoveVerdict::Failed(_)) | None => failure.clone(),
         };
         sender.send_if_modified(|sent| std::mem::replace(sent, verdict) != *sent);

@@ -1,6 +1,7 @@
 //! The agent: registers this machine in the cluster and runs the units assigned to it.
 //!
 //! - [`assignments`] and [`steps`] are pure functions that decide what to do; [`driver`] does it.
+//! - [`stops`] lets no planned stop go ahead while the copy has clients.
 //! - [`presence`] keeps the machine registered and publishes unit states.
 //! - [`lease_guard`], [`start_permission`] and [`stop_deadline`] keep `OnPartition=stop` units from running twice.
 //! - [`events`] keeps the starts and ends of units for the timeline.
@@ -31,6 +32,7 @@ pub mod presence;
 mod report;
 mod run_inputs;
 mod steps;
+pub mod stops;
 mod timer_runs;
 pub mod transfers;
 pub mod units;
@@ -134,6 +136,7 @@ async fn run_services(
         known_data: units::known_data::KnownData::load(state_directory),
         id_claim: id_claim.clone(),
         health_reports: lost,
+        stops: stops::SharedStops::new(),
         metrics: metrics.clone(),
         container_dns: settings.container_dns,
     };

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use muster_cluster::{CopyStatus, DownCause, Health, PortState, StartStage};
 use muster_model::options::update_policy::UpdatePolicy;
-use muster_model::withdrawal::{DrainTimer, WARM_UP_DRAIN_TIME};
 
 /// Time for which a new copy must stay healthy. systemd reports a simple service as active even if it exits at once.
 const MIN_HEALTHY_TIME: Duration = Duration::from_secs(3);
@@ -13,8 +12,6 @@ const MIN_HEALTHY_TIME_AFTER_CRASH: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum MoveVerdict {
-    /// The old copy must leave service discovery.
-    Draining,
     /// The old copy may stop.
     Complete,
     /// Another machine should be tried, for this reason. If there is none, the move can still complete.
@@ -37,10 +34,6 @@ pub(super) struct MoveProgress {
     ready_since: Option<Duration>,
     main_pid: Option<u32>,
     has_crashed: bool,
-    /// The old copy has been in service discovery. Its file, which says so too, may have been deleted.
-    may_have_clients: bool,
-    had_heartbeat: bool,
-    drain: DrainTimer,
 }
 
 impl MoveProgress {
@@ -56,7 +49,6 @@ impl MoveProgress {
         policy: &UpdatePolicy,
         now: Duration,
     ) -> Option<MoveVerdict> {
-        self.had_heartbeat |= old.has_heartbeat;
         // A start job can outlast automatic restarts, and the generation is reported only when it ends.
         let is_restarting = new.status.health == Health::Down(DownCause::Restarting);
         let health = Some(new.status.health).filter(|_| !new.status.lag.placement).unwrap_or(Health::Unknown);
@@ -86,9 +78,9 @@ impl MoveProgress {
             let minimum = if self.has_crashed { MIN_HEALTHY_TIME_AFTER_CRASH } else { MIN_HEALTHY_TIME };
             let required = policy.configured_healthy_time().unwrap_or_default().max(minimum);
             let is_verified = now >= *self.ready_since.get_or_insert(now) + required;
-            return is_verified.then(|| self.drain_old_copy(old, policy.drain_time(), now));
+            return is_verified.then_some(MoveVerdict::Complete);
         }
-        (self.ready_since, self.drain) = (None, DrainTimer::default());
+        self.ready_since = None;
         // A oneshot service that is finishing its run here need not start on the new machine.
         let failure = self.failure(policy, now).filter(|_| old.health.is_active())?;
         match new.status.port {
@@ -98,21 +90,6 @@ impl MoveProgress {
                 Some(MoveVerdict::Failed(format!("{failure}: it {}", port.description())))
             }
             _ => Some(MoveVerdict::Failed(failure)),
-        }
-    }
-
-    fn drain_old_copy(&mut self, old: CopyStatus, drain_time: Duration, now: Duration) -> MoveVerdict {
-        self.may_have_clients |= old.has_heartbeat
-            || old.health == Health::Starting(StartStage::Unchecked)
-            || old.health.is_serving() && self.had_heartbeat;
-        let drain_time = match old.health {
-            _ if self.may_have_clients => drain_time,
-            Health::Starting(StartStage::WarmingUp) => drain_time.min(WARM_UP_DRAIN_TIME),
-            _ => return MoveVerdict::Complete,
-        };
-        match self.drain.observe(old.has_heartbeat, now).is_some_and(|time| time >= drain_time) {
-            true => MoveVerdict::Complete,
-            false => MoveVerdict::Draining,
         }
     }
 
@@ -163,7 +140,7 @@ mod tests {
             ) {
                 Some(MoveVerdict::Complete) => return (failed_at, Some(second)),
                 Some(MoveVerdict::Failed(_)) => failed_at = failed_at.or(Some(second)),
-                Some(MoveVerdict::Draining) | None => {}
+                None => {}
             }
         }
         (failed_at, None)
@@ -203,24 +180,22 @@ mod tests {
         for (old, verdict) in [(warming, Some(MoveVerdict::Complete)), (listed, None)] {
             let progress = &mut MoveProgress::new(0);
             assert_eq!(observe(progress, warming, warming.health, 0), None);
-            assert_eq!(observe(progress, warming, warming.health, 3), Some(MoveVerdict::Draining));
+            assert_eq!(observe(progress, warming, warming.health, 3), Some(MoveVerdict::Complete));
             assert_eq!(observe(progress, old, warming.health, 4), verdict);
         }
     }
 
     #[test]
-    fn the_old_copy_drains_and_returns_if_its_successor_fails_meanwhile() {
+    fn a_move_is_no_longer_complete_if_the_successor_fails_during_the_drain() {
         let listed = CopyStatus { health: HEALTHY, has_heartbeat: true, ..CopyStatus::UNKNOWN };
         let unlisted = CopyStatus { health: UNCHECKED, is_withdrawn: true, ..CopyStatus::UNKNOWN };
         let progress = &mut MoveProgress::new(0);
         assert_eq!(observe(progress, listed, HEALTHY, 0), None);
-        assert_eq!(observe(progress, listed, HEALTHY, 3), Some(MoveVerdict::Draining));
-        assert_eq!(observe(progress, unlisted, HEALTHY, 4), Some(MoveVerdict::Draining));
+        assert_eq!(observe(progress, listed, HEALTHY, 3), Some(MoveVerdict::Complete));
+        assert_eq!(observe(progress, unlisted, HEALTHY, 4), Some(MoveVerdict::Complete));
         assert_eq!(observe(progress, unlisted, Health::Unhealthy, 5), None);
         assert_eq!(observe(progress, listed, HEALTHY, 6), None);
-        assert_eq!(observe(progress, unlisted, HEALTHY, 10), Some(MoveVerdict::Draining));
-        assert_eq!(observe(progress, unlisted, HEALTHY, 14), Some(MoveVerdict::Draining));
-        assert_eq!(observe(progress, unlisted, HEALTHY, 15), Some(MoveVerdict::Complete));
+        assert_eq!(observe(progress, listed, HEALTHY, 9), Some(MoveVerdict::Complete));
     }
 
     #[test]

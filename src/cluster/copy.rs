@@ -8,7 +8,7 @@ use muster_model::ActiveState;
 use muster_model::records::heartbeat::HeartbeatRecord;
 use muster_model::records::machine::MachineInfo;
 use muster_model::records::unit::{AssignmentRecord, UnitRecord, UnitState};
-use muster_model::records::update::{GlobalCopy, replaced_file_hash};
+use muster_model::records::update::GlobalCopy;
 
 use super::snapshot::Snapshot;
 
@@ -234,34 +234,23 @@ impl Snapshot {
         let copy = (unit.clone(), id.clone());
         let Some(record) = record else { return self.copy_status_for(&copy, CopyGoal::default()) };
         let placement = self.placements.valid(unit).filter(|_| !record.options.global);
-        // An update withdraws a copy in its version, from which the assignment's `withdrawn` follows.
-        let mut replaced = placement.and_then(|it| replaced_file_hash(record, it)).cloned();
         let (record, generation, unit_generation) = match placement.map(|it| (it, it.machine.as_ref())) {
             _ if record.options.global => {
                 let global = GlobalCopy::new(record, self.assignments.valid(&copy));
-                replaced = global.version.and_then(|version| version.withdrawn);
+
                 (global.record, global.generation, record.generation)
             }
             Some((placement, Some(placed))) if placed == id => {
                 (record, placement.generation, record.generation)
             }
             // A unit that waits for a machine keeps running as it is; new requests and steps do not reach it.
-            Some((_, None)) => {
-                replaced = None;
-                (record, 0, 0)
-            }
+            Some((_, None)) => (record, 0, 0),
             // The old copy of a move follows no version.
-            _ => {
-                replaced = None;
-                (record, 0, record.generation)
-            }
+            _ => (record, 0, record.generation),
         };
         let needs_heartbeat = record.options.has_heartbeat;
         let goal = CopyGoal { hash: Some(&record.hash), generation, unit_generation, needs_heartbeat };
-        let mut status = self.copy_status_for(&copy, goal);
-        status.is_withdrawn |=
-            self.states.valid(&copy).is_some_and(|state| replaced.as_ref() == Some(&state.hash));
-        status
+        self.copy_status_for(&copy, goal)
     }
 
     /// Like [`Self::copy_status`], for a reader that has only the records of the copy's machine.
@@ -269,11 +258,7 @@ impl Snapshot {
         let (unit, id) = copy;
         let (info, state) = (self.machines.valid(id), self.states.valid(copy));
         let Some(state) = state else {
-            // The machine may have started the copy, although its first report has not arrived.
-            let assignment = self.assignments.valid(copy);
-            let is_withdrawn =
-                assignment.is_some_and(|assigned| assigned.withdrawn.as_ref() == Some(&assigned.hash));
-            return CopyStatus { health: Health::new(info, None, true), is_withdrawn, ..CopyStatus::UNKNOWN };
+            return CopyStatus { health: Health::new(info, None, true), ..CopyStatus::UNKNOWN };
         };
         let heartbeat = self.heartbeat_of(unit, id).filter(|beat| beat.pid == state.main_pid);
         let has_heartbeat = heartbeat.is_some();

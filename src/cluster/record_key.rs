@@ -11,7 +11,7 @@ use muster_model::records::notify::ChannelName;
 use muster_model::records::reboot::{RebootGroup, parse_group_from_key};
 use muster_model::records::run::{self, RunId, RunKeyKind};
 use muster_model::records::{adoption, budget, certificate, secret, store_nodes, timer_run, update};
-use muster_model::{self as model, CA_RECORD_KEY, MachineKey, REBALANCE_REQUEST_KEY, homes};
+use muster_model::{self as model, CA_RECORD_KEY, MachineKey, REBALANCE_REQUEST_KEY, homes, stops};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RecordKey {
@@ -31,6 +31,8 @@ pub enum RecordKey {
     State((UnitName, MachineId)),
     Assignment((UnitName, MachineId)),
     Withdrawal(MachineId),
+    StopRequest((UnitName, MachineId)),
+    StopPermit((UnitName, MachineId)),
     Adoption((MachineId, UnitName)),
     AdoptionReport((MachineId, UnitName)),
     Machine(MachineId),
@@ -91,11 +93,13 @@ impl RecordKey {
                 Some((id, MachineKey::Unit(unit))) => Some(Self::State((unit, id))),
                 None => parse_heartbeat_key(key)
                     .map(Self::MachineHeartbeat)
+                    .or_else(|| stops::parse_stop_request_key(key).map(Self::StopRequest))
                     .or_else(|| adoption::parse_report_key(key).map(Self::AdoptionReport)),
             },
             "assignments" => model::parse_assignment_key(key)
                 .map(|(id, unit)| Self::Assignment((unit, id)))
                 .or_else(|| model::withdrawal::parse_withdrawal_key(key).map(Self::Withdrawal))
+                .or_else(|| stops::parse_stop_permit_key(key).map(Self::StopPermit))
                 .or_else(|| transfer::parse_notice_key(key).map(Self::TransferNotice))
                 .or_else(|| homes::parse_old_data_notice_key(key).map(Self::OldDataNotice))
                 .or_else(|| run::parse_run_assignment_key(key).map(Self::RunAssignment))

@@ -25,6 +25,7 @@ use muster_model::records::store_nodes::StoreNodes;
 use muster_model::records::timer_run::TimerRun;
 use muster_model::records::unit::{AssignmentRecord, PlacementRecord, UnitRecord, UnitState};
 use muster_model::records::update::{UpdateProgress, parse_progress_key};
+use muster_model::stops::{StopPermit, StopRequest};
 use muster_model::tree::{VersionedValue, is_at_or_below};
 use muster_model::withdrawal::{LastCopyWait, MachineWithdrawal, parse_withdrawal_key};
 
@@ -52,6 +53,8 @@ pub struct Snapshot {
     pub states: Table<(UnitName, MachineId), UnitState>,
     pub assignments: Table<(UnitName, MachineId), AssignmentRecord>,
     pub withdrawals: Table<MachineId, MachineWithdrawal>,
+    pub stop_requests: Table<(UnitName, MachineId), StopRequest>,
+    pub stop_permits: Table<(UnitName, MachineId), StopPermit>,
     pub adoptions: Table<(MachineId, UnitName), AdoptionRecord>,
     pub adoption_reports: Table<(MachineId, UnitName), AdoptedUnitReport>,
     pub machines: Table<MachineId, MachineInfo>,
@@ -168,6 +171,8 @@ impl Snapshot {
             RecordKey::State(copy) => self.states.set(copy, key, file),
             RecordKey::Assignment(copy) => self.assignments.set(copy, key, file),
             RecordKey::Withdrawal(id) => self.withdrawals.set(id, key, file),
+            RecordKey::StopRequest(copy) => self.stop_requests.set(copy, key, file),
+            RecordKey::StopPermit(copy) => self.stop_permits.set(copy, key, file),
             RecordKey::Adoption(name) => self.adoptions.set(name, key, file),
             RecordKey::AdoptionReport(name) => self.adoption_reports.set(name, key, file),
             RecordKey::Machine(id) => self.machines.set_checked(id, key, file, |info| {

@@ -23,6 +23,7 @@ mod pattern;
 pub mod providers;
 pub mod records;
 pub mod replicas;
+pub mod stops;
 pub mod time;
 pub mod timer_services;
 pub mod tree;

@@ -17,9 +17,6 @@ pub const LAST_COPY_WAITS_DIR: &str = "/muster/schedule/waits";
 /// Maximum time to wait for an agent to delete the heartbeat of a withdrawn copy. Agents of version 0.1 never delete it.
 pub const HEARTBEAT_REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Time for which a copy that is warming up is withdrawn. It has no clients, but its first heartbeat may be on its way.
-pub const WARM_UP_DRAIN_TIME: Duration = Duration::from_secs(1);
-
 /// `/muster/assignments/ID/withdrawn`: the units whose heartbeats a machine withholds because it is about to reboot. The
 /// scheduler keeps this record as long as the machine's reboot record has `leaves_discovery`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

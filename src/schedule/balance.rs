@@ -1,16 +1,17 @@
 //! Rebalances unit counts across machines, one move at a time. Runs only if requested or configured;
-//! [`plan`](super::plan()) never rebalances.
+//! [`plan`](super::plan()) never rebalances. Only replicas that a reboot has pushed together spread again by themselves.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_model::records::unit::PlacementCause;
-use muster_model::records::unit::{DesiredUnitState, PartitionPolicy};
+use muster_model::records::unit::{DesiredUnitState, PartitionPolicy, UnitRecord};
 
 use super::cluster::ClusterState;
 use super::plan::{PlacementAction, plan};
 use super::planner::Planner;
+use super::planner::constraints::unschedulable_reason;
 
 /// Returns the next move that improves the balance, if any.
 pub fn next_move(cluster: &ClusterState) -> Option<PlacementAction> {
@@ -45,6 +46,79 @@ pub(super) fn next_return(
             cause: PlacementCause::Other,
         })
     })
+}
+
+/// Returns the value of [`PlacementRecord::returns_to`](muster_model::records::unit::PlacementRecord::returns_to) for a
+/// new placement of `unit` on `machine`. Only a replica that can move without harm returns: it has a check, and may overlap.
+pub(super) fn machine_to_return_to(
+    cluster: &ClusterState,
+    unit: &UnitName,
+    machine: Option<&MachineId>,
+    cause: PlacementCause,
+) -> Option<MachineId> {
+    let (record, previous) = (cluster.units.get(unit)?, cluster.placements.get(unit)?);
+    let left = match cause {
+        _ if !may_return(record) || cluster.moves.contains_key(unit) => None,
+        PlacementCause::Reboot => previous.machine.as_ref().or(previous.returns_to.as_ref()),
+        _ => previous.returns_to.as_ref(),
+    };
+    left.filter(|left| Some(*left) != machine).cloned()
+}
+
+fn may_return(record: &UnitRecord) -> bool {
+    let options = &record.options;
+    options.replicas.is_some() && options.has_heartbeat && options.has_health_check && record.may_overlap()
+}
+
+/// Returns the moves that spread the replicas which reboots have pushed beside a sibling. Each goes to a machine that one
+/// of the siblings has left, once that is back and has at least two replicas fewer. In a rolling reboot, the replica that a
+/// machine lacks in the end need not be the one that it had.
+pub(super) fn returns_after_reboots(cluster: &ClusterState) -> Vec<PlacementAction> {
+    let mut pushed: BTreeMap<UnitName, Vec<(&UnitName, &MachineId, &MachineId)>> = BTreeMap::new();
+    for (unit, placement) in &cluster.placements {
+        if let (Some(left), Some(machine)) = (&placement.returns_to, &placement.machine) {
+            pushed.entry(unit.template().unwrap_or(unit.clone())).or_default().push((unit, machine, left));
+        }
+    }
+    let (mut balancer, mut moves) = (None, Vec::new());
+    for (template, replicas) in pushed {
+        if cluster.updates.get(&template).is_some_and(|progress| !progress.waiting_for.is_empty()) {
+            continue;
+        }
+        let mut counts: BTreeMap<&MachineId, usize> = BTreeMap::new();
+        let siblings = cluster
+            .placements
+            .range(template.clone()..)
+            .take_while(|(unit, _)| unit.prefix() == template.prefix());
+        for (_, placement) in siblings.filter(|(unit, _)| unit.suffix() == template.suffix()) {
+            placement.machine.iter().for_each(|id| *counts.entry(id).or_default() += 1);
+        }
+        let is_back = |id: &&MachineId| {
+            !cluster.rebooting.contains(*id)
+                && cluster.machines.get(*id).is_some_and(|machine| unschedulable_reason(machine).is_none())
+        };
+        let back = BTreeSet::from_iter(replicas.iter().map(|(.., left)| *left).filter(is_back));
+        let Some(lowest) = back.iter().map(|id| counts.get(id).copied().unwrap_or(0)).min() else { continue };
+        for (unit, from, left) in replicas {
+            let count = |id: &MachineId| counts.get(id).copied().unwrap_or(0);
+            if count(from) < lowest + 2
+                || !cluster.copy(unit, from).is_in_service()
+                || !cluster.units.get(unit).is_some_and(may_return)
+            {
+                continue;
+            }
+            let targets = back.get(left).into_iter().chain(&back).filter(|to| count(to) + 2 <= count(from));
+            let found = targets
+                .copied()
+                .find(|to| balancer.get_or_insert_with(|| Balancer::new(cluster)).try_move(unit, to));
+            let Some(to) = found else { continue };
+            *counts.entry(to).or_default() += 1;
+            counts.entry(from).and_modify(|count| *count -= 1);
+            let (reason, cause) = ("spread again after a reboot".into(), PlacementCause::Other);
+            moves.push(PlacementAction::Place { unit: unit.clone(), machine: to.clone(), reason, cause });
+        }
+    }
+    moves
 }
 
 /// Returns a unit that has left its machine in `returns` again because it failed there, with the reason. Only placements from
@@ -140,6 +214,21 @@ impl<'a> Balancer<'a> {
             }
         }
         None
+    }
+
+    /// Moves `unit` to the machine `to` if it may move at all, and would be no worse off there.
+    fn try_move(&mut self, unit: &UnitName, to: &MachineId) -> bool {
+        let planner = &mut self.planner;
+        let Some(unit) = planner.unit_index(unit) else { return false };
+        let from =
+            planner.units[unit].machines.first().filter(|from| self.movable_units[*from].contains(&unit));
+        let targets = planner.machines.machine_set_from_ids([to]).intersection(&planner.machines.schedulable);
+        let Some(target) = from.and_then(|from| planner.rebalance_target(unit, from, &targets)) else {
+            return false;
+        };
+        planner.remove_unit(unit);
+        planner.place_on_machine(unit, planner.machines.ids[target]);
+        true
     }
 
     fn move_unit(&mut self, unit: usize, from: usize, to: usize) -> PlacementAction {

@@ -17,7 +17,8 @@ use muster_model::records::reboot::{RebootPhase, RebootRecord};
 use muster_model::records::unit::{
     AssignmentRecord, DesiredUnitState, FailedMoves, PlacementRecord, UnitRecord, UnitState,
 };
-use muster_model::records::update::{self, UpdateProgress};
+use muster_model::records::update::UpdateProgress;
+use muster_model::stops::{StopPermit, StopRequest};
 use muster_model::withdrawal::{LastCopyWait, MachineWithdrawal};
 
 use super::conditions::ConditionStep;
@@ -67,8 +68,15 @@ pub struct ClusterState {
     pub outdated_files: BTreeMap<CopyKey, String>,
     /// The service under which each copy is in service discovery, adopted and local units included.
     pub services: BTreeMap<CopyKey, String>,
-    /// For each withdrawn copy, the time since its heartbeat has gone.
-    pub unlisted_for: BTreeMap<CopyKey, Duration>,
+    /// The agents' requests to stop a unit, each with its index.
+    pub stop_requests: BTreeMap<CopyKey, (u64, StopRequest)>,
+    /// The stored permits that name one of `stop_requests`.
+    pub stop_permits: BTreeMap<CopyKey, StopPermit>,
+    /// The units and copies of `stop_requests`.
+    pub asking: BTreeSet<CopyKey>,
+    /// The copies that have a permit to stop.
+    pub permitted: BTreeSet<CopyKey>,
+
     /// Machines whose copies must leave service discovery for a reboot, with the id of the boot that ends.
     pub leaving_discovery: BTreeMap<MachineId, String>,
     pub withdrawals: BTreeMap<MachineId, MachineWithdrawal>,
@@ -76,7 +84,7 @@ pub struct ClusterState {
     pub shutting_down: BTreeSet<MachineId>,
     /// The steps that the last round has refused, because they would stop the last serving copy of a service.
     pub last_copy_waits: BTreeMap<UnitName, LastCopyWait>,
-    /// Copies whose preemption, or whose restart as a global copy, this round has not admitted.
+    /// Global copies whose restart the budgets have not admitted in this round.
     pub held_copies: BTreeSet<CopyKey>,
     /// The restarts of global copies that `RestartOn=` asks for now.
     pub global_restarts: Vec<ConditionStep>,
@@ -137,6 +145,8 @@ pub struct MachineState {
     pub allocatable: Option<ResourceAmounts>,
     /// Podman's Quadlet generator is installed.
     pub has_quadlet: bool,
+    /// See [`MachineInfo::can_ask`].
+    pub can_ask: bool,
     pub secrets: SecretAccess,
     /// The machine accepts no new units.
     pub cordon: bool,
@@ -188,6 +198,11 @@ impl ClusterState {
         self.assignments.get(id)?.get(unit)?.as_ref()
     }
 
+    /// Returns the machine on which `unit` is placed, unless that is `id`.
+    pub(crate) fn placed_elsewhere(&self, unit: &UnitName, id: &MachineId) -> Option<&MachineId> {
+        self.placements.get(unit)?.machine.as_ref().filter(|placed| *placed != id)
+    }
+
     pub fn transfer_of(&self, unit: &UnitName) -> Option<&TransferProgress> {
         self.transfers.values().find(|it| it.order.units.contains_key(unit))
     }
@@ -209,17 +224,6 @@ impl ClusterState {
     /// Returns why the unit's ongoing move has failed on `machine`, if it has.
     pub fn move_failure(&self, unit: &UnitName, machine: &MachineId) -> Option<&String> {
         self.failed_moves.get(unit)?.get(machine)
-    }
-
-    /// Returns whether an update has told the unit to leave service discovery, because the unit is about to stop.
-    pub fn is_withdrawn(&self, unit: &UnitName) -> bool {
-        self.replaced_file_hash(unit)
-            .is_some_and(|hash| self.units.get(unit).is_some_and(|it| it.hash == *hash))
-    }
-
-    /// If an update has taken `unit` out of service discovery, returns the hash of the unit file being replaced.
-    pub fn replaced_file_hash(&self, unit: &UnitName) -> Option<&String> {
-        update::replaced_file_hash(self.units.get(unit)?, self.placements.get(unit)?)
     }
 
     /// Returns the units to schedule. Excludes inactive units, templates and units with an invalid record.
@@ -275,6 +279,7 @@ impl ClusterState {
         units.iter().for_each(|unit| self.refresh_unit(snapshot, unit));
         changes.copies.iter().for_each(|copy| self.refresh_assignment(snapshot, copy));
         self.refresh_copies(snapshot, &units, &machines, changes);
+        self.refresh_stops(snapshot);
         let mut have_machines_changed = !machines.is_empty();
         // A new agent invalidates its machine's reports on adopted units.
         if changes.has_adoptions || !changes.machines.is_empty() {
@@ -473,6 +478,7 @@ impl MachineState {
             addresses: info.addresses.clone(),
             allocatable: info.resources.allocatable,
             has_quadlet: info.podman.is_some(),
+            can_ask: info.can_ask,
             secrets: SecretAccess { labels: settings.metadata.clone(), records: secrets.clone() },
             cordon: settings.cordon,
             agent_stopped: info.agent_stopped || info.registering,
@@ -490,6 +496,8 @@ mod tests {
     use proptest::prelude::*;
     use proptest::test_runner::RngSeed;
     use serde::de::DeserializeOwned;
+
+    use muster_model::records::update;
 
     use muster_cluster::random_writes::{apply_writes, some_batches};
     use muster_model::records::reboot;

@@ -1,37 +1,15 @@
 //! Keeps the status, the heartbeat and the withdrawal of each copy in the [`ClusterState`] current.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_cluster::{Changes, CopyStatus, Health, Row, Snapshot, StartStage, set_entry};
 use muster_model::records::reboot::RebootPhase;
 use muster_model::records::unit::{AssignmentRecord, DesiredUnitState};
+use muster_model::stops::{StopPermit, StopRequest};
 use muster_model::timer_services::timers_with_services;
-use muster_model::withdrawal::DrainTimer;
 
 use super::cluster::{ClusterState, CopyKey};
-
-/// The timers of all withdrawn copies. They restart with the scheduler, which never hastens a stop.
-#[derive(Default)]
-pub(crate) struct DrainTimers(BTreeMap<CopyKey, DrainTimer>);
-
-impl DrainTimers {
-    /// Sets [`ClusterState::unlisted_for`]. Must be called in every round.
-    pub(crate) fn observe(&mut self, cluster: &mut ClusterState, now: Duration) {
-        let mut earlier = std::mem::take(&mut self.0);
-        cluster.unlisted_for.clear();
-        for (unit, copies) in &cluster.copies {
-            for (id, _) in copies.iter().filter(|(_, status)| status.is_withdrawn) {
-                let copy = (unit.clone(), id.clone());
-                let mut timer = earlier.remove(&copy).unwrap_or_default();
-                let time = timer.observe(cluster.services.contains_key(&copy), now);
-                cluster.unlisted_for.extend(time.map(|time| (copy.clone(), time)));
-                self.0.insert(copy, timer);
-            }
-        }
-    }
-}
 
 impl ClusterState {
     /// Returns whether systemd stops `copy` together with one that `is_stopping` selects, directly or through others.
@@ -72,6 +50,37 @@ impl ClusterState {
             || withdrawal.is_some_and(|(withdrawal, boot_id)| {
                 withdrawal.boot_id == *boot_id && withdrawal.waits_for.is_none()
             })
+    }
+
+    /// Returns whether a machine's agent asks before it stops a serving copy. For any other, the scheduler does.
+    pub(crate) fn can_ask(&self, id: &MachineId) -> bool {
+        self.machines.get(id).is_some_and(|machine| machine.can_ask)
+    }
+
+    /// Derives the requests and permits again. A machine can write any request, so only those of its units count.
+    pub(super) fn refresh_stops(&mut self, snapshot: &Snapshot) {
+        (self.stop_requests, self.stop_permits, self.asking, self.permitted) = Default::default();
+        for (copy, row) in snapshot.stop_requests.rows() {
+            let Some(request) = row.valid().filter(|_| snapshot.assignments.row(copy).is_some()) else {
+                continue;
+            };
+            self.add_stop_request(copy.clone(), row.index, request.clone());
+            if let Some(permit) =
+                snapshot.stop_permits.valid(copy).filter(|permit| permit.request == row.index)
+            {
+                self.mark_permitted(&copy.1, permit);
+                self.stop_permits.insert(copy.clone(), permit.clone());
+            }
+        }
+    }
+
+    pub fn add_stop_request(&mut self, copy: CopyKey, index: u64, request: StopRequest) {
+        self.asking.extend(request.copies.keys().chain([&copy.0]).map(|unit| (unit.clone(), copy.1.clone())));
+        self.stop_requests.insert(copy, (index, request));
+    }
+
+    pub(crate) fn mark_permitted(&mut self, id: &MachineId, permit: &StopPermit) {
+        self.permitted.extend(permit.copies.iter().map(|unit| (unit.clone(), id.clone())));
     }
 
     /// Derives again the copies of `units`, those on `machines`, and those with a changed heartbeat.

@@ -74,6 +74,7 @@ fn is_unconstrained(options: &UnitOptions) -> bool {
         failure_limit: _,
         update: _,
         has_heartbeat: _,
+        has_health_check: _,
         start_period_seconds: _,
         has_quoted_commands: _,
         heartbeat_service: _,

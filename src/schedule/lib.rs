@@ -29,6 +29,7 @@ pub mod plan;
 pub mod planner;
 mod reachability;
 mod secret_access;
+
 pub mod workloads;
 
 pub use cluster::{ClusterState, MachineState};
@@ -38,3 +39,6 @@ pub use engine::metrics::SchedulerMetrics;
 pub use forecast::forecast;
 pub use plan::{PlacementAction, plan};
 pub use reachability::StoreReachability;
+
+#[cfg(test)]
+mod tests;

@@ -9,11 +9,12 @@ use muster_model::options::resources::ResourceAmounts;
 use muster_model::records::conditions::ConditionState;
 use muster_model::records::unit::{PlacementCause, PlacementRecord, Preemption};
 
+use super::budget::has_move_request;
 use super::cluster::ClusterState;
-use super::conditions;
 use super::finished::has_unfinished_dependent;
 use super::plan::PlacementAction;
 use super::workloads::{jobs, updates};
+use super::{balance, conditions};
 
 /// Appends the next steps of scheduled jobs to `actions`. Call this before `actions` is written to the store. Returns
 /// the time after which the jobs must be planned again.
@@ -75,10 +76,8 @@ pub(super) fn placement_record(
     };
     let unit_generation = cluster.units.get(&unit).map_or(0, |record| record.generation);
     let is_restart = failures.is_some() && !cluster.refused.contains_key(&unit);
-    let finished = stays_finished(cluster, &unit, machine.as_ref(), is_restart).then_some(unit_generation);
+    let is_finished = stays_finished(cluster, &unit, machine.as_ref(), is_restart);
     let (previous, since) = (cluster.placements.get(&unit), since.into());
-    // The failure history survives every move.
-    let failures = failures.or_else(|| previous.map(|it| it.failures.clone())).unwrap_or_default();
     let record = PlacementRecord {
         generation,
         reason,
@@ -86,8 +85,11 @@ pub(super) fn placement_record(
         cordoned,
         since,
         unit_generation,
-        finished_generation: finished,
-        failures,
+        finished_generation: is_finished.then_some(unit_generation),
+        // The failure history survives every move.
+        failures: failures.or_else(|| previous.map(|it| it.failures.clone())).unwrap_or_default(),
+        is_ordered: has_move_request(cluster, &unit),
+        returns_to: balance::machine_to_return_to(cluster, &unit, machine.as_ref(), cause),
         is_retry: is_restart,
         claim: claim_for_placement(cluster, &unit, machine.as_ref()).unwrap_or_default(),
         preempted: preempted.or_else(|| ongoing_preemption(cluster, &unit, machine.as_ref())),
@@ -164,7 +166,7 @@ pub(super) fn log_placement(
         Some(PlacementRecord { version: Some(version), .. })
             if stays && previous.is_some_and(|it| it.version.as_ref() != Some(version)) =>
         {
-            tracing::info!(%unit, version = version.id, withdrawn = version.withdrawn, "advanced a replica to the next step of its update");
+            tracing::info!(%unit, version = version.id,  "advanced a replica to the next step of its update");
         }
         Some(PlacementRecord { conditions, .. })
             if previous.is_some_and(|it| it.conditions != *conditions) =>

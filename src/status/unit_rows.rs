@@ -182,10 +182,8 @@ fn explain_unit_state(
         let next_run = job_state(view, unit).map(|_| format!("; {}", next_run_text(view, unit, wall_time())));
         return format!("{}{}", state.error, next_run.unwrap_or_default());
     }
-    // The note of an update says why it has withdrawn a replica.
-    let is_withdrawn = state.active.is_running() && view.snapshot.copy_status(unit, id, record).is_withdrawn;
-    if is_withdrawn && update_status::replica_note(view, unit, id).is_none() {
-        return "leaving service discovery for a planned stop".into();
+    if let Some(note) = planned_stop_note(view, unit, record, id).filter(|_| state.active.is_running()) {
+        return note;
     }
     let Some(record) = record else {
         let is_lost = unit.template().is_some_and(|template| view.parse_errors.contains_key(&template));
@@ -240,6 +238,22 @@ fn explain_unit_state(
         }
         _ => update_status::replica_note(view, unit, id).unwrap_or_default(),
     }
+}
+
+/// Returns the note of a copy that drains, or that waits to stop.
+fn planned_stop_note(
+    view: &ClusterView,
+    unit: &UnitName,
+    record: Option<&UnitRecord>,
+    id: &MachineId,
+) -> Option<String> {
+    if view.snapshot.copy_status(unit, id, record).is_withdrawn {
+        let of_update = update_status::replica_note(view, unit, id);
+        return of_update.or_else(|| Some("leaving service discovery for a planned stop".into()));
+    }
+    let asks = view.snapshot.stop_requests.valid(&(unit.clone(), id.clone())).is_some();
+    let wait = view.snapshot.last_copy_waits.valid(unit).filter(|_| asks)?;
+    Some(format!("its stop waits for {} {}", wait.awaited, wait.state))
 }
 
 /// Returns a unit that runs on the machine and requires `unit`, so that systemd has started both.

@@ -167,7 +167,7 @@ impl Machine {
         settings.systemd_directory = self.run_directory().join("systemd");
         settings.state_directory = self.root.join("state");
         let info = serde_json::json!({
-            "id": machine_id(number), "hostname": hostname(number), "boot_id": self.boot_id(),
+            "id": machine_id(number), "hostname": hostname(number), "boot_id": self.boot_id(), "can_ask": true,
             "addresses": [format!("10.1.{}.{}", number / 250, number % 250)],
             "metadata": {"rack": format!("r{}", number % 40)},
         });

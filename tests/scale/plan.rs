@@ -156,6 +156,8 @@ fn apply(cluster: &mut ClusterState, actions: Vec<PlacementAction>) {
         let record = PlacementRecord {
             cause: None,
             cordoned: Vec::new(),
+            is_ordered: false,
+            returns_to: None,
             is_retry: false,
             machine: Some(machine.clone()),
             generation: 1,

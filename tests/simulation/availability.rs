@@ -14,6 +14,7 @@ use muster_model::records::unit::{AssignmentRecord, DesiredUnitState, PlacementR
 use crate::faults::Fault;
 use crate::machine::{id, number_of};
 use crate::operations::UnitOperation;
+use crate::process::Role;
 use crate::systemd::spec::Spec;
 use crate::systemd::{LOCAL_UNIT, Origin, UnitEvent, name};
 use crate::workloads::MIN_REPLICAS;
@@ -23,7 +24,7 @@ use crate::world::{World, millis, now, seconds};
 const CLIENT_DELAY: Duration = millis(1500);
 
 /// Time from a passed health check until a planned step can know of it.
-pub const REPORT_DELAY: Duration = seconds(3);
+const REPORT_DELAY: Duration = seconds(3);
 
 /// Longest time from an event to the stop or move that it explains.
 const MAX_CAUSE_AGE: Duration = seconds(120);
@@ -49,8 +50,12 @@ pub struct ServiceHistory {
     down_by_reboot: BTreeMap<CopyId, Duration>,
     /// End of the last event that may move the units of a machine, or of any machine for `None`.
     move_causes: BTreeMap<Option<usize>, Duration>,
+    /// Number of writes of a reboot record that drains its machine.
+    reboot_drains: usize,
     /// End of the last fault. A planned reboot is none.
     fault_end: Option<Duration>,
+    /// End of the last fault that excuses a stop by an agent. A killed agent and a lagging watch do not.
+    excusing_fault_end: Option<Duration>,
 }
 
 /// Returns the name under which the operator knows a unit: its template, if it has one.
@@ -75,6 +80,12 @@ impl ServiceHistory {
     /// `fault` is `None` for the fault of a single call.
     pub fn note_fault(&mut self, number: Option<usize>, fault: Option<&Fault>, end: Duration) {
         self.fault_end = self.fault_end.max(Some(end));
+        if !matches!(
+            fault,
+            Some(Fault::Kill(Role::Agent, _) | Fault::Restart(Role::Agent) | Fault::LagWatches(..))
+        ) {
+            self.excusing_fault_end = self.excusing_fault_end.max(Some(end));
+        }
         match fault {
             Some(Fault::Outage(_)) => {}
             // Any machine may be a client of this member.
@@ -94,12 +105,18 @@ impl ServiceHistory {
     }
 
     pub fn forget_faults(&mut self) {
-        self.fault_end = None;
+        (self.fault_end, self.excusing_fault_end) = (None, None);
     }
 
     /// Returns whether no fault can explain what has happened since `time`.
     pub fn is_faultless_since(&self, time: Duration) -> bool {
         self.fault_end.is_none_or(|end| end + MAX_CAUSE_AGE < time)
+    }
+
+    /// Returns whether a fault excuses a stop that costs requests. A reboot is timed outside the agent, so any fault does.
+    pub fn is_stop_excused(&self, origin: Origin) -> bool {
+        let end = if origin == Origin::Shutdown { self.fault_end } else { self.excusing_fault_end };
+        end.is_some_and(|end| now() <= end + MAX_CAUSE_AGE)
     }
 
     pub fn note_move_cause(&mut self, machine: Option<usize>, end: Duration) {
@@ -129,6 +146,29 @@ impl World {
         copies.collect()
     }
 
+    /// Returns whether a stop cannot know that the copy passes its check. An agent knows once it has listed the process, and
+    /// a reboot that was admitted at `admitted_at` a little later.
+    pub fn has_only_just_served(
+        &self,
+        number: usize,
+        unit: &UnitName,
+        origin: Origin,
+        admitted_at: Duration,
+    ) -> bool {
+        let copy = (number, unit.clone());
+        let has_check = self.machines[number]
+            .manager
+            .units
+            .get(unit)
+            .is_some_and(|it| it.spec.text.contains("HealthCheck="));
+        let Some(history) = self.history.copies.get(&copy).filter(|_| has_check) else { return false };
+        let listing = self.history.services.listings.get(&copy);
+        match origin {
+            Origin::Shutdown => admitted_at < history.healthy_at + REPORT_DELAY,
+            _ => listing.is_none_or(|(_, left)| left.is_some_and(|left| left < history.healthy_at)),
+        }
+    }
+
     pub fn observe_service_key(&mut self, key: &str) {
         let (exists, services) = (self.store.text(key).is_some(), &mut self.history.services);
         if let Some((unit, machine)) = parse_heartbeat_key(key) {
@@ -153,6 +193,7 @@ impl World {
             let number = number_of(&machine);
             services.note_move_cause(Some(number), now());
             let record = self.store.read::<RebootRecord>(&RebootGroup::default().record_key(&machine));
+            services.reboot_drains += usize::from(record.as_ref().is_some_and(|record| record.drains_units));
             if record.is_some_and(|record| record.userspace_started_at.is_some()) {
                 services.shutdown_requests.entry(number).or_insert(now());
             } else {
@@ -209,7 +250,7 @@ impl World {
                 && assignment.is_some_and(|assigned| assigned.desired == DesiredUnitState::Inactive)
         };
         require!(
-            !self.history.services.is_faultless_since(now())
+            self.history.services.is_stop_excused(origin)
                 || !self.history.services.is_known_to_clients(&copy)
                 || !peers.iter().any(|peer| is_listed(peer) && !stops_too(peer)),
             "A1: m{number} stops {unit} while clients still send requests to it"
@@ -314,7 +355,11 @@ impl World {
             self.history.services.move_causes.get(&machine).is_some_and(|end| now() < *end + MAX_CAUSE_AGE)
         };
         let is_misspelled = file.contains("MachineMetadata=role=egde");
-        let has_cause = is_misspelled || is_recent(None)
+        let is_sibling = |other: &UnitName| other != unit && service_of(other) == service_of(unit);
+        let manager = &self.machines[from].manager;
+        let is_pushed_together =
+            self.history.services.reboot_drains > 0 && manager.links.keys().any(is_sibling);
+        let has_cause = is_misspelled || is_pushed_together || is_recent(None)
             || is_recent(Some(from))
             || self.settings(from).drain
             || self.lock_holders().contains(&from)

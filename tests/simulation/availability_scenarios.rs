@@ -1,8 +1,7 @@
 //! Scripted planned steps of services that start slowly and have clients. The properties A1 to A5 and S5 judge them.
 
 use muster_model::records::reboot::{RebootGroup, RebootRecord};
-use muster_model::records::unit::AssignmentRecord;
-use muster_model::unit_assignment_key;
+
 use muster_reboot::patch::driver::DriverVerb;
 
 use crate::faults::CallFault::{DelayRequest, Then};
@@ -125,8 +124,10 @@ fn every_planned_stop_leaves_discovery_first() {
         (TUNED_GLOBAL, || SetFlag(CONFIG, 1, None)),
         (CHECKED_GLOBAL, || SetEdge(1, false)),
     ];
-    for (workload, step) in steps {
-        check(async move || {
+    for ((workload, step), old_agents) in
+        steps.into_iter().flat_map(|step| [(step, vec![]), (step, vec![0, 1, 2])])
+    {
+        check_with(Setup { old_agents, ..usual() }, async move || {
             start(workload).await;
             let stops = |world: &World| world.history.planned_stops;
             run(step()).await;
@@ -433,33 +434,6 @@ fn a_drain_ends_although_the_successor_has_nowhere_to_move_on() {
         run(Drain(2, true)).await;
         until("the reboot", |world| !world.machines[1].is_on()).await;
         run(Cordon(0, false)).await;
-    });
-}
-
-#[test]
-fn a_replica_that_is_scaled_away_during_its_warm_up_is_withdrawn_first() {
-    check(async || {
-        start(WEB).await;
-        change(WEB, Do::Scale(4)).await;
-        wait(2).await;
-        let key = unit_assignment_key(&id(machine_of("web@4.service")), &name("web@4.service"));
-        change(WEB, Do::Scale(3)).await;
-        let is_withdrawn = |assignment: AssignmentRecord| assignment.withdrawn.is_some();
-        until("the withdrawal", |world| world.store.read(&key).is_some_and(is_withdrawn)).await;
-    });
-}
-
-#[test]
-fn a_copy_that_is_restarted_before_its_first_report_is_withdrawn_first() {
-    check(async || {
-        submit(BLUE).await;
-        wait(20).await;
-        at_next("write /muster/machines/m1/units/green.service", DelayRequest(seconds(2)));
-        submit_on(1, &[GREEN]).await;
-        change(GREEN, Do::Restart).await;
-        let key = unit_assignment_key(&id(1), &name(GREEN.unit));
-        let is_withdrawn = |assignment: AssignmentRecord| assignment.withdrawn.is_some();
-        until("the withdrawal", |world| world.store.read(&key).is_some_and(is_withdrawn)).await;
     });
 }
 

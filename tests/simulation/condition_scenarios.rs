@@ -368,7 +368,10 @@ fn changes_during_an_absence_cause_exactly_one_restart() {
             begin_absence();
             for value in 0..3 {
                 wait(5).await;
-                run(SetFlag(CONFIG, value, None)).await;
+                // A command fails if it happens to ask the member that is cut off.
+                while with(|world| world.store.text(CONFIG) != Some(&value.to_string())) {
+                    run(SetFlag(CONFIG, value, None)).await;
+                }
             }
             wait(100).await;
             expect(CLIENT.unit, true, 2);

@@ -13,7 +13,6 @@ use muster_model::records::unit::{DesiredUnitState, PlacementRecord, UnitRecord}
 use muster_model::withdrawal::{MachineWithdrawal, parse_withdrawal_key};
 use muster_model::{self as model, replicas};
 
-use crate::availability::REPORT_DELAY;
 use crate::machine::{id, number_of};
 use crate::safety::History;
 use crate::systemd::spec::Spec;
@@ -126,12 +125,10 @@ impl World {
         let (member, wanted) =
             ((unit.clone(), spec.text.contains("Global=").then_some(number)), self.wanted_members(&service));
         let is_ordered = |(unit, _): &Member| services.is_ordered(unit, self.faults.end);
-        let healthy_at = self.history.copies.get(&(number, unit.clone())).map(|copy| copy.healthy_at);
         let admission = last_copies.admissions.get(&number).filter(|_| origin == Origin::Shutdown);
         let admitted_at = admission.map_or(now(), |(time, _)| *time);
-        let is_excepted = !services.is_faultless_since(now())
-            || spec.text.contains("HealthCheck=")
-                && healthy_at.is_some_and(|at| admitted_at < at + REPORT_DELAY)
+        let is_excepted = services.is_stop_excused(origin)
+            || self.has_only_just_served(number, unit, origin, admitted_at)
             || !wanted.contains(&member)
                 && wanted
                     .iter()
@@ -154,8 +151,16 @@ impl World {
                 && last_copies.awaitable_since.get(other).is_none_or(|since| *since <= admitted_at)
         };
         let others = Vec::from_iter(wanted.iter().filter(|other| **other != member).filter(can_stand_in));
+        // A reboot takes all copies if they are placed on its machine, also while an old one drains elsewhere.
+        let successor_on =
+            self.placed_on(unit).filter(|on| *on != number && self.lock_holders().contains(on));
+        let is_on_one_machine =
+            successor_on.is_some() && others.iter().all(|(other, _)| self.placed_on(other) == successor_on);
         require!(
-            is_excepted || others.is_empty() || !self.serving_members(&service).is_empty(),
+            is_excepted
+                || is_on_one_machine
+                || others.is_empty()
+                || !self.serving_members(&service).is_empty(),
             "A5: m{number} stops {unit}, the last serving copy of {service}, although {others:?} should serve too"
         );
     }

@@ -18,7 +18,6 @@ use muster_model::withdrawal::{MachineWithdrawal, withdrawal_key};
 use muster_model::{self as model, replicas};
 use muster_reboot::patch::driver::DriverVerb;
 
-use crate::availability::REPORT_DELAY;
 use crate::machine::{Power, id, number_of};
 use crate::operations::budget_key;
 use crate::store::MemberState;
@@ -53,15 +52,12 @@ pub struct CopyHistory {
 }
 
 impl CopyHistory {
-    /// Returns whether the step that now stops this copy began before it could know of a passed health check.
-    fn was_admitted_before_serving(&self, spec: &Spec) -> bool {
-        let withdrawing = self.assignments.iter().rev().take_while(|(time, assignment)| {
-            *time > self.began_at
-                && assignment
-                    .as_ref()
-                    .is_some_and(|assignment| assignment.withdrawn.as_ref() == Some(&spec.hash))
-        });
-        withdrawing.last().map_or(now(), |(time, _)| *time) < self.healthy_at + REPORT_DELAY
+    /// Returns whether the copy has been given its turn in a restart in steps since it began.
+    fn has_restart_turn(&self) -> bool {
+        let restart =
+            |(_, record): &(Duration, Option<AssignmentRecord>)| record.as_ref().map(|record| record.restart);
+        let at_start = self.assignments.iter().rfind(|(time, _)| *time <= self.began_at).and_then(restart);
+        at_start.is_some() && at_start < self.assignments.last().and_then(restart)
     }
 }
 
@@ -320,8 +316,8 @@ impl World {
         if !is_permanent_replica(unit)
             || is_served
             || follows_failure
-            || spec.text.contains("HealthCheck=")
-                && self.history.copy(number, unit).was_admitted_before_serving(spec)
+            || self.history.services.is_ordered(unit, self.faults.end)
+            || self.has_only_just_served(number, unit, origin, now())
             || self.history.reserved_while_down.contains(unit)
         {
             return;
@@ -339,9 +335,9 @@ impl World {
             !(is_handover && is_calm && is_announced) || is_updated,
             "S5: m{number} stops {unit} before its successor is healthy"
         );
-        let has_its_turn = |it: AssignmentRecord| {
-            is_launched(&it) && (it.hash != spec.hash || it.withdrawn.is_some() && it.restart > 0)
-        };
+        let has_restart_turn = self.history.copy(number, unit).has_restart_turn();
+        let has_its_turn =
+            |it: AssignmentRecord| is_launched(&it) && (it.hash != spec.hash || has_restart_turn);
         // An update costs nothing if a reboot has already taken the copy out of service.
         let withdrawal = self.store.read::<MachineWithdrawal>(&withdrawal_key(&id(number)));
         let is_withheld = withdrawal.is_some_and(|withdrawal| withdrawal.units.contains_key(unit));

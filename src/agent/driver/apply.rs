@@ -61,30 +61,58 @@ impl UnitDriver {
         if steps.iter().any(may_resume_dependents) {
             units.mark_stale(dependents.names());
         }
-        for step in dependents.prepare_stops(context, units, pending_moves, steps).await {
-            let Self { context, units, tasks, dependents, pending_moves, .. } = self;
+        let mut steps = dependents.prepare_stops(context, units, pending_moves, steps).await;
+        // A restart that has to wait must leave its copy in service discovery.
+        steps.retain(|step| {
+            step.stopped_unit().is_none_or(|unit| {
+                !self.must_wait(&step.step, &deferred, desired)
+                    && (self.units[unit].retry_at.is_none() || matches!(step.step, UnitStep::Stop { .. }))
+            })
+        });
+        let steps = self.hold_stops(steps, desired).await;
+        for step in self.dependents.record_stops(&self.units, steps) {
             match step {
                 UnitStep::Reload if !has_new_files => {}
-                UnitStep::Start { unit, .. }
-                    if deferred.contains(&unit)
-                        || dependents.is_dependency_changing(units, &unit, desired)
-                        || must_wait_for_victim(context, units, pending_moves, &unit, desired)
-                        || must_wait_for_dependency(context, units, &unit, desired) => {}
+                _ if self.must_wait(&step, &deferred, desired) => {}
                 UnitStep::Stop { unit, request } if !desired.contains_key(&unit) => {
                     // The same request can return during the stop, and must then start the unit again.
-                    units.forget_start(unit.clone());
-                    tasks.spawn_job(context, units, unit, request, false);
+                    self.units.void_start(unit.clone());
+                    self.tasks.spawn_job(&self.context, &mut self.units, unit, request, false);
                 }
                 step => self.apply_step(step).await,
             }
         }
-        // Fetched unit files are cached only until they are written.
+        self.drop_fetched_files(desired);
+    }
+
+    /// Returns whether `step` is a start that waits for another unit.
+    fn must_wait(
+        &self,
+        step: &UnitStep,
+        deferred: &BTreeSet<UnitName>,
+        desired: &BTreeMap<UnitName, UnitAssignment>,
+    ) -> bool {
+        let Self { context, units, dependents, pending_moves, .. } = self;
+        let UnitStep::Start { unit, .. } = step else { return false };
+        deferred.contains(unit)
+            || dependents.is_dependency_changing(units, unit, desired)
+            || must_wait_for_victim(context, units, pending_moves, unit, desired)
+            || must_wait_for_dependency(context, units, unit, desired)
+    }
+
+    /// Fetched unit files are cached only until they are written, which follows the stop of the old process.
+    fn drop_fetched_files(&mut self, desired: &BTreeMap<UnitName, UnitAssignment>) {
         let is_idle = !self.units.any(|slot| slot.job.is_some());
-        if is_idle {
-            self.fetched_unit_files.clear();
-        }
+        let is_stopping = |unit: &UnitName| self.context.stops.read(|stops| stops.stop_of(unit).is_some());
+        let is_awaited = |fetched: &String| {
+            desired.iter().any(|(unit, assignment)| {
+                matches!(assignment, UnitAssignment::Assigned { hash, .. } if hash == fetched)
+                    && is_stopping(unit)
+            })
+        };
+        self.fetched_unit_files.retain(|hash, _| !is_idle || is_awaited(hash));
         for (unit, slot) in self.units.iter_mut() {
-            slot.converted.take_if(|_| is_idle || !desired.contains_key(unit));
+            slot.converted.take_if(|_| is_idle && !is_stopping(unit) || !desired.contains_key(unit));
         }
         self.context.files.credentials.retain(self.units.versions_in_use());
     }
@@ -129,6 +157,9 @@ impl UnitDriver {
             }
             Ok(DriverTaskResult::Job { unit, number, request, start, ended }) => {
                 units.slot(&unit).is_status_stale = true;
+                context.stops.read(|stops| {
+                    units.mark_stale(stops.stop_of(&unit).into_iter().flat_map(|stop| stop.copies.keys()))
+                });
                 // Ignore the result of a start that a stop has superseded.
                 if units[&unit].job.as_ref().is_some_and(|job| job.number == number) {
                     let missing_target = units.slot(&unit).job.take().and_then(|job| job.missing_target);

@@ -26,6 +26,24 @@ pub(super) struct DependentTracker {
     files: AgentFiles,
 }
 
+pub(super) struct PreparedStep {
+    pub step: UnitStep,
+    /// Set if the step stops or restarts its unit.
+    pub stop: Option<PreparedStop>,
+}
+
+pub(super) struct PreparedStop {
+    unit: UnitName,
+    condition: ResumeCondition,
+    pub dependents: Vec<UnitStatus>,
+}
+
+impl PreparedStep {
+    pub(crate) fn stopped_unit(&self) -> Option<&UnitName> {
+        self.stop.as_ref().map(|stop| &stop.unit)
+    }
+}
+
 impl DependentTracker {
     pub(crate) fn load(files: AgentFiles) -> Self {
         Self { stopped: files.read_stopped_dependents(), files }
@@ -35,14 +53,14 @@ impl DependentTracker {
         self.stopped.keys()
     }
 
-    /// Records the dependents that `steps` will stop. Returns the steps that may run now.
+    /// Finds the dependents that `steps` will stop. Returns the steps that need not wait for another unit.
     pub(crate) async fn prepare_stops(
-        &mut self,
+        &self,
         context: &DriverContext,
         units: &mut UnitTable,
         pending_moves: &PendingMoves,
         steps: Vec<UnitStep>,
-    ) -> Vec<UnitStep> {
+    ) -> Vec<PreparedStep> {
         let stops: Vec<_> = steps.iter().map(|step| unit_stopped_by(units, step)).collect();
         let has_stops = stops.iter().any(Option::is_some);
         let starting = has_stops.then(|| ListedUnits::of_starting_units(context, units));
@@ -56,7 +74,7 @@ impl DependentTracker {
         };
         let mut allowed = Vec::new();
         for (step, stop) in steps.iter().zip(join_all(queries).await) {
-            match stop {
+            let stop = match stop {
                 Some((Err(error), unit, _)) => {
                     units.retry_after_transient_error(unit, format_error_chain(&error));
                     continue;
@@ -78,17 +96,28 @@ impl DependentTracker {
                             || units[&it.name].job.is_some()
                             || is_start_planned(&it.name)
                     });
-                    self.record_stopped_dependents(units, &unit, condition, dependents);
+                    Some(PreparedStop { unit, condition, dependents })
                 }
-                None => {}
-            }
-            allowed.push(step.clone());
+                None => None,
+            };
+            allowed.push(PreparedStep { step: step.clone(), stop });
         }
-        // Starts come last, so that `is_dependency_changing` sees the stops of this round.
-        allowed.sort_by_key(|step| matches!(step, UnitStep::Start { .. }));
         allowed
     }
 
+    /// Records the dependents that `prepared` stop now. Returns the steps in the order in which they must run.
+    pub(crate) fn record_stops(&mut self, units: &UnitTable, prepared: Vec<PreparedStep>) -> Vec<UnitStep> {
+        let mut steps = Vec::new();
+        for PreparedStep { step, stop } in prepared {
+            if let Some(PreparedStop { unit, condition, dependents }) = stop {
+                self.record_stopped_dependents(units, &unit, condition, dependents);
+            }
+            steps.push(step);
+        }
+        // Starts come last, so that `is_dependency_changing` sees the stops of this round.
+        steps.sort_by_key(|step| matches!(step, UnitStep::Start { .. }));
+        steps
+    }
     pub(crate) fn record_stopped_dependents(
         &mut self,
         units: &UnitTable,

@@ -17,6 +17,7 @@ mod interrupted_starts;
 mod jobs;
 mod lease_loss;
 mod offline_start;
+mod planned_stops;
 mod problems;
 mod publish;
 mod recovery_program;
@@ -54,6 +55,7 @@ use crate::images::PulledImages;
 use crate::metrics::AgentMetrics;
 use crate::presence::UnitStates;
 use crate::steps::UnitAssignment;
+use crate::stops::SharedStops;
 use crate::units::drift::detect_drift;
 use crate::units::files::{AgentFileError, AgentFiles};
 use crate::units::known_data::KnownData;
@@ -97,6 +99,7 @@ pub(crate) struct DriverContext {
     /// does.
     pub id_claim: MachineIdClaim,
     pub health_reports: watch::Receiver<HealthReports>,
+    pub stops: SharedStops,
     pub metrics: Arc<AgentMetrics>,
     pub container_dns: Option<std::net::Ipv4Addr>,
 }
@@ -111,6 +114,8 @@ pub(crate) struct UnitDriver {
     /// Ordinary unit files that are ready to be installed, by hash.
     fetched_unit_files: BTreeMap<String, String>,
     pending_moves: PendingMoves,
+    /// Time at which the first of this round's waiting stops has drained.
+    drained_at: Option<Instant>,
     dependents: DependentTracker,
     tasks: DriverTasks,
     /// Name of the systemd service that holds this machine's lease. `OnPartition=stop` units stop when that service
@@ -132,6 +137,7 @@ impl UnitDriver {
             pending_moves: PendingMoves::new(context.client.clone(), context.machine_id.clone()),
             dependents: DependentTracker::load(context.files.clone()),
             tasks: DriverTasks::new(),
+            drained_at: None,
             lease_guard_unit: partition::LEASE_GUARD_SERVICE.parse().expect("constant is a valid unit name"),
 
             context,
@@ -192,6 +198,7 @@ impl UnitDriver {
         tokio::select! {
             () = self.context.assignments.changed() => {}
             () = self.pending_moves.changed() => {}
+            () = self.context.stops.changed() => {}
             () = self.context.id_claim.changed() => {}
             () = wait_for_health_reports(&mut self.context.health_reports) => {}
             change = self.changes.recv() => self.handle_unit_change(change),
@@ -268,10 +275,12 @@ impl UnitDriver {
     fn finish_round(&mut self, retry_at: Option<Instant>) -> Option<Instant> {
         let stable_at = self.units.detect_crash_loops();
         self.tasks.spawn_exit_log_readers(&self.context, &mut self.units);
+        self.end_stops();
         self.publish_states();
         let retry_at = retry_at.or_else(|| self.units.any(|slot| slot.is_status_stale).then(Instant::now));
         self.units.remove_empty_slots();
-        self.units.iter().filter_map(|(_, slot)| slot.retry_at).chain(retry_at).chain(stable_at).min()
+        let retries = self.units.iter().filter_map(|(_, slot)| slot.retry_at).chain(retry_at);
+        retries.chain(stable_at).chain(self.drained_at.take()).min()
     }
 
     /// Installs, starts, stops and removes units to match `desired`. First checks that no new unit has the same name as

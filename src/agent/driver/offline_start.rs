@@ -158,6 +158,7 @@ mod tests {
         let (files, machine_id) =
             (AgentFiles::open(directory, &directory.join("systemd")).unwrap(), "m1".parse().unwrap());
         let context = DriverContext {
+            stops: crate::stops::SharedStops::new(),
             followed_keys: FollowedKeys::new(&client, &files, &machine_id),
             old_data: crate::units::old_data::OldData::load(directory, &machine_id),
             known_data: crate::units::known_data::KnownData::load(directory),

@@ -12,6 +12,7 @@ use super::unit_table::UnitSlot;
 use crate::events::ReportStage;
 use crate::presence::UnitStates;
 use crate::report;
+use crate::stops::StopProtocol;
 use crate::units::files::CompletedRequest;
 
 impl UnitDriver {
@@ -56,6 +57,7 @@ impl UnitDriver {
 
     pub(super) fn publish_states(&self) {
         let before = self.context.states.borrow().clone();
+        let draining = self.context.stops.read(StopProtocol::draining_copies);
         let state = |(unit, status): (&UnitName, &UnitStatus)| {
             if keeps_previous_state(&self.units[unit]) {
                 // A restarted agent has no previous state, and a missing one would delete what the store has.
@@ -92,7 +94,7 @@ impl UnitDriver {
                     drift,
                     finished,
                     failed_moves,
-                    withdrawn: self.is_withdrawn_for_move(unit),
+                    withdrawn: draining.contains(unit),
                     stopped_with,
                     was_stopped: status.active.is_inactive()
                         && completed.is_some_and(|it| it.request.launched)
@@ -130,13 +132,6 @@ impl UnitDriver {
         let was_done = status.is_unloaded_oneshot
             && completed.is_some_and(|completed| has_run(completed) && !completed.failed);
         status.finished && !is_waiting || was_done && problem.is_empty()
-    }
-
-    /// The stop that ends a move is carried out even if the unit returns meanwhile, so the copy stays withdrawn until then.
-    fn is_withdrawn_for_move(&self, unit: &UnitName) -> bool {
-        let was_withdrawn = || self.context.states.borrow().get(unit).is_some_and(|state| state.withdrawn);
-        self.pending_moves.is_withdrawn(unit)
-            || self.units[unit].job.as_ref().is_some_and(|job| !job.is_start) && was_withdrawn()
     }
 
     /// Publishes an "unknown" state rather than none. The scheduler takes a missing state as proof that the unit does

@@ -360,6 +360,15 @@ impl UnitTable {
         }
     }
 
+    /// Like [`Self::forget_start`], for a unit that still runs. If its stop is called off, a change of its `RestartOn=` keys
+    /// must still restart it, so their digest stays, under a generation that no request has.
+    pub(crate) fn void_start(&mut self, unit: UnitName) {
+        match self.completed_request(&unit).filter(|request| request.conditions.restart_digest != 0) {
+            Some(request) => self.mark_completed(&unit, UnitRequest { generation: 0, ..request }.into()),
+            None => self.forget_start(unit),
+        }
+    }
+
     pub(crate) fn is_installed(&self, unit: &UnitName) -> bool {
         self[unit].managed.as_ref().is_some_and(|installed| installed.generation.is_some())
     }

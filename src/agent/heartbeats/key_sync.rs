@@ -100,6 +100,11 @@ impl HeartbeatKeyCache {
         writes
     }
 
+    /// Returns the keys that the store may have.
+    pub(crate) fn stored_keys(&self) -> impl Iterator<Item = &String> {
+        self.known.keys()
+    }
+
     /// Returns the time at which the next refresh is due, if any key needs refreshes.
     pub(crate) fn next_refresh(&self, wanted: &BTreeMap<String, DesiredHeartbeat>) -> Option<Duration> {
         let refreshed =

@@ -4,12 +4,13 @@ mod adopted;
 mod health_history;
 mod key_sync;
 mod loading;
+mod stop_requests;
 mod stored_keys;
 mod stored_options;
 mod unit_heartbeat;
 mod withdrawn;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::Duration;
 
@@ -38,6 +39,7 @@ use muster_systemd::Systemd;
 use super::driver::{DriverContext, HealthReports, LostHeartbeat};
 use super::presence::UnitStates;
 use super::report;
+use super::stops::{SharedStops, StopProtocol};
 use super::units::files::AgentFiles;
 use health_history::InvocationKey;
 use key_sync::{DesiredHeartbeat, HeartbeatKeyCache};
@@ -62,6 +64,9 @@ pub(crate) struct UnitHeartbeatSender {
     assignments: Mirror,
     /// Local copy of this machine's directory, which reveals writes that took effect late.
     directory: Mirror,
+    stops: SharedStops,
+    /// Time at which to read the scheduler lease, while a stop waits for its permit.
+    lease_poll_at: Option<Instant>,
     files: AgentFiles,
     /// Local, non-cluster units for which the agent also sends heartbeats.
     host_units: Vec<UnitName>,
@@ -95,6 +100,8 @@ impl UnitHeartbeatSender {
             states: published,
             assignments: context.assignments.clone(),
             directory,
+            stops: context.stops.clone(),
+            lease_poll_at: None,
             files: context.files.clone(),
             host_units: settings.heartbeat_units.clone(),
             query_log_throttle: LogThrottle::log_once_until_reset(),
@@ -177,6 +184,17 @@ impl UnitHeartbeatSender {
             differs
         });
         next
+    }
+
+    /// Removes from `wanted` the heartbeats of the units that are about to stop.
+    fn remove_withheld(&self, states: &UnitStates, wanted: &mut BTreeMap<String, DesiredHeartbeat>) {
+        let withdrawn =
+            self.assignments.read(|tree| withdrawn::withdrawn_units(&self.me, &self.boot_id, tree, states));
+        let withheld = withdrawn.into_iter().flatten().chain(self.stops.read(StopProtocol::withheld_copies));
+        for name in withheld.filter_map(|unit| unit.as_str().parse().ok()) {
+            wanted.remove(&heartbeat_key(&name, &self.me));
+            wanted.remove(&machine_heartbeat_key(&self.me, &name));
+        }
     }
 
     /// Runs file I/O on tokio's blocking pool. The calling task must not block, because it also renews the scheduler's
@@ -322,7 +340,7 @@ impl HeartbeatLoop for AgentHeartbeatLoop {
         let has_options = sender.load_unit_options(&states, heartbeats).await;
         let has_host_states = sender.update_host_unit_states(host_states).await;
         let start_period_left = sender.record_check_results(&states, heartbeats).await;
-        let mut wanted = BTreeMap::new();
+        let (mut wanted, mut unchecked) = (BTreeMap::new(), BTreeSet::new());
         let mut interval = MAX_UPDATE_INTERVAL;
         for (unit, state) in states.iter().chain(&*host_states) {
             let Some((_, Some(heartbeat))) = heartbeats.get_mut(unit) else { continue };
@@ -337,17 +355,14 @@ impl HeartbeatLoop for AgentHeartbeatLoop {
             if entry.has_own_ttl {
                 interval = interval.min(entry.refresh_interval());
             }
+            unchecked.extend(heartbeat.is_unchecked(state).then_some(unit));
             wanted.insert(key, entry);
         }
         let has_adoptions_loaded =
             adopted.observe(&mut wanted, &sender.directory, sender.epoch.elapsed()).await;
-        let withdrawn = sender
-            .assignments
-            .read(|tree| withdrawn::withdrawn_units(&sender.me, &sender.boot_id, tree, &states));
-        for name in withdrawn.iter().flatten().filter_map(|unit| unit.as_str().parse().ok()) {
-            wanted.remove(&heartbeat_key(&name, &sender.me));
-            wanted.remove(&machine_heartbeat_key(&sender.me, &name));
-        }
+        sender
+            .stops
+            .update(|stops, _| stops.observe_copies(stop_requests::observed_copies(&wanted, &unchecked)));
         if !has_options || !has_host_states || adopted.has_query_failed {
             interval = interval.min(sender.presence_ttl / 3);
         }
@@ -356,14 +371,22 @@ impl HeartbeatLoop for AgentHeartbeatLoop {
         // Contact the store only while this machine owns its machine id. Until then, each retry only checks for that
         // ownership.
         let is_valid = has_adoptions_loaded && sender.id_claim.is_valid();
-        *keys_loaded = *keys_loaded || is_valid && sender.load_keys(keys).await;
-        if is_valid
-            && *keys_loaded
-            && sender.write_keys(keys, &wanted).await
-            && adopted.publish(&sender.directory).await
-        {
-            backoff.reset();
-            return keys.next_refresh(&wanted).map_or(next, |due| next.min(sender.epoch + due));
+        if is_valid && !*keys_loaded {
+            let loaded = sender.load_keys(keys, &wanted).await;
+            *keys_loaded = loaded
+                .inspect_err(|error| tracing::debug!(%error, "cannot list existing heartbeat keys; retrying"))
+                .is_ok();
+        }
+        if is_valid && *keys_loaded {
+            let has_permits = sender.receive_permits().await;
+            // No await may lie between this and `write_keys`, or the driver could stop a copy that is about to be listed.
+            sender.remove_withheld(&states, &mut wanted);
+            let is_written = sender.write_keys(keys, &wanted).await & sender.write_requests(keys).await;
+            if is_written && has_permits && adopted.publish(&sender.directory).await {
+                backoff.reset();
+                let refresh_at = keys.next_refresh(&wanted).map(|due| sender.epoch + due);
+                return refresh_at.into_iter().chain(sender.lease_poll_at).fold(next, Instant::min);
+            }
         }
         // Retry within a third of the shortest refresh interval. The backoff alone could outlast a heartbeat with a
         // short TTL, because the backoff is scaled to the TTL of the machine's registration.
@@ -382,6 +405,7 @@ impl HeartbeatLoop for AgentHeartbeatLoop {
             () = self.sender.id_claim.changed() => self.keys_loaded = false,
             () = self.sender.assignments.changed() => {}
             () = self.sender.directory.changed() => {}
+            () = self.sender.stops.changed() => {}
             // An error means that the agent is shutting down.
             Ok(()) = self.sender.states.changed() => {}
         }

@@ -2,28 +2,38 @@
 
 use std::collections::BTreeMap;
 
-use muster_client::WriteOp;
+use muster_client::{ClientError, WriteOp};
 use muster_model as model;
 use muster_model::records::heartbeat::parse_heartbeat_key;
 
 use super::UnitHeartbeatSender;
 use super::key_sync::{DesiredHeartbeat, HeartbeatKeyCache};
+use super::stop_requests::{request_indexes, unit_of_key};
 
 impl UnitHeartbeatSender {
-    /// Reads this machine's existing heartbeat keys from the store into `keys`. Returns false if the read fails.
-    pub(super) async fn load_keys(&self, keys: &mut HeartbeatKeyCache) -> bool {
-        match self.client.read_tree(&model::machine_dir(&self.me)).await {
-            Ok(tree) => {
-                keys.index = tree.index;
-                let own = tree.files.into_iter().filter(|(key, _)| parse_heartbeat_key(key).is_some());
-                keys.load(own.map(|(key, file)| (key, file.value)));
-                true
-            }
-            Err(error) => {
-                tracing::debug!(%error, "cannot list existing heartbeat keys; retrying");
-                false
-            }
+    /// Reads this machine's existing heartbeat keys into `keys`, with those of `wanted` that lie outside its directory.
+    pub(super) async fn load_keys(
+        &self,
+        keys: &mut HeartbeatKeyCache,
+        wanted: &BTreeMap<String, DesiredHeartbeat>,
+    ) -> Result<(), ClientError> {
+        let directory = model::machine_dir(&self.me);
+        let mut tree = self.client.read_tree(&directory).await?;
+        for key in wanted.keys().filter(|key| !key.starts_with(&directory)) {
+            tree.files.extend(self.client.read_value(key).await?.map(|file| (key.clone(), file)));
         }
+        self.stops.update(|stops, _| stops.observe_requests(request_indexes(&tree)));
+        keys.index = tree.index;
+        let own = tree.files.into_iter().filter(|(key, _)| parse_heartbeat_key(key).is_some());
+        keys.load(own.map(|(key, file)| (key, file.value)));
+        Ok(())
+    }
+
+    /// Tells the planned stops which copies are listed once `writes` have been sent.
+    fn observe_listings(&self, keys: &HeartbeatKeyCache, writes: &[WriteOp]) {
+        let written = writes.iter().map(|(WriteOp::Put(key, _) | WriteOp::Delete(key, _))| key);
+        let listed = keys.stored_keys().chain(written).filter_map(|key| unit_of_key(key)).collect();
+        self.stops.update(|stops, now| stops.observe_listings(&listed, now));
     }
 
     /// Updates the heartbeat keys. Returns whether all writes succeeded.
@@ -35,8 +45,12 @@ impl UnitHeartbeatSender {
         // Read the clock before the writes, so that their latency is not added to the refresh interval.
         let now = self.epoch.elapsed();
         let directory = model::machine_dir(&self.me);
-        self.directory.read_since(keys.index, |tree| keys.correct(&directory, tree));
+        self.directory.read_since(keys.index, |tree| {
+            keys.correct(&directory, tree);
+            self.stops.update(|stops, _| stops.observe_requests(request_indexes(tree)));
+        });
         let writes = keys.plan_writes(wanted, now);
+        self.observe_listings(keys, &writes);
         if writes.is_empty() {
             return true;
         }
@@ -62,6 +76,7 @@ impl UnitHeartbeatSender {
                 }
             }
         }
+        self.observe_listings(keys, &[]);
         all_written
     }
 }

@@ -38,6 +38,12 @@ impl UnitHeartbeat {
         self.health.as_ref().is_none_or(HealthMonitor::is_healthy)
     }
 
+    /// Returns whether the unit may be running, and no check has told yet whether it serves.
+    pub(crate) fn is_unchecked(&self, state: &UnitState) -> bool {
+        let has_failed_check = self.history.failing_check.is_some();
+        (state.active.is_running() || state.active == ActiveState::unknown()) && !has_failed_check
+    }
+
     /// Returns whether the history must be saved, and the rest of the start period if the checks have not passed yet.
     pub(crate) fn record_checks(&mut self, state: &UnitState, now: Duration) -> (bool, Option<Duration>) {
         let (before, is_healthy) = (self.history.failing_check.clone(), self.is_healthy());

@@ -9,7 +9,7 @@ use muster_model::withdrawal::{MachineWithdrawal, withdrawal_key};
 use crate::assignments::valid_records;
 use crate::presence::UnitStates;
 
-/// Returns the units that the scheduler, a move or a reboot has withdrawn. An assignment withdraws a unit only while that
+/// Returns the units that the scheduler, a planned stop or a reboot has withdrawn. An assignment withdraws a unit only while that
 /// runs the file which the assignment names.
 pub(super) fn withdrawn_units(
     me: &MachineId,
@@ -23,6 +23,6 @@ pub(super) fn withdrawn_units(
     let by_scheduler = valid_records(assignments).filter(|(unit, record)| {
         states.get(unit).is_some_and(|state| record.withdrawn.as_ref() == Some(&state.hash))
     });
-    let for_move = states.iter().filter(|(_, state)| state.withdrawn).map(|(unit, _)| unit.clone());
-    by_scheduler.map(|(unit, _)| unit).chain(for_move).chain(for_reboot).collect()
+    let for_stop = states.iter().filter(|(_, state)| state.withdrawn).map(|(unit, _)| unit.clone());
+    by_scheduler.map(|(unit, _)| unit).chain(for_stop).chain(for_reboot).collect()
 }

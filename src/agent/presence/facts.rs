@@ -72,6 +72,7 @@ pub fn gather_machine_info(settings: &AgentSettings, since: String) -> Result<Ma
         can_follow_conditions: true,
         can_separate_volumes: true,
         can_survey_units: true,
+        can_ask: true,
         can_monitor_host: true,
         host_units: None,
         can_deliver_credentials: true,

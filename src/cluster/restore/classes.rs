@@ -81,7 +81,9 @@ impl KeyClass {
             Run | RunExecution | RunAssignment(_) | RunFailureNotice(_) => Self::Momentary,
             Machine(_) | State(_) | AdoptionReport(_) | RefusedMachine(_) | Heartbeat(_)
             | MachineHeartbeat(_) => Self::Momentary,
-            Withdrawal(_) | LastCopyWait(_) | OldDataNotice(_) => Self::Momentary,
+            Withdrawal(_) | StopRequest(_) | StopPermit(_) | LastCopyWait(_) | OldDataNotice(_) => {
+                Self::Momentary
+            }
             TimerRun(_) => Self::Happened,
             OldDataReport(_) | LeaseGuard(_) | Reboot(_) | RebootdInfo | HandledTriggers => Self::Happened,
             PatchOrder | PatchProgress | PatchReport | PatchPackages | Receipt(_) | Overdue(_)

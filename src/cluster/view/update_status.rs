@@ -246,19 +246,17 @@ impl UpdateStatus {
 pub fn replica_note(view: &ClusterView, unit: &UnitName, id: &MachineId) -> Option<String> {
     let own = view.units.get(unit).filter(|it| it.update.is_some())?;
     let owner = if update::is_updated_replica(unit, own) { unit.template()? } else { unit.clone() };
-    let (hash, withdrawn) = match own.options.global {
-        true => {
-            let assigned = view.snapshot.assignments.valid(&(unit.clone(), id.clone()))?;
-            (&assigned.hash, assigned.withdrawn.as_ref())
-        }
-        false => (&own.hash, view.placements.get(unit).and_then(|it| update::replaced_file_hash(own, it))),
+    let hash = match own.options.global {
+        true => &view.snapshot.assignments.valid(&(unit.clone(), id.clone()))?.hash,
+        false => &own.hash,
     };
     let record = view.units.get(&owner)?.latest();
     let progress = view.updates.get(&owner).filter(|progress| Some(progress.target) == record.version_id());
-    if withdrawn == Some(hash) {
-        let restarts = progress
-            .zip(record.update.as_deref())
-            .is_some_and(|(it, request)| it.has_pending_restart(request));
+    let status = view.snapshot.copy_status(unit, id, Some(own));
+    let restarts =
+        progress.zip(record.update.as_deref()).is_some_and(|(it, request)| it.has_pending_restart(request));
+    let is_in_step = view.placed_on(unit).is_none_or(|placed| placed == id) && (status.lag.file || restarts);
+    if status.is_withdrawn && status.health.is_active() && is_in_step {
         return Some(format!(
             "leaving service discovery for {}",
             if restarts { "a restart" } else { "an update" }

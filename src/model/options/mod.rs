@@ -89,6 +89,9 @@ pub struct UnitOptions {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "heartbeat")]
     pub has_heartbeat: bool,
+    /// The file has a `HealthCheck=`. Earlier releases did not store this.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_health_check: bool,
     /// `HealthCheckStartPeriod=`, if the file sets it. Earlier releases did not store it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub start_period_seconds: Option<u64>,
@@ -243,6 +246,8 @@ impl UnitOptions {
         self.has_heartbeat = heartbeat.is_some_and(|entry| unitfile::parse_bool(&entry.value) != Some(false));
         let named = heartbeat.filter(|entry| unitfile::parse_bool(&entry.value).is_none());
         self.heartbeat_service = named.map(|entry| expand_specifiers(unit, &entry.value));
+        let check = muster_entries().rfind(|entry| entry.key == "HealthCheck");
+        self.has_health_check = check.is_some_and(|entry| !entry.value.is_empty());
         let start_period = muster_entries().rfind(|entry| entry.key == "HealthCheckStartPeriod");
         self.start_period_seconds =
             start_period.and_then(|entry| update_policy::parse_start_period(&entry.value));

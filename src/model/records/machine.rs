@@ -83,6 +83,9 @@ pub struct MachineInfo {
     /// Whether this machine's agent follows `muster machine monitor`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub can_monitor_host: bool,
+    /// Whether this machine's agent follows [`AssignmentRecord::ask`](super::unit::AssignmentRecord::ask).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub can_ask: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host_units: Option<HostUnitReport>,
 }
@@ -176,6 +179,9 @@ pub struct SchedulerLease {
     pub holder: MachineId,
     /// Time of acquisition (RFC 3339).
     pub since: String,
+    /// Random number that identifies this acquisition. A scheduler without one gives no [permits](crate::stops).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub term: Option<u64>,
 }
 
 /// Returns the configured metadata with the user's overrides applied.

@@ -278,21 +278,14 @@ impl<'a> GlobalCopy<'a> {
         };
         let assigned = assigned.filter(|it| it.desired > DesiredUnitState::Inactive);
         let version = match assigned.map(|it| &it.version) {
-            None => PlacedVersion { id: stable, withdrawn: None, restart: request.restart },
+            None => PlacedVersion { id: stable, restart: request.restart },
             Some(None) => PlacedVersion { id: request.oldest_version(), ..PlacedVersion::default() },
             Some(Some(version)) if request.has_version(version.id) => version.clone(),
-            Some(Some(retired)) => PlacedVersion { id: stable, withdrawn: None, restart: retired.restart },
+            Some(Some(retired)) => PlacedVersion { id: stable, restart: retired.restart },
         };
         let record = record.versions().find(|it| it.version_id() == Some(version.id)).unwrap_or(record);
         let restarts = assigned.is_some_and(|it| it.hash != record.hash || it.restart != version.restart);
         let generation = generation.saturating_add(restarts.into()).max(record.generation);
         Self { record, generation, version: Some(version) }
     }
-}
-
-/// Returns the hash of the replica's old unit file, if an update has removed the replica from service discovery in
-/// order to restart it.
-pub fn replaced_file_hash<'a>(replica: &UnitRecord, placement: &'a PlacementRecord) -> Option<&'a String> {
-    let version = placement.version.as_ref()?;
-    version.withdrawn.as_ref().filter(|_| replica.version_id() == Some(version.id))
 }

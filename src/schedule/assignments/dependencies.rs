@@ -1,12 +1,13 @@
 //! Assignments that follow from systemd's dependencies between units.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_model::records::unit::{AssignmentRecord, DesiredUnitState};
+use muster_model::stops::StopReason;
 
 use super::{AssignmentChange, new_assignment};
-use crate::cluster::ClusterState;
+use crate::cluster::{ClusterState, CopyKey};
 
 type Assignment<'a> = ((&'a MachineId, &'a UnitName), AssignmentRecord);
 
@@ -59,5 +60,47 @@ pub(super) fn hold_back_dependents(cluster: &ClusterState, changes: &mut Vec<Ass
         if changes.len() == count {
             return;
         }
+    }
+}
+
+/// Sets [`AssignmentRecord::drains_with`] in the `changes` that stop a unit, so that a sidecar outlasts the drain of its service.
+pub(super) fn tie_stops(cluster: &ClusterState, changes: &mut [AssignmentChange]) {
+    let is_stop = |change: &AssignmentChange| {
+        let records = change.record.as_ref().zip(cluster.assignment(&change.machine, &change.unit));
+        records.is_some_and(|(after, before)| after.stop_reason(before) == Some(StopReason::Removal))
+    };
+    let stopped: BTreeSet<CopyKey> =
+        changes.iter().filter(|change| is_stop(change)).map(AssignmentChange::key).collect();
+    let mut draining: BTreeMap<&MachineId, Vec<&UnitName>> = BTreeMap::new();
+    for id in BTreeSet::from_iter(stopped.iter().map(|(_, id)| id)) {
+        for (unit, assigned) in &cluster.assignments[id] {
+            let copy = (unit.clone(), id.clone());
+            let is_leaving = stopped.contains(&copy)
+                || assigned.as_ref().is_some_and(|record| record.desired != DesiredUnitState::Launched);
+            if is_leaving && (cluster.services.contains_key(&copy) || cluster.permitted.contains(&copy)) {
+                draining.entry(id).or_default().push(unit);
+            }
+        }
+    }
+    for change in changes.iter_mut().filter(|change| stopped.contains(&change.key())) {
+        let others = draining.get(&change.machine).into_iter().flatten().copied();
+        let tied = others.filter(|other| **other != change.unit && are_tied(cluster, &change.unit, other));
+        if let Some(record) = &mut change.record {
+            record.drains_with = tied.cloned().collect();
+        }
+    }
+}
+
+/// Returns whether one of two units on a machine may need the other, so that they must stop together.
+fn are_tied(cluster: &ClusterState, one: &UnitName, other: &UnitName) -> bool {
+    match [one, other].map(|unit| cluster.units.get(unit).map(|record| &record.options)) {
+        [Some(first), Some(second)] => {
+            first.group.is_some() && first.group == second.group
+                || first.machine_of.contains(other)
+                || second.machine_of.contains(one)
+        }
+        // Scaling down removes the records of a replica and of its sidecars.
+        [None, None] => one.instance().is_some() && one.instance() == other.instance(),
+        _ => false,
     }
 }

@@ -5,7 +5,8 @@
 //! until the unit is gone.
 
 mod dependencies;
-mod planned_stops;
+mod old_agents;
+mod reboots;
 mod stale;
 mod stop_evidence;
 
@@ -14,27 +15,29 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_cluster::{DownCause, Health};
 use muster_model::groups::group_members;
 use muster_model::options::UnitPatterns;
 use muster_model::records::conditions::ConditionState;
 use muster_model::records::unit::{
     AssignmentRecord, DesiredUnitState, PartitionPolicy, PlacementRecord, UnitRecord,
 };
-use muster_model::records::update::{GlobalCopy, replaced_file_hash};
+use muster_model::records::update::{GlobalCopy, is_surge_replica};
 use muster_model::unitfile::trigger::is_trigger_unit;
 
-use super::cluster::ClusterState;
+use super::cluster::{ClusterState, CopyKey};
 use super::conditions::{ConditionStep, current_permit, gate_assignment};
 use super::planner::claims::StartResourceCheck;
 use super::planner::constraints::{global_unit_copies, unmet_machine_constraint};
 use super::planner::homes::moves_at;
 use super::workloads::jobs::assignment_for_scheduled_job;
-use dependencies::{handler_assignments, hold_back_dependents};
-use planned_stops::without_planned_stop;
+use dependencies::{handler_assignments, hold_back_dependents, tie_stops};
+
 use stale::{StaleAssignmentAction, stale_assignment_action};
 use stop_evidence::{StopStatus, stop_status};
 
-pub(crate) use planned_stops::machine_withdrawals;
+pub(crate) use old_agents::OldAgentStops;
+pub(crate) use reboots::machine_withdrawals;
 pub(crate) use stop_evidence::StopEvidence;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,6 +51,12 @@ pub(crate) struct AssignmentChange {
     pub stop_evidence: Vec<StopEvidence>,
 }
 
+impl AssignmentChange {
+    fn key(&self) -> CopyKey {
+        (self.unit.clone(), self.machine.clone())
+    }
+}
+
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct AssignmentChanges {
     /// Changes to write now, sorted by machine and unit.
@@ -55,8 +64,6 @@ pub(crate) struct AssignmentChanges {
     /// `OnPartition=stop` units that cannot start until they have stopped on their previous machine. Each value has that
     /// machine and, if known, the maximum remaining wait.
     pub waiting_for_stop: BTreeMap<UnitName, (MachineId, Option<Duration>)>,
-    /// Time after which to plan again, if a stop waits for its copy to drain.
-    pub next_stop_after: Option<Duration>,
 }
 
 type DesiredAssignments<'a> = BTreeMap<(&'a MachineId, &'a UnitName), AssignmentRecord>;
@@ -108,7 +115,8 @@ pub(crate) fn plan_assignments_for_units<'a>(
             pairs.insert((id, unit));
         }
     }
-    Some(diff_assignments(cluster, &wanted, pairs))
+    let changes = diff_assignments(cluster, &wanted, pairs);
+    (!changes.to_write.iter().any(|change| old_agents::must_be_held(cluster, change))).then_some(changes)
 }
 
 /// Compares the stored assignments with `wanted` and returns the necessary changes. Only the (machine, unit) pairs in
@@ -146,13 +154,11 @@ fn diff_assignments(
                     None
                 }
                 StaleAssignmentAction::Keep => {
-                    let is_draining = |it: &&AssignmentRecord| {
-                        it.withdrawn.is_some() && it.desired == DesiredUnitState::Launched
-                    };
-                    Some(without_planned_stop(cluster, unit, before.flatten().filter(is_draining)?))
+                    Some(AssignmentRecord { withdrawn: None, ..before.flatten()?.clone() })
                 }
             },
         };
+        let record = record.map(|record| with_stop_rules(cluster, id, unit, record));
         let is_unchanged = before == record.as_ref().map(Some);
         if is_unchanged || desired.is_some_and(|record| must_wait(cluster, &gate, unit, id, record)) {
             return None;
@@ -176,10 +182,54 @@ fn diff_assignments(
         }
         Some(AssignmentChange { machine: id.clone(), unit: unit.clone(), record, stop_evidence: evidence })
     };
-    let mut to_write = pairs.iter().copied().filter_map(&mut change).collect();
-    let next_stop_after = planned_stops::delay_stops(cluster, &mut to_write);
+    let mut to_write: Vec<_> = pairs.iter().copied().filter_map(&mut change).collect();
+    tie_stops(cluster, &mut to_write);
     hold_back_dependents(cluster, &mut to_write);
-    AssignmentChanges { to_write, next_stop_after, ..changes }
+    AssignmentChanges { to_write, ..changes }
+}
+
+/// Adds to `record` how the agent must stop the unit.
+fn with_stop_rules(
+    cluster: &ClusterState,
+    id: &MachineId,
+    unit: &UnitName,
+    record: AssignmentRecord,
+) -> AssignmentRecord {
+    let can_ask = cluster.machines.get(id).map_or(record.ask, |machine| machine.can_ask);
+    let stored = cluster.assignment(id, unit).filter(|_| record.desired != DesiredUnitState::Launched);
+    let drains_with = stored.map(|stored| stored.drains_with.clone()).unwrap_or_default();
+    AssignmentRecord { ask: can_ask && !must_stop_at_once(cluster, id, unit, &record), drains_with, ..record }
+}
+
+/// Returns whether a stop on machine `id` must not wait for a permit or a drain.
+fn must_stop_at_once(
+    cluster: &ClusterState,
+    id: &MachineId,
+    unit: &UnitName,
+    record: &AssignmentRecord,
+) -> bool {
+    is_stopped_by_run_while(cluster, unit, record) || is_superseded(cluster, id, unit)
+}
+
+/// Returns whether a unit that must not run twice has been started elsewhere, as after the loss of machine `id`.
+fn is_superseded(cluster: &ClusterState, id: &MachineId, unit: &UnitName) -> bool {
+    let is_exclusive = cluster.units.get(unit).is_some_and(|record| !record.may_overlap());
+    is_exclusive
+        && cluster
+            .placed_elsewhere(unit, id)
+            .and_then(|placed| cluster.assignment(placed, unit))
+            .is_some_and(|assigned| assigned.desired == DesiredUnitState::Launched)
+}
+
+/// A unit without `RunWhile=` also counts as stopped while it waits for its start, but an earlier process may still serve.
+fn is_stopped_by_run_while(cluster: &ClusterState, unit: &UnitName, record: &AssignmentRecord) -> bool {
+    let is_stopped = cluster.is_stopped_by_condition(unit)
+        || record.conditions.as_ref().is_some_and(|state| state.stopped);
+    let versions = || cluster.units.get(unit).into_iter().flat_map(UnitRecord::versions);
+    is_stopped
+        && versions()
+            .flat_map(|version| &version.options.conditions)
+            .any(|options| !options.run_while.is_empty())
 }
 
 /// Returns whether `record` must not be written to machine `id` yet.
@@ -191,7 +241,18 @@ fn must_wait(
     record: &AssignmentRecord,
 ) -> bool {
     let is_new_file = cluster.assignment(id, unit).is_some_and(|before| before.hash != record.hash);
-    gate.must_delay_start(id, unit, record) || is_new_file && is_excluded_from(cluster, unit, id, record)
+    gate.must_delay_start(id, unit, record)
+        || is_new_file && is_excluded_from(cluster, unit, id, record)
+        || record.sticky && is_running_elsewhere(cluster, unit, id)
+}
+
+/// Returns whether a placed unit that is new to machine `id` has yet to stop on another one that reports.
+fn is_running_elsewhere(cluster: &ClusterState, unit: &UnitName, id: &MachineId) -> bool {
+    let is_alive = |health: Health| health.is_active() || health == Health::Down(DownCause::Stopping);
+    let mut copies = cluster.copies.get(unit).into_iter().flatten();
+    cluster.placements.get(unit).is_some_and(|placement| placement.machine.as_ref() == Some(id))
+        && cluster.assignment(id, unit).is_none_or(|stored| stored.desired == DesiredUnitState::Inactive)
+        && copies.any(|(other, status)| other != id && is_alive(status.health))
 }
 
 /// Returns whether `assignment` would run a file on a machine that the file's own options exclude. An update switches the
@@ -288,12 +349,12 @@ fn assignment_for_placement(
     let triggered = desired == DesiredUnitState::Loaded
         && assigned.stop_seconds.is_some()
         && triggered.get_or_init(|| triggered_units(cluster)).contains(unit);
-    let withdrawn = replaced_file_hash(record, placement).cloned();
+    let is_surge = is_surge_replica(&cluster.units, unit);
     let restart = placement.version.as_ref().map_or(0, |version| version.restart);
     gate_assignment(
         record,
         placement.conditions.as_deref(),
-        AssignmentRecord { desired, may_be_triggered: triggered, withdrawn, restart, ..assigned },
+        AssignmentRecord { desired, may_be_triggered: triggered, is_surge, restart, ..assigned },
     )
 }
 
@@ -316,7 +377,7 @@ fn global_assignment(cluster: &ClusterState, id: &MachineId, unit: &UnitName) ->
     match stored.filter(|it| it.desired > DesiredUnitState::Inactive) {
         _ if record.options.conditions.is_none() => Some(wanted),
         Some(stored) => gate_assignment(record, stored.conditions.as_deref(), wanted)
-            .or_else(|| Some(without_planned_stop(cluster, unit, stored))),
+            .or_else(|| Some(AssignmentRecord { withdrawn: None, ..stored.clone() })),
         None => {
             gate_assignment(record, Some(&ConditionState { stopped: true, ..Default::default() }), wanted)
         }
@@ -334,14 +395,13 @@ pub(super) fn global_assignment_after_step(
     let mut next = gate_assignment(copy.record, step.state.as_ref(), new_global_assignment(copy))
         .unwrap_or_else(unchanged);
     // Only a full plan can tell whether the copy may return to service discovery.
-    next.withdrawn = next.withdrawn.or_else(|| stored.withdrawn.clone());
-    Some(next)
+    next.withdrawn.clone_from(&stored.withdrawn);
+    Some(with_stop_rules(cluster, id, &step.unit, next))
 }
 
 fn new_global_assignment(GlobalCopy { record, generation, version }: GlobalCopy<'_>) -> AssignmentRecord {
-    let (withdrawn, restart) =
-        version.as_ref().map(|it| (it.withdrawn.clone(), it.restart)).unwrap_or_default();
-    AssignmentRecord { withdrawn, restart, version, ..new_assignment(record, generation) }
+    let restart = version.as_ref().map_or(0, |version| version.restart);
+    AssignmentRecord { restart, version, ..new_assignment(record, generation) }
 }
 
 /// Returns the units that a started timer, path or socket unit may activate. This is an estimate, because the scheduler
@@ -374,6 +434,9 @@ fn new_assignment(record: &UnitRecord, generation: u64) -> AssignmentRecord {
         stop_seconds: record.stop_seconds.filter(|_| record.on_partition == PartitionPolicy::Stop),
         previous_stop_seconds: None,
         may_be_triggered: false,
+        ask: false,
+        drains_with: Vec::new(),
+        is_surge: false,
         withdrawn: None,
         drain_ms: record.options.update.as_ref().and_then(|policy| policy.configured_drain_ms()),
         restart: 0,

@@ -7,7 +7,6 @@ use muster_model::records::unit::{
 };
 use muster_model::unitfile::trigger::is_trigger_unit;
 
-use super::planned_stops::without_planned_stop;
 use crate::cluster::ClusterState;
 use crate::conditions::{awaits_conditions, is_stranded};
 use crate::planner::claims;
@@ -62,6 +61,7 @@ fn assignment_to_remove_unit(current: Option<&AssignmentRecord>) -> AssignmentRe
             moved_to: None,
             may_be_triggered: false,
             conditions: None,
+            withdrawn: None,
             ..current.clone()
         },
         None => AssignmentRecord {
@@ -73,6 +73,9 @@ fn assignment_to_remove_unit(current: Option<&AssignmentRecord>) -> AssignmentRe
             stop_seconds: None,
             previous_stop_seconds: None,
             may_be_triggered: false,
+            ask: false,
+            drains_with: Vec::new(),
+            is_surge: false,
             withdrawn: None,
             drain_ms: None,
             restart: 0,
@@ -125,7 +128,7 @@ pub(super) fn stale_assignment_action(
         Some(record) if record.options.global && machine.is_none() => return StaleAssignmentAction::Keep,
         // A scheduled job never keeps running during a move, because moving it ends the current run.
         Some(record) if record.options.job.is_scheduled() => revoked(),
-        Some(_) if cluster.is_held(unit, id) => return StaleAssignmentAction::Keep,
+
         Some(_) if claims::is_preempted_on(cluster, unit, id) => revoked(),
         Some(_) if cluster.transfer_of(unit).is_some_and(|it| it.order.to != *id) => revoked(),
         Some(_) if cluster.move_failure(unit, id).is_some() => revoked(),
@@ -144,7 +147,7 @@ pub(super) fn stale_assignment_action(
                     desired: DesiredUnitState::Launched,
                     generation: placement.generation,
                     moved_to: Some(to.clone()),
-                    ..without_planned_stop(cluster, unit, &revoked())
+                    ..revoked()
                 },
                 Some(_) => revoked(),
                 None if has_stopped && assigned.is_some_and(is_leaving) => revoked(),

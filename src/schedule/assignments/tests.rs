@@ -1,6 +1,6 @@
 //! Tests of assignment planning.
 
-use muster_cluster::{CopyStatus, Health, Lag};
+use muster_cluster::CopyStatus;
 use muster_model::options::UnitOptions;
 use muster_model::records::unit::{PartitionPolicy, PlacementRecord, UnitJobType};
 
@@ -44,6 +44,8 @@ fn cluster(desired: DesiredUnitState, on: Option<&str>) -> ClusterState {
         finished_generation: None,
         cause: None,
         cordoned: Vec::new(),
+        is_ordered: false,
+        returns_to: None,
         is_retry: false,
         failures: Default::default(),
         claim: Default::default(),
@@ -69,6 +71,9 @@ fn assignment_record(desired: DesiredUnitState, moved_to: Option<&str>) -> Assig
         stop_seconds: None,
         previous_stop_seconds: None,
         may_be_triggered: false,
+        ask: false,
+        drains_with: Vec::new(),
+        is_surge: false,
         withdrawn: None,
         drain_ms: None,
         restart: 0,
@@ -114,6 +119,21 @@ fn a_machine_gets_no_file_that_excludes_it() {
 }
 
 #[test]
+fn a_unit_that_must_not_run_twice_stops_at_once_after_its_start_elsewhere() {
+    for (policy, asks) in [(PartitionPolicy::Keep, true), (PartitionPolicy::Stop, false)] {
+        let (mut cluster, name) = (cluster(DesiredUnitState::Launched, Some("m2")), unit("a.service"));
+        cluster.machines.values_mut().for_each(|machine| machine.can_ask = true);
+        cluster.units.get_mut(&name).unwrap().on_partition = policy;
+        let stop = |cluster: &ClusterState| {
+            with_stop_rules(cluster, &id("m1"), &name, assignment_record(DesiredUnitState::Inactive, None))
+        };
+        assert!(stop(&cluster).ask, "the new copy waits for the old one");
+        apply(&mut cluster);
+        assert_eq!(stop(&cluster).ask, asks);
+    }
+}
+
+#[test]
 fn accept_template_is_assigned_with_its_socket() {
     let mut cluster = cluster(DesiredUnitState::Launched, Some("m1"));
     let template =
@@ -130,28 +150,6 @@ fn accept_template_is_assigned_with_its_socket() {
         changes.iter().map(of).collect::<Vec<_>>(),
         expected.map(|(name, desired)| (name.into(), Some(desired)))
     );
-}
-
-#[test]
-fn a_drained_copy_with_an_error_returns_to_discovery_only_after_its_agent_has_retried() {
-    let mut cluster = cluster(DesiredUnitState::Launched, Some("m1"));
-    let (name, running) = (unit("a.service"), assignment_record(DesiredUnitState::Launched, None));
-    let withdrawn = AssignmentRecord { withdrawn: Some(running.hash.clone()), ..running.clone() };
-    cluster.assignments.insert(id("m1"), [(name.clone(), Some(withdrawn))].into());
-    let status = CopyStatus {
-        health: Health::Serving { pid: None },
-        lag: Lag { placement: true, ..Lag::default() },
-        is_withdrawn: true,
-        has_error: true,
-        ..CopyStatus::UNKNOWN
-    };
-    cluster.copies.insert(name.clone(), [(id("m1"), status)].into());
-    cluster.unlisted_for.insert((name.clone(), id("m1")), running.drain_time());
-    let changes = plan_assignments(&cluster);
-    assert_eq!(changes.to_write, []);
-    let retry_time = changes.next_stop_after.expect("a time for the next plan");
-    cluster.unlisted_for.insert((name, id("m1")), running.drain_time() + retry_time);
-    assert_eq!(apply(&mut cluster), [("m1".into(), Some(running))]);
 }
 
 #[test]
@@ -197,6 +195,9 @@ fn stopping_a_unit_also_stops_stray_copies() {
         stop_seconds: None,
         previous_stop_seconds: None,
         may_be_triggered: false,
+        ask: false,
+        drains_with: Vec::new(),
+        is_surge: false,
         withdrawn: None,
         drain_ms: None,
         restart: 0,
@@ -500,15 +501,32 @@ fn a_pending_unit_keeps_its_stopped_copy_unless_the_machine_lacks_the_replaced_f
 }
 
 #[test]
-fn a_copy_that_an_update_has_withdrawn_returns_while_its_unit_is_pending() {
-    let (mut cluster, name) = (cluster(DesiredUnitState::Launched, Some("m1")), unit("a.service"));
-    cluster.units.get_mut(&name).unwrap().update = serde_json::from_str(r#"{"id": 1}"#).unwrap();
-    cluster.placements.get_mut(&name).unwrap().version =
-        serde_json::from_str(r#"{"id": 1, "withdrawn": "h"}"#).unwrap();
-    for machine in [Some(id("m1")), None] {
-        cluster.placements.get_mut(&name).unwrap().machine = machine.clone();
-        apply(&mut cluster);
-        set_reported_by(&mut cluster, &["m1"]);
-        assert_eq!(cluster.assignment(&id("m1"), &name).unwrap().withdrawn.is_some(), machine.is_some());
+fn only_a_stop_by_run_while_does_not_ask() {
+    for (line, asks) in [("RunWhile=key:/a", false), ("WaitFor=key:/a", true)] {
+        let mut cluster = cluster(DesiredUnitState::Launched, Some("m1"));
+        let name = unit("a.service");
+        cluster.machines.values_mut().for_each(|machine| machine.can_ask = true);
+        cluster.units.get_mut(&name).unwrap().options =
+            UnitOptions::parse(&name, &format!("[X-Muster]\n{line}")).unwrap();
+        cluster.placements.get_mut(&name).unwrap().conditions =
+            Some(Box::new(ConditionState { stopped: true, ..Default::default() }));
+        assert_eq!(apply(&mut cluster)[0].1.as_ref().unwrap().ask, asks, "{line}");
+    }
+}
+
+#[test]
+fn a_sticky_unit_is_assigned_to_its_new_machine_when_the_old_copy_has_stopped() {
+    for (health, is_assigned) in [
+        (Health::Serving { pid: None }, false),
+        (Health::Down(DownCause::Stopping), false),
+        (Health::Down(DownCause::Inactive), true),
+        (Health::Unknown, true),
+    ] {
+        let mut cluster = cluster(DesiredUnitState::Launched, Some("m2"));
+        let name = unit("a.service");
+        cluster.units.get_mut(&name).unwrap().options =
+            UnitOptions::parse(&name, "[X-Muster]\nSticky=yes").unwrap();
+        cluster.copies.insert(name, [(id("m1"), CopyStatus { health, ..CopyStatus::UNKNOWN })].into());
+        assert_eq!(!apply(&mut cluster).is_empty(), is_assigned, "{health:?}");
     }
 }

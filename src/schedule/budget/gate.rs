@@ -1,8 +1,7 @@
 //! The budget that every service with two or more copies has: one copy keeps serving. Does no I/O.
 //!
-//! It needs no slots, because the scheduler admits all planned steps, those of rebootd included. A step that it has admitted
-//! shows in the records from which the next round derives its [`Services`].
-
+//! It needs no slots, because the scheduler gives all permits and admits all reboots. Planners ask it too, so that they
+//! begin no step that would have to wait.
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,6 +9,7 @@ use muster_base::ids::{MachineId, UnitName};
 use muster_cluster::PortState;
 use muster_model::groups::with_dependents;
 use muster_model::records::budget::MaxUnavailable;
+use muster_model::stops::StopReason;
 use muster_model::withdrawal::{LastCopyWait, PlannedStepKind};
 
 use super::services::{CopyKind, CopyRole, ServiceCopy, ServiceName, Services};
@@ -62,10 +62,22 @@ pub struct ServiceGate {
     pub(crate) waits: BTreeMap<UnitName, LastCopyWait>,
 }
 
+/// A serving copy that a step stops.
+pub(super) struct StoppingCopy<'a> {
+    pub key: &'a CopyKey,
+    pub service: &'a ServiceName,
+    pub port: PortState,
+    /// The reason in the agent's request, or `None` if the step is only being planned.
+    pub reason: Option<StopReason>,
+}
+
 impl ServiceGate {
     /// Returns what `step` must wait for, if anything.
     pub fn check(&self, cluster: &ClusterState, step: &PlannedStep) -> Option<LastCopyWait> {
-        let waits = step.copies.iter().filter_map(|copy| self.wait_of_copy(cluster, step, copy));
+        let waits = step.copies.iter().filter_map(|key| {
+            let (service, port) = self.services(cluster).of_serving_copy(key)?;
+            self.stand_in(cluster, step, &StoppingCopy { key, service, port: *port, reason: None }).err()
+        });
         waits.min_by_key(|wait| !wait.is_broken)
     }
 
@@ -102,62 +114,116 @@ impl ServiceGate {
         PlannedStep { kind, copies: copies.collect(), is_ordered: false }
     }
 
-    fn services(&self, cluster: &ClusterState) -> &Services {
+    pub(super) fn services(&self, cluster: &ClusterState) -> &Services {
         self.services.get_or_init(|| Services::new(cluster))
     }
 
-    fn wait_of_copy(
+    /// Returns the copy that keeps the service of `last` serving during `step`, or `None` if the step needs none.
+    ///
+    /// A stand-in serves, accepts clients if `last` does, has no permit, and its machine has no admitted reboot. A step that is
+    /// only being planned also does not rely on a copy that is going to ask for a permit, so as not to hold that one up.
+    pub(super) fn stand_in(
         &self,
         cluster: &ClusterState,
         step: &PlannedStep,
-        key: &CopyKey,
-    ) -> Option<LastCopyWait> {
-        let (last, name, copies) = self.services(cluster).of_serving_copy(key)?;
-        let (service, waits_for_repair) = match name {
+        last: &StoppingCopy<'_>,
+    ) -> Result<Option<CopyKey>, LastCopyWait> {
+        let (service, waits_for_repair) = match last.service {
             ServiceName::Heartbeat(service) => (service.clone(), !step.is_ordered),
             ServiceName::Template(template) if step.kind == PlannedStepKind::Move => {
                 (template.to_string(), false)
             }
-            ServiceName::Template(_) => return None,
+            ServiceName::Template(_) => return Ok(None),
         };
-        let is_among = |copy: &ServiceCopy, keys: &BTreeSet<CopyKey>| {
-            copy.machine.clone().is_some_and(|id| keys.contains(&(copy.unit.clone(), id)))
-        };
-        let role_now = |copy: &ServiceCopy| {
-            let is_busy = copy.machine.as_ref().is_some_and(|id| self.busy_machines.contains(id));
-            match copy.port {
-                _ if copy.role != CopyRole::Stays => (copy.role, copy.state),
-                _ if is_busy || is_among(copy, &self.leaving) => (CopyRole::OnItsWay, "is in a planned step"),
-                port if port.can_replace(last.port) => (CopyRole::Stays, copy.state),
-                port @ PortState::Refusing => (CopyRole::Broken, port.description()),
-                port => (CopyRole::OnItsWay, port.description()),
-            }
-        };
-        let find = |role| {
-            copies.iter().filter(|copy| !is_among(copy, &step.copies)).find(|copy| role_now(copy).0 == role)
-        };
-        let is_second_copy = |copy: &ServiceCopy| {
-            copy.unit != last.unit || copy.kind != CopyKind::Placed && copy.machine != last.machine
-        };
-        if find(CopyRole::Stays).is_some()
-            || !copies.iter().any(is_second_copy)
-            || accepts_outage(cluster, &last.unit)
-        {
-            return None;
+        let copies = self.services(cluster).copies(last.service);
+        let others =
+            || copies.iter().filter(|copy| !copy.key().is_some_and(|key| step.copies.contains(&key)));
+        let role_now = |copy: &ServiceCopy| self.role_beside(cluster, copy, last);
+        if let Some(stand_in) = others().find(|copy| role_now(copy).0 == CopyRole::Stays) {
+            return Ok(stand_in.key());
         }
+        // The copies of a placed unit count as one, and a successor may be unable to start until `last` has stopped.
+        let is_awaitable = |copy: &&ServiceCopy| {
+            copy.unit != last.key.0
+                || copy.kind != CopyKind::Placed
+                || last.reason == Some(StopReason::Handover)
+        };
+        let is_second_copy =
+            |copy: &ServiceCopy| is_awaitable(&copy) && copy.key().as_ref() != Some(last.key);
+        let find = |role| {
+            others()
+                .filter(|copy| last.reason.is_none() || is_awaitable(copy))
+                .find(|copy| role_now(copy).0 == role)
+        };
         let awaited =
-            find(CopyRole::OnItsWay).or_else(|| find(CopyRole::Broken).filter(|_| waits_for_repair))?;
+            find(CopyRole::OnItsWay).or_else(|| find(CopyRole::Broken).filter(|_| waits_for_repair));
+        let Some(awaited) =
+            awaited.filter(|_| copies.iter().any(is_second_copy) && !accepts_outage(cluster, &last.key.0))
+        else {
+            return Ok(None);
+        };
         let place =
             awaited.machine.as_ref().map(|id| format!("on {}, ", hostname(cluster, id))).unwrap_or_default();
         let (role, state) = role_now(awaited);
-        Some(LastCopyWait {
+        Err(LastCopyWait {
             step: step.kind,
             service,
-            unit: last.unit.clone(),
+            unit: last.key.0.clone(),
             awaited: awaited.unit.clone(),
             state: if place.is_empty() { format!("(it {state})") } else { format!("{place}which {state}") },
             is_broken: role == CopyRole::Broken,
         })
+    }
+
+    /// Returns how many other replicas or global copies of the unit of `own` do not serve, but are expected to.
+    pub(super) fn siblings_on_their_way(
+        &self,
+        cluster: &ClusterState,
+        service: &ServiceName,
+        own: &CopyKey,
+    ) -> usize {
+        let (mut awaited, mut serving) = (BTreeSet::new(), BTreeSet::new());
+        for copy in self.services(cluster).copies(service) {
+            let is_sibling = match copy.kind {
+                CopyKind::Placed => copy.unit != own.0 && copy.unit.prefix() == own.0.prefix(),
+                CopyKind::Global => copy.unit == own.0 && copy.machine.as_ref() != Some(&own.1),
+                CopyKind::Observed => false,
+            };
+            let member = (&copy.unit, copy.machine.as_ref().filter(|_| copy.kind == CopyKind::Global));
+            match copy.key().is_some_and(|key| self.leaving.contains(&key)) {
+                _ if !is_sibling => {}
+                false if copy.can_stand_in => drop(serving.insert(member)),
+                is_leaving => {
+                    awaited.extend((is_leaving || copy.role == CopyRole::OnItsWay).then_some(member))
+                }
+            }
+        }
+        awaited.difference(&serving).count()
+    }
+
+    /// Returns [`CopyRole::Stays`] if `copy` can stand in for `last`, and else why it cannot.
+    fn role_beside(
+        &self,
+        cluster: &ClusterState,
+        copy: &ServiceCopy,
+        last: &StoppingCopy<'_>,
+    ) -> (CopyRole, &'static str) {
+        let is_candidate =
+            if last.reason.is_some() { copy.can_stand_in } else { copy.role == CopyRole::Stays };
+        let Some(key) = copy.key().filter(|_| is_candidate) else {
+            return (if copy.role == CopyRole::Stays { CopyRole::OnItsWay } else { copy.role }, copy.state);
+        };
+        match copy.port {
+            _ if self.busy_machines.contains(&key.1) || self.leaving.contains(&key) => {
+                (CopyRole::OnItsWay, "is in a planned step")
+            }
+            _ if last.reason.is_some() && !cluster.services.contains_key(&key) => {
+                (CopyRole::OnItsWay, "is not in service discovery")
+            }
+            port if port.can_replace(last.port) => (CopyRole::Stays, copy.state),
+            port @ PortState::Refusing => (CopyRole::Broken, port.description()),
+            port => (CopyRole::OnItsWay, port.description()),
+        }
     }
 }
 

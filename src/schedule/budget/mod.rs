@@ -1,10 +1,11 @@
 //! Reads and updates the disruption budgets in the store. Before a caller takes units or machines down, it reserves
 //! budget slots by compare-and-swap. The scheduler releases the slots when the units or machines are available again.
 //!
-//! The budget that every service has without a record is in `gate`.
+//! The budget that every service has without a record is in `gate`, and `permits` enforces it.
 
 mod dependents;
 mod gate;
+mod permits;
 mod reboot_forecast;
 mod services;
 mod triggers;
@@ -36,11 +37,13 @@ use muster_model::{
     RecordTime, UNITS_DIR,
 };
 
-use super::cluster::ClusterState;
+use super::cluster::{ClusterState, CopyKey};
 use super::planner::claims;
 
 pub use dependents::with_slots_of_dependents;
 pub use gate::{PlannedStep, ServiceGate};
+pub(crate) use permits::has_move_request;
+pub use permits::{PermitLedger, PermitProposal};
 
 #[derive(Debug, thiserror::Error)]
 pub enum BudgetError {
@@ -205,7 +208,14 @@ fn copy_availability(
     let is_being_updated = status.lag.file && record.update.is_some();
     // A machine that reports an error may never catch up, and its old process serves meanwhile.
     let may_restart = (status.lag.request || status.lag.placement) && !status.has_error;
+    let is_among =
+        |copies: &BTreeSet<CopyKey>| !copies.is_empty() && copies.contains(&(unit.clone(), id.clone()));
     match status.health {
+        health if health.is_active() && is_among(&cluster.permitted) => Availability::Down,
+        // The copy serves until it has its permit, which takes a slot.
+        Health::Serving { .. } if is_among(&cluster.asking) && !status.is_withdrawn => {
+            Availability::Available
+        }
         _ if cluster.is_stopped_for_transfer(unit) => Availability::Down,
         _ if status.is_withdrawn || is_being_updated || claims::is_preempted_on(cluster, unit, id) => {
             Availability::Down

@@ -26,7 +26,7 @@ pub(super) enum CopyRole {
     Broken,
     /// An adopted unit that may be stopped or fail its check by design, as the replica of a database does.
     MayStandBy,
-    /// The old copy of a move, which stops whenever its machine finds the successor healthy.
+    /// The old copy of a move or a preemption, which does not come back once it has stopped.
     HandsOver,
 }
 
@@ -37,10 +37,18 @@ pub(super) struct ServiceCopy {
     pub machine: Option<MachineId>,
     pub role: CopyRole,
     pub is_in_service: bool,
+    /// The copy is in service, and cannot leave it by plan without a new permit.
+    pub can_stand_in: bool,
     pub port: PortState,
     /// The words that follow the copy's name in a message, if it does not stay.
     pub state: &'static str,
     pub kind: CopyKind,
+}
+
+impl ServiceCopy {
+    pub(super) fn key(&self) -> Option<CopyKey> {
+        Some((self.unit.clone(), self.machine.clone()?))
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,8 +64,8 @@ pub(super) enum CopyKind {
 #[derive(Debug, Default)]
 pub(super) struct Services {
     copies: BTreeMap<ServiceName, Vec<ServiceCopy>>,
-    /// The service of each copy that is in service, and its position among that service's copies.
-    serving: BTreeMap<CopyKey, (ServiceName, usize)>,
+    /// The service of each copy that is in service, and the state of its port.
+    serving: BTreeMap<CopyKey, (ServiceName, PortState)>,
 }
 
 impl Services {
@@ -91,27 +99,31 @@ impl Services {
         services
     }
 
-    /// Returns a copy that is in service, the name of that service and all its copies.
-    pub(super) fn of_serving_copy(
-        &self,
-        copy: &CopyKey,
-    ) -> Option<(&ServiceCopy, &ServiceName, &[ServiceCopy])> {
-        let (name, position) = self.serving.get(copy)?;
-        let copies = self.copies.get(name)?;
-        Some((copies.get(*position)?, name, copies))
+    /// Returns the service of a copy that is in service.
+    pub(super) fn of_serving_copy(&self, copy: &CopyKey) -> Option<&(ServiceName, PortState)> {
+        self.serving.get(copy)
     }
 
+    pub(super) fn copies(&self, name: &ServiceName) -> &[ServiceCopy] {
+        self.copies.get(name).map_or(&[], Vec::as_slice)
+    }
     pub(super) fn serving_copies(&self) -> impl Iterator<Item = &CopyKey> {
         self.serving.keys()
     }
 
     /// The service that a copy's heartbeat names takes precedence over the `configured` one, which an update may change.
-    fn add(&mut self, cluster: &ClusterState, configured: ServiceName, copy: ServiceCopy) {
-        let key = copy.machine.clone().map(|id| (copy.unit.clone(), id));
+    fn add(&mut self, cluster: &ClusterState, configured: ServiceName, mut copy: ServiceCopy) {
+        let key = copy.key();
+        if copy.is_in_service && key.as_ref().is_some_and(|key| cluster.permitted.contains(key)) {
+            (copy.is_in_service, copy.can_stand_in) = (false, false);
+            if copy.role == CopyRole::Stays {
+                (copy.role, copy.state) = (CopyRole::OnItsWay, "is in a planned step");
+            }
+        }
         let listed = key.as_ref().and_then(|key| cluster.services.get(key));
         let name = listed.cloned().map_or(configured, ServiceName::Heartbeat);
         let copies = self.copies.entry(name.clone()).or_default();
-        self.serving.extend(key.filter(|_| copy.is_in_service).map(|key| (key, (name, copies.len()))));
+        self.serving.extend(key.filter(|_| copy.is_in_service).map(|key| (key, (name, copy.port))));
         copies.push(copy);
     }
 
@@ -136,6 +148,7 @@ impl Services {
                 machine: Some(id),
                 role,
                 is_in_service,
+                can_stand_in: is_in_service,
                 port: PortState::Open,
                 state: REBOOTS,
                 kind: CopyKind::Observed,
@@ -160,6 +173,7 @@ fn placed_copies(cluster: &ClusterState, unit: &UnitName, record: &UnitRecord) -
         machine: None,
         role,
         is_in_service: false,
+        can_stand_in: false,
         port: PortState::Open,
         state,
         kind: CopyKind::Placed,
@@ -176,23 +190,28 @@ fn placed_copies(cluster: &ClusterState, unit: &UnitName, record: &UnitRecord) -
     for (id, status) in cluster.copies.get(unit).into_iter().flatten() {
         let is_old_copy = placement.machine.as_ref() != Some(id);
         match copy_on(id).filter(|_| is_old_copy) {
-            // A preempted copy stays until the gate lets it go.
-            Some(copy) if preempted_on == Some(id) => copies.extend(status.is_in_service().then_some(copy)),
+            // The successor cannot start before this copy has stopped.
+            Some(copy) if placement.machine.is_some() && !record.may_overlap() => {
+                let copy = ServiceCopy { role: CopyRole::OnItsWay, state: "is about to move", ..copy };
+                copies.extend(status.is_in_service().then_some(copy))
+            }
+            Some(copy) if preempted_on == Some(id) => copies
+                .extend(status.is_in_service().then_some(ServiceCopy { role: CopyRole::HandsOver, ..copy })),
             Some(copy) if placement.machine.is_none() => {
                 copies.extend(status.health.is_active().then_some(copy))
             }
-            Some(copy) if record.may_overlap() => {
-                copies.push(ServiceCopy { role: CopyRole::HandsOver, ..copy })
-            }
-            _ => {}
+            Some(copy) => copies.push(ServiceCopy { role: CopyRole::HandsOver, ..copy }),
+            None => {}
         }
     }
     let is_assigned_to =
         |id: &MachineId| cluster.assignments.get(id).is_some_and(|units| units.contains_key(unit));
     match &placement.machine {
-        // The successor cannot start before the preempted copy has stopped.
         Some(_) if !record.may_overlap() && !copies.is_empty() => {}
         Some(id) => copies.extend(copy_on(id)),
+        None if preempted_on.is_some() && may_get_room(cluster, unit) => {
+            copies.push(unplaced(CopyRole::OnItsWay, "was preempted, and waits for a rebooting machine"))
+        }
         // The operator's priorities have left no room for the unit.
         None if preempted_on.is_some() || !copies.is_empty() => {}
         None if cluster.rebooting.iter().any(is_assigned_to) => {
@@ -201,6 +220,32 @@ fn placed_copies(cluster: &ClusterState, unit: &UnitName, record: &UnitRecord) -
         None => copies.push(unplaced(CopyRole::Broken, "is pending")),
     }
     copies
+}
+
+/// Returns whether a machine that may have room for `unit` will accept units again. A reboot that may itself have to wait for
+/// the unit does not count: one that waits at the gate, or whose machine has a sibling.
+fn may_get_room(cluster: &ClusterState, unit: &UnitName) -> bool {
+    let has_sibling = |id: &MachineId| {
+        cluster
+            .services
+            .keys()
+            .any(|(other, on)| on == id && other != unit && other.prefix() == unit.prefix())
+    };
+    let waits = |id: &MachineId| cluster.withdrawals.get(id).is_some_and(|record| record.waits_for.is_some());
+    cluster.rebooting.iter().any(|id| !waits(id) && !has_sibling(id))
+}
+
+/// Returns whether the copy's assignment may stop it without a permit.
+fn may_stop_unasked(cluster: &ClusterState, unit: &UnitName, id: &MachineId) -> bool {
+    // The return of a changed unit is itself a stop that waits for a permit.
+    let has_returned =
+        cluster.placements.get(unit).is_some_and(|placement| placement.machine.as_ref() == Some(id));
+    cluster.assignment(id, unit).is_some_and(|assigned| {
+        !assigned.ask
+            && (assigned.desired != DesiredUnitState::Launched
+                || assigned.moved_to.is_some() && !has_returned
+                || cluster.outdated_files.contains_key(&(unit.clone(), id.clone())))
+    })
 }
 
 /// Returns whether a copy of a started unit is idle on purpose, as a standby is.
@@ -273,6 +318,9 @@ fn cluster_copy(
         machine: Some(id.clone()),
         role,
         is_in_service: status.is_in_service(),
+        can_stand_in: status.is_in_service()
+            && !cluster.is_going_down(id)
+            && !may_stop_unasked(cluster, unit, id),
         port: status.port,
         state,
         kind,
@@ -300,6 +348,7 @@ fn adopted_copy(cluster: &ClusterState, adopted: &AdoptedUnit) -> ServiceCopy {
         machine: Some(id.clone()),
         role,
         is_in_service,
+        can_stand_in: is_in_service,
         port: adopted
             .report
             .as_ref()

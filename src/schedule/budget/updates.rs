@@ -10,20 +10,20 @@ use muster_model::RecordTime;
 use muster_model::records::budget::{
     Budget, BudgetMembers, BudgetSlot, DisruptionCause, parse_copy_member_name,
 };
-use muster_model::records::unit::{AssignmentRecord, DesiredUnitState};
+use muster_model::records::unit::{DesiredUnitState, UnitRecord};
 use muster_model::withdrawal::PlannedStepKind;
 
 use super::dependents::with_slots_of_dependents;
 use super::gate::{PlannedStep, ServiceGate};
 use super::triggers::{joins_its_service, share_slots_of_triggers, trigger_set_name};
 use super::{
-    budget_members, is_idle_on_purpose, may_be_serving, newly_covered_machines, services_with_running_timer,
+    budget_members, has_move_request, is_idle_on_purpose, may_be_serving, newly_covered_machines,
+    services_with_running_timer,
 };
 use crate::cluster::{ClusterState, CopyKey};
 use crate::plan::PlacementAction;
 use crate::planner::claims::is_preempted_on;
 use crate::workloads::runs::{self, RunBlocker, RunStep, RunsSnapshot};
-use crate::workloads::updates::step_for_gate;
 
 /// Time that a client has to stop a unit after reserving a slot in a disruption budget. After this time, the scheduler
 /// releases the slot.
@@ -73,13 +73,12 @@ pub(crate) fn update_budget_slots(
             .iter()
             .filter(|_| is_planned)
             .filter_map(|action| required_budget_slot(cluster, action, now));
-        let step = planned_step(cluster, &batch);
-        let awaited_step = if is_planned { step.clone() } else { step_of_return(cluster, &batch) };
+        let step = planned_move(cluster, &batch);
         // A denied action is planned again after the next change.
-        if awaited_step.as_ref().is_none_or(|step| gate.allows(cluster, step))
+        if step.as_ref().is_none_or(|step| !is_planned || gate.allows(cluster, step))
             && let Ok(needed) = reserve(&slots.collect::<Vec<_>>())
         {
-            step.into_iter().chain(awaited_step).for_each(|step| gate.commit(step));
+            step.into_iter().for_each(|step| gate.commit(step));
             updates.actions.extend(batch.into_iter().map(|action| (action, needed.clone())));
         }
     }
@@ -125,64 +124,21 @@ fn running_by_machine(cluster: &ClusterState) -> BTreeMap<&MachineId, Vec<&UnitN
     by_machine
 }
 
-/// Returns the step in which a batch of actions takes copies out of service, if it does. A preemption changes only the
-/// placement, and its stop passes the gate later.
-fn planned_step(cluster: &ClusterState, batch: &[PlacementAction]) -> Option<PlannedStep> {
-    let (mut step, mut is_ordered) = (None::<PlannedStep>, false);
+/// Returns the step in which a batch of moves without overlap stops the old copies. Such a move begins only if its stop would
+/// get a permit now, because it could not be taken back as cheaply as it is postponed.
+fn planned_move(cluster: &ClusterState, batch: &[PlacementAction]) -> Option<PlannedStep> {
+    let mut step: Option<PlannedStep> = None;
     for action in batch {
-        match action {
-            PlacementAction::Update { unit, step } => return step_for_gate(cluster, unit, None, *step),
-            PlacementAction::Restart { unit, .. } => {
-                return Some(PlannedStep::of_units(cluster, PlannedStepKind::Restart, [unit]));
-            }
-            PlacementAction::Place { unit, machine, .. } => {
-                is_ordered |= cluster.moves.contains_key(unit);
-                let mut moved = PlannedStep::of_units(cluster, PlannedStepKind::Move, [unit]);
-                moved.copies.retain(|(_, id)| is_stopped_by_move(cluster, unit, id, machine));
-                moved.copies.extend(step.into_iter().flat_map(|step| step.copies));
-                step = Some(moved);
-            }
-            _ => {}
+        let PlacementAction::Place { unit, machine, .. } = action else { continue };
+        if cluster.units.get(unit).is_none_or(UnitRecord::may_overlap) {
+            continue;
         }
+        let mut moved = PlannedStep::of_units(cluster, PlannedStepKind::Move, [unit]);
+        moved.copies.retain(|(_, id)| id != machine && !is_preempted_on(cluster, unit, id));
+        moved.copies.extend(step.into_iter().flat_map(|step| step.copies));
+        step = Some(PlannedStep { is_ordered: has_move_request(cluster, unit), ..moved });
     }
-    step.map(|step| PlannedStep { is_ordered, ..step })
-}
-
-/// Returns the step in which a failed move restarts the old copies to which it returns, which may still serve.
-fn step_of_return(cluster: &ClusterState, batch: &[PlacementAction]) -> Option<PlannedStep> {
-    let targets = batch.iter().filter_map(|action| match action {
-        PlacementAction::Place { unit, machine, .. } | PlacementAction::Retry { unit, machine, .. } => {
-            Some((unit, machine))
-        }
-        _ => None,
-    });
-    let is_replaced = |(unit, id): &(&UnitName, &MachineId)| {
-        cluster.assignment(id, unit).is_some_and(|left| left.moved_to.is_some())
-            && is_stopped_by_move(cluster, unit, id, id)
-    };
-    // The step includes the failed copies, so that it does not wait for them.
-    let step = PlannedStep::of_units(
-        cluster,
-        PlannedStepKind::Move,
-        targets.filter(is_replaced).map(|(unit, _)| unit),
-    );
-    (!step.copies.is_empty()).then_some(step)
-}
-
-/// Returns whether placing `unit` on `target` stops its copy on machine `id` before a successor serves.
-fn is_stopped_by_move(cluster: &ClusterState, unit: &UnitName, id: &MachineId, target: &MachineId) -> bool {
-    let Some(record) = cluster.units.get(unit) else { return false };
-    if id != target {
-        return !record.may_overlap() && !is_preempted_on(cluster, unit, id);
-    }
-    // A copy that an earlier move has left on the target restarts if the unit has changed since.
-    let Some(left) = cluster.assignment(id, unit) else { return false };
-    let current = cluster
-        .placements
-        .get(unit)
-        .and_then(|placement| cluster.assignment(placement.machine.as_ref()?, unit));
-    let (hash, current) = (record.hash.clone(), current.unwrap_or(left).clone());
-    AssignmentRecord { hash, generation: u64::MAX, moved_to: None, ..current }.interrupts(left)
+    step
 }
 
 /// Splits `actions` into batches that are allowed or denied as a whole: the moves of one group, those of a service
@@ -307,7 +263,7 @@ fn required_budget_slot(
         }
         PlacementAction::Place { unit, machine, reason, .. } => (unit, Some(machine), reason.as_str()),
         PlacementAction::Preempt { unit, reason, .. } => (unit, None, reason.as_str()),
-        PlacementAction::Update { unit, step } if step.is_disruptive() => (unit, None, "update"),
+        PlacementAction::Update { unit, step } if step.restarts() => (unit, None, "update"),
         PlacementAction::Restart { unit, .. } => (unit, None, "RestartOn="),
         _ => return None,
     };
@@ -381,6 +337,7 @@ fn can_release_slot(
                 && wanted.is_none_or(|unit| {
                     cluster.copies.get(&unit).into_iter().flatten().any(|(_, it)| it.health.is_active())
                         || is_idle_on_purpose(&unit)
+                        || cluster.units[&unit].desired != DesiredUnitState::Launched
                         // A preempted unit may never run again.
                         || cluster.placements.get(&unit).is_some_and(|it| it.machine.is_none() && it.preempted.is_some())
                 })
@@ -648,7 +605,7 @@ mod tests {
                 cluster.units.get_mut(&unit(name)).unwrap().options.ties.requires.extend([unit(required)]);
             }
             muster_model::groups::link_units(&mut cluster.units);
-            let step = crate::workloads::updates::UpdateStep::Withdraw;
+            let step = crate::workloads::updates::UpdateStep::Restart(1);
             let actions =
                 stepping.iter().map(|name| PlacementAction::Update { unit: unit(name), step }).collect();
             update_budget_slots(

@@ -24,7 +24,7 @@ const PRIMARY_START_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct ConditionPlan {
     /// Steps to write at once.
     pub steps: Vec<ConditionStep>,
-    /// Restarts, which wait for the budgets and for the copies to leave service discovery.
+    /// Restarts, which wait for the budgets.
     pub restarts: Vec<ConditionStep>,
     /// The value for `ClusterState::blocked_starts`.
     pub blocked_starts: BTreeMap<UnitName, (WaitKind, String)>,
@@ -267,7 +267,7 @@ impl CopyPlanner<'_, '_> {
         self.copy.record.on_partition == PartitionPolicy::Keep
             && cluster.assignments.iter().any(|(id, units)| {
                 let assigned = units.get(self.copy.unit).and_then(Option::as_ref);
-                assigned.is_some_and(|it| it.desired == DesiredUnitState::Launched && it.moved_to.is_none())
+                assigned.is_some_and(|it| it.desired == DesiredUnitState::Launched)
                     && cluster.machines.get(id).is_none_or(|machine| machine.agent_stopped)
             })
     }

@@ -104,9 +104,8 @@ fn available_at(
 
 fn restart_step(facts: &ConditionFacts<'_>, copy: &UnitCopy<'_>) -> Option<ConditionStep> {
     let (options, state) = (copy.record.options.conditions.as_deref()?, copy.state?);
-    let may_start = (copy.has_agent() || copy.is_finished)
-        && !facts.cluster.is_withdrawn(copy.unit)
-        && facts.start_blocker(options, &copy.specifiers()).is_none();
+    let may_start =
+        (copy.has_agent() || copy.is_finished) && facts.start_blocker(options, &copy.specifiers()).is_none();
     let digests = facts.digests(options, &copy.specifiers()).filter(|_| may_start)?;
     let generation = copy.generation.saturating_add(1);
     let state = ConditionState {

@@ -133,7 +133,7 @@ fn planned_interruption(facts: &ConditionFacts<'_>, unit: &UnitName) -> Option<b
     let has_old_copy = facts.states_of(unit).any(|(other, state)| {
         !state.active.is_stopped() && !state.hash.is_empty() && (other != id || state.hash != record.hash)
     });
-    if is_healthy && is_next || has_old_copy || status.is_withdrawn || cluster.is_withdrawn(unit) {
+    if is_healthy && is_next || has_old_copy || status.is_withdrawn {
         return Some(true);
     }
     is_healthy.then_some(false)

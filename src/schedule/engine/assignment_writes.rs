@@ -7,22 +7,18 @@ use super::{ActiveScheduler, stop_evidence};
 use crate::assignments::{AssignmentChange, AssignmentChanges};
 
 impl ActiveScheduler<'_> {
-    /// Writes assignments to the store. Returns whether all writes succeeded. If units are draining, or waiting to be stopped on
+    /// Writes assignments to the store. Returns whether all writes succeeded. If units are waiting to be stopped on
     /// their previous machines, also returns the time at which the first such wait ends.
     pub(super) async fn write_assignments(&mut self, changes: AssignmentChanges) -> (bool, Option<Instant>) {
-        let AssignmentChanges { to_write, waiting_for_stop, next_stop_after } = changes;
+        let AssignmentChanges { to_write, waiting_for_stop } = changes;
         for (unit, (machine, time)) in
             waiting_for_stop.iter().filter(|(unit, _)| !self.logged_waiting_units.contains(*unit))
         {
             let max_wait_s = time.map(|time| time.as_secs());
             tracing::info!(%unit, %machine, max_wait_s, "waiting for the previous machine to stop the unit");
         }
-        let next = waiting_for_stop
-            .values()
-            .filter_map(|(_, time)| *time)
-            .chain(next_stop_after)
-            .min()
-            .map(|time| Instant::now() + time);
+        let next =
+            waiting_for_stop.values().filter_map(|(_, time)| *time).min().map(|time| Instant::now() + time);
         self.logged_waiting_units = waiting_for_stop.into_keys().collect();
         let planned = to_write.len();
         let verified = stop_evidence::filter_by_confirmed_stops(&self.scheduler.client, to_write).await;

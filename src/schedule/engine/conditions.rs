@@ -254,7 +254,7 @@ impl ConditionStage {
     }
 }
 
-/// Returns whether `step` restarts a global copy in its turn. Only a full round lets it and its dependents drain first.
+/// Returns whether `step` restarts a global copy in its turn. Only a full round reserves its budget slots.
 fn restarts_global_copy(cluster: &ClusterState, step: &ConditionStep) -> bool {
     let has_steps = cluster.units.get(&step.unit).is_some_and(|record| record.update.is_some());
     let id = step.global_on.as_ref().filter(|_| has_steps);
@@ -262,7 +262,9 @@ fn restarts_global_copy(cluster: &ClusterState, step: &ConditionStep) -> bool {
         cluster.assignment(id, &step.unit).zip(global_assignment_after_step(cluster, id, step))
     });
     change.is_some_and(|(before, after)| {
-        after.interrupts(before) && after.desired == before.desired && before.generation < step.generation
+        after.stop_reason(before).is_some()
+            && after.desired == before.desired
+            && before.generation < step.generation
     })
 }
 

@@ -30,6 +30,8 @@ pub(crate) struct HeldLease {
     pub index: u64,
     /// Store index at which the lease was acquired. It does not change when the lease is renewed.
     pub term: u64,
+    /// See [`SchedulerLease::term`], which must be written before the index is known.
+    pub permit_term: u64,
 }
 
 /// The current lease; `None` while this machine does not hold it.
@@ -43,7 +45,7 @@ pub(crate) async fn maintain_lease(
     lease_sender: watch::Sender<Option<HeldLease>>,
     stop: CancellationToken,
 ) {
-    let mut lease = LeaseClient { client, machine_id, ttl, value: String::new(), index: 0 };
+    let mut lease = LeaseClient { client, machine_id, ttl, value: String::new(), index: 0, permit_term: 0 };
     loop {
         let acquired = tokio::select! {
             () = stop.cancelled() => return,
@@ -80,6 +82,7 @@ struct LeaseClient {
     value: String,
     /// Store index of this machine's last write to the lease key.
     index: u64,
+    permit_term: u64,
 }
 
 impl LeaseClient {
@@ -101,7 +104,10 @@ impl LeaseClient {
     /// Tries once to acquire the lease. An existing key is taken over if it names this machine or has no TTL. If another
     /// machine holds the lease, waits until it is free and returns `None`.
     async fn try_acquire(&mut self) -> Result<Option<HeldLease>, ClientError> {
-        let record = SchedulerLease { holder: self.machine_id.clone(), since: format!("{:.0}", wall_time()) };
+        // 53 bits are an exact number in every JSON reader.
+        self.permit_term = muster_base::process::random_u64() >> 11;
+        let (holder, since) = (self.machine_id.clone(), format!("{:.0}", wall_time()));
+        let record = SchedulerLease { holder, since, term: Some(self.permit_term) };
         self.value = serde_json::to_string(&record).unwrap_or_default();
         let sent_at = Instant::now();
         let put = PutOptions {
@@ -158,7 +164,7 @@ impl LeaseClient {
 
     fn record_write(&mut self, sent_at: Instant, index: u64) -> HeldLease {
         self.index = index;
-        HeldLease { expires_at: sent_at + self.ttl, index, term: index }
+        HeldLease { expires_at: sent_at + self.ttl, index, term: index, permit_term: self.permit_term }
     }
 
     /// Renews the lease until it is lost.

@@ -9,6 +9,8 @@ mod conditions;
 mod homes;
 pub(super) mod lease;
 pub(super) mod metrics;
+mod permits;
+mod rebalancing;
 pub(super) mod stop_evidence;
 pub(super) mod thread;
 mod transfers;
@@ -29,16 +31,16 @@ use muster_base::ids::{MachineId, UnitName};
 use muster_client::Client;
 use muster_cluster::id_claim::MachineIdClaim;
 use muster_model::records::budget::BudgetSlot;
-use muster_model::records::patch::ReturnRequest;
+
+use muster_model as model;
 use muster_model::records::unit::PlacementRecord;
-use muster_model::{self as model, REBALANCE_REQUEST_KEY};
 
 use super::StoreReachability;
 use super::assignments;
-use super::balance;
+
 use super::cluster::{ClusterState, UnitFailure};
 use super::cluster_cache::{ChangeScope, ClusterCache};
-use super::copies::DrainTimers;
+
 use super::first_seen::FirstSeenTracker;
 use super::incremental::{IncrementalPlanner, units_with_isolated_step};
 use super::patching;
@@ -47,7 +49,7 @@ use super::plan::{PlacementAction, new_placements, plan};
 use super::planner::homes::handled_moves;
 use super::workloads::retry;
 use budgets::BudgetApprovedActions;
-use lease::{LeaseReceiver, wait_for_lease_loss};
+use lease::{HeldLease, LeaseReceiver, wait_for_lease_loss};
 use metrics::SchedulerMetrics;
 use thread::run_on_own_thread;
 use updates::RunningUpdates;
@@ -102,7 +104,7 @@ impl Scheduler {
                 let (scheduler, lease_watch) = (self.clone(), lease_watch.clone());
                 let schedule = async move |client| {
                     let scheduler = Self { client, ..scheduler };
-                    let mut active = ActiveScheduler::new(&scheduler, lease_watch, held_lease.term);
+                    let mut active = ActiveScheduler::new(&scheduler, lease_watch, held_lease);
                     tokio::select! {
                         () = active.schedule_until_lease_lost() => {}
                         never = Box::pin(patching::drive_rollouts(&scheduler.client)) => match never {},
@@ -150,11 +152,11 @@ struct ActiveScheduler<'a> {
     budget_error: Option<String>,
     updates: RunningUpdates,
     conditions: conditions::ConditionStage,
-    drain_timers: DrainTimers,
+    permits: permits::PermitStage,
 }
 
 impl<'a> ActiveScheduler<'a> {
-    fn new(scheduler: &'a Scheduler, lease_watch: LeaseReceiver, term: u64) -> Self {
+    fn new(scheduler: &'a Scheduler, lease_watch: LeaseReceiver, lease: HeldLease) -> Self {
         let cache = ClusterCache::open(&scheduler.client);
         Self {
             scheduler,
@@ -164,7 +166,7 @@ impl<'a> ActiveScheduler<'a> {
                 id_claim: scheduler.id_claim.clone(),
                 metrics: scheduler.metrics.clone(),
                 lease: lease_watch,
-                lease_term: term,
+                lease_term: lease.term,
                 min_generation: 0,
             },
             cache,
@@ -184,7 +186,7 @@ impl<'a> ActiveScheduler<'a> {
                 &scheduler.reachability.lock().expect("reachability lock poisoned"),
                 scheduler.epoch.elapsed(),
             ),
-            drain_timers: Default::default(),
+            permits: permits::PermitStage::new(lease.permit_term),
         }
     }
 
@@ -225,9 +227,13 @@ impl<'a> ActiveScheduler<'a> {
         };
         let is_unchanged =
             scope == ChangeScope::Nothing && may_declare_dead == self.cache.cluster.may_declare_dead;
-        let planner = self.incremental_planner.take_if(|_| !is_unchanged).filter(|_| may_declare_dead);
         let mut cluster = ClusterState { may_declare_dead, ..std::mem::take(&mut self.cache.cluster) };
-        self.drain_timers.observe(&mut cluster, self.scheduler.epoch.elapsed());
+        let needs_full_round = Box::pin(self.answer_stop_requests(&mut cluster)).await;
+        let is_unchanged = is_unchanged && !needs_full_round;
+        let planner = self
+            .incremental_planner
+            .take_if(|_| !is_unchanged)
+            .filter(|_| may_declare_dead && !needs_full_round);
         let done = match (scope, planner) {
             (ChangeScope::Units(changed), Some(planner)) => {
                 self.schedule_changed_units(planner, &changed, &mut cluster, index).await
@@ -240,7 +246,7 @@ impl<'a> ActiveScheduler<'a> {
             self.check_updates(&cluster).await;
         }
         self.cache.cluster = cluster;
-        self.next_full_plan_at.into_iter().chain(self.next_update_check_at).min()
+        self.next_full_plan_at.into_iter().chain(self.next_update_check_at).chain(self.permits.retry_at).min()
     }
 
     /// Refreshes the cache, including the decisions about conditions that follow from the changes.
@@ -307,9 +313,7 @@ impl<'a> ActiveScheduler<'a> {
         metrics.update_gauges(cluster);
         let mut actions = plan(cluster);
         let moved = handled_moves(cluster, &new_placements(&actions));
-        let (rebalance_move, rebalance_at) =
-            if actions.is_empty() { self.next_rebalance_move(cluster).await } else { (None, None) };
-        actions.extend(rebalance_move);
+        let rebalance_at = self.add_rebalancing(cluster, &mut actions).await;
         metrics.record_plan_time(began.elapsed());
         let mut global_steps = Vec::new();
         self.next_update_check_at = self.advance_updates(cluster, &mut actions, &mut global_steps).await;
@@ -321,15 +325,16 @@ impl<'a> ActiveScheduler<'a> {
         let has_only_steps = stepped.len() == actions.len() && global_steps.is_empty();
         let BudgetApprovedActions { actions, steps, recheck_at: slots, mut gate } =
             self.update_budget_slots(actions, &runs, cluster).await;
-        let has_written_steps = self.write_global_steps(cluster, &mut gate, global_steps).await;
+        let has_written_steps = self.write_global_steps(cluster, global_steps).await;
         // A request to move a unit calls off its transfer, so the request must outlast that write.
         let transfers = self.advance_transfers(cluster, &mut gate).await;
         let placed = self.write_homes(cluster, &actions).await
             && self.write_placements(actions, cluster, index).await
             && transfers.is_written
             && self.delete_move_requests(&moved).await;
-        let placed = self.hold_copies(cluster, &mut gate).await && placed && has_written_steps;
-        let changes = assignments::plan_assignments(cluster);
+        let placed = self.hold_global_restarts(cluster).await && placed && has_written_steps;
+        let mut changes = assignments::plan_assignments(cluster);
+        let held_until = self.hold_for_old_agents(cluster, &mut changes);
         let has_waits = gate.has_waits(cluster) || transfers.is_busy;
         let budgets = &self.cache.snapshot.budgets;
         let has_slots = budgets.all_valid().any(|(_, budget)| !budget.reserved_slots.is_empty());
@@ -337,8 +342,7 @@ impl<'a> ActiveScheduler<'a> {
         let is_idle = !self.wants_balance() && runs.all_finished() && steps.is_empty();
         let is_settled = has_only_steps && is_idle && !has_waits && !has_slots;
         let has_budgets = !budgets.is_empty();
-        self.cache.waits_for_heartbeats =
-            has_waits || changes.next_stop_after.is_some() || !runs.all_finished();
+        self.cache.waits_for_heartbeats = has_waits || held_until.is_some() || !runs.all_finished();
         let (assigned, next) = self.write_assignments(changes).await;
         let assigned = self.write_withdrawals_and_waits(cluster, &mut gate).await && assigned;
         let steps_written = self.write_run_steps(steps).await;
@@ -349,76 +353,15 @@ impl<'a> ActiveScheduler<'a> {
         }
         // Poll the store's member list, because it cannot be watched.
         let members = runs.needs_store_members().then(|| Instant::now() + MEMBER_POLL_INTERVAL);
-        let due_times = [recheck_at, retry, next, next_retry_at(cluster), rebalance_at, slots, members];
+
+        let due_times =
+            [recheck_at, retry, next, held_until, next_retry_at(cluster), rebalance_at, slots, members];
         let next = due_times.into_iter().flatten().min();
         self.incremental_planner =
             if is_settled && next.is_none() { IncrementalPlanner::new(cluster) } else { None };
         self.cache.waits_for_heartbeats |= has_budgets && self.incremental_planner.is_none();
         // Add the next due time of scheduled jobs last. Any time in `next` disables the incremental planner.
         next.into_iter().chain(jobs_at).min()
-    }
-
-    fn wants_balance(&self) -> bool {
-        self.scheduler.rebalance_interval.is_some() || self.cache.is_rebalance_requested()
-    }
-
-    /// Returns the next rebalancing move, if any, and the time at which to check again. There is a move only if
-    /// rebalancing is requested or due, and no unit is currently starting or moving.
-    async fn next_rebalance_move(
-        &mut self,
-        cluster: &ClusterState,
-    ) -> (Option<PlacementAction>, Option<Instant>) {
-        let is_requested = self.cache.is_rebalance_requested();
-        let delay = if is_requested { Some(Duration::ZERO) } else { self.scheduler.rebalance_interval };
-        let returns = match self.cache.return_request() {
-            Some((request, _)) if request.failed.is_some() => return (None, None),
-            Some((request, index)) => match balance::failed_return(cluster, &request.returns, index) {
-                None => Some(request.returns),
-                failed => {
-                    let value = serde_json::to_string(&ReturnRequest { failed, ..request }).ok();
-                    return (None, self.answer_rebalance_request(value).await);
-                }
-            },
-            None => None,
-        };
-        // A machine can pass its health checks before its agent has registered again.
-        let is_unready =
-            |id: &MachineId| cluster.machines.get(id).is_none_or(|it| it.agent_stopped || it.will_shut_down);
-        if returns.iter().flat_map(|returns| returns.values()).any(is_unready) {
-            return (None, None);
-        }
-        let must_settle = |unit: &UnitName| {
-            returns
-                .as_ref()
-                .is_none_or(|returns| returns.contains_key(unit) && !cluster.job_states.contains_key(unit))
-        };
-        let Some(delay) = delay.filter(|_| {
-            cluster.may_declare_dead && !balance::starting_or_moving_units(cluster).iter().any(must_settle)
-        }) else {
-            return (None, None);
-        };
-        let action =
-            returns.map_or_else(|| balance::next_move(cluster), |it| balance::next_return(cluster, &it));
-        let Some(action) = action else {
-            if is_requested {
-                return (None, self.answer_rebalance_request(None).await);
-            }
-            return (None, None);
-        };
-        let due = self.last_rebalance.map(|moved| moved + delay).filter(|due| *due > Instant::now());
-        if due.is_some() {
-            return (None, due);
-        }
-        self.last_rebalance = Some(Instant::now());
-        (Some(action), None)
-    }
-
-    /// Replaces the request, or deletes it, which tells the waiting client that rebalancing has ended. Returns the time at which
-    /// to try again, if the write has failed.
-    async fn answer_rebalance_request(&mut self, value: Option<String>) -> Option<Instant> {
-        let write = vec![(REBALANCE_REQUEST_KEY.into(), value)];
-        let written = self.writer.write_if_unchanged(&mut self.cache.modified_indexes, write).await;
-        written.contains(&false).then(|| Instant::now() + RETRY_DELAY)
     }
 
     /// Writes placements to the store and to `cluster`. Returns whether all writes succeeded.

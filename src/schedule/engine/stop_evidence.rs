@@ -17,7 +17,7 @@ use super::writer::ModifiedIndexByKey;
 use crate::assignments::{AssignmentChange, StopEvidence};
 use crate::cluster::ClusterState;
 
-const MAX_CONCURRENT_READS: usize = 16;
+pub(super) const MAX_CONCURRENT_READS: usize = 16;
 
 /// Measures how long the `OnPartition=stop` units with a revoked assignment have been without a lease.
 ///

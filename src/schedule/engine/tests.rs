@@ -81,7 +81,8 @@ async fn test_scheduler(registry: &prometheus::Registry) -> Scheduler {
 
 /// Makes `scheduler` active and runs its first round.
 async fn activate(scheduler: &Scheduler) -> ActiveScheduler<'_> {
-    let mut active = ActiveScheduler::new(scheduler, watch::channel(None).1, 1);
+    let lease = HeldLease { expires_at: Instant::now(), index: 1, term: 1, permit_term: 1 };
+    let mut active = ActiveScheduler::new(scheduler, watch::channel(None).1, lease);
     timeout(TIMEOUT, active.cache.mirrors().clone().wait_until_loaded()).await.unwrap();
     active.schedule_once().await;
     active

@@ -9,11 +9,12 @@ use muster_base::ids::UnitName;
 use muster_client::GetOptions;
 use muster_model::images::{self, IMAGES_DIR};
 use muster_model::records::update::{UpdateProgress, progress_key};
+use muster_model::withdrawal::PlannedStepKind;
 use muster_model::{HEARTBEATS_DIR, unit_assignment_key, unit_record_key};
 
 use super::ActiveScheduler;
 use super::withdrawals::Admission;
-use crate::budget::ServiceGate;
+
 use crate::cluster::ClusterState;
 use crate::plan::PlacementAction;
 use crate::workloads::updates::{self, GlobalStep, ReplicaTimers, UpdatePlan};
@@ -35,7 +36,7 @@ pub(super) struct RunningUpdates {
 }
 
 impl ActiveScheduler<'_> {
-    /// Checks the updates without planning all units. A step must pass the gate and the budgets, so it is left to a full round.
+    /// Checks the updates without planning all units. A step must pass the budgets, so it is left to a full round.
     pub(super) async fn check_updates(&mut self, cluster: &ClusterState) {
         let (mut steps, mut global_steps) = (Vec::new(), Vec::new());
         self.next_update_check_at = self.advance_updates(cluster, &mut steps, &mut global_steps).await;
@@ -92,15 +93,14 @@ impl ActiveScheduler<'_> {
     pub(super) async fn write_global_steps(
         &mut self,
         cluster: &ClusterState,
-        gate: &mut ServiceGate,
+
         steps: Vec<GlobalStep>,
     ) -> bool {
         let (mut indexes, mut writes) = (BTreeMap::new(), Vec::new());
         for GlobalStep { copy, step, assignment } in steps {
-            let planned = updates::step_for_gate(cluster, &copy.0, Some(&copy.1), step);
             // An update is polled, so it also asks again after an undecided admission.
-            if step.is_disruptive()
-                && self.admit_global_step(cluster, gate, &copy, planned).await != Admission::Granted
+            if step.restarts()
+                && self.admit_global_step(cluster, &copy, PlannedStepKind::Update).await != Admission::Granted
             {
                 continue;
             }

@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use muster_base::ids::MachineId;
+use muster_base::ids::{MachineId, UnitName};
 
 use super::{DesiredUnitState, PlacedVersion, UnitJobType, UnitState, is_zero};
 use crate::options::update_policy::DEFAULT_DRAIN_TIME;
 use crate::records::conditions::ConditionState;
+use crate::stops::StopReason;
 
 /// Special value for a unit's maximum stop time. It means that the unit may keep running forever on a partitioned
 /// machine.
@@ -51,11 +52,21 @@ pub struct AssignmentRecord {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "triggered")]
     pub may_be_triggered: bool,
-    /// Hash of the unit file of a copy that is about to stop. The agent sends no heartbeats for the unit while it runs
-    /// with that file.
+    /// The agent needs a [permit](crate::stops) to stop a serving copy of this unit or of its dependents, and drains it first.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ask: bool,
+    /// Units with clients that stop here too, and may need this one. They drain before this one stops.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub drains_with: Vec<UnitName>,
+    /// The unit is a replica that its update removes at the end, so its removal is not an operator's order.
+    #[serde(default, rename = "surge", skip_serializing_if = "std::ops::Not::not")]
+    pub is_surge: bool,
+    /// Hash of the unit file of a copy that is about to stop without `ask`. The agent sends no heartbeats for the unit while
+    /// it runs with that file.
+
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub withdrawn: Option<String>,
-    /// `UpdateDrain=`, if set. The scheduler still needs it after the unit's record has been removed.
+    /// `UpdateDrain=`, if set. The agent still needs it after the unit's record has been removed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drain_ms: Option<u64>,
     /// A running unit restarts if this [`PlacedVersion::restart`] rises together with `generation`.
@@ -103,15 +114,23 @@ impl AssignmentRecord {
         Self { previous_stop_seconds, ..self }
     }
 
-    /// Returns whether an agent stops or restarts a running copy at once if this assignment replaces `previous`.
-    pub fn interrupts(&self, previous: &Self) -> bool {
+    /// Returns why an agent stops or restarts a running copy if this assignment replaces `previous`. The end of a move does
+    /// not count, because it follows from the health of the successor.
+    pub fn stop_reason(&self, previous: &Self) -> Option<StopReason> {
         let restart_digest = |it: &Self| it.conditions.as_ref().map_or(0, |state| state.digests.restart);
-        let restarts = self.hash != previous.hash
-            || self.job_type == UnitJobType::Restart && self.unit_generation > previous.unit_generation
-            || self.restart > previous.restart && self.generation > previous.generation
-            || restart_digest(self) != restart_digest(previous);
-        previous.desired == DesiredUnitState::Launched
-            && (self.desired != DesiredUnitState::Launched || self.moved_to.is_none() && restarts)
+        if previous.desired != DesiredUnitState::Launched || self.moved_to.is_some() {
+            None
+        } else if self.desired != DesiredUnitState::Launched {
+            Some(StopReason::Removal)
+        } else if self.job_type == UnitJobType::Restart && self.unit_generation > previous.unit_generation {
+            Some(StopReason::RestartOrder)
+        } else if self.hash != previous.hash {
+            Some(StopReason::NewFile)
+        } else if self.restart > previous.restart && self.generation > previous.generation {
+            Some(StopReason::RestartTurn)
+        } else {
+            (restart_digest(self) != restart_digest(previous)).then_some(StopReason::ChangedKeys)
+        }
     }
 
     pub fn drain_time(&self) -> Duration {

@@ -265,10 +265,6 @@ pub struct UnitRevision {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlacedVersion {
     pub id: u64,
-    /// Hash of the replica's old unit file, set shortly before an update restarts the replica. Service discovery omits
-    /// the replica as long as it runs that file.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub withdrawn: Option<String>,
     /// The latest [`UpdateRequest::restart`] in which the copy has had its turn.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub restart: u64,
@@ -303,6 +299,12 @@ pub struct PlacementRecord {
     pub finished_generation: Option<u64>,
     #[serde(default, skip_serializing_if = "FailureHistory::is_none")]
     pub failures: FailureHistory,
+    /// An operator has chosen the machine with `muster unit move`.
+    #[serde(default, rename = "ordered", skip_serializing_if = "std::ops::Not::not")]
+    pub is_ordered: bool,
+    /// The machine that the unit has left for a reboot, as long as the unit may return there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub returns_to: Option<MachineId>,
     /// The last of `failures` has caused this placement.
     #[serde(default, rename = "retry", skip_serializing_if = "std::ops::Not::not")]
     pub is_retry: bool,
@@ -432,7 +434,7 @@ pub struct UnitState {
     /// Set by the machine that a unit is leaving, while its copy waits for a healthy successor.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub failed_moves: FailedMoves,
-    /// The agent has taken this copy out of service discovery, because its successor on another machine is healthy.
+    /// The agent has taken this copy out of service discovery, because it is about to stop.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub withdrawn: bool,
     /// The dependencies with which systemd has stopped this started unit. It starts again when they are back.

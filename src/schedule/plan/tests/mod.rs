@@ -72,6 +72,8 @@ fn placed(on: &str, generation: u64) -> PlacementRecord {
         finished_generation: None,
         cause: None,
         cordoned: Vec::new(),
+        is_ordered: false,
+        returns_to: None,
         is_retry: false,
         failures: Default::default(),
         claim: Default::default(),

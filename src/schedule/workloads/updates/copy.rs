@@ -49,11 +49,7 @@ impl<'a> StoredCopy<'a> {
         Some(Self {
             id: CopyId { unit: unit.clone(), global_on: None },
             record,
-            version: PlacedVersion {
-                id: request.id,
-                withdrawn: cluster.replaced_file_hash(unit).cloned(),
-                restart,
-            },
+            version: PlacedVersion { id: request.id, restart },
             generation: placement.map_or(0, |it| it.generation),
             machine: placement.and_then(|it| it.machine.as_ref()),
             placement,
@@ -76,10 +72,5 @@ impl<'a> StoredCopy<'a> {
             placement: None,
             conditions: assigned.conditions.as_deref(),
         })
-    }
-
-    /// Returns whether the copy's current version is out of service discovery.
-    pub(crate) fn is_withdrawn(&self) -> bool {
-        self.version.withdrawn.as_ref() == Some(&self.record.hash)
     }
 }

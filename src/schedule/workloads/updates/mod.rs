@@ -17,7 +17,7 @@ mod step;
 pub(crate) use plan::{GlobalStep, UpdatePlan, plan_updates, unfinished_updates};
 pub(crate) use replica::ReplicaTimers;
 pub(crate) use step::UpdateStep;
-pub(crate) use step::{apply_step, current_version, step_for_gate};
+pub(crate) use step::{apply_step, current_version};
 
 #[cfg(test)]
 mod tests;

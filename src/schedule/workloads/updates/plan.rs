@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use muster_base::ids::UnitName;
 use muster_cluster::Snapshot;
-use muster_model::groups::with_dependents;
+
 use muster_model::records::unit::{AssignmentRecord, DesiredUnitState, UnitRecord, UpdateRequest};
 use muster_model::records::update::{self, ReplicaCounts, RestartProgress, UpdatePhase, UpdateProgress};
 use muster_model::replicas;
@@ -83,11 +83,11 @@ pub(crate) fn unfinished_updates(cluster: &ClusterState) -> Vec<&UnitName> {
         progress.has_pending_restart(request)
             || match progress.phase {
                 UpdatePhase::Running | UpdatePhase::Canary | UpdatePhase::Reverting => true,
-                UpdatePhase::Failed => copies().any(|it| it.version.withdrawn.is_some()),
+                UpdatePhase::Failed => false,
                 UpdatePhase::Done | UpdatePhase::Reverted => {
                     progress.surge > 0
                         || !progress.waiting_for.is_empty()
-                        || copies().any(|it| it.version.id != progress.stable || it.is_withdrawn())
+                        || copies().any(|it| it.version.id != progress.stable)
                 }
             }
     };
@@ -157,15 +157,13 @@ pub(crate) fn plan_updates(
 
 /// Describes the copy or the budget for which `steps` must wait.
 fn describe_refusal(cluster: &ClusterState, replicas: &[Replica], steps: &ReplicaSteps) -> Option<String> {
-    let stopped =
-        with_dependents(&cluster.units, BTreeSet::from_iter(steps.iter().map(|(copy, _)| copy.unit.clone())));
-    if let Some(wait) = stopped.iter().find_map(|unit| cluster.last_copy_waits.get(unit)) {
-        return Some(wait.reason());
+    if let Some(reason) = replicas.iter().find_map(|replica| replica.awaited_stand_in.clone()) {
+        return Some(reason);
     }
     // A replica that leaves service discovery has its slot.
     let (CopyId { unit, global_on }, _) = steps
         .first()
-        .filter(|(_, step)| step.is_disruptive() && !replicas.iter().any(|replica| replica.is_withdrawn))?;
+        .filter(|(_, step)| step.restarts() && !replicas.iter().any(|replica| replica.is_stopping))?;
     let slots = global_on
         .as_ref()
         .map_or_else(|| budget_slots_for_stop([unit], ""), |id| vec![budget_slot_for_copy(unit, id, "")]);
@@ -221,6 +219,7 @@ fn plan_unit(
         regular: &replicas[..regular],
         outgoing: &replicas[regular..lasting],
         extra: &replicas[lasting..],
+        has_leaving_replica: counts.is_some() && has_leaving_replica(cluster, unit),
     };
     let (mut next, steps) = update.plan_next_steps();
     if progress.has_pending_restart(request) {
@@ -229,6 +228,14 @@ fn plan_unit(
             Some(RestartProgress { id, copies: regular, waiting_for, ..RestartProgress::default() });
     }
     (next, steps)
+}
+
+fn has_leaving_replica(cluster: &ClusterState, template: &UnitName) -> bool {
+    let instances =
+        cluster.copies.range(template..).take_while(|(unit, _)| unit.prefix() == template.prefix());
+    let mut removed = instances
+        .filter(|(unit, _)| unit.suffix() == template.suffix() && !cluster.units.contains_key(*unit));
+    removed.any(|(_, copies)| copies.values().any(|status| status.health.is_active()))
 }
 
 /// See [`UnitUpdate::missing_for_surge`]. A sidecar without `Replicas=` follows the extra replicas.

@@ -80,23 +80,19 @@ pub(super) struct Replica {
     /// The condition that would keep the replica from starting with the update's file.
     pub update_blocker: Option<(WaitKind, String)>,
     pub health: ReplicaHealth,
-    pub has_heartbeat: bool,
+
     /// Whether the replica fails its check within its start period.
     pub is_warming_up: bool,
     /// The check that the replica fails, and its last result.
     pub failing_check: Option<String>,
-    /// Whether the update has taken the replica's current version out of service discovery.
-    pub is_withdrawn: bool,
-    /// Hash of the old unit file that the update is replacing, if any. The replica is hidden from service discovery
-    /// while it runs the old file.
-    pub replaced_file_hash: Option<String>,
-    /// Whether the replica still runs the old unit file that the update is replacing, as reported by its machine.
-    pub runs_withdrawn_copy: bool,
+    /// Whether the replica's old process asks for a permit to stop, or drains. Its deadline does not run meanwhile.
+    pub is_stopping: bool,
+    /// The words that follow "waiting for", if the replica's step has no permit for lack of another serving copy.
+    pub awaited_stand_in: Option<String>,
+
     /// Whether the replica's machine has handled the latest user request for the template. Also true if the machine
     /// reports no state.
     pub has_latest_request: bool,
-    /// Whether the replica has been out of service discovery for `UpdateDrain=`, so that it may be stopped.
-    pub is_drained: bool,
     /// Whether the replica has stayed healthy for the time set in `UpdateHealthy=`.
     pub is_verified: bool,
     /// Whether the replica has stayed healthy for long enough to end a revert.
@@ -147,7 +143,7 @@ impl ReplicaTimers {
         let mut replicas = Vec::new();
         let mut conditions = BTreeSet::new();
         for (copy, state) in reports {
-            let mut replica = Replica::new(cluster, policy, copy, *state);
+            let mut replica = Replica::new(cluster, copy, *state);
             if replica.health == ReplicaHealth::Healthy
                 && let Some(state) = state
             {
@@ -184,6 +180,7 @@ impl ReplicaTimers {
             let status = copy.machine.map(|id| cluster.copy(&copy.id.unit, id));
             !replica.is_verified
                 && replica.wait.is_none()
+                && !replica.is_stopping
                 && status.is_none_or(|it| !it.is_withdrawn || it.lag.any())
         });
         let ages = self.deadlines.update(unverified.map(|(_, copy, _)| key(copy, Unverified)).collect(), now);
@@ -205,12 +202,7 @@ pub(super) fn min_available(count: usize, stranded: &[&Replica], max_unavailable
 }
 
 impl Replica {
-    fn new(
-        cluster: &ClusterState,
-        policy: &UpdatePolicy,
-        copy: &StoredCopy<'_>,
-        state: Option<&UnitState>,
-    ) -> Self {
+    fn new(cluster: &ClusterState, copy: &StoredCopy<'_>, state: Option<&UnitState>) -> Self {
         let (CopyId { unit, global_on }, record) = (&copy.id, copy.record);
         let status = copy.machine.map_or(CopyStatus::UNKNOWN, |id| cluster.copy(unit, id));
         let wait = copy.conditions.and_then(|it| it.waits_for.as_ref());
@@ -224,7 +216,9 @@ impl Replica {
         let machine = copy.machine.and_then(|id| cluster.machines.get(id));
         let global_on = global_on.as_ref().zip(machine);
         let is_stopped_by_condition = copy.conditions.is_some_and(|it| it.stopped);
-        let unlisted_for = copy.machine.and_then(|id| cluster.unlisted_for.get(&(unit.clone(), id.clone())));
+        let is_asking = |id: &MachineId| cluster.asking.contains(&(unit.clone(), id.clone()));
+        let is_stopping =
+            status.health.is_active() && status.lag.any() && copy.machine.is_some_and(is_asking);
         let newest = &cluster.units[unit].latest().options;
         Self {
             id: copy.id.clone(),
@@ -252,19 +246,17 @@ impl Replica {
             wait: wait.map(|it| (it.kind, it.reason.clone())),
             update_blocker: cluster.blocked_starts.get(unit).cloned(),
             health,
-            has_heartbeat: status.has_heartbeat,
+
             is_warming_up: status.health == Health::Starting(StartStage::WarmingUp),
             failing_check: state
                 .filter(|_| !status.lag.file)
                 .and_then(|state| Some(state.failing_check.as_ref()?.error.clone())),
-            is_withdrawn: copy.is_withdrawn(),
-            replaced_file_hash: copy.version.withdrawn.clone(),
-            runs_withdrawn_copy: state
-                .is_some_and(|state| copy.version.withdrawn.as_ref() == Some(&state.hash)),
+            is_stopping,
+            awaited_stand_in: copy
+                .machine
+                .filter(|_| is_stopping)
+                .and_then(|id| awaited_stand_in(cluster, unit, id)),
             has_latest_request: !status.lag.request,
-            // A machine that does not run the withdrawn file has nothing to drain.
-            is_drained: copy.is_withdrawn()
-                && (!status.is_withdrawn || unlisted_for.is_some_and(|time| *time >= policy.drain_time())),
             is_verified: false,
             has_stayed_up: false,
             exceeded_limit: None,
@@ -272,11 +264,17 @@ impl Replica {
         }
     }
 
+    /// Returns whether the replica's step counts against the pace. One that waits for a sibling must not keep the sibling
+    /// from getting its turn, which may repair it.
+    pub(crate) fn uses_turn(&self) -> bool {
+        !self.is_verified && self.awaited_stand_in.is_none()
+    }
+
     /// Describes the wait for a replica that is not available, such as "web@1.service, which is starting".
     pub(crate) fn describe_wait(&self, policy: &UpdatePolicy) -> String {
         let name = &self.name;
         match &self.health {
-            _ if self.is_withdrawn => format!("{name} to leave service discovery"),
+            _ if self.is_stopping => format!("{name} to leave service discovery"),
             ReplicaHealth::Healthy => {
                 format!(
                     "{name} to stay healthy for {}",
@@ -311,6 +309,13 @@ impl Replica {
             (_, None) => None,
         }
     }
+}
+
+fn awaited_stand_in(cluster: &ClusterState, unit: &UnitName, id: &MachineId) -> Option<String> {
+    let (_, request) = cluster.stop_requests.get(&(unit.clone(), id.clone()))?;
+    let mut waiting =
+        request.copies.keys().filter(|copy| !cluster.permitted.contains(&((*copy).clone(), id.clone())));
+    Some(waiting.find_map(|copy| cluster.last_copy_waits.get(copy))?.reason())
 }
 
 fn gains_machine(cluster: &ClusterState, unit: &UnitName, present: &UnitOptions) -> bool {
@@ -376,6 +381,7 @@ fn health_of_placed_replica(status: CopyStatus, state: Option<&UnitState>) -> Re
         Health::Down(DownCause::Inactive) | Health::Finished if is_started => {
             ReplicaHealth::Unhealthy("has exited".into())
         }
+        Health::Serving { .. } => ReplicaHealth::Pending("is about to restart".into()),
         _ => ReplicaHealth::Pending("is starting".into()),
     }
 }

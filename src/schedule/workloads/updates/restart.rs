@@ -17,9 +17,8 @@ pub(super) fn plan_restart(
     let id = request.restart;
     let should_run: Vec<_> = all.iter().filter(|it| !it.is_stopped_by_condition && !it.is_idle).collect();
     let (stranded, mut replicas): (Vec<&Replica>, Vec<_>) = should_run.iter().partition(|it| it.is_stranded);
-    let is_available = |it: &Replica| {
-        it.health == ReplicaHealth::Healthy && !it.is_withdrawn && (it.restart < id || it.is_verified)
-    };
+    let is_available =
+        |it: &Replica| it.health == ReplicaHealth::Healthy && (it.restart < id || it.is_verified);
     let failure = match stored.filter(|it| it.id == id && !it.failure.is_empty()) {
         Some(stored) => Some(stored.failure.clone()),
         None if record.desired != DesiredUnitState::Launched => {
@@ -33,27 +32,18 @@ pub(super) fn plan_restart(
     let restarted = replicas.iter().filter(|it| it.restart >= id && is_available(it)).count();
     let mut progress = RestartProgress { id, copies: all.len(), restarted, ..RestartProgress::default() };
     if failure.is_some() || restarted == replicas.len() {
-        // An update would take a withdrawn replica for one that it has begun to replace.
-        let steps: ReplicaSteps =
-            all.iter().filter(|it| it.is_withdrawn).map(|it| (it.id.clone(), UpdateStep::Restore)).collect();
         progress.failure = failure.unwrap_or_default();
-        progress.waiting_for = if steps.is_empty() { String::new() } else { "the scheduler".into() };
-        return (progress, steps);
+        return (progress, ReplicaSteps::new());
     }
     let limit = request.policy.max_unavailable(all.len().try_into().unwrap_or(u32::MAX)).max(1) as usize;
-    let is_changing = |it: &Replica| it.is_withdrawn || it.restart >= id && !it.is_verified;
+    let is_changing = |it: &Replica| it.restart >= id && it.uses_turn();
     let mut free_turns = limit.saturating_sub(replicas.iter().filter(|it| is_changing(it)).count());
     let needed = min_available(should_run.len(), &stranded, limit);
     let mut available = replicas.iter().filter(|it| is_available(it)).count();
     replicas.sort_by_key(|it| (is_available(it), !is_changing(it)));
     let mut step_for = |replica: &Replica| {
         if replica.restart >= id {
-            // The old process must not return to service discovery, unless a condition delays its restart.
-            let may_return = replica.is_confirmed || replica.wait.is_some();
-            return (replica.is_withdrawn && may_return).then_some(UpdateStep::Restore);
-        }
-        if replica.is_withdrawn {
-            return replica.is_drained.then_some(UpdateStep::Restart(id));
+            return None;
         }
         // Budgets count a replica as down until its machine has handled the latest request, and would not protect it.
         let must_stay = is_available(replica) && (available <= needed || !replica.has_latest_request);
@@ -62,12 +52,11 @@ pub(super) fn plan_restart(
         }
         free_turns -= 1;
         available -= usize::from(is_available(replica));
-        Some(if replica.has_heartbeat { UpdateStep::Withdraw } else { UpdateStep::Restart(id) })
+        Some(UpdateStep::Restart(id))
     };
     let steps: Vec<_> = replicas.iter().filter_map(|it| Some((*it, step_for(it)?))).collect();
     let awaited = replicas.iter().copied().find(|it| !is_available(it));
     progress.waiting_for = match (awaited, steps.first()) {
-        (Some(it), _) if it.is_withdrawn && it.restart >= id => format!("{} to restart", it.name),
         (Some(it), _) if is_changing(it) => it.describe_wait(&request.policy),
         (_, Some((it, _))) => format!("the restart of {} to begin, if budgets allow", it.name),
         _ => awaited

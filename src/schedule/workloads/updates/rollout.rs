@@ -30,6 +30,8 @@ pub(super) struct UnitUpdate<'a> {
     pub outgoing: &'a [Replica],
     /// The replicas that are removed at the end, such as those of `MaxSurge=`.
     pub extra: &'a [Replica],
+    /// Whether a replica that has been removed still runs.
+    pub has_leaving_replica: bool,
 }
 
 /// Limits on how many replicas may begin to change their version now.
@@ -59,12 +61,12 @@ impl UnitUpdate<'_> {
     pub(crate) fn plan_next_steps(&self) -> (UpdateProgress, ReplicaSteps) {
         let mut next = UpdateProgress { waiting_for: String::new(), blocked: false, ..self.progress.clone() };
         let steps = match next.phase {
-            UpdatePhase::Failed => self.plan_restore_steps(),
+            UpdatePhase::Failed => ReplicaSteps::new(),
             UpdatePhase::Running | UpdatePhase::Canary
                 if self.record.desired != DesiredUnitState::Launched =>
             {
                 next.waiting_for = "the replicas to be started".into();
-                self.plan_restore_steps()
+                ReplicaSteps::new()
             }
             UpdatePhase::Running | UpdatePhase::Canary => self.plan_rollout_steps(&mut next),
             UpdatePhase::Done | UpdatePhase::Reverting | UpdatePhase::Reverted => {
@@ -87,13 +89,6 @@ impl UnitUpdate<'_> {
         (next, steps)
     }
 
-    fn plan_restore_steps(&self) -> ReplicaSteps {
-        self.all_replicas()
-            .filter(|it| it.replaced_file_hash.is_some())
-            .map(|it| (it.id.clone(), UpdateStep::Restore))
-            .collect()
-    }
-
     /// Returns whether the update goes on without a replica. The replica gets the new version once the update has succeeded.
     fn is_exempt(&self, replica: &Replica) -> bool {
         if replica.version == self.request.id {
@@ -102,7 +97,7 @@ impl UnitUpdate<'_> {
         // If no replica has a machine, the new file may be the fix for that.
         let is_left_behind =
             replica.is_stranded && !replica.gains_machine && self.all_replicas().any(|it| it.has_machine);
-        !replica.is_withdrawn && (replica.is_idle || replica.is_excluded || is_left_behind)
+        replica.is_idle || replica.is_excluded || is_left_behind
     }
 
     /// Returns whether a replica with the new version lacks a machine, and that is no fault of the new file.
@@ -112,6 +107,7 @@ impl UnitUpdate<'_> {
             replicas: None,
             image_pull: None,
             has_quoted_commands: false,
+            has_health_check: false,
             start_period_seconds: None,
             data: BTreeSet::new(),
             secrets: options.secrets.keys().map(|name| (name.clone(), None)).collect(),
@@ -162,7 +158,7 @@ impl UnitUpdate<'_> {
     /// Returns whether a copy is the canary, or is about to be. One that has proved healthy stays it without its machine.
     fn has_canary(&self) -> bool {
         let target = self.request.id;
-        self.updatable_replicas().any(|replica| replica.is_withdrawn || replica.version == target)
+        self.updatable_replicas().any(|replica| replica.version == target)
             || self.progress.phase == UpdatePhase::Canary && self.versions().any(|version| version == target)
     }
 
@@ -212,7 +208,7 @@ impl UnitUpdate<'_> {
         next.phase =
             if is_canary_healthy || keeps_waiting { UpdatePhase::Canary } else { UpdatePhase::Running };
 
-        let is_changing = |it: &&Replica| it.is_withdrawn || it.version == target && !it.is_verified;
+        let is_changing = |it: &&Replica| it.version == target && it.uses_turn();
         let step_size = (policy.max_unavailable(count) + max_surge).max(1) as usize;
         let max_new_steps = match (self.request.paused, is_canary) {
             (true, _) => 0,
@@ -233,7 +229,7 @@ impl UnitUpdate<'_> {
                 .any(|replica| replica.has_machine && replica.version != target && !is_stable(replica));
         let replicas = self
             .updatable_replicas()
-            .filter(|it| it.has_machine || it.gains_machine || it.is_withdrawn || !any_has_machine)
+            .filter(|it| it.has_machine || it.gains_machine || !any_has_machine)
             .filter(|replica| !(has_earlier_canary && is_stable(replica) && self.is_available(replica)));
         let steps = self.plan_version_switches(
             target,
@@ -351,7 +347,7 @@ impl UnitUpdate<'_> {
         if is_launched && self.follow_return(next) {
             return ReplicaSteps::new();
         }
-        let is_settled = |it: &Replica| it.version == stable && !it.is_withdrawn;
+        let is_settled = |it: &Replica| it.version == stable;
         if !self.regular.iter().all(is_settled) {
             let max_unavailable = self.policy().max_unavailable(count).max(1) as usize;
             // Do not wait for replicas that fail even with the stable version, because they may never recover.
@@ -387,14 +383,10 @@ impl UnitUpdate<'_> {
             };
             return ReplicaSteps::new();
         }
-        let in_service = || self.extra.iter().filter(|it| it.has_heartbeat || it.is_withdrawn);
-        if in_service().any(|replica| !replica.is_drained) {
-            next.waiting_for = "the extra replicas to leave service discovery".into();
-            let listed = in_service().filter(|replica| !replica.is_withdrawn);
-            return listed.map(|replica| (replica.id.clone(), UpdateStep::Withdraw)).collect();
-        }
         (next.surge, next.unproven) = (0, None);
-        if next.phase == UpdatePhase::Reverting {
+        if self.progress.surge > 0 || self.has_leaving_replica {
+            next.waiting_for = "the extra replicas to leave service discovery".into();
+        } else if next.phase == UpdatePhase::Reverting {
             next.phase = UpdatePhase::Reverted;
         }
         ReplicaSteps::new()
@@ -406,7 +398,6 @@ impl UnitUpdate<'_> {
         let needs_verification = replica.version == self.request.id
             && matches!(self.progress.phase, UpdatePhase::Running | UpdatePhase::Canary);
         replica.health == ReplicaHealth::Healthy
-            && !replica.is_withdrawn
             && (replica.is_verified || !needs_verification)
             && !self.is_unproven(replica)
     }
@@ -425,25 +416,18 @@ impl UnitUpdate<'_> {
         let awaits_user = self.request.paused || self.awaits_promotion();
         let mut step_for = |replica: &Replica| {
             if replica.version == version {
-                return replica.is_withdrawn.then_some(UpdateStep::Restore);
+                return None;
             }
-            // While its machine pulls the next image, the replica may still run a unit file that an earlier step took
-            // out of service discovery. That file must stay out.
-            let keeps_withdrawn =
-                replica.runs_withdrawn_copy && replica.replaced_file_hash.as_ref() != Some(hash);
-            let restart = UpdateStep::Switch { version, restarts: true, keeps_withdrawn };
+            let restart = UpdateStep::Switch { version, restarts: true };
             if replica.hash == *hash {
-                return Some(UpdateStep::Switch { version, restarts: false, keeps_withdrawn });
+                return Some(UpdateStep::Switch { version, restarts: false });
             }
             // A stopped replica needs no turn. Otherwise it would start with the old file when its wait ends.
             if replica.is_stopped_by_condition && !awaits_user {
                 return Some(restart);
             }
             if version == self.request.id && replica.update_blocker.is_some() && replica.wait.is_none() {
-                return replica.is_withdrawn.then_some(UpdateStep::Restore);
-            }
-            if replica.is_withdrawn {
-                return replica.is_drained.then_some(restart);
+                return None;
             }
             let is_available = self.is_available(replica);
             // Do not stop a replica before its machine has handled the latest request. Until then, disruption budgets
@@ -457,7 +441,7 @@ impl UnitUpdate<'_> {
             }
             limits.max_new_steps -= 1;
             available -= usize::from(is_available);
-            Some(if replica.has_heartbeat { UpdateStep::Withdraw } else { restart })
+            Some(restart)
         };
         replicas.into_iter().filter_map(|replica| Some((replica.id.clone(), step_for(replica)?))).collect()
     }
@@ -466,10 +450,10 @@ impl UnitUpdate<'_> {
     fn describe_wait_reason(&self, version: u64, steps: &ReplicaSteps) -> String {
         let mut unavailable: Vec<&Replica> =
             self.all_replicas().filter(|it| !self.is_available(it) && !it.is_idle).collect();
-        unavailable.sort_by_key(|it| (!it.is_withdrawn, it.is_stranded, it.version != version));
+        unavailable.sort_by_key(|it| (!it.is_stopping, it.is_stranded, it.version != version));
         let next = steps.first().and_then(|(id, _)| self.all_replicas().find(|it| it.id == *id));
         match (unavailable.first(), next) {
-            (Some(replica), next) if replica.is_withdrawn || next.is_none() => {
+            (Some(replica), next) if replica.is_stopping || next.is_none() => {
                 replica.describe_wait(self.policy())
             }
             (_, Some(next)) => format!("the update of {} to begin, if budgets allow", next.name),

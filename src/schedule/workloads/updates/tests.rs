@@ -21,7 +21,7 @@ use super::{ReplicaTimers, plan_updates, unfinished_updates};
 use crate::assignments::plan_assignments;
 use crate::budget::updates::update_budget_slots;
 use crate::cluster::ClusterState;
-use crate::copies::DrainTimers;
+
 use crate::placement::placement_record;
 use crate::workloads::runs::RunsSnapshot;
 use crate::{PlacementAction, plan};
@@ -38,16 +38,14 @@ struct RunningCopy {
     generation: u64,
     request: u64,
     age: u32,
-    is_withdrawn: bool,
+
     is_broken: bool,
     restarts: u64,
-    /// Seconds since the copy last had a heartbeat; `None` if it never had one.
-    unlisted_for: Option<u32>,
 }
 
 impl RunningCopy {
     fn has_heartbeat(&self) -> bool {
-        self.age >= 2 && self.hash.starts_with("good") && !self.is_withdrawn && !self.is_broken
+        self.age >= 2 && self.hash.starts_with("good") && !self.is_broken
     }
 
     fn state(&self) -> UnitState {
@@ -75,7 +73,7 @@ struct Simulation {
     copies: BTreeMap<(MachineId, UnitName), RunningCopy>,
     budgets: BTreeMap<String, Budget>,
     timers: BTreeMap<(UnitName, u64), ReplicaTimers>,
-    drain_timers: DrainTimers,
+
     /// A replica that fails with every version.
     broken_replica: Option<UnitName>,
     /// A file whose running copies work, but with which no new copy does.
@@ -85,8 +83,6 @@ struct Simulation {
     most_copies: usize,
     /// The replicas that have ever run a broken version.
     affected: BTreeSet<UnitName>,
-    /// Shortest time between a copy's last heartbeat and its stop.
-    shortest_drain: u32,
 }
 
 fn template() -> UnitName {
@@ -116,14 +112,13 @@ impl Simulation {
             copies,
             budgets,
             timers,
-            drain_timers: DrainTimers::default(),
+
             broken_replica: None,
             outdated_hash: None,
             round: 0,
             fewest_listed: 0,
             most_copies: 0,
             affected,
-            shortest_drain: u32::MAX,
         };
         (0..5).for_each(|_| simulation.step());
         simulation.fewest_listed = simulation.listed();
@@ -195,7 +190,7 @@ impl Simulation {
     fn run_scheduler(&mut self) {
         let (mut cluster, snapshot) = (self.cluster(), self.snapshot());
         cluster.budgets = Some(self.budgets.clone().into_iter().collect());
-        self.drain_timers.observe(&mut cluster, Duration::from_secs(self.round));
+
         let updates = plan_updates(&cluster, &snapshot, &mut self.timers, Duration::from_secs(self.round));
         let mut actions = plan(&cluster);
         updates.add_steps_to(&mut actions);
@@ -214,7 +209,7 @@ impl Simulation {
     }
 
     fn run_agents(&mut self) {
-        let mut before = std::mem::take(&mut self.copies);
+        let before = std::mem::take(&mut self.copies);
         for change in plan_assignments(&self.cluster()).to_write {
             let (key, Some(assigned)) = ((change.machine, change.unit), change.record) else { continue };
             let kept = before.get(&key).filter(|copy| copy.hash == assigned.hash).cloned();
@@ -223,11 +218,8 @@ impl Simulation {
                     assigned.generation > old.generation,
                     "an agent starts a new file only for a new placement"
                 );
-            } else {
-                before.remove(&key);
             }
-            let mut copy = RunningCopy {
-                is_withdrawn: assigned.withdrawn.as_ref() == Some(&assigned.hash),
+            let copy = RunningCopy {
                 is_broken: self.broken_replica.as_ref() == Some(&key.1)
                     || self.outdated_hash == Some(assigned.hash.as_str())
                         && kept.as_ref().is_none_or(|copy| copy.is_broken),
@@ -236,18 +228,13 @@ impl Simulation {
                 generation: assigned.generation,
                 request: assigned.unit_generation,
                 age: kept.as_ref().map_or(0, |copy| copy.age + 1),
-                unlisted_for: kept.and_then(|copy| Some(copy.unlisted_for? + 1)),
             };
-            if copy.has_heartbeat() {
-                copy.unlisted_for = Some(0);
-            }
+
             if !copy.hash.starts_with("good") {
                 self.affected.insert(key.1.clone());
             }
             self.copies.insert(key, copy);
         }
-        self.shortest_drain =
-            before.values().filter_map(|copy| copy.unlisted_for).fold(self.shortest_drain, u32::min);
     }
 
     fn step(&mut self) {
@@ -284,7 +271,7 @@ impl Simulation {
 }
 
 #[test]
-fn an_update_keeps_its_limits_and_drains_each_copy() {
+fn an_update_keeps_its_limits() {
     for (lines, fewest_listed, most_copies) in
         [("Update=rolling", 4, 5), ("MaxUnavailable=2", 3, 5), ("MaxSurge=2", 5, 7), ("Update=replace", 0, 5)]
     {
@@ -297,7 +284,6 @@ fn an_update_keeps_its_limits_and_drains_each_copy() {
             "{lines}"
         );
         assert_eq!((it.fewest_listed, it.most_copies), (fewest_listed, most_copies), "{lines}");
-        assert!((2..10).contains(&it.shortest_drain), "{lines}: drained for {} s", it.shortest_drain);
     }
 }
 
@@ -406,7 +392,7 @@ fn no_step_begins_before_the_machines_have_seen_the_request() {
     it.submit("good2");
     (0..5).for_each(|_| it.run_scheduler());
     let cluster = it.cluster();
-    assert!(!cluster.units.keys().any(|unit| cluster.is_withdrawn(unit)));
+    assert!(cluster.placements.keys().all(|unit| cluster.units[unit].hash == "good1"));
 }
 
 #[test]
@@ -482,7 +468,7 @@ fn a_changed_replica_count_lasts_only_if_the_update_succeeds() {
             it.finish();
             let case = format!("{hash} {count} {policy}");
             assert_eq!((it.count(result), it.listed(), it.copies.len()), (copies, copies, copies), "{case}");
-            assert!(it.fewest_listed >= copies.min(4) && it.shortest_drain >= 2, "{case}");
+            assert!(it.fewest_listed >= copies.min(4), "{case}");
         }
     }
 }
@@ -696,7 +682,7 @@ fn a_finished_update_names_a_pending_replica_that_runs_the_old_file() {
     let (id, unit) = simulation.copies.keys().next().unwrap().clone();
     let mut placement = simulation.cluster().placements[&unit].clone();
     placement.machine = None;
-    placement.version.as_mut().unwrap().withdrawn = Some("good1".into());
+
     simulation.write(model::placement_key(&unit), Some(placement));
     assert_eq!(outdated_copy(&simulation), None);
     simulation.copies.values_mut().next().unwrap().hash = "good1".into();
