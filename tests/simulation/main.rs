@@ -43,6 +43,7 @@ mod script;
 #[path = "../common/seeded_rng.rs"]
 mod seeded_rng;
 mod services;
+mod stop_model;
 mod stop_scenarios;
 mod store;
 mod sweeps;
