@@ -1,6 +1,7 @@
 //! Updates replicas behind HAProxy on real machines, while a client sends requests.
 
 use std::fs;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -11,6 +12,7 @@ use tempfile::TempDir;
 use crate::common::http;
 use crate::common::lab::{Lab, Machine, binary, wait_for};
 use crate::discovery::HostProcess;
+use crate::package::copy;
 
 const TIMEOUT: Duration = Duration::from_secs(180);
 const FILE: &str = "/root/web@.service";
@@ -108,6 +110,62 @@ fn replicas_are_updated_without_a_failed_request() {
     step!(canary_waits_and_a_new_scheduler_continues(&lab));
     step!(moved_replica_keeps_its_slot_until_it_has_a_heartbeat(&lab));
     step!(destroy_removes_all_versions(&one));
+}
+
+#[test]
+#[ignore = "tests/run --long runs it with MUSTER_RELEASED_BIN"]
+fn during_an_upgrade_from_0_3_1_no_request_fails_with_either_scheduler() {
+    let released = PathBuf::from(std::env::var_os("MUSTER_RELEASED_BIN").expect("MUSTER_RELEASED_BIN"));
+    let lab = Lab::up_timed(3);
+    lab.enter_network();
+    for machine in lab.machines() {
+        machine.write("/usr/local/bin/web", SERVER);
+        machine.ok(&["chmod", "+x", "/usr/local/bin/web"]);
+    }
+    let (one, two) = (lab.machine(1), lab.machine(2));
+    two.ok(&["install", &copy(two, &released), "/usr/local/bin/released"]);
+    let drop_in = "[Service]\nExecStart=\nExecStart=/usr/local/bin/released agent";
+    two.write("/etc/systemd/system/muster-agent.service.d/released.conf", drop_in);
+    write_unit(&one, &server("v0"), "");
+    for (scheduler, version) in [(1, "v1"), (2, "v2")] {
+        choose_scheduler(&lab, scheduler);
+        if scheduler == 1 {
+            one.ok(&["muster", "unit", "start", FILE]);
+        }
+        let count = |pattern| {
+            one.ok(&["muster", "kv", "ls", "--recursive", "/muster/machines"]).matches(pattern).count()
+        };
+        wait_for("all heartbeats", TIMEOUT, || count("/beats/web@") == REPLICAS);
+        write_unit(&one, &server(version), "");
+        let (answers, ()) = answers_during(&lab, "web", || {
+            assert_prints(&one, &["update", FILE, "--watch"], 0, "updated to revision");
+            assert_prints(&one, &["restart", "web@"], 0, "3 restarted");
+            for machine in ["m1", "m2"] {
+                one.ok(&["muster", "machine", "drain", machine]);
+                one.ok(&["muster", "machine", "undrain", machine]);
+            }
+            one.ok(&["muster", "unit", "rebalance"]);
+        });
+        let failed = answers.iter().filter(|(status, _)| *status != 200).count();
+        println!("scheduler on m{scheduler}: {failed} of {} requests failed", answers.len());
+        assert_eq!(failed, 0);
+        wait_for_versions(&lab, [version; REPLICAS]);
+    }
+    let log = |machine: Machine<'_>| machine.ok(&["journalctl", "--unit=muster-agent", "--output=cat"]);
+    assert!(log(one).contains("asking the scheduler for a permit") && !log(two).contains("for a permit"));
+}
+
+/// Restarts all agents, of which only that of one machine may become the scheduler.
+fn choose_scheduler(lab: &Lab, number: usize) {
+    let (name, id) = (lab.machine(number).name(), lab.machine(number).ok(&["cat", "/etc/machine-id"]));
+    for machine in lab.machines() {
+        let settings = format!("[agent]\nengine = {}", machine.name() == name);
+        machine.write("/run/muster/muster.toml.d/engine.toml", &settings);
+        machine.ok(&["sh", "-ec", "systemctl daemon-reload; systemctl restart muster-agent"]);
+    }
+    let lease = || lab.machine(1).run(&["muster", "kv", "get", "/muster/lease/engine"]).stdout;
+    wait_for("the scheduler", TIMEOUT, || String::from_utf8_lossy(&lease()).contains(id.trim()));
+    lab.wait_until_agents_have_registered();
 }
 
 /// Sends requests to `service` through HAProxy while `action` runs. Returns each answer's status and body, and the
