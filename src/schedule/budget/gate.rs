@@ -1,7 +1,7 @@
 //! The budget that every service with two or more copies has: one copy keeps serving. Does no I/O.
 //!
-//! It needs no slots, because the scheduler gives all permits and admits all reboots. Planners ask it too, so that they
-//! begin no step that would have to wait.
+//! This budget needs no slots, because the scheduler gives all permits and admits all reboots. Planners also ask the
+//! [`ServiceGate`], so that they begin no step that would have to wait.
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -39,7 +39,7 @@ pub struct PermitProposal {
     pub is_order: bool,
 }
 
-/// What a stop waits for. This is the table of exceptions in `budgets.md`.
+/// The class of a stop, which decides what the stop waits for. `budgets.md` lists the same exceptions in a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum StopClass {
     /// An operator's order itself stops the copy, and the command has checked the budgets. It waits for nothing.
