@@ -240,9 +240,8 @@ fn accepts_outage(cluster: &ClusterState, unit: &UnitName) -> bool {
 mod tests {
     use serde_json::{Value, json};
 
-    use muster_cluster::Snapshot;
-
     use super::*;
+    use crate::tests::cluster;
 
     /// The keys that differ from a cluster in which `web@1` serves on m1 and `web@2` on m2. `null` deletes a key.
     type Differences = Vec<(&'static str, Value)>;
@@ -260,35 +259,6 @@ mod tests {
 
     fn placement(machine: Value) -> Value {
         json!({"machine": machine, "generation": 7, "reason": "", "since": ""})
-    }
-
-    fn cluster(differences: &Differences) -> ClusterState {
-        let mut values = BTreeMap::new();
-        for number in [1, 2] {
-            let (id, unit) = (format!("m{number}"), format!("web@{number}.service"));
-            values.extend([
-                (format!("machines/{id}/info"), json!({"id": id, "hostname": id, "boot_id": "b"})),
-                (format!("machines/{id}/units/{unit}"), state("active")),
-                (
-                    format!("machines/{id}/beats/{unit}"),
-                    json!({"since": "2030-01-01T00:00:00Z", "ttl": 10, "source": "agent"}),
-                ),
-                (format!("units/{unit}"), record(json!({"heartbeat": true}))),
-                (format!("schedule/{unit}"), placement(json!(id))),
-                (
-                    format!("assignments/{id}/{unit}"),
-                    json!({"hash": "h", "desired": "launched", "generation": 7, "request": 1}),
-                ),
-            ]);
-        }
-        values.extend(differences.iter().map(|(key, value)| (key.to_string(), value.clone())));
-        let present = values.iter().filter(|(_, value)| !value.is_null());
-        let snapshot = Snapshot::from_values(present.map(|(key, value)| (format!("/muster/{key}"), value)));
-        ClusterState {
-            may_declare_dead: true,
-            budgets: Some(snapshot.budgets.to_map()),
-            ..ClusterState::new(&snapshot)
-        }
     }
 
     fn step_of(cluster: &ClusterState, unit: &str) -> PlannedStep {
