@@ -237,7 +237,6 @@ impl Snapshot {
         let (record, generation, unit_generation) = match placement.map(|it| (it, it.machine.as_ref())) {
             _ if record.options.global => {
                 let global = GlobalCopy::new(record, self.assignments.valid(&copy));
-
                 (global.record, global.generation, record.generation)
             }
             Some((placement, Some(placed))) if placed == id => {

@@ -76,7 +76,6 @@ pub struct ClusterState {
     pub asking: BTreeSet<CopyKey>,
     /// The copies that have a permit to stop.
     pub permitted: BTreeSet<CopyKey>,
-
     /// Machines whose copies must leave service discovery for a reboot, with the id of the boot that ends.
     pub leaving_discovery: BTreeMap<MachineId, String>,
     pub withdrawals: BTreeMap<MachineId, MachineWithdrawal>,
@@ -497,10 +496,8 @@ mod tests {
     use proptest::test_runner::RngSeed;
     use serde::de::DeserializeOwned;
 
-    use muster_model::records::update;
-
     use muster_cluster::random_writes::{apply_writes, some_batches};
-    use muster_model::records::reboot;
+    use muster_model::records::{reboot, update};
     use muster_model::tree::VersionedValue;
     use muster_model::{self as model, MachineKey, replicas, timer_services};
 

@@ -166,7 +166,7 @@ pub(super) fn log_placement(
         Some(PlacementRecord { version: Some(version), .. })
             if stays && previous.is_some_and(|it| it.version.as_ref() != Some(version)) =>
         {
-            tracing::info!(%unit, version = version.id,  "advanced a replica to the next step of its update");
+            tracing::info!(%unit, version = version.id, "advanced a replica to the next step of its update");
         }
         Some(PlacementRecord { conditions, .. })
             if previous.is_some_and(|it| it.conditions != *conditions) =>

@@ -118,6 +118,7 @@ impl DependentTracker {
         steps.sort_by_key(|step| matches!(step, UnitStep::Start { .. }));
         steps
     }
+
     pub(crate) fn record_stopped_dependents(
         &mut self,
         units: &UnitTable,

@@ -9,8 +9,8 @@ use muster_model::withdrawal::{MachineWithdrawal, withdrawal_key};
 use crate::assignments::valid_records;
 use crate::presence::UnitStates;
 
-/// Returns the units that the scheduler, a planned stop or a reboot has withdrawn. An assignment withdraws a unit only while that
-/// runs the file which the assignment names.
+/// Returns the units that the scheduler, a planned stop or a reboot has withdrawn. An assignment withdraws a unit
+/// only while that runs the file which the assignment names.
 pub(super) fn withdrawn_units(
     me: &MachineId,
     boot_id: &str,

@@ -32,7 +32,6 @@ use super::planner::constraints::{global_unit_copies, unmet_machine_constraint};
 use super::planner::homes::moves_at;
 use super::workloads::jobs::assignment_for_scheduled_job;
 use dependencies::{handler_assignments, hold_back_dependents, tie_stops};
-
 use stale::{StaleAssignmentAction, stale_assignment_action};
 use stop_evidence::{StopStatus, stop_status};
 

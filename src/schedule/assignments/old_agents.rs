@@ -202,6 +202,7 @@ fn awaits_its_agent(cluster: &ClusterState, copy: &CopyKey) -> bool {
     };
     status.health.is_active() && !status.has_error && cluster.assignment(id, unit).is_some_and(is_new)
 }
+
 #[cfg(test)]
 mod tests {
     use serde_json::Value;

@@ -128,7 +128,6 @@ pub(super) fn stale_assignment_action(
         Some(record) if record.options.global && machine.is_none() => return StaleAssignmentAction::Keep,
         // A scheduled job never keeps running during a move, because moving it ends the current run.
         Some(record) if record.options.job.is_scheduled() => revoked(),
-
         Some(_) if claims::is_preempted_on(cluster, unit, id) => revoked(),
         Some(_) if cluster.transfer_of(unit).is_some_and(|it| it.order.to != *id) => revoked(),
         Some(_) if cluster.move_failure(unit, id).is_some() => revoked(),

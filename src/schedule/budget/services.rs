@@ -107,6 +107,7 @@ impl Services {
     pub(super) fn copies(&self, name: &ServiceName) -> &[ServiceCopy] {
         self.copies.get(name).map_or(&[], Vec::as_slice)
     }
+
     pub(super) fn serving_copies(&self) -> impl Iterator<Item = &CopyKey> {
         self.serving.keys()
     }

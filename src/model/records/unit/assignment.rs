@@ -63,7 +63,6 @@ pub struct AssignmentRecord {
     pub is_surge: bool,
     /// Hash of the unit file of a copy that is about to stop without `ask`. The agent sends no heartbeats for the unit while
     /// it runs with that file.
-
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub withdrawn: Option<String>,
     /// `UpdateDrain=`, if set. The agent still needs it after the unit's record has been removed.
