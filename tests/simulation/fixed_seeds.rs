@@ -49,10 +49,11 @@ fn a_seed_gives_the_same_trace_in_two_processes() {
 }
 
 #[test]
-fn the_mutations_still_apply() {
+fn the_patches_still_apply() {
     let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    for entry in std::fs::read_dir(root.join("tests/simulation/mutations")).expect("list the patches") {
-        let path = entry.expect("a patch").path();
+    let mutations = std::fs::read_dir(root.join("tests/simulation/mutations")).expect("list the patches");
+    let mutations = mutations.map(|entry| entry.expect("a patch").path());
+    for path in mutations.chain([root.join("tests/simulation/without-gate.patch")]) {
         let patch = std::fs::read_to_string(&path).expect("read a patch");
         let file = patch.lines().find_map(|line| line.strip_prefix("+++ b/")).expect("a file name");
         let source = std::fs::read_to_string(root.join(file)).expect("read a source file");
