@@ -8,10 +8,11 @@ use tokio::time::sleep;
 
 use muster_model::records::budget::Budget;
 use muster_model::records::heartbeat::parse_heartbeat_key;
+use muster_model::records::unit::PlacementRecord;
 
 use crate::faults::CallFault::*;
 use crate::faults::Fault::*;
-use crate::machine::id;
+use crate::machine::{id, number_of};
 use crate::operations::Operation::*;
 use crate::operations::{UnitOperation as Do, budget_key};
 use crate::process::Role::Agent;
@@ -378,4 +379,27 @@ fn a_sidecar_outlasts_the_drain_of_the_replica_that_is_scaled_away() {
             require!(with(|world| runs(world, "side@3.service")), "the sidecar has stopped during the drain");
         });
     }
+}
+
+#[test]
+fn a_replica_that_breaks_before_the_stop_of_its_sibling_is_updated_first() {
+    let file = "[Service]; ExecStart=/root/work hold; [X-Muster]; Replicas=3; Update=rolling; UpdateHealthy=5s; Heartbeat=yes";
+    check(async move || {
+        submit(Workload { file, ..WEB }).await;
+        wait(15).await;
+        let placement = |unit: &str| {
+            with(|world| world.store.read::<PlacementRecord>(&muster_model::placement_key(&name(unit))))
+                .expect("a placement")
+        };
+        let mut replicas = ["web@1.service", "web@2.service", "web@3.service"];
+        at_next("Agent read /muster/files", DelayReply(seconds(2)));
+        change(WEB, Do::Update).await;
+        until_triggered().await;
+        // The replica that has its turn comes first.
+        replicas.sort_by_key(|unit| std::cmp::Reverse(placement(unit).generation));
+        let [first, second, _] = replicas.map(|unit| number_of(&placement(unit).machine.expect("a machine")));
+        inject(second, Crash(name(replicas[1])));
+        until_unlisted(first, replicas[0]).await;
+        require!(with(|world| is_listed(world, second, replicas[1])), "two replicas are down");
+    });
 }

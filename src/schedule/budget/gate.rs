@@ -175,12 +175,14 @@ impl ServiceGate {
         })
     }
 
-    /// Returns how many other replicas or global copies of the unit of `own` do not serve, but are expected to.
+    /// Returns how many other replicas or global copies of the unit of `own` do not serve, but are expected to. A
+    /// broken replica is if `gets_repaired` selects it.
     pub(super) fn siblings_on_their_way(
         &self,
         cluster: &ClusterState,
         service: &ServiceName,
         own: &CopyKey,
+        gets_repaired: impl Fn(&UnitName) -> bool,
     ) -> usize {
         let (mut awaited, mut serving) = (BTreeSet::new(), BTreeSet::new());
         for copy in self.services(cluster).copies(service) {
@@ -190,12 +192,18 @@ impl ServiceGate {
                 CopyKind::Observed => false,
             };
             let member = (&copy.unit, copy.machine.as_ref().filter(|_| copy.kind == CopyKind::Global));
+            let is_awaited = match copy.role {
+                CopyRole::Broken => {
+                    copy.kind == CopyKind::Placed
+                        && copy.machine.as_ref().is_some_and(|id| cluster.machines.contains_key(id))
+                        && gets_repaired(&copy.unit)
+                }
+                role => role == CopyRole::OnItsWay,
+            };
             match copy.key().is_some_and(|key| self.leaving.contains(&key)) {
                 _ if !is_sibling => {}
                 false if copy.can_stand_in => drop(serving.insert(member)),
-                is_leaving => {
-                    awaited.extend((is_leaving || copy.role == CopyRole::OnItsWay).then_some(member))
-                }
+                is_leaving => awaited.extend((is_leaving || is_awaited).then_some(member)),
             }
         }
         awaited.difference(&serving).count()

@@ -10,7 +10,7 @@ use muster_cluster::Health;
 use muster_model::groups::group_members;
 use muster_model::records::budget::{BudgetSlot, DisruptionCause};
 use muster_model::records::unit::{DesiredUnitState, UnitJobType};
-use muster_model::records::update::is_updated_replica;
+use muster_model::records::update::{UpdatePhase, is_updated_replica};
 use muster_model::replicas;
 use muster_model::stops::{StopPermit, StopReason, StopRequest};
 use muster_model::withdrawal::PlannedStepKind;
@@ -219,7 +219,13 @@ fn exceeds_max_unavailable(
     else {
         return false;
     };
-    let absent = gate.siblings_on_their_way(cluster, &ServiceName::Heartbeat(service.clone()), copy);
+    // A rollout gives a broken replica its turn, or fails for it. A return leaves one that has the stable file as it is.
+    let progress = copy.0.template().and_then(|template| cluster.updates.get(&template));
+    let is_rollout = progress.is_some_and(|progress| progress.phase == UpdatePhase::Running);
+    let hash_of = |unit: &UnitName| cluster.units.get(unit).map(|record| &record.hash);
+    let gets_repaired = |sibling: &UnitName| is_rollout || hash_of(sibling) != hash_of(&copy.0);
+    let absent =
+        gate.siblings_on_their_way(cluster, &ServiceName::Heartbeat(service.clone()), copy, gets_repaired);
     absent >= limits.max_unavailable.saturating_add(limits.max_surge).max(1) as usize
 }
 

@@ -80,16 +80,16 @@ pub(super) struct Replica {
     /// The condition that would keep the replica from starting with the update's file.
     pub update_blocker: Option<(WaitKind, String)>,
     pub health: ReplicaHealth,
-
     /// Whether the replica fails its check within its start period.
     pub is_warming_up: bool,
     /// The check that the replica fails, and its last result.
     pub failing_check: Option<String>,
     /// Whether the replica's old process asks for a permit to stop, or drains. Its deadline does not run meanwhile.
     pub is_stopping: bool,
+    /// Whether the replica's old process has yet to get that permit.
+    pub awaits_permit: bool,
     /// The words that follow "waiting for", if the replica's step has no permit for lack of another serving copy.
     pub awaited_stand_in: Option<String>,
-
     /// Whether the replica's machine has handled the latest user request for the template. Also true if the machine
     /// reports no state.
     pub has_latest_request: bool,
@@ -246,12 +246,13 @@ impl Replica {
             wait: wait.map(|it| (it.kind, it.reason.clone())),
             update_blocker: cluster.blocked_starts.get(unit).cloned(),
             health,
-
             is_warming_up: status.health == Health::Starting(StartStage::WarmingUp),
             failing_check: state
                 .filter(|_| !status.lag.file)
                 .and_then(|state| Some(state.failing_check.as_ref()?.error.clone())),
             is_stopping,
+            awaits_permit: is_stopping
+                && copy.machine.is_some_and(|id| !cluster.permitted.contains(&(unit.clone(), id.clone()))),
             awaited_stand_in: copy
                 .machine
                 .filter(|_| is_stopping)
@@ -267,7 +268,7 @@ impl Replica {
     /// Returns whether the replica's step counts against the pace. One that waits for a sibling must not keep the sibling
     /// from getting its turn, which may repair it.
     pub(crate) fn uses_turn(&self) -> bool {
-        !self.is_verified && self.awaited_stand_in.is_none()
+        !self.is_verified && !self.awaits_permit
     }
 
     /// Describes the wait for a replica that is not available, such as "web@1.service, which is starting".
