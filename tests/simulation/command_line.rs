@@ -31,18 +31,21 @@ fn simulate() {
             ("--sweep --seed", Box::new(move |number| cases[number as usize - 1].run()), end)
         }
     };
-    let count = option("COUNT").unwrap_or(u64::MAX).min(end - first);
+    let step = option("STEP").unwrap_or(1);
+    let count = option("COUNT").unwrap_or(u64::MAX).min((end - first).div_ceil(step));
+
     let keeps_going = option("KEEP_GOING").is_some();
     let [taken, runs, findings, simulated] = [0; 4].map(AtomicU64::new);
     let work = || {
         while let Some(offset) = Some(taken.fetch_add(1, Relaxed))
             .filter(|it| *it < count && (keeps_going || findings.load(Relaxed) == 0))
         {
-            let outcome = run(first + offset);
+            let seed = first + offset * step;
+            let outcome = run(seed);
             runs.fetch_add(1, Relaxed);
             simulated.fetch_add(outcome.duration.as_secs(), Relaxed);
             print_trace(&outcome);
-            let Some(report) = outcome.report(format!("{flag} {}", first + offset)) else { continue };
+            let Some(report) = outcome.report(format!("{flag} {seed}")) else { continue };
             let is_brief = findings.fetch_add(1, Relaxed) > 0 || keeps_going || option("TRACE").is_some();
             eprintln!("{}", if is_brief { report.lines().last().unwrap_or_default() } else { &report });
         }
