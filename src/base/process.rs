@@ -1,4 +1,4 @@
-//! Hooks through which the services use their process: tasks, blocking calls, jitter and routes.
+//! Hooks through which the services use their process: tasks, blocking calls, jitter, routes and the paths of data.
 //!
 //! With `test-hooks`, a task can belong to a [`SimulatedProcess`], which then also supplies the wall clock, the
 //! connection to the store and sd_notify(3). `tests/simulation` runs whole clusters that way on one thread, and
@@ -8,6 +8,7 @@ use std::future::poll_fn;
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
@@ -27,6 +28,8 @@ pub trait SimulatedProcess: Send + Sync {
     fn wall_time(&self) -> Timestamp;
     fn random_u64(&self) -> u64;
     fn address(&self) -> IpAddr;
+    /// Returns the directory that stands for `/` in the paths of units' data.
+    fn data_root(&self) -> PathBuf;
     /// Receives an sd_notify(3) message.
     fn notify(&self, message: &str);
     /// Sends an HTTP request. An error of the kind `NotConnected` means that the request has not left the machine.
@@ -79,6 +82,14 @@ pub async fn run_blocking<T: Send + 'static>(
 /// Returns a number that is random enough to spread load or to tell tasks apart, but not for secrets.
 pub fn random_u64() -> u64 {
     simulated().map_or_else(|| RandomState::new().hash_one(0_u8), |process| process.random_u64())
+}
+
+/// Returns the path by which this process reaches the data that a unit keeps at the absolute `path`.
+pub fn data_path(path: PathBuf) -> PathBuf {
+    match simulated() {
+        Some(process) => process.data_root().join(path.strip_prefix("/").unwrap_or(&path)),
+        None => path,
+    }
 }
 
 /// Returns the source address that the kernel would use to reach `destination`. Sends no packet.

@@ -29,6 +29,8 @@ const GUARD: &str =
 pub trait Machine {
     /// Returns a directory for unit files.
     fn directory(&self) -> PathBuf;
+    /// Returns `/var/lib`.
+    fn state_directories(&self) -> PathBuf;
     /// Opens a connection. The caller drops the previous one.
     async fn connect(&self) -> Systemd;
     /// Makes the held process of `unit` act: `ready` sends `READY=1`, a number exits with that status, and `ping` does
@@ -50,6 +52,7 @@ pub async fn run(machine: impl Machine) {
     contract.a_stopped_oneshot_ends_by_its_exit_status().await;
     contract.a_refused_start_is_not_repeated().await;
     contract.a_crashed_service_restarts().await;
+    contract.a_missing_path_keeps_a_state_directory_from_being_created().await;
     contract.timeouts_kill().await;
     contract.a_bound_unit_follows_its_guard().await;
     contract.a_new_guard_waits_for_the_units_of_the_old_one().await;
@@ -257,6 +260,26 @@ impl<M: Machine> Contract<M> {
         assert_eq!(result(self.stop("patient")).await, JobResult::Done);
         self.expect("patient", "inactive dead exit-code").await;
         self.expect_logged("patient", &[Failed, Stopped]).await;
+    }
+
+    async fn a_missing_path_keeps_a_state_directory_from_being_created(&self) {
+        let [missing, state] = ["missing", "kept"].map(|name| self.machine.state_directories().join(name));
+        let (missing, file) = (missing.display(), format!("{DAEMON}; StateDirectory=kept"));
+        self.install("asserted", &format!("{file}; [Unit]; AssertPathExists={missing}")).await;
+        self.install(
+            "needy",
+            &format!("{DAEMON}; [Unit]; Requires=asserted.service; After=asserted.service"),
+        )
+        .await;
+        assert_eq!(result(self.start("asserted").await).await, JobResult::parse("assert"));
+        assert_eq!(result(self.start("needy").await).await, JobResult::Dependency);
+        self.expect("asserted", "inactive dead success").await;
+        self.install("unread", &format!("{file}; EnvironmentFile={missing}")).await;
+        assert_eq!(result(self.start("unread").await).await, JobResult::Failed);
+        self.expect("unread", "failed failed resources").await;
+        assert!(!state.exists());
+        assert_eq!(result(self.launch("keeper", &file).await).await, JobResult::Done);
+        assert!(state.exists());
     }
 
     async fn timeouts_kill(&self) {

@@ -56,6 +56,10 @@ impl cases::Machine for ThisMachine {
         "/root/contract".into()
     }
 
+    fn state_directories(&self) -> PathBuf {
+        "/var/lib".into()
+    }
+
     async fn connect(&self) -> Systemd {
         systemd1::connect(Bus::system()).await.expect("connect to systemd")
     }

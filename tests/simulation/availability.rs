@@ -67,7 +67,7 @@ impl ServiceHistory {
     pub fn note_operation(&mut self, unit: &UnitName, operation: UnitOperation, file: &str) {
         use UnitOperation::*;
         let is_stepwise = file.contains("Update=") || file.contains("MaxSurge=");
-        if matches!(operation, Stop | Restart | Destroy) || operation == Update && !is_stepwise {
+        if matches!(operation, Stop | Restart | Unload | Destroy) || operation == Update && !is_stepwise {
             self.orders.insert(unit.clone(), now());
         }
         if let Scale(count) | ScaleWithinBudget(count) = operation {

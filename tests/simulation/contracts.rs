@@ -60,6 +60,10 @@ impl systemd::Machine for Models {
         with(|world| world.machines[0].root.clone())
     }
 
+    fn state_directories(&self) -> PathBuf {
+        with(|world| world.machines[0].state_directories())
+    }
+
     async fn connect(&self) -> Systemd {
         with(|world| world.disconnect_bus(0));
         crate::systemd::bus::connect(&Process::new(Some(0), Role::Agent))

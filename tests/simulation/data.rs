@@ -1,7 +1,11 @@
-//! The data of sticky units on the machines' disks, its copies, and the property S10.
+//! The data of sticky groups on the machines' disks, and the property S10.
+//!
+//! A copy is a machine and a location. Each start of a unit adds a write to the copies that it uses. A sticky unit without a
+//! `StateDirectory=` has a location of its own name, which Muster does not know.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicU64;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use tokio::time::sleep;
@@ -10,53 +14,200 @@ use muster_agent::transfers::DataReceiver;
 use muster_base::ids::UnitName;
 use muster_model::homes::transfer::{TransferOrder, TransferReport, TransferStage, report_key};
 use muster_model::homes::{MoveRequest, parse_move_key};
+use muster_model::options::local_data::DataLocation;
 
+use crate::groups::group_of;
 use crate::machine::number_of;
 use crate::process::Role;
 use crate::systemd::spec::Spec;
-use crate::world::{World, millis, seconds, with};
+use crate::world::{World, after, millis, seconds, with};
 
-/// The version of data that has been installed in part.
-const DAMAGED: u64 = 0;
+/// The unit that has written, and the number of that write among all.
+type Write = (UnitName, usize);
 
-/// Each start of a sticky unit writes a new version of its data.
+#[derive(Clone, Debug, Default)]
+pub struct DataCopy {
+    writes: BTreeSet<Write>,
+    /// The directory is gone until the operator restores it.
+    is_deleted: bool,
+    /// The operator has forgotten the copy, and no unit has written to it since.
+    is_given_up: bool,
+}
+
 #[derive(Default)]
 pub struct DataHistory {
-    /// The version of each unit's data on each machine.
-    pub versions: BTreeMap<UnitName, BTreeMap<usize, u64>>,
-    /// The versions that each machine has fetched for an order, and has neither installed nor discarded.
-    pub fetched: BTreeMap<(usize, u32), BTreeMap<UnitName, u64>>,
+    /// The copies of each location, by machine.
+    pub copies: BTreeMap<String, BTreeMap<usize, DataCopy>>,
+    /// The copies that each machine has fetched for an order, and has neither installed nor discarded.
+    pub fetched: BTreeMap<(usize, u32), BTreeMap<String, DataCopy>>,
     pub full_disks: BTreeSet<usize>,
-    /// The requests to move a unit without its data, or to forget that.
-    requests: Vec<(UnitName, MoveRequest)>,
+    /// The former name of each renamed unit that has yet to start.
+    pub renamed: BTreeMap<UnitName, UnitName>,
+    last_writes: BTreeMap<(UnitName, String), Write>,
+    write_count: usize,
+    /// Each entry lets the next start with a location, on a machine or on any, do without its newest data.
+    consents: BTreeSet<(String, Option<usize>)>,
+    /// The units that a machine may still restart, because it has not heard yet that the operator has taken them away.
+    abandoned: BTreeSet<(UnitName, usize)>,
+}
+
+/// Returns the locations of a unit that stays with its data.
+pub fn locations_of(unit: &UnitName, spec: &Spec) -> Vec<String> {
+    let named = Vec::from_iter(spec.state_directories.iter().map(|name| format!("/var/lib/{name}")));
+    if named.is_empty() && spec.text.contains("Sticky=yes") { vec![unit.to_string()] } else { named }
 }
 
 impl DataHistory {
     pub fn check_start(&mut self, number: usize, unit: &UnitName, spec: &Spec) {
-        if !spec.text.contains("Sticky=yes") {
+        if self.abandoned.contains(&(unit.clone(), number)) {
             return;
         }
-        let versions = self.versions.entry(unit.clone()).or_default();
-        let (here, newest) = (versions.get(&number), versions.values().max());
-        let mut requests = self.requests.iter().filter(|(it, _)| it == unit);
-        let is_ordered =
-            requests.any(|(_, it)| it.forget || here.is_some() || number_of(&it.machine) == number);
-        require!(
-            here == newest || is_ordered,
-            "S10: {unit} starts on m{number}, but the versions of its data are {versions:?}"
-        );
-        versions.insert(number, newest.unwrap_or(&DAMAGED) + 1);
+        let former_name = self.renamed.remove(unit).unwrap_or(unit.clone());
+        for location in locations_of(unit, spec) {
+            let copies = self.copies.entry(location.clone()).or_default();
+            let here = copies.get(&number).cloned().unwrap_or_default();
+            let has_lost_it =
+                here.is_deleted && !here.is_given_up && here.writes.iter().any(|(writer, _)| writer == unit);
+            require!(!has_lost_it, "S10: {unit} starts on m{number}, which has lost {location}");
+            let mut writes = if here.is_deleted { BTreeSet::new() } else { here.writes };
+            let last = self.last_writes.get(&(former_name.clone(), location.clone()));
+            let newer = copies.iter().find(|(_, copy)| {
+                last.is_some_and(|last| copy.writes.contains(last))
+                    && !copy.is_given_up
+                    && !copy.writes.is_subset(&writes)
+            });
+            let consents =
+                [Some(number), None].map(|machine| self.consents.remove(&(location.clone(), machine)));
+            if let Some((other, _)) = newer {
+                require!(
+                    consents.contains(&true),
+                    "S10: {unit} starts on m{number}, but m{other} has a newer {location}"
+                );
+                // The consent also holds for the other names that the unit has had.
+                self.last_writes.retain(|(_, other), last| *other != location || writes.contains(last));
+            }
+            self.write_count += 1;
+            writes.insert((unit.clone(), self.write_count));
+            self.last_writes.insert((unit.clone(), location), (unit.clone(), self.write_count));
+            copies.insert(number, DataCopy { writes, ..DataCopy::default() });
+        }
+    }
+
+    pub fn consent(&mut self, location: String, machine: Option<usize>) {
+        self.consents.insert((location, machine));
+    }
+
+    pub fn note_removal(&mut self, number: usize, units: &[UnitName]) {
+        self.abandoned.retain(|(unit, machine)| *machine != number || !units.contains(unit));
+    }
+
+    pub fn has_copy(&self, location: &str, number: usize) -> bool {
+        self.copies.get(location).is_some_and(|copies| copies.contains_key(&number))
+    }
+
+    /// Returns the locations that the units of a group have ever written to.
+    fn locations_of_group(&self, unit: &UnitName) -> BTreeSet<String> {
+        let group = group_of(unit);
+        let written = self.last_writes.keys().filter(|(writer, _)| group.contains(writer));
+        written.map(|(_, location)| location.clone()).collect()
     }
 }
 
 impl World {
     pub fn note_move_request(&mut self, key: &str) {
         let Some(unit) = parse_move_key(key) else { return };
-        self.history.data.requests.extend(self.store.read::<MoveRequest>(key).map(|it| (unit, it)));
+        let Some(request) = self.store.read::<MoveRequest>(key) else { return };
+        let number = number_of(&request.machine);
+        for member in group_of(&unit) {
+            if request.forget {
+                self.abandon(&member, |machine| machine == number);
+            } else if let Some(spec) = self.stored_spec(&member) {
+                self.abandon(&member, |machine| machine != number);
+                self.history.data.abandoned.remove(&(member.clone(), number));
+                locations_of(&member, &spec)
+                    .into_iter()
+                    .for_each(|location| self.history.data.consent(location, Some(number)));
+            }
+        }
+        let data = &mut self.history.data;
+        for location in data.locations_of_group(&unit).iter().filter(|_| request.forget) {
+            let copy = data.copies.get_mut(location).and_then(|copies| copies.get_mut(&number));
+            copy.into_iter().for_each(|copy| copy.is_given_up = true);
+        }
+    }
+
+    /// Lets the selected machines that have `unit` restart it until they remove it.
+    pub fn abandon(&mut self, unit: &UnitName, selects: impl Fn(usize) -> bool) {
+        let has_it = |number: &usize| {
+            let assignment = muster_model::unit_assignment_key(&crate::machine::id(*number), unit);
+            self.machines[*number].manager.links.contains_key(unit) || self.store.text(&assignment).is_some()
+        };
+        let machines =
+            Vec::from_iter((0..self.machines.len()).filter(|number| selects(*number)).filter(has_it));
+        self.history.data.abandoned.extend(machines.into_iter().map(|number| (unit.clone(), number)));
+    }
+
+    /// Returns the file that the store has for a unit or its template.
+    pub fn stored_spec(&self, unit: &UnitName) -> Option<Spec> {
+        let record = self.unit_record(&unit.template().unwrap_or(unit.clone()))?;
+        let names = record.options.data.iter().filter_map(|path| path.strip_prefix("/var/lib/"));
+        let lines = String::from_iter(names.map(|name| format!("StateDirectory={name}\n")));
+        let sticky = if record.options.is_sticky() { "yes" } else { "no" };
+        Some(Spec::parse(unit, format!("[Service]\n{lines}[X-Muster]\nSticky={sticky}\n")))
+    }
+
+    /// Deletes one of the locations that a machine's agent has noted, and restores it after `time`.
+    pub fn delete_data(&mut self, number: usize, time: Duration) {
+        let known = std::fs::read_to_string(self.machines[number].root.join("state/known-data.json"));
+        let known: serde_json::Value = serde_json::from_str(&known.unwrap_or_default()).unwrap_or_default();
+        let is_noted = |location: &str, (writer, _): &Write| {
+            let noted = known[writer.as_str()]["locations"].as_array().into_iter().flatten();
+            noted
+                .filter_map(|noted| noted["state-directory"].as_str())
+                .any(|name| location == format!("/var/lib/{name}"))
+        };
+        let candidates = self.history.data.copies.iter().filter(|(location, copies)| {
+            copies.get(&number).is_some_and(|copy| {
+                !copy.is_deleted
+                    && !copy.writes.is_empty()
+                    && copy.writes.iter().all(|write| is_noted(location, write))
+            })
+        });
+        let candidates = Vec::from_iter(candidates.map(|(location, _)| location.clone()));
+        if candidates.is_empty() {
+            return;
+        }
+        let location = self.rng.pick(&candidates).clone();
+        self.faults.last_for(time);
+        self.set_deleted(number, &location, true);
+        after(time, move |world| world.set_deleted(number, &location, false));
+    }
+
+    fn set_deleted(&mut self, number: usize, location: &str, is_deleted: bool) {
+        self.announce(number, format!("{} {location}", if is_deleted { "loses" } else { "regains" }));
+        let path = self.machines[number].data_root().join(&location[1..]);
+        if is_deleted { std::fs::remove_dir(path) } else { std::fs::create_dir_all(path) }
+            .expect("change a directory");
+        let copies = self.history.data.copies.entry(location.into()).or_default();
+        copies.entry(number).or_default().is_deleted = is_deleted;
+    }
+
+    /// Does to an order what the command does after it has asked the agents: it drops the locations that the source has never
+    /// had. Returns whether the move can go on.
+    pub fn measure_data(&self, order: &mut TransferOrder) -> bool {
+        let source = number_of(&order.from);
+        let copy =
+            |location: &DataLocation| self.history.data.copies.get(&location.to_string())?.get(&source);
+        order.data.retain(|location| copy(location).is_some());
+        !order.data.is_empty() && order.data.iter().filter_map(copy).all(|copy| !copy.is_deleted)
     }
 
     /// Returns what the source's agent would send now.
-    fn read_data(&self, unit: &UnitName, order: &TransferOrder) -> Result<BTreeMap<UnitName, u64>, String> {
+    fn read_data(
+        &self,
+        unit: &UnitName,
+        order: &TransferOrder,
+    ) -> Result<BTreeMap<String, DataCopy>, String> {
         let [source, target] = [&order.from, &order.to].map(number_of);
         let is_open = self
             .store
@@ -65,28 +216,46 @@ impl World {
         if !is_open
             || self.machines[source].process(Role::Agent).is_none()
             || [source, target].iter().any(|it| self.machines[*it].is_partitioned())
+            || !self.measure_data(&mut order.clone())
         {
             return Err("the source sends nothing".into());
         }
-        let version =
-            |unit: &UnitName| Some((unit.clone(), *self.history.data.versions.get(unit)?.get(&source)?));
-        Ok(order.units.keys().filter_map(version).collect())
+        // A real copy of data that is being written would be inconsistent.
+        let is_running = order.units.keys().any(|unit| self.machines_with_processes(unit).contains(&source));
+        let copy = |location: String| {
+            let writes = self.history.data.copies[&location][&source].writes.clone();
+            (
+                location,
+                DataCopy { writes: if is_running { BTreeSet::new() } else { writes }, ..DataCopy::default() },
+            )
+        };
+        Ok(order.data.iter().map(ToString::to_string).map(copy).collect())
     }
-}
 
-/// The disk of the machine with this number.
-pub struct Disk(pub usize);
-
-impl Disk {
-    fn require_room(&self, world: &World, order: &TransferOrder) -> Result<(), String> {
-        let data = &world.history.data;
-        let has_data = |unit| data.versions.get(unit).is_some_and(|it| it.contains_key(&self.0));
-        if data.full_disks.contains(&self.0) || !order.force && order.units.keys().any(has_data) {
-            return Err("the disk is full, or already has the data".into());
+    /// An installation that is not complete leaves an empty directory.
+    fn install_data(&mut self, number: usize, order: &TransferOrder, is_complete: bool) {
+        for unit in order.units.keys() {
+            let is_running = self.machines_with_processes(unit).contains(&number);
+            require!(!is_running, "S10: m{number} replaces the data of {unit} while that runs");
+            self.history.data.abandoned.remove(&(unit.clone(), number));
+            // A unit that was free to start without its data on the source remains so.
+            for location in self.stored_spec(unit).iter().flat_map(|spec| locations_of(unit, spec)) {
+                if self.history.data.consents.contains(&(location.clone(), Some(number_of(&order.from)))) {
+                    self.history.data.consent(location, Some(number));
+                }
+            }
         }
-        Ok(())
+        for (location, copy) in self.history.data.fetched[&(number, order.id)].clone() {
+            std::fs::create_dir_all(self.machines[number].data_root().join(&location[1..]))
+                .expect("create a directory");
+            let copy = if is_complete { copy } else { DataCopy::default() };
+            self.history.data.copies.entry(location).or_default().insert(number, copy);
+        }
     }
 }
+
+/// The disk of the machine with this number. It sets aside what it finds, as with `--force`.
+pub struct Disk(pub usize);
 
 impl DataReceiver for Disk {
     fn fetch<'a>(
@@ -97,37 +266,24 @@ impl DataReceiver for Disk {
     ) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
             let time = with(|world| {
-                let versions = world.read_data(unit, order)?;
-                // A real copy of data that is being written would be inconsistent.
-                let is_running =
-                    |it: &UnitName| world.machines_with_processes(it).contains(&number_of(&order.from));
-                let is_running = order.units.keys().any(is_running);
-                let versions =
-                    versions.into_iter().map(|(unit, it)| (unit, if is_running { DAMAGED } else { it }));
-                world.history.data.fetched.insert((self.0, order.id), versions.collect());
+                let copies = world.read_data(unit, order)?;
+                world.history.data.fetched.insert((self.0, order.id), copies);
                 Ok::<_, String>(seconds(1) + world.duration_up_to(seconds(8)))
             })?;
             sleep(time).await;
-            with(|world| world.read_data(unit, order).and_then(|_| self.require_room(world, order)))
+            with(|world| world.read_data(unit, order))?;
+            match with(|world| world.history.data.full_disks.contains(&self.0)) {
+                true => Err("the disk is full".into()),
+                false => Ok(()),
+            }
         })
     }
 
     fn install<'a>(&'a self, order: &'a TransferOrder) -> BoxFuture<'a, Result<(), String>> {
-        let write = |world: &mut World, is_complete| {
-            for (unit, version) in world.history.data.fetched[&(self.0, order.id)].clone() {
-                require!(
-                    !world.machines_with_processes(&unit).contains(&self.0),
-                    "S10: m{} replaces the data of {unit} while that runs",
-                    self.0
-                );
-                let versions = world.history.data.versions.entry(unit).or_default();
-                versions.insert(self.0, if is_complete { version } else { DAMAGED });
-            }
-        };
         Box::pin(async move {
-            with(|world| write(world, false));
+            with(|world| world.install_data(self.0, order, false));
             sleep(millis(300)).await;
-            with(|world| write(world, true));
+            with(|world| world.install_data(self.0, order, true));
             self.discard(order).await
         })
     }

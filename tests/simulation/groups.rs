@@ -3,19 +3,40 @@
 use muster_base::ids::UnitName;
 use muster_model as model;
 use muster_model::homes::{Home, home_key};
-use muster_model::records::unit::PlacementRecord;
+use muster_model::records::unit::{PlacementRecord, UnitRecord};
 
 use crate::machine::number_of;
 use crate::systemd::name;
 use crate::workloads::{CLERK, LEDGER, TELLER, VAULT};
 use crate::world::World;
 
+/// Begins the name that a rename gives to a unit. A second rename brings the first name back.
+const RENAMED_PREFIX: &str = "new-";
+
+pub fn other_name(unit: &UnitName) -> UnitName {
+    name(
+        &unit
+            .as_str()
+            .strip_prefix(RENAMED_PREFIX)
+            .map_or_else(|| format!("{RENAMED_PREFIX}{unit}"), Into::into),
+    )
+}
+
+/// Returns the sticky unit that `unit` stays with, followed by the others of that group.
+pub fn group_of(unit: &UnitName) -> Vec<UnitName> {
+    let groups = [(LEDGER, CLERK), (VAULT, TELLER)]
+        .map(|(sticky, member)| vec![name(sticky.unit), name(member.unit), other_name(&name(member.unit))]);
+    groups.into_iter().find(|group| group.contains(unit)).unwrap_or(vec![unit.clone()])
+}
+
 impl World {
     /// Returns the recorded home of `unit`, or of the sticky unit in its group.
     pub fn group_home(&self, unit: &UnitName) -> Option<usize> {
-        let group = [(CLERK, LEDGER), (TELLER, VAULT)].into_iter().find(|(it, _)| it.unit == unit.as_str());
-        let sticky = group.map_or(unit.clone(), |(_, sticky)| name(sticky.unit));
-        self.store.read::<Home>(&home_key(&sticky)).map(|home| number_of(&home.machine))
+        self.store.read::<Home>(&home_key(&group_of(unit)[0])).map(|home| number_of(&home.machine))
+    }
+
+    pub fn unit_record(&self, unit: &UnitName) -> Option<UnitRecord> {
+        self.store.read(&model::unit_record_key(unit))
     }
 
     pub fn placed_on(&self, unit: &UnitName) -> Option<usize> {

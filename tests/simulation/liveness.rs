@@ -85,11 +85,6 @@ pub async fn settle() {
     }
 }
 
-/// Returns whether the unit's file admits only m1.
-fn is_pinned(unit: &UnitName) -> bool {
-    [VICTIM.unit, PREEMPTING.unit].contains(&unit.as_str())
-}
-
 impl World {
     fn check_liveness(&mut self) -> Verdict {
         let mut wanted = BTreeSet::from([guard_unit(), name(LOCAL_UNIT)]);
@@ -98,6 +93,9 @@ impl World {
                 model::parse_unit_key(&key).zip(self.store.read::<UnitRecord>(&key)).expect("a unit record");
             let replicas =
                 replicas::count(&unit, &record).map(|count| replicas::instance_names(&unit, count).collect());
+            if record.desired == DesiredUnitState::Inactive {
+                continue;
+            }
             let hash = self.final_hash(&unit, &record)?;
             for unit in replicas.unwrap_or(vec![unit]) {
                 self.check_unit(&unit, &record, &hash)?;
@@ -141,8 +139,14 @@ impl World {
             return (0..self.machines.len()).any(|number| self.is_edge(number));
         }
         let home = self.group_home(unit);
-        let is_allowed = |number| (!is_pinned(unit) || number == 1) && home.is_none_or(|home| home == number);
+        let is_allowed =
+            |number| [self.pinned_machine(unit), home].into_iter().flatten().all(|only| only == number);
         (0..self.machines.len()).any(|number| self.is_schedulable(number) && is_allowed(number))
+    }
+
+    /// Returns the machine that the unit's `MachineID=` names.
+    fn pinned_machine(&self, unit: &UnitName) -> Option<usize> {
+        Some(number_of(&self.unit_record(unit)?.options.machine_id?.parse().ok()?))
     }
 
     pub fn is_preempted(&self, unit: &UnitName) -> bool {
@@ -189,7 +193,7 @@ impl World {
             ensure!(
                 placed.is_some()
                     || self.is_preempted(unit)
-                    || is_pinned(unit) && record.desired == DesiredUnitState::Loaded,
+                    || self.pinned_machine(unit).is_some() && record.desired == DesiredUnitState::Loaded,
                 "L1: {unit} is not placed: {:?}",
                 placement.map(|it| it.reason)
             );

@@ -81,6 +81,15 @@ impl Machine {
         Self { root, ..Self::default() }
     }
 
+    /// Returns the directory that stands for `/` in the paths of units' data. It lies beside the files of Muster.
+    pub fn data_root(&self) -> PathBuf {
+        self.root.with_extension("data")
+    }
+
+    pub fn state_directories(&self) -> PathBuf {
+        self.data_root().join("var/lib")
+    }
+
     pub fn is_on(&self) -> bool {
         self.power != Power::Off
     }
@@ -121,7 +130,8 @@ impl World {
         for path in if is_soft { &["run/muster/acted", "run/muster/beats"][..] } else { &["run"] } {
             let _ = std::fs::remove_dir_all(machine.root.join(path));
         }
-        machine.manager = Manager::new(number, machine.root.join("run/systemd"), links);
+        machine.manager =
+            Manager::new(number, machine.root.join("run/systemd"), machine.state_directories(), links);
         self.update_topology();
     }
 

@@ -51,6 +51,7 @@ mod systemd;
 mod timeline;
 mod timeline_scenarios;
 mod transfer_scenarios;
+mod unit_commands;
 mod update_scenarios;
 mod workloads;
 mod world;

@@ -16,10 +16,9 @@ use muster_model::records::{adoption, budget};
 use muster_model::time::calendar::CalendarSpec;
 use muster_model::{self as model, RecordTime};
 use muster_ops as ops;
+use muster_ops::MachineChange;
 use muster_ops::patch::{PatchChange, RolloutOverrides, change_rollout, replace_schedule, set_schedule};
-use muster_ops::placement::transfer::GroupTransfer;
 use muster_ops::reboot_policy::set_policy;
-use muster_ops::{ChangeOrigin, ChangeRequest, MachineChange, Plan, Replaces, UnitCommand};
 use muster_reboot::lock::RebootLock;
 use muster_reboot::overview::RebootGroupStatus;
 use muster_reboot::records::RebootRecords;
@@ -30,6 +29,7 @@ use crate::machine::id;
 use crate::process::{Process, Role};
 use crate::services::client;
 use crate::systemd::{LOCAL_UNIT, name};
+use crate::unit_commands;
 use crate::world::{EventKind, World, now, record, seconds, true_time, with};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -41,7 +41,16 @@ pub enum UnitOperation {
     Restart,
     /// A restart without `--force`, which goes in steps if the unit has `Update=` or a budget.
     RestartInSteps,
+    Unload,
     Destroy,
+    /// `muster unit forget`
+    Forget,
+    /// Creates the unit under [its other name](crate::groups::other_name) and destroys it, in one plan. The new file may name the home.
+    Rename {
+        keeps_machine: bool,
+    },
+    /// An update to a file that names another location.
+    Relocate,
     RunNow,
     Scale(u32),
     /// Scaling without `--force`.
@@ -80,6 +89,8 @@ pub enum Operation {
     Restore(bool),
     /// `muster machine remove`. The machine is cut off meanwhile, and then joins again.
     RemoveMachine(usize),
+    /// Deletes a location on a machine, and restores it after this time.
+    DeleteData(usize, std::time::Duration),
     /// `muster run` on all machines, optionally within the budgets.
     RunCommand(bool),
     /// Sets a key to a number, with an optional TTL.
@@ -151,6 +162,8 @@ impl World {
                     | UnitOperation::Update
                     | UnitOperation::BrokenUpdate
                     | UnitOperation::Rollback
+                    | UnitOperation::Relocate
+                    | UnitOperation::Rename { .. }
                     | UnitOperation::Destroy
             )
         );
@@ -194,7 +207,9 @@ async fn execute(client: &Client, operation: &Operation, serial: u32) -> Result<
     let adoption_key = |number| adoption::record_key(&id(number), &name(LOCAL_UNIT));
     let patches = PatchRecords::new(client, &RebootGroup::default());
     match *operation {
-        Operation::Unit(ref unit, operation) => change_unit(client, unit, operation, serial).await?,
+        Operation::Unit(ref unit, operation) => {
+            unit_commands::execute(client, unit, operation, serial).await?
+        }
         Operation::Drain(number, is_on) => set(number, MachineChange::Drain(is_on)).await?,
         Operation::Cordon(number, is_on) => set(number, MachineChange::Cordon(is_on)).await?,
         Operation::SetEdge(number, is_on) => {
@@ -258,6 +273,7 @@ async fn execute(client: &Client, operation: &Operation, serial: u32) -> Result<
             let file = world.operator.backup.clone().filter(|_| world.store.leader.is_some());
             file.inspect(|file| world.restore(file, is_store_lost));
         }),
+        Operation::DeleteData(number, time) => with(|world| world.delete_data(number, time)),
         Operation::RemoveMachine(number) => remove_machine(client, number).await?,
         Operation::Rebalance => put(model::REBALANCE_REQUEST_KEY, json!({ "since": since })).await?,
         Operation::RunCommand(is_disruptive) => {
@@ -291,52 +307,4 @@ async fn remove_machine(client: &Client, number: usize) -> Result<(), ops::OpsEr
 /// Returns the key of the budget that covers a unit.
 pub fn budget_key(unit: &UnitName) -> String {
     budget::record_key(unit.as_str().split(['@', '.']).next().unwrap_or_default())
-}
-
-async fn change_unit(
-    client: &Client,
-    unit: &UnitName,
-    operation: UnitOperation,
-    serial: u32,
-) -> Result<(), ops::OpsError> {
-    use UnitOperation::*;
-    let file = |extra: &str| {
-        let text = with(|world| {
-            format!("{}[Service]\nEnvironment=VERSION={serial}\n{extra}", world.operator.files[unit])
-        });
-        ops::parse_unit(unit, text).expect("a valid unit file")
-    };
-    let (request, file) = match operation {
-        Start => (UnitCommand::Start, Some(file(""))),
-        Stop if ops::read_record(client, unit).await?.is_none() => (UnitCommand::Load, Some(file(""))),
-        Stop => (UnitCommand::Stop, None),
-        Resume => return ops::UpdateChange::resume(client, unit).await?.apply(client).await,
-        Rollback => (UnitCommand::Submit, ops::rollback_change(client, unit, None).await?.0.file),
-        Restart | RestartInSteps => (UnitCommand::Restart, None),
-        Move(number) => {
-            let change = ops::placement::UnitMove::new(client, unit, &id(number)).await?;
-            return change.apply(client).await.map(drop);
-        }
-        MoveWithData(number) => {
-            let cluster = ops::preview::load_cluster(client).await?;
-            return GroupTransfer::new(client, &cluster, unit, &id(number), true).await?.apply(client).await;
-        }
-        RunNow => (UnitCommand::RunNow, None),
-        Destroy => (UnitCommand::Destroy, None),
-        Scale(count) | ScaleWithinBudget(count) => (UnitCommand::Scale(count), None),
-        Update => (UnitCommand::Submit, Some(file(""))),
-        BrokenUpdate => (UnitCommand::Submit, Some(file("Environment=WARM_UP=never\n"))),
-    };
-    let replaces = match request {
-        UnitCommand::Submit => Replaces::Seen(Some(ops::require_record(client, unit).await?.hash)),
-        _ => Replaces::Nothing,
-    };
-    let caller = ChangeOrigin {
-        name: Some("operator".into()),
-        ignores_budgets: !matches!(operation, RestartInSteps | ScaleWithinBudget(_)),
-        may_name_unknown_machines: true,
-        retired: Vec::new(),
-    };
-    let change = ChangeRequest { unit: unit.clone(), request, file, replaces };
-    Plan::all_or_nothing(client, vec![change], caller).await?.apply_one(client).await.map(drop)
 }

@@ -1,6 +1,7 @@
 //! A simulated process: tasks that are frozen and killed together.
 
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -112,6 +113,10 @@ impl SimulatedProcess for Process {
 
     fn address(&self) -> IpAddr {
         self.machine.map_or([198, 51, 100, 1].into(), machine::address)
+    }
+
+    fn data_root(&self) -> PathBuf {
+        with(|world| world.machines[self.machine.expect("a process of a machine")].data_root())
     }
 
     fn notify(&self, message: &str) {

@@ -7,6 +7,7 @@ use tokio::time::sleep;
 use muster_ops::patch::PatchChange;
 
 use crate::faults::{CallFault, Fault, Trigger};
+use crate::groups::other_name;
 use crate::leftovers::remove_everything;
 use crate::liveness::settle;
 use crate::operations::Operation;
@@ -143,6 +144,8 @@ const OPERATIONS: &[Draw<Vec<Operation>>] = &[
 /// The operations that runs of [`Theme::Data`] add.
 const DATA_OPERATIONS: &[Draw<Vec<Operation>>] = &[
     |_| vec![Operation::Backup],
+    |it| vec![Operation::DeleteData(it.machine(), it.duration() * 2)],
+    |it| vec![Operation::DeleteData(it.rng.below(it.machines), seconds(90))],
     |_| vec![Operation::Restore(false)],
     |_| vec![Operation::Restore(false)],
     |it| Vec::from_iter(it.rng.percent(30).then(|| Operation::RemoveMachine(it.machine()))),
@@ -156,7 +159,7 @@ enum Theme {
     Conditions,
     /// Planned steps that overlap, without a fault or a budget.
     Overlap,
-    /// Sticky units, with restores and removed machines.
+    /// Sticky units, with deleted data, restores and removed machines.
     Data,
 }
 
@@ -312,7 +315,10 @@ impl Generator {
         if self.rng.percent(unit_share) {
             let workload = self.rng.pick(&self.workloads);
             with(|world| {
-                world.begin(Operation::Unit(name(workload.unit), *self.rng.pick(workload.operations)))
+                let renamed =
+                    Some(other_name(&name(workload.unit))).filter(|unit| world.unit_record(unit).is_some());
+                let unit = renamed.unwrap_or(name(workload.unit));
+                world.begin(Operation::Unit(unit, *self.rng.pick(workload.operations)))
             });
             return;
         }

@@ -56,6 +56,11 @@ impl World {
             live_index: self.store.keyspace.index(),
             is_same_cluster: !is_store_lost,
         };
+        // The operator confirms the plan of the restore.
+        for (_, location, _) in merge.effects().lacks_data {
+            self.history.data.consent(location, None);
+        }
+        self.history.data.renamed.clear();
         let mut edited = Vec::new();
         std::io::copy(
             &mut EditedBackup::new(file, &decode(file).0, merge.edits()).expect("a header"),

@@ -52,7 +52,7 @@ const STEPS: [Step; 8] = [
     ("the stop", |world| phase(world) == Some(TransferPhase::Copying)),
     ("the source's offer", |world| stage(world, 1) == Some(TransferStage::Stopped)),
     ("the copy", |world| !world.history.data.fetched.is_empty()),
-    ("the installation", |world| world.history.data.versions[&name(VAULT.unit)].contains_key(&2)),
+    ("the installation", |world| world.history.data.has_copy("/var/lib/vault", 2)),
     ("the target's report", |world| stage(world, 2) == Some(TransferStage::Received)),
     ("the start", |world| machines(world) == [2]),
     ("the new home", |world| world.group_home(&name(VAULT.unit)) == Some(2)),
@@ -115,8 +115,7 @@ fn a_move_to_the_source_or_an_update_calls_the_copy_off() {
 fn a_complete_copy_counts_as_left_behind_if_its_move_is_called_off() {
     check(async || {
         begin_copy().await;
-        until("the installation", |world| world.history.data.versions[&name(VAULT.unit)].contains_key(&2))
-            .await;
+        until("the installation", |world| world.history.data.has_copy("/var/lib/vault", 2)).await;
         change(VAULT, Move(1)).await;
         until_ended(TransferPhase::Failed, 1).await;
         until("the record of the copy", |world| {
@@ -149,7 +148,7 @@ fn an_unhealthy_group_stays_on_the_target_before_that_is_its_home() {
 #[test]
 fn the_groups_of_one_machine_move_in_turn_and_within_their_budget() {
     check(async || {
-        let file = "[Service]; ExecStart=/root/work hold; [X-Muster]; Replicas=2; Sticky=yes";
+        let file = "[Service]; ExecStart=/root/work hold; StateDirectory=shard-%i; [X-Muster]; Replicas=2; Sticky=yes";
         let (shards, units) = (Workload { file, ..SHARDS }, ["shard@1.service", "shard@2.service"]);
         launch(&[shards]).await;
         run(SetBudget(name(shards.unit), 0)).await;

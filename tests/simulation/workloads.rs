@@ -169,7 +169,7 @@ pub const CLERK: Workload = Workload {
 };
 pub const VAULT: Workload = Workload {
     unit: "vault.service",
-    file: "[Service]; ExecStart=/root/work hold 0-3; Restart=always; RestartSec=3; \
+    file: "[Service]; ExecStart=/root/work hold 0-3; Restart=always; RestartSec=3; StateDirectory=vault; \
            [X-Muster]; Sticky=yes",
     operations: &[Start, Restart, Update, MoveWithData(0), MoveWithData(1), MoveWithData(2), MoveWithData(2)],
 };
@@ -177,15 +177,74 @@ pub const VAULT: Workload = Workload {
 pub const TELLER: Workload = Workload {
     unit: "teller.service",
     file: "[Unit]; Requires=vault.service; After=vault.service; \
-           [Service]; ExecStart=/root/work hold 0-3; Restart=always; RestartSec=3",
+           [Service]; ExecStart=/root/work hold 0-3; Restart=always; RestartSec=3; StateDirectory=teller",
     ..CLERK
+};
+/// [`VAULT`], with the operations that can separate it from its data.
+pub const RESTLESS_VAULT: Workload = Workload {
+    operations: &[
+        Start,
+        Start,
+        Restart,
+        Update,
+        Relocate,
+        Rollback,
+        Move(1),
+        Move(2),
+        MoveWithData(0),
+        MoveWithData(1),
+        MoveWithData(2),
+    ],
+    ..VAULT
+};
+pub const RESTLESS_TELLER: Workload = Workload {
+    operations: &[
+        Start,
+        Start,
+        Start,
+        Stop,
+        Update,
+        Relocate,
+        Rollback,
+        Unload,
+        Destroy,
+        Rename { keeps_machine: false },
+    ],
+    ..TELLER
+};
+pub const ARCHIVE: Workload = Workload {
+    unit: "archive.service",
+    file: "[Service]; ExecStart=/root/work hold 0-3; Restart=always; RestartSec=3; StateDirectory=archive; \
+           [X-Muster]; Sticky=yes",
+    operations: &[
+        Start,
+        Start,
+        Start,
+        Stop,
+        Restart,
+        Update,
+        Relocate,
+        Rollback,
+        Unload,
+        Destroy,
+        Forget,
+        Rename { keeps_machine: false },
+        Rename { keeps_machine: true },
+        Move(1),
+        Move(2),
+        MoveWithData(0),
+        MoveWithData(1),
+        MoveWithData(2),
+    ],
 };
 pub const SHARDS: Workload = Workload {
     unit: "shard@.service",
     file: "[Service]; ExecStart=/root/work hold 0-2; Restart=always; RestartSec=3; TimeoutStopSec=3; \
-           [X-Muster]; Replicas=3; Sticky=yes; OnPartition=stop; Update=rolling; UpdateHealthy=5s",
+           StateDirectory=shard-%i; [X-Muster]; Replicas=3; Sticky=yes; OnPartition=stop; Update=rolling; UpdateHealthy=5s",
     operations: &[Start, Update, Scale(3), Scale(4)],
 };
+pub const RESTLESS_SHARDS: Workload =
+    Workload { operations: &[Start, Update, Scale(3), Scale(3), Scale(4), Scale(4), Forget], ..SHARDS };
 
 /// Its warm-up lasts longer than a reboot.
 pub const WARMING_SHARDS: Workload = Workload {
@@ -260,8 +319,16 @@ pub const SERVICE_GROUPS: &[&[Workload]] = &[
 ];
 
 /// The groups of the runs that also restore backups and remove machines.
-pub const DATA_GROUPS: &[&[Workload]] =
-    &[&[VAULT, TELLER], &[VAULT], &[LEDGER, CLERK], &[ONCE], &[GUARDED], &[CHECKED]];
+pub const DATA_GROUPS: &[&[Workload]] = &[
+    &[RESTLESS_VAULT, RESTLESS_TELLER],
+    &[ARCHIVE],
+    &[RESTLESS_SHARDS],
+    &[VAULT],
+    &[LEDGER, CLERK],
+    &[ONCE],
+    &[GUARDED],
+    &[CHECKED],
+];
 
 /// Units that are submitted together.
 pub const GROUPS: &[&[Workload]] = &[

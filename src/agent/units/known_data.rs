@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use muster_base::ids::UnitName;
+use muster_base::process;
 use muster_base::util::error_chain::format_error_chain;
 use muster_model::options::local_data::{
     DataLocation, data_locations, external_volumes, read_only_locations,
@@ -187,10 +188,10 @@ fn expand_here(unit: &UnitName, location: &str) -> String {
 }
 
 pub(crate) fn path_of(location: &DataLocation) -> PathBuf {
-    match location {
+    process::data_path(match location {
         DataLocation::Volume(name) => podman_volumes().join(name),
         DataLocation::StateDirectory(_) | DataLocation::HostPath(_) => location.to_string().into(),
-    }
+    })
 }
 
 /// Returns `None` if the agent may not look.

@@ -207,8 +207,11 @@ impl ServiceManager for Connection {
         self.last_lines(unit).map(move |_| self.locally(read)).boxed()
     }
 
-    /// Knows only `/root/check UNIT`, the health check.
+    /// Knows only `/root/check UNIT`, the health check, and `/bin/true`.
     fn run_command<'a>(&'a self, command: &'a TransientCommand) -> Reply<'a, TransientUnitOutcome> {
+        if command.argv == ["/bin/true"] {
+            return async { Ok(TransientUnitOutcome::Exited(0)) }.boxed();
+        }
         assert_eq!(command.argv[0], "/root/check");
         let is_healthy = self
             .locally(|manager| manager.units.get(&name(&command.argv[1])).is_some_and(|it| it.is_healthy));
@@ -271,6 +274,7 @@ impl ServiceManager for Connection {
     }
 
     fn unlink<'a>(&'a self, units: &'a [UnitName]) -> Reply<'a, ()> {
+        with(|world| world.history.data.note_removal(self.number, units));
         self.locally(|manager| manager.links.retain(|unit, _| !units.contains(unit)));
         let unref =
             |manager: &mut Manager| units.iter().for_each(|unit| manager.load(unit).is_referenced = false);

@@ -100,7 +100,7 @@ impl Manager {
         if result == JobResult::Dependency {
             self.log(unit, LoggedEventKind::DependencyFailed);
         }
-        let has_failed = matches!(result, JobResult::Failed | JobResult::Dependency);
+        let has_failed = matches!(result, JobResult::Failed | JobResult::Dependency | JobResult::Other(_));
         self.effects.push(Effect::JobEnded(unit.clone(), job.id, result));
         let waits = |other: &Unit| {
             other.spec.requires.contains(unit) && other.job.is_some_and(|it| it.kind == JobKind::Start)

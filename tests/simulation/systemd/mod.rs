@@ -106,6 +106,7 @@ pub struct Manager {
     pub is_shutting_down: bool,
     machine: usize,
     drop_in_dir: PathBuf,
+    state_directories: PathBuf,
     /// Texts of the machine's own units and of transient ones.
     pub other_files: BTreeMap<UnitName, String>,
     /// The system journal: the time of each unit's last start, and other events.
@@ -117,13 +118,18 @@ pub struct Manager {
 }
 
 impl Manager {
-    pub fn new(machine: usize, drop_in_dir: PathBuf, links: BTreeMap<UnitName, PathBuf>) -> Self {
+    pub fn new(
+        machine: usize,
+        drop_in_dir: PathBuf,
+        state_directories: PathBuf,
+        links: BTreeMap<UnitName, PathBuf>,
+    ) -> Self {
         // The rest of the guard's file is its sandbox.
         let guard = include_str!("../../../units/muster-guard.service").split("OOMScoreAdjust").next();
         let local = "[Service]\nExecStart=/root/work hold\nRestart=always\nRestartSec=3\n";
         let other_files =
             [(guard_unit(), guard.unwrap_or_default().into()), (name(LOCAL_UNIT), local.into())].into();
-        Self { machine, drop_in_dir, links, other_files, ..Self::default() }
+        Self { machine, drop_in_dir, state_directories, links, other_files, ..Self::default() }
     }
 
     pub fn state(&self, unit: &UnitName) -> State {
@@ -140,14 +146,14 @@ impl Manager {
     /// Returns a unit, and reads its files unless it is already loaded.
     fn load(&mut self, unit: &UnitName) -> &mut Unit {
         if self.units.get(unit).is_none_or(|it| it.spec.text.is_empty()) {
-            self.units.entry(unit.clone()).or_default().spec = Spec::parse(self.read_files(unit));
+            self.units.entry(unit.clone()).or_default().spec = Spec::parse(unit, self.read_files(unit));
         }
         self.units.get_mut(unit).expect("a loaded unit")
     }
 
     fn daemon_reload(&mut self) {
         for unit in self.names(|_, _| true) {
-            let (spec, wall_us) = (Spec::parse(self.read_files(&unit)), self.wall_us);
+            let (spec, wall_us) = (Spec::parse(&unit, self.read_files(&unit)), self.wall_us);
             let loaded = self.load(&unit);
             loaded.spec = spec;
             if loaded.since_us == 0 {

@@ -157,6 +157,12 @@ impl Manager {
         if spec.binds_to.iter().any(|other| !self.state(other).is_active()) {
             return self.end_job(name, JobResult::Dependency);
         }
+        // As in version 257, an automatic restart tests no assertion.
+        let is_restart =
+            spec.restarts && self.load(name).job.is_some_and(|job| job.origin == Origin::Systemd);
+        if !is_restart && !spec.asserted_paths.iter().all(|path| path.exists()) {
+            return self.end_job(name, JobResult::parse("assert"));
+        }
         self.starts.insert(name.clone(), crate::world::now().as_micros() as u64);
         self.slices.extend(name.instance().map(|_| super::name(&format!("system-{}.slice", name.prefix()))));
         let unit = self.load(name);
@@ -172,6 +178,10 @@ impl Manager {
                     });
                 }
             }
+            (None, _) if !spec.environment_files.iter().all(|path| path.exists()) => {
+                self.enter(name, State::Start);
+                self.finish(name, Some("resources"), 0);
+            }
             (None, Some(program)) => self.execute(name, State::Condition, program),
             (None, None) => self.begin(name),
         }
@@ -180,6 +190,10 @@ impl Manager {
     fn begin(&mut self, name: &UnitName) {
         let origin = self.load(name).job.map_or(Origin::Systemd, |job| job.origin);
         self.report(name, UnitEvent::Began(origin));
+        for directory in self.load(name).started_with.state_directories.clone() {
+            std::fs::create_dir_all(self.state_directories.join(directory))
+                .expect("create a state directory");
+        }
         match self.load(name).started_with.start_pre {
             Some(program) => self.execute(name, State::StartPre, program),
             None => self.execute_main(name),

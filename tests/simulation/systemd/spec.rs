@@ -1,5 +1,6 @@
 //! The directives that the systemd model understands. Any other one is a panic.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use muster_base::ids::UnitName;
@@ -72,6 +73,11 @@ pub struct Spec {
     pub requires: Vec<UnitName>,
     pub binds_to: Vec<UnitName>,
     pub on_active: Vec<Duration>,
+    pub state_directories: Vec<String>,
+    /// `AssertPathExists=`.
+    pub asserted_paths: Vec<PathBuf>,
+    /// The model does not read them, but they must exist.
+    pub environment_files: Vec<PathBuf>,
     /// `Environment=WARM_UP=`: time from the start until the health check passes; `None` for `never`.
     pub warm_up: Option<Duration>,
     pub generation: u64,
@@ -81,7 +87,7 @@ pub struct Spec {
 }
 
 impl Spec {
-    pub fn parse(text: String) -> Self {
+    pub fn parse(unit: &UnitName, text: String) -> Self {
         let comment = |prefix| text.lines().find_map(|line| line.strip_prefix(prefix));
         let mut spec = Self {
             restart_delay: time("100ms"),
@@ -94,7 +100,7 @@ impl Spec {
         let entries =
             if text.is_empty() { Vec::new() } else { unitfile::parse(&text).expect("a valid unit file") };
         for entry in entries.iter().filter(|entry| !entry.section.starts_with("X-")) {
-            spec.set(&entry.key, &entry.value);
+            spec.set(&entry.key, &entry.value.replace("%i", unit.instance().unwrap_or_default()));
         }
         Self { text, ..spec }
     }
@@ -115,6 +121,10 @@ impl Spec {
             ("TimeoutStopSec", _) => self.stop_timeout = time(value),
             ("WatchdogSec", _) => self.watchdog = Some(time(value)),
             ("OnActiveSec", _) => self.on_active.push(time(value)),
+            ("StateDirectory", "") => self.state_directories.clear(),
+            ("StateDirectory", _) => self.state_directories.push(value.into()),
+            ("AssertPathExists", _) => self.asserted_paths.push(value.into()),
+            ("EnvironmentFile", _) => self.environment_files.push(value.into()),
             ("After", _) => self.after.extend(units()),
             ("Requires", _) => self.requires.extend(units()),
             ("BindsTo", _) => {
