@@ -400,6 +400,7 @@ fn a_replica_that_breaks_before_the_stop_of_its_sibling_is_updated_first() {
         let [first, second, _] = replicas.map(|unit| number_of(&placement(unit).machine.expect("a machine")));
         inject(second, Crash(name(replicas[1])));
         until_unlisted(first, replicas[0]).await;
-        require!(with(|world| is_listed(world, second, replicas[1])), "two replicas are down");
+        let is_repaired = with(|world| world.machines[second].manager.has_processes(&name(replicas[1])));
+        require!(is_repaired, "two replicas are down");
     });
 }
