@@ -1,4 +1,4 @@
-//! Packs and unpacks a directory with GNU tar. The stream is a tar archive followed by the directory's checksum.
+//! Packs and unpacks a directory with GNU tar. The stream is a tar archive, any number of zeros, and the directory's checksum.
 //!
 //! The archive is unpacked once into a new directory. tar then writes nowhere else: it refuses names with `..`, makes absolute
 //! ones relative, and creates the links that point outside only after all other members (tar manual, "Security").
@@ -10,6 +10,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, Stdio};
+use std::time::{Duration, Instant};
 
 use nix::fcntl::OFlag;
 use nix::unistd::{Uid, syncfs};
@@ -69,8 +70,9 @@ fn run_tar<T>(command: &mut Command, feed: impl FnOnce(ChildStdin) -> io::Result
     })
 }
 
-/// Writes the stream of `directory`. After a failure the stream has no checksum.
-pub(super) fn export(directory: &Path, mut output: File) -> io::Result<()> {
+/// Writes the stream of `directory`. After a failure the stream has no checksum. If that takes longer than the archive, a zero
+/// after each `progress_interval` tells the target that the source still works.
+pub(super) fn export(directory: &Path, mut output: File, progress_interval: Duration) -> io::Result<()> {
     let mut command = tar(directory, &CREATE_OPTIONS);
     command.args(["--anchored", &format!("--exclude=./{LOST_AND_FOUND}")]);
     command.args(
@@ -80,8 +82,20 @@ pub(super) fn export(directory: &Path, mut output: File) -> io::Result<()> {
     let mounts = Mounts::of(directory)?;
     let exclusion = |point: &PathBuf| OsString::from_iter(["--exclude=./".as_ref(), point.as_os_str()]);
     command.arg("--no-wildcards").args(mounts.below.iter().map(exclusion));
-    let checksum =
-        run_tar(command.arg(".").stdout(output.try_clone()?), |_| tree_checksum(directory, &mounts))?;
+    command.arg(".").stdout(output.try_clone()?);
+    let checksum = std::thread::scope(|scope| {
+        let (packer, mut sent_at) = (scope.spawn(|| run_tar(&mut command, |_| Ok(()))), Instant::now());
+        let checksum = tree_checksum(directory, &mounts, || {
+            if !packer.is_finished() {
+                sent_at = Instant::now();
+            } else if sent_at.elapsed() >= progress_interval {
+                output.write_all(&[0])?;
+                sent_at = Instant::now();
+            }
+            Ok(())
+        });
+        packer.join().expect("running tar does not panic").and(checksum)
+    })?;
     output.write_all(trailer(checksum).as_bytes())
 }
 
@@ -104,7 +118,13 @@ fn copy_until_trailer(mut input: impl Read, mut output: impl Write) -> io::Resul
             count => filled += count,
         }
         let ready = filled.saturating_sub(TRAILER_BYTES);
-        output.write_all(&buffer[..ready])?;
+        match output.write_all(&buffer[..ready]) {
+            // tar exits at the end of the archive.
+            Err(error)
+                if error.kind() == io::ErrorKind::BrokenPipe
+                    && buffer[..ready].iter().all(|byte| *byte == 0) => {}
+            written => written?,
+        }
         buffer.copy_within(ready..filled, 0);
         filled -= ready;
     }
@@ -198,7 +218,9 @@ impl StagingDirectory {
             return Err(io::Error::other("the source has stopped sending; see the log of its agent"));
         }
         unpacked?;
-        if last_bytes != Some(trailer(tree_checksum(&self.data(), &Mounts::default())?).into_bytes()) {
+        if last_bytes
+            != Some(trailer(tree_checksum(&self.data(), &Mounts::default(), || Ok(()))?).into_bytes())
+        {
             return Err(io::Error::other(
                 "the copy differs from the original; is a process still writing to it?",
             ));
@@ -288,7 +310,7 @@ mod tests {
     }
 
     fn exported(root: &Path) -> Vec<u8> {
-        export(&root.join("from"), File::create(root.join("stream")).unwrap()).unwrap();
+        export(&root.join("from"), File::create(root.join("stream")).unwrap(), Duration::MAX).unwrap();
         fs::read(root.join("stream")).unwrap()
     }
 
@@ -316,6 +338,16 @@ mod tests {
         assert_eq!(sh(&to, list), sh(&root.join("from"), list));
         assert!(fs::metadata(to.join("sparse")).unwrap().blocks() < 2048);
         assert!(to.join("lost+found/kept").exists());
+    }
+
+    #[test]
+    fn signs_of_life_after_the_archive_do_not_disturb_the_import() {
+        let root = prepare("echo x > from/file");
+        let stream = exported(root.path());
+        let (archive, trailer) = stream.split_at(stream.len() - TRAILER_BYTES);
+        // The zeros exceed what the pipe to tar can hold after its exit.
+        let padded = archive.chain(io::repeat(0).take(4 << 20)).chain(trailer);
+        StagingDirectory::create(&root.path().join("to"), 1).unwrap().import(padded).unwrap();
     }
 
     #[test]

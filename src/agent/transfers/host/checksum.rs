@@ -1,5 +1,6 @@
 //! Walks the data in a directory, for its size and for a checksum that two machines can compare.
 
+use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::fs::{self, File, Metadata};
 use std::io;
@@ -110,10 +111,17 @@ fn normalize(path: &Path) -> PathBuf {
 }
 
 /// Returns a checksum of the names, types, modes, owners, modification times, link targets and contents below `root`. It
-/// detects accidents; TLS prevents tampering.
-pub(super) fn tree_checksum(root: &Path, mounts: &Mounts) -> io::Result<u64> {
+/// detects accidents; TLS prevents tampering. Calls `on_progress` for each entry and block.
+pub(super) fn tree_checksum(
+    root: &Path,
+    mounts: &Mounts,
+    mut on_progress: impl FnMut() -> io::Result<()>,
+) -> io::Result<u64> {
     let (mut sum, mut block) = (0_u64, vec![0; BLOCK_BYTES]);
+    // The contents of the files that have several names, by device and inode.
+    let mut linked = HashMap::<_, Hasher>::new();
     walk(root, mounts, |path, metadata| {
+        on_progress()?;
         // tar(1) leaves sockets out.
         if metadata.file_type().is_socket() {
             return Ok(());
@@ -128,7 +136,13 @@ pub(super) fn tree_checksum(root: &Path, mounts: &Mounts) -> io::Result<u64> {
         if metadata.is_symlink() {
             hasher.update(fs::read_link(path)?.as_os_str().as_bytes());
         } else if metadata.is_file() {
-            hash_content(&File::open(path)?, metadata.len(), &mut block, &mut hasher)?;
+            let inode = (metadata.dev(), metadata.ino());
+            let content = match linked.get(&inode) {
+                Some(content) => content.clone(),
+                None => hash_content(&File::open(path)?, metadata.len(), &mut block, &mut on_progress)?,
+            };
+            hasher.combine(&content);
+            linked.extend((metadata.nlink() > 1).then_some((inode, content)));
         }
         // A sum does not depend on the order of a directory's entries.
         sum = sum.wrapping_add(hasher.finalize().into());
@@ -138,8 +152,14 @@ pub(super) fn tree_checksum(root: &Path, mounts: &Mounts) -> io::Result<u64> {
 }
 
 /// Leaves out the blocks that hold only zeros, so holes cost no time and may lie elsewhere in the copy.
-fn hash_content(file: &File, length: u64, buffer: &mut [u8], hasher: &mut Hasher) -> io::Result<()> {
+fn hash_content(
+    file: &File,
+    length: u64,
+    buffer: &mut [u8],
+    mut on_progress: impl FnMut() -> io::Result<()>,
+) -> io::Result<Hasher> {
     static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
+    let mut hasher = Hasher::new();
     hasher.update(&length.to_le_bytes());
     let mut offset = 0;
     while offset < length {
@@ -154,6 +174,35 @@ fn hash_content(file: &File, length: u64, buffer: &mut [u8], hasher: &mut Hasher
             hasher.update(block);
         }
         offset += BLOCK_BYTES as u64;
+        on_progress()?;
     }
-    Ok(())
+    Ok(hasher)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the checksum of 100 names for the same three blocks, and the number of steps that it took.
+    fn checksum(add_name: fn(&Path, &Path) -> io::Result<()>) -> (u64, usize) {
+        let (directory, mut steps) = (tempfile::tempdir().unwrap(), 0);
+        let names = Vec::from_iter((0..100).map(|number| directory.path().join(number.to_string())));
+        fs::write(&names[0], [7; 3 * BLOCK_BYTES]).unwrap();
+        names[1..].iter().for_each(|name| add_name(&names[0], name).unwrap());
+        for path in names.iter().map(PathBuf::as_path).chain([directory.path()]) {
+            File::open(path).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+        }
+        let count = || {
+            steps += 1;
+            Ok(())
+        };
+        (tree_checksum(directory.path(), &Mounts::default(), count).unwrap(), steps)
+    }
+
+    #[test]
+    fn a_file_with_many_names_is_read_once_and_counts_like_its_copies() {
+        let (linked, copied) =
+            (checksum(|from, to| fs::hard_link(from, to)), checksum(|from, to| fs::copy(from, to).map(drop)));
+        assert_eq!((linked.0, linked.1, copied.1), (copied.0, 101 + 3, 101 + 300));
+    }
 }

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use muster_model::homes::transfer::{DataUsage, UnitSurvey};
 use muster_model::options::local_data::{DataLocation, is_persistent};
 
+use super::STALL_TIMEOUT;
 use super::archive::{self, StagingDirectory, aside_prefix, has_gnu_tar, movable_entries};
 use super::checksum::measure_size_and_links;
 use super::needs::UnitNeeds;
@@ -125,7 +126,11 @@ impl DiskRequest {
                 if inode.is_some() && *inode != Some(fs::metadata(&path)?.ino()) {
                     return Err(io::Error::other("it was unmounted or replaced since the move was planned"));
                 }
-                archive::export(&path, File::from(io::stdout().as_fd().try_clone_to_owned()?))
+                archive::export(
+                    &path,
+                    File::from(io::stdout().as_fd().try_clone_to_owned()?),
+                    STALL_TIMEOUT / 4,
+                )
             }),
             Self::Import { location, id, force, is_private, owner } => at(location, || {
                 create(location, *is_private, owner.as_deref())?;
