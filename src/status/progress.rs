@@ -8,6 +8,7 @@ use muster_cluster::ClusterView;
 use muster_cluster::view::conditions::wait_after_request;
 use muster_cluster::view::job_status::{is_job, job_start_text, job_state};
 use muster_model::ActiveState;
+use muster_model::homes::is_wait_for_data;
 use muster_model::records::conditions::WaitKind;
 use muster_model::records::unit::{DesiredUnitState, UnitJobType, UnitState};
 use muster_model::unitfile::trigger::parse_missing_target;
@@ -273,6 +274,8 @@ fn unit_state_at_generation<'a>(
     if state.unit_generation < generation || state.generation < placement.generation {
         if state.keeps_previous_version() {
             return Err(Retrying(format!("not updated on {name}, will be retried: {}", state.error)));
+        } else if is_wait_for_data(&state.error) && !state.active.is_running() {
+            return Err(Retrying(format!("waits on {name}: {}", state.error)));
         }
         return Err(Pending(format!("{} ({}) on {name}{}", state.active, state.sub, error_suffix(state))));
     }

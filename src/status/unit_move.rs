@@ -2,6 +2,7 @@
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_cluster::{AwaitedUnitState, ClusterView, DownCause, Health};
+use muster_model::homes::is_wait_for_data;
 use muster_model::records::unit::DesiredUnitState;
 
 use super::progress::UnitOperationStatus::{self, Failed, Pending, Reached, Retrying};
@@ -26,6 +27,8 @@ pub fn move_status(view: &ClusterView, unit: &UnitName, target: &MachineId) -> U
     let new = copy_on(target);
     let described = format!("{} on {name}", new.health.description());
     match unit_operation_status(view, unit, AwaitedUnitState::Started(0)) {
+        // The machine may only have to mount the data.
+        Retrying(reason) if is_wait_for_data(&reason) => Retrying(reason),
         Retrying(reason) | Failed(reason) => Failed(reason),
         _ if !new.lag.any() && new.health == Health::Down(DownCause::Restarting) => Failed(described),
         Reached(_) if new.health == Health::Unhealthy && !has_old_copy => Failed(described),

@@ -72,11 +72,12 @@ async fn usage_response(
     clients.authorize_operator(request, "measuring the data of units").await?;
     let location: DataLocation = parameter(request, "location", |text| serde_json::from_str(text).ok())?;
     let is_source = parameter(request, "source", |text| text.parse().ok()).unwrap_or(false);
-    if is_source && KnownData::load(state_directory).has_vanished(&location) {
-        return Err(AgentApiError::new(
-            StatusCode::CONFLICT,
-            "it has vanished; restore it, or create it empty to do without",
-        ));
+    let known = KnownData::load(state_directory);
+    let loss = known
+        .has_vanished(&location)
+        .then(|| "it has vanished; restore it, or create it empty to do without".into());
+    if let Some(reason) = known.read_error.or(loss).filter(|_| is_source) {
+        return Err(AgentApiError::new(StatusCode::CONFLICT, reason));
     }
     answer_from_disk(&DiskRequest::Measure(location)).await
 }

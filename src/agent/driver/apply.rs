@@ -30,7 +30,7 @@ impl UnitDriver {
             (unit.clone(), ObservedUnit { recovery: recovery_action(context, unit), ..units.observe(unit) })
         });
         let texts = fetched_unit_files.keys().cloned().collect();
-        let steps = plan_steps(desired, &observed.collect(), &texts);
+        let mut steps = plan_steps(desired, &observed.collect(), &texts);
         // Install all unit files in one batch, because systemd takes as long for many files as for one.
         let writes = steps.iter().filter_map(|step| match step {
             UnitStep::Write { unit, hash, generation, stop_within } => {
@@ -47,7 +47,7 @@ impl UnitDriver {
             _ => None,
         });
         remove_units(context, units, removals.collect()).await;
-        observe_data(context, units);
+        observe_data(context, units, &mut steps);
         postpone_starts_without_data(context, units, &steps);
         let deferred = units_with_deferred_start(context, units, desired);
         // Reload systemd only if a file has changed. Otherwise every retry of a failing write would cause a reload.

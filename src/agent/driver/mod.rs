@@ -250,8 +250,7 @@ impl UnitDriver {
             self.save_running_units();
             let is_guard_failed =
                 !clear_guard_failure(&self.context, &mut self.units, &self.lease_guard_unit).await;
-            // No event tells that vanished data is back.
-            let must_poll = is_guard_failed || !self.context.known_data.errors.is_empty();
+            let must_poll = is_guard_failed || self.context.known_data.needs_retry();
             retry_at = retry_at.or(must_poll.then_some(now + RETRY_DELAY));
             let needs_guard = is_guard_failed || self.units.any(UnitSlot::is_guarded);
             for (unit, slot) in self.units.iter_mut() {

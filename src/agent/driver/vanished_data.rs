@@ -1,10 +1,11 @@
-//! Keeps a sticky unit from starting if its data has vanished from its home.
+//! Keeps a sticky unit from starting if its data has vanished from its home, or if the agent cannot read what it knew of that.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use muster_base::ids::UnitName;
 use muster_base::process;
+use muster_model::homes::{describe_loss, describe_unreadable_file};
 use muster_model::options::local_data::DataLocation;
 use muster_model::records::unit::DesiredUnitState;
 use muster_systemd::transient::TransientCommand;
@@ -19,8 +20,9 @@ use crate::units::known_data::{path_of, would_create};
 
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Notes the data that the installed sticky units have now.
-pub(super) fn observe_data(context: &mut DriverContext, units: &mut UnitTable) {
+/// Notes the data that the installed sticky units have now. While a state file is unreadable, postpones their starts among
+/// `steps`, and drops the stops that would precede a start.
+pub(super) fn observe_data(context: &mut DriverContext, units: &mut UnitTable, steps: &mut Vec<UnitStep>) {
     let saved = || {
         Vec::from_iter(
             context
@@ -32,34 +34,52 @@ pub(super) fn observe_data(context: &mut DriverContext, units: &mut UnitTable) {
         )
     };
     let assigned = context.assignments.read(|tree| Vec::from_iter(valid_records(tree))).unwrap_or_else(saved);
-    let mut in_use = BTreeSet::new();
+    context.known_data.retry_load();
+    let read_error = context.known_data.read_error.as_ref().or(context.old_data.read_error.as_ref());
+    let read_error = read_error.map(|error| describe_unreadable_file(error));
+    let (mut in_use, mut blocked) = (BTreeSet::new(), BTreeSet::new());
     let earlier_errors = std::mem::take(&mut context.known_data.errors);
-    for (unit, assignment) in assigned {
-        let is_placed = assignment.desired > DesiredUnitState::Inactive && assignment.moved_to.is_none();
-        if (assignment.is_home || context.known_data.units().any(|known| *known == unit))
-            && is_placed
-            && units.is_installed(&unit)
-            && let Ok(text) = context.files.read_unit_source(&unit)
+    let placed = BTreeMap::from_iter(assigned.into_iter().filter(|(_, assignment)| {
+        assignment.desired > DesiredUnitState::Inactive && assignment.moved_to.is_none()
+    }));
+    for (unit, assignment) in &placed {
+        if read_error.is_some() && assignment.sticky {
+            let is_started = assignment.desired == DesiredUnitState::Launched;
+            steps.retain(|step| {
+                !(is_started && matches!(step, UnitStep::Stop { unit: stopped, .. } if stopped == unit))
+            });
+            blocked.insert(unit.clone());
+        }
+        if (assignment.is_home || context.known_data.units().any(|known| known == unit))
+            && units.is_installed(unit)
+            && let Ok(text) = context.files.read_unit_source(unit)
         {
-            context.known_data.inherit(&unit, &assignment, &text, |other| units[other].managed.is_none());
-            let is_current = units[&unit]
+            context.known_data.inherit(unit, assignment, &text, |other| !placed.contains_key(other));
+            let is_current = units[unit]
                 .completed()
                 .is_some_and(|completed| completed.request.request == assignment.unit_generation);
             let has_run = is_current
-                && units[&unit]
+                && units[unit]
                     .status
                     .as_ref()
                     .is_some_and(|status| status.active.is_running() || status.finished);
-            context.known_data.observe(&unit, &assignment, &text, has_run);
+            context.known_data.observe(unit, assignment, &text, has_run);
             let is_started = assignment.desired == DesiredUnitState::Launched;
-            in_use.extend(context.known_data.seen_locations(&unit, &text).filter(|_| is_started));
-            if units[&unit].status.as_ref().is_none_or(|status| !status.active.is_running())
-                && let Some(location) = context.known_data.vanished(&unit, &text)
-                && (is_started || !started_triggers(context, units, &unit).is_empty())
+            in_use.extend(context.known_data.seen_locations(unit, &text).filter(|_| is_started));
+            if units[unit].status.as_ref().is_none_or(|status| !status.active.is_running())
+                && let Some(location) = context.known_data.vanished(unit, &text)
+                && (is_started || !started_triggers(context, units, unit).is_empty())
             {
-                context.known_data.errors.insert(unit.clone(), describe_loss(&unit, &location));
+                context.known_data.errors.insert(unit.clone(), describe_loss(unit, &location));
             }
         }
+    }
+    context.known_data.save();
+    if let Some(error) = read_error {
+        for unit in with_pulling_units(context, units, blocked.clone()).intersection(&starting_units(steps)) {
+            units.retry_after_transient_error(unit.clone(), error.clone());
+        }
+        context.known_data.errors.extend(blocked.into_iter().map(|unit| (unit, error.clone())));
     }
     context.known_data.update_links(&context.files, in_use, units.managed_names());
     // A socket gives up while its service cannot start.
@@ -71,10 +91,12 @@ pub(super) fn observe_data(context: &mut DriverContext, units: &mut UnitTable) {
     }
 }
 
-fn describe_loss(unit: &UnitName, location: &DataLocation) -> String {
-    format!(
-        "{location} has vanished with the data of {unit}; stop the unit and restore it, or create it empty to do without"
-    )
+fn starting_units(steps: &[UnitStep]) -> BTreeSet<UnitName> {
+    let units = steps.iter().filter_map(|step| match step {
+        UnitStep::Start { unit, .. } => Some(unit.clone()),
+        _ => None,
+    });
+    units.collect()
 }
 
 /// Postpones the starts among `steps` that would run a unit without its data, also through a dependency, or that would
@@ -84,11 +106,7 @@ pub(super) fn postpone_starts_without_data(
     units: &mut UnitTable,
     steps: &[UnitStep],
 ) {
-    let starting = steps.iter().filter_map(|step| match step {
-        UnitStep::Start { unit, .. } => Some(unit),
-        _ => None,
-    });
-    let starting = BTreeSet::<UnitName>::from_iter(starting.cloned());
+    let starting = starting_units(steps);
     for unit in context.known_data.units().filter(|_| !starting.is_empty()) {
         let may_start = starting.contains(unit) || !units[unit].is_alive();
         let text = context.files.read_unit_source(unit).ok().filter(|_| may_start);

@@ -26,12 +26,14 @@ impl DataLinks {
         Self(run_directory.join("data"))
     }
 
-    /// Makes the link for `location` lead through `required`, and returns the lines for the drop-in.
+    /// Makes the link for `location` lead through `required`, and returns the lines for the drop-in. Without `may_replace`, an
+    /// existing link stays as it is.
     pub(crate) fn write(
         &self,
         unit: &UnitName,
         location: &str,
         required: Option<PathBuf>,
+        may_replace: bool,
     ) -> io::Result<String> {
         let target =
             required.map_or("/".into(), |path| path.join("../".repeat(MAX_LOCATION_DEPTH))).join("dev/null");
@@ -40,7 +42,7 @@ impl DataLinks {
             .trim_start_matches('/')
             .replace(|character: char| !character.is_ascii_alphanumeric(), "-");
         let link = directory.join(format!("{name:.MAX_NAME_CHARS$}.{:.8}", unitfile::hash(location)));
-        if !link.read_link().is_ok_and(|present| present == target) {
+        if !link.read_link().is_ok_and(|present| present == target || !may_replace) {
             let temporary = directory.join(".new");
             std::fs::create_dir_all(directory)?;
             // If a leftover cannot be removed, creating the link fails.

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use muster_base::ids::UnitName;
 use muster_base::process;
 use muster_base::util::error_chain::format_error_chain;
+use muster_base::util::log_throttle::LogThrottle;
 use muster_model::options::local_data::{
     DataLocation, data_locations, external_volumes, read_only_locations,
 };
@@ -25,7 +26,7 @@ const FILE_NAME: &str = "known-data.json";
 
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct SeenLocations {
-    /// [`AssignmentRecord::moves`] at the time. After a move, the operator has decided which data the unit gets.
+    /// [`AssignmentRecord::moves`] at the time. Only release 0.3 reads it, and forgets the locations if it differs.
     moves: Option<u64>,
     locations: BTreeSet<DataLocation>,
 }
@@ -33,6 +34,9 @@ struct SeenLocations {
 pub(crate) struct KnownData {
     state_directory: PathBuf,
     seen: BTreeMap<UnitName, SeenLocations>,
+    /// Why the file cannot be read. `seen` is then empty, and neither the file nor a link may change.
+    pub(crate) read_error: Option<String>,
+    is_saved: bool,
     /// The seen locations that the started units name now, once the links of all units reflect them.
     linked: Option<BTreeSet<DataLocation>>,
     /// The error of each unit that is down, should run or be triggered, and has lost its data.
@@ -41,8 +45,42 @@ pub(crate) struct KnownData {
 
 impl KnownData {
     pub(crate) fn load(state_directory: &Path) -> Self {
-        let seen = state_file::load(state_directory, FILE_NAME).unwrap_or_default();
-        Self { state_directory: state_directory.into(), seen, linked: None, errors: BTreeMap::new() }
+        let loaded = state_file::try_load(state_directory, FILE_NAME);
+        Self {
+            state_directory: state_directory.into(),
+            read_error: loaded.as_ref().err().cloned(),
+            seen: loaded.ok().flatten().unwrap_or_default(),
+            is_saved: true,
+            linked: None,
+            errors: BTreeMap::new(),
+        }
+    }
+
+    /// Reads the file again if that has failed.
+    pub(crate) fn retry_load(&mut self) {
+        if self.read_error.is_some() {
+            *self = Self { errors: std::mem::take(&mut self.errors), ..Self::load(&self.state_directory) };
+        }
+    }
+
+    /// Writes the file if it is out of date.
+    pub(crate) fn save(&mut self) {
+        static LOG_THROTTLE: LogThrottle = LogThrottle::new();
+        if self.is_saved {
+            return;
+        }
+        match state_file::save(&self.state_directory, FILE_NAME, &self.seen) {
+            Ok(()) => self.is_saved = true,
+            Err(error) if LOG_THROTTLE.should_log(&()).is_some() => {
+                tracing::warn!(%error, "cannot save the list of known data; retrying")
+            }
+            Err(_) => {}
+        }
+    }
+
+    /// Returns whether the driver must try again soon, because no event tells that data or the file is back.
+    pub(crate) fn needs_retry(&self) -> bool {
+        !self.is_saved || !self.errors.is_empty()
     }
 
     /// Notes the locations that exist, of a sticky unit with this assignment and installed `text`. The agent's sandbox may
@@ -120,7 +158,7 @@ impl KnownData {
                 false => self.has_seen(location),
             };
             let required = (is_of_other_unit || seen.contains(location)).then(|| path_of(location));
-            files.data_links.write(unit, &location.to_string(), required)
+            files.data_links.write(unit, &location.to_string(), required, self.read_error.is_none())
         };
         let read = read_locations(unit, &text).filter(DataLocation::is_portable).collect();
         let lines: std::io::Result<String> = written.union(&read).map(link).collect();
@@ -144,21 +182,19 @@ impl KnownData {
         text: &str,
         exists: impl Fn(&DataLocation) -> bool,
     ) {
+        if self.read_error.is_some() {
+            return;
+        }
         let before = self.seen.remove(unit);
         // A unit without a home is new, or `muster unit forget` has given up its data.
         if assignment.is_home {
-            let known =
-                before.clone().filter(|seen| seen.moves == assignment.moves).unwrap_or_default().locations;
+            let known = before.clone().unwrap_or_default().locations;
             let found = locations(unit, text).filter(|location| known.contains(location) || exists(location));
             let seen = SeenLocations { moves: assignment.moves, locations: &found.collect() | &known };
             self.seen.extend((!seen.locations.is_empty()).then(|| (unit.clone(), seen)));
         }
-        if self.seen.get(unit) == before.as_ref() {
-            return;
-        }
-        self.linked = None;
-        if let Err(error) = state_file::save(&self.state_directory, FILE_NAME, &self.seen) {
-            tracing::warn!(%error, "cannot save the list of known data; after a restart a unit could start without its data");
+        if self.seen.get(unit) != before.as_ref() {
+            (self.linked, self.is_saved) = (None, false);
         }
     }
 }
@@ -204,7 +240,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_location_is_remembered_until_the_unit_moves_or_loses_its_home() {
+    fn a_location_is_remembered_until_the_unit_loses_its_home() {
         let (unit, text) = ("db@1.service".parse().unwrap(), "[Service]\nStateDirectory=db-%i new");
         let assigned = |moves: u64, is_home: bool| {
             let record = serde_json::json!({"hash": "h", "desired": "launched", "generation": 1, "request": 1, "moves": moves, "home": is_home});
@@ -212,15 +248,17 @@ mod tests {
         };
         for (later, expected) in [
             (assigned(0, true), vec!["/var/lib/db-1"]),
-            (assigned(2, true), vec![]),
+            (assigned(2, true), vec!["/var/lib/db-1"]),
             (assigned(0, false), vec![]),
         ] {
             let directory = tempfile::tempdir().unwrap();
             let restarted = || KnownData::load(directory.path());
-            restarted().observe_with(&unit, &assigned(0, true), text, |location| {
-                location.to_string().ends_with("-1")
-            });
-            restarted().observe_with(&unit, &later, text, |_| false);
+            for (assignment, suffix) in [(&assigned(0, true), "-1"), (&later, "none")] {
+                let mut known = restarted();
+                known
+                    .observe_with(&unit, assignment, text, |location| location.to_string().ends_with(suffix));
+                known.save();
+            }
             let known = restarted();
             assert_eq!(
                 Vec::from_iter(known.seen_locations(&unit, text).map(|location| location.to_string())),
@@ -264,6 +302,48 @@ mod tests {
         }
     }
 
+    fn at_home() -> AssignmentRecord {
+        serde_json::from_str(r#"{"hash":"h","desired":"launched","generation":1,"request":1,"home":true}"#)
+            .unwrap()
+    }
+
+    #[test]
+    fn an_unreadable_file_and_the_links_stay_as_they_are_until_it_is_deleted() {
+        let (directory, unit) = (tempfile::tempdir().unwrap(), "db.service".parse().unwrap());
+        let (files, path) =
+            (AgentFiles::open(directory.path(), directory.path()).unwrap(), directory.path().join(FILE_NAME));
+        let text = "[Service]\nStateDirectory=muster-absent";
+        files.write_unit(&unit, text).unwrap();
+        let may_start = |known: &mut KnownData, exists: bool| {
+            known.retry_load();
+            known.observe_with(&unit, &at_home(), text, |_| exists);
+            known.save();
+            known.write_links(&files, &unit).unwrap();
+            files.data_links.directory(&unit).read_dir().unwrap().next().unwrap().unwrap().path().exists()
+        };
+        assert!(!may_start(&mut KnownData::load(directory.path()), true));
+        std::fs::write(&path, "{").unwrap();
+        let mut known = KnownData::load(directory.path());
+        assert!(!may_start(&mut known, false) && !may_start(&mut known, true));
+        assert!(known.read_error.as_ref().is_some_and(|error| error.contains(FILE_NAME)));
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), "{");
+        std::fs::remove_file(&path).unwrap();
+        assert!(may_start(&mut known, false));
+    }
+
+    #[test]
+    fn a_failed_save_is_repeated() {
+        let (directory, unit) = (tempfile::tempdir().unwrap(), "db.service".parse().unwrap());
+        let (mut known, path) = (KnownData::load(directory.path()), directory.path().join(FILE_NAME));
+        std::fs::create_dir_all(path.join("obstacle")).unwrap();
+        known.observe_with(&unit, &at_home(), "[Service]\nStateDirectory=db", |_| true);
+        known.save();
+        assert!(known.needs_retry());
+        std::fs::remove_dir_all(path).unwrap();
+        known.save();
+        assert!(!known.needs_retry() && KnownData::load(directory.path()).units().eq([&unit]));
+    }
+
     #[test]
     fn locations_with_specifiers_are_watched() {
         let unit = "db@1.service".parse().unwrap();
@@ -274,10 +354,7 @@ mod tests {
     fn a_renamed_member_misses_its_vanished_data_but_a_restore_does_not() {
         let [old, new] = ["old.service", "new.service"].map(|name| name.parse().unwrap());
         let text = "[Service]\nStateDirectory=muster-absent";
-        let assigned = serde_json::from_str(
-            r#"{"hash":"h","desired":"launched","generation":1,"request":1,"home":true}"#,
-        )
-        .unwrap();
+        let assigned = at_home();
         for has_left in [true, false] {
             let directory = tempfile::tempdir().unwrap();
             let mut known = KnownData::load(directory.path());

@@ -31,27 +31,46 @@ pub(crate) struct OldData {
     saved: watch::Sender<Option<OldDataReport>>,
     /// The units whose assignments predate their move away.
     refused: BTreeSet<UnitName>,
+    /// Why the file cannot be read. Neither it nor the report in the store changes meanwhile.
+    pub(crate) read_error: Option<String>,
 }
 
 impl OldData {
     pub(crate) fn load(state_directory: &Path, me: &MachineId) -> Self {
-        let saved: Option<OldDataReport> = state_file::load(state_directory, FILE_NAME);
-        Self {
+        let mut old_data = Self {
             state_directory: state_directory.into(),
             me: me.clone(),
-            remembered: saved.clone().unwrap_or_default(),
-            saved: watch::Sender::new(saved),
+            remembered: OldDataReport::new(),
+            saved: watch::Sender::new(None),
             refused: BTreeSet::new(),
+            read_error: None,
+        };
+        old_data.read_file();
+        old_data
+    }
+
+    fn read_file(&mut self) {
+        match state_file::try_load(&self.state_directory, FILE_NAME) {
+            Err(error) => self.read_error = Some(error),
+            Ok(saved) => {
+                // An empty report makes the scheduler repeat the notices that a deleted file had.
+                let saved = saved.or(self.read_error.take().map(|_| OldDataReport::new()));
+                self.remembered = saved.clone().unwrap_or_default();
+                self.saved.send_replace(saved);
+            }
         }
     }
 
     /// Follows this machine's `assignments`, and returns the units that must be left as they are. The scheduler corrects their
     /// assignments once it has this machine's report.
     pub(crate) fn update(&mut self, assignments: &DirectoryTree) -> BTreeSet<UnitName> {
+        if self.read_error.is_some() {
+            self.read_file();
+        }
         let notice = assignments.files.get(&old_data_notice_key(&self.me));
         let notice: OldDataNotice =
             notice.and_then(|file| serde_json::from_str(&file.value).ok()).unwrap_or_default();
-        if notice.is_empty() && self.remembered.is_empty() && self.is_saved() {
+        if self.read_error.is_some() || notice.is_empty() && self.remembered.is_empty() && self.is_saved() {
             return BTreeSet::new();
         }
         let is_placed_here =

@@ -8,16 +8,22 @@ use serde::de::DeserializeOwned;
 
 use muster_base::util::atomic_file::{self, DEFAULT_MODE};
 
-/// Returns `None` if the file is missing. An unreadable one is logged, and counts as missing.
-pub(crate) fn load<T: DeserializeOwned>(directory: &Path, name: &str) -> Option<T> {
+/// Returns `None` if the file is missing. The error names the file.
+pub(crate) fn try_load<T: DeserializeOwned>(directory: &Path, name: &str) -> Result<Option<T>, String> {
     let path = directory.join(name);
     match std::fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            tracing::error!(path = %path.display(), %error, "cannot read a state file of the agent; going on without it");
-            None
+            Err(format!("cannot read {}: {error}", path.display()))
         }
-        value => value.ok(),
+        value => Ok(value.ok()),
     }
+}
+
+/// Like [`try_load`], but an unreadable file is logged, and counts as missing.
+pub(crate) fn load<T: DeserializeOwned>(directory: &Path, name: &str) -> Option<T> {
+    let log =
+        |error: &String| tracing::error!(error, "cannot read a state file of the agent; going on without it");
+    try_load(directory, name).inspect_err(log).ok()?
 }
 
 /// Replaces the file atomically.

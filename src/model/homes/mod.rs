@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use muster_base::ids::{MachineId, UnitName};
 
+use crate::options::local_data::DataLocation;
 use crate::records::unit::is_zero;
 use crate::{ASSIGNMENTS_DIR, Key};
 
@@ -123,6 +124,23 @@ pub fn newer_copy_elsewhere<'a>(
     let mut places =
         here.into_iter().chain(elsewhere).chain(homes.iter().flat_map(|home| home.earlier.iter().rev()));
     places.find(|place| place.has_current(location)).filter(|place| place.machine != *machine)
+}
+
+const LOSS_WORDS: &str = "has vanished with the data of";
+const UNREADABLE_FILE_WORDS: &str =
+    "no sticky unit starts on this machine until you repair or delete that file";
+
+pub fn describe_loss(unit: &UnitName, location: &DataLocation) -> String {
+    format!("{location} {LOSS_WORDS} {unit}; stop the unit and restore it, or create it empty to do without")
+}
+
+pub fn describe_unreadable_file(error: &str) -> String {
+    format!("{error}; {UNREADABLE_FILE_WORDS}")
+}
+
+/// Returns whether `text` has the error with which a machine keeps a unit from starting without its data.
+pub fn is_wait_for_data(text: &str) -> bool {
+    text.contains(LOSS_WORDS) || text.contains(UNREADABLE_FILE_WORDS)
 }
 
 /// `/muster/balance/moves/UNIT`. The scheduler deletes it once the unit's group is placed on the machine, or cannot be.

@@ -29,7 +29,7 @@ use super::cluster::{ClusterState, CopyKey};
 use super::conditions::{ConditionStep, current_permit, gate_assignment};
 use super::planner::claims::StartResourceCheck;
 use super::planner::constraints::{global_unit_copies, unmet_machine_constraint};
-use super::planner::homes::moves_at;
+use super::planner::homes::{awaits_home_on, home_of, moves_at};
 use super::workloads::jobs::assignment_for_scheduled_job;
 use dependencies::{handler_assignments, hold_back_dependents, tie_stops};
 use stale::{StaleAssignmentAction, stale_assignment_action};
@@ -159,7 +159,10 @@ fn diff_assignments(
         };
         let record = record.map(|record| with_stop_rules(cluster, id, unit, record));
         let is_unchanged = before == record.as_ref().map(Some);
-        if is_unchanged || desired.is_some_and(|record| must_wait(cluster, &gate, unit, id, record)) {
+        if is_unchanged
+            || awaits_home_on(cluster, unit, id)
+            || desired.is_some_and(|record| must_wait(cluster, &gate, unit, id, record))
+        {
             return None;
         }
         let is_start = record.as_ref().is_some_and(|record| {
@@ -327,7 +330,7 @@ fn assignment_for_placement(
         .filter(|_| record.options.is_sticky())
         .map(|id| moves_at(cluster, unit, id));
     let is_at_home = |sticky: &UnitName| {
-        cluster.homes.get(sticky).is_some_and(|home| Some(&home.machine) == placement.machine.as_ref())
+        cluster.homes.contains_key(sticky) && home_of(cluster, sticky) == placement.machine.as_ref()
     };
     let is_home = match record.options.sticky {
         None if record.options.stays_with_data() => {

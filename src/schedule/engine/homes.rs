@@ -1,6 +1,7 @@
 //! Writes the homes of sticky units, tells machines of their old copies, and deletes the move requests that have been handled.
 
 use muster_base::ids::UnitName;
+use muster_cluster::set_entry;
 use muster_model::REBALANCE_DIR;
 use muster_model::homes::{Home, home_key, move_key, old_data_notice_key};
 
@@ -10,20 +11,29 @@ use crate::plan::{PlacementAction, new_placements};
 use crate::planner::homes::{old_data_notices, plan_homes};
 
 impl ActiveScheduler<'_> {
-    /// Returns whether all homes were written. Only then may `actions` be, because they can erase the placement that a
+    /// Writes the homes to the store and to `cluster`, and returns whether all were written. Only then may `actions` be, because they can erase the placement that a
     /// home is derived from.
-    pub(super) async fn write_homes(&mut self, cluster: &ClusterState, actions: &[PlacementAction]) -> bool {
+    pub(super) async fn write_homes(
+        &mut self,
+        cluster: &mut ClusterState,
+        actions: &[PlacementAction],
+    ) -> bool {
         let (changes, mut writes) = (plan_homes(cluster, &new_placements(actions)), Vec::new());
         // A machine that still reports a forgotten home would bring it back.
         if !self.write_old_data_notices(cluster, &changes).await {
             return false;
         }
-        for (unit, home) in changes {
+        for (unit, home) in &changes {
             let machine = home.as_ref().map(|home| home.machine.as_str());
             tracing::info!(%unit, machine, "writing the home of a sticky unit");
-            writes.push((home_key(&unit), home.and_then(|home| serde_json::to_string(&home).ok())));
+            writes.push((home_key(unit), home.as_ref().and_then(|home| serde_json::to_string(home).ok())));
         }
-        self.write_all(writes).await
+        let is_written = self.write_all(writes).await;
+        // A machine forgets what data it has had if the assignment of a returning unit does not name it as the home.
+        for (unit, home) in changes.into_iter().filter(|_| is_written) {
+            set_entry(&mut cluster.homes, &unit, home);
+        }
+        is_written
     }
 
     async fn write_old_data_notices(

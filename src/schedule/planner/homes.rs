@@ -10,9 +10,10 @@ use muster_cluster::Snapshot;
 use muster_model::groups::group_members;
 use muster_model::homes::transfer::{TransferPhase, TransferProgress};
 use muster_model::homes::{Home, NewerHome, OldDataNotice};
+use muster_model::lookup;
 use muster_model::options::UnitOptions;
 use muster_model::options::local_data::overlaps;
-use muster_model::records::unit::DesiredUnitState;
+use muster_model::records::unit::{AssignmentRecord, DesiredUnitState};
 use muster_model::records::update::stable_version;
 use muster_model::unitfile::specifiers::expand_location;
 
@@ -226,7 +227,9 @@ pub fn plan_homes(cluster: &ClusterState, placements: &NewPlacements<'_>) -> Vec
     }
     record_arrivals(cluster, &mut changes);
     changes.extend(homes_that_follow_their_data(cluster).map(|(unit, home)| (unit, Some(home))));
-    changes.extend(homes_of_removed_units(cluster).map(|(unit, home)| (unit, Some(home))));
+    for (unit, home) in homes_of_removed_units(cluster) {
+        changes.entry(unit).or_insert(Some(home));
+    }
     record_data_on_targets(cluster, &mut changes);
     forget_data(cluster, &mut changes);
     changes.into_iter().map(|(unit, home)| (unit.clone(), home)).collect()
@@ -274,27 +277,59 @@ fn homes_that_follow_their_data(cluster: &ClusterState) -> impl Iterator<Item = 
     })
 }
 
-/// Returns the homes of the sticky units that run although they were unloaded, destroyed or scaled away before they had one.
-fn homes_of_removed_units(cluster: &ClusterState) -> impl Iterator<Item = (&UnitName, Home)> {
-    cluster.running.iter().filter_map(|(unit, machines)| {
-        let record = cluster.units.get(unit);
-        if record
-            .is_some_and(|record| record.desired > DesiredUnitState::Inactive || !record.options.is_sticky())
-            || cluster.homes.contains_key(unit)
-        {
-            return None;
-        }
-        let is_sticky_on = |id: &&MachineId| {
-            let assignment = cluster.assignments.get(*id).and_then(|units| units.get(unit)?.as_ref());
-            assignment.is_some_and(|assignment| assignment.moves.is_some())
+/// Returns whether a sticky unit that is no longer wanted has no home yet, although it may have run on machine `id`. An agent
+/// can die before it reports a start, so the order to start counts. The assignment must stay until the home is written.
+pub(crate) fn awaits_home_on(cluster: &ClusterState, unit: &UnitName, id: &MachineId) -> bool {
+    let Some(assigned) = cluster.assignment(id, unit).filter(|assigned| assigned.moves.is_some()) else {
+        return false;
+    };
+    let record = cluster.units.get(unit);
+    if cluster.homes.contains_key(unit)
+        || cluster.unreadable_units.contains(unit)
+        || record
+            .is_some_and(|record| record.desired == DesiredUnitState::Launched || !record.options.is_sticky())
+    {
+        return false;
+    }
+    let is_started = |other: &UnitName| {
+        let is_ordered =
+            cluster.assignment(id, other).is_some_and(|order| order.desired == DesiredUnitState::Launched);
+        is_ordered && !cluster.copy(other, id).has_error
+    };
+    let is_removed = record.is_none_or(|record| record.desired == DesiredUnitState::Inactive);
+    // systemd starts a loaded unit for the others of its group. Their ties are gone if they are removed too.
+    let is_started_by_group = || {
+        let may_need_it = |(other, theirs): (&UnitName, &Option<AssignmentRecord>)| {
+            let ties = cluster.units.get(other).map(|record| &record.options);
+            theirs.as_ref().is_some_and(|theirs| theirs.sticky && theirs.moves.is_none())
+                && ties.is_none_or(|options| {
+                    options.ties.requires.contains(unit) || options.machine_of.contains(unit)
+                })
+                && is_started(other)
         };
-        let id = machines.iter().find(is_sticky_on)?;
-        let record = record.or_else(|| cluster.units.get(&unit.template()?));
+        assigned.desired == DesiredUnitState::Loaded
+            && is_removed
+            && cluster.assignments[id].iter().any(may_need_it)
+    };
+    is_removed && cluster.running.get(unit).is_some_and(|machines| machines.contains(id))
+        || !assigned.is_home && (is_started(unit) || is_started_by_group())
+}
+
+/// Returns the homes of the sticky units that were stopped, unloaded, destroyed or scaled away before they had one.
+fn homes_of_removed_units(cluster: &ClusterState) -> impl Iterator<Item = (&UnitName, Home)> {
+    let copies = cluster.assignments.iter().flat_map(|(id, units)| {
+        let sticky = units
+            .iter()
+            .filter(|(_, assigned)| assigned.as_ref().is_some_and(|record| record.moves.is_some()));
+        sticky.map(move |(unit, _)| (unit, id))
+    });
+    copies.filter(|(unit, id)| awaits_home_on(cluster, unit, id)).map(|(unit, id)| {
+        let record = cluster.units.get(unit).or_else(|| cluster.units.get(&unit.template()?));
         let data = record
             .iter()
             .flat_map(|record| &record.options.data)
             .map(|location| expand_location(unit, location));
-        Some((unit, Home { data: data.collect(), ..Home::new(id.clone(), hostname(cluster, id)) }))
+        (unit, Home { data: data.collect(), ..Home::new(id.clone(), hostname(cluster, id)) })
     })
 }
 

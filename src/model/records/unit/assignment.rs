@@ -83,7 +83,8 @@ pub struct AssignmentRecord {
     /// machine that remembers a later move away does not start the unit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moves: Option<u64>,
-    /// This machine is the recorded home of the `Sticky=yes` unit, or the unit stays here with one. Its data must not vanish.
+    /// The `Sticky=yes` unit has a home, and its data is on this machine; or the unit stays here with such a one. Its data must
+    /// not vanish.
     #[serde(default, rename = "home", skip_serializing_if = "std::ops::Not::not")]
     pub is_home: bool,
 }
