@@ -6,14 +6,16 @@ use serde::Serialize;
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::{Client, PutOptions};
+use muster_cluster::EnrolledMachines;
 use muster_model::homes::{MoveRequest, move_key};
 use muster_model::options::local_data::overlaps;
 use muster_schedule::ClusterState;
-use muster_schedule::planner::homes::{is_home_in_use, named_data, unused_data};
+use muster_schedule::planner::homes::{is_home_in_use, is_name_reused, named_data, unused_data};
 
 use super::OpsError;
 use super::placement::transfer::dismiss_failed_move;
 use super::placement::units_at_home;
+use super::preview::load_cluster;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct LeftData {
@@ -30,6 +32,36 @@ pub struct LeftData {
     pub is_unused: bool,
     /// Whether the unit has moved away without the data.
     pub is_uncopied: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum MachinePresence {
+    Present,
+    Unreachable,
+    /// The machine has left or was removed. Another one may have its name.
+    Left,
+}
+
+/// A row of `muster unit data`.
+#[derive(Serialize)]
+pub struct ListedData {
+    #[serde(flatten)]
+    pub left: LeftData,
+    pub machine_state: MachinePresence,
+}
+
+/// Returns the entries of [`list`], each with the state of its machine.
+pub async fn read(client: &Client) -> Result<Vec<ListedData>, OpsError> {
+    let (cluster, enrolled) = (load_cluster(client).await?, EnrolledMachines::load(client).await?);
+    let presence = |left: &LeftData| match cluster.machines.contains_key(&left.machine) {
+        true => MachinePresence::Present,
+        false if enrolled.is_locked_out(&left.machine) || is_name_reused(&cluster, &left.machine) => {
+            MachinePresence::Left
+        }
+        false => MachinePresence::Unreachable,
+    };
+    Ok(list(&cluster).into_iter().map(|left| ListedData { machine_state: presence(&left), left }).collect())
 }
 
 /// Lists the data of each unit, its home last. Data that another unit now uses is not left behind.

@@ -20,7 +20,7 @@ use muster_model::records::unit::{DesiredUnitState, UnitRecord};
 use muster_model::replicas;
 use muster_model::withdrawal::{LastCopyWait, PlannedStepKind};
 use muster_schedule::budget::{BudgetError, PlannedStep, ServiceGate, budget_slots_for_stop, check_slots};
-use muster_schedule::planner::homes::{home_of, hostname, is_home_in_use, named_data};
+use muster_schedule::planner::homes::{distinct_name, home_of, hostname, is_home_in_use, named_data};
 use muster_schedule::{ClusterState, plan};
 
 use super::machine::require_current_agents;
@@ -190,9 +190,7 @@ async fn old_copy_warnings<'a>(
             }
             false => "is unreachable; that copy stops when the machine returns",
         };
-        let name = hostname(cluster, home);
-        let is_reused = cluster.machines.values().any(|machine| machine.hostname == name);
-        let name = if is_reused { format!("the former {name}/{}", home.short()) } else { name.into() };
+        let name = distinct_name(cluster, home);
         format!("the old copy of {unit} may still run on {name}, which {state}")
     };
     Ok(absent.into_iter().map(warning).collect())
@@ -302,7 +300,10 @@ pub fn uncopied_data_warnings(cluster: &ClusterState, id: &MachineId) -> Vec<Str
         Some((unit, home.home_of_uncopied_data().filter(|old| old.machine == *id)?))
     });
     left.map(|(unit, old)| {
-        format!("{unit} has left data on {} that was never copied; see `muster unit data`", old.hostname)
+        format!(
+            "{unit} has left data on {} that was never copied; see `muster unit data`",
+            distinct_name(cluster, &old.machine)
+        )
     })
     .collect()
 }

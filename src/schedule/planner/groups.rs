@@ -9,7 +9,7 @@ use muster_model::options::resources::Resource;
 
 use super::constraints::{self, UnmetConstraint};
 use super::explain::{self, UnmetConstraintSummary};
-use super::homes::hostname;
+use super::homes::distinct_name;
 use super::machine_set::MachineSet;
 use super::rules::{PlacementKind, PlacementRule};
 use super::state::Planner;
@@ -255,11 +255,11 @@ impl<'a> Planner<'a> {
             let summary = UnmetConstraintSummary::from_machines(machines.filter_map(unmet));
             return format!("no machine can run its group ({names}): {}", summary.into_reason());
         };
-        let host = hostname(self.cluster, anchor);
+        let host = distinct_name(self.cluster, anchor);
         if let Some((other, home)) =
             unplaced.iter().find_map(|unit| self.requirement_elsewhere(*unit, anchor))
         {
-            let away = hostname(self.cluster, home);
+            let away = distinct_name(self.cluster, home);
             return format!(
                 "its group has data on {host}, but {other} on {away}; unload the unit that ties them, and run `muster unit move --with-data`"
             );

@@ -132,13 +132,26 @@ pub fn unused_data(cluster: &ClusterState, unit: &UnitName) -> BTreeSet<String> 
 
 /// Returns a machine's host name, which a home remembers while the machine is not registered.
 pub fn hostname<'a>(cluster: &'a ClusterState, id: &'a MachineId) -> &'a str {
-    let remembered = || cluster.homes.values().find(|home| home.machine == *id).map(|home| &home.hostname);
+    let mut places = cluster.homes.values().flat_map(|home| home.left_behind(false).chain(&home.set_aside));
+    let remembered = || places.find(|place| place.machine == *id).map(|place| &place.hostname);
     cluster
         .machines
         .get(id)
         .map(|machine| &machine.hostname)
         .or_else(remembered)
         .map_or(id.short(), String::as_str)
+}
+
+/// Returns whether a machine is gone, and another one has its name now.
+pub fn is_name_reused(cluster: &ClusterState, id: &MachineId) -> bool {
+    let name = hostname(cluster, id);
+    !cluster.machines.contains_key(id) && cluster.machines.values().any(|machine| machine.hostname == name)
+}
+
+/// Like [`hostname`], but tells such a machine from its successor.
+pub fn distinct_name(cluster: &ClusterState, id: &MachineId) -> String {
+    let name = hostname(cluster, id);
+    if is_name_reused(cluster, id) { format!("the former {name}/{}", id.short()) } else { name.into() }
 }
 
 /// Returns the requests to move a unit, without those that wait for the end of a move with data.

@@ -4,8 +4,10 @@ use std::collections::BTreeSet;
 
 use muster_client::Client;
 use muster_loader::unit_name;
-use muster_ops::left_behind::{self, LeftData};
+use muster_ops::left_behind::{self, LeftData, ListedData, MachinePresence};
 use muster_ops::preview::load_cluster;
+use muster_schedule::ClusterState;
+use muster_schedule::planner::homes::distinct_name;
 
 use super::super::wait::{DEFAULT_TIMEOUT, no_scheduler_hint};
 use crate::terminal::table;
@@ -22,12 +24,12 @@ pub(in super::super) struct ForgetArgs {
 }
 
 pub(in super::super) async fn list(client: &Client, format: Format) -> Result<(), Failure> {
-    let all = left_behind::list(&load_cluster(client).await?);
+    let all = left_behind::read(client).await?;
     if format == Format::Json {
         jsonln!(serde_json::to_string_pretty(&all)?);
         return Ok(());
     }
-    let row = |left: &LeftData| {
+    let row = |ListedData { left, machine_state }: &ListedData| {
         let data = Vec::from_iter(left.data.iter().map(String::as_str)).join(" ");
         let note = match left {
             LeftData { is_home: true, .. } => "a unit of this name returns to it",
@@ -36,7 +38,20 @@ pub(in super::super) async fn list(client: &Client, format: Format) -> Result<()
             LeftData { is_uncopied: true, .. } => "the unit has moved without it",
             _ => "the unit's home is elsewhere",
         };
-        vec![left.unit.to_string(), format!("{}/{}", left.hostname, left.machine.short()), data, note.into()]
+        let (note, state) = match machine_state {
+            MachinePresence::Present => (note, ""),
+            MachinePresence::Unreachable => (note, " (unreachable)"),
+            MachinePresence::Left if left.is_home => {
+                ("a unit of this name waits for it; `muster unit forget` ends that", " (has left)")
+            }
+            MachinePresence::Left => (note, " (has left)"),
+        };
+        vec![
+            left.unit.to_string(),
+            format!("{}/{}{state}", left.hostname, left.machine.short()),
+            data,
+            note.into(),
+        ]
     };
     out!(
         "{}",
@@ -47,12 +62,13 @@ pub(in super::super) async fn list(client: &Client, format: Format) -> Result<()
 
 pub(in super::super) async fn forget(client: &Client, args: &ForgetArgs) -> Result<(), Failure> {
     let unit = unit_name(&args.unit)?;
-    let read = async || {
-        let mut all = left_behind::list(&load_cluster(client).await?);
+    let select = |cluster: &ClusterState| {
+        let mut all = left_behind::list(cluster);
         all.retain(|left| left.unit == unit || left.unit.template().as_ref() == Some(&unit));
-        Ok::<_, Failure>(all)
+        all
     };
-    let wanted = read().await?;
+    let cluster = load_cluster(client).await?;
+    let wanted = select(&cluster);
     if wanted.is_empty() {
         return Err(Failure::new(format!("{unit} has left no data behind; see `muster unit data`")));
     }
@@ -62,12 +78,13 @@ pub(in super::super) async fn forget(client: &Client, args: &ForgetArgs) -> Resu
             return Err(Failure::new(format!("{}: timed out{}", left.unit, no_scheduler_hint(client).await)));
         }
     }
-    if !read().await?.is_empty() {
+    if !select(&load_cluster(client).await?).is_empty() {
         return Err(Failure::new(format!(
             "the scheduler has not forgotten the data of {unit}; upgrade all agents"
         )));
     }
-    for (unit, hostname) in BTreeSet::from_iter(wanted.iter().map(|left| (&left.unit, &left.hostname))) {
+    let places = wanted.iter().map(|left| (&left.unit, distinct_name(&cluster, &left.machine)));
+    for (unit, hostname) in BTreeSet::from_iter(places) {
         outln!("{unit}: forgot its data on {hostname}, which is not deleted");
     }
     Ok(())
