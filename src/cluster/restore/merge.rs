@@ -1,12 +1,13 @@
 //! Merges the records of a backup with those of the running cluster, by their [`KeyClass`]. Does no I/O.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use muster_base::ids::{SecretName, UnitName};
 use muster_model::homes::transfer::REPORTS_DIR;
+use muster_model::homes::verdict::{PlannedStart, judge_data};
 use muster_model::homes::{Home, OldDataReport, home_key, parse_home_key, parse_old_data_report_key};
 use muster_model::options::local_data::dropped_locations;
 use muster_model::records::secret::{self, SecretRecord};
@@ -48,35 +49,31 @@ pub struct RestoreEffects {
     pub clashing_secrets: BTreeSet<SecretName>,
 }
 
+impl RestoreEffects {
+    /// Adds to `lacks_data` what the copies of `owner` miss at their present homes with the record `restored`.
+    fn add_missed_data(&mut self, homes: &BTreeMap<UnitName, Home>, owner: &UnitName, restored: &UnitRecord) {
+        for unit in replicas::copies(owner, Some(restored), |_| false) {
+            let mut own =
+                homes.iter().filter(|(sticky, home)| **sticky == unit || home.has_had_member(&unit));
+            let required = own
+                .clone()
+                .find(|(sticky, _)| **sticky == unit || restored.options.ties.requires.contains(*sticky));
+            let machine = required.or_else(|| own.next()).map(|(_, home)| &home.machine);
+            let start = PlannedStart { unit: &unit, group: &[], removed: &[], machine };
+            let missed =
+                restored.options.data.iter().filter_map(|named| judge_data(homes, start, named).missed);
+            self.lacks_data
+                .extend(missed.map(|copy| (unit.clone(), copy.location, copy.place.hostname.clone())));
+        }
+    }
+}
+
 fn record<T: DeserializeOwned>(nodes: &StoredNodes, key: &str) -> Option<T> {
     serde_json::from_str(nodes.get(key)?.value.as_ref()?).ok()
 }
 
 fn files(nodes: &StoredNodes) -> impl Iterator<Item = &String> {
     nodes.iter().filter(|(_, node)| node.value.is_some()).map(|(key, _)| key)
-}
-
-/// Returns the entries of [`RestoreEffects::lacks_data`] for a unit with the record `restored`.
-fn data_elsewhere(
-    homes: &[(UnitName, Home)],
-    owner: &UnitName,
-    restored: &UnitRecord,
-) -> Vec<(UnitName, String, String)> {
-    let mut found = Vec::new();
-    for unit in replicas::copies(owner, Some(restored), |_| false) {
-        for location in restored
-            .options
-            .data
-            .iter()
-            .map(|location| model::unitfile::specifiers::expand_location(&unit, location))
-        {
-            let mut own = homes.iter().filter(|(sticky, home)| *sticky == unit || home.has_had_member(&unit));
-            let newer = own
-                .find_map(|(_, home)| model::homes::newer_copy_elsewhere(&[home], &location, &home.machine));
-            found.extend(newer.map(|place| (unit.clone(), location, place.hostname.clone())));
-        }
-    }
-    found
 }
 
 /// Returns the directories above `key` that belong to one machine, run or group.
@@ -112,7 +109,7 @@ impl RestoreMerge {
 
     pub fn effects(&self) -> RestoreEffects {
         let mut effects = RestoreEffects::default();
-        let homes = Vec::from_iter(
+        let homes = BTreeMap::from_iter(
             files(&self.live).filter_map(|key| Some((parse_home_key(key)?, record(&self.live, key)?))),
         );
         let is_started = |record: &UnitRecord| record.desired == DesiredUnitState::Launched;
@@ -137,7 +134,7 @@ impl RestoreMerge {
                 if (is_sticky(&now), is_sticky(&then)) == (Some(true), Some(false)) {
                     effects.loses_home.push(unit.clone());
                 }
-                effects.lacks_data.extend(then.iter().flat_map(|then| data_elsewhere(&homes, &unit, then)));
+                then.iter().for_each(|then| effects.add_missed_data(&homes, &unit, then));
                 // A record of an earlier release names no data.
                 if let Some((now, then)) = now.as_ref().zip(then.as_ref())
                     && !then.options.data.is_empty()

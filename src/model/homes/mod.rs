@@ -1,6 +1,7 @@
 //! The machines that hold the data of `Sticky=yes` units, and users' requests to move a unit.
 
 pub mod transfer;
+pub mod verdict;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,7 +31,7 @@ pub struct Home {
     /// The volumes and directories of the units without `Sticky=yes`, in the home of their group's first sticky unit.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub group_data: BTreeMap<UnitName, BTreeSet<String>>,
-    /// The locations from an earlier stay of which a move with data has left a newer copy behind.
+    /// The locations from an earlier stay of which a later home has a newer copy.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub outdated: BTreeSet<String>,
     /// The homes that the unit has moved away from, and the targets on which a failed move has left a copy. Their own lists
@@ -84,7 +85,7 @@ impl Home {
         self.data.iter().chain(self.group_data.values().flatten())
     }
 
-    pub fn has_current(&self, location: &String) -> bool {
+    pub fn has_current(&self, location: &str) -> bool {
         self.all_data().any(|known| known == location) && !self.outdated.contains(location)
     }
 
@@ -97,9 +98,15 @@ impl Home {
     pub fn moved_to(mut self, NewerHome { machine, hostname, moves }: NewerHome) -> Self {
         let (mut earlier, set_aside) =
             (std::mem::take(&mut self.earlier), std::mem::take(&mut self.set_aside));
-        let known = earlier.extract_if(.., |home| home.machine == machine).next();
         earlier.push(Self { moves: 0, not_copied_from: None, ..self });
-        Self { earlier, set_aside, moves, ..known.unwrap_or_else(|| Self::new(machine, &hostname)) }
+        let Some(position) = earlier.iter().position(|home| home.machine == machine) else {
+            return Self { earlier, set_aside, moves, ..Self::new(machine, &hostname) };
+        };
+        let known = earlier.remove(position);
+        let is_outdated =
+            |location: &&String| earlier[position..].iter().any(|later| later.has_current(location));
+        let outdated = known.all_data().filter(is_outdated).chain(&known.outdated).cloned().collect();
+        Self { earlier, set_aside, moves, outdated, ..known }
     }
 
     /// Returns the home on which the latest move has left the data, until that is forgotten.
@@ -111,19 +118,6 @@ impl Home {
     pub fn left_behind(&self, is_in_use: bool) -> impl Iterator<Item = &Self> {
         self.earlier.iter().chain((!is_in_use).then_some(self))
     }
-}
-
-/// Returns the place that has the newest data in `location`, unless that is `machine`. `homes` are those of the sticky units
-/// with which the location's unit is or has been.
-pub fn newer_copy_elsewhere<'a>(
-    homes: &[&'a Home],
-    location: &String,
-    machine: &MachineId,
-) -> Option<&'a Home> {
-    let (here, elsewhere): (Vec<&Home>, Vec<&Home>) = homes.iter().partition(|home| home.machine == *machine);
-    let mut places =
-        here.into_iter().chain(elsewhere).chain(homes.iter().flat_map(|home| home.earlier.iter().rev()));
-    places.find(|place| place.has_current(location)).filter(|place| place.machine != *machine)
 }
 
 const LOSS_WORDS: &str = "has vanished with the data of";

@@ -195,6 +195,7 @@ async fn units_equal_after_normalizing(
 fn add_consequences(plan: &mut ApplyPlan, checked: &Plan) {
     plan.warnings.clone_from(&checked.warnings);
     plan.empty_starts.clone_from(&checked.consequences.empty_starts);
+    plan.is_data_unchecked = checked.consequences.is_data_unchecked;
     for ((unit, text), warning) in checked.consequences.notes.iter().zip(checked.consequences.warnings()) {
         let is_its_step =
             |step: &&mut ApplyStep| step.unit == *unit || Some(&step.unit) == unit.template().as_ref();

@@ -129,8 +129,9 @@ pub struct ApplyPlan {
     pub is_folder_unfamiliar: bool,
     /// Set by the check of the plan. Applying the steps repeats them.
     pub warnings: Vec<String>,
-    /// New units that seem to replace another one, whose data they do not get. Set by the check of the plan.
+    /// The check of the plan copies these two from its [`Consequences`](crate::unit::consequences::Consequences).
     pub empty_starts: Vec<UnitName>,
+    pub is_data_unchecked: bool,
 }
 
 impl ApplyPlan {
@@ -182,6 +183,7 @@ impl ApplyPlan {
             is_folder_unfamiliar,
             warnings: Vec::new(),
             empty_starts: Vec::new(),
+            is_data_unchecked: false,
         }
     }
 

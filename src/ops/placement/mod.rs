@@ -1,7 +1,7 @@
 //! Moves a unit on request, and warns about data that a move leaves behind.
 
 pub mod drain_targets;
-mod locations;
+pub mod locations;
 pub(crate) mod readers;
 pub mod transfer;
 mod usage;
@@ -14,8 +14,9 @@ use muster_client::{Client, PutOptions};
 use muster_cluster::EnrolledMachines;
 use muster_cluster::view::placement_notes::may_leave_data_behind;
 use muster_model::groups::{group_members, with_dependents};
+use muster_model::homes::verdict::{PlannedStart, judge_data};
 use muster_model::homes::{MoveRequest, move_key};
-use muster_model::options::local_data::{local_data_setting, overlaps};
+use muster_model::options::local_data::local_data_setting;
 use muster_model::records::unit::{DesiredUnitState, UnitRecord};
 use muster_model::replicas;
 use muster_model::withdrawal::{LastCopyWait, PlannedStepKind};
@@ -119,22 +120,18 @@ impl UnitMove {
     }
 }
 
-/// Returns the units outside the group of `unit` that have or had data in one of `locations` on a machine, once for each such location.
-fn other_users<'a>(
-    cluster: &'a ClusterState,
+/// Returns the copies of other groups that the group of `unit` would find in one of `locations` on the machine `target`.
+fn foreign_copies(
+    cluster: &ClusterState,
     unit: &UnitName,
-    id: &MachineId,
-    locations: &BTreeSet<String>,
-) -> Vec<(&'a UnitName, &'a String)> {
-    let members = group_members(&cluster.units, unit);
-    let others = cluster.homes.iter().filter(|(other, _)| *other != unit && !members.contains(other));
-    let is_shared = |theirs: &&String| locations.iter().any(|own| overlaps(own, theirs));
-    let places = others.filter_map(|(other, home)| {
-        Some((other, home.left_behind(false).find(|place| place.machine == *id)?))
-    });
-    places
-        .flat_map(|(other, place)| place.all_data().filter(is_shared).map(move |location| (other, location)))
-        .collect()
+    target: &MachineId,
+    locations: impl IntoIterator<Item = String>,
+) -> Vec<(UnitName, String)> {
+    let group = group_members(&cluster.units, unit);
+    let start = PlannedStart { unit, group: &group, removed: &[], machine: Some(target) };
+    let copies =
+        locations.into_iter().flat_map(|location| judge_data(&cluster.homes, start, &location).foreign);
+    copies.map(|copy| (copy.owner.clone(), copy.location)).collect()
 }
 
 /// Names the units that would start a stopped sticky unit on its new machine, before its data is there.
@@ -161,11 +158,11 @@ fn describe_new_home(cluster: &ClusterState, unit: &UnitName, target: &MachineId
         (home_of(cluster, unit).map_or("", |home| hostname(cluster, home)), hostname(cluster, target));
     let text = match places.any(|place| place.machine == *target) {
         true => format!(
-            "{unit} returns to its old data on {host}, and starts empty if that was deleted; its present data stays on {newest}"
+            "{unit} returns to its old data on {host}, and waits if that was deleted; its present data stays on {newest}"
         ),
         false => format!("{unit} gets a new home; its data is not copied"),
     };
-    match other_users(cluster, unit, target, &named_data(cluster, unit)).first() {
+    match foreign_copies(cluster, unit, target, named_data(cluster, unit)).first() {
         Some((other, location)) => {
             format!("{text}. It may find the data of {other} instead, which has also used {location} there")
         }

@@ -22,9 +22,9 @@ use muster_model::{Key, RecordTime, machine_info_key, unitfile};
 use muster_schedule::ClusterState;
 use muster_schedule::planner::homes::{home_of, hostname, unused_data};
 
-use super::locations::{read_locations, reader_warnings};
+use super::locations::{UncopiedPath, read_locations, reader_warnings};
 use super::usage::{ask_usage, check_target, exclusions, get_from_agent};
-use super::{other_users, outage_warning, units_at_home};
+use super::{foreign_copies, outage_warning, units_at_home};
 use crate::machine::require_current_agents;
 use crate::{OpsError, read_stored_unit_file};
 
@@ -180,8 +180,8 @@ impl GroupTransfer {
             }
         };
         let (copied, at_home) =
-            (order.data.iter().map(ToString::to_string).collect(), units_at_home(cluster, &order.to));
-        for (other, location) in other_users(cluster, unit, &order.to, &copied) {
+            (order.data.iter().map(ToString::to_string), units_at_home(cluster, &order.to));
+        for (other, location) in &foreign_copies(cluster, unit, &order.to, copied) {
             if at_home.contains(other) && !unused_data(cluster, other).contains(location) {
                 return Err(format!(
                     "{other} has its data in {location} on {to}; move that unit first, or choose another machine"

@@ -17,6 +17,7 @@ use muster_model::records::unit::{AssignmentRecord, DesiredUnitState};
 use muster_model::records::update::stable_version;
 use muster_model::unitfile::specifiers::expand_location;
 
+use super::constraints::unmet_machine_constraint;
 use crate::cluster::ClusterState;
 
 /// The machine that each unit is about to be placed on.
@@ -98,6 +99,31 @@ pub(super) fn required_machine<'a>(
         options.ties.requires.iter().filter(|it| !options.global && !is_home_in_use(cluster, it));
     let own = options.is_sticky().then(|| home_of(cluster, unit)).flatten();
     own.or_else(|| destroyed.find_map(|it| Some(&cluster.homes.get(it)?.machine)))
+}
+
+/// Returns the machine that a unit is certain to get, because its group or its options allow no other.
+pub fn only_machine<'a>(cluster: &'a ClusterState, unit: &'a UnitName) -> Option<&'a MachineId> {
+    let members = group_members(&cluster.units, unit).into_iter();
+    let members =
+        Vec::from_iter(members.filter_map(|member| Some((member, &cluster.units.get(member)?.options))));
+    let home = members.iter().find_map(|(member, options)| required_machine(cluster, member, options));
+    let is_restricted = members
+        .iter()
+        .any(|(_, options)| options.machine_id.is_some() || !options.machine_metadata.is_empty());
+    let eligible = cluster.machines.iter().filter(|(id, machine)| {
+        is_restricted
+            && members.iter().all(|(_, options)| unmet_machine_constraint(options, id, machine).is_none())
+    });
+    let is_named = |home: &&Home| {
+        let mut names = members.iter().filter_map(|(_, options)| options.machine_id.as_ref());
+        names.any(|name| lookup::match_rank(&home.machine, Some(&home.hostname), name).is_some())
+    };
+    home.or_else(|| match Vec::from_iter(eligible)[..] {
+        [(only, _)] => Some(only),
+        // The unit waits for a machine that is down.
+        [] => cluster.homes.values().find(is_named).map(|home| &home.machine),
+        _ => None,
+    })
 }
 
 /// Returns whether the unit exists. Otherwise its data is left behind.
@@ -259,10 +285,10 @@ fn record_arrivals<'a>(cluster: &'a ClusterState, changes: &mut BTreeMap<&'a Uni
             // Units without `Sticky=yes` have no record of their own for what they leave behind.
             home.data.extend(order.data.iter().filter(|_| unit == first).map(ToString::to_string));
             let ordered = BTreeSet::from_iter(order.data.iter().map(ToString::to_string));
-            let (copied, left) = (&home.data & &ordered, BTreeSet::from_iter(home.all_data().cloned()));
+            let copied = &home.data & &ordered;
             let mut moved = home.moved_to(home_after_move(cluster, unit, &order.to));
             moved.data.extend(copied);
-            moved.outdated = &(&BTreeSet::from_iter(moved.all_data().cloned()) & &left) - &ordered;
+            moved.outdated = &moved.outdated - &ordered;
             changes.insert(unit, Some(moved));
         }
     }
@@ -285,7 +311,8 @@ fn homes_that_follow_their_data(cluster: &ClusterState) -> impl Iterator<Item = 
         });
         left.map(move |(unit, home)| {
             let moved = home.clone().moved_to(home_after_move(cluster, unit, &order.to));
-            (unit, Home { data: home.data.clone(), group_data: home.group_data.clone(), ..moved })
+            let Home { data, group_data, outdated, .. } = home.clone();
+            (unit, Home { data, group_data, outdated, ..moved })
         })
     })
 }

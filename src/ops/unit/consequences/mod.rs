@@ -1,33 +1,34 @@
 //! Finds what a plan costs beyond its own units: data that it separates from a unit, other units that it breaks, and services
 //! that it takes down.
 
+mod data;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::{MachineId, UnitName};
-use muster_base::util::text::abridged_list;
 use muster_client::Client;
-use muster_model::groups::{group_members, with_dependents};
-use muster_model::homes::{Home, newer_copy_elsewhere};
-use muster_model::options::local_data::{data_locations, dropped_locations};
+use muster_model::groups::with_dependents;
+use muster_model::options::local_data::data_locations;
 use muster_model::records::unit::{DesiredUnitState, UnitRecord};
-use muster_model::replicas;
+use muster_model::unitfile;
 use muster_model::unitfile::specifiers::expand_location;
-use muster_model::unitfile::{self, quadlet};
 use muster_model::withdrawal::PlannedStepKind;
+use muster_schedule::ClusterState;
 use muster_schedule::budget::{PlannedStep, ServiceGate, read_cluster_for_gate};
-use muster_schedule::planner::homes::{hostname, is_home_in_use, named_data};
-use muster_schedule::{ClusterState, PlacementAction, forecast};
 
-use super::change::{UnitCommand, UnitEffect, simulate_effects};
+use self::data::may_change_data;
+use super::change::{UnitCommand, UnitEffect};
 use super::dropped_ports::dropped_port_notes;
-use crate::{OpsError, left_behind, read_stored_unit_file};
+use crate::{OpsError, read_stored_unit_file};
 
 #[derive(Debug, Default)]
 pub struct Consequences {
     /// Each text follows the name of its unit.
     pub notes: Vec<(UnitName, String)>,
-    /// New units that seem to replace another one, whose data they do not get.
+    /// The units that may start away from their newest data.
     pub empty_starts: Vec<UnitName>,
+    /// The plan may cause such a start, but the user may not read the homes.
+    pub is_data_unchecked: bool,
     /// The services whose last serving copy the plan stops, although it keeps others that do not serve.
     pub outages: Vec<String>,
     /// The unreachable homes of destroyed units, which are forgotten.
@@ -55,8 +56,7 @@ impl Consequences {
             let is_sticky = effect.before.iter().chain(&effect.after).any(|it| it.options.is_sticky());
             let has_heartbeat = effect.before.as_ref().is_some_and(|record| record.options.has_heartbeat);
             is_removal(effect)
-                || is_sticky
-                    && (effect.new_file().is_some() || matches!(effect.change.request, UnitCommand::Scale(_)))
+                || is_sticky && effect.new_file().is_some()
                 || has_heartbeat && interrupted_copies(effect).next().is_some()
                 || abandoned_service(effect).is_some()
                 || restarts_at_once(effect)
@@ -68,7 +68,12 @@ impl Consequences {
         }
         let mut cluster = match read_cluster_for_gate(client).await {
             // The user's rights cover only some units.
-            Err(error) if error.is_denied() => return Ok(Self::default()),
+            Err(error) if error.is_denied() => {
+                return Ok(Self {
+                    is_data_unchecked: effects.iter().any(may_change_data),
+                    ..Self::default()
+                });
+            }
             cluster => cluster?,
         };
         // A record of an earlier release does not name the unit's data.
@@ -95,22 +100,12 @@ impl Consequences {
 
     fn new(cluster: &ClusterState, effects: &[UnitEffect], retired: &[UnitName]) -> Self {
         let mut found = Self::default();
-        let destroyed = effects.iter().filter(|it| it.after.is_none()).map(|it| &it.change.unit);
-        let leaving: BTreeSet<&UnitName> = destroyed.chain(retired).collect();
-        for effect in effects {
-            match &effect.after {
-                None => found.add_destroyed(cluster, &effect.change.unit),
-                Some(_) if effect.new_file().is_some() => found.add_new_file(cluster, effect, &leaving),
-                Some(_) => {}
-            }
-        }
-        found.add_lost_data(cluster, effects);
+        found.add_data_notes(cluster, effects, retired);
         found.add_broken_dependents(cluster, effects);
         found.add_released_units(cluster, effects);
         found.add_outages(cluster, effects);
         found.add_outages_of_dependents(cluster, effects);
         found.add_abandoned_services(cluster, effects);
-        found.add_inherited_data(cluster, effects);
         found
     }
 
@@ -200,207 +195,6 @@ impl Consequences {
         }
     }
 
-    /// Notes the sticky units without a home that will be placed on data which another unit has left behind.
-    fn add_inherited_data(&mut self, cluster: &ClusterState, effects: &[UnitEffect]) {
-        let left = left_behind::list(cluster);
-        if left.is_empty()
-            || !effects
-                .iter()
-                .filter_map(UnitEffect::new_record)
-                .any(|(_, record)| record.options.is_sticky())
-        {
-            return;
-        }
-        let mut after = cluster.clone();
-        simulate_effects(effects, &mut after);
-        for action in forecast(&after) {
-            let PlacementAction::Place { unit, machine, .. } = action else { continue };
-            let Some(record) = after
-                .units
-                .get(&unit)
-                .filter(|record| record.options.is_sticky() && !cluster.homes.contains_key(&unit))
-            else {
-                continue;
-            };
-            let wanted = BTreeSet::from_iter(
-                record.options.data.iter().map(|location| expand_location(&unit, location)),
-            );
-            for old in left.iter().filter(|old| old.machine == machine && !old.data.is_disjoint(&wanted)) {
-                let data = abridged_list(old.data.intersection(&wanted).map(String::as_str));
-                let text = format!(
-                    "starts on {} and finds the data that {} has left in {data}",
-                    old.hostname, old.unit
-                );
-                self.notes.push((unit.clone(), text));
-            }
-        }
-    }
-
-    fn add_destroyed(&mut self, cluster: &ClusterState, owner: &UnitName) {
-        for (unit, home) in homes_of(cluster, owner) {
-            let text = if cluster.machines.contains_key(&home.machine) {
-                format!(
-                    "leaves {}; `muster unit forget {unit}` keeps a new {unit} from returning to it",
-                    describe(home)
-                )
-            } else if let Some(older) = home.earlier.last() {
-                format!(
-                    "leaves {}, which is unreachable; a new {unit} waits for that until `muster unit forget {unit}`, \
-                     because {} has an older copy",
-                    describe(home),
-                    older.hostname
-                )
-            } else {
-                self.lost_homes.push((unit.clone(), home.machine.clone()));
-                format!("leaves {}, which is unreachable; a new {unit} starts without it", describe(home))
-            };
-            self.notes.push((owner.clone(), text));
-        }
-    }
-
-    fn add_new_file(&mut self, cluster: &ClusterState, effect: &UnitEffect, leaving: &BTreeSet<&UnitName>) {
-        let Some((owner, record)) = effect.new_record() else { return };
-        let locations =
-            |unit| BTreeSet::from_iter(record.options.data.iter().map(|it| expand_location(unit, it)));
-        let homes: Vec<_> = homes_of(cluster, owner).collect();
-        for (unit, home) in &homes {
-            let unused = Home {
-                data: dropped_locations(&home.data, &locations(unit)),
-                ..Home::new(home.machine.clone(), &home.hostname)
-            };
-            let was_named = |location: &String| {
-                let named = |it: &BTreeSet<String>| {
-                    it.is_empty() || it.iter().any(|it| expand_location(unit, it) == *location)
-                };
-                // After a revert, the stored file is not the one that runs.
-                cluster
-                    .units
-                    .get(*unit)
-                    .or(effect.before.as_ref())
-                    .is_none_or(|running| named(&running.options.data))
-            };
-            let mut add = |text| self.notes.push((owner.clone(), text));
-            if !record.options.is_sticky() {
-                add(format!("no longer has Sticky=yes, so a move leaves {} behind", describe(home)));
-                continue;
-            }
-            if effect.before.is_none() && (home.data.is_empty() || unused.data != home.data) {
-                add(format!(
-                    "returns to {}",
-                    describe(&Home { data: &home.data - &unused.data, ..(*home).clone() })
-                ));
-            }
-            if unused.data.iter().any(was_named) {
-                add(format!("no longer uses {}", describe(&unused)));
-            }
-        }
-        if effect.before.is_some() || !homes.is_empty() || !record.options.is_sticky() {
-            return;
-        }
-        let Some(first) = replicas::copies(owner, Some(record), |_| false).into_iter().next() else { return };
-        let is_leaving = |unit: &UnitName| {
-            leaving.contains(unit) || unit.template().is_some_and(|it| leaving.contains(&it))
-        };
-        let wanted = BTreeSet::from_iter(
-            record.options.data.iter().map(|it| without_unit_name(&first, &expand_location(&first, it))),
-        );
-        let candidates =
-            cluster.homes.iter().filter(|(unit, _)| is_leaving(unit) || !is_home_in_use(cluster, unit));
-        let matches = candidates.filter_map(|(unit, home)| {
-            Some((unit, home, home.data.iter().find(|it| wanted.contains(&without_unit_name(unit, it)))?))
-        });
-        let Some((old, home, location)) = matches.min_by_key(|(unit, ..)| !is_leaving(unit)) else { return };
-        let host = &home.hostname;
-        let source = if wanted.contains(location) {
-            String::new()
-        } else {
-            format!("use Volume={location}:PATH and ")
-        };
-        let text = format!(
-            "may start empty: {old} leaves {}; to keep that, keep the name, or {source}set [X-Fleet] MachineID={host}",
-            describe(home)
-        );
-        self.notes.push((owner.clone(), text));
-        self.empty_starts.extend(is_leaving(old).then(|| owner.clone()));
-    }
-
-    /// Notes the data that a unit in a sticky group stops using, and the data that it does not find where it will run.
-    fn add_lost_data(&mut self, cluster: &ClusterState, effects: &[UnitEffect]) {
-        if cluster.homes.is_empty() || !effects.iter().any(may_change_data) {
-            return;
-        }
-        let mut after = cluster.clone();
-        simulate_effects(effects, &mut after);
-        let actions = forecast(&after);
-        for effect in effects.iter().filter(|effect| may_change_data(effect)) {
-            let owner = &effect.change.unit;
-            for unit in &effect.copies {
-                let present = cluster.placements.get(unit).and_then(|placement| placement.machine.as_ref());
-                let planned = actions.iter().rev().find_map(|action| match action {
-                    PlacementAction::Place { unit: placed, machine, .. } if placed == unit => Some(machine),
-                    _ => None,
-                });
-                let Some(machine) = planned.or(present) else { continue };
-                let (members, host) = (group_members(&after.units, unit), hostname(cluster, machine));
-                let homes = cluster
-                    .homes
-                    .iter()
-                    .filter(|(sticky, home)| members.contains(sticky) || home.has_had_member(unit));
-                let homes = Vec::from_iter(homes.map(|(_, home)| home));
-                let (old, new) = (named_data(cluster, unit), named_data(&after, unit));
-                // `add_new_file` has this note for a unit with a home of its own.
-                for location in dropped_locations(&old, &new)
-                    .iter()
-                    .filter(|_| !homes.is_empty() && !cluster.homes.contains_key(unit))
-                {
-                    let host = hostname(cluster, present.unwrap_or(machine));
-                    self.notes
-                        .push((owner.clone(), format!("no longer uses the data in {location} on {host}")));
-                }
-                for location in
-                    new.iter().filter(|location| present != Some(machine) || !old.contains(*location))
-                {
-                    let Some(newer) = newer_copy_elsewhere(&homes, location, machine) else { continue };
-                    let text = format!(
-                        "starts on {host} with an empty or old {location}, because its data is on {}",
-                        newer.hostname
-                    );
-                    self.notes.push((owner.clone(), text));
-                    self.empty_starts.push(owner.clone());
-                }
-            }
-        }
-        self.empty_starts.dedup();
-    }
-
-    /// Notes the units that may move once the plan has removed the sticky unit that requires them.
-    fn add_released_units(&mut self, cluster: &ClusterState, effects: &[UnitEffect]) {
-        let removed = BTreeSet::from_iter(
-            effects.iter().filter(|effect| is_removal(effect)).flat_map(|effect| &effect.copies),
-        );
-        for (sticky, home) in removed.iter().filter_map(|unit| cluster.homes.get_key_value(*unit)) {
-            let Some(record) = cluster.units.get(sticky) else { continue };
-            let is_released = |unit: &&UnitName| {
-                let relies_on_group =
-                    |other: &UnitRecord| other.options.sticky.is_none() && other.options.stays_with_data();
-                !removed.contains(*unit) && cluster.units.get(*unit).is_some_and(relies_on_group)
-            };
-            let text = format!(
-                "is no longer kept on {} by {sticky}; if it has data there, give it Sticky=yes",
-                home.hostname
-            );
-            self.notes.extend(
-                record
-                    .options
-                    .ties
-                    .requires
-                    .iter()
-                    .filter(is_released)
-                    .map(|unit| (unit.clone(), text.clone())),
-            );
-        }
-    }
-
     /// Notes the started units that require one which the plan takes off its machine, directly or through others.
     fn add_broken_dependents(&mut self, cluster: &ClusterState, effects: &[UnitEffect]) {
         let removals = effects.iter().filter(|effect| is_removal(effect));
@@ -452,14 +246,6 @@ fn abandoned_service(effect: &UnitEffect) -> Option<&str> {
     before.filter(|_| before != after)
 }
 
-/// Returns whether a unit that has data gets another file or a machine.
-fn may_change_data(effect: &UnitEffect) -> bool {
-    let was_placed = effect.before.as_ref().is_some_and(|record| record.desired > DesiredUnitState::Inactive);
-    effect.after.as_ref().is_some_and(|record| record.options.sticky != Some(false))
-        && effect.before.iter().chain(&effect.after).any(|record| !record.options.data.is_empty())
-        && (effect.new_file().is_some() || !was_placed)
-}
-
 fn restarts_at_once(effect: &UnitEffect) -> bool {
     effect.was_started()
         && (effect.change.request == UnitCommand::Restart
@@ -471,32 +257,9 @@ fn is_removal(effect: &UnitEffect) -> bool {
     effect.after.is_none() || effect.change.request == UnitCommand::Unload && was_placed
 }
 
-/// Returns the homes of a unit, or of a template's replicas.
-fn homes_of<'a>(
-    cluster: &'a ClusterState,
-    owner: &'a UnitName,
-) -> impl Iterator<Item = (&'a UnitName, &'a Home)> {
-    cluster.homes.iter().filter(move |(unit, _)| *unit == owner || unit.template().as_ref() == Some(owner))
-}
-
-/// Returns a location without the unit's name, so that it is the same after a rename.
-fn without_unit_name(unit: &UnitName, location: &str) -> String {
-    location
-        .strip_prefix(&quadlet::data_volume_prefix(unit))
-        .map_or_else(|| location.into(), |path| format!("./{path}"))
-}
-
-fn describe(home: &Home) -> String {
-    let data = abridged_list(BTreeSet::from_iter(home.all_data()).into_iter().map(String::as_str));
-    if data.is_empty() {
-        format!("its data on {}", home.hostname)
-    } else {
-        format!("the data in {data} on {}", home.hostname)
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use muster_model::homes::Home;
     use muster_schedule::MachineState;
 
     use super::*;

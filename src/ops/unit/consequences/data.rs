@@ -1,0 +1,291 @@
+//! Words what a plan does to the data of sticky groups: what it leaves behind, and what its units find or miss.
+
+use std::collections::BTreeSet;
+
+use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::text::abridged_list;
+use muster_model::groups::group_members;
+use muster_model::homes::Home;
+use muster_model::homes::verdict::{PlannedStart, RecordedCopy, UNNAMED_LOCATION, judge_data};
+use muster_model::options::local_data::dropped_locations;
+use muster_model::records::unit::{DesiredUnitState, UnitRecord};
+use muster_model::unitfile::specifiers::expand_location;
+use muster_schedule::planner::homes::{hostname, is_home_in_use, named_data, only_machine};
+use muster_schedule::{ClusterState, PlacementAction, forecast};
+
+use super::{Consequences, is_removal};
+use crate::left_behind::{self, LeftData};
+use crate::unit::change::{UnitCommand, UnitEffect, simulate_effects};
+
+/// The cluster before and after a plan.
+struct PlanOutcome<'a> {
+    before: &'a ClusterState,
+    after: &'a ClusterState,
+    actions: Vec<PlacementAction>,
+    /// The owners of recorded data that the plan removes or retires, and those that are gone already.
+    removed: Vec<&'a UnitName>,
+    destroyed_earlier: Vec<&'a UnitName>,
+    left_behind: Vec<LeftData>,
+}
+
+impl Consequences {
+    pub(super) fn add_data_notes(
+        &mut self,
+        cluster: &ClusterState,
+        effects: &[UnitEffect],
+        retired: &[UnitName],
+    ) {
+        for effect in effects {
+            match &effect.after {
+                None => self.add_destroyed(cluster, &effect.change.unit),
+                Some(_) if effect.new_file().is_some() => self.add_new_file(cluster, effect),
+                Some(_) => {}
+            }
+        }
+        if cluster.homes.is_empty() || !effects.iter().any(may_change_data) {
+            return;
+        }
+        let mut after = cluster.clone();
+        simulate_effects(effects, &mut after);
+        let owners = BTreeSet::from_iter(
+            cluster.homes.iter().flat_map(|(sticky, home)| home.group_data.keys().chain([sticky])),
+        );
+        let is_leaving = |unit: &UnitName| {
+            !is_home_in_use(&after, unit)
+                || retired.contains(unit)
+                || unit.template().is_some_and(|template| retired.contains(&template))
+        };
+        let (removed, destroyed_earlier) = owners
+            .into_iter()
+            .filter(|unit| is_leaving(unit))
+            .partition(|unit| is_home_in_use(cluster, unit));
+        let (actions, left_behind) = (forecast(&after), left_behind::list(&after));
+        let outcome =
+            PlanOutcome { before: cluster, after: &after, actions, removed, destroyed_earlier, left_behind };
+        for effect in effects.iter().filter(|effect| may_change_data(effect)) {
+            effect.copies.iter().for_each(|unit| self.add_start(&outcome, effect, unit));
+        }
+        self.empty_starts.dedup();
+    }
+
+    /// Notes the data that one copy of `effect` stops using, misses or finds.
+    fn add_start(&mut self, outcome: &PlanOutcome<'_>, effect: &UnitEffect, unit: &UnitName) {
+        let (PlanOutcome { before, after, .. }, owner) = (outcome, &effect.change.unit);
+        let is_wanted =
+            |record: &&UnitRecord| record.desired > DesiredUnitState::Inactive || effect.before.is_none();
+        let Some(options) = after.units.get(unit).filter(is_wanted).map(|record| &record.options) else {
+            return;
+        };
+        let present = before.placements.get(unit).and_then(|placement| placement.machine.as_ref());
+        let likely = outcome.planned_machine(unit).or(present);
+        let certain = only_machine(after, unit).or(likely.filter(|_| present.is_some()));
+        let (group, old) = (group_members(&after.units, unit), named_data(before, unit));
+        let is_member =
+            before.homes.iter().any(|(sticky, home)| group.contains(&sticky) || home.has_had_member(unit));
+        // `add_new_file` has this note for a unit with a home of its own.
+        if let Some(machine) = present.filter(|_| is_member && !before.homes.contains_key(unit)) {
+            for location in dropped_locations(&old, &named_data(after, unit)) {
+                let text = format!("no longer uses the data in {location} on {}", hostname(before, machine));
+                self.notes.push((owner.clone(), text));
+            }
+        }
+        let is_new = effect.before.is_none();
+        let unnamed = (is_new && options.is_sticky() && options.data.is_empty()).then_some(UNNAMED_LOCATION);
+        for named in options.data.iter().map(String::as_str).chain(unnamed) {
+            let location = expand_location(unit, named);
+            if present.is_some() && present == certain && old.contains(&location) {
+                continue;
+            }
+            let judge = |removed, machine| {
+                judge_data(&before.homes, PlannedStart { unit, group: &group, removed, machine }, named)
+            };
+            let is_first_start = options.is_sticky() && !before.homes.contains_key(unit);
+            // A unit that was destroyed by an earlier command may be unrelated, so that is only a warning.
+            let may_follow_destroyed = is_first_start && named != UNNAMED_LOCATION;
+            let (subject, text) =
+                if let Some(missed) = judge(if is_new { &outcome.removed } else { &[] }, certain).missed {
+                    self.empty_starts.push(owner.clone());
+                    (owner, describe_missed(before, (unit, &location), certain, &missed))
+                } else if let Some(missed) =
+                    judge(&outcome.destroyed_earlier, certain).missed.filter(|_| may_follow_destroyed)
+                {
+                    (owner, describe_missed(before, (unit, &location), certain, &missed))
+                } else if let Some(found) = judge(&[], certain.or(likely))
+                    .foreign
+                    .iter()
+                    .find(|copy| is_first_start && outcome.is_left_behind(copy))
+                {
+                    let RecordedCopy { owner, place, location } = found;
+                    (
+                        unit,
+                        format!(
+                            "starts on {} and finds the data that {owner} has left in {location}",
+                            place.hostname
+                        ),
+                    )
+                } else {
+                    continue;
+                };
+            let note = (subject.clone(), text);
+            if !self.notes.contains(&note) {
+                self.notes.push(note);
+            }
+        }
+    }
+
+    fn add_destroyed(&mut self, cluster: &ClusterState, owner: &UnitName) {
+        for (unit, home) in homes_of(cluster, owner) {
+            let text = if cluster.machines.contains_key(&home.machine) {
+                format!(
+                    "leaves {}; `muster unit forget {unit}` keeps a new {unit} from returning to it",
+                    describe(home)
+                )
+            } else if let Some(older) = home.earlier.last() {
+                format!(
+                    "leaves {}, which is unreachable; a new {unit} waits for that until `muster unit forget {unit}`, \
+                     because {} has an older copy",
+                    describe(home),
+                    older.hostname
+                )
+            } else {
+                self.lost_homes.push((unit.clone(), home.machine.clone()));
+                format!("leaves {}, which is unreachable; a new {unit} starts without it", describe(home))
+            };
+            self.notes.push((owner.clone(), text));
+        }
+    }
+
+    fn add_new_file(&mut self, cluster: &ClusterState, effect: &UnitEffect) {
+        let Some((owner, record)) = effect.new_record() else { return };
+        let locations =
+            |unit| BTreeSet::from_iter(record.options.data.iter().map(|it| expand_location(unit, it)));
+        for (unit, home) in homes_of(cluster, owner) {
+            let unused = Home {
+                data: dropped_locations(&home.data, &locations(unit)),
+                ..Home::new(home.machine.clone(), &home.hostname)
+            };
+            let was_named = |location: &String| {
+                let named = |it: &BTreeSet<String>| {
+                    it.is_empty() || it.iter().any(|it| expand_location(unit, it) == *location)
+                };
+                // After a revert, the stored file is not the one that runs.
+                cluster
+                    .units
+                    .get(unit)
+                    .or(effect.before.as_ref())
+                    .is_none_or(|running| named(&running.options.data))
+            };
+            let mut add = |text| self.notes.push((owner.clone(), text));
+            if !record.options.is_sticky() {
+                add(format!("no longer has Sticky=yes, so a move leaves {} behind", describe(home)));
+                continue;
+            }
+            if effect.before.is_none() && (home.data.is_empty() || unused.data != home.data) {
+                add(format!(
+                    "returns to {}",
+                    describe(&Home { data: &home.data - &unused.data, ..home.clone() })
+                ));
+            }
+            if unused.data.iter().any(was_named) {
+                add(format!("no longer uses {}", describe(&unused)));
+            }
+        }
+    }
+
+    /// Notes the units that may move once the plan has removed the sticky unit that requires them.
+    pub(super) fn add_released_units(&mut self, cluster: &ClusterState, effects: &[UnitEffect]) {
+        let removed = BTreeSet::from_iter(
+            effects.iter().filter(|effect| is_removal(effect)).flat_map(|effect| &effect.copies),
+        );
+        for (sticky, home) in removed.iter().filter_map(|unit| cluster.homes.get_key_value(*unit)) {
+            let Some(record) = cluster.units.get(sticky) else { continue };
+            let is_released = |unit: &&UnitName| {
+                let relies_on_group =
+                    |other: &UnitRecord| other.options.sticky.is_none() && other.options.stays_with_data();
+                !removed.contains(*unit) && cluster.units.get(*unit).is_some_and(relies_on_group)
+            };
+            let text = format!(
+                "is no longer kept on {} by {sticky}; if it has data there, give it Sticky=yes",
+                home.hostname
+            );
+            self.notes.extend(
+                record
+                    .options
+                    .ties
+                    .requires
+                    .iter()
+                    .filter(is_released)
+                    .map(|unit| (unit.clone(), text.clone())),
+            );
+        }
+    }
+}
+
+impl PlanOutcome<'_> {
+    fn planned_machine(&self, unit: &UnitName) -> Option<&MachineId> {
+        self.actions.iter().rev().find_map(|action| match action {
+            PlacementAction::Place { unit: placed, machine, .. } if placed == unit => Some(machine),
+            _ => None,
+        })
+    }
+
+    fn is_left_behind(&self, copy: &RecordedCopy<'_>) -> bool {
+        self.left_behind.iter().any(|left| {
+            left.unit == *copy.owner
+                && left.machine == copy.place.machine
+                && left.data.contains(&copy.location)
+        })
+    }
+}
+
+/// Words a start of `unit` on `machine` that does not find `missed` in `location`.
+fn describe_missed(
+    cluster: &ClusterState,
+    (unit, location): (&UnitName, &str),
+    machine: Option<&MachineId>,
+    missed: &RecordedCopy<'_>,
+) -> String {
+    let (RecordedCopy { owner, place, location: former }, host) = (missed, &missed.place.hostname);
+    if *owner == unit || machine.is_some() && former == location {
+        let start = machine.map_or("may start".into(), |id| format!("starts on {}", hostname(cluster, id)));
+        let data = if *owner == unit { "its data".into() } else { format!("the data of {owner}") };
+        let location = if location == UNNAMED_LOCATION { "copy" } else { location };
+        return format!("{start} with an empty or old {location}, because {data} is on {host}");
+    }
+    let setting = match former.strip_prefix("/var/lib/") {
+        _ if former == location => None,
+        Some(name) => Some(format!("use StateDirectory={name}")),
+        None => Some(format!("use Volume={former}:PATH")),
+    };
+    let pin = (machine != Some(&place.machine)).then(|| format!("set [X-Fleet] MachineID={host}"));
+    let advice = Vec::from_iter(setting.into_iter().chain(pin)).join(" and ");
+    format!("may start empty: {owner} leaves {}; to keep that, keep the name, or {advice}", describe(place))
+}
+
+/// Returns whether a unit that may have data gets another file, a machine or more replicas.
+pub(super) fn may_change_data(effect: &UnitEffect) -> bool {
+    let was_placed = effect.before.as_ref().is_some_and(|record| record.desired > DesiredUnitState::Inactive);
+    let may_have_data = |record: &UnitRecord| record.options.is_sticky() || !record.options.data.is_empty();
+    effect.after.as_ref().is_some_and(|record| record.options.sticky != Some(false) && !record.options.global)
+        && effect.before.iter().chain(&effect.after).any(may_have_data)
+        && (effect.new_file().is_some()
+            || !was_placed
+            || matches!(effect.change.request, UnitCommand::Scale(_)))
+}
+
+/// Returns the homes of a unit, or of a template's replicas.
+fn homes_of<'a>(
+    cluster: &'a ClusterState,
+    owner: &'a UnitName,
+) -> impl Iterator<Item = (&'a UnitName, &'a Home)> {
+    cluster.homes.iter().filter(move |(unit, _)| *unit == owner || unit.template().as_ref() == Some(owner))
+}
+
+fn describe(home: &Home) -> String {
+    let data = abridged_list(BTreeSet::from_iter(home.all_data()).into_iter().map(String::as_str));
+    if data.is_empty() {
+        format!("its data on {}", home.hostname)
+    } else {
+        format!("the data in {data} on {}", home.hostname)
+    }
+}
