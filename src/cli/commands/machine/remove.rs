@@ -13,7 +13,7 @@ use muster_model::lookup::MachineLookupError;
 use muster_model::records::secret::CHANNEL_SECRET_PREFIX;
 use muster_model::records::store_nodes::StoreNodeEntry;
 use muster_ops::left_behind;
-use muster_ops::placement::units_at_home;
+use muster_ops::placement::{uncopied_data_warnings, units_at_home};
 use muster_ops::preview::load_cluster;
 use muster_ops::removal::{delete_machine, has_successor, revoked_machines, store_member_record};
 use muster_schedule::ClusterState;
@@ -75,15 +75,7 @@ pub(super) async fn remove_machine(
     }
     delete_machine(client, &id, &name, |notice| errln!("{notice}")).await?;
     left_behind::forget_machine(client, &cluster, &id).await?;
-    for unit in units_at_home(&cluster, &id) {
-        let first = if is_up { "it may still run there, so stop it and copy its data" } else { "restore it" };
-        outln!(
-            "{name}: had the data of {unit}, which waits; {first} elsewhere and run `muster unit move {unit} --to MACHINE`"
-        );
-    }
-    for unit in left_behind::destroyed_units_on(&cluster, &id) {
-        outln!("{name}: had the newest data of the destroyed {unit}; a new {unit} will not find it");
-    }
+    print_lost_data(&cluster, &id, &name)?;
     if let (Some(error), Some(member)) = (removal_error, member) {
         return Err(Failure::new(format!(
             "{name} is locked out but is still a store member ({error}); run `muster member remove {}` once enough \
@@ -93,6 +85,24 @@ pub(super) async fn remove_machine(
     }
     outln!("{name}: removed");
     Ok(id)
+}
+
+/// Names the data that a removed machine has had. `cluster` is from before the removal.
+fn print_lost_data(cluster: &ClusterState, id: &MachineId, name: &str) -> Result<(), Failure> {
+    let is_up = cluster.machines.contains_key(id);
+    for unit in units_at_home(cluster, id) {
+        let first = if is_up { "it may still run there, so stop it and copy its data" } else { "restore it" };
+        outln!(
+            "{name}: had the data of {unit}, which waits; {first} elsewhere and run `muster unit move {unit} --to MACHINE`"
+        );
+    }
+    for warning in uncopied_data_warnings(cluster, id) {
+        outln!("{name}: {warning}");
+    }
+    for unit in left_behind::destroyed_units_on(cluster, id) {
+        outln!("{name}: had the newest data of the destroyed {unit}; a new {unit} will not find it");
+    }
+    Ok(())
 }
 
 async fn find_store_member(
