@@ -144,6 +144,28 @@ pub fn data_locations(unit: &UnitName, entries: &[UnitFileEntry]) -> BTreeSet<Da
     locations_where(unit, entries, keeps_data)
 }
 
+/// Returns the [`data_locations`], and the persistent paths of the host that the unit's sandbox lets it write to.
+pub fn writable_locations(unit: &UnitName, entries: &[UnitFileEntry]) -> BTreeSet<DataLocation> {
+    let settings = effective_entries(entries, |entry| {
+        &*entry.section == "Service"
+            && matches!(&*entry.key, "ReadWritePaths" | "ReadWriteDirectories" | "BindPaths")
+    });
+    let paths = settings.flat_map(|entry| {
+        command_line::split_leniently(&entry.value).into_iter().map(move |word| {
+            let source = word.split(':').next().filter(|_| entry.key == "BindPaths").unwrap_or(&word);
+            source.trim_start_matches(['-', '+']).trim_end_matches('/').to_string()
+        })
+    });
+    let paths = paths.filter(|path| !path.is_empty() && is_persistent(path)).map(DataLocation::HostPath);
+    let expand = |location| match location {
+        DataLocation::HostPath(path) if path.starts_with("%S/") => {
+            DataLocation::HostPath(path.replacen("%S", "/var/lib", 1))
+        }
+        location => location,
+    };
+    data_locations(unit, entries).into_iter().chain(paths).map(expand).collect()
+}
+
 /// Returns the volumes and directories that the unit mounts only for reading. They may have specifiers.
 pub fn read_only_locations(unit: &UnitName, entries: &[UnitFileEntry]) -> BTreeSet<DataLocation> {
     let is_mount = |entry: &UnitFileEntry| {
@@ -271,6 +293,15 @@ mod tests {
         let expected = ["muster-db_data", "named", "systemd-a", "/var/lib/one", "/var/lib/two", "/srv/db"];
         assert_eq!(Vec::from_iter(found.iter().map(DataLocation::to_string)), expected);
         assert_eq!(found.iter().filter(|it| it.is_portable()).count(), 5);
+    }
+
+    #[test]
+    fn the_writable_paths_of_a_sandbox_are_found_in_each_notation() {
+        let text = "[Service]\nReadWritePaths=/gone\nReadWritePaths=\nReadWritePaths=-/var/lib/a/ \"/srv/b c\" -/run/a %t/a\n\
+            ReadWriteDirectories=+%S/d\nBindPaths=-/srv/e:/e:rbind\nReadOnlyPaths=/f\nStateDirectory=g";
+        let found = writable_locations(&"db.service".parse().unwrap(), &unitfile::parse(text).unwrap());
+        let expected = ["/var/lib/g", "/srv/b c", "/srv/e", "/var/lib/a", "/var/lib/d"];
+        assert_eq!(Vec::from_iter(found.iter().map(DataLocation::to_string)), expected);
     }
 
     #[test]

@@ -15,7 +15,7 @@ use muster_model::homes::transfer::{
     DataUsage, ORDERS_DIR, PROGRESS_DIR, SURVEY_ROUTE, TRANSFER_TTL_SECONDS, TransferOrder, TransferPhase,
     UnitSurvey, order_key, with_order_id,
 };
-use muster_model::options::local_data::DataLocation;
+use muster_model::options::local_data::{DataLocation, data_locations, writable_locations};
 use muster_model::options::resources::Resource;
 use muster_model::records::machine::MachineInfo;
 use muster_model::{Key, RecordTime, machine_info_key, unitfile};
@@ -44,7 +44,7 @@ pub struct GroupTransfer {
     /// The locations of the other units on the source and the target.
     neighbors: Vec<(UnitName, DataLocation)>,
     /// The locations of the group, portable or not.
-    locations: BTreeSet<DataLocation>,
+    locations: BTreeSet<(UnitName, DataLocation)>,
 }
 
 /// The bytes that earlier transfers of one command will put on each file system of each machine.
@@ -138,9 +138,9 @@ impl GroupTransfer {
         } else if !cluster.machines.contains_key(source) {
             return Err(refuse(&format!("{from}, which has it, is unreachable")));
         }
-        let locations = read_locations(client, cluster, members.iter().copied()).await?;
+        let locations = read_locations(client, cluster, members.iter().copied(), writable_locations).await?;
         let others = units_beside(cluster, &members, [source, target]);
-        let neighbors = read_locations(client, cluster, others.iter().copied()).await?;
+        let neighbors = read_locations(client, cluster, others.iter().copied(), data_locations).await?;
         let order = TransferOrder {
             id: process::random_u64() as u32,
             units: members.iter().map(|it| ((*it).clone(), cluster.units[*it].hash.clone())).collect(),
@@ -163,7 +163,7 @@ impl GroupTransfer {
             from,
             to,
             neighbors: neighbors.into_iter().map(|(unit, location)| (unit.clone(), location)).collect(),
-            locations: locations.into_iter().map(|(_, location)| location).collect(),
+            locations: locations.into_iter().map(|(unit, location)| (unit.clone(), location)).collect(),
         };
         transfer.choose_data().map_err(|reason| refuse(&reason))?;
         transfer.check_recorded_data(cluster).map_err(|reason| refuse(&reason))?;
@@ -206,10 +206,11 @@ impl GroupTransfer {
 
     /// Puts the outermost portable locations into the order. Fails if another unit uses one.
     fn choose_data(&mut self) -> Result<(), String> {
-        let portable = || self.locations.iter().filter(|location| location.is_portable());
+        let portable =
+            || self.locations.iter().map(|(_, location)| location).filter(|location| location.is_portable());
         let is_outermost =
             |inner: &&DataLocation| !portable().any(|outer| outer != *inner && outer.contains(inner));
-        self.order.data = portable().filter(is_outermost).cloned().collect();
+        self.order.data = BTreeSet::from_iter(portable().filter(is_outermost).cloned()).into_iter().collect();
         // The group's stop would unmount the data, and its start would mount another disk over the copy.
         for mount in self.order.units.keys().filter(|unit| matches!(unit.suffix(), "mount" | "automount")) {
             let point = DataLocation::HostPath(unitfile::specifiers::expand_location(mount, "/%P"));
@@ -245,26 +246,31 @@ impl GroupTransfer {
         self.survey(client, agents).await?.map_err(refuse)?;
         // The survey may have added volumes.
         self.check_recorded_data(cluster).map_err(refuse)?;
-        let Self { order, from, to, locations, details, .. } = self;
-        let local = locations.iter().filter(|path| !order.data.iter().any(|copied| copied.contains(path)));
-        details
-            .extend(local.map(|path| format!("{unit}: {path} is not copied, because it belongs to {from}")));
+        for uncopied in self.uncopied_paths() {
+            let (UncopiedPath { unit, path }, from) = (&uncopied, &self.from);
+            self.details.push(format!(
+                "{unit}: {path} is not copied, because it belongs to {from}; {}",
+                uncopied.advice()
+            ));
+        }
+        let Self { order, from, to, .. } = self;
         let mut usages = Vec::new();
         for location in &order.data {
             let (source, mut target) = tokio::try_join!(
                 ask_usage(agents, &order.from, from, location, true),
                 ask_usage(agents, &order.to, to, location, false)
             )?;
-            // The directory of `DynamicUser=` outlasts its link.
-            if source.is_private && !target.exists {
-                target = ask_usage(
-                    agents,
-                    &order.to,
-                    to,
-                    &location.clone().map_name(|name| format!("private/{name}")),
-                    false,
-                )
-                .await?;
+            // The directory of `DynamicUser=` outlasts its link, and systemd puts no link in place of a directory.
+            if source.is_private && !target.is_private {
+                let private = location.clone().map_name(|name| format!("private/{name}"));
+                let usage = ask_usage(agents, &order.to, to, &private, false).await?;
+                if !target.exists {
+                    target = usage;
+                } else if usage.exists {
+                    return Err(refuse(format!(
+                        "{to} has {private}, but {location} is no link to it, so systemd would not start the unit; move one of them away"
+                    )));
+                }
             }
             let is_outside_source_mounts =
                 |point: &&String| !source.mounts.iter().any(|own| Path::new(point).starts_with(own));
@@ -339,14 +345,14 @@ impl GroupTransfer {
         for (location, is_writable) in source.mounts.into_iter().flatten() {
             let name = location.to_string();
             let cause = match is_writable {
-                _ if self.locations.contains(&location) => continue,
+                _ if self.locations.iter().any(|(_, known)| *known == location) => continue,
                 // podman names a volume without a source by 64 hexadecimal digits.
                 _ if name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit()) => {
                     "podman deletes it with the container"
                 }
                 false => "the unit only reads it",
                 true => {
-                    self.locations.insert(location);
+                    self.locations.insert((unit.clone(), location));
                     continue;
                 }
             };
@@ -361,7 +367,7 @@ impl GroupTransfer {
         usages: Vec<(DataUsage, DataUsage)>,
         claimed: &mut ClaimedSpace,
     ) -> Result<(), String> {
-        let Self { unit, order, from, to, details, neighbors, .. } = self;
+        let Self { unit, order, from, to, details, neighbors, locations } = self;
         let occupied =
             order.data.iter().zip(&usages).filter(|(_, (_, target))| target.has_data && !order.force);
         let occupied =
@@ -374,6 +380,7 @@ impl GroupTransfer {
         }
         let mut needed = BTreeMap::new();
         for (location, (source, target)) in std::mem::take(&mut order.data).into_iter().zip(usages) {
+            let unit = locations.iter().find(|(_, own)| *own == location).map_or(&*unit, |(owner, _)| owner);
             if source.is_external || !source.exists {
                 let cause =
                     if source.exists { "podman mounts it from elsewhere" } else { "it does not exist" };
@@ -383,7 +390,9 @@ impl GroupTransfer {
             check_target(&location, [&source, &target], to, order.force, neighbors)?;
             let [size, free] = [source.bytes, target.free_bytes].map(format_size);
             details.push(format!("{unit}: {location} ({size}) goes to {to}, which has {free} free"));
-            if target.has_data {
+            if target.exists && !target.has_data && matches!(location, DataLocation::StateDirectory(_)) {
+                details.push(format!("{unit}: {location} exists on {to}, and is empty; a local service that uses it may overwrite the copy"));
+            } else if target.has_data {
                 let too_old = || format!("the agent on {to} would delete the data in {location}; upgrade it");
                 let aside = with_order_id(target.aside_prefix.as_ref().ok_or_else(too_old)?, order.id);
                 details.push(format!(
@@ -417,6 +426,24 @@ impl GroupTransfer {
         }
         claimed.extend(needed);
         Ok(())
+    }
+
+    pub fn uncopied_paths(&self) -> Vec<UncopiedPath> {
+        UncopiedPath::find(self.locations.iter().map(|(unit, location)| (unit, location)), &self.order.data)
+    }
+
+    /// Returns the sticky units that leave a path behind, and of whose data nothing is copied.
+    pub fn empty_starts(&self, cluster: &ClusterState) -> Vec<UnitName> {
+        let has_copy = |unit: &UnitName| {
+            let mut own = self.locations.iter().filter(|(owner, _)| owner == unit);
+            own.any(|(_, location)| self.order.data.iter().any(|copied| copied.contains(location)))
+        };
+        let mut units = Vec::from_iter(self.uncopied_paths().into_iter().map(|uncopied| uncopied.unit));
+        units.retain(|unit| {
+            cluster.units.get(unit).is_some_and(|record| record.options.is_sticky()) && !has_copy(unit)
+        });
+        units.dedup();
+        units
     }
 
     /// Returns the line of a plan. It has no sizes, so that the plan keeps its number while the data grows.
@@ -543,12 +570,36 @@ mod tests {
     }
 
     #[test]
+    fn a_sticky_unit_starts_empty_if_it_leaves_a_path_and_nothing_of_it_is_copied() {
+        for (lines, uncopied, starts_empty) in [
+            ("ReadWritePaths=/var/lib/db", 1, true),
+            ("ReadWritePaths=/var/lib/db\nStateDirectory=other", 1, false),
+            ("ReadWritePaths=/var/lib/app/db", 0, false),
+            ("", 0, false),
+        ] {
+            let (mut transfer, mut cluster) = (transfer(&[], false), ClusterState::default());
+            for (unit, lines) in
+                [("db", format!("{lines}\n[X-Muster]\nSticky=yes")), ("app", "StateDirectory=app".into())]
+            {
+                let (unit, text) =
+                    (format!("{unit}.service").parse().unwrap(), format!("[Service]\nExecStart=/a\n{lines}"));
+                let locations = writable_locations(&unit, &unitfile::parse(&text).unwrap());
+                transfer.locations.extend(locations.into_iter().map(|location| (unit.clone(), location)));
+                cluster.units.insert(unit.clone(), crate::parse_unit(&unit, text).unwrap().record);
+            }
+            transfer.choose_data().unwrap();
+            let found = (transfer.uncopied_paths().len(), !transfer.empty_starts(&cluster).is_empty());
+            assert_eq!(found, (uncopied, starts_empty), "{lines}");
+        }
+    }
+
+    #[test]
     fn data_on_a_mount_of_the_group_is_refused() {
         for (mount, is_refused) in
             [("var-lib-db.mount", true), ("var.automount", true), ("var-lib-d.mount", false)]
         {
             let mut transfer = transfer(&[], true);
-            transfer.locations.insert(DataLocation::StateDirectory("db".into()));
+            transfer.locations.insert((transfer.unit.clone(), DataLocation::StateDirectory("db".into())));
             transfer.order.units.insert(mount.parse().unwrap(), String::new());
             assert_eq!(transfer.choose_data().is_err(), is_refused, "{mount}");
         }
