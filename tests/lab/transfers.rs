@@ -64,7 +64,49 @@ fn a_sticky_group_moves_with_its_data() {
     step!(a_restore_leaves_the_unit_with_its_newest_data(&lab));
     step!(a_move_crosses_no_mount_point(&lab));
     step!(a_moved_timer_leaves_no_stamp(&lab));
+    step!(no_script_with_require_data_starts_a_unit_empty(&lab));
     step!(a_drain_takes_volumes_along(&lab));
+}
+
+fn no_script_with_require_data_starts_a_unit_empty(lab: &Lab) {
+    let (one, two) = (lab.machine(1), lab.machine(2));
+    let service = |lines: &str| format!("[Service]\nExecStart=/bin/sleep infinity\n{lines}");
+
+    sh(one, "mkdir /root/shop");
+    one.write("/root/shop/stock.service", &service("ReadWritePaths=-/var/lib/stock\n[X-Muster]\nSticky=yes"));
+    one.write(
+        "/root/shop/till.service",
+        &service("DynamicUser=yes\nStateDirectory=till\n[Unit]\nRequires=stock.service"),
+    );
+    sh(one, "muster machine cordon m2 m3; muster apply /root/shop; muster machine uncordon m2 m3");
+    let command = "muster unit move stock --to m2 --with-data";
+    sh(two, "mkdir -p /var/lib/till /var/lib/private/till");
+    assert_fails(one, command, "/var/lib/till is no link to it");
+    sh(two, "rmdir /var/lib/till");
+    assert_fails(
+        one,
+        &format!("{command} --require-data"),
+        "stock.service may start without its newest data",
+    );
+    let result = sh(one, command);
+    assert!(
+        result.contains("stock.service: /var/lib/stock was not copied")
+            && result.contains("StateDirectory=stock"),
+        "{result}"
+    );
+    sh(
+        one,
+        "cd /root/shop; mv stock.service depot.service; sed -i s/stock.service/depot.service/ till.service",
+    );
+    let apply = "muster apply /root/shop --prune --require-data --dry-run";
+    assert_fails(one, apply, "depot.service may start without its newest data");
+    sh(
+        one,
+        &format!(
+            "printf '\\n[X-Fleet]\\nMachineID=m2\\n' >>/root/shop/depot.service; {apply} || test $? = 2"
+        ),
+    );
+    sh(one, "muster unit destroy till stock");
 }
 
 fn a_full_disk_leaves_the_unit_at_home(lab: &Lab) {

@@ -47,9 +47,14 @@ pub(crate) fn confirm_on_terminal(question: &str) -> Result<(), Failure> {
     }
 }
 
+/// Returns whether a person can be asked.
+pub(crate) fn is_interactive() -> bool {
+    io::stdin().is_terminal() && io::stderr().is_terminal()
+}
+
 /// Returns the answer to `prompt`, or `None` without a terminal.
 pub(crate) fn ask_on_terminal(prompt: &str) -> Result<Option<String>, Failure> {
-    if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
+    if !is_interactive() {
         return Ok(None);
     }
     err!("{prompt}");

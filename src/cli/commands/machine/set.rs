@@ -16,6 +16,7 @@ use muster_schedule::ClusterState;
 
 use super::resolve_machines;
 use crate::Failure;
+use crate::commands::unit::empty_starts::DataArgs;
 use crate::commands::unit::{DrainResult, DryRunArgs, Transfers, drain};
 
 pub(super) async fn set_cordon(client: &Client, machines: &[String], cordon: bool) -> Result<(), Failure> {
@@ -41,6 +42,9 @@ pub(super) struct DrainArgs {
     /// Also move each sticky group, one at a time, as `muster unit move --with-data` does
     #[arg(long)]
     with_data: bool,
+    /// Change nothing and exit with 1 if a sticky unit would leave a path behind, and none of its data is copied
+    #[arg(long, requires = "with_data")]
+    require_data: bool,
     /// How long to wait for the units to move, such as 10m [default: 5m, and as long as data is copied]
     #[arg(long, value_parser = humantime::parse_duration, value_name = "TIME")]
     wait: Option<Duration>,
@@ -57,6 +61,7 @@ impl DrainArgs {
         Self {
             machine: id.to_string(),
             with_data: true,
+            require_data: false,
             wait: None,
             no_block: false,
             caution: DryRunArgs::default(),
@@ -83,6 +88,7 @@ pub(super) async fn drain_machine(
         true => Transfers::of_drain(client, settings, &cluster, &id).await?,
         false => Transfers::default(),
     };
+    transfers.confirm(&cluster, &args.caution, Some(DataArgs { require_data: args.require_data }))?;
     let plan = |cluster: &ClusterState| {
         let actions = actions_caused_by_change(cluster, |cluster| change.simulate(cluster, &id));
         transfers.add_to_plan(PlanPreview::new(cluster, &actions))

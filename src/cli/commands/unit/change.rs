@@ -14,6 +14,7 @@ use muster_ops::{
     self as ops, ChangeOrigin, ChangeRequest, OpsError, Plan, Replaces, UnitCommand, UnitEffect, UnitRecords,
 };
 
+use super::empty_starts::{DataArgs, EmptyStarts};
 use super::failures::{append_unprocessed_units, label_failures_by_unit};
 use super::update_watch::{wait_for_states_and_updates, watch_restarts};
 use super::wait::wait_for_unit_states;
@@ -31,6 +32,7 @@ pub(super) async fn offer_units(
     replace: bool,
     dry_run: &DryRunArgs,
     wait_args: WaitArgs,
+    data_args: Option<DataArgs>,
 ) -> Result<(), Failure> {
     let arguments = expand_all_braces(arguments)?;
     let abort = append_unprocessed_units(request.words().1, &arguments);
@@ -54,7 +56,7 @@ pub(super) async fn offer_units(
         let records = UnitRecords::read(client, &units).await?;
         verify_new_files(&arguments, |unit| Some(records.get(unit).ok()??.hash), replace, print_warning)
             .await?;
-        let mut changes = Changes::default();
+        let mut changes = Changes { data_args, ..Changes::default() };
         let found = arguments.iter().map(|it| change_for_argument(client, request, it, &records, replace));
         for (change, argument) in run_concurrently(found.collect()).await.into_iter().zip(&arguments) {
             changes.add(client, argument, change).await;
@@ -85,10 +87,17 @@ pub(super) async fn apply_change(
     client: &Client,
     change: ChangeRequest,
     force: bool,
+    data_args: Option<DataArgs>,
 ) -> Result<UnitEffect, Failure> {
     let plan = Plan::all_or_nothing(client, vec![change], caller(force)).await?;
     print_warnings(client, &plan).await?;
+    empty_starts(&plan, data_args).confirm(force)?;
     Ok(plan.apply_one(client).await?)
+}
+
+fn empty_starts(plan: &Plan, args: Option<DataArgs>) -> EmptyStarts<'_> {
+    let consequences = &plan.consequences;
+    EmptyStarts { units: &consequences.empty_starts, is_unchecked: consequences.is_data_unchecked, args }
 }
 
 pub(super) fn caller(force: bool) -> ChangeOrigin {
@@ -111,6 +120,7 @@ pub(super) struct Changes {
     failures: Vec<(String, Failure)>,
     /// The warnings of a larger plan that these changes are part of. Its other parts may remove the reason for a warning.
     warnings_of_whole: Option<Vec<String>>,
+    data_args: Option<DataArgs>,
 }
 
 impl Changes {
@@ -160,7 +170,7 @@ impl Changes {
         dry_run: &DryRunArgs,
         wait_args: WaitArgs,
     ) -> Result<(), Failure> {
-        let Self { requested, companions, mut failures, warnings_of_whole } = self;
+        let Self { requested, companions, mut failures, warnings_of_whole, data_args } = self;
         let Some(request) = requested.first().map(|it| it.request) else {
             return combine_failures(label_failures_by_unit(failures));
         };
@@ -174,8 +184,11 @@ impl Changes {
             plan.warnings.retain(|warning| {
                 whole.contains(warning) || plan.consequences.warnings().any(|own| own == *warning)
             });
+            // The whole plan has been confirmed.
+            plan.consequences.empty_starts.clear();
         }
         print_warnings(client, &plan).await.map_err(abort)?;
+        empty_starts(&plan, data_args).require_none()?;
         if dry_run.needs_plan() {
             combine_failures(label_failures_by_unit(std::mem::take(&mut failures)))?;
             let view = ClusterView::load(client).await?;
@@ -184,6 +197,7 @@ impl Changes {
                 return Ok(());
             }
         }
+        empty_starts(&plan, data_args).confirm(wait_args.force || dry_run.if_plan.is_some())?;
         if !plan.consequences.outages.is_empty() && !wait_args.force {
             confirm_on_terminal(&format!(
                 "Leave {} without a serving copy?",

@@ -14,6 +14,7 @@ use muster_ops::{self as ops, ChangeRequest};
 
 use super::WaitArgs;
 use super::change::apply_change;
+use super::empty_starts::DataArgs;
 use super::update_watch::wait_for_states_and_updates;
 use crate::Failure;
 use crate::terminal::password::read_line;
@@ -24,7 +25,12 @@ const EDITOR_VARIABLES: [&str; 3] = ["SYSTEMD_EDITOR", "VISUAL", "EDITOR"];
 const FALLBACK_EDITORS: [&str; 4] = ["editor", "nano", "vim", "vi"];
 
 /// Opens a unit's text in an editor and stores the result.
-pub(super) async fn edit(client: &Client, argument: &str, wait_args: WaitArgs) -> Result<(), Failure> {
+pub(super) async fn edit(
+    client: &Client,
+    argument: &str,
+    wait_args: WaitArgs,
+    data_args: DataArgs,
+) -> Result<(), Failure> {
     let unit = unit_name(argument)?;
     ops::require_not_adopted(client, std::slice::from_ref(&unit)).await?;
     let stored = ops::read_record(client, &unit).await?;
@@ -53,7 +59,7 @@ pub(super) async fn edit(client: &Client, argument: &str, wait_args: WaitArgs) -
         }
     };
     let change = ChangeRequest::replacement(unit.clone(), text, &record.hash);
-    let effect = apply_change(client, change, wait_args.force).await.map_err(|failure| {
+    let effect = apply_change(client, change, wait_args.force, Some(data_args)).await.map_err(|failure| {
         std::mem::forget(directory);
         Failure::with_code(
             failure.code,

@@ -114,7 +114,7 @@ fn runs_table(job: &JobState, format: Format) -> String {
 
 pub(super) async fn run_now(client: &Client, args: &RunNowArgs, format: Format) -> Result<(), Failure> {
     let unit = unit_name(&args.unit)?;
-    let request = apply_change(client, run_now_change(client, &unit).await?, false).await?.generation();
+    let request = apply_change(client, run_now_change(client, &unit).await?, false, None).await?.generation();
     if args.no_block {
         errln!("{unit}: run requested; `muster unit runs {unit}` shows the result");
         return Ok(());

@@ -6,6 +6,7 @@ mod change;
 mod drain;
 mod drift;
 mod edit;
+pub(super) mod empty_starts;
 mod failures;
 mod jobs;
 mod list;
@@ -37,6 +38,7 @@ use muster_model::options::MAX_REPLICAS;
 use muster_ops::{ChangeRequest, UnitCommand};
 
 use self::change::{Changes, change_units, offer_units};
+use self::empty_starts::DataArgs;
 use crate::arguments::shown_units;
 use crate::{Context, Failure, block_on};
 
@@ -124,6 +126,8 @@ struct SubmitUnitsArgs {
     /// Proceed even if a budget would be exceeded
     #[arg(long)]
     force: bool,
+    #[command(flatten)]
+    data: DataArgs,
 }
 
 #[derive(clap::Args, Debug)]
@@ -149,6 +153,8 @@ struct StartUnitsArgs {
     /// Proceed even if a budget would be exceeded
     #[arg(long)]
     force: bool,
+    #[command(flatten)]
+    data: DataArgs,
 }
 
 #[derive(clap::Args, Debug)]
@@ -180,6 +186,8 @@ struct EditUnitArgs {
     /// Proceed even if a budget would be exceeded
     #[arg(long)]
     force: bool,
+    #[command(flatten)]
+    data: DataArgs,
 }
 
 #[derive(clap::Args, Debug)]
@@ -259,24 +267,32 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
         match args.command {
             UnitSubcommand::Adopt(args) => adopt::adopt_units(&client, args, context.output).await,
             UnitSubcommand::Release(args) => adopt::release_units(&client, args, context.output).await,
-            UnitSubcommand::Submit(SubmitUnitsArgs { units, replace, force }) => {
+            UnitSubcommand::Submit(SubmitUnitsArgs { units, replace, force, data }) => {
                 let how = WaitArgs { no_block: true, wait: None, force };
-                offer_units(&client, UnitCommand::Submit, &units, replace, no_dry_run, how).await
+                offer_units(&client, UnitCommand::Submit, &units, replace, no_dry_run, how, Some(data)).await
             }
-            UnitSubcommand::Start(StartUnitsArgs { units, replace, caution, no_block, wait, force }) => {
+            UnitSubcommand::Start(StartUnitsArgs {
+                units,
+                replace,
+                caution,
+                no_block,
+                wait,
+                force,
+                data,
+            }) => {
                 let how = WaitArgs { no_block, wait, force };
-                offer_units(&client, UnitCommand::Start, &units, replace, &caution, how).await
+                offer_units(&client, UnitCommand::Start, &units, replace, &caution, how, Some(data)).await
             }
             UnitSubcommand::Load(args) => {
-                offer_units(&client, UnitCommand::Load, &args.units, false, no_dry_run, args.how).await
+                offer_units(&client, UnitCommand::Load, &args.units, false, no_dry_run, args.how, None).await
             }
             UnitSubcommand::Stop(args) => change_units(&client, UnitCommand::Stop, &args).await,
             UnitSubcommand::Restart(args) => change_units(&client, UnitCommand::Restart, &args).await,
             UnitSubcommand::Reload(args) => change_units(&client, UnitCommand::Reload, &args).await,
             UnitSubcommand::Unload(args) => change_units(&client, UnitCommand::Unload, &args).await,
             UnitSubcommand::Destroy(args) => change_units(&client, UnitCommand::Destroy, &args).await,
-            UnitSubcommand::Edit(EditUnitArgs { unit, no_block, force }) => {
-                edit::edit(&client, &unit, WaitArgs { no_block, wait: None, force }).await
+            UnitSubcommand::Edit(EditUnitArgs { unit, no_block, force, data }) => {
+                edit::edit(&client, &unit, WaitArgs { no_block, wait: None, force }, data).await
             }
             UnitSubcommand::Update(command) => update::run(&client, command, context.output).await,
             UnitSubcommand::Scale(args) => {

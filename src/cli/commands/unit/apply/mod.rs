@@ -17,10 +17,11 @@ use muster_cluster::view::update_status::UpdateStatus;
 use muster_loader::{read_folder, verify_unit_texts};
 use muster_ops::folder::{ApplyAction, ApplyPlan, UnitFolder, check_folder_plan, plan_folder};
 
+use super::empty_starts::{DataArgs, EmptyStarts};
 use super::preview::CHANGES_FOUND_EXIT_STATUS;
 use super::update_watch::watch_update;
 use super::{DryRunArgs, WaitArgs, change};
-use crate::terminal::password::confirm_on_terminal;
+
 use crate::terminal::say::print_warning;
 use crate::terminal::{say, table};
 use crate::{Context, Failure, Format, block_on};
@@ -53,6 +54,9 @@ pub(crate) struct Args {
 
     #[command(flatten)]
     how: WaitArgs,
+
+    #[command(flatten)]
+    data: DataArgs,
 }
 
 pub(crate) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
@@ -76,11 +80,17 @@ pub(crate) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         } else {
             print_plan(&plan, &folder, args.caution.dry_run)?;
         }
+        let empty_starts = EmptyStarts {
+            units: &plan.empty_starts,
+            is_unchecked: plan.is_data_unchecked,
+            args: Some(args.data),
+        };
         if args.caution.dry_run {
             for warning in &plan.warnings {
                 errln!("muster: warning: {warning}");
             }
             require_no_failed_update(&plan, &view)?;
+            empty_starts.require_none()?;
             return if has_changes { Err(Failure::with_code(CHANGES_FOUND_EXIT_STATUS, "")) } else { Ok(()) };
         }
         if plan.is_folder_unfamiliar && !plan.pruned_units().is_empty() && args.caution.if_plan.is_none() {
@@ -90,9 +100,7 @@ pub(crate) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
                 plan.folder_name
             )));
         }
-        if args.caution.if_plan.is_none() && !args.how.force {
-            confirm_empty_starts(&plan)?;
-        }
+        empty_starts.confirm(args.how.force || args.caution.if_plan.is_some())?;
         execute::execute(&client, &plan, &folder, &view, args.how).await?;
         let (checked, unchecked) = health::changed_units(&plan, &folder);
         health::wait_for_first_checks(&client, &settings, checked, &view, args.how).await?;
@@ -100,15 +108,6 @@ pub(crate) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         wait_for_earlier_updates(&client, &plan, &view, args.how).await?;
         require_no_failed_update(&plan, &view)
     })
-}
-
-/// Asks on a terminal before a renamed unit starts without its data.
-fn confirm_empty_starts(plan: &ApplyPlan) -> Result<(), Failure> {
-    if plan.empty_starts.is_empty() {
-        return Ok(());
-    }
-    let names: Vec<&str> = plan.empty_starts.iter().map(UnitName::as_str).collect();
-    confirm_on_terminal(&format!("Start {} without that data?", names.join(", ")))
 }
 
 /// Returns the latest rolling updates of the units whose files the plan leaves unchanged.

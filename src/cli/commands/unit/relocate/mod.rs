@@ -23,6 +23,7 @@ use muster_schedule::planner::homes::hostname;
 use muster_status::progress::UnitOperationStatus;
 use muster_status::unit_move::move_status;
 
+use super::empty_starts::DataArgs;
 use super::wait::{DEFAULT_TIMEOUT, no_scheduler_hint, wait_for_units};
 use super::{DryRunArgs, WaitArgs};
 use crate::Failure;
@@ -48,6 +49,9 @@ pub(super) struct MoveArgs {
     /// Set aside the data that already lies on the machine, and use the copy in its place
     #[arg(long, requires = "with_data")]
     force: bool,
+    /// Change nothing and exit with 1 if a sticky unit would leave a path behind, and none of its data is copied
+    #[arg(long, requires = "with_data")]
+    require_data: bool,
     #[command(flatten)]
     caution: DryRunArgs,
 
@@ -140,7 +144,11 @@ async fn move_with_data(
 ) -> Result<(), Failure> {
     let cluster = load_cluster(client).await?;
     let transfers = match open_order(client, unit).await? {
-        Some((first, order)) if order.to == *target => Transfers::joining((first, order)),
+        Some((first, order)) if order.to == *target => {
+            let mut transfers = Transfers::default();
+            transfers.join(client, &cluster, (first, order)).await?;
+            transfers
+        }
         Some((_, order)) => {
             let [from, to] = [&order.from, &order.to].map(|id| hostname(&cluster, id));
             return Err(Failure::new(format!(
@@ -160,6 +168,7 @@ async fn move_with_data(
             Transfers::of_group(client, settings, &cluster, transfer).await?
         }
     };
+    transfers.confirm(&cluster, &args.caution, Some(DataArgs { require_data: args.require_data }))?;
     if !args.caution.print_or_verify_plan(client, |_| transfers.add_to_plan(PlanPreview::default())).await? {
         return Ok(());
     }

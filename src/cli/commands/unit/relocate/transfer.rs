@@ -14,6 +14,7 @@ use muster_model::homes::transfer::{
 };
 use muster_model::records::unit::DesiredUnitState;
 use muster_ops::placement::drain_targets::drain_targets;
+use muster_ops::placement::locations::UncopiedPath;
 use muster_ops::placement::transfer::{
     ClaimedSpace, GroupTransfer, MEASUREMENT_TIMEOUT, format_size, open_order,
 };
@@ -21,6 +22,8 @@ use muster_ops::preview::PlanPreview;
 use muster_schedule::ClusterState;
 use muster_status::problems::{ProblemKind, unit_problems};
 
+use super::super::DryRunArgs;
+use super::super::empty_starts::{DataArgs, EmptyStarts};
 use super::super::wait::no_scheduler_hint;
 use crate::terminal::{signals, this_machine};
 use crate::{Failure, Format};
@@ -37,7 +40,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(4);
 pub(crate) struct Transfers {
     new: Vec<GroupTransfer>,
     /// Orders that were given earlier and have not ended.
-    joined: Vec<(UnitName, TransferOrder)>,
+    joined: Vec<(UnitName, TransferOrder, Vec<UncopiedPath>)>,
     /// Says why a group cannot move.
     pub refusals: Vec<String>,
 }
@@ -49,10 +52,16 @@ async fn agents(client: &Client, settings: &ClientSettings) -> Result<AgentClien
 }
 
 impl Transfers {
-    pub(super) fn joining(order: (UnitName, TransferOrder)) -> Self {
-        Self { joined: vec![order], ..Self::default() }
+    pub(super) async fn join(
+        &mut self,
+        client: &Client,
+        cluster: &ClusterState,
+        (unit, order): (UnitName, TransferOrder),
+    ) -> Result<(), Failure> {
+        let uncopied = UncopiedPath::of_order(client, cluster, &order).await?;
+        self.joined.push((unit, order, uncopied));
+        Ok(())
     }
-
     pub(super) async fn of_group(
         client: &Client,
         settings: &ClientSettings,
@@ -74,7 +83,7 @@ impl Transfers {
             (agents(client, settings).await?, ClaimedSpace::new(), Self::default());
         for (unit, target) in drain_targets(cluster, id) {
             if let Some(order) = open_order(client, &unit).await? {
-                all.joined.push(order);
+                all.join(client, cluster, order).await?;
                 continue;
             }
             let prepare = async {
@@ -100,15 +109,29 @@ impl Transfers {
             plan.file_hashes.extend(transfer.order.units.values().cloned());
         }
         plan.details
-            .extend(self.joined.iter().map(|(unit, _)| format!("{unit}: its move with data continues")));
+            .extend(self.joined.iter().map(|(unit, ..)| format!("{unit}: its move with data continues")));
         plan.details.extend(self.refusals.iter().cloned());
         plan.has_unplaceable_unit |= !self.refusals.is_empty();
         plan
     }
 
+    /// Prints the details, and asks before a unit starts without its data. A dry run has them in its plan.
+    pub(crate) fn confirm(
+        &self,
+        cluster: &ClusterState,
+        caution: &DryRunArgs,
+        args: Option<DataArgs>,
+    ) -> Result<(), Failure> {
+        let units = Vec::from_iter(self.new.iter().flat_map(|transfer| transfer.empty_starts(cluster)));
+        let starts = EmptyStarts { units: &units, is_unchecked: false, args };
+        if !caution.dry_run || starts.require_none().is_err() {
+            self.new.iter().flat_map(|transfer| &transfer.details).for_each(|line| errln!("{line}"));
+        }
+        if caution.dry_run { starts.require_none() } else { starts.confirm(caution.if_plan.is_some()) }
+    }
+
     pub(crate) async fn apply(&self, client: &Client) -> Result<(), Failure> {
         for transfer in &self.new {
-            transfer.details.iter().for_each(|line| errln!("{line}"));
             transfer.apply(client).await?;
         }
         Ok(())
@@ -123,14 +146,16 @@ impl Transfers {
         output: Format,
     ) -> (usize, Vec<String>) {
         let (mut moved, mut failures, mut live) = (0, Vec::new(), LiveClusterView::open(client));
-        let joined = self.joined.iter().map(|(unit, order)| (unit, order));
-        let orders: Vec<_> = joined.chain(self.new.iter().map(|it| (&it.unit, &it.order))).collect();
-        if let Some((first, _)) = orders.first() {
+        let joined = self.joined.iter().map(|(unit, order, uncopied)| (unit, order, uncopied.clone()));
+        let orders: Vec<_> =
+            joined.chain(self.new.iter().map(|new| (&new.unit, &new.order, new.uncopied_paths()))).collect();
+        if let Some((first, ..)) = orders.first() {
             let words = format!("muster: the move continues; see `muster unit status {first}`");
             failures.extend(signals::exit_on_signal(words).err().map(|failure| failure.message));
         }
-        for (unit, order) in orders {
-            match (TransferWatch { client, unit, order, output }).follow(&mut live, deadline).await {
+        for (unit, order, uncopied) in orders {
+            match (TransferWatch { client, unit, order, uncopied, output }).follow(&mut live, deadline).await
+            {
                 Ok(Ok(())) => moved += order.units.len(),
                 Ok(Err(failure)) => failures.push(failure),
                 Err(unfinished) => {
@@ -147,6 +172,7 @@ struct TransferWatch<'a> {
     client: &'a Client,
     unit: &'a UnitName,
     order: &'a TransferOrder,
+    uncopied: Vec<UncopiedPath>,
     output: Format,
 }
 
@@ -237,10 +263,18 @@ impl TransferWatch<'_> {
 
     fn print_result(&self, from: &str, to: &str) -> Result<(), Failure> {
         match self.output {
-            Format::Json => jsonln!(serde_json::json!({ "unit": self.unit, "moved": self.order })),
+            Format::Json => jsonln!(
+                serde_json::json!({ "unit": self.unit, "moved": self.order, "not_copied": self.uncopied })
+            ),
             _ => {
                 let copied = Vec::from_iter(self.order.data.iter().map(ToString::to_string)).join(", ");
-                outln!("{}: moved to {to} with its data in {copied}; the old copy stays on {from}", self.unit)
+                outln!(
+                    "{}: moved to {to} with its data in {copied}; the old copy stays on {from}",
+                    self.unit
+                );
+                for uncopied @ UncopiedPath { unit, path } in &self.uncopied {
+                    outln!("{unit}: {path} was not copied, and stays on {from}; {}", uncopied.advice());
+                }
             }
         }
         Ok(())

@@ -15,6 +15,7 @@ use muster_ops as ops;
 
 use crate::commands::unit::WaitArgs;
 use crate::commands::unit::change::apply_change;
+use crate::commands::unit::empty_starts::DataArgs;
 use crate::commands::unit::update_watch::wait_for_states_and_updates;
 use crate::terminal::{say, table};
 use crate::{Failure, Format};
@@ -110,10 +111,11 @@ pub(super) async fn roll_back(
     argument: &str,
     to: Option<u64>,
     wait_args: WaitArgs,
+    data_args: DataArgs,
 ) -> Result<(), Failure> {
     let unit = unit_name(argument)?;
     let (change, number) = ops::rollback_change(client, &unit, to).await?;
-    let effect = apply_change(client, change, wait_args.force).await?;
+    let effect = apply_change(client, change, wait_args.force, Some(data_args)).await?;
     if effect.after.as_ref().is_some_and(|it| !it.options.secrets.is_empty()) {
         errln!(
             "muster: a rollback keeps the newest secrets; run `muster secret set` to return to an old value"

@@ -11,6 +11,7 @@ use clap::Subcommand;
 use muster_client::Client;
 
 use super::WaitArgs;
+use super::empty_starts::DataArgs;
 use crate::arguments::shown_unit;
 use crate::{Failure, Format};
 
@@ -94,6 +95,8 @@ pub(super) struct RollbackArgs {
     /// Proceed even if a budget would be exceeded
     #[arg(long)]
     force: bool,
+    #[command(flatten)]
+    data: DataArgs,
 }
 
 #[derive(clap::Args, Debug)]
@@ -124,7 +127,7 @@ pub(super) async fn run(client: &Client, command: UpdateCommand, format: Format)
         }
         UpdateCommand::Rollback(args) => {
             let wait_args = WaitArgs { no_block: args.no_block, wait: args.wait, force: args.force };
-            history::roll_back(client, &args.unit, args.to, wait_args).await
+            history::roll_back(client, &args.unit, args.to, wait_args, args.data).await
         }
         UpdateCommand::Diff(args) => {
             diff::print_diff(client, &shown_unit(client, &args.unit).await?, args.from, args.to, format).await
