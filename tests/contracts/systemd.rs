@@ -278,7 +278,7 @@ impl<M: Machine> Contract<M> {
         assert_eq!(result(self.start("unread").await).await, JobResult::Failed);
         self.expect("unread", "failed failed resources").await;
         assert!(!state.exists());
-        assert_eq!(result(self.launch("keeper", &file).await).await, JobResult::Done);
+        assert_eq!(result(self.launch("hoarder", &file).await).await, JobResult::Done);
         assert!(state.exists());
     }
 

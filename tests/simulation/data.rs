@@ -71,11 +71,15 @@ impl DataHistory {
             require!(!has_lost_it, "S10: {unit} starts on m{number}, which has lost {location}");
             let mut writes = if here.is_deleted { BTreeSet::new() } else { here.writes };
             let last = self.last_writes.get(&(former_name.clone(), location.clone()));
-            let newer = copies.iter().find(|(_, copy)| {
-                last.is_some_and(|last| copy.writes.contains(last))
-                    && !copy.is_given_up
-                    && !copy.writes.is_subset(&writes)
-            });
+            // A machine cannot tell a renamed sticky unit from a new one, for which the deleted location may have been cleared.
+            let is_new_here = spec.text.contains("Sticky=yes") && here.is_deleted;
+            let newer = copies.iter().filter(|(machine, _)| !(is_new_here && **machine == number)).find(
+                |(_, copy)| {
+                    last.is_some_and(|last| copy.writes.contains(last))
+                        && !copy.is_given_up
+                        && !copy.writes.is_subset(&writes)
+                },
+            );
             let consents =
                 [Some(number), None].map(|machine| self.consents.remove(&(location.clone(), machine)));
             if let Some((other, _)) = newer {

@@ -19,6 +19,7 @@ mod condition_scenarios;
 mod conditions;
 mod contracts;
 mod data;
+mod data_scenarios;
 mod faults;
 mod fixed_seeds;
 mod group_scenarios;

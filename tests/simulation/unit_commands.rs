@@ -72,7 +72,7 @@ pub async fn execute(
         may_name_unknown_machines: true,
         retired: Vec::new(),
     };
-    changes.push(ChangeRequest { unit: unit.clone(), request, file, replaces });
+    changes.insert(0, ChangeRequest { unit: unit.clone(), request, file, replaces });
     let plan = Plan::all_or_nothing(client, changes, caller).await?;
     note_plan(&plan);
     plan.apply(client).await?.into_iter().try_for_each(|(_, outcome)| outcome.map(drop))
@@ -92,10 +92,13 @@ fn note_plan(plan: &Plan) {
             None if effect.before.is_none() => drop(world.history.data.renamed.remove(unit)),
             None => {}
         });
-        if !plan.consequences.empty_starts.contains(unit) {
+        let notes = plan.consequences.notes.iter().filter(|(subject, _)| subject == unit);
+        // A change of the new name before its first start is a rename in two commands, which only warns.
+        if !plan.consequences.empty_starts.contains(unit)
+            && !notes.clone().any(|(_, text)| text.starts_with("may start empty"))
+        {
             continue;
         }
-        let notes = plan.consequences.notes.iter().filter(|(subject, _)| subject == unit);
         let machine = notes.into_iter().find_map(|(_, text)| {
             text.strip_prefix("starts on ")?.split_once(" with an empty")?.0.parse().ok()
         });

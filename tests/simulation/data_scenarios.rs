@@ -1,0 +1,137 @@
+//! Scripted runs that could separate a sticky unit from its data. S10 checks each start.
+
+use crate::faults::CallFault;
+use crate::faults::Fault::{Kill, Restart};
+use crate::operations::Operation::{Cordon, Unit};
+use crate::operations::UnitOperation::{self as Do, Move, MoveWithData, Relocate, Rename};
+use crate::process::Role::Agent;
+use crate::scenarios::{check, launch};
+use crate::script::*;
+use crate::systemd::{State, name};
+use crate::workloads::*;
+use crate::world::{seconds, with};
+
+fn machines(unit: &str) -> Vec<usize> {
+    with(|world| world.machines_with_processes(&name(unit)))
+}
+
+/// Changes a workload, and gives the change time to take effect.
+async fn complete(workload: Workload, operation: Do) {
+    change(workload, operation).await;
+    wait(20).await;
+}
+
+#[test]
+fn a_start_that_its_agent_never_reported_gives_a_unit_its_home() {
+    let replicas = Workload {
+        file: "[Service]; ExecStart=/root/work hold; [X-Muster]; Replicas=1; Sticky=yes",
+        ..SHARDS
+    };
+    let runs = [
+        (replicas, "shard@2.service", Do::Scale(2), &[Do::Scale(1)][..]),
+        (ARCHIVE, ARCHIVE.unit, Do::Start, &[Do::Destroy]),
+        (ARCHIVE, ARCHIVE.unit, Do::Start, &[Do::Stop, Do::Unload]),
+    ];
+    for (workload, unit, start, removals) in runs {
+        check(async move || {
+            launch(&[Workload {
+                operations: if unit == ARCHIVE.unit { &[Do::Stop] } else { &[Do::Start] },
+                ..workload
+            }])
+            .await;
+            run(Cordon(0, true)).await;
+            run(Cordon(2, true)).await;
+            at_next(&format!("systemd StartUnit {unit}"), CallFault::KillCaller(seconds(4)));
+            change(workload, start).await;
+            until_state(unit, State::Running).await;
+            at_next("write /muster/schedule/homes", CallFault::LoseRequest);
+            for removal in removals {
+                change(workload, *removal).await;
+                wait(1).await;
+            }
+            submit(QUICK).await;
+            wait(15).await;
+            run(Cordon(2, false)).await;
+            complete(workload, start).await;
+            require!(machines(unit) == [1], "{unit} has not returned");
+        });
+    }
+}
+
+#[test]
+fn a_unit_that_returns_to_a_deleted_copy_waits_for_it() {
+    check(async || {
+        launch(&[ARCHIVE]).await;
+        complete(ARCHIVE, MoveWithData(2)).await;
+        complete(ARCHIVE, Do::Forget).await;
+        with(|world| world.delete_data(1, seconds(40)));
+        complete(ARCHIVE, Move(1)).await;
+        require!(machines(ARCHIVE.unit).is_empty(), "the unit runs");
+    });
+}
+
+#[test]
+fn an_automatic_restart_does_not_replace_vanished_data() {
+    check(async || {
+        launch(&[ARCHIVE]).await;
+        with(|world| world.delete_data(1, seconds(30)));
+        inject(1, Kill(Agent, seconds(8)));
+        inject(1, crate::faults::Fault::Crash(name(ARCHIVE.unit)));
+    });
+}
+
+#[test]
+fn a_file_that_names_the_location_of_an_earlier_stay_needs_consent() {
+    check(async || {
+        launch(&[ARCHIVE]).await;
+        for operation in [MoveWithData(2), Relocate, Move(0), Move(1), Do::Update] {
+            complete(ARCHIVE, operation).await;
+        }
+    });
+}
+
+#[test]
+fn a_rename_needs_consent_unless_the_new_file_names_the_home() {
+    check(async || {
+        launch(&[ARCHIVE]).await;
+        submit_on(1, &[QUICK, PLAIN]).await;
+        complete(ARCHIVE, Rename { keeps_machine: true }).await;
+        require!(machines("new-archive.service") == [1], "the renamed unit is elsewhere");
+        // The first name has a home, and the second one moves on.
+        let renamed = |operation| run(Unit(name("new-archive.service"), operation));
+        for operation in [Do::Update, Move(2), Rename { keeps_machine: false }] {
+            renamed(operation).await;
+            wait(20).await;
+        }
+    });
+}
+
+#[test]
+fn a_renamed_member_waits_for_its_vanished_data() {
+    check(async || {
+        launch(&[Workload { file: LEDGER.file, ..VAULT }, TELLER]).await;
+        with(|world| world.delete_data(1, seconds(30)));
+        change(TELLER, Rename { keeps_machine: false }).await;
+    });
+}
+
+#[test]
+fn an_unreadable_state_file_keeps_sticky_units_as_they_are_until_it_is_deleted() {
+    for file in ["known-data.json", "old-data.json"] {
+        check(async move || {
+            launch(&[ARCHIVE, VAULT, TELLER]).await;
+            change(ARCHIVE, Do::Stop).await;
+            let path = with(|world| world.machines[1].root.join("state").join(file));
+            std::fs::write(&path, "{").expect("damage a file");
+            inject(1, Restart(Agent));
+            wait(10).await;
+            submit_on(1, &[QUICK]).await;
+            change(VAULT, Do::Update).await;
+            complete(ARCHIVE, Do::Start).await;
+            let running = [ARCHIVE, VAULT, QUICK].map(|workload| machines(workload.unit).len());
+            require!(running == [0, 1, 1], "the units have {running:?} copies");
+            require!(std::fs::read(&path).is_ok_and(|bytes| bytes == b"{"), "{file} has changed");
+            std::fs::remove_file(path).expect("delete a file");
+        });
+    }
+}
