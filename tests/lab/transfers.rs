@@ -106,7 +106,14 @@ fn no_script_with_require_data_starts_a_unit_empty(lab: &Lab) {
             "printf '\\n[X-Fleet]\\nMachineID=m2\\n' >>/root/shop/depot.service; {apply} || test $? = 2"
         ),
     );
-    sh(one, "muster unit destroy till stock");
+    sh(one, "muster unit destroy till stock; rm /root/shop/*");
+    one.write(
+        "/root/shop/bin@.service",
+        &service("StateDirectory=bin-%i\n[X-Muster]\nSticky=yes\nReplicas=2"),
+    );
+    sh(one, "muster apply /root/shop; mv /root/shop/bin@.service /root/shop/box@.service");
+    assert_fails(one, apply, "box@.service may start without its newest data");
+    sh(one, "muster unit destroy bin@");
 }
 
 fn a_full_disk_leaves_the_unit_at_home(lab: &Lab) {

@@ -64,19 +64,21 @@ pub fn judge_data<'a>(
         let mut places =
             present.iter().copied().chain(present.iter().flat_map(|home| home.earlier.iter().rev()));
         let place = places.find(|place| {
-            place.has_current(location) || location == UNNAMED_LOCATION && place.all_data().next().is_none()
+            // A move with data also records the locations of the other units under the sticky one.
+            let is_of_member = |known: &String| place.group_data.values().any(|data| data.contains(known));
+            place.has_current(location) || location == UNNAMED_LOCATION && place.data.iter().all(is_of_member)
         })?;
         Some(RecordedCopy { owner, place, location: location.into() })
     };
-    let is_sibling =
-        |old: &UnitName| old == unit || unit.template().is_some() && old.template() == unit.template();
-    let of_former_names = removed.iter().filter(|old| !is_sibling(old)).filter_map(|old| {
-        let is_same_instance = old.instance() == unit.instance();
-        let under_old_name =
-            || expand_location(old, named).replacen(&data_volume_prefix(unit), &data_volume_prefix(old), 1);
-        newest_copy(old, &[], &location)
-            .or_else(|| newest_copy(old, &[], &is_same_instance.then(under_old_name)?))
-    });
+    let is_other_replica =
+        |old: &UnitName| old.instance().zip(unit.instance()).is_some_and(|(theirs, own)| theirs != own);
+    let of_former_names =
+        removed.iter().filter(|old| **old != unit && !is_other_replica(old)).filter_map(|old| {
+            let copy = newest_copy(old, &[], &location)
+                .or_else(|| newest_copy(old, &[], &location_before_rename(old, unit, named)))?;
+            // The home of a group also has the locations of its other units.
+            copy.place.group_data.get(*old).is_none_or(|own| own.contains(&copy.location)).then_some(copy)
+        });
     let newest =
         of_former_names.min_by_key(|copy| !is_found(copy)).or_else(|| newest_copy(unit, group, &location));
     let others = homes.iter().filter(|(other, _)| *other != unit && !group.contains(other));
@@ -91,6 +93,16 @@ pub fn judge_data<'a>(
         foreign: foreign
             .filter(|copy| location != UNNAMED_LOCATION && overlaps(&copy.location, &location))
             .collect(),
+    }
+}
+
+/// Returns what `named` in the file of `unit` has meant under the name `old`. A `.volume` file of the unit's name counts as
+/// renamed with it.
+fn location_before_rename(old: &UnitName, unit: &UnitName, named: &str) -> String {
+    let volume = |unit: &UnitName| format!("systemd-{}", unit.prefix());
+    match expand_location(old, named) {
+        location if location == volume(unit) => volume(old),
+        location => location.replacen(&data_volume_prefix(unit), &data_volume_prefix(old), 1),
     }
 }
 
@@ -150,6 +162,7 @@ mod tests {
             (&["/var/lib/db"], "/var/lib/%N", false),
             (&["muster-db_data"], "muster-db_data", true),
             (&["muster-db_data"], "muster-main_data", false),
+            (&["systemd-db"], "systemd-main", false),
             (&[], UNNAMED_LOCATION, true),
         ] {
             // The new name has had an older copy.

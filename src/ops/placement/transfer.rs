@@ -18,9 +18,10 @@ use muster_model::homes::transfer::{
 use muster_model::options::local_data::{DataLocation, data_locations, writable_locations};
 use muster_model::options::resources::Resource;
 use muster_model::records::machine::MachineInfo;
+use muster_model::records::unit::DesiredUnitState;
 use muster_model::{Key, RecordTime, machine_info_key, unitfile};
 use muster_schedule::ClusterState;
-use muster_schedule::planner::homes::{home_of, hostname, unused_data};
+use muster_schedule::planner::homes::{home_of, hostname, named_data, unused_data};
 
 use super::locations::{UncopiedPath, read_locations, reader_warnings};
 use super::usage::{ask_usage, check_target, exclusions, get_from_agent};
@@ -190,6 +191,20 @@ impl GroupTransfer {
             note(format!(
                 "{unit}: {other} has left data in {location} on {to}, and would find this copy there"
             ));
+        }
+        let members = cluster.homes.get(unit).into_iter().flat_map(|home| home.group_data.keys());
+        let is_unloaded = |member: &&UnitName| {
+            cluster.units.get(*member).is_some_and(|record| record.desired == DesiredUnitState::Inactive)
+        };
+        for member in members.filter(is_unloaded) {
+            let is_copied = |location: &String| {
+                order.data.iter().any(|copied| copied.contains(&DataLocation::HostPath(location.clone())))
+            };
+            for location in named_data(cluster, member).into_iter().filter(|location| !is_copied(location)) {
+                note(format!(
+                    "{member}: {location} is not copied, because the unit is unloaded; `muster unit load {member}` includes it"
+                ));
+            }
         }
         if let Some(old) = cluster.homes.get(unit).and_then(|home| home.home_of_uncopied_data()) {
             let host = &old.hostname;

@@ -32,7 +32,7 @@ pub(super) async fn offer_units(
     replace: bool,
     dry_run: &DryRunArgs,
     wait_args: WaitArgs,
-    data_args: Option<DataArgs>,
+    data_args: DataArgs,
 ) -> Result<(), Failure> {
     let arguments = expand_all_braces(arguments)?;
     let abort = append_unprocessed_units(request.words().1, &arguments);
@@ -56,7 +56,7 @@ pub(super) async fn offer_units(
         let records = UnitRecords::read(client, &units).await?;
         verify_new_files(&arguments, |unit| Some(records.get(unit).ok()??.hash), replace, print_warning)
             .await?;
-        let mut changes = Changes { data_args, ..Changes::default() };
+        let mut changes = Changes { data_args: Some(data_args), ..Changes::default() };
         let found = arguments.iter().map(|it| change_for_argument(client, request, it, &records, replace));
         for (change, argument) in run_concurrently(found.collect()).await.into_iter().zip(&arguments) {
             changes.add(client, argument, change).await;

@@ -12,10 +12,9 @@ use muster_model::unitfile::secret_versions;
 use muster_ops::OpsError;
 use muster_ops::{self as ops, ChangeRequest};
 
-use super::WaitArgs;
 use super::change::apply_change;
-use super::empty_starts::DataArgs;
 use super::update_watch::wait_for_states_and_updates;
+use super::{EditUnitArgs, WaitArgs};
 use crate::Failure;
 use crate::terminal::password::read_line;
 use crate::terminal::say::print_warning;
@@ -25,13 +24,9 @@ const EDITOR_VARIABLES: [&str; 3] = ["SYSTEMD_EDITOR", "VISUAL", "EDITOR"];
 const FALLBACK_EDITORS: [&str; 4] = ["editor", "nano", "vim", "vi"];
 
 /// Opens a unit's text in an editor and stores the result.
-pub(super) async fn edit(
-    client: &Client,
-    argument: &str,
-    wait_args: WaitArgs,
-    data_args: DataArgs,
-) -> Result<(), Failure> {
-    let unit = unit_name(argument)?;
+pub(super) async fn edit(client: &Client, args: &EditUnitArgs) -> Result<(), Failure> {
+    let wait_args = WaitArgs { no_block: args.no_block, wait: None, force: args.force };
+    let unit = unit_name(&args.unit)?;
     ops::require_not_adopted(client, std::slice::from_ref(&unit)).await?;
     let stored = ops::read_record(client, &unit).await?;
     let record = stored.ok_or_else(|| OpsError::UnknownUnit(unit.clone()))?.record;
@@ -59,7 +54,7 @@ pub(super) async fn edit(
         }
     };
     let change = ChangeRequest::replacement(unit.clone(), text, &record.hash);
-    let effect = apply_change(client, change, wait_args.force, Some(data_args)).await.map_err(|failure| {
+    let effect = apply_change(client, change, wait_args.force, Some(args.data)).await.map_err(|failure| {
         std::mem::forget(directory);
         Failure::with_code(
             failure.code,

@@ -70,7 +70,12 @@ enum UnitSubcommand {
     /// Reload the configuration of running units
     Reload(UnitActionArgs),
     /// Place units and load them into systemd without starting them
-    Load(UnitActionArgs),
+    Load {
+        #[command(flatten)]
+        args: UnitActionArgs,
+        #[command(flatten)]
+        data: DataArgs,
+    },
     /// Stop units and remove them from their machines; they stay in the store
     Unload(UnitActionArgs),
     /// Edit a unit file; a running unit is restarted
@@ -269,7 +274,7 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             UnitSubcommand::Release(args) => adopt::release_units(&client, args, context.output).await,
             UnitSubcommand::Submit(SubmitUnitsArgs { units, replace, force, data }) => {
                 let how = WaitArgs { no_block: true, wait: None, force };
-                offer_units(&client, UnitCommand::Submit, &units, replace, no_dry_run, how, Some(data)).await
+                offer_units(&client, UnitCommand::Submit, &units, replace, no_dry_run, how, data).await
             }
             UnitSubcommand::Start(StartUnitsArgs {
                 units,
@@ -281,19 +286,17 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
                 data,
             }) => {
                 let how = WaitArgs { no_block, wait, force };
-                offer_units(&client, UnitCommand::Start, &units, replace, &caution, how, Some(data)).await
+                offer_units(&client, UnitCommand::Start, &units, replace, &caution, how, data).await
             }
-            UnitSubcommand::Load(args) => {
-                offer_units(&client, UnitCommand::Load, &args.units, false, no_dry_run, args.how, None).await
+            UnitSubcommand::Load { args, data } => {
+                offer_units(&client, UnitCommand::Load, &args.units, false, no_dry_run, args.how, data).await
             }
             UnitSubcommand::Stop(args) => change_units(&client, UnitCommand::Stop, &args).await,
             UnitSubcommand::Restart(args) => change_units(&client, UnitCommand::Restart, &args).await,
             UnitSubcommand::Reload(args) => change_units(&client, UnitCommand::Reload, &args).await,
             UnitSubcommand::Unload(args) => change_units(&client, UnitCommand::Unload, &args).await,
             UnitSubcommand::Destroy(args) => change_units(&client, UnitCommand::Destroy, &args).await,
-            UnitSubcommand::Edit(EditUnitArgs { unit, no_block, force, data }) => {
-                edit::edit(&client, &unit, WaitArgs { no_block, wait: None, force }, data).await
-            }
+            UnitSubcommand::Edit(args) => edit::edit(&client, &args).await,
             UnitSubcommand::Update(command) => update::run(&client, command, context.output).await,
             UnitSubcommand::Scale(args) => {
                 let change = ChangeRequest::new(unit_name(&args.template)?, UnitCommand::Scale(args.count));

@@ -9,6 +9,7 @@ use muster_model::homes::Home;
 use muster_model::homes::verdict::{PlannedStart, RecordedCopy, UNNAMED_LOCATION, judge_data};
 use muster_model::options::local_data::dropped_locations;
 use muster_model::records::unit::{DesiredUnitState, UnitRecord};
+use muster_model::replicas;
 use muster_model::unitfile::specifiers::expand_location;
 use muster_schedule::planner::homes::{hostname, is_home_in_use, named_data, only_machine};
 use muster_schedule::{ClusterState, PlacementAction, forecast};
@@ -63,7 +64,8 @@ impl Consequences {
         let outcome =
             PlanOutcome { before: cluster, after: &after, actions, removed, destroyed_earlier, left_behind };
         for effect in effects.iter().filter(|effect| may_change_data(effect)) {
-            effect.copies.iter().for_each(|unit| self.add_start(&outcome, effect, unit));
+            let copies = replicas::copies(&effect.change.unit, effect.after.as_ref(), |_| false);
+            copies.iter().for_each(|unit| self.add_start(&outcome, effect, unit));
         }
         self.empty_starts.dedup();
     }
@@ -83,7 +85,7 @@ impl Consequences {
         let is_member =
             before.homes.iter().any(|(sticky, home)| group.contains(&sticky) || home.has_had_member(unit));
         // `add_new_file` has this note for a unit with a home of its own.
-        if let Some(machine) = present.filter(|_| is_member && !before.homes.contains_key(unit)) {
+        if let Some(machine) = present.or(likely).filter(|_| is_member && !before.homes.contains_key(unit)) {
             for location in dropped_locations(&old, &named_data(after, unit)) {
                 let text = format!("no longer uses the data in {location} on {}", hostname(before, machine));
                 self.notes.push((owner.clone(), text));
@@ -102,30 +104,27 @@ impl Consequences {
             let is_first_start = options.is_sticky() && !before.homes.contains_key(unit);
             // A unit that was destroyed by an earlier command may be unrelated, so that is only a warning.
             let may_follow_destroyed = is_first_start && named != UNNAMED_LOCATION;
-            let (subject, text) =
-                if let Some(missed) = judge(if is_new { &outcome.removed } else { &[] }, certain).missed {
-                    self.empty_starts.push(owner.clone());
-                    (owner, describe_missed(before, (unit, &location), certain, &missed))
-                } else if let Some(missed) =
-                    judge(&outcome.destroyed_earlier, certain).missed.filter(|_| may_follow_destroyed)
-                {
-                    (owner, describe_missed(before, (unit, &location), certain, &missed))
-                } else if let Some(found) = judge(&[], certain.or(likely))
-                    .foreign
-                    .iter()
-                    .find(|copy| is_first_start && outcome.is_left_behind(copy))
-                {
-                    let RecordedCopy { owner, place, location } = found;
-                    (
-                        unit,
-                        format!(
-                            "starts on {} and finds the data that {owner} has left in {location}",
-                            place.hostname
-                        ),
-                    )
-                } else {
+            let missed = judge(if is_new { &outcome.removed } else { &[] }, certain).missed;
+            let (subject, text) = if let Some(missed) = missed {
+                self.empty_starts.push(owner.clone());
+                let consent = (missed.owner != unit)
+                    .then(|| format!("; if the two are unrelated, destroy {} first", missed.owner));
+                (
+                    owner,
+                    describe_missed(before, (unit, &location), certain, &missed)
+                        + &consent.unwrap_or_default(),
+                )
+            } else if let Some(missed) =
+                judge(&outcome.destroyed_earlier, certain).missed.filter(|_| may_follow_destroyed)
+            {
+                (owner, describe_missed(before, (unit, &location), certain, &missed))
+            } else {
+                let foreign = judge(&[], certain.or(likely)).foreign.into_iter().filter(|_| is_first_start);
+                let Some(text) = foreign.filter_map(|copy| outcome.describe_foreign(&copy)).next() else {
                     continue;
                 };
+                (unit, text)
+            };
             let note = (subject.clone(), text);
             if !self.notes.contains(&note) {
                 self.notes.push(note);
@@ -229,12 +228,20 @@ impl PlanOutcome<'_> {
         })
     }
 
-    fn is_left_behind(&self, copy: &RecordedCopy<'_>) -> bool {
-        self.left_behind.iter().any(|left| {
-            left.unit == *copy.owner
-                && left.machine == copy.place.machine
-                && left.data.contains(&copy.location)
-        })
+    /// Words a first start on another unit's `copy`, if that is left behind or its unit is retired.
+    fn describe_foreign(&self, RecordedCopy { owner, place, location }: &RecordedCopy<'_>) -> Option<String> {
+        let is_left = |left: &LeftData| {
+            left.unit == **owner && left.machine == place.machine && left.data.contains(location)
+        };
+        let host = &place.hostname;
+        if self.left_behind.iter().any(is_left) {
+            Some(format!("starts on {host} and finds the data that {owner} has left in {location}"))
+        } else {
+            let is_kept = self.removed.contains(owner) && is_home_in_use(self.after, owner);
+            is_kept.then(|| {
+                format!("starts on {host} and shares {location} with {owner}, which only --prune removes")
+            })
+        }
     }
 }
 
@@ -259,7 +266,8 @@ fn describe_missed(
     };
     let pin = (machine != Some(&place.machine)).then(|| format!("set [X-Fleet] MachineID={host}"));
     let advice = Vec::from_iter(setting.into_iter().chain(pin)).join(" and ");
-    format!("may start empty: {owner} leaves {}; to keep that, keep the name, or {advice}", describe(place))
+    let data = if former == UNNAMED_LOCATION { "its data".into() } else { format!("the data in {former}") };
+    format!("may start empty: {owner} leaves {data} on {host}; to keep that, keep the name, or {advice}")
 }
 
 /// Returns whether a unit that may have data gets another file, a machine or more replicas.

@@ -342,8 +342,28 @@ mod tests {
         assert!(notes(&running, &created).is_empty());
         let renamed = Consequences::new(&running, &created, &[name("db")]);
         assert_eq!(renamed.empty_starts, [name("main")]);
+        assert!(renamed.notes[0].1.contains("use Volume=muster-db_data:PATH and set [X-Fleet] MachineID=m2"));
+    }
+
+    #[test]
+    fn each_replica_of_a_renamed_template_is_judged() {
+        let file = "[Service]\nExecStart=/a\nStateDirectory=shard-%i\n[X-Muster]\nReplicas=2\nSticky=yes";
+        let mut cluster = cluster(&[("old@", file), ("old@2", file)]);
+        let home = Home { data: ["/var/lib/shard-2".into()].into(), ..cluster.homes[&name("db")].clone() };
+        cluster.homes.insert(name("old@2"), home);
+        let found = Consequences::new(&cluster, &[effect("new@", None, Some(file))], &[name("old@")]);
+        assert_eq!(found.empty_starts, [name("new@")]);
+    }
+
+    #[test]
+    fn a_new_unit_names_the_retired_one_whose_directory_it_shares() {
+        let file = DB.replace("./data", "muster-db_data") + "[X-Fleet]\nMachineID=m2";
+        let mut cluster = cluster(&[("db", DB)]);
+        cluster.machines.values_mut().for_each(|machine| machine.has_quadlet = true);
+        let found = Consequences::new(&cluster, &[effect("main", None, Some(&file))], &[name("db")]);
         assert!(
-            renamed.notes[0].1.ends_with("use Volume=muster-db_data:PATH and set [X-Fleet] MachineID=m2")
+            found.empty_starts.is_empty()
+                && found.notes[0].1.contains("shares muster-db_data with db.service")
         );
     }
 
