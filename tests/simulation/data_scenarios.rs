@@ -135,3 +135,14 @@ fn an_unreadable_state_file_keeps_sticky_units_as_they_are_until_it_is_deleted()
         });
     }
 }
+
+#[test]
+fn a_restart_that_loses_its_data_halfway_is_repeated_when_that_is_back() {
+    check(async || {
+        let file = "[Service]; ExecStart=/root/work hold 3; StateDirectory=archive; [X-Muster]; Sticky=yes";
+        launch(&[Workload { file, ..ARCHIVE }]).await;
+        change(ARCHIVE, Do::Restart).await;
+        until_state(ARCHIVE.unit, State::Stopping).await;
+        with(|world| world.delete_data(1, seconds(20)));
+    });
+}
