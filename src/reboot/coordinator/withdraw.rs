@@ -78,7 +78,10 @@ impl<H: RebootHost> RebootCoordinator<H> {
         // A unit that serves without a heartbeat has none. Any other may get one before the shutdown.
         let may_get_heartbeat =
             |status: &CopyStatus| !status.health.is_serving() && status.health != Health::Finished;
+        // A copy that the agent drains has no heartbeat any more, and may have no assignment that starts it.
         let has_clients = copies.snapshot.all_heartbeats().next().is_some()
+            || !copies.snapshot.stop_requests.is_empty()
+            || copies.snapshot.states.all_valid().any(|(_, state)| state.withdrawn)
             || !copies.snapshot.adoptions.is_empty()
             || copies.started.values().any(|(_, status)| may_get_heartbeat(status));
         reboot.record.leaves_discovery |= has_clients;
@@ -103,10 +106,14 @@ impl<H: RebootHost> RebootCoordinator<H> {
         reboot: &mut ActiveReboot,
         withdrawn: &mut BTreeSet<UnitName>,
     ) -> Result<Option<RebootEvent>, RebootError> {
-        if !reboot.record.leaves_discovery {
-            return Ok(None);
-        }
         let snapshot = self.read_own_copies().await?.snapshot;
+        if !reboot.record.leaves_discovery {
+            // A scheduler that had not seen this reboot yet may have placed the first copy here.
+            return match snapshot.all_heartbeats().next().is_some() {
+                true => Box::pin(self.leave_discovery(reboot, withdrawn)).await,
+                false => Ok(None),
+            };
+        }
         let withdrawal = snapshot.withdrawals.valid(&self.context.id).filter(|_| self.has_agent(&snapshot));
         match withdrawal
             .is_some_and(|withdrawal| withdrawal.units.keys().any(|unit| !withdrawn.contains(unit)))

@@ -5,8 +5,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use muster_base::ids::{MachineId, UnitName};
-use muster_model::REBALANCE_REQUEST_KEY;
 use muster_model::records::patch::ReturnRequest;
+use muster_model::{REBALANCE_REQUEST_KEY, REBOOT_DIR};
 
 use super::{ActiveScheduler, RETRY_DELAY};
 use crate::balance;
@@ -20,8 +20,9 @@ impl ActiveScheduler<'_> {
         cluster: &ClusterState,
         actions: &mut Vec<PlacementAction>,
     ) -> Option<Instant> {
+        let knows_machines = cluster.may_declare_dead && self.cache.snapshot.has_loaded(REBOOT_DIR);
         // A patch rollout returns the units of its waves itself, to see whether they work there.
-        if actions.is_empty() && cluster.may_declare_dead && !self.cache.is_rebalance_requested() {
+        if actions.is_empty() && knows_machines && !self.cache.is_rebalance_requested() {
             *actions = balance::returns_after_reboots(cluster);
         }
         if !actions.is_empty() {
