@@ -165,7 +165,15 @@ fn global_copies(cluster: &ClusterState, unit: &UnitName, record: &UnitRecord) -
     let copies = cluster.global_assignments(unit).filter_map(|(id, assignment)| {
         cluster_copy(cluster, (unit, record), id, assignment.conditions.as_deref())
     });
-    copies.collect()
+    // A copy on a machine that no longer qualifies serves until it has its permit.
+    let is_leaving = |id: &&MachineId| {
+        cluster.assignment(id, unit).is_some_and(|assigned| assigned.desired == DesiredUnitState::Inactive)
+    };
+    let leaving = cluster.copies.get(unit).into_iter().flat_map(BTreeMap::keys).filter(is_leaving);
+    let leaving = leaving
+        .filter_map(|id| cluster_copy(cluster, (unit, record), id, None))
+        .filter(|copy| copy.is_in_service);
+    copies.chain(leaving.map(|copy| ServiceCopy { role: CopyRole::HandsOver, ..copy })).collect()
 }
 
 fn placed_copies(cluster: &ClusterState, unit: &UnitName, record: &UnitRecord) -> Vec<ServiceCopy> {
