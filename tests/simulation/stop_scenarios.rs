@@ -404,3 +404,69 @@ fn a_replica_that_breaks_before_the_stop_of_its_sibling_is_updated_first() {
         require!(is_repaired, "two replicas are down");
     });
 }
+
+#[test]
+fn a_reboot_waits_for_the_drain_of_a_copy_that_has_just_left_service_discovery() {
+    check_with(Setup { drains_before_reboot: false, hook_time: millis(10), ..usual() }, async || {
+        submit(SMALL_PAIR).await;
+        wait(25).await;
+        let replicas = ["small@1.service", "small@2.service"];
+        let victim = replicas.into_iter().find(|unit| with(|world| is_listed(world, 1, unit)));
+        submit(Workload { operations: &[Do::Stop], ..OVERSIZED }).await;
+        change(OVERSIZED, Do::Start).await;
+        until_unlisted(1, victim.expect("a replica on m1")).await;
+        run(Reboot(1)).await;
+    });
+}
+
+#[test]
+fn a_global_copy_drains_while_a_sibling_that_must_leave_still_serves() {
+    check(async || {
+        run(SetEdge(0, false)).await;
+        submit(TUNED_GLOBAL).await;
+        wait(20).await;
+        at_next("m1/Agent write /muster/machines/m1/stops", DelayRequest(seconds(2)));
+        run(SetEdge(1, false)).await;
+        until_triggered().await;
+        forget_faults();
+        run(SetFlag(CONFIG, 1, None)).await;
+    });
+}
+
+#[test]
+fn a_reboot_drains_a_copy_that_reaches_its_machine_during_the_hooks() {
+    check_with(Setup { drains_before_reboot: false, hook_time: seconds(10), ..usual() }, async || {
+        let file = "[Service]; ExecStart=/root/work hold; [X-Muster]; Replicas=1; Heartbeat=yes";
+        let site = Workload { file, ..WEB };
+        submit_on(2, &[site]).await;
+        wait(8).await;
+        run(Cordon(0, true)).await;
+        inject(0, LagWatches("/muster/reboot", seconds(4)));
+        run(Reboot(1)).await;
+        until("the hook", |world| world.machines[1].hook_ends_at > crate::world::now()).await;
+        change(site, Do::Scale(2)).await;
+        until_listed(1, "web@2.service").await;
+        forget_faults();
+    });
+}
+
+#[test]
+fn a_preempted_copy_that_waits_for_its_permit_keeps_its_process_id() {
+    check(async || {
+        submit(SMALL_PAIR).await;
+        wait(25).await;
+        let mut replicas = ["small@1.service", "small@2.service"];
+        replicas.sort_by_key(|unit| !with(|world| is_listed(world, 1, unit)));
+        let other = with(|world| world.placed_on(&name(replicas[1]))).expect("a placed replica");
+        inject(other, Crash(name(replicas[1])));
+        wait(1).await;
+        submit(Workload { operations: &[Do::Start], ..OVERSIZED }).await;
+        wait(2).await;
+        // The agent reads all states again.
+        inject(1, LoseBus);
+        wait(3).await;
+        let key = muster_model::unit_state_key(&id(1), &name(replicas[0]));
+        let state = with(|world| world.store.read::<muster_model::records::unit::UnitState>(&key));
+        require!(state.is_some_and(|state| state.main_pid.is_some()), "the copy has no process id");
+    });
+}

@@ -332,9 +332,13 @@ impl UnitDriver {
         if stale.is_empty() {
             return None;
         }
-        // Units that are being removed need only the cheaper query for their active state.
+        // Units that are being removed need only the cheaper query for their active state. One that still waits for its stop
+        // must keep its process id, without which the scheduler takes it for one that does not serve.
         let is_being_removed = |unit: &UnitName| {
-            self.units[unit].managed.is_some() && desired.is_some_and(|desired| !desired.contains_key(unit))
+            let slot = &self.units[unit];
+            slot.managed.is_some()
+                && (slot.job.is_some() || slot.status.is_some() && !slot.is_alive())
+                && desired.is_some_and(|desired| !desired.contains_key(unit))
         };
         let (removing, staying): (Vec<UnitName>, Vec<UnitName>) =
             stale.into_iter().partition(is_being_removed);
