@@ -287,6 +287,7 @@ impl World {
                 !self.history.services.is_faultless_since(now())
                     || !is_moving
                     || awaited.is_none()
+                    || self.has_only_just_served(number, unit, Origin::Agent, now())
                     || self.has_accepted_outage(number, unit),
                 "A3: m{number} stops {unit}, the last serving copy, while {awaited:?} is down by plan"
             );

@@ -120,10 +120,15 @@ async fn move_without_data(client: &Client, unit: &UnitName, number: usize) -> R
 async fn move_with_data(client: &Client, unit: &UnitName, number: usize) -> Result<(), OpsError> {
     let mut transfer =
         GroupTransfer::new(client, &load_cluster(client).await?, unit, &id(number), true).await?;
-    match with(|world| world.measure_data(&mut transfer.order)) {
-        true => transfer.apply(client).await,
-        false => Err(OpsError::Refused("the data has vanished, or there is none".into())),
+    let named = transfer.order.data.clone();
+    if !with(|world| world.measure_data(&mut transfer.order)) {
+        return Err(OpsError::Refused("the data has vanished, or there is none".into()));
     }
+    // The plan says that it copies no location which does not exist yet.
+    for location in named.iter().filter(|location| !transfer.order.data.contains(location)) {
+        with(|world| world.history.data.consent(location.to_string(), Some(number)));
+    }
+    transfer.apply(client).await
 }
 
 async fn forget(client: &Client, unit: &UnitName) -> Result<(), OpsError> {
