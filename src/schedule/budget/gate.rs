@@ -403,7 +403,7 @@ mod tests {
 
     #[test]
     fn the_steps_of_one_round_take_turns() {
-        let (cluster, mut gate) = (cluster(&vec![]), ServiceGate::default());
+        let (cluster, mut gate) = (cluster(&[]), ServiceGate::default());
         gate.commit(step_of(&cluster, "web@1.service"));
         assert!(!gate.allows(&cluster, &step_of(&cluster, "web@2.service")));
         let reason = gate.waits.into_values().next().unwrap().reason();
@@ -416,7 +416,7 @@ mod tests {
     #[test]
     fn a_step_of_a_required_unit_waits_for_the_service_that_stops_with_it() {
         for (tie, is_global) in [("requires", false), ("part_of", false), ("requires", true)] {
-            let mut cluster = cluster(&vec![
+            let mut cluster = cluster(&[
                 ("units/proxy.service", record(json!({"global": is_global}))),
                 ("units/web@1.service", record(json!({"heartbeat": true, "ties": {tie: ["proxy.service"]}}))),
                 (OTHER_STATE, state("failed")),
