@@ -82,16 +82,20 @@ pub(super) fn observe_data(context: &mut DriverContext, units: &mut UnitTable, s
         context.known_data.errors.extend(blocked.into_iter().map(|unit| (unit, error.clone())));
     }
     context.known_data.update_links(&context.files, in_use, units.managed_names());
-    // A socket gives up while its service cannot start, and so does a start whose data has vanished in the middle of its job.
     for unit in earlier_errors.keys().filter(|unit| !context.known_data.errors.contains_key(*unit)) {
-        let mut triggers = started_triggers(context, units, unit);
-        triggers
-            .retain(|trigger| units[trigger].status.as_ref().is_some_and(|status| status.active.is_failed()));
-        let has_failed_assertion =
-            units[unit].completed().is_some_and(|completed| completed.problem.ends_with("\"assert\""));
-        triggers.extend(has_failed_assertion.then(|| unit.clone()));
-        units.retry_unit_starts(triggers);
+        retry_failed_starts(context, units, unit);
     }
+}
+
+/// Repeats the starts that have failed for lack of the data of `unit`: that of its socket, which gives up, and its own, if
+/// the data has vanished in the middle of the job.
+fn retry_failed_starts(context: &DriverContext, units: &mut UnitTable, unit: &UnitName) {
+    let mut triggers = started_triggers(context, units, unit);
+    triggers.retain(|trigger| units[trigger].status.as_ref().is_some_and(|status| status.active.is_failed()));
+    let has_failed_assertion =
+        units[unit].completed().is_some_and(|completed| completed.problem.ends_with("\"assert\""));
+    triggers.extend(has_failed_assertion.then(|| unit.clone()));
+    units.retry_unit_starts(triggers);
 }
 
 fn starting_units(steps: &[UnitStep]) -> BTreeSet<UnitName> {
