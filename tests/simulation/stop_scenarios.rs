@@ -470,3 +470,18 @@ fn a_preempted_copy_that_waits_for_its_permit_keeps_its_process_id() {
         require!(state.is_some_and(|state| state.main_pid.is_some()), "the copy has no process id");
     });
 }
+
+#[test]
+fn a_request_that_is_repeated_after_a_lost_reply_gets_its_permit() {
+    for delay in [50, 500] {
+        check(async move || {
+            submit_on(1, &[SITE]).await;
+            wait(15).await;
+            at_next("m1/Agent write /muster/machines/m1/stops", LoseReply);
+            // The scheduler permits the first request before it sees the second.
+            at_next("m1/Agent write /muster/machines/m1/stops", DelayRequest(millis(delay)));
+            change(SITE, Do::Destroy).await;
+            until_triggered().await;
+        });
+    }
+}

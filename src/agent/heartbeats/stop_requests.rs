@@ -48,6 +48,15 @@ pub(super) fn request_indexes(directory: &DirectoryTree) -> BTreeMap<UnitName, u
     requests.filter_map(|(key, file)| Some((parse_stop_request_key(key)?.0, file.modified_index))).collect()
 }
 
+#[derive(serde::Serialize)]
+struct RequestValue<'a> {
+    #[serde(flatten)]
+    request: &'a muster_model::stops::StopRequest,
+    /// Index of the request that this one overwrites. A write of the same value would not wake the scheduler.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    replaces: Option<u64>,
+}
+
 impl UnitHeartbeatSender {
     /// Passes the permits of the open requests on to their stops. Returns false if the store has not answered.
     pub(super) async fn receive_permits(&mut self) -> bool {
@@ -84,8 +93,8 @@ impl UnitHeartbeatSender {
                 return WriteOp::Delete(key, DeleteOptions { prev_index, ..Default::default() });
             };
             tracing::info!(%unit, reason = ?request.reason, "asking the scheduler for a permit to stop a serving copy");
-            let (value, prev_exist) =
-                (serde_json::to_string(request).ok(), prev_index.is_none().then_some(false));
+            let value = serde_json::to_string(&RequestValue { request, replaces: prev_index }).ok();
+            let prev_exist = prev_index.is_none().then_some(false);
             WriteOp::Put(key, PutOptions { value, prev_index, prev_exist, ..Default::default() })
         };
         let writes = Vec::from_iter(planned.iter().map(operation));
