@@ -417,8 +417,11 @@ impl AgentFiles {
         std::fs::read_to_string(self.health_history_dir.join(unit.as_str())).unwrap_or_default()
     }
 
+    /// Keeps the history only beside the unit's file, which [`Self::remove_unit`] may be deleting on another thread.
     pub fn write_health_history(&self, unit: &UnitName, text: &str) -> Result<(), AgentFileError> {
-        write_atomically(&self.health_history_dir.join(unit.as_str()), text)
+        let path = self.health_history_dir.join(unit.as_str());
+        write_atomically(&path, text)?;
+        if self.unit_path(unit).exists() { Ok(()) } else { remove_if_exists(&path) }
     }
 
     /// Removes all files of a unit.
@@ -437,6 +440,8 @@ impl AgentFiles {
             &self.health_history_dir.join(unit.as_str()),
             &self.quadlets_dir.join(unit.as_str()),
             &self.unit_path(unit),
+            // The heartbeat loop may have saved it again since.
+            &self.health_history_dir.join(unit.as_str()),
         ] {
             remove_if_exists(path)?;
         }
@@ -559,6 +564,8 @@ mod tests {
         files.remove_unit(&unit).unwrap();
         assert!(std::fs::symlink_metadata(systemd.join("a@1.service")).is_err());
         assert!(files.scan_units().unwrap().is_empty() && !systemd.join("a@1.service.d").exists());
+        assert_eq!(files.read_health_history(&unit), "");
+        files.write_health_history(&unit, "late").unwrap();
         assert_eq!(files.read_health_history(&unit), "");
         files.remove_unit(&unit).unwrap();
     }
