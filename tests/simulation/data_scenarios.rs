@@ -107,6 +107,19 @@ fn a_rename_needs_consent_unless_the_new_file_names_the_home() {
 }
 
 #[test]
+fn a_former_name_needs_consent_to_return_to_data_that_has_moved_on() {
+    check(async || {
+        launch(&[ARCHIVE]).await;
+        complete(ARCHIVE, Rename { keeps_machine: true }).await;
+        for operation in [MoveWithData(2), Do::Destroy] {
+            run(Unit(name("new-archive.service"), operation)).await;
+            wait(30).await;
+        }
+        complete(ARCHIVE, Do::Start).await;
+    });
+}
+
+#[test]
 fn a_renamed_member_waits_for_its_vanished_data() {
     check(async || {
         launch(&[Workload { file: LEDGER.file, ..VAULT }, TELLER]).await;

@@ -104,19 +104,20 @@ impl Consequences {
             let is_first_start = options.is_sticky() && !before.homes.contains_key(unit);
             // A unit that was destroyed by an earlier command may be unrelated, so that is only a warning.
             let may_follow_destroyed = is_first_start && named != UNNAMED_LOCATION;
+            let of_destroyed = judge(&outcome.destroyed_earlier, certain).missed;
             let missed = judge(if is_new { &outcome.removed } else { &[] }, certain).missed;
+            let missed =
+                missed.or(of_destroyed.clone().filter(|copy| is_new && has_left_home(before, unit, copy)));
             let (subject, text) = if let Some(missed) = missed {
                 self.empty_starts.push(owner.clone());
-                let consent = (missed.owner != unit)
+                let consent = (missed.owner != unit && outcome.removed.contains(&missed.owner))
                     .then(|| format!("; if the two are unrelated, destroy {} first", missed.owner));
                 (
                     owner,
                     describe_missed(before, (unit, &location), certain, &missed)
                         + &consent.unwrap_or_default(),
                 )
-            } else if let Some(missed) =
-                judge(&outcome.destroyed_earlier, certain).missed.filter(|_| may_follow_destroyed)
-            {
+            } else if let Some(missed) = of_destroyed.filter(|_| may_follow_destroyed) {
                 (owner, describe_missed(before, (unit, &location), certain, &missed))
             } else {
                 let foreign = judge(&[], certain.or(likely)).foreign.into_iter().filter(|_| is_first_start);
@@ -243,6 +244,13 @@ impl PlanOutcome<'_> {
             })
         }
     }
+}
+
+/// Returns whether `copy` has moved on from the home of `unit`, as it does after a rename.
+fn has_left_home(cluster: &ClusterState, unit: &UnitName, copy: &RecordedCopy<'_>) -> bool {
+    let is_own_home =
+        |place: &Home| cluster.homes.get(unit).is_some_and(|home| home.machine == place.machine);
+    copy.place.earlier.iter().any(|place| is_own_home(place) && place.has_current(&copy.location))
 }
 
 /// Words a start of `unit` on `machine` that does not find `missed` in `location`.
