@@ -295,8 +295,16 @@ impl World {
         }
         let assignment = self.store.read::<AssignmentRecord>(&model::unit_assignment_key(&id(number), unit));
         let stops_first = spec.stop_deadline.is_some() || self.group_home(unit).is_some();
+        let assigned_at = self.history.assigned_at(number, unit);
+        let was_preempted = self.history.preempted_until.get(unit).is_some_and(|end| assigned_at <= *end);
+        let has_stand_in_failed = self.history.copies.iter().any(|((machine, other), copy)| {
+            *machine != number && other == unit && (copy.healthy_at..copy.exited_at).contains(&assigned_at)
+        });
         require!(
-            stops_first || assignment.is_none_or(|it| it.desired == DesiredUnitState::Launched),
+            stops_first
+                || was_preempted
+                || has_stand_in_failed
+                || assignment.is_none_or(|it| it.desired == DesiredUnitState::Launched),
             "A3: m{number} stops the only serving copy of {unit}, which is still started"
         );
     }

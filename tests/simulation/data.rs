@@ -19,6 +19,7 @@ use muster_model::options::local_data::DataLocation;
 use crate::groups::group_of;
 use crate::machine::number_of;
 use crate::process::Role;
+use crate::systemd::State;
 use crate::systemd::spec::Spec;
 use crate::world::{World, after, millis, seconds, with};
 
@@ -125,6 +126,11 @@ impl World {
         for member in group_of(&unit) {
             if request.forget {
                 self.abandon(&member, |machine| machine == number);
+                // A start without data that was planned for the forgotten home can now happen anywhere.
+                let consents = &mut self.history.data.consents;
+                let planned = Vec::from_iter(consents.iter().filter(|(_, on)| *on == Some(number)).cloned());
+                let named = self.history.data.renamed.contains_key(&member);
+                consents.extend(planned.into_iter().filter(|_| named).map(|(location, _)| (location, None)));
             } else if let Some(spec) = self.stored_spec(&member) {
                 self.abandon(&member, |machine| machine != number);
                 self.history.data.abandoned.remove(&(member.clone(), number));
@@ -170,11 +176,14 @@ impl World {
                 .filter_map(|noted| noted["state-directory"].as_str())
                 .any(|name| location == format!("/var/lib/{name}"))
         };
+        // A start that has passed its assertions runs on whatever is there by then.
+        let is_starting =
+            |(writer, _): &Write| self.machines[number].manager.state(writer) == State::Condition;
         let candidates = self.history.data.copies.iter().filter(|(location, copies)| {
             copies.get(&number).is_some_and(|copy| {
                 !copy.is_deleted
                     && !copy.writes.is_empty()
-                    && copy.writes.iter().all(|write| is_noted(location, write))
+                    && copy.writes.iter().all(|write| is_noted(location, write) && !is_starting(write))
             })
         });
         let candidates = Vec::from_iter(candidates.map(|(location, _)| location.clone()));
@@ -193,7 +202,12 @@ impl World {
         if is_deleted { std::fs::remove_dir(path) } else { std::fs::create_dir_all(path) }
             .expect("change a directory");
         let copies = self.history.data.copies.entry(location.into()).or_default();
-        copies.entry(number).or_default().is_deleted = is_deleted;
+        let copy = copies.entry(number).or_default();
+        copy.is_deleted = is_deleted;
+        // Its units cannot start again, so they are not down by plan.
+        for (writer, _) in copy.writes.clone() {
+            self.history.note_unit_failure(&writer);
+        }
     }
 
     /// Does to an order what the command does after it has asked the agents: it drops the locations that the source has never

@@ -33,7 +33,7 @@ pub struct LastCopyHistory {
     /// Since when a step can wait for each placed unit: it exists, and is not preempted without room. `Duration::MAX` while
     /// it has none.
     awaitable_since: BTreeMap<UnitName, Duration>,
-    /// When the scheduler admitted the present reboot of each machine, and which units the machine had then.
+    /// When the scheduler admitted the present reboot of each machine, and which units it had or was to get then.
     admissions: BTreeMap<usize, (Duration, BTreeSet<UnitName>)>,
 }
 
@@ -91,18 +91,23 @@ impl World {
 
     /// Notes the changes of the store that decide what a step had to wait for when it was admitted.
     pub fn observe_admission_key(&mut self, key: &str) {
-        let history = &mut self.history.last_copies;
         if let Some(number) = parse_withdrawal_key(key).map(|machine| number_of(&machine)) {
+            let placed = self
+                .history
+                .last_copies
+                .awaitable_since
+                .keys()
+                .filter(|unit| self.placed_on(unit) == Some(number));
+            let units = self.machines[number].manager.units.keys().chain(placed).cloned().collect();
+            let history = &mut self.history.last_copies;
             match self.store.read::<MachineWithdrawal>(key).is_some_and(|record| record.waits_for.is_none()) {
-                true => {
-                    let units = self.machines[number].manager.units.keys().cloned().collect();
-                    history.admissions.entry(number).or_insert((now(), units));
-                }
+                true => drop(history.admissions.entry(number).or_insert((now(), units))),
                 false => drop(history.admissions.remove(&number)),
             }
         } else if let Some(unit) = model::parse_unit_key(key).filter(|unit| key == model::placement_key(unit))
         {
-            let placement = self.store.read::<PlacementRecord>(key);
+            let (history, placement) =
+                (&mut self.history.last_copies, self.store.read::<PlacementRecord>(key));
             if placement.is_none() {
                 history.awaitable_since.remove(&unit);
                 return;

@@ -49,6 +49,7 @@ pub struct CopyHistory {
     pub last_event: Option<UnitEvent>,
     pub began_at: Duration,
     pub healthy_at: Duration,
+    pub exited_at: Duration,
 }
 
 impl CopyHistory {
@@ -81,6 +82,8 @@ pub struct History {
     open_requests: BTreeMap<UnitName, i64>,
     /// When the record of each unit was last written.
     pub requested_at: BTreeMap<UnitName, Duration>,
+    /// When each unit's placement last ceased to say that it is preempted.
+    pub preempted_until: BTreeMap<UnitName, Duration>,
     placed_generations: BTreeMap<UnitName, u64>,
     started_generations: BTreeMap<UnitName, u64>,
     /// Replicas that are unavailable by plan, and whether an update is the cause.
@@ -93,6 +96,8 @@ pub struct History {
     shown_up: BTreeMap<UnitName, Duration>,
     /// Replicas that got their slot while they were down anyway, which any budget allows.
     reserved_while_down: BTreeSet<UnitName>,
+    /// Replicas that got their latest version while they had no machine, and so needed no turn.
+    switched_while_down: BTreeSet<UnitName>,
     lock_times: BTreeMap<usize, Duration>,
     /// Machines in a coordinated reboot, with the time of the shutdown.
     rebooting: BTreeMap<usize, Duration>,
@@ -242,6 +247,7 @@ impl World {
             }
             UnitEvent::Exited(status) => {
                 copy.exits.push((spec.generation, status));
+                copy.exited_at = now();
                 self.history.note_unit_failure(unit);
             }
             UnitEvent::Stopping { origin: Origin::Dependency, was_healthy } => {
@@ -323,6 +329,12 @@ impl World {
             return;
         }
         let assignment = self.store.read::<AssignmentRecord>(&model::unit_assignment_key(&id(number), unit));
+        // Without a heartbeat, no permit holds such a replica back when its machine returns with the old file.
+        let has_new_file = assignment.as_ref().is_some_and(|it| it.hash != spec.hash);
+        if has_new_file && !spec.text.contains("Heartbeat=") && self.history.switched_while_down.remove(unit)
+        {
+            return;
+        }
         let is_handover = assignment.as_ref().is_some_and(|it| it.moved_to.is_some() && it.hash == spec.hash);
         let is_calm = self.staleness() == NORMAL_STALENESS && self.history.disrupted.is_empty();
         let is_updated = unit
@@ -447,6 +459,13 @@ impl World {
             "S7: the generation of {unit} falls from {before} to {}",
             new.generation
         );
+        if old.as_ref().is_some_and(|it| it.version != new.version) {
+            self.history.switched_while_down.remove(unit);
+            self.history.switched_while_down.extend(new.machine.is_none().then(|| unit.clone()));
+        }
+        if old.as_ref().is_some_and(|it| it.preempted.is_some()) {
+            self.history.preempted_until.insert(unit.clone(), now());
+        }
         let left =
             old.as_ref().and_then(|it| it.machine.as_ref()).filter(|it| new.machine.as_ref() != Some(it));
         let left = left.filter(|_| new.preempted.is_none());
