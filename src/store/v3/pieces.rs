@@ -197,7 +197,7 @@ async fn write_range(
     key_values: impl Iterator<Item = KeyValue>,
 ) -> Result<(), V3Error> {
     writer.write_fields(&RangeResponse { header: summary.header.take(), ..RangeResponse::default() });
-    writer.write_list(KVS_FIELD, key_values).await?;
+    writer.write_key_values(KVS_FIELD, key_values).await?;
     writer.write_fields(&summary);
     Ok(())
 }
@@ -208,7 +208,7 @@ async fn write_delete(
 ) -> Result<(), V3Error> {
     let previous = take(&mut delete.prev_kvs);
     writer.write_fields(&delete);
-    writer.write_list(PREV_KVS_FIELD, previous.into_iter()).await
+    writer.write_key_values(PREV_KVS_FIELD, previous.into_iter()).await
 }
 
 fn write_txn<'a>(
@@ -241,9 +241,15 @@ async fn write_txn_result(writer: &mut MessageWriter<'_>, result: TxnResult) -> 
             let key_values = take(&mut range.kvs);
             write_range(writer, range, key_values.into_iter()).await?;
         }
-        TxnResult::Put(put) => {
+        TxnResult::Put(mut put) => {
             writer.begin_field(MessageField(2, "response_put"), &put);
+            let previous = put.prev_kv.take();
             writer.write_fields(&put);
+            if let Some(previous) = previous {
+                writer.begin_field(MessageField(2, "prev_kv"), &previous);
+                writer.write_key_value_fields(previous).await?;
+                writer.end_nested();
+            }
             writer.flush_if_full().await?;
         }
         TxnResult::DeleteRange(delete) => {

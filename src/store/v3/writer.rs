@@ -2,10 +2,12 @@
 
 use std::time::{Duration, Instant};
 
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
 use prost::encoding::{WireType, encode_key, encode_varint};
 use tokio::sync::OwnedSemaphorePermit;
 
-use muster_proto::{Bytes, Code, JsonMessage, JsonStyle, Message, V3Error};
+use muster_proto::{Bytes, Code, JsonMessage, JsonStyle, KeyValue, Message, V3Error};
 
 use super::call::Encoding;
 use super::pools::StreamChunkMemory;
@@ -26,7 +28,10 @@ const READER_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Largest message that gRPC's libraries can receive.
 const MAX_MESSAGE_BYTES: usize = i32::MAX as usize;
 
-/// Protobuf number and JSON name of a field that holds messages.
+/// Size of the parts in which a large key or value is encoded. A multiple of 3, so that base64 pads only the last part.
+const BYTES_FIELD_PART_BYTES: usize = 24 << 10;
+
+/// Protobuf number and JSON name of a field that holds messages or bytes.
 #[derive(Clone, Copy)]
 pub(crate) struct MessageField(pub u32, pub &'static str);
 
@@ -147,20 +152,79 @@ impl<'a> MessageWriter<'a> {
             if !std::mem::replace(&mut is_open, true) {
                 self.begin_list(field);
             }
-            match self.encoding {
-                Encoding::Protobuf => prost::encoding::message::encode(field.0, &item, &mut self.buffer),
-                Encoding::Json => {
-                    self.write_comma();
-                    item.write_json(&mut self.buffer, JsonStyle::Gateway);
-                    self.needs_comma = true;
-                }
-            }
+            self.write_item(field, &item);
             self.flush_if_full().await?;
         }
         if is_open {
             self.end_list();
         }
         Ok(())
+    }
+
+    /// Like [`Self::write_list`], but holds no more than a chunk even if a key or value is larger.
+    pub(crate) async fn write_key_values(
+        &mut self,
+        field: MessageField,
+        pairs: impl Iterator<Item = KeyValue>,
+    ) -> Result<(), V3Error> {
+        let mut pairs = pairs.peekable();
+        if pairs.peek().is_none() {
+            return Ok(());
+        }
+        self.begin_list(field);
+        for pair in pairs {
+            if pair.key.len() + pair.value.len() <= BYTES_FIELD_PART_BYTES {
+                self.write_item(field, &pair);
+            } else {
+                self.begin_item(field, &pair);
+                Box::pin(self.write_key_value_fields(pair)).await?;
+                self.end_nested();
+            }
+            self.flush_if_full().await?;
+        }
+        self.end_list();
+        Ok(())
+    }
+
+    pub(crate) async fn write_key_value_fields(&mut self, pair: KeyValue) -> Result<(), V3Error> {
+        let KeyValue { key, create_revision, mod_revision, version, value, lease } = pair;
+        self.write_bytes_field(MessageField(1, "key"), &key).await?;
+        self.write_fields(&KeyValue { create_revision, mod_revision, version, ..KeyValue::default() });
+        self.write_bytes_field(MessageField(5, "value"), &value).await?;
+        self.write_fields(&KeyValue { lease, ..KeyValue::default() });
+        Ok(())
+    }
+
+    async fn write_bytes_field(&mut self, field: MessageField, bytes: &[u8]) -> Result<(), V3Error> {
+        if bytes.is_empty() {
+            return Ok(());
+        }
+        self.write_name(field);
+        if self.encoding == Encoding::Protobuf {
+            encode_key(field.0, WireType::LengthDelimited, &mut self.buffer);
+            encode_varint(bytes.len() as u64, &mut self.buffer);
+        }
+        self.open(b'"');
+        for part in bytes.chunks(BYTES_FIELD_PART_BYTES) {
+            match self.encoding {
+                Encoding::Protobuf => self.buffer.extend_from_slice(part),
+                Encoding::Json => self.buffer.extend_from_slice(BASE64_STANDARD.encode(part).as_bytes()),
+            }
+            self.flush_if_full().await?;
+        }
+        self.close(b'"');
+        Ok(())
+    }
+
+    fn write_item(&mut self, field: MessageField, item: &(impl Message + JsonMessage)) {
+        match self.encoding {
+            Encoding::Protobuf => prost::encoding::message::encode(field.0, item, &mut self.buffer),
+            Encoding::Json => {
+                self.write_comma();
+                item.write_json(&mut self.buffer, JsonStyle::Gateway);
+                self.needs_comma = true;
+            }
+        }
     }
 
     pub(crate) fn begin_list(&mut self, field: MessageField) {
@@ -321,5 +385,38 @@ mod tests {
             [received, memory.whole.available_permits(), memory.split.available_permits()],
             [LARGE; 3]
         );
+    }
+
+    #[tokio::test]
+    async fn a_large_key_or_value_is_sent_in_small_chunks_with_the_usual_encoding() {
+        let pair = |key_bytes: usize, value_bytes: usize| KeyValue {
+            key: vec![b'k'; key_bytes].into(),
+            value: Bytes::from_iter((0..=u8::MAX).cycle().take(value_bytes)),
+            mod_revision: 3,
+            lease: value_bytes as i64 % 2,
+            ..KeyValue::default()
+        };
+        let kvs = vec![pair(1, 700_001), pair(1, 5), pair(300_000, 0), pair(2, 2 * BYTES_FIELD_PART_BYTES)];
+        let response = muster_proto::RangeResponse { kvs: kvs.clone(), ..Default::default() };
+        for encoding in [Encoding::Protobuf, Encoding::Json] {
+            let (kvs, length) = (kvs.clone(), response.encoded_len());
+            let reply = Reply::spawn(&tokio::runtime::Handle::current(), |pieces| async move {
+                let mut writer = MessageWriter::for_unary(&pieces, encoding);
+                writer.begin_message(|| length)?;
+                writer.write_key_values(MessageField(2, "kvs"), kvs.into_iter()).await?;
+                writer.end_message().await?;
+                writer.flush().await
+            });
+            let (Reply::Stream(mut stream), Reply::Whole(whole)) = (reply, Reply::whole(encoding, &response))
+            else {
+                unreachable!()
+            };
+            let mut received = Vec::new();
+            while let Some(chunk) = poll_fn(|context| stream.poll_chunk(context)).await.unwrap() {
+                assert!(chunk.len() <= MAX_UNRESERVED_CHUNK_BYTES, "{}", chunk.len());
+                received.extend_from_slice(&chunk);
+            }
+            assert!(received == whole);
+        }
     }
 }
