@@ -47,6 +47,10 @@ impl Etcd {
         format!("http://127.0.0.1:{}", self.client_port)
     }
 
+    pub fn peer_url(&self) -> String {
+        format!("http://127.0.0.1:{}", self.peer_port)
+    }
+
     pub fn kill(&mut self) {
         self.child.kill().expect("etcd can be killed");
         self.child.wait().expect("etcd ended");

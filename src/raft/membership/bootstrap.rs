@@ -171,6 +171,13 @@ impl BootstrapDriver {
                 Ok(Some((_, PeerProbeResult::NewerVersion(reason)))) => {
                     return Err(RaftBootstrapError::VersionTooOld(reason));
                 }
+                Ok(Some((member, PeerProbeResult::Etcd(reason)))) => {
+                    // Members that replace etcd's one at a time would form an empty cluster. Restored ones have the data.
+                    if storage.snapshot_dir.newest_path()?.is_none() {
+                        return Err(RaftBootstrapError::EtcdPeer(reason));
+                    }
+                    probes.insert(member, PeerProbeResult::Unreachable(reason));
+                }
                 Ok(Some((member, result))) => drop(probes.insert(member, result)),
                 // There are no other members to probe.
                 Ok(None) => tokio::time::sleep(PROBE_INTERVALS[0]).await,
@@ -465,6 +472,7 @@ async fn probe_peer(
             PeerProbeResult::TimedOut
         }
         Err(PeerQueryError::VersionTooOld(why)) => PeerProbeResult::NewerVersion(why),
+        Err(error @ PeerQueryError::Etcd(_)) => PeerProbeResult::Etcd(error.to_string()),
         Err(PeerQueryError::TimedOut(_)) => PeerProbeResult::TimedOut,
         Err(PeerQueryError::Unreachable(reason)) => PeerProbeResult::Unreachable(reason),
     }

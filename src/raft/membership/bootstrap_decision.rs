@@ -77,6 +77,8 @@ pub(crate) enum PeerProbeResult {
     },
     /// The peer's cluster requires a newer version. Holds the error message.
     NewerVersion(String),
+    /// The peer is etcd. Holds the error message.
+    Etcd(String),
     Responded(BootstrapState),
 }
 

@@ -27,6 +27,11 @@ pub enum RaftBootstrapError {
     #[error("{0}")]
     VersionTooOld(String),
     #[error(
+        "{0}. Muster cannot be a member of an etcd cluster: start etcd here again, or undo `etcdctl member add`, and \
+         move the data as `muster help moving` describes"
+    )]
+    EtcdPeer(String),
+    #[error(
         "the data directory is a copy without cluster membership: start the node once with --force-new-cluster"
     )]
     NoMembers,

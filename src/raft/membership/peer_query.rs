@@ -3,10 +3,11 @@
 use std::io;
 use std::time::Duration;
 
+use super::bootstrap_error::RaftBootstrapError;
 use crate::cluster_version::ClusterVersion;
 use crate::peer::channel::PeerConnection;
 use crate::peer::dial::{CONNECT_TIMEOUT, Dialer, PeerAddress};
-use crate::peer::handshake::HandshakeRequest;
+use crate::peer::handshake::{EtcdPeerError, HandshakeRequest};
 use crate::peer::identity::PeerIdentity;
 use crate::peer::wire::{ClusterInfo, PeerRequest, PeerResponse};
 
@@ -21,6 +22,8 @@ pub(crate) enum PeerQueryError {
     TimedOut(String),
     #[error("{0}")]
     VersionTooOld(String),
+    #[error("{0}: {EtcdPeerError}")]
+    Etcd(PeerAddress),
 }
 
 /// Response timeout for requests that commit a log entry.
@@ -76,6 +79,9 @@ async fn query_with_timeout(
             Ok(Err(error)) if versions.required_upgrade_version().is_some() => {
                 return Err(PeerQueryError::VersionTooOld(error.to_string()));
             }
+            Ok(Err(error)) if error.get_ref().is_some_and(|cause| cause.is::<EtcdPeerError>()) => {
+                PeerQueryError::Etcd(address)
+            }
             Ok(Err(error)) => to_error(error),
             Err(_) => PeerQueryError::TimedOut(address.to_string()),
         };
@@ -107,7 +113,8 @@ pub(crate) async fn fetch_peer_identity(dialer: &Dialer, peer_urls: &[String]) -
 /// by which the peer finds it in the list.
 ///
 /// # Errors
-/// No member responds. The error kind is `Unsupported` if the cluster requires a newer Muster version.
+/// No member responds. The error kind is `Unsupported` if the cluster requires a newer Muster version, and
+/// `InvalidInput` if the peer is etcd.
 pub async fn fetch_cluster_info(
     dialer: &Dialer,
     peer_urls: &[String],
@@ -117,6 +124,9 @@ pub async fn fetch_cluster_info(
     match answer {
         Ok(PeerResponse::Introduced(info)) => Ok(info),
         Err(PeerQueryError::VersionTooOld(reason)) => Err(io::Error::new(io::ErrorKind::Unsupported, reason)),
+        Err(error @ PeerQueryError::Etcd(_)) => {
+            Err(io::Error::new(io::ErrorKind::InvalidInput, RaftBootstrapError::EtcdPeer(error.to_string())))
+        }
         Err(last_error) => Err(io::Error::other(last_error)),
         Ok(other) => Err(io::Error::other(format!("unexpected response {other:?}"))),
     }

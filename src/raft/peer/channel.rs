@@ -333,8 +333,12 @@ impl PeerConnection {
         let mut source = FramedRead::new(read, wire::handshake_codec());
         // No version is negotiated yet, so the handshake uses the oldest encoding.
         sink.send(wire::encode(0, &handshake_request.with_cluster_version(versions), MIN_VERSION)?).await?;
+        let handshake_response = source.next().await;
+        if source.read_buffer().starts_with(b"HTTP/") {
+            return Err(io::Error::other(handshake::EtcdPeerError));
+        }
         let handshake_response =
-            source.next().await.unwrap_or_else(|| Err(io::ErrorKind::UnexpectedEof.into()))?;
+            handshake_response.unwrap_or_else(|| Err(io::ErrorKind::UnexpectedEof.into()))?;
         let unreadable = |error| HandshakeError {
             why: format!("cannot decode the handshake response: {error}"),
             needed: None,

@@ -87,6 +87,11 @@ pub struct HandshakeError {
     pub needed: Option<Version>,
 }
 
+/// The peer has answered the preface in HTTP, as etcd's peer port does.
+#[derive(Debug, thiserror::Error)]
+#[error("the peer is etcd, or another HTTP server")]
+pub(crate) struct EtcdPeerError;
+
 impl From<HandshakeError> for io::Error {
     fn from(refused: HandshakeError) -> Self {
         Self::new(io::ErrorKind::PermissionDenied, refused)

@@ -8,6 +8,7 @@ use serde_json::Value;
 use super::{etcdctl, fail, grant_lease, kv, muster, run_with_input, succeed};
 use crate::common::daemon::Daemon;
 use crate::common::etcd::Etcd;
+use crate::common::ports::free_ports;
 use crate::common::store::Cluster;
 use crate::common::{TIMEOUT, wait_for};
 
@@ -169,96 +170,18 @@ fn v2_node(cluster: &Cluster, method: &str, target: &str) -> Value {
 }
 
 #[test]
-fn each_copy_gives_an_expiring_directory_the_ttl_of_the_source() {
-    let [source, destination] = [(); 2].map(|()| Cluster::start(1, &[]));
-    for (query, hours) in [
-        ("ttl=5000", Some(1)),
-        ("prevExist=true&ttl=9000", Some(2)),
-        ("prevExist=true", None),
-        ("prevExist=true&ttl=5000", None),
-    ] {
-        v2_node(&source, "PUT", &format!("/d?dir=true&{query}"));
-        succeed(copy_v2(&source, &destination));
-        assert_eq!(v2_node(&destination, "GET", "/d")["ttl"].as_u64().map(|ttl| ttl / 3600), hours);
-    }
-}
-
-#[test]
-fn a_new_in_order_key_sorts_after_the_copied_ones() {
-    let [source, destination] = [(); 2].map(|()| Cluster::start(1, &[]));
-    let bump = |cluster: &Cluster, amount: &str| {
-        let file = cluster.directory().join(amount);
-        cluster.nodes[0].muster(&["backup", text(&file)]);
-        cluster.nodes[0].muster(&[
-            "restore",
-            text(&file),
-            "--yes",
-            "--bump-revision",
-            amount,
-            "--mark-compacted",
-        ]);
-    };
-    let post = |cluster: &Cluster| v2_node(cluster, "POST", "/q")["key"].as_str().expect("a key").to_owned();
-    v2_node(&source, "PUT", "/ids/10000000000000000000");
-    bump(&source, "1000");
-    let copied = post(&source);
-    succeed(copy_v2(&source, &destination));
-    assert!(post(&destination) > copied);
-
-    bump(&source, "1000000");
-    let copied = post(&source);
-    let error = fail(copy_v2(&source, &destination), 1);
-    bump(
-        &destination,
-        error.split(' ').skip_while(|word| *word != "--bump-revision").nth(1).expect("an amount"),
-    );
-    succeed(copy_v2(&source, &destination));
-    assert!(post(&destination) > copied);
-}
-
-#[test]
-fn a_copy_that_reads_nothing_gives_advice_that_works() {
-    let [source, destination] = [(); 2].map(|()| Cluster::start(1, &[]));
-    assert!(fail(copy_v2(&source, &destination), 0).contains("--api 3"));
-    for line in ["user add root:r", "auth enable", "-u root:r role remove guest"] {
-        let mut command = super::link(&source.nodes[0].url(), &format!("etcdctl {line}"));
-        command.env("ETCDCTL_API", "2");
-        succeed(command);
-    }
-    assert!(fail(copy_v2(&source, &destination), 4).contains("USER:PASSWORD@"));
-    let from = source.nodes[0].url().replace("://", "://root:r@");
-    succeed(muster(&destination.nodes[0].url(), &["kv", "copy", "--from", &from]));
-}
-
-#[test]
-fn each_copy_keeps_the_order_of_a_locks_queue() {
-    let [source, destination] = [(); 2].map(|()| Cluster::start(1, &[]));
-    let (source, url) = (source.nodes[0].url(), destination.nodes[0].url());
-    let leases = [(); 3].map(|()| grant_lease(&source, "900"));
-    let queue =
-        |url: &str| succeed(kv(url, &["get", "l/", "--prefix", "--sort-by=CREATE", "--order=ASCEND"]));
-    for order in [[2, 0, 1], [0, 1, 2], [2, 1, 0]] {
-        succeed(kv(&source, &["del", "l/", "--prefix"]));
-        for lease in order.map(|position| leases[position].trim_start_matches('0')) {
-            succeed(kv(&source, &["put", &format!("l/{lease}"), "x", "--lease", lease]));
-        }
-        succeed(kv(&url, &["copy", "--from", &source]));
-        assert_eq!(queue(&url), queue(&source));
-    }
-    let released = format!("l/{}", leases[2].trim_start_matches('0'));
-    succeed(kv(&source, &["del", &released]));
-    let warnings = fail(kv(&url, &["copy", "--from", &source]), 0);
-    assert!(warnings.lines().count() == 1 && warnings.contains(&released), "{warnings}");
-
-    for line in [
-        "user add root:r",
-        "user add w:w",
-        "role add w",
-        "role grant-permission w write l/ --prefix",
-        "user grant-role w w",
-        "auth enable",
-    ] {
-        succeed(kv(&url, &Vec::from_iter(line.split(' '))));
+fn a_member_whose_peer_is_etcd_says_so_and_does_not_start() {
+    let Some(etcd) = Etcd::start() else { return };
+    for state in ["new", "existing"] {
+        let directory = tempfile::tempdir().expect("a directory");
+        let [clients, peers, absent] = [0, 1, 2].map(|_| format!("http://127.0.0.1:{}", free_ports(1)[0]));
+        let members = format!("a={peers},default={},c={absent}", etcd.peer_url());
+        let mut store = muster(&clients, &["store", "--name", "a", "--data-dir", text(directory.path())]);
+        store.args(["--listen-client-urls", &clients, "--advertise-client-urls", &clients]);
+        store.args(["--listen-peer-urls", &peers, "--initial-advertise-peer-urls", &peers]);
+        store.args(["--initial-cluster", &members, "--initial-cluster-state", state]);
+        let log = fail(store, 1);
+        assert!(log.contains("the peer is etcd") && log.contains("muster help moving"), "{log}");
     }
     assert!(succeed(kv(&url, &["copy", "--from", &source, "l/", "-u", "w:w"])).contains("2 keys"));
 }

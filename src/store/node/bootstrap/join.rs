@@ -129,6 +129,9 @@ async fn request_member_identity(
                 Err(error) if error.kind() == io::ErrorKind::Unsupported => {
                     return Err(JoinError::TooOld(error.to_string()));
                 }
+                Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
+                    return Err(JoinError::Refused(error.to_string()));
+                }
                 Err(error) => problem = error.to_string(),
             }
         }
