@@ -4,7 +4,7 @@
 use super::version::{CURRENT_VERSION, Version};
 
 #[cfg(feature = "test-hooks")]
-pub const SIMULATED_NEXT_VERSION: Version = Version::new(0, 4);
+pub const SIMULATED_NEXT_VERSION: Version = Version::new(0, 5);
 
 /// Returns the newest data format version that this process supports. This is [`CURRENT_VERSION`], except in upgrade
 /// tests that simulate a newer release.

@@ -18,7 +18,10 @@ pub const VERSION_0_2: Version = Version::new(0, 2);
 /// Adds no command or field. It shows that all members keep the key of the secrets in their backups.
 pub const VERSION_0_3: Version = Version::new(0, 3);
 
-pub const CURRENT_VERSION: Version = VERSION_0_3;
+/// Adds the commands that raise the store index and the v3 revision, and a record of the former.
+pub const VERSION_0_4: Version = Version::new(0, 4);
+
+pub const CURRENT_VERSION: Version = VERSION_0_4;
 
 impl Version {
     pub const fn new(major: u8, minor: u8) -> Self {

@@ -8,11 +8,14 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use muster_format::{MIN_VERSION, VERSION_0_2, Version};
+use muster_format::{MIN_VERSION, VERSION_0_2, VERSION_0_4, Version};
 
 use super::auth::AuthCommand;
 use super::v3::V3Command;
 use super::{Blob, Key, RestoreStep, Ttl};
+
+/// Highest `past` of [`Command::RaiseIndex`] and [`Command::RaiseRevision`]. It leaves room for later writes and restores.
+pub const MAX_RAISED_INDEX: u64 = 1 << 60;
 
 /// Conditions that a key must meet for a compare-and-swap or compare-and-delete. This struct is stored in the Raft log,
 /// so its encoding must not change.
@@ -153,6 +156,15 @@ pub enum Command {
     Author {
         user: Option<String>,
     },
+    /// Raises the store index above `past`, the index of another store, unless it is higher already. Drops the history
+    /// that a watch from that store could resume from, so that such a watch fails instead of missing writes.
+    RaiseIndex {
+        past: u64,
+    },
+    /// Does for the v3 revision what `RaiseIndex` does for the store index.
+    RaiseRevision {
+        past: u64,
+    },
     /// Dummy command that upgrade tests use to simulate a newer Muster version. Must remain the last variant.
     #[cfg(feature = "test-hooks")]
     Remark {
@@ -179,6 +191,7 @@ impl Command {
             #[cfg(feature = "test-hooks")]
             Self::Remark { .. } => muster_format::SIMULATED_NEXT_VERSION,
             Self::V3(_) | Self::Author { .. } => VERSION_0_2,
+            Self::RaiseIndex { .. } | Self::RaiseRevision { .. } => VERSION_0_4,
             _ => MIN_VERSION,
         }
     }

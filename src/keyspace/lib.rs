@@ -23,7 +23,7 @@ pub mod v3;
 
 pub(crate) use backup::StagedRestoreHeader;
 pub use backup::{BackupValidator, CompletedRestore, KeyCounts, RestoreError, RestoreStep};
-pub use command::{Command, CompareCondition, WriteContent};
+pub use command::{Command, CompareCondition, MAX_RAISED_INDEX, WriteContent};
 pub use error::{CommandError, KeyError};
 pub use members::{MAX_PEER_URLS_BYTES, MemberEntry, MemberError, MemberList};
 pub(crate) use members::{MemberAttributeMap, MemberAttributes};
@@ -79,6 +79,7 @@ pub struct Keyspace {
     counters: OperationCounters,
     member_list: MemberList,
     index: u64,
+    raised_index: u64,
     now: LogEntryTimestamp,
     staged_restore: Option<StagedRestore>,
     last_restore: Option<CompletedRestore>,
@@ -103,6 +104,7 @@ impl Keyspace {
             counters: OperationCounters::default(),
             member_list: MemberList::default(),
             index: 0,
+            raised_index: 0,
             now: LogEntryTimestamp::default(),
             staged_restore: None,
             last_restore: None,
@@ -117,6 +119,12 @@ impl Keyspace {
     /// Returns the store index, which is the index of the last change.
     pub fn index(&self) -> u64 {
         self.index
+    }
+
+    /// Returns the highest index from which a watch of a copied store may resume, or 0 before the first
+    /// [`Command::RaiseIndex`]. No watch may start at or before it, because it would get this store's events instead.
+    pub fn raised_index(&self) -> u64 {
+        self.raised_index
     }
 
     /// Returns the timestamp of the last applied command.
@@ -296,6 +304,14 @@ impl Keyspace {
                 self.raise_version(*version);
                 return Ok(self.command_result(None));
             }
+            Command::RaiseIndex { past } => {
+                self.raise_index(MAX_RAISED_INDEX.min(*past));
+                return Ok(self.command_result(None));
+            }
+            Command::RaiseRevision { past } => {
+                self.v3.raise_revision(MAX_RAISED_INDEX.min(*past).cast_signed());
+                return Ok(self.command_result(None));
+            }
             #[cfg(feature = "test-hooks")]
             Command::Remark { id, text } => {
                 self.members.set_upgrade_test_field(*id, text);
@@ -336,6 +352,13 @@ impl Keyspace {
         if self.upgrade_target_version().is_some_and(|next| version <= next) {
             self.version = self.version.max(version);
         }
+    }
+
+    fn raise_index(&mut self, past: u64) {
+        // A watch that has seen `past` resumes at the next index.
+        self.raised_index = self.raised_index.max(past + 1);
+        self.index = self.index.max(self.raised_index);
+        self.history.refuse_watches_until(self.raised_index);
     }
 
     fn command_result(&self, event: Option<Arc<KeyspaceEvent>>) -> AppliedCommand {

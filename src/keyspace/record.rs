@@ -55,4 +55,6 @@ pub enum KeyspaceRecord {
     Version(Version),
     /// Part of the v3 keyspace. Written only if the v3 API has been used. Requires data format version 0.2.
     V3(V3Record),
+    /// See [`Keyspace::raised_index`](super::Keyspace::raised_index). Omitted while that is 0. Requires version 0.4.
+    RaisedIndex(u64),
 }

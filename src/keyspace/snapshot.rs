@@ -27,6 +27,7 @@ pub struct KeyspaceSnapshot {
     index: u64,
     now: LogEntryTimestamp,
     history_state: HistoryState,
+    raised_index: u64,
     version: Version,
     staged_restore: Option<(StagedRestoreHeader, Option<Box<KeyspaceSnapshot>>)>,
     v3: V3State,
@@ -47,6 +48,7 @@ impl KeyspaceSnapshot {
         });
         self.key_and_auth_records(self.now, false)
             .chain(history_state)
+            .chain((self.raised_index > 0).then_some(KeyspaceRecord::RaisedIndex(self.raised_index)))
             .chain(self.history.iter().map(|event| KeyspaceRecord::Event(event.clone())))
             .chain(std::iter::once(KeyspaceRecord::Counters(self.counters)))
             .chain(std::iter::once(KeyspaceRecord::Roster(self.member_list.clone())))
@@ -141,6 +143,7 @@ impl Keyspace {
             index: self.index,
             now: self.now,
             history_state: HistoryState::default(),
+            raised_index: self.raised_index,
             version: self.version,
             staged_restore: None,
             v3: self.v3.clone(),
@@ -193,6 +196,7 @@ impl Keyspace {
                     .ok_or_else(|| damaged(&"a staged record has no staging header"))?;
                 staging.add_record(record)?;
             }
+            KeyspaceRecord::RaisedIndex(index) => self.raised_index = index,
             KeyspaceRecord::Version(version) => self.version = version,
             KeyspaceRecord::V3(record) => {
                 self.v3.load_record(record).map_err(|what| BackupError::Damaged { what: what.into() })?;

@@ -110,10 +110,10 @@ const SIMULATE_NEXT_VERSION: &str = "for unit in muster-store muster-agent; do m
 
 #[test]
 fn concurrent_upgrade_loses_no_write_and_restarts_no_unit() {
-    let (_folder, built) = build_packages("deb", &["--version", "0.4.0-rc.1"]);
+    let (_folder, built) = build_packages("deb", &["--version", "0.5.0-rc.1"]);
     let package = built
         .iter()
-        .find(|path| path.to_string_lossy().contains("/muster_0.4.0~rc.1_"))
+        .find(|path| path.to_string_lossy().contains("/muster_0.5.0~rc.1_"))
         .expect("the package");
     let lab = Lab::up_timed(3);
     let machines: Vec<Machine<'_>> = lab.machines().collect();
@@ -151,7 +151,7 @@ fn concurrent_upgrade_loses_no_write_and_restarts_no_unit() {
         processes("muster-agent").iter().zip(&agents).all(|(now, before)| now != before)
     });
     wait_for("the next version", TIMEOUT, || {
-        one.ok(&["muster", "member", "ls"]).ends_with("Cluster version: 0.4")
+        one.ok(&["muster", "member", "ls"]).ends_with("Cluster version: 0.5")
     });
     let written = writing.stop();
     for machine in &machines {

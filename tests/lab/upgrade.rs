@@ -183,7 +183,7 @@ fn upgrade(machine: Machine<'_>, packages: &[PathBuf]) {
     install(machine, packages);
     let (name, version) = (machine.name(), env!("CARGO_PKG_VERSION"));
     wait_until(machine, &format!("muster machine status {name} | grep 'Muster: *{version}'"));
-    wait_until(machine, &format!("muster member ls | grep ' {name} .* 0.3$'"));
+    wait_until(machine, &format!("muster member ls | grep ' {name} .* 0.4$'"));
     wait_until(machine, "! muster machine ls | grep agent");
 }
 
@@ -203,7 +203,7 @@ fn a_mixed_cluster_is_named(one: Machine<'_>, release: usize) {
 
 fn stored_units_keep_their_meaning(lab: &Lab, release: usize) {
     let one = lab.machine(1);
-    wait_until(one, "muster member ls | grep -x 'Cluster version: 0.3'");
+    wait_until(one, "muster member ls | grep -x 'Cluster version: 0.4'");
     sh(one, "muster role setup | grep 'up to date'; printf z | muster secret set other");
     sh(one, "muster unit start slow");
     if release >= 1 {

@@ -337,7 +337,7 @@ fn an_upgrade_from_0_3_1_continues_after_a_kill_at_each_step() {
         );
         expect(workstation, &interrupt, 0, &[]);
     }
-    expect(workstation, UPGRADE, 1, &["Cluster version: 0.3", "m4: this computer has no ssh destination"]);
+    expect(workstation, UPGRADE, 1, &["Cluster version: 0.4", "m4: this computer has no ssh destination"]);
     expect(workstation, &format!("muster machine add admin@m4 && {UPGRADE}"), 0, &["m4 (1 of 1): healthy"]);
     expect(
         workstation,

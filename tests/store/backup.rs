@@ -489,7 +489,7 @@ fn backup_fails_over_to_a_reachable_node() {
     cluster.nodes[0].kill();
     let output = run(&cluster.nodes, &["backup", "-"]);
     assert!(output.status.success(), "{}", text(&output.stderr));
-    assert!(output.stdout.starts_with(b"muster backup 2 0.3\n"));
+    assert!(output.stdout.starts_with(b"muster backup 2 0.4\n"));
     assert!(text(&output.stderr).contains("Keys: 1"), "{}", text(&output.stderr));
     cluster.nodes[1].kill();
     let (status, stderr) = run_failing(&cluster.nodes, &["--timeout", "3s", "backup", "-"]);

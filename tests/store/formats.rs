@@ -14,7 +14,7 @@ use std::time::Duration;
 use common::store::{Cluster, Node};
 use common::{TIMEOUT, wait_for};
 
-const RECORDED_VERSIONS: [&str; 3] = ["0.1", "0.2", "0.3"];
+const RECORDED_VERSIONS: [&str; 4] = ["0.1", "0.2", "0.3", "0.4"];
 
 /// Number of keys. The last ones are only in the log, not in a snapshot.
 const KEYS: usize = 45;
@@ -149,8 +149,8 @@ fn connect_as_peer(node: &Node, preface: &[u8]) -> TcpStream {
     let mut stream = TcpStream::connect(address.trim_start_matches("http://")).expect("the peer port");
     stream.set_read_timeout(Some(Duration::from_secs(30))).expect("a limit");
     stream.write_all(preface).expect("the other end listens");
-    // A version 0.3 handshake in which the cluster ID, the six sender identity fields and the recipient are zero.
-    send(&mut stream, 0, &[6, 0, 0, 0, 0, 0, 0, 0, 3, 3, 3]);
+    // A version 0.4 handshake in which the cluster ID, the six sender identity fields and the recipient are zero.
+    send(&mut stream, 0, &[6, 0, 0, 0, 0, 0, 0, 0, 4, 4, 4]);
     stream
 }
 
@@ -176,10 +176,10 @@ fn unknown_peer_request_is_answered_and_connection_stays_open() {
     let cluster = Cluster::start(1, &[]);
     let mut stream = connect_as_peer(&cluster.nodes[0], b"MUSTER-PEER/2\n");
     let (number, welcome) = receive(&mut stream);
-    assert_eq!((number, &welcome[..2]), (0, &[0, 3][..]), "both speak 0.3");
+    assert_eq!((number, &welcome[..2]), (0, &[0, 4][..]), "both speak 0.4");
     // Request kind 200 does not exist, so its payload is ignored.
     send(&mut stream, 1, &[200, 1, 9, 9, 9]);
-    assert_eq!(receive(&mut stream), (1, vec![14, 200, 1, 3]), "unknown kind 200, and what is known is 0.3");
+    assert_eq!(receive(&mut stream), (1, vec![14, 200, 1, 4]), "unknown kind 200, and what is known is 0.4");
     // An introduction request without URLs.
     send(&mut stream, 2, &[8, 0]);
     let (number, introduced) = receive(&mut stream);

@@ -1,6 +1,6 @@
 //! Rolling upgrades and downgrades under writes.
 //!
-//! With `MUSTER_TEST_NEXT_VERSION` set, a test build simulates version 0.4, which adds a command and a field for member
+//! With `MUSTER_TEST_NEXT_VERSION` set, a test build simulates version 0.5, which adds a command and a field for member
 //! remarks. This avoids building a second binary.
 
 use crate::common;
@@ -42,11 +42,11 @@ fn cluster_version(node: &Node) -> String {
 /// Starts three nodes and waits until all know that the cluster has this build's version.
 fn start_current_cluster(flags: &[&str]) -> Cluster {
     let cluster = Cluster::start(3, flags);
-    wait_for("this version", TIMEOUT, || cluster.nodes.iter().all(|node| cluster_version(node) == "0.3"));
+    wait_for("this version", TIMEOUT, || cluster.nodes.iter().all(|node| cluster_version(node) == "0.4"));
     cluster
 }
 
-/// Returns how many remarks, the simulated feature of version 0.4, the node has stored.
+/// Returns how many remarks, the simulated feature of version 0.5, the node has stored.
 fn remark_count(node: &Node) -> usize {
     version_info(node)["remarks"].as_array().map_or(0, Vec::len)
 }
@@ -92,7 +92,7 @@ fn rolling_upgrade_is_reversible_until_all_members_upgraded() {
     restart_with_next_version(&mut cluster.nodes[0], true);
     restart_with_next_version(&mut cluster.nodes[1], true);
     assert!(
-        member_list(&cluster.nodes[2]).contains("Cluster version: 0.3, upgrade blocked by n2\n"),
+        member_list(&cluster.nodes[2]).contains("Cluster version: 0.4, upgrade blocked by n2\n"),
         "{}",
         member_list(&cluster.nodes[2])
     );
@@ -100,29 +100,29 @@ fn rolling_upgrade_is_reversible_until_all_members_upgraded() {
     restart_with_next_version(&mut cluster.nodes[1], false);
     assert_no_lost_writes(writing, &cluster);
     for node in &cluster.nodes {
-        assert_eq!((cluster_version(node).as_str(), remark_count(node)), ("0.3", 0));
+        assert_eq!((cluster_version(node).as_str(), remark_count(node)), ("0.4", 0));
     }
 
     let writing = writer(&cluster, "up");
     for index in 0..3 {
-        assert_eq!(cluster_version(&cluster.nodes[index]), "0.3");
+        assert_eq!(cluster_version(&cluster.nodes[index]), "0.4");
         restart_with_next_version(&mut cluster.nodes[index], true);
     }
     for node in &cluster.nodes {
         wait_for("the next version and what is new in it", TIMEOUT, || {
-            cluster_version(node) == "0.4" && remark_count(node) == 3
+            cluster_version(node) == "0.5" && remark_count(node) == 3
         });
     }
     assert!(
-        member_list(&cluster.nodes[0]).contains("Cluster version: 0.4\n"),
+        member_list(&cluster.nodes[0]).contains("Cluster version: 0.5\n"),
         "{}",
         member_list(&cluster.nodes[0])
     );
-    // Restart again, now with version 0.4 records in the log and snapshots.
+    // Restart again, now with version 0.5 records in the log and snapshots.
     (0..3).for_each(|index| restart_with_next_version(&mut cluster.nodes[index], true));
     assert_no_lost_writes(writing, &cluster);
     for node in &cluster.nodes {
-        assert_eq!((cluster_version(node).as_str(), remark_count(node)), ("0.4", 3));
+        assert_eq!((cluster_version(node).as_str(), remark_count(node)), ("0.5", 3));
     }
     assert_newer_data_is_rejected_and_unchanged(&mut cluster);
     assert_outdated_joiner_is_rejected(&mut cluster);
@@ -137,7 +137,7 @@ fn assert_newer_data_is_rejected_and_unchanged(cluster: &mut Cluster) {
     node.launch();
     assert_eq!(node.wait_for_exit(TIMEOUT).code(), Some(1));
     assert!(
-        node.log().contains("needs Muster 0.4 or later, but this binary supports only up to 0.3"),
+        node.log().contains("needs Muster 0.5 or later, but this binary supports only up to 0.4"),
         "{}",
         node.log()
     );
@@ -157,7 +157,7 @@ fn assert_outdated_joiner_is_rejected(cluster: &mut Cluster) {
     node.launch();
     assert_eq!(node.wait_for_exit(TIMEOUT).code(), Some(1));
     assert!(
-        node.log().contains("too old for the cluster") && node.log().contains("Muster 0.4 or later"),
+        node.log().contains("too old for the cluster") && node.log().contains("Muster 0.5 or later"),
         "{}",
         node.log()
     );
@@ -172,15 +172,15 @@ fn downgraded_node_exits_if_cluster_version_has_risen() {
     for index in 0..2 {
         restart_with_next_version(&mut cluster.nodes[index], true);
     }
-    wait_for("the next version", TIMEOUT, || cluster_version(&cluster.nodes[0]) == "0.4");
+    wait_for("the next version", TIMEOUT, || cluster_version(&cluster.nodes[0]) == "0.5");
     let node = &mut cluster.nodes[2];
     set_next_version(node, false);
     node.launch();
     assert_eq!(node.wait_for_exit(TIMEOUT).code(), Some(1));
-    assert!(node.log().contains("start Muster 0.4 or later"), "{}", node.log());
+    assert!(node.log().contains("start Muster 0.5 or later"), "{}", node.log());
     set_next_version(node, true);
     node.start();
-    wait_for("the version 0.4 records", TIMEOUT, || remark_count(&cluster.nodes[2]) == 3);
+    wait_for("the version 0.5 records", TIMEOUT, || remark_count(&cluster.nodes[2]) == 3);
 }
 
 #[test]
@@ -218,9 +218,9 @@ fn a_cluster_of_the_released_binary_is_upgraded_and_downgraded_one_member_at_a_t
         }
     }
     assert!(cluster.nodes.iter().any(|node| node.log().contains("snapshot sent")));
-    wait_for("this version", TIMEOUT, || cluster_version(&cluster.nodes[0]) == "0.3");
+    wait_for("this version", TIMEOUT, || cluster_version(&cluster.nodes[0]) == "0.4");
     // An older version cannot join a cluster whose only member runs this one.
-    if version.starts_with(b"muster 0.3.") {
+    if version.starts_with(b"muster 0.4.") {
         assert_a_joiner_follows_a_forced_cluster(released);
     }
 }

@@ -129,6 +129,7 @@ impl BackupValidator {
                 | KeyspaceRecord::Counters(_)
                 | KeyspaceRecord::Event(_)
                 | KeyspaceRecord::Past(_)
+                | KeyspaceRecord::RaisedIndex(_)
                 | KeyspaceRecord::Staging(_)
                 | KeyspaceRecord::Staged(_)
                 | KeyspaceRecord::Roster(_)

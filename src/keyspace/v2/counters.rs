@@ -82,6 +82,8 @@ impl OperationCounters {
             | Command::Restore(_)
             | Command::V3(_)
             | Command::Author { .. }
+            | Command::RaiseIndex { .. }
+            | Command::RaiseRevision { .. }
             | Command::RaiseVersion { .. } => {}
             #[cfg(feature = "test-hooks")]
             Command::Remark { .. } => {}

@@ -81,6 +81,12 @@ impl KeyspaceHistory {
         self.drop_oldest_while(|_, oldest| oldest.index <= index);
     }
 
+    /// Like [`Self::drop_until`], but a watch from `index` or earlier fails even if no event was that old.
+    pub(crate) fn refuse_watches_until(&mut self, index: u64) {
+        self.drop_until(index);
+        self.last_dropped_index = self.last_dropped_index.max(index);
+    }
+
     fn drop_oldest_while(&mut self, is_due: impl Fn(&Self, &KeyspaceEvent) -> bool) {
         while let Some(front) = self.chunks.front().and_then(|chunk| chunk.front())
             && is_due(self, front)

@@ -71,6 +71,15 @@ impl V3State {
         Ok(())
     }
 
+    /// Raises the revision above `past`, and compacts so that a watch that has seen `past` cannot resume. Open watches
+    /// continue, because they read the view from before the compaction, which has the new revision.
+    pub(crate) fn raise_revision(&mut self, past: i64) {
+        let first_readable = past + 2;
+        self.current.revision = self.current.revision.max(first_readable);
+        // The only possible error says that the history is already that short.
+        let _ = self.compact(first_readable);
+    }
+
     /// Drops the oldest revisions if the history exceeds its size limit. Must run after every change of the keys,
     /// because it also copies the new changes to the extended history.
     pub(super) fn trim_history(&mut self) {

@@ -18,7 +18,9 @@ use tokio_util::bytes::Bytes;
 use tokio_util::codec::FramedRead;
 
 use muster_base::clock::{LogEntryTimestamp, NANOS_PER_SECOND};
-use muster_format::{self as format, DecodeError, MIN_VERSION, VERSION_0_2, Version, with_encoding_version};
+use muster_format::{
+    self as format, DecodeError, MIN_VERSION, VERSION_0_2, VERSION_0_4, Version, with_encoding_version,
+};
 use muster_keyspace::auth::{AuthCommand, PasswordHash, Permissions, StoredRole};
 use muster_keyspace::{
     Blob, Command, CompareCondition, Key, Keyspace, KeyspaceRecord, RestoreStep, Ttl, WriteContent, batch,
@@ -393,10 +395,18 @@ fn conversation() -> [(&'static str, Lines); 2] {
     [("calling", calling), ("called", called)]
 }
 
+fn commands_of_0_4() -> Vec<Command> {
+    vec![Command::RaiseIndex { past: 300 }, Command::RaiseRevision { past: 70_000 }]
+}
+
+fn records_of_0_4() -> Vec<KeyspaceRecord> {
+    vec![KeyspaceRecord::RaisedIndex(301)]
+}
+
 #[test]
 fn recorded_commands_decode() {
     // The test hook `Remark` is not recorded.
-    assert_all_variants("commands", &[commands(), v3::commands()].concat(), 1);
+    assert_all_variants("commands", &[commands(), v3::commands(), commands_of_0_4()].concat(), 1);
     assert_all_variants("commands on users and roles", &auth_commands(), 0);
     assert_all_variants("steps of a restore", &restore_steps(), 0);
     assert_all_variants("v3 requests", &v3::requests(), 0);
@@ -404,12 +414,14 @@ fn recorded_commands_decode() {
     assert_all_variants("senders of v3 requests", &v3::principals(), 0);
     assert_matches_recording("commands", commands());
     assert_matches_recording("0.2/commands", v3::commands());
+    assert_matches_recording("0.4/commands", commands_of_0_4());
 }
 
 #[test]
 fn recorded_snapshot_and_backup_records_decode() {
-    assert_all_variants("records", &[records(), v3::records()].concat(), 0);
+    assert_all_variants("records", &[records(), v3::records(), records_of_0_4()].concat(), 0);
     assert_all_variants("v3 records", &v3::v3_records(), 0);
+    assert_matches_recording("0.4/records", records_of_0_4());
     assert_round_trip::<KeyspaceRecord>("0.2/records");
     assert_round_trip::<KeyspaceRecord>("records");
 }
@@ -517,8 +529,8 @@ fn raft_values_keep_the_encoding_of_the_releases() {
 #[ignore = "it writes tests/data anew, which only a version may that is not released"]
 fn record_what_this_version_writes() {
     fn lines<T: Serialize + Debug>(values: Vec<T>) -> Lines {
-        labelled(values).into_iter().map(|(label, value)| (label, encode_as(VERSION_0_2, &value))).collect()
+        labelled(values).into_iter().map(|(label, value)| (label, encode_as(VERSION_0_4, &value))).collect()
     }
-    record("0.2/commands", lines(v3::commands()));
-    record("0.2/records", lines(v3::records()));
+    record("0.4/commands", lines(commands_of_0_4()));
+    record("0.4/records", lines(records_of_0_4()));
 }

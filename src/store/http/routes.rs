@@ -14,8 +14,8 @@ use warp::{Filter, Rejection};
 use super::body::BodyStream;
 use super::go_compat::path::percent_decode;
 use super::handlers::{
-    admin, admission, auth, backup, bulk_writes, discovery, info, journal, members, ping, probes, rights,
-    secrets, statistics,
+    admin, admission, auth, backup, bulk_writes, discovery, info, journal, members, ping, probes, raise,
+    rights, secrets, statistics,
 };
 use super::head::RequestHead;
 use super::origin::ClientConnectionInfo;
@@ -215,6 +215,8 @@ async fn handle_muster_api(request: &RoutedRequest, body: impl BodyStream) -> Re
     }
     if matches!(head.path, b"/leader" | b"/version") || head.path.starts_with(b"/members") {
         members::handle_muster_api(&api.store, head).await
+    } else if head.path == b"/raise" {
+        Box::pin(raise::handle(&api.store, head)).await
     } else {
         backup::handle(api, head, body).await
     }

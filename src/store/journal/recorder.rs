@@ -347,6 +347,7 @@ fn describe_non_key_command(command: &Command, applied: &AppliedCommand) -> Opti
         Command::RemoveMember { id, .. } => member(format!("store member {id:x} was removed")),
         Command::PromoteMember { id } => member(format!("read replica {id:x} became a voter")),
         Command::KeepOnlyMember { id, .. } => member(format!("store member {id:x} forced a new cluster")),
+        Command::RaiseIndex { past } => member(format!("a copy raised the store index above {past}")),
         Command::Auth(command) if matches!(&applied.output, CommandOutput::Auth(result) if result.is_ok()) => {
             JournalChange::Access { text: describe_auth_command(command) }
         }

@@ -19,7 +19,9 @@ impl Store {
         request: WatchRequest,
         refusal: StoreError,
     ) -> Result<Subscription, StoreError> {
-        let Some((journal, start_index)) = self.feed.journal.as_ref().zip(request.start_index) else {
+        let raised_index = self.node.state().read().keyspace.raised_index();
+        let start_index = request.start_index.filter(|index| *index > raised_index);
+        let Some((journal, start_index)) = self.feed.journal.as_ref().zip(start_index) else {
             return Err(refusal);
         };
         let replay = journal.replay_watch(

@@ -359,6 +359,8 @@ fn approx_bytes(command: &Command) -> usize {
         | Command::KeepOnlyMember { .. }
         | Command::Found { .. }
         | Command::Introduce { .. }
+        | Command::RaiseIndex { .. }
+        | Command::RaiseRevision { .. }
         | Command::RaiseVersion { .. } => 64,
         #[cfg(feature = "test-hooks")]
         Command::Remark { text, .. } => 64 + text.len(),

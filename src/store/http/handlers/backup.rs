@@ -152,7 +152,7 @@ async fn apply_restore_step(api: &HandlerContext, step: RestoreStep) -> Response
     }
 }
 
-fn store_error_response(error: &StoreError) -> Response {
+pub(super) fn store_error_response(error: &StoreError) -> Response {
     let status = match error {
         StoreError::Refused(CommandError { error: KeyError::Restore(error), .. }) => match error {
             RestoreError::Abandoned

@@ -14,6 +14,7 @@ pub(crate) mod members;
 pub(crate) mod params;
 pub(crate) mod ping;
 pub(crate) mod probes;
+pub(crate) mod raise;
 pub(crate) mod rights;
 pub(crate) mod secrets;
 pub(crate) mod statistics;
