@@ -3,27 +3,111 @@
 mod v2;
 mod v3;
 
-pub use v2::{CopiedTree, write_tree};
-pub use v3::{CopiedKeys, RangeMirror, copy_range};
+pub use v2::{CopiedTree, exposure_of_tree, write_tree};
+pub use v3::{CopiedKeys, RangeMirror, copy_range, exposure_of_range};
 
-use crate::V3ClientError;
+use reqwest::Method;
+
+use muster_config::{ClientApi, ClientSettings, ClientTls};
+use muster_model::{LOCKSMITH_DIR, ROOT};
+
+use crate::request::EndpointRequest;
+use crate::{Client, ClientError, V3ClientError};
 
 #[derive(Debug, thiserror::Error)]
 pub enum CopyError {
     #[error("cannot read the source store: {0}")]
     Read(V3ClientError),
-    #[error("the keys were copied, but cannot be read back: {0}")]
-    ReadBack(V3ClientError),
+    #[error("cannot list the keys of this store: {0}")]
+    List(String),
     #[error("cannot write {key}: {reason}")]
     Write { key: String, reason: String },
     #[error("cannot grant lease {0:x}: {1}")]
     Grant(i64, V3ClientError),
     #[error(
-        "the keys were copied, but new in-order keys in {directory}/ would sort before them; raise this store's index \
-         with `muster backup FILE` and `muster restore FILE --bump-revision {source_index} --mark-compacted`"
+        "the keys were copied, but new in-order keys in {directory}/ would sort before them, because this store's index \
+         cannot be raised: {reason}"
     )]
-    IndexTooLow { directory: String, source_index: u64 },
+    IndexTooLow { directory: String, reason: RaiseError },
     /// The watch of a mirror or one of its transactions has failed.
     #[error(transparent)]
     Replay(V3ClientError),
+}
+
+/// The reason why a copy could not raise the destination's index or revision.
+#[derive(Debug, thiserror::Error)]
+pub enum RaiseError {
+    #[error("that needs the role root")]
+    Denied,
+    #[error("that needs Muster 0.4 on all members")]
+    Unsupported,
+    #[error(transparent)]
+    Failed(ClientError),
+}
+
+/// What a copy found besides the keys that it has written.
+#[derive(Default)]
+pub struct CopyFindings {
+    /// Keys that the destination has and the source lacks.
+    pub extra: Vec<Vec<u8>>,
+    /// Such keys that the copy has removed. They are not in `extra`.
+    pub removed: Vec<Vec<u8>>,
+    /// Set if the destination remains behind the source, so that a watch which resumes from there misses writes.
+    pub not_raised: Option<RaiseError>,
+}
+
+/// What a store allows a client without a password or certificate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Exposure {
+    Closed,
+    /// Access control is enabled, but guests may read.
+    Guests,
+    Open,
+}
+
+fn without_credentials(settings: &ClientSettings) -> ClientSettings {
+    let tls = ClientTls { identity: None, ..settings.tls.clone() };
+    ClientSettings { credentials: None, on_behalf_of: None, tls, ..settings.clone() }
+}
+
+/// Returns whether `key` is one of the records of Muster's services, or a directory above them. No source needs to have them.
+fn is_muster_record(key: &[u8]) -> bool {
+    let is_within = |inner: &[u8], outer: &[u8]| {
+        inner.strip_prefix(outer).is_some_and(|rest| rest.is_empty() || rest.starts_with(b"/"))
+    };
+    [ROOT, LOCKSMITH_DIR].map(str::as_bytes).iter().any(|root| is_within(key, root) || is_within(root, key))
+}
+
+/// Raises the `counter` of the store, `index` or `revision`, above `past`, and drops the history up to there.
+async fn raise(settings: &ClientSettings, counter: &str, past: u64) -> Result<(), RaiseError> {
+    let request = EndpointRequest {
+        query: format!("{counter}={past}"),
+        ..EndpointRequest::without_body(Method::POST, "/muster/v1/raise")
+    };
+    let client = Client::new(&ClientSettings { api: ClientApi::V2, ..settings.clone() });
+    match client.map_err(RaiseError::Failed)?.send_idempotent(&request).await {
+        Ok((reply, _)) if reply.status == 200 => Ok(()),
+        // etcd and older members lack the route, and a cluster with an older member refuses.
+        Ok((reply, _)) if matches!(reply.status, 404 | 409) => Err(RaiseError::Unsupported),
+        Ok((reply, endpoint)) => Err(RaiseError::Failed(reply.to_error(&endpoint))),
+        Err(error) if error.is_denied() => Err(RaiseError::Denied),
+        Err(error) => Err(RaiseError::Failed(error)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn records_of_muster_and_their_parents_are_recognized() {
+        for key in
+            ["/muster", "/muster/", "/muster/units/a", "/coreos.com", &format!("{LOCKSMITH_DIR}/semaphore")]
+        {
+            assert!(is_muster_record(key.as_bytes()), "{key}");
+        }
+        for key in ["/mustered", "/app/muster", "muster", "/coreos.com/network", "/coreos"] {
+            assert!(!is_muster_record(key.as_bytes()), "{key}");
+        }
+    }
 }

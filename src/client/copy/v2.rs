@@ -1,12 +1,16 @@
 //! Writes a tree of v2 keys.
 
+use std::collections::BTreeSet;
+
 use futures_util::{StreamExt, TryStreamExt, stream};
 
-use super::CopyError;
-use crate::{Client, ClientError, DeleteOptions, GetOptions, KeyNode, PutOptions, WriteOp};
+use muster_config::ClientSettings;
+
+use super::{CopyError, CopyFindings, Exposure, RaiseError, is_muster_record, raise, without_credentials};
+use crate::{Client, ClientError, DeleteOptions, GetOptions, KeyNode, KeyResponse, PutOptions, WriteOp};
 
 const MAX_CONCURRENT_WRITES: usize = 16;
-/// Largest amount by which a copy raises the destination's index. Each step costs one write.
+/// Largest amount by which a copy advances the index of a destination that refuses to raise it. Each step costs one write.
 const MAX_INDEX_ADVANCE: u64 = 100_000;
 const MAX_REFRESHES_IN_FLIGHT: u64 = 512;
 const SCRATCH_KEY_TTL_SECONDS: u64 = 60;
@@ -15,15 +19,42 @@ const IN_ORDER_NAME_DIGITS: usize = 20;
 pub struct CopiedTree {
     pub keys: usize,
     pub directories: usize,
-    /// The destination's index after the last write; 0 if nothing was written.
-    pub index: u64,
+    pub findings: CopyFindings,
 }
 
-/// Writes the directories, values and remaining TTLs of `root`, which another store has returned at `source_index`.
-/// On success, new in-order keys sort after the copied ones.
-pub async fn write_tree(client: &Client, root: KeyNode, source_index: u64) -> Result<CopiedTree, CopyError> {
-    let mut nodes = Vec::new();
-    flatten_tree(root, &mut nodes);
+pub async fn exposure_of_tree(settings: &ClientSettings, key: &str) -> Exposure {
+    let Ok(client) = Client::new(&without_credentials(settings)) else { return Exposure::Closed };
+    match client.get(key, &GetOptions::default()).await {
+        Err(error) if !error.is_not_found() => Exposure::Closed,
+        _ if client.is_auth_enabled().await.unwrap_or(false) => Exposure::Guests,
+        _ => Exposure::Open,
+    }
+}
+
+/// Writes the directories, values and remaining TTLs of `source`, another store's response to a recursive read. With
+/// `prunes`, first removes what the response lacks. On success, new in-order keys sort after the copied ones.
+///
+/// `client` is for the store that `settings` name.
+pub async fn write_tree(
+    client: &Client,
+    settings: &ClientSettings,
+    source: KeyResponse,
+    prunes: bool,
+) -> Result<CopiedTree, CopyError> {
+    let (root, mut nodes) = (source.node.key.clone(), Vec::new());
+    flatten_tree(source.node, &mut nodes);
+    let extra = match extra_nodes(client, &root, &nodes).await {
+        // A user who may only write sees none.
+        Err(error) if error.is_denied() && !prunes => Vec::new(),
+        outcome => outcome.map_err(|error| CopyError::List(error.to_string()))?,
+    };
+    let raised = raise(settings, "index", source.index).await;
+    let mut findings = CopyFindings::default();
+    // A directory follows its contents, so that it is empty by then.
+    for node in extra.iter().rev() {
+        let is_removed = prunes && remove_node(client, node).await?;
+        if is_removed { &mut findings.removed } else { &mut findings.extra }.push(node.key.clone().into());
+    }
     let (directories, keys): (Vec<&KeyNode>, Vec<&KeyNode>) = nodes.iter().partition(|node| node.dir);
     let mut index = 0;
     // Create directories first, with their TTLs, because their keys expire with them.
@@ -35,17 +66,60 @@ pub async fn write_tree(client: &Client, root: KeyNode, source_index: u64) -> Re
     while let Some(written_at) = writes.try_next().await? {
         index = index.max(written_at);
     }
+    if let Err(reason) = raised
+        && (1..source.index).contains(&index)
+    {
+        findings.not_raised = Some(pass_in_order_keys(client, &nodes, (index, source.index), reason).await?);
+    }
+    Ok(CopiedTree { keys: keys.len(), directories: directories.len(), findings })
+}
+
+/// Returns the nodes at and below `root` that are not among `copied`, with each directory before its contents.
+async fn extra_nodes(client: &Client, root: &str, copied: &[KeyNode]) -> Result<Vec<KeyNode>, ClientError> {
+    let mut nodes = Vec::new();
+    match client.get(root, &GetOptions { recursive: true, sorted: true, quorum: Some(true) }).await {
+        Err(error) if error.is_not_found() => {}
+        outcome => flatten_tree(outcome?.node, &mut nodes),
+    }
+    let copied = BTreeSet::from_iter(copied.iter().map(|node| (&node.key, node.dir)));
+    nodes.retain(|node| !copied.contains(&(&node.key, node.dir)) && !is_muster_record(node.key.as_bytes()));
+    Ok(nodes)
+}
+
+/// Returns whether `node` is gone. A key that has been written since its listing stays, and so does a directory that still
+/// has keys, such as hidden ones.
+async fn remove_node(client: &Client, node: &KeyNode) -> Result<bool, CopyError> {
+    let prev_index = (!node.dir).then_some(node.modified_index);
+    match client.delete(&node.key, &DeleteOptions { dir: node.dir, prev_index, ..Default::default() }).await {
+        Ok(_) => Ok(true),
+        Err(error) if error.is_not_found() => Ok(true),
+        Err(error) if error.is_compare_failed() => Ok(false),
+        Err(error) if error.etcd_error().is_some_and(|api| api.code == DIRECTORY_NOT_EMPTY_ERROR_CODE) => {
+            Ok(false)
+        }
+        Err(error) => Err(CopyError::Write { key: node.key.clone(), reason: error.to_string() }),
+    }
+}
+
+/// Advances the index of a destination that has refused to raise it, such as etcd, past the names of the in-order keys.
+/// Hands the `reason` for that refusal back.
+async fn pass_in_order_keys(
+    client: &Client,
+    nodes: &[KeyNode],
+    (index, source_index): (u64, u64),
+    reason: RaiseError,
+) -> Result<RaiseError, CopyError> {
     // A number above the source's index is a name that a client chose.
     let in_order = nodes.iter().filter_map(parse_in_order_key).filter(|(number, _)| *number <= source_index);
     if let Some((newest, directory)) = in_order.max().filter(|(newest, _)| *newest > index) {
         if newest - index > MAX_INDEX_ADVANCE {
-            return Err(CopyError::IndexTooLow { directory: directory.into(), source_index });
+            return Err(CopyError::IndexTooLow { directory: directory.into(), reason });
         }
         let key = format!("{directory}/_muster-copy");
         let outcome = advance_index(client, &key, newest).await;
-        index = outcome.map_err(|error| CopyError::Write { key, reason: error.to_string() })?;
+        outcome.map_err(|error| CopyError::Write { key, reason: error.to_string() })?;
     }
-    Ok(CopiedTree { keys: keys.len(), directories: directories.len(), index })
+    Ok(reason)
 }
 
 /// Returns the index in the name of an in-order key, and the key's directory.
@@ -55,8 +129,8 @@ fn parse_in_order_key(node: &KeyNode) -> Option<(u64, &str)> {
     Some((name.parse().ok()?, directory))
 }
 
-/// Raises the store's index above `target` by refreshing `scratch_key`, which wakes no watcher. Returns the new index.
-async fn advance_index(client: &Client, scratch_key: &str, target: u64) -> Result<u64, ClientError> {
+/// Raises the store's index above `target` by refreshing `scratch_key`, which wakes no watcher.
+async fn advance_index(client: &Client, scratch_key: &str, target: u64) -> Result<(), ClientError> {
     let options = PutOptions { ttl: Some(SCRATCH_KEY_TTL_SECONDS), ..PutOptions::default() };
     let mut remaining = target.saturating_sub(client.put(scratch_key, &options).await?.index);
     let refresh = WriteOp::Put(scratch_key.into(), PutOptions { refresh: true, ..options });
@@ -67,7 +141,7 @@ async fn advance_index(client: &Client, scratch_key: &str, target: u64) -> Resul
         }
         remaining -= count;
     }
-    Ok(client.delete(scratch_key, &DeleteOptions::default()).await?.index)
+    client.delete(scratch_key, &DeleteOptions::default()).await.map(drop)
 }
 
 /// Flattens the key tree `node` into the list `nodes`, with each directory before its contents. Omits the root directory
@@ -109,6 +183,7 @@ async fn write_node(client: &Client, node: &KeyNode) -> Result<u64, CopyError> {
 
 /// etcd's error code for a write to a key that is a directory (error/error.go).
 const NOT_A_FILE_ERROR_CODE: u32 = 102;
+const DIRECTORY_NOT_EMPTY_ERROR_CODE: u32 = 108;
 
 #[cfg(test)]
 mod tests {

@@ -5,13 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 
+use muster_config::ClientSettings;
 use muster_proto::{
-    Bytes, DeleteRangeRequest, EventType, KeyValue, LeaseGrantRequest, LeaseKeepAliveRequest,
-    LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp, TxnOperation, TxnRequest, V3Error,
-    WatchCreateRequest,
+    Bytes, Compare, CompareOperand, CompareResult, CompareTarget, DeleteRangeRequest, EventType, KeyValue,
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp,
+    TxnOperation, TxnRequest, V3Error, WatchCreateRequest,
 };
 
-use super::CopyError;
+use super::{CopyError, CopyFindings, Exposure, is_muster_record, raise, without_credentials};
 use crate::{V3Client, V3ClientError};
 
 /// Number of keys per range request. At etcd's default limit of 1.5 MiB per value, a response is about 400 MB.
@@ -74,83 +75,158 @@ pub struct CopiedKeys {
     pub leases: usize,
     /// The source's revision at which the keys were read.
     pub revision: i64,
-    /// Keys of locks and elections that only the destination has, such as those released since an earlier copy.
-    pub extra_contenders: Vec<Bytes>,
+    pub findings: CopyFindings,
 }
 
-/// Copies the keys of `range` and their leases. The keys of a lock or an election keep their order.
+pub async fn exposure_of_range(settings: &ClientSettings, (key, range_end): KeyRange) -> Exposure {
+    let Ok(client) = V3Client::new(&without_credentials(settings)) else { return Exposure::Closed };
+    let request = RangeRequest { key, range_end, count_only: true, ..Default::default() };
+    if client.call(request).await.is_ok() { Exposure::Open } else { Exposure::Closed }
+}
+
+/// Copies the keys of `range` and their leases. The keys of a lock or an election keep their order. With `prunes`, then
+/// removes the keys that the source lacks.
+///
+/// `destination` is for the store that `settings` name.
 pub async fn copy_range(
     source: &V3Client,
     destination: &V3Client,
+    settings: &ClientSettings,
     range: KeyRange,
+    prunes: bool,
 ) -> Result<CopiedKeys, CopyError> {
-    let mut pages = PagedRangeReader::new(source, range.clone());
-    let (mut is_alive, mut keys, mut contenders) = (BTreeMap::new(), 0, Vec::new());
-    let mut ensure_lease = async |lease: i64| {
-        if lease != 0 && !is_alive.contains_key(&lease) {
-            is_alive.insert(lease, copy_lease(source, destination, lease).await?);
-        }
-        Ok::<_, CopyError>(is_alive.get(&lease) != Some(&false))
+    // Listing these first keeps `prunes` from removing what clients write during the copy.
+    let uncopied = match list_keys(destination, range.clone()).await {
+        // A user who may only write sees none.
+        Err(error) if error.is(&V3Error::PermissionDenied) && !prunes => BTreeMap::new(),
+        outcome => outcome.map_err(|error| CopyError::List(error.to_string()))?,
     };
-    while let Some(page) = pages.next().await.map_err(CopyError::Read)? {
+    let mut pages = PagedRangeReader::new(source, range);
+    let mut next = pages.next().await.map_err(CopyError::Read)?;
+    let revision = pages.request.revision;
+    let raised = raise(settings, "revision", revision.unsigned_abs()).await;
+    let mut copy = RangeCopy {
+        source,
+        destination,
+        uncopied,
+        is_alive: BTreeMap::new(),
+        contenders: Vec::new(),
+        leased_directories: BTreeSet::new(),
+        keys: 0,
+    };
+    while let Some(page) = next {
+        copy.write_page(page).await?;
+        next = pages.next().await.map_err(CopyError::Read)?;
+    }
+    copy.write_contenders().await?;
+    let mut findings = CopyFindings::default();
+    for (key, mod_revision) in copy.uncopied {
+        let is_removed = prunes && remove_if_unchanged(destination, &key, mod_revision).await?;
+        if is_removed { &mut findings.removed } else { &mut findings.extra }.push(key);
+    }
+    if raised.is_err() {
+        // Unlike a read, a transaction without operations needs no permission.
+        let header = destination.call_idempotent(TxnRequest::default()).await.ok().and_then(|it| it.header);
+        findings.not_raised = raised.err().filter(|_| header.is_none_or(|header| header.revision < revision));
+    }
+    let leases = copy.is_alive.values().filter(|is_alive| **is_alive).count();
+    Ok(CopiedKeys { keys: copy.keys, leases, revision, findings })
+}
+
+struct RangeCopy<'a> {
+    source: &'a V3Client,
+    destination: &'a V3Client,
+    /// The destination's keys from before the copy that have not been overwritten, each with its mod revision.
+    uncopied: BTreeMap<Vec<u8>, i64>,
+    /// Whether each lease that was met still exists at the source.
+    is_alive: BTreeMap<i64, bool>,
+    /// Keys that may queue for a lock, each with its create revision at the source and the lock's name.
+    contenders: Vec<(i64, Vec<u8>, PutRequest)>,
+    /// Each directory and lease of which a key has been met.
+    leased_directories: BTreeSet<(Vec<u8>, i64)>,
+    keys: usize,
+}
+
+impl RangeCopy<'_> {
+    async fn write_page(&mut self, page: Vec<KeyValue>) -> Result<(), CopyError> {
         let mut requests = Vec::new();
         for KeyValue { key, value, lease, create_revision, .. } in page {
-            if let Some(name) = lock_name(&key, lease) {
+            if let Some(name) = self.queue_name(&key, lease) {
                 // Copy the bytes, which would otherwise keep the whole page in memory.
                 let (key, value) = (Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value));
-                contenders.push((
-                    create_revision,
-                    name,
-                    PutRequest { key, value, lease, ..PutRequest::default() },
-                ));
-            } else if ensure_lease(lease).await? {
+                let request = PutRequest { key, value, lease, ..PutRequest::default() };
+                self.contenders.push((create_revision, name, request));
+            } else if self.ensure_lease(lease).await? {
+                self.uncopied.remove(&key[..]);
                 requests.push(PutRequest { key, value, lease, ..PutRequest::default() });
             }
         }
-        keys += requests.len();
-        put_all(destination, requests).await?;
+        self.keys += requests.len();
+        put_all(self.destination, requests).await
     }
-    let copied = contenders.iter().map(|(.., request)| request.key.clone()).collect();
-    contenders.sort_by_key(|(create_revision, ..)| *create_revision);
-    let mut newest_by_lock = BTreeMap::new();
-    for (_, name, request) in contenders {
-        if !ensure_lease(request.lease).await? {
-            continue;
-        }
-        let newest = newest_by_lock.entry(name).or_insert(0);
-        match put_created_after(destination, &request, *newest).await {
-            Ok(created) => (*newest, keys) = (created, keys + 1),
-            Err(error) if error.is(&V3Error::LeaseNotFound) => {}
-            Err(error) => return Err(write_error(&request.key, &error)),
-        }
+
+    /// Returns the name of the lock for which a key may queue. Whatever a library calls that key, each contender has one in
+    /// the lock's directory, with a lease of its own. Further keys of that lease need no order, and are written faster.
+    fn queue_name(&mut self, key: &[u8], lease: i64) -> Option<Vec<u8>> {
+        let directory = &key[..key.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1)];
+        let is_first = lease != 0 && self.leased_directories.insert((directory.into(), lease));
+        lock_name(key, lease).or_else(|| is_first.then(|| directory.into()))
     }
-    let (leases, revision) =
-        (is_alive.values().filter(|is_alive| **is_alive).count(), pages.request.revision);
-    Ok(CopiedKeys {
-        keys,
-        leases,
-        revision,
-        extra_contenders: other_contenders(destination, range, &copied).await?,
-    })
+
+    async fn write_contenders(&mut self) -> Result<(), CopyError> {
+        self.contenders.sort_by_key(|(create_revision, ..)| *create_revision);
+        let mut newest_by_lock = BTreeMap::new();
+        for (_, name, request) in std::mem::take(&mut self.contenders) {
+            if !self.ensure_lease(request.lease).await? {
+                continue;
+            }
+            self.uncopied.remove(&request.key[..]);
+            let newest = newest_by_lock.entry(name).or_insert(0);
+            match put_created_after(self.destination, &request, *newest).await {
+                Ok(created) => (*newest, self.keys) = (created, self.keys + 1),
+                Err(error) if error.is(&V3Error::LeaseNotFound) => {}
+                Err(error) => return Err(write_error(&request.key, &error)),
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether a key with `lease` can be written.
+    async fn ensure_lease(&mut self, lease: i64) -> Result<bool, CopyError> {
+        if lease != 0 && !self.is_alive.contains_key(&lease) {
+            self.is_alive.insert(lease, copy_lease(self.source, self.destination, lease).await?);
+        }
+        Ok(self.is_alive.get(&lease) != Some(&false))
+    }
 }
 
-/// Returns the keys of locks and elections in `range` that are not among `copied`. A user who may only write sees none.
-async fn other_contenders(
-    destination: &V3Client,
-    range: KeyRange,
-    copied: &BTreeSet<Bytes>,
-) -> Result<Vec<Bytes>, CopyError> {
-    let (mut pages, mut others) = (PagedRangeReader::new(destination, range), Vec::new());
+/// Returns the keys of `range` with their mod revisions, apart from Muster's records.
+async fn list_keys(client: &V3Client, range: KeyRange) -> Result<BTreeMap<Vec<u8>, i64>, V3ClientError> {
+    let (mut pages, mut keys) = (PagedRangeReader::new(client, range), BTreeMap::new());
     pages.request.keys_only = true;
-    loop {
-        let page = match pages.next().await {
-            Ok(Some(page)) => page,
-            Err(error) if !error.is(&V3Error::PermissionDenied) => return Err(CopyError::ReadBack(error)),
-            Ok(None) | Err(_) => return Ok(others),
-        };
-        let contenders = page.into_iter().filter(|pair| lock_name(&pair.key, pair.lease).is_some());
-        others.extend(contenders.map(|pair| pair.key).filter(|key| !copied.contains(key)));
+    while let Some(page) = pages.next().await? {
+        let others = page.into_iter().filter(|pair| !is_muster_record(&pair.key));
+        keys.extend(others.map(|pair| (pair.key.to_vec(), pair.mod_revision)));
     }
+    Ok(keys)
+}
+
+/// Returns whether `key` is gone. It stays if it has been written after `mod_revision`.
+async fn remove_if_unchanged(client: &V3Client, key: &[u8], mod_revision: i64) -> Result<bool, CopyError> {
+    let name = Bytes::copy_from_slice(key);
+    // A key that has expired since has the mod revision 0.
+    let is_unchanged = Compare {
+        key: name.clone(),
+        target: CompareTarget::Mod.into(),
+        result: CompareResult::Less.into(),
+        target_union: Some(CompareOperand::ModRevision(mod_revision + 1)),
+        ..Default::default()
+    };
+    let delete = TxnOperation::DeleteRange(DeleteRangeRequest { key: name, ..Default::default() });
+    let success = vec![RequestOp { request: Some(delete) }];
+    let response =
+        client.call_idempotent(TxnRequest { compare: vec![is_unchanged], success, failure: Vec::new() });
+    response.await.map(|response| response.succeeded).map_err(|error| write_error(key, &error))
 }
 
 /// Returns what precedes the lease's id in `key`, if the key ends with that id like a contender for a lock or an election.
@@ -209,6 +285,8 @@ pub struct RangeMirror<'a> {
     pub range: KeyRange,
     /// Returns a key's name at the destination.
     pub rename: &'a dyn Fn(&[u8]) -> Bytes,
+    /// Receives each key that has a lease at the source.
+    pub on_leased_key: &'a dyn Fn(&[u8]),
     pub start_revision: i64,
     /// Limit on the operations of a transaction; not zero.
     pub max_operations: usize,
@@ -221,10 +299,11 @@ impl RangeMirror<'_> {
     /// large). Leases are not copied; when a key expires at the source, its deletion is mirrored.
     pub async fn run(&self) -> Result<(), CopyError> {
         let Self { source, destination, rename, total, .. } = self;
-        let put = |pair: &KeyValue| PutRequest {
-            key: rename(&pair.key),
-            value: pair.value.clone(),
-            ..Default::default()
+        let put = |pair: &KeyValue| {
+            if pair.lease != 0 {
+                (self.on_leased_key)(&pair.key);
+            }
+            PutRequest { key: rename(&pair.key), value: pair.value.clone(), ..Default::default() }
         };
         let mut start_revision = self.start_revision;
         // As in etcdctl, `--rev 1` also starts with a full copy.

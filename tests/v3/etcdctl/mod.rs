@@ -1,6 +1,7 @@
 //! Tests of the link `etcdctl` with `ETCDCTL_API=3` and of `muster kv --api 3`.
 
 mod comparison;
+mod copy;
 mod current;
 mod moving;
 mod native;

@@ -1,7 +1,7 @@
-//! Moving data from etcd: snapshots, `copy` and `make-mirror`.
+//! Moving data from etcd: snapshots, `make-mirror`, and members that meet etcd's.
 
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use serde_json::Value;
 
@@ -37,7 +37,7 @@ fn dump(url: &str, flags: &[&str]) -> Value {
     serde_json::from_str::<Value>(&text).expect("JSON")["kvs"].take()
 }
 
-fn text(path: &Path) -> &str {
+pub(super) fn text(path: &Path) -> &str {
     path.to_str().expect("UTF-8")
 }
 
@@ -151,22 +151,16 @@ fn copy_and_mirror_move_the_keys_of_a_running_etcd() {
     assert!(time_to_live.contains("TTL(900s)") && time_to_live.contains("[leased]"), "{time_to_live}");
 
     let mut mirror = kv(&source, &["make-mirror", &url, "--prefix", "k/", "--dest-prefix", "m/"]);
-    let _mirror = Daemon::start(mirror.stdin(Stdio::null()), &cluster.directory().join("mirror.log"));
+    let log = cluster.directory().join("mirror.log");
+    let _mirror = Daemon::start(mirror.stdin(Stdio::null()), &log);
     for change in [&["put", "other", "x"][..], &["put", "k/new", "x"], &["del", "k/", "--prefix"]] {
         succeed(kv(&source, change));
         wait_for("the mirror", TIMEOUT, || values(&url, "m/") == values(&source, "k/"));
     }
-}
-
-fn copy_v2(source: &Cluster, destination: &Cluster) -> Command {
-    muster(&destination.nodes[0].url(), &["kv", "copy", "--from", &source.nodes[0].url()])
-}
-
-/// Sends a v2 request, and returns the node of the response.
-fn v2_node(cluster: &Cluster, method: &str, target: &str) -> Value {
-    let response = cluster.nodes[0].request(method, &format!("/v2/keys{target}"), None);
-    assert!(response.status < 300, "{}", response.text());
-    serde_json::from_str::<Value>(&response.text()).expect("JSON")["node"].take()
+    let mentions_snapshot = || std::fs::read_to_string(&log).is_ok_and(|log| log.contains("with a snapshot"));
+    assert!(!mentions_snapshot());
+    succeed(kv(&source, &["put", &format!("k/lock/{lease}"), "", "--lease", &lease]));
+    wait_for("the warning about locks", TIMEOUT, mentions_snapshot);
 }
 
 #[test]
@@ -183,5 +177,4 @@ fn a_member_whose_peer_is_etcd_says_so_and_does_not_start() {
         let log = fail(store, 1);
         assert!(log.contains("the peer is etcd") && log.contains("muster help moving"), "{log}");
     }
-    assert!(succeed(kv(&url, &["copy", "--from", &source, "l/", "-u", "w:w"])).contains("2 keys"));
 }

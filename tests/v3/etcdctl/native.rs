@@ -15,10 +15,10 @@ use crate::common::wait_for;
 const WAIT_LIMIT: Duration = Duration::from_secs(60);
 
 /// A command whose standard output goes to a file. Killed on drop.
-struct Background(Child, tempfile::NamedTempFile);
+pub(super) struct Background(Child, tempfile::NamedTempFile);
 
 impl Background {
-    fn start(mut command: Command) -> Self {
+    pub(super) fn start(mut command: Command) -> Self {
         let file = tempfile::NamedTempFile::new().expect("a file");
         Self(command.stdout(File::create(&file).expect("a file")).spawn().expect("the command starts"), file)
     }
@@ -27,7 +27,7 @@ impl Background {
         std::fs::read_to_string(&self.1).expect("the output")
     }
 
-    fn wait_for_output(&self, text: &str) {
+    pub(super) fn wait_for_output(&self, text: &str) {
         wait_for(text, WAIT_LIMIT, || self.output().contains(text));
     }
 }

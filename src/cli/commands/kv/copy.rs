@@ -2,19 +2,20 @@
 
 use std::path::PathBuf;
 
-use muster_client::copy::{CopiedTree, write_tree};
+use muster_client::copy::{CopiedTree, exposure_of_tree, write_tree};
 use muster_client::{Client, ClientError, FailureKind, GetOptions, V3Client};
 use muster_config::{ClientFragment, ClientSettings, ClientTlsFragment};
 
 use super::output::{KvOutput, KvOutputFormat};
-use super::v3::copy::copy_keys;
+use super::v3::copy::{KeyCopy, count, print_findings, print_removed_count, warn_of_exposure};
 use crate::{Failure, Format};
 
 /// Copy keys from another store with the etcd v2 or v3 API
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "Copies directories, values and remaining TTLs without modifying the source store. Existing keys are overwritten \
-     and none are removed, so you can repeat the copy before switching clients over. Hidden keys, whose names start \
+    after_help = "Copies directories, values and remaining TTLs without modifying the source store. Existing keys are overwritten, \
+     so you can repeat the copy before switching clients over. Keys that the source lacks are named, and removed with \
+     --prune. This store's index is raised above the source's, so that clients read the keys again. Hidden keys, whose names start \
      with _, are copied only if you name them, such as /_coreos.com.\n\n\
      If the source has no v2 API, or with --api 3, the command copies the v3 keys and their leases instead."
 )]
@@ -34,6 +35,10 @@ pub(super) struct CopyKeysArgs {
     /// Private key of --from-cert (PEM)
     #[arg(long, value_name = "FILE", requires = "from_cert")]
     from_key: Option<PathBuf>,
+
+    /// Remove the keys below KEY that the source lacks, except Muster's own records
+    #[arg(long)]
+    prune: bool,
 
     /// Key or directory to copy
     #[arg(default_value = "/")]
@@ -71,9 +76,14 @@ impl CopyKeysArgs {
                     "muster: the source store has no v2 API; copying its v3 keys, which `muster kv --api 3` reads"
                 );
                 let prefix = if self.key == "/" { "" } else { &self.key };
-                let (source, destination) = (V3Client::new(&source_settings)?, V3Client::new(settings)?);
-                let prints_json = output.format == KvOutputFormat::Known(Format::Json);
-                return Box::pin(copy_keys(&source, &destination, prefix.as_bytes(), prints_json)).await;
+                let copy = KeyCopy {
+                    source: &source_settings,
+                    destination: &V3Client::new(settings)?,
+                    settings,
+                    prefix: prefix.as_bytes(),
+                    prunes: self.prune,
+                };
+                return Box::pin(copy.run(output.format == KvOutputFormat::Known(Format::Json))).await;
             }
             Err(ClientError::AccessDenied { refusal, .. }) => {
                 let failure = output.report_store_error(ClientError::clone(&refusal));
@@ -84,21 +94,20 @@ impl CopyKeysArgs {
             }
             outcome => outcome.map_err(|error| output.report_store_error(error))?,
         };
-        let CopiedTree { keys, directories, index } =
-            write_tree(client, response.node, response.index).await?;
+        warn_of_exposure(
+            exposure_of_tree(&source_settings, &self.key).await,
+            exposure_of_tree(settings, &self.key).await,
+        );
+        let index = response.index;
+        let CopiedTree { keys, directories, findings } =
+            Box::pin(write_tree(client, settings, response, self.prune)).await?;
         if keys + directories == 0 {
             errln!("muster: the source store lists no v2 keys; `muster kv --api 3 copy` copies v3 keys");
-        } else if (1..response.index).contains(&index) {
-            errln!(
-                "muster: restart the clients that watch: a watch that resumes from the source's index misses writes"
-            );
         }
-        let count = |number: usize, singular: &str, plural: &str| {
-            format!("{number} {}", if number == 1 { singular } else { plural })
-        };
-        let (keys, directories) =
-            (count(keys, "key", "keys"), count(directories, "directory", "directories"));
-        outln!("copied {keys} and {directories}, as of index {} of the source store", response.index);
-        Ok(())
+        print_findings(&findings, self.prune, "index");
+        let directories =
+            format!("{directories} {}", if directories == 1 { "directory" } else { "directories" });
+        outln!("copied {} and {directories}, as of index {index} of the source store", count(keys, "key"));
+        print_removed_count(&findings)
     }
 }

@@ -199,6 +199,13 @@ const COPY_FLAGS: &[Flag] = &[
     string_flag("from-cert", "FILE", "Client certificate for the source store"),
     string_flag("from-key", "FILE", "Private key of --from-cert"),
     string_flag("from-user", "NAME[:PASSWORD]", "User at the source store; prompts if there is no password"),
+    bool_flag("prune", "Remove the keys with PREFIX that the source lacks, except Muster's own records"),
+];
+const LOCK_FLAGS: &[Flag] = &[
+    integer_flag("ttl", "Seconds after which the lock of a dead client is released").with_default("10"),
+    bool_flag("unguarded", "Run COMMAND without a systemd unit of its own; it may then outlive the lock"),
+    // Set in the unit that guards the command.
+    bool_flag("inside", ""),
 ];
 const MIGRATE_FLAGS: &[Flag] = &[
     string_flag("data-dir", "DIR", "Not supported"),

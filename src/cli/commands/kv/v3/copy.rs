@@ -4,7 +4,10 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use muster_client::V3Client;
-use muster_client::copy::{CopiedKeys, CopyError, RangeMirror, copy_range};
+use muster_client::copy::{
+    CopiedKeys, CopyError, CopyFindings, Exposure, RangeMirror, copy_range, exposure_of_range,
+};
+use muster_config::ClientSettings;
 use muster_proto::Bytes;
 
 use super::arguments::V3CommandArgs;
@@ -22,33 +25,87 @@ pub(super) async fn copy(args: &V3CommandArgs, context: &V3Context) -> Result<()
     }
     let mut source = settings_from_flags(args.string_flag_value("from"), args, "from-", context.style)?;
     source.request_timeout = context.settings.request_timeout;
-    copy_keys(&V3Client::new(&source)?, &context.client, &args.operand(0), context.is_json_required()).await
+    let copy = KeyCopy {
+        source: &source,
+        destination: &context.client,
+        settings: &context.settings,
+        prefix: &args.operand(0),
+        prunes: args.is_flag_enabled("prune"),
+    };
+    copy.run(context.is_json_required()).await
 }
 
-/// Copies the keys with `prefix` and their leases, and prints a summary.
-pub(crate) async fn copy_keys(
-    source: &V3Client,
-    destination: &V3Client,
-    prefix: &[u8],
-    prints_json: bool,
-) -> Result<(), Failure> {
-    let CopiedKeys { keys, leases, revision, extra_contenders } =
-        copy_range(source, destination, prefix_range(prefix)).await?;
-    for key in extra_contenders {
+/// A copy of the v3 keys with `prefix` and their leases.
+pub(crate) struct KeyCopy<'a> {
+    pub source: &'a ClientSettings,
+    pub destination: &'a V3Client,
+    /// The settings of `destination`.
+    pub settings: &'a ClientSettings,
+    pub prefix: &'a [u8],
+    pub prunes: bool,
+}
+
+impl KeyCopy<'_> {
+    pub(crate) async fn run(&self, prints_json: bool) -> Result<(), Failure> {
+        let (source, range) = (V3Client::new(self.source)?, prefix_range(self.prefix));
+        let copying = copy_range(&source, self.destination, self.settings, range.clone(), self.prunes);
+        let CopiedKeys { keys, leases, revision, findings } = Box::pin(copying).await?;
+        warn_of_exposure(
+            exposure_of_range(self.source, range.clone()).await,
+            exposure_of_range(self.settings, range).await,
+        );
+        print_findings(&findings, self.prunes, "revision");
+        if prints_json {
+            let (extra, removed) = (findings.extra.len(), findings.removed.len());
+            return print_json(&format!(
+                r#"{{"keys":{keys},"leases":{leases},"revision":{revision},"extra":{extra},"removed":{removed}}}"#
+            ));
+        }
+        let (keys, leases) = (count(keys, "key"), count(leases, "lease"));
+        outln!("copied {keys} and {leases}, as of revision {revision} of the source store");
+        print_removed_count(&findings)
+    }
+}
+
+pub(crate) fn count(number: usize, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}
+
+pub(crate) fn warn_of_exposure(source: Exposure, destination: Exposure) {
+    if destination > source {
         errln!(
-            "muster: the source lacks the lock key {}; if an earlier copy has left it here, delete it, or it blocks its lock",
-            key.escape_ascii()
+            "muster: the source store protects these keys, but this store serves them to clients without credentials; \
+             users and roles are not copied, see `muster help security`"
         );
     }
-    if prints_json {
-        return print_json(&format!(r#"{{"keys":{keys},"leases":{leases},"revision":{revision}}}"#));
+}
+
+/// `counter` is what the API calls the position of a store: `index` or `revision`.
+pub(crate) fn print_findings(findings: &CopyFindings, prunes: bool, counter: &str) {
+    let shown = |key: &[u8]| match std::str::from_utf8(key) {
+        Ok(text) if !text.contains(char::is_control) => text.to_string(),
+        _ => key.escape_ascii().to_string(),
+    };
+    for key in &findings.removed {
+        errln!("muster: removed {}", shown(key));
     }
-    let count = |number: usize, noun: &str| format!("{number} {noun}{}", if number == 1 { "" } else { "s" });
-    outln!(
-        "copied {} and {}, as of revision {revision} of the source store",
-        count(keys, "key"),
-        count(leases, "lease")
-    );
+    let outcome =
+        if prunes { "it stays, because it has changed or is not empty" } else { "--prune removes it" };
+    for key in &findings.extra {
+        errln!("muster: the source lacks {}; {outcome}", shown(key));
+    }
+    if let Some(reason) = &findings.not_raised {
+        errln!(
+            "muster: restart the clients that watch, or they miss writes: cannot raise this store's {counter} above the \
+             source's; {reason}"
+        );
+    }
+}
+
+pub(crate) fn print_removed_count(findings: &CopyFindings) -> Result<(), Failure> {
+    if !findings.removed.is_empty() {
+        outln!("removed {} that the source lacks", count(findings.removed.len(), "key"));
+    }
     Ok(())
 }
 
@@ -70,11 +127,22 @@ pub(super) async fn make_mirror(args: &V3CommandArgs, context: &V3Context) -> Re
     let rename = |key: &[u8]| {
         Bytes::from([new_prefix.as_bytes(), key.get(prefix.len()..).unwrap_or_default()].concat())
     };
+    let has_warned = Cell::new(false);
+    let on_leased_key = |key: &[u8]| {
+        if !has_warned.replace(true) {
+            context.warn(&format!(
+                "keys such as {} lose their lease and their order, so a lock can change its holder; move held locks with \
+                 a snapshot, see `muster help moving`",
+                key.escape_ascii()
+            ));
+        }
+    };
     let mirror = RangeMirror {
         source: &context.client,
         destination: &destination,
         range: prefix_range(prefix.as_bytes()),
         rename: &rename,
+        on_leased_key: &on_leased_key,
         start_revision: args.integer_flag_value("rev"),
         max_operations: match args.unsigned_flag_value("max-txn-ops")? {
             0 => usize::MAX,
