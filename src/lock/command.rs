@@ -5,8 +5,8 @@ use std::io;
 use std::process::ExitStatus;
 use std::time::Duration;
 
-use nix::sys::signal::{Signal, killpg};
-use nix::unistd::Pid;
+use nix::sys::signal::{Signal, kill, killpg};
+use nix::unistd::{Pid, getpgid};
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -14,7 +14,8 @@ use muster_daemon::signals::ShutdownSignals;
 use muster_systemd::notify;
 
 use crate::foreground::ForegroundGroup;
-use crate::{LockLossReason, LockSession};
+use crate::unit_processes::other_processes;
+use crate::{HeldLock, LockLossReason, keep_alive};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Time to wait for killed processes to disappear.
@@ -36,9 +37,8 @@ pub enum RunError {
 }
 
 pub struct LockedCommand<'a> {
-    pub lock_name: &'a str,
-    /// The fencing token from [`LockSession::acquire`].
-    pub token: u64,
+    /// Environment variables that name the lock and its fencing token.
+    pub variables: [(&'a str, OsString); 2],
     /// The program and its arguments.
     pub argv: &'a [OsString],
     /// Receives a message for the user.
@@ -49,13 +49,13 @@ impl LockedCommand<'_> {
     /// Runs the command while the lock is held. Returns `None` if the lock was lost and the command was terminated.
     pub async fn run(
         &self,
-        session: &mut LockSession,
+        lock: &mut impl HeldLock,
         signals: &mut ShutdownSignals,
     ) -> Result<Option<ExitStatus>, RunError> {
-        let (argv, stop_timeout) = (self.argv, Duration::from_secs(session.ttl) / 3);
+        let (argv, stop_timeout) = (self.argv, lock.ttl() / 3);
         let mut command = Command::new(&argv[0]);
         command.args(&argv[1..]).process_group(0).kill_on_drop(true);
-        command.env("MUSTER_LOCK", self.lock_name).env("MUSTER_FENCING_TOKEN", self.token.to_string());
+        command.envs(self.variables.clone());
         // Hide systemd's notification variables from the command: only this process may notify systemd.
         for variable in ["NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"] {
             command.env_remove(variable);
@@ -91,7 +91,7 @@ impl LockedCommand<'_> {
                 done?;
                 return Ok(status);
             }
-            loss = session.keep_alive(notify::ping_watchdog) => loss,
+            loss = keep_alive(lock, notify::ping_watchdog) => loss,
             never = resume_loop => match never {},
         };
         // From here on, systemd's stop timeout applies.
@@ -101,7 +101,7 @@ impl LockedCommand<'_> {
         // Send SIGKILL immediately if the lock is already lost. Otherwise wait until only a third of the lock's TTL
         // remains.
         let kill_at = match loss {
-            LockLossReason::MayExpire => session.earliest_expiry() - stop_timeout,
+            LockLossReason::MayExpire => lock.refreshed_at() + lock.ttl() - stop_timeout,
             LockLossReason::Lost => Instant::now(),
         };
         // Reap the child concurrently: a zombie would keep the process group alive.
@@ -110,7 +110,7 @@ impl LockedCommand<'_> {
     }
 }
 
-/// The command's process group.
+/// The command's process group. In a transient unit, it stands also for the processes that have left it.
 struct ProcessGroup(Option<Pid>);
 
 impl ProcessGroup {
@@ -122,13 +122,17 @@ impl ProcessGroup {
         if let Some(group) = self.0 {
             let _ = killpg(group, signal);
         }
+        for detached in other_processes().filter(|pid| getpgid(Some(*pid)).ok() != self.0) {
+            let _ = kill(detached, signal);
+        }
     }
 
     /// Waits until all processes in the group have exited. Sends SIGKILL once `kill_at` has passed.
     async fn wait_or_kill(&self, kill_at: Instant) {
         let Some(group) = self.0 else { return };
         // Give up after `REAP_TIMEOUT`: unreaped zombies stay in the group but are harmless.
-        while killpg(group, None).is_ok() && Instant::now() < kill_at + REAP_TIMEOUT {
+        let has_processes = || killpg(group, None).is_ok() || other_processes().next().is_some();
+        while has_processes() && Instant::now() < kill_at + REAP_TIMEOUT {
             if Instant::now() >= kill_at {
                 self.signal(Signal::SIGKILL);
             }

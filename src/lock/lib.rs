@@ -4,18 +4,23 @@
 //! queue hold the lock. A holder that cannot refresh its ticket stops working before the key expires, and only then does
 //! the next ticket move up.
 //!
-//! [`LockedCommand`] runs a program only while the lock is held, and [`transient_unit`] has systemd enforce that.
+//! [`LockedCommand`] runs a program only while the lock is held, and [`transient_unit`] has systemd enforce that. Both
+//! also serve the locks of the v3 API, through [`HeldLock`].
 
 mod command;
 mod foreground;
+mod held;
 pub mod queue;
 pub mod transient_unit;
+mod unit_processes;
 
 pub use command::{LockedCommand, RunError};
+pub use held::{HeldLock, LockLossReason, LockMissingError, keep_alive};
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use futures_util::future::BoxFuture;
+use tokio::time::{Instant, timeout};
 
 use muster_base::util::log_throttle::LogThrottle;
 use muster_client::{Backoff, Client, ClientError, DeleteOptions, GetOptions, PutOptions};
@@ -35,16 +40,6 @@ pub enum LockSessionError {
     SlotMismatch { hostname: String, pid: u32, theirs: u32, ours: u32 },
     #[error("timed out waiting for the lock")]
     Timeout,
-}
-
-struct TicketMissingError;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LockLossReason {
-    /// Refreshes of the lock's key are failing, but the key has not expired yet.
-    MayExpire,
-    /// The holder's key has expired or was deleted, so another process may hold the lock.
-    Lost,
 }
 
 /// This process's participation in a distributed lock. It owns a *ticket*: a key with a TTL in the lock's queue.
@@ -182,39 +177,6 @@ impl LockSession {
         }
     }
 
-    /// Keeps the lock by periodically refreshing the TTL of this session's key. Calls `on_refresh` after each success.
-    /// Returns when the key is gone, or when no refresh has succeeded for a third of the TTL.
-    pub async fn keep_alive(&mut self, mut on_refresh: impl FnMut()) -> LockLossReason {
-        // Watch the ticket, so that its deletion or a replacement of the store's data is noticed at once.
-        let mut ticket_watch = Some(self.client.watch(&self.key, false, None));
-        loop {
-            let lost_at = self.refreshed_at + Duration::from_secs(self.ttl) / 3;
-            let next_event = async {
-                match &mut ticket_watch {
-                    Some(watch) => watch.next().await,
-                    None => std::future::pending().await,
-                }
-            };
-            tokio::select! {
-                () = sleep(self.refresh_interval()) => {}
-                result = next_event => match result {
-                    Ok(event) if KEY_REMOVAL_ACTIONS.contains(&event.action.as_str()) => return LockLossReason::Lost,
-                    Ok(_) => {}
-                    Err(ClientError::HistoryCleared { .. }) => ticket_watch = Some(self.client.watch(&self.key, false, None)),
-                    Err(_) => ticket_watch = None,
-                },
-            }
-            tokio::select! {
-                refreshed = self.refresh() => match refreshed {
-                    Ok(()) if self.refreshed_at + Duration::from_secs(self.ttl) / 3 > Instant::now() => on_refresh(),
-                    Ok(()) => {}
-                    Err(_) => return LockLossReason::Lost,
-                },
-                () = sleep_until(lost_at) => return LockLossReason::MayExpire,
-            }
-        }
-    }
-
     /// Releases the lock, or stops waiting for it, by deleting this session's key. If the deletion fails, the key
     /// expires after its TTL.
     pub async fn release(self) -> Result<(), ClientError> {
@@ -232,11 +194,6 @@ impl LockSession {
         Ok(())
     }
 
-    /// Returns the earliest time at which this session's key in the lock's queue can expire.
-    pub fn earliest_expiry(&self) -> Instant {
-        self.refreshed_at + Duration::from_secs(self.ttl)
-    }
-
     fn retry_backoff(&self) -> Backoff {
         Backoff::for_ttl_refresh(Duration::from_secs(self.ttl))
     }
@@ -244,25 +201,56 @@ impl LockSession {
     fn refresh_interval(&self) -> Duration {
         Duration::from_secs(self.ttl) / 10
     }
+}
 
-    /// Refreshes the TTL of this session's key. Returns an error only if the key no longer exists. After any other
-    /// failure, returns `Ok` without updating `refreshed_at`.
-    async fn refresh(&mut self) -> Result<(), TicketMissingError> {
-        let options = PutOptions {
-            ttl: Some(self.ttl),
-            refresh: true,
-            prev_exist: Some(true),
-            ..PutOptions::default()
-        };
-        let sent = Instant::now();
-        match self.client.put(&self.key, &options).await {
-            Ok(_) => {
-                self.refreshed_at = sent;
-                Ok(())
+impl HeldLock for LockSession {
+    fn ttl(&self) -> Duration {
+        Duration::from_secs(self.ttl)
+    }
+
+    fn refreshed_at(&self) -> Instant {
+        self.refreshed_at
+    }
+
+    fn refresh(&mut self) -> BoxFuture<'_, Result<(), LockMissingError>> {
+        Box::pin(async {
+            let options = PutOptions {
+                ttl: Some(self.ttl),
+                refresh: true,
+                prev_exist: Some(true),
+                ..PutOptions::default()
+            };
+            let sent_at = Instant::now();
+            match self.client.put(&self.key, &options).await {
+                Ok(_) => self.refreshed_at = sent_at,
+                Err(error) if error.is_not_found() => return Err(LockMissingError),
+                Err(_) => {}
             }
-            Err(error) if error.is_not_found() => Err(TicketMissingError),
-            Err(_) => Ok(()),
-        }
+            Ok(())
+        })
+    }
+
+    fn removal(&self) -> BoxFuture<'static, ()> {
+        let (client, key) = (self.client.clone(), self.key.clone());
+        Box::pin(async move {
+            let mut watch = client.watch(&key, false, None);
+            loop {
+                match watch.next().await {
+                    Ok(event) if KEY_REMOVAL_ACTIONS.contains(&event.action.as_str()) => return,
+                    Ok(_) => {}
+                    // The store's data may have been replaced.
+                    Err(ClientError::HistoryCleared { .. }) => {
+                        let ticket = client.get(&key, &GetOptions::linearizable()).await;
+                        if ticket.as_ref().is_err_and(ClientError::is_not_found) {
+                            return;
+                        }
+                        watch = client.watch(&key, false, ticket.ok().map(|response| response.index));
+                    }
+                    // The next refresh notices a removal too.
+                    Err(_) => std::future::pending().await,
+                }
+            }
+        })
     }
 }
 

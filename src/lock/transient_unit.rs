@@ -3,6 +3,7 @@
 use std::ffi::{OsStr, OsString};
 use std::fmt::Display;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{ExitStatus, Stdio};
@@ -13,6 +14,7 @@ use tokio::process::Command;
 use muster_daemon::signals::ShutdownSignals;
 
 use crate::RunError;
+use crate::unit_processes::UNIT_PREFIX;
 
 /// Directory that exists only if the machine was booted with systemd (sd_booted(3)).
 const SYSTEMD_RUNTIME_DIR: &str = "/run/systemd/system";
@@ -23,26 +25,47 @@ const UNIT_NOT_LOADED_EXIT_STATUS: i32 = 5;
 const STOP_RETRY_DELAY: Duration = Duration::from_millis(250);
 const MAX_STOP_ATTEMPTS: usize = 20;
 
-/// Runs the current `muster` command again in a transient systemd unit and returns its exit status. The added flag
+const MAX_NAME_CHARACTERS: usize = 128;
+
+/// Returns whether a transient unit would run as this process does: as root, with the same files and the same network.
+pub fn has_same_surroundings() -> bool {
+    let identity = |process: &str, link: &str| {
+        std::fs::metadata(format!("/proc/{process}/{link}")).ok().map(|file| (file.dev(), file.ino()))
+    };
+    let is_shared = |link| identity("self", link).is_some_and(|own| identity("1", link) == Some(own));
+    Path::new(SYSTEMD_RUNTIME_DIR).exists()
+        && nix::unistd::geteuid().is_root()
+        && ["root", "ns/mnt", "ns/net"].into_iter().all(is_shared)
+}
+
+/// Runs `program` with this process's arguments in a transient systemd unit, and returns its exit status. The added flag
 /// `--inside` tells the new process that it already runs in that unit.
-pub async fn run(lock_name: &str, ttl: Duration, notice: fn(&str)) -> Result<ExitStatus, RunError> {
+pub async fn run(
+    program: &OsStr,
+    lock_name: &str,
+    ttl: Duration,
+    notice: fn(&str),
+) -> Result<ExitStatus, RunError> {
     if !Path::new(SYSTEMD_RUNTIME_DIR).exists() {
         return Err(RunError::NoSystemd);
     }
-    let program = std::env::current_exe()?;
-    let unit = format!("muster-lock-{}-{}.service", lock_name.replace([':', '@'], "-"), std::process::id());
-    let timeout_seconds = ttl.as_secs() / 3;
+    let name = String::from_iter(lock_name.chars().take(MAX_NAME_CHARACTERS));
+    let name = name.replace(|it: char| !it.is_ascii_alphanumeric() && !"_.".contains(it), "-");
+    let unit = format!("{UNIT_PREFIX}{name}-{}.service", std::process::id());
+    let timeout = format!("{}ms", ttl.as_millis() / 3);
     let mut command = Command::new("systemd-run");
     command.args(["--quiet", "--pipe", "--wait", "--collect", "--same-dir", "--service-type=notify"]);
-    command.arg(format!("--unit={unit}")).arg(format!("--description=muster lock {lock_name}"));
+    command
+        .arg(format!("--unit={unit}"))
+        .arg(format!("--description=muster lock {}", lock_name.escape_debug()));
     for property in [
         "NotifyAccess=main".to_string(),
         // The lock holder pings the watchdog only after refreshing the lock, so systemd ends the unit if the refreshes
         // stop.
-        format!("WatchdogSec={timeout_seconds}"),
+        format!("WatchdogSec={timeout}"),
         "WatchdogSignal=SIGTERM".into(),
-        format!("TimeoutAbortSec={timeout_seconds}"),
-        format!("TimeoutStopSec={timeout_seconds}"),
+        format!("TimeoutAbortSec={timeout}"),
+        format!("TimeoutStopSec={timeout}"),
         // The unit is ready once it holds the lock, which can take arbitrarily long.
         "TimeoutStartSec=infinity".into(),
     ] {

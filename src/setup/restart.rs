@@ -98,7 +98,7 @@ impl RollingRestart {
         tokio::select! {
             outcome = self.restart_when_others_are_healthy() => outcome,
             // The lock is lost, so another member may be restarting now.
-            _ = session.keep_alive(|| {}) => Err(temporary_failure("lost the restart lock before the restart was confirmed; run this command again")),
+            _ = muster_lock::keep_alive(session, || {}) => Err(temporary_failure("lost the restart lock before the restart was confirmed; run this command again")),
         }
     }
 

@@ -144,3 +144,46 @@ fn a_signal_ends_the_command_even_if_the_first_stop_fails() {
     wait_for("systemd-run to start", TIMEOUT, || machine.succeeds(&["test", "-e", "/root/waiting"]));
     stop_holder("early");
 }
+
+/// Ignores SIGTERM, in the foreground and in a session of its own.
+const STUBBORN_WORKER: &str = "#!/bin/sh\ntrap '' TERM\n(setsid sleep 7001 &)\nexec sleep 7002";
+
+#[test]
+fn the_command_of_a_v3_lock_has_ended_before_the_next_holder_starts() {
+    let lab = Lab::up(1);
+    let machine = lab.machine(1);
+    machine.write("/usr/local/bin/worker", STUBBORN_WORKER);
+    machine.ok(&["chmod", "+x", "/usr/local/bin/worker"]);
+    machine.ok(&["ln", "-s", "/usr/bin/muster", "/usr/local/bin/etcdctl"]);
+    let etcdctl = "-E ETCDCTL_API=3 -p WorkingDirectory=/etc/muster/tls etcdctl --endpoints https://127.0.0.1:2379 \
+                   --cacert ca.crt --cert root.crt --key root.key";
+    let count_workers = "pgrep -cf ^sleep.700 || true";
+    let run_next_holder =
+        || machine.ok(&["muster", "kv", "--api", "3", "lock", "a/b", "--", "sh", "-c", count_workers]);
+    for (front_end, fault) in [
+        ("muster kv --api 3", "kill -STOP $(systemctl show -P MainPID 'muster-lock-*')"),
+        (etcdctl, "kill -KILL $(systemctl show -P MainPID 'muster-lock-*')"),
+        (etcdctl, "kill -KILL $(pgrep -fx 'sleep 7002')"),
+    ] {
+        let holder = format!("systemd-run --collect {front_end} lock a/b --ttl 9 worker");
+        machine.ok(&["sh", "-c", &holder]);
+        wait_for("the workers", TIMEOUT, || machine.ok(&["sh", "-c", count_workers]).trim() == "2");
+        machine.ok(&["sh", "-c", fault]);
+        assert_eq!(run_next_holder().trim(), "0", "{fault}");
+    }
+
+    // A unit would take the command out of its user or its sandbox.
+    machine.ok(&["install", "-m", "644", "/etc/muster/tls/root.key", "/opt/root.key"]);
+    let shows_unit = "muster --cert /etc/muster/tls/root.crt --key /opt/root.key kv --api 3 lock c $FLAG -- \
+                      grep -c muster-lock- /proc/self/cgroup; true";
+    for (wrapper, is_guarded) in [
+        ("env", true),
+        ("env FLAG=--unguarded", false),
+        ("runuser -u nobody --", false),
+        ("systemd-run --quiet --pipe --property=PrivateTmp=yes", false),
+    ] {
+        let words = Vec::from_iter(wrapper.split(' ').chain(["sh", "-c", shows_unit]));
+        let count: u32 = machine.ok(&words).trim().parse().expect("a count");
+        assert_eq!(count > 0, is_guarded, "{wrapper}");
+    }
+}

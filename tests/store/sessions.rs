@@ -8,7 +8,7 @@ use tokio::time::{sleep, timeout};
 use muster_client::{Client, DeleteOptions};
 use muster_config::{ClientFragment, ClientSettings};
 use muster_lock::queue::LockTicket;
-use muster_lock::{LockLossReason, LockSession, LockSessionError, read_queue};
+use muster_lock::{LockLossReason, LockSession, LockSessionError, keep_alive, read_queue};
 use muster_model as model;
 use muster_model::RecordTime;
 
@@ -46,7 +46,7 @@ async fn lock_waiter_survives_outage_longer_than_its_ttl() {
     first.acquire(None, |_| {}).await.expect("a free lock");
     let mut second = enqueue(&cluster, "second", 2).await;
     let outage = async {
-        let keep_alive = tokio::spawn(async move { first.keep_alive(|| {}).await });
+        let keep_alive = tokio::spawn(async move { keep_alive(&mut first, || {}).await });
         sleep(Duration::from_millis(500)).await;
         cluster.nodes[0].kill();
         let loss = timeout(TIMEOUT, keep_alive).await.expect("keep_alive returns in time").expect("no panic");
@@ -67,7 +67,7 @@ async fn deleted_ticket_is_detected_immediately() {
     // No refresh is due before the timeout, so only the watch can detect the deletion.
     let mut session = enqueue(&cluster, "only", 6000).await;
     session.acquire(None, |_| {}).await.expect("a free lock");
-    let keep_alive = tokio::spawn(async move { session.keep_alive(|| {}).await });
+    let keep_alive = tokio::spawn(async move { keep_alive(&mut session, || {}).await });
     sleep(Duration::from_millis(500)).await;
     let began = Instant::now();
     let all = DeleteOptions { recursive: true, ..DeleteOptions::default() };

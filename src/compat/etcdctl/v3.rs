@@ -6,10 +6,10 @@ use std::time::Duration;
 use muster_cli::commands::kv::v3::arguments::V3CommandArgs;
 use muster_cli::commands::kv::v3::commands::{COMMANDS, CONNECTION_FLAGS, OUTPUT_FLAGS};
 use muster_cli::commands::kv::v3::context::{V3Context, endpoint_name, settings_from_flags};
-use muster_cli::commands::kv::v3::dispatch;
 use muster_cli::commands::kv::v3::output::{
     CONNECTION_ERROR_EXIT_STATUS, OutputFormat, ResponsePrinter, bad_arguments,
 };
+use muster_cli::commands::kv::v3::{dispatch, lock_command};
 use muster_cli::terminal::say::MessageStyle;
 use muster_cli::{Failure, block_on};
 use muster_client::grpc::ConnectionOptions;
@@ -50,6 +50,9 @@ fn run(path: &str, mut args: V3CommandArgs) -> Result<(), Failure> {
     };
     if is_offline {
         return dispatch::run_offline(path, &args, printer, MessageStyle::Etcdctl, StoreFragment::default());
+    }
+    if let Some(outcome) = lock_command::run_in_unit(path, &args, MessageStyle::Etcdctl, || true) {
+        return outcome;
     }
     block_on(async { dispatch::run(path, &args, &connect(&args, printer).await?).await })
 }

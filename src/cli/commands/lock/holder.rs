@@ -87,8 +87,10 @@ async fn acquire_and_run(request: &LockRequest, client: Client) -> Result<(), Fa
     };
     notify::ready();
     let command = LockedCommand {
-        lock_name: &request.name,
-        token,
+        variables: [
+            ("MUSTER_LOCK", (&request.name).into()),
+            ("MUSTER_FENCING_TOKEN", token.to_string().into()),
+        ],
         argv: &request.options.command,
         notice: print_notice,
     };

@@ -17,6 +17,7 @@ pub struct Flag {
     pub short: Option<char>,
     pub kind: FlagType,
     pub default: &'static str,
+    /// Empty for a hidden flag.
     help: &'static str,
 }
 
@@ -61,6 +62,7 @@ impl Flag {
             FlagType::Duration => arg.value_name("TIME"),
             FlagType::Text(value_name) => arg.value_name(value_name),
         }
+        .hide(self.help.is_empty())
         .action(ArgAction::Set)
     }
 }
@@ -264,7 +266,7 @@ pub const COMMANDS: &[CommandSpec] = &[
     command("lease keep-alive", "ID", "Renew a lease until interrupted", &[bool_flag("once", "Renew it once and exit")]),
     command("lease list", "", "List the leases", &[]),
     command("lock", "NAME [COMMAND...]", "Hold a lock while COMMAND runs, or until interrupted",
-        &[integer_flag("ttl", "Seconds after which the lock of a dead client is released").with_default("10")]),
+        LOCK_FLAGS),
     command("elect", "NAME [PROPOSAL]", "Campaign in an election, or observe it",
         &[bool_flag("listen", "Print each leader").short('l')]),
     command("member list", "", "List the members", &[CONSISTENCY_FLAG.with_default("s")]),

@@ -5,8 +5,6 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use nix::sys::signal::Signal;
-use nix::unistd::Pid;
 use tokio::time::Instant;
 
 use muster_client::{V3ClientError, V3Watch};
@@ -16,24 +14,20 @@ use muster_proto::{
     SortTarget, V3Error, WatchCreateRequest, WatchFilter, WatchResponse,
 };
 
-use super::arguments::{V3CommandArgs, bytes_to_os_string, lossy_text};
+use super::arguments::V3CommandArgs;
 use super::context::{V3Context, header_revision};
 use super::keys::{prefix_range, print_range};
 use super::leases::renew_until_lost;
+use super::lock_command::{
+    DEFAULT_TTL_SECONDS, SESSION_EXPIRED_MESSAGE, lock_ttl, run_guarded, run_unguarded,
+};
 use super::output::bad_arguments;
-use super::process_tree::ProcessTree;
-use super::watch::describe_exit;
 use crate::Failure;
-use crate::failure::propagate_exit_status;
-
-const DEFAULT_TTL_SECONDS: i64 = 60;
-const WATCH_RETRY_DELAY: Duration = Duration::from_secs(1);
-const SESSION_EXPIRED_MESSAGE: &str = "session expired";
 
 pub(super) async fn lock(args: &V3CommandArgs, context: &V3Context) -> Result<(), Failure> {
     args.require_operands(1.., "lock takes a lock name argument and an optional command to execute")?;
-    let ttl = Some(args.integer_flag_value("ttl")).filter(|ttl| *ttl > 0).unwrap_or(DEFAULT_TTL_SECONDS);
-    acquire_and_hold_lock(context, &args.operand(0), Bytes::new(), ttl, &args.operands[1..]).await
+    let command = (&args.operands[1..], args.is_flag_enabled("inside"));
+    acquire_and_hold_lock(context, &args.operand(0), Bytes::new(), lock_ttl(args), command).await
 }
 
 pub(super) async fn elect(args: &V3CommandArgs, context: &V3Context) -> Result<(), Failure> {
@@ -43,7 +37,7 @@ pub(super) async fn elect(args: &V3CommandArgs, context: &V3Context) -> Result<(
         (None, false) => Err(bad_arguments("no proposal argument but -l not set")),
         (Some(_), true) => Err(bad_arguments("proposal given but -l is set")),
         (Some(proposal), false) => {
-            acquire_and_hold_lock(context, &name, proposal.clone(), DEFAULT_TTL_SECONDS, &[]).await
+            acquire_and_hold_lock(context, &name, proposal.clone(), DEFAULT_TTL_SECONDS, (&[], false)).await
         }
         (None, true) => {
             let mut signals = ShutdownSignals::listen()?;
@@ -61,7 +55,7 @@ async fn acquire_and_hold_lock(
     name: &[u8],
     value: Bytes,
     ttl: i64,
-    command: &[Bytes],
+    (command, is_guarded): (&[Bytes], bool),
 ) -> Result<(), Failure> {
     let (mut signals, sent_at) = (ShutdownSignals::listen()?, Instant::now());
     let lease = context.call(LeaseGrantRequest { ttl, id: 0 }).await?;
@@ -77,9 +71,12 @@ async fn acquire_and_hold_lock(
             failure = &mut lost => return Err(failure),
             _ = signals.recv() => return Err(Failure::new("context canceled")),
         };
+        if is_guarded && !command.is_empty() {
+            return Box::pin(run_guarded(context, command, (&lease, &held), &mut signals)).await;
+        }
         if !command.is_empty() {
             let stop_time = Duration::from_secs(lease.ttl.unsigned_abs()) / 3;
-            return run_command(context, command, &held, stop_time, &mut signals, &mut lost).await;
+            return run_unguarded(context, command, &held, stop_time, &mut signals, &mut lost).await;
         }
         print_range(context.printer, &held)?;
         tokio::select! {
@@ -141,72 +138,6 @@ async fn next_change(watch: &mut V3Watch, context: &V3Context) -> Result<Option<
             Err(error) if error.is_unavailable() => {}
             Err(error) => return Err(context.to_failure(&error)),
         }
-    }
-}
-
-/// Waits until `key` no longer exists. Retries after any error, because the lease decides while the key is unreadable.
-async fn wait_for_deletion(context: &V3Context, key: &Bytes) {
-    loop {
-        if let Ok(current) =
-            context.client.call(RangeRequest { key: key.clone(), ..Default::default() }).await
-        {
-            if current.kvs.is_empty() {
-                return;
-            }
-            let (start_revision, filters) =
-                (header_revision(&current.header), vec![WatchFilter::NoPut.into()]);
-            let request =
-                WatchCreateRequest { key: key.clone(), start_revision, filters, ..Default::default() };
-            if context.client.watch(request).next().await.is_ok_and(|response| !response.events.is_empty()) {
-                return;
-            }
-        }
-        tokio::time::sleep(WATCH_RETRY_DELAY).await;
-    }
-}
-
-/// Runs `command` to its end. Terminates and awaits all its processes if the lock is lost or this process receives SIGTERM.
-/// Kills those that outlast the lock by `stop_time`.
-async fn run_command(
-    context: &V3Context,
-    command: &[Bytes],
-    held: &RangeResponse,
-    stop_time: Duration,
-    signals: &mut ShutdownSignals,
-    mut lost: impl Future<Output = Failure> + Unpin,
-) -> Result<(), Failure> {
-    let key = held.kvs.first().map(|pair| pair.key.clone()).unwrap_or_default();
-    let mut processes = ProcessTree::new();
-    let mut child = tokio::process::Command::new(bytes_to_os_string(&command[0]))
-        .args(command[1..].iter().map(|operand| bytes_to_os_string(operand)))
-        .env("ETCD_LOCK_KEY", bytes_to_os_string(&key))
-        .env("ETCD_LOCK_REV", header_revision(&held.header).to_string())
-        .spawn()
-        .map_err(|error| Failure::new(format!("cannot run {}: {error}", lossy_text(&command[0]))))?;
-    let (mut failure, mut stop_signal) = (None, Signal::SIGTERM);
-    // The time begins with the first poll, which follows the loss.
-    let mut overdue = pin!(async { tokio::time::sleep(stop_time).await });
-    let mut deleted = Box::pin(wait_for_deletion(context, &key));
-    let status = loop {
-        let exited = async {
-            let status = child.wait().await;
-            processes.wait_if_terminated().await;
-            status
-        };
-        tokio::select! {
-            status = exited => break status?,
-            () = &mut deleted, if failure.is_none() => failure = Some(Failure::new(SESSION_EXPIRED_MESSAGE)),
-            reason = &mut lost, if failure.is_none() => failure = Some(reason),
-            () = &mut overdue, if failure.is_some() && stop_signal != Signal::SIGKILL => stop_signal = Signal::SIGKILL,
-            // Do not forward SIGINT, because the terminal already sends it to the child.
-            signal = signals.recv() => if signal == Signal::SIGINT { continue },
-        }
-        processes.terminate(child.id().and_then(|id| i32::try_from(id).ok()).map(Pid::from_raw), stop_signal);
-    };
-    match failure {
-        Some(failure) => Err(failure),
-        None if context.is_etcdctl() && !status.success() => Err(Failure::new(describe_exit(status))),
-        None => propagate_exit_status(status),
     }
 }
 

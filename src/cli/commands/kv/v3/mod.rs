@@ -17,6 +17,7 @@ mod endpoints;
 mod go_text;
 mod keys;
 mod leases;
+pub mod lock_command;
 mod locks;
 mod members;
 pub(crate) mod native;

@@ -13,8 +13,8 @@ use muster_setup::remote::access::RequiredAccess;
 use super::arguments::{V3CommandArgs, os_string_to_bytes};
 use super::commands::{self, OPERAND_ARG_IDS, OUTPUT_FLAGS};
 use super::context::{V3Context, endpoint_name};
-use super::dispatch;
 use super::output::{BAD_ARGUMENTS_EXIT_STATUS, OutputFormat, ResponsePrinter};
+use super::{dispatch, lock_command};
 use crate::terminal::say::MessageStyle;
 use crate::{Context, EX_USAGE, Failure, Format, GlobalArgs, block_on};
 
@@ -140,6 +140,11 @@ fn run_in_context(matches: &ArgMatches, context: &Context) -> Result<(), Failure
     };
     if dispatch::OFFLINE_COMMANDS.contains(&path.as_str()) {
         return dispatch::run_offline(&path, &args, printer, MessageStyle::Muster, context.section()?);
+    }
+    if let Some(outcome) =
+        lock_command::run_in_unit(&path, &args, MessageStyle::Muster, || !context.is_workstation())
+    {
+        return outcome;
     }
     let settings = context.client_settings_for(RequiredAccess::Root)?;
     let endpoints = settings.endpoints.iter().map(|url| (endpoint_name(url), url.clone())).collect();
