@@ -121,6 +121,9 @@ enum Command {
 /// Parses the command line and runs the command. Returns 0 on success, 64 for invalid usage or configuration, and 1 for
 /// other failures unless the command documents further statuses.
 pub fn main() -> ExitCode {
+    if let Err(error) = muster_lock::continue_invocation() {
+        return exit_code(Err(Failure::new(format!("cannot start the holder of a lock: {error}"))));
+    }
     if let Some(code) = completion::handle_completion_request().or_else(manual::handle_help_topic) {
         return code;
     }

@@ -32,6 +32,8 @@ pub enum RunError {
          run it anyway"
     )]
     NoSystemd,
+    #[error("cannot write the command's environment to {}: {}", crate::invocation::DIRECTORY, .0)]
+    SaveInvocation(io::Error),
     #[error(transparent)]
     Io(#[from] io::Error),
 }
@@ -57,7 +59,7 @@ impl LockedCommand<'_> {
         command.args(&argv[1..]).process_group(0).kill_on_drop(true);
         command.envs(self.variables.clone());
         // Hide systemd's notification variables from the command: only this process may notify systemd.
-        for variable in ["NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"] {
+        for variable in notify::VARIABLES {
             command.env_remove(variable);
         }
         let mut child = command.spawn().map_err(|error| RunError::Spawn(argv[0].clone(), error))?;

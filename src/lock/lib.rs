@@ -10,12 +10,16 @@
 mod command;
 mod foreground;
 mod held;
+mod invocation;
 pub mod queue;
+mod surroundings;
 pub mod transient_unit;
 mod unit_processes;
 
 pub use command::{LockedCommand, RunError};
 pub use held::{HeldLock, LockLossReason, LockMissingError, keep_alive};
+pub use invocation::continue_invocation;
+pub use surroundings::same_surroundings;
 
 use std::time::Duration;
 

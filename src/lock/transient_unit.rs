@@ -1,9 +1,6 @@
 //! Runs the lock holder and its command in one transient systemd unit, so that neither outlives the other.
 
-use std::ffi::{OsStr, OsString};
 use std::fmt::Display;
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{ExitStatus, Stdio};
@@ -13,11 +10,11 @@ use tokio::process::Command;
 
 use muster_daemon::signals::ShutdownSignals;
 
-use crate::RunError;
 use crate::unit_processes::UNIT_PREFIX;
+use crate::{RunError, invocation};
 
 /// Directory that exists only if the machine was booted with systemd (sd_booted(3)).
-const SYSTEMD_RUNTIME_DIR: &str = "/run/systemd/system";
+pub(crate) const SYSTEMD_RUNTIME_DIR: &str = "/run/systemd/system";
 
 /// Exit status of `systemctl stop` if the unit does not exist.
 const UNIT_NOT_LOADED_EXIT_STATUS: i32 = 5;
@@ -27,23 +24,11 @@ const MAX_STOP_ATTEMPTS: usize = 20;
 
 const MAX_NAME_CHARACTERS: usize = 128;
 
-/// Returns whether a transient unit would run as this process does: as root, with the same files and the same network.
-pub fn has_same_surroundings() -> bool {
-    let identity = |process: &str, link: &str| {
-        std::fs::metadata(format!("/proc/{process}/{link}")).ok().map(|file| (file.dev(), file.ino()))
-    };
-    let is_shared = |link| identity("self", link).is_some_and(|own| identity("1", link) == Some(own));
-    Path::new(SYSTEMD_RUNTIME_DIR).exists()
-        && nix::unistd::geteuid().is_root()
-        && ["root", "ns/mnt", "ns/net"].into_iter().all(is_shared)
-}
-
-/// Runs `program` with this process's arguments in a transient systemd unit, and returns its exit status. The added flag
-/// `--inside` tells the new process that it already runs in that unit.
+/// Runs this program again in a transient systemd unit with the further `settings`, and returns its exit status.
 pub async fn run(
-    program: &OsStr,
     lock_name: &str,
     ttl: Duration,
+    settings: &[String],
     notice: fn(&str),
 ) -> Result<ExitStatus, RunError> {
     if !Path::new(SYSTEMD_RUNTIME_DIR).exists() {
@@ -71,21 +56,9 @@ pub async fn run(
     ] {
         command.args(["--property", &property]);
     }
-    for (name, _) in std::env::vars_os() {
-        // Pass only the variable's name, which keeps its value out of the process list. Skip names that systemd rejects,
-        // such as those of exported shell functions.
-        if name.to_str().is_some_and(is_variable_name) {
-            command.arg("--setenv").arg(name);
-        }
-    }
-    command.arg("--").arg(program);
-    // Insert `--inside` before the first `--`, where the command starts.
-    let arguments: Vec<_> = std::env::args_os().skip(1).collect();
-    let end = arguments.iter().position(|word| word == "--").unwrap_or(arguments.len());
-    command
-        .args(arguments[..end].iter().map(escape_dollar))
-        .arg("--inside")
-        .args(arguments[end..].iter().map(escape_dollar));
+    command.args(settings.iter().map(|setting| format!("--property={setting}")));
+    let saved = invocation::save().map_err(RunError::SaveInvocation)?;
+    command.arg("--").arg(std::env::current_exe()?).arg(invocation::FLAG).arg(saved.path());
     // Put systemd-run in its own process group, so that Ctrl-C reaches only this process, which then stops the unit. Do
     // this only for root: for other users, systemd-run may need the terminal for a password prompt.
     if nix::unistd::geteuid().is_root() {
@@ -148,31 +121,4 @@ async fn stop_unit(unit: &str, notice: fn(&str)) -> Result<StopOutcome, RunError
         }
     }
     Err(failure(&"signals keep killing systemctl"))
-}
-
-/// Doubles each `$` so that systemd does not expand variables (systemd.service(5)).
-fn escape_dollar(word: &OsString) -> OsString {
-    let double = |byte: &u8| std::iter::repeat_n(*byte, if *byte == b'$' { 2 } else { 1 });
-    OsString::from_vec(OsStr::as_bytes(word).iter().flat_map(double).collect())
-}
-
-/// Whether systemd accepts `name` in `Environment=`.
-fn is_variable_name(name: &str) -> bool {
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
-    !name.is_empty()
-        && name.bytes().all(is_allowed)
-        && !name.starts_with(|first: char| first.is_ascii_digit())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn dollar_signs_are_escaped_and_variable_names_checked() {
-        assert_eq!(escape_dollar(&"rm ${d}/* $$".into()), "rm $${d}/* $$$$");
-        assert!(
-            is_variable_name("PATH_2") && !is_variable_name("BASH_FUNC_module%%") && !is_variable_name("2X")
-        );
-    }
 }

@@ -65,8 +65,7 @@ fn lock_stays_exclusive_when_holder_fails() {
             found.is_some()
         });
         let machine = found.expect("it was found");
-        // The anchor excludes systemd-run, whose arguments contain the same command line.
-        let find_holder_pid = "pgrep -f '^/usr/bin/muster lock job .*--inside' | head -1";
+        let find_holder_pid = "systemctl show -P MainPID 'muster-lock-job-*'";
         let fault = (first + round) % 3;
         println!("round {round}: {} {}", machine.name(), ["is killed", "hangs", "is cut off"][fault]);
         match fault {
@@ -180,10 +179,27 @@ fn the_command_of_a_v3_lock_has_ended_before_the_next_holder_starts() {
         ("env", true),
         ("env FLAG=--unguarded", false),
         ("runuser -u nobody --", false),
+        ("flock /root/further-file", false),
         ("systemd-run --quiet --pipe --property=PrivateTmp=yes", false),
     ] {
         let words = Vec::from_iter(wrapper.split(' ').chain(["sh", "-c", shows_unit]));
         let count: u32 = machine.ok(&words).trim().parse().expect("a count");
         assert_eq!(count > 0, is_guarded, "{wrapper}");
+    }
+}
+
+#[test]
+fn the_unit_of_a_lock_passes_on_the_callers_settings_and_shows_them_to_nobody_else() {
+    let lab = Lab::up(1);
+    let machine = lab.machine(1);
+    let script = "printenv SECRET; printf %s \"$1\" | od -An -tx1; umask; ulimit -n; nice\n\
+                  { systemctl show 'muster-lock-*'; cat /run/systemd/transient/* /dev/shm/*; } 2>&1 | grep -c hunter";
+    machine.write("/root/show", &format!("{script}\ntrue\n"));
+    for (front_end, settings) in [("muster", "0022 1024 0"), ("muster kv --api 3", "0077 777 5")] {
+        let call = format!(
+            "umask 077; ulimit -n 777; SECRET=hunter2 BINARY=$'\\xff' nice -n 5 {front_end} lock a -- sh /root/show $'$\\xff'"
+        );
+        let shown = machine.ok(&["bash", "-c", &call]);
+        assert_eq!(Vec::from_iter(shown.split_whitespace()).join(" "), format!("hunter2 24 ff {settings} 0"));
     }
 }

@@ -51,7 +51,7 @@ fn run(path: &str, mut args: V3CommandArgs) -> Result<(), Failure> {
     if is_offline {
         return dispatch::run_offline(path, &args, printer, MessageStyle::Etcdctl, StoreFragment::default());
     }
-    if let Some(outcome) = lock_command::run_in_unit(path, &args, MessageStyle::Etcdctl, || true) {
+    if let Some(outcome) = lock_command::run_in_unit(path, &args, || true) {
         return outcome;
     }
     block_on(async { dispatch::run(path, &args, &connect(&args, printer).await?).await })

@@ -166,9 +166,8 @@ fn run_with_lock(request: LockRequest, context: &Context) -> Result<(), Failure>
     if *inside || *unguarded {
         return holder::run(request, context);
     }
-    let program = std::env::current_exe()?.into_os_string();
     block_on(async {
-        propagate_exit_status(transient_unit::run(&program, &request.name, *ttl, print_notice).await?)
+        propagate_exit_status(transient_unit::run(&request.name, *ttl, &[], print_notice).await?)
     })
 }
 

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use muster_client::V3Client;
 use muster_client::grpc::NO_TIMEOUT;
 use muster_daemon::signals::ShutdownSignals;
-use muster_lock::{HeldLock, LockMissingError, LockedCommand, transient_unit};
+use muster_lock::{HeldLock, LockMissingError, LockedCommand, same_surroundings, transient_unit};
 use muster_proto::{
     Bytes, LeaseGrantResponse, LeaseKeepAliveRequest, RangeRequest, RangeResponse, WatchCreateRequest,
     WatchFilter,
@@ -26,7 +26,7 @@ use super::context::{V3Context, header_revision};
 use super::process_tree::ProcessTree;
 use super::watch::describe_exit;
 use crate::failure::propagate_exit_status;
-use crate::terminal::say::{MessageStyle, print_notice};
+use crate::terminal::say::print_notice;
 use crate::{Failure, block_on};
 
 pub(super) const DEFAULT_TTL_SECONDS: i64 = 60;
@@ -45,21 +45,15 @@ pub(super) fn lock_ttl(args: &V3CommandArgs) -> i64 {
 pub fn run_in_unit(
     path: &str,
     args: &V3CommandArgs,
-    style: MessageStyle,
     is_direct: impl FnOnce() -> bool,
 ) -> Option<Result<(), Failure>> {
     let is_wanted = path == "lock"
         && args.operands.len() > 1
         && !["unguarded", "inside"].into_iter().any(|flag| args.is_flag_enabled(flag));
-    if !(is_wanted && transient_unit::has_same_surroundings() && is_direct()) {
-        return None;
-    }
+    let settings = is_wanted.then(same_surroundings)?.filter(|_| is_direct())?;
     Some(block_on(async {
-        // The name of the link selects etcdctl's syntax.
-        let link = std::env::args_os().next().filter(|_| style == MessageStyle::Etcdctl);
-        let program = link.map_or_else(|| std::env::current_exe().map(Into::into), Ok)?;
         let ttl = Duration::from_secs(lock_ttl(args).unsigned_abs().max(MIN_TTL_SECONDS)).min(NO_TIMEOUT);
-        propagate_exit_status(transient_unit::run(&program, &args.operand_text(0), ttl, print_notice).await?)
+        propagate_exit_status(transient_unit::run(&args.operand_text(0), ttl, &settings, print_notice).await?)
     }))
 }
 

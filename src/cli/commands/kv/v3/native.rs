@@ -141,9 +141,7 @@ fn run_in_context(matches: &ArgMatches, context: &Context) -> Result<(), Failure
     if dispatch::OFFLINE_COMMANDS.contains(&path.as_str()) {
         return dispatch::run_offline(&path, &args, printer, MessageStyle::Muster, context.section()?);
     }
-    if let Some(outcome) =
-        lock_command::run_in_unit(&path, &args, MessageStyle::Muster, || !context.is_workstation())
-    {
+    if let Some(outcome) = lock_command::run_in_unit(&path, &args, || !context.is_workstation()) {
         return outcome;
     }
     let settings = context.client_settings_for(RequiredAccess::Root)?;
