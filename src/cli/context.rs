@@ -174,7 +174,7 @@ impl Context {
             }
             paths
         });
-        let config = Config::load(&paths, std::env::vars())?;
+        let config = Config::load(&paths, muster_config::environment())?;
         let GlobalArgs { output, endpoints, timeout, username, cacert, cert, key, .. } = global;
         let wants_csv = output == OutputFlag::Csv;
         let (output, service_format) = output.to_formats();

@@ -113,3 +113,9 @@ fn parse_setting_value<T: ConfigSection>(key: &str, text: &str) -> Result<Value,
     }
     Err(string_error)
 }
+
+/// Returns this process's environment. Unlike `std::env::vars`, it does not panic if a variable is not UTF-8.
+pub fn environment() -> impl Iterator<Item = (String, String)> {
+    let text = |word: std::ffi::OsString| word.to_string_lossy().into_owned();
+    std::env::vars_os().map(move |(name, value)| (text(name), text(value)))
+}

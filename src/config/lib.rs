@@ -37,7 +37,9 @@ pub use dns::{DnsFragment, DnsSettings, MACHINE_RESOLVER_ADDRESS};
 pub use duration::HumanDuration;
 pub(crate) use duration::MillisDuration;
 pub use effective::{SettingsListing, format_setting_value};
-pub use env::{SettingAssignment, parse_bool, section_from_assignments, setting_key_for_env_var};
+pub use env::{
+    SettingAssignment, environment, parse_bool, section_from_assignments, setting_key_for_env_var,
+};
 pub use error::ConfigError;
 pub use files::is_deliberately_unused;
 pub use heartbeat::{HeartbeatFragment, HeartbeatSettings};
@@ -122,9 +124,7 @@ impl Config {
             Ok(text) if !text.is_empty() => text.split(':').map(PathBuf::from).collect(),
             _ => default_paths(),
         };
-        // `env::vars` would panic if any variable is not UTF-8.
-        let text = |word: std::ffi::OsString| word.to_string_lossy().into_owned();
-        Self::load(&paths, std::env::vars_os().map(|(name, value)| (text(name), text(value))))
+        Self::load(&paths, environment())
     }
 
     /// Loads the configuration from the files in `paths`, and then applies the variables in `environment`. Missing files

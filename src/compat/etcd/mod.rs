@@ -73,7 +73,7 @@ pub(crate) fn main() -> ExitCode {
 }
 
 fn run(arguments: &[String]) -> Result<(), EtcdStartError> {
-    let environment: Vec<(String, String)> = std::env::vars().collect();
+    let environment: Vec<(String, String)> = muster_config::environment().collect();
     let flag_settings = match args::parse(arguments)? {
         args::EtcdInvocation::Help => {
             // Ignore write errors: a reader such as `head` may close the pipe early.
