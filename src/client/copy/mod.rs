@@ -39,7 +39,7 @@ pub enum CopyError {
 pub enum RaiseError {
     #[error("that needs the role root")]
     Denied,
-    #[error("that needs Muster 0.4 on all members")]
+    #[error("only a Muster store can, with 0.4 on all members")]
     Unsupported,
     #[error(transparent)]
     Failed(ClientError),

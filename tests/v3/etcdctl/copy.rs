@@ -156,6 +156,7 @@ fn a_copy_from_a_protected_store_into_an_open_one_warns() {
         succeed(kv(&url, &Vec::from_iter(line.split(' '))));
     }
     assert_eq!(fail(kv(&url, &copy), 0), "");
+    succeed(kv(&url, &["copy", "--from", &source.replace("://", "://root:%72@"), "-u", "root:other"]));
     assert!(fail(kv(&url, &["get", "a", "--rev", "2", "-u", "root:other"]), 1).contains("compacted"));
 }
 
