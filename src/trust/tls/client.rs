@@ -20,6 +20,7 @@ use muster_config::ClientTls;
 
 use super::files::{self, FileMetadataSnapshot};
 use super::material::{TlsMaterial, TlsPaths};
+use super::sessions::ClientSessions;
 use super::verify::{self, ServerVerifier};
 use super::{MaybeTlsStream, provider};
 use crate::{Certificate, TrustError};
@@ -40,6 +41,7 @@ struct ClientTlsFileCache {
     /// Lock that allows only one reload of the TLS files at a time. Handshakes read the cached files under a different
     /// lock, so they do not wait for file I/O.
     reload_lock: Mutex<()>,
+    sessions: Arc<ClientSessions>,
 }
 
 #[derive(Clone, Debug)]
@@ -60,6 +62,7 @@ impl TlsClient {
             provider: provider.clone(),
             current: Mutex::new(None),
             reload_lock: Mutex::new(()),
+            sessions: Arc::new(ClientSessions::new()),
         });
         if tls.trusted_ca_file.is_some() || tls.skip_verification {
             files.reload_if_changed()?;
@@ -71,11 +74,7 @@ impl TlsClient {
             .dangerous()
             .with_custom_certificate_verifier(files.clone())
             .with_client_cert_resolver(files.clone());
-        if tls.identity.is_some() {
-            // A resumed session keeps its original client certificate, which may have been replaced since. Connections
-            // are long-lived, so resumption would save little.
-            config.resumption = Resumption::disabled();
-        }
+        config.resumption = Resumption::store(files.sessions.clone());
         Ok(Self { config: Arc::new(config), files })
     }
 
@@ -141,6 +140,9 @@ impl ClientTlsFileCache {
             tracing::warn!(%error, "cannot reload a TLS client file; keeping its previous contents");
         }
         *self.current.lock().expect("certificates lock poisoned") = Some(loaded.clone());
+        if current.is_some() {
+            self.sessions.clear();
+        }
         Ok(loaded)
     }
 

@@ -19,6 +19,7 @@ mod provider;
 mod revocation;
 mod self_signed;
 mod server;
+mod sessions;
 mod stream;
 mod verify;
 

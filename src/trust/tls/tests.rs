@@ -252,6 +252,37 @@ async fn expired_certificate_is_accepted_within_the_renewal_grace_period() {
 }
 
 #[tokio::test]
+async fn a_client_resumes_its_session_until_its_files_change() {
+    let fixture = Fixture::new();
+    let (server, first) = (fixture.server(|_| {}), fixture.trusted_ca.issue("first", &[]));
+    let client = fixture.client(Some(&first));
+    let connect = async || {
+        let tcp = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
+        let server_side = async {
+            let (stream, from) = tcp.accept().await.unwrap();
+            let mut stream = server.accept(stream, from.ip()).await.unwrap();
+            stream.write_all(b"x").await.unwrap();
+            stream.flush().await.unwrap();
+            stream.certificate().and_then(|presented| presented.common_name.clone()).unwrap()
+        };
+        let client_side = async {
+            client.reload().await;
+            let stream = TcpStream::connect(tcp.local_addr().unwrap()).await.unwrap();
+            let connector = tokio_rustls::TlsConnector::from(std::sync::Arc::new(client.config()));
+            let mut stream = connector.connect("127.0.0.1".try_into().unwrap(), stream).await.unwrap();
+            stream.read_exact(&mut [0]).await.unwrap();
+            stream.get_ref().1.handshake_kind() == Some(tokio_rustls::rustls::HandshakeKind::Resumed)
+        };
+        tokio::join!(server_side, client_side)
+    };
+    assert_eq!([connect().await, connect().await], [("first".into(), false), ("first".into(), true)]);
+    let second = fixture.trusted_ca.issue("second", &[]);
+    fs::rename(&second.cert, &first.cert).unwrap();
+    fs::rename(&second.key, &first.key).unwrap();
+    assert_eq!(connect().await, ("second".into(), false));
+}
+
+#[tokio::test]
 async fn changed_certificate_files_are_reloaded_only_if_valid() {
     let fixture = Fixture::new();
     let presented = fixture.trusted_ca.issue("first", &["127.0.0.1"]);
