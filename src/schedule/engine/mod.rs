@@ -243,7 +243,7 @@ impl<'a> ActiveScheduler<'a> {
         if !done {
             self.next_full_plan_at = self.schedule_all_units(&mut cluster, index, recheck_at).await;
         } else if self.next_update_check_at.is_some_and(|due| due <= now || !is_unchanged) {
-            self.check_updates(&cluster).await;
+            self.check_updates(&mut cluster, is_unchanged.then_some(index)).await;
         }
         self.cache.cluster = cluster;
         self.next_full_plan_at.into_iter().chain(self.next_update_check_at).chain(self.permits.retry_at).min()

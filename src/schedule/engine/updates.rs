@@ -16,6 +16,7 @@ use super::ActiveScheduler;
 use super::withdrawals::Admission;
 
 use crate::cluster::ClusterState;
+use crate::incremental::units_with_isolated_step;
 use crate::plan::PlacementAction;
 use crate::workloads::updates::{self, GlobalStep, ReplicaTimers, UpdatePlan};
 
@@ -36,13 +37,40 @@ pub(super) struct RunningUpdates {
 }
 
 impl ActiveScheduler<'_> {
-    /// Checks the updates without planning all units. A step must pass the budgets, so it is left to a full round.
-    pub(super) async fn check_updates(&mut self, cluster: &ClusterState) {
+    /// Checks the updates without planning all units, and leaves to a full round the steps that may affect others.
+    /// `quiet_index` is the store index of `cluster`, if this round has had nothing else to write.
+    pub(super) async fn check_updates(&mut self, cluster: &mut ClusterState, quiet_index: Option<u64>) {
         let (mut steps, mut global_steps) = (Vec::new(), Vec::new());
         self.next_update_check_at = self.advance_updates(cluster, &mut steps, &mut global_steps).await;
-        if !steps.is_empty() || !global_steps.is_empty() {
+        let is_isolated = self.incremental_planner.is_some()
+            && units_with_isolated_step(cluster, &steps).len() == steps.len();
+        let is_done = global_steps.is_empty()
+            && match quiet_index.filter(|_| is_isolated) {
+                _ if steps.is_empty() => true,
+                Some(index) => Box::pin(self.write_isolated_steps(steps, cluster, index)).await,
+                None => false,
+            };
+        if !is_done {
             self.next_full_plan_at = Some(Instant::now());
         }
+    }
+
+    /// Writes the placements of `steps`, from which the next round derives the assignments. Returns false if a step must
+    /// wait, or a write fails.
+    async fn write_isolated_steps(
+        &mut self,
+        steps: Vec<PlacementAction>,
+        cluster: &mut ClusterState,
+        index: u64,
+    ) -> bool {
+        let (count, runs) = (steps.len(), self.read_runs().await);
+        let approved = self.update_budget_slots(steps, &runs, cluster).await;
+        let is_complete = approved.actions.len() == count && approved.recheck_at.is_none();
+        let is_written = self.write_placements(approved.actions, cluster, index).await;
+        if !is_written {
+            self.cache.invalidate();
+        }
+        is_complete && is_written
     }
 
     /// Adds the next steps of updates to `actions` and `global_steps`, and writes their progress. Returns the time of the next check.
