@@ -51,7 +51,7 @@ async fn join_queue(story: &mut RebootFixture, relay: &Relay, machine: Arc<Machi
 }
 
 #[tokio::test]
-async fn a_queued_machine_lists_the_records_four_times_however_many_reboot_or_cancel_before_it() {
+async fn a_queued_machine_lists_the_records_twice_however_many_reboot_or_cancel_before_it() {
     let Some(mut story) = RebootFixture::start() else { return };
     let (lock, records) = (story.lock(), story.records());
     let (relay, listings) = count_listings(&story);
@@ -73,7 +73,7 @@ async fn a_queued_machine_lists_the_records_four_times_however_many_reboot_or_ca
     assert_eq!((story.machine.boots(), listings.load(Ordering::SeqCst)), (1, 1));
     lock.release(&holder).await.expect("a free slot");
     story.until_done(2).await;
-    assert_eq!(listings.load(Ordering::SeqCst), 4);
+    assert_eq!(listings.load(Ordering::SeqCst), 2);
 }
 
 #[tokio::test]
@@ -92,4 +92,37 @@ async fn only_the_first_machine_to_join_a_long_queue_lists_it_and_all_reboot_alt
     story.records().remove_request(&machines[0].id, None).await.expect("a cancellation");
     story.lock().release(&id("operator")).await.expect("a free slot");
     story.until("the reboots", |_| machines[1..].iter().all(|machine| machine.boots() == 2)).await;
+}
+
+#[tokio::test]
+async fn a_machine_in_a_long_queue_notices_one_that_gets_stuck_without_the_lock_after_the_listing() {
+    let Some(mut story) = RebootFixture::start() else { return };
+    queue_twenty_machines(&story).await;
+    let stuck = RebootRecord {
+        phase: RebootPhase::Checking,
+        health_timed_out: true,
+        ..RebootRecord::new(RecordTime::new(jiff::Timestamp::UNIX_EPOCH), "boot".into(), "test".into())
+    };
+    let (url, form) = (story.etcd.url(), format!("value={}", serde_json::to_string(&stuck).expect("JSON")));
+    let path = format!("/v2/keys{}", story.records().group().record_key(&id("ahead29")));
+    // The first listing finds the machine's place, and the second confirms its turn. Its next write begins the drain.
+    let listings = AtomicUsize::new(0);
+    let relay = Relay::start(&story.etcd.url(), move |request| {
+        let count = listings.fetch_add(usize::from(request.contains("/holders?")), Ordering::SeqCst);
+        if count == 2 && request.starts_with("PUT") {
+            crate::common::http::request(&url, "PUT", &path, Some(&form)).expect("a write");
+        }
+        RelayAction::Forward
+    });
+    let machine = story.machine.clone();
+    story.lock().acquire(&machine.id).await.expect("the slot");
+    story.tasks.spawn(run_machine(machine.clone(), Arc::default(), client_for_url(&relay.url), settings()));
+    request_reboot(&story.client, &machine.id).await;
+    story
+        .until("the stop", |status| {
+            let mut reasons = status.machines.iter().filter_map(|it| it.wait_reason.as_ref());
+            reasons.any(|reason| reason.contains("stopped at ahead29"))
+        })
+        .await;
+    assert_eq!(machine.boots(), 1);
 }

@@ -11,11 +11,12 @@ use muster_model::homes::transfer::{PROGRESS_DIR, TransferPhase};
 use muster_model::records::reboot::{BlockerKind, RebootBlocker, RebootPhase};
 use muster_model::records::run::{RunRecord, parse_run_assignment_key};
 
+use super::stuck::StuckMachineSearchScope;
 use super::{ActiveReboot, BLOCKED_RETRY_DELAY, RebootCoordinator};
 use crate::RebootError;
 use crate::host::RebootHost;
 use crate::member_probe::local_member_id;
-use crate::policy::health::{self, find_stuck_machine};
+use crate::policy::health;
 use crate::policy::lifecycle::RebootEvent;
 use crate::policy::method::{self, RebootScope};
 
@@ -24,18 +25,6 @@ pub(super) const REPAIR_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Why the reboot is blocked, and the delay until the next check.
 type BlockReasonAndDelay = (RebootBlocker, Duration);
-
-/// Selects which reboot records to read when looking for a stuck machine. A stuck machine has stayed unhealthy after
-/// its reboot, and blocks all other reboots in its group.
-#[derive(Clone, Copy)]
-pub(super) enum StuckMachineSearchScope {
-    /// Read the reboot records of all machines in the group. Unlike `Holders`, this finds a stuck machine that no
-    /// longer holds the reboot lock. The full read is done before a drain and before a shutdown.
-    AllMachines,
-    /// Read only the reboot records of the lock holders and of the machine that was stuck at the last check. This is
-    /// cheap enough for polling.
-    Holders,
-}
 
 impl<H: RebootHost> RebootCoordinator<H> {
     /// Describes the inhibitors and package managers that block a shutdown, if any.
@@ -97,25 +86,6 @@ impl<H: RebootHost> RebootCoordinator<H> {
         };
         self.release_lock(reboot).await?;
         Ok(Some(event))
-    }
-
-    /// Returns a message if another machine blocks the group's reboots because it stayed unhealthy after its own reboot.
-    pub(super) async fn describe_stuck_machine(
-        &self,
-        reboot: &mut ActiveReboot,
-        record_scope: StuckMachineSearchScope,
-    ) -> Result<Option<String>, RebootError> {
-        let semaphore = self.context.lock.read().await?.semaphore;
-        let records = match record_scope {
-            StuckMachineSearchScope::AllMachines => self.context.records.list_reboot_records().await?,
-            StuckMachineSearchScope::Holders => {
-                let machines = semaphore.holders().chain(&reboot.stuck_machine).cloned().collect();
-                self.context.records.read_reboot_records(machines).await?
-            }
-        };
-        let (machine, reason) = find_stuck_machine(&records, &semaphore, &self.context.id).unzip();
-        reboot.stuck_machine = machine;
-        Ok(reason)
     }
 
     /// Returns a message if the machine might not boot, because an update has gone wrong. That blocks the reboots of triggers,

@@ -13,7 +13,8 @@ use muster_model::records::reboot::{BlockerKind, PatchStep, RebootBlocker, Reboo
 use muster_model::records::unit::{AssignmentRecord, DesiredUnitState, PlacementRecord, UnitState};
 use muster_schedule::budget;
 
-use super::checks::{REPAIR_CHECK_INTERVAL, StuckMachineSearchScope};
+use super::checks::REPAIR_CHECK_INTERVAL;
+use super::stuck::StuckMachineSearchScope;
 use super::{ActiveReboot, RebootCoordinator};
 use crate::RebootError;
 use crate::host::RebootHost;

@@ -23,8 +23,8 @@ const FIRST_CLAIM_RETRY_DELAY: Duration = Duration::from_millis(100);
 const MAX_CLAIM_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 impl<H: RebootHost> RebootCoordinator<H> {
-    /// Waits for a change after store index `index` if this machine is far back in the queue. Returns false if it must
-    /// read the queue instead.
+    /// Waits for a change after store index `index` if this machine is far back in the queue, or learns from the outline
+    /// who is ahead. Returns false if it must read the queue instead.
     pub(super) async fn wait_far_back(
         &self,
         reboot: &mut ActiveReboot,
@@ -39,7 +39,9 @@ impl<H: RebootHost> RebootCoordinator<H> {
             }
             let (outline, outline_index) = self.read_outline().await?;
             if outline.is_near_front(&own, free_slots(&lock)) {
-                break;
+                let Some(ahead) = outline.machines_ahead_of(&own) else { break };
+                reboot.queue.load_machines_ahead(ahead);
+                return Ok(true);
             }
             if let Some(marker) = self.find_queued_marker(&outline, &own, &lock).await? {
                 self.mark_ready_to_reboot(reboot, QUEUED_STATUS_TEXT).await?;

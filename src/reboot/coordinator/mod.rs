@@ -13,6 +13,7 @@ mod install;
 mod long_queue;
 mod post_reboot;
 mod shutdown;
+mod stuck;
 mod wait;
 mod watched_jobs;
 mod withdraw;
@@ -84,6 +85,10 @@ struct ActiveReboot {
     queue: RebootQueuePosition,
     /// The machine that blocked the group's reboots at the last check, because it stayed unhealthy after its own reboot.
     stuck_machine: Option<MachineId>,
+    /// Store index up to which no machine in a long queue is known to be stuck.
+    unstuck_index: Option<u64>,
+    /// When this process has last written the record.
+    written_at: Option<Instant>,
     job_wait: watched_jobs::JobWait,
 }
 
@@ -97,6 +102,8 @@ impl ActiveReboot {
             is_shutdown_requested: false,
             queue: RebootQueuePosition::default(),
             stuck_machine: None,
+            unstuck_index: None,
+            written_at: None,
             job_wait: Default::default(),
         }
     }
@@ -390,7 +397,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         reboot.needs_write = true;
         self.context.wait_until_machine_id_available().await?;
         reboot.index = self.context.records.put_reboot_record(&self.context.id, &reboot.record).await?;
-        reboot.needs_write = false;
+        (reboot.needs_write, reboot.written_at) = (false, Some(Instant::now()));
         Ok(())
     }
 }

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use muster_base::ids::MachineId;
 use muster_model::records::reboot::{RebootBlocker, RebootMethod, RebootPhase, RebootRecord};
 
-use super::checks::StuckMachineSearchScope;
+use super::stuck::StuckMachineSearchScope;
 use super::{ActiveReboot, BLOCKED_RETRY_DELAY, RebootCoordinator};
 use crate::RebootError;
 use crate::fleetlock::grants::withdraw_fleetlock_request;

@@ -14,7 +14,7 @@ use super::{ActiveReboot, RebootCoordinator};
 use crate::RebootError;
 use crate::host::RebootHost;
 use crate::lock::LockSnapshot;
-use crate::policy::health::{self, find_stuck_machine};
+use crate::policy::health;
 use crate::policy::lifecycle::RebootEvent;
 use crate::policy::outline::QueueOutline;
 use crate::policy::queue::{QueueSortKey, RebootQueueState};
@@ -262,9 +262,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         let own = (reboot.record.since, self.context.id.clone());
         reboot.queue.load_queue(&records, &own, &[RebootQueueState::Queued]);
         let snapshot = self.observe_lock(reboot).await?;
-        if let Some((machine, _)) = find_stuck_machine(&records, &snapshot.semaphore, &self.context.id) {
-            // Remember the unhealthy machine, so that the next `check_preconditions` reports it.
-            reboot.stuck_machine = Some(machine);
+        // The next `check_preconditions` reports a stuck machine.
+        if reboot.find_stuck_in_listing(&records, &snapshot.semaphore, &self.context.id).is_some() {
             return Ok(None);
         }
         if !self.needs_lock()

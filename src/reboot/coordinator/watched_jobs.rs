@@ -10,7 +10,7 @@ use muster_model::RecordTime;
 use muster_model::records::expectation::Expectation;
 use muster_model::watched_jobs::RunningJob;
 
-use super::checks::StuckMachineSearchScope;
+use super::stuck::StuckMachineSearchScope;
 use super::{ActiveReboot, RebootCoordinator};
 use crate::RebootError;
 use crate::host::RebootHost;

@@ -11,7 +11,8 @@ use muster_model::records::reboot::{BlockerKind, RebootBlocker};
 use muster_model::withdrawal::{DrainTimer, HEARTBEAT_REMOVAL_TIMEOUT, LastCopyWait};
 use muster_schedule::budget::{ServiceGate, read_cluster_for_gate};
 
-use super::checks::{REPAIR_CHECK_INTERVAL, StuckMachineSearchScope};
+use super::checks::REPAIR_CHECK_INTERVAL;
+use super::stuck::StuckMachineSearchScope;
 use super::{ActiveReboot, RebootCoordinator};
 use crate::RebootError;
 use crate::host::RebootHost;

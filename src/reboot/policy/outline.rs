@@ -1,7 +1,8 @@
-//! The outline of a long reboot queue: the machines at positions 4, 8, 16 and so on, called *markers*.
+//! The outline of a long reboot queue: the machines at positions 4, 8, 16 and so on, called *markers*, and its head.
 //!
 //! A machine that reads the whole queue publishes the outline. The machines far back read only the outline, so queueing
-//! all machines costs linear traffic. The outline is a hint that may be stale or forged; it decides only who sleeps.
+//! all machines costs linear traffic. Those near the front learn from it who is ahead.
+//! The outline is a hint that may be stale or forged; it decides only who sleeps.
 
 use std::collections::BTreeMap;
 
@@ -16,12 +17,18 @@ use crate::records::WithStoreIndex;
 
 const FIRST_MARKER_POSITION: usize = 4;
 
+/// Covers the machines that have no marker to wait for, while few slots are free.
+const HEAD_LENGTH: usize = 12;
+
 /// Enough for 100,000 machines. Further markers are ignored.
 const MAX_MARKERS: usize = 16;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct QueueOutline {
     markers: Vec<QueueMarker>,
+    /// The first machines, in order. A rebootd before 0.4 omits them.
+    #[serde(default)]
+    head: Vec<QueueSortKey>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,7 +66,18 @@ impl QueueOutline {
             let (since, machine) = queue.get(position - 1)?.clone();
             Some(QueueMarker { position, since, machine })
         };
-        Self { markers: (0..MAX_MARKERS).map_while(marker).collect() }
+        let markers = (0..MAX_MARKERS).map_while(marker).collect();
+        queue.truncate(HEAD_LENGTH);
+        Self { markers, head: queue }
+    }
+
+    /// Returns the machines ahead of the one at `own`, if the outline knows them all.
+    pub(crate) fn machines_ahead_of(
+        &self,
+        own: &QueueSortKey,
+    ) -> Option<impl Iterator<Item = &QueueSortKey>> {
+        let head = &self.head[..self.head.len().min(HEAD_LENGTH)];
+        head.contains(own).then(|| head.iter().filter(move |key| *key < own))
     }
 
     /// Returns whether the outline lets any machine sleep.
@@ -130,6 +148,13 @@ mod tests {
         assert_eq!(QueueOutline::new(&records, Some(&key(20))).markers[0].machine, key(24).1);
         records.get_mut(&key(30).1).unwrap().0.phase = RebootPhase::Draining;
         assert!(positions(&QueueOutline::new(&records, None), 38, 0).is_empty());
+    }
+
+    #[test]
+    fn only_a_machine_in_the_head_learns_who_is_ahead() {
+        let outline = QueueOutline::new(&queue(1000), Some(&key(1)));
+        let ahead = |own| outline.machines_ahead_of(&key(own)).map(|ahead| Vec::from_iter(ahead.cloned()));
+        assert_eq!([ahead(1), ahead(4), ahead(14)], [None, Some(vec![key(2), key(3)]), None]);
     }
 
     #[test]

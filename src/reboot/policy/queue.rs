@@ -1,7 +1,7 @@
 //! Orders the machines that wait for the reboot lock. The machine that has waited longest goes first.
 //!
-//! Reading the whole queue is expensive. A machine reads it only when it gets [near the front](super::outline) and
-//! before it takes the lock, and estimates its position in between.
+//! Reading the whole queue is expensive. A machine reads it before it takes the lock. Until then it estimates its
+//! position, from the [outline](super::outline) or an earlier read.
 //! To update the estimate, it watches one *predecessor*: the machine halfway
 //! between itself and the head of the queue. It therefore wakes about log2(N) times. It also polls the lock in case the
 //! predecessor dies. Machines further back poll less often.
@@ -101,6 +101,13 @@ impl RebootQueuePosition {
             .map(|(id, (record, index))| ((record.since, id.clone()), *index))
             .filter(|(key, _)| key < own)
             .collect();
+        self.ahead.sort();
+        self.has_loaded_queue = true;
+    }
+
+    /// Like [`Self::load_queue`], for machines of which it is not known when they have last written their records.
+    pub(crate) fn load_machines_ahead<'a>(&mut self, ahead: impl Iterator<Item = &'a QueueSortKey>) {
+        self.ahead = ahead.map(|key| (key.clone(), 0)).collect();
         self.ahead.sort();
         self.has_loaded_queue = true;
     }
