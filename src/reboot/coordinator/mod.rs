@@ -305,6 +305,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         let next = ActiveReboot {
             backoff: active.backoff.take(),
             queue: std::mem::take(&mut active.queue),
+            unstuck_index: active.unstuck_index,
             ..ActiveReboot::new(active.record.clone(), active.index)
         };
         Ok(Some(self.advance_phase(next, event).await?))
