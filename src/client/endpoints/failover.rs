@@ -68,7 +68,10 @@ impl Client {
                     return self.require_authorized(request, reply, self.endpoints.url(position));
                 }
                 Some((position, Err(problem))) => attempts.push(self.record_failure(position, problem)),
-                None => return Err(ClientError::Unavailable { attempts }),
+                None => {
+                    self.endpoints.record_failure_of_all();
+                    return Err(ClientError::Unavailable { attempts });
+                }
             }
         }
     }

@@ -2,13 +2,18 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, OnceLock};
+use std::time::Duration;
 
 use tokio::sync::watch;
+use tokio::time::Instant;
 use url::Url;
 
 /// Maximum number of endpoints learned from the member list, in addition to the configured ones. No store is expected to
 /// have this many members.
 const MAX_LEARNED_ENDPOINTS: usize = 32;
+
+/// Time after a failed request in which a retry is expected. A presence refresh needs less for an attempt and its backoff.
+const RETRY_PERIOD: Duration = Duration::from_secs(3);
 
 /// Known endpoints, shared by all clones of a client so that every request benefits from a failover.
 #[derive(Debug)]
@@ -23,6 +28,8 @@ pub(crate) struct Endpoints {
     /// List index of the endpoint that the client chose at startup. After a failover, the client switches back to this
     /// endpoint. Only daemons set it.
     initial_endpoint_index: OnceLock<usize>,
+    /// When a request has last failed at all endpoints, unless one has responded since.
+    unavailable_at: Mutex<Option<Instant>>,
 }
 
 #[derive(Debug)]
@@ -41,6 +48,7 @@ impl Endpoints {
             add_lock: Mutex::new(()),
             preferred_index: AtomicUsize::new(0),
             initial_endpoint_index: OnceLock::new(),
+            unavailable_at: Mutex::new(None),
         };
         urls.into_iter().for_each(|url| this.add(url));
         this
@@ -107,6 +115,19 @@ impl Endpoints {
     /// Records that the endpoint at `position` responded, so that later requests try it first.
     pub(crate) fn record_success(&self, position: usize) {
         self.preferred_index.store(position, Ordering::Relaxed);
+        *self.unavailable_at.lock().expect("endpoints lock poisoned") = None;
+    }
+
+    pub(crate) fn record_failure_of_all(&self) {
+        *self.unavailable_at.lock().expect("endpoints lock poisoned") = Some(Instant::now());
+    }
+
+    /// Returns whether requests keep failing at all endpoints, and will therefore notice when the store is back.
+    pub(crate) fn is_outage_observed(&self) -> bool {
+        self.unavailable_at
+            .lock()
+            .expect("endpoints lock poisoned")
+            .is_some_and(|at| at.elapsed() < RETRY_PERIOD)
     }
 
     /// Records that a request to the endpoint at `position` failed, and notifies the watches that use this endpoint. If
@@ -140,6 +161,18 @@ mod tests {
         assert_eq!(endpoints.failover_order(), [0, 1, 2]);
         endpoints.record_success(2);
         assert_eq!(endpoints.failover_order(), [2, 0, 1]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_outage_is_observed_until_a_request_succeeds_or_none_is_retried() {
+        let endpoints = three_endpoints();
+        endpoints.record_failure_of_all();
+        assert!(endpoints.is_outage_observed());
+        endpoints.record_success(1);
+        assert!(!endpoints.is_outage_observed());
+        endpoints.record_failure_of_all();
+        tokio::time::sleep(RETRY_PERIOD).await;
+        assert!(!endpoints.is_outage_observed());
     }
 
     #[test]

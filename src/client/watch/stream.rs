@@ -36,6 +36,8 @@ pub(crate) const POLL_RENEWAL_INTERVAL: Duration = Duration::from_secs(50);
 const IDLE_TIMEOUT_EVENT_ACTION: &str = "idle";
 /// Time for which a long poll must stay open before the retry backoff is reset.
 const BACKOFF_RESET_DELAY: Duration = Duration::from_secs(1);
+/// The backoff reaches this delay after some seconds without any endpoint.
+const LONG_OUTAGE_DELAY: Duration = Duration::from_secs(2);
 
 /// The v2 implementation of [`crate::KeyWatch`].
 pub(crate) struct LongPollWatch {
@@ -197,7 +199,12 @@ async fn next_events(
                 failed_in_a_row += 1;
                 // Back off only after every endpoint has been tried.
                 if failed_in_a_row % endpoints.len() == 0 {
-                    sleep(backoff.next_delay()).await;
+                    let delay = backoff.next_delay();
+                    sleep(delay).await;
+                    // After a long outage, all clients return at once. Their TTL refreshes get the first handshakes.
+                    while delay >= LONG_OUTAGE_DELAY && endpoints.is_outage_observed() {
+                        sleep(jitter(delay)).await;
+                    }
                 }
                 position = (position + 1) % endpoints.len();
             }
