@@ -193,11 +193,14 @@ impl KeyspaceHistory {
 /// - The watch is `recursive`, and the event changes a non-hidden key below `path`.
 fn matches_watch(event: &KeyspaceEvent, path: &[u8], recursive: bool) -> bool {
     let key = event.key();
-    if key.as_bytes() == path {
-        return true;
-    }
-    if recursive && key.is_below(path) {
-        return !key.is_hidden_from(path);
+    // After an outage, thousands of watches search the history. Keys often begin alike, so one late byte rules out most.
+    if path.len().checked_sub(1).is_none_or(|last| key.as_bytes().get(last) == path.last()) {
+        if key.as_bytes() == path {
+            return true;
+        }
+        if recursive && key.is_below(path) {
+            return !key.is_hidden_from(path);
+        }
     }
     event.node.node.kind == NodeKind::RemovedDir && is_descendant(path, key.as_bytes())
 }
