@@ -44,6 +44,7 @@ pub use response::{
 };
 pub use watch::{ChangeFeed, ChangedMirrorKeys, KeyWatch, Mirror};
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -139,6 +140,14 @@ impl Client {
     /// # Errors
     /// There is no endpoint, or TLS or the HTTP library cannot be set up.
     pub fn new(settings: &ClientSettings) -> Result<Self, ClientError> {
+        Self::with_source_address(settings, None)
+    }
+
+    /// Like [`Self::new`], but v2 requests come from `address`. That lets one computer stand for many machines.
+    pub fn with_source_address(
+        settings: &ClientSettings,
+        address: Option<IpAddr>,
+    ) -> Result<Self, ClientError> {
         let tls = trust::TlsClient::new(&settings.tls);
         let tls = tls.map_err(access_denied::tls_setup_error)?;
         let uses_tls = settings.endpoints.iter().any(|url| url.scheme() == "https");
@@ -151,6 +160,7 @@ impl Client {
                 .user_agent(concat!("muster/", env!("CARGO_PKG_VERSION")))
                 .default_headers(headers.clone())
                 .tls_info(true)
+                .local_address(address)
                 .redirect(redirect::Policy::custom(redirect_policy))
                 .connect_timeout(connect_timeout)
                 .tcp_keepalive(keepalive)

@@ -121,12 +121,14 @@ fn run_in_namespaces(scenario: Scenario, size: usize) -> bool {
     // /tmp may be in memory, and the store must write to a disk.
     let directory =
         tempfile::tempdir_in(program.parent().expect("the build directory")).expect("create a directory");
-    // All machines share one address, so they need more source ports than one machine does.
+    // All machines share one table of source ports, so they need more than one machine does.
     let setup = format!(
-        "ip link set lo up; ip address add {}/32 dev lo; mount -t tmpfs tmpfs /dev/shm
+        "ip link set lo up; for member in {}; do ip address add $member/32 dev lo; done
+         ip route add local {} dev lo; mount -t tmpfs tmpfs /dev/shm
          echo 10000 65000 >/proc/sys/net/ipv4/ip_local_port_range; echo 1 >/proc/sys/net/ipv4/tcp_tw_reuse
          exec \"$0\" \"$@\"",
-        store::ADDRESS
+        store::ADDRESSES.join(" "),
+        machines::NETWORK
     );
     let mut child = Command::new("unshare")
         .args(["--map-root-user", "--net", "--pid", "--kill-child", "--mount-proc", "sh", "-ec", &setup])

@@ -35,6 +35,11 @@ pub fn connection_attempts() -> f64 {
     field("/proc/net/snmp", "Tcp:", 4).expect("read the TCP counters")
 }
 
+/// Returns TCP's `PassiveOpens`. With TLS, each connection of a client is one handshake.
+pub fn accepted_connections() -> f64 {
+    field("/proc/net/snmp", "Tcp:", 5).expect("read the TCP counters")
+}
+
 /// Returns the bytes that a process has sent to the block layer. Each flush counts whole pages.
 pub fn disk_bytes(pid: u32) -> f64 {
     field(format!("/proc/{pid}/io"), "write_bytes:", 0).expect("read the I/O counters")

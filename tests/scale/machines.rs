@@ -31,6 +31,9 @@ const MAX_BLOCKING_THREADS: usize = 2;
 /// Usual stack size of a main thread, on which a real agent runs.
 const MAIN_STACK_BYTES: usize = 8 << 20;
 
+/// The machines' addresses, all on the loopback interface. A member limits the concurrent handshakes of each.
+pub const NETWORK: &str = "10.1.0.0/16";
+
 /// Number of the only machine that runs the scheduler.
 pub const SCHEDULER: usize = 0;
 
@@ -139,11 +142,21 @@ impl Machine {
             }
             // A real agent deletes its presence when systemd shuts down. If this fails, the presence expires.
             let recursive = DeleteOptions { recursive: true, ..DeleteOptions::default() };
-            let _ = new_client(&self.client)
+            let _ = self
+                .new_client(&self.client)
                 .delete(&model::machine_dir(&machine_id(self.number)), &recursive)
                 .await;
             self.reboots.fetch_add(1, Ordering::Relaxed);
         }
+    }
+
+    /// Returns an address in [`NETWORK`].
+    fn address(&self) -> IpAddr {
+        format!("10.1.{}.{}", self.number / 250, self.number % 250 + 1).parse().expect("valid address")
+    }
+
+    fn new_client(&self, settings: &ClientSettings) -> Client {
+        Client::with_source_address(settings, Some(self.address())).expect("create a client")
     }
 
     fn boot_id(&self) -> String {
@@ -168,13 +181,15 @@ impl Machine {
         settings.state_directory = self.root.join("state");
         let info = serde_json::json!({
             "id": machine_id(number), "hostname": hostname(number), "boot_id": self.boot_id(), "can_ask": true,
-            "addresses": [format!("10.1.{}.{}", number / 250, number % 250)],
+            "addresses": [self.address()],
             "metadata": {"rack": format!("r{}", number % 40)},
         });
         let info = serde_json::from_value(info).expect("valid machine info");
         // `muster agent` uses the same timeout.
-        let client =
-            new_client(&ClientSettings { request_timeout: settings.presence_ttl / 4, ..self.client.clone() });
+        let client = self.new_client(&ClientSettings {
+            request_timeout: settings.presence_ttl / 4,
+            ..self.client.clone()
+        });
         let _endpoint_refresh = client.spawn_endpoint_refresh();
         let metrics = agent::AgentMetrics::new().expect("register the metrics");
         let systemd = Systemd::new(FakeSystemd::default());
@@ -198,17 +213,13 @@ impl Machine {
             booted_at: Timestamp::now(),
             shutdown: shutdown.clone(),
         };
-        let client = new_client(&self.client);
+        let client = self.new_client(&self.client);
         let _endpoint_refresh = client.spawn_endpoint_refresh();
         let coordinator = RebootCoordinator::new(client, host, machine_id(self.number), settings);
         if let Some(result) = shutdown.run_until_cancelled(coordinator.run()).await {
             panic!("rebootd of {} exited: {result:?}", hostname(self.number));
         }
     }
-}
-
-fn new_client(settings: &ClientSettings) -> Client {
-    Client::new(settings).expect("create a client")
 }
 
 /// One boot of a machine that is always healthy and never blocks a reboot.

@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use crate::counters::{network_bytes, total_resident_bytes};
+use crate::counters::{accepted_connections, network_bytes, total_resident_bytes};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -44,12 +44,13 @@ pub fn begin_step(name: &'static str) {
     set_step(name, Instant::now());
 }
 
-/// Runs `work` as a step and prints its duration.
+/// Runs `work` as a step, and prints its duration, connections and traffic.
 pub async fn timed(name: &'static str, work: impl Future<Output = ()>) {
     begin_step(name);
-    let started = Instant::now();
+    let (started, connections, bytes) = (Instant::now(), accepted_connections(), network_bytes());
     work.await;
-    report(name, seconds(started.elapsed()));
+    let (time, traffic) = (seconds(started.elapsed()), megabytes(network_bytes() - bytes));
+    report(name, format!("{time}, {} connections, {traffic}", accepted_connections() - connections));
 }
 
 /// Lets the cluster run for `duration`, which does not count towards the time limit.

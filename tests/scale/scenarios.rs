@@ -14,7 +14,10 @@ use muster_model::{
 };
 use muster_reboot::lock::RebootLock;
 
-use crate::counters::{connection_attempts, cpu_seconds, disk_bytes, network_bytes, resident_bytes, wakeups};
+use crate::counters::{
+    accepted_connections, connection_attempts, cpu_seconds, disk_bytes, network_bytes, resident_bytes,
+    wakeups,
+};
 use crate::machines::{Machines, SCHEDULER, Services, machine_id};
 use crate::probes::{DNS_ADDRESS, LatencyProbe};
 use crate::progress::{begin_step, megabytes, milliseconds, observe, report, seconds, timed};
@@ -36,7 +39,10 @@ const PRESENCE_TTL: Duration = Duration::from_secs(10);
 const SAMPLE_TIME: Duration = PRESENCE_TTL;
 const LISTING_INTERVAL: Duration = Duration::from_millis(250);
 const SECONDS_PER_DAY: f64 = 86_400.0;
-const MEASURED_REBOOTS: usize = 5;
+/// Each idle watch is renewed once in this time.
+const WATCH_CYCLE: Duration = Duration::from_secs(50);
+/// They take about a [`WATCH_CYCLE`].
+const MEASURED_REBOOTS: usize = 14;
 const VIEWERS: usize = 10;
 const UPDATED_REPLICAS: usize = 10;
 /// Machines and units start in batches, because all machines share this computer's processors and one open-file limit.
@@ -81,7 +87,6 @@ impl Cluster {
     }
 
     async fn start_units(&mut self, count: usize, options: &str) {
-        let attempts = connection_attempts();
         timed("start all units", async {
             let (mut mirror, total) =
                 (Mirror::open(&self.store.client, MACHINES_DIR), self.unit_count + count);
@@ -92,7 +97,6 @@ impl Cluster {
             }
         })
         .await;
-        report("  new connections", connection_attempts() - attempts);
         self.scheduler.report_stall();
     }
 
@@ -146,19 +150,19 @@ pub async fn units(size: usize) {
 pub async fn reboots(size: usize) {
     let mut cluster = Cluster::with_units(size, Services::AgentAndRebootd).await;
     let (client, group) = (&cluster.store.client, RebootGroup::default());
-    let idle_rate = rate(async || network_bytes()).await;
+    let bytes = network_bytes();
+    observe(WATCH_CYCLE).await;
+    let idle_rate = (network_bytes() - bytes) / WATCH_CYCLE.as_secs_f64();
 
     // Hold the only slot until the queue is full.
     let (lock, holder) = (RebootLock::new(client.clone(), &group), machine_id(SCHEDULER));
     lock.acquire(&holder).await.expect("acquire the reboot lock");
-    let bytes = network_bytes();
     cluster.machines.require_reboots();
     let records = group.records_dir();
     let all_ready = wait_for(client, &records, |tree| {
         tree.files.values().filter(|file| file.value.contains(r#""ready":true"#)).count() == size - 1
     });
     timed("queue all machines", all_ready).await;
-    report("  traffic", megabytes(network_bytes() - bytes));
     forecast_reboots(client).await;
     observe(SETTLE_TIME).await;
 
@@ -167,17 +171,17 @@ pub async fn reboots(size: usize) {
             sleep(POLL_INTERVAL).await;
         }
     };
-    let bytes = network_bytes();
     lock.release(&holder).await.expect("release the reboot lock");
     timed("shut down the first machine", wait_for_reboots(1)).await;
-    report("  traffic", megabytes(network_bytes() - bytes));
 
     begin_step("reboot the next machines");
     let count = MEASURED_REBOOTS.min(size - 2);
     let (bytes, cpu, started) = (network_bytes(), cpu_seconds(cluster.scheduler.pid()), Instant::now());
+    let connections = accepted_connections();
     wait_for_reboots(1 + count).await;
     let (bytes, time) = ((network_bytes() - bytes) / count as f64, started.elapsed() / count as u32);
     report("time per reboot", seconds(time));
+    report("  connections", ((accepted_connections() - connections) / count as f64).round());
     report("  traffic", megabytes(bytes));
     report("  traffic above idle", megabytes(bytes - idle_rate * time.as_secs_f64()));
     report(
@@ -299,6 +303,7 @@ pub async fn outage(size: usize, duration: Duration) {
     );
 
     let (attempts, restarted) = (connection_attempts(), Instant::now());
+    let (connections, bytes) = (accepted_connections(), network_bytes());
     timed("restart the store", cluster.store.start_members()).await;
     let probes = MEMBERS.map(LatencyProbe::put);
     begin_step("all machines present");
@@ -318,6 +323,8 @@ pub async fn outage(size: usize, duration: Duration) {
     observe(SAMPLE_TIME).await;
     report("  longest PUT on each member", probes.map(|probe| milliseconds(probe.finish())).join(", "));
     report("  connection attempts", connection_attempts() - attempts);
+    report("  connections", accepted_connections() - connections);
+    report("  traffic", megabytes(network_bytes() - bytes));
     report("  expired keys", cluster.store.metrics(0).await.sum("etcd_debugging_store_expires_total"));
     cluster.scheduler.report_stall();
 }

@@ -15,9 +15,9 @@ use crate::certs::Authority;
 use crate::progress::begin_step;
 use crate::workload::POLL_INTERVAL;
 
-/// Address of all members inside the network namespace. With a loopback address, every rebootd would take the members
-/// for its own and refuse to reboot.
-pub const ADDRESS: &str = "10.0.0.1";
+/// The members' addresses inside the network namespace. With loopback addresses, every rebootd would take the members
+/// for its own and refuse to reboot. A client keeps its TLS sessions by address.
+pub const ADDRESSES: [&str; 3] = ["10.0.0.1", "10.0.0.2", "10.0.0.3"];
 pub const MEMBERS: [usize; 3] = [0, 1, 2];
 
 const CA_FILE: &str = "ca.pem";
@@ -32,7 +32,7 @@ pub static USES_TLS: AtomicBool = AtomicBool::new(true);
 
 pub fn client_url(member: usize) -> Url {
     let scheme = if USES_TLS.load(Ordering::Relaxed) { "https" } else { "http" };
-    format!("{scheme}://{ADDRESS}:{}", 2370 + member).parse().expect("valid URL")
+    format!("{scheme}://{}:{}", ADDRESSES[member], 2370 + member).parse().expect("valid URL")
 }
 
 fn peer_url(member: usize) -> String {
@@ -121,7 +121,7 @@ pub struct Store {
 impl Store {
     pub async fn start() -> Self {
         begin_step("start the store");
-        let pair = Authority::new(Path::new("."), "ca").issue("root", &[ADDRESS]);
+        let pair = Authority::new(Path::new("."), "ca").issue("root", &ADDRESSES);
         std::fs::rename(pair.cert, CERT_FILE).expect("rename the certificate");
         std::fs::rename(pair.key, KEY_FILE).expect("rename the key");
         let endpoints = MEMBERS.map(|member| client_url(member).to_string());
