@@ -36,6 +36,8 @@ pub fn etcd_output(flag: &str) -> String {
 pub enum ServerKind {
     Muster,
     Etcd,
+    /// Serves only plaintext PUTs; see [`crate::ceiling`].
+    Ceiling,
 }
 
 /// A three-node cluster. Dropping it stops the nodes and deletes their data.
@@ -109,10 +111,12 @@ impl Cluster {
         let mut command = match kind {
             ServerKind::Muster => Command::new(muster_binary()),
             ServerKind::Etcd => Command::new("etcd"),
+            ServerKind::Ceiling => Command::new(std::env::current_exe().expect("find this program")),
         };
         match kind {
             ServerKind::Muster => command.arg("store"),
             ServerKind::Etcd => command.args(ETCD_HAS_V2.then_some("--enable-v2")),
+            ServerKind::Ceiling => command.arg("ceiling"),
         };
         let log = File::options().create(true).append(true).open(&node.log).expect("a log file");
         let out = log.try_clone().expect("a log file");

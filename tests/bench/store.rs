@@ -4,6 +4,7 @@
 #![allow(unreachable_pub)] // a program exports nothing
 #![allow(clippy::disallowed_methods)] // tests read the real clock, and report after a panic
 
+mod ceiling;
 mod client;
 mod common;
 mod distance;
@@ -30,7 +31,9 @@ const SNAPSHOT_ROW: &str = "PUT p99 slowdown during a snapshot";
 const JOURNAL_ROW: &str = "PUT throughput, journal / none";
 const DASHBOARD_ROW: &str = "PUT throughput, 100 dashboards / none";
 const ROWS_WITHOUT_ETCD: [&str; 3] = [SNAPSHOT_ROW, JOURNAL_ROW, DASHBOARD_ROW];
-const KINDS: [ServerKind; 2] = [ServerKind::Muster, ServerKind::Etcd];
+const KINDS: [ServerKind; 3] = [ServerKind::Muster, ServerKind::Etcd, ServerKind::Ceiling];
+/// The groups that are also measured on the ceiling.
+const CEILING_GROUPS: [&str; 3] = ["put1", "put64", "put256"];
 
 /// Measures one cluster: a number for each row of the group.
 type Measure = Box<dyn Fn(&mut Cluster) -> Vec<f64>>;
@@ -257,8 +260,10 @@ fn observer_groups() -> Vec<Group> {
 }
 
 fn main() {
-    if std::env::args().nth(1).as_deref() == Some("distance") {
-        return distance::run();
+    match std::env::args().nth(1).as_deref() {
+        Some("distance") => return distance::run(),
+        Some("ceiling") => return ceiling::run().expect("the ceiling's node serves"),
+        _ => {}
     }
     let options = Options::parse().unwrap_or_else(|error| {
         eprintln!("bench: {error}");
@@ -296,42 +301,51 @@ fn main() {
     }
     table::print(&results);
     let failed = |values: &[f64]| values.iter().any(|value| value.is_nan());
-    if results
-        .iter()
-        .any(|it| failed(&it.muster) || !ROWS_WITHOUT_ETCD.contains(&it.row.name) && failed(&it.etcd))
-    {
+    if results.iter().any(|it| {
+        failed(&it.muster)
+            || failed(&it.ceiling)
+            || !ROWS_WITHOUT_ETCD.contains(&it.row.name) && failed(&it.etcd)
+    }) {
         eprintln!("bench: some measurements failed");
         std::process::exit(1);
     }
 }
 
-/// Runs the benchmarks alternately on one Muster cluster and one etcd cluster.
+/// Returns those of [`KINDS`] that `group` measures.
+fn kinds_of(group: &Group) -> &'static [ServerKind] {
+    &KINDS[..if CEILING_GROUPS.contains(&group.name) { 3 } else { 2 }]
+}
+
+/// Runs the benchmarks alternately on one cluster of each kind.
 fn measure_alternating(groups: &[&Group], tls: bool, pairs: usize, results: &mut Vec<table::RowResult>) {
-    let mut shared = KINDS.map(|kind| Cluster::start_with(kind, tls));
+    let kinds =
+        groups.iter().map(|group| kinds_of(group)).max_by_key(|kinds| kinds.len()).unwrap_or_default();
+    let mut shared = Vec::from_iter(kinds.iter().map(|kind| Cluster::start_with(*kind, tls)));
     shared.iter().filter(|it| it.kind == ServerKind::Muster || *ETCD_HAS_V2).for_each(measurements::fill);
     for group in groups {
         results.extend(measure_pairs(group, pairs, |index| measure(group, &mut shared[index])));
     }
 }
 
-/// Calls `run` with each index of [`KINDS`], `pairs` times, and returns the rows of `group`.
+/// Calls `run` with each index of [`kinds_of`], `pairs` times, and returns the rows of `group`.
 fn measure_pairs(
     group: &Group,
     pairs: usize,
     mut run: impl FnMut(usize) -> Vec<f64>,
 ) -> Vec<table::RowResult> {
-    let mut runs = [Vec::new(), Vec::new()];
+    let (mut runs, count) = ([const { Vec::new() }; 3], kinds_of(group).len());
     for pair in 0..pairs {
         // Alternate which server runs first.
-        for index in [pair % 2, 1 - pair % 2] {
+        for index in (pair..pair + count).map(|turn| turn % count) {
             let values = run(index);
             measurements::print_progress(&group.rows[0], KINDS[index], pair + 1, &values);
             runs[index].push(values);
         }
     }
     let result = |(index, row): (usize, &Row)| {
-        let [muster, etcd] = runs.each_ref().map(|runs| runs.iter().map(|values| values[index]).collect());
-        table::RowResult { row: *row, muster, etcd }
+        let [muster, etcd, ceiling] =
+            runs.each_ref().map(|runs| runs.iter().map(|values| values[index]).collect());
+        table::RowResult { row: *row, muster, etcd, ceiling }
     };
     group.rows.iter().enumerate().map(result).collect()
 }

@@ -29,12 +29,18 @@ pub struct RowResult {
     pub row: Row,
     pub muster: Vec<f64>,
     pub etcd: Vec<f64>,
+    /// Empty unless the row is one of plain writes.
+    pub ceiling: Vec<f64>,
 }
 
 impl RowResult {
     /// Returns a quantile of the ratios of Muster to etcd in the paired runs.
     fn ratio(&self, rank: f64) -> f64 {
-        quantile(self.muster.iter().zip(&self.etcd).map(|(ours, theirs)| ours / theirs).collect(), rank)
+        self.ratio_to(&self.etcd, rank)
+    }
+
+    fn ratio_to(&self, other: &[f64], rank: f64) -> f64 {
+        quantile(self.muster.iter().zip(other).map(|(ours, theirs)| ours / theirs).collect(), rank)
     }
 
     fn verdict(&self) -> &'static str {
@@ -50,11 +56,12 @@ impl RowResult {
     }
 }
 
-/// Prints all rows: medians of both, the median ratio, the range of the ratios, and the target.
+/// Prints all rows: medians of both, the median ratio, the range of the ratios, and the target. A row with a ceiling
+/// ends with its median and the ratios to it.
 pub fn print(results: &[RowResult]) {
     println!(
-        "{:<44} {:>12} {:>12} {:>8} {:>14}  {:<10} ",
-        "figure", "Muster", "etcd", "ratio", "range", "target"
+        "{:<44} {:>12} {:>12} {:>8} {:>14}  {:<18} {:>8} {:>6} {:>14}",
+        "figure", "Muster", "etcd", "ratio", "range", "target", "ceiling", "ratio", "range"
     );
     for result in results {
         let median = |values: &[f64]| quantile(values.to_vec(), 0.5);
@@ -71,13 +78,23 @@ pub fn print(results: &[RowResult]) {
             Target::None => String::new(),
         };
         let name = format!("{} [{}]", result.row.name, result.row.unit);
+        let ceiling = (!result.ceiling.is_empty()).then(|| {
+            let [lowest, ratio, highest] =
+                [0.0, 0.5, 1.0].map(|rank| show(result.ratio_to(&result.ceiling, rank)));
+            format!(
+                " {:>8} {ratio:>6} {:>14}",
+                show(median(&result.ceiling)),
+                format!("{lowest} to {highest}")
+            )
+        });
         println!(
-            "{name:<44} {:>12} {:>12} {:>8} {:>14}  {target:<10} {}",
+            "{name:<44} {:>12} {:>12} {:>8} {:>14}  {target:<10} {:<7}{}",
             show(median(&result.muster)),
             show(median(&result.etcd)),
             show(result.ratio(0.5)),
             format!("{} to {}", show(result.ratio(0.0)), show(result.ratio(1.0))),
-            result.verdict()
+            result.verdict(),
+            ceiling.unwrap_or_default()
         );
     }
 }
