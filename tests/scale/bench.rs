@@ -124,11 +124,10 @@ fn run_in_namespaces(scenario: Scenario, size: usize) -> bool {
     // All machines share one table of source ports, so they need more than one machine does.
     let setup = format!(
         "ip link set lo up; for member in {}; do ip address add $member/32 dev lo; done
-         ip route add local {} dev lo; mount -t tmpfs tmpfs /dev/shm
+         mount -t tmpfs tmpfs /dev/shm
          echo 10000 65000 >/proc/sys/net/ipv4/ip_local_port_range; echo 1 >/proc/sys/net/ipv4/tcp_tw_reuse
          exec \"$0\" \"$@\"",
-        store::ADDRESSES.join(" "),
-        machines::NETWORK
+        store::ADDRESSES.join(" ")
     );
     let mut child = Command::new("unshare")
         .args(["--map-root-user", "--net", "--pid", "--kill-child", "--mount-proc", "sh", "-ec", &setup])

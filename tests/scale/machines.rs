@@ -31,9 +31,6 @@ const MAX_BLOCKING_THREADS: usize = 2;
 /// Usual stack size of a main thread, on which a real agent runs.
 const MAIN_STACK_BYTES: usize = 8 << 20;
 
-/// The machines' addresses, all on the loopback interface. A member limits the concurrent handshakes of each.
-pub const NETWORK: &str = "10.1.0.0/16";
-
 /// Number of the only machine that runs the scheduler.
 pub const SCHEDULER: usize = 0;
 
@@ -150,13 +147,14 @@ impl Machine {
         }
     }
 
-    /// Returns an address in [`NETWORK`].
-    fn address(&self) -> IpAddr {
-        format!("10.1.{}.{}", self.number / 250, self.number % 250 + 1).parse().expect("valid address")
+    /// Returns the machine's address in the network `NETWORK.1.0.0/16`.
+    fn address_in(&self, network: u8) -> IpAddr {
+        format!("{network}.1.{}.{}", self.number / 250, self.number % 250 + 1).parse().expect("valid address")
     }
 
+    /// Each machine connects from its own loopback address, because a member limits the concurrent handshakes of each.
     fn new_client(&self, settings: &ClientSettings) -> Client {
-        Client::with_source_address(settings, Some(self.address())).expect("create a client")
+        Client::with_source_address(settings, Some(self.address_in(127))).expect("create a client")
     }
 
     fn boot_id(&self) -> String {
@@ -181,7 +179,7 @@ impl Machine {
         settings.state_directory = self.root.join("state");
         let info = serde_json::json!({
             "id": machine_id(number), "hostname": hostname(number), "boot_id": self.boot_id(), "can_ask": true,
-            "addresses": [self.address()],
+            "addresses": [self.address_in(10)],
             "metadata": {"rack": format!("r{}", number % 40)},
         });
         let info = serde_json::from_value(info).expect("valid machine info");
