@@ -15,7 +15,7 @@ fn count_listings(story: &RebootFixture) -> (Relay, Arc<AtomicUsize>) {
     let listings = Arc::new(AtomicUsize::new(0));
     let counter = listings.clone();
     let relay = Relay::start(&story.etcd.url(), move |request| {
-        let is_listing = request.contains("/holders?")
+        let is_listing = request.contains("/holders?") && !request.contains("wait=true")
             || request.contains("/reboot?") && request.contains("recursive=true");
         counter.fetch_add(usize::from(is_listing), Ordering::SeqCst);
         RelayAction::Forward
@@ -23,19 +23,27 @@ fn count_listings(story: &RebootFixture) -> (Relay, Arc<AtomicUsize>) {
     (relay, listings)
 }
 
-/// Writes the records of machines that run no rebootd.
 async fn queue_twenty_machines(story: &RebootFixture) -> Vec<MachineId> {
+    queue_twenty_machines_since(story, "ahead", jiff::Timestamp::UNIX_EPOCH).await
+}
+
+/// Writes the records of machines that run no rebootd.
+async fn queue_twenty_machines_since(
+    story: &RebootFixture,
+    prefix: &str,
+    since: jiff::Timestamp,
+) -> Vec<MachineId> {
     let records = story.records();
-    let ahead: Vec<_> = (10..30).map(|number| id(&format!("ahead{number}"))).collect();
+    let machines: Vec<_> = (10..30).map(|number| id(&format!("{prefix}{number}"))).collect();
     let queued = RebootRecord {
         phase: RebootPhase::WaitingForLock,
         checks_passed: true,
-        ..RebootRecord::new(RecordTime::new(jiff::Timestamp::UNIX_EPOCH), "boot".into(), "test".into())
+        ..RebootRecord::new(RecordTime::new(since), "boot".into(), "test".into())
     };
-    for machine in &ahead {
+    for machine in &machines {
         records.put_reboot_record(machine, &queued).await.expect("a record");
     }
-    ahead
+    machines
 }
 
 async fn join_queue(story: &mut RebootFixture, relay: &Relay, machine: Arc<Machine>) {
@@ -60,6 +68,9 @@ async fn a_queued_machine_lists_the_records_twice_however_many_reboot_or_cancel_
     lock.acquire(&holder).await.expect("the slot");
     let machine = story.machine.clone();
     join_queue(&mut story, &relay, machine).await;
+    // The queue must still be long at this machine's turn, because a short one is simply listed again.
+    let later = jiff::Timestamp::now() + jiff::SignedDuration::from_hours(1);
+    queue_twenty_machines_since(&story, "behind", later).await;
 
     // The first five reboot and the others cancel. With 15 ahead, a free slot is reserved for over 10 s.
     for (position, machine) in ahead.into_iter().enumerate() {
@@ -72,8 +83,11 @@ async fn a_queued_machine_lists_the_records_twice_however_many_reboot_or_cancel_
     }
     assert_eq!((story.machine.boots(), listings.load(Ordering::SeqCst)), (1, 1));
     lock.release(&holder).await.expect("a free slot");
-    story.until_done(2).await;
-    assert_eq!(listings.load(Ordering::SeqCst), 2);
+    story.until("the reboot", |_| story.machine.boots() == 2).await;
+    // Each of the two searches for a stuck machine lists the queue again if reading its changes takes a second.
+    let count = listings.load(Ordering::SeqCst);
+    assert!((2..=4).contains(&count), "{count} listings");
+    assert_in_time!(count == 2, "{count} listings");
 }
 
 #[tokio::test]
