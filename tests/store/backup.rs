@@ -509,8 +509,8 @@ fn a_command_that_cannot_verify_the_backup_is_told_that_it_is_too_old() {
                 .stdout,
         )
     };
-    wait_for("the refusal", TIMEOUT, || download("muster/0.2.0").contains("Muster 0.2 is too old"));
-    assert!(!download("muster/0.3.0").contains("too old") && !download("curl/0.1.0").contains("too old"));
+    wait_for("the refusal", TIMEOUT, || download("muster/0.3.0").contains("Muster 0.3 is too old"));
+    assert!(!download("muster/0.4.0").contains("too old") && !download("curl/0.1.0").contains("too old"));
 }
 
 #[test]
