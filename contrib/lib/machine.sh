@@ -134,6 +134,12 @@ machine_shell() {
         0) set -- bash --login ;;
         1) set -- bash -c "$1" ;;
     esac
+    # As over ssh, the command gets only the standard streams. Bash closes its own script, 255, by itself.
+    local descriptor
+    for descriptor in "/proc/$BASHPID/fd"/*; do
+        descriptor=${descriptor##*/}
+        ((descriptor <= 2 || descriptor == 255)) || exec {descriptor}>&-
+    done
     # A bash inside the machine waits for the command. If nsenter did, it would stop along with its child at shutdown,
     # never reap it, and block the shutdown. The command dies with that bash, whose own messages are discarded.
     exec nsenter --target="$leader" --all --no-fork env -i PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin \
