@@ -201,7 +201,11 @@ fn a_move_crosses_no_mount_point(lab: &Lab) {
         "until grep -q uploads /var/lib/muster-agent/known-data.json; do sleep 0.2; done; rmdir /var/lib/uploads",
     );
     assert_fails(one, "muster unit move app --to m3 --with-data", "it has vanished");
-    sh(one, "mkdir /var/lib/uploads; muster unit move app --to m3");
+    sh(one, "mkdir /var/lib/uploads");
+    sh(two, "cd /var/lib/muster-agent; touch old-data.json; mv old-data.json kept; touch old-data.json");
+    assert_fails(one, "muster unit move app --to m2 --with-data --force", "old-data.json");
+    sh(two, "cd /var/lib/muster-agent; mv kept old-data.json; test -s old-data.json || rm old-data.json");
+    sh(one, "muster unit move app --to m3");
     assert_fails(one, "muster unit move app --to m3 --with-data", "which is still on m1");
     sh(one, "muster unit data | grep 'app.service .* moved without it'");
     sh(one, "muster unit move app --to m1");

@@ -12,6 +12,7 @@ use muster_base::ids::{MachineId, UnitName};
 use muster_daemon::http::HttpBody;
 use muster_model::Key;
 use muster_model::builtin_roles::parse_machine_user;
+use muster_model::homes::describe_unreadable_file;
 use muster_model::homes::transfer::{ARCHIVE_ROUTE, SURVEY_ROUTE, USAGE_ROUTE, order_key, report_key};
 use muster_model::options::local_data::DataLocation;
 
@@ -21,6 +22,7 @@ use crate::transfers::host::disk::DiskRequest;
 use crate::transfers::host::needs::UnitNeeds;
 use crate::transfers::host::stream_from_disk;
 use crate::units::known_data::KnownData;
+use crate::units::old_data::OldData;
 use crate::units::unit_text::fetch_unit_file;
 
 /// Limit on the measurements and archives in progress.
@@ -40,7 +42,7 @@ pub(super) async fn handle_request(
 ) -> Option<Response<HttpBody>> {
     let response = match route {
         _ if request.method() != Method::GET => return None,
-        USAGE_ROUTE => usage_response(clients, state_directory, request).await,
+        USAGE_ROUTE => usage_response(clients, me, state_directory, request).await,
         SURVEY_ROUTE => survey_response(clients, request).await,
         ARCHIVE_ROUTE => archive_response(clients, me, request).await,
         _ => return None,
@@ -66,6 +68,7 @@ fn reserve_reader() -> Result<tokio::sync::SemaphorePermit<'static>, AgentApiErr
 
 async fn usage_response(
     clients: &StoreClients,
+    me: &MachineId,
     state_directory: &Path,
     request: &Request<Bytes>,
 ) -> Result<Response<HttpBody>, AgentApiError> {
@@ -73,10 +76,10 @@ async fn usage_response(
     let location: DataLocation = parameter(request, "location", |text| serde_json::from_str(text).ok())?;
     let is_source = parameter(request, "source", |text| text.parse().ok()).unwrap_or(false);
     let known = KnownData::load(state_directory);
-    let loss = known
-        .has_vanished(&location)
+    let loss = (is_source && known.has_vanished(&location))
         .then(|| "it has vanished; restore it, or create it empty to do without".into());
-    if let Some(reason) = known.read_error.or(loss).filter(|_| is_source) {
+    let read_error = known.read_error.or_else(|| OldData::load(state_directory, me).read_error);
+    if let Some(reason) = read_error.as_deref().map(describe_unreadable_file).or(loss) {
         return Err(AgentApiError::new(StatusCode::CONFLICT, reason));
     }
     answer_from_disk(&DiskRequest::Measure(location)).await
