@@ -154,8 +154,8 @@ format!("the dependents of the stopped {unit} would start it without its data; f
 /// Says which data a sticky unit finds after a move without data.
 fn describe_new_home(cluster: &ClusterState, unit: &UnitName, target: &MachineId) -> String {
     let mut places = cluster.homes.get(unit).into_iter().flat_map(|home| home.left_behind(false));
-    let (newest, host) =
-        (home_of(cluster, unit).map_or("", |home| hostname(cluster, home)), hostname(cluster, target));
+    let newest = home_of(cluster, unit).map(|home| distinct_name(cluster, home)).unwrap_or_default();
+    let host = hostname(cluster, target);
     let text = match places.any(|place| place.machine == *target) {
         true => format!(
             "{unit} returns to its old data on {host}, and waits if that was deleted; its present data stays on {newest}"

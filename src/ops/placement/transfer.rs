@@ -21,7 +21,7 @@ use muster_model::records::machine::MachineInfo;
 use muster_model::records::unit::DesiredUnitState;
 use muster_model::{Key, RecordTime, machine_info_key, unitfile};
 use muster_schedule::ClusterState;
-use muster_schedule::planner::homes::{home_of, hostname, named_data, unused_data};
+use muster_schedule::planner::homes::{distinct_name, home_of, hostname, named_data, unused_data};
 
 use super::locations::{UncopiedPath, read_locations, reader_warnings};
 use super::usage::{ask_usage, check_target, exclusions, get_from_agent};
@@ -124,7 +124,7 @@ impl GroupTransfer {
         let first = first_sticky_unit(cluster, unit)
             .ok_or_else(|| refuse("it would not stay with the copy; set Sticky=yes in [X-Muster]"))?;
         let source = home_of(cluster, first).ok_or_else(|| refuse("it has not run yet"))?;
-        let (from, to) = (hostname(cluster, source).to_string(), hostname(cluster, target).to_string());
+        let (from, to) = (distinct_name(cluster, source), hostname(cluster, target).to_string());
         let members = group_members(&cluster.units, first);
         let is_apart = |member: &&&UnitName| {
             cluster.units[**member].options.is_sticky()
