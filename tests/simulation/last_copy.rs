@@ -156,11 +156,12 @@ impl World {
                 && last_copies.awaitable_since.get(other).is_none_or(|since| *since <= admitted_at)
         };
         let others = Vec::from_iter(wanted.iter().filter(|other| **other != member).filter(can_stand_in));
-        // A reboot takes all copies if they are placed on its machine, also while an old one drains elsewhere.
-        let successor_on =
-            self.placed_on(unit).filter(|on| *on != number && self.lock_holders().contains(on));
-        let is_on_one_machine =
-            successor_on.is_some() && others.iter().all(|(other, _)| self.placed_on(other) == successor_on);
+        // A reboot takes all copies if they are placed on its machine, also while an old or extra one drains elsewhere.
+        let is_on_one_machine = self.lock_holders().iter().any(|rebooting| {
+            *rebooting != number
+                && self.placed_on(unit).map_or(!wanted.contains(&member), |on| on == *rebooting)
+                && others.iter().all(|(other, _)| self.placed_on(other) == Some(*rebooting))
+        });
         require!(
             is_excepted
                 || is_on_one_machine
