@@ -7,6 +7,7 @@ use muster_model::records::update::{UpdatePhase, UpdateProgress, progress_key};
 use muster_model::{placement_key, unit_record_key};
 
 use crate::availability_scenarios::reboot_blocker;
+use crate::faults::CallFault::LoseReply;
 use crate::faults::Fault::*;
 use crate::machine::number_of;
 use crate::operations::Operation::*;
@@ -16,7 +17,7 @@ use crate::scenarios::{check, check_with, usual};
 use crate::script::*;
 use crate::systemd::name;
 use crate::workloads::*;
-use crate::world::{Setup, World, seconds, with};
+use crate::world::{Setup, World, millis, seconds, with};
 
 fn is_copy(workload: Workload, unit: &muster_base::ids::UnitName) -> bool {
     unit.template().as_ref().unwrap_or(unit).as_str() == workload.unit
@@ -103,6 +104,24 @@ fn each_copy_restarts_once_and_in_its_turn() {
             require_copies(workload, &hash, 3);
         });
     }
+}
+
+#[test]
+fn a_second_restart_counts_a_turn_whose_reply_was_lost() {
+    check(async || {
+        start(DATABASE).await;
+        change(DATABASE, RestartInSteps).await;
+        for healthy in [2, 3] {
+            until("the first turn", |world| healthy_copies(world, DATABASE).len() == healthy).await;
+        }
+        // The second turn is given after five seconds. The scheduler sees the second restart before that turn.
+        at_next("write /muster/schedule/db@2.service", LoseReply);
+        inject(0, LagWatches("/muster/units", seconds(7)));
+        inject(0, LagWatches("/muster/schedule", millis(7500)));
+        change(DATABASE, RestartInSteps).await;
+        let fewest = until_phase(DATABASE, UpdatePhase::Done).await;
+        require!(fewest == 2, "only {fewest} replicas are healthy");
+    });
 }
 
 #[test]

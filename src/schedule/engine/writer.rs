@@ -6,9 +6,10 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use muster_client::{Client, DeleteOptions, PutOptions, WriteOp};
+use muster_client::{Client, ClientError, DeleteOptions, PutOptions, WriteOp};
 use muster_cluster::Mirrors;
 use muster_cluster::id_claim::MachineIdClaim;
+use muster_model::PLACEMENTS_DIR;
 
 use super::lease::LeaseReceiver;
 use super::metrics::SchedulerMetrics;
@@ -82,7 +83,13 @@ impl SchedulerWriter {
                     self.metrics.record_write_conflict();
                     tracing::debug!(%error, "scheduler write conflicted with a concurrent store change; planning again");
                 }
-                Err(error) => tracing::warn!(%error, "cannot write a scheduling decision; planning again"),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot write a scheduling decision; planning again");
+                    // The next plan must count a step that was written all the same. It waits for this reload.
+                    if matches!(error, ClientError::UnknownOutcome { .. }) {
+                        self.mirrors.get(PLACEMENTS_DIR).reload();
+                    }
+                }
             }
         }
         succeeded
