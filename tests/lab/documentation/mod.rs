@@ -2,8 +2,9 @@
 //!
 //! A block begins with a prompt. `m2# ` is root on machine 2. `$ ` and `# ` run on a machine outside the cluster, if the
 //! lab has one. The comparison ignores ids, times, larger numbers and the machine that the scheduler chose; `…` matches
-//! anything. A comment `<!-- run m2# COMMAND -->` runs a hidden command. Without a command, it runs the next `sh` block.
-//! `<!-- write m2# FILE -->` saves the next block in a file. [`guides`] has stricter rules and more comments.
+//! anything. A command without documented output must succeed. A comment `<!-- run m2# COMMAND -->` runs a hidden
+//! command. Without a command, it runs the next `sh` block. `<!-- write m2# FILE -->` saves the next block in a file.
+//! [`guides`] has stricter rules and more comments.
 
 mod guides;
 
@@ -18,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use common::TIMEOUT;
 use common::daemon::Daemon;
-use common::lab::{Lab, expect_success, wait_for};
+use common::lab::{Lab, expect_success, step, wait_for};
 
 /// Timeout for a command that neither exits nor prints the expected output.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
@@ -310,6 +311,9 @@ fn check_page(lab: &Lab, page: &str, workstation: usize) -> Vec<String> {
             differing.retain(|what| what.starts_with("missing"));
             open.extend(shells.remove(&machine));
         }
+        if step.expected.is_empty() && status != Some(0) {
+            differing.push(format!("status {status:?}"));
+        }
         token.update_from(&actual);
         if !differing.is_empty() {
             mismatches.push(format!(
@@ -327,7 +331,8 @@ fn is_read_only(command: &str) -> bool {
     ["status", " ls", " get ", "list-", "cat ", "doctor"].iter().any(|word| command.contains(word))
 }
 
-/// Returns the reference pages with console blocks that do not create their own cluster.
+/// Returns the reference pages with console blocks that do not create their own cluster. `MUSTER_DOC_PAGES="units jobs"`
+/// selects some of them.
 fn other_pages() -> Vec<String> {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("contrib/doc");
     let names =
@@ -340,6 +345,9 @@ fn other_pages() -> Vec<String> {
             std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(page)).expect("the page");
         text.contains("```console") && !text.contains("\nm1# muster init")
     });
+    if let Ok(selected) = std::env::var("MUSTER_DOC_PAGES") {
+        pages.retain(|page| selected.split(' ').any(|name| page.ends_with(&format!("/{name}.md"))));
+    }
     pages.sort();
     pages
 }
@@ -424,7 +432,8 @@ fn other_examples_match_output() {
     }
     wait_for("all machines", TIMEOUT, || (1..=3).all(|number| lab.machine(1).sees(&format!("m{number}"))));
     let _old = start_etcd(&lab);
-    let mismatches: Vec<String> = other_pages().iter().flat_map(|page| check_page(&lab, page, 4)).collect();
+    let check = |page: &String| step(page, || check_page(&lab, page, 4));
+    let mismatches: Vec<String> = other_pages().iter().flat_map(check).collect();
     assert_no_mismatches(&mismatches);
 }
 
