@@ -35,7 +35,7 @@ fn link_targets(line: &str) -> impl Iterator<Item = &str> {
 fn documentation_has_no_broken_links() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let directories =
-        ["doc", "doc/appendix", "doc/guides", "doc/development", "examples/shop", "examples/web"];
+        ["doc", "doc/details", "doc/guides", "doc/development", "examples/shop", "examples/web"];
     let entries =
         directories.iter().flat_map(|name| std::fs::read_dir(root.join("contrib").join(name)).unwrap());
     let mut pages: Vec<PathBuf> = entries.map(|entry| entry.unwrap().path()).collect();

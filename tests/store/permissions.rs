@@ -195,7 +195,7 @@ async fn builtin_role_reconciliation_is_idempotent() {
     assert!(matches!(nobody, Err(ClientError::AccessDenied { .. })), "{nobody:?}");
 }
 
-/// A row of the table in `contrib/doc/appendix/stolen-machines.md`.
+/// A row of the table in `contrib/doc/details/stolen-machines.md`.
 struct PermissionRow<'a> {
     /// A key or an API path.
     path: String,
@@ -243,7 +243,7 @@ async fn machine_permissions_match_the_documented_table() {
     let node = &cluster.nodes[0];
     let page = std::fs::read_to_string(concat!(
         env!("CARGO_MANIFEST_DIR"),
-        "/contrib/doc/appendix/stolen-machines.md"
+        "/contrib/doc/details/stolen-machines.md"
     ));
     let page = page.expect("the page about stolen machines");
     let rows = parse_permission_table(&page);
@@ -269,7 +269,7 @@ async fn machine_permissions_match_the_documented_table() {
         WRITES.iter().for_each(|(method, query, body)| check(writes, method, query, body));
     }
     // The table must cover every key prefix in keys.md.
-    let keys = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/contrib/doc/appendix/keys.md"));
+    let keys = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/contrib/doc/details/keys.md"));
     let keys = keys.expect("the page about keys");
     for family in keys.lines().filter_map(|line| line.strip_prefix("| `/muster/")) {
         let name = family.split(['/', '`']).next().expect("a name");
