@@ -408,6 +408,18 @@ fn every_daemon_has_its_unit() {
 }
 
 #[test]
+fn no_release_in_the_changelog_is_too_long() {
+    const MAX_RELEASE_LINES: usize = 60;
+    let changelog = read(&root().join("CHANGELOG.md"));
+    let releases: Vec<&str> = changelog.split("\n## ").skip(1).collect();
+    assert!(releases.len() > 3, "only {} releases found", releases.len());
+    for release in releases {
+        let (name, lines) = (release.lines().next().unwrap_or_default(), release.split('\n').count());
+        assert!(lines <= MAX_RELEASE_LINES, "{name} has {lines} lines; merge them into {MAX_RELEASE_LINES}");
+    }
+}
+
+#[test]
 fn repository_root_has_only_expected_entries() {
     const EXPECTED: [&str; 11] = [
         "Cargo.toml",
