@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use super::{Action, JoinToken, Shell, differences, read_steps};
+use super::{Action, JoinToken, Shell, differences, read_steps, reboot_hooks};
 use crate::common::TIMEOUT;
 use crate::common::lab::{Lab, REPORT_TIMEOUT, step, wait_for};
 use crate::common::receiver::Receiver;
@@ -31,6 +31,8 @@ const SERVICE_GUIDES: [&str; 12] = [
     "restic",
     "dashboard-proxy",
 ];
+/// This guide needs the image of the service guides. It runs after them, because it reboots a machine.
+const HOOKS_GUIDE: &str = "reboot-hooks";
 const MACHINE_GUIDES: [&str; 3] = ["production", "patch-and-reboot", "dead-machine"];
 const RESTORE_GUIDE: &str = "lost-cluster";
 
@@ -90,7 +92,7 @@ fn follow_guides(lab: &Lab, names: &[&str]) {
 
 #[test]
 fn every_guide_is_followed_by_a_test() {
-    let mut followed = [&SERVICE_GUIDES[..], &MACHINE_GUIDES, &[RESTORE_GUIDE, "tour"]].concat();
+    let mut followed = [&SERVICE_GUIDES[..], &MACHINE_GUIDES, &[HOOKS_GUIDE, RESTORE_GUIDE, "tour"]].concat();
     followed.sort_unstable();
     let entries = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/contrib/doc/guides")).unwrap();
     let mut pages: Vec<_> =
@@ -108,6 +110,7 @@ fn guides_about_services_work() {
     lab.machine(1).write("/root/dead-man-url.txt", &receiver.url("outside"));
     follow_guides(&lab, &SERVICE_GUIDES);
     assert!(receiver.request("ops", 1).json()["text"].is_string());
+    step(HOOKS_GUIDE, || reboot_hooks::check_effects(&lab, || follow_guide(&lab, HOOKS_GUIDE)));
 }
 
 #[test]

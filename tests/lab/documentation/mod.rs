@@ -7,6 +7,7 @@
 //! [`guides`] has stricter rules and more comments.
 
 mod guides;
+mod reboot_hooks;
 
 use crate::common;
 
