@@ -25,6 +25,8 @@ mod fixed_seeds;
 mod group_scenarios;
 mod groups;
 mod host_scenarios;
+mod known_fault_lists;
+mod known_faults;
 mod last_copy;
 mod leftovers;
 mod liveness;

@@ -1,0 +1,73 @@
+//! Checks that the two pages of known faults and the ignored scenarios agree.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+const DEVELOPERS_PAGE: &str = "contrib/doc/development/known-faults.md";
+const USERS_PAGE: &str = "contrib/doc/known-faults.md";
+
+fn read(path: &str) -> String {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    std::fs::read_to_string(root.join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
+}
+
+/// Splits an id such as `DATA-3` into its feature and its number.
+fn parse_id(word: &str) -> Option<(&str, u32)> {
+    let (feature, number) = word.split_once('-')?;
+    let is_feature = !feature.is_empty() && feature.chars().all(|c| c.is_ascii_uppercase());
+    is_feature.then_some(feature).zip(number.parse().ok())
+}
+
+fn ids_in(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|c: char| !c.is_ascii_alphanumeric() && c != '-').filter(|word| parse_id(word).is_some())
+}
+
+/// Returns the id and the other cells of each row.
+fn rows(page: &str) -> impl Iterator<Item = (&str, &str)> {
+    let rows = page.lines().filter_map(|line| line.strip_prefix("| ")?.split_once(" | "));
+    rows.filter(|(id, _)| *id != "id")
+}
+
+#[test]
+fn each_row_has_a_harm_and_an_id_of_its_own() {
+    let (page, mut seen) = (read(DEVELOPERS_PAGE), BTreeSet::new());
+    let next_ids =
+        page.lines().filter_map(|line| parse_id(line.strip_prefix("Next id: ")?.strip_suffix('.')?));
+    let next_numbers = BTreeMap::from_iter(next_ids);
+    for (id, cells) in rows(&page) {
+        let (feature, number) = parse_id(id).unwrap_or_else(|| panic!("\"{id}\" is no id"));
+        assert!(seen.insert(id), "two rows have the id {id}");
+        assert!(next_numbers.get(feature).is_some_and(|next| number < *next), "raise the next id above {id}");
+        let has_harm = ["severe |", "ordinary |", "minor |"].iter().any(|harm| cells.starts_with(harm));
+        assert!(has_harm, "{id} has no harm");
+    }
+    assert!(!seen.is_empty(), "no row was found");
+}
+
+#[test]
+fn the_users_page_has_every_severe_fault_and_no_unknown_one() {
+    let (page, users_page) = (read(DEVELOPERS_PAGE), read(USERS_PAGE));
+    let (rows, shown) = (BTreeMap::from_iter(rows(&page)), BTreeSet::from_iter(ids_in(&users_page)));
+    for id in &shown {
+        assert!(rows.contains_key(id), "{USERS_PAGE} names {id}, which has no row");
+    }
+    for (id, _) in rows.iter().filter(|(_, cells)| cells.starts_with("severe")) {
+        assert!(shown.contains(id), "{USERS_PAGE} lacks the severe fault {id}");
+    }
+}
+
+#[test]
+fn rows_and_ignored_scenarios_name_each_other() {
+    let (page, source) = (read(DEVELOPERS_PAGE), read("tests/simulation/known_faults.rs"));
+    let named = BTreeSet::from_iter(rows(&page).flat_map(|(id, cells)| {
+        cells.split("scenario `").skip(1).filter_map(move |rest| Some((id, rest.split_once('`')?.0)))
+    }));
+    let ignored = BTreeSet::from_iter(source.split("#[test]\n").skip(1).map(|test| {
+        let head = test.strip_prefix("#[ignore = \"known fault ").and_then(|rest| rest.split_once("()"));
+        head.and_then(|(head, _)| head.split_once("\"]\nfn ")).expect("each scenario is ignored with an id")
+    }));
+    let unmatched = Vec::from_iter(named.symmetric_difference(&ignored));
+    assert!(unmatched.is_empty(), "only a row or only a scenario has {unmatched:?}");
+    // `tests/run --long` runs the ignored tests with this prefix.
+    assert!(ignored.iter().all(|(_, name)| !name.starts_with("long_")));
+}

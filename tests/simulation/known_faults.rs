@@ -1,0 +1,452 @@
+//! Scenarios that fail because of a fault in `contrib/doc/development/known-faults.md`. Each is ignored with that fault's id.
+//!
+//! A comment names the finding, unless the scenario has an assertion of its own. Once a fault is mended, its scenario moves
+//! to the module of its feature.
+
+use futures_util::future::join;
+use jiff::SignedDuration;
+use tokio::time::sleep;
+
+use crate::availability_scenarios::reboot_blocker;
+use crate::faults::CallFault::*;
+use crate::faults::Fault::*;
+use crate::operations::Operation::*;
+use crate::operations::UnitOperation as Do;
+use crate::process::Role::Agent;
+use crate::scenarios::{check, check_with, launch, usual};
+use crate::script::*;
+use crate::systemd::{State, name};
+use crate::workloads::*;
+use crate::world::{Setup, millis, seconds, with};
+
+/// Preempts [`SMALL_PAIR`] as soon as it is submitted.
+const STARTED_OVERSIZED: Workload = Workload { operations: &[Do::Start], ..OVERSIZED };
+
+async fn until_triggered() {
+    until("the triggers to fire", |world| world.faults.triggers.is_empty()).await;
+}
+
+/// S7: the generation falls.
+#[test]
+#[ignore = "known fault UNIT-3"]
+fn a_late_placement_write_revives_the_placement_of_a_destroyed_unit() {
+    check(async || {
+        at_next("write /muster/schedule/quick", DelayRequest(millis(6500)));
+        submit(QUICK).await;
+        // The scheduler's request times out after 5 s, and its second attempt succeeds.
+        sleep(millis(5500)).await;
+        change(QUICK, Do::Destroy).await;
+    });
+}
+
+/// L3: the budget still has the slot.
+#[test]
+#[ignore = "known fault STOP-5"]
+fn a_move_keeps_its_slot_if_the_new_copy_is_stopped_by_hand() {
+    check(async || {
+        run(SetBudget(name(QUICK.unit), 1)).await;
+        launch(&[QUICK]).await;
+        run(Cordon(0, true)).await;
+        at_next("m1/Agent systemd StopUnit quick", DelayRequest(seconds(1)));
+        run(Drain(1, true)).await;
+        until_triggered().await;
+        inject(2, StopByHand(name(QUICK.unit)));
+    });
+}
+
+#[test]
+#[ignore = "known fault STOP-6"]
+fn a_victim_stops_although_its_preemption_is_called_off() {
+    check(async || {
+        let file = "[Service]; ExecStart=/root/work hold; [X-Fleet]; MachineID=m1; \
+                    [X-Muster]; Memory=700M; Heartbeat=yes";
+        submit(Workload { file, ..VICTIM }).await;
+        wait(10).await;
+        submit(PREEMPTING).await;
+        change(PREEMPTING, Do::Destroy).await;
+        wait(20).await;
+        let starts = with(|world| world.history.starts[&name(VICTIM.unit)].len());
+        require!(starts == 1, "the victim has stopped and started again");
+    });
+}
+
+/// A5: the last serving copy stops.
+#[test]
+#[ignore = "known fault STOP-7"]
+fn a_preempted_copy_stops_while_a_sibling_that_has_found_room_warms_up() {
+    check(async || {
+        launch(&[SMALL_PAIR]).await;
+        wait(130).await;
+        run(Cordon(0, true)).await;
+        run(Cordon(2, true)).await;
+        submit(STARTED_OVERSIZED).await;
+        wait(2).await;
+        run(Cordon(0, false)).await;
+    });
+}
+
+#[test]
+#[ignore = "known fault UPDATE-1"]
+fn a_broken_update_of_a_global_unit_without_machines_is_never_reverted() {
+    check(async || {
+        for number in 0..3 {
+            run(SetEdge(number, false)).await;
+        }
+        submit(CHECKED_GLOBAL).await;
+        wait(5).await;
+        change(CHECKED_GLOBAL, Do::BrokenUpdate).await;
+        wait(60).await;
+        run(SetEdge(1, true)).await;
+        wait(120).await;
+        let serving = with(|world| world.serving_copies(&name(CHECKED_GLOBAL.unit)));
+        require!(!serving.is_empty(), "the first copy keeps the broken file");
+    });
+}
+
+#[test]
+#[ignore = "known fault UPDATE-4"]
+fn sticky_replicas_restart_together_when_their_home_returns_after_an_update() {
+    check(async || {
+        let file = "[Service]; ExecStart=/root/work hold 2; \
+                    [X-Muster]; Replicas=3; Sticky=yes; Update=rolling; UpdateHealthy=5s";
+        launch(&[Workload { file, ..SHARDS }]).await;
+        inject(1, Partition(seconds(100)));
+        wait(30).await;
+        change(SHARDS, Do::Update).await;
+        for _ in 0..300 {
+            let stopping =
+                with(|world| world.machines[1].manager.names(|_, unit| unit.state == State::Stopping));
+            require!(stopping.len() <= 1, "{stopping:?} restart together");
+            sleep(millis(500)).await;
+        }
+    });
+}
+
+/// L3: the restart does not end.
+#[test]
+#[ignore = "known fault UPDATE-5"]
+fn a_restart_in_steps_waits_for_a_replica_whose_drained_home_was_absent() {
+    check(async || {
+        let file = "[Service]; ExecStart=/root/work hold; \
+                    [X-Muster]; Replicas=2; Sticky=yes; Update=rolling; UpdateHealthy=5s";
+        submit(Workload { file, ..PAIR }).await;
+        wait(20).await;
+        run(Drain(1, true)).await;
+        inject(1, PowerCut(seconds(60)));
+        for (delay, operation) in [(20, Do::Stop), (60, Do::Start), (20, Do::RestartInSteps)] {
+            wait(delay).await;
+            change(PAIR, operation).await;
+        }
+    });
+}
+
+/// L2: the machine has a unit without an assignment.
+#[test]
+#[ignore = "known fault DATA-2"]
+fn a_drained_home_that_is_removed_and_joins_again_keeps_an_unassigned_unit() {
+    check(async || {
+        launch(&[SHARDS]).await;
+        run(Drain(1, true)).await;
+        wait(5).await;
+        run(RemoveMachine(1)).await;
+    });
+}
+
+/// S10: the other machine has newer data.
+#[test]
+#[ignore = "known fault DATA-3"]
+fn a_former_name_starts_without_the_location_that_it_had_under_the_other_name() {
+    check(async || {
+        launch(&[ARCHIVE]).await;
+        run(Cordon(1, true)).await;
+        change(ARCHIVE, Do::Rename { keeps_machine: false }).await;
+        wait(10).await;
+        run(Cordon(1, false)).await;
+        for operation in [Do::Relocate, Do::Rename { keeps_machine: true }] {
+            run(Unit(name("new-archive.service"), operation)).await;
+            wait(10).await;
+        }
+        change(ARCHIVE, Do::Relocate).await;
+    });
+}
+
+/// S10: the deleted copy on the same machine is newer.
+#[test]
+#[ignore = "known fault DATA-4"]
+fn a_renamed_unit_starts_empty_on_an_earlier_location_that_has_vanished() {
+    check(async || {
+        launch(&[Workload { file: LEDGER.file, ..VAULT }, TELLER]).await;
+        // The unit writes to its second location and returns to the first one. Both vanish.
+        for operation in [Do::Relocate, Do::Update] {
+            change(TELLER, operation).await;
+            wait(10).await;
+            run(DeleteData(1, seconds(60))).await;
+        }
+        change(TELLER, Do::Rename { keeps_machine: false }).await;
+        wait(10).await;
+        run(Unit(name("new-teller.service"), Do::Relocate)).await;
+    });
+}
+
+/// L1: the dependent does not run.
+#[test]
+#[ignore = "known fault DATA-5"]
+fn a_dependent_stays_down_after_vanished_data_is_back() {
+    check(async || {
+        let file = "[Service]; ExecStart=/root/work hold 1; StateDirectory=vault; [X-Muster]; Sticky=yes";
+        let dependent =
+            "[Unit]; Requires=vault.service; After=vault.service; [Service]; ExecStart=/root/work hold";
+        launch(&[Workload { file, ..VAULT }, Workload { file: dependent, ..TELLER }]).await;
+        change(TELLER, Do::Stop).await;
+        wait(5).await;
+        change(VAULT, Do::Update).await;
+        until_state(VAULT.unit, State::Stopping).await;
+        run(DeleteData(1, seconds(30))).await;
+        change(TELLER, Do::Start).await;
+    });
+}
+
+/// L2: the machine has a unit without an assignment.
+#[test]
+#[ignore = "known fault DATA-6"]
+fn a_home_that_is_drained_while_it_is_removed_keeps_an_unassigned_unit() {
+    check(async || {
+        launch(&[SHARDS]).await;
+        run(RemoveMachine(1)).await;
+        wait(5).await;
+        run(Drain(1, true)).await;
+    });
+}
+
+#[test]
+#[ignore = "known fault MOVE-4"]
+fn a_move_with_data_omits_a_location_that_appears_after_its_plan() {
+    check(async || {
+        launch(&[VAULT]).await;
+        submit(Workload { operations: &[Do::Stop], ..TELLER }).await;
+        wait(5).await;
+        // The first start of the teller creates its location.
+        at_next("Operator write /muster/balance/orders", DelayRequest(seconds(3)));
+        let start_teller = async {
+            until_triggered().await;
+            change(TELLER, Do::Start).await;
+        };
+        join(change(VAULT, Do::MoveWithData(2)), start_teller).await;
+        // S10 exempts this case.
+        let mut is_copied = false;
+        for _ in 0..120 {
+            is_copied |= with(|world| {
+                world.history.data.fetched.values().any(|copies| copies.contains_key("/var/lib/teller"))
+            });
+            sleep(millis(500)).await;
+        }
+        let has_moved = with(|world| world.machines_with_processes(&name(TELLER.unit))) == [2];
+        require!(is_copied || !has_moved, "the teller runs on m2 without its data");
+    });
+}
+
+#[test]
+#[ignore = "known fault REBOOT-1"]
+fn a_reboot_waits_without_a_reason_for_a_move_whose_new_copy_is_preempted() {
+    check(async || {
+        let file = "[Service]; ExecStart=/root/work hold; Environment=WARM_UP=15; \
+                    [X-Muster]; Memory=300M; Heartbeat=yes; HealthCheck=/root/check %n";
+        submit_on(2, &[Workload { unit: "small.service", file, ..SMALL_PAIR }]).await;
+        wait(30).await;
+        run(Cordon(0, true)).await;
+        run(Reboot(2)).await;
+        wait(5).await;
+        submit(STARTED_OVERSIZED).await;
+        wait(180).await;
+        let blocker = with(|world| reboot_blocker(world, 2));
+        require!(blocker.is_empty() || blocker.contains("preempted"), "the reboot only says \"{blocker}\"");
+        run(Cordon(0, false)).await;
+    });
+}
+
+/// S6: the reboot releases its slot before the unit runs again.
+#[test]
+#[ignore = "known fault REBOOT-2"]
+fn the_reboot_of_a_home_that_has_just_joined_again_does_not_wait_for_its_unit() {
+    check(async || {
+        launch(&[ARCHIVE]).await;
+        run(RemoveMachine(1)).await;
+        run(Reboot(1)).await;
+        // The reboot begins before the agent has reported the unit.
+        at_next("m1/Agent write /muster/machines/m1/units/archive", DelayRequest(seconds(2)));
+        until_triggered().await;
+    });
+}
+
+/// L1: the replica is not placed.
+#[test]
+#[ignore = "known fault REBOOT-5"]
+fn a_reboot_waits_for_a_preempted_replica_that_has_no_machine() {
+    check(async || {
+        run(Drain(2, true)).await;
+        submit(SMALL_PAIR).await;
+        wait(70).await;
+        run(Reboot(0)).await;
+        wait(10).await;
+        submit(STARTED_OVERSIZED).await;
+    });
+}
+
+/// A2: the second machine shuts down before the unit serves again.
+#[test]
+#[ignore = "known fault REBOOT-6"]
+fn the_reboot_after_a_cancelled_one_does_not_wait_for_the_moved_unit() {
+    check(async || {
+        let file = "[Service]; ExecStartPre=/root/work 20; ExecStart=/root/work hold 2; TimeoutStopSec=15; \
+                    [X-Muster]; OnPartition=stop";
+        launch(&[Workload { file, ..SLOW_GUARDED }]).await;
+        wait(90).await;
+        run(Cordon(0, true)).await;
+        run(Reboot(1)).await;
+        until_state(SLOW_GUARDED.unit, State::Stopping).await;
+        run(CancelReboot(1)).await;
+        run(Reboot(2)).await;
+    });
+}
+
+#[test]
+#[ignore = "known fault REBOOT-8"]
+fn a_voter_that_holds_the_reboot_lock_is_called_unreachable() {
+    check_with(Setup { hook_time: seconds(40), ..usual() }, async || {
+        run(SetRebootSlots(2)).await;
+        run(Reboot(1)).await;
+        wait(5).await;
+        run(Reboot(2)).await;
+        until("the wait for the quorum", |world| reboot_blocker(world, 2).contains("quorum")).await;
+        let blocker = with(|world| reboot_blocker(world, 2));
+        require!(!blocker.contains("unreachable"), "m1 is up, but m2 says \"{blocker}\"");
+    });
+}
+
+/// S3: the run is recorded as failed.
+#[test]
+#[ignore = "known fault JOB-3"]
+fn a_good_run_is_recorded_with_the_error_of_its_first_attempt() {
+    check(async || {
+        let file =
+            "[Service]; Type=oneshot; ExecStart=/root/work 1; [X-Muster]; Schedule=yearly; OnPartition=keep";
+        launch(&[Workload { file, ..JOB }]).await;
+        at_next("m1/Agent systemd StartUnit job", LoseRequest);
+        change(JOB, Do::RunNow).await;
+        until_triggered().await;
+        at_next("m1/Agent systemd StartUnit job", KillCaller(seconds(6)));
+        until_triggered().await;
+        wait(2).await;
+        // The scheduler's clock passes the timeout of the start, and any change makes it plan again.
+        inject(0, SetClockError(60));
+        run(Cordon(2, true)).await;
+    });
+}
+
+/// Restarts a unit on m1, and sets the clock back during the stop, so that both starts have the same wall time.
+async fn restart_at_the_time_of_the_first_start(earlier_clock_error: Option<i64>) {
+    let unit = Workload { file: "[Service]; ExecStart=/root/work hold 3", ..BASE };
+    launch(&[unit]).await;
+    earlier_clock_error.into_iter().for_each(|error| inject(1, SetClockError(error)));
+    change(unit, Do::Restart).await;
+    until_state(unit.unit, State::Stopping).await;
+    with(|world| {
+        let first_start = world.history.copies[&(1, name(unit.unit))].began_at;
+        let second_start = world.history.last_progress + seconds(3);
+        // The fault has only whole seconds.
+        world.inject(1, SetClockError(0));
+        world.machines[1].clock_error =
+            -SignedDuration::try_from(second_start - first_start).expect("seconds");
+    });
+    wait(10).await;
+}
+
+/// T2: the timeline lacks the second start.
+#[test]
+#[ignore = "known fault TIMELINE-1"]
+fn the_timeline_lacks_a_restart_during_which_the_clock_jumps_twice() {
+    check(async || restart_at_the_time_of_the_first_start(Some(-43)).await);
+}
+
+/// T2: the timeline lacks the second start.
+#[test]
+#[ignore = "known fault TIMELINE-2"]
+fn the_timeline_lacks_a_start_that_has_the_wall_time_of_the_previous_one() {
+    check(async || restart_at_the_time_of_the_first_start(None).await);
+}
+
+/// L1: the unit is not restarted.
+#[test]
+#[ignore = "known fault RESTORE-6"]
+fn a_restart_after_a_restore_repeats_a_generation_and_is_skipped() {
+    check(async || {
+        launch(&[QUICK]).await;
+        run(Backup).await;
+        change(QUICK, Do::Start).await;
+        wait(5).await;
+        inject(0, Freeze(Agent, seconds(3)));
+        inject(1, Freeze(Agent, seconds(3)));
+        change(QUICK, Do::Destroy).await;
+        run(Restore(false)).await;
+        change(QUICK, Do::Restart).await;
+    });
+}
+
+/// L1: the unit does not run after the second restore.
+#[test]
+#[ignore = "known fault RESTORE-7"]
+fn a_backup_just_after_a_restore_has_a_unit_without_its_file() {
+    check(async || {
+        run(Backup).await;
+        at_next("Operator write /muster/units/quick", DelayRequest(seconds(1)));
+        let restore_and_back_up = async {
+            until_triggered().await;
+            run(Restore(false)).await;
+            at_next("Operator write /muster/files", DelayRequest(seconds(1)));
+            until_triggered().await;
+            run(Backup).await;
+        };
+        join(submit(QUICK), restore_and_back_up).await;
+        wait(20).await;
+        change(QUICK, Do::Destroy).await;
+        wait(20).await;
+        run(Restore(false)).await;
+    });
+}
+
+fn with_old_agents() -> Setup {
+    Setup { old_agents: vec![0, 1, 2], schedulers: vec![2], ..usual() }
+}
+
+/// A1: clients still send requests to the copy.
+#[test]
+#[ignore = "known fault UPGRADE-1"]
+fn an_old_agent_that_restarts_in_a_drain_stops_a_listed_copy() {
+    check_with(with_old_agents(), async || {
+        submit(CHECKED_GLOBAL).await;
+        wait(20).await;
+        change(CHECKED_GLOBAL, Do::Update).await;
+        until("the drain", |world| world.store.text("/muster/machines/m0/beats/edge.service").is_none())
+            .await;
+        // The agent is back just after the drain time of 2 s.
+        sleep(millis(1500)).await;
+        inject(0, Restart(Agent));
+    });
+}
+
+/// A1: clients still send requests to the copy.
+#[test]
+#[ignore = "known fault UPGRADE-1"]
+fn an_old_agent_stops_a_copy_that_passes_its_first_check_as_its_new_file_arrives() {
+    check_with(with_old_agents(), async || {
+        submit(WEB).await;
+        wait(80).await;
+        run(Cordon(0, true)).await;
+        run(Cordon(2, true)).await;
+        change(WEB, Do::Scale(4)).await;
+        wait(2).await;
+        // The new replica ends its warm-up while its assignment is on the way.
+        inject(1, LagWatches("/muster/assignments", seconds(6)));
+        change(WEB, Do::Update).await;
+    });
+}
