@@ -104,6 +104,10 @@ mod tests {
         );
         metrics.record_job("start", "failed", Duration::from_millis(3));
         let text = metrics.encode_text().unwrap();
+        muster_base::manual::assert_metrics_table(
+            "Agents",
+            text.split_once("# HELP muster_engine_").unwrap().0,
+        );
         for line in [
             "muster_agent_units{state=\"failed\"} 1",
             "muster_agent_units{state=\"active\"} 0",

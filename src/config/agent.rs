@@ -11,6 +11,7 @@ use muster_base::ids::{MachineId, UnitName};
 
 use super::address::AddressSelector;
 use super::capacity::{CapacitySettings, PerResourceSetting};
+use super::declare::declare_settings;
 use super::listen::{ListenUrlWithTls, parse_listen};
 use super::lists::deserialize_string_list;
 use super::{
@@ -35,32 +36,48 @@ pub enum RebalancePolicy {
 /// Address of the containers' name server on every machine. It is link-local, so routers forward no queries to it.
 pub const CONTAINER_DNS_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 53, 53);
 
-/// Unvalidated `[agent]` settings; see [`AgentSettings`] for their meaning.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct AgentFragment {
-    pub presence_ttl: Option<HumanDuration>,
-    pub engine: Option<bool>,
-    pub lease_ttl: Option<HumanDuration>,
-    pub rebalance: Option<RebalancePolicy>,
-    /// Maximum number of rebalancing moves per minute.
-    pub rebalance_moves: Option<u32>,
-    pub metadata: Option<BTreeMap<String, String>>,
-    pub reserve: Option<PerResourceSetting>,
-    pub overcommit: Option<PerResourceSetting>,
-    #[serde(default, deserialize_with = "deserialize_string_list")]
-    pub beats: Option<Vec<String>>,
-    pub address: Option<String>,
-    pub listen: Option<String>,
-    pub tls: Option<ListenerTlsFragment>,
-    pub container_dns: Option<bool>,
-    pub machine_watchdog: Option<bool>,
-    pub watchdog_device: Option<PathBuf>,
-    pub hostname: Option<String>,
-    pub machine_id: Option<String>,
-    pub run_directory: Option<PathBuf>,
-    pub state_directory: Option<PathBuf>,
-    pub systemd_directory: Option<PathBuf>,
+declare_settings! {
+    /// Unvalidated `[agent]` settings.
+    #[derive(Default)]
+    AgentFragment {
+        presence_ttl: Option<HumanDuration> = "10s",
+            "How long a machine counts as present without a refresh; whole seconds, at least 2. The agent refreshes \
+             three times per TTL";
+        engine: Option<bool> = "true", "Whether this agent may become the scheduler";
+        lease_ttl: Option<HumanDuration> = "5s", "TTL of the scheduler's lease; whole seconds, at least 2";
+        rebalance: Option<RebalancePolicy> = "off",
+            "`gentle` evens out unit counts automatically; use the same value on all machines";
+        rebalance_moves: Option<u32> = "6", "Maximum rebalancing moves per minute";
+        metadata: Option<BTreeMap<String, String>>, "Labels for placement, such as `{ role = \"web\", zone = \"a\" }`";
+        reserve: Option<PerResourceSetting> = r#"{ cpu = "5%", memory = "10%" }"#,
+            "CPUs and memory that units cannot [claim](resources.md#capacity), as amounts or as shares of the machine: \
+             `{ cpu = 0.5, memory = \"2G\" }`";
+        overcommit: Option<PerResourceSetting> = "1",
+            "Factor from 1 to 100 that multiplies the capacity left after `reserve`; one number, or one per resource: \
+             `{ cpu = 4, memory = 1.2 }`";
+        #[serde(default, deserialize_with = "deserialize_string_list")]
+        beats: Option<Vec<String>>, "Local units to send [heartbeats](heartbeats.md) for";
+        address: Option<String>,
+            "The [announced address](details/heartbeats.md#the-announced-address): an IP address, an interface (`eth1`) or a \
+             subnet (`10.0.0.0/24`). If unset, the address from which the machine reaches the store";
+        listen: Option<String>,
+            "Network address for [logs](units.md#logs), [metrics](metrics.md#agents) and [fleet's \
+             API](details/moving.md#fleets-api); `muster init` and `muster join` set `https://[::]:2390`. With a wildcard \
+             address, the agent advertises its announced address";
+        tls: Option<ListenerTlsFragment>, "TLS for `listen`";
+        container_dns: Option<bool> = "false",
+            "Let containers [resolve `.muster` names](containers.md#names-inside-containers); `muster-dns` reads it \
+             too; `muster dns enable` sets it";
+        machine_watchdog: Option<bool> = "false",
+            "[Reset the machine when it loses the cluster](details/heartbeats.md#cluster-watchdog)";
+        watchdog_device: Option<PathBuf> = "/dev/watchdog", "Device that performs the reset";
+        hostname: Option<String>, "Overrides the host name";
+        machine_id: Option<String>, "Overrides `/etc/machine-id`";
+        run_directory: Option<PathBuf> = "/run/muster",
+            "Holds unit files and the record of requests that the agent has handled; must not survive a reboot";
+        state_directory: Option<PathBuf> = "/var/lib/muster-agent", "Holds state that survives a reboot";
+        systemd_directory: Option<PathBuf> = "/run/systemd/system", "Where drop-ins go";
+    }
 }
 
 impl ConfigSection for AgentFragment {

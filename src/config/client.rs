@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde::Deserialize;
 use url::Url;
 
+use super::declare::declare_settings;
 use super::lists::deserialize_string_list;
 use super::store::urls::{host_and_port, parse_url, redact_userinfo};
 use super::{ClientTls, ClientTlsFragment, ConfigError, ConfigSection, HumanDuration};
@@ -37,25 +38,27 @@ fn deserialize_api_version<'de, D: serde::Deserializer<'de>>(
     }
 }
 
-/// Unvalidated `[client]` settings; see [`ClientSettings`] for their meaning.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct ClientFragment {
-    #[serde(default, deserialize_with = "deserialize_string_list")]
-    pub endpoints: Option<Vec<String>>,
-    #[serde(default, deserialize_with = "deserialize_api_version")]
-    pub api: Option<ClientApi>,
-    /// API that the link `etcdctl` uses if `ETCDCTL_API` is unset.
-    #[serde(default, deserialize_with = "deserialize_api_version")]
-    pub etcdctl_api: Option<ClientApi>,
-    pub request_timeout: Option<HumanDuration>,
-    pub username: Option<String>,
-    pub password: Option<String>,
-    /// File whose first line is the password. Ignored if `password` is set.
-    pub password_file: Option<PathBuf>,
-    pub tls: Option<ClientTlsFragment>,
-    /// Use plain HTTP for endpoints without a scheme, even if certificates are configured.
-    pub insecure: Option<bool>,
+declare_settings! {
+    /// Unvalidated `[client]` settings.
+    #[derive(Default)]
+    ClientFragment {
+        #[serde(default, deserialize_with = "deserialize_string_list")]
+        endpoints: Option<Vec<String>> = "127.0.0.1:2379",
+            "Client URLs or addresses of [the store nodes](details/settings.md#endpoints)";
+        #[serde(default, deserialize_with = "deserialize_api_version")]
+        api: Option<ClientApi> = "2",
+            "Version of etcd's API that holds Muster's records: `2`, or `3` for an etcd without the v2 API. All \
+             machines need the same value";
+        #[serde(default, deserialize_with = "deserialize_api_version")]
+        etcdctl_api: Option<ClientApi> = "2",
+            "API that [Muster's etcdctl](etcdctl.md#choosing-the-api) uses if `ETCDCTL_API` is unset: `2` or `3`";
+        request_timeout: Option<HumanDuration> = "5s", "Total timeout of one request, over all endpoints";
+        username: Option<String>, "User for requests, if no certificate identifies one";
+        password: Option<String>, "Password of `username`";
+        password_file: Option<PathBuf>, "File with the password on its first line; used if `password` is unset";
+        tls: Option<ClientTlsFragment>, "TLS for `endpoints`";
+        insecure: Option<bool> = "false", "Use no TLS for endpoints without a scheme, even with `[client.tls]`";
+    }
 }
 
 impl ConfigSection for ClientFragment {

@@ -3,25 +3,29 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use serde::Deserialize;
-
+use super::declare::declare_settings;
 use super::lists::deserialize_string_list;
 use super::{ConfigError, ConfigSection, HumanDuration};
 
 /// Address whose port 53 serves all names to this machine's programs. resolv.conf(5) cannot name another port.
 pub const MACHINE_RESOLVER_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 86);
 
-/// Unvalidated `[dns]` settings; see [`DnsSettings`] for their meaning.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct DnsFragment {
-    #[serde(default, deserialize_with = "deserialize_string_list")]
-    pub listen: Option<Vec<String>>,
-    pub domain: Option<String>,
-    pub ttl: Option<HumanDuration>,
-    pub stale: Option<HumanDuration>,
-    pub metrics: Option<String>,
-    pub forwarding: Option<bool>,
+declare_settings! {
+    /// Unvalidated `[dns]` settings.
+    #[derive(Default)]
+    DnsFragment {
+        #[serde(default, deserialize_with = "deserialize_string_list")]
+        listen: Option<Vec<String>> = "127.0.0.1:8600",
+            "Addresses with ports; on `0.0.0.0` or `[::]`, each reply comes from the address that was queried";
+        domain: Option<String> = "muster", "Domain to serve";
+        ttl: Option<HumanDuration> = "0s", "TTL of records; negative responses have 1 s";
+        stale: Option<HumanDuration> = "1day",
+            "Maximum cache age during a store outage; after that, queries get SERVFAIL";
+        metrics: Option<String>, "Address and port for heartbeat metrics";
+        forwarding: Option<bool> = "false",
+            "Also serve 127.0.0.86:53, and pass other names to the servers in `/etc/resolv.conf`; `muster dns enable` \
+             sets it if needed";
+    }
 }
 
 impl ConfigSection for DnsFragment {

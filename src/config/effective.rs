@@ -7,11 +7,30 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::Config;
+use super::agent::AgentFragment;
+use super::client::ClientFragment;
+use super::declare::SettingDeclaration;
+use super::dns::DnsFragment;
+use super::heartbeat::HeartbeatFragment;
 use super::reboot_policy::RebootPolicy;
+use super::rebootd::{RebootWindowFragment, RebootdFragment};
 use super::store::urls::redact_userinfo;
+use super::store::{AuthorityFragment, STORE_SETTINGS};
+use super::tls::{ClientTlsFragment, ListenerTlsFragment};
 
-/// The source of the default values. A test keeps it equal to the code.
-const SETTINGS_REFERENCE: &str = include_str!("../../contrib/doc/settings.md");
+/// The tables of the configuration, with the declarations of their keys.
+pub(crate) const TABLES: [(&str, &[SettingDeclaration]); 10] = [
+    ("client", ClientFragment::SETTINGS),
+    ("client.tls", ClientTlsFragment::SETTINGS),
+    ("store", STORE_SETTINGS),
+    ("store.authority", AuthorityFragment::SETTINGS),
+    ("store.tls", ListenerTlsFragment::SETTINGS),
+    ("agent", AgentFragment::SETTINGS),
+    ("rebootd", RebootdFragment::SETTINGS),
+    ("rebootd.windows", RebootWindowFragment::SETTINGS),
+    ("heartbeat", HeartbeatFragment::SETTINGS),
+    ("dns", DnsFragment::SETTINGS),
+];
 const SECRET_KEYS: [&str; 3] = ["client.password", "rebootd.listen_secret", "store.discovery"];
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,7 +55,7 @@ impl SettingsListing {
     pub fn new(config: &Config, policy: &RebootPolicy) -> Self {
         let invalid = config.invalid_sections();
         let mut listing = Self {
-            settings: documented_defaults(),
+            settings: declared_defaults(),
             warnings: config.ignored_file_warnings(),
             invalid_sections: invalid.keys().map(ToString::to_string).collect(),
         };
@@ -107,19 +126,17 @@ fn without_passwords(key: &str, value: &Value) -> Value {
     }
 }
 
-fn documented_defaults() -> BTreeMap<String, SettingValue> {
+fn declared_defaults() -> BTreeMap<String, SettingValue> {
     let mut defaults = BTreeMap::new();
-    for (section, rows) in
-        SETTINGS_REFERENCE.split("\n## [").skip(1).filter_map(|part| part.split_once("]\n"))
-    {
-        for row in rows.lines() {
-            let ["| ", key, " | ", text, ..] = row.split('`').collect::<Vec<_>>()[..] else { continue };
-            let literal = toml::from_str::<toml::Table>(&format!("value = {text}"))
-                .ok()
-                .and_then(|mut it| it.remove("value"));
-            let value =
-                literal.filter(|it| !it.is_float()).map_or_else(|| text.into(), |literal| json!(literal));
-            defaults.insert(format!("{section}.{key}"), SettingValue { value, source: "default".into() });
+    for (table, settings) in TABLES {
+        for setting in settings.iter().filter(|setting| setting.is_key() && !setting.default.is_empty()) {
+            let text = setting.default;
+            let literal = text.parse::<toml::Value>().ok().filter(|literal| !literal.is_float());
+            let value = literal.map_or_else(|| text.into(), |literal| json!(literal));
+            defaults.insert(
+                format!("{table}.{}", setting.name),
+                SettingValue { value, source: "default".into() },
+            );
         }
     }
     defaults

@@ -2,17 +2,18 @@
 
 use std::time::Duration;
 
-use serde::Deserialize;
-
+use super::declare::declare_settings;
 use super::{ConfigError, ConfigSection, HumanDuration};
 
 const MAX_TTL: Duration = Duration::from_secs(366 * 86_400);
 
-/// Unvalidated `[heartbeat]` settings.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct HeartbeatFragment {
-    pub ttl: Option<HumanDuration>,
+declare_settings! {
+    /// Unvalidated `[heartbeat]` settings.
+    #[derive(Default)]
+    HeartbeatFragment {
+        ttl: Option<HumanDuration> = "10s",
+            "TTL of a command's or service's [heartbeat](heartbeats.md); whole seconds";
+    }
 }
 
 impl ConfigSection for HeartbeatFragment {

@@ -10,6 +10,7 @@ mod address;
 mod agent;
 mod capacity;
 mod client;
+mod declare;
 mod dns;
 mod duration;
 mod effective;
@@ -33,6 +34,7 @@ pub use agent::{
     DEFAULT_AGENT_STATE_DIRECTORY,
 };
 pub use client::{ClientApi, ClientFragment, ClientSettings, Credentials};
+pub use declare::{EtcdFlagValueKind, SettingDeclaration};
 pub use dns::{DnsFragment, DnsSettings, MACHINE_RESOLVER_ADDRESS};
 pub use duration::HumanDuration;
 pub(crate) use duration::MillisDuration;
@@ -49,9 +51,8 @@ pub use rebootd::{RebootStrategy, RebootdFragment, RebootdSettings};
 pub use store::urls::{ipv6_syntax_hint, parse_url};
 pub use store::{
     AuditScope, AuthTokenSettings, AuthorityFiles, AutoCompaction, BootstrapMethod, ClientApiSettings,
-    DiscoveryFallback, EtcdFlagValueKind, EtcdVersion, JournalLimits, JwtSettings, MAX_HTTP2_STREAMS,
-    STORE_SETTINGS, SettingDeclaration, SrvDiscovery, StoreFragment, StoreSettings, StoreTlsFlags,
-    V3Settings,
+    DiscoveryFallback, EtcdVersion, JournalLimits, JwtSettings, MAX_HTTP2_STREAMS, STORE_SETTINGS,
+    SrvDiscovery, StoreFragment, StoreSettings, StoreTlsFlags, V3Settings,
 };
 pub(crate) use tls::ListenerTlsFragment;
 pub use tls::{

@@ -4,13 +4,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use jiff::tz::TimeZone;
-use serde::Deserialize;
 use url::Url;
 
 use muster_model::records::reboot::{RebootGroup, RebootMethod};
 use muster_model::time::calendar::CalendarSpec;
 use muster_model::time::window::TimeWindow;
 
+use super::declare::declare_settings;
 use super::listen::{ListenUrlWithTls, parse_listen};
 use super::lists::{deserialize_command, deserialize_date_list, deserialize_string_list};
 use super::{ConfigError, ConfigSection, HumanDuration, ListenerKind, ListenerTlsFragment};
@@ -19,70 +19,81 @@ use super::{ConfigError, ConfigSection, HumanDuration, ListenerKind, ListenerTls
 pub(crate) const DEFAULT_SENTINEL_FILES: [&str; 3] =
     ["/run/reboot-required", "/var/run/reboot-required", "/run/reboot-needed"];
 
-/// Unvalidated `[rebootd]` settings; see [`RebootdSettings`] for their meaning.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct RebootdFragment {
-    pub group: Option<String>,
-    /// Policy for automatic reboots: `off`, `lock` or `reboot`.
-    pub strategy: Option<String>,
-    #[serde(default, deserialize_with = "deserialize_string_list")]
-    pub sentinels: Option<Vec<String>>,
-    #[serde(default, deserialize_with = "deserialize_command")]
-    pub trigger_command: Option<Vec<String>>,
-    /// Exit status of `trigger_command` that requests a reboot.
-    pub trigger_status: Option<i32>,
-    pub trigger_interval: Option<HumanDuration>,
-    pub schedule: Option<String>,
-    pub method: Option<String>,
-    #[serde(default, deserialize_with = "deserialize_command")]
-    pub method_command: Option<Vec<String>>,
-    pub windows: Option<Vec<RebootWindowFragment>>,
-    /// Dates without reboots: calendar expressions without a time.
-    #[serde(default, deserialize_with = "deserialize_date_list")]
-    pub blackout_dates: Option<Vec<String>>,
-    /// Start of a single window, for compatibility with locksmith. Requires `window_length`.
-    pub window_start: Option<String>,
-    pub window_length: Option<HumanDuration>,
-    #[serde(default, deserialize_with = "deserialize_command")]
-    pub block_command: Option<Vec<String>>,
-    pub prometheus_url: Option<String>,
-    pub prometheus_query: Option<String>,
-    pub metrics: Option<bool>,
-    pub users_wait: Option<HumanDuration>,
-    pub jobs_wait: Option<HumanDuration>,
-    /// Whether units move to other machines before a reboot.
-    pub drain: Option<bool>,
-    pub drain_timeout: Option<HumanDuration>,
-    pub hooks: Option<PathBuf>,
-    #[serde(default, deserialize_with = "deserialize_command")]
-    pub health_command: Option<Vec<String>>,
-    pub health_timeout: Option<HumanDuration>,
-    pub settle: Option<HumanDuration>,
-    #[serde(default, deserialize_with = "deserialize_command")]
-    pub notify_command: Option<Vec<String>>,
-    /// Action to take if a machine holds the reboot lock and stays offline for the time `lost_after`. `hold` lets the
-    /// machine keep the lock, and `release` frees the lock.
-    pub on_lost_holder: Option<String>,
-    pub lost_after: Option<HumanDuration>,
-    pub listen: Option<String>,
-    pub listen_secret: Option<String>,
-    pub tls: Option<ListenerTlsFragment>,
-    pub check_interval: Option<HumanDuration>,
-    pub keep_quorum: Option<bool>,
-    pub detect_new_kernel: Option<bool>,
-    pub patch_driver: Option<PathBuf>,
+declare_settings! {
+    /// Unvalidated `[rebootd]` settings.
+    #[derive(Default)]
+    RebootdFragment {
+        group: Option<String> = "default", "Machines of one reboot group share one lock; 1 to 128 bytes";
+        strategy: Option<String> = "off",
+            "Response to [triggers](reboots.md#triggers): `off`, `lock` (alias `etcd-lock`), or `reboot` (at once, \
+             without the lock)";
+        #[serde(default, deserialize_with = "deserialize_string_list")]
+        sentinels: Option<Vec<String>> = r#"["/run/reboot-required", "/var/run/reboot-required", "/run/reboot-needed"]"#,
+            "Files whose existence triggers a reboot";
+        #[serde(default, deserialize_with = "deserialize_command")]
+        trigger_command: Option<Vec<String>>, "Command that checks whether a reboot is needed";
+        trigger_status: Option<i32> = "1", "Exit status of `trigger_command` if a reboot is needed";
+        trigger_interval: Option<HumanDuration> = "1h", "How often `trigger_command` runs";
+        schedule: Option<String>, "Calendar expression for regular reboots; ignored with `strategy = \"off\"`";
+        method: Option<String> = "reboot",
+            "Also `soft-reboot` (systemd 254), `kexec`, `power-off`, `command`, or `auto` (the cheapest method that \
+             applies the updates)";
+        #[serde(default, deserialize_with = "deserialize_command")]
+        method_command: Option<Vec<String>>, "Command for `method = \"command\"`";
+        windows: Option<Vec<RebootWindowFragment>>,
+            "[Times when reboots are allowed](reboots.md#windows); any time if unset";
+        #[serde(default, deserialize_with = "deserialize_date_list")]
+        blackout_dates: Option<Vec<String>>, "[Dates without reboots](reboots.md#holidays), such as `[\"12-24..26\"]`";
+        window_start: Option<String>, "Start of a single window in locksmith's format, such as `Sun 02:00`";
+        window_length: Option<HumanDuration>, "Length of the window that `window_start` opens";
+        #[serde(default, deserialize_with = "deserialize_command")]
+        block_command: Option<Vec<String>>, "Must succeed before the machine takes the lock; retried after 30 s";
+        prometheus_url: Option<String>, "Prometheus server for `prometheus_query`";
+        prometheus_query: Option<String>,
+            "Must return no results before the machine takes the lock, such as `ALERTS{alertstate=\"firing\"}`; an \
+             unreachable server also blocks the reboot";
+        metrics: Option<bool> = "false", "Serve reboot group and machine metrics at `/metrics` on `listen`";
+        users_wait: Option<HumanDuration> = "0s", "How long to wait for logged-in users, who are warned by `wall`";
+        jobs_wait: Option<HumanDuration> = "2h",
+            "How long one reboot waits in total for [watched jobs](cron-jobs.md#reboots)";
+        drain: Option<bool> = "true", "Whether units move away first";
+        drain_timeout: Option<HumanDuration> = "5m", "Timeout of the drain";
+        hooks: Option<PathBuf> = "/etc/muster",
+            "Parent directory of `pre-reboot.d` and `post-reboot.d`. Hooks run in name order, for at most 10 min each. \
+             A failure in `pre-reboot.d` [aborts the reboot](reboots.md#aborted-reboots). An unreadable directory \
+             counts as a failure";
+        #[serde(default, deserialize_with = "deserialize_command")]
+        health_command: Option<Vec<String>>, "Must succeed before a rebooted machine counts as healthy";
+        health_timeout: Option<HumanDuration> = "10m",
+            "Time after which an unhealthy machine stops the reboot rollout";
+        settle: Option<HumanDuration> = "0s", "How long the machine must stay healthy";
+        #[serde(default, deserialize_with = "deserialize_command")]
+        notify_command: Option<Vec<String>>, "Runs when a rollout of reboots or patches stops";
+        on_lost_holder: Option<String> = "hold",
+            "`release` frees a machine's slot once its agent, guard and store node have been silent for `lost_after`";
+        lost_after: Option<HumanDuration> = "1h",
+            "Delay before `on_lost_holder = \"release\"` frees a slot; a failed store request restarts the timer";
+        listen: Option<String>, "Address for [FleetLock](details/reboots.md#fleetlock); the port defaults to 2391";
+        listen_secret: Option<String>, "Secret path prefix on the `listen` address";
+        tls: Option<ListenerTlsFragment>, "TLS for `listen`";
+        check_interval: Option<HumanDuration> = "1s", "Poll interval for conditions that cannot be watched";
+        keep_quorum: Option<bool> = "true", "Block a reboot that would cost the store its quorum";
+        detect_new_kernel: Option<bool>,
+            "Treat a newer installed kernel as a [trigger](reboots.md#triggers). Default: if `sentinels` has \
+             `/run/reboot-required`";
+        patch_driver: Option<PathBuf>,
+            "Absolute path of the program that [installs updates](details/patching.md#drivers). Default: apt or dnf, if \
+             installed";
+    }
 }
 
-/// An unvalidated reboot window.
-#[derive(Clone, Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct RebootWindowFragment {
-    /// Time at which the window opens, as a systemd calendar expression.
-    pub start: String,
-    pub length: HumanDuration,
-    /// Time zone of `start`. Defaults to the machine's time zone.
-    pub time_zone: Option<String>,
+declare_settings! {
+    /// An unvalidated reboot window.
+    RebootWindowFragment {
+        start: String, "Opening time, as a calendar expression (systemd.time(7))";
+        length: HumanDuration, "Duration, at most 7 days";
+        time_zone: Option<String>, "Such as `Europe/Berlin`; the machine's if unset";
+    }
 }
 
 impl ConfigSection for RebootdFragment {

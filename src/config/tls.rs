@@ -8,6 +8,7 @@ use url::{Host, Url};
 
 use muster_model::records::certificate::MAX_RENEWAL_GRACE_SECONDS;
 
+use super::declare::declare_settings;
 use super::lists::deserialize_string_list;
 use super::{ConfigError, HumanDuration, parse_bool};
 
@@ -22,38 +23,34 @@ pub fn is_remote_plain_http(url: &Url) -> bool {
     url.scheme() == "http" && !on_this_machine
 }
 
-/// Unvalidated TLS settings of a listener; see [`ListenerTls`]. The fields are named after etcd's flags.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct ListenerTlsFragment {
-    /// Certificate followed by its intermediates, as PEM.
-    pub cert_file: Option<PathBuf>,
-    /// Private key, as PEM.
-    pub key_file: Option<PathBuf>,
-    /// Certificate for outgoing peer connections, instead of `cert_file`.
-    pub client_cert_file: Option<PathBuf>,
-    pub client_key_file: Option<PathBuf>,
-    /// CAs for client certificates, as PEM. As in etcd, setting this makes client certificates required.
-    pub trusted_ca_file: Option<PathBuf>,
-    /// Whether clients must present a certificate: `true`, `false` or `"optional"`.
-    pub client_cert_auth: Option<ClientCertAuth>,
-    /// Certificate revocation list, as PEM or DER.
-    pub crl_file: Option<PathBuf>,
-    pub allowed_cn: Option<String>,
-    pub allowed_hostname: Option<String>,
-    /// Accept client certificates that do not list the client's address.
-    pub skip_client_san_verification: Option<bool>,
-    /// Generate a self-signed certificate.
-    pub auto_tls: Option<bool>,
-    /// Validity of the self-signed certificate, in years.
-    pub self_signed_cert_validity: Option<u32>,
-    #[serde(default, deserialize_with = "deserialize_string_list")]
-    pub cipher_suites: Option<Vec<String>>,
-    /// Oldest TLS version to accept: `1.2` or `1.3`.
-    pub min_version: Option<String>,
-    pub max_version: Option<String>,
-    pub server_name: Option<String>,
-    pub renewal_grace: Option<HumanDuration>,
+declare_settings! {
+    /// Unvalidated TLS settings of a listener; see [`ListenerTls`]. The fields are named after etcd's flags.
+    #[derive(Default)]
+    ListenerTlsFragment {
+        cert_file: Option<PathBuf>, "Server certificate followed by its intermediates, PEM";
+        key_file: Option<PathBuf>, "Private key of `cert_file`";
+        client_cert_file: Option<PathBuf>,
+            "Only in `[store.peer_tls]`: certificate for connections to other members, instead of `cert_file`";
+        client_key_file: Option<PathBuf>, "Private key of `client_cert_file`";
+        trusted_ca_file: Option<PathBuf>, "CAs that verify clients; setting it makes a client certificate required";
+        client_cert_auth: Option<ClientCertAuth> = "false",
+            "Require a client certificate and use its common name as the user; `\"optional\"` treats clients without \
+             one as guests";
+        crl_file: Option<PathBuf>, "Revoked certificates, PEM or DER";
+        allowed_cn: Option<String>, "Common name required in client certificates; commas separate alternatives";
+        allowed_hostname: Option<String>, "Host name required in client certificates; commas separate alternatives";
+        skip_client_san_verification: Option<bool> = "false",
+            "Accept a peer certificate from an address that it does not list";
+        auto_tls: Option<bool> = "false", "Use a self-signed certificate, which encrypts but does not authenticate";
+        self_signed_cert_validity: Option<u32> = "1", "Lifetime of the `auto_tls` certificate, in years";
+        #[serde(default, deserialize_with = "deserialize_string_list")]
+        cipher_suites: Option<Vec<String>>, "IANA names; all secure suites if unset";
+        min_version: Option<String> = "1.2", "Minimum TLS version: `1.2` or `1.3`";
+        max_version: Option<String>, "Maximum TLS version; the newest if unset";
+        server_name: Option<String>, "Name to verify in peers' certificates, instead of the URL's host";
+        renewal_grace: Option<HumanDuration> = "0s",
+            "How long after its expiry a certificate is still accepted for its own renewal; at most 60 days";
+    }
 }
 
 /// Whether clients must present a certificate.
@@ -292,17 +289,18 @@ impl ListenerTlsFragment {
     }
 }
 
-/// Unvalidated `[client.tls]` settings; see [`ClientTls`]. All files are PEM.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct ClientTlsFragment {
-    pub trusted_ca_file: Option<PathBuf>,
-    pub cert_file: Option<PathBuf>,
-    pub key_file: Option<PathBuf>,
-    pub server_name: Option<String>,
-    /// Certificate that the agent, rebootd and heartbeat senders use instead of `cert_file`.
-    pub machine_cert_file: Option<PathBuf>,
-    pub machine_key_file: Option<PathBuf>,
+declare_settings! {
+    /// Unvalidated `[client.tls]` settings; see [`ClientTls`]. All files are PEM.
+    #[derive(Default)]
+    ClientTlsFragment {
+        trusted_ca_file: Option<PathBuf>, "CAs that verify the store, PEM; the system's if unset";
+        cert_file: Option<PathBuf>, "Client certificate for commands";
+        key_file: Option<PathBuf>, "Private key of `cert_file`";
+        server_name: Option<String>, "Name to verify in the store's certificate, instead of the URL's host";
+        machine_cert_file: Option<PathBuf>,
+            "Certificate that the agent, rebootd and heartbeats use instead of `cert_file`";
+        machine_key_file: Option<PathBuf>, "Private key of `machine_cert_file`";
+    }
 }
 
 /// Validated TLS settings of a client.

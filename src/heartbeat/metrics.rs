@@ -143,6 +143,7 @@ mod tests {
         count_event(&mut event_counts, &lost);
         let text =
             render_metrics(&[status("web@1.service"), status("web@2.service")], &mut event_counts).unwrap();
+        muster_base::manual::assert_metrics_table("Heartbeats", &text);
         for expected in [
             "alive{service=\"db\"} 0",
             "alive{service=\"web\"} 2",

@@ -93,6 +93,7 @@ mod tests {
             ..RebootGroupStatus::default()
         };
         let text = render(&overview, &local_id, true, "2026-01-31T12:01:00Z".parse().unwrap()).unwrap();
+        muster_base::manual::assert_metrics_table("Reboots", &text);
         for status in [
             "lock_slots{group=\"a\\\"b\"} 2",
             "lock_waiting{group=\"a\\\"b\"} 1",

@@ -86,9 +86,7 @@ fn alerts_and_dashboard_use_existing_metrics() {
         }
         missing.is_empty()
     });
-    let documented = ["metrics", "reboots", "heartbeats", "units"]
-        .map(|page| fs::read_to_string(root.join(format!("doc/{page}.md"))).expect("a page"))
-        .concat();
+    let documented = fs::read_to_string(root.join("doc/details/metrics.md")).expect("a page");
     let agent_metrics = metric_names(&agent);
     let undocumented: Vec<&String> =
         agent_metrics.iter().filter(|name| !documented.contains(*name)).collect();

@@ -2,8 +2,6 @@
 
 use crate::common;
 
-use std::collections::BTreeSet;
-
 use common::http::{self, Connection};
 use common::store::{Cluster, Node};
 use common::{TIMEOUT, wait_for};
@@ -140,27 +138,12 @@ fn exported_metrics_match_the_documentation() {
     leader.request("GET", "/v2/keys/a?wait=true&waitIndex=1", None);
     leader.request("POST", "/v3/kv/range", Some("{}"));
     leader.request("GET", "/readyz", None);
-    let manual = include_str!("../../contrib/doc/metrics.md");
-    // The agent tests check the agent's metrics.
-    let (manual, _) = manual.split_once("\n## Agents\n").expect("a part on agents");
-    let listed: BTreeSet<(&str, &str)> = manual
-        .lines()
-        .filter_map(|line| line.strip_prefix("| `"))
-        .filter_map(|row| {
-            let mut cells = row.split('|').map(str::trim);
-            Some((cells.next()?.trim_end_matches('`'), cells.next()?))
-        })
-        .collect();
     let mut text = String::new();
     wait_for("all metrics to be exported", TIMEOUT, || {
         text = scrape(leader);
         text.contains("etcd_network_peer_sent_failures_total{")
     });
-    let mut exported: BTreeSet<(&str, &str)> =
-        text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' ')).collect();
-    // This metric exists only with TLS; the TLS tests cover it.
-    assert!(exported.insert(("muster_tls_certificate_seconds_left", "gauge")));
-    assert_eq!(exported, listed);
+    muster_base::manual::assert_metrics_table("Store nodes", &text);
 }
 
 #[test]

@@ -67,3 +67,14 @@ fn encode(problems: &[Problem]) -> prometheus::Result<String> {
     registry.register(Box::new(series))?;
     TextEncoder::new().encode_to_string(&registry.gather())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_manual_lists_the_metrics() {
+        let problem = Problem::new("quorum", ProblemKind::NoQuorum, ProblemSubject::Store, "", "");
+        muster_base::manual::assert_metrics_table("Problems", &encode(&[problem]).unwrap());
+    }
+}

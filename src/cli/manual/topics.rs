@@ -100,7 +100,8 @@ const REFERENCE: &[Topic] = topics! { "":
     "workstation",
 };
 
-const APPENDIX: &[Topic] = topics! { "details/": "keys", "patching" as "patch-details", "stolen-machines", "version-0.1" };
+const APPENDIX: &[Topic] =
+    topics! { "details/": "keys", "patching" as "patch-details", "stolen-machines", "version-0.1" };
 
 /// Released names of topics that have become part of another topic.
 const ALIASES: [(&str, &str); 7] = [

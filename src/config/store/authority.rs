@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use serde::Deserialize;
+use crate::declare::declare_settings;
 
 /// Path at which `muster init` and `muster join` write the CA certificates.
 const CERT_FILE: &str = "/etc/muster/tls/ca.crt";
@@ -10,12 +10,14 @@ const CERT_FILE: &str = "/etc/muster/tls/ca.crt";
 /// Path of the CA's private key on machines where systemd cannot store it as an encrypted credential.
 const KEY_FILE: &str = "/etc/muster/tls/authority.key";
 
-/// Unvalidated `[store.authority]` settings.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct AuthorityFragment {
-    pub cert_file: Option<PathBuf>,
-    pub key_file: Option<PathBuf>,
+declare_settings! {
+    /// Unvalidated `[store.authority]` settings.
+    #[derive(Default)]
+    AuthorityFragment {
+        cert_file: Option<PathBuf> = "/etc/muster/tls/ca.crt", "All trusted CA certificates, PEM";
+        key_file: Option<PathBuf> = "/etc/muster/tls/authority.key",
+            "The key of one CA in `cert_file`, unless systemd has sealed it";
+    }
 }
 
 /// PEM files of the built-in CA. A node on which they are missing cannot sign certificates.

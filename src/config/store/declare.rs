@@ -1,41 +1,17 @@
 //! The macro that turns one declaration of a store setting into its configuration key, flag and etcd variable.
 
-/// Declaration of one store setting. The setting's default, its `ETCD_*` variable and its etcd-compatible flag are
-/// derived from it.
-#[derive(Debug)]
-pub struct SettingDeclaration {
-    /// Name of the flag, with `_` in place of `-`.
-    pub name: &'static str,
-    /// Keys in the `[store]` section that this setting writes to. Some TLS flags write two keys: one for clients and one
-    /// for peers.
-    pub keys: &'static [&'static str],
-    /// Default value as a user would type it. Empty if there is no constant default.
-    pub default: &'static str,
-    /// Syntax of etcd's flag of the same name, or `None` if etcd has no such flag.
-    pub etcd_syntax: Option<EtcdFlagValueKind>,
-    pub help: &'static str,
-}
-
-/// The values that etcd accepts for a flag.
-#[derive(Clone, Copy, Debug)]
-pub enum EtcdFlagValueKind {
-    Switch,
-    Text,
-    Number,
-    Urls,
-    Choice(&'static [&'static str]),
-}
-
 /// Generates `StoreFragment`, `StoreTlsFlags` and `STORE_SETTINGS`. Each setting has the form
-/// `name: Type = "default", "help", etcd: Syntax;`, in which the default and the etcd syntax are optional.
+/// `name: Type = "default", "help", etcd: Syntax, manual: "note";`, in which the default, the etcd syntax and the note are
+/// optional.
 macro_rules! declare_store_settings {
     (
         keys_with_flags { $(
             $(#[$attribute:meta])*
-            $key:ident: $type:ident $(<$item:ident>)? $(= $default:literal)?, $help:literal $(, etcd: $syntax:expr)?;
+            $key:ident: $type:ident $(<$item:ident>)? $(= $default:literal)?, $help:literal $(, etcd: $syntax:expr)?
+                $(, manual: $note:literal)?;
         )* }
         keys_without_flags { $(
-            $file_key:ident: $file_type:ty, $file_help:literal $(, etcd: $file_syntax:expr)?;
+            $file_key:ident: $file_type:ty $(= $file_default:literal)?, $file_help:literal $(, etcd: $file_syntax:expr)?;
         )* }
         tls_flags { $(
             $(#[$tls_attribute:meta])*
@@ -84,20 +60,23 @@ macro_rules! declare_store_settings {
         }
 
         pub const STORE_SETTINGS: &[SettingDeclaration] = &[
-            $(declare_store_settings!(@entry $key, [stringify!($key)], [$($default)?], $help, [$($syntax)?]),)*
-            $(declare_store_settings!(@entry $file_key, [stringify!($file_key)], [], $file_help, [$($file_syntax)?]),)*
+            $(declare_store_settings!(@entry $key, [stringify!($key)], [$($default)?], $help, [$($syntax)?] $(, $note)?),)*
+            $(declare_store_settings!(
+                @entry $file_key, [stringify!($file_key)], [$($file_default)?], $file_help, [$($file_syntax)?]
+            ),)*
             $(declare_store_settings!(
                 @entry $flag, [$(concat!(stringify!($table), ".", stringify!($field))),+], [$($tls_default)?], $tls_help, [$tls_syntax]
             ),)*
         ];
     };
-    (@entry $name:ident, $keys:expr, [$($default:literal)?], $help:literal, [$($syntax:expr)?]) => {
+    (@entry $name:ident, $keys:expr, [$($default:literal)?], $help:literal, [$($syntax:expr)?] $(, $note:literal)?) => {
         SettingDeclaration {
             name: stringify!($name),
             keys: &$keys,
             default: concat!($($default)?),
             etcd_syntax: declare_store_settings!(@option $($syntax)?),
             help: $help,
+            note: concat!($($note)?),
         }
     };
     (@option) => { None };

@@ -3,10 +3,11 @@
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use super::declare::EtcdFlagValueKind::{Choice, Number, Switch, Text, Urls};
-use super::declare::{SettingDeclaration, declare_store_settings};
+use super::declare::declare_store_settings;
 use super::retention::RawCompactionRetention;
 use super::{AuditScope, AuthorityFragment};
+use crate::declare::EtcdFlagValueKind::{Choice, Number, Switch, Text, Urls};
+use crate::declare::SettingDeclaration;
 use crate::lists::deserialize_string_list;
 use crate::{ClientCertAuth, ConfigSection, ListenerTlsFragment, MillisDuration, parse_bool};
 
@@ -19,7 +20,8 @@ declare_store_settings! {
 
         #[arg(value_name = "URLS", value_delimiter = ',')]
         #[serde(default, deserialize_with = "deserialize_string_list")]
-        listen_client_urls: Vec<String> = "http://localhost:2379", "URLs to listen on for clients", etcd: Urls;
+        listen_client_urls: Vec<String> = "http://localhost:2379", "URLs to listen on for clients", etcd: Urls,
+            manual: "An `http` and an `https` URL can share a port";
 
         #[arg(value_name = "URLS", value_delimiter = ',')]
         #[serde(default, deserialize_with = "deserialize_string_list")]
@@ -28,7 +30,8 @@ declare_store_settings! {
 
         #[arg(value_name = "URLS", value_delimiter = ',')]
         #[serde(default, deserialize_with = "deserialize_string_list")]
-        listen_metrics_urls: Vec<String>, "Further URLs that serve only /metrics and the probes", etcd: Urls;
+        listen_metrics_urls: Vec<String>, "Further URLs that serve only /metrics and the probes", etcd: Urls,
+            manual: "See [probes](metrics.md#probes)";
 
         #[arg(value_name = "URLS", value_delimiter = ',')]
         #[serde(default, deserialize_with = "deserialize_string_list")]
@@ -45,7 +48,8 @@ declare_store_settings! {
 
         #[arg(value_name = "NAME=URL,...")]
         initial_cluster: String,
-            "Initial members, identical for every member: a=http://10.0.0.1:2380,b=http://10.0.0.2:2380,...", etcd: Text;
+            "Initial members, identical for every member: a=http://10.0.0.1:2380,b=http://10.0.0.2:2380,...", etcd: Text,
+            manual: "Default: this member alone. Repeat a name to give it two URLs";
 
         #[arg(value_name = "STATE")]
         initial_cluster_state: String = "new",
@@ -70,10 +74,12 @@ declare_store_settings! {
 
         #[arg(value_name = "MS")]
         election_timeout: MillisDuration = "1000",
-            "Election timeout in milliseconds; at least 5 heartbeat intervals", etcd: Number;
+            "Election timeout in milliseconds; at least 5 heartbeat intervals", etcd: Number,
+            manual: "[A slow network](details/members.md#slow-networks) extends it";
 
         #[arg(value_name = "N")]
-        history_events: u64 = "100000", "Number of events kept for watches that start at a past index";
+        history_events: u64 = "100000", "Number of events kept for watches that start at a past index",
+            manual: "TTL refreshes do not count";
 
         #[arg(value_name = "URL")]
         discovery: String,
@@ -81,7 +87,8 @@ declare_store_settings! {
 
         #[arg(value_name = "ACTION")]
         discovery_fallback: String = "learner",
-            "Action if the discovered cluster is full: \"learner\" (become a read replica) or \"exit\"", etcd: Choice(&["proxy", "exit", "learner"]);
+            "Action if the discovered cluster is full: \"learner\" (become a read replica) or \"exit\"", etcd: Choice(&["proxy", "exit", "learner"]),
+            manual: "etcd's `proxy` means `learner`";
 
         #[arg(value_name = "URL")]
         discovery_proxy: String, "HTTP proxy for requests to the discovery URL", etcd: Text;
@@ -97,7 +104,7 @@ declare_store_settings! {
 
         #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
         #[arg(value_name = "BOOL", value_parser = parse_bool)]
-        legacy_ports: bool, "Also listen on etcd's legacy ports: 4001 for clients, 7001 for peers";
+        legacy_ports: bool = "false", "Also listen on etcd's legacy ports: 4001 for clients, 7001 for peers";
 
         #[arg(value_name = "URLS", value_delimiter = ',', conflicts_with = "initial_cluster")]
         #[serde(default, deserialize_with = "deserialize_string_list")]
@@ -106,29 +113,33 @@ declare_store_settings! {
              cluster is reachable. Ignored if the node has data";
 
         #[arg(num_args = 0, default_missing_value = "true")]
-        read_replica: bool, "With --join: replicate and serve clients, but never vote";
+        read_replica: bool = "false", "With --join: replicate and serve clients, but never vote";
 
         #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true, value_name = "BOOL")]
         dashboard: bool = "true", "Serve the dashboard at /ui/ on the client URLs";
 
         #[arg(value_name = "ADDRESSES", value_delimiter = ',')]
         #[serde(default, deserialize_with = "deserialize_string_list")]
-        dashboard_proxies: Vec<String>, "IP addresses of reverse proxies whose X-Forwarded-For the dashboard trusts";
+        dashboard_proxies: Vec<String>, "IP addresses of reverse proxies whose X-Forwarded-For the dashboard trusts",
+            manual: "See [the guide](guides/dashboard-proxy.md)";
 
         #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true, value_name = "BOOL")]
-        force_new_cluster: bool,
+        force_new_cluster: bool = "false",
             "Disaster recovery: start a single-node cluster from this node's data. Use only if a majority of \
-             members is permanently lost", etcd: Switch;
+             members is permanently lost", etcd: Switch,
+            manual: "See [members](members.md)";
 
         #[arg(value_name = "BYTES")]
         history_bytes: u64 = "268435456", "Memory limit of the watch history; the oldest events are dropped";
 
         #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
         #[arg(value_name = "BOOL", value_parser = parse_bool)]
-        journal: bool = "true", "Keep past changes on disk, for the timeline, key history and old watches";
+        journal: bool = "true", "Keep past changes on disk, for the timeline, key history and old watches",
+            manual: "See [the journal](timeline.md#the-journal)";
 
         #[arg(value_name = "BYTES")]
-        journal_bytes: u64 = "1073741824", "Disk limit of the journal; the oldest changes are dropped";
+        journal_bytes: u64 = "1073741824", "Disk limit of the journal; the oldest changes are dropped",
+            manual: "At least 16 MiB";
 
         #[arg(value_name = "DURATION")]
         journal_age: String = "90d", "Age at which the journal drops changes";
@@ -141,11 +152,13 @@ declare_store_settings! {
         max_connections: u64 = "20000", "Maximum number of client connections; further clients get status 503";
 
         #[arg(value_name = "N")]
-        max_concurrent_streams: u64 = "16384", "Maximum number of v3 calls on one connection", etcd: Number;
+        max_concurrent_streams: u64 = "16384", "Maximum number of v3 calls on one connection", etcd: Number,
+            manual: "0 and higher values count as 16,384";
 
         #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
         #[arg(value_name = "BOOL", value_parser = parse_bool)]
-        enable_v2: bool = "true", "Serve the v2 API to clients", etcd: Switch;
+        enable_v2: bool = "true", "Serve the v2 API to clients", etcd: Switch,
+            manual: "See [switching it off](etcd-v3.md#switching-off-the-v2-api)";
 
         #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
         #[arg(value_name = "BOOL", value_parser = parse_bool)]
@@ -154,7 +167,8 @@ declare_store_settings! {
         #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
         #[arg(value_name = "BOOL", value_parser = parse_bool)]
         anonymous_status: bool = "true",
-            "With only v3 auth enabled, let anonymous v3 clients list members and alarms and read the status";
+            "With only v3 auth enabled, let anonymous v3 clients list members and alarms and read the status",
+            manual: "`/v2/members` is not affected";
 
         #[arg(value_name = "N")]
         max_watchers: u64 = "100000", "Maximum number of concurrent watches; further ones are rejected";
@@ -171,7 +185,8 @@ declare_store_settings! {
 
         #[arg(value_name = "DURATION")]
         watch_progress_interval: MillisDuration = "10m",
-            "Time between progress notifications to a quiet v3 watch that asks for them";
+            "Time between progress notifications to a quiet v3 watch that asks for them",
+            manual: "From 100 ms to 24 h";
 
         #[arg(value_name = "MODE")]
         auto_compaction_mode: String = "periodic",
@@ -182,32 +197,35 @@ declare_store_settings! {
             "v3 history to keep: hours, a duration such as 30m, or revisions; 0 compacts only by size", etcd: Text;
 
         #[arg(value_name = "BYTES")]
-        v3_history_bytes: u64 = "134217728", "Memory limit of the v3 history; it overrides the retention";
+        v3_history_bytes: u64 = "134217728", "Memory limit of the v3 history; it overrides the retention",
+            manual: "At least 1 MiB";
 
         #[arg(value_name = "VERSION")]
         etcd_version: String = "3.5.30", "etcd release to report to clients, such as 3.4.23";
 
         #[arg(value_name = "KIND")]
         auth_token: String = "simple",
-            "Tokens of v3 logins: simple, or jwt,sign-method=RS256,priv-key=FILE[,pub-key=FILE][,ttl=5m]", etcd: Text;
+            "Tokens of v3 logins: simple, or jwt,sign-method=RS256,priv-key=FILE[,pub-key=FILE][,ttl=5m]", etcd: Text,
+            manual: "See [tokens](details/security.md#tokens)";
 
         #[arg(value_name = "SECONDS")]
         auth_token_ttl: u64 = "300", "Time after which an unused simple token expires", etcd: Number;
 
         #[arg(value_name = "FILE")]
-        secret_key_file: PathBuf, "Key for secrets in a cluster without the built-in CA; the same on all members";
+        secret_key_file: PathBuf, "Key for secrets in a cluster without the built-in CA; the same on all members",
+            manual: "[At least 32 random bytes](secrets.md#the-key)";
 
         #[arg(num_args = 0, default_missing_value = "true")]
-        insecure: bool,
+        insecure: bool = "false",
             "Use plain HTTP for addresses without a scheme (ETCD_ADDR), even if certificates are configured";
     }
 
     keys_without_flags {
         addr: String, "etcd 0.4: advertised client address, as host:port", etcd: Text;
-        bind_addr: String, "etcd 0.4: address to listen on for clients", etcd: Text;
+        bind_addr: String, "etcd 0.4: address to listen on for clients; all if unset", etcd: Text;
         peer_addr: String, "etcd 0.4: advertised peer address, as host:port", etcd: Text;
-        peer_bind_addr: String, "etcd 0.4: address to listen on for other members", etcd: Text;
-        audit: AuditScope, "Requests to write to the audit log";
+        peer_bind_addr: String, "etcd 0.4: address to listen on for other members; all if unset", etcd: Text;
+        audit: AuditScope = "changes", "Requests to write to the [audit log](security.md#audit-log): `changes`, `all` or `off`";
         tls: ListenerTlsFragment, "TLS for clients";
         peer_tls: ListenerTlsFragment, "TLS between members";
         authority: AuthorityFragment, "Files of the cluster's CA";

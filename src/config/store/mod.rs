@@ -22,7 +22,6 @@ pub use authority::AuthorityFiles;
 pub(crate) use authority::AuthorityFragment;
 pub use bootstrap::{BootstrapMethod, DiscoveryFallback, SrvDiscovery};
 pub use client_api::{ClientApiSettings, MAX_HTTP2_STREAMS};
-pub use declare::{EtcdFlagValueKind, SettingDeclaration};
 pub use etcd_version::EtcdVersion;
 pub use fragment::{STORE_SETTINGS, StoreFragment, StoreTlsFlags};
 pub use journal::JournalLimits;

@@ -1,77 +1,12 @@
-//! Checks that the settings reference lists every key with its actual default.
+//! Checks the declared defaults against the validation, and the manual and the example against the declarations.
 
-use std::collections::{BTreeMap, BTreeSet};
+use serde::de::DeserializeOwned;
 
-use serde::de::value::Error;
-use serde::de::{DeserializeOwned, Deserializer, Error as _, Visitor};
-use serde::forward_to_deserialize_any;
-
-use crate::rebootd::RebootWindowFragment;
+use crate::effective::TABLES;
 use crate::store::AuthorityFragment;
 use crate::*;
 
-const SETTINGS_REFERENCE: &str = include_str!("../../../contrib/doc/settings.md");
-
-/// Deserializer that captures a struct's field names.
-struct Fields<'a>(&'a mut &'static [&'static str]);
-
-impl<'de> Deserializer<'de> for Fields<'_> {
-    type Error = Error;
-
-    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Error> {
-        Err(Error::custom("no struct"))
-    }
-
-    fn deserialize_struct<V: Visitor<'de>>(
-        self,
-        _: &'static str,
-        fields: &'static [&'static str],
-        _: V,
-    ) -> Result<V::Value, Error> {
-        *self.0 = fields;
-        Err(Error::custom("that is all there is to know"))
-    }
-
-    forward_to_deserialize_any! {
-        bool i8 i16 i32 i64 i128 u8 u16 u32 u64 u128 f32 f64 char str string bytes byte_buf option unit unit_struct
-        newtype_struct seq tuple tuple_struct map enum identifier ignored_any
-    }
-}
-
-fn fields<T: DeserializeOwned>() -> BTreeSet<String> {
-    let mut fields: &[&str] = &[];
-    let _ = T::deserialize(Fields(&mut fields));
-    fields.iter().map(|name| name.to_string()).collect()
-}
-
-/// Returns the documented keys of `table`, each with its default if that is a literal value.
-fn documented(table: &str) -> BTreeMap<String, Option<String>> {
-    let (_, section) = SETTINGS_REFERENCE
-        .split_once(&format!("\n## {table}\n"))
-        .unwrap_or_else(|| panic!("{table} has no section"));
-    let section = section.split_once("\n## ").map_or(section, |(section, _)| section);
-    let rows = section.lines().filter_map(|line| line.strip_prefix("| `"));
-    let row = |row: &str| {
-        let (key, rest) = row.split_once("` | ").expect("one key in each row");
-        let default = rest.strip_prefix('`').and_then(|text| Some(text.split_once("` | ")?.0.to_string()));
-        (key.to_string(), default)
-    };
-    rows.map(row).collect()
-}
-
-/// Asserts that the documented keys are exactly the fields of `T`, apart from the nested `tables`.
-#[track_caller]
-fn assert_keys_documented<T: DeserializeOwned>(table: &str, tables: &[&str]) {
-    let keys: BTreeSet<String> = documented(table).into_keys().collect();
-    let expected: BTreeSet<String> =
-        fields::<T>().into_iter().filter(|key| !tables.contains(&key.as_str())).collect();
-    assert!(
-        !expected.is_empty() && keys == expected,
-        "{table}: the page has {keys:?}, the code {expected:?}"
-    );
-}
-
-/// Asserts that setting a key to its documented default changes nothing.
+/// Asserts that setting a key to its declared default changes nothing.
 #[track_caller]
 fn assert_defaults_match<T: DeserializeOwned + Default, S: std::fmt::Debug>(
     table: &str,
@@ -79,8 +14,10 @@ fn assert_defaults_match<T: DeserializeOwned + Default, S: std::fmt::Debug>(
 ) {
     let defaults = format!("{:?}", settings(T::default()));
     let mut checked = 0;
-    for (key, default) in documented(table) {
-        let Some(default) = default else { continue };
+    let (_, declared) = TABLES.into_iter().find(|(name, _)| *name == table).expect("a table");
+    for SettingDeclaration { name: key, default, .. } in
+        declared.iter().filter(|setting| setting.is_key() && !setting.default.is_empty())
+    {
         let explicit = toml::from_str::<T>(&format!("{key} = {default}"))
             .or_else(|_| toml::from_str::<T>(&format!("{key} = \"{default}\"")))
             .unwrap_or_else(|error| panic!("{table} {key} = {default}: {error}"));
@@ -94,34 +31,53 @@ fn assert_defaults_match<T: DeserializeOwned + Default, S: std::fmt::Debug>(
     assert!(checked > 0, "{table}: no default was looked at");
 }
 
-#[test]
-fn reference_lists_exactly_the_existing_keys() {
-    assert_keys_documented::<ClientFragment>("[client]", ClientFragment::NESTED_TABLES);
-    assert_keys_documented::<ClientTlsFragment>("[client.tls]", &[]);
-    assert_keys_documented::<StoreFragment>("[store]", StoreFragment::NESTED_TABLES);
-    assert_keys_documented::<AuthorityFragment>("[store.authority]", &[]);
-    assert_keys_documented::<ListenerTlsFragment>("[store.tls]", &[]);
-    assert_keys_documented::<AgentFragment>("[agent]", AgentFragment::NESTED_TABLES);
-    assert_keys_documented::<RebootdFragment>("[rebootd]", RebootdFragment::NESTED_TABLES);
-    assert_keys_documented::<RebootWindowFragment>("[[rebootd.windows]]", &[]);
-    assert_keys_documented::<HeartbeatFragment>("[heartbeat]", &[]);
-    assert_keys_documented::<DnsFragment>("[dns]", &[]);
+/// Turns the help text of a flag into a cell of the manual, which names keys instead of flags.
+fn meaning(setting: &SettingDeclaration) -> String {
+    let as_key = |word: &str| match word.strip_prefix("--") {
+        Some(rest) => {
+            let flag = rest.trim_end_matches(':');
+            format!("`{}`{}", flag.replace('-', "_"), &rest[flag.len()..])
+        }
+        None => word.into(),
+    };
+    let help = setting.help.split(' ').map(as_key).collect::<Vec<_>>().join(" ");
+    let help = match help.split_once(" [default: ") {
+        Some((help, default)) => format!("{help}. Default: {}", default.trim_end_matches(']')),
+        None => help,
+    };
+    if setting.note.is_empty() { help } else { format!("{help}. {}", setting.note) }
 }
 
 #[test]
-fn documented_defaults_match_the_code() {
-    assert_defaults_match("[client]", |fragment: ClientFragment| ClientSettings::try_from(fragment).unwrap());
-    assert_defaults_match("[store]", |fragment: StoreFragment| StoreSettings::try_from(fragment).unwrap());
-    assert_defaults_match("[store.authority]", |fragment: AuthorityFragment| AuthorityFiles::from(fragment));
-    assert_defaults_match("[agent]", |fragment: AgentFragment| AgentSettings::try_from(fragment).unwrap());
-    assert_defaults_match("[rebootd]", |fragment: RebootdFragment| {
+fn the_manual_lists_the_declared_settings() {
+    for (table, settings) in TABLES {
+        let mut rows = vec![["key", "default", "meaning"].map(String::from)];
+        let is_listed =
+            |key: &&SettingDeclaration| key.is_key() && !StoreFragment::NESTED_TABLES.contains(&key.name);
+        for setting in settings.iter().filter(is_listed) {
+            let default =
+                if setting.default.is_empty() { "–".into() } else { format!("`{}`", setting.default) };
+            rows.push([format!("`{}`", setting.name), default, meaning(setting)]);
+        }
+        let heading = if table == "rebootd.windows" { format!("[[{table}]]") } else { format!("[{table}]") };
+        muster_base::manual::assert_table("settings.md", &heading, &rows);
+    }
+}
+
+#[test]
+fn declared_defaults_match_the_validation() {
+    assert_defaults_match("client", |fragment: ClientFragment| ClientSettings::try_from(fragment).unwrap());
+    assert_defaults_match("store", |fragment: StoreFragment| StoreSettings::try_from(fragment).unwrap());
+    assert_defaults_match("store.authority", |fragment: AuthorityFragment| AuthorityFiles::from(fragment));
+    assert_defaults_match("agent", |fragment: AgentFragment| AgentSettings::try_from(fragment).unwrap());
+    assert_defaults_match("rebootd", |fragment: RebootdFragment| {
         RebootdSettings::try_from(fragment).unwrap()
     });
-    assert_defaults_match("[heartbeat]", |fragment: HeartbeatFragment| {
+    assert_defaults_match("heartbeat", |fragment: HeartbeatFragment| {
         HeartbeatSettings::try_from(fragment).unwrap()
     });
-    assert_defaults_match("[dns]", |fragment: DnsFragment| DnsSettings::try_from(fragment).unwrap());
-    assert_defaults_match("[store.tls]", |fragment: ListenerTlsFragment| {
+    assert_defaults_match("dns", |fragment: DnsFragment| DnsSettings::try_from(fragment).unwrap());
+    assert_defaults_match("store.tls", |fragment: ListenerTlsFragment| {
         // The other TLS settings apply only with a certificate.
         let shown =
             ListenerTlsFragment { cert_file: Some("/c".into()), key_file: Some("/k".into()), ..fragment };

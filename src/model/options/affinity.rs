@@ -39,14 +39,12 @@ pub struct AffinityRule {
 }
 
 impl Affinity {
-    pub const OPTIONS: [&'static str; 4] = ["MaxPerMachine", "Spread", "Prefer", "Avoid"];
-
     /// Returns whether no affinity option is set.
     pub fn is_none(&self) -> bool {
         *self == Self::default()
     }
 
-    /// Applies one of [`Self::OPTIONS`]. An empty value resets the option. Errors are human-readable.
+    /// Applies one of `AFFINITY_OPTIONS`. An empty value resets the option. Errors are human-readable.
     pub fn set_option(&mut self, option: &str, value: &str) -> Result<(), String> {
         match (option, value) {
             ("MaxPerMachine", "") => self.max_per_machine = None,

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use muster_base::ids::UnitName;
 
+use super::declarations::CONDITION_OPTIONS;
 use crate::nearest::most_similar_word;
 use crate::records::token::TOKENS_DIR;
 use crate::tree::is_at_or_below;
@@ -284,20 +285,18 @@ pub struct ConditionOptions {
 }
 
 impl ConditionOptions {
-    pub const OPTIONS: &[&str] =
-        &["WaitFor", "RunWhile", "RunWhileGrace", "RestartOn", "ReloadOn", "KeyEnvironment"];
-
     /// Returns `None` if the unit follows nothing. An empty value cancels the option's earlier values.
     pub fn parse(unit: &UnitName, entries: &[UnitFileEntry]) -> Result<Option<Self>, UnitFileError> {
         let is_misplaced =
             |it: &&UnitFileEntry| ["Unit", "Service", "Timer", "Install", "X-Fleet"].contains(&&*it.section);
-        if let Some(entry) = entries.iter().filter(is_misplaced).find(|it| Self::OPTIONS.contains(&&*it.key))
+        if let Some(entry) =
+            entries.iter().filter(is_misplaced).find(|it| CONDITION_OPTIONS.contains(&it.key))
         {
             return Err(entry.error("belongs in [X-Muster]".into()));
         }
         let mut own: Vec<&UnitFileEntry> = Vec::new();
         for entry in
-            entries.iter().filter(|it| &*it.section == "X-Muster" && Self::OPTIONS.contains(&&*it.key))
+            entries.iter().filter(|it| &*it.section == "X-Muster" && CONDITION_OPTIONS.contains(&it.key))
         {
             if entry.value.is_empty() {
                 own.retain(|earlier| earlier.key != entry.key);

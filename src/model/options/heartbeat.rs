@@ -10,7 +10,8 @@ use url::Url;
 
 use muster_base::ids::UnitName;
 
-use super::{HEARTBEAT_OPTIONS, MUSTER_SECTION, ON_HEARTBEAT_LOST_OPTION, UnitOptions, expand_specifiers};
+use super::declarations::HEARTBEAT_OPTIONS;
+use super::{MUSTER_SECTION, ON_HEARTBEAT_LOST_OPTION, UnitOptions, expand_specifiers};
 use crate::records::heartbeat::{ServiceInfo, validate_tag};
 use crate::unitfile::command_line::{self, CommandQuoting};
 use crate::unitfile::{self, UnitFileEntry, UnitFileError};
@@ -227,7 +228,7 @@ pub fn parse_stored_options(
     quoting: CommandQuoting,
 ) -> Result<Option<HeartbeatOptions>, UnitFileError> {
     let entries = unitfile::parse(text)?;
-    let is_heartbeat_option = |key: &str| HEARTBEAT_OPTIONS.contains(&key) || key == ON_HEARTBEAT_LOST_OPTION;
+    let is_heartbeat_option = |key: &str| HEARTBEAT_OPTIONS.contains(key) || key == ON_HEARTBEAT_LOST_OPTION;
     let heartbeat_entries =
         entries.iter().filter(|entry| &*entry.section == MUSTER_SECTION && is_heartbeat_option(&entry.key));
     let value_error = |entry: &UnitFileEntry, problem: String| UnitFileError::Value {

@@ -3,6 +3,7 @@
 pub(crate) mod affinity;
 pub mod conditions;
 pub mod credentials;
+pub(crate) mod declarations;
 mod exclusive;
 pub mod failure;
 pub mod heartbeat;
@@ -27,6 +28,10 @@ use super::unitfile::{command_line, quadlet};
 use affinity::Affinity;
 use conditions::ConditionOptions;
 use credentials::CredentialOptions;
+use declarations::{
+    AFFINITY_OPTIONS, CONDITION_OPTIONS, CREDENTIAL_OPTIONS, GENERAL_OPTIONS, HEARTBEAT_OPTIONS, JOB_OPTIONS,
+    RESOURCE_OPTIONS, UPDATE_OPTIONS,
+};
 use failure::{OnFailure, OnHeartbeatLost};
 use resources::ResourceOptions;
 use ties::{Ties, UnitGroup};
@@ -146,35 +151,11 @@ pub struct UnitOptions {
 
 pub(super) const MUSTER_SECTION: &str = "X-Muster";
 
-/// `[X-Muster]` options that are not about affinity, heartbeats, resources, jobs, updates, conditions or credentials.
-const GENERAL_MUSTER_OPTIONS: [&str; 7] = [
-    "OnPartition",
-    "OnFailure",
-    "FailureLimit",
-    "Budget",
-    "Sticky",
-    ON_HEARTBEAT_LOST_OPTION,
-    REPLICAS_OPTION,
-];
-
 const REPLICAS_OPTION: &str = "Replicas";
 
 pub const MAX_REPLICAS: u32 = 10_000;
 
 pub(super) const ON_HEARTBEAT_LOST_OPTION: &str = "OnHeartbeatLost";
-
-/// `[X-Muster]` options that `heartbeat_options` parses.
-pub(super) const HEARTBEAT_OPTIONS: [&str; 9] = [
-    "Heartbeat",
-    "HeartbeatTTL",
-    "Port",
-    "Tag",
-    "HealthCheck",
-    "HealthCheckStartPeriod",
-    "HealthCheckTimeout",
-    "HealthCheckCA",
-    "HealthCheckUser",
-];
 
 const FLEET_OPTIONS: [&str; 6] =
     ["MachineID", "MachineOf", "MachineMetadata", "Conflicts", "Global", "Replaces"];
@@ -232,8 +213,7 @@ impl UnitOptions {
         entries: &[UnitFileEntry],
     ) -> Result<(), UnitFileError> {
         let muster_entries = || entries.iter().filter(|entry| &*entry.section == MUSTER_SECTION);
-        let own: Vec<_> =
-            muster_entries().filter(|entry| UpdatePolicy::OPTIONS.contains(&&*entry.key)).collect();
+        let own: Vec<_> = muster_entries().filter(|entry| UPDATE_OPTIONS.contains(&entry.key)).collect();
         if self.replicas.is_none() {
             if let Some(entry) = own.first().filter(|_| self.machine_of.iter().any(UnitName::is_template)) {
                 return Err(entry.error("a sidecar template needs Replicas= to be updated in steps".into()));
@@ -256,19 +236,21 @@ impl UnitOptions {
     }
 
     pub fn muster_option_names() -> impl Iterator<Item = &'static str> {
-        GENERAL_MUSTER_OPTIONS.into_iter().chain(Affinity::OPTIONS).chain(Self::separately_parsed_options())
+        GENERAL_OPTIONS.names().chain(AFFINITY_OPTIONS.names()).chain(Self::separately_parsed_options())
     }
 
     /// Returns the names of the `[X-Muster]` options whose groups have parsers of their own.
     fn separately_parsed_options() -> impl Iterator<Item = &'static str> {
-        let groups = [
-            ResourceOptions::OPTIONS,
-            JobOptions::OPTIONS,
-            UpdatePolicy::OPTIONS,
-            ConditionOptions::OPTIONS,
-            CredentialOptions::OPTIONS,
-        ];
-        HEARTBEAT_OPTIONS.into_iter().chain(groups.into_iter().flatten().copied())
+        [
+            HEARTBEAT_OPTIONS,
+            RESOURCE_OPTIONS,
+            JOB_OPTIONS,
+            UPDATE_OPTIONS,
+            CONDITION_OPTIONS,
+            CREDENTIAL_OPTIONS,
+        ]
+        .into_iter()
+        .flat_map(|group| group.names())
     }
 
     /// Returns every unit whose record can affect what is derived for this one, apart from a timer's service.
@@ -342,10 +324,9 @@ impl UnitOptions {
                 // Parsed by the `partition` module.
                 MUSTER_SECTION if entry.key == "OnPartition" => continue,
                 MUSTER_SECTION if Self::separately_parsed_options().any(|key| key == entry.key) => continue,
-                MUSTER_SECTION => GENERAL_MUSTER_OPTIONS
-                    .into_iter()
-                    .chain(Affinity::OPTIONS)
-                    .find(|known| *known == entry.key),
+                MUSTER_SECTION => {
+                    GENERAL_OPTIONS.names().chain(AFFINITY_OPTIONS.names()).find(|known| *known == entry.key)
+                }
                 _ => continue,
             };
             let Some(option) = option else {
@@ -444,7 +425,7 @@ impl UnitOptions {
                 let count = value.parse().ok().filter(|count| *count <= MAX_REPLICAS);
                 self.replicas = Some(count.ok_or(format!("expected a number from 0 to {}", MAX_REPLICAS))?);
             }
-            _ if Affinity::OPTIONS.contains(&option) => self.affinity.set_option(option, value)?,
+            _ if AFFINITY_OPTIONS.contains(option) => self.affinity.set_option(option, value)?,
             _ => {}
         }
         Ok(())

@@ -153,8 +153,6 @@ fn is_default_priority(priority: &i32) -> bool {
 }
 
 impl ResourceOptions {
-    pub const OPTIONS: &[&str] = &["CPU", "Memory", "Priority", "Preempt"];
-
     /// Parses the options from all entries of a unit file. The last assignment wins, and an empty one resets the option.
     pub fn parse(entries: &[UnitFileEntry]) -> Result<Self, UnitFileError> {
         let given = |resource: Resource| {

@@ -186,18 +186,31 @@ fn errors_say_line_and_value() {
     }
 }
 
-/// Returns the name and the default of each row in the manual's index of options.
-fn documented_options() -> Vec<(&'static str, &'static str)> {
-    let rows =
-        include_str!("../../../contrib/doc/options.md").lines().filter_map(|line| line.strip_prefix("| `"));
-    rows.map(|row| (row.split('=').next().unwrap(), row.split(" | ").nth(1).unwrap())).collect()
-}
+/// The groups of options, with their headings in the manual.
+const GROUPS: [(&str, declarations::OptionGroup); 8] = [
+    ("Replicas and failures", GENERAL_OPTIONS),
+    ("Placement", AFFINITY_OPTIONS),
+    ("CPU and memory", RESOURCE_OPTIONS),
+    ("Health and discovery", HEARTBEAT_OPTIONS),
+    ("Updates", UPDATE_OPTIONS),
+    ("Conditions", CONDITION_OPTIONS),
+    ("Jobs", JOB_OPTIONS),
+    ("Files and secrets", CREDENTIAL_OPTIONS),
+];
 
 #[test]
-fn the_index_lists_every_option_once() {
-    let mut documented: Vec<_> = documented_options().into_iter().map(|(name, _)| name).collect();
-    documented.sort_unstable();
-    assert_eq!(documented, Vec::from_iter(BTreeSet::from_iter(UnitOptions::muster_option_names())));
+fn the_manual_lists_the_declared_options() {
+    let mut listed = Vec::new();
+    for (heading, group) in GROUPS {
+        let mut rows = vec![["option", "default", "meaning"].map(String::from)];
+        for [name, value, default, meaning] in group.0 {
+            rows.push([format!("`{name}={value}`"), default.to_string(), meaning.to_string()]);
+        }
+        muster_base::manual::assert_table("options.md", heading, &rows);
+        listed.extend(group.names());
+    }
+    listed.sort_unstable();
+    assert_eq!(listed, Vec::from_iter(BTreeSet::from_iter(UnitOptions::muster_option_names())));
 }
 
 #[test]
@@ -217,8 +230,8 @@ fn a_documented_default_has_the_same_effect_as_no_option() {
         (failures, placement, steps, times, partition::parse_policy(&unit, &text).unwrap().0)
     };
     let mut count = 0;
-    for (name, default) in documented_options().into_iter().filter(|(name, _)| !name.starts_with("Heartbeat"))
-    {
+    let declared = GROUPS.into_iter().flat_map(|(_, group)| group.0);
+    for [name, _, default, _] in declared.filter(|[name, ..]| !name.starts_with("Heartbeat")) {
         let Some(value) = default.strip_prefix('`').and_then(|it| it.strip_suffix('`')) else { continue };
         assert_eq!(effects(&format!("{name}={value}")), effects(""), "{name}");
         count += 1;

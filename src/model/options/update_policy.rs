@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::declarations::UPDATE_OPTIONS;
 use crate::unitfile::{self, UnitFileEntry, UnitFileError};
 
 const DEFAULT_MIN_HEALTHY_TIME: Duration = Duration::from_secs(30);
@@ -93,17 +94,7 @@ pub(super) fn parse_start_period(value: &str) -> Option<u64> {
 }
 
 impl UpdatePolicy {
-    pub const OPTIONS: &[&str] = &[
-        "Update",
-        "MaxUnavailable",
-        "MaxSurge",
-        "UpdateHealthy",
-        "UpdateDeadline",
-        "UpdateDrain",
-        "AutoRevert",
-    ];
-
-    /// Parses the entries of `[X-Muster]` that are named in [`Self::OPTIONS`]. Returns `None` if there are none.
+    /// Parses the entries of `[X-Muster]` that are named in `UPDATE_OPTIONS`. Returns `None` if there are none.
     pub fn parse(entries: &[&UnitFileEntry]) -> Result<Option<Self>, UnitFileError> {
         let Some(last) = entries.last() else { return Ok(None) };
         let mut policy = Self::default();
@@ -262,8 +253,8 @@ impl UpdatePolicy {
             self.drain_ms.map(span),
             self.auto_revert.map(|reverts| if reverts { "yes" } else { "no" }.into()),
         ];
-        Self::OPTIONS
-            .iter()
+        UPDATE_OPTIONS
+            .names()
             .zip(values)
             .filter_map(|(key, value)| Some(format!("{key}={}", value?)))
             .collect()

@@ -33,8 +33,6 @@ pub struct JobOptions {
 }
 
 impl JobOptions {
-    pub const OPTIONS: &[&str] = &["Schedule"];
-
     pub fn is_none(&self) -> bool {
         *self == Self::default()
     }

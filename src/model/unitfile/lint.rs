@@ -7,7 +7,7 @@ use muster_base::ids::UNIT_SUFFIXES;
 use super::start_check;
 use super::{UnitFileEntry, UnitFileError};
 use crate::nearest::most_similar_word;
-use crate::options::credentials::CredentialOptions;
+use crate::options::declarations::CREDENTIAL_OPTIONS;
 use crate::options::{self, MUSTER_SECTION, UnitOptions};
 use crate::records::job;
 use crate::unitfile;
@@ -75,7 +75,7 @@ fn correct_unit_type(pattern: &str) -> Option<String> {
 }
 
 fn suggest_section_name(entry: &UnitFileEntry) -> Option<&'static str> {
-    let is_misplaced_credential = CredentialOptions::OPTIONS.contains(&&*entry.key)
+    let is_misplaced_credential = CREDENTIAL_OPTIONS.contains(&entry.key)
         && match &*entry.section {
             "Container" => entry.key != "Secret",
             section => ["Unit", "Service", "Install"].contains(&section),

@@ -148,6 +148,16 @@ mod tests {
     use crate::MachineState;
 
     #[test]
+    fn the_manual_lists_the_metrics() {
+        let registry = Registry::new();
+        let metrics = SchedulerMetrics::new(&registry).unwrap();
+        metrics.update_gauges(&ClusterState::default());
+        metrics.decisions.with_label_values(&["new"]).inc();
+        let text = prometheus::TextEncoder::new().encode_to_string(&registry.gather()).unwrap();
+        muster_base::manual::assert_metrics_table("The scheduler", &text);
+    }
+
+    #[test]
     fn reason_label_reflects_the_previous_machine() {
         let mut cluster = ClusterState::default();
         let place = PlacementAction::Place {

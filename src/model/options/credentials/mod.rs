@@ -89,8 +89,6 @@ pub struct CredentialOptions {
 const DIRECTORY_PLACEHOLDER: char = '\0';
 
 impl CredentialOptions {
-    pub const OPTIONS: &[&str] = &["File", "Secret", "SecretEnvironment"];
-
     pub fn is_empty(&self) -> bool {
         self.files.is_empty() && self.secrets.is_empty()
     }

@@ -13,6 +13,7 @@ use super::{
     SecretShape,
 };
 use crate::options::conditions::is_variable_name;
+use crate::options::declarations::CREDENTIAL_OPTIONS;
 use crate::unitfile::attached_files::{self, normalize_path};
 use crate::unitfile::{self, UnitFileEntry, UnitFileError, quadlet, secret_versions};
 
@@ -97,7 +98,7 @@ impl CredentialOptions {
     }
 
     pub fn parse(unit: &UnitName, entries: &[UnitFileEntry]) -> Result<Self, UnitFileError> {
-        let mut own = Self::OPTIONS.iter().flat_map(|key| effective_entries(entries, "X-Muster", key));
+        let mut own = CREDENTIAL_OPTIONS.names().flat_map(|key| effective_entries(entries, "X-Muster", key));
         match own.next().filter(|_| unit.suffix() != "service") {
             Some(entry) => Err(entry.error("applies only to services and containers".into())),
             None => Self::from_entries(entries),
