@@ -1,10 +1,14 @@
 //! A dashboard request's user, that user's rights, and the connection to the store.
 
+use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Serialize;
+use tokio_util::task::AbortOnDropHandle;
 
 use muster_client::Client;
+use muster_daemon::dashboard::{DashboardCaller, DelegatedUser};
 use muster_model::builtin_roles::UnitPermissions;
 use muster_model::records::certificate::{ADMISSIONS_DIR, REVOCATIONS_DIR};
 use muster_model::records::reboot::RebootGroup;
@@ -12,7 +16,6 @@ use muster_model::{
     ASSIGNMENTS_DIR, HEARTBEATS_DIR, LOCKSMITH_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR,
     REBOOT_DIR, REFUSED_MACHINES_DIR, SCHEDULER_LEASE_KEY, UNITS_DIR,
 };
-use muster_store::http::dashboard::{DashboardCaller, DelegatedUser, PrivateConnection};
 
 use super::error::ApiError;
 
@@ -36,7 +39,7 @@ const PERMISSION_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How the dashboard reaches the store.
 pub(crate) enum DashboardBackend {
     /// The dashboard runs in a store node.
-    Node(DashboardCaller),
+    Node(Arc<dyn DashboardCaller>),
     /// The dashboard runs in `muster ui`.
     Remote(Client),
 }
@@ -53,7 +56,7 @@ pub(crate) enum SignInMethod {
 
 #[derive(Clone)]
 pub(crate) enum Account {
-    Delegated(DelegatedUser, SignInMethod),
+    Delegated(Arc<dyn DelegatedUser>, SignInMethod),
     /// An account that uses the client credentials with which `muster ui` was started.
     Configured {
         client: Client,
@@ -61,9 +64,10 @@ pub(crate) enum Account {
     },
 }
 
-pub(crate) enum StoreConnection {
-    Private(PrivateConnection),
-    Remote(Client),
+pub(crate) struct StoreConnection {
+    client: Client,
+    /// In a store node, the task that serves the client's private port.
+    _server: Option<AbortOnDropHandle<()>>,
 }
 
 /// A user's rights, used only to choose which controls the page shows. The store still checks each request.
@@ -77,20 +81,24 @@ pub(crate) struct UiPermissions {
 
 impl StoreConnection {
     pub(crate) fn client(&self) -> &Client {
-        match self {
-            Self::Private(connection) => &connection.client,
-            Self::Remote(client) => client,
-        }
+        &self.client
     }
-}
 
-async fn connect_to_local_store(
-    caller: &DashboardCaller,
-    user: &DelegatedUser,
-) -> Result<StoreConnection, ApiError> {
-    let opened = PrivateConnection::open(caller, user).await.map(StoreConnection::Private);
-    opened
-        .map_err(|error| ApiError::unavailable(format!("cannot connect to the store over loopback: {error}")))
+    fn remote(client: &Client) -> Self {
+        Self { client: client.clone(), _server: None }
+    }
+
+    async fn local(caller: &dyn DashboardCaller, user: Arc<dyn DelegatedUser>) -> Result<Self, ApiError> {
+        let opened = user.open_port(caller.address()).await.and_then(|port| {
+            Ok(Self {
+                client: Client::new(&port.settings).map_err(io::Error::other)?,
+                _server: Some(port.server),
+            })
+        });
+        opened.map_err(|error| {
+            ApiError::unavailable(format!("cannot connect to the store over loopback: {error}"))
+        })
+    }
 }
 
 impl DashboardBackend {
@@ -103,8 +111,10 @@ impl DashboardBackend {
 
     pub(crate) async fn connect(&self, account: &Account) -> Result<StoreConnection, ApiError> {
         match (self, account) {
-            (Self::Node(caller), Account::Delegated(user, _)) => connect_to_local_store(caller, user).await,
-            (_, Account::Configured { client, .. }) => Ok(StoreConnection::Remote(client.clone())),
+            (Self::Node(caller), Account::Delegated(user, _)) => {
+                StoreConnection::local(&**caller, user.clone()).await
+            }
+            (_, Account::Configured { client, .. }) => Ok(StoreConnection::remote(client)),
             (Self::Remote(_), Account::Delegated(..)) => Err(ApiError::unauthorized("sign in first")),
         }
     }
@@ -113,8 +123,8 @@ impl DashboardBackend {
     /// connection authenticates as the node, not as a signed-in user.
     pub(crate) async fn open_shared_connection(&self) -> Result<StoreConnection, ApiError> {
         match self {
-            Self::Node(caller) => connect_to_local_store(caller, &caller.node_identity()).await,
-            Self::Remote(client) => Ok(StoreConnection::Remote(client.clone())),
+            Self::Node(caller) => StoreConnection::local(&**caller, caller.node_identity()).await,
+            Self::Remote(client) => Ok(StoreConnection::remote(client)),
         }
     }
 }

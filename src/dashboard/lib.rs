@@ -49,9 +49,9 @@ use tokio_util::bytes::Bytes;
 use muster_base::ids::MachineId;
 use muster_client::{AgentClient, Client};
 use muster_config::ClientSettings;
+use muster_daemon::dashboard::{DashboardCaller, DashboardHandler};
 use muster_daemon::http::{self, HttpBody};
 use muster_model::records::machine::MachineInfo;
-use muster_store::http::dashboard::{DashboardCaller, DashboardHandler};
 
 use account::{Account, DashboardBackend};
 use error::ApiError;
@@ -183,7 +183,7 @@ impl DashboardHandler for Dashboard {
     fn handle(
         self: Arc<Self>,
         request: Request<Bytes>,
-        caller: DashboardCaller,
+        caller: Arc<dyn DashboardCaller>,
     ) -> BoxFuture<'static, Response<HttpBody>> {
         let browser =
             request_check::forwarded_address(&request, caller.address().ip(), &self.options.trusted_proxies);

@@ -9,7 +9,7 @@ use hyper::header::{HeaderValue, SET_COOKIE};
 use serde::Deserialize;
 use serde_json::json;
 
-use muster_store::http::dashboard::DashboardCaller;
+use muster_daemon::dashboard::DashboardCaller;
 
 use super::account::{Account, DashboardBackend, SignInMethod, UiPermissions};
 use super::error::ApiError;
@@ -125,7 +125,7 @@ pub(crate) async fn sign_in(call: &ApiCall) -> ApiResult {
             ));
         }
         (SignInRequest::Password { user, password }, DashboardBackend::Node(caller)) => {
-            check_password(&call.dashboard, caller, &user, &password).await?
+            check_password(&call.dashboard, &**caller, &user, &password).await?
         }
         (SignInRequest::Certificate { certificate }, DashboardBackend::Node(caller)) => {
             let user = caller.sign_in_with_certificate().filter(|_| certificate);
@@ -154,7 +154,7 @@ pub(crate) async fn sign_in(call: &ApiCall) -> ApiResult {
 
 async fn check_password(
     dashboard: &Dashboard,
-    caller: &DashboardCaller,
+    caller: &dyn DashboardCaller,
     name: &str,
     password: &str,
 ) -> Result<Account, ApiError> {

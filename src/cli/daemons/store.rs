@@ -10,10 +10,10 @@ use tokio_util::sync::CancellationToken;
 
 use muster_base::util::runtime::block_on;
 use muster_config::{ClientFragment, ClientSettings, ClientTls, StoreFragment, StoreSettings, StoreTlsFlags};
+use muster_daemon::dashboard::DashboardHandler;
 use muster_daemon::logging;
 use muster_dashboard::{Dashboard, DashboardOptions};
 use muster_setup::store_node::{refuse_non_member_machine, refuse_root_on_service_data_dir};
-use muster_store::http::dashboard::DashboardHandler;
 use muster_store::{self as store, ClientLimits, NodeRuntimes, StoreNodeError};
 use muster_systemd::{notify, watchdog};
 

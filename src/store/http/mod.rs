@@ -11,7 +11,7 @@
 mod audit;
 mod authorization;
 mod body;
-pub mod dashboard;
+mod dashboard;
 mod deferred_body;
 #[cfg(any(test, feature = "test-hooks"))]
 pub mod fuzz;
@@ -36,6 +36,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use muster_base::util::log_throttle::LogThrottle;
+use muster_daemon::dashboard::DashboardHandler;
 use muster_trust as trust;
 
 use super::Store;
@@ -83,7 +84,7 @@ pub(crate) async fn serve(
     scope: ListenerScope,
     stop: CancellationToken,
     connections: TaskTracker,
-    dashboard: Option<Arc<dyn dashboard::DashboardHandler>>,
+    dashboard: Option<Arc<dyn DashboardHandler>>,
 ) {
     let _guard = store.node().state().panic_signal().guard("the client listener");
     let router = Arc::new(Router::new(store.clone(), stop.clone(), scope).with_dashboard(dashboard));

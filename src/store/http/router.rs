@@ -19,10 +19,11 @@ use warp::http::{Method, StatusCode, Uri};
 use warp::reply::Response;
 
 use muster_config::MAX_HTTP2_STREAMS;
+use muster_daemon::dashboard::DashboardHandler;
 
 use super::HandlerContext;
 use super::body::{SharedBody, StallTimeoutBody, data_stream};
-use super::dashboard::{self, DashboardHandler};
+use super::dashboard;
 use super::go_compat::form::has_form_body;
 use super::go_compat::path;
 use super::handlers::keys;

@@ -10,6 +10,7 @@ use tokio_util::task::TaskTracker;
 
 use muster_base::util::log_throttle::LogThrottle;
 use muster_config::{BootstrapMethod, StoreSettings};
+use muster_daemon::dashboard::DashboardHandler;
 use muster_format::max_supported_version;
 use muster_keyspace::{Command, HistoryLimits, KeyError, MemberError};
 use muster_raft::{
@@ -72,7 +73,7 @@ pub fn run(
     settings: StoreSettings,
     limits: ClientLimits,
     runtimes: &RuntimeHandles,
-    dashboard: Option<Arc<dyn http::dashboard::DashboardHandler>>,
+    dashboard: Option<Arc<dyn DashboardHandler>>,
     stop: CancellationToken,
     report: fn(StoreNodePhase),
 ) -> LocalBoxFuture<'_, Result<(), StoreNodeError>> {
@@ -84,7 +85,7 @@ async fn start_and_serve(
     settings: StoreSettings,
     limits: ClientLimits,
     runtimes: &RuntimeHandles,
-    dashboard: Option<Arc<dyn http::dashboard::DashboardHandler>>,
+    dashboard: Option<Arc<dyn DashboardHandler>>,
     stop: CancellationToken,
     report: fn(StoreNodePhase),
 ) -> Result<(), StoreNodeError> {

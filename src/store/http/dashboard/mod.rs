@@ -1,26 +1,19 @@
 //! Passes requests below `/ui/` to the dashboard, through the [`DashboardHandler`] trait.
-//!
-//! The dashboard is a client of the store's API. It signs users in through [`DashboardCaller`], and sends its requests
-//! as a [`DelegatedUser`] over a [`PrivateConnection`]. The store authorizes and audits them like all others.
 
 mod delegation;
-mod private_connection;
-
-pub use delegation::{DashboardCaller, DelegatedUser};
-pub use private_connection::PrivateConnection;
+mod private_port;
 
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, stream};
 use hyper::body::Incoming;
 use hyper::{Request, Response, StatusCode};
-use tokio_util::bytes::Bytes;
 use tokio_util::task::AbortOnDropHandle;
 use warp::Reply;
 
 use muster_base::clock::wall_time;
+use muster_daemon::dashboard::DashboardHandler;
 use muster_daemon::http::HttpBody;
 
 use super::origin::ClientConnectionInfo;
@@ -29,14 +22,6 @@ use crate::limits::ClientClass;
 
 /// Limit on the body of a request to the dashboard.
 const MAX_BODY_BYTES: usize = 2 << 20;
-
-pub trait DashboardHandler: Send + Sync {
-    fn handle(
-        self: Arc<Self>,
-        request: Request<Bytes>,
-        caller: DashboardCaller,
-    ) -> BoxFuture<'static, Response<HttpBody>>;
-}
 
 pub(super) fn is_dashboard_path(path: &str) -> bool {
     path == "/ui" || path.starts_with("/ui/")
@@ -79,7 +64,7 @@ pub(super) async fn serve(
         );
     }
     let request = Request::from_parts(parts, std::mem::take(&mut buffered.bytes).into());
-    let caller = DashboardCaller::new(api.store.clone(), connection.clone());
+    let caller = Arc::new(delegation::Browser::new(api.store.clone(), connection.clone()));
     let handling = api.store.runtimes().responses.spawn(handler.handle(request, caller));
     let Ok(response) = AbortOnDropHandle::new(handling).await else {
         return response::plain_text_error_response(

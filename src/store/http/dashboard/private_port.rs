@@ -16,11 +16,11 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use muster_client::Client;
 use muster_config::{ClientFragment, ClientSettings, Credentials};
+use muster_daemon::dashboard::{DelegatedUser, PrivatePort};
 use muster_trust::{Certificate, MaybeTlsStream};
 
-use super::delegation::{DashboardCaller, DelegatedUser};
+use crate::Store;
 use crate::http::origin::ClientConnectionInfo;
 use crate::http::router::Router;
 use crate::http::scope::ListenerScope;
@@ -33,44 +33,32 @@ const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Equals the size limit of the request line plus headers.
 const MAX_PEEKED_HEAD_BYTES: usize = 32 << 10;
 
-/// A store client that acts as one user, over a private loopback port. Dropping it closes that port and its
-/// connections.
-pub struct PrivateConnection {
-    pub client: Client,
-    _server: AbortOnDropHandle<()>,
-}
-
-impl PrivateConnection {
-    /// Opens a private loopback port that acts as `user`, and creates a client for it. The audit log attributes the
-    /// client's requests to `user` and to the address of `caller`.
-    pub async fn open(caller: &DashboardCaller, user: &DelegatedUser) -> io::Result<Self> {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-        let mut secret = [0; 32];
-        muster_base::util::random::fill(&mut secret)?;
-        // The user name is only for the client's error messages. The server does not use it for authorization.
-        let credentials = Credentials {
-            username: user.name().unwrap_or("guest").into(),
-            password: STANDARD.encode(secret),
-        };
-        let ticket = STANDARD.encode(format!("{}:{}", credentials.username, credentials.password));
-        let endpoints = Some(vec![format!("http://{}", listener.local_addr()?)]);
-        let settings = ClientSettings::try_from(ClientFragment { endpoints, ..ClientFragment::default() });
-        let settings =
-            ClientSettings { credentials: Some(credentials), ..settings.map_err(io::Error::other)? };
-        let client = Client::new(&settings).map_err(io::Error::other)?;
-        let router = Router::new(caller.store.clone(), CancellationToken::new(), ListenerScope::All)
-            .ignore_authorization_header();
-        let serving =
-            accept_connections(listener, Arc::new(router), ticket.into(), user.clone(), caller.address());
-        Ok(Self { client, _server: AbortOnDropHandle::new(tokio::spawn(serving)) })
-    }
+pub(super) async fn open(
+    store: Arc<Store>,
+    user: Arc<dyn DelegatedUser>,
+    address: SocketAddr,
+) -> io::Result<PrivatePort> {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+    let mut secret = [0; 32];
+    muster_base::util::random::fill(&mut secret)?;
+    // The user name is only for the client's error messages. The server does not use it for authorization.
+    let credentials =
+        Credentials { username: user.name().unwrap_or("guest").into(), password: STANDARD.encode(secret) };
+    let ticket = STANDARD.encode(format!("{}:{}", credentials.username, credentials.password));
+    let endpoints = Some(vec![format!("http://{}", listener.local_addr()?)]);
+    let settings = ClientSettings::try_from(ClientFragment { endpoints, ..ClientFragment::default() });
+    let settings = ClientSettings { credentials: Some(credentials), ..settings.map_err(io::Error::other)? };
+    let router =
+        Router::new(store, CancellationToken::new(), ListenerScope::All).ignore_authorization_header();
+    let serving = accept_connections(listener, Arc::new(router), ticket.into(), user, address);
+    Ok(PrivatePort { settings, server: AbortOnDropHandle::new(tokio::spawn(serving)) })
 }
 
 async fn accept_connections(
     listener: TcpListener,
     router: Arc<Router>,
     ticket: Arc<str>,
-    user: DelegatedUser,
+    user: Arc<dyn DelegatedUser>,
     address: SocketAddr,
 ) {
     let mut connections = JoinSet::new();
