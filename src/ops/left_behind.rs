@@ -10,7 +10,7 @@ use muster_cluster::EnrolledMachines;
 use muster_model::homes::{MoveRequest, move_key};
 use muster_model::options::local_data::overlaps;
 use muster_schedule::ClusterState;
-use muster_schedule::planner::homes::{is_home_in_use, is_name_reused, named_data, unused_data};
+use muster_schedule::placement::planner::homes::{is_home_in_use, is_name_reused, named_data, unused_data};
 
 use super::OpsError;
 use super::placement::transfer::dismiss_failed_move;

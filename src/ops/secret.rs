@@ -13,7 +13,7 @@ use muster_model::records::update::stable_version;
 use muster_model::{lookup, replicas};
 use muster_schedule::ClusterState;
 use muster_schedule::budget::{budget_slots_for_stop, read_budgets, reserve_slots};
-use muster_schedule::planner::constraints::unmet_machine_constraint;
+use muster_schedule::placement::planner::constraints::unmet_machine_constraint;
 
 use super::budget::budget_excess;
 use super::machine::{is_metadata_key, parse_metadata_pair};

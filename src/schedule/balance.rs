@@ -9,9 +9,9 @@ use muster_model::records::unit::PlacementCause;
 use muster_model::records::unit::{DesiredUnitState, PartitionPolicy, UnitRecord};
 
 use super::cluster::ClusterState;
-use super::plan::{PlacementAction, plan};
-use super::planner::Planner;
-use super::planner::constraints::unschedulable_reason;
+use super::placement::planner::Planner;
+use super::placement::planner::constraints::unschedulable_reason;
+use super::placement::{PlacementAction, plan};
 
 /// Returns the next move that improves the balance, if any.
 pub fn next_move(cluster: &ClusterState) -> Option<PlacementAction> {

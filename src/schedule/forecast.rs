@@ -3,8 +3,8 @@
 use std::borrow::Cow;
 
 use super::cluster::ClusterState;
-use super::placement::placement_record;
-use super::plan::{PlacementAction, new_placements, plan};
+use super::placement::records::placement_record;
+use super::placement::{PlacementAction, new_placements, plan};
 
 /// Maximum number of scheduling rounds that a forecast simulates.
 const MAX_ROUNDS: usize = 64;

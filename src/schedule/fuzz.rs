@@ -19,7 +19,7 @@ use muster_model::{MACHINE_SETTINGS_DIR, PLACEMENTS_DIR, UNITS_DIR};
 
 use super::assignments;
 use super::cluster::ClusterState;
-use super::plan::plan;
+use super::placement::plan;
 
 /// Takes lines of the form `KEY VALUE`.
 pub fn record(input: &[u8]) {

@@ -2,7 +2,7 @@
 //!
 //! - [`engine`] holds a lease, so that one machine schedules at a time. It watches the store and writes the decisions,
 //!   on a thread of its own.
-//! - [`plan()`] computes placements from a [`ClusterState`] without I/O or clocks; [`incremental`] is its fast path.
+//! - [`placement`] has [`plan()`], which computes placements from a [`ClusterState`] without I/O or clocks.
 //! - [`conditions`] decides when placed units start, stop and restart according to keys, heartbeats and other units.
 //! - `assignments` turns placements into instructions for each machine.
 //! - [`budget`] limits deliberate disruptions, [`balance`] rebalances, and `runs` schedules `muster run` commands.
@@ -22,11 +22,8 @@ pub mod first_seen;
 mod forecast;
 #[cfg(any(test, feature = "test-hooks"))]
 pub mod fuzz;
-pub mod incremental;
 mod patching;
-mod placement;
-pub mod plan;
-pub mod planner;
+pub mod placement;
 mod reachability;
 mod secret_access;
 
@@ -37,7 +34,7 @@ pub use condition_watch::ConditionWatch;
 pub use engine::Scheduler;
 pub use engine::metrics::SchedulerMetrics;
 pub use forecast::forecast;
-pub use plan::{PlacementAction, plan};
+pub use placement::{PlacementAction, plan};
 pub use reachability::StoreReachability;
 
 #[cfg(test)]

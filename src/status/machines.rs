@@ -8,7 +8,7 @@ use muster_cluster::ClusterView;
 use muster_cluster::set_entry;
 use muster_model::options::resources::ResourceAmounts;
 use muster_model::records::machine::RefusedMachineRecord;
-use muster_schedule::planner::claims;
+use muster_schedule::placement::planner::claims;
 use muster_schedule::{ClusterState, MachineState};
 
 /// One way in which a machine differs from an ordinary online machine.

@@ -13,7 +13,7 @@ use muster_schedule::balance::next_move;
 use muster_schedule::conditions::{
     ConditionChanges, ConditionFacts, KeyValues, ReportTrust, plan_conditions,
 };
-use muster_schedule::incremental::IncrementalPlanner;
+use muster_schedule::placement::incremental::IncrementalPlanner;
 use muster_schedule::{ClusterState, MachineState, PlacementAction, plan};
 
 use crate::counters::thread_cpu_time;

@@ -20,9 +20,12 @@ use muster_model::options::local_data::local_data_setting;
 use muster_model::records::unit::{DesiredUnitState, UnitRecord};
 use muster_model::replicas;
 use muster_model::withdrawal::{LastCopyWait, PlannedStepKind};
+use muster_schedule::ClusterState;
 use muster_schedule::budget::{BudgetError, PlannedStep, ServiceGate, budget_slots_for_stop, check_slots};
-use muster_schedule::planner::homes::{distinct_name, home_of, hostname, is_home_in_use, named_data};
-use muster_schedule::{ClusterState, plan};
+use muster_schedule::placement::move_obstacle;
+use muster_schedule::placement::planner::homes::{
+    distinct_name, home_of, hostname, is_home_in_use, named_data,
+};
 
 use super::machine::require_current_agents;
 use super::preview::load_cluster;
@@ -77,7 +80,7 @@ impl UnitMove {
             |it: &&UnitName| cluster.placements.get(*it).and_then(|it| it.machine.as_ref()) != Some(target);
         let units: Vec<UnitName> =
             group_members(&cluster.units, unit).into_iter().filter(is_apart).cloned().collect();
-        let obstacle = || plan::move_obstacle(&cluster, unit, target).filter(|_| !units.is_empty());
+        let obstacle = || move_obstacle(&cluster, unit, target).filter(|_| !units.is_empty());
         let start =
             || units.iter().filter(|_| !with_data).find_map(|member| unwanted_start(&cluster, member));
         if let Some(reason) = refusal.or_else(obstacle).or_else(start) {

@@ -21,7 +21,7 @@ use muster_model::records::machine::MachineInfo;
 use muster_model::records::unit::DesiredUnitState;
 use muster_model::{Key, RecordTime, machine_info_key, unitfile};
 use muster_schedule::ClusterState;
-use muster_schedule::planner::homes::{distinct_name, home_of, hostname, named_data, unused_data};
+use muster_schedule::placement::planner::homes::{distinct_name, home_of, hostname, named_data, unused_data};
 
 use super::locations::{UncopiedPath, read_locations, reader_warnings};
 use super::usage::{ask_usage, check_target, exclusions, get_from_agent};

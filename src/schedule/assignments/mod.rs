@@ -27,9 +27,9 @@ use muster_model::unitfile::trigger::is_trigger_unit;
 
 use super::cluster::{ClusterState, CopyKey};
 use super::conditions::{ConditionStep, current_permit, gate_assignment};
-use super::planner::claims::StartResourceCheck;
-use super::planner::constraints::{global_unit_copies, unmet_machine_constraint};
-use super::planner::homes::{awaits_home_on, home_of, moves_at};
+use super::placement::planner::claims::StartResourceCheck;
+use super::placement::planner::constraints::{global_unit_copies, unmet_machine_constraint};
+use super::placement::planner::homes::{awaits_home_on, home_of, moves_at};
 use super::workloads::jobs::assignment_for_scheduled_job;
 use dependencies::{handler_assignments, hold_back_dependents, tie_stops};
 use stale::{StaleAssignmentAction, stale_assignment_action};

@@ -9,7 +9,7 @@ use muster_model::unitfile::trigger::is_trigger_unit;
 
 use crate::cluster::ClusterState;
 use crate::conditions::{awaits_conditions, is_stranded};
-use crate::planner::claims;
+use crate::placement::planner::claims;
 
 /// Action for an assignment that names a machine on which the unit should no longer run.
 pub(super) enum StaleAssignmentAction {

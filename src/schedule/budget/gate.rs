@@ -14,7 +14,7 @@ use muster_model::withdrawal::{LastCopyWait, PlannedStepKind};
 
 use super::services::{CopyKind, CopyRole, ServiceCopy, ServiceName, Services};
 use crate::cluster::{ClusterState, CopyKey};
-use crate::planner::homes::hostname;
+use crate::placement::planner::homes::hostname;
 
 /// A step that takes copies out of service.
 #[derive(Clone, Debug)]

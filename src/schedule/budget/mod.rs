@@ -38,7 +38,7 @@ use muster_model::{
 };
 
 use super::cluster::{ClusterState, CopyKey};
-use super::planner::claims;
+use super::placement::planner::claims;
 
 pub use dependents::with_slots_of_dependents;
 pub use gate::{PlannedStep, ServiceGate};

@@ -19,7 +19,7 @@ use super::gate::{PlannedStep, ServiceGate, StoppingCopy};
 use super::services::ServiceName;
 use super::{budget_slot_for_copy, check_slots_in};
 use crate::cluster::{ClusterState, CopyKey};
-use crate::planner::claims::is_preempted_on;
+use crate::placement::planner::claims::is_preempted_on;
 
 /// The permits that count. Each does from its decision until its request is gone, whatever becomes of its write.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

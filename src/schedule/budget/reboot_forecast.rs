@@ -6,7 +6,7 @@ use muster_model::withdrawal::{LastCopyWait, PlannedStepKind};
 
 use super::gate::ServiceGate;
 use crate::cluster::ClusterState;
-use crate::plan::{PlacementAction, plan};
+use crate::placement::{PlacementAction, plan};
 
 impl ServiceGate {
     /// Predicts what a reboot of machine `id` would have to wait for. With `drains`, the copies that can hand over to a

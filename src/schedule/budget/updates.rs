@@ -21,8 +21,8 @@ use super::{
     services_with_running_timer,
 };
 use crate::cluster::{ClusterState, CopyKey};
-use crate::plan::PlacementAction;
-use crate::planner::claims::is_preempted_on;
+use crate::placement::PlacementAction;
+use crate::placement::planner::claims::is_preempted_on;
 use crate::workloads::runs::{self, RunBlocker, RunStep, RunsSnapshot};
 
 /// Time that a client has to stop a unit after reserving a slot in a disruption budget. After this time, the scheduler

@@ -12,7 +12,7 @@ use muster_model::records::unit::DesiredUnitState;
 use super::copy::UnitCopy;
 use super::facts::{ConditionFacts, is_healthy};
 use crate::cluster::ClusterState;
-use crate::planner::constraints::eviction_reason;
+use crate::placement::planner::constraints::eviction_reason;
 
 /// A condition that keeps its value for this long does not flap.
 const STABLE_TIME: Duration = Duration::from_secs(10);

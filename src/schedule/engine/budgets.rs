@@ -15,7 +15,7 @@ use muster_model::{LOCKSMITH_DIR, REBOOT_DIR};
 use super::{ActiveScheduler, RETRY_DELAY};
 use crate::budget::{BudgetError, ServiceGate, updates};
 use crate::cluster::ClusterState;
-use crate::plan::PlacementAction;
+use crate::placement::PlacementAction;
 use crate::workloads::runs::{RunStep, RunWrite, RunWriteTarget, RunsSnapshot};
 
 /// Scheduler actions that the disruption budgets allow. The budget slots that they need are already reserved in the

@@ -22,8 +22,8 @@ use crate::conditions::{
     ConditionChanges, ConditionPlan, ConditionStep, ConditionTimers, ReportTrust, apply_step,
     has_blocked_step, plan_conditions, restart_group,
 };
-use crate::placement::log_condition_change;
-use crate::plan::PlacementAction;
+use crate::placement::PlacementAction;
+use crate::placement::records::log_condition_change;
 use crate::reachability::StoreReachability;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);

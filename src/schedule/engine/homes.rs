@@ -7,8 +7,8 @@ use muster_model::homes::{Home, home_key, move_key, old_data_notice_key};
 
 use super::ActiveScheduler;
 use crate::cluster::ClusterState;
-use crate::plan::{PlacementAction, new_placements};
-use crate::planner::homes::{old_data_notices, plan_homes};
+use crate::placement::planner::homes::{old_data_notices, plan_homes};
+use crate::placement::{PlacementAction, new_placements};
 
 impl ActiveScheduler<'_> {
     /// Writes the homes to the store and to `cluster`, and returns whether all were written. Only then may `actions` be, because they can erase the placement that a

@@ -9,7 +9,7 @@ use prometheus::{
 };
 
 use crate::cluster::ClusterState;
-use crate::plan::PlacementAction;
+use crate::placement::PlacementAction;
 
 /// Prometheus metrics of the scheduler. The gauges are set only while this machine is the active scheduler.
 #[derive(Debug)]

@@ -42,11 +42,11 @@ use super::cluster::{ClusterState, UnitFailure};
 use super::cluster_cache::{ChangeScope, ClusterCache};
 
 use super::first_seen::FirstSeenTracker;
-use super::incremental::{IncrementalPlanner, units_with_isolated_step};
 use super::patching;
-use super::placement::{add_job_steps, log_placement, placement_record};
-use super::plan::{PlacementAction, new_placements, plan};
-use super::planner::homes::handled_moves;
+use super::placement::incremental::{IncrementalPlanner, units_with_isolated_step};
+use super::placement::planner::homes::handled_moves;
+use super::placement::records::{add_job_steps, log_placement, placement_record};
+use super::placement::{PlacementAction, new_placements, plan};
 use super::workloads::retry;
 use budgets::BudgetApprovedActions;
 use lease::{HeldLease, LeaseReceiver, wait_for_lease_loss};

@@ -11,7 +11,7 @@ use muster_model::{REBALANCE_REQUEST_KEY, REBOOT_DIR};
 use super::{ActiveScheduler, RETRY_DELAY};
 use crate::balance;
 use crate::cluster::ClusterState;
-use crate::plan::PlacementAction;
+use crate::placement::PlacementAction;
 
 impl ActiveScheduler<'_> {
     /// Adds moves if `actions` is empty. Returns the time at which to check again.

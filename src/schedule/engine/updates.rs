@@ -16,8 +16,8 @@ use super::ActiveScheduler;
 use super::withdrawals::Admission;
 
 use crate::cluster::ClusterState;
-use crate::incremental::units_with_isolated_step;
-use crate::plan::PlacementAction;
+use crate::placement::PlacementAction;
+use crate::placement::incremental::units_with_isolated_step;
 use crate::workloads::updates::{self, GlobalStep, ReplicaTimers, UpdatePlan};
 
 /// Time between two checks of an update's heartbeats and timers.

@@ -134,7 +134,7 @@ mod tests {
 
     use super::*;
     use crate::cluster::{MachineState, UnitFailure};
-    use crate::plan::{PlacementAction, plan};
+    use crate::placement::{PlacementAction, plan};
 
     fn id(name: &str) -> MachineId {
         name.parse().unwrap()

@@ -13,8 +13,8 @@ use muster_model::homes::transfer::{
 };
 
 use crate::cluster::ClusterState;
-use crate::plan::move_obstacle;
-use crate::planner::homes::{has_arrived, home_of, hostname};
+use crate::placement::move_obstacle;
+use crate::placement::planner::homes::{has_arrived, home_of, hostname};
 
 #[derive(Debug, Default)]
 pub(crate) struct TransferPlan {

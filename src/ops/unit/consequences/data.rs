@@ -11,7 +11,7 @@ use muster_model::options::local_data::dropped_locations;
 use muster_model::records::unit::{DesiredUnitState, UnitRecord};
 use muster_model::replicas;
 use muster_model::unitfile::specifiers::expand_location;
-use muster_schedule::planner::homes::{hostname, is_home_in_use, named_data, only_machine};
+use muster_schedule::placement::planner::homes::{hostname, is_home_in_use, named_data, only_machine};
 use muster_schedule::{ClusterState, PlacementAction, forecast};
 
 use super::{Consequences, is_removal};

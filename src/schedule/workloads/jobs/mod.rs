@@ -22,7 +22,7 @@ use muster_model::records::unit::{
 };
 
 use crate::cluster::ClusterState;
-use crate::planner::constraints;
+use crate::placement::planner::constraints;
 
 /// Longest time between two checks of the jobs. It bounds how late a run is after the wall clock has jumped.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(30);

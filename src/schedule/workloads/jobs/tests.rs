@@ -11,8 +11,8 @@ use muster_model::{self as model, ASSIGNMENTS_DIR, MACHINES_DIR, UNITS_DIR};
 use super::*;
 use crate::assignments::plan_assignments;
 use crate::budget::budget_members;
-use crate::placement::{add_job_steps, placement_record};
-use crate::plan::plan;
+use crate::placement::plan;
+use crate::placement::records::{add_job_steps, placement_record};
 
 const RECORD_KEY: &str = "/muster/units/a.service";
 

@@ -17,8 +17,8 @@ use super::rollout::UnitUpdate;
 use super::step::{UpdateStep, apply_global_step};
 use crate::budget::{budget_slot_for_copy, budget_slots_for_stop, check_slots_in};
 use crate::cluster::{ClusterState, CopyKey};
-use crate::plan::PlacementAction;
-use crate::planner::constraints::unmet_machine_constraint;
+use crate::placement::PlacementAction;
+use crate::placement::planner::constraints::unmet_machine_constraint;
 
 #[derive(Debug, Default)]
 pub(crate) struct UpdatePlan {

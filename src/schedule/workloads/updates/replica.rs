@@ -15,7 +15,7 @@ use super::copy::{CopyId, StoredCopy};
 use super::step::UpdateStep;
 use crate::cluster::ClusterState;
 use crate::first_seen::FirstSeenTracker;
-use crate::planner::constraints::{unmet_machine_constraint, unschedulable_reason};
+use crate::placement::planner::constraints::{unmet_machine_constraint, unschedulable_reason};
 
 /// Time for which a reverted replica must stay healthy, unless `UpdateHealthy=` is shorter. systemd reports a simple
 /// service as active even if it exits at once.

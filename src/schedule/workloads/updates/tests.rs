@@ -22,7 +22,7 @@ use crate::assignments::plan_assignments;
 use crate::budget::updates::update_budget_slots;
 use crate::cluster::ClusterState;
 
-use crate::placement::placement_record;
+use crate::placement::records::placement_record;
 use crate::workloads::runs::RunsSnapshot;
 use crate::{PlacementAction, plan};
 

@@ -7,7 +7,7 @@ use muster_loader::unit_name;
 use muster_ops::left_behind::{self, LeftData, ListedData, MachinePresence};
 use muster_ops::preview::load_cluster;
 use muster_schedule::ClusterState;
-use muster_schedule::planner::homes::distinct_name;
+use muster_schedule::placement::planner::homes::distinct_name;
 
 use super::super::wait::{DEFAULT_TIMEOUT, no_scheduler_hint};
 use crate::terminal::table;

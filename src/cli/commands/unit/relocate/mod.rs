@@ -19,7 +19,7 @@ use muster_ops::placement::UnitMove;
 use muster_ops::placement::transfer::{GroupTransfer, dismiss_failed_move, open_order};
 use muster_ops::preview::{PlanPreview, actions_caused_by_change, load_cluster};
 use muster_schedule::ClusterState;
-use muster_schedule::planner::homes::hostname;
+use muster_schedule::placement::planner::homes::hostname;
 use muster_status::progress::UnitOperationStatus;
 use muster_status::unit_move::move_status;
 

@@ -3,6 +3,12 @@
 //! Valid placements are kept; units are never moved for balance. An unplaced unit goes to an eligible machine where it
 //! already runs, or else to the least loaded one, with ties broken by id. Units are placed by descending priority.
 //! A unit that fits nowhere preempts others if it may, or else waits, with a recorded reason.
+//!
+//! [`planner`] has the rules, [`incremental`] is the fast path, and `records` turns the actions into stored records.
+
+pub mod incremental;
+pub mod planner;
+pub(crate) mod records;
 
 use std::borrow::Cow;
 use std::cell::LazyCell;
@@ -14,15 +20,15 @@ use muster_model::options::failure::FailureHistory;
 use muster_model::options::resources::ResourceAmounts;
 use muster_model::records::unit::{DesiredUnitState, PlacementCause, Preemption};
 
-use super::cluster::ClusterState;
-use super::conditions::ConditionStep;
-use super::finished;
-use super::planner::explain::{self, Eviction};
-use super::planner::homes::{self, NewPlacements};
-use super::planner::{MachineChoice, Planner, Preemptor, UnplacedReasonCache, UnplacedUnits};
-use super::workloads::jobs::JobStep;
-use super::workloads::retry::{self, UnitRetry};
-use super::workloads::updates::UpdateStep;
+use crate::cluster::ClusterState;
+use crate::conditions::ConditionStep;
+use crate::finished;
+use crate::workloads::jobs::JobStep;
+use crate::workloads::retry::{self, UnitRetry};
+use crate::workloads::updates::UpdateStep;
+use planner::explain::{self, Eviction};
+use planner::homes::{self, NewPlacements};
+use planner::{MachineChoice, Planner, Preemptor, UnplacedReasonCache, UnplacedUnits};
 
 /// One change of the schedule.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -91,7 +97,7 @@ impl PlacementAction {
     }
 }
 
-pub(super) fn new_placements(actions: &[PlacementAction]) -> NewPlacements<'_> {
+pub(crate) fn new_placements(actions: &[PlacementAction]) -> NewPlacements<'_> {
     let placements = actions.iter().filter_map(|action| match action {
         PlacementAction::Place { unit, machine, .. } => Some((unit, machine)),
         _ => None,

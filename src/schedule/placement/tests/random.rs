@@ -8,7 +8,7 @@ use muster_model::options::resources::{Resource, ResourceAmounts, ResourceOption
 use muster_model::options::ties::Ties;
 
 use super::*;
-use crate::planner::claims::total_claims_per_machine;
+use crate::placement::planner::claims::total_claims_per_machine;
 
 const UNITS: [&str; 8] = [
     "a.service",

@@ -12,11 +12,11 @@ use muster_model::options::{UnitOptions, UnitPatterns};
 use muster_model::records::unit::DesiredUnitState;
 use muster_model::records::unit::PlacementCause;
 
-use super::cluster::ClusterState;
-use super::plan::PlacementAction;
-use super::planner::claims::{self, FreeResources};
-use super::planner::constraints::{self, UnitConstraints, UnitsOnMachine};
-use super::workloads::retry;
+use crate::cluster::ClusterState;
+use crate::placement::PlacementAction;
+use crate::placement::planner::claims::{self, FreeResources};
+use crate::placement::planner::constraints::{self, UnitConstraints, UnitsOnMachine};
+use crate::workloads::retry;
 
 /// Plans changes of individual units, using machine loads and constraints cached from the last full scheduling round.
 #[derive(Clone, Debug, Default)]

@@ -9,16 +9,16 @@ use muster_model::options::resources::ResourceAmounts;
 use muster_model::records::conditions::ConditionState;
 use muster_model::records::unit::{PlacementCause, PlacementRecord, Preemption};
 
-use super::budget::has_move_request;
-use super::cluster::ClusterState;
-use super::finished::has_unfinished_dependent;
-use super::plan::PlacementAction;
-use super::workloads::{jobs, updates};
-use super::{balance, conditions};
+use crate::budget::has_move_request;
+use crate::cluster::ClusterState;
+use crate::finished::has_unfinished_dependent;
+use crate::placement::PlacementAction;
+use crate::workloads::{jobs, updates};
+use crate::{balance, conditions};
 
 /// Appends the next steps of scheduled jobs to `actions`. Call this before `actions` is written to the store. Returns
 /// the time after which the jobs must be planned again.
-pub(super) fn add_job_steps(
+pub(crate) fn add_job_steps(
     cluster: &ClusterState,
     actions: &mut Vec<PlacementAction>,
     now: Timestamp,
@@ -30,7 +30,7 @@ pub(super) fn add_job_steps(
 }
 
 /// Returns the placement record that results from `action`; `None` deletes the placement.
-pub(super) fn placement_record(
+pub(crate) fn placement_record(
     action: PlacementAction,
     cluster: &ClusterState,
     generation: u64,
@@ -140,7 +140,7 @@ fn ongoing_preemption(
     (may_run || machine.is_none() && previous.machine.is_none()).then(|| preemption.clone())
 }
 
-pub(super) fn log_placement(
+pub(crate) fn log_placement(
     unit: &UnitName,
     previous: Option<&PlacementRecord>,
     record: Option<&PlacementRecord>,
@@ -184,7 +184,7 @@ pub(super) fn log_placement(
     }
 }
 
-pub(super) fn log_condition_change(
+pub(crate) fn log_condition_change(
     unit: &UnitName,
     machine: Option<&MachineId>,
     state: Option<&ConditionState>,

@@ -6,7 +6,7 @@ use muster_model::options::resources::{Resource, ResourceAmounts};
 
 use super::machine_set::MachineSet;
 use crate::cluster::MachineState;
-use crate::planner::claims::FreeResources;
+use crate::placement::planner::claims::FreeResources;
 
 pub(super) struct FreeResourceIndex {
     /// Machines that have published how much CPU and memory units may claim.

@@ -9,8 +9,8 @@ use muster_model::records::unit::{DesiredUnitState, PlacementCause};
 use super::machine_set::MachineSet;
 use super::state::Planner;
 use crate::finished;
-use crate::planner::constraints::{self, UnmetConstraint};
-use crate::planner::explain::{self, Eviction};
+use crate::placement::planner::constraints::{self, UnmetConstraint};
+use crate::placement::planner::explain::{self, Eviction};
 
 /// The units that need a machine, by unit index. If a unit had to leave its previous machine, the value is the reason.
 pub(crate) type UnplacedUnits = BTreeMap<usize, Option<Eviction>>;

@@ -9,9 +9,9 @@ use muster_model::records::unit::{
 
 use super::*;
 use crate::cluster::MachineState;
-use crate::incremental::IncrementalPlanner;
-use crate::placement::placement_record;
-use crate::planner::constraints;
+use crate::placement::incremental::IncrementalPlanner;
+use crate::placement::planner::constraints;
+use crate::placement::records::placement_record;
 
 mod groups;
 mod random;
@@ -434,7 +434,7 @@ fn a_finished_job_moves_with_its_timer_and_stays_finished() {
                 (vec![(leader, "m2"), (follower, "m2")], 2)
             );
             for action in actions {
-                let (unit, record) = crate::placement::placement_record(action, &cluster, 6, "");
+                let (unit, record) = crate::placement::records::placement_record(action, &cluster, 6, "");
                 cluster.placements.insert(unit, record.unwrap());
             }
             assert!(cluster.is_finished(&unit("job.service")));

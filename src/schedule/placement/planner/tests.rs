@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use muster_model::options::resources::ResourceAmounts;
 
 use super::rules::RULE_EVALUATIONS;
-use crate::placement::placement_record;
+use crate::placement::records::placement_record;
 use crate::{ClusterState, MachineState, PlacementAction, balance, plan};
 
 const MACHINES: usize = 100;

@@ -12,7 +12,7 @@
 mod checked_ports;
 pub mod claims;
 pub mod constraints;
-pub(super) mod explain;
+pub(crate) mod explain;
 mod groups;
 pub mod homes;
 mod machine_index;
@@ -26,11 +26,11 @@ mod room_index;
 mod rules;
 mod state;
 
-pub(super) use preemption::Preemptor;
-pub(super) use ranking::MachineChoice;
-pub(super) use reasons::UnplacedReasonCache;
-pub(super) use rules::UnplacedUnits;
-pub(super) use state::Planner;
+pub(crate) use preemption::Preemptor;
+pub(crate) use ranking::MachineChoice;
+pub(crate) use reasons::UnplacedReasonCache;
+pub(crate) use rules::UnplacedUnits;
+pub(crate) use state::Planner;
 
 #[cfg(test)]
 mod tests;

@@ -5,8 +5,8 @@ use muster_model::options::resources::Resource;
 use super::explain::Eviction;
 use super::machine_set::MachineSet;
 use super::state::Planner;
-use crate::planner::claims;
-use crate::planner::constraints::UnmetConstraint;
+use crate::placement::planner::claims;
+use crate::placement::planner::constraints::UnmetConstraint;
 
 impl Planner<'_> {
     /// Returns how much of `resource` `machine` lacks to run the unplaced `units`, or 0 if they fit. Any amount

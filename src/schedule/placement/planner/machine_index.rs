@@ -7,7 +7,7 @@ use muster_model::lookup;
 
 use super::machine_set::MachineSet;
 use crate::cluster::MachineState;
-use crate::planner::constraints::{self, UnmetConstraint};
+use crate::placement::planner::constraints::{self, UnmetConstraint};
 use crate::secret_access::SecretObstacle;
 
 #[derive(Default)]

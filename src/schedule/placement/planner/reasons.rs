@@ -7,7 +7,7 @@ use super::machine_set::MachineSet;
 use super::patterns::UnitPatternIds;
 use super::rules::{PlacementKind, PlacementRule, RuleOutcome};
 use super::state::Planner;
-use crate::planner::explain::UnmetConstraintSummary;
+use crate::placement::planner::explain::UnmetConstraintSummary;
 
 /// A unit's `Conflicts=` and `Replaces=` pattern ids, used in cache keys. Units with the same ids are blocked by the
 /// same other units, so they can share a cached explanation.

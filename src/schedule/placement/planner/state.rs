@@ -13,7 +13,7 @@ use super::machine_set::{CountChange, MachineSet, PerMachineCounts};
 use super::patterns::PatternIndex;
 use super::room_index::FreeResourceIndex;
 use crate::cluster::ClusterState;
-use crate::planner::{claims, homes};
+use crate::placement::planner::{claims, homes};
 
 /// Working state of the scheduler while it computes placements. Its methods identify units and machines by their index
 /// in sorted order.
