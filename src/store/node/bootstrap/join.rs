@@ -120,7 +120,7 @@ async fn request_member_identity(
 ) -> Result<ClusterInfo, JoinError> {
     let deadline = Instant::now() + JOIN_TIMEOUT;
     let mut last_response = None;
-    let mut problem = "there is no other member in initial_cluster; if this one has lost its data, see `muster help backup`".to_string();
+    let mut problem = "there is no other member in initial_cluster; if this one has lost its data, see `muster help members`".to_string();
     loop {
         for urls in other_members_urls {
             match muster_raft::fetch_cluster_info(dialer, urls, own_urls).await {
