@@ -68,7 +68,9 @@ pub fn inherit<F: Future>(future: F) -> impl Future<Output = F::Output> {
     }
 }
 
+/// Starts a task. The future is boxed, because tokio's task code would otherwise be compiled anew for each caller.
 pub fn spawn<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
+    let future: BoxFuture<'static, T> = Box::pin(future);
     tokio::spawn(inherit(future))
 }
 

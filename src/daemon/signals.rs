@@ -6,6 +6,8 @@ use nix::sys::signal::Signal;
 use tokio::signal::unix::{self, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
+use muster_base::process;
+
 /// Listens for SIGTERM and SIGINT, and optionally for SIGHUP and SIGQUIT.
 pub struct ShutdownSignals {
     terminate: unix::Signal,
@@ -26,7 +28,7 @@ impl ShutdownSignals {
     pub fn cancellation_token() -> io::Result<CancellationToken> {
         let (mut signals, stop) = (Self::listen()?, CancellationToken::new());
         let stopping = stop.clone();
-        tokio::spawn(async move {
+        process::spawn(async move {
             signals.recv().await;
             stopping.cancel();
         });

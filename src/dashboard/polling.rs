@@ -14,6 +14,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 use tokio_util::bytes::Bytes;
 
+use muster_base::process;
 use muster_daemon::http::HttpBody;
 
 use super::error::ApiError;
@@ -58,7 +59,7 @@ pub(crate) fn keep_if_polled(call: &ApiCall, session: &Session, response: Respon
     let id = (session.token, random_token().map_err(ApiError::unavailable)?);
     let (response, (queue, mut polls)) = (json_response(json!({ "id": id.1 })), mpsc::channel(1));
     streams.queues().insert(id.clone(), queue);
-    tokio::spawn(async move {
+    process::spawn(async move {
         while let Ok(Some(reply)) = timeout(IDLE_TIMEOUT, polls.recv()).await {
             // After a lost reply, the page must start over with a new stream.
             if take_events(&mut events).await.is_none_or(|bytes| reply.send(bytes).is_err()) {

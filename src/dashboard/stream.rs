@@ -10,6 +10,7 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{sleep, timeout};
 use tokio_util::bytes::Bytes;
 
+use muster_base::process;
 use muster_daemon::http::HttpBody;
 
 use super::error::ApiError;
@@ -35,7 +36,7 @@ where
 {
     let (events, receiver) = mpsc::channel(1);
     let producing = Box::pin(produce(events.clone()));
-    tokio::spawn(async move {
+    process::spawn(async move {
         let pinging = async {
             while timeout(PING_INTERVAL, events.closed()).await.is_err() {
                 // Skip the ping if the queue is full: the queued events serve the same purpose.

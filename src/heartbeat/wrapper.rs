@@ -18,6 +18,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, timeout};
 use tokio_util::sync::CancellationToken;
 
+use muster_base::process;
 use muster_base::util::exit_status::{CANNOT_RUN_STATUS, shell_status};
 use muster_systemd::Bus;
 
@@ -230,7 +231,9 @@ fn listen_for_signals() -> Result<mpsc::UnboundedReceiver<Signal>, WrapperError>
     {
         let mut arrivals = signal(SignalKind::from_raw(number as i32)).map_err(WrapperError::Signals)?;
         let sender = sender.clone();
-        tokio::spawn(async move { while arrivals.recv().await.is_some() && sender.send(number).is_ok() {} });
+        process::spawn(
+            async move { while arrivals.recv().await.is_some() && sender.send(number).is_ok() {} },
+        );
     }
     Ok(receiver)
 }

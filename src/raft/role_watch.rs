@@ -6,6 +6,8 @@
 use openraft::async_runtime::WatchReceiver;
 use tokio::sync::watch;
 
+use muster_base::process;
+
 use crate::state::machine::Raft;
 
 /// Signals only that something has changed. Read the new state from Raft.
@@ -20,7 +22,7 @@ impl RoleWatch {
     pub(crate) fn start(raft: &Raft) -> Self {
         let (mut metrics, (sender, receiver)) = (raft.server_metrics(), watch::channel(()));
         let mut known = metrics.borrow_watched().clone();
-        tokio::spawn(async move {
+        process::spawn(async move {
             while metrics.changed().await.is_ok() {
                 let current = metrics.borrow_watched();
                 known.last_leader_contact = current.last_leader_contact;

@@ -3,6 +3,7 @@
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -65,6 +66,10 @@ impl NodeTasks {
         task_name: &'static str,
         work: impl Future<Output = ()> + Send + 'static,
     ) {
+        self.spawn_boxed(signal, task_name, Box::pin(work));
+    }
+
+    fn spawn_boxed(&self, signal: &PanicSignal, task_name: &'static str, work: BoxFuture<'static, ()>) {
         let (guard, stop) = (signal.guard(task_name), self.stop.clone());
         self.tracker.spawn(async move {
             let _guard = guard;

@@ -12,6 +12,7 @@ use tokio::net::UnixStream;
 use zbus::wire::Variant;
 use zbus::{Connection, MatchRule, MessageStream, OwnedObjectPath};
 
+use muster_base::process;
 use muster_model::ActiveState;
 
 use super::bus::{BusObject, MANAGER, SYSTEMD_BUS_NAME, SystemdUnitRow, call_on_connection};
@@ -51,7 +52,7 @@ pub async fn run(bus: &Bus, command: &TransientCommand) -> Result<TransientUnitO
     // Omit the arguments, which may be confidential.
     let what = format!("running {}", command.argv.first().map_or("nothing", String::as_str));
     // Spawn a task, so that the unit is released even if the caller is cancelled.
-    let running = tokio::spawn(run_and_unref_unit(bus, command, what.clone()));
+    let running = process::spawn(run_and_unref_unit(bus, command, what.clone()));
     running.await.unwrap_or(Err(BusError::ConnectionLost { what }))
 }
 

@@ -9,6 +9,7 @@ use tokio::sync::mpsc;
 use tokio_util::bytes::Bytes;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::process;
 use muster_daemon::http::HttpBody;
 use muster_model::Key;
 use muster_model::builtin_roles::parse_machine_user;
@@ -116,7 +117,7 @@ async fn archive_response(
     let revoked =
         clients.certificate_checker.clone().wait_until_invalid(client_certificate(request).cloned());
     tracing::info!(%location, "sending data to the target of a move");
-    tokio::spawn(async move {
+    process::spawn(async move {
         let request = DiskRequest::Export { location, inode };
         let outcome = tokio::select! {
             outcome = stream_from_disk(&request, &sender) => outcome,

@@ -17,6 +17,7 @@ use tokio_util::bytes::Bytes;
 use url::form_urlencoded;
 
 use muster_base::ids::UnitName;
+use muster_base::process;
 use muster_client::MAX_UNITS_PER_STATUS_REQUEST;
 use muster_daemon::http::{self, HttpBody};
 use muster_systemd::journal::{JournalEntryStream, JournalError, JournalQuery, JournalReadMode, last_lines};
@@ -111,7 +112,7 @@ async fn journal_response(
             api_error = wait_until_unauthorized(authorize, REAUTHORIZE_INTERVAL, REAUTHORIZE_TIMEOUT) => api_error,
         }
     };
-    tokio::spawn(stream_journal(query, mode, chunks, access_lost, permit));
+    process::spawn(stream_journal(query, mode, chunks, access_lost, permit));
     Ok(line_stream_response(receiver))
 }
 
@@ -320,7 +321,7 @@ async fn statuses_response(
     }
     let permit = (!allowed.is_empty()).then(|| acquire_journal_permit(api)).transpose()?;
     let (lines, receiver) = mpsc::channel(CHUNK_QUEUE_LEN);
-    tokio::spawn(async move {
+    process::spawn(async move {
         let _permit = permit;
         let mut statuses = pin!(stream::iter(denied).chain(read_status_texts(&allowed, &query)));
         while let Some((status, unit)) = statuses.next().await {

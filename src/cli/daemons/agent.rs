@@ -18,6 +18,7 @@ use muster_agent::units::files::AgentFiles;
 use muster_agent::{self as agent, AgentError, AgentMetrics, finished_updates};
 use muster_base::clock::wall_time;
 use muster_base::ids::MachineId;
+use muster_base::process;
 use muster_base::util::error_chain::format_error_chain;
 use muster_client::Client;
 use muster_config::{AgentFragment, AgentSettings, ClientSettings};
@@ -117,13 +118,13 @@ fn run_agent(context: &Context) -> Result<(), Failure> {
     }
     block_on(async {
         let stop = ShutdownSignals::cancellation_token()?;
-        tokio::spawn(watchdog::keep_alive(Vec::new()));
+        process::spawn(watchdog::keep_alive(Vec::new()));
         let info = facts::gather_machine_info(&settings, format!("{:.0}", wall_time()))
             .map_err(failure_with_causes)?;
         let client = Client::new(&client_settings).map_err(failure_with_causes)?;
         client.choose_preferred_endpoint();
         let endpoints = client_settings.endpoints.clone();
-        let member_tracker = tokio::spawn(members::track_members(client.clone(), endpoints, stop.clone()));
+        let member_tracker = process::spawn(members::track_members(client.clone(), endpoints, stop.clone()));
         let _member_tracker = AbortOnDropHandle::new(member_tracker);
         let _relay = spawn_relay(&client, &info.id, &settings).await;
         let systemd = systemd1::connect(Bus::system()).await.map_err(failure_with_causes)?;
@@ -131,13 +132,13 @@ fn run_agent(context: &Context) -> Result<(), Failure> {
         // slow.
         let (manager, is_enabled) = (systemd.clone(), settings.machine_watchdog);
         let watchdog_setup =
-            tokio::spawn(async move { cluster_watchdog::set_watchdog_enabled(&manager, is_enabled).await });
+            process::spawn(async move { cluster_watchdog::set_watchdog_enabled(&manager, is_enabled).await });
         let _watchdog_setup = AbortOnDropHandle::new(watchdog_setup);
         let renewal = certificates::renew_until_stopped(client.clone(), info.hostname.clone(), stop.clone());
-        let renewal = tokio::spawn(renewal);
+        let renewal = process::spawn(renewal);
         let _renewal = AbortOnDropHandle::new(renewal);
         let _retirement = operator_client(context, &client_settings).map(|operator| {
-            AbortOnDropHandle::new(tokio::spawn(finished_updates::retire_replaced_files(
+            AbortOnDropHandle::new(process::spawn(finished_updates::retire_replaced_files(
                 client.clone(),
                 operator,
             )))
@@ -193,7 +194,7 @@ async fn spawn_relay(
     let bound = bound.inspect_err(|error| {
         tracing::error!(%error, "cannot open the socket for watched jobs; only those of root are reported");
     });
-    Some(AbortOnDropHandle::new(tokio::spawn(bound.ok()?)))
+    Some(AbortOnDropHandle::new(process::spawn(bound.ok()?)))
 }
 
 /// Returns a client with the certificate that commands use, if this machine has one besides its own.

@@ -2,6 +2,7 @@
 
 use std::net::{SocketAddr, SocketAddrV4};
 
+use muster_base::process;
 use muster_base::util::text::abridged_list;
 use muster_client::Client;
 use muster_config::{
@@ -99,7 +100,7 @@ fn serve(args: Args, context: &Context) -> Result<(), Failure> {
         let client = Client::new(&client_settings)?;
         let _endpoint_refresh = client.spawn_endpoint_refresh();
         let mut signals = ShutdownSignals::listen()?;
-        tokio::spawn(watchdog::keep_alive(Vec::new()));
+        process::spawn(watchdog::keep_alive(Vec::new()));
         let settings = DnsServerSettings { listen, forwarding_listen, domain, ttl, max_staleness: stale };
         let addresses: Vec<String> = settings
             .listen

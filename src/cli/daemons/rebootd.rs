@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tokio_util::task::AbortOnDropHandle;
 
 use muster_base::ids::MachineId;
+use muster_base::process;
 use muster_client::Client;
 use muster_config::{ConfigError, ListenerKind, RebootdFragment, RebootdSettings};
 use muster_daemon::http::{HttpServer, HttpServerError};
@@ -78,10 +79,10 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             None => None,
         };
         let serving =
-            server.map(|server| tokio::spawn(fleetlock::serve(server, driver.fleetlock_grants(), secret)));
+            server.map(|server| process::spawn(fleetlock::serve(server, driver.fleetlock_grants(), secret)));
         let _serving = serving.map(AbortOnDropHandle::new);
         let mut signals = muster_daemon::signals::ShutdownSignals::listen()?;
-        tokio::spawn(watchdog::keep_alive(Vec::new()));
+        process::spawn(watchdog::keep_alive(Vec::new()));
         notify::ready();
         tokio::select! {
             error = run_coordinator(&driver, coordinator) => Err(match error? {

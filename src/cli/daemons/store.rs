@@ -8,6 +8,7 @@ use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
+use muster_base::process;
 use muster_base::util::runtime::block_on;
 use muster_config::{ClientFragment, ClientSettings, ClientTls, StoreFragment, StoreSettings, StoreTlsFlags};
 use muster_daemon::dashboard::DashboardHandler;
@@ -92,13 +93,13 @@ pub fn run_node(settings: StoreSettings, to_failure: fn(StoreNodeError) -> Failu
         let stop = CancellationToken::new();
         stop_on_signals(&stop)?;
         let stopping = stop.clone();
-        tokio::spawn(async move {
+        process::spawn(async move {
             stopping.cancelled().await;
             notify::stopping();
         });
         // systemd's watchdog does not monitor the low-priority threads, which can stall for a long time on a busy
         // machine.
-        tokio::spawn(watchdog::keep_alive(vec![threads.clients.clone(), threads.watchers.clone()]));
+        process::spawn(watchdog::keep_alive(vec![threads.clients.clone(), threads.watchers.clone()]));
         store::run(settings, limits, &threads, dashboard, stop, notify_systemd).await.map_err(to_failure)
     });
     runtimes.shut_down(Duration::from_secs(1));
@@ -124,7 +125,7 @@ fn stop_on_signals(stop: &CancellationToken) -> std::io::Result<()> {
     for kind in [SignalKind::terminate(), SignalKind::interrupt()] {
         let mut signals = signal(kind)?;
         let stop = stop.clone();
-        tokio::spawn(async move {
+        process::spawn(async move {
             signals.recv().await;
             tracing::info!("store node received a shutdown signal");
             stop.cancel();

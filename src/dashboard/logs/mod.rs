@@ -19,6 +19,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::bytes::Bytes;
 
 use muster_base::ids::MachineId;
+use muster_base::process;
 use muster_client::Client;
 use muster_status::logs::{FollowEvent, JournalEntry, JournalFollowers, JournalHistory};
 
@@ -172,7 +173,7 @@ fn follow(
 pub(crate) async fn download_log(call: &ApiCall, client: &Client, session: Session) -> ApiResult {
     let sources = LogSources::select(call, client, session, None).await?;
     let (permit, (chunks, receiver)) = (acquire_permit(call)?, mpsc::channel(MAX_BATCH_LINES));
-    tokio::spawn(async move {
+    process::spawn(async move {
         let notes = tokio::select! {
             () = chunks.closed() => Vec::new(),
             error = sources.wait_until_access_is_lost() => vec![error.message],

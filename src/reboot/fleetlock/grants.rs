@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use muster_base::clock::wall_time;
 use muster_base::ids::MachineId;
+use muster_base::process;
 use muster_model::RecordTime;
 use muster_model::records::budget::BudgetSlot;
 use muster_model::records::machine::zincati_id;
@@ -47,7 +48,7 @@ impl Drop for FleetLockRequestGuard {
             return;
         }
         let (records, id) = (self.records.clone(), self.id.clone());
-        tokio::spawn(async move {
+        process::spawn(async move {
             tracing::info!("FleetLock client disconnected; withdrawing its request");
             if let Err(error) = withdraw_fleetlock_request(&records, &id).await {
                 tracing::warn!(%error, "cannot withdraw the request of a disconnected FleetLock client; the reboot stays requested");

@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 use muster_base::ids::MachineId;
+use muster_base::process;
 use muster_client::AgentClient;
 
 use super::{JournalEntry, JournalReadError, JournalResponse, LogQuery};
@@ -100,7 +101,7 @@ impl JournalFollowers {
         {
             let task =
                 follow_machine(self.shared.clone(), machine.clone(), self.query.clone(), self.sender.clone());
-            let task = AbortOnDropHandle::new(tokio::spawn(task));
+            let task = AbortOnDropHandle::new(process::spawn(task));
             self.tasks_by_machine.insert(machine.clone(), FollowTask { stop_at: None, _task: task });
         }
     }

@@ -4,6 +4,7 @@ use std::marker::PhantomData;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
@@ -41,7 +42,8 @@ impl Reply {
         F: Future<Output = Result<(), V3Error>> + Send + 'static,
     {
         let (sender, pieces) = mpsc::channel(MAX_QUEUED_CHUNKS);
-        let producer = AbortOnDropHandle::new(runtime.spawn(produce(ResponseChunkSender(sender))));
+        let producing: BoxFuture<'static, F::Output> = Box::pin(produce(ResponseChunkSender(sender)));
+        let producer = AbortOnDropHandle::new(runtime.spawn(producing));
         Self::Stream(ReplyStream { pieces, producer: Some(producer) })
     }
 }

@@ -14,6 +14,8 @@ use std::time::Duration;
 
 use tokio_util::task::AbortOnDropHandle;
 
+use muster_base::process;
+
 /// Directory with symlinks to the journals, from which `journalctl --follow` reads. The agent touches a file in it to
 /// make journalctl check for new entries.
 const JOURNAL_FOLLOW_DIR: &str = "/run/muster/journal";
@@ -46,7 +48,7 @@ pub(super) fn prepare_follow_directory(
         return Ok((directory, waker));
     }
     let wake_file = File::create(directory.join("bell"))?;
-    let task = tokio::spawn(async move {
+    let task = process::spawn(async move {
         // Ignore errors such as a full disk: they only delay followers.
         loop {
             tokio::time::sleep(WAKE_INTERVAL).await;

@@ -21,6 +21,7 @@ use tokio_util::task::AbortOnDropHandle;
 use zbus::{Connection, DynamicType, OwnedObjectPath, wire::DynamicDeserialize};
 
 use muster_base::ids::UnitName;
+use muster_base::process;
 use muster_model::ActiveState;
 
 use super::bus::{
@@ -74,7 +75,7 @@ pub async fn connect(bus: Bus) -> Result<Systemd, BusError> {
         changes.clone(),
         Arc::clone(&referenced),
     );
-    let listener = AbortOnDropHandle::new(tokio::spawn(listener));
+    let listener = AbortOnDropHandle::new(process::spawn(listener));
     Ok(Systemd::new(DbusServiceManager {
         bus,
         aliases,

@@ -13,6 +13,7 @@ use tokio::sync::{broadcast, watch};
 use zbus::{Connection, MatchRule, MessageStream, OwnedObjectPath};
 
 use muster_base::ids::UnitName;
+use muster_base::process;
 
 use super::aliases::UnitAliases;
 use super::jobs::JobTracker;
@@ -170,7 +171,7 @@ fn handle_name_owner_changed(
         return None;
     }
     // Spawn a task: blocking the signal listener would keep the reply from arriving.
-    tokio::spawn(async move {
+    process::spawn(async move {
         if let Err(error) = subscribe(&connection).await {
             tracing::warn!(%error, "cannot resubscribe to systemd's D-Bus signals after systemd restarted; unit changes may be missed");
         }

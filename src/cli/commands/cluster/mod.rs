@@ -6,6 +6,7 @@ pub(crate) mod upgrade;
 use std::time::Duration;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::process;
 use muster_base::util::limited_read;
 use muster_base::util::text::abridged_list;
 use muster_client::Client;
@@ -234,7 +235,7 @@ impl Leave {
             }
         }
         // From here on, a signal exits immediately without a rollback, because the remaining steps cannot be undone.
-        tokio::spawn(async move {
+        process::spawn(async move {
             signals.recv().await;
             errln!("muster: interrupted: run `muster leave` again, with --force if it asks for that");
             std::process::exit(SIGINT_STATUS.into());

@@ -7,6 +7,7 @@ use std::time::Duration;
 use nix::unistd::geteuid;
 
 use muster_base::clock::wall_time;
+use muster_base::process;
 use muster_config::HeartbeatFragment;
 use muster_daemon::logging;
 use muster_heartbeat::courier::Courier;
@@ -46,7 +47,7 @@ pub(crate) fn run_job(args: Args, context: Result<&Context, &Failure>) -> Result
     }
     block_on(async {
         let sender = direct.map_err(|failure| failure.message).map(|(sender, address_tracker)| {
-            tokio::spawn(address_tracker);
+            process::spawn(address_tracker);
             sender
         });
         agent.introduction.endpoints = sender.as_ref().ok().map(HeartbeatSender::endpoints);
@@ -109,7 +110,7 @@ fn send_single_beat(
         }
     };
     block_on(async {
-        tokio::spawn(address_tracker);
+        process::spawn(address_tracker);
         let outcome = sender.beat().await?;
         let receipt = Receipt::new(wall_time(), 0);
         sender.report_result(JobResult { receipt, was_stopped: false, is_inferred: false }).await?;

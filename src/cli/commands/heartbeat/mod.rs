@@ -16,6 +16,7 @@ use futures_util::future::{BoxFuture, FutureExt};
 
 use muster_agent::presence::address::track_address;
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::process;
 use muster_client::Client;
 use muster_config::{AddressSelector, AgentFragment, HeartbeatFragment, HeartbeatSettings, HumanDuration};
 use muster_daemon::signals::ShutdownSignals;
@@ -251,7 +252,7 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             let service = format!("muster-heartbeat@{unit}");
             instance::ensure_single_instance(&service, &machine, &context.machine_client_settings()?)?;
             block_on(async {
-                tokio::spawn(address_tracker);
+                process::spawn(address_tracker);
                 send_unit_heartbeats(unit, sender, args.checking).await
             })
         }

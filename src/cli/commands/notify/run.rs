@@ -10,6 +10,7 @@ use nix::unistd::Pid;
 use tokio::io::AsyncWriteExt;
 
 use muster_agent::presence::facts;
+use muster_base::process;
 use muster_config::{ClientSettings, KeyPairFiles};
 use muster_daemon::logging;
 use muster_daemon::signals::ShutdownSignals;
@@ -33,7 +34,7 @@ pub(super) async fn serve(context: &Context) -> Result<(), Failure> {
     logging::init()?;
     let stop = ShutdownSignals::cancellation_token()?;
     let hostname = nix::unistd::gethostname()?.to_string_lossy().into_owned();
-    tokio::spawn(watchdog::keep_alive(Vec::new()));
+    process::spawn(watchdog::keep_alive(Vec::new()));
     systemd::notify::ready();
     Ok(Box::pin(notify::run_sender(&settings, hostname, facts::machine_id().ok(), timing(), stop)).await?)
 }
@@ -60,7 +61,7 @@ pub(super) async fn watch(
     command: Option<&str>,
 ) -> Result<(), Failure> {
     let settings = context.user_or_machine_client_settings()?;
-    let feeder = RefCell::new(tokio::spawn(watchdog::keep_alive(Vec::new())));
+    let feeder = RefCell::new(process::spawn(watchdog::keep_alive(Vec::new())));
     let deliver = async |message: &Message| -> Result<bool, Failure> {
         match context.output {
             Format::Json => jsonln!(message.to_json()),
@@ -71,7 +72,7 @@ pub(super) async fn watch(
         // The watchdog is fed only while the last command has succeeded.
         feeder.borrow().abort();
         if result.is_ok() {
-            feeder.replace(tokio::spawn(watchdog::keep_alive(Vec::new())));
+            feeder.replace(process::spawn(watchdog::keep_alive(Vec::new())));
         }
         Ok(result
             .inspect_err(|error| errln!("muster: the command of --exec failed ({error}); retrying"))

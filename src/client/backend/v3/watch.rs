@@ -7,6 +7,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
+use muster_base::process;
 use muster_proto::{Event, RangeRequest, WatchCreateRequest, WatchOperation, WatchRequest, WatchResponse};
 
 use super::V3Backend;
@@ -63,7 +64,7 @@ impl V3BackendWatch {
 
     fn spawn_reader(&mut self, reader: WatchStreamReader, stream: Option<V3Stream<WatchRequest>>) {
         let (sender, receiver) = mpsc::channel(1);
-        self.reader = Some((receiver, AbortOnDropHandle::new(tokio::spawn(reader.run(stream, sender)))));
+        self.reader = Some((receiver, AbortOnDropHandle::new(process::spawn(reader.run(stream, sender)))));
     }
 
     fn pop_event(&mut self) -> Option<WatchEvent> {

@@ -24,6 +24,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
 use url::Url;
 
+use muster_base::process;
 use muster_base::util::text::to_hex;
 use muster_base::util::{atomic_file, random};
 
@@ -151,7 +152,7 @@ async fn serve(listener: std::net::TcpListener, password: Arc<str>, routes: Arc<
     loop {
         match listener.accept().await {
             // The client reports a connection that fails.
-            Ok((client, _)) => drop(tokio::spawn(serve_client(client, password.clone(), routes.clone()))),
+            Ok((client, _)) => drop(process::spawn(serve_client(client, password.clone(), routes.clone()))),
             Err(_) => tokio::time::sleep(ACCEPT_RETRY_DELAY).await,
         }
     }

@@ -16,6 +16,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+use muster_base::process;
 use muster_config::{ClientFragment, ClientSettings, Credentials};
 use muster_daemon::dashboard::{DelegatedUser, PrivatePort};
 use muster_trust::{Certificate, MaybeTlsStream};
@@ -51,7 +52,7 @@ pub(super) async fn open(
     let router =
         Router::new(store, CancellationToken::new(), ListenerScope::All).ignore_authorization_header();
     let serving = accept_connections(listener, Arc::new(router), ticket.into(), user, address);
-    Ok(PrivatePort { settings, server: AbortOnDropHandle::new(tokio::spawn(serving)) })
+    Ok(PrivatePort { settings, server: AbortOnDropHandle::new(process::spawn(serving)) })
 }
 
 async fn accept_connections(
