@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use futures_util::future::{select_all, try_join_all};
+use futures_util::future::{BoxFuture, select_all, try_join_all};
 
 use muster_client::{ChangeFeed, ChangedMirrorKeys, Client, ClientError, KeyResponse, Mirror};
 use muster_config::ClientApi;
@@ -24,18 +24,23 @@ impl Snapshot {
         Self::load_permitted(client, Directories { required, optional: &[] }).await
     }
 
-    pub async fn load_permitted(client: &Client, directories: Directories<'_>) -> Result<Self, ClientError> {
-        let names = [directories.required, directories.optional].concat();
-        let reads: Vec<_> = names
-            .iter()
-            .map(|name| read_directory(client, name, directories.optional.contains(name)))
-            .collect();
-        let trees = try_join_all(reads).await?;
-        let loaded = names.iter().zip(&trees).filter(|(_, tree)| tree.is_some());
-        Ok(Self {
-            api: client.api(),
-            loaded_directories: loaded.map(|(name, _)| name.to_string()).collect(),
-            ..Self::from_files(trees.iter().flatten().flat_map(|tree| &tree.files))
+    pub fn load_permitted<'a>(
+        client: &'a Client,
+        directories: Directories<'a>,
+    ) -> BoxFuture<'a, Result<Self, ClientError>> {
+        Box::pin(async move {
+            let names = [directories.required, directories.optional].concat();
+            let reads: Vec<_> = names
+                .iter()
+                .map(|name| read_directory(client, name, directories.optional.contains(name)))
+                .collect();
+            let trees = try_join_all(reads).await?;
+            let loaded = names.iter().zip(&trees).filter(|(_, tree)| tree.is_some());
+            Ok(Self {
+                api: client.api(),
+                loaded_directories: loaded.map(|(name, _)| name.to_string()).collect(),
+                ..Self::from_files(trees.iter().flatten().flat_map(|tree| &tree.files))
+            })
         })
     }
 }

@@ -127,12 +127,12 @@ impl Dashboard {
     }
 
     /// Serves a request to `muster ui`, which listens on loopback and reaches the store through `client`.
-    pub async fn handle_standalone_request(
+    pub fn handle_standalone_request(
         self: Arc<Self>,
         request: Request<Bytes>,
         client: Client,
-    ) -> Response<HttpBody> {
-        Box::pin(self.respond(request, DashboardBackend::Remote(client))).await
+    ) -> BoxFuture<'static, Response<HttpBody>> {
+        Box::pin(self.respond(request, DashboardBackend::Remote(client)))
     }
 
     async fn respond(

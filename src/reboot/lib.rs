@@ -11,6 +11,7 @@
 pub mod blockers;
 pub mod cleanup;
 mod coordinator;
+mod entry;
 mod error;
 pub mod fleetlock;
 mod forecast;
@@ -28,4 +29,5 @@ pub mod tracking;
 pub mod unlock;
 
 pub use coordinator::RebootCoordinator;
+pub use entry::{run_coordinator, serve_fleetlock};
 pub use error::RebootError;

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use futures_util::future::BoxFuture;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -148,62 +149,72 @@ impl RebootGroupStatus {
 
     /// Reads a reboot group's status through `records`, which may serve cached data. The reboot lock is always read from
     /// the store.
-    pub async fn read_from(client: &Client, records: &RebootRecords) -> Result<Self, RebootError> {
-        let group = records.group();
-        let lock = RebootLock::new(client.clone(), group);
-        lock.require_group_exists().await?;
-        let (snapshot, reboots, requests, handled, present, paused, infos, max_percentage, pauses) = tokio::try_join!(
-            lock.read(),
-            records.list_reboot_records(),
-            records.list_requests(),
-            records.all_handled_triggers(),
-            present_machines(client, records),
-            records.group_pause(),
-            records.list_rebootd_infos(),
-            records.read_percentage_limit(),
-            records.machine_pauses()
-        )?;
-        let mut overview = Self::new(group, &snapshot.semaphore, &reboots, &requests, &handled, &present);
-        // Report the pause as the wait reason of every queued machine. Machines far back in the queue poll rarely and
-        // may not have recorded it yet.
-        for status in overview.machines.iter_mut().filter(|status| is_queued(status, &reboots)) {
-            if let Some(pause) = paused.as_ref().or(pauses.get(&status.machine).map(|(pause, _)| pause)) {
-                status.wait_reason = Some(format!("reboots are paused: {}", pause.reason));
+    pub fn read_from<'a>(
+        client: &'a Client,
+        records: &'a RebootRecords,
+    ) -> BoxFuture<'a, Result<Self, RebootError>> {
+        Box::pin(async move {
+            let group = records.group();
+            let lock = RebootLock::new(client.clone(), group);
+            lock.require_group_exists().await?;
+            let (snapshot, reboots, requests, handled, present, paused, infos, max_percentage, pauses) = tokio::try_join!(
+                lock.read(),
+                records.list_reboot_records(),
+                records.list_requests(),
+                records.all_handled_triggers(),
+                present_machines(client, records),
+                records.group_pause(),
+                records.list_rebootd_infos(),
+                records.read_percentage_limit(),
+                records.machine_pauses()
+            )?;
+            let mut overview = Self::new(group, &snapshot.semaphore, &reboots, &requests, &handled, &present);
+            // Report the pause as the wait reason of every queued machine. Machines far back in the queue poll rarely and
+            // may not have recorded it yet.
+            for status in overview.machines.iter_mut().filter(|status| is_queued(status, &reboots)) {
+                if let Some(pause) = paused.as_ref().or(pauses.get(&status.machine).map(|(pause, _)| pause)) {
+                    status.wait_reason = Some(format!("reboots are paused: {}", pause.reason));
+                }
             }
-        }
-        let idle = infos.iter().filter(|(id, _)| !reboots.contains_key(*id) && !requests.contains_key(*id));
-        let required =
-            idle.filter_map(|(id, (info, _))| Some((id.clone(), info.required_reboot.clone()?))).collect();
-        let absent_holders =
-            overview.machines.iter().filter(|status| status.phase == PHASE_LOCKED && !status.present);
-        let external = absent_holders
-            .map(|status| status.machine.clone())
-            .filter(|id| !infos.contains_key(id))
-            .collect();
-        let paused_until = paused.as_ref().and_then(|pause| pause.until);
-        let pauses_until =
-            pauses.iter().filter_map(|(id, (pause, _))| Some((id.clone(), pause.until?))).collect();
-        let (notes, (patch, scheduled_patching)) =
-            tokio::try_join!(read_notes(client, group, &infos), read_patch_summary(client, group, &infos))?;
-        let other_reboot_managers = infos.into_iter().map(|(id, (info, _))| (id, info.other_reboot_managers));
-        let other_reboot_managers = other_reboot_managers
-            .filter(|(_, other_reboot_managers)| !other_reboot_managers.is_empty())
-            .collect();
-        let max_percentage = max_percentage.map(|max_percentage| max_percentage.to_string());
-        let pauses = pauses.into_iter().map(|(id, (pause, _))| (id, pause.reason)).collect();
-        Ok(Self {
-            max_percentage,
-            machine_pause_reasons: pauses,
-            pause_reason: paused.map(|pause| pause.reason),
-            paused_until,
-            machine_pause_ends: pauses_until,
-            required_reboots: required,
-            external_holders: external,
-            other_reboot_managers,
-            notes,
-            patch,
-            scheduled_patching,
-            ..overview
+            let idle =
+                infos.iter().filter(|(id, _)| !reboots.contains_key(*id) && !requests.contains_key(*id));
+            let required = idle
+                .filter_map(|(id, (info, _))| Some((id.clone(), info.required_reboot.clone()?)))
+                .collect();
+            let absent_holders =
+                overview.machines.iter().filter(|status| status.phase == PHASE_LOCKED && !status.present);
+            let external = absent_holders
+                .map(|status| status.machine.clone())
+                .filter(|id| !infos.contains_key(id))
+                .collect();
+            let paused_until = paused.as_ref().and_then(|pause| pause.until);
+            let pauses_until =
+                pauses.iter().filter_map(|(id, (pause, _))| Some((id.clone(), pause.until?))).collect();
+            let (notes, (patch, scheduled_patching)) = tokio::try_join!(
+                read_notes(client, group, &infos),
+                read_patch_summary(client, group, &infos)
+            )?;
+            let other_reboot_managers =
+                infos.into_iter().map(|(id, (info, _))| (id, info.other_reboot_managers));
+            let other_reboot_managers = other_reboot_managers
+                .filter(|(_, other_reboot_managers)| !other_reboot_managers.is_empty())
+                .collect();
+            let max_percentage = max_percentage.map(|max_percentage| max_percentage.to_string());
+            let pauses = pauses.into_iter().map(|(id, (pause, _))| (id, pause.reason)).collect();
+            Ok(Self {
+                max_percentage,
+                machine_pause_reasons: pauses,
+                pause_reason: paused.map(|pause| pause.reason),
+                paused_until,
+                machine_pause_ends: pauses_until,
+                required_reboots: required,
+                external_holders: external,
+                other_reboot_managers,
+                notes,
+                patch,
+                scheduled_patching,
+                ..overview
+            })
         })
     }
 

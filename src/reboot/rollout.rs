@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
@@ -41,59 +42,65 @@ pub struct RebootForecast {
 
 impl RebootForecast {
     /// Forecasts reboots up to `until`. With `all`, assumes that every machine is requested to reboot now.
-    pub async fn read(
-        client: &Client,
-        records: &RebootRecords,
+    pub fn read<'a>(
+        client: &'a Client,
+        records: &'a RebootRecords,
         all: bool,
         until: Timestamp,
-    ) -> Result<Self, RebootError> {
-        let overview = RebootGroupStatus::read_from(client, records).await?;
-        let rebootd_infos = records.list_rebootd_infos().await?;
-        let now = wall_time();
-        let mut candidates = reboot_candidates(&overview, &rebootd_infos, all, now, until);
-        let requests = records.list_requests().await?;
-        for candidate in &mut candidates {
-            if requests.get(&candidate.id).is_some_and(|(request, _)| request.ignore_windows) {
-                candidate.windows.clear();
-                candidate.blackouts.clear();
+    ) -> BoxFuture<'a, Result<Self, RebootError>> {
+        Box::pin(async move {
+            let overview = RebootGroupStatus::read_from(client, records).await?;
+            let rebootd_infos = records.list_rebootd_infos().await?;
+            let now = wall_time();
+            let mut candidates = reboot_candidates(&overview, &rebootd_infos, all, now, until);
+            let requests = records.list_requests().await?;
+            for candidate in &mut candidates {
+                if requests.get(&candidate.id).is_some_and(|(request, _)| request.ignore_windows) {
+                    candidate.windows.clear();
+                    candidate.blackouts.clear();
+                }
             }
-        }
-        candidates.retain(|it| {
-            it.holds_slot
-                || !overview.machine_pause_reasons.contains_key(&it.id)
-                || overview.machine_pause_ends.contains_key(&it.id)
-        });
-        let StoreTopology { max_members_down, store_members, absent_machines: absent } =
-            read_topology(client, records, &mut candidates).await?;
-        let holders = records.list_reboot_records().await?;
-        let mut down = absent.clone();
-        // A machine that runs no agent is never registered. Count it as down only if its reboot record shows that it has
-        // begun to shut down.
-        down.retain(|id| {
-            rebootd_infos.get(id).is_none_or(|(info, _)| info.has_agent)
-                || holders.get(id).is_some_and(|(record, _)| {
-                    record.phase == RebootPhase::Leaving && record.userspace_started_at.is_some()
-                })
-        });
-        let snapshot =
-            RebootGroupSnapshot { group_status: &overview, records: &holders, offline_machines: &down, now };
-        let (mut blocked, slots) = snapshot.find_blocked_reboots(&candidates);
-        // rebootd checks the quorum and the services only for requested reboots, so check them here for `--all`. Skip the
-        // checks during a reboot, when a member and some copies are expected to be down.
-        if all && !candidates.iter().any(|it| it.holds_slot && !blocked.contains_key(&it.id)) {
-            for (id, reason) in reboots_blocked_by_quorum(client, &store_members).await? {
-                if rebootd_infos.get(&id).is_some_and(|(info, _)| info.keep_quorum) {
+            candidates.retain(|it| {
+                it.holds_slot
+                    || !overview.machine_pause_reasons.contains_key(&it.id)
+                    || overview.machine_pause_ends.contains_key(&it.id)
+            });
+            let StoreTopology { max_members_down, store_members, absent_machines: absent } =
+                read_topology(client, records, &mut candidates).await?;
+            let holders = records.list_reboot_records().await?;
+            let mut down = absent.clone();
+            // A machine that runs no agent is never registered. Count it as down only if its reboot record shows that it has
+            // begun to shut down.
+            down.retain(|id| {
+                rebootd_infos.get(id).is_none_or(|(info, _)| info.has_agent)
+                    || holders.get(id).is_some_and(|(record, _)| {
+                        record.phase == RebootPhase::Leaving && record.userspace_started_at.is_some()
+                    })
+            });
+            let snapshot = RebootGroupSnapshot {
+                group_status: &overview,
+                records: &holders,
+                offline_machines: &down,
+                now,
+            };
+            let (mut blocked, slots) = snapshot.find_blocked_reboots(&candidates);
+            // rebootd checks the quorum and the services only for requested reboots, so check them here for `--all`. Skip the
+            // checks during a reboot, when a member and some copies are expected to be down.
+            if all && !candidates.iter().any(|it| it.holds_slot && !blocked.contains_key(&it.id)) {
+                for (id, reason) in reboots_blocked_by_quorum(client, &store_members).await? {
+                    if rebootd_infos.get(&id).is_some_and(|(info, _)| info.keep_quorum) {
+                        blocked.entry(id).or_insert(reason);
+                    }
+                }
+                for (id, reason) in reboots_blocked_by_last_copy(client, &candidates).await? {
                     blocked.entry(id).or_insert(reason);
                 }
             }
-            for (id, reason) in reboots_blocked_by_last_copy(client, &candidates).await? {
-                blocked.entry(id).or_insert(reason);
-            }
-        }
-        candidates.retain(|candidate| !blocked.contains_key(&candidate.id));
-        let mut reboots = forecast(&candidates, slots, max_members_down, now, until);
-        reboots.extend(blocked.keys().map(|id| PlannedReboot { id: id.clone(), downtime: None }));
-        Ok(Self { group_status: overview, rebootd_infos, reboots, blocked, absent_machines: absent })
+            candidates.retain(|candidate| !blocked.contains_key(&candidate.id));
+            let mut reboots = forecast(&candidates, slots, max_members_down, now, until);
+            reboots.extend(blocked.keys().map(|id| PlannedReboot { id: id.clone(), downtime: None }));
+            Ok(Self { group_status: overview, rebootd_infos, reboots, blocked, absent_machines: absent })
+        })
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use futures_util::future::BoxFuture;
 use serde::Serialize;
 
 use muster_base::ids::{MachineId, UnitName};
@@ -75,32 +76,36 @@ pub struct PackageRow {
 
 impl PatchStatus {
     /// Reads everything but the packages.
-    pub async fn read(records: &PatchRecords) -> Result<Self, PatchRecordError> {
-        let stored = records.read_rollout().await?;
-        let next_time = |schedule: &Option<PatchSchedule>| {
-            stored.next_scheduled_time(schedule.as_ref()?).map(RecordTime::new)
-        };
-        let mut status = Self {
-            group: records.group.to_string(),
-            rollout: stored.current(),
-            next_scheduled: next_time(&stored.schedules.all),
-            next_security_scheduled: next_time(&stored.schedules.security),
-            schedule: stored.schedules.all,
-            security_schedule: stored.schedules.security,
-            ..Self::default()
-        };
-        if let Some(rollout) = &status.rollout {
-            status.awaits_scheduler = !rollout.has_ended()
-                && stored.progress.is_none_or(|it| it.order.number != rollout.order.number);
-            let mut members = records.members(&rollout.order).await?;
-            let ignored = muster_cluster::read_ignored_units(&records.client).await?;
-            members.values_mut().for_each(|member| member.info.host.leave_out(&ignored));
-            status.is_installing = members.values().any(PatchMember::is_installing);
-            status.machines =
-                members.into_iter().map(|(id, member)| machine_row(rollout, id, member)).collect();
-            status.machines.sort_by_cached_key(|row| (row.wave.is_none(), row.wave, row.hostname.clone()));
-        }
-        Ok(status)
+    pub fn read(records: &PatchRecords) -> BoxFuture<'_, Result<Self, PatchRecordError>> {
+        Box::pin(async move {
+            let stored = records.read_rollout().await?;
+            let next_time = |schedule: &Option<PatchSchedule>| {
+                stored.next_scheduled_time(schedule.as_ref()?).map(RecordTime::new)
+            };
+            let mut status = Self {
+                group: records.group.to_string(),
+                rollout: stored.current(),
+                next_scheduled: next_time(&stored.schedules.all),
+                next_security_scheduled: next_time(&stored.schedules.security),
+                schedule: stored.schedules.all,
+                security_schedule: stored.schedules.security,
+                ..Self::default()
+            };
+            if let Some(rollout) = &status.rollout {
+                status.awaits_scheduler = !rollout.has_ended()
+                    && stored.progress.is_none_or(|it| it.order.number != rollout.order.number);
+                let mut members = records.members(&rollout.order).await?;
+                let ignored = muster_cluster::read_ignored_units(&records.client).await?;
+                members.values_mut().for_each(|member| member.info.host.leave_out(&ignored));
+                status.is_installing = members.values().any(PatchMember::is_installing);
+                status.machines =
+                    members.into_iter().map(|(id, member)| machine_row(rollout, id, member)).collect();
+                status
+                    .machines
+                    .sort_by_cached_key(|row| (row.wave.is_none(), row.wave, row.hostname.clone()));
+            }
+            Ok(status)
+        })
     }
 
     /// Adds the packages of the machines that are in a wave.

@@ -7,13 +7,13 @@ use tokio_util::task::AbortOnDropHandle;
 use muster_base::ids::MachineId;
 use muster_base::process;
 use muster_client::Client;
-use muster_config::{ConfigError, ListenerKind, RebootdFragment, RebootdSettings};
+use muster_config::{ListenerKind, RebootdFragment, RebootdSettings};
 use muster_daemon::http::{HttpServer, HttpServerError};
 use muster_daemon::{instance, logging};
 use muster_model::records::reboot::RebootGroup;
 use muster_reboot::host::SystemdRebootHost;
 use muster_reboot::host::patching::SystemdPatchHost;
-use muster_reboot::{RebootCoordinator, RebootError, fleetlock};
+use muster_reboot::{RebootCoordinator, RebootError, run_coordinator, serve_fleetlock};
 use muster_setup::machine_id;
 use muster_systemd::{Bus, notify, watchdog};
 
@@ -78,14 +78,13 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             }
             None => None,
         };
-        let serving =
-            server.map(|server| process::spawn(fleetlock::serve(server, driver.fleetlock_grants(), secret)));
+        let serving = server.map(|server| process::spawn(serve_fleetlock(server, &driver, secret)));
         let _serving = serving.map(AbortOnDropHandle::new);
         let mut signals = muster_daemon::signals::ShutdownSignals::listen()?;
         process::spawn(watchdog::keep_alive(Vec::new()));
         notify::ready();
         tokio::select! {
-            error = run_coordinator(&driver, coordinator) => Err(match error? {
+            error = run_coordinator(&driver, &coordinator) => Err(match error? {
                 // A restart cannot fix a duplicate machine ID, so exit with a status that systemd does not retry.
                 error @ RebootError::Duplicate(_) => Failure::usage(error),
                 error => Failure::new(error),
@@ -98,22 +97,6 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             }
         }
     })
-}
-
-/// Runs the reboot coordinator. If this machine has an unfinished reboot in a group that it has since left, finishes
-/// that reboot first.
-async fn run_coordinator(
-    driver: &RebootCoordinator<SystemdRebootHost>,
-    coordinator_for: impl Fn(&RebootGroup) -> Result<RebootCoordinator<SystemdRebootHost>, ConfigError>,
-) -> Result<RebootError, ConfigError> {
-    loop {
-        let Err(error) = driver.run().await;
-        let RebootError::Unfinished(group) = &error else { return Ok(error) };
-        tracing::info!(%error, "this machine has an unfinished reboot in its previous reboot group; finishing that reboot first");
-        if let Err(error) = coordinator_for(group)?.finish().await {
-            return Ok(error);
-        }
-    }
 }
 
 /// Converts a startup error of the FleetLock server into a command failure.

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use futures_util::future::BoxFuture;
+
 use muster_base::ids::UnitName;
 use muster_base::util::concurrent::run_concurrently;
 use muster_client::Client;
@@ -34,38 +36,43 @@ pub struct Plan {
     caller: ChangeOrigin,
 }
 
+type UnitOutcome = (UnitName, Result<UnitEffect, OpsError>);
+
 impl Plan {
     /// Checks `changes`, of which only the first for each unit counts. Writes nothing.
-    pub async fn new(
+    pub fn new(
         client: &Client,
         mut changes: Vec<ChangeRequest>,
         caller: ChangeOrigin,
-    ) -> Result<Self, OpsError> {
-        changes.iter().try_for_each(ChangeRequest::check_usage)?;
-        let mut units = BTreeSet::new();
-        changes.retain(|change| units.insert(change.unit.clone()));
-        let mut units = Vec::from_iter(units);
-        let records = UnitRecords::read(client, &units).await?;
-        units.retain(|unit| !records.contains(unit));
-        require_not_adopted(client, &units).await?;
-        let mut warnings = keep_replicas_in_template(client, &records, &mut changes).await?;
-        let mut refusals = pin_secrets(client, &records, &mut changes).await?;
-        if !caller.ignores_budgets {
-            warnings.extend(choose_restarts_in_steps(client, &records, &mut changes).await?);
-        }
-        let checks = changes.iter().map(|change| check_change(client, &records, change, &caller)).collect();
-        let mut effects = Vec::new();
-        for (outcome, change) in run_concurrently(checks).await.into_iter().zip(&changes) {
-            match outcome {
-                Ok(effect) => effects.push(effect),
-                Err(error) if error.is_usage() => return Err(error),
-                Err(error) => refusals.push((change.unit.clone(), error)),
+    ) -> BoxFuture<'_, Result<Self, OpsError>> {
+        Box::pin(async move {
+            changes.iter().try_for_each(ChangeRequest::check_usage)?;
+            let mut units = BTreeSet::new();
+            changes.retain(|change| units.insert(change.unit.clone()));
+            let mut units = Vec::from_iter(units);
+            let records = UnitRecords::read(client, &units).await?;
+            units.retain(|unit| !records.contains(unit));
+            require_not_adopted(client, &units).await?;
+            let mut warnings = keep_replicas_in_template(client, &records, &mut changes).await?;
+            let mut refusals = pin_secrets(client, &records, &mut changes).await?;
+            if !caller.ignores_budgets {
+                warnings.extend(choose_restarts_in_steps(client, &records, &mut changes).await?);
             }
-        }
-        warnings.extend(admit(client, &records, &effects).await?);
-        let consequences = Consequences::read(client, &effects, &caller.retired).await?;
-        warnings.extend(consequences.warnings());
-        Ok(Self { effects, refusals, warnings, consequences, records, caller })
+            let checks =
+                changes.iter().map(|change| check_change(client, &records, change, &caller)).collect();
+            let mut effects = Vec::new();
+            for (outcome, change) in run_concurrently(checks).await.into_iter().zip(&changes) {
+                match outcome {
+                    Ok(effect) => effects.push(effect),
+                    Err(error) if error.is_usage() => return Err(error),
+                    Err(error) => refusals.push((change.unit.clone(), error)),
+                }
+            }
+            warnings.extend(admit(client, &records, &effects).await?);
+            let consequences = Consequences::read(client, &effects, &caller.retired).await?;
+            warnings.extend(consequences.warnings());
+            Ok(Self { effects, refusals, warnings, consequences, records, caller })
+        })
     }
 
     /// Like [`Self::new`], but fails if any change is refused.
@@ -101,46 +108,48 @@ impl Plan {
 
     /// Fails if the budgets would refuse the plan now. Otherwise returns warnings about what its new unit files take
     /// down, which budgets do not prevent.
-    pub async fn check_budgets(&self, client: &Client) -> Result<Vec<String>, OpsError> {
-        check_slots(client, &self.budget_slots()).await?;
-        let (mut warnings, mut interrupted) = (Vec::new(), Vec::new());
-        for effect in self.effects.iter().filter(|it| it.replaces_file()) {
-            if effect.drops_replicas() {
-                let (unit, count) = (&effect.change.unit, effect.surplus.len());
-                warnings
-                    .push(format!("{unit} no longer has Replicas=, which removes its {count} replica(s)"));
-            } else if !self.caller.ignores_budgets {
-                let surplus = effect.surplus.iter().filter(|_| !effect.starts_rolling_update());
-                interrupted.extend(effect.interrupted_copies().iter().chain(surplus).cloned());
+    pub fn check_budgets<'a>(&'a self, client: &'a Client) -> BoxFuture<'a, Result<Vec<String>, OpsError>> {
+        Box::pin(async move {
+            check_slots(client, &self.budget_slots()).await?;
+            let (mut warnings, mut interrupted) = (Vec::new(), Vec::new());
+            for effect in self.effects.iter().filter(|it| it.replaces_file()) {
+                if effect.drops_replicas() {
+                    let (unit, count) = (&effect.change.unit, effect.surplus.len());
+                    warnings.push(format!(
+                        "{unit} no longer has Replicas=, which removes its {count} replica(s)"
+                    ));
+                } else if !self.caller.ignores_budgets {
+                    let surplus = effect.surplus.iter().filter(|_| !effect.starts_rolling_update());
+                    interrupted.extend(effect.interrupted_copies().iter().chain(surplus).cloned());
+                }
             }
-        }
-        warnings.extend(interruption_warning(client, &interrupted).await?);
-        let is_global = |effect: &&UnitEffect| {
-            effect.was_started() && effect.before.iter().any(|record| record.options.global)
-        };
-        let globals = self.effects.iter().filter(is_global).filter(|_| !self.caller.ignores_budgets);
-        let stopped =
-            globals.flat_map(|effect| effect.stopped_copies().0.iter().chain(effect.interrupted_copies()));
-        warnings.extend(global_stop_warnings(client, &Vec::from_iter(stopped)).await?);
-        Ok(warnings)
+            warnings.extend(interruption_warning(client, &interrupted).await?);
+            let is_global = |effect: &&UnitEffect| {
+                effect.was_started() && effect.before.iter().any(|record| record.options.global)
+            };
+            let globals = self.effects.iter().filter(is_global).filter(|_| !self.caller.ignores_budgets);
+            let stopped = globals
+                .flat_map(|effect| effect.stopped_copies().0.iter().chain(effect.interrupted_copies()));
+            warnings.extend(global_stop_warnings(client, &Vec::from_iter(stopped)).await?);
+            Ok(warnings)
+        })
     }
 
     /// Reserves the budget slots and writes the records. Returns each unit's outcome, refusals included.
-    pub async fn apply(
-        self,
-        client: &Client,
-    ) -> Result<Vec<(UnitName, Result<UnitEffect, OpsError>)>, OpsError> {
-        reserve_slots(client, &self.budget_slots()).await?;
-        let writer = UnitWriter { client, records: &self.records, caller: &self.caller };
-        let mut outcomes = writer.write(&self.effects).await?;
-        for (unit, machine) in &self.consequences.lost_homes {
-            let is_owner = |other: &UnitName| other == unit || Some(other) == unit.template().as_ref();
-            if outcomes.iter().any(|(other, outcome)| is_owner(other) && outcome.is_ok()) {
-                left_behind::forget(client, unit, machine).await?;
+    pub fn apply(self, client: &Client) -> BoxFuture<'_, Result<Vec<UnitOutcome>, OpsError>> {
+        Box::pin(async move {
+            reserve_slots(client, &self.budget_slots()).await?;
+            let writer = UnitWriter { client, records: &self.records, caller: &self.caller };
+            let mut outcomes = writer.write(&self.effects).await?;
+            for (unit, machine) in &self.consequences.lost_homes {
+                let is_owner = |other: &UnitName| other == unit || Some(other) == unit.template().as_ref();
+                if outcomes.iter().any(|(other, outcome)| is_owner(other) && outcome.is_ok()) {
+                    left_behind::forget(client, unit, machine).await?;
+                }
             }
-        }
-        outcomes.extend(self.refusals.into_iter().map(|(unit, refusal)| (unit, Err(refusal))));
-        Ok(outcomes)
+            outcomes.extend(self.refusals.into_iter().map(|(unit, refusal)| (unit, Err(refusal))));
+            Ok(outcomes)
+        })
     }
 
     /// Applies a plan that has one change.

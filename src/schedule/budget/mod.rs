@@ -15,6 +15,7 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 
+use futures_util::future::BoxFuture;
 use tokio::sync::OnceCell;
 
 use muster_base::clock::wall_time;
@@ -439,44 +440,46 @@ enum BudgetChange<'a> {
 }
 
 /// Changes one budget by compare-and-swap. Returns the slots that it has added.
-async fn update_budget(
-    client: &Client,
-    name: &str,
-    slots: &[BudgetSlot],
-    change: BudgetChange<'_>,
-) -> Result<Vec<BudgetSlot>, BudgetError> {
-    let key = &record_key(name);
-    // Repeating a change is safe, because a slot that exists is not reserved again.
-    let decide = |found: Option<VersionedValue>| async move {
-        let Some(found) = found else { return Ok((Swap::Keep, Vec::new())) };
-        let mut budget = parse_budget(name, &found)?;
-        let held = budget.reserved_slots.len();
-        let changed = match change {
-            BudgetChange::Reserve(shared) => {
-                // Read the cluster after the budget. If another client reserves a slot between the two reads, the
-                // compare-and-swap fails.
-                let fresh = OnceCell::new();
-                let cell = if shared.is_budget_unchanged(key, found.modified_index) {
-                    &shared.cluster
-                } else {
-                    &fresh
-                };
-                let cluster = cell.get_or_try_init(|| read_cluster(client)).await?;
-                reserve_in_budget(cluster, name, &mut budget, slots)?
-            }
-            BudgetChange::Release => {
-                budget.reserved_slots.retain(|slot| !slots.contains(slot));
-                budget.reserved_slots.len() != held
-            }
-            BudgetChange::RemoveMachine(id) => {
-                let before = (budget.known_machines.len(), budget.reserved_slots.len());
-                budget.known_machines.retain(|known| known != id);
-                budget.reserved_slots.retain(|slot| slot.machine.as_ref() != Some(id));
-                (budget.known_machines.len(), budget.reserved_slots.len()) != before
-            }
+fn update_budget<'a>(
+    client: &'a Client,
+    name: &'a str,
+    slots: &'a [BudgetSlot],
+    change: BudgetChange<'a>,
+) -> BoxFuture<'a, Result<Vec<BudgetSlot>, BudgetError>> {
+    Box::pin(async move {
+        let key = &record_key(name);
+        // Repeating a change is safe, because a slot that exists is not reserved again.
+        let decide = |found: Option<VersionedValue>| async move {
+            let Some(found) = found else { return Ok((Swap::Keep, Vec::new())) };
+            let mut budget = parse_budget(name, &found)?;
+            let held = budget.reserved_slots.len();
+            let changed = match change {
+                BudgetChange::Reserve(shared) => {
+                    // Read the cluster after the budget. If another client reserves a slot between the two reads, the
+                    // compare-and-swap fails.
+                    let fresh = OnceCell::new();
+                    let cell = if shared.is_budget_unchanged(key, found.modified_index) {
+                        &shared.cluster
+                    } else {
+                        &fresh
+                    };
+                    let cluster = cell.get_or_try_init(|| read_cluster(client)).await?;
+                    reserve_in_budget(cluster, name, &mut budget, slots)?
+                }
+                BudgetChange::Release => {
+                    budget.reserved_slots.retain(|slot| !slots.contains(slot));
+                    budget.reserved_slots.len() != held
+                }
+                BudgetChange::RemoveMachine(id) => {
+                    let before = (budget.known_machines.len(), budget.reserved_slots.len());
+                    budget.known_machines.retain(|known| known != id);
+                    budget.reserved_slots.retain(|slot| slot.machine.as_ref() != Some(id));
+                    (budget.known_machines.len(), budget.reserved_slots.len()) != before
+                }
+            };
+            let added = budget.reserved_slots.get(held..).unwrap_or_default().to_vec();
+            Ok((if changed { Swap::record(&budget) } else { Swap::Keep }, added))
         };
-        let added = budget.reserved_slots.get(held..).unwrap_or_default().to_vec();
-        Ok((if changed { Swap::record(&budget) } else { Swap::Keep }, added))
-    };
-    client.compare_and_swap(key, decide).await
+        client.compare_and_swap(key, decide).await
+    })
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use url::Url;
 
 use muster_client::{Client, ClientError, MemberStatuses};
@@ -32,21 +32,25 @@ const FIRST_ANSWER_TIME: Duration = Duration::from_secs(1);
 const MAX_UNCHECKED_GROUPS: usize = 8;
 
 /// Fetches the status report. If one part cannot be read, the report contains the error in its place.
-pub async fn fetch_report(client: &Client, group: &RebootGroup) -> StatusReport {
-    let client = &client.with_few_connections();
-    let cluster = async { Ok(MachinesAndUnits::new(ClusterView::load_all(client).await?)) };
-    let heartbeats = async { list_heartbeats(client, None).await.map(|listing| listing.heartbeats) };
-    let reboots = async {
-        let store_error =
-            |cause: ClientError| RebootError::Store { doing: "list the reboot groups", cause: cause.into() };
-        let (names, _) = child_names(client, REBOOT_DIR).await.map_err(store_error)?;
-        let groups = match names.len() > MAX_UNCHECKED_GROUPS {
-            true => reboot_groups(client.read_tree(REBOOT_DIR).await.map_err(store_error)?.files.keys()),
-            false => names.iter().filter_map(|name| RebootGroup::from_key_component(name)).collect(),
+pub fn fetch_report<'a>(client: &'a Client, group: &'a RebootGroup) -> BoxFuture<'a, StatusReport> {
+    Box::pin(async move {
+        let client = &client.with_few_connections();
+        let cluster = async { Ok(MachinesAndUnits::new(ClusterView::load_all(client).await?)) };
+        let heartbeats = async { list_heartbeats(client, None).await.map(|listing| listing.heartbeats) };
+        let reboots = async {
+            let store_error = |cause: ClientError| RebootError::Store {
+                doing: "list the reboot groups",
+                cause: cause.into(),
+            };
+            let (names, _) = child_names(client, REBOOT_DIR).await.map_err(store_error)?;
+            let groups = match names.len() > MAX_UNCHECKED_GROUPS {
+                true => reboot_groups(client.read_tree(REBOOT_DIR).await.map_err(store_error)?.files.keys()),
+                false => names.iter().filter_map(|name| RebootGroup::from_key_component(name)).collect(),
+            };
+            read_reboot_groups(client, group, &groups, None).await
         };
-        read_reboot_groups(client, group, &groups, None).await
-    };
-    build_report(client, cluster, Box::pin(reboots), heartbeats, ca_warnings(client)).await
+        build_report(client, cluster, Box::pin(reboots), heartbeats, ca_warnings(client)).await
+    })
 }
 
 /// The status of the reboot group that a report shows, and of the others.
