@@ -1,6 +1,9 @@
 //! The parsed records of one kind.
 
+use std::any::Any;
 use std::collections::BTreeMap;
+use std::fmt;
+use std::marker::PhantomData;
 use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
@@ -47,17 +50,30 @@ impl<V: DeserializeOwned> Row<V> {
     }
 }
 
+/// A [`Row`] of any type. With it, the map's code is compiled once for each type of key, and not for each type of record.
+type ErasedRow = Arc<dyn Any + Send + Sync>;
+
+fn downcast<V: 'static>(row: &ErasedRow) -> &Row<V> {
+    row.downcast_ref().expect("a table has rows of its own type")
+}
+
 /// Records by name. Clones share the records.
-#[derive(Clone, Debug)]
-pub struct Table<K, V>(BTreeMap<K, Arc<Row<V>>>);
+#[derive(Clone)]
+pub struct Table<K, V>(BTreeMap<K, ErasedRow>, PhantomData<V>);
 
 impl<K, V> Default for Table<K, V> {
     fn default() -> Self {
-        Self(BTreeMap::new())
+        Self(BTreeMap::new(), PhantomData)
     }
 }
 
-impl<K: Ord + Clone, V: Clone + DeserializeOwned> Table<K, V> {
+impl<K: fmt::Debug, V: fmt::Debug + 'static> fmt::Debug for Table<K, V> {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_map().entries(self.0.iter().map(|(name, row)| (name, downcast::<V>(row)))).finish()
+    }
+}
+
+impl<K: Ord + Clone, V: Clone + DeserializeOwned + Send + Sync + 'static> Table<K, V> {
     /// Parses and stores the value of `key`, or removes the row if `file` is `None`. Returns the parse error, if any.
     pub(super) fn set(&mut self, name: &K, key: &str, file: Option<&VersionedValue>) -> Option<Invalid> {
         self.set_checked(name, key, file, |_| None)
@@ -79,17 +95,17 @@ impl<K: Ord + Clone, V: Clone + DeserializeOwned> Table<K, V> {
             })
         });
         let invalid = row.as_ref().and_then(|row| row.record.as_ref().err().cloned());
-        set_entry(&mut self.0, name, row);
+        set_entry(&mut self.0, name, row.map(|row| row as ErasedRow));
         invalid
     }
 
     /// Returns the row of an existing key, whether its record is valid or not.
     pub fn row(&self, name: &K) -> Option<&Row<V>> {
-        self.0.get(name).map(Arc::as_ref)
+        self.0.get(name).map(downcast)
     }
 
     pub fn rows(&self) -> impl Iterator<Item = (&K, &Row<V>)> {
-        self.0.iter().map(|(name, row)| (name, row.as_ref()))
+        self.0.iter().map(|(name, row)| (name, downcast(row)))
     }
 
     pub fn names(&self) -> impl Iterator<Item = &K> {
@@ -124,17 +140,17 @@ impl<K: Ord + Clone, V: Clone + DeserializeOwned> Table<K, V> {
     }
 }
 
-impl<V> Table<(UnitName, MachineId), V> {
+impl<V: 'static> Table<(UnitName, MachineId), V> {
     pub fn of_unit<'a>(&'a self, unit: &'a UnitName) -> impl Iterator<Item = (&'a MachineId, &'a Row<V>)> {
         let rows = self.0.range((unit.clone(), MachineId::lower_bound())..);
-        rows.take_while(move |((name, _), _)| name == unit).map(|((_, id), row)| (id, row.as_ref()))
+        rows.take_while(move |((name, _), _)| name == unit).map(|((_, id), row)| (id, downcast(row)))
     }
 }
 
-impl<V> Table<(MachineId, String), V> {
+impl<V: 'static> Table<(MachineId, String), V> {
     pub fn of_machine<'a>(&'a self, id: &'a MachineId) -> impl Iterator<Item = &'a Row<V>> {
         let rows = self.0.range((id.clone(), String::new())..);
-        rows.take_while(move |((other, _), _)| other == id).map(|(_, row)| row.as_ref())
+        rows.take_while(move |((other, _), _)| other == id).map(|(_, row)| downcast(row))
     }
 }
 
