@@ -1,5 +1,5 @@
 //! Emulates the flags, variables, output and exit statuses of locksmithctl 0.6.2 when invoked as `locksmithctl`. Uses
-//! the same lock. `contrib/doc/reboots.md` lists the deliberate differences.
+//! the same lock. `contrib/doc/details/reboots.md` lists the deliberate differences.
 
 use std::process::ExitCode;
 

@@ -8,6 +8,8 @@ use pulldown_cmark::{Event, HeadingLevel, Options, Parser, Tag, TagEnd};
 /// Extracts the sections with the given headings of level 2 or 3, in that order and at level 2. Returns the whole document if
 /// `headings` is empty.
 pub(super) fn extract_sections<'a>(document: &'a str, headings: &[&str]) -> Cow<'a, str> {
+    // A manual page cannot follow the link in a page's last line.
+    let document = document.split_once("\n[Details](").map_or(document, |(text, _)| text);
     if headings.is_empty() {
         return document.into();
     }

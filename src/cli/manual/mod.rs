@@ -21,36 +21,29 @@ use super::{Cli, Failure};
 /// Subcommands that run as daemons. Their manual pages belong in section 8.
 const DAEMON_COMMANDS: [&str; 6] = ["agent", "dns", "guard", "rebootd", "store", "watchdog"];
 
-const REBOOTS_DOC: &str = include_str!("../../../contrib/doc/reboots.md");
-const HEARTBEATS_DOC: &str = include_str!("../../../contrib/doc/heartbeats.md");
-const UNITS_DOC: &str = include_str!("../../../contrib/doc/units.md");
-const PLACEMENT_DOC: &str = include_str!("../../../contrib/doc/placement.md");
-const FAILURES_DOC: &str = include_str!("../../../contrib/doc/failures.md");
-const SYSTEMD_DOC: &str = include_str!("../../../contrib/doc/systemd.md");
-const OPTIONS_DOC: &str = include_str!("../../../contrib/doc/options.md");
-const BUDGETS_DOC: &str = include_str!("../../../contrib/doc/budgets.md");
-const RESOURCES_DOC: &str = include_str!("../../../contrib/doc/resources.md");
-const UPDATES_DOC: &str = include_str!("../../../contrib/doc/updates.md");
-const ETCDCTL_DOC: &str = include_str!("../../../contrib/doc/etcdctl.md");
-const MOVING_DOC: &str = include_str!("../../../contrib/doc/moving.md");
-const SETTINGS_DOC: &str = include_str!("../../../contrib/doc/settings.md");
-const STORE_DOC: &str = include_str!("../../../contrib/doc/store.md");
-const RUN_DOC: &str = include_str!("../../../contrib/doc/run.md");
+/// Embeds a page of the manual.
+macro_rules! page {
+    ($path:literal) => {
+        include_str!(concat!("../../../contrib/doc/", $path, ".md"))
+    };
+}
 
 /// Documentation to append to the manual pages of commands. Each entry has a command name, a Markdown document and the
 /// headings of the sections to include. An empty list includes the whole document.
-const COMMAND_PAGE_APPENDICES: [(&str, &str, &[&str]); 11] = [
-    ("agent", SYSTEMD_DOC, &[]),
-    ("agent", PLACEMENT_DOC, &["Machines", "How a machine is chosen", "Duplicate machine IDs"]),
-    ("agent", UNITS_DOC, &["Logs"]),
-    ("agent", SETTINGS_DOC, &["[agent]"]),
-    ("budget", BUDGETS_DOC, &[]),
-    ("dns", SETTINGS_DOC, &["[dns]"]),
-    ("notify", include_str!("../../../contrib/doc/notifications.md"), &[]),
-    ("rebootd", REBOOTS_DOC, &[]),
-    ("rebootd", SETTINGS_DOC, &["[rebootd]", "[[rebootd.windows]]"]),
-    ("run", RUN_DOC, &[]),
-    ("store", STORE_DOC, &[]),
+const COMMAND_PAGE_APPENDICES: [(&str, &str, &[&str]); 13] = [
+    ("agent", page!("systemd"), &[]),
+    ("agent", page!("placement"), &["Machines"]),
+    ("agent", page!("details/placement"), &["How a machine is chosen", "Duplicate machine IDs"]),
+    ("agent", page!("units"), &["Logs"]),
+    ("agent", page!("settings"), &["[agent]"]),
+    ("budget", page!("budgets"), &[]),
+    ("dns", page!("settings"), &["[dns]"]),
+    ("notify", page!("notifications"), &[]),
+    ("rebootd", page!("reboots"), &[]),
+    ("rebootd", page!("details/reboots"), &["Methods", "Phases", "FleetLock"]),
+    ("rebootd", page!("settings"), &["[rebootd]", "[[rebootd.windows]]"]),
+    ("run", page!("run"), &[]),
+    ("store", page!("store"), &[]),
 ];
 
 /// Content of a manual page, as pairs of a Markdown document and the headings of the sections to take from it. An empty
@@ -59,21 +52,21 @@ type DocSections = &'static [(&'static str, &'static [&'static str])];
 
 /// Manual pages that describe file formats (section 5). Each entry has the page's name, summary and content.
 const FILE_FORMAT_PAGES: [(&str, &str, DocSections); 3] = [
-    ("muster.options", "index of the [X-Muster] options of unit files", &[(OPTIONS_DOC, &[])]),
-    ("muster.toml", "Muster configuration file", &[(SETTINGS_DOC, &[])]),
+    ("muster.options", "index of the [X-Muster] options of unit files", &[(page!("options"), &[])]),
+    ("muster.toml", "Muster configuration file", &[(page!("settings"), &[])]),
     (
         "muster.unit",
         "cluster options in unit files",
         &[
-            (UNITS_DOC, &["Unit files", "Replicas"]),
-            (PLACEMENT_DOC, &["Constraints", "Rules for constraints"]),
-            (
-                FAILURES_DOC,
-                &["Units that fail", "Units that must not run twice", "Restrictions of OnPartition=stop"],
-            ),
-            (RESOURCES_DOC, &["Claims", "Capacity", "Preemption"]),
-            (UPDATES_DOC, &["Update options", "Failed updates"]),
-            (HEARTBEATS_DOC, &["Sending heartbeats", "Recovery actions"]),
+            (page!("units"), &["Unit files", "Replicas"]),
+            (page!("details/units"), &["Environment variables"]),
+            (page!("placement"), &["Constraints"]),
+            (page!("details/placement"), &["Rules for constraints"]),
+            (page!("failures"), &["Units that fail", "Units that must not run twice"]),
+            (page!("details/failures"), &["Restrictions of OnPartition=stop"]),
+            (page!("resources"), &["Claims", "Capacity", "Preemption"]),
+            (page!("updates"), &["Update options", "Failed updates"]),
+            (page!("heartbeats"), &["Sending heartbeats", "Recovery actions"]),
         ],
     ),
 ];
@@ -84,19 +77,30 @@ const EMULATED_PROGRAM_PAGES: [(&str, &str, DocSections); 5] = [
     (
         "etcd",
         "etcd-compatible command for running Muster's store",
-        &[(STORE_DOC, &["Settings", "Differences from etcd"])],
+        &[(page!("store"), &["Settings"]), (page!("details/store"), &["Differences from etcd"])],
     ),
-    ("etcdctl", "etcdctl-compatible client for Muster's store", &[(ETCDCTL_DOC, &[])]),
-    ("etcdutl", "etcdutl-compatible tool for snapshots", &[(ETCDCTL_DOC, &["etcdutl"])]),
+    (
+        "etcdctl",
+        "etcdctl-compatible client for Muster's store",
+        &[(page!("etcdctl"), &[]), (page!("details/etcdctl"), &["The v2 API", "The v3 API"])],
+    ),
+    (
+        "etcdutl",
+        "etcdutl-compatible tool for snapshots",
+        &[(page!("etcdctl"), &["etcdutl"]), (page!("details/etcdctl"), &["Offline commands"])],
+    ),
     (
         "fleetctl",
         "fleetctl-compatible client for Muster's units",
-        &[(MOVING_DOC, &["From fleet", "fleet's API"])],
+        &[
+            (page!("moving"), &["From fleet"]),
+            (page!("details/moving"), &["Differences from fleetctl", "fleet's API"]),
+        ],
     ),
     (
         "locksmithctl",
         "locksmithctl-compatible client for Muster's reboot lock",
-        &[(REBOOTS_DOC, &["locksmithctl"])],
+        &[(page!("details/reboots"), &["locksmithctl"])],
     ),
 ];
 
@@ -244,7 +248,7 @@ mod tests {
         for part in [".SS \"muster reboot request\"", ".SS \"muster reboot plan\"", "\\-\\-wait"] {
             assert!(reboot.contains(part), "{part}: {reboot}");
         }
-        assert!(page_of("muster-budget.1").contains("covers the units whose names match"));
+        assert!(page_of("muster-budget.1").contains("limits how many units or machines"));
         assert!(page_of("muster-agent.8").contains("presence_ttl"));
         assert!(page_of("muster-heartbeat.1").contains("file\\-based service discovery"));
         assert!(page_of("muster.1").contains("muster\\-agent(8)"));

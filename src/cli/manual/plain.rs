@@ -10,11 +10,11 @@ const INDENTATION: &str = "    ";
 /// Renders a Markdown document as plain text, wrapped at `width` characters except in code blocks.
 ///
 /// A link to another documentation file is followed by that file's `muster help` topic. The function `topic` returns the
-/// topic for a file name.
+/// topic for a link's path.
 pub(super) fn render_plain_text(
     document: &str,
     width: usize,
-    topic: fn(&str) -> Option<&'static str>,
+    topic: &dyn Fn(&str) -> Option<&'static str>,
 ) -> String {
     let mut page = TextRenderer {
         topic_for_file: topic,
@@ -39,8 +39,8 @@ pub(super) fn render_plain_text(
     page.text.trim_start().to_string()
 }
 
-struct TextRenderer {
-    topic_for_file: fn(&str) -> Option<&'static str>,
+struct TextRenderer<'a> {
+    topic_for_file: &'a dyn Fn(&str) -> Option<&'static str>,
     /// Target of the current Markdown link, as the name of a `muster help` topic.
     link_topic: Option<&'static str>,
     text: String,
@@ -55,7 +55,7 @@ struct TextRenderer {
     list_stack: Vec<Option<u64>>,
 }
 
-impl TextRenderer {
+impl TextRenderer<'_> {
     fn start_tag(&mut self, tag: &Tag<'_>) {
         match tag {
             Tag::List(first) => {
@@ -157,7 +157,7 @@ mod tests {
         let page = "# Title\n\nSome *words* that are `long` [enough](a.md#b) to be broken.\n\n## Part\n\n| key | default | meaning |\n|---|---|---|\n\
             | `a` | `1` | what it does |\n\n- one\n- two\n\n1. first\n2. second\n\n```sh\nmuster status\n```\n";
         assert_eq!(
-            render_plain_text(page, 30, |file| (file == "a.md").then_some("other")),
+            render_plain_text(page, 30, &|file| (file == "a.md").then_some("other")),
             "TITLE\n\nSome words that are long\nenough [other] to be broken.\n\nPART\n\na\n    default: 1. what it does\n- one\n- two\n1. first\n2. second\n\n    muster status\n"
         );
     }

@@ -17,23 +17,25 @@ const MAX_LINE_CHARS: usize = 100;
 /// A page of the manual.
 struct Topic {
     name: &'static str,
-    /// The page's file, without its directory.
+    /// The page's directory below `contrib/doc`: empty, or a name and a slash.
+    directory: &'static str,
     file_name: &'static str,
     markdown: &'static str,
 }
 
-/// Embeds the pages of one directory. A topic has its page's name, unless `as` gives another.
+/// Embeds the pages of one directory. A topic has its page's name and the suffix, unless `as` gives another.
 macro_rules! topics {
-    ($directory:literal: $($page:literal $(as $name:literal)?),* $(,)?) => {
+    ($directory:literal, $suffix:literal: $($page:literal $(as $name:literal)?),* $(,)?) => {
         &[$(Topic {
-            name: [$($name,)? $page][0],
+            name: [$($name,)? concat!($page, $suffix)][0],
+            directory: $directory,
             file_name: concat!($page, ".md"),
             markdown: include_str!(concat!("../../../contrib/doc/", $directory, $page, ".md")),
         }),*]
     };
 }
 
-const GUIDES: &[Topic] = topics! { "guides/":
+const GUIDES: &[Topic] = topics! { "guides/", "":
     "tour",
     "production",
     "follow-a-key",
@@ -43,6 +45,7 @@ const GUIDES: &[Topic] = topics! { "guides/":
     "application",
     "restic",
     "patch-and-reboot",
+    "reboot-hooks",
     "floating-address",
     "load-balancer",
     "https",
@@ -53,7 +56,7 @@ const GUIDES: &[Topic] = topics! { "guides/":
     "dashboard-proxy",
 };
 
-const REFERENCE: &[Topic] = topics! { "":
+const REFERENCE: &[Topic] = topics! { "", "":
     "adopt" as "adoption",
     "backup" as "backups",
     "budgets",
@@ -75,6 +78,7 @@ const REFERENCE: &[Topic] = topics! { "":
     "hosts",
     "install",
     "jobs",
+    "known-faults",
     "locks",
     "members",
     "metrics",
@@ -100,8 +104,16 @@ const REFERENCE: &[Topic] = topics! { "":
     "workstation",
 };
 
-const APPENDIX: &[Topic] =
-    topics! { "details/": "keys", "patching" as "patch-details", "stolen-machines", "version-0.1" };
+const APPENDIX: &[Topic] = topics! { "details/", "": "keys", "stolen-machines", "version-0.1" };
+
+/// The exact behaviour behind the reference pages, which name these topics in their last lines.
+const DETAILS: &[Topic] = topics! { "details/", "-details":
+    "adopt", "apply", "backup", "budgets", "certificates", "conditions", "containers", "cron-jobs",
+    "dashboard", "etcd-v3", "etcdctl", "failures", "files", "groups", "heartbeats", "hosts", "install",
+    "jobs", "locks", "members", "metrics", "moving", "notifications", "patching" as "patch-details",
+    "performance", "placement", "problems", "reboots", "resources", "run", "secrets", "security", "services",
+    "settings", "store", "systemd", "timeline", "units", "updates", "workstation",
+};
 
 /// Released names of topics that have become part of another topic.
 const ALIASES: [(&str, &str); 7] = [
@@ -115,7 +127,7 @@ const ALIASES: [(&str, &str); 7] = [
 ];
 
 fn all_topics() -> impl Iterator<Item = &'static Topic> {
-    GUIDES.iter().chain(REFERENCE).chain(APPENDIX)
+    GUIDES.iter().chain(REFERENCE).chain(APPENDIX).chain(DETAILS)
 }
 
 fn find_topic(name: &str) -> Option<&'static Topic> {
@@ -126,10 +138,12 @@ fn resolve_alias(name: &str) -> &str {
     ALIASES.iter().find(|(alias, _)| *alias == name).map_or(name, |(_, topic)| topic)
 }
 
-/// Returns the name of the topic that a link's path leads to.
-fn topic_for_doc_file(path: &str) -> Option<&'static str> {
-    let file_name = path.rsplit('/').next()?;
-    all_topics().find(|topic| topic.file_name == file_name).map(|topic| topic.name)
+/// Returns the name of the topic that a link leads to from a page in `directory`.
+fn linked_topic(directory: &str, link: &str) -> Option<&'static str> {
+    let path = link.strip_prefix("../").map_or_else(|| format!("{directory}{link}"), String::from);
+    all_topics()
+        .find(|topic| path.strip_prefix(topic.directory) == Some(topic.file_name))
+        .map(|topic| topic.name)
 }
 
 /// Handles `muster help TOPIC`. Returns `None` for any other command line, including `muster help COMMAND`.
@@ -167,7 +181,8 @@ fn print_topic(topic: &str) -> Result<(), Failure> {
             [GUIDES, REFERENCE, APPENDIX].map(|part| part.iter().map(line).collect::<String>());
         out!(
             "Run `muster help TOPIC` to read a topic, or `muster help COMMAND` for help on a command.\n\
-             Begin with `muster help concepts`.\n\nGuides:\n{guides}\nReference:\n{reference}\nAppendix:\n{appendix}"
+             Begin with `muster help concepts`. The last line of a reference page names its details.\n\n\
+             Guides:\n{guides}\nReference:\n{reference}\nAppendix:\n{appendix}"
         );
         return Ok(());
     }
@@ -186,7 +201,7 @@ fn print_topic(topic: &str) -> Result<(), Failure> {
     let text = plain::render_plain_text(
         page.markdown,
         screen::usable_width().map_or(MAX_LINE_CHARS, |width| width.min(MAX_LINE_CHARS)),
-        topic_for_doc_file,
+        &|link| linked_topic(page.directory, link),
     );
     show_in_pager(&format!(
         "{text}\nLinks to other topics appear as [TOPIC]: run `muster help TOPIC` to read one.\n"
@@ -244,13 +259,21 @@ mod tests {
 
     #[test]
     fn every_page_for_users_is_a_topic() {
-        for directory in ["", "appendix", "guides"] {
-            let directory = format!("{}/../../contrib/doc/{directory}", env!("CARGO_MANIFEST_DIR"));
-            for entry in std::fs::read_dir(directory).unwrap() {
-                let path = entry.unwrap().path().display().to_string();
-                let is_page = path.ends_with(".md") && !path.ends_with("/README.md");
-                assert_eq!(topic_for_doc_file(&path).is_some(), is_page, "{path}");
+        for directory in ["", "details/", "guides/"] {
+            let path = format!("{}/../../contrib/doc/{directory}", env!("CARGO_MANIFEST_DIR"));
+            for entry in std::fs::read_dir(path).unwrap() {
+                let name = entry.unwrap().file_name().display().to_string();
+                let is_page = name.ends_with(".md") && name != "README.md";
+                assert_eq!(linked_topic(directory, &name).is_some(), is_page, "{directory}{name}");
             }
         }
+    }
+
+    #[test]
+    fn a_link_is_relative_to_its_page() {
+        assert_eq!(linked_topic("", "details/units.md"), Some("units-details"));
+        assert_eq!(linked_topic("details/", "units.md"), Some("units-details"));
+        assert_eq!(linked_topic("details/", "../units.md"), Some("units"));
+        assert_eq!(linked_topic("", "development/known-faults.md"), None);
     }
 }

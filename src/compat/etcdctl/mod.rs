@@ -2,7 +2,7 @@
 //! runs `v3` instead.
 //!
 //! The commands share their implementation with `muster kv`, but have etcdctl's syntax, output and exit statuses.
-//! `contrib/doc/etcdctl.md` and `development/compatibility.md` list the intentional differences.
+//! `contrib/doc/details/etcdctl.md` and `development/compatibility.md` list the intentional differences.
 
 mod admin;
 pub(crate) mod api;

@@ -1,5 +1,5 @@
 //! Emulates the commands, flags, output and exit statuses of fleetctl 1.0.0 when invoked as `fleetctl`.
-//! `contrib/doc/moving.md` lists the deliberate differences.
+//! `contrib/doc/details/moving.md` lists the deliberate differences.
 
 mod args;
 mod fleet;

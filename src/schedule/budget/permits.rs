@@ -39,7 +39,7 @@ pub struct PermitProposal {
     pub is_order: bool,
 }
 
-/// The class of a stop, which decides what the stop waits for. `budgets.md` lists the same exceptions in a table.
+/// The class of a stop, which decides what the stop waits for. `budgets.md` lists the same exceptions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum StopClass {
     /// An operator's order itself stops the copy, and the command has checked the budgets. It waits for nothing.

@@ -58,7 +58,7 @@ pub enum ProblemSubject {
     Key(String),
 }
 
-/// Kinds of problems, with causes before their effects. `contrib/doc/problems.md` defines each.
+/// Kinds of problems, with causes before their effects. `contrib/doc/details/problems.md` defines each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ProblemKind {

@@ -1,7 +1,7 @@
 //! Intentional differences from etcd that a single request to one node can show. Each entry runs against both servers,
 //! which keeps the table accurate.
 //!
-//! `contrib/doc/store.md` and `development/compatibility.md` describe these and the other differences: members, users,
+//! `contrib/doc/details/store.md` and `development/compatibility.md` describe these and the other differences: members, users,
 //! read consistency, history size and slow readers.
 
 use std::io::{Read, Write};

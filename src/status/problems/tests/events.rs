@@ -171,7 +171,7 @@ fn events_between(old: &Value, new: &Value) -> Vec<TimelineEvent> {
 
 #[test]
 fn every_kind_of_problem_has_its_events() {
-    let manual = include_str!("../../../../contrib/doc/problems.md");
+    let manual = include_str!("../../../../contrib/doc/details/problems.md");
     let names = manual.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next());
     let kinds: Vec<ProblemKind> = names.filter_map(|name| serde_json::from_value(name.into()).ok()).collect();
     assert_eq!(kinds.len(), ProblemKind::Flapping as usize, "the manual's table has all kinds but the last");

@@ -4,7 +4,7 @@
 //! - `native` is the entry point of `muster kv --api 3`. The link has its own in `muster-compat`.
 //! - `dispatch` runs a command. The other files hold one group of commands each, with its output in every format.
 //!
-//! `contrib/doc/etcdctl.md` and `development/compatibility.md` list the intentional differences from etcdctl.
+//! `contrib/doc/details/etcdctl.md` and `development/compatibility.md` list the intentional differences from etcdctl.
 
 mod access;
 pub mod arguments;
