@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 use muster_base::clock::wall_time;
 use muster_base::ids::MachineId;
 use muster_base::process;
+use muster_base::util::collect::CollectMap;
 use muster_base::util::error_chain::format_error_chain;
 use muster_client::{Backoff, Client, DeleteOptions, GetOptions, Mirror, PutOptions};
 use muster_cluster::id_claim::MachineIdClaim;
@@ -83,7 +84,7 @@ impl RunExecutor {
                     let (_, run) = parse_run_assignment_key(key).or_else(|| parse_failure_notice_key(key))?;
                     Some((run, serde_json::from_str::<RunAssignment>(&file.value).unwrap_or_default()))
                 });
-                assigned.collect::<BTreeMap<_, _>>()
+                assigned.collect_map()
             });
             let holds_id = self.id_claim.is_valid();
             if let Some(assigned) = assigned.filter(|_| holds_id) {

@@ -9,6 +9,7 @@ use prometheus::{
     exponential_buckets,
 };
 
+use muster_base::util::collect::CollectMap;
 use muster_model::ActiveState;
 use muster_schedule as schedule;
 
@@ -68,7 +69,7 @@ impl AgentMetrics {
         // These states are exported even if their count is zero.
         let (named, unknown) = (ActiveState::NAMED, ActiveState::unknown());
         let mut counts: BTreeMap<&str, i64> =
-            named.iter().chain([&unknown]).map(|state| (state.as_str(), 0)).collect();
+            named.iter().chain([&unknown]).map(|state| (state.as_str(), 0)).collect_map();
         for state in states.values() {
             *counts.entry(state.active.as_str()).or_default() += 1;
         }

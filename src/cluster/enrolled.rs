@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::MachineId;
+use muster_base::util::collect::CollectMap;
 use muster_client::{Client, ClientError};
 use muster_model::REBOOT_DIR;
 use muster_model::records::certificate::{ADMISSIONS_DIR, REVOCATIONS_DIR};
@@ -77,7 +78,7 @@ impl EnrolledMachines {
         let absent = self.unrevoked.iter().filter(|(id, _)| !present.contains(*id));
         absent
             .map(|(id, name)| (id.clone(), Some(name.clone()).filter(|name| !used_names.contains(name))))
-            .collect()
+            .collect_map()
     }
 }
 

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::MachineId;
+use muster_base::util::collect::CollectMap;
 use muster_client::{Client, ClientError};
 use muster_model::lookup::{self, KnownMachine, MachineLookupError};
 use muster_model::records::machine::MachineInfo;
@@ -29,7 +30,7 @@ impl MachineLookup {
         client: &Client,
         others: impl IntoIterator<Item = (MachineId, Option<String>)>,
     ) -> Result<Self, ClientError> {
-        let mut known: BTreeMap<MachineId, Option<String>> = others.into_iter().collect();
+        let mut known: BTreeMap<MachineId, Option<String>> = others.into_iter().collect_map();
         let (settings, machines, enrolled) = tokio::try_join!(
             client.read_tree(MACHINE_SETTINGS_DIR),
             client.read_tree(MACHINES_DIR),

@@ -7,6 +7,7 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use muster_base::ids::MachineId;
+use muster_base::util::collect::CollectMap;
 use muster_client::{Client, ClientError, DeleteOptions, GetOptions, PutOptions, RecordError};
 use muster_model::bounded::Bounded;
 use muster_model::records::patch::{
@@ -210,7 +211,7 @@ impl PatchRecords {
                 PatchMember { info, is_present, reboot: reboots.remove(&id), report: reports.remove(&id) };
             (id, member)
         };
-        Ok(infos.into_iter().map(member).collect())
+        Ok(infos.into_iter().map(member).collect_map())
     }
 
     async fn list<T: DeserializeOwned>(

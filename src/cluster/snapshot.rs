@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::de::DeserializeOwned;
 
 use muster_base::ids::{AdmissionId, MachineId, SecretName, UnitName};
+use muster_base::util::collect::CollectMap;
 use muster_config::{ClientApi, RebootPolicy};
 use muster_model::homes::transfer::{self, TransferNotice, TransferOrder, TransferProgress, TransferReport};
 use muster_model::homes::{Home, MoveRequest, OldDataNotice, OldDataReport};
@@ -138,7 +139,7 @@ impl Snapshot {
     pub fn from_values(values: impl IntoIterator<Item = (impl ToString, impl ToString)>) -> Self {
         let file = |value: String| VersionedValue { value, modified_index: 1 };
         let files: BTreeMap<_, _> =
-            values.into_iter().map(|(key, value)| (key.to_string(), file(value.to_string()))).collect();
+            values.into_iter().map(|(key, value)| (key.to_string(), file(value.to_string()))).collect_map();
         Self::from_files(&files)
     }
 

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use serde::de::DeserializeOwned;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::collect::CollectMap;
 use muster_model::Stored;
 use muster_model::bounded;
 use muster_model::tree::VersionedValue;
@@ -136,7 +137,7 @@ impl<K: Ord + Clone, V: Clone + DeserializeOwned + Send + Sync + 'static> Table<
 
     /// Returns copies of the valid records.
     pub fn to_map(&self) -> BTreeMap<K, V> {
-        self.all_valid().map(|(name, record)| (name.clone(), record.clone())).collect()
+        self.all_valid().map(|(name, record)| (name.clone(), record.clone())).collect_map()
     }
 }
 

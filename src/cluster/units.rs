@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::UnitName;
+use muster_base::util::collect::CollectMap;
 use muster_model::records::unit::{PlacementRecord, UnitRecord};
 use muster_model::records::update::{self, ReplicaCounts, UpdateProgress};
 use muster_model::{groups, replicas, timer_services};
@@ -62,8 +63,9 @@ impl Snapshot {
             affected.extend(different.map(|(unit, _)| unit).chain(removed).chain(instances).cloned());
         } else {
             let sources = changed.iter().cloned().chain(changed.iter().filter_map(UnitName::template));
-            let mut derived =
-                sources.filter_map(|unit| Some((unit.clone(), self.units.valid(&unit)?.clone()))).collect();
+            let mut derived = sources
+                .filter_map(|unit| Some((unit.clone(), self.units.valid(&unit)?.clone())))
+                .collect_map();
             expand_units(&mut derived, placements, updates);
             for unit in changed {
                 set_entry(units, unit, derived.remove(unit));

@@ -66,6 +66,8 @@ use std::path::PathBuf;
 use serde::de::DeserializeOwned;
 use toml::Table;
 
+use muster_base::util::collect::CollectMap;
+
 const MACHINE_CONFIG_FILE: &str = "/etc/muster/muster.toml";
 const SYSTEM_PATHS: [&str; 4] = [
     "/usr/lib/muster/muster.toml.d",
@@ -193,7 +195,7 @@ impl Config {
                 ClientSettings::try_from(ClientFragment { password_file: None, ..client })
             }),
         ];
-        errors.into_iter().flatten().collect()
+        errors.into_iter().flatten().collect_map()
     }
 
     fn section_error<Fragment: ConfigSection, Settings>(

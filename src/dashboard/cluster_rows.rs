@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::collect::CollectMap;
 use muster_cluster::set_entry;
 use muster_cluster::{ClusterView, ViewUpdate};
 use muster_model::options::resources::ResourceAmounts;
@@ -150,7 +151,7 @@ impl ClusterRowBuilder {
         let row = |id: &MachineId| {
             machine_row(view, id, failing.get(id).copied().unwrap_or_default(), self.claimed.get(id).copied())
         };
-        machines.iter().map(|id| (id.to_string(), self.machines.contains(id).then(|| row(id)))).collect()
+        machines.iter().map(|id| (id.to_string(), self.machines.contains(id).then(|| row(id)))).collect_map()
     }
 
     pub(crate) fn unit_problems(&self) -> impl Iterator<Item = &Problem> {

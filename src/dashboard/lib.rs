@@ -47,6 +47,7 @@ use tokio::sync::Semaphore;
 use tokio_util::bytes::Bytes;
 
 use muster_base::ids::MachineId;
+use muster_base::util::collect::CollectMap;
 use muster_client::{AgentClient, Client};
 use muster_config::ClientSettings;
 use muster_daemon::dashboard::{DashboardCaller, DashboardHandler};
@@ -145,7 +146,7 @@ impl Dashboard {
             Ok(()) if !request.uri().path().starts_with("/ui/api/") => files::serve(&request),
             Ok(()) => {
                 let query = request.uri().query().unwrap_or_default().as_bytes();
-                let parameters = url::form_urlencoded::parse(query).into_owned().collect();
+                let parameters = url::form_urlencoded::parse(query).into_owned().collect_map();
                 let call = ApiCall { dashboard: self, backend, request, parameters };
                 let timed_out = "the store did not answer in time; a requested change may still take effect";
                 let result = tokio::time::timeout(REQUEST_TIMEOUT, Box::pin(route(&call))).await;

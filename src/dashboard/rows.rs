@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::collect::CollectMap;
 use muster_client::MemberStatuses;
 use muster_cluster::view::conditions::condition_state;
 use muster_cluster::view::job_status::{is_healthy_job, is_job};
@@ -208,7 +209,7 @@ pub(crate) fn machine_row(
 }
 
 pub(crate) fn member_rows(statuses: &MemberStatuses) -> Table<MemberRow> {
-    statuses.members.iter().map(|status| (status.member.id.clone(), MemberRow::from(status))).collect()
+    statuses.members.iter().map(|status| (status.member.id.clone(), MemberRow::from(status))).collect_map()
 }
 
 pub(crate) fn reboot_rows(groups: Vec<RebootGroupStatus>) -> Table<RebootGroupRow> {
@@ -225,11 +226,11 @@ pub(crate) fn reboot_rows(groups: Vec<RebootGroupStatus>) -> Table<RebootGroupRo
                 .required_reboots
                 .into_iter()
                 .map(|(id, required)| (id, required.reason))
-                .collect(),
+                .collect_map(),
         };
         (group.group, row)
     };
-    groups.into_iter().map(row).collect()
+    groups.into_iter().map(row).collect_map()
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::Serialize;
 
+use muster_base::util::collect::CollectMap;
 use muster_cluster::set_entry;
 use muster_status::members::MemberRow;
 
@@ -56,7 +57,7 @@ pub(crate) struct TablesDelta {
 fn replace_and_diff<T: Clone + PartialEq>(table: &mut Table<T>, new: Table<T>) -> Table<Option<T>> {
     let mut old = std::mem::replace(table, new);
     let changed = table.iter().filter(|(id, row)| old.remove(*id).as_ref() != Some(*row));
-    let mut delta: Table<Option<T>> = changed.map(|(id, row)| (id.clone(), Some(row.clone()))).collect();
+    let mut delta: Table<Option<T>> = changed.map(|(id, row)| (id.clone(), Some(row.clone()))).collect_map();
     delta.extend(old.into_keys().map(|id| (id, None)));
     delta
 }
@@ -91,7 +92,7 @@ impl DashboardTables {
                 delta.reboots = replace_and_diff(&mut self.reboots, groups);
                 if !delta.reboots.is_empty() {
                     let all = self.plain_machines.iter().map(|(id, row)| (id.clone(), Some(row.clone())));
-                    delta.machines = self.patch_machines(all.collect());
+                    delta.machines = self.patch_machines(all.collect_map());
                 }
             }
             TableUpdate::Events(mut events) => {

@@ -8,6 +8,7 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::collect::CollectMap;
 use muster_client::{AgentClient, Client};
 use muster_model::options::resources::{ResourceAmounts, UnitUsage};
 use muster_ops as ops;
@@ -38,7 +39,7 @@ async fn ask_agent<T: DeserializeOwned>(
 
 pub(crate) async fn show_machine_usage(call: &ApiCall, client: &Client) -> ApiResult {
     let id: MachineId = call.required_param("id")?;
-    let machines = BTreeMap::from([(id.clone(), require_present_machine(client, &id).await?)]);
+    let machines = [(id.clone(), require_present_machine(client, &id).await?)].collect_map();
     let usage =
         ask_agent::<ResourceAmounts>(&call.dashboard.agent_client(&machines)?, &id, "usage", &[]).await;
     let name = &machines[&id].hostname;
@@ -69,5 +70,5 @@ pub(crate) async fn show_unit_usage(call: &ApiCall, client: &Client, session: &S
         };
         (format!("{unit}/{id}"), usage.map_or_else(|error| json!({ "error": error }), |usage| json!(usage)))
     };
-    json_response(BTreeMap::from_iter(join_all(copies.into_iter().map(measure)).await))
+    json_response(join_all(copies.into_iter().map(measure)).await.collect_map())
 }

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use muster_base::util::collect::CollectMap;
 use muster_base::util::text::shell_word;
 use muster_base::util::text::strip_controls;
 use muster_client::Client;
@@ -90,7 +91,7 @@ fn invalid_keys(snapshot: &Snapshot) -> BTreeMap<String, (String, String)> {
     let invalid = snapshot.invalid.iter().map(|(key, it)| {
         (key.clone(), (format!("cannot be parsed: {}", it.cause), repair_advice(key, snapshot.api)))
     });
-    invalid.chain(foreign).collect()
+    invalid.chain(foreign).collect_map()
 }
 
 /// Returns the key that an operator should delete to get rid of the invalid record at `key`. For `directory/a/b`, that

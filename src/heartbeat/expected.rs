@@ -6,6 +6,7 @@ use jiff::Timestamp;
 use serde::Serialize;
 
 use muster_base::ids::MachineId;
+use muster_base::util::collect::CollectMap;
 use muster_client::{Client, ClientError};
 use muster_cluster::{Directories, Snapshot};
 use muster_model::providers::heartbeat_aliases;
@@ -211,7 +212,7 @@ fn judge(
         None if timer_started.is_none() => ExpectationState::Overdue,
         _ => ExpectationState::Waiting,
     };
-    let machines = BTreeMap::from_iter(expectation.machines.iter().map(|id| (id.clone(), machine_state(id))));
+    let machines = expectation.machines.iter().map(|id| (id.clone(), machine_state(id))).collect_map();
     let count_machines = |state| machines.values().filter(|actual| **actual == state).count();
     let (instances, has_time) = if machines.is_empty() {
         let is_live = |source: &ReceiptSource| source.machine().is_some_and(|id| live_machines.contains(id));

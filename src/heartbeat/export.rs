@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value, json};
 
+use muster_base::util::collect::CollectMap;
+
 use super::list::HeartbeatStatus;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -113,7 +115,7 @@ fn convert_service_names<'a>(
     services
         .into_iter()
         .map(|(service, instances)| (unique_name(convert_name(service), &mut taken), instances))
-        .collect()
+        .collect_map()
 }
 
 /// Makes `name` unique by appending underscores until it is not in `taken`. Adds the result to `taken` and returns it.

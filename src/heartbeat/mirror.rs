@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use muster_base::util::collect::CollectMap;
 use muster_client::{ChangeFeed, ChangedMirrorKeys, Client, Mirror};
 use muster_cluster::machine_infos;
 use muster_model::records::heartbeat::parse_heartbeat_key;
@@ -67,7 +68,7 @@ impl HeartbeatMirror {
     pub fn copy_without_unit_states(&self) -> Option<(DirectoryTree, DirectoryTree)> {
         self.read(|heartbeats, machines| {
             let files = machines.files.iter().filter(|(key, _)| !is_unit_state_key(key));
-            let files = files.map(|(key, file)| (key.clone(), file.clone())).collect();
+            let files = files.map(|(key, file)| (key.clone(), file.clone())).collect_map();
             (heartbeats.clone(), DirectoryTree { files, ..*machines })
         })
     }

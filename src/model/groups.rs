@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::UnitName;
+use muster_base::util::collect::CollectMap;
 
 use super::options::UnitOptions;
 use super::options::ties::UnitGroup;
@@ -199,7 +200,11 @@ impl<'a> UnitSets<'a> {
             is_tied: false,
             is_sticky: options.is_sticky(),
             machine_id: options.machine_id.as_ref(),
-            metadata: options.machine_metadata.iter().map(|(key, it)| (key, it.iter().collect())).collect(),
+            metadata: options
+                .machine_metadata
+                .iter()
+                .map(|(key, it)| (key, it.iter().collect()))
+                .collect_map(),
         };
         Self { parents: (0..units.len()).collect(), sets: units.iter().map(set).collect() }
     }

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use muster_base::ids::UnitName;
+use muster_base::util::collect::CollectMap;
 
 use super::Key;
 
@@ -88,7 +89,7 @@ impl ImageDigests {
         digests
             .filter(|(name, _)| name.split(' ').next() != Some(ALL_ARCHITECTURES))
             .map(|(name, it)| (name.clone(), it.as_ref().map_or("local", ImageDigest::as_str).into()))
-            .collect()
+            .collect_map()
     }
 
     /// Records `digest` unless the `variant` has one, and marks the entry as used. Returns the digest to run.

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::UnitName;
+use muster_base::util::collect::CollectMap;
 
 use super::options::UnitOptions;
 use super::records::unit::{DesiredUnitState, PartitionPolicy, UnitRecord};
@@ -37,7 +38,7 @@ pub fn colocate_with_timers(units: &mut BTreeMap<UnitName, UnitRecord>) -> BTree
     let pairs: Vec<_> =
         timers_with_services(units).map(|(timer, service)| (timer.clone(), service.clone())).collect();
     let names = pairs.iter().flat_map(|(timer, service)| [timer, service]);
-    let stored = names.filter_map(|unit| Some((unit.clone(), units.get(unit)?.clone()))).collect();
+    let stored = names.filter_map(|unit| Some((unit.clone(), units.get(unit)?.clone()))).collect_map();
     for (timer, service) in pairs {
         let Some(timer_options) = units.get(&timer).map(|record| record.options.clone()) else { continue };
         let is_linked = requires_same_machine_as(units, &service, &timer)

@@ -9,6 +9,7 @@ use tokio::time::timeout;
 
 use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::collect::CollectMap;
 use muster_base::util::text::abridged_list;
 use muster_client::{AgentClient, Client};
 use muster_cluster::{ClusterView, EnrolledMachines};
@@ -84,8 +85,11 @@ pub(super) async fn build_message(
     });
     let (notes, logs) = tokio::join!(join_all(notes), join_all(logs));
     let removed = timeout(DETAIL_TIMEOUT, removed_machines(client, batch)).await.unwrap_or_default();
-    let details =
-        Details { removed, notes: notes.into_iter().flatten().collect(), logs: logs.into_iter().collect() };
+    let details = Details {
+        removed,
+        notes: notes.into_iter().flatten().collect_map(),
+        logs: logs.into_iter().collect_map(),
+    };
     Message::compose(batch, &details, cluster, &wall_time().to_zoned_datetime(TimeZone::system()))
 }
 
@@ -170,7 +174,7 @@ fn describe_moves(events: &[TimelineEvent], id: &MachineId) -> Option<String> {
         .filter(|it| it.kind == EventKind::UnitMoved && it.from_machine.as_deref() == Some(id.as_str()));
     let moves: BTreeMap<_, _> = moves
         .filter_map(|it| Some((it.unit.as_deref()?, it.hostname.as_deref().or(it.machine.as_deref())?)))
-        .collect();
+        .collect_map();
     let hosts = Vec::from_iter(moves.values().copied().collect::<BTreeSet<_>>());
     let hosts = match hosts.split_last()? {
         (only, []) => only.to_string(),

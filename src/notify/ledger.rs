@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use muster_base::ids::UnitName;
+use muster_base::util::collect::CollectMap;
 use muster_base::util::text::to_hex;
 use muster_model::RecordTime;
 use muster_model::options::UnitPatterns;
@@ -248,7 +249,7 @@ impl Ledger {
         Some(Batch {
             id: to_hex(&Sha256::digest(identity)[..8]),
             channel: name.clone(),
-            incidents: listed.into_iter().map(|(id, incident)| (id.clone(), incident.clone())).collect(),
+            incidents: listed.into_iter().map(|(id, incident)| (id.clone(), incident.clone())).collect_map(),
             other_open: known.len(),
         })
     }
@@ -279,7 +280,8 @@ impl Ledger {
     /// Returns the ledger with which a member reports a lost quorum by itself. The channels keep their pace.
     pub(crate) fn without_incidents(&self) -> Self {
         let paced = |progress: &ChannelProgress| ChannelProgress { news_since: None, ..progress.clone() };
-        let channels = self.channels.iter().map(|(name, progress)| (name.clone(), paced(progress))).collect();
+        let channels =
+            self.channels.iter().map(|(name, progress)| (name.clone(), paced(progress))).collect_map();
         Self { channels, ..Self::default() }
     }
 

@@ -6,6 +6,7 @@ use serde_json::json;
 use sha2::{Digest, Sha256};
 
 use muster_base::clock::wall_time;
+use muster_base::util::collect::CollectMap;
 use muster_base::util::text::to_hex;
 use muster_client::Client;
 use muster_cluster::patch::PatchRecords;
@@ -83,7 +84,7 @@ fn failed_runs(view: &ClusterView) -> BTreeMap<String, Problem> {
         let id = to_hex(&Sha256::digest(json!([source.key(name), run]).to_string())[..8]);
         Some((id, failed_run_problem(view, name, source, &run)))
     });
-    failures.take(MAX_FAILED_RUNS).collect()
+    failures.take(MAX_FAILED_RUNS).collect_map()
 }
 
 pub(super) fn mutes_of(snapshot: &Snapshot) -> Vec<Mute> {

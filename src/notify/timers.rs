@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use muster_base::util::collect::CollectMap;
 use muster_client::Client;
 use muster_heartbeat::expected::{ExpectationState, ExpectationStatus};
 use muster_heartbeat::receipts::restart_timer;
@@ -72,7 +73,7 @@ impl OverdueMarker {
             // With expected machines, the last beat is not that of the overdue one.
             Some((status.name.clone(), last.filter(|_| status.machines.is_empty())?))
         };
-        self.last_beats = statuses.iter().filter_map(last_beat).collect();
+        self.last_beats = statuses.iter().filter_map(last_beat).collect_map();
         let is_overdue = |status: &ExpectationStatus| status.state == ExpectationState::Overdue;
         let outdated = statuses.iter().filter(|status| is_overdue(status) != status.overdue.is_some());
         for status in outdated.take(MAX_WRITES_PER_ROUND) {

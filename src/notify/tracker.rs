@@ -6,6 +6,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use muster_base::ids::MachineId;
+use muster_base::util::collect::CollectMap;
 use muster_model::RecordTime;
 use muster_status::problems::{Problem, ProblemKind, ProblemSubject};
 
@@ -223,7 +224,7 @@ impl Tracker {
             .iter()
             .filter(|(id, incident)| incident.ended.is_none() && !lasting.contains(id));
         self.gone_since =
-            gone.map(|(id, _)| (id.clone(), self.gone_since.get(id).copied().unwrap_or(now))).collect();
+            gone.map(|(id, _)| (id.clone(), self.gone_since.get(id).copied().unwrap_or(now))).collect_map();
         let cause =
             |incident: &Incident| incident.topic.problem().map(|problem| problem.first_cause().clone());
         // Problems with one cause end together, unless one of them keeps coming back.

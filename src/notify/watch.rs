@@ -1,12 +1,12 @@
 //! Hands messages to a local receiver, as `muster notify watch` does. It writes nothing to the store.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 
 use tokio::time::sleep;
 
 use muster_base::clock::wall_time;
+use muster_base::util::collect::CollectMap;
 use muster_client::{ChannelError, Client, ClientError};
 use muster_cluster::Snapshot;
 use muster_config::ClientSettings;
@@ -39,8 +39,7 @@ pub async fn watch<E: From<ClientError>>(
         return Err(denial.into());
     }
     let name: ChannelName = "muster-notify-watch".parse().expect("a valid name");
-    let channels =
-        BTreeMap::from([(name.clone(), Channel { content: content.clone(), ..Channel::default() })]);
+    let channels = [(name.clone(), Channel { content: content.clone(), ..Channel::default() })].collect_map();
     let (ledger, mutes) = (RefCell::new(Ledger::default()), RefCell::new(Vec::new()));
     let (now, group) = (|| RecordTime::new(wall_time()), RebootGroup::default());
     let observe = async {

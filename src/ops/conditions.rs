@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use muster_base::ids::UnitName;
+use muster_base::util::collect::CollectMap;
 use muster_client::{Client, ClientError};
 use muster_cluster::{Snapshot, expand_units};
 use muster_model::options::conditions::{
@@ -38,7 +39,7 @@ pub(crate) async fn check_conditions(
     let mut warnings = outlook.check(submitted)?;
     let paths = with_conditions(submitted)
         .flat_map(|(unit, it)| it.key_paths().map(move |path| (watch_root(path), (unit, path))));
-    for (root, (unit, path)) in paths.collect::<BTreeMap<_, _>>() {
+    for (root, (unit, path)) in paths.collect_map() {
         if client.may_machines_watch(root).await? == Some(false) {
             warnings.push(format!(
                 "{unit} cannot start until machines may read {path}; run `{}`",
@@ -95,8 +96,8 @@ pub(crate) fn dependency_depths<'a>(submitted: &SubmittedUnits<'a>) -> BTreeMap<
                     .collect(),
             )
         })
-        .collect();
-    let mut depths: BTreeMap<_, _> = submitted.iter().map(|(unit, _)| (*unit, 0)).collect();
+        .collect_map();
+    let mut depths: BTreeMap<_, _> = submitted.iter().map(|(unit, _)| (*unit, 0)).collect_map();
     remaining.retain(|_, needed| !needed.is_empty());
     for depth in 1..=remaining.len() {
         let names: BTreeSet<_> = remaining.keys().copied().collect();

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use muster_base::clock::wall_time;
 use muster_base::ids::MachineId;
+use muster_base::util::collect::CollectMap;
 use muster_client::Client;
 use muster_model::records::reboot::{
     RebootGroup, RebootPause, RebootPhase, RebootRequest, parse_group_from_key, parse_rebootd_info_key,
@@ -25,7 +26,7 @@ pub async fn machines_in_other_groups(
     let parse_key = |key: &String| Some((parse_rebootd_info_key(key)?, parse_group_from_key(key)?));
     let (in_group, elsewhere): (Vec<_>, Vec<_>) =
         all.files.keys().filter_map(parse_key).partition(|(_, machine_group)| machine_group == group);
-    let mut elsewhere: BTreeMap<MachineId, RebootGroup> = elsewhere.into_iter().collect();
+    let mut elsewhere: BTreeMap<MachineId, RebootGroup> = elsewhere.into_iter().collect_map();
     in_group.iter().for_each(|(id, _)| drop(elsewhere.remove(id)));
     let semaphore = RebootLock::new(client.clone(), group).read().await?.semaphore;
     elsewhere.retain(|id, _| !semaphore.is_held_by(id));

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::collect::CollectMap;
 use muster_client::{Client, ClientError};
 use muster_cluster::EnrolledMachines;
 use muster_model::homes::transfer::REPORTS_DIR;
@@ -81,7 +82,7 @@ pub async fn delete_machine(
 pub async fn revoked_machines(client: &Client) -> Result<BTreeMap<MachineId, Option<String>>, OpsError> {
     let EnrolledMachines { unrevoked: members, revoked } = EnrolledMachines::load(client).await?;
     let is_free = |name: &String| !members.values().any(|other| other == name);
-    Ok(revoked.into_iter().filter(|(_, name)| is_free(name)).map(|(id, name)| (id, Some(name))).collect())
+    Ok(revoked.into_iter().filter(|(_, name)| is_free(name)).map(|(id, name)| (id, Some(name))).collect_map())
 }
 
 /// Deletes the keys that a removed machine may have left in the store, except its `muster run` results. Without this

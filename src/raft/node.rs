@@ -9,6 +9,8 @@ use std::time::{Duration, Instant};
 use openraft::async_runtime::WatchReceiver;
 use tokio_util::bytes::Bytes;
 
+use muster_base::util::collect::CollectMap;
+
 use super::leader::read_index::UnconfirmedRead;
 use super::leader::refresh_window::RefreshWindow;
 use super::leader::ticker::HousekeepingTimer;
@@ -198,7 +200,7 @@ impl RaftNode {
     pub fn members(&self) -> BTreeMap<u64, Peer> {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
-        metrics.membership_config.membership().nodes().map(|(id, peer)| (*id, peer.clone())).collect()
+        metrics.membership_config.membership().nodes().map(|(id, peer)| (*id, peer.clone())).collect_map()
     }
 
     /// Returns the voters of the effective membership.

@@ -6,6 +6,8 @@ use std::io;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 
+use muster_base::util::collect::CollectMap;
+
 use super::node::RaftNode;
 use super::types::RaftLogId;
 
@@ -43,7 +45,7 @@ impl RaftNode {
             committed: index(&metrics.local_committed),
             applied: index(&metrics.last_applied),
             snapshot_index: index(&metrics.snapshot),
-            match_indexes: matched.map(|(id, matched)| (*id, index(matched))).collect(),
+            match_indexes: matched.map(|(id, matched)| (*id, index(matched))).collect_map(),
         }
     }
 

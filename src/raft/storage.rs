@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use nix::sys::statvfs::statvfs;
 
+use muster_base::util::collect::CollectMap;
 use muster_format::Version;
 
 use super::data_version;
@@ -105,7 +106,7 @@ impl Storage {
     pub fn snapshot_members(&self) -> io::Result<BTreeMap<u64, Peer>> {
         let Some(path) = self.snapshot_dir.newest_path()? else { return Ok(BTreeMap::new()) };
         let meta = snapshot::read_header(&path)?;
-        Ok(meta.membership.membership().nodes().map(|(id, peer)| (*id, peer.clone())).collect())
+        Ok(meta.membership.membership().nodes().map(|(id, peer)| (*id, peer.clone())).collect_map())
     }
 
     /// Durably records that this member has bootstrapped or joined a cluster. Raft cannot start without this record.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use muster_base::ids::MachineId;
+use muster_base::util::collect::CollectMap;
 use muster_model::records::reboot::{RebootBlocker, RebootMethod, RebootPhase, RebootRecord};
 
 use crate::forecast::RebootCandidate;
@@ -32,17 +33,17 @@ impl RebootGroupSnapshot<'_> {
     /// can use.
     pub fn find_blocked_reboots(&self, candidates: &[RebootCandidate]) -> (RebootBlockers, usize) {
         let pending = self.group_status.machines.iter().filter(|status| status.is_pending());
-        let pending: BTreeMap<_, _> = pending.map(|status| (&status.machine, status)).collect();
+        let pending: BTreeMap<_, _> = pending.map(|status| (&status.machine, status)).collect_map();
         let machine_blockers = candidates.iter().filter_map(|it| {
             Some((it.id.clone(), self.machine_blocking_reason(it, pending.get(&it.id).copied())?))
         });
-        let mut blocked: BTreeMap<MachineId, RebootBlocker> = machine_blockers.collect();
+        let mut blocked: BTreeMap<MachineId, RebootBlocker> = machine_blockers.collect_map();
         if candidates.iter().any(|it| it.holds_slot && !blocked.contains_key(&it.id)) {
             // Another machine is rebooting. Do not count a machine as blocked if it waits for the quorum or a budget,
             // because that wait ends when the current reboot finishes.
             blocked.retain(|_, blocker| !blocker.kind.ends_with_other_reboots());
         }
-        let mut blocked: RebootBlockers = blocked.into_iter().map(|(id, it)| (id, it.text)).collect();
+        let mut blocked: RebootBlockers = blocked.into_iter().map(|(id, it)| (id, it.text)).collect_map();
         let statuses = &self.group_status.machines;
         let occupied: Vec<String> =
             statuses.iter().filter_map(|status| self.describe_indefinite_holder(status, &blocked)).collect();

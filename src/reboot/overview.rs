@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use muster_base::ids::MachineId;
+use muster_base::util::collect::CollectMap;
 use muster_client::{Client, GetOptions};
 use muster_model::records::reboot::{
     BlockerKind, HandledTriggers, PendingManualReboot, PolicyStatus, REQUEST_PICKUP_GRACE_SECONDS,
@@ -180,7 +181,7 @@ impl RebootGroupStatus {
                 infos.iter().filter(|(id, _)| !reboots.contains_key(*id) && !requests.contains_key(*id));
             let required = idle
                 .filter_map(|(id, (info, _))| Some((id.clone(), info.required_reboot.clone()?)))
-                .collect();
+                .collect_map();
             let absent_holders =
                 overview.machines.iter().filter(|status| status.phase == PHASE_LOCKED && !status.present);
             let external = absent_holders
@@ -189,7 +190,7 @@ impl RebootGroupStatus {
                 .collect();
             let paused_until = paused.as_ref().and_then(|pause| pause.until);
             let pauses_until =
-                pauses.iter().filter_map(|(id, (pause, _))| Some((id.clone(), pause.until?))).collect();
+                pauses.iter().filter_map(|(id, (pause, _))| Some((id.clone(), pause.until?))).collect_map();
             let (notes, (patch, scheduled_patching)) = tokio::try_join!(
                 read_notes(client, group, &infos),
                 read_patch_summary(client, group, &infos)
@@ -198,9 +199,9 @@ impl RebootGroupStatus {
                 infos.into_iter().map(|(id, (info, _))| (id, info.other_reboot_managers));
             let other_reboot_managers = other_reboot_managers
                 .filter(|(_, other_reboot_managers)| !other_reboot_managers.is_empty())
-                .collect();
+                .collect_map();
             let max_percentage = max_percentage.map(|max_percentage| max_percentage.to_string());
-            let pauses = pauses.into_iter().map(|(id, (pause, _))| (id, pause.reason)).collect();
+            let pauses = pauses.into_iter().map(|(id, (pause, _))| (id, pause.reason)).collect_map();
             Ok(Self {
                 max_percentage,
                 machine_pause_reasons: pauses,
@@ -358,7 +359,7 @@ async fn read_notes(
             info.ignored_hooks.iter().map(|path| format!("ignores the hook {path}, which is not executable"));
         (id.clone(), deviation.into_iter().chain(hooks).collect::<Vec<_>>())
     });
-    Ok(notes.filter(|(_, notes)| !notes.is_empty()).collect())
+    Ok(notes.filter(|(_, notes)| !notes.is_empty()).collect_map())
 }
 #[cfg(test)]
 mod tests {

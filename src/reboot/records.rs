@@ -6,6 +6,7 @@ use std::sync::Arc;
 use serde::de::DeserializeOwned;
 
 use muster_base::ids::MachineId;
+use muster_base::util::collect::CollectMap;
 use muster_client::{Client, DeleteOptions, GetOptions, KeyNode, KeyResponse, PutOptions};
 use muster_model::records::budget::MaxUnavailable;
 use muster_model::records::reboot::{
@@ -40,7 +41,7 @@ pub fn raw_machine_infos(machines: &DirectoryTree) -> BTreeMap<MachineId, String
         let id: MachineId = key.strip_prefix(MACHINES_DIR)?.split('/').nth(1)?.parse().ok()?;
         (*key == machine_info_key(&id)).then(|| (id, file.value.clone()))
     });
-    infos.collect()
+    infos.collect_map()
 }
 
 /// Reads and writes the records of one reboot group in the store. Cheap to clone.

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::collect::CollectMap;
 use muster_client::Client;
 use muster_model::records::budget::{BudgetMembers, MaxUnavailable};
 use muster_model::records::machine::MachineInfo;
@@ -175,7 +176,7 @@ fn reboot_candidates(
         .map(|status| {
             (status.machine.clone(), (status.since.unwrap_or(RecordTime::new(now)), status.holds_lock))
         })
-        .collect();
+        .collect_map();
     for (id, (info, _)) in rebootd_infos {
         let active_schedule = info.schedule.as_ref().filter(|_| info.strategy != "off");
         let due = active_schedule.and_then(|schedule| schedule.next(now)).filter(|due| *due < until);
@@ -229,7 +230,7 @@ async fn reboots_blocked_by_quorum(
         probed.iter_mut().for_each(|member| member.is_local = member_ids.contains(&member.id));
         Some((id.clone(), health::check_quorum(&probed, &BTreeSet::new()).err()?))
     });
-    Ok(blocked.collect())
+    Ok(blocked.collect_map())
 }
 
 /// Returns the machines that have the last serving copy of a service whose other copies are broken, and cannot move it away.
@@ -247,7 +248,7 @@ async fn reboots_blocked_by_last_copy(
         let wait = gate.reboot_wait(&cluster, id, true).filter(|wait| wait.is_broken)?;
         Some((id.clone(), format!("waiting for {}", wait.reason())))
     });
-    Ok(blocked.collect())
+    Ok(blocked.collect_map())
 }
 
 /// Determines which of the machines in `candidates` run a voting store member and which are offline. Also sets

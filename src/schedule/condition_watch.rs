@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::future::select_all;
 use tokio::time::{Instant, sleep, timeout};
 
+use muster_base::util::collect::CollectMap;
 use muster_client::{ChangeFeed, ChangedMirrorKeys, Client, ClientError, GetOptions, Mirror};
 use muster_cluster::{Directories, Snapshot, SnapshotFeed};
 use muster_model::options::conditions::{Condition, ConditionSubject};
@@ -77,7 +78,7 @@ impl ConditionSources {
             .filter(|(_, (mirror, _))| !mirror.is_denied())
             .map(|(path, (mirror, _))| (path.as_str(), mirror.lock()))
             .collect();
-        let keys = KeyValues(locked.iter().map(|(path, guard)| (*path, guard.tree())).collect());
+        let keys = KeyValues(locked.iter().map(|(path, guard)| (*path, guard.tree())).collect_map());
         read(&ConditionFacts::new(cluster, snapshot, trust, keys.with(fresh)))
     }
 }

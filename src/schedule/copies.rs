@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::collect::CollectMap;
 use muster_cluster::{Changes, CopyStatus, Health, Row, Snapshot, StartStage, set_entry};
 use muster_model::records::reboot::RebootPhase;
 use muster_model::records::unit::{AssignmentRecord, DesiredUnitState};
@@ -111,7 +112,7 @@ impl ClusterState {
             let machines = self.reported_by.get(unit).into_iter().flatten().chain(placed);
             let machines: BTreeSet<_> = machines.collect();
             let copies: BTreeMap<_, _> =
-                machines.into_iter().map(|id| (id.clone(), status(unit, id))).collect();
+                machines.into_iter().map(|id| (id.clone(), status(unit, id))).collect_map();
             set_entry(&mut self.copies, unit, Some(copies).filter(|it| !it.is_empty()));
         }
     }

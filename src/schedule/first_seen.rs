@@ -4,6 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use muster_base::util::collect::CollectMap;
+
 /// Items that currently meet a condition, with the monotonic time at which each first met it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FirstSeenTracker<T>(BTreeMap<T, Duration>);
@@ -22,7 +24,7 @@ impl<T: Ord + Clone> FirstSeenTracker<T> {
         for item in items {
             self.0.entry(item).or_insert(now);
         }
-        self.0.iter().map(|(item, since)| (item.clone(), now.saturating_sub(*since))).collect()
+        self.0.iter().map(|(item, since)| (item.clone(), now.saturating_sub(*since))).collect_map()
     }
 }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::collect::CollectMap;
 use muster_client::Client;
 use muster_cluster::view::job_status::job_state;
 use muster_cluster::{AwaitedUnitState, ClusterView};
@@ -27,7 +28,7 @@ pub async fn unplaced_reasons(client: &Client, units: Vec<UnitName>) -> BTreeMap
             .get(unit)
             .map_or_else(|| "not placed elsewhere yet".into(), |obstacle| format!("blocked by {obstacle}"))
     };
-    units.iter().map(|unit| (unit.clone(), reason(unit))).collect()
+    units.iter().map(|unit| (unit.clone(), reason(unit))).collect_map()
 }
 
 /// Returns the started units on `machine`, except those that are global or stay with their data.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use muster_base::ids::MachineId;
+use muster_base::util::collect::CollectMap;
 use muster_cluster::ClusterView;
 use muster_cluster::set_entry;
 use muster_model::options::resources::ResourceAmounts;
@@ -109,5 +110,5 @@ pub fn claimed_amounts(view: &ClusterView) -> BTreeMap<MachineId, ResourceAmount
         );
     }
     let claimed = claims::total_claims_per_machine(&cluster);
-    view.machines.keys().map(|id| (id.clone(), claimed.get(id).copied().unwrap_or_default())).collect()
+    view.machines.keys().map(|id| (id.clone(), claimed.get(id).copied().unwrap_or_default())).collect_map()
 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::collect::CollectMap;
 use muster_cluster::AwaitedUnitState;
 use muster_cluster::ClusterView;
 use muster_cluster::view::conditions::wait_after_request;
@@ -365,7 +366,7 @@ fn global_unit_start_status(view: &ClusterView, unit: &UnitName, generation: u64
         _ => None,
     };
     let refused: BTreeMap<_, _> =
-        reports.iter().filter_map(|(id, state)| Some((*id, error_text(id, state)?))).collect();
+        reports.iter().filter_map(|(id, state)| Some((*id, error_text(id, state)?))).collect_map();
     let reason = refused.values().map(String::as_str).collect::<Vec<_>>().join("; ");
     if reason.is_empty() {
         Pending("waiting for the first machine".into())

@@ -15,6 +15,7 @@ use nix::unistd::Pid;
 use tokio::process::Command;
 
 use muster_base::ids::UnitName;
+use muster_base::util::collect::CollectMap;
 use muster_model::ActiveState;
 use muster_model::options::resources::UnitUsage;
 
@@ -61,7 +62,7 @@ pub async fn read_properties(unit: &str, names: &[&str]) -> Option<BTreeMap<Stri
         run_systemctl_show(&[&format!("--property={}", names.join(",")), "--", unit], SYSTEMCTL_TIMEOUT)
             .await?;
     let pairs = output.lines().filter_map(|line| line.split_once('='));
-    Some(pairs.map(|(name, value)| (name.into(), value.into())).collect())
+    Some(pairs.map(|(name, value)| (name.into(), value.into())).collect_map())
 }
 
 /// Returns systemd's accounting for a unit. If accounting is off, as in many containers, adds up the unit's processes.

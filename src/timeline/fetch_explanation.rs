@@ -7,6 +7,7 @@ use futures_util::future::try_join_all;
 use jiff::Timestamp;
 use serde_json::Value;
 
+use muster_base::util::collect::CollectMap;
 use muster_client::{Client, GetOptions, JournalError};
 use muster_cluster::Snapshot;
 use muster_model::journal::{
@@ -273,7 +274,7 @@ pub(super) fn reconstruct_gap_changes(entries: &mut Vec<JournalEntry>, records: 
         }
     }
     let present: BTreeMap<&str, &JournalEntry> =
-        records.iter().filter_map(|record| Some((key_change_of(record)?.key.as_str(), record))).collect();
+        records.iter().filter_map(|record| Some((key_change_of(record)?.key.as_str(), record))).collect_map();
     // Skip directories without records: they may only look empty because the user cannot read them.
     let listed: Vec<&str> = UNIT_AND_MACHINE_DIRS
         .into_iter()

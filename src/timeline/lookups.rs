@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures_util::future::try_join_all;
 use serde_json::Value;
 
+use muster_base::util::collect::CollectMap;
 use muster_client::{Client, ClientError, GetOptions, JournalError};
 use muster_model::MACHINES_DIR;
 use muster_model::journal::{
@@ -64,7 +65,7 @@ async fn look_up_earlier_agents(
 ) -> Result<(), JournalError> {
     let arrivals = events.iter().rev().filter(|event| event.kind == EventKind::MachineUp);
     let mut first: BTreeMap<&String, u64> =
-        arrivals.filter_map(|it| Some((it.machine.as_ref()?, it.index))).collect();
+        arrivals.filter_map(|it| Some((it.machine.as_ref()?, it.index))).collect_map();
     first.retain(|id, _| !interpreter.knows_agent(id));
     let mut reads = Vec::new();
     for (id, index) in first.iter().take(MAX_LOOKUPS) {
@@ -117,7 +118,7 @@ async fn add_missing_authors(
     let mut changes: Vec<_> =
         indexes.into_iter().zip(found).filter_map(|(at, mut it)| Some((at, it.pop()?))).collect();
     changes.sort_by_key(|(_, change)| change.index);
-    let newest = BTreeMap::from_iter(changes);
+    let newest = changes.collect_map();
     for entry in entries {
         if let Some(user) = newest.get(&entry.index).and_then(|change| change.user.as_deref())
             && let JournalChange::Key(JournalKeyChange { value: Some(text), .. }) = &mut entry.change

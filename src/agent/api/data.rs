@@ -10,6 +10,7 @@ use tokio_util::bytes::Bytes;
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_base::process;
+use muster_base::util::collect::CollectMap;
 use muster_daemon::http::HttpBody;
 use muster_model::Key;
 use muster_model::builtin_roles::parse_machine_user;
@@ -57,7 +58,7 @@ fn parameter<T>(
     parse: fn(&str) -> Option<T>,
 ) -> Result<T, AgentApiError> {
     let query = request.uri().query().unwrap_or_default().as_bytes();
-    let parameters: BTreeMap<_, _> = url::form_urlencoded::parse(query).collect();
+    let parameters: BTreeMap<_, _> = url::form_urlencoded::parse(query).collect_map();
     let value = parameters.get(name).and_then(|text| parse(text));
     value.ok_or_else(|| AgentApiError::bad_request(format!("the parameter {name} is missing or invalid")))
 }

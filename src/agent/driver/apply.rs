@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::UnitName;
+use muster_base::util::collect::CollectMap;
 use muster_model::options::failure::OnHeartbeatLost;
 use muster_model::unitfile::trigger::is_trigger_unit;
 
@@ -30,7 +31,7 @@ impl UnitDriver {
             (unit.clone(), ObservedUnit { recovery: recovery_action(context, unit), ..units.observe(unit) })
         });
         let texts = fetched_unit_files.keys().cloned().collect();
-        let mut steps = plan_steps(desired, &observed.collect(), &texts);
+        let mut steps = plan_steps(desired, &observed.collect_map(), &texts);
         // Install all unit files in one batch, because systemd takes as long for many files as for one.
         let writes = steps.iter().filter_map(|step| match step {
             UnitStep::Write { unit, hash, generation, stop_within } => {

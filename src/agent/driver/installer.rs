@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use futures_util::future::join_all;
 
 use muster_base::ids::UnitName;
+use muster_base::util::collect::CollectMap;
 use muster_base::util::error_chain::format_error_chain;
 
 use super::DriverContext;
@@ -112,7 +113,7 @@ fn read_podman_names(context: &DriverContext, units: &UnitTable) -> BTreeMap<Uni
     let name = |unit: &UnitName| {
         Some((unit.clone(), podman_name(unit, &context.files.read_unit_source(unit).ok()?)?))
     };
-    units.managed_names().filter_map(name).collect()
+    units.managed_names().filter_map(name).collect_map()
 }
 
 /// Links and enables units whose files were just written, and adds their drop-ins. Returns the units for which all

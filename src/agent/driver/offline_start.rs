@@ -6,6 +6,7 @@ use std::pin::pin;
 use tokio::time::Instant;
 
 use muster_base::ids::UnitName;
+use muster_base::util::collect::CollectMap;
 use muster_model::options::conditions::ConditionOptions;
 use muster_model::records::unit::{AssignmentRecord, DesiredUnitState};
 use muster_model::unitfile;
@@ -44,7 +45,7 @@ impl UnitDriver {
         let to_start = |(unit, saved): (&UnitName, &SavedUnit)| {
             Some((unit.clone(), self.offline_assignment(unit, saved)?))
         };
-        let mut desired: BTreeMap<_, _> = saved.units.iter().filter_map(to_start).collect();
+        let mut desired: BTreeMap<_, _> = saved.units.iter().filter_map(to_start).collect_map();
         if desired.is_empty() {
             return Box::pin(self.observe_until(until)).await;
         }
@@ -94,9 +95,7 @@ impl UnitDriver {
     /// Updates the saved list of running units if their assignments have changed. After a reboot, the agent starts the
     /// units on this list if the store is unreachable.
     pub(super) fn save_running_units(&self) {
-        let Some(assigned) =
-            self.context.assignments.read(|tree| valid_records(tree).collect::<BTreeMap<_, _>>())
-        else {
+        let Some(assigned) = self.context.assignments.read(|tree| valid_records(tree).collect_map()) else {
             return;
         };
         let runs = |unit: &UnitName, assigned: &AssignmentRecord| {
@@ -106,7 +105,7 @@ impl UnitDriver {
             written && assigned.desired > DesiredUnitState::Inactive && assigned.moved_to.is_none()
         };
         let assigned: BTreeMap<_, _> =
-            assigned.into_iter().filter(|(unit, assigned)| runs(unit, assigned)).collect();
+            assigned.into_iter().filter(|(unit, assigned)| runs(unit, assigned)).collect_map();
         self.context.saved_units.send_if_modified(|saved| {
             let entry = saved.units.iter().map(|(unit, entry)| (unit, &entry.assignment));
             if entry.eq(assigned.iter()) {
@@ -119,7 +118,7 @@ impl UnitDriver {
                 let image = unitfile::image::pinned_digest(&service);
                 Some((unit, SavedUnit { assignment: assigned, text, secrets, image }))
             };
-            saved.units = assigned.into_iter().filter_map(read).collect();
+            saved.units = assigned.into_iter().filter_map(read).collect_map();
             true
         });
     }

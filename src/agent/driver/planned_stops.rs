@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::UnitName;
+use muster_base::util::collect::CollectMap;
 use muster_model::options::update_policy::DEFAULT_DRAIN_TIME;
 use muster_model::records::unit::{AssignmentRecord, UnitJobType};
 use muster_model::stops::StopReason;
@@ -21,7 +22,8 @@ impl UnitDriver {
         desired: &BTreeMap<UnitName, UnitAssignment>,
     ) -> Vec<PreparedStep> {
         let has_stops = steps.iter().any(|step| step.stop.is_some());
-        let records = self.context.assignments.read(|tree| has_stops.then(|| valid_records(tree).collect()));
+        let records =
+            self.context.assignments.read(|tree| has_stops.then(|| valid_records(tree).collect_map()));
         let records: BTreeMap<UnitName, AssignmentRecord> = records.flatten().unwrap_or_default();
         let (mut wanted, mut held) = (BTreeMap::new(), BTreeSet::new());
         for step in &steps {
@@ -74,7 +76,7 @@ impl UnitDriver {
         let tied = record.drains_with.iter().chain(self.pending_moves.with_followers(unit));
         let copies = tied.filter(|other| self.units[*other].is_alive()).chain(dependents).chain([unit]);
         let drain_time = |copy| records.get(copy).map_or(DEFAULT_DRAIN_TIME, AssignmentRecord::drain_time);
-        let copies = copies.map(|copy| (copy.clone(), drain_time(copy))).collect();
+        let copies = copies.map(|copy| (copy.clone(), drain_time(copy))).collect_map();
         Some(WantedStop { reason, needs_permit: record.ask, copies })
     }
 

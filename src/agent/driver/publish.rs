@@ -3,6 +3,7 @@
 use tokio::time::Instant;
 
 use muster_base::ids::UnitName;
+use muster_base::util::collect::CollectMap;
 use muster_model::ActiveState;
 use muster_model::records::unit::{UNMET_CONDITION_PREFIX, UnitState};
 use muster_systemd::UnitStatus;
@@ -115,7 +116,7 @@ impl UnitDriver {
             .filter_map(state)
             .chain(blocked)
             .chain(self.units.name_checker.refused_unit_states())
-            .collect();
+            .collect_map();
         self.add_unknown_states(&mut states);
         self.send_states(states);
     }

@@ -9,6 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 use muster_base::clock::wall_time;
 use muster_base::ids::UnitName;
+use muster_base::util::collect::CollectMap;
 use muster_base::util::error_chain::format_error_chain;
 use muster_model::ActiveState;
 use muster_model::records::unit::UnitJobType;
@@ -176,7 +177,7 @@ impl UnitTable {
             ..UnitSlot::default()
         };
         Ok(Self {
-            slots: files.scan_units()?.into_iter().map(|(unit, managed)| (unit, slot(managed))).collect(),
+            slots: files.scan_units()?.into_iter().map(|(unit, managed)| (unit, slot(managed))).collect_map(),
             empty: UnitSlot::default(),
             files,
             problems: UnitProblems::default(),

@@ -1,10 +1,11 @@
 //! Keeps a sticky unit from starting if its data has vanished from its home, or if the agent cannot read what it knew of that.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use muster_base::ids::UnitName;
 use muster_base::process;
+use muster_base::util::collect::CollectMap;
 use muster_model::homes::{describe_loss, describe_unreadable_file};
 use muster_model::options::local_data::DataLocation;
 use muster_model::records::unit::DesiredUnitState;
@@ -39,9 +40,12 @@ pub(super) fn observe_data(context: &mut DriverContext, units: &mut UnitTable, s
     let read_error = read_error.map(|error| describe_unreadable_file(error));
     let (mut in_use, mut blocked) = (BTreeSet::new(), BTreeSet::new());
     let earlier_errors = std::mem::take(&mut context.known_data.errors);
-    let placed = BTreeMap::from_iter(assigned.into_iter().filter(|(_, assignment)| {
-        assignment.desired > DesiredUnitState::Inactive && assignment.moved_to.is_none()
-    }));
+    let placed = assigned
+        .into_iter()
+        .filter(|(_, assignment)| {
+            assignment.desired > DesiredUnitState::Inactive && assignment.moved_to.is_none()
+        })
+        .collect_map();
     for (unit, assignment) in &placed {
         if read_error.is_some() && assignment.sticky {
             let is_started = assignment.desired == DesiredUnitState::Launched;

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use muster_base::clock::wall_time;
 use muster_base::ids::UnitName;
 use muster_base::util::atomic_file::{self, DEFAULT_MODE};
+use muster_base::util::collect::CollectMap;
 use muster_base::util::log_throttle::LogThrottle;
 use muster_model::records::unit_event::{UnitEvent, UnitEventKind};
 use muster_systemd::UnitStatus;
@@ -85,7 +86,8 @@ impl UnitEventLog {
             let unit = entry.file_name().to_str()?.parse().ok()?;
             Some((unit, serde_json::from_slice(&std::fs::read(entry.path()).ok()?).ok()?))
         };
-        let queues = std::fs::read_dir(&directory).into_iter().flatten().flatten().filter_map(read).collect();
+        let queues =
+            std::fs::read_dir(&directory).into_iter().flatten().flatten().filter_map(read).collect_map();
         Self { directory, queues: Arc::new(Mutex::new(queues)) }
     }
 
@@ -167,7 +169,7 @@ impl UnitEventLog {
     pub(super) fn released(&self) -> ReleasedEvents {
         let queues = self.queues();
         let waiting = queues.iter().filter(|(_, queue)| queue.released > 0);
-        waiting.map(|(unit, queue)| (unit.clone(), queue.pending[..queue.released].into())).collect()
+        waiting.map(|(unit, queue)| (unit.clone(), queue.pending[..queue.released].into())).collect_map()
     }
 
     /// Forgets `events`, which the store has accepted.

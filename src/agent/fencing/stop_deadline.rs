@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use muster_base::ids::UnitName;
+use muster_base::util::collect::CollectMap;
 use muster_model::options::partition;
 use muster_systemd::systemctl::{self, UnitInvocation};
 
@@ -79,7 +80,7 @@ async fn try_collect_units_to_stop(
 ) -> Result<bool, AgentFileError> {
     let stop_timeouts =
         files.scan_units()?.into_iter().filter_map(|(unit, installed)| Some((unit, installed.stop_within?)));
-    let stop_timeouts: BTreeMap<UnitName, u64> = stop_timeouts.collect();
+    let stop_timeouts: BTreeMap<UnitName, u64> = stop_timeouts.collect_map();
     let mut units: Vec<UnitName> = stop_timeouts.keys().cloned().collect();
     units.extend(partition::LEASE_GUARD_SERVICE.parse());
     let Some(invocations) = systemctl::show_invocations(&units, timeout).await else { return Ok(false) };

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::collect::CollectMap;
 use muster_base::util::log_throttle::LogThrottle;
 use muster_client::{Client, ClientError, DeleteOptions, Mirror, PutOptions, WriteOp};
 use muster_cluster::id_claim::MachineIdClaim;
@@ -251,7 +252,7 @@ impl AdoptedUnitObserver {
             Some(stored) => stored,
             None => {
                 let files = self.client.read_tree(&adoption::reports_dir(&self.me)).await?.files;
-                files.into_iter().map(|(key, file)| (key, file.value)).collect()
+                files.into_iter().map(|(key, file)| (key, file.value)).collect_map()
             }
         };
         let changed = wanted.iter().filter(|(key, value)| stored.get(*key) != Some(*value));
@@ -295,7 +296,7 @@ impl AdoptedUnitObserver {
 pub(crate) fn records_by_unit(tree: &DirectoryTree) -> BTreeMap<UnitName, VersionedValue> {
     let record =
         |(key, file): (&String, &VersionedValue)| Some((adoption::parse_record_key(key)?.1, file.clone()));
-    tree.files.iter().filter_map(record).take(MAX_ADOPTED_UNITS_PER_MACHINE).collect()
+    tree.files.iter().filter_map(record).take(MAX_ADOPTED_UNITS_PER_MACHINE).collect_map()
 }
 
 /// Describes a load state in which systemd cannot start the unit. Returns an empty string for other states.

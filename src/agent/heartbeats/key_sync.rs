@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use muster_base::util::collect::CollectMap;
 use muster_client::{DeleteOptions, PutOptions, WriteOp};
 use muster_heartbeat::supervise::UnitHealth;
 use muster_model::records::heartbeat::parse_heartbeat_key;
@@ -177,7 +178,7 @@ impl HeartbeatKeyCache {
         self.known = keys
             .into_iter()
             .map(|(key, value)| (key, StoredHeartbeat { value: Some(value), ttl: None, written_at: None }))
-            .collect();
+            .collect_map();
     }
 }
 

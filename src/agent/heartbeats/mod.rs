@@ -19,6 +19,7 @@ use tokio::time::{Instant, timeout};
 
 use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::collect::CollectMap;
 use muster_base::util::error_chain::format_error_chain;
 use muster_base::util::log_throttle::LogThrottle;
 use muster_client::{Backoff, Client, Mirror};
@@ -153,7 +154,7 @@ impl UnitHeartbeatSender {
             Some(((unit.clone(), current_invocation(state)), timeout))
         };
         let timeout: BTreeMap<(UnitName, InvocationKey), Duration> =
-            states.iter().filter_map(timeout).collect();
+            states.iter().filter_map(timeout).collect_map();
         let unhealthy = self.unhealthy.update(timeout.keys().cloned().collect(), self.epoch.elapsed());
         let (mut losses, mut next) = (BTreeMap::new(), MAX_UPDATE_INTERVAL);
         for (unit_run, time) in unhealthy {
@@ -176,7 +177,7 @@ impl UnitHeartbeatSender {
         let refusing = heartbeats.iter().filter_map(|(unit, (_, heartbeat))| {
             Some((unit.clone(), heartbeat.as_ref()?.health.as_ref()?.refusing_address()?))
         });
-        let (failing_checks, refusing_addresses) = (failing.collect(), refusing.collect());
+        let (failing_checks, refusing_addresses) = (failing.collect_map(), refusing.collect_map());
         let reports = HealthReports { lost: losses, failing_checks, refusing_addresses };
         self.health_reports.send_if_modified(|known| {
             let differs = *known != reports;
@@ -219,7 +220,7 @@ impl UnitHeartbeatSender {
                 let state = |status: muster_systemd::UnitStatus| {
                     (status.name.clone(), report::unit_state(&status, None, None, ""))
                 };
-                *states = statuses.into_iter().map(state).collect();
+                *states = statuses.into_iter().map(state).collect_map();
                 self.query_log_throttle.reset();
                 true
             }
@@ -230,7 +231,7 @@ impl UnitHeartbeatSender {
                 // With an unknown active state, a heartbeat key is left to expire and is not deleted at once.
                 let unknown = |(unit, state)| (unit, UnitState { active: ActiveState::unknown(), ..state });
                 let all = self.host_units.iter().map(|unit| (unit.clone(), report::unknown_state("")));
-                *states = all.chain(std::mem::take(states).into_iter().map(unknown)).collect();
+                *states = all.chain(std::mem::take(states).into_iter().map(unknown)).collect_map();
                 false
             }
         }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use muster_base::ids::UnitName;
+use muster_base::util::collect::CollectMap;
 use muster_client::{DeleteOptions, PutOptions, WriteOp};
 use muster_heartbeat::supervise::UnitHealth;
 use muster_model::records::heartbeat::{HeartbeatRecord, parse_heartbeat_key};
@@ -39,13 +40,15 @@ pub(super) fn observed_copies(
         let may_serve = heartbeat.health == UnitHealth::Healthy || unchecked.contains(&unit);
         Some((unit, ObservedCopy { service, pid: record.pid, may_serve }))
     });
-    copies.collect()
+    copies.collect_map()
 }
 
 /// Returns the index of each request in a machine's directory.
 pub(super) fn request_indexes(directory: &DirectoryTree) -> BTreeMap<UnitName, u64> {
     let requests = directory.files.iter();
-    requests.filter_map(|(key, file)| Some((parse_stop_request_key(key)?.0, file.modified_index))).collect()
+    requests
+        .filter_map(|(key, file)| Some((parse_stop_request_key(key)?.0, file.modified_index)))
+        .collect_map()
 }
 
 #[derive(serde::Serialize)]
@@ -67,7 +70,7 @@ impl UnitHeartbeatSender {
                 self.assignments.read(|tree| serde_json::from_str(&tree.files.get(&key)?.value).ok())??;
             (permit.request == index).then_some((unit, permit))
         };
-        let permits: BTreeMap<_, _> = open.into_iter().filter_map(permit_of).collect();
+        let permits: BTreeMap<_, _> = open.into_iter().filter_map(permit_of).collect_map();
         if self.lease_poll_at.take_if(|due| *due <= Instant::now()).is_none() && permits.is_empty() {
             return true;
         }

@@ -14,6 +14,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use muster_base::clock::wall_time;
 use muster_base::process;
+use muster_base::util::collect::CollectMap;
 use muster_base::util::log_throttle::LogThrottle;
 use muster_client::Mirror;
 use muster_model::records::host::{
@@ -125,7 +126,7 @@ impl HostUnitMonitor {
         let reported = self.report.borrow().clone().unwrap_or_default().faults;
         faults.sort_by_key(|(unit, _)| !reported.contains_key(unit));
         let has_more = faults.len() > MAX_HOST_FAULTS;
-        let faults = faults.into_iter().take(MAX_HOST_FAULTS).collect();
+        let faults = faults.into_iter().take(MAX_HOST_FAULTS).collect_map();
         self.publish(Some(HostUnitReport { settings_index: index, faults, has_more }));
         // No signal of a unit announces the end of the boot.
         Ok(if is_booting { Some(Instant::now()) } else { due })

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use muster_base::ids::UnitName;
+use muster_base::util::collect::CollectMap;
 use muster_model::stops::{StopPermit, StopReason, StopRequest};
 
 /// A stop or restart that nothing but its clients delays any more.
@@ -176,7 +177,7 @@ impl StopProtocol {
         // An earlier agent may have unlisted any running copy a moment ago.
         let may_have_clients = self.copies.iter().filter(|(_, copy)| copy.may_serve);
         let listings = self.listings.get_or_insert_with(|| {
-            may_have_clients.map(|(unit, _)| (unit.clone(), Listing::Listed)).collect()
+            may_have_clients.map(|(unit, _)| (unit.clone(), Listing::Listed)).collect_map()
         });
         for listing in listings.values_mut().filter(|listing| **listing == Listing::Listed) {
             *listing = Listing::UnlistedAt(now);
@@ -190,7 +191,7 @@ impl StopProtocol {
             let copy = self.copies.get(unit).filter(|copy| copy.may_serve)?;
             Some((unit.clone(), copy.service.clone()))
         });
-        let request = StopRequest { reason: stop.wanted.reason, copies: serving.collect() };
+        let request = StopRequest { reason: stop.wanted.reason, copies: serving.collect_map() };
         (stop.wanted.needs_permit && !request.copies.is_empty()).then_some(request)
     }
 
@@ -244,7 +245,7 @@ impl StopProtocol {
                 self.requests.get(unit).filter(|stored| stored.content.as_ref() == Some(&request))?;
             Some((unit.clone(), stored.index))
         });
-        open.collect()
+        open.collect_map()
     }
 
     /// Acts on `permits`. `term` is that of the scheduler lease, from a linearizable read that began after they were seen.

@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep_until};
 
 use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::collect::CollectMap;
 use muster_client::{Client, Mirror};
 use muster_cluster::id_claim::MachineIdClaim;
 use muster_model::records::timer_run::{TIMER_RUN_TTL_SECONDS, TimerRun, backup_timer, timer_run_key};
@@ -69,7 +70,7 @@ impl TimerRunRecorder {
         let trackers = saved
             .iter()
             .map(|(timer, run)| (timer.clone(), (run.service.clone(), RunTracker::default())))
-            .collect();
+            .collect_map();
         Self {
             state_directory: state_directory.into(),
             inherited: saved.clone(),

@@ -13,6 +13,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use muster_base::ids::UnitName;
+use muster_base::util::collect::CollectMap;
 use muster_base::util::error_chain::format_error_chain;
 use muster_base::util::log_throttle::LogThrottle;
 use muster_client::{Client, ClientError};
@@ -237,7 +238,7 @@ impl SecretSealer<'_> {
             return Err(io::Error::other("the saved copy is corrupt"));
         }
         let values = sealed.lengths.iter().map(|length| bytes.by_ref().take(*length).collect());
-        Ok(options.secrets.keys().cloned().zip(values).collect())
+        Ok(options.secrets.keys().cloned().zip(values).collect_map())
     }
 
     async fn run(&self, verb: &str, input: &[u8]) -> io::Result<Vec<u8>> {

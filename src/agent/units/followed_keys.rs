@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::collect::CollectMap;
 use muster_base::util::error_chain::format_error_chain;
 use muster_client::{Client, Mirror};
 use muster_model::options::conditions::{ConditionOptions, CopySpecifiers, unusable_value_reason};
@@ -138,5 +139,5 @@ fn hashes_and_digests(assignments: &DirectoryTree) -> BTreeMap<UnitName, (String
         let digest = conditions?.digests.environment;
         (digest != 0 && desired > DesiredUnitState::Inactive).then_some((unit, (hash, digest)))
     });
-    versions.collect()
+    versions.collect_map()
 }

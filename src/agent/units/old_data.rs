@@ -10,6 +10,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::collect::CollectMap;
 use muster_base::util::log_throttle::LogThrottle;
 use muster_client::{Client, RecordError, Swap};
 use muster_cluster::id_claim::MachineIdClaim;
@@ -75,7 +76,7 @@ impl OldData {
         }
         let is_placed_here =
             |(_, record): &(UnitName, AssignmentRecord)| record.desired > DesiredUnitState::Inactive;
-        let assigned: BTreeMap<_, _> = valid_records(assignments).filter(is_placed_here).collect();
+        let assigned: BTreeMap<_, _> = valid_records(assignments).filter(is_placed_here).collect_map();
         let refused = follow(&mut self.remembered, notice, &assigned);
         if !self.is_saved() {
             match state_file::save(&self.state_directory, FILE_NAME, &self.remembered) {

@@ -6,6 +6,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use muster_base::ids::{SecretName, UnitName};
+use muster_base::util::collect::CollectMap;
 use muster_model::homes::transfer::REPORTS_DIR;
 use muster_model::homes::verdict::{PlannedStart, judge_data};
 use muster_model::homes::{Home, OldDataReport, home_key, parse_home_key, parse_old_data_report_key};
@@ -109,9 +110,9 @@ impl RestoreMerge {
 
     pub fn effects(&self) -> RestoreEffects {
         let mut effects = RestoreEffects::default();
-        let homes = BTreeMap::from_iter(
-            files(&self.live).filter_map(|key| Some((parse_home_key(key)?, record(&self.live, key)?))),
-        );
+        let homes = files(&self.live)
+            .filter_map(|key| Some((parse_home_key(key)?, record(&self.live, key)?)))
+            .collect_map();
         let is_started = |record: &UnitRecord| record.desired == DesiredUnitState::Launched;
         for key in BTreeSet::from_iter(files(&self.backup).chain(files(&self.live))) {
             if let Some(unit) = parse_home_key(key)

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::collect::CollectMap;
 use muster_model::providers::Providers;
 use muster_model::records::conditions::{ConditionState, WaitKind};
 use muster_model::records::unit::DesiredUnitState;
@@ -81,7 +82,7 @@ pub fn waits_as_intended(view: &ClusterView, unit: &UnitName, id: &MachineId, de
     let is_missing = |unit: &&UnitName| !unit.is_template() && view.machine_running_unit(unit).is_none();
     // Replicas share their conditions, and following all of them would take exponential time.
     let by_template: BTreeMap<_, _> =
-        awaited.into_iter().filter(is_missing).map(|it| (it.prefix(), it)).collect();
+        awaited.into_iter().filter(is_missing).map(|it| (it.prefix(), it)).collect_map();
     !by_template.is_empty()
         && by_template.into_values().all(|unit| {
             let machine = view.placed_on(unit).or_else(|| view.assigned_machines.get(unit)?.first());

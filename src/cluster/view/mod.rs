@@ -14,6 +14,7 @@ use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::collect::CollectMap;
 use muster_client::{Client, ClientError};
 use muster_model::homes::transfer::REPORTS_DIR;
 use muster_model::lookup::{self, KnownMachine};
@@ -127,7 +128,7 @@ impl ClusterView {
         set_entry(&mut self.assigned_machines, unit, Some(assigned).filter(|it| !it.is_empty()));
         let states =
             snapshot.states.of_unit(unit).filter_map(|(id, row)| Some((id.clone(), row.valid()?.clone())));
-        let states: BTreeMap<_, _> = states.collect();
+        let states: BTreeMap<_, _> = states.collect_map();
         for (id, _) in states.iter().filter(|(_, state)| state.active.is_running()) {
             *self.active_unit_counts.entry(id.clone()).or_default() += 1;
         }
@@ -189,7 +190,7 @@ impl ClusterView {
             let is_unique = count[info.hostname.as_str()] == 1;
             (id.clone(), if is_unique { info.hostname.clone() } else { self.machine_name(id) })
         };
-        self.machines.iter().map(name).collect()
+        self.machines.iter().map(name).collect_map()
     }
 
     /// Finds the online machine whose host name or ID matches `text`.

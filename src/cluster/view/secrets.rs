@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 
 use muster_base::ids::{MachineId, SecretName, UnitName};
+use muster_base::util::collect::CollectMap;
 use muster_model::RecordTime;
 use muster_model::options::UnitOptions;
 use muster_model::records::secret::{SecretRecord, SecretSelection, is_reserved, versions_in_use};
@@ -75,7 +76,7 @@ fn versions_by_user(view: &ClusterView) -> BTreeMap<&SecretName, BTreeMap<UnitNa
         }
     }
     for (unit, record) in stored {
-        for (name, version) in BTreeMap::from_iter(versions_in_use(record)) {
+        for (name, version) in versions_in_use(record).collect_map() {
             users.entry(name).or_default().entry(unit.clone()).or_insert_with(|| [version].into());
         }
     }

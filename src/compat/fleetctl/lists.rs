@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use muster_agent::api::fleet::entity::{self, FleetApiUnit};
+use muster_base::util::collect::CollectMap;
 use muster_cli::Failure;
 use muster_cli::terminal::say;
 use muster_loader::unit_name;
@@ -94,14 +95,15 @@ pub(super) async fn list_units(fleet: &FleetClient, args: &FleetctlArgs) -> Resu
         fleet.fetch_machines().await.map_err(add_context)?,
     );
     let row = |state: &super::fleet::ListedUnitState| {
-        BTreeMap::from([
+        [
             ("unit", state.name.clone()),
             ("machine", machine_label(&state.machine, &machines, full)),
             ("load", state.load.clone()),
             ("active", state.active.to_string()),
             ("sub", state.sub.clone()),
             ("hash", format_hash(&state.hash, full)),
-        ])
+        ]
+        .collect_map()
     };
     let valid_fields = ["unit", "machine", "load", "active", "sub", "hash"];
     print_table(args, "unit,machine,active,sub", &valid_fields, &states.iter().map(row).collect::<Vec<_>>())
@@ -126,7 +128,7 @@ pub(super) async fn list_unit_files(fleet: &FleetClient, args: &FleetctlArgs) ->
         let description =
             options.iter().rfind(|option| option.section == "Unit" && option.name == "Description");
         let text = entity::format_options(&options).unwrap_or_default();
-        BTreeMap::from([
+        [
             ("unit", unit.name.clone().unwrap_or_default()),
             ("hash", format_hash(&unitfile::hash(&text), full)),
             ("dstate", unit.desired_state.clone().unwrap_or_default()),
@@ -135,7 +137,8 @@ pub(super) async fn list_unit_files(fleet: &FleetClient, args: &FleetctlArgs) ->
             ("tmachine", target),
             ("global", global.to_string()),
             ("desc", description.map(|option| option.value.clone()).unwrap_or_default()),
-        ])
+        ]
+        .collect_map()
     };
     let valid_fields = ["unit", "hash", "dstate", "state", "target", "tmachine", "global", "desc"];
     print_table(
@@ -158,11 +161,12 @@ pub(super) async fn list_machines(fleet: &FleetClient, args: &FleetctlArgs) -> R
     let machines = fleet.fetch_machines().await.map_err(add_context)?;
     let row = |machine: &ListedMachine| {
         let metadata = machine.metadata.iter().map(|(key, value)| format!("{key}={value}"));
-        BTreeMap::from([
+        [
             ("machine", format_id(&machine.id, args.is_flag_set("full"))),
             ("ip", machine.address.clone()),
             ("metadata", metadata.collect::<Vec<_>>().join(",")),
-        ])
+        ]
+        .collect_map()
     };
     print_table(
         args,

@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use url::Url;
 
+use muster_base::util::collect::CollectMap;
+
 use super::bootstrap::{self, BootstrapMethod};
 use super::fragment::setting_default;
 use super::journal::{JournalLimits, parse_journal_limits, parse_omitted_prefixes};
@@ -107,7 +109,7 @@ impl TryFrom<StoreFragment> for StoreSettings {
         let is_new_cluster = parse_initial_cluster_state(f.initial_cluster_state.as_deref())?;
         let initial_cluster = match f.initial_cluster {
             Some(text) => parse_initial_cluster(&text, !is_new_cluster)?,
-            None => BTreeMap::from([(name.clone(), advertise_peer.clone())]),
+            None => [(name.clone(), advertise_peer.clone())].collect_map(),
         };
         check_self_in_initial_cluster(&name, &advertise_peer, &initial_cluster)?;
         let (join, credentials) = f.join.map(join::parse_join_urls).transpose()?.unzip();

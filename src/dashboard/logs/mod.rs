@@ -20,6 +20,7 @@ use tokio_util::bytes::Bytes;
 
 use muster_base::ids::MachineId;
 use muster_base::process;
+use muster_base::util::collect::CollectMap;
 use muster_client::Client;
 use muster_status::logs::{FollowEvent, JournalEntry, JournalFollowers, JournalHistory};
 
@@ -162,7 +163,7 @@ fn follow(
     for (id, query) in sources.queries.iter().filter(|(_, query)| query.until.is_none()) {
         let cursor = cursors.get(id).map(|cursor| (id.clone(), cursor.clone()));
         let mut follower =
-            JournalFollowers::new(sources.agents.clone(), query.clone(), BTreeMap::from_iter(cursor), true);
+            JournalFollowers::new(sources.agents.clone(), query.clone(), cursor.collect_map(), true);
         follower.set_machines(&BTreeSet::from([id.clone()]));
         all.push(stream::unfold(follower, |mut it| async move { Some((it.next().await, it)) }).boxed());
     }

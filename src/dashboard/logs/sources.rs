@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::Timestamp;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::collect::CollectMap;
 use muster_client::{AgentClient, Client};
 use muster_cluster::ClusterView;
 use muster_model::builtin_roles::parse_machine_or_store_user;
@@ -115,8 +116,8 @@ impl LogSources {
         require_access(&session, &named_units, is_cluster_unit).await?;
         let (copies, mut machines, absent) = match (call.optional_param::<MachineId>("machine")?, &unit) {
             (Some(id), _) => {
-                let machines = BTreeMap::from([(id.clone(), require_present_machine(client, &id).await?)]);
-                (BTreeMap::from([(id, BTreeSet::from_iter(named_units.clone()))]), machines, BTreeMap::new())
+                let machines = [(id.clone(), require_present_machine(client, &id).await?)].collect_map();
+                ([(id, BTreeSet::from_iter(named_units.clone()))].collect_map(), machines, BTreeMap::new())
             }
             (None, Some(unit)) => {
                 let view = ClusterView::load(client).await?;
@@ -143,7 +144,8 @@ impl LogSources {
         }
         let agents = call.dashboard.agent_client(&machines)?;
         let absent = absent.into_iter().filter_map(|(id, name)| Some((id, name?)));
-        let hostnames = machines.into_iter().map(|(id, info)| (id, info.hostname)).chain(absent).collect();
+        let hostnames =
+            machines.into_iter().map(|(id, info)| (id, info.hostname)).chain(absent).collect_map();
         Ok(Self { agents, queries, errors, hostnames, session, named_units, is_cluster_unit })
     }
 

@@ -6,6 +6,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use muster_base::ids::UnitName;
+use muster_base::util::collect::CollectMap;
 
 use crate::unitfile::quadlet::{data_volume_name, is_relative_volume_source};
 use crate::unitfile::{self, UnitFileEntry, command_line};
@@ -82,7 +83,7 @@ pub(super) fn effective_entries(
     is_wanted: impl Fn(&UnitFileEntry) -> bool,
 ) -> impl Iterator<Item = &UnitFileEntry> {
     let resets: BTreeMap<_, _> =
-        entries.iter().filter(|it| it.value.is_empty()).map(|it| (&it.key, it.line)).collect();
+        entries.iter().filter(|it| it.value.is_empty()).map(|it| (&it.key, it.line)).collect_map();
     entries.iter().filter(move |it| is_wanted(it) && resets.get(&it.key) < Some(&it.line))
 }
 

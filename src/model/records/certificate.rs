@@ -9,6 +9,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use muster_base::ids::{AdmissionId, MachineId};
+use muster_base::util::collect::CollectMap;
 
 use crate::RecordTime;
 use crate::builtin_roles::{ROOT, machine_user_name, parse_machine_or_store_user, store_user_name};
@@ -86,7 +87,7 @@ pub fn overdue_admissions<'a>(
     let mut by_expiry = Vec::from_iter(admissions);
     by_expiry.sort_by_key(|record| record.expires_at);
     let mut latest: BTreeMap<_, _> =
-        by_expiry.into_iter().filter_map(|record| Some((record.machine.as_ref()?, record))).collect();
+        by_expiry.into_iter().filter_map(|record| Some((record.machine.as_ref()?, record))).collect_map();
     latest.retain(|_, record| now.age_seconds(record.expires_at.into()) < MIN_VALIDITY_SECONDS);
     latest
 }

@@ -15,6 +15,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::collect::CollectMap;
 
 use super::budget::{Budget, MaxUnavailable};
 use crate::bounded::bounded_records;
@@ -388,7 +389,7 @@ impl RunProgress {
             let abandoned_but_running = abandoned.remove(&id).unwrap_or_default();
             (id, Self { run, executions, blocked_reason, abandoned_but_running, skipped })
         };
-        runs.into_iter().map(assemble).collect()
+        runs.into_iter().map(assemble).collect_map()
     }
 
     /// Returns the machines that are running the command.

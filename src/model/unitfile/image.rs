@@ -7,7 +7,7 @@
 //!
 //! The number is the revision that asked for the pull. Later revisions keep the section, and thus the image.
 
-use std::collections::BTreeMap;
+use muster_base::util::collect::CollectMap;
 
 use super::sections::{append_section, remove_sections, replace_entries};
 use super::{UnitFileEntry, quadlet, secret_versions};
@@ -86,7 +86,7 @@ impl TaggedImage {
     /// Returns `text`, in which this image was found, with `digest` in place of the tag.
     pub fn pin(&self, text: &str, digest: &ImageDigest) -> String {
         let entry = format!("Image={}@{}", self.repository(), digest.as_str());
-        replace_entries(text, &BTreeMap::from([(self.line, entry)]))
+        replace_entries(text, &[(self.line, entry)].collect_map())
     }
 
     /// Returns the argument of [`with_pull_request`] for a new revision.

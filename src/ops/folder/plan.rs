@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::collect::CollectMap;
 use muster_cluster::ClusterView;
 use muster_cluster::view::conditions::condition_state;
 use muster_cluster::view::update_status::{UpdateState, UpdateStatus};
@@ -240,7 +241,7 @@ fn triggers_by_target(folder: &UnitFolder) -> BTreeMap<UnitName, UnitName> {
     let pair = |(unit, file): (&UnitName, &FolderFile)| {
         Some((trigger::triggered_unit(unit, &file.parsed.text, &HostSpecifiers::new())?, unit.clone()))
     };
-    folder.files.iter().filter_map(pair).collect()
+    folder.files.iter().filter_map(pair).collect_map()
 }
 
 /// The state that the folder asks for, and a note that explains it.

@@ -8,6 +8,7 @@ use std::time::Duration;
 use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
 use muster_base::process;
+use muster_base::util::collect::CollectMap;
 use muster_client::{AgentClient, Client, Swap};
 use muster_cluster::Snapshot;
 use muster_model::groups::group_members;
@@ -144,7 +145,7 @@ impl GroupTransfer {
         let neighbors = read_locations(client, cluster, others.iter().copied(), data_locations).await?;
         let order = TransferOrder {
             id: process::random_u64() as u32,
-            units: members.iter().map(|it| ((*it).clone(), cluster.units[*it].hash.clone())).collect(),
+            units: members.iter().map(|it| ((*it).clone(), cluster.units[*it].hash.clone())).collect_map(),
             from: source.clone(),
             to: target.clone(),
             data: Vec::new(),

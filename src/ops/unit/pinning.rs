@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use muster_base::ids::{SecretName, UnitName};
+use muster_base::util::collect::CollectMap;
 use muster_client::Client;
 use muster_cluster::Snapshot;
 use muster_model::MACHINES_DIR;
@@ -49,7 +50,7 @@ impl<'a> SecretPinner<'a> {
             return Err(OpsError::refused(unit, refusals.join("; ")));
         }
         let mut versions: BTreeMap<_, _> =
-            records.iter().map(|(name, it)| (name.clone(), it.version)).collect();
+            records.iter().map(|(name, it)| (name.clone(), it.version)).collect_map();
         if let Some(stored) = stored.filter(|_| pinned_versions(&file.record) != versions) {
             let kept = pinned_versions(stored);
             let all_exist = records
@@ -131,7 +132,12 @@ impl<'a> SecretPinner<'a> {
 }
 
 fn pinned_versions(record: &UnitRecord) -> BTreeMap<SecretName, u64> {
-    record.options.secrets.iter().filter_map(|(name, version)| Some((name.clone(), (*version)?))).collect()
+    record
+        .options
+        .secrets
+        .iter()
+        .filter_map(|(name, version)| Some((name.clone(), (*version)?)))
+        .collect_map()
 }
 
 /// Returns whether `file` is the file of `stored`, apart from the versions of secrets.

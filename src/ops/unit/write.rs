@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::clock::wall_time;
 use muster_base::ids::UnitName;
+use muster_base::util::collect::CollectMap;
 use muster_base::util::concurrent::run_concurrently;
 use muster_client::{Client, ClientError, Swap, WriteOp};
 use muster_cluster::expand_units;
@@ -39,7 +40,7 @@ fn swap_for(effect: &UnitEffect) -> Swap {
 /// Returns the units and templates that form groups with each other after `effects`.
 fn grouped_units(effects: &[UnitEffect]) -> BTreeSet<UnitName> {
     let records = effects.iter().filter_map(UnitEffect::new_record).filter(|_| effects.len() > 1);
-    let mut units = records.map(|(unit, record)| (unit.clone(), record.clone())).collect();
+    let mut units = records.map(|(unit, record)| (unit.clone(), record.clone())).collect_map();
     expand_units(&mut units, &BTreeMap::new(), &BTreeMap::new());
     let grouped = units.into_iter().filter(|(_, record)| record.options.group.is_some());
     grouped.flat_map(|(unit, _)| unit.template().into_iter().chain([unit])).collect()

@@ -15,6 +15,8 @@ use futures_util::{FutureExt, StreamExt};
 use openraft::raft::AppendEntriesRequest;
 use openraft::{RaftState, ServerState};
 
+use muster_base::util::collect::CollectMap;
+
 use crate::membership::plan::has_quorum;
 use crate::peer::network::{PeerNetwork, TrafficClass};
 use crate::peer::wire::{AppendResponse, PeerRequest, PeerResponse};
@@ -70,7 +72,7 @@ impl UnconfirmedRead {
             ))
         };
         let connections: BTreeMap<_, _> =
-            membership.voter_ids().filter(|id| *id != me).filter_map(connected).collect();
+            membership.voter_ids().filter(|id| *id != me).filter_map(connected).collect_map();
         let (responsive, overloaded) =
             connections.keys().partition(|id| connections[id].unanswered_count() < VOTER_OVERLOAD_THRESHOLD);
         let overloaded_delay = OVERLOADED_VOTER_DELAY + peers.round_trips().max_voter_rtt() * 2;

@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 
 use openraft::async_runtime::WatchReceiver;
 
+use muster_base::util::collect::CollectMap;
+
 use super::disk_budget::{CompactionPlan, DiskBudget, DiskUsage};
 use super::purge_holds::LogRetentionHolds;
 use super::store::LogStore;
@@ -97,7 +99,7 @@ async fn wait_for_snapshot(raft: &Raft, state: &StateMachine, snapshot_index: u6
 fn max_purgeable_index(raft: &Raft, holds: &LogRetentionHolds, snapshot_index: u64) -> u64 {
     let replication = raft.metrics().borrow_watched().replication.clone().unwrap_or_default();
     let matched = replication.into_iter().map(|(member, id)| (member, id.map_or(0, |id| id.index)));
-    holds.max_purgeable_index(snapshot_index, &matched.collect(), Instant::now())
+    holds.max_purgeable_index(snapshot_index, &matched.collect_map(), Instant::now())
 }
 
 /// Measures the disk space used by the log and the snapshots. `covered` is the last log index that the newest snapshot

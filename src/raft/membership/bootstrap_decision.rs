@@ -9,6 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use muster_base::util::collect::CollectMap;
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
 pub(crate) struct BootstrapProposal {
@@ -205,7 +207,7 @@ impl<'a> BootstrapInputs<'a> {
                 c.incarnation != own_bootstrap_id && c.folders.get(&self.member_id) == Some(&self.data_dir_id)
             })
             .map(|c| (c.by, c))
-            .collect()
+            .collect_map()
     }
 }
 
@@ -348,7 +350,7 @@ fn step_without_proposal(inputs: &BootstrapInputs<'_>) -> BootstrapStep {
     if let Some((_, offer)) = inputs.competing_proposals(0).first_key_value() {
         return BootstrapStep::Accept((*offer).clone());
     }
-    let mut blank = BTreeMap::from([(inputs.member_id, inputs.data_dir_id)]);
+    let mut blank = [(inputs.member_id, inputs.data_dir_id)].collect_map();
     for (id, state) in inputs.peer_states() {
         match state {
             BootstrapState::Blank { folder: data_dir_id } => drop(blank.insert(id, *data_dir_id)),

@@ -7,6 +7,8 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver;
 
+use muster_base::util::collect::CollectMap;
+
 use super::progress::ReplicationProgress;
 use crate::node::{NodeError, RaftNode};
 use crate::peer::identity::RejectionReason;
@@ -167,7 +169,7 @@ impl RaftNode {
             peer_urls: peer_urls.to_vec(),
         };
         let members: BTreeMap<u64, Peer> =
-            roster.iter().map(|(id, seat)| (*id, peer(id, &seat.peer_urls))).collect();
+            roster.iter().map(|(id, seat)| (*id, peer(id, &seat.peer_urls))).collect_map();
         ClusterInfo { cluster: self.identity().cluster, member, members }
     }
 

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver;
 
+use muster_base::util::collect::CollectMap;
 use muster_base::util::log_throttle::LogThrottle;
 
 use super::plan;
@@ -133,7 +134,7 @@ fn next_change(node: &RaftNode, max_lag: u64) -> Option<MembershipChange> {
     let (in_joint_consensus, nodes) = {
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
-        let nodes: BTreeMap<_, _> = membership.nodes().map(|(id, peer)| (*id, peer.clone())).collect();
+        let nodes: BTreeMap<_, _> = membership.nodes().map(|(id, peer)| (*id, peer.clone())).collect_map();
         (membership.get_joint_config().len() > 1, nodes)
     };
     let ReplicationProgress { leader: leader_id, .. } = progress;
@@ -162,8 +163,8 @@ async fn apply_change(node: &RaftNode, step: MembershipChange) -> Result<(), Str
             return if transferred { Ok(()) } else { Err("leadership transfer failed".into()) };
         }
         MembershipChange::Settle => ChangeMembers::AddVoterIds(Default::default()),
-        MembershipChange::Learn(id, peer) => ChangeMembers::AddNodes(BTreeMap::from([(id, peer)])),
-        MembershipChange::Readdress(id, peer) => ChangeMembers::SetNodes(BTreeMap::from([(id, peer)])),
+        MembershipChange::Learn(id, peer) => ChangeMembers::AddNodes([(id, peer)].collect_map()),
+        MembershipChange::Readdress(id, peer) => ChangeMembers::SetNodes([(id, peer)].collect_map()),
         MembershipChange::Forget(removed) => ChangeMembers::RemoveNodes(removed),
         MembershipChange::Vote(voters) => ChangeMembers::ReplaceAllVoters(voters),
     };

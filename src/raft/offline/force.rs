@@ -6,6 +6,7 @@ use std::io;
 use openraft::{EntryPayload, LogId, Membership};
 
 use muster_base::clock::{LogEntryTimestamp, wall_nanos};
+use muster_base::util::collect::CollectMap;
 use muster_keyspace::{Command, batch};
 
 use crate::membership::join_record::JoinRecord;
@@ -39,7 +40,7 @@ impl Storage {
         let peer = peer.unwrap_or_else(|| Peer { name: String::new(), peer_urls: peer_urls.to_vec() });
 
         let incarnation = crate::random_id()?;
-        let data_dir_ids = BTreeMap::from([(me, self.data_dir_id)]);
+        let data_dir_ids = [(me, self.data_dir_id)].collect_map();
         let alone = Command::KeepOnlyMember { id: me, peer_urls: peer.peer_urls.clone() };
         let bootstrap = Command::Found { incarnation, folders: data_dir_ids.clone() };
         let commands = batch::encode(&[alone, bootstrap], self.version).map_err(io::Error::other)?.into();
@@ -47,7 +48,7 @@ impl Storage {
         let at = LogEntryTimestamp { clock: i64::MIN, wall: wall_nanos() };
         // The sender is not this member, because it may have been removed, and every release skips such a member's batches.
         let batch_id = BatchId { node: incarnation, start_epoch: 1, seq: 1 };
-        let alone = Membership::new(vec![BTreeSet::from([me])], BTreeMap::from([(me, peer)]));
+        let alone = Membership::new(vec![BTreeSet::from([me])], [(me, peer)].collect_map());
         let alone = alone.map_err(io::Error::other)?;
         let log_id_at = |offset: u64| LogId::new(*last.committed_leader_id(), last.index + offset);
         let entries = [

@@ -9,6 +9,7 @@ use futures_util::{SinkExt, StreamExt};
 use tokio::task::JoinSet;
 use tokio_util::codec::{FramedRead, FramedWrite};
 
+use muster_base::util::collect::CollectMap;
 use muster_format::MIN_VERSION;
 use muster_trust::MaybeTlsStream;
 
@@ -60,7 +61,7 @@ impl BootstrapServer {
     pub(crate) fn recently_connected_peers(&self) -> BTreeMap<u64, u64> {
         let mut callers = self.recent_peers.lock().expect("recent callers lock poisoned");
         callers.retain(|_, (_, at)| at.elapsed() < RECENT_PEER_TTL);
-        callers.iter().map(|(caller, (target_id, _))| (*caller, *target_id)).collect()
+        callers.iter().map(|(caller, (target_id, _))| (*caller, *target_id)).collect_map()
     }
 
     fn record_connection_attempt(&self, caller: u64, target_id: u64) {

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
+use muster_base::util::collect::CollectMap;
 use muster_base::util::log_throttle::LogThrottle;
 
 use super::identity::{KnownPeer, PeerIdentity, PeerRejection, RejectionReason};
@@ -159,7 +160,7 @@ impl PeerRegistry {
     pub(crate) fn recent_rejections(&self) -> BTreeMap<u64, PeerRejection> {
         let mut rejections = lock(&self.recent_rejections);
         rejections.retain(|_, (_, at)| at.elapsed() < REJECTION_TTL);
-        rejections.iter().map(|(peer_id, (rejection, _))| (*peer_id, *rejection)).collect()
+        rejections.iter().map(|(peer_id, (rejection, _))| (*peer_id, *rejection)).collect_map()
     }
 
     /// Signals that the cluster has rejected this member, which must stop.

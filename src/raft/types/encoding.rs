@@ -11,6 +11,8 @@ use openraft::raft::{AppendEntriesRequest, SnapshotResponse, TransferLeaderReque
 use serde::de::{DeserializeOwned, Error};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use muster_base::util::collect::CollectMap;
+
 use super::{CommittedLeader, Peer, Proposal, RaftEntry, RaftLogId, RaftMembership, RaftVote, TypeConfig};
 
 type RaftVoters = openraft::Membership<u64, Peer>;
@@ -106,7 +108,7 @@ impl Encode for RaftVoters {
     type Encoded = Membership;
 
     fn to_encoded(&self) -> Membership {
-        let members = self.nodes().map(|(id, peer)| (*id, peer.clone())).collect();
+        let members = self.nodes().map(|(id, peer)| (*id, peer.clone())).collect_map();
         Membership { voters: self.get_joint_config().clone(), members }
     }
 

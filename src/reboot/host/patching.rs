@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tokio::time::{sleep, timeout};
 
+use muster_base::util::collect::CollectMap;
 use muster_systemd::transient::{self, TransientCommand, TransientOptions};
 use muster_systemd::{Bus, systemd1};
 
@@ -75,7 +76,7 @@ impl SystemdPatchHost {
             .into_iter()
             .filter(|(_, is_set)| *is_set)
             .map(|(name, _)| (name.into(), "1".into()))
-            .collect(),
+            .collect_map(),
             user: None,
             working_dir: None,
             timeout: if call.verb == DriverVerb::Install { Duration::MAX } else { DRIVER_TIMEOUT },

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 
 use muster_base::ids::MachineId;
+use muster_base::util::collect::CollectMap;
 use muster_client::Client;
 use muster_cluster::patch::{PatchRecordError, PatchRecords};
 use muster_model::records::patch::{PatchSchedules, RolloutProgress};
@@ -48,7 +49,7 @@ pub(crate) async fn read_patch_summary(
             let summary = progress.as_ref().and_then(|progress| summarize(progress, schedules.is_some()));
             let scheduled = schedules.map(|(schedules, _)| {
                 let hostnames = infos.iter().map(|(id, (info, _))| (id.clone(), info.hostname.clone()));
-                ScheduledPatching { schedules, progress, hostnames: hostnames.collect() }
+                ScheduledPatching { schedules, progress, hostnames: hostnames.collect_map() }
             });
             Ok((summary, scheduled.unwrap_or_default()))
         }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::UnitName;
+use muster_base::util::collect::CollectMap;
 use muster_base::util::text::abridged_list;
 use muster_cluster::{Health, StartStage};
 use muster_model::records::host::LossCause;
@@ -110,7 +111,7 @@ fn has_failed(state: &UnitState) -> bool {
 
 pub(super) fn restart_counts(units: &[HostUnit]) -> BTreeMap<String, u32> {
     let running = units.iter().filter(|unit| unit.status.active.is_running_or_starting());
-    running.map(|unit| (unit.name().to_string(), unit.status.restarts)).collect()
+    running.map(|unit| (unit.name().to_string(), unit.status.restarts)).collect_map()
 }
 
 /// Returns the cluster units that should run on this machine and are not leaving it.

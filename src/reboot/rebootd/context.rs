@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use muster_base::clock::wall_time;
 use muster_base::ids::MachineId;
+use muster_base::util::collect::CollectMap;
 use muster_client::{Client, ClientError, GetOptions, KeyWatch, jitter, prometheus};
 use muster_cluster::id_claim;
 use muster_config::{RebootdFragment, RebootdSettings};
@@ -160,11 +161,12 @@ impl<H: RebootHost> RebootdContext<H> {
     }
 
     pub(crate) fn command_environment(&self, reason: &str) -> BTreeMap<String, String> {
-        BTreeMap::from([
+        [
             ("MUSTER_REASON".to_string(), reason.to_string()),
             ("MUSTER_GROUP".to_string(), self.records.group().to_string()),
             ("MUSTER_MACHINE".to_string(), self.id.to_string()),
-        ])
+        ]
+        .collect_map()
     }
 
     /// Like [`Self::run_configured_command`], with an explicit environment.

@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 
 use muster_base::ids::MachineId;
+use muster_base::util::collect::CollectMap;
 use muster_client::{Client, ClientError, KeyWatch, WatchEvent};
 use muster_model::REBOOT_DIR;
 use muster_model::records::reboot::{RebootGroup, RebootRecord};
@@ -49,7 +50,7 @@ impl GroupRebootTracker {
             client: client.clone(),
             group: group.clone(),
             records,
-            trackers: reboots.into_keys().map(tracker).collect(),
+            trackers: reboots.into_keys().map(tracker).collect_map(),
             watch: client.watch(REBOOT_DIR, true, Some(index)),
             record_cache: RebootRecordCache::load(client).await?,
         })
@@ -79,7 +80,7 @@ impl GroupRebootTracker {
             let record = reboots.get(id).map(|(record, _)| record);
             (id.clone(), MachineRebootTracker::for_pending_reboot(request_index, record))
         };
-        self.trackers = reboots.keys().chain(requests.keys()).map(tracker).collect();
+        self.trackers = reboots.keys().chain(requests.keys()).map(tracker).collect_map();
         self.reload_cache().await
     }
 

@@ -20,6 +20,7 @@ use tokio::sync::OnceCell;
 
 use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::collect::CollectMap;
 use muster_base::util::text::abridged_list;
 use muster_client::{Client, ClientError, RecordError, Swap};
 use muster_cluster::{Directories, Health, Snapshot, StartStage};
@@ -340,7 +341,7 @@ pub async fn read_move_obstacles<'a>(
     let (budgets, cluster) = (read_budgets(client).await, read_cluster(client).await?);
     let budgets = match budgets {
         Err(error @ BudgetError::Unreadable { .. }) => {
-            return Ok(units.into_iter().map(|unit| (unit.clone(), error.to_string())).collect());
+            return Ok(units.into_iter().map(|unit| (unit.clone(), error.to_string())).collect_map());
         }
         budgets => budgets?,
     };
@@ -355,7 +356,7 @@ pub async fn read_move_obstacles<'a>(
         };
         Some((unit.clone(), refusal.map(|error| error.wait_reason()).or_else(wait)?))
     };
-    Ok(units.into_iter().filter_map(obstacle).collect())
+    Ok(units.into_iter().filter_map(obstacle).collect_map())
 }
 
 /// Reserves `slots` in the in-memory `budget`. Returns whether the budget has changed.

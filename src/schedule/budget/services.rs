@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::collect::CollectMap;
 use muster_cluster::{CopyStatus, DownCause, Health, PortState};
 use muster_model::records::adoption::AdoptedUnit;
 use muster_model::records::conditions::{ConditionState, WaitKind};
@@ -137,7 +138,7 @@ impl Services {
         let is_local = |((unit, _), _): &(CopyKey, &String)| {
             !cluster.copies.contains_key(unit) && !cluster.units.contains_key(unit)
         };
-        let mut local: BTreeMap<CopyKey, &String> = withheld.chain(listed).filter(is_local).collect();
+        let mut local: BTreeMap<CopyKey, &String> = withheld.chain(listed).filter(is_local).collect_map();
         for adopted in &cluster.adopted {
             local.remove(&(adopted.unit.clone(), adopted.machine.clone()));
         }

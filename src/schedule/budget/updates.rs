@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::collect::CollectMap;
 use muster_model::RecordTime;
 use muster_model::records::budget::{
     Budget, BudgetMembers, BudgetSlot, DisruptionCause, parse_copy_member_name,
@@ -112,7 +113,7 @@ pub(crate) fn update_budget_slots(
         .budgets
         .into_iter()
         .filter(|(name, budget)| budgets.get(name) != Some(budget) || awaited.contains(name))
-        .collect();
+        .collect_map();
     updates
 }
 
@@ -194,7 +195,7 @@ impl BudgetsWorkingCopy {
         let members = updated
             .iter()
             .map(|(name, budget)| (name.clone(), budget_members(cluster, name, budget)))
-            .collect();
+            .collect_map();
         Self { budgets: updated, members }
     }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use muster_base::ids::UnitName;
+use muster_base::util::collect::CollectMap;
 use muster_model::RecordTime;
 use muster_model::options::conditions::{Condition, ConditionOptions, ConditionSubject, CopySpecifiers};
 use muster_model::records::conditions::{ConditionState, ConditionWait, KeyDigests, WaitKind};
@@ -99,7 +100,7 @@ fn blocked_updates(facts: &ConditionFacts<'_>) -> BTreeMap<UnitName, (WaitKind, 
         let (_, verdict) = facts.start_blocker(options, &specifiers)?;
         Some((unit.clone(), (verdict.kind, verdict.reason)))
     });
-    blocked.collect()
+    blocked.collect_map()
 }
 
 fn generation_after_wait(copy: &UnitCopy<'_>) -> u64 {

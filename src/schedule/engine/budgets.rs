@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 
 use muster_base::clock::wall_time;
+use muster_base::util::collect::CollectMap;
 use muster_cluster::Snapshot;
 use muster_model::RecordTime;
 use muster_model::records::budget::{self, Budget, DisruptionCause};
@@ -57,7 +58,7 @@ impl ActiveScheduler<'_> {
             .map(|(name, row)| (name.clone(), row.valid().copied().unwrap_or_default()));
         let mut runs = RunsSnapshot {
             by_id,
-            assignments: assignments.collect(),
+            assignments: assignments.collect_map(),
             failure_notices: snapshot.run_failure_notices.clone(),
             budget_names: snapshot.budgets.names().cloned().collect(),
             voter_urls: None,

@@ -7,6 +7,7 @@ use futures_util::future::{join_all, try_join_all};
 use tokio::time::{Instant, timeout};
 
 use muster_base::clock::wall_time;
+use muster_base::util::collect::CollectMap;
 use muster_client::{Client, ClientError};
 use muster_model::journal::JournalQuery;
 use muster_model::options::conditions::{MAX_KEY_WATCHES, watch_root};
@@ -241,7 +242,7 @@ impl ConditionStage {
         let trees =
             try_join_all(paths.iter().map(|path| client.read_keys_if_permitted(path)).collect::<Vec<_>>())
                 .await?;
-        let fresh = paths.into_iter().map(String::from).zip(trees).collect();
+        let fresh = paths.into_iter().map(String::from).zip(trees).collect_map();
         let changes =
             ConditionChanges { units: steps().map(|it| it.unit.clone()).collect(), ..Default::default() };
         let mut confirmed = self.plan(cache, &fresh, Some(&changes));
@@ -300,7 +301,7 @@ fn write_for(cluster: &ClusterState, step: &ConditionStep, since: &str) -> Optio
 async fn add_authors(client: &Client, steps: &mut [ConditionStep]) {
     let keys: BTreeSet<String> = steps.iter().flat_map(|it| &it.causing_keys).cloned().collect();
     let reads: Vec<_> = keys.iter().take(MAX_SINGLE_READS).map(|key| last_change(client, key)).collect();
-    let changes: BTreeMap<_, _> = keys.iter().zip(join_all(reads).await).collect();
+    let changes: BTreeMap<_, _> = keys.iter().zip(join_all(reads).await).collect_map();
     for step in steps {
         let newest = step.causing_keys.iter().filter_map(|key| changes.get(key)?.as_ref()).max();
         if let (Some(state), Some((_, user))) = (&mut step.state, newest) {

@@ -6,6 +6,7 @@ use futures_util::{StreamExt, stream};
 use tokio::time::Instant;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::collect::CollectMap;
 use muster_base::util::log_throttle::LogThrottle;
 use muster_client::Client;
 use muster_model as model;
@@ -59,7 +60,7 @@ impl MissingLeases {
             .0
             .iter()
             .map(|((id, unit, _), since)| ((id.clone(), unit.clone()), since.elapsed()))
-            .collect();
+            .collect_map();
         trees.values().all(is_missing)
     }
 }

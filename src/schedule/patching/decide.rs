@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::collect::CollectMap;
 use muster_cluster::patch::PatchMember;
 use muster_model::records::patch::{
     DesiredRolloutState, FrozenPackages, MachinePatchState, PatchExclusion, PatchReport, ReturnRequest,
@@ -76,7 +77,7 @@ impl RolloutTimers {
             )
         });
         let ages = self.machines.update(steps.collect(), now);
-        (now.saturating_sub(since), ages.into_iter().map(|((id, ..), age)| (id, age)).collect())
+        (now.saturating_sub(since), ages.into_iter().map(|((id, ..), age)| (id, age)).collect_map())
     }
 }
 
@@ -382,5 +383,5 @@ pub(crate) fn units_to_return(
                 })
                 .map(|unit| (unit.clone(), id.clone()))
         })
-        .collect()
+        .collect_map()
 }

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::Timestamp;
 
 use muster_base::ids::MachineId;
+use muster_base::util::collect::CollectMap;
 use muster_cluster::patch::PatchMember;
 use muster_model::RecordTime;
 use muster_model::bounded;
@@ -41,7 +42,7 @@ pub(super) fn update_missed(
             .filter(|due| *due <= now || progress.order.scheduled && kind == frozen_kind);
         let listed = earlier.iter().filter(|missed| missed.updates == kind);
         let listed: BTreeMap<&MachineId, &MissedUpdates> =
-            listed.flat_map(|missed| missed.machines.iter().map(move |id| (id, missed))).collect();
+            listed.flat_map(|missed| missed.machines.iter().map(move |id| (id, missed))).collect_map();
         for (id, member) in members {
             let before = listed.get(id).map(|missed| (missed.since, missed.reason.clone()));
             let since = before.as_ref().map(|(since, _)| *since).or(due.map(RecordTime::new));

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::collect::CollectMap;
 use muster_cluster::Snapshot;
 use muster_model::groups::group_members;
 use muster_model::homes::transfer::{
@@ -65,7 +66,7 @@ pub(crate) fn plan_transfers(
     }
     // Each machine hands over one group at a time.
     let mut turns: BTreeMap<&MachineId, &UnitName> =
-        cluster.transfers.iter().map(|(unit, progress)| (&progress.order.from, unit)).collect();
+        cluster.transfers.iter().map(|(unit, progress)| (&progress.order.from, unit)).collect_map();
     for (unit, order) in orders {
         let stage = |id: &MachineId| {
             let report = snapshot.transfer_reports.valid(&(unit.clone(), id.clone()));

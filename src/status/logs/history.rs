@@ -8,6 +8,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 
 use muster_base::ids::MachineId;
+use muster_base::util::collect::CollectMap;
 use muster_client::AgentClient;
 
 use super::{JournalEntry, JournalReadError, JournalResponse, LogQuery};
@@ -37,7 +38,7 @@ pub async fn read_history<E>(
     mut on_entry: impl FnMut(JournalEntry) -> Result<(), E>,
 ) -> Result<JournalHistoryOutcome, E> {
     let mut history =
-        JournalHistory::open(agents, machines.iter().map(|id| (id.clone(), query.clone())).collect());
+        JournalHistory::open(agents, machines.iter().map(|id| (id.clone(), query.clone())).collect_map());
     while let Some(entry) = history.next().await {
         on_entry(entry)?;
     }

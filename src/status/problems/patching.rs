@@ -6,6 +6,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use muster_base::ids::MachineId;
+use muster_base::util::collect::CollectMap;
 use muster_model::RecordTime;
 use muster_model::records::patch::{
     DesiredRolloutState, PatchSchedule, RolloutProgress, RolloutStage, UpdateKind,
@@ -169,7 +170,7 @@ fn explain_waits<'a>(
         .into_iter()
         .flat_map(|progress| pending_machines(status, progress))
         .filter_map(|machine| Some((&machine.machine, with_hostnames(machine.wait_reason.as_ref()?))))
-        .collect();
+        .collect_map();
     let common = match (active, waits.first_key_value()) {
         (None, _) => "no scheduler has started the rollout".into(),
         (Some(progress), None) => progress.describe(),

@@ -5,6 +5,7 @@ use std::io::{self, Read};
 use std::sync::Arc;
 
 use muster_base::clock::NANOS_PER_SECOND;
+use muster_base::util::collect::CollectMap;
 use muster_format::VERSION_0_2;
 use muster_keyspace::backup::{BackupEncoder, BackupError, BackupReader, BackupSummary, for_each_record};
 use muster_keyspace::v3::V3Record;
@@ -123,9 +124,10 @@ impl<R: Read> EditedBackup<R> {
     pub fn new(input: R, summary: &BackupSummary, edits: NodeEdits) -> io::Result<Self> {
         let (encoder, start) =
             BackupEncoder::begin(&summary.info, summary.required_version).map_err(io::Error::other)?;
-        let edits = BTreeMap::from_iter(
-            edits.into_iter().filter_map(|(key, node)| Some((Key::parse(key.as_bytes())?, node))),
-        );
+        let edits = edits
+            .into_iter()
+            .filter_map(|(key, node)| Some((Key::parse(key.as_bytes())?, node)))
+            .collect_map();
         let added = edits.iter().filter(|(_, node)| node.is_some());
         let parents = added
             .flat_map(|(key, _)| key.ancestors().filter_map(Key::parse))

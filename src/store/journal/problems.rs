@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use muster_base::clock::wall_time;
 use muster_base::ids::MachineId;
+use muster_base::util::collect::CollectMap;
 use muster_keyspace::{Key, Keyspace};
 use muster_model::journal::{JournalChange, ObservedProblem};
 use muster_model::records::certificate::{
@@ -132,7 +133,7 @@ fn ignored_requests(node: &RaftNode) -> Vec<Symptom> {
     let ignored: BTreeMap<MachineId, bool> = keys
         .filter_map(|file| symptom(str::from_utf8(file.key.as_bytes()).ok()?))
         .map(|(is_present, id)| (id, is_present))
-        .collect();
+        .collect_map();
     drop(replica);
     let describe = |(id, is_present): (MachineId, bool)| {
         let request = format!("the reboot request for machine {}", id.short());

@@ -10,6 +10,7 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 
 use muster_base::ids::UnitName;
+use muster_base::util::collect::CollectMap;
 
 use super::tail::{current_boot_option, sync_journal};
 
@@ -84,7 +85,7 @@ pub(crate) async fn last_start_times(since_us: u64) -> io::Result<BTreeMap<UnitN
         |entry: &ManagerEntry| entry.monotonic_us.parse().is_ok_and(|time_us: u64| time_us < since_us);
     let entries = query(START_MESSAGES.map(String::from).into(), is_older).await?;
     let parse = |entry: &ManagerEntry| Some((entry.unit.parse().ok()?, entry.sent_monotonic_us()?));
-    Ok(entries.iter().rev().filter_map(parse).filter(|(_, time_us)| *time_us >= since_us).collect())
+    Ok(entries.iter().rev().filter_map(parse).filter(|(_, time_us)| *time_us >= since_us).collect_map())
 }
 
 /// Returns the latest events of `unit` in this boot, newest first.

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use muster_base::ids::UnitName;
+use muster_base::util::collect::CollectMap;
 use muster_model::records::unit_event::describe_exit;
 
 use super::links::RUNTIME_UNIT_DIR;
@@ -68,7 +69,7 @@ async fn list_failed_and_active(bus: &Bus) -> Result<BTreeMap<String, SystemdUni
     let patterns = Vec::from(WORKING_UNIT_TYPES.map(|suffix| format!("*.{suffix}")));
     let filter = (vec!["active", "activating", "deactivating", "reloading"], patterns);
     rows.extend(bus.call::<_, Vec<SystemdUnitRow>>(MANAGER, "ListUnitsByPatterns", &filter).await?);
-    Ok(rows.into_iter().filter(|(name, ..)| !is_ignored(name)).map(|row| (row.0.clone(), row)).collect())
+    Ok(rows.into_iter().filter(|(name, ..)| !is_ignored(name)).map(|row| (row.0.clone(), row)).collect_map())
 }
 
 /// The agent adds its drop-in to every cluster unit. A socket's instances have that of their template.

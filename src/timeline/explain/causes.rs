@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use muster_base::util::collect::CollectMap;
 use muster_model::records::unit::PlacementCause;
 
 use super::{CORDON_AND_DRAIN_EVENTS, EventHistory, machine_name_of};
@@ -148,7 +149,7 @@ impl EventHistory<'_> {
         let changes = self.events[..at].iter().enumerate();
         let changes =
             changes.filter(|(_, event)| CORDON_AND_DRAIN_EVENTS.contains(&event.kind) && is_named(event));
-        let newest: BTreeMap<_, _> = changes.map(|(at, event)| (&event.machine, at)).collect();
+        let newest: BTreeMap<_, _> = changes.map(|(at, event)| (&event.machine, at)).collect_map();
         let mut causes: Vec<usize> =
             newest.into_values().filter(|it| !self.has_kind(*it, &[MachineUncordoned])).collect();
         causes.sort_unstable_by(|a, b| b.cmp(a));

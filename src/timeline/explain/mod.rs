@@ -5,6 +5,7 @@ mod notes;
 
 use std::collections::BTreeMap;
 
+use muster_base::util::collect::CollectMap;
 use muster_model::journal::split_instance_name;
 
 use super::event::EventKind::{self, *};
@@ -202,7 +203,7 @@ impl<'a> EventHistory<'a> {
         let reports = self.events.iter().enumerate();
         let reports =
             reports.filter(|(_, event)| UNIT_STATE_EVENTS.contains(&event.kind) && self.concerns_unit(event));
-        let newest: BTreeMap<_, _> = reports.map(|(at, event)| (&event.machine, at)).collect();
+        let newest: BTreeMap<_, _> = reports.map(|(at, event)| (&event.machine, at)).collect_map();
         newest.into_values().max_by_key(|at| (self.events[*at].state.map_or(0, attention_rank), *at))
     }
 

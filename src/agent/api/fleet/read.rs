@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::collect::CollectMap;
 use muster_client::Client;
 use muster_cluster::{Snapshot, expand_units, machine_infos};
 use muster_model::records::machine::effective_metadata;
@@ -155,7 +156,7 @@ async fn fetch_unit_files(
     if records.len() > MAX_INDIVIDUAL_FILE_READS {
         let files = client.read_tree(UNIT_FILES_DIR).await?.files;
         let hash = |key: &str| key.rsplit('/').next().unwrap_or_default().to_string();
-        return Ok(files.into_iter().map(|(key, file)| (hash(&key), file.value)).collect());
+        return Ok(files.into_iter().map(|(key, file)| (hash(&key), file.value)).collect_map());
     }
     for (name, record) in records {
         texts.insert(record.hash.clone(), ops::read_stored_unit_file(client, name, &record.hash).await?);

@@ -1,8 +1,8 @@
 //! Prints the results of key commands to standard output and their errors to standard error.
 
-use std::collections::BTreeMap;
 use std::fmt::Display;
 
+use muster_base::util::collect::CollectMap;
 use muster_client::{ClientError, KeyResponse, WatchEvent};
 
 use super::render::{self, KeyResponseView};
@@ -85,7 +85,7 @@ impl KvOutput {
 
     /// Prints a confirmation such as "User alice created". `kind` is `User` or `Role`.
     pub(crate) fn print_change(&self, kind: &str, name: &str, action: &str) -> Result<(), Failure> {
-        let json = BTreeMap::from([(kind.to_ascii_lowercase(), name)]);
+        let json = [(kind.to_ascii_lowercase(), name)].collect_map();
         self.print_text_or_json(&format!("{kind} {name} {action}\n"), &json)
     }
 

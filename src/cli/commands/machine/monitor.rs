@@ -7,6 +7,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use muster_base::ids::MachineId;
+use muster_base::util::collect::CollectMap;
 use muster_base::util::text::abridged_list;
 use muster_client::Client;
 use muster_cluster::ClusterView;
@@ -128,5 +129,5 @@ fn unreported_machines(view: &ClusterView) -> BTreeMap<MachineId, &'static str> 
         };
         Some((id.clone(), reason))
     });
-    present.chain(view.absent_machines.keys().map(|id| (id.clone(), "unreachable"))).collect()
+    present.chain(view.absent_machines.keys().map(|id| (id.clone(), "unreachable"))).collect_map()
 }

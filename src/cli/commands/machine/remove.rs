@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use muster_agent::presence::facts;
 use muster_base::ids::{MachineId, SecretName, UnitName};
+use muster_base::util::collect::CollectMap;
 use muster_client::{Client, MemberInfo};
 use muster_cluster::view::secrets::secrets_exposed_to;
 use muster_cluster::{ClusterView, EnrolledMachines, MachineLookup};
@@ -130,7 +131,7 @@ async fn find_other_machine(
     // A dead machine keeps its name here, although a new one has it too.
     let enrolled =
         EnrolledMachines::load(client).await?.unrevoked.into_iter().map(|(id, name)| (id, Some(name)));
-    let known: BTreeMap<_, _> = former.chain(revoked_machines(client).await?).chain(enrolled).collect();
+    let known: BTreeMap<_, _> = former.chain(revoked_machines(client).await?).chain(enrolled).collect_map();
     let machines = MachineLookup::load(client, known).await?;
     let id = machines.find_among_all(text).map_err(|error| match &error {
         MachineLookupError::Ambiguous { .. } => {

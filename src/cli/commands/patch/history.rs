@@ -10,6 +10,7 @@ use serde_json::json;
 
 use muster_base::clock::wall_time;
 use muster_base::ids::MachineId;
+use muster_base::util::collect::CollectMap;
 use muster_client::{AgentClient, Client};
 use muster_cluster::{ClusterView, MachineLookup};
 use muster_config::ClientSettings;
@@ -94,10 +95,10 @@ impl Args {
             view.absent_machines.iter().map(|(id, name)| (id, name.as_deref().unwrap_or(id.short())));
         let present = view.machines.iter().map(|(id, info)| (id, info.hostname.as_str()));
         let mut machines =
-            BTreeMap::from_iter(absent.chain(present).map(|(id, name)| (id.clone(), name.to_string())));
+            absent.chain(present).map(|(id, name)| (id.clone(), name.to_string())).collect_map();
         if let Some(group) = group {
             let members = RebootRecords::new(client.clone(), group.clone()).list_rebootd_infos().await?;
-            machines = members.into_iter().map(|(id, (info, _))| (id, info.hostname)).collect();
+            machines = members.into_iter().map(|(id, (info, _))| (id, info.hostname)).collect_map();
         }
         if !self.machines.is_empty() {
             let lookup = MachineLookup::load(client, []).await?;

@@ -10,6 +10,7 @@ use clap::Subcommand;
 use jiff::tz::TimeZone;
 use serde_json::json;
 
+use muster_base::util::collect::CollectMap;
 use muster_client::Client;
 use muster_cluster::MachineLookup;
 use muster_cluster::patch::PatchRecords;
@@ -117,7 +118,7 @@ impl From<RolloutArgs> for RolloutOverrides {
             updates: if args.security { UpdateKind::Security } else { UpdateKind::All },
             waves: args.waves,
             soak: args.soak,
-            canary: args.canary.into_iter().collect(),
+            canary: args.canary.into_iter().collect_map(),
             remove_old_kernels: args.remove_old_kernels,
         }
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use muster_base::clock::wall_time;
 use muster_base::ids::MachineId;
+use muster_base::util::collect::CollectMap;
 use muster_client::{Client, ClientError};
 use muster_cluster::MachineLookup;
 use muster_model::records::reboot::{RebootGroup, RebootPhase};
@@ -130,7 +131,7 @@ impl GroupRebootWatcher {
         let queue = overview.machines.iter().filter(|it| is_open(&it.machine) && is_queued(it, &reboots));
         let queue: Vec<MachineId> = queue.map(|it| it.machine.clone()).collect();
         let suppressed = self.queue_filter.machines_to_suppress(queue);
-        let statuses: BTreeMap<_, _> = overview.machines.iter().map(|it| (&it.machine, it)).collect();
+        let statuses: BTreeMap<_, _> = overview.machines.iter().map(|it| (&it.machine, it)).collect_map();
         for (id, tracker) in self.tracker.machines().iter().filter(|(id, _)| !suppressed.contains(*id)) {
             let Some(state) = tracker.status_text(statuses.get(id).copied()) else { continue };
             let state = lookup.replace_ids_with_names(&state);

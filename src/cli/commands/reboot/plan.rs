@@ -7,6 +7,7 @@ use serde_json::json;
 
 use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::collect::CollectMap;
 use muster_client::Client;
 use muster_model::records::host::HostFindings;
 use muster_model::records::reboot::{RebootGroup, RebootdInfo};
@@ -58,7 +59,7 @@ pub(super) async fn print_plan(
     if output == Format::Json {
         let effects = reboots.iter().zip(moves.iter().zip(&stops));
         let documents = effects.map(|(reboot, (moves, stops))| reboot.to_json(moves, stops, &blocked));
-        let unenabled = BTreeMap::from_iter(losing.iter().map(|(id, host)| (id, &host.unenabled_services)));
+        let unenabled = losing.iter().map(|(id, host)| (id, &host.unenabled_services)).collect_map();
         jsonln!(json!({
             "group": group.as_str(),
             "paused": overview.pause_reason,
@@ -111,7 +112,7 @@ async fn losing_hosts(
     infos: &BTreeMap<MachineId, (RebootdInfo, u64)>,
 ) -> Result<BTreeMap<MachineId, HostFindings>, Failure> {
     let ignored = muster_cluster::read_ignored_units(client).await?;
-    let mut hosts = BTreeMap::from_iter(infos.iter().map(|(id, (info, _))| (id.clone(), info.host.clone())));
+    let mut hosts = infos.iter().map(|(id, (info, _))| (id.clone(), info.host.clone())).collect_map();
     hosts.values_mut().for_each(|host| host.leave_out(&ignored));
     hosts.retain(|_, host| !host.unenabled_services.is_empty());
     Ok(hosts)

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use muster_base::clock::wall_time;
 use muster_base::ids::MachineId;
+use muster_base::util::collect::CollectMap;
 use muster_cluster::MachineLookup;
 use muster_model::RecordTime;
 use muster_reboot::blockers::RebootBlockers;
@@ -59,13 +60,14 @@ impl ProgressReporter {
         let blocked = remaining
             .iter()
             .filter_map(|id| Some((id.clone(), blocking_reason(forecast, id, holders.contains(id))?)))
-            .collect();
+            .collect_map();
         let summary = ProgressSummary {
             remaining_machines: remaining.len(),
             blocked,
             paused_until: forecast.group_status.paused_until,
         };
-        let reboots: BTreeMap<_, _> = forecast.reboots.iter().map(|reboot| (&reboot.id, reboot)).collect();
+        let reboots: BTreeMap<_, _> =
+            forecast.reboots.iter().map(|reboot| (&reboot.id, reboot)).collect_map();
         let end_of = |id: &MachineId| Some(reboots.get(id)?.downtime?.1);
         let ends: Option<Vec<Timestamp>> = remaining.iter().map(end_of).collect();
         let until = ends.filter(|_| summary.blocked.is_empty()).and_then(|ends| ends.into_iter().max());

@@ -1,6 +1,7 @@
 //! The commands that change units: turns arguments into changes, and prints and awaits their results.
 
 use muster_base::ids::UnitName;
+use muster_base::util::collect::CollectMap;
 use muster_base::util::concurrent::run_concurrently;
 use muster_client::Client;
 use muster_cluster::ClusterView;
@@ -222,7 +223,7 @@ impl Changes {
         let waited = match request {
             UnitCommand::Submit => Ok(()),
             UnitCommand::Scale(_) if !wait_args.no_block => {
-                wait_for_unit_states(client, goals.into_iter().collect(), wait_args).await
+                wait_for_unit_states(client, goals.into_iter().collect_map(), wait_args).await
             }
             _ => wait_for_states_and_updates(client, goals, wait_args).await,
         };

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::collect::CollectMap;
 use muster_client::Client;
 use muster_cluster::{ClusterView, LiveClusterView};
 use muster_status::drain::{DrainState, drain_state, units_to_drain, unplaced_reasons};
@@ -46,7 +47,8 @@ pub(crate) async fn drain(
     let units = live.wait_until(began + FIRST_READ_TIMEOUT, |view| Some(units_to_drain(view, machine))).await;
     let units = units.ok_or_else(|| Failure::new("timed out waiting for the store"))?;
     // The status of each unit that has not arrived; `None` while it is not placed elsewhere.
-    let mut open: BTreeMap<UnitName, Option<String>> = units.into_iter().map(|unit| (unit, None)).collect();
+    let mut open: BTreeMap<UnitName, Option<String>> =
+        units.into_iter().map(|unit| (unit, None)).collect_map();
     let mut many = ManyReplicas::for_units(open.keys(), say::shows_progress());
     if !open.is_empty() {
         errln!("waiting for units to move to other machines: {}", many.list(open.keys()));

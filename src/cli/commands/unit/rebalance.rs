@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use tokio::time::{Instant, sleep_until};
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::collect::CollectMap;
 use muster_client::{Client, Mirror};
 use muster_cluster::{ClusterView, LiveClusterView};
 use muster_model::{REBALANCE_DIR, REBALANCE_REQUEST_KEY};
@@ -74,5 +75,5 @@ fn machine_by_unit(view: &ClusterView) -> BTreeMap<UnitName, MachineId> {
     view.placements
         .iter()
         .filter_map(|(unit, placement)| Some((unit.clone(), placement.machine.clone()?)))
-        .collect()
+        .collect_map()
 }

@@ -1,6 +1,5 @@
 //! Follows an update or a restart in steps until it ends.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,6 +7,7 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep_until};
 
 use muster_base::ids::UnitName;
+use muster_base::util::collect::CollectMap;
 use muster_client::Client;
 use muster_cluster::view::update_status::{UpdateState, UpdateStatus, restart_progress, restart_summary};
 use muster_cluster::{AwaitedUnitState, ClusterView, LiveClusterView};
@@ -29,7 +29,7 @@ pub(in crate::commands) async fn wait_for_states_and_updates(
     if wait_args.no_block || goals.is_empty() {
         return Ok(());
     }
-    let mut goals = BTreeMap::from_iter(goals);
+    let mut goals = goals.collect_map();
     let started = |(unit, goal): (&UnitName, &AwaitedUnitState)| match goal {
         AwaitedUnitState::Started(generation) if *generation > 0 => Some((unit.clone(), *generation)),
         _ => None,

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use muster_base::ids::UnitName;
+use muster_base::util::collect::CollectMap;
 use muster_client::{Client, GetOptions};
 use muster_cluster::{AwaitedUnitState, ClusterView, LiveClusterView};
 use muster_model::SCHEDULER_LEASE_KEY;
@@ -48,7 +49,7 @@ pub(super) async fn wait_for_units(
     let mut live = LiveClusterView::open(client);
     let deadline = Instant::now() + wait_args.wait.unwrap_or(DEFAULT_TIMEOUT);
     let mut pending =
-        BTreeMap::from_iter(units.into_iter().map(|unit| (unit, "no response from the store".to_string())));
+        units.into_iter().map(|unit| (unit, "no response from the store".to_string())).collect_map();
     let (mut failures, mut lines) = (Vec::new(), StatusLines::new());
     let mut report_progress = |view: &ClusterView| -> Result<_, Failure> {
         let (mut reached, mut retry_errors) = (Vec::new(), Vec::new());

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use muster_base::util::collect::CollectMap;
 use muster_proto::{
     Bytes, KeyValue, RangeRequest, RequestOp, ResponseHeader, TxnOperation, TxnRequest, TxnResponse,
     TxnResult,
@@ -94,7 +95,7 @@ impl PathSnapshot {
         let mut ranges: Vec<_> = ranges.collect::<Option<_>>()?;
         let page = ranges.pop().filter(|_| ranges.len() == file_and_marker_keys(path).count())?;
         let entries = ranges.into_iter().flat_map(|range| range.kvs).map(|entry| (entry.key.clone(), entry));
-        let (header, entries) = (response.header?, entries.collect());
+        let (header, entries) = (response.header?, entries.collect_map());
         let mut state = Self { path: path.clone(), header, entries, contents: Vec::new(), more_after: None };
         state.add_page(page.kvs, page.more);
         Some(state)

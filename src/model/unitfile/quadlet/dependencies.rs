@@ -3,6 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use muster_base::util::collect::CollectMap;
+
 use super::bundle::{QuadletFiles, companion_service_name};
 use crate::unitfile::sections::replace_entries;
 use crate::unitfile::{self, UnitFileEntry};
@@ -47,7 +49,7 @@ pub fn translate_dependencies(text: &str) -> Option<String> {
             (entry.line, format!("{}={}", entry.key, units.join(" ")))
         })
     };
-    let replacements: BTreeMap<_, _> = unitfile::parse(text).ok()?.iter().filter_map(translate).collect();
+    let replacements: BTreeMap<_, _> = unitfile::parse(text).ok()?.iter().filter_map(translate).collect_map();
     (!replacements.is_empty()).then(|| replace_entries(text, &replacements))
 }
 

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use muster_base::ids::UnitName;
+use muster_base::util::collect::CollectMap;
 
 use super::adapt::is_ignored_companion_setting;
 use super::bundle::{QuadletFiles, companion_service_name, main_section};
@@ -100,7 +101,7 @@ impl QuadletFiles {
                 entries.iter().filter(|it| !is_ignored_companion_setting(it)).cloned().collect();
             (name.clone(), format!("[{}]\n{}", main_section(name).unwrap_or_default(), render(&used)))
         };
-        let mut input: BTreeMap<_, _> = self.companions.iter().map(companion).collect();
+        let mut input: BTreeMap<_, _> = self.companions.iter().map(companion).collect_map();
         let mut main = if self.is_pod() { String::new() } else { self.container_preamble(unit) };
         main.push_str(&render(&self.adapted_entries(unit)));
         input.insert(self.main_file_name(unit), main);

@@ -6,6 +6,7 @@ mod data;
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::collect::CollectMap;
 use muster_client::Client;
 use muster_model::groups::with_dependents;
 use muster_model::options::local_data::data_locations;
@@ -208,7 +209,7 @@ impl Consequences {
                 && options.machine_of.iter().any(|other| surplus.contains(other))
         });
         gone.extend(sidecars.map(|(unit, _)| unit).chain(surplus.iter().copied()));
-        let changed: BTreeMap<_, _> = effects.iter().filter_map(UnitEffect::new_record).collect();
+        let changed: BTreeMap<_, _> = effects.iter().filter_map(UnitEffect::new_record).collect_map();
         loop {
             let started = cluster
                 .units_to_schedule()

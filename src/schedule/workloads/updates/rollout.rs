@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use muster_base::ids::UnitName;
+use muster_base::util::collect::CollectMap;
 use muster_model::options::UnitOptions;
 use muster_model::options::update_policy::{UpdatePolicy, UpdateStrategy};
 use muster_model::records::conditions::WaitKind;
@@ -110,7 +111,7 @@ impl UnitUpdate<'_> {
             has_health_check: false,
             start_period_seconds: None,
             data: BTreeSet::new(),
-            secrets: options.secrets.keys().map(|name| (name.clone(), None)).collect(),
+            secrets: options.secrets.keys().map(|name| (name.clone(), None)).collect_map(),
             ..options.clone()
         };
         let stable = self.request.previous.iter().find(|version| version.id == self.progress.stable);

@@ -8,6 +8,7 @@ use jiff::Timestamp;
 
 use muster_base::clock::wall_time;
 use muster_base::ids::{AdmissionId, MachineId};
+use muster_base::util::collect::CollectMap;
 use muster_model::duplicate_id::{MachineIdOwner, machine_id_owner};
 use muster_model::records::certificate::{
     self, ADMISSION_TTL_SECONDS, AdmissionRecord, CaFingerprints, CertificateRequests, CertifiedPublicKeys,
@@ -249,7 +250,7 @@ impl Store {
                 by_common_name: issued
                     .into_iter()
                     .map(|(name, request)| (name, vec![request.key_id()]))
-                    .collect(),
+                    .collect_map(),
             }),
             machine: Some(id.clone()),
             hostname: join_request.hostname.clone(),

@@ -1,12 +1,13 @@
 //! Leader task that removes the replaced versions of secrets once no unit needs them, whichever command changed the unit.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
 use muster_base::ids::{SecretName, UnitName};
+use muster_base::util::collect::CollectMap;
 use muster_keyspace::{Command, CompareCondition, TreeNode};
 use muster_model::records::secret::{
     self, CIPHERTEXTS_DIR, REMOVED_SECRETS_KEY, RemovedSecrets, SecretRecord,
@@ -124,7 +125,7 @@ impl Store {
     /// Keeps the ciphertexts above a record's newest version: their requests may still be running.
     pub(super) async fn delete_dropped_ciphertexts(&self) -> Result<(), SecretError> {
         let nodes = self.files_below(CIPHERTEXTS_DIR);
-        let records = BTreeMap::from_iter(self.secret_records());
+        let records = self.secret_records().collect_map();
         for node in nodes {
             let Some((name, number)) = version_of(&node) else { continue };
             let Some(record) = records.get(&name) else { continue };

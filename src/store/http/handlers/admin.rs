@@ -9,6 +9,7 @@ use tokio_util::bytes::Bytes;
 use warp::http::StatusCode;
 use warp::reply::Response;
 
+use muster_base::util::collect::CollectMap;
 use muster_daemon::logging::log_level;
 
 use crate::Store;
@@ -74,7 +75,7 @@ pub(crate) fn serve_debug_vars(store: &Store) -> Response {
             (false, false) => "StateFollower",
         },
         applied: status.applied,
-        progress: status.match_indexes.iter().map(|(id, index)| (hex(*id), *index)).collect(),
+        progress: status.match_indexes.iter().map(|(id, index)| (hex(*id), *index)).collect_map(),
     };
     let (size, resident) = process_memory_bytes();
     let memory = MemStats { alloc: resident, sys: size, heap_alloc: resident, heap_sys: size };

@@ -8,6 +8,7 @@ use tokio_util::bytes::Bytes;
 use warp::http::StatusCode;
 use warp::reply::Response;
 
+use muster_base::util::collect::CollectMap;
 use muster_keyspace::OperationCount;
 use muster_raft::FollowerLatency;
 
@@ -126,7 +127,10 @@ pub(crate) fn serve_leader_stats(store: &Store) -> Response {
         (format!("{id:x}"), FollowerStats { latency, counts: FollowerRequestCounts { fail, success } })
     };
     let leader = format!("{:x}", node.identity().member);
-    json(StatusCode::OK, to_json(&StatsResponseBody { leader, followers: followers.map(follower).collect() }))
+    json(
+        StatusCode::OK,
+        to_json(&StatsResponseBody { leader, followers: followers.map(follower).collect_map() }),
+    )
 }
 
 /// `GET /version`.

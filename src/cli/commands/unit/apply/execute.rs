@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use muster_base::util::collect::CollectMap;
 use muster_client::Client;
 use muster_cluster::{AwaitedUnitState, ClusterView};
 use muster_ops::ChangeRequest;
@@ -45,7 +46,7 @@ pub(super) async fn execute(
             return Ok(());
         }
         let down = units_left_down(plan, view, &ClusterView::load(client).await?);
-        let goals = down.into_iter().map(|unit| (unit, AwaitedUnitState::Started(0))).collect();
+        let goals = down.into_iter().map(|unit| (unit, AwaitedUnitState::Started(0))).collect_map();
         wait_for_unit_states(client, goals, wait_args).await
     }
     .await;
