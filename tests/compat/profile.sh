@@ -1,4 +1,5 @@
 # Sourced before every step. Points all programs at the test's own directory and servers.
+# shellcheck shell=sh disable=SC2034 # The transcripts use the variables.
 export PATH="$PWD:/usr/bin:/bin" TMPDIR="$PWD" MUSTER_CONFIG="$PWD/muster.toml"
 export DBUS_SYSTEM_BUS_ADDRESS="unix:path=$PWD/no-bus"
 export MUSTER_ENDPOINTS="$STORE" ETCDCTL_ENDPOINTS="$STORE" LOCKSMITHCTL_ENDPOINT="$STORE"

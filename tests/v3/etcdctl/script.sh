@@ -1,5 +1,7 @@
 # Runs every v3 command of the `etcdctl` in PATH against $ETCDCTL_ENDPOINTS, a new cluster of one member, and prints a
 # transcript. Each step starts with a line "$ COMMAND". Files are created in the current directory.
+# Inputs are printf formats, variables hold several arguments, and steps wait for the output of their background commands.
+# shellcheck shell=bash disable=SC1010,SC2016,SC2059,SC2068,SC2086,SC2094
 
 export ETCDCTL_API=3 ETCDCTL_COMMAND_TIMEOUT=30s ETCDCTL_DIAL_TIMEOUT=30s
 input=
