@@ -12,6 +12,7 @@ pub mod job;
 pub(super) mod key;
 pub mod machine;
 pub mod notify;
+pub mod parse;
 pub mod patch;
 pub mod reboot;
 pub mod run;

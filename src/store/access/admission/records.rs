@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 
 use muster_base::clock::NANOS_PER_SECOND;
 use muster_keyspace::{Command, CommandError, CompareCondition, Key, KeyError, TreeNode, Ttl, WriteContent};
+use muster_model::records::parse::ParseRecord;
 
 use super::AdmissionError;
 use crate::{Consistency, Store, StoreError};
@@ -32,7 +32,7 @@ impl<T> StoredRecord<T> {
 
 impl Store {
     /// Reads a record from the local state. Fails if it exists but cannot be parsed.
-    pub(in crate::access) fn read_record<T: DeserializeOwned>(
+    pub(in crate::access) fn read_record<T: ParseRecord>(
         &self,
         key: &str,
     ) -> Result<Option<StoredRecord<T>>, AdmissionError> {
@@ -50,7 +50,7 @@ impl Store {
     }
 
     /// Returns all records below `directory`, recursively, with their keys. Skips records that cannot be parsed.
-    pub(in crate::access) fn read_records_recursively<T: DeserializeOwned>(
+    pub(in crate::access) fn read_records_recursively<T: ParseRecord>(
         &self,
         directory: &str,
     ) -> Vec<(String, T)> {
@@ -83,7 +83,7 @@ impl Store {
 
     /// Applies `change` to a record by compare-and-swap, retrying on conflict. Resets the TTL to `ttl_seconds` if given.
     /// Does nothing if the record is missing.
-    pub(in crate::access) async fn update_record<T: Serialize + DeserializeOwned + Clone + PartialEq>(
+    pub(in crate::access) async fn update_record<T: Serialize + ParseRecord + Clone + PartialEq>(
         &self,
         key: &str,
         ttl_seconds: Option<u64>,
@@ -142,9 +142,9 @@ impl Store {
     }
 }
 
-pub(in crate::access) fn decode_record<T: DeserializeOwned>(node: &TreeNode) -> Result<T, AdmissionError> {
+pub(in crate::access) fn decode_record<T: ParseRecord>(node: &TreeNode) -> Result<T, AdmissionError> {
     let key = || String::from_utf8_lossy(node.key.as_bytes()).into();
-    serde_json::from_slice(node.value()).map_err(|cause| AdmissionError::Record { key: key(), cause })
+    T::parse_record(node.value()).map_err(|cause| AdmissionError::Record { key: key(), cause })
 }
 
 fn encode_record(value: &impl Serialize) -> Vec<u8> {

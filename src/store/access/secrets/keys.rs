@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use muster_base::ids::SecretName;
 use muster_base::util::limited_read::{self, MAX_SMALL_FILE_BYTES};
 use muster_model::records::certificate::{AuthorityRecord, CA_RECORD_KEY};
+use muster_model::records::parse::ParseRecord;
 use muster_model::records::secret::{self, ReencryptResponse, SECRETS_DIR, SecretRecord, SecretValue};
 use muster_trust::authority::{PrivateKey, pair_cas_with_keys};
 use muster_trust::secret_key::SecretKey;
@@ -18,6 +19,12 @@ use crate::access::admission::{AdmissionError, MAX_CAS_ATTEMPTS};
 pub(super) struct Ciphertext {
     key_id: String,
     data: SecretValue,
+}
+
+impl ParseRecord for Ciphertext {
+    fn parse_record(json: &[u8]) -> serde_json::Result<Self> {
+        serde_json::from_slice(json)
+    }
 }
 
 pub(crate) fn key_id_of_ciphertext(stored: &[u8]) -> Option<String> {
