@@ -68,7 +68,7 @@
 //! | `store::journal` | this node's past v2 changes, on disk and not replicated | |
 //! | `raft` | openraft integration: log, snapshots, peer protocol, membership | bootstrap and membership decisions |
 //! | `client` | etcd v2 and v3 clients: failover, typed records, compare-and-swap, resumable watches, users, members, backups, copying between stores | the v2 tree in v3 keys |
-//! | `daemon` | what long-running processes share: HTTP serving, log setup, signals, instance locks | |
+//! | `daemon` | what long-running processes share: HTTP serving, log setup, signals, instance locks; the interface between a node and its dashboard | |
 //! | `trust` | TLS, the cluster's certificate authority, join tokens | |
 //! | `config` | settings from files, environment and flags | |
 //! | `systemd` | systemd and logind over D-Bus; service notifications; transient units | |
