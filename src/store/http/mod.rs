@@ -5,7 +5,7 @@
 //! - `scope` says which requests each listener serves.
 //! - `handlers` implement the endpoints, using `authorization`, `audit`, `body` and `response`.
 //! - `v3` carries gRPC and the JSON gateway to the v3 services.
-//! - `dashboard` hands `/ui/` to the dashboard, and lets it call this API as a user.
+//! - `dashboard` hands `/ui/` to the dashboard, and `private_port` lets it call this API as a user.
 //! - `go_compat` parses requests exactly as etcd's Go libraries do.
 
 mod audit;
@@ -19,6 +19,7 @@ pub(super) mod go_compat;
 mod handlers;
 mod head;
 pub(super) mod origin;
+mod private_port;
 mod response;
 mod router;
 mod routes;
@@ -87,6 +88,8 @@ pub(crate) async fn serve(
     dashboard: Option<Arc<dyn DashboardHandler>>,
 ) {
     let _guard = store.node().state().panic_signal().guard("the client listener");
+    let dashboard =
+        dashboard.map(|handler| dashboard::ServedDashboard { handler, open_port: private_port::open });
     let router = Arc::new(Router::new(store.clone(), stop.clone(), scope).with_dashboard(dashboard));
     let is_metrics = scope == ListenerScope::Metrics;
     loop {

@@ -19,11 +19,10 @@ use warp::http::{Method, StatusCode, Uri};
 use warp::reply::Response;
 
 use muster_config::MAX_HTTP2_STREAMS;
-use muster_daemon::dashboard::DashboardHandler;
 
 use super::HandlerContext;
 use super::body::{SharedBody, StallTimeoutBody, data_stream};
-use super::dashboard;
+use super::dashboard::{self, ServedDashboard};
 use super::go_compat::form::has_form_body;
 use super::go_compat::path;
 use super::handlers::keys;
@@ -41,7 +40,7 @@ pub(crate) struct Router {
     api: Arc<HandlerContext>,
     /// The routes implemented as warp filters.
     filters: Box<dyn Fn(Request<SharedBody>) -> BoxFuture<'static, Response> + Send + Sync>,
-    dashboard: Option<Arc<dyn DashboardHandler>>,
+    dashboard: Option<ServedDashboard>,
     ignores_header_credentials: bool,
     scope: ListenerScope,
     /// Limits the JSON gateway's calls if `max_concurrent_streams` is lowered. etcd's gateway sends all calls of a
@@ -76,7 +75,7 @@ impl Router {
         }
     }
 
-    pub(crate) fn with_dashboard(self, dashboard: Option<Arc<dyn DashboardHandler>>) -> Self {
+    pub(super) fn with_dashboard(self, dashboard: Option<ServedDashboard>) -> Self {
         Self { dashboard, ..self }
     }
 

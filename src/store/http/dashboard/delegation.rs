@@ -13,12 +13,15 @@ use muster_keyspace::auth::{AuthState, KeyAccess, PasswordHash, Principal};
 use muster_model::builtin_roles::ROOT;
 use muster_trust::Certificate;
 
-use super::private_port;
 use crate::Store;
 use crate::http::origin::ClientConnectionInfo;
 
+pub(super) type PortOpener =
+    fn(Arc<Store>, Arc<dyn DelegatedUser>, SocketAddr) -> BoxFuture<'static, io::Result<PrivatePort>>;
+
 #[derive(Clone)]
 pub(super) struct Browser {
+    open_port: PortOpener,
     store: Arc<Store>,
     connection: Arc<ClientConnectionInfo>,
     /// Address of the browser if the connection comes from a trusted proxy.
@@ -26,6 +29,7 @@ pub(super) struct Browser {
 }
 
 struct VerifiedUser {
+    open_port: PortOpener,
     store: Arc<Store>,
     name: Option<String>,
     proof: IdentityProof,
@@ -47,12 +51,16 @@ fn auth_state(store: &Store) -> Arc<AuthState> {
 }
 
 impl Browser {
-    pub(super) fn new(store: Arc<Store>, connection: Arc<ClientConnectionInfo>) -> Self {
-        Self { store, connection, forwarded_for: None }
+    pub(super) fn new(
+        store: Arc<Store>,
+        connection: Arc<ClientConnectionInfo>,
+        open_port: PortOpener,
+    ) -> Self {
+        Self { open_port, store, connection, forwarded_for: None }
     }
 
     fn validated_user(&self, name: Option<String>, proof: IdentityProof) -> Option<Arc<dyn DelegatedUser>> {
-        let user = VerifiedUser { store: self.store.clone(), name, proof };
+        let user = VerifiedUser { open_port: self.open_port, store: self.store.clone(), name, proof };
         if user.is_valid() { Some(Arc::new(user)) } else { None }
     }
 }
@@ -114,6 +122,7 @@ impl DashboardCaller for Browser {
 
     fn node_identity(&self) -> Arc<dyn DelegatedUser> {
         Arc::new(VerifiedUser {
+            open_port: self.open_port,
             store: self.store.clone(),
             name: Some(ROOT.into()),
             proof: IdentityProof::Node,
@@ -156,6 +165,6 @@ impl DelegatedUser for VerifiedUser {
     }
 
     fn open_port(self: Arc<Self>, address: SocketAddr) -> BoxFuture<'static, io::Result<PrivatePort>> {
-        Box::pin(private_port::open(self.store.clone(), self, address))
+        (self.open_port)(self.store.clone(), self, address)
     }
 }

@@ -1,7 +1,6 @@
 //! Passes requests below `/ui/` to the dashboard, through the [`DashboardHandler`] trait.
 
 mod delegation;
-mod private_port;
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -23,18 +22,25 @@ use crate::limits::ClientClass;
 /// Limit on the body of a request to the dashboard.
 const MAX_BODY_BYTES: usize = 2 << 20;
 
+/// A dashboard, and the function that opens its private ports.
+#[derive(Clone)]
+pub(super) struct ServedDashboard {
+    pub handler: Arc<dyn DashboardHandler>,
+    pub open_port: delegation::PortOpener,
+}
+
 pub(super) fn is_dashboard_path(path: &str) -> bool {
     path == "/ui" || path.starts_with("/ui/")
 }
 
-/// Runs `handler` on the store's low-priority threads, so that the dashboard does not delay reads and writes.
+/// Runs the dashboard on the store's low-priority threads, so that the dashboard does not delay reads and writes.
 pub(super) async fn serve(
-    handler: Option<Arc<dyn DashboardHandler>>,
+    dashboard: Option<ServedDashboard>,
     api: &HandlerContext,
     request: Request<Incoming>,
     connection: &Arc<ClientConnectionInfo>,
 ) -> warp::reply::Response {
-    let Some(handler) = handler else {
+    let Some(ServedDashboard { handler, open_port }) = dashboard else {
         let text = "the dashboard is switched off on this node (store.dashboard = false)\n";
         return response::plain_text_error_response(StatusCode::NOT_FOUND, text);
     };
@@ -64,7 +70,7 @@ pub(super) async fn serve(
         );
     }
     let request = Request::from_parts(parts, std::mem::take(&mut buffered.bytes).into());
-    let caller = Arc::new(delegation::Browser::new(api.store.clone(), connection.clone()));
+    let caller = Arc::new(delegation::Browser::new(api.store.clone(), connection.clone(), open_port));
     let handling = api.store.runtimes().responses.spawn(handler.handle(request, caller));
     let Ok(response) = AbortOnDropHandle::new(handling).await else {
         return response::plain_text_error_response(

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use futures_util::future::BoxFuture;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -34,25 +35,30 @@ const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Equals the size limit of the request line plus headers.
 const MAX_PEEKED_HEAD_BYTES: usize = 32 << 10;
 
-pub(super) async fn open(
+pub(super) fn open(
     store: Arc<Store>,
     user: Arc<dyn DelegatedUser>,
     address: SocketAddr,
-) -> io::Result<PrivatePort> {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-    let mut secret = [0; 32];
-    muster_base::util::random::fill(&mut secret)?;
-    // The user name is only for the client's error messages. The server does not use it for authorization.
-    let credentials =
-        Credentials { username: user.name().unwrap_or("guest").into(), password: STANDARD.encode(secret) };
-    let ticket = STANDARD.encode(format!("{}:{}", credentials.username, credentials.password));
-    let endpoints = Some(vec![format!("http://{}", listener.local_addr()?)]);
-    let settings = ClientSettings::try_from(ClientFragment { endpoints, ..ClientFragment::default() });
-    let settings = ClientSettings { credentials: Some(credentials), ..settings.map_err(io::Error::other)? };
-    let router =
-        Router::new(store, CancellationToken::new(), ListenerScope::All).ignore_authorization_header();
-    let serving = accept_connections(listener, Arc::new(router), ticket.into(), user, address);
-    Ok(PrivatePort { settings, server: AbortOnDropHandle::new(process::spawn(serving)) })
+) -> BoxFuture<'static, io::Result<PrivatePort>> {
+    Box::pin(async move {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+        let mut secret = [0; 32];
+        muster_base::util::random::fill(&mut secret)?;
+        // The user name is only for the client's error messages. The server does not use it for authorization.
+        let credentials = Credentials {
+            username: user.name().unwrap_or("guest").into(),
+            password: STANDARD.encode(secret),
+        };
+        let ticket = STANDARD.encode(format!("{}:{}", credentials.username, credentials.password));
+        let endpoints = Some(vec![format!("http://{}", listener.local_addr()?)]);
+        let settings = ClientSettings::try_from(ClientFragment { endpoints, ..ClientFragment::default() });
+        let settings =
+            ClientSettings { credentials: Some(credentials), ..settings.map_err(io::Error::other)? };
+        let router =
+            Router::new(store, CancellationToken::new(), ListenerScope::All).ignore_authorization_header();
+        let serving = accept_connections(listener, Arc::new(router), ticket.into(), user, address);
+        Ok(PrivatePort { settings, server: AbortOnDropHandle::new(process::spawn(serving)) })
+    })
 }
 
 async fn accept_connections(
