@@ -67,7 +67,11 @@ fn the_manual_lists_the_declared_settings() {
 #[test]
 fn declared_defaults_match_the_validation() {
     assert_defaults_match("client", |fragment: ClientFragment| ClientSettings::try_from(fragment).unwrap());
-    assert_defaults_match("store", |fragment: StoreFragment| StoreSettings::try_from(fragment).unwrap());
+    assert_defaults_match("store", |fragment: StoreFragment| {
+        // `discovery_fallback` applies only with a discovery URL.
+        let discovery = Some("http://127.0.0.1/d".into());
+        StoreSettings::try_from(StoreFragment { discovery, ..fragment }).unwrap()
+    });
     assert_defaults_match("store.authority", |fragment: AuthorityFragment| AuthorityFiles::from(fragment));
     assert_defaults_match("agent", |fragment: AgentFragment| AgentSettings::try_from(fragment).unwrap());
     assert_defaults_match("rebootd", |fragment: RebootdFragment| {
