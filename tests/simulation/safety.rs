@@ -586,6 +586,17 @@ impl World {
             .then(|| copy.allowed_starts = 0)
     }
 
+    /// A copy's first heartbeat reaches the store just before the state that ends its start period.
+    fn is_shown_up(&self, number: usize, unit: &UnitName) -> bool {
+        let heartbeat = format!("{}/beats/{unit}", model::machine_dir(&id(number)));
+        self.store.read::<UnitState>(&model::unit_state_key(&id(number), unit)).is_some_and(|state| {
+            state.active.is_running()
+                && state
+                    .failing_check
+                    .is_none_or(|check| check.starting && self.store.text(&heartbeat).is_some())
+        })
+    }
+
     fn observe_machine_key(&mut self, key: &str) {
         self.expire_allowed_starts(key);
         let registered = (0..self.machines.len()).find(|number| key == model::machine_dir(&id(*number)));
@@ -600,9 +611,7 @@ impl World {
             )
         });
         for unit in all.filter(|unit| registered.is_some() || key.ends_with(unit.as_str())) {
-            let mut states = (0..self.machines.len())
-                .filter_map(|it| self.store.read::<UnitState>(&model::unit_state_key(&id(it), &unit)));
-            if states.any(|state| state.active.is_running() && state.failing_check.is_none()) {
+            if (0..self.machines.len()).any(|number| self.is_shown_up(number, &unit)) {
                 if self.history.shown_down.remove(&unit).is_some() {
                     self.history.shown_up.insert(unit, now());
                 }
