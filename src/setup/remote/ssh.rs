@@ -235,7 +235,11 @@ pub(super) fn capture(
             match receiver.recv_timeout(RELAY_DELAY) {
                 Ok(line) => lines.push(text(&line).trim_end().into()),
                 Err(RecvTimeoutError::Timeout) => {
-                    lines[std::mem::replace(&mut relayed, lines.len())..].iter().for_each(|line| relay(line));
+                    let first = std::mem::replace(&mut relayed, lines.len());
+                    lines[first..]
+                        .iter()
+                        .filter(|line| !is_about_multiplexing(line))
+                        .for_each(|line| relay(line));
                 }
                 Err(RecvTimeoutError::Disconnected) => break,
             }
@@ -243,6 +247,12 @@ pub(super) fn capture(
         output.join().expect("waiting does not panic").map_err(cannot_run)
     })?;
     Ok(Output { stderr: (lines.join("\n") + "\n").into(), ..output })
+}
+
+/// Returns whether ssh says that a shared connection is gone or contested, as after a reboot. It then connects by itself, so
+/// the user need not know.
+fn is_about_multiplexing(line: &str) -> bool {
+    line.starts_with("mux_client_") || line.starts_with("ControlSocket ")
 }
 
 /// Returns the standard output of a command that has succeeded. An error quotes only standard error, because the output
@@ -297,5 +307,22 @@ mod tests {
         for shell in ["sh", "bash"] {
             assert_eq!(text(&Command::new(shell).args(["-c", &line]).output().unwrap().stdout), word);
         }
+    }
+
+    #[test]
+    fn remarks_on_a_lost_shared_connection_are_not_relayed() {
+        let directory = tempfile::tempdir().unwrap();
+        let script = "exec >&2; echo 'mux_client_request_session: read from master failed: Broken pipe'
+            echo 'ControlSocket /s already exists, disabling multiplexing'; echo 'Touch your key'
+            until [ -e relayed ]; do sleep 0.1; done";
+        let mut command = Command::new("sh");
+        command.args(["-c", script]).current_dir(directory.path());
+        let relayed = std::cell::RefCell::new(Vec::new());
+        let relay = |line: &str| {
+            relayed.borrow_mut().push(line.to_string());
+            File::create(directory.path().join("relayed")).unwrap();
+        };
+        capture(command, io::empty(), relay).unwrap();
+        assert_eq!(relayed.into_inner(), ["Touch your key"]);
     }
 }
