@@ -7,7 +7,7 @@ use muster_model::records::update::{UpdatePhase, UpdateProgress, progress_key};
 use muster_model::{placement_key, unit_record_key};
 
 use crate::availability_scenarios::reboot_blocker;
-use crate::faults::CallFault::LoseReply;
+use crate::faults::CallFault::{DelayRequest, LoseReply};
 use crate::faults::Fault::*;
 use crate::machine::number_of;
 use crate::operations::Operation::*;
@@ -122,6 +122,24 @@ fn a_second_restart_counts_a_turn_whose_reply_was_lost() {
         let fewest = until_phase(DATABASE, UpdatePhase::Done).await;
         require!(fewest == 2, "only {fewest} replicas are healthy");
     });
+}
+
+#[test]
+fn a_second_restart_counts_a_turn_that_arrives_after_its_timeout() {
+    for delay in [3, 4, 6, 7] {
+        check(async move || {
+            start(DATABASE).await;
+            change(DATABASE, RestartInSteps).await;
+            for healthy in [2, 3] {
+                until("the first turn", |world| healthy_copies(world, DATABASE).len() == healthy).await;
+            }
+            at_next("write /muster/schedule/db@2.service", DelayRequest(seconds(delay)));
+            until("the second turn", |world| world.faults.triggers.is_empty()).await;
+            change(DATABASE, RestartInSteps).await;
+            let fewest = until_phase(DATABASE, UpdatePhase::Done).await;
+            require!(fewest == 2, "only {fewest} replicas are healthy");
+        });
+    }
 }
 
 #[test]

@@ -3,16 +3,21 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
-use muster_client::{Client, ClientError, DeleteOptions, PutOptions, WriteOp};
+use muster_client::{Client, ClientError, DeleteOptions, KeyResponse, PutOptions, WriteOp};
 use muster_cluster::Mirrors;
 use muster_cluster::id_claim::MachineIdClaim;
 use muster_model::PLACEMENTS_DIR;
 
-use super::lease::LeaseReceiver;
+use super::RETRY_DELAY;
+use super::lease::{HeldLease, LeaseReceiver};
 use super::metrics::SchedulerMetrics;
+
+/// Time for which writes without an answer are repeated. It is limited, because all other decisions wait meanwhile.
+const MAX_REPEAT_TIME: Duration = Duration::from_secs(15);
 
 /// Maps each store key to its `modifiedIndex` at the time when the scheduler read it. The scheduler uses these indexes
 /// for compare-and-swap. Keys that did not exist have no entry.
@@ -41,11 +46,7 @@ impl SchedulerWriter {
         writes: Vec<(String, Option<String>)>,
     ) -> Vec<bool> {
         let mut succeeded = vec![false; writes.len()];
-        let holds_lease = self
-            .lease
-            .borrow()
-            .is_some_and(|lease| lease.term == self.lease_term && lease.expires_at > Instant::now());
-        if !holds_lease || !self.id_claim.is_valid() {
+        if !self.may_write() {
             return succeeded;
         }
         let conditional = |(position, (key, value)): (usize, (String, Option<String>))| {
@@ -65,7 +66,7 @@ impl SchedulerWriter {
         };
         let (positions, writes): (Vec<usize>, Vec<WriteOp>) =
             writes.into_iter().enumerate().filter_map(conditional).unzip();
-        let outcomes = self.client.write_all(&writes).await;
+        let outcomes = self.write_until_answered(&writes).await;
         for ((position, write), outcome) in positions.into_iter().zip(writes).zip(outcomes) {
             match outcome {
                 Ok(response) => {
@@ -83,15 +84,49 @@ impl SchedulerWriter {
                     self.metrics.record_write_conflict();
                     tracing::debug!(%error, "scheduler write conflicted with a concurrent store change; planning again");
                 }
-                Err(error) => {
-                    tracing::warn!(%error, "cannot write a scheduling decision; planning again");
-                    // The next plan must count a step that was written all the same. It waits for this reload.
-                    if matches!(error, ClientError::UnknownOutcome { .. }) {
-                        self.mirrors.get(PLACEMENTS_DIR).reload();
-                    }
-                }
+                Err(error) => tracing::warn!(%error, "cannot write a scheduling decision; planning again"),
             }
         }
         succeeded
+    }
+
+    /// Sends `writes`, and repeats those whose outcome is unknown. Such a write can still be under way, and the next plan
+    /// would not count it. Once its repetition has succeeded or met a conflict, its condition no longer holds.
+    async fn write_until_answered(&self, writes: &[WriteOp]) -> Vec<Result<KeyResponse, ClientError>> {
+        let is_unknown = |outcome: &Result<_, _>| matches!(outcome, Err(ClientError::UnknownOutcome { .. }));
+        let mut outcomes = self.client.write_all(writes).await;
+        if !outcomes.iter().any(is_unknown) {
+            return outcomes;
+        }
+        let deadline = Instant::now() + MAX_REPEAT_TIME;
+        while outcomes.iter().any(is_unknown) && Instant::now() < deadline {
+            sleep(RETRY_DELAY).await;
+            if !self.may_write() {
+                break;
+            }
+            let (repeated, open_outcomes): (Vec<WriteOp>, Vec<_>) = writes
+                .iter()
+                .zip(&mut outcomes)
+                .filter(|(_, outcome)| is_unknown(outcome))
+                .map(|(write, outcome)| (write.clone(), outcome))
+                .unzip();
+            tracing::warn!(
+                count = repeated.len(),
+                "the store has not answered writes of the scheduler; repeating them"
+            );
+            for (outcome, answer) in open_outcomes.into_iter().zip(self.client.write_all(&repeated).await) {
+                if !answer.as_ref().is_err_and(ClientError::is_unavailable) {
+                    *outcome = answer;
+                }
+            }
+        }
+        // A conflict can mean that the first attempt was applied. The next plan waits for this reload, and counts it.
+        self.mirrors.get(PLACEMENTS_DIR).reload();
+        outcomes
+    }
+
+    fn may_write(&self) -> bool {
+        let is_held = |lease: HeldLease| lease.term == self.lease_term && lease.expires_at > Instant::now();
+        self.lease.borrow().is_some_and(is_held) && self.id_claim.is_valid()
     }
 }
