@@ -133,7 +133,7 @@ impl TextRenderer<'_> {
         let details = cells.iter().enumerate().skip(1).filter(|(_, cell)| !matches!(cell.as_str(), "" | "–"));
         let details: Vec<String> = details
             .map(|(column, cell)| match self.column_headings.get(column) {
-                Some(head) if column < last => format!("{head}: {cell}."),
+                Some(head) if column < last => format!("{head}: {}.", cell.strip_suffix('.').unwrap_or(cell)),
                 // Prefix the last cell with its column heading too, unless that heading is generic.
                 Some(head) if last > 1 && !matches!(head.as_str(), "" | "meaning" | "command") => {
                     format!("{head}: {cell}")
@@ -155,10 +155,10 @@ mod tests {
     #[test]
     fn markdown_renders_as_plain_text() {
         let page = "# Title\n\nSome *words* that are `long` [enough](a.md#b) to be broken.\n\n## Part\n\n| key | default | meaning |\n|---|---|---|\n\
-            | `a` | `1` | what it does |\n\n- one\n- two\n\n1. first\n2. second\n\n```sh\nmuster status\n```\n";
+            | `a` | `1` | what it does |\n| `b` | None. | more |\n\n- one\n- two\n\n1. first\n2. second\n\n```sh\nmuster status\n```\n";
         assert_eq!(
             render_plain_text(page, 30, &|file| (file == "a.md").then_some("other")),
-            "TITLE\n\nSome words that are long\nenough [other] to be broken.\n\nPART\n\na\n    default: 1. what it does\n- one\n- two\n1. first\n2. second\n\n    muster status\n"
+            "TITLE\n\nSome words that are long\nenough [other] to be broken.\n\nPART\n\na\n    default: 1. what it does\nb\n    default: None. more\n- one\n- two\n1. first\n2. second\n\n    muster status\n"
         );
     }
 }
