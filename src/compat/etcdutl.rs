@@ -60,7 +60,7 @@ fn run(path: &str, args: V3CommandArgs) -> Result<(), Failure> {
             outln!("No custom content found in v2store.");
         }
         "version" => outln!("etcdutl version: 3.5.30\nAPI version: 3.5"),
-        _ => return Err(unsupported_error(format!("{path} is not supported: see `muster help upgrade`"))),
+        _ => return Err(unsupported_error(format!("{path} is not supported: see `muster help etcdctl`"))),
     }
     Ok(())
 }
