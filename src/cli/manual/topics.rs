@@ -204,7 +204,8 @@ fn print_topic(topic: &str) -> Result<(), Failure> {
         &|link| linked_topic(page.directory, link),
     );
     show_in_pager(&format!(
-        "{text}\nLinks to other topics appear as [TOPIC]: run `muster help TOPIC` to read one.\n"
+        "{text}\nLinks to other topics appear as [TOPIC]: run `muster help TOPIC` to read one.\n\
+         Packages install the examples in /usr/share/muster.\n"
     ))
 }
 
