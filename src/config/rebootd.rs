@@ -73,7 +73,7 @@ declare_settings! {
             "`release` frees a machine's slot once its agent, guard and store node have been silent for `lost_after`";
         lost_after: Option<HumanDuration> = "1h",
             "Delay before `on_lost_holder = \"release\"` frees a slot; a failed store request restarts the timer";
-        listen: Option<String>, "Address for [FleetLock](details/reboots.md#fleetlock); the port defaults to 2391";
+        listen: Option<String>, "Address and port for [FleetLock](details/reboots.md#fleetlock), usually 2391";
         listen_secret: Option<String>, "Secret path prefix on the `listen` address";
         tls: Option<ListenerTlsFragment>, "TLS for `listen`";
         check_interval: Option<HumanDuration> = "1s", "Poll interval for conditions that cannot be watched";
