@@ -153,23 +153,24 @@ pub fn main() -> ExitCode {
 }
 
 fn parse_arguments() -> Result<Cli, clap::Error> {
-    let service = std::env::args_os().nth(1).and_then(|name| service_command(name.to_str()?));
+    let single = std::env::args_os().nth(1).and_then(|name| single_command(name.to_str()?));
     // Help and errors come from the whole command line.
-    let matches = match service.map(clap::Command::try_get_matches) {
+    let matches = match single.map(clap::Command::try_get_matches) {
         Some(Ok(matches)) => matches,
         _ => help_groups::with_grouped_help(Cli::command()).try_get_matches()?,
     };
     Cli::from_arg_matches(&matches)
 }
 
-/// Returns the command line with only the subcommand `name`, if that runs on every member. Building all subcommands
-/// would leave megabytes resident for as long as the service runs.
-fn service_command(name: &str) -> Option<clap::Command> {
+/// Returns the command line with only the subcommand `name`, if that runs on every member or is often polled. Building
+/// all subcommands takes milliseconds, and would leave megabytes resident for as long as a service runs.
+fn single_command(name: &str) -> Option<clap::Command> {
     let subcommand = match name {
         "store" => store::Args::augment_args(clap::Command::new("store")),
         "agent" => agent::Args::augment_args(clap::Command::new("agent")),
         "rebootd" => rebootd::Args::augment_args(clap::Command::new("rebootd")),
         "notify" => commands::notify::Args::augment_args(clap::Command::new("notify")),
+        "status" => status::Args::augment_args(clap::Command::new("status")),
         _ => return None,
     };
     Some(GlobalArgs::augment_args(clap::Command::new("muster")).subcommand(subcommand))
@@ -325,12 +326,16 @@ mod tests {
     }
 
     #[test]
-    fn a_service_parses_its_arguments_as_the_whole_command_line_does() {
-        for line in
-            ["store --name a --name b", "agent --config /x", "rebootd --timeout 1s", "notify serve -o json"]
-        {
+    fn a_single_command_parses_its_arguments_as_the_whole_command_line_does() {
+        for line in [
+            "store --name a --name b",
+            "agent --config /x",
+            "rebootd --timeout 1s",
+            "notify serve -o json",
+            "status --watch -o json",
+        ] {
             let words: Vec<&str> = ["muster"].into_iter().chain(line.split(' ')).collect();
-            let matches = service_command(words[1]).unwrap().try_get_matches_from(&words).unwrap();
+            let matches = single_command(words[1]).unwrap().try_get_matches_from(&words).unwrap();
             let (alone, whole) =
                 (Cli::from_arg_matches(&matches).unwrap(), Cli::try_parse_from(&words).unwrap());
             assert_eq!(format!("{alone:?}"), format!("{whole:?}"));
