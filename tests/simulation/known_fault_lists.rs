@@ -5,6 +5,7 @@ use std::path::Path;
 
 const DEVELOPERS_PAGE: &str = "contrib/doc/development/known-faults.md";
 const USERS_PAGE: &str = "contrib/doc/known-faults.md";
+const SCENARIO_MODULES: [&str; 3] = ["known_faults", "known_faults_of_data", "known_faults_of_steps"];
 
 fn read(path: &str) -> String {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
@@ -58,7 +59,8 @@ fn the_users_page_has_every_severe_fault_and_no_unknown_one() {
 
 #[test]
 fn rows_and_ignored_scenarios_name_each_other() {
-    let (page, source) = (read(DEVELOPERS_PAGE), read("tests/simulation/known_faults.rs"));
+    let page = read(DEVELOPERS_PAGE);
+    let source = SCENARIO_MODULES.map(|module| read(&format!("tests/simulation/{module}.rs"))).concat();
     let named = BTreeSet::from_iter(rows(&page).flat_map(|(id, cells)| {
         cells.split("scenario `").skip(1).filter_map(move |rest| Some((id, rest.split_once('`')?.0)))
     }));

@@ -27,6 +27,8 @@ mod groups;
 mod host_scenarios;
 mod known_fault_lists;
 mod known_faults;
+mod known_faults_of_data;
+mod known_faults_of_steps;
 mod last_copy;
 mod leftovers;
 mod liveness;
