@@ -31,10 +31,12 @@ async fn until_triggered() {
 #[ignore = "known fault UNIT-3"]
 fn a_late_placement_write_revives_the_placement_of_a_destroyed_unit() {
     check(async || {
-        at_next("write /muster/schedule/quick", DelayRequest(millis(6500)));
+        at_next("write /muster/schedule/quick", DelayRequest(seconds(9)));
         submit(QUICK).await;
-        // The scheduler's request times out after 5 s, and its second attempt succeeds.
-        sleep(millis(5500)).await;
+        // The scheduler's request times out, and its repetition succeeds. The move raises the generation.
+        wait(4).await;
+        run(Drain(0, true)).await;
+        wait(2).await;
         change(QUICK, Do::Destroy).await;
     });
 }
