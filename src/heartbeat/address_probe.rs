@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::io::Interest;
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
@@ -16,18 +17,29 @@ const MIN_REFUSALS: u32 = 3;
 /// Number of checks without a probe after the address has listened, so that a working service gets few more connections.
 const SKIPPED_CHECKS: u32 = 20;
 
-/// Returns the announced address, or `None` while it is not known.
-pub type AddressSource = Arc<dyn Fn() -> Option<SocketAddr> + Send + Sync>;
+/// Time that a question about an exemption may delay the next health check.
+const EXEMPTION_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Returns whether a service may keep its port closed, or `None` if that cannot be found out now.
+pub type ExemptionQuery = Arc<dyn Fn() -> BoxFuture<'static, Option<bool>> + Send + Sync>;
+
+#[derive(Clone)]
+pub struct AnnouncedAddress {
+    /// Returns the address, or `None` while it is not known.
+    pub resolve: Arc<dyn Fn() -> Option<SocketAddr> + Send + Sync>,
+    /// Called only after a refusal, so that the checks of other services do not depend on the store.
+    pub is_exempt: Option<ExemptionQuery>,
+}
 
 pub(crate) struct AddressProbe {
-    source: Option<AddressSource>,
+    announced: Option<AnnouncedAddress>,
     refusals: u32,
     skips_left: u32,
 }
 
 impl AddressProbe {
-    pub(crate) fn new(source: Option<AddressSource>) -> Self {
-        Self { source, refusals: 0, skips_left: 0 }
+    pub(crate) fn new(announced: Option<AnnouncedAddress>) -> Self {
+        Self { announced, refusals: 0, skips_left: 0 }
     }
 
     /// Returns whether the latest probe was refused.
@@ -41,12 +53,25 @@ impl AddressProbe {
             self.skips_left -= 1;
             return None;
         }
-        let address = self.source.as_ref()?()?;
-        let is_closed =
-            is_refused(TcpStream::connect(address)).await && is_refused(send_empty_datagram(address)).await;
+        let address = (self.announced.as_ref()?.resolve)()?;
+        let is_closed = is_refused(TcpStream::connect(address)).await
+            && is_refused(send_empty_datagram(address)).await
+            && !self.is_exempt().await;
         (self.refusals, self.skips_left) =
             if is_closed { (self.refusals.saturating_add(1), 0) } else { (0, SKIPPED_CHECKS) };
         (self.refusals >= MIN_REFUSALS).then_some(address)
+    }
+
+    /// Asks until there is an answer, which is final. An exempt service is not probed again.
+    async fn is_exempt(&mut self) -> bool {
+        let Some(announced) = &mut self.announced else { return true };
+        let Some(query) = &announced.is_exempt else { return false };
+        match timeout(EXEMPTION_TIMEOUT, query()).await.ok().flatten() {
+            Some(true) => self.announced = None,
+            Some(false) => announced.is_exempt = None,
+            None => {}
+        }
+        self.announced.is_none()
     }
 }
 
@@ -67,10 +92,36 @@ async fn send_empty_datagram(address: SocketAddr) -> io::Result<()> {
 mod tests {
     use super::*;
 
+    fn probe_of(address: SocketAddr, is_exempt: Option<ExemptionQuery>) -> AddressProbe {
+        AddressProbe::new(Some(AnnouncedAddress { resolve: Arc::new(move || Some(address)), is_exempt }))
+    }
+
+    #[tokio::test]
+    async fn a_refusal_counts_until_the_service_is_known_to_be_exempt() {
+        let tcp = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let closed = SocketAddr::from(([127, 0, 0, 4], tcp.local_addr().unwrap().port()));
+        for is_exempt in [false, true] {
+            let answers = std::sync::Mutex::new(vec![Some(is_exempt), None]);
+            let query = move || -> BoxFuture<'static, _> {
+                Box::pin(std::future::ready(answers.lock().unwrap().pop().expect("an answer is final")))
+            };
+            let mut probe = probe_of(closed, Some(Arc::new(query)));
+            let mut reports = Vec::new();
+            for _ in 0..MIN_REFUSALS + SKIPPED_CHECKS {
+                probe.refusing_address().await;
+                reports.push(probe.is_closed());
+            }
+            assert!(
+                reports[0] && reports[1..].iter().all(|is_closed| *is_closed != is_exempt),
+                "{reports:?}"
+            );
+        }
+    }
+
     #[tokio::test]
     async fn only_an_address_without_any_listener_is_reported() {
         let reports = async |address: SocketAddr| {
-            let mut probe = AddressProbe::new(Some(Arc::new(move || Some(address))));
+            let mut probe = probe_of(address, None);
             let mut reports = Vec::new();
             for _ in 0..MIN_REFUSALS {
                 reports.push(probe.refusing_address().await.is_some());
@@ -89,7 +140,7 @@ mod tests {
     async fn an_address_that_has_listened_is_probed_again() {
         let tcp = std::net::TcpListener::bind("127.0.0.3:0").unwrap();
         let address = tcp.local_addr().unwrap();
-        let mut probe = AddressProbe::new(Some(Arc::new(move || Some(address))));
+        let mut probe = probe_of(address, None);
         assert_eq!(probe.refusing_address().await, None);
         drop(tcp);
         for _ in 1..SKIPPED_CHECKS + MIN_REFUSALS {

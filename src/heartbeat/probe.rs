@@ -20,7 +20,7 @@ use muster_model::records::health::FailingCheck;
 use muster_systemd::transient::{self, TransientOptions, TransientUnitOutcome};
 use muster_systemd::{Systemd, systemctl};
 
-use crate::address_probe::{AddressProbe, AddressSource};
+use crate::address_probe::{AddressProbe, AnnouncedAddress};
 
 /// Limit on a check and on its result in the description of a failure, which the agent publishes.
 const MAX_DESCRIPTION_CHARS: usize = 200;
@@ -81,7 +81,7 @@ pub struct HealthChecker {
     pub interval: Duration,
     pub thresholds: HealthThresholds,
     /// The address that clients get. A check on loopback or on another port says nothing about it.
-    pub announced: Option<AddressSource>,
+    pub announced: Option<AnnouncedAddress>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -106,8 +106,7 @@ impl HealthMonitor {
         let task = process::spawn(async move {
             let mut history = HealthHysteresis::default();
             let (mut has_newly_failed, spawned) = (false, Instant::now());
-            let has_network_check = checker.checks.iter().any(HealthCheck::uses_network);
-            let mut announced = AddressProbe::new(checker.announced.clone().filter(|_| has_network_check));
+            let mut announced = AddressProbe::new(checker.announced.clone());
             let mut ticks = tokio::time::interval(checker.interval);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
             loop {

@@ -120,16 +120,38 @@ fn a_port_that_only_loopback_has(one: Machine<'_>) {
     one.write("/etc/systemd/system/echo.socket", "[Socket]\nListenStream=127.0.0.1:8500\nAccept=yes");
     one.write("/etc/systemd/system/echo@.service", "[Service]\nExecStart=/bin/true");
     one.ok(&["systemctl", "start", "echo.socket"]);
-    start(one, "hidden", SLEEP, "Port=8500\nHealthCheck=tcp://127.0.0.1:8500\nHeartbeatTTL=3s");
+    one.ok(&["sh", "-c", "echo 1 | muster secret set token"]);
+    let options = "Port=8500\nHealthCheck=tcp://127.0.0.1:8500\nHeartbeatTTL=3s\nSecret=token";
+    start(one, "proxied", SLEEP, &format!("{options}\nProbePort=no"));
+    start(one, "stored", SLEEP, options);
+    wait_until_prints(one, "muster status", "stored.service passes its checks");
+    // Version 0.3.0 did not write these fields.
+    let strip = r#"key=/muster/units/stored.service
+        muster kv set $key "$(muster kv get $key | sed -E 's/,"(has_health_check|checked_port)":[^,}]*//g')""#;
+    one.ok(&["sh", "-ec", &format!("{strip}; echo 2 | muster secret set token")]);
+    start(one, "hidden", SLEEP, options);
     wait_until_prints(
         one,
         "muster status",
-        "hidden.service passes its checks on m1, but 10.77.0.11:8500 refuses",
+        "hidden.service passes its checks on m1, but 10.77.0.11:8500 refuses clients; compare Port= with where it listens, \
+         or set ProbePort=no",
     );
-    one.ok(&["muster", "unit", "destroy", "hidden"]);
+    let status = one.ok(&["sh", "-c", "muster status || true"]);
+    assert!(!status.contains("proxied.service") && !status.contains("stored.service"), "{status}");
+    one.ok(&["muster", "unit", "destroy", "hidden", "proxied", "stored"]);
+    let adopt = "muster unit adopt echo.socket -m m1 --port 8500 --health-check tcp:8500";
+    one.ok(&["sh", "-c", adopt]);
+    wait_until_prints(one, "muster status", "adopt it with --no-probe-port");
+    one.ok(&["sh", "-c", &format!("{adopt} --no-probe-port")]);
+    wait_until_prints(one, "muster status", "Healthy\n");
+    one.ok(&["muster", "unit", "release", "echo.socket"]);
+    one.ok(&["mkdir", "/root/unready"]);
+    let unready = "[X-Muster]\nHeartbeat=yes\nHealthCheck=/bin/false\nHealthCheckStartPeriod=1s";
+    one.write("/root/unready/unready.service", &format!("[Service]\n{SLEEP}\n{unready}"));
+    assert!(one.ok(&["sh", "-c", "! muster apply /root/unready 2>&1"]).contains("pass --no-block"));
+    one.ok(&["muster", "unit", "destroy", "unready"]);
 }
 
-/// The cluster's timer elapses during each run, so that its service is never seen failed.
 fn failed_runs_of_timers(one: Machine<'_>) {
     let timer = "[Timer]\nOnCalendar=*:*:*\nAccuracySec=10ms";
     let service = "[Unit]\nStartLimitIntervalSec=0\n[Service]\nType=oneshot\nExecStart=/bin/sh -c 'sleep 1.5; test -e /root/works'";

@@ -206,6 +206,7 @@ impl AdoptedUnitObserver {
             Ok(options) => options,
             Err(error) => return ObservedAdoptedUnit { record_error: Some(error), ..observed },
         };
+        let announced = announced_address(machine_dir, &self.me, &options, None);
         let checker = (!options.checks.is_empty()).then(|| HealthChecker {
             systemd: Some((self.systemd.clone(), unit.clone())),
             uses_transient_units: false,
@@ -213,7 +214,7 @@ impl AdoptedUnitObserver {
             options: options.check_options,
             interval: self.presence_ttl / 3,
             thresholds: HealthThresholds::default(),
-            announced: announced_address(machine_dir, &self.me, &options.service_info),
+            announced,
         });
         ObservedAdoptedUnit {
             service_info: options.service_info,

@@ -56,7 +56,7 @@ impl UnitHeartbeatSender {
         }
         for unit in host_units {
             heartbeats.entry(unit.clone()).or_insert_with(|| {
-                (String::new(), Some(self.new_heartbeat(unit, HeartbeatOptions::default())))
+                (String::new(), Some(self.new_heartbeat(unit, "", HeartbeatOptions::default())))
             });
         }
         is_complete
@@ -95,7 +95,7 @@ impl UnitHeartbeatSender {
             on_lost: options.on_heartbeat_lost,
             gives_up_on_failure: options.on_failure.leaves_unit_failed(),
             history,
-            ..self.new_heartbeat(unit, config)
+            ..self.new_heartbeat(unit, &state.hash, config)
         }))
     }
 
@@ -103,11 +103,13 @@ impl UnitHeartbeatSender {
     fn reset_health_of_new_run(&self, unit: &UnitName, state: &UnitState, heartbeat: &mut UnitHeartbeat) {
         let run = current_invocation(state);
         if state.active.is_running() && heartbeat.checked_run.replace(run) != Some(run) {
-            heartbeat.health = self.new_heartbeat(unit, heartbeat.options.clone()).health;
+            heartbeat.health = self.new_heartbeat(unit, &state.hash, heartbeat.options.clone()).health;
         }
     }
 
-    fn new_heartbeat(&self, unit: &UnitName, config: HeartbeatOptions) -> UnitHeartbeat {
+    fn new_heartbeat(&self, unit: &UnitName, hash: &str, config: HeartbeatOptions) -> UnitHeartbeat {
+        let is_exempt =
+            config.probe_port.is_none().then(|| stored_options::port_exemption(&self.client, unit, hash));
         let ttl = config.ttl.map_or(self.presence_ttl, Duration::from_secs);
         let checker = (!config.checks.is_empty()).then(|| HealthChecker {
             systemd: Some((self.systemd.clone(), unit.clone())),
@@ -116,7 +118,7 @@ impl UnitHeartbeatSender {
             options: config.check_options.clone(),
             interval: ttl / 3,
             thresholds: HealthThresholds::default(),
-            announced: announced_address(&self.directory, &self.me, &config.service_info),
+            announced: announced_address(&self.directory, &self.me, &config, is_exempt),
         });
         let (on_lost, gives_up_on_failure, history, statistics, status_text) = Default::default();
         UnitHeartbeat {

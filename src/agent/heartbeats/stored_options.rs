@@ -1,7 +1,10 @@
 //! Reads what a unit's file alone does not tell about its heartbeat.
 
+use std::sync::Arc;
+
 use muster_base::ids::UnitName;
 use muster_client::{Client, ClientError};
+use muster_heartbeat::address_probe::ExemptionQuery;
 use muster_model as model;
 use muster_model::options::UnitOptions;
 use muster_model::options::failure::OnHeartbeatLost;
@@ -22,6 +25,18 @@ pub(super) async fn read_options(
         return Ok(versions.find(|(other, _)| other == hash).map(|(_, options)| options));
     }
     Ok(None)
+}
+
+/// Returns the query whether the unit file `hash` was stored before ports were probed.
+pub(super) fn port_exemption(client: &Client, unit: &UnitName, hash: &str) -> ExemptionQuery {
+    let (client, unit, hash) = (client.clone(), unit.clone(), hash.to_string());
+    Arc::new(move || {
+        let (client, unit, hash) = (client.clone(), unit.clone(), hash.clone());
+        Box::pin(async move {
+            let stored = read_options(&client, &unit, &hash).await.ok()?;
+            Some(stored.is_some_and(|options| options.predates_port_probe()))
+        })
+    })
 }
 
 /// Returns how often in a row a unit that moves on a lost heartbeat has failed. Its health history stays behind on each

@@ -6,12 +6,11 @@ use std::time::Duration;
 
 use muster_base::ids::MachineId;
 use muster_client::Mirror;
-use muster_heartbeat::address_probe::AddressSource;
+use muster_heartbeat::address_probe::{AnnouncedAddress, ExemptionQuery};
 use muster_heartbeat::probe::HealthMonitor;
 use muster_heartbeat::statistics::HeartbeatStatistics;
 use muster_model::options::failure::OnHeartbeatLost;
 use muster_model::options::heartbeat::HeartbeatOptions;
-use muster_model::records::heartbeat::ServiceInfo;
 use muster_model::records::machine::MachineInfo;
 use muster_model::records::unit::UnitState;
 use muster_model::{ActiveState, machine_info_key};
@@ -92,16 +91,19 @@ pub(super) fn current_invocation(state: &UnitState) -> InvocationKey {
     (state.main_pid, if state.main_pid.is_some() { 0 } else { state.generation })
 }
 
-/// Returns the address at which clients look for a service. `directory` mirrors the directory of the machine `me`.
+/// Returns the address at which clients look for a service, if it is to be probed. `directory` mirrors the directory of the
+/// machine `me`.
 pub(super) fn announced_address(
     directory: &Mirror,
     me: &MachineId,
-    service: &ServiceInfo,
-) -> Option<AddressSource> {
-    let (port, directory, key) = (service.port?, directory.clone(), machine_info_key(me));
-    Some(Arc::new(move || {
+    options: &HeartbeatOptions,
+    is_exempt: Option<ExemptionQuery>,
+) -> Option<AnnouncedAddress> {
+    let (port, directory, key) = (options.probed_port()?, directory.clone(), machine_info_key(me));
+    let resolve = Arc::new(move || {
         let info: MachineInfo =
             directory.read(|tree| serde_json::from_str(&tree.files.get(&key)?.value).ok())??;
         Some(SocketAddr::new(info.addresses.first()?.parse().ok()?, port))
-    }))
+    });
+    Some(AnnouncedAddress { resolve, is_exempt })
 }

@@ -71,6 +71,12 @@ pub(crate) const HEARTBEAT_OPTIONS: OptionGroup = OptionGroup(&[
     ["Heartbeat", "yes|NAME", "`no`", "[announce the service](heartbeats.md) while it is healthy"],
     ["HeartbeatTTL", "TIME", "`presence_ttl`", "time after which a silent service is lost"],
     ["Port", "N", "none", "announced port"],
+    [
+        "ProbePort",
+        "yes|no",
+        "`yes` with a TCP or HTTP check",
+        "a copy [whose `Port=` is closed](heartbeats.md#the-announced-port) counts as broken. Needs `HealthCheck=`",
+    ],
     ["Tag", "TEXT", "none", "announced tag"],
     [
         "HealthCheck",

@@ -70,7 +70,7 @@ fn is_command(check: &str) -> bool {
 }
 
 impl HealthCheck {
-    pub fn uses_network(&self) -> bool {
+    fn uses_network(&self) -> bool {
         matches!(self, Self::Tcp(..) | Self::Http(_))
     }
 
@@ -120,9 +120,17 @@ pub struct HeartbeatOptions {
     pub check_options: CheckOptions,
     /// Time that each process of the unit has to pass its checks for the first time.
     pub start_period: Option<Duration>,
+    /// `ProbePort=`, if it is set.
+    pub probe_port: Option<bool>,
 }
 
 impl HeartbeatOptions {
+    /// Returns the announced port if the agent tries it after the checks.
+    pub fn probed_port(&self) -> Option<u16> {
+        let has_network_check = self.checks.iter().any(HealthCheck::uses_network);
+        self.service_info.port.filter(|_| self.probe_port.unwrap_or(has_network_check))
+    }
+
     /// Returns the options for a unit whose own cannot be parsed. They make it unhealthy at once.
     pub fn never_healthy(error: &UnitFileError) -> Self {
         // The value may hold a password, and notifications send the text of a failed check.
@@ -191,6 +199,10 @@ fn require_matching_check(option: &UnitFileEntry, entries: &[UnitFileEntry]) -> 
         "HealthCheckCA" => (checks.any(|check| check.starts_with("https:")), "https://…"),
         "HealthCheckUser" => (checks.any(|check| is_command(&check)), "/program"),
         "HealthCheckTimeout" | "HealthCheckStartPeriod" => (checks.next().is_some(), ""),
+        "ProbePort" if !entries.iter().any(|it| it.section == option.section && it.key == "Port") => {
+            return Err(option.error("requires Port=".into()));
+        }
+        "ProbePort" => (checks.next().is_some() || unitfile::parse_bool(&option.value) != Some(true), ""),
         _ => (true, ""),
     };
     if is_used { Ok(()) } else { Err(option.error(format!("requires HealthCheck={needed}"))) }
@@ -286,6 +298,14 @@ pub fn parse_stored_options(
 }
 
 impl UnitOptions {
+    /// Returns whether the unit's file was stored before agents probed ports, so that it may keep `Port=` closed on purpose.
+    /// Version 0.3.1 left its mark on most such records, but not on all.
+    pub fn predates_port_probe(&self) -> bool {
+        let has_later_field =
+            self.has_health_check || self.checked_port.is_some() || self.start_period_seconds.is_some();
+        self.is_exempt_from_port_probe || !has_later_field
+    }
+
     /// Returns the quoting with which a unit was stored. It applies to a unit whose commands depend on it. Quoting came
     /// together with fields that older records lack, but a template with `Replicas=` may need none of them.
     pub fn command_quoting(&self) -> CommandQuoting {
@@ -334,6 +354,7 @@ fn set_option(options: &mut HeartbeatOptions, key: &str, value: &str) -> Result<
             let port = value.parse().ok().filter(|port| *port > 0);
             options.service_info.port = Some(port.ok_or("expected a port from 1 to 65535")?);
         }
+        "ProbePort" => options.probe_port = Some(unitfile::parse_bool(value).ok_or("expected yes or no")?),
         "Tag" => {
             value.split_whitespace().try_for_each(validate_tag)?;
             options.service_info.tags.extend(value.split_whitespace().map(Into::into));
@@ -389,6 +410,33 @@ mod tests {
     }
 
     #[test]
+    fn the_port_is_probed_after_a_network_check_unless_the_file_chooses() {
+        for (lines, is_probed) in [
+            ("HealthCheck=tcp:1", true),
+            ("HealthCheck=tcp:1\nProbePort=no", false),
+            ("HealthCheck=/bin/true", false),
+            ("HealthCheck=/bin/true\nProbePort=Yes", true),
+            ("ProbePort=no", false),
+        ] {
+            let options = read(&format!("Heartbeat=yes\nPort=80\n{lines}")).unwrap().unwrap();
+            assert_eq!(options.probed_port(), is_probed.then_some(80), "{lines}");
+        }
+    }
+
+    #[test]
+    fn only_a_record_without_later_fields_predates_the_port_probe() {
+        let text = "[X-Muster]\nHeartbeat=yes\nPort=80\nHealthCheck=tcp:81";
+        assert!(!UnitOptions::parse(&"a.service".parse().unwrap(), text).unwrap().predates_port_probe());
+        for (record, predates) in [
+            (r#"{"heartbeat":true}"#, true),
+            (r#"{"heartbeat":true,"checked_port":"80"}"#, false),
+            (r#"{"has_health_check":true,"is_exempt_from_port_probe":true}"#, true),
+        ] {
+            assert_eq!(serde_json::from_str::<UnitOptions>(record).unwrap().predates_port_probe(), predates);
+        }
+    }
+
+    #[test]
     fn heartbeat_options_are_parsed() {
         let text = "Heartbeat=%p\nHeartbeatTTL=5s\nPort=%i\nTag=primary rack=7\nHealthCheck=tcp:%i\nHealthCheck=watchdog";
         let options = read(text).unwrap().unwrap();
@@ -409,6 +457,9 @@ mod tests {
             ("OnHeartbeatLost=restart", "requires Heartbeat=yes"),
             ("Heartbeat=a b", "expected yes, no"),
             ("Heartbeat=yes\nPort=0", "a port"),
+            ("Heartbeat=yes\nHealthCheck=tcp:1\nProbePort=no", "requires Port="),
+            ("Heartbeat=yes\nPort=1\nProbePort=yes", "requires HealthCheck="),
+            ("Heartbeat=yes\nPort=1\nProbePort=1234", "expected yes or no"),
             ("Heartbeat=yes\nHeartbeatTTL=500ms", "whole seconds"),
             ("Heartbeat=yes\nHealthCheck=ping", "invalid health check"),
             ("Heartbeat=yes\nHealthCheckTimeout=1s", "requires HealthCheck="),

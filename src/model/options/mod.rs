@@ -136,6 +136,9 @@ pub struct UnitOptions {
     /// The value of `Port=`, if a check connects to that port on loopback. Earlier releases did not store it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub checked_port: Option<String>,
+    /// The file [predates the probe of `Port=`](Self::predates_port_probe), and has since got only a new secret or image.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_exempt_from_port_probe: bool,
     #[serde(skip_serializing_if = "Ties::is_none")]
     pub ties: Ties,
     /// Derived from all units, and never stored.

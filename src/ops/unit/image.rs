@@ -8,6 +8,7 @@ use muster_model::unitfile::image::{self, TaggedImage};
 
 use super::files::{ParsedUnit, parse_unit, read_stored_unit_file};
 use super::history::current_revision;
+use super::pinning::keeps_port_probe_exemption;
 use crate::machine::require_current_agents;
 use crate::{ChangeRequest, OpsError};
 
@@ -18,19 +19,21 @@ pub async fn pull_change(
     record: &UnitRecord,
     file: Option<ParsedUnit>,
 ) -> Result<ChangeRequest, OpsError> {
-    let text = match file {
-        Some(file) => file.text,
-        None => read_stored_unit_file(client, unit, &record.hash).await?,
+    let file = match file {
+        Some(file) => file,
+        None => parse_unit(unit, read_stored_unit_file(client, unit, &record.hash).await?)?,
     };
-    let Some(tagged) = TaggedImage::find(&text) else {
+    let Some(tagged) = TaggedImage::find(&file.text) else {
         return Err(OpsError::refused(
             unit,
             "--pull needs a container whose Image= names a tag, not a digest or a file",
         ));
     };
     require_current_agents(client, unit, "--pull").await?;
-    let text = image::with_pull_request(&text, &tagged.new_pull_request(current_revision(record) + 1));
-    Ok(ChangeRequest::replacement(unit.clone(), parse_unit(unit, text)?, &record.hash))
+    let text = image::with_pull_request(&file.text, &tagged.new_pull_request(current_revision(record) + 1));
+    let mut pulling = parse_unit(unit, text)?;
+    pulling.record.options.is_exempt_from_port_probe = keeps_port_probe_exemption(&file, record);
+    Ok(ChangeRequest::replacement(unit.clone(), pulling, &record.hash))
 }
 
 pub async fn read_image_digests(client: &Client, unit: &UnitName) -> Result<ImageDigests, OpsError> {

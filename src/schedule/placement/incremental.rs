@@ -75,6 +75,7 @@ fn is_unconstrained(options: &UnitOptions) -> bool {
         update: _,
         has_heartbeat: _,
         has_health_check: _,
+        is_exempt_from_port_probe: _,
         start_period_seconds: _,
         has_quoted_commands: _,
         heartbeat_service: _,

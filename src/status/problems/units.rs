@@ -98,12 +98,18 @@ fn describe_fault(
         }
         ProblemKind::UnitUnhealthy => (format!("{unit} is unhealthy{place}: {detail}"), logs),
         ProblemKind::UnitRestarting => (format!("{unit} is restarting{place}: {detail}"), logs),
-        ProblemKind::AddressRefused => (
-            format!(
-                "{unit} passes its checks{place}, but {detail} refuses clients; compare Port= with where it listens"
-            ),
-            String::new(),
-        ),
+        ProblemKind::AddressRefused => {
+            let advice = match view.units.contains_key(unit) {
+                true => "compare Port= with where it listens, or set ProbePort=no",
+                false => "compare --port with where it listens, or adopt it with --no-probe-port",
+            };
+            (
+                format!(
+                    "{unit} passes its checks{place}, but {detail} refuses clients; {advice} if that is intended"
+                ),
+                String::new(),
+            )
+        }
         ProblemKind::JobFailed => {
             let logs = timer_log_command(view, unit, machine.filter(|_| is_per_machine)).unwrap_or(logs);
             (format!("{unit}: {detail}"), if job_state(view, unit).is_some() { runs } else { logs })

@@ -42,6 +42,10 @@ pub(super) struct AdoptArgs {
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
     port: Option<u16>,
 
+    /// Accept that the port is closed while the checks pass, as on loopback or on a standby
+    #[arg(long, requires = "port")]
+    no_probe_port: bool,
+
     /// Tag to publish with the heartbeat; repeatable
     #[arg(long = "tag", value_name = "TAG")]
     tags: Vec<String>,
@@ -68,8 +72,10 @@ pub(super) struct ReleaseArgs {
 }
 
 pub(super) async fn adopt_units(client: &Client, args: AdoptArgs, format: Format) -> Result<(), Failure> {
-    let AdoptArgs { units, machines, port, tags, health_checks, budgets } = args;
-    let record = AdoptionRecord { since: RecordTime::new(wall_time()), port, tags, health_checks, budgets };
+    let AdoptArgs { units, machines, port, no_probe_port, tags, health_checks, budgets } = args;
+    let probe_port = port.is_some() && !health_checks.is_empty() && !no_probe_port;
+    let since = RecordTime::new(wall_time());
+    let record = AdoptionRecord { since, port, tags, health_checks, budgets, probe_port };
     require_valid_adoption(&record)?;
     let units = unit_names(&expand_all_braces(&units)?)?;
     let view = ClusterView::load(client).await?;

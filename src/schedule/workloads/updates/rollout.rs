@@ -109,6 +109,7 @@ impl UnitUpdate<'_> {
             image_pull: None,
             has_quoted_commands: false,
             has_health_check: false,
+            is_exempt_from_port_probe: false,
             start_period_seconds: None,
             data: BTreeSet::new(),
             secrets: options.secrets.keys().map(|name| (name.clone(), None)).collect_map(),
