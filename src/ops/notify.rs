@@ -57,8 +57,9 @@ pub async fn add_channel(
     }
     let secret_version = if url_file.is_none() { Some(store_url(client, name, &url).await?) } else { None };
     let (old, revision) = (channels.valid(name), random_u64() as u32);
+    let (host, covers_templates) = (url.host().into(), !content.units.is_empty());
     let channel =
-        Channel { revision, format, host: url.host().into(), secret_version, url_file, content, test: None };
+        Channel { revision, format, host, secret_version, url_file, content, covers_templates, test: None };
     if old.is_some_and(|old| channel == Channel { revision, test: None, ..old.clone() }) {
         return Ok("unchanged");
     }
@@ -148,7 +149,8 @@ pub async fn mute(
             "a cluster has at most {MAX_MUTES} mutes; end some with `muster notify unmute`"
         )));
     }
-    let mute = Mute { scope, until: RecordTime::new(wall_time() + time), reason, by: current_user_at_host() };
+    let (until, covers_templates) = (RecordTime::new(wall_time() + time), !scope.units.is_empty());
+    let mute = Mute { scope, covers_templates, until, reason, by: current_user_at_host() };
     client.put_record(&key, &mute, Some(seconds.into())).await?;
     Ok(mute)
 }

@@ -137,6 +137,9 @@ pub struct Channel {
     pub url_file: Option<PathBuf>,
     #[serde(flatten)]
     pub content: ChannelContent,
+    /// `web` in [`ChannelContent::units`] selects `web@` even if `web.service` exists. Earlier releases did not store this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub covers_templates: bool,
     /// Random id of a waiting `muster notify test`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub test: Option<u32>,
@@ -197,6 +200,9 @@ impl MuteScope {
 pub struct Mute {
     #[serde(flatten)]
     pub scope: MuteScope,
+    /// As [`Channel::covers_templates`]. It is no part of the scope, whose id must not change.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub covers_templates: bool,
     /// End of the mute. The TTL alone would not end it while the store has no quorum.
     pub until: RecordTime,
     pub reason: String,

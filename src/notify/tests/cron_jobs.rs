@@ -96,7 +96,13 @@ fn one_failure_and_one_missed_run_are_all_that_is_reported() {
 fn each_machine_that_begins_to_fail_is_news_although_they_share_a_problem() {
     let record = json!({"every_seconds": 86_400, "grace_seconds": 60, "min": 1, "since": time(0)});
     let scope = MuteScope { machine: Some("m4".parse().unwrap()), ..MuteScope::default() };
-    let mute = Mute { scope, until: time(86_400), reason: String::new(), by: String::new() };
+    let mute = Mute {
+        scope,
+        covers_templates: false,
+        until: time(86_400),
+        reason: String::new(),
+        by: String::new(),
+    };
     let mut sender = VirtualSender { mutes: vec![mute], ..VirtualSender::default() };
     let mut receipts = BTreeMap::<&str, Receipt>::new();
     for (runs, news) in [

@@ -319,7 +319,13 @@ fn messages_are_five_minutes_apart_and_open_problems_are_repeated_daily() {
 #[test]
 fn only_a_problem_that_outlasts_its_mute_is_reported() {
     let scope = MuteScope { machine: "m2".parse().ok(), ..MuteScope::default() };
-    let mutes = vec![Mute { scope, until: time(7200), reason: String::new(), by: String::new() }];
+    let mutes = vec![Mute {
+        scope,
+        covers_templates: false,
+        until: time(7200),
+        reason: String::new(),
+        by: String::new(),
+    }];
     let mut sender = VirtualSender { mutes, ..Default::default() };
     let problems = [vec![unit("other", ProblemKind::UnitFailed)], lost_machine(3)].concat();
     let messages = [sender.run(1000, &problems), sender.run(9000, &problems[..3])].concat();
@@ -330,6 +336,7 @@ fn only_a_problem_that_outlasts_its_mute_is_reported() {
 fn a_problem_that_ends_just_before_its_mute_is_not_reported() {
     let mutes = vec![Mute {
         scope: MuteScope::default(),
+        covers_templates: false,
         until: time(600),
         reason: String::new(),
         by: String::new(),
@@ -356,6 +363,27 @@ fn a_channel_gets_only_its_units_and_not_its_own_failure() {
         let mut sender = VirtualSender::default();
         sender.channel.content.units = vec![pattern.into()];
         assert_eq!(summary(&sender.run(600, &lost_machine(3))), [expected]);
+    }
+}
+
+#[test]
+fn in_a_record_of_an_earlier_release_the_name_of_a_unit_does_not_select_its_namesake_template() {
+    for (field, has_namesake, is_selected) in
+        [("", true, false), ("", false, true), (r#","covers_templates":true"#, true, true)]
+    {
+        let mut observation = Observation::of_problems(vec![unit("web@1", ProblemKind::UnitFailed)]);
+        observation.namesakes.extend(has_namesake.then(|| "web.service".parse().unwrap()));
+        let channel =
+            format!(r#"{{"revision":1,"format":"json","host":"h","units":["web.service"]{field}}}"#);
+        let mut sender =
+            VirtualSender { channel: serde_json::from_str(&channel).unwrap(), ..Default::default() };
+        assert_eq!(sender.run_with(600, &observation).len(), usize::from(is_selected), "{channel}");
+        let mute = format!(
+            r#"{{"units":["web.service"],"until":"2030-01-01T00:00:00Z","reason":"","by":""{field}}}"#
+        );
+        let mut sender =
+            VirtualSender { mutes: vec![serde_json::from_str(&mute).unwrap()], ..Default::default() };
+        assert_eq!(sender.run_with(600, &observation).is_empty(), is_selected, "{mute}");
     }
 }
 
@@ -398,6 +426,7 @@ fn rollouts_go_only_to_channels_that_ask_for_them() {
                     &Observation {
                         failed_runs: BTreeMap::new(),
                         undecided: Vec::new(),
+                        namesakes: Default::default(),
                         sightings: vec![Sighting { id: "r".into(), topic, presence }],
                         is_complete: true,
                     },

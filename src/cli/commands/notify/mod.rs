@@ -265,11 +265,11 @@ async fn warn_of_unmatched(client: &Client, patterns: &[String]) {
         view.snapshot.expectations.names().map(|name| ProblemSubject::Heartbeat(name.to_string()));
     let subjects = Vec::from_iter(units.cloned().map(ProblemSubject::Unit).chain(heartbeats));
     for pattern in patterns {
-        if !subjects.iter().any(|subject| matches_units(subject, std::slice::from_ref(pattern))) {
+        if !subjects.iter().any(|subject| matches_units(subject, std::slice::from_ref(pattern), None)) {
             errln!("muster: warning: no unit or expected heartbeat matches {pattern}");
         }
     }
-    let is_selected = |unit: &UnitName| matches_units(&ProblemSubject::Unit(unit.clone()), patterns);
+    let is_selected = |unit: &UnitName| matches_units(&ProblemSubject::Unit(unit.clone()), patterns, None);
     for (service, timer) in &view.timers_by_service {
         if view.units.contains_key(service) && is_selected(timer) && !is_selected(service) {
             errln!(
