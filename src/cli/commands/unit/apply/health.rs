@@ -30,6 +30,8 @@ const EARLY_EXIT_TIME: Duration = Duration::from_secs(1);
 /// Number of failed copies whose last lines are shown.
 const MAX_LOG_EXCERPTS: usize = 3;
 
+const NO_BLOCK_ADVICE: &str = "the files are applied; if a check needs a later step, such as a migration, pass --no-block to skip this wait";
+
 type ReadinessByCopy = Vec<((UnitName, MachineId), Readiness)>;
 
 /// Returns the changed units that have `HealthCheck=`, and the others. An update in steps has judged its copies already.
@@ -79,7 +81,7 @@ pub(super) async fn require_no_early_exit(
         let text = format!("has exited right after its start on {}", view.machine_name(&copy.1));
         (has_crashed || Health::of_report(state).has_failed()).then_some((copy, Readiness::Failed(text)))
     });
-    report_failures(settings, &view, failed.collect()).await
+    report_failures(settings, &view, failed.collect(), None).await
 }
 
 /// Does nothing with `--no-block`. Without `--wait`, a longer start period extends the default timeout.
@@ -136,7 +138,12 @@ pub(super) async fn wait_for_first_checks(
             outln!("{unit}: healthy");
         }
     }
-    report_failures(settings, &view, copies).await
+    let fails_check = |((unit, id), readiness): &((UnitName, MachineId), Readiness)| {
+        let state = view.states.get(unit).and_then(|states| states.get(id));
+        unready_text(readiness).is_some() && state.is_some_and(|state| state.failing_check.is_some())
+    };
+    let advice = copies.iter().any(fails_check).then_some(NO_BLOCK_ADVICE);
+    report_failures(settings, &view, copies, advice).await
 }
 
 fn unready_text(readiness: &Readiness) -> Option<&str> {
@@ -150,6 +157,7 @@ async fn report_failures(
     settings: &ClientSettings,
     view: &ClusterView,
     copies: ReadinessByCopy,
+    advice: Option<&str>,
 ) -> Result<(), Failure> {
     let mut failures = Vec::new();
     for (copy, readiness) in copies {
@@ -163,5 +171,6 @@ async fn report_failures(
         }
         failures.push(Failure::new(message));
     }
+    failures.extend(advice.map(Failure::new));
     combine_failures(failures)
 }
