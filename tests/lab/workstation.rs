@@ -142,13 +142,14 @@ fn arguments_arrive_as_typed(lab: &Lab, workstation: Machine<'_>) {
 lines'"#;
     let printed = "<a\\b><ends\\><\\\\><it's><!x><$HOME *><two\nlines>";
     for number in 1..=3 {
-        expect(workstation, &format!("muster ssh m{number} {words}"), 0, &[printed]);
+        expect(workstation, &format!("muster ssh --literal m{number} {words}"), 0, &[printed]);
         expect(workstation, &format!("muster unit exec web@{number} -- {words}"), 0, &[printed]);
     }
     shell(lab.machine(2), "mv /usr/bin/sudo /usr/bin/sudo.gone");
     expect(workstation, "muster ssh -l root m2 sudo id -un", 0, &["root\n"]);
     shell(lab.machine(2), "mv /usr/bin/sudo.gone /usr/bin/sudo");
     expect(workstation, "muster ssh m1 'echo a b | wc -w'", 0, &["2\n"]);
+    expect(workstation, "muster ssh m1 echo '/etc/passw[d]' '&&' echo 'a   b'", 0, &["/etc/passwd\na b\n"]);
 }
 
 /// A watch must outlast the machine that carries it.

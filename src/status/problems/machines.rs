@@ -149,7 +149,9 @@ pub(super) fn explain_command(view: &ClusterView, noun: &str, name: &str) -> Str
 
 /// Returns the command line that runs `command` as root on another machine.
 pub(super) fn command_on(host: &str, command: &str) -> String {
-    format!("muster ssh {} sudo {command}", shell_word(host))
+    // The machine's shell would undo the quoting of a word.
+    let literal = if command.contains('\'') { "--literal " } else { "" };
+    format!("muster ssh {literal}{} sudo {command}", shell_word(host))
 }
 
 fn no_machines_problem(view: &ClusterView) -> Option<Problem> {

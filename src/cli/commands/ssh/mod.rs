@@ -31,7 +31,11 @@ pub(crate) struct Args {
     #[command(flatten)]
     login: LoginArgs,
 
-    /// Command to run instead of a shell, with its arguments as typed. A single word is a line for the login shell
+    /// Pass the command's arguments as typed, so that no shell splits or expands them
+    #[arg(long, requires = "command")]
+    literal: bool,
+
+    /// Command to run instead of a shell. As with ssh, its words form one line for the login shell
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "COMMAND")]
     command: Vec<String>,
 }
@@ -51,10 +55,18 @@ pub(crate) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let client = Client::new(&context.client_settings()?)?;
     let view = block_on(async { Ok(ClusterView::load(&client).await?) })?;
     let line = match args.command.as_slice() {
-        [] | [_] => args.command.first().cloned(),
-        words => Some(quoted_line(words.iter().map(String::as_str))),
+        [] => None,
+        words if args.literal || is_plain_sudo_command(words) => {
+            Some(quoted_line(words.iter().map(String::as_str)))
+        }
+        words => Some(words.join(" ")),
     };
     args.login.run_ssh(context, &view, &resolve_target(&view, &args.target)?, &[], line)
+}
+
+/// Returns whether `words` begin with sudo, and mean the same quoted as they do to a shell.
+fn is_plain_sudo_command(words: &[String]) -> bool {
+    words[0] == "sudo" && words.iter().all(|word| shell_word(word) == **word)
 }
 
 /// Returns the line that makes any login shell run the command `words`. ssh passes on only a line.
