@@ -164,7 +164,7 @@ fn the_command_of_a_v3_lock_has_ended_before_the_next_holder_starts() {
         (etcdctl, "kill -KILL $(systemctl show -P MainPID 'muster-lock-*')"),
         (etcdctl, "kill -KILL $(pgrep -fx 'sleep 7002')"),
     ] {
-        let holder = format!("systemd-run --collect {front_end} lock a/b --ttl 9 worker");
+        let holder = format!("systemd-run --collect {front_end} lock a/b --guarded --ttl 9 worker");
         machine.ok(&["sh", "-c", &holder]);
         wait_for("the workers", TIMEOUT, || machine.ok(&["sh", "-c", count_workers]).trim() == "2");
         machine.ok(&["sh", "-c", fault]);
@@ -174,17 +174,17 @@ fn the_command_of_a_v3_lock_has_ended_before_the_next_holder_starts() {
     // A unit would take the command out of its user or its sandbox.
     machine.ok(&["install", "-m", "644", "/etc/muster/tls/root.key", "/opt/root.key"]);
     let shows_unit = "muster --cert /etc/muster/tls/root.crt --key /opt/root.key kv --api 3 lock c $FLAG -- \
-                      grep -c muster-lock- /proc/self/cgroup; true";
-    for (wrapper, is_guarded) in [
-        ("env", true),
-        ("env FLAG=--unguarded", false),
-        ("runuser -u nobody --", false),
-        ("flock /root/further-file", false),
-        ("systemd-run --quiet --pipe --property=PrivateTmp=yes", false),
+                      cat /proc/self/cgroup 2>&1; true";
+    let run = |wrapper: &str| machine.ok(&Vec::from_iter(wrapper.split(' ').chain(["sh", "-c", shows_unit])));
+    assert!(run("env FLAG=--guarded").contains("muster-lock-"));
+    let unguarded = run("env");
+    assert!(unguarded.contains("0::/") && !unguarded.contains("muster-lock-"), "{unguarded}");
+    for wrapper in [
+        "runuser -u nobody --",
+        "flock /root/further-file",
+        "systemd-run --quiet --pipe --property=PrivateTmp=yes",
     ] {
-        let words = Vec::from_iter(wrapper.split(' ').chain(["sh", "-c", shows_unit]));
-        let count: u32 = machine.ok(&words).trim().parse().expect("a count");
-        assert_eq!(count > 0, is_guarded, "{wrapper}");
+        assert!(run(&format!("{wrapper} env FLAG=--guarded")).contains("--guarded needs root"), "{wrapper}");
     }
 }
 
@@ -195,9 +195,11 @@ fn the_unit_of_a_lock_passes_on_the_callers_settings_and_shows_them_to_nobody_el
     let script = "printenv SECRET; printf %s \"$1\" | od -An -tx1; umask; ulimit -n; nice\n\
                   { systemctl show 'muster-lock-*'; cat /run/systemd/transient/* /dev/shm/*; } 2>&1 | grep -c hunter";
     machine.write("/root/show", &format!("{script}\ntrue\n"));
-    for (front_end, settings) in [("muster", "0022 1024 0"), ("muster kv --api 3", "0077 777 5")] {
+    for (front_end, settings) in
+        [("muster lock", "0022 1024 0"), ("muster kv --api 3 lock --guarded", "0077 777 5")]
+    {
         let call = format!(
-            "umask 077; ulimit -n 777; SECRET=hunter2 BINARY=$'\\xff' nice -n 5 {front_end} lock a -- sh /root/show $'$\\xff'"
+            "umask 077; ulimit -n 777; SECRET=hunter2 BINARY=$'\\xff' nice -n 5 {front_end} a -- sh /root/show $'$\\xff'"
         );
         let shown = machine.ok(&["bash", "-c", &call]);
         assert_eq!(Vec::from_iter(shown.split_whitespace()).join(" "), format!("hunter2 24 ff {settings} 0"));

@@ -205,7 +205,10 @@ const COPY_FLAGS: &[Flag] = &[
 ];
 const LOCK_FLAGS: &[Flag] = &[
     integer_flag("ttl", "Seconds after which the lock of a dead client is released").with_default("10"),
-    bool_flag("unguarded", "Run COMMAND without a systemd unit of its own; it may then outlive the lock"),
+    bool_flag(
+        "guarded",
+        "End COMMAND through a systemd unit before the lock is lost; otherwise it may outlive the lock",
+    ),
     // Set in the unit that guards the command.
     bool_flag("inside", ""),
 ];

@@ -1,5 +1,5 @@
-//! Runs the command of `lock`. If possible, it gets the protection of `muster lock`: a systemd unit that ends it before the
-//! lease can expire.
+//! Runs the command of `lock`. With `--guarded`, it gets the protection of `muster lock`: a systemd unit that ends it before
+//! the lease can expire.
 
 use std::ffi::OsString;
 use std::pin::pin;
@@ -23,6 +23,7 @@ use muster_systemd::notify;
 
 use super::arguments::{V3CommandArgs, bytes_to_os_string, lossy_text};
 use super::context::{V3Context, header_revision};
+use super::output::bad_arguments;
 use super::process_tree::ProcessTree;
 use super::watch::describe_exit;
 use crate::failure::propagate_exit_status;
@@ -39,7 +40,7 @@ pub(super) fn lock_ttl(args: &V3CommandArgs) -> i64 {
     Some(args.integer_flag_value("ttl")).filter(|ttl| *ttl > 0).unwrap_or(DEFAULT_TTL_SECONDS)
 }
 
-/// If the command line is a `lock` whose command can be guarded, runs it again in a transient unit and returns its outcome.
+/// If the command line is a `lock --guarded`, runs it again in a transient unit and returns its outcome.
 /// Call this before anything prompts for a password. `is_direct` says that the store is reached without ssh, whose agent
 /// a unit cannot use.
 pub fn run_in_unit(
@@ -47,10 +48,18 @@ pub fn run_in_unit(
     args: &V3CommandArgs,
     is_direct: impl FnOnce() -> bool,
 ) -> Option<Result<(), Failure>> {
-    let is_wanted = path == "lock"
-        && args.operands.len() > 1
-        && !["unguarded", "inside"].into_iter().any(|flag| args.is_flag_enabled(flag));
-    let settings = is_wanted.then(same_surroundings)?.filter(|_| is_direct())?;
+    if path != "lock" || !args.is_flag_enabled("guarded") || args.is_flag_enabled("inside") {
+        return None;
+    }
+    if args.operands.len() < 2 {
+        return Some(Err(bad_arguments("--guarded needs a command")));
+    }
+    let Some(settings) = same_surroundings().filter(|_| is_direct()) else {
+        return Some(Err(Failure::new(
+            "--guarded needs root on a machine of the cluster that runs systemd, outside any sandbox, and no open files \
+             besides the standard streams",
+        )));
+    };
     Some(block_on(async {
         let ttl = Duration::from_secs(lock_ttl(args).unsigned_abs().max(MIN_TTL_SECONDS)).min(NO_TIMEOUT);
         propagate_exit_status(transient_unit::run(&args.operand_text(0), ttl, &settings, print_notice).await?)
@@ -176,6 +185,11 @@ pub(super) async fn run_unguarded(
         }
         processes.terminate(child.id().and_then(|id| i32::try_from(id).ok()).map(Pid::from_raw), stop_signal);
     };
+    if failure.is_some() {
+        print_notice(
+            "the lock was lost before the command had ended, so it may have run beside the next holder; --guarded prevents that",
+        );
+    }
     failure.map_or_else(|| propagate_status(context, status), Err)
 }
 
