@@ -4,7 +4,7 @@ mod v2;
 mod v3;
 
 pub use v2::{CopiedTree, exposure_of_tree, write_tree};
-pub use v3::{CopiedKeys, RangeMirror, copy_range, exposure_of_range};
+pub use v3::{CopiedKeys, CopyOptions, RangeMirror, copy_range, exposure_of_range};
 
 use reqwest::Method;
 
@@ -39,6 +39,10 @@ pub enum CopyError {
 pub enum RaiseError {
     #[error("that needs the role root")]
     Denied,
+    #[error(
+        "that would discard the history of its other keys, which `muster kv --api 3 copy --discard-history` allows"
+    )]
+    InUse,
     #[error("only a Muster store can, with 0.4 on all members")]
     Unsupported,
     #[error(transparent)]

@@ -12,7 +12,7 @@ use muster_proto::{
     TxnOperation, TxnRequest, V3Error, WatchCreateRequest,
 };
 
-use super::{CopyError, CopyFindings, Exposure, is_muster_record, raise, without_credentials};
+use super::{CopyError, CopyFindings, Exposure, RaiseError, is_muster_record, raise, without_credentials};
 use crate::{V3Client, V3ClientError};
 
 /// Number of keys per range request. At etcd's default limit of 1.5 MiB per value, a response is about 400 MB.
@@ -84,8 +84,15 @@ pub async fn exposure_of_range(settings: &ClientSettings, (key, range_end): KeyR
     if client.call(request).await.is_ok() { Exposure::Open } else { Exposure::Closed }
 }
 
-/// Copies the keys of `range` and their leases. The keys of a lock or an election keep their order. With `prunes`, then
-/// removes the keys that the source lacks.
+#[derive(Clone, Copy)]
+pub struct CopyOptions {
+    /// Remove the keys that the source lacks.
+    pub prunes: bool,
+    /// Raise the revision even if the destination has keys that the copy does not replace.
+    pub discards_history: bool,
+}
+
+/// Copies the keys of `range` and their leases. The keys of a lock or an election keep their order.
 ///
 /// `destination` is for the store that `settings` name.
 pub async fn copy_range(
@@ -93,7 +100,7 @@ pub async fn copy_range(
     destination: &V3Client,
     settings: &ClientSettings,
     range: KeyRange,
-    prunes: bool,
+    CopyOptions { prunes, discards_history }: CopyOptions,
 ) -> Result<CopiedKeys, CopyError> {
     // Listing these first keeps `prunes` from removing what clients write during the copy.
     let uncopied = match list_keys(destination, range.clone()).await {
@@ -101,10 +108,20 @@ pub async fn copy_range(
         Err(error) if error.is(&V3Error::PermissionDenied) && !prunes => BTreeMap::new(),
         outcome => outcome.map_err(|error| CopyError::List(error.to_string()))?,
     };
+    let is_in_use = !discards_history
+        && (has_keys_outside(destination, &range).await?
+            || !prunes && !uncopied.is_empty() && {
+                let copied = list_keys(source, range.clone()).await.map_err(CopyError::Read)?;
+                uncopied.keys().any(|key| !copied.contains_key(key))
+            });
     let mut pages = PagedRangeReader::new(source, range);
     let mut next = pages.next().await.map_err(CopyError::Read)?;
     let revision = pages.request.revision;
-    let raised = raise(settings, "revision", revision.unsigned_abs()).await;
+    let raised = if is_in_use {
+        Err(RaiseError::InUse)
+    } else {
+        raise(settings, "revision", revision.unsigned_abs()).await
+    };
     let mut copy = RangeCopy {
         source,
         destination,
@@ -131,6 +148,27 @@ pub async fn copy_range(
     }
     let leases = copy.is_alive.values().filter(|is_alive| **is_alive).count();
     Ok(CopiedKeys { keys: copy.keys, leases, revision, findings })
+}
+
+/// Returns whether clients have keys before or after `range`. A user who may not read those cannot raise the revision either.
+async fn has_keys_outside(client: &V3Client, (start, end): &KeyRange) -> Result<bool, CopyError> {
+    // As a key, this is the lowest one, and as an end it is no bound.
+    let unbounded = Bytes::from_static(b"\0");
+    let before = (*start != unbounded).then(|| (unbounded.clone(), start.clone()));
+    for range in before.into_iter().chain((*end != unbounded).then(|| (end.clone(), unbounded.clone()))) {
+        let mut pages = PagedRangeReader::new(client, range);
+        pages.request.keys_only = true;
+        loop {
+            match pages.next().await {
+                Ok(Some(page)) if page.iter().all(|pair| is_muster_record(&pair.key)) => {}
+                Ok(Some(_)) => return Ok(true),
+                Ok(None) => break,
+                Err(error) if error.is(&V3Error::PermissionDenied) => break,
+                Err(error) => return Err(CopyError::List(error.to_string())),
+            }
+        }
+    }
+    Ok(false)
 }
 
 struct RangeCopy<'a> {

@@ -103,7 +103,12 @@ fn a_v3_watch_from_the_source_is_cancelled_and_an_open_one_continues() {
     let open = Background::start(etcdctl(&url, &["watch", "own", "--rev", "1"]));
     open.wait_for_output("before");
 
-    assert!(succeed(kv(&url, &["copy", "--from", &source, "a"])).contains("as of revision 31 "));
+    for prefix in ["a", "", "z"] {
+        assert!(fail(kv(&url, &["copy", "--from", &source, prefix]), 0).contains("--discard-history"));
+        assert!(succeed(kv(&url, &["get", "own", "--rev", "2"])).contains("before"));
+    }
+    let copy = ["copy", "--from", &source, "--discard-history", "a"];
+    assert!(succeed(kv(&url, &copy)).contains("as of revision 31 "));
     succeed(kv(&url, &["put", "own", "after"]));
     open.wait_for_output("after");
     (0..10).for_each(|_| drop(succeed(kv(&url, &["put", "filler", "x"]))));
@@ -111,7 +116,7 @@ fn a_v3_watch_from_the_source_is_cancelled_and_an_open_one_continues() {
     cluster.nodes[0].start();
     assert!(fail(etcdctl(&url, &["watch", "a", "--rev", "32"]), 5).contains("compacted"));
     let copied: Value = serde_json::from_str(&succeed(kv(&url, &["get", "a", "-w", "json"]))).expect("JSON");
-    assert!(copied["kvs"][0]["create_revision"].as_i64() > Some(31), "{copied}");
+    assert!(copied["kvs"][0]["mod_revision"].as_i64() > Some(31), "{copied}");
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use muster_client::copy::{CopiedTree, exposure_of_tree, write_tree};
+use muster_client::copy::{CopiedTree, CopyOptions, exposure_of_tree, write_tree};
 use muster_client::{Client, ClientError, FailureKind, GetOptions, V3Client};
 use muster_config::{ClientFragment, ClientSettings, ClientTlsFragment};
 
@@ -81,7 +81,7 @@ impl CopyKeysArgs {
                     destination: &V3Client::new(settings)?,
                     settings,
                     prefix: prefix.as_bytes(),
-                    prunes: self.prune,
+                    options: CopyOptions { prunes: self.prune, discards_history: false },
                 };
                 return Box::pin(copy.run(output.format == KvOutputFormat::Known(Format::Json))).await;
             }

@@ -202,6 +202,10 @@ const COPY_FLAGS: &[Flag] = &[
     string_flag("from-key", "FILE", "Private key of --from-cert"),
     string_flag("from-user", "NAME[:PASSWORD]", "User at the source store; prompts if there is no password"),
     bool_flag("prune", "Remove the keys with PREFIX that the source lacks, except Muster's own records"),
+    bool_flag(
+        "discard-history",
+        "Raise the revision above the source's even if other keys lose their history by that",
+    ),
 ];
 const LOCK_FLAGS: &[Flag] = &[
     integer_flag("ttl", "Seconds after which the lock of a dead client is released").with_default("10"),

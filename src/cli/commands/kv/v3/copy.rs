@@ -6,7 +6,7 @@ use std::time::Duration;
 use muster_base::util::text::percent_decode;
 use muster_client::V3Client;
 use muster_client::copy::{
-    CopiedKeys, CopyError, CopyFindings, Exposure, RangeMirror, copy_range, exposure_of_range,
+    CopiedKeys, CopyError, CopyFindings, CopyOptions, Exposure, RangeMirror, copy_range, exposure_of_range,
 };
 use muster_config::{ClientSettings, Credentials};
 use muster_proto::Bytes;
@@ -31,7 +31,10 @@ pub(super) async fn copy(args: &V3CommandArgs, context: &V3Context) -> Result<()
         destination: &context.client,
         settings: &context.settings,
         prefix: &args.operand(0),
-        prunes: args.is_flag_enabled("prune"),
+        options: CopyOptions {
+            prunes: args.is_flag_enabled("prune"),
+            discards_history: args.is_flag_enabled("discard-history"),
+        },
     };
     copy.run(context.is_json_required()).await
 }
@@ -43,20 +46,20 @@ pub(crate) struct KeyCopy<'a> {
     /// The settings of `destination`.
     pub settings: &'a ClientSettings,
     pub prefix: &'a [u8],
-    pub prunes: bool,
+    pub options: CopyOptions,
 }
 
 impl KeyCopy<'_> {
     pub(crate) async fn run(&self, prints_json: bool) -> Result<(), Failure> {
         let (source, range) =
             (V3Client::new(&with_user_from_urls(self.source.clone()))?, prefix_range(self.prefix));
-        let copying = copy_range(&source, self.destination, self.settings, range.clone(), self.prunes);
+        let copying = copy_range(&source, self.destination, self.settings, range.clone(), self.options);
         let CopiedKeys { keys, leases, revision, findings } = Box::pin(copying).await?;
         warn_of_exposure(
             exposure_of_range(self.source, range.clone()).await,
             exposure_of_range(self.settings, range).await,
         );
-        print_findings(&findings, self.prunes, "revision");
+        print_findings(&findings, self.options.prunes, "revision");
         if prints_json {
             let (extra, removed) = (findings.extra.len(), findings.removed.len());
             return print_json(&format!(
