@@ -31,6 +31,7 @@ pub struct RolloutOverrides {
     pub soak: Option<Duration>,
     pub canary: BTreeMap<String, String>,
     pub remove_old_kernels: bool,
+    pub ignores_outdated: bool,
 }
 
 impl RolloutOverrides {
@@ -50,6 +51,8 @@ impl RolloutOverrides {
             soak_seconds: self.soak.map_or(base.soak_seconds, |soak| soak.as_secs()),
             canary: if self.canary.is_empty() { base.canary } else { self.canary.clone() },
             remove_old_kernels: self.remove_old_kernels || base.remove_old_kernels,
+            adds_waves: base.adds_waves && self.waves.is_none(),
+            reboots_outdated: base.reboots_outdated && !self.ignores_outdated,
         })
     }
 }
@@ -71,6 +74,8 @@ pub enum PatchError {
         "invalid waves: each size includes the earlier waves, so the sizes must grow from at least 1, as in 1,10%,100%"
     )]
     InvalidWaves,
+    #[error("plan {0} was made without --ignore-outdated; plan again with it")]
+    PlannedWithOutdated(u64),
     #[error("the schedule has no future time")]
     NeverDue,
     #[error("{0}; a group has one rollout at a time; see `muster patch status`")]
@@ -131,6 +136,9 @@ fn plan_order(
             let order = plan.ok_or(PatchError::StalePlan(*number))?.order;
             if !overrides.updates.includes(order.options.updates) {
                 return Err(PatchError::OtherUpdates(*number));
+            }
+            if overrides.ignores_outdated && order.options.reboots_outdated {
+                return Err(PatchError::PlannedWithOutdated(*number));
             }
             Ok(RolloutOrder { desired: Desired::Running, options: overrides.apply(order.options)?, ..order })
         }

@@ -157,12 +157,16 @@ impl<H: RebootHost> PatchInstaller<H> {
                 let retries = report.freeze_retries.saturating_add(1);
                 report = self.update(&report, |report| report.freeze_retries = retries).await?;
             }
-            report = self.run_freeze(&report).await?;
+            report = self.run_freeze(&report, order).await?;
         }
         Ok(())
     }
 
-    async fn run_freeze(&self, report: &PatchReport) -> Result<PatchReport, RebootError> {
+    async fn run_freeze(
+        &self,
+        report: &PatchReport,
+        order: &RolloutOrder,
+    ) -> Result<PatchReport, RebootError> {
         let outcome = self.host.run_driver(DriverCall::new(DriverVerb::Freeze, report)).await?;
         let parsed = if outcome.status == Some(0) {
             FreezeOutput::parse(&outcome.output)
@@ -192,11 +196,15 @@ impl<H: RebootHost> PatchInstaller<H> {
         // The instances of a template run the same program, whatever each machine calls them.
         let services =
             Vec::from_iter(services.iter().map(|unit| unit.name().template().unwrap_or(unit.name().clone())));
-        let reboot_reason = Box::pin(self.triggers.describe_pending_updates()).await;
+        let mut reboot_reason = Box::pin(self.triggers.describe_pending_updates()).await;
+        let ignored = reboot_reason.take_if(|_| !order.options.reboots_outdated);
+        let ignored = ignored
+            .map(|reason| format!("installed updates need a reboot, which this rollout ignores: {reason}"));
         self.host_observer.set_failed_sources(&frozen.failed_sources).await?;
         let record_freeze = |report: &mut PatchReport| {
             (report.services, report.reboot_reason) = (names(&services), reboot_reason.clone());
-            (report.had_agent, report.notes) = (had_agent, frozen.notes.clone());
+            (report.had_agent, report.notes) =
+                (had_agent, frozen.notes.iter().chain(&ignored).cloned().collect());
             (report.state, report.is_store_member) = (MachinePatchState::Frozen, is_store_member);
             (report.platform, report.repair, report.units) =
                 (frozen.platform.clone(), frozen.repair.clone(), units.clone());

@@ -112,7 +112,8 @@ fn trial_groups(candidates: &[WaveCandidate]) -> Vec<BTreeSet<usize>> {
     by_candidate
 }
 
-/// Each wave takes its canaries, and then further machines up to its size. `candidates` has the preferred machines first.
+/// Each wave takes its canaries, and then further machines up to its size. Only with `adds_waves` does a machine wait for its
+/// canary, or a canary exceed the size. `candidates` has the preferred machines first.
 fn fill_waves(progress: &mut RolloutProgress, candidates: &[WaveCandidate]) {
     let total = candidates.len();
     let sizes = progress.order.options.waves.iter().map(|size| size.to_count(total));
@@ -123,10 +124,12 @@ fn fill_waves(progress: &mut RolloutProgress, candidates: &[WaveCandidate]) {
         let (is_first, patched) = (progress.waves.is_empty(), total - waiting.len());
         let size = ends.find(|end| is_first || *end > patched).unwrap_or(total) - patched;
         let (mut platforms, mut tried) = (BTreeSet::new(), BTreeSet::new());
+        let mut places = 0..if progress.order.options.adds_waves { total } else { size };
+        let mut has_room = || places.next().is_some();
         let mut wave = Vec::from_iter(waiting.extract_if(.., |(candidate, untried)| {
             let is_canary = match is_first {
                 true => platforms.insert(&candidate.platform),
-                false => !untried.is_empty() && untried.is_disjoint(&tried),
+                false => !untried.is_empty() && untried.is_disjoint(&tried) && has_room(),
             };
             if is_canary {
                 tried.extend(untried.iter().copied());
@@ -137,11 +140,10 @@ fn fill_waves(progress: &mut RolloutProgress, candidates: &[WaveCandidate]) {
             progress.later_canaries.extend(wave.iter().map(|(candidate, _)| candidate.id.clone()));
         }
         // With a larger first wave, the operator has chosen to try the updates on several machines at once.
-        let others =
-            waiting.extract_if(
-                ..,
-                |(candidate, untried)| if is_first { candidate.is_selected } else { untried.is_empty() },
-            );
+        let others = waiting.extract_if(.., |(candidate, untried)| match is_first {
+            true => candidate.is_selected,
+            false => untried.is_empty() || !progress.order.options.adds_waves,
+        });
         wave.extend(others.take(size.saturating_sub(wave.len())));
         tried.extend(wave.iter().flat_map(|(_, groups)| groups));
         waiting.iter_mut().for_each(|(_, untried)| untried.retain(|group| !tried.contains(group)));
@@ -173,10 +175,15 @@ mod tests {
 
     /// Returns the waves of the machines `a` to `j`, and the number of held machines.
     fn waves(sizes: &str, change: impl Fn(&mut [WaveCandidate])) -> (String, usize) {
+        waves_with(sizes, true, change)
+    }
+
+    fn waves_with(sizes: &str, adds_waves: bool, change: impl Fn(&mut [WaveCandidate])) -> (String, usize) {
         let mut candidates: Vec<_> = ('a'..='j').map(candidate).collect();
         change(&mut candidates);
         let options = RolloutOptions {
             waves: sizes.split(',').map(|it| it.parse().unwrap()).collect(),
+            adds_waves,
             ..Default::default()
         };
         let order = RolloutOrder::new(1, jiff::Timestamp::UNIX_EPOCH, DesiredRolloutState::Running, options);
@@ -184,6 +191,18 @@ mod tests {
         assign_waves(&mut progress, candidates);
         let names = progress.waves.iter().map(|wave| wave.iter().map(MachineId::as_str).collect::<String>());
         (names.collect::<Vec<_>>().join(" "), progress.excluded.len())
+    }
+
+    #[test]
+    fn given_or_stored_sizes_are_kept_although_services_lack_a_canary() {
+        let stored: RolloutOptions = serde_json::from_str(r#"{"waves":[1],"soak_seconds":1}"#).unwrap();
+        assert!(!stored.adds_waves && !stored.reboots_outdated);
+        let pairs = |all: &mut [WaveCandidate]| {
+            all.iter_mut().enumerate().for_each(|(index, it)| it.services = [(index / 2).to_string()].into());
+        };
+        assert_eq!(waves_with("1,100%", true, pairs).0, "a cegib dfhj");
+        assert_eq!(waves_with("1,100%", false, pairs).0, "a cegibdfhj");
+        assert_eq!(waves_with("1,3", false, pairs).0, "a ce gibdfhj");
     }
 
     #[test]

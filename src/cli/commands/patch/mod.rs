@@ -67,7 +67,7 @@ enum PatchSubcommand {
         #[command(flatten)]
         options: RolloutArgs,
         /// Remove the schedule; with --security, the one for security updates
-        #[arg(long, conflicts_with_all = ["calendar", "waves", "soak", "canary", "remove_old_kernels"])]
+        #[arg(long, conflicts_with_all = ["calendar", "waves", "soak", "canary", "remove_old_kernels", "ignore_outdated"])]
         remove: bool,
     },
     /// Show the latest rollout and the schedule; `-o extended` adds the packages
@@ -94,7 +94,7 @@ struct RolloutArgs {
     /// Install only security updates; a group can have one schedule with this option and one without
     #[arg(long)]
     security: bool,
-    /// Number or share of the machines that are patched after each wave [default: 1,10%,100%]
+    /// Number or share of the machines that are patched after each wave [default: 1,10%,100%, and more if a service needs a canary]
     #[arg(long, value_name = "SIZES", value_delimiter = ',')]
     waves: Option<Vec<MaxUnavailable>>,
     /// Time for which the patched machines must stay healthy before the next wave [default: 1h]
@@ -106,6 +106,9 @@ struct RolloutArgs {
     /// Remove the kernels that apt considers unused; dnf does so by itself
     #[arg(long)]
     remove_old_kernels: bool,
+    /// Do not reboot a machine for updates that another installer has left without effect
+    #[arg(long)]
+    ignore_outdated: bool,
 }
 
 fn parse_metadata(text: &str) -> Result<(String, String), &'static str> {
@@ -120,6 +123,7 @@ impl From<RolloutArgs> for RolloutOverrides {
             soak: args.soak,
             canary: args.canary.into_iter().collect_map(),
             remove_old_kernels: args.remove_old_kernels,
+            ignores_outdated: args.ignore_outdated,
         }
     }
 }

@@ -48,6 +48,12 @@ pub struct RolloutOptions {
     pub canary: BTreeMap<String, String>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub remove_old_kernels: bool,
+    /// Waves are added to `waves` until each service has had its canary. Earlier releases did not store this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub adds_waves: bool,
+    /// A machine also reboots for updates that another installer has left without effect. Nor did they store this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub reboots_outdated: bool,
 }
 
 impl Default for RolloutOptions {
@@ -59,6 +65,8 @@ impl Default for RolloutOptions {
             soak_seconds: 60 * 60,
             canary: BTreeMap::new(),
             remove_old_kernels: false,
+            adds_waves: true,
+            reboots_outdated: true,
         }
     }
 }
