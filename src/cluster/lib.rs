@@ -29,7 +29,7 @@ pub mod view;
 pub use copy::{CopyGoal, CopyStatus, DownCause, Health, Lag, PortState, StartStage};
 pub use enrolled::EnrolledMachines;
 pub use feed::{Directories, Mirrors, SnapshotFeed};
-pub use ignored_units::read_ignored_units;
+pub use ignored_units::{read_host_monitor, read_ignored_units};
 pub use machine_lookup::MachineLookup;
 pub use record_key::{RecordKey, reboot_groups};
 pub use snapshot::{Changes, Snapshot, machine_infos};

@@ -71,9 +71,13 @@ fn a_service_that_is_not_enabled_stops_the_rollout_and_is_a_problem_until_it_run
 }
 
 #[test]
-fn a_plain_reboot_reports_the_loss_of_a_service_unless_that_is_ignored() {
+fn with_monitoring_a_plain_reboot_reports_the_loss_of_a_service_unless_that_is_ignored() {
     check(async || {
         (0..4).for_each(start_by_hand);
+        run(Reboot(3)).await;
+        wait(60).await;
+        assert_eq!((reboots(), problem_ids().await), ([0, 0, 0, 1], Vec::new()));
+        run(Write(HOST_MONITOR_KEY, r#"{"enabled":true}"#.into())).await;
         run(Reboot(2)).await;
         wait(60).await;
         assert_eq!(problem_ids().await, ["unit/manual.service/m2"]);

@@ -89,7 +89,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
             return Ok(event);
         }
         // The hooks have stopped what they are meant to.
-        reboot.record.unenabled_services = self.host_observer.unenabled_services().await?;
+        reboot.record.unenabled_services =
+            self.host_observer.unenabled_services(reboot.record.patch.is_some()).await?;
         // New requests or triggers may have appeared during the drain.
         self.record_reboot_causes(reboot).await?;
         match reboot.record.patch {

@@ -75,8 +75,16 @@ impl<H: RebootHost> HostObserver<H> {
             .await
     }
 
-    /// Returns the services that run now, and that nothing would start after a reboot.
-    pub(crate) async fn unenabled_services(&self) -> Result<BTreeSet<UnitName>, RebootError> {
+    /// Returns the services that run now, and that nothing would start after a reboot. Their loss is a problem only in
+    /// a patch rollout or with monitoring, because a plain reboot is also the way to end them.
+    pub(crate) async fn unenabled_services(
+        &self,
+        is_patching: bool,
+    ) -> Result<BTreeSet<UnitName>, RebootError> {
+        let monitor = muster_cluster::read_host_monitor(&self.context.client).await;
+        if !is_patching && !monitor.map_err(RebootError::store("read the settings of monitoring"))?.enabled {
+            return Ok(BTreeSet::new());
+        }
         let known = self.info.host_findings().await.unwrap_or_default();
         Ok(classify_unenabled(&self.context.host.host_units(&BTreeSet::new()).await?, &known).1)
     }
