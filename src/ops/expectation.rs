@@ -143,6 +143,7 @@ fn build_expectation(request: &ExpectRequest) -> Result<Expectation, OpsError> {
         since: RecordTime::new(wall_time()),
         token_hash: None,
         limits_started_runs: false,
+        delays_reboots: true,
     };
     for pair in &request.metadata {
         let (key, value) = parse_metadata_pair(pair)?;

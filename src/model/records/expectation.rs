@@ -64,6 +64,9 @@ pub struct Expectation {
     /// period may be shorter than its job.
     #[serde(default, rename = "timed", skip_serializing_if = "std::ops::Not::not")]
     pub limits_started_runs: bool,
+    /// Whether a coordinated reboot waits for a running job. False for an expectation of version 0.3.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub delays_reboots: bool,
 }
 
 impl Expectation {
