@@ -35,7 +35,7 @@ pub(super) fn check_names(source: &impl SettingsSource) -> Vec<Finding> {
             NameResolver::Machine => (do_names_resolve(&dns.domain), "muster dns enable"),
             NameResolver::Container => (
                 agent.container_dns.is_some(),
-                "muster dns enable, then unload and start the units (see `muster help containers`)",
+                "muster dns disable; muster dns enable, then unload and start the units (see `muster help containers`)",
             ),
         };
         Some(match works {

@@ -78,19 +78,19 @@ pub fn dependent_containers() -> Vec<String> {
 }
 
 /// Makes the names resolve, or else undoes its changes. Returns a line for the operator. `container_dns` is the present
-/// setting; containers are left out if it is false.
+/// setting. Containers are left out if it is false, or if version 0.3 has enabled the names without them: a firewall may
+/// keep those that run now from reaching `muster-dns`.
 pub fn enable(settings: &DnsSettings, container_dns: Option<bool>) -> Result<String, SetupError> {
     let domain = &settings.domain;
-    let is_set_up =
-        Path::new(DNS_LINK).is_symlink() && !Path::new(RESOLVED_DROP_IN).exists() && container_dns.is_some();
-    if is_set_up && do_names_resolve(domain) {
+    let is_enabled = Path::new(DNS_LINK).is_symlink();
+    if is_enabled && !Path::new(RESOLVED_DROP_IN).exists() && do_names_resolve(domain) {
         return Ok(format!("names in .{domain} resolve already"));
     }
     systemctl(&["is-active", AGENT_UNIT])
         .map_err(|_| failed("muster-agent is not running: run `muster init` or `muster join` first"))?;
     disable()?;
     let resolved_server = choose_resolved_server(settings)?;
-    let covers_containers = container_dns != Some(false);
+    let covers_containers = container_dns.unwrap_or(!is_enabled);
     // Unprivileged services must be able to read the new files.
     let previous = umask(Mode::from_bits_truncate(0o022));
     let registered = register(&settings.domain, resolved_server, covers_containers);
@@ -107,7 +107,7 @@ pub fn enable(settings: &DnsSettings, container_dns: Option<bool>) -> Result<Str
         }
         let containers = match covers_containers {
             true => "and in the containers that are installed from now on",
-            false => "but not in containers, because of container_dns = false",
+            false => "but not in containers, unless you set container_dns = true",
         };
         Ok(format!("names in .{domain} resolve through {method}, {containers} (undo: muster dns disable)"))
     });
