@@ -15,6 +15,7 @@ use muster_config::ClientSettings;
 use muster_loader::unit_name;
 use muster_model::REBALANCE_DIR;
 use muster_model::groups::group_members;
+use muster_model::options::UnitOptions;
 use muster_ops::placement::UnitMove;
 use muster_ops::placement::transfer::{GroupTransfer, dismiss_failed_move, open_order};
 use muster_ops::preview::{PlanPreview, actions_caused_by_change, load_cluster};
@@ -104,7 +105,18 @@ pub(super) async fn move_unit(
     if change.units.iter().any(|unit| view.placed_on(unit) != Some(&target)) {
         return Err(Failure::new(format!("{unit} has not moved: {name} can no longer run it")));
     }
-    wait_for_arrival(client, change.units, &target, args.wait).await
+    let times =
+        change.units.iter().filter_map(|unit| Some(configured_warm_up_time(&view.units.get(unit)?.options)));
+    let wait = args
+        .wait
+        .or(times.max().filter(|time| !time.is_zero()).map(|time| DEFAULT_TIMEOUT.saturating_add(time)));
+    wait_for_arrival(client, change.units, &target, wait).await
+}
+
+/// Returns the time that a unit's file grants a new copy for its start period and for staying healthy.
+fn configured_warm_up_time(options: &UnitOptions) -> Duration {
+    let healthy = options.update.as_ref().and_then(|policy| policy.configured_healthy_time());
+    Duration::from_secs(options.start_period_seconds.unwrap_or(0)).saturating_add(healthy.unwrap_or_default())
 }
 
 /// Waits until `units` are healthy on `target`. A copy without a predecessor has no other judge, so this also waits until
