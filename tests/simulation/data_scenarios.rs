@@ -2,7 +2,7 @@
 
 use crate::faults::CallFault;
 use crate::faults::Fault::{Kill, Restart};
-use crate::operations::Operation::{Cordon, Unit};
+use crate::operations::Operation::{Cordon, DeleteData, Unit};
 use crate::operations::UnitOperation::{self as Do, Move, MoveWithData, Relocate, Rename};
 use crate::process::Role::Agent;
 use crate::scenarios::{check, launch};
@@ -157,5 +157,21 @@ fn a_restart_that_loses_its_data_halfway_is_repeated_when_that_is_back() {
         change(ARCHIVE, Do::Restart).await;
         until_state(ARCHIVE.unit, State::Stopping).await;
         with(|world| world.delete_data(1, seconds(20)));
+    });
+}
+
+#[test]
+fn a_renamed_unit_waits_for_an_earlier_location_that_has_vanished() {
+    check(async || {
+        launch(&[Workload { file: LEDGER.file, ..VAULT }, TELLER]).await;
+        // The unit writes to its second location and returns to the first one. Both vanish.
+        for operation in [Do::Relocate, Do::Update] {
+            change(TELLER, operation).await;
+            wait(10).await;
+            run(DeleteData(1, seconds(60))).await;
+        }
+        change(TELLER, Do::Rename { keeps_machine: false }).await;
+        wait(10).await;
+        run(Unit(name("new-teller.service"), Do::Relocate)).await;
     });
 }

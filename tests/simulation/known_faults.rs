@@ -172,24 +172,6 @@ fn a_former_name_starts_without_the_location_that_it_had_under_the_other_name() 
     });
 }
 
-/// S10: the deleted copy on the same machine is newer.
-#[test]
-#[ignore = "known fault DATA-4"]
-fn a_renamed_unit_starts_empty_on_an_earlier_location_that_has_vanished() {
-    check(async || {
-        launch(&[Workload { file: LEDGER.file, ..VAULT }, TELLER]).await;
-        // The unit writes to its second location and returns to the first one. Both vanish.
-        for operation in [Do::Relocate, Do::Update] {
-            change(TELLER, operation).await;
-            wait(10).await;
-            run(DeleteData(1, seconds(60))).await;
-        }
-        change(TELLER, Do::Rename { keeps_machine: false }).await;
-        wait(10).await;
-        run(Unit(name("new-teller.service"), Do::Relocate)).await;
-    });
-}
-
 /// L1: the dependent does not run.
 #[test]
 #[ignore = "known fault DATA-5"]

@@ -96,6 +96,7 @@ impl KnownData {
     }
 
     /// Lets a new member of a sticky group take over what is known of the units that `has_left` selects, as after a rename.
+    /// One that shares a location with it passes on all its locations, because a later file may return to another.
     pub(crate) fn inherit(
         &mut self,
         unit: &UnitName,
@@ -104,9 +105,12 @@ impl KnownData {
         has_left: impl Fn(&UnitName) -> bool,
     ) {
         if !self.seen.contains_key(unit) && assignment.moves.is_none() {
-            let former = self.seen.iter().filter(|(other, _)| has_left(other));
+            let own = BTreeSet::from_iter(locations(unit, text));
+            let former =
+                self.seen.iter().filter(|(other, seen)| has_left(other) && !seen.locations.is_disjoint(&own));
             let known = BTreeSet::from_iter(former.flat_map(|(_, seen)| seen.locations.clone()));
             self.observe_with(unit, assignment, text, |location| known.contains(location));
+            self.seen.entry(unit.clone()).and_modify(|seen| seen.locations.extend(known));
         }
     }
 
