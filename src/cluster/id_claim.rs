@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use muster_base::ids::MachineId;
 use muster_base::util::log_throttle::LogThrottle;
-use muster_client::{Backoff, Client, ClientError, GetOptions, KeyNode, PutOptions};
+use muster_client::{Backoff, Client, ClientError, GetOptions, KeyNode, Mirror, PutOptions};
 use muster_config::ClientApi;
 use muster_model as model;
 use muster_model::duplicate_id::{DuplicateIdDetector, MachineIdOwner, RegistrationSample, machine_id_owner};
@@ -125,7 +125,7 @@ pub async fn wait_until_id_available(
     let mut detector = DuplicateIdDetector::default();
     let mut backoff = Backoff::with_max_delay(MAX_RETRY_DELAY);
     let wait_log = LogThrottle::log_once_until_reset();
-    let mut last_term = 0;
+    let (mut last_term, mut mirror, mut last_restores) = (0, None, 0);
     loop {
         let began = epoch.elapsed();
         match read_registration(client, id, boot_id).await {
@@ -136,6 +136,13 @@ pub async fn wait_until_id_available(
                     // its TTL. A Raft election also extends leases, so restart the detection in each new term.
                     let is_lease = client.api() == ClientApi::V3;
                     if is_lease && std::mem::replace(&mut last_term, found.raft_term) != found.raft_term {
+                        detector.reset();
+                    }
+                    // A restore adds the time of its upload to the TTL, which looks like a refresh.
+                    let restores = mirror
+                        .get_or_insert_with(|| Mirror::open(client, &model::machine_dir(id)))
+                        .history_losses();
+                    if std::mem::replace(&mut last_restores, restores) != restores {
                         detector.reset();
                     }
                     let is_ending = is_lease && found.dir.ttl <= Some(1);

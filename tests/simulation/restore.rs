@@ -49,7 +49,13 @@ impl World {
 
     /// With `is_store_lost`, the machines find a store that has nothing but the backup.
     pub fn restore(&mut self, file: &[u8], is_store_lost: bool) {
-        let live = if is_store_lost { StoredNodes::new() } else { merged_nodes(&self.back_up()) };
+        let live = (!is_store_lost).then(|| self.back_up());
+        self.restore_over(file, live.as_deref());
+    }
+
+    /// Restores `file`, and keeps what the command has read of the cluster in `live` before its upload.
+    pub fn restore_over(&mut self, file: &[u8], live: Option<&[u8]>) {
+        let (is_store_lost, live) = (live.is_none(), live.map(merged_nodes).unwrap_or_default());
         let merge = RestoreMerge {
             backup: merged_nodes(file),
             live,

@@ -43,3 +43,18 @@ fn a_machine_that_boots_between_restores_is_not_its_own_duplicate() {
         }
     });
 }
+
+/// Each upload adds its time to the TTL of the previous boot's presence.
+#[test]
+fn a_machine_that_boots_between_slow_restores_is_not_its_own_duplicate() {
+    check(async || {
+        let file = with(|world| world.back_up());
+        inject(2, Fault::PowerCut(seconds(1)));
+        for _ in 0..5 {
+            tokio::time::sleep(seconds(1)).await;
+            let live = with(|world| world.back_up());
+            tokio::time::sleep(seconds(3)).await;
+            with(|world| world.restore_over(&file, Some(&live)));
+        }
+    });
+}
