@@ -7,13 +7,14 @@ use super::{UnitFileEntry, parse_bool};
 use crate::options::credentials::CredentialOptions;
 use crate::options::local_data::anonymous_volume;
 use crate::options::ports::published_dns_port;
-use crate::options::resources;
-use crate::unitfile;
+use crate::options::{UnitOptions, heartbeat, resources};
+use crate::{replicas, unitfile};
 
 pub fn setting_warnings(unit: &UnitName, text: &str) -> Vec<String> {
     let entries = unitfile::parse(text).unwrap_or_default();
     let mut warnings: Vec<String> = resources::unclaimed_weight_warning(&entries).into_iter().collect();
     warnings.extend(missing_watchdog_warning(&entries));
+    warnings.extend(closed_port_warnings(unit, text));
     let Ok(Some(files)) = QuadletFiles::parse(text) else { return warnings };
     if let Some((key, sign)) =
         files.entries().find_map(|(_, entry)| Some((&entry.key, rootless_sign(entry)?)))
@@ -72,6 +73,27 @@ pub fn setting_warnings(unit: &UnitName, text: &str) -> Vec<String> {
     warnings
 }
 
+/// Names the steps in which a new copy that refuses clients would replace a working one.
+fn closed_port_warnings(unit: &UnitName, text: &str) -> Vec<String> {
+    // A template's options are valid only with an instance in place of `%i`.
+    let instance = replicas::instance_names(unit, 1).find(|_| unit.is_template());
+    let heartbeat = heartbeat::parse_options(instance.as_ref().unwrap_or(unit), text).ok().flatten();
+    let Some(heartbeat) = heartbeat.filter(|it| it.service_info.port.is_some()) else { return Vec::new() };
+    let unprobed = (heartbeat.probed_port().is_none() && heartbeat.probe_port.is_none()).then(|| {
+        let remedy = if heartbeat.checks.is_empty() { "add HealthCheck=tcp:PORT" } else { "set ProbePort=yes" };
+        format!(
+            "nothing tries Port=, so a new copy that refuses clients can replace a working one; {remedy}, or accept that \
+             with ProbePort=no"
+        )
+    });
+    let options = UnitOptions::parse(unit, text).unwrap_or_default();
+    let is_single = !options.global && options.replicas.map_or(unit.instance().is_none(), |count| count == 1);
+    let restarts =
+        is_single && options.conditions.is_some_and(|conditions| !conditions.restart_on.is_empty());
+    let restart = "RestartOn= restarts the only copy, and nothing undoes that if it then refuses clients; run two replicas";
+    unprobed.into_iter().chain(restarts.then(|| restart.into())).collect()
+}
+
 /// Warns about a command of Muster that retries for ever, and shows that only through systemd's watchdog.
 fn missing_watchdog_warning(entries: &[UnitFileEntry]) -> Option<String> {
     let value = |key: &str| {
@@ -124,6 +146,9 @@ mod tests {
             ("Volume=./a:/a\n[X-Muster-File a]\nLine=\"\"", "./a is mounted read-only"),
             ("[n.network/Service]\nRestart=always", "n.network: Restart= is ignored"),
             ("[Service]\nCPUWeight=10000", "reserves no CPU"),
+            ("[X-Muster]\nHeartbeat=yes\nPort=80", "add HealthCheck=tcp:PORT"),
+            ("[X-Muster]\nHeartbeat=yes\nPort=80\nHealthCheck=/bin/true", "set ProbePort=yes"),
+            ("[X-Muster]\nHeartbeat=yes\nPort=80\nProbePort=no\nRestartOn=key:/a", "the only copy"),
         ] {
             assert!(
                 matches!(&warnings(lines)[..], [only] if only.contains(expected)),

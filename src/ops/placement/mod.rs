@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::concurrent::run_concurrently;
+use muster_base::util::text::abridged_list;
 use muster_client::{Client, PutOptions};
 use muster_cluster::EnrolledMachines;
 use muster_cluster::view::placement_notes::may_leave_data_behind;
@@ -27,7 +28,7 @@ use muster_schedule::placement::planner::homes::{
     distinct_name, home_of, hostname, is_home_in_use, named_data,
 };
 
-use super::machine::require_current_agents;
+use super::machine::{old_agent_warning, require_current_agents};
 use super::preview::load_cluster;
 use super::{OpsError, read_record, read_stored_unit_file};
 
@@ -102,6 +103,7 @@ impl UnitMove {
             .extend(units.iter().filter(leaves_home).map(|unit| describe_new_home(&cluster, unit, target)));
         warnings.extend(old_copy_warnings(client, &cluster, units.iter().filter(leaves_home)).await?);
         warnings.extend(outage_warning(&cluster, &units));
+        warnings.extend(limits_of_moves(&cluster, &units));
         let calls_off = transfer::open_order(client, unit)
             .await?
             .is_some_and(|(_, it)| it.to != *target || !units.is_empty());
@@ -220,6 +222,26 @@ pub(super) fn outage_warning<'a>(
     ))
 }
 
+/// Returns what a move of `units` cannot promise to their clients.
+pub(super) fn limits_of_moves<'a>(
+    cluster: &ClusterState,
+    units: impl IntoIterator<Item = &'a UnitName>,
+) -> Vec<String> {
+    let serving = units.into_iter().filter(|unit| cluster.running.contains_key(*unit));
+    let serving = Vec::from_iter(
+        serving.filter(|unit| cluster.units.get(*unit).is_some_and(|it| it.options.has_heartbeat)),
+    );
+    let abrupt = serving.iter().filter(|unit| !cluster.units[**unit].may_overlap());
+    let abrupt = Some(abridged_list(abrupt.map(|unit| unit.as_str()))).filter(|names| !names.is_empty());
+    let abrupt = abrupt.map(|names| {
+        format!(
+            "{names}: the old copy stops first, and does not return if the new one fails or refuses clients"
+        )
+    });
+    let old_agents = cluster.machines.values().filter(|machine| !serving.is_empty() && !machine.can_ask);
+    abrupt.into_iter().chain(old_agent_warning(old_agents.map(|machine| machine.hostname.as_str()))).collect()
+}
+
 /// Returns the warning for a unit file that keeps data on its machine.
 pub(super) fn data_warning(unit: &UnitName, text: &str) -> Option<String> {
     Some(format!(
@@ -289,7 +311,13 @@ pub async fn drain_warnings(
     let gate = ServiceGate::default();
     let leaving =
         units_on(cluster, id).filter(|unit| moves_data || !cluster.units[*unit].options.stays_with_data());
-    let waits = leaving.filter_map(|unit| wait_for_repair(cluster, &gate, [unit]));
+    let leaving = Vec::from_iter(leaving);
+    // A move with data names its own limits.
+    warnings.extend(limits_of_moves(
+        cluster,
+        leaving.iter().copied().filter(|unit| !cluster.units[*unit].options.stays_with_data()),
+    ));
+    let waits = leaving.into_iter().filter_map(|unit| wait_for_repair(cluster, &gate, [unit]));
     warnings.extend(waits.map(|wait| format!("the drain will wait for {}", wait.reason())));
     Ok(warnings)
 }

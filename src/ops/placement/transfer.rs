@@ -26,7 +26,7 @@ use muster_schedule::placement::planner::homes::{distinct_name, home_of, hostnam
 
 use super::locations::{UncopiedPath, read_locations, reader_warnings};
 use super::usage::{ask_usage, check_target, exclusions, get_from_agent};
-use super::{foreign_copies, outage_warning, units_at_home};
+use super::{foreign_copies, limits_of_moves, outage_warning, units_at_home};
 use crate::machine::require_current_agents;
 use crate::{OpsError, read_stored_unit_file};
 
@@ -160,7 +160,10 @@ impl GroupTransfer {
         };
         let mut transfer = Self {
             unit: first.clone(),
-            details: Vec::from_iter(outage_warning(cluster, order.units.keys())),
+            details: outage_warning(cluster, order.units.keys())
+                .into_iter()
+                .chain(limits_of_moves(cluster, order.units.keys()))
+                .collect(),
             order,
             from,
             to,
