@@ -4,6 +4,10 @@
 checkout=$(dirname "$(dirname "$(realpath "${BASH_SOURCE[0]}")")")
 maker=${0##*/}
 
+# Prints a string of [workspace.package] in Cargo.toml: manifest_value KEY
+manifest_value() { sed -n "s/^$1 = \"\([^\"]*\)\".*/\1/p" "$checkout/Cargo.toml"; }
+repository=$(manifest_value repository)
+
 wrong() {
     printf '%s: %s; see packaging/%s --help\n' "$maker" "$1" "$maker" >&2
     exit 64
@@ -63,7 +67,7 @@ arguments() {
     local known=" $1 " words=()
     architecture='' native=''
     shift
-    version=$(sed -n 's/^version = "\(.*\)"/\1/p' "$checkout/Cargo.toml")
+    version=$(manifest_value version)
     while [ $# -gt 0 ]; do
         case $1 in
             -h | --help) usage; architecture_usage; exit ;;
@@ -100,6 +104,9 @@ arguments() {
 # Converts a semantic version for dpkg and rpm, which sort "~" before the release and read "-" as the start of a package revision.
 package_version() { sed -E 's/^([0-9.]+)-/\1~/; s/-/./g' <<<"$1"; }
 
+# Copies a binary without its symbols: strip_binary SOURCE TARGET
+strip_binary() { "${strip:-strip}" --strip-unneeded --remove-section=.comment -o "$2" "$1"; }
+
 # Stages all of Muster's files in a directory: lay ROOT
 lay() {
     local root=$1 source place mode name
@@ -108,7 +115,7 @@ lay() {
             '' | '#'*) continue ;;
             BINARY)
                 mkdir -p "$root/$(dirname "$place")"
-                "$strip" --strip-unneeded --remove-section=.comment -o "$root/$place" "$binary"
+                strip_binary "$binary" "$root/$place"
                 chmod "$mode" "$root/$place"
                 ;;
             */) (cd "$checkout/$source" && find . ! -type d -exec install -D -m "$mode" {} "$root/$place{}" ';') ;;
