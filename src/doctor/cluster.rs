@@ -275,7 +275,7 @@ async fn check_rebootd_reports(client: &Client) -> Vec<Finding> {
             ));
         }
         findings.extend(member.host.describe_unenabled_services().map(|warning| Finding {
-            suggested_fix: Some("run `systemctl enable` for each, or stop it".into()),
+            suggested_fix: Some("run `systemctl enable` for each, give a program a unit, or stop it".into()),
             ..Finding::warning("reboot", format!("{name}: {warning}"))
         }));
         for path in member.ignored_hooks {

@@ -1,7 +1,9 @@
 //! A unit that belongs to the host and not to the cluster, as [`crate::systemd1::host_services`] reads it.
 
+use std::collections::BTreeSet;
+
 use muster_base::ids::UnitName;
-use muster_model::records::unit_event::describe_failure;
+use muster_model::records::unit_event::{REFUSED_START, describe_failure};
 
 use crate::UnitStatus;
 
@@ -17,6 +19,10 @@ pub struct HostUnit {
     /// The service is enabled but has no process, although it neither starts on demand nor has finished its work. This is
     /// read only for a unit that was named.
     pub is_missing: bool,
+    /// The service was due at the boot or at its timer's last elapse, and systemd has not started it.
+    pub is_refused: bool,
+    /// The programs that a login has left running, as with nohup or tmux.
+    pub detached_programs: BTreeSet<String>,
 }
 
 /// The mechanism that would start an active unit again after a reboot.
@@ -36,7 +42,15 @@ pub enum Startup {
 
 impl HostUnit {
     pub fn new(status: UnitStatus) -> Self {
-        Self { status, startup: Startup::Incidental, timer: None, has_started: false, is_missing: false }
+        Self {
+            status,
+            startup: Startup::Incidental,
+            timer: None,
+            has_started: false,
+            is_missing: false,
+            is_refused: false,
+            detached_programs: BTreeSet::new(),
+        }
     }
 
     pub fn name(&self) -> &UnitName {
@@ -55,6 +69,9 @@ impl HostUnit {
 
     /// Says how the unit has failed, also if it is a service that waits for its restart.
     pub fn failure(&self) -> Option<String> {
+        if self.is_refused {
+            return Some(REFUSED_START.into());
+        }
         let UnitStatus { active, sub, result, exit_status, .. } = &self.status;
         let awaits_restart = sub.starts_with("auto-restart") && !matches!(result.as_str(), "" | "success");
         (active.is_failed() || awaits_restart).then(|| describe_failure(result, exit_status.map(Into::into)))

@@ -54,7 +54,7 @@ impl FaultTracker {
                 _ if unit.is_removed() => None,
                 _ if time_to_verdict.is_some() => known,
                 Some(detail) => Some(HostFault {
-                    is_restarting: !unit.status.active.is_failed(),
+                    is_restarting: !unit.status.active.is_failed() && !unit.is_refused,
                     timer: unit.timer.clone(),
                     detail,
                     since: known.map_or(RecordTime::new(wall_time), |known| known.since),
@@ -72,6 +72,8 @@ impl FaultTracker {
 /// quick restart is no fault, and one start is no recovery.
 fn time_to_verdict(unit: &HostUnit, known: Option<&HostFault>, wall_time: Timestamp) -> Option<Duration> {
     let needed = match known {
+        // A timer's run that has failed is a fault, even if it is repeated.
+        _ if unit.is_refused || known.is_none() && unit.timer.is_some() => return None,
         None if unit.failure().is_some() && !unit.status.active.is_failed() => MAX_RESTART_WAIT,
         Some(known) if known.is_restarting && unit.has_processes() => MIN_STABLE_TIME,
         _ => return None,
@@ -121,6 +123,7 @@ mod tests {
                 timer: "a.timer".parse().ok().filter(|_| has("timer")),
                 has_started: !has("rebooted"),
                 is_missing: has("enabled"),
+                is_refused: has("refused"),
                 ..HostUnit::new(status)
             };
             tracker.observe(
@@ -144,6 +147,10 @@ mod tests {
             ("failed failed", "activating start", false),
             ("failed failed", "inactive dead rebooted booting", false),
             ("failed failed", "inactive dead rebooted enabled", false),
+            ("inactive dead refused", "active running", true),
+            ("inactive dead refused timer", "inactive dead timer", true),
+            ("inactive dead refused timer", "inactive dead timer rebooted", false),
+            ("activating auto-restart timer", "activating start timer", false),
             ("failed failed timer", "inactive dead timer", true),
             ("failed failed timer", "inactive dead rebooted", true),
             ("failed failed timer", "inactive dead timer rebooted masked", true),

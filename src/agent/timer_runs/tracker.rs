@@ -109,7 +109,7 @@ impl RunTracker {
             return None;
         }
         (self.refused_us, self.has_succeeded) = (elapsed_us, false);
-        Some((to_timestamp(elapsed_us)?, Err("a dependency or an assertion kept it from starting".into())))
+        Some((to_timestamp(elapsed_us)?, Err(muster_model::records::unit_event::REFUSED_START.into())))
     }
 }
 

@@ -109,6 +109,9 @@ pub struct HostFindings {
     /// Services, timers and sockets that are active, and that nothing would start after a reboot.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub unenabled_services: BTreeSet<UnitName>,
+    /// The programs that logins have left running, which no reboot brings back.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub detached_programs: BTreeSet<String>,
     /// Active units that a cluster unit has pulled in. They stay when that leaves, and then look as if started by hand.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub cluster_dependencies: BTreeSet<UnitName>,
@@ -127,11 +130,15 @@ impl HostFindings {
 
     pub fn leave_out(&mut self, ignored: &IgnoredUnits) {
         self.unenabled_services.retain(|unit| !ignored.contains(unit));
+        self.detached_programs.retain(|name| !ignored.0.iter().any(|pattern| pattern.matches(name)));
     }
 
     /// Returns a warning to follow a machine's name, if a reboot would lose any service.
     pub fn describe_unenabled_services(&self) -> Option<String> {
-        let names = self.unenabled_services.iter().map(UnitName::as_str);
+        let programs =
+            Vec::from_iter(self.detached_programs.iter().map(|name| format!("{name} (left by a login)")));
+        let names =
+            self.unenabled_services.iter().map(UnitName::as_str).chain(programs.iter().map(String::as_str));
         let names = muster_base::util::text::abridged_list(names);
         (!names.is_empty()).then(|| format!("not enabled, and so not back after a reboot: {names}"))
     }

@@ -79,6 +79,9 @@ pub fn describe_exit(result: &str, status: i64) -> Option<String> {
     }
 }
 
+/// Describes a start that left its unit inactive, and not failed.
+pub const REFUSED_START: &str = "a dependency or an assertion kept it from starting";
+
 /// Describes a failure from systemd's `Result` and `ExecMainStatus`. The text is never empty.
 pub fn describe_failure(result: &str, status: Option<i64>) -> String {
     if let Some(exit) = status.and_then(|status| describe_exit(result, status)) {

@@ -61,7 +61,10 @@ impl<H: RebootHost> HostObserver<H> {
         };
         let recovered =
             Vec::from_iter(published.lost_units.iter().filter(has_recovered).map(|(name, _)| name));
+        let programs = units.iter().flat_map(|unit| unit.detached_programs.iter().cloned());
+        let programs = BTreeSet::from_iter(BTreeSet::from_iter(programs).into_iter().take(MAX_HOST_FAULTS));
         if recovered.is_empty()
+            && programs == published.detached_programs
             && unenabled == published.unenabled_services
             && dependencies == published.cluster_dependencies
         {
@@ -70,6 +73,7 @@ impl<H: RebootHost> HostObserver<H> {
         self.info
             .change_host_findings(|findings| {
                 (findings.cluster_dependencies, findings.unenabled_services) = (dependencies, unenabled);
+                findings.detached_programs = programs;
                 findings.lost_units.retain(|name, _| !recovered.contains(&name));
             })
             .await

@@ -9,7 +9,9 @@ use muster_base::util::collect::CollectMap;
 use muster_model::records::unit_event::describe_exit;
 
 use super::links::RUNTIME_UNIT_DIR;
-use crate::bus::{BusObject, MANAGER, SYSTEMD_BUS_NAME, SystemdUnitRow, UNIT_INTERFACE};
+use super::refused_starts;
+use super::unit_rows::{ENABLED_UNITS_DIR, list, object};
+use crate::bus::{BusObject, MANAGER, SystemdUnitRow, UNIT_INTERFACE};
 use crate::{Bus, BusError, CLUSTER_DROP_IN_NAME, HostUnit, Startup, UnitStatus, transient};
 
 const SERVICE_INTERFACE: &str = "org.freedesktop.systemd1.Service";
@@ -32,19 +34,29 @@ const BOOT_TARGETS: [&str; 6] = [
     "multi-user.target",
     "graphical.target",
 ];
+/// Programs that outlast a login, and start again with the next one.
+const LOGIN_HELPERS: [&str; 8] =
+    ["ssh-agent", "gpg-agent", "dirmngr", "keyboxd", "scdaemon", "dbus-daemon", "sshd", "sshd-session"];
+const MAX_PROGRAM_NAME_BYTES: usize = 64;
 /// Types of the units that do a host's work, or start it.
 const WORKING_UNIT_TYPES: [&str; 4] = ["service", "socket", "timer", "path"];
 
-/// Returns the units that have failed, the services and their triggers that are not inactive, and the units `names` in any state.
+/// Returns the units that have failed or were refused their start, the services and their triggers that are not inactive, the
+/// logins that have left processes behind, and the units `names` in any state.
 pub async fn read(bus: &Bus, names: &BTreeSet<String>) -> Result<Vec<HostUnit>, BusError> {
     let mut rows = list_failed_and_active(bus).await?;
+    let refused = refused_starts::find(bus, rows.values()).await?;
+    let refused_names = BTreeSet::from_iter(refused.iter().map(|(name, ..)| name.clone()));
+    rows.extend(refused.into_iter().filter(|(name, ..)| !is_ignored(name)).map(|row| (row.0.clone(), row)));
     let missing = names.iter().filter(|name| !rows.contains_key(*name)).cloned().collect();
     rows.extend(list(bus, missing).await?.into_iter().map(|row| (row.0.clone(), row)));
     let activatable: BTreeSet<String> = bus.call(MESSAGE_BUS, "ListActivatableNames", &()).await?;
     let mut units = Vec::new();
     for (name, row) in rows {
         let Some(unit) = name.parse().ok().filter(is_host_unit) else { continue };
-        units.push(read_unit(bus, unit, row, names.contains(&name), &activatable).await?);
+        let is_refused = refused_names.contains(&name);
+        let unit = read_unit(bus, unit, row, is_refused || names.contains(&name), &activatable).await?;
+        units.push(HostUnit { is_refused, ..unit });
     }
     Ok(units)
 }
@@ -69,6 +81,9 @@ async fn list_failed_and_active(bus: &Bus) -> Result<BTreeMap<String, SystemdUni
     let patterns = Vec::from(WORKING_UNIT_TYPES.map(|suffix| format!("*.{suffix}")));
     let filter = (vec!["active", "activating", "deactivating", "reloading"], patterns);
     rows.extend(bus.call::<_, Vec<SystemdUnitRow>>(MANAGER, "ListUnitsByPatterns", &filter).await?);
+    // logind abandons the scope of a session that has ended, and systemd drops it with its last process.
+    let filter = (vec!["abandoned"], vec!["session-*.scope"]);
+    rows.extend(bus.call::<_, Vec<SystemdUnitRow>>(MANAGER, "ListUnitsByPatterns", &filter).await?);
     Ok(rows.into_iter().filter(|(name, ..)| !is_ignored(name)).map(|row| (row.0.clone(), row)).collect_map())
 }
 
@@ -92,6 +107,9 @@ async fn read_unit(
     if is_service && !unit.is_login() {
         read_service(bus, path, &mut unit.status, is_named).await?;
     }
+    if unit.status.sub == "abandoned" {
+        unit.detached_programs = read_programs(bus, unit.name()).await;
+    }
     if WORKING_UNIT_TYPES.contains(&unit.name().suffix()) && unit.status.active.is_running() {
         unit.startup = read_startup(bus, &unit, row, activatable).await?;
     }
@@ -114,6 +132,21 @@ async fn read_unit(
         && !has_finished(bus, path, &active).await?;
     unit.status = unit.status.with_queued_job(&job_type);
     Ok(unit)
+}
+
+/// Returns the names of the programs that a session has left running. Their arguments may hold passwords. A scope that has just
+/// ended has none.
+async fn read_programs(bus: &Bus, scope: &UnitName) -> BTreeSet<String> {
+    let processes: Vec<(String, u32, String)> =
+        bus.call(MANAGER, "GetUnitProcesses", &scope.as_str()).await.unwrap_or_default();
+    let name = |(_, _, command): &(String, u32, String)| {
+        let name =
+            command.split_whitespace().next()?.trim_matches(['"', '\'', ':', '-']).rsplit('/').next()?;
+        let is_name = name.len() <= MAX_PROGRAM_NAME_BYTES
+            && name.starts_with(|first: char| first.is_ascii_alphanumeric());
+        (is_name && !LOGIN_HELPERS.contains(&name)).then(|| name.to_string())
+    };
+    processes.iter().filter_map(name).collect()
 }
 
 async fn read_service(
@@ -162,7 +195,7 @@ async fn read_startup(
         _ => {}
     }
     let (mut pending, mut seen, mut otherwise) = (vec![row], BTreeSet::new(), Startup::Manual);
-    while let Some((name, _, _, _, _, _, path, ..)) = pending.pop() {
+    while let Some((name, _, _, state, _, _, path, ..)) = pending.pop() {
         let (path, Ok(name)) = (path.as_str(), name.parse::<UnitName>()) else { continue };
         if !is_host_unit(&name) {
             otherwise = Startup::Cluster;
@@ -173,7 +206,9 @@ async fn read_startup(
             return Ok(Startup::Automatic);
         }
         let mut names = Vec::new();
-        for property in ["WantedBy", "RequiredBy", "UpheldBy", "BoundBy", "TriggeredBy"] {
+        // A job that is at rest would pull the unit in only at its next run, which may be a day after the boot.
+        let trigger = (state != "inactive").then_some("TriggeredBy");
+        for property in ["WantedBy", "RequiredBy", "UpheldBy", "BoundBy"].into_iter().chain(trigger) {
             names.extend(bus.property::<Vec<String>>(object(path, UNIT_INTERFACE), property).await?);
             if names.iter().any(|name| BOOT_TARGETS.contains(&name.as_str())) {
                 return Ok(Startup::Automatic);
@@ -183,7 +218,7 @@ async fn read_startup(
         // A unit that is enabled for an active target starts only if that target does.
         let has_target =
             pullers.iter().any(|(name, _, _, state, ..)| name.ends_with(".target") && state == "active");
-        if !has_target && file_state(path).await? == "enabled" {
+        if !has_target && file_state(path).await? == "enabled" && !is_enabled_in_vain(bus, &name).await? {
             return Ok(Startup::Automatic);
         }
         if name.suffix() == "service"
@@ -197,6 +232,16 @@ async fn read_startup(
     Ok(otherwise)
 }
 
+/// Returns whether a unit is enabled only for units that do not exist, as after a typo in `WantedBy=`.
+async fn is_enabled_in_vain(bus: &Bus, unit: &UnitName) -> Result<bool, BusError> {
+    let directories = std::fs::read_dir(ENABLED_UNITS_DIR).into_iter().flatten().flatten();
+    let owners = directories
+        .filter(|directory| directory.path().join(unit.as_str()).is_symlink())
+        .filter_map(|directory| Some(directory.file_name().to_str()?.rsplit_once('.')?.0.to_string()));
+    let owners = list(bus, owners.collect()).await?;
+    Ok(!owners.is_empty() && owners.iter().all(|(_, _, load, ..)| load == "not-found"))
+}
+
 /// Returns whether a socket with `Accept=yes` has started the service. A daemon-reload erases its `TriggeredBy=`.
 async fn is_connection(bus: &Bus, unit: &UnitName) -> Result<bool, BusError> {
     if unit.suffix() != "service" || unit.instance().is_none() {
@@ -204,14 +249,6 @@ async fn is_connection(bus: &Bus, unit: &UnitName) -> Result<bool, BusError> {
     }
     let filter = (vec!["active"], vec![format!("{}.socket", unit.prefix())]);
     Ok(!bus.call::<_, Vec<SystemdUnitRow>>(MANAGER, "ListUnitsByPatterns", &filter).await?.is_empty())
-}
-
-async fn list(bus: &Bus, names: Vec<String>) -> Result<Vec<SystemdUnitRow>, BusError> {
-    if names.is_empty() { Ok(Vec::new()) } else { bus.call(MANAGER, "ListUnitsByNames", &names).await }
-}
-
-fn object<'a>(path: &'a str, interface: &'a str) -> BusObject<'a> {
-    BusObject { service: SYSTEMD_BUS_NAME, path, interface }
 }
 
 /// Returns whether the service starts at boot. Generators enable services at run time, as for Debian's PostgreSQL. A service

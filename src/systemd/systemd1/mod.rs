@@ -8,7 +8,9 @@ mod jobs;
 mod last_exits;
 mod links;
 pub(super) mod path;
+mod refused_starts;
 pub(super) mod signals;
+mod unit_rows;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

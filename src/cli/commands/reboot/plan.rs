@@ -114,7 +114,7 @@ async fn losing_hosts(
     let ignored = muster_cluster::read_ignored_units(client).await?;
     let mut hosts = infos.iter().map(|(id, (info, _))| (id.clone(), info.host.clone())).collect_map();
     hosts.values_mut().for_each(|host| host.leave_out(&ignored));
-    hosts.retain(|_, host| !host.unenabled_services.is_empty());
+    hosts.retain(|_, host| host.describe_unenabled_services().is_some());
     Ok(hosts)
 }
 

@@ -1,0 +1,16 @@
+//! The D-Bus calls that the readers of the host's units share.
+
+use crate::bus::{BusObject, MANAGER, SYSTEMD_BUS_NAME, SystemdUnitRow};
+use crate::{Bus, BusError};
+
+/// Directory in which `systemctl enable` creates its links.
+pub(super) const ENABLED_UNITS_DIR: &str = "/etc/systemd/system";
+
+/// Returns the rows of the units `names`, and loads those that are not loaded.
+pub(super) async fn list(bus: &Bus, names: Vec<String>) -> Result<Vec<SystemdUnitRow>, BusError> {
+    if names.is_empty() { Ok(Vec::new()) } else { bus.call(MANAGER, "ListUnitsByNames", &names).await }
+}
+
+pub(super) fn object<'a>(path: &'a str, interface: &'a str) -> BusObject<'a> {
+    BusObject { service: SYSTEMD_BUS_NAME, path, interface }
+}
