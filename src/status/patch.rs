@@ -240,8 +240,7 @@ fn freeze_remarks(report: &PatchReport) -> Vec<String> {
         .iter()
         .map(|unit| format!("{unit} broke in an earlier rollout, and must recover with this one"));
     let owed = report.reboot_owed_in.as_ref().map(|_| "an earlier rollout ended before its reboot".into());
-    let pending =
-        report.reboot_reason.as_ref().map(|reason| format!("installed updates need a reboot: {reason}"));
+    let pending = report.reboot_reason.as_ref().map(|reason| format!("needs a reboot: {reason}"));
     let reboot = owed.or(pending).filter(|_| report.state < MachinePatchState::Patched);
     report.notes.iter().cloned().chain(broken).chain(suspect).chain(reboot).collect()
 }

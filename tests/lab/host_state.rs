@@ -22,6 +22,22 @@ fn long_patching_sees_what_muster_has_not_installed() {
     step!(an_update_by_hand_is_due_and_in_the_history(&lab, &repository));
     step!(a_service_that_is_not_enabled_stops_the_rollout(&lab, &repository));
     step!(a_source_that_is_gone_blocks_no_other(&lab, &repository));
+    step!(triggers_do_not_bypass_the_waves(&lab));
+}
+
+fn triggers_do_not_bypass_the_waves(lab: &Lab) {
+    let boots = || Vec::from_iter(lab.machines().map(|machine| machine.boot_id()));
+    for machine in lab.machines() {
+        sh(&machine, "systemctl disable queue; systemctl start queue; touch /run/reboot-required");
+    }
+    let before = boots();
+    assert_prints(lab, ROLL_OUT, 2, &["not enabled"]);
+    lab.machine(1).write("/root/policy.toml", "strategy = 'lock'");
+    sh(&lab.machine(1), "muster reboot policy set /root/policy.toml");
+    wait_until_printed(lab, "reboot status", "reboots this machine in its wave");
+    assert_prints(lab, "patch cancel", 0, &[]);
+    wait_until_printed(lab, "reboot status", "has stopped at a reboot for the updates of another installer");
+    assert_eq!(boots().iter().zip(before).filter(|(now, before)| *now != before).count(), 1);
 }
 
 fn an_update_by_hand_is_due_and_in_the_history(lab: &Lab, repository: &Repository) {
@@ -34,7 +50,7 @@ fn an_update_by_hand_is_due_and_in_the_history(lab: &Lab, repository: &Repositor
     });
     let awaits = |answer: &str| format!("\"app\",\"1\",\"2\",\"{answer}\",\"unknown\"");
     assert_prints(lab, "patch history -m m2 --package app -o csv", 0, &[&awaits("yes")]);
-    assert_prints(lab, "patch plan", 2, &["m2: installed updates need a reboot"]);
+    assert_prints(lab, "patch plan", 2, &["m2: needs a reboot"]);
     let boots = Vec::from_iter(lab.machines().map(|machine| machine.boot_id()));
     assert_prints(lab, ROLL_OUT, 0, &["done: 1 patched"]);
     let rebooted = lab.machines().zip(boots).map(|(machine, boot)| machine.boot_id() != boot);
@@ -168,4 +184,73 @@ fn long_one_command_makes_failed_host_units_problems() {
     sh(&one, "touch /root/disk; systemctl start dump");
     wait_until_printed(&lab, "status", "Healthy");
     assert_prints(&lab, "timeline --lines 1000", 0, &["dump.service no longer counts as failed on m1"]);
+    step!(refused_starts_are_problems(&lab));
+    step!(plans_name_all_that_a_reboot_would_lose(&lab));
+    step!(an_adoption_sees_past_the_state_of_a_unit(&lab));
+}
+
+fn refused_starts_are_problems(lab: &Lab) {
+    let one = lab.machine(1);
+    let write = |name: &str, line: &str| {
+        write_unit(
+            &one,
+            &format!("{name}.service"),
+            &format!("[Unit]\n{line}\n[Service]\nExecStart=sleep infinity\n{INSTALL}"),
+        );
+    };
+    write("asserting", "AssertPathExists=/root/usb");
+    write("needing", "Requisite=loop.service\nAfter=loop.service");
+    write("skipped", "ConditionPathExists=/root/usb");
+    write("later", "");
+    write_unit(
+        &one,
+        "copy.service",
+        "[Unit]\nAssertPathExists=/root/usb\n[Service]\nType=oneshot\nExecStart=true",
+    );
+    write_unit(&one, "copy.timer", "[Timer]\nOnActiveSec=1\nAccuracySec=1ms");
+    sh(&one, "systemctl enable asserting needing skipped");
+    let boot = one.boot_id();
+    one.kill();
+    one.start();
+    one.wait_until_booted(boot.as_deref());
+    sh(&one, "systemctl enable later; systemctl start copy.timer");
+    for problem in
+        ["asserting.service has failed", "needing.service has failed", "copy.service has failed its last run"]
+    {
+        wait_until_printed(lab, "status", &format!("{problem} on m1: a dependency or an assertion"));
+    }
+    let status = muster(lab, "status").1;
+    assert!(!status.contains("skipped") && !status.contains("later"), "{status}");
+    sh(&one, "touch /root/usb; systemctl start asserting copy; systemctl disable needing");
+    wait_until_printed(lab, "status", "Healthy");
+}
+
+fn plans_name_all_that_a_reboot_would_lose(lab: &Lab) {
+    let one = lab.machine(1);
+    let sleep = "[Service]\nExecStart=sleep infinity";
+    write_unit(&one, "typo.service", &format!("{sleep}\n[Install]\nWantedBy=multiuser.target"));
+    write_unit(&one, "db.service", sleep);
+    sh(&one, "mkdir /etc/systemd/system/dump.service.d");
+    write_unit(&one, "dump.service.d/db.conf", "[Unit]\nRequires=db.service");
+    sh(&one, "systemctl enable --now typo; systemctl start db");
+    // logind does the same when a session ends.
+    sh(
+        &one,
+        "systemd-run --scope --unit session-99 sh -c 'setsid tail -f /dev/null >/dev/null 2>&1 &'; busctl call \
+         org.freedesktop.systemd1 /org/freedesktop/systemd1 org.freedesktop.systemd1.Manager AbandonScope s session-99.scope",
+    );
+    wait_until_printed(lab, "reboot plan", "reboot: db.service, typo.service, tail (left by a login)\n");
+}
+
+fn an_adoption_sees_past_the_state_of_a_unit(lab: &Lab) {
+    let one = lab.machine(1);
+    write_unit(&one, "idle.service", "[Service]\nExecStart=sleep infinity");
+    write_unit(&one, "idle.socket", "[Socket]\nListenStream=7779");
+    write_unit(&one, "umbrella.service", "[Service]\nType=oneshot\nRemainAfterExit=yes\nExecStart=true");
+    sh(&one, "systemctl start idle.socket umbrella");
+    assert!(sh(&one, "muster unit adopt umbrella -m m1 2>&1").contains("has no process on m1"));
+    assert!(!sh(&one, "muster unit adopt idle -m m1 2>&1").contains("not healthy"));
+    wait_until_printed(lab, "status", "Healthy");
+    sh(&one, "systemctl stop idle.socket");
+    wait_until_printed(lab, "status", "idle.service has failed on m1: inactive");
 }

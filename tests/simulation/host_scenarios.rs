@@ -173,3 +173,36 @@ fn failed_host_units_are_problems_only_while_monitoring_is_on_and_are_written_on
         assert_eq!(problem_ids().await, [""; 0]);
     });
 }
+
+#[test]
+fn after_a_cancelled_stop_a_schedule_reboots_no_further_machine_for_another_installer() {
+    check(async || {
+        for number in 0..4 {
+            let boot = boot_number(number);
+            packages(number, |host| (host.offered, host.outdated_in_boot) = (0, boot));
+            start_by_hand(number);
+        }
+        run(Operation::start_patching(5)).await;
+        until_stopped("m1: manual.service is not enabled").await;
+        run(Patch(PatchChange::Cancel)).await;
+        run(SchedulePatching("*:0/2 UTC", 5, UpdateKind::All)).await;
+        until_stage(RolloutStage::Done).await;
+        assert_eq!(reboots(), [0, 1, 0, 0]);
+        assert!(with(|world| world.rollout().is_some_and(|rollout| rollout.holds_stopped_versions())));
+        start_by_hand(1);
+    });
+}
+
+#[test]
+fn a_freeze_waits_for_a_machine_in_a_coordinated_reboot() {
+    check(async || {
+        let boot = boot_number(2);
+        run(Reboot(2)).await;
+        until("m2 to shut down", |world| !world.machines[2].is_on() || Some(world.machines[2].boots) != boot)
+            .await;
+        inject(2, PowerCut(seconds(50)));
+        run(Operation::start_patching(5)).await;
+        until_stage(RolloutStage::Done).await;
+        assert_eq!(versions(), [1; 4]);
+    });
+}

@@ -88,11 +88,11 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(Some(event))
     }
 
-    /// Returns a message if the machine might not boot, because an update has gone wrong. That blocks the reboots of triggers,
-    /// but not those that an operator or a rollout requests.
+    /// Returns a message if an update has gone wrong or has not been tried yet, or if the reboot would repeat a loss. That blocks
+    /// the reboots of triggers, but not those that an operator or a rollout requests.
     pub(super) async fn describe_unfinished_update(&self) -> Result<Option<String>, RebootError> {
         let stop = match &self.installer {
-            Some(installer) => installer.describe_stop().await?,
+            Some(installer) => installer.describe_hold().await?,
             None => None,
         };
         let reason = match stop {
@@ -100,7 +100,10 @@ impl<H: RebootHost> RebootCoordinator<H> {
             None if self.context.host.has_unfinished_packages().await? => {
                 "dpkg has unfinished packages; see `dpkg --audit`".into()
             }
-            None => return Ok(None),
+            None => match self.host_observer.describe_repeated_loss().await? {
+                Some(loss) => loss,
+                None => return Ok(None),
+            },
         };
         Ok(Some(format!("{reason}. Only `muster reboot request` reboots it meanwhile")))
     }

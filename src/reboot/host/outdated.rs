@@ -16,7 +16,7 @@ const NEEDRESTART_PATH: &str = "/usr/sbin/needrestart";
 pub struct OutdatedProcess {
     /// 0 for a finding of needrestart.
     pub pid: u32,
-    /// Process name from `/proc/PID/comm`, or the service or session that needrestart names.
+    /// Process name from `/proc/PID/comm`, or the service that needrestart names.
     pub name: String,
     /// Path of an executable or library that the process still uses, although it was replaced on disk.
     pub file: String,
@@ -58,8 +58,8 @@ fn ask_needrestart() -> io::Result<Vec<OutdatedProcess>> {
         )));
     }
     let finding = |line: &str| {
-        let (_, name) =
-            line.split_once(": ").filter(|(key, _)| ["NEEDRESTART-SVC", "NEEDRESTART-SESS"].contains(key))?;
+        // needrestart names a session for any program that its user has replaced. The scan above covers the system's.
+        let name = line.strip_prefix("NEEDRESTART-SVC: ")?;
         Some(OutdatedProcess { pid: 0, name: name.into(), file: "(found by needrestart)".into() })
     };
     Ok(String::from_utf8_lossy(&output.stdout).lines().filter_map(finding).collect())

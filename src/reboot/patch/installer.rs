@@ -198,8 +198,7 @@ impl<H: RebootHost> PatchInstaller<H> {
             Vec::from_iter(services.iter().map(|unit| unit.name().template().unwrap_or(unit.name().clone())));
         let mut reboot_reason = Box::pin(self.triggers.describe_pending_updates()).await;
         let ignored = reboot_reason.take_if(|_| !order.options.reboots_outdated);
-        let ignored = ignored
-            .map(|reason| format!("installed updates need a reboot, which this rollout ignores: {reason}"));
+        let ignored = ignored.map(|reason| format!("needs a reboot, which this rollout ignores: {reason}"));
         self.host_observer.set_failed_sources(&frozen.failed_sources).await?;
         let record_freeze = |report: &mut PatchReport| {
             (report.services, report.reboot_reason) = (names(&services), reboot_reason.clone());
@@ -231,19 +230,10 @@ impl<H: RebootHost> PatchInstaller<H> {
         Ok(None)
     }
 
-    /// Describes the rollout that has stopped at this machine's installation, if there is one.
-    pub(crate) async fn describe_stop(&self) -> Result<Option<String>, RebootError> {
+    /// See [`RolloutRecords::describe_hold`](muster_model::records::patch::RolloutRecords::describe_hold).
+    pub(crate) async fn describe_hold(&self) -> Result<Option<String>, RebootError> {
         let report = self.report().await?;
-        if !report.has_begun_installation() {
-            return Ok(None);
-        }
-        let rollout = self.records.read_rollout().await?.current();
-        let has_stopped_here =
-            rollout.filter(|it| it.is_active() && report.belongs_to(&it.order)).is_some_and(|it| {
-                report.failure_in(&it.order).is_some()
-                    || it.stop.is_some_and(|stop| stop.machine.as_ref() == Some(&self.context.id))
-            });
-        Ok(has_stopped_here.then(|| format!("patch rollout {} has stopped on this machine", report.rollout)))
+        Ok(self.records.read_rollout().await?.describe_hold(&self.context.id, &report, wall_time()))
     }
 
     /// Returns whether the machine may drain for an installation. Notes the units that are unhealthy already.

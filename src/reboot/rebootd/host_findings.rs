@@ -93,6 +93,19 @@ impl<H: RebootHost> HostObserver<H> {
         Ok(classify_unenabled(&self.context.host.host_units(&BTreeSet::new()).await?, &known).1)
     }
 
+    /// Names a service that a reboot would lose here, and that one has lost on another machine of the group already.
+    pub(crate) async fn describe_repeated_loss(&self) -> Result<Option<String>, RebootError> {
+        let mut own = self.info.host_findings().await.unwrap_or_default();
+        if own.unenabled_services.is_empty() {
+            return Ok(None);
+        }
+        own.leave_out(&self.context.ignored_units().await?);
+        Ok(self.context.records.list_rebootd_infos().await?.values().find_map(|(info, _)| {
+            let lost = own.unenabled_services.iter().find(|unit| info.host.lost_units.contains_key(*unit))?;
+            Some(format!("{lost} is not enabled, and is down on {} already", info.hostname))
+        }))
+    }
+
     /// Records those of the units `suspects` as lost that are down, and returns them.
     pub(crate) async fn note_losses(
         &self,

@@ -11,8 +11,8 @@ use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::collect::CollectMap;
 use muster_cluster::patch::PatchMember;
 use muster_model::records::patch::{
-    DesiredRolloutState, FrozenPackages, MachinePatchState, PatchExclusion, PatchReport, ReturnRequest,
-    RolloutOrder, RolloutProgress, RolloutStage, RolloutStop,
+    DesiredRolloutState, FrozenPackages, MachinePatchState, PENDING_UPDATES, PatchExclusion, PatchReport,
+    ReturnRequest, RolloutOrder, RolloutProgress, RolloutStage, RolloutStop,
 };
 use muster_model::records::reboot::RebootPhase;
 
@@ -255,11 +255,15 @@ fn judge_freeze(progress: &RolloutProgress, member: &PatchMember, age: Duration,
             (true, false) => Verdict::Exclude(PatchExclusion::NoDriver),
         };
     }
+    let is_rebooting = member.reboot.as_ref().is_some_and(|reboot| reboot.phase >= RebootPhase::Leaving);
     match report {
         Some(report) if report.unsupported.is_some() || report.updates != progress.order.options.updates => {
             Verdict::Exclude(PatchExclusion::NoDriver)
         }
         Some(report) if report.state >= MachinePatchState::Frozen => Verdict::Ready,
+        _ if !member.is_present && is_rebooting && !progress.is_plan() && age < REBOOT_TIMEOUT => {
+            Verdict::Waiting
+        }
         _ if !member.is_present && age >= FREEZE_ABSENCE_TIMEOUT => Verdict::Exclude(PatchExclusion::Absent),
         None if !member.info.can_patch => Verdict::Exclude(PatchExclusion::NoDriver),
         None if age >= RESPONSE_TIMEOUT => Verdict::Exclude(PatchExclusion::Unresponsive),
@@ -347,6 +351,11 @@ pub(crate) fn note_stopped_versions(
             && members.get(id).and_then(|it| it.report.as_ref()).is_some_and(|it| it.has_begun_installation())
     };
     let versions = packages.iter().filter(|(id, _)| is_suspect(id)).flat_map(|(_, frozen)| frozen);
+    let has_pending = |(id, member): (&MachineId, &PatchMember)| {
+        is_suspect(id) && member.report.as_ref().is_some_and(|report| report.reboot_reason.is_some())
+    };
+    let pending = members.iter().any(has_pending).then_some(PENDING_UPDATES);
+    let versions = versions.map(|(name, version)| (name.as_str(), version.as_str())).chain(pending);
     progress.stopped_versions.extend(versions.map(|(name, version)| format!("{name} {version}")));
 }
 

@@ -8,10 +8,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::MachineId;
-use muster_model::records::patch::{FrozenPackages, PatchExclusion, RolloutProgress};
-
-/// Stands for the updates that are installed already, and take effect with a machine's reboot. No package has this name.
-const PENDING_UPDATES: &str = " ";
+use muster_model::records::patch::{FrozenPackages, PENDING_UPDATES, PatchExclusion, RolloutProgress};
 
 #[derive(Clone, Debug)]
 pub(crate) struct WaveCandidate {
@@ -60,12 +57,16 @@ fn hold_differing_machines(progress: &mut RolloutProgress, candidates: &[WaveCan
     let mut versions: BTreeMap<&str, BTreeMap<&String, &String>> = BTreeMap::new();
     for candidate in candidates {
         let known = versions.entry(&candidate.platform).or_default();
-        let stopped = candidate.packages.iter().find(|(package, version)| {
-            progress.order.scheduled && progress.stopped_versions.contains(&format!("{package} {version}"))
-        });
+        let updates =
+            candidate.packages.iter().map(|(package, version)| (package.as_str(), version.as_str()));
+        let stopped =
+            updates.chain(candidate.owes_reboot.then_some(PENDING_UPDATES)).find(|(package, version)| {
+                progress.order.scheduled
+                    && progress.stopped_versions.contains(&format!("{package} {version}"))
+            });
         let stopped = stopped.map(|(package, version)| PatchExclusion::Held {
-            package: package.clone(),
-            version: version.clone(),
+            package: package.into(),
+            version: version.into(),
             expected: String::new(),
         });
         let difference = candidate.packages.iter().find_map(|(package, version)| {
@@ -93,7 +94,7 @@ fn trial_groups(candidates: &[WaveCandidate]) -> Vec<BTreeSet<usize>> {
     };
     let updates = machine_sets(|candidate| {
         let packages = candidate.packages.keys().map(String::as_str);
-        packages.chain(candidate.owes_reboot.then_some(PENDING_UPDATES)).collect()
+        packages.chain(candidate.owes_reboot.then_some(PENDING_UPDATES.0)).collect()
     });
     let mut groups = BTreeSet::new();
     for running in machine_sets(|candidate| candidate.services.iter().map(String::as_str).collect()) {

@@ -20,7 +20,9 @@ use crate::RecordTime;
 pub use order::{
     DesiredRolloutState, PatchSchedule, PatchSchedules, RolloutOptions, RolloutOrder, UpdateKind,
 };
-pub use progress::{MissedUpdates, PatchExclusion, RolloutProgress, RolloutStage, RolloutStop};
+pub use progress::{
+    MissedUpdates, PENDING_UPDATES, PatchExclusion, RolloutProgress, RolloutStage, RolloutStop,
+};
 pub use report::{FrozenPackages, MachinePatchState, PatchFailure, PatchReport};
 
 pub const PATCH_DIR: &str = "/muster/patch";
@@ -67,6 +69,41 @@ impl RolloutRecords {
         ((is_ordered || is_scheduled) && !is_past).then_some(current)
     }
 
+    /// Returns why no trigger may reboot the machine `id`, which has `report`. A rollout that also reboots for other installers'
+    /// updates does so in its waves, and a trigger would bypass them.
+    pub fn describe_hold(&self, id: &MachineId, report: &PatchReport, now: Timestamp) -> Option<String> {
+        let current = self.current();
+        if let Some(rollout) = current.as_ref().filter(|rollout| rollout.is_active()) {
+            let (number, is_member) = (rollout.order.number, report.belongs_to(&rollout.order));
+            let is_culprit = report.failure_in(&rollout.order).is_some()
+                || rollout.stop.as_ref().is_some_and(|stop| stop.machine.as_ref() == Some(id));
+            if is_member && is_culprit && report.has_begun_installation() {
+                return Some(format!("patch rollout {number} has stopped on this machine"));
+            }
+            let has_turn = rollout.stage == RolloutStage::Freezing
+                || rollout.waves.iter().flatten().any(|member| member == id)
+                    && !rollout.excluded.contains_key(id);
+            let has_had_turn = is_member && report.state == MachinePatchState::Patched;
+            if rollout.order.options.reboots_outdated && has_turn && !has_had_turn {
+                return Some(format!("patch rollout {number} reboots this machine in its wave"));
+            }
+        }
+        if current.is_some_and(|rollout| rollout.distrusts_pending_updates())
+            && report.reboot_reason.is_some()
+        {
+            return Some(
+                "a patch rollout has stopped at a reboot for the updates of another installer".into(),
+            );
+        }
+        // The window often opens at the very time of the schedule.
+        let mut schedules = self.schedules.iter().filter(|schedule| schedule.options.reboots_outdated);
+        let is_due = schedules.any(|schedule| {
+            self.next_scheduled_time(schedule)
+                .is_some_and(|due| due.duration_until(now).unsigned_abs() < MAX_CLOCK_SKEW)
+        });
+        is_due.then(|| "a scheduled patch rollout is about to begin".into())
+    }
+
     pub fn next_number(&self) -> u64 {
         self.current().map_or(1, |current| current.order.number.saturating_add(1))
     }
@@ -99,6 +136,43 @@ mod tests {
 
     use super::*;
     use crate::records::reboot::RebootSchedule;
+
+    #[test]
+    fn a_trigger_waits_from_the_scheduled_time_until_the_machine_has_had_its_turn() {
+        let (id, at): (MachineId, _) =
+            ("m1".parse().unwrap(), |minute: i64| Timestamp::from_second(minute * 60).unwrap());
+        for reboots_outdated in [true, false] {
+            let options = RolloutOptions { reboots_outdated, ..RolloutOptions::default() };
+            let times = RebootSchedule {
+                calendar: "02:00".into(),
+                time_zone: "UTC".into(),
+                since: RecordTime::new(at(0)),
+            };
+            let all = Some(PatchSchedule { times, options: options.clone() });
+            let scheduled =
+                RolloutRecords { schedules: PatchSchedules { all, security: None }, ..Default::default() };
+            let holds = [60, 119, 120, 180]
+                .map(|minute| scheduled.describe_hold(&id, &PatchReport::default(), at(minute)).is_some());
+            assert_eq!(holds, [false, reboots_outdated, reboots_outdated, false]);
+            let order = RolloutOrder::new(1, at(120), DesiredRolloutState::Running, options);
+            for (stage, is_in_wave, state, is_held) in [
+                (RolloutStage::Freezing, false, MachinePatchState::Freezing, true),
+                (RolloutStage::Soaking, true, MachinePatchState::Frozen, true),
+                (RolloutStage::Soaking, true, MachinePatchState::Patched, false),
+                (RolloutStage::Soaking, false, MachinePatchState::Frozen, false),
+                (RolloutStage::Cancelled, true, MachinePatchState::Frozen, false),
+            ] {
+                let waves = vec![Vec::from_iter(is_in_wave.then(|| id.clone()))];
+                let progress =
+                    Some(RolloutProgress { stage, waves, ..RolloutProgress::new(order.clone(), None) });
+                let report =
+                    PatchReport { state, ..PatchReport::default().successor(&order, "b", &BTreeSet::new()) };
+                let hold =
+                    RolloutRecords { progress, ..Default::default() }.describe_hold(&id, &report, at(200));
+                assert_eq!(hold.is_some(), is_held && reboots_outdated, "{stage:?} {state:?}");
+            }
+        }
+    }
 
     #[test]
     fn a_machine_repeats_no_rollout_when_the_progress_is_deleted_or_forged() {

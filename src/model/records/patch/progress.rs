@@ -10,6 +10,10 @@ use super::order::{DesiredRolloutState, RolloutOrder, UpdateKind};
 use crate::RecordTime;
 use crate::bounded::bounded_records;
 
+/// The name and version that stand for the updates of other installers, which take effect with a machine's reboot. No package's
+/// name has a space.
+pub const PENDING_UPDATES: (&str, &str) = ("another installer's", "updates");
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RolloutStage {
@@ -108,14 +112,8 @@ impl RolloutProgress {
     pub fn new(order: RolloutOrder, earlier: Option<&Self>) -> Self {
         let last_ended = earlier.and_then(|it| it.last_ended);
         let unresolved_stop = earlier.and_then(Self::open_stop).cloned();
-        let is_approved = |it: &&Self| {
-            it.stage == RolloutStage::Done
-                && it.order.options.updates.is_all()
-                && !it.holds_stopped_versions()
-                && (!it.order.scheduled || it.order.attempt > 0)
-        };
         let stopped_versions =
-            earlier.filter(|it| !is_approved(it)).map(|it| it.stopped_versions.clone()).unwrap_or_default();
+            earlier.filter(|it| !it.is_approved()).map(|it| it.stopped_versions.clone()).unwrap_or_default();
         let (stage, stage_since) = (RolloutStage::Freezing, order.since);
         Self {
             order,
@@ -145,6 +143,20 @@ impl RolloutProgress {
         let is_all = self.order.options.updates.is_all();
         let until = if is_all { &mut self.last_ended } else { &mut self.last_security_ended };
         *until = (*until).max(Some(now));
+    }
+
+    /// Returns whether [`Self::stopped_versions`] has [`PENDING_UPDATES`], and no rollout of an operator has got past them.
+    pub fn distrusts_pending_updates(&self) -> bool {
+        let (name, version) = PENDING_UPDATES;
+        self.stopped_versions.contains(&format!("{name} {version}")) && !self.is_approved()
+    }
+
+    /// Returns whether this rollout ends the hold on [`Self::stopped_versions`].
+    fn is_approved(&self) -> bool {
+        self.stage == RolloutStage::Done
+            && self.order.options.updates.is_all()
+            && !self.holds_stopped_versions()
+            && (!self.order.scheduled || self.order.attempt > 0)
     }
 
     /// Returns whether a machine is left out because it would get one of [`Self::stopped_versions`].
