@@ -26,7 +26,7 @@ use muster_model::records::heartbeat::{
 };
 use muster_model::records::unit::UnitState;
 use muster_model::tree::{DirectoryTree, VersionedValue};
-use muster_systemd::{Systemd, UnitChange};
+use muster_systemd::{BusError, Systemd, UnitChange, UnitStatus};
 
 use super::key_sync::DesiredHeartbeat;
 use super::unit_heartbeat::announced_address;
@@ -66,12 +66,15 @@ struct ObservedAdoptedUnit {
     statistics: HeartbeatStatistics,
     restarts: CrashLoopDetector,
     is_disabled: bool,
+    /// The service is inactive, and its socket listens for it.
+    awaits_connection: bool,
 }
 
 impl ObservedAdoptedUnit {
     fn health(&self, state: &UnitState) -> UnitHealth {
         let passes_checks = self.health.as_ref().is_none_or(HealthMonitor::is_healthy);
-        unit_health(&state.active).with_check_result(passes_checks && self.record_error.is_none())
+        let health = if self.awaits_connection { UnitHealth::Healthy } else { unit_health(&state.active) };
+        health.with_check_result(passes_checks && self.record_error.is_none())
     }
 
     fn build_heartbeat(&mut self, state: &UnitState, ttl: Duration, now: Duration) -> DesiredHeartbeat {
@@ -95,6 +98,10 @@ impl ObservedAdoptedUnit {
             has_own_ttl: false,
         }
     }
+}
+
+fn socket_of(service: &UnitName) -> Option<UnitName> {
+    format!("{}.socket", service.as_str().strip_suffix(".service")?).parse().ok()
 }
 
 impl AdoptedUnitObserver {
@@ -148,7 +155,7 @@ impl AdoptedUnitObserver {
             return true;
         }
         let names: Vec<UnitName> = records.into_keys().collect();
-        let statuses = self.systemd.status(&names).await;
+        let statuses = self.read_with_sockets(&names).await;
         match &statuses {
             Ok(_) => drop(self.query_log_throttle.reset()),
             Err(error) if self.query_log_throttle.should_log_now() => {
@@ -168,6 +175,10 @@ impl AdoptedUnitObserver {
                 }
                 None => report::unknown_state(""),
             };
+            observed.awaits_connection = state.active.is_inactive()
+                && statuses
+                    .iter()
+                    .any(|it| Some(&it.name) == socket_of(unit).as_ref() && it.active.is_running());
             state.unit_generation = observed.record_index;
             state.error = observed.record_error.clone().unwrap_or(state.error);
             if let Ok(name) = unit.as_str().parse() {
@@ -189,6 +200,17 @@ impl AdoptedUnitObserver {
             self.reports.insert(adoption::report_key(&self.me, unit), value);
         }
         true
+    }
+
+    /// Reads the units `names`, and the sockets of the inactive services among them.
+    async fn read_with_sockets(&self, names: &[UnitName]) -> Result<Vec<UnitStatus>, BusError> {
+        let mut statuses = self.systemd.status(names).await?;
+        let idle = statuses.iter().filter(|status| status.active.is_inactive() && status.load == "loaded");
+        let sockets = Vec::from_iter(idle.filter_map(|status| socket_of(&status.name)));
+        if !sockets.is_empty() {
+            statuses.extend(self.systemd.status(&sockets).await?);
+        }
+        Ok(statuses)
     }
 
     fn start_observing(

@@ -117,6 +117,14 @@ fn print_adopted(adopted: &AdoptedUnit, machine: &str, format: Format) -> Result
             "muster: warning: {unit} would stay down after a reboot of {machine}; run `systemctl enable {unit}` there"
         );
     }
+    let has_no_process = adopted.report.as_ref().is_some_and(|report| report.state.sub == "exited");
+    if has_no_process && adopted.record.as_ref().is_some_and(|record| record.health_checks.is_empty()) {
+        errln!(
+            "muster: warning: {unit} has no process on {machine}, so it stays healthy even if what it has started ends; pass \
+             --health-check, or adopt the unit that does the work (`systemctl list-units '{}*'` there)",
+            unit.prefix()
+        );
+    }
     if let Some(problem) = adopted.unhealthy_reason() {
         errln!(
             "muster: warning: {unit} on {machine} is not healthy ({problem}); it counts as unavailable in budgets, \
