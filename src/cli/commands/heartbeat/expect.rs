@@ -118,7 +118,9 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
                 "{summary}\nThis URL is shown only once. It works at every member, and counts as one instance:"
             );
             outln!("{url}");
-            errln!("After the job, run: curl -fsS --retry 5 --cacert ca.crt -X POST \"$URL/$?\"");
+            errln!(
+                "After the job, run: curl -fsS --retry 8 --retry-all-errors --cacert ca.crt -X POST \"$URL/$?\""
+            );
         }
         None => outln!("{summary}"),
     }
