@@ -226,6 +226,31 @@ fn a_passphrase_is_asked_once(lab: &Lab, workstation: Machine<'_>) {
     );
 }
 
+#[test]
+#[ignore = "takes minutes; tests/run --long runs it"]
+fn long_the_first_machine_is_as_replaceable_as_the_others() {
+    let lab = boot(3);
+    let workstation = lab.machine(4);
+    expect(workstation, INIT, 0, &[]);
+    expect(
+        workstation,
+        "cp -a .config/muster stale; sed -i 's|.config/muster|stale|' stale/muster.toml",
+        0,
+        &[],
+    );
+    expect(workstation, "muster machine drain m1 && muster machine remove m1", 0, &[": removed"]);
+    expect(workstation, "muster backup one.backup && muster --config stale backup two.backup", 0, &[]);
+    shell(lab.machine(1), "muster leave --force");
+    let refusal = expect(workstation, INIT, 1, &["muster machine add admin@m1"]);
+    assert!(!refusal.contains("muster leave"), "{refusal}");
+    expect(
+        workstation,
+        "muster --config stale machine add admin@m1",
+        0,
+        &["trying the next one", "admin@m1: joining"],
+    );
+}
+
 /// The machines share one clock, so the test replaces the certificate with one that has expired half a year ago.
 fn the_certificate_renews_itself(lab: &Lab, workstation: Machine<'_>) {
     let expire = r#"cd .config/muster/tls && openssl req -new -x509 -key user.key -subj "/CN=ann@m4" -out user.crt \

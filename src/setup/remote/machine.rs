@@ -49,7 +49,19 @@ impl RemoteMachine {
         socket: &Path,
         progress: crate::Progress,
     ) -> Result<Self, SetupError> {
-        let ssh = destination.map(|destination| SshConnection::private(destination, socket));
+        Self::inspect_over(
+            destination.map(|destination| SshConnection::private(destination, socket)),
+            listen,
+            progress,
+        )
+    }
+
+    pub(super) fn inspect_over(
+        ssh: Option<SshConnection>,
+        listen: Option<&str>,
+        progress: crate::Progress,
+    ) -> Result<Self, SetupError> {
+        let label = ssh.as_ref().map_or(THIS_COMPUTER.into(), |ssh| ssh.destination.to_string());
         let shell = RootShell::open(ssh, progress)?;
         let facts = read_facts(&shell)?;
         let connected =
@@ -62,7 +74,6 @@ impl RemoteMachine {
                 configured.clone().or(listen).or(connected.as_deref().map(url_host).transpose()?)
             }
         };
-        let label = destination.map_or(THIS_COMPUTER.into(), ToString::to_string);
         Ok(Self { shell, candidate: Candidate { label, facts, host } })
     }
 

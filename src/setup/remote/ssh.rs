@@ -116,17 +116,28 @@ pub(super) struct SshConnection {
     pub is_shared: bool,
     /// Whether ssh may ask for a password or about a host key.
     pub may_prompt: bool,
+    /// Whether another machine will do, so that ssh gives up soon on one that does not answer.
+    pub has_alternative: bool,
 }
 
 impl SshConnection {
     pub(super) fn private(destination: &SshDestination, socket: &Path) -> Self {
-        Self { destination: destination.clone(), socket: socket.into(), is_shared: false, may_prompt: true }
+        Self {
+            destination: destination.clone(),
+            socket: socket.into(),
+            is_shared: false,
+            may_prompt: true,
+            has_alternative: false,
+        }
     }
 
     pub(super) fn command(&self, script: &str) -> Command {
         let mut command = Command::new("ssh");
         let lifetime = if self.is_shared { SHARED_OPTIONS } else { PRIVATE_OPTIONS };
         command.args([&COMMON_OPTIONS, lifetime].concat().into_iter().flat_map(|option| ["-o", option]));
+        if self.has_alternative {
+            command.args(["-o", "ConnectTimeout=10"]);
+        }
         if !self.may_prompt {
             command.args(["-o", "BatchMode=yes", "-o", "ConnectTimeout=5"]);
             // The ssh for a jump host gets no options. It must neither ask nor end with this command's Ctrl-C.

@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
-use muster_enrollment::{CLIENT_PORT, PEER_PORT};
+use muster_enrollment::{AGENT_PORT, CLIENT_PORT, PEER_PORT};
 
 use super::machine::RemoteMachine;
 use super::preflight::{self, Candidate, PreflightError, THIS_COMPUTER, TargetCluster};
 use super::software::Software;
-use super::ssh::SshDestination;
+use super::ssh::{SshConnection, SshDestination};
 use super::workstation::Workstation;
 use super::{RemoteGoal, RemoteRequest, in_parallel};
 use crate::{SetupError, failed};
@@ -64,6 +64,8 @@ pub(super) fn survey(request: &RemoteRequest, workstation: &Workstation, softwar
     }
     if has_first && request.goal == RemoteGoal::Init {
         preflight_errors.extend(check_access(&candidates, workstation));
+        // If the first machine was rebuilt, the others hold this computer's cluster, and must not be told to leave it.
+        cluster.authorities.extend(workstation.authorities.iter().flatten().cloned());
     }
     preflight_errors.extend(preflight::find_preflight_errors(
         &candidates,
@@ -78,10 +80,27 @@ pub(super) fn survey(request: &RemoteRequest, workstation: &Workstation, softwar
         in_parallel(&pairs, |(machine, is_member)| try_machine(machine, *is_member, &members, software))
             .concat(),
     );
+    warn_of_blocked_agents(&machines, request);
     preflight_errors.sort_by_key(|it| {
         request.destinations.iter().position(|destination| destination.to_string() == it.machine)
     });
     Survey { machines, is_member, preflight_errors }
+}
+
+/// Tries the agents' port from the first machine to the others, and back from the second. A cluster works without it.
+fn warn_of_blocked_agents(machines: &[RemoteMachine], request: &RemoteRequest) {
+    let [first, second, ..] = machines else { return };
+    let attempts = [(first, &machines[1..]), (second, &machines[..1])];
+    let blocked = in_parallel(&attempts, |(from, others)| {
+        let targets = others.iter().filter_map(|machine| Some((machine.candidate.host.clone()?, AGENT_PORT)));
+        // The check of the store's ports reports a machine that cannot try.
+        from.blocked_addresses(&Vec::from_iter(targets)).unwrap_or_default()
+    });
+    for address in blocked.concat() {
+        (request.progress)(&format!(
+            "warning: other machines cannot reach {address}, which they need for logs and moves with data"
+        ));
+    }
 }
 
 /// Returns the hosts of the running and the future store members.
@@ -113,12 +132,12 @@ fn find_member(
     }
     let mut errors = String::new();
     for (position, destination) in choices.iter().enumerate() {
-        let inspected = RemoteMachine::inspect(
-            destination.as_ref(),
-            None,
-            &request.socket_directory.join(format!("via{position}")),
-            request.progress,
-        );
+        let socket = request.socket_directory.join(format!("via{position}"));
+        let ssh = destination.as_ref().map(|destination| SshConnection {
+            has_alternative: position + 1 < choices.len(),
+            ..SshConnection::private(destination, &socket)
+        });
+        let inspected = RemoteMachine::inspect_over(ssh, None, request.progress);
         let checked =
             inspected.and_then(|machine| match (&machine.candidate.facts, &workstation.authorities) {
                 (facts, _) if !facts.is_store_member || !facts.are_daemons_running => {
@@ -127,12 +146,16 @@ fn find_member(
                 (facts, Some(ours)) if !facts.trusts_any(ours) => {
                     Err(failed("it is in another cluster than this computer's"))
                 }
-                _ => Ok(machine),
+                // A removed member cannot read the cluster.
+                _ => machine.cluster().map(|_| machine),
             });
         match checked {
             Ok(machine) => return Ok(machine),
             Err(error) => {
                 let name = destination.as_ref().map_or(THIS_COMPUTER.into(), ToString::to_string);
+                if position + 1 < choices.len() {
+                    (request.progress)(&format!("{name}: cannot admit the machines; trying the next one"));
+                }
                 errors += &format!("\n    {name}: {error}");
             }
         }
@@ -150,7 +173,7 @@ fn check_access(machines: &[&Candidate], workstation: &Workstation) -> Vec<Prefl
             &THIS_COMPUTER,
             format!(
                 "it is set up for a cluster that {label} is not in (see `muster config show client`). To extend that \
-                 cluster, run `muster machine add`; for a second one, pass --config with an empty directory. If \
+                 cluster, run `muster machine add {label}`; for a second one, pass --config with an empty directory. If \
                  it is lost, remove the muster.toml that the command names"
             ),
         )),

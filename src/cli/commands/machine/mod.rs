@@ -95,13 +95,26 @@ async fn resolve_machines(client: &Client, names: &[String]) -> Result<Vec<(Mach
     found.collect()
 }
 
+/// Returns root's settings. On a workstation, they depend neither on the certificate nor on the store member of `machine`.
+fn settings_for_removal(context: &Context, machine: &str) -> Result<ClientSettings, Failure> {
+    let mut settings = context.client_settings()?;
+    if let Some(access) = context.cluster_access()? {
+        let client = Client::new(&settings)?;
+        // The removal reports a name that it cannot find.
+        if let Ok(id) = block_on(async { Ok(MachineLookup::load(&client, []).await?.find(machine)?) }) {
+            access.avoid_machine(id.as_str(), &mut settings);
+        }
+    }
+    context.elevate(settings, RequiredAccess::Root)
+}
+
 pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     // Adding machines works over ssh, even with a certificate that has expired.
     if let MachineSubcommand::Add(args) = args.command {
         return args.run(context);
     }
-    let settings = match args.command {
-        MachineSubcommand::Remove { .. } => context.client_settings_for(RequiredAccess::Root)?,
+    let settings = match &args.command {
+        MachineSubcommand::Remove { machine, .. } => settings_for_removal(context, machine)?,
         _ => context.client_settings()?,
     };
     let client = Client::new(&settings)?;

@@ -52,6 +52,8 @@ pub struct ClusterAccess {
     renewed_endpoints: OnceLock<Vec<Url>>,
     /// Root's certificate and key, in files that exist only in this process's memory.
     root_files: OnceLock<[File; 2]>,
+    /// Id of the machine that the command is about to remove.
+    leaving_machine: OnceLock<String>,
     notice: Progress,
 }
 
@@ -79,6 +81,7 @@ impl ClusterAccess {
             directory: directory.clone(),
             renewed_endpoints: OnceLock::new(),
             root_files: OnceLock::new(),
+            leaving_machine: OnceLock::new(),
             notice,
         });
         if !is_interactive {
@@ -165,6 +168,22 @@ impl ClusterAccess {
         };
         settings.endpoints = client.endpoints_in_failover_order();
         Ok(is_denied)
+    }
+
+    /// Keeps the command from using the machine `id`, whose certificates and store member are about to stop working.
+    pub fn avoid_machine(&self, id: &str, settings: &mut ClientSettings) {
+        let _ = self.leaving_machine.set(id.into());
+        let host = self
+            .directory
+            .machines()
+            .into_iter()
+            .find(|machine| machine.id == id)
+            .and_then(|machine| machine.host);
+        let bare = |host: &str| host.trim_matches(['[', ']']).to_string();
+        let is_other = |url: &Url| url.host_str().map(bare) != host.as_deref().map(bare);
+        if settings.endpoints.iter().any(is_other) {
+            settings.endpoints.retain(is_other);
+        }
     }
 
     /// Borrows the certificate of root from a store member. Its key reaches no disk, and no child process.
@@ -259,15 +278,16 @@ impl ClusterAccess {
         })
     }
 
-    /// Does `work` on the first remembered store member on which it succeeds.
+    /// Does `work` on the first remembered store member on which it succeeds. A removed member still has its keys, but its
+    /// store has exited.
     fn on_member<T>(&self, work: impl Fn(&RootShell) -> Result<T, SetupError>) -> Result<T, SetupError> {
-        let (mut tried, mut errors) = (Vec::new(), String::new());
+        let (mut tried, mut errors) = (Vec::from_iter(self.leaving_machine.get().cloned()), String::new());
         loop {
             let (RememberedMachine { id, destination, .. }, ssh) = self.tunnel.log_in(&tried).map_err(|error| {
                 failed(format!("no store member gives this computer the role {ROOT} through ssh and sudo:{errors}{error}"))
             })?;
             let check = format!(
-                r#"[ "$(cat /etc/machine-id)" = {} ] && [ -e /etc/muster/tls/root.key ] || {{ echo "it is no store member" >&2; exit 1; }}"#,
+                r#"[ "$(cat /etc/machine-id)" = {} ] && [ -e /etc/muster/tls/root.key ] && systemctl -q is-active muster-store || {{ echo "it is no running store member" >&2; exit 1; }}"#,
                 shell_word(&id)
             );
             let member = RootShell::open(Some(ssh), self.notice);
