@@ -10,7 +10,7 @@ use muster_schedule::budget::BudgetError;
 pub enum OpsError {
     #[error(transparent)]
     Store(#[from] ClientError),
-    #[error("unit {0} not found; run `muster unit ls -a` to list all units")]
+    #[error("unit {0} not found; run `muster unit ls -a` to list all units; a template ends in @")]
     UnknownUnit(UnitName),
     #[error("{0}")]
     UnknownRevision(String),

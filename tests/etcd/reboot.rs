@@ -982,8 +982,10 @@ async fn unknown_group_or_machine_fails_without_changes() {
         assert!(code == Some(1) && output.contains("cannot determine this machine's ID"), "{output}");
         return;
     }
-    let unknown =
-        format!("this machine ({}) is not registered; check that muster-agent is running", this.trim());
+    let unknown = format!(
+        "this machine ({}) is not registered; name another with -m, or check that muster-agent is running",
+        this.trim()
+    );
     for verb in ["request", "lock", "unlock", "cancel"] {
         let (code, output) = run_reboot_cli(&fixture, &[verb]);
         assert!(code == Some(1) && output.contains(&unknown), "{verb}: {output}");

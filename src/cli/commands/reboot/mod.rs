@@ -211,7 +211,7 @@ fn validate_local_machine_id(
         Ok(id)
     } else {
         Err(Failure::new(format!(
-            "this machine ({id}) is not registered; check that muster-agent is running"
+            "this machine ({id}) is not registered; name another with -m, or check that muster-agent is running"
         )))
     }
 }
@@ -347,7 +347,12 @@ mod tests {
         let error = validate_local_machine_id(&lookup, id.clone(), None).unwrap_err();
         assert_eq!(
             (error.code, error.message),
-            (1, format!("this machine ({id}) is not registered; check that muster-agent is running"))
+            (
+                1,
+                format!(
+                    "this machine ({id}) is not registered; name another with -m, or check that muster-agent is running"
+                )
+            )
         );
         let info =
             serde_json::from_str(&format!(r#"{{"id":"{id}","hostname":"m1","boot_id":"b"}}"#)).unwrap();
