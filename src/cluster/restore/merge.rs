@@ -51,8 +51,14 @@ pub struct RestoreEffects {
 }
 
 impl RestoreEffects {
-    /// Adds to `lacks_data` what the copies of `owner` miss at their present homes with the record `restored`.
-    fn add_missed_data(&mut self, homes: &BTreeMap<UnitName, Home>, owner: &UnitName, restored: &UnitRecord) {
+    /// Adds to `lacks_data` what the copies of `owner` miss at their present homes with the record `restored`. `removed` are
+    /// the units that may be `owner` under a later name.
+    fn add_missed_data(
+        &mut self,
+        homes: &BTreeMap<UnitName, Home>,
+        (owner, restored): (&UnitName, &UnitRecord),
+        removed: &[&UnitName],
+    ) {
         for unit in replicas::copies(owner, Some(restored), |_| false) {
             let mut own =
                 homes.iter().filter(|(sticky, home)| **sticky == unit || home.has_had_member(&unit));
@@ -60,7 +66,7 @@ impl RestoreEffects {
                 .clone()
                 .find(|(sticky, _)| **sticky == unit || restored.options.ties.requires.contains(*sticky));
             let machine = required.or_else(|| own.next()).map(|(_, home)| &home.machine);
-            let start = PlannedStart { unit: &unit, group: &[], removed: &[], machine };
+            let start = PlannedStart { unit: &unit, group: &[], removed, machine };
             let missed =
                 restored.options.data.iter().filter_map(|named| judge_data(homes, start, named).missed);
             self.lacks_data
@@ -113,6 +119,14 @@ impl RestoreMerge {
         let homes = files(&self.live)
             .filter_map(|key| Some((parse_home_key(key)?, record(&self.live, key)?)))
             .collect_map();
+        let has = |nodes: &StoredNodes, unit: &UnitName| {
+            unit.template()
+                .iter()
+                .chain([unit])
+                .any(|owner| nodes.contains_key(&model::unit_record_key(owner)))
+        };
+        let removed =
+            Vec::from_iter(homes.keys().filter(|unit| has(&self.live, unit) && !has(&self.backup, unit)));
         let is_started = |record: &UnitRecord| record.desired == DesiredUnitState::Launched;
         for key in BTreeSet::from_iter(files(&self.backup).chain(files(&self.live))) {
             if let Some(unit) = parse_home_key(key)
@@ -135,7 +149,8 @@ impl RestoreMerge {
                 if (is_sticky(&now), is_sticky(&then)) == (Some(true), Some(false)) {
                     effects.loses_home.push(unit.clone());
                 }
-                then.iter().for_each(|then| effects.add_missed_data(&homes, &unit, then));
+                let successors = if now.is_none() { &removed[..] } else { &[] };
+                then.iter().for_each(|then| effects.add_missed_data(&homes, (&unit, then), successors));
                 // A record of an earlier release names no data.
                 if let Some((now, then)) = now.as_ref().zip(then.as_ref())
                     && !then.options.data.is_empty()
@@ -625,6 +640,24 @@ mod tests {
         let effects =
             merge(&[("units/db.service", record)], &[("schedule/homes/db.service", home)], true).effects();
         assert_eq!(effects.lacks_data, [("db.service".parse().unwrap(), "left".into(), "one".into())]);
+    }
+
+    #[test]
+    fn the_summary_names_the_data_that_has_moved_on_under_a_later_name() {
+        let mut record = unit("h", "launched", 1);
+        record["options"] = json!({"sticky": true, "data": ["db"]});
+        let at = |machine| json!({"machine": machine, "hostname": machine, "data": ["db"]});
+        for (machine, missed) in [("m1", 0), ("m2", 1)] {
+            let live = [
+                ("units/new.service", record.clone()),
+                ("schedule/homes/old.service", at("m1")),
+                ("schedule/homes/new.service", at(machine)),
+            ];
+            assert_eq!(
+                merge(&[("units/old.service", record.clone())], &live, true).effects().lacks_data.len(),
+                missed
+            );
+        }
     }
 
     #[test]

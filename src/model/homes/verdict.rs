@@ -74,8 +74,9 @@ pub fn judge_data<'a>(
         |old: &UnitName| old.instance().zip(unit.instance()).is_some_and(|(theirs, own)| theirs != own);
     let of_former_names =
         removed.iter().filter(|old| **old != unit && !is_other_replica(old)).filter_map(|old| {
-            let copy = newest_copy(old, &[], &location)
-                .or_else(|| newest_copy(old, &[], &location_before_rename(old, unit, named)))?;
+            let copy = newest_copy(old, &[], &location).or_else(|| {
+                locations_before_rename(old, unit, named).iter().find_map(|it| newest_copy(old, &[], it))
+            })?;
             // The home of a group also has the locations of its other units.
             copy.place.group_data.get(*old).is_none_or(|own| own.contains(&copy.location)).then_some(copy)
         });
@@ -96,14 +97,14 @@ pub fn judge_data<'a>(
     }
 }
 
-/// Returns what `named` in the file of `unit` has meant under the name `old`. A `.volume` file of the unit's name counts as
-/// renamed with it.
-fn location_before_rename(old: &UnitName, unit: &UnitName, named: &str) -> String {
-    let volume = |unit: &UnitName| format!("systemd-{}", unit.prefix());
-    match expand_location(old, named) {
-        location if location == volume(unit) => volume(old),
-        location => location.replacen(&data_volume_prefix(unit), &data_volume_prefix(old), 1),
-    }
+/// Returns what `named` in the file of `unit` may have been under the name `old`: through a specifier or `./data`, or because
+/// the old name was replaced throughout, as in `StateDirectory=` or the name of a `.volume` file.
+fn locations_before_rename(old: &UnitName, unit: &UnitName, named: &str) -> [String; 2] {
+    let location = expand_location(old, named);
+    let fixed =
+        ["/var/lib/", "systemd-"].into_iter().find(|start| location.starts_with(start)).unwrap_or_default();
+    let replaced = format!("{fixed}{}", location[fixed.len()..].replace(unit.prefix(), old.prefix()));
+    [location.replacen(&data_volume_prefix(unit), &data_volume_prefix(old), 1), replaced]
 }
 
 #[cfg(test)]
@@ -163,6 +164,8 @@ mod tests {
             (&["muster-db_data"], "muster-db_data", true),
             (&["muster-db_data"], "muster-main_data", false),
             (&["systemd-db"], "systemd-main", false),
+            (&["/var/lib/db"], "/var/lib/main", false),
+            (&["/srv/db/files"], "/srv/main/files", false),
             (&[], UNNAMED_LOCATION, true),
         ] {
             // The new name has had an older copy.

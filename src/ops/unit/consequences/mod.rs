@@ -77,6 +77,13 @@ impl Consequences {
             }
             cluster => cluster?,
         };
+        // Only the machines' reports may know the home to which a former name returns.
+        if effects
+            .iter()
+            .any(|it| it.before.is_none() && it.after.as_ref().is_some_and(|new| new.options.is_sticky()))
+        {
+            cluster.old_data = crate::preview::load_cluster(client).await?.old_data;
+        }
         // A record of an earlier release does not name the unit's data.
         let changed =
             effects.iter().map(|effect| &effect.change.unit).chain(retired).collect::<BTreeSet<_>>();
