@@ -175,3 +175,14 @@ fn a_renamed_unit_waits_for_an_earlier_location_that_has_vanished() {
         run(Unit(name("new-teller.service"), Do::Relocate)).await;
     });
 }
+
+#[test]
+fn a_renamed_unit_starts_only_when_its_former_name_has_stopped() {
+    check(async || {
+        let file = "[Service]; ExecStart=/root/work hold 8; StateDirectory=archive; [X-Muster]; Sticky=yes";
+        launch(&[Workload { file, ..ARCHIVE }]).await;
+        change(ARCHIVE, Rename { keeps_machine: true }).await;
+        until_state("new-archive.service", State::Running).await;
+        require!(machines(ARCHIVE.unit).is_empty(), "both names use the data at once");
+    });
+}

@@ -19,7 +19,7 @@ use super::jobs::{DriverTaskResult, handle_job_end};
 use super::recovery_program::run_recovery_program;
 use super::triggers::{retry_failed_trigger_units, services_awaiting_sockets, start_trigger_unit};
 use super::unit_table::{UnitSlot, UnitTable};
-use super::vanished_data::{observe_data, postpone_starts_without_data};
+use super::vanished_data::{observe_data, postpone_starts_on_busy_data, postpone_starts_without_data};
 use crate::steps::{ObservedUnit, RecoveryAction, UnitAssignment, UnitStep, plan_steps};
 use crate::units::files::CompletedRequest;
 
@@ -50,6 +50,7 @@ impl UnitDriver {
         remove_units(context, units, removals.collect()).await;
         observe_data(context, units, &mut steps);
         postpone_starts_without_data(context, units, &steps);
+        postpone_starts_on_busy_data(context, units, &steps);
         let deferred = units_with_deferred_start(context, units, desired);
         // Reload systemd only if a file has changed. Otherwise every retry of a failing write would cause a reload.
         let has_new_files =

@@ -17,7 +17,7 @@ use super::triggers::started_triggers;
 use super::unit_table::UnitTable;
 use crate::assignments::valid_records;
 use crate::steps::UnitStep;
-use crate::units::known_data::{path_of, would_create};
+use crate::units::known_data::{locations, path_of, would_create};
 
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -137,6 +137,41 @@ pub(super) fn postpone_starts_without_data(
         let users = units.managed_names().filter(creates_it).chain([unit]).cloned().collect();
         for blocked in with_pulling_units(context, units, users).intersection(&starting) {
             units.retry_after_transient_error(blocked.clone(), problem.clone());
+        }
+    }
+}
+
+/// Postpones the starts among `steps` of sticky units whose data a unit that has left this machine still uses, as after a rename.
+pub(super) fn postpone_starts_on_busy_data(
+    context: &DriverContext,
+    units: &mut UnitTable,
+    steps: &[UnitStep],
+) {
+    let mut sticky = starting_units(steps);
+    if sticky.is_empty() {
+        return;
+    }
+    let Some(assigned) = context.assignments.read(|tree| valid_records(tree).collect_map()) else { return };
+    sticky.retain(|unit| assigned.get(unit).is_some_and(|assignment| assignment.sticky));
+    let has_left = |unit: &&UnitName| {
+        units[*unit].is_alive()
+            && assigned.get(*unit).is_none_or(|it| it.desired == DesiredUnitState::Inactive)
+    };
+    let leaving = Vec::from_iter(units.managed_names().filter(has_left).cloned());
+    let written = |unit: &UnitName| {
+        BTreeSet::from_iter(
+            context.files.read_unit_source(unit).iter().flat_map(|text| locations(unit, text)),
+        )
+    };
+    for (unit, former) in sticky.iter().flat_map(|unit| leaving.iter().map(move |former| (unit, former))) {
+        let Some(location) = written(unit).intersection(&written(former)).next().cloned() else { continue };
+        for blocked in
+            with_pulling_units(context, units, [unit.clone()].into()).intersection(&starting_units(steps))
+        {
+            units.retry_after_transient_error(
+                blocked.clone(),
+                format!("{former} still uses {location}, and is stopping"),
+            );
         }
     }
 }

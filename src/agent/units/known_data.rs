@@ -204,7 +204,7 @@ impl KnownData {
 }
 
 /// Leaves out host paths. podman refuses to start a container if one is missing.
-fn locations(unit: &UnitName, text: &str) -> impl Iterator<Item = DataLocation> {
+pub(crate) fn locations(unit: &UnitName, text: &str) -> impl Iterator<Item = DataLocation> {
     let entries = unitfile::parse(text).unwrap_or_default();
     let all = (&data_locations(unit, &entries) - &external_volumes(&entries)).into_iter();
     all.map(|location| location.map_name(|name| expand_here(unit, name))).filter(DataLocation::is_portable)

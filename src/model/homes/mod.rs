@@ -125,7 +125,9 @@ const UNREADABLE_FILE_WORDS: &str =
     "no sticky unit starts on this machine until you repair or delete that file";
 
 pub fn describe_loss(unit: &UnitName, location: &DataLocation) -> String {
-    format!("{location} {LOSS_WORDS} {unit}; stop the unit and restore it, or create it empty to do without")
+    // A single replica cannot be stopped, and would start on the first restored file.
+    let stop = if unit.instance().is_some() { "stop muster-agent there" } else { "stop the unit" };
+    format!("{location} {LOSS_WORDS} {unit}; {stop} and restore it, or create it empty to do without")
 }
 
 pub fn describe_unreadable_file(error: &str) -> String {
