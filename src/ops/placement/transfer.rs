@@ -20,6 +20,7 @@ use muster_model::options::local_data::{DataLocation, data_locations, writable_l
 use muster_model::options::resources::Resource;
 use muster_model::records::machine::MachineInfo;
 use muster_model::records::unit::DesiredUnitState;
+use muster_model::unitfile::specifiers::expand_location;
 use muster_model::{Key, RecordTime, machine_info_key, unitfile};
 use muster_schedule::ClusterState;
 use muster_schedule::placement::planner::homes::{distinct_name, home_of, hostname, named_data, unused_data};
@@ -451,16 +452,20 @@ impl GroupTransfer {
         UncopiedPath::find(self.locations.iter().map(|(unit, location)| (unit, location)), &self.order.data)
     }
 
-    /// Returns the sticky units that leave a path behind, and of whose data nothing is copied.
+    /// Returns the sticky units that leave a volume behind, or any other path if nothing of theirs is copied.
     pub fn empty_starts(&self, cluster: &ClusterState) -> Vec<UnitName> {
         let has_copy = |unit: &UnitName| {
             let mut own = self.locations.iter().filter(|(owner, _)| owner == unit);
             own.any(|(_, location)| self.order.data.iter().any(|copied| copied.contains(location)))
         };
-        let mut units = Vec::from_iter(self.uncopied_paths().into_iter().map(|uncopied| uncopied.unit));
-        units.retain(|unit| {
-            cluster.units.get(unit).is_some_and(|record| record.options.is_sticky()) && !has_copy(unit)
-        });
+        let misses_data = |UncopiedPath { unit, path }: &UncopiedPath| {
+            cluster.units.get(unit).is_some_and(|record| {
+                let is_volume = record.options.data.iter().any(|named| expand_location(unit, named) == *path);
+                record.options.is_sticky() && (is_volume || !has_copy(unit))
+            })
+        };
+        let mut units =
+            Vec::from_iter(self.uncopied_paths().into_iter().filter(misses_data).map(|it| it.unit));
         units.dedup();
         units
     }
@@ -589,10 +594,11 @@ mod tests {
     }
 
     #[test]
-    fn a_sticky_unit_starts_empty_if_it_leaves_a_path_and_nothing_of_it_is_copied() {
+    fn a_sticky_unit_starts_empty_if_it_leaves_a_volume_or_nothing_of_it_is_copied() {
         for (lines, uncopied, starts_empty) in [
             ("ReadWritePaths=/var/lib/db", 1, true),
             ("ReadWritePaths=/var/lib/db\nStateDirectory=other", 1, false),
+            ("[Container]\nImage=i\nVolume=/srv/db:/a\nVolume=conf:/b", 1, true),
             ("ReadWritePaths=/var/lib/app/db", 0, false),
             ("", 0, false),
         ] {
@@ -600,8 +606,13 @@ mod tests {
             for (unit, lines) in
                 [("db", format!("{lines}\n[X-Muster]\nSticky=yes")), ("app", "StateDirectory=app".into())]
             {
-                let (unit, text) =
-                    (format!("{unit}.service").parse().unwrap(), format!("[Service]\nExecStart=/a\n{lines}"));
+                let (unit, text) = (
+                    format!("{unit}.service").parse().unwrap(),
+                    format!(
+                        "[Service]\n{}{lines}",
+                        if lines.contains("Image=") { "" } else { "ExecStart=/a\n" }
+                    ),
+                );
                 let locations = writable_locations(&unit, &unitfile::parse(&text).unwrap());
                 transfer.locations.extend(locations.into_iter().map(|location| (unit.clone(), location)));
                 cluster.units.insert(unit.clone(), crate::parse_unit(&unit, text).unwrap().record);

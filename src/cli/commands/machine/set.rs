@@ -42,7 +42,7 @@ pub(super) struct DrainArgs {
     /// Also move each sticky group, one at a time, as `muster unit move --with-data` does
     #[arg(long)]
     with_data: bool,
-    /// Change nothing and exit with 1 if a sticky unit would leave a path behind, and none of its data is copied
+    /// Change nothing and exit with 1 if a sticky unit would leave a volume on a host path behind, or all its paths
     #[arg(long, requires = "with_data")]
     require_data: bool,
     /// How long to wait for the units to move, such as 10m [default: 5m, and as long as data is copied]

@@ -36,6 +36,13 @@ pub(in super::super) async fn list(client: &Client, format: Format) -> Result<()
             LeftData { is_set_aside: true, .. } => "a move with --force has set it aside",
             LeftData { is_unused: true, .. } => "the unit's file no longer names it",
             LeftData { is_uncopied: true, .. } => "the unit has moved without it",
+            _ if left
+                .data
+                .iter()
+                .any(|location| location.starts_with('/') && !location.starts_with("/var/lib/")) =>
+            {
+                "the unit's home is elsewhere, but no move copies a path of the host"
+            }
             _ => "the unit's home is elsewhere",
         };
         let (note, state) = match machine_state {

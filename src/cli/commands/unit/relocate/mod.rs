@@ -50,7 +50,7 @@ pub(super) struct MoveArgs {
     /// Set aside the data that already lies on the machine, and use the copy in its place
     #[arg(long, requires = "with_data")]
     force: bool,
-    /// Change nothing and exit with 1 if a sticky unit would leave a path behind, and none of its data is copied
+    /// Change nothing and exit with 1 if a sticky unit would leave a volume on a host path behind, or all its paths
     #[arg(long, requires = "with_data")]
     require_data: bool,
     #[command(flatten)]
