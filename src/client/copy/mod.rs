@@ -40,7 +40,7 @@ pub enum RaiseError {
     #[error("that needs the role root")]
     Denied,
     #[error(
-        "that would discard the history of its other keys, which `muster kv --api 3 copy --discard-history` allows"
+        "that would discard the history of its other keys, which a Muster store does with `muster kv --api 3 copy --discard-history`"
     )]
     InUse,
     #[error("only a Muster store can, with 0.4 on all members")]
@@ -56,7 +56,7 @@ pub struct CopyFindings {
     pub extra: Vec<Vec<u8>>,
     /// Such keys that the copy has removed. They are not in `extra`.
     pub removed: Vec<Vec<u8>>,
-    /// Set if the destination remains behind the source, so that a watch which resumes from there misses writes.
+    /// Set if a watch that resumes from the source would miss writes instead of failing.
     pub not_raised: Option<RaiseError>,
 }
 

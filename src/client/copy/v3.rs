@@ -141,11 +141,8 @@ pub async fn copy_range(
         let is_removed = prunes && remove_if_unchanged(destination, &key, mod_revision).await?;
         if is_removed { &mut findings.removed } else { &mut findings.extra }.push(key);
     }
-    if raised.is_err() {
-        // Unlike a read, a transaction without operations needs no permission.
-        let header = destination.call_idempotent(TxnRequest::default()).await.ok().and_then(|it| it.header);
-        findings.not_raised = raised.err().filter(|_| header.is_none_or(|header| header.revision < revision));
-    }
+    // A higher revision does not help either: a resumed watch would replay this store's history instead of failing.
+    findings.not_raised = raised.err();
     let leases = copy.is_alive.values().filter(|is_alive| **is_alive).count();
     Ok(CopiedKeys { keys: copy.keys, leases, revision, findings })
 }

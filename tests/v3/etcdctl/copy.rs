@@ -133,11 +133,17 @@ fn keys_that_the_source_lacks_are_named_and_pruned() {
         for key in records.into_iter().chain(["/other/key"]) {
             succeed(run(&url, &[write, key, "value"]));
         }
-        assert_eq!(fail(run(&url, &["copy", "--from", &source, "/jobs"]), 0), "");
+        let warnings = || {
+            let printed = fail(run(&url, &["copy", "--from", &source, "/jobs"]), 0);
+            assert_eq!(printed.contains("--discard-history"), api == "3", "{printed}");
+            Vec::from_iter(
+                printed.lines().filter(|line| !line.contains("--discard-history")).map(String::from),
+            )
+        };
+        assert_eq!(warnings(), [""; 0]);
         succeed(run(&source, &[remove, "/jobs/1"]));
         let has = |key| run(&url, &["get", key]).output().is_ok_and(|got| got.stdout.ends_with(b"value\n"));
-        let warning = fail(run(&url, &["copy", "--from", &source, "/jobs"]), 0);
-        assert_eq!(warning, "muster: the source lacks /jobs/1; --prune removes it\n");
+        assert_eq!(warnings(), ["muster: the source lacks /jobs/1; --prune removes it"]);
         assert!(has("/jobs/1"));
         let summary = succeed(run(&url, &["copy", "--from", &source, "--prune", "/jobs"]));
         assert!(summary.ends_with("removed 1 key that the source lacks\n"), "{summary}");
@@ -145,6 +151,23 @@ fn keys_that_the_source_lacks_are_named_and_pruned() {
         assert!(fail(run(&url, &["copy", "--from", &source, "--prune"]), 0).contains("removed /other/key\n"));
         assert!(!has("/other/key") && has("/jobs/2") && records.into_iter().all(has));
     }
+}
+
+#[test]
+fn a_copy_prunes_nothing_if_it_may_have_met_the_wrong_api() {
+    let [without_v2, empty, destination] =
+        [&["--enable-v2=false"][..], &[], &[]].map(|flags| Cluster::start(1, flags));
+    let url = destination.nodes[0].url();
+    succeed(kv(&url, &["put", "/apple", "own"]));
+    succeed(muster(&url, &["kv", "set", "/apple", "own"]));
+    for (source, key, advice) in
+        [(&without_v2, "/app", "pass /app/"), (&empty, "/", "would remove every key")]
+    {
+        let copy = muster(&url, &["kv", "copy", "--from", &source.nodes[0].url(), "--prune", key]);
+        assert!(fail(copy, 1).contains(advice));
+    }
+    assert!(succeed(kv(&url, &["get", "/apple"])).contains("own"));
+    assert_eq!(succeed(muster(&url, &["kv", "get", "/apple"])), "own\n");
 }
 
 #[test]
@@ -199,7 +222,7 @@ fn each_copy_keeps_the_order_of_a_locks_queue() {
     let released = format!("l/{}", leases[2].trim_start_matches('0'));
     succeed(kv(&source, &["del", &released]));
     let warnings = fail(kv(&url, &["copy", "--from", &source]), 0);
-    assert!(warnings.lines().count() == 1 && warnings.contains(&released), "{warnings}");
+    assert!(warnings.matches("the source lacks").count() == 1 && warnings.contains(&released), "{warnings}");
 
     for line in [
         "user add root:r",

@@ -10,6 +10,8 @@ use super::output::{KvOutput, KvOutputFormat};
 use super::v3::copy::{KeyCopy, count, print_findings, print_removed_count, warn_of_exposure};
 use crate::{Failure, Format};
 
+const NO_V2_KEYS: &str = "the source store lists no v2 keys; `muster kv --api 3 copy` copies v3 keys";
+
 /// Copy keys from another store with the etcd v2 or v3 API
 #[derive(clap::Args, Debug)]
 #[command(
@@ -46,32 +48,45 @@ pub(super) struct CopyKeysArgs {
 }
 
 impl CopyKeysArgs {
+    fn source_settings(&self, settings: &ClientSettings) -> Result<ClientSettings, Failure> {
+        let tls = ClientTlsFragment {
+            trusted_ca_file: self.from_cacert.clone(),
+            cert_file: self.from_cert.clone(),
+            key_file: self.from_key.clone(),
+            ..ClientTlsFragment::default()
+        };
+        let has_tls = tls.trusted_ca_file.is_some() || tls.cert_file.is_some();
+        let fragment = ClientFragment {
+            endpoints: Some(self.from.clone()),
+            tls: has_tls.then_some(tls),
+            ..ClientFragment::default()
+        };
+        Ok(ClientSettings {
+            proxy: settings.proxy.clone(),
+            request_timeout: settings.request_timeout,
+            ..ClientSettings::try_from(fragment)?
+        })
+    }
+
     pub(crate) async fn run(
         self,
         client: &Client,
         settings: &ClientSettings,
         output: &KvOutput,
     ) -> Result<(), Failure> {
-        let tls = ClientTlsFragment {
-            trusted_ca_file: self.from_cacert,
-            cert_file: self.from_cert,
-            key_file: self.from_key,
-            ..ClientTlsFragment::default()
-        };
-        let has_tls = tls.trusted_ca_file.is_some() || tls.cert_file.is_some();
-        let fragment = ClientFragment {
-            endpoints: Some(self.from),
-            tls: has_tls.then_some(tls),
-            ..ClientFragment::default()
-        };
-        let source_settings =
-            ClientSettings { proxy: settings.proxy.clone(), ..ClientSettings::try_from(fragment)? };
+        let source_settings = self.source_settings(settings)?;
         let source = Client::new(&source_settings).map_err(|error| output.report_store_error(error))?;
         let options = GetOptions { recursive: true, sorted: true, quorum: Some(true) };
         let response = match source.get(&self.key, &options).await {
             Err(ClientError::Malformed { attempt })
                 if matches!(attempt.kind, FailureKind::NoRoute { .. }) =>
             {
+                if self.prune && !self.key.ends_with('/') {
+                    return Err(Failure::new(format!(
+                        "the source store has no v2 API, and as a v3 prefix {0} also covers {0}-other; to prune, pass {0}/",
+                        self.key
+                    )));
+                }
                 errln!(
                     "muster: the source store has no v2 API; copying its v3 keys, which `muster kv --api 3` reads"
                 );
@@ -98,11 +113,14 @@ impl CopyKeysArgs {
             exposure_of_tree(&source_settings, &self.key).await,
             exposure_of_tree(settings, &self.key).await,
         );
+        if self.prune && self.key == "/" && response.node.nodes.is_empty() {
+            return Err(Failure::new(format!("--prune would remove every key: {NO_V2_KEYS}")));
+        }
         let index = response.index;
         let CopiedTree { keys, directories, findings } =
             Box::pin(write_tree(client, settings, response, self.prune)).await?;
         if keys + directories == 0 {
-            errln!("muster: the source store lists no v2 keys; `muster kv --api 3 copy` copies v3 keys");
+            errln!("muster: {NO_V2_KEYS}");
         }
         print_findings(&findings, self.prune, "index");
         let directories =

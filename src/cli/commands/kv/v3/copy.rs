@@ -60,6 +60,11 @@ impl KeyCopy<'_> {
             exposure_of_range(self.settings, range).await,
         );
         print_findings(&findings, self.options.prunes, "revision");
+        if leases > 0 {
+            errln!(
+                "muster: restart the clients that wait for a lock or an election; some libraries would wait for ever"
+            );
+        }
         if prints_json {
             let (extra, removed) = (findings.extra.len(), findings.removed.len());
             return print_json(&format!(
