@@ -84,10 +84,19 @@ pub async fn issue_user_certificate(
 ) -> Result<UserCertificate, SetupError> {
     let subject = CertificateSubject::user(name).map_err(usage)?;
     let folder = EnrollmentDir::system()?;
-    let authority = folder.load_signing_ca()?.ok_or_else(|| {
-        failed("CA key not found on this machine: run this command as root on a store member")
-    })?;
+    let no_key = || failed("CA key not found on this machine: run this command as root on a store member");
+    if folder.load_ca_keys()?.is_empty() {
+        return Err(no_key());
+    }
     check_certificate_directory(out)?;
+    let (authority, ca) =
+        match CaRotation::new(client.clone(), folder.clone()).new_ca_for_users(wall_time()).await? {
+            Some(new) => new,
+            None => (
+                folder.load_signing_ca()?.ok_or_else(no_key)?,
+                folder.read(EnrollmentFile::Authority)?.unwrap_or_default(),
+            ),
+        };
     let (now, admission) = (wall_time(), new_admission_id()?);
     let key = PrivateKey::generate()?;
     let request = key.signing_request(&[]).and_then(|request| SigningRequest::from_pem(&request))?;
@@ -106,7 +115,6 @@ pub async fn issue_user_certificate(
     };
     put_certificate_record(client, &certificate::admission_record_key(&admission), &admitted).await?;
     client.ensure_user(name, &[]).await?;
-    let ca = folder.read(EnrollmentFile::Authority)?.unwrap_or_default();
     UserCertificate::write(&Credentials { key: key.to_pem(), cert: signed, ca }, name, out)
 }
 
@@ -225,7 +233,7 @@ fn stalled_rotation_hint(change: &RotationProgress) -> String {
         );
     }
     for user in change.pending.iter().filter(|holder| holder.machine.is_none()) {
-        lines.push(format!("{0} needs a new certificate: run `muster cert renew` on its workstation, or `muster user cert {0}`", user.name));
+        lines.push(format!("{0} needs a new certificate: run `muster cert renew` on its workstation, or interrupt this command until one from `muster user cert {0}` is installed", user.name));
     }
     let names: Vec<&str> = change.pending.iter().map(|holder| holder.display_name.as_str()).collect();
     lines.push(format!(

@@ -353,15 +353,20 @@ async fn rotation_waits_for_absent_machines_and_users_unless_skipped() {
     rotation.begin(&[], wall_time()).await.expect("begin the rotation");
     cluster.sync_with_ca(0).await.expect("apply the CA change on the machine");
     let change = rotation.advance_stage(wall_time()).await.expect("step the rotation").expect("a change");
-    assert!(change.to_string().ends_with("1 of 2; waiting for m9/ffffffff (unreachable)"), "{change}");
+    assert!(change.to_string().ends_with("1 of 3; waiting for m9/ffffffff (unreachable), ann"), "{change}");
 
     let absent = builtin_roles::machine_user_name(&absent.parse().expect("an id"));
     rotation.begin(std::slice::from_ref(&absent), wall_time()).await.expect("resume the rotation");
-    finish_stage(&cluster, &rotation, RotationStage::Trust).await;
-    cluster.sync_with_ca(0).await.expect("apply the CA change on the machine");
     let change = rotation.advance_stage(wall_time()).await.expect("step the rotation").expect("a change");
     assert!(change.to_string().ends_with("1 of 2; waiting for ann"), "{change}");
+    // The servers keep their certificates meanwhile, and ann's next one comes from the new CA.
+    assert_eq!(change.stage, RotationStage::Trust);
+    let (authority, _) =
+        rotation.new_ca_for_users(wall_time()).await.expect("the status").expect("the new CA");
+    let status = rotation.status(wall_time()).await.expect("the status");
+    assert_eq!(authority.fingerprint().to_string(), status.ca_fingerprints[1]);
     rotation.begin(&["ann".into()], wall_time()).await.expect("resume the rotation");
+    finish_stage(&cluster, &rotation, RotationStage::Trust).await;
     finish_stage(&cluster, &rotation, RotationStage::Renew).await;
     finish_stage(&cluster, &rotation, RotationStage::Forget).await;
     assert_eq!(current_stage(&rotation).await, None);

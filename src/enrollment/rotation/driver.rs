@@ -54,8 +54,8 @@ impl CaRotation {
                 let record = AuthorityRecord { rotation: Some(change), ..status.ca_record.clone() };
                 return if skips_more { self.write_ca_record(&status, &record).await } else { Ok(()) };
             }
-            // No member has the new CA's key, so it is lost. That CA has signed nothing yet, so start over with
-            // another.
+            // No member has the new CA's key, so it is lost. That CA has signed only users' certificates yet, so start
+            // over with another.
         }
         let certificates = &status.ca_record.certificates;
         let old =
@@ -94,6 +94,23 @@ impl CaRotation {
             self.write_ca_record(&status, &ca_record_after_stage(&status.ca_record, progress.stage)?).await?;
         }
         Ok(Some(progress))
+    }
+
+    /// Returns the new CA with the certificates of both, if a rotation waits for users to get theirs from it. That is so once
+    /// the store's members trust it, and this one has its key.
+    pub async fn new_ca_for_users(
+        &self,
+        now: Timestamp,
+    ) -> Result<Option<(CertificateAuthority, String)>, EnrollmentError> {
+        let Some(status) = RotationStatus::read(&self.client, now).await? else { return Ok(None) };
+        let Some(progress) = RotationProgress::from_status(&status) else { return Ok(None) };
+        let lacks_trust = |holder: &CertificateHolder| holder.is_store_member && holder.is_present;
+        if progress.stage != RotationStage::Trust || progress.pending.iter().any(lacks_trust) {
+            return Ok(None);
+        }
+        let new_first = ca_record_after_stage(&status.ca_record, RotationStage::Trust)?.certificates;
+        let authority = CertificateAuthority::from_pem(&new_first, &self.directory.load_ca_keys()?).ok();
+        Ok(authority.map(|authority| (authority, new_first)))
     }
 
     /// Moves the secrets to the key of the new CA, before the next stage destroys the old one.

@@ -114,10 +114,11 @@ impl RotationStatus {
             |fingerprints: &Option<Vec<String>>| fingerprints.as_deref() == Some(std::slice::from_ref(new));
         let is_machine = holder.machine.is_some();
         match stage {
-            RotationStage::Trust => {
-                !is_machine || (includes(trusts) && (!holder.is_store_member || includes(keys)))
+            RotationStage::Trust if is_machine => {
+                includes(trusts) && (!holder.is_store_member || includes(keys))
             }
-            RotationStage::Renew => is_only_new_ca(signed_by),
+            // A user learns of the new CA only with a certificate from it, and must before the servers present one.
+            RotationStage::Trust | RotationStage::Renew => is_only_new_ca(signed_by),
             // Do not wait for absent machines. The cluster already rejects the old CA, and they remove it when they
             // return.
             RotationStage::Forget => {
@@ -143,7 +144,7 @@ impl RotationProgress {
         let certificate::RotationRecord { stage, skipped_names: without, .. } =
             status.ca_record.rotation.as_ref()?;
         let is_affected = |holder: &&CertificateHolder| {
-            !without.contains(&holder.name) && (holder.machine.is_some() || *stage == RotationStage::Renew)
+            !without.contains(&holder.name) && (holder.machine.is_some() || *stage != RotationStage::Forget)
         };
         let all: Vec<&CertificateHolder> = status.holders.iter().filter(is_affected).collect();
         let pending = all
@@ -157,7 +158,7 @@ impl RotationProgress {
     /// Returns a human-readable description of the stage.
     pub fn title(&self) -> &'static str {
         match self.stage {
-            RotationStage::Trust => "step 1 of 3: distributing the new CA to all machines",
+            RotationStage::Trust => "step 1 of 3: distributing the new CA to all machines and users",
             RotationStage::Renew => "step 2 of 3: issuing certificates from the new CA",
             RotationStage::Forget => "step 3 of 3: removing the old CA and destroying its key",
         }
@@ -283,17 +284,18 @@ mod tests {
     }
 
     #[test]
-    fn trust_stage_waits_for_all_machines_and_member_keys() {
+    fn trust_stage_waits_for_all_machines_member_keys_and_users() {
         let mut status = sample_status();
-        assert_eq!(pending_names(&status), ["host-3/33560194", "host-8/8cd4acaf"]);
+        assert_eq!(pending_names(&status), ["host-3/33560194", "host-8/8cd4acaf", "ann"]);
         let text = RotationProgress::from_status(&status).unwrap().to_string();
         assert!(
-            text.ends_with("0 of 2; waiting for host-3/33560194 (unreachable), host-8/8cd4acaf"),
+            text.ends_with("0 of 3; waiting for host-3/33560194 (unreachable), host-8/8cd4acaf, ann"),
             "{text}"
         );
         status.holders[0].ca_state.trusted_cas = ca_names(&["old", "new"]);
         status.holders[1].ca_state.trusted_cas = ca_names(&["old", "new"]);
         status.holders[1].ca_state.held_ca_keys = ca_names(&["old"]);
+        status.holders[2].ca_state.signed_by = ca_names(&["new"]);
         assert_eq!(pending_names(&status), ["host-8/8cd4acaf"]);
         status.holders[1].ca_state.held_ca_keys = ca_names(&["old", "new"]);
         assert_eq!(pending_names(&status), [""; 0]);

@@ -88,7 +88,13 @@ impl RootShell {
 
     /// Runs `muster ARGUMENTS` beside other steps, and passes its progress to `relay`.
     pub(super) fn follow_muster(&self, arguments: &str, relay: impl Fn(&str)) -> Result<String, SetupError> {
-        self.run_and_relay(&muster_script(arguments), io::empty(), relay).map(|output| muster_output(&output))
+        // Without a terminal, only a failed write tells that the user has interrupted this command.
+        let script = format!(
+            r#"trap '' PIPE; {} & while kill -0 $! 2>/dev/null; do echo || kill $!; sleep 1; done; wait $!"#,
+            muster_script(arguments)
+        );
+        let output = muster_output(&self.run_and_relay(&script, io::empty(), relay)?);
+        Ok(output.lines().filter(|line| !line.is_empty()).map(|line| format!("{line}\n")).collect())
     }
 }
 
