@@ -232,14 +232,10 @@ fn long_the_first_machine_is_as_replaceable_as_the_others() {
     let lab = boot(3);
     let workstation = lab.machine(4);
     expect(workstation, INIT, 0, &[]);
-    expect(
-        workstation,
-        "cp -a .config/muster stale; sed -i 's|.config/muster|stale|' stale/muster.toml",
-        0,
-        &[],
-    );
+    expect(workstation, &format!("mkdir stale; {}", INIT.replace("muster", "muster --config stale")), 0, &[]);
     expect(workstation, "muster machine drain m1 && muster machine remove m1", 0, &[": removed"]);
     expect(workstation, "muster backup one.backup && muster --config stale backup two.backup", 0, &[]);
+    step!(a_rotation_waits_for_users_and_ends_with_its_command(&lab, workstation));
     shell(lab.machine(1), "muster leave --force");
     let refusal = expect(workstation, INIT, 1, &["muster machine add admin@m1"]);
     assert!(!refusal.contains("muster leave"), "{refusal}");
@@ -249,6 +245,27 @@ fn long_the_first_machine_is_as_replaceable_as_the_others() {
         0,
         &["trying the next one", "admin@m1: joining"],
     );
+    [2, 3].into_iter().for_each(|number| lab.machine(number).kill());
+    expect(workstation, "muster ssh m1 uname -n", 0, &["m1\n"]);
+}
+
+fn a_rotation_waits_for_users_and_ends_with_its_command(lab: &Lab, workstation: Machine<'_>) {
+    let two = lab.machine(2);
+    let call =
+        "curl -fsS --cacert app/ca.crt --cert app/app.crt --key app/app.key https://10.77.0.12:2379/version";
+    shell(two, "mkdir app; muster user cert app --out app");
+    let interrupt = "muster cert rotate-ca 2>rotation.log & until grep -q 'waiting for app$' rotation.log; do sleep 0.2; done; kill $!";
+    expect(workstation, interrupt, 0, &[]);
+    wait_for("the rotation's command to end", TIMEOUT, || {
+        [2, 3]
+            .iter()
+            .all(|number| !lab.machine(*number).succeeds(&["pgrep", "-f", "^/usr/bin/muster .*rotate-ca"]))
+    });
+    shell(two, &format!("{call}; muster user cert app --out app; {call}"));
+    expect(workstation, "muster cert rotate-ca", 0, &["has a new CA"]);
+    // A second rotation would have waited for that user again.
+    shell(two, call);
+    expect(workstation, "muster --config stale cert renew", 0, &[]);
 }
 
 /// The machines share one clock, so the test replaces the certificate with one that has expired half a year ago.

@@ -87,6 +87,14 @@ pub struct RememberedMachine {
 }
 
 impl RememberedMachine {
+    /// Returns whether `name` is the machine's id, its address, or the host of its ssh destination with or without its domain.
+    pub fn is_named(&self, name: &str) -> bool {
+        let host = self.destination.0.trim_start_matches("ssh://").rsplit('@').next().unwrap_or_default();
+        let is_host =
+            host.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.starts_with([':', '.']));
+        is_host || self.id == name || self.host.as_deref() == Some(name)
+    }
+
     /// Returns whether this is the same machine as `old`, or has taken its place.
     pub(super) fn replaces(&self, old: &Self) -> bool {
         self.id == old.id

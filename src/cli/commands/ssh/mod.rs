@@ -13,7 +13,7 @@ use muster_client::Client;
 use muster_cluster::ClusterView;
 use muster_loader::unit_name;
 use muster_setup::remote::access::AccessDirectory;
-use muster_setup::remote::login_shell_line;
+use muster_setup::remote::{RememberedMachine, login_shell_line};
 
 use crate::failure::propagate_exit_status;
 use crate::{Context, Failure, block_on};
@@ -53,7 +53,6 @@ struct LoginArgs {
 
 pub(crate) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
     let client = Client::new(&context.client_settings()?)?;
-    let view = block_on(async { Ok(ClusterView::load(&client).await?) })?;
     let line = match args.command.as_slice() {
         [] => None,
         words if args.literal || is_plain_sudo_command(words) => {
@@ -61,7 +60,24 @@ pub(crate) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         }
         words => Some(words.join(" ")),
     };
+    let view = match block_on(async { Ok(ClusterView::load(&client).await?) }) {
+        Ok(view) => view,
+        // The recovery of a quorum consists of commands on machines.
+        Err(failure) => {
+            match Vec::from_iter(remembered(context).filter(|known| known.is_named(&args.target))).as_slice()
+            {
+                [known] => {
+                    return args.login.connect(Command::new("ssh"), known.destination.to_string(), &[], line);
+                }
+                _ => return Err(failure),
+            }
+        }
+    };
     args.login.run_ssh(context, &view, &resolve_target(&view, &args.target)?, &[], line)
+}
+
+fn remembered(context: &Context) -> impl Iterator<Item = RememberedMachine> {
+    context.access_directory.clone().into_iter().flat_map(|directory| AccessDirectory(directory).machines())
 }
 
 /// Returns whether `words` begin with sudo, and mean the same quoted as they do to a shell.
@@ -86,11 +102,8 @@ impl LoginArgs {
         flags: &[&str],
         line: Option<String>,
     ) -> Result<(), Failure> {
-        let directory = context.access_directory.clone().map(AccessDirectory);
-        let remembered =
-            directory.iter().flat_map(AccessDirectory::machines).find(|known| known.id == machine.as_str());
         let mut ssh = Command::new("ssh");
-        let address = match remembered {
+        let address = match remembered(context).find(|known| known.id == machine.as_str()) {
             Some(known) => known.destination.to_string(),
             None => {
                 // The machine's address is as private as those of the members.
@@ -101,6 +114,16 @@ impl LoginArgs {
                 })?
             }
         };
+        self.connect(ssh, address, flags, line)
+    }
+
+    fn connect(
+        &self,
+        mut ssh: Command,
+        address: String,
+        flags: &[&str],
+        line: Option<String>,
+    ) -> Result<(), Failure> {
         ssh.args(flags).args(self.login.iter().flat_map(|user| ["-l", user.as_str()]));
         ssh.args(self.port.iter().flat_map(|port| ["-p".to_string(), port.to_string()]));
         // `--` keeps ssh from parsing the address as an option. The address is untrusted, because the remote machine reports

@@ -287,7 +287,7 @@ impl ClusterAccess {
                 failed(format!("no store member gives this computer the role {ROOT} through ssh and sudo:{errors}{error}"))
             })?;
             let check = format!(
-                r#"[ "$(cat /etc/machine-id)" = {} ] && [ -e /etc/muster/tls/root.key ] && systemctl -q is-active muster-store || {{ echo "it is no running store member" >&2; exit 1; }}"#,
+                r#"[ "$(cat /etc/machine-id)" = {} ] && [ -e /etc/muster/tls/root.key ] && systemctl -q is-active muster-store || {{ echo "it is no running store member, or has been reinstalled" >&2; exit 1; }}"#,
                 shell_word(&id)
             );
             let member = RootShell::open(Some(ssh), self.notice);
