@@ -68,6 +68,8 @@ pub(super) struct Replica {
     pub has_lost_home: bool,
     /// Whether a planned reboot keeps the replica's machine away.
     pub is_rebooting: bool,
+    /// Whether the replica's port is closed. That is no fault of its health, unless the newest file is to blame.
+    pub refuses_clients: bool,
     /// Whether the replica is a copy of a global unit that a condition keeps from running on its machine.
     pub is_idle: bool,
     /// Whether the replica is a copy of a global unit whose newest file excludes its machine.
@@ -239,6 +241,7 @@ impl Replica {
                 copy.machine.is_none_or(|it| it == id)
                     && cluster.assignments.get(id).is_some_and(|it| it.contains_key(unit))
             }),
+            refuses_clients: status.port != PortState::Open,
             is_idle: global_on.is_some() && (is_stopped_by_condition || status.is_skipped),
             is_excluded: global_on.is_some_and(|(id, it)| unmet_machine_constraint(newest, id, it).is_some()),
             is_confirmed: state.is_some() && !status.lag.placement,

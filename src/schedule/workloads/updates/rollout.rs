@@ -404,7 +404,8 @@ impl UnitUpdate<'_> {
             && !self.is_unproven(replica)
     }
 
-    /// Returns the steps that move `replicas` towards `version`. Unavailable replicas go first.
+    /// Returns the steps that move `replicas` towards `version`. Unavailable replicas go first, and then those that refuse
+    /// clients: the last copy that accepts them gets no permit before they are repaired.
     fn plan_version_switches<'a>(
         &self,
         version: u64,
@@ -414,7 +415,7 @@ impl UnitUpdate<'_> {
         let hash = self.hash_of(version);
         let mut available = self.all_replicas().filter(|replica| self.is_available(replica)).count();
         let mut replicas: Vec<&Replica> = replicas.filter(|replica| replica.is_placed).collect();
-        replicas.sort_by_key(|replica| self.is_available(replica));
+        replicas.sort_by_key(|replica| (self.is_available(replica), !replica.refuses_clients));
         let awaits_user = self.request.paused || self.awaits_promotion();
         let mut step_for = |replica: &Replica| {
             if replica.version == version {

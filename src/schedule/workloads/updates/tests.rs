@@ -76,6 +76,8 @@ struct Simulation {
 
     /// A replica that fails with every version.
     broken_replica: Option<UnitName>,
+    /// A replica whose port is closed with the first version.
+    closed_replica: Option<UnitName>,
     /// A file whose running copies work, but with which no new copy does.
     outdated_hash: Option<&'static str>,
     round: u64,
@@ -114,6 +116,7 @@ impl Simulation {
             timers,
 
             broken_replica: None,
+            closed_replica: None,
             outdated_hash: None,
             round: 0,
             fewest_listed: 0,
@@ -170,7 +173,7 @@ impl Simulation {
         files.insert(model::unit_record_key(&template()), entry(&self.record));
         for ((id, unit), copy) in self.copies.iter().filter(|(_, copy)| copy.has_heartbeat()) {
             let beat = json!({"since": "2030-01-01T00:00:00Z", "ttl": 10, "source": "agent",
-                "port_closed": copy.hash.ends_with("closed")});
+                "port_closed": copy.hash.ends_with("closed") || copy.hash == "good1" && self.closed_replica.as_ref() == Some(unit)});
             files.insert(format!("{}/beats/{unit}", model::machine_dir(id)), entry(&beat));
         }
         Snapshot::from_files(files.iter().chain(&self.schedule))
@@ -634,6 +637,20 @@ fn a_file_that_closes_the_port_is_reverted_unless_it_was_closed_before() {
     simulation.submit("good2-closed");
     simulation.finish();
     assert_eq!(simulation.count("good2-closed"), REPLICAS);
+}
+
+#[test]
+fn a_replica_that_refuses_clients_gets_the_new_file_first() {
+    for unit in model::replicas::instance_names(&template(), REPLICAS as u32) {
+        let mut simulation = Simulation::new("Update=rolling");
+        simulation.closed_replica = Some(unit.clone());
+        simulation.submit("good2");
+        let first = (0..MAX_ROUNDS).find_map(|_| {
+            simulation.step();
+            simulation.copies.iter().find(|(_, copy)| copy.hash == "good2").map(|((_, unit), _)| unit.clone())
+        });
+        assert_eq!(first, Some(unit));
+    }
 }
 
 #[test]
