@@ -232,6 +232,15 @@ impl Context {
         })
     }
 
+    /// Like [`Self::user_or_machine_client_settings`], but a local user who may not read the machine's key stays anonymous.
+    pub(crate) fn discovery_client_settings(&self) -> Result<ClientSettings, Failure> {
+        let settings = self.user_or_machine_client_settings()?;
+        match settings.tls.identity.as_ref().is_none_or(|files| std::fs::File::open(&files.key).is_ok()) {
+            true => Ok(settings),
+            false => self.client_settings(),
+        }
+    }
+
     /// Returns the store client settings from the configuration and the global flags. Fails with exit status 64 if a
     /// setting is invalid.
     pub(crate) fn client_settings(&self) -> Result<ClientSettings, Failure> {

@@ -39,7 +39,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
 }
 
 async fn list(args: Args, context: &Context) -> Result<(), Failure> {
-    let client = Client::new(&context.client_settings()?)?;
+    let client = Client::new(&context.discovery_client_settings()?)?;
     let name = args.name.or(args.service);
     let mut heartbeats = list_heartbeats(&client, name.as_deref()).await?.heartbeats;
     if let Some(list_format) = context.service_format {

@@ -66,7 +66,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
         Some(path) => path.clone(),
         None => default_output_path(&args.template)?,
     };
-    let client = Client::new(&context.client_settings()?)?;
+    let client = Client::new(&context.discovery_client_settings()?)?;
     // Report template errors before waiting for the store.
     check_template(&read_template(&args.template)?)
         .map_err(|reason| Failure::usage(format!("{}: {reason}", args.template.display())))?;

@@ -32,7 +32,7 @@ pub(super) struct Args {
 }
 
 pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
-    let client = Client::new(&context.client_settings()?)?;
+    let client = Client::new(&context.discovery_client_settings()?)?;
     let output = context.output;
     block_on(async {
         let command = args.exec.as_deref();
