@@ -221,7 +221,10 @@ fn refused_starts_are_problems(lab: &Lab) {
     }
     let status = muster(lab, "status").1;
     assert!(!status.contains("skipped") && !status.contains("later"), "{status}");
-    sh(&one, "touch /root/usb; systemctl start asserting copy; systemctl disable needing");
+    sh(
+        &one,
+        "touch /root/usb; systemctl start asserting copy; systemctl disable needing; systemctl stop copy.timer",
+    );
     wait_until_printed(lab, "status", "Healthy");
 }
 

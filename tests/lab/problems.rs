@@ -137,7 +137,7 @@ fn a_port_that_only_loopback_has(one: Machine<'_>) {
          or set ProbePort=no",
     );
     let status = one.ok(&["sh", "-c", "muster status || true"]);
-    assert!(!status.contains("proxied.service") && !status.contains("stored.service"), "{status}");
+    assert_eq!(status.matches("passes its checks").count(), 1, "{status}");
     one.ok(&["muster", "unit", "destroy", "hidden", "proxied", "stored"]);
     let adopt = "muster unit adopt echo.socket -m m1 --port 8500 --health-check tcp:8500";
     one.ok(&["sh", "-c", adopt]);

@@ -71,6 +71,11 @@ pub(super) async fn remove_machine(
              or workstation now to replace the key"
         );
     }
+    if node_entry.is_some() && !is_up {
+        outln!(
+            "{name}: wipe it before it boots again; old members can form a second cluster, which a new CA hides"
+        );
+    }
     for advice in rotation_advice(&exposed) {
         outln!("{name}: {advice}");
     }
@@ -128,6 +133,9 @@ async fn find_other_machine(
 ) -> Result<(MachineId, String), Failure> {
     // A restored cluster knows its former machines only by their assignments.
     let former = view.assigned_machines.values().flatten().map(|id| (id.clone(), None));
+    let homes =
+        view.snapshot.homes.all_valid().map(|(_, home)| (home.machine.clone(), Some(home.hostname.clone())));
+    let former = former.chain(homes);
     // A dead machine keeps its name here, although a new one has it too.
     let enrolled =
         EnrolledMachines::load(client).await?.unrevoked.into_iter().map(|(id, name)| (id, Some(name)));

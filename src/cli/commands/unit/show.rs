@@ -241,7 +241,10 @@ fn format_adopted_status(view: &ClusterView, unit: &UnitName, systemd_texts: &Sy
 
 fn problem_lines(view: &ClusterView, unit: &UnitName) -> Vec<(&'static str, String)> {
     let problems = unit_problems(view, unit, wall_time());
-    let next = problems.first().map(|problem| ("Next:", problem.command.clone()));
+    let next = problems
+        .first()
+        .map(|problem| ("Next:", problem.command.clone()))
+        .filter(|(_, command)| !command.is_empty());
     problems.iter().map(|problem| ("Problem:", problem.text_with_time())).chain(next).collect()
 }
 
