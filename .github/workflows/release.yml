@@ -108,4 +108,6 @@ jobs:
           for build in builds/*; do cp "$build"/* files/; done
           mv files/NOTES.md files/SHA256SUMS .
           (cd files && sha256sum -- * >../SHA256SUMS)
-          gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes-file NOTES.md files/* SHA256SUMS
+          options=(--draft --verify-tag --notes-file NOTES.md)
+          [[ $GITHUB_REF_NAME != *-* ]] || options+=(--prerelease)
+          gh release create "$GITHUB_REF_NAME" "${options[@]}" files/* SHA256SUMS
