@@ -147,8 +147,8 @@ fn describe_host_unit(history: &mut Explanation, unit: &UnitName) {
         (history.state, history.since) = (Some(State::Failed), None);
         history.summary = format!("{unit} belongs to its host; Muster only reads its state");
         history.notes = vec![format!(
-            "`systemctl reset-failed {0}` on the machine dismisses one failure. If the unit is no longer wanted, `systemctl mask {0}` \
-             there or `muster machine monitor --ignore {0}` ends all its problems",
+            "`systemctl reset-failed {0}` on the machine dismisses one failure; a unit that never started needs `systemctl start`, \
+             which also says why. If it is no longer wanted, `systemctl mask {0}` there or `muster machine monitor --ignore {0}` ends all its problems",
             shell_word(unit.as_str())
         )];
     }

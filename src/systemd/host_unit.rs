@@ -19,7 +19,7 @@ pub struct HostUnit {
     /// The service is enabled but has no process, although it neither starts on demand nor has finished its work. This is
     /// read only for a unit that was named.
     pub is_missing: bool,
-    /// The service was due at the boot or at its timer's last elapse, and systemd has not started it.
+    /// The unit was due at the boot or at its timer's last elapse, and systemd has not started it.
     pub is_refused: bool,
     /// The programs that a login has left running, as with nohup or tmux.
     pub detached_programs: BTreeSet<String>,
@@ -70,7 +70,9 @@ impl HostUnit {
     /// Says how the unit has failed, also if it is a service that waits for its restart.
     pub fn failure(&self) -> Option<String> {
         if self.is_refused {
-            return Some(REFUSED_START.into());
+            return Some(
+                if self.status.load == "loaded" { REFUSED_START } else { "its unit file is invalid" }.into(),
+            );
         }
         let UnitStatus { active, sub, result, exit_status, .. } = &self.status;
         let awaits_restart = sub.starts_with("auto-restart") && !matches!(result.as_str(), "" | "success");

@@ -208,22 +208,35 @@ fn refused_starts_are_problems(lab: &Lab) {
         "[Unit]\nAssertPathExists=/root/usb\n[Service]\nType=oneshot\nExecStart=true",
     );
     write_unit(&one, "copy.timer", "[Timer]\nOnActiveSec=1\nAccuracySec=1ms");
-    sh(&one, "systemctl enable asserting needing skipped");
+    write_unit(&one, "broken.service", &format!("[Service]\nExecStrat=true\n{INSTALL}"));
+    write_unit(&one, "broken.timer", "[Timer]\nOnCalendar=daily\n[Install]\nWantedBy=timers.target");
+    write_unit(
+        &one,
+        "side.service",
+        "[Service]\nExecStart=sleep infinity\n[Install]\nWantedBy=getty@.service",
+    );
+    sh(&one, "systemctl enable asserting needing skipped broken broken.timer side");
     let boot = one.boot_id();
     one.kill();
     one.start();
     one.wait_until_booted(boot.as_deref());
-    sh(&one, "systemctl enable later; systemctl start copy.timer");
+    sh(&one, "systemctl enable later; systemctl start side copy.timer");
     for problem in
         ["asserting.service has failed", "needing.service has failed", "copy.service has failed its last run"]
     {
         wait_until_printed(lab, "status", &format!("{problem} on m1: a dependency or an assertion"));
     }
+    assert_prints(
+        lab,
+        "status",
+        1,
+        &["broken.service has failed on m1: its unit file is invalid", "broken.timer has failed"],
+    );
     let status = muster(lab, "status").1;
     assert!(!status.contains("skipped") && !status.contains("later"), "{status}");
     sh(
         &one,
-        "touch /root/usb; systemctl start asserting copy; systemctl disable needing; systemctl stop copy.timer",
+        "touch /root/usb; systemctl start asserting copy; systemctl disable needing broken broken.timer; systemctl stop side copy.timer",
     );
     wait_until_printed(lab, "status", "Healthy");
 }

@@ -2,7 +2,7 @@
 
 use muster_model::records::host::HOST_MONITOR_KEY;
 use muster_model::records::patch::{RolloutStage, UpdateKind};
-use muster_ops::patch::PatchChange;
+use muster_ops::patch::{PatchChange, RolloutOverrides};
 
 use crate::faults::Fault::*;
 use crate::operations::Operation::{self, *};
@@ -189,7 +189,13 @@ fn after_a_cancelled_stop_a_schedule_reboots_no_further_machine_for_another_inst
         until_stage(RolloutStage::Done).await;
         assert_eq!(reboots(), [0, 1, 0, 0]);
         assert!(with(|world| world.rollout().is_some_and(|rollout| rollout.holds_stopped_versions())));
-        start_by_hand(1);
+        run(Write(HOST_MONITOR_KEY, r#"{"enabled":false,"ignore":["man*"]}"#.into())).await;
+        let security = RolloutOverrides { updates: UpdateKind::Security, ..Operation::soak(5) };
+        run(Patch(PatchChange::Start(security, None))).await;
+        until("the hold to end", |world| {
+            world.rollout().is_some_and(|rollout| rollout.stopped_versions.is_empty())
+        })
+        .await;
     });
 }
 

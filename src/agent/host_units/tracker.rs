@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use muster_base::ids::UnitName;
 use muster_model::RecordTime;
 use muster_model::records::host::HostFault;
+use muster_model::records::unit_event::REFUSED_START;
 use muster_systemd::HostUnit;
 
 use crate::units::crash_loop::{CrashLoopDetector, MIN_STABLE_TIME};
@@ -88,6 +89,12 @@ fn has_recovered(unit: &HostUnit, fault: &HostFault, is_booting: bool) -> bool {
     let active = &unit.status.active;
     match () {
         _ if active.is_running() => fault.timer.is_none() || !unit.has_processes(),
+        // A restart of the timer erases the trace of a refusal, and an earlier run proves nothing.
+        _ if fault.detail == REFUSED_START && fault.timer.is_some() && unit.timer.is_some() => {
+            active.is_inactive()
+                && unit.status.since_us.cast_signed() >= Timestamp::from(fault.since).as_microsecond()
+                && unit.has_started
+        }
         // The unit has succeeded, or an operator has stopped or reset it.
         _ if active.is_inactive() && unit.has_started => true,
         _ => active.is_inactive() && !is_booting && unit.timer.is_none() && !unit.is_missing,
@@ -111,7 +118,7 @@ mod tests {
                 active: words[0].into(),
                 sub: words[1].into(),
                 result: "exit-code".into(),
-                since_us: states[..step as usize]
+                since_us: states[..if has("untouched") { 0 } else { step as usize }]
                     .iter()
                     .rposition(|it| it != state)
                     .map_or(0, |before| before as u64 + 1)
@@ -149,6 +156,7 @@ mod tests {
             ("failed failed", "inactive dead rebooted enabled", false),
             ("inactive dead refused", "active running", true),
             ("inactive dead refused timer", "inactive dead timer", true),
+            ("inactive dead refused timer", "inactive dead timer untouched", false),
             ("inactive dead refused timer", "inactive dead timer rebooted", false),
             ("activating auto-restart timer", "activating start timer", false),
             ("failed failed timer", "inactive dead timer", true),

@@ -10,7 +10,7 @@ use muster_model::records::unit_event::describe_exit;
 
 use super::links::RUNTIME_UNIT_DIR;
 use super::refused_starts;
-use super::unit_rows::{ENABLED_UNITS_DIR, list, object};
+use super::unit_rows::{ENABLED_UNITS_DIR, WORKING_UNIT_TYPES, list, object};
 use crate::bus::{BusObject, MANAGER, SystemdUnitRow, UNIT_INTERFACE};
 use crate::{Bus, BusError, CLUSTER_DROP_IN_NAME, HostUnit, Startup, UnitStatus, transient};
 
@@ -38,8 +38,6 @@ const BOOT_TARGETS: [&str; 6] = [
 const LOGIN_HELPERS: [&str; 8] =
     ["ssh-agent", "gpg-agent", "dirmngr", "keyboxd", "scdaemon", "dbus-daemon", "sshd", "sshd-session"];
 const MAX_PROGRAM_NAME_BYTES: usize = 64;
-/// Types of the units that do a host's work, or start it.
-const WORKING_UNIT_TYPES: [&str; 4] = ["service", "socket", "timer", "path"];
 
 /// Returns the units that have failed or were refused their start, the services and their triggers that are not inactive, the
 /// logins that have left processes behind, and the units `names` in any state.

@@ -1,22 +1,25 @@
-//! Finds the services of the host that systemd has refused to start. A failed dependency or assertion leaves a service
-//! inactive and not failed, so only the absence of a start shows it.
+//! Finds the units of the host that systemd has refused to start. An invalid file, or a failed dependency or assertion, leaves a
+//! unit inactive and not failed, so only the absence of a start shows it.
 
 use std::os::unix::fs::MetadataExt;
 
-use super::unit_rows::{ENABLED_UNITS_DIR, list, object};
+use super::unit_rows::{ENABLED_UNITS_DIR, WORKING_UNIT_TYPES, list, object};
 use crate::bus::{MANAGER, SystemdUnitRow, UNIT_INTERFACE};
 use crate::{Bus, BusError};
 
 const TIMER_INTERFACE: &str = "org.freedesktop.systemd1.Timer";
-const BOOT_TARGET: &str = "multi-user.target";
+/// The targets that every boot of a server reaches, the last one first.
+const BOOT_TARGETS: [&str; 4] = ["multi-user.target", "timers.target", "sockets.target", "paths.target"];
 
-/// Returns the services that have not started for this boot, or for the last elapse of one of the `active` units' timers.
+/// Returns the units that have not started for this boot, or for the last elapse of one of the `active` units' timers.
 pub(super) async fn find<'a>(
     bus: &Bus,
     active: impl Iterator<Item = &'a SystemdUnitRow>,
 ) -> Result<Vec<SystemdUnitRow>, BusError> {
-    // Each service comes with the monotonic time at which it was due.
-    let mut due = Vec::from_iter(enabled_before_boot(bus).await?.into_iter().map(|service| (service, 1)));
+    // Each unit comes with the monotonic time at which it was due. A soft-reboot keeps the times of earlier starts.
+    let booted_us: u64 = bus.property(MANAGER, "UserspaceTimestampMonotonic").await?;
+    let mut due =
+        Vec::from_iter(enabled_before_boot(bus).await?.into_iter().map(|unit| (unit, booted_us.max(1))));
     for (_, _, _, _, _, _, path, ..) in active.filter(|(name, ..)| name.ends_with(".timer")) {
         let timer = object(path.as_str(), TIMER_INTERFACE);
         let elapsed_us: u64 = bus.property(timer, "LastTriggerUSecMonotonic").await?;
@@ -36,26 +39,29 @@ pub(super) async fn find<'a>(
     Ok(refused)
 }
 
-/// Returns the services that the boot was to start, once it has got that far. One that was enabled later was never due.
+/// Returns the units that the boot was to start, once it has got that far. One that was enabled later was never due.
 async fn enabled_before_boot(bus: &Bus) -> Result<Vec<String>, BusError> {
-    if !list(bus, vec![BOOT_TARGET.into()]).await?.iter().any(|(_, _, _, state, ..)| state == "active") {
+    if !list(bus, vec![BOOT_TARGETS[0].into()]).await?.iter().any(|(_, _, _, state, ..)| state == "active") {
         return Ok(Vec::new());
     }
     let booted_us: u64 = bus.property(MANAGER, "UserspaceTimestamp").await?;
-    let links =
-        std::fs::read_dir(format!("{ENABLED_UNITS_DIR}/{BOOT_TARGET}.wants")).into_iter().flatten().flatten();
+    let directories =
+        BOOT_TARGETS.map(|target| std::fs::read_dir(format!("{ENABLED_UNITS_DIR}/{target}.wants")));
+    let links = directories.into_iter().flatten().flatten().flatten();
     let earlier = links.filter(|link| {
         let changed_us = link.metadata().map(|file| file.ctime() * 1_000_000 + file.ctime_nsec() / 1000);
         changed_us.is_ok_and(|changed_us| changed_us < booted_us.cast_signed())
     });
     let names = earlier.filter_map(|link| link.file_name().into_string().ok());
-    Ok(names.filter(|name| name.ends_with(".service") && !name.ends_with("@.service")).collect())
+    Ok(names
+        .filter(|name| name.rsplit('.').next().is_some_and(|suffix| WORKING_UNIT_TYPES.contains(&suffix)))
+        .collect())
 }
 
 /// A condition that is not met, or a conflict with a unit that runs, keeps a service down on purpose.
 async fn is_refused(bus: &Bus, row: &SystemdUnitRow, due_us: u64) -> Result<bool, BusError> {
     let (_, _, load, state, _, _, path, job, ..) = row;
-    if load != "loaded" || state != "inactive" || *job != 0 {
+    if matches!(load.as_str(), "masked" | "not-found") || state != "inactive" || *job != 0 {
         return Ok(false);
     }
     let unit = object(path.as_str(), UNIT_INTERFACE);

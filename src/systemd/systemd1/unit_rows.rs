@@ -5,9 +5,13 @@ use crate::{Bus, BusError};
 
 /// Directory in which `systemctl enable` creates its links.
 pub(super) const ENABLED_UNITS_DIR: &str = "/etc/systemd/system";
+/// Types of the units that do a host's work, or start it.
+pub(super) const WORKING_UNIT_TYPES: [&str; 4] = ["service", "socket", "timer", "path"];
 
-/// Returns the rows of the units `names`, and loads those that are not loaded.
-pub(super) async fn list(bus: &Bus, names: Vec<String>) -> Result<Vec<SystemdUnitRow>, BusError> {
+/// Returns the rows of the units `names`, and loads those that are not loaded. Leaves out templates, for which systemd would
+/// refuse the whole call.
+pub(super) async fn list(bus: &Bus, mut names: Vec<String>) -> Result<Vec<SystemdUnitRow>, BusError> {
+    names.retain(|name| !name.contains("@."));
     if names.is_empty() { Ok(Vec::new()) } else { bus.call(MANAGER, "ListUnitsByNames", &names).await }
 }
 
