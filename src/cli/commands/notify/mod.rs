@@ -264,7 +264,9 @@ async fn warn_of_unmatched(client: &Client, patterns: &[String]) {
     let heartbeats =
         view.snapshot.expectations.names().map(|name| ProblemSubject::Heartbeat(name.to_string()));
     let subjects = Vec::from_iter(units.cloned().map(ProblemSubject::Unit).chain(heartbeats));
-    for pattern in patterns {
+    // With monitoring, a pattern may name any unit of any host.
+    let is_monitoring = view.snapshot.host_monitor.valid(&()).is_some_and(|settings| settings.enabled);
+    for pattern in patterns.iter().filter(|_| !is_monitoring) {
         if !subjects.iter().any(|subject| matches_units(subject, std::slice::from_ref(pattern), None)) {
             errln!("muster: warning: no unit or expected heartbeat matches {pattern}");
         }
