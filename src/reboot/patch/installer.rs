@@ -198,7 +198,9 @@ impl<H: RebootHost> PatchInstaller<H> {
             Vec::from_iter(services.iter().map(|unit| unit.name().template().unwrap_or(unit.name().clone())));
         let mut reboot_reason = Box::pin(self.triggers.describe_pending_updates()).await;
         let ignored = reboot_reason.take_if(|_| !order.options.reboots_outdated);
-        let ignored = ignored.map(|reason| format!("needs a reboot, which this rollout ignores: {reason}"));
+        let ignored = ignored.map(|reason| {
+            format!("needs a reboot, which this rollout ignores unless it installs something here: {reason}")
+        });
         self.host_observer.set_failed_sources(&frozen.failed_sources).await?;
         let record_freeze = |report: &mut PatchReport| {
             (report.services, report.reboot_reason) = (names(&services), reboot_reason.clone());

@@ -365,6 +365,8 @@ pub(crate) fn approve_versions(
     packages: &BTreeMap<MachineId, FrozenPackages>,
 ) {
     let installed = progress.admitted().filter_map(|id| packages.get(id)).flatten();
+    let pending = progress.order.options.reboots_outdated.then_some(PENDING_UPDATES);
+    let installed = installed.map(|(name, version)| (name.as_str(), version.as_str())).chain(pending);
     let installed: BTreeSet<String> = installed.map(|(name, version)| format!("{name} {version}")).collect();
     progress.stopped_versions.retain(|version| !installed.contains(version));
 }

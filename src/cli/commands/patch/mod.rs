@@ -106,7 +106,7 @@ struct RolloutArgs {
     /// Remove the kernels that apt considers unused; dnf does so by itself
     #[arg(long)]
     remove_old_kernels: bool,
-    /// Do not reboot a machine for updates that another installer has left without effect
+    /// Leave out machines with nothing to install, even if the updates of another installer await a reboot
     #[arg(long)]
     ignore_outdated: bool,
 }

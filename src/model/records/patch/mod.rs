@@ -92,7 +92,7 @@ impl RolloutRecords {
             && report.reboot_reason.is_some()
         {
             return Some(
-                "a patch rollout has stopped at a reboot for the updates of another installer".into(),
+                "a patch rollout has stopped at a reboot for the updates of another installer, and none that you have started has succeeded since".into(),
             );
         }
         // The window often opens at the very time of the schedule.
