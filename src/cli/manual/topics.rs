@@ -205,7 +205,7 @@ fn print_topic(topic: &str) -> Result<(), Failure> {
     );
     show_in_pager(&format!(
         "{text}\nLinks to other topics appear as [TOPIC]: run `muster help TOPIC` to read one.\n\
-         Packages install the examples in /usr/share/muster.\n"
+         Each machine has the examples in /usr/share/muster.\n"
     ))
 }
 

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use muster_base::util::atomic_file;
 
+use super::examples::{EXAMPLE_FILES, EXAMPLES_DIR};
 use crate::{SetupError, failed};
 
 /// Path of the installed binary, relative to the root directory. The path is fixed because Muster's unit files and
@@ -92,15 +93,23 @@ pub(super) fn install(root: &Path, binary: &[u8]) -> Result<bool, SetupError> {
             outdated.push((path, content, mode));
         }
     }
-    // A link must not replace a file that Muster has not installed.
+    // A link or an example must not replace a file that Muster has not installed.
     let is_free = |name: &String| manifest.contains(name) || root.join(name).symlink_metadata().is_err();
     let links: Vec<_> = program_links().filter(|(name, _)| is_free(name)).collect();
+    let examples = Vec::from_iter(EXAMPLE_FILES.iter().filter(|(name, _)| is_free(&name.to_string())));
+    manifest.extend(examples.iter().map(|(name, _)| name.to_string()));
     manifest.extend(links.iter().map(|(name, _)| name.clone()));
     // Write the manifest first, so that an interrupted installation can be repeated or uninstalled.
     let manifest: String = manifest.iter().map(|name| format!("{name}\n")).collect();
     replace_file(&root.join(MANIFEST_PATH), manifest.as_bytes(), 0o644)?;
     for (path, content, mode) in &outdated {
         replace_file(path, content, *mode)?;
+    }
+    for (name, text) in examples {
+        let path = root.join(name);
+        if !fs::read(&path).is_ok_and(|found| found == text.as_bytes()) {
+            replace_file(&path, text.as_bytes(), 0o644)?;
+        }
     }
     for (name, target) in links {
         let path = root.join(name);
@@ -146,6 +155,12 @@ pub(super) fn remove(root: &Path) -> Result<(), SetupError> {
     for directory in ["usr/lib/muster", "usr/libexec/muster"].map(|it| root.join(it)) {
         let _ = fs::remove_dir(directory.join("patch-drivers"));
         let _ = fs::remove_dir(directory);
+    }
+    for (name, _) in EXAMPLE_FILES {
+        for directory in Path::new(name).ancestors().skip(1).take_while(|path| path.starts_with(EXAMPLES_DIR))
+        {
+            let _ = fs::remove_dir(root.join(directory));
+        }
     }
     Ok(())
 }
@@ -200,8 +215,9 @@ mod tests {
         assert_eq!(fs::read(root.join(BINARY_PATH)).unwrap(), b"new");
         let old_path = root.join("usr/lib/muster/patch-drivers/apt");
         assert_eq!(fs::read_to_string(&old_path).unwrap(), EMBEDDED_FILES[0].1);
+        assert!(root.join(EXAMPLES_DIR).join("examples/web/web@.service").is_file());
         remove(root).unwrap();
-        assert!(!root.join("usr/lib/muster").exists());
+        assert!(!root.join("usr/lib/muster").exists() && !root.join(EXAMPLES_DIR).exists());
         for name in EMBEDDED_FILES.map(|(name, _)| name).into_iter().chain([BINARY_PATH, MANIFEST_PATH]) {
             assert!(!root.join(name).exists(), "{name}");
         }

@@ -1,5 +1,6 @@
 //! Installs Muster without a package, using the same files and maintainer scripts as the packages.
 
+mod examples;
 mod files;
 
 pub use files::BINARY_PATH;
