@@ -127,6 +127,8 @@ fn find_member(
 ) -> Result<RemoteMachine, SetupError> {
     let mut choices =
         Vec::from_iter(workstation.machines().into_iter().map(|machine| Some(machine.destination)));
+    // A machine cannot admit itself.
+    choices.sort_by_key(|choice| choice.as_ref().is_some_and(|choice| request.destinations.contains(choice)));
     if via.is_some() || Path::new("/etc/muster/tls/store.crt").exists() {
         choices = vec![via.cloned()];
     }
