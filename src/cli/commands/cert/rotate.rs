@@ -52,6 +52,9 @@ impl RotateCa {
             Format::Simple | Format::Extended => {
                 outln!("the cluster has a new CA, SHA-256 {fingerprint}");
                 outln!("existing join tokens are revoked: run `muster token create` for a new one");
+                outln!(
+                    "a ca.crt handed out meanwhile still trusts the old CA: replace it with /etc/muster/tls/ca.crt"
+                );
             }
         }
         Ok(())

@@ -49,6 +49,11 @@ impl AccessDirectory {
         Fingerprint::all_in_pem(pem).iter().any(|authority| ours.contains(authority))
     }
 
+    /// Returns when this computer was last told to trust both CAs of a rotation, if it still does.
+    pub(super) fn rotation_seen_at(&self) -> Option<i64> {
+        modified_at(&self.ca_file()).filter(|_| Fingerprint::all_in_pem(&read(&self.ca_file())).len() > 1)
+    }
+
     pub fn machines(&self) -> Vec<RememberedMachine> {
         let parse = |line: &str| {
             let mut words = line.split_whitespace();
@@ -123,6 +128,11 @@ fn print_script(word: &str) -> String {
     format!(
         "sed s/^/muster.key=/ ./{word}.key && sed s/^/muster.cert=/ ./{word}.crt && sed s/^/muster.ca=/ ca.crt"
     )
+}
+
+/// Returns the modification time of a file in Unix seconds.
+pub(super) fn modified_at(path: &Path) -> Option<i64> {
+    std::fs::metadata(path).ok().map(|file| std::os::unix::fs::MetadataExt::mtime(&file))
 }
 
 /// Returns a file's text. A missing or unreadable file is reported where a connection needs it.

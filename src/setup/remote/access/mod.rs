@@ -239,11 +239,11 @@ impl ClusterAccess {
     fn renew_if_due(&self) {
         let marker = self.directory.0.join(FAILED_RENEWAL_FILE);
         let is_due = || {
-            let failed_at =
-                std::fs::metadata(&marker).ok().map(|file| std::os::unix::fs::MetadataExt::mtime(&file));
-            self.directory
-                .certificate()
-                .is_some_and(|certificate| is_renewal_due(&certificate, failed_at, wall_time().as_second()))
+            let (failed_at, rotation_seen_at) =
+                (directory::modified_at(&marker), self.directory.rotation_seen_at());
+            self.directory.certificate().is_some_and(|certificate| {
+                is_renewal_due(&certificate, rotation_seen_at, failed_at, wall_time().as_second())
+            })
         };
         if !is_due() {
             return;
@@ -300,11 +300,18 @@ impl ClusterAccess {
     }
 }
 
-/// A certificate is renewed at half of its lifetime. While it is valid, a failure must not slow down every command.
-fn is_renewal_due(certificate: &Certificate, failed_at: Option<i64>, now: i64) -> bool {
-    let has_just_failed = failed_at.is_some_and(|time| now.abs_diff(time) < RENEWAL_INTERVAL.as_secs());
-    now >= certificate.not_after
-        || now >= certificate.not_before.midpoint(certificate.not_after) && !has_just_failed
+/// A certificate is renewed at half of its lifetime, and during a rotation of the CA, since only a renewal after its end
+/// drops the old CA. While the certificate is valid, a failure must not slow down every command.
+fn is_renewal_due(
+    certificate: &Certificate,
+    rotation_seen_at: Option<i64>,
+    failed_at: Option<i64>,
+    now: i64,
+) -> bool {
+    let is_recent = |time: i64| now.abs_diff(time) < RENEWAL_INTERVAL.as_secs();
+    let is_wanted = now >= certificate.not_before.midpoint(certificate.not_after)
+        || rotation_seen_at.is_some_and(|time| !is_recent(time));
+    now >= certificate.not_after || is_wanted && !failed_at.is_some_and(is_recent)
 }
 
 fn memory_file(text: &str) -> io::Result<File> {
@@ -329,9 +336,14 @@ mod tests {
             ..Certificate::from_pem(authority.pem()).unwrap()
         };
         let is_due = |day: i64, failed_seconds_ago: Option<i64>| {
-            is_renewal_due(&certificate, failed_seconds_ago.map(|ago| day * DAY - ago), day * DAY)
+            is_renewal_due(&certificate, None, failed_seconds_ago.map(|ago| day * DAY - ago), day * DAY)
         };
         assert_eq!([14, 15, 180].map(|day| is_due(day, None)), [false, true, true]);
         assert_eq!([is_due(20, Some(60)), is_due(20, Some(3600)), is_due(30, Some(60))], [false, true, true]);
+        // A rotation of the CA makes a young certificate due once an hour.
+        assert_eq!(
+            [60, 3600].map(|ago| is_renewal_due(&certificate, Some(DAY - ago), None, DAY)),
+            [false, true]
+        );
     }
 }
