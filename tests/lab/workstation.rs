@@ -246,7 +246,7 @@ fn long_the_first_machine_is_as_replaceable_as_the_others() {
         &["trying the next one", "admin@m1: joining"],
     );
     [2, 3].into_iter().for_each(|number| lab.machine(number).kill());
-    expect(workstation, "muster ssh m1 uname -n", 0, &["m1\n"]);
+    expect(workstation, "muster --config stale ssh m1 uname -n", 0, &["m1\n"]);
 }
 
 fn a_rotation_waits_for_users_and_ends_with_its_command(lab: &Lab, workstation: Machine<'_>) {
