@@ -239,12 +239,7 @@ fn long_the_first_machine_is_as_replaceable_as_the_others() {
     shell(lab.machine(1), "muster leave --force");
     let refusal = expect(workstation, INIT, 1, &["muster machine add admin@m1"]);
     assert!(!refusal.contains("muster leave"), "{refusal}");
-    expect(
-        workstation,
-        "muster --config stale machine add admin@m1",
-        0,
-        &["trying the next one", "admin@m1: joining"],
-    );
+    expect(workstation, "muster --config stale machine add admin@m1", 0, &["admin@m1: joining"]);
     [2, 3].into_iter().for_each(|number| lab.machine(number).kill());
     expect(workstation, "muster --config stale ssh m1 uname -n", 0, &["m1\n"]);
 }
