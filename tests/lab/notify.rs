@@ -34,6 +34,21 @@ fn expect_message(receiver: &Receiver, name: &str, number: usize, state: &str, p
     assert!(message["state"] == state && parts.iter().all(|part| text.contains(part)), "{message}");
 }
 
+/// Waits for a message of an open problem that has all `parts`. On a busy computer, a member may first report that it finds
+/// no quorum, which goes to every channel.
+#[track_caller]
+fn wait_for_problem(receiver: &Receiver, name: &str, parts: &[&str]) {
+    let reports_problem = |message: serde_json::Value| {
+        let text = message["text"].as_str().expect("a text");
+        message["state"] == "open" && parts.iter().all(|part| text.contains(part))
+    };
+    (1..).find(|number| reports_problem(receiver.request(name, *number).json()));
+}
+
+fn was_sent(receiver: &Receiver, name: &str, text: &str) -> bool {
+    receiver.requests(name).iter().any(|request| request.body.contains(text))
+}
+
 fn wait_until_nothing_is_left_to_send(machine: Machine<'_>) {
     let is_empty = || machine.succeeds(&[r#"muster kv get /muster/notify/sent | grep -F '"incidents":{}'"#]);
     wait_for("an empty ledger", TIMEOUT, is_empty);
@@ -113,7 +128,7 @@ fn logs_roles_and_a_lost_quorum() {
     });
     lab.machines().skip(1).for_each(|machine| machine.kill());
     let [two, three] = [2, 3].map(|number| format!("m{number} does not answer; it ran web.service."));
-    expect_message(&receiver, "quorum", 1, "open", &["m1 finds no quorum", &two, &three]);
+    wait_for_problem(&receiver, "quorum", &["m1 finds no quorum", &two, &three]);
     assert!(!one.succeeds(&[&format!(
         "journalctl -o export | grep -a {URL_MARKER} || grep -r {URL_MARKER} /var/lib/muster"
     )]));
@@ -129,15 +144,16 @@ fn only_a_channel_with_logs_gets_them(one: Machine<'_>, receiver: &Receiver) {
     one.write("/root/db.service", &format!("[Service]\n{print}\n[X-Muster]\nSecretEnvironment=DB=db"));
     one.ok(&[r#"printf '{"user":"db","password":"zebra%s"}' 4711 | muster secret set db"#]);
     one.ok(&["muster unit start --no-block /root/crash.service /root/db.service"]);
-    expect_message(receiver, "logs", 1, "open", &["crash.service", "private words"]);
-    expect_message(receiver, "secret", 1, "open", &["output withheld", "muster unit logs db.service"]);
-    assert!(!receiver.request("secret", 1).body.contains("zebra4711"));
+    wait_for_problem(receiver, "logs", &["crash.service", "private words"]);
+    wait_for_problem(receiver, "secret", &["output withheld", "muster unit logs db.service"]);
+    assert!(!was_sent(receiver, "secret", "zebra4711"));
     for command in ["unit status db", "why db", "unit logs db"] {
         let text = one.ok(&[&format!("muster {command} || true")]);
         assert!(text.contains("zebra4711"), "{text}");
     }
     assert!(!one.succeeds(&["grep -r zebra4711 /var/lib/muster"]));
-    assert!(!receiver.request("ops", 1).body.contains("private words"));
+    wait_for_problem(receiver, "ops", &["crash.service"]);
+    assert!(!was_sent(receiver, "ops", "private words"));
     one.ok(&["muster unit destroy crash db"]);
 }
 
