@@ -304,7 +304,8 @@ fn a_failure_that_a_success_follows_at_once_is_reported() {
     fixture.ok("$M heartbeat expect dump --every 1day");
     fixture
         .ok("for status in 7 0 0; do $M heartbeat --machine m1 --name dump -- sh -c \"exit $status\"; done");
-    // The sender starts only now, so that it cannot have seen the state.
+    // On a busy computer, a result can follow its command. The sender starts only then, so that it cannot have seen the failure.
+    fixture.wait_for_output("$M heartbeat ls dump --expected", "on time");
     let _sender = fixture.start("serve");
     assert!(fixture.receiver.request("ops", 1).body.contains("heartbeat dump failed on m1: exit status 7"));
     assert_eq!(fixture.problems(1), ["resolved failed-run/heartbeat/dump"]);
