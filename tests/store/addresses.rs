@@ -52,8 +52,13 @@ fn dns_on_a_wildcard_address_replies_from_the_queried_address() {
     let directory = tempfile::tempdir().expect("a directory");
     let has_ipv6 = UdpSocket::bind("[::]:0").is_ok();
     for wildcard in std::iter::once("0.0.0.0").chain(has_ipv6.then_some("[::]")) {
-        let ports = free_ports(2);
-        let (port, absent_store) = (ports[0], format!("http://127.0.0.1:{}", ports[1]));
+        // A reserved port is free only for TCP on 127.0.0.1.
+        let is_free_everywhere = |port: &u16| {
+            let address = format!("{wildcard}:{port}");
+            UdpSocket::bind(&address).is_ok() && std::net::TcpListener::bind(&address).is_ok()
+        };
+        let port = (0..10).flat_map(|_| free_ports(1)).find(is_free_everywhere).expect("a free port");
+        let absent_store = format!("http://127.0.0.1:{}", free_ports(1)[0]);
         let mut command = Command::new(env!("CARGO_BIN_EXE_muster"));
         command.args(["--endpoints", &absent_store, "dns", "--listen", &format!("{wildcard}:{port}")]);
         let mut server = Daemon::start(&mut command, &directory.path().join("log"));
