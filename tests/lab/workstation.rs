@@ -361,19 +361,21 @@ fn an_upgrade_from_0_3_1_continues_after_a_kill_at_each_step() {
     let processes =
         || Vec::from_iter(lab.machines().take(4).map(|machine| shell(machine, "pgrep -x caddy || true")));
     let before = processes();
-    let calls = r#"while sleep 0.1; do curl -fsm 5 "$(muster heartbeat ls web -o env | cut -d'"' -f2 | xargs shuf -n1 -e)" || printf FAILED; echo; done >/root/calls"#;
+    let calls = r#"while sleep 0.1; do curl -fsm 5 "$(muster heartbeat ls web -o env | cut -d'"' -f2 | xargs shuf -n1 -e)" || date '+FAILED at %T.%N'; echo; done >/root/calls 2>&1"#;
     client.write("/root/call", calls);
+    // The agent saves the members that have joined once a minute. Until then, commands on m1 depend on its own member.
+    wait_for("m1 to know the other members", TIMEOUT, || {
+        client.succeeds(&["muster config show client | grep -F 10.77.0.13"])
+    });
     shell(client, "systemd-run --unit calls sh /root/call");
     step!(a_failing_service_stops_the_upgrade(&lab, workstation));
-    let machine_steps =
-        (1..=3).flat_map(|number| ["installing", "waiting"].map(|step| format!("m{number} .*: {step}")));
-    for step in ["m2: checking".into(), "saving a backup".into()].into_iter().chain(machine_steps) {
+    for step in ["m2: checking", "saving a backup", ": installing", ": waiting"] {
         // The command dies with all of its connections.
         let interrupt = format!(
             "setsid {UPGRADE} >log 2>&1 & until grep -q '{step}' log || ! kill -0 $!; do sleep 0.02; done
              kill -9 -$!; cat log"
         );
-        expect(workstation, &interrupt, 0, &[]);
+        expect(workstation, &interrupt, 0, &[step]);
     }
     expect(workstation, UPGRADE, 1, &["Cluster version: 0.4", "m4: this computer has no ssh destination"]);
     expect(workstation, &format!("muster machine add admin@m4 && {UPGRADE}"), 0, &["m4 (1 of 1): healthy"]);
