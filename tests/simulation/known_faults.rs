@@ -41,6 +41,33 @@ fn a_late_placement_write_revives_the_placement_of_a_destroyed_unit() {
     });
 }
 
+/// S2: one command has become two requests.
+#[test]
+#[ignore = "known fault UNIT-17"]
+fn a_late_write_of_a_command_revives_a_destroyed_unit() {
+    check(async || {
+        at_next("write /muster/units/quick", DelayRequest(seconds(9)));
+        // The command's request times out, and its repetition succeeds.
+        submit(QUICK).await;
+        change(QUICK, Do::Destroy).await;
+    });
+}
+
+/// A3: the only serving copy stops.
+#[test]
+#[ignore = "known fault UNIT-18"]
+fn a_returning_machine_starts_and_stops_a_unit_that_waits_elsewhere() {
+    const READY: &str = "/muster/flags/ready";
+    check(async || {
+        submit_on(1, &[PATIENT]).await;
+        inject(1, Freeze(Agent, seconds(20)));
+        run(SetFlag(READY, 0, None)).await;
+        wait(1).await;
+        run(Remove(READY)).await;
+        wait(30).await;
+    });
+}
+
 /// L3: the budget still has the slot.
 #[test]
 #[ignore = "known fault STOP-5"]
