@@ -51,7 +51,7 @@ impl MoveProgress {
     ) -> Option<MoveVerdict> {
         // A start job can outlast automatic restarts, and the generation is reported only when it ends.
         let is_restarting = new.status.health == Health::Down(DownCause::Restarting);
-        let health = Some(new.status.health).filter(|_| !new.status.lag.placement).unwrap_or(Health::Unknown);
+        let health = if new.status.lag.placement { Health::Unknown } else { new.status.health };
         let pid = new.main_pid.filter(|_| health.is_active());
         let has_new_process = pid.is_some_and(|pid| self.main_pid.replace(pid).is_some_and(|it| it != pid));
         self.has_crashed |= has_new_process || is_restarting;

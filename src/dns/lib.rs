@@ -5,7 +5,6 @@ mod forwarder;
 mod wildcard;
 pub(crate) mod zone;
 
-use std::convert::Infallible;
 use std::io;
 use std::net::{SocketAddr, SocketAddrV4};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -63,16 +62,12 @@ pub fn serve<'a>(
     client: &'a Client,
     settings: &'a DnsServerSettings,
     ready: &'a dyn Fn(),
-) -> LocalBoxFuture<'a, io::Result<Infallible>> {
+) -> LocalBoxFuture<'a, io::Result<!>> {
     // Boxed, so that this crate compiles the server. The command line, which awaits it, is less optimized.
     Box::pin(bind_and_serve(client, settings, ready))
 }
 
-async fn bind_and_serve(
-    client: &Client,
-    settings: &DnsServerSettings,
-    ready: &dyn Fn(),
-) -> io::Result<Infallible> {
+async fn bind_and_serve(client: &Client, settings: &DnsServerSettings, ready: &dyn Fn()) -> io::Result<!> {
     let domain = Name::from_ascii(&settings.domain).map_err(io::Error::other)?;
     let zone_mirror = Arc::new(ZoneMirror { zone: RwLock::default(), last_contact: Mutex::default() });
     let handler = DnsHandler {
@@ -116,7 +111,7 @@ async fn bind_and_serve(
     ready();
     tokio::select! {
         failed = zone_mirror.rebuild_on_changes(client) => failed,
-        never = zone_mirror.probe_store(client) => match never {},
+        never = zone_mirror.probe_store(client) => never,
     }
 }
 
@@ -127,7 +122,7 @@ struct ZoneMirror {
 }
 
 impl ZoneMirror {
-    async fn rebuild_on_changes(self: &Arc<Self>, client: &Client) -> io::Result<Infallible> {
+    async fn rebuild_on_changes(self: &Arc<Self>, client: &Client) -> io::Result<!> {
         let mut mirror = HeartbeatMirror::open(client);
         loop {
             mirror.changed().await;
@@ -146,7 +141,7 @@ impl ZoneMirror {
         }
     }
 
-    async fn probe_store(&self, client: &Client) -> Infallible {
+    async fn probe_store(&self, client: &Client) -> ! {
         let outage_log = LogThrottle::log_once_until_reset();
         loop {
             let response = client.get(SCHEDULER_LEASE_KEY, &GetOptions::linearizable()).await;

@@ -2,9 +2,10 @@
 //!
 //! postcard alone cannot do this: it always reads every field that the type declares.
 
-use std::fmt;
 use std::marker::PhantomData;
+use std::{fmt, io};
 
+use postcard::{DeserializerError, UnexpectedEnd};
 use serde::de::value::U32Deserializer;
 use serde::de::{DeserializeSeed, EnumAccess, IntoDeserializer, SeqAccess, VariantAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -31,15 +32,25 @@ impl serde::de::Error for DecodeError {
     }
 }
 
-impl From<postcard::Error> for DecodeError {
-    fn from(error: postcard::Error) -> Self {
-        Self::Malformed(error.to_string())
+impl From<DeserializerError<UnexpectedEnd, !>> for DecodeError {
+    fn from(error: DeserializerError<UnexpectedEnd, !>) -> Self {
+        // postcard's own messages are only the names of its variants.
+        Self::Malformed(match error {
+            DeserializerError::Decode(postcard::DecodeError::Pop(_)) => "unexpected end of data".to_owned(),
+            DeserializerError::Custom(_) => "invalid value".to_owned(),
+            error => format!("invalid encoding ({error})"),
+        })
     }
 }
 
 /// Encodes `value` with postcard: the variant index if it is an enum, then the fields.
-pub fn encode<T: Serialize + ?Sized>(value: &T) -> postcard::Result<Vec<u8>> {
-    postcard::to_allocvec(value)
+pub fn encode<T: Serialize + ?Sized>(value: &T) -> io::Result<Vec<u8>> {
+    encode_after(Vec::new(), value)
+}
+
+/// Like [`encode`], but appends to `prefix`.
+pub fn encode_after<T: Serialize + ?Sized>(prefix: Vec<u8>, value: &T) -> io::Result<Vec<u8>> {
+    postcard::serialize_with_flavor(value, prefix).map_err(io::Error::other)
 }
 
 /// Decodes all of `bytes`. Missing trailing fields take their `#[serde(default)]` value.

@@ -19,7 +19,7 @@ mod next_version;
 pub mod record;
 mod version;
 
-pub use fields::{DecodeError, decode, encode};
+pub use fields::{DecodeError, decode, encode, encode_after};
 pub use file_header::{FileFormatError, FileHeader};
 pub use nested::{deserialize_length_prefixed, serialize_length_prefixed};
 pub use next_version::max_supported_version;

@@ -38,7 +38,7 @@ pub fn serialize_length_prefixed<S: Serializer>(
     value: &impl Serialize,
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
-    let bytes = postcard::to_allocvec(value).map_err(serde::ser::Error::custom)?;
+    let bytes = postcard::to_vec(value).map_err(serde::ser::Error::custom)?;
     serializer.serialize_bytes(&bytes)
 }
 

@@ -1,6 +1,10 @@
 //! Record framing: a byte length (32 bits, little endian), then a kind and its fields.
 
+use std::io;
+
 use serde::Serialize;
+
+use crate::encode_after;
 
 const LENGTH_PREFIX_BYTES: usize = 4;
 
@@ -8,12 +12,12 @@ const LENGTH_PREFIX_BYTES: usize = 4;
 ///
 /// # Errors
 /// The value cannot be encoded, or takes 4 GiB or more.
-pub fn push<T: Serialize + ?Sized>(mut out: Vec<u8>, value: &T) -> postcard::Result<Vec<u8>> {
+pub fn push<T: Serialize + ?Sized>(mut out: Vec<u8>, value: &T) -> io::Result<Vec<u8>> {
     let start = out.len();
     out.extend_from_slice(&[0; LENGTH_PREFIX_BYTES]);
-    let mut out = postcard::to_io(value, out)?;
+    let mut out = encode_after(out, value)?;
     let length = u32::try_from(out.len() - start - LENGTH_PREFIX_BYTES);
-    let length = length.map_err(|_| postcard::Error::SerializeBufferFull)?;
+    let length = length.map_err(|_| io::Error::other("a record takes 4 GiB or more"))?;
     out[start..start + LENGTH_PREFIX_BYTES].copy_from_slice(&length.to_le_bytes());
     Ok(out)
 }

@@ -1,7 +1,6 @@
 //! Prometheus metrics of heartbeats, by service.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 
 use hyper::StatusCode;
@@ -32,7 +31,7 @@ const MAX_TRACKED_SERVICES: usize = 10_000;
 type EventCountsByService = BTreeMap<String, HeartbeatEventCounts>;
 
 /// Serves `/metrics` until the future is dropped.
-pub async fn serve(client: &Client, server: HttpServer) -> Infallible {
+pub async fn serve(client: &Client, server: HttpServer) -> ! {
     let mirror = Arc::new(HeartbeatMirror::open(client));
     let event_counts = Arc::new(Mutex::new(EventCountsByService::new()));
     let listen = watch(
@@ -41,7 +40,7 @@ pub async fn serve(client: &Client, server: HttpServer) -> Infallible {
         async |_| Ok(()),
         |change| {
             count_event(&mut event_counts.lock().expect("event counts lock poisoned"), &change);
-            async { Ok::<(), Infallible>(()) }
+            async { Ok::<(), !>(()) }
         },
         |message| tracing::warn!(error = %message, "cannot watch heartbeats; metrics may miss lost and recovered heartbeats"),
     );

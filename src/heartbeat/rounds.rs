@@ -1,8 +1,6 @@
 //! The loop that sends unit heartbeats, shared by the agent and `muster heartbeat --unit`. Each of them has its own way
 //! to read unit states and to write the keys.
 
-use std::convert::Infallible;
-
 use futures_util::future::select_all;
 use tokio::sync::broadcast::{self, error::RecvError};
 use tokio::time::{Instant, sleep_until};
@@ -27,7 +25,7 @@ pub async fn run_heartbeat_loop(
     heartbeat_loop: &mut impl HeartbeatLoop,
     systemd: &Systemd,
     units: &[UnitName],
-) -> Infallible {
+) -> ! {
     let mut changes = systemd.subscribe_to_changes();
     loop {
         let due = heartbeat_loop.update_heartbeats().await;

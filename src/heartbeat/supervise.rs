@@ -164,7 +164,7 @@ pub async fn supervise_unit(
         last_state: None,
         is_key_deleted: false,
     };
-    match run_heartbeat_loop(&mut supervised, systemd, std::slice::from_ref(unit)).await {}
+    run_heartbeat_loop(&mut supervised, systemd, std::slice::from_ref(unit)).await
 }
 
 struct SupervisedUnit<'a> {

@@ -1,7 +1,6 @@
 //! Watches the store for heartbeats that appear, expire, resume or are stopped.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use muster_base::util::log_throttle::LogThrottle;
@@ -25,7 +24,7 @@ pub async fn watch<E, Fut: Future<Output = Result<(), E>>>(
     on_first_listing: impl AsyncFnOnce(Vec<list::HeartbeatStatus>) -> Result<(), E>,
     mut on_change: impl FnMut(HeartbeatChange) -> Fut,
     mut on_error: impl FnMut(String),
-) -> Result<Infallible, E> {
+) -> Result<!, E> {
     let mut on_first_listing = Some(on_first_listing);
     let mut services = ServiceNamesByHeartbeat::default();
     let mut tracker = HeartbeatTracker::default();

@@ -37,8 +37,8 @@ impl KeyspaceSnapshot {
     /// Returns the records of a Raft snapshot in file order: the `Head` record, the keys in tree order, users and roles,
     /// the v3 keyspace, the event history, and then all remaining state.
     pub fn records(&self) -> impl Iterator<Item = KeyspaceRecord> {
-        let history_state = Some(KeyspaceRecord::Past(self.history_state.clone()))
-            .filter(|_| self.history_state != HistoryState::default());
+        let history_state = (self.history_state != HistoryState::default())
+            .then(|| KeyspaceRecord::Past(self.history_state.clone()));
         let staging = self.staged_restore.iter().flat_map(|(head, snapshot)| {
             let head = KeyspaceRecord::Staging(head.clone());
             let keys =

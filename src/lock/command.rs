@@ -94,7 +94,7 @@ impl LockedCommand<'_> {
                 return Ok(status);
             }
             loss = keep_alive(lock, notify::ping_watchdog) => loss,
-            never = resume_loop => match never {},
+            never = resume_loop => never,
         };
         // From here on, systemd's stop timeout applies.
         notify::stopping();

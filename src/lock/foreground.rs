@@ -1,6 +1,5 @@
 //! Controls the terminal's foreground process group, which may read its input (termios(3), tcsetpgrp(3)).
 
-use std::convert::Infallible;
 use std::io::{IsTerminal, stdin};
 use std::time::Duration;
 
@@ -29,7 +28,7 @@ impl ForegroundGroup {
 impl ForegroundGroup {
     /// Resumes the child's process group with SIGCONT whenever Ctrl-Z suspends it. Ctrl-Z does not reach `muster`, so
     /// the shell would keep waiting and the terminal would hang.
-    pub(crate) async fn resume_whenever_suspended(&self) -> Infallible {
+    pub(crate) async fn resume_whenever_suspended(&self) -> ! {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.0)).unwrap_or_default();

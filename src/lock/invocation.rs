@@ -3,7 +3,6 @@
 //! They may hold passwords, and systemd shows a unit's settings to all users. So they travel in a file that only the
 //! caller and root can read.
 
-use std::convert::Infallible;
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
@@ -52,7 +51,7 @@ pub fn continue_invocation() -> io::Result<()> {
     }
 }
 
-fn execute(path: &Path) -> io::Result<Infallible> {
+fn execute(path: &Path) -> io::Result<!> {
     let Invocation { name, arguments, environment } = serde_json::from_slice(&std::fs::read(path)?)?;
     std::fs::remove_file(path)?;
     Err(Command::new(std::env::current_exe()?).arg0(name).args(arguments).envs(environment).exec())

@@ -1,7 +1,6 @@
 //! Hands messages to a local receiver, as `muster notify watch` does. It writes nothing to the store.
 
 use std::cell::RefCell;
-use std::convert::Infallible;
 
 use tokio::time::sleep;
 
@@ -29,7 +28,7 @@ pub async fn watch<E: From<ClientError>>(
     content: ChannelContent,
     timing: Timing,
     deliver: impl AsyncFn(&Message) -> Result<bool, E>,
-) -> Result<Infallible, E> {
+) -> Result<!, E> {
     let client = Client::new(settings)?;
     let _endpoint_refresh = client.spawn_endpoint_refresh();
     // Without these rights, mutes and expected heartbeats would be ignored silently.

@@ -84,7 +84,7 @@ impl MetadataStore {
 
     /// Writes a value and blocks until it is durable.
     pub(crate) fn write<T: Serialize>(&self, key: &str, value: &T) -> io::Result<()> {
-        let value = postcard::to_extend(value, vec![FORMAT_VERSION]).map_err(io::Error::other)?;
+        let value = muster_format::encode_after(vec![FORMAT_VERSION], value)?;
         self.db.insert(key, value)?;
         self.db.flush()?;
         self.file.sync_all()

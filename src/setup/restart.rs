@@ -1,7 +1,6 @@
 //! Restarts the local store node without endangering the quorum.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -74,12 +73,12 @@ impl RollingRestart {
         let print_hint = async {
             sleep(FORCE_HINT_DELAY).await;
             (self.progress)("waiting for the store to respond; pass --force to restart the node anyway");
-            std::future::pending::<Infallible>().await
+            std::future::pending::<!>().await
         };
         tokio::select! {
             joined = &mut joining => joined.map_err(failed),
             () = timed_out => Err(temporary_failure("timed out waiting for the store; the node was not restarted")),
-            never = print_hint => match never {},
+            never = print_hint => never,
         }
     }
 

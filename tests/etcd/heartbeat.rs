@@ -1,6 +1,5 @@
 //! Heartbeats against a real etcd.
 
-use std::convert::Infallible;
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
@@ -55,10 +54,10 @@ fn spawn_watcher(client: &Client) -> (mpsc::UnboundedReceiver<HeartbeatEvent>, J
             if change.event != HeartbeatEvent::Alive {
                 sender.send(change.event).expect("the test listens");
             }
-            std::future::ready(Ok::<_, Infallible>(()))
+            std::future::ready(Ok::<_, !>(()))
         };
         match watch(&client, None, async |_| Ok(()), forward, |error| eprintln!("{error}")).await {
-            Ok(never) | Err(never) => match never {},
+            Ok(never) | Err(never) => never,
         }
     });
     (receiver, task)

@@ -2,7 +2,6 @@
 //! real ones.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -120,11 +119,11 @@ async fn collect_losses(client: Client, lost: LostHeartbeats) {
             let heartbeat = (change.machine, change.name.to_string());
             lost.lock().expect("a lock").insert(heartbeat, Instant::now());
         }
-        async { Ok::<(), Infallible>(()) }
+        async { Ok::<(), !>(()) }
     };
     let Err(never) =
         watch(&client, None, async |_| Ok(()), on_change, |error| println!("  the watcher: {error}")).await;
-    match never {}
+    never
 }
 
 /// Runs heartbeats through two leader crashes and clock jumps, then stops `dead` machines and checks that their loss is

@@ -308,8 +308,8 @@ fn write_rejected_for_no_leader_is_never_applied() {
     for other in (0..3).filter(|other| *other != survivor) {
         cluster.nodes[other].launch();
     }
-    for other in 0..3 {
-        cluster.nodes[other].wait_until_healthy();
+    for node in &mut cluster.nodes {
+        node.wait_until_healthy();
     }
     assert_eq!(cluster.nodes[survivor].request("GET", "/v2/keys/lost", None).status, 404);
 }

@@ -104,9 +104,9 @@ fn rolling_upgrade_is_reversible_until_all_members_upgraded() {
     }
 
     let writing = writer(&cluster, "up");
-    for index in 0..3 {
-        assert_eq!(cluster_version(&cluster.nodes[index]), "0.4");
-        restart_with_next_version(&mut cluster.nodes[index], true);
+    for node in &mut cluster.nodes {
+        assert_eq!(cluster_version(node), "0.4");
+        restart_with_next_version(node, true);
     }
     for node in &cluster.nodes {
         wait_for("the next version and what is new in it", TIMEOUT, || {
@@ -169,8 +169,8 @@ fn downgraded_node_exits_if_cluster_version_has_risen() {
     let mut cluster = start_current_cluster(&[]);
     restart_with_next_version(&mut cluster.nodes[2], true);
     cluster.nodes[2].terminate();
-    for index in 0..2 {
-        restart_with_next_version(&mut cluster.nodes[index], true);
+    for node in &mut cluster.nodes[..2] {
+        restart_with_next_version(node, true);
     }
     wait_for("the next version", TIMEOUT, || cluster_version(&cluster.nodes[0]) == "0.5");
     let node = &mut cluster.nodes[2];

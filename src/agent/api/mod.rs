@@ -127,7 +127,7 @@ impl AgentApi {
                 }
             }
         });
-        match never.await {}
+        never.await
     }
 
     async fn accept_run_input(

@@ -1,7 +1,6 @@
 //! Serves the agent's API on its own thread. Requests and listener failures therefore cannot delay unit management or
 //! the TTL refreshes that keep this machine registered.
 
-use std::convert::Infallible;
 use std::io;
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
@@ -89,7 +88,7 @@ impl AgentApiServer {
 
 /// Returns the error callback for the retry loop that starts the API server. The callback logs each distinct error once
 /// and always requests another attempt.
-fn start_error_logger<E: std::error::Error>() -> impl Fn(E) -> Result<(), Infallible> {
+fn start_error_logger<E: std::error::Error>() -> impl Fn(E) -> Result<(), !> {
     let error_log = LogThrottle::log_once_until_reset();
     move |error| {
         let reason = format_error_chain(&error);

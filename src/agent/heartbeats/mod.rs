@@ -133,7 +133,7 @@ impl UnitHeartbeatSender {
         };
         let ended = tokio::select! {
             ended = other => ended,
-            never = run_heartbeat_loop(&mut rounds, &systemd, &host_units) => match never {},
+            never = run_heartbeat_loop(&mut rounds, &systemd, &host_units) => never,
         };
         let cleanup = async {
             if rounds.sender.id_claim.is_valid() && systemd.is_shutting_down().await {

@@ -3,7 +3,6 @@
 
 mod tracker;
 
-use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -37,7 +36,7 @@ const MIN_READ_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) fn spawn_monitor(
     context: &DriverContext,
     state_directory: &Path,
-) -> (watch::Receiver<Option<HostUnitReport>>, AbortOnDropHandle<Infallible>) {
+) -> (watch::Receiver<Option<HostUnitReport>>, AbortOnDropHandle<!>) {
     let saved: Option<HostUnitReport> = state_file::load(state_directory, FILE_NAME).flatten();
     let tracker = FaultTracker::new(saved.clone().unwrap_or_default().faults);
     let (report, reports) = watch::channel(saved);
@@ -60,7 +59,7 @@ struct HostUnitMonitor {
 }
 
 impl HostUnitMonitor {
-    async fn run(mut self) -> Infallible {
+    async fn run(mut self) -> ! {
         let error_log = LogThrottle::log_once_until_reset();
         loop {
             match self.read_settings() {

@@ -5,7 +5,6 @@
 mod tracker;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -87,7 +86,7 @@ impl TimerRunRecorder {
         }
     }
 
-    pub(crate) async fn run(mut self) -> Infallible {
+    pub(crate) async fn run(mut self) -> ! {
         loop {
             let (timers, changes) = (self.timers(), self.systemd.subscribe_to_changes());
             let observed = self.observe(&timers).await;

@@ -5,7 +5,6 @@
 pub mod host;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::future::ready;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -106,7 +105,7 @@ impl TransferService {
     }
 
     /// Takes part in the transfers that the scheduler points out, until the future is dropped.
-    pub(crate) async fn run(mut self) -> Infallible {
+    pub(crate) async fn run(mut self) -> ! {
         let mut tasks: BTreeMap<UnitName, AbortOnDropHandle<()>> = BTreeMap::new();
         let key = notice_key(&self.me);
         self.discard_abandoned_copies().await;

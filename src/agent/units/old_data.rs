@@ -2,7 +2,6 @@
 //! have left. That holds also if the store returns to an earlier state, or is replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::future::ready;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -106,7 +105,7 @@ impl OldData {
         &self,
         client: Client,
         mut id_claim: MachineIdClaim,
-    ) -> impl Future<Output = Infallible> + use<> {
+    ) -> impl Future<Output = !> + use<> {
         let (mut saved, key) = (self.saved.subscribe(), old_data_report_key(&self.me));
         async move {
             loop {

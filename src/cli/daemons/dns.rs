@@ -128,7 +128,7 @@ fn serve(args: Args, context: &Context) -> Result<(), Failure> {
             }
         };
         tokio::select! {
-            never = serve_metrics => match never {},
+            never = serve_metrics => never,
             ended = dns::serve(&client, &settings, &ready) => {
                 let Err(error) = ended;
                 Err(listen_failure("muster-dns", error.kind(), error))

@@ -78,7 +78,7 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
         let (mut serving, mut lines) = (Box::pin(serving), stdin_line_notifications());
         loop {
             tokio::select! {
-                never = &mut serving => match never {},
+                never = &mut serving => never,
                 Some(()) = lines.recv() => print_link()?,
                 _ = signals.recv() => return Ok(()),
             }

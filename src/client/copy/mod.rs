@@ -23,12 +23,12 @@ pub enum CopyError {
     #[error("cannot write {key}: {reason}")]
     Write { key: String, reason: String },
     #[error("cannot grant lease {0:x}: {1}")]
-    Grant(i64, V3ClientError),
+    Grant(i64, Box<V3ClientError>),
     #[error(
         "the keys were copied, but new in-order keys in {directory}/ would sort before them, because this store's index \
          cannot be raised: {reason}"
     )]
-    IndexTooLow { directory: String, reason: RaiseError },
+    IndexTooLow { directory: String, reason: Box<RaiseError> },
     /// The watch of a mirror or one of its transactions has failed.
     #[error(transparent)]
     Replay(V3ClientError),

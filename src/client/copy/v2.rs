@@ -113,7 +113,7 @@ async fn pass_in_order_keys(
     let in_order = nodes.iter().filter_map(parse_in_order_key).filter(|(number, _)| *number <= source_index);
     if let Some((newest, directory)) = in_order.max().filter(|(newest, _)| *newest > index) {
         if newest - index > MAX_INDEX_ADVANCE {
-            return Err(CopyError::IndexTooLow { directory: directory.into(), reason });
+            return Err(CopyError::IndexTooLow { directory: directory.into(), reason: reason.into() });
         }
         let key = format!("{directory}/_muster-copy");
         let outcome = advance_index(client, &key, newest).await;

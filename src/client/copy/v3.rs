@@ -311,7 +311,7 @@ async fn copy_lease(source: &V3Client, destination: &V3Client, id: i64) -> Resul
         }
         outcome => outcome.map(drop),
     };
-    outcome.map(|()| true).map_err(|error| CopyError::Grant(id, error))
+    outcome.map(|()| true).map_err(|error| CopyError::Grant(id, error.into()))
 }
 
 pub struct RangeMirror<'a> {

@@ -1,6 +1,5 @@
 //! HTTP response bodies, complete or streamed.
 
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
@@ -24,12 +23,9 @@ impl From<String> for HttpBody {
 
 impl Body for HttpBody {
     type Data = Bytes;
-    type Error = Infallible;
+    type Error = !;
 
-    fn poll_frame(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, !>>> {
         let next = match self.get_mut() {
             Self::Full(bytes) => Poll::Ready(bytes.take()),
             Self::Stream(receiver) => receiver.poll_recv(context),

@@ -4,7 +4,6 @@ mod body;
 
 pub use body::HttpBody;
 
-use std::convert::Infallible;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::pin::Pin;
@@ -68,9 +67,9 @@ pub enum HttpPeer {
 #[derive(Debug, thiserror::Error)]
 pub enum HttpServerError {
     #[error("cannot listen on {url}: {cause}")]
-    Listen { url: Url, cause: io::Error },
+    Listen { url: String, cause: io::Error },
     #[error("cannot use the certificate for {url}: {cause}")]
-    Trust { url: Url, cause: TrustError },
+    Trust { url: String, cause: TrustError },
 }
 
 impl HttpServer {
@@ -84,10 +83,10 @@ impl HttpServer {
         let tls = tls.filter(|_| url.scheme() == "https");
         let server =
             tls.map(|tls| trust::TlsServer::new(tls.clone(), listener, vec![host.into()])).transpose();
-        let server = server.map_err(|cause| HttpServerError::Trust { url: url.clone(), cause })?;
+        let server = server.map_err(|cause| HttpServerError::Trust { url: url.to_string(), cause })?;
         let address = (host, url.port_or_known_default().unwrap_or_default());
         let listener = bind_tcp(address).await;
-        let listener = listener.map_err(|cause| HttpServerError::Listen { url: url.clone(), cause })?;
+        let listener = listener.map_err(|cause| HttpServerError::Listen { url: url.to_string(), cause })?;
         Ok(Self::new(ServerListener::Network(listener, server)))
     }
 
@@ -121,7 +120,7 @@ impl HttpServer {
     }
 
     /// Serves requests until the future is dropped. Oversized or slow bodies are rejected without calling `handler`.
-    pub async fn serve<F, A, C>(self, handler: F) -> Infallible
+    pub async fn serve<F, A, C>(self, handler: F) -> !
     where
         F: Fn(Request<Bytes>) -> A + Clone + Send + Sync + 'static,
         A: Future<Output = Response<C>> + Send + 'static,
@@ -245,15 +244,13 @@ where
             let (mut parts, body) = request.into_parts();
             parts.extensions.insert(peer);
             let refuse = |status, reason: &str| text_response(status, reason).map(HttpBody::from);
-            Ok::<_, Infallible>(
-                match tokio::time::timeout(BODY_TIMEOUT, read_body(body, max_body_bytes)).await {
-                    Ok(Some(bytes)) => handler(Request::from_parts(parts, bytes)).await.map(Into::into),
-                    Ok(None) => {
-                        refuse(StatusCode::PAYLOAD_TOO_LARGE, "the request body is too large or incomplete\n")
-                    }
-                    Err(_) => refuse(StatusCode::REQUEST_TIMEOUT, "timed out reading the request body\n"),
-                },
-            )
+            Ok::<_, !>(match tokio::time::timeout(BODY_TIMEOUT, read_body(body, max_body_bytes)).await {
+                Ok(Some(bytes)) => handler(Request::from_parts(parts, bytes)).await.map(Into::into),
+                Ok(None) => {
+                    refuse(StatusCode::PAYLOAD_TOO_LARGE, "the request body is too large or incomplete\n")
+                }
+                Err(_) => refuse(StatusCode::REQUEST_TIMEOUT, "timed out reading the request body\n"),
+            })
         }
     });
     let mut server = http1::Builder::new();

@@ -8,8 +8,9 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize, Serializer};
 
 use muster_base::clock::LogEntryTimestamp;
-use muster_format::{Version, record, serialize_length_prefixed};
+use muster_format::{DecodeError, Version, record, serialize_length_prefixed};
 
+use super::BackupError;
 use crate::{Blob, Deadline, NodeKind};
 
 pub(crate) const FORMAT_1_HEADER_LINE: &[u8] = b"muster backup 1\n";
@@ -17,11 +18,12 @@ pub(crate) const FORMAT_1_HEADER_LINE: &[u8] = b"muster backup 1\n";
 /// Data format version that records have after conversion from the legacy backup file format 1.
 pub(crate) const CONVERTED_RECORD_VERSION: Version = Version::new(0, 1);
 
-pub(crate) fn convert_chunk(mut chunk: &[u8]) -> postcard::Result<Vec<u8>> {
+pub(crate) fn convert_chunk(mut chunk: &[u8]) -> Result<Vec<u8>, BackupError> {
     let mut converted = Vec::with_capacity(chunk.len());
     while !chunk.is_empty() {
-        let (old, rest) = postcard::take_from_bytes::<Format1Record>(chunk)?;
-        converted = record::push(converted, &old)?;
+        let (old, rest) = postcard::take_from_bytes::<Format1Record>(chunk)
+            .map_err(|error| BackupError::corruption_error(DecodeError::from(error)))?;
+        converted = record::push(converted, &old).map_err(BackupError::corruption_error)?;
         chunk = rest;
     }
     Ok(converted)

@@ -554,7 +554,7 @@ proptest! {
             // The second replica restarts from a snapshot after every step.
             let mut copy = Keyspace::new(HISTORY_EVENTS);
             for record in replicas[1].snapshot().records() {
-                let bytes = postcard::to_allocvec(&record).expect("a record");
+                let bytes = postcard::to_vec(&record).expect("a record");
                 copy.load_record(postcard::from_bytes(&bytes).expect("the record again")).expect("a restored record");
             }
             replicas[1] = copy;

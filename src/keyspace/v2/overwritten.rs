@@ -59,7 +59,7 @@ mod tests {
 
     #[test]
     fn only_bytes_retained_by_a_snapshot_are_counted() {
-        let [large, other] = [b'x', b'y'].map(|byte| NodeKind::File(vec![byte; 10_000].into()));
+        let [large, other] = b"xy".map(|byte| NodeKind::File(vec![byte; 10_000].into()));
         let mut overwritten = OverwrittenBytesCounter::default();
         overwritten.count_node(&file(&large, 3), Some(&file(&other, 4)));
         assert_eq!(overwritten.bytes(), 0, "no snapshot exists");

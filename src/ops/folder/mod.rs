@@ -118,7 +118,7 @@ pub async fn reserve_next_round<'a>(
     client: &Client,
     pending: &[&'a ApplyStep],
     view: &ClusterView,
-) -> Result<Vec<&'a ApplyStep>, (&'a UnitName, BudgetError)> {
+) -> Result<Vec<&'a ApplyStep>, (&'a UnitName, Box<BudgetError>)> {
     let (mut changed, mut revived, mut refusal) = (Vec::new(), Vec::new(), None);
     let depth = pending.iter().map(|step| step.depth).min();
     for step in pending {
@@ -131,7 +131,7 @@ pub async fn reserve_next_round<'a>(
                 revived.push(*step)
             }
             Ok(()) => changed.push(*step),
-            Err(error) => refusal = refusal.or(Some((&step.unit, error))),
+            Err(error) => refusal = refusal.or(Some((&step.unit, Box::new(error)))),
         }
     }
     let round = if changed.is_empty() { revived } else { changed };

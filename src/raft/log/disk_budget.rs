@@ -122,7 +122,7 @@ impl DiskBudget {
             start_snapshot: unsnapshotted_log > 0
                 && (unsnapshotted_log >= snapshot_threshold || full || is_oversized),
             is_urgent: log >= limit - limit / 4,
-            keep_bytes: if full { Some(0) } else { Some(kept / 2).filter(|_| snapshotted_log > kept) },
+            keep_bytes: if full { Some(0) } else { (snapshotted_log > kept).then_some(kept / 2) },
             max_log_bytes: limit,
             cancel_old_transfers: full && available < min_log_bytes + snapshot_threshold,
         }

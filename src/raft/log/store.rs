@@ -330,7 +330,7 @@ fn damaged_log_error(data_dir: &Path, message: &str) -> io::Error {
 }
 
 fn encode(value: &impl Encode) -> io::Result<Vec<u8>> {
-    format::encode(&value.to_encoded()).map_err(io::Error::other)
+    format::encode(&value.to_encoded())
 }
 
 pub(crate) fn decode<T: Encode>(bytes: &[u8], what: &str) -> io::Result<T> {

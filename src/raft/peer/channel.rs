@@ -1,7 +1,6 @@
 //! Client side of a peer connection: connects on demand, reconnects after failures and multiplexes requests.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -404,7 +403,7 @@ impl PeerConnection {
 
     /// Sends extra pings while a request awaits its reply, so that TCP detects a lost packet sooner. `last_sent` is the
     /// number of that request. A ping is skipped if another request has been sent since the previous one.
-    async fn probe_for_packet_loss(&self, mut last_sent: u64) -> Infallible {
+    async fn probe_for_packet_loss(&self, mut last_sent: u64) -> ! {
         for delay in PACKET_LOSS_PROBE_DELAYS {
             tokio::time::sleep(delay).await;
             let mut pending = self.0.pending.lock().expect("open requests lock poisoned");
@@ -470,7 +469,7 @@ impl PeerConnection {
             let answer = tokio::select! {
                 biased;
                 answer = receiver => answer,
-                never = connection.probe_for_packet_loss(number), if connection.0.registry.is_some() => match never {},
+                never = connection.probe_for_packet_loss(number), if connection.0.registry.is_some() => never,
             };
             let answer =
                 answer.map_err(|_| io::Error::new(io::ErrorKind::ConnectionReset, "connection lost"))?;

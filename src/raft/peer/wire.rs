@@ -272,8 +272,7 @@ pub(crate) fn handshake_codec() -> LengthDelimitedCodec {
 pub(crate) fn encode<T: Serialize>(number: u64, message: &T, version: Version) -> io::Result<Bytes> {
     let mut head = Vec::with_capacity(256);
     head.extend_from_slice(&number.to_be_bytes());
-    let bytes =
-        with_encoding_version(version, || postcard::to_io(message, head)).map_err(io::Error::other)?;
+    let bytes = with_encoding_version(version, || muster_format::encode_after(head, message))?;
     if bytes.len() > MAX_FRAME_BYTES {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "message too large"));
     }

@@ -75,8 +75,7 @@ pub(crate) fn write_frame_by_frame(
         .to_bytes(),
     )?;
     // Encode for the cluster version, since an older member may receive this snapshot.
-    let head =
-        with_encoding_version(contents.version(), || format::encode(header).map_err(io::Error::other))?;
+    let head = with_encoding_version(contents.version(), || format::encode(header))?;
     write_frame(&mut out, &head)?;
     let mut records = contents.records();
     let mut bytes = Vec::with_capacity(TARGET_FRAME_BYTES * 2);
@@ -84,7 +83,7 @@ pub(crate) fn write_frame_by_frame(
         while bytes.len() < TARGET_FRAME_BYTES
             && let Some(next) = records.next()
         {
-            bytes = record::push(std::mem::take(&mut bytes), &next).map_err(io::Error::other)?;
+            bytes = record::push(std::mem::take(&mut bytes), &next)?;
         }
         Ok(std::mem::replace(&mut bytes, Vec::with_capacity(TARGET_FRAME_BYTES * 2)))
     };

@@ -18,7 +18,6 @@ mod wait;
 mod watched_jobs;
 mod withdraw;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -162,14 +161,14 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// - `Unfinished`: a reboot in this machine's former group is incomplete. Call [`finish`](Self::finish) on a
     ///   coordinator for that group first.
     /// - `Machine`, `InvalidTransition`: unrecoverable local errors.
-    pub async fn run(&self) -> Result<Infallible, RebootError> {
+    pub async fn run(&self) -> Result<!, RebootError> {
         let worker = self.installer.as_ref().map(|installer| Box::pin(follow_rollouts(installer)));
         let outcome = tokio::select! {
             ended = async { loop { if let Err(error) = self.run_phase_loop(true).await { break Err(error) } } } => ended,
-            never = self.info.keep_current() => match never {},
-            never = Box::pin(self.host_observer.keep_current()) => match never {},
-            never = self.context.follow_policy() => match never {},
-            Some(never) = OptionFuture::from(worker) => match never {},
+            never = self.info.keep_current() => never,
+            never = Box::pin(self.host_observer.keep_current()) => never,
+            never = self.context.follow_policy() => never,
+            Some(never) = OptionFuture::from(worker) => never,
         };
         if let Err(RebootError::Duplicate(_)) = &outcome {
             let addresses = self.context.host.addresses()?;

@@ -100,7 +100,7 @@ pub async fn serve<H: RebootHost + 'static>(
             }
         }
     });
-    match never.await {}
+    never.await
 }
 
 fn error_response(refusal: &FleetLockError) -> Response<String> {

@@ -1,6 +1,5 @@
 //! Follows the group's patch rollout, and does what it asks of this machine.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use tokio::time::sleep;
@@ -22,7 +21,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Delay after access was denied, as it is with the roles of version 0.2.
 const DENIED_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-pub(crate) async fn follow_rollouts<H: RebootHost>(installer: &PatchInstaller<H>) -> Infallible {
+pub(crate) async fn follow_rollouts<H: RebootHost>(installer: &PatchInstaller<H>) -> ! {
     let (mut soak, error_log) = (SoakMonitor::default(), LogThrottle::log_once_until_reset());
     loop {
         let Err(error) = act_until_change(installer, &mut soak).await else { continue };

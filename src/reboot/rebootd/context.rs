@@ -1,7 +1,6 @@
 //! The context that all parts of rebootd share: the store, the machine and the settings.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -78,12 +77,12 @@ impl<H: RebootHost> RebootdContext<H> {
     }
 
     /// Applies each change of the group's reboot policy.
-    pub(crate) async fn follow_policy(&self) -> Infallible {
+    pub(crate) async fn follow_policy(&self) -> ! {
         let key = self.records.group().policy_key();
         loop {
             match self.live_settings.refresh(&self.client).await {
                 Ok(Some(index)) => self.wait_for_change(self.client.watch(&key, false, Some(index))).await,
-                Ok(None) => return std::future::pending().await,
+                Ok(None) => std::future::pending().await,
                 Err(error) => {
                     tracing::debug!(%error, "cannot refresh the reboot policy; retrying");
                     tokio::time::sleep(jitter(POLICY_RETRY_DELAY)).await;

@@ -1,7 +1,6 @@
 //! Keeps the part of rebootd's record that says which of the host's services a reboot would lose, and which it has lost.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,7 +28,7 @@ impl<H: RebootHost> HostObserver<H> {
         Self { context, info }
     }
 
-    pub(crate) async fn keep_current(&self) -> Infallible {
+    pub(crate) async fn keep_current(&self) -> ! {
         let (mut seen, error_log) = (None, LogThrottle::log_once_until_reset());
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;

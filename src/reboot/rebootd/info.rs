@@ -1,6 +1,5 @@
 //! Publishes this machine's `RebootdInfo` record.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -49,7 +48,7 @@ impl<H: RebootHost> InfoPublisher<H> {
     ///
     /// The record is rewritten every [`INFO_REFRESH_INTERVAL`]. It is rewritten sooner if the need for a manual reboot
     /// or the policy changes. It is also rewritten if the agent registers shortly after rebootd starts.
-    pub(crate) async fn keep_current(&self) -> Infallible {
+    pub(crate) async fn keep_current(&self) -> ! {
         let (mut refreshed, mut settings) = (Instant::now(), self.context.live_settings.subscribe());
         loop {
             tokio::time::sleep(self.context.settings().check_interval).await;

@@ -107,7 +107,7 @@ impl Scheduler {
                     let mut active = ActiveScheduler::new(&scheduler, lease_watch, held_lease);
                     tokio::select! {
                         () = active.schedule_until_lease_lost() => {}
-                        never = Box::pin(patching::drive_rollouts(&scheduler.client)) => match never {},
+                        never = Box::pin(patching::drive_rollouts(&scheduler.client)) => never,
                     }
                 };
                 if let Err(error) = run_on_own_thread(&self.client, schedule).await {

@@ -8,7 +8,6 @@ mod missed;
 mod waves;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -47,7 +46,7 @@ enum NextRound {
     OnChange,
 }
 
-pub(super) async fn drive_rollouts(client: &Client) -> Infallible {
+pub(super) async fn drive_rollouts(client: &Client) -> ! {
     let (epoch, error_log) = (Instant::now(), LogThrottle::log_once_until_reset());
     let mut timers: BTreeMap<RebootGroup, RolloutTimers> = BTreeMap::new();
     loop {

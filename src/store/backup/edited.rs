@@ -90,7 +90,7 @@ fn stored_node(node: &TreeNode, clock: i64) -> Option<(String, StoredNode)> {
     let [key, value] =
         [node.key.as_bytes(), node.value()].map(|bytes| str::from_utf8(bytes).ok().map(String::from));
     let stored = StoredNode {
-        value: Some(value?).filter(|_| !node.is_dir()),
+        value: (!node.is_dir()).then_some(value?),
         created_index: node.created,
         modified_index: node.modified,
         ttl: node.deadline.as_ref().map(|deadline| deadline.seconds_left(clock)),

@@ -1,6 +1,5 @@
 //! Reads request bodies within size, memory and time limits, and drains unread ones.
 
-use std::convert::Infallible;
 use std::error::Error;
 use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex};
@@ -151,7 +150,7 @@ pub(crate) async fn read_before_authorization<'a>(
     limits: &ClientLimits,
     class: BoxFuture<'a, ClientClass>,
 ) -> Result<BufferedBody, BodyError> {
-    let classify = move || -> AccessCheck<'a, Infallible> { Box::pin(async move { Ok(class.await) }) };
+    let classify = move || -> AccessCheck<'a, !> { Box::pin(async move { Ok(class.await) }) };
     let budget = Some((expected_length(headers, limit), limits));
     into_body_result(read_and_drain_on_error(body, limit, budget, Some(classify)).await)
 }
@@ -181,14 +180,12 @@ fn expected_length(headers: &HeaderMap, limit: usize) -> usize {
 }
 
 /// Argument that skips the access check, for callers that authorize the request themselves.
-const NO_ACCESS_CHECK: Option<fn() -> AccessCheck<'static, Infallible>> = None;
+const NO_ACCESS_CHECK: Option<fn() -> AccessCheck<'static, !>> = None;
 
-fn into_body_result(
-    result: Result<BufferedBody, BodyOrAccessError<Infallible>>,
-) -> Result<BufferedBody, BodyError> {
+fn into_body_result(result: Result<BufferedBody, BodyOrAccessError<!>>) -> Result<BufferedBody, BodyError> {
     result.map_err(|failure| match failure {
         BodyOrAccessError::Body(error) => error,
-        BodyOrAccessError::Denied(never) => match never {},
+        BodyOrAccessError::Denied(never) => never,
     })
 }
 
@@ -453,12 +450,12 @@ mod tests {
     use futures_util::FutureExt;
 
     fn chunked_body(pieces: usize, bytes: usize) -> impl BodyStream + Unpin {
-        stream::iter((0..pieces).map(move |_| Ok::<_, Infallible>(Bytes::from(vec![0; bytes]))))
+        stream::iter((0..pieces).map(move |_| Ok::<_, !>(Bytes::from(vec![0; bytes]))))
     }
 
     /// Returns a body that yields `bytes` bytes and then stalls forever.
     fn stalled_body(bytes: usize) -> impl BodyStream + Unpin {
-        stream::iter([Ok::<_, Infallible>(Bytes::from(vec![0; bytes]))]).chain(stream::pending())
+        stream::iter([Ok::<_, !>(Bytes::from(vec![0; bytes]))]).chain(stream::pending())
     }
 
     fn limits() -> ClientLimits {

@@ -61,7 +61,7 @@ impl Router {
             Box::pin(async move {
                 match reply.await {
                     Ok(response) => response,
-                    Err(never) => match never {},
+                    Err(never) => never,
                 }
             })
         };

@@ -1,7 +1,6 @@
 //! The routing table: warp filters for all endpoints except `/v2/keys`. The router normalizes each request path before
 //! the filters see it.
 
-use std::convert::Infallible;
 use std::future::ready;
 use std::sync::Arc;
 
@@ -28,7 +27,7 @@ type RouteFilter = BoxedFilter<(Response,)>;
 /// Combines all routes, with a 404 fallback.
 pub(crate) fn routes(
     api: &Arc<HandlerContext>,
-) -> impl Filter<Extract = (Response,), Error = Infallible> + Clone + Send + Sync + 'static {
+) -> impl Filter<Extract = (Response,), Error = !> + Clone + Send + Sync + 'static {
     let exact_routes = machines_route(api)
         .or(stats_routes(api))
         .unify()
@@ -253,7 +252,7 @@ fn extract_request(
 
 fn with_context(
     api: &Arc<HandlerContext>,
-) -> impl Filter<Extract = (Arc<HandlerContext>,), Error = Infallible> + Clone + Send + Sync + 'static {
+) -> impl Filter<Extract = (Arc<HandlerContext>,), Error = !> + Clone + Send + Sync + 'static {
     let api = api.clone();
     warp::any().map(move || api.clone())
 }
@@ -261,14 +260,14 @@ fn with_context(
 /// Serves GET with `handler` and other methods with 405.
 fn allow_only_get<P>(handler: P) -> RouteFilter
 where
-    P: Filter<Extract = (Response,), Error = Infallible> + Clone + Send + Sync + 'static,
+    P: Filter<Extract = (Response,), Error = !> + Clone + Send + Sync + 'static,
 {
     warp::get().and(handler).or(method_not_allowed_filter("GET")).unify().boxed()
 }
 
 fn method_not_allowed_filter(
     allowed: &'static str,
-) -> impl Filter<Extract = (Response,), Error = Infallible> + Clone + Send + Sync + 'static {
+) -> impl Filter<Extract = (Response,), Error = !> + Clone + Send + Sync + 'static {
     warp::any().map(move || method_not_allowed(allowed))
 }
 
@@ -297,12 +296,9 @@ mod tests {
 
     impl Body for NoBody {
         type Data = Bytes;
-        type Error = Infallible;
+        type Error = !;
 
-        fn poll_frame(
-            self: Pin<&mut Self>,
-            _: &mut Context<'_>,
-        ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        fn poll_frame(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, !>>> {
             Poll::Ready(None)
         }
     }

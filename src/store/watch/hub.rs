@@ -333,7 +333,7 @@ impl WatcherHub {
         if subscription.stage != SubscriptionStage::Done {
             let increment = |count| Some(count + 1).filter(|count| *count <= self.max_watches);
             self.open_watch_count
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment)
+                .try_update(Ordering::Relaxed, Ordering::Relaxed, increment)
                 .map_err(SubscribeError::Full)?;
             subscription.counts_toward_limit = true;
         }

@@ -72,7 +72,7 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             }
         };
         let trouble = |trouble| errln!("muster: {trouble}; still watching");
-        match watch(&client, args.name.as_deref(), initial, on_change, trouble).await? {}
+        watch(&client, args.name.as_deref(), initial, on_change, trouble).await?
     })
 }
 

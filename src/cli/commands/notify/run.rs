@@ -78,7 +78,7 @@ pub(super) async fn watch(
             .inspect_err(|error| errln!("muster: the command of --exec failed ({error}); retrying"))
             .is_ok())
     };
-    match Box::pin(notify::watch(&settings, content, timing(), deliver)).await? {}
+    Box::pin(notify::watch(&settings, content, timing(), deliver)).await?
 }
 
 async fn run_command(command: &str, message: &Message) -> io::Result<()> {

@@ -322,11 +322,11 @@ proptest! {
         let (mut auth, mut counters) = (AuthState::default(), OperationCounters::default());
         for command in &commands {
             auth.apply(command, &mut counters);
-            let bytes = postcard::to_allocvec(command).expect("a command");
+            let bytes = postcard::to_vec(command).expect("a command");
             prop_assert_eq!(&postcard::from_bytes::<AuthCommand>(&bytes).expect("the command again"), command);
             prop_assert!(command.approx_bytes() >= bytes.len() / 2, "{} for {} bytes", command.approx_bytes(), bytes.len());
         }
-        let bytes = postcard::to_allocvec(&auth).expect("users and roles");
+        let bytes = postcard::to_vec(&auth).expect("users and roles");
         prop_assert_eq!(postcard::from_bytes::<AuthState>(&bytes).expect("the same again"), auth);
     }
 

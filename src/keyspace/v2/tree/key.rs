@@ -69,8 +69,8 @@ impl Key {
 pub(crate) fn tree_order(a: &[u8], b: &[u8]) -> Ordering {
     let rank = |byte: u8| if byte == b'/' { 0 } else { u16::from(byte) + 1 };
     // The ancestors of a deep key share long prefixes, so compare whole blocks first.
-    let (blocks_a, blocks_b) = (a.chunks_exact(64), b.chunks_exact(64));
-    let equal = blocks_a.zip(blocks_b).take_while(|(x, y)| x == y).count() * 64;
+    let (blocks_a, blocks_b) = (a.as_chunks::<64>().0, b.as_chunks::<64>().0);
+    let equal = blocks_a.iter().zip(blocks_b).take_while(|(x, y)| x == y).count() * 64;
     let common = equal + a[equal..].iter().zip(&b[equal..]).take_while(|(x, y)| x == y).count();
     match (a.get(common), b.get(common)) {
         (None, None) => Ordering::Equal,
@@ -212,10 +212,10 @@ mod tests {
         #[test]
         fn only_normalized_keys_deserialize(path in path(), bytes in any::<Vec<u8>>()) {
             if let Some(key) = Key::parse(path.as_bytes()) {
-                let written = postcard::to_allocvec(&key).expect("bytes");
+                let written = postcard::to_vec(&key).expect("bytes");
                 prop_assert_eq!(postcard::from_bytes::<Key>(&written).expect("the key again"), key);
             }
-            let written = postcard::to_allocvec(&bytes).expect("bytes");
+            let written = postcard::to_vec(&bytes).expect("bytes");
             let is_key = Key::parse(&bytes).is_some_and(|key| key.as_bytes() == bytes);
             prop_assert_eq!(postcard::from_bytes::<Key>(&written).is_ok(), is_key);
         }

@@ -164,10 +164,10 @@ mod tests {
             let blob = Blob::from(bytes.clone());
             prop_assert_eq!(&*blob, &bytes[..]);
             prop_assert_eq!(&Blob::from(&bytes[..]), &blob);
-            let written = postcard::to_allocvec(&blob).expect("bytes");
+            let written = postcard::to_vec(&blob).expect("bytes");
             prop_assert_eq!(postcard::from_bytes::<Blob>(&written).expect("the value again"), blob);
             // A blob is encoded like a byte vector, so log readers need not know the type.
-            prop_assert_eq!(written, postcard::to_allocvec(&bytes).expect("bytes"));
+            prop_assert_eq!(written, postcard::to_vec(&bytes).expect("bytes"));
         }
 
         #[test]

@@ -2,7 +2,6 @@
 
 mod delegation;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use futures_util::{StreamExt, stream};
@@ -83,7 +82,7 @@ pub(super) async fn serve(
         HttpBody::Full(bytes) => bytes.unwrap_or_default().into(),
         HttpBody::Stream(mut chunks) => {
             let chunks = stream::poll_fn(move |context| chunks.poll_recv(context));
-            let chunks = chunks.take_until(api.stop.clone().cancelled_owned()).map(Ok::<_, Infallible>);
+            let chunks = chunks.take_until(api.stop.clone().cancelled_owned()).map(Ok::<_, !>);
             warp::reply::stream(chunks).into_response().into_body()
         }
     };

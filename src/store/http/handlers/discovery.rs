@@ -1,8 +1,6 @@
 //! Discovery service. Like discovery.etcd.io, `GET /new?size=N` creates a keyspace directory in which the members of a
 //! new cluster register, and returns its URL. The rest of the protocol uses the ordinary keys API.
 
-use std::convert::Infallible;
-
 use futures_util::stream;
 use tokio_util::bytes::Bytes;
 use warp::http::header::HOST;
@@ -69,7 +67,7 @@ pub(crate) async fn create_discovery_url(api: &HandlerContext, head: RequestHead
 const TEXT_CONTENT_TYPE: &str = "text/plain; charset=utf-8";
 
 fn empty_body_stream() -> impl BodyStream {
-    stream::empty::<Result<Bytes, Infallible>>()
+    stream::empty::<Result<Bytes, !>>()
 }
 
 fn parse_cluster_size(query: &str) -> Result<u64, String> {

@@ -1,7 +1,6 @@
 //! Serves an HTTP/2 connection: gRPC, the JSON gateway, and all other routes except those that need HTTP/1 for
 //! streaming.
 
-use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
@@ -101,7 +100,7 @@ fn respond(
     connection: V3Connection,
     router: &Arc<Router>,
     request: Request<Incoming>,
-) -> BoxFuture<'static, Result<Response<StoreResponseBody>, Infallible>> {
+) -> BoxFuture<'static, Result<Response<StoreResponseBody>, !>> {
     if grpc::is_grpc_request(&request) {
         if !router.scope().serves_grpc() {
             return Box::pin(async { Ok(grpc::wrong_port_response().map(StoreResponseBody::Grpc)) });

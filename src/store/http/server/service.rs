@@ -1,6 +1,5 @@
 //! The hyper service: passes requests to the router, tracks their progress and records metrics.
 
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -127,8 +126,8 @@ impl RouterService {
 
 impl hyper::service::Service<Request<Incoming>> for RouterService {
     type Response = Response<StoreResponseBody>;
-    type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
+    type Error = !;
+    type Future = BoxFuture<'static, Result<Self::Response, !>>;
 
     fn call(&self, mut request: Request<Incoming>) -> Self::Future {
         self.progress.begin_request(request.body().size_hint().exact());
