@@ -625,7 +625,7 @@ mod tests {
         );
         let after =
             plan_one(assigned_here(t), observed_unit(Some("old"), false, Some(unit_request(7, 1, true))));
-        assert!(matches!(after[..], [UnitStep::Write { .. }, UnitStep::Reload, UnitStep::Start { .. }]));
+        std::assert_matches!(after[..], [UnitStep::Write { .. }, UnitStep::Reload, UnitStep::Start { .. }]);
     }
 
     #[test]

@@ -302,9 +302,9 @@ mod tests {
         let first = directory.load_or_create_key(EnrollmentFile::MachineKey).unwrap().to_pem();
         assert_eq!(directory.load_or_create_key(EnrollmentFile::MachineKey).unwrap().to_pem(), first);
         directory.write(EnrollmentFile::MachineKey, "nonsense").unwrap();
-        assert!(matches!(
+        std::assert_matches!(
             directory.load_or_create_key(EnrollmentFile::MachineKey),
             Err(EnrollmentError::Authority(_))
-        ));
+        );
     }
 }

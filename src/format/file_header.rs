@@ -141,7 +141,7 @@ mod tests {
             parse("muster thing 2 9.9\n"),
             Err(FileFormatError::TooNew { needed: Version::new(9, 9), can })
         );
-        assert!(matches!(parse("muster thing 2 0.0\n"), Err(FileFormatError::TooOld { .. })));
+        std::assert_matches!(parse("muster thing 2 0.0\n"), Err(FileFormatError::TooOld { .. }));
         let wrong_kind = Err(FileFormatError::WrongKind { what: "thing" });
         for text in
             ["x", "muster think 2 0.1\n", "muster thing x 0.1\n", "muster thing 2\n", "muster thing 2 0.1 \n"]

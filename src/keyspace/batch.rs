@@ -144,9 +144,9 @@ mod tests {
             BatchError::ClusterVersionTooLow { needed: SIMULATED_NEXT_VERSION, cluster: CURRENT_VERSION };
         assert_eq!(encode(&remark, CURRENT_VERSION), Err(early));
         let bytes = encode(&remark, SIMULATED_NEXT_VERSION).unwrap();
-        assert!(matches!(decode(&bytes), Err(BatchError::TooNew { .. })));
+        std::assert_matches!(decode(&bytes), Err(BatchError::TooNew { .. }));
         let smuggled = [&CURRENT_VERSION.number().to_le_bytes()[..], &bytes[2..]].concat();
-        assert!(matches!(decode(&smuggled), Err(BatchError::Damaged(_))));
+        std::assert_matches!(decode(&smuggled), Err(BatchError::Damaged(_)));
     }
 
     #[test]
@@ -154,7 +154,7 @@ mod tests {
         let raise = [Command::RaiseVersion { version: LATER }];
         let bytes = encode(&raise, CURRENT_VERSION).unwrap();
         assert_eq!(required_version(&bytes), Ok(LATER));
-        assert!(matches!(decode(&bytes), Err(BatchError::TooNew { .. })));
+        std::assert_matches!(decode(&bytes), Err(BatchError::TooNew { .. }));
     }
 
     #[test]

@@ -158,11 +158,11 @@ mod tests {
         let error = find(&alike, "8cd4").unwrap_err().to_string();
         assert_eq!(error, "machine name \"8cd4\" is ambiguous: it matches m1/8cd4acaf, m2/8cd4acaf");
         let twins = known(&[(ONE, Some("web")), (TWO, Some("web"))]);
-        assert!(matches!(find(&twins, "web"), Err(MachineLookupError::Ambiguous { .. })));
+        std::assert_matches!(find(&twins, "web"), Err(MachineLookupError::Ambiguous { .. }));
         assert_eq!(find(&twins, "web/8cd5").unwrap().as_str(), TWO);
         // The text is a prefix of one machine's id and of another's host name.
         let mixed = known(&[("abcd1", Some("x")), ("def2", Some("abcd.example.com"))]);
-        assert!(matches!(find(&mixed, "abcd"), Err(MachineLookupError::Ambiguous { .. })));
+        std::assert_matches!(find(&mixed, "abcd"), Err(MachineLookupError::Ambiguous { .. }));
     }
 
     #[test]
@@ -176,7 +176,7 @@ mod tests {
         for text in ["m1", "m1.a", "M1.A.example"] {
             assert_eq!(find(&long, text).unwrap().as_str(), ONE, "{text}");
         }
-        assert!(matches!(find(&long, "m1.a.ex"), Err(MachineLookupError::Unknown { .. })));
+        std::assert_matches!(find(&long, "m1.a.ex"), Err(MachineLookupError::Unknown { .. }));
     }
 
     #[test]

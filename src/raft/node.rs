@@ -520,15 +520,15 @@ mod tests {
     #[test]
     fn outcome_stays_unknown_if_an_earlier_leader_may_have_the_proposal() {
         let refused = || io::ErrorKind::ConnectionRefused.into();
-        assert!(matches!(leader_unreachable_result(false, refused()), Err(NodeError::Unreached(_))));
-        assert!(matches!(leader_unreachable_result(true, refused()), Ok(PeerResponse::Failed(_))));
-        assert!(matches!(
+        std::assert_matches!(leader_unreachable_result(false, refused()), Err(NodeError::Unreached(_)));
+        std::assert_matches!(leader_unreachable_result(true, refused()), Ok(PeerResponse::Failed(_)));
+        std::assert_matches!(
             mark_outcome_unknown_if_resent(false, PeerResponse::NoQuorum),
             PeerResponse::NoQuorum
-        ));
-        assert!(matches!(
+        );
+        std::assert_matches!(
             mark_outcome_unknown_if_resent(true, PeerResponse::NoQuorum),
             PeerResponse::Failed(_)
-        ));
+        );
     }
 }

@@ -477,7 +477,7 @@ mod tests {
                 AwaitedUnitState::Started(3),
             )
         };
-        assert!(matches!(at("{}", 0), Failed(_)));
+        std::assert_matches!(at("{}", 0), Failed(_));
         let restarts = r#"{"on_failure":"restart","failure_limit":2}"#;
         assert_eq!(at(restarts, 1), Retrying("failed on one/m1, will be retried: exit-code".into()));
         assert_eq!(at(restarts, 2), Failed("failed on one/m1: exit-code".into()));
@@ -546,14 +546,14 @@ mod tests {
 
     #[test]
     fn withdrawn_request_fails() {
-        assert!(matches!(
+        std::assert_matches!(
             unit_operation_status(&view(LOADED, PLACED, ""), &unit(), AwaitedUnitState::Started(3)),
             Failed(_)
-        ));
-        assert!(matches!(
+        );
+        std::assert_matches!(
             unit_operation_status(&view("", "", ""), &unit(), AwaitedUnitState::Started(3)),
             Failed(_)
-        ));
+        );
     }
 
     #[test]

@@ -80,6 +80,6 @@ mod tests {
         assert_eq!(progress(6, &history(4)), RunNowProgress::Withdrawn);
         assert!(matches!(progress(6, &history(5)), RunNowProgress::Finished(run) if run.exit == Some(3)));
         let repeat = r#""repeat":{"run_now":5,"not_before":"2026-01-31T12:00:02Z","request":5}"#;
-        assert!(matches!(progress(5, &format!("{},{repeat}", history(5))), RunNowProgress::Started(_)));
+        std::assert_matches!(progress(5, &format!("{},{repeat}", history(5))), RunNowProgress::Started(_));
     }
 }

@@ -266,10 +266,10 @@ mod tests {
         );
         assert!(limits.acquire_connection().now_or_never().is_none(), "it waits, and is not just closed");
         drop(permits);
-        assert!(matches!(
+        std::assert_matches!(
             limits.acquire_connection().now_or_never(),
             Some(ClientConnectionPermit::Client(_))
-        ));
+        );
     }
 
     #[test]

@@ -352,7 +352,7 @@ mod tests {
             ParsedJoinToken::new(Vec::new(), Fingerprint([0; 32]), JoinSecret([0; 16])),
             Err(TokenError::Addresses(0))
         );
-        assert!(matches!(TokenAddress::new("a b", 1), Err(TokenError::Host(_))));
+        std::assert_matches!(TokenAddress::new("a b", 1), Err(TokenError::Host(_)));
     }
 
     #[test]

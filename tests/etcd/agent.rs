@@ -134,7 +134,7 @@ fn duplicate_machine_id_is_rejected_and_recorded() {
             let ended =
                 tokio::time::timeout(WAIT_TIMEOUT, task).await.expect("completion").expect("no panic");
             let error = ended.expect_err("a refusal");
-            assert!(matches!(error, AgentError::Duplicate(_)), "{error:?}");
+            std::assert_matches!(error, AgentError::Duplicate(_));
             assert!(error.to_string().contains("in use by the running machine twin"), "{error}");
             assert_eq!(two.systemd.calls(), Vec::<String>::new());
             let note = format!("/muster/refused/twin/another-{round}");
@@ -188,7 +188,7 @@ fn partitioned_agent_exits_if_its_id_was_taken() {
         relay.heal();
         let (_, task) = one.agent.take().expect("an agent");
         let ended = tokio::time::timeout(WAIT_TIMEOUT, task).await.expect("completion").expect("no panic");
-        assert!(matches!(ended, Err(AgentError::Duplicate(_))), "{ended:?}");
+        std::assert_matches!(ended, Err(AgentError::Duplicate(_)));
         assert_eq!(one.systemd.calls(), Vec::<String>::new());
         assert!(one.is_active("a.service"), "its units must keep running");
         let info: MachineInfo = read(&client, "/muster/machines/twin/info").await.expect("the second");

@@ -838,7 +838,7 @@ async fn duplicate_coordinator_leaves_state_and_lock_untouched() {
     let second =
         RebootCoordinator::new(fixture.client.clone(), Boot(machine.clone()), machine.id.clone(), settings());
     let ended = tokio::time::timeout(WAIT_TIMEOUT, second.run()).await.expect("completion");
-    assert!(matches!(ended, Err(RebootError::Duplicate(_))), "{ended:?}");
+    std::assert_matches!(ended, Err(RebootError::Duplicate(_)));
     assert_eq!(records.read_reboot_record(&machine.id).await.expect("the record"), Some((holder, written)));
     assert!(lock.read().await.expect("the lock").semaphore.is_held_by(&machine.id));
     assert!(records.read_request(&machine.id).await.expect("the request").0.is_some());

@@ -348,7 +348,7 @@ async fn an_edit_does_not_undo_a_change_that_the_user_has_not_seen() {
     }
     assert_eq!(fixture.keys().await, before);
     assert!(fixture.act(set(current_index)).await.0);
-    assert!(matches!(replacement.apply_one(&fixture.client).await, Err(OpsError::Stale(_))));
+    std::assert_matches!(replacement.apply_one(&fixture.client).await, Err(OpsError::Stale(_)));
     let stopped = stop.apply_one(&fixture.client).await.expect("a stop").after.expect("a record");
     assert_eq!((stopped.desired, stopped.hash), (Loaded, unitfile::hash(OTHER)));
 }

@@ -192,7 +192,7 @@ async fn builtin_role_reconciliation_is_idempotent() {
     );
     // Only root may reconcile roles.
     let nobody = client(&cluster.nodes[0], "nobody").ensure_cluster_wide_roles().await;
-    assert!(matches!(nobody, Err(ClientError::AccessDenied { .. })), "{nobody:?}");
+    std::assert_matches!(nobody, Err(ClientError::AccessDenied { .. }));
 }
 
 /// A row of the table in `contrib/doc/details/stolen-machines.md`.
@@ -302,7 +302,7 @@ async fn on_behalf_of_requires_root_and_uses_target_permissions() {
         assert!(refused.is_denied(), "{caller} for {on_behalf_of}, {key}: {refused}");
     }
     let users = client_for(node, "root", Some("op")).users().await;
-    assert!(matches!(users, Err(ClientError::AccessDenied { .. })), "{users:?}");
+    std::assert_matches!(users, Err(ClientError::AccessDenied { .. }));
 
     // Agents make this query before they serve a unit's output.
     let machine = client(node, "eye");

@@ -98,5 +98,5 @@ async fn zero_wait_acquires_free_lock_and_leaves_no_ticket() {
     }
     let mut other = enqueue(&cluster, "other", 60).await;
     let late = other.acquire(Some(Instant::now().into()), |_| {}).await;
-    assert!(matches!(late, Err(LockSessionError::Timeout)), "{late:?}");
+    std::assert_matches!(late, Err(LockSessionError::Timeout));
 }

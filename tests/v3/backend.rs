@@ -258,7 +258,7 @@ async fn watches_resume_after_an_outage_and_report_compaction_and_replacement() 
     raw.call(CompactionRequest { revision: revision + 1, physical: true }).await.expect("compacted");
     let cleared = async |watch: &mut KeyWatch| {
         let outcome = tokio::time::timeout(TIMEOUT, watch.next()).await;
-        assert!(matches!(outcome, Ok(Err(ClientError::HistoryCleared { .. }))), "{outcome:?}");
+        std::assert_matches!(outcome, Ok(Err(ClientError::HistoryCleared { .. })));
     };
     cleared(&mut client.watch(DIR, true, revision.try_into().ok())).await;
 

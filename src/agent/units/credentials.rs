@@ -309,9 +309,9 @@ mod tests {
         root.retain([(&unit, &"2".to_string())].into_iter());
         assert_eq!([content("1"), content("2")], [None, Some("two\n".into())]);
 
-        assert!(matches!(deliver("3", "[X-Muster]\nSecret=db").await, Err(DeliveryError::Value(_))));
+        std::assert_matches!(deliver("3", "[X-Muster]\nSecret=db").await, Err(DeliveryError::Value(_)));
         fake.set_version(250);
-        assert!(matches!(deliver("4", WITH_FILE).await, Err(DeliveryError::OldSystemd(250))));
-        assert!(matches!(deliver("5", "[Service]\nExecStart=/a").await, Ok(None)));
+        std::assert_matches!(deliver("4", WITH_FILE).await, Err(DeliveryError::OldSystemd(250)));
+        std::assert_matches!(deliver("5", "[Service]\nExecStart=/a").await, Ok(None));
     }
 }

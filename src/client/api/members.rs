@@ -272,7 +272,7 @@ mod tests {
         let (client, server) =
             client([ScriptedReply::Respond(404, 0, r#"{"message":"No such member: b2"}"#.into())]).await;
         let error = client.remove_member("b2", None).await.expect_err("an error response");
-        assert!(matches!(&error, ClientError::Http { status: 404, .. }), "{error:?}");
+        std::assert_matches!(&error, ClientError::Http { status: 404, .. });
         assert_eq!(error.to_string(), "No such member: b2");
         assert_eq!(server.requests(), ["DELETE /v2/members/b2"]);
     }
@@ -281,6 +281,6 @@ mod tests {
     async fn missing_route_returns_http_404() {
         let (client, _server) = client([ScriptedReply::Respond(404, 0, "404 page not found\n".into())]).await;
         let error = client.move_leader(None).await.expect_err("an error response");
-        assert!(matches!(&error, ClientError::Http { status: 404, .. }), "{error:?}");
+        std::assert_matches!(&error, ClientError::Http { status: 404, .. });
     }
 }

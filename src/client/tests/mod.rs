@@ -264,7 +264,7 @@ async fn watch_reports_denied_access_and_cleared_history() {
     let client = client(&[&server.url], REQUEST_TIMEOUT);
     let mut watch = client.watch("/k", false, Some(4));
     assert!(matches!(watch.next().await, Err(error) if error.is_denied() && error.etcd_error().is_some()));
-    assert!(matches!(watch.next().await, Err(ClientError::HistoryCleared { .. })));
+    std::assert_matches!(watch.next().await, Err(ClientError::HistoryCleared { .. }));
     assert_eq!(watch.index(), Some(4));
 }
 
@@ -308,7 +308,7 @@ async fn write_fails_over_after_the_connect_timeout() {
     // A timeout as short as the connect timeout is shared between the endpoints.
     let unused = Url::parse("http://127.0.0.1:1").expect("a URL");
     let error = client(&[&black_hole, &unused], super::CONNECT_TIMEOUT).put("/k", &put_options()).await;
-    assert!(matches!(error, Err(ClientError::Unavailable { .. })), "{error:?}");
+    std::assert_matches!(error, Err(ClientError::Unavailable { .. }));
 }
 
 #[tokio::test]

@@ -518,7 +518,7 @@ mod tests {
             assert_eq!(error, BackupError::Truncated { bytes: length as u64 });
         }
         let longer = [&whole[..], b"\0"].concat();
-        assert!(matches!(read(&longer, 4096), Err(BackupError::Damaged { .. })));
+        std::assert_matches!(read(&longer, 4096), Err(BackupError::Damaged { .. }));
     }
 
     #[test]

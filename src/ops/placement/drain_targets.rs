@@ -74,6 +74,6 @@ mod tests {
         let cluster = ClusterState::new(&Snapshot::from_values(
             values.map(|(key, value)| (format!("/muster/{key}"), value)),
         ));
-        assert!(matches!(drain_targets(&cluster, &"m1".parse().unwrap())[..], [(_, Err(_))]));
+        std::assert_matches!(drain_targets(&cluster, &"m1".parse().unwrap())[..], [(_, Err(_))]);
     }
 }

@@ -530,7 +530,7 @@ mod tests {
         let mut two = cluster_of(3).with_response(2, blank(2)).after(BootstrapWaitPhase::ProposerOverdue);
         two.requires_all = true;
         assert_eq!(two.decision(), waits(&[3]));
-        assert!(matches!(two.with_response(3, blank(3)).decision(), BootstrapStep::Propose(_)));
+        std::assert_matches!(two.with_response(3, blank(3)).decision(), BootstrapStep::Propose(_));
     }
 
     #[test]

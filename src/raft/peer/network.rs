@@ -643,7 +643,7 @@ mod tests {
             follower.next().await.1
         };
         tokio::select! {
-            request = second_request => assert!(matches!(request, PeerRequest::Belong), "{request:?}"),
+            request = second_request => std::assert_matches!(request, PeerRequest::Belong),
             reply = link.channel.call(&PeerRequest::ReadIndex, Duration::from_secs(30)) => panic!("{reply:?}"),
         }
     }

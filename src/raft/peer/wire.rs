@@ -353,6 +353,6 @@ mod tests {
         );
         // Belong has no fields.
         let (_, unknown) = read(b"\0\0\0\0\0\0\0\x09\x09more").unwrap();
-        assert!(matches!(response_for_decode_error(&unknown.unwrap_err()), PeerResponse::Failed(_)));
+        std::assert_matches!(response_for_decode_error(&unknown.unwrap_err()), PeerResponse::Failed(_));
     }
 }

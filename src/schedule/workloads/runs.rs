@@ -489,7 +489,7 @@ mod tests {
         });
         assert_eq!(steps[0], (RunStep::Assign(run.clone(), id("m1")), ["b".to_string()].into()));
         assert_eq!(steps.len(), 2);
-        assert!(matches!(&steps[1].0, RunStep::SetBlockedReason(_, Some(_))));
+        std::assert_matches!(&steps[1].0, RunStep::SetBlockedReason(_, Some(_)));
     }
 
     #[test]

@@ -183,7 +183,7 @@ mod tests {
         let last = file.len() - 1;
         file[last] ^= 1;
         assert_eq!(Etcd04Snapshot::parse(&file).expect_err("damage"), Etcd04SnapshotError::ChecksumMismatch);
-        assert!(matches!(Etcd04Snapshot::parse(b"{}"), Err(Etcd04SnapshotError::NotASnapshot(_))));
-        assert!(matches!(Etcd04Snapshot::parse(b""), Err(Etcd04SnapshotError::NotASnapshot(_))));
+        std::assert_matches!(Etcd04Snapshot::parse(b"{}"), Err(Etcd04SnapshotError::NotASnapshot(_)));
+        std::assert_matches!(Etcd04Snapshot::parse(b""), Err(Etcd04SnapshotError::NotASnapshot(_)));
     }
 }

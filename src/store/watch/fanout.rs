@@ -278,7 +278,7 @@ mod tests {
                 }
                 match watch.next().await {
                     Ok(thread_hub) => deliveries.push(thread_hub.index),
-                    Err(end) => assert!(matches!(end, WatchEndReason::ContinueFromHistory(_)), "{end:?}"),
+                    Err(end) => std::assert_matches!(end, WatchEndReason::ContinueFromHistory(_)),
                 }
             }
             assert_eq!(deliveries, (from..=42).collect::<Vec<_>>());

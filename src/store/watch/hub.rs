@@ -699,10 +699,10 @@ mod tests {
         assert!(again().is_ok());
         let cleared = WatchRequest { start_index: Some(1), ..request.clone() };
         let empty = KeyspaceHistory::new(5_u64.into());
-        assert!(matches!(
+        std::assert_matches!(
             f.hub.subscribe(cleared, || &empty, |empty| (empty, 900)),
             Err(SubscribeError::Cleared(_))
-        ));
+        );
         assert!(again().is_ok(), "a rejected watch holds no slot");
         drop(behind);
         assert_eq!(f.hub.open_watch_count.load(Ordering::Relaxed), 0);

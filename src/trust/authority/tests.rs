@@ -118,8 +118,11 @@ fn first_ca_in_the_bundle_signs_with_its_matching_key() {
         assert_eq!(issuer_fingerprint(&leaf, &both), Some(first.fingerprint()));
         assert_eq!(issuer_fingerprint(&leaf, second.pem()), None);
     }
-    assert!(matches!(CertificateAuthority::from_pem(new.pem(), &keys[..1]), Err(AuthorityError::NoKey(_))));
-    assert!(matches!(CertificateAuthority::from_pem("", &keys), Err(AuthorityError::Certificate)));
+    std::assert_matches!(
+        CertificateAuthority::from_pem(new.pem(), &keys[..1]),
+        Err(AuthorityError::NoKey(_))
+    );
+    std::assert_matches!(CertificateAuthority::from_pem("", &keys), Err(AuthorityError::Certificate));
     assert!(PrivateKey::all_from_pem("").unwrap().is_empty());
 }
 
@@ -152,8 +155,8 @@ fn certificates_are_limited_to_the_ca_validity_period() {
     let sign = |now| authority.sign(&request, &CertificateSubject::Root, &AdmissionId::new(1), now);
     let late = authority.not_after() - 24.hours();
     assert_eq!(certificate_fields(&sign(late).unwrap()).4, authority.not_after().as_second());
-    assert!(matches!(sign(authority.not_after()), Err(AuthorityError::Invalid { .. })));
-    assert!(matches!(sign(at("2026-01-01T00:00:00Z")), Err(AuthorityError::Invalid { .. })));
+    std::assert_matches!(sign(authority.not_after()), Err(AuthorityError::Invalid { .. }));
+    std::assert_matches!(sign(at("2026-01-01T00:00:00Z")), Err(AuthorityError::Invalid { .. }));
 }
 
 #[test]
@@ -213,5 +216,5 @@ fn invalid_signing_requests_are_rejected() {
     }
     let foreign = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
     let foreign = rcgen::CertificateParams::default().serialize_request(&foreign).unwrap().pem().unwrap();
-    assert!(matches!(SigningRequest::from_pem(&foreign), Err(AuthorityError::KeyType)));
+    std::assert_matches!(SigningRequest::from_pem(&foreign), Err(AuthorityError::KeyType));
 }

@@ -141,7 +141,7 @@ fn root_user_always_has_the_root_role() {
     assert_eq!(f.roles("root"), ["a", "root"]);
     f.apply_all([update_user("root", &[], &["root"]), update_user("root", &[], &["root"])]);
     assert_eq!(f.roles("root"), ["a", "root"]);
-    assert!(matches!(f.apply_err(update_user("root", &["root"], &[])), AuthError::RoleGranted { .. }));
+    std::assert_matches!(f.apply_err(update_user("root", &["root"], &[])), AuthError::RoleGranted { .. });
     assert!(f.0.auth().is_root("root"));
 }
 

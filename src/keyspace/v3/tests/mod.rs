@@ -173,7 +173,7 @@ fn large_results_are_built_later_and_ignore_later_writes() {
     let delete = TxnOperation::Txn(txn([TxnOperation::DeleteRange(delete_request("k", "l"))]));
     let request = V3Request::Txn(txn([TxnOperation::Range(all_keys()), delete]));
     let response = apply_without_finishing_response(&mut keyspace, request, 0).unwrap();
-    assert!(matches!(response, V3Response::Unfinished(_)));
+    std::assert_matches!(response, V3Response::Unfinished(_));
     put(&mut keyspace, "k", "later");
     let V3Response::Txn(response) = finish(response).unwrap() else { panic!("not a transaction") };
     let results: Vec<_> = response.responses.into_iter().filter_map(|op| op.response).collect();

@@ -323,6 +323,6 @@ mod tests {
         bytes[SECTOR_BYTES - 32..SECTOR_BYTES].fill(0);
         assert_eq!(scan(&bytes, 1).tail, SegmentTail::Torn);
         bytes[SECTOR_BYTES - 1] = 1;
-        assert!(matches!(scan(&bytes, 1).tail, SegmentTail::Damaged(_)));
+        std::assert_matches!(scan(&bytes, 1).tail, SegmentTail::Damaged(_));
     }
 }

@@ -283,14 +283,14 @@ mod tests {
     #[test]
     fn requests_become_etcds_operations() {
         use Command::*;
-        assert!(matches!(command_for(Method::PUT, "value=x"), Set { dir: false, .. }));
-        assert!(matches!(command_for(Method::PUT, "prevExist=true"), Update { .. }));
-        assert!(matches!(command_for(Method::PUT, "prevExist=true&prevIndex=1"), CompareAndSwap { .. }));
-        assert!(matches!(command_for(Method::PUT, "prevExist=false&prevIndex=1"), Create { .. }));
-        assert!(matches!(command_for(Method::PUT, "prevValue=x"), CompareAndSwap { .. }));
-        assert!(matches!(command_for(Method::PUT, "prevIndex=0"), Set { .. }));
-        assert!(matches!(command_for(Method::POST, "prevExist=true"), CreateInOrder { .. }));
-        assert!(matches!(command_for(Method::DELETE, "recursive=true"), Delete { recursive: true, .. }));
-        assert!(matches!(command_for(Method::DELETE, "prevIndex=1&dir=true"), CompareAndDelete { .. }));
+        std::assert_matches!(command_for(Method::PUT, "value=x"), Set { dir: false, .. });
+        std::assert_matches!(command_for(Method::PUT, "prevExist=true"), Update { .. });
+        std::assert_matches!(command_for(Method::PUT, "prevExist=true&prevIndex=1"), CompareAndSwap { .. });
+        std::assert_matches!(command_for(Method::PUT, "prevExist=false&prevIndex=1"), Create { .. });
+        std::assert_matches!(command_for(Method::PUT, "prevValue=x"), CompareAndSwap { .. });
+        std::assert_matches!(command_for(Method::PUT, "prevIndex=0"), Set { .. });
+        std::assert_matches!(command_for(Method::POST, "prevExist=true"), CreateInOrder { .. });
+        std::assert_matches!(command_for(Method::DELETE, "recursive=true"), Delete { recursive: true, .. });
+        std::assert_matches!(command_for(Method::DELETE, "prevIndex=1&dir=true"), CompareAndDelete { .. });
     }
 }

@@ -201,7 +201,7 @@ fn missing_or_corrupted_chunk_prevents_the_commit() {
     let missing = apply(&mut target, &good[2], 2).unwrap_err();
     assert_eq!(missing, RestoreError::OutOfOrder { expected: 0 }.into());
     let early = apply(&mut target, good.last().unwrap(), 2).unwrap_err();
-    assert!(matches!(early, KeyError::Restore(RestoreError::Damaged { .. })), "{early:?}");
+    std::assert_matches!(early, KeyError::Restore(RestoreError::Damaged { .. }));
     let after = apply(&mut target, &good[1], 2).unwrap_err();
     assert_eq!(after, RestoreError::Abandoned.into());
 
@@ -210,14 +210,14 @@ fn missing_or_corrupted_chunk_prevents_the_commit() {
     let results: Vec<_> = steps(2, &wrong).iter().map(|step| apply(&mut target, step, 2)).collect();
     let (last, before) = results.split_last().unwrap();
     assert!(before.iter().all(Result::is_ok), "{before:?}");
-    assert!(matches!(last, Err(KeyError::Restore(RestoreError::Damaged { .. }))), "{last:?}");
+    std::assert_matches!(last, Err(KeyError::Restore(RestoreError::Damaged { .. })));
 
     for chunk in [b"\xff\xff".as_slice(), b"\x01", &saved.0[1]] {
         apply(&mut target, &Command::Restore(RestoreStep::Begin { id: 3, version: MIN_VERSION }), 2).unwrap();
         let records = chunk.into();
         let step = Command::Restore(RestoreStep::Chunk { id: 3, number: 0, records });
         let refused = apply(&mut target, &step, 2).unwrap_err();
-        assert!(matches!(refused, KeyError::Restore(RestoreError::Damaged { .. })), "{refused:?}");
+        std::assert_matches!(refused, KeyError::Restore(RestoreError::Damaged { .. }));
         assert_eq!(target.staged_key_counts(), None);
     }
     assert_eq!((value(&target, "/a").as_deref(), target.index()), (Some("kept"), 1));
