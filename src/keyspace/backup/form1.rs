@@ -4,13 +4,13 @@
 //! struct, and a version to each member. The types here deserialize the old layout and serialize the new one.
 
 use std::collections::BTreeMap;
+use std::io;
 
 use serde::{Deserialize, Serialize, Serializer};
 
 use muster_base::clock::LogEntryTimestamp;
 use muster_format::{DecodeError, Version, record, serialize_length_prefixed};
 
-use super::BackupError;
 use crate::{Blob, Deadline, NodeKind};
 
 pub(crate) const FORMAT_1_HEADER_LINE: &[u8] = b"muster backup 1\n";
@@ -18,12 +18,12 @@ pub(crate) const FORMAT_1_HEADER_LINE: &[u8] = b"muster backup 1\n";
 /// Data format version that records have after conversion from the legacy backup file format 1.
 pub(crate) const CONVERTED_RECORD_VERSION: Version = Version::new(0, 1);
 
-pub(crate) fn convert_chunk(mut chunk: &[u8]) -> Result<Vec<u8>, BackupError> {
+pub(crate) fn convert_chunk(mut chunk: &[u8]) -> io::Result<Vec<u8>> {
     let mut converted = Vec::with_capacity(chunk.len());
     while !chunk.is_empty() {
         let (old, rest) = postcard::take_from_bytes::<Format1Record>(chunk)
-            .map_err(|error| BackupError::corruption_error(DecodeError::from(error)))?;
-        converted = record::push(converted, &old).map_err(BackupError::corruption_error)?;
+            .map_err(|error| io::Error::other(DecodeError::from(error)))?;
+        converted = record::push(converted, &old)?;
         chunk = rest;
     }
     Ok(converted)

@@ -121,7 +121,7 @@ impl From<FileFormatError> for BackupError {
 }
 
 impl BackupError {
-    pub(super) fn corruption_error(detail: impl ToString) -> Self {
+    fn corruption_error(detail: impl ToString) -> Self {
         Self::Damaged { what: detail.to_string() }
     }
 }
@@ -374,7 +374,7 @@ impl BackupReader {
 
     fn validate_chunk(&mut self, mut frame: Bytes) -> Result<Bytes, BackupError> {
         if self.is_legacy_format {
-            frame = form1::convert_chunk(&frame)?.into();
+            frame = form1::convert_chunk(&frame).map_err(BackupError::corruption_error)?.into();
         }
         for_each_record(&frame, |record| {
             self.records += 1;
