@@ -381,7 +381,8 @@ fn connect_timeout(settings: &ClientSettings, uses_tls: bool) -> Duration {
 /// Builds the headers for every request: basic authentication (RFC 7617) and impersonation, if configured.
 fn default_headers(settings: &ClientSettings) -> Result<HeaderMap, ClientError> {
     let value = |text: &str| {
-        HeaderValue::from_str(text).map_err(|error| ClientError::Setup { problem: error.to_string() })
+        HeaderValue::from_bytes(text.as_bytes())
+            .map_err(|error| ClientError::Setup { problem: error.to_string() })
     };
     let mut headers = HeaderMap::new();
     if let Some(name) = &settings.on_behalf_of {

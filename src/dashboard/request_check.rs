@@ -104,7 +104,11 @@ mod tests {
 
     fn request(method: &str, path: &str, headers: &[(&str, &str)]) -> Request<()> {
         let builder = Request::builder().method(method).uri(path);
-        headers.iter().fold(builder, |builder, (name, value)| builder.header(*name, *value)).body(()).unwrap()
+        headers
+            .iter()
+            .fold(builder, |builder, (name, value)| builder.header(*name, value.as_bytes()))
+            .body(())
+            .unwrap()
     }
 
     #[test]

@@ -46,7 +46,8 @@ pub async fn post(url: &ChannelUrl, request: WebhookRequest) -> Result<(), Chann
     // Some servers refuse an empty POST that does not state its length.
     let mut post = http.build().map_err(describe)?.post(target).header(CONTENT_LENGTH, request.body.len());
     for (name, value) in request.headers {
-        post = post.header(name, value);
+        // As a string, a value would have to be ASCII.
+        post = post.header(name, value.into_bytes());
     }
     let response = post.body(request.body).send().await.map_err(describe)?;
     let status = response.status();

@@ -116,7 +116,8 @@ impl V3Client {
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         headers.insert(TE, HeaderValue::from_static("trailers"));
         if let Some(name) = &settings.on_behalf_of {
-            headers.insert(ON_BEHALF_OF_HEADER, HeaderValue::from_str(name).map_err(|error| setup(&error))?);
+            let name = HeaderValue::from_bytes(name.as_bytes()).map_err(|error| setup(&error))?;
+            headers.insert(ON_BEHALF_OF_HEADER, name);
         }
         let mut tls_config = tls.config();
         tls_config.alpn_protocols = vec![b"h2".to_vec()];

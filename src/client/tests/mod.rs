@@ -4,12 +4,14 @@ pub(crate) mod scripted_server;
 
 use std::time::{Duration, Instant};
 
+use muster_model::records::notify::{ChannelFormat, ChannelUrl};
+
 use self::scripted_server::{ScriptedReply, ScriptedServer};
 use super::*;
 
-fn client(endpoints: &[&Url], timeout: Duration) -> Client {
+fn settings(endpoints: &[&Url], timeout: Duration) -> ClientSettings {
     let endpoints = endpoints.iter().map(|url| (*url).clone()).collect();
-    Client::new(&ClientSettings {
+    ClientSettings {
         endpoints,
         request_timeout: timeout,
         credentials: None,
@@ -17,8 +19,11 @@ fn client(endpoints: &[&Url], timeout: Duration) -> Client {
         proxy: None,
         api: Default::default(),
         tls: muster_config::ClientTls::default(),
-    })
-    .expect("a client")
+    }
+}
+
+fn client(endpoints: &[&Url], timeout: Duration) -> Client {
+    Client::new(&settings(endpoints, timeout)).expect("a client")
 }
 
 /// Returns a URL with no listener.
@@ -335,4 +340,18 @@ async fn an_idle_event_advances_the_watch_and_is_not_reported() {
     let mut watch = client(&[&server.url], Duration::from_secs(60)).watch("/k", false, Some(4));
     assert_eq!(watch.next().await.expect("an event").node.modified_index, 80);
     assert!(matches!(&server.requests()[..], [_, second] if second.ends_with("waitIndex=71")));
+}
+
+#[tokio::test]
+async fn names_in_headers_need_not_be_ascii() {
+    let server = ScriptedServer::start(vec![get_reply("v")]).await;
+    let plain = settings(&[&server.url], Duration::from_secs(60));
+    let settings = ClientSettings { on_behalf_of: Some("büro".into()), ..plain };
+    assert_eq!(default_headers(&settings).unwrap()[ON_BEHALF_OF_HEADER].as_bytes(), "büro".as_bytes());
+    V3Client::new(&settings).unwrap();
+
+    let request =
+        webhook::WebhookRequest { headers: vec![("x-title", "büro".into())], ..Default::default() };
+    let url = ChannelUrl::parse(server.url.as_str().as_bytes(), ChannelFormat::Ntfy).unwrap();
+    webhook::post(&url, request).await.unwrap();
 }

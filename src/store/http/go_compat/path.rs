@@ -45,7 +45,7 @@ fn redirect_response(location: &str, method: &Method) -> Response {
         *response.status_mut() = StatusCode::MOVED_PERMANENTLY;
         response
     };
-    if let Ok(value) = HeaderValue::from_str(location) {
+    if let Ok(value) = HeaderValue::from_bytes(location.as_bytes()) {
         response.headers_mut().insert(LOCATION, value);
     }
     response
@@ -148,5 +148,11 @@ mod tests {
         assert!(of(Method::GET).headers().contains_key("content-type"));
         assert!(!of(Method::PUT).headers().contains_key("content-type"));
         assert_eq!(of(Method::PUT).headers()[LOCATION], "/a?b='<");
+    }
+
+    #[test]
+    fn redirect_keeps_a_query_that_is_not_ascii() {
+        let response = canonical_path_or_redirect(b"//a".into(), "value=ä", &Method::PUT).unwrap_err();
+        assert_eq!(response.headers()[LOCATION].as_bytes(), "/a?value=ä".as_bytes());
     }
 }
