@@ -127,3 +127,17 @@ fn a_timed_service_that_a_move_has_stopped_counts_as_finished_when_it_returns() 
         inject(2, Kill(Agent, seconds(20)));
     });
 }
+
+/// S6: the reboot releases its slot before the timer runs again.
+#[test]
+#[ignore = "known fault JOB-13"]
+fn a_timer_fails_on_its_new_machine_until_the_old_one_has_stopped_its_service() {
+    check_with(Setup { drains_before_reboot: false, ..usual() }, async || {
+        let file = "[Service]; Type=oneshot; ExecStart=/root/work 1; TimeoutStopSec=60; [X-Muster]; OnPartition=stop";
+        launch(&[Workload { file, ..TIMED }, TIMER]).await;
+        run(Cordon(0, true)).await;
+        inject(1, Freeze(Agent, seconds(90)));
+        wait(15).await;
+        run(Reboot(2)).await;
+    });
+}
