@@ -111,3 +111,19 @@ fn the_reboot_of_a_home_that_was_removed_and_drained_does_not_wait_for_its_repli
         run(Reboot(1)).await;
     });
 }
+
+/// S6: the reboot waits until it is unlocked, and the dependent does not run.
+#[test]
+#[ignore = "known fault DATA-21"]
+fn a_sticky_unit_that_is_updated_while_its_drained_home_reboots_stays_down() {
+    check(async || {
+        launch(&[LEDGER, CLERK]).await;
+        inject(1, DelayNextShutdown(seconds(40)));
+        inject(1, Kill(Agent, seconds(60)));
+        wait(3).await;
+        run(Reboot(1)).await;
+        wait(12).await;
+        change(LEDGER, Do::Update).await;
+        run(Drain(1, true)).await;
+    });
+}
