@@ -141,3 +141,19 @@ fn a_timer_fails_on_its_new_machine_until_the_old_one_has_stopped_its_service() 
         run(Reboot(2)).await;
     });
 }
+
+/// S2: one command has become two requests.
+#[test]
+#[ignore = "known fault UNIT-19"]
+fn a_submission_whose_reply_is_late_is_repeated_after_another_start() {
+    check(async || {
+        launch(&[ARCHIVE]).await;
+        at_next("write /muster/units/new-archive", DelayReply(seconds(9)));
+        let start_meanwhile = async {
+            wait(2).await;
+            run(Unit(name("new-archive.service"), Do::Start)).await;
+        };
+        // The simulation overlaps two commands for one unit only if one of them renames it.
+        tokio::join!(change(ARCHIVE, Do::Rename { keeps_machine: false }), start_meanwhile);
+    });
+}
