@@ -54,9 +54,7 @@ impl AddressProbe {
             return None;
         }
         let address = (self.announced.as_ref()?.resolve)()?;
-        let is_closed = is_refused(TcpStream::connect(address)).await
-            && is_refused(send_empty_datagram(address)).await
-            && !self.is_exempt().await;
+        let is_closed = is_port_closed(address).await && !self.is_exempt().await;
         (self.refusals, self.skips_left) =
             if is_closed { (self.refusals.saturating_add(1), 0) } else { (0, SKIPPED_CHECKS) };
         (self.refusals >= MIN_REFUSALS).then_some(address)
@@ -75,17 +73,29 @@ impl AddressProbe {
     }
 }
 
-async fn is_refused<T>(attempt: impl Future<Output = io::Result<T>>) -> bool {
-    matches!(timeout(REFUSAL_TIMEOUT, attempt).await, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
+/// Returns whether nothing listens at `address`, with either TCP or UDP.
+async fn is_port_closed(address: SocketAddr) -> bool {
+    let datagram = async { send_empty_datagram(UdpSocket::bind((address.ip(), 0)).await?, address).await };
+    proves_closed(connect(address).await, address) && proves_closed(datagram.await, address)
+}
+
+/// Judges an attempt that returns its source address unless it fails. The kernel may choose the probed port as the source,
+/// but only while that port is free. The attempt then reaches its own socket, and is not refused.
+fn proves_closed(attempt: io::Result<SocketAddr>, address: SocketAddr) -> bool {
+    attempt.map_or_else(|error| error.kind() == ErrorKind::ConnectionRefused, |source| source == address)
+}
+
+async fn connect(address: SocketAddr) -> io::Result<SocketAddr> {
+    timeout(REFUSAL_TIMEOUT, TcpStream::connect(address)).await??.local_addr()
 }
 
 /// Waits for the ICMP error with which a closed port answers.
-async fn send_empty_datagram(address: SocketAddr) -> io::Result<()> {
-    let socket = UdpSocket::bind((address.ip(), 0)).await?;
+async fn send_empty_datagram(socket: UdpSocket, address: SocketAddr) -> io::Result<SocketAddr> {
     socket.connect(address).await?;
     socket.send(&[]).await?;
-    socket.ready(Interest::ERROR).await?;
-    socket.take_error()?.map_or(Ok(()), Err)
+    // The socket's error decides, and not the timer, which also runs out while this process gets no CPU time.
+    timeout(REFUSAL_TIMEOUT, socket.ready(Interest::READABLE | Interest::ERROR)).await.ok();
+    socket.take_error()?.map_or_else(|| socket.local_addr(), Err)
 }
 
 #[cfg(test)]
@@ -134,6 +144,28 @@ mod tests {
         assert_eq!(reports(udp.local_addr().unwrap()).await, [false; 3]);
         let other_address = SocketAddr::from(([127, 0, 0, 2], tcp.local_addr().unwrap().port()));
         assert_eq!(reports(other_address).await, [false, false, true]);
+    }
+
+    #[tokio::test]
+    async fn a_probe_does_not_take_its_own_socket_for_a_listener() {
+        let socket = UdpSocket::bind("127.0.0.5:0").await.unwrap();
+        let address = socket.local_addr().unwrap();
+        assert!(proves_closed(send_empty_datagram(socket, address).await, address));
+    }
+
+    #[tokio::test]
+    async fn a_stalled_probe_still_sees_the_refusal() {
+        let tcp = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let closed = SocketAddr::from(([127, 0, 0, 6], tcp.local_addr().unwrap().port()));
+        let mut probe = probe_of(closed, None);
+        let mut attempt = Box::pin(probe.refusing_address());
+        std::future::poll_fn(move |context| {
+            let progress = attempt.as_mut().poll(context);
+            std::thread::sleep(2 * REFUSAL_TIMEOUT);
+            progress
+        })
+        .await;
+        assert!(probe.is_closed());
     }
 
     #[tokio::test]
