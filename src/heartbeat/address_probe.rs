@@ -86,7 +86,16 @@ fn proves_closed(attempt: io::Result<SocketAddr>, address: SocketAddr) -> bool {
 }
 
 async fn connect(address: SocketAddr) -> io::Result<SocketAddr> {
-    timeout(REFUSAL_TIMEOUT, TcpStream::connect(address)).await??.local_addr()
+    close(timeout(REFUSAL_TIMEOUT, TcpStream::connect(address)).await??, address)
+}
+
+/// Returns the source address. Resets a connection to itself, whose TIME_WAIT would keep the service from binding its port.
+fn close(stream: TcpStream, address: SocketAddr) -> io::Result<SocketAddr> {
+    let source = stream.local_addr()?;
+    if source == address {
+        stream.set_zero_linger()?;
+    }
+    Ok(source)
 }
 
 /// Waits for the ICMP error with which a closed port answers.
@@ -151,6 +160,15 @@ mod tests {
         let socket = UdpSocket::bind("127.0.0.5:0").await.unwrap();
         let address = socket.local_addr().unwrap();
         assert!(proves_closed(send_empty_datagram(socket, address).await, address));
+    }
+
+    #[tokio::test]
+    async fn a_probe_that_has_connected_to_itself_leaves_the_port_free() {
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind(SocketAddr::from(([127, 0, 0, 7], 0))).unwrap();
+        let address = socket.local_addr().unwrap();
+        assert!(proves_closed(close(socket.connect(address).await.unwrap(), address), address));
+        std::net::TcpListener::bind(address).unwrap();
     }
 
     #[tokio::test]
