@@ -463,6 +463,10 @@ impl ServiceManager for FakeSystemd {
         Box::pin(async { Ok(Vec::new()) })
     }
 
+    fn is_enabled<'a>(&'a self, _: &'a UnitName) -> BoxFuture<'a, Result<bool, BusError>> {
+        async { Ok(true) }.boxed()
+    }
+
     fn starts_at_boot<'a>(&'a self, _: &'a UnitName) -> BoxFuture<'a, Result<bool, BusError>> {
         async { Ok(true) }.boxed()
     }

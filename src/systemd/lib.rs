@@ -434,7 +434,10 @@ pub trait ServiceManager: Send + Sync {
     /// Returns the time since the start of systemd, from which `OnStartupSec=` counts.
     fn uptime(&self) -> BoxFuture<'_, Result<std::time::Duration, BusError>>;
 
-    /// Returns whether a local unit is enabled, or another one pulls it in or triggers it.
+    /// Returns whether a local unit is enabled, or another one pulls it in.
+    fn is_enabled<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Result<bool, BusError>>;
+
+    /// Like [`Self::is_enabled`], but a trigger such as a socket counts too.
     fn starts_at_boot<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Result<bool, BusError>>;
 
     /// Reads the host's own units; see [`systemd1::host_services::read`].

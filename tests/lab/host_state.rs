@@ -260,12 +260,16 @@ fn plans_name_all_that_a_reboot_would_lose(lab: &Lab) {
 
 fn an_adoption_sees_past_the_state_of_a_unit(lab: &Lab) {
     let one = lab.machine(1);
-    write_unit(&one, "idle.service", "[Service]\nExecStart=sleep infinity");
+    write_unit(&one, "idle.service", &format!("[Service]\nExecStart=sleep infinity\n{INSTALL}"));
     write_unit(&one, "idle.socket", "[Socket]\nListenStream=7779");
     write_unit(&one, "umbrella.service", "[Service]\nType=oneshot\nRemainAfterExit=yes\nExecStart=true");
     sh(&one, "systemctl start idle.socket umbrella");
     assert!(sh(&one, "muster unit adopt umbrella -m m1 2>&1").contains("has no process on m1"));
     assert!(!sh(&one, "muster unit adopt idle -m m1 2>&1").contains("not healthy"));
+    wait_until_printed(lab, "status", "Healthy");
+    sh(&one, "systemctl enable --now idle; systemctl stop idle");
+    wait_until_printed(lab, "status", "idle.service has failed on m1: inactive");
+    sh(&one, "systemctl disable idle");
     wait_until_printed(lab, "status", "Healthy");
     sh(&one, "systemctl stop idle.socket");
     wait_until_printed(lab, "status", "idle.service has failed on m1: inactive");

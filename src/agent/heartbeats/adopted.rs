@@ -1,7 +1,7 @@
 //! Observes this machine's adopted units: checks their health, reports their state and derives their heartbeats. It only
 //! reads from systemd.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::sync::broadcast::{self, error::RecvError};
@@ -66,7 +66,7 @@ struct ObservedAdoptedUnit {
     statistics: HeartbeatStatistics,
     restarts: CrashLoopDetector,
     is_disabled: bool,
-    /// The service is inactive, and its socket listens for it.
+    /// The service is inactive, and is meant to be started by its socket, which listens.
     awaits_connection: bool,
 }
 
@@ -155,16 +155,16 @@ impl AdoptedUnitObserver {
             return true;
         }
         let names: Vec<UnitName> = records.into_keys().collect();
-        let statuses = self.read_with_sockets(&names).await;
-        match &statuses {
+        let reading = self.read_units(&names).await;
+        match &reading {
             Ok(_) => drop(self.query_log_throttle.reset()),
             Err(error) if self.query_log_throttle.should_log_now() => {
                 tracing::warn!(%error, "cannot read the state of adopted units; they count as unhealthy");
             }
             Err(_) => {}
         }
-        self.has_query_failed = statuses.is_err();
-        let statuses = statuses.unwrap_or_default();
+        self.has_query_failed = reading.is_err();
+        let (statuses, awaiting_connection) = reading.unwrap_or_default();
         for (unit, observed) in &mut self.units {
             let mut state = match statuses.iter().find(|status| status.name == *unit) {
                 Some(status) => {
@@ -175,10 +175,7 @@ impl AdoptedUnitObserver {
                 }
                 None => report::unknown_state(""),
             };
-            observed.awaits_connection = state.active.is_inactive()
-                && statuses
-                    .iter()
-                    .any(|it| Some(&it.name) == socket_of(unit).as_ref() && it.active.is_running());
+            observed.awaits_connection = awaiting_connection.contains(unit);
             state.unit_generation = observed.record_index;
             state.error = observed.record_error.clone().unwrap_or(state.error);
             if let Ok(name) = unit.as_str().parse() {
@@ -202,15 +199,23 @@ impl AdoptedUnitObserver {
         true
     }
 
-    /// Reads the units `names`, and the sockets of the inactive services among them.
-    async fn read_with_sockets(&self, names: &[UnitName]) -> Result<Vec<UnitStatus>, BusError> {
-        let mut statuses = self.systemd.status(names).await?;
-        let idle = statuses.iter().filter(|status| status.active.is_inactive() && status.load == "loaded");
-        let sockets = Vec::from_iter(idle.filter_map(|status| socket_of(&status.name)));
-        if !sockets.is_empty() {
-            statuses.extend(self.systemd.status(&sockets).await?);
+    /// Reads the units `names`, and which of them only await a connection to their socket. An enabled service does not: it
+    /// is meant to run, and the containers of a stopped docker are down although `docker.socket` listens.
+    async fn read_units(
+        &self,
+        names: &[UnitName],
+    ) -> Result<(Vec<UnitStatus>, BTreeSet<UnitName>), BusError> {
+        let statuses = self.systemd.status(names).await?;
+        let mut awaiting_connection = BTreeSet::new();
+        for idle in statuses.iter().filter(|status| status.active.is_inactive() && status.load == "loaded") {
+            let Some(socket) = socket_of(&idle.name) else { continue };
+            let is_listening =
+                self.systemd.status(&[socket]).await?.iter().any(|socket| socket.active.is_running());
+            if is_listening && !self.systemd.is_enabled(&idle.name).await? {
+                awaiting_connection.insert(idle.name.clone());
+            }
         }
-        Ok(statuses)
+        Ok((statuses, awaiting_connection))
     }
 
     fn start_observing(

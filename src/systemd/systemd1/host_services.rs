@@ -251,7 +251,7 @@ async fn is_connection(bus: &Bus, unit: &UnitName) -> Result<bool, BusError> {
 
 /// Returns whether the service starts at boot. Generators enable services at run time, as for Debian's PostgreSQL. A service
 /// that is not enabled itself, such as that of a Quadlet, starts if another unit pulls it in.
-async fn is_enabled(bus: &Bus, path: &str) -> Result<bool, BusError> {
+pub(super) async fn is_enabled(bus: &Bus, path: &str) -> Result<bool, BusError> {
     let unit = object(path, UNIT_INTERFACE);
     Ok(match bus.property::<String>(unit, "UnitFileState").await?.as_str() {
         "enabled" | "enabled-runtime" => true,

@@ -481,6 +481,10 @@ impl ServiceManager for DbusServiceManager {
         host_services::read(&self.bus, names).boxed()
     }
 
+    fn is_enabled<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Result<bool, BusError>> {
+        async { host_services::is_enabled(&self.bus, self.load_unit(unit).await?.as_str()).await }.boxed()
+    }
+
     fn starts_at_boot<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Result<bool, BusError>> {
         async { host_services::starts_at_boot(&self.bus, self.load_unit(unit).await?.as_str()).await }.boxed()
     }

@@ -349,6 +349,10 @@ impl ServiceManager for Connection {
         Box::pin(async { Ok(with(|world| world.host_units(self.number, names))) })
     }
 
+    fn is_enabled<'a>(&'a self, _: &'a UnitName) -> Reply<'a, bool> {
+        Box::pin(async { Ok(true) })
+    }
+
     fn starts_at_boot<'a>(&'a self, _: &'a UnitName) -> Reply<'a, bool> {
         Box::pin(async { Ok(true) })
     }
