@@ -283,9 +283,16 @@ impl ClusterAccess {
     fn on_member<T>(&self, work: impl Fn(&RootShell) -> Result<T, SetupError>) -> Result<T, SetupError> {
         let (mut tried, mut errors) = (Vec::from_iter(self.leaving_machine.get().cloned()), String::new());
         loop {
-            let (RememberedMachine { id, destination, .. }, ssh) = self.tunnel.log_in(&tried).map_err(|error| {
-                failed(format!("no store member gives this computer the role {ROOT} through ssh and sudo:{errors}{error}"))
-            })?;
+            let (RememberedMachine { id, destination, .. }, ssh) =
+                self.tunnel.log_in(&tried).map_err(|error| {
+                    let mut reasons = format!("{errors}{error}");
+                    if reasons.is_empty() {
+                        reasons += " it remembers no other member; run `muster init` with all machines";
+                    }
+                    failed(format!(
+                        "no store member gives this computer the role {ROOT} through ssh and sudo:{reasons}"
+                    ))
+                })?;
             let check = format!(
                 r#"[ "$(cat /etc/machine-id)" = {} ] && [ -e /etc/muster/tls/root.key ] && systemctl -q is-active muster-store || {{ echo "it is no running store member, or has been reinstalled" >&2; exit 1; }}"#,
                 shell_word(&id)
