@@ -61,6 +61,23 @@ fn a_unit_that_gets_an_earlier_location_while_its_move_is_pending_starts_without
     });
 }
 
+/// S10: the former home has newer data.
+#[test]
+#[ignore = "known fault DATA-22"]
+fn a_restore_while_a_move_is_pending_starts_the_unit_on_an_old_copy() {
+    check(async || {
+        launch(&[ARCHIVE]).await;
+        change(ARCHIVE, Do::MoveWithData(2)).await;
+        wait(30).await;
+        run(Backup).await;
+        change(ARCHIVE, Do::Relocate).await;
+        wait(10).await;
+        // The restore is planned before the scheduler has changed the home.
+        change(ARCHIVE, Do::Move(1)).await;
+        run(Restore(false)).await;
+    });
+}
+
 /// S10: the machine has lost the location.
 #[test]
 #[ignore = "known fault DATA-17"]
