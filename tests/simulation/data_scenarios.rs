@@ -1,7 +1,7 @@
 //! Scripted runs that could separate a sticky unit from its data. S10 checks each start.
 
 use crate::faults::CallFault;
-use crate::faults::Fault::{Kill, Restart};
+use crate::faults::Fault::{Freeze, Kill, Restart};
 use crate::operations::Operation::{Cordon, DeleteData, Unit};
 use crate::operations::UnitOperation::{self as Do, Move, MoveWithData, Relocate, Rename};
 use crate::process::Role::Agent;
@@ -184,5 +184,37 @@ fn a_renamed_unit_starts_only_when_its_former_name_has_stopped() {
         change(ARCHIVE, Rename { keeps_machine: true }).await;
         until_state("new-archive.service", State::Running).await;
         require!(machines(ARCHIVE.unit).is_empty(), "both names use the data at once");
+    });
+}
+
+#[test]
+fn the_rollback_of_a_dependent_during_a_pending_move_asks_about_its_data() {
+    check(async || {
+        launch(&[VAULT, TELLER]).await;
+        change(TELLER, Do::Stop).await;
+        change(TELLER, Relocate).await;
+        wait(10).await;
+        // The rollback is planned before the scheduler has changed the home.
+        inject(0, Freeze(Agent, seconds(2)));
+        change(VAULT, Move(2)).await;
+        change(TELLER, Do::Rollback).await;
+        wait(10).await;
+        change(TELLER, Do::Start).await;
+    });
+}
+
+#[test]
+fn an_earlier_location_during_a_pending_move_asks_about_its_data() {
+    check(async || {
+        launch(&[ARCHIVE]).await;
+        // The unit writes to its second location and returns to the first one.
+        for operation in [Relocate, Do::Update] {
+            change(ARCHIVE, operation).await;
+            wait(10).await;
+        }
+        // The new file is planned before the scheduler has changed the home.
+        inject(0, Freeze(Agent, seconds(2)));
+        change(ARCHIVE, Move(2)).await;
+        change(ARCHIVE, Relocate).await;
     });
 }

@@ -1,12 +1,15 @@
 //! Scripted restores of backups.
 
+use muster_model::homes::transfer::{TransferReport, TransferStage, report_key};
+
 use crate::faults::Fault;
+use crate::machine::id;
 use crate::operations::Operation::{Backup, Restore};
 use crate::operations::UnitOperation as Do;
-use crate::scenarios::check;
+use crate::scenarios::{check, launch};
 use crate::script::*;
 use crate::systemd::name;
-use crate::workloads::{ONCE, Workload};
+use crate::workloads::{ARCHIVE, ONCE, Workload};
 use crate::world::{millis, seconds, with};
 
 #[test]
@@ -56,5 +59,38 @@ fn a_machine_that_boots_between_slow_restores_is_not_its_own_duplicate() {
             tokio::time::sleep(seconds(3)).await;
             with(|world| world.restore_over(&file, Some(&live)));
         }
+    });
+}
+
+#[test]
+fn a_restore_during_a_pending_move_names_the_data_that_stays_behind() {
+    check(async || {
+        launch(&[ARCHIVE]).await;
+        change(ARCHIVE, Do::MoveWithData(2)).await;
+        wait(30).await;
+        run(Backup).await;
+        change(ARCHIVE, Do::Relocate).await;
+        wait(10).await;
+        // The restore is planned before the scheduler has changed the home.
+        change(ARCHIVE, Do::Move(1)).await;
+        run(Restore(false)).await;
+    });
+}
+
+#[test]
+fn a_restore_at_the_end_of_a_move_with_data_names_the_location_that_was_not_copied() {
+    check(async || {
+        launch(&[ARCHIVE]).await;
+        run(Backup).await;
+        change(ARCHIVE, Do::Relocate).await;
+        wait(10).await;
+        change(ARCHIVE, Do::MoveWithData(2)).await;
+        let key = report_key(&name(ARCHIVE.unit), &id(2));
+        until("the target to have the data", |world| {
+            let report = world.store.read::<TransferReport>(key.path());
+            report.is_some_and(|report| report.stage == TransferStage::Received)
+        })
+        .await;
+        run(Restore(false)).await;
     });
 }

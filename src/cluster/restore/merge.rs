@@ -1,23 +1,22 @@
 //! Merges the records of a backup with those of the running cluster, by their [`KeyClass`]. Does no I/O.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use muster_base::ids::{SecretName, UnitName};
 use muster_base::util::collect::CollectMap;
 use muster_model::homes::transfer::REPORTS_DIR;
-use muster_model::homes::verdict::{PlannedStart, judge_data};
 use muster_model::homes::{Home, OldDataReport, home_key, parse_home_key, parse_old_data_report_key};
 use muster_model::options::local_data::dropped_locations;
 use muster_model::records::secret::{self, SecretRecord};
 use muster_model::records::unit::{DesiredUnitState, PlacementRecord, UnitRecord};
-use muster_model::records::update::{UpdatePhase, UpdateProgress, progress_key};
 use muster_model::tree::{NodeEdits, StoredNode, StoredNodes};
 use muster_model::{self as model, replicas};
 
 use super::classes::KeyClass;
+use super::data::{missed_after_moves, missed_at_homes};
+use super::records::{files, record, record_in_effect, records};
 
 /// The nodes in the [`MERGED_DIRS`](super::MERGED_DIRS) of a backup and of the cluster that it is restored into.
 #[derive(Debug, Default)]
@@ -48,39 +47,6 @@ pub struct RestoreEffects {
     /// Secrets of which the cluster has another version under the same number. Machines tell values apart only by that.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub clashing_secrets: BTreeSet<SecretName>,
-}
-
-impl RestoreEffects {
-    /// Adds to `lacks_data` what the copies of `owner` miss at their present homes with the record `restored`. `removed` are
-    /// the units that may be `owner` under a later name.
-    fn add_missed_data(
-        &mut self,
-        homes: &BTreeMap<UnitName, Home>,
-        (owner, restored): (&UnitName, &UnitRecord),
-        removed: &[&UnitName],
-    ) {
-        for unit in replicas::copies(owner, Some(restored), |_| false) {
-            let mut own =
-                homes.iter().filter(|(sticky, home)| **sticky == unit || home.has_had_member(&unit));
-            let required = own
-                .clone()
-                .find(|(sticky, _)| **sticky == unit || restored.options.ties.requires.contains(*sticky));
-            let machine = required.or_else(|| own.next()).map(|(_, home)| &home.machine);
-            let start = PlannedStart { unit: &unit, group: &[], removed, machine };
-            let missed =
-                restored.options.data.iter().filter_map(|named| judge_data(homes, start, named).missed);
-            self.lacks_data
-                .extend(missed.map(|copy| (unit.clone(), copy.location, copy.place.hostname.clone())));
-        }
-    }
-}
-
-fn record<T: DeserializeOwned>(nodes: &StoredNodes, key: &str) -> Option<T> {
-    serde_json::from_str(nodes.get(key)?.value.as_ref()?).ok()
-}
-
-fn files(nodes: &StoredNodes) -> impl Iterator<Item = &String> {
-    nodes.iter().filter(|(_, node)| node.value.is_some()).map(|(key, _)| key)
 }
 
 /// Returns the directories above `key` that belong to one machine, run or group.
@@ -116,9 +82,7 @@ impl RestoreMerge {
 
     pub fn effects(&self) -> RestoreEffects {
         let mut effects = RestoreEffects::default();
-        let homes = files(&self.live)
-            .filter_map(|key| Some((parse_home_key(key)?, record(&self.live, key)?)))
-            .collect_map();
+        let homes = records(&self.live, parse_home_key).collect_map();
         let has = |nodes: &StoredNodes, unit: &UnitName| {
             unit.template()
                 .iter()
@@ -150,7 +114,9 @@ impl RestoreMerge {
                     effects.loses_home.push(unit.clone());
                 }
                 let successors = if now.is_none() { &removed[..] } else { &[] };
-                then.iter().for_each(|then| effects.add_missed_data(&homes, (&unit, then), successors));
+                effects
+                    .lacks_data
+                    .extend(then.iter().flat_map(|then| missed_at_homes(&homes, (&unit, then), successors)));
                 // A record of an earlier release names no data.
                 if let Some((now, then)) = now.as_ref().zip(then.as_ref())
                     && !then.options.data.is_empty()
@@ -167,6 +133,11 @@ impl RestoreMerge {
                     (None, Some(_)) if !self.is_finished_in_backup(&unit) => effects.starts.push(unit),
                     _ => {}
                 }
+            }
+        }
+        for row in missed_after_moves(&homes, &self.backup, &self.live) {
+            if !effects.lacks_data.contains(&row) {
+                effects.lacks_data.push(row);
             }
         }
         effects
@@ -375,20 +346,6 @@ impl RestoreMerge {
             }
         })
     }
-}
-
-/// Returns the record of a unit with the file that runs, which after a revert is not the stored one.
-fn record_in_effect(nodes: &StoredNodes, unit: &UnitName) -> Option<UnitRecord> {
-    let mut stored: UnitRecord = record(nodes, &model::unit_record_key(unit))?;
-    if let Some((request, progress)) =
-        stored.update.as_ref().zip(record::<UpdateProgress>(nodes, &progress_key(unit)))
-        && progress.target == request.id
-        && matches!(progress.phase, UpdatePhase::Reverting | UpdatePhase::Reverted)
-        && let Some(stable) = request.previous.iter().find(|version| version.id == progress.stable)
-    {
-        (stored.hash, stored.options) = (stable.hash.clone(), stable.options.clone());
-    }
-    Some(stored)
 }
 
 /// Returns the record of a unit, or else that of its template.
@@ -640,6 +597,45 @@ mod tests {
         let effects =
             merge(&[("units/db.service", record)], &[("schedule/homes/db.service", home)], true).effects();
         assert_eq!(effects.lacks_data, [("db.service".parse().unwrap(), "left".into(), "one".into())]);
+    }
+
+    #[test]
+    fn the_summary_names_the_data_that_a_pending_move_leaves_behind() {
+        let with_data = |data: &[&str]| {
+            let mut record = unit("h", "launched", 1);
+            record["options"] = json!({"sticky": true, "data": data});
+            ("units/db.service", record)
+        };
+        let mut app = unit("h", "launched", 1);
+        app["options"] = json!({"machine_of": ["db.service"]});
+        let backup = [with_data(&["present", "earlier"]), ("units/app.service", app)];
+        let home = json!({"machine": "m1", "hostname": "one", "data": ["present", "earlier"]});
+        let order = json!({
+            "id": 1, "units": {"db.service": "h"}, "from": "m1", "to": "m2", "data": [], "bytes": 0,
+            "force": false, "drain": false, "since": "2026-01-01T00:00:00Z",
+        });
+        for (key, pending, is_missed) in [
+            ("balance/moves/db.service", json!({"machine": "m2"}), true),
+            ("balance/moves/app.service", json!({"machine": "m2"}), true),
+            ("balance/moves/other.service", json!({"machine": "m2"}), false),
+            ("balance/moves/db.service", json!({"machine": "m1"}), false),
+            ("balance/moves/db.service", json!({"machine": "m2", "forget": true}), false),
+            ("schedule/transfers/db.service", json!({"order": order, "phase": "copying"}), true),
+            ("schedule/transfers/db.service", json!({"order": order, "phase": "failed"}), false),
+        ] {
+            let live = [
+                with_data(&["present"]),
+                backup[1].clone(),
+                ("schedule/homes/db.service", home.clone()),
+                (key, pending.clone()),
+            ];
+            let expected = is_missed.then(|| ("db.service".parse().unwrap(), "earlier".into(), "one".into()));
+            assert_eq!(
+                merge(&backup, &live, true).effects().lacks_data,
+                Vec::from_iter(expected),
+                "{key} {pending}"
+            );
+        }
     }
 
     #[test]

@@ -1,7 +1,9 @@
 //! Chooses the keys that a restore takes from a backup, and those that it keeps of the running cluster.
 
 mod classes;
+mod data;
 mod merge;
+mod records;
 
 use futures_util::future::try_join_all;
 

@@ -1,5 +1,6 @@
 //! The machines that hold the data of `Sticky=yes` units, and users' requests to move a unit.
 
+pub mod pending;
 pub mod transfer;
 pub mod verdict;
 

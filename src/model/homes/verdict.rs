@@ -17,10 +17,10 @@ pub const UNNAMED_LOCATION: &str = "";
 
 /// A start that a command is about to cause.
 #[derive(Clone, Copy, Debug)]
-pub struct PlannedStart<'a> {
+pub struct PlannedStart<'a, 'group> {
     pub unit: &'a UnitName,
     /// The units of its group.
-    pub group: &'a [&'a UnitName],
+    pub group: &'group [&'a UnitName],
     /// The units that the plan removes, if `unit` is new and so may be one of them under another name.
     pub removed: &'a [&'a UnitName],
     /// `None` if the unit may get any of several machines.
@@ -47,7 +47,7 @@ pub struct DataVerdict<'a> {
 /// Judges one location of `start`, as the unit's file names it.
 pub fn judge_data<'a>(
     homes: &'a BTreeMap<UnitName, Home>,
-    start: PlannedStart<'a>,
+    start: PlannedStart<'a, '_>,
     named: &str,
 ) -> DataVerdict<'a> {
     let (PlannedStart { unit, group, removed, machine }, location) =

@@ -30,7 +30,7 @@ impl EmptyStarts<'_> {
     pub(crate) fn require_none(&self) -> Result<(), Failure> {
         let reason = match self.units {
             _ if !self.args.is_some_and(|args| args.require_data) => return Ok(()),
-            [] if self.is_unchecked => "you may not read the homes of all units".into(),
+            [] if self.is_unchecked => "you may not read the homes and moves of all units".into(),
             [] => return Ok(()),
             _ => format!("{} may start without its newest data", self.names()),
         };

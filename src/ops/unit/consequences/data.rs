@@ -6,6 +6,7 @@ use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::text::abridged_list;
 use muster_model::groups::group_members;
 use muster_model::homes::Home;
+use muster_model::homes::pending::{MissedOnTarget, PendingMoves};
 use muster_model::homes::verdict::{PlannedStart, RecordedCopy, UNNAMED_LOCATION, judge_data};
 use muster_model::options::local_data::dropped_locations;
 use muster_model::records::unit::{DesiredUnitState, UnitRecord};
@@ -43,7 +44,8 @@ impl Consequences {
                 Some(_) => {}
             }
         }
-        if cluster.homes.is_empty() || !effects.iter().any(may_change_data) {
+        let has_moves = !cluster.moves.is_empty() || !cluster.transfers.is_empty();
+        if cluster.homes.is_empty() || !has_moves && !effects.iter().any(may_change_data) {
             return;
         }
         let mut after = cluster.clone();
@@ -68,6 +70,28 @@ impl Consequences {
             copies.iter().for_each(|unit| self.add_start(&outcome, effect, unit));
         }
         self.empty_starts.dedup();
+        self.add_starts_after_moves(&outcome, effects);
+    }
+
+    /// Notes the data that the plan makes a pending move leave behind, also that of units which the plan does not change.
+    fn add_starts_after_moves(
+        &mut self,
+        PlanOutcome { before, after, .. }: &PlanOutcome<'_>,
+        effects: &[UnitEffect],
+    ) {
+        let pending = PendingMoves { requests: &before.moves, transfers: &before.transfers };
+        for MissedOnTarget { unit, target, copy } in
+            pending.missed_copies(&before.homes, &before.units, &after.units)
+        {
+            let is_changed = |owner: &UnitName| effects.iter().any(|effect| effect.change.unit == *owner);
+            let owner = unit.template().filter(is_changed).unwrap_or_else(|| unit.clone());
+            let text = describe_missed(before, (unit, &copy.location), None, &copy);
+            let text = format!("{text} and a move to {} is under way", hostname(before, target));
+            self.notes.push((owner.clone(), text));
+            if !self.empty_starts.contains(&owner) {
+                self.empty_starts.push(owner);
+            }
+        }
     }
 
     /// Notes the data that one copy of `effect` stops using, misses or finds.
@@ -280,13 +304,16 @@ fn describe_missed(
 
 /// Returns whether a unit that may have data gets another file, a machine or more replicas.
 pub(super) fn may_change_data(effect: &UnitEffect) -> bool {
-    let was_placed = effect.before.as_ref().is_some_and(|record| record.desired > DesiredUnitState::Inactive);
     let may_have_data = |record: &UnitRecord| record.options.is_sticky() || !record.options.data.is_empty();
     effect.after.as_ref().is_some_and(|record| record.options.sticky != Some(false) && !record.options.global)
         && effect.before.iter().chain(&effect.after).any(may_have_data)
-        && (effect.new_file().is_some()
-            || !was_placed
-            || matches!(effect.change.request, UnitCommand::Scale(_)))
+        && may_change_group(effect)
+}
+
+/// Returns whether a unit gets another file, a machine or more replicas. Even one without data can tie others together.
+pub(super) fn may_change_group(effect: &UnitEffect) -> bool {
+    let was_placed = effect.before.as_ref().is_some_and(|record| record.desired > DesiredUnitState::Inactive);
+    effect.new_file().is_some() || !was_placed || matches!(effect.change.request, UnitCommand::Scale(_))
 }
 
 /// Returns the homes of a unit, or of a template's replicas.

@@ -8,7 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::collect::CollectMap;
 use muster_client::Client;
+use muster_cluster::{Directories, Snapshot};
 use muster_model::groups::with_dependents;
+use muster_model::homes::MOVES_DIR;
 use muster_model::options::local_data::data_locations;
 use muster_model::records::unit::{DesiredUnitState, UnitRecord};
 use muster_model::unitfile;
@@ -17,7 +19,7 @@ use muster_model::withdrawal::PlannedStepKind;
 use muster_schedule::ClusterState;
 use muster_schedule::budget::{PlannedStep, ServiceGate, read_cluster_for_gate};
 
-use self::data::may_change_data;
+use self::data::{may_change_data, may_change_group};
 use super::change::{UnitCommand, UnitEffect};
 use super::dropped_ports::dropped_port_notes;
 use crate::{OpsError, read_stored_unit_file};
@@ -28,7 +30,7 @@ pub struct Consequences {
     pub notes: Vec<(UnitName, String)>,
     /// The units that may start away from their newest data.
     pub empty_starts: Vec<UnitName>,
-    /// The plan may cause such a start, but the user may not read the homes.
+    /// The plan may cause such a start, but the user may not read the homes or the requests to move.
     pub is_data_unchecked: bool,
     /// The services whose last serving copy the plan stops, although it keeps others that do not serve.
     pub outages: Vec<String>,
@@ -64,7 +66,14 @@ impl Consequences {
                 || !effect.surplus.is_empty()
                 || may_change_data(effect)
         };
-        if !effects.iter().any(matters) {
+        // The scheduler changes a home before it deletes the request, so this order of reads misses no move.
+        let moves = match effects.iter().any(may_change_group) {
+            true => read_requested_moves(client).await?,
+            false => Some(BTreeMap::new()),
+        };
+        let is_data_unchecked = moves.is_none() && effects.iter().any(may_change_data);
+        let moves = moves.unwrap_or_default();
+        if moves.is_empty() && !effects.iter().any(matters) {
             return Ok(Self::default());
         }
         let mut cluster = match read_cluster_for_gate(client).await {
@@ -75,7 +84,7 @@ impl Consequences {
                     ..Self::default()
                 });
             }
-            cluster => cluster?,
+            cluster => ClusterState { moves, ..cluster? },
         };
         // Only the machines' reports may know the home to which a former name returns.
         if effects
@@ -99,7 +108,7 @@ impl Consequences {
             home.data =
                 locations.iter().map(|location| expand_location(unit, &location.to_string())).collect();
         }
-        Ok(Self::new(&cluster, effects, retired))
+        Ok(Self { is_data_unchecked, ..Self::new(&cluster, effects, retired) })
     }
 
     pub fn warnings(&self) -> impl Iterator<Item = String> {
@@ -237,6 +246,13 @@ impl Consequences {
             }
         }
     }
+}
+
+/// Returns the target of each request to move a unit, or `None` if the user may not read them.
+async fn read_requested_moves(client: &Client) -> Result<Option<BTreeMap<UnitName, MachineId>>, OpsError> {
+    let snapshot =
+        Snapshot::load_permitted(client, Directories { required: &[], optional: &[MOVES_DIR] }).await?;
+    Ok(snapshot.has_loaded(MOVES_DIR).then(|| ClusterState::new(&snapshot).moves))
 }
 
 /// Returns the copies that a change stops or restarts at once.
@@ -421,6 +437,30 @@ mod tests {
             change.after.as_mut().unwrap().desired = DesiredUnitState::Launched;
             assert_eq!(notes(&cluster, &[change]), expected);
         }
+    }
+
+    #[test]
+    fn a_new_file_is_also_judged_on_the_target_of_a_requested_move() {
+        let current = DB.replace("./data", "./current");
+        let mut cluster = cluster(&[("db", &current)]);
+        cluster.machines.values_mut().for_each(|machine| machine.hostname = "m2".into());
+        cluster.homes.get_mut(&name("db")).unwrap().data.insert("muster-db_current".into());
+        let placement = serde_json::json!({"machine": "m2", "generation": 1, "reason": "", "since": ""});
+        cluster.placements.insert(name("db"), serde_json::from_value(placement).unwrap());
+        let judge = |cluster: &ClusterState, file: &str| {
+            let mut change = effect("db", Some(&current), Some(file));
+            change.after.as_mut().unwrap().desired = DesiredUnitState::Launched;
+            Consequences::new(cluster, &[change], &[])
+        };
+        assert_eq!(judge(&cluster, DB).empty_starts, []);
+        cluster.moves.insert(name("db"), "m3".parse().unwrap());
+        let found = judge(&cluster, DB);
+        assert_eq!(found.empty_starts, [name("db")]);
+        assert_eq!(
+            found.notes.last().unwrap().1,
+            "may start with an empty or old muster-db_data, because its data is on m2 and a move to m3 is under way"
+        );
+        assert_eq!(judge(&cluster, &current.replace("Image=a", "Image=b")).empty_starts, []);
     }
 
     #[test]
