@@ -80,16 +80,24 @@ impl Consequences {
         effects: &[UnitEffect],
     ) {
         let pending = PendingMoves { requests: &before.moves, transfers: &before.transfers };
+        let changed_owner = |unit: &UnitName| {
+            let mut owners = effects.iter().map(|effect| &effect.change.unit);
+            owners.find(|owner| *owner == unit || Some(*owner) == unit.template().as_ref())
+        };
         for MissedOnTarget { unit, target, copy } in
             pending.missed_copies(&before.homes, &before.units, &after.units)
         {
-            let is_changed = |owner: &UnitName| effects.iter().any(|effect| effect.change.unit == *owner);
-            let owner = unit.template().filter(is_changed).unwrap_or_else(|| unit.clone());
             let text = describe_missed(before, (unit, &copy.location), None, &copy);
             let text = format!("{text} and a move to {} is under way", hostname(before, target));
-            self.notes.push((owner.clone(), text));
-            if !self.empty_starts.contains(&owner) {
-                self.empty_starts.push(owner);
+            let owner = changed_owner(unit).unwrap_or(unit);
+            // A printed plan has rows only for its own units.
+            let cause = group_members(&after.units, unit).into_iter().find_map(changed_owner);
+            self.notes.push(match cause.filter(|_| changed_owner(unit).is_none()) {
+                Some(cause) => (cause.clone(), format!("is tied to {unit}, which {text}")),
+                None => (owner.clone(), text),
+            });
+            if !self.empty_starts.contains(owner) {
+                self.empty_starts.push(owner.clone());
             }
         }
     }

@@ -464,6 +464,20 @@ mod tests {
     }
 
     #[test]
+    fn a_file_that_ties_a_sticky_unit_to_a_moving_one_names_its_data() {
+        let plain = "[Service]\nExecStart=/a\n";
+        let mut cluster = cluster(&[("db", DB), ("app", plain)]);
+        cluster.moves.insert(name("app"), "m3".parse().unwrap());
+        let mut change = effect("app", Some(plain), Some(&format!("{plain}[Unit]\nRequires=db.service")));
+        change.after.as_mut().unwrap().desired = DesiredUnitState::Launched;
+        let found = Consequences::new(&cluster, &[change], &[]);
+        assert_eq!(found.empty_starts, [name("db")]);
+        let expected =
+            "app.service: is tied to db.service, which may start with an empty or old muster-db_data,";
+        assert!(found.warnings().any(|warning| warning.starts_with(expected)), "{:?}", found.notes);
+    }
+
+    #[test]
     fn a_restart_names_the_service_that_stops_with_it() {
         let (side, web) =
             ("[Service]\nExecStart=/a", "[Unit]\nRequires=side@%i.service\n[Service]\nExecStart=/a");
