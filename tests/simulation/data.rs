@@ -88,7 +88,9 @@ impl DataHistory {
                     consents.contains(&true),
                     "S10: {unit} starts on m{number}, but m{other} has a newer {location}"
                 );
-                // The consent also holds for the other names that the unit has had.
+            }
+            // The consent also holds for the other names that the unit has had, even if only they have written.
+            if consents.contains(&true) {
                 self.last_writes.retain(|(_, other), last| *other != location || writes.contains(last));
             }
             self.write_count += 1;

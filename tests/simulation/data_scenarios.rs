@@ -218,3 +218,17 @@ fn an_earlier_location_during_a_pending_move_asks_about_its_data() {
         change(ARCHIVE, Relocate).await;
     });
 }
+
+#[test]
+fn a_move_without_data_also_holds_for_the_former_name_of_a_member() {
+    check(async || {
+        launch(&[Workload { file: LEDGER.file, ..VAULT }, TELLER]).await;
+        // The new name never starts on the first home, because its location has vanished.
+        run(DeleteData(1, seconds(60))).await;
+        complete(TELLER, Rename { keeps_machine: false }).await;
+        complete(VAULT, Move(2)).await;
+        require!(machines("new-teller.service") == [2], "the new name does not run on the target");
+        run(Unit(name("new-teller.service"), Do::Destroy)).await;
+        launch(&[TELLER]).await;
+    });
+}
