@@ -73,8 +73,7 @@ fn services_and_containers_get_their_files_and_secrets() {
     step!(units_start_after_a_boot_without_the_store(&lab));
     shell(lab.machine(1), "muster unit destroy --wait 3m box dynamic");
     shell(lab.machine(2), "muster leave");
-    // The command might wait for the machine that has left (known fault MACHINE-16).
-    shell(lab.machine(1), "muster unit destroy --no-block named");
+    shell(lab.machine(1), "muster unit destroy --wait 3m named");
     lab.machines().for_each(wait_until_nothing_remains);
 }
 
