@@ -2,7 +2,7 @@
 
 use crate::faults::CallFault;
 use crate::faults::Fault::{Freeze, Kill, Restart};
-use crate::operations::Operation::{Cordon, DeleteData, Unit};
+use crate::operations::Operation::{Backup, Cordon, DeleteData, Restore, Unit};
 use crate::operations::UnitOperation::{self as Do, Move, MoveWithData, Relocate, Rename};
 use crate::process::Role::Agent;
 use crate::scenarios::{check, launch};
@@ -226,6 +226,9 @@ fn a_move_without_data_also_holds_for_the_former_name_of_a_member() {
         // The new name never starts on the first home, because its location has vanished.
         run(DeleteData(1, seconds(60))).await;
         complete(TELLER, Rename { keeps_machine: false }).await;
+        // After a restore, S10 no longer knows that the new name continues the former one.
+        run(Backup).await;
+        run(Restore(false)).await;
         complete(VAULT, Move(2)).await;
         require!(machines("new-teller.service") == [2], "the new name does not run on the target");
         run(Unit(name("new-teller.service"), Do::Destroy)).await;
