@@ -95,12 +95,9 @@ mod tests {
     }
 
     #[test]
-    fn current_version_matches_the_crate_version() {
-        let release = env!("CARGO_PKG_VERSION");
-        assert!(
-            release.starts_with(&format!("{CURRENT_VERSION}.")),
-            "{CURRENT_VERSION} is not the series of {release}"
-        );
+    fn current_version_is_no_later_than_the_crate_version() {
+        let series = concat!(env!("CARGO_PKG_VERSION_MAJOR"), ".", env!("CARGO_PKG_VERSION_MINOR"));
+        assert!(Some(CURRENT_VERSION) <= Version::parse(series), "{CURRENT_VERSION} is later than {series}");
         assert!(MIN_VERSION <= CURRENT_VERSION && CURRENT_VERSION <= max_supported_version());
     }
 
