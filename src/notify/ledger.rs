@@ -50,16 +50,14 @@ impl Topic {
         })
     }
 
-    fn is_for(&self, name: &ChannelName, channel: &Channel, namesakes: &BTreeSet<UnitName>) -> bool {
+    fn is_for(&self, name: &ChannelName, channel: &Channel) -> bool {
         let Some(problem) = self.problem() else { return channel.content.reboots };
-        let exact = (!channel.covers_templates).then_some(namesakes);
         problem.subject != ProblemSubject::Channel(name.to_string())
-            && (hides_other_problems(problem)
-                || matches_units(&problem.subject, &channel.content.units, exact))
+            && (hides_other_problems(problem) || matches_units(&problem.subject, &channel.content.units))
     }
 
-    fn is_within(&self, mute: &Mute, namesakes: &BTreeSet<UnitName>) -> bool {
-        let (scope, exact) = (&mute.scope, (!mute.covers_templates).then_some(namesakes));
+    fn is_within(&self, mute: &Mute) -> bool {
+        let scope = &mute.scope;
         let Some(problem) = self.problem() else { return *scope == MuteScope::default() };
         scope.machine.as_ref().is_none_or(|id| {
             problem.machine.as_ref() == Some(id)
@@ -68,7 +66,7 @@ impl Topic {
             .heartbeat
             .as_ref()
             .is_none_or(|name| problem.subject == ProblemSubject::Heartbeat(name.to_string()))
-            && matches_units(&problem.subject, &scope.units, exact)
+            && matches_units(&problem.subject, &scope.units)
     }
 }
 
@@ -78,12 +76,8 @@ pub(crate) fn hides_other_problems(problem: &Problem) -> bool {
 }
 
 /// A template stands for its instances, with or without its `@`. A timer stands for the service of its name, and so does an
-/// expected heartbeat. The names in `exact` stand only for themselves.
-pub fn matches_units(
-    subject: &ProblemSubject,
-    patterns: &[String],
-    exact: Option<&BTreeSet<UnitName>>,
-) -> bool {
+/// expected heartbeat.
+pub fn matches_units(subject: &ProblemSubject, patterns: &[String]) -> bool {
     if patterns.is_empty() {
         return true;
     }
@@ -91,8 +85,7 @@ pub fn matches_units(
         ProblemSubject::Unit(unit) => {
             // These are compared exactly, so that `*.timer` selects no service.
             let aliases = [format!("{}.{}", unit.prefix(), unit.suffix()), format!("{}.timer", unit.stem())];
-            let is_exact = |alias: &str| exact.into_iter().flatten().any(|name| name.as_str() == alias);
-            if aliases.iter().any(|alias| patterns.contains(alias) && !is_exact(alias)) {
+            if aliases.iter().any(|alias| patterns.contains(alias)) {
                 return true;
             }
             [Some(unit.clone()), unit.template()]
@@ -140,8 +133,8 @@ impl Incident {
         self.topic = topic;
     }
 
-    fn is_muted(&self, mutes: &[Mute], namesakes: &BTreeSet<UnitName>, now: RecordTime) -> bool {
-        mutes.iter().any(|mute| now < mute.until && self.topic.is_within(mute, namesakes))
+    fn is_muted(&self, mutes: &[Mute], now: RecordTime) -> bool {
+        mutes.iter().any(|mute| now < mute.until && self.topic.is_within(mute))
     }
 
     fn is_news_for(&self, name: &ChannelName) -> bool {
@@ -172,9 +165,6 @@ pub(crate) struct Ledger {
     /// open ones wait for a whole [`Timing::interval`].
     #[serde(skip)]
     pub is_observed: bool,
-    /// [`Observation::namesakes`](super::observation::Observation::namesakes) of the last complete reading.
-    #[serde(skip)]
-    pub namesakes: BTreeSet<UnitName>,
 }
 
 /// The content of one message.
@@ -201,15 +191,12 @@ impl Ledger {
         let receivers = || channels.iter().filter(|(_, channel)| channel.format != ChannelFormat::Ping);
         let mut with_news = BTreeSet::new();
         for incident in self.incidents.values_mut() {
-            let is_muted = incident.is_muted(mutes, &self.namesakes, now);
+            let is_muted = incident.is_muted(mutes, now);
             incident
                 .reported
                 .retain(|name, at| self.channels.contains_key(name) && (at.is_some() || !is_muted));
             for (name, channel) in receivers().filter(|_| !is_muted) {
-                if incident.ended.is_none()
-                    && incident.is_current
-                    && incident.topic.is_for(name, channel, &self.namesakes)
-                {
+                if incident.ended.is_none() && incident.is_current && incident.topic.is_for(name, channel) {
                     incident.reported.entry(name.clone()).or_default();
                 }
                 with_news.extend(incident.is_news_for(name).then_some(name));
@@ -235,7 +222,7 @@ impl Ledger {
         // A problem that seems to be over waits until that is certain.
         let concerned = self.incidents.iter().filter(|(_, it)| {
             it.reported.contains_key(name)
-                && !it.is_muted(mutes, &self.namesakes, now)
+                && !it.is_muted(mutes, now)
                 && (it.is_current || it.ended.is_some())
         });
         let (mut listed, mut known): (Vec<_>, Vec<_>) = concerned.partition(|(_, it)| it.is_news_for(name));

@@ -1,10 +1,9 @@
 //! What one reading of the cluster has found.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use sha2::{Digest, Sha256};
 
-use muster_base::ids::UnitName;
 use muster_base::util::text::to_hex;
 use muster_status::problems::{Problem, ProblemSubject};
 
@@ -35,9 +34,6 @@ pub(crate) struct Observation {
     pub failed_runs: BTreeMap<String, Problem>,
     /// Ids of problems that are not over, if they were ever listed: a patch rollout has yet to reach their machines.
     pub undecided: Vec<String>,
-    /// The units that are named like a template, such as `web.service` beside `web@.service`. In the channels and mutes of
-    /// version 0.3.0, such a name selects only that unit.
-    pub namesakes: BTreeSet<UnitName>,
     /// Everything was read, so that a problem that is not listed is gone.
     pub is_complete: bool,
 }

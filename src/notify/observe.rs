@@ -1,12 +1,11 @@
 //! Reads the cluster's problems and rollouts.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
 use muster_base::clock::wall_time;
-use muster_base::ids::UnitName;
 use muster_base::util::collect::CollectMap;
 use muster_base::util::text::to_hex;
 use muster_client::Client;
@@ -54,7 +53,6 @@ pub(super) async fn read_cluster(
     let snapshot = &cluster.view.snapshot;
     observation.undecided = report.reboot_groups().flat_map(undecided_patch_problems).collect();
     observation.failed_runs = failed_runs(&cluster.view);
-    observation.namesakes = namesakes(&cluster.view);
     if wants_rollouts || snapshot.channels.all_valid().any(|(_, channel)| channel.content.reboots) {
         for (group, presence) in reboot_rollouts(snapshot) {
             let [start, end] =
@@ -73,15 +71,6 @@ pub(super) async fn read_cluster(
         mutes: Some(mutes_of(snapshot)),
         selection_changes: SelectionChange::find_all(&cluster.view),
     }
-}
-
-fn namesakes(view: &ClusterView) -> BTreeSet<UnitName> {
-    let units = || view.units.keys().chain(view.adopted.iter().map(|adopted| &adopted.unit));
-    let templates: BTreeSet<_> =
-        units().filter(|unit| unit.instance().is_some()).map(|unit| (unit.prefix(), unit.suffix())).collect();
-    let is_namesake =
-        |unit: &&UnitName| unit.instance().is_none() && templates.contains(&(unit.prefix(), unit.suffix()));
-    units().filter(is_namesake).cloned().collect()
 }
 
 fn failed_runs(view: &ClusterView) -> BTreeMap<String, Problem> {

@@ -95,7 +95,6 @@ impl Tracker {
         }
         let mut sightings = observation.sightings.clone();
         if observation.is_complete {
-            ledger.namesakes.clone_from(&observation.namesakes);
             self.flapping.observe(&mut sightings, now, timing);
             sightings.extend(take_past_failures(ledger, observation));
         }

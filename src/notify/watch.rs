@@ -38,7 +38,7 @@ pub async fn watch<E: From<ClientError>>(
         return Err(denial.into());
     }
     let name: ChannelName = "muster-notify-watch".parse().expect("a valid name");
-    let channel = Channel { content: content.clone(), covers_templates: true, ..Channel::default() };
+    let channel = Channel { content: content.clone(), ..Channel::default() };
     let channels = [(name.clone(), channel)].collect_map();
     let (ledger, mutes) = (RefCell::new(Ledger::default()), RefCell::new(Vec::new()));
     let (now, group) = (|| RecordTime::new(wall_time()), RebootGroup::default());

@@ -92,7 +92,6 @@ pub async fn expect(
         )));
     }
     new.token_hash = old.as_ref().and_then(|old| old.token_hash.clone());
-    new.limits_started_runs = request.wants_url || old.as_ref().is_some_and(|old| old.limits_started_runs);
     let mut urls = Vec::new();
     if request.wants_url {
         let mut bytes = [0; TOKEN_RANDOM_BYTES];
@@ -102,6 +101,7 @@ pub async fn expect(
         urls.extend(ping_origins(client).await?.iter().map(|origin| format!("{origin}{PING_PATH}/{token}")));
         new.token_hash = Some(hash_ping_token(&token));
     }
+    new.limits_started_runs = new.token_hash.is_some();
     let terms = |it: &Expectation| Expectation { users: BTreeSet::new(), ..it.clone() }.options_text();
     match old.as_ref().filter(|old| terms(old) == terms(&new)) {
         Some(old) => {

@@ -356,10 +356,9 @@ async fn only_the_permitted_job_of_an_expectation_blocks_a_reboot_and_only_up_to
     };
     for jobs_wait in [Duration::from_secs(3600), Duration::from_secs(1)] {
         let Some(mut fixture) = RebootFixture::start() else { return };
-        for (name, is_service) in [("dump", false), ("server", true), ("stored-by-0-3", false)] {
+        for (name, is_service) in [("dump", false), ("server", true)] {
             let value = serde_json::json!({
                 "every_seconds": 60, "grace_seconds": 1, "min": 1, "since": SINCE, "users": ["postgres"], "running": is_service,
-                "delays_reboots": name != "stored-by-0-3",
             });
             let options = PutOptions { value: Some(value.to_string()), ..PutOptions::default() };
             fixture.client.put(&format!("/muster/expected/{name}"), &options).await.expect("an expectation");
@@ -367,7 +366,6 @@ async fn only_the_permitted_job_of_an_expectation_blocks_a_reboot_and_only_up_to
         *fixture.machine.watched_jobs.lock().expect("the jobs") = vec![
             job("other", "postgres"),
             job("server", "postgres"),
-            job("stored-by-0-3", "postgres"),
             job("dump", "ann"),
             job("dump@1", "postgres"),
         ];

@@ -60,11 +60,10 @@ pub struct Expectation {
     /// SHA-256 of the ping URL's token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token_hash: Option<String>,
-    /// Whether a run must end within the grace period after its ping to `/start`. False for a URL of version 0.3, whose grace
-    /// period may be shorter than its job.
+    /// Only release 0.4 reads this. Without it, it ignores a ping to `/start`.
     #[serde(default, rename = "timed", skip_serializing_if = "std::ops::Not::not")]
     pub limits_started_runs: bool,
-    /// Whether a coordinated reboot waits for a running job. False for an expectation of version 0.3.
+    /// Only release 0.4 reads this. Without it, its reboots do not wait for the running job.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub delays_reboots: bool,
 }

@@ -137,7 +137,7 @@ pub struct Channel {
     pub url_file: Option<PathBuf>,
     #[serde(flatten)]
     pub content: ChannelContent,
-    /// `web` in [`ChannelContent::units`] selects `web@` even if `web.service` exists. Earlier releases did not store this.
+    /// Only release 0.4 reads this. Without it, `web` in [`ChannelContent::units`] may not select `web@` there.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub covers_templates: bool,
     /// Random id of a waiting `muster notify test`.

@@ -367,27 +367,6 @@ fn a_channel_gets_only_its_units_and_not_its_own_failure() {
 }
 
 #[test]
-fn in_a_record_of_an_earlier_release_the_name_of_a_unit_does_not_select_its_namesake_template() {
-    for (field, has_namesake, is_selected) in
-        [("", true, false), ("", false, true), (r#","covers_templates":true"#, true, true)]
-    {
-        let mut observation = Observation::of_problems(vec![unit("web@1", ProblemKind::UnitFailed)]);
-        observation.namesakes.extend(has_namesake.then(|| "web.service".parse().unwrap()));
-        let channel =
-            format!(r#"{{"revision":1,"format":"json","host":"h","units":["web.service"]{field}}}"#);
-        let mut sender =
-            VirtualSender { channel: serde_json::from_str(&channel).unwrap(), ..Default::default() };
-        assert_eq!(sender.run_with(600, &observation).len(), usize::from(is_selected), "{channel}");
-        let mute = format!(
-            r#"{{"units":["web.service"],"until":"2030-01-01T00:00:00Z","reason":"","by":""{field}}}"#
-        );
-        let mut sender =
-            VirtualSender { mutes: vec![serde_json::from_str(&mute).unwrap()], ..Default::default() };
-        assert_eq!(sender.run_with(600, &observation).is_empty(), is_selected, "{mute}");
-    }
-}
-
-#[test]
 fn a_channel_for_some_units_hears_when_their_problems_are_unknown() {
     for kind in [ProblemKind::NoQuorum, ProblemKind::ReadFailed] {
         let mut sender = VirtualSender::default();
@@ -426,7 +405,6 @@ fn rollouts_go_only_to_channels_that_ask_for_them() {
                     &Observation {
                         failed_runs: BTreeMap::new(),
                         undecided: Vec::new(),
-                        namesakes: Default::default(),
                         sightings: vec![Sighting { id: "r".into(), topic, presence }],
                         is_complete: true,
                     },

@@ -81,9 +81,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         for name in job.name.expectation_names() {
             match self.context.client.read_record(&Expectation::key(&name)).await {
                 Ok(Some(stored))
-                    if stored.record.delays_reboots
-                        && !stored.record.counts_running_command
-                        && job.user.may_report(&stored.record) =>
+                    if !stored.record.counts_running_command && job.user.may_report(&stored.record) =>
                 {
                     return Ok(true);
                 }

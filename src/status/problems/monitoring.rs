@@ -110,7 +110,7 @@ pub(super) fn overdue_problem(
         Some(_) => format!("{beats} within {grace} of a run that was due {schedule}"),
         None => format!("{beats} within {period}, expected {schedule}"),
     };
-    if expectation.limits_started_runs && machine.is_none() {
+    if expectation.token_hash.is_some() && machine.is_none() {
         text += &format!("; or a run has not ended within {grace} of its ping to /start");
     }
     let text = format!("is overdue{}: {text}", describe_place(view, machine));

@@ -47,10 +47,8 @@ impl Store {
         };
         match ping.signal {
             PingSignal::End { status } => self.try_write_receipt(&ping.name, expectation, status).await,
-            PingSignal::Start if expectation.limits_started_runs => {
-                self.try_limit_run(&ping.name, expectation).await
-            }
-            PingSignal::Start | PingSignal::Log => Ok(true),
+            PingSignal::Start => self.try_limit_run(&ping.name, expectation).await,
+            PingSignal::Log => Ok(true),
         }
     }
 

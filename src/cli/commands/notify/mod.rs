@@ -267,11 +267,11 @@ async fn warn_of_unmatched(client: &Client, patterns: &[String]) {
     // With monitoring, a pattern may name any unit of any host.
     let is_monitoring = view.snapshot.host_monitor.valid(&()).is_some_and(|settings| settings.enabled);
     for pattern in patterns.iter().filter(|_| !is_monitoring) {
-        if !subjects.iter().any(|subject| matches_units(subject, std::slice::from_ref(pattern), None)) {
+        if !subjects.iter().any(|subject| matches_units(subject, std::slice::from_ref(pattern))) {
             errln!("muster: warning: no unit or expected heartbeat matches {pattern}");
         }
     }
-    let is_selected = |unit: &UnitName| matches_units(&ProblemSubject::Unit(unit.clone()), patterns, None);
+    let is_selected = |unit: &UnitName| matches_units(&ProblemSubject::Unit(unit.clone()), patterns);
     for (service, timer) in &view.timers_by_service {
         if view.units.contains_key(service) && is_selected(timer) && !is_selected(service) {
             errln!(
