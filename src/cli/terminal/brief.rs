@@ -1,4 +1,4 @@
-//! Keeps the progress of many replicas short on a terminal. Scripts get every line.
+//! Keeps the progress of replicas short, above all that of many on a terminal.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -68,18 +68,24 @@ fn quarters(done: usize, total: usize) -> usize {
     done * 4 / total.max(1)
 }
 
-/// Chooses the lines of an update or restart to print. Of many replicas, it shows each quarter and each slow step.
+/// Chooses the lines of an update or restart to print. It shows each slow step, and one line for each replica, or on a
+/// terminal for each quarter of many.
 pub(crate) struct StepLines {
     is_terminal: bool,
     line: String,
-    printed_quarters: Option<usize>,
+    printed_progress: Option<usize>,
     /// When `line` is to be printed, if it has been held back.
     pub due: Option<Instant>,
 }
 
 impl StepLines {
     pub(crate) fn new(is_terminal: bool) -> Self {
-        Self { is_terminal, line: String::new(), printed_quarters: None, due: None }
+        Self { is_terminal, line: String::new(), printed_progress: None, due: None }
+    }
+
+    /// Lets the progress count from nothing again, as it does when an update turns into a revert.
+    pub(crate) fn start_over(&mut self) {
+        self.printed_progress = None;
     }
 
     /// Returns whether to print `line` now. `progress` is `(done, total)`, or `None` for a line that must not wait.
@@ -93,11 +99,13 @@ impl StepLines {
             return self.due.take_if(|due| *due <= now).is_some();
         }
         self.line = line;
-        let reached = progress.filter(|(_, total)| self.is_terminal && *total > MAX_LISTED_REPLICAS);
-        let reached = reached.map(|(done, total)| quarters(done, total));
-        let is_held = reached.is_some() && reached <= self.printed_quarters;
-        (self.due, self.printed_quarters) =
-            (is_held.then(|| now + SLOW_STEP_THRESHOLD), reached.max(self.printed_quarters));
+        let reached = progress.map(|(done, total)| match self.is_terminal && total > MAX_LISTED_REPLICAS {
+            true => quarters(done, total),
+            false => done,
+        });
+        let is_held = reached.is_some() && reached <= self.printed_progress;
+        (self.due, self.printed_progress) =
+            (is_held.then(|| now + SLOW_STEP_THRESHOLD), reached.max(self.printed_progress));
         !is_held
     }
 }
@@ -118,6 +126,13 @@ mod tests {
         assert_eq!(lines(false).len(), 101);
         let list = ManyReplicas::for_units(units.iter(), true).list(units.iter());
         assert_eq!(list, "db.service, 100 replicas of web@.service");
+    }
+
+    #[test]
+    fn an_update_of_few_replicas_shows_one_line_for_each() {
+        let (mut lines, now) = (StepLines::new(false), Instant::now());
+        let printed = (0..21).filter(|step| lines.should_print(step.to_string(), Some((step / 7, 3)), now));
+        assert_eq!(Vec::from_iter(printed), [0, 7, 14]);
     }
 
     #[test]

@@ -80,7 +80,7 @@ pub(super) async fn watch_update(
     timeout: Option<Duration>,
     format: Format,
 ) -> Result<(), Failure> {
-    let mut watch = ProgressWatch::new(client, unit, "update", timeout);
+    let (mut watch, mut state) = (ProgressWatch::new(client, unit, "update", timeout), UpdateState::Running);
     loop {
         let view = watch.next_view().await?;
         let Some(status) = UpdateStatus::latest(&view, unit).filter(|status| status.id == id) else {
@@ -88,8 +88,13 @@ pub(super) async fn watch_update(
         };
         let has_begun = view.updates.get(unit).is_some_and(|progress| progress.target == id);
         watch.has_begun = has_begun;
-        let is_step = status.state == UpdateState::Running && !status.is_blocked && format != Format::Json;
-        let progress = is_step.then_some((status.updated, status.replicas));
+        if std::mem::replace(&mut state, status.state) != status.state {
+            watch.lines.start_over();
+        }
+        let done =
+            if state == UpdateState::Reverting { status.replicas - status.updated } else { status.updated };
+        let is_step = !status.is_finished_or_awaits_user() && format != Format::Json;
+        let progress = is_step.then_some((done, status.replicas));
         if (has_begun || status.is_finished_or_awaits_user())
             && watch.lines.should_print(format!("{status:?}"), progress, Instant::now())
         {
