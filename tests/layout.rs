@@ -45,6 +45,7 @@ const PURE_MODULES: &[&str] = &[
     "schedule/workloads/runs",
     "schedule/forecast",
     "schedule/workloads/jobs",
+    "schedule/workloads/move_trials",
     "schedule/workloads/transfers",
     "schedule/workloads/updates/",
     "agent/assignments",

@@ -20,7 +20,6 @@ mod driver;
 mod events;
 mod executions;
 pub mod fencing;
-pub mod finished_updates;
 mod handover;
 mod heartbeats;
 mod host_units;
@@ -35,6 +34,7 @@ mod steps;
 pub mod stops;
 mod timer_runs;
 pub mod transfers;
+pub mod unit_records;
 pub mod units;
 
 use std::sync::{Arc, Mutex};

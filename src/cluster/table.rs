@@ -101,6 +101,11 @@ impl<K: Ord + Clone, V: Clone + DeserializeOwned + Send + Sync + 'static> Table<
     }
 
     /// Returns the row of an existing key, whether its record is valid or not.
+    /// Replaces a record until its key changes in the store.
+    pub fn replace(&mut self, name: &K, Stored { record, index }: Stored<V>) {
+        self.0.insert(name.clone(), Arc::new(Row { index, record: Ok(record) }));
+    }
+
     pub fn row(&self, name: &K) -> Option<&Row<V>> {
         self.0.get(name).map(downcast)
     }

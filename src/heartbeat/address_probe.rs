@@ -5,10 +5,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use tokio::io::Interest;
 use tokio::net::{TcpStream, UdpSocket};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 /// Time for which the machine's own kernel may take to refuse. Silence counts as no refusal.
 const REFUSAL_TIMEOUT: Duration = Duration::from_millis(200);
@@ -16,20 +15,10 @@ const REFUSAL_TIMEOUT: Duration = Duration::from_millis(200);
 const MIN_REFUSALS: u32 = 3;
 /// Number of checks without a probe after the address has listened, so that a working service gets few more connections.
 const SKIPPED_CHECKS: u32 = 20;
+const OPENING_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Time that a question about an exemption may delay the next health check.
-const EXEMPTION_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Returns whether a service may keep its port closed, or `None` if that cannot be found out now.
-pub type ExemptionQuery = Arc<dyn Fn() -> BoxFuture<'static, Option<bool>> + Send + Sync>;
-
-#[derive(Clone)]
-pub struct AnnouncedAddress {
-    /// Returns the address, or `None` while it is not known.
-    pub resolve: Arc<dyn Fn() -> Option<SocketAddr> + Send + Sync>,
-    /// Called only after a refusal, so that the checks of other services do not depend on the store.
-    pub is_exempt: Option<ExemptionQuery>,
-}
+/// Returns the address that clients get, or `None` while it is not known.
+pub type AnnouncedAddress = Arc<dyn Fn() -> Option<SocketAddr> + Send + Sync>;
 
 pub(crate) struct AddressProbe {
     announced: Option<AnnouncedAddress>,
@@ -53,23 +42,24 @@ impl AddressProbe {
             self.skips_left -= 1;
             return None;
         }
-        let address = (self.announced.as_ref()?.resolve)()?;
-        let is_closed = is_port_closed(address).await && !self.is_exempt().await;
+        let address = self.announced.as_ref()?()?;
+        let is_closed = is_port_closed(address).await;
         (self.refusals, self.skips_left) =
             if is_closed { (self.refusals.saturating_add(1), 0) } else { (0, SKIPPED_CHECKS) };
         (self.refusals >= MIN_REFUSALS).then_some(address)
     }
 
-    /// Asks until there is an answer, which is final. An exempt service is not probed again.
-    async fn is_exempt(&mut self) -> bool {
-        let Some(announced) = &mut self.announced else { return true };
-        let Some(query) = &announced.is_exempt else { return false };
-        match timeout(EXEMPTION_TIMEOUT, query()).await.ok().flatten() {
-            Some(true) => self.announced = None,
-            Some(false) => announced.is_exempt = None,
-            None => {}
+    /// Waits until a closed port opens. A service that starts would otherwise count as closed until its next check. Never
+    /// returns for a port that is open, or has been reported. Cancel-safe.
+    pub(crate) async fn opened(&mut self) {
+        let address = self.announced.as_ref().and_then(|resolve| resolve());
+        let Some(address) = address.filter(|_| (1..MIN_REFUSALS).contains(&self.refusals)) else {
+            return std::future::pending().await;
+        };
+        while is_port_closed(address).await {
+            sleep(OPENING_POLL_INTERVAL).await;
         }
-        self.announced.is_none()
+        (self.refusals, self.skips_left) = (0, SKIPPED_CHECKS);
     }
 }
 
@@ -111,36 +101,26 @@ async fn send_empty_datagram(socket: UdpSocket, address: SocketAddr) -> io::Resu
 mod tests {
     use super::*;
 
-    fn probe_of(address: SocketAddr, is_exempt: Option<ExemptionQuery>) -> AddressProbe {
-        AddressProbe::new(Some(AnnouncedAddress { resolve: Arc::new(move || Some(address)), is_exempt }))
+    fn probe_of(address: SocketAddr) -> AddressProbe {
+        AddressProbe::new(Some(Arc::new(move || Some(address))))
     }
 
     #[tokio::test]
-    async fn a_refusal_counts_until_the_service_is_known_to_be_exempt() {
-        let tcp = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let closed = SocketAddr::from(([127, 0, 0, 4], tcp.local_addr().unwrap().port()));
-        for is_exempt in [false, true] {
-            let answers = std::sync::Mutex::new(vec![Some(is_exempt), None]);
-            let query = move || -> BoxFuture<'static, _> {
-                Box::pin(std::future::ready(answers.lock().unwrap().pop().expect("an answer is final")))
-            };
-            let mut probe = probe_of(closed, Some(Arc::new(query)));
-            let mut reports = Vec::new();
-            for _ in 0..MIN_REFUSALS + SKIPPED_CHECKS {
-                probe.refusing_address().await;
-                reports.push(probe.is_closed());
-            }
-            assert!(
-                reports[0] && reports[1..].iter().all(|is_closed| *is_closed != is_exempt),
-                "{reports:?}"
-            );
-        }
+    async fn a_port_that_opens_is_noticed_before_the_next_check() {
+        let reserved = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = SocketAddr::from(([127, 0, 0, 4], reserved.local_addr().unwrap().port()));
+        let mut probe = probe_of(address);
+        probe.refusing_address().await;
+        assert!(timeout(OPENING_POLL_INTERVAL * 3, probe.opened()).await.is_err() && probe.is_closed());
+        let _listener = std::net::TcpListener::bind(address).unwrap();
+        probe.opened().await;
+        assert!(!probe.is_closed());
     }
 
     #[tokio::test]
     async fn only_an_address_without_any_listener_is_reported() {
         let reports = async |address: SocketAddr| {
-            let mut probe = probe_of(address, None);
+            let mut probe = probe_of(address);
             let mut reports = Vec::new();
             for _ in 0..MIN_REFUSALS {
                 reports.push(probe.refusing_address().await.is_some());
@@ -175,7 +155,7 @@ mod tests {
     async fn a_stalled_probe_still_sees_the_refusal() {
         let tcp = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let closed = SocketAddr::from(([127, 0, 0, 6], tcp.local_addr().unwrap().port()));
-        let mut probe = probe_of(closed, None);
+        let mut probe = probe_of(closed);
         let mut attempt = Box::pin(probe.refusing_address());
         std::future::poll_fn(move |context| {
             let progress = attempt.as_mut().poll(context);
@@ -190,7 +170,7 @@ mod tests {
     async fn an_address_that_has_listened_is_probed_again() {
         let tcp = std::net::TcpListener::bind("127.0.0.3:0").unwrap();
         let address = tcp.local_addr().unwrap();
-        let mut probe = probe_of(address, None);
+        let mut probe = probe_of(address);
         assert_eq!(probe.refusing_address().await, None);
         drop(tcp);
         for _ in 1..SKIPPED_CHECKS + MIN_REFUSALS {

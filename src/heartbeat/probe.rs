@@ -75,7 +75,7 @@ pub struct HealthChecker {
     pub systemd: Option<(Systemd, UnitName)>,
     /// Whether `systemd` runs the check commands. Otherwise they are child processes.
     pub uses_transient_units: bool,
-    /// The checks, all of which must pass.
+    /// The checks, all of which must pass. Without any, only the `announced` address is tried.
     pub checks: Vec<HealthCheck>,
     pub options: CheckOptions,
     pub interval: Duration,
@@ -110,7 +110,13 @@ impl HealthMonitor {
             let mut ticks = tokio::time::interval(checker.interval);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
             loop {
-                let began = ticks.tick().await;
+                let began = tokio::select! {
+                    began = ticks.tick() => began,
+                    () = announced.opened() => {
+                        sender.send_modify(|state| state.is_port_closed = false);
+                        continue;
+                    }
+                };
                 // Only the run after a new failure writes to the journal, to show what the command prints.
                 let outcome = checker.check_all(!has_newly_failed).await;
                 let is_healthy = history.observe(outcome.is_ok(), checker.thresholds);
@@ -221,12 +227,6 @@ impl HealthChecker {
                 .await
             }
             HealthCheck::Command(argv) => self.check_command(argv, is_quiet).await,
-            HealthCheck::EitherCommand { quoted, unquoted } => {
-                match self.check_command(quoted, is_quiet).await {
-                    Err(error) => self.check_command(unquoted, is_quiet).await.or(Err(error)),
-                    passed => passed,
-                }
-            }
         }
     }
 

@@ -2,7 +2,7 @@
 //! not change.
 //!
 //! Units form a group if their [ties](super::options::ties::Ties) connect them. `MachineOf=` adds its units to a group, and
-//! forms one around a `Sticky=yes` unit. Otherwise it only makes one unit follow another.
+//! forms one around a sticky unit. Otherwise it only makes one unit follow another.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,7 +36,7 @@ pub fn resolve_instance_names(units: &mut Units) {
     }
 }
 
-/// Sets [`UnitOptions::group`], [`UnitOptions::dependents`] and [`UnitOptions::loaded_handlers`] of all units.
+/// Sets the fields of [`UnitOptions`] that are derived from other units.
 pub fn link_units(units: &mut Units) {
     stick_sockets_to_their_services(units);
     let mut groups = find_groups(units);
@@ -45,7 +45,9 @@ pub fn link_units(units: &mut Units) {
         let stored = record.options.ties.handlers.iter().filter_map(|name| stored_handler(units, name));
         handlers.insert(unit.clone(), stored.collect());
     }
+    let followed = BTreeSet::from_iter(units.values().flat_map(|record| record.options.machine_of.clone()));
     for (unit, record) in units.iter_mut() {
+        record.options.has_followers = followed.contains(unit);
         record.options.dependents.clear();
         record.options.group = groups.remove(unit);
         record.options.loaded_handlers = handlers.remove(unit).unwrap_or_default();
@@ -87,7 +89,7 @@ fn share_a_machine(units: &Units, needed: &UnitName, dependent: &UnitName) -> bo
         || !second.global && (first.machine_of.contains(dependent) || second.machine_of.contains(needed))
 }
 
-/// Gives a socket with `Accept=yes` the `Sticky=yes` of its template, which is never placed itself.
+/// Makes a socket with `Accept=yes` sticky if its template is, which is never placed itself.
 fn stick_sockets_to_their_services(units: &mut Units) {
     let sockets = units.iter().filter(|(_, socket)| {
         let template = socket.service_template.as_ref().and_then(|template| units.get(template));

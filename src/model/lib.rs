@@ -16,6 +16,7 @@ pub mod homes;
 pub mod images;
 pub mod journal;
 pub mod lookup;
+pub mod migration;
 pub mod nearest;
 pub mod options;
 pub mod package_history;

@@ -6,7 +6,7 @@
 //! - [`adoption`], [`budget`] and [`run`] change adopted units, disruption budgets and `muster run` commands.
 //! - [`notify`] and [`expectation`] change notification channels, mutes and expected heartbeats.
 //! - [`UpdateChange`] pauses and resumes rolling updates, and [`reboot`] requests, cancels and pauses reboots.
-//! - [`placement`] moves a unit on request, with or without its data, and warns about the data that moves leave behind; [`left_behind`] lists it.
+//! - [`placement`] moves a unit on request, with or without its data; [`left_behind`] lists the data that no unit uses.
 //! - [`secret`] sets secrets and updates their units.
 //! - [`preview`] runs the scheduler's planner on a changed copy of the cluster state.
 
@@ -42,10 +42,12 @@ pub(crate) use unit::history::current_user_at_host;
 pub use unit::history::{current_revision, read_revision, revisions};
 pub use unit::image::{pull_change, read_image_digests};
 pub use unit::job::{require_job, run_now_change};
+pub use unit::migration::read_behaviour_changes;
 pub use unit::pinning::{SecretPinner, find_revision, is_stored_file, text_with_stored_versions};
 pub use unit::plan::Plan;
 pub use unit::records::{UnitRecords, is_cluster_unit, read_record, require_record};
 pub use unit::rollback::rollback_change;
 pub use unit::update::{
-    UpdateChange, UpdateCommand, read_update_status, require_updatable, retire_replaced_versions,
+    UpdateChange, UpdateCommand, is_updated_in_steps, read_update_status, require_updatable,
+    retire_replaced_versions,
 };

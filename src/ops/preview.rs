@@ -39,6 +39,7 @@ impl PlanPreview {
             PlacementAction::Restart { unit, .. } => format!("{unit}: restarted"),
             PlacementAction::Forget { unit } => format!("{unit}: placement removed"),
             PlacementAction::Finish { unit } => format!("{unit}: finished"),
+            PlacementAction::EndTrial { unit } => format!("{unit}: move completed"),
             PlacementAction::Update { unit, step } => format!("{unit}: {step}"),
             PlacementAction::Job { unit, step } => format!("{unit}: {step}"),
         };

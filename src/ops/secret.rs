@@ -155,12 +155,14 @@ pub enum SecretStep {
     UpToDate,
 }
 
-/// Returns a step for each unit that uses the secret. Rolling updates come first, because only they can revert.
+/// Returns a step for each unit that uses the secret. Those that can revert come first.
 pub fn plan_steps(view: &ClusterView, name: &SecretName) -> Vec<(UnitName, SecretStep)> {
     let users =
         view.snapshot.units.all_valid().filter(|(_, it)| versions_in_use(it).any(|(used, _)| used == name));
     let mut users = Vec::from_iter(users);
-    users.sort_by_key(|(_, record)| record.options.update.is_none());
+    users.sort_by_key(|(_, record)| {
+        !record.options.update.as_ref().is_some_and(|policy| policy.reverts_on_failure())
+    });
     users.into_iter().map(|(unit, record)| (unit.clone(), plan_step(view, unit, record, name))).collect()
 }
 

@@ -15,7 +15,7 @@ use muster_model::records::conditions::WaitKind;
 use muster_model::records::machine::{self, MachineInfo, MachineSettings};
 use muster_model::records::reboot::{RebootPhase, RebootRecord};
 use muster_model::records::unit::{
-    AssignmentRecord, DesiredUnitState, FailedMoves, PlacementRecord, UnitRecord, UnitState,
+    AssignmentRecord, DesiredUnitState, FailedMoves, MoveTrial, PlacementRecord, UnitRecord, UnitState,
 };
 use muster_model::records::update::UpdateProgress;
 use muster_model::stops::{StopPermit, StopRequest};
@@ -23,6 +23,7 @@ use muster_model::withdrawal::{LastCopyWait, MachineWithdrawal};
 
 use super::conditions::ConditionStep;
 use super::secret_access::{SecretAccess, SecretRecords};
+use super::trial_failures;
 
 /// A unit on a machine.
 pub(crate) type CopyKey = (UnitName, MachineId);
@@ -97,7 +98,7 @@ pub struct ClusterState {
     pub failed: BTreeMap<UnitName, UnitFailure>,
     /// Units that their assigned machine refused to load. Each value has that machine and the reason that it gave.
     pub refused: BTreeMap<UnitName, (MachineId, String)>,
-    /// Failed new copies of moving units, as reported by the machines that still run an old copy.
+    /// Failed new copies of moving units, as reported by the machines that still run an old copy, or found in a trial.
     pub failed_moves: BTreeMap<UnitName, FailedMoves>,
     /// For each unit, the machines that report a state for it.
     pub reported_by: BTreeMap<UnitName, BTreeSet<MachineId>>,
@@ -223,6 +224,12 @@ impl ClusterState {
     /// Returns why the unit's ongoing move has failed on `machine`, if it has.
     pub fn move_failure(&self, unit: &UnitName, machine: &MachineId) -> Option<&String> {
         self.failed_moves.get(unit)?.get(machine)
+    }
+
+    /// Returns the trial of the unit's move, unless a user's request has ended it.
+    pub(crate) fn trial(&self, unit: &UnitName) -> Option<&MoveTrial> {
+        let (record, placement) = (self.units.get(unit)?, self.placements.get(unit)?);
+        placement.trial.as_deref().filter(|_| record.generation == placement.unit_generation)
     }
 
     /// Returns the units to schedule. Excludes inactive units, templates and units with an invalid record.
@@ -353,6 +360,15 @@ impl ClusterState {
             }
         }
         let placement = self.placements.get(unit);
+        let failures = self.trial(unit).zip(placement).and_then(|(trial, placement)| {
+            let state = snapshot.states.valid(&(unit.clone(), placement.machine.clone()?));
+            trial_failures::failures(trial, placement, state)
+        });
+        if let Some(failures) = failures {
+            self.failed.remove(unit);
+            self.refused.remove(unit);
+            self.failed_moves.insert(unit.clone(), failures);
+        }
         // The replicas of an invalid template have no records, but must keep running.
         let is_orphan = placement.is_some() && !self.units.contains_key(unit);
         if snapshot.unit_error(unit).is_some()

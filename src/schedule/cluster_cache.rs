@@ -18,6 +18,7 @@ use muster_model::{
 
 use super::cluster::ClusterState;
 use super::engine::writer::ModifiedIndexByKey;
+use super::migration::is_outdated;
 
 const DIRECTORIES: Directories<'static> = Directories {
     required: &[UNITS_DIR, PLACEMENTS_DIR, MACHINES_DIR, ASSIGNMENTS_DIR, MACHINE_SETTINGS_DIR],
@@ -99,7 +100,7 @@ impl ClusterCache {
     }
 
     /// Applies the store's changes. Returns which parts have changed and the store index, or `None` if a required
-    /// directory has not loaded or is missing.
+    /// directory has not loaded or is missing, or if a unit's record must be migrated first.
     pub(crate) fn refresh(&mut self) -> Option<(ChangeScope, u64)> {
         if !self.align_mirrors() {
             return None;
@@ -134,6 +135,10 @@ impl ClusterCache {
                 key = UNITS_DIR,
                 "units directory is missing; scheduling is suspended until it is restored"
             );
+            self.is_stale = true;
+            return None;
+        }
+        if self.snapshot.units.all_valid().any(|(_, record)| is_outdated(record)) {
             self.is_stale = true;
             return None;
         }

@@ -22,10 +22,12 @@ pub mod first_seen;
 mod forecast;
 #[cfg(any(test, feature = "test-hooks"))]
 pub mod fuzz;
+pub mod migration;
 mod patching;
 pub mod placement;
 mod reachability;
 mod secret_access;
+mod trial_failures;
 
 pub mod workloads;
 

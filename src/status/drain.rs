@@ -48,7 +48,9 @@ pub fn units_to_drain(view: &ClusterView, machine: &MachineId) -> BTreeSet<UnitN
     };
     // Include units that are placed elsewhere but still run here.
     let is_here = |unit: &UnitName, record: &PlacementRecord| {
-        record.machine.as_ref() == Some(machine) || is_unit_running_on(view, unit, machine)
+        record.machine.as_ref() == Some(machine)
+            || is_unit_running_on(view, unit, machine)
+            || record.trial.as_ref().is_some_and(|trial| trial.from == *machine)
     };
     let here = view.placements.iter().filter(|(unit, record)| is_here(unit, record));
     here.map(|(unit, _)| unit.clone()).filter(needs_drain).collect()
@@ -92,6 +94,14 @@ pub fn drain_state(view: &ClusterView, unit: &UnitName, machine: &MachineId) -> 
             DrainState::Pending("still running its job".into())
         } else {
             DrainState::Finished
+        };
+    }
+    if let Some(placement) = view.placements.get(unit)
+        && placement.trial.as_ref().is_some_and(|trial| trial.from == *machine)
+    {
+        return match placement.machine.as_ref() == Some(machine) {
+            true => DrainState::Unplaceable(format!("{}; it has returned", placement.reason)),
+            false => DrainState::Pending("waiting until it has stayed up on its new machine".into()),
         };
     }
     if view.placed_on(unit) == Some(machine) {

@@ -3,7 +3,7 @@
 use muster_base::ids::{MachineId, UnitName};
 use muster_cluster::view::conditions::condition_state;
 use muster_cluster::view::job_status::is_job;
-use muster_cluster::{ClusterView, DownCause, Health, StartStage};
+use muster_cluster::{ClusterView, DownCause, Health, PortState, StartStage};
 use muster_model::records::unit::DesiredUnitState;
 use muster_model::replicas;
 
@@ -66,6 +66,14 @@ fn readiness(view: &ClusterView, unit: &UnitName, id: &MachineId) -> Readiness {
     match status.health {
         _ if status.lag.any() => {
             Readiness::Pending(format!("has not been updated on {}", view.machine_name(id)))
+        }
+        Health::Serving { .. } if status.port != PortState::Open => {
+            let address = state.and_then(|state| state.refusing_address);
+            let advice = address.map(|address| {
+                format!(" at {address}; compare Port= with where it listens, or set ProbePort=no if that is intended")
+            });
+            let (fault, machine) = (status.port.description(), view.machine_name(id));
+            Readiness::Pending(format!("{fault} on {machine}{}", advice.unwrap_or_default()))
         }
         Health::Serving { pid } => Readiness::Ready { pid },
         Health::Finished => Readiness::Ready { pid: None },

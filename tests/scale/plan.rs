@@ -158,6 +158,7 @@ fn apply(cluster: &mut ClusterState, actions: Vec<PlacementAction>) {
             cordoned: Vec::new(),
             is_ordered: false,
             returns_to: None,
+            trial: None,
             is_retry: false,
             machine: Some(machine.clone()),
             generation: 1,

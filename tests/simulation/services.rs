@@ -95,10 +95,7 @@ async fn run_agent(number: usize, process: &Process) {
     let client = client(Some(settings.presence_ttl / 4));
     let _refresh = client.spawn_endpoint_refresh();
     if number == 0 {
-        muster_base::process::spawn(agent::finished_updates::retire_replaced_files(
-            client.clone(),
-            self::client(None),
-        ));
+        muster_base::process::spawn(agent::unit_records::maintain(client.clone(), self::client(None)));
     }
     let metrics = AgentMetrics::new().expect("register the metrics");
     let disk = std::sync::Arc::new(crate::data::Disk(number));

@@ -233,8 +233,8 @@ impl AdoptedUnitObserver {
             Ok(options) => options,
             Err(error) => return ObservedAdoptedUnit { record_error: Some(error), ..observed },
         };
-        let announced = announced_address(machine_dir, &self.me, &options, None);
-        let checker = (!options.checks.is_empty()).then(|| HealthChecker {
+        let announced = announced_address(machine_dir, &self.me, &options);
+        let checker = options.is_monitored().then(|| HealthChecker {
             systemd: Some((self.systemd.clone(), unit.clone())),
             uses_transient_units: false,
             checks: options.checks,

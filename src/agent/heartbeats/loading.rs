@@ -9,7 +9,6 @@ use muster_heartbeat::probe::{HealthChecker, HealthMonitor, HealthThresholds};
 use muster_model::options::UnitOptions;
 use muster_model::options::heartbeat::{self, HeartbeatOptions};
 use muster_model::records::unit::UnitState;
-use muster_model::unitfile::command_line::CommandQuoting;
 
 use super::health_history::HealthHistory;
 use super::unit_heartbeat::{UnitHeartbeat, announced_address, current_invocation};
@@ -56,13 +55,13 @@ impl UnitHeartbeatSender {
         }
         for unit in host_units {
             heartbeats.entry(unit.clone()).or_insert_with(|| {
-                (String::new(), Some(self.new_heartbeat(unit, "", HeartbeatOptions::default())))
+                (String::new(), Some(self.new_heartbeat(unit, HeartbeatOptions::default())))
             });
         }
         is_complete
     }
 
-    /// Returns the heartbeat that a unit's file asks for. Needs the store if a command depends on its quoting.
+    /// Returns the heartbeat that a unit's file asks for. Needs the store if a command has quotes.
     async fn parse_heartbeat(
         &self,
         unit: &UnitName,
@@ -70,14 +69,12 @@ impl UnitHeartbeatSender {
         text: &str,
         history: &str,
     ) -> Result<Option<UnitHeartbeat>, ClientError> {
-        let (mut options, mut quoting) =
-            (UnitOptions::parse(unit, text).unwrap_or_default(), CommandQuoting::Systemd);
+        let mut options = UnitOptions::parse(unit, text).unwrap_or_default();
         if options.has_quoted_commands {
-            let stored = stored_options::read_options(&self.client, unit, &state.hash).await?;
-            quoting = stored.as_ref().map_or(CommandQuoting::Unknown, UnitOptions::command_quoting);
-            options = stored.unwrap_or(options);
+            options =
+                stored_options::read_options(&self.client, unit, &state.hash, text).await?.unwrap_or(options);
         }
-        let config = match heartbeat::parse_stored_options(unit, text, quoting) {
+        let config = match heartbeat::parse_with_checks(unit, text, &options.requoted_checks) {
             Ok(Some(config)) => config,
             // No recovery action can repair the file.
             Err(error) if options.has_heartbeat => {
@@ -95,7 +92,7 @@ impl UnitHeartbeatSender {
             on_lost: options.on_heartbeat_lost,
             gives_up_on_failure: options.on_failure.leaves_unit_failed(),
             history,
-            ..self.new_heartbeat(unit, &state.hash, config)
+            ..self.new_heartbeat(unit, config)
         }))
     }
 
@@ -103,22 +100,20 @@ impl UnitHeartbeatSender {
     fn reset_health_of_new_run(&self, unit: &UnitName, state: &UnitState, heartbeat: &mut UnitHeartbeat) {
         let run = current_invocation(state);
         if state.active.is_running() && heartbeat.checked_run.replace(run) != Some(run) {
-            heartbeat.health = self.new_heartbeat(unit, &state.hash, heartbeat.options.clone()).health;
+            heartbeat.health = self.new_heartbeat(unit, heartbeat.options.clone()).health;
         }
     }
 
-    fn new_heartbeat(&self, unit: &UnitName, hash: &str, config: HeartbeatOptions) -> UnitHeartbeat {
-        let is_exempt =
-            config.probe_port.is_none().then(|| stored_options::port_exemption(&self.client, unit, hash));
+    fn new_heartbeat(&self, unit: &UnitName, config: HeartbeatOptions) -> UnitHeartbeat {
         let ttl = config.ttl.map_or(self.presence_ttl, Duration::from_secs);
-        let checker = (!config.checks.is_empty()).then(|| HealthChecker {
+        let checker = config.is_monitored().then(|| HealthChecker {
             systemd: Some((self.systemd.clone(), unit.clone())),
             uses_transient_units: true,
             checks: config.checks.clone(),
             options: config.check_options.clone(),
             interval: ttl / 3,
             thresholds: HealthThresholds::default(),
-            announced: announced_address(&self.directory, &self.me, &config, is_exempt),
+            announced: announced_address(&self.directory, &self.me, &config),
         });
         let (on_lost, gives_up_on_failure, history, statistics, status_text) = Default::default();
         UnitHeartbeat {

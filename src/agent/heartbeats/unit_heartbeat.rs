@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use muster_base::ids::MachineId;
 use muster_client::Mirror;
-use muster_heartbeat::address_probe::{AnnouncedAddress, ExemptionQuery};
+use muster_heartbeat::address_probe::AnnouncedAddress;
 use muster_heartbeat::probe::HealthMonitor;
 use muster_heartbeat::statistics::HeartbeatStatistics;
 use muster_model::options::failure::OnHeartbeatLost;
@@ -97,13 +97,11 @@ pub(super) fn announced_address(
     directory: &Mirror,
     me: &MachineId,
     options: &HeartbeatOptions,
-    is_exempt: Option<ExemptionQuery>,
 ) -> Option<AnnouncedAddress> {
     let (port, directory, key) = (options.probed_port()?, directory.clone(), machine_info_key(me));
-    let resolve = Arc::new(move || {
+    Some(Arc::new(move || {
         let info: MachineInfo =
             directory.read(|tree| serde_json::from_str(&tree.files.get(&key)?.value).ok())??;
         Some(SocketAddr::new(info.addresses.first()?.parse().ok()?, port))
-    });
-    Some(AnnouncedAddress { resolve, is_exempt })
+    }))
 }

@@ -15,7 +15,7 @@ use muster_agent::presence::{self, certificates, facts, members};
 use muster_agent::transfers::host::HostDataReceiver;
 use muster_agent::transfers::host::disk::DiskRequest;
 use muster_agent::units::files::AgentFiles;
-use muster_agent::{self as agent, AgentError, AgentMetrics, finished_updates};
+use muster_agent::{self as agent, AgentError, AgentMetrics, unit_records};
 use muster_base::clock::wall_time;
 use muster_base::ids::MachineId;
 use muster_base::process;
@@ -137,11 +137,8 @@ fn run_agent(context: &Context) -> Result<(), Failure> {
         let renewal = certificates::renew_until_stopped(client.clone(), info.hostname.clone(), stop.clone());
         let renewal = process::spawn(renewal);
         let _renewal = AbortOnDropHandle::new(renewal);
-        let _retirement = operator_client(context, &client_settings).map(|operator| {
-            AbortOnDropHandle::new(process::spawn(finished_updates::retire_replaced_files(
-                client.clone(),
-                operator,
-            )))
+        let _maintenance = operator_client(context, &client_settings).map(|operator| {
+            AbortOnDropHandle::new(process::spawn(unit_records::maintain(client.clone(), operator)))
         });
         let receiver =
             Arc::new(HostDataReceiver { client: client.clone(), settings: client_settings.clone() });
@@ -206,7 +203,7 @@ fn operator_client(context: &Context, machine: &ClientSettings) -> Option<Client
     client.unwrap_or_else(|failure| {
         tracing::warn!(
             error = failure.message,
-            "cannot use client.tls.cert_file; this agent retires no replaced unit files"
+            "cannot use client.tls.cert_file; this agent neither migrates unit records nor retires replaced files"
         );
         None
     })

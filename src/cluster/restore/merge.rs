@@ -117,9 +117,8 @@ impl RestoreMerge {
                 effects
                     .lacks_data
                     .extend(then.iter().flat_map(|then| missed_at_homes(&homes, (&unit, then), successors)));
-                // A record of an earlier release names no data.
                 if let Some((now, then)) = now.as_ref().zip(then.as_ref())
-                    && !then.options.data.is_empty()
+                    && then.options.is_sticky() == now.options.is_sticky()
                 {
                     let unused = dropped_locations(&now.options.data, &then.options.data);
                     effects.leaves_data.extend(unused.into_iter().map(|location| (unit.clone(), location)));

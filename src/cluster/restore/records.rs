@@ -27,6 +27,7 @@ pub(super) fn records<T: DeserializeOwned>(
 /// Returns the record of a unit with the file that runs, which after a revert is not the stored one.
 pub(super) fn record_in_effect(nodes: &StoredNodes, unit: &UnitName) -> Option<UnitRecord> {
     let mut stored: UnitRecord = record(nodes, &model::unit_record_key(unit))?;
+    stored.migrate(unit, |hash| nodes.get(&model::unit_file_key(hash))?.value.as_deref());
     if let Some((request, progress)) =
         stored.update.as_ref().zip(record::<UpdateProgress>(nodes, &progress_key(unit)))
         && progress.target == request.id

@@ -60,6 +60,23 @@ fn describe_split_group(units: &Units, homes: &Homes, unit: &UnitName) -> Option
     ))
 }
 
+/// Says that several replicas of `template` must share a machine, because they are all tied to one other unit.
+pub fn describe_tied_replicas(units: &Units, template: &UnitName) -> Option<String> {
+    let replicas = replicas::copies(template, units.get(template), |_| false);
+    let [first, second, ..] = &replicas[..] else { return None };
+    let options = &units.get(first)?.options;
+    let members = group_members(units, first);
+    let shared = |other: &&UnitName| other.instance() != first.instance() && members.contains(other);
+    let needed = options.ties.tied_units().chain(&options.machine_of).find(shared)?;
+    members.contains(&second).then(|| {
+        format!(
+            "all {} replicas run on the machine of {needed}, because systemd's dependencies work only within one machine; to \
+             spread them, replace that dependency with WaitFor=unit:{needed} in [X-Muster]",
+            replicas.len()
+        )
+    })
+}
+
 /// Returns the notes of a dry run about a unit or template. `units` has the changes.
 pub fn placement_notes(units: &Units, homes: &Homes, unit: &UnitName) -> Vec<String> {
     let Some((unit, record)) = representative(units, unit).and_then(|it| units.get_key_value(&it)) else {
@@ -89,19 +106,6 @@ pub fn placement_notes(units: &Units, homes: &Homes, unit: &UnitName) -> Vec<Str
         }
     }
     notes
-}
-
-/// Returns whether a unit can move to another machine although its file does not say whether it has data.
-pub fn may_leave_data_behind(units: &Units, unit: &UnitName) -> bool {
-    let Some((unit, record)) = representative(units, unit).and_then(|it| units.get_key_value(&it)) else {
-        return false;
-    };
-    let is_pinned = |unit: &UnitName| units.get(unit).is_some_and(|it| it.options.machine_id.is_some());
-    let options = &record.options;
-    options.sticky.is_none()
-        && !options.global
-        && !options.stays_with_data()
-        && !group_members(units, unit).into_iter().chain(&options.machine_of).any(is_pinned)
 }
 
 /// Returns the started templates whose replicas all run on one machine by chance, each with that machine.

@@ -46,7 +46,7 @@ pub(crate) async fn prepare_settings_change(
     };
     let cluster = load_cluster(context.client).await?;
     let warnings = match change {
-        MachineChange::Drain(true) => drain_warnings(context.client, &cluster, &id, false).await?,
+        MachineChange::Drain(true) => drain_warnings(&cluster, &id, false),
         _ => Vec::new(),
     };
     let simulate = move || {

@@ -1,4 +1,4 @@
-//! The machines that hold the data of `Sticky=yes` units, and users' requests to move a unit.
+//! The machines that hold the data of sticky units, and users' requests to move a unit.
 
 pub mod pending;
 pub mod transfer;

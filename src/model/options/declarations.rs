@@ -22,7 +22,7 @@ pub(crate) const GENERAL_OPTIONS: OptionGroup = OptionGroup(&[
     [
         "Sticky",
         "yes|no",
-        "`no`",
+        "`yes` if the file names data",
         "[stay with the data](groups.md#sticky-units) on the machine where the unit first ran",
     ],
     ["Budget", "NAME", "none", "count the unit in this [budget](budgets.md)"],
@@ -68,21 +68,26 @@ pub(crate) const RESOURCE_OPTIONS: OptionGroup = OptionGroup(&[
 ]);
 
 pub(crate) const HEARTBEAT_OPTIONS: OptionGroup = OptionGroup(&[
-    ["Heartbeat", "yes|NAME", "`no`", "[announce the service](heartbeats.md) while it is healthy"],
+    [
+        "Heartbeat",
+        "yes|no|NAME",
+        "`yes` with `Port=` or `HealthCheck=`",
+        "[announce the service](heartbeats.md) while it is healthy",
+    ],
     ["HeartbeatTTL", "TIME", "`presence_ttl`", "time after which a silent service is lost"],
     ["Port", "N", "none", "announced port"],
     [
         "ProbePort",
         "yes|no",
-        "`yes` with a TCP or HTTP check",
-        "a copy [whose `Port=` is closed](heartbeats.md#the-announced-port) counts as broken. Needs `HealthCheck=`",
+        "`yes`",
+        "a copy [whose `Port=` is closed](heartbeats.md#the-announced-port) counts as broken",
     ],
     ["Tag", "TEXT", "none", "announced tag"],
     [
         "HealthCheck",
         "CHECK",
         "none",
-        "`tcp:PORT`, a URL, a command or `watchdog`; [all must pass](heartbeats.md#health-checks). Needs `Heartbeat=`",
+        "`tcp:PORT`, a URL, a command or `watchdog`; [all must pass](heartbeats.md#health-checks)",
     ],
     ["HealthCheckStartPeriod", "TIME", "`1min`", "time for a new process to pass"],
     ["HealthCheckTimeout", "TIME", "a third of the TTL, at most 5 s", "time limit of one check"],
@@ -94,12 +99,17 @@ pub(crate) const UPDATE_OPTIONS: OptionGroup = OptionGroup(&[
     [
         "Update",
         "rolling|canary|replace",
-        "none",
-        "give the copies a new file [in steps](updates.md#update-options), and revert it if it fails",
+        "`rolling`",
+        "give the copies a new file [in steps](updates.md#update-options), or all at once",
     ],
     ["MaxUnavailable", "N", "`1`", "replicas that may be out of service; 0 with `MaxSurge=`"],
     ["MaxSurge", "N", "`0`", "extra replicas that start first"],
-    ["UpdateHealthy", "TIME", "`30s`", "time for which a new copy must be healthy"],
+    [
+        "UpdateHealthy",
+        "TIME",
+        "`30s` for the first copy, then `3s`",
+        "time for which a new copy must be healthy",
+    ],
     ["UpdateDeadline", "TIME", "10 min plus `UpdateHealthy=`", "time limit for that"],
     [
         "UpdateDrain",
@@ -107,7 +117,7 @@ pub(crate) const UPDATE_OPTIONS: OptionGroup = OptionGroup(&[
         "`5s`",
         "time between leaving service discovery and any [planned stop](placement.md#planned-stops)",
     ],
-    ["AutoRevert", "yes|no", "`yes`", "return to the old file after a failure"],
+    ["AutoRevert", "yes|no", "`yes` unless the unit is sticky", "return to the old file after a failure"],
 ]);
 
 pub(crate) const CONDITION_OPTIONS: OptionGroup = OptionGroup(&[

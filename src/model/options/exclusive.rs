@@ -1,6 +1,5 @@
 //! The options of a unit that exclude each other.
 
-use super::failure::{OnFailure, OnHeartbeatLost};
 use super::values::{UnitPatterns, matches};
 use super::{ON_HEARTBEAT_LOST_OPTION, REPLICAS_OPTION, UnitOptions};
 use crate::unitfile::OptionsError;
@@ -41,9 +40,7 @@ impl UnitOptions {
             ("Global", "Sticky"),
             ("Conflicts", "Replaces"),
         ];
-        if self.is_sticky()
-            && (self.on_failure == OnFailure::Move || self.on_heartbeat_lost == OnHeartbeatLost::Move)
-        {
+        if self.is_sticky() && self.moves_after_failure() {
             return Err(OptionsError::StickyMove);
         }
         let is_given = |name: &str| given.iter().any(|(option, set)| *option == name && *set);

@@ -11,10 +11,10 @@ use url::Url;
 use muster_base::ids::UnitName;
 
 use super::declarations::HEARTBEAT_OPTIONS;
+use super::update_policy::parse_start_period;
 use super::{MUSTER_SECTION, ON_HEARTBEAT_LOST_OPTION, UnitOptions, expand_specifiers};
 use crate::records::heartbeat::{ServiceInfo, validate_tag};
-use crate::unitfile::command_line::{self, CommandQuoting};
-use crate::unitfile::{self, UnitFileEntry, UnitFileError};
+use crate::unitfile::{self, UnitFileEntry, UnitFileError, command_line};
 
 const MAX_CHECK_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
@@ -29,8 +29,6 @@ pub enum HealthCheck {
     Http(Url),
     /// This command exits with status 0. The program is an absolute path and runs without a shell.
     Command(Vec<String>),
-    /// A command of [`CommandQuoting::Unknown`], split by each rule. One of the two exits with status 0.
-    EitherCommand { quoted: Vec<String>, unquoted: Vec<String> },
     /// Never passes. It stands for the option of this name, whose value a stored unit's instance cannot use.
     InvalidOption(String),
 }
@@ -100,7 +98,7 @@ impl fmt::Display for HealthCheck {
             Self::Http(url) => {
                 write!(f, "{}://{}", url.scheme(), &url[url::Position::BeforeHost..url::Position::AfterPath])
             }
-            Self::Command(argv) | Self::EitherCommand { quoted: argv, .. } => write!(
+            Self::Command(argv) => write!(
                 f,
                 "{}{}",
                 argv.first().map_or("", String::as_str),
@@ -120,15 +118,19 @@ pub struct HeartbeatOptions {
     pub check_options: CheckOptions,
     /// Time that each process of the unit has to pass its checks for the first time.
     pub start_period: Option<Duration>,
-    /// `ProbePort=`, if it is set.
-    pub probe_port: Option<bool>,
+    /// `ProbePort=no`.
+    pub may_keep_port_closed: bool,
 }
 
 impl HeartbeatOptions {
-    /// Returns the announced port if the agent tries it after the checks.
+    /// Returns the announced port if the agent tries it.
     pub fn probed_port(&self) -> Option<u16> {
-        let has_network_check = self.checks.iter().any(HealthCheck::uses_network);
-        self.service_info.port.filter(|_| self.probe_port.unwrap_or(has_network_check))
+        self.service_info.port.filter(|_| !self.may_keep_port_closed)
+    }
+
+    /// Returns whether the agent has a check to run, or a port to try.
+    pub fn is_monitored(&self) -> bool {
+        !self.checks.is_empty() || self.probed_port().is_some()
     }
 
     /// Returns the options for a unit whose own cannot be parsed. They make it unhealthy at once.
@@ -190,22 +192,56 @@ pub fn parse_check_timeout(text: &str) -> Result<Duration, &'static str> {
     span.ok_or("expected a time from 1ms to 10min")
 }
 
+/// Returns the assignments of one option of `[X-Muster]`.
+fn named<'a>(
+    entries: &'a [UnitFileEntry],
+    key: &'a str,
+) -> impl DoubleEndedIterator<Item = &'a UnitFileEntry> {
+    entries.iter().filter(move |entry| &*entry.section == MUSTER_SECTION && entry.key == key)
+}
+
+fn is_set(entries: &[UnitFileEntry], key: &str) -> bool {
+    named(entries, key).next().is_some()
+}
+
+/// Returns whether the unit sends heartbeats. A port or a check is of no use without them.
+fn has_heartbeat(entries: &[UnitFileEntry]) -> bool {
+    match named(entries, "Heartbeat").next_back() {
+        Some(entry) => unitfile::parse_bool(&entry.value) != Some(false),
+        None => is_set(entries, "Port") || is_set(entries, "HealthCheck"),
+    }
+}
+
+/// Returns the assignment of `Port=`, if the agent tries that port.
+pub(crate) fn probed_port_entry(entries: &[UnitFileEntry]) -> Option<&UnitFileEntry> {
+    let probe = named(entries, "ProbePort").next_back().and_then(|entry| unitfile::parse_bool(&entry.value));
+    named(entries, "Port").next_back().filter(|_| probe != Some(false) && has_heartbeat(entries))
+}
+
+/// Returns the line that an agent of release 0.4 needs in order to send this file's heartbeats, if the file lacks it.
+pub fn line_for_last_release(entries: &[UnitFileEntry]) -> Option<&'static str> {
+    let needs_check = is_set(entries, "HealthCheckStartPeriod")
+        || unitfile::is_option_true(entries, MUSTER_SECTION, "ProbePort");
+    match () {
+        () if has_heartbeat(entries) && !is_set(entries, "Heartbeat") => Some("Heartbeat=yes"),
+        () => (needs_check && !is_set(entries, "HealthCheck")).then_some("HealthCheck="),
+    }
+}
+
 /// Rejects an option of health checks that applies to none of the unit's checks.
 fn require_matching_check(option: &UnitFileEntry, entries: &[UnitFileEntry]) -> Result<(), UnitFileError> {
-    let checks =
-        entries.iter().filter(|entry| &*entry.section == MUSTER_SECTION && entry.key == "HealthCheck");
-    let mut checks = checks.map(|entry| entry.value.to_ascii_lowercase());
+    let mut checks = named(entries, "HealthCheck").map(|entry| entry.value.to_ascii_lowercase());
     let (is_used, needed) = match option.key.as_str() {
-        "HealthCheckCA" => (checks.any(|check| check.starts_with("https:")), "https://…"),
-        "HealthCheckUser" => (checks.any(|check| is_command(&check)), "/program"),
-        "HealthCheckTimeout" | "HealthCheckStartPeriod" => (checks.next().is_some(), ""),
-        "ProbePort" if !entries.iter().any(|it| it.section == option.section && it.key == "Port") => {
-            return Err(option.error("requires Port=".into()));
+        "HealthCheckCA" => (checks.any(|check| check.starts_with("https:")), "HealthCheck=https://…"),
+        "HealthCheckUser" => (checks.any(|check| is_command(&check)), "HealthCheck=/program"),
+        "HealthCheckTimeout" => (checks.next().is_some(), "HealthCheck="),
+        "HealthCheckStartPeriod" => {
+            (checks.next().is_some() || probed_port_entry(entries).is_some(), "HealthCheck= or Port=")
         }
-        "ProbePort" => (checks.next().is_some() || unitfile::parse_bool(&option.value) != Some(true), ""),
+        "ProbePort" => (is_set(entries, "Port"), "Port="),
         _ => (true, ""),
     };
-    if is_used { Ok(()) } else { Err(option.error(format!("requires HealthCheck={needed}"))) }
+    if is_used { Ok(()) } else { Err(option.error(format!("requires {needed}"))) }
 }
 
 /// Expands `%d/` in a command check, if the unit has files or secrets. Other units may mean the text literally.
@@ -217,124 +253,91 @@ fn expand_credentials_dir(command: &str, entries: &[UnitFileEntry]) -> String {
 
 /// Parses the heartbeat options of a unit file. Returns `None` if the unit has no heartbeat.
 pub fn parse_options(unit: &UnitName, text: &str) -> Result<Option<HeartbeatOptions>, UnitFileError> {
-    parse_stored_options(unit, text, CommandQuoting::Systemd)
+    parse_with_checks(unit, text, &[])
 }
 
-/// Returns the value of `Port=` if a check connects to that port on loopback. The value may have specifiers.
-pub(super) fn checked_port(unit: &UnitName, entries: &[UnitFileEntry]) -> Option<String> {
+/// Returns the value of `Port=` if any program on that port would pass the unit's checks: one of them connects to it on
+/// loopback, or none uses the network and the port is probed. The value may have specifiers.
+fn checked_port(unit: &UnitName, entries: &[UnitFileEntry]) -> Option<String> {
     let instance =
         format!("{}@1.{}", unit.prefix(), unit.suffix()).parse().ok().filter(|_| unit.is_template());
     let expand = |entry: &UnitFileEntry| expand_specifiers(instance.as_ref().unwrap_or(unit), &entry.value);
-    let named =
-        |key| entries.iter().filter(move |entry| &*entry.section == MUSTER_SECTION && entry.key == key);
-    let port = named("Port").next_back()?;
+    let port = named(entries, "Port").next_back()?;
     let number = expand(port).parse().ok()?;
-    let mut checks = named("HealthCheck").filter_map(|entry| expand(entry).parse::<HealthCheck>().ok());
-    checks.any(|check| check.loopback_port() == Some(number)).then(|| port.value.clone())
+    let checks = named(entries, "HealthCheck").filter_map(|entry| expand(entry).parse::<HealthCheck>().ok());
+    let checks = Vec::from_iter(checks.filter(HealthCheck::uses_network));
+    let is_checked = checks.iter().any(|check| check.loopback_port() == Some(number))
+        || checks.is_empty() && probed_port_entry(entries).is_some();
+    is_checked.then(|| port.value.clone())
 }
 
-/// Like [`parse_options`], for a unit file that an earlier release may have stored.
-pub fn parse_stored_options(
+/// Returns the checks that run a command, unless its program is in quotes.
+pub(crate) fn command_checks(entries: &mut [UnitFileEntry]) -> impl Iterator<Item = &mut UnitFileEntry> {
+    entries.iter_mut().filter(|entry| {
+        &*entry.section == MUSTER_SECTION && entry.key == "HealthCheck" && entry.value.starts_with('/')
+    })
+}
+
+/// Like [`parse_options`], with a record's [`UnitOptions::requoted_checks`].
+pub fn parse_with_checks(
     unit: &UnitName,
     text: &str,
-    quoting: CommandQuoting,
+    requoted: &[String],
 ) -> Result<Option<HeartbeatOptions>, UnitFileError> {
-    let entries = unitfile::parse(text)?;
+    let mut entries = unitfile::parse(text)?;
+    command_checks(&mut entries).zip(requoted).for_each(|(entry, value)| entry.value.clone_from(value));
     let is_heartbeat_option = |key: &str| HEARTBEAT_OPTIONS.contains(key) || key == ON_HEARTBEAT_LOST_OPTION;
     let heartbeat_entries =
         entries.iter().filter(|entry| &*entry.section == MUSTER_SECTION && is_heartbeat_option(&entry.key));
-    let value_error = |entry: &UnitFileEntry, problem: String| UnitFileError::Value {
-        line: entry.line,
-        key: entry.key.clone(),
-        value: entry.value.clone(),
-        problem,
-    };
-    let (mut options, mut is_enabled, mut dependent_option) = (HeartbeatOptions::default(), None, None);
+    let mut options = HeartbeatOptions::default();
     for entry in heartbeat_entries {
         require_matching_check(entry, &entries)?;
+        if !has_heartbeat(&entries) && !is_set(&entries, "Heartbeat") {
+            return Err(entry.error("requires Heartbeat=yes".into()));
+        }
+        // `UnitOptions` parses `OnHeartbeatLost=`. A template's value with `%i` can be validated only for an instance.
+        if entry.key == ON_HEARTBEAT_LOST_OPTION || unit.is_template() && entry.value.contains("%i") {
+            continue;
+        }
         let value = match entry.key == "HealthCheck" && is_command(&entry.value) {
             true => command_line::expand_specifiers(unit, &expand_credentials_dir(&entry.value, &entries)),
             false => expand_specifiers(unit, &entry.value),
         };
-        // A template's value with `%i` can be validated only for an instance.
-        let needs_instance = unit.is_template() && entry.value.contains("%i");
-        if entry.key == "Heartbeat" && needs_instance {
-            is_enabled = Some(true);
-            continue;
-        }
-        if entry.key == "Heartbeat" {
-            is_enabled = Some(unitfile::parse_bool(&value).unwrap_or(true));
-            options.service_info.service = unitfile::parse_bool(&value).is_none().then_some(value);
-            if options.service_info.service.as_deref().is_some_and(|name| !is_dns_label(name)) {
-                return Err(value_error(
-                    entry,
-                    "expected yes, no, or a name of letters, digits and -".into(),
-                ));
-            }
-            continue;
-        }
-        dependent_option.get_or_insert(entry);
-        // `UnitOptions` parses `OnHeartbeatLost=`.
-        if entry.key == ON_HEARTBEAT_LOST_OPTION || needs_instance {
-            continue;
-        }
         let outcome = match entry.key.as_str() {
             "HealthCheckUser" => {
                 CheckAccount::parse(&value, unit, &entries).map(|it| options.check_options.account = it)
             }
-            "HealthCheck" if quoting != CommandQuoting::Systemd && value.starts_with('/') => {
-                options.checks.push(earlier_command(&value, &expand_specifiers(unit, &entry.value), quoting));
-                Ok(())
-            }
             key => set_option(&mut options, key, &value),
         };
-        outcome.map_err(|problem| value_error(entry, problem))?;
+        outcome.map_err(|problem| entry.error(problem))?;
     }
-    match (is_enabled, dependent_option) {
-        (None, Some(entry)) => Err(value_error(entry, "requires Heartbeat=yes".into())),
-        (Some(true), _) => Ok(Some(options)),
-        _ => Ok(None),
-    }
+    Ok(has_heartbeat(&entries).then_some(options))
 }
 
 impl UnitOptions {
-    /// Returns whether the unit's file was stored before agents probed ports, so that it may keep `Port=` closed on purpose.
-    /// Version 0.3.1 left its mark on most such records, but not on all.
-    pub fn predates_port_probe(&self) -> bool {
-        let has_later_field =
-            self.has_health_check || self.checked_port.is_some() || self.start_period_seconds.is_some();
-        self.is_exempt_from_port_probe || !has_later_field
-    }
-
-    /// Returns the quoting with which a unit was stored. It applies to a unit whose commands depend on it. Quoting came
-    /// together with fields that older records lack, but a template with `Replicas=` may need none of them.
-    pub fn command_quoting(&self) -> CommandQuoting {
-        let has_later_field = self.has_heartbeat && self.replicas.is_none()
-            || self.heartbeat_service.is_some()
-            || self.conditions.is_some()
-            || self.sticky.is_some()
-            || self.has_files
-            || !self.secrets.is_empty()
-            || !self.ties.is_none();
-        match () {
-            () if self.has_quoted_commands || has_later_field => CommandQuoting::Systemd,
-            () if self.has_heartbeat => CommandQuoting::Unknown,
-            () => CommandQuoting::None,
-        }
-    }
-}
-
-/// `escaped` and `literal` are the same command line, with its specifiers expanded for each rule.
-fn earlier_command(escaped: &str, literal: &str, quoting: CommandQuoting) -> HealthCheck {
-    let (quoted, unquoted) = (command_line::split_leniently(escaped), command_line::split_at_spaces(literal));
-    match quoting == CommandQuoting::Unknown && quoted != unquoted {
-        true => HealthCheck::EitherCommand { quoted, unquoted },
-        false => HealthCheck::Command(unquoted),
+    /// Sets what the scheduler and the commands must know about the unit's heartbeat.
+    pub(super) fn set_heartbeat_fields(&mut self, unit: &UnitName, entries: &[UnitFileEntry]) {
+        let last = |key| named(entries, key).next_back();
+        self.has_heartbeat = has_heartbeat(entries);
+        let service = last("Heartbeat").filter(|entry| unitfile::parse_bool(&entry.value).is_none());
+        self.heartbeat_service = service.map(|entry| expand_specifiers(unit, &entry.value));
+        self.has_health_check =
+            self.has_heartbeat && is_set(entries, "HealthCheck") || probed_port_entry(entries).is_some();
+        self.checked_port = checked_port(unit, entries);
+        self.start_period_seconds =
+            last("HealthCheckStartPeriod").and_then(|entry| parse_start_period(&entry.value));
+        self.has_quoted_commands = command_line::depends_on_quoting(entries);
     }
 }
 
 fn set_option(options: &mut HeartbeatOptions, key: &str, value: &str) -> Result<(), String> {
     match key {
+        "Heartbeat" => {
+            options.service_info.service = unitfile::parse_bool(value).is_none().then(|| value.into());
+            if options.service_info.service.as_deref().is_some_and(|name| !is_dns_label(name)) {
+                return Err("expected yes, no, or a name of letters, digits and -".into());
+            }
+        }
         "HeartbeatTTL" => {
             let span = unitfile::parse_time_span(value)
                 .filter(|span| span.as_secs() > 0 && span.subsec_nanos() == 0);
@@ -354,7 +357,9 @@ fn set_option(options: &mut HeartbeatOptions, key: &str, value: &str) -> Result<
             let port = value.parse().ok().filter(|port| *port > 0);
             options.service_info.port = Some(port.ok_or("expected a port from 1 to 65535")?);
         }
-        "ProbePort" => options.probe_port = Some(unitfile::parse_bool(value).ok_or("expected yes or no")?),
+        "ProbePort" => {
+            options.may_keep_port_closed = !unitfile::parse_bool(value).ok_or("expected yes or no")?
+        }
         "Tag" => {
             value.split_whitespace().try_for_each(validate_tag)?;
             options.service_info.tags.extend(value.split_whitespace().map(Into::into));
@@ -387,52 +392,33 @@ mod tests {
     }
 
     #[test]
-    fn a_stored_check_keeps_the_quoting_of_the_release_that_stored_it() {
-        let unit: UnitName = "web@1.service".parse().unwrap();
-        let text = "[X-Muster]\nHeartbeat=yes\nHealthCheck=/bin/grep -E \"a\":\\bup\n";
-        let words = |last: &str| ["/bin/grep", "-E", last].map(String::from).to_vec();
-        let (quoted, unquoted) = (words("a:\x08up"), words("\"a\":\\bup"));
-        let current =
-            serde_json::to_string(&UnitOptions::parse(&unit, &format!("{text}Replicas=2")).unwrap());
-        for (record, check) in [
-            ("{}", HealthCheck::Command(unquoted.clone())),
-            (r#"{"heartbeat":true}"#, HealthCheck::Command(quoted.clone())),
-            (&current.unwrap(), HealthCheck::Command(quoted.clone())),
-            (r#"{"heartbeat":true,"replicas":2}"#, HealthCheck::EitherCommand { quoted, unquoted }),
-        ] {
-            let quoting = serde_json::from_str::<UnitOptions>(record).unwrap().command_quoting();
-            assert_eq!(
-                parse_stored_options(&unit, text, quoting).unwrap().unwrap().checks,
-                [check],
-                "{record}"
-            );
-        }
-    }
-
-    #[test]
-    fn the_port_is_probed_after_a_network_check_unless_the_file_chooses() {
+    fn the_port_is_probed_unless_the_file_says_no() {
         for (lines, is_probed) in [
+            ("", true),
             ("HealthCheck=tcp:1", true),
+            ("HealthCheck=/bin/true", true),
+            ("ProbePort=Yes", true),
             ("HealthCheck=tcp:1\nProbePort=no", false),
-            ("HealthCheck=/bin/true", false),
-            ("HealthCheck=/bin/true\nProbePort=Yes", true),
             ("ProbePort=no", false),
         ] {
-            let options = read(&format!("Heartbeat=yes\nPort=80\n{lines}")).unwrap().unwrap();
+            let options = read(&format!("Port=80\n{lines}")).unwrap().unwrap();
             assert_eq!(options.probed_port(), is_probed.then_some(80), "{lines}");
         }
     }
 
     #[test]
-    fn only_a_record_without_later_fields_predates_the_port_probe() {
-        let text = "[X-Muster]\nHeartbeat=yes\nPort=80\nHealthCheck=tcp:81";
-        assert!(!UnitOptions::parse(&"a.service".parse().unwrap(), text).unwrap().predates_port_probe());
-        for (record, predates) in [
-            (r#"{"heartbeat":true}"#, true),
-            (r#"{"heartbeat":true,"checked_port":"80"}"#, false),
-            (r#"{"has_health_check":true,"is_exempt_from_port_probe":true}"#, true),
+    fn a_port_or_a_check_implies_a_heartbeat() {
+        for (lines, expected, missing) in [
+            ("Port=80", true, Some("Heartbeat=yes")),
+            ("HealthCheck=tcp:80\nTag=a", true, Some("Heartbeat=yes")),
+            ("Heartbeat=yes\nPort=80\nHealthCheckStartPeriod=2min", true, Some("HealthCheck=")),
+            ("Heartbeat=yes\nPort=80", true, None),
+            ("Port=80\nHeartbeat=no", false, None),
         ] {
-            assert_eq!(serde_json::from_str::<UnitOptions>(record).unwrap().predates_port_probe(), predates);
+            let text = format!("[X-Muster]\n{lines}");
+            let recorded = UnitOptions::parse(&"a.service".parse().unwrap(), &text).unwrap().has_heartbeat;
+            assert_eq!([read(lines).unwrap().is_some(), recorded], [expected; 2], "{lines}");
+            assert_eq!(line_for_last_release(&unitfile::parse(&text).unwrap()), missing, "{lines}");
         }
     }
 
@@ -453,12 +439,12 @@ mod tests {
     #[test]
     fn invalid_options_give_specific_errors() {
         for (lines, expected) in [
-            ("Port=80", "requires Heartbeat=yes"),
+            ("Tag=a", "requires Heartbeat=yes"),
             ("OnHeartbeatLost=restart", "requires Heartbeat=yes"),
             ("Heartbeat=a b", "expected yes, no"),
             ("Heartbeat=yes\nPort=0", "a port"),
             ("Heartbeat=yes\nHealthCheck=tcp:1\nProbePort=no", "requires Port="),
-            ("Heartbeat=yes\nPort=1\nProbePort=yes", "requires HealthCheck="),
+            ("Port=1\nProbePort=no\nHealthCheckStartPeriod=1", "requires HealthCheck= or Port="),
             ("Heartbeat=yes\nPort=1\nProbePort=1234", "expected yes or no"),
             ("Heartbeat=yes\nHeartbeatTTL=500ms", "whole seconds"),
             ("Heartbeat=yes\nHealthCheck=ping", "invalid health check"),

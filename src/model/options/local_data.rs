@@ -9,11 +9,15 @@ use muster_base::ids::UnitName;
 use muster_base::util::collect::CollectMap;
 
 use crate::unitfile::quadlet::{data_volume_name, is_relative_volume_source};
-use crate::unitfile::{self, UnitFileEntry, command_line};
+use crate::unitfile::{UnitFileEntry, command_line};
 
 /// Paths whose content does not outlive a boot, or belongs to the machine rather than to a unit.
 const TRANSIENT_PATHS: [&str; 10] =
     ["/dev", "/proc", "/run", "/sys", "/tmp", "/var/run", "/etc/localtime", "/etc/timezone", "%t", "%d"];
+
+/// Paths of the host whose content a unit can do without on another machine: logs, caches, locks and the host's configuration.
+const DISPENSABLE_PATHS: [&str; 10] =
+    ["/etc", "/var/cache", "/var/lock", "/var/log", "/var/tmp", "%C", "%E", "%L", "%T", "%V"];
 
 /// A place where a unit keeps data. It is displayed as podman's name of a volume, or as a path.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -60,6 +64,13 @@ impl DataLocation {
             }
             Self::HostPath(_) => false,
         }
+    }
+
+    /// Returns whether a unit that starts without this location has lost something.
+    pub fn is_lasting(&self) -> bool {
+        let Self::HostPath(path) = self else { return true };
+        !DISPENSABLE_PATHS.iter().any(|outer| lies_in(path, outer))
+            && ![".sock", ".socket"].iter().any(|suffix| path.ends_with(suffix))
     }
 
     /// Returns whether `other` is this location, or lies inside it.
@@ -133,16 +144,17 @@ fn storage_entries(entries: &[UnitFileEntry]) -> Vec<UnitFileEntry> {
     found
 }
 
-/// Returns the first assignment that gives the unit a writable volume or a state directory, such as `StateDirectory=db`.
-pub fn local_data_setting(text: &str) -> Option<String> {
-    let entries = unitfile::parse(text).ok()?;
-    let entry = storage_entries(&entries).into_iter().find(keeps_data)?;
-    Some(format!("{}={}", entry.key, entry.value))
-}
-
 /// Returns the unit's writable volumes and directories. They may have specifiers.
 pub fn data_locations(unit: &UnitName, entries: &[UnitFileEntry]) -> BTreeSet<DataLocation> {
     locations_where(unit, entries, keeps_data)
+}
+
+/// Returns the [`data_locations`], and the other [`writable_locations`] that are lasting.
+pub(super) fn recorded_locations(unit: &UnitName, entries: &[UnitFileEntry]) -> BTreeSet<DataLocation> {
+    let mounted = data_locations(unit, entries);
+    let mut locations = writable_locations(unit, entries);
+    locations.retain(|location| location.is_lasting() || mounted.contains(location));
+    locations
 }
 
 /// Returns the [`data_locations`], and the persistent paths of the host that the unit's sandbox lets it write to.
@@ -223,12 +235,16 @@ pub fn external_volumes(entries: &[UnitFileEntry]) -> BTreeSet<DataLocation> {
         .collect()
 }
 
-/// Returns a `Volume=` without a source. podman deletes such a volume with its container.
-pub(crate) fn anonymous_volume(entries: &[UnitFileEntry]) -> Option<&str> {
-    let is_anonymous = |it: &UnitFileEntry| {
-        &*it.section == "Container" && it.key == "Volume" && !it.value.is_empty() && !it.value.contains(':')
-    };
-    effective_entries(entries, is_anonymous).next().map(|entry| entry.value.as_str())
+/// Returns a volume without a source. podman deletes such a volume with its container.
+pub(crate) fn anonymous_volume(entries: &[UnitFileEntry]) -> Option<UnitFileEntry> {
+    storage_entries(entries).into_iter().find(|entry| match (&*entry.section, entry.key.as_str()) {
+        ("Container", "Volume") => !entry.value.contains(':'),
+        ("Container", "Mount") => {
+            entry.value.split(',').any(|option| option == "type=volume")
+                && mount_sources(&entry.value).next().is_none()
+        }
+        _ => false,
+    })
 }
 
 fn mount_sources(value: &str) -> impl Iterator<Item = &str> {
@@ -237,9 +253,7 @@ fn mount_sources(value: &str) -> impl Iterator<Item = &str> {
 
 /// Returns whether the source of a mount can hold a unit's data.
 pub fn is_persistent(source: &str) -> bool {
-    let is_below =
-        |path: &&str| source.strip_prefix(path).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
-    !TRANSIENT_PATHS.iter().any(is_below)
+    !TRANSIENT_PATHS.iter().any(|outer| lies_in(source, outer))
 }
 
 fn keeps_data(entry: &UnitFileEntry) -> bool {
@@ -264,25 +278,45 @@ fn keeps_data(entry: &UnitFileEntry) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::unitfile;
+
+    fn is_sticky(text: &str) -> bool {
+        crate::options::UnitOptions::parse(&"db.service".parse().unwrap(), text).unwrap().is_sticky()
+    }
 
     #[test]
-    fn only_writable_and_persistent_storage_counts() {
-        for line in
-            ["Volume=db.volume:/data", "Volume=/running:/data:Z", "Mount=type=volume,src=db,dst=/data"]
-        {
-            assert_eq!(local_data_setting(&format!("[Container]\n{line}")).as_deref(), Some(line));
-        }
-        for line in [
-            "Volume=/srv/www:/www:ro,Z",
-            "Volume=/cache",
-            "Volume=/run/podman/podman.sock:/var/run/docker.sock",
-            "Volume=db:/data\nVolume=",
-            "Mount=type=tmpfs,dst=/tmp",
-            "Mount=type=bind,source=/srv,dst=/srv,ro",
+    fn a_unit_is_sticky_if_its_file_names_writable_lasting_data() {
+        for text in [
+            "[Container]\nVolume=db.volume:/data",
+            "[Container]\nVolume=config:/etc/app",
+            "[Container]\nVolume=/running:/data:Z",
+            "[Container]\nVolume=/etcd:/data",
+            "[Container]\nMount=type=volume,src=db,dst=/data",
+            "[Pod]\nVolume=db:/data",
+            "[Service]\nStateDirectory=db",
+            "[Service]\nStateDirectory=db\n[X-Muster]\nOnFailure=restart",
+            "[Service]\nReadWritePaths=/var/log/db -/srv/db",
+            "[Service]\nBindPaths=/srv/db:/data",
         ] {
-            assert_eq!(local_data_setting(&format!("[Container]\n{line}")), None, "{line}");
+            assert!(is_sticky(text), "{text}");
         }
-        assert!(local_data_setting("[Service]\nStateDirectory=db").is_some());
+        for text in [
+            "[Container]\nVolume=/srv/www:/www:ro,Z",
+            "[Container]\nVolume=/cache",
+            "[Container]\nVolume=/run/podman/podman.sock:/var/run/docker.sock",
+            "[Container]\nVolume=/srv/app/api.sock:/api.sock\nVolume=/etc/app:/etc/app\nVolume=/var/log/app:/log",
+            "[Container]\nVolume=db:/data\nVolume=",
+            "[Container]\nMount=type=tmpfs,dst=/tmp",
+            "[Container]\nMount=type=bind,source=/srv,dst=/srv,ro",
+            "[Service]\nLogsDirectory=a\nCacheDirectory=a\nRuntimeDirectory=a\nConfigurationDirectory=a",
+            "[Service]\nReadWritePaths=/var/log/a /var/cache/a/ -/run/a /etc/a %L/a /tmp",
+            "[Service]\nStateDirectory=db\n[X-Muster]\nSticky=no",
+            "[Service]\nStateDirectory=db\n[X-Muster]\nOnFailure=move",
+            "[Service]\nStateDirectory=db\n[X-Muster]\nPort=1\nOnHeartbeatLost=move",
+            "[Service]\nStateDirectory=db\n[X-Fleet]\nGlobal=true",
+        ] {
+            assert!(!is_sticky(text), "{text}");
+        }
     }
 
     #[test]

@@ -23,6 +23,7 @@ use serde::{Deserialize, Serialize};
 use muster_base::ids::{SecretName, UnitName};
 
 use super::records::job::JobOptions;
+use super::records::unit::is_zero;
 use super::unitfile::{self, OptionsError, UnitFileEntry, UnitFileError};
 use super::unitfile::{command_line, quadlet};
 use affinity::Affinity;
@@ -33,6 +34,7 @@ use declarations::{
     RESOURCE_OPTIONS, UPDATE_OPTIONS,
 };
 use failure::{OnFailure, OnHeartbeatLost};
+use local_data::DataLocation;
 use resources::ResourceOptions;
 use ties::{Ties, UnitGroup};
 use update_policy::UpdatePolicy;
@@ -44,6 +46,12 @@ pub use values::{UnitPatterns, expand_specifiers};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UnitOptions {
+    /// The [`PARSER_VERSION`] that has derived these options. Only the [migration](crate::migration) reads it.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub parser: u64,
+    /// Why the migration could not parse the unit's file, so that these options are those of an earlier parser.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub parse_error: Option<String>,
     /// `MachineID=`: full id or 8-character id prefix of the required machine.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub machine_id: Option<String>,
@@ -86,23 +94,26 @@ pub struct UnitOptions {
     pub resources: ResourceOptions,
     #[serde(skip_serializing_if = "JobOptions::is_none")]
     pub job: JobOptions,
-    /// Policy for giving the unit's copies a new unit file. If `None`, all restart at once, without health checks.
+    /// Policy for giving the unit's copies a new unit file. Every service that keeps running has one. Other units get a new
+    /// file at once.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub update: Option<Box<UpdatePolicy>>,
-    /// Whether the unit must send heartbeats to count as healthy during an update or after a move. Earlier releases
-    /// stored it only for templates with `Replicas=`.
+    /// Whether the unit must send heartbeats to count as healthy during an update or after a move.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "heartbeat")]
     pub has_heartbeat: bool,
-    /// The file has a `HealthCheck=`. Earlier releases did not store this.
+    /// The file has a `HealthCheck=`, or a `Port=` that is probed.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_health_check: bool,
-    /// `HealthCheckStartPeriod=`, if the file sets it. Earlier releases did not store it.
+    /// `HealthCheckStartPeriod=`, if the file sets it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub start_period_seconds: Option<u64>,
-    /// A check or action has the quotes or escapes of `ExecStart=`. Earlier releases did not store this.
+    /// A check or action has the quotes or escapes of `ExecStart=`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_quoted_commands: bool,
+    /// The values that replace those of the file's command checks, in their order, if the migration has quoted them anew.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub requoted_checks: Vec<String>,
     /// The service name in `Heartbeat=NAME`, by which conditions can refer to this unit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub heartbeat_service: Option<String>,
@@ -120,25 +131,21 @@ pub struct UnitOptions {
     /// The unit's text carries files, such as those of `File=`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_files: bool,
-    /// `Sticky=`: whether the unit stays on the machine on which it first ran.
+    /// Whether the unit stays on the machine on which it first ran: as `Sticky=` says, or else because its file names data.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sticky: Option<bool>,
-    /// The [locations](local_data::data_locations) of the data of a unit that is sticky, or may be in a sticky group. Earlier
-    /// releases stored none, or only those of sticky units.
+    /// The [locations](local_data::recorded_locations) of the data of a unit that is sticky, or may be in a sticky group.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub data: BTreeSet<String>,
     /// The unit's text gives each replica its own volume for a directory such as `./data`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_replica_volumes: bool,
-    /// The values of `PublishPort=`. Earlier releases did not store them.
+    /// The values of `PublishPort=`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<String>,
-    /// The value of `Port=`, if a check connects to that port on loopback. Earlier releases did not store it.
+    /// The value of `Port=`, if another program on that port would pass the unit's checks.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub checked_port: Option<String>,
-    /// The file [predates the probe of `Port=`](Self::predates_port_probe), and has since got only a new secret or image.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub is_exempt_from_port_probe: bool,
     #[serde(skip_serializing_if = "Ties::is_none")]
     pub ties: Ties,
     /// Derived from all units, and never stored.
@@ -150,7 +157,13 @@ pub struct UnitOptions {
     /// The units that share this one's machine, and that systemd stops with it. Derived too.
     #[serde(skip)]
     pub dependents: Vec<UnitName>,
+    /// Another unit names this one in `MachineOf=`. Derived too.
+    #[serde(skip)]
+    pub has_followers: bool,
 }
+
+/// Raise this whenever a file that is already stored would get other options. The migration then derives them again.
+pub const PARSER_VERSION: u64 = 1;
 
 pub(super) const MUSTER_SECTION: &str = "X-Muster";
 
@@ -187,7 +200,7 @@ impl UnitOptions {
     pub fn parse(unit: &UnitName, text: &str) -> Result<Self, UnitFileError> {
         let entries = unitfile::parse(text)?;
         let conditions = ConditionOptions::parse(unit, &entries)?.map(Box::new);
-        let mut options = Self { conditions, ..Self::from_entries(unit, &entries)? };
+        let mut options = Self { parser: PARSER_VERSION, conditions, ..Self::from_entries(unit, &entries)? };
         options.resources = ResourceOptions::parse(&entries)?;
         let ResourceOptions { priority, preempt, .. } = options.resources;
         if options.global && (priority != 0 || preempt) {
@@ -198,44 +211,26 @@ impl UnitOptions {
         options.ties = Ties::parse(unit, &entries);
         options.quadlet = quadlet::is_quadlet(&entries);
         options.ports = ports::published_ports(&entries);
-        options.checked_port = heartbeat::checked_port(unit, &entries);
         options.has_replica_volumes = quadlet::has_replica_volumes(&entries);
-        if options.sticky != Some(false) && !options.global {
-            options.data =
-                local_data::data_locations(unit, &entries).iter().map(ToString::to_string).collect();
-        }
+        options.image_pull = unitfile::image::pull_request(&entries);
         let CredentialOptions { files, secrets, .. } = CredentialOptions::parse(unit, &entries)?;
         (options.has_files, options.secrets) = (!files.is_empty(), secrets);
-        options.parse_update_options(unit, &entries)?;
+        options.set_heartbeat_fields(unit, &entries);
+        options.set_data_fields(unit, &entries);
+        options.update = UpdatePolicy::of_unit(unit, &options, &entries)?.map(Box::new);
         Ok(options)
     }
 
-    fn parse_update_options(
-        &mut self,
-        unit: &UnitName,
-        entries: &[UnitFileEntry],
-    ) -> Result<(), UnitFileError> {
-        let muster_entries = || entries.iter().filter(|entry| &*entry.section == MUSTER_SECTION);
-        let own: Vec<_> = muster_entries().filter(|entry| UPDATE_OPTIONS.contains(&entry.key)).collect();
-        if self.replicas.is_none() {
-            if let Some(entry) = own.first().filter(|_| self.machine_of.iter().any(UnitName::is_template)) {
-                return Err(entry.error("a sidecar template needs Replicas= to be updated in steps".into()));
-            }
-            UpdatePolicy::check_without_replicas(&own, entries, self.global)?;
+    /// Makes a unit sticky if its file names data, unless it says otherwise.
+    fn set_data_fields(&mut self, unit: &UnitName, entries: &[UnitFileEntry]) {
+        if self.sticky == Some(false) || self.global {
+            return;
         }
-        self.image_pull = unitfile::image::pull_request(entries);
-        self.update = UpdatePolicy::parse(&own)?.map(Box::new);
-        let heartbeat = muster_entries().rfind(|entry| entry.key == "Heartbeat");
-        self.has_heartbeat = heartbeat.is_some_and(|entry| unitfile::parse_bool(&entry.value) != Some(false));
-        let named = heartbeat.filter(|entry| unitfile::parse_bool(&entry.value).is_none());
-        self.heartbeat_service = named.map(|entry| expand_specifiers(unit, &entry.value));
-        let check = muster_entries().rfind(|entry| entry.key == "HealthCheck");
-        self.has_health_check = check.is_some_and(|entry| !entry.value.is_empty());
-        let start_period = muster_entries().rfind(|entry| entry.key == "HealthCheckStartPeriod");
-        self.start_period_seconds =
-            start_period.and_then(|entry| update_policy::parse_start_period(&entry.value));
-        self.has_quoted_commands = command_line::depends_on_quoting(entries);
-        Ok(())
+        let locations = local_data::recorded_locations(unit, entries);
+        if !self.moves_after_failure() && locations.iter().any(DataLocation::is_lasting) {
+            self.sticky = Some(true);
+        }
+        self.data = locations.iter().map(ToString::to_string).collect();
     }
 
     pub fn muster_option_names() -> impl Iterator<Item = &'static str> {
@@ -270,7 +265,16 @@ impl UnitOptions {
         self.sticky == Some(true)
     }
 
-    /// Returns whether the unit or another one in its group has `Sticky=yes`.
+    fn moves_after_failure(&self) -> bool {
+        self.on_failure == OnFailure::Move || self.on_heartbeat_lost == OnHeartbeatLost::Move
+    }
+
+    /// Returns whether the file accepts that the unit starts without its data.
+    pub fn gives_up_data(&self) -> bool {
+        self.sticky == Some(false) || self.moves_after_failure() && !self.data.is_empty()
+    }
+
+    /// Returns whether the unit or another one in its group is sticky.
     pub fn stays_with_data(&self) -> bool {
         self.is_sticky() || self.group.as_ref().is_some_and(|group| group.is_sticky)
     }

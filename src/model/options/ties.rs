@@ -23,7 +23,7 @@ pub struct Ties {
     /// `PartOf=`, and the targets in `WantedBy=` and `RequiredBy=`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub part_of: Vec<UnitName>,
-    /// `StopPropagatedFrom=`, which ties nothing. Earlier releases did not store it.
+    /// `StopPropagatedFrom=`, which ties nothing.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub stopped_by: Vec<UnitName>,
     /// The reverse of `stopped_by`: `PropagatesStopTo=`, and the services in `RequiredBy=`.
@@ -42,7 +42,7 @@ pub struct Ties {
 pub struct UnitGroup {
     /// The first of its units.
     pub name: UnitName,
-    /// One of its units has `Sticky=yes`.
+    /// One of its units is sticky.
     #[serde(rename = "sticky")]
     pub is_sticky: bool,
 }

@@ -5,10 +5,15 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use muster_base::ids::UnitName;
+
 use super::declarations::UPDATE_OPTIONS;
+use super::{MUSTER_SECTION, UnitOptions};
 use crate::unitfile::{self, UnitFileEntry, UnitFileError};
 
 const DEFAULT_MIN_HEALTHY_TIME: Duration = Duration::from_secs(30);
+/// Default time for which a copy must stay healthy if its file has already proved itself on another copy.
+const DEFAULT_PROVEN_HEALTHY_TIME: Duration = Duration::from_secs(3);
 pub const DEFAULT_DRAIN_TIME: Duration = Duration::from_secs(5);
 /// Default time that a replica gets to pull its image, start and become healthy.
 const DEFAULT_START_TIMEOUT: Duration = Duration::from_secs(600);
@@ -65,7 +70,7 @@ impl fmt::Display for CountOrPercentage {
     }
 }
 
-/// The update options of a unit file. A field is `None` if the file does not set it.
+/// The update options of a unit file. A field is `None` if the file does not set it, and the usual default applies.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UpdatePolicy {
@@ -94,28 +99,51 @@ pub(super) fn parse_start_period(value: &str) -> Option<u64> {
 }
 
 impl UpdatePolicy {
-    /// Parses the entries of `[X-Muster]` that are named in `UPDATE_OPTIONS`. Returns `None` if there are none.
-    pub fn parse(entries: &[&UnitFileEntry]) -> Result<Option<Self>, UnitFileError> {
-        let Some(last) = entries.last() else { return Ok(None) };
+    /// Returns the policy of a unit whose file has `entries`, and whose other options are `options`. Without update options,
+    /// only a service that keeps running has one.
+    pub(super) fn of_unit(
+        unit: &UnitName,
+        options: &UnitOptions,
+        entries: &[UnitFileEntry],
+    ) -> Result<Option<Self>, UnitFileError> {
+        let is_own =
+            |entry: &&UnitFileEntry| &*entry.section == MUSTER_SECTION && UPDATE_OPTIONS.contains(&entry.key);
+        let own = Vec::from_iter(entries.iter().filter(is_own));
+        let kind = entries.iter().rfind(|entry| &*entry.section == "Service" && entry.key == "Type");
+        let exits = kind.is_some_and(|entry| entry.value == "oneshot")
+            && !unitfile::is_option_true(entries, "Service", "RemainAfterExit");
+        if options.replicas.is_none() {
+            let is_sidecar = options.machine_of.iter().any(UnitName::is_template);
+            Self::check_without_replicas(&own, exits, options.global || is_sidecar)?;
+        }
+        if own.is_empty() && (exits || unit.suffix() != "service" || options.job.is_scheduled()) {
+            return Ok(None);
+        }
+        let mut policy = Self::parse(&own)?;
+        // The new program may have changed the data in a way that the old one cannot read.
+        if options.is_sticky() {
+            policy.auto_revert.get_or_insert(false);
+        }
+        Ok(Some(policy))
+    }
+
+    fn parse(entries: &[&UnitFileEntry]) -> Result<Self, UnitFileError> {
         let mut policy = Self::default();
         for entry in entries {
             policy.set_option(&entry.key, &entry.value).map_err(|problem| entry.error(problem.into()))?;
         }
-        let Some((key, problem)) = policy.find_conflicting_option() else { return Ok(Some(policy)) };
+        let Some(((key, problem), last)) = policy.find_conflicting_option().zip(entries.last()) else {
+            return Ok(policy);
+        };
         Err(entries.iter().rfind(|entry| entry.key == key).unwrap_or(last).error(problem))
     }
 
-    /// Rejects the options in `own` that could have no effect on a single or global unit, whose file has `entries`.
-    pub fn check_without_replicas(
+    /// Rejects the options in `own` that could have no effect on a unit without `Replicas=`.
+    fn check_without_replicas(
         own: &[&UnitFileEntry],
-        entries: &[UnitFileEntry],
-        is_global: bool,
+        exits: bool,
+        has_copies: bool,
     ) -> Result<(), UnitFileError> {
-        let value = |key: &str| {
-            entries.iter().rfind(|it| &*it.section == "Service" && it.key == key).map(|it| it.value.as_str())
-        };
-        let exits = value("Type") == Some("oneshot")
-            && value("RemainAfterExit").and_then(unitfile::parse_bool) != Some(true);
         for entry in own {
             let needs_copies = entry.key == "MaxUnavailable" || entry.value.eq_ignore_ascii_case("canary");
             let problem = match entry.key.as_str() {
@@ -123,9 +151,7 @@ impl UpdatePolicy {
                     "a oneshot service exits, so an update cannot check its health; remove this line"
                 }
                 "MaxSurge" => "applies only to templates with Replicas=",
-                _ if needs_copies && !is_global => {
-                    "needs Replicas= or Global=true; for a single unit, use only Update=rolling"
-                }
+                _ if needs_copies && !has_copies => "needs Replicas= or Global=true; remove this line",
                 _ => continue,
             };
             return Err(entry.error(problem.into()));
@@ -186,6 +212,11 @@ impl UpdatePolicy {
         }
     }
 
+    /// Returns whether the file says how many replicas may be unavailable at once.
+    pub fn sets_pace(&self) -> bool {
+        self.strategy == UpdateStrategy::Replace || self.max_unavailable.is_some()
+    }
+
     /// Returns whether the file sets `MaxUnavailable=0`. Otherwise an update without room for `MaxSurge=` proceeds in place.
     pub fn forbids_unavailable(&self) -> bool {
         self.max_unavailable == Some(CountOrPercentage::Count(0))
@@ -196,9 +227,14 @@ impl UpdatePolicy {
         self.max_surge.map_or(0, |share| share.to_count(replicas))
     }
 
-    /// Returns how long an updated replica must stay healthy before it counts as successfully updated.
+    /// Returns how long the first replica with a new file must stay healthy before it counts as successfully updated.
     pub fn min_healthy_time(&self) -> Duration {
         self.configured_healthy_time().unwrap_or(DEFAULT_MIN_HEALTHY_TIME)
+    }
+
+    /// Returns that time for each later replica, and for a restarted one.
+    pub fn later_healthy_time(&self) -> Duration {
+        self.configured_healthy_time().unwrap_or(DEFAULT_PROVEN_HEALTHY_TIME)
     }
 
     /// Returns `UpdateHealthy=` if the unit file sets it.
@@ -242,10 +278,11 @@ impl UpdatePolicy {
         self.auto_revert != Some(false)
     }
 
+    /// Leaves out what restates a default.
     pub fn to_unit_file_lines(&self) -> Vec<String> {
         let span = |ms: u64| humantime::format_duration(Duration::from_millis(ms)).to_string();
         let values = [
-            Some(format!("{:?}", self.strategy).to_lowercase()),
+            (self.strategy != UpdateStrategy::Rolling).then(|| format!("{:?}", self.strategy).to_lowercase()),
             self.max_unavailable.map(|share| share.to_string()),
             self.max_surge.map(|share| share.to_string()),
             self.healthy_ms.map(span),
@@ -264,7 +301,6 @@ impl UpdatePolicy {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::options::UnitOptions;
 
     fn parse(lines: &str) -> Result<UpdatePolicy, String> {
         let text = format!("[X-Muster]\nReplicas=8\n{lines}\n");
@@ -284,6 +320,23 @@ mod tests {
             let policy = parse(lines).unwrap();
             assert_eq!((policy.max_unavailable(8), policy.max_surge(8)), sizes, "{lines}");
             assert_eq!(parse(&policy.to_unit_file_lines().join("\n")), Ok(policy));
+        }
+    }
+
+    #[test]
+    fn a_service_that_keeps_running_is_updated_in_steps_and_reverted_unless_it_is_sticky() {
+        for (unit, text, reverts) in [
+            ("a.service", "[Service]\nExecStart=/a", Some(true)),
+            ("a.service", "[Service]\nType=oneshot\nRemainAfterExit=yes", Some(true)),
+            ("a@.service", "[X-Fleet]\nMachineOf=web@%i.service\n[X-Muster]\nUpdate=canary", Some(true)),
+            ("a.service", "[Service]\nStateDirectory=a", Some(false)),
+            ("a.service", "[X-Muster]\nSticky=yes\nUpdate=rolling", Some(false)),
+            ("a.service", "[Service]\nStateDirectory=a\n[X-Muster]\nAutoRevert=yes", Some(true)),
+            ("a.service", "[Service]\nType=oneshot", None),
+            ("a.socket", "[Socket]\nListenStream=1", None),
+        ] {
+            let options = UnitOptions::parse(&unit.parse().unwrap(), text).unwrap();
+            assert_eq!(options.update.map(|policy| policy.reverts_on_failure()), reverts, "{text}");
         }
     }
 

@@ -34,7 +34,7 @@ pub struct AdoptionRecord {
     /// Budgets that count the unit, in addition to those whose patterns match its name.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub budgets: Vec<String>,
-    /// The agent tries `port` after a TCP or HTTP check. Earlier releases did not store this.
+    /// The agent tries `port`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub probe_port: bool,
 }
@@ -56,8 +56,8 @@ impl AdoptionRecord {
         };
         let checks = self.health_checks.iter().map(parse).collect::<Result<_, _>>()?;
         let service_info = ServiceInfo { port: self.port, tags: self.tags.clone(), ..ServiceInfo::default() };
-        let probe_port = (!self.probe_port).then_some(false);
-        Ok(HeartbeatOptions { service_info, checks, probe_port, ..HeartbeatOptions::default() })
+        let may_keep_port_closed = !self.probe_port;
+        Ok(HeartbeatOptions { service_info, checks, may_keep_port_closed, ..HeartbeatOptions::default() })
     }
 }
 

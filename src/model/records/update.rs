@@ -167,7 +167,9 @@ impl ReplicaCounts {
 
 /// Returns whether `record` is the record that a replica has from its updated template.
 pub fn is_updated_replica(unit: &UnitName, record: &UnitRecord) -> bool {
-    record.update.is_some() && record.options.replicas.is_some() && !unit.is_template()
+    // A sidecar's count is that of its target.
+    let count = record.options.replicas.or(record.replicas_override);
+    record.update.is_some() && count.is_some() && !unit.is_template()
 }
 
 /// Rewrites the records in `units` to describe the version that each unit should run, and adds and removes replicas as

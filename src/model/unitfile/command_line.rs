@@ -4,19 +4,8 @@ use muster_base::ids::UnitName;
 
 use super::{UnitFileEntry, UnitFileError};
 
-/// The rule by which the commands of a stored unit's checks and actions are split into arguments.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CommandQuoting {
-    /// As [`split`] does.
-    Systemd,
-    /// At spaces only, as in the first releases.
-    None,
-    /// The record does not tell which release stored it.
-    Unknown,
-}
-
-/// Returns whether a command of `[X-Muster]` has a different meaning under each [`CommandQuoting`].
-pub fn depends_on_quoting(entries: &[UnitFileEntry]) -> bool {
+/// Returns whether a command of `[X-Muster]` has quotes or escapes.
+pub(crate) fn depends_on_quoting(entries: &[UnitFileEntry]) -> bool {
     let mut own = entries.iter().filter(|entry| &*entry.section == "X-Muster");
     own.any(|entry| {
         (entry.key == "OnHeartbeatLost" || entry.key == "HealthCheck" && entry.value.starts_with('/'))
@@ -24,7 +13,7 @@ pub fn depends_on_quoting(entries: &[UnitFileEntry]) -> bool {
     })
 }
 
-pub fn split_at_spaces(line: &str) -> Vec<String> {
+pub(crate) fn split_at_spaces(line: &str) -> Vec<String> {
     line.split_whitespace().map(Into::into).collect()
 }
 
@@ -63,7 +52,7 @@ pub fn split(line: &str) -> Result<Vec<String>, &'static str> {
         .ok_or("an argument has a NUL or is not UTF-8")
 }
 
-/// Splits a line with invalid quoting at its spaces, as version 0.2 does, so that its stored units keep working.
+/// Like [`split`], but splits a line with invalid quoting at its spaces. Only new files are checked for that.
 pub fn split_leniently(line: &str) -> Vec<String> {
     split(line).unwrap_or_else(|_| split_at_spaces(line))
 }

@@ -8,6 +8,7 @@ use super::start_check;
 use super::{UnitFileEntry, UnitFileError};
 use crate::nearest::most_similar_word;
 use crate::options::declarations::CREDENTIAL_OPTIONS;
+use crate::options::local_data::anonymous_volume;
 use crate::options::{self, MUSTER_SECTION, UnitOptions};
 use crate::records::job;
 use crate::unitfile;
@@ -21,7 +22,7 @@ const MAX_TYPO_DISTANCE: usize = 2;
 ///
 /// # Errors
 /// Fails if a section name is misspelled or `OnPartition=` is in the wrong section. Also fails if sandbox options would
-/// block the `ExecCondition=` that `OnPartition=stop` adds.
+/// block the `ExecCondition=` that `OnPartition=stop` adds, or if `Sticky=yes` could not keep a volume.
 pub fn check_unit_file(text: &str) -> Result<(), UnitFileError> {
     let entries = unitfile::parse(text)?;
     super::command_line::check_quoting(&entries)?;
@@ -31,6 +32,13 @@ pub fn check_unit_file(text: &str) -> Result<(), UnitFileError> {
                 entry.error(format!("has no effect in [{}]: did you mean [{intended}]?", entry.section))
             );
         }
+    }
+    if let Some(volume) = anonymous_volume(&entries)
+        && unitfile::is_option_true(&entries, MUSTER_SECTION, "Sticky")
+    {
+        let problem = "podman deletes a volume without a name at each stop, despite Sticky=yes; give it a name, as in \
+                       Volume=NAME:PATH";
+        return Err(volume.error(problem.into()));
     }
     let policy = entries.iter().rfind(|entry| entry.key == "OnPartition");
     if policy.map_or(!job::schedule_entries(&entries).is_empty(), |entry| entry.value == "stop") {

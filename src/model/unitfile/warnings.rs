@@ -5,16 +5,15 @@ use muster_base::ids::UnitName;
 use super::quadlet::{self, QuadletFiles};
 use super::{UnitFileEntry, parse_bool};
 use crate::options::credentials::CredentialOptions;
-use crate::options::local_data::anonymous_volume;
 use crate::options::ports::published_dns_port;
-use crate::options::{UnitOptions, heartbeat, resources};
-use crate::{replicas, unitfile};
+use crate::options::{UnitOptions, resources};
+use crate::unitfile;
 
 pub fn setting_warnings(unit: &UnitName, text: &str) -> Vec<String> {
     let entries = unitfile::parse(text).unwrap_or_default();
     let mut warnings: Vec<String> = resources::unclaimed_weight_warning(&entries).into_iter().collect();
     warnings.extend(missing_watchdog_warning(&entries));
-    warnings.extend(closed_port_warnings(unit, text));
+    warnings.extend(only_copy_warning(unit, text));
     let Ok(Some(files)) = QuadletFiles::parse(text) else { return warnings };
     if let Some((key, sign)) =
         files.entries().find_map(|(_, entry)| Some((&entry.key, rootless_sign(entry)?)))
@@ -60,11 +59,6 @@ pub fn setting_warnings(unit: &UnitName, text: &str) -> Vec<String> {
              name an address, as in PublishPort=192.0.2.1:53:53"
         )
     }));
-    let sticky = entries.iter().rfind(|it| &*it.section == "X-Muster" && it.key == "Sticky");
-    let is_sticky = sticky.is_some_and(|it| parse_bool(&it.value) == Some(true));
-    warnings.extend(anonymous_volume(&entries).filter(|_| is_sticky).map(|path| {
-        format!("Volume={path} has no name, so podman deletes it at each stop, despite Sticky=yes; use Volume=NAME:{path}")
-    }));
     warnings.extend(credentials.implied_read_only.iter().map(|path| {
         format!(
             "./{path} is mounted read-only, because each machine gets a copy; add the option ro to confirm"
@@ -73,25 +67,15 @@ pub fn setting_warnings(unit: &UnitName, text: &str) -> Vec<String> {
     warnings
 }
 
-/// Names the steps in which a new copy that refuses clients would replace a working one.
-fn closed_port_warnings(unit: &UnitName, text: &str) -> Vec<String> {
-    // A template's options are valid only with an instance in place of `%i`.
-    let instance = replicas::instance_names(unit, 1).find(|_| unit.is_template());
-    let heartbeat = heartbeat::parse_options(instance.as_ref().unwrap_or(unit), text).ok().flatten();
-    let Some(heartbeat) = heartbeat.filter(|it| it.service_info.port.is_some()) else { return Vec::new() };
-    let unprobed = (heartbeat.probed_port().is_none() && heartbeat.probe_port.is_none()).then(|| {
-        let remedy = if heartbeat.checks.is_empty() { "add HealthCheck=tcp:PORT" } else { "set ProbePort=yes" };
-        format!(
-            "nothing tries Port=, so a new copy that refuses clients can replace a working one; {remedy}, or accept that \
-             with ProbePort=no"
-        )
-    });
-    let options = UnitOptions::parse(unit, text).unwrap_or_default();
+/// Warns that a restart for a key may replace the only copy of a service with one that refuses clients.
+fn only_copy_warning(unit: &UnitName, text: &str) -> Option<String> {
+    let options = UnitOptions::parse(unit, text).ok()?;
+    let has_port =
+        unitfile::parse(text).ok()?.iter().any(|it| &*it.section == "X-Muster" && it.key == "Port");
     let is_single = !options.global && options.replicas.map_or(unit.instance().is_none(), |count| count == 1);
-    let restarts =
-        is_single && options.conditions.is_some_and(|conditions| !conditions.restart_on.is_empty());
-    let restart = "RestartOn= restarts the only copy, and nothing undoes that if it then refuses clients; run two replicas";
-    unprobed.into_iter().chain(restarts.then(|| restart.into())).collect()
+    (has_port && is_single && !options.conditions?.restart_on.is_empty()).then(|| {
+        "RestartOn= restarts the only copy, and nothing undoes that if it then refuses clients; run two replicas".into()
+    })
 }
 
 /// Warns about a command of Muster that retries for ever, and shows that only through systemd's watchdog.
@@ -141,13 +125,10 @@ mod tests {
             ("UserNS=keep-id:uid=1000", "containers run as root"),
             ("Pull=sometimes", "does not know this Pull="),
             ("StartWithPod=false", "muster apply"),
-            ("Volume=/data\n[X-Muster]\nSticky=yes", "Volume=/data has no name"),
             ("Volume=./data:/data:Z", "./data becomes the podman volume muster-web_data"),
             ("Volume=./a:/a\n[X-Muster-File a]\nLine=\"\"", "./a is mounted read-only"),
             ("[n.network/Service]\nRestart=always", "n.network: Restart= is ignored"),
             ("[Service]\nCPUWeight=10000", "reserves no CPU"),
-            ("[X-Muster]\nHeartbeat=yes\nPort=80", "add HealthCheck=tcp:PORT"),
-            ("[X-Muster]\nHeartbeat=yes\nPort=80\nHealthCheck=/bin/true", "set ProbePort=yes"),
             ("[X-Muster]\nHeartbeat=yes\nPort=80\nProbePort=no\nRestartOn=key:/a", "the only copy"),
         ] {
             assert!(

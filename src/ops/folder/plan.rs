@@ -146,7 +146,7 @@ impl ApplyPlan {
         prune: bool,
     ) -> Self {
         let triggers = triggers_by_target(folder);
-        let roles = dependent_roles(folder, view, same_text);
+        let roles = dependent_roles(folder, view);
         let step = |(unit, file): (&UnitName, &FolderFile)| {
             let mut step = plan_step_for_file(
                 unit,
@@ -248,16 +248,9 @@ fn triggers_by_target(folder: &UnitFolder) -> BTreeMap<UnitName, UnitName> {
 type UnitRole = (DesiredUnitState, String);
 
 /// Finds the units whose state follows from other units: handlers, which systemd starts, and sidecar templates.
-fn dependent_roles(
-    folder: &UnitFolder,
-    view: &ClusterView,
-    same_text: &BTreeSet<UnitName>,
-) -> BTreeMap<UnitName, UnitRole> {
-    // An unchanged file keeps its record, which an earlier release may have derived.
-    let record_of = |unit: &UnitName| {
-        let (stored, file) = (stored_record(view, unit), folder.files.get(unit).map(|it| &it.parsed.record));
-        stored.filter(|it| file.is_none_or(|file| file.hash == it.hash) || same_text.contains(unit)).or(file)
-    };
+fn dependent_roles(folder: &UnitFolder, view: &ClusterView) -> BTreeMap<UnitName, UnitRole> {
+    let record_of =
+        |unit: &UnitName| folder.files.get(unit).map(|it| &it.parsed.record).or(stored_record(view, unit));
     let mut roles = BTreeMap::new();
     for (unit, record) in folder.files.keys().filter_map(|unit| Some((unit, record_of(unit)?))) {
         for handler in &record.options.ties.handlers {
@@ -319,14 +312,14 @@ fn plan_step_for_file(
     };
     let mut notes: Vec<String> = role.into_iter().collect();
     notes.extend(scale_to.and(stored_count).map(|count| format!("was scaled to {count} by hand")));
-    let has_update_policy = record.options.update.is_some();
+    let is_in_steps = stored.is_some_and(|stored| crate::is_updated_in_steps(unit, stored, record));
     let is_launched = stored.is_some_and(|stored| stored.desired == DesiredUnitState::Launched);
     let had_replicas = stored.is_some_and(|stored| unit.is_template() && stored.options.replicas.is_some());
     match action {
         ApplyAction::Update if had_replicas && count.is_none() => {
             notes.push("no longer has Replicas=, so all replicas are removed".into());
         }
-        ApplyAction::Update if has_update_policy && is_launched => notes.push("rolling update".into()),
+        ApplyAction::Update if is_in_steps => notes.push("rolling update".into()),
         ApplyAction::Update if trigger.is_some() && !is_launched => {
             let mut states = view.states.get(unit).into_iter().flat_map(BTreeMap::values);
             let is_busy = states.any(|state| state.active.is_running_or_starting());

@@ -1,4 +1,4 @@
-//! Moves a unit on request, and warns about data that a move leaves behind.
+//! Moves a unit on request, and says what a move or a drain means for units and their data.
 
 pub mod drain_targets;
 pub mod locations;
@@ -6,18 +6,15 @@ pub(crate) mod readers;
 pub mod transfer;
 mod usage;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use muster_base::ids::{MachineId, UnitName};
-use muster_base::util::concurrent::run_concurrently;
 use muster_base::util::text::abridged_list;
 use muster_client::{Client, PutOptions};
 use muster_cluster::EnrolledMachines;
-use muster_cluster::view::placement_notes::may_leave_data_behind;
 use muster_model::groups::{group_members, with_dependents};
 use muster_model::homes::verdict::{PlannedStart, judge_data};
 use muster_model::homes::{MoveRequest, move_key};
-use muster_model::options::local_data::local_data_setting;
 use muster_model::records::unit::{DesiredUnitState, UnitRecord};
 use muster_model::replicas;
 use muster_model::withdrawal::{LastCopyWait, PlannedStepKind};
@@ -30,10 +27,7 @@ use muster_schedule::placement::planner::homes::{
 
 use super::machine::{old_agent_warning, require_current_agents};
 use super::preview::load_cluster;
-use super::{OpsError, read_record, read_stored_unit_file};
-
-/// Limit on the unit files that one search for local data reads.
-const MAX_EXAMINED_FILES: usize = 2000;
+use super::{OpsError, read_record};
 
 /// A move that the scheduler could make now.
 pub struct UnitMove {
@@ -95,12 +89,12 @@ impl UnitMove {
             }
             result => result?,
         }
-        let mut warnings = data_warnings(client, &cluster.units, &units).await?;
         let leaves_home = |it: &&UnitName| {
             cluster.units[*it].options.is_sticky() && home_of(&cluster, it).is_some_and(|home| home != target)
         };
-        warnings
-            .extend(units.iter().filter(leaves_home).map(|unit| describe_new_home(&cluster, unit, target)));
+        let mut warnings = Vec::from_iter(
+            units.iter().filter(leaves_home).map(|unit| describe_new_home(&cluster, unit, target)),
+        );
         warnings.extend(old_copy_warnings(client, &cluster, units.iter().filter(leaves_home)).await?);
         warnings.extend(outage_warning(&cluster, &units));
         warnings.extend(limits_of_moves(&cluster, &units));
@@ -141,10 +135,9 @@ fn foreign_copies(
 
 /// Names the units that would start a stopped sticky unit on its new machine, before its data is there.
 fn unwanted_start(cluster: &ClusterState, unit: &UnitName) -> Option<String> {
-    let record = cluster
-        .units
-        .get(unit)
-        .filter(|_| cluster.homes.contains_key(unit) && !cluster.running.contains_key(unit))?;
+    let record = cluster.units.get(unit).filter(|record| {
+        record.options.is_sticky() && cluster.homes.contains_key(unit) && !cluster.running.contains_key(unit)
+    })?;
     let pulls_in = |other: &UnitRecord| {
         other.desired == DesiredUnitState::Launched && !other.options.ties.requires.is_empty()
     };
@@ -242,50 +235,17 @@ pub(super) fn limits_of_moves<'a>(
     abrupt.into_iter().chain(old_agent_warning(old_agents.map(|machine| machine.hostname.as_str()))).collect()
 }
 
-/// Returns the warning for a unit file that keeps data on its machine.
-pub(super) fn data_warning(unit: &UnitName, text: &str) -> Option<String> {
-    Some(format!(
-        "{unit} has {}, but a move leaves that data behind; set Sticky=yes in [X-Muster], or Sticky=no to accept that",
-        local_data_setting(text)?
-    ))
-}
-
-/// Returns a warning for each of the `moving` units that would leave data behind. Replicas count once.
-pub async fn data_warnings(
-    client: &Client,
-    units: &BTreeMap<UnitName, UnitRecord>,
-    moving: impl IntoIterator<Item = &UnitName>,
-) -> Result<Vec<String>, OpsError> {
-    let mut by_hash = BTreeMap::new();
-    for (unit, record) in moving.into_iter().filter_map(|unit| units.get_key_value(unit)) {
-        if by_hash.len() < MAX_EXAMINED_FILES
-            && !by_hash.contains_key(&record.hash)
-            && may_leave_data_behind(units, unit)
-        {
-            by_hash.insert(&record.hash, unit);
-        }
-    }
-    let reads = by_hash.iter().map(|(hash, unit)| read_stored_unit_file(client, unit, hash)).collect();
-    let mut warnings = BTreeSet::new();
-    for (text, unit) in run_concurrently(reads).await.into_iter().zip(by_hash.values()) {
-        match text {
-            // The unit has just been replaced or destroyed.
-            Err(OpsError::Corrupt(_)) => {}
-            text => warnings.extend(data_warning(unit, &text?)),
-        }
-    }
-    Ok(warnings.into_iter().collect())
-}
-
-/// Returns the units on a machine that a drain leaves there, because of `Sticky=yes`.
+/// Returns the units on a machine that a drain leaves there, because they stay with their data.
 pub fn sticky_units_on<'a>(cluster: &'a ClusterState, id: &'a MachineId) -> Vec<&'a UnitName> {
     units_on(cluster, id).filter(|unit| cluster.units[*unit].options.stays_with_data()).collect()
 }
 
-/// Returns the `Sticky=yes` units whose data is on a machine, including those that are unloaded or scaled away.
+/// Returns the sticky units whose data is on a machine, including those that are unloaded or scaled away.
 pub fn units_at_home<'a>(cluster: &'a ClusterState, id: &'a MachineId) -> BTreeSet<&'a UnitName> {
     let exists = |unit: &&UnitName| {
-        is_home_in_use(cluster, unit) || unit.template().is_some_and(|it| is_home_in_use(cluster, &it))
+        is_home_in_use(cluster, unit)
+            || !cluster.units.contains_key(*unit)
+                && unit.template().is_some_and(|it| is_home_in_use(cluster, &it))
     };
     let recorded =
         cluster.homes.iter().filter(|(_, home)| home.machine == *id).map(|(unit, _)| unit).filter(exists);
@@ -294,19 +254,13 @@ pub fn units_at_home<'a>(cluster: &'a ClusterState, id: &'a MachineId) -> BTreeS
 
 /// Names the units that a drain of machine `id` leaves there, those whose data it leaves there, and those that cannot move
 /// until another copy is repaired.
-pub async fn drain_warnings(
-    client: &Client,
-    cluster: &ClusterState,
-    id: &MachineId,
-    moves_data: bool,
-) -> Result<Vec<String>, OpsError> {
-    let moving: Vec<&UnitName> = units_on(cluster, id).collect();
-    let mut warnings = data_warnings(client, &cluster.units, moving).await?;
+pub fn drain_warnings(cluster: &ClusterState, id: &MachineId, moves_data: bool) -> Vec<String> {
     let stays = |unit: &UnitName| {
         let data = if cluster.units[unit].options.is_sticky() { "its data" } else { "its group's data" };
         format!("{unit} stays with {data}; `muster unit move {unit} --to MACHINE --with-data` moves both")
     };
-    warnings.extend(sticky_units_on(cluster, id).into_iter().filter(|_| !moves_data).map(stays));
+    let mut warnings =
+        Vec::from_iter(sticky_units_on(cluster, id).into_iter().filter(|_| !moves_data).map(stays));
     warnings.extend(uncopied_data_warnings(cluster, id));
     let gate = ServiceGate::default();
     let leaving =
@@ -319,7 +273,7 @@ pub async fn drain_warnings(
     ));
     let waits = leaving.into_iter().filter_map(|unit| wait_for_repair(cluster, &gate, [unit]));
     warnings.extend(waits.map(|wait| format!("the drain will wait for {}", wait.reason())));
-    Ok(warnings)
+    warnings
 }
 
 /// Returns a warning for each unit that has moved off a machine without its data.

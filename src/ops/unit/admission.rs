@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 
 use muster_base::ids::UnitName;
 use muster_client::{Client, EarlyExpiryRisk};
-use muster_cluster::view::placement_notes::may_leave_data_behind;
+use muster_cluster::view::placement_notes::describe_tied_replicas;
 use muster_cluster::{ClusterView, MachineLookup, Snapshot, expand_units, machine_infos};
 use muster_model::options::credentials::{credential_warnings, podman_secret_names};
+use muster_model::options::heartbeat;
 use muster_model::records::secret;
 use muster_model::records::unit::{DesiredUnitState, PartitionPolicy, PlacementRecord, UnitRecord};
-use muster_model::unitfile::command_line::{self, CommandQuoting};
 use muster_model::unitfile::passwords::password_warnings;
 use muster_model::unitfile::reserved_units::reserved_name_reason;
 use muster_model::unitfile::{self, image, lint};
@@ -22,7 +22,6 @@ use super::files::check_replica_options;
 use super::records::UnitRecords;
 use crate::conditions::check_conditions;
 use crate::machine::{read_old_agent_warning, require_current_agents};
-use crate::placement::data_warning;
 use crate::placement::readers::{read_volumes, stray_reader_warning};
 use crate::preview::load_cluster;
 use crate::{OpsError, ParsedUnit, read_record, read_stored_unit_file};
@@ -74,7 +73,7 @@ pub(super) async fn admit(
     let submitted: Vec<_> = offered.iter().filter_map(|it| it.new_record()).collect();
     let mut warnings = check_conditions(client, &submitted).await?;
     require_credential_support(client, &offered).await?;
-    warnings.extend(local_data_warnings(client, &offered).await?);
+    warnings.extend(group_warnings(client, &offered).await?);
     let stops_serving_copy = |effect: &UnitEffect| {
         (effect.replaces_file() || effect.change.request == UnitCommand::RestartInSteps)
             && effect
@@ -94,7 +93,6 @@ pub(super) async fn admit(
             found.extend(image::unrecorded_image_warning(&file.text));
             found.extend(surge_warning(client, effect).await);
             found.extend(connection_data_warning(client, effect, effects).await);
-            found.extend(quoting_warning(client, effect, file).await);
             found.extend(effect.starts_former_job().then(|| FORMER_JOB_NOTE.into()));
             warnings.extend(found.iter().map(|warning| format!("{}: {warning}", effect.change.unit)));
         }
@@ -119,6 +117,7 @@ pub(super) async fn admit_file(
         require_known_machine(client, unit, &file.record).await?;
     }
     require_safe_lease_expiry(client, unit, &file.record).await?;
+    require_heartbeat_support(client, unit, &file.text).await?;
     require_check_option_support(client, unit, &file.text).await?;
     if file.record.options.update.is_some() && file.record.options.replicas.is_none() {
         require_current_agents(client, unit, "Update= for units that have no Replicas=").await?;
@@ -127,6 +126,27 @@ pub(super) async fn admit_file(
         require_current_agents(client, unit, "Sticky=").await?;
     }
     require_job_support(client, unit, &file.record).await
+}
+
+/// Fails while an agent of release 0.4 is registered that would send no heartbeat for this file.
+async fn require_heartbeat_support(client: &Client, unit: &UnitName, text: &str) -> Result<(), OpsError> {
+    let Some(line) = heartbeat::line_for_last_release(&unitfile::parse(text).unwrap_or_default()) else {
+        return Ok(());
+    };
+    let snapshot = match Snapshot::load(client, &[model::MACHINES_DIR]).await {
+        // The user's rights cover only some units.
+        Err(error) if error.is_denied() => return Ok(()),
+        snapshot => snapshot?,
+    };
+    let Some((_, old)) = snapshot.machines.all_valid().find(|(_, info)| info.version.starts_with("0.4."))
+    else {
+        return Ok(());
+    };
+    let reason = format!(
+        "{} runs Muster {}, which needs {line} in this file; add that, or run `muster upgrade`",
+        old.hostname, old.version
+    );
+    Err(OpsError::refused(unit, reason))
 }
 
 /// Fails if a new file or more replicas give a replica an invalid option.
@@ -173,21 +193,6 @@ async fn connection_data_warning(client: &Client, effect: &UnitEffect, all: &[Un
     Some(format!("with Accept=yes, Muster can neither copy {location} nor notice if it vanishes"))
 }
 
-/// Returns a warning if a command may change its meaning, because an earlier release stored the file that is replaced.
-async fn quoting_warning(client: &Client, effect: &UnitEffect, file: &ParsedUnit) -> Option<String> {
-    let before = effect.before.as_ref().filter(|_| file.record.options.has_quoted_commands)?;
-    if before.options.command_quoting() == CommandQuoting::Systemd {
-        return None;
-    }
-    let stored = read_stored_unit_file(client, &effect.change.unit, &before.hash).await.ok()?;
-    command_line::depends_on_quoting(&unitfile::parse(&stored).ok()?).then(|| {
-        "HealthCheck= and OnHeartbeatLost= of the new file have the quoting of ExecStart=, while Muster 0.2 passed \
-         quotes and backslashes on to the program; to keep them, put the argument in single quotes and double each \
-         backslash"
-            .into()
-    })
-}
-
 /// Returns a warning if the change begins an update that relies on `MaxSurge=`, and no extra replica could be placed.
 async fn surge_warning(client: &Client, effect: &UnitEffect) -> Option<String> {
     let (template, record) = effect.new_record().filter(|_| effect.starts_rolling_update())?;
@@ -226,18 +231,17 @@ async fn require_check_option_support(client: &Client, unit: &UnitName, text: &s
     require_current_agents(client, unit, &format!("{option}=")).await
 }
 
-/// Warns about new files that keep data on a machine, unless their unit or its group says what a move should do.
-async fn local_data_warnings(client: &Client, effects: &[&UnitEffect]) -> Result<Vec<String>, OpsError> {
-    let warnings = effects.iter().filter_map(|effect| {
-        let file = effect.new_file().filter(|file| file.record.options.sticky.is_none())?;
-        Some((&effect.change.unit, data_warning(&effect.change.unit, &file.text)?))
-    });
-    let mut warnings: Vec<_> = warnings.collect();
+/// Warns about new files that read the volume of a sticky unit without following it, or that tie all replicas to one machine.
+async fn group_warnings(client: &Client, effects: &[&UnitEffect]) -> Result<Vec<String>, OpsError> {
+    let has_ties =
+        |file: &ParsedUnit| !file.record.options.ties.is_none() || !file.record.options.machine_of.is_empty();
+    let tied = effects.iter().filter(|effect| effect.new_file().is_some_and(has_ties));
+    let tied = Vec::from_iter(tied.map(|effect| &effect.change.unit).filter(|unit| unit.is_template()));
     let readers = effects.iter().filter_map(|effect| Some((&effect.change.unit, &effect.new_file()?.text)));
     let read = Vec::from_iter(
         readers.flat_map(|(unit, text)| read_volumes(unit, text).map(move |volume| (unit, volume))),
     );
-    if warnings.is_empty() && read.is_empty() {
+    if read.is_empty() && tied.is_empty() {
         return Ok(Vec::new());
     }
     let mut units = match Snapshot::load(client, &[model::UNITS_DIR]).await {
@@ -251,9 +255,10 @@ async fn local_data_warnings(client: &Client, effects: &[&UnitEffect]) -> Result
         );
     }
     expand_units(&mut units, &BTreeMap::new(), &BTreeMap::new());
-    warnings.retain(|(unit, _)| may_leave_data_behind(&units, unit));
     let of_readers = read.iter().filter_map(|(unit, volume)| stray_reader_warning(&units, unit, volume));
-    Ok(warnings.into_iter().map(|(_, warning)| warning).chain(of_readers).collect())
+    let of_replicas =
+        tied.iter().filter_map(|unit| Some(format!("{unit}: {}", describe_tied_replicas(&units, unit)?)));
+    Ok(of_readers.chain(of_replicas).collect())
 }
 
 /// Fails if a sidecar template is started, but the template that it follows has no replicas, even after the changes `all`.

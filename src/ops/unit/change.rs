@@ -159,11 +159,7 @@ impl ChangeRequest {
         if let Some(record) = after.as_mut().filter(|_| self.request == UnitCommand::RestartInSteps) {
             request_restart(record, records.file(unit).map_or(0, |it| it.modified_index));
         }
-        let copies_of = |record: &Option<UnitRecord>| {
-            let target =
-                record.as_ref().and_then(|it| records.get(replicas::sidecar_target(unit, it)?).ok()?);
-            replicas::copies(unit, target.as_ref().or(record.as_ref()), |it| records.contains(it))
-        };
+        let copies_of = |record: &Option<UnitRecord>| records.copies(unit, record.as_ref());
         let (copies, kept) = (copies_of(&before), BTreeSet::from_iter(copies_of(&after)));
         let surplus = copies.iter().filter(|it| *it != unit && !kept.contains(*it)).cloned().collect();
         Ok(UnitEffect { change: self.clone(), before, after, copies, surplus })
@@ -247,7 +243,7 @@ impl ChangeRequest {
     }
 }
 
-/// Returns `record` with a new revision of its unit file, and with a rolling update if that file has `Update=`.
+/// Returns `record` with a new revision of its unit file, and with a rolling update if it can have one.
 fn with_file(
     unit: &UnitName,
     mut record: UnitRecord,

@@ -8,7 +8,6 @@ use muster_model::unitfile::image::{self, TaggedImage};
 
 use super::files::{ParsedUnit, parse_unit, read_stored_unit_file};
 use super::history::current_revision;
-use super::pinning::keeps_port_probe_exemption;
 use crate::machine::require_current_agents;
 use crate::{ChangeRequest, OpsError};
 
@@ -31,9 +30,7 @@ pub async fn pull_change(
     };
     require_current_agents(client, unit, "--pull").await?;
     let text = image::with_pull_request(&file.text, &tagged.new_pull_request(current_revision(record) + 1));
-    let mut pulling = parse_unit(unit, text)?;
-    pulling.record.options.is_exempt_from_port_probe = keeps_port_probe_exemption(&file, record);
-    Ok(ChangeRequest::replacement(unit.clone(), pulling, &record.hash))
+    Ok(ChangeRequest::replacement(unit.clone(), parse_unit(unit, text)?, &record.hash))
 }
 
 pub async fn read_image_digests(client: &Client, unit: &UnitName) -> Result<ImageDigests, OpsError> {

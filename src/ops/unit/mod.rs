@@ -15,6 +15,7 @@ pub(super) mod files;
 pub(super) mod history;
 pub(super) mod image;
 pub(super) mod job;
+pub(crate) mod migration;
 pub(super) mod pinning;
 pub(super) mod plan;
 mod preview;

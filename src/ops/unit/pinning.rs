@@ -70,10 +70,8 @@ impl<'a> SecretPinner<'a> {
             _ => with_inherited_sections(file, stored),
         };
         let text = secret_versions::pin(&text, &versions);
-        let is_exempt = file.record.options.is_exempt_from_port_probe
-            || stored.is_some_and(|stored| keeps_port_probe_exemption(file, stored));
         if text != file.text {
-            // A rollback may have given the record an update policy that the text lacks.
+            // A rollback may have changed the record's update policy.
             let policy = file.record.options.update.clone();
             *file = ParsedUnit {
                 is_earlier_revision: file.is_earlier_revision,
@@ -82,7 +80,6 @@ impl<'a> SecretPinner<'a> {
             };
             file.record.options.update = policy;
         }
-        file.record.options.is_exempt_from_port_probe = is_exempt;
         Ok(())
     }
 
@@ -146,13 +143,6 @@ fn pinned_versions(record: &UnitRecord) -> BTreeMap<SecretName, u64> {
 /// Returns whether `file` is the file of `stored`, apart from the versions of secrets.
 pub fn is_stored_file(file: &ParsedUnit, stored: &UnitRecord) -> bool {
     unitfile::hash(&text_with_stored_versions(file, stored)) == stored.hash
-}
-
-/// Returns whether `file` has a check, and is the unedited file of a unit that predates the probe of `Port=`.
-pub(super) fn keeps_port_probe_exemption(file: &ParsedUnit, stored: &UnitRecord) -> bool {
-    file.record.options.has_health_check
-        && stored.options.predates_port_probe()
-        && is_stored_file(file, stored)
 }
 
 /// Returns the text of `file` with the versions of secrets that `stored` has, for a comparison with the stored text.

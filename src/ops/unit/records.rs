@@ -58,6 +58,12 @@ impl UnitRecords {
         Ok(self.file(unit).map(|file| unit_key(unit).parse(file)).transpose()?.map(|it| it.record))
     }
 
+    /// Returns the units that may run for `record`. A sidecar template has an instance for each replica of its target.
+    pub(super) fn copies(&self, unit: &UnitName, record: Option<&UnitRecord>) -> Vec<UnitName> {
+        let target = record.and_then(|it| self.get(replicas::sidecar_target(unit, it)?).ok()?);
+        replicas::copies(unit, target.as_ref().or(record), |it| self.contains(it))
+    }
+
     /// Returns the instances of `template` that have records of their own.
     pub(super) fn instances(&self, template: &UnitName) -> Vec<UnitName> {
         let units = self.files.keys().filter_map(|key| model::parse_unit_key(key));

@@ -5,7 +5,7 @@ use muster_client::Client;
 use muster_model::options::update_policy::UpdateStrategy;
 use muster_model::records::budget::Budget;
 use muster_model::records::unit::{DesiredUnitState, PlacementRecord, UnitRecord, UnitState};
-use muster_model::{self as model, Key, replicas};
+use muster_model::{self as model, Key};
 use muster_schedule::budget::read_budgets;
 
 use super::change::{ChangeRequest, Replaces, UnitCommand};
@@ -13,8 +13,8 @@ use super::records::UnitRecords;
 use crate::OpsError;
 use crate::machine::outdated_agent;
 
-/// Turns the restart of a started unit with several copies into one in steps, if the unit has `Update=rolling`,
-/// `Update=canary` or a budget. Returns warnings.
+/// Turns the restart of a started unit with several copies into one in steps, unless the unit has `Update=replace` and
+/// no budget. Returns warnings.
 pub(super) async fn choose_restarts_in_steps(
     client: &Client,
     records: &UnitRecords,
@@ -24,7 +24,7 @@ pub(super) async fn choose_restarts_in_steps(
     for change in changes.iter_mut().filter(|it| it.request == UnitCommand::Restart && it.file.is_none()) {
         // The check of the change reports a missing or invalid record.
         let Ok(Some(record)) = records.get(&change.unit) else { continue };
-        let copies = replicas::copies(&change.unit, Some(&record), |it| records.contains(it));
+        let copies = records.copies(&change.unit, Some(&record));
         if record.desired != DesiredUnitState::Launched || !record.options.global && copies.len() < 2 {
             continue;
         }

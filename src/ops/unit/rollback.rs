@@ -10,7 +10,6 @@ use muster_model::records::unit::UnitRecord;
 use super::history::{read_revision, revisions};
 use super::pinning::SecretPinner;
 use super::records::require_record;
-use super::update::have_same_copies;
 use crate::{ChangeRequest, OpsError, ParsedUnit, parse_unit};
 
 /// Returns the change that restores revision `to`, by default the last healthy one, and that revision's number.
@@ -75,11 +74,6 @@ pub(crate) async fn revision_file(
     let mut file = parse_unit(unit, read_revision(client, unit, record, number).await?)?;
     file.is_earlier_revision = true;
     SecretPinner::new(client).pin(unit, &mut file, None).await?;
-    // If the earlier file has no `Update=`, keep the current policy, so that the rollback is a rolling update too.
-    let options = &mut file.record.options;
-    if options.update.is_none() && have_same_copies(options, &record.options) {
-        options.update.clone_from(&record.options.update);
-    }
     Ok(file)
 }
 

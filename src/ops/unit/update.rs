@@ -9,7 +9,7 @@ use muster_cluster::{ClusterView, Snapshot};
 use muster_model::options::UnitOptions;
 use muster_model::records::unit::{DesiredUnitState, UnitJobType, UnitRecord, UnitVersion, UpdateRequest};
 use muster_model::records::update::{UpdateProgress, stable_version};
-use muster_model::{ASSIGNMENTS_DIR, PLACEMENTS_DIR};
+use muster_model::{ASSIGNMENTS_DIR, PLACEMENTS_DIR, replicas};
 
 use super::files::delete_unused_unit_files;
 use super::records::{edit_record, require_record};
@@ -77,27 +77,33 @@ impl VersionsInUse {
     }
 }
 
-/// Returns whether both files run as the same copies: as replicas, on every machine, or as one unit that is no job.
-pub(super) fn have_same_copies(one: &UnitOptions, other: &UnitOptions) -> bool {
-    let kind = |it: &UnitOptions| (it.replicas.is_some(), it.global, it.job.is_scheduled());
+/// Returns whether both files run as the same copies: as replicas, as their sidecars, on every machine, or as one unit
+/// that is no job.
+fn have_same_copies(one: &UnitOptions, other: &UnitOptions) -> bool {
+    let kind = |it: &UnitOptions| {
+        let is_sidecar = it.replicas.is_none() && it.machine_of.iter().any(UnitName::is_template);
+        (it.replicas.is_some(), is_sidecar, it.global, it.job.is_scheduled())
+    };
     kind(one) == kind(other)
 }
 
-/// Builds the request for a rolling update from the unit record `current` to `new`. Returns `None` if `new` has no
-/// `Update=`, the unit is not started, or its copies change in kind. In that case, all copies get the new file at once.
+/// Returns whether a change from the unit record `current` to `new` goes in steps. It does not if `new` has no policy, the unit
+/// is not started, or its copies change in kind. All copies then get the new file at once.
+pub fn is_updated_in_steps(unit: &UnitName, current: &UnitRecord, new: &UnitRecord) -> bool {
+    new.options.update.is_some()
+        && current.desired == DesiredUnitState::Launched
+        && have_same_copies(&current.options, &new.options)
+        && unit.is_template()
+            == (new.options.replicas.is_some() || replicas::sidecar_target(unit, new).is_some())
+}
+
 pub(super) fn build_update_request(
     unit: &UnitName,
     current: &UnitRecord,
     new: &UnitRecord,
     in_use: &VersionsInUse,
 ) -> Option<Box<UpdateRequest>> {
-    let policy = new.options.update.as_deref()?.clone();
-    if current.desired != DesiredUnitState::Launched
-        || !have_same_copies(&current.options, &new.options)
-        || unit.is_template() != new.options.replicas.is_some()
-    {
-        return None;
-    }
+    let policy = new.options.update.as_deref().filter(|_| is_updated_in_steps(unit, current, new))?.clone();
     let needed = |request: &UpdateRequest| {
         request
             .previous

@@ -245,12 +245,19 @@ fn must_wait(
     let is_new_file = cluster.assignment(id, unit).is_some_and(|before| before.hash != record.hash);
     gate.must_delay_start(id, unit, record)
         || is_new_file && is_excluded_from(cluster, unit, id, record)
-        || record.sticky && is_running_elsewhere(cluster, unit, id)
+        || (record.sticky || cluster.units.get(unit).is_some_and(UnitRecord::is_lone_worker))
+            && is_running_elsewhere(cluster, unit, id)
 }
 
 /// Returns whether a placed unit that is new to machine `id` has yet to stop on another one that reports.
 fn is_running_elsewhere(cluster: &ClusterState, unit: &UnitName, id: &MachineId) -> bool {
-    let is_alive = |health: Health| health.is_active() || health == Health::Down(DownCause::Stopping);
+    let is_alive = |health: Health| {
+        health.is_active()
+            || matches!(
+                health,
+                Health::Starting(_) | Health::Down(DownCause::Stopping | DownCause::Restarting)
+            )
+    };
     let mut copies = cluster.copies.get(unit).into_iter().flatten();
     cluster.placements.get(unit).is_some_and(|placement| placement.machine.as_ref() == Some(id))
         && cluster.assignment(id, unit).is_none_or(|stored| stored.desired == DesiredUnitState::Inactive)

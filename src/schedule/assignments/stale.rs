@@ -10,6 +10,7 @@ use muster_model::unitfile::trigger::is_trigger_unit;
 use crate::cluster::ClusterState;
 use crate::conditions::{awaits_conditions, is_stranded};
 use crate::placement::planner::claims;
+use crate::workloads::move_trials::way_back;
 
 /// Action for an assignment that names a machine on which the unit should no longer run.
 pub(super) enum StaleAssignmentAction {
@@ -156,7 +157,8 @@ pub(super) fn stale_assignment_action(
         }
         _ => revoked(),
     };
-    if !has_stopped {
+    // The assignment keeps a reboot waiting while the unit may have to return.
+    if !has_stopped || way_back(cluster, unit) == Some(id) {
         return StaleAssignmentAction::Write(Box::new(leaving));
     }
     let is_guarded = assigned.is_some_and(|assigned| assigned.stop_seconds.is_some())

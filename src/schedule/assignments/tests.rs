@@ -46,6 +46,7 @@ fn cluster(desired: DesiredUnitState, on: Option<&str>) -> ClusterState {
         cordoned: Vec::new(),
         is_ordered: false,
         returns_to: None,
+        trial: None,
         is_retry: false,
         failures: Default::default(),
         claim: Default::default(),

@@ -68,9 +68,10 @@ pub(super) fn plan_restarts(
 }
 
 fn max_unavailable(copy: &UnitCopy<'_>, count: usize) -> usize {
-    let limit = match &copy.record.options.update {
+    let options = &copy.record.options;
+    let limit = match options.update.as_ref().filter(|policy| policy.sets_pace()) {
         Some(policy) => policy.max_unavailable(count.try_into().unwrap_or(u32::MAX)) as usize,
-        None if copy.record.options.global => count / GLOBAL_COPIES_PER_RESTART,
+        None if options.global => count / GLOBAL_COPIES_PER_RESTART,
         None => 1,
     };
     limit.min(count - 1).max(1)

@@ -97,7 +97,10 @@ impl SchedulerMetrics {
 
     /// Counts an action. `cluster` is the state before the action.
     pub(crate) fn record_action(&self, cluster: &ClusterState, action: &PlacementAction) {
-        self.decisions.with_label_values(&[reason_label(cluster, action)]).inc();
+        // The move itself has been counted.
+        if !matches!(action, PlacementAction::EndTrial { .. }) {
+            self.decisions.with_label_values(&[reason_label(cluster, action)]).inc();
+        }
     }
 
     pub(crate) fn update_gauges(&self, cluster: &ClusterState) {
@@ -125,7 +128,7 @@ fn reason_label(cluster: &ClusterState, action: &PlacementAction) -> &'static st
         PlacementAction::Wait { .. } => return "no_room",
         PlacementAction::Preempt { .. } => return "preempted",
         PlacementAction::Resize { .. } => return "resized",
-        PlacementAction::Finish { .. } => return "finished",
+        PlacementAction::Finish { .. } | PlacementAction::EndTrial { .. } => return "finished",
         PlacementAction::Forget { .. } => return "unwanted",
         PlacementAction::Update { .. } => return "update",
         PlacementAction::Job { .. } => return "job",

@@ -9,6 +9,7 @@ mod conditions;
 mod homes;
 pub(super) mod lease;
 pub(super) mod metrics;
+mod migration;
 mod permits;
 mod rebalancing;
 pub(super) mod stop_evidence;
@@ -47,6 +48,7 @@ use super::placement::incremental::{IncrementalPlanner, units_with_isolated_step
 use super::placement::planner::homes::handled_moves;
 use super::placement::records::{add_job_steps, log_placement, placement_record};
 use super::placement::{PlacementAction, new_placements, plan};
+use super::workloads::move_trials::{TrialTimers, add_trial_ends};
 use super::workloads::retry;
 use budgets::BudgetApprovedActions;
 use lease::{HeldLease, LeaseReceiver, wait_for_lease_loss};
@@ -145,6 +147,7 @@ struct ActiveScheduler<'a> {
     failure_ages: FirstSeenTracker<(UnitName, u64)>,
     /// Tracks how long each slot in a disruption budget has been reserved. The string is the budget's name.
     budget_slot_ages: FirstSeenTracker<(String, BudgetSlot)>,
+    trial_timers: TrialTimers,
     last_rebalance: Option<Instant>,
     /// Units for which the message "waiting for the previous machine to stop the unit" has already been logged.
     logged_waiting_units: BTreeSet<UnitName>,
@@ -178,6 +181,7 @@ impl<'a> ActiveScheduler<'a> {
             missing_leases: Default::default(),
             failure_ages: FirstSeenTracker::default(),
             budget_slot_ages: FirstSeenTracker::default(),
+            trial_timers: TrialTimers::default(),
             last_rebalance: None,
             logged_waiting_units: BTreeSet::new(),
             budget_error: None,
@@ -223,7 +227,7 @@ impl<'a> ActiveScheduler<'a> {
             }
         }
         let Some((scope, index)) = self.refresh_with_conditions(may_declare_dead).await else {
-            return recheck_at;
+            return Box::pin(self.migrate_records()).await.or(recheck_at);
         };
         let is_unchanged =
             scope == ChangeScope::Nothing && may_declare_dead == self.cache.cluster.may_declare_dead;
@@ -320,6 +324,7 @@ impl<'a> ActiveScheduler<'a> {
         self.delete_unused_image_digests().await;
         self.conditions.add_restarts(cluster, &mut actions);
         let jobs_at = add_job_steps(cluster, &mut actions, wall_time()).map(|wait| Instant::now() + wait);
+        let trials_at = self.end_trials(cluster, &mut actions);
         let runs = self.read_runs().await;
         let stepped = units_with_isolated_step(cluster, &actions);
         let has_only_steps = stepped.len() == actions.len() && global_steps.is_empty();
@@ -361,7 +366,12 @@ impl<'a> ActiveScheduler<'a> {
             if is_settled && next.is_none() { IncrementalPlanner::new(cluster) } else { None };
         self.cache.waits_for_heartbeats |= has_budgets && self.incremental_planner.is_none();
         // Add the next due time of scheduled jobs last. Any time in `next` disables the incremental planner.
-        next.into_iter().chain(jobs_at).min()
+        next.into_iter().chain(jobs_at).chain(trials_at).min()
+    }
+
+    fn end_trials(&mut self, cluster: &ClusterState, actions: &mut Vec<PlacementAction>) -> Option<Instant> {
+        let wait = add_trial_ends(cluster, actions, &mut self.trial_timers, self.scheduler.epoch.elapsed())?;
+        Some(Instant::now() + wait)
     }
 
     /// Writes placements to the store and to `cluster`. Returns whether all writes succeeded.

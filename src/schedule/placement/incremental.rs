@@ -75,7 +75,10 @@ fn is_unconstrained(options: &UnitOptions) -> bool {
         update: _,
         has_heartbeat: _,
         has_health_check: _,
-        is_exempt_from_port_probe: _,
+        parser: _,
+        parse_error: _,
+        requoted_checks: _,
+        has_followers: _,
         start_period_seconds: _,
         has_quoted_commands: _,
         heartbeat_service: _,
@@ -328,7 +331,7 @@ impl IncrementalPlanner {
             || cluster.failed.contains_key(unit)
             || cluster.failed_moves.contains_key(unit)
             || cluster.refused.contains_key(unit)
-            || placement.is_some_and(|record| record.finished_generation.is_some());
+            || placement.is_some_and(|record| record.finished_generation.is_some() || record.trial.is_some());
         is_simple && !concerns_others && stays && !needs_full_plan && !unit.is_template()
     }
 

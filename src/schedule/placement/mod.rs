@@ -24,6 +24,7 @@ use crate::cluster::ClusterState;
 use crate::conditions::ConditionStep;
 use crate::finished;
 use crate::workloads::jobs::JobStep;
+use crate::workloads::move_trials;
 use crate::workloads::retry::{self, UnitRetry};
 use crate::workloads::updates::UpdateStep;
 use planner::explain::{self, Eviction};
@@ -66,6 +67,8 @@ pub enum PlacementAction {
     Resize { unit: UnitName, claim: ResourceAmounts },
     /// Record that a `oneshot` service has run to completion.
     Finish { unit: UnitName },
+    /// Record that a lone worker need not return from its move.
+    EndTrial { unit: UnitName },
     /// Delete a placement that is no longer needed.
     Forget { unit: UnitName },
     /// Take one step in updating a replica.
@@ -92,6 +95,7 @@ impl PlacementAction {
             | Self::Preempt { unit, .. }
             | Self::Resize { unit, .. }
             | Self::Finish { unit }
+            | Self::EndTrial { unit }
             | Self::Forget { unit } => unit,
         }
     }
@@ -204,10 +208,17 @@ impl<'a> Planner<'a> {
         let refusing = failures.machines.iter().filter(|_| retry.refused);
         let avoided =
             self.machines.machine_set_from_ids(tried.flat_map(BTreeMap::keys).chain(refusing).chain([from]));
-        let has_moved = retry.prefers_move
-            && !self.requires_unloaded_unit(number)
-            && (!retry.refused || self.may_move_group_after_refusal(number, &members))
-            && self.move_together(&members, &self.machines.schedulable.difference(&avoided));
+        let (open, back) = (
+            self.machines.schedulable.difference(&avoided),
+            self.machines.machine_set_from_ids(move_trials::way_back(self.cluster, unit)),
+        );
+        // A unit on trial prefers the machine that it has left, and at last returns there even if that is drained.
+        let has_moved = self.move_together(&members, &back.intersection(&open))
+            || retry.prefers_move
+                && !self.requires_unloaded_unit(number)
+                && (!retry.refused || self.may_move_group_after_refusal(number, &members))
+                && self.move_together(&members, &open)
+            || self.move_together(&members, &back.difference(&avoided));
         let id = self.units[number].placed_on.filter(|_| has_moved || retry.may_restart_in_place)?;
         members.retain(|member| *member != number);
         let followers =

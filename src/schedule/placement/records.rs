@@ -13,7 +13,7 @@ use crate::budget::has_move_request;
 use crate::cluster::ClusterState;
 use crate::finished::has_unfinished_dependent;
 use crate::placement::PlacementAction;
-use crate::workloads::{jobs, updates};
+use crate::workloads::{jobs, move_trials, updates};
 use crate::{balance, conditions};
 
 /// Appends the next steps of scheduled jobs to `actions`. Call this before `actions` is written to the store. Returns
@@ -55,6 +55,10 @@ pub(crate) fn placement_record(
             let previous = cluster.placements.get(&unit).cloned();
             return (unit, previous.map(|previous| PlacementRecord { claim, ..previous }));
         }
+        PlacementAction::EndTrial { unit } => {
+            let previous = cluster.placements.get(&unit).cloned();
+            return (unit, previous.map(|previous| PlacementRecord { trial: None, ..previous }));
+        }
         PlacementAction::Forget { unit } => return (unit, None),
         PlacementAction::Update { unit, step } => {
             let record = updates::apply_step(cluster, &unit, step, generation, since);
@@ -90,6 +94,7 @@ pub(crate) fn placement_record(
         failures: failures.or_else(|| previous.map(|it| it.failures.clone())).unwrap_or_default(),
         is_ordered: has_move_request(cluster, &unit),
         returns_to: balance::machine_to_return_to(cluster, &unit, machine.as_ref(), cause),
+        trial: machine.as_ref().and_then(|id| move_trials::next_trial(cluster, &unit, id)),
         is_retry: is_restart,
         claim: claim_for_placement(cluster, &unit, machine.as_ref()).unwrap_or_default(),
         preempted: preempted.or_else(|| ongoing_preemption(cluster, &unit, machine.as_ref())),

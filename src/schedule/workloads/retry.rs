@@ -111,10 +111,11 @@ fn failed_move_retries(cluster: &ClusterState) -> impl Iterator<Item = UnitRetry
         let failed_on = placement.machine.as_ref().filter(|id| tried.contains_key(*id))?;
         let has_other_retry = cluster.failed.contains_key(unit) || cluster.refused.contains_key(unit);
         let max_retries = record.options.failure_limit();
-        (!has_other_retry && tried.len() <= max_retries as usize).then(|| UnitRetry {
+        let may_try_another = tried.len() <= max_retries as usize;
+        (!has_other_retry && (may_try_another || placement.trial.is_some())).then(|| UnitRetry {
             unit,
             failed_on,
-            prefers_move: true,
+            prefers_move: may_try_another,
             may_restart_in_place: false,
             is_heartbeat_lost: false,
             refused: false,

@@ -62,6 +62,17 @@ fn own_problems<'a>(
         )
         .chain(adopted)
         .chain(update_problem(view, unit))
+        .chain(unparsed_file_problem(view, unit))
+}
+
+fn unparsed_file_problem(view: &ClusterView, unit: &UnitName) -> Option<Problem> {
+    let error = view.snapshot.units.valid(unit)?.options.parse_error.as_ref()?;
+    let text = format!(
+        "{unit} keeps the options of an earlier release, because its file is no longer valid: {error}"
+    );
+    let (subject, command) =
+        (ProblemSubject::Unit(unit.clone()), format!("muster unit edit {}", shell_word(unit.as_str())));
+    Some(Problem::new(format!("file/{unit}"), ProblemKind::InvalidRecord, subject, text, command))
 }
 
 fn describe_fault(
@@ -82,7 +93,7 @@ fn describe_fault(
         ProblemKind::UnitPending => match unit_with_lost_home(view, unit) {
             Some(sticky) => (
                 format!(
-                    "{unit} is pending: {detail}; if that machine will not return, restore the data elsewhere and move the unit"
+                    "{unit} is pending: {detail}; if that machine will not return, restore the data elsewhere and move the unit, or set Sticky=no to start without it"
                 ),
                 format!("muster unit move {} --to MACHINE", shell_word(sticky.as_str())),
             ),
@@ -104,9 +115,7 @@ fn describe_fault(
                 false => "compare --port with where it listens, or adopt it with --no-probe-port",
             };
             (
-                format!(
-                    "{unit} passes its checks{place}, but {detail} refuses clients; {advice} if that is intended"
-                ),
+                format!("{unit} runs{place}, but {detail} refuses clients; {advice} if that is intended"),
                 String::new(),
             )
         }
@@ -143,8 +152,10 @@ fn unit_with_lost_home<'a>(view: &'a ClusterView, unit: &'a UnitName) -> Option<
     let is_lost = |id: &MachineId| {
         !view.machines.contains_key(id) && view.snapshot.reboots.of_machine(id).next().is_none()
     };
-    let has_lost_home =
-        |member: &&UnitName| view.snapshot.homes.valid(member).is_some_and(|home| is_lost(&home.machine));
+    let has_lost_home = |member: &&UnitName| {
+        view.units.get(*member).is_some_and(|record| record.options.is_sticky())
+            && view.snapshot.homes.valid(member).is_some_and(|home| is_lost(&home.machine))
+    };
     group_members(&view.units, unit).into_iter().find(has_lost_home)
 }
 

@@ -8,6 +8,7 @@ use serde_json::json;
 use muster_base::clock::wall_time;
 use muster_base::util::temp_dir::PrivateTempDir;
 use muster_client::Client;
+use muster_ops::read_behaviour_changes;
 use muster_setup::remote::access::AccessDirectory;
 use muster_setup::remote::upgrade::{MachineUpgrade, TARGET_VERSION, Upgrade, UpgradeRequest, UpgradeState};
 
@@ -29,7 +30,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "FILE")]
     package: Option<PathBuf>,
 
-    /// Only check the machines
+    /// Only check the machines, and name the units that will behave differently
     #[arg(long)]
     dry_run: bool,
 }
@@ -43,8 +44,9 @@ impl Args {
             ));
         };
         let sockets = PrivateTempDir::new()?;
+        let client = Client::new(&context.client_settings()?)?;
         let request = UpgradeRequest {
-            client: Client::new(&context.client_settings()?)?,
+            client: client.clone(),
             directory: access.directory(),
             package: self.package.as_deref(),
             socket_directory: sockets.path(),
@@ -52,6 +54,13 @@ impl Args {
         };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let mut upgrade = runtime.block_on(Upgrade::plan(request))?;
+        let changes = runtime.block_on(read_behaviour_changes(&client))?;
+        if context.output != Format::Json && !changes.is_empty() {
+            outln!("These units keep running, and behave differently after the upgrade (see the changelog):");
+            for (unit, changes) in &changes {
+                outln!("  {unit}: {}", changes.join("; "));
+            }
+        }
         let may_begin = upgrade.obstacles.is_empty() && !self.dry_run;
         let backup =
             (may_begin && upgrade.has_work()).then(|| back_up(access.directory(), context)).transpose()?;
@@ -60,7 +69,7 @@ impl Args {
         if context.output == Format::Json {
             jsonln!(serde_json::to_string_pretty(&json!({
                 "version": TARGET_VERSION, "obstacles": upgrade.obstacles, "machines": upgrade.machines, "backup": backup,
-                "cluster_version": cluster_version,
+                "cluster_version": cluster_version, "unit_changes": changes,
             }))?);
         } else if upgrade.obstacles.is_empty() {
             let rows = Vec::from_iter(upgrade.machines.iter().map(table_row));

@@ -81,7 +81,7 @@ pub(super) async fn drain_machine(
     let Some((id, name)) = found.into_iter().next() else { return Ok(()) };
     let change = MachineChange::Drain(true);
     let cluster = load_cluster(client).await?;
-    for warning in drain_warnings(client, &cluster, &id, args.with_data).await? {
+    for warning in drain_warnings(&cluster, &id, args.with_data) {
         errln!("muster: warning: {warning}");
     }
     let transfers = match args.with_data {

@@ -11,7 +11,6 @@ use muster_base::util::collect::CollectMap;
 use muster_client::Client;
 use muster_model::records::host::HostFindings;
 use muster_model::records::reboot::{RebootGroup, RebootdInfo};
-use muster_ops::placement::data_warnings;
 use muster_reboot::overview::RebootGroupStatus;
 use muster_reboot::records::RebootRecords;
 use muster_reboot::rollout::{RebootForecast, simulate_drain, units_that_stop};
@@ -89,10 +88,6 @@ pub(super) async fn print_plan(
         "{}",
         table::render(&["MACHINE", "START", "EXPECTED END", "UNITS THAT MOVE"], &rows.collect::<Vec<_>>())
     );
-    let moving: Vec<UnitName> = moves.iter().flatten().filter_map(|(unit, _)| unit.parse().ok()).collect();
-    for warning in data_warnings(&client, &cluster.units, &moving).await? {
-        errln!("muster: warning: {warning}");
-    }
     for (reboot, stops) in reboots.iter().zip(&stops).filter(|(_, stops)| !stops.is_empty()) {
         let units = Vec::from_iter(stops.iter().map(UnitName::as_str)).join(", ");
         outln!("down while {} reboots: {units}", name(&reboot.id));

@@ -42,7 +42,7 @@ pub(super) struct AdoptArgs {
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
     port: Option<u16>,
 
-    /// Accept that the port is closed while the checks pass, as on loopback or on a standby
+    /// Accept that the port is closed, as on loopback or on a standby
     #[arg(long, requires = "port")]
     no_probe_port: bool,
 
@@ -73,7 +73,7 @@ pub(super) struct ReleaseArgs {
 
 pub(super) async fn adopt_units(client: &Client, args: AdoptArgs, format: Format) -> Result<(), Failure> {
     let AdoptArgs { units, machines, port, no_probe_port, tags, health_checks, budgets } = args;
-    let probe_port = port.is_some() && !health_checks.is_empty() && !no_probe_port;
+    let probe_port = port.is_some() && !no_probe_port;
     let since = RecordTime::new(wall_time());
     let record = AdoptionRecord { since, port, tags, health_checks, budgets, probe_port };
     require_valid_adoption(&record)?;

@@ -164,7 +164,20 @@ impl UnitRecord {
     /// Returns whether a move may start the new copy before the old one stops. The old copy of a sticky group would write
     /// data that is left behind.
     pub fn may_overlap(&self) -> bool {
-        self.on_partition == PartitionPolicy::Keep && !self.options.stays_with_data()
+        self.on_partition == PartitionPolicy::Keep
+            && !self.options.stays_with_data()
+            && !self.is_lone_worker()
+    }
+
+    /// Returns whether the unit is a single service that neither clients nor other units follow. A second copy would only do
+    /// its work twice, so a move stops the old one first, and is taken back if the new one fails.
+    pub fn is_lone_worker(&self) -> bool {
+        let options = &self.options;
+        let is_linked = options.group.is_some() || options.has_followers || !options.machine_of.is_empty();
+        let has_siblings = options.global || options.replicas.is_some();
+        options.update.is_some()
+            && self.on_partition == PartitionPolicy::Keep
+            && !(options.has_heartbeat || options.is_sticky() || is_linked || has_siblings)
     }
 
     fn origin(&self) -> Option<&VersionOrigin> {
@@ -305,6 +318,8 @@ pub struct PlacementRecord {
     /// The machine that the unit has left for a reboot, as long as the unit may return there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub returns_to: Option<MachineId>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trial: Option<Box<MoveTrial>>,
     /// The last of `failures` has caused this placement.
     #[serde(default, rename = "retry", skip_serializing_if = "std::ops::Not::not")]
     pub is_retry: bool,
@@ -323,6 +338,16 @@ pub struct PlacementRecord {
     pub job: Option<JobState>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub conditions: Option<Box<ConditionState>>,
+}
+
+/// The move of a [lone worker](UnitRecord::is_lone_worker), until a new copy has stayed up. If the unit has had to return, this
+/// lasts for as long as its machine is drained, and keeps the unit there.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MoveTrial {
+    /// The machine on which the unit has run before.
+    pub from: MachineId,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub failed: FailedMoves,
 }
 
 /// Why a placed unit starts again. `since` is the time of the decision.

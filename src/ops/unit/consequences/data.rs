@@ -208,11 +208,16 @@ impl Consequences {
                     .is_none_or(|running| named(&running.options.data))
             };
             let mut add = |text| self.notes.push((owner.clone(), text));
+            let was_sticky = effect.before.as_ref().is_some_and(|before| before.options.is_sticky());
             if !record.options.is_sticky() {
-                add(format!("no longer has Sticky=yes, so a move leaves {} behind", describe(home)));
+                if record.options.gives_up_data() {
+                    add(format!("is not sticky, so a move leaves {} behind", describe(home)));
+                } else if was_sticky {
+                    add(format!("leaves {}; `muster unit data` lists it", describe(home)));
+                }
                 continue;
             }
-            if effect.before.is_none() && (home.data.is_empty() || unused.data != home.data) {
+            if !was_sticky && (home.data.is_empty() || unused.data != home.data) {
                 add(format!(
                     "returns to {}",
                     describe(&Home { data: &home.data - &unused.data, ..home.clone() })

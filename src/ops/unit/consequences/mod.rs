@@ -11,10 +11,7 @@ use muster_client::Client;
 use muster_cluster::{Directories, Snapshot};
 use muster_model::groups::with_dependents;
 use muster_model::homes::MOVES_DIR;
-use muster_model::options::local_data::data_locations;
 use muster_model::records::unit::{DesiredUnitState, UnitRecord};
-use muster_model::unitfile;
-use muster_model::unitfile::specifiers::expand_location;
 use muster_model::withdrawal::PlannedStepKind;
 use muster_schedule::ClusterState;
 use muster_schedule::budget::{PlannedStep, ServiceGate, read_cluster_for_gate};
@@ -22,7 +19,7 @@ use muster_schedule::budget::{PlannedStep, ServiceGate, read_cluster_for_gate};
 use self::data::{may_change_data, may_change_group};
 use super::change::{UnitCommand, UnitEffect};
 use super::dropped_ports::dropped_port_notes;
-use crate::{OpsError, read_stored_unit_file};
+use crate::OpsError;
 
 #[derive(Debug, Default)]
 pub struct Consequences {
@@ -93,21 +90,6 @@ impl Consequences {
         {
             cluster.old_data = crate::preview::load_cluster(client).await?.old_data;
         }
-        // A record of an earlier release does not name the unit's data.
-        let changed =
-            effects.iter().map(|effect| &effect.change.unit).chain(retired).collect::<BTreeSet<_>>();
-        for (unit, home) in cluster.homes.iter_mut().filter(|(_, home)| home.data.is_empty()) {
-            let is_changed =
-                changed.contains(unit) || unit.template().is_some_and(|it| changed.contains(&it));
-            let Some(record) = cluster.units.get(unit).filter(|_| is_changed) else { continue };
-            let text = match read_stored_unit_file(client, unit, &record.hash).await {
-                Err(OpsError::Corrupt(_)) => continue,
-                text => text?,
-            };
-            let locations = data_locations(unit, &unitfile::parse(&text).unwrap_or_default());
-            home.data =
-                locations.iter().map(|location| expand_location(unit, &location.to_string())).collect();
-        }
         Ok(Self { is_data_unchecked, ..Self::new(&cluster, effects, retired) })
     }
 
@@ -159,16 +141,10 @@ impl Consequences {
             {
                 continue;
             }
-            let (count, is_own) =
-                (copies.len(), copies.iter().all(|(other, _)| effect.copies.contains(other)));
-            let text = match is_own && options.update.is_none() {
-                true => format!(
-                    "its {count} copies restart together; Update=rolling in [X-Muster] keeps them serving"
-                ),
-                false => format!(
-                    "all {count} serving copies of {service} stop together; to keep one serving, change them in turn"
-                ),
-            };
+            let count = copies.len();
+            let text = format!(
+                "all {count} serving copies of {service} stop together; to keep one serving, change them in turn"
+            );
             self.notes.push((unit.clone(), text));
         }
     }
@@ -354,9 +330,11 @@ mod tests {
         let changed = |from, to| notes(&running, &[effect("db", Some(DB), Some(&DB.replace(from, to)))]);
         assert_eq!(changed("./data", "./other"), [format!("db no longer uses {data}")]);
         assert_eq!(
-            changed("Sticky=yes", ""),
-            [format!("db no longer has Sticky=yes, so a move leaves {data} behind")]
+            changed("Sticky=yes", "Sticky=no"),
+            [format!("db is not sticky, so a move leaves {data} behind")]
         );
+        assert_eq!(changed("Volume=./data:/data\n[X-Muster]\nSticky=yes", ""), [format!("db leaves {data}")]);
+        assert!(changed("Sticky=yes", "").is_empty());
         assert!(changed("Image=a", "Image=b").is_empty());
     }
 

@@ -1,4 +1,4 @@
-//! Decides which machine is the home of a `Sticky=yes` unit, and when a request to move a unit has been handled.
+//! Decides which machine is the home of a sticky unit, and when a request to move a unit has been handled.
 //!
 //! Until a unit has run, its placement stands in for its home: drains leave it alone, but it may still move because a
 //! machine refuses it or because its group does not fit there.
@@ -81,6 +81,8 @@ fn settled_home_of<'a>(cluster: &'a ClusterState, unit: &UnitName) -> Option<&'a
     let (placement, running) = (cluster.placements.get(unit)?, cluster.running.get(unit));
     let Some(id) = &placement.machine else { return running?.first() };
     let has_run = running.is_some_and(|machines| machines.contains(id))
+        // The unit was here before it became sticky.
+        || cluster.assignment(id, unit).is_some_and(|assigned| assigned.moves.is_none())
         || cluster.is_finished(unit)
         || cluster.failed.contains_key(unit)
         || placement.job.as_ref().is_some_and(|job| job.current.is_some() || !job.history.is_empty());
@@ -95,8 +97,7 @@ pub(super) fn required_machine<'a>(
     unit: &UnitName,
     options: &UnitOptions,
 ) -> Option<&'a MachineId> {
-    let mut destroyed =
-        options.ties.requires.iter().filter(|it| !options.global && !is_home_in_use(cluster, it));
+    let mut destroyed = options.ties.requires.iter().filter(|it| !options.global && !exists(cluster, it));
     let own = options.is_sticky().then(|| home_of(cluster, unit)).flatten();
     own.or_else(|| destroyed.find_map(|it| Some(&cluster.homes.get(it)?.machine)))
 }
@@ -126,9 +127,20 @@ pub fn only_machine<'a>(cluster: &'a ClusterState, unit: &'a UnitName) -> Option
     })
 }
 
-/// Returns whether the unit exists. Otherwise its data is left behind.
-pub fn is_home_in_use(cluster: &ClusterState, unit: &UnitName) -> bool {
+fn exists(cluster: &ClusterState, unit: &UnitName) -> bool {
     cluster.units.contains_key(unit) || cluster.unreadable_units.contains(unit)
+}
+
+/// Returns whether a unit uses the data that is recorded under its name. Otherwise that data is left behind, as it is if a
+/// unit without data has taken the name.
+pub fn is_home_in_use(cluster: &ClusterState, unit: &UnitName) -> bool {
+    exists(cluster, unit) && !(cluster.homes.contains_key(unit) && is_free_to_move(cluster, unit))
+}
+
+/// Returns whether a unit exists that is not sticky, and would not be after the revert of its update either.
+fn is_free_to_move(cluster: &ClusterState, unit: &UnitName) -> bool {
+    cluster.units.get(unit).is_some_and(|record| !record.options.is_sticky())
+        && !may_revert_to_sticky(cluster, unit)
 }
 
 /// Returns the locations that the present file of a unit names.
@@ -142,7 +154,7 @@ pub fn unused_data(cluster: &ClusterState, unit: &UnitName) -> BTreeSet<String> 
     let Some((record, home)) = cluster.units.get(unit).zip(cluster.homes.get(unit)) else {
         return BTreeSet::new();
     };
-    // A move with data adds what other units use, and a record of an earlier release does not name that.
+    // A move with data adds what other units use.
     let own = (record.options.group.is_none() || count_moves(home) == 0).then_some((unit, &home.data));
     let is_known =
         |owner: &UnitName| !is_home_in_use(cluster, owner) || !named_data(cluster, owner).is_empty();
@@ -282,7 +294,7 @@ fn record_arrivals<'a>(cluster: &'a ClusterState, changes: &mut BTreeMap<&'a Uni
         for (unit, mut home) in
             homes.filter(|(_, it)| it.machine != order.to).map(|(unit, it)| (unit, it.clone()))
         {
-            // Units without `Sticky=yes` have no record of their own for what they leave behind.
+            // Units that are not sticky have no record of their own for what they leave behind.
             home.data.extend(order.data.iter().filter(|_| unit == first).map(ToString::to_string));
             let ordered = BTreeSet::from_iter(order.data.iter().map(ToString::to_string));
             let copied = &home.data & &ordered;
@@ -399,7 +411,7 @@ fn record_data_on_targets<'a>(cluster: &'a ClusterState, changes: &mut BTreeMap<
     }
 }
 
-/// Returns whether the last healthy file of a unit in an update has `Sticky=yes`.
+/// Returns whether the last healthy file of a unit in an update is sticky.
 fn may_revert_to_sticky(cluster: &ClusterState, unit: &UnitName) -> bool {
     std::iter::once(unit.clone()).chain(unit.template()).any(|owner| {
         cluster.units.get(&owner).and_then(|record| record.latest().update.as_deref()).is_some_and(
@@ -411,7 +423,7 @@ fn may_revert_to_sticky(cluster: &ClusterState, unit: &UnitName) -> bool {
     })
 }
 
-/// Removes from the homes what users have asked to forget, and the homes of units that are no longer sticky.
+/// Removes from the homes what users have asked to forget, and the homes of units that have given up their data.
 fn forget_data<'a>(cluster: &'a ClusterState, changes: &mut BTreeMap<&'a UnitName, Option<Home>>) {
     for (unit, home) in &cluster.homes {
         let is_forgotten = |place: &Home| cluster.data_to_forget.get(unit) == Some(&place.machine);
@@ -423,10 +435,7 @@ fn forget_data<'a>(cluster: &'a ClusterState, changes: &mut BTreeMap<&'a UnitNam
             || !cluster.machines.contains_key(&home.machine) && !has_forgotten_part;
         // Without its home, the unit could start on an older copy.
         let is_abandoned = is_abandoned && home.earlier.is_empty();
-        if cluster
-            .units
-            .get(unit)
-            .is_some_and(|record| !record.options.is_sticky() && !may_revert_to_sticky(cluster, unit))
+        if is_free_to_move(cluster, unit) && cluster.units[unit].options.gives_up_data()
             || is_forgotten(home) && is_abandoned
         {
             changes.insert(unit, None);

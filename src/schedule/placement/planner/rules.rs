@@ -125,7 +125,10 @@ impl<'a> Planner<'a> {
             cluster.starting.contains(&(name.clone(), id.clone())) && !cluster.is_finished(name)
         };
         let may_leave = |_: &UnmetConstraint| {
-            !planned.record.options.stays_with_data() && !self.group_of(unit).into_iter().any(is_starting)
+            let has_returned = cluster.trial(planned.name).is_some_and(|trial| trial.from == *id);
+            !planned.record.options.stays_with_data()
+                && !has_returned
+                && !self.group_of(unit).into_iter().any(is_starting)
         };
         let unmet = unmet.or_else(|| constraints::eviction_reason(machine).filter(may_leave))?;
         Some(Eviction::for_constraint(machine, &unmet))

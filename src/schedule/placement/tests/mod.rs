@@ -74,6 +74,7 @@ fn placed(on: &str, generation: u64) -> PlacementRecord {
         cordoned: Vec::new(),
         is_ordered: false,
         returns_to: None,
+        trial: None,
         is_retry: false,
         failures: Default::default(),
         claim: Default::default(),

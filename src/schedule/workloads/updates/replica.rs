@@ -95,7 +95,9 @@ pub(super) struct Replica {
     /// Whether the replica's machine has handled the latest user request for the template. Also true if the machine
     /// reports no state.
     pub has_latest_request: bool,
-    /// Whether the replica has stayed healthy for the time set in `UpdateHealthy=`.
+    /// Time for which the replica must stay healthy.
+    pub healthy_time: Duration,
+    /// Whether it has done so.
     pub is_verified: bool,
     /// Whether the replica has stayed healthy for long enough to end a revert.
     pub has_stayed_up: bool,
@@ -124,6 +126,8 @@ pub(crate) struct ReplicaTimers {
     deadlines: FirstSeenTracker<TimerKey>,
     /// The count of restarts that each replica first reported for its placement.
     first_restart_counts: BTreeMap<(CopyId, u64), u64>,
+    /// Whether one replica has stayed healthy with the update's file for as long as the first one must.
+    is_file_proven: bool,
 }
 
 impl ReplicaTimers {
@@ -169,11 +173,18 @@ impl ReplicaTimers {
         let ages = self.conditions.update(conditions, now);
         let limits =
             |copy: &StoredCopy<'_>| policy.with_start_period(copy.record.options.start_period_seconds);
+        self.is_file_proven |= replicas.iter().any(|(replica, copy, healthy)| {
+            replica.version == progress.target
+                && ages.get(&key(copy, *healthy)) >= Some(&policy.min_healthy_time())
+        });
+        let is_first =
+            !self.is_file_proven && matches!(progress.phase, UpdatePhase::Running | UpdatePhase::Canary);
+        let healthy_time = if is_first { policy.min_healthy_time() } else { policy.later_healthy_time() };
         for (replica, copy, healthy) in &mut replicas {
             let lasted = |condition, time| ages.get(&key(copy, condition)).is_some_and(|age| *age >= time);
             replica.exceeded_limit =
                 Some(limits(copy).unhealthy_timeout()).filter(|it| lasted(Unhealthy, *it));
-            replica.is_verified = lasted(*healthy, policy.min_healthy_time());
+            (replica.healthy_time, replica.is_verified) = (healthy_time, lasted(*healthy, healthy_time));
             replica.has_stayed_up = lasted(*healthy, policy.min_healthy_time().min(REVERT_HEALTHY_TIME));
             replica.is_stranded = lasted(WithoutMachine, STRANDED_TIMEOUT);
         }
@@ -233,10 +244,8 @@ impl Replica {
             has_machine: machine.is_some_and(|it| !it.agent_stopped) || cluster.is_finished(unit),
             is_stranded: false,
             gains_machine: copy.machine.is_none() && gains_machine(cluster, unit, &record.options),
-            has_lost_home: cluster
-                .homes
-                .get(unit)
-                .is_some_and(|home| !cluster.machines.contains_key(&home.machine)),
+            has_lost_home: record.options.is_sticky()
+                && cluster.homes.get(unit).is_some_and(|home| !cluster.machines.contains_key(&home.machine)),
             is_rebooting: cluster.rebooting.iter().any(|id| {
                 copy.machine.is_none_or(|it| it == id)
                     && cluster.assignments.get(id).is_some_and(|it| it.contains_key(unit))
@@ -261,6 +270,7 @@ impl Replica {
                 .filter(|_| is_stopping)
                 .and_then(|id| awaited_stand_in(cluster, unit, id)),
             has_latest_request: !status.lag.request,
+            healthy_time: Duration::ZERO,
             is_verified: false,
             has_stayed_up: false,
             exceeded_limit: None,
@@ -275,15 +285,12 @@ impl Replica {
     }
 
     /// Describes the wait for a replica that is not available, such as "web@1.service, which is starting".
-    pub(crate) fn describe_wait(&self, policy: &UpdatePolicy) -> String {
+    pub(crate) fn describe_wait(&self) -> String {
         let name = &self.name;
         match &self.health {
             _ if self.is_stopping => format!("{name} to leave service discovery"),
             ReplicaHealth::Healthy => {
-                format!(
-                    "{name} to stay healthy for {}",
-                    humantime::format_duration(policy.min_healthy_time())
-                )
+                format!("{name} to stay healthy for {}", humantime::format_duration(self.healthy_time))
             }
             health => format!("{name}, which {}", health.description()),
         }

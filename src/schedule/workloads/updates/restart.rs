@@ -57,11 +57,9 @@ pub(super) fn plan_restart(
     let steps: Vec<_> = replicas.iter().filter_map(|it| Some((*it, step_for(it)?))).collect();
     let awaited = replicas.iter().copied().find(|it| !is_available(it));
     progress.waiting_for = match (awaited, steps.first()) {
-        (Some(it), _) if is_changing(it) => it.describe_wait(&request.policy),
+        (Some(it), _) if is_changing(it) => it.describe_wait(),
         (_, Some((it, _))) => format!("the restart of {} to begin, if budgets allow", it.name),
-        _ => awaited
-            .or(stranded.first().copied())
-            .map_or("the scheduler".into(), |it| it.describe_wait(&request.policy)),
+        _ => awaited.or(stranded.first().copied()).map_or("the scheduler".into(), |it| it.describe_wait()),
     };
     (progress, steps.into_iter().map(|(it, step)| (it.id.clone(), step)).collect())
 }

@@ -108,8 +108,9 @@ impl UnitUpdate<'_> {
             replicas: None,
             image_pull: None,
             has_quoted_commands: false,
+            requoted_checks: Vec::new(),
             has_health_check: false,
-            is_exempt_from_port_probe: false,
+            has_followers: false,
             start_period_seconds: None,
             data: BTreeSet::new(),
             secrets: options.secrets.keys().map(|name| (name.clone(), None)).collect_map(),
@@ -456,9 +457,7 @@ impl UnitUpdate<'_> {
         unavailable.sort_by_key(|it| (!it.is_stopping, it.is_stranded, it.version != version));
         let next = steps.first().and_then(|(id, _)| self.all_replicas().find(|it| it.id == *id));
         match (unavailable.first(), next) {
-            (Some(replica), next) if replica.is_stopping || next.is_none() => {
-                replica.describe_wait(self.policy())
-            }
+            (Some(replica), next) if replica.is_stopping || next.is_none() => replica.describe_wait(),
             (_, Some(next)) => format!("the update of {} to begin, if budgets allow", next.name),
             _ => "the scheduler".into(),
         }

@@ -1,5 +1,6 @@
 //! Waits until the units that `muster apply` has started pass their health checks, or have at least survived their start.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until};
@@ -8,9 +9,9 @@ use muster_base::ids::{MachineId, UnitName};
 use muster_client::{AgentClient, Client};
 use muster_cluster::{ALL_RECORDS, ClusterView, Health, LiveClusterView};
 use muster_config::ClientSettings;
-use muster_model::options::heartbeat;
 use muster_model::replicas;
-use muster_ops::folder::{ApplyAction, ApplyPlan, ApplyStep, FolderFile, UnitFolder};
+use muster_ops::folder::{ApplyAction, ApplyPlan, ApplyStep, UnitFolder};
+use muster_ops::is_updated_in_steps;
 use muster_status::logs::read_last_lines;
 use muster_status::readiness::{Readiness, new_copies};
 
@@ -34,23 +35,22 @@ const NO_BLOCK_ADVICE: &str = "the files are applied; if a check needs a later s
 
 type ReadinessByCopy = Vec<((UnitName, MachineId), Readiness)>;
 
-/// Returns the changed units that have `HealthCheck=`, and the others. An update in steps has judged its copies already.
-pub(super) fn changed_units(plan: &ApplyPlan, folder: &UnitFolder) -> (Vec<UnitName>, Vec<UnitName>) {
-    let is_checked = |unit: &UnitName| {
-        // A template's options are valid only with an instance in place of `%i`.
-        let instance = replicas::instance_names(unit, 1).find(|_| unit.is_template());
-        let parse = |file: &FolderFile| {
-            heartbeat::parse_options(instance.as_ref().unwrap_or(unit), &file.parsed.text)
-        };
-        folder
-            .files
-            .get(unit)
-            .and_then(|file| parse(file).transpose())
-            .is_some_and(|options| !options.is_ok_and(|options| options.checks.is_empty()))
-    };
-    let is_stepwise = |step: &&ApplyStep| {
-        step.action == ApplyAction::Update
-            && folder.files.get(&step.unit).is_some_and(|file| file.parsed.record.options.update.is_some())
+/// Returns the changed units that have a check or a probed port, and the others. An update in steps has judged its copies
+/// already, but accepts a closed port if the replaced copies had one too.
+pub(super) fn changed_units(
+    plan: &ApplyPlan,
+    folder: &UnitFolder,
+    before: &ClusterView,
+) -> (Vec<UnitName>, Vec<UnitName>) {
+    let record_of = |unit: &UnitName| folder.files.get(unit).map(|file| &file.parsed.record);
+    let is_checked = |unit: &UnitName| record_of(unit).is_some_and(|record| record.options.has_health_check);
+    let is_stepwise = |ApplyStep { unit, action, .. }: &&ApplyStep| {
+        let (stored, new) = (before.snapshot.units.valid(unit), record_of(unit));
+        let copies = replicas::copies(unit, before.units.get(unit), |_| false);
+        let mut states = copies.iter().filter_map(|copy| before.states.get(copy)).flat_map(BTreeMap::values);
+        *action == ApplyAction::Update
+            && stored.zip(new).is_some_and(|(stored, new)| is_updated_in_steps(unit, stored, new))
+            && states.all(|state| state.refusing_address.is_none())
     };
     plan.changes().filter(|step| !is_stepwise(step)).map(|step| step.unit.clone()).partition(is_checked)
 }

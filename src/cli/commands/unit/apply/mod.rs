@@ -102,7 +102,7 @@ pub(crate) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         }
         empty_starts.confirm(args.how.force || args.caution.if_plan.is_some())?;
         execute::execute(&client, &plan, &folder, &view, args.how).await?;
-        let (checked, unchecked) = health::changed_units(&plan, &folder);
+        let (checked, unchecked) = health::changed_units(&plan, &folder, &view);
         health::wait_for_first_checks(&client, &settings, checked, &view, args.how).await?;
         health::require_no_early_exit(&client, &settings, &unchecked, &view, args.how).await?;
         wait_for_earlier_updates(&client, &plan, &view, args.how).await?;

@@ -41,17 +41,9 @@ pub(super) async fn update(
     };
     let plan = Plan::all_or_nothing(client, vec![change], caller(false)).await?;
     if !pull && !plan.effects[0].starts_rolling_update() {
-        let has_policy = plan.effects[0].after.as_ref().is_some_and(|it| it.options.update.is_some());
-        return Err(Failure::new(match has_policy {
-            true => format!(
-                "{unit} has no started replicas that could get this file in steps; run `muster unit start --replace \
-                 {argument}`"
-            ),
-            false => format!(
-                "{unit}: the new unit file has no Update= in [X-Muster]; add Update=rolling, or run `muster unit start \
-                 --replace {argument}` to restart all copies at once"
-            ),
-        }));
+        return Err(Failure::new(format!(
+            "{unit} is no started service that could get this file in steps; run `muster unit start --replace {argument}`"
+        )));
     }
     print_warnings(client, &plan).await?;
     let effect = plan.apply_one(client).await?;

@@ -33,11 +33,11 @@ pub(super) enum UpdateCommand {
 
 #[derive(clap::Args, Debug)]
 pub(super) struct UpdateArgs {
-    /// Name or file of a unit with Update=, such as web@
+    /// Name or file of a started service, such as web@
     #[arg(value_name = "UNIT")]
     unit: String,
 
-    /// Make a new revision with the image that the container's tag names now; needs no Update=
+    /// Make a new revision with the image that the container's tag names now
     #[arg(long)]
     pull: bool,
 
@@ -48,14 +48,14 @@ pub(super) struct UpdateArgs {
 
 #[derive(clap::Args, Debug)]
 pub(super) struct PauseArgs {
-    /// Name of a unit with Update=, such as web@
+    /// Name of a started service, such as web@
     #[arg(value_name = "UNIT")]
     unit: String,
 }
 
 #[derive(clap::Args, Debug)]
 pub(super) struct ResumeArgs {
-    /// Name of a unit with Update=, such as web@
+    /// Name of a started service, such as web@
     #[arg(value_name = "UNIT")]
     unit: String,
 

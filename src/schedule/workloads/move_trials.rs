@@ -1,0 +1,75 @@
+//! Follows the move of a [lone worker](muster_model::records::unit::UnitRecord::is_lone_worker), whose old copy has stopped and so cannot judge the new one.
+//!
+//! The placement has a [`MoveTrial`] until the new copy has stayed up. A failure counts as a failed move: the unit tries
+//! another machine, and at last returns to the one that it has left.
+
+use std::time::Duration;
+
+use muster_base::ids::{MachineId, UnitName};
+use muster_cluster::Health;
+use muster_model::records::unit::MoveTrial;
+
+use crate::cluster::ClusterState;
+use crate::first_seen::FirstSeenTracker;
+use crate::placement::PlacementAction;
+use crate::placement::planner::constraints::eviction_reason;
+
+/// The serving copies on trial, each with the generation of its placement and its process.
+pub(crate) type TrialTimers = FirstSeenTracker<(UnitName, u64, Option<u32>)>;
+
+/// Returns the trial for a new placement of `unit` on `machine`. An old copy that does not work is nothing to return to.
+pub(crate) fn next_trial(
+    cluster: &ClusterState,
+    unit: &UnitName,
+    machine: &MachineId,
+) -> Option<Box<MoveTrial>> {
+    let serving = || {
+        let mut running = cluster.running.get(unit)?.iter();
+        running.find(|id| *id != machine && cluster.copy(unit, id).health.is_serving())
+    };
+    let from = cluster.trial(unit).map(|trial| &trial.from).or_else(serving)?;
+    let failed = cluster.failed_moves.get(unit).cloned().unwrap_or_default();
+    cluster.units.get(unit)?.is_lone_worker().then(|| Box::new(MoveTrial { from: from.clone(), failed }))
+}
+
+/// Returns the machine to which a unit on trial can return.
+pub(crate) fn way_back<'a>(cluster: &'a ClusterState, unit: &UnitName) -> Option<&'a MachineId> {
+    let from = &cluster.trial(unit)?.from;
+    let can_start = cluster.machines.get(from).is_some_and(|machine| !machine.agent_stopped);
+    (can_start && !cluster.shutting_down.contains(from)).then_some(from)
+}
+
+/// Adds the ends of trials to `actions`. Returns the time until the next one is due. `now` is monotonic.
+pub(crate) fn add_trial_ends(
+    cluster: &ClusterState,
+    actions: &mut Vec<PlacementAction>,
+    timers: &mut TrialTimers,
+    now: Duration,
+) -> Option<Duration> {
+    let (mut ended, mut serving) = (Vec::new(), Vec::new());
+    for (unit, placement) in cluster.placements.iter().filter(|(_, placement)| placement.trial.is_some()) {
+        let Some(id) = &placement.machine else { continue };
+        let copy = cluster.copy(unit, id);
+        match (way_back(cluster, unit), copy.health) {
+            (None, _) => ended.push(unit.clone()),
+            (Some(from), _) if from == id => {
+                ended.extend(eviction_reason(&cluster.machines[id]).is_none().then(|| unit.clone()))
+            }
+            (_, Health::Serving { pid }) if !copy.lag.any() && cluster.move_failure(unit, id).is_none() => {
+                serving.push((unit.clone(), placement.generation, pid))
+            }
+            _ => {}
+        }
+    }
+    let mut waits = Vec::new();
+    for ((unit, ..), age) in timers.update(serving.into_iter().collect(), now) {
+        let policy = cluster.units[&unit].options.update.as_deref().cloned().unwrap_or_default();
+        match policy.later_healthy_time().checked_sub(age).filter(|left| !left.is_zero()) {
+            Some(left) => waits.push(left),
+            None => ended.push(unit),
+        }
+    }
+    ended.retain(|unit| actions.iter().all(|action| action.clone().into_unit() != *unit));
+    actions.extend(ended.into_iter().map(|unit| PlacementAction::EndTrial { unit }));
+    waits.into_iter().min()
+}
