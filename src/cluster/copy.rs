@@ -272,7 +272,6 @@ impl Snapshot {
             },
             has_heartbeat,
             is_withdrawn: state.withdrawn
-                || self.assignments.valid(copy).is_some_and(|it| it.withdrawn.as_ref() == Some(&state.hash))
                 || self
                     .withdrawals
                     .valid(id)
@@ -366,11 +365,8 @@ mod tests {
     }
 
     #[test]
-    fn the_scheduler_a_move_and_a_reboot_can_withdraw_a_copy() {
-        let assigned = |hash| json!({"hash": "h", "desired": "launched", "generation": 5, "request": 2, "withdrawn": hash});
+    fn a_planned_stop_and_a_reboot_can_withdraw_a_copy() {
         let is_withdrawn = |state, others: &[_]| status(json!({}), state, others).is_withdrawn;
-        assert!(is_withdrawn(json!({}), &[("assignments/m1/a.service", assigned("h"))]));
-        assert!(!is_withdrawn(json!({}), &[("assignments/m1/a.service", assigned("old"))]));
         assert!(is_withdrawn(json!({"withdrawn": true}), &[]));
         let for_reboot = |boot_id| json!({"boot_id": boot_id, "units": {"a.service": "a"}});
         assert!(is_withdrawn(json!({}), &[("assignments/m1/withdrawn", for_reboot("b"))]));

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
-use muster_base::util::text::abridged_list;
 use muster_client::{Client, ClientError, PutOptions, RecordError};
 use muster_cluster::{Snapshot, machine_infos};
 use muster_model::homes::transfer::{ORDERS_DIR, order_key};
@@ -62,21 +61,6 @@ impl MachineChange {
 pub(super) async fn outdated_agent(client: &Client) -> Result<Option<String>, ClientError> {
     let infos = machine_infos(&client.read_tree(model::MACHINES_DIR).await?.files);
     Ok(infos.all_valid().find(|(_, info)| !info.is_at_least_0_3()).map(|(_, info)| info.hostname.clone()))
-}
-
-/// Warns of a planned stop while the machines `hostnames` have agents that do not ask before they stop a copy.
-pub(crate) fn old_agent_warning<'a>(hostnames: impl Iterator<Item = &'a str>) -> Option<String> {
-    Some(abridged_list(hostnames)).filter(|names| !names.is_empty()).map(|names| {
-        format!("{names}: an agent older than 0.4 may stop a copy before its clients have left; finish the upgrade first")
-    })
-}
-
-/// Reads the machines for [`old_agent_warning`]. A failed read only loses the warning.
-pub async fn read_old_agent_warning(client: &Client) -> Option<String> {
-    let infos = machine_infos(&client.read_tree(model::MACHINES_DIR).await.ok()?.files);
-    old_agent_warning(
-        infos.all_valid().filter(|(_, info)| !info.can_ask).map(|(_, info)| info.hostname.as_str()),
-    )
 }
 
 /// Fails while a registered agent would ignore `feature`, which came with version 0.3.

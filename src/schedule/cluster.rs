@@ -65,8 +65,8 @@ pub struct ClusterState {
     pub starting: BTreeSet<(UnitName, MachineId)>,
     /// The status of each copy that is placed or reported.
     pub copies: BTreeMap<UnitName, BTreeMap<MachineId, CopyStatus>>,
-    /// The hash of each copy's unit file, if that differs from the assigned one.
-    pub outdated_files: BTreeMap<CopyKey, String>,
+    /// The copies whose unit file differs from the assigned one.
+    pub outdated_files: BTreeSet<CopyKey>,
     /// The service under which each copy is in service discovery, adopted and local units included.
     pub services: BTreeMap<CopyKey, String>,
     /// The agents' requests to stop a unit, each with its index.
@@ -145,8 +145,6 @@ pub struct MachineState {
     pub allocatable: Option<ResourceAmounts>,
     /// Podman's Quadlet generator is installed.
     pub has_quadlet: bool,
-    /// See [`MachineInfo::can_ask`].
-    pub can_ask: bool,
     pub secrets: SecretAccess,
     /// The machine accepts no new units.
     pub cordon: bool,
@@ -401,8 +399,10 @@ impl ClusterState {
             }
         };
         let files = snapshot.states.valid(copy).zip(snapshot.assignments.valid(copy));
-        let outdated = files.filter(|(state, record)| state.hash != record.hash);
-        set_entry(&mut self.outdated_files, copy, outdated.map(|(state, _)| state.hash.clone()));
+        match files.is_some_and(|(state, record)| state.hash != record.hash) {
+            true => self.outdated_files.insert(copy.clone()),
+            false => self.outdated_files.remove(copy),
+        };
         let assigned = self.assignments.entry(id.clone()).or_default();
         set_entry(assigned, unit, snapshot.assignments.row(copy).map(|row| row.valid().map(current)));
         if assigned.is_empty() {
@@ -493,7 +493,6 @@ impl MachineState {
             addresses: info.addresses.clone(),
             allocatable: info.resources.allocatable,
             has_quadlet: info.podman.is_some(),
-            can_ask: info.can_ask,
             secrets: SecretAccess { labels: settings.metadata.clone(), records: secrets.clone() },
             cordon: settings.cordon,
             agent_stopped: info.agent_stopped || info.registering,

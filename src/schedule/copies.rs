@@ -7,7 +7,7 @@ use muster_base::util::collect::CollectMap;
 use muster_cluster::{Changes, CopyStatus, Health, Row, Snapshot, StartStage, set_entry};
 use muster_model::records::reboot::RebootPhase;
 use muster_model::records::unit::{AssignmentRecord, DesiredUnitState};
-use muster_model::stops::{StopPermit, StopRequest};
+use muster_model::stops::StopPermit;
 use muster_model::timer_services::timers_with_services;
 
 use super::cluster::{ClusterState, CopyKey};
@@ -53,11 +53,6 @@ impl ClusterState {
             })
     }
 
-    /// Returns whether a machine's agent asks before it stops a serving copy. For any other, the scheduler does.
-    pub(crate) fn can_ask(&self, id: &MachineId) -> bool {
-        self.machines.get(id).is_some_and(|machine| machine.can_ask)
-    }
-
     /// Derives the requests and permits again. A machine can write any request, so only those of its units count.
     pub(super) fn refresh_stops(&mut self, snapshot: &Snapshot) {
         (self.stop_requests, self.stop_permits, self.asking, self.permitted) = Default::default();
@@ -65,7 +60,9 @@ impl ClusterState {
             let Some(request) = row.valid().filter(|_| snapshot.assignments.row(copy).is_some()) else {
                 continue;
             };
-            self.add_stop_request(copy.clone(), row.index, request.clone());
+            self.asking
+                .extend(request.copies.keys().chain([&copy.0]).map(|unit| (unit.clone(), copy.1.clone())));
+            self.stop_requests.insert(copy.clone(), (row.index, request.clone()));
             if let Some(permit) =
                 snapshot.stop_permits.valid(copy).filter(|permit| permit.request == row.index)
             {
@@ -73,11 +70,6 @@ impl ClusterState {
                 self.stop_permits.insert(copy.clone(), permit.clone());
             }
         }
-    }
-
-    pub fn add_stop_request(&mut self, copy: CopyKey, index: u64, request: StopRequest) {
-        self.asking.extend(request.copies.keys().chain([&copy.0]).map(|unit| (unit.clone(), copy.1.clone())));
-        self.stop_requests.insert(copy, (index, request));
     }
 
     pub(crate) fn mark_permitted(&mut self, id: &MachineId, permit: &StopPermit) {

@@ -21,7 +21,7 @@ pub(crate) fn cluster(changes: &[(&str, Value)]) -> ClusterState {
             (format!("machines/{id}/beats/{unit}"), beat),
             (format!("units/{unit}"), record("h")),
             (format!("schedule/{unit}"), json!({"machine": id, "generation": 7, "reason": "", "since": ""})),
-            (format!("assignments/{id}/{unit}"), assignment(None)),
+            (format!("assignments/{id}/{unit}"), assignment()),
         ]);
     }
     values.extend(changes.iter().map(|(key, value)| (key.to_string(), value.clone())));
@@ -39,6 +39,6 @@ pub(crate) fn record(hash: &str) -> Value {
     json!({"hash": hash, "options": options, "desired": "launched", "generation": 1})
 }
 
-pub(crate) fn assignment(withdrawn: Option<&str>) -> Value {
-    json!({"hash": "h", "desired": "launched", "generation": 7, "request": 1, "drain_ms": 20_000, "withdrawn": withdrawn})
+pub(crate) fn assignment() -> Value {
+    json!({"hash": "h", "desired": "launched", "generation": 7, "request": 1, "drain_ms": 20_000})
 }

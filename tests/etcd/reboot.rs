@@ -1009,7 +1009,6 @@ async fn unknown_group_or_machine_fails_without_changes() {
     assert!(code == Some(0) && output.contains("no longer holds the lock, 1 of 1 free"), "{output}");
     let (code, output) = run_reboot_cli(&fixture, &["request", "--all", "--reason", "kernel"]);
     assert!(code == Some(0) && output.starts_with("requested a reboot of first/m1: kernel\n"), "{output}");
-    assert!(output.contains("warning: first: an agent older than 0.4"), "{output}");
     let (code, output) = run_reboot_cli(&fixture, &["cancel", "--machine", "first"]);
     assert_eq!((code, output.as_str()), (Some(0), "cancelled the reboot request for first/m1\n"));
 

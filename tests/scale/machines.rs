@@ -178,7 +178,7 @@ impl Machine {
         settings.systemd_directory = self.run_directory().join("systemd");
         settings.state_directory = self.root.join("state");
         let info = serde_json::json!({
-            "id": machine_id(number), "hostname": hostname(number), "boot_id": self.boot_id(), "can_ask": true,
+            "id": machine_id(number), "hostname": hostname(number), "boot_id": self.boot_id(),
             "addresses": [self.address_in(10)],
             "metadata": {"rack": format!("r{}", number % 40)},
         });

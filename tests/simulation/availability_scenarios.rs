@@ -124,10 +124,8 @@ fn every_planned_stop_leaves_discovery_first() {
         (TUNED_GLOBAL, || SetFlag(CONFIG, 1, None)),
         (CHECKED_GLOBAL, || SetEdge(1, false)),
     ];
-    for ((workload, step), old_agents) in
-        steps.into_iter().flat_map(|step| [(step, vec![]), (step, vec![0, 1, 2])])
-    {
-        check_with(Setup { old_agents, ..usual() }, async move || {
+    for (workload, step) in steps {
+        check(async move || {
             start(workload).await;
             let stops = |world: &World| world.history.planned_stops;
             run(step()).await;

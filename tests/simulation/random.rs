@@ -186,7 +186,6 @@ pub fn run_seed(seed: u64) -> Outcome {
         voters,
         read_replicas,
         schedulers: Vec::new(),
-        old_agents: Vec::new(),
         drains_before_reboot: rng.percent(70),
         soft_reboots: rng.percent(25),
         hook_time: *rng.pick(&[millis(10), seconds(1), seconds(10)]),

@@ -85,7 +85,6 @@ async fn run_agent(number: usize, process: &Process) {
         let info = json!({
             "id": id(number), "hostname": id(number), "boot_id": machine.boot_id, "can_adopt": true,
             "can_follow_conditions": true, "can_deliver_credentials": true,
-            "can_ask": !world.setup.old_agents.contains(&number),
             "since": format!("{:.0}", machine.wall_time()), "metadata": { "role": "edge" },
             "resources": { "cpus": 1, "memory_bytes": 1 << 30, "allocatable": { "cpu_millis": 1000, "memory_bytes": 1 << 30 } },
         });

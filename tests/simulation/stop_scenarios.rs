@@ -365,20 +365,18 @@ fn a_sidecar_outlasts_the_drain_of_the_replica_that_is_scaled_away() {
     let file =
         "[Service]; ExecStart=/root/work hold; [X-Fleet]; MachineOf=web@%i.service; [X-Muster]; Replicas=3";
     let sidecar = Workload { unit: "side@.service", file, ..WEB };
-    for old_agents in [vec![], vec![0, 1, 2]] {
-        check_with(Setup { old_agents, ..usual() }, async move || {
-            submit(WEB).await;
-            submit(sidecar).await;
-            wait(20).await;
-            let runs = |world: &World, unit: &str| !world.machines_with_processes(&name(unit)).is_empty();
-            let number = with(|world| world.placed_on(&name("web@3.service"))).expect("a placed unit");
-            change(WEB, Do::Scale(2)).await;
-            change(sidecar, Do::Scale(2)).await;
-            until_unlisted(number, "web@3.service").await;
-            wait(1).await;
-            require!(with(|world| runs(world, "side@3.service")), "the sidecar has stopped during the drain");
-        });
-    }
+    check(async move || {
+        submit(WEB).await;
+        submit(sidecar).await;
+        wait(20).await;
+        let runs = |world: &World, unit: &str| !world.machines_with_processes(&name(unit)).is_empty();
+        let number = with(|world| world.placed_on(&name("web@3.service"))).expect("a placed unit");
+        change(WEB, Do::Scale(2)).await;
+        change(sidecar, Do::Scale(2)).await;
+        until_unlisted(number, "web@3.service").await;
+        wait(1).await;
+        require!(with(|world| runs(world, "side@3.service")), "the sidecar has stopped during the drain");
+    });
 }
 
 #[test]

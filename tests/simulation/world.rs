@@ -39,8 +39,6 @@ pub struct Setup {
     pub read_replicas: usize,
     /// The machines that may hold the scheduler lease; empty for all.
     pub schedulers: Vec<usize>,
-    /// The machines whose agents do not ask before a stop, as those of release 0.3 do not.
-    pub old_agents: Vec<usize>,
     pub drains_before_reboot: bool,
     pub soft_reboots: bool,
     /// Duration of the pre-reboot hook.
@@ -56,7 +54,6 @@ impl Default for Setup {
             voters: 3,
             read_replicas: 0,
             schedulers: Vec::new(),
-            old_agents: Vec::new(),
             drains_before_reboot: true,
             soft_reboots: false,
             hook_time: seconds(1),

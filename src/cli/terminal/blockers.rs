@@ -7,7 +7,6 @@ use muster_base::util::text::abridged_list;
 use muster_client::Client;
 use muster_cluster::{MachineLookup, read_ignored_units};
 use muster_model::records::reboot::{RebootGroup, RebootdInfo};
-use muster_ops::machine::read_old_agent_warning;
 use muster_reboot::records::RebootRecords;
 use muster_reboot::rollout::persistent_blockers;
 
@@ -26,9 +25,6 @@ pub(crate) enum RequestedWork<'a> {
 
 /// A failed check does not fail the command.
 pub(crate) async fn warn_of_obstacles(client: &Client, group: &RebootGroup, work: RequestedWork<'_>) {
-    if let Some(warning) = read_old_agent_warning(client).await {
-        errln!("muster: warning: {warning}");
-    }
     let warn = async {
         let records = RebootRecords::new(client.clone(), group.clone());
         let ignores_windows = matches!(work, RequestedWork::Reboots { ignores_windows: true, .. });

@@ -25,7 +25,7 @@ use muster_schedule::placement::planner::homes::{
     distinct_name, home_of, hostname, is_home_in_use, named_data,
 };
 
-use super::machine::{old_agent_warning, require_current_agents};
+use super::machine::require_current_agents;
 use super::preview::load_cluster;
 use super::{OpsError, read_record};
 
@@ -219,20 +219,17 @@ pub(super) fn outage_warning<'a>(
 pub(super) fn limits_of_moves<'a>(
     cluster: &ClusterState,
     units: impl IntoIterator<Item = &'a UnitName>,
-) -> Vec<String> {
-    let serving = units.into_iter().filter(|unit| cluster.running.contains_key(*unit));
-    let serving = Vec::from_iter(
-        serving.filter(|unit| cluster.units.get(*unit).is_some_and(|it| it.options.has_heartbeat)),
-    );
-    let abrupt = serving.iter().filter(|unit| !cluster.units[**unit].may_overlap());
-    let abrupt = Some(abridged_list(abrupt.map(|unit| unit.as_str()))).filter(|names| !names.is_empty());
-    let abrupt = abrupt.map(|names| {
+) -> Option<String> {
+    let is_abrupt = |unit: &&UnitName| {
+        cluster.running.contains_key(*unit)
+            && cluster.units.get(*unit).is_some_and(|it| it.options.has_heartbeat && !it.may_overlap())
+    };
+    let names = abridged_list(units.into_iter().filter(is_abrupt).map(|unit| unit.as_str()));
+    (!names.is_empty()).then(|| {
         format!(
             "{names}: the old copy stops first, and does not return if the new one fails or refuses clients"
         )
-    });
-    let old_agents = cluster.machines.values().filter(|machine| !serving.is_empty() && !machine.can_ask);
-    abrupt.into_iter().chain(old_agent_warning(old_agents.map(|machine| machine.hostname.as_str()))).collect()
+    })
 }
 
 /// Returns the units on a machine that a drain leaves there, because they stay with their data.

@@ -21,7 +21,7 @@ use super::change::{UnitCommand, UnitEffect};
 use super::files::check_replica_options;
 use super::records::UnitRecords;
 use crate::conditions::check_conditions;
-use crate::machine::{read_old_agent_warning, require_current_agents};
+use crate::machine::require_current_agents;
 use crate::placement::readers::{read_volumes, stray_reader_warning};
 use crate::preview::load_cluster;
 use crate::{OpsError, ParsedUnit, read_record, read_stored_unit_file};
@@ -74,16 +74,6 @@ pub(super) async fn admit(
     let mut warnings = check_conditions(client, &submitted).await?;
     require_credential_support(client, &offered).await?;
     warnings.extend(group_warnings(client, &offered).await?);
-    let stops_serving_copy = |effect: &UnitEffect| {
-        (effect.replaces_file() || effect.change.request == UnitCommand::RestartInSteps)
-            && effect
-                .before
-                .as_ref()
-                .is_some_and(|it| it.options.has_heartbeat && it.desired == DesiredUnitState::Launched)
-    };
-    if effects.iter().any(stops_serving_copy) {
-        warnings.extend(read_old_agent_warning(client).await);
-    }
     for effect in offered {
         let passwords = effect.new_file().into_iter().flat_map(|file| password_warnings(&file.text));
         warnings.extend(passwords.map(|warning| format!("{}: {warning}", effect.change.unit)));

@@ -5,7 +5,6 @@
 //! until the unit is gone.
 
 mod dependencies;
-mod old_agents;
 mod reboots;
 mod stale;
 mod stop_evidence;
@@ -35,7 +34,6 @@ use dependencies::{handler_assignments, hold_back_dependents, tie_stops};
 use stale::{StaleAssignmentAction, stale_assignment_action};
 use stop_evidence::{StopStatus, stop_status};
 
-pub(crate) use old_agents::OldAgentStops;
 pub(crate) use reboots::machine_withdrawals;
 pub(crate) use stop_evidence::StopEvidence;
 
@@ -114,8 +112,7 @@ pub(crate) fn plan_assignments_for_units<'a>(
             pairs.insert((id, unit));
         }
     }
-    let changes = diff_assignments(cluster, &wanted, pairs);
-    (!changes.to_write.iter().any(|change| old_agents::must_be_held(cluster, change))).then_some(changes)
+    Some(diff_assignments(cluster, &wanted, pairs))
 }
 
 /// Compares the stored assignments with `wanted` and returns the necessary changes. Only the (machine, unit) pairs in
@@ -152,9 +149,7 @@ fn diff_assignments(
                     evidence.push(StopEvidence::NoUnitState(id.clone()));
                     None
                 }
-                StaleAssignmentAction::Keep => {
-                    Some(AssignmentRecord { withdrawn: None, ..before.flatten()?.clone() })
-                }
+                StaleAssignmentAction::Keep => Some(before.flatten()?.clone()),
             },
         };
         let record = record.map(|record| with_stop_rules(cluster, id, unit, record));
@@ -197,10 +192,10 @@ fn with_stop_rules(
     unit: &UnitName,
     record: AssignmentRecord,
 ) -> AssignmentRecord {
-    let can_ask = cluster.machines.get(id).map_or(record.ask, |machine| machine.can_ask);
+    let may_ask = record.ask || cluster.machines.contains_key(id);
     let stored = cluster.assignment(id, unit).filter(|_| record.desired != DesiredUnitState::Launched);
     let drains_with = stored.map(|stored| stored.drains_with.clone()).unwrap_or_default();
-    AssignmentRecord { ask: can_ask && !must_stop_at_once(cluster, id, unit, &record), drains_with, ..record }
+    AssignmentRecord { ask: may_ask && !must_stop_at_once(cluster, id, unit, &record), drains_with, ..record }
 }
 
 /// Returns whether a stop on machine `id` must not wait for a permit or a drain.
@@ -385,8 +380,9 @@ fn global_assignment(cluster: &ClusterState, id: &MachineId, unit: &UnitName) ->
     let (record, wanted) = (copy.record, new_global_assignment(copy));
     match stored.filter(|it| it.desired > DesiredUnitState::Inactive) {
         _ if record.options.conditions.is_none() => Some(wanted),
-        Some(stored) => gate_assignment(record, stored.conditions.as_deref(), wanted)
-            .or_else(|| Some(AssignmentRecord { withdrawn: None, ..stored.clone() })),
+        Some(stored) => {
+            gate_assignment(record, stored.conditions.as_deref(), wanted).or_else(|| Some(stored.clone()))
+        }
         None => {
             gate_assignment(record, Some(&ConditionState { stopped: true, ..Default::default() }), wanted)
         }
@@ -401,10 +397,8 @@ pub(super) fn global_assignment_after_step(
     let (record, stored) = (cluster.units.get(&step.unit)?, cluster.assignment(id, &step.unit)?);
     let unchanged = || AssignmentRecord { conditions: step.state.clone().map(Box::new), ..stored.clone() };
     let copy = GlobalCopy { generation: step.generation, ..GlobalCopy::new(record, Some(stored)) };
-    let mut next = gate_assignment(copy.record, step.state.as_ref(), new_global_assignment(copy))
+    let next = gate_assignment(copy.record, step.state.as_ref(), new_global_assignment(copy))
         .unwrap_or_else(unchanged);
-    // Only a full plan can tell whether the copy may return to service discovery.
-    next.withdrawn.clone_from(&stored.withdrawn);
     Some(with_stop_rules(cluster, id, &step.unit, next))
 }
 
@@ -446,7 +440,6 @@ fn new_assignment(record: &UnitRecord, generation: u64) -> AssignmentRecord {
         ask: false,
         drains_with: Vec::new(),
         is_surge: false,
-        withdrawn: None,
         drain_ms: record.options.update.as_ref().and_then(|policy| policy.configured_drain_ms()),
         restart: 0,
         version: None,

@@ -62,7 +62,6 @@ fn assignment_to_remove_unit(current: Option<&AssignmentRecord>) -> AssignmentRe
             moved_to: None,
             may_be_triggered: false,
             conditions: None,
-            withdrawn: None,
             ..current.clone()
         },
         None => AssignmentRecord {
@@ -77,7 +76,6 @@ fn assignment_to_remove_unit(current: Option<&AssignmentRecord>) -> AssignmentRe
             ask: false,
             drains_with: Vec::new(),
             is_surge: false,
-            withdrawn: None,
             drain_ms: None,
             restart: 0,
             version: None,
@@ -100,7 +98,7 @@ fn is_useless_while_pending(
     let status = cluster.copy(unit, id);
     let cannot_install = status.has_error
         && status.health == Health::Down(DownCause::Inactive)
-        && cluster.outdated_files.contains_key(&(unit.clone(), id.clone()));
+        && cluster.outdated_files.contains(&(unit.clone(), id.clone()));
     // The store keeps no replaced file for a machine, so such a copy might never start.
     cannot_install && assigned.is_some_and(|assigned| assigned.hash != record.hash)
         || record.desired == DesiredUnitState::Loaded

@@ -72,10 +72,9 @@ fn assignment_record(desired: DesiredUnitState, moved_to: Option<&str>) -> Assig
         stop_seconds: None,
         previous_stop_seconds: None,
         may_be_triggered: false,
-        ask: false,
+        ask: true,
         drains_with: Vec::new(),
         is_surge: false,
-        withdrawn: None,
         drain_ms: None,
         restart: 0,
         version: None,
@@ -123,7 +122,6 @@ fn a_machine_gets_no_file_that_excludes_it() {
 fn a_unit_that_must_not_run_twice_stops_at_once_after_its_start_elsewhere() {
     for (policy, asks) in [(PartitionPolicy::Keep, true), (PartitionPolicy::Stop, false)] {
         let (mut cluster, name) = (cluster(DesiredUnitState::Launched, Some("m2")), unit("a.service"));
-        cluster.machines.values_mut().for_each(|machine| machine.can_ask = true);
         cluster.units.get_mut(&name).unwrap().on_partition = policy;
         let stop = |cluster: &ClusterState| {
             with_stop_rules(cluster, &id("m1"), &name, assignment_record(DesiredUnitState::Inactive, None))
@@ -196,10 +194,9 @@ fn stopping_a_unit_also_stops_stray_copies() {
         stop_seconds: None,
         previous_stop_seconds: None,
         may_be_triggered: false,
-        ask: false,
+        ask: true,
         drains_with: Vec::new(),
         is_surge: false,
-        withdrawn: None,
         drain_ms: None,
         restart: 0,
         version: None,
@@ -494,7 +491,7 @@ fn a_pending_unit_keeps_its_stopped_copy_unless_the_machine_lacks_the_replaced_f
     let status = CopyStatus { health, has_error: true, ..CopyStatus::UNKNOWN };
     cluster.copies.insert(unit("a.service"), [(id("m1"), status)].into());
     assert_eq!(apply(&mut cluster), []);
-    cluster.outdated_files.insert((unit("a.service"), id("m1")), String::new());
+    cluster.outdated_files.insert((unit("a.service"), id("m1")));
     assert_eq!(
         apply(&mut cluster),
         [("m1".into(), Some(assignment_record(DesiredUnitState::Inactive, None)))]
@@ -506,7 +503,6 @@ fn only_a_stop_by_run_while_does_not_ask() {
     for (line, asks) in [("RunWhile=key:/a", false), ("WaitFor=key:/a", true)] {
         let mut cluster = cluster(DesiredUnitState::Launched, Some("m1"));
         let name = unit("a.service");
-        cluster.machines.values_mut().for_each(|machine| machine.can_ask = true);
         cluster.units.get_mut(&name).unwrap().options =
             UnitOptions::parse(&name, &format!("[X-Muster]\n{line}")).unwrap();
         cluster.placements.get_mut(&name).unwrap().conditions =

@@ -38,15 +38,6 @@ impl PlannedStep {
         });
         Self { kind, copies: copies.collect(), is_ordered: false }
     }
-
-    /// Like [`Self::of_units`], on one machine.
-    pub(crate) fn of_copy(cluster: &ClusterState, kind: PlannedStepKind, (unit, id): CopyKey) -> Self {
-        let is_there = |other: &UnitName| {
-            *other == unit || cluster.copies.get(other).is_some_and(|copies| copies.contains_key(&id))
-        };
-        let stopped = with_dependents(&cluster.units, [unit.clone()]).into_iter().filter(is_there);
-        Self { kind, copies: stopped.map(|other| (other, id.clone())).collect(), is_ordered: false }
-    }
 }
 
 /// Admits the planned steps of one scheduling round.
@@ -304,8 +295,8 @@ mod tests {
 
     #[test]
     fn every_step_waits_for_a_copy_that_is_on_its_way() {
-        let withdrawn =
-            json!({"hash": "h", "desired": "launched", "generation": 7, "request": 1, "withdrawn": "h"});
+        let mut withdrawn = state("active");
+        withdrawn["withdrawn"] = json!(true);
         for differences in [
             down(vec![]),
             down(vec![(OTHER_STATE, state("active"))]),
@@ -315,7 +306,7 @@ mod tests {
                 ("schedule/web@2.service", placement(Value::Null)),
                 reboot("checking"),
             ]),
-            vec![("assignments/m2/web@2.service", withdrawn)],
+            vec![(OTHER_STATE, withdrawn)],
             vec![(
                 "schedule/web@2.service",
                 json!({"machine": "m2", "generation": 8, "reason": "", "since": ""}),
@@ -423,16 +414,8 @@ mod tests {
                 (OTHER_HEARTBEAT, Value::Null),
             ]);
             muster_model::groups::link_units(&mut cluster.units);
-            let on = |id: &str| {
-                PlannedStep::of_copy(
-                    &cluster,
-                    PlannedStepKind::Update,
-                    ("proxy.service".parse().unwrap(), id.parse().unwrap()),
-                )
-            };
-            let waits = [step_of(&cluster, "proxy.service"), on("m1"), on("m2")]
-                .map(|step| ServiceGate::default().check(&cluster, &step).is_some());
-            assert_eq!(waits, [true, true, false], "{tie} {is_global}");
+            let wait = ServiceGate::default().check(&cluster, &step_of(&cluster, "proxy.service"));
+            assert!(wait.is_some(), "{tie} {is_global}");
         }
     }
 

@@ -347,7 +347,7 @@ mod tests {
 
     #[test]
     fn the_removal_of_a_surge_replica_is_no_order() {
-        let mut surge = assignment(None);
+        let mut surge = assignment();
         surge["surge"] = json!(true);
         let keys = [
             ("units/web@1.service", Value::Null),
@@ -394,7 +394,7 @@ mod tests {
         let keys = [
             ("budgets/web", json!({"units": ["web@*.service"], "max_unavailable": 0})),
             ("schedule/web@1.service", json!({"machine": "m2", "generation": 7, "reason": "", "since": ""})),
-            ("assignments/m2/web@1.service", assignment(None)),
+            ("assignments/m2/web@1.service", assignment()),
             ("machines/m2/units/web@1.service", state),
             (
                 "machines/m2/beats/web@1.service",

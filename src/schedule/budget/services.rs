@@ -254,7 +254,7 @@ fn may_stop_unasked(cluster: &ClusterState, unit: &UnitName, id: &MachineId) -> 
         !assigned.ask
             && (assigned.desired != DesiredUnitState::Launched
                 || assigned.moved_to.is_some() && !has_returned
-                || cluster.outdated_files.contains_key(&(unit.clone(), id.clone())))
+                || cluster.outdated_files.contains(&(unit.clone(), id.clone())))
     })
 }
 
@@ -290,7 +290,7 @@ fn cluster_copy(
         && cluster
             .assignment(id, unit)
             .is_some_and(|assigned| assigned.desired == DesiredUnitState::Launched)
-        && !cluster.outdated_files.contains_key(&(unit.clone(), id.clone()));
+        && !cluster.outdated_files.contains(&(unit.clone(), id.clone()));
     // A machine that reports an error may never catch up, and neither may a copy that waits for a condition.
     let will_restart = status.lag.any() && !status.has_error && wait.is_none() && !awaits_placement;
     let described = |role| (role, status.health.description());

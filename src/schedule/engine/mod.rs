@@ -338,8 +338,7 @@ impl<'a> ActiveScheduler<'a> {
             && transfers.is_written
             && self.delete_move_requests(&moved).await;
         let placed = self.hold_global_restarts(cluster).await && placed && has_written_steps;
-        let mut changes = assignments::plan_assignments(cluster);
-        let held_until = self.hold_for_old_agents(cluster, &mut changes);
+        let changes = assignments::plan_assignments(cluster);
         let has_waits = gate.has_waits(cluster) || transfers.is_busy;
         let budgets = &self.cache.snapshot.budgets;
         let has_slots = budgets.all_valid().any(|(_, budget)| !budget.reserved_slots.is_empty());
@@ -347,7 +346,7 @@ impl<'a> ActiveScheduler<'a> {
         let is_idle = !self.wants_balance() && runs.all_finished() && steps.is_empty();
         let is_settled = has_only_steps && is_idle && !has_waits && !has_slots;
         let has_budgets = !budgets.is_empty();
-        self.cache.waits_for_heartbeats = has_waits || held_until.is_some() || !runs.all_finished();
+        self.cache.waits_for_heartbeats = has_waits || !runs.all_finished();
         let (assigned, next) = self.write_assignments(changes).await;
         let assigned = self.write_withdrawals_and_waits(cluster, &mut gate).await && assigned;
         let steps_written = self.write_run_steps(steps).await;
@@ -359,8 +358,7 @@ impl<'a> ActiveScheduler<'a> {
         // Poll the store's member list, because it cannot be watched.
         let members = runs.needs_store_members().then(|| Instant::now() + MEMBER_POLL_INTERVAL);
 
-        let due_times =
-            [recheck_at, retry, next, held_until, next_retry_at(cluster), rebalance_at, slots, members];
+        let due_times = [recheck_at, retry, next, next_retry_at(cluster), rebalance_at, slots, members];
         let next = due_times.into_iter().flatten().min();
         self.incremental_planner =
             if is_settled && next.is_none() { IncrementalPlanner::new(cluster) } else { None };

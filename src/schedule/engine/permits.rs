@@ -15,7 +15,6 @@ use muster_model::{HEARTBEATS_DIR, REBOOT_DIR};
 
 use super::stop_evidence::MAX_CONCURRENT_READS;
 use super::{ActiveScheduler, RETRY_DELAY};
-use crate::assignments::{AssignmentChanges, OldAgentStops};
 use crate::budget::{PermitLedger, PermitProposal, ServiceGate, reserve_slots};
 use crate::cluster::{ClusterState, CopyKey};
 use crate::workloads::runs::RunsSnapshot;
@@ -23,7 +22,6 @@ use crate::workloads::runs::RunsSnapshot;
 /// The state about permits that the scheduler keeps from acquiring its lease until losing it.
 pub(super) struct PermitStage {
     pub ledger: PermitLedger,
-    pub old_agents: OldAgentStops,
     /// The requests that wait for another copy of their service.
     pub waits: BTreeMap<UnitName, LastCopyWait>,
     /// Time at which to repeat a read or write that has failed.
@@ -32,19 +30,13 @@ pub(super) struct PermitStage {
 
 impl PermitStage {
     pub(super) fn new(term: u64) -> Self {
-        Self {
-            ledger: PermitLedger::new(term),
-            old_agents: OldAgentStops::default(),
-            waits: BTreeMap::new(),
-            retry_at: None,
-        }
+        Self { ledger: PermitLedger::new(term), waits: BTreeMap::new(), retry_at: None }
     }
 }
 
 impl ActiveScheduler<'_> {
     /// Gives and deletes permits. Returns whether the outcome needs a round that plans all units.
     pub(super) async fn answer_stop_requests(&mut self, cluster: &mut ClusterState) -> bool {
-        self.permits.old_agents.add_requests(cluster);
         self.permits.ledger.observe(cluster);
         let mut gate = ServiceGate::default();
         if !cluster.stop_requests.is_empty() {
@@ -66,7 +58,7 @@ impl ActiveScheduler<'_> {
             (proposal.is_order || knows_stand_ins)
                 && proposal.stand_ins.iter().all(|copy| confirmed.contains(copy))
         });
-        let (mut is_complete, mut is_for_old_agent) = (proposals.len() == proposed, false);
+        let mut is_complete = proposals.len() == proposed;
         for proposal in proposals {
             let (unit, machine) = &proposal.copy;
             if let Err(error) = reserve_slots(client, &proposal.slots).await {
@@ -75,36 +67,18 @@ impl ActiveScheduler<'_> {
                 continue;
             }
             tracing::info!(%unit, %machine, drains = proposal.permit.drains, "permitted the stop of a serving copy");
-            is_for_old_agent |= !cluster.can_ask(machine);
             self.permits.ledger.grant(cluster, proposal);
         }
         is_complete &= self.write_permits().await;
         self.permits.retry_at = (!is_complete).then(|| Instant::now() + RETRY_DELAY);
-        std::mem::replace(&mut self.permits.waits, gate.waits) != self.permits.waits || is_for_old_agent
+        std::mem::replace(&mut self.permits.waits, gate.waits) != self.permits.waits
     }
 
-    /// Holds back the `changes` that an agent would carry out without asking. Returns when to plan again for them.
-    pub(super) fn hold_for_old_agents(
-        &mut self,
-        cluster: &ClusterState,
-        changes: &mut AssignmentChanges,
-    ) -> Option<Instant> {
-        let (PermitStage { ledger, old_agents, .. }, now) =
-            (&mut self.permits, self.scheduler.epoch.elapsed());
-        Some(
-            Instant::now()
-                + old_agents.hold_changes(cluster, ledger.permits(), &mut changes.to_write, now)?,
-        )
-    }
-
-    /// Makes the store have the permits of the ledger that an agent has asked for. Returns whether all writes succeeded.
+    /// Makes the store have the permits of the ledger. Returns whether all writes succeeded.
     async fn write_permits(&mut self) -> bool {
-        let (Snapshot { stop_requests, stop_permits, .. }, permits) =
-            (&self.cache.snapshot, self.permits.ledger.permits());
+        let (stop_permits, permits) = (&self.cache.snapshot.stop_permits, self.permits.ledger.permits());
         let key = |(unit, id): &CopyKey| stop_permit_key(id, unit);
-        let new = permits.iter().filter(|(copy, permit)| {
-            stop_requests.row(copy).is_some() && stop_permits.valid(copy) != Some(permit)
-        });
+        let new = permits.iter().filter(|(copy, permit)| stop_permits.valid(copy) != Some(permit));
         let ended = stop_permits.names().filter(|copy| !permits.contains_key(*copy));
         let writes = new.map(|(copy, permit)| (key(copy), serde_json::to_string(permit).ok()));
         self.write_all(writes.chain(ended.map(|copy| (key(copy), None))).collect()).await

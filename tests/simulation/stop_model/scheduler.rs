@@ -95,11 +95,7 @@ fn propose((machines, mirror, ledger): &DecisionInput) -> Decision {
     };
     for (number, (services, keys)) in machines.iter().zip(mirror).enumerate() {
         let id = format!("m{number}");
-        put(
-            format!("machines/{id}/info"),
-            1,
-            json!({"id": id, "hostname": id, "boot_id": "b", "can_ask": true}),
-        );
+        put(format!("machines/{id}/info"), 1, json!({"id": id, "hostname": id, "boot_id": "b"}));
         for service in *services {
             let (unit, options) = (
                 unit(number, service),

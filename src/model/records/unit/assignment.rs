@@ -61,10 +61,6 @@ pub struct AssignmentRecord {
     /// The unit is a replica that its update removes at the end, so its removal is not an operator's order.
     #[serde(default, rename = "surge", skip_serializing_if = "std::ops::Not::not")]
     pub is_surge: bool,
-    /// Hash of the unit file of a copy that is about to stop without `ask`. The agent sends no heartbeats for the unit while
-    /// it runs with that file.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub withdrawn: Option<String>,
     /// `UpdateDrain=`, if set. The agent still needs it after the unit's record has been removed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drain_ms: Option<u64>,
