@@ -22,7 +22,7 @@ mod response;
 mod watch;
 
 pub use access_denied::ACCESS_DENIED_MESSAGE;
-pub use api::agents::{AgentClient, MAX_UNITS_PER_STATUS_REQUEST, NO_ROUTE_MESSAGE, ResponseLineReader};
+pub use api::agents::{AgentClient, MAX_UNITS_PER_STATUS_REQUEST, ResponseLineReader};
 pub use api::auth::{AuthRole, PermissionKind, RolePermissions};
 pub use api::backup::{BackupDownload, BackupTransferError, RestoreUpload};
 pub use api::batch::WriteOp;

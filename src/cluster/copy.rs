@@ -82,8 +82,7 @@ pub enum Health {
 pub enum StartStage {
     /// Activating, or not reported yet by a working agent.
     Activating,
-    /// Active with neither a heartbeat nor a failed check. The copy may be serving, as a withdrawn one is. An agent of
-    /// version 0.2 reports no failed checks, so its unhealthy copies look like this too.
+    /// Active with neither a heartbeat nor a failed check. The copy may be serving, as a withdrawn one is.
     Unchecked,
     /// Active, and failing its check within its start period.
     WarmingUp,

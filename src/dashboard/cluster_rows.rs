@@ -66,11 +66,6 @@ impl ClusterRowBuilder {
             units.extend(self.units.keys().filter(|unit| unit.as_str().starts_with(prefix)).cloned());
         }
         if is_timer_due {
-            // On an agent of version 0.2, only a missing heartbeat shows that a unit is unhealthy.
-            let is_old_agent =
-                |id: &MachineId| view.machines.get(id).is_some_and(|info| !info.reports_health());
-            let on_old_agents = view.states.iter().filter(|(_, states)| states.keys().any(is_old_agent));
-            units.extend(on_old_agents.map(|(unit, _)| unit.clone()));
             let with_conditions = view.units.iter().filter(|(_, it)| it.options.conditions.is_some());
             units.extend(with_conditions.map(|(unit, _)| unit.clone()));
             units.extend(

@@ -14,7 +14,7 @@ use crate::ASSIGNMENTS_DIR;
 /// Directory of the [`LastCopyWait`] records, except those of reboots.
 pub const LAST_COPY_WAITS_DIR: &str = "/muster/schedule/waits";
 
-/// Maximum time to wait for an agent to delete the heartbeat of a withdrawn copy. Agents of version 0.1 never delete it.
+/// Maximum time to wait for an agent to delete the heartbeat of a withdrawn copy.
 pub const HEARTBEAT_REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// `/muster/assignments/ID/withdrawn`: the units whose heartbeats a machine withholds because it is about to reboot. The
@@ -22,7 +22,7 @@ pub const HEARTBEAT_REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MachineWithdrawal {
-    /// The record has no effect in any other boot, because a scheduler of version 0.2 does not delete it.
+    /// The record has no effect in any other boot.
     pub boot_id: String,
     /// Each unit with its service.
     pub units: BTreeMap<UnitName, String>,

@@ -96,9 +96,6 @@ pub fn resolve_machine_for_adoption(
     let others = view.adopted.iter().filter(|it| it.machine == id && !units.contains(&it.unit)).count();
     let reason = match view.machines.get(&id) {
         Some(info) if info.agent_stopped => "its agent is stopped; start muster-agent there".into(),
-        Some(info) if !info.can_adopt => {
-            "its agent is from a release without adoption; upgrade Muster there".into()
-        }
         _ if others + units.len() > MAX_ADOPTED_UNITS_PER_MACHINE => {
             format!("a machine can have at most {MAX_ADOPTED_UNITS_PER_MACHINE} adopted units")
         }
@@ -188,16 +185,15 @@ mod tests {
     }
 
     #[test]
-    fn machine_needs_a_running_agent_that_can_adopt() {
+    fn machine_needs_a_running_agent() {
         let find = |info: &str, name: &str| resolve_machine_for_adoption(&view(info), name, &[]);
-        assert!(find(r#","can_adopt":true"#, "one").is_ok());
-        assert!(find("", "one").unwrap_err().to_string().contains("upgrade Muster"));
+        assert!(find("", "one").is_ok());
         assert!(
             find(r#","agent_stopped":true"#, "one").unwrap_err().to_string().contains("agent is stopped")
         );
         assert!(find("", "two").unwrap_err().to_string().contains("is unreachable"));
         let units = vec!["a.service".parse().unwrap(); MAX_ADOPTED_UNITS_PER_MACHINE + 1];
-        let view = view(r#","can_adopt":true"#);
+        let view = view("");
         assert!(resolve_machine_for_adoption(&view, "one", &units[1..]).is_ok());
         assert!(
             resolve_machine_for_adoption(&view, "one", &units)

@@ -23,8 +23,7 @@ use super::error::OpsError;
 /// Units with the records that a plan gives them.
 pub(crate) type SubmittedUnits<'a> = [(&'a UnitName, &'a UnitRecord)];
 
-/// Refuses cycles, and conditions in a cluster with an agent that would ignore them. Returns warnings about unknown names
-/// and missing rights.
+/// Refuses cycles. Returns warnings about unknown names and missing rights.
 pub(crate) async fn check_conditions(
     client: &Client,
     submitted: &SubmittedUnits<'_>,
@@ -150,19 +149,11 @@ impl Outlook {
         let (units, no_keys) = (&self.cluster.units, BTreeMap::new());
         let (facts, providers, timers) =
             (self.facts(&no_keys), Providers::new(units), timer_services::timers_by_service(units));
-        let old_agents = self.snapshot.machines.all_valid().filter(|(_, info)| !info.can_follow_conditions);
-        let old_agents = old_agents.map(|(_, info)| info.hostname.as_str()).collect::<Vec<_>>().join(", ");
         let all_paths = units.values().flat_map(|it| &it.options.conditions).flat_map(|it| it.key_paths());
         let watches = all_paths.map(watch_root).collect::<BTreeSet<_>>().len();
         let mut warnings = Vec::new();
         for (unit, options) in with_conditions(submitted) {
             let refuse = |reason: String| Err(OpsError::refused(unit, reason));
-            if !old_agents.is_empty() {
-                let line = options.to_unit_file_lines().into_iter().next().unwrap_or_default();
-                return refuse(format!(
-                    "the agent on {old_agents} is from a release that ignores {line}; upgrade Muster there"
-                ));
-            }
             if watches > MAX_KEY_WATCHES && options.key_paths().next().is_some() {
                 return refuse(format!(
                     "units would follow more than {MAX_KEY_WATCHES} keys; keys below /muster/flags count as one"

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use muster_base::clock::wall_time;
-use muster_base::ids::{MachineId, UnitName};
+use muster_base::ids::MachineId;
 use muster_client::{Client, ClientError, PutOptions, RecordError};
-use muster_cluster::{Snapshot, machine_infos};
+use muster_cluster::Snapshot;
 use muster_model::homes::transfer::{ORDERS_DIR, order_key};
 use muster_model::records::machine::{MachineInfo, MachineSettings};
 use muster_model::{self as model, Key, REBALANCE_REQUEST_KEY, RecordTime};
@@ -55,23 +55,6 @@ impl MachineChange {
         let key = Key::<MachineSettings>::new(model::machine_settings_key(id));
         client.update_record(&key, |settings| Ok(self.next_settings(&settings.unwrap_or_default()))).await
     }
-}
-
-/// Returns the host name of a machine whose agent is older than version 0.3.
-pub(super) async fn outdated_agent(client: &Client) -> Result<Option<String>, ClientError> {
-    let infos = machine_infos(&client.read_tree(model::MACHINES_DIR).await?.files);
-    Ok(infos.all_valid().find(|(_, info)| !info.is_at_least_0_3()).map(|(_, info)| info.hostname.clone()))
-}
-
-/// Fails while a registered agent would ignore `feature`, which came with version 0.3.
-pub(super) async fn require_current_agents(
-    client: &Client,
-    unit: &UnitName,
-    feature: &str,
-) -> Result<(), OpsError> {
-    let Some(hostname) = outdated_agent(client).await? else { return Ok(()) };
-    let reason = format!("the agent on {hostname} is from a release without {feature}; upgrade Muster there");
-    Err(OpsError::refused(unit, reason))
 }
 
 pub fn is_metadata_key(key: &str) -> bool {

@@ -62,12 +62,7 @@ impl RunInput {
         let route = &format!("{RUN_INPUT_ROUTE}{id}");
         let deliveries =
             view.machines.iter().filter(|(id, _)| is_selected(id)).map(|(machine, info)| async move {
-                // Conditions and standard input were added in the same release.
-                let result = match info.can_follow_conditions {
-                    true => agents.put(machine, route, self.bytes.clone()).await,
-                    false => Err("its agent is from a release without --stdin; upgrade Muster there".into()),
-                };
-                result.map_err(|reason| {
+                agents.put(machine, route, self.bytes.clone()).await.map_err(|reason| {
                     OpsError::Refused(format!(
                         "nothing was started: cannot send the input to {}: {reason}",
                         info.hostname

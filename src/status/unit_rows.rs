@@ -326,7 +326,6 @@ pub(crate) fn adoption_note(view: &ClusterView, adopted: &AdoptedUnit) -> String
     match (view.machines.get(&adopted.machine), adopted.unhealthy_reason()) {
         (_, None) => "adopted".into(),
         (None, _) => "adopted; its machine is unreachable".into(),
-        (Some(info), _) if !info.can_adopt => "adopted; the agent is from a release without adoption".into(),
         (_, Some(problem)) => format!("adopted; {problem}"),
     }
 }

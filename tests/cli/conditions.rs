@@ -64,7 +64,7 @@ fn mistyped_conditions_are_refused() {
 }
 
 #[test]
-fn cycles_and_old_agents_are_refused_and_unknown_names_reported() {
+fn cycles_are_refused_and_unknown_names_reported() {
     let cluster = Cluster::start(1, &[]);
     submit(&cluster, "a", "WaitFor=unit:b\nHeartbeat=alpha", 0, "unit:b.service names nothing");
     submit(&cluster, "b", "RunWhile=heartbeat:alpha", 1, "b.service -> a.service -> b.service");
@@ -78,13 +78,6 @@ fn cycles_and_old_agents_are_refused_and_unknown_names_reported() {
         let (status, expected) = if number < 4 { (0, "") } else { (1, "more than 256 keys") };
         submit(&cluster, &format!("many{number}"), &options, status, expected);
     }
-    expect(
-        &cluster,
-        r#"kv set /muster/machines/1/info {"id":"1","hostname":"elder","boot_id":"b","can_adopt":true}"#,
-        0,
-        "",
-    );
-    submit(&cluster, "d", "RestartOn=key:/muster/flags/d", 1, "the agent on elder");
 }
 
 #[test]

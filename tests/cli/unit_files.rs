@@ -33,7 +33,7 @@ fn changed_file_is_a_new_revision() {
 }
 
 #[test]
-fn files_outside_the_folder_and_old_agents_are_refused() {
+fn files_outside_the_folder_are_refused() {
     let cluster = Cluster::start(1, &[]);
     let submit = |lines: &str, status: i32, expected: &str| {
         write(&cluster, "app/a.service", &format!("{SERVICE}{lines}\n"));
@@ -55,9 +55,6 @@ fn files_outside_the_folder_and_old_agents_are_refused() {
     submit("File=lines", 1, "exceeds 2 MiB");
     submit("[Service]\nSecret=db", 1, "did you mean [X-Muster]");
     submit("File=in", 0, "");
-    expect(&cluster, r#"kv set /muster/machines/1/info {"id":"1","hostname":"elder","boot_id":"b"}"#, 0, "");
-    submit("File=conf/real", 1, "the agent on elder is from a release that ignores File=");
-    expect(&cluster, "unit start a", 1, "the agent on elder");
     expect(&cluster, "unit destroy a", 0, "");
 }
 

@@ -83,8 +83,7 @@ async fn run_agent(number: usize, process: &Process) {
             ..Default::default()
         };
         let info = json!({
-            "id": id(number), "hostname": id(number), "boot_id": machine.boot_id, "can_adopt": true,
-            "can_follow_conditions": true, "can_deliver_credentials": true,
+            "id": id(number), "hostname": id(number), "boot_id": machine.boot_id,
             "since": format!("{:.0}", machine.wall_time()), "metadata": { "role": "edge" },
             "resources": { "cpus": 1, "memory_bytes": 1 << 30, "allocatable": { "cpu_millis": 1000, "memory_bytes": 1 << 30 } },
         });

@@ -122,11 +122,7 @@ impl Fixture {
     async fn reset(&self) {
         self.client.delete_if_present("/muster", true).await.expect("a deletion");
         let since = "2026-01-31T12:00:00Z";
-        self.put(
-            "machines/m1/info",
-            json!({"id": "m1", "hostname": "m1", "boot_id": "b", "can_adopt": true, "can_follow_conditions": true, "can_deliver_credentials": true}),
-        )
-        .await;
+        self.put("machines/m1/info", json!({"id": "m1", "hostname": "m1", "boot_id": "b"})).await;
         let adoption = adoption::record_key(&"m1".parse().expect("an ID"), &name("nginx.service"));
         self.put(adoption.trim_start_matches("/muster/"), json!({"since": since})).await;
         for (unit, text, desired) in [

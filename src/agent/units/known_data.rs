@@ -26,8 +26,6 @@ const FILE_NAME: &str = "known-data.json";
 
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct SeenLocations {
-    /// [`AssignmentRecord::moves`] at the time. Only release 0.3 reads it, and forgets the locations if it differs.
-    moves: Option<u64>,
     locations: BTreeSet<DataLocation>,
 }
 
@@ -194,7 +192,7 @@ impl KnownData {
         if assignment.is_home {
             let known = before.clone().unwrap_or_default().locations;
             let found = locations(unit, text).filter(|location| known.contains(location) || exists(location));
-            let seen = SeenLocations { moves: assignment.moves, locations: &found.collect() | &known };
+            let seen = SeenLocations { locations: &found.collect() | &known };
             self.seen.extend((!seen.locations.is_empty()).then(|| (unit.clone(), seen)));
         }
         if self.seen.get(unit) != before.as_ref() {
@@ -299,7 +297,7 @@ mod tests {
                 BTreeSet::from([DataLocation::Volume("muster-absent".into())]),
             );
             let in_use = if is_started { locations.clone() } else { BTreeSet::new() };
-            known.seen.insert("db.service".parse().unwrap(), SeenLocations { moves: None, locations });
+            known.seen.insert("db.service".parse().unwrap(), SeenLocations { locations });
             known.update_links(&files, in_use, [&unit].into_iter());
             let link = files.data_links.directory(&unit).read_dir().unwrap().next().unwrap().unwrap();
             assert_eq!(link.path().exists(), may_start, "{mode} {is_started}");

@@ -40,9 +40,6 @@ pub const MAX_UNITS_PER_STATUS_REQUEST: usize = 500;
 /// Approximate limit on the length of their names together, well within that of a request's head.
 const MAX_STATUS_QUERY_BYTES: usize = 12 << 10;
 
-/// An agent's error for a route that it lacks.
-pub const NO_ROUTE_MESSAGE: &str = "page not found";
-
 /// HTTP client for the agents of a set of machines.
 #[derive(Clone, Debug)]
 pub struct AgentClient {
@@ -63,7 +60,7 @@ pub struct ResponseLineReader {
 /// An agent's answer about one unit.
 #[derive(Deserialize)]
 struct UnitStatusText {
-    unit: Option<UnitName>,
+    unit: UnitName,
     #[serde(default)]
     text: String,
     error: Option<String>,
@@ -176,19 +173,11 @@ impl AgentClient {
         for units in units.chunks(
             (MAX_STATUS_QUERY_BYTES / (longest + "&unit=%40".len())).min(MAX_UNITS_PER_STATUS_REQUEST),
         ) {
-            let outcome = self.read_status_texts(machine, "statuses", units, &mut texts).await;
+            let outcome = self.read_status_texts(machine, units, &mut texts).await;
             for unit in units {
-                let outcome = match &outcome {
-                    // The agents of 0.2 take one unit at a time.
-                    Err(reason) if reason == NO_ROUTE_MESSAGE => {
-                        self.read_status_texts(machine, "status", std::slice::from_ref(unit), &mut texts)
-                            .await
-                    }
-                    outcome => outcome.clone(),
-                };
                 texts
                     .entry(unit.clone())
-                    .or_insert_with(|| outcome.and(Err("its answer ended early".into())));
+                    .or_insert_with(|| outcome.clone().and(Err("its answer ended early".into())));
             }
         }
         texts
@@ -197,17 +186,17 @@ impl AgentClient {
     async fn read_status_texts(
         &self,
         machine: &MachineId,
-        route: &str,
         units: &[UnitName],
         texts: &mut BTreeMap<UnitName, Result<String, String>>,
     ) -> Result<(), String> {
         let parameters = Vec::from_iter(units.iter().map(|unit| ("unit", unit.to_string())));
-        let mut lines = self.get(machine, route, &parameters).await?;
-        for first_unit in units {
+        let mut lines = self.get(machine, "statuses", &parameters).await?;
+        for _ in units {
             let Some(line) = lines.next().await? else { break };
             let status: UnitStatusText = serde_json::from_slice(&line).map_err(|error| error.to_string())?;
-            let unit = status.unit.filter(|unit| units.contains(unit)).unwrap_or_else(|| first_unit.clone());
-            texts.insert(unit, status.error.map_or(Ok(status.text), Err));
+            if units.contains(&status.unit) {
+                texts.insert(status.unit, status.error.map_or(Ok(status.text), Err));
+            }
         }
         Ok(())
     }

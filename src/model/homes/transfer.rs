@@ -145,8 +145,7 @@ pub struct DataUsage {
     /// The first few symbolic links that lead out of the location, as `NAME -> TARGET`, and the number of all.
     #[serde(default)]
     pub outward_links: (Vec<String>, u64),
-    /// The directory into which the present data would be set aside, without the order's id. Agents of earlier releases
-    /// report none, and would delete the data.
+    /// The directory into which the present data would be set aside, without the order's id.
     #[serde(default)]
     pub aside_prefix: Option<String>,
     /// podman's options for the owner of a volume.

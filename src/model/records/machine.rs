@@ -25,7 +25,7 @@ pub struct MachineInfo {
     /// announced address comes first.
     #[serde(default)]
     pub addresses: Vec<String>,
-    /// Addresses for DNS answers, at most one per IP version. Agents of earlier releases leave it empty.
+    /// Addresses for DNS answers, at most one per IP version. If it is empty, DNS serves `addresses`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub announced: Vec<String>,
     /// Metadata from the agent's configuration.
@@ -63,27 +63,21 @@ pub struct MachineInfo {
     /// Whether the machine is leaving the cluster (`muster leave`). Its units then move to other machines if possible.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub leaving: bool,
-    /// Whether this machine's agent supports adopted units. Agents of earlier releases do not.
+    /// The `can_*` flags are always true. Only release 0.4 reads them: it takes an agent without them for an older one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub can_adopt: bool,
-    /// Whether this machine's agent supports `WaitFor=` and the related options. Agents of earlier releases ignore them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub can_follow_conditions: bool,
-    /// Whether this machine's agent supports `File=` and secrets. Agents of earlier releases start units without them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub can_deliver_credentials: bool,
-    /// Whether this machine's agent can give each replica its own volume for a directory such as `./data`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub can_separate_volumes: bool,
-    /// Whether this machine's agent answers [`SURVEY_ROUTE`](crate::homes::transfer::SURVEY_ROUTE).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub can_survey_units: bool,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub disk_shortages: Vec<DiskShortage>,
-    /// Whether this machine's agent follows `muster machine monitor`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub can_monitor_host: bool,
-    /// Whether this machine's agent follows [`AssignmentRecord::ask`](super::unit::AssignmentRecord::ask).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub can_ask: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -116,16 +110,6 @@ impl DiskResource {
 bounded_records!(MachineInfo);
 
 impl MachineInfo {
-    /// Conditions came with version 0.3.
-    pub fn is_at_least_0_3(&self) -> bool {
-        self.can_follow_conditions
-    }
-
-    /// Returns whether the agent knows the options of health checks and publishes their results.
-    pub fn reports_health(&self) -> bool {
-        self.is_at_least_0_3()
-    }
-
     /// Identifies the agent's process. The boot id alone would survive a soft-reboot.
     pub fn agent_session(&self) -> String {
         format!("{} {}", self.boot_id, self.since)
@@ -152,8 +136,7 @@ pub struct MachineResources {
     /// Processors that the agent may use.
     pub cpus: u64,
     pub memory_bytes: u64,
-    /// Amounts that units may claim: the totals minus `agent.reserve`, times `agent.overcommit`. `None` means unknown,
-    /// for example because the agent is of an older release.
+    /// Amounts that units may claim: the totals minus `agent.reserve`, times `agent.overcommit`. `None` means unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allocatable: Option<ResourceAmounts>,
 }

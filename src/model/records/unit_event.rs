@@ -40,7 +40,7 @@ pub enum UnitEventKind {
     Unknown,
 }
 
-/// The fields that follow those of [`UnitState`] in the stored record. Agents of release 0.2 do not write them.
+/// The fields that follow those of [`UnitState`] in the stored record.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnitEventBatch {
     /// Oldest first.

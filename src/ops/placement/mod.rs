@@ -25,7 +25,6 @@ use muster_schedule::placement::planner::homes::{
     distinct_name, home_of, hostname, is_home_in_use, named_data,
 };
 
-use super::machine::require_current_agents;
 use super::preview::load_cluster;
 use super::{OpsError, read_record};
 
@@ -53,7 +52,6 @@ impl UnitMove {
         target: &MachineId,
         with_data: bool,
     ) -> Result<Self, OpsError> {
-        require_current_agents(client, unit, "`muster unit move`").await?;
         let cluster = load_cluster(client).await?;
         let record = cluster.units.get(unit).ok_or_else(|| OpsError::UnknownUnit(unit.clone()))?;
         let is_instance = |it: &&UnitName| it.template().as_ref() == Some(unit);

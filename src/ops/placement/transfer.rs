@@ -18,17 +18,15 @@ use muster_model::homes::transfer::{
 };
 use muster_model::options::local_data::{DataLocation, data_locations, writable_locations};
 use muster_model::options::resources::Resource;
-use muster_model::records::machine::MachineInfo;
 use muster_model::records::unit::DesiredUnitState;
 use muster_model::unitfile::specifiers::expand_location;
-use muster_model::{Key, RecordTime, machine_info_key, unitfile};
+use muster_model::{RecordTime, unitfile};
 use muster_schedule::ClusterState;
 use muster_schedule::placement::planner::homes::{distinct_name, home_of, hostname, named_data, unused_data};
 
 use super::locations::{UncopiedPath, read_locations, reader_warnings};
 use super::usage::{ask_usage, check_target, exclusions, get_from_agent};
 use super::{foreign_copies, limits_of_moves, outage_warning, units_at_home};
-use crate::machine::require_current_agents;
 use crate::{OpsError, read_stored_unit_file};
 
 /// Time in which an agent must measure one volume or directory.
@@ -121,7 +119,6 @@ impl GroupTransfer {
         target: &MachineId,
         force: bool,
     ) -> Result<Self, OpsError> {
-        require_current_agents(client, unit, "a move with data").await?;
         let refuse = |reason: &str| OpsError::Refused(format!("cannot move {unit} with its data: {reason}"));
         let first = first_sticky_unit(cluster, unit)
             .ok_or_else(|| refuse("it would not stay with the copy; set Sticky=yes in [X-Muster]"))?;
@@ -314,16 +311,6 @@ impl GroupTransfer {
         client: &Client,
         agents: &AgentClient,
     ) -> Result<Result<(), String>, OpsError> {
-        for (id, name) in [(&self.order.from, &self.from), (&self.order.to, &self.to)] {
-            let info = client.read_record(&Key::<MachineInfo>::new(machine_info_key(id))).await?;
-            if info.is_some_and(|info| !info.record.can_survey_units) {
-                self.details.push(format!(
-                    "{}: the agent on {name} is too old to look for mounts, links and missing programs",
-                    self.unit
-                ));
-                return Ok(Ok(()));
-            }
-        }
         for (unit, hash) in self.order.units.clone() {
             let parameters = [("unit", unit.to_string()), ("hash", hash.clone())];
             let survey = async |id: &MachineId, name: &str| {
@@ -412,9 +399,8 @@ impl GroupTransfer {
             details.push(format!("{unit}: {location} ({size}) goes to {to}, which has {free} free"));
             if target.exists && !target.has_data && matches!(location, DataLocation::StateDirectory(_)) {
                 details.push(format!("{unit}: {location} exists on {to}, and is empty; a local service that uses it may overwrite the copy"));
-            } else if target.has_data {
-                let too_old = || format!("the agent on {to} would delete the data in {location}; upgrade it");
-                let aside = with_order_id(target.aside_prefix.as_ref().ok_or_else(too_old)?, order.id);
+            } else if let Some(prefix) = target.aside_prefix.as_ref().filter(|_| target.has_data) {
+                let aside = with_order_id(prefix, order.id);
                 details.push(format!(
                     "{unit}: {to} sets aside its own {} in {aside}",
                     format_size(target.bytes)
@@ -546,9 +532,6 @@ mod tests {
         };
         assert!(check(false).unwrap_err().starts_with("two already has data in a (2M)"));
         assert_eq!(check(true), Ok(()));
-        let of_old_agent = vec![(usage(1), DataUsage { aside_prefix: None, ..usage(2) })];
-        let refusal = transfer(&["a"], true).check_usages(of_old_agent, &mut ClaimedSpace::new());
-        assert!(refusal.unwrap_err().contains("would delete"));
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use muster_base::ids::UnitName;
 use muster_client::{Client, EarlyExpiryRisk};
 use muster_cluster::view::placement_notes::describe_tied_replicas;
-use muster_cluster::{ClusterView, MachineLookup, Snapshot, expand_units, machine_infos};
+use muster_cluster::{ClusterView, MachineLookup, Snapshot, expand_units};
 use muster_model::options::credentials::{credential_warnings, podman_secret_names};
 use muster_model::options::heartbeat;
 use muster_model::records::secret;
@@ -21,7 +21,6 @@ use super::change::{UnitCommand, UnitEffect};
 use super::files::check_replica_options;
 use super::records::UnitRecords;
 use crate::conditions::check_conditions;
-use crate::machine::require_current_agents;
 use crate::placement::readers::{read_volumes, stray_reader_warning};
 use crate::preview::load_cluster;
 use crate::{OpsError, ParsedUnit, read_record, read_stored_unit_file};
@@ -72,7 +71,6 @@ pub(super) async fn admit(
     }
     let submitted: Vec<_> = offered.iter().filter_map(|it| it.new_record()).collect();
     let mut warnings = check_conditions(client, &submitted).await?;
-    require_credential_support(client, &offered).await?;
     warnings.extend(group_warnings(client, &offered).await?);
     for effect in offered {
         let passwords = effect.new_file().into_iter().flat_map(|file| password_warnings(&file.text));
@@ -107,15 +105,7 @@ pub(super) async fn admit_file(
         require_known_machine(client, unit, &file.record).await?;
     }
     require_safe_lease_expiry(client, unit, &file.record).await?;
-    require_heartbeat_support(client, unit, &file.text).await?;
-    require_check_option_support(client, unit, &file.text).await?;
-    if file.record.options.update.is_some() && file.record.options.replicas.is_none() {
-        require_current_agents(client, unit, "Update= for units that have no Replicas=").await?;
-    }
-    if file.record.options.is_sticky() {
-        require_current_agents(client, unit, "Sticky=").await?;
-    }
-    require_job_support(client, unit, &file.record).await
+    require_heartbeat_support(client, unit, &file.text).await
 }
 
 /// Fails while an agent of release 0.4 is registered that would send no heartbeat for this file.
@@ -209,16 +199,6 @@ async fn surge_warning(client: &Client, effect: &UnitEffect) -> Option<String> {
         false => "the replicas are updated in place, one at a time",
     };
     Some(format!("the extra replica of MaxSurge= cannot be placed ({reason}), so {outcome}"))
-}
-
-/// Rejects the options of health checks while a registered agent would ignore them, and `OnHeartbeatLost=` with them.
-async fn require_check_option_support(client: &Client, unit: &UnitName, text: &str) -> Result<(), OpsError> {
-    let option = unitfile::parse(text).unwrap_or_default().into_iter().find_map(|it| {
-        (&*it.section == "X-Muster" && it.key.starts_with("HealthCheck") && it.key != "HealthCheck")
-            .then_some(it.key)
-    });
-    let Some(option) = option else { return Ok(()) };
-    require_current_agents(client, unit, &format!("{option}=")).await
 }
 
 /// Warns about new files that read the volume of a sticky unit without following it, or that tie all replicas to one machine.
@@ -363,20 +343,6 @@ async fn require_safe_lease_expiry(
     Err(OpsError::refused(unit, format!("{reason}{hint}")))
 }
 
-/// Rejects a scheduled job if any registered agent is too old to support jobs. If that agent became the scheduler, it
-/// would ignore `Schedule=` and run the job at once.
-async fn require_job_support(client: &Client, unit: &UnitName, record: &UnitRecord) -> Result<(), OpsError> {
-    if !record.options.job.is_scheduled() {
-        return Ok(());
-    }
-    let infos = machine_infos(&client.read_tree(model::MACHINES_DIR).await?.files);
-    // `can_adopt` also indicates support for jobs, because both features were added in the same release.
-    let Some((_, old)) = infos.all_valid().find(|(_, info)| !info.can_adopt) else { return Ok(()) };
-    let reason =
-        format!("the agent on {} is from a release without Schedule=; upgrade Muster there", old.hostname);
-    Err(OpsError::refused(unit, reason))
-}
-
 async fn undelivered_credential_warnings(client: &Client, file: &ParsedUnit) -> Vec<String> {
     let mut warnings = credential_warnings(&file.text);
     for name in podman_secret_names(&file.text) {
@@ -388,23 +354,6 @@ async fn undelivered_credential_warnings(client: &Client, file: &ParsedUnit) -> 
         }
     }
     warnings
-}
-
-/// Rejects units with files or secrets while a registered agent would start them without.
-async fn require_credential_support(client: &Client, effects: &[&UnitEffect]) -> Result<(), OpsError> {
-    let first_use = effects.iter().find_map(|effect| {
-        let options = &effect.after.as_ref()?.options;
-        let option =
-            if options.secrets.is_empty() { options.has_files.then_some("File=")? } else { "Secret=" };
-        Some((&effect.change.unit, option))
-    });
-    let Some((unit, option)) = first_use else { return Ok(()) };
-    let infos = machine_infos(&client.read_tree(model::MACHINES_DIR).await?.files);
-    let old = infos.all_valid().filter(|(_, info)| !info.can_deliver_credentials);
-    let names = old.map(|(_, info)| info.hostname.as_str()).collect::<Vec<_>>().join(", ");
-    let reason =
-        format!("the agent on {names} is from a release that ignores {option}; upgrade Muster there");
-    if names.is_empty() { Ok(()) } else { Err(OpsError::refused(unit, reason)) }
 }
 
 /// Lints a submitted unit file with [`lint::check_unit_file`]. A file that is already stored for this unit or its

@@ -8,7 +8,6 @@ use muster_model::unitfile::image::{self, TaggedImage};
 
 use super::files::{ParsedUnit, parse_unit, read_stored_unit_file};
 use super::history::current_revision;
-use crate::machine::require_current_agents;
 use crate::{ChangeRequest, OpsError};
 
 /// Returns the change that gives `unit` the image that its tag names now. `file` also replaces the unit's file.
@@ -28,7 +27,6 @@ pub async fn pull_change(
             "--pull needs a container whose Image= names a tag, not a digest or a file",
         ));
     };
-    require_current_agents(client, unit, "--pull").await?;
     let text = image::with_pull_request(&file.text, &tagged.new_pull_request(current_revision(record) + 1));
     Ok(ChangeRequest::replacement(unit.clone(), parse_unit(unit, text)?, &record.hash))
 }

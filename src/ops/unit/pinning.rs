@@ -10,7 +10,6 @@ use muster_base::ids::{SecretName, UnitName};
 use muster_base::util::collect::CollectMap;
 use muster_client::Client;
 use muster_cluster::Snapshot;
-use muster_model::MACHINES_DIR;
 use muster_model::homes::{HOMES_DIR, Home};
 use muster_model::options::credentials::{CredentialOptions, SecretShape};
 use muster_model::records::secret::{SECRETS_DIR, SecretRecord, is_reserved};
@@ -94,7 +93,7 @@ impl<'a> SecretPinner<'a> {
         {
             return Ok(false);
         }
-        let snapshot = match Snapshot::load(self.client, &[MACHINES_DIR, HOMES_DIR]).await {
+        let snapshot = match Snapshot::load(self.client, &[HOMES_DIR]).await {
             Err(error) if error.is_denied() => return Ok(false),
             snapshot => snapshot?,
         };
@@ -105,8 +104,7 @@ impl<'a> SecretPinner<'a> {
             replica.template().as_ref() == Some(unit)
                 && (home.data.is_empty() || directories.iter().any(is_shared))
         };
-        Ok(snapshot.machines.all_valid().all(|(_, info)| info.can_separate_volumes)
-            && !snapshot.homes.all_valid().any(shares_volume))
+        Ok(!snapshot.homes.all_valid().any(shares_volume))
     }
 
     async fn require_secret(&mut self, name: &SecretName) -> Result<SecretRecord, OpsError> {

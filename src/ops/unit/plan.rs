@@ -56,7 +56,7 @@ impl Plan {
             let mut warnings = keep_replicas_in_template(client, &records, &mut changes).await?;
             let mut refusals = pin_secrets(client, &records, &mut changes).await?;
             if !caller.ignores_budgets {
-                warnings.extend(choose_restarts_in_steps(client, &records, &mut changes).await?);
+                choose_restarts_in_steps(client, &records, &mut changes).await?;
             }
             let checks =
                 changes.iter().map(|change| check_change(client, &records, change, &caller)).collect();

@@ -11,16 +11,14 @@ use muster_schedule::budget::read_budgets;
 use super::change::{ChangeRequest, Replaces, UnitCommand};
 use super::records::UnitRecords;
 use crate::OpsError;
-use crate::machine::outdated_agent;
 
 /// Turns the restart of a started unit with several copies into one in steps, unless the unit has `Update=replace` and
-/// no budget. Returns warnings.
+/// no budget.
 pub(super) async fn choose_restarts_in_steps(
     client: &Client,
     records: &UnitRecords,
     changes: &mut [ChangeRequest],
-) -> Result<Vec<String>, OpsError> {
-    let mut warnings = Vec::new();
+) -> Result<(), OpsError> {
     for change in changes.iter_mut().filter(|it| it.request == UnitCommand::Restart && it.file.is_none()) {
         // The check of the change reports a missing or invalid record.
         let Ok(Some(record)) = records.get(&change.unit) else { continue };
@@ -33,18 +31,11 @@ pub(super) async fn choose_restarts_in_steps(
             Err(_) if record.options.global => Vec::new(),
             budgets => budgets?,
         };
-        if !restarts_in_steps(&record, &copies, &budgets) {
-            continue;
-        }
-        match outdated_agent(client).await? {
-            None => change.request = UnitCommand::RestartInSteps,
-            Some(hostname) => warnings.push(format!(
-                "{}: the agent on {hostname} is from a release that cannot restart in steps, so all copies restart at once",
-                change.unit
-            )),
+        if restarts_in_steps(&record, &copies, &budgets) {
+            change.request = UnitCommand::RestartInSteps;
         }
     }
-    Ok(warnings)
+    Ok(())
 }
 
 /// Turns the start of a replica into a request that changes nothing, unless it needs a record of its own: for another file, or

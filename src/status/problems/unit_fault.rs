@@ -7,13 +7,13 @@ use muster_cluster::view::conditions::{condition_state, is_wait_a_problem, waits
 use muster_cluster::view::job_status::{job_state, result_text};
 use muster_cluster::view::placement_notes::copying_note;
 use muster_cluster::{ClusterView, DownCause, Health, StartStage};
+use muster_model::RecordTime;
 use muster_model::records::adoption::AdoptedUnit;
-use muster_model::records::health::{DEFAULT_START_PERIOD, MIN_CRASH_LOOP_RESTARTS};
+use muster_model::records::health::MIN_CRASH_LOOP_RESTARTS;
 use muster_model::records::job::{JobState, RunOutcome, RunStartInfo, max_run_delay_seconds};
 use muster_model::records::reboot::RebootPhase;
 use muster_model::records::unit::{DesiredUnitState, PlacementCause, PlacementRecord, UnitState};
 use muster_model::records::unit_event::describe_exit;
-use muster_model::{HEARTBEATS_DIR, RecordTime};
 
 use super::machines::host_name;
 use super::problem::ProblemKind;
@@ -243,14 +243,6 @@ fn health_fault(view: &ClusterView, unit: &UnitName, id: &MachineId, now: Timest
         (Health::Down(DownCause::Stopping), None) if is_stop_overdue(state, now) => {
             return fault(ProblemKind::UnitUnhealthy, "its stop has not finished", parse_time(&state.since));
         }
-        // Only the missing heartbeat tells, because an agent of version 0.2 publishes neither checks nor start periods.
-        (Health::Starting(StartStage::Unchecked), None) if !view.machines.get(id)?.reports_health() => {
-            let has_started = parse_time(&state.since)
-                .is_some_and(|it| it.age_seconds(now) > DEFAULT_START_PERIOD.as_secs());
-            if has_started && !status.is_withdrawn && view.snapshot.has_loaded(HEARTBEATS_DIR) {
-                return fault(ProblemKind::UnitUnhealthy, "its heartbeat is lost", None);
-            }
-        }
         (
             Health::Serving { .. }
             | Health::Finished
@@ -272,7 +264,7 @@ fn health_fault(view: &ClusterView, unit: &UnitName, id: &MachineId, now: Timest
         .filter(|_| is_recent && placement.failures.count >= MIN_CRASH_LOOP_RESTARTS)
 }
 
-/// A oneshot service is `activating` for all its run, and earlier agents do not report the type. A unit with a heartbeat is
+/// A oneshot service is `activating` for all its run. A unit with a heartbeat is
 /// meant to stay active, and no run has begun in `ExecStartPre=`.
 fn is_start_overdue(view: &ClusterView, unit: &UnitName, state: &UnitState, now: Timestamp) -> bool {
     view.units.get(unit).is_some_and(|record| {

@@ -1,4 +1,4 @@
-//! Infers a start or end from two successive states. Adopted units and agents of release 0.2 send no events.
+//! Infers a start or end from two successive states. Adopted units send no events, and old journals have none.
 
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;

@@ -103,7 +103,7 @@ async fn wait_for_reports(client: &Client) -> Result<ClusterView, Failure> {
     let deadline = Instant::now() + REPORT_TIMEOUT;
     loop {
         let view = ClusterView::load_all(client).await?;
-        let is_awaited = |info: &MachineInfo| info.can_monitor_host && !info.agent_stopped;
+        let is_awaited = |info: &MachineInfo| !info.agent_stopped;
         if Instant::now() >= deadline
             || !unreported_machines(&view).keys().any(|id| view.machines.get(id).is_some_and(is_awaited))
         {
@@ -122,10 +122,7 @@ fn unreported_machines(view: &ClusterView) -> BTreeMap<MachineId, &'static str> 
         let reason = match &info.host_units {
             _ if info.agent_stopped => "the agent is stopped",
             Some(report) if report.settings_index == settings.index => return None,
-            _ if info.can_monitor_host => {
-                "the agent has not answered; see `journalctl -u muster-agent` there"
-            }
-            _ => "the agent is too old; upgrade it",
+            _ => "the agent has not answered; see `journalctl -u muster-agent` there",
         };
         Some((id.clone(), reason))
     });

@@ -166,12 +166,8 @@ async fn read_history(
     query: &HistoryQuery,
 ) -> Result<(Vec<PackageChange>, HistorySummary), String> {
     let response = agents.get(machine, PATCH_HISTORY_ROUTE, &query.parameters()).await;
-    let explain = |error: String| match error == muster_client::NO_ROUTE_MESSAGE {
-        true => "its agent is too old; upgrade it".into(),
-        false => error,
-    };
     let mut changes = Vec::new();
-    for line in response.map_err(explain)?.read_to_end().await?.lines() {
+    for line in response?.read_to_end().await?.lines() {
         match serde_json::from_str(line).map_err(|error| format!("its answer is invalid: {error}"))? {
             Bounded(HistoryLine::Change(change)) => changes.push(change),
             Bounded(HistoryLine::End(summary)) => return Ok((changes, summary)),

@@ -86,9 +86,7 @@ pub(in super::super) async fn forget(client: &Client, args: &ForgetArgs) -> Resu
         }
     }
     if !select(&load_cluster(client).await?).is_empty() {
-        return Err(Failure::new(format!(
-            "the scheduler has not forgotten the data of {unit}; upgrade all agents"
-        )));
+        return Err(Failure::new(format!("the scheduler has not forgotten the data of {unit}")));
     }
     let places = wanted.iter().map(|left| (&left.unit, distinct_name(&cluster, &left.machine)));
     for (unit, hostname) in BTreeSet::from_iter(places) {
