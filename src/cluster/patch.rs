@@ -26,8 +26,7 @@ pub enum PatchRecordError {
     Invalid(#[from] ParseRecordError),
 }
 
-pub const ROLE_ADVICE: &str =
-    "; if an older Muster created the roles, upgrade all members or run `muster role setup` as root";
+pub const ROLE_ADVICE: &str = "; if the built-in roles lack permissions, run `muster role setup` as root";
 
 impl From<ClientError> for PatchRecordError {
     fn from(error: ClientError) -> Self {
@@ -81,7 +80,7 @@ impl PatchMember {
                 let reason = self.report.as_ref().and_then(|report| {
                     report.unsupported.as_deref().or(report.failure_in(order).map(|failure| &*failure.reason))
                 });
-                reason.unwrap_or("no patch driver, or an older Muster").into()
+                reason.unwrap_or("no patch driver").into()
             }
             PatchExclusion::Unresponsive => "no response; see the log of its muster-rebootd".into(),
             PatchExclusion::Operator => "by an operator".into(),

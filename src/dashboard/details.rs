@@ -196,7 +196,7 @@ fn heartbeat_json(beat: &HeartbeatStatus) -> Value {
 }
 
 pub(crate) async fn show_heartbeats(client: &Client) -> ApiResult {
-    // The roles of version 0.2 allow no expectations.
+    // A narrowed role may allow no expectations.
     let directories =
         Directories { required: &[model::HEARTBEATS_DIR, model::MACHINES_DIR], optional: &[EXPECTED_DIR] };
     let statuses = expectation_statuses(&Snapshot::load_permitted(client, directories).await?);

@@ -254,7 +254,7 @@ async fn check_rebootd_reports(client: &Client) -> Vec<Finding> {
         Ok(tree) => tree.files,
         Err(error) => return vec![Finding::unknown("reboot", format!("not checked: {error}"))],
     };
-    // The roles of version 0.2 deny this read, and allow no rollouts either.
+    // A narrowed role may deny this read.
     let (patched_groups, _) = child_names(client, PATCH_DIR).await.unwrap_or_default();
     // If this read fails, the findings only name more services.
     let ignored = muster_cluster::read_ignored_units(client).await.unwrap_or_default();

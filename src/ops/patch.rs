@@ -10,7 +10,6 @@ use muster_base::ids::MachineId;
 use muster_client::Swap;
 use muster_cluster::patch::{PatchMember, PatchRecordError, PatchRecords, ROLE_ADVICE};
 use muster_model::records::budget::MaxUnavailable;
-use muster_model::records::machine::SchedulerLease;
 use muster_model::records::patch::{
     DesiredRolloutState, PATCH_DIR, PatchSchedule, PatchSchedules, RolloutOptions, RolloutOrder,
     RolloutProgress, RolloutRecords, RolloutStage, UpdateKind,
@@ -18,7 +17,7 @@ use muster_model::records::patch::{
 use muster_model::records::reboot::{RebootGroup, RebootSchedule};
 use muster_model::time::calendar::CalendarSpec;
 use muster_model::tree::VersionedValue;
-use muster_model::{Key, RecordTime, SCHEDULER_LEASE_KEY};
+use muster_model::{Key, RecordTime};
 use muster_reboot::RebootError;
 use muster_reboot::lock::RebootLock;
 use muster_schedule::budget;
@@ -88,8 +87,6 @@ pub enum PatchError {
     StalePlan(u64),
     #[error("plan {0} has all updates; run `muster patch plan --security`")]
     OtherUpdates(u64),
-    #[error("{0} runs a Muster that is too old for --security; upgrade it first")]
-    OldMachine(String),
     #[error("{0} is still installing; wait until `muster reboot status` no longer shows that")]
     Installing(String),
     #[error(
@@ -100,12 +97,8 @@ pub enum PatchError {
     NoCanary,
     #[error("machine {0} is not in this reboot group")]
     NotInGroup(MachineId),
-    #[error(
-        "the scheduler runs on {0}, whose Muster is too old for patch rollouts; upgrade it, or restart its muster-agent"
-    )]
-    OldScheduler(String),
     #[error("the machines may not read {PATCH_DIR}{ROLE_ADVICE}")]
-    OldRoles,
+    NarrowedRole,
     #[error("another user has just changed the rollout; see `muster patch status`")]
     Conflict,
     #[error(transparent)]
@@ -280,29 +273,16 @@ async fn check_group(
     members: &BTreeMap<MachineId, PatchMember>,
 ) -> Result<(), PatchError> {
     let client = &records.client;
-    // Only root can read roles. Any other user with old roles has already been denied.
+    // Only root can read roles. Any other user who lacks the permission has already been denied.
     let covers =
         |pattern: &String| pattern.strip_suffix('*').is_some_and(|prefix| PATCH_DIR.starts_with(prefix));
     if client.role("machine").await.is_ok_and(|role| !role.permissions.read.iter().any(covers)) {
-        return Err(PatchError::OldRoles);
+        return Err(PatchError::NarrowedRole);
     }
     let able: Vec<&MachineId> =
         members.iter().filter(|(_, it)| it.is_present && it.info.can_patch).map(|(id, _)| id).collect();
     if able.is_empty() {
         return Err(PatchError::NoMachines(records.group.clone()));
-    }
-    // An older scheduler would let such a machine install all updates.
-    let is_old = |member: &&PatchMember| {
-        member.is_present && member.info.can_patch && !member.info.knows_security_updates
-    };
-    if let Some(old) = members.values().find(is_old).filter(|_| !options.updates.is_all()) {
-        return Err(PatchError::OldMachine(old.info.hostname.clone()));
-    }
-    let lease = records.read::<SchedulerLease>(SCHEDULER_LEASE_KEY).await?;
-    if let Some(scheduler) =
-        lease.and_then(|(lease, _)| members.get(&lease.holder)).filter(|it| it.info.policy.is_none())
-    {
-        return Err(PatchError::OldScheduler(scheduler.info.hostname.clone()));
     }
     if !options.canary.is_empty() {
         let machines = budget::read_cluster(client).await.map_err(PatchRecordError::from)?.machines;

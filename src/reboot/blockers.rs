@@ -208,11 +208,14 @@ mod tests {
 
     #[test]
     fn the_quorum_blocks_only_if_no_running_reboot_will_restore_it() {
-        let reworded = ("too few voters", Some(muster_model::records::reboot::BlockerKind::Quorum));
-        for (text, blocker_kind) in
-            [reworded, ("the store would lose its quorum: 1 of 3", None), ("budget db: full", None)]
+        use muster_model::records::reboot::BlockerKind;
+        for (text, kind) in
+            [("too few voters", BlockerKind::Quorum), ("budget db: full", BlockerKind::Budget)]
         {
-            let waiting = || RebootRecord { blocker_kind, ..record(RebootPhase::WaitingForLock, Some(text)) };
+            let waiting = || RebootRecord {
+                blocker_kind: Some(kind),
+                ..record(RebootPhase::WaitingForLock, Some(text))
+            };
             assert_eq!(blockers([record(RebootPhase::Leaving, None), waiting()], true, 1), ["", ""]);
             assert_eq!(blockers([queued(), waiting()], false, 1), ["", text]);
         }

@@ -347,7 +347,7 @@ async fn read_notes(
         client.read_value(&group.policy_key()).await.map_err(RebootError::store("read the reboot policy"))?;
     let notes = infos.iter().map(|(id, (info, _))| {
         let deviation = policy.as_ref().and_then(|_| match &info.policy {
-            None => Some("ignores the reboot policy, because it runs an older Muster".into()),
+            None => None,
             Some(PolicyStatus { error: Some(error), .. }) => Some(format!("does not reboot: {error}")),
             Some(status) if status.overridden.is_empty() => None,
             Some(status) => Some(format!(

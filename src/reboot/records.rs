@@ -105,7 +105,7 @@ impl RebootRecords {
         Ok(())
     }
 
-    /// Lets the machine's copies return to service discovery, even if the scheduler is too old to do that.
+    /// Lets the machine's copies return to service discovery without waiting for the scheduler.
     pub async fn remove_withdrawal(&self, id: &MachineId) -> Result<(), RebootError> {
         self.remove_key(
             &muster_model::withdrawal::withdrawal_key(id),

@@ -47,8 +47,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
             if !reboot.is_shutdown_requested {
                 self.prepare_record_for_shutdown(reboot).await?;
             }
-            // Write the reboot method to the record before the quorum check. Older Muster versions order shutdowns by
-            // each record's last write, so a later write would change the order.
+            // Write the reboot method to the record before the quorum check. Without a `leaving_index`, shutdowns are ordered
+            // by each record's last write, so a later write would change the order.
             let method = match self.select_reboot_method(reboot).await? {
                 Ok(method) => method,
                 Err(reason) => return self.postpone_reboot(reboot, reason, BLOCKED_RETRY_DELAY).await,
@@ -266,8 +266,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
 fn other_shuts_down_first(other: &RebootRecord, other_index: u64, own: &ActiveReboot) -> bool {
     let is_earlier = match (other.leaving_index, own.record.leaving_index) {
         (Some(other), Some(own)) => other < own,
-        // Older Muster versions write no `leaving_index` and order by each record's last write. Use the same order,
-        // because both machines must agree.
+        // A record lacks its `leaving_index` until the write after the one that began the phase.
         _ => other_index < own.index,
     };
     other.phase == RebootPhase::Leaving && (is_earlier || other.via_fleetlock && other.checks_passed)

@@ -55,7 +55,7 @@ impl<H: RebootHost> PatchInstaller<H> {
 
     async fn read_report(&self) -> Result<PatchReport, RebootError> {
         match self.records.read(&self.records.report_key(&self.context.id)).await {
-            // The roles of version 0.2 allow no rollouts, but must not hold up a reboot.
+            // A narrowed role may allow no rollouts, but must not hold up a reboot.
             Err(error) if error.is_denied() => Ok(PatchReport::default()),
             read => Ok(read?.map(|(report, _)| report).unwrap_or_default()),
         }
@@ -138,9 +138,7 @@ impl<H: RebootHost> PatchInstaller<H> {
             // After a rollout that went well, it is the operator who has stopped a service.
             units.stopped.retain(|unit| report.has_gone_wrong() || report.suspect_units.contains(unit));
             let broken = &(&units.failed | &units.unhealthy) | &units.stopped;
-            let mut new = report.successor(order, &self.context.host.boot_id()?, &broken);
-            // `patch resume` of version 0.3 drops the limit to security updates from the order.
-            new.updates = if report.belongs_to(order) { report.updates } else { new.updates };
+            let new = report.successor(order, &self.context.host.boot_id()?, &broken);
             report = self.update(&report, |report| report.clone_from(&new)).await?;
         }
         while report.state == MachinePatchState::Freezing

@@ -53,7 +53,7 @@ pub(crate) async fn read_patch_summary(
             });
             Ok((summary, scheduled.unwrap_or_default()))
         }
-        // The roles of version 0.2 allow no rollouts.
+        // A narrowed role may allow no rollouts.
         Err(error) if error.is_denied() => Ok(Default::default()),
         Err(PatchRecordError::Store(cause)) => {
             Err(RebootError::Store { doing: "read the patch rollout", cause })

@@ -18,7 +18,7 @@ use crate::RebootError;
 use crate::host::RebootHost;
 
 const RETRY_DELAY: Duration = Duration::from_secs(2);
-/// Delay after access was denied, as it is with the roles of version 0.2.
+/// Delay after access was denied, as it is if an administrator has narrowed the role.
 const DENIED_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 pub(crate) async fn follow_rollouts<H: RebootHost>(installer: &PatchInstaller<H>) -> ! {

@@ -35,7 +35,7 @@ const POLL_INTERVAL_PER_MACHINE: Duration = Duration::from_millis(10);
 /// Longest sleep before a scheduled rollout, because the wall clock may jump.
 const MAX_SCHEDULE_WAIT: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
-/// Delay after access was denied, as it is with the roles of version 0.2.
+/// Delay after access was denied, as it is if an administrator has narrowed the role.
 const DENIED_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -251,7 +251,7 @@ async fn read_candidates(
             owes_reboot: report.owes_reboot(),
             runs_units: !report.units.is_empty(),
             has_adopted_units: adopted().next().is_some(),
-            // The rebootd of version 0.3 reports no services.
+            // rebootd reports only units with processes, which leaves out an adopted timer or socket.
             services: report.services.iter().cloned().chain(adopted()).collect(),
             is_store_member: report.is_store_member,
         })

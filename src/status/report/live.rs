@@ -140,7 +140,7 @@ async fn poll_indexes(
     let mut indexes = Vec::new();
     for key in keys {
         match client.read_tree(&key).await {
-            // The roles of version 0.2 allow no rollouts.
+            // A narrowed role may allow no rollouts.
             Err(error) if error.is_denied() && key != shown.semaphore_key() => {}
             tree => indexes.push(tree?.files.values().next().map(|file| file.modified_index)),
         }

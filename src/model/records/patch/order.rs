@@ -146,7 +146,7 @@ impl PatchSchedule {
     }
 }
 
-/// `schedule`: the schedule for all updates, with the one for security updates in a field that version 0.3 ignores.
+/// `schedule`: the schedule for all updates, with the one for security updates in the field `security`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Map<String, Value>")]
 pub struct PatchSchedules {

@@ -32,8 +32,7 @@ pub enum RolloutStage {
 #[serde(tag = "cause", rename_all = "kebab-case")]
 pub enum PatchExclusion {
     Absent,
-    /// No driver has frozen the machine's updates. Its report has the reason, if a driver has run. Version 0.3 cannot read
-    /// further causes.
+    /// No driver has frozen the machine's updates. Its report has the reason, if a driver has run.
     NoDriver,
     Unresponsive,
     Operator,

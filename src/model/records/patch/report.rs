@@ -44,7 +44,7 @@ pub struct PatchReport {
     /// Number of times that the machine has repeated a failed freeze by itself.
     pub freeze_retries: u32,
     pub state: MachinePatchState,
-    /// Kind of the frozen updates. A rebootd of version 0.3 freezes all updates, whatever the order says.
+    /// Kind of the frozen updates.
     pub updates: UpdateKind,
     /// The frozen packages that are security updates.
     pub security_packages: BTreeSet<String>,

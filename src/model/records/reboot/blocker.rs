@@ -18,15 +18,6 @@ impl BlockerKind {
     pub fn ends_with_other_reboots(self) -> bool {
         matches!(self, Self::Quorum | Self::Budget)
     }
-
-    /// Classifies the text in a record of version 0.1 or 0.2, which store no kind. The prefixes must never change.
-    pub(super) fn from_released_text(text: &str) -> Self {
-        let prefixes = [("the store would lose its quorum", Self::Quorum), ("budget ", Self::Budget)];
-        prefixes
-            .into_iter()
-            .find(|(prefix, _)| text.starts_with(prefix))
-            .map_or(Self::Other, |(_, kind)| kind)
-    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -85,7 +85,7 @@ pub struct RebootRecord {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "waits_for")]
     pub blocked_by: Option<String>,
-    /// Kind of `blocked_by`. Older versions never set it, so use [`Self::blocker`].
+    /// Kind of `blocked_by`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub blocker_kind: Option<BlockerKind>,
     /// Method used to reboot the machine; `None` until it is chosen.
@@ -103,7 +103,7 @@ pub struct RebootRecord {
     /// Store index at which this record entered the `leaving` phase. Among machines in that phase, the lowest index
     /// shuts down first.
     ///
-    /// The index is known only after that write, so the next write fills it in. Older Muster versions never set it.
+    /// The index is known only after that write, so the next write fills it in.
     /// The index is kept for the health check, which ignores the reports of an agent that registered earlier.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leaving_index: Option<u64>,
@@ -161,8 +161,7 @@ pub struct RebootRecord {
 
 bounded_records!(RebootRecord);
 
-/// Progress of an installation within a reboot. It is no [`RebootPhase`], because a scheduler of version 0.2 would not
-/// keep units away from a machine in an unknown phase.
+/// Progress of an installation within a reboot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum PatchStep {
@@ -220,7 +219,7 @@ impl RebootRecord {
 
     pub fn blocker(&self) -> Option<RebootBlocker> {
         let text = self.blocked_by.clone()?;
-        let kind = self.blocker_kind.unwrap_or_else(|| BlockerKind::from_released_text(&text));
+        let kind = self.blocker_kind.unwrap_or(BlockerKind::Other);
         Some(RebootBlocker { kind, text })
     }
 
@@ -282,8 +281,7 @@ pub struct RebootPause {
     pub since: RecordTime,
     /// Human-readable reason.
     pub reason: String,
-    /// Time at which the pause ends, or `None` for an indefinite pause. The store key has a matching TTL, so the pause
-    /// also ends for older Muster versions that ignore this field.
+    /// Time at which the pause ends, or `None` for an indefinite pause. The store key has a matching TTL.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until: Option<RecordTime>,
 }

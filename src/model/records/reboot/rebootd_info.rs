@@ -36,7 +36,7 @@ pub struct RebootdInfo {
     /// Dates on which the machine must not reboot, as calendar expressions with an explicit time zone.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub blackout_dates: Vec<String>,
-    /// Value of rebootd's `keep_quorum` setting. It is false if an older Muster version wrote this record.
+    /// Value of rebootd's `keep_quorum` setting.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keep_quorum: bool,
     /// Whether `muster agent` was running on the machine when this record was published. A machine without an agent
@@ -51,7 +51,7 @@ pub struct RebootdInfo {
     /// The newer kernel that was installed before any rebootd looked for one. It triggers no reboot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub preexisting_kernel: Option<String>,
-    /// `None` if rebootd is of version 0.2 or earlier, which knows neither policies nor patch rollouts.
+    /// `None` in a record that version 0.2 or earlier has stored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policy: Option<PolicyStatus>,
     /// Why the machine cannot reboot with its configured method.
@@ -60,7 +60,7 @@ pub struct RebootdInfo {
     /// Whether the machine has a patch driver.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub can_patch: bool,
-    /// Whether rebootd can limit a rollout to security updates, which version 0.3 cannot.
+    /// Equals `can_patch`. Only release 0.4 reads it, and refuses `--security` without it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub knows_security_updates: bool,
     /// Whether the machine has a `notify_command`.
