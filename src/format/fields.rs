@@ -233,7 +233,7 @@ impl<'de> Deserializer<'de> for FieldDeserializer<'_, 'de> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{MIN_VERSION, Version, is_encoding_older_than, with_encoding_version};
+    use crate::{MIN_DATA_VERSION, Version, is_encoding_older_than, with_encoding_version};
 
     const NEXT: Version = Version::new(9, 9);
 
@@ -306,7 +306,7 @@ mod tests {
 
     #[test]
     fn older_version_decodes_data_encoded_for_it() {
-        let bytes = with_encoding_version(MIN_VERSION, || encode(&new(Some("more"), 7)).unwrap());
+        let bytes = with_encoding_version(MIN_DATA_VERSION, || encode(&new(Some("more"), 7)).unwrap());
         assert_eq!(decode(&bytes), Ok(old()));
         let bytes = with_encoding_version(NEXT, || encode(&new(Some("more"), 7)).unwrap());
         assert_eq!(decode(&bytes), Ok(new(Some("more"), 7)));

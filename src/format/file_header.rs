@@ -1,7 +1,7 @@
 //! The first line of a file: file kind, format number and minimum reader version.
 
 use super::next_version::max_supported_version;
-use super::version::{MIN_VERSION, Version};
+use super::version::{MIN_DATA_VERSION, Version};
 
 /// Maximum length of the header line, including the line feed.
 const MAX_HEADER_BYTES: usize = 64;
@@ -50,7 +50,7 @@ pub enum FileFormatError {
         /// Newest version that this process supports.
         can: Version,
     },
-    /// The contents are older than [`MIN_VERSION`].
+    /// The contents are older than [`MIN_DATA_VERSION`].
     #[error(
         "it was written by Muster {found}, but this binary reads only {lowest} and later; upgrade one version at a time"
     )]
@@ -63,8 +63,8 @@ impl FileFormatError {
         if version > max_supported_version() {
             return Err(Self::TooNew { needed: version, can: max_supported_version() });
         }
-        if version < MIN_VERSION {
-            return Err(Self::TooOld { found: version, lowest: MIN_VERSION });
+        if version < MIN_DATA_VERSION {
+            return Err(Self::TooOld { found: version, lowest: MIN_DATA_VERSION });
         }
         Ok(())
     }
@@ -124,7 +124,7 @@ mod tests {
 
     #[test]
     fn header_parses_only_when_complete() {
-        let line = FileHeader { kind: "thing", format_version: 2, min_reader_version: MIN_VERSION };
+        let line = FileHeader { kind: "thing", format_version: 2, min_reader_version: MIN_DATA_VERSION };
         let text = String::from_utf8(line.to_bytes()).unwrap();
         for length in 0..text.len() {
             assert_eq!(parse(&text[..length]), Ok(None), "{length} bytes");

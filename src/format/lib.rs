@@ -26,6 +26,6 @@ pub use next_version::max_supported_version;
 #[cfg(feature = "test-hooks")]
 pub use next_version::{SIMULATED_NEXT_VERSION, is_encoding_before_next_version, upgrade_test_field_value};
 pub use version::{
-    CURRENT_VERSION, MIN_VERSION, VERSION_0_2, VERSION_0_3, VERSION_0_4, Version, is_encoding_older_than,
-    with_encoding_version,
+    CURRENT_VERSION, MIN_DATA_VERSION, MIN_PEER_VERSION, VERSION_0_2, VERSION_0_3, VERSION_0_4, Version,
+    is_encoding_older_than, with_encoding_version,
 };

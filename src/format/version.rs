@@ -9,8 +9,12 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Version(u16);
 
-/// Oldest version that this build supports. The data of every release must stay readable.
-pub const MIN_VERSION: Version = Version::new(0, 1);
+/// Oldest version whose data this build reads, and that of a new cluster. The data of every release must stay readable.
+pub const MIN_DATA_VERSION: Version = Version::new(0, 1);
+
+/// Oldest version that can run in one cluster with this build: that of the last release. It limits the peer's binary,
+/// and not the cluster version, which is lower until all members have started with a newer binary.
+pub const MIN_PEER_VERSION: Version = VERSION_0_4;
 
 /// First data format version that supports the v3 keyspace and records in the Raft log which user made a change.
 pub const VERSION_0_2: Version = Version::new(0, 2);
@@ -55,7 +59,7 @@ impl fmt::Display for Version {
 
 thread_local! {
     /// Data format version in which this thread serializes values. Defaults to the oldest supported version.
-    static ENCODING_VERSION: Cell<Version> = const { Cell::new(MIN_VERSION) };
+    static ENCODING_VERSION: Cell<Version> = const { Cell::new(MIN_DATA_VERSION) };
 }
 
 /// Runs `work` so that everything it serializes on this thread uses the data format of `version`.
@@ -98,7 +102,7 @@ mod tests {
     fn current_version_is_no_later_than_the_crate_version() {
         let series = concat!(env!("CARGO_PKG_VERSION_MAJOR"), ".", env!("CARGO_PKG_VERSION_MINOR"));
         assert!(Some(CURRENT_VERSION) <= Version::parse(series), "{CURRENT_VERSION} is later than {series}");
-        assert!(MIN_VERSION <= CURRENT_VERSION && CURRENT_VERSION <= max_supported_version());
+        assert!([MIN_DATA_VERSION, MIN_PEER_VERSION, CURRENT_VERSION, max_supported_version()].is_sorted());
     }
 
     #[test]
@@ -107,7 +111,7 @@ mod tests {
         assert!(is_encoding_older_than(next));
         with_encoding_version(next, || {
             assert!(!is_encoding_older_than(next));
-            with_encoding_version(MIN_VERSION, || assert!(is_encoding_older_than(next)));
+            with_encoding_version(MIN_DATA_VERSION, || assert!(is_encoding_older_than(next)));
             assert!(!is_encoding_older_than(next));
         });
         assert!(is_encoding_older_than(next));

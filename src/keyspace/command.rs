@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use muster_format::{MIN_VERSION, VERSION_0_2, VERSION_0_4, Version};
+use muster_format::{MIN_DATA_VERSION, VERSION_0_2, VERSION_0_4, Version};
 
 use super::auth::AuthCommand;
 use super::v3::V3Command;
@@ -192,7 +192,7 @@ impl Command {
             Self::Remark { .. } => muster_format::SIMULATED_NEXT_VERSION,
             Self::V3(_) | Self::Author { .. } => VERSION_0_2,
             Self::RaiseIndex { .. } | Self::RaiseRevision { .. } => VERSION_0_4,
-            _ => MIN_VERSION,
+            _ => MIN_DATA_VERSION,
         }
     }
 }

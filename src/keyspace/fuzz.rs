@@ -6,7 +6,7 @@ use tokio_util::bytes::Bytes;
 
 use muster_base::clock::{LogEntryTimestamp, NANOS_PER_SECOND};
 use muster_base::fuzzing::split_into_chunks;
-use muster_format::{self as format, CURRENT_VERSION, MIN_VERSION};
+use muster_format::{self as format, CURRENT_VERSION, MIN_DATA_VERSION};
 
 use super::backup::frame::FrameHeader;
 use super::backup::{
@@ -141,7 +141,8 @@ pub fn backup(input: &[u8]) {
 
 fn build_backup<'a>(mut pieces: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
     let mut file =
-        format::FileHeader { kind: "backup", format_version: 2, min_reader_version: MIN_VERSION }.to_bytes();
+        format::FileHeader { kind: "backup", format_version: 2, min_reader_version: MIN_DATA_VERSION }
+            .to_bytes();
     let mut frame = |bytes: &[u8]| {
         file.extend(FrameHeader::encode(bytes).expect("the length fits"));
         file.extend(bytes);

@@ -43,7 +43,7 @@ pub(crate) use v2::tree::{KeyTree, TreeSize};
 use std::sync::Arc;
 
 use muster_base::clock::LogEntryTimestamp;
-use muster_format::{MIN_VERSION, Version};
+use muster_format::{MIN_DATA_VERSION, Version};
 use muster_proto::V3Error;
 
 use auth::{AuthChange, AuthCommand, AuthError, AuthState};
@@ -109,7 +109,7 @@ impl Keyspace {
             staged_restore: None,
             last_restore: None,
             backup_clock: None,
-            version: MIN_VERSION,
+            version: MIN_DATA_VERSION,
             deferred_drops: DeferredDrops::default(),
             overwritten_bytes: OverwrittenBytesCounter::default(),
             v3: V3State::default(),

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 
 use tokio::sync::watch;
 
-use muster_format::{MIN_VERSION, Version, max_supported_version};
+use muster_format::{MIN_DATA_VERSION, Version, max_supported_version};
 
 /// The cluster version known to this member. All clones refer to the same value.
 #[derive(Clone, Debug)]
@@ -26,7 +26,7 @@ impl ClusterVersion {
 
     /// Creates the tracker for a node that has not joined a cluster yet. It starts at the oldest supported version.
     pub fn before_join() -> Self {
-        Self::new(MIN_VERSION)
+        Self::new(MIN_DATA_VERSION)
     }
 
     /// Returns the cluster version in the locally applied state.

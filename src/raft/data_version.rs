@@ -8,7 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use muster_base::util::atomic_file::{self, DEFAULT_MODE};
-use muster_format::{FileFormatError, FileHeader, MIN_VERSION, Version};
+use muster_format::{FileFormatError, FileHeader, MIN_DATA_VERSION, Version};
 
 const FILE_NAME: &str = "version";
 
@@ -42,8 +42,8 @@ pub(crate) fn open(data_dir: &Path) -> io::Result<Version> {
             Err(io::Error::new(io::ErrorKind::InvalidData, message))
         }
         None => {
-            write(data_dir, MIN_VERSION)?;
-            Ok(MIN_VERSION)
+            write(data_dir, MIN_DATA_VERSION)?;
+            Ok(MIN_DATA_VERSION)
         }
     }
 }
@@ -56,7 +56,7 @@ pub(crate) fn open(data_dir: &Path) -> io::Result<Version> {
 pub(crate) fn raise_recorded_version(data_dir: &Path, version: Version) -> io::Result<()> {
     FileFormatError::check_version(version)
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
-    if version > MIN_VERSION && read(data_dir)?.is_none_or(|recorded| recorded < version) {
+    if version > MIN_DATA_VERSION && read(data_dir)?.is_none_or(|recorded| recorded < version) {
         write(data_dir, version)?;
     }
     Ok(())
@@ -119,10 +119,10 @@ mod tests {
     #[test]
     fn version_file_is_created_only_in_a_new_directory() {
         let directory = tempfile::tempdir().unwrap();
-        assert_eq!(open(directory.path()).unwrap(), MIN_VERSION);
-        assert_eq!(open(directory.path()).unwrap(), MIN_VERSION);
+        assert_eq!(open(directory.path()).unwrap(), MIN_DATA_VERSION);
+        assert_eq!(open(directory.path()).unwrap(), MIN_DATA_VERSION);
         std::fs::create_dir(directory.path().join("log")).unwrap();
-        assert_eq!(open(directory.path()).unwrap(), MIN_VERSION);
+        assert_eq!(open(directory.path()).unwrap(), MIN_DATA_VERSION);
         std::fs::remove_file(directory.path().join(FILE_NAME)).unwrap();
         assert!(open_error(directory.path()).contains("before 0.1"), "{}", open_error(directory.path()));
         assert!(!directory.path().join(FILE_NAME).exists());

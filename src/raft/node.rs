@@ -466,7 +466,7 @@ fn leader_unreachable_result(was_sent: bool, error: io::Error) -> Result<PeerRes
 
 #[cfg(test)]
 mod tests {
-    use muster_format::MIN_VERSION;
+    use muster_format::MIN_DATA_VERSION;
     use muster_keyspace::auth::AuthState;
     use muster_keyspace::{Command, batch};
 
@@ -487,7 +487,7 @@ mod tests {
     }
 
     async fn expire(node: &RaftNode, limit: Duration) -> Result<(), NodeError> {
-        let commands = batch::encode(&[Command::Expire], MIN_VERSION).unwrap();
+        let commands = batch::encode(&[Command::Expire], MIN_DATA_VERSION).unwrap();
         let batch_id = BatchId { node: 1, start_epoch: 1, seq: 1 };
         node.propose(batch_id, commands.into(), Instant::now() + limit).await
     }

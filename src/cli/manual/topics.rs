@@ -104,7 +104,7 @@ const REFERENCE: &[Topic] = topics! { "", "":
     "workstation",
 };
 
-const APPENDIX: &[Topic] = topics! { "details/", "": "keys", "stolen-machines", "version-0.1" };
+const APPENDIX: &[Topic] = topics! { "details/", "": "keys", "stolen-machines" };
 
 /// The exact behaviour behind the reference pages, which name these topics in their last lines.
 const DETAILS: &[Topic] = topics! { "details/", "-details":

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use muster_format::MIN_VERSION;
+use muster_format::MIN_DATA_VERSION;
 
 use crate::*;
 
@@ -60,7 +60,7 @@ fn command(op: &MemberOp, version: u64) -> Command {
     match op {
         MemberOp::Publish(id, name) => {
             let (id, name, client_urls) = (*id, name.to_string(), vec![format!("http://{name}:2379")]);
-            Command::Publish { id, name, client_urls, version: MIN_VERSION, remark: None }
+            Command::Publish { id, name, client_urls, version: MIN_DATA_VERSION, remark: None }
         }
         MemberOp::Add(id, urls, replica) => {
             Command::AddMember { id: *id, peer_urls: texts(urls), replica: *replica }

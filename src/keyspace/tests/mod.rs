@@ -2,7 +2,7 @@ mod members;
 mod naive;
 
 use muster_base::clock::NANOS_PER_SECOND;
-use muster_format::{self as format, MIN_VERSION};
+use muster_format::{self as format, MIN_DATA_VERSION};
 
 use super::*;
 
@@ -310,8 +310,14 @@ fn snapshot_is_isolated_and_round_trips() {
     let mut f = Fixture::new();
     f.apply(set("/a/b", content_with_ttl("1", 50))).unwrap();
     let client_urls = vec!["http://x".into()];
-    f.apply(Command::Publish { id: 7, name: "n".into(), client_urls, version: MIN_VERSION, remark: None })
-        .unwrap();
+    f.apply(Command::Publish {
+        id: 7,
+        name: "n".into(),
+        client_urls,
+        version: MIN_DATA_VERSION,
+        remark: None,
+    })
+    .unwrap();
     let snapshot = f.keyspace.snapshot();
     f.apply(set("/a/b", content("2"))).unwrap();
     f.apply(set("/c", content("3"))).unwrap();

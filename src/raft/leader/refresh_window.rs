@@ -95,7 +95,7 @@ fn has_only_refreshes(commands: &[u8]) -> bool {
 mod tests {
     use futures_util::FutureExt;
 
-    use muster_format::MIN_VERSION;
+    use muster_format::MIN_DATA_VERSION;
     use muster_keyspace::{Command, Key, WriteContent};
 
     use super::*;
@@ -105,7 +105,7 @@ mod tests {
     fn waits(window: &RefreshWindow, refresh: bool, now: Instant, until_expiry: Duration) -> bool {
         let content = WriteContent { value: Default::default(), ttl: None, refresh };
         let command = Command::Update { key: Key::parse(b"/a").unwrap(), content };
-        let commands = batch::encode(&[command], MIN_VERSION).unwrap().into();
+        let commands = batch::encode(&[command], MIN_DATA_VERSION).unwrap().into();
         let batch_id = BatchId { node: 1, start_epoch: 1, seq: 1 };
         window.admit(batch_id, &commands, now, || until_expiry).is_some()
     }

@@ -214,7 +214,7 @@ mod tests {
         raft.trigger().snapshot().await.unwrap();
         begun.changed().await.unwrap();
         let writes = (1..=10_100).map(|seq| {
-            let commands = batch::encode(&[Command::Expire], muster_format::MIN_VERSION).unwrap().into();
+            let commands = batch::encode(&[Command::Expire], muster_format::MIN_DATA_VERSION).unwrap().into();
             let batch_id = BatchId { node: 2, start_epoch: 1, seq };
             raft.client_write(Proposal { proposed_at: Default::default(), batch_id, commands })
         });

@@ -15,7 +15,7 @@ use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{EntryPayload, LogState, RaftLogReader};
 use tokio::sync::{Notify, oneshot, watch};
 
-use muster_format::{self as format, MIN_VERSION};
+use muster_format::{self as format, MIN_DATA_VERSION};
 use muster_keyspace::batch;
 
 use super::disk_limit::LogDiskLimit;
@@ -83,7 +83,7 @@ impl LogStore {
         let vote = Mutex::new(vote);
         let (purged, cache) = (Mutex::new(purged), Mutex::default());
         let data_dir = data_dir.to_path_buf();
-        let recorded_version = AtomicU16::new(MIN_VERSION.number());
+        let recorded_version = AtomicU16::new(MIN_DATA_VERSION.number());
         let (compaction_wakeup, bytes_since_wakeup, first_kept_index) =
             (Notify::new(), AtomicU64::new(0), watch::Sender::new(0));
         let inner = LogStoreInner {

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tokio_util::codec::{FramedRead, FramedWrite};
 
 use muster_base::util::collect::CollectMap;
-use muster_format::MIN_VERSION;
+use muster_format::MIN_DATA_VERSION;
 use muster_trust::MaybeTlsStream;
 
 use super::connection_limits::PeerServerState;
@@ -143,7 +143,7 @@ impl BootstrapServer {
                 .send(wire::encode(
                     0,
                     &HandshakeResponse::Unwelcome(self.not_joined_rejection()),
-                    MIN_VERSION,
+                    MIN_DATA_VERSION,
                 )?)
                 .await;
         }
@@ -151,14 +151,18 @@ impl BootstrapServer {
             Ok(version) => version,
             Err(handshake::HandshakeError { why: reason, needed }) => {
                 return sink
-                    .send(wire::encode(0, &HandshakeResponse::Refused { why: reason, needed }, MIN_VERSION)?)
+                    .send(wire::encode(
+                        0,
+                        &HandshakeResponse::Refused { why: reason, needed },
+                        MIN_DATA_VERSION,
+                    )?)
                     .await;
             }
         };
         sink.send(wire::encode(
             0,
             &HandshakeResponse::Agreed { version, card: self.identity.clone() },
-            MIN_VERSION,
+            MIN_DATA_VERSION,
         )?)
         .await?;
         while let Some(frame) = tokio::time::timeout(HANDSHAKE_STEP_TIMEOUT, source.next()).await? {

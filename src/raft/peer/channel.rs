@@ -15,7 +15,7 @@ use tokio_util::codec::{FramedRead, FramedWrite, LengthDelimitedCodec};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use muster_format::{MIN_VERSION, Version};
+use muster_format::{MIN_DATA_VERSION, Version};
 use muster_trust::{MaybeTlsStream, WriteHalf};
 
 use super::dial::{CONNECT_TIMEOUT, Dialer, PeerAddress};
@@ -331,7 +331,8 @@ impl PeerConnection {
         let mut sink = FramedWrite::new(write_half, wire::codec());
         let mut source = FramedRead::new(read, wire::handshake_codec());
         // No version is negotiated yet, so the handshake uses the oldest encoding.
-        sink.send(wire::encode(0, &handshake_request.with_cluster_version(versions), MIN_VERSION)?).await?;
+        sink.send(wire::encode(0, &handshake_request.with_cluster_version(versions), MIN_DATA_VERSION)?)
+            .await?;
         let handshake_response = source.next().await;
         if source.read_buffer().starts_with(b"HTTP/") {
             return Err(io::Error::other(handshake::EtcdPeerError));

@@ -5,7 +5,7 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use muster_format::{MIN_VERSION, Version, max_supported_version};
+use muster_format::{MIN_DATA_VERSION, MIN_PEER_VERSION, Version, max_supported_version};
 use muster_trust::TLS_HANDSHAKE_CONTENT_TYPE;
 
 use super::identity::{PeerIdentity, PeerRejection};
@@ -105,9 +105,9 @@ impl HandshakeRequest {
         Self {
             identity,
             target_id,
-            min_version: MIN_VERSION,
+            min_version: MIN_PEER_VERSION,
             max_version: max_supported_version(),
-            cluster_version: MIN_VERSION,
+            cluster_version: MIN_DATA_VERSION,
         }
     }
 
@@ -151,15 +151,26 @@ pub(crate) fn negotiate_version(
         );
     }
     let version = request.max_version.min(own_version);
-    if version < request.min_version.max(MIN_VERSION) {
+    // `needed` stays unset: it would make the peer exit, and the older members may still be the majority.
+    if version < MIN_PEER_VERSION {
+        return refused(format_args!("{}", outdated_peer_reason(version)), None);
+    }
+    if version < request.min_version {
         let reason = format_args!(
-            "no common version: the connecting member supports {} to {}, the contacted member {MIN_VERSION} to \
+            "no common version: the connecting member supports {} to {}, the contacted member {MIN_PEER_VERSION} to \
              {own_version}; upgrade one version at a time",
             request.min_version, request.max_version
         );
         return refused(reason, None);
     }
     Ok(version)
+}
+
+fn outdated_peer_reason(version: Version) -> String {
+    format!(
+        "a member runs Muster {version}, and a rolling upgrade needs {MIN_PEER_VERSION} or later: upgrade the cluster to \
+         {MIN_PEER_VERSION} first, or stop all members and start them with the new version"
+    )
 }
 
 /// Checks the server's handshake response and returns the negotiated version. If the response says that this node is too
@@ -172,6 +183,9 @@ pub(crate) fn check_response(
     versions: &ClusterVersion,
 ) -> Result<Version, HandshakeError> {
     match response {
+        HandshakeResponse::Agreed { version, .. } if version < MIN_PEER_VERSION => {
+            Err(HandshakeError { why: outdated_peer_reason(version), needed: None })
+        }
         HandshakeResponse::Agreed { version, .. }
             if version < versions.current() || version > max_supported_version() =>
         {
@@ -209,6 +223,39 @@ mod tests {
         let far = HandshakeRequest { max_version: NEXT, min_version: NEXT, ..hello };
         let reason = negotiate_version(&far, &versions).unwrap_err().why;
         assert!(reason.contains("no common version"), "{reason}");
+    }
+
+    #[test]
+    fn a_peer_before_the_last_release_is_refused_and_keeps_running() {
+        let (old, request) = (muster_format::VERSION_0_3, HandshakeRequest::anonymous());
+        let versions = ClusterVersion::new(old);
+        let request = HandshakeRequest { min_version: MIN_DATA_VERSION, max_version: old, ..request };
+        let refused = negotiate_version(&request, &versions).unwrap_err();
+        assert!(
+            refused.why.contains("runs Muster 0.3") && refused.why.contains("stop all members"),
+            "{refused}"
+        );
+        assert_eq!(refused.needed, None);
+        let agreed = HandshakeResponse::Agreed { version: old, card: PeerIdentity::default() };
+        assert_eq!(check_response(agreed, &versions), Err(refused));
+    }
+
+    #[test]
+    fn an_old_cluster_version_refuses_no_peer_of_the_last_release_or_later() {
+        for cluster_version in [MIN_DATA_VERSION, muster_format::VERSION_0_3] {
+            let versions = ClusterVersion::new(cluster_version);
+            let current = HandshakeRequest::anonymous().with_cluster_version(&versions);
+            let released = HandshakeRequest {
+                min_version: MIN_DATA_VERSION,
+                max_version: MIN_PEER_VERSION,
+                ..current.clone()
+            };
+            for request in [current, released] {
+                let version = negotiate_version(&request, &versions).unwrap();
+                let agreed = HandshakeResponse::Agreed { version, card: PeerIdentity::default() };
+                assert_eq!(check_response(agreed, &versions), Ok(request.max_version));
+            }
+        }
     }
 
     #[test]

@@ -15,7 +15,7 @@ use tokio_util::codec::{FramedRead, FramedWrite, LengthDelimitedCodec};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use muster_format::{MIN_VERSION, Version};
+use muster_format::{MIN_DATA_VERSION, Version};
 use muster_trust::{MaybeTlsStream, ReadHalf, WriteHalf};
 
 use super::append_entries;
@@ -167,7 +167,7 @@ async fn notify_if_removed(node: &RaftNode, stream: MaybeTlsStream) -> io::Resul
     let Some(hello) = hello else { return Ok(()) };
     if !hello.is_anonymous() && node.is_fully_removed(hello.identity.member) {
         let response = HandshakeResponse::Unwelcome(build_rejection(node, RejectionReason::Removed));
-        FramedWrite::new(write, wire::codec()).send(wire::encode(0, &response, MIN_VERSION)?).await?;
+        FramedWrite::new(write, wire::codec()).send(wire::encode(0, &response, MIN_DATA_VERSION)?).await?;
     }
     Ok(())
 }
@@ -183,7 +183,7 @@ async fn handshake_and_serve(
     let mut sink = FramedWrite::new(write, wire::codec());
     let Some(hello) = read_handshake_request(&mut source).await? else { return Ok(()) };
     let (handshake_response, version) = respond_to_handshake(node, &hello, address, permit).await;
-    sink.send(wire::encode(0, &handshake_response, MIN_VERSION)?).await?;
+    sink.send(wire::encode(0, &handshake_response, MIN_DATA_VERSION)?).await?;
     let version = version?;
     if hello.is_anonymous() {
         let handler = serve_requests(node, &hello, version, source, sink);

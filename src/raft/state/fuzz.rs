@@ -2,7 +2,7 @@
 
 use muster_base::clock::{LogEntryTimestamp, NANOS_PER_SECOND};
 use muster_base::fuzzing::split_into_chunks;
-use muster_format::{self as format, FileHeader, MIN_VERSION};
+use muster_format::{self as format, FileHeader, MIN_DATA_VERSION};
 use muster_keyspace::backup::frame::FrameHeader;
 use muster_keyspace::{Command, HistoryLimits, Keyspace};
 
@@ -35,7 +35,7 @@ pub fn snapshot(input: &[u8]) {
 
 fn build_snapshot<'a>(mut pieces: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
     let mut file =
-        FileHeader { kind: "snapshot", format_version: 2, min_reader_version: MIN_VERSION }.to_bytes();
+        FileHeader { kind: "snapshot", format_version: 2, min_reader_version: MIN_DATA_VERSION }.to_bytes();
     let mut frame = |bytes: &[u8]| {
         file.extend(FrameHeader::encode(bytes).expect("the length fits"));
         file.extend(bytes);

@@ -19,7 +19,7 @@ use tokio_util::codec::FramedRead;
 
 use muster_base::clock::{LogEntryTimestamp, NANOS_PER_SECOND};
 use muster_format::{
-    self as format, DecodeError, MIN_VERSION, VERSION_0_2, VERSION_0_4, Version, with_encoding_version,
+    self as format, DecodeError, MIN_DATA_VERSION, VERSION_0_2, VERSION_0_4, Version, with_encoding_version,
 };
 use muster_keyspace::auth::{AuthCommand, PasswordHash, Permissions, StoredRole};
 use muster_keyspace::{
@@ -160,7 +160,7 @@ fn commands() -> Vec<Command> {
             id: 1,
             name: "n1".into(),
             client_urls: urls(),
-            version: MIN_VERSION,
+            version: MIN_DATA_VERSION,
             remark: None,
         },
         Command::AddMember { id: 2, peer_urls: urls(), replica: true },
@@ -170,7 +170,7 @@ fn commands() -> Vec<Command> {
         Command::KeepOnlyMember { id: 1, peer_urls: urls() },
         Command::Found { incarnation: 77, folders: BTreeMap::from([(1, 11), (2, 22)]) },
         Command::Introduce { id: 1, folder: 11, run: 1_790_000_000_000_000_000 },
-        Command::RaiseVersion { version: MIN_VERSION },
+        Command::RaiseVersion { version: MIN_DATA_VERSION },
     ];
     commands.extend(auth_commands().into_iter().map(|command| Command::Auth(Box::new(command))));
     commands.extend(restore_steps().into_iter().map(Command::Restore));
@@ -205,7 +205,7 @@ fn restore_steps() -> Vec<RestoreStep> {
         KeyspaceRecord::Head { index: 5, now: LogEntryTimestamp::default(), members: Default::default() };
     let records = format::record::push(Vec::new(), &head).expect("it can be encoded").into();
     vec![
-        RestoreStep::Begin { id: 9, version: MIN_VERSION },
+        RestoreStep::Begin { id: 9, version: MIN_DATA_VERSION },
         RestoreStep::Chunk { id: 9, number: 0, records },
         RestoreStep::Commit { id: 9, chunks: 1, chain: [7; 32] },
         RestoreStep::Abort { id: 9 },
@@ -318,7 +318,7 @@ fn responses() -> Vec<PeerResponse> {
         PeerResponse::Progress(progress),
         PeerResponse::Moved(Ok(2)),
         PeerResponse::Moved(Err("why".into())),
-        PeerResponse::Unknown { kind: 99, version: MIN_VERSION },
+        PeerResponse::Unknown { kind: 99, version: MIN_DATA_VERSION },
         PeerResponse::Word { cluster: 5, word: BootstrapState::Blank { folder: 22 } },
         PeerResponse::Word {
             cluster: 5,

@@ -34,7 +34,6 @@ pub(super) struct MachineFacts {
     pub listening_ports: BTreeSet<u16>,
     /// `None` unless Muster is installed completely.
     pub muster_version: Option<String>,
-    pub has_dns_flag: bool,
     pub are_daemons_running: bool,
     /// Format of the package that owns `/usr/bin/muster`.
     pub package_format: Option<PackageFormat>,
@@ -75,7 +74,6 @@ impl MachineFacts {
             addresses: values(output, "address").filter_map(|text| text.parse().ok()).collect(),
             listening_ports: ports.collect(),
             muster_version: value("version").map(Into::into),
-            has_dns_flag: value("dns_flag").is_some(),
             are_daemons_running: value("running").is_some(),
             package_format: value("deb")
                 .and(Some(PackageFormat::Deb))

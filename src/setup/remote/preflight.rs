@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use muster_base::ids::MachineId;
 use muster_enrollment::{AGENT_PORT, CLIENT_PORT, PEER_PORT, is_generated_config};
+use muster_format::{MIN_PEER_VERSION, Version};
 use muster_model::records::token::{DEFAULT_STORE_MEMBER_COUNT, MAX_JOIN_CLOCK_SKEW};
 use muster_trust::fingerprint::Fingerprint;
 
@@ -73,14 +74,13 @@ pub(super) fn find_preflight_errors(
     machines: &[&Candidate],
     cluster: &TargetCluster,
     software: &Software,
-    wants_dns: bool,
 ) -> Vec<PreflightError> {
     let mut preflight_errors = Vec::new();
     for ((position, machine), is_member) in machines.iter().enumerate().zip(store_members(machines, cluster))
     {
         let texts = [
             check_system(&machine.facts, cluster),
-            check_software(&machine.facts, software, wants_dns),
+            check_software(&machine.facts, software),
             check_network(machine, is_member),
             check_identity(machine, &machines[..position], cluster),
         ];
@@ -125,11 +125,17 @@ pub(super) fn check_clock(seconds: i64) -> Option<String> {
     })
 }
 
-fn check_software(facts: &MachineFacts, software: &Software, wants_dns: bool) -> Vec<String> {
+/// Returns whether a release such as `0.3.1`, or a series such as `0.3`, is older than [`MIN_PEER_VERSION`].
+pub(super) fn is_before_last_release(version: &str) -> bool {
+    let series = Vec::from_iter(version.split('.').take(2)).join(".");
+    Version::parse(&series).is_some_and(|series| series < MIN_PEER_VERSION)
+}
+
+fn check_software(facts: &MachineFacts, software: &Software) -> Vec<String> {
     let mut texts = Vec::new();
     if let Some(version) = &facts.muster_version {
-        if wants_dns && !facts.has_dns_flag {
-            texts.push(format!("its Muster {version} has no --dns; upgrade it"));
+        if is_before_last_release(version) {
+            texts.push(format!("its Muster {version} is older than {MIN_PEER_VERSION}; upgrade it"));
         }
         return texts;
     }
@@ -266,7 +272,7 @@ mod tests {
     fn preflight_errors(change: impl Fn(&mut Candidate)) -> Vec<String> {
         let mut second = bare(2);
         change(&mut second);
-        let found = find_preflight_errors(&[&bare(1), &second], &cluster(), &BINARY, true);
+        let found = find_preflight_errors(&[&bare(1), &second], &cluster(), &BINARY);
         assert!(found.iter().all(|preflight_error| preflight_error.machine == "root@m2"), "{found:?}");
         found.into_iter().map(|preflight_error| preflight_error.text).collect()
     }
@@ -295,7 +301,7 @@ mod tests {
             (|it| it.facts.hostname = "m9".into(), "another machine named m9"),
             (|it| it.facts.machine_id = bare(9).facts.machine_id, "same machine ID as m9"),
             (|it| it.facts.authorities = vec![Fingerprint([2; 32])], "another cluster"),
-            (|it| it.facts.muster_version = Some("0.3.0".into()), "has no --dns"),
+            (|it| it.facts.muster_version = Some("0.3.0".into()), "is older than 0.4"),
             (|it| it.host = None, "pass --listen"),
             (|it| it.host = Some("127.0.0.1".into()), "cannot reach 127.0.0.1"),
             (|it| (it.facts, it.host) = (bare(1).facts, bare(1).host), "same machine as root@m1"),
@@ -313,7 +319,7 @@ mod tests {
     fn an_installed_muster_and_its_ports_are_no_preflight_error() {
         let found = preflight_errors(|machine| {
             let facts = &mut machine.facts;
-            (facts.muster_version, facts.has_dns_flag) = (Some("0.4.0".into()), true);
+            facts.muster_version = Some("0.4.0".into());
             (facts.architecture, facts.glibc) = ("riscv64".into(), None);
             (facts.authorities, facts.listening_ports) = (vec![Fingerprint([2; 32]), OURS], [2379].into());
         });
@@ -325,10 +331,7 @@ mod tests {
         let mut machines = [bare(1), bare(2), bare(3)];
         machines[2].facts.listening_ports = [CLIENT_PORT].into();
         assert_eq!(store_members(&machines.each_ref(), &cluster()), [true, true, false]);
-        assert_eq!(find_preflight_errors(&machines.each_ref(), &cluster(), &BINARY, false), []);
-        assert_eq!(
-            find_preflight_errors(&machines.each_ref(), &TargetCluster::default(), &BINARY, false).len(),
-            1
-        );
+        assert_eq!(find_preflight_errors(&machines.each_ref(), &cluster(), &BINARY), []);
+        assert_eq!(find_preflight_errors(&machines.each_ref(), &TargetCluster::default(), &BINARY).len(), 1);
     }
 }

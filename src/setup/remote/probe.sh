@@ -18,7 +18,6 @@ is_installed() {
     [ -x /usr/bin/muster ] && getent passwd muster && getent group muster-keys && [ -d /etc/muster/tls ] &&
         has_unit muster-agent.service && has_unit muster-rebootd.service && has_unit muster-store.service
 }
-has_dns_flag() { /usr/bin/muster join --help </dev/null | grep -e --dns; }
 is_running() { systemctl is-active muster-agent.service && systemctl is-active muster-rebootd.service; }
 runs_replaced_binary() { readlink "/proc/$(systemctl show -P MainPID "$1")/exe" 2>/dev/null | grep -q ' (deleted)$'; }
 is_busy() { systemctl show -P ActiveState "$1" 2>/dev/null | grep -q '^activ'; }
@@ -38,7 +37,6 @@ cat /proc/net/tcp /proc/net/tcp6 2>/dev/null | sed -n 's/^ *[0-9]*: [0-9A-F]*:\(
 
 if is_installed >/dev/null 2>&1; then
     fact version "$(/usr/bin/muster --version </dev/null | cut -d' ' -f2)"
-    flag dns_flag has_dns_flag
     flag running is_running
     flag deb dpkg -S /usr/bin/muster
     flag rpm rpm -qf /usr/bin/muster

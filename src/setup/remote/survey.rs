@@ -67,12 +67,7 @@ pub(super) fn survey(request: &RemoteRequest, workstation: &Workstation, softwar
         // If the first machine was rebuilt, the others hold this computer's cluster, and must not be told to leave it.
         cluster.authorities.extend(workstation.authorities.iter().flatten().cloned());
     }
-    preflight_errors.extend(preflight::find_preflight_errors(
-        &candidates,
-        &cluster,
-        software,
-        request.wants_dns,
-    ));
+    preflight_errors.extend(preflight::find_preflight_errors(&candidates, &cluster, software));
     let is_member = preflight::store_members(&candidates, &cluster);
     let members = member_hosts(&cluster, &candidates, &is_member);
     let pairs = Vec::from_iter(machines.iter().zip(is_member.iter().copied()));

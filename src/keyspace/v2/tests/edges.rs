@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::clock::NANOS_PER_SECOND;
-use muster_format::MIN_VERSION;
+use muster_format::MIN_DATA_VERSION;
 
 use crate::*;
 
@@ -151,7 +151,7 @@ fn commands_that_change_no_key_emit_no_event() {
     keyspace.seed_member_list([(1, vec!["http://a:2380".to_string()])]);
     let publish = |id: u64, name: &str| {
         let (name, client_urls) = (name.into(), Vec::new());
-        Command::Publish { id, name, client_urls, version: MIN_VERSION, remark: None }
+        Command::Publish { id, name, client_urls, version: MIN_DATA_VERSION, remark: None }
     };
     let folders = BTreeMap::from([(1, 11)]);
     for (command, steps) in [

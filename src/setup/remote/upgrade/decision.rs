@@ -2,8 +2,10 @@
 
 use semver::Version;
 
+use muster_format::MIN_PEER_VERSION;
+
 use super::super::facts::{GlibcVersion, MachineFacts, PackageFormat};
-use super::super::preflight::check_own_binary;
+use super::super::preflight::{check_own_binary, is_before_last_release};
 
 /// Software that `muster upgrade` can install.
 #[derive(Clone)]
@@ -19,12 +21,24 @@ pub(super) enum Method {
     InstallPackage,
 }
 
+/// Fails if Muster `version` cannot run beside this binary, as it must during the upgrade.
+pub(super) fn require_last_release(version: &str) -> Result<(), String> {
+    if !is_before_last_release(version) {
+        return Ok(());
+    }
+    Err(format!(
+        "it has Muster {version}, and a rolling upgrade needs {MIN_PEER_VERSION} or later; upgrade to {MIN_PEER_VERSION} \
+         first, or stop all members and upgrade by hand (muster help install)"
+    ))
+}
+
 /// Returns how to upgrade a machine, `None` if it is up to date, or why it cannot be upgraded. A machine keeps the way
 /// in which it was installed.
 pub(super) fn choose_method(facts: &MachineFacts, offer: &Offer) -> Result<Option<Method>, String> {
     let installed = facts.muster_version.as_deref().ok_or("Muster is not installed completely")?;
     let version =
         Version::parse(installed).map_err(|_| format!("its Muster has the unknown version {installed}"))?;
+    require_last_release(installed)?;
     if version > offer.version {
         return Err(format!(
             "it has Muster {version}, which is newer than this binary; upgrade this computer first"
@@ -87,6 +101,8 @@ mod tests {
     #[test]
     fn only_an_older_or_interrupted_machine_is_upgraded() {
         for (version, expected) in [
+            ("0.3.1", "upgrade to 0.4 first"),
+            ("0.4.0-rc.1", "CopyBinary"),
             ("0.9.1", "CopyBinary"),
             ("0.10.0-rc.1", "CopyBinary"),
             ("0.10.0", "None"),

@@ -29,7 +29,7 @@ use super::ssh::RememberedMachine;
 use super::step_error;
 use crate::install::POSTINST;
 use crate::{Progress, SetupError, failed};
-use decision::{Method, Offer, choose_method, unfinished_service};
+use decision::{Method, Offer, choose_method, require_last_release, unfinished_service};
 
 pub const TARGET_VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -131,6 +131,13 @@ impl<'a> Upgrade<'a> {
             self.machines.iter().flat_map(|machine| &machine.work).map(|(_, software)| software);
         if !self.obstacles.is_empty() || !self.has_work() {
             return None;
+        }
+        // A member need not be one of the machines.
+        let statuses = self.request.client.member_statuses().await.ok().flatten();
+        for status in statuses.iter().flat_map(|statuses| &statuses.members) {
+            if let Some(Err(reason)) = status.version.as_deref().map(require_last_release) {
+                return Some(format!("the store member {}: {reason}", status.member.name));
+            }
         }
         if self.request.package.is_some()
             && !software.any(|software| matches!(software, Software::Package(..)))
@@ -255,6 +262,8 @@ impl MachineUpgrade {
     ) -> Result<(), (UpgradeState, String)> {
         let (is_present, blocked) =
             (self.installed_version.is_some(), |reason| (UpgradeState::Blocked, reason));
+        // An older agent must not be left out, even if ssh does not reach it.
+        self.installed_version.as_deref().map_or(Ok(()), require_last_release).map_err(blocked)?;
         let remote = match self.log_in(request, access) {
             Err(_) if self.installed_version.as_deref() == Some(TARGET_VERSION) => {
                 self.state = UpgradeState::UpToDate;

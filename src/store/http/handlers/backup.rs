@@ -7,7 +7,7 @@ use warp::http::header::{CONTENT_TYPE, HeaderName, HeaderValue, USER_AGENT};
 use warp::http::{HeaderMap, Method, StatusCode};
 use warp::reply::Response;
 
-use muster_format::{MIN_VERSION, Version};
+use muster_format::{MIN_DATA_VERSION, Version};
 use muster_keyspace::backup::{Digest, MAX_FRAME_BYTES};
 use muster_keyspace::{CommandError, KeyError, RestoreError, RestoreStep};
 
@@ -102,7 +102,7 @@ fn parse_restore_begin_or_abort(method: &Method, id: &str, query: &str) -> Parse
                 .get(FormField::VERSION)
                 .map(|text| std::str::from_utf8(text).ok().and_then(Version::parse));
             let version = version
-                .unwrap_or(Some(MIN_VERSION))
+                .unwrap_or(Some(MIN_DATA_VERSION))
                 .ok_or_else(|| bad_request("invalid version: expected a value such as 0.1"))?;
             Ok(RestoreStep::Begin { id, version })
         }

@@ -6,7 +6,7 @@ use tokio_util::bytes::Bytes;
 use warp::http::{HeaderMap, Method, StatusCode, header};
 use warp::reply::Response;
 
-use muster_format::{MIN_VERSION, max_supported_version};
+use muster_format::{MIN_PEER_VERSION, max_supported_version};
 use muster_keyspace::{KeyError, MAX_PEER_URLS_BYTES, MemberError};
 
 use crate::http::body;
@@ -164,7 +164,7 @@ fn version_response(store: &Store) -> Response {
     let page = JsonResponseBody {
         release: env!("CARGO_PKG_VERSION"),
         version: max_supported_version().to_string(),
-        lowest: MIN_VERSION.to_string(),
+        lowest: MIN_PEER_VERSION.to_string(),
         cluster: store.node().state().cluster_version().current().to_string(),
         #[cfg(feature = "test-hooks")]
         remarks: {

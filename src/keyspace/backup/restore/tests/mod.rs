@@ -1,5 +1,5 @@
 use muster_base::clock::LogEntryTimestamp;
-use muster_format::{self as format, MIN_VERSION};
+use muster_format::{self as format, MIN_DATA_VERSION};
 
 use super::*;
 use crate::auth::{AuthCommand, PasswordHash};
@@ -56,7 +56,7 @@ fn backup(keyspace: &Keyspace, seconds: i64) -> (Vec<Vec<u8>>, Digest) {
         version: String::new(),
         secret_keys: Vec::new(),
     };
-    let (mut writer, first) = BackupEncoder::begin(&info, MIN_VERSION).unwrap();
+    let (mut writer, first) = BackupEncoder::begin(&info, MIN_DATA_VERSION).unwrap();
     let mut reader = BackupReader::default();
     let mut chunks = Vec::new();
     let mut feed = |piece: &[u8]| {
@@ -84,7 +84,7 @@ fn steps(id: u64, (chunks, chain): &(Vec<Vec<u8>>, Digest)) -> Vec<Command> {
         number: number as u64,
         records: chunk.as_slice().into(),
     };
-    std::iter::once(RestoreStep::Begin { id, version: MIN_VERSION })
+    std::iter::once(RestoreStep::Begin { id, version: MIN_DATA_VERSION })
         .chain(chunks.iter().enumerate().map(chunk))
         .chain([commit])
         .map(Command::Restore)
@@ -213,7 +213,8 @@ fn missing_or_corrupted_chunk_prevents_the_commit() {
     std::assert_matches!(last, Err(KeyError::Restore(RestoreError::Damaged { .. })));
 
     for chunk in [b"\xff\xff".as_slice(), b"\x01", &saved.0[1]] {
-        apply(&mut target, &Command::Restore(RestoreStep::Begin { id: 3, version: MIN_VERSION }), 2).unwrap();
+        apply(&mut target, &Command::Restore(RestoreStep::Begin { id: 3, version: MIN_DATA_VERSION }), 2)
+            .unwrap();
         let records = chunk.into();
         let step = Command::Restore(RestoreStep::Chunk { id: 3, number: 0, records });
         let refused = apply(&mut target, &step, 2).unwrap_err();
@@ -230,7 +231,8 @@ fn deeply_nested_records_are_rejected() {
         record = KeyspaceRecord::Staged(format::encode(&record).unwrap().into());
     }
     let mut target = keyspace(&[]);
-    apply(&mut target, &Command::Restore(RestoreStep::Begin { id: 1, version: MIN_VERSION }), 1).unwrap();
+    apply(&mut target, &Command::Restore(RestoreStep::Begin { id: 1, version: MIN_DATA_VERSION }), 1)
+        .unwrap();
     let records = format::record::push(Vec::new(), &record).unwrap().into();
     let step = Command::Restore(RestoreStep::Chunk { id: 1, number: 0, records });
     assert!(apply(&mut target, &step, 1).is_err());
@@ -242,7 +244,10 @@ fn backup_newer_than_the_cluster_is_rejected_before_staging() {
     let mut target = keyspace(&[set("/a", "kept", None)]);
     let refused =
         apply(&mut target, &Command::Restore(RestoreStep::Begin { id: 1, version: later }), 2).unwrap_err();
-    assert_eq!(refused, RestoreError::ClusterVersionTooLow { needed: later, cluster: MIN_VERSION }.into());
+    assert_eq!(
+        refused,
+        RestoreError::ClusterVersionTooLow { needed: later, cluster: MIN_DATA_VERSION }.into()
+    );
     assert_eq!(target.staged_key_counts(), None);
 }
 
@@ -307,7 +312,7 @@ fn cluster_created_from_a_backup_keeps_keys_and_remaining_ttls() {
     let (chunks, _) = backup(&saved, 11);
     let fill =
         |take: &mut dyn FnMut(&[u8]) -> Result<(), BackupError>| chunks.iter().try_for_each(|c| take(c));
-    let bootstrapped = Keyspace::from_backup::<BackupError>(100, MIN_VERSION, fill).unwrap();
+    let bootstrapped = Keyspace::from_backup::<BackupError>(100, MIN_DATA_VERSION, fill).unwrap();
     let mut bootstrapped = copy_via_snapshot(&bootstrapped);
     assert_eq!((bootstrapped.index(), bootstrapped.history().last_dropped_index()), (3, 3));
     // The new cluster clock continues from the backup's; the wall clock is unrelated.
@@ -316,7 +321,7 @@ fn cluster_created_from_a_backup_keeps_keys_and_remaining_ttls() {
     let deadline = bootstrapped.find(&key("/a")).unwrap().deadline.as_deref().copied().unwrap();
     assert_eq!(deadline, Deadline { clock: 31 * NANOS_PER_SECOND, wall: 1_800_000_020 * NANOS_PER_SECOND });
     assert_eq!(bootstrapped.next_expiry(), Some(31 * NANOS_PER_SECOND));
-    let nothing = Keyspace::from_backup::<BackupError>(100, MIN_VERSION, |_| Ok(()));
+    let nothing = Keyspace::from_backup::<BackupError>(100, MIN_DATA_VERSION, |_| Ok(()));
     assert!(nothing.is_err());
 }
 
