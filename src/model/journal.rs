@@ -172,12 +172,12 @@ pub enum JournalChange {
         member: String,
         term: u64,
     },
-    /// The member list changed, or the store node made an `observation`. Release 0.2 reads only the text.
+    /// The member list changed, or the store node made an `observation`.
     Member {
         text: String,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         observation: Option<MemberObservation>,
-        /// Set if `text` describes a problem. A new kind of `observation` would be unreadable for release 0.3.
+        /// Set if `text` describes a problem.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         problem: Option<ObservedProblem>,
     },

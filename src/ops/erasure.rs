@@ -118,9 +118,7 @@ async fn read_progress(client: &Client, index: u64, outcome: &mut ErasureOutcome
                 is_in_progress = true;
                 match report {
                     Some(_) => "it is still erasing".into(),
-                    None => {
-                        "it has not begun; Muster 0.2 and earlier erase the values after an upgrade".into()
-                    }
+                    None => "it has not begun".into(),
                 }
             }
         };

@@ -216,8 +216,9 @@ async fn ping_origins(client: &Client) -> Result<Vec<String>, OpsError> {
     let origins: Vec<_> = join_all(probes).await.into_iter().flatten().collect();
     if origins.is_empty() {
         return Err(OpsError::Refused(
-            "no reachable member serves ping URLs: the store is etcd or an earlier release, or client.api is 3; omit \
-             --url and use `muster heartbeat beat`".into(),
+            "no reachable member serves ping URLs: the store is etcd, or client.api is 3; omit \
+             --url and use `muster heartbeat beat`"
+                .into(),
         ));
     }
     Ok(origins)

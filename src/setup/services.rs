@@ -193,9 +193,7 @@ pub async fn wait_until_store_ready() -> bool {
             if !systemctl::active_state(&properties).is_running() {
                 return false;
             }
-            // A version 0.1 node sets no status text. Its unit becomes active only once the node serves requests, so an
-            // empty text counts as serving.
-            if is("StatusText", StoreNodePhase::Serving.systemd_status_line()) || is("StatusText", "") {
+            if is("StatusText", StoreNodePhase::Serving.systemd_status_line()) {
                 return true;
             }
         }

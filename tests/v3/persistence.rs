@@ -174,7 +174,7 @@ fn v3_is_unavailable_until_every_initial_member_has_started() {
     wait_for("the error to name the missing member", TIMEOUT, || {
         let reply = cluster.nodes[0].request("POST", "/v3/kv/put", Some(r#"{"key":"YQ=="}"#));
         assert_eq!(reply.status, 503, "{}", reply.text());
-        reply.text().contains("member n2 has never started; start or remove it")
+        reply.text().contains("member n2 has never started with this release; start or remove it")
     });
     cluster.nodes[2].start();
     wait_for("a v3 write", TIMEOUT, || put(&cluster.nodes[0], "a", "1", 0).is_ok());

@@ -31,7 +31,7 @@ pub enum BackupTransferError {
     Refused(String),
     /// The server has no backup API.
     #[error(
-        "{0} does not support backup and restore: the server is not Muster, is too old, or serves only gRPC on this port"
+        "{0} does not support backup and restore: the server is not Muster, or serves only gRPC on this port"
     )]
     Unsupported(Url),
     #[error("the backup was interrupted: {0}")]

@@ -37,8 +37,8 @@ impl Client {
         let (reply, endpoint) = self
             .send_idempotent(&EndpointRequest { query, ..EndpointRequest::get("/muster/v1/rights") })
             .await?;
-        // Muster 0.2 rejects the parameter with 400, and etcd responds with 404.
-        if matches!(reply.status, 400 | 404) {
+        // etcd lacks the route.
+        if reply.status == 404 {
             Ok(None)
         } else {
             reply.parse(&endpoint).map(|it: UnitPermissions| Some(it.read))

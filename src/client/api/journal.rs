@@ -76,9 +76,9 @@ impl Client {
 fn parse_page(reply: &HttpReply, endpoint: &Url) -> Result<JournalPage, JournalError> {
     let address = endpoint.origin().ascii_serialization();
     match reply.status {
-        NOT_FOUND => Err(JournalError::NoJournal(format!(
-            "the store at {address} keeps no journal: it is etcd or an earlier release of Muster"
-        ))),
+        NOT_FOUND => {
+            Err(JournalError::NoJournal(format!("the store at {address} keeps no journal: it is not Muster")))
+        }
         JOURNAL_UNAVAILABLE_STATUS => {
             Err(JournalError::NoJournal(format!("{address}: {}", reply.to_error(endpoint))))
         }

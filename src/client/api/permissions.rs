@@ -13,7 +13,7 @@ impl Client {
         let query = form_urlencoded::Serializer::new(String::new()).append_pair("key", key).finish();
         let request = EndpointRequest { query, ..EndpointRequest::get("/muster/v1/rights") };
         let (reply, endpoint) = self.send_idempotent(&request).await?;
-        // Muster 0.1 rejects the `key` parameter with 400, and etcd responds with 404.
-        if matches!(reply.status, 400 | 404) { Ok(None) } else { reply.parse(&endpoint).map(Some) }
+        // etcd lacks the route.
+        if reply.status == 404 { Ok(None) } else { reply.parse(&endpoint).map(Some) }
     }
 }

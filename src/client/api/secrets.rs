@@ -18,14 +18,15 @@ use crate::{Client, ClientError, FailureKind};
 const MAX_REENCRYPT_ATTEMPTS: usize = 12;
 
 impl ClientError {
-    /// Returns whether the store cannot keep secrets: it is etcd, an older Muster, or has no key.
+    /// Returns whether the store cannot keep secrets: it is etcd, or has no key.
     pub fn is_secrets_unsupported(&self) -> bool {
         matches!(self, Self::Http { status: UNSUPPORTED_STATUS, .. })
     }
 }
 
 fn unsupported_error() -> ClientError {
-    let message = "secrets need a Muster store newer than 0.2 and [client] api = 2; with etcd as the store, only File= works";
+    let message =
+        "secrets need a Muster store and [client] api = 2; with etcd as the store, only File= works";
     ClientError::Http { status: UNSUPPORTED_STATUS, message: message.into() }
 }
 
@@ -98,23 +99,9 @@ impl Client {
         }
     }
 
-    /// Returns a successful reply. A member of 0.2 answers 404 or 401, so the other members are then tried too.
+    /// Returns a successful reply.
     async fn send_secret_request(&self, request: &EndpointRequest) -> Result<(HttpReply, Url), ClientError> {
         self.require_v2().map_err(|_| unsupported_error())?;
-        let may_be_old = |error: &ClientError| error.is_denied() || error.is_secrets_unsupported();
-        let first = self.try_secret_request(request).await;
-        if first.as_ref().is_err_and(may_be_old) {
-            for endpoint in self.endpoints() {
-                match self.with_endpoint(endpoint).try_secret_request(request).await {
-                    Err(error) if may_be_old(&error) || error.is_unavailable() => {}
-                    reply => return reply,
-                }
-            }
-        }
-        first
-    }
-
-    async fn try_secret_request(&self, request: &EndpointRequest) -> Result<(HttpReply, Url), ClientError> {
         let (reply, endpoint) = self.send_idempotent(request).await?;
         if reply.status == 200 {
             return Ok((reply, endpoint));

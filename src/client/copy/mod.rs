@@ -91,7 +91,7 @@ async fn raise(settings: &ClientSettings, counter: &str, past: u64) -> Result<()
     let client = Client::new(&ClientSettings { api: ClientApi::V2, ..settings.clone() });
     match client.map_err(RaiseError::Failed)?.send_idempotent(&request).await {
         Ok((reply, _)) if reply.status == 200 => Ok(()),
-        // etcd and older members lack the route, and a cluster with an older member refuses.
+        // etcd lacks the route, and a cluster whose version has not risen refuses.
         Ok((reply, _)) if matches!(reply.status, 404 | 409) => Err(RaiseError::Unsupported),
         Ok((reply, endpoint)) => Err(RaiseError::Failed(reply.to_error(&endpoint))),
         Err(error) if error.is_denied() => Err(RaiseError::Denied),

@@ -7,7 +7,7 @@
 //! fail. The client therefore replaces an idle poll periodically with a poll at a higher index:
 //!
 //! - Muster ends the idle poll itself and reports the index to continue from. The next poll reuses the connection.
-//! - etcd and Muster 0.1 keep the poll open. The client opens a second connection and continues from the index in the
+//! - etcd keeps the poll open. The client opens a second connection and continues from the index in the
 //!   old poll's response headers. This skips no event: the server sends older matching events right after the headers,
 //!   and none arrived for [`POLL_RENEWAL_INTERVAL`]. The old poll is closed only after the new poll is accepted, which
 //!   proves that the server and the network were still working.
@@ -360,7 +360,7 @@ async fn read_events(response: Response, endpoint: &Url) -> Result<VecDeque<Watc
     let reply = HttpReply::read(response).await?;
     let events = reply.parse_json_stream::<WatchEvent>(endpoint)?;
     if events.is_empty() {
-        // A restore ends polls with an empty body, and so does the shutdown of an older member.
+        // A restore ends polls with an empty body.
         return Err(RequestFailure::long_poll_ended().into());
     }
     Ok(events.into_iter().map(|event| WatchEvent { index, ..event }).collect())

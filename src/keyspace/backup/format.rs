@@ -25,7 +25,7 @@ const FILE_KIND: &str = "backup";
 
 const FORMAT_VERSION: u16 = 2;
 
-/// Format of a backup with [`BackupInfo::secret_keys`], so that version 0.2 calls it too new instead of damaged.
+/// Format of a backup with [`BackupInfo::secret_keys`].
 const KEYED_FORMAT_VERSION: u16 = 3;
 
 /// Target size of one checksummed frame in a backup file. The encoder starts a new frame once this size is reached.

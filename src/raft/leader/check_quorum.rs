@@ -13,8 +13,6 @@ use std::time::Duration;
 use openraft::errors::RaftError;
 use openraft::raft::VoteRequest;
 
-use muster_format::VERSION_0_2;
-
 use crate::membership::plan::has_quorum;
 use crate::node::RaftNode;
 use crate::peer::wire::LinkReport;
@@ -41,10 +39,8 @@ impl RaftNode {
     }
 
     fn is_linked_to_quorum(&self, voters: &BTreeSet<u64>) -> bool {
-        // Members up to 0.3.0 always seem to reach the caller, so their pings must also arrive. Those of 0.1 send none.
-        let do_members_ping = self.state().cluster_version().current() >= VERSION_0_2;
         let timeout = self.timeouts().link_timeout();
-        let is_heard = |id| !do_members_ping || self.peers.round_trips().has_received_ping(id, timeout);
+        let is_heard = |id| self.peers.round_trips().has_received_ping(id, timeout);
         let is_linked = |id: &u64| {
             *id == self.identity.member
                 || is_heard(*id) && self.recent_link_report(*id).is_some_and(|report| report.reaches_caller)

@@ -152,8 +152,7 @@ pub(crate) enum PeerResponse {
 
 /// The state of a member's links, as its own pings show it. It is the answer to a ping.
 ///
-/// Each state is sent as a response that every version can read, and accepts as an answer to a ping. Members that do not
-/// report their links always answer `Belongs`.
+/// Each state is sent as a response that every version can read, and accepts as an answer to a ping.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LinkReport {
     /// Whether the member that asks has answered recent pings.

@@ -40,18 +40,17 @@ impl Store {
         Err(StoreError::FailedPrecondition(error.to_string()))
     }
 
-    /// Returns the name and version of a member that keeps the cluster version below `needed`. The version is `None`
-    /// for a member that has never started. Such a member is returned only if no other member is too old.
-    pub fn member_below_version(&self, needed: Version) -> Option<(String, Option<Version>)> {
-        let (version, id) = {
+    /// Returns the name of a member that keeps the cluster version below `needed`, because it has not started with a
+    /// binary of that version.
+    pub fn member_below_version(&self, needed: Version) -> Option<String> {
+        let id = {
             let keyspace = &self.node().state().read().keyspace;
-            let version_of = |id: u64| keyspace.members().get(id).map(|attributes| attributes.version);
-            let versions = keyspace.member_list().members().keys().map(|id| (version_of(*id), *id));
-            versions.filter(|(version, _)| *version < Some(needed)).max()?
+            let is_below = |id: &u64| keyspace.members().get(*id).is_none_or(|it| it.version < needed);
+            keyspace.member_list().members().keys().copied().find(is_below)?
         };
         let id = format!("{id:x}");
         let named = self.members().into_iter().find(|member| member.id == id && !member.name.is_empty());
-        Some((named.map_or(id, |member| member.name), version))
+        Some(named.map_or(id, |member| member.name))
     }
 }
 

@@ -66,8 +66,7 @@ fn check_call_limit(method: &Method, call: &V3Call) -> Result<(), V3Error> {
 /// Waits briefly until the cluster version supports the v3 API.
 ///
 /// # Errors
-/// `FailedPrecondition` if a member is too old. `Unavailable`, which clients retry, if the wait times out for another
-/// reason.
+/// `Unavailable`, which clients retry, if the wait times out.
 async fn wait_for_cluster_version(call: &V3Call) -> Result<(), V3Error> {
     if call.store.wait_for_cluster_version(VERSION_0_2).await.is_ok() {
         return Ok(());
@@ -75,19 +74,10 @@ async fn wait_for_cluster_version(call: &V3Call) -> Result<(), V3Error> {
     if call.store.node().healthy_leader().is_none() {
         return Err(V3Error::NoLeader);
     }
-    let unavailable =
-        |reason: &str| (Code::Unavailable, format!("the v3 API is not available yet: {reason}"));
-    let (code, text) = match call.store.member_below_version(VERSION_0_2) {
-        _ if !call.store.is_member_published() => unavailable("this member is catching up with the cluster"),
-        Some((name, Some(version))) => (
-            Code::FailedPrecondition,
-            format!(
-                "the v3 API needs cluster version {VERSION_0_2}, but member {name} runs {version}: upgrade every \
-                 member to Muster {VERSION_0_2} or later"
-            ),
-        ),
-        Some((name, None)) => unavailable(&format!("member {name} has never started; start or remove it")),
-        None => unavailable("the leader has not raised the cluster version yet"),
+    let reason = match call.store.member_below_version(VERSION_0_2) {
+        _ if !call.store.is_member_published() => "this member is catching up with the cluster".into(),
+        Some(name) => format!("member {name} has never started with this release; start or remove it"),
+        None => "the leader has not raised the cluster version yet".into(),
     };
-    Err(V3Error::Other(code, text))
+    Err(V3Error::Other(Code::Unavailable, format!("the v3 API is not available yet: {reason}")))
 }

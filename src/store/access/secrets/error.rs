@@ -13,8 +13,6 @@ pub enum SecretError {
          all members (see `muster help secrets`)"
     )]
     NotConfigured,
-    #[error("{0}, and its backups would lack the key of the secrets; see `muster member ls`")]
-    OlderMember(String),
     /// Another member may have the key.
     #[error("this member lacks the secret key: {0}")]
     KeyUnavailable(String),

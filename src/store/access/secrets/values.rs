@@ -2,7 +2,6 @@
 
 use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, SecretName};
-use muster_format::VERSION_0_3;
 use muster_model::records::machine::MachineSettings;
 use muster_model::records::secret::{
     self, REMOVED_SECRETS_KEY, RemovedSecrets, SecretRecord, SecretValue, SecretVersion, SetSecretRequest,
@@ -25,7 +24,6 @@ impl Store {
     ) -> Result<SetSecretResponse, SecretError> {
         request.value.check_size().map_err(SecretError::BadRequest)?;
         let (keys, key) = (self.load_secret_keys().await?, secret::record_key(name));
-        self.require_no_older_member().await?;
         let mut is_new = false;
         for _ in 0..MAX_CAS_ATTEMPTS {
             let stored = self.read_record::<SecretRecord>(&key)?;
@@ -67,23 +65,6 @@ impl Store {
             self.wait_for_consistency(Consistency::Linearizable).await?;
         }
         Err(SecretError::Contended)
-    }
-
-    /// Refuses the first secret until all members are upgraded. Some builds of 0.2 support secrets, so a cluster that has
-    /// one may go on changing them.
-    async fn require_no_older_member(&self) -> Result<(), SecretError> {
-        if !self.stored_secret_versions().is_empty() {
-            return Ok(());
-        }
-        let Err(error) = self.wait_for_cluster_version(VERSION_0_3).await else { return Ok(()) };
-        let needed = format!("secrets need Muster {VERSION_0_3} on all members");
-        Err(match self.member_below_version(VERSION_0_3) {
-            Some((name, Some(version))) => {
-                SecretError::OlderMember(format!("{needed}: {name} runs {version}"))
-            }
-            Some((name, None)) => SecretError::OlderMember(format!("{needed}: {name} may run an older one")),
-            None => error.into(),
-        })
     }
 
     /// Stores `value` as the first free version above `newest`, and returns its number. An interrupted or concurrent

@@ -190,7 +190,6 @@ fn error_response(error: &SecretError) -> Response {
         SecretError::Forbidden(_) => StatusCode::FORBIDDEN,
         SecretError::NotFound(_) | SecretError::NoVersion(..) => StatusCode::NOT_FOUND,
         SecretError::KeyLost(_)
-        | SecretError::OlderMember(_)
         | SecretError::InUse(..)
         | SecretError::Damaged(_)
         | SecretError::InvalidRecord(_) => StatusCode::CONFLICT,
