@@ -35,8 +35,7 @@ pub(crate) fn open(data_dir: &Path) -> io::Result<Version> {
         None if USED_DATA_DIR_MARKERS.iter().any(|name| data_dir.join(name).exists()) => {
             let path = data_dir.join(FILE_NAME);
             let message = format!(
-                "{}: damaged: the file is missing, but the directory contains data. If a version before 0.1 wrote the \
-                 data, take a backup with that version and restore it with this one; otherwise {CORRUPTION_RECOVERY_HINT}",
+                "{}: damaged: the file is missing, but the directory contains data; {CORRUPTION_RECOVERY_HINT}",
                 path.display()
             );
             Err(io::Error::new(io::ErrorKind::InvalidData, message))
@@ -124,7 +123,11 @@ mod tests {
         std::fs::create_dir(directory.path().join("log")).unwrap();
         assert_eq!(open(directory.path()).unwrap(), MIN_DATA_VERSION);
         std::fs::remove_file(directory.path().join(FILE_NAME)).unwrap();
-        assert!(open_error(directory.path()).contains("before 0.1"), "{}", open_error(directory.path()));
+        assert!(
+            open_error(directory.path()).contains("the file is missing"),
+            "{}",
+            open_error(directory.path())
+        );
         assert!(!directory.path().join(FILE_NAME).exists());
     }
 

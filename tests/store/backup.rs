@@ -681,35 +681,6 @@ fn large_backup_uses_little_memory_and_restores_fully() {
     assert_eq!(last.json()["node"]["value"].as_str().map(str::len), Some(big.len() + 2));
 }
 
-/// A build of commit e50b560 wrote `backup`, and answered a recursive listing with `keys.json`.
-#[test]
-fn a_form_1_backup_restores_keys_ttls_users_and_roles() {
-    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/form-1/backup");
-    let recorded: serde_json::Value =
-        serde_json::from_str(include_str!("../data/form-1/keys.json")).expect("JSON");
-    let running = Cluster::start(1, &[]);
-    run_ok(&running.nodes, &["restore", "--yes", file]);
-    let mut new = Cluster::prepare(1, &[]);
-    let node = &mut new.nodes[0];
-    let (data, members) = (node.data_dir().display().to_string(), node.initial_cluster());
-    let identity = ["--name", node.name(), "--initial-advertise-peer-urls", &node.peer_url()];
-    run_ok(
-        &[],
-        &[&["restore", file, "--data-dir", &data, "--initial-cluster", &members], &identity[..]].concat(),
-    );
-    node.start();
-    for nodes in [&running.nodes, &new.nodes] {
-        let get =
-            |path: &str| nodes[0].request("GET", &format!("/v2/keys{path}"), None).json()["node"].take();
-        assert_eq!(get("/app?recursive=true&sorted=true"), recorded["node"]);
-        assert_eq!(get("/_hidden")["value"], "hidden");
-        assert!((80_000..=86_400).contains(&get("/lease")["ttl"].as_u64().expect("a TTL")));
-        run_ok(nodes, &["--username", "ann:ann-password", "kv", "set", "/app/new", "1"]);
-        run_failing(nodes, &["--username", "ann:ann-password", "kv", "set", "/other", "1"]);
-        run_failing(nodes, &["--username", "ann:wrong", "kv", "set", "/app/new", "1"]);
-    }
-}
-
 #[test]
 fn the_built_in_roles_are_current_after_the_restore_of_an_earlier_release() {
     let cluster = Cluster::start(1, &[]);

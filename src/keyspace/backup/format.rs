@@ -14,7 +14,6 @@ use tokio_util::bytes::{Buf, Bytes, BytesMut};
 use muster_format::{self as format, FileFormatError, FileHeader, Version, record, with_encoding_version};
 
 use super::check::{BackupAccessControl, BackupValidator, InvalidRecordError, KeyCounts};
-use super::form1;
 use super::frame::{FRAME_HEADER_BYTES, FrameHeader};
 use super::step::Digest;
 use crate::KeyspaceRecord;
@@ -229,9 +228,6 @@ pub struct BackupReader {
     hash: Sha256,
     bytes: u64,
     required_version: Option<Version>,
-    /// Whether the backup uses the legacy file format 1. If so, its records are converted to the current format as they
-    /// are read.
-    is_legacy_format: bool,
     info: Option<BackupInfo>,
     validator: BackupValidator,
     records: u64,
@@ -334,22 +330,14 @@ impl BackupReader {
 
     /// Parses the first line. Returns false if more input is needed.
     fn read_first_line(&mut self) -> Result<bool, BackupError> {
-        self.is_legacy_format = self.buffer.starts_with(form1::FORMAT_1_HEADER_LINE);
-        let (version, length) = if self.is_legacy_format {
-            (form1::CONVERTED_RECORD_VERSION, form1::FORMAT_1_HEADER_LINE.len())
-        } else {
-            let header = match FileHeader::parse(FILE_KIND, FORMAT_VERSION, &self.buffer) {
-                Err(FileFormatError::NewFormat { .. }) => {
-                    FileHeader::parse(FILE_KIND, KEYED_FORMAT_VERSION, &self.buffer)
-                }
-                header => header,
-            };
-            let Some((line, length)) = header? else {
-                return Ok(false);
-            };
-            (line.min_reader_version, length)
+        let header = match FileHeader::parse(FILE_KIND, FORMAT_VERSION, &self.buffer) {
+            Err(FileFormatError::NewFormat { .. }) => {
+                FileHeader::parse(FILE_KIND, KEYED_FORMAT_VERSION, &self.buffer)
+            }
+            header => header,
         };
-        self.required_version = Some(version);
+        let Some((line, length)) = header? else { return Ok(false) };
+        self.required_version = Some(line.min_reader_version);
         self.consume(length);
         self.next_section = BackupSection::Info;
         Ok(true)
@@ -372,10 +360,7 @@ impl BackupReader {
         Ok(Some(self.consume(head.length)))
     }
 
-    fn validate_chunk(&mut self, mut frame: Bytes) -> Result<Bytes, BackupError> {
-        if self.is_legacy_format {
-            frame = form1::convert_chunk(&frame).map_err(BackupError::corruption_error)?.into();
-        }
+    fn validate_chunk(&mut self, frame: Bytes) -> Result<Bytes, BackupError> {
         for_each_record(&frame, |record| {
             self.records += 1;
             self.validator.validate_record(&record).map_err(BackupError::from)
@@ -471,20 +456,6 @@ mod tests {
     }
 
     #[test]
-    fn format_1_backup_is_readable_and_corruption_is_detected() {
-        let whole =
-            std::fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/form-1/backup")).unwrap();
-        let summary = read(&whole, 1).unwrap();
-        assert_eq!(summary.sha256, <Digest>::from(Sha256::digest(&whole)));
-        assert_eq!(read(&whole, 4096).unwrap(), summary);
-        for at in 0..whole.len() {
-            let mut damaged = whole.clone();
-            damaged[at] ^= 1;
-            assert!(read(&damaged, 4096).is_err() && read(&whole[..at], 4096).is_err(), "byte {at}");
-        }
-    }
-
-    #[test]
     fn large_values_make_many_chunks() {
         let mut keyspace = Keyspace::new(1);
         for n in 0..30 {
@@ -526,7 +497,7 @@ mod tests {
         assert_eq!(read(b"muster snapshot 1\n", 4096), Err(BackupError::NotABackup));
         assert_eq!(read(b"\x1f\x8b", 4096), Err(BackupError::NotABackup));
         let error_for = |line: &[u8]| read(&[line, b"and more"].concat(), 4096).unwrap_err().to_string();
-        assert!(error_for(b"muster backup 0\n").contains("an earlier version"));
+        assert!(error_for(b"muster backup 1\n").contains("an earlier version"));
         assert!(error_for(b"muster backup 4 0.1\n").contains("a later version of Muster"));
         assert!(error_for(b"muster backup 2 9.9\n").contains("needs Muster 9.9 or later"));
     }

@@ -1,7 +1,6 @@
 //! Keyspace backups: file format, validation, and restore through the Raft log.
 
 mod check;
-mod form1;
 mod format;
 pub mod frame;
 mod preserved_keys;
