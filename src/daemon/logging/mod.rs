@@ -4,7 +4,6 @@
 
 pub mod log_level;
 
-use std::collections::BTreeMap;
 use std::env::VarError;
 use std::fmt;
 use std::io::IsTerminal;
@@ -31,10 +30,6 @@ pub const AUDIT_LOG_TARGET: &str = "muster::audit";
 /// Tracing target of lines that belong in the journal of the unit that their field `object_systemd_unit` names. Without
 /// a journal they are dropped.
 pub const UNIT_LOG_TARGET: &str = "muster::unit_log";
-
-/// Modules whose log lines have moved since a release, so that `MUSTER_LOG` keeps selecting them. Each line has the
-/// released path and a current path, without `muster::`.
-const MOVED_MODULES: &str = include_str!("moved_modules.txt");
 
 #[derive(Debug, thiserror::Error)]
 #[error("{LOG_LEVEL_ENV_VAR}: expected levels such as debug or info,muster::raft=trace: {0}")]
@@ -136,8 +131,7 @@ fn parse_log_filter(directives: &str) -> Result<Targets, LogFilterError> {
     // Always let audit events through: a store setting turns them on or off, not `MUSTER_LOG`.
     directives
         .parse()
-        .map(with_crate_names)
-        .map(|targets| with_moved_modules(targets).with_target(AUDIT_LOG_TARGET, LevelFilter::INFO))
+        .map(|targets| with_crate_names(targets).with_target(AUDIT_LOG_TARGET, LevelFilter::INFO))
         .map_err(invalid_filter)
 }
 
@@ -148,23 +142,6 @@ fn with_crate_names(targets: Targets) -> Targets {
     let aliases: Vec<_> = paths
         .flat_map(|(path, level)| ["muster_", "muster_base::"].map(|root| (format!("{root}{path}"), level)))
         .collect();
-    targets.with_targets(aliases)
-}
-
-/// Gives each moved module the level of its old path, unless a directive applies only to its new path.
-fn with_moved_modules(targets: Targets) -> Targets {
-    let directive_for = |path: &str| targets.iter().filter(|(prefix, _)| path.starts_with(prefix)).max();
-    let mut aliases = BTreeMap::new();
-    for (old, new) in MOVED_MODULES.lines().filter_map(|line| line.split_once(' ')) {
-        let [old, new] = [old, new].map(|path| format!("muster_{path}"));
-        if let Some((prefix, level)) = directive_for(&old)
-            && !new.starts_with(prefix)
-            && directive_for(&new).is_none_or(|(prefix, _)| old.starts_with(prefix))
-        {
-            let alias = aliases.entry(new).or_insert(level);
-            *alias = level.max(*alias);
-        }
-    }
     targets.with_targets(aliases)
 }
 
@@ -363,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn released_module_paths_select_the_moved_modules() {
+    fn a_path_selects_the_modules_of_its_crate() {
         for (directives, module, expected) in [
             ("muster=debug", "store::write::batcher", true),
             ("muster::store=debug", "store::write::batcher", true),
@@ -371,13 +348,6 @@ mod tests {
             ("muster::store=debug,muster::store::write=info", "store::write::batcher", false),
             ("muster::store=debug", "raft::node", false),
             ("muster::util=debug", "base::util::atomic_file", true),
-            ("muster::store::batcher=debug", "store::write::batcher", true),
-            ("muster::store::propose=debug", "store::write::batcher", true),
-            ("muster::store::batcher=debug", "store::write::expire", false),
-            ("muster::session=debug", "lock", true),
-            ("muster=warn,muster::cli=debug", "daemon::instance", true),
-            ("debug,muster::claim=off", "cluster::id_claim", false),
-            ("muster::claim=debug,muster::cluster=warn", "cluster::id_claim", false),
         ] {
             let filter = parse_log_filter(directives).unwrap();
             assert_eq!(
@@ -385,15 +355,6 @@ mod tests {
                 expected,
                 "{directives}"
             );
-        }
-    }
-
-    #[test]
-    fn moved_modules_exist() {
-        for line in MOVED_MODULES.lines() {
-            let module = line.split_once(' ').unwrap().1.replace("::", "/");
-            let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(module);
-            assert!(path.is_dir() || path.with_extension("rs").is_file(), "{line}");
         }
     }
 }
