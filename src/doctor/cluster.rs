@@ -243,7 +243,7 @@ fn check_versions(view: &ClusterView, members: Option<MemberStatuses>) -> Findin
         false => Finding::failed(
             "version",
             format!("{own_version} here, {}", descriptions.join("; ")),
-            "upgrade the machines with older versions (see `muster help upgrade`)",
+            "upgrade the machines with older versions (see `muster help install`)",
         ),
     }
 }

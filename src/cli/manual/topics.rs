@@ -115,27 +115,12 @@ const DETAILS: &[Topic] = topics! { "details/", "-details":
     "settings", "store", "systemd", "timeline", "units", "updates", "workstation",
 };
 
-/// Released names of topics that have become part of another topic.
-const ALIASES: [(&str, &str); 7] = [
-    ("access", "security"),
-    ("bootstrap", "members"),
-    ("fleet", "moving"),
-    ("network", "members"),
-    ("recipes", "topics"),
-    ("tls", "certificates"),
-    ("upgrade", "install"),
-];
-
 fn all_topics() -> impl Iterator<Item = &'static Topic> {
     GUIDES.iter().chain(REFERENCE).chain(APPENDIX).chain(DETAILS)
 }
 
 fn find_topic(name: &str) -> Option<&'static Topic> {
     all_topics().find(|topic| topic.name == name)
-}
-
-fn resolve_alias(name: &str) -> &str {
-    ALIASES.iter().find(|(alias, _)| *alias == name).map_or(name, |(_, topic)| topic)
 }
 
 /// Returns the name of the topic that a link leads to from a page in `directory`.
@@ -153,14 +138,14 @@ pub(crate) fn handle_help_topic() -> Option<ExitCode> {
     let [help, topic] = words.as_slice() else { return None };
     // A topic takes precedence over a command of the same name. For example, the `install` page covers that command
     // too.
-    let is_topic = find_topic(resolve_alias(topic)).is_some();
+    let is_topic = find_topic(topic).is_some();
     if help != "help"
         || topic.starts_with('-')
         || !is_topic && Cli::command().find_subcommand(topic).is_some()
     {
         return None;
     }
-    Some(exit_code(print_topic(resolve_alias(topic))))
+    Some(exit_code(print_topic(topic)))
 }
 
 /// Adds the topics as subcommands of `help`, so that shell completion offers them.
@@ -190,7 +175,6 @@ fn print_topic(topic: &str) -> Result<(), Failure> {
         let commands = Cli::command();
         let known = all_topics()
             .map(|topic| topic.name)
-            .chain(ALIASES.map(|(alias, _)| alias))
             .chain(commands.get_subcommands().map(|command| command.get_name()));
         let hint =
             most_similar_word(topic, known).map(|name| format!("; did you mean {name}?")).unwrap_or_default();
@@ -245,16 +229,6 @@ mod tests {
             let is_command = Cli::command().find_subcommand(name).is_some();
             assert_eq!(is_command, ["install", "timeline"].contains(name), "{name}");
             assert!(markdown.starts_with("# "), "{name}");
-        }
-    }
-
-    #[test]
-    fn released_topics_still_resolve() {
-        let released = "access adoption backups bootstrap certificates containers dashboard etcd-api etcd-v3 etcdctl \
-            fleet folders glossary heartbeats install jobs keys locks members metrics moving network production reboots \
-            recipes resources runs security services settings timeline tls tour trouble units updates upgrade";
-        for name in released.split(' ').map(resolve_alias) {
-            assert!(name == "topics" || find_topic(name).is_some(), "{name}");
         }
     }
 

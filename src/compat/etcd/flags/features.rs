@@ -8,7 +8,7 @@ const CHECKSUMS_MESSAGE: &str = "stored data has checksums, which are always ver
 const LEASE_TTL_MESSAGE: &str = "the remaining TTL of a lease is always replicated";
 const NO_TRACING_MESSAGE: &str = "traces are not exported";
 const NO_SLOW_LOG_MESSAGE: &str = "durations are in /metrics, not in the log";
-const NO_DOWNGRADE_MESSAGE: &str = "etcd's downgrades do not apply; see `muster help upgrade`";
+const NO_DOWNGRADE_MESSAGE: &str = "etcd's downgrades do not apply; see `muster help install`";
 const NO_DISCOVERY_MESSAGE: &str = "there is no v3 discovery";
 const DISCOVERY_REFUSAL_MESSAGE: &str =
     "without v3 discovery, each node would start its own cluster; use --discovery or --initial-cluster";

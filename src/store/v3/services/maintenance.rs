@@ -159,7 +159,7 @@ pub(crate) async fn downgrade(
     let reason = match request.action() {
         DowngradeAction::Cancel => "etcdserver: no inflight downgrade job",
         DowngradeAction::Validate | DowngradeAction::Enable => {
-            "this server is Muster and cannot be downgraded to a version of etcd; `muster help upgrade` tells how to \
+            "this server is Muster and cannot be downgraded to a version of etcd; `muster help install` tells how to \
              return to an earlier Muster"
         }
     };
