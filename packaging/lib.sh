@@ -122,11 +122,6 @@ lay() {
             *) install -D -m "$mode" -t "$root/$place" "$checkout/$source" ;;
         esac
     done <"$checkout/packaging/files"
-    # SELinux lets systemd run programs in /usr/libexec. Version 0.2 had them in /usr/lib.
-    (cd "$root/usr/libexec/muster" && find . -type f) | while read -r name; do
-        mkdir -p "$(dirname "$root/usr/lib/muster/$name")"
-        ln -sr "$root/usr/libexec/muster/$name" "$root/usr/lib/muster/$name"
-    done
     pages=$work/pages
     [ -d "$pages" ] || "$native" manual "$pages"
     for name in "$pages"/muster*; do

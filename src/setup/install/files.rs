@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use muster_base::util::atomic_file;
@@ -45,18 +45,6 @@ const EMBEDDED_FILES: [(&str, &str); 19] = [
     embed!("usr/share/", "polkit-1/rules.d/muster.rules"),
 ];
 
-/// Returns the links at the paths that the programs in `/usr/libexec/muster` had in version 0.2, each with its target.
-fn program_links() -> impl Iterator<Item = (String, String)> {
-    let programs =
-        EMBEDDED_FILES.into_iter().filter_map(|(name, _)| name.strip_prefix("usr/libexec/muster/"));
-    programs.map(|name| {
-        (
-            format!("usr/lib/muster/{name}"),
-            format!("{}libexec/muster/{name}", "../".repeat(name.split('/').count() + 1)),
-        )
-    })
-}
-
 /// Reads the installation manifest, which lists the files that `muster install` has written below `root`.
 pub(super) fn read_manifest(root: &Path) -> Result<BTreeSet<String>, SetupError> {
     let path = root.join(MANIFEST_PATH);
@@ -93,12 +81,10 @@ pub(super) fn install(root: &Path, binary: &[u8]) -> Result<bool, SetupError> {
             outdated.push((path, content, mode));
         }
     }
-    // A link or an example must not replace a file that Muster has not installed.
+    // An example must not replace a file that Muster has not installed.
     let is_free = |name: &String| manifest.contains(name) || root.join(name).symlink_metadata().is_err();
-    let links: Vec<_> = program_links().filter(|(name, _)| is_free(name)).collect();
     let examples = Vec::from_iter(EXAMPLE_FILES.iter().filter(|(name, _)| is_free(&name.to_string())));
     manifest.extend(examples.iter().map(|(name, _)| name.to_string()));
-    manifest.extend(links.iter().map(|(name, _)| name.clone()));
     // Write the manifest first, so that an interrupted installation can be repeated or uninstalled.
     let manifest: String = manifest.iter().map(|name| format!("{name}\n")).collect();
     replace_file(&root.join(MANIFEST_PATH), manifest.as_bytes(), 0o644)?;
@@ -110,12 +96,6 @@ pub(super) fn install(root: &Path, binary: &[u8]) -> Result<bool, SetupError> {
         if !fs::read(&path).is_ok_and(|found| found == text.as_bytes()) {
             replace_file(&path, text.as_bytes(), 0o644)?;
         }
-    }
-    for (name, target) in links {
-        let path = root.join(name);
-        let _ = fs::remove_file(&path);
-        let created = path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| symlink(target, &path));
-        created.map_err(|error| io_failure("write", &path, &error))?;
     }
     Ok(!outdated.is_empty())
 }
@@ -213,8 +193,6 @@ mod tests {
         assert!(!install(root, b"old").unwrap());
         assert!(install(root, b"new").unwrap());
         assert_eq!(fs::read(root.join(BINARY_PATH)).unwrap(), b"new");
-        let old_path = root.join("usr/lib/muster/patch-drivers/apt");
-        assert_eq!(fs::read_to_string(&old_path).unwrap(), EMBEDDED_FILES[0].1);
         assert!(root.join(EXAMPLES_DIR).join("examples/web/web@.service").is_file());
         remove(root).unwrap();
         assert!(!root.join("usr/lib/muster").exists() && !root.join(EXAMPLES_DIR).exists());
