@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
-use serde::{Serialize, Serializer};
-use serde_json::json;
+use serde::Serialize;
 
 use muster_cluster::ClusterView;
 use muster_reboot::overview::RebootGroupStatus;
@@ -31,41 +30,12 @@ pub(crate) struct HealthSummary {
     health: &'static str,
     /// Whether the tables of machines and units have been read, possibly without a quorum.
     is_loaded: bool,
-    #[serde(serialize_with = "serialize_problems")]
     problems: Vec<Problem>,
     omitted_problems: usize,
     events_error: Option<String>,
     /// All sources have reported, or a problem explains what is missing.
     #[serde(skip)]
     pub is_complete: bool,
-}
-
-/// Keeps `kind` and `advice` as version 0.2 sent them. The finer kind of `muster status` is `problem_kind`.
-fn serialize_problems<S: Serializer>(problems: &[Problem], serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.collect_seq(problems.iter().map(|problem| {
-        let mut document = json!(problem);
-        document["problem_kind"] = json!(problem.kind);
-        document["kind"] = json!(category(problem));
-        document["advice"] = match problem.command.as_str() {
-            "" => json!(""),
-            command => json!(format!("Run `{command}`.")),
-        };
-        document
-    }))
-}
-
-/// Returns one of the six kinds that the API of version 0.2 defines.
-fn category(problem: &Problem) -> &'static str {
-    match (problem.kind, &problem.subject) {
-        (ProblemKind::CertificateOverdue, _) => "certificate",
-        (ProblemKind::ReadFailed, _) if problem.id == "read/members" => "member",
-        (ProblemKind::ReadFailed, _) if problem.id == "read/reboots" => "reboot",
-        (ProblemKind::Alarm | ProblemKind::QuorumAtRisk, _) | (_, ProblemSubject::Member(_)) => "member",
-        (ProblemKind::NoMachines, _) | (_, ProblemSubject::Machine(_)) => "machine",
-        (_, ProblemSubject::Cluster | ProblemSubject::Unit(_) | ProblemSubject::Heartbeat(_)) => "unit",
-        (_, ProblemSubject::RebootGroup(_)) => "reboot",
-        (_, ProblemSubject::Store | ProblemSubject::Key(_) | ProblemSubject::Channel(_)) => "store",
-    }
 }
 
 impl PolledState {
@@ -157,22 +127,6 @@ mod tests {
     fn a_lost_quorum_replaces_the_problems_of_units() {
         let summary = summarize(Err("no leader".into()), 3);
         assert_eq!((summary.health, summary.is_complete, summary.problems.len()), ("no_quorum", true, 1));
-    }
-
-    #[test]
-    fn problems_of_the_store_keep_the_kinds_of_version_0_2() {
-        let kinds = |polled: PolledState| {
-            let summary = json!(polled.summarize(None, Vec::new(), false, Timestamp::UNIX_EPOCH));
-            json!(Vec::from_iter(summary["problems"].as_array().unwrap().iter().map(|it| &it["kind"])))
-        };
-        let (members, reboots) = (Some(Err("no".into())), Some(Err("no".into())));
-        assert_eq!(
-            kinds(PolledState { members, reboots, ..Default::default() }),
-            json!(["member", "reboot", "store"])
-        );
-        let members = Some(Ok(StoreHealth { alarms: vec!["NOSPACE".into()], ..Default::default() }));
-        let quorum = Some(Err("no leader".into()));
-        assert_eq!(kinds(PolledState { members, quorum, ..Default::default() }), json!(["store", "member"]));
     }
 
     #[test]

@@ -113,9 +113,8 @@ export interface Summary {
 /** An entry of the list that `muster status` shows. */
 export interface Problem {
   id: string;
-  kind: "store" | "member" | "machine" | "unit" | "reboot" | "certificate";
   /** The `kind` of `muster status -o json`. */
-  problem_kind: string;
+  kind: string;
   severity: "critical" | "error" | "warning" | "planned";
   subject: { type: "cluster" | "store" | "member" | "machine" | "unit" | "reboot_group" | "heartbeat" | "channel" | "key"; name?: string };
   /** The first cause, unless that is the subject itself. */
@@ -125,8 +124,6 @@ export interface Problem {
   since: Time | null;
   /** The next command; may be empty. */
   command: string;
-  /** `command` as a sentence, in `backticks`; may be empty. */
-  advice: string;
 }
 
 export interface Member {

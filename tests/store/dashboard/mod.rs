@@ -2,7 +2,6 @@
 
 pub mod browser;
 mod invalid_records;
-mod released_api;
 mod services;
 
 use std::io::{BufRead, BufReader, Write};
@@ -355,8 +354,8 @@ async fn the_stream_reports_a_dead_leader_and_a_lost_quorum() {
     cluster.nodes[leader].kill();
     let problem = format!("store member {} is unreachable", cluster.nodes[leader].name());
     let delta = stream.wait_for("delta", |delta| delta["summary"]["problems"][0]["text"] == problem).await;
-    let fields = ["kind", "problem_kind", "advice"].map(|name| &delta["summary"]["problems"][0][name]);
-    assert_eq!(fields, ["member", "member_unreachable", "Run `muster member ls`."]);
+    let fields = ["kind", "command"].map(|name| &delta["summary"]["problems"][0][name]);
+    assert_eq!(fields, ["member_unreachable", "muster member ls"]);
     cluster.nodes[other].kill();
     stream.wait_for("delta", |delta| delta["summary"]["health"] == "no_quorum").await;
     assert_eq!(Browser::new(&url).stream().await.1["summary"]["health"], "no_quorum");

@@ -28,20 +28,20 @@ const PAGES: Record<Problem["subject"]["type"], (name: string, kind: string) => 
 /** Whether `effect` only says what the loss of the machine of `problem` means for the store. */
 const isStoreEffect = (effect: Problem, problem: Problem) =>
   problem.subject.type === "machine" &&
-  ["machine_unreachable", "machine_rebooting"].includes(problem.problem_kind) &&
-  ["member_unreachable", "quorum_at_risk"].includes(effect.problem_kind) &&
+  ["machine_unreachable", "machine_rebooting"].includes(problem.kind) &&
+  ["member_unreachable", "quorum_at_risk"].includes(effect.kind) &&
   effect.cause?.type === "machine" &&
   effect.cause.name === problem.subject.name;
 
 /** No record says when a machine was lost, but the timeline does. */
-function useSince({ since, problem_kind, machine }: Problem, mayFetch: boolean) {
-  const isLost = mayFetch && !since && problem_kind === "machine_unreachable";
+function useSince({ since, kind, machine }: Problem, mayFetch: boolean) {
+  const isLost = mayFetch && !since && kind === "machine_unreachable";
   const { data } = useFetched<Timeline>(isLost ? withQuery("timeline", { machine, severity: "warning" }) : null);
   return since ?? data?.events.findLast((event) => event.kind === "machine_lost")?.time;
 }
 
 function ProblemRow({ problem, effects, isFirst }: { problem: Problem; effects: Problem[]; isFirst: boolean }) {
-  const { problem_kind, severity, subject, text, command } = problem;
+  const { kind, severity, subject, text, command } = problem;
   const since = useSince(problem, isFirst);
   const { units } = useCluster();
   // A unit of the host has no page of its own.
@@ -53,7 +53,7 @@ function ProblemRow({ problem, effects, isFirst }: { problem: Problem; effects: 
     <li>
       <span class={`state ${TONES[severity]}`} role="img" aria-label={severity} />
       <p>
-        <a href={host ? machineHref(host) : PAGES[subject.type](subject.name ?? "", problem_kind)}>
+        <a href={host ? machineHref(host) : PAGES[subject.type](subject.name ?? "", kind)}>
           {severity === "planned" && "planned: "}
           <WithCommands text={text} />
         </a>{" "}
@@ -73,7 +73,7 @@ export function ProblemList({ problems: all, omitted = 0 }: { problems: Problem[
   const [showsAll, setShowsAll] = useState(false);
   if (all.length === 0) return null;
   const problems = all.filter((effect) => !all.some((problem) => isStoreEffect(effect, problem)));
-  const first = problems.filter(({ problem_kind }, index) => problems[index - MAX_FIRST_PER_KIND]?.problem_kind !== problem_kind);
+  const first = problems.filter(({ kind }, index) => problems[index - MAX_FIRST_PER_KIND]?.kind !== kind);
   return (
     <>
       <ul class="problems" aria-label="Problems">
