@@ -133,6 +133,10 @@ fn data_directories_of_all_versions_stay_usable() {
         });
         let node = &mut cluster.nodes[0];
         assert_fixture_data(node, version);
+        wait_for("the cluster version to rise", TIMEOUT, || {
+            let current = muster_format::CURRENT_VERSION.to_string();
+            node.request("GET", "/muster/v1/version", None).json()["cluster"] == current
+        });
         for number in 0..KEYS {
             put(node, &format!("/more/{number}"), "value=x");
         }
