@@ -32,22 +32,11 @@ const SAMPLE_VALUES: &[&str] = &[
 
 pub fn steps_from_help(sandbox: &Sandbox) -> String {
     let mut lines = Vec::new();
-    for program in ["muster", "etcd", "etcdctl"] {
+    for program in ["muster", "etcd", "etcdctl", "muster kv --api 3", "ETCDCTL_API=3 etcdctl", "etcdutl"] {
         add_command(sandbox, program, &mut lines);
     }
-    // Version 0.1 has no v3 commands.
-    if sandbox.shell("muster kv --api 3 -h").output().expect("the shell starts").status.success() {
-        add_command(sandbox, "muster kv --api 3", &mut lines);
-        add_command(sandbox, "ETCDCTL_API=3 etcdctl", &mut lines);
-    }
-    // Releases before b3cab169 have no etcdutl.
-    if sandbox.shell("etcdutl hashkv -h").output().expect("the shell starts").status.success() {
-        add_command(sandbox, "etcdutl", &mut lines);
-    }
     let steps: String = lines.iter().map(|line| format!("$ {line} --help\n")).collect();
-    format!(
-        "# Generated from the help. Hidden flags, fleetctl and locksmithctl are in commands.txt.\n{steps}"
-    )
+    format!("# Generated from the help. fleetctl and locksmithctl are in commands.txt.\n{steps}")
 }
 
 fn add_command(sandbox: &Sandbox, command: &str, lines: &mut Vec<String>) {

@@ -20,20 +20,8 @@ validate() {
     echo "$finding" | grep -q '^ok  *configuration'
 }
 
-# Prints the value of the first key below /muster that matches a pattern.
-record() {
-    muster kv get "$(muster kv ls -r /muster | grep -m 1 "$1")"
-}
-
 etcdctl3() {
     ETCDCTL_API=3 etcdctl --command-timeout 60s --dial-timeout 60s "$@"
-}
-
-# Calls the dashboard's API on the first endpoint: dashboard PATH [CURL-ARGUMENT...]
-dashboard() {
-    path=$1
-    shift
-    curl -sf -H 'Muster-Dashboard: 1' -H 'Content-Type: application/json' "$@" "${MUSTER_ENDPOINTS%%,*}/ui/api/$path"
 }
 
 # Writes a unit file that runs /bin/true, with further lines: unit FILE [LINE...]

@@ -28,8 +28,7 @@ fn released_variables_set_the_same_keys() {
     let directory = tempfile::tempdir().unwrap();
     let files = [directory.path().join("muster.toml")];
     let defaults = loaded_settings(&[], None);
-    let variables =
-        crate::RELEASES.map(|(_, release)| crate::read_data(&format!("{release}/variables.txt"))).concat();
+    let variables = crate::read_data(&format!("{}/variables.txt", crate::LAST_RELEASE));
     for line in variables.lines().filter(|line| !line.starts_with('#')) {
         let (variable, keys) = line.split_once(" | ").unwrap();
         std::fs::write(&files[0], keys.replace(" | ", "\n")).unwrap();

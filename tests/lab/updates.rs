@@ -114,7 +114,7 @@ fn replicas_are_updated_without_a_failed_request() {
 
 #[test]
 #[ignore = "tests/run --long runs it with MUSTER_RELEASED_BIN"]
-fn during_an_upgrade_from_0_3_1_no_request_fails_with_either_scheduler() {
+fn beside_an_agent_of_the_released_binary_no_request_fails_with_either_scheduler() {
     let released = PathBuf::from(std::env::var_os("MUSTER_RELEASED_BIN").expect("MUSTER_RELEASED_BIN"));
     let lab = Lab::up_timed(3);
     lab.enter_network();
@@ -152,7 +152,7 @@ fn during_an_upgrade_from_0_3_1_no_request_fails_with_either_scheduler() {
         wait_for_versions(&lab, [version; REPLICAS]);
     }
     let log = |machine: Machine<'_>| machine.ok(&["journalctl", "--unit=muster-agent", "--output=cat"]);
-    assert!(log(one).contains("asking the scheduler for a permit") && !log(two).contains("for a permit"));
+    assert!([one, two].map(log).iter().all(|log| log.contains("asking the scheduler for a permit")));
 }
 
 /// Restarts all agents, of which only that of one machine may become the scheduler.

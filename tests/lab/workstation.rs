@@ -11,6 +11,7 @@ use crate::package::{build_packages, copy};
 const INIT: &str = "muster init admin@m1 admin@m2 admin@m3";
 const CLOSE_CONNECTIONS: &str = "for socket in $(find /tmp /run/user/$(id -u) -path '*/muster-ssh*' -type s 2>/dev/null); do ssh -qO exit -S $socket any; done";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
+const RELEASED_VERSION: &str = "0.4.0";
 
 const WEB_UNIT: &str = "[Service]\nExecStart=caddy respond --listen :808%i hello\nUser=caddy\n\
     [X-Muster]\nReplicas=3\nHeartbeat=yes\nPort=808%i\nHealthCheck=http://127.0.0.1:808%i/";
@@ -316,7 +317,12 @@ fn form_released_cluster(lab: &Lab, workstation: Machine<'_>, released: &Path) {
 
 fn obstacles_keep_an_upgrade_from_beginning(lab: &Lab, workstation: Machine<'_>) {
     expect(workstation, "muster upgrade", 1, &["nothing was changed", "m2: a package owns"]);
-    expect(workstation, "muster upgrade --package old.deb", 1, &["m2: the package has Muster 0.3.1"]);
+    expect(
+        workstation,
+        "muster upgrade --package old.deb",
+        1,
+        &[&format!("m2: the package has Muster {RELEASED_VERSION}")],
+    );
     shell(lab.machine(3), "mv /etc/sudoers.d/admin /root/");
     expect(
         workstation,
@@ -338,7 +344,9 @@ fn obstacles_keep_an_upgrade_from_beginning(lab: &Lab, workstation: Machine<'_>)
 /// Leaves m1 with the new version, but unfinished.
 fn a_failing_service_stops_the_upgrade(lab: &Lab, workstation: Machine<'_>) {
     const DROP_IN: &str = "/etc/systemd/system/muster-notify.service.d/fail.conf";
-    lab.machine(1).write(DROP_IN, "[Service]\nExecStartPre=sh -c 'muster --version | grep -q 0.3.1'");
+    let check =
+        format!("[Service]\nExecStartPre=sh -c 'muster --version | grep -qx \"muster {RELEASED_VERSION}\"'");
+    lab.machine(1).write(DROP_IN, &check);
     expect(
         workstation,
         "muster upgrade --package new.deb",
@@ -351,8 +359,11 @@ fn a_failing_service_stops_the_upgrade(lab: &Lab, workstation: Machine<'_>) {
 
 #[test]
 #[ignore = "tests/run --long runs it with MUSTER_RELEASED_BIN"]
-fn an_upgrade_from_0_3_1_continues_after_a_kill_at_each_step() {
+fn an_upgrade_of_the_released_binary_continues_after_a_kill_at_each_step() {
     const UPGRADE: &str = "muster upgrade --package new.deb";
+    if VERSION == RELEASED_VERSION {
+        return println!("skipped: `muster upgrade` has nothing to do until Cargo.toml has a new version");
+    }
     let released = PathBuf::from(std::env::var_os("MUSTER_RELEASED_BIN").expect("MUSTER_RELEASED_BIN"));
     let lab = boot(4);
     let (client, workstation) = (lab.machine(1), lab.machine(5));
@@ -379,7 +390,8 @@ fn an_upgrade_from_0_3_1_continues_after_a_kill_at_each_step() {
         );
         expect(workstation, &interrupt, 0, &[step]);
     }
-    expect(workstation, UPGRADE, 1, &["Cluster version: 0.4", "m4: this computer has no ssh destination"]);
+    let risen = format!("Cluster version: {}", muster_format::CURRENT_VERSION);
+    expect(workstation, UPGRADE, 1, &[&risen, "m4: this computer has no ssh destination"]);
     expect(workstation, &format!("muster machine add admin@m4 && {UPGRADE}"), 0, &["m4 (1 of 1): healthy"]);
     expect(
         workstation,

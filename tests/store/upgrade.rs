@@ -191,7 +191,6 @@ fn a_cluster_of_the_released_binary_is_upgraded_and_downgraded_one_member_at_a_t
     let current = cluster.nodes[0].program[0].clone();
     cluster.nodes.iter_mut().for_each(|node| node.program[0].clone_from(&released));
     cluster.start_all();
-    let version = std::process::Command::new(&released).arg("--version").output().unwrap().stdout;
     // The cluster can go back as long as one member keeps the released version.
     for (round, (binary, members)) in [(&current, 2), (&released, 2), (&current, 3)].into_iter().enumerate() {
         for index in 0..members {
@@ -211,16 +210,11 @@ fn a_cluster_of_the_released_binary_is_upgraded_and_downgraded_one_member_at_a_t
             cluster.nodes[leader].start();
             assert_no_lost_writes(writing, &cluster);
         }
-        if round == 0 && version.starts_with(b"muster 0.1.") {
-            let reply = cluster.nodes[0].request("POST", "/v3/kv/put", Some(r#"{"key":"YQ=="}"#));
-            assert_eq!(reply.status, 412, "{}", reply.text());
-            assert!(reply.text().contains("member n2 runs 0.1"), "{}", reply.text());
-        }
     }
     assert!(cluster.nodes.iter().any(|node| node.log().contains("snapshot sent")));
     wait_for("this version", TIMEOUT, || cluster_version(&cluster.nodes[0]) == "0.4");
-    // An older version cannot join a cluster whose only member runs this one.
-    if version.starts_with(b"muster 0.4.") {
+    // The released binary cannot join a cluster of a newer version.
+    if muster_format::CURRENT_VERSION == muster_format::MIN_PEER_VERSION {
         assert_a_joiner_follows_a_forced_cluster(released);
     }
 }

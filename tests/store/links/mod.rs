@@ -254,25 +254,3 @@ fn long_a_majority_serves_with_random_patterns_of_five_members() {
     let patterns = (0..PATTERNS_OF_FIVE).map(|_| LinkPattern::random_of_five(&mut rng));
     assert_a_majority_serves_during_random_activities(patterns.collect());
 }
-
-/// Released members do not report their links.
-#[test]
-#[ignore = "tests/run --long runs it with MUSTER_RELEASED_BIN"]
-fn a_leader_that_nobody_can_call_gives_way_beside_a_member_of_the_released_binary() {
-    let mut cluster = Cluster::prepare(3, &[]);
-    let released = std::env::var("MUSTER_RELEASED_BIN").expect("MUSTER_RELEASED_BIN");
-    cluster.nodes[2].program[0] = released.clone().into();
-    let mut proxied = ProxiedCluster::start(cluster);
-    while proxied.cluster.leader() == 2 {
-        proxied.cluster.nodes[2].kill();
-        proxied.cluster.leader();
-        proxied.cluster.nodes[2].start();
-    }
-    // Members of 0.1 send no pings, so the leader notices only answers that are lost.
-    let is_version_0_1 = released.ends_with("34dc8d2/muster");
-    let pattern = LinkPattern::from_fn(3, |from, to| match is_version_0_1 {
-        true => (from == 0).then_some(AnswersLost),
-        false => (to == 0).then_some(Refused),
-    });
-    assert!(proxied.measure_outage(&pattern, Activity::Writing).is_some());
-}
