@@ -19,7 +19,7 @@ use super::UnitHeartbeatSender;
 use super::key_sync::{DesiredHeartbeat, HeartbeatKeyCache};
 use crate::stops::{ObservedCopy, RequestWrite, StopProtocol};
 
-/// Time between two checks whether the scheduler is of a release that gives no permits.
+/// Time between two reads of the scheduler lease while a permit has arrived and no scheduler holds the lease.
 const LEASE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Returns the unit whose heartbeat has this key.
@@ -71,7 +71,8 @@ impl UnitHeartbeatSender {
             (permit.request == index).then_some((unit, permit))
         };
         let permits: BTreeMap<_, _> = open.into_iter().filter_map(permit_of).collect_map();
-        if self.lease_poll_at.take_if(|due| *due <= Instant::now()).is_none() && permits.is_empty() {
+        self.lease_poll_at.take_if(|due| *due <= Instant::now());
+        if permits.is_empty() {
             return true;
         }
         match self.client.read_record(&Key::<SchedulerLease>::new(SCHEDULER_LEASE_KEY)).await {

@@ -249,18 +249,16 @@ impl StopProtocol {
     }
 
     /// Acts on `permits`. `term` is that of the scheduler lease, from a linearizable read that began after they were seen.
-    pub fn receive_permits(&mut self, permits: &BTreeMap<UnitName, StopPermit>, term: Option<u64>) {
+    pub fn receive_permits(&mut self, permits: &BTreeMap<UnitName, StopPermit>, term: u64) {
         for (unit, index) in self.open_requests() {
-            let drains = match (term, permits.get(&unit).filter(|permit| permit.request == index)) {
-                // The scheduler is of a release without permits.
-                (None, _) => true,
-                (Some(term), Some(permit)) if permit.term == term => permit.drains,
+            let drains = match permits.get(&unit).filter(|permit| permit.request == index) {
+                Some(permit) if permit.term == term => permit.drains,
                 // The present scheduler may have decided without knowing of this permit.
-                (Some(_), Some(_)) => {
+                Some(_) => {
                     self.requests.insert(unit, StoredRequest { index, content: None });
                     continue;
                 }
-                (Some(_), None) => continue,
+                None => continue,
             };
             self.stops
                 .entry(unit)

@@ -162,9 +162,9 @@ pub struct SchedulerLease {
     pub holder: MachineId,
     /// Time of acquisition (RFC 3339).
     pub since: String,
-    /// Random number that identifies this acquisition. A scheduler without one gives no [permits](crate::stops).
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub term: Option<u64>,
+    /// Random number that identifies this acquisition. Only the [permits](crate::stops) that name it count.
+    #[serde(default)]
+    pub term: u64,
 }
 
 /// Returns the configured metadata with the user's overrides applied.

@@ -107,7 +107,7 @@ impl LeaseClient {
         // 53 bits are an exact number in every JSON reader.
         self.permit_term = muster_base::process::random_u64() >> 11;
         let (holder, since) = (self.machine_id.clone(), format!("{:.0}", wall_time()));
-        let record = SchedulerLease { holder, since, term: Some(self.permit_term) };
+        let record = SchedulerLease { holder, since, term: self.permit_term };
         self.value = serde_json::to_string(&record).unwrap_or_default();
         let sent_at = Instant::now();
         let put = PutOptions {

@@ -342,7 +342,7 @@ impl State {
             permit.request = agent.protocol.open_requests().get(&root).copied().unwrap_or_default();
         }
         let term = if cluster.has(CheckTerm) { self.scheduler.term } else { permit.term };
-        agent.protocol.receive_permits(&BTreeMap::from([(root, permit)]), Some(term));
+        agent.protocol.receive_permits(&BTreeMap::from([(root, permit)]), term);
         if !cluster.has(KeepRequest) && !agent.protocol.withheld_copies().is_empty() {
             self.store[number].request = None;
         }
