@@ -24,7 +24,7 @@ use tokio::time::Instant;
 
 use muster_base::util::log_throttle::LogThrottle;
 use muster_client::{Client, GetOptions};
-use muster_heartbeat::mirror::HeartbeatMirror;
+use muster_heartbeat::discovery::{Discovery, DiscoveryMirror};
 use muster_model::SCHEDULER_LEASE_KEY;
 
 use forwarder::Forwarder;
@@ -123,15 +123,15 @@ struct ZoneMirror {
 
 impl ZoneMirror {
     async fn rebuild_on_changes(self: &Arc<Self>, client: &Client) -> io::Result<!> {
-        let mut mirror = HeartbeatMirror::open(client);
+        let mut mirror = DiscoveryMirror::open(client);
         loop {
             mirror.changed().await;
             let started_at = Instant::now();
             // Build the zone on another thread from a copy of the keys, so that queries are answered meanwhile.
-            if let Some((heartbeats, machines)) = mirror.copy_without_unit_states() {
+            if let Some(Discovery { heartbeats, machines, silent }) = mirror.read() {
                 let this = self.clone();
                 let rebuild = move || {
-                    let zone = Arc::new(Zone::new(&heartbeats, &machines));
+                    let zone = Arc::new(Zone::new(&heartbeats, &machines, &silent));
                     // The previous zone is freed after the lock is released.
                     let _previous = this.zone.write().expect("zone lock poisoned").replace(zone);
                 };

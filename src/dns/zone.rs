@@ -5,7 +5,8 @@ use std::net::IpAddr;
 
 use muster_base::ids::MachineId;
 use muster_cluster::machine_infos;
-use muster_model::records::heartbeat::{HeartbeatRecord, parse_heartbeat_key};
+use muster_heartbeat::silent::SilentCopy;
+use muster_model::records::heartbeat::{HeartbeatName, HeartbeatRecord, ServiceInfo, parse_heartbeat_key};
 use muster_model::tree::DirectoryTree;
 
 /// Returns whether `name` has the format of machine-id(5).
@@ -47,16 +48,14 @@ pub(crate) enum ZoneLookupResult<'a> {
 }
 
 impl Zone {
-    /// Builds the DNS zone from copies of the store's heartbeat keys and machine keys.
-    pub(crate) fn new(heartbeats: &DirectoryTree, machines: &DirectoryTree) -> Self {
+    /// Builds the DNS zone from copies of the store's heartbeat keys and machine keys, and from the `silent` copies.
+    pub(crate) fn new(heartbeats: &DirectoryTree, machines: &DirectoryTree, silent: &[SilentCopy]) -> Self {
         let mut zone = Self::default();
         let mut hosts: BTreeMap<MachineId, (String, Vec<IpAddr>)> = BTreeMap::new();
         let mut hostname_counts: BTreeMap<String, usize> = BTreeMap::new();
         for (id, info) in machine_infos(&machines.files).all_valid() {
             let announced = if info.announced.is_empty() { &info.addresses } else { &info.announced };
-            let addresses = announced.iter().filter_map(|text| text.parse().ok());
-            let addresses: Vec<IpAddr> =
-                addresses.filter(|address| !is_loopback_or_link_local(address)).collect();
+            let addresses = routable(announced);
             let name = info.hostname.to_lowercase();
             let own_id = id.as_str().to_lowercase();
             // A host name must not be able to impersonate a machine id.
@@ -79,30 +78,41 @@ impl Zone {
             let service_info = serde_json::from_str::<HeartbeatRecord>(&file.value)
                 .map(|beat| beat.service_info)
                 .unwrap_or_default();
-            let (machine, addresses) =
-                hosts.get(&id).cloned().unwrap_or_else(|| (id.as_str().to_lowercase(), Vec::new()));
-            let fallback = service_info.machine_address.filter(|_| addresses.is_empty());
-            let own_address = service_info.address.or(fallback).and_then(|text| text.parse().ok());
-            let addresses = own_address.map_or(addresses, |address| vec![address]);
-            if addresses.is_empty() {
-                continue;
-            }
-            let target = ServiceTarget {
-                machine,
-                addresses,
-                has_own_address: own_address.is_some(),
-                port: service_info.port,
-                tags: service_info.tags,
-            };
-            let short = name.as_str().strip_suffix(".service").unwrap_or(name.as_str());
-            let service = service_info.service.as_deref().unwrap_or(name.service());
-            let mut dns_name = vec![short.to_lowercase(), service.to_lowercase()];
-            dns_name.dedup();
-            for dns_name in dns_name {
-                zone.services.entry(dns_name).or_default().insert(target.clone());
-            }
+            let host = hosts.get(&id).cloned().unwrap_or_else(|| (id.as_str().to_lowercase(), Vec::new()));
+            zone.add_target(&name, host, &service_info);
+        }
+        for copy in silent {
+            // Only the id of an absent machine is the SRV target, because a successor may have taken its host name.
+            let host = hosts.entry(copy.machine.clone()).or_insert_with(|| {
+                let (id, addresses) = (copy.machine.as_str().to_lowercase(), routable(&copy.addresses));
+                zone.machines.entry(id.clone()).or_default().extend(&addresses);
+                (id, addresses)
+            });
+            zone.add_target(&copy.name, host.clone(), &copy.service_info);
         }
         zone
+    }
+
+    /// Adds the instance `name` under all its names. `host` has the DNS name and the addresses of its machine.
+    fn add_target(&mut self, name: &HeartbeatName, host: (String, Vec<IpAddr>), info: &ServiceInfo) {
+        let (machine, addresses) = host;
+        let fallback = info.machine_address.as_ref().filter(|_| addresses.is_empty());
+        let own_address = info.address.as_ref().or(fallback).and_then(|text| text.parse().ok());
+        let addresses = own_address.map_or(addresses, |address| vec![address]);
+        if addresses.is_empty() {
+            return;
+        }
+        let target = ServiceTarget {
+            machine,
+            addresses,
+            has_own_address: own_address.is_some(),
+            port: info.port,
+            tags: info.tags.clone(),
+        };
+        let short = name.as_str().strip_suffix(".service").unwrap_or(name.as_str());
+        for dns_name in [short, info.service_name(name)] {
+            self.services.entry(dns_name.to_lowercase()).or_default().insert(target.clone());
+        }
     }
 
     /// Looks up a lower-case name relative to the zone, such as `web.service`, `primary.web.service`,
@@ -169,6 +179,12 @@ fn parse_address_label(digits: &str) -> Option<IpAddr> {
     (address_to_dns_label(&found) == digits).then_some(found)
 }
 
+/// Parses the addresses that other machines can reach.
+fn routable(addresses: &[String]) -> Vec<IpAddr> {
+    let parsed = addresses.iter().filter_map(|text| text.parse().ok());
+    parsed.filter(|address| !is_loopback_or_link_local(address)).collect()
+}
+
 /// Returns whether the address is loopback or link-local.
 fn is_loopback_or_link_local(address: &IpAddr) -> bool {
     match address {
@@ -210,6 +226,7 @@ pub(super) mod tests {
                 ("/muster/machines/i1/beats/many@2.service", &beat(r#","port":82"#)),
                 ("/muster/machines/i2/beats/db.service", &beat(r#","service":"sql""#)),
             ]),
+            &[],
         )
     }
 
@@ -266,11 +283,35 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn a_silent_copy_resolves_with_a_target_that_resolves_too() {
+        let copy = SilentCopy {
+            name: "db.service".parse().unwrap(),
+            machine: "i1".parse().unwrap(),
+            hostname: "m1".into(),
+            addresses: vec!["10.0.0.1".into(), "fd00::1".into()],
+            service_info: ServiceInfo {
+                port: Some(5432),
+                tags: vec!["primary".into()],
+                ..Default::default()
+            },
+        };
+        let (addresses, zone) = (routable(&copy.addresses), Zone::new(&tree(&[]), &tree(&[]), &[copy]));
+        let ZoneLookupResult::Service(targets) = zone.lookup("primary.db.service") else {
+            panic!("no service")
+        };
+        assert_eq!((targets[0].machine.as_str(), targets[0].port), ("i1", Some(5432)));
+        assert_eq!((addresses.len(), &targets[0].addresses), (2, &addresses));
+        assert_eq!(zone.lookup("i1.machine"), ZoneLookupResult::Machine(&addresses));
+        assert_eq!(zone.lookup("m1.machine"), ZoneLookupResult::NxDomain);
+    }
+
+    #[test]
     fn only_announced_addresses_are_served() {
         let info = r#"{"id":"i1","hostname":"m1","boot_id":"b","addresses":["10.7.0.1","10.0.3.1"],"announced":["10.7.0.1"]}"#;
         let zone = Zone::new(
             &tree(&[("/muster/heartbeats/web/i1", "")]),
             &tree(&[("/muster/machines/i1/info", info)]),
+            &[],
         );
         let announced: [IpAddr; 1] = ["10.7.0.1".parse().unwrap()];
         assert_eq!(zone.lookup("m1.machine"), ZoneLookupResult::Machine(&announced));

@@ -9,6 +9,7 @@
 
 pub mod address_probe;
 pub mod courier;
+pub mod discovery;
 mod error;
 pub mod expected;
 pub mod export;
@@ -22,6 +23,7 @@ pub mod render;
 pub mod rounds;
 pub mod selection;
 pub mod sender;
+pub mod silent;
 pub mod statistics;
 pub mod supervise;
 pub mod tracker;

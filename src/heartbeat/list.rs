@@ -177,7 +177,7 @@ pub(super) fn parse_heartbeat_status(
 
 /// Returns whether `text` is an IP address or host name. The text is untrusted and ends up in configuration files and
 /// shells.
-fn is_ip_or_hostname(text: &str) -> bool {
+pub(super) fn is_ip_or_hostname(text: &str) -> bool {
     let is_label = |label: &str| {
         !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
     };

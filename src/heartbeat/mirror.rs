@@ -65,7 +65,7 @@ impl HeartbeatMirror {
 
     /// Returns copies of the store's heartbeats directory and machines directory, without the unit states that machines
     /// report. Returns `None` until both directories have loaded.
-    pub fn copy_without_unit_states(&self) -> Option<(DirectoryTree, DirectoryTree)> {
+    pub(super) fn copy_without_unit_states(&self) -> Option<(DirectoryTree, DirectoryTree)> {
         self.read(|heartbeats, machines| {
             let files = machines.files.iter().filter(|(key, _)| !is_unit_state_key(key));
             let files = files.map(|(key, file)| (key.clone(), file.clone())).collect_map();
@@ -75,17 +75,19 @@ impl HeartbeatMirror {
 
     /// Returns the live heartbeats. Their remaining TTLs are left unset, because watches do not report TTL refreshes.
     pub fn statuses(&self) -> Option<Vec<HeartbeatStatus>> {
-        self.read(|heartbeats, machines| {
-            let infos = machine_infos(&machines.files).to_map();
-            let mut found = BTreeMap::new();
-            for (key, file) in heartbeats.files.iter().chain(&machines.files) {
-                if let Some((name, machine)) = parse_heartbeat_key(key) {
-                    found.insert(key.clone(), parse_heartbeat_status(name, machine, Some(&file.value), None));
-                }
-            }
-            build_heartbeat_list(found, &infos, None).heartbeats
-        })
+        self.read(live_statuses)
     }
+}
+
+pub(super) fn live_statuses(heartbeats: &DirectoryTree, machines: &DirectoryTree) -> Vec<HeartbeatStatus> {
+    let infos = machine_infos(&machines.files).to_map();
+    let mut found = BTreeMap::new();
+    for (key, file) in heartbeats.files.iter().chain(&machines.files) {
+        if let Some((name, machine)) = parse_heartbeat_key(key) {
+            found.insert(key.clone(), parse_heartbeat_status(name, machine, Some(&file.value), None));
+        }
+    }
+    build_heartbeat_list(found, &infos, None).heartbeats
 }
 
 fn affects_heartbeats(changed: &ChangedMirrorKeys) -> bool {

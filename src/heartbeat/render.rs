@@ -1,4 +1,4 @@
-//! Renders templates, such as load balancer configurations, from the live heartbeats.
+//! Renders templates, such as load balancer configurations, from the state of service discovery.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,7 +8,13 @@ use minijinja::value::{Enumerator, Object, Serde};
 use minijinja::{Environment, UndefinedBehavior, Value, context};
 use serde::Serialize;
 
-use super::list::HeartbeatStatus;
+use muster_base::ids::MachineId;
+use muster_model::records::heartbeat::{HeartbeatName, ServiceInfo};
+
+use super::discovery::Discovery;
+use super::list::{HeartbeatStatus, is_ip_or_hostname};
+use super::mirror::live_statuses;
+use super::silent::SilentCopy;
 
 /// A service instance as exposed to templates.
 #[derive(Serialize)]
@@ -54,11 +60,23 @@ pub fn check_template(template: &str) -> Result<(), String> {
 
 /// Renders a template. `services.web` lists the instances of the service `web`, and `instances` lists all. Instances
 /// without an address are omitted.
-pub fn render_template(template: &str, heartbeats: &[HeartbeatStatus]) -> Result<String, String> {
+pub fn render_template(template: &str, discovery: &Discovery) -> Result<String, String> {
+    render_instances(template, &live_statuses(&discovery.heartbeats, &discovery.machines), &discovery.silent)
+}
+
+fn render_instances(
+    template: &str,
+    heartbeats: &[HeartbeatStatus],
+    silent: &[SilentCopy],
+) -> Result<String, String> {
     let environment = template_environment()?;
+    // A copy keeps its position when its machine falls silent, so that the output stays the same.
+    let live = heartbeats.iter().filter_map(|it| Some(((&it.name, &it.machine), ServiceInstance::live(it)?)));
+    let silent = silent.iter().filter_map(|it| Some(((&it.name, &it.machine), ServiceInstance::silent(it)?)));
+    let sorted: BTreeMap<_, _> = live.chain(silent).collect();
     let mut services: BTreeMap<String, Vec<Value>> = BTreeMap::new();
     let mut instances = Vec::new();
-    for instance in heartbeats.iter().filter_map(ServiceInstance::new) {
+    for instance in sorted.into_values() {
         let service = instance.service.clone();
         let value = Value::from(Serde(instance));
         services.entry(service).or_default().push(value.clone());
@@ -69,19 +87,35 @@ pub fn render_template(template: &str, heartbeats: &[HeartbeatStatus]) -> Result
 }
 
 impl<'a> ServiceInstance<'a> {
-    fn new(heartbeat: &'a HeartbeatStatus) -> Option<Self> {
-        let info = heartbeat.record.as_ref().map(|beat| &beat.service_info);
-        let status = info.and_then(|info| info.status.as_deref()).unwrap_or_default();
-        Some(Self {
-            name: sanitize_value(heartbeat.name.as_str()),
-            service: sanitize_value(heartbeat.service()),
-            machine: sanitize_value(heartbeat.host()),
-            id: heartbeat.machine.as_str(),
-            address: heartbeat.address.as_deref()?,
-            port: heartbeat.port(),
-            tags: info.iter().flat_map(|info| &info.tags).map(|tag| sanitize_value(tag)).collect(),
-            status: status.replace(char::is_control, " "),
-        })
+    fn live(heartbeat: &'a HeartbeatStatus) -> Option<Self> {
+        let info = heartbeat.record.as_ref().map(|beat| beat.service_info.clone()).unwrap_or_default();
+        let address = heartbeat.address.as_deref()?;
+        Some(Self::new(&heartbeat.name, &heartbeat.machine, heartbeat.host(), address, &info))
+    }
+
+    fn silent(copy: &'a SilentCopy) -> Option<Self> {
+        let mut addresses = copy.service_info.address.iter().chain(copy.addresses.first());
+        let address = addresses.find(|text| is_ip_or_hostname(text))?;
+        Some(Self::new(&copy.name, &copy.machine, &copy.hostname, address, &copy.service_info))
+    }
+
+    fn new(
+        name: &HeartbeatName,
+        id: &'a MachineId,
+        host: &str,
+        address: &'a str,
+        info: &ServiceInfo,
+    ) -> Self {
+        Self {
+            name: sanitize_value(name.as_str()),
+            service: sanitize_value(info.service_name(name)),
+            machine: sanitize_value(host),
+            id: id.as_str(),
+            address,
+            port: info.port,
+            tags: info.tags.iter().map(|tag| sanitize_value(tag)).collect(),
+            status: info.status.as_deref().unwrap_or_default().replace(char::is_control, " "),
+        }
     }
 }
 
@@ -93,6 +127,10 @@ fn sanitize_value(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn render_template(template: &str, heartbeats: &[HeartbeatStatus]) -> Result<String, String> {
+        render_instances(template, heartbeats, &[])
+    }
 
     fn sample_heartbeats() -> Vec<HeartbeatStatus> {
         let heartbeat = |machine: &str| HeartbeatStatus {
@@ -125,6 +163,21 @@ mod tests {
             .unwrap(),
             "-2"
         );
+    }
+
+    #[test]
+    fn a_silent_copy_renders_as_it_did_before() {
+        let (template, live) = ("{{ instances }}", sample_heartbeats());
+        let silent = |address: &str| SilentCopy {
+            name: live[0].name.clone(),
+            machine: live[0].machine.clone(),
+            hostname: "m1".into(),
+            addresses: vec![address.into()],
+            service_info: live[0].record.clone().unwrap().service_info,
+        };
+        let render = |address| render_instances(template, &live[1..], &[silent(address)]).unwrap();
+        assert_eq!(render("10.0.0.1"), render_template(template, &live).unwrap());
+        assert_eq!(render("$(id)"), render_template(template, &live[1..]).unwrap());
     }
 
     #[test]

@@ -364,6 +364,7 @@ impl<'a> TimelineKey<'a> {
             ["machines", id] => Self::Presence(id),
             ["machines", id, "info"] => Self::MachineInfo(id),
             ["machines", machine, "units" | "adopted", unit] => Self::UnitState { machine, unit },
+            ["heartbeats", ".serving", _] => return None,
             ["machines", machine, "beats", name] | ["heartbeats", name, machine] => {
                 Self::Heartbeat { machine, name }
             }

@@ -221,6 +221,7 @@ fn discovery_lists_live_services_and_drops_dead_ones_in_time() {
     step!(service_on_lost_machine_is_dropped(&observers, on_first));
     step!(poweroff_drops_service_before_ttl(&observers, units[0]));
     step!(store_outage_drops_no_service(&observers, &units));
+    step!(only_copy_keeps_its_address_without_an_agent(&observers));
 }
 
 fn killed_service_is_dropped(observers: &Observers<'_>, unit: &str) {
@@ -304,4 +305,24 @@ fn store_outage_drops_no_service(observers: &Observers<'_>, units: &[&str]) {
         units.iter().for_each(|unit| observers.wait_for(unit));
     }
     assert_eq!(lost(), lost_before, "a service was reported as lost");
+}
+
+fn only_copy_keeps_its_address_without_an_agent(observers: &Observers<'_>) {
+    let db =
+        "[Service]\nExecStart=/usr/local/bin/web 5432\n[X-Muster]\nHeartbeat=yes\nPort=5432\nSticky=yes\n";
+    let one = observers.lab.machine(1);
+    one.write("/root/db.service", db);
+    one.ok(&["muster", "unit", "start", "/root/db.service"]);
+    let host = observers.lab.machine_running("db.service");
+    let addresses = || observers.dig("db.service.muster", "A");
+    wait_for("the name to resolve", TIMEOUT, || addresses() == [host.address()]);
+    host.ok(&["systemctl", "stop", "muster-agent"]);
+    sample_until("the heartbeat to be lost", TIMEOUT, || {
+        let is_lost = !observers.has_heartbeat("db.service");
+        assert_eq!(addresses(), [host.address()]);
+        is_lost
+    });
+    // The command would wait for the silent machine.
+    one.ok(&["muster", "unit", "stop", "--no-block", "db.service"]);
+    wait_for("the name of the stopped unit to go", TIMEOUT, || addresses().is_empty());
 }

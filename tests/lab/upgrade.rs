@@ -86,7 +86,7 @@ fn observe(lab: &Lab) -> BTreeMap<String, String> {
         echo $key $(muster kv get $key | grep -oE '\"(machine|generation)\":[^,]*'); done";
     let cluster = [
         ("placements", placements),
-        ("heartbeats", "muster kv ls --recursive /muster | grep -E '/(beats|heartbeats/[^/]*)/' | sort"),
+        ("heartbeats", "muster kv ls --recursive /muster | grep -E '/(beats|heartbeats/[^./][^/]*)/' | sort"),
         ("reboots", "muster kv ls --recursive /muster/reboot | grep -E '/(holders|requests)/' | sort"),
     ];
     let processes = lab.machines().map(|machine| (machine.name(), sh(machine, PROCESSES)));

@@ -9,6 +9,7 @@ use tokio::time::sleep;
 
 use muster_client::{Client, GetOptions, Mirror};
 use muster_model::records::reboot::RebootGroup;
+use muster_model::records::serving::SERVING_DIR;
 use muster_model::{
     HEARTBEATS_DIR, MACHINES_DIR, PLACEMENTS_DIR, REBALANCE_DIR, REBALANCE_REQUEST_KEY, RecordTime,
 };
@@ -102,7 +103,11 @@ impl Cluster {
 
     /// Waits until `directory` has one key per unit.
     async fn wait_for_unit_keys(&self, directory: &str) {
-        wait_for(&self.store.client, directory, |tree| tree.files.len() == self.unit_count).await;
+        let is_of_unit = |key: &&String| !key.starts_with(SERVING_DIR);
+        wait_for(&self.store.client, directory, |tree| {
+            tree.files.keys().filter(is_of_unit).count() == self.unit_count
+        })
+        .await;
     }
 }
 

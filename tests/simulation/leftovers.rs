@@ -35,6 +35,8 @@ const LASTING_KEYS: &[&str] = &[
     "/muster/balance/reports/*",
     // Empty directories, which a real store member removes.
     "/muster/heartbeats/*",
+    // One key for each machine, which a write that takes effect late can bring back.
+    "/muster/heartbeats/.serving/*",
     // Until `muster unit forget`, because they name data on a machine.
     "/muster/balance/reports/*/old-data",
     "/muster/schedule/homes",

@@ -1,4 +1,4 @@
-//! `muster heartbeat render` as a long-running process.
+//! `muster heartbeat render` against a real store.
 
 use std::io::ErrorKind;
 use std::net::TcpListener;
@@ -45,6 +45,34 @@ fn steady_changes_do_not_delay_the_file_beyond_the_drain_time() {
         assert!(beat.as_ref().is_ok_and(|beat| beat.status.success()), "{beat:?}");
         std::fs::read_to_string(&output).expect("the output") != "0"
     });
+}
+
+#[test]
+fn the_only_copy_stays_while_it_is_placed_on_a_silent_machine() {
+    let (cluster, directory) = (Cluster::start(1, &[]), tempfile::tempdir().expect("a directory"));
+    let (node, output) = (&cluster.nodes[0], directory.path().join("servers"));
+    let assign = |desired: &str| {
+        let record = format!(r#"{{"hash":"h","desired":"{desired}","generation":1,"request":1}}"#);
+        node.muster(&["kv", "set", "/muster/assignments/m1/db.service", &record]);
+    };
+    assign("launched");
+    let serving =
+        r#"{"version":"9","hostname":"one","addresses":["10.0.0.1"],"units":{"db.service":{"port":5432}}}"#;
+    node.muster(&["kv", "set", "/muster/heartbeats/.serving/m1", serving]);
+
+    let template = directory.path().join("once.j2");
+    let text = "{% for it in services.db %}{{ it.machine }} {{ it.address }}:{{ it.port }}{% endfor %}";
+    std::fs::write(&template, text).expect("a template");
+    let once =
+        muster(&node.url()).args(["heartbeat", "render", "--once", "--to", "-"]).arg(template).output();
+    assert_eq!(String::from_utf8_lossy(&once.expect("muster runs").stdout), "one 10.0.0.1:5432");
+    assert!(!node.muster(&["heartbeat", "ls"]).contains("db.service"));
+
+    let mut render = start_render(&node.url(), directory.path());
+    let has_instances = |count: &str| std::fs::read_to_string(&output).is_ok_and(|text| text == count);
+    render.wait_until("the silent copy", || has_instances("1"));
+    assign("inactive");
+    render.wait_until("the stop of the unit", || has_instances("0"));
 }
 
 #[test]

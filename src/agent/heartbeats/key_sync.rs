@@ -106,6 +106,11 @@ impl HeartbeatKeyCache {
         self.known.keys()
     }
 
+    /// Returns the value of `key`, if it is known.
+    pub(crate) fn stored_value(&self, key: &str) -> Option<&str> {
+        self.known.get(key)?.value.as_deref()
+    }
+
     /// Returns the time at which the next refresh is due, if any key needs refreshes.
     pub(crate) fn next_refresh(&self, wanted: &BTreeMap<String, DesiredHeartbeat>) -> Option<Duration> {
         let refreshed =

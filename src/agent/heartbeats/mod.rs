@@ -4,6 +4,7 @@ mod adopted;
 mod health_history;
 mod key_sync;
 mod loading;
+mod serving;
 mod stop_requests;
 mod stored_keys;
 mod stored_options;
@@ -382,6 +383,7 @@ impl HeartbeatLoop for AgentHeartbeatLoop {
             let has_permits = sender.receive_permits().await;
             // No await may lie between this and `write_keys`, or the driver could stop a copy that is about to be listed.
             sender.remove_withheld(&states, &mut wanted);
+            wanted.extend(sender.serving_record(keys, &wanted, &states, &unchecked));
             let is_written = sender.write_keys(keys, &wanted).await & sender.write_requests(keys).await;
             if is_written && has_permits && adopted.publish(&sender.directory).await {
                 backoff.reset();

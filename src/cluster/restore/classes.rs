@@ -9,6 +9,7 @@ use muster_model::records::notify::NOTIFY_DIR;
 use muster_model::records::patch::PATCH_DIR;
 use muster_model::records::run::RUNS_DIR;
 use muster_model::records::secret::{CIPHERTEXTS_DIR, parse_ciphertext_key};
+use muster_model::records::serving::SERVING_DIR;
 use muster_model::{self as model, LOCKSMITH_DIR};
 
 use crate::RecordKey;
@@ -106,7 +107,7 @@ impl KeyClass {
         match key {
             _ if is_below(LOCKSMITH_DIR) && key.ends_with("/semaphore") => Self::Limit,
             _ if model::records::reboot::is_queue_outline_key(key) => Self::Momentary,
-            _ if [model::MACHINES_DIR, RUNS_DIR, "/muster/lease"].into_iter().any(is_below) => {
+            _ if [model::MACHINES_DIR, SERVING_DIR, RUNS_DIR, "/muster/lease"].into_iter().any(is_below) => {
                 Self::Momentary
             }
             _ if [model::LOCKS_DIR, NOTIFY_DIR, "/muster/erasures"].into_iter().any(is_below) => {

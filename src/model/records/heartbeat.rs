@@ -87,6 +87,13 @@ pub struct ServiceInfo {
     pub status: Option<String>,
 }
 
+impl ServiceInfo {
+    /// Returns the service to which the heartbeat `name` with this data belongs.
+    pub fn service_name<'a>(&'a self, name: &'a HeartbeatName) -> &'a str {
+        self.service.as_deref().unwrap_or(name.service())
+    }
+}
+
 /// Maximum length of a service tag. A tag must fit in one string of a DNS TXT record (RFC 1035, section 3.3).
 const MAX_TAG_BYTES: usize = 255;
 

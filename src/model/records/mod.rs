@@ -17,6 +17,7 @@ pub mod patch;
 pub mod reboot;
 pub mod run;
 pub mod secret;
+pub mod serving;
 pub mod store_nodes;
 pub mod timer_run;
 pub mod token;

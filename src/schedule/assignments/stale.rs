@@ -123,8 +123,12 @@ pub(super) fn stale_assignment_action(
     let has_stopped = machine.is_some_and(|machine| !machine.agent_stopped)
         && cluster.reported_by.get(unit).is_none_or(|machines| !machines.contains(id));
     let leaving = match record {
-        // A global unit depends on the machine's metadata, which is unknown while the machine is absent.
-        Some(record) if record.options.global && machine.is_none() => return StaleAssignmentAction::Keep,
+        // A global unit depends on the machine's metadata, which is unknown while the machine is absent. A stop does not,
+        // and service discovery keeps the copy's address until the assignment shows it.
+        Some(record) if record.options.global && machine.is_none() => match assigned {
+            Some(assigned) if assigned.desired > record.desired => revoked(),
+            _ => return StaleAssignmentAction::Keep,
+        },
         // A scheduled job never keeps running during a move, because moving it ends the current run.
         Some(record) if record.options.job.is_scheduled() => revoked(),
         Some(_) if claims::is_preempted_on(cluster, unit, id) => revoked(),

@@ -274,6 +274,20 @@ fn global_unit_is_assigned_to_every_eligible_machine() {
     assert_eq!(apply(&mut cluster), [("m1".into(), Some(inactive))]);
 }
 
+#[test]
+fn the_stop_of_a_global_unit_reaches_the_assignment_of_an_absent_machine() {
+    let mut cluster = cluster(DesiredUnitState::Launched, None);
+    cluster.placements.clear();
+    cluster.units.get_mut(&unit("a.service")).unwrap().options.global = true;
+    apply(&mut cluster);
+    cluster.machines.remove(&id("m1"));
+    assert_eq!(apply(&mut cluster), []);
+    cluster.units.get_mut(&unit("a.service")).unwrap().desired = DesiredUnitState::Loaded;
+    apply(&mut cluster);
+    let desired = ["m1", "m2"].map(|name| cluster.assignment(&id(name), &unit("a.service")).unwrap().desired);
+    assert_eq!(desired, [DesiredUnitState::Inactive, DesiredUnitState::Loaded]);
+}
+
 /// An `OnPartition=stop` unit that is assigned to the partitioned m1 and now placed on m2.
 fn partitioned_cluster() -> ClusterState {
     let mut cluster = cluster(DesiredUnitState::Launched, Some("m1"));

@@ -14,7 +14,7 @@ use muster_base::util::limited_read;
 use muster_client::Client;
 use muster_daemon::logging;
 use muster_daemon::signals::ShutdownSignals;
-use muster_heartbeat::mirror::HeartbeatMirror;
+use muster_heartbeat::discovery::{Discovery, DiscoveryMirror};
 use muster_heartbeat::render::{check_template, render_template};
 use muster_systemd::{notify, watchdog};
 
@@ -73,20 +73,23 @@ pub(super) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     logging::init()?;
     block_on(async {
         let mut shutdown = ShutdownSignals::listen()?;
-        let mut mirror = HeartbeatMirror::open(&client);
+        let mut mirror = DiscoveryMirror::open(&client);
         if args.once {
             let loaded = async {
-                while mirror.statuses().is_none() {
-                    mirror.changed().await;
+                loop {
+                    match mirror.read() {
+                        Some(discovery) => return discovery,
+                        None => mirror.changed().await,
+                    }
                 }
             };
-            tokio::select! {
+            let discovery = tokio::select! {
                 loaded = timeout(STORE_TIMEOUT, loaded) => {
-                    loaded.map_err(|_| Failure::new("timed out waiting for the store"))?;
+                    loaded.map_err(|_| Failure::new("timed out waiting for the store"))?
                 }
                 name = shutdown.recv() => return Err(Failure::new(format!("interrupted by {name}"))),
-            }
-            return args.update_file(&mirror, &target, false).await.map(drop);
+            };
+            return args.update_file(&mirror, Some(discovery), &target, false).await.map(drop);
         }
         if std::env::var_os("WATCHDOG_USEC").is_some() && notify::watchdog_period().is_none() {
             tracing::warn!(
@@ -103,7 +106,7 @@ impl Args {
     /// interrupt a running `--exec` command.
     async fn keep_file_updated(
         &self,
-        mirror: &mut HeartbeatMirror,
+        mirror: &mut DiscoveryMirror,
         target: &Path,
         shutdown: &mut ShutdownSignals,
     ) {
@@ -111,8 +114,9 @@ impl Args {
         // writing the file and running the command.
         let mut is_first = true;
         loop {
-            let is_loaded = mirror.statuses().is_some();
-            let delay = match self.update_file(mirror, target, is_first).await {
+            let discovery = mirror.read();
+            let is_loaded = discovery.is_some();
+            let delay = match self.update_file(mirror, discovery, target, is_first).await {
                 Ok(changed) => {
                     is_first &= !is_loaded;
                     if changed {
@@ -143,15 +147,16 @@ impl Args {
     /// With `force_command`, the command also runs if nothing changed. Returns whether the file was written.
     async fn update_file(
         &self,
-        mirror: &HeartbeatMirror,
+        mirror: &DiscoveryMirror,
+        discovery: Option<Discovery>,
         target: &Path,
         force_command: bool,
     ) -> Result<bool, Failure> {
         if mirror.is_denied() {
             return Err(Failure::new("the store denies reading the heartbeats"));
         }
-        let Some(heartbeats) = mirror.statuses() else { return Ok(false) };
-        let text = render_template(&read_template(&self.template)?, &heartbeats);
+        let Some(discovery) = discovery else { return Ok(false) };
+        let text = render_template(&read_template(&self.template)?, &discovery);
         let text = text.map_err(|reason| Failure::new(format!("{}: {reason}", self.template.display())))?;
         if target == Path::new("-") {
             say::print_data(&text)?;
