@@ -260,7 +260,7 @@ impl Snapshot {
         };
         let heartbeat = self.heartbeat_of(unit, id).filter(|beat| beat.pid == state.main_pid);
         let has_heartbeat = heartbeat.is_some();
-        // Unit records of version 0.1 do not say whether the unit has `Heartbeat=`.
+        // A reader that has only the records of one machine may not know whether the unit has a heartbeat.
         let needs_heartbeat = goal.needs_heartbeat || state.failing_check.is_some();
         CopyStatus {
             health: Health::new(info, Some(state), needs_heartbeat && !has_heartbeat),

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use muster_base::ids::MachineId;
 use muster_cluster::machine_infos;
+use muster_heartbeat::closed_ports::OpenServices;
 use muster_heartbeat::silent::SilentCopy;
 use muster_model::records::heartbeat::{HeartbeatName, HeartbeatRecord, ServiceInfo, parse_heartbeat_key};
 use muster_model::tree::DirectoryTree;
@@ -73,13 +74,21 @@ impl Zone {
                 *name = id.as_str().to_lowercase();
             }
         }
-        for (key, file) in heartbeats.files.iter().chain(&machines.files) {
-            let Some((name, id)) = parse_heartbeat_key(key) else { continue };
-            let service_info = serde_json::from_str::<HeartbeatRecord>(&file.value)
-                .map(|beat| beat.service_info)
-                .unwrap_or_default();
+        let live = heartbeats.files.iter().chain(&machines.files).filter_map(|(key, file)| {
+            Some((parse_heartbeat_key(key)?, serde_json::from_str::<HeartbeatRecord>(&file.value).ok()))
+        });
+        let live = Vec::from_iter(live);
+        let open =
+            OpenServices::new(live.iter().filter_map(|((name, _), beat)| Some((name, beat.as_ref()?))));
+        for ((name, id), beat) in live {
             let host = hosts.get(&id).cloned().unwrap_or_else(|| (id.as_str().to_lowercase(), Vec::new()));
-            zone.add_target(&name, host, &service_info);
+            let is_passed_over = beat.as_ref().is_some_and(|beat| open.passes_over(&name, beat));
+            zone.add_target(
+                &name,
+                host,
+                &beat.map(|beat| beat.service_info).unwrap_or_default(),
+                is_passed_over,
+            );
         }
         for copy in silent {
             // Only the id of an absent machine is the SRV target, because a successor may have taken its host name.
@@ -88,13 +97,20 @@ impl Zone {
                 zone.machines.entry(id.clone()).or_default().extend(&addresses);
                 (id, addresses)
             });
-            zone.add_target(&copy.name, host.clone(), &copy.service_info);
+            zone.add_target(&copy.name, host.clone(), &copy.service_info, false);
         }
         zone
     }
 
     /// Adds the instance `name` under all its names. `host` has the DNS name and the addresses of its machine.
-    fn add_target(&mut self, name: &HeartbeatName, host: (String, Vec<IpAddr>), info: &ServiceInfo) {
+    /// One that `is_passed_over` keeps its own name, by which its peers may reach another port.
+    fn add_target(
+        &mut self,
+        name: &HeartbeatName,
+        host: (String, Vec<IpAddr>),
+        info: &ServiceInfo,
+        is_passed_over: bool,
+    ) {
         let (machine, addresses) = host;
         let fallback = info.machine_address.as_ref().filter(|_| addresses.is_empty());
         let own_address = info.address.as_ref().or(fallback).and_then(|text| text.parse().ok());
@@ -110,7 +126,8 @@ impl Zone {
             tags: info.tags.clone(),
         };
         let short = name.as_str().strip_suffix(".service").unwrap_or(name.as_str());
-        for dns_name in [short, info.service_name(name)] {
+        let service = info.service_name(name);
+        for dns_name in [short, service].into_iter().filter(|it| !is_passed_over || *it != service) {
             self.services.entry(dns_name.to_lowercase()).or_default().insert(target.clone());
         }
     }

@@ -8,6 +8,7 @@
 //! - A beat only refreshes the TTL and wakes no watcher.
 
 pub mod address_probe;
+pub mod closed_ports;
 pub mod courier;
 pub mod discovery;
 mod error;

@@ -12,6 +12,10 @@ use muster_model::records::machine::MachineInfo;
 use muster_model::{self as model, HEARTBEATS_DIR, MACHINES_DIR, MachineKey};
 
 use super::HeartbeatError;
+use super::closed_ports::OpenServices;
+
+/// [`HeartbeatStatus::state`] of a copy that [clients must not get](super::closed_ports).
+pub(super) const CLOSED: &str = "closed";
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct HeartbeatStatus {
@@ -22,7 +26,7 @@ pub struct HeartbeatStatus {
     pub hostname: Option<String>,
     /// The service's own address, or else its machine's first address.
     pub address: Option<String>,
-    /// State of the heartbeat: `late` if at most a third of its TTL is left, otherwise `alive`.
+    /// State of the heartbeat: [`CLOSED`], `late` if at most a third of its TTL is left, or else `alive`.
     pub state: &'static str,
     /// Seconds until the heartbeat expires, rounded up; `None` if unknown or without a TTL.
     #[serde(rename = "left")]
@@ -89,6 +93,8 @@ pub(super) fn build_heartbeat_list(
     name: Option<&str>,
 ) -> HeartbeatList {
     let mut listing = HeartbeatList::default();
+    let open =
+        OpenServices::new(found.values().filter_map(|status| Some((&status.name, status.record.as_ref()?))));
     // Visit the keys in machine directories first, so that the agent's record wins if a heartbeat has two keys.
     for (key, mut status) in found.into_iter().rev() {
         if let Some(info) = infos.get(&status.machine) {
@@ -105,6 +111,9 @@ pub(super) fn build_heartbeat_list(
                 .clone()
                 .filter(|text| is_ip_or_hostname(text))
         });
+        if status.record.as_ref().is_some_and(|beat| open.passes_over(&status.name, beat)) {
+            status.state = CLOSED;
+        }
         if name.is_none_or(|name| status.matches_name(name)) {
             listing.heartbeats.push(status);
             listing.keys.insert(key);
@@ -225,6 +234,20 @@ mod tests {
         let machine =
             KeyNode { ttl: Some(4), expiration: Some("2026-01-31T12:00:00Z".into()), ..directory_with(beat) };
         assert_eq!(first_status(directory_with(machine)).remaining_ttl, Some(4));
+    }
+
+    #[test]
+    fn a_closed_port_counts_only_beside_an_open_one_of_its_service() {
+        let status = |name: &str, is_closed: bool| {
+            let value = BEAT.replace('}', &format!(r#","port":80,"port_closed":{is_closed}}}"#));
+            (
+                name.to_string(),
+                parse_heartbeat_status(name.parse().unwrap(), "m1".parse().unwrap(), Some(&value), None),
+            )
+        };
+        let found = [status("db", true), status("web@1", true), status("web@2", false)].into();
+        let listed = build_heartbeat_list(found, &BTreeMap::new(), None).heartbeats;
+        assert_eq!(Vec::from_iter(listed.iter().map(|status| status.state)), ["alive", CLOSED, "alive"]);
     }
 
     #[test]

@@ -12,7 +12,7 @@ use muster_base::ids::MachineId;
 use muster_model::records::heartbeat::{HeartbeatName, ServiceInfo};
 
 use super::discovery::Discovery;
-use super::list::{HeartbeatStatus, is_ip_or_hostname};
+use super::list::{CLOSED, HeartbeatStatus, is_ip_or_hostname};
 use super::mirror::live_statuses;
 use super::silent::SilentCopy;
 
@@ -59,7 +59,7 @@ pub fn check_template(template: &str) -> Result<(), String> {
 }
 
 /// Renders a template. `services.web` lists the instances of the service `web`, and `instances` lists all. Instances
-/// without an address are omitted.
+/// without an address are omitted, and so are those that are passed over for a closed port.
 pub fn render_template(template: &str, discovery: &Discovery) -> Result<String, String> {
     render_instances(template, &live_statuses(&discovery.heartbeats, &discovery.machines), &discovery.silent)
 }
@@ -71,7 +71,10 @@ fn render_instances(
 ) -> Result<String, String> {
     let environment = template_environment()?;
     // A copy keeps its position when its machine falls silent, so that the output stays the same.
-    let live = heartbeats.iter().filter_map(|it| Some(((&it.name, &it.machine), ServiceInstance::live(it)?)));
+    let live = heartbeats
+        .iter()
+        .filter(|it| it.state != CLOSED)
+        .filter_map(|it| Some(((&it.name, &it.machine), ServiceInstance::live(it)?)));
     let silent = silent.iter().filter_map(|it| Some(((&it.name, &it.machine), ServiceInstance::silent(it)?)));
     let sorted: BTreeMap<_, _> = live.chain(silent).collect();
     let mut services: BTreeMap<String, Vec<Value>> = BTreeMap::new();
