@@ -30,6 +30,7 @@ mod lost_data_directory;
 mod lost_responses;
 mod members;
 mod metrics;
+mod migration;
 mod notify;
 mod permissions;
 mod render;
