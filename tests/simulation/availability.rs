@@ -17,7 +17,7 @@ use crate::operations::UnitOperation;
 use crate::process::Role;
 use crate::systemd::spec::Spec;
 use crate::systemd::{LOCAL_UNIT, Origin, UnitEvent, name};
-use crate::workloads::MIN_REPLICAS;
+use crate::workloads::{MIN_REPLICAS, has_heartbeat};
 use crate::world::{World, millis, now, seconds};
 
 /// Time that a client needs to learn of a changed heartbeat. It is below the `UpdateDrain=` of every workload.
@@ -66,7 +66,7 @@ fn service_of(unit: &UnitName) -> UnitName {
 impl ServiceHistory {
     pub fn note_operation(&mut self, unit: &UnitName, operation: UnitOperation, file: &str) {
         use UnitOperation::*;
-        let is_stepwise = file.contains("Update=") || file.contains("MaxSurge=");
+        let is_stepwise = !file.contains("Type=oneshot");
         if matches!(operation, Stop | Restart | Unload | Destroy) || operation == Update && !is_stepwise {
             self.orders.insert(unit.clone(), now());
         }
@@ -274,6 +274,18 @@ impl World {
             })
     }
 
+    /// Returns whether a unit is a single service that neither clients nor started units follow.
+    pub fn is_lone_worker(&self, unit: &UnitName, spec: &Spec) -> bool {
+        let is_linked = self.operator.files.iter().any(|(other, file)| {
+            let ties =
+                file.lines().filter(|line| line.starts_with("Requires=") || line.starts_with("MachineOf="));
+            ties.into_iter().any(|line| other == unit || line.contains(unit.as_str()))
+                && self.unit_record(other).is_some()
+        });
+        let is_single = unit.template().is_none() && !spec.text.contains("Global=");
+        is_single && !is_linked && !has_heartbeat(&spec.text) && !spec.text.contains("Type=oneshot")
+    }
+
     fn check_stop_of_last_copy(&self, number: usize, unit: &UnitName, spec: &Spec) {
         let placement = self.store.read::<PlacementRecord>(&model::placement_key(unit));
         let Some(placement) = placement.filter(|it| it.preempted.is_none()) else { return };
@@ -294,7 +306,9 @@ impl World {
             return;
         }
         let assignment = self.store.read::<AssignmentRecord>(&model::unit_assignment_key(&id(number), unit));
-        let stops_first = spec.stop_deadline.is_some() || self.group_home(unit).is_some();
+        let stops_first = spec.stop_deadline.is_some()
+            || self.group_home(unit).is_some()
+            || self.is_lone_worker(unit, spec);
         let assigned_at = self.history.assigned_at(number, unit);
         let was_preempted = self.history.preempted_until.get(unit).is_some_and(|end| assigned_at <= *end);
         let has_stand_in_failed = self.history.copies.iter().any(|((machine, other), copy)| {
@@ -359,7 +373,7 @@ impl World {
     pub fn check_move(&self, unit: &UnitName, from: usize) {
         let file = self.operator.files.get(&service_of(unit)).map_or("", String::as_str);
         // Other units also move with those that they are tied to.
-        let is_independent = file.contains("Heartbeat=") && !file.contains("Requires=");
+        let is_independent = has_heartbeat(file) && !file.contains("Requires=");
         let is_recent = |machine: Option<usize>| {
             self.history.services.move_causes.get(&machine).is_some_and(|end| now() < *end + MAX_CAUSE_AGE)
         };

@@ -21,6 +21,7 @@ use crate::machine::number_of;
 use crate::process::Role;
 use crate::systemd::State;
 use crate::systemd::spec::Spec;
+use crate::workloads::is_sticky;
 use crate::world::{World, after, millis, seconds, with};
 
 /// The unit that has written, and the number of that write among all.
@@ -73,7 +74,7 @@ impl DataHistory {
             let mut writes = if here.is_deleted { BTreeSet::new() } else { here.writes };
             let last = self.last_writes.get(&(former_name.clone(), location.clone()));
             // A machine cannot tell a renamed sticky unit from a new one, for which the deleted location may have been cleared.
-            let is_new_here = spec.text.contains("Sticky=yes") && here.is_deleted;
+            let is_new_here = is_sticky(&spec.text) && here.is_deleted;
             let newer = copies.iter().filter(|(machine, _)| !(is_new_here && **machine == number)).find(
                 |(_, copy)| {
                     last.is_some_and(|last| copy.writes.contains(last))

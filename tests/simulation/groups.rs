@@ -7,7 +7,7 @@ use muster_model::records::unit::{PlacementRecord, UnitRecord};
 
 use crate::machine::number_of;
 use crate::systemd::name;
-use crate::workloads::{CLERK, LEDGER, TELLER, VAULT};
+use crate::workloads::{CLERK, LEDGER, TELLER, VAULT, is_sticky};
 use crate::world::World;
 
 /// Begins the name that a rename gives to a unit. A second rename brings the first name back.
@@ -54,10 +54,7 @@ impl World {
                 {
                     return Err(format!("L6: {unit} is on m{number} without {other}"));
                 }
-                if it.spec.text.contains("Sticky=yes")
-                    && it.state.is_active()
-                    && self.group_home(unit) != Some(number)
-                {
+                if is_sticky(&it.spec.text) && it.state.is_active() && self.group_home(unit) != Some(number) {
                     return Err(format!(
                         "L6: {unit} runs on m{number}, but its home is {:?}",
                         self.group_home(unit)

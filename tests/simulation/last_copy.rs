@@ -17,6 +17,7 @@ use crate::machine::{id, number_of};
 use crate::safety::History;
 use crate::systemd::spec::Spec;
 use crate::systemd::{Origin, name};
+use crate::workloads::has_heartbeat;
 use crate::world::{World, now, seconds};
 
 /// Time for which the operator looks at a blocked step before accepting an outage.
@@ -42,8 +43,8 @@ type Member = (UnitName, Option<usize>);
 
 /// Returns the name of the heartbeat that a unit with this file sends.
 fn service_name(unit: &UnitName, text: &str) -> Option<String> {
-    let value = text.lines().find_map(|line| line.strip_prefix("Heartbeat="))?;
-    Some(if value == "yes" { unit.prefix() } else { value }.into())
+    let value = text.lines().find_map(|line| line.strip_prefix("Heartbeat="));
+    has_heartbeat(text).then(|| value.filter(|name| *name != "yes").unwrap_or(unit.prefix()).into())
 }
 
 impl World {

@@ -25,7 +25,7 @@ use crate::machine::{Power, id, number_of};
 use crate::operations::{Operation, UnitOperation};
 use crate::script::run;
 use crate::systemd::{LOCAL_UNIT, Origin, State, UnitEvent, guard_unit, name};
-use crate::workloads::{PREEMPTING, VICTIM};
+use crate::workloads::{PREEMPTING, VICTIM, has_heartbeat};
 use crate::world::{EventKind, World, fail, now, record, seconds, true_time, with};
 
 /// Time without a change of any unit or machine after which the properties must hold.
@@ -312,7 +312,7 @@ impl World {
             "L2: m{number} reports the health of {local} as {report:?}"
         );
         let beating = self.machines[number].manager.names(|unit, it| {
-            it.is_healthy && (it.spec.text.contains("Heartbeat=") || is_adopted && *unit == local)
+            it.is_healthy && (has_heartbeat(&it.spec.text) || is_adopted && *unit == local)
         });
         let beating: BTreeSet<String> = beating.iter().map(UnitName::to_string).collect();
         let stored = self.store.keys(model::ROOT).into_iter().filter_map(|key| parse_heartbeat_key(&key));

@@ -20,6 +20,7 @@ mod conditions;
 mod contracts;
 mod data;
 mod data_scenarios;
+mod default_scenarios;
 mod faults;
 mod fixed_seeds;
 mod group_scenarios;

@@ -39,7 +39,7 @@ pub enum UnitOperation {
     /// Submits the unit if necessary, and leaves it loaded.
     Stop,
     Restart,
-    /// A restart without `--force`, which goes in steps if the unit has `Update=` or a budget.
+    /// A restart without `--force`, which goes in steps.
     RestartInSteps,
     Unload,
     Destroy,

@@ -18,6 +18,7 @@ use crate::store::MemberState;
 use crate::systemd::{LOCAL_UNIT, name};
 use crate::workloads::{
     CONDITION_GROUPS, CONFIG, DATA_GROUPS, GROUPS, ON, PLAIN, QUICK, READY, SERVICE_GROUPS, Workload,
+    is_sticky,
 };
 use crate::world::{Outcome, Setup, millis, now, seconds, simulate, with};
 
@@ -270,7 +271,7 @@ impl Generator {
             run(Operation::Drain(number, false)).await;
         }
         if !with(|world| world.setup.drains_before_reboot)
-            || self.workloads.iter().any(|it| it.file.contains("Sticky=") || it.file.contains("Global="))
+            || self.workloads.iter().any(|it| is_sticky(it.file) || it.file.contains("Global="))
         {
             // If they do not move, a machine that has two replicas rightly waits for a higher limit.
             with(|world| world.faults.triggers.clear());

@@ -23,7 +23,7 @@ use crate::operations::budget_key;
 use crate::store::MemberState;
 use crate::systemd::spec::Spec;
 use crate::systemd::{JobKind, Origin, UnitEvent};
-use crate::workloads::MIN_REPLICAS;
+use crate::workloads::{MIN_REPLICAS, has_heartbeat};
 use crate::world::{EventKind, World, now, record, seconds};
 
 /// Longest time for which faults can keep a process acting on what it has read.
@@ -331,8 +331,7 @@ impl World {
         let assignment = self.store.read::<AssignmentRecord>(&model::unit_assignment_key(&id(number), unit));
         // Without a heartbeat, no permit holds such a replica back when its machine returns with the old file.
         let has_new_file = assignment.as_ref().is_some_and(|it| it.hash != spec.hash);
-        if has_new_file && !spec.text.contains("Heartbeat=") && self.history.switched_while_down.remove(unit)
-        {
+        if has_new_file && !has_heartbeat(&spec.text) && self.history.switched_while_down.remove(unit) {
             return;
         }
         let is_handover = assignment.as_ref().is_some_and(|it| it.moved_to.is_some() && it.hash == spec.hash);

@@ -24,34 +24,34 @@ fn is_copy(workload: Workload, unit: &muster_base::ids::UnitName) -> bool {
 }
 
 /// Returns the file hash of each healthy copy.
-fn healthy_copies(world: &World, workload: Workload) -> Vec<String> {
+pub fn healthy_copies(world: &World, workload: Workload) -> Vec<String> {
     let units = world.machines.iter().flat_map(|it| &it.manager.units);
     let healthy = units.filter(|(unit, it)| is_copy(workload, unit) && it.is_healthy);
     healthy.map(|(_, it)| it.started_with.hash.clone()).collect()
 }
 
-fn start_count(workload: Workload) -> usize {
+pub fn start_count(workload: Workload) -> usize {
     with(|world| world.history.starts.iter().filter(|it| is_copy(workload, it.0)).map(|it| it.1.len()).sum())
 }
 
-fn stored(world: &World, workload: Workload) -> UnitRecord {
+pub fn stored(world: &World, workload: Workload) -> UnitRecord {
     world.store.read(&unit_record_key(&name(workload.unit))).expect("a unit record")
 }
 
-fn rewrite(workload: Workload, old: &str, new: &str) {
+pub fn rewrite(workload: Workload, old: &str, new: &str) {
     let text = workload.file.replace(old, new).replace("; ", "\n") + "\n";
     with(|world| world.operator.files.insert(name(workload.unit), text));
 }
 
 /// Starts a unit, and returns the hash of its file.
-async fn start(workload: Workload) -> String {
+pub async fn start(workload: Workload) -> String {
     submit(workload).await;
     wait(15).await;
     with(|world| stored(world, workload).hash)
 }
 
 /// Waits until the unit's update and restart rest in `phase`. Returns the lowest number of healthy copies meanwhile.
-async fn until_phase(workload: Workload, phase: UpdatePhase) -> usize {
+pub async fn until_phase(workload: Workload, phase: UpdatePhase) -> usize {
     let fewest = Cell::new(usize::MAX);
     until(&format!("the phase {phase:?}"), |world| {
         fewest.set(fewest.get().min(healthy_copies(world, workload).len()));
@@ -66,12 +66,12 @@ async fn until_phase(workload: Workload, phase: UpdatePhase) -> usize {
     fewest.get()
 }
 
-async fn change_until(workload: Workload, operation: UnitOperation, phase: UpdatePhase) -> usize {
+pub async fn change_until(workload: Workload, operation: UnitOperation, phase: UpdatePhase) -> usize {
     change(workload, operation).await;
     until_phase(workload, phase).await
 }
 
-fn require_copies(workload: Workload, hash: &str, count: usize) {
+pub fn require_copies(workload: Workload, hash: &str, count: usize) {
     let copies = with(|world| healthy_copies(world, workload));
     require!(
         copies == vec![hash; count],
@@ -212,7 +212,7 @@ fn an_update_waits_for_a_condition_that_only_the_new_file_has() {
     for (workload, count) in [(CHECKED, 1), (CHECKED_GLOBAL, 3)] {
         check(async move || {
             let hash = start(workload).await;
-            rewrite(workload, "Heartbeat=yes", "Heartbeat=yes; WaitFor=key:/muster/flags/ready");
+            rewrite(workload, "[X-Muster]", "[X-Muster]; WaitFor=key:/muster/flags/ready");
             change(workload, Update).await;
             wait(60).await;
             require_copies(workload, &hash, count);
@@ -225,7 +225,8 @@ fn an_update_waits_for_a_condition_that_only_the_new_file_has() {
 #[test]
 fn a_rollback_does_not_stop_at_a_canary() {
     check(async || {
-        let canary = Workload { file: WEB.file.replace("rolling", "canary").leak(), ..WEB };
+        let canary =
+            Workload { file: WEB.file.replace("[X-Muster]", "[X-Muster]; Update=canary").leak(), ..WEB };
         let hash = start(canary).await;
         change_until(canary, Update, UpdatePhase::Canary).await;
         change_until(canary, Resume, UpdatePhase::Done).await;
@@ -237,8 +238,8 @@ fn a_rollback_does_not_stop_at_a_canary() {
 #[test]
 fn absent_machines_neither_promote_a_canary_nor_add_one() {
     for (workload, old, new) in [
-        (WEB, "Update=rolling", "Update=canary; MaxPerMachine=1"),
-        (CHECKED_GLOBAL, "Update=rolling", "Update=canary"),
+        (WEB, "[X-Muster]", "[X-Muster]; Update=canary; MaxPerMachine=1"),
+        (CHECKED_GLOBAL, "[X-Muster]", "[X-Muster]; Update=canary"),
     ] {
         for absent in [&[0][..], &[1, 2]] {
             check_with(Setup { schedulers: vec![0, 1], ..usual() }, async move || {

@@ -11,6 +11,15 @@ pub struct Workload {
     pub operations: &'static [UnitOperation],
 }
 
+/// Returns whether a unit with this file sends heartbeats.
+pub fn has_heartbeat(file: &str) -> bool {
+    file.contains("Heartbeat=") || file.contains("HealthCheck=")
+}
+
+pub fn is_sticky(file: &str) -> bool {
+    file.contains("Sticky=yes") || file.contains("StateDirectory=") && !file.contains("Sticky=no")
+}
+
 /// Replicas that exist at every scale. Budgets are judged by them.
 pub const MIN_REPLICAS: u32 = 3;
 
@@ -27,6 +36,23 @@ pub const QUICK: Workload = Workload {
     unit: "quick.service",
     file: "[Service]; ExecStart=/root/work hold; [X-Muster]; Heartbeat=yes; OnFailure=move",
     operations: &[Start, Stop, Restart],
+};
+/// Must not run twice during a move.
+pub const WORKER: Workload = Workload {
+    unit: "worker.service",
+    file: "[Service]; ExecStartPre=/root/work 0-2; ExecStart=/root/work hold 0-5; Restart=always; RestartSec=3",
+    operations: &[Start, Start, Stop, Restart, Update, Rollback, Destroy, Move(0), Move(2)],
+};
+pub const WORKERS: Workload = Workload {
+    unit: "pool@.service",
+    file: "[Service]; ExecStart=/root/work hold 0-3; Restart=always; RestartSec=3; [X-Muster]; Replicas=3",
+    operations: &[Start, Update, RestartInSteps, Scale(3), Scale(4)],
+};
+pub const SITE: Workload = Workload {
+    unit: "site@.service",
+    file: "[Service]; ExecStart=/root/work hold 0-3; Restart=always; RestartSec=3; Environment=WARM_UP=4; \
+           [X-Muster]; Replicas=3; HealthCheck=/root/check %n",
+    operations: &[Start, Update, BrokenUpdate, RestartInSteps, Scale(3), Scale(4)],
 };
 pub const GLOBAL: Workload = Workload {
     unit: "global.service",
@@ -92,41 +118,41 @@ pub const DEPENDENT: Workload = Workload {
 pub const WATCHED: Workload = Workload {
     unit: "watched.service",
     file: "[Service]; ExecStart=/root/work hold; Restart=always; RestartSec=3; Environment=WARM_UP=2; \
-           [X-Muster]; Heartbeat=yes; HeartbeatTTL=15; HealthCheck=/root/check %n; OnHeartbeatLost=restart",
+           [X-Muster]; HeartbeatTTL=15; HealthCheck=/root/check %n; OnHeartbeatLost=restart",
     operations: ALL,
 };
 pub const WEB: Workload = Workload {
     unit: "web@.service",
     file: "[Service]; ExecStart=/root/work hold 0-3; Restart=always; RestartSec=3; Environment=WARM_UP=4; \
-           [X-Muster]; Replicas=3; Update=rolling; UpdateHealthy=5s; UpdateDeadline=30s; UpdateDrain=2s; \
-           Heartbeat=yes; HealthCheck=/root/check %n",
+           [X-Muster]; Replicas=3; UpdateHealthy=5s; UpdateDeadline=30s; UpdateDrain=2s; \
+           HealthCheck=/root/check %n",
     operations: &[Start, Update, BrokenUpdate, RestartInSteps, Scale(3), Scale(4)],
 };
 pub const SURGING: Workload = Workload {
     unit: "api@.service",
     file: "[Service]; ExecStartPre=/root/work 0-3; ExecStart=/root/work hold; Restart=always; RestartSec=3; \
-           [X-Muster]; Replicas=3; MaxSurge=1; UpdateHealthy=5s; Heartbeat=yes",
+           [X-Muster]; Replicas=3; MaxSurge=1; Heartbeat=yes",
     operations: &[Start, Update],
 };
 pub const DATABASE: Workload = Workload {
     unit: "db@.service",
     file: "[Service]; ExecStartPre=/root/work 1-4; ExecStart=/root/work hold 0-2; Restart=always; RestartSec=3; \
-           TimeoutStopSec=3; [X-Muster]; Replicas=3; OnPartition=stop; Update=rolling; UpdateHealthy=5s",
+           TimeoutStopSec=3; [X-Muster]; Replicas=3; OnPartition=stop",
     operations: &[Start, Update, RestartInSteps, Scale(3), Scale(4)],
 };
 pub const CHECKED: Workload = Workload {
     unit: "checked.service",
     file: "[Service]; ExecStart=/root/work hold 0-3; Restart=always; RestartSec=3; Environment=WARM_UP=4; \
-           [X-Muster]; Update=rolling; UpdateHealthy=5s; UpdateDeadline=30s; UpdateDrain=2s; \
-           Heartbeat=yes; HealthCheck=/root/check %n",
+           [X-Muster]; UpdateHealthy=5s; UpdateDeadline=30s; UpdateDrain=2s; \
+           HealthCheck=/root/check %n",
     operations: &[Start, Update, BrokenUpdate, Rollback, Destroy],
 };
 pub const CHECKED_GLOBAL: Workload = Workload {
     unit: "edge.service",
     file: "[Service]; ExecStart=/root/work hold 0-3; Restart=always; RestartSec=3; Environment=WARM_UP=4; \
            [X-Fleet]; Global=true; MachineMetadata=role=edge; \
-           [X-Muster]; Update=rolling; UpdateHealthy=5s; UpdateDeadline=30s; UpdateDrain=2s; \
-           Heartbeat=yes; HealthCheck=/root/check %n",
+           [X-Muster]; UpdateHealthy=5s; UpdateDeadline=30s; UpdateDrain=2s; \
+           HealthCheck=/root/check %n",
     operations: &[Start, Update, BrokenUpdate, Rollback, RestartInSteps],
 };
 /// Fits only while [`PREEMPTING`] does not exist.
@@ -169,8 +195,7 @@ pub const CLERK: Workload = Workload {
 };
 pub const VAULT: Workload = Workload {
     unit: "vault.service",
-    file: "[Service]; ExecStart=/root/work hold 0-3; Restart=always; RestartSec=3; StateDirectory=vault; \
-           [X-Muster]; Sticky=yes",
+    file: "[Service]; ExecStart=/root/work hold 0-3; Restart=always; RestartSec=3; StateDirectory=vault",
     operations: &[Start, Restart, Update, MoveWithData(0), MoveWithData(1), MoveWithData(2), MoveWithData(2)],
 };
 /// Moves with [`VAULT`].
@@ -214,8 +239,7 @@ pub const RESTLESS_TELLER: Workload = Workload {
 };
 pub const ARCHIVE: Workload = Workload {
     unit: "archive.service",
-    file: "[Service]; ExecStart=/root/work hold 0-3; Restart=always; RestartSec=3; StateDirectory=archive; \
-           [X-Muster]; Sticky=yes",
+    file: "[Service]; ExecStart=/root/work hold 0-3; Restart=always; RestartSec=3; StateDirectory=archive",
     operations: &[
         Start,
         Start,
@@ -240,7 +264,7 @@ pub const ARCHIVE: Workload = Workload {
 pub const SHARDS: Workload = Workload {
     unit: "shard@.service",
     file: "[Service]; ExecStart=/root/work hold 0-2; Restart=always; RestartSec=3; TimeoutStopSec=3; \
-           StateDirectory=shard-%i; [X-Muster]; Replicas=3; Sticky=yes; OnPartition=stop; Update=rolling; UpdateHealthy=5s",
+           StateDirectory=shard-%i; [X-Muster]; Replicas=3; OnPartition=stop",
     operations: &[Start, Update, Scale(3), Scale(4)],
 };
 pub const RESTLESS_SHARDS: Workload =
@@ -250,7 +274,7 @@ pub const RESTLESS_SHARDS: Workload =
 pub const WARMING_SHARDS: Workload = Workload {
     unit: "cold@.service",
     file: "[Service]; ExecStart=/root/work hold 0-2; Restart=always; RestartSec=3; Environment=WARM_UP=45; \
-           [X-Muster]; Replicas=3; Sticky=yes; Heartbeat=yes; HealthCheck=/root/check %n; \
+           [X-Muster]; Replicas=3; Sticky=yes; HealthCheck=/root/check %n; \
            UpdateHealthy=5s; UpdateDeadline=90s; UpdateDrain=3s",
     operations: &[Start, Update, Scale(3), Scale(4)],
 };
@@ -259,7 +283,7 @@ pub const WARMING_SHARDS: Workload = Workload {
 pub const EXCLUSIVE: Workload = Workload {
     unit: "sole@.service",
     file: "[Service]; ExecStart=/root/work hold 0-2; Restart=always; RestartSec=3; TimeoutStopSec=3; \
-           Environment=WARM_UP=30; [X-Muster]; Replicas=3; OnPartition=stop; Heartbeat=yes; HealthCheck=/root/check %n",
+           Environment=WARM_UP=30; [X-Muster]; Replicas=3; OnPartition=stop; HealthCheck=/root/check %n",
     operations: &[Start, Scale(3), Scale(4)],
 };
 
@@ -267,29 +291,29 @@ pub const EXCLUSIVE: Workload = Workload {
 pub const PAIR: Workload = Workload {
     unit: "pair@.service",
     file: "[Service]; ExecStart=/root/work hold 0-2; Restart=always; RestartSec=3; Environment=WARM_UP=40; \
-           [X-Muster]; Replicas=2; Sticky=yes; Heartbeat=yes; HealthCheck=/root/check %n; \
-           Update=rolling; UpdateHealthy=5s; UpdateDeadline=90s; UpdateDrain=3s",
+           [X-Muster]; Replicas=2; Sticky=yes; HealthCheck=/root/check %n; \
+           UpdateHealthy=5s; UpdateDeadline=90s; UpdateDrain=3s",
     operations: &[Start, Update, Update, BrokenUpdate, RestartInSteps],
 };
 pub const EXCLUSIVE_PAIR: Workload = Workload {
     unit: "duo@.service",
     file: "[Service]; ExecStart=/root/work hold 0-2; Restart=always; RestartSec=3; TimeoutStopSec=3; \
-           Environment=WARM_UP=15; [X-Muster]; Replicas=2; OnPartition=stop; Heartbeat=yes; \
-           HealthCheck=/root/check %n; Update=rolling; UpdateHealthy=5s; UpdateDeadline=90s",
+           Environment=WARM_UP=15; [X-Muster]; Replicas=2; OnPartition=stop; \
+           HealthCheck=/root/check %n; UpdateHealthy=5s; UpdateDeadline=90s",
     ..PAIR
 };
 pub const WARMING_GLOBAL: Workload = Workload {
     unit: "gate.service",
     file: "[Service]; ExecStart=/root/work hold 0-2; Restart=always; RestartSec=3; Environment=WARM_UP=40; \
-           [X-Fleet]; Global=true; MachineMetadata=role=edge; [X-Muster]; Heartbeat=yes; \
-           HealthCheck=/root/check %n; Update=rolling; UpdateHealthy=5s; UpdateDeadline=90s; UpdateDrain=3s",
+           [X-Fleet]; Global=true; MachineMetadata=role=edge; [X-Muster]; \
+           HealthCheck=/root/check %n; UpdateHealthy=5s; UpdateDeadline=90s; UpdateDrain=3s",
     ..PAIR
 };
 /// Forms one service with [`GREEN`].
 pub const BLUE: Workload = Workload {
     unit: "blue.service",
     file: "[Service]; ExecStart=/root/work hold 0-2; Restart=always; RestartSec=3; Environment=WARM_UP=15; \
-           [X-Muster]; Heartbeat=shop; HealthCheck=/root/check %n; Update=rolling; UpdateHealthy=5s; UpdateDeadline=60s",
+           [X-Muster]; Heartbeat=shop; HealthCheck=/root/check %n; UpdateHealthy=5s; UpdateDeadline=60s",
     operations: &[Start, Update, Update, BrokenUpdate],
 };
 pub const GREEN: Workload = Workload { unit: "green.service", ..BLUE };
@@ -297,7 +321,7 @@ pub const GREEN: Workload = Workload { unit: "green.service", ..BLUE };
 pub const SMALL_PAIR: Workload = Workload {
     unit: "small@.service",
     file: "[Service]; ExecStart=/root/work hold 0-2; Restart=always; RestartSec=3; Environment=WARM_UP=15; \
-           [X-Muster]; Replicas=2; Memory=300M; Heartbeat=yes; HealthCheck=/root/check %n",
+           [X-Muster]; Replicas=2; Memory=300M; HealthCheck=/root/check %n",
     operations: &[Start],
 };
 pub const OVERSIZED: Workload = Workload {
@@ -315,6 +339,7 @@ pub const SERVICE_GROUPS: &[&[Workload]] = &[
     &[BLUE, GREEN],
     &[SMALL_PAIR, OVERSIZED],
     &[WEB],
+    &[SITE],
     &[SURGING],
 ];
 
@@ -334,6 +359,10 @@ pub const DATA_GROUPS: &[&[Workload]] = &[
 pub const GROUPS: &[&[Workload]] = &[
     &[PLAIN],
     &[QUICK],
+    &[WORKER],
+    &[WORKERS],
+    &[SITE],
+    &[VAULT],
     &[GLOBAL],
     &[ONCE],
     &[GUARDED],
@@ -393,7 +422,7 @@ pub const STANDBY: Workload = Workload {
 pub const TUNED: Workload = Workload {
     unit: "tuned@.service",
     file: "[Service]; ExecStart=/root/work hold 0-3; Restart=always; RestartSec=3; Environment=WARM_UP=4; \
-           [X-Muster]; Replicas=3; Update=rolling; UpdateHealthy=3s; UpdateDeadline=30s; Heartbeat=yes; \
+           [X-Muster]; Replicas=3; UpdateHealthy=3s; UpdateDeadline=30s; \
            HealthCheck=/root/check %n; RestartOn=key:/muster/flags/config",
     operations: &[Start, Update, Scale(3), Scale(4)],
 };
@@ -402,7 +431,7 @@ pub const TUNED_GLOBAL: Workload = Workload {
     unit: "tuned-edge.service",
     file: "[Service]; ExecStart=/root/work hold 0-3; Restart=always; RestartSec=3; Environment=WARM_UP=4; \
            [X-Fleet]; Global=true; MachineMetadata=role=edge; \
-           [X-Muster]; Heartbeat=yes; HealthCheck=/root/check %n; RestartOn=key:/muster/flags/config",
+           [X-Muster]; HealthCheck=/root/check %n; RestartOn=key:/muster/flags/config",
     operations: &[Start],
 };
 
