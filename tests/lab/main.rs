@@ -27,6 +27,7 @@ mod contract;
 mod credentials;
 mod dashboard;
 mod data_directories;
+mod defaults;
 mod discovery;
 mod doctor;
 mod documentation;

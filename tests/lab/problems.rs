@@ -120,25 +120,18 @@ fn a_port_that_only_loopback_has(one: Machine<'_>) {
     one.write("/etc/systemd/system/echo.socket", "[Socket]\nListenStream=127.0.0.1:8500\nAccept=yes");
     one.write("/etc/systemd/system/echo@.service", "[Service]\nExecStart=/bin/true");
     one.ok(&["systemctl", "start", "echo.socket"]);
-    one.ok(&["sh", "-c", "echo 1 | muster secret set token"]);
-    let options = "Port=8500\nHealthCheck=tcp://127.0.0.1:8500\nHeartbeatTTL=3s\nSecret=token";
+    let options = "Port=8500\nHeartbeatTTL=3s\nHealthCheckStartPeriod=1s";
     start(one, "proxied", SLEEP, &format!("{options}\nProbePort=no"));
-    start(one, "stored", SLEEP, options);
-    wait_until_prints(one, "muster status", "stored.service passes its checks");
-    // Version 0.3.0 did not write these fields.
-    let strip = r#"key=/muster/units/stored.service
-        muster kv set $key "$(muster kv get $key | sed -E 's/,"(has_health_check|checked_port)":[^,}]*//g')""#;
-    one.ok(&["sh", "-ec", &format!("{strip}; echo 2 | muster secret set token")]);
     start(one, "hidden", SLEEP, options);
     wait_until_prints(
         one,
         "muster status",
-        "hidden.service passes its checks on m1, but 10.77.0.11:8500 refuses clients; compare Port= with where it listens, \
+        "hidden.service runs on m1, but 10.77.0.11:8500 refuses clients; compare Port= with where it listens, \
          or set ProbePort=no",
     );
     let status = one.ok(&["sh", "-c", "muster status || true"]);
-    assert_eq!(status.matches("passes its checks").count(), 1, "{status}");
-    one.ok(&["muster", "unit", "destroy", "hidden", "proxied", "stored"]);
+    assert_eq!(status.matches("refuses clients").count(), 1, "{status}");
+    one.ok(&["muster", "unit", "destroy", "hidden", "proxied"]);
     let adopt = "muster unit adopt echo.socket -m m1 --port 8500 --health-check tcp:8500";
     one.ok(&["sh", "-c", adopt]);
     wait_until_prints(one, "muster status", "adopt it with --no-probe-port");

@@ -8,7 +8,7 @@ use crate::common::TIMEOUT;
 use crate::common::lab::{Lab, Machine, binary, expect_success, wait_for};
 use crate::package::{build_packages, copy};
 
-const INIT: &str = "muster init admin@m1 admin@m2 admin@m3";
+pub const INIT: &str = "muster init admin@m1 admin@m2 admin@m3";
 const CLOSE_CONNECTIONS: &str = "for socket in $(find /tmp /run/user/$(id -u) -path '*/muster-ssh*' -type s 2>/dev/null); do ssh -qO exit -S $socket any; done";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const RELEASED_VERSION: &str = "0.4.0";
