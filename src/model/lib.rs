@@ -18,6 +18,7 @@ pub mod journal;
 pub mod lookup;
 pub mod migration;
 pub mod nearest;
+mod omitted;
 pub mod options;
 pub mod package_history;
 mod pattern;

@@ -726,6 +726,7 @@ mod tests {
             cluster.read_machines(entries);
             let errors = cluster.read_units(entries);
             timer_services::colocate_with_timers(&mut cluster.units);
+            muster_model::groups::link_units(&mut cluster.units);
             (cluster, errors)
         }
 

@@ -528,7 +528,7 @@ mod tests {
             )
         };
         assert_eq!(left(json!(["/var/lib/old", "log"]), json!(["/var/lib/new", "log"])), ["/var/lib/new"]);
-        assert!(left(json!([]), json!(["log"])).is_empty());
+        assert_eq!(left(json!([]), json!(["log"])), ["log"]);
     }
 
     #[test]

@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use muster_base::ids::{MachineId, UnitName};
 
+use crate::omitted::is_zero;
 use crate::options::local_data::DataLocation;
-use crate::records::unit::is_zero;
 use crate::{ASSIGNMENTS_DIR, Key};
 
 /// Directory of the [`Home`] records. It is inside the placements directory, so one watch sees both in order.

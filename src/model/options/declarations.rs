@@ -107,7 +107,7 @@ pub(crate) const UPDATE_OPTIONS: OptionGroup = OptionGroup(&[
     [
         "UpdateHealthy",
         "TIME",
-        "`30s` for the first copy, then `3s`",
+        "30 s for the first copy, then 3 s",
         "time for which a new copy must be healthy",
     ],
     ["UpdateDeadline", "TIME", "10 min plus `UpdateHealthy=`", "time limit for that"],

@@ -22,8 +22,8 @@ use serde::{Deserialize, Serialize};
 
 use muster_base::ids::{SecretName, UnitName};
 
+use super::omitted::is_zero;
 use super::records::job::JobOptions;
-use super::records::unit::is_zero;
 use super::unitfile::{self, OptionsError, UnitFileEntry, UnitFileError};
 use super::unitfile::{command_line, quadlet};
 use affinity::Affinity;

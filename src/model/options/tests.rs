@@ -217,17 +217,18 @@ fn the_manual_lists_the_declared_options() {
 fn a_documented_default_has_the_same_effect_as_no_option() {
     let effects = |line: &str| {
         let unit = unit("web@.service");
-        let text =
-            format!("[X-Muster]\nReplicas=10\nUpdate=rolling\nHeartbeat=yes\nHealthCheck=tcp:80\n{line}");
+        let text = format!("[X-Muster]\nReplicas=10\nPort=80\n{line}");
         let options = UnitOptions::parse(&unit, &text).unwrap();
         let (update, beat) =
             (options.update.clone().unwrap(), heartbeat::parse_options(&unit, &text).unwrap());
         let failures = (options.on_failure, options.failure_limit.unwrap_or(failure::DEFAULT_FAILURE_LIMIT));
         let placement = (options.is_sticky(), options.resources.priority, options.resources.preempt);
         let steps = (update.max_unavailable(10), update.max_surge(10), update.reverts_on_failure());
-        let start = beat.unwrap().start_period.unwrap_or(crate::records::health::DEFAULT_START_PERIOD);
+        let beat = beat.unwrap();
+        let start = beat.start_period.unwrap_or(crate::records::health::DEFAULT_START_PERIOD);
         let times = (update.min_healthy_time(), update.drain_time(), start);
-        (failures, placement, steps, times, partition::parse_policy(&unit, &text).unwrap().0)
+        let partition = partition::parse_policy(&unit, &text).unwrap().0;
+        (failures, placement, steps, times, partition, update.strategy, beat.probed_port())
     };
     let mut count = 0;
     let declared = GROUPS.into_iter().flat_map(|(_, group)| group.0);
@@ -236,7 +237,7 @@ fn a_documented_default_has_the_same_effect_as_no_option() {
         assert_eq!(effects(&format!("{name}={value}")), effects(""), "{name}");
         count += 1;
     }
-    assert_eq!(count, 12);
+    assert_eq!(count, 11);
 }
 
 #[test]
@@ -256,7 +257,7 @@ fn options(lines: &str) -> Result<UnitOptions, UnitFileError> {
 fn a_unit_without_options_may_run_anywhere() {
     assert_eq!(
         UnitOptions::parse(&unit("a.service"), "[Unit]\nConflicts=b.service").unwrap(),
-        UnitOptions::default()
+        UnitOptions { parser: PARSER_VERSION, update: Some(Box::default()), ..UnitOptions::default() }
     );
 }
 
@@ -389,7 +390,7 @@ fn patterns_match_as_in_fleet() {
 fn options_survive_a_round_trip_and_leave_out_what_is_empty() {
     let options = options("Conflicts=a*").unwrap();
     let json = serde_json::to_string(&options).unwrap();
-    assert_eq!(json, r#"{"conflicts":["a*"]}"#);
+    assert_eq!(json, r#"{"parser":1,"conflicts":["a*"],"update":{"strategy":"rolling"}}"#);
     assert_eq!(serde_json::from_str::<UnitOptions>(&json).unwrap(), options);
     assert_eq!(serde_json::from_str::<UnitOptions>("{}").unwrap(), UnitOptions::default());
 }

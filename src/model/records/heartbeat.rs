@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use muster_base::ids::{MachineId, NameError, UnitName};
 
 use crate::bounded::bounded_records;
+use crate::omitted::is_zero;
 use crate::{HEARTBEATS_DIR, MACHINES_DIR, RecordTime};
 
 /// Name of a heartbeat, often a unit name.
@@ -59,10 +60,6 @@ pub struct HeartbeatCounters {
     /// Number of times the main process changed.
     #[serde(skip_serializing_if = "is_zero")]
     pub restarts: u64,
-}
-
-fn is_zero(count: &u64) -> bool {
-    *count == 0
 }
 
 /// Service discovery data published with a heartbeat.

@@ -78,7 +78,7 @@ fn unit_records_round_trip() {
     );
     assert_round_trip::<SchedulerLease>(
         json!({"holder": "m1", "since": "s"}),
-        &json!({"holder": "m1", "since": "s"}),
+        &json!({"holder": "m1", "since": "s", "term": 0}),
         &["holder", "since"],
     );
 }

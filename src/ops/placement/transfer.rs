@@ -438,7 +438,7 @@ impl GroupTransfer {
         UncopiedPath::find(self.locations.iter().map(|(unit, location)| (unit, location)), &self.order.data)
     }
 
-    /// Returns the sticky units that leave a volume behind, or any other path if nothing of theirs is copied.
+    /// Returns the sticky units that leave data behind, or any other path if nothing of theirs is copied.
     pub fn empty_starts(&self, cluster: &ClusterState) -> Vec<UnitName> {
         let has_copy = |unit: &UnitName| {
             let mut own = self.locations.iter().filter(|(owner, _)| owner == unit);
@@ -446,8 +446,8 @@ impl GroupTransfer {
         };
         let misses_data = |UncopiedPath { unit, path }: &UncopiedPath| {
             cluster.units.get(unit).is_some_and(|record| {
-                let is_volume = record.options.data.iter().any(|named| expand_location(unit, named) == *path);
-                record.options.is_sticky() && (is_volume || !has_copy(unit))
+                let is_data = record.options.data.iter().any(|named| expand_location(unit, named) == *path);
+                record.options.is_sticky() && (is_data || !has_copy(unit))
             })
         };
         let mut units =
@@ -577,10 +577,11 @@ mod tests {
     }
 
     #[test]
-    fn a_sticky_unit_starts_empty_if_it_leaves_a_volume_or_nothing_of_it_is_copied() {
+    fn a_sticky_unit_starts_empty_if_it_leaves_data_or_nothing_of_it_is_copied() {
         for (lines, uncopied, starts_empty) in [
             ("ReadWritePaths=/var/lib/db", 1, true),
-            ("ReadWritePaths=/var/lib/db\nStateDirectory=other", 1, false),
+            ("ReadWritePaths=/var/lib/db\nStateDirectory=other", 1, true),
+            ("ReadWritePaths=/var/log/db\nStateDirectory=other", 1, false),
             ("[Container]\nImage=i\nVolume=/srv/db:/a\nVolume=conf:/b", 1, true),
             ("ReadWritePaths=/var/lib/app/db", 0, false),
             ("", 0, false),

@@ -29,6 +29,19 @@ pub(crate) fn add_job_steps(
     plan.recheck_after
 }
 
+/// Appends the ends of trials to `actions`. Returns the time until the next one is due. `now` is monotonic.
+pub(crate) fn add_trial_ends(
+    cluster: &ClusterState,
+    actions: &mut Vec<PlacementAction>,
+    timers: &mut move_trials::TrialTimers,
+    now: Duration,
+) -> Option<Duration> {
+    let (mut ended, wait) = move_trials::ended_trials(cluster, timers, now);
+    ended.retain(|unit| actions.iter().all(|action| action.clone().into_unit() != *unit));
+    actions.extend(ended.into_iter().map(|unit| PlacementAction::EndTrial { unit }));
+    wait
+}
+
 /// Returns the placement record that results from `action`; `None` deletes the placement.
 pub(crate) fn placement_record(
     action: PlacementAction,

@@ -11,7 +11,6 @@ use muster_model::records::unit::MoveTrial;
 
 use crate::cluster::ClusterState;
 use crate::first_seen::FirstSeenTracker;
-use crate::placement::PlacementAction;
 use crate::placement::planner::constraints::eviction_reason;
 
 /// The serving copies on trial, each with the generation of its placement and its process.
@@ -39,13 +38,12 @@ pub(crate) fn way_back<'a>(cluster: &'a ClusterState, unit: &UnitName) -> Option
     (can_start && !cluster.shutting_down.contains(from)).then_some(from)
 }
 
-/// Adds the ends of trials to `actions`. Returns the time until the next one is due. `now` is monotonic.
-pub(crate) fn add_trial_ends(
+/// Returns the units whose trial has ended, and the time until the next one does. `now` is monotonic.
+pub(crate) fn ended_trials(
     cluster: &ClusterState,
-    actions: &mut Vec<PlacementAction>,
     timers: &mut TrialTimers,
     now: Duration,
-) -> Option<Duration> {
+) -> (Vec<UnitName>, Option<Duration>) {
     let (mut ended, mut serving) = (Vec::new(), Vec::new());
     for (unit, placement) in cluster.placements.iter().filter(|(_, placement)| placement.trial.is_some()) {
         let Some(id) = &placement.machine else { continue };
@@ -69,7 +67,5 @@ pub(crate) fn add_trial_ends(
             None => ended.push(unit),
         }
     }
-    ended.retain(|unit| actions.iter().all(|action| action.clone().into_unit() != *unit));
-    actions.extend(ended.into_iter().map(|unit| PlacementAction::EndTrial { unit }));
-    waits.into_iter().min()
+    (ended, waits.into_iter().min())
 }

@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use muster_base::ids::{MachineId, UnitName};
 
-use super::{DesiredUnitState, PlacedVersion, UnitJobType, UnitState, is_zero};
+use super::{DesiredUnitState, PlacedVersion, UnitJobType, UnitState};
+use crate::omitted::is_zero;
 use crate::options::update_policy::DEFAULT_DRAIN_TIME;
 use crate::records::conditions::ConditionState;
 use crate::stops::StopReason;

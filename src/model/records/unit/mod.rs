@@ -2,6 +2,7 @@
 
 mod assignment;
 mod cause;
+mod moves;
 
 use core::net::SocketAddr;
 use std::collections::BTreeMap;
@@ -19,6 +20,7 @@ use super::job::JobState;
 use crate::ActiveState;
 use crate::RecordTime;
 use crate::bounded::bounded_records;
+use crate::omitted::is_zero;
 use crate::options::UnitOptions;
 use crate::options::failure::FailureHistory;
 use crate::options::resources::ResourceAmounts;
@@ -26,6 +28,7 @@ use crate::options::update_policy::UpdatePolicy;
 
 pub use assignment::{AssignmentRecord, UNBOUNDED_STOP_SECONDS};
 pub use cause::PlacementCause;
+pub use moves::{FailedMoves, MoveTrial};
 
 /// Desired state of a unit, as in fleet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -229,10 +232,6 @@ pub struct VersionOrigin {
     pub versions: Vec<UnitRecord>,
 }
 
-pub(crate) fn is_zero(number: &u64) -> bool {
-    *number == 0
-}
-
 impl UpdateRequest {
     pub fn oldest_version(&self) -> u64 {
         self.previous.first().map_or(self.id, |oldest| oldest.id)
@@ -338,16 +337,6 @@ pub struct PlacementRecord {
     pub job: Option<JobState>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub conditions: Option<Box<ConditionState>>,
-}
-
-/// The move of a [lone worker](UnitRecord::is_lone_worker), until a new copy has stayed up. If the unit has had to return, this
-/// lasts for as long as its machine is drained, and keeps the unit there.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MoveTrial {
-    /// The machine on which the unit has run before.
-    pub from: MachineId,
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub failed: FailedMoves,
 }
 
 /// Why a placed unit starts again. `since` is the time of the decision.
@@ -478,9 +467,6 @@ pub struct UnitState {
 }
 
 bounded_records!(UnitState);
-
-/// The machines on which the new copy of a moving unit did not become healthy, each with the reason.
-pub type FailedMoves = BTreeMap<MachineId, String>;
 
 /// Start of [`UnitState::error`] for a unit that systemd has skipped because of a condition.
 pub const UNMET_CONDITION_PREFIX: &str = "not started: ";

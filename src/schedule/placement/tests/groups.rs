@@ -314,7 +314,9 @@ fn data_that_a_group_no_longer_names_is_unused_and_stays_behind_in_a_move() {
     let (mut cluster, db) = (cluster(&["m1"]), unit("db.service"));
     for version in [1, 2] {
         start(&mut cluster, "db.service", &format!("[Service]; StateDirectory=db{version}; {STICKY}"));
-        start(&mut cluster, "web.service", &format!("[Service]; StateDirectory=web{version}; {WEB}"));
+        // Without that option, the unit would have a home of its own.
+        let web = format!("[Service]; StateDirectory=web{version}; {WEB}; [X-Muster]; OnFailure=move");
+        start(&mut cluster, "web.service", &web);
         settle(&mut cluster);
     }
     assert_eq!(Vec::from_iter(homes::unused_data(&cluster, &db)), ["/var/lib/db1", "/var/lib/web1"]);
@@ -385,7 +387,7 @@ fn a_home_outlasts_a_file_that_may_be_reverted() {
     let previous =
         serde_json::json!({"id": 1, "hash": "g", "partition": "keep", "options": {"sticky": true}});
     record.update = serde_json::from_value(serde_json::json!({"id": 2, "previous": [previous]})).unwrap();
-    record.options.sticky = None;
+    record.options.sticky = Some(false);
     assert_eq!(homes::plan_homes(&cluster, &BTreeMap::new()), []);
     let done = serde_json::json!({"target": 2, "stable": 2, "phase": "done"});
     cluster.updates.insert(db.clone(), serde_json::from_value(done).unwrap());

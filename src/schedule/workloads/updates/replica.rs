@@ -131,6 +131,17 @@ pub(crate) struct ReplicaTimers {
 }
 
 impl ReplicaTimers {
+    /// Returns whether systemd has restarted a replica since its first report for its placement.
+    fn has_crashed(&mut self, replica: &Replica, state: &UnitState) -> bool {
+        if !replica.is_confirmed || state.hash != replica.hash {
+            return false;
+        }
+        let key = (replica.id.clone(), state.generation);
+        let first = self.first_restart_counts.entry(key).or_insert(state.restarts);
+        *first = state.restarts.min(*first);
+        state.restarts > *first
+    }
+
     /// Returns the state of the replicas in `reports`, in the same order. `now` is monotonic.
     pub(super) fn evaluate_replicas(
         &mut self,
@@ -155,12 +166,7 @@ impl ReplicaTimers {
             {
                 replica.health = health_of_port(cluster, progress, (copy, state), reports);
             }
-            if let Some(state) = state.filter(|state| replica.is_confirmed && state.hash == replica.hash) {
-                let key = (copy.id.clone(), state.generation);
-                let first = self.first_restart_counts.entry(key).or_insert(state.restarts);
-                *first = state.restarts.min(*first);
-                replica.has_crashed = state.restarts > *first;
-            }
+            replica.has_crashed = state.is_some_and(|state| self.has_crashed(&replica, state));
             let healthy = Healthy { main_pid: state.and_then(|state| state.main_pid) };
             let current = [
                 (healthy, replica.health == ReplicaHealth::Healthy),
