@@ -14,6 +14,7 @@ use muster_client::{Client, MemberInfo, MemberStatus, MemberStatuses, Reachabili
 use muster_cluster::ClusterView;
 use muster_cluster::patch::child_names;
 use muster_enrollment::certificates::{indicates_machine_removed, is_rejected_by_members};
+use muster_format::CURRENT_VERSION;
 use muster_heartbeat::expected::{ExpectationStatus, read_statuses};
 use muster_model::REBOOT_DIR;
 use muster_model::journal::{JournalQuery, JournalSelector, STORE_TOPIC};
@@ -233,9 +234,9 @@ fn check_versions(view: &ClusterView, members: Option<MemberStatuses>) -> Findin
     }
     let mut descriptions: Vec<String> =
         others.iter().map(|(version, names)| format!("{} on {}", version, names.join(", "))).collect();
-    // A member reports only its release series.
+    // A member reports only the version of its data format, which not every release raises.
     descriptions.extend(members.iter().flat_map(|it| &it.members).filter_map(|status| {
-        let series = status.version.as_ref().filter(|it| !own_version.starts_with(&format!("{it}.")))?;
+        let series = status.version.as_ref().filter(|format| **format != CURRENT_VERSION.to_string())?;
         Some(format!("{series} on store member {}", status.member.name))
     }));
     match descriptions.is_empty() {
