@@ -274,7 +274,7 @@ pub async fn dns(size: usize) {
     };
 
     let (probe, cpu) = (LatencyProbe::dns(), cpu_seconds(server.pid()));
-    cluster.start_units(size * UNITS_PER_MACHINE, "[X-Muster]\nHeartbeat=web\nPort=%i\n").await;
+    cluster.start_units(size * UNITS_PER_MACHINE, "[X-Muster]\nHeartbeat=web\nPort=%i\nProbePort=no\n").await;
     wait_for(&cluster.store.client, MACHINES_DIR, |tree| {
         tree.files.keys().filter(|key| key.contains("/beats/")).count() == cluster.unit_count
     })

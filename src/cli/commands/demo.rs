@@ -28,10 +28,10 @@ const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 /// Exit status that shells report for a process killed by SIGTERM.
 const SIGTERM_EXIT_STATUS: u8 = 143;
 
-/// Names and contents of the demo's units: a replicated template and a single service.
+/// Names and contents of the demo's units: a replicated template and a single service. No process opens their ports.
 const DEMO_UNITS: [(&str, &str); 2] = [
-    ("web@.service", "[Service]\nExecStart=/usr/bin/web\n\n[X-Muster]\nReplicas=4\nHeartbeat=yes\nPort=80\n"),
-    ("database.service", "[Service]\nExecStart=/usr/bin/database\n\n[X-Muster]\nHeartbeat=yes\nPort=5432\n"),
+    ("web@.service", "[Service]\nExecStart=/usr/bin/web\n\n[X-Muster]\nReplicas=4\nPort=80\nProbePort=no\n"),
+    ("database.service", "[Service]\nExecStart=/usr/bin/database\n\n[X-Muster]\nPort=5432\nProbePort=no\n"),
 ];
 
 /// Run a simulated cluster on this computer, without root or systemd.
