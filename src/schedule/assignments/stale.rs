@@ -32,6 +32,17 @@ fn may_run_during_move(cluster: &ClusterState, unit: &UnitName, record: &UnitRec
     record.may_overlap() && (record.desired == DesiredUnitState::Launched || is_triggered())
 }
 
+/// Returns whether a unit starts on machine `to` without waiting for its copy on `id`, because that machine is or was absent.
+/// The old copy is then all that is left if the new one fails.
+fn could_not_stop_first(cluster: &ClusterState, (unit, id): (&UnitName, &MachineId), to: &MachineId) -> bool {
+    let launched =
+        |id| cluster.assignment(id, unit).filter(|assigned| assigned.desired == DesiredUnitState::Launched);
+    cluster.units[unit].desired == DesiredUnitState::Launched
+        && launched(id).is_some_and(|old| {
+            !cluster.machines.contains_key(id) || old.moved_to.as_ref() == Some(to) && launched(to).is_some()
+        })
+}
+
 /// Returns whether `unit` must stay loaded on machine `id` so that a timer, path or socket unit can activate it. The
 /// scheduler does not know which unit a timer activates. It therefore checks whether `MachineOf=` links `unit` to any
 /// timer, path or socket unit that runs on the machine.
@@ -145,12 +156,17 @@ pub(super) fn stale_assignment_action(
                 .and_then(|placement| Some((placement, placement.machine.as_ref()?)))
             {
                 // Prefer a brief overlap of two copies to downtime, if the unit allows it.
-                Some((placement, to)) if may_run_during_move(cluster, unit, record) => AssignmentRecord {
-                    desired: DesiredUnitState::Launched,
-                    generation: placement.generation,
-                    moved_to: Some(to.clone()),
-                    ..revoked()
-                },
+                Some((placement, to))
+                    if may_run_during_move(cluster, unit, record)
+                        || record.is_lone_worker() && could_not_stop_first(cluster, (unit, id), to) =>
+                {
+                    AssignmentRecord {
+                        desired: DesiredUnitState::Launched,
+                        generation: placement.generation,
+                        moved_to: Some(to.clone()),
+                        ..revoked()
+                    }
+                }
                 Some(_) => revoked(),
                 None if has_stopped && assigned.is_some_and(is_leaving) => revoked(),
                 None if is_useless_while_pending(cluster, id, (unit, record), assigned) => revoked(),
