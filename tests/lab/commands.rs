@@ -99,7 +99,7 @@ fn replicas_scale_up_and_down(machine: Machine<'_>) {
         machine.write("/root/rep@.service", text);
         expect_exit(machine, 0, &["muster", "unit", "start", "--replace", "/root/rep@.service"])
     };
-    assert!(replaced(&format!("{text}4")).contains("4 active"));
+    assert!(replaced(&format!("{text}4\nUpdateHealthy=0")).contains("updated to revision 2"));
     // An unreadable template record stops no replica and can be destroyed.
     expect_exit(machine, 0, &["muster", "kv", "set", "/muster/units/rep@.service", "nonsense"]);
     let listed = machine.ok(&["muster", "unit", "ls"]);

@@ -222,7 +222,10 @@ fn an_earlier_location_during_a_pending_move_asks_about_its_data() {
 #[test]
 fn a_move_without_data_also_holds_for_the_former_name_of_a_member() {
     check(async || {
-        launch(&[Workload { file: LEDGER.file, ..VAULT }, TELLER]).await;
+        // Without this option, each name would have a home of its own.
+        let teller =
+            Workload { file: format!("{}; [X-Muster]; OnFailure=move", TELLER.file).leak(), ..TELLER };
+        launch(&[Workload { file: LEDGER.file, ..VAULT }, teller]).await;
         // The new name never starts on the first home, because its location has vanished.
         run(DeleteData(1, seconds(60))).await;
         complete(TELLER, Rename { keeps_machine: false }).await;
@@ -232,6 +235,6 @@ fn a_move_without_data_also_holds_for_the_former_name_of_a_member() {
         complete(VAULT, Move(2)).await;
         require!(machines("new-teller.service") == [2], "the new name does not run on the target");
         run(Unit(name("new-teller.service"), Do::Destroy)).await;
-        launch(&[TELLER]).await;
+        launch(&[teller]).await;
     });
 }

@@ -12,7 +12,8 @@ use muster_model::{placement_key, unit_record_key};
 use crate::faults::Fault::*;
 use crate::operations::Operation::*;
 use crate::operations::UnitOperation::{self, BrokenUpdate, Destroy, Move, RestartInSteps, Rollback, Update};
-use crate::process::Role::Agent;
+use crate::process::Process;
+use crate::process::Role::{Agent, Operator};
 use crate::scenarios::{check, check_with, launch, usual};
 use crate::script::*;
 use crate::systemd::{State, name};
@@ -117,8 +118,8 @@ fn the_data_of_a_destroyed_unit_stays_listed_when_a_unit_without_data_takes_its_
         submit_on(2, &[Workload { file: WORKER.file, ..VAULT }]).await;
         wait(10).await;
         require!(with(|world| machines(world, VAULT)) == [2], "the old data has bound the new unit");
-        let cluster =
-            muster_ops::preview::load_cluster(&crate::services::client(None)).await.expect("a store");
+        let read = async { muster_ops::preview::load_cluster(&crate::services::client(None)).await };
+        let cluster = Process::new(None, Operator).enter(read).await.expect("a store");
         let left = muster_ops::left_behind::list(&cluster);
         require!(left.iter().any(|left| left.data.contains("/var/lib/vault")), "the list is {left:?}");
     });

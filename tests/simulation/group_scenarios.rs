@@ -186,7 +186,7 @@ fn a_replica_that_starts_while_it_is_scaled_away_gets_its_home() {
 }
 
 #[test]
-fn a_unit_that_waits_for_its_drained_home_leaves_it_if_its_old_file_is_gone() {
+fn a_unit_that_waits_for_its_drained_home_gets_its_new_file_there() {
     check(async || {
         launch(&[LEDGER]).await;
         inject(1, PowerCut(seconds(40)));
@@ -194,7 +194,11 @@ fn a_unit_that_waits_for_its_drained_home_leaves_it_if_its_old_file_is_gone() {
         run(Drain(1, true)).await;
         change(LEDGER, UnitOperation::Update).await;
         wait(40).await;
-        assert!(with(|world| world.store.keys(&model::unit_states_dir(&id(1))).is_empty()));
+        let hash = with(|world| crate::update_scenarios::stored(world, LEDGER)).hash;
+        let state = with(|world| {
+            world.store.text(&model::unit_state_key(&id(1), &name(LEDGER.unit))).map(String::from)
+        });
+        require!(state.is_some_and(|state| state.contains(&hash)), "m1 does not have the new file");
     });
 }
 
