@@ -4,6 +4,8 @@ use crate::common::TIMEOUT;
 use crate::common::lab::{Lab, Machine, wait_for};
 
 const DAEMON: &str = "[Service]\nExecStart=/bin/sleep infinity";
+/// A service whose update ends with its start, and stays if that fails.
+const HASTY: &str = "[X-Muster]\nUpdateHealthy=0\nAutoRevert=no\n[Service]\nExecStart=/bin/sleep infinity";
 
 #[track_caller]
 fn sh(machine: Machine<'_>, script: &str) -> String {
@@ -19,7 +21,7 @@ fn wait_until(machine: Machine<'_>, script: &str) {
 fn services_are_announced_at_the_address_that_reaches_the_store() {
     let lab = Lab::up(1);
     let one = lab.machine(1);
-    one.write("/root/web.service", &format!("{DAEMON}\n[X-Muster]\nHeartbeat=yes\nPort=80"));
+    one.write("/root/web.service", &format!("{DAEMON}\n[X-Muster]\nPort=80\nProbePort=no"));
     sh(one, "muster unit start /root/web.service; muster heartbeat beat own --ttl 1h --port 80");
     sh(one, "ip link add br7 type bridge; ip address add 10.0.3.1/24 dev br7; ip link set br7 up");
     // `added` is an address whose publication shows that the agent has chosen again.
@@ -62,12 +64,12 @@ fn dependents_run_again_after_their_dependency() {
 fn start_a_database_with_dependents(one: Machine<'_>) {
     let needs_db = "[Unit]\nRequires=db.service\nAfter=db.service\nStartLimitIntervalSec=0";
     sh(one, "mkdir /root/app");
-    one.write("/root/app/db.service", &format!("{DAEMON}\n"));
-    one.write("/root/app/web.service", &format!("{needs_db}\n{DAEMON}\n[X-Fleet]\nMachineOf=db.service\n"));
+    one.write("/root/app/db.service", &format!("{HASTY}\n"));
+    one.write("/root/app/web.service", &format!("{needs_db}\n{HASTY}\n[X-Fleet]\nMachineOf=db.service\n"));
     // Its start comes before the socket's in the alphabet, and pulls in the socket's service.
     one.write(
         "/root/app/api.service",
-        &format!("[Unit]\nRequires=web.service\nStartLimitIntervalSec=0\n{DAEMON}\n"),
+        &format!("[Unit]\nRequires=web.service\nStartLimitIntervalSec=0\n{HASTY}\n"),
     );
     one.write("/root/app/part.service", &format!("[Unit]\nPartOf=web.service\n{DAEMON}"));
     one.write("/root/db.socket", "[Unit]\nPartOf=db.service\n[Socket]\nListenStream=/run/db.sock");
@@ -92,18 +94,18 @@ fn dependents_wait_for_a_stopped_or_broken_dependency(one: Machine<'_>) {
     wait_until(one, "muster unit status web | grep 'stopped until db.service runs again'");
     wait_until(one, "{ muster status || :; } | grep 'web.service is waiting.*muster unit start db.service'");
     assert!(!one.succeeds(&["systemctl", "is-active", "db"]));
-    one.write("/root/db.service", &format!("{DAEMON}\nExecStartPre=/bin/false"));
+    one.write("/root/db.service", &format!("{HASTY}\nExecStartPre=/bin/false"));
     assert!(!one.succeeds(&["muster", "unit", "start", "--replace", "/root/db.service"]));
     sh(one, "muster unit start --replace /root/app/db.service");
     wait_until(one, DEPENDENTS_RUN);
 }
 
 fn one_apply_repairs_a_dependency_and_its_dependents(one: Machine<'_>) {
-    one.write("/root/app/db.service", &format!("{DAEMON}\nExecStartPre=/bin/false"));
+    one.write("/root/app/db.service", &format!("{HASTY}\nExecStartPre=/bin/false"));
     sh(one, "systemctl reset-failed");
     assert!(!one.succeeds(&["muster", "apply", "/root/app"]));
     wait_until(one, "muster unit status web | grep 'stopped until db.service runs again'");
-    one.write("/root/app/db.service", &format!("{DAEMON}\nExecStartPre=/bin/true"));
+    one.write("/root/app/db.service", &format!("{HASTY}\nExecStartPre=/bin/true"));
     sh(one, "muster apply /root/app; systemctl is-active web");
     wait_until(one, DEPENDENTS_RUN);
 }
@@ -133,7 +135,7 @@ fn a_drain_keeps_the_old_copy_until_a_new_one_is_healthy() {
         "ExecStart=/bin/sh -c 'test -e /etc/healthy && exec sleep infinity'\nRestart=always\nRestartSec=3";
     one.write("/root/db.service", DAEMON);
     one.write("/root/web.service", &format!("{DAEMON}\n{check}\nHeartbeatTTL=60"));
-    one.write("/root/crash.service", &format!("[Service]\n{crash}"));
+    one.write("/root/crash.service", &format!("[Service]\n{crash}\n[X-Muster]\nHeartbeat=yes"));
     one.write("/root/sick@.service", &format!("{follows}\n{DAEMON}\n{check}\nReplicas=1\nUpdateHealthy=1"));
     three.write("/etc/healthy", "");
     sh(one, "touch /etc/healthy; muster machine cordon m2; muster machine cordon m3");
@@ -182,7 +184,7 @@ fn an_order_says_when_it_leaves_a_service_without_a_serving_copy() {
     assert_eq!(sh(one, "muster kv ls /muster/units"), "/muster/units/web@.service");
     wait_until(one, "test $(muster heartbeat ls web | grep -c web@) = 2");
     let plan = sh(one, "echo '#' >>/root/app/web@.service; muster apply --dry-run /root/app || test $? = 2");
-    assert!(plan.contains("2 copies restart together; Update=rolling"), "{plan}");
+    assert!(plan.contains("rolling update") && !plan.contains("together"), "{plan}");
 
     sh(one, "touch /run/sick-1");
     wait_until(one, "muster unit ls | grep 'web@1.*unhealthy'");

@@ -339,7 +339,8 @@ fn units_are_loaded_and_unloaded(machine: Machine<'_>) {
 }
 
 fn unit_files_are_replaced(machine: Machine<'_>) {
-    let text = |seconds: u32| format!("[Service]\nExecStart=/bin/sleep {seconds}");
+    let text =
+        |seconds: u32| format!("[Service]\nExecStart=/bin/sleep {seconds}\n[X-Muster]\nUpdateHealthy=0");
     machine.write("/root/t@.service", &text(1001));
     machine.ok(&["muster", "unit", "submit", "/root/t@.service"]);
     machine.ok(&["muster", "unit", "start", "t@{1..2}"]);

@@ -146,7 +146,7 @@ fn apply_runs_the_migration_first(one: Machine<'_>, four: Machine<'_>) {
         );
         write_unit(one, four, "site/migrate", &migration, "");
         let front = format!("ExecStartPre=/bin/sh -c 'echo f{version} >>/run/order'\n{DAEMON}");
-        write_unit(one, four, "site/front", &front, "WaitFor=unit:migrate.service");
+        write_unit(one, four, "site/front", &front, "WaitFor=unit:migrate.service\nUpdateHealthy=0");
         prints(one, "muster apply /root/site", status == 0, "waits for unit:migrate.service");
     }
     prints(

@@ -15,7 +15,7 @@ WantedBy=multi-user.target
 [X-Muster]
 Replicas=2
 MaxPerMachine=1
-Heartbeat=yes
+Sticky=no
 HealthCheck=http://127.0.0.1:808%i/";
 
 /// Starts a registry on the machine's loopback address, with the account me:secret and the image `app:2`.
@@ -238,7 +238,7 @@ fn old_version_runs_until_the_image_is_pulled(m1: Machine<'_>) {
             "[Container]\nImage={image}\nNetwork=host\nRunInit=true\nExec=httpd -f -p 8090 -h /www\n\
              PodmanArgs=--tls-verify=false\n\
              [Service]\nLoadCredential=registry:/etc/registry.json\nEnvironment=REGISTRY_AUTH_FILE=%d/registry\n\
-             [X-Fleet]\nMachineID=m1"
+             [X-Fleet]\nMachineID=m1\n[X-Muster]\nUpdateHealthy=0"
         );
         m1.write("/root/app.container", &text);
         m1.ok(&["muster", "unit", "start", "--replace", wait, "/root/app"]);

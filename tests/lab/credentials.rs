@@ -48,6 +48,7 @@ Secret=db,target=password,uid=1000,mode=0400
 Secret=line,type=env,target=LINE
 Secret=own
 [X-Muster]
+UpdateHealthy=0
 Secret=db line token
 SecretEnvironment=AGAIN=line";
 

@@ -8,8 +8,7 @@ use common::lab::{Lab, Machine, expect_success, wait_for};
 use common::{TIMEOUT, skip};
 
 const STORE_URL: &str = "http://10.77.0.1:2379";
-const CONFLICTING_UNIT: &str =
-    "[Service]\nExecStart=/bin/sleep infinity\n[X-Fleet]\nConflicts=web@*.service\n";
+const CONFLICTING_UNIT: &str = "[Service]\nExecStart=/bin/sleep infinity\n[X-Fleet]\nConflicts=web@*.service\n[X-Muster]\nUpdateHealthy=0\n";
 
 /// An etcd on the host that the lab machines can reach. Killed on drop.
 struct Etcd {

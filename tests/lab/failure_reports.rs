@@ -44,8 +44,8 @@ fn apply_waits_for_the_first_check(machine: Machine<'_>) {
         status == 1 && output.contains("fails its health check") && output.contains("a miracle"),
         "{output}"
     );
-    let (status, output) = apply("sleep 1; exec busybox httpd -f -p 8001 -h /etc", "");
-    assert!(status == 0 && output.contains("web@.service: healthy"), "{output}");
+    let (status, output) = apply("sleep 1; exec busybox httpd -f -p 8001 -h /etc", "UpdateHealthy=0");
+    assert!(status == 0 && output.contains("web@.service: updated to revision 2"), "{output}");
     machine.ok(&["muster unit destroy web@ && systemd-run busybox httpd -f -p 8001 -h /etc"]);
     let (status, output) = apply("sleep 0.3; exec busybox httpd -f -p 8001", "");
     assert!(status == 1 && output.contains("Address already in use"), "{output}");

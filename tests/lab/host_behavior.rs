@@ -122,7 +122,7 @@ fn commands_warn_only_with_a_reason(one: Machine<'_>) {
         "cd /root && muster unit submit echo@.service && muster unit submit echo.socket",
         "neither copy /var/lib/echo",
     );
-    start(one, "port.service", &format!("{SLEEP}\n[X-Muster]\nHeartbeat=yes\nPort=7008"));
+    start(one, "port.service", &format!("{SLEEP}\n[X-Muster]\nHeartbeat=yes\nUpdateHealthy=0\nPort=7008"));
     assert_prints(
         one,
         "sed -i /Port/d /root/port.service && muster unit start --replace /root/port.service",

@@ -26,8 +26,9 @@ pub fn publish(machine: Machine<'_>, version: &str, tag: &str) {
 
 /// Writes `/root/site.container`.
 pub fn write_container(machine: Machine<'_>, tag: &str) {
-    let unit =
-        format!("[Container]\nImage={REPOSITORY}:{tag}\nExec=sleep infinity\nNetwork=none\nRunInit=true");
+    let unit = format!(
+        "[Container]\nImage={REPOSITORY}:{tag}\nExec=sleep infinity\nNetwork=none\nRunInit=true\n[X-Muster]\nUpdateHealthy=0"
+    );
     machine.write("/root/site.container", &unit);
 }
 

@@ -75,7 +75,7 @@ fn a_drain_moves_a_finished_job_with_its_trigger(one: Machine<'_>, two: Machine<
 }
 
 fn a_replaced_file_loses_its_install_links(one: Machine<'_>) {
-    start(one, 0, "app.service", DAEMON);
+    start(one, 0, "app.service", &format!("{DAEMON}\n[X-Muster]\nUpdateHealthy=0"));
     assert!(!one.succeeds(&["test", "-L", "/run/systemd/system/app.target.requires/app.service"]));
     start(one, 0, "next.service", &format!("{DAEMON}\n[Install]\nAlias=app-m1.service"));
 }

@@ -114,7 +114,7 @@ fn an_interrupted_rotation_finishes_under_load(lab: &Lab) {
 
 fn a_wrong_password_reverts_after_one_replica(lab: &Lab) {
     let (one, before) = (lab.machine(1), replica_invocations(lab));
-    one.write("/root/a.service", &format!("{SLEEP}Secret=db"));
+    one.write("/root/a.service", &format!("{SLEEP}Secret=db\nAutoRevert=no"));
     one.write("/root/once.service", "[Service]\nType=oneshot\nExecStart=/bin/true\n[X-Muster]\nSecret=db");
     expect(one, "muster unit start a.service once.service", 0, "");
     expect(one, &set("wrong", "db --on role=typo"), 1, "nothing was changed");
