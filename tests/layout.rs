@@ -34,6 +34,7 @@ const PURE_MODULES: &[&str] = &[
     "raft/peer/identity",
     "schedule/conditions/",
     "schedule/cluster",
+    "schedule/machine_state",
     "schedule/patching/decide",
     "schedule/patching/waves",
     "schedule/assignments/",

@@ -22,6 +22,7 @@ pub mod first_seen;
 mod forecast;
 #[cfg(any(test, feature = "test-hooks"))]
 pub mod fuzz;
+mod machine_state;
 pub mod migration;
 mod patching;
 pub mod placement;

@@ -7,7 +7,8 @@ use muster_model::homes::{Home, home_key, move_key, old_data_notice_key};
 
 use super::ActiveScheduler;
 use crate::cluster::ClusterState;
-use crate::placement::planner::homes::{old_data_notices, plan_homes};
+use crate::placement::planner::homes::plan_homes;
+use crate::placement::planner::old_data::old_data_notices;
 use crate::placement::{PlacementAction, new_placements};
 
 impl ActiveScheduler<'_> {

@@ -64,14 +64,8 @@ pub(crate) fn placement_record(
             preempted = Some(preemption);
             (unit, None, reason, PlacementCause::Other)
         }
-        PlacementAction::Resize { unit, claim } => {
-            let previous = cluster.placements.get(&unit).cloned();
-            return (unit, previous.map(|previous| PlacementRecord { claim, ..previous }));
-        }
-        PlacementAction::EndTrial { unit } => {
-            let previous = cluster.placements.get(&unit).cloned();
-            return (unit, previous.map(|previous| PlacementRecord { trial: None, ..previous }));
-        }
+        PlacementAction::Resize { unit, claim } => return amended(cluster, unit, |it| it.claim = claim),
+        PlacementAction::EndTrial { unit } => return amended(cluster, unit, |it| it.trial = None),
         PlacementAction::Forget { unit } => return (unit, None),
         PlacementAction::Update { unit, step } => {
             let record = updates::apply_step(cluster, &unit, step, generation, since);
@@ -86,9 +80,8 @@ pub(crate) fn placement_record(
             return (unit, record);
         }
         PlacementAction::Finish { unit } => {
-            let previous = cluster.placements.get(&unit).cloned();
-            let finished_generation = cluster.units.get(&unit).map(|record| record.generation);
-            return (unit, previous.map(|previous| PlacementRecord { finished_generation, ..previous }));
+            let generation = cluster.units.get(&unit).map(|record| record.generation);
+            return amended(cluster, unit, |it| it.finished_generation = generation);
         }
     };
     let unit_generation = cluster.units.get(&unit).map_or(0, |record| record.generation);
@@ -117,6 +110,19 @@ pub(crate) fn placement_record(
         machine,
     };
     (unit, Some(record))
+}
+
+/// Returns the present placement of a unit after a `change` that restarts nothing.
+fn amended(
+    cluster: &ClusterState,
+    unit: UnitName,
+    change: impl FnOnce(&mut PlacementRecord),
+) -> (UnitName, Option<PlacementRecord>) {
+    let mut record = cluster.placements.get(&unit).cloned();
+    if let Some(record) = &mut record {
+        change(record);
+    }
+    (unit, record)
 }
 
 /// A finished unit starts again only after a failure, or to prepare a new machine for units that name it in `MachineOf=`.

@@ -6,10 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::{MachineId, UnitName};
-use muster_cluster::Snapshot;
 use muster_model::groups::group_members;
 use muster_model::homes::transfer::{TransferPhase, TransferProgress};
-use muster_model::homes::{Home, NewerHome, OldDataNotice};
+use muster_model::homes::{Home, NewerHome};
 use muster_model::lookup;
 use muster_model::options::UnitOptions;
 use muster_model::options::local_data::overlaps;
@@ -44,7 +43,7 @@ fn remembered_home<'a>(cluster: &'a ClusterState, unit: &UnitName) -> Option<&'a
 }
 
 /// Returns how often the home has moved. Earlier releases moved homes without raising `moves`.
-fn count_moves(home: &Home) -> u64 {
+pub(super) fn count_moves(home: &Home) -> u64 {
     home.moves.max((!home.earlier.is_empty()).into())
 }
 
@@ -59,7 +58,7 @@ fn home_after_move(cluster: &ClusterState, unit: &UnitName, id: &MachineId) -> N
 }
 
 /// Returns the home that a sticky unit has after a move with data, once its target may start it and until that is recorded.
-fn home_after_transfer(cluster: &ClusterState, unit: &UnitName) -> Option<NewerHome> {
+pub(super) fn home_after_transfer(cluster: &ClusterState, unit: &UnitName) -> Option<NewerHome> {
     let to =
         &cluster.transfer_of(unit).filter(|transfer| transfer.phase == TransferPhase::Starting)?.order.to;
     (cluster.homes.get(unit)?.machine != *to).then(|| home_after_move(cluster, unit, to))
@@ -449,44 +448,6 @@ fn forget_data<'a>(cluster: &'a ClusterState, changes: &mut BTreeMap<&'a UnitNam
             next.set_aside.retain(|place| !is_forgotten(place));
         }
     }
-}
-
-/// Returns what each machine has yet to remember or forget about its old copies. `changes` are those of [`plan_homes`].
-pub(crate) fn old_data_notices(
-    cluster: &ClusterState,
-    snapshot: &Snapshot,
-    changes: &[(UnitName, Option<Home>)],
-) -> BTreeMap<MachineId, OldDataNotice> {
-    let mut notices: BTreeMap<MachineId, OldDataNotice> = BTreeMap::new();
-    let changed: BTreeMap<_, _> = changes.iter().map(|(unit, home)| (unit, home.as_ref())).collect();
-    for (id, report) in snapshot.old_data_reports.all_valid() {
-        let is_forgotten = |unit: &&UnitName| {
-            changed.get(*unit) == Some(&None)
-                || cluster.data_to_forget.get(*unit) == Some(id)
-                || !cluster.old_data.get(id).is_some_and(|remembered| remembered.contains_key(*unit))
-        };
-        for unit in report.keys().filter(is_forgotten) {
-            notices.entry(id.clone()).or_default().insert(unit.clone(), None);
-        }
-    }
-    for (unit, stored) in &cluster.homes {
-        let Some(home) = changed.get(unit).copied().unwrap_or(Some(stored)) else { continue };
-        let recorded = || NewerHome {
-            machine: home.machine.clone(),
-            hostname: home.hostname.clone(),
-            moves: count_moves(home),
-        };
-        let newer = home_after_transfer(cluster, unit).unwrap_or_else(recorded);
-        for id in
-            home.earlier.iter().chain([home]).map(|place| &place.machine).filter(|id| **id != newer.machine)
-        {
-            let known = cluster.old_data.get(id).and_then(|report| report.get(unit));
-            if cluster.machines.contains_key(id) && known.is_none_or(|known| known.moves < newer.moves) {
-                notices.entry(id.clone()).or_default().insert(unit.clone(), Some(newer.clone()));
-            }
-        }
-    }
-    notices
 }
 
 /// Returns the units whose request is fulfilled or impossible, given all `placements` that the planner wants.

@@ -17,6 +17,7 @@ mod groups;
 pub mod homes;
 mod machine_index;
 mod machine_set;
+pub(crate) mod old_data;
 mod patterns;
 mod preemption;
 mod ranking;
