@@ -25,11 +25,18 @@ pub(super) enum StaleAssignmentAction {
 ///
 /// The unit must allow an overlap, and its desired state must be `launched`. A finished oneshot service also qualifies while it runs
 /// again, for example because its timer fired.
-fn may_run_during_move(cluster: &ClusterState, unit: &UnitName, record: &UnitRecord) -> bool {
+fn may_run_during_move(
+    cluster: &ClusterState,
+    (unit, from): (&UnitName, &MachineId),
+    record: &UnitRecord,
+    to: &MachineId,
+) -> bool {
     let is_mid_run = |id: &MachineId| cluster.starting.contains(&(unit.clone(), id.clone()));
     let is_triggered =
         || cluster.is_finished(unit) && cluster.running.get(unit).is_some_and(|on| on.iter().any(is_mid_run));
-    record.may_overlap() && (record.desired == DesiredUnitState::Launched || is_triggered())
+    let may_overlap =
+        record.may_overlap() || record.is_lone_worker() && could_not_stop_first(cluster, (unit, from), to);
+    may_overlap && (record.desired == DesiredUnitState::Launched || is_triggered())
 }
 
 /// Returns whether a unit starts on machine `to` without waiting for its copy on `id`, because that machine is or was absent.
@@ -37,10 +44,9 @@ fn may_run_during_move(cluster: &ClusterState, unit: &UnitName, record: &UnitRec
 fn could_not_stop_first(cluster: &ClusterState, (unit, id): (&UnitName, &MachineId), to: &MachineId) -> bool {
     let launched =
         |id| cluster.assignment(id, unit).filter(|assigned| assigned.desired == DesiredUnitState::Launched);
-    cluster.units[unit].desired == DesiredUnitState::Launched
-        && launched(id).is_some_and(|old| {
-            !cluster.machines.contains_key(id) || old.moved_to.as_ref() == Some(to) && launched(to).is_some()
-        })
+    launched(id).is_some_and(|old| {
+        !cluster.machines.contains_key(id) || old.moved_to.as_ref() == Some(to) && launched(to).is_some()
+    })
 }
 
 /// Returns whether `unit` must stay loaded on machine `id` so that a timer, path or socket unit can activate it. The
@@ -150,22 +156,13 @@ pub(super) fn stale_assignment_action(
         }
         Some(record) if awaits_conditions(cluster, unit, record) => return StaleAssignmentAction::Keep,
         Some(record) if !record.options.global => {
-            match cluster
-                .placements
-                .get(unit)
-                .and_then(|placement| Some((placement, placement.machine.as_ref()?)))
-            {
+            let placed =
+                cluster.placements.get(unit).and_then(|it| Some((it.generation, it.machine.as_ref()?)));
+            match placed {
                 // Prefer a brief overlap of two copies to downtime, if the unit allows it.
-                Some((placement, to))
-                    if may_run_during_move(cluster, unit, record)
-                        || record.is_lone_worker() && could_not_stop_first(cluster, (unit, id), to) =>
-                {
-                    AssignmentRecord {
-                        desired: DesiredUnitState::Launched,
-                        generation: placement.generation,
-                        moved_to: Some(to.clone()),
-                        ..revoked()
-                    }
+                Some((generation, to)) if may_run_during_move(cluster, (unit, id), record, to) => {
+                    let (desired, moved_to) = (DesiredUnitState::Launched, Some(to.clone()));
+                    AssignmentRecord { desired, generation, moved_to, ..revoked() }
                 }
                 Some(_) => revoked(),
                 None if has_stopped && assigned.is_some_and(is_leaving) => revoked(),
