@@ -285,7 +285,7 @@ async function keysAreBrowsedAndEdited() {
   await act(root, "Add key", /\/notes\/motd/, { Name: "notes/motd", Value: "first" });
   await link(root, "muster/").click();
   await link(root, "units/").click();
-  await row(root, "db.service", "launched").waitFor();
+  await row(root, "db.service", "cpu_millis").waitFor();
   await inspect(root, "store");
   await root.context().close();
 
