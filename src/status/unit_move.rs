@@ -9,7 +9,7 @@ use super::progress::UnitOperationStatus::{self, Failed, Pending, Reached, Retry
 use super::progress::unit_operation_status;
 
 /// Returns the status of a unit that the scheduler has placed on `target`. The old machine judges the new copy, and keeps
-/// its own in service until that one has stayed healthy.
+/// its own in service until that one has stayed healthy. For a lone worker, the scheduler does so in a trial.
 pub fn move_status(view: &ClusterView, unit: &UnitName, target: &MachineId) -> UnitOperationStatus {
     let name = view.machine_name(target);
     if let Some(placement) = view.placements.get(unit).filter(|it| it.machine.as_ref() != Some(target)) {
@@ -24,6 +24,7 @@ pub fn move_status(view: &ClusterView, unit: &UnitName, target: &MachineId) -> U
     let mut others =
         view.states.get(unit).into_iter().flat_map(|states| states.keys()).filter(|id| *id != target);
     let has_old_copy = others.any(|id| copy_on(id).health.is_active() && !copy_on(id).is_withdrawn);
+    let trial = view.placements.get(unit).and_then(|placement| placement.trial.as_deref());
     let new = copy_on(target);
     let described = format!("{} on {name}", new.health.description());
     match unit_operation_status(view, unit, AwaitedUnitState::Started(0)) {
@@ -33,7 +34,7 @@ pub fn move_status(view: &ClusterView, unit: &UnitName, target: &MachineId) -> U
         _ if !new.lag.any() && new.health == Health::Down(DownCause::Restarting) => Failed(described),
         Reached(_) if new.health == Health::Unhealthy && !has_old_copy => Failed(described),
         Reached(_) if new.health.is_active() && !new.health.is_serving() => Pending(described),
-        Reached(text) if has_old_copy => {
+        Reached(text) if has_old_copy || trial.is_some_and(|trial| trial.from != *target) => {
             Pending(format!("{text}; waiting until it has stayed healthy there"))
         }
         status => status,
