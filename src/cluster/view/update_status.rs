@@ -214,13 +214,16 @@ impl UpdateStatus {
     pub fn summary(&self) -> String {
         let Self { unit, replicas, updated, waiting_for, failure, .. } = self;
         let (new, old) = (revision_name(self.revision), revision_name(self.stable_revision));
-        let count = format!("{updated} of {replicas} replicas updated");
+        let count = match replicas {
+            1 => String::new(),
+            _ => format!("{updated} of {replicas} replicas updated; "),
+        };
         let resume = format!(
             "run `muster unit resume {unit}` to continue or `muster unit rollback {unit}` to go back"
         );
         match self.state {
-            UpdateState::Running => format!("updating to {new}: {count}; waiting for {waiting_for}"),
-            UpdateState::Paused => format!("update to {new} paused: {count}; {resume}"),
+            UpdateState::Running => format!("updating to {new}: {count}waiting for {waiting_for}"),
+            UpdateState::Paused => format!("update to {new} paused: {count}{resume}"),
             UpdateState::Canary if self.is_canary_missing => {
                 format!("the canary of {new} is down or unreachable; {resume}")
             }
@@ -234,10 +237,10 @@ impl UpdateStatus {
             }
             UpdateState::Reverted => self.failure_summary(),
             UpdateState::Failed if self.revision == self.stable_revision => format!(
-                "{}; {count}; submit a corrected file, or run `muster unit resume {unit}` to continue",
+                "{}; {count}submit a corrected file, or run `muster unit resume {unit}` to continue",
                 self.failure_summary()
             ),
-            UpdateState::Failed => format!("{}; {count}; {resume}", self.failure_summary()),
+            UpdateState::Failed => format!("{}; {count}{resume}", self.failure_summary()),
         }
     }
 }
