@@ -112,7 +112,7 @@ fn generations(one: Machine<'_>) -> String {
 
 fn folder_is_applied_once(one: Machine<'_>) {
     let job = "[Service]\nType=oneshot\nExecStart=/bin/true\n";
-    let counted = format!("{SLEEP}[X-Muster]\nBudget=db\n");
+    let counted = format!("{SLEEP}[X-Muster]\nBudget=db\nUpdateHealthy=0\n");
     for (name, text) in [
         ("a.service", counted.as_str()),
         ("b.service", &counted),
@@ -160,7 +160,7 @@ fn updates_and_pruning_respect_plan_and_budget(one: Machine<'_>) {
     assert_says(one, 1, &outdated, "out of date");
     let applied = muster(one, 0, &plan());
     assert!(
-        applied.contains("once.service: destroyed") && applied.contains("b.service: active"),
+        applied.contains("once.service: destroyed") && applied.contains("b.service: updated"),
         "{applied}"
     );
     assert_says(one, 0, "unit cat b", "1000d");

@@ -153,7 +153,7 @@ fn apply_runs_the_migration_first(one: Machine<'_>, four: Machine<'_>) {
         one,
         "muster unit start --replace /root/site/front.service",
         true,
-        "has failed; the old copy keeps running",
+        "waiting for a condition: unit migrate.service has failed",
     );
     prints(one, "muster why front", true, "migrate.service failed on m4: exit status 1");
     prints(four, "systemctl is-active front && xargs </run/order", true, "m1 f1 m2 f2 m3\n");
