@@ -13,7 +13,8 @@ use serde_json::Value;
 
 const REBOOT_TIMEOUT: Duration = Duration::from_secs(150);
 
-const WEB: &str = "[Service]\nExecStart=/bin/sleep infinity\n";
+/// Without a heartbeat, a move would stop the old copy first.
+const WEB: &str = "[Service]\nExecStart=/bin/sleep infinity\n[X-Muster]\nHeartbeat=yes\nUpdateDrain=0\n";
 
 fn status(machine: Machine<'_>) -> Value {
     let output = machine.run(&["muster", "-o", "json", "reboot", "status"]).stdout;
