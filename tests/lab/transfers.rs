@@ -76,7 +76,8 @@ fn no_script_with_require_data_starts_a_unit_empty(lab: &Lab) {
     one.write("/root/shop/stock.service", &service("ReadWritePaths=-/var/lib/stock\n[X-Muster]\nSticky=yes"));
     one.write(
         "/root/shop/till.service",
-        &service("DynamicUser=yes\nStateDirectory=till\n[Unit]\nRequires=stock.service"),
+        // A sticky member would hold the renamed unit on their home.
+        &service("DynamicUser=yes\nStateDirectory=till\n[Unit]\nRequires=stock.service\n[X-Muster]\nOnFailure=move"),
     );
     sh(one, "muster machine cordon m2 m3; muster apply /root/shop; muster machine uncordon m2 m3");
     let command = "muster unit move stock --to m2 --with-data";
