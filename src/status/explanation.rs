@@ -62,6 +62,7 @@ impl FullExplanation {
             }
             view => view?,
         };
+        explanation.history.notes.extend(waiting_update_note(&view, subject));
         let sources = ProblemSources { view: Some(&view), store: &StoreHealth::default(), reboots: &[] };
         explanation.problems = list_problems(&sources, wall_time());
         let host_problems =
@@ -158,6 +159,13 @@ fn describe_host_unit(history: &mut Explanation, unit: &UnitName) {
 fn machine_with_withheld_run(view: &ClusterView, unit: &UnitName) -> Option<MachineId> {
     let run = job_state(view, unit)?.history.last()?;
     (!view.units.get(unit)?.options.secrets.is_empty()).then(|| run.start.machine.clone())
+}
+
+/// The events of a copy do not tell why it still has an earlier file.
+fn waiting_update_note(view: &ClusterView, subject: &ExplanationSubject) -> Option<String> {
+    let ExplanationSubject::Unit(name) = subject else { return None };
+    let status = UpdateStatus::latest(view, &name.parse().ok()?)?;
+    status.is_blocked.then(|| status.summary())
 }
 
 fn revert_note(view: &ClusterView, unit: &UnitName) -> Option<String> {

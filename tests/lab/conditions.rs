@@ -155,7 +155,7 @@ fn apply_runs_the_migration_first(one: Machine<'_>, four: Machine<'_>) {
         true,
         "waiting for a condition: unit migrate.service has failed",
     );
-    prints(one, "muster why front", true, "migrate.service failed on m4: exit status 1");
+    prints(one, "muster why front", true, "waiting for a condition: unit migrate.service has failed");
     prints(four, "systemctl is-active front && xargs </run/order", true, "m1 f1 m2 f2 m3\n");
 }
 
