@@ -13,6 +13,7 @@ use muster_base::ids::UnitName;
 use super::declarations::HEARTBEAT_OPTIONS;
 use super::update_policy::parse_start_period;
 use super::{MUSTER_SECTION, ON_HEARTBEAT_LOST_OPTION, UnitOptions, expand_specifiers};
+use crate::records::health::DEFAULT_START_PERIOD;
 use crate::records::heartbeat::{ServiceInfo, validate_tag};
 use crate::unitfile::{self, UnitFileEntry, UnitFileError, command_line};
 
@@ -324,8 +325,11 @@ impl UnitOptions {
         self.has_health_check =
             self.has_heartbeat && is_set(entries, "HealthCheck") || probed_port_entry(entries).is_some();
         self.checked_port = checked_port(unit, entries);
-        self.start_period_seconds =
-            last("HealthCheckStartPeriod").and_then(|entry| parse_start_period(&entry.value));
+        // Such a unit has a heartbeat at once, so only this period lets an update or a move wait for its port.
+        let has_only_port = probed_port_entry(entries).is_some() && !is_set(entries, "HealthCheck");
+        self.start_period_seconds = last("HealthCheckStartPeriod")
+            .and_then(|entry| parse_start_period(&entry.value))
+            .or(has_only_port.then_some(DEFAULT_START_PERIOD.as_secs()));
         self.has_quoted_commands = command_line::depends_on_quoting(entries);
     }
 }
@@ -403,6 +407,16 @@ mod tests {
         ] {
             let options = read(&format!("Port=80\n{lines}")).unwrap().unwrap();
             assert_eq!(options.probed_port(), is_probed.then_some(80), "{lines}");
+        }
+    }
+
+    #[test]
+    fn an_update_waits_for_a_port_as_long_as_a_first_start() {
+        for (lines, seconds) in [("Port=80", 60), ("Port=80\nHealthCheckStartPeriod=5min", 300), ("", 30)] {
+            let options =
+                UnitOptions::parse(&"a.service".parse().unwrap(), &format!("[X-Muster]\n{lines}")).unwrap();
+            let policy = options.update.unwrap().with_start_period(options.start_period_seconds);
+            assert_eq!(policy.unhealthy_timeout().as_secs(), seconds, "{lines}");
         }
     }
 

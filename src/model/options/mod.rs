@@ -105,7 +105,7 @@ pub struct UnitOptions {
     /// The file has a `HealthCheck=`, or a `Port=` that is probed.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_health_check: bool,
-    /// `HealthCheckStartPeriod=`, if the file sets it.
+    /// `HealthCheckStartPeriod=`, if the file sets it, or its default if the unit has a probed port and no check.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub start_period_seconds: Option<u64>,
     /// A check or action has the quotes or escapes of `ExecStart=`.

@@ -319,7 +319,11 @@ impl Replica {
                 Some(format!("{name} was not healthy for UpdateHealthy= before the deadline of {limit}"))
             }
             (ReplicaHealth::Pending(cause) | ReplicaHealth::Unhealthy(cause), Some(limit)) => {
-                let hint = if self.is_warming_up { " (UpdateDeadline= allows a slower start)" } else { "" };
+                let hint = match () {
+                    () if self.is_warming_up => " (UpdateDeadline= allows a slower start)",
+                    () if self.refuses_clients => " (HealthCheckStartPeriod= allows a slower start)",
+                    () => "",
+                };
                 let check = self.failing_check.as_ref().map(|check| format!(": {check}")).unwrap_or_default();
                 Some(format!("{name} is not healthy after {limit}: it {cause}{check}{hint}"))
             }
