@@ -12,6 +12,7 @@ use muster_model::replicas;
 
 use super::ClusterView;
 use super::conditions::condition_state;
+use super::secrets::restore_command;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -62,6 +63,9 @@ pub struct UpdateStatus {
     /// Describes a copy that does not work with the stable revision either, after a revert.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub revert_failure: Option<String>,
+    /// The command that undoes a failed update to a new version of a secret, which a rollback cannot.
+    #[serde(skip)]
+    pub restore_command: Option<String>,
 }
 
 /// Returns the number of the unit's latest revision whose file has the given `hash`.
@@ -183,6 +187,7 @@ impl UpdateStatus {
             is_blocked: progress.is_some_and(|progress| progress.blocked),
             failure: progress.map(|progress| progress.failure.clone()).unwrap_or_default(),
             revert_failure: (state == UpdateState::Reverted).then(|| broken_copy(view, template)).flatten(),
+            restore_command: restore_command(view, template),
         })
     }
 
@@ -240,7 +245,11 @@ impl UpdateStatus {
                 "{}; {count}submit a corrected file, or run `muster unit resume {unit}` to continue",
                 self.failure_summary()
             ),
-            UpdateState::Failed => format!("{}; {count}{resume}", self.failure_summary()),
+            UpdateState::Failed => format!(
+                "{}; {count}run `{}` to go back, or `muster unit resume {unit}` to try again",
+                self.failure_summary(),
+                self.restore_command.clone().unwrap_or(format!("muster unit rollback {unit}"))
+            ),
         }
     }
 }
