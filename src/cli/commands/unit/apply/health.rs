@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::{AgentClient, Client};
-use muster_cluster::{ALL_RECORDS, ClusterView, Health, LiveClusterView};
+use muster_cluster::{ALL_RECORDS, ClusterView, Health, LiveClusterView, PortState};
 use muster_config::ClientSettings;
 use muster_model::replicas;
 use muster_ops::folder::{ApplyAction, ApplyPlan, ApplyStep, UnitFolder};
@@ -47,10 +47,15 @@ pub(super) fn changed_units(
     let is_stepwise = |ApplyStep { unit, action, .. }: &&ApplyStep| {
         let (stored, new) = (before.snapshot.units.valid(unit), record_of(unit));
         let copies = replicas::copies(unit, before.units.get(unit), |_| false);
-        let mut states = copies.iter().filter_map(|copy| before.states.get(copy)).flat_map(BTreeMap::values);
+        let accepts_clients = |copy: &UnitName| {
+            let mut machines = before.states.get(copy).into_iter().flat_map(BTreeMap::keys);
+            machines.all(|id| {
+                before.snapshot.copy_status(copy, id, before.units.get(copy)).port == PortState::Open
+            })
+        };
         *action == ApplyAction::Update
             && stored.zip(new).is_some_and(|(stored, new)| is_updated_in_steps(unit, stored, new))
-            && states.all(|state| state.refusing_address.is_none())
+            && copies.iter().all(accepts_clients)
     };
     plan.changes().filter(|step| !is_stepwise(step)).map(|step| step.unit.clone()).partition(is_checked)
 }
