@@ -64,8 +64,8 @@ pub async fn settle() {
             run(Operation::AcceptOutage(unit)).await;
             with(|world| world.history.last_progress = now());
         }
-        if let Some(unit) = with(|world| world.unit_with_stopped_return()) {
-            run(Operation::Unit(unit, UnitOperation::Resume)).await;
+        if let Some((unit, command)) = with(|world| world.repair_of_stopped_update()) {
+            run(Operation::Unit(unit, command)).await;
         }
         let (healed_at, progress_at, (written_at, key)) = with(|world| {
             (world.faults.end.max(began), world.history.last_progress, world.history.last_write.clone())
@@ -154,14 +154,23 @@ impl World {
             && self.store.text(&model::unit_record_key(&name(PREEMPTING.unit))).is_some()
     }
 
-    /// Returns a unit whose revert or rollback waits for a person, because a fault has hit a copy just after its return.
-    fn unit_with_stopped_return(&self) -> Option<UnitName> {
+    /// Returns what a person does about an update that has stopped. That of a sticky unit does so at a broken file. Any
+    /// update or revert can stop because a fault has hit a copy just after its start.
+    fn repair_of_stopped_update(&self) -> Option<(UnitName, UnitOperation)> {
         let mut units =
             self.store.keys(model::UNITS_DIR).into_iter().filter_map(|key| model::parse_unit_key(&key));
-        units.find(|unit| {
+        let unit = units.find(|unit| {
             let progress = self.store.read::<UpdateProgress>(&progress_key(unit));
             progress.is_some_and(|progress| progress.phase == UpdatePhase::Failed)
-        })
+        })?;
+        let record = self.store.read::<UnitRecord>(&model::unit_record_key(&unit))?;
+        let is_broken = self.store.text(&model::unit_file_key(&record.hash))?.contains("WARM_UP=never");
+        let command = if is_broken && record.options.is_sticky() {
+            UnitOperation::Rollback
+        } else {
+            UnitOperation::Resume
+        };
+        Some((unit, command))
     }
 
     /// Returns the hash of the file that the unit or its replicas must end up with.
