@@ -119,9 +119,7 @@ pub(super) async fn interruption_warning(
         }
         let cluster = read_cluster(client).await?;
         if let Some(excess) = budget_excess(&cluster, &budgets, units) {
-            return Ok(Some(format!(
-                "this exceeds a budget: {excess}; replicas with Update=rolling restart in steps"
-            )));
+            return Ok(Some(format!("this exceeds a budget: {excess}")));
         }
         let slots = budget_slots_for_stop(units.iter().filter(|it| may_be_serving(&cluster, it)), "");
         check_slots(client, &slots).await.map(|()| None)

@@ -223,10 +223,7 @@ pub async fn update_unit(
     let budgets = if interrupted.is_empty() { Vec::new() } else { read_budgets(client).await? };
     if !budgets.is_empty() {
         if let Some(excess) = budget_excess(&ClusterState::new(&view.snapshot), &budgets, &interrupted) {
-            return Err(OpsError::refused(
-                unit,
-                format!("{excess}; add Update=rolling to [X-Muster], or use --force to override"),
-            ));
+            return Err(OpsError::refused(unit, format!("{excess}; use --force to override")));
         }
         reserve_slots(client, &budget_slots_for_stop(&interrupted, "muster secret set")).await?;
     }

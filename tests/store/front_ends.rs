@@ -24,7 +24,8 @@ use crate::store::dashboard::start_cluster;
 const PLAIN: &str = "[Service]\nExecStart=/bin/true\n";
 const OTHER: &str = "[Service]\nExecStart=/bin/false\n";
 const APP: &str = "[Service]\nExecStart=/bin/true\n\n[X-Muster]\nReplicas=4\n";
-const OTHER_APP: &str = "[Service]\nExecStart=/bin/false\n\n[X-Muster]\nReplicas=4\n";
+/// A oneshot service is not updated in steps.
+const OTHER_APP: &str = "[Service]\nType=oneshot\nExecStart=/bin/false\n\n[X-Muster]\nReplicas=4\n";
 const ROLLING_APP: &str = "[Service]\nExecStart=/bin/false\n\n[X-Muster]\nReplicas=4\nUpdate=rolling\n";
 const JOB: &str = "[Service]\nType=oneshot\nExecStart=/bin/true\n\n[X-Muster]\nSchedule=daily\n";
 const TIMER: &str = "[Timer]\nOnCalendar=daily\n";

@@ -99,8 +99,7 @@ async fn prepare<'a>(
         PreparedChange::new(headline, async move { Ok(plan.apply_one(client).await.map(|_| Vec::new())?) });
     change.lines.extend(running);
     change.warnings.extend(warnings);
-    let warning = "All copies restart at once. With Update=rolling, they restart in steps.";
-    Ok(change.with_warning(restarts_all, warning).with_preview(preview))
+    Ok(change.with_warning(restarts_all, "All copies restart at once.").with_preview(preview))
 }
 
 /// Returns the first line of the dry run, or `None` if nothing would change.

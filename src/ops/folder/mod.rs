@@ -75,23 +75,19 @@ pub async fn check_folder_plan(
     let caller = ChangeOrigin { retired: plan.orphans.clone(), ..caller };
     let checked = Plan::all_or_nothing(client, plan.changes().filter_map(outcome).collect(), caller).await?;
     let mut cluster = load_cluster(client).await?;
-    let refuse_excess = |action: &str, units: &[UnitName], hint: &str| {
-        let refusal = |excess| format!("cannot {action}: {excess}; {hint}use --force to override");
+    let refuse_excess = |action: &str, units: &[UnitName]| {
+        let refusal = |excess| format!("cannot {action}: {excess}; use --force to override");
         budget_excess(&cluster, &budgets, units).map(refusal).map(OpsError::Refused).map_or(Ok(()), Err)
     };
     let steps = plan.steps.iter_mut().filter(|step| step.action != ApplyAction::Unchanged);
     for (step, effect) in steps.zip(&checked.effects).filter(|_| !budgets.is_empty()) {
         step.interrupted = effect.interrupted_copies().to_vec();
         step.interrupted.retain(|unit| view.machine_running_unit(unit).is_some());
-        refuse_excess(
-            &format!("update {}", step.unit),
-            &step.interrupted,
-            "add Update=rolling to [X-Muster], or ",
-        )?;
+        refuse_excess(&format!("update {}", step.unit), &step.interrupted)?;
     }
     let pruned: Vec<UnitName> =
         plan.pruned_units().iter().flat_map(|unit| replicas_or_self(view, unit)).collect();
-    refuse_excess("prune", &pruned, "")?;
+    refuse_excess("prune", &pruned)?;
     add_consequences(plan, &checked);
     checked.simulate(&mut cluster);
     add_placement_notes(plan, &cluster);

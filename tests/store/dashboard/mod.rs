@@ -23,7 +23,7 @@ use crate::common::wait_for;
 use browser::{Browser, TIMEOUT, status_and_json};
 
 const PASSWORD: &str = "hunter2";
-const WEB: &str = "[Service]\nExecStart=/bin/web\n\n[X-Muster]\nReplicas=2\n";
+const WEB: &str = "[Service]\nExecStart=/bin/web\n\n[X-Muster]\nReplicas=2\nUpdateHealthy=0\n";
 const LOCK_KEY: &str = "/coreos.com/updateengine/rebootlock/semaphore";
 
 /// Enables access control with the users `root`, `ann` (operator), `vic` (viewer) and `nora` (no role).
@@ -278,10 +278,15 @@ async fn act_on_units_and_machines() {
 
     // The drained machine may be empty before the other one has reported the moved units.
     until("web@3.service to run on m2", async || {
-        browser.dry_run(&on_web("restart")).await.1.to_string().contains("web@3.service: restarted on m2")
+        browser
+            .dry_run(&on_web("restart"))
+            .await
+            .1
+            .to_string()
+            .contains("web@3.service: restarted in its turn on m2")
     })
     .await;
-    assert!(browser.act(on_web("restart")).await.contains("web@3.service: restarted on m"));
+    assert!(browser.act(on_web("restart")).await.contains("web@3.service: restarted in its turn on m"));
     let update = |text: &str| json!({ "action": "update", "unit": "web@.service", "text": text });
     assert_eq!(browser.dry_run(&update("no unit file")).await.0, 400);
     browser.act(update(&WEB.replace("/web", "/web2"))).await;

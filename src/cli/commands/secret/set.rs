@@ -243,7 +243,7 @@ fn describe_effect(effect: &UnitEffect, view: &ClusterView, revision: u64) -> St
     let action = if effect.starts_rolling_update() {
         "rolling update"
     } else if effect.restarts_several_copies(view) {
-        "restarting all copies at once; replicas with Update=rolling restart in steps"
+        "restarting all copies at once"
     } else if view.machine_running_unit(&effect.change.unit).is_some() {
         "restarting"
     } else if effect.was_started() && effect.after.as_ref().is_some_and(|it| !it.options.job.is_scheduled()) {

@@ -64,7 +64,7 @@ enum UnitSubcommand {
     Stop(UnitActionArgs),
     /// Restart units, or start them if they do not run
     ///
-    /// Replicas and global units restart in steps if they have Update=rolling, Update=canary or a budget. The command then
+    /// Replicas and global units restart in steps, unless they have Update=replace and no budget. The command then
     /// waits without a time limit by default. --force restarts all copies at once.
     Restart(UnitActionArgs),
     /// Reload the configuration of running units
