@@ -21,12 +21,16 @@ fn phase_of(world: &World, unit: &str) -> Option<TransferPhase> {
     world.store.read::<TransferProgress>(progress_key(&name(unit)).path()).map(|it| it.phase)
 }
 
+/// A transfer has the name of the first sticky unit of its group.
+const OWNERS: [&str; 2] = [TELLER.unit, VAULT.unit];
+
 fn phase(world: &World) -> Option<TransferPhase> {
-    phase_of(world, VAULT.unit)
+    OWNERS.into_iter().find_map(|unit| phase_of(world, unit))
 }
 
 fn stage(world: &World, number: usize) -> Option<TransferStage> {
-    world.store.read::<TransferReport>(report_key(&name(VAULT.unit), &id(number)).path()).map(|it| it.stage)
+    let report = |unit| world.store.read::<TransferReport>(report_key(&name(unit), &id(number)).path());
+    OWNERS.into_iter().find_map(report).map(|it| it.stage)
 }
 
 fn machines(world: &World) -> Vec<usize> {
@@ -119,7 +123,7 @@ fn a_complete_copy_counts_as_left_behind_if_its_move_is_called_off() {
         change(VAULT, Move(1)).await;
         until_ended(TransferPhase::Failed, 1).await;
         until("the record of the copy", |world| {
-            let home = world.store.read::<Home>(&home_key(&name(VAULT.unit)));
+            let home = world.store.read::<Home>(&home_key(&name(OWNERS[0])));
             home.is_some_and(|home| home.left_behind(true).any(|place| place.machine == id(2)))
         })
         .await;
@@ -130,7 +134,7 @@ fn a_complete_copy_counts_as_left_behind_if_its_move_is_called_off() {
 fn an_unhealthy_group_stays_on_the_target_before_that_is_its_home() {
     check(async || {
         let file = format!(
-            "{}; Heartbeat=yes; HealthCheck=/root/check %n; [Service]; Environment=WARM_UP=100",
+            "{}; [X-Muster]; HealthCheck=/root/check %n; [Service]; Environment=WARM_UP=100",
             VAULT.file
         );
         launch(&[Workload { file: file.leak(), ..VAULT }]).await;

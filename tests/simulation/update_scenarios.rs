@@ -340,7 +340,9 @@ fn a_reboot_that_leaves_a_pending_unit_down_does_not_end() {
     check_with(Setup { drains_before_reboot: false, ..usual() }, async || {
         start(SINGLE).await;
         let number = with(|world| world.placed_on(&name(SINGLE.unit))).expect("a placed unit");
-        rewrite(SINGLE, "role=edge", "role=egde");
+        // An update in steps would be reverted. A oneshot service has none.
+        let mistake = "role=egde\n[Service]\nType=oneshot";
+        rewrite(SINGLE, "role=edge", mistake);
         change(SINGLE, Update).await;
         wait(20).await;
         run(Reboot(number)).await;
@@ -348,7 +350,7 @@ fn a_reboot_that_leaves_a_pending_unit_down_does_not_end() {
         until("the wait for the unit", waits).await;
         wait(60).await;
         require!(with(|world| waits(world)), "the reboot has ended");
-        rewrite(SINGLE, "role=egde", "role=edge");
+        rewrite(SINGLE, mistake, "role=edge");
         change(SINGLE, Update).await;
         until("the end of the reboot", |world| world.lock_holders().is_empty()).await;
     });
