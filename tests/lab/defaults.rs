@@ -71,7 +71,7 @@ fn units_of_the_released_binary_get_the_new_defaults_without_a_restart() {
     expect(workstation, "muster apply --dry-run units && muster status", 0, &["Healthy"]);
     assert_eq!(processes(&lab), before);
 
-    expect(workstation, &format!("muster reboot request {} --wait", home.name()), 0, &[]);
+    expect(workstation, &format!("muster reboot request --machine {} --wait", home.name()), 0, &[]);
     wait_for("all rows", TIMEOUT, || query(home, "select count(*) from r").as_deref() == Some("100"));
     let left = expect(workstation, "muster unit data", 0, &[]);
     assert!(!left.contains("/var/lib/rows"), "{left}");
