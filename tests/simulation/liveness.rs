@@ -177,8 +177,10 @@ impl World {
     fn final_hash(&self, unit: &UnitName, record: &UnitRecord) -> Result<String, String> {
         let Some(request) = &record.update else { return Ok(record.hash.clone()) };
         let progress = self.store.read::<UpdateProgress>(&progress_key(unit));
-        // A standby tests its new file when it next runs.
-        if progress.as_ref().is_some_and(|it| it.target == request.id && it.blocked) && !self.may_run(unit) {
+        // A standby or a stopped unit tests its new file when it next runs.
+        let is_standby =
+            progress.as_ref().is_some_and(|it| it.target == request.id && it.blocked) && !self.may_run(unit);
+        if is_standby || record.desired != DesiredUnitState::Launched {
             return Ok(record.hash.clone());
         }
         let has_ended = |it: &UpdateProgress| {

@@ -80,7 +80,7 @@ pub struct History {
     pub last_write: (Duration, String),
     /// Commands for each unit that have not raised its generation.
     open_requests: BTreeMap<UnitName, i64>,
-    /// When the record of each unit was last written.
+    /// When the generation of each unit last changed.
     pub requested_at: BTreeMap<UnitName, Duration>,
     /// When each unit's placement last ceased to say that it is preempted.
     pub preempted_until: BTreeMap<UnitName, Duration>,
@@ -444,9 +444,13 @@ impl World {
 
     fn check_unit_record(&mut self, unit: &UnitName, old: Option<UnitRecord>) {
         let new = self.store.read::<UnitRecord>(&model::unit_record_key(unit));
-        self.history.requested_at.insert(unit.clone(), now());
+        // The migration and the retirement of a replaced file also write the record.
+        let is_request = old.map(|it| it.generation) != new.map(|it| it.generation);
+        if is_request {
+            self.history.requested_at.insert(unit.clone(), now());
+        }
         let open = self.history.open_requests.entry(unit.clone()).or_default();
-        *open -= i64::from(old.map(|it| it.generation) != new.map(|it| it.generation));
+        *open -= i64::from(is_request);
         require!(*open >= 0, "S2: one command for {unit} has become two requests");
     }
 
