@@ -38,7 +38,10 @@ const MARKUP = "<script>alert(1)</script><img/>";
 const OVERVIEW = /^(Healthy|Degraded)$/;
 
 const web = (version) =>
-  service(`echo web ${version} is listening; exec sleep infinity`, "[X-Muster]\nReplicas=3\nPort=808%i\nProbePort=no\nUpdateHealthy=0\nUpdateDrain=0\n");
+  service(
+    `echo web ${version} is listening; exec sleep infinity`,
+    "[X-Muster]\nReplicas=3\nPort=808%i\nProbePort=no\nUpdateHealthy=0\nUpdateDrain=0\n",
+  );
 const unitRow = async (name) => (await musterJson("unit ls -a")).find((row) => row.unit === name);
 
 /** The page of the operator ann, on m1. */
