@@ -1,4 +1,4 @@
-//! What scheduling decisions know about one machine.
+//! The state of one machine, as scheduling decisions see it.
 
 use std::collections::BTreeMap;
 

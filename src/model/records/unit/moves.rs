@@ -1,4 +1,4 @@
-//! What is known about a move whose new copy may still fail.
+//! Records of a move whose new copy may still fail.
 
 use std::collections::BTreeMap;
 
