@@ -204,6 +204,20 @@ fn the_rollback_of_a_dependent_during_a_pending_move_asks_about_its_data() {
 }
 
 #[test]
+fn a_rollback_in_a_group_with_two_homes_asks_about_its_data() {
+    check(async || {
+        launch(&[VAULT, TELLER]).await;
+        complete(TELLER, Do::Destroy).await;
+        complete(VAULT, Relocate).await;
+        complete(VAULT, Move(2)).await;
+        // The teller's home is m1, which also has the vault's first location.
+        complete(TELLER, Do::Start).await;
+        complete(VAULT, Do::Rollback).await;
+        complete(TELLER, Do::Destroy).await;
+    });
+}
+
+#[test]
 fn an_earlier_location_during_a_pending_move_asks_about_its_data() {
     check(async || {
         launch(&[ARCHIVE]).await;

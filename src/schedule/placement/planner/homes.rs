@@ -104,8 +104,10 @@ pub(super) fn required_machine<'a>(
 /// Returns the machine that a unit is certain to get, because its group or its options allow no other.
 pub fn only_machine<'a>(cluster: &'a ClusterState, unit: &'a UnitName) -> Option<&'a MachineId> {
     let members = group_members(&cluster.units, unit).into_iter();
-    let members =
+    let mut members =
         Vec::from_iter(members.filter_map(|member| Some((member, &cluster.units.get(member)?.options))));
+    // In a group with data on several machines, each unit stays in its own home.
+    members.sort_by_key(|(member, _)| *member != unit);
     let home = members.iter().find_map(|(member, options)| required_machine(cluster, member, options));
     let is_restricted = members
         .iter()
