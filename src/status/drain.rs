@@ -96,7 +96,7 @@ pub fn drain_state(view: &ClusterView, unit: &UnitName, machine: &MachineId) -> 
             DrainState::Finished
         };
     }
-    if let Some(placement) = view.placements.get(unit)
+    if let Some(placement) = view.placements.get(unit).filter(|placement| !placement.is_waiting())
         && placement.trial.as_ref().is_some_and(|trial| trial.from == *machine)
     {
         return match placement.machine.as_ref() == Some(machine) {

@@ -215,6 +215,21 @@ fn a_worker_stops_before_it_starts_elsewhere() {
 }
 
 #[test]
+fn a_reboot_goes_on_when_a_condition_stops_a_worker_on_trial() {
+    const IDLER: Workload = Workload {
+        file: "[Service]; ExecStart=/root/work hold; [X-Muster]; RunWhile=!key:/muster/flags/on",
+        ..WORKER
+    };
+    check(async || {
+        launch(&[IDLER]).await;
+        run(Reboot(1)).await;
+        until("the trial", is_on_trial).await;
+        run(SetFlag(ON, 0, None)).await;
+        until("its end", |world| !is_on_trial(world)).await;
+    });
+}
+
+#[test]
 fn a_worker_that_fails_tries_another_machine_and_at_last_returns() {
     for failures in [1, 2] {
         check(async move || {

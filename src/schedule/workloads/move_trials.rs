@@ -53,6 +53,10 @@ pub(crate) fn ended_trials(
             (Some(from), _) if from == id => {
                 ended.extend(eviction_reason(&cluster.machines[id]).is_none().then(|| unit.clone()))
             }
+            // A condition keeps both copies down, perhaps for days.
+            (Some(from), _) if placement.is_waiting() && !cluster.copy(unit, from).health.is_active() => {
+                ended.push(unit.clone())
+            }
             (_, Health::Serving { pid }) if !copy.lag.any() && cluster.move_failure(unit, id).is_none() => {
                 serving.push((unit.clone(), placement.generation, pid))
             }
