@@ -58,6 +58,7 @@ fn dependents_run_again_after_their_dependency() {
     step!(an_update_resumes_the_dependents_that_ran(one));
     step!(dependents_wait_for_a_stopped_or_broken_dependency(one));
     step!(one_apply_repairs_a_dependency_and_its_dependents(one));
+    step!(dependents_return_after_a_crash_of_their_dependency(one));
     step!(apply_starts_a_unit_that_is_inactive(one));
 }
 
@@ -108,6 +109,31 @@ fn one_apply_repairs_a_dependency_and_its_dependents(one: Machine<'_>) {
     one.write("/root/app/db.service", &format!("{HASTY}\nExecStartPre=/bin/true"));
     sh(one, "muster apply /root/app; systemctl is-active web");
     wait_until(one, DEPENDENTS_RUN);
+}
+
+fn dependents_return_after_a_crash_of_their_dependency(one: Machine<'_>) {
+    let run = "for unit in api web part; do systemctl is-active $unit; done";
+    let apply = |lines: &str| {
+        one.write("/root/app/db.service", &format!("{HASTY}\nRestart=on-failure\n{lines}"));
+        one.succeeds(&["muster", "apply", "/root/app"])
+    };
+    // systemd brings the database back by itself.
+    assert!(apply("RestartSec=3\nExecStartPre=/usr/bin/test ! -e /root/broken"));
+    wait_until(one, DEPENDENTS_RUN);
+    sh(one, "touch /root/broken; systemctl kill --kill-whom=main --signal KILL db");
+    wait_until(one, "muster unit status web | grep 'stopped until db.service runs again'");
+    sh(one, "rm /root/broken");
+    wait_until(one, run);
+
+    // The new program runs long enough for its dependents to start, until systemd gives it up.
+    apply(
+        "ExecStart=\nExecStart=/bin/sh -c 'sleep 2; exit 1'\n[Unit]\nStartLimitBurst=2\nStartLimitIntervalSec=1h",
+    );
+    wait_until(one, "systemctl is-failed db");
+    sh(one, "muster unit rollback db");
+    wait_until(one, run);
+    assert!(!one.succeeds(&["systemctl", "is-active", "idle"]));
+    assert!(apply(""));
 }
 
 fn apply_starts_a_unit_that_is_inactive(one: Machine<'_>) {

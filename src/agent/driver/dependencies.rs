@@ -48,6 +48,11 @@ impl ListedUnits {
         Self::read(context, starting.map(|(unit, _)| unit), &STOP_FOLLOWING_KEYS)
     }
 
+    /// Reads the dependencies that would stop each installed unit.
+    pub(super) fn of_managed_units(context: &DriverContext, units: &UnitTable) -> Self {
+        Self::read(context, units.managed_names(), &STOP_FOLLOWING_KEYS)
+    }
+
     /// Adds to `found` the units that name one of them, directly or through other units.
     pub(super) fn add_referrers(&self, found: &mut BTreeSet<UnitName>) {
         while let Some((unit, _)) =

@@ -1,7 +1,8 @@
-//! Starts units again that systemd stopped because Muster stopped a unit that they depend on.
+//! Starts units again that systemd stopped because a unit that they depend on was stopped by Muster, or has crashed.
 //!
 //! systemd propagates a stop along `Requires=`, `PartOf=` and their relatives, but not the start that follows. The
-//! driver therefore records the running dependents on disk before each stop or restart.
+//! driver therefore records the running dependents on disk before each stop or restart, and those that a crash has
+//! taken down once it sees that.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +16,7 @@ use muster_systemd::{BusError, JobResult, Systemd, UnitStatus};
 
 use super::DriverContext;
 use super::dependencies::ListedUnits;
-use super::unit_table::UnitTable;
+use super::unit_table::{UnitSlot, UnitTable};
 use crate::handover::PendingMoves;
 use crate::steps::{UnitAssignment, UnitStep};
 use crate::units::files::{AgentFiles, ResumeCondition, StoppedDependent, StoppedDependents};
@@ -23,6 +24,8 @@ use crate::units::files::{AgentFiles, ResumeCondition, StoppedDependent, Stopped
 /// The units that systemd stopped together with a dependency. Every change is saved to disk.
 pub(super) struct DependentTracker {
     stopped: StoppedDependents,
+    /// The units that were running or starting in the last round.
+    were_up: BTreeSet<UnitName>,
     files: AgentFiles,
 }
 
@@ -46,7 +49,7 @@ impl PreparedStep {
 
 impl DependentTracker {
     pub(crate) fn load(files: AgentFiles) -> Self {
-        Self { stopped: files.read_stopped_dependents(), files }
+        Self { stopped: files.read_stopped_dependents(), were_up: BTreeSet::new(), files }
     }
 
     pub(crate) fn names(&self) -> impl Iterator<Item = &UnitName> {
@@ -86,10 +89,7 @@ impl DependentTracker {
                 }
                 Some((Ok(mut dependents), unit, condition)) => {
                     // systemd stops the dependents before an automatic restart, and this stop cancels their starts.
-                    let is_restarting = units[&unit]
-                        .status
-                        .as_ref()
-                        .is_some_and(|status| status.sub.starts_with("auto-restart"));
+                    let is_restarting = units[&unit].status.as_ref().is_some_and(awaits_restart);
                     dependents.retain(|it| {
                         it.is_alive() && (!it.active.is_stopping() || is_restarting)
                             || self.stopped.contains_key(&it.name)
@@ -117,6 +117,38 @@ impl DependentTracker {
         // Starts come last, so that `is_dependency_changing` sees the stops of this round.
         steps.sort_by_key(|step| matches!(step, UnitStep::Start { .. }));
         steps
+    }
+
+    /// Records the units that systemd has just stopped while a unit that they depend on is down after a crash. An automatic
+    /// restart stops the dependents, and gives their starts up if its own start fails.
+    pub(crate) fn record_crashes(&mut self, context: &DriverContext, units: &UnitTable) {
+        let were_up = std::mem::replace(
+            &mut self.were_up,
+            units.names_where(UnitSlot::may_be_running).into_iter().collect(),
+        );
+        let (unknown, ended): (BTreeSet<_>, BTreeSet<_>) =
+            (&were_up - &self.were_up).into_iter().partition(|unit| units[unit].is_status_stale);
+        self.were_up.extend(unknown);
+        let is_dropped = |status: &&UnitStatus| {
+            status.active.is_inactive()
+                && context.events.was_stopped(&status.name)
+                && units.completed_request(&status.name).is_some_and(|request| request.launched)
+                && !self.stopped.contains_key(&status.name)
+        };
+        let dropped =
+            Vec::from_iter(ended.iter().filter_map(|unit| units[unit].status.as_ref()).filter(is_dropped));
+        let crashed =
+            units.names_where(|slot| slot.managed.is_some() && slot.status.as_ref().is_some_and(has_crashed));
+        if dropped.is_empty() || crashed.is_empty() {
+            return;
+        }
+        let listed = ListedUnits::of_managed_units(context, units);
+        for cause in crashed {
+            let mut affected = BTreeSet::from([cause.clone()]);
+            listed.add_referrers(&mut affected);
+            let dependents = dropped.iter().filter(|it| affected.contains(&it.name)).map(|&it| it.clone());
+            self.record_stopped_dependents(units, &cause, ResumeCondition::Running, dependents.collect());
+        }
     }
 
     pub(crate) fn record_stopped_dependents(
@@ -220,6 +252,15 @@ impl DependentTracker {
             self.forget_stopped_dependent(&unit);
         }
     }
+}
+
+fn awaits_restart(status: &UnitStatus) -> bool {
+    status.sub.starts_with("auto-restart")
+}
+
+/// Returns whether a unit has failed, or does not run yet after an automatic restart.
+fn has_crashed(status: &UnitStatus) -> bool {
+    status.active.is_failed() || awaits_restart(status) || status.restarts > 0 && status.active.is_starting()
 }
 
 /// Returns whether `unit` has moved, but must keep running for an old copy that still awaits its own successor.

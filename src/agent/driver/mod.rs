@@ -289,6 +289,7 @@ impl UnitDriver {
         cancel_obsolete_fetches(&mut self.units, desired);
         self.dependents.resume_dependents(&self.context, &mut self.units, desired);
         self.apply_steps(desired).await;
+        self.dependents.record_crashes(&self.context, &self.units);
         triggers::remove_stamps_of_moved_timers(&self.context, &self.units, &self.unit_search_path).await;
         self.units.reset_failed_waiting_units(&self.context.systemd).await;
         self.units.update_problems(desired);
