@@ -10,7 +10,8 @@ const APPLICATIONS: [&str; 3] = ["wiki", "shop", "backup"];
 const PAGES: [(&str, u16); 2] = [("wiki-app.service", 8081), ("web.service", 8082)];
 
 #[test]
-fn applications_keep_their_data_through_an_update_and_a_rolling_reboot() {
+#[ignore = "takes minutes; tests/run --long runs it"]
+fn long_applications_keep_their_data_through_an_update_and_a_rolling_reboot() {
     let lab = Lab::up_with_releases(3, "trixie+podman");
     for machine in lab.machines() {
         machine.ok(&["lab-image", "localhost/busy:1"]);

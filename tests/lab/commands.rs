@@ -49,7 +49,6 @@ fn unit_commands_report_actual_outcomes() {
     step!(accepting_socket_installs_its_template(machine));
     step!(replicas_scale_up_and_down(machine));
     step!(oneshot_runs_once_across_agent_crash(machine));
-    step!(unit_count_exceeds_dbus_call_limit(machine));
 }
 
 fn replicas_scale_up_and_down(machine: Machine<'_>) {
@@ -112,7 +111,11 @@ fn replicas_scale_up_and_down(machine: Machine<'_>) {
     assert!(!machine.ok(&["muster", "unit", "ls", "-a"]).contains("rep@"));
 }
 
-fn unit_count_exceeds_dbus_call_limit(machine: Machine<'_>) {
+#[test]
+#[ignore = "takes minutes; tests/run --long runs it"]
+fn long_more_units_start_and_stop_at_once_than_dbus_allows_calls() {
+    let lab = Lab::up(1);
+    let machine = lab.machine(1);
     machine.write("/root/many@.service", "[Service]\nExecStart=/bin/sleep infinity");
     expect_exit(machine, 0, &["muster", "unit", "start", "--wait", "2m", "/root/many@{1..200}.service"]);
     let args = ["systemctl", "list-units", "--plain", "--no-legend", "--state=active", "many@*"];

@@ -15,7 +15,8 @@ fn every_page_and_action_works_in_a_browser() {
 }
 
 #[test]
-fn services_and_their_problems_show_in_a_browser_and_behind_nginx() {
+#[ignore = "takes minutes; tests/run --long runs it"]
+fn long_services_and_their_problems_show_in_a_browser_and_behind_nginx() {
     if Command::new("nginx").arg("-v").output().is_err() {
         return common::skip("needs nginx");
     }

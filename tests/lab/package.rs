@@ -109,7 +109,8 @@ const SIMULATE_NEXT_VERSION: &str = "for unit in muster-store muster-agent; do m
     printf '[Service]\\nEnvironment=MUSTER_TEST_NEXT_VERSION=1\\n' >/etc/systemd/system/$unit.service.d/next.conf; done";
 
 #[test]
-fn concurrent_upgrade_loses_no_write_and_restarts_no_unit() {
+#[ignore = "takes minutes; tests/run --long runs it"]
+fn long_concurrent_upgrade_loses_no_write_and_restarts_no_unit() {
     let (_folder, built) = build_packages("deb", &["--version", "0.5.0-rc.1"]);
     let package = built
         .iter()

@@ -6,7 +6,8 @@ use crate::common::lab::{Lab, Machine, wait_for};
 const DAEMON: &str = "[Service]\nExecStart=/bin/sleep infinity";
 
 #[test]
-fn triggered_and_refused_units_move_to_another_machine() {
+#[ignore = "takes minutes; tests/run --long runs it"]
+fn long_triggered_and_refused_units_move_to_another_machine() {
     let lab = Lab::up(2);
     let (one, two) = (lab.machine(1), lab.machine(2));
     one.ok(&["muster", "machine", "cordon", "m2"]);

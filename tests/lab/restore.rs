@@ -14,7 +14,8 @@ fn count_active(lab: &Lab, pattern: &str) -> usize {
 }
 
 #[test]
-fn restore_republishes_unit_states_without_duplicates() {
+#[ignore = "takes minutes; tests/run --long runs it"]
+fn long_restore_republishes_unit_states_without_duplicates() {
     let lab = Lab::up(3);
     let one = lab.machine(1);
     one.write("/root/web@.service", WEB);

@@ -337,7 +337,8 @@ fn start_web_cluster() -> Lab {
 }
 
 #[test]
-fn rollout_causes_no_downtime() {
+#[ignore = "takes minutes; tests/run --long runs it"]
+fn long_rollout_causes_no_downtime() {
     let lab = start_web_cluster();
     step!(two_reboot_at_a_time(&lab));
     step!(sequential_reboots_hand_over_quickly(&lab));

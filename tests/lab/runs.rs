@@ -29,7 +29,8 @@ fn last_run_name(one: Machine<'_>) -> String {
 }
 
 #[test]
-fn command_runs_once_per_machine_despite_crashes() {
+#[ignore = "takes minutes; tests/run --long runs it"]
+fn long_command_runs_once_per_machine_despite_crashes() {
     let lab = Lab::up(3);
     let (one, two, three) = (lab.machine(1), lab.machine(2), lab.machine(3));
     wait_for("all machines to be known", TIMEOUT, || ["m1", "m2", "m3"].iter().all(|name| one.sees(name)));
@@ -188,7 +189,8 @@ fn unavailable_machines(lab: &Lab) -> Vec<String> {
 }
 
 #[test]
-fn run_drain_and_reboot_share_budget() {
+#[ignore = "takes minutes; tests/run --long runs it"]
+fn long_run_drain_and_reboot_share_budget() {
     let lab = Lab::up(3);
     let one = lab.machine(1);
     for name in ["m2", "m3"] {

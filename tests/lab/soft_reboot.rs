@@ -37,7 +37,8 @@ fn install_hook(machine: Machine<'_>, path: &str, script: &str) {
 }
 
 #[test]
-fn soft_reboot_is_used_only_where_supported() {
+#[ignore = "takes minutes; tests/run --long runs it"]
+fn long_soft_reboot_is_used_only_where_supported() {
     let lab = Lab::up_with_releases(3, "bookworm trixie");
     let (one, two, three) = (lab.machine(1), lab.machine(2), lab.machine(3));
     one.write("/root/web@.service", UNIT);

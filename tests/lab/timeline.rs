@@ -8,7 +8,8 @@ use crate::common::lab::{Lab, Machine, wait_for};
 const DAEMON: &str = "[Service]\nExecStart=/bin/sleep infinity";
 
 #[test]
-fn why_and_timeline_tell_what_was_done() {
+#[ignore = "takes minutes; tests/run --long runs it"]
+fn long_why_and_timeline_tell_what_was_done() {
     let lab = Lab::up(3);
     let one = lab.machine(1);
     step!(crash_stop_and_unplaceable_unit(one));

@@ -55,7 +55,8 @@ fn start_counter(lab: &Lab) {
 }
 
 #[test]
-fn a_sticky_group_moves_with_its_data() {
+#[ignore = "takes minutes; tests/run --long runs it"]
+fn long_a_sticky_group_moves_with_its_data() {
     let lab = Lab::up_with_releases(3, "trixie+podman");
     step!(start_counter(&lab));
     step!(a_full_disk_leaves_the_unit_at_home(&lab));

@@ -90,7 +90,8 @@ fn join(machine: &Machine<'_>, line: &str) -> (bool, String) {
 }
 
 #[test]
-fn init_and_join_create_encrypted_authenticated_cluster() {
+#[ignore = "takes minutes; tests/run --long runs it"]
+fn long_init_and_join_create_encrypted_authenticated_cluster() {
     let lab = Lab::up_installed(3);
     let [one, two, three] = [1, 2, 3].map(|number| lab.machine(number));
     let capture = PacketCapture::start(&lab);
@@ -430,7 +431,8 @@ const ROAM: &str = "[Service]\nExecStart=/bin/sleep infinity";
 const WEB: &str = "[Service]\nExecStart=/bin/sleep infinity\n[X-Fleet]\nConflicts=web@*.service";
 
 #[test]
-fn leave_moves_units_before_stopping_them() {
+#[ignore = "takes minutes; tests/run --long runs it"]
+fn long_leave_moves_units_before_stopping_them() {
     let lab = Lab::up(3);
     let [one, two, three] = [1, 2, 3].map(|number| lab.machine(number));
     one.write("/root/roam@.service", ROAM);

@@ -102,7 +102,8 @@ fn every_guide_is_followed_by_a_test() {
 }
 
 #[test]
-fn guides_about_services_work() {
+#[ignore = "takes minutes; tests/run --long runs it"]
+fn long_guides_about_services_work() {
     let lab = Lab::up_with_releases(3, "trixie+podman");
     lab.enter_network();
     let receiver = Receiver::start("10.77.0.1");
@@ -114,7 +115,8 @@ fn guides_about_services_work() {
 }
 
 #[test]
-fn guides_about_machines_work() {
+#[ignore = "takes minutes; tests/run --long runs it"]
+fn long_guides_about_machines_work() {
     // The repository moves its thread into the first lab's network.
     let backup = std::thread::spawn(maintain_a_cluster).join().expect("the first lab");
     let lab = Lab::up_installed(3);
