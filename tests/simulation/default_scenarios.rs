@@ -9,6 +9,7 @@ use muster_model::records::unit::PlacementRecord;
 use muster_model::records::update::UpdatePhase;
 use muster_model::{placement_key, unit_record_key};
 
+use crate::availability_scenarios::reboot_blocker;
 use crate::faults::Fault::*;
 use crate::operations::Operation::*;
 use crate::operations::UnitOperation::{self, BrokenUpdate, Destroy, Move, RestartInSteps, Rollback, Update};
@@ -212,6 +213,18 @@ fn a_worker_stops_before_it_starts_elsewhere() {
             );
         });
     }
+}
+
+#[test]
+fn a_reboot_says_that_its_worker_has_returned() {
+    check(async || {
+        launch(&[WORKER]).await;
+        run(Reboot(1)).await;
+        crash_new_workers(2).await;
+        until("the reason", |world| reboot_blocker(world, 1).contains("the return of worker.service ("))
+            .await;
+        run(CancelReboot(1)).await;
+    });
 }
 
 #[test]

@@ -354,7 +354,12 @@ pub async fn read_move_obstacles<'a>(
         let wait = || {
             members.iter().find_map(|member| cluster.last_copy_waits.get(*member)).map(LastCopyWait::reason)
         };
-        Some((unit.clone(), refusal.map(|error| error.wait_reason()).or_else(wait)?))
+        let has_returned = || {
+            let (placement, trial) = cluster.placements.get(unit).zip(cluster.trial(unit))?;
+            let is_back = placement.machine.as_ref() == Some(&trial.from);
+            is_back.then(|| format!("the return of {unit} ({})", placement.reason))
+        };
+        Some((unit.clone(), refusal.map(|error| error.wait_reason()).or_else(wait).or_else(has_returned)?))
     };
     Ok(units.into_iter().filter_map(obstacle).collect_map())
 }
