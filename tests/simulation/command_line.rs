@@ -7,7 +7,7 @@ use nix::time::{ClockId, clock_gettime};
 use crate::random::run_seed;
 use crate::world::Outcome;
 
-fn option(name: &str) -> Option<u64> {
+pub fn option(name: &str) -> Option<u64> {
     std::env::var(format!("SIMULATE_{name}")).ok().map(|text| text.parse().expect("a number"))
 }
 

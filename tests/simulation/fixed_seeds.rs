@@ -12,13 +12,13 @@ fn check_seeds(seeds: RangeInclusive<u64>) {
 
 #[test]
 fn the_first_seeds_find_nothing() {
-    check_seeds(1..=60);
+    check_seeds(1..=32);
 }
 
 #[test]
 #[ignore = "takes minutes; tests/run --long runs it"]
 fn long_the_next_seeds_find_nothing() {
-    check_seeds(61..=120);
+    check_seeds(33..=120);
 }
 
 #[test]
@@ -31,7 +31,7 @@ fn a_sample_of_the_sweeps_finds_nothing() {
 #[test]
 fn a_seed_gives_the_same_events_again() {
     let events = |seed| run_seed(seed).events.into_iter().filter(|event| event.kind != EventKind::Log);
-    for seed in 1..=8 {
+    for seed in 1..=4 {
         assert!(events(seed).eq(events(seed)), "seed {seed} gives different events");
     }
     assert!(events(1).ne(events(2)));

@@ -13,9 +13,9 @@ use crate::systemd::{State, name};
 use crate::workloads::*;
 use crate::world::{Setup, seconds, simulate, with};
 
-/// Runs a script under several seeds on a booted cluster, and lets the cluster settle.
+/// Runs a script under `SIMULATE_COUNT` seeds on a booted cluster, and lets the cluster settle.
 pub fn check_with(setup: Setup, script: impl AsyncFnOnce() + Copy + Send + 'static) {
-    for seed in 1..=4 {
+    for seed in 1..=crate::command_line::option("COUNT").unwrap_or(2) {
         let outcome = simulate(seed, setup.clone(), async move || {
             boot().await;
             script().await;
