@@ -213,7 +213,7 @@ fn a_rollback_in_a_group_with_two_homes_asks_about_its_data() {
         // The teller's home is m1, which also has the vault's first location.
         complete(TELLER, Do::Start).await;
         complete(VAULT, Do::Rollback).await;
-        complete(TELLER, Do::Destroy).await;
+        require!(machines(TELLER.unit).is_empty(), "the teller has started without its data");
     });
 }
 

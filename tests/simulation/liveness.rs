@@ -141,7 +141,8 @@ impl World {
         let home = self.group_home(unit);
         let is_allowed =
             |number| [self.pinned_machine(unit), home].into_iter().flatten().all(|only| only == number);
-        (0..self.machines.len()).any(|number| self.is_schedulable(number) && is_allowed(number))
+        !self.has_split_group(unit)
+            && (0..self.machines.len()).any(|number| self.is_schedulable(number) && is_allowed(number))
     }
 
     /// Returns the machine that the unit's `MachineID=` names.
