@@ -1,11 +1,9 @@
 //! The property of groups and homes: L6.
 
-use std::collections::BTreeSet;
-
 use muster_base::ids::UnitName;
 use muster_model as model;
 use muster_model::homes::{Home, home_key};
-use muster_model::records::unit::{DesiredUnitState, PlacementRecord, UnitRecord};
+use muster_model::records::unit::{PlacementRecord, UnitRecord};
 
 use crate::machine::number_of;
 use crate::systemd::name;
@@ -37,17 +35,11 @@ impl World {
         self.store.read::<Home>(&home_key(&group_of(unit)[0])).map(|home| number_of(&home.machine))
     }
 
-    /// Returns whether two wanted sticky units of the group have different homes, because one has moved while the other was
-    /// unloaded or destroyed. Neither may start without its data.
-    pub fn has_split_group(&self, unit: &UnitName) -> bool {
-        let is_bound = |member: &&UnitName| {
-            self.unit_record(member)
-                .is_some_and(|it| it.options.is_sticky() && it.desired > DesiredUnitState::Inactive)
-        };
-        let group = group_of(unit);
-        let homes =
-            group.iter().filter(is_bound).filter_map(|member| self.store.read::<Home>(&home_key(member)));
-        BTreeSet::from_iter(homes.map(|home| home.machine)).len() > 1
+    /// Returns whether a sticky unit has another home than its group, which has moved while it was unloaded or destroyed.
+    pub fn is_left_behind(&self, unit: &UnitName) -> bool {
+        let home = self.store.read::<Home>(&home_key(unit)).map(|home| number_of(&home.machine));
+        self.unit_record(unit).is_some_and(|record| record.options.is_sticky())
+            && home.zip(self.group_home(unit)).is_some_and(|(own, of_group)| own != of_group)
     }
 
     pub fn unit_record(&self, unit: &UnitName) -> Option<UnitRecord> {

@@ -141,7 +141,7 @@ impl World {
         let home = self.group_home(unit);
         let is_allowed =
             |number| [self.pinned_machine(unit), home].into_iter().flatten().all(|only| only == number);
-        !self.has_split_group(unit)
+        !self.is_left_behind(unit)
             && (0..self.machines.len()).any(|number| self.is_schedulable(number) && is_allowed(number))
     }
 
