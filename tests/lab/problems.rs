@@ -120,9 +120,9 @@ fn a_port_that_only_loopback_has(one: Machine<'_>) {
     one.write("/etc/systemd/system/echo.socket", "[Socket]\nListenStream=127.0.0.1:8500\nAccept=yes");
     one.write("/etc/systemd/system/echo@.service", "[Service]\nExecStart=/bin/true");
     one.ok(&["systemctl", "start", "echo.socket"]);
-    let options = "Port=8500\nHeartbeatTTL=3s\nHealthCheckStartPeriod=1s";
+    let options = "Port=8500\nHeartbeatTTL=3s";
     start(one, "proxied", SLEEP, &format!("{options}\nProbePort=no"));
-    start(one, "hidden", SLEEP, options);
+    start(one, "hidden", SLEEP, &format!("{options}\nHealthCheckStartPeriod=1s"));
     wait_until_prints(
         one,
         "muster status",
