@@ -89,7 +89,7 @@ fn containers_started_with(pod_path: &Path, pod: &str) -> Vec<PathBuf> {
         let entries = unitfile::parse(&text.ok().flatten().unwrap_or_default()).unwrap_or_default();
         let last = |key: &str| entries.iter().rfind(|entry| entry.key == key);
         quadlet::pod_of(&entries) == Some(pod)
-            && last("StartWithPod").is_none_or(|it| unitfile::parse_bool(&it.value) != Some(false))
+            && quadlet::starts_with_pod(&entries)
             && (!unit.is_template() || last("Replicas").is_some())
     };
     let names = reader::entry_names(&pod_path.with_file_name(".")).unwrap_or_default().into_iter();

@@ -92,13 +92,15 @@ impl UnitReader {
             name_empty_pod(&mut text, &pod)?;
         }
         reject_unsupported_quadlet(&name, &text)?;
-        self.warn_of_instance_drop_ins(&directory, unit);
+        self.check_instance_drop_ins(&directory, unit, &text)?;
         let mut text = quadlet::bundle(text, |name| self.read_quadlet_file(&directory, name))?;
         check_length(&text)?;
         if self.applied_folder.is_none() {
             self.add_default_networks(&mut text);
         }
-        let text = attach_files(text, |name| read_attached_path(&directory, name))?;
+        let comment = muster_model::unitfile::lint::find_trailing_comment(&text);
+        let text = attach_files(text, |name| read_attached_path(&directory, name))
+            .map_err(|error| comment.map_or(error, |comment| comment.to_string()))?;
         reject_shared_data_directory(path, unit, &text)?;
         Ok(text)
     }
@@ -140,20 +142,28 @@ impl UnitReader {
     }
 
     /// Replicas are made of the template's text, so they cannot have drop-ins of their own.
-    fn warn_of_instance_drop_ins(&mut self, directory: &Path, unit: &UnitName) {
+    fn check_instance_drop_ins(
+        &mut self,
+        directory: &Path,
+        unit: &UnitName,
+        text: &str,
+    ) -> Result<(), String> {
         // `muster apply` reports every unused drop-in directory itself.
         if !unit.is_template() || self.applied_folder.is_some() {
-            return;
+            return Ok(());
         }
         let is_for_instance = |name: &String| {
             let rest = name.strip_prefix(unit.stem()).and_then(|rest| rest.strip_suffix(".d"));
             rest.is_some_and(|rest| !rest.starts_with('.'))
         };
-        self.warnings.extend(
-            entry_names(directory).unwrap_or_default().into_iter().filter(is_for_instance).map(|name| {
-                format!("{name} applies only if that instance is submitted by name, and never to a replica")
-            }),
-        );
+        let entries = muster_model::unitfile::parse(text).unwrap_or_default();
+        for name in entry_names(directory).unwrap_or_default().into_iter().filter(is_for_instance) {
+            if entries.iter().any(|entry| entry.key == "Replicas") {
+                return Err(format!("{name} cannot apply to a replica; move its settings into the template"));
+            }
+            self.warnings.insert(format!("{name} applies only if that instance is submitted by name"));
+        }
+        Ok(())
     }
 
     /// Published containers often leave it to their user to write an empty `.network` file. An applied folder must be

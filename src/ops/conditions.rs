@@ -175,8 +175,8 @@ impl Outlook {
                 }
             }
             if let Some(timer) = timers.get(unit).filter(|_| options.start_conditions().next().is_some()) {
-                warnings.push(format!(
-                    "{unit}: {timer} starts it regardless of its conditions; move them to the timer"
+                return refuse(format!(
+                    "{timer} would start it regardless of its conditions; move them to the timer"
                 ));
             }
         }

@@ -51,3 +51,4 @@ pub use unit::update::{
     UpdateChange, UpdateCommand, is_updated_in_steps, read_update_status, require_updatable,
     retire_replaced_versions,
 };
+pub use unit::verify::verify_units;

@@ -30,7 +30,12 @@ pub(crate) async fn prepare_update(
     context.account.require_write_access(&unit_record_key(&unit)).await?;
     let seen_hash = seen_hash.unwrap_or(ops::require_record(context.client, &unit).await?.hash);
     let file = ops::parse_unit(&unit, text).map_err(ApiError::bad_request)?;
-    prepare(context, ChangeRequest::replacement(unit, file, &seen_hash), "the new text").await
+    let warnings =
+        ops::verify_units(&[(unit.clone(), file.text.clone())]).await.map_err(ApiError::bad_request)?;
+    let mut change =
+        prepare(context, ChangeRequest::replacement(unit, file, &seen_hash), "the new text").await?;
+    change.warnings.extend(warnings);
+    Ok(change)
 }
 
 pub(crate) async fn prepare_rollback(

@@ -236,9 +236,10 @@ fn require_matching_check(option: &UnitFileEntry, entries: &[UnitFileEntry]) -> 
         "HealthCheckCA" => (checks.any(|check| check.starts_with("https:")), "HealthCheck=https://…"),
         "HealthCheckUser" => (checks.any(|check| is_command(&check)), "HealthCheck=/program"),
         "HealthCheckTimeout" => (checks.next().is_some(), "HealthCheck="),
-        "HealthCheckStartPeriod" => {
-            (checks.next().is_some() || probed_port_entry(entries).is_some(), "HealthCheck= or Port=")
-        }
+        "HealthCheckStartPeriod" => (
+            checks.next().is_some() || probed_port_entry(entries).is_some(),
+            "HealthCheck=, or Port= without ProbePort=no",
+        ),
         "ProbePort" => (is_set(entries, "Port"), "Port="),
         _ => (true, ""),
     };
@@ -458,7 +459,7 @@ mod tests {
             ("Heartbeat=a b", "expected yes, no"),
             ("Heartbeat=yes\nPort=0", "a port"),
             ("Heartbeat=yes\nHealthCheck=tcp:1\nProbePort=no", "requires Port="),
-            ("Port=1\nProbePort=no\nHealthCheckStartPeriod=1", "requires HealthCheck= or Port="),
+            ("Port=1\nProbePort=no\nHealthCheckStartPeriod=1", "or Port= without ProbePort=no"),
             ("Heartbeat=yes\nPort=1\nProbePort=1234", "expected yes or no"),
             ("Heartbeat=yes\nHeartbeatTTL=500ms", "whole seconds"),
             ("Heartbeat=yes\nHealthCheck=ping", "invalid health check"),

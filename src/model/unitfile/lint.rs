@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use muster_base::ids::UNIT_SUFFIXES;
 
-use super::start_check;
 use super::{UnitFileEntry, UnitFileError};
+use super::{quadlet, start_check};
 use crate::nearest::most_similar_word;
-use crate::options::declarations::CREDENTIAL_OPTIONS;
+use crate::options::credentials::check_credential_lines;
 use crate::options::local_data::anonymous_volume;
 use crate::options::{self, MUSTER_SECTION, UnitOptions};
 use crate::records::job;
@@ -18,14 +18,26 @@ const FLEET_SECTION: &str = "X-Fleet";
 /// Maximum edit distance at which a section name counts as a misspelling of `X-Fleet` or `X-Muster`.
 const MAX_TYPO_DISTANCE: usize = 2;
 
-/// Rejects a unit file whose cluster options would be ignored or cannot work.
-///
-/// # Errors
-/// Fails if a section name is misspelled or `OnPartition=` is in the wrong section. Also fails if sandbox options would
-/// block the `ExecCondition=` that `OnPartition=stop` adds, or if `Sticky=yes` could not keep a volume.
+/// Options that systemd or podman have too, in these sections.
+const SHARED_OPTIONS: [(&str, &str); 4] =
+    [("Unit", "Conflicts"), ("Unit", "OnFailure"), ("Container", "Secret"), ("Container", "Memory")];
+
+/// Rejects a unit file with a line that would be ignored or misread, that cannot work, or that would publish a secret.
 pub fn check_unit_file(text: &str) -> Result<(), UnitFileError> {
     let entries = unitfile::parse(text)?;
+    find_trailing_comment(text).map_or(Ok(()), Err)?;
     super::command_line::check_quoting(&entries)?;
+    check_fleet_lines(&entries)?;
+    super::passwords::check_for_secrets(text, &entries)?;
+    check_credential_lines(text, &entries)?;
+    if quadlet::pull_policy(&entries).is_none()
+        && let Some(entry) =
+            entries.iter().rfind(|entry| entry.key == "Pull" || entry.value.contains("--pull"))
+    {
+        return Err(
+            entry.error("podman does not know this policy; use always, missing, never or newer".into())
+        );
+    }
     for entry in entries.iter().filter(|entry| ![FLEET_SECTION, MUSTER_SECTION].contains(&&*entry.section)) {
         if let Some(intended) = suggest_section_name(entry) {
             return Err(
@@ -48,19 +60,39 @@ pub fn check_unit_file(text: &str) -> Result<(), UnitFileError> {
     }
 }
 
-/// Returns warnings about values that are accepted only for compatibility with fleet.
-pub fn compatibility_warnings(text: &str) -> Vec<String> {
-    let entries = unitfile::parse(text).unwrap_or_default();
-    let (mut warnings, mut seen) = (Vec::new(), BTreeSet::new());
+/// Returns the error for the first cluster option that ends in a comment. As in systemd, only a whole line can be one.
+pub fn find_trailing_comment(text: &str) -> Option<UnitFileError> {
+    let has_comment = |value: &str| {
+        let (mut quote, mut previous) = (None, ' ');
+        value.chars().any(|next| {
+            match (std::mem::replace(&mut previous, next), next) {
+                ('\\', _) => {}
+                (_, '"' | '\'') if quote.is_none_or(|open| open == next) => quote = quote.xor(Some(next)),
+                (before, '#' | ';') => return before.is_whitespace() && quote.is_none(),
+                _ => {}
+            }
+            false
+        })
+    };
+    let entries = unitfile::parse(text).ok()?;
+    let mut own = entries.iter().filter(|entry| [FLEET_SECTION, MUSTER_SECTION].contains(&&*entry.section));
+    let problem = "a comment needs a line of its own; after a value, it becomes part of that value";
+    own.find(|entry| has_comment(&entry.value)).map(|entry| entry.error(problem.into()))
+}
+
+/// Rejects the lines of `[X-Fleet]` that fleet's rules would ignore.
+fn check_fleet_lines(entries: &[UnitFileEntry]) -> Result<(), UnitFileError> {
+    let mut seen = BTreeSet::new();
     for entry in entries.iter().filter(|entry| &*entry.section == FLEET_SECTION) {
         let Some(option) = options::canonical_fleet_option(&entry.key) else { continue };
         let value = entry.value.trim_matches('"');
         let is_repeated = seen.contains(option);
         seen.extend((!value.is_empty()).then_some(option));
         let problem = match option {
+            "Global" if value.is_empty() => continue,
             // Unlike systemd, fleet reads "y" as false.
             "Global" if unitfile::parse_bool(value).is_none() || value.eq_ignore_ascii_case("y") => {
-                "treated as false; write true or false".into()
+                "expected true or false".into()
             }
             "Global" => continue,
             "MachineID" if is_repeated => "has no effect, because the first MachineID= applies".into(),
@@ -71,9 +103,9 @@ pub fn compatibility_warnings(text: &str) -> Vec<String> {
             },
             _ => continue,
         };
-        warnings.push(entry.error(problem).to_string());
+        return Err(entry.error(problem));
     }
-    warnings
+    Ok(())
 }
 
 fn correct_unit_type(pattern: &str) -> Option<String> {
@@ -83,13 +115,15 @@ fn correct_unit_type(pattern: &str) -> Option<String> {
 }
 
 fn suggest_section_name(entry: &UnitFileEntry) -> Option<&'static str> {
-    let is_misplaced_credential = CREDENTIAL_OPTIONS.contains(&entry.key)
-        && match &*entry.section {
-            "Container" => entry.key != "Secret",
-            section => ["Unit", "Service", "Install"].contains(&section),
-        };
-    if is_misplaced_credential || entry.key.eq_ignore_ascii_case("OnPartition") {
+    let section = &*entry.section;
+    let is_misplaced = ["Unit", "Service", "Install", "Container"].contains(&section)
+        && !SHARED_OPTIONS.contains(&(section, &entry.key));
+    let is_muster_option = UnitOptions::muster_option_names().any(|key| key == entry.key);
+    let is_fleet_option = options::canonical_fleet_option(&entry.key).is_some();
+    if is_misplaced && is_muster_option || entry.key.eq_ignore_ascii_case("OnPartition") {
         return Some(MUSTER_SECTION);
+    } else if is_misplaced && is_fleet_option {
+        return Some(FLEET_SECTION);
     }
     // Skip long names, which are slow to compare: a section name can be a megabyte long.
     if entry.section.len() > 4 * MUSTER_SECTION.len() {
@@ -99,12 +133,10 @@ fn suggest_section_name(entry: &UnitFileEntry) -> Option<&'static str> {
         let letters = name.to_ascii_lowercase().replace(|c: char| !c.is_alphanumeric(), "");
         letters.trim_start_matches('x').to_string()
     };
-    let is_our_option = options::canonical_fleet_option(&entry.key).is_some()
-        || UnitOptions::muster_option_names().any(|key| key == entry.key);
     // Require a closer match of the section name if the key is a single word, because other programs also use such
     // keys, for example `Port=` in `[X-Cluster]`.
     let is_generic = entry.key.matches(char::is_uppercase).count() <= 1;
-    let limit = match (is_our_option, is_generic) {
+    let limit = match (is_muster_option || is_fleet_option, is_generic) {
         (false, _) => 0,
         (true, true) => 1,
         (true, false) => MAX_TYPO_DISTANCE,
@@ -150,19 +182,51 @@ mod tests {
         }
     }
 
-    #[test]
-    fn fleet_lines_without_effect_give_a_warning() {
-        let warnings = |lines: &str| compatibility_warnings(&format!("[X-Fleet]\n{lines}")).concat();
-        assert!(warnings("MachineID=a\nMachineID=b").starts_with("line 3: MachineID=b: has no effect"));
-        assert!(warnings("Conflicts=a*\nConflicts=").contains("does not cancel"));
-        assert!(warnings("Conflicts=a.service, db.servce").contains("did you mean db.service?"));
-        assert_eq!(warnings("MachineID=\nMachineID=a\nConflicts=a.container b.* c"), "");
+    fn refusal(text: &str) -> String {
+        check_unit_file(text).err().map(|error| error.to_string()).unwrap_or_default()
     }
 
     #[test]
-    fn a_doubtful_global_value_gives_a_warning() {
-        for (value, count) in [("ture", 1), ("y", 1), ("true # all", 1), ("Yes", 0), ("off", 0)] {
-            assert_eq!(compatibility_warnings(&format!("[X-Fleet]\nGlobal={value}")).len(), count, "{value}");
+    fn fleet_lines_without_effect_are_rejected() {
+        let refusal = |lines: &str| refusal(&format!("[X-Fleet]\n{lines}"));
+        assert!(refusal("MachineID=a\nMachineID=b").starts_with("line 3: MachineID=b: has no effect"));
+        assert!(refusal("Conflicts=a*\nConflicts=").contains("does not cancel"));
+        assert!(refusal("Conflicts=a.service, db.servce").contains("did you mean db.service?"));
+        assert_eq!(refusal("MachineID=\nMachineID=a\nConflicts=a.container b.* c"), "");
+        for (value, is_refused) in [("ture", true), ("y", true), ("Yes", false), ("off", false)] {
+            assert_eq!(refusal(&format!("Global={value}")).contains("true or false"), is_refused, "{value}");
         }
+    }
+
+    #[test]
+    fn a_comment_after_any_cluster_option_is_rejected() {
+        let fleet = ["Conflicts", "MachineMetadata", "MachineID", "Global"].map(|key| (FLEET_SECTION, key));
+        for (section, key) in UnitOptions::muster_option_names().map(|key| (MUSTER_SECTION, key)).chain(fleet)
+        {
+            for value in ["a # b", "a\t; b", "\"a\" #b", "# b", "'\"' # b"] {
+                let refusal = refusal(&format!("[{section}]\n{key}={value}"));
+                assert!(
+                    refusal.starts_with("line 2") && refusal.contains("a comment needs"),
+                    "{key}={value}"
+                );
+            }
+        }
+        for value in ["http://a/#b", "/bin/sh -c 'a ; b # c'", "/bin/a \"\\\" #\" b;c"] {
+            assert_eq!(refusal(&format!("[X-Muster]\nHealthCheck={value}")), "", "{value}");
+        }
+    }
+
+    #[test]
+    fn cluster_options_in_the_sections_of_systemd_are_rejected() {
+        assert!(refusal("[Service]\nSticky=yes").ends_with("did you mean [X-Muster]?"));
+        assert!(refusal("[Unit]\nMachineOf=a.service").ends_with("did you mean [X-Fleet]?"));
+        assert_eq!(refusal("[Container]\nImage=a\nMemory=1g\nSecret=b\n[Socket]\nPriority=1"), "");
+    }
+
+    #[test]
+    fn an_unknown_pull_policy_is_rejected() {
+        assert!(
+            refusal("[Container]\nImage=a\nPull=alway").starts_with("line 3: Pull=alway: podman does not")
+        );
     }
 }

@@ -66,6 +66,9 @@ pub enum UnitFileError {
     /// An assignment before the first section.
     #[error("line {line}: {key}= appears before the first [Section]")]
     NoSection { line: usize, key: String },
+    /// The content of a file that travels with the unit is refused.
+    #[error("{0}")]
+    AttachedFile(String),
     /// An unknown option in `[X-Fleet]` or `[X-Muster]`.
     #[error("line {line}: [{section}] has no option {key}={}", meant.map(|meant| format!(": did you mean {meant}=?")).unwrap_or_default())]
     UnknownKey {

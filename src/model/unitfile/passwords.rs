@@ -1,11 +1,11 @@
-//! Finds passwords in the text of a unit, which every machine and viewer can read. No warning repeats a value.
+//! Finds passwords in the text of a unit, which every machine and viewer can read. No message repeats a value.
 
 use std::collections::BTreeSet;
 
-use muster_base::util::text::holds_private_key;
+use muster_base::util::text::{holds_private_key, shell_word};
 
 use crate::options::credentials::CredentialOptions;
-use crate::unitfile;
+use crate::unitfile::{self, UnitFileEntry, UnitFileError};
 
 /// Endings of the names of variables that usually hold a password.
 const NAME_ENDINGS: [&str; 16] = [
@@ -29,20 +29,32 @@ const NAME_ENDINGS: [&str; 16] = [
 
 const MAX_LISTED_VARIABLES: usize = 5;
 
+/// Rejects what is certainly a secret: the value of `SetCredential=`, and a private key in a file that travels with the unit.
+pub(super) fn check_for_secrets(text: &str, entries: &[UnitFileEntry]) -> Result<(), UnitFileError> {
+    if let Some(entry) = entries.iter().find(|entry| entry.key == "SetCredential" && !entry.value.is_empty())
+    {
+        let name = entry.value.split_once(':').map_or("NAME", |(name, _)| name);
+        return Err(UnitFileEntry { value: format!("{name}:…"), ..entry.clone() }.error(format!(
+            "every machine and viewer could read the value; run `muster secret set {name}`, and replace this line with \
+             Secret={name} in [X-Muster]"
+        )));
+    }
+    let files = CredentialOptions::of_unit_file(text).unwrap_or_default().files;
+    let Some((path, _)) = files.iter().find(|(_, content)| holds_private_key(content)) else { return Ok(()) };
+    let name = path.rsplit('/').next().unwrap_or(path);
+    Err(UnitFileError::AttachedFile(format!(
+        "{path} holds a private key, which every machine and viewer could read; run `muster secret set {name} <{}`, put \
+         Secret={name} into [X-Muster], and use %d/{name} in place of the file",
+        shell_word(path)
+    )))
+}
+
 pub fn password_warnings(text: &str) -> Vec<String> {
     let entries = unitfile::parse(text).unwrap_or_default();
     let values =
         |key: &'static str| entries.iter().filter(move |it| it.key == key).map(|it| it.value.as_str());
     let mut warnings = Vec::new();
-    if values("SetCredential").any(|value| !value.is_empty()) {
-        warnings.push("every machine and viewer can read the value of SetCredential=; store it with `muster secret set` and use Secret=".into());
-    }
     let files = CredentialOptions::of_unit_file(text).unwrap_or_default().files;
-    for (path, _) in files.iter().filter(|(_, content)| holds_private_key(content)) {
-        warnings.push(format!(
-            "{path} holds a private key, which every machine and viewer can read; use `muster secret set` with Secret="
-        ));
-    }
     let texts = files.values().filter_map(|content| str::from_utf8(content).ok());
     let lines = texts.flat_map(|text| text.trim_start_matches('\u{feff}').lines());
     let assignments =
@@ -84,7 +96,6 @@ mod tests {
     #[test]
     fn passwords_are_named_without_their_values() {
         for line in [
-            "SetCredential=db:hunter2",
             "PodmanArgs=--env=db.api-key=hunter2",
             "Environment=A=1 \"db_password=hunter2 x\"",
             "Environment=PASS='hunter2'",
@@ -100,5 +111,19 @@ mod tests {
         let text = "[Service]\nSetCredentialEncrypted=a:b\nEnvironment=PASSWORD_FILE=a TOKEN=%d/a BYPASS=a SECRET= \
                     ALLOW_EMPTY_PASSWORD=yes PWD=/ DB=postgres://app@db:5432/app";
         assert_eq!(password_warnings(text), [""; 0]);
+    }
+
+    #[test]
+    fn a_credential_or_private_key_is_rejected_with_the_command_that_stores_it() {
+        let refusal =
+            |text| check_for_secrets(text, &unitfile::parse(text).unwrap()).unwrap_err().to_string();
+        let credential = refusal("[Service]\nSetCredential=db:hunter2");
+        assert!(
+            credential.contains("`muster secret set db`") && !credential.contains("hunter2"),
+            "{credential}"
+        );
+        let key =
+            "[X-Muster]\nFile=tls/a.key\n[X-Muster-File tls/a.key]\nLine=\"-----BEGIN PRIVATE KEY-----\"";
+        assert!(refusal(key).contains("`muster secret set a.key <tls/a.key`"));
     }
 }

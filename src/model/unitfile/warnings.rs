@@ -31,16 +31,8 @@ pub fn setting_warnings(unit: &UnitName, text: &str) -> Vec<String> {
                 .push(format!("{file}: {key}= is ignored, because the file has no service of its own")),
             (None, "ServiceName") if entry.value.trim_matches('"') != unit.stem() => warnings
                 .push(format!("ServiceName= is ignored: the unit is {unit}; use that name in dependencies")),
-            (None, "StartWithPod") if is_off => warnings.push(
-                "StartWithPod=false does not keep `muster apply` from starting the container; give it a timer or \
-                 Schedule=, or keep it outside the folder"
-                    .into(),
-            ),
             _ => {}
         }
-    }
-    if quadlet::pull_policy(&entries).is_none() {
-        warnings.push("podman does not know this Pull=; use always, missing, never or newer".into());
     }
     let credentials = CredentialOptions::of_unit_file(text).unwrap_or_default();
     warnings.extend(credentials.data_directories.iter().map(|path| {
@@ -94,6 +86,12 @@ fn missing_watchdog_warning(entries: &[UnitFileEntry]) -> Option<String> {
     ))
 }
 
+/// Returns whether a container's file was probably written for rootless podman.
+pub fn suggests_rootless(text: &str) -> bool {
+    let files = QuadletFiles::parse(text).ok().flatten();
+    files.is_some_and(|files| files.entries().any(|(_, entry)| rootless_sign(entry).is_some()))
+}
+
 /// Returns the part of a value that depends on the user who runs podman.
 fn rootless_sign(entry: &UnitFileEntry) -> Option<&'static str> {
     let signs: &[&str] = match entry.key.as_str() {
@@ -123,8 +121,6 @@ mod tests {
         for (lines, expected) in [
             ("Volume=%h/a:/a\nUserNS=keep-id", "containers run as root"),
             ("UserNS=keep-id:uid=1000", "containers run as root"),
-            ("Pull=sometimes", "does not know this Pull="),
-            ("StartWithPod=false", "muster apply"),
             ("Volume=./data:/data:Z", "./data becomes the podman volume muster-web_data"),
             ("Volume=./a:/a\n[X-Muster-File a]\nLine=\"\"", "./a is mounted read-only"),
             ("[n.network/Service]\nRestart=always", "n.network: Restart= is ignored"),

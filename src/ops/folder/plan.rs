@@ -12,7 +12,7 @@ use muster_cluster::view::update_status::{UpdateState, UpdateStatus};
 use muster_model::records::unit::{DesiredUnitState, PartitionPolicy, UnitRecord, UnitState};
 use muster_model::replicas;
 use muster_model::unitfile::specifiers::HostSpecifiers;
-use muster_model::unitfile::trigger;
+use muster_model::unitfile::{self, quadlet, trigger};
 
 use crate::preview::plan_id;
 use crate::unit::change::{ChangeRequest, Replaces, UnitCommand};
@@ -294,6 +294,12 @@ fn plan_step_for_file(
     let count = replicas::count(unit, record);
     let (desired, role) = match role.filter(|_| trigger.is_none()) {
         Some((desired, note)) => (*desired, Some(note.clone())),
+        None if trigger.is_none()
+            && (count.is_some() || !unit.is_template())
+            && !quadlet::starts_with_pod(&unitfile::parse(&file.parsed.text).unwrap_or_default()) =>
+        {
+            (DesiredUnitState::Loaded, Some("not started, because of StartWithPod=false".into()))
+        }
         None => desired_state_and_role(unit, trigger, count),
     };
     // A changed `Replicas=` needs no scale step: replacing the file clears the count set by `muster unit scale`.

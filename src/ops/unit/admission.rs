@@ -19,6 +19,7 @@ use muster_schedule::{PlacementAction, forecast};
 
 use super::change::{UnitCommand, UnitEffect};
 use super::files::check_replica_options;
+use super::pinning::{find_revision, text_with_stored_versions};
 use super::records::UnitRecords;
 use crate::conditions::check_conditions;
 use crate::placement::readers::{read_volumes, stray_reader_warning};
@@ -100,7 +101,7 @@ pub(super) async fn admit_file(
     file: &ParsedUnit,
     caller: &ChangeOrigin,
 ) -> Result<(), OpsError> {
-    lint_new_unit_file(client, unit, &file.text).await?;
+    lint_new_unit_file(client, unit, file).await?;
     if !caller.may_name_unknown_machines {
         require_known_machine(client, unit, &file.record).await?;
     }
@@ -357,15 +358,16 @@ async fn undelivered_credential_warnings(client: &Client, file: &ParsedUnit) -> 
 }
 
 /// Lints a submitted unit file with [`lint::check_unit_file`]. A file that is already stored for this unit or its
-/// template is accepted despite lint errors.
-async fn lint_new_unit_file(client: &Client, unit: &UnitName, source: &str) -> Result<(), OpsError> {
-    let Err(error) = lint::check_unit_file(source) else { return Ok(()) };
+/// template, also as an earlier revision or with other versions of its secrets, is accepted despite lint errors.
+async fn lint_new_unit_file(client: &Client, unit: &UnitName, file: &ParsedUnit) -> Result<(), OpsError> {
+    let Err(error) = lint::check_unit_file(&file.text) else { return Ok(()) };
     for name in std::iter::once(unit.clone()).chain(unit.template()) {
         if let Some(stored) = read_record(client, &name).await?
-            && unitfile::is_equivalent(
-                source,
-                &read_stored_unit_file(client, &name, &stored.record.hash).await?,
-            )
+            && (find_revision(client, &name, &stored.record, file).await?.is_some()
+                || unitfile::is_equivalent(
+                    &text_with_stored_versions(file, &stored.record),
+                    &read_stored_unit_file(client, &name, &stored.record.hash).await?,
+                ))
         {
             return Ok(());
         }

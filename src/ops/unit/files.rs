@@ -34,7 +34,10 @@ pub async fn read_stored_unit_file(client: &Client, unit: &UnitName, hash: &str)
 
 /// Validates a unit file and derives its record.
 pub fn parse_unit(unit: &UnitName, text: String) -> Result<ParsedUnit, OpsError> {
-    let validation_error = |cause| OpsError::InvalidFile { unit: unit.clone(), cause: Box::new(cause) };
+    let validation_error = |cause| OpsError::InvalidFile {
+        unit: unit.clone(),
+        cause: Box::new(unitfile::lint::find_trailing_comment(&text).unwrap_or(cause)),
+    };
     unitfile::check_can_start_and_stop(&text).map_err(validation_error)?;
     model::unitfile::quadlet::check(unit, &text).map_err(|problem| OpsError::refused(unit, problem))?;
     let options = UnitOptions::parse(unit, &text).map_err(validation_error)?;

@@ -103,6 +103,10 @@ pub(crate) async fn put_unit(
         }
         _ => StatusCode::NO_CONTENT,
     };
+    // fleet stores any options for a new unit, which takes no service down.
+    if let Some(file) = file.as_ref().filter(|_| stored.is_some()) {
+        ops::verify_units(&[(unit.clone(), file.text.clone())]).await?;
+    }
     let replaces = if stored.is_some() { Replaces::Anything } else { Replaces::Seen(None) };
     apply(client, ChangeRequest { unit, request, file, replaces }).await.map(|()| status)
 }

@@ -8,9 +8,9 @@
 
 mod container;
 mod delivery;
+mod lint;
 mod parse;
 mod sandbox;
-mod warnings;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,8 +23,9 @@ use container::MountTarget;
 
 pub use container::relative_volume_paths;
 pub use delivery::{MOUNTED_DIRECTORIES, SecretValues, environment_file_line};
+pub(crate) use lint::check_credential_lines;
+pub use lint::{credential_warnings, podman_secret_names};
 pub use parse::{LocalPath, MAX_TEXT_BYTES, attach_files};
-pub use warnings::{credential_warnings, podman_secret_names};
 
 /// systemd's limit for all credentials of a unit (systemd.exec(5)).
 pub const MAX_CREDENTIAL_BYTES: usize = 1 << 20;
@@ -42,6 +43,22 @@ pub struct SecretShape {
     /// The value is UTF-8 without NUL bytes.
     pub is_text: bool,
     pub has_line_break: bool,
+    /// The first line that an environment file must not have.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub export_line: Option<usize>,
+}
+
+/// Returns the number of the first line such as `export A=1`.
+fn find_export_line(content: &[u8]) -> Option<usize> {
+    let is_export = |line: &str| {
+        let name = line.split_once('=').map(|(name, _)| Vec::from_iter(name.split_whitespace()));
+        matches!(name.as_deref(), Some(["export", _]))
+    };
+    Some(str::from_utf8(content).ok()?.trim_start_matches('\u{feff}').lines().position(is_export)? + 1)
+}
+
+fn describe_export_line(line: usize) -> String {
+    format!("line {line} begins with `export`, so its variable would stay unset; write only NAME=VALUE")
 }
 
 impl SecretShape {
@@ -51,6 +68,7 @@ impl SecretShape {
             is_text: str::from_utf8(value)
                 .is_ok_and(|text| !text.contains(|c| c == '\0' || is_noncharacter(c))),
             has_line_break: value.contains(&b'\n') || value.contains(&b'\r'),
+            export_line: find_export_line(value),
         }
     }
 }
@@ -112,10 +130,17 @@ impl CredentialOptions {
             ));
         }
         for source in &self.environment_files {
-            if let CredentialSource::Secret(secret) = source
-                && shape_of(secret).is_some_and(|shape| !shape.is_text)
-            {
-                return Err(format!("secret {secret} must be UTF-8 text, because EnvironmentFile= names it"));
+            let CredentialSource::Secret(secret) = source else { continue };
+            match shape_of(secret) {
+                Some(SecretShape { is_text: false, .. }) => {
+                    return Err(format!(
+                        "secret {secret} must be UTF-8 text, because EnvironmentFile= names it"
+                    ));
+                }
+                Some(SecretShape { export_line: Some(line), .. }) => {
+                    return Err(format!("secret {secret}: {}", describe_export_line(line)));
+                }
+                _ => {}
             }
         }
         self.check_size(shape_of, MIN_PAGE_BYTES)

@@ -149,10 +149,23 @@ fn warning_names_the_missing_line() {
     let warnings =
         |lines: &str| credential_warnings(&format!("[X-Muster]\nSecret=db\n[Service]\n{lines}")).concat();
     assert!(warnings("ExecStart=a %d/bd").contains("Secret=bd"));
-    assert!(warnings("ExecStart=-%d/db").contains("/bin/sh"));
-    assert!(warnings("EnvironmentFile=a.env").contains("add File=a.env"));
     assert_eq!(warnings("ExecStart=a %d/db +%%d/x\nEnvironmentFile=-/a"), "");
     assert_eq!(warnings("ExecStart=a %d/b\nImportCredential=*"), "");
+}
+
+#[test]
+fn lines_that_cannot_work_are_rejected() {
+    let refusal = |lines: &str| {
+        let text = format!("[X-Muster]\nSecret=db\n[Service]\n{lines}");
+        crate::unitfile::lint::check_unit_file(&text).unwrap_err().to_string()
+    };
+    assert!(refusal("ExecStart=-%d/db").contains("/bin/sh"));
+    assert!(refusal("EnvironmentFile=a.env").contains("add File=a.env"));
+    let file = "EnvironmentFile=%d/a\n[X-Muster]\nFile=a\n[X-Muster-File a]\nLine=\"exports=1\"\nLine=\" export A=1\"";
+    assert!(refusal(file).starts_with("a: line 2 begins with `export`"));
+    let options = CredentialOptions::of_unit_file("[X-Muster]\nSecret=db\n[Service]\nEnvironmentFile=%d/db");
+    let refusal = options.unwrap().check_values(|_| Some(SecretShape::of(b"export A=1"))).unwrap_err();
+    assert!(refusal.starts_with("secret db: line 1 begins with `export`"));
 }
 
 #[test]

@@ -64,6 +64,11 @@ pub fn pod_of(entries: &[UnitFileEntry]) -> Option<&str> {
     last_value(entries, "Container", "Pod").map(|value| value.trim_matches('"'))
 }
 
+/// Returns false for a container that its pod does not start.
+pub fn starts_with_pod(entries: &[UnitFileEntry]) -> bool {
+    last_value(entries, "Container", "StartWithPod").and_then(super::parse_bool) != Some(false)
+}
+
 /// Returns the last value of a container's `podman run` option, which one of `flags` in `PodmanArgs=` sets, or else `key`.
 pub fn run_option<'a>(entries: &'a [UnitFileEntry], key: &str, flags: &[&str]) -> Option<&'a str> {
     let arguments = entries.iter().filter(|it| &*it.section == "Container" && it.key == "PodmanArgs");
