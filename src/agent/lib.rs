@@ -132,7 +132,7 @@ async fn run_services(
         saved_units: saved_sender,
         states,
         events: UnitEventLog::open(&settings.run_directory),
-        old_data: units::old_data::OldData::load(state_directory, &info.id),
+        old_data: units::old_data::OldData::load(state_directory, &info.id, &info.hostname),
         known_data: units::known_data::KnownData::load(state_directory),
         id_claim: id_claim.clone(),
         health_reports: lost,

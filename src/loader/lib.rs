@@ -15,6 +15,7 @@ mod verify;
 pub use folder::read_folder;
 pub use local_units::{
     differs_from_stored, find_companion, find_unit_file, local_unit_path, pod_arguments, read_local_unit,
+    require_local_file,
 };
 pub use names::unit_name;
 pub use reader::UnitReader;

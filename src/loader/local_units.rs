@@ -50,6 +50,15 @@ pub fn local_unit_path(argument: &str, unit: &UnitName) -> Result<Option<PathBuf
     sibling_path(argument, &template).ok_or_else(missing).map(Some)
 }
 
+/// Fails if `argument` is a path, and leads neither to the unit's file nor to its template's.
+pub fn require_local_file(argument: &str, unit: &UnitName) -> Result<(), OpsError> {
+    let has_template = || unit.template().is_some_and(|template| sibling_path(argument, &template).is_some());
+    match !argument.contains('/') || local_unit_path(argument, unit)?.is_some() || has_template() {
+        true => Ok(()),
+        false => Err(OpsError::Refused(format!("{argument}: no such file"))),
+    }
+}
+
 /// Returns the file for the unit `name` in the directory of the path `argument`. A service may have a `.container` or
 /// `.pod` file instead of a `.service` file.
 pub(super) fn sibling_path(argument: &str, name: &UnitName) -> Option<PathBuf> {

@@ -299,6 +299,8 @@ pub enum TimelineKey<'a> {
     Update(&'a str),
     /// The progress of a move with data.
     Transfer,
+    /// The home of this sticky unit.
+    Home(&'a str),
     UnitState {
         machine: &'a str,
         unit: &'a str,
@@ -353,6 +355,7 @@ impl<'a> TimelineKey<'a> {
             }
             ["schedule", unit] => Self::Placement(unit),
             ["schedule", "updates", unit] => Self::Update(unit),
+            ["schedule", "homes", unit] => Self::Home(unit),
             ["schedule", "transfers", _] => Self::Transfer,
             ["schedule", "waits", unit] => Self::StepWait(unit),
             ["refused", id, _] => Self::RefusedMachine(id),
@@ -428,7 +431,8 @@ pub fn journal_topics_for_key(path: &str, values: [&[u8]; 2]) -> Vec<String> {
         TimelineKey::RebootdInfo(_) if !mentions("\"lost_units\":") && !mentions("\"failed_sources\":") => {
             return Vec::new();
         }
-        TimelineKey::StepWait(unit) => add_unit(unit),
+        TimelineKey::Home(_) if !mentions("\"not_copied_from\":") => return Vec::new(),
+        TimelineKey::StepWait(unit) | TimelineKey::Home(unit) => add_unit(unit),
         TimelineKey::Transfer => {
             let progress = serde_json::from_slice::<TransferProgress>(values[1]).ok();
             progress.iter().flat_map(|it| it.order.units.keys()).for_each(|unit| add_unit(unit.as_str()));

@@ -78,21 +78,17 @@ pub(super) fn budget_excess(
     })
 }
 
-/// Returns a warning for each budget that stopping all copies of these global `units` exceeds. Budgets hold only the planned
-/// steps of a global unit, and refuse no order.
-pub(super) async fn global_stop_warnings(
-    client: &Client,
-    units: &[&UnitName],
-) -> Result<Vec<String>, OpsError> {
+/// Fails if stopping all copies of these global `units` exceeds a budget. Such a stop takes no slots.
+pub(super) async fn check_global_stops(client: &Client, units: &[&UnitName]) -> Result<(), OpsError> {
     let budgets = if units.is_empty() { Vec::new() } else { read_budgets(client).await.unwrap_or_default() };
     if budgets.is_empty() {
-        return Ok(Vec::new());
+        return Ok(());
     }
     let cluster = match read_cluster(client).await {
-        Err(error) if error.is_denied() => return Ok(Vec::new()),
+        Err(error) if error.is_denied() => return Ok(()),
         cluster => cluster?,
     };
-    let warning = |(name, budget): &(String, Budget)| {
+    let excess = |(name, budget): &(String, Budget)| {
         let covered = budget_members(&cluster, name, budget);
         let copies = covered
             .members
@@ -100,15 +96,14 @@ pub(super) async fn global_stop_warnings(
             .filter_map(|member| budget::parse_copy_member_name(member));
         let count = copies.filter(|(unit, _)| units.contains(&unit)).count();
         let limit = budget.max_unavailable.to_count(covered.members.len());
-        (count > limit).then(|| {
-            format!("this exceeds a budget: {count} copies stop at once, but budget {name} allows {limit}")
-        })
+        (count > limit)
+            .then(|| format!("{count} copies would stop at once, but budget {name} allows {limit}"))
     };
-    Ok(budgets.iter().filter_map(warning).collect())
+    budgets.iter().find_map(excess).map(OpsError::OverBudget).map_or(Ok(()), Err)
 }
 
-/// Returns a warning if interrupting `units` now exceeds a budget: when `muster apply` would refuse or wait.
-pub(super) async fn interruption_warning(
+/// Fails if interrupting `units` now exceeds a budget. Returns a warning if the user may not read the budgets.
+pub(super) async fn check_interruption(
     client: &Client,
     units: &[UnitName],
 ) -> Result<Option<String>, OpsError> {
@@ -119,14 +114,14 @@ pub(super) async fn interruption_warning(
         }
         let cluster = read_cluster(client).await?;
         if let Some(excess) = budget_excess(&cluster, &budgets, units) {
-            return Ok(Some(format!("this exceeds a budget: {excess}")));
+            return Ok(Some(excess));
         }
         let slots = budget_slots_for_stop(units.iter().filter(|it| may_be_serving(&cluster, it)), "");
         check_slots(client, &slots).await.map(|()| None)
     };
     match check.await {
-        Ok(warning) => Ok(warning),
-        Err(error @ BudgetError::Exhausted { .. }) => Ok(Some(format!("this exceeds {error}"))),
+        Ok(excess) => excess.map(OpsError::OverBudget).map_or(Ok(None), Err),
+        Err(error @ BudgetError::Exhausted { .. }) => Err(error.into()),
         Err(BudgetError::Store(error)) if !error.is_denied() => Err(error.into()),
         Err(error) => Ok(Some(format!("the budgets were not checked: {error}"))),
     }

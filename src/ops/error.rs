@@ -26,6 +26,9 @@ pub enum OpsError {
     /// A disruption budget has no room. The caller may override this.
     #[error("nothing was changed: {0}")]
     OverBudget(String),
+    /// The plan has questions that the user has not answered.
+    #[error("nothing was changed, because this needs an answer: {}", .0.join(" "))]
+    Unconfirmed(Vec<String>),
     /// Another client has changed what the user saw.
     #[error("nothing was changed: another client has changed {0} in the meantime")]
     Stale(String),

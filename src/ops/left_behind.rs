@@ -110,6 +110,12 @@ pub fn destroyed_units_on(cluster: &ClusterState, id: &MachineId) -> Vec<UnitNam
     left.map(|left| left.unit).filter(|unit| !at_home.contains(unit)).collect()
 }
 
+/// Returns the units that have left data on a machine of which no other machine has a copy.
+pub fn sole_copies_on(cluster: &ClusterState, id: &MachineId) -> Vec<UnitName> {
+    let uncopied = list(cluster).into_iter().filter(|left| left.machine == *id && left.is_uncopied);
+    uncopied.map(|left| left.unit).chain(destroyed_units_on(cluster, id)).collect()
+}
+
 fn recorded_data(cluster: &ClusterState) -> Vec<LeftData> {
     let of_all_units = cluster.homes.iter().flat_map(|(unit, home)| {
         let set_aside = home.set_aside.iter().map(|place| (place, true));

@@ -37,6 +37,7 @@ pub use error::OpsError;
 pub use machine::MachineChange;
 pub use unit::admission::{ChangeOrigin, require_allowed_names};
 pub use unit::change::{ChangeRequest, Replaces, UnitCommand, UnitEffect};
+pub use unit::consequences::empty_start_question;
 pub use unit::files::{ParsedUnit, parse_unit, read_stored_unit_file};
 pub(crate) use unit::history::current_user_at_host;
 pub use unit::history::{current_revision, read_revision, revisions};

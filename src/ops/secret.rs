@@ -218,6 +218,7 @@ pub async fn update_unit(
     let replaces = Replaces::Seen(view.snapshot.units.valid(unit).map(|it| it.hash.clone()));
     let change = ChangeRequest { unit: unit.clone(), request: UnitCommand::Submit, file, replaces };
     let plan = Plan::all_or_nothing(client, vec![change], caller.clone()).await?;
+    plan.require_confirmed()?;
     let mut interrupted = plan.effects[0].interrupted_copies().to_vec();
     interrupted.retain(|copy| !caller.ignores_budgets && view.machine_running_unit(copy).is_some());
     let budgets = if interrupted.is_empty() { Vec::new() } else { read_budgets(client).await? };

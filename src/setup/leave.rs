@@ -154,14 +154,16 @@ impl Departure {
         self.cluster.as_ref().map(|cluster| &cluster.store)
     }
 
-    /// Returns whether this machine has a store member, and no other member serves.
+    /// Returns whether this machine has a store member, and no other member is known to serve.
     pub async fn may_have_last_copy(&self) -> bool {
-        match self.cluster.as_ref().filter(|cluster| self.has_store && !cluster.is_already_removed) {
+        match &self.cluster {
+            _ if !self.has_store => false,
+            Some(cluster) if cluster.is_already_removed => false,
             Some(ClusterAccess { other_nodes: Some(others), .. }) => others
                 .read_value(&model::machine_info_key(&self.host.id))
                 .await
                 .is_err_and(|error| error.is_unavailable()),
-            cluster => cluster.is_some(),
+            _ => true,
         }
     }
 
@@ -330,19 +332,12 @@ async fn deregister_machine(
         let options = DeleteOptions::default();
         join_all(files.iter().map(|file| store.delete(file, &options))).await;
     }
-    // Delete this machine's reboot records, so that other machines do not wait for it. If the deletion fails, an
-    // operator must run `muster reboot unlock`.
-    if let Err(error) = cleanup::remove_machine(store, id).await {
-        progress(&format!("cannot delete this machine's reboot records: {error}"));
-    }
-    if let Err(error) = budget::remove_machine(store, id).await {
-        progress(&format!("cannot remove this machine from budgets, which still count it: {error}"));
-    }
-    if let Err(error) = ops::release_adopted_units(store, id).await {
-        progress(&format!(
-            "cannot release this machine's adopted units: {error}; run `muster unit release UNIT --machine {id}`"
-        ));
-    }
+    // Other machines would wait for one that still has these records.
+    let cannot =
+        |what: &str, error: &dyn Display| failed(format!("cannot delete this machine's {what}: {error}"));
+    cleanup::remove_machine(store, id).await.map_err(|error| cannot("reboot records", &error))?;
+    budget::remove_machine(store, id).await.map_err(|error| cannot("entries in budgets", &error))?;
+    ops::release_adopted_units(store, id).await.map_err(|error| cannot("adoptions", &error))?;
     revoke_certificates(store, progress).await
 }
 

@@ -252,3 +252,19 @@ fn a_move_without_data_also_holds_for_the_former_name_of_a_member() {
         launch(&[teller]).await;
     });
 }
+
+#[test]
+fn a_former_name_needs_consent_to_start_without_the_location_of_its_other_name() {
+    check(async || {
+        launch(&[ARCHIVE]).await;
+        run(Cordon(1, true)).await;
+        change(ARCHIVE, Do::Rename { keeps_machine: false }).await;
+        wait(10).await;
+        run(Cordon(1, false)).await;
+        for operation in [Do::Relocate, Do::Rename { keeps_machine: true }] {
+            run(Unit(name("new-archive.service"), operation)).await;
+            wait(10).await;
+        }
+        change(ARCHIVE, Do::Relocate).await;
+    });
+}

@@ -129,7 +129,7 @@ fn a_destroyed_sticky_unit_returns_to_its_data() {
 }
 
 #[test]
-fn destroying_a_unit_forgets_its_unreachable_home() {
+fn a_destroyed_unit_waits_for_its_unreachable_home() {
     check(async || {
         launch(&[LEDGER]).await;
         inject(1, PowerCut(seconds(200)));
@@ -137,7 +137,10 @@ fn destroying_a_unit_forgets_its_unreachable_home() {
         change(LEDGER, UnitOperation::Destroy).await;
         submit(LEDGER).await;
         wait(30).await;
-        require!(with(|world| only_machine(world, &[LEDGER])).is_some_and(|it| it != 1), "the unit waits");
+        require!(
+            with(|world| only_machine(world, &[LEDGER])).is_none_or(|it| it == 1),
+            "the unit has started empty"
+        );
     });
 }
 

@@ -181,24 +181,6 @@ fn a_drained_home_that_is_removed_and_joins_again_keeps_an_unassigned_unit() {
     });
 }
 
-/// S10: the other machine has newer data.
-#[test]
-#[ignore = "known fault DATA-3"]
-fn a_former_name_starts_without_the_location_that_it_had_under_the_other_name() {
-    check(async || {
-        launch(&[ARCHIVE]).await;
-        run(Cordon(1, true)).await;
-        change(ARCHIVE, Do::Rename { keeps_machine: false }).await;
-        wait(10).await;
-        run(Cordon(1, false)).await;
-        for operation in [Do::Relocate, Do::Rename { keeps_machine: true }] {
-            run(Unit(name("new-archive.service"), operation)).await;
-            wait(10).await;
-        }
-        change(ARCHIVE, Do::Relocate).await;
-    });
-}
-
 /// L1: the dependent does not run.
 #[test]
 #[ignore = "known fault DATA-5"]

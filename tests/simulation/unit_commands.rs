@@ -69,7 +69,8 @@ pub async fn execute(
     let caller = ChangeOrigin {
         name: Some("operator".into()),
         ignores_budgets: !matches!(operation, RestartInSteps | ScaleWithinBudget(_)),
-        may_name_unknown_machines: true,
+        has_confirmed: true,
+        is_fleet_client: true,
         retired: Vec::new(),
     };
     changes.insert(0, ChangeRequest { unit: unit.clone(), request, file, replaces });

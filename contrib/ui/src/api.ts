@@ -475,13 +475,15 @@ export type Action =
   | { action: "set_key"; key: string; value: string; seen_index: number }
   | { action: "delete_key"; key: string; seen_index: number };
 
-export type ActionRequest = Action & ({ dry_run: true } | { if_plan: string });
+export type ActionRequest = Action & ({ dry_run: true } | { if_plan: string; yes: boolean });
 
 export interface ActionResult {
   /** What would happen, or what was requested. Empty: nothing would change. */
   lines: string[];
   /** What the user should know before confirming. */
   warnings: string[];
+  /** Losses of data or service. The change is refused unless the user accepts each. */
+  questions: string[];
   plan: string;
   applied: boolean;
 }

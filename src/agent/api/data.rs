@@ -80,7 +80,7 @@ async fn usage_response(
     let known = KnownData::load(state_directory);
     let loss = (is_source && known.has_vanished(&location))
         .then(|| "it has vanished; restore it, or create it empty to do without".into());
-    let read_error = known.read_error.or_else(|| OldData::load(state_directory, me).read_error);
+    let read_error = known.read_error.or_else(|| OldData::load(state_directory, me, "").read_error);
     if let Some(reason) = read_error.as_deref().map(describe_unreadable_file).or(loss) {
         return Err(AgentApiError::new(StatusCode::CONFLICT, reason));
     }

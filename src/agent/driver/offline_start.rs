@@ -159,7 +159,7 @@ mod tests {
         let context = DriverContext {
             stops: crate::stops::SharedStops::new(),
             followed_keys: FollowedKeys::new(&client, &files, &machine_id),
-            old_data: crate::units::old_data::OldData::load(directory, &machine_id),
+            old_data: crate::units::old_data::OldData::load(directory, &machine_id, "m1"),
             known_data: crate::units::known_data::KnownData::load(directory),
             images: crate::images::PulledImages::load(directory, Systemd::new(systemd.clone())),
             agent_session: String::new(),

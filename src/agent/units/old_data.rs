@@ -1,5 +1,6 @@
-//! Remembers on this machine's disk which sticky units have moved away, and keeps them from starting on the copy that they
-//! have left. That holds also if the store returns to an earlier state, or is replaced.
+//! Remembers on this machine's disk where its sticky units have their newest data: here, or on the machine to which they have
+//! moved. A unit does not start on the copy that it has left, even if the store returns to an earlier state. A new cluster learns
+//! the homes from these reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
@@ -13,7 +14,9 @@ use muster_base::util::collect::CollectMap;
 use muster_base::util::log_throttle::LogThrottle;
 use muster_client::{Client, RecordError, Swap};
 use muster_cluster::id_claim::MachineIdClaim;
-use muster_model::homes::{OldDataNotice, OldDataReport, old_data_notice_key, old_data_report_key};
+use muster_model::homes::{
+    NewerHome, OldDataNotice, OldDataReport, old_data_notice_key, old_data_report_key,
+};
 use muster_model::records::unit::{AssignmentRecord, DesiredUnitState};
 use muster_model::tree::{DirectoryTree, VersionedValue};
 
@@ -26,8 +29,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 pub(crate) struct OldData {
     state_directory: PathBuf,
     me: MachineId,
+    hostname: String,
     remembered: OldDataReport,
-    /// The report as saved on disk. It is `None` on a machine that no unit has ever left.
+    /// The report as saved on disk. It is `None` on a machine that has never had a sticky unit.
     saved: watch::Sender<Option<OldDataReport>>,
     /// The units whose assignments predate their move away.
     refused: BTreeSet<UnitName>,
@@ -36,10 +40,11 @@ pub(crate) struct OldData {
 }
 
 impl OldData {
-    pub(crate) fn load(state_directory: &Path, me: &MachineId) -> Self {
+    pub(crate) fn load(state_directory: &Path, me: &MachineId, hostname: &str) -> Self {
         let mut old_data = Self {
             state_directory: state_directory.into(),
             me: me.clone(),
+            hostname: hostname.into(),
             remembered: OldDataReport::new(),
             saved: watch::Sender::new(None),
             refused: BTreeSet::new(),
@@ -70,13 +75,13 @@ impl OldData {
         let notice = assignments.files.get(&old_data_notice_key(&self.me));
         let notice: OldDataNotice =
             notice.and_then(|file| serde_json::from_str(&file.value).ok()).unwrap_or_default();
-        if self.read_error.is_some() || notice.is_empty() && self.remembered.is_empty() && self.is_saved() {
+        if self.read_error.is_some() {
             return BTreeSet::new();
         }
         let is_placed_here =
             |(_, record): &(UnitName, AssignmentRecord)| record.desired > DesiredUnitState::Inactive;
         let assigned: BTreeMap<_, _> = valid_records(assignments).filter(is_placed_here).collect_map();
-        let refused = follow(&mut self.remembered, notice, &assigned);
+        let refused = self.follow(notice, &assigned);
         if !self.is_saved() {
             match state_file::save(&self.state_directory, FILE_NAME, &self.remembered) {
                 Ok(()) => drop(self.saved.send_replace(Some(self.remembered.clone()))),
@@ -94,6 +99,38 @@ impl OldData {
         // The other units of a sticky group may have old data too.
         let groups = assigned.into_iter().filter(|(_, record)| record.sticky && !self.refused.is_empty());
         groups.map(|(unit, _)| unit).collect()
+    }
+
+    /// Brings `remembered` up to date, and returns the `assigned` units whose data is old.
+    fn follow(
+        &mut self,
+        notice: OldDataNotice,
+        assigned: &BTreeMap<UnitName, AssignmentRecord>,
+    ) -> BTreeSet<UnitName> {
+        let Self { remembered, me, hostname, .. } = self;
+        for (unit, newer) in notice {
+            match newer {
+                Some(newer) => drop(remembered.insert(unit, newer)),
+                None => drop(remembered.remove(&unit)),
+            }
+        }
+        // An operator has moved the unit back, or it is no longer sticky.
+        remembered.retain(|unit, newer| {
+            newer.machine == *me
+                || assigned
+                    .get(unit)
+                    .is_none_or(|record| record.moves.is_some_and(|moves| moves < newer.moves))
+        });
+        for (unit, record) in
+            assigned.iter().filter(|(_, record)| record.is_home && record.moved_to.is_none())
+        {
+            let Some(moves) = record.moves else { continue };
+            let here = || NewerHome { machine: me.clone(), hostname: hostname.clone(), moves };
+            let home = remembered.entry(unit.clone()).or_insert_with(here);
+            home.moves = home.moves.max(moves);
+        }
+        let is_old = |unit: &&UnitName| remembered.get(*unit).is_some_and(|home| home.machine != *me);
+        assigned.keys().filter(is_old).cloned().collect()
     }
 
     fn is_saved(&self) -> bool {
@@ -130,25 +167,6 @@ impl OldData {
             }
         }
     }
-}
-
-/// Brings `remembered` up to date, and returns the `assigned` units whose data is old.
-fn follow(
-    remembered: &mut OldDataReport,
-    notice: OldDataNotice,
-    assigned: &BTreeMap<UnitName, AssignmentRecord>,
-) -> BTreeSet<UnitName> {
-    for (unit, newer) in notice {
-        match newer {
-            Some(newer) => drop(remembered.insert(unit, newer)),
-            None => drop(remembered.remove(&unit)),
-        }
-    }
-    // An operator has moved the unit back, or it is no longer sticky.
-    remembered.retain(|unit, newer| {
-        assigned.get(unit).is_none_or(|record| record.moves.is_some_and(|moves| moves < newer.moves))
-    });
-    remembered.keys().filter(|unit| assigned.contains_key(*unit)).cloned().collect()
 }
 
 fn swap_to(report: &OldDataReport, stored: Option<VersionedValue>) -> Swap {
@@ -200,11 +218,26 @@ mod tests {
         let group = |moves| vec![("db.service", assigned(Some(moves))), ("app.service", assigned(None))];
         for release in [group(3), vec![("old-data", json!({"db.service": null}))]] {
             let directory = tempfile::tempdir().unwrap();
-            let restarted = || OldData::load(directory.path(), &"m1".parse().unwrap());
+            let restarted = || OldData::load(directory.path(), &"m1".parse().unwrap(), "m1");
             restarted().update(&assignments(std::slice::from_ref(&notice)));
             assert_eq!(restarted().update(&assignments(&group(2))).len(), 2);
             assert!(restarted().update(&assignments(&release)).is_empty());
             assert!(restarted().update(&assignments(&group(0))).is_empty());
         }
+    }
+
+    #[test]
+    fn a_home_remembers_its_units_after_their_assignments_have_gone() {
+        let directory = tempfile::tempdir().unwrap();
+        let restarted = || OldData::load(directory.path(), &"m1".parse().unwrap(), "one");
+        let mut at_home = assigned(Some(2));
+        at_home["home"] = true.into();
+        assert!(restarted().update(&assignments(&[("db.service", at_home)])).is_empty());
+        let mut old_data = restarted();
+        assert!(old_data.update(&assignments(&[("db.service", assigned(Some(0)))])).is_empty());
+        assert_eq!(
+            json!(old_data.remembered),
+            json!({"db.service": {"machine": "m1", "hostname": "one", "moves": 2}})
+        );
     }
 }

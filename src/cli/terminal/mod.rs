@@ -5,6 +5,7 @@ pub mod say;
 
 pub(crate) mod blockers;
 pub(crate) mod brief;
+pub(crate) mod consent;
 pub(crate) mod csv;
 pub mod password;
 pub(crate) mod screen;

@@ -39,28 +39,6 @@ pub(crate) fn read_line() -> Result<String, Failure> {
         .map_err(|error| Failure::new(format!("cannot read a line of standard input: {error}")))
 }
 
-/// Asks `question` and fails unless the answer is "yes". Without a terminal it asks nothing, so that scripts go on.
-pub(crate) fn confirm_on_terminal(question: &str) -> Result<(), Failure> {
-    match ask_on_terminal(&format!("{question} Type yes: "))? {
-        Some(answer) if answer != "yes" => Err(Failure::new("cancelled; nothing was changed")),
-        _ => Ok(()),
-    }
-}
-
-/// Returns whether a person can be asked.
-pub(crate) fn is_interactive() -> bool {
-    io::stdin().is_terminal() && io::stderr().is_terminal()
-}
-
-/// Returns the answer to `prompt`, or `None` without a terminal.
-pub(crate) fn ask_on_terminal(prompt: &str) -> Result<Option<String>, Failure> {
-    if !is_interactive() {
-        return Ok(None);
-    }
-    err!("{prompt}");
-    Ok(Some(read_line()?.trim().into()))
-}
-
 fn read_password_line() -> io::Result<String> {
     let input = io::stdin();
     let _no_echo = if input.is_terminal() { Some(NoEchoGuard::new(&input)?) } else { None };

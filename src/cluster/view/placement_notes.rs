@@ -49,13 +49,14 @@ pub fn copying_note(view: &ClusterView, unit: &UnitName) -> Option<String> {
 }
 
 /// Names two sticky units in the group of `unit` that have different homes, if there are any.
-fn describe_split_group(units: &Units, homes: &Homes, unit: &UnitName) -> Option<String> {
-    let sticky = group_members(units, unit).into_iter().filter(|it| units[*it].options.is_sticky());
+pub fn describe_split_group(units: &Units, homes: &Homes, unit: &UnitName) -> Option<String> {
+    let is_sticky = |it: &&UnitName| units.get(*it).is_some_and(|record| record.options.is_sticky());
+    let sticky = group_members(units, unit).into_iter().filter(is_sticky);
     let mut at_home = sticky.filter_map(|it| homes.get_key_value(it));
     let (one, home) = at_home.next()?;
     let (other, away) = at_home.find(|(_, it)| it.machine != home.machine)?;
     Some(format!(
-        "{one} has its data on {} and {other} on {}, so the group cannot run; unload the unit that ties them, and run `muster unit move --with-data`",
+        "{one} has its data on {} and {other} on {}, so the group cannot run; unload the unit that ties them, and run `muster unit move`",
         home.hostname, away.hostname
     ))
 }
@@ -79,33 +80,42 @@ pub fn describe_tied_replicas(units: &Units, template: &UnitName) -> Option<Stri
 
 /// Returns the notes of a dry run about a unit or template. `units` has the changes.
 pub fn placement_notes(units: &Units, homes: &Homes, unit: &UnitName) -> Vec<String> {
-    let Some((unit, record)) = representative(units, unit).and_then(|it| units.get_key_value(&it)) else {
-        return Vec::new();
-    };
-    let own = &record.options;
+    let Some(unit) = &representative(units, unit) else { return Vec::new() };
     let mut notes = Vec::from_iter(describe_group(units, unit).map(|names| format!("group: {names}")));
     notes.extend(describe_split_group(units, homes, unit));
-    for network in own.ties.networks.iter().filter(|_| !own.global) {
-        let is_apart = |(other, it): &(&UnitName, &UnitRecord)| {
-            let is_tied = own.group.is_some() && it.options.group == own.group
-                || own.machine_id.is_some() && it.options.machine_id == own.machine_id
-                || own.machine_of.contains(other)
-                || it.options.machine_of.contains(unit);
-            let is_placed =
-                it.desired > DesiredUnitState::Inactive && !other.is_template() && !it.options.global;
-            it.options.ties.networks.contains(network)
-                && is_placed
-                && other.prefix() != unit.prefix()
-                && !is_tied
-        };
-        let others = abridged_list(units.iter().filter(is_apart).map(|(other, _)| other.as_str()));
-        if !others.is_empty() {
-            notes.push(format!(
-                "shares {network} with {others}, but names resolve only on one machine; tie them with Requires="
-            ));
-        }
-    }
+    notes.extend(split_networks(units, unit).map(|(network, others)| {
+        format!(
+            "shares {network} with {others}, but names resolve only on one machine; tie them with Requires="
+        )
+    }));
     notes
+}
+
+/// Returns the networks of a unit or template, each with its other containers that may run on another machine.
+pub fn split_networks<'a>(
+    units: &'a Units,
+    unit: &UnitName,
+) -> impl Iterator<Item = (&'a String, String)> + use<'a> {
+    let copy = representative(units, unit).and_then(|it| units.get_key_value(&it));
+    copy.into_iter().filter(|(_, record)| !record.options.global).flat_map(move |(unit, record)| {
+        let own = &record.options;
+        own.ties.networks.iter().filter_map(move |network| {
+            let is_apart = |(other, it): &(&UnitName, &UnitRecord)| {
+                let is_tied = own.group.is_some() && it.options.group == own.group
+                    || own.machine_id.is_some() && it.options.machine_id == own.machine_id
+                    || own.machine_of.contains(other)
+                    || it.options.machine_of.contains(unit);
+                let is_placed =
+                    it.desired > DesiredUnitState::Inactive && !other.is_template() && !it.options.global;
+                it.options.ties.networks.contains(network)
+                    && is_placed
+                    && other.prefix() != unit.prefix()
+                    && !is_tied
+            };
+            let others = abridged_list(units.iter().filter(is_apart).map(|(other, _)| other.as_str()));
+            (!others.is_empty()).then_some((network, others))
+        })
+    })
 }
 
 /// Returns the started templates whose replicas all run on one machine by chance, each with that machine.

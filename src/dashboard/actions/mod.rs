@@ -14,7 +14,7 @@ use serde_json::json;
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::Client;
 use muster_ops::preview::{PlanPreview, plan_id};
-use muster_ops::{MachineChange, UnitCommand};
+use muster_ops::{MachineChange, OpsError, UnitCommand};
 
 use super::account::Account;
 use super::error::ApiError;
@@ -54,6 +54,9 @@ struct DryRunOptions {
     #[serde(default)]
     dry_run: bool,
     if_plan: Option<String>,
+    /// The user has answered the questions of the dry run.
+    #[serde(default)]
+    yes: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -68,13 +71,14 @@ struct ActionContext<'a> {
 struct PreparedChange<'a> {
     lines: Vec<String>,
     warnings: Vec<String>,
+    questions: Vec<String>,
     /// Future that makes the change and returns any additional warnings; `None` if there is nothing to change.
     apply: Option<BoxFuture<'a, Result<Vec<String>, ApiError>>>,
 }
 
 impl<'a> PreparedChange<'a> {
     fn new(line: String, apply: impl Future<Output = Result<Vec<String>, ApiError>> + Send + 'a) -> Self {
-        Self { lines: vec![line], warnings: Vec::new(), apply: Some(Box::pin(apply)) }
+        Self { lines: vec![line], apply: Some(Box::pin(apply)), ..Self::default() }
     }
 
     fn with_warning(mut self, is_needed: bool, warning: &str) -> Self {
@@ -131,18 +135,22 @@ fn prepare_change(
 }
 
 pub(crate) async fn handle_action(call: &ApiCall, client: &Client, account: &Account) -> ApiResult {
-    let (action, DryRunOptions { dry_run, if_plan }) = (call.json_body::<Action>()?, call.json_body()?);
+    let (action, DryRunOptions { dry_run, if_plan, yes }) = (call.json_body::<Action>()?, call.json_body()?);
     if dry_run == if_plan.is_some() {
         return Err(ApiError::bad_request("send either dry_run, or if_plan with the plan of a dry run"));
     }
     let request = format!("{action:?}");
     let context = ActionContext { dashboard: &call.dashboard, client, account };
-    let PreparedChange { mut lines, mut warnings, apply } = prepare_change(context, action).await?;
-    let plan = plan_id(&format!("{request}{lines:?}"));
+    let PreparedChange { mut lines, mut warnings, questions, apply } =
+        prepare_change(context, action).await?;
+    let plan = plan_id(&format!("{request}{lines:?}{questions:?}"));
     if if_plan.is_some_and(|expected| expected != plan) {
         return Err(ApiError::conflict(
             "nothing was changed: the cluster has changed since the dry run; review it again",
         ));
+    }
+    if !dry_run && !yes && !questions.is_empty() {
+        return Err(OpsError::Unconfirmed(questions).into());
     }
     let applied = !dry_run && apply.is_some();
     if let Some(apply) = apply.filter(|_| applied) {
@@ -152,5 +160,7 @@ pub(crate) async fn handle_action(call: &ApiCall, client: &Client, account: &Acc
         let omitted = lines.split_off(MAX_PLAN_LINES).len();
         lines.push(format!("and {omitted} more"));
     }
-    json_response(json!({ "lines": lines, "warnings": warnings, "plan": plan, "applied": applied }))
+    json_response(
+        json!({ "lines": lines, "warnings": warnings, "questions": questions, "plan": plan, "applied": applied }),
+    )
 }

@@ -89,7 +89,9 @@ async fn prepare<'a>(
     source: &str,
 ) -> Result<PreparedChange<'a>, ApiError> {
     let name = Some(context.account.name().unwrap_or("dashboard").into());
-    let (client, caller) = (context.client, ChangeOrigin { name, ..ChangeOrigin::default() });
+    // `handle_action` applies the change only once its questions are answered.
+    let (client, caller) =
+        (context.client, ChangeOrigin { name, has_confirmed: true, ..ChangeOrigin::default() });
     let plan = Plan::all_or_nothing(client, vec![change], caller).await?;
     let effect = &plan.effects[0];
     let Some(headline) = headline(effect, source) else { return Ok(PreparedChange::default()) };
@@ -97,11 +99,12 @@ async fn prepare<'a>(
     let (view, cluster) = tokio::try_join!(ClusterView::load(client), load_cluster(client))?;
     let (running, restarts_all) =
         (effect.describe_running_copies(&view), effect.restarts_several_copies(&view));
-    let notes = plan.condition_notes(client).await?;
+    let (notes, questions) = (plan.condition_notes(client).await?, plan.questions.clone());
     let (preview, plan) =
         context.dashboard.run_blocking(move || (plan.preview(&view, &cluster, &notes), plan)).await?;
     let mut change =
         PreparedChange::new(headline, async move { Ok(plan.apply_one(client).await.map(|_| Vec::new())?) });
+    change.questions = questions;
     change.lines.extend(running);
     change.warnings.extend(warnings);
     Ok(change.with_warning(restarts_all, "All copies restart at once.").with_preview(preview))

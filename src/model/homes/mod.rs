@@ -45,12 +45,12 @@ pub struct Home {
     /// Rises with each move, so that a machine can tell a record from before the unit left it.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub moves: u64,
-    /// The previous home, if the latest move has left the data there.
+    /// The earlier home on which a move has left the data. Later moves keep it, until one returns there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub not_copied_from: Option<MachineId>,
 }
 
-/// The machine to which a unit has moved, as its former home remembers it.
+/// The newest home of a unit, as a machine remembers it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewerHome {
     pub machine: MachineId,
@@ -60,8 +60,8 @@ pub struct NewerHome {
     pub moves: u64,
 }
 
-/// `/muster/balance/reports/ID/old-data`: the units of which a machine has an old copy. The machine keeps this on its disk
-/// too, so that it outlasts the store.
+/// `/muster/balance/reports/ID/old-data`: the units whose data a machine has. Its copy is old unless the entry names the
+/// machine itself. The machine keeps this on its disk too, so that it outlasts the store.
 pub type OldDataReport = BTreeMap<UnitName, NewerHome>;
 
 /// `/muster/assignments/ID/old-data`: what a machine has yet to add to its [`OldDataReport`], or to remove from it for `None`.
@@ -99,18 +99,19 @@ impl Home {
     pub fn moved_to(mut self, NewerHome { machine, hostname, moves }: NewerHome) -> Self {
         let (mut earlier, set_aside) =
             (std::mem::take(&mut self.earlier), std::mem::take(&mut self.set_aside));
-        earlier.push(Self { moves: 0, not_copied_from: None, ..self });
+        let not_copied_from = self.not_copied_from.take().filter(|id| *id != machine);
+        earlier.push(Self { moves: 0, ..self });
         let Some(position) = earlier.iter().position(|home| home.machine == machine) else {
-            return Self { earlier, set_aside, moves, ..Self::new(machine, &hostname) };
+            return Self { earlier, set_aside, moves, not_copied_from, ..Self::new(machine, &hostname) };
         };
         let known = earlier.remove(position);
         let is_outdated =
             |location: &&String| earlier[position..].iter().any(|later| later.has_current(location));
         let outdated = known.all_data().filter(is_outdated).chain(&known.outdated).cloned().collect();
-        Self { earlier, set_aside, moves, outdated, ..known }
+        Self { earlier, set_aside, moves, outdated, not_copied_from, ..known }
     }
 
-    /// Returns the home on which the latest move has left the data, until that is forgotten.
+    /// Returns the home on which a move has left the data, until that is forgotten.
     pub fn home_of_uncopied_data(&self) -> Option<&Self> {
         self.earlier.iter().find(|home| Some(&home.machine) == self.not_copied_from.as_ref())
     }

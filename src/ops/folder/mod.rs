@@ -88,6 +88,7 @@ pub async fn check_folder_plan(
     let pruned: Vec<UnitName> =
         plan.pruned_units().iter().flat_map(|unit| replicas_or_self(view, unit)).collect();
     refuse_excess("prune", &pruned)?;
+    checked.check_global_stops(client).await?;
     add_consequences(plan, &checked);
     checked.simulate(&mut cluster);
     add_placement_notes(plan, &cluster);
@@ -143,11 +144,12 @@ pub fn units_left_down(plan: &ApplyPlan, before: &ClusterView, now: &ClusterView
     plan.steps.iter().flat_map(|step| running_replicas_or_self(before, &step.unit)).filter(is_down).collect()
 }
 
-/// Writes the folder's name into the records of its units, so that a later `muster apply --prune` can find them. Returns
-/// the units for which that failed.
+/// Writes the folder's name into the records of its units, so that a later `muster apply --prune` can find them. Skips
+/// the steps that have not run. Returns the units for which that failed.
 pub async fn mark_folder_units(
     client: &Client,
     plan: &ApplyPlan,
+    not_run: &[&ApplyStep],
     view: &ClusterView,
 ) -> Vec<(UnitName, OpsError)> {
     let name = Some(&plan.folder_name);
@@ -158,7 +160,14 @@ pub async fn mark_folder_units(
         Ok(()) | Err(OpsError::UnknownUnit(_)) => None,
         Err(error) => Some((unit.clone(), error)),
     };
-    let marks = plan.steps.iter().map(|step| &step.unit).filter(is_unmarked).map(&mark).collect();
+    let marks = plan
+        .steps
+        .iter()
+        .filter(|step| !not_run.contains(step))
+        .map(|step| &step.unit)
+        .filter(is_unmarked)
+        .map(&mark)
+        .collect();
     run_concurrently(marks).await.into_iter().flatten().collect()
 }
 
@@ -190,6 +199,7 @@ async fn units_equal_after_normalizing(
 /// Shows each consequence beside its unit. It stays a warning if the unit is not in the folder.
 fn add_consequences(plan: &mut ApplyPlan, checked: &Plan) {
     plan.warnings.clone_from(&checked.warnings);
+    plan.questions.extend_from_slice(&checked.questions);
     plan.empty_starts.clone_from(&checked.consequences.empty_starts);
     plan.is_data_unchecked = checked.consequences.is_data_unchecked;
     for ((unit, text), warning) in checked.consequences.notes.iter().zip(checked.consequences.warnings()) {

@@ -125,9 +125,9 @@ pub struct ApplyPlan {
     /// Units that are still in the store although their files were deleted from this folder. With `--prune`, this list
     /// is empty and the plan destroys those units.
     pub orphans: Vec<UnitName>,
-    /// Whether no unit in this folder has been applied under `folder_name` before. Another folder may then be using the
-    /// same name, and `--prune` would destroy that folder's units.
+    /// Whether units have been applied under `folder_name`, and this folder has none of them. It may be another folder.
     pub is_folder_unfamiliar: bool,
+    pub questions: Vec<String>,
     /// Set by the check of the plan. Applying the steps repeats them.
     pub warnings: Vec<String>,
     /// The check of the plan copies these two from its [`Consequences`](crate::unit::consequences::Consequences).
@@ -147,6 +147,7 @@ impl ApplyPlan {
     ) -> Self {
         let triggers = triggers_by_target(folder);
         let roles = dependent_roles(folder, view);
+        let mut questions = Vec::new();
         let step = |(unit, file): (&UnitName, &FolderFile)| {
             let mut step = plan_step_for_file(
                 unit,
@@ -159,6 +160,9 @@ impl ApplyPlan {
             let previous = stored_record(view, unit).and_then(|record| record.folder.as_deref());
             let previous = previous.filter(|previous| *previous != folder_name);
             step.notes.extend(previous.map(|previous| format!("taken over from folder {previous}")));
+            let replaced = previous.filter(|_| step.action == ApplyAction::Update);
+            questions
+                .extend(replaced.map(|previous| format!("Replace the {unit} of the folder {previous}?")));
             step
         };
         let mut steps: Vec<ApplyStep> = folder.files.iter().map(step).collect();
@@ -172,16 +176,21 @@ impl ApplyPlan {
             .filter(|unit| !folder.files.contains_key(*unit))
             .cloned()
             .collect();
+        let is_folder_unfamiliar = !orphans.is_empty() && !folder.files.keys().any(|unit| is_own(&unit));
+        if prune && is_folder_unfamiliar {
+            questions.push(format!("Destroy every unit that was applied as \"{folder_name}\"?"));
+        }
         if prune {
             steps.extend(orphans.drain(..).map(|unit| prune_step(view, unit)));
         }
         steps.sort_by(|a, b| (a.action, &a.unit).cmp(&(b.action, &b.unit)));
-        let is_folder_unfamiliar = !folder.files.keys().any(|unit| is_own(&unit));
+
         Self {
             folder_name: folder_name.into(),
             steps,
             orphans,
             is_folder_unfamiliar,
+            questions,
             warnings: Vec::new(),
             empty_starts: Vec::new(),
             is_data_unchecked: false,
@@ -318,28 +327,14 @@ fn plan_step_for_file(
     };
     let mut notes: Vec<String> = role.into_iter().collect();
     notes.extend(scale_to.and(stored_count).map(|count| format!("was scaled to {count} by hand")));
-    let is_in_steps = stored.is_some_and(|stored| crate::is_updated_in_steps(unit, stored, record));
-    let is_launched = stored.is_some_and(|stored| stored.desired == DesiredUnitState::Launched);
-    let had_replicas = stored.is_some_and(|stored| unit.is_template() && stored.options.replicas.is_some());
-    match action {
-        ApplyAction::Update if had_replicas && count.is_none() => {
-            notes.push("no longer has Replicas=, so all replicas are removed".into());
+    notes.extend(match (action, stored) {
+        (ApplyAction::Update, Some(stored)) => {
+            update_note(view, unit, (stored, record), trigger.is_some()).map(String::from)
         }
-        ApplyAction::Update if is_in_steps => notes.push("rolling update".into()),
-        ApplyAction::Update if trigger.is_some() && !is_launched => {
-            let mut states = view.states.get(unit).into_iter().flat_map(BTreeMap::values);
-            let is_busy = states.any(|state| state.active.is_running_or_starting());
-            notes.extend(is_busy.then(|| "stops until it is activated again".into()));
-        }
-        ApplyAction::Update if !running_replicas_or_self(view, unit).is_empty() => {
-            notes.push("restarts".into())
-        }
-        ApplyAction::Start => {
-            notes.extend(stopped_on.map(|id| format!("inactive on {}", view.machine_name(id))))
-        }
-        ApplyAction::Unchanged => notes.extend(unchanged_unit_note(view, unit)),
-        _ => {}
-    }
+        (ApplyAction::Start, _) => stopped_on.map(|id| format!("inactive on {}", view.machine_name(id))),
+        (ApplyAction::Unchanged, _) => unchanged_unit_note(view, unit),
+        _ => None,
+    });
     let (stored_hash, hash) = (stored.map(|stored| stored.hash.clone()), Some(record.hash.clone()));
     let file = Some(file.path.clone());
     ApplyStep {
@@ -353,6 +348,28 @@ fn plan_step_for_file(
         interrupted: Vec::new(),
         depth: 0,
         notes,
+    }
+}
+
+/// Says what replacing `stored` by `record` does to the running copies of `unit`.
+fn update_note(
+    view: &ClusterView,
+    unit: &UnitName,
+    (stored, record): (&UnitRecord, &UnitRecord),
+    is_activated: bool,
+) -> Option<&'static str> {
+    if unit.is_template() && stored.options.replicas.is_some() && replicas::count(unit, record).is_none() {
+        // The check of the plan has the note.
+        None
+    } else if crate::is_updated_in_steps(unit, stored, record) {
+        Some("rolling update")
+    } else if is_activated && stored.desired != DesiredUnitState::Launched {
+        let mut states = view.states.get(unit).into_iter().flat_map(BTreeMap::values);
+        states
+            .any(|state| state.active.is_running_or_starting())
+            .then_some("stops until it is activated again")
+    } else {
+        (!running_replicas_or_self(view, unit).is_empty()).then_some("restarts")
     }
 }
 
@@ -538,12 +555,6 @@ mod tests {
             old.files.iter().map(|(unit, it)| (unit.as_str(), it.parsed.text.as_str())).collect();
         let plan = ApplyPlan::new(&new, "prod", &applied(&files), &BTreeSet::new(), true);
         assert_eq!(changes(&plan), ["update b@.service inactive", "update b@home.service inactive"]);
-    }
-
-    #[test]
-    fn plan_says_that_dropping_the_replica_count_removes_the_replicas() {
-        let steps = plan(&[("b@.service", SERVICE)], &applied(&[("b@.service", REPLICAS)]), "prod").steps;
-        assert!(steps[0].notes.join("; ").contains("all replicas are removed"), "{steps:?}");
     }
 
     #[test]

@@ -37,6 +37,9 @@ pub struct UnitMove {
     pub warnings: Vec<String>,
     /// The request ends a move with data.
     pub calls_off: bool,
+    /// A sticky unit would leave its home.
+    pub leaves_data: bool,
+    pub questions: Vec<String>,
 }
 
 impl UnitMove {
@@ -90,17 +93,26 @@ impl UnitMove {
         let leaves_home = |it: &&UnitName| {
             cluster.units[*it].options.is_sticky() && home_of(&cluster, it).is_some_and(|home| home != target)
         };
+        let leaves_data = units.iter().any(|unit| leaves_home(&unit));
         let mut warnings = Vec::from_iter(
             units.iter().filter(leaves_home).map(|unit| describe_new_home(&cluster, unit, target)),
         );
         warnings.extend(old_copy_warnings(client, &cluster, units.iter().filter(leaves_home)).await?);
-        warnings.extend(outage_warning(&cluster, &units));
+        let questions = Vec::from_iter(outage_question(&cluster, &units));
         warnings.extend(limits_of_moves(&cluster, &units));
         let calls_off = transfer::open_order(client, unit)
             .await?
             .is_some_and(|(_, it)| it.to != *target || !units.is_empty());
         warnings.extend(calls_off.then(|| format!("this ends the move of {unit} with its data")));
-        Ok(Self { unit: unit.clone(), target: target.clone(), units, warnings, calls_off })
+        Ok(Self {
+            unit: unit.clone(),
+            target: target.clone(),
+            units,
+            warnings,
+            calls_off,
+            leaves_data,
+            questions,
+        })
     }
 
     pub fn simulate(&self, cluster: &mut ClusterState) {
@@ -201,15 +213,15 @@ fn wait_for_repair<'a>(
     gate.check(cluster, &step).filter(|wait| wait.is_broken)
 }
 
-/// Warns if an operator's move of `units` leaves a service without a serving copy.
-pub(super) fn outage_warning<'a>(
+/// Returns a question if an operator's move of `units` leaves a service without a serving copy.
+pub(super) fn outage_question<'a>(
     cluster: &ClusterState,
     units: impl IntoIterator<Item = &'a UnitName>,
 ) -> Option<String> {
     let LastCopyWait { unit, service, awaited, state, .. } =
         wait_for_repair(cluster, &ServiceGate::default(), units)?;
     Some(format!(
-        "{unit} is the last serving copy of {service}, and stops for its move; that leaves {awaited} {state}"
+        "{unit} is the last serving copy of {service}, and stops for its move; that leaves {awaited} {state}. Move it?"
     ))
 }
 
@@ -252,7 +264,7 @@ pub fn units_at_home<'a>(cluster: &'a ClusterState, id: &'a MachineId) -> BTreeS
 pub fn drain_warnings(cluster: &ClusterState, id: &MachineId, moves_data: bool) -> Vec<String> {
     let stays = |unit: &UnitName| {
         let data = if cluster.units[unit].options.is_sticky() { "its data" } else { "its group's data" };
-        format!("{unit} stays with {data}; `muster unit move {unit} --to MACHINE --with-data` moves both")
+        format!("{unit} stays with {data}; `muster unit move {unit} --to MACHINE` moves both")
     };
     let mut warnings =
         Vec::from_iter(sticky_units_on(cluster, id).into_iter().filter(|_| !moves_data).map(stays));

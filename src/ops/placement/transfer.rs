@@ -26,7 +26,7 @@ use muster_schedule::placement::planner::homes::{distinct_name, home_of, hostnam
 
 use super::locations::{UncopiedPath, read_locations, reader_warnings};
 use super::usage::{ask_usage, check_target, exclusions, get_from_agent};
-use super::{foreign_copies, limits_of_moves, outage_warning, units_at_home};
+use super::{foreign_copies, limits_of_moves, outage_question, units_at_home};
 use crate::{OpsError, read_stored_unit_file};
 
 /// Time in which an agent must measure one volume or directory.
@@ -42,6 +42,9 @@ pub struct GroupTransfer {
     pub to: String,
     /// Says for each location whether it is copied, and for the target whether it has room.
     pub details: Vec<String>,
+    pub questions: Vec<String>,
+    /// The units with a location of which a part is not copied.
+    partly_copied: Vec<UnitName>,
     /// The locations of the other units on the source and the target.
     neighbors: Vec<(UnitName, DataLocation)>,
     /// The locations of the group, portable or not.
@@ -158,10 +161,9 @@ impl GroupTransfer {
         };
         let mut transfer = Self {
             unit: first.clone(),
-            details: outage_warning(cluster, order.units.keys())
-                .into_iter()
-                .chain(limits_of_moves(cluster, order.units.keys()))
-                .collect(),
+            details: Vec::from_iter(limits_of_moves(cluster, order.units.keys())),
+            questions: Vec::from_iter(outage_question(cluster, order.units.keys())),
+            partly_copied: Vec::new(),
             order,
             from,
             to,
@@ -170,7 +172,8 @@ impl GroupTransfer {
         };
         transfer.choose_data().map_err(|reason| refuse(&reason))?;
         transfer.check_recorded_data(cluster).map_err(|reason| refuse(&reason))?;
-        transfer.details.extend(reader_warnings(client, cluster, &others, &transfer.order.data).await?);
+        let readers = reader_warnings(client, cluster, &others, &transfer.order.data).await?;
+        transfer.questions.extend(readers.iter().map(|warning| format!("{warning}. Move without it?")));
         Ok(transfer)
     }
 
@@ -211,7 +214,7 @@ impl GroupTransfer {
         if let Some(old) = cluster.homes.get(unit).and_then(|home| home.home_of_uncopied_data()) {
             let host = &old.hostname;
             let text = format!(
-                "its last move has left its data on {host}, to which `muster unit move {unit} --to {host}` returns"
+                "an earlier move has left its data on {host}, to which `muster unit move {unit} --to {host} --without-data` returns"
             );
             if old.machine == order.to && !order.force {
                 return Err(format!("{text}; --force replaces that data with the present one"));
@@ -374,14 +377,14 @@ impl GroupTransfer {
         usages: Vec<(DataUsage, DataUsage)>,
         claimed: &mut ClaimedSpace,
     ) -> Result<(), String> {
-        let Self { unit, order, from, to, details, neighbors, locations } = self;
+        let Self { unit, order, from, to, details, partly_copied, neighbors, locations, .. } = self;
         let occupied =
             order.data.iter().zip(&usages).filter(|(_, (_, target))| target.has_data && !order.force);
         let occupied =
             Vec::from_iter(occupied.map(|(it, (_, target))| format!("{it} ({})", format_size(target.bytes))));
         if !occupied.is_empty() {
             return Err(format!(
-                "{to} already has data in {}; `muster unit move {unit} --to {to} --with-data --force` sets that aside",
+                "{to} already has data in {}; `muster unit move {unit} --to {to} --force` sets that aside",
                 occupied.join(", ")
             ));
         }
@@ -410,6 +413,10 @@ impl GroupTransfer {
             details.extend(
                 exclusions(&location, &source, &target).into_iter().map(|text| format!("{unit}: {text}")),
             );
+            if source.outward_links.1 > 0 || source.mounts.iter().any(|point| !target.mounts.contains(point))
+            {
+                partly_copied.push(unit.clone());
+            }
             order.owners.extend(source.owner.map(|owner| (location.to_string(), owner)));
             order.inodes.extend(source.inode.map(|inode| (location.to_string(), inode)));
             let key = (order.to.clone(), target.device);
@@ -452,6 +459,8 @@ impl GroupTransfer {
         };
         let mut units =
             Vec::from_iter(self.uncopied_paths().into_iter().filter(misses_data).map(|it| it.unit));
+        units.extend_from_slice(&self.partly_copied);
+        units.sort();
         units.dedup();
         units
     }
@@ -494,8 +503,18 @@ mod tests {
             "since": "2030-01-01T00:00:00Z",
         });
         let (unit, order) = ("db.service".parse().unwrap(), serde_json::from_value(order).unwrap());
-        let (details, neighbors, locations) = Default::default();
-        GroupTransfer { unit, order, from: "one".into(), to: "two".into(), details, neighbors, locations }
+        let (details, questions, partly_copied, neighbors, locations) = Default::default();
+        GroupTransfer {
+            unit,
+            order,
+            from: "one".into(),
+            to: "two".into(),
+            details,
+            questions,
+            partly_copied,
+            neighbors,
+            locations,
+        }
     }
 
     fn usage(mebibytes: u64) -> DataUsage {
@@ -643,7 +662,10 @@ mod tests {
         let mut cluster = ClusterState::default();
         cluster.homes.insert("db.service".parse().unwrap(), serde_json::from_value(home).unwrap());
         assert!(
-            transfer(&["a"], false).check_recorded_data(&cluster).unwrap_err().contains("--to two` returns")
+            transfer(&["a"], false)
+                .check_recorded_data(&cluster)
+                .unwrap_err()
+                .contains("--to two --without-data` returns")
         );
         assert_eq!(transfer(&["a"], true).check_recorded_data(&cluster), Ok(()));
     }

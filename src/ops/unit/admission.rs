@@ -34,8 +34,11 @@ pub struct ChangeOrigin {
     /// Author of new revisions; `None` for the user of this process.
     pub name: Option<String>,
     pub ignores_budgets: bool,
-    /// `MachineID=` may name a machine that has not joined, as fleet's API promises.
-    pub may_name_unknown_machines: bool,
+    /// The user has answered the plan's questions with yes.
+    pub has_confirmed: bool,
+    /// Keeps two promises of fleet's API: `MachineID=` may name a machine that has not joined, and a unit may be removed
+    /// before those that follow it with `MachineOf=`.
+    pub is_fleet_client: bool,
     /// Units whose files have gone from the caller's folder, and that a new unit may be meant to replace.
     pub retired: Vec<UnitName>,
 }
@@ -53,11 +56,12 @@ pub fn require_allowed_names(units: &[UnitName]) -> Result<(), OpsError> {
     Ok(())
 }
 
-/// Checks the changes of one plan together. Returns warnings; a refusal stops them all.
+/// Checks the changes of one plan together. Returns warnings and adds to `questions`; a refusal stops them all.
 pub(super) async fn admit(
     client: &Client,
     records: &UnitRecords,
     effects: &[UnitEffect],
+    questions: &mut Vec<String>,
 ) -> Result<Vec<String>, OpsError> {
     let offered: Vec<&UnitEffect> =
         effects.iter().filter(|it| it.change.file.is_some() || it.change.request.places_unit()).collect();
@@ -72,7 +76,7 @@ pub(super) async fn admit(
     }
     let submitted: Vec<_> = offered.iter().filter_map(|it| it.new_record()).collect();
     let mut warnings = check_conditions(client, &submitted).await?;
-    warnings.extend(group_warnings(client, &offered).await?);
+    warnings.extend(group_warnings(client, &offered, questions).await?);
     for effect in offered {
         let passwords = effect.new_file().into_iter().flat_map(|file| password_warnings(&file.text));
         warnings.extend(passwords.map(|warning| format!("{}: {warning}", effect.change.unit)));
@@ -84,6 +88,10 @@ pub(super) async fn admit(
             found.extend(connection_data_warning(client, effect, effects).await);
             found.extend(effect.starts_former_job().then(|| FORMER_JOB_NOTE.into()));
             warnings.extend(found.iter().map(|warning| format!("{}: {warning}", effect.change.unit)));
+            let unit = &effect.change.unit;
+            questions.extend(effect.starts_former_job().then(|| format!("Run {unit} now?")));
+            let is_rootless = effect.before.is_none() && unitfile::warnings::suggests_rootless(&file.text);
+            questions.extend(is_rootless.then(|| format!("Run {unit} as root?")));
         }
         require_unscheduled_timer_service(client, effect, effects).await?;
         require_replicated_sidecar_target(records, effect, effects)?;
@@ -102,7 +110,7 @@ pub(super) async fn admit_file(
     caller: &ChangeOrigin,
 ) -> Result<(), OpsError> {
     lint_new_unit_file(client, unit, file).await?;
-    if !caller.may_name_unknown_machines {
+    if !caller.is_fleet_client {
         require_known_machine(client, unit, &file.record).await?;
     }
     require_safe_lease_expiry(client, unit, &file.record).await?;
@@ -203,7 +211,11 @@ async fn surge_warning(client: &Client, effect: &UnitEffect) -> Option<String> {
 }
 
 /// Warns about new files that read the volume of a sticky unit without following it, or that tie all replicas to one machine.
-async fn group_warnings(client: &Client, effects: &[&UnitEffect]) -> Result<Vec<String>, OpsError> {
+async fn group_warnings(
+    client: &Client,
+    effects: &[&UnitEffect],
+    questions: &mut Vec<String>,
+) -> Result<Vec<String>, OpsError> {
     let has_ties =
         |file: &ParsedUnit| !file.record.options.ties.is_none() || !file.record.options.machine_of.is_empty();
     let tied = effects.iter().filter(|effect| effect.new_file().is_some_and(has_ties));
@@ -226,7 +238,11 @@ async fn group_warnings(client: &Client, effects: &[&UnitEffect]) -> Result<Vec<
         );
     }
     expand_units(&mut units, &BTreeMap::new(), &BTreeMap::new());
-    let of_readers = read.iter().filter_map(|(unit, volume)| stray_reader_warning(&units, unit, volume));
+    let of_readers = read.iter().filter_map(|(unit, volume)| {
+        let warning = stray_reader_warning(&units, unit, volume)?;
+        questions.push(format!("Let {unit} read an old or empty {volume}?"));
+        Some(warning)
+    });
     let of_replicas =
         tied.iter().filter_map(|unit| Some(format!("{unit}: {}", describe_tied_replicas(&units, unit)?)));
     Ok(of_readers.chain(of_replicas).collect())

@@ -18,10 +18,10 @@ use super::pinning::SecretPinner;
 use super::records::UnitRecords;
 use super::restart::{choose_restarts_in_steps, keep_replicas_in_template};
 use super::write::UnitWriter;
+use crate::OpsError;
 use crate::adoption::require_not_adopted;
-use crate::budget::{global_stop_warnings, interruption_warning};
+use crate::budget::{check_global_stops, check_interruption};
 use crate::conditions::describe_waits;
-use crate::{OpsError, left_behind};
 
 #[derive(Debug)]
 pub struct Plan {
@@ -32,6 +32,8 @@ pub struct Plan {
     /// All warnings, including those that `consequences` produces.
     pub warnings: Vec<String>,
     pub consequences: Consequences,
+    /// One for each loss of data or service that the user has not named. The warnings explain them.
+    pub questions: Vec<String>,
     records: UnitRecords,
     caller: ChangeOrigin,
 }
@@ -53,7 +55,9 @@ impl Plan {
             let records = UnitRecords::read(client, &units).await?;
             units.retain(|unit| !records.contains(unit));
             require_not_adopted(client, &units).await?;
-            let mut warnings = keep_replicas_in_template(client, &records, &mut changes).await?;
+            let mut questions = Vec::new();
+            let mut warnings =
+                keep_replicas_in_template(client, &records, &mut changes, &mut questions).await?;
             let mut refusals = pin_secrets(client, &records, &mut changes).await?;
             if !caller.ignores_budgets {
                 choose_restarts_in_steps(client, &records, &mut changes).await?;
@@ -68,10 +72,11 @@ impl Plan {
                     Err(error) => refusals.push((change.unit.clone(), error)),
                 }
             }
-            warnings.extend(admit(client, &records, &effects).await?);
-            let consequences = Consequences::read(client, &effects, &caller.retired).await?;
+            warnings.extend(admit(client, &records, &effects, &mut questions).await?);
+            let consequences = Consequences::read(client, &effects, &caller).await?;
             warnings.extend(consequences.warnings());
-            Ok(Self { effects, refusals, warnings, consequences, records, caller })
+            questions.extend(consequences.questions());
+            Ok(Self { effects, refusals, warnings, consequences, questions, records, caller })
         })
     }
 
@@ -106,47 +111,53 @@ impl Plan {
         stops.flat_map(|(units, reason)| budget_slots_for_stop(units, &reason)).collect()
     }
 
-    /// Fails if the budgets would refuse the plan now. Otherwise returns warnings about what its new unit files take
-    /// down, which budgets do not prevent.
+    /// Fails if the plan would exceed a budget now. Returns a warning if the budgets cannot be read.
     pub fn check_budgets<'a>(&'a self, client: &'a Client) -> BoxFuture<'a, Result<Vec<String>, OpsError>> {
         Box::pin(async move {
-            check_slots(client, &self.budget_slots()).await?;
-            let (mut warnings, mut interrupted) = (Vec::new(), Vec::new());
-            for effect in self.effects.iter().filter(|it| it.replaces_file()) {
-                if effect.drops_replicas() {
-                    let (unit, count) = (&effect.change.unit, effect.surplus.len());
-                    warnings.push(format!(
-                        "{unit} no longer has Replicas=, which removes its {count} replica(s)"
-                    ));
-                } else if !self.caller.ignores_budgets {
-                    let surplus = effect.surplus.iter().filter(|_| !effect.starts_rolling_update());
-                    interrupted.extend(effect.interrupted_copies().iter().chain(surplus).cloned());
-                }
+            if self.caller.ignores_budgets {
+                return Ok(Vec::new());
             }
-            warnings.extend(interruption_warning(client, &interrupted).await?);
-            let is_global = |effect: &&UnitEffect| {
-                effect.was_started() && effect.before.iter().any(|record| record.options.global)
-            };
-            let globals = self.effects.iter().filter(is_global).filter(|_| !self.caller.ignores_budgets);
-            let stopped = globals
-                .flat_map(|effect| effect.stopped_copies().0.iter().chain(effect.interrupted_copies()));
-            warnings.extend(global_stop_warnings(client, &Vec::from_iter(stopped)).await?);
-            Ok(warnings)
+            check_slots(client, &self.budget_slots()).await?;
+            self.check_global_stops(client).await?;
+            let mut interrupted = Vec::new();
+            for effect in self.effects.iter().filter(|it| it.replaces_file() && !it.drops_replicas()) {
+                let surplus = effect.surplus.iter().filter(|_| !effect.starts_rolling_update());
+                interrupted.extend(effect.interrupted_copies().iter().chain(surplus).cloned());
+            }
+            Ok(Vec::from_iter(check_interruption(client, &interrupted).await?))
         })
     }
 
-    /// Reserves the budget slots and writes the records. Returns each unit's outcome, refusals included.
+    pub(crate) async fn check_global_stops(&self, client: &Client) -> Result<(), OpsError> {
+        let is_global = |effect: &&UnitEffect| {
+            effect.was_started() && effect.before.iter().any(|record| record.options.global)
+        };
+        let globals = self.effects.iter().filter(is_global).filter(|_| !self.caller.ignores_budgets);
+        let stopped =
+            globals.flat_map(|effect| effect.stopped_copies().0.iter().chain(effect.interrupted_copies()));
+        check_global_stops(client, &Vec::from_iter(stopped)).await
+    }
+
+    /// Records that the user has answered [`Self::questions`] with yes.
+    pub fn confirm(&mut self) {
+        self.caller.has_confirmed = true;
+    }
+
+    pub(crate) fn require_confirmed(&self) -> Result<(), OpsError> {
+        match self.caller.has_confirmed || self.questions.is_empty() {
+            true => Ok(()),
+            false => Err(OpsError::Unconfirmed(self.questions.clone())),
+        }
+    }
+
+    /// Reserves the budget slots and writes the records, unless a question is open. Returns each unit's outcome, refusals
+    /// included.
     pub fn apply(self, client: &Client) -> BoxFuture<'_, Result<Vec<UnitOutcome>, OpsError>> {
         Box::pin(async move {
+            self.require_confirmed()?;
             reserve_slots(client, &self.budget_slots()).await?;
             let writer = UnitWriter { client, records: &self.records, caller: &self.caller };
             let mut outcomes = writer.write(&self.effects).await?;
-            for (unit, machine) in &self.consequences.lost_homes {
-                let is_owner = |other: &UnitName| other == unit || Some(other) == unit.template().as_ref();
-                if outcomes.iter().any(|(other, outcome)| is_owner(other) && outcome.is_ok()) {
-                    left_behind::forget(client, unit, machine).await?;
-                }
-            }
             outcomes.extend(self.refusals.into_iter().map(|(unit, refusal)| (unit, Err(refusal))));
             Ok(outcomes)
         })

@@ -39,11 +39,13 @@ pub(super) async fn choose_restarts_in_steps(
 }
 
 /// Turns the start of a replica into a request that changes nothing, unless it needs a record of its own: for another file, or
-/// because it is down. Returns warnings about those that leave their template.
+/// because it is down. Returns warnings about those that leave their template, and adds to `questions` if the user has given
+/// no other file.
 pub(super) async fn keep_replicas_in_template(
     client: &Client,
     records: &UnitRecords,
     changes: &mut [ChangeRequest],
+    questions: &mut Vec<String>,
 ) -> Result<Vec<String>, OpsError> {
     let mut warnings = Vec::new();
     for change in changes.iter_mut().filter(|change| change.request == UnitCommand::Start) {
@@ -58,8 +60,8 @@ pub(super) async fn keep_replicas_in_template(
                 ..ChangeRequest::new(unit.clone(), UnitCommand::StartReplica)
             };
         } else {
-            warnings.push(format!(
-                "{unit} leaves its template, so updates of {template} skip it; `muster unit destroy {unit}` makes it a replica again"
+            questions.extend(has_same_file.then(|| format!("Exempt {unit} from the updates of {template}?")));
+            warnings.push(format!( "{unit} leaves its template, so updates of {template} skip it; `muster unit destroy {unit}` makes it a replica again"
             ));
         }
     }

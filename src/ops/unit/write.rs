@@ -82,7 +82,16 @@ impl UnitWriter<'_> {
                 .map(<[_]>::to_vec)
                 .collect();
             for level in levels {
-                outcomes.extend(self.write_batch(level).await);
+                // These units may depend on the one that has failed.
+                match outcomes.iter().find(|(_, outcome): &&(UnitName, Outcome)| outcome.is_err()) {
+                    None => outcomes.extend(self.write_batch(level).await),
+                    Some((failed, _)) => {
+                        let reason = format!("not changed, because the change of {failed} has failed");
+                        let skip =
+                            |it: &ChangeRequest| (it.unit.clone(), Err(OpsError::refused(&it.unit, &reason)));
+                        outcomes.extend(level.into_iter().map(skip));
+                    }
+                }
             }
         }
         // The scheduler and other commands also end updates. Their files go when they drop out of the history.

@@ -86,6 +86,7 @@ pub enum ProblemKind {
     UnitPending,
     UnitWaiting,
     JobFailed,
+    DataLeftBehind,
     MoveFailed,
     StepBlocked,
     RebootStuck,

@@ -30,7 +30,7 @@ pub(super) fn failed_moves(view: &ClusterView) -> impl Iterator<Item = Problem> 
                 "{unit} has not moved to {to} with its data: {}; try again, or leave it with `{command} {from}`",
                 progress.reason
             );
-            let retry = format!("{command} {to} --with-data{}", if order.force { " --force" } else { "" });
+            let retry = format!("{command} {to}{}", if order.force { " --force" } else { "" });
             let problem = Problem::new(format!("move/{unit}"), ProblemKind::MoveFailed, subject(unit), text, retry);
             Problem { since: Some(order.since), ..problem }
         })

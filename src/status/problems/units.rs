@@ -63,6 +63,22 @@ fn own_problems<'a>(
         .chain(adopted)
         .chain(update_problem(view, unit))
         .chain(unparsed_file_problem(view, unit))
+        .chain(left_data_problem(view, unit))
+}
+
+fn left_data_problem(view: &ClusterView, unit: &UnitName) -> Option<Problem> {
+    let home = view.snapshot.homes.valid(unit)?;
+    let (old, name) = (home.home_of_uncopied_data()?, shell_word(unit.as_str()));
+    view.units
+        .get(unit)
+        .filter(|record| record.options.is_sticky() && record.desired > DesiredUnitState::Inactive)?;
+    let text = format!(
+        "{unit} has moved to {} without its data, which is on {1}; return to that with `muster unit move {name} --to {1} \
+         --without-data`, or accept the present data with `muster unit forget {name}`",
+        home.hostname, old.hostname
+    );
+    let subject = ProblemSubject::Unit(unit.clone());
+    Some(Problem::new(format!("data/{unit}"), ProblemKind::DataLeftBehind, subject, text, "muster unit data"))
 }
 
 fn unparsed_file_problem(view: &ClusterView, unit: &UnitName) -> Option<Problem> {
@@ -93,9 +109,10 @@ fn describe_fault(
         ProblemKind::UnitPending => match unit_with_lost_home(view, unit) {
             Some(sticky) => (
                 format!(
-                    "{unit} is pending: {detail}; if that machine will not return, restore the data elsewhere and move the unit, or set Sticky=no to start without it"
+                    "{unit} is pending: {detail}; wait for that machine, which has the newest data. If it will not return, first restore the data on another one, and then run `muster unit move {} --to MACHINE --without-data`",
+                    shell_word(sticky.as_str())
                 ),
-                format!("muster unit move {} --to MACHINE", shell_word(sticky.as_str())),
+                why,
             ),
             None => (format!("{unit} is pending: {detail}"), why),
         },

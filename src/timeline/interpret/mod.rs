@@ -221,6 +221,7 @@ impl JournalInterpreter {
             TimelineKey::SchedulerLease => machines::scheduler_lease_event(&change),
             TimelineKey::Secret(name) => units::secret_event(&change, name),
             TimelineKey::StepWait(_)
+            | TimelineKey::Home(_)
             | TimelineKey::RefusedMachine(_)
             | TimelineKey::RebootdInfo(_)
             | TimelineKey::Delivery(_)

@@ -43,9 +43,10 @@ pub(super) fn problem_events(change: &RecordChange, key: TimelineKey<'_>) -> Vec
     });
     let (unit, machine) = match key {
         TimelineKey::UnitState { machine, unit } => (Some(unit), Some(machine)),
-        TimelineKey::Unit(unit) | TimelineKey::Placement(unit) | TimelineKey::StepWait(unit) => {
-            (Some(unit), None)
-        }
+        TimelineKey::Unit(unit)
+        | TimelineKey::Placement(unit)
+        | TimelineKey::StepWait(unit)
+        | TimelineKey::Home(unit) => (Some(unit), None),
         TimelineKey::MachineInfo(id)
         | TimelineKey::RefusedMachine(id)
         | TimelineKey::Reboot(id)
@@ -112,6 +113,9 @@ fn shown_problems(change: &RecordChange, key: TimelineKey<'_>, record: &Value) -
                 let reason = format!("waiting for {}", wait.reason());
                 add(format!("the {} of {unit}", wait.step), ["is blocked", "is no longer blocked"], &reason);
             }
+        }
+        TimelineKey::Home(unit) if record["not_copied_from"].is_string() => {
+            add(unit.into(), ["has moved without its data", "no longer misses its data"], "");
         }
         TimelineKey::Reboot(id) if record["blocker_kind"] == "last-copy" => {
             let subject = format!("the reboot of {}", change.hostname(id));

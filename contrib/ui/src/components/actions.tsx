@@ -93,6 +93,12 @@ function Plan({ plan }: { plan: ActionResult }) {
           <span class="state warning">Warning:</span> <WithCommands text={warning} />
         </p>
       ))}
+      {/* The browser submits the form only once each required box is checked. */}
+      {plan.questions.map((question) => (
+        <label key={plan.plan + question} class="note warning question">
+          <input type="checkbox" required /> <WithCommands text={question} />
+        </label>
+      ))}
     </>
   );
 }
@@ -115,7 +121,7 @@ function ActionDialog({ offer }: { offer: ActionOffer }) {
 
   async function apply(confirmed: ActionResult) {
     try {
-      const { warnings } = await send({ ...offer.action(...preview!.sent), if_plan: confirmed.plan });
+      const { warnings } = await send({ ...offer.action(...preview!.sent), if_plan: confirmed.plan, yes: confirmed.questions.length > 0 });
       const late = warnings.filter((warning) => !confirmed.warnings.includes(warning)).join(" ");
       notice.set(late ? { text: late, tone: "warning" } : { text: `Requested: ${offer.title}`, tone: "ok" });
     } catch (failure) {

@@ -72,9 +72,10 @@ impl From<OpsError> for AgentApiError {
                 }
                 _ => error.to_string(),
             }),
-            OpsError::Conflict(_) | OpsError::Stale(_) | OpsError::OverBudget(_) => {
-                Self::new(StatusCode::CONFLICT, error.to_string())
-            }
+            OpsError::Conflict(_)
+            | OpsError::Stale(_)
+            | OpsError::OverBudget(_)
+            | OpsError::Unconfirmed(_) => Self::new(StatusCode::CONFLICT, error.to_string()),
             OpsError::Refused(reason) | OpsError::Usage(reason) | OpsError::UnknownRevision(reason) => {
                 Self::bad_request(reason)
             }

@@ -149,13 +149,10 @@ pub(crate) async fn delete_unit(client: &Client, unit: &UnitName) -> Result<Stat
 
 async fn apply(client: &Client, change: ChangeRequest) -> Result<(), AgentApiError> {
     let (key, verb) = (model::unit_record_key(&change.unit), change.request.words().0);
-    let flags = if change.file.is_some() && matches!(change.request, UnitCommand::Submit | UnitCommand::Start)
-    {
-        "--replace --force"
-    } else {
-        "--force"
-    };
-    let caller = ChangeOrigin { may_name_unknown_machines: true, ..ChangeOrigin::default() };
+    let replaces =
+        change.file.is_some() && matches!(change.request, UnitCommand::Submit | UnitCommand::Start);
+    let command = format!("muster unit {verb}{}", if replaces { " --replace" } else { "" });
+    let caller = ChangeOrigin { is_fleet_client: true, ..ChangeOrigin::default() };
     let plan = Plan::all_or_nothing(client, vec![change], caller).await?;
     if !plan.budget_slots().is_empty() {
         // Test write permission first, with a delete whose condition never holds. Otherwise an unauthorized caller could
@@ -164,10 +161,15 @@ async fn apply(client: &Client, change: ChangeRequest) -> Result<(), AgentApiErr
             DeleteOptions { prev_value: Some("nobody writes this".into()), ..DeleteOptions::default() };
         client.delete(&key, &never_matches).await.err().filter(|it| !it.is_conflict()).map_or(Ok(()), Err)?;
     }
-    plan.apply_one(client).await.map(drop).map_err(|error| match error {
+    let apply = async {
+        plan.check_budgets(client).await?;
+        plan.apply_one(client).await
+    };
+    apply.await.map(drop).map_err(|error| match error {
         OpsError::OverBudget(_) => {
-            conflict_error(format!("{error}; run `muster unit {verb} {flags}` to override the budget"))
+            conflict_error(format!("{error}; run `{command} --force` to override the budget"))
         }
+        OpsError::Unconfirmed(_) => conflict_error(format!("{error} `{command} --yes` answers yes")),
         error => error.into(),
     })
 }

@@ -5,6 +5,7 @@ pub(crate) mod upgrade;
 
 use std::time::Duration;
 
+use crate::terminal::consent::Consent;
 use muster_base::ids::{MachineId, UnitName};
 use muster_base::process;
 use muster_base::util::limited_read;
@@ -24,7 +25,7 @@ use muster_setup::{MachineSetup, init, join, machine_id, require_root, resolver}
 use muster_trust::token::{ParsedJoinToken, TokenError};
 
 use super::install::offer_install_if_missing;
-use crate::commands::unit::drain;
+use crate::commands::unit::{DrainResult, drain};
 use crate::terminal::say::print_progress;
 use crate::terminal::signals::SIGINT_STATUS;
 use crate::{Context, Failure, Format, block_on};
@@ -170,7 +171,7 @@ pub(crate) struct Leave {
     #[arg(long)]
     keep_units: bool,
 
-    /// Time to wait for units to run elsewhere before stopping them anyway
+    /// Time to wait for units to run elsewhere; the command then asks whether to stop them anyway
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, default_value = "90s")]
     wait: Duration,
 
@@ -178,6 +179,9 @@ pub(crate) struct Leave {
     /// on another machine
     #[arg(long)]
     force: bool,
+
+    #[command(flatten)]
+    consent: Consent,
 }
 
 impl Leave {
@@ -203,7 +207,7 @@ impl Leave {
                 errln!(
                     "muster: warning: no other member serves, so this may be the last copy of the store; `muster help members` tells how to recover from it"
                 );
-                crate::terminal::password::confirm_on_terminal("Delete it?")?;
+                self.consent.confirm(["Delete this machine's copy of the store?"])?;
             }
             if let Some(store) = departure.store()
                 && let Err(failure) = self.drain_and_remove_member(&departure, store).await
@@ -217,16 +221,31 @@ impl Leave {
         })
     }
 
+    fn confirm_outages(&self, drained: &DrainResult) -> Result<(), Failure> {
+        let down =
+            abridged_list(drained.remaining.iter().chain(&drained.failed).map(|(unit, _)| unit.as_str()));
+        self.consent
+            .confirm((!down.is_empty()).then(|| format!("Leave, although {down} will then run nowhere?")))
+    }
+
     /// Moves this machine's units elsewhere, then removes its member from the store.
     async fn drain_and_remove_member(&self, departure: &Departure, store: &Client) -> Result<(), Failure> {
         let id = &departure.host.id;
         let mut signals = ShutdownSignals::listen()?;
         if departure.should_drain() {
-            departure.ignore_error_if_forced(require_no_sticky_unit(store, id).await)?;
+            let left = departure
+                .ignore_error_if_forced(require_no_sticky_unit(store, id).await)?
+                .unwrap_or_default();
+            let left = abridged_list(left.iter().map(UnitName::as_str));
+            self.consent.confirm(
+                (!left.is_empty())
+                    .then(|| format!("Leave with the only copy of the data that {left} has left here?")),
+            )?;
             let request_drain = async || Ok(set_machine_leaving(store, id, true).await?);
             tokio::select! {
                 drained = drain(store, id, self.wait, request_drain) => {
-                    departure.ignore_error_if_forced(drained.map_err(|failure| failure.message))?;
+                    let drained = departure.ignore_error_if_forced(drained.map_err(|failure| failure.message))?;
+                    self.confirm_outages(&drained.unwrap_or_default())?;
                 }
                 signal = signals.recv() => {
                     let reason = format!("{signal}: this machine stays in the cluster; units that have already moved may move back");
@@ -244,7 +263,8 @@ impl Leave {
     }
 }
 
-async fn require_no_sticky_unit(store: &Client, id: &MachineId) -> Result<(), String> {
+/// Returns the units that have only left data here.
+async fn require_no_sticky_unit(store: &Client, id: &MachineId) -> Result<Vec<UnitName>, String> {
     let cluster = read_cluster(store).await.map_err(|error| error.to_string())?;
     let units = abridged_list(units_at_home(&cluster, id).into_iter().map(UnitName::as_str));
     for unit in left_behind::destroyed_units_on(&cluster, id) {
@@ -254,7 +274,7 @@ async fn require_no_sticky_unit(store: &Client, id: &MachineId) -> Result<(), St
         errln!("muster: warning: {warning}");
     }
     if units.is_empty() {
-        return Ok(());
+        return Ok(left_behind::sole_copies_on(&cluster, id));
     }
     Err(format!(
         "this machine has the data of {units}; first run `muster machine drain --with-data {}`, or destroy them",

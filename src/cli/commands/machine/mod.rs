@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 
 use clap::Subcommand;
 
+use crate::terminal::consent::Consent;
 use muster_base::ids::MachineId;
 use muster_client::Client;
 use muster_cluster::{ClusterView, MachineLookup};
@@ -67,13 +68,15 @@ enum MachineSubcommand {
     ///
     /// Its certificates are revoked on every listener within a second, its store member is removed, and its units are
     /// placed elsewhere. If the machine still works, run `muster leave` on it instead: its units would keep running.
-    /// On a terminal, the command then asks first.
+    /// The command asks first if the machine is up, or has data.
     Remove {
         /// Host name, machine-id, or a prefix of either
         machine: String,
-        /// Ask nothing, and revoke its certificates even if too few store members are running to remove its member
+        /// Revoke its certificates even if too few store members are running to remove its member
         #[arg(long)]
         force: bool,
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
@@ -132,8 +135,8 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
         MachineSubcommand::Label { machine, changes } => {
             block_on(set::update_labels(&client, &machine, &changes))
         }
-        MachineSubcommand::Remove { machine, force } => {
-            let id = block_on(remove::remove_machine(&client, &settings, &machine, force))?;
+        MachineSubcommand::Remove { machine, force, consent } => {
+            let id = block_on(remove::remove_machine(&client, &settings, &machine, force, consent))?;
             context
                 .cluster_access()?
                 .map_or(Ok(()), |access| Ok(access.directory().forget_machine(id.as_str())?))

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use muster_agent::presence::facts;
 use muster_base::ids::{MachineId, SecretName, UnitName};
 use muster_base::util::collect::CollectMap;
+use muster_base::util::text::abridged_list;
 use muster_client::{Client, MemberInfo};
 use muster_cluster::view::secrets::secrets_exposed_to;
 use muster_cluster::{ClusterView, EnrolledMachines, MachineLookup};
@@ -21,7 +22,7 @@ use muster_schedule::ClusterState;
 
 use super::set::{DrainArgs, drain_machine};
 use crate::Failure;
-use crate::terminal::password::ask_on_terminal;
+use crate::terminal::consent::{self, Consent};
 
 /// Removes a machine from the cluster, whether it is online or not. `text` is its host name or ID. Returns its ID.
 ///
@@ -32,15 +33,21 @@ pub(super) async fn remove_machine(
     settings: &ClientSettings,
     text: &str,
     force: bool,
+    consent: Consent,
 ) -> Result<MachineId, Failure> {
     let view = ClusterView::load(client).await?;
     let mut cluster = load_cluster(client).await?;
     let (id, name) = find_other_machine(client, &view, text).await?;
     let is_up = cluster.machines.contains_key(&id);
-    if is_up && wants_drain_first(&cluster, &id, &name, force)? {
+    if is_up && wants_drain_first(&cluster, &id, &name, consent)? {
         drain_machine(client, settings, &DrainArgs::with_data(&id)).await?;
         cluster = load_cluster(client).await?;
     }
+    let mut with_data = units_at_home(&cluster, &id);
+    let left = left_behind::sole_copies_on(&cluster, &id);
+    with_data.extend(&left);
+    let units = abridged_list(with_data.into_iter().map(UnitName::as_str));
+    consent.confirm((!units.is_empty()).then(|| format!("Remove {name}, which has the data of {units}?")))?;
     // Remove the store member before revoking its certificates. The removal may need that member's vote for a quorum,
     // and a revoked member cannot vote.
     let node_entry = store_member_record(client, &id).await?;
@@ -99,7 +106,7 @@ fn print_lost_data(cluster: &ClusterState, id: &MachineId, name: &str) -> Result
     for unit in units_at_home(cluster, id) {
         let first = if is_up { "it may still run there, so stop it and copy its data" } else { "restore it" };
         outln!(
-            "{name}: had the data of {unit}, which waits; {first} elsewhere and run `muster unit move {unit} --to MACHINE`"
+            "{name}: had the data of {unit}, which waits; {first} elsewhere and run `muster unit move {unit} --to MACHINE --without-data`"
         );
     }
     for warning in uncopied_data_warnings(cluster, id) {
@@ -162,12 +169,12 @@ async fn find_other_machine(
     Ok((id, name))
 }
 
-/// Warns that the machine is up, and asks on a terminal how to go on. Fails if the user cancels.
+/// Warns that the machine is up, and asks how to go on. Fails if the user cancels.
 fn wants_drain_first(
     cluster: &ClusterState,
     id: &MachineId,
     name: &str,
-    force: bool,
+    consent: Consent,
 ) -> Result<bool, Failure> {
     let running = cluster.running.iter().filter(|(_, machines)| machines.contains(id));
     let units = Vec::from_iter(running.map(|(unit, _)| unit).map(UnitName::as_str)).join(", ");
@@ -178,14 +185,13 @@ fn wants_drain_first(
             "muster: warning: {name} is up and runs {units}; Muster cannot stop them once it is removed. `{drain}` moves them first"
         ),
     }
-    let prompt = match units.is_empty() {
-        true => "Remove it? Type yes: ",
-        false => "Type drain to do that and then remove it, or yes to remove it now: ",
-    };
-    match if force { None } else { ask_on_terminal(prompt)? }.as_deref() {
-        None | Some("yes") => Ok(false),
-        Some("drain") => Ok(true),
-        Some(_) => Err(Failure::new("cancelled; nothing was changed")),
+    if units.is_empty() || consent.yes || !consent::has_terminal() {
+        return consent.confirm([format!("Remove {name}?")]).map(|()| false);
+    }
+    match consent::ask("Type drain to do that and then remove it, or yes to remove it now: ")?.as_str() {
+        "yes" => Ok(false),
+        "drain" => Ok(true),
+        _ => Err(Failure::new("cancelled; nothing was changed")),
     }
 }
 

@@ -16,8 +16,9 @@ use muster_schedule::ClusterState;
 
 use super::resolve_machines;
 use crate::Failure;
-use crate::commands::unit::empty_starts::DataArgs;
+use crate::commands::unit::require_data::DataArgs;
 use crate::commands::unit::{DrainResult, DryRunArgs, Transfers, drain};
+use crate::terminal::consent::Consent;
 
 pub(super) async fn set_cordon(client: &Client, machines: &[String], cordon: bool) -> Result<(), Failure> {
     for (id, name) in resolve_machines(client, machines).await? {
@@ -53,6 +54,8 @@ pub(super) struct DrainArgs {
     no_block: bool,
     #[command(flatten)]
     caution: DryRunArgs,
+    #[command(flatten)]
+    consent: Consent,
 }
 
 impl DrainArgs {
@@ -65,6 +68,7 @@ impl DrainArgs {
             wait: None,
             no_block: false,
             caution: DryRunArgs::default(),
+            consent: Consent::default(),
         }
     }
 }
@@ -88,7 +92,13 @@ pub(super) async fn drain_machine(
         true => Transfers::of_drain(client, settings, &cluster, &id).await?,
         false => Transfers::default(),
     };
-    transfers.confirm(&cluster, &args.caution, Some(DataArgs { require_data: args.require_data }))?;
+    if !transfers.refusals.is_empty() && !args.caution.dry_run {
+        let refusals = transfers.refusals.join("\nmuster: ");
+        return Err(Failure::new(format!(
+            "{refusals}\nmuster: nothing was changed, because not all data can leave {name}"
+        )));
+    }
+    transfers.confirm(&cluster, &args.caution, DataArgs { require_data: args.require_data }, args.consent)?;
     let plan = |cluster: &ClusterState| {
         let actions = actions_caused_by_change(cluster, |cluster| change.simulate(cluster, &id));
         transfers.add_to_plan(PlanPreview::new(cluster, &actions))
@@ -100,19 +110,17 @@ pub(super) async fn drain_machine(
         change.apply(client, &id).await?;
         transfers.apply(client).await
     };
-    let require_moved = |failures: Vec<String>| match [&transfers.refusals[..], &failures].concat() {
-        all if all.is_empty() => Ok(()),
-        all => Err(Failure::new(format!("not all data has left {name}:\n{}", all.join("\n")))),
-    };
     if args.no_block {
         request_drain().await?;
         outln!("{name}: draining");
-        return require_moved(Vec::new());
+        return Ok(());
     }
     let deadline = args.wait.map(|wait| Instant::now() + wait);
     let drained = drain(client, &id, args.wait.unwrap_or(DEFAULT_DRAIN_TIMEOUT), request_drain).await?;
     let (moved_with_data, failures) = transfers.follow(client, deadline, args.caution.format()).await;
-    require_moved(failures)?;
+    if !failures.is_empty() {
+        return Err(Failure::new(format!("not all data has left {name}:\n{}", failures.join("\n"))));
+    }
     let staying = sticky_units_on(&cluster, &id).len().saturating_sub(moved_with_data);
     report_drain(&name, &drained, drained.moved.len() + moved_with_data, staying)
 }

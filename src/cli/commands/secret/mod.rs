@@ -15,7 +15,6 @@ use muster_cluster::view::secrets::{SecretRow, SecretUser, secret_rows};
 use muster_model::records::secret::lost_key_message;
 use muster_ops as ops;
 
-use super::unit::combine_failures;
 use crate::terminal::{say, table};
 use crate::{Context, Failure, Format, block_on};
 
@@ -131,21 +130,24 @@ fn row_cells(row: &SecretRow) -> Vec<String> {
 
 async fn remove(client: &Client, names: &[SecretName], format: Format) -> Result<(), Failure> {
     names.iter().try_for_each(ops::secret::require_unreserved)?;
-    let (mut removed, mut failures) = (Vec::new(), Vec::new());
     for name in names {
-        match ops::secret::remove_secret(client, name).await {
-            Ok(true) => {
-                outln!("{name}: removed");
-                removed.push(name);
-            }
-            Ok(false) => failures.push(Failure::new(format!(
+        if client.read_value(&muster_model::records::secret::record_key(name)).await?.is_none() {
+            return Err(Failure::new(format!(
                 "secret {name} not found; run `muster secret ls` to list all secrets"
-            ))),
-            Err(error) => failures.push(error.into()),
+            )));
         }
+    }
+    let (mut removed, mut outcome) = (Vec::new(), Ok(()));
+    for name in names {
+        outcome = ops::secret::remove_secret(client, name).await.map(drop);
+        if outcome.is_err() {
+            break;
+        }
+        outln!("{name}: removed");
+        removed.push(name);
     }
     if format == Format::Json {
         jsonln!(json!({ "removed": removed }));
     }
-    combine_failures(failures)
+    Ok(outcome?)
 }

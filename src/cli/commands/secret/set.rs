@@ -17,6 +17,7 @@ use muster_ops::secret::{self, SecretStep};
 use muster_ops::{ChangeOrigin, OpsError, UnitEffect, current_revision, read_update_status};
 
 use crate::commands::unit::{DEFAULT_TIMEOUT, WaitArgs, combine_failures, wait_for_states_and_updates};
+use crate::terminal::consent::Consent;
 use crate::terminal::password;
 use crate::terminal::say::MessageStyle;
 use crate::{Failure, Format};
@@ -60,6 +61,8 @@ pub(super) struct SetArgs {
 
     #[command(flatten)]
     how: WaitArgs,
+    #[command(flatten)]
+    consent: Consent,
 }
 
 pub(super) async fn run(client: &Client, args: &SetArgs, format: Format) -> Result<(), Failure> {
@@ -78,6 +81,11 @@ pub(super) async fn run(client: &Client, args: &SetArgs, format: Format) -> Resu
     if let Some(selection) = selection.as_ref().filter(|_| !args.how.force) {
         secret::require_machines_for_units(&view, name, selection)?;
     }
+    if client.is_auth_enabled().await.is_ok_and(|is_enabled| !is_enabled) {
+        args.consent.confirm([format!(
+            "Access control is off; see `muster help security`. Store {name} where every client can read it?"
+        )])?;
+    }
     let request = SetSecretRequest { value, selection };
     let version = secret::set_secret(client, &view, name, &request).await?.version;
     // The reply may be that of a repeated request, which finds its own version.
@@ -95,11 +103,6 @@ pub(super) async fn run(client: &Client, args: &SetArgs, format: Format) -> Resu
     if !selection.is_all() && !view.machines.keys().any(|id| is_selected(&view, &selection, id)) {
         errln!(
             "muster: warning: no present machine is selected; only labels from `muster machine label` count"
-        );
-    }
-    if client.is_auth_enabled().await.is_ok_and(|is_enabled| !is_enabled) {
-        errln!(
-            "muster: warning: access control is off, so every client can read the secret; see `muster help security`"
         );
     }
     let steps = secret::plan_steps(&view, name);
@@ -152,7 +155,7 @@ async fn update_units(
                 outln!("{unit}: has finished and keeps its version; --rerun runs it again with the new one")
             }
             _ if !failures.is_empty() && !args.how.no_block => skipped.push(unit.as_str()),
-            _ => failures.extend(take_step(client, view, unit, *step, args.how).await.err()),
+            _ => failures.extend(take_step(client, view, unit, *step, args).await.err()),
         }
     }
     if !skipped.is_empty() {
@@ -179,11 +182,12 @@ async fn take_step(
     view: &ClusterView,
     unit: &UnitName,
     step: SecretStep,
-    how: WaitArgs,
+    args: &SetArgs,
 ) -> Result<(), Failure> {
+    let how = args.how;
     let goals = match step {
         SecretStep::Submit { revision } | SecretStep::Rerun { revision } => {
-            let effect = submit_within_budgets(client, view, unit, revision, how).await?;
+            let effect = submit_within_budgets(client, view, unit, revision, args).await?;
             outln!("{unit}: {}", describe_effect(&effect, view, revision));
             effect.goals()
         }
@@ -220,13 +224,18 @@ async fn submit_within_budgets(
     view: &ClusterView,
     unit: &UnitName,
     revision: u64,
-    how: WaitArgs,
+    SetArgs { how, consent, .. }: &SetArgs,
 ) -> Result<UnitEffect, Failure> {
-    let caller = ChangeOrigin { ignores_budgets: how.force, ..ChangeOrigin::default() };
+    let mut caller = ChangeOrigin { ignores_budgets: how.force, ..ChangeOrigin::default() };
     let (began, mut is_wait_reported) = (Instant::now(), false);
     loop {
         let reason = match secret::update_unit(client, view, unit, revision, &caller).await {
             Err(OpsError::OverBudget(reason)) => reason,
+            Err(OpsError::Unconfirmed(questions)) => {
+                consent.confirm(questions.iter().map(|question| format!("{unit}: {question}")))?;
+                caller.has_confirmed = true;
+                continue;
+            }
             outcome => return Ok(outcome?),
         };
         if began.elapsed() >= how.wait.unwrap_or(DEFAULT_TIMEOUT) {

@@ -5,9 +5,10 @@ use muster_base::util::collect::CollectMap;
 use muster_base::util::concurrent::run_concurrently;
 use muster_client::Client;
 use muster_cluster::ClusterView;
+use muster_config::ClientSettings;
 use muster_loader::{
-    differs_from_stored, find_companion, find_unit_file, pod_arguments, unit_name, verify_new_files,
-    verify_unit_texts,
+    differs_from_stored, find_companion, find_unit_file, pod_arguments, require_local_file, unit_name,
+    verify_new_files, verify_unit_texts,
 };
 use muster_ops::folder::ApplyPlan;
 use muster_ops::placement::submitted_requirements;
@@ -15,25 +16,56 @@ use muster_ops::{
     self as ops, ChangeOrigin, ChangeRequest, OpsError, Plan, Replaces, UnitCommand, UnitEffect, UnitRecords,
 };
 
-use super::empty_starts::{DataArgs, EmptyStarts};
 use super::failures::{append_unprocessed_units, label_failures_by_unit};
+use super::first_checks::wait_for_new_copies;
+use super::require_data::DataArgs;
 use super::update_watch::{wait_for_states_and_updates, watch_restarts};
 use super::wait::wait_for_unit_states;
 use super::{DryRunArgs, UnitActionArgs, WaitArgs, combine_failures, names, unit_names};
 use crate::Failure;
 use crate::arguments::expand_all_braces;
-use crate::terminal::password::confirm_on_terminal;
+use crate::terminal::consent::Consent;
 use crate::terminal::say::print_warning;
+
+/// The flags that say how a command treats its plan's questions.
+#[derive(clap::Args, Clone, Copy, Debug, Default)]
+pub(super) struct Safeguards {
+    #[command(flatten)]
+    pub data: DataArgs,
+    #[command(flatten)]
+    pub consent: Consent,
+}
+
+impl Safeguards {
+    fn check_data(self, plan: &Plan) -> Result<(), Failure> {
+        self.data.check(&plan.consequences.empty_starts, plan.consequences.is_data_unchecked)
+    }
+
+    /// Prints the warnings of `plan`, and asks its questions.
+    pub(super) async fn confirm(self, client: &Client, plan: &mut Plan) -> Result<(), Failure> {
+        print_warnings(client, plan).await?;
+        self.check_data(plan)?;
+        self.consent.confirm(&plan.questions)?;
+        plan.confirm();
+        Ok(())
+    }
+}
+
+impl From<Consent> for Safeguards {
+    fn from(consent: Consent) -> Self {
+        Self { consent, ..Self::default() }
+    }
+}
 
 /// Runs `muster unit submit`, `load` or `start`, whose arguments may name local files.
 pub(super) async fn offer_units(
-    client: &Client,
+    (client, settings): (&Client, &ClientSettings),
     request: UnitCommand,
     arguments: &[String],
     replace: bool,
     dry_run: &DryRunArgs,
     wait_args: WaitArgs,
-    data_args: DataArgs,
+    safeguards: Safeguards,
 ) -> Result<(), Failure> {
     let arguments = expand_all_braces(arguments)?;
     let abort = append_unprocessed_units(request.words().1, &arguments);
@@ -57,7 +89,10 @@ pub(super) async fn offer_units(
         let records = UnitRecords::read(client, &units).await?;
         verify_new_files(&arguments, |unit| Some(records.get(unit).ok()??.hash), replace, print_warning)
             .await?;
-        let mut changes = Changes { data_args: Some(data_args), ..Changes::default() };
+        let mut changes = Changes::new([], safeguards);
+        if request != UnitCommand::Submit && !replace {
+            changes.questions = edited_file_questions(client, &arguments, &records).await;
+        }
         let found = arguments.iter().map(|it| change_for_argument(client, request, it, &records, replace));
         for (change, argument) in run_concurrently(found.collect()).await.into_iter().zip(&arguments) {
             changes.add(client, argument, change).await;
@@ -65,9 +100,21 @@ pub(super) async fn offer_units(
         if request == UnitCommand::Start {
             changes.add_requirements(client, &records).await?;
         }
-        Ok(changes)
+        let is_replaced = |it: &&ChangeRequest| it.file.is_some() && records.contains(&it.unit);
+        let replaced = changes
+            .requested
+            .iter()
+            .filter(is_replaced)
+            .filter_map(|it| Some((it.unit.clone(), it.file.clone()?.record)));
+        let replaced = Vec::from_iter(replaced.filter(|_| !wait_args.no_block && !dry_run.dry_run));
+        let before =
+            if replaced.is_empty() { ClusterView::default() } else { view_before_change(client).await? };
+        Ok((changes, replaced, before))
     };
-    prepare.await.map_err(abort)?.run(client, dry_run, wait_args).await
+    let (changes, replaced, before) = prepare.await.map_err(abort)?;
+    changes.run(client, dry_run, wait_args).await?;
+    let replaced = Vec::from_iter(replaced.iter().map(|(unit, record)| (unit, record)));
+    wait_for_new_copies(client, settings, &replaced, &before, wait_args).await
 }
 
 /// Runs a command whose arguments name stored units.
@@ -75,37 +122,95 @@ pub(super) async fn change_units(
     client: &Client,
     request: UnitCommand,
     args: &UnitActionArgs,
+    consent: Consent,
 ) -> Result<(), Failure> {
     let arguments = expand_all_braces(&args.units)?;
     let abort = append_unprocessed_units(request.words().1, &arguments);
     let units = names::resolve_units(client, &arguments).await.map_err(abort)?;
-    let changes = Changes::new(units.into_iter().map(|unit| ChangeRequest::new(unit, request)));
-    changes.run(client, &DryRunArgs::default(), args.how).await
+    let questions = match request {
+        UnitCommand::Restart => {
+            edited_file_questions(
+                client,
+                &arguments,
+                &UnitRecords::read(client, &units).await.map_err(|error| abort(error.into()))?,
+            )
+            .await
+        }
+        _ => Vec::new(),
+    };
+    let changes =
+        Changes::new(units.into_iter().map(|unit| ChangeRequest::new(unit, request)), consent.into());
+    Changes { questions, ..changes }.run(client, &DryRunArgs::default(), args.how).await
 }
 
-/// Makes one change without waiting for it, and prints only warnings.
-pub(super) async fn apply_change(
-    client: &Client,
-    change: ChangeRequest,
-    force: bool,
-    data_args: Option<DataArgs>,
-) -> Result<UnitEffect, Failure> {
-    let plan = Plan::all_or_nothing(client, vec![change], caller(force)).await?;
-    print_warnings(client, &plan).await?;
-    empty_starts(&plan, data_args).confirm(force)?;
-    Ok(plan.apply_one(client).await?)
+/// Returns a question for each stored unit whose local file was edited, since the user may expect that one to run.
+async fn edited_file_questions(client: &Client, arguments: &[String], records: &UnitRecords) -> Vec<String> {
+    let question = async |argument: &String| {
+        let unit = unit_name(argument).ok()?;
+        // A file that cannot be read or parsed is not the stored one either.
+        let differs = differs_from_stored(client, argument, &unit, &records.get(&unit).ok()??).await;
+        differs.unwrap_or(true).then(|| {
+            format!(
+                "The local file of {unit} differs from the stored one, and only `muster unit start --replace` runs it. \
+                 Use the stored file?"
+            )
+        })
+    };
+    run_concurrently(arguments.iter().map(&question).collect()).await.into_iter().flatten().collect()
 }
 
-fn empty_starts(plan: &Plan, args: Option<DataArgs>) -> EmptyStarts<'_> {
-    let consequences = &plan.consequences;
-    EmptyStarts { units: &consequences.empty_starts, is_unchecked: consequences.is_data_unchecked, args }
+/// Returns the view that tells new copies from old ones. It is empty if the user's rights cover only some units.
+async fn view_before_change(client: &Client) -> Result<ClusterView, Failure> {
+    match ClusterView::load(client).await {
+        Err(error) if error.is_denied() => Ok(ClusterView::default()),
+        view => Ok(view?),
+    }
+}
+
+/// A confirmed plan that gives one unit another file.
+pub(super) struct Replacement {
+    pub effect: UnitEffect,
+    before: ClusterView,
+}
+
+impl Replacement {
+    pub(super) async fn apply(
+        client: &Client,
+        mut plan: Plan,
+        safeguards: Safeguards,
+    ) -> Result<Self, Failure> {
+        safeguards.confirm(client, &mut plan).await?;
+        let before = view_before_change(client).await?;
+        Ok(Self { effect: plan.apply_one(client).await?, before })
+    }
+
+    /// Waits until the new copies serve.
+    pub(super) async fn wait(
+        &self,
+        client: &Client,
+        settings: &ClientSettings,
+        how: WaitArgs,
+    ) -> Result<(), Failure> {
+        wait_for_states_and_updates(client, self.effect.goals(), how).await?;
+        self.wait_for_copies(client, settings, how).await
+    }
+
+    pub(super) async fn wait_for_copies(
+        &self,
+        client: &Client,
+        settings: &ClientSettings,
+        how: WaitArgs,
+    ) -> Result<(), Failure> {
+        let changed = self.effect.after.as_ref().map(|record| (&self.effect.change.unit, record));
+        wait_for_new_copies(client, settings, changed.as_slice(), &self.before, how).await
+    }
 }
 
 pub(super) fn caller(force: bool) -> ChangeOrigin {
     ChangeOrigin { ignores_budgets: force, ..ChangeOrigin::default() }
 }
 
-pub(super) async fn print_warnings(client: &Client, plan: &Plan) -> Result<(), OpsError> {
+async fn print_warnings(client: &Client, plan: &Plan) -> Result<(), OpsError> {
     for warning in plan.check_budgets(client).await?.iter().chain(&plan.warnings) {
         errln!("muster: warning: {warning}");
     }
@@ -121,16 +226,23 @@ pub(super) struct Changes {
     failures: Vec<(String, Failure)>,
     /// The warnings of a larger plan that these changes are part of. Its other parts may remove the reason for a warning.
     warnings_of_whole: Option<Vec<String>>,
-    data_args: Option<DataArgs>,
+    safeguards: Safeguards,
+    /// Questions beside those of the plan.
+    questions: Vec<String>,
 }
 
 impl Changes {
-    pub(crate) fn new(requested: impl IntoIterator<Item = ChangeRequest>) -> Self {
-        Self { requested: requested.into_iter().collect(), ..Self::default() }
+    pub(crate) fn new(requested: impl IntoIterator<Item = ChangeRequest>, safeguards: Safeguards) -> Self {
+        Self { requested: requested.into_iter().collect(), safeguards, ..Self::default() }
     }
 
+    /// The user has answered the questions of `whole`.
     pub(crate) fn part_of(whole: &ApplyPlan) -> Self {
-        Self { warnings_of_whole: Some(whole.warnings.clone()), ..Self::default() }
+        Self {
+            warnings_of_whole: Some(whole.warnings.clone()),
+            safeguards: Consent { yes: true }.into(),
+            ..Self::default()
+        }
     }
 
     /// Adds the change for `argument`, and the service that its unit needs from the same directory.
@@ -171,7 +283,7 @@ impl Changes {
         dry_run: &DryRunArgs,
         wait_args: WaitArgs,
     ) -> Result<(), Failure> {
-        let Self { requested, companions, mut failures, warnings_of_whole, data_args } = self;
+        let Self { requested, companions, mut failures, warnings_of_whole, safeguards, questions } = self;
         let Some(request) = requested.first().map(|it| it.request) else {
             return combine_failures(label_failures_by_unit(failures));
         };
@@ -181,30 +293,28 @@ impl Changes {
             .await
             .map_err(abort)?;
         failures.extend(plan.refusals.drain(..).map(|(unit, error)| (unit.to_string(), error.into())));
+        if !failures.is_empty() {
+            let accepted = Vec::from_iter(plan.effects.iter().map(|it| it.change.unit.as_str())).join(" ");
+            let rest = (!accepted.is_empty())
+                .then(|| Failure::new(format!("not {}: {accepted}", request.words().1)));
+            return combine_failures(label_failures_by_unit(failures).into_iter().chain(rest).collect());
+        }
         if let Some(whole) = warnings_of_whole {
             plan.warnings.retain(|warning| {
                 whole.contains(warning) || plan.consequences.warnings().any(|own| own == *warning)
             });
-            // The whole plan has been confirmed.
-            plan.consequences.empty_starts.clear();
         }
         print_warnings(client, &plan).await.map_err(abort)?;
-        empty_starts(&plan, data_args).require_none()?;
+        safeguards.check_data(&plan)?;
         if dry_run.needs_plan() {
-            combine_failures(label_failures_by_unit(std::mem::take(&mut failures)))?;
             let view = ClusterView::load(client).await?;
             let notes = plan.condition_notes(client).await?;
             if !dry_run.print_or_verify_plan(client, |cluster| plan.preview(&view, cluster, &notes)).await? {
                 return Ok(());
             }
         }
-        empty_starts(&plan, data_args).confirm(wait_args.force || dry_run.if_plan.is_some())?;
-        if !plan.consequences.outages.is_empty() && !wait_args.force {
-            confirm_on_terminal(&format!(
-                "Leave {} without a serving copy?",
-                plan.consequences.outages.join(", ")
-            ))?;
-        }
+        safeguards.consent.confirm(questions.iter().chain(&plan.questions))?;
+        plan.confirm();
         let (mut goals, mut restarts) = (Vec::new(), Vec::new());
         for (unit, outcome) in plan.apply(client).await.map_err(abort)? {
             match outcome {
@@ -258,26 +368,24 @@ async fn change_for_argument(
     replace: bool,
 ) -> Result<ChangeRequest, Failure> {
     let unit = unit_name(argument)?;
-    let file = match records.get(&unit)? {
-        Some(_) if request == UnitCommand::Load => None,
+    let stored = records.get(&unit)?;
+    let file = match &stored {
         Some(stored) if !replace => {
-            match (differs_from_stored(client, argument, &unit, &stored).await?, request) {
-                (false, _) => {}
-                (true, UnitCommand::Submit) => {
-                    let advice = "use --replace to overwrite it";
-                    return Err(Failure::new(format!(
-                        "{unit} already exists with a different unit file; {advice}"
-                    )));
-                }
-                (true, _) => errln!(
-                    "muster: {unit}: the local unit file differs from the stored one; starting the stored one \
-                     (use --replace to overwrite it)"
-                ),
+            if request == UnitCommand::Submit && differs_from_stored(client, argument, &unit, stored).await? {
+                let advice = "use --replace to overwrite it";
+                return Err(Failure::new(format!(
+                    "{unit} already exists with a different unit file; {advice}"
+                )));
             }
             None
         }
         _ => find_unit_file(client, argument, &unit).await?,
     };
+    if stored.is_some() && replace && file.is_none() {
+        return Err(Failure::new(format!("--replace needs a file, but {argument} does not exist")));
+    } else if stored.is_some() {
+        require_local_file(argument, &unit)?;
+    }
     // The plan refuses to start a template, which is the more helpful message.
     if file.is_none() && !records.contains(&unit) && (request == UnitCommand::Submit || !unit.is_template()) {
         let template = unit.template().map(|it| format!(", nor was its template {it}")).unwrap_or_default();

@@ -6,14 +6,14 @@ use std::process::Command;
 use muster_base::util::limited_read;
 use muster_base::util::temp_dir::PrivateTempDir;
 use muster_client::Client;
+use muster_config::ClientSettings;
 use muster_loader::{unit_name, verify_unit_texts};
 use muster_model::options::credentials::MAX_TEXT_BYTES;
 use muster_model::unitfile::secret_versions;
 use muster_ops::OpsError;
-use muster_ops::{self as ops, ChangeRequest};
+use muster_ops::{self as ops, ChangeRequest, Plan};
 
-use super::change::apply_change;
-use super::update_watch::wait_for_states_and_updates;
+use super::change::{Replacement, caller};
 use super::{EditUnitArgs, WaitArgs};
 use crate::Failure;
 use crate::terminal::password::read_line;
@@ -24,7 +24,11 @@ const EDITOR_VARIABLES: [&str; 3] = ["SYSTEMD_EDITOR", "VISUAL", "EDITOR"];
 const FALLBACK_EDITORS: [&str; 4] = ["editor", "nano", "vim", "vi"];
 
 /// Opens a unit's text in an editor and stores the result.
-pub(super) async fn edit(client: &Client, args: &EditUnitArgs) -> Result<(), Failure> {
+pub(super) async fn edit(
+    client: &Client,
+    settings: &ClientSettings,
+    args: &EditUnitArgs,
+) -> Result<(), Failure> {
     let wait_args = WaitArgs { no_block: args.no_block, wait: None, force: args.force };
     let unit = unit_name(&args.unit)?;
     ops::require_not_adopted(client, std::slice::from_ref(&unit)).await?;
@@ -50,19 +54,22 @@ pub(super) async fn edit(client: &Client, args: &EditUnitArgs) -> Result<(), Fai
         match checked.map_err(Failure::from) {
             Ok(text) => break text,
             Err(failure) if prompt_retry(&failure)? => {}
-            Err(failure) => return Err(failure),
+            Err(failure) => return Err(keep_edit(directory, &path, failure)),
         }
     };
     let change = ChangeRequest::replacement(unit.clone(), text, &record.hash);
-    let effect = apply_change(client, change, wait_args.force, Some(args.data)).await.map_err(|failure| {
-        std::mem::forget(directory);
-        Failure::with_code(
-            failure.code,
-            format!("{}; your edit is kept in {}", failure.message, path.display()),
-        )
-    })?;
+    let replace = async {
+        let plan = Plan::all_or_nothing(client, vec![change], caller(args.force)).await?;
+        Replacement::apply(client, plan, args.safeguards).await
+    };
+    let replacement = replace.await.map_err(|failure| keep_edit(directory, &path, failure))?;
     outln!("{unit}: replaced");
-    wait_for_states_and_updates(client, effect.goals(), wait_args).await
+    replacement.wait(client, settings, wait_args).await
+}
+
+fn keep_edit(directory: PrivateTempDir, path: &std::path::Path, failure: Failure) -> Failure {
+    std::mem::forget(directory);
+    Failure::with_code(failure.code, format!("{}; your edit is kept in {}", failure.message, path.display()))
 }
 
 /// Prints `failure` and asks whether to reopen the editor.

@@ -14,10 +14,11 @@ use muster_cluster::view::job_status::{
 use muster_cluster::{ClusterView, LiveClusterView};
 use muster_loader::unit_name;
 use muster_model::records::job::{FinishedRun, JobState, RunOutcome, RunStartInfo};
+use muster_ops::Plan;
 use muster_ops::{require_job, run_now_change};
 use muster_status::run_now::{RunNowProgress, run_now_progress};
 
-use super::change::apply_change;
+use super::change::caller;
 use super::wait::{DEFAULT_TIMEOUT, INTERRUPTED_EXIT_STATUS, no_scheduler_hint};
 use crate::arguments::shown_unit;
 use crate::terminal::status_lines::StatusLines;
@@ -114,7 +115,9 @@ fn runs_table(job: &JobState, format: Format) -> String {
 
 pub(super) async fn run_now(client: &Client, args: &RunNowArgs, format: Format) -> Result<(), Failure> {
     let unit = unit_name(&args.unit)?;
-    let request = apply_change(client, run_now_change(client, &unit).await?, false, None).await?.generation();
+    let plan =
+        Plan::all_or_nothing(client, vec![run_now_change(client, &unit).await?], caller(false)).await?;
+    let request = plan.apply_one(client).await?.generation();
     if args.no_block {
         errln!("{unit}: run requested; `muster unit runs {unit}` shows the result");
         return Ok(());

@@ -6,8 +6,8 @@ mod change;
 mod drain;
 mod drift;
 mod edit;
-pub(super) mod empty_starts;
 mod failures;
+mod first_checks;
 mod jobs;
 mod list;
 mod logs;
@@ -15,6 +15,7 @@ mod names;
 mod preview;
 mod rebalance;
 mod relocate;
+pub(super) mod require_data;
 mod show;
 mod update;
 mod update_watch;
@@ -37,9 +38,9 @@ use muster_loader::unit_name;
 use muster_model::options::MAX_REPLICAS;
 use muster_ops::{ChangeRequest, UnitCommand};
 
-use self::change::{Changes, change_units, offer_units};
-use self::empty_starts::DataArgs;
+use self::change::{Changes, Safeguards, change_units, offer_units};
 use crate::arguments::shown_units;
+use crate::terminal::consent::Consent;
 use crate::{Context, Failure, block_on};
 
 /// Submit, start, stop and inspect units.
@@ -61,12 +62,12 @@ enum UnitSubcommand {
     /// Start units on eligible machines and wait until they are active
     Start(StartUnitsArgs),
     /// Stop units and wait until they are inactive; they keep their placement
-    Stop(UnitActionArgs),
+    Stop(DisruptiveArgs),
     /// Restart units, or start them if they do not run
     ///
     /// Replicas and global units restart in steps, unless they have Update=replace and no budget. The command then
     /// waits without a time limit by default. --force restarts all copies at once.
-    Restart(UnitActionArgs),
+    Restart(DisruptiveArgs),
     /// Reload the configuration of running units
     Reload(UnitActionArgs),
     /// Place units and load them into systemd without starting them
@@ -74,10 +75,10 @@ enum UnitSubcommand {
         #[command(flatten)]
         args: UnitActionArgs,
         #[command(flatten)]
-        data: DataArgs,
+        safeguards: Safeguards,
     },
     /// Stop units and remove them from their machines; they stay in the store
-    Unload(UnitActionArgs),
+    Unload(DisruptiveArgs),
     /// Edit a unit file; a running unit is restarted
     Edit(EditUnitArgs),
     #[command(flatten)]
@@ -90,7 +91,7 @@ enum UnitSubcommand {
     Runs(jobs::ListJobRunsArgs),
     /// Stop units and delete them from the store
     #[command(visible_alias = "rm")]
-    Destroy(UnitActionArgs),
+    Destroy(DisruptiveArgs),
     Adopt(adopt::AdoptArgs),
     Release(adopt::ReleaseArgs),
     /// List units with their machine, state and problems
@@ -132,7 +133,7 @@ struct SubmitUnitsArgs {
     #[arg(long)]
     force: bool,
     #[command(flatten)]
-    data: DataArgs,
+    safeguards: Safeguards,
 }
 
 #[derive(clap::Args, Debug)]
@@ -159,7 +160,7 @@ struct StartUnitsArgs {
     #[arg(long)]
     force: bool,
     #[command(flatten)]
-    data: DataArgs,
+    safeguards: Safeguards,
 }
 
 #[derive(clap::Args, Debug)]
@@ -177,6 +178,8 @@ struct ScaleArgs {
 
     #[command(flatten)]
     how: WaitArgs,
+    #[command(flatten)]
+    consent: Consent,
 }
 
 #[derive(clap::Args, Debug)]
@@ -192,7 +195,7 @@ struct EditUnitArgs {
     #[arg(long)]
     force: bool,
     #[command(flatten)]
-    data: DataArgs,
+    safeguards: Safeguards,
 }
 
 #[derive(clap::Args, Debug)]
@@ -203,6 +206,14 @@ struct UnitActionArgs {
 
     #[command(flatten)]
     how: WaitArgs,
+}
+
+#[derive(clap::Args, Debug)]
+struct DisruptiveArgs {
+    #[command(flatten)]
+    args: UnitActionArgs,
+    #[command(flatten)]
+    consent: Consent,
 }
 
 // Without `--wait`, a command uses the default timeout and fails at once if a unit cannot be placed.
@@ -268,39 +279,41 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let settings = context.client_settings()?;
     let client = Client::new(&settings)?;
     block_on(async {
-        let no_dry_run = &DryRunArgs::default();
+        let (store, no_dry_run) = ((&client, &settings), &DryRunArgs::default());
         match args.command {
             UnitSubcommand::Adopt(args) => adopt::adopt_units(&client, args, context.output).await,
             UnitSubcommand::Release(args) => adopt::release_units(&client, args, context.output).await,
-            UnitSubcommand::Submit(SubmitUnitsArgs { units, replace, force, data }) => {
+            UnitSubcommand::Submit(SubmitUnitsArgs { units, replace, force, safeguards }) => {
                 let how = WaitArgs { no_block: true, wait: None, force };
-                offer_units(&client, UnitCommand::Submit, &units, replace, no_dry_run, how, data).await
+                offer_units(store, UnitCommand::Submit, &units, replace, no_dry_run, how, safeguards).await
             }
-            UnitSubcommand::Start(StartUnitsArgs {
-                units,
-                replace,
-                caution,
-                no_block,
-                wait,
-                force,
-                data,
-            }) => {
-                let how = WaitArgs { no_block, wait, force };
-                offer_units(&client, UnitCommand::Start, &units, replace, &caution, how, data).await
+            UnitSubcommand::Start(it) => {
+                let how = WaitArgs { no_block: it.no_block, wait: it.wait, force: it.force };
+                offer_units(store, UnitCommand::Start, &it.units, it.replace, &it.caution, how, it.safeguards)
+                    .await
             }
-            UnitSubcommand::Load { args, data } => {
-                offer_units(&client, UnitCommand::Load, &args.units, false, no_dry_run, args.how, data).await
+            UnitSubcommand::Load { args, safeguards } => {
+                offer_units(store, UnitCommand::Load, &args.units, false, no_dry_run, args.how, safeguards)
+                    .await
             }
-            UnitSubcommand::Stop(args) => change_units(&client, UnitCommand::Stop, &args).await,
-            UnitSubcommand::Restart(args) => change_units(&client, UnitCommand::Restart, &args).await,
-            UnitSubcommand::Reload(args) => change_units(&client, UnitCommand::Reload, &args).await,
-            UnitSubcommand::Unload(args) => change_units(&client, UnitCommand::Unload, &args).await,
-            UnitSubcommand::Destroy(args) => change_units(&client, UnitCommand::Destroy, &args).await,
-            UnitSubcommand::Edit(args) => edit::edit(&client, &args).await,
-            UnitSubcommand::Update(command) => update::run(&client, command, context.output).await,
+            UnitSubcommand::Stop(it) => change_units(&client, UnitCommand::Stop, &it.args, it.consent).await,
+            UnitSubcommand::Restart(it) => {
+                change_units(&client, UnitCommand::Restart, &it.args, it.consent).await
+            }
+            UnitSubcommand::Reload(args) => {
+                change_units(&client, UnitCommand::Reload, &args, Consent::default()).await
+            }
+            UnitSubcommand::Unload(it) => {
+                change_units(&client, UnitCommand::Unload, &it.args, it.consent).await
+            }
+            UnitSubcommand::Destroy(it) => {
+                change_units(&client, UnitCommand::Destroy, &it.args, it.consent).await
+            }
+            UnitSubcommand::Edit(args) => edit::edit(&client, &settings, &args).await,
+            UnitSubcommand::Update(command) => update::run(store, command, context.output).await,
             UnitSubcommand::Scale(args) => {
                 let change = ChangeRequest::new(unit_name(&args.template)?, UnitCommand::Scale(args.count));
-                Changes::new([change]).run(&client, &args.caution, args.how).await
+                Changes::new([change], args.consent.into()).run(&client, &args.caution, args.how).await
             }
             UnitSubcommand::RunNow(args) => jobs::run_now(&client, &args, context.output).await,
             UnitSubcommand::Runs(args) => jobs::list_runs(&client, &args, context.output).await,

@@ -40,7 +40,7 @@ pub(in crate::commands) async fn wait_for_states_and_updates(
         UnitRecords::read(client, &Vec::from_iter(started_units.iter().map(|it| it.0.clone()))).await?;
     started_units
         .retain(|(unit, _)| matches!(records.get(unit), Ok(Some(record)) if record.update.is_some()));
-    let mut updates = Vec::new();
+    let (mut updates, mut failures) = (Vec::new(), Vec::new());
     if !started_units.is_empty() {
         let view = ClusterView::load(client).await?;
         for (unit, generation) in started_units {
@@ -50,7 +50,7 @@ pub(in crate::commands) async fn wait_for_states_and_updates(
                     updates.push((unit, generation));
                 }
                 Some(status) if !status.failure.is_empty() => {
-                    errln!("muster: {unit}: {}", status.summary())
+                    failures.push(Failure::new(format!("{unit}: {}", status.summary())))
                 }
                 Some(status) => conclude_update(client, &status).await?,
                 None => {}
@@ -65,13 +65,13 @@ pub(in crate::commands) async fn wait_for_states_and_updates(
         wait::wait_for_unit_states(client, goals, wait_args),
         join_all(updates.iter().map(watch))
     );
-    combine_failures(updates.into_iter().chain([states]).filter_map(Result::err).collect())
+    combine_failures(updates.into_iter().chain([states]).filter_map(Result::err).chain(failures).collect())
 }
 
 /// Prints the progress of the rolling update `id` until it ends or needs a user's action.
 ///
 /// # Errors
-/// Fails if the update fails, if another command replaces it, or if `timeout` expires. If `timeout` is `None`, a
+/// Fails if the update fails or is paused, if another command replaces it, or if `timeout` expires. If `timeout` is `None`, a
 /// default timeout applies only until the scheduler starts the update.
 pub(super) async fn watch_update(
     client: &Client,
@@ -102,6 +102,11 @@ pub(super) async fn watch_update(
         }
         if status.is_finished_or_awaits_user() {
             conclude_update(client, &status).await?;
+            if status.state == UpdateState::Paused {
+                return Err(Failure::new(format!(
+                    "{unit}: the update is paused; `muster unit resume {unit}` continues it"
+                )));
+            }
             return status.outdated_copy.map_or(Ok(()), |copy| Err(Failure::new(copy)));
         }
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::text::abridged_list;
+use muster_cluster::view::placement_notes::describe_split_group;
 use muster_model::groups::group_members;
 use muster_model::homes::Home;
 use muster_model::homes::pending::{MissedOnTarget, PendingMoves};
@@ -67,6 +68,10 @@ impl Consequences {
             PlanOutcome { before: cluster, after: &after, actions, removed, destroyed_earlier, left_behind };
         for effect in effects.iter().filter(|effect| may_change_data(effect)) {
             let copies = replicas::copies(&effect.change.unit, effect.after.as_ref(), |_| false);
+            let split = |state: &ClusterState, unit| describe_split_group(&state.units, &cluster.homes, unit);
+            let mut joined = copies.iter().filter(|unit| split(cluster, *unit).is_none());
+            self.split_group =
+                self.split_group.take().or_else(|| joined.find_map(|unit| split(&after, unit)));
             copies.iter().for_each(|unit| self.add_start(&outcome, effect, unit));
         }
         self.empty_starts.dedup();
@@ -121,6 +126,7 @@ impl Consequences {
             for location in dropped_locations(&old, &named_data(after, unit)) {
                 let text = format!("no longer uses the data in {location} on {}", hostname(before, machine));
                 self.notes.push((owner.clone(), text));
+                self.empty_starts.push(owner.clone());
             }
         }
         let is_new = effect.before.is_none();
@@ -134,28 +140,22 @@ impl Consequences {
                 judge_data(&before.homes, PlannedStart { unit, group: &group, removed, machine }, named)
             };
             let is_first_start = options.is_sticky() && !before.homes.contains_key(unit);
-            // A unit that was destroyed by an earlier command may be unrelated, so that is only a warning.
-            let may_follow_destroyed = is_first_start && named != UNNAMED_LOCATION;
-            let of_destroyed = judge(&outcome.destroyed_earlier, certain).missed;
-            let missed = judge(if is_new { &outcome.removed } else { &[] }, certain).missed;
-            let missed =
-                missed.or(of_destroyed.clone().filter(|copy| is_new && has_left_home(before, unit, copy)));
+            let may_follow_destroyed = |copy: &RecordedCopy<'_>| {
+                is_first_start && named != UNNAMED_LOCATION || is_new && has_left_home(before, unit, copy)
+            };
+            let of_destroyed = judge(&outcome.destroyed_earlier, certain).missed.filter(may_follow_destroyed);
+            let missed = judge(if is_new { &outcome.removed } else { &[] }, certain).missed.or(of_destroyed);
             let (subject, text) = if let Some(missed) = missed {
                 self.empty_starts.push(owner.clone());
-                let consent = (missed.owner != unit && outcome.removed.contains(&missed.owner))
-                    .then(|| format!("; if the two are unrelated, destroy {} first", missed.owner));
-                (
-                    owner,
-                    describe_missed(before, (unit, &location), certain, &missed)
-                        + &consent.unwrap_or_default(),
-                )
-            } else if let Some(missed) = of_destroyed.filter(|_| may_follow_destroyed) {
                 (owner, describe_missed(before, (unit, &location), certain, &missed))
             } else {
                 let foreign = judge(&[], certain.or(likely)).foreign.into_iter().filter(|_| is_first_start);
-                let Some(text) = foreign.filter_map(|copy| outcome.describe_foreign(&copy)).next() else {
+                let Some((text, question)) =
+                    foreign.filter_map(|copy| outcome.describe_foreign(&copy)).next()
+                else {
                     continue;
                 };
+                self.other_questions.extend(question);
                 (unit, text)
             };
             let note = (subject.clone(), text);
@@ -172,16 +172,11 @@ impl Consequences {
                     "leaves {}; `muster unit forget {unit}` keeps a new {unit} from returning to it",
                     describe(home)
                 )
-            } else if let Some(older) = home.earlier.last() {
-                format!(
-                    "leaves {}, which is unreachable; a new {unit} waits for that until `muster unit forget {unit}`, \
-                     because {} has an older copy",
-                    describe(home),
-                    older.hostname
-                )
             } else {
-                self.lost_homes.push((unit.clone(), home.machine.clone()));
-                format!("leaves {}, which is unreachable; a new {unit} starts without it", describe(home))
+                format!(
+                    "leaves {}, which is unreachable; a new {unit} waits for that until `muster unit forget {unit}`",
+                    describe(home)
+                )
             };
             self.notes.push((owner.clone(), text));
         }
@@ -197,9 +192,8 @@ impl Consequences {
                 ..Home::new(home.machine.clone(), &home.hostname)
             };
             let was_named = |location: &String| {
-                let named = |it: &BTreeSet<String>| {
-                    it.is_empty() || it.iter().any(|it| expand_location(unit, it) == *location)
-                };
+                let named =
+                    |it: &BTreeSet<String>| it.iter().any(|it| expand_location(unit, it) == *location);
                 // After a revert, the stored file is not the one that runs.
                 cluster
                     .units
@@ -214,6 +208,7 @@ impl Consequences {
                     add(format!("is not sticky, so a move leaves {} behind", describe(home)));
                 } else if was_sticky {
                     add(format!("leaves {}; `muster unit data` lists it", describe(home)));
+                    self.empty_starts.push(owner.clone());
                 }
                 continue;
             }
@@ -225,6 +220,7 @@ impl Consequences {
             }
             if unused.data.iter().any(was_named) {
                 add(format!("no longer uses {}", describe(&unused)));
+                self.empty_starts.push(owner.clone());
             }
         }
     }
@@ -266,18 +262,26 @@ impl PlanOutcome<'_> {
         })
     }
 
-    /// Words a first start on another unit's `copy`, if that is left behind or its unit is retired.
-    fn describe_foreign(&self, RecordedCopy { owner, place, location }: &RecordedCopy<'_>) -> Option<String> {
+    /// Words a first start on another unit's `copy`, if that is left behind or its unit is retired. The latter has a question.
+    fn describe_foreign(
+        &self,
+        RecordedCopy { owner, place, location }: &RecordedCopy<'_>,
+    ) -> Option<(String, Option<String>)> {
         let is_left = |left: &LeftData| {
             left.unit == **owner && left.machine == place.machine && left.data.contains(location)
         };
         let host = &place.hostname;
         if self.left_behind.iter().any(is_left) {
-            Some(format!("starts on {host} and finds the data that {owner} has left in {location}"))
+            Some((format!("starts on {host} and finds the data that {owner} has left in {location}"), None))
         } else {
             let is_kept = self.removed.contains(owner) && is_home_in_use(self.after, owner);
             is_kept.then(|| {
-                format!("starts on {host} and shares {location} with {owner}, which only --prune removes")
+                (
+                    format!(
+                        "starts on {host} and shares {location} with {owner}, which only --prune removes"
+                    ),
+                    Some(format!("Let a second unit write to {location} beside {owner}?")),
+                )
             })
         }
     }
@@ -321,6 +325,15 @@ pub(super) fn may_change_data(effect: &UnitEffect) -> bool {
     effect.after.as_ref().is_some_and(|record| record.options.sticky != Some(false) && !record.options.global)
         && effect.before.iter().chain(&effect.after).any(may_have_data)
         && may_change_group(effect)
+}
+
+/// Returns whether the new file of a sticky unit lacks one of its locations. That needs no right to read the homes.
+pub(super) fn drops_location(effect: &UnitEffect) -> bool {
+    effect.before.as_ref().zip(effect.after.as_ref()).is_some_and(|(before, after)| {
+        before.options.is_sticky()
+            && !after.options.gives_up_data()
+            && !dropped_locations(&before.options.data, &after.options.data).is_empty()
+    })
 }
 
 /// Returns whether a unit gets another file, a machine or more replicas. Even one without data can tie others together.

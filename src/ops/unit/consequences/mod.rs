@@ -7,7 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::collect::CollectMap;
+use muster_base::util::text::abridged_list;
 use muster_client::Client;
+use muster_cluster::view::placement_notes::split_networks;
 use muster_cluster::{Directories, Snapshot};
 use muster_model::groups::with_dependents;
 use muster_model::homes::MOVES_DIR;
@@ -16,8 +18,9 @@ use muster_model::withdrawal::PlannedStepKind;
 use muster_schedule::ClusterState;
 use muster_schedule::budget::{PlannedStep, ServiceGate, read_cluster_for_gate};
 
-use self::data::{may_change_data, may_change_group};
-use super::change::{UnitCommand, UnitEffect};
+use self::data::{drops_location, may_change_data, may_change_group};
+use super::admission::ChangeOrigin;
+use super::change::{UnitCommand, UnitEffect, simulate_effects};
 use super::dropped_ports::dropped_port_notes;
 use crate::OpsError;
 
@@ -29,28 +32,54 @@ pub struct Consequences {
     pub empty_starts: Vec<UnitName>,
     /// The plan may cause such a start, but the user may not read the homes or the requests to move.
     pub is_data_unchecked: bool,
-    /// The services whose last serving copy the plan stops, although it keeps others that do not serve.
-    pub outages: Vec<String>,
-    /// The unreachable homes of destroyed units, which are forgotten.
-    pub(super) lost_homes: Vec<(UnitName, MachineId)>,
+    /// The services and units that clients lose, although the user has not asked to stop them.
+    pub(crate) outages: BTreeSet<String>,
+    other_questions: Vec<String>,
+    /// Why a group could not run after the plan.
+    split_group: Option<String>,
+}
+
+/// Returns the question before `units` start away from their data.
+pub fn empty_start_question(units: &[UnitName]) -> Option<String> {
+    let names = Vec::from_iter(BTreeSet::from_iter(units.iter().map(UnitName::as_str))).join(", ");
+    (!units.is_empty()).then(|| format!("Start {names} without its newest data?"))
 }
 
 impl Consequences {
-    /// `retired` are units that the user no longer wants, although the plan keeps them.
     pub(crate) async fn read(
         client: &Client,
         effects: &[UnitEffect],
-        retired: &[UnitName],
+        caller: &ChangeOrigin,
     ) -> Result<Self, OpsError> {
-        let mut found = Self::read_from_cluster(client, effects, retired).await?;
-        found.notes.extend(dropped_port_notes(client, effects).await?);
+        let mut found = Self::read_from_cluster(client, effects, caller).await?;
+        if let Some(reason) = found.split_group {
+            return Err(OpsError::Refused(reason));
+        }
+        for (unit, text) in dropped_port_notes(client, effects).await? {
+            found.other_questions.push(format!("Announce {unit} without a port?"));
+            found.notes.push((unit, text));
+        }
+        for effect in effects.iter().filter(|effect| effect.drops_replicas()) {
+            let (unit, count) = (&effect.change.unit, effect.surplus.len());
+            found.notes.push((
+                unit.clone(),
+                format!("no longer has Replicas=, which removes its {count} replica(s)"),
+            ));
+            found.outages.insert(unit.to_string());
+        }
         Ok(found)
+    }
+
+    pub(super) fn questions(&self) -> impl Iterator<Item = String> {
+        let names = abridged_list(self.outages.iter().map(String::as_str));
+        let outage = (!names.is_empty()).then(|| format!("Leave {names} without a serving copy?"));
+        empty_start_question(&self.empty_starts).into_iter().chain(outage).chain(self.other_questions.clone())
     }
 
     async fn read_from_cluster(
         client: &Client,
         effects: &[UnitEffect],
-        retired: &[UnitName],
+        caller: &ChangeOrigin,
     ) -> Result<Self, OpsError> {
         let matters = |effect: &UnitEffect| {
             let is_sticky = effect.before.iter().chain(&effect.after).any(|it| it.options.is_sticky());
@@ -62,6 +91,7 @@ impl Consequences {
                 || restarts_at_once(effect)
                 || !effect.surplus.is_empty()
                 || may_change_data(effect)
+                || new_networks(effect).next().is_some()
         };
         // The scheduler changes a home before it deletes the request, so this order of reads misses no move.
         let moves = match effects.iter().any(may_change_group) {
@@ -77,6 +107,11 @@ impl Consequences {
             // The user's rights cover only some units.
             Err(error) if error.is_denied() => {
                 return Ok(Self {
+                    empty_starts: effects
+                        .iter()
+                        .filter(|it| drops_location(it))
+                        .map(|it| it.change.unit.clone())
+                        .collect(),
                     is_data_unchecked: effects.iter().any(may_change_data),
                     ..Self::default()
                 });
@@ -90,17 +125,18 @@ impl Consequences {
         {
             cluster.old_data = crate::preview::load_cluster(client).await?.old_data;
         }
-        Ok(Self { is_data_unchecked, ..Self::new(&cluster, effects, retired) })
+        Ok(Self { is_data_unchecked, ..Self::new(&cluster, effects, caller) })
     }
 
     pub fn warnings(&self) -> impl Iterator<Item = String> {
         self.notes.iter().map(|(unit, text)| format!("{unit}: {text}"))
     }
 
-    fn new(cluster: &ClusterState, effects: &[UnitEffect], retired: &[UnitName]) -> Self {
+    fn new(cluster: &ClusterState, effects: &[UnitEffect], caller: &ChangeOrigin) -> Self {
         let mut found = Self::default();
-        found.add_data_notes(cluster, effects, retired);
-        found.add_broken_dependents(cluster, effects);
+        found.add_data_notes(cluster, effects, &caller.retired);
+        found.add_broken_dependents(cluster, effects, caller);
+        found.add_split_networks(cluster, effects);
         found.add_released_units(cluster, effects);
         found.add_outages(cluster, effects);
         found.add_outages_of_dependents(cluster, effects);
@@ -122,7 +158,7 @@ impl Consequences {
                 wait.awaited, wait.state
             );
             self.notes.push((unit.clone(), text));
-            self.outages.push(wait.service);
+            self.outages.insert(wait.service);
         }
         let mut listed: BTreeMap<&str, Vec<_>> = BTreeMap::new();
         cluster.services.iter().for_each(|(copy, service)| listed.entry(service).or_default().push(copy));
@@ -137,7 +173,7 @@ impl Consequences {
             let copies = listed.remove(service).filter(|_| options.has_heartbeat).unwrap_or_default();
             if copies.len() < 2
                 || !copies.iter().all(|copy| step.copies.contains(*copy))
-                || !self.outages.is_empty()
+                || self.outages.contains(service)
             {
                 continue;
             }
@@ -146,6 +182,10 @@ impl Consequences {
                 "all {count} serving copies of {service} stop together; to keep one serving, change them in turn"
             );
             self.notes.push((unit.clone(), text));
+            // The copies of one unit stop together only with `Update=replace` or `--force`.
+            if !copies.iter().all(|(copy, _)| effect.copies.contains(copy)) {
+                self.outages.insert(service.into());
+            }
         }
     }
 
@@ -174,6 +214,27 @@ impl Consequences {
         }
     }
 
+    /// Asks before a container joins a network whose other containers may run on other machines.
+    fn add_split_networks(&mut self, cluster: &ClusterState, effects: &[UnitEffect]) {
+        let joining = Vec::from_iter(effects.iter().filter(|effect| new_networks(effect).next().is_some()));
+        if joining.is_empty() || cluster.machines.len() < 2 {
+            return;
+        }
+        let mut after = cluster.clone();
+        simulate_effects(effects, &mut after);
+        for effect in joining {
+            let (unit, networks) = (&effect.change.unit, Vec::from_iter(new_networks(effect)));
+            for (network, others) in
+                split_networks(&after.units, unit).filter(|(it, _)| networks.contains(it))
+            {
+                self.other_questions.push(format!(
+                    "Let {unit} run apart from {others}, whose names in {network} resolve only on their own machine? \
+                     Requires= would tie them."
+                ));
+            }
+        }
+    }
+
     /// Notes the services that lose all their copies to another heartbeat name.
     fn add_abandoned_services(&mut self, cluster: &ClusterState, effects: &[UnitEffect]) {
         for (effect, service) in
@@ -184,12 +245,18 @@ impl Consequences {
                 let text =
                     format!("changes Heartbeat=, so the clients of the service {service} will find no copy");
                 self.notes.push((effect.change.unit.clone(), text));
+                self.outages.insert(service.into());
             }
         }
     }
 
     /// Notes the started units that require one which the plan takes off its machine, directly or through others.
-    fn add_broken_dependents(&mut self, cluster: &ClusterState, effects: &[UnitEffect]) {
+    fn add_broken_dependents(
+        &mut self,
+        cluster: &ClusterState,
+        effects: &[UnitEffect],
+        caller: &ChangeOrigin,
+    ) {
         let removals = effects.iter().filter(|effect| is_removal(effect));
         let mut gone: BTreeSet<&UnitName> =
             removals.flat_map(|it| it.copies.iter().chain([&it.change.unit])).collect();
@@ -218,6 +285,9 @@ impl Consequences {
             }
             for (unit, needed) in broken {
                 gone.insert(unit);
+                if !(caller.is_fleet_client && cluster.units[unit].options.machine_of.contains(needed)) {
+                    self.outages.insert(unit.to_string());
+                }
                 self.notes.push((unit.clone(), format!("stops, and cannot start again without {needed}")));
             }
         }
@@ -244,6 +314,15 @@ fn abandoned_service(effect: &UnitEffect) -> Option<&str> {
         record.options.has_heartbeat.then_some(service)
     });
     before.filter(|_| before != after)
+}
+
+/// Returns the podman networks that a change puts a unit into.
+fn new_networks(effect: &UnitEffect) -> impl Iterator<Item = &String> {
+    let [before, after] = [&effect.before, &effect.after].map(|record| {
+        let placed = record.as_ref().filter(|record| record.desired > DesiredUnitState::Inactive);
+        placed.map(|record| &record.options.ties.networks)
+    });
+    after.into_iter().flatten().filter(move |network| before.is_none_or(|it| !it.contains(*network)))
 }
 
 fn restarts_at_once(effect: &UnitEffect) -> bool {
@@ -293,8 +372,16 @@ mod tests {
         cluster
     }
 
+    fn retiring<const N: usize>(units: [UnitName; N]) -> ChangeOrigin {
+        ChangeOrigin { retired: units.into(), ..ChangeOrigin::default() }
+    }
+
+    fn questions(cluster: &ClusterState, effects: &[UnitEffect]) -> Vec<String> {
+        Consequences::new(cluster, effects, &retiring([])).questions().collect()
+    }
+
     fn notes(cluster: &ClusterState, effects: &[UnitEffect]) -> Vec<String> {
-        let found = Consequences::new(cluster, effects, &[]);
+        let found = Consequences::new(cluster, effects, &retiring([]));
         found
             .notes
             .iter()
@@ -312,14 +399,19 @@ mod tests {
             "app stops, and cannot start again without cache.service",
         ];
         assert_eq!(notes(&cluster, &[effect("db", Some(DB), None)]), expected);
+        assert_eq!(
+            questions(&cluster, &[effect("db", Some(DB), None)]),
+            ["Leave app.service, cache.service without a serving copy?"]
+        );
     }
 
     #[test]
-    fn only_an_unreachable_home_is_forgotten() {
-        let (mut cluster, destroy) = (cluster(&[("db", DB)]), [effect("db", Some(DB), None)]);
-        assert_eq!(Consequences::new(&cluster, &destroy, &[]).lost_homes, []);
-        cluster.machines.clear();
-        assert_eq!(Consequences::new(&cluster, &destroy, &[]).lost_homes.len(), 1);
+    fn a_file_that_drops_its_location_is_a_question_unless_it_gives_the_data_up() {
+        let running = cluster(&[("db", DB)]);
+        let changed = |from, to| questions(&running, &[effect("db", Some(DB), Some(&DB.replace(from, to)))]);
+        assert_eq!(changed("./data", "./dta"), ["Start db.service without its newest data?"]);
+        assert_eq!(changed("Volume=./data:/data\n[X-Muster]\nSticky=yes", "").len(), 1);
+        assert!(changed("Sticky=yes", "Sticky=no").is_empty() && changed("Image=a", "Image=b").is_empty());
     }
 
     #[test]
@@ -342,7 +434,7 @@ mod tests {
     fn a_renamed_unit_starts_empty_but_a_second_one_is_no_surprise() {
         let (running, created) = (cluster(&[("db", DB)]), [effect("main", None, Some(DB))]);
         assert!(notes(&running, &created).is_empty());
-        let renamed = Consequences::new(&running, &created, &[name("db")]);
+        let renamed = Consequences::new(&running, &created, &retiring([name("db")]));
         assert_eq!(renamed.empty_starts, [name("main")]);
         assert!(renamed.notes[0].1.contains("use Volume=muster-db_data:PATH and set [X-Fleet] MachineID=m2"));
     }
@@ -353,7 +445,8 @@ mod tests {
         let mut cluster = cluster(&[("old@", file), ("old@2", file)]);
         let home = Home { data: ["/var/lib/shard-2".into()].into(), ..cluster.homes[&name("db")].clone() };
         cluster.homes.insert(name("old@2"), home);
-        let found = Consequences::new(&cluster, &[effect("new@", None, Some(file))], &[name("old@")]);
+        let found =
+            Consequences::new(&cluster, &[effect("new@", None, Some(file))], &retiring([name("old@")]));
         assert_eq!(found.empty_starts, [name("new@")]);
     }
 
@@ -362,7 +455,8 @@ mod tests {
         let file = DB.replace("./data", "muster-db_data") + "[X-Fleet]\nMachineID=m2";
         let mut cluster = cluster(&[("db", DB)]);
         cluster.machines.values_mut().for_each(|machine| machine.has_quadlet = true);
-        let found = Consequences::new(&cluster, &[effect("main", None, Some(&file))], &[name("db")]);
+        let found =
+            Consequences::new(&cluster, &[effect("main", None, Some(&file))], &retiring([name("db")]));
         assert!(
             found.empty_starts.is_empty()
                 && found.notes[0].1.contains("shares muster-db_data with db.service")
@@ -428,9 +522,9 @@ mod tests {
         let judge = |cluster: &ClusterState, file: &str| {
             let mut change = effect("db", Some(&current), Some(file));
             change.after.as_mut().unwrap().desired = DesiredUnitState::Launched;
-            Consequences::new(cluster, &[change], &[])
+            Consequences::new(cluster, &[change], &retiring([]))
         };
-        assert_eq!(judge(&cluster, DB).empty_starts, []);
+        assert!(judge(&cluster, DB).warnings().all(|warning| !warning.contains("under way")));
         cluster.moves.insert(name("db"), "m3".parse().unwrap());
         let found = judge(&cluster, DB);
         assert_eq!(found.empty_starts, [name("db")]);
@@ -448,7 +542,7 @@ mod tests {
         cluster.moves.insert(name("app"), "m3".parse().unwrap());
         let mut change = effect("app", Some(plain), Some(&format!("{plain}[Unit]\nRequires=db.service")));
         change.after.as_mut().unwrap().desired = DesiredUnitState::Launched;
-        let found = Consequences::new(&cluster, &[change], &[]);
+        let found = Consequences::new(&cluster, &[change], &retiring([]));
         assert_eq!(found.empty_starts, [name("db")]);
         let expected =
             "app.service: is tied to db.service, which may start with an empty or old muster-db_data,";

@@ -261,7 +261,7 @@ impl<'a> Planner<'a> {
         {
             let away = distinct_name(self.cluster, home);
             return format!(
-                "its group has data on {host}, but {other} on {away}; unload the unit that ties them, and run `muster unit move --with-data`"
+                "its group has data on {host}, but {other} on {away}; unload the unit that ties them, and run `muster unit move`"
             );
         }
         let reason = match members.iter().any(|unit| self.units[*unit].home.is_some()) {

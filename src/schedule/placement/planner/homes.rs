@@ -28,7 +28,7 @@ pub fn home_of<'a>(cluster: &'a ClusterState, unit: &UnitName) -> Option<&'a Mac
     copied.map(|it| &it.order.to).or_else(|| settled_home_of(cluster, unit))
 }
 
-/// Returns the home that a unit's former homes point to, if the store lacks that move, as it does after a restore.
+/// Returns the home that the machines remember, if the store lacks it, as after a restore or in a new cluster.
 fn remembered_home<'a>(cluster: &'a ClusterState, unit: &UnitName) -> Option<&'a NewerHome> {
     let reported_by =
         |id: &MachineId, moves: u64| cluster.old_data.get(id)?.get(unit).filter(|newer| newer.moves > moves);
@@ -242,8 +242,10 @@ pub fn plan_homes(cluster: &ClusterState, placements: &NewPlacements<'_>) -> Vec
             (None, None) => Home::new(id.clone(), hostname(cluster, id)),
             (Some(home), Some(newer)) if home.machine == newer.machine => Home { moves: newer.moves, ..home },
             (Some(home), Some(newer)) => {
-                let leaves_data = is_moved && home.not_copied_from.as_ref() != Some(&newer.machine);
-                Home { not_copied_from: leaves_data.then(|| home.machine.clone()), ..home.moved_to(newer) }
+                let leaves_data = is_moved && home.home_of_uncopied_data().is_none();
+                let left = leaves_data.then(|| home.machine.clone());
+                let moved = home.moved_to(newer);
+                Home { not_copied_from: left.or(moved.not_copied_from.clone()), ..moved }
             }
             (None, Some(newer)) => {
                 let left = cluster
@@ -447,6 +449,7 @@ fn forget_data<'a>(cluster: &'a ClusterState, changes: &mut BTreeMap<&'a UnitNam
             next.group_data.values_mut().for_each(|data| *data = &*data - &unused);
             next.group_data.retain(|_, data| !data.is_empty());
             next.earlier.retain(|place| !is_forgotten(place));
+            next.not_copied_from.take_if(|id| cluster.data_to_forget.get(unit) == Some(id));
             next.set_aside.retain(|place| !is_forgotten(place));
         }
     }

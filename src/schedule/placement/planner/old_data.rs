@@ -24,7 +24,12 @@ pub(crate) fn old_data_notices(
                 || cluster.data_to_forget.get(*unit) == Some(id)
                 || !cluster.old_data.get(id).is_some_and(|remembered| remembered.contains_key(*unit))
         };
-        for unit in report.keys().filter(is_forgotten) {
+        // A home lists itself for as long as it is one.
+        let is_home = |unit: &UnitName| {
+            let home = changed.get(unit).copied().unwrap_or(cluster.homes.get(unit));
+            report[unit].machine == *id && home.is_some_and(|home| home.machine == *id)
+        };
+        for unit in report.keys().filter(is_forgotten).filter(|unit| !is_home(unit)) {
             notices.entry(id.clone()).or_default().insert(unit.clone(), None);
         }
     }

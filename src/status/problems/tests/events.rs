@@ -49,6 +49,13 @@ fn source(kind: ProblemKind) -> Source {
             json!({"refused/m1/c": {"hostname": "two", "boot_id": "c", "since": TIME}}),
             Event::ProblemBegan,
         ),
+        DataLeftBehind => Records(
+            json!({
+                "units/a.service": {"options": {"sticky": true}},
+                "schedule/homes/a.service": {"machine": "m1", "hostname": "one", "not_copied_from": "m2", "earlier": [{"machine": "m2", "hostname": "two"}]},
+            }),
+            Event::ProblemBegan,
+        ),
         DiskFilling => Records(
             json!({"machines/m1/info": {"disk_shortages": [{"mount_point": "/", "resource": "inodes"}]}}),
             Event::ProblemBegan,

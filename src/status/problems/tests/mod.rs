@@ -291,14 +291,14 @@ fn only_an_update_that_was_not_reverted_is_advised_a_rollback() {
 }
 
 #[test]
-fn a_unit_whose_home_is_lost_names_the_move() {
+fn a_unit_whose_home_is_lost_is_not_sent_away_from_it() {
     let view = view(json!({
         "units/a.service": {"options": {"sticky": true}},
         "schedule/a.service": {"machine": null, "reason": "waits for two, which has its data"},
         "schedule/homes/a.service": {"machine": "m2", "hostname": "two"},
         "machines/m1/units/a.service": null,
     }));
-    assert_eq!(problems(&view, &store(&[true]), 0)[0].command, "muster unit move a.service --to MACHINE");
+    assert_eq!(problems(&view, &store(&[true]), 0)[0].command, "muster unit status a.service");
 }
 
 #[test]

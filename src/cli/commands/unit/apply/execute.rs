@@ -55,7 +55,7 @@ pub(super) async fn execute(
         let names: Vec<&str> = pending.iter().map(|step| step.unit.as_str()).collect();
         failures.push(Failure::new(format!("not applied: {}", names.join(" "))));
     }
-    let unmarked = mark_folder_units(client, plan, view).await.into_iter();
+    let unmarked = mark_folder_units(client, plan, &pending, view).await.into_iter();
     failures
         .extend(label_failures_by_unit(unmarked.map(|(unit, it)| (unit.to_string(), it.into())).collect()));
     combine_failures(failures)

@@ -1,26 +1,26 @@
 //! `muster apply`: makes the cluster run the unit files in a folder.
 //!
 //! `folder` reads the files, [`muster_ops::folder`] compares them with the store, and `execute` follows the plan.
-//! `health` waits for the first health checks.
 
 mod execute;
-mod health;
 
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
 
 use muster_base::ids::UnitName;
+use muster_base::util::text::{abridged_list, shell_word};
 use muster_client::Client;
 use muster_cluster::ClusterView;
 use muster_cluster::view::update_status::UpdateStatus;
 use muster_loader::{read_folder, verify_unit_texts};
 use muster_ops::folder::{ApplyAction, ApplyPlan, UnitFolder, check_folder_plan, plan_folder};
 
-use super::empty_starts::{DataArgs, EmptyStarts};
 use super::preview::CHANGES_FOUND_EXIT_STATUS;
+use super::require_data::DataArgs;
 use super::update_watch::watch_update;
-use super::{DryRunArgs, WaitArgs, change};
+use super::{DryRunArgs, WaitArgs, change, first_checks};
+use crate::terminal::consent::Consent;
 
 use crate::terminal::say::print_warning;
 use crate::terminal::{say, table};
@@ -57,6 +57,9 @@ pub(crate) struct Args {
 
     #[command(flatten)]
     data: DataArgs,
+
+    #[command(flatten)]
+    consent: Consent,
 }
 
 pub(crate) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
@@ -73,38 +76,32 @@ pub(crate) fn run(args: &Args, context: &Context) -> Result<(), Failure> {
         if is_json {
             let document = json!({
                 "plan": id, "folder": plan.folder_name, "changes": has_changes, "units": plan.steps,
-                "orphans": plan.orphans, "skipped": folder.skipped,
+                "orphans": plan.orphans, "questions": plan.questions, "skipped": folder.skipped,
             });
             jsonln!(serde_json::to_string_pretty(&document)?);
             say::send_text_to_stderr();
         } else {
             print_plan(&plan, &folder, args.caution.dry_run)?;
         }
-        let empty_starts = EmptyStarts {
-            units: &plan.empty_starts,
-            is_unchecked: plan.is_data_unchecked,
-            args: Some(args.data),
-        };
         if args.caution.dry_run {
             for warning in &plan.warnings {
                 errln!("muster: warning: {warning}");
             }
             require_no_failed_update(&plan, &view)?;
-            empty_starts.require_none()?;
+            args.data.check(&plan.empty_starts, plan.is_data_unchecked)?;
             return if has_changes { Err(Failure::with_code(CHANGES_FOUND_EXIT_STATUS, "")) } else { Ok(()) };
         }
-        if plan.is_folder_unfamiliar && !plan.pruned_units().is_empty() && args.caution.if_plan.is_none() {
-            return Err(Failure::new(format!(
-                "nothing was changed: --prune would destroy every unit applied earlier as \"{}\", which may have been \
-                 another folder; use --name to tell the folders apart, or --if-plan {id} to confirm",
-                plan.folder_name
-            )));
+        let allowed = args.data.check(&plan.empty_starts, plan.is_data_unchecked);
+        if allowed.is_err() || !plan.questions.is_empty() && !args.consent.yes {
+            plan.warnings.iter().for_each(|warning| print_warning(warning));
         }
-        empty_starts.confirm(args.how.force || args.caution.if_plan.is_some())?;
+        allowed?;
+        args.consent.confirm(&plan.questions)?;
         execute::execute(&client, &plan, &folder, &view, args.how).await?;
-        let (checked, unchecked) = health::changed_units(&plan, &folder, &view);
-        health::wait_for_first_checks(&client, &settings, checked, &view, args.how).await?;
-        health::require_no_early_exit(&client, &settings, &unchecked, &view, args.how).await?;
+        let changed =
+            plan.changes().filter_map(|it| Some((&it.unit, &folder.files.get(&it.unit)?.parsed.record)));
+        first_checks::wait_for_new_copies(&client, &settings, &Vec::from_iter(changed), &view, args.how)
+            .await?;
         wait_for_earlier_updates(&client, &plan, &view, args.how).await?;
         require_no_failed_update(&plan, &view)
     })
@@ -150,6 +147,15 @@ async fn build_plan(
     let name = if args.recursive { format!("{name}/**") } else { name };
     let view = ClusterView::load(client).await?;
     let mut plan = plan_folder(client, folder, &name, &view, args.prune).await?;
+    if plan.is_folder_unfamiliar && args.name.is_none() {
+        let (name, others) = (name.trim_end_matches("/**"), [plan.pruned_units(), plan.orphans].concat());
+        return Err(Failure::new(format!(
+            "a folder called \"{name}\" has applied {}, and this one has none of those; if it is another folder, give it \
+             its own name with --name NAME, or else pass --name {}",
+            abridged_list(others.iter().map(UnitName::as_str)),
+            shell_word(name)
+        )));
+    }
     if plan.changes().next().is_none() {
         return Ok((plan, view));
     }
@@ -180,6 +186,9 @@ fn print_plan(plan: &ApplyPlan, folder: &UnitFolder, is_dry_run: bool) -> Result
     if !plan.orphans.is_empty() {
         let names: Vec<&str> = plan.orphans.iter().map(UnitName::as_str).collect();
         outln!("no longer in the folder: {}; use --prune to destroy them", names.join(" "));
+    }
+    for question in plan.questions.iter().filter(|_| is_dry_run) {
+        outln!("will ask: {question}");
     }
     let id = plan.id();
     match (plan.changes().count(), is_dry_run) {

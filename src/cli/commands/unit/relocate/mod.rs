@@ -24,16 +24,17 @@ use muster_schedule::placement::planner::homes::hostname;
 use muster_status::progress::UnitOperationStatus;
 use muster_status::unit_move::move_status;
 
-use super::empty_starts::DataArgs;
+use super::require_data::DataArgs;
 use super::wait::{DEFAULT_TIMEOUT, no_scheduler_hint, wait_for_units};
 use super::{DryRunArgs, WaitArgs};
 use crate::Failure;
+use crate::terminal::consent::Consent;
 use transfer::{CRASH_WATCH_TIME, REFRESH_INTERVAL, Transfers};
 
 /// Move a unit and its group to another machine
 ///
-/// The machine becomes the new home of a unit with Sticky=yes. Only --with-data copies its data; Ctrl-C then stops
-/// waiting, and a move to the old machine calls the move off. See `muster help groups`.
+/// A sticky unit takes its data along, and the machine becomes its home. Ctrl-C only stops the wait; a move to the old
+/// machine calls the move off. See `muster help groups`.
 #[derive(clap::Args, Debug)]
 pub(super) struct MoveArgs {
     /// Name of a unit or replica
@@ -44,15 +45,19 @@ pub(super) struct MoveArgs {
     #[arg(long, value_name = "MACHINE")]
     to: String,
 
-    /// Stop the group, copy its podman volumes and state directories, and start it on the copy
+    /// Stop the group, copy its podman volumes and state directories, and start it on the copy [default for a sticky unit]
     #[arg(long)]
     with_data: bool,
+    /// Copy nothing: a sticky unit starts on whatever data the machine has, or empty
+    #[arg(long, conflicts_with_all = ["with_data", "force", "require_data"])]
+    without_data: bool,
     /// Set aside the data that already lies on the machine, and use the copy in its place
-    #[arg(long, requires = "with_data")]
+    #[arg(long)]
     force: bool,
-    /// Change nothing and exit with 1 if a sticky unit would leave a volume on a host path behind, or all its paths
-    #[arg(long, requires = "with_data")]
-    require_data: bool,
+    #[command(flatten)]
+    data: DataArgs,
+    #[command(flatten)]
+    consent: Consent,
     #[command(flatten)]
     caution: DryRunArgs,
 
@@ -72,7 +77,9 @@ pub(super) async fn move_unit(
 ) -> Result<(), Failure> {
     let (unit, machines) = (unit_name(&args.unit)?, MachineLookup::load(client, []).await?);
     let target = machines.find(&args.to)?;
-    if args.with_data {
+    if args.with_data
+        || !args.without_data && UnitMove::check(client, &unit, &target, true).await?.leaves_data
+    {
         return move_with_data(client, settings, &unit, &target, args).await;
     }
     let (name, change) = (machines.display_name(&target), UnitMove::new(client, &unit, &target).await?);
@@ -81,7 +88,7 @@ pub(super) async fn move_unit(
         outln!("{unit}: already on {name}");
         return Ok(());
     }
-    for warning in &change.warnings {
+    for warning in change.warnings.iter().chain(change.questions.iter().filter(|_| args.caution.dry_run)) {
         errln!("muster: warning: {warning}");
     }
     let plan = |cluster: &ClusterState| {
@@ -93,6 +100,7 @@ pub(super) async fn move_unit(
     if !args.caution.print_or_verify_plan(client, plan).await? {
         return Ok(());
     }
+    args.consent.confirm(&change.questions)?;
     let (key, index) = change.apply(client).await?;
     if args.no_block {
         return Ok(());
@@ -165,7 +173,7 @@ async fn move_with_data(
             let [from, to] = [&order.from, &order.to].map(|id| hostname(&cluster, id));
             return Err(Failure::new(format!(
                 "{unit} is already moving to {to} with its data; wait until it is healthy there, or return to the data on \
-                 {from} with `muster unit move {unit} --to {from}`"
+                 {from} with `muster unit move {unit} --to {from} --without-data`"
             )));
         }
         None if UnitMove::check(client, unit, target, true).await?.units.is_empty() => {
@@ -176,11 +184,21 @@ async fn move_with_data(
             Transfers::default()
         }
         None => {
-            let transfer = GroupTransfer::new(client, &cluster, unit, target, args.force).await?;
-            Transfers::of_group(client, settings, &cluster, transfer).await?
+            let prepare = async {
+                let transfer = GroupTransfer::new(client, &cluster, unit, target, args.force).await?;
+                Transfers::of_group(client, settings, &cluster, transfer).await
+            };
+            prepare.await.map_err(|failure| Failure {
+                message: format!(
+                    "{}\nmuster: nothing was changed; with --without-data, it starts on whatever data {} has, or empty",
+                    failure.message,
+                    hostname(&cluster, target)
+                ),
+                ..failure
+            })?
         }
     };
-    transfers.confirm(&cluster, &args.caution, Some(DataArgs { require_data: args.require_data }))?;
+    transfers.confirm(&cluster, &args.caution, args.data, args.consent)?;
     if !args.caution.print_or_verify_plan(client, |_| transfers.add_to_plan(PlanPreview::default())).await? {
         return Ok(());
     }
@@ -200,7 +218,7 @@ fn require_data_at_home(cluster: &ClusterState, unit: &UnitName) -> Result<(), F
     match homes.find_map(|home| Some((&home.hostname, &home.home_of_uncopied_data()?.hostname))) {
         Some((now, before)) => Err(Failure::new(format!(
             "{unit} is already on {now}, but came without its data, which is still on {before}; to copy it, run \
-             `muster unit move {unit} --to {before}` and repeat this command"
+             `muster unit move {unit} --to {before} --without-data` and repeat this command"
         ))),
         None => Ok(()),
     }

@@ -1,4 +1,4 @@
-//! `--with-data`: prepares the moves that take a group's data along, and follows them.
+//! Prepares the moves that take a group's data along, and follows them.
 
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use muster_model::homes::transfer::{
     CALLED_OFF, TransferOrder, TransferPhase, TransferStage, order_key, report_key,
 };
 use muster_model::records::unit::DesiredUnitState;
+use muster_ops::empty_start_question;
 use muster_ops::placement::drain_targets::drain_targets;
 use muster_ops::placement::locations::UncopiedPath;
 use muster_ops::placement::transfer::{
@@ -23,8 +24,9 @@ use muster_schedule::ClusterState;
 use muster_status::problems::{ProblemKind, unit_problems};
 
 use super::super::DryRunArgs;
-use super::super::empty_starts::{DataArgs, EmptyStarts};
+use super::super::require_data::DataArgs;
 use super::super::wait::no_scheduler_hint;
+use crate::terminal::consent::Consent;
 use crate::terminal::{signals, this_machine};
 use crate::{Failure, Format};
 
@@ -105,7 +107,7 @@ impl Transfers {
     pub(crate) fn add_to_plan(&self, mut plan: PlanPreview) -> PlanPreview {
         for transfer in &self.new {
             plan.lines.push(transfer.summary());
-            plan.details.extend(transfer.details.iter().cloned());
+            plan.details.extend(transfer.details.iter().chain(&transfer.questions).cloned());
             plan.file_hashes.extend(transfer.order.units.values().cloned());
         }
         plan.details
@@ -120,14 +122,18 @@ impl Transfers {
         &self,
         cluster: &ClusterState,
         caution: &DryRunArgs,
-        args: Option<DataArgs>,
+        data: DataArgs,
+        consent: Consent,
     ) -> Result<(), Failure> {
         let units = Vec::from_iter(self.new.iter().flat_map(|transfer| transfer.empty_starts(cluster)));
-        let starts = EmptyStarts { units: &units, is_unchecked: false, args };
-        if !caution.dry_run || starts.require_none().is_err() {
-            self.new.iter().flat_map(|transfer| &transfer.details).for_each(|line| errln!("{line}"));
+        let allowed = data.check(&units, false);
+        if caution.dry_run && allowed.is_ok() {
+            return Ok(());
         }
-        if caution.dry_run { starts.require_none() } else { starts.confirm(caution.if_plan.is_some()) }
+        self.new.iter().flat_map(|transfer| &transfer.details).for_each(|line| errln!("{line}"));
+        allowed?;
+        let questions = self.new.iter().flat_map(|transfer| transfer.questions.clone());
+        consent.confirm(empty_start_question(&units).into_iter().chain(questions))
     }
 
     pub(crate) async fn apply(&self, client: &Client) -> Result<(), Failure> {
@@ -255,7 +261,7 @@ impl TransferWatch<'_> {
 
     fn way_back(&self, from: &str) -> String {
         format!(
-            "`muster unit move {} --to {}` returns to the old data",
+            "`muster unit move {} --to {} --without-data` returns to the old data",
             self.unit,
             from.split('/').next().unwrap_or(from)
         )

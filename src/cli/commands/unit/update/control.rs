@@ -4,29 +4,30 @@ use std::path::Path;
 
 use muster_base::ids::UnitName;
 use muster_client::Client;
-use muster_loader::{read_local_unit, unit_name, verify_unit_texts};
+use muster_config::ClientSettings;
+use muster_loader::{read_local_unit, require_local_file, unit_name, verify_unit_texts};
 use muster_model::records::unit::UnitRecord;
 use muster_ops::{self as ops, ChangeRequest, ParsedUnit, Plan, UpdateChange};
 
+use super::UpdateArgs;
 use crate::commands::unit::WaitArgs;
-use crate::commands::unit::change::{caller, print_warnings};
-use crate::commands::unit::update_watch::{
-    conclude_update, print_update_status, wait_for_states_and_updates, watch_update,
-};
+use crate::commands::unit::change::{Replacement, caller};
+use crate::commands::unit::update_watch::{conclude_update, print_update_status, watch_update};
 use crate::terminal::say;
 use crate::terminal::say::print_warning;
 use crate::{Failure, Format};
 
-/// Submits the local file of a unit if it has changed, and shows the unit's latest update. `pull` makes a new revision in
+/// Submits the local file of a unit if it has changed, and waits for the result. Otherwise it shows the latest update.
+/// `pull` makes a new revision in
 /// any case.
 pub(super) async fn update(
-    client: &Client,
-    argument: &str,
-    pull: bool,
-    watch: bool,
+    (client, settings): (&Client, &ClientSettings),
+    args: &UpdateArgs,
     format: Format,
 ) -> Result<(), Failure> {
+    let UpdateArgs { unit: ref argument, pull, watch, no_block, safeguards } = *args;
     let unit = unit_name(argument)?;
+    require_local_file(argument, &unit)?;
     let record = ops::require_updatable(client, &unit).await?;
     let file = changed_local_file(client, argument, &unit, &record).await?;
     if let Some(file) = &file {
@@ -45,8 +46,8 @@ pub(super) async fn update(
             "{unit} is no started service that could get this file in steps; run `muster unit start --replace {argument}`"
         )));
     }
-    print_warnings(client, &plan).await?;
-    let effect = plan.apply_one(client).await?;
+    let replacement = Replacement::apply(client, plan, safeguards).await?;
+    let effect = &replacement.effect;
     match format {
         Format::Json if effect.starts_rolling_update() => {}
         Format::Json => {
@@ -56,18 +57,22 @@ pub(super) async fn update(
         }
         _ => outln!("{unit}: submitted {done}"),
     }
-    match (effect.starts_rolling_update(), watch) {
-        (true, true) => watch_update(client, &unit, effect.generation(), None, format).await,
-        (true, false) => show_latest_update(client, &unit, false, format).await,
-        (false, _) => {
-            let wait_args = WaitArgs { no_block: !watch, wait: None, force: false };
-            wait_for_states_and_updates(client, effect.goals(), wait_args).await
+    let how = WaitArgs { no_block, wait: None, force: false };
+    match (effect.starts_rolling_update(), no_block) {
+        (false, _) => replacement.wait(client, settings, how).await,
+        (true, true) => show_latest_update(client, &unit, false, format).await,
+        (true, false) => {
+            watch_update(client, &unit, effect.generation(), None, format).await?;
+            if format == Format::Json {
+                say::send_text_to_stderr();
+            }
+            replacement.wait_for_copies(client, settings, how).await
         }
     }
 }
 
 /// Returns the unit's local unit file if it differs from the stored one. A local file that equals an earlier
-/// revision is probably outdated, and submitting it would roll the unit back. Such a file is ignored unless
+/// revision is probably outdated, and submitting it would roll the unit back. Such a file is refused unless
 /// `argument` is its exact path.
 async fn changed_local_file(
     client: &Client,
@@ -82,12 +87,10 @@ async fn changed_local_file(
     }
     match ops::find_revision(client, unit, record, &text).await? {
         None => Ok(Some(text)),
-        Some(number) => {
-            errln!(
-                "muster: {unit}: the local file holds the earlier revision {number}; give its full name to submit it"
-            );
-            Ok(None)
-        }
+        Some(number) => Err(Failure::new(format!(
+            "{unit}: the local file holds the earlier revision {number}; give its full name to submit it, or run \
+             `muster unit status {unit}` to see the latest update"
+        ))),
     }
 }
 

@@ -8,15 +8,14 @@ use muster_base::ids::{SecretName, UnitName};
 use muster_client::Client;
 use muster_cluster::ClusterView;
 use muster_cluster::view::update_status::{UpdateState, UpdateStatus};
+use muster_config::ClientSettings;
 use muster_loader::unit_name;
 use muster_model::records::unit::UnitRevision;
 use muster_model::unitfile::image::TaggedImage;
 use muster_ops as ops;
 
 use crate::commands::unit::WaitArgs;
-use crate::commands::unit::change::apply_change;
-use crate::commands::unit::empty_starts::DataArgs;
-use crate::commands::unit::update_watch::wait_for_states_and_updates;
+use crate::commands::unit::change::{Replacement, Safeguards, caller};
 use crate::terminal::{say, table};
 use crate::{Failure, Format};
 
@@ -107,15 +106,17 @@ pub(super) async fn print_history(
 
 /// Submits the unit file of an earlier revision as a new revision.
 pub(super) async fn roll_back(
-    client: &Client,
+    (client, settings): (&Client, &ClientSettings),
     argument: &str,
     to: Option<u64>,
     wait_args: WaitArgs,
-    data_args: DataArgs,
+    safeguards: Safeguards,
 ) -> Result<(), Failure> {
     let unit = unit_name(argument)?;
     let (change, number) = ops::rollback_change(client, &unit, to).await?;
-    let effect = apply_change(client, change, wait_args.force, Some(data_args)).await?;
+    let plan = ops::Plan::all_or_nothing(client, vec![change], caller(wait_args.force)).await?;
+    let replacement = Replacement::apply(client, plan, safeguards).await?;
+    let effect = &replacement.effect;
     if effect.after.as_ref().is_some_and(|it| !it.options.secrets.is_empty()) {
         errln!(
             "muster: a rollback keeps the newest secrets; run `muster secret set` to return to an old value"
@@ -126,5 +127,5 @@ pub(super) async fn roll_back(
         return Ok(());
     }
     outln!("{unit}: submitted the unit file of revision {number}");
-    wait_for_states_and_updates(client, effect.goals(), wait_args).await
+    replacement.wait(client, settings, wait_args).await
 }

@@ -9,9 +9,10 @@ use std::time::Duration;
 use clap::Subcommand;
 
 use muster_client::Client;
+use muster_config::ClientSettings;
 
 use super::WaitArgs;
-use super::empty_starts::DataArgs;
+use super::change::Safeguards;
 use crate::arguments::shown_unit;
 use crate::{Failure, Format};
 
@@ -41,9 +42,15 @@ pub(super) struct UpdateArgs {
     #[arg(long)]
     pull: bool,
 
-    /// Print each step until the update ends; status 1 if it fails
+    /// Also follow an update that an earlier command has begun; status 1 if it fails
     #[arg(short, long)]
     watch: bool,
+
+    /// Do not wait for the result
+    #[arg(long, conflicts_with = "watch")]
+    no_block: bool,
+    #[command(flatten)]
+    safeguards: Safeguards,
 }
 
 #[derive(clap::Args, Debug)]
@@ -96,7 +103,7 @@ pub(super) struct RollbackArgs {
     #[arg(long)]
     force: bool,
     #[command(flatten)]
-    data: DataArgs,
+    safeguards: Safeguards,
 }
 
 #[derive(clap::Args, Debug)]
@@ -114,20 +121,23 @@ pub(super) struct DiffArgs {
     to: Option<u64>,
 }
 
-pub(super) async fn run(client: &Client, command: UpdateCommand, format: Format) -> Result<(), Failure> {
+pub(super) async fn run(
+    store: (&Client, &ClientSettings),
+    command: UpdateCommand,
+    format: Format,
+) -> Result<(), Failure> {
+    let client = store.0;
     match command {
         UpdateCommand::Pause(args) => control::pause(client, &args.unit, format).await,
         UpdateCommand::Resume(args) => control::resume(client, &args.unit, args.watch, format).await,
-        UpdateCommand::Update(args) => {
-            control::update(client, &args.unit, args.pull, args.watch, format).await
-        }
+        UpdateCommand::Update(args) => control::update(store, &args, format).await,
         UpdateCommand::History(args) => {
             history::print_history(client, &shown_unit(client, &args.unit).await?, args.revision, format)
                 .await
         }
         UpdateCommand::Rollback(args) => {
             let wait_args = WaitArgs { no_block: args.no_block, wait: args.wait, force: args.force };
-            history::roll_back(client, &args.unit, args.to, wait_args, args.data).await
+            history::roll_back(store, &args.unit, args.to, wait_args, args.safeguards).await
         }
         UpdateCommand::Diff(args) => {
             diff::print_diff(client, &shown_unit(client, &args.unit).await?, args.from, args.to, format).await

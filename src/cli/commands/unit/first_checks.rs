@@ -1,4 +1,4 @@
-//! Waits until the units that `muster apply` has started pass their health checks, or have at least survived their start.
+//! Waits until the units that have a new file pass their health checks, or have at least survived their start.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,8 +9,8 @@ use muster_base::ids::{MachineId, UnitName};
 use muster_client::{AgentClient, Client};
 use muster_cluster::{ALL_RECORDS, ClusterView, Health, LiveClusterView, PortState};
 use muster_config::ClientSettings;
+use muster_model::records::unit::UnitRecord;
 use muster_model::replicas;
-use muster_ops::folder::{ApplyAction, ApplyPlan, ApplyStep, UnitFolder};
 use muster_ops::is_updated_in_steps;
 use muster_status::logs::read_last_lines;
 use muster_status::readiness::{Readiness, new_copies};
@@ -35,33 +35,41 @@ const NO_BLOCK_ADVICE: &str = "the files are applied; if a check needs a later s
 
 type ReadinessByCopy = Vec<((UnitName, MachineId), Readiness)>;
 
-/// Returns the changed units that have a check or a probed port, and the others. An update in steps has judged its copies
-/// already, but accepts a closed port if the replaced copies had one too.
-pub(super) fn changed_units(
-    plan: &ApplyPlan,
-    folder: &UnitFolder,
+/// Fails unless the new copies of the `changed` units work. A unit whose file was replaced in steps has been judged already,
+/// but such an update accepts copies that do not serve if the replaced ones did not either.
+pub(super) async fn wait_for_new_copies(
+    client: &Client,
+    settings: &ClientSettings,
+    changed: &[(&UnitName, &UnitRecord)],
     before: &ClusterView,
-) -> (Vec<UnitName>, Vec<UnitName>) {
-    let record_of = |unit: &UnitName| folder.files.get(unit).map(|file| &file.parsed.record);
-    let is_checked = |unit: &UnitName| record_of(unit).is_some_and(|record| record.options.has_health_check);
-    let is_stepwise = |ApplyStep { unit, action, .. }: &&ApplyStep| {
-        let (stored, new) = (before.snapshot.units.valid(unit), record_of(unit));
-        let copies = replicas::copies(unit, before.units.get(unit), |_| false);
+    wait_args: WaitArgs,
+) -> Result<(), Failure> {
+    // The view is empty for a user who may read only some units.
+    if before.machines.is_empty() {
+        return Ok(());
+    }
+    let is_judged = |(unit, new): &&(&UnitName, &UnitRecord)| {
         let accepts_clients = |copy: &UnitName| {
             let mut machines = before.states.get(copy).into_iter().flat_map(BTreeMap::keys);
             machines.all(|id| {
-                before.snapshot.copy_status(copy, id, before.units.get(copy)).port == PortState::Open
+                let status = before.snapshot.copy_status(copy, id, before.units.get(copy));
+                status.port == PortState::Open && status.health.is_serving()
             })
         };
-        *action == ApplyAction::Update
-            && stored.zip(new).is_some_and(|(stored, new)| is_updated_in_steps(unit, stored, new))
-            && copies.iter().all(accepts_clients)
+        let stored = before.snapshot.units.valid(*unit).filter(|stored| stored.hash != new.hash);
+        stored.is_some_and(|stored| is_updated_in_steps(unit, stored, new))
+            && replicas::copies(unit, before.units.get(*unit), |_| false).iter().all(accepts_clients)
     };
-    plan.changes().filter(|step| !is_stepwise(step)).map(|step| step.unit.clone()).partition(is_checked)
+    let [checked, unchecked] = [true, false].map(|has_check| {
+        let units = changed.iter().filter(|it| it.1.options.has_health_check == has_check && !is_judged(it));
+        Vec::from_iter(units.map(|(unit, _)| (*unit).clone()))
+    });
+    wait_for_first_checks(client, settings, checked, before, wait_args).await?;
+    require_no_early_exit(client, settings, &unchecked, before, wait_args).await
 }
 
 /// Fails if a new process of `units` fails at once. systemd calls a simple service active before it runs its program.
-pub(super) async fn require_no_early_exit(
+async fn require_no_early_exit(
     client: &Client,
     settings: &ClientSettings,
     units: &[UnitName],
@@ -90,7 +98,7 @@ pub(super) async fn require_no_early_exit(
 }
 
 /// Does nothing with `--no-block`. Without `--wait`, a longer start period extends the default timeout.
-pub(super) async fn wait_for_first_checks(
+async fn wait_for_first_checks(
     client: &Client,
     settings: &ClientSettings,
     units: Vec<UnitName>,

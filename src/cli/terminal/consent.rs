@@ -1,0 +1,43 @@
+//! `--yes`, and the questions that it answers. Without a terminal, the answer is no.
+
+use std::io::{self, IsTerminal};
+
+use super::password::read_line;
+use crate::Failure;
+
+#[derive(clap::Args, Clone, Copy, Debug, Default)]
+pub(crate) struct Consent {
+    /// Answer yes to every question; without a terminal, the answer is otherwise no
+    #[arg(long)]
+    pub yes: bool,
+}
+
+impl Consent {
+    /// Fails unless the user answers each of `questions` with "yes". Callers ask before they change anything.
+    pub(crate) fn confirm(self, questions: impl IntoIterator<Item = impl AsRef<str>>) -> Result<(), Failure> {
+        let questions = Vec::from_iter(questions.into_iter().map(|question| question.as_ref().to_string()));
+        if self.yes || questions.is_empty() {
+            return Ok(());
+        } else if !has_terminal() {
+            return Err(Failure::new(format!(
+                "{}\nmuster: nothing was changed, because there is no terminal to ask on; --yes answers yes",
+                questions.join("\nmuster: ")
+            )));
+        }
+        for question in questions {
+            if ask(&format!("{question} Type yes: "))? != "yes" {
+                return Err(Failure::new("cancelled; nothing was changed"));
+            }
+        }
+        Ok(())
+    }
+}
+
+pub(crate) fn has_terminal() -> bool {
+    io::stdin().is_terminal() && io::stderr().is_terminal()
+}
+
+pub(crate) fn ask(prompt: &str) -> Result<String, Failure> {
+    err!("{prompt}");
+    Ok(read_line()?.trim().into())
+}
