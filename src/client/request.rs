@@ -236,7 +236,17 @@ impl HttpReply {
     }
 
     pub(crate) fn parse_key_response(&self, endpoint: &Url) -> Result<KeyResponse, ClientError> {
-        let WatchEvent { action, node, prev_node, .. } = self.parse(endpoint)?;
+        if !(200..300).contains(&self.status) {
+            return Err(self.to_error(endpoint));
+        }
+        // A listing is nested twice as deep as its keys, and the store accepts keys with 2,048 components.
+        let mut json = serde_json::Deserializer::from_slice(&self.body);
+        json.disable_recursion_limit();
+        let event = serde::Deserialize::deserialize(serde_stacker::Deserializer::new(&mut json));
+        let WatchEvent { action, node, prev_node, .. } =
+            event
+                .and_then(|event| json.end().map(|()| event))
+                .map_err(|error| self.malformed_error(endpoint, &error.to_string()))?;
         let (index, raft_index, raft_term) = (
             self.numeric_header("x-etcd-index"),
             self.numeric_header("x-raft-index"),
