@@ -40,7 +40,7 @@ fn run(path: &str, args: V3CommandArgs) -> Result<(), Failure> {
     snapshot::reject_wal_flags(&args)?;
     match path {
         "snapshot status" => snapshot::print_status(&args, printer, MessageStyle::Etcdctl)?,
-        "snapshot restore" => snapshot::restore(&args, printer, StoreFragment::default())?,
+        "snapshot restore" => snapshot::restore(&args, 0, printer, StoreFragment::default())?,
         "hashkv" => print_hash(&args, printer)?,
         "defrag" => {
             read_data_dir()?;

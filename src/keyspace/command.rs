@@ -14,6 +14,10 @@ use super::auth::AuthCommand;
 use super::v3::V3Command;
 use super::{Blob, Key, RestoreStep, Ttl};
 
+/// Amount by which a recovery raises the index and the v3 revision. It must exceed the number of lost writes, so that a watch
+/// that resumes from one of those fails.
+pub const RECOVERY_REVISION_BUMP: u64 = 1_000_000_000;
+
 /// Highest `past` of [`Command::RaiseIndex`] and [`Command::RaiseRevision`]. It leaves room for later writes and restores.
 pub const MAX_RAISED_INDEX: u64 = 1 << 60;
 

@@ -23,7 +23,7 @@ pub mod v3;
 
 pub(crate) use backup::StagedRestoreHeader;
 pub use backup::{BackupValidator, CompletedRestore, KeyCounts, RestoreError, RestoreStep};
-pub use command::{Command, CompareCondition, MAX_RAISED_INDEX, WriteContent};
+pub use command::{Command, CompareCondition, MAX_RAISED_INDEX, RECOVERY_REVISION_BUMP, WriteContent};
 pub use error::{CommandError, KeyError};
 pub use members::{MAX_PEER_URLS_BYTES, MemberEntry, MemberError, MemberList};
 pub(crate) use members::{MemberAttributeMap, MemberAttributes};

@@ -34,6 +34,10 @@ pub struct KeyspaceSnapshot {
 }
 
 impl KeyspaceSnapshot {
+    pub fn v3_revision(&self) -> i64 {
+        self.v3.revision()
+    }
+
     /// Returns the records of a Raft snapshot in file order: the `Head` record, the keys in tree order, users and roles,
     /// the v3 keyspace, the event history, and then all remaining state.
     pub fn records(&self) -> impl Iterator<Item = KeyspaceRecord> {

@@ -9,8 +9,10 @@ use tokio_util::bytes::Bytes;
 
 use muster_client::{BackupTransferError, Client, RestoreUpload};
 use muster_cluster::restore::{MERGED_DIRS, RestoreEffects, RestoreMerge, read_live_nodes};
+use muster_model::records::certificate::CA_RECORD_KEY;
 use muster_model::tree::StoredNodes;
 use muster_model::{ASSIGNMENTS_DIR, PLACEMENTS_DIR};
+use muster_store::backup::edited::{AccessReader, KeptAccess};
 use muster_store::backup::edited::{EditedBackup, read_nodes};
 use muster_store::backup::file::open_backup;
 use muster_store::{BackupReader, BackupSummary, KeyCounts};
@@ -27,7 +29,6 @@ const MAX_UPLOADS: u32 = 4;
 pub trait UploadObserver {
     /// Receives the totals of the current upload.
     fn sent(&mut self, bytes: u64, counts: KeyCounts);
-    fn warn(&mut self, message: &str);
 }
 
 /// A verified backup file, and the cluster that it is restored into. That is empty until [`Self::read_cluster`].
@@ -37,6 +38,7 @@ pub struct MergedBackup<'a> {
     merge: RestoreMerge,
     revision_bump: u64,
     has_same_id: bool,
+    kept_access: Option<KeptAccess>,
 }
 
 impl<'a> MergedBackup<'a> {
@@ -44,7 +46,7 @@ impl<'a> MergedBackup<'a> {
         let backup = read_nodes(open_backup(path).map_err(failed)?, summary, &MERGED_DIRS)
             .map_err(|error| read_error(path, &error))?;
         let merge = RestoreMerge { backup, ..RestoreMerge::default() };
-        Ok(Self { path, summary, merge, revision_bump: 0, has_same_id: false })
+        Ok(Self { path, summary, merge, revision_bump: 0, has_same_id: false, kept_access: None })
     }
 
     /// See [`EditedBackup::with_bumped_revision`].
@@ -57,11 +59,6 @@ impl<'a> MergedBackup<'a> {
         self.merge.is_same_cluster
     }
 
-    /// Returns whether only its id says that the cluster is the backup's. A store without Muster's own keys gives no index.
-    pub fn may_be_same_cluster(&self) -> bool {
-        self.has_same_id && self.merge.live_index == 0
-    }
-
     pub fn has_same_id(&self) -> bool {
         self.has_same_id
     }
@@ -72,6 +69,28 @@ impl<'a> MergedBackup<'a> {
         // A new cluster with the same URLs has the same id, but fewer writes.
         self.merge.is_same_cluster = self.has_same_id && self.merge.live_index >= self.summary.index;
         Ok(())
+    }
+
+    /// Keeps the users and roles of a cluster with v2 auth if those of the backup would open it, and returns whether
+    /// it does. The store itself keeps those of v3, and all of a cluster that has its own CA.
+    pub async fn keep_access_control(&mut self, client: &Client) -> Result<bool, SetupError> {
+        let backup = self.summary.access;
+        if backup.is_v2_enabled && !backup.has_guest_permissions
+            || client.read_value(CA_RECORD_KEY).await?.is_some()
+        {
+            return Ok(false);
+        }
+        // Only a backup has the hashes of the passwords.
+        let cannot = |error: &dyn std::fmt::Display| {
+            failed(format!("cannot read the cluster's users and roles: {error}; nothing was changed"))
+        };
+        let mut download = client.download_backup(false).await.map_err(|error| cannot(&error))?;
+        let mut reader = AccessReader::default();
+        while let Some(bytes) = download.next().await.map_err(|error| cannot(&error))? {
+            reader.push(&bytes).map_err(|error| cannot(&error))?;
+        }
+        self.kept_access = reader.finish(backup).map_err(|error| cannot(&error))?;
+        Ok(self.kept_access.is_some())
     }
 
     /// Returns whether a placement, home or assignment has changed since [`Self::read_cluster`].
@@ -89,12 +108,14 @@ impl<'a> MergedBackup<'a> {
     /// Opens the content to restore, in the format of a backup file. Returns `None` if that is the file itself.
     pub fn open_edited(&self) -> Result<Option<Box<dyn Read>>, SetupError> {
         let edits = self.merge.edits();
-        if edits.is_empty() && self.revision_bump == 0 {
+        if edits.is_empty() && self.revision_bump == 0 && self.kept_access.is_none() {
             return Ok(None);
         }
         let edited = EditedBackup::new(open_backup(self.path).map_err(failed)?, self.summary, edits);
         let edited = edited.map_err(|error| read_error(self.path, &error))?;
-        Ok(Some(Box::new(edited.with_bumped_revision(self.revision_bump))))
+        Ok(Some(Box::new(
+            edited.with_bumped_revision(self.revision_bump).with_access(self.kept_access.clone()),
+        )))
     }
 
     /// Replaces all keys of the cluster, and returns the index of that change.
@@ -146,9 +167,9 @@ impl<'a> MergedBackup<'a> {
             if !self.has_scheduler_moved_on(client).await? {
                 return Ok(checksum);
             } else if count == MAX_UPLOADS {
-                observer
-                    .warn("the scheduler is busy; the restore undoes what it has decided during the upload");
-                return Ok(checksum);
+                return Err(failed(
+                    "the scheduler keeps changing placements, which the restore would undo; nothing was changed",
+                ));
             }
             (*upload, count) = (client.prepare_restore(), count + 1);
         }

@@ -33,9 +33,11 @@ pub use limits::ClientLimits;
 pub(crate) use limits::ResourcePermit;
 pub(crate) use members::list::{cluster_id, member_id};
 pub(crate) use muster_client::MemberInfo;
-pub use muster_keyspace::KeyCounts;
-pub use muster_keyspace::backup::{BackupError, BackupInfo, BackupReader, BackupSummary};
+pub use muster_keyspace::backup::{
+    BackupAccessControl, BackupError, BackupInfo, BackupReader, BackupSummary,
+};
 pub use muster_keyspace::v3::V3Counts;
+pub use muster_keyspace::{KeyCounts, RECOVERY_REVISION_BUMP};
 pub use node::bootstrap::offline_backup::{
     OfflineBackupError, backup_data_dir, load_v3_keys, read_backup, restore_data_dir,
 };

@@ -463,8 +463,7 @@ fn invalid_backup_is_rejected_without_side_effects() {
         assert!(!Path::new(&fresh).exists(), "{reason}: a data folder was made");
     }
     for (arguments, reason) in [
-        (&["restore", &name][..], "--yes"),
-        (&["restore", "--yes", "-"], "file"),
+        (&["restore", "--yes", "-"][..], "file"),
         (&["restore", &name, "--name", "x"], "--data-dir"),
         (&["restore", &name, "--data-dir", &fresh, "--name", "x", "--initial-cluster", "y=http://h:1"], "x"),
         (&["backup", &name], "--force"),
@@ -643,10 +642,10 @@ fn backup_credentials_come_from_flags_environment_or_config() {
     let listed = run_ok(&cluster.nodes, &["kv", "-u", "root:p:w", "user", "list"]);
     assert_eq!(listed.lines().collect::<Vec<_>>(), ["root", "u"]);
 
-    // Restoring a backup from before access control was enabled disables it.
+    // Restoring a backup from before access control was enabled leaves it on.
     run_ok(&cluster.nodes, &["restore", "--yes", "-u", "root:p:w", &open]);
-    assert_eq!(request_with_bytes(node, "GET", "/v2/auth/enable", b"").text(), "{\"enabled\":false}\n");
-    run_ok(&cluster.nodes, &["backup", "--force", &open]);
+    assert_eq!(request_with_bytes(node, "GET", "/v2/auth/enable", b"").text(), "{\"enabled\":true}\n");
+    run_ok(&cluster.nodes, &["backup", "--force", "-u", "root:p:w", &open]);
     assert_eq!(read_backup_keys(&before), whole);
 }
 

@@ -113,7 +113,7 @@ fn backup_restores_into_a_running_and_a_new_cluster() {
     let new = Cluster::start_prepared(1, &[], |arguments| {
         let pairs =
             arguments.chunks(2).filter(|pair| flags.contains(&&*pair[0])).flatten().map(String::as_str);
-        muster(&["restore", &offline_file].into_iter().chain(pairs).collect::<Vec<_>>());
+        muster(&["restore", "--keep-revision", &offline_file].into_iter().chain(pairs).collect::<Vec<_>>());
     });
     let node = &new.nodes[0];
     assert_eq!(history(node), expected);
@@ -121,7 +121,7 @@ fn backup_restores_into_a_running_and_a_new_cluster() {
 
     call(node, "lease/revoke", &LeaseRevokeRequest { id: LEASE_ID }).expect("a revocation");
     assert_eq!(put(node, "later", "", 0), Ok(8));
-    muster(&["--endpoints", &node.url(), "restore", "--yes", &live_file]);
+    muster(&["--endpoints", &node.url(), "restore", "--yes", "--keep-revision", &live_file]);
     assert_eq!(keys_at(node, 0), expected[0]);
     assert_has_lease(node);
     assert_eq!(keys_at(node, 8), Err(V3Error::Compacted.to_string()));

@@ -9,7 +9,7 @@ mod step;
 
 #[cfg(any(test, feature = "test-hooks"))]
 pub(crate) use check::RESTORABLE_STORE_INDEX_LIMIT;
-pub use check::{BackupValidator, KeyCounts};
+pub use check::{BackupAccessControl, BackupValidator, KeyCounts};
 pub use format::{
     BackupEncoder, BackupError, BackupInfo, BackupReader, BackupSummary, MAX_FRAME_BYTES,
     etcdctl_snapshot_suffix, for_each_record,

@@ -60,8 +60,11 @@ impl Keyspace {
     /// Returns the chunk that must be staged before a client's `commit` to preserve the live v3 users and roles.
     /// Returns `None` if no chunk is needed, if it is already staged, or if `commit` does not match the upload.
     pub fn v3_auth_restore_chunk(&self, commit: &RestoreStep) -> Option<RestoreStep> {
-        self.tree.get(CA_RECORD_KEY)?;
         let staged = self.staged_restore.as_ref().filter(|staged| staged.header.commit_step() == *commit)?;
+        let would_open = self.v3.auth().is_enabled() && !staged.keyspace.v3.auth().is_enabled();
+        if !would_open {
+            self.tree.get(CA_RECORD_KEY)?;
+        }
         let merged = Arc::new(staged.keyspace.v3.auth().merged_into(self.v3.auth()));
         (merged != *staged.keyspace.v3.auth()).then(|| RestoreStep::Chunk {
             id: staged.header.id,

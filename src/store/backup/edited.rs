@@ -7,12 +7,48 @@ use std::sync::Arc;
 use muster_base::clock::NANOS_PER_SECOND;
 use muster_base::util::collect::CollectMap;
 use muster_format::VERSION_0_2;
-use muster_keyspace::backup::{BackupEncoder, BackupError, BackupReader, BackupSummary, for_each_record};
+use muster_keyspace::auth::AuthState;
+use muster_keyspace::backup::{
+    BackupAccessControl, BackupEncoder, BackupError, BackupReader, BackupSummary, for_each_record,
+};
 use muster_keyspace::v3::V3Record;
 use muster_keyspace::{Deadline, Key, KeyspaceRecord, NodeKind, TreeNode};
 use muster_model::tree::{NodeEdits, StoredNode, StoredNodes};
 
 const READ_BUFFER_BYTES: usize = 1 << 20;
+
+/// The v2 users and roles of a cluster, which outlast a restore.
+#[derive(Clone)]
+pub struct KeptAccess(Arc<AuthState>);
+
+/// Finds the v2 users and roles in a backup that arrives in pieces.
+#[derive(Default)]
+pub struct AccessReader {
+    reader: BackupReader,
+    found: Option<KeptAccess>,
+}
+
+impl AccessReader {
+    pub fn push(&mut self, bytes: &[u8]) -> Result<(), BackupError> {
+        self.reader.push(bytes);
+        while let Some(chunk) = self.reader.next_chunk()? {
+            for_each_record(&chunk, |record| {
+                if let KeyspaceRecord::Auth(auth) = record {
+                    self.found = Some(KeptAccess(auth));
+                }
+                Ok::<_, BackupError>(())
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Returns the users and roles if they keep anonymous clients out better than those of `other`.
+    pub fn finish(self, other: BackupAccessControl) -> Result<Option<KeptAccess>, BackupError> {
+        let own = self.reader.finish()?.access;
+        let is_stricter = !other.is_v2_enabled || other.has_guest_permissions && !own.has_guest_permissions;
+        Ok(self.found.filter(|_| own.is_v2_enabled && is_stricter))
+    }
+}
 
 /// Decodes a backup that has been verified, a part at a time.
 struct Records<R> {
@@ -118,6 +154,7 @@ pub struct EditedBackup<R> {
     revision_bump: u64,
     /// The backup's format can hold a v3 revision, and the backup has none.
     lacks_v3_head: bool,
+    access: Option<KeptAccess>,
 }
 
 impl<R: Read> EditedBackup<R> {
@@ -143,6 +180,7 @@ impl<R: Read> EditedBackup<R> {
             dropped: None,
             taken_at: (0, 0),
             revision_bump: 0,
+            access: None,
             lacks_v3_head: summary.v3.is_none() && summary.required_version >= VERSION_0_2,
         })
     }
@@ -150,6 +188,11 @@ impl<R: Read> EditedBackup<R> {
     /// Adds `amount` to the store index and to the v3 revision, and marks all earlier revisions as compacted.
     pub fn with_bumped_revision(self, amount: u64) -> Self {
         Self { revision_bump: amount, ..self }
+    }
+
+    /// Replaces the backup's v2 users and roles.
+    pub fn with_access(self, access: Option<KeptAccess>) -> Self {
+        Self { access, ..self }
     }
 
     fn push(&mut self, record: &KeyspaceRecord) -> Result<(), BackupError> {
@@ -222,12 +265,16 @@ impl<R: Read> EditedBackup<R> {
                 self.push_added_nodes(Some(&node.key))?;
                 self.push_node(node.key.clone(), Some(node))
             }
+            KeyspaceRecord::Auth(_) if self.access.is_some() => Ok(()),
             other => self.push(&other),
         }
     }
 
     fn finish(&mut self) -> Result<(), BackupError> {
         self.push_added_nodes(None)?;
+        if let Some(KeptAccess(auth)) = self.access.take() {
+            self.push(&KeyspaceRecord::Auth(auth))?;
+        }
         if self.revision_bump > 0 && self.lacks_v3_head {
             let head =
                 V3Record::Head { revision: 1, compact_revision: -1, last_lease_id: 0, alarms: Vec::new() };

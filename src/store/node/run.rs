@@ -266,13 +266,12 @@ async fn start_raft_node(
     if ["member/wal", "member/snap/db"].iter().any(|path| directory.join(path).exists()) {
         return Err(StoreNodeError::EtcdData { folder: directory.display().to_string() });
     }
-    let open = move || raft::check_free_space(&directory).and_then(|()| Storage::open(&directory));
+    let (force, urls) = (settings.force_new_cluster, settings.advertise_peer_urls.clone());
+    let open = move || {
+        raft::check_free_space(&directory).and_then(|()| Storage::open_with_force(&directory, force, &urls))
+    };
     let opened = tokio::task::spawn_blocking(open).await;
     let mut storage = opened.map_err(io::Error::other).and_then(|opened| opened).map_err(data_dir_error)?;
-    if settings.force_new_cluster {
-        tracing::warn!("starting a single-member cluster; remove --force-new-cluster before the next start");
-        storage.force_new_cluster(&settings.advertise_peer_urls).map_err(data_dir_error)?;
-    }
     if storage.join_record.is_none() {
         report(StoreNodePhase::Joining);
     }

@@ -45,7 +45,7 @@ pub(super) fn text(path: &Path) -> &str {
 fn start_from(snapshot: &str, members: usize) -> Cluster {
     Cluster::start_prepared(members, &[], |arguments| {
         let names = ["--name", "--data-dir", "--initial-cluster", "--initial-advertise-peer-urls"];
-        let mut restore = kv("127.0.0.1:1", &["snapshot", "restore", snapshot]);
+        let mut restore = muster("127.0.0.1:1", &["restore", "--keep-revision", snapshot]);
         restore.args(arguments.chunks(2).filter(|pair| names.contains(&pair[0].as_str())).flatten());
         succeed(restore);
     })
@@ -74,7 +74,7 @@ fn a_snapshot_of_etcd_is_restored_whole() {
     assert_eq!(succeed(kv(&source, &status)), succeed(etcdctl(&source, &status)));
 
     let (restored, running) = (start_from(file, 2), Cluster::start(1, &[]));
-    succeed(muster(&running.nodes[0].url(), &["restore", "--yes", file]));
+    succeed(muster(&running.nodes[0].url(), &["restore", "--yes", "--keep-revision", file]));
     for url in [restored.nodes[1].url(), running.nodes[0].url()] {
         for revision in ["--rev=0", "--rev=9", "--rev=11"] {
             assert!(dump(&url, &[ROOT, revision]) == dump(&source, &[ROOT, revision]), "{revision}");

@@ -31,7 +31,7 @@ fn a_snapshot_of_an_etcd_with_a_bumped_revision_is_restored() {
     let sample = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/etcd-3.6-after-bump-revision.db.gz");
     std::fs::write(&file, Command::new("zcat").arg(sample).output().expect("zcat runs").stdout)
         .expect("a file");
-    let cluster = start_restored(&format!("muster restore {}", file.path().display()));
+    let cluster = start_restored(&format!("muster restore --keep-revision {}", file.path().display()));
     let keys = succeed(v3_link(&cluster.nodes[0].url(), "get  --prefix -w json"));
     assert!(keys.contains(r#""revision":1004,"#) && keys.contains(r#""count":2"#), "{keys}");
 }
@@ -72,14 +72,14 @@ fn a_restore_into_another_running_cluster_repeats_no_revision_unnoticed() {
     };
     succeed(v3_link(&old_url, "lease grant 600"));
     let warnings = restore(&old_url, "");
-    assert!(warnings.contains("can get a second holder") && !warnings.contains("miss writes"), "{warnings}");
-    assert!(warnings.contains("if this cluster was built anew"), "{warnings}");
+    assert!(warnings.contains("can get a second holder"), "{warnings}");
     let plain = Cluster::start(1, &["--enable-v2=false"]);
-    assert!(restore(&plain.nodes[0].url(), "").contains("will miss writes"));
+    restore(&plain.nodes[0].url(), "");
+    assert!(fail(v3_link(&plain.nodes[0].url(), "watch a --rev 4"), 5).contains("compacted"));
 
     let mut bumped = Cluster::start(1, &["--snapshot-count", "5"]);
     let url = bumped.nodes[0].url();
-    assert!(!restore(&url, "--bump-revision 1000 --mark-compacted").contains("miss writes"));
+    restore(&url, "--bump-revision 1000 --mark-compacted");
     for _ in 0..10 {
         succeed(v3_link(&url, "put b 1"));
     }
@@ -120,8 +120,8 @@ fn a_restore_says_which_apis_are_open() {
     let run = |line: &str| muster(&url, &line.split(' ').chain(["-u", "root:pw"]).collect::<Vec<_>>());
     let stages: [(&[&str], _); 4] = [
         (&["kv user add root:pw"], Some("v2 and v3 APIs are open")),
-        (&["kv --api 3 user add root:pw", "kv --api 3 auth enable"], Some("--enable-v2=false")),
-        (&["kv auth enable"], Some("role guest")),
+        (&["kv --api 3 user add root:pw", "kv --api 3 auth enable"], Some("only the v3 user root")),
+        (&["kv auth enable", "kv role grant guest --path /* --readwrite"], Some("role guest")),
         (&["kv role revoke guest --path /* --readwrite"], None),
     ];
     for (stage, (changes, warning)) in stages.into_iter().enumerate() {

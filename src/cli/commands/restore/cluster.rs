@@ -1,18 +1,17 @@
 //! Restores a backup into the running cluster.
 
-use std::io::IsTerminal;
 use std::path::Path;
 
 use serde::Serialize;
 
 use muster_base::ids::UnitName;
 use muster_base::util::text::to_hex;
-use muster_client::Client;
 use muster_client::grpc::V3Client;
+use muster_client::{Client, ClientError, FailureKind};
 use muster_cluster::restore::RestoreEffects;
 use muster_config::ClientSettings;
 use muster_format::VERSION_0_3;
-use muster_proto::LeaseLeasesRequest;
+use muster_proto::{AuthStatusRequest, LeaseLeasesRequest};
 use muster_setup::remote::access::RequiredAccess;
 use muster_setup::restore::{MergedBackup, UploadObserver};
 use muster_store::{BackupSummary, KeyCounts, V3Counts};
@@ -20,9 +19,9 @@ use muster_store::{BackupSummary, KeyCounts, V3Counts};
 use super::super::backup::{
     ProgressLine, render_key_count, render_summary, render_v3_counts, verify_backup_file,
 };
-use super::secrets::restore_secrets;
-use super::warnings::{warn_of_open_apis, warn_of_other_cluster};
-use crate::terminal::password::read_line;
+use super::secrets::{require_readable, restore_secrets};
+use super::warnings::{warn_of_lower_term, warn_of_open_apis};
+use crate::terminal::consent::Consent;
 use crate::{Context, Failure, Format, block_on};
 
 /// Leaves room for the revisions to come.
@@ -41,7 +40,7 @@ struct RestoreResultJson {
 
 pub(super) fn run(
     path: &Path,
-    is_confirmed: bool,
+    consent: Consent,
     revision_bump: u64,
     context: &Context,
 ) -> Result<(), Failure> {
@@ -64,11 +63,26 @@ pub(super) fn run(
                 "muster: warning: the backup has no key, so a secret that the cluster has changed or never had may become unreadable"
             );
         }
-        if !is_confirmed {
+        if !consent.yes {
             confirm_restore(path, &summary, &mut merged, &client).await?;
         }
+        let has_v2_auth = match client.is_auth_enabled().await {
+            Err(ClientError::Malformed { attempt })
+                if matches!(attempt.kind, FailureKind::NoRoute { .. }) =>
+            {
+                false
+            }
+            answer => answer?,
+        };
+        let has_v3_auth = is_v3_protected(&settings).await;
+        let keeps_access = has_v2_auth && merged.keep_access_control(&client).await?;
+        if keeps_access {
+            errln!(
+                "muster: the cluster keeps its v2 users and roles, because those of the backup would open it"
+            );
+        }
         let index = merged.upload_and_commit(&client, &mut ProgressLine::new("sent")).await?;
-        warn_of_other_cluster(&merged, &summary, live.map(|(revision, _)| revision), revision_bump);
+        warn_of_lower_term(&merged, &summary, live.map(|(revision, _)| revision));
         if summary.required_version < VERSION_0_3
             && summary.access.is_v2_enabled
             && let Err(error) = client.extend_builtin_roles().await
@@ -78,13 +92,16 @@ pub(super) fn run(
             );
         }
         let secrets = if summary.has_secrets {
-            restore_secrets(&client, path, &summary).await.map(drop)
+            restore_secrets(&client, path, &summary).await.and_then(|response| require_readable(&response))
         } else {
             Ok(())
         };
-        // A cluster with its own CA keeps access control on, whatever the backup says. If in doubt, warn.
-        if summary.access.is_v2_enabled || !client.is_auth_enabled().await.unwrap_or(false) {
-            warn_of_open_apis(&summary);
+        if !keeps_access {
+            // A restore leaves access control on, whatever the backup says.
+            let mut access = summary.access;
+            access.is_v2_enabled |= has_v2_auth;
+            access.is_v3_enabled |= has_v3_auth;
+            warn_of_open_apis(access);
         }
         Ok((index, secrets))
     })?;
@@ -116,22 +133,22 @@ async fn read_v3_state(settings: &ClientSettings) -> Option<(i64, usize)> {
     Some((response.header?.revision, response.leases.len()))
 }
 
-/// Prompts for confirmation. Fails if standard input is not a terminal.
+async fn is_v3_protected(settings: &ClientSettings) -> bool {
+    let Ok(client) = V3Client::new(settings) else { return false };
+    client.call_idempotent(AuthStatusRequest {}).await.is_ok_and(|status| status.enabled)
+}
+
 async fn confirm_restore(
     path: &Path,
     summary: &BackupSummary,
     merged: &mut MergedBackup<'_>,
     client: &Client,
 ) -> Result<(), Failure> {
-    if !std::io::stdin().is_terminal() {
-        return Err(Failure::usage("a restore replaces all keys of the cluster: pass --yes to confirm"));
-    }
     let endpoints: Vec<String> = client.endpoints().iter().map(ToString::to_string).collect();
     merged.read_cluster(client).await?;
     err!("{}{}", render_summary(path, summary, Format::Extended)?, render_effects(&merged.effects()));
-    err!("Replace ALL keys of the cluster at {} with this backup? Type yes: ", endpoints.join(","));
-    let answer = read_line()?;
-    if answer.trim() == "yes" { Ok(()) } else { Err(Failure::new("restore cancelled; nothing was changed")) }
+    Consent::default()
+        .confirm([format!("Replace ALL keys of the cluster at {} with this backup?", endpoints.join(","))])
 }
 
 /// Returns a line for each kind of effect that the restore has.
@@ -165,10 +182,5 @@ fn render_effects(effects: &RestoreEffects) -> String {
 impl UploadObserver for ProgressLine {
     fn sent(&mut self, bytes: u64, counts: KeyCounts) {
         self.show(bytes, Some(counts));
-    }
-
-    fn warn(&mut self, message: &str) {
-        self.erase();
-        errln!("muster: warning: {message}");
     }
 }

@@ -29,7 +29,7 @@ struct RestoredMemberDocument<'a> {
 }
 
 pub(super) fn run(path: &Path, args: NewMemberArgs, context: &Context) -> Result<(), Failure> {
-    let bump = args.bump_revision.unwrap_or(0);
+    let bump = args.revision_bump();
     let settings = build_store_settings(args, context.section()?)?;
     require_empty_dir(&settings.data_dir)?;
     let mut summary = verify_backup_file(path)?;
@@ -52,7 +52,7 @@ pub(super) fn run(path: &Path, args: NewMemberArgs, context: &Context) -> Result
                 Failure::new(format!("{}: {error}", display_name(path)))
             }
         })?;
-    warn_about_new_cluster(&summary, bump);
+    warn_about_new_cluster(&summary);
     if restored.revision > 1 {
         summary.v3.get_or_insert_default().revision = restored.revision;
     }

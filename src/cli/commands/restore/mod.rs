@@ -7,6 +7,7 @@ pub(crate) mod warnings;
 
 use std::path::PathBuf;
 
+use crate::terminal::consent::Consent;
 use muster_store::backup::etcd_snapshot::RestoreSource;
 
 use crate::terminal::say::print_notice;
@@ -27,7 +28,7 @@ pub(crate) struct Args {
     #[arg(value_name = "FILE")]
     file: PathBuf,
 
-    /// Replace all keys without asking for confirmation
+    /// Replace all keys without asking; without a terminal, the answer is otherwise no
     #[arg(long, short, conflicts_with = "data_dir")]
     yes: bool,
 
@@ -36,7 +37,7 @@ pub(crate) struct Args {
     skip_hash_check: bool,
 
     /// Replace no keys; use the backup's secret key to make the cluster's secrets readable
-    #[arg(long, conflicts_with_all = ["data_dir", "bump_revision"])]
+    #[arg(long, conflicts_with_all = ["data_dir", "bump_revision", "keep_revision"])]
     only_secret_key: bool,
 
     #[command(flatten)]
@@ -68,6 +69,7 @@ struct NewMemberArgs {
     initial_cluster_token: Option<String>,
 
     /// Add this number to the v3 revision and the v2 index; it must exceed the number of writes since the backup
+    /// [default: 1000000000]
     #[arg(long, value_name = "NUMBER", requires = "mark_compacted")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     bump_revision: Option<u64>,
@@ -75,6 +77,20 @@ struct NewMemberArgs {
     /// Discard the history before the bumped revision, so that watchers read the keys again
     #[arg(long, requires = "bump_revision")]
     mark_compacted: bool,
+
+    /// Keep the backup's revision and history; a client that resumes a watch may then miss writes without an error
+    #[arg(long, conflicts_with = "bump_revision")]
+    keep_revision: bool,
+}
+
+impl NewMemberArgs {
+    fn revision_bump(&self) -> u64 {
+        if self.keep_revision {
+            0
+        } else {
+            self.bump_revision.unwrap_or(muster_store::RECOVERY_REVISION_BUMP)
+        }
+    }
 }
 
 pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
@@ -92,6 +108,6 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     } else if args.new.data_dir.is_some() {
         data_dir::run(&source.path, args.new, context)
     } else {
-        cluster::run(&source.path, args.yes, args.new.bump_revision.unwrap_or(0), context)
+        cluster::run(&source.path, Consent { yes: args.yes }, args.new.revision_bump(), context)
     }
 }

@@ -19,6 +19,11 @@ pub(super) fn run(path: &Path, context: &Context) -> Result<(), Failure> {
     if context.output == Format::Json {
         jsonln!(serde_json::to_string(&response)?);
     }
+    require_readable(&response)
+}
+
+/// Fails without a message, which [`restore_secrets`] has printed.
+pub(super) fn require_readable(response: &ReencryptResponse) -> Result<(), Failure> {
     if response.lost.is_empty() { Ok(()) } else { Err(Failure::new("")) }
 }
 

@@ -26,7 +26,8 @@ pub fn run_offline(
     say::hide_progress();
     match path {
         "snapshot status" => snapshot::print_status(args, printer, style),
-        "snapshot restore" => snapshot::restore(args, printer, store),
+        "snapshot restore" if style == MessageStyle::Etcdctl => snapshot::restore(args, 0, printer, store),
+        "snapshot restore" => snapshot::restore(args, muster_store::RECOVERY_REVISION_BUMP, printer, store),
         "migrate" => Err(unsupported_error(
             "migrate is not supported: Muster serves v2 and v3 keys side by side, so v2 keys need no conversion; \
              copy them from etcd with `muster kv --api 2 copy`",

@@ -134,8 +134,10 @@ pub fn reject_wal_flags(args: &V3CommandArgs) -> Result<(), Failure> {
     }
 }
 
+/// `default_bump` applies without `--bump-revision`.
 pub fn restore(
     args: &V3CommandArgs,
+    default_bump: u64,
     printer: ResponsePrinter,
     configured: StoreFragment,
 ) -> Result<(), Failure> {
@@ -145,6 +147,7 @@ pub fn restore(
     if (bump > 0) != args.is_flag_enabled("mark-compacted") {
         return Err(bad_arguments("--mark-compacted required if --bump-revision > 0, and only then"));
     }
+    let bump = if args.has_flag("bump-revision") { bump } else { default_bump };
     let given = |name: &str| args.has_flag(name).then(|| args.string_flag_value(name).to_string());
     let name = given("name").or(configured.name).unwrap_or_else(|| args.string_flag_value("name").into());
     let peer_urls =
@@ -164,7 +167,7 @@ pub fn restore(
     let source = RestoreSource::open(&path, args.is_flag_enabled("skip-hash-check"), print_notice)?;
     let summary = verify_backup_file(&source.path)?;
     let restored = store::restore_data_dir(&settings, &summary, bump, &mut open_backup(&source.path)?)?;
-    warn_about_new_cluster(&summary, bump);
+    warn_about_new_cluster(&summary);
     let (member, cluster) = (format!("{:x}", restored.member_id), format!("{:x}", restored.cluster_id));
     let (v3, data_dir) = (summary.v3.unwrap_or_default(), settings.data_dir.display().to_string());
     let document = serde_json::json!({
