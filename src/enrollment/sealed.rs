@@ -23,6 +23,10 @@ const DISABLE_TPM_PCRS_ARG: &str = "--tpm2-pcrs=";
 /// stops.
 const DECRYPTED_CA_KEY_PATH: &str = "/run/muster-store/authority.key";
 
+/// The first 15 bytes of a credential that only the host key protects, in Base64 (`CRED_AES256_GCM_BY_HOST` in systemd's
+/// creds-util.h). That key lies on the same disk.
+const HOST_KEY_CREDENTIAL_PREFIX: &str = "Whxqht+dQJax1aZeCGLx";
+
 impl EnrollmentDir {
     /// Loads the CA's private keys. Returns an empty list if there are no keys or the caller lacks permission to read
     /// them. The agent lacks that permission, because it runs without capabilities.
@@ -39,6 +43,12 @@ impl EnrollmentDir {
             Err(error) => return Err(error),
         };
         Ok(PrivateKey::all_from_pem(&text.unwrap_or_default())?)
+    }
+
+    /// Returns whether this machine's disk alone does not give away the CA keys.
+    pub fn is_key_sealed_by_tpm(&self) -> Result<bool, EnrollmentError> {
+        let sealed = self.read(EnrollmentFile::SealedKey)?;
+        Ok(sealed.is_some_and(|text| !text.starts_with(HOST_KEY_CREDENTIAL_PREFIX)))
     }
 
     /// Loads the signing CA, or returns `None` if this machine has no CA keys.

@@ -227,6 +227,7 @@ async fn write_initial_certificate_records(
     let admission = find_admission(&installed);
     let Some(admission) = admission else { return Ok(()) };
     let record = AdmissionRecord {
+        used: None,
         common_names: installed
             .iter()
             .filter_map(|installed| installed.certificate.common_name.clone())

@@ -21,7 +21,7 @@ use muster_reboot::cleanup;
 use muster_schedule::budget;
 
 use super::host::LocalMachine;
-use super::services::{DAEMON_UNITS, LocalServices, NOTIFY_UNIT, STORE_UNIT};
+use super::services::{BACKUP_TIMER, DAEMON_UNITS, LocalServices, NOTIFY_UNIT, STORE_UNIT};
 use super::{Progress, SetupError, failed, parse_urls};
 use crate::machine_id::MachineIdChange;
 
@@ -200,6 +200,7 @@ impl Departure {
         if self.has_store {
             services.stop(STORE_UNIT).await?;
             services.stop(NOTIFY_UNIT).await?;
+            services.stop(BACKUP_TIMER).await?;
             delete_data_dir()?;
         }
         for file in EnrollmentFile::ALL {

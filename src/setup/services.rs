@@ -10,8 +10,9 @@ use muster_systemd::{Bus, BusError, JobResult, Systemd, install, systemctl, syst
 use super::{Progress, SetupError, failed};
 
 pub const STORE_UNIT: &str = "muster-store.service";
-/// The store's unit starts this one, but does not stop it.
+/// The store's unit starts these two, but does not stop them.
 pub const NOTIFY_UNIT: &str = "muster-notify.service";
+pub const BACKUP_TIMER: &str = "muster-backup.timer";
 
 /// Services that run on every machine.
 pub const DAEMON_UNITS: [&str; 2] = ["muster-agent.service", "muster-rebootd.service"];

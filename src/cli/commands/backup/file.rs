@@ -37,12 +37,10 @@ impl BackupTarget {
         };
         if path != Path::new("-") {
             target.check_overwrite_allowed()?;
-            let file = OpenOptions::new()
-                .write(true)
-                .create(true)
-                .truncate(true)
-                .mode(FILE_MODE)
-                .open(&target.temp_path);
+            // A file that an interrupted backup has left may have another mode, or be a link.
+            let _ = std::fs::remove_file(&target.temp_path);
+            let file =
+                OpenOptions::new().write(true).create_new(true).mode(FILE_MODE).open(&target.temp_path);
             target.file = Some(file.map_err(|e| target.write_failure(&e))?);
         }
         Ok(target)

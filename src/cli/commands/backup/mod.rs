@@ -42,12 +42,16 @@ pub(crate) struct Args {
     #[arg(long)]
     no_secret_key: bool,
 
+    /// Omit the key of the secrets if a TPM seals it on this machine
+    #[arg(long, conflicts_with = "no_secret_key")]
+    keep_sealed: bool,
+
     /// Read a stopped node's data directory instead of contacting a server; the disk may be full or read-only
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
 
     /// Verify this backup offline and print its summary
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["file", "force", "data_dir", "no_secret_key"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["file", "force", "data_dir", "no_secret_key", "keep_sealed"])]
     verify: Option<PathBuf>,
 }
 
@@ -58,14 +62,16 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
         return Ok(());
     }
     let path = args.file.ok_or_else(|| Failure::usage("missing output file for the backup"))?;
+    let with_key =
+        !(args.no_secret_key || args.keep_sealed && EnrollmentDir::system()?.is_key_sealed_by_tpm()?);
     let target = BackupTarget::open(&path, args.force)?;
     let on_stdout = target.is_stdout();
-    let summary = fill(target, !args.no_secret_key, |target| match &args.data_dir {
+    let summary = fill(target, with_key, |target| match &args.data_dir {
         Some(directory) => {
-            let keys = if args.no_secret_key { Vec::new() } else { local_secret_keys(context) };
+            let keys = if with_key { local_secret_keys(context) } else { Vec::new() };
             write_backup_from_data_dir(directory, &keys, |chunk| target.write(chunk))
         }
-        None => download(context, target, !args.no_secret_key),
+        None => download(context, target, with_key),
     })?;
     let text = render_summary(&path, &summary, context.output)?;
     if on_stdout {
@@ -90,12 +96,15 @@ fn fill(
     let summary = write(&mut target).inspect_err(|_| target.discard())?;
     target.finish()?;
     if summary.has_secrets && summary.info.secret_keys.is_empty() && wants_secret_key {
-        errln!("muster: warning: the key of the secrets was not available; see `muster help secrets`");
+        return Err(Failure::new(
+            "the backup was written without the key of the secrets, which was not available, so no other cluster can read \
+             them; --no-secret-key accepts that, see `muster help secrets`",
+        ));
     }
     Ok(summary)
 }
 
-/// Returns the keys for secrets that this user can read on this member. The caller warns if a needed one is missing.
+/// Returns the keys for secrets that this user can read on this member. The caller fails if a needed one is missing.
 fn local_secret_keys(context: &Context) -> Vec<SecretKey> {
     let file = context.section::<StoreFragment>().ok().and_then(|store| store.secret_key_file);
     let configured = file
