@@ -240,7 +240,7 @@ fn dispatch(command: Command, context: &Context) -> Result<(), Failure> {
     match command {
         Command::Install(args) => install::run(&args),
         Command::Init(args) => args.run(context),
-        Command::Join(args) => args.run(context),
+        Command::Join(args) => args.run(),
         Command::Leave(args) => args.run(context),
         Command::Upgrade(args) => args.run(context),
         Command::Store(args) => store::run(*args, context),

@@ -4,14 +4,18 @@ use std::time::{Duration, Instant};
 
 use url::Url;
 
+use crate::resolver;
 use muster_base::clock::wall_time;
 use muster_client::{Client, ClientError};
 use muster_cluster::EnrolledMachines;
+use muster_cluster::Snapshot;
+use muster_config::Config;
 use muster_enrollment::certificates::{MACHINE_REMOVED_MESSAGE, indicates_machine_removed};
 use muster_enrollment::{
     EnrollmentDir, EnrollmentFile, GeneratedConfig, JoiningMemberConfig, MachineRole, has_unedited_config,
     insecure_client_settings, update_endpoints,
 };
+use muster_model::MACHINES_DIR;
 use muster_model::RecordTime;
 use muster_model::records::certificate::{CertificateRequests, JoinRequest, JoinResponse};
 use muster_trust::authority::PrivateKey;
@@ -33,7 +37,12 @@ pub struct JoinOutcome {
     pub has_store: bool,
 }
 
-pub async fn join_cluster(setup: &MachineSetup, token: &ParsedJoinToken) -> Result<JoinOutcome, SetupError> {
+/// Enables the DNS names if `dns` says so, or else if another machine has them.
+pub async fn join_cluster(
+    setup: &MachineSetup,
+    token: &ParsedJoinToken,
+    dns: Option<bool>,
+) -> Result<JoinOutcome, SetupError> {
     let MachineSetup { directory, host, advertised_host, .. } = setup;
     let configured = has_unedited_config(directory)?;
 
@@ -57,8 +66,29 @@ pub async fn join_cluster(setup: &MachineSetup, token: &ParsedJoinToken) -> Resu
         let members = client.members().await?;
         update_endpoints(directory, &members)?;
     }
+    // A container that the agent installs keeps its name servers, so the names come first.
+    if dns.unwrap_or(true) {
+        enable_dns(setup, token, dns.is_some()).await?;
+    }
     services.start_daemons(is_new).await?;
     Ok(JoinOutcome { is_new, has_store })
+}
+
+async fn enable_dns(
+    setup: &MachineSetup,
+    token: &ParsedJoinToken,
+    is_requested: bool,
+) -> Result<(), SetupError> {
+    let settings = setup.directory.client_settings(token_endpoints(token)?, Some(EnrollmentFile::Machine));
+    let snapshot = Snapshot::load(&Client::new(&settings)?, &[MACHINES_DIR]).await?;
+    if !is_requested && !snapshot.machines.all_valid().any(|(id, info)| info.dns && *id != setup.host.id) {
+        return Ok(());
+    }
+    let line = resolver::enable(&Config::load_default()?).map_err(|error| {
+        failed(format!("cannot enable the cluster's DNS names: {error}; --no-dns joins without them"))
+    })?;
+    (setup.progress)(&line);
+    Ok(())
 }
 
 /// Points out the other machines of this name, which are most likely this one before it was reinstalled. Only a store member

@@ -16,7 +16,8 @@ use std::time::{Duration, Instant};
 use nix::sys::stat::{Mode, umask};
 
 use muster_config::{
-    CONTAINER_DNS_ADDRESS, DEFAULT_AGENT_RUN_DIRECTORY, DnsSettings, MACHINE_RESOLVER_ADDRESS,
+    AgentFragment, CONTAINER_DNS_ADDRESS, Config, DEFAULT_AGENT_RUN_DIRECTORY, DnsFragment, DnsSettings,
+    MACHINE_RESOLVER_ADDRESS,
 };
 
 use super::{SetupError, failed};
@@ -77,19 +78,19 @@ pub fn dependent_containers() -> Vec<String> {
     units
 }
 
-/// Makes the names resolve, or else undoes its changes. Returns a line for the operator. `container_dns` is the present
-/// setting. Containers are left out if it is false, or if version 0.3 has enabled the names without them: a firewall may
-/// keep those that run now from reaching `muster-dns`.
-pub fn enable(settings: &DnsSettings, container_dns: Option<bool>) -> Result<String, SetupError> {
-    let domain = &settings.domain;
+/// Makes the names resolve on a machine of the cluster, whose agent need not run yet. If that fails for the first time, undoes
+/// its changes. Returns a line for the operator.
+pub fn enable(config: &Config) -> Result<String, SetupError> {
+    let settings = &DnsSettings::try_from(config.section::<DnsFragment>()?)?;
+    let (domain, container_dns) = (&settings.domain, config.section::<AgentFragment>()?.container_dns);
     let is_enabled = Path::new(DNS_LINK).is_symlink();
-    if is_enabled && !Path::new(RESOLVED_DROP_IN).exists() && do_names_resolve(domain) {
+    if Path::new(RESOLVED_DROP_IN).exists() {
+        disable()?;
+    } else if is_enabled && do_names_resolve(domain) {
         return Ok(format!("names in .{domain} resolve already"));
     }
-    systemctl(&["is-active", AGENT_UNIT])
-        .map_err(|_| failed("muster-agent is not running: run `muster init` or `muster join` first"))?;
-    disable()?;
     let resolved_server = choose_resolved_server(settings)?;
+    // A firewall may keep the containers that run without the names from reaching `muster-dns`.
     let covers_containers = container_dns.unwrap_or(!is_enabled);
     // Unprivileged services must be able to read the new files.
     let previous = umask(Mode::from_bits_truncate(0o022));
@@ -111,7 +112,16 @@ pub fn enable(settings: &DnsSettings, container_dns: Option<bool>) -> Result<Str
         };
         Ok(format!("names in .{domain} resolve through {method}, {containers} (undo: muster dns disable)"))
     });
-    resolving.or_else(|error| disable().and(Err(failed(format!("{error}; the changes were undone")))))
+    match resolving {
+        Err(error) if !is_enabled => disable().and(Err(failed(format!("{error}; the changes were undone")))),
+        outcome => outcome,
+    }
+}
+
+/// Fails unless this machine's agent runs.
+pub fn require_agent() -> Result<(), SetupError> {
+    systemctl(&["is-active", AGENT_UNIT])
+        .map_err(|_| failed("muster-agent is not running: run `muster init` or `muster join` first"))
 }
 
 /// Returns the address at which systemd-resolved is to ask `muster-dns`, or `None` if resolv.conf is to name it. Fails if
@@ -144,9 +154,10 @@ fn register(
 ) -> Result<&'static str, SetupError> {
     if covers_containers {
         write_file(CONTAINER_SETTINGS_FILE, "[agent]\ncontainer_dns = true\n")?;
-        systemctl(&["restart", AGENT_UNIT])?;
+        systemctl(&["try-restart", AGENT_UNIT])?;
     }
     fs::create_dir_all(Path::new(DNS_LINK).parent().expect("the link has a directory"))?;
+    remove_file(DNS_LINK)?;
     symlink(Path::new("/usr/lib/systemd/system").join(DNS_UNIT), DNS_LINK)?;
     if let Some(server) = resolved_server {
         write_file(&format!("{UNIT_DIR}/{LINK_UNIT}"), &link_unit(server, domain))?;

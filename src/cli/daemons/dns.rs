@@ -2,6 +2,7 @@
 
 use std::net::{SocketAddr, SocketAddrV4};
 
+use crate::commands::run::run_everywhere;
 use muster_base::process;
 use muster_base::util::text::abridged_list;
 use muster_client::Client;
@@ -48,8 +49,9 @@ enum ResolverCommand {
     ///
     /// Starts muster-dns, and registers it with systemd-resolved, or else in /etc/resolv.conf. Other names keep their
     /// servers. Restarts muster-agent, which stops no unit. Containers that are already installed keep their name servers.
+    /// On a workstation, it does that on every machine. Machines that join later inherit the names.
     Enable,
-    /// Undo `muster dns enable`
+    /// Undo `muster dns enable`; on a workstation, on every machine
     Disable,
     /// Add muster-dns to /etc/resolv.conf again, after another program has rewritten that file
     #[command(hide = true)]
@@ -58,11 +60,19 @@ enum ResolverCommand {
 
 pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let Some(command) = &args.command else { return serve(args, context) };
-    muster_setup::require_root()?;
+    match command {
+        ResolverCommand::Enable if context.is_workstation() => {
+            return run_everywhere(&["dns", "enable"], context);
+        }
+        ResolverCommand::Disable if context.is_workstation() => {
+            return run_everywhere(&["dns", "disable"], context);
+        }
+        _ => muster_setup::require_root()?,
+    }
     match command {
         ResolverCommand::Enable => {
-            let container_dns = context.section::<AgentFragment>()?.container_dns;
-            errln!("{}", resolver::enable(&context.section::<DnsFragment>()?.try_into()?, container_dns)?)
+            resolver::require_agent()?;
+            errln!("{}", resolver::enable(context.config())?)
         }
         ResolverCommand::Disable if resolver::disable()? => {
             errln!("this machine no longer resolves the cluster's names");

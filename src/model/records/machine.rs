@@ -63,6 +63,9 @@ pub struct MachineInfo {
     /// Whether the machine is leaving the cluster (`muster leave`). Its units then move to other machines if possible.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub leaving: bool,
+    /// Whether the machine's containers get the cluster's DNS names. A machine that joins then enables those too.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub dns: bool,
     /// The `can_*` flags are always true. Only release 0.4 reads them: it takes an agent without them for an older one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub can_adopt: bool,

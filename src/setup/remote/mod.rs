@@ -53,7 +53,8 @@ pub struct RemoteRequest<'a> {
     /// One address for each destination, or none.
     pub listen: &'a [String],
     pub package: Option<&'a Path>,
-    pub wants_dns: bool,
+    /// `None` gives the machines the DNS names if the cluster uses them.
+    pub dns: Option<bool>,
     pub is_dry_run: bool,
     /// A private directory for ssh's control sockets.
     pub socket_directory: &'a Path,
@@ -113,12 +114,14 @@ pub fn set_up(request: &RemoteRequest, mut workstation: Workstation) -> Result<R
         workstation.use_machine_settings();
     }
     let steps = SetupSteps { request, first: &machines[0] };
-    in_parallel(&machines, |machine| steps.install(machine, &software))
-        .into_iter()
-        .collect::<Result<(), _>>()?;
+    for batch in machines.chunks(MAX_PARALLEL_MACHINES) {
+        in_parallel(batch, |machine| steps.install(machine, &software))
+            .into_iter()
+            .collect::<Result<(), _>>()?;
+    }
     steps.create_cluster()?;
     steps.join(&machines[1..])?;
-    if request.wants_dns {
+    if request.dns == Some(true) {
         for machine in &machines[machines.len() - request.destinations.len()..] {
             steps.run(machine, "enabling the cluster's DNS names", || {
                 machine.shell.muster("dns enable", "")
@@ -191,12 +194,15 @@ impl SetupSteps<'_> {
 
     /// Joins the machines in turn, each with a token of its own. A machine that has joined only checks that.
     fn join(&self, machines: &[RemoteMachine]) -> Result<(), SetupError> {
+        let dns_flag = if self.request.dns == Some(false) { " --no-dns" } else { "" };
         machines.iter().try_for_each(|machine| {
             let title =
                 if machine.candidate.facts.are_daemons_running { "has joined already" } else { "joining" };
             self.run(machine, title, || {
                 let token: TokenDocument = self.first.shell.muster_json("token create --ttl 10m")?;
-                let joined = machine.shell.muster(&format!("join {} -", machine.listen_flag()), &token.token);
+                let joined = machine
+                    .shell
+                    .muster(&format!("join {}{dns_flag} -", machine.listen_flag()), &token.token);
                 // An interrupted or needless join leaves the token unused.
                 let revoked = self.revoke(&token);
                 joined.and(revoked)

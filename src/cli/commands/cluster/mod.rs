@@ -11,7 +11,7 @@ use muster_base::process;
 use muster_base::util::limited_read;
 use muster_base::util::text::abridged_list;
 use muster_client::Client;
-use muster_config::{AgentFragment, DnsFragment};
+use muster_config::AgentFragment;
 use muster_daemon::signals::ShutdownSignals;
 use muster_enrollment::EnrollmentDir;
 use muster_ops::left_behind;
@@ -33,6 +33,9 @@ use crate::{Context, Failure, Format, block_on};
 /// Argument that makes the command read the token from standard input.
 const TOKEN_FROM_STDIN_ARG: &str = "-";
 
+const BACKUP_NOTICE: &str = "each store member keeps a week of daily backups in /var/lib/muster-backup; to keep one elsewhere, \
+     run `muster backup FILE`";
+
 /// Create a new cluster, on this machine or on others over ssh
 ///
 /// With machines, checks all of them before it changes one. Then installs Muster where it is missing, forms the cluster,
@@ -51,7 +54,7 @@ pub(crate) struct Init {
 impl Init {
     pub(crate) fn run(self, context: &Context) -> Result<(), Failure> {
         if !self.machines.destinations.is_empty() {
-            return self.machines.run(RemoteGoal::Init, context);
+            return self.machines.run(RemoteGoal::Init, false, context);
         }
         let listen = &self.machines.listen;
         if listen.len() > 1 {
@@ -64,7 +67,7 @@ impl Init {
         }
         let (new_token, changed) = block_on(async { Ok(init::create_cluster(&setup).await?) })?;
         if self.machines.dns {
-            enable_resolver(context)?;
+            print_progress(&resolver::enable(context.config())?);
         }
         match context.output {
             Format::Json => jsonln!(new_token.to_json()),
@@ -73,6 +76,7 @@ impl Init {
                     true => "is the first machine of the cluster. On the next two machines",
                     false => "is already in a cluster. To add other machines",
                 };
+                errln!("{BACKUP_NOTICE}");
                 errln!("\n{} {summary}, run this within an hour:\n", setup.host.hostname);
                 outln!("{}", new_token.join_command());
             }
@@ -99,21 +103,23 @@ pub(crate) struct Join {
     #[arg(long, value_name = "ADDRESS")]
     listen: Option<String>,
 
-    /// Make names such as db.service.muster resolve on this machine, like `muster dns enable`
+    /// Make names such as db.service.muster resolve on this machine, like `muster dns enable` [default: if another machine does]
     #[arg(long)]
     dns: bool,
+
+    /// Leave this machine's resolver alone, although the cluster uses its DNS names
+    #[arg(long, conflicts_with = "dns")]
+    no_dns: bool,
 }
 
 impl Join {
-    pub(crate) fn run(self, context: &Context) -> Result<(), Failure> {
+    pub(crate) fn run(self) -> Result<(), Failure> {
         require_root()?;
         let token = read_token(&self.token)?;
         let setup = prepare_machine(self.listen.as_deref())?;
-        let join::JoinOutcome { is_new, has_store } =
-            block_on(async { Ok(join::join_cluster(&setup, &token).await?) })?;
-        if self.dns {
-            enable_resolver(context)?;
-        }
+        let join::JoinOutcome { is_new, has_store } = block_on(async {
+            Ok(join::join_cluster(&setup, &token, (self.dns || self.no_dns).then_some(self.dns)).await?)
+        })?;
         let role = if has_store { "a store member" } else { "a machine without a store node" };
         let outcome = if is_new {
             "has joined the cluster as"
@@ -128,12 +134,6 @@ impl Join {
         }
         Ok(())
     }
-}
-
-fn enable_resolver(context: &Context) -> Result<(), Failure> {
-    let container_dns = context.section::<AgentFragment>()?.container_dns;
-    print_progress(&resolver::enable(&context.section::<DnsFragment>()?.try_into()?, container_dns)?);
-    Ok(())
 }
 
 fn prepare_machine(listen: Option<&str>) -> Result<MachineSetup, Failure> {

@@ -23,7 +23,7 @@ pub(crate) struct RemoteArgs {
     #[arg(long, value_name = "ADDRESS", value_delimiter = ',')]
     pub(super) listen: Vec<String>,
 
-    /// Make names such as db.service.muster resolve on the machines, like `muster dns enable`
+    /// Make names such as db.service.muster resolve on the machines, like `muster dns enable`; later machines inherit that
     #[arg(long)]
     pub(super) dns: bool,
 
@@ -49,16 +49,20 @@ pub(crate) struct AddArgs {
     /// Store member that admits the machines [default: this machine, or one that was set up from here]
     #[arg(long, value_name = "[USER@]HOST")]
     via: Option<SshDestination>,
+
+    /// Leave the machines' resolvers alone, although the cluster uses its DNS names
+    #[arg(long, conflicts_with = "dns")]
+    no_dns: bool,
 }
 
 impl AddArgs {
     pub(crate) fn run(self, context: &Context) -> Result<(), Failure> {
-        self.machines.run(RemoteGoal::Add { via: self.via }, context)
+        self.machines.run(RemoteGoal::Add { via: self.via }, self.no_dns, context)
     }
 }
 
 impl RemoteArgs {
-    pub(super) fn run(&self, goal: RemoteGoal, context: &Context) -> Result<(), Failure> {
+    pub(super) fn run(&self, goal: RemoteGoal, no_dns: bool, context: &Context) -> Result<(), Failure> {
         if context.has_endpoints_flag() {
             return Err(Failure::usage(
                 "this command finds the cluster over ssh: omit --endpoints and MUSTER_ENDPOINTS",
@@ -71,7 +75,7 @@ impl RemoteArgs {
             destinations: &self.destinations,
             listen: &self.listen,
             package: self.package.as_deref(),
-            wants_dns: self.dns,
+            dns: (self.dns || no_dns).then_some(self.dns),
             is_dry_run: self.dry_run,
             socket_directory: sockets.path(),
             progress: print_progress,
@@ -97,6 +101,9 @@ impl RemoteArgs {
                 &Vec::from_iter(outcome.machines.iter().map(row))
             )
         );
+        if *goal == RemoteGoal::Init && !self.dry_run {
+            errln!("{}", super::BACKUP_NOTICE);
+        }
         match (&outcome.user, &outcome.config_file) {
             _ if self.dry_run => outln!("no obstacles; nothing was changed"),
             (Some(user), Some(file)) => {
