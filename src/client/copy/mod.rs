@@ -3,7 +3,7 @@
 mod v2;
 mod v3;
 
-pub use v2::{CopiedTree, exposure_of_tree, write_tree};
+pub use v2::{CopiedTree, exposure_of_tree, list_tree, write_tree};
 pub use v3::{CopiedKeys, CopyOptions, RangeMirror, copy_range, exposure_of_range};
 
 use reqwest::Method;
@@ -29,6 +29,8 @@ pub enum CopyError {
          cannot be raised: {reason}"
     )]
     IndexTooLow { directory: String, reason: Box<RaiseError> },
+    #[error("--prune would remove every key, because the source store has none there")]
+    EmptySource,
     /// The watch of a mirror or one of its transactions has failed.
     #[error(transparent)]
     Replay(V3ClientError),
@@ -54,10 +56,48 @@ pub enum RaiseError {
 pub struct CopyFindings {
     /// Keys that the destination has and the source lacks.
     pub extra: Vec<Vec<u8>>,
-    /// Such keys that the copy has removed. They are not in `extra`.
-    pub removed: Vec<Vec<u8>>,
+    /// Number of such keys that the copy has removed. They are not in `extra`.
+    pub removed: usize,
     /// Set if a watch that resumes from the source would miss writes instead of failing.
     pub not_raised: Option<RaiseError>,
+}
+
+/// Removes the keys that the source lacks, and names each as soon as it is gone.
+pub struct Pruner {
+    report: fn(&[u8]),
+    busy: tokio::sync::Mutex<()>,
+}
+
+impl Pruner {
+    pub fn new(report: fn(&[u8])) -> Self {
+        Self { report, busy: tokio::sync::Mutex::new(()) }
+    }
+
+    /// Resolves between two removals, where the copy can be dropped without leaving one unreported.
+    pub async fn pause(&self) -> impl Sized {
+        self.busy.lock().await
+    }
+}
+
+impl CopyFindings {
+    /// Notes a `key` that the source lacks. With a `pruner`, awaits `removal`, which says whether the key is gone.
+    async fn add_extra(
+        &mut self,
+        key: &[u8],
+        pruner: Option<&Pruner>,
+        removal: impl Future<Output = Result<bool, CopyError>>,
+    ) -> Result<(), CopyError> {
+        if let Some(pruner) = pruner {
+            let _busy = pruner.pause().await;
+            if removal.await? {
+                (pruner.report)(key);
+                self.removed += 1;
+                return Ok(());
+            }
+        }
+        self.extra.push(key.into());
+        Ok(())
+    }
 }
 
 /// What a store allows a client without a password or certificate.

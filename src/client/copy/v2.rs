@@ -6,7 +6,9 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 
 use muster_config::ClientSettings;
 
-use super::{CopyError, CopyFindings, Exposure, RaiseError, is_muster_record, raise, without_credentials};
+use super::{
+    CopyError, CopyFindings, Exposure, Pruner, RaiseError, is_muster_record, raise, without_credentials,
+};
 use crate::{Client, ClientError, DeleteOptions, GetOptions, KeyNode, KeyResponse, PutOptions, WriteOp};
 
 const MAX_CONCURRENT_WRITES: usize = 16;
@@ -32,28 +34,31 @@ pub async fn exposure_of_tree(settings: &ClientSettings, key: &str) -> Exposure 
 }
 
 /// Writes the directories, values and remaining TTLs of `source`, another store's response to a recursive read. With
-/// `prunes`, first removes what the response lacks. On success, new in-order keys sort after the copied ones.
+/// a `pruner`, first removes what the response lacks. On success, new in-order keys sort after the copied ones.
 ///
-/// `client` is for the store that `settings` name.
+/// `client` is for the store that `settings` name. `present` is its [`list_tree`] from before the read of the source, so that
+/// what clients write during the copy stays.
 pub async fn write_tree(
     client: &Client,
     settings: &ClientSettings,
-    source: KeyResponse,
-    prunes: bool,
+    (mut present, source): (Vec<KeyNode>, KeyResponse),
+    pruner: Option<&Pruner>,
 ) -> Result<CopiedTree, CopyError> {
-    let (root, mut nodes) = (source.node.key.clone(), Vec::new());
+    let mut nodes = Vec::new();
     flatten_tree(source.node, &mut nodes);
-    let extra = match extra_nodes(client, &root, &nodes).await {
-        // A user who may only write sees none.
-        Err(error) if error.is_denied() && !prunes => Vec::new(),
-        outcome => outcome.map_err(|error| CopyError::List(error.to_string()))?,
-    };
+    if pruner.is_some()
+        && nodes.iter().all(|node| is_muster_record(node.key.as_bytes()))
+        && !present.is_empty()
+    {
+        return Err(CopyError::EmptySource);
+    }
+    let copied = BTreeSet::from_iter(nodes.iter().map(|node| (&node.key, node.dir)));
+    present.retain(|node| !copied.contains(&(&node.key, node.dir)));
     let raised = raise(settings, "index", source.index).await;
     let mut findings = CopyFindings::default();
     // A directory follows its contents, so that it is empty by then.
-    for node in extra.iter().rev() {
-        let is_removed = prunes && remove_node(client, node).await?;
-        if is_removed { &mut findings.removed } else { &mut findings.extra }.push(node.key.clone().into());
+    for node in present.iter().rev() {
+        findings.add_extra(node.key.as_bytes(), pruner, remove_node(client, node)).await?;
     }
     let (directories, keys): (Vec<&KeyNode>, Vec<&KeyNode>) = nodes.iter().partition(|node| node.dir);
     let mut index = 0;
@@ -74,15 +79,17 @@ pub async fn write_tree(
     Ok(CopiedTree { keys: keys.len(), directories: directories.len(), findings })
 }
 
-/// Returns the nodes at and below `root` that are not among `copied`, with each directory before its contents.
-async fn extra_nodes(client: &Client, root: &str, copied: &[KeyNode]) -> Result<Vec<KeyNode>, ClientError> {
+/// Returns the nodes at and below `root`, apart from Muster's records, with each directory before its contents.
+pub async fn list_tree(client: &Client, root: &str, prunes: bool) -> Result<Vec<KeyNode>, CopyError> {
     let mut nodes = Vec::new();
     match client.get(root, &GetOptions { recursive: true, sorted: true, quorum: Some(true) }).await {
-        Err(error) if error.is_not_found() => {}
-        outcome => flatten_tree(outcome?.node, &mut nodes),
+        // A user who may only write sees none.
+        Err(error) if error.is_not_found() || error.is_denied() && !prunes => {}
+        outcome => {
+            flatten_tree(outcome.map_err(|error| CopyError::List(error.to_string()))?.node, &mut nodes)
+        }
     }
-    let copied = BTreeSet::from_iter(copied.iter().map(|node| (&node.key, node.dir)));
-    nodes.retain(|node| !copied.contains(&(&node.key, node.dir)) && !is_muster_record(node.key.as_bytes()));
+    nodes.retain(|node| !is_muster_record(node.key.as_bytes()));
     Ok(nodes)
 }
 

@@ -12,7 +12,9 @@ use muster_proto::{
     TxnOperation, TxnRequest, V3Error, WatchCreateRequest,
 };
 
-use super::{CopyError, CopyFindings, Exposure, RaiseError, is_muster_record, raise, without_credentials};
+use super::{
+    CopyError, CopyFindings, Exposure, Pruner, RaiseError, is_muster_record, raise, without_credentials,
+};
 use crate::{V3Client, V3ClientError};
 
 /// Number of keys per range request. At etcd's default limit of 1.5 MiB per value, a response is about 400 MB.
@@ -85,9 +87,8 @@ pub async fn exposure_of_range(settings: &ClientSettings, (key, range_end): KeyR
 }
 
 #[derive(Clone, Copy)]
-pub struct CopyOptions {
-    /// Remove the keys that the source lacks.
-    pub prunes: bool,
+pub struct CopyOptions<'a> {
+    pub pruner: Option<&'a Pruner>,
     /// Raise the revision even if the destination has keys that the copy does not replace.
     pub discards_history: bool,
 }
@@ -100,14 +101,21 @@ pub async fn copy_range(
     destination: &V3Client,
     settings: &ClientSettings,
     range: KeyRange,
-    CopyOptions { prunes, discards_history }: CopyOptions,
+    CopyOptions { pruner, discards_history }: CopyOptions<'_>,
 ) -> Result<CopiedKeys, CopyError> {
+    let prunes = pruner.is_some();
     // Listing these first keeps `prunes` from removing what clients write during the copy.
     let uncopied = match list_keys(destination, range.clone()).await {
         // A user who may only write sees none.
         Err(error) if error.is(&V3Error::PermissionDenied) && !prunes => BTreeMap::new(),
         outcome => outcome.map_err(|error| CopyError::List(error.to_string()))?,
     };
+    if prunes
+        && !uncopied.is_empty()
+        && list_keys(source, range.clone()).await.map_err(CopyError::Read)?.is_empty()
+    {
+        return Err(CopyError::EmptySource);
+    }
     let is_in_use = !discards_history
         && (has_keys_outside(destination, &range).await?
             || !prunes && !uncopied.is_empty() && {
@@ -138,8 +146,7 @@ pub async fn copy_range(
     copy.write_contenders().await?;
     let mut findings = CopyFindings::default();
     for (key, mod_revision) in copy.uncopied {
-        let is_removed = prunes && remove_if_unchanged(destination, &key, mod_revision).await?;
-        if is_removed { &mut findings.removed } else { &mut findings.extra }.push(key);
+        findings.add_extra(&key, pruner, remove_if_unchanged(destination, &key, mod_revision)).await?;
     }
     // A higher revision does not help either: a resumed watch would replay this store's history instead of failing.
     findings.not_raised = raised.err();

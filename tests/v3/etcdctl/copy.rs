@@ -145,7 +145,7 @@ fn keys_that_the_source_lacks_are_named_and_pruned() {
         let has = |key| run(&url, &["get", key]).output().is_ok_and(|got| got.stdout.ends_with(b"value\n"));
         assert_eq!(warnings(), ["muster: the source lacks /jobs/1; --prune removes it"]);
         assert!(has("/jobs/1"));
-        let summary = succeed(run(&url, &["copy", "--from", &source, "--prune", "/jobs"]));
+        let summary = succeed(run(&url, &["copy", "--from", &source, "--prune", "/jobs/"]));
         assert!(summary.ends_with("removed 1 key that the source lacks\n"), "{summary}");
         assert!(!has("/jobs/1") && has("/jobs/2") && has("/other/key"));
         assert!(fail(run(&url, &["copy", "--from", &source, "--prune"]), 0).contains("removed /other/key\n"));
@@ -171,7 +171,7 @@ fn a_copy_prunes_nothing_if_it_may_have_met_the_wrong_api() {
 }
 
 #[test]
-fn a_copy_from_a_protected_store_into_an_open_one_warns() {
+fn a_copy_from_a_protected_store_into_an_open_one_needs_consent() {
     let Some(etcd) = Etcd::start() else { return };
     let cluster = Cluster::start(1, &["--enable-v2=false"]);
     let (source, url) = (etcd.url(), cluster.nodes[0].url());
@@ -179,7 +179,8 @@ fn a_copy_from_a_protected_store_into_an_open_one_warns() {
         succeed(etcdctl(&source, &Vec::from_iter(line.split(' '))));
     }
     let copy = ["copy", "--from", &source, "--from-user", "root:r", "-u", "root:other"];
-    assert!(fail(kv(&url, &copy), 0).contains("users and roles are not copied"));
+    assert!(fail(kv(&url, &copy), 1).contains("users and roles are not copied"));
+    succeed(kv(&url, &[&copy[..], &["--yes"]].concat()));
     for line in ["user add root:other", "auth enable"] {
         succeed(kv(&url, &Vec::from_iter(line.split(' '))));
     }
@@ -191,7 +192,7 @@ fn a_copy_from_a_protected_store_into_an_open_one_warns() {
 #[test]
 fn a_copy_that_reads_nothing_gives_advice_that_works() {
     let [source, destination] = [(); 2].map(|()| Cluster::start(1, &[]));
-    assert!(fail(copy_v2(&source, &destination), 0).contains("--api 3"));
+    assert!(fail(copy_v2(&source, &destination), 1).contains("--api 3"));
     for line in ["user add root:r", "auth enable", "-u root:r role remove guest"] {
         let mut command = super::link(&source.nodes[0].url(), &format!("etcdctl {line}"));
         command.env("ETCDCTL_API", "2");
@@ -199,7 +200,7 @@ fn a_copy_that_reads_nothing_gives_advice_that_works() {
     }
     assert!(fail(copy_v2(&source, &destination), 4).contains("USER:PASSWORD@"));
     let from = source.nodes[0].url().replace("://", "://root:r@");
-    let warnings = fail(muster(&destination.nodes[0].url(), &["kv", "copy", "--from", &from]), 0);
+    let warnings = fail(muster(&destination.nodes[0].url(), &["kv", "copy", "--from", &from]), 1);
     assert!(warnings.contains("users and roles are not copied"), "{warnings}");
 }
 

@@ -2,12 +2,16 @@
 
 use std::path::PathBuf;
 
-use muster_client::copy::{CopiedTree, CopyOptions, exposure_of_tree, write_tree};
-use muster_client::{Client, ClientError, FailureKind, GetOptions, V3Client};
+use crate::terminal::consent::Consent;
+use muster_client::copy::{CopiedTree, exposure_of_tree, list_tree, write_tree};
+use muster_client::{Client, ClientError, FailureKind, GetOptions, KeyNode, V3Client};
 use muster_config::{ClientFragment, ClientSettings, ClientTlsFragment};
+use muster_model::{MACHINES_DIR, ROOT};
 
 use super::output::{KvOutput, KvOutputFormat};
-use super::v3::copy::{KeyCopy, count, print_findings, print_removed_count, warn_of_exposure};
+use super::v3::copy::{
+    KeyCopy, count, exposure_question, new_pruner, print_findings, print_removed_count, until_interrupted,
+};
 use crate::{Failure, Format};
 
 const NO_V2_KEYS: &str = "the source store lists no v2 keys; `muster kv --api 3 copy` copies v3 keys";
@@ -45,6 +49,9 @@ pub(super) struct CopyKeysArgs {
     /// Key or directory to copy
     #[arg(default_value = "/")]
     key: String,
+
+    #[command(flatten)]
+    consent: Consent,
 }
 
 impl CopyKeysArgs {
@@ -77,16 +84,11 @@ impl CopyKeysArgs {
         let source_settings = self.source_settings(settings)?;
         let source = Client::new(&source_settings).map_err(|error| output.report_store_error(error))?;
         let options = GetOptions { recursive: true, sorted: true, quorum: Some(true) };
+        let present = list_tree(client, &self.key, self.prune).await;
         let response = match source.get(&self.key, &options).await {
             Err(ClientError::Malformed { attempt })
                 if matches!(attempt.kind, FailureKind::NoRoute { .. }) =>
             {
-                if self.prune && !self.key.ends_with('/') {
-                    return Err(Failure::new(format!(
-                        "the source store has no v2 API, and as a v3 prefix {0} also covers {0}-other; to prune, pass {0}/",
-                        self.key
-                    )));
-                }
                 errln!(
                     "muster: the source store has no v2 API; copying its v3 keys, which `muster kv --api 3` reads"
                 );
@@ -96,7 +98,9 @@ impl CopyKeysArgs {
                     destination: &V3Client::new(settings)?,
                     settings,
                     prefix: prefix.as_bytes(),
-                    options: CopyOptions { prunes: self.prune, discards_history: false },
+                    prunes: self.prune,
+                    discards_history: false,
+                    consent: self.consent,
                 };
                 return Box::pin(copy.run(output.format == KvOutputFormat::Known(Format::Json))).await;
             }
@@ -109,23 +113,34 @@ impl CopyKeysArgs {
             }
             outcome => outcome.map_err(|error| output.report_store_error(error))?,
         };
-        warn_of_exposure(
+        if response.node.key.trim_matches('/').is_empty() && response.node.nodes.is_empty() {
+            let harm = if self.prune { "--prune would remove every key" } else { "nothing was copied" };
+            return Err(Failure::new(format!("{harm}: {NO_V2_KEYS}")));
+        }
+        let exposure = exposure_question(
             exposure_of_tree(&source_settings, &self.key).await,
             exposure_of_tree(settings, &self.key).await,
         );
-        if self.prune && self.key == "/" && response.node.nodes.is_empty() {
-            return Err(Failure::new(format!("--prune would remove every key: {NO_V2_KEYS}")));
-        }
-        let index = response.index;
-        let CopiedTree { keys, directories, findings } =
-            Box::pin(write_tree(client, settings, response, self.prune)).await?;
-        if keys + directories == 0 {
-            errln!("muster: {NO_V2_KEYS}");
-        }
+        self.consent.confirm(exposure.into_iter().chain(overwrite_question(client, &response.node).await))?;
+        let (index, pruner) = (response.index, self.prune.then(new_pruner));
+        let copying = Box::pin(write_tree(client, settings, (present?, response), pruner.as_ref()));
+        let CopiedTree { keys, directories, findings } = until_interrupted(copying, pruner.as_ref()).await?;
         print_findings(&findings, self.prune, "index");
         let directories =
             format!("{directories} {}", if directories == 1 { "directory" } else { "directories" });
         outln!("copied {} and {directories}, as of index {index} of the source store", count(keys, "key"));
         print_removed_count(&findings)
     }
+}
+
+/// Returns a question if `source` has records of Muster, and machines use those of this store.
+async fn overwrite_question(client: &Client, source: &KeyNode) -> Option<&'static str> {
+    let is_record =
+        |node: &KeyNode| node.key.strip_prefix(ROOT).is_some_and(|it| it.is_empty() || it.starts_with('/'));
+    if !is_record(source) && !source.nodes.iter().any(is_record) {
+        return None;
+    }
+    let machines = client.get(MACHINES_DIR, &GetOptions::linearizable()).await.ok()?.node.nodes;
+    (!machines.is_empty())
+        .then_some("Overwrite the units and placements of this cluster with those of the source store?")
 }

@@ -6,6 +6,7 @@ use std::ops::RangeBounds;
 use std::os::unix::ffi::OsStringExt;
 use std::time::Duration;
 
+use crate::terminal::consent::Consent;
 use muster_proto::Bytes;
 
 use super::commands::{Flag, FlagType};
@@ -106,6 +107,10 @@ impl V3CommandArgs {
 
     pub fn is_flag_enabled(&self, name: &str) -> bool {
         go_text::parse_bool(self.string_flag_value(name)) == Ok(true)
+    }
+
+    pub(super) fn consent(&self) -> Consent {
+        Consent { yes: self.is_flag_enabled("yes") }
     }
 
     pub fn integer_flag_value(&self, name: &str) -> i64 {

@@ -3,12 +3,16 @@
 use std::cell::Cell;
 use std::time::Duration;
 
+use crate::terminal::consent::Consent;
+use crate::terminal::signals::SIGINT_STATUS;
 use muster_base::util::text::percent_decode;
 use muster_client::V3Client;
 use muster_client::copy::{
-    CopiedKeys, CopyError, CopyFindings, CopyOptions, Exposure, RangeMirror, copy_range, exposure_of_range,
+    CopiedKeys, CopyError, CopyFindings, CopyOptions, Exposure, Pruner, RangeMirror, copy_range,
+    exposure_of_range,
 };
 use muster_config::{ClientSettings, Credentials};
+use muster_daemon::signals::ShutdownSignals;
 use muster_proto::Bytes;
 
 use super::arguments::V3CommandArgs;
@@ -26,15 +30,19 @@ pub(super) async fn copy(args: &V3CommandArgs, context: &V3Context) -> Result<()
     }
     let mut source = settings_from_flags(args.string_flag_value("from"), args, "from-", context.style)?;
     source.request_timeout = context.settings.request_timeout;
+    if source.credentials.is_some() {
+        for (text, url) in args.string_flag_value("from").split(',').zip(&source.endpoints) {
+            muster_config::require_safe_password_transport(text, url)?;
+        }
+    }
     let copy = KeyCopy {
         source: &source,
         destination: &context.client,
         settings: &context.settings,
         prefix: &args.operand(0),
-        options: CopyOptions {
-            prunes: args.is_flag_enabled("prune"),
-            discards_history: args.is_flag_enabled("discard-history"),
-        },
+        prunes: args.is_flag_enabled("prune"),
+        discards_history: args.is_flag_enabled("discard-history"),
+        consent: args.consent(),
     };
     copy.run(context.is_json_required()).await
 }
@@ -46,27 +54,38 @@ pub(crate) struct KeyCopy<'a> {
     /// The settings of `destination`.
     pub settings: &'a ClientSettings,
     pub prefix: &'a [u8],
-    pub options: CopyOptions,
+    pub prunes: bool,
+    pub discards_history: bool,
+    pub consent: Consent,
 }
 
 impl KeyCopy<'_> {
     pub(crate) async fn run(&self, prints_json: bool) -> Result<(), Failure> {
         let (source, range) =
             (V3Client::new(&with_user_from_urls(self.source.clone()))?, prefix_range(self.prefix));
-        let copying = copy_range(&source, self.destination, self.settings, range.clone(), self.options);
-        let CopiedKeys { keys, leases, revision, findings } = Box::pin(copying).await?;
-        warn_of_exposure(
+        if self.prunes && self.prefix.last().is_some_and(|last| !b"/:".contains(last)) {
+            return Err(Failure::new(format!(
+                "as a v3 prefix, {0} also covers {0}-other; to prune, pass {0}/",
+                self.prefix.escape_ascii()
+            )));
+        }
+        self.consent.confirm(exposure_question(
             exposure_of_range(self.source, range.clone()).await,
-            exposure_of_range(self.settings, range).await,
-        );
-        print_findings(&findings, self.options.prunes, "revision");
+            exposure_of_range(self.settings, range.clone()).await,
+        ))?;
+        let pruner = self.prunes.then(new_pruner);
+        let options = CopyOptions { pruner: pruner.as_ref(), discards_history: self.discards_history };
+        let copying = Box::pin(copy_range(&source, self.destination, self.settings, range, options));
+        let CopiedKeys { keys, leases, revision, findings } =
+            until_interrupted(copying, pruner.as_ref()).await?;
+        print_findings(&findings, self.prunes, "revision");
         if leases > 0 {
             errln!(
                 "muster: restart the clients that wait for a lock or an election; some libraries would wait for ever"
             );
         }
         if prints_json {
-            let (extra, removed) = (findings.extra.len(), findings.removed.len());
+            let (extra, removed) = (findings.extra.len(), findings.removed);
             return print_json(&format!(
                 r#"{{"keys":{keys},"leases":{leases},"revision":{revision},"extra":{extra},"removed":{removed}}}"#
             ));
@@ -81,24 +100,43 @@ pub(crate) fn count(number: usize, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
-pub(crate) fn warn_of_exposure(source: Exposure, destination: Exposure) {
-    if destination > source {
-        errln!(
-            "muster: the source store protects these keys, but this store serves them to clients without credentials; \
-             users and roles are not copied, see `muster help security`"
-        );
+pub(crate) fn exposure_question(source: Exposure, destination: Exposure) -> Option<&'static str> {
+    (destination > source).then_some(
+        "The source store protects these keys, but this store serves them to clients without credentials, and users and \
+         roles are not copied; see `muster help security`. Copy them anyway?",
+    )
+}
+
+fn shown(key: &[u8]) -> String {
+    match std::str::from_utf8(key) {
+        Ok(text) if !text.contains(char::is_control) => text.to_string(),
+        _ => key.escape_ascii().to_string(),
+    }
+}
+
+pub(crate) fn new_pruner() -> Pruner {
+    Pruner::new(|key| errln!("muster: removed {}", shown(key)))
+}
+
+/// Runs `copying` until it ends, or until a signal has arrived and every removed key has been named.
+pub(crate) async fn until_interrupted<T>(
+    copying: impl Future<Output = Result<T, CopyError>>,
+    pruner: Option<&Pruner>,
+) -> Result<T, Failure> {
+    let Some(pruner) = pruner else { return Ok(copying.await?) };
+    let mut signals = ShutdownSignals::listen_with_hup_and_quit()?;
+    let interrupted = async {
+        signals.recv().await;
+        pruner.pause().await
+    };
+    tokio::select! {
+        copied = copying => Ok(copied?),
+        _ = interrupted => Err(Failure::with_code(SIGINT_STATUS, "interrupted; repeat the command to finish the copy")),
     }
 }
 
 /// `counter` is what the API calls the position of a store: `index` or `revision`.
 pub(crate) fn print_findings(findings: &CopyFindings, prunes: bool, counter: &str) {
-    let shown = |key: &[u8]| match std::str::from_utf8(key) {
-        Ok(text) if !text.contains(char::is_control) => text.to_string(),
-        _ => key.escape_ascii().to_string(),
-    };
-    for key in &findings.removed {
-        errln!("muster: removed {}", shown(key));
-    }
     let outcome =
         if prunes { "it stays, because it has changed or is not empty" } else { "--prune removes it" };
     for key in &findings.extra {
@@ -113,8 +151,8 @@ pub(crate) fn print_findings(findings: &CopyFindings, prunes: bool, counter: &st
 }
 
 pub(crate) fn print_removed_count(findings: &CopyFindings) -> Result<(), Failure> {
-    if !findings.removed.is_empty() {
-        outln!("removed {} that the source lacks", count(findings.removed.len(), "key"));
+    if findings.removed > 0 {
+        outln!("removed {} that the source lacks", count(findings.removed, "key"));
     }
     Ok(())
 }

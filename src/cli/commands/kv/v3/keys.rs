@@ -161,6 +161,11 @@ pub(super) async fn get(args: &V3CommandArgs, context: &V3Context) -> Result<(),
 
 pub(super) async fn delete(args: &V3CommandArgs, context: &V3Context) -> Result<(), Failure> {
     reject_surplus_operands(args, context)?;
+    if args.operands.len() == 2 && !context.is_etcdctl() && !args.is_flag_enabled("range") {
+        return Err(bad_arguments(
+            "two keys name a range: pass --range to delete it, or delete one key at a time",
+        ));
+    }
     let response = context.call(delete_request(args)?).await?;
     context.printer.print(
         &response,
