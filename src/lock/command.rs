@@ -15,7 +15,7 @@ use muster_systemd::notify;
 
 use crate::foreground::ForegroundGroup;
 use crate::unit_processes::other_processes;
-use crate::{HeldLock, LockLossReason, keep_alive};
+use crate::{HeldLock, keep_alive};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Time to wait for killed processes to disappear.
@@ -100,12 +100,7 @@ impl LockedCommand<'_> {
         notify::stopping();
         (self.notice)("the lock may be lost; terminating the command");
         group.signal(Signal::SIGTERM);
-        // Send SIGKILL immediately if the lock is already lost. Otherwise wait until only a third of the lock's TTL
-        // remains.
-        let kill_at = match loss {
-            LockLossReason::MayExpire => lock.refreshed_at() + lock.ttl() - stop_timeout,
-            LockLossReason::Lost => Instant::now(),
-        };
+        let kill_at = loss.kill_time(lock);
         // Reap the child concurrently: a zombie would keep the process group alive.
         let _ = tokio::join!(timeout_at(kill_at + REAP_TIMEOUT, child.wait()), group.wait_or_kill(kill_at));
         Ok(None)

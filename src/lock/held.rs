@@ -17,6 +17,16 @@ pub enum LockLossReason {
     Lost,
 }
 
+impl LockLossReason {
+    /// Returns the time for SIGKILL: now if the lock is lost, and otherwise when only a third of its TTL remains.
+    pub fn kill_time(self, lock: &impl HeldLock) -> Instant {
+        match self {
+            Self::MayExpire => lock.refreshed_at() + lock.ttl() - lock.ttl() / 3,
+            Self::Lost => Instant::now(),
+        }
+    }
+}
+
 /// A lock that this process holds, on either API.
 pub trait HeldLock {
     fn ttl(&self) -> Duration;

@@ -139,7 +139,12 @@ fn a_lock_that_ends_early_stops_and_awaits_the_children_of_its_command() {
         wait_for("the holder's exit", WAIT_LIMIT, || {
             holder.0.try_wait().is_ok_and(|status| status.is_some())
         });
-        assert_eq!(holder.output(), format!("{key}stopped\n"), "{cause}");
+        // A lock that is lost may have its next holder, so SIGKILL follows at once.
+        assert_eq!(
+            holder.output(),
+            format!("{key}{}", if cause == "signal" { "stopped\n" } else { "" }),
+            "{cause}"
+        );
     }
 }
 

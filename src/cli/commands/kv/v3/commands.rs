@@ -120,6 +120,8 @@ pub const CONNECTION_FLAGS: &[Flag] = &[
 
 const PREFIX_FLAG: Flag = bool_flag("prefix", "Select all keys that start with the key");
 const FROM_KEY_FLAG: Flag = bool_flag("from-key", "Select the key and all keys that sort after it");
+const YES_FLAG: Flag =
+    bool_flag("yes", "Answer yes to every question; without a terminal, the answer is otherwise no");
 const PREV_KV_FLAG: Flag = bool_flag("prev-kv", "Also print the previous keys and values");
 const CONSISTENCY_FLAG: Flag =
     string_flag("consistency", "l|s", "Linearizable (l), or from the member's own copy (s)");
@@ -206,13 +208,15 @@ const COPY_FLAGS: &[Flag] = &[
         "discard-history",
         "Raise the revision above the source's even if other keys lose their history by that",
     ),
+    YES_FLAG,
 ];
 const LOCK_FLAGS: &[Flag] = &[
     integer_flag("ttl", "Seconds after which the lock of a dead client is released").with_default("10"),
     bool_flag(
         "guarded",
-        "End COMMAND through a systemd unit before the lock is lost; otherwise it may outlive the lock",
+        "Fail unless a systemd unit can end COMMAND if this process is killed [default: use one if possible]",
     ),
+    bool_flag("unguarded", "Use no systemd unit; if this process is killed, COMMAND outlives the lock"),
     // Set in the unit that guards the command.
     bool_flag("inside", ""),
 ];
@@ -261,7 +265,7 @@ pub const COMMANDS: &[CommandSpec] = &[
     command("put", "KEY [VALUE]", "Write a key; without VALUE, read the value from standard input", PUT_FLAGS),
     command("get", "KEY [RANGE_END]", "Print a key or a range of keys", GET_FLAGS),
     command("del", "KEY [RANGE_END]", "Delete a key or a range of keys",
-        &[PREFIX_FLAG, FROM_KEY_FLAG, PREV_KV_FLAG, bool_flag("range", "Ignored: a range is deleted without delay")]),
+        &[PREFIX_FLAG, FROM_KEY_FLAG, PREV_KV_FLAG, bool_flag("range", "Delete all keys from KEY up to RANGE_END; etcdctl does so without this flag")]),
     command("txn", "", "Run a transaction that is read from standard input",
         &[bool_flag("interactive", "Prompt for each part").short('i')]),
     command("watch", "KEY [RANGE_END] [-- COMMAND...]", "Print changes, and run COMMAND for each", WATCH_FLAGS),
@@ -295,7 +299,7 @@ pub const COMMANDS: &[CommandSpec] = &[
     command("snapshot save", "FILE", "Save a snapshot of one endpoint", &[]),
     SNAPSHOT_STATUS,
     SNAPSHOT_RESTORE,
-    command("auth enable", "", "Turn authentication on", &[]),
+    command("auth enable", "", "Turn authentication on", &[YES_FLAG]),
     command("auth disable", "", "Turn authentication off", &[]),
     command("auth status", "", "Print whether authentication is on", &[]),
     command("user add", "NAME[:PASSWORD]", "Create a user", USER_ADD_FLAGS),

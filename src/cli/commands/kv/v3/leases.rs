@@ -162,7 +162,7 @@ pub(super) async fn keep_alive(args: &V3CommandArgs, context: &V3Context) -> Res
     if context.printer.has_format(OutputFormat::Simple) {
         outln!("lease {} expired or revoked.", format_lease_id(id));
     }
-    Ok(())
+    if context.is_etcdctl() { Ok(()) } else { Err(Failure::new("")) }
 }
 
 /// Keeps renewing a lease whose TTL of `ttl` seconds began at `sent_at`. Returns when the lease is gone, or when it may

@@ -1,8 +1,8 @@
-//! Runs the command of `lock`. With `--guarded`, it gets the protection of `muster lock`: a systemd unit that ends it before
-//! the lease can expire.
+//! Runs the command of `lock`, with the protection of `muster lock`: it is ended before the lease can expire. A systemd unit
+//! does that even if this process is killed.
 
 use std::ffi::OsString;
-use std::pin::pin;
+use std::io::IsTerminal;
 use std::process::ExitStatus;
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use muster_client::V3Client;
 use muster_client::grpc::NO_TIMEOUT;
 use muster_daemon::signals::ShutdownSignals;
-use muster_lock::{HeldLock, LockMissingError, LockedCommand, same_surroundings, transient_unit};
+use muster_lock::{HeldLock, LockMissingError, LockedCommand, keep_alive, same_surroundings, transient_unit};
 use muster_proto::{
     Bytes, LeaseGrantResponse, LeaseKeepAliveRequest, RangeRequest, RangeResponse, WatchCreateRequest,
     WatchFilter,
@@ -24,7 +24,7 @@ use muster_systemd::notify;
 use super::arguments::{V3CommandArgs, bytes_to_os_string, lossy_text};
 use super::context::{V3Context, header_revision};
 use super::output::bad_arguments;
-use super::process_tree::ProcessTree;
+use super::process_tree::{ProcessTree, reap_orphans};
 use super::watch::describe_exit;
 use crate::failure::propagate_exit_status;
 use crate::terminal::say::print_notice;
@@ -40,7 +40,7 @@ pub(super) fn lock_ttl(args: &V3CommandArgs) -> i64 {
     Some(args.integer_flag_value("ttl")).filter(|ttl| *ttl > 0).unwrap_or(DEFAULT_TTL_SECONDS)
 }
 
-/// If the command line is a `lock --guarded`, runs it again in a transient unit and returns its outcome.
+/// If the command line is a `lock` whose command can have a transient unit, runs it again in one and returns its outcome.
 /// Call this before anything prompts for a password. `is_direct` says that the store is reached without ssh, whose agent
 /// a unit cannot use.
 pub fn run_in_unit(
@@ -48,13 +48,20 @@ pub fn run_in_unit(
     args: &V3CommandArgs,
     is_direct: impl FnOnce() -> bool,
 ) -> Option<Result<(), Failure>> {
-    if path != "lock" || !args.is_flag_enabled("guarded") || args.is_flag_enabled("inside") {
+    let [is_required, is_refused] = ["guarded", "unguarded"].map(|flag| args.is_flag_enabled(flag));
+    if path != "lock" || args.is_flag_enabled("inside") {
         return None;
+    } else if is_required && is_refused {
+        return Some(Err(bad_arguments("--guarded and --unguarded exclude each other")));
+    } else if is_refused || args.operands.len() < 2 {
+        return is_required.then(|| Err(bad_arguments("--guarded needs a command")));
     }
-    if args.operands.len() < 2 {
-        return Some(Err(bad_arguments("--guarded needs a command")));
-    }
-    let Some(settings) = same_surroundings().filter(|_| is_direct()) else {
+    // A unit has no controlling terminal.
+    let is_wanted = is_required || !std::io::stdin().is_terminal();
+    let Some(settings) = same_surroundings().filter(|_| is_wanted && is_direct()) else {
+        if !is_required {
+            return None;
+        }
         return Some(Err(Failure::new(
             "--guarded needs root on a machine of the cluster that runs systemd, outside any sandbox, and no open files \
              besides the standard streams",
@@ -73,17 +80,7 @@ pub(super) async fn run_guarded(
     (lease, held): (&LeaseGrantResponse, &RangeResponse),
     signals: &mut ShutdownSignals,
 ) -> Result<(), Failure> {
-    let refreshed_at = Instant::now();
-    if context.call(LeaseKeepAliveRequest { id: lease.id }).await?.ttl <= 0 {
-        return Err(Failure::new(SESSION_EXPIRED_MESSAGE));
-    }
-    let mut lock = LeasedLock {
-        client: context.client.clone(),
-        key: held.kvs.first().map(|pair| pair.key.clone()).unwrap_or_default(),
-        lease: lease.id,
-        ttl: Duration::from_secs(lease.ttl.unsigned_abs()).min(NO_TIMEOUT),
-        refreshed_at,
-    };
+    let mut lock = LeasedLock::renew(context, lease, held).await?;
     notify::ready();
     let argv = Vec::from_iter(command.iter().map(|operand| bytes_to_os_string(operand)));
     let command = LockedCommand { variables: lock_variables(held), argv: &argv, notice: print_notice };
@@ -100,6 +97,26 @@ struct LeasedLock {
     lease: i64,
     ttl: Duration,
     refreshed_at: Instant,
+}
+
+impl LeasedLock {
+    async fn renew(
+        context: &V3Context,
+        lease: &LeaseGrantResponse,
+        held: &RangeResponse,
+    ) -> Result<Self, Failure> {
+        let refreshed_at = Instant::now();
+        if context.call(LeaseKeepAliveRequest { id: lease.id }).await?.ttl <= 0 {
+            return Err(Failure::new(SESSION_EXPIRED_MESSAGE));
+        }
+        Ok(Self {
+            client: context.client.clone(),
+            key: held.kvs.first().map(|pair| pair.key.clone()).unwrap_or_default(),
+            lease: lease.id,
+            ttl: Duration::from_secs(lease.ttl.unsigned_abs()).min(NO_TIMEOUT),
+            refreshed_at,
+        })
+    }
 }
 
 impl HeldLock for LeasedLock {
@@ -148,49 +165,45 @@ async fn wait_for_deletion(client: &V3Client, key: &Bytes) {
     }
 }
 
-/// Runs `command` without a systemd unit. Terminates and awaits all its processes if the lock is lost or this process receives SIGTERM.
-/// Kills those that outlast the lock by `stop_time`.
+/// Runs `command` without a systemd unit. Terminates and awaits all its processes if the lock may be lost or this process
+/// receives SIGTERM.
 pub(super) async fn run_unguarded(
     context: &V3Context,
     command: &[Bytes],
-    held: &RangeResponse,
-    stop_time: Duration,
+    (lease, held): (&LeaseGrantResponse, &RangeResponse),
     signals: &mut ShutdownSignals,
-    mut lost: impl Future<Output = Failure> + Unpin,
 ) -> Result<(), Failure> {
-    let key = held.kvs.first().map(|pair| pair.key.clone()).unwrap_or_default();
+    let mut lock = LeasedLock::renew(context, lease, held).await?;
     let mut processes = ProcessTree::new();
     let mut child = tokio::process::Command::new(bytes_to_os_string(&command[0]))
         .args(command[1..].iter().map(|operand| bytes_to_os_string(operand)))
         .envs(lock_variables(held))
         .spawn()
         .map_err(|error| Failure::new(format!("cannot run {}: {error}", lossy_text(&command[0]))))?;
-    let (mut failure, mut stop_signal) = (None, Signal::SIGTERM);
-    // The time begins with the first poll, which follows the loss.
-    let mut overdue = pin!(async { tokio::time::sleep(stop_time).await });
-    let mut deleted = Box::pin(wait_for_deletion(&context.client, &key));
+    let main = child.id().and_then(|id| i32::try_from(id).ok()).map(Pid::from_raw);
+    let (mut kill_at, mut is_lost) = (None, false);
     let status = loop {
         let exited = async {
             let status = child.wait().await;
             processes.wait_if_terminated().await;
             status
         };
+        let mut stop_signal = Signal::SIGTERM;
         tokio::select! {
             status = exited => break status?,
-            () = &mut deleted, if failure.is_none() => failure = Some(Failure::new(SESSION_EXPIRED_MESSAGE)),
-            reason = &mut lost, if failure.is_none() => failure = Some(reason),
-            () = &mut overdue, if failure.is_some() && stop_signal != Signal::SIGKILL => stop_signal = Signal::SIGKILL,
+            loss = keep_alive(&mut lock, || reap_orphans(main)), if !is_lost => {
+                print_notice("the lock may be lost; terminating the command");
+                (kill_at, is_lost) = (Some(loss.kill_time(&lock)), true);
+            }
+            () = tokio::time::sleep_until(kill_at.unwrap_or_else(Instant::now)), if kill_at.is_some() => {
+                (kill_at, stop_signal) = (None, Signal::SIGKILL);
+            }
             // Do not forward SIGINT, because the terminal already sends it to the child.
-            signal = signals.recv() => if signal == Signal::SIGINT { continue },
+            signal = signals.recv() => if signal == Signal::SIGINT || is_lost { continue },
         }
-        processes.terminate(child.id().and_then(|id| i32::try_from(id).ok()).map(Pid::from_raw), stop_signal);
+        processes.terminate(child.id().and(main), stop_signal);
     };
-    if failure.is_some() {
-        print_notice(
-            "the lock was lost before the command had ended, so it may have run beside the next holder; --guarded prevents that",
-        );
-    }
-    failure.map_or_else(|| propagate_status(context, status), Err)
+    if is_lost { Err(Failure::new(SESSION_EXPIRED_MESSAGE)) } else { propagate_status(context, status) }
 }
 
 fn lock_variables(held: &RangeResponse) -> [(&'static str, OsString); 2] {

@@ -3,7 +3,6 @@
 //! Each contender creates the key `NAME/LEASE`, attached to its lease. The key with the lowest create revision wins.
 
 use std::pin::pin;
-use std::time::Duration;
 
 use tokio::time::Instant;
 
@@ -75,8 +74,7 @@ async fn acquire_and_hold_lock(
             return Box::pin(run_guarded(context, command, (&lease, &held), &mut signals)).await;
         }
         if !command.is_empty() {
-            let stop_time = Duration::from_secs(lease.ttl.unsigned_abs()) / 3;
-            return run_unguarded(context, command, &held, stop_time, &mut signals, &mut lost).await;
+            return Box::pin(run_unguarded(context, command, (&lease, &held), &mut signals)).await;
         }
         print_range(context.printer, &held)?;
         tokio::select! {

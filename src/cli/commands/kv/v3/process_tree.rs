@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::{Id, WaitPidFlag, waitid, waitpid};
 use nix::unistd::Pid;
 use rustix::process::{getpid, set_child_subreaper};
 
@@ -22,6 +23,8 @@ pub(super) struct ProcessTree {
 impl ProcessTree {
     /// Must be called before the command starts.
     pub(super) fn new() -> Self {
+        // Adopt the processes that detach. If this fails, only those that still have their parent are found.
+        let _ = set_child_subreaper(Some(getpid()));
         Self {
             unrelated: children(&live_processes(), Pid::this()).collect(),
             signal: Signal::SIGTERM,
@@ -31,8 +34,6 @@ impl ProcessTree {
 
     /// Sends `signal` to all processes of the command. `child` gets it even if `/proc` is not mounted.
     pub(super) fn terminate(&mut self, child: Option<Pid>, signal: Signal) {
-        // Adopt the processes whose parents exit from now on. If this fails, they are signalled but not awaited.
-        let _ = set_child_subreaper(Some(getpid()));
         let processes = live_processes();
         let mut roots = self.roots(&processes);
         roots.extend(child);
@@ -68,6 +69,15 @@ impl ProcessTree {
                 pending.extend(children(processes, pid));
             }
         }
+    }
+}
+
+/// Collects the statuses of the adopted processes that have exited. That of `main` is left to its own waiter.
+pub(super) fn reap_orphans(main: Option<Pid>) {
+    let peek = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
+    while let Some(pid) = waitid(Id::All, peek).ok().and_then(|it| it.pid()).filter(|pid| Some(*pid) != main)
+    {
+        let _ = waitpid(pid, Some(WaitPidFlag::WNOHANG));
     }
 }
 
