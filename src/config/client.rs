@@ -137,10 +137,32 @@ impl TryFrom<ClientFragment> for ClientSettings {
                 Some(Credentials { username, password })
             }
         };
+        for (text, url) in texts.iter().zip(&endpoints).filter(|_| fragment.insecure != Some(true)) {
+            if credentials.is_some() || url.password().is_some() {
+                require_safe_password_transport(text, url)?;
+            }
+        }
         let tls = fragment.tls.unwrap_or_default().try_into()?;
         let api = fragment.api.unwrap_or_default();
         Ok(Self { endpoints, api, request_timeout, credentials, on_behalf_of: None, tls, proxy: None })
     }
+}
+
+/// Fails if a password would leave this computer in clear, although the user has not written `http://` in `text`.
+pub fn require_safe_password_transport(text: &str, endpoint: &Url) -> Result<(), ConfigError> {
+    let is_loopback = match endpoint.host() {
+        Some(url::Host::Ipv4(address)) => address.is_loopback(),
+        Some(url::Host::Ipv6(address)) => address.is_loopback(),
+        host => host == Some(url::Host::Domain("localhost")),
+    };
+    if text.contains("://") || endpoint.scheme() == "https" || is_loopback {
+        return Ok(());
+    }
+    let address = host_and_port(text.trim());
+    let problem = format!(
+        "the password would travel to {address} in clear; write https://{address}, or http://{address} to accept that"
+    );
+    Err(ConfigError::for_key("client", "endpoints", problem))
 }
 
 fn read_password_file(file: &Path) -> Result<String, ConfigError> {
@@ -259,5 +281,20 @@ mod tests {
         std::fs::write(&file, "from a file\nand more\n").unwrap();
         let password = |given| settings(given).unwrap().credentials.unwrap().password;
         assert_eq!((password(None), password(Some("given"))), ("from a file".into(), "given".into()));
+    }
+
+    #[test]
+    fn a_password_leaves_the_computer_in_clear_only_for_a_written_scheme() {
+        let is_accepted = |endpoint: &str, username: Option<&str>| {
+            let (endpoints, username) = (Some(vec![endpoint.into()]), username.map(String::from));
+            ClientSettings::try_from(ClientFragment { endpoints, username, ..Default::default() }).is_ok()
+        };
+        for endpoint in ["127.0.0.2:1", "[::1]:1", "localhost", "http://192.0.2.1:1", "https://store"] {
+            assert!(is_accepted(endpoint, Some("ann")), "{endpoint}");
+        }
+        for endpoint in ["192.0.2.1:1", "store", "[2001:db8::1]:1"] {
+            assert!(!is_accepted(endpoint, Some("ann")) && is_accepted(endpoint, None), "{endpoint}");
+        }
+        assert!(!is_accepted("ann:secret@192.0.2.1:1", None));
     }
 }

@@ -33,7 +33,7 @@ pub use agent::{
     AgentFragment, AgentSettings, CONTAINER_DNS_ADDRESS, DEFAULT_AGENT_RUN_DIRECTORY,
     DEFAULT_AGENT_STATE_DIRECTORY,
 };
-pub use client::{ClientApi, ClientFragment, ClientSettings, Credentials};
+pub use client::{ClientApi, ClientFragment, ClientSettings, Credentials, require_safe_password_transport};
 pub use declare::{EtcdFlagValueKind, SettingDeclaration};
 pub use dns::{DnsFragment, DnsSettings, MACHINE_RESOLVER_ADDRESS};
 pub use duration::HumanDuration;

@@ -133,6 +133,7 @@ impl EnrolledCluster {
         for (i, machine) in self.machines.iter().enumerate() {
             let id = &machine.id;
             let admitted = AdmissionRecord {
+                used: None,
                 common_names: vec![
                     builtin_roles::machine_user_name(id),
                     builtin_roles::store_user_name(id),

@@ -336,6 +336,7 @@ async fn rotation_waits_for_absent_machines_and_users_unless_skipped() {
         let machine = machine.map(|id| id.parse().expect("an id"));
         let names = vec![name];
         let admitted = AdmissionRecord {
+            used: None,
             common_names: names,
             keys: None,
             machine,

@@ -179,13 +179,15 @@ fn v2_routes_are_no_way_around_v3_auth() {
         ("POST", "/v2/members"),
         ("PUT", "/v2/auth/users/root"),
         ("PUT", "/v2/auth/enable"),
+        ("PUT", "/v2/keys/muster/units/a.service"),
+        ("GET", "/v2/keys/"),
     ] {
         for client in [server.clone(), server.with(&["-u", "ann:a"]), server.with(&["-u", "root:wrong"])] {
             assert_eq!(client.status(method, path), "401", "{path}");
         }
         assert_ne!(server.with(&["-u", "root:r"]).status(method, path), "401", "{path}");
     }
-    assert_eq!(server.status("PUT", "/v2/keys/open"), "201");
+
     let ann = server.login("ann", "a");
     for route in ["maintenance/snapshot", "cluster/member/add", "maintenance/transfer-leadership"] {
         assert_eq!(ann.error(route, json!({})), DENIED, "{route}");

@@ -8,6 +8,7 @@ use hyper::StatusCode;
 
 use muster_base::clock::wall_time;
 use muster_client::{Client, Mirror};
+use muster_model::records::certificate::MIN_VALIDITY_SECONDS;
 use muster_model::records::certificate::{REVOCATIONS_DIR, revocation_key};
 use muster_trust::Certificate;
 use muster_trust::authority::TrustedAuthorities;
@@ -39,7 +40,16 @@ impl CertificateChecker {
     /// Returns status 403 if the certificate has expired, is revoked or comes from a CA that was replaced. Returns
     /// status 503 if the CA file or the revocation list is unavailable.
     pub(super) async fn verify(&self, certificate: &Certificate) -> Result<(), AgentApiError> {
-        if certificate.admission_id().is_some() {
+        if let Some(admission) = certificate.admission_id() {
+            // A client of the metrics may never connect to the store.
+            if certificate.not_after.saturating_sub(wall_time().as_second())
+                < MIN_VALIDITY_SECONDS.cast_signed()
+            {
+                let client = self.client.clone();
+                muster_base::process::spawn(async move {
+                    client.report_certificate_use(admission.as_str()).await
+                });
+            }
             let mut revocations = self.revocations().clone();
             let loaded = async {
                 while revocations.read(|_| ()).is_none() {

@@ -44,6 +44,13 @@ pub(super) struct StoreClients {
     caller_clients: Mutex<VecDeque<(CallerIdentity, Client)>>,
 }
 
+/// The records from which an answer is made.
+#[derive(Clone, Copy)]
+pub(super) enum ReadScope<'a> {
+    Unit(&'a UnitName),
+    Directory(&'a str),
+}
+
 /// The units about which a caller may ask who can only read their records.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ReaderAccess {
@@ -74,7 +81,7 @@ impl StoreClients {
     /// 1. the request's user name and password,
     /// 2. the local `muster` CLI's credentials, for requests over the Unix socket,
     /// 3. the common name in the caller's certificate, for writes,
-    /// 4. this machine's own identity.
+    /// 4. this machine's own identity; a read then needs [`Self::authorize_read`].
     ///
     /// # Errors
     /// The caller's certificate is no longer valid, or the store is unreachable.
@@ -97,6 +104,40 @@ impl StoreClients {
             return Ok(self.for_caller(CallerIdentity::Certificate(name.clone()))?);
         }
         Ok(if name == ROOT { self.cli_client.clone() } else { self.machine_client.clone() })
+    }
+
+    /// Checks that the store would let the caller read what an answer is made from. The store itself checks a password, and
+    /// the socket is root's.
+    pub(super) async fn authorize_read(
+        &self,
+        request: &Request<Bytes>,
+        scope: ReadScope<'_>,
+    ) -> Result<(), AgentApiError> {
+        let Some(HttpPeer::Network(certificate)) = request.extensions().get::<HttpPeer>() else {
+            return Ok(());
+        };
+        let name = certificate.as_ref().and_then(|it| it.common_name.as_deref()).unwrap_or("nobody");
+        let (client, name) = match parse_basic_credentials(request) {
+            Some(credentials) => {
+                (self.for_caller(CallerIdentity::Password(credentials.clone()))?, credentials.username)
+            }
+            None => (self.machine_client.clone(), name.into()),
+        };
+        let rights = match scope {
+            ReadScope::Unit(unit) => client.user_permissions_on_unit(&name, unit).await?,
+            ReadScope::Directory(directory) => client.user_permissions_below(&name, directory).await?,
+        };
+        let is_allowed = match rights {
+            Some(rights) => rights.read,
+            // etcd cannot report a user's rights.
+            None => {
+                parse_basic_credentials(request).is_some()
+                    || name == ROOT
+                    || !self.machine_client.is_auth_enabled().await?
+            }
+        };
+        let reason = || format!("{name} may not read this; the role viewer allows it");
+        if is_allowed { Ok(()) } else { Err(AgentApiError::new(StatusCode::FORBIDDEN, reason())) }
     }
 
     /// Checks that the API caller may read the logs of `units`. A caller with write permission may read the logs of both
@@ -236,8 +277,6 @@ pub(super) fn client_certificate(request: &Request<Bytes>) -> Option<&Arc<Certif
     }
 }
 
-/// Checks that `unit` is a cluster unit, by reading its record from the store. Fails if there is no record or if
-/// `client` may not read it.
 /// Parses HTTP Basic credentials (RFC 7617).
 fn parse_basic_credentials(request: &Request<Bytes>) -> Option<Credentials> {
     let value = request.headers().get(AUTHORIZATION)?.to_str().ok()?;

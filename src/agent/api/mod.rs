@@ -24,13 +24,14 @@ use muster_base::ids::MachineId;
 use muster_client::{Client, ClientError};
 use muster_config::ClientSettings;
 use muster_daemon::http::{self, HttpBody, HttpServer};
+use muster_model::MACHINES_DIR;
 use muster_model::package_history::PATCH_HISTORY_ROUTE;
 use muster_model::records::run::{MAX_RUN_INPUT_BYTES, RUN_INPUT_ROUTE};
 
 use crate::AgentMetrics;
 use crate::presence::facts;
 use crate::units::files::AgentFiles;
-use clients::StoreClients;
+use clients::{ReadScope, StoreClients};
 use fleet::ListCache;
 use problem_metrics::ProblemMetrics;
 
@@ -152,10 +153,13 @@ impl AgentApi {
         outcome.err().filter(|api_error| api_error.status == StatusCode::FORBIDDEN).map(|it| it.response())
     }
 
-    /// Responds with this machine's current CPU and memory use. The access check is the same as for `/metrics`.
+    /// Responds with this machine's current CPU and memory use.
     async fn usage_response(&self, request: &Request<Bytes>) -> Response<String> {
         if let Some(rejection) = self.reject_invalid_certificate(request).await {
             return rejection;
+        }
+        if let Err(error) = self.clients.authorize_read(request, ReadScope::Directory(MACHINES_DIR)).await {
+            return error.response();
         }
         match facts::measure_usage().await {
             Some(usage) => http::json_response(StatusCode::OK, &serde_json::json!(usage)),

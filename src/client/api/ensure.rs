@@ -16,6 +16,9 @@ const MAX_ATTEMPTS: u32 = 8;
 /// 72 bytes.
 const RANDOM_PASSWORD_BYTES: usize = 32;
 
+/// The route for rights needs the name of a unit.
+const ANY_UNIT: &str = "muster-agent.service";
+
 impl Client {
     /// Returns the permissions that `user` has on `unit`. Returns `None` if the store is etcd, which does not serve
     /// `/muster/v1/rights`.
@@ -24,13 +27,28 @@ impl Client {
         user: &str,
         unit: &UnitName,
     ) -> Result<Option<UnitPermissions>, ClientError> {
+        self.ask_rights(&[("user", user), ("unit", unit.as_str())]).await
+    }
+
+    /// Like [`Self::user_permissions_on_unit`], for all keys below `directory`. Release 0.4 answers for any one unit.
+    pub async fn user_permissions_below(
+        &self,
+        user: &str,
+        directory: &str,
+    ) -> Result<Option<UnitPermissions>, ClientError> {
+        self.ask_rights(&[("user", user), ("unit", ANY_UNIT), ("below", directory)]).await
+    }
+
+    /// Tells the store that a certificate of `admission` is still in use.
+    pub async fn report_certificate_use(&self, admission: &str) -> Result<(), ClientError> {
+        self.ask_rights(&[("user", ""), ("unit", ANY_UNIT), ("uses", admission)]).await.map(drop)
+    }
+
+    async fn ask_rights(&self, parameters: &[(&str, &str)]) -> Result<Option<UnitPermissions>, ClientError> {
         if self.v3_backend.is_some() {
             return Ok(None);
         }
-        let query = form_urlencoded::Serializer::new(String::new())
-            .append_pair("user", user)
-            .append_pair("unit", unit.as_str())
-            .finish();
+        let query = form_urlencoded::Serializer::new(String::new()).extend_pairs(parameters).finish();
         let (reply, endpoint) = self
             .send_idempotent(&EndpointRequest { query, ..EndpointRequest::get("/muster/v1/rights") })
             .await?;
@@ -49,6 +67,24 @@ impl Client {
             }
         }
         Ok(changed)
+    }
+
+    /// Creates the role `guest` without permissions, or takes from it those that cover Muster's keys. The store would
+    /// otherwise give it full access, as etcd does.
+    pub async fn close_muster_to_guests(&self) -> Result<(), ClientError> {
+        let mut guest = builtin_roles::guest_role();
+        if self.roles().await?.contains(&guest.name) {
+            let is_outside = |pattern: &String| {
+                let (prefix, root) = (pattern.split('*').next().unwrap_or_default(), muster_model::ROOT);
+                !(pattern.contains('*') && root.starts_with(prefix)
+                    || prefix == root
+                    || prefix.starts_with(&format!("{root}/")))
+            };
+            let granted = self.role(&guest.name).await?.permissions;
+            guest.permissions.read = granted.read.into_iter().filter(is_outside).collect();
+            guest.permissions.write = granted.write.into_iter().filter(is_outside).collect();
+        }
+        self.ensure_role(&guest).await.map(drop)
     }
 
     /// Ensures that a machine's role and user exist. The user authenticates by certificate and has a random password.

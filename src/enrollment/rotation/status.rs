@@ -233,6 +233,7 @@ mod tests {
 
     fn admission_record(names: &[&str], machine: Option<&str>, since: &str) -> AdmissionRecord {
         AdmissionRecord {
+            used: None,
             common_names: names.iter().map(|name| name.to_string()).collect(),
             keys: None,
             machine: machine.map(|id| id.parse().unwrap()),

@@ -72,11 +72,14 @@ pub struct AdmissionRecord {
     #[serde(default, skip_serializing_if = "CaFingerprints::is_empty")]
     #[serde(rename = "holds")]
     pub ca_state: CaFingerprints,
+    /// Last known use of a user's certificate since that became overdue.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub used: Option<RecordTime>,
 }
 
 /// Remaining validity below which a certificate of the cluster's CA is overdue: a quarter of its 30 days, as in `muster
 /// doctor`. Agents renew at half.
-const MIN_VALIDITY_SECONDS: u64 = 30 * 24 * 60 * 60 / 4;
+pub const MIN_VALIDITY_SECONDS: u64 = 30 * 24 * 60 * 60 / 4;
 
 /// Returns the machines whose certificates are overdue for renewal. `admissions` must not be revoked.
 pub fn overdue_admissions<'a>(
@@ -90,6 +93,19 @@ pub fn overdue_admissions<'a>(
         by_expiry.into_iter().filter_map(|record| Some((record.machine.as_ref()?, record))).collect_map();
     latest.retain(|_, record| now.age_seconds(record.expires_at.into()) < MIN_VALIDITY_SECONDS);
     latest
+}
+
+/// Returns the users' certificates that are about to expire, and were used after the newest one of their name was issued.
+pub fn overdue_user_admissions<'a>(
+    admissions: &[&'a AdmissionRecord],
+    now: RecordTime,
+) -> Vec<&'a AdmissionRecord> {
+    let is_in_use = |record: &&AdmissionRecord| {
+        let mut namesakes = admissions.iter().filter(|other| other.common_names == record.common_names);
+        record.is_overdue_for_user(now)
+            && record.used.is_some_and(|used| namesakes.all(|other| other.since <= used))
+    };
+    admissions.iter().copied().filter(is_in_use).collect()
 }
 
 /// Public keys for which certificates were issued.
@@ -106,6 +122,10 @@ pub struct CertifiedPublicKeys {
 }
 
 impl AdmissionRecord {
+    pub fn is_overdue_for_user(&self, now: RecordTime) -> bool {
+        self.machine.is_none() && now.age_seconds(self.expires_at.into()) < MIN_VALIDITY_SECONDS
+    }
+
     /// Returns whether this record lists a certificate with the common name `name` and the public key `key`.
     ///
     /// Returns `None` if the record cannot tell: it does not list `name`, but its machine or user could legitimately

@@ -1,12 +1,14 @@
 //! Problems of machines, their certificates and their disks.
 
+use std::collections::BTreeMap;
+
 use jiff::Timestamp;
 
 use muster_base::ids::MachineId;
 use muster_base::util::text::shell_word;
 use muster_cluster::ClusterView;
 use muster_model::RecordTime;
-use muster_model::records::certificate::overdue_admissions;
+use muster_model::records::certificate::{AdmissionRecord, overdue_admissions, overdue_user_admissions};
 use muster_model::records::machine::{DiskResource, DiskShortage, MachineInfo};
 use muster_model::records::reboot::{RebootPhase, RebootRecord};
 use muster_model::records::timer_run::backup_timer;
@@ -116,7 +118,7 @@ fn lost_backup_problem(view: &ClusterView) -> Option<Problem> {
     let is_in_cluster = |id| view.machines.contains_key(id) || view.absent_machines.contains_key(id);
     let id = takers().next().filter(|_| !takers().any(is_in_cluster))?;
     let text = format!("no machine takes daily backups since {} has left", id.short());
-    let command = "systemctl enable --now muster-backup.timer && systemctl start muster-backup";
+    let command = "systemctl start muster-backup.timer muster-backup.service";
     Some(Problem::new("backup".to_string(), ProblemKind::JobFailed, ProblemSubject::Cluster, text, command))
 }
 
@@ -178,7 +180,8 @@ fn no_machines_problem(view: &ClusterView) -> Option<Problem> {
 fn certificate_problems(view: &ClusterView, now: Timestamp) -> Vec<Problem> {
     let (snapshot, now) = (&view.snapshot, RecordTime::new(now));
     let admissions = snapshot.admissions.all_valid().filter(|(id, _)| snapshot.revocations.row(id).is_none());
-    let overdue = overdue_admissions(admissions.map(|(_, record)| record), now).into_iter();
+    let admissions = Vec::from_iter(admissions.map(|(_, record)| record));
+    let overdue = overdue_admissions(admissions.iter().copied(), now).into_iter();
     let expiries =
         overdue.filter(|(id, _)| view.machines.contains_key(*id)).map(|(id, record)| (id, record.expires_at));
     let problem = |(id, expiry): (&MachineId, RecordTime)| {
@@ -187,7 +190,21 @@ fn certificate_problems(view: &ClusterView, now: Timestamp) -> Vec<Problem> {
         let (subject, command) = (ProblemSubject::Machine(id.clone()), command_on(name, "muster cert renew"));
         Problem::new(format!("certificate/{id}"), ProblemKind::CertificateOverdue, subject, text, command)
     };
-    expiries.map(problem).collect()
+    let of_user = |record: &AdmissionRecord| {
+        let (name, expiry) = (record.common_names.join(", "), record.expires_at);
+        let verb = if expiry <= now { "expired" } else { "expires" };
+        let text = format!(
+            "the certificate of the user {name} is in use and {verb} at {expiry}; issue and install a new one"
+        );
+        let (id, command) =
+            (format!("certificate/user/{name}"), format!("muster user cert {}", shell_word(&name)));
+        (
+            id.clone(),
+            Problem::new(id, ProblemKind::CertificateOverdue, ProblemSubject::Cluster, text, command),
+        )
+    };
+    let of_users = BTreeMap::from_iter(overdue_user_admissions(&admissions, now).into_iter().map(of_user));
+    expiries.map(problem).chain(of_users.into_values()).collect()
 }
 
 fn disk_problem(info: &MachineInfo, id: &MachineId, shortage: &DiskShortage) -> Problem {

@@ -15,6 +15,7 @@ use muster_base::clock;
 use muster_keyspace::OperationCount;
 use muster_keyspace::auth::{AuthState, KeyAccess, PasswordHash, Principal};
 use muster_model::builtin_roles::ON_BEHALF_OF_HEADER;
+use muster_trust::Certificate;
 
 use super::HandlerContext;
 use super::head::RequestHead;
@@ -51,15 +52,7 @@ async fn authorize_root(
     head: RequestHead<'_>,
     required: RequiredAccess,
 ) -> Result<(), Response> {
-    let is_allowed = match Authorization::new(&api.store, head, required).authorize().await {
-        Ok(authorization) if authorization.is_auth_enabled() => true,
-        Ok(_) => {
-            let certificate = head.connection.certificate.as_deref();
-            Box::pin(api.store.require_v3_root(head.headers, certificate)).await.is_ok()
-        }
-        Err(AccessDenied) => false,
-    };
-    if is_allowed {
+    if Authorization::new(&api.store, head, required).authorize().await.is_ok() {
         return Ok(());
     }
     Err(message_response(warp::http::StatusCode::UNAUTHORIZED, b"Insufficient credentials"))
@@ -156,6 +149,8 @@ struct Requester {
     credentials: RequestCredentials,
     /// User that the client wants to act as. Only a client with the root role may act as another user.
     on_behalf_of: Option<String>,
+    /// The request's headers and certificate, if only v3 auth was enabled when it arrived.
+    for_v3: Option<(HeaderMap, Option<Arc<Certificate>>)>,
 }
 
 /// Authorization for one operation, which can be rechecked when users or roles change.
@@ -182,7 +177,9 @@ impl Authorization {
         let certificate_expired =
             certificate.is_some_and(|certificate| certificate.is_expired(clock::wall_time().as_second()));
         let (store, auth) = (store.clone(), store.auth());
-        let requester = Box::new(Requester { credentials, on_behalf_of: on_behalf_of(head.headers) });
+        let has_only_v3_auth = !auth.borrow().is_enabled() && store.is_any_auth_enabled();
+        let for_v3 = has_only_v3_auth.then(|| (head.headers.clone(), certificate.cloned()));
+        let requester = Box::new(Requester { credentials, on_behalf_of: on_behalf_of(head.headers), for_v3 });
         Self {
             store,
             auth,
@@ -255,8 +252,15 @@ impl Authorization {
         let mut lookups = OperationCount::default();
         lookups.count(auth.is_initialized());
         self.auth_enabled = auth.is_enabled();
-        let allowed =
-            !self.certificate_expired && (!auth.is_enabled() || self.is_allowed(&auth, &mut lookups).await);
+        let allowed = match &self.requester.for_v3 {
+            _ if self.certificate_expired => false,
+            _ if auth.is_enabled() => self.is_allowed(&auth, &mut lookups).await,
+            // With v3 auth alone, the v2 API has no users. Its keys include the units, which run as root.
+            Some((headers, certificate)) => {
+                Box::pin(self.store.require_v3_root(headers, certificate.as_deref())).await.is_ok()
+            }
+            None => !self.store.is_any_auth_enabled(),
+        };
         (allowed, lookups)
     }
 

@@ -66,7 +66,11 @@ impl AppliedFeed {
     pub(crate) fn publish_v3_state(&self, announcement: V3Announcement) {
         let V3Announcement { revision, compact_revision, auth, before_compactions } = announcement;
         if !Arc::ptr_eq(&self.v3_auth.borrow(), &auth) {
-            self.v3_auth.send_replace(auth);
+            let was_enabled = self.v3_auth.send_replace(auth).is_enabled();
+            // The open v2 watches check their access again.
+            self.auth.send_if_modified(|v2| {
+                !v2.is_enabled() && (was_enabled || self.v3_auth.borrow().is_enabled())
+            });
         }
         let is_compacted = self.compacted_history.record(compact_revision, before_compactions);
         self.v3_revision

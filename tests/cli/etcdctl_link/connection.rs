@@ -69,7 +69,7 @@ fn credentials_come_from_flags_environment_or_prompt() {
     assert_eq!(printed(&["auth", "enable"]), "Authentication Enabled\n");
     assert_eq!(
         printed(&["-u", "root:secret", "role", "revoke", "guest", "--path", "/*", "--readwrite"]),
-        "Role guest updated\n"
+        "Role guest has no permissions\n"
     );
 
     assert_eq!(run_kv(&url, &["set", "/x/a", "1"]).status.code(), Some(4));

@@ -144,7 +144,6 @@ fn unfinished_bodies_do_not_block_clients_with_more_rights() {
     for (path, token, writers) in [
         ("/v3/auth/authenticate", "", &tokens[..]),
         ("/muster/v1/writes", "", &tokens[..]),
-        ("/v2/keys/a", "", &tokens[..]),
         ("/v3/kv/put", &tokens[1][..], &tokens[..1]),
     ] {
         let request = format!(

@@ -21,8 +21,10 @@ use url::form_urlencoded;
 use muster_base::util::text::percent_decode;
 use muster_client::Client;
 use muster_daemon::http;
+use muster_model::{MACHINES_DIR, UNITS_DIR};
 
 use super::AgentApi;
+use super::clients::ReadScope;
 use page::FleetListKind;
 
 /// The current and the legacy path prefix of the API.
@@ -52,6 +54,18 @@ async fn route_request(api: &AgentApi, request: &Request<Bytes>) -> Result<Respo
         return Err(AgentApiError::new(StatusCode::METHOD_NOT_ALLOWED, ""));
     };
     let decoded = percent_decode(inner);
+    if matches!(*method, Method::GET | Method::HEAD) {
+        let unit = decoded.split_once('/').and_then(|(_, name)| name.parse().ok());
+        let scope = match (decoded.as_str(), &unit) {
+            (_, Some(unit)) => Some(ReadScope::Unit(unit)),
+            ("units" | "state", _) => Some(ReadScope::Directory(UNITS_DIR)),
+            ("machines", _) => Some(ReadScope::Directory(MACHINES_DIR)),
+            _ => None,
+        };
+        if let Some(scope) = scope {
+            api.clients.authorize_read(request, scope).await?;
+        }
+    }
     match decoded.split_once('/') {
         None => handle_collection_request(api, &client, &decoded, method, request).await,
         Some(("units", name)) if is_single_path_segment(name) => {

@@ -4,6 +4,7 @@ use clap::Subcommand;
 use serde_json::json;
 use unicode_width::UnicodeWidthStr;
 
+use crate::terminal::consent::Consent;
 use muster_base::ids::MachineId;
 use muster_client::{AuthRole, Client, ClientError, PermissionKind};
 use muster_cluster::MachineLookup;
@@ -105,6 +106,16 @@ impl RoleCommand {
                 grant_permission(&name, &path, kind.permission_kind(), client, output).await
             }
             RoleSubcommand::Revoke(PermissionChangeArgs { name, path, kind }) => {
+                // The store refuses to revoke what a role lacks. That catches a mistyped path, unless the role has none.
+                if let Ok(role) = client.role(&name).await
+                    && role.permissions.read.is_empty()
+                    && role.permissions.write.is_empty()
+                {
+                    return output.print_text_or_json(
+                        &format!("Role {name} has no permissions\n"),
+                        &role_to_json(&role),
+                    );
+                }
                 revoke_permission(&name, &path, kind.permission_kind(), client, output).await
             }
             RoleSubcommand::Setup { machines } => set_up_builtin_roles(&machines, client, output).await,
@@ -252,16 +263,39 @@ pub(super) struct AuthArgs {
 
 #[derive(Subcommand, Debug)]
 enum AuthSubcommand {
-    /// Enforce role permissions; requires a user named root
-    Enable,
+    /// Enforce role permissions; requires a user named root. Anonymous clients lose Muster's keys, and get only what the role
+    /// guest was granted
+    Enable(Consent),
     /// Give all clients full access
     Disable,
 }
 
 impl AuthArgs {
     pub(crate) async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
-        set_auth_enabled(matches!(self.verb, AuthSubcommand::Enable), client, output).await
+        let AuthSubcommand::Enable(consent) = self.verb else {
+            return set_auth_enabled(false, client, output).await;
+        };
+        let report = |error| output.report_admin_error(error);
+        if !client.is_auth_enabled().await.map_err(report)? && client.user(builtin_roles::ROOT).await.is_ok()
+        {
+            consent.confirm(lockout_question(client).await)?;
+            client.close_muster_to_guests().await.map_err(report)?;
+        }
+        set_auth_enabled(true, client, output).await
     }
+}
+
+/// Returns a question if machines are registered, and no user has their role. Access control would cut them off.
+async fn lockout_question(client: &Client) -> Option<&'static str> {
+    MachineLookup::load(client, []).await.ok()?.present_machine_ids().next()?;
+    for name in client.users().await.ok()? {
+        if client.user(&name).await.ok()?.roles.iter().any(|role| role == builtin_roles::MACHINE) {
+            return None;
+        }
+    }
+    Some(
+        "No user has the role machine, so the agents may lose the store; see `muster help security`. Enable access control?",
+    )
 }
 
 pub async fn set_auth_enabled(on: bool, client: &Client, output: &KvOutput) -> Result<(), Failure> {

@@ -244,6 +244,7 @@ impl Store {
             issued.push((model::builtin_roles::ROOT.into(), &signing_requests.root));
         }
         let record = AdmissionRecord {
+            used: None,
             common_names: issued.iter().map(|(name, _)| name.clone()).collect(),
             keys: Some(CertifiedPublicKeys {
                 cluster_id: self.cluster_id_hex(),

@@ -4,6 +4,7 @@
 mod error;
 mod files;
 mod join;
+mod late_use;
 pub(super) mod records;
 mod renew;
 mod users;

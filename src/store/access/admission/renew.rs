@@ -126,6 +126,7 @@ impl Store {
         }
         let now = wall_time();
         let holder = AdmissionRecord {
+            used: None,
             common_names: vec![name.into()],
             keys: None,
             machine: builtin_roles::parse_machine_or_store_user(name),

@@ -145,7 +145,7 @@ impl DelegatedUser for VerifiedUser {
                     && !certificate.is_expired(wall_time().as_second())
                     && !self.store.node().revocations().is_rejected(Some(certificate))
             }
-            IdentityProof::AccessControlOff => !auth.is_enabled(),
+            IdentityProof::AccessControlOff => !self.store.is_any_auth_enabled(),
             IdentityProof::Node => true,
         }
     }

@@ -1,4 +1,5 @@
-//! Serves `GET /muster/v1/rights`. With `?user=ann&unit=web.service`, returns that user's permissions on the unit.
+//! Serves `GET /muster/v1/rights`. With `?user=ann&unit=web.service`, returns that user's permissions on the unit, and
+//! with `&below=/a` those on a whole directory instead. `&uses=ADMISSION` notes that the user's certificate is in use.
 //! Agents need this to authorize their own clients, because they cannot read users and roles. With `?key=/a/b`, returns
 //! the caller's permissions on the key; `muster ui` uses them to decide which controls to show.
 //! With `?machines=/a`, returns what the role `machine` may do at and below the key, for the checks of conditions.
@@ -25,7 +26,7 @@ pub(crate) async fn handle(api: &HandlerContext, head: RequestHead<'_>) -> Respo
     if *head.method != Method::GET {
         return method_not_allowed("GET");
     }
-    let (mut user, mut name) = (None, None);
+    let (mut user, mut name, mut directory, mut admission) = (None, None, None, None);
     for (key, value) in form_urlencoded::parse(head.query.as_bytes()) {
         match &*key {
             "user" => user = Some(value.into_owned()),
@@ -33,6 +34,8 @@ pub(crate) async fn handle(api: &HandlerContext, head: RequestHead<'_>) -> Respo
                 return serve_caller_permissions(api, RequestHead { path: value.as_bytes(), ..head }).await;
             }
             "machines" => return serve_machine_permissions(api, head, &value).await,
+            "below" => directory = Some(value.into_owned()),
+            "uses" => admission = value.parse().ok(),
             "unit" => name = value.parse::<UnitName>().ok(),
             _ => {}
         }
@@ -43,7 +46,8 @@ pub(crate) async fn handle(api: &HandlerContext, head: RequestHead<'_>) -> Respo
             b"expected user and unit parameters, as in ?user=ann&unit=web.service",
         );
     };
-    let key = unit_record_key(&name);
+    let recursive = directory.is_some();
+    let key = directory.unwrap_or_else(|| unit_record_key(&name));
     if authorization::authorize_key(api, RequestHead { path: key.as_bytes(), ..head }, false, false)
         .await
         .is_err()
@@ -53,13 +57,17 @@ pub(crate) async fn handle(api: &HandlerContext, head: RequestHead<'_>) -> Respo
     if api.store.wait_for_consistency(Consistency::Linearizable).await.is_err() {
         return message_response(StatusCode::SERVICE_UNAVAILABLE, b"the store has no leader");
     }
+    if let Some(admission) = admission {
+        api.store.note_late_use(admission);
+    }
     let auth = api.store.auth().borrow().clone();
     let is_allowed = |write| {
         // As in etcd, an unknown user is a guest.
         let principal =
             auth.user(user.as_bytes()).map_or(Principal::Guest, |(name, _)| Principal::User(name));
-        let access = KeyAccess { path: key.as_bytes(), recursive: false, write };
-        !auth.is_enabled() || auth.allows(principal, access, &mut OperationCount::default())
+        let access = KeyAccess { path: key.as_bytes(), recursive, write };
+        !api.store.is_any_auth_enabled()
+            || auth.is_enabled() && auth.allows(principal, access, &mut OperationCount::default())
     };
     let rights = UnitPermissions { read: is_allowed(false), write: is_allowed(true) };
     // Serializing two booleans cannot fail.

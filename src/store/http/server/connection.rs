@@ -19,6 +19,7 @@ use tokio_util::bytes::Bytes;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::Store;
 use muster_base::clock::wall_time;
 use muster_base::util::log_throttle::LogThrottle;
 use muster_trust::{self as trust, Certificate, MaybeTlsStream};
@@ -93,7 +94,7 @@ pub(crate) async fn serve_connection(
     let invalidated = async {
         tokio::select! {
             () = revocations.wait_until_ca_removed(presented) => {}
-            () = wait_for_certificate_expiry(presented) => {}
+            () = wait_for_certificate_expiry(router.store(), presented) => {}
         }
         shutdown.cancel();
         tokio::time::sleep(CERTIFICATE_GRACE_PERIOD).await;
@@ -111,11 +112,17 @@ pub(crate) async fn serve_connection(
 
 /// Resolves when the client's certificate expires, so that the caller can close the connection. Never resolves for a
 /// certificate that has already expired: its client needs the connection to request a renewal.
-async fn wait_for_certificate_expiry(certificate: Option<&Certificate>) {
+async fn wait_for_certificate_expiry(store: &Arc<Store>, certificate: Option<&Certificate>) {
     let now = wall_time().as_second();
-    match certificate.map(|presented| presented.not_after.saturating_sub(now)).map(u64::try_from) {
+    match certificate.map(|presented| (presented, u64::try_from(presented.not_after.saturating_sub(now)))) {
         // A certificate is valid through its last second.
-        Some(Ok(remaining)) => Box::pin(tokio::time::sleep(Duration::from_secs(remaining + 1))).await,
+        Some((presented, Ok(remaining))) => {
+            let Err(_elapsed) = Box::pin(tokio::time::timeout(
+                Duration::from_secs(remaining + 1),
+                store.note_late_uses(presented),
+            ))
+            .await;
+        }
         _ => std::future::pending().await,
     }
 }

@@ -37,6 +37,15 @@ pub(super) async fn run_auth_command(
             "Authentication Disabled",
         );
     }
+    let v2 = muster_client::Client::new(&context.settings)?;
+    if !context.is_etcdctl()
+        && v2.is_auth_enabled().await.is_ok_and(|is_enabled| !is_enabled)
+        && v2.read_tree(muster_model::MACHINES_DIR).await.is_ok_and(|tree| !tree.files.is_empty())
+    {
+        args.consent().confirm([
+            "v3 auth alone closes the v2 API to the agents; see `muster help security`. Enable it?",
+        ])?;
+    }
     let response = match context.client.call(proto::AuthEnableRequest {}).await {
         Err(error) if error.is(&V3Error::RootRoleMissing) => {
             match context.client.call(proto::AuthRoleAddRequest { name: "root".into() }).await {
