@@ -30,6 +30,7 @@ const PREVIOUS_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The flags of `muster run`.
+#[derive(Default)]
 pub struct NewRun {
     pub command: Vec<String>,
     pub machines: Vec<String>,
@@ -85,9 +86,13 @@ pub async fn create_run(client: &Client, args: &NewRun, warn: impl Fn(String)) -
     }
     let view = ClusterView::load(client).await?;
     let machines = select_machines(&view, args)?;
-    // Absent machines have no metadata to match, so they are included only if there is no filter.
-    let selects_all = args.machines.is_empty() && args.on.is_empty();
-    let absent = if selects_all { view.absent_machines.keys().cloned().collect() } else { BTreeSet::new() };
+    // Of an absent machine's metadata, only its labels are known.
+    let filter = args.on.iter().map(|text| parse_metadata_pair(text)).collect::<Result<Vec<_>, _>>()?;
+    let is_selected = |id: &&MachineId| {
+        let label = |key| view.settings.get(*id)?.metadata.get(key);
+        args.machines.is_empty() && filter.iter().all(|(key, value)| label(key) == Some(value))
+    };
+    let absent = view.absent_machines.keys().filter(is_selected).cloned().collect();
     if let Some(name) = &args.budget {
         require_budget_covers_machines(client, name, &machines).await?;
     }

@@ -66,9 +66,13 @@ struct NewRunArgs {
     #[arg(long, value_name = "NAME", conflicts_with = "max_away")]
     budget: Option<String>,
 
-    /// Start on no further machines after a failure
+    /// Start on no further machines after a failure [default with --max-away or --budget]
     #[arg(long)]
     fail_fast: bool,
+
+    /// Go on to the next machines after a failure
+    #[arg(long, conflicts_with = "fail_fast")]
+    keep_going: bool,
 
     /// Time limit per machine, such as 10m [default: none]
     #[arg(long, value_parser = humantime::parse_duration, value_name = "TIME")]
@@ -129,20 +133,26 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
                     max_away,
                     budget,
                     fail_fast,
+                    keep_going,
                     limit,
                     as_user,
                     stdin,
                     detach,
                     command,
                 } = args.new;
+                if !stdin && has_unread_input() {
+                    return Err(Failure::new(
+                        "nothing was started, because the command would not get the waiting input; pass it with --stdin, or \
+                         drop it with </dev/null",
+                    ));
+                }
+                let fail_fast = fail_fast || !keep_going && (max_away.is_some() || budget.is_some());
                 let input = stdin.then(|| read_input(&settings)).transpose()?;
                 let run =
                     NewRun { command, machines, on, max_away, budget, fail_fast, limit, as_user, input };
                 let run = ops::run::create_run(&client, &run, |warning| errln!("muster: warning: {warning}"))
                     .await?;
-                if !stdin && has_unread_input() {
-                    errln!("muster: the command gets no standard input; use --stdin to pass it");
-                }
+
                 if detach {
                     match context.output {
                         Format::Json => jsonln!(serde_json::json!({ "id": run })),
@@ -167,10 +177,21 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             Some(RunSubcommand::Stop { run }) => {
                 let run = list::find_run(&client, Some(&run)).await?;
                 ops::run::stop_run(&client, &run).await?;
-                outln!("{run}: stopped");
+                outln!("{run}: stopping; `muster run attach {run}` waits for its end");
                 Ok(())
             }
         }
+    })
+}
+
+/// Runs `muster` with `arguments` on every machine, and follows the run.
+pub(crate) fn run_everywhere(arguments: &[&str], context: &Context) -> Result<(), Failure> {
+    let settings = context.client_settings()?;
+    let client = Client::new(&settings)?;
+    let command = ["/usr/bin/muster"].iter().chain(arguments).map(ToString::to_string).collect();
+    block_on(async {
+        let run = ops::run::create_run(&client, &NewRun { command, ..NewRun::default() }, drop).await?;
+        follow::follow_run(&client, &settings, &run, context.output).await
     })
 }
 
