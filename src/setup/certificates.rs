@@ -1,5 +1,6 @@
 //! Procedures that need the CA key of a store member: user certificates, key exchange and CA rotation.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -88,7 +89,7 @@ pub async fn issue_user_certificate(
     if folder.load_ca_keys()?.is_empty() {
         return Err(no_key());
     }
-    check_certificate_directory(out)?;
+    check_certificate_directory(name, out)?;
     let (authority, ca) =
         match CaRotation::new(client.clone(), folder.clone()).new_ca_for_users(wall_time()).await? {
             Some(new) => new,
@@ -102,6 +103,7 @@ pub async fn issue_user_certificate(
     let request = key.signing_request(&[]).and_then(|request| SigningRequest::from_pem(&request))?;
     let signed = authority.sign(&request, &subject, &admission, now)?;
     let admitted = AdmissionRecord {
+        used: None,
         common_names: vec![name.into()],
         keys: None,
         machine: None,
@@ -119,9 +121,17 @@ pub async fn issue_user_certificate(
 }
 
 /// Checks that the files of a user's certificate can go into `out` without replacing those of another CA.
-pub(crate) fn check_certificate_directory(out: &Path) -> Result<(), SetupError> {
+pub(crate) fn check_certificate_directory(name: &str, out: &Path) -> Result<(), SetupError> {
     if out.exists() && !out.is_dir() {
         return Err(usage(format!("--out: {} is not a directory", out.display())));
+    }
+    let (key, certificate) = (out.join(format!("{name}.key")), out.join(format!("{name}.crt")));
+    let text = limited_read::text_file(&certificate, MAX_SMALL_FILE_BYTES).unwrap_or_default();
+    if key.exists() && !Certificate::from_pem(&text).is_ok_and(|it| it.admission_id().is_some()) {
+        return Err(failed(format!(
+            "{} belongs to no certificate of the cluster and would be overwritten: choose another directory with --out",
+            key.display()
+        )));
     }
     let ca_file = out.join(CA_FILE_NAME);
     if limited_read::text_file(&ca_file, MAX_SMALL_FILE_BYTES).is_ok_and(|text| !is_cluster_ca(&text)) {
@@ -150,9 +160,11 @@ pub async fn sync_ca_keys(client: &Client) -> Result<(), SetupError> {
 }
 
 /// Replaces the CA, or resumes its replacement, without waiting for the machines and users in `without`.
+/// `own_user` installs its new certificate at once.
 pub async fn rotate_ca(
     client: &Client,
     without: &[String],
+    own_user: Option<&str>,
     progress: Progress,
 ) -> Result<RotationStatus, SetupError> {
     require_root()?;
@@ -168,17 +180,26 @@ pub async fn rotate_ca(
         progress("resuming an unfinished CA rotation");
     }
     rotation.begin(&skipped, wall_time()).await?;
-    complete_rotation(&rotation, progress).await?;
+    complete_rotation(&rotation, own_user, progress).await?;
     let rotation_status = rotation.status(wall_time()).await?;
     revoke_all_tokens(client).await?;
     Ok(rotation_status)
 }
 
-/// Runs the remaining stages of a CA rotation and reports its progress.
-async fn complete_rotation(rotation: &CaRotation, progress: Progress) -> Result<(), SetupError> {
-    let (mut last_line, mut unchanged_polls) = (String::new(), 0);
+/// Runs the remaining stages of a CA rotation and reports its progress. Stops once the users that it has waited for have been
+/// issued their certificates, because the next stage locks out those who have not installed them.
+async fn complete_rotation(
+    rotation: &CaRotation,
+    own_user: Option<&str>,
+    progress: Progress,
+) -> Result<(), SetupError> {
+    let (mut last_line, mut unchanged_polls, mut users) = (String::new(), 0, BTreeSet::<String>::new());
     loop {
-        let (line, change) = match rotation.advance_stage(wall_time()).await {
+        let step = match users.is_empty() {
+            true => rotation.advance_stage(wall_time()).await,
+            false => rotation.status(wall_time()).await.map(|status| RotationProgress::from_status(&status)),
+        };
+        let (line, change) = match step {
             Ok(None) => return Ok(()),
             Ok(Some(change)) => (change.to_string(), Some(change)),
             Err(EnrollmentError::Store(error)) if error.is_unavailable() => {
@@ -191,7 +212,17 @@ async fn complete_rotation(rotation: &CaRotation, progress: Progress) -> Result<
             progress(&line);
         }
         last_line = line;
+        let pending =
+            change.iter().flat_map(|change| &change.pending).filter(|holder| holder.machine.is_none());
+        users
+            .extend(pending.map(|holder| holder.name.clone()).filter(|name| Some(name.as_str()) != own_user));
         match change {
+            Some(change) if change.pending.is_empty() && !users.is_empty() => {
+                return Err(failed(format!(
+                    "the rotation is paused: install the new certificates of {}, each with its ca.crt, and run this command again",
+                    Vec::from_iter(users).join(", ")
+                )));
+            }
             Some(change) if change.pending.is_empty() => continue,
             Some(change) if unchanged_polls == POLLS_BEFORE_STALL_HINT => {
                 progress(&stalled_rotation_hint(&change))

@@ -28,6 +28,10 @@ pub(super) struct RotateCa {
     /// Only show the progress of the current rotation
     #[arg(long, conflicts_with = "without")]
     status: bool,
+
+    /// Internal: the workstation of this user runs the command
+    #[arg(long, hide = true)]
+    own_user: Option<String>,
 }
 
 impl RotateCa {
@@ -42,8 +46,9 @@ impl RotateCa {
             arguments.extend(self.without.iter().map(|name| format!("--without={name}")));
             return say::print_formatted(context.output, &access.rotate_ca(&arguments, print_progress)?);
         }
-        let rotation_status =
-            block_on(async { Ok(rotate_ca(&client, &self.without, print_progress).await?) })?;
+        let rotation_status = block_on(async {
+            Ok(rotate_ca(&client, &self.without, self.own_user.as_deref(), print_progress).await?)
+        })?;
         let fingerprint = rotation_status.ca_fingerprints.first().cloned().unwrap_or_default();
         match context.output {
             Format::Json => {

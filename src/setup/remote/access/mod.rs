@@ -200,7 +200,7 @@ impl ClusterAccess {
     /// Like [`crate::certificates::issue_user_certificate`], with a member's key of the CA.
     pub fn issue_user_certificate(&self, name: &str, out: &Path) -> Result<UserCertificate, SetupError> {
         muster_trust::authority::CertificateSubject::user(name).map_err(crate::usage)?;
-        check_certificate_directory(out)?;
+        check_certificate_directory(name, out)?;
         UserCertificate::write(&self.on_own_member(|member| Credentials::issue(member, name))?, name, out)
     }
 
@@ -208,7 +208,7 @@ impl ClusterAccess {
     pub fn rotate_ca(&self, arguments: &[String], progress: Progress) -> Result<String, SetupError> {
         let (member, name) = (self.on_own_member(|member| Ok(member.clone()))?, self.user_name()?);
         let line = Vec::from_iter(arguments.iter().map(|word| shell_word(word))).join(" ");
-        let output = member.follow_muster(&line, |line| {
+        let output = member.follow_muster(&format!("{line} --own-user={}", shell_word(&name)), |line| {
             progress(line);
             // The rotation waits until this computer has a certificate from the new CA.
             if line.contains("waiting for") && line.contains(&name) || line.starts_with(&name) {
