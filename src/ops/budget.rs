@@ -54,6 +54,16 @@ pub async fn set_budget(
     client.compare_and_swap(&budget::record_key(name), decide).await
 }
 
+pub async fn budget_exists(client: &Client, name: &str) -> Result<bool, ClientError> {
+    if !budget::is_name(name) {
+        return Ok(false);
+    }
+    match client.get(&budget::record_key(name), &muster_client::GetOptions::linearizable()).await {
+        Err(error) if error.is_not_found() => Ok(false),
+        found => found.map(|_| true),
+    }
+}
+
 /// Removes a budget, even if its key was replaced with a directory. Returns whether it existed.
 pub async fn remove_budget(client: &Client, name: &str) -> Result<bool, ClientError> {
     Ok(budget::is_name(name) && client.delete_if_present(&budget::record_key(name), true).await?)

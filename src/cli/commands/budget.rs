@@ -154,15 +154,18 @@ fn reserved_slot_row(slot: &BudgetSlot, machines: &MachineLookup) -> Vec<String>
 async fn remove_budgets(client: &Client, names: &[String]) -> Result<(), Failure> {
     let mut unknown = Vec::new();
     for name in names {
-        match ops::budget::remove_budget(client, name).await? {
-            true => outln!("{name}: removed"),
-            false => unknown.push(name.as_str()),
+        if !ops::budget::budget_exists(client, name).await? {
+            unknown.push(name.as_str());
         }
     }
-    if unknown.is_empty() {
-        return Ok(());
+    if !unknown.is_empty() {
+        return Err(Failure::new(format!("budget {} not found", join_quoted(&unknown))));
     }
-    Err(Failure::new(format!("budget {} not found", join_quoted(&unknown))))
+    for name in names {
+        ops::budget::remove_budget(client, name).await?;
+        outln!("{name}: removed");
+    }
+    Ok(())
 }
 
 fn join_quoted(names: &[&str]) -> String {

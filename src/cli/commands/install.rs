@@ -1,8 +1,9 @@
 //! `muster install`.
 
-use std::io::IsTerminal;
 use std::path::Path;
 
+use crate::terminal::consent::{Consent, has_terminal};
+use muster_enrollment::{EnrollmentDir, EnrollmentFile};
 use muster_setup::install::{self, BINARY_PATH};
 
 use crate::Failure;
@@ -17,6 +18,8 @@ pub(crate) struct Args {
     /// Stop and disable the services and remove the installed files; keep configuration, data and the user
     #[arg(long)]
     remove: bool,
+    #[command(flatten)]
+    consent: Consent,
 }
 
 pub(crate) fn run(args: &Args) -> Result<(), Failure> {
@@ -25,6 +28,10 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
         return Err(Failure::usage(format!("run this command as root: sudo {}{flag}", install_command())));
     }
     if args.remove {
+        let is_member = EnrollmentDir::system()?.has_file(EnrollmentFile::Store)?;
+        args.consent.confirm(is_member.then_some(
+            "This machine is a store member, and the store may lose its quorum; `muster leave` would prevent that. Remove Muster?",
+        ))?;
         return uninstall();
     }
     install()?;
@@ -41,7 +48,7 @@ pub(crate) fn offer_install_if_missing() -> Result<(), Failure> {
     if ["/etc", "/run", "/usr/local/lib", "/usr/lib", "/lib"].into_iter().any(has_units) {
         return Ok(());
     }
-    if std::io::stdin().is_terminal() && std::io::stderr().is_terminal() {
+    if has_terminal() {
         err!(
             "Muster's services are not installed. Install /usr/bin/muster, its units and its user now? [y/N] "
         );

@@ -33,6 +33,16 @@ impl Consent {
     }
 }
 
+/// Returns the question for a repeated command that lacks flags which have protected `subject` so far.
+pub(crate) fn dropped_flags_question<const N: usize>(
+    subject: &str,
+    flags: [(&str, bool); N],
+) -> Option<String> {
+    let dropped =
+        Vec::from_iter(flags.into_iter().filter(|(_, is_dropped)| *is_dropped).map(|(flag, _)| flag));
+    (!dropped.is_empty()).then(|| format!("Drop the earlier {} of {subject}?", dropped.join(" and ")))
+}
+
 pub(crate) fn has_terminal() -> bool {
     io::stdin().is_terminal() && io::stderr().is_terminal()
 }

@@ -148,7 +148,14 @@ impl<H: RebootHost> RebootCoordinator<H> {
     }
 
     fn list_hooks(&self, directory: &str) -> Result<Vec<PathBuf>, String> {
-        let directory = self.context.settings().hooks_dir.join(directory);
+        let parent = &self.context.settings().hooks_dir;
+        // Once the machine has rebooted, it is too late to ask for a repair.
+        if directory == hooks::PRE_REBOOT_DIR
+            && let Some(path) = hooks::list_ignored(parent).first()
+        {
+            return Err(format!("the hook {path} is not executable"));
+        }
+        let directory = parent.join(directory);
         hooks::list_executables(&directory)
             .map_err(|error| format!("cannot list {}: {error}", directory.display()))
     }

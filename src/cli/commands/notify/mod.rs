@@ -197,7 +197,11 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
                 let machines = MachineLookup::load(&client, []).await?;
                 let mute =
                     ops::mute(&client, scope.resolve(&machines)?, time, reason.unwrap_or_default()).await?;
-                warn_of_unmatched(&client, &mute.scope.units).await;
+                for service in check_patterns(&client, &mute.scope.units).await {
+                    errln!(
+                        "muster: warning: the failed runs of a timer are problems of {service}, which --units does not select"
+                    );
+                }
                 let (id, scope, until) = (
                     mute.scope.id(),
                     list::describe_scope(&mute.scope, &machines),
@@ -231,7 +235,9 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
 }
 
 async fn add_channel(client: &Client, args: AddArgs) -> Result<&'static str, Failure> {
-    let (name, new) = (args.channel.clone(), args.read_channel()?);
+    let (name, mut new) = (args.channel.clone(), args.read_channel()?);
+    let services = check_patterns(client, &new.content.units).await;
+    new.content.units.extend(services);
     let old = client.read_record(&name.key()).await.ok().flatten().map(|stored| stored.record);
     let (format, content) = (new.format, new.content.clone());
     let result = ops::add_channel(client, &name, new).await?;
@@ -247,18 +253,22 @@ async fn add_channel(client: &Client, args: AddArgs) -> Result<&'static str, Fai
             flags.concat()
         );
     }
-    warn_of_unmatched(client, &content.units).await;
+
     Ok(result)
 }
 
-/// Warns of the `patterns` that select nothing. They are no error, because the units may come later.
-async fn warn_of_unmatched(client: &Client, patterns: &[String]) {
+/// Warns of the `patterns` that select nothing. They are no error, because the units may come later. Returns the
+/// unselected services of the selected timers, because a failed run is a problem of the service.
+async fn check_patterns(client: &Client, patterns: &[String]) -> Vec<String> {
     if patterns.is_empty() {
-        return;
+        return Vec::new();
     }
     let view = match ClusterView::load_all(client).await {
         Ok(view) => view,
-        Err(error) => return errln!("muster: warning: cannot check --units: {error}"),
+        Err(error) => {
+            errln!("muster: warning: cannot check --units: {error}");
+            return Vec::new();
+        }
     };
     let units = view.units.keys().chain(view.adopted.iter().map(|adopted| &adopted.unit));
     let heartbeats =
@@ -272,13 +282,10 @@ async fn warn_of_unmatched(client: &Client, patterns: &[String]) {
         }
     }
     let is_selected = |unit: &UnitName| matches_units(&ProblemSubject::Unit(unit.clone()), patterns);
-    for (service, timer) in &view.timers_by_service {
-        if view.units.contains_key(service) && is_selected(timer) && !is_selected(service) {
-            errln!(
-                "muster: warning: the failed runs of {timer} are problems of {service}, which --units does not select"
-            );
-        }
-    }
+    let is_missed = |(service, timer): &(&UnitName, &UnitName)| {
+        view.units.contains_key(*service) && is_selected(timer) && !is_selected(service)
+    };
+    view.timers_by_service.iter().filter(is_missed).map(|(service, _)| service.to_string()).collect()
 }
 
 impl AddArgs {

@@ -10,12 +10,14 @@ use clap::Subcommand;
 use jiff::tz::TimeZone;
 use serde_json::json;
 
+use crate::terminal::consent::{Consent, dropped_flags_question};
 use muster_base::util::collect::CollectMap;
 use muster_client::Client;
 use muster_cluster::MachineLookup;
 use muster_cluster::patch::PatchRecords;
 use muster_config::{RebootdFragment, RebootdSettings};
 use muster_model::records::budget::MaxUnavailable;
+use muster_model::records::patch::RolloutOptions;
 use muster_model::records::patch::{DesiredRolloutState, UpdateKind};
 use muster_model::time::calendar::CalendarSpec;
 use muster_ops::patch::{
@@ -69,6 +71,8 @@ enum PatchSubcommand {
         /// Remove the schedule; with --security, the one for security updates
         #[arg(long, conflicts_with_all = ["calendar", "waves", "soak", "canary", "remove_old_kernels", "ignore_outdated"])]
         remove: bool,
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Show the latest rollout and the schedule; `-o extended` adds the packages
     Status,
@@ -164,9 +168,9 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
                 errln!("Next: {}", render::command_line(group.as_str(), "watch"));
                 Ok(())
             }
-            PatchSubcommand::Schedule { calendar, options, .. } => {
+            PatchSubcommand::Schedule { calendar, options, consent, .. } => {
                 let is_set = calendar.is_some();
-                change_schedule(records, calendar, options.into(), output).await?;
+                change_schedule(records, calendar, options.into(), consent, output).await?;
                 if is_set {
                     warn_of_obstacles(&client, &group, RequestedWork::Patching).await;
                 }
@@ -226,12 +230,24 @@ async fn change_schedule(
     records: &PatchRecords,
     calendar: Option<String>,
     overrides: RolloutOverrides,
+    consent: Consent,
     output: Format,
 ) -> Result<(), Failure> {
     let (is_removal, kind) = (calendar.is_none(), overrides.updates);
     if let Some(text) = calendar {
         let calendar = CalendarSpec::parse(&text, TimeZone::system(), |name| TimeZone::get(name).ok())
             .map_err(Failure::usage)?;
+        let stored = records.read_rollout().await?;
+        let old = stored.schedules.iter().map(|it| &it.options).find(|options| options.updates == kind);
+        let default = RolloutOptions::default();
+        consent.confirm(old.and_then(|old| {
+            let dropped = [
+                ("--canary", !old.canary.is_empty() && overrides.canary.is_empty()),
+                ("--soak", old.soak_seconds > default.soak_seconds && overrides.soak.is_none()),
+                ("--waves", old.waves != default.waves && overrides.waves.is_none()),
+            ];
+            dropped_flags_question("the schedule", dropped)
+        }))?;
         set_schedule(records, &calendar, &overrides).await.map_err(to_failure)?;
     } else if !replace_schedule(records, kind, None).await.map_err(to_failure)? {
         let other = match records.read_rollout().await?.schedules.iter().next() {

@@ -6,10 +6,12 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
+use crate::terminal::consent::Consent;
 use muster_base::clock::wall_time;
 use muster_client::Client;
 use muster_model::RecordTime;
 use muster_model::records::reboot::RebootGroup;
+use muster_model::records::reboot::RebootPause;
 use muster_ops::reboot;
 use muster_reboot::records::RebootRecords;
 
@@ -34,6 +36,9 @@ pub(super) struct Args {
 
     #[command(flatten)]
     whom: PauseTargetArgs,
+
+    #[command(flatten)]
+    consent: Consent,
 }
 
 /// Machines to pause or resume.
@@ -56,12 +61,21 @@ pub(super) async fn pause_reboots(args: Args, client: Client, group: RebootGroup
     let reason = &args.reason;
     let pause = |machine| reboot::pause(&client, &group, machine, reason.clone(), until.map(RecordTime::new));
     let end = until.map(|until| format!("{} or ", format_local_time(until))).unwrap_or_default();
+    let records = RebootRecords::new(client.clone(), group.clone());
+    let shortening = |old: &RebootPause| {
+        let ends_earlier =
+            until.is_some_and(|until| old.until.is_none_or(|old| RecordTime::new(until) < old));
+        ends_earlier.then(|| format!("Shorten the present pause ({})?", old.reason))
+    };
     if args.whom.machines.is_empty() {
+        args.consent.confirm(records.group_pause().await?.as_ref().and_then(shortening))?;
         pause(None).await?;
         outln!("paused reboots of group {group} until {end}`muster reboot resume`: {reason}");
         return Ok(());
     }
     let selected = SelectedMachines::from_names(&client, &group, &args.whom.machines).await?;
+    let pauses = records.machine_pauses().await?;
+    args.consent.confirm(selected.machines.iter().filter_map(|id| shortening(&pauses.get(id)?.0)))?;
     for id in &selected.machines {
         pause(Some(id)).await?;
         let name = selected.lookup.display_name(id);

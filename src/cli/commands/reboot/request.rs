@@ -125,7 +125,7 @@ pub(super) async fn cancel_reboots(
         outln!("group {group} has no reboot requests");
     }
     let records = RebootRecords::new(client, group);
-    let (mut not_requested, mut patching) = (Vec::new(), Vec::new());
+    let (mut not_requested, mut patching, mut is_late) = (Vec::new(), Vec::new(), false);
     for id in &selected.machines {
         let name = selected.lookup.display_name(id);
         match plan_cancellation(&records, id).await? {
@@ -134,6 +134,7 @@ pub(super) async fn cancel_reboots(
             RebootCancellation::Allowed => {
                 let warning = cancel_request(&records, id).await?;
                 outln!("cancelled the reboot request for {name}{warning}");
+                is_late |= !warning.is_empty();
             }
         }
     }
@@ -141,7 +142,7 @@ pub(super) async fn cancel_reboots(
         return Err(patch_rollout_refusal(&patching.join(", ")).into());
     }
     if args.all || not_requested.is_empty() {
-        return Ok(());
+        return if is_late { Err(Failure::new("")) } else { Ok(()) };
     }
     Err(Failure::new(format!("no reboot request found for {}", not_requested.join(", "))))
 }

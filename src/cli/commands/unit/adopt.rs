@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use futures_util::{StreamExt, stream};
 use serde_json::{Value, json};
 
+use crate::terminal::consent::{Consent, dropped_flags_question};
 use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::Client;
@@ -57,6 +58,9 @@ pub(super) struct AdoptArgs {
     /// Count the units in this budget; repeatable
     #[arg(long = "budget", value_name = "BUDGET")]
     budgets: Vec<String>,
+
+    #[command(flatten)]
+    consent: Consent,
 }
 
 /// Stop observing adopted units; they keep running
@@ -72,7 +76,7 @@ pub(super) struct ReleaseArgs {
 }
 
 pub(super) async fn adopt_units(client: &Client, args: AdoptArgs, format: Format) -> Result<(), Failure> {
-    let AdoptArgs { units, machines, port, no_probe_port, tags, health_checks, budgets } = args;
+    let AdoptArgs { units, machines, port, no_probe_port, tags, health_checks, budgets, consent } = args;
     let probe_port = port.is_some() && !no_probe_port;
     let since = RecordTime::new(wall_time());
     let record = AdoptionRecord { since, port, tags, health_checks, budgets, probe_port };
@@ -85,6 +89,15 @@ pub(super) async fn adopt_units(client: &Client, args: AdoptArgs, format: Format
         expand_all_braces(&machines)?.iter().map(find).collect::<Result<_, _>>()?;
     let pairs: Vec<(&UnitName, &MachineId)> =
         units.iter().flat_map(|unit| machines.iter().map(move |id| (unit, id))).collect();
+    consent.confirm(pairs.iter().filter_map(|(unit, id)| {
+        let old = view.adoptions_of(unit).find(|adopted| adopted.machine == **id)?.record.as_ref()?;
+        let dropped = [
+            ("--port", old.port.is_some() && record.port.is_none()),
+            ("--health-check", !old.health_checks.is_empty() && record.health_checks.is_empty()),
+            ("--budget", !old.budgets.is_empty() && record.budgets.is_empty()),
+        ];
+        dropped_flags_question(&format!("{unit} on {}", view.machine_name(id)), dropped)
+    }))?;
     let adoptions = pairs.iter().map(|(unit, id)| adopt_unit(client, unit, id, &record));
     let outcomes: Vec<_> = stream::iter(adoptions).buffered(MAX_CONCURRENT_ADOPTIONS).collect().await;
     let (mut failures, mut documents) = (Vec::new(), Vec::new());

@@ -71,7 +71,7 @@ pub(in crate::commands) async fn wait_for_states_and_updates(
 /// Prints the progress of the rolling update `id` until it ends or needs a user's action.
 ///
 /// # Errors
-/// Fails if the update fails or is paused, if another command replaces it, or if `timeout` expires. If `timeout` is `None`, a
+/// Fails if the update fails, is paused or blocked, if another command replaces it, or if `timeout` expires. If `timeout` is `None`, a
 /// default timeout applies only until the scheduler starts the update.
 pub(super) async fn watch_update(
     client: &Client,
@@ -105,6 +105,11 @@ pub(super) async fn watch_update(
             if status.state == UpdateState::Paused {
                 return Err(Failure::new(format!(
                     "{unit}: the update is paused; `muster unit resume {unit}` continues it"
+                )));
+            }
+            if status.is_blocked {
+                return Err(Failure::new(format!(
+                    "{unit}: the update has not ended; it continues once it can"
                 )));
             }
             return status.outdated_copy.map_or(Ok(()), |copy| Err(Failure::new(copy)));
