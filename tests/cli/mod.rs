@@ -13,4 +13,4 @@ mod status_watch;
 mod unit_exec;
 mod unit_files;
 mod units_security;
-mod usage;
+pub(crate) mod usage;

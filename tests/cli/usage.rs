@@ -46,7 +46,7 @@ fn expect_usage_error(output: &Output) -> String {
 }
 
 /// Returns every command with its help text, by walking `--help` recursively.
-fn commands() -> Vec<(Vec<String>, String)> {
+pub(crate) fn commands() -> Vec<(Vec<String>, String)> {
     let mut found = Vec::new();
     let mut open = vec![Vec::new()];
     while let Some(path) = open.pop() {

@@ -235,7 +235,7 @@ async fn machine_remove_fails_if_the_record_of_store_members_is_unreadable() {
     let (info, members) = ("/muster/machines/m1/info", "/muster/certificates/members");
     set(&etcd.url(), info, r#"{"id":"m1","hostname":"m1","boot_id":"b"}"#);
     set(&etcd.url(), members, "not JSON");
-    let output = muster(&etcd.url(), &["machine", "remove", "m1"]).await;
+    let output = muster(&etcd.url(), &["machine", "remove", "--yes", "m1"]).await;
     assert!(
         !output.status.success() && String::from_utf8_lossy(&output.stderr).contains(members),
         "{output:?}"

@@ -76,6 +76,13 @@ const TABLE: &[(Change, &str, Expected)] = {
         (Replace(OTHER), "free.service", Ok(r#""revision":2"#)),
         (Replace(ROLLING_APP), "app@.service", Ok(r#""update":{"id":2"#)),
         (Replace(PLAIN), "app@.service", Err("budget app")),
+        (Replace(OTHER_APP), "app@.service", Err("budget app allows 1")),
+        (Replace("[Service]\nExecStrat=/bin/true\n"), "free.service", Err("refused by systemd")),
+        (
+            Replace("[Service]\nExecStart=/a\n\n[X-Fleet]\nGlobal=ture\n"),
+            "free.service",
+            Err("expected true or false"),
+        ),
         (
             Replace("[Service]\nExecStart=/a\n[X-Muster]\nReplica=2\n"),
             "app@.service",
@@ -88,10 +95,10 @@ const TABLE: &[(Change, &str, Expected)] = {
     ]
 };
 
-struct Fixture {
-    cluster: Cluster,
-    client: Client,
-    browser: Browser,
+pub(super) struct Fixture {
+    pub cluster: Cluster,
+    pub client: Client,
+    pub browser: Browser,
 }
 
 /// Removes the fields that say when, by whom and from where a record was written.
@@ -107,7 +114,7 @@ fn without_origin(value: &mut Value) {
 }
 
 impl Fixture {
-    async fn new() -> Self {
+    pub(super) async fn new() -> Self {
         let cluster = start_cluster(1);
         let url = cluster.nodes[0].url();
         let fixture = Self { cluster, client: client_with(&url, TIMEOUT), browser: Browser::new(&url) };
@@ -115,12 +122,12 @@ impl Fixture {
         fixture
     }
 
-    async fn put(&self, key: &str, value: Value) -> u64 {
+    pub(super) async fn put(&self, key: &str, value: Value) -> u64 {
         let options = PutOptions { value: Some(value.to_string()), ..PutOptions::default() };
         self.client.put(&format!("/muster/{key}"), &options).await.expect("a write").node.modified_index
     }
 
-    async fn reset(&self) {
+    pub(super) async fn reset(&self) {
         self.client.delete_if_present("/muster", true).await.expect("a deletion");
         let since = "2026-01-31T12:00:00Z";
         self.put("machines/m1/info", json!({"id": "m1", "hostname": "m1", "boot_id": "b"})).await;
@@ -158,7 +165,7 @@ impl Fixture {
         }
     }
 
-    async fn keys(&self) -> BTreeMap<String, Value> {
+    pub(super) async fn keys(&self) -> BTreeMap<String, Value> {
         let mut keys = BTreeMap::new();
         for directory in ["/muster", "/muster/files/_history"] {
             for (key, file) in self.client.read_tree(directory).await.expect("a read").files {
@@ -173,7 +180,7 @@ impl Fixture {
     }
 
     /// Runs a command line in a directory that holds `file`. Returns whether it succeeded, and its output.
-    fn run(&self, line: &str, file: Option<(&str, &str)>) -> (bool, String) {
+    pub(super) fn run(&self, line: &str, file: Option<(&str, &str)>) -> (bool, String) {
         let directory = TempDir::new().expect("a directory");
         if let Some((name, text)) = file {
             std::fs::write(directory.path().join(name), text).expect("a file");
@@ -190,7 +197,7 @@ impl Fixture {
         (output.status.success(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into())
     }
 
-    async fn act(&self, action: Value) -> (bool, String) {
+    pub(super) async fn act(&self, action: Value) -> (bool, String) {
         let (status, body) = match self.browser.dry_run(&action).await {
             (200, plan) => self.browser.confirm(&action, &plan).await,
             refusal => refusal,
@@ -265,26 +272,6 @@ async fn each_change_gives_the_same_writes_or_refusal_through_each_front_end() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restart_of_all_replicas_is_refused_by_apply_and_a_warning_elsewhere() {
-    let fixture = Fixture::new().await;
-    let (file, rule) =
-        (Some(("app@.service", OTHER_APP)), "4 running unit(s) would stop at once, but budget app allows 1");
-    for (line, expected) in [
-        ("muster apply --no-block .", (false, true)),
-        ("muster apply --no-block --force .", (true, false)),
-        ("muster unit start --no-block --replace app@", (true, true)),
-        ("muster unit submit --replace app@", (true, true)),
-    ] {
-        let (succeeded, output) = fixture.run(line, file);
-        assert_eq!((succeeded, output.contains(rule)), expected, "{line}: {output}");
-        fixture.reset().await;
-    }
-    let (succeeded, output) =
-        fixture.act(json!({"action": "update", "unit": "app@.service", "text": OTHER_APP})).await;
-    assert!(succeeded && output.contains(rule), "{output}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_dry_run_has_the_warnings_of_the_change() {
     let fixture = Fixture::new().await;
     put_unit(&fixture.client, "bare@1.service", PLAIN, Loaded, 1).await;
@@ -310,7 +297,7 @@ async fn each_command_that_recommends_force_accepts_it() {
     ] {
         let (succeeded, output) = fixture.run(line, Some(file));
         assert!(!succeeded && output.contains("use --force"), "{line}: {output}");
-        let (succeeded, output) = fixture.run(&format!("{line} --force"), Some(file));
+        let (succeeded, output) = fixture.run(&format!("{line} --force --yes"), Some(file));
         assert!(succeeded && output.contains("removes its 4 replica(s)"), "{line}: {output}");
         fixture.reset().await;
     }

@@ -12,8 +12,8 @@ use crate::common::store::Cluster;
 
 /// Commands that write, each with those that prepare the store for it. `PEER` stands for the member's peer URL.
 const COMMANDS: [(&[&str], &str); 17] = [
-    (&["secret rm a"], "secret set a"),
-    (&["secret set a"], "secret rm a"),
+    (&["secret rm a"], "secret set --yes a"),
+    (&["secret set --yes a"], "secret rm a"),
     (&["notify rm n"], "notify add n"),
     (&["notify add n"], "notify rm n"),
     (&["unit destroy u"], "unit submit u.service"),

@@ -94,13 +94,13 @@ fn units_follow_the_versions_of_their_secrets() {
     let store = Store::with_key("a");
     store.write_unit(1);
     store.run("apply app --dry-run", 1, "secret db does not exist");
-    store.pipe(b"one", "secret set db", 0, "stored version 1");
+    store.pipe(b"one", "secret set --yes db", 0, "stored version 1");
     store.run("apply app --no-block", 0, "create");
-    store.pipe(b"one", "secret set db", 0, "up to date");
-    store.pipe(b"a\0b", "secret set db", 1, "nothing was changed");
+    store.pipe(b"one", "secret set --yes db", 0, "up to date");
+    store.pipe(b"a\0b", "secret set --yes db", 1, "nothing was changed");
     store.run("secret rm db", 1, "used by web@.service");
 
-    store.pipe(b"two", "secret set db --no-update", 0, "stored version 2");
+    store.pipe(b"two", "secret set --yes db --no-update", 0, "stored version 2");
     store.run("secret ls", 0, "web@.service (still on version 1)");
     store.run("apply app", 0, "nothing to change");
     store.run("unit diff app/web@.service", 0, "");
@@ -110,7 +110,7 @@ fn units_follow_the_versions_of_their_secrets() {
     store.write_unit(2);
     store.run("unit diff app/web@.service", 2, "+Version=db:2");
     store.run("apply app --dry-run", 2, "secret db: version 1 -> 2");
-    store.pipe(b"two", "secret set db --no-block", 0, "rolling update");
+    store.pipe(b"two", "secret set --yes db --no-block", 0, "rolling update");
     store.assert_unit(1, 2);
     store.end_update(false);
     store.run("unit rollback web@", 1, "differs only in the versions of secrets");
@@ -119,7 +119,7 @@ fn units_follow_the_versions_of_their_secrets() {
     store.write_unit(2);
     store.run("apply app --no-block", 0, "update");
     store.end_update(true);
-    store.pipe(b"three", "secret set db --no-block", 0, "last healthy revision 2");
+    store.pipe(b"three", "secret set --yes db --no-block", 0, "last healthy revision 2");
     store.assert_unit(1, 3);
     store.run("unit rollback web@ --to 3 --no-block", 0, "keeps the newest secrets");
     store.assert_unit(2, 3);
@@ -131,17 +131,17 @@ fn units_follow_the_versions_of_their_secrets() {
     store.run("secret rm db", 0, "removed");
     assert!(!store.run("kv ls /muster/secrets", 0, "").contains("db"));
     wait_for("the record to go", TIMEOUT, || store.run("kv ls /muster/settings/secrets", 0, "").is_empty());
-    store.pipe(b"four", "secret set db", 0, "stored version 4");
+    store.pipe(b"four", "secret set --yes db", 0, "stored version 4");
 }
 
 #[test]
 fn values_survive_a_backup_only_with_the_key() {
     let (mut old, new) = (Store::with_key("a"), Store::with_key("b"));
     let value: Vec<u8> = (0..=255).cycle().take(MAX_SECRET_BYTES).collect();
-    old.pipe(&[&value[..], b"x"].concat(), "secret set db", 1, "larger than 1 MiB");
-    old.pipe(b"", "secret set db", 1, "empty");
-    old.run("secret set db password", 64, "cannot be an argument");
-    old.pipe(&value, "secret set db", 0, "stored version 1");
+    old.pipe(&[&value[..], b"x"].concat(), "secret set --yes db", 1, "larger than 1 MiB");
+    old.pipe(b"", "secret set --yes db", 1, "empty");
+    old.run("secret set --yes db password", 64, "cannot be an argument");
+    old.pipe(&value, "secret set --yes db", 0, "stored version 1");
     old.run("backup with", 0, "Secret key: included");
     old.run("backup without --no-secret-key", 0, "Secret key: not included");
     for (file, header) in [("with", b"muster backup 3 "), ("without", b"muster backup 2 ")] {
@@ -155,7 +155,7 @@ fn values_survive_a_backup_only_with_the_key() {
         new.run(&format!("restore {flag} {directory}/with"), 0, "1 of 1 secret(s)");
         assert!(new.pipe(b"", "secret get db", 0, "") == value);
     }
-    Store(Cluster::start(1, &[])).pipe(b"x", "secret set db", 1, "secret_key_file");
+    Store(Cluster::start(1, &[])).pipe(b"x", "secret set --yes db", 1, "secret_key_file");
 
     old.0.nodes[0].kill();
     for (machine, expected) in [(&old, "Secret key: included"), (&new, "Secret key: not included")] {
