@@ -127,7 +127,7 @@ impl StoreClients {
             ReadScope::Unit(unit) => client.user_permissions_on_unit(&name, unit).await?,
             ReadScope::Directory(directory) => client.user_permissions_below(&name, directory).await?,
         };
-        let is_allowed = match rights {
+        let is_allowed = match &rights {
             Some(rights) => rights.read,
             // etcd cannot report a user's rights.
             None => {
@@ -136,7 +136,12 @@ impl StoreClients {
                     || !self.machine_client.is_auth_enabled().await?
             }
         };
-        let reason = || format!("{name} may not read this; the role viewer allows it");
+        let remedy = if rights.is_some() {
+            "the role viewer allows it"
+        } else {
+            "etcd needs a password, or root's certificate"
+        };
+        let reason = || format!("{name} may not read this; {remedy}");
         if is_allowed { Ok(()) } else { Err(AgentApiError::new(StatusCode::FORBIDDEN, reason())) }
     }
 

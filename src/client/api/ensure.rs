@@ -77,6 +77,7 @@ impl Client {
             let is_outside = |pattern: &String| {
                 let (prefix, root) = (pattern.split('*').next().unwrap_or_default(), muster_model::ROOT);
                 !(pattern.contains('*') && root.starts_with(prefix)
+                    || prefix == "/"
                     || prefix == root
                     || prefix.starts_with(&format!("{root}/")))
             };

@@ -52,7 +52,7 @@ async fn authorize_root(
     head: RequestHead<'_>,
     required: RequiredAccess,
 ) -> Result<(), Response> {
-    if Authorization::new(&api.store, head, required).authorize().await.is_ok() {
+    if Authorization::new(&api.store, head, required).await.authorize().await.is_ok() {
         return Ok(());
     }
     Err(message_response(warp::http::StatusCode::UNAUTHORIZED, b"Insufficient credentials"))
@@ -67,7 +67,7 @@ pub(crate) async fn authorize_key(
     write: bool,
 ) -> Result<Authorization, KeysApiError> {
     let required = RequiredAccess::Key { path: head.path.to_vec(), recursive, write };
-    Authorization::new(&api.store, head, required).authorize().await.map_err(KeysApiError::from)
+    Authorization::new(&api.store, head, required).await.authorize().await.map_err(KeysApiError::from)
 }
 
 /// Verifies a request's credentials, if it has any, and requires no permission. The caller checks each key itself.
@@ -75,7 +75,7 @@ pub(crate) async fn authenticate(
     api: &HandlerContext,
     head: RequestHead<'_>,
 ) -> Result<Authorization, AccessDenied> {
-    Authorization::new(&api.store, head, RequiredAccess::Nothing).authorize().await
+    Authorization::new(&api.store, head, RequiredAccess::Nothing).await.authorize().await
 }
 
 /// Authorizes a key write before its parameters are read. Call [`ProvisionalAuthorization::complete`] once they are known.
@@ -85,7 +85,7 @@ pub(crate) async fn authorize_before_body(
     head: RequestHead<'_>,
 ) -> Result<ProvisionalAuthorization, KeysApiError> {
     let required = RequiredAccess::Key { path: head.path.to_vec(), recursive: false, write: true };
-    let mut authorization = Authorization::new(&api.store, head, required);
+    let mut authorization = Authorization::new(&api.store, head, required).await;
     if authorization.check_access().await.0 {
         return Ok(ProvisionalAuthorization(authorization));
     }
@@ -171,7 +171,11 @@ pub(crate) struct Authorization {
 }
 
 impl Authorization {
-    fn new(store: &Arc<Store>, head: RequestHead<'_>, required: RequiredAccess) -> Self {
+    async fn new(store: &Arc<Store>, head: RequestHead<'_>, required: RequiredAccess) -> Self {
+        // A member that is starting may not have learned yet that auth is on.
+        if !store.is_member_published() && !store.is_any_auth_enabled() {
+            Box::pin(store.wait_for_startup_catch_up()).await;
+        }
         let credentials = parse_credentials(head.headers, head.connection);
         let certificate = head.connection.certificate.as_ref();
         let certificate_expired =
