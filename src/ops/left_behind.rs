@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use serde::Serialize;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::text::abridged_list;
 use muster_client::{Client, PutOptions};
 use muster_cluster::EnrolledMachines;
 use muster_model::homes::{MoveRequest, move_key};
@@ -110,10 +111,14 @@ pub fn destroyed_units_on(cluster: &ClusterState, id: &MachineId) -> Vec<UnitNam
     left.map(|left| left.unit).filter(|unit| !at_home.contains(unit)).collect()
 }
 
-/// Returns the units that have left data on a machine of which no other machine has a copy.
-pub fn sole_copies_on(cluster: &ClusterState, id: &MachineId) -> Vec<UnitName> {
+/// Returns the question to ask before the machine `id` leaves the cluster, if it has the only copy of some data.
+pub fn removal_question(cluster: &ClusterState, id: &MachineId, name: &str) -> Option<String> {
     let uncopied = list(cluster).into_iter().filter(|left| left.machine == *id && left.is_uncopied);
-    uncopied.map(|left| left.unit).chain(destroyed_units_on(cluster, id)).collect()
+    let mut units =
+        BTreeSet::from_iter(uncopied.map(|left| left.unit).chain(destroyed_units_on(cluster, id)));
+    units.extend(units_at_home(cluster, id).into_iter().cloned());
+    let units = abridged_list(units.iter().map(UnitName::as_str));
+    (!units.is_empty()).then(|| format!("Remove {name}, which has the data of {units}?"))
 }
 
 fn recorded_data(cluster: &ClusterState) -> Vec<LeftData> {

@@ -168,7 +168,11 @@ impl Departure {
     }
 
     pub fn should_drain(&self) -> bool {
-        !self.options.keep_units && self.cluster.as_ref().is_some_and(|cluster| !cluster.is_already_removed)
+        !self.options.keep_units && !self.is_already_removed()
+    }
+
+    pub fn is_already_removed(&self) -> bool {
+        self.cluster.as_ref().is_none_or(|cluster| cluster.is_already_removed)
     }
 
     /// Removes this machine's member from the store, if it has one. This cannot be undone.

@@ -15,18 +15,27 @@ pub(crate) struct Consent {
 impl Consent {
     /// Fails unless the user answers each of `questions` with "yes". Callers ask before they change anything.
     pub(crate) fn confirm(self, questions: impl IntoIterator<Item = impl AsRef<str>>) -> Result<(), Failure> {
+        self.confirm_or(questions, "nothing was changed")
+    }
+
+    /// Like [`Self::confirm`], for a command that has changed something already. `outcome` says what a no means.
+    pub(crate) fn confirm_or(
+        self,
+        questions: impl IntoIterator<Item = impl AsRef<str>>,
+        outcome: &str,
+    ) -> Result<(), Failure> {
         let questions = Vec::from_iter(questions.into_iter().map(|question| question.as_ref().to_string()));
         if self.yes || questions.is_empty() {
             return Ok(());
         } else if !has_terminal() {
             return Err(Failure::new(format!(
-                "{}\nmuster: nothing was changed, because there is no terminal to ask on; --yes answers yes",
+                "{}\nmuster: {outcome}, because there is no terminal to ask on; --yes answers yes",
                 questions.join("\nmuster: ")
             )));
         }
         for question in questions {
             if ask(&format!("{question} Type yes: "))? != "yes" {
-                return Err(Failure::new("cancelled; nothing was changed"));
+                return Err(Failure::new(format!("cancelled; {outcome}")));
             }
         }
         Ok(())

@@ -5,7 +5,6 @@ pub(crate) mod upgrade;
 
 use std::time::Duration;
 
-use crate::terminal::consent::Consent;
 use muster_base::ids::{MachineId, UnitName};
 use muster_base::process;
 use muster_base::util::limited_read;
@@ -16,7 +15,8 @@ use muster_daemon::signals::ShutdownSignals;
 use muster_enrollment::EnrollmentDir;
 use muster_ops::left_behind;
 use muster_ops::machine::set_machine_leaving;
-use muster_ops::placement::{uncopied_data_warnings, units_at_home};
+use muster_ops::placement::units_at_home;
+use muster_schedule::ClusterState;
 use muster_schedule::budget::read_cluster;
 use muster_setup::host::{LocalMachine, require_local_address};
 use muster_setup::leave::{self, Departure, LeaveOptions};
@@ -26,6 +26,7 @@ use muster_trust::token::{ParsedJoinToken, TokenError};
 
 use super::install::offer_install_if_missing;
 use crate::commands::unit::{DrainResult, drain};
+use crate::terminal::consent::Consent;
 use crate::terminal::say::print_progress;
 use crate::terminal::signals::SIGINT_STATUS;
 use crate::{Context, Failure, Format, block_on};
@@ -224,23 +225,23 @@ impl Leave {
     fn confirm_outages(&self, drained: &DrainResult) -> Result<(), Failure> {
         let down =
             abridged_list(drained.remaining.iter().chain(&drained.failed).map(|(unit, _)| unit.as_str()));
-        self.consent
-            .confirm((!down.is_empty()).then(|| format!("Leave, although {down} will then run nowhere?")))
+        let question = (!down.is_empty()).then(|| format!("Leave, although {down} will then run nowhere?"));
+        self.consent.confirm_or(question, "this machine stays in the cluster")
     }
 
     /// Moves this machine's units elsewhere, then removes its member from the store.
     async fn drain_and_remove_member(&self, departure: &Departure, store: &Client) -> Result<(), Failure> {
         let id = &departure.host.id;
         let mut signals = ShutdownSignals::listen()?;
+        let cluster = match departure.is_already_removed() {
+            true => ClusterState::default(),
+            false => departure.ignore_error_if_forced(read_cluster(store).await)?.unwrap_or_default(),
+        };
+        if departure.should_drain() && !self.force {
+            require_no_sticky_unit(&cluster, id)?;
+        }
+        self.consent.confirm(left_behind::removal_question(&cluster, id, &departure.host.hostname))?;
         if departure.should_drain() {
-            let left = departure
-                .ignore_error_if_forced(require_no_sticky_unit(store, id).await)?
-                .unwrap_or_default();
-            let left = abridged_list(left.iter().map(UnitName::as_str));
-            self.consent.confirm(
-                (!left.is_empty())
-                    .then(|| format!("Leave with the only copy of the data that {left} has left here?")),
-            )?;
             let request_drain = async || Ok(set_machine_leaving(store, id, true).await?);
             tokio::select! {
                 drained = drain(store, id, self.wait, request_drain) => {
@@ -263,23 +264,15 @@ impl Leave {
     }
 }
 
-/// Returns the units that have only left data here.
-async fn require_no_sticky_unit(store: &Client, id: &MachineId) -> Result<Vec<UnitName>, String> {
-    let cluster = read_cluster(store).await.map_err(|error| error.to_string())?;
-    let units = abridged_list(units_at_home(&cluster, id).into_iter().map(UnitName::as_str));
-    for unit in left_behind::destroyed_units_on(&cluster, id) {
-        errln!("muster: warning: this machine has the newest data of the destroyed {unit}");
-    }
-    for warning in uncopied_data_warnings(&cluster, id) {
-        errln!("muster: warning: {warning}");
-    }
+fn require_no_sticky_unit(cluster: &ClusterState, id: &MachineId) -> Result<(), Failure> {
+    let units = abridged_list(units_at_home(cluster, id).into_iter().map(UnitName::as_str));
     if units.is_empty() {
-        return Ok(left_behind::sole_copies_on(&cluster, id));
+        return Ok(());
     }
-    Err(format!(
+    Err(Failure::new(format!(
         "this machine has the data of {units}; first run `muster machine drain --with-data {}`, or destroy them",
         id.short()
-    ))
+    )))
 }
 
 /// Clears the `leaving` flag in the machine's record, so that units can be placed on the machine again.

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use muster_agent::presence::facts;
 use muster_base::ids::{MachineId, SecretName, UnitName};
 use muster_base::util::collect::CollectMap;
-use muster_base::util::text::abridged_list;
 use muster_client::{Client, MemberInfo};
 use muster_cluster::view::secrets::secrets_exposed_to;
 use muster_cluster::{ClusterView, EnrolledMachines, MachineLookup};
@@ -43,11 +42,7 @@ pub(super) async fn remove_machine(
         drain_machine(client, settings, &DrainArgs::with_data(&id)).await?;
         cluster = load_cluster(client).await?;
     }
-    let mut with_data = units_at_home(&cluster, &id);
-    let left = left_behind::sole_copies_on(&cluster, &id);
-    with_data.extend(&left);
-    let units = abridged_list(with_data.into_iter().map(UnitName::as_str));
-    consent.confirm((!units.is_empty()).then(|| format!("Remove {name}, which has the data of {units}?")))?;
+    consent.confirm(left_behind::removal_question(&cluster, &id, &name))?;
     // Remove the store member before revoking its certificates. The removal may need that member's vote for a quorum,
     // and a revoked member cannot vote.
     let node_entry = store_member_record(client, &id).await?;
