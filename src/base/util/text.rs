@@ -5,9 +5,16 @@ const PRIVATE_KEY_MARKERS: [&[u8]; 3] =
     [b"PRIVATE KEY-----", b"PGP PRIVATE KEY BLOCK-----", b"PGP SECRET KEY BLOCK-----"];
 
 pub fn holds_private_key(value: &[u8]) -> bool {
-    value.contains(&b'-')
-        && (0..value.len())
-            .any(|at| value[at] == b'P' && PRIVATE_KEY_MARKERS.iter().any(|it| value[at..].starts_with(it)))
+    // In DER, a key is a sequence that begins with the version 0 or 1. That of a certificate begins with another sequence.
+    let fields = match value {
+        [0x30, 0x82, _, _, rest @ ..] | [0x30, 0x81, _, rest @ ..] | [0x30, _, rest @ ..] => rest,
+        _ => &[],
+    };
+    matches!(fields, [2, 1, 0 | 1, 2 | 4 | 0x30, ..])
+        || value.contains(&b'-')
+            && (0..value.len()).any(|at| {
+                value[at] == b'P' && PRIVATE_KEY_MARKERS.iter().any(|it| value[at..].starts_with(it))
+            })
 }
 
 pub fn to_hex(bytes: &[u8]) -> String {

@@ -22,6 +22,9 @@ const MAX_TYPO_DISTANCE: usize = 2;
 const SHARED_OPTIONS: [(&str, &str); 4] =
     [("Unit", "Conflicts"), ("Unit", "OnFailure"), ("Container", "Secret"), ("Container", "Memory")];
 
+/// The keys of systemd and podman that tell Muster where a unit has its data.
+const DATA_KEYS: [&str; 3] = ["StateDirectory", "Volume", "Mount"];
+
 /// Rejects a unit file with a line that would be ignored or misread, that cannot work, or that would publish a secret.
 pub fn check_unit_file(text: &str) -> Result<(), UnitFileError> {
     let entries = unitfile::parse(text)?;
@@ -39,6 +42,7 @@ pub fn check_unit_file(text: &str) -> Result<(), UnitFileError> {
         );
     }
     for entry in entries.iter().filter(|entry| ![FLEET_SECTION, MUSTER_SECTION].contains(&&*entry.section)) {
+        check_state_directory_line(entry)?;
         if let Some(intended) = suggest_section_name(entry) {
             return Err(
                 entry.error(format!("has no effect in [{}]: did you mean [{intended}]?", entry.section))
@@ -60,24 +64,41 @@ pub fn check_unit_file(text: &str) -> Result<(), UnitFileError> {
     }
 }
 
-/// Returns the error for the first cluster option that ends in a comment. As in systemd, only a whole line can be one.
+/// Returns the error for the first line of ours that ends in a comment. As in systemd, only a whole line can be one.
 pub fn find_trailing_comment(text: &str) -> Option<UnitFileError> {
     let has_comment = |value: &str| {
         let (mut quote, mut previous) = (None, ' ');
         value.chars().any(|next| {
             match (std::mem::replace(&mut previous, next), next) {
                 ('\\', _) => {}
-                (_, '"' | '\'') if quote.is_none_or(|open| open == next) => quote = quote.xor(Some(next)),
+                (before, '"' | '\'') if quote.map_or(!before.is_alphanumeric(), |open| open == next) => {
+                    quote = quote.xor(Some(next))
+                }
                 (before, '#' | ';') => return before.is_whitespace() && quote.is_none(),
+                ('#', _) => return next.is_whitespace() && quote.is_none(),
                 _ => {}
             }
             false
         })
     };
     let entries = unitfile::parse(text).ok()?;
-    let mut own = entries.iter().filter(|entry| [FLEET_SECTION, MUSTER_SECTION].contains(&&*entry.section));
+    let mut own = entries.iter().filter(|entry| {
+        [FLEET_SECTION, MUSTER_SECTION].contains(&&*entry.section) || DATA_KEYS.contains(&&*entry.key)
+    });
     let problem = "a comment needs a line of its own; after a value, it becomes part of that value";
     own.find(|entry| has_comment(&entry.value)).map(|entry| entry.error(problem.into()))
+}
+
+/// Rejects a `StateDirectory=` that systemd would ignore, because the unit would then move without its data.
+fn check_state_directory_line(entry: &UnitFileEntry) -> Result<(), UnitFileError> {
+    const KEY: &str = "StateDirectory";
+    let is_similar = entry.key.len() <= KEY.len() + MAX_TYPO_DISTANCE
+        && strsim::osa_distance(&entry.key.to_lowercase(), &KEY.to_lowercase()) <= MAX_TYPO_DISTANCE;
+    let is_read = entry.key == KEY && ["Service", "Socket", "Mount", "Swap"].contains(&&*entry.section);
+    if is_similar && !is_read && !entry.section.starts_with("X-") {
+        return Err(entry.error(format!("has no effect: did you mean {KEY}= in [Service]?")));
+    }
+    Ok(())
 }
 
 /// Rejects the lines of `[X-Fleet]` that fleet's rules would ignore.
@@ -203,7 +224,7 @@ mod tests {
         let fleet = ["Conflicts", "MachineMetadata", "MachineID", "Global"].map(|key| (FLEET_SECTION, key));
         for (section, key) in UnitOptions::muster_option_names().map(|key| (MUSTER_SECTION, key)).chain(fleet)
         {
-            for value in ["a # b", "a\t; b", "\"a\" #b", "# b", "'\"' # b"] {
+            for value in ["a # b", "a# b", "a's # b", "a\t; b", "\"a\" #b", "# b", "'\"' # b"] {
                 let refusal = refusal(&format!("[{section}]\n{key}={value}"));
                 assert!(
                     refusal.starts_with("line 2") && refusal.contains("a comment needs"),
@@ -228,5 +249,19 @@ mod tests {
         assert!(
             refusal("[Container]\nImage=a\nPull=alway").starts_with("line 3: Pull=alway: podman does not")
         );
+    }
+
+    #[test]
+    fn a_data_line_that_would_be_misread_is_rejected() {
+        for text in [
+            "[Service]\nStateDirectroy=a",
+            "[Service]\nStatedirectory=a",
+            "[Unit]\nStateDirectory=a",
+            "[Servcie]\nStateDirectory=a",
+        ] {
+            assert!(refusal(text).contains("did you mean StateDirectory= in [Service]?"), "{text}");
+        }
+        assert!(refusal("[Service]\nStateDirectory=a # the data").contains("a comment needs"));
+        assert_eq!(refusal("[Service]\nStateDirectory=a\nStateDirectoryMode=0700\nCacheDirectory=a"), "");
     }
 }

@@ -50,7 +50,8 @@ impl CredentialOptions {
         if let Some(name) = self.secrets.keys().find(|name| !values.contains_key(name)) {
             return Err(format!("secret {name} has no value"));
         }
-        self.check_values(|name| Some(SecretShape::of(&values[name])))?;
+        // A line with `export` is refused when it is stored. One that is stored already must not stop its unit.
+        self.check_values(|name| Some(SecretShape { stray_line: None, ..SecretShape::of(&values[name]) }))?;
         let content = |source: &CredentialSource| match source {
             CredentialSource::File(path) => self.files[path].as_slice(),
             CredentialSource::Secret(name) => values[name].as_slice(),

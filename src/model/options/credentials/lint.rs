@@ -4,7 +4,7 @@ use muster_base::ids::SecretName;
 
 use super::container::podman_secret_name;
 use super::parse::{effective_entries, mentioned_credentials, split_words, unquote};
-use super::{CredentialOptions, CredentialSource, describe_export_line, find_export_line};
+use super::{CredentialOptions, CredentialSource, describe_stray_line, find_stray_line};
 use crate::unitfile::{self, UnitFileEntry, UnitFileError};
 
 /// Rejects the lines that can never work, of the unit and of the environment files that travel with it.
@@ -12,9 +12,9 @@ pub(crate) fn check_credential_lines(text: &str, entries: &[UnitFileEntry]) -> R
     let options = CredentialOptions::of_unit_file(text).unwrap_or_default();
     for source in &options.environment_files {
         if let CredentialSource::File(path) = source
-            && let Some(line) = options.files.get(path).and_then(|content| find_export_line(content))
+            && let Some(line) = options.files.get(path).and_then(|content| find_stray_line(content))
         {
-            return Err(UnitFileError::AttachedFile(format!("{path}: {}", describe_export_line(line))));
+            return Err(UnitFileError::AttachedFile(format!("{path}: {}", describe_stray_line(line))));
         }
     }
     for entry in effective_entries(entries, "Service", "EnvironmentFile") {

@@ -45,20 +45,33 @@ pub struct SecretShape {
     pub has_line_break: bool,
     /// The first line that an environment file must not have.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub export_line: Option<usize>,
+    pub stray_line: Option<usize>,
 }
 
-/// Returns the number of the first line such as `export A=1`.
-fn find_export_line(content: &[u8]) -> Option<usize> {
-    let is_export = |line: &str| {
-        let name = line.split_once('=').map(|(name, _)| Vec::from_iter(name.split_whitespace()));
-        matches!(name.as_deref(), Some(["export", _]))
-    };
-    Some(str::from_utf8(content).ok()?.trim_start_matches('\u{feff}').lines().position(is_export)? + 1)
+/// Returns the number of the first line that has several words where a variable's name belongs, such as `export A=1`.
+fn find_stray_line(content: &[u8]) -> Option<usize> {
+    let text = str::from_utf8(content).ok().filter(|text| text.contains('='))?;
+    let mut lines = (1..).zip(text.trim_start_matches('\u{feff}').lines().map(str::trim));
+    while let Some((number, line)) = lines.find(|(_, line)| !line.starts_with(['#', ';'])) {
+        let (name, value) = line.split_once('=').unwrap_or((line, ""));
+        if name.split_whitespace().count() > 1 {
+            return Some(number);
+        }
+        // A value continues up to its closing quote, or after a backslash.
+        let ends = |text: &str, quote| text.replace("\\\"", "").contains(quote);
+        if let Some(quote @ ('"' | '\'')) = value.trim_start().chars().next() {
+            if !ends(&value.trim_start()[1..], quote) {
+                lines.find(|(_, line)| ends(line, quote));
+            }
+        } else if value.ends_with('\\') {
+            lines.find(|(_, line)| !line.ends_with('\\'));
+        }
+    }
+    None
 }
 
-fn describe_export_line(line: usize) -> String {
-    format!("line {line} begins with `export`, so its variable would stay unset; write only NAME=VALUE")
+fn describe_stray_line(line: usize) -> String {
+    format!("line {line} would set no variable; write only NAME=VALUE, without `export`")
 }
 
 impl SecretShape {
@@ -68,7 +81,7 @@ impl SecretShape {
             is_text: str::from_utf8(value)
                 .is_ok_and(|text| !text.contains(|c| c == '\0' || is_noncharacter(c))),
             has_line_break: value.contains(&b'\n') || value.contains(&b'\r'),
-            export_line: find_export_line(value),
+            stray_line: find_stray_line(value),
         }
     }
 }
@@ -137,8 +150,8 @@ impl CredentialOptions {
                         "secret {secret} must be UTF-8 text, because EnvironmentFile= names it"
                     ));
                 }
-                Some(SecretShape { export_line: Some(line), .. }) => {
-                    return Err(format!("secret {secret}: {}", describe_export_line(line)));
+                Some(SecretShape { stray_line: Some(line), .. }) => {
+                    return Err(format!("secret {secret}: {}", describe_stray_line(line)));
                 }
                 _ => {}
             }

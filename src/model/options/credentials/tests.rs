@@ -162,10 +162,10 @@ fn lines_that_cannot_work_are_rejected() {
     assert!(refusal("ExecStart=-%d/db").contains("/bin/sh"));
     assert!(refusal("EnvironmentFile=a.env").contains("add File=a.env"));
     let file = "EnvironmentFile=%d/a\n[X-Muster]\nFile=a\n[X-Muster-File a]\nLine=\"exports=1\"\nLine=\" export A=1\"";
-    assert!(refusal(file).starts_with("a: line 2 begins with `export`"));
+    assert!(refusal(file).starts_with("a: line 2 would set no variable"));
     let options = CredentialOptions::of_unit_file("[X-Muster]\nSecret=db\n[Service]\nEnvironmentFile=%d/db");
     let refusal = options.unwrap().check_values(|_| Some(SecretShape::of(b"export A=1"))).unwrap_err();
-    assert!(refusal.starts_with("secret db: line 1 begins with `export`"));
+    assert!(refusal.starts_with("secret db: line 1 would set no variable"));
 }
 
 #[test]
@@ -174,4 +174,15 @@ fn larger_pages_hold_fewer_files() {
     let options = CredentialOptions { files, ..Default::default() };
     assert_eq!(options.check_size(|_| None, 4 << 10), Ok(()));
     assert!(options.check_size(|_| None, 16 << 10).unwrap_err().contains("1040 KiB in pages of 16 KiB"));
+}
+
+#[test]
+fn an_environment_file_has_one_name_before_each_value() {
+    for (text, line) in [
+        ("A=1\ndeclare -x B=2", Some(2)),
+        ("A=\"1\n2 3\"\nB: 2", Some(3)),
+        ("# a b\n\n A = 1 2\nB\nC=1\\\n2 3\nD='\n-----BEGIN A-----\n'", None),
+    ] {
+        assert_eq!(SecretShape::of(text.as_bytes()).stray_line, line, "{text}");
+    }
 }
