@@ -77,7 +77,7 @@ async fn prepare() -> Fixture {
     }
     fixture.put("heartbeats/m1/web-a.service", json!({"service": "web", "since": since})).await;
     fixture.put("settings/adopted/m1/cron.service", json!({"since": since, "budgets": ["db"]})).await;
-    fixture.put("reboot/default/members/m1", json!({"hostname": "m1", "patch_driver": "apt"})).await;
+    fixture.put("reboot/default/members/m1", json!({"hostname": "m1", "can_patch": true})).await;
     for line in ["reboot pause --reason incident", "patch schedule daily --soak 2h", "user add root:secret"] {
         let (succeeded, output) = fixture.run(&format!("muster {line}"), None);
         assert!(succeeded, "{line}: {output}");
@@ -145,7 +145,7 @@ async fn each_front_end_needs_an_answer_before_a_unit_starts_without_its_data() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_folder_that_shares_no_unit_with_its_name_is_refused() {
+async fn another_folder_of_the_same_name_is_refused() {
     let (fixture, checkouts) = (Fixture::new().await, tempfile::tempdir().expect("a directory"));
     let apply = |team: &str, flags: &str| {
         let folder = checkouts.path().join(team).join("units");
@@ -161,6 +161,11 @@ async fn a_folder_that_shares_no_unit_with_its_name_is_refused() {
         assert!(!succeeded && output.contains(expected), "{flags}: {output}");
     }
     assert!(apply("b", "--prune --name b").0 && apply("a", "--prune").0);
+
+    let add = |path: &str| std::fs::write(checkouts.path().join(path), WEB).expect("a file");
+    ["a/units/db.service", "a/units/proxy.service", "b/units/proxy.service"].into_iter().for_each(add);
+    assert!(apply("a", "").0);
+    assert!(apply("b", "--prune").1.contains("--name"));
     let keys = fixture.keys().await;
     assert!(keys.contains_key("/muster/units/a.service") && keys.contains_key("/muster/units/b.service"));
 }

@@ -125,7 +125,7 @@ pub struct ApplyPlan {
     /// Units that are still in the store although their files were deleted from this folder. With `--prune`, this list
     /// is empty and the plan destroys those units.
     pub orphans: Vec<UnitName>,
-    /// Whether units have been applied under `folder_name`, and this folder has none of them. It may be another folder.
+    /// Whether units have been applied under `folder_name`, and this folder lacks most of them, but has others.
     pub is_folder_unfamiliar: bool,
     pub questions: Vec<String>,
     /// Set by the check of the plan. Applying the steps repeats them.
@@ -176,8 +176,10 @@ impl ApplyPlan {
             .filter(|unit| !folder.files.contains_key(*unit))
             .cloned()
             .collect();
-        let is_folder_unfamiliar = !orphans.is_empty() && !folder.files.keys().any(|unit| is_own(&unit));
-        if prune && is_folder_unfamiliar {
+        let shared = folder.files.keys().filter(is_own).count();
+        // Two checkouts may both have a unit with a common name, such as proxy.service.
+        let is_folder_unfamiliar = orphans.len() > shared && shared < folder.files.len().max(1);
+        if prune && is_folder_unfamiliar && shared == 0 {
             questions.push(format!("Destroy every unit that was applied as \"{folder_name}\"?"));
         }
         if prune {

@@ -150,7 +150,7 @@ async fn build_plan(
     if plan.is_folder_unfamiliar && args.name.is_none() {
         let (name, others) = (name.trim_end_matches("/**"), [plan.pruned_units(), plan.orphans].concat());
         return Err(Failure::new(format!(
-            "a folder called \"{name}\" has applied {}, and this one has none of those; if it is another folder, give it \
+            "a folder called \"{name}\" has applied {}, which this one lacks; if it is another folder, give it \
              its own name with --name NAME, or else pass --name {}",
             abridged_list(others.iter().map(UnitName::as_str)),
             shell_word(name)
