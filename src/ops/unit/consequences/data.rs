@@ -12,6 +12,7 @@ use muster_model::homes::verdict::{PlannedStart, RecordedCopy, UNNAMED_LOCATION,
 use muster_model::options::local_data::dropped_locations;
 use muster_model::records::unit::{DesiredUnitState, UnitRecord};
 use muster_model::replicas;
+use muster_model::unitfile::quadlet::data_volume_prefix;
 use muster_model::unitfile::specifiers::expand_location;
 use muster_schedule::placement::planner::homes::{hostname, is_home_in_use, named_data, only_machine};
 use muster_schedule::{ClusterState, PlacementAction, forecast};
@@ -59,11 +60,12 @@ impl Consequences {
                 || retired.contains(unit)
                 || unit.template().is_some_and(|template| retired.contains(&template))
         };
-        let (removed, destroyed_earlier) = owners
+        let (removed, mut destroyed_earlier): (_, Vec<_>) = owners
             .into_iter()
             .filter(|unit| is_leaving(unit))
             .partition(|unit| is_home_in_use(cluster, unit));
         let (actions, left_behind) = (forecast(&after), left_behind::list(&after));
+        destroyed_earlier.retain(|unit| left_behind.iter().any(|left| left.unit == **unit));
         let outcome =
             PlanOutcome { before: cluster, after: &after, actions, removed, destroyed_earlier, left_behind };
         for effect in effects.iter().filter(|effect| may_change_data(effect)) {
@@ -141,10 +143,15 @@ impl Consequences {
             };
             let is_first_start = options.is_sticky() && !before.homes.contains_key(unit);
             let may_follow_destroyed = |copy: &RecordedCopy<'_>| {
-                is_first_start && named != UNNAMED_LOCATION || is_new && has_left_home(before, unit, copy)
+                // Another name with another directory is another unit, unless Muster has derived the directory from the name.
+                let is_derived =
+                    !named.contains(unit.prefix()) || named.starts_with(&data_volume_prefix(unit));
+                is_first_start && named != UNNAMED_LOCATION && (is_derived || copy.location == location)
+                    || is_new && has_left_home(before, unit, copy)
             };
             let of_destroyed = judge(&outcome.destroyed_earlier, certain).missed.filter(may_follow_destroyed);
             let missed = judge(if is_new { &outcome.removed } else { &[] }, certain).missed.or(of_destroyed);
+            let missed = missed.or_else(|| outcome.uncopied_data(&location).filter(|_| is_new));
             let (subject, text) = if let Some(missed) = missed {
                 self.empty_starts.push(owner.clone());
                 (owner, describe_missed(before, (unit, &location), certain, &missed))
@@ -255,6 +262,19 @@ impl Consequences {
 }
 
 impl PlanOutcome<'_> {
+    /// Returns the newest data in `location` of a removed unit that has moved without it.
+    fn uncopied_data(&self, location: &str) -> Option<RecordedCopy<'_>> {
+        self.removed.iter().find_map(|owner| {
+            let place = self
+                .before
+                .homes
+                .get(*owner)?
+                .home_of_uncopied_data()
+                .filter(|it| it.has_current(location))?;
+            Some(RecordedCopy { owner, place, location: location.into() })
+        })
+    }
+
     fn planned_machine(&self, unit: &UnitName) -> Option<&MachineId> {
         self.actions.iter().rev().find_map(|action| match action {
             PlacementAction::Place { unit: placed, machine, .. } if placed == unit => Some(machine),

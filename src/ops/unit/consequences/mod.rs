@@ -440,6 +440,28 @@ mod tests {
     }
 
     #[test]
+    fn only_a_possible_successor_of_a_destroyed_unit_is_a_question() {
+        let file = |name: &str| format!("[Service]\nExecStart=/a\nStateDirectory={name}");
+        let mut cluster = cluster(&[]);
+        cluster.homes.values_mut().for_each(|home| home.data = ["/var/lib/db".into()].into());
+        let count =
+            |unit, directory| questions(&cluster, &[effect(unit, None, Some(&file(directory)))]).len();
+        assert_eq!([count("main", "db"), count("main", "%p"), count("loki", "loki")], [1, 1, 0]);
+    }
+
+    #[test]
+    fn a_rename_does_not_hide_that_a_unit_has_left_its_data() {
+        let mut cluster = cluster(&[("db", DB)]);
+        let home = cluster.homes.get_mut(&name("db")).unwrap();
+        let newest = Home { machine: "m9".parse().unwrap(), hostname: "m9".into(), ..home.clone() };
+        (home.not_copied_from, home.earlier) = (Some(newest.machine.clone()), vec![newest]);
+        let file = DB.replace("./data", "muster-db_data") + "[X-Fleet]\nMachineID=m2";
+        let found =
+            Consequences::new(&cluster, &[effect("main", None, Some(&file))], &retiring([name("db")]));
+        assert!(!found.empty_starts.is_empty() && found.notes[0].1.contains("on m9"), "{:?}", found.notes);
+    }
+
+    #[test]
     fn each_replica_of_a_renamed_template_is_judged() {
         let file = "[Service]\nExecStart=/a\nStateDirectory=shard-%i\n[X-Muster]\nReplicas=2\nSticky=yes";
         let mut cluster = cluster(&[("old@", file), ("old@2", file)]);
