@@ -36,6 +36,9 @@ pub enum RebalancePolicy {
 /// Address of the containers' name server on every machine. It is link-local, so routers forward no queries to it.
 pub const CONTAINER_DNS_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 53, 53);
 
+/// Starts `muster-dns` with the agent while the DNS names are enabled, and leaves the operator's own `systemctl enable` alone.
+pub const DNS_LINK: &str = "/etc/systemd/system/muster-agent.service.wants/muster-dns.service";
+
 declare_settings! {
     /// Unvalidated `[agent]` settings.
     #[derive(Default)]

@@ -6,11 +6,12 @@ use std::time::Duration;
 use serde::Deserialize;
 use url::Url;
 
+use muster_base::util::limited_read::{self, MAX_SMALL_FILE_BYTES};
+
 use super::declare::declare_settings;
 use super::lists::deserialize_string_list;
 use super::store::urls::{host_and_port, parse_url, redact_userinfo};
 use super::{ClientTls, ClientTlsFragment, ConfigError, ConfigSection, HumanDuration};
-use muster_base::util::limited_read::{self, MAX_SMALL_FILE_BYTES};
 
 /// Store endpoint that is used if none is configured. The scheme is left out on purpose: it becomes `https` if TLS is
 /// configured, and `http` otherwise.

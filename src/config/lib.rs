@@ -31,7 +31,7 @@ mod tls;
 pub use address::{AddressSelector, is_routable};
 pub use agent::{
     AgentFragment, AgentSettings, CONTAINER_DNS_ADDRESS, DEFAULT_AGENT_RUN_DIRECTORY,
-    DEFAULT_AGENT_STATE_DIRECTORY,
+    DEFAULT_AGENT_STATE_DIRECTORY, DNS_LINK,
 };
 pub use client::{ClientApi, ClientFragment, ClientSettings, Credentials, require_safe_password_transport};
 pub use declare::{EtcdFlagValueKind, SettingDeclaration};

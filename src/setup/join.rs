@@ -4,7 +4,6 @@ use std::time::{Duration, Instant};
 
 use url::Url;
 
-use crate::resolver;
 use muster_base::clock::wall_time;
 use muster_client::{Client, ClientError};
 use muster_cluster::EnrolledMachines;
@@ -24,6 +23,7 @@ use muster_trust::token::ParsedJoinToken;
 
 use super::services::{LocalServices, STORE_UNIT};
 use super::{MachineSetup, SetupError, failed, parse_urls, promotion};
+use crate::resolver;
 
 /// Time for which a failed join request is retried. It must outlast a brief cluster outage. It must also outlast the
 /// old registration of a machine that has just rebooted, which blocks the join for up to 10 seconds.
@@ -37,7 +37,7 @@ pub struct JoinOutcome {
     pub has_store: bool,
 }
 
-/// Enables the DNS names if `dns` says so, or else if another machine has them.
+/// Enables the DNS names if `dns` says so, or else if this machine is new and another one has them.
 pub async fn join_cluster(
     setup: &MachineSetup,
     token: &ParsedJoinToken,
@@ -67,7 +67,7 @@ pub async fn join_cluster(
         update_endpoints(directory, &members)?;
     }
     // A container that the agent installs keeps its name servers, so the names come first.
-    if dns.unwrap_or(true) {
+    if dns.unwrap_or_else(|| is_new || resolver::require_agent().is_err()) {
         enable_dns(setup, token, dns.is_some()).await?;
     }
     services.start_daemons(is_new).await?;

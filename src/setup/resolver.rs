@@ -16,8 +16,8 @@ use std::time::{Duration, Instant};
 use nix::sys::stat::{Mode, umask};
 
 use muster_config::{
-    AgentFragment, CONTAINER_DNS_ADDRESS, Config, DEFAULT_AGENT_RUN_DIRECTORY, DnsFragment, DnsSettings,
-    MACHINE_RESOLVER_ADDRESS,
+    AgentFragment, CONTAINER_DNS_ADDRESS, Config, DEFAULT_AGENT_RUN_DIRECTORY, DNS_LINK, DnsFragment,
+    DnsSettings, MACHINE_RESOLVER_ADDRESS,
 };
 
 use super::{SetupError, failed};
@@ -37,8 +37,6 @@ const SETTINGS_FILE: &str = "/etc/muster/muster.toml.d/dns-forwarding.toml";
 /// Sorts first, so that the operator's files override it.
 const CONTAINER_SETTINGS_FILE: &str = "/etc/muster/muster.toml.d/00-muster-dns.toml";
 const UNIT_DIR: &str = "/etc/systemd/system";
-/// Starts `muster-dns` with the agent, and leaves the operator's own `systemctl enable` alone.
-const DNS_LINK: &str = "/etc/systemd/system/muster-agent.service.wants/muster-dns.service";
 
 const HEADER: &str = "# Written by `muster dns enable`; `muster dns disable` removes it.\n";
 
@@ -154,11 +152,11 @@ fn register(
 ) -> Result<&'static str, SetupError> {
     if covers_containers {
         write_file(CONTAINER_SETTINGS_FILE, "[agent]\ncontainer_dns = true\n")?;
-        systemctl(&["try-restart", AGENT_UNIT])?;
     }
     fs::create_dir_all(Path::new(DNS_LINK).parent().expect("the link has a directory"))?;
     remove_file(DNS_LINK)?;
     symlink(Path::new("/usr/lib/systemd/system").join(DNS_UNIT), DNS_LINK)?;
+    systemctl(&["try-restart", AGENT_UNIT])?;
     if let Some(server) = resolved_server {
         write_file(&format!("{UNIT_DIR}/{LINK_UNIT}"), &link_unit(server, domain))?;
         systemctl(&["enable", "--now", LINK_UNIT])?;
@@ -254,12 +252,10 @@ pub fn disable() -> Result<bool, SetupError> {
     }
     remove_file(DNS_LINK)?;
     systemctl(&["daemon-reload"])?;
-    let has_covered_containers = remove_file(CONTAINER_SETTINGS_FILE)?;
+    remove_file(CONTAINER_SETTINGS_FILE)?;
     let is_needed = systemctl(&["is-enabled", DNS_UNIT]).is_ok() || !dependent_containers().is_empty();
     systemctl(&[if is_needed { "try-restart" } else { "stop" }, DNS_UNIT])?;
-    if has_covered_containers {
-        systemctl(&["try-restart", AGENT_UNIT])?;
-    }
+    systemctl(&["try-restart", AGENT_UNIT])?;
     Ok(true)
 }
 

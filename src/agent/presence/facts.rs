@@ -68,7 +68,7 @@ pub fn gather_machine_info(settings: &AgentSettings, since: String) -> Result<Ma
         registering: false,
         agent_stopped: false,
         leaving: false,
-        dns: settings.container_dns.is_some(),
+        dns: std::path::Path::new(muster_config::DNS_LINK).is_symlink(),
         can_adopt: true,
         can_follow_conditions: true,
         can_separate_volumes: true,
