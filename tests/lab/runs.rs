@@ -257,11 +257,8 @@ fn input_arrives_without_being_stored(lab: &Lab) {
         &lines.each_ref().map(String::as_str),
     );
     assert_exit(&shell("echo | cat - /root/input | muster run -i -- true"), 1, &["exceeds 1 MiB"]);
-    assert_exit(
-        &shell("{ muster run -m m2 -- wc -c; wc -c; } </root/input"),
-        0,
-        &["m2: 0\n", "use --stdin", "1048576"],
-    );
+    assert_exit(&shell("{ ! muster run -m m2 -- wc -c && wc -c; } </root/input"), 0, &["--stdin", "1048576"]);
+    assert_exit(&shell("{ sleep 3; echo late; } | muster run -m m2 -- wc -c"), 1, &["--stdin"]);
     assert_exit(&shell("echo wrong | muster run -i -m m2 -- grep ^marker"), 1, &["status 1"]);
     let again = "muster run attach --again $(muster run ls | grep marker | cut -c 1-8)";
     assert_exit(&shell(again), 64, &["send it again with --stdin"]);

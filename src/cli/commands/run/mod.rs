@@ -196,7 +196,16 @@ pub(crate) fn run_everywhere(arguments: &[&str], context: &Context) -> Result<()
 }
 
 fn has_unread_input() -> bool {
-    !io::stdin().is_terminal() && rustix::io::ioctl_fionread(io::stdin()).is_ok_and(|bytes| bytes > 0)
+    !io::stdin().is_terminal()
+        && (is_in_pipeline() || rustix::io::ioctl_fionread(io::stdin()).is_ok_and(|bytes| bytes > 0))
+}
+
+/// Returns whether standard input is the output of a program that still runs. An open pipe alone is no input: sshd passes one.
+fn is_in_pipeline() -> bool {
+    let pipe =
+        std::fs::read_link("/proc/self/fd/0").ok().filter(|link| link.to_string_lossy().starts_with("pipe:"));
+    let mut processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+    pipe.is_some() && processes.any(|process| std::fs::read_link(process.path().join("fd/1")).ok() == pipe)
 }
 
 fn read_input(settings: &ClientSettings) -> Result<RunInput, Failure> {
