@@ -47,7 +47,7 @@ pub async fn write_tree(
     let mut nodes = Vec::new();
     flatten_tree(source.node, &mut nodes);
     if pruner.is_some()
-        && nodes.iter().all(|node| is_muster_record(node.key.as_bytes()))
+        && nodes.iter().all(|node| node.dir || is_muster_record(node.key.as_bytes()))
         && !present.is_empty()
     {
         return Err(CopyError::EmptySource);

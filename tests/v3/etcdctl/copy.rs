@@ -160,9 +160,9 @@ fn a_copy_prunes_nothing_if_it_may_have_met_the_wrong_api() {
     let url = destination.nodes[0].url();
     succeed(kv(&url, &["put", "/apple", "own"]));
     succeed(muster(&url, &["kv", "set", "/apple", "own"]));
-    for (source, key, advice) in
-        [(&without_v2, "/app", "pass /app/"), (&empty, "/", "would remove every key")]
-    {
+    succeed(muster(&empty.nodes[0].url(), &["kv", "mkdir", "/queue"]));
+    let roots = ["/", "", "//", "/.", "/a/.."].map(|root| (&empty, root, "would remove every key"));
+    for (source, key, advice) in roots.into_iter().chain([(&without_v2, "/app", "pass /app/")]) {
         let copy = muster(&url, &["kv", "copy", "--from", &source.nodes[0].url(), "--prune", key]);
         assert!(fail(copy, 1).contains(advice));
     }
@@ -193,6 +193,7 @@ fn a_copy_from_a_protected_store_into_an_open_one_needs_consent() {
 fn a_copy_that_reads_nothing_gives_advice_that_works() {
     let [source, destination] = [(); 2].map(|()| Cluster::start(1, &[]));
     assert!(fail(copy_v2(&source, &destination), 1).contains("--api 3"));
+    succeed(muster(&source.nodes[0].url(), &["kv", "set", "/a", "1"]));
     for line in ["user add root:r", "auth enable", "-u root:r role remove guest"] {
         let mut command = super::link(&source.nodes[0].url(), &format!("etcdctl {line}"));
         command.env("ETCDCTL_API", "2");

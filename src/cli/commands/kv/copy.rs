@@ -2,7 +2,6 @@
 
 use std::path::PathBuf;
 
-use crate::terminal::consent::Consent;
 use muster_client::copy::{CopiedTree, exposure_of_tree, list_tree, write_tree};
 use muster_client::{Client, ClientError, FailureKind, GetOptions, KeyNode, V3Client};
 use muster_config::{ClientFragment, ClientSettings, ClientTlsFragment};
@@ -12,6 +11,7 @@ use super::output::{KvOutput, KvOutputFormat};
 use super::v3::copy::{
     KeyCopy, count, exposure_question, new_pruner, print_findings, print_removed_count, until_interrupted,
 };
+use crate::terminal::consent::Consent;
 use crate::{Failure, Format};
 
 const NO_V2_KEYS: &str = "the source store lists no v2 keys; `muster kv --api 3 copy` copies v3 keys";

@@ -4,7 +4,6 @@ use clap::Subcommand;
 use serde_json::json;
 use unicode_width::UnicodeWidthStr;
 
-use crate::terminal::consent::Consent;
 use muster_base::ids::MachineId;
 use muster_client::{AuthRole, Client, ClientError, PermissionKind};
 use muster_cluster::MachineLookup;
@@ -12,6 +11,7 @@ use muster_model::builtin_roles;
 
 use super::output::KvOutput;
 use crate::Failure;
+use crate::terminal::consent::Consent;
 
 /// Manage roles and their permissions
 #[derive(clap::Args, Debug)]

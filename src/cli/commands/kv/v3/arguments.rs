@@ -6,13 +6,13 @@ use std::ops::RangeBounds;
 use std::os::unix::ffi::OsStringExt;
 use std::time::Duration;
 
-use crate::terminal::consent::Consent;
 use muster_proto::Bytes;
 
 use super::commands::{Flag, FlagType};
 use super::go_text;
 use super::output::bad_arguments;
 use crate::Failure;
+use crate::terminal::consent::Consent;
 
 #[derive(Debug, Default)]
 pub struct V3CommandArgs {

@@ -134,6 +134,11 @@ pub fn settings_from_flags(
         Some((name, password)) => (name, password.into()),
         None => (user, password::prompt("Password: ", style)?),
     };
+    if style != MessageStyle::Etcdctl {
+        for (text, url) in endpoints.split(',').zip(&settings.endpoints) {
+            muster_config::require_safe_password_transport(text, url)?;
+        }
+    }
     settings.credentials = Some(Credentials { username: username.into(), password });
     Ok(settings)
 }

@@ -3,8 +3,6 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use crate::terminal::consent::Consent;
-use crate::terminal::signals::SIGINT_STATUS;
 use muster_base::util::text::percent_decode;
 use muster_client::V3Client;
 use muster_client::copy::{
@@ -20,6 +18,8 @@ use super::context::{V3Context, settings_from_flags};
 use super::keys::prefix_range;
 use super::output::{bad_arguments, print_json};
 use crate::Failure;
+use crate::terminal::consent::Consent;
+use crate::terminal::signals::SIGINT_STATUS;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -30,11 +30,6 @@ pub(super) async fn copy(args: &V3CommandArgs, context: &V3Context) -> Result<()
     }
     let mut source = settings_from_flags(args.string_flag_value("from"), args, "from-", context.style)?;
     source.request_timeout = context.settings.request_timeout;
-    if source.credentials.is_some() {
-        for (text, url) in args.string_flag_value("from").split(',').zip(&source.endpoints) {
-            muster_config::require_safe_password_transport(text, url)?;
-        }
-    }
     let copy = KeyCopy {
         source: &source,
         destination: &context.client,
