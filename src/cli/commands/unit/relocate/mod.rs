@@ -77,13 +77,18 @@ pub(super) async fn move_unit(
 ) -> Result<(), Failure> {
     let (unit, machines) = (unit_name(&args.unit)?, MachineLookup::load(client, []).await?);
     let target = machines.find(&args.to)?;
+    let is_under_way = open_order(client, &unit).await?.is_some_and(|(_, order)| order.to == target);
     if args.with_data
-        || !args.without_data && UnitMove::check(client, &unit, &target, true).await?.leaves_data
+        || !args.without_data
+            && (is_under_way || UnitMove::check(client, &unit, &target, true).await?.leaves_data)
     {
         return move_with_data(client, settings, &unit, &target, args).await;
     }
     let (name, change) = (machines.display_name(&target), UnitMove::new(client, &unit, &target).await?);
     if change.units.is_empty() && !change.calls_off && !args.caution.needs_plan() {
+        if !args.without_data {
+            require_data_at_home(&load_cluster(client).await?, &unit)?;
+        }
         dismiss_failed_move(client, &unit, None).await?;
         outln!("{unit}: already on {name}");
         return Ok(());
