@@ -151,8 +151,9 @@ fn updates_and_pruning_respect_plan_and_budget(one: Machine<'_>) {
     assert_says(one, 1, "unit adopt hand --machine m1", "a cluster unit already");
     muster(one, 0, "budget set db --max-unavailable 1");
     one.write("/root/other/units/x.service", SLEEP);
-    assert_says(one, 1, "apply /root/other/units --prune", "but budget db allows 1");
-    assert_says(one, 1, "apply /root/other/units --prune --force", "would destroy every unit");
+    assert_says(one, 1, "apply /root/other/units --prune", "give it its own name");
+    assert_says(one, 1, "apply /root/other/units --prune --name units", "but budget db allows 1");
+    assert_says(one, 1, "apply /root/other/units --prune --name units --force", "Destroy every unit");
     assert_says(one, 1, "apply /root/other --prune", "has no unit files");
     one.ok(&["rm", "/root/units/once.service"]);
     let outdated = plan();

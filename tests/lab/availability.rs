@@ -216,7 +216,7 @@ fn an_order_says_when_it_leaves_a_service_without_a_serving_copy() {
     wait_until(one, "muster unit ls | grep 'web@1.*unhealthy'");
     let asked = one.run(&["sh", "-c", "echo no | script -qec 'muster unit scale web@ 1' /dev/null"]);
     assert!(String::from_utf8_lossy(&asked.stdout).contains("cancelled; nothing was changed"), "{asked:?}");
-    let output = sh(one, "muster unit scale web@ 1 2>&1");
+    let output = sh(one, "muster unit scale --yes web@ 1 2>&1");
     for expected in ["web@2.service: is the last serving copy of web", "scaled from 2 to 1"] {
         assert!(output.contains(expected), "{output}");
     }

@@ -152,7 +152,7 @@ fn apply_runs_the_migration_first(one: Machine<'_>, four: Machine<'_>) {
     prints(
         one,
         "muster unit start --replace /root/site/front.service",
-        true,
+        false,
         "waiting for a condition: unit migrate.service has failed",
     );
     prints(one, "muster why front", true, "waiting for a condition: unit migrate.service has failed");

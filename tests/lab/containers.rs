@@ -97,7 +97,8 @@ fn volume_log(machine: Machine<'_>, volume: &str) -> String {
 
 fn pruned_unit_returns_to_its_data(lab: &Lab) {
     let m1 = lab.machine(1);
-    let apply = |flags: &str| m1.ok(&[&format!("muster apply --prune /root/site {flags} || [ $? = 2 ]")]);
+    let apply =
+        |flags: &str| m1.ok(&[&format!("muster apply --prune --yes /root/site {flags} || [ $? = 2 ]")]);
     let assert_has = |plan: String, text: String| assert!(plan.contains(&text), "no \"{text}\" in {plan}");
     m1.write("/root/site/db.container", STICKY);
     m1.write(

@@ -153,7 +153,7 @@ fn stop_deadline_overrides_longer_stop_timeouts() {
 
     // The deadline also holds on a machine that is removed without being notified.
     let removed = now();
-    one.ok(&["muster", "machine", "remove", "m3"]);
+    one.ok(&["muster", "machine", "remove", "--yes", "m3"]);
     wait_for("the unit elsewhere", TIMEOUT, || logged_span(two, "abort", removed).is_some());
     let (first, _) = logged_span(two, "abort", removed).expect("timestamps on the new machine");
     let (_, last) = logged_span(three, "abort", removed).expect("timestamps on the old machine");

@@ -167,7 +167,9 @@ fn a_move_copies_no_data_that_is_in_use(one: Machine<'_>, two: Machine<'_>) {
 fn the_backups_of_a_removed_machine_are_missed(one: Machine<'_>) {
     let key = "/muster/balance/reports/$(muster kv ls /muster/machines | grep -v $(cat /etc/machine-id) | cut -d/ -f4)";
     let run = r#"{"service":"muster-backup.service","ended":"2030-01-01T00:00:00Z"}"#;
-    one.ok(&[&format!("muster kv set {key}/runs/muster-backup.timer '{run}' && muster machine remove m2")]);
+    one.ok(&[&format!(
+        "muster kv set {key}/runs/muster-backup.timer '{run}' && muster machine remove --yes m2"
+    )]);
     wait_until(one, "muster status | grep 'no machine takes daily backups'");
     one.ok(&["systemctl enable --now muster-backup.timer && systemctl start muster-backup"]);
     wait_until(one, "! muster status | grep 'daily backups'");
@@ -208,7 +210,11 @@ fn a_crash_on_the_target_fails_the_command(one: Machine<'_>, two: Machine<'_>) {
         "picky",
         "[Service]\nExecStart=/bin/sh -c 'test %H = m1 && exec sleep infinity; sleep 1; exit 2'",
     );
-    assert_prints(two, "muster unit move picky --to m2 --with-data", "--to m1` returns to the old data");
+    assert_prints(
+        two,
+        "muster unit move picky --to m2 --with-data",
+        "--to m1 --without-data` returns to the old data",
+    );
     one.ok(&["muster unit destroy picky"]);
 }
 

@@ -78,7 +78,7 @@ fn unloadable_services_fail_neither_upgrade_nor_removal(machine: Machine<'_>) {
     );
     assert!(output.contains("muster-agent.service was not restarted"), "{output}");
     wait_for("rebootd to restart", TIMEOUT, || rebootd() != before);
-    shell(machine, "muster install --remove; test -e /etc/muster/muster.toml");
+    shell(machine, "muster install --remove --yes; test -e /etc/muster/muster.toml");
     assert_eq!(shell(machine, "find /usr -name '*muster*'"), "");
     assert!(!machine.succeeds(&["systemctl", "is-active", "muster-store", "muster-agent", "muster-rebootd"]));
 }

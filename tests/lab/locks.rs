@@ -176,8 +176,8 @@ fn the_command_of_a_v3_lock_has_ended_before_the_next_holder_starts() {
     let shows_unit = "muster --cert /etc/muster/tls/root.crt --key /opt/root.key kv --api 3 lock c $FLAG -- \
                       cat /proc/self/cgroup 2>&1; true";
     let run = |wrapper: &str| machine.ok(&Vec::from_iter(wrapper.split(' ').chain(["sh", "-c", shows_unit])));
-    assert!(run("env FLAG=--guarded").contains("muster-lock-"));
-    let unguarded = run("env");
+    assert!(run("env").contains("muster-lock-"));
+    let unguarded = run("env FLAG=--unguarded");
     assert!(unguarded.contains("0::/") && !unguarded.contains("muster-lock-"), "{unguarded}");
     for wrapper in [
         "runuser -u nobody --",

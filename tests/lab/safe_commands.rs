@@ -84,6 +84,7 @@ fn a_unit_away_from_its_data_is_a_problem(lab: &Lab, workstation: Machine<'_>) {
     for command in ["status", "doctor"] {
         expect(workstation, &format!("! muster {command}"), 0, &["without its data, which is on m3"]);
     }
+    expect(workstation, "muster unit move db --to m2", 1, &["came without its data"]);
     expect(workstation, "muster unit move db --to m3 --without-data", 0, &[]);
     wait_for_status(workstation, "Healthy");
     expect(workstation, "muster unit move db --to m2 --without-data && muster unit forget db", 0, &[]);
@@ -136,7 +137,9 @@ fn a_certificate_in_use_is_a_problem_in_its_last_week(lab: &Lab, workstation: Ma
 }
 
 fn a_machine_stays_unless_its_removal_is_confirmed(lab: &Lab, workstation: Machine<'_>) {
-    for (number, command) in [(4, "leave --wait 5s"), (2, "install --remove")] {
+    for (number, command) in
+        [(4, "leave --wait 5s"), (2, "leave --force"), (2, "leave --keep-units"), (2, "install --remove")]
+    {
         shell(lab.machine(number), &format!("! muster {command} 2>/root/errors; grep -e --yes /root/errors"));
     }
     expect(workstation, "muster machine remove m2", 1, &["--yes"]);

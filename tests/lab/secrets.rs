@@ -86,7 +86,7 @@ fn long_secrets_rotate_stay_hidden_and_survive_a_restore() {
     expect(one, "muster backup with", 0, "Secret key: included");
     expect(one, "muster backup without --no-secret-key", 0, "Secret key: not included");
     step!(the_marker_is_nowhere(&lab));
-    expect(one, "muster machine remove m4", 0, "`muster secret set`: db\n");
+    expect(one, "muster machine remove --yes m4", 0, "`muster secret set`: db\n");
     let backups = one.ok(&["sh", "-c", "tar -C /root -c with without | base64"]);
     drop(lab);
     step!(new_machines_need_the_key(&backups));

@@ -207,11 +207,11 @@ fn a_move_crosses_no_mount_point(lab: &Lab) {
     sh(two, "cd /var/lib/muster-agent; touch old-data.json; mv old-data.json kept; touch old-data.json");
     assert_fails(one, "muster unit move app --to m2 --with-data --force", "old-data.json");
     sh(two, "cd /var/lib/muster-agent; mv kept old-data.json; test -s old-data.json || rm old-data.json");
-    sh(one, "muster unit move app --to m3");
+    sh(one, "muster unit move app --to m3 --without-data");
     assert_fails(one, "muster unit move app --to m3 --with-data", "which is still on m1");
     sh(one, "muster unit data | grep 'app.service .* moved without it'");
-    sh(one, "muster unit move app --to m1");
-    let output = sh(one, "muster unit move app --to m2 --with-data --force 2>&1");
+    sh(one, "muster unit move app --to m1 --without-data");
+    let output = sh(one, "muster unit move app --to m2 --force --yes 2>&1");
     sh(one, "muster unit move app --to m2 --with-data; muster unit destroy app");
     assert!(output.contains("/var/lib/app/share is a mount point"), "{output}");
     assert_eq!(sh(two, "cd /var/lib; cat app/own app/share/photo app.muster-old-*/own"), "m1\nm2\nm2");
@@ -320,10 +320,10 @@ fn long_a_machine_is_removed_only_by_an_unambiguous_name_and_after_a_warning() {
     assert!(output.contains(&format!("`muster machine remove {old_id}`")), "{output}");
     assert_fails(one, "muster machine remove m3", "is ambiguous");
     wait_until(one, "muster member ls | grep m3 | grep voter");
-    sh(one, &format!("muster machine remove {old_id}; muster member ls | grep m3"));
+    sh(one, &format!("muster machine remove --yes {old_id}; muster member ls | grep m3"));
 
     start_on_first(&lab, "counter.service", COUNTER);
-    sh(one, "muster unit move counter --to m3");
+    sh(one, "muster unit move counter --to m3 --without-data");
     one.write(
         "/root/gone.service",
         "[Service]\nExecStart=/bin/sleep infinity\n[X-Fleet]\nMachineID=m3\n[X-Muster]\nSticky=yes",
@@ -331,7 +331,8 @@ fn long_a_machine_is_removed_only_by_an_unambiguous_name_and_after_a_warning() {
     sh(one, "muster unit start /root/gone.service");
     wait_until(one, "muster kv get /muster/schedule/homes/gone.service");
     sh(one, "muster unit destroy gone");
-    let output = sh(one, "muster machine remove m3 2>&1; muster unit move counter --to m2 2>&1");
+    let output =
+        sh(one, "muster machine remove --yes m3 2>&1; muster unit move counter --to m2 --without-data 2>&1");
     for expected in ["is up and runs counter.service", "may still run on m3", "the destroyed gone.service"] {
         assert!(output.contains(expected), "{output}");
     }

@@ -297,7 +297,7 @@ fn removed_machine_loses_access_and_can_rejoin(one: &Machine<'_>, three: &Machin
     let fix = "muster kv rm --recursive /muster/budgets/b";
     assert!(String::from_utf8_lossy(&records.stdout).contains(fix));
     one.ok(&["sh", "-c", fix]);
-    one.ok(&["muster", "machine", "remove", "m3"]);
+    one.ok(&["muster", "machine", "remove", "--yes", "m3"]);
     assert!(!one.ok(&["muster", "heartbeat", "ls"]).contains("10.66.6.6"));
     for key in [&own, &guard] {
         assert!(!one.succeeds(&["muster", "kv", "ls", key]), "{key}");
@@ -407,7 +407,7 @@ fn store_refuses_to_run_as_root(one: &Machine<'_>) {
 fn removal_that_breaks_quorum_is_refused([one, two, three]: [&Machine<'_>; 3]) {
     wait_for_three_voters(one);
     two.pause();
-    let removed = one.run(&["muster", "machine", "remove", "m3"]);
+    let removed = one.run(&["muster", "machine", "remove", "--yes", "m3"]);
     let output = String::from_utf8_lossy(&removed.stderr).into_owned();
     assert!(!removed.status.success() && output.contains("nothing was changed"), "{output}");
     three.ok(&["muster", "kv", "set", "/needed", "yes"]);

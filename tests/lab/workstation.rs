@@ -236,7 +236,7 @@ fn long_the_first_machine_is_as_replaceable_as_the_others() {
     expect(workstation, &format!("mkdir stale; {}", INIT.replace("muster", "muster --config stale")), 0, &[]);
     expect(workstation, "mkdir lone && muster --config lone init admin@m1", 0, &[]);
     expect(workstation, "muster --config lone machine remove m1", 1, &["remembers no other member"]);
-    expect(workstation, "muster machine drain m1 && muster machine remove m1", 0, &[": removed"]);
+    expect(workstation, "muster machine drain m1 && muster machine remove --yes m1", 0, &[": removed"]);
     expect(workstation, "muster backup one.backup && muster --config stale backup two.backup", 0, &[]);
     step!(a_rotation_waits_for_users_and_ends_with_its_command(&lab, workstation));
     shell(lab.machine(1), "muster leave --force");

@@ -279,7 +279,7 @@ async fn every_member_names_the_user_and_shows_only_what_the_caller_may_read() {
         refusal(two, line);
     }
     let (of_root, of_ann) = (printed(two, "-u root:pw timeline"), printed(two, "-u ann:pw timeline"));
-    for line in ["x.service was submitted (by root)", "role guest was changed"] {
+    for line in ["x.service was submitted (by root)", "role app was changed"] {
         assert!(of_root.contains(line) && !of_ann.contains(line), "{of_root}\n{of_ann}");
     }
     assert_eq!(two.request("GET", "/muster/v1/journal?topic=cluster&limit=0", None).status, 400);

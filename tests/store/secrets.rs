@@ -149,7 +149,7 @@ fn values_survive_a_backup_only_with_the_key() {
     }
     old.run("restore --yes without", 0, "1 of 1 secret(s)");
     let directory = old.0.directory().display();
-    new.run(&format!("restore --yes {directory}/without"), 0, "0 of 1 secret(s)");
+    new.run(&format!("restore --yes {directory}/without"), 1, "0 of 1 secret(s)");
     new.run("secret get db", 1, "the key of secret db is missing");
     for flag in ["--only-secret-key", "--yes"] {
         new.run(&format!("restore {flag} {directory}/with"), 0, "1 of 1 secret(s)");

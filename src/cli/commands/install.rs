@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
-use crate::terminal::consent::{Consent, has_terminal};
 use muster_enrollment::{EnrollmentDir, EnrollmentFile};
 use muster_setup::install::{self, BINARY_PATH};
 
 use crate::Failure;
+use crate::terminal::consent::{Consent, has_terminal};
 use crate::terminal::password::read_line;
 
 /// Install this binary and its systemd units without a package

@@ -2,7 +2,6 @@
 
 use std::net::{SocketAddr, SocketAddrV4};
 
-use crate::commands::run::run_everywhere;
 use muster_base::process;
 use muster_base::util::text::abridged_list;
 use muster_client::Client;
@@ -17,6 +16,7 @@ use muster_heartbeat::metrics;
 use muster_setup::resolver;
 use muster_systemd::{notify, watchdog};
 
+use crate::commands::run::run_everywhere;
 use crate::failure::listen_failure;
 use crate::{Context, Failure, block_on};
 

@@ -4,10 +4,11 @@ use std::io::{self, ErrorKind, IsTerminal, Stdin};
 
 use nix::sys::termios::{LocalFlags, SetArg, SpecialCharacterIndices, Termios, tcgetattr, tcsetattr};
 
+use muster_base::util::limited_read;
+
 use super::signals::SIGINT_STATUS;
 use crate::Failure;
 use crate::terminal::say::MessageStyle;
-use muster_base::util::limited_read;
 
 /// Byte that Ctrl-C produces while the terminal's `ISIG` flag is off.
 const CTRL_C: u8 = 3;

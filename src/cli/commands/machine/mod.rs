@@ -10,7 +10,6 @@ use std::collections::BTreeSet;
 
 use clap::Subcommand;
 
-use crate::terminal::consent::Consent;
 use muster_base::ids::MachineId;
 use muster_client::Client;
 use muster_cluster::{ClusterView, MachineLookup};
@@ -21,6 +20,7 @@ use muster_status::machines::{claimed_amounts, machine_note};
 use muster_status::report::machines_to_json;
 
 use crate::commands::cluster::remote::AddArgs;
+use crate::terminal::consent::Consent;
 use crate::terminal::table;
 use crate::{Context, Failure, Format, block_on};
 use resources::{MachineUsage, fetch_usage, format_amounts};

@@ -10,7 +10,6 @@ use clap::Subcommand;
 use jiff::tz::TimeZone;
 use serde_json::json;
 
-use crate::terminal::consent::{Consent, dropped_flags_question};
 use muster_base::util::collect::CollectMap;
 use muster_client::Client;
 use muster_cluster::MachineLookup;
@@ -27,6 +26,7 @@ use muster_reboot::lock::RebootLock;
 use muster_status::patch::PatchStatus;
 
 use crate::terminal::blockers::{RequestedWork, warn_of_obstacles};
+use crate::terminal::consent::{Consent, dropped_flags_question};
 use crate::{Context, Failure, Format, block_on};
 
 /// Install operating system updates in waves.

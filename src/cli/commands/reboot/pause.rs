@@ -6,7 +6,6 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
-use crate::terminal::consent::Consent;
 use muster_base::clock::wall_time;
 use muster_client::Client;
 use muster_model::RecordTime;
@@ -18,6 +17,7 @@ use muster_reboot::records::RebootRecords;
 use super::SelectedMachines;
 use super::render::format_local_time;
 use crate::Failure;
+use crate::terminal::consent::Consent;
 
 /// Longest allowed duration of a reboot pause that has an end time. The duration becomes a key's TTL, and very long TTLs
 /// overflow in etcd.

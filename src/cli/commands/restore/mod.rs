@@ -7,9 +7,9 @@ pub(crate) mod warnings;
 
 use std::path::PathBuf;
 
-use crate::terminal::consent::Consent;
 use muster_store::backup::etcd_snapshot::RestoreSource;
 
+use crate::terminal::consent::Consent;
 use crate::terminal::say::print_notice;
 use crate::{Context, Failure};
 

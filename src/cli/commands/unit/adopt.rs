@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use futures_util::{StreamExt, stream};
 use serde_json::{Value, json};
 
-use crate::terminal::consent::{Consent, dropped_flags_question};
 use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::Client;
@@ -21,6 +20,7 @@ use muster_ops::adoption::{
 
 use super::{combine_failures, names, unit_names};
 use crate::arguments::expand_all_braces;
+use crate::terminal::consent::{Consent, dropped_flags_question};
 use crate::{Failure, Format};
 
 const MAX_CONCURRENT_ADOPTIONS: usize = 32;

@@ -19,7 +19,6 @@ use tokio_util::bytes::Bytes;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::Store;
 use muster_base::clock::wall_time;
 use muster_base::util::log_throttle::LogThrottle;
 use muster_trust::{self as trust, Certificate, MaybeTlsStream};
@@ -30,6 +29,7 @@ use super::socket::HyperSocket;
 use super::target::HTTP2_PREFACE;
 use super::{http2, refusals, response_stream, watch_stream};
 use crate::ResourcePermit;
+use crate::Store;
 use crate::http::deferred_body::DeferredBody;
 use crate::http::origin::ClientConnectionInfo;
 use crate::http::router::Router;
