@@ -227,6 +227,14 @@ fn pod_runs_with_its_containers_and_resolves_cluster_names(m2: Machine<'_>) {
     let output = m2.run(&["muster", "unit", "start", "--wait=3m", "/root/pod/twin"]);
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(error.contains("front.service already runs the container front"), "{error}");
+    m2.ok(&["podman create --name mine $(podman inspect --format '{{.ImageName}}' front)"]);
+    m2.write(
+        "/root/pod/taken.container",
+        "[Container]\nImage=localhost/none\nContainerName=mine\n[X-Fleet]\nMachineID=m2",
+    );
+    let error = m2.ok(&["! muster unit start --wait=3m /root/pod/taken 2>&1"]);
+    assert!(error.contains("has its own container mine"), "{error}");
+    m2.ok(&["muster unit destroy --wait=3m taken && podman rm mine"]);
     m2.ok(&["muster", "unit", "destroy", "--wait=3m", "twin", "back", "front", "shop.pod"]);
     assert_eq!(m2.ok(&["podman", "pod", "ls", "--quiet"]), "");
 }

@@ -17,6 +17,7 @@ use super::problems::ProblemKind;
 use super::slices::stop_unused_slices;
 use super::triggers::remove_stamp;
 use super::unit_table::UnitTable;
+use crate::images::has_foreign_container;
 use crate::units::containers::podman_name;
 use crate::units::files::ManagedUnit;
 
@@ -49,11 +50,8 @@ pub(super) async fn install_units(
         let Some(text) = service.or(fetched_unit_files.get(hash)) else { continue };
         if let Some(name) = converted.as_ref().and_then(|it| podman_name(unit, &it.source)) {
             let owners = podman_names.get_or_insert_with(|| read_podman_names(context, units));
-            if let Some((owner, _)) = owners.iter().find(|(owner, used)| *owner != unit && **used == name) {
-                let problem = format!(
-                    "{owner} already runs the {name} here; change ContainerName= or PodName= in one of the two"
-                );
-                units.retry_later(unit.clone(), ProblemKind::Refusal, problem);
+            if let Err((kind, problem)) = require_free_name(context, owners, unit, &name).await {
+                units.retry_later(unit.clone(), kind, problem);
                 continue;
             }
             owners.insert(unit.clone(), name);
@@ -106,6 +104,33 @@ async fn remove_stamp_of_replaced_timer(
     {
         remove_stamp(context, unit).await;
     }
+}
+
+/// Fails if starting `unit` would remove another container or pod. `name` is its [`podman_name`].
+async fn require_free_name(
+    context: &DriverContext,
+    owners: &BTreeMap<UnitName, String>,
+    unit: &UnitName,
+    name: &str,
+) -> Result<(), (ProblemKind, String)> {
+    let refusal = match (owners.iter().find(|(_, used)| *used == name), name.strip_prefix("container ")) {
+        (Some((owner, _)), _) if owner != unit => format!(
+            "{owner} already runs the {name} here; change ContainerName= or PodName= in one of the two"
+        ),
+        // A default name follows from the unit's, which no unit of the host has.
+        (None, Some(own))
+            if !own.starts_with("systemd-")
+                && has_foreign_container(&context.systemd, own, unit)
+                    .await
+                    .map_err(|error| (ProblemKind::MachineFault, error))? =>
+        {
+            format!(
+                "this machine has its own {name}, which the start would remove; remove it, or change ContainerName="
+            )
+        }
+        _ => return Ok(()),
+    };
+    Err((ProblemKind::Refusal, refusal))
 }
 
 /// Returns podman's name for each installed container and pod. A second unit with that name would remove the first.

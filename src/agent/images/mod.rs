@@ -22,6 +22,7 @@ use muster_systemd::Systemd;
 
 use crate::units::state_file;
 use ledger::{ImageLedger, ImageName, LocalImage};
+pub(crate) use podman::has_foreign_container;
 use references::ReferenceReader;
 
 const FILE_NAME: &str = "images.json";

@@ -1,10 +1,11 @@
-//! Lists and removes images. podman runs as a transient service, because it cannot work in the agent's sandbox.
+//! Lists containers and images, and removes images. podman runs as a transient service, because it cannot work in the agent's sandbox.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::io::AsyncReadExt;
 
+use muster_base::ids::UnitName;
 use muster_base::util::error_chain::format_error_chain;
 use muster_systemd::Systemd;
 use muster_systemd::transient::{TransientCommand, TransientUnitOutcome, open_stream};
@@ -20,6 +21,20 @@ pub(super) async fn list_images(systemd: &Systemd) -> Result<Vec<LocalImage>, St
         .map_err(|error| format!("cannot parse podman's list of images: {error}"))?;
     images.dedup_by(|later, earlier| later.id == earlier.id);
     Ok(images)
+}
+
+/// Returns whether there is a container `name` that `unit` has not created. podman labels each with the unit that runs it.
+pub(crate) async fn has_foreign_container(
+    systemd: &Systemd,
+    name: &str,
+    unit: &UnitName,
+) -> Result<bool, String> {
+    let format = r#"--format={{.Names}} {{index .Labels "PODMAN_SYSTEMD_UNIT"}}"#;
+    let output = run(systemd, &["ps", "--all", format]).await?;
+    let is_foreign = |line: &str| {
+        line.split_once(' ').is_some_and(|(found, owner)| found == name && owner != unit.as_str())
+    };
+    Ok(String::from_utf8_lossy(&output).lines().any(is_foreign))
 }
 
 /// podman refuses to remove an image with several names, unless `--force` also removes its containers.
