@@ -16,6 +16,7 @@ use muster_config::{AgentSettings, StoreFragment, StoreSettings};
 use muster_enrollment::certificates::{MACHINE_REMOVED_MESSAGE, indicates_machine_removed};
 use muster_enrollment::{EnrollmentDir, EnrollmentFile, STORE_DATA_DIR, has_unedited_config};
 use muster_model as model;
+use muster_model::records::machine::MachineInfo;
 use muster_ops as ops;
 use muster_reboot::cleanup;
 use muster_schedule::budget;
@@ -102,9 +103,25 @@ impl Departure {
         let services = LocalServices::connect(options.progress).await?;
         let mut departure = Self { host, options, directory, services, has_store, cluster: None };
         if can_contact {
-            departure.cluster = Some(departure.contact_cluster(&store, endpoints).await?);
+            let cluster = departure.contact_cluster(&store, endpoints).await?;
+            departure.cluster = departure
+                .ignore_error_if_forced(departure.require_own_entry(&cluster).await)?
+                .map(|()| cluster);
         }
         Ok(departure)
+    }
+
+    /// Fails if a machine with this ID is registered from another boot. This one is then its clone, and would remove it.
+    async fn require_own_entry(&self, cluster: &ClusterAccess) -> Result<(), &'static str> {
+        let store = cluster.other_nodes.as_ref().unwrap_or(&cluster.store);
+        let value = store.read_value(&model::machine_info_key(&self.host.id)).await.ok().flatten();
+        let info = value.and_then(|value| serde_json::from_str::<MachineInfo>(&value.value).ok());
+        match info.zip(muster_systemd::boot_id().ok()) {
+            Some((info, boot_id)) if info.boot_id != boot_id => {
+                Err("another machine with this machine ID is up, and would be removed")
+            }
+            _ => Ok(()),
+        }
     }
 
     async fn contact_cluster(

@@ -195,6 +195,8 @@ fn duplicate_machine_id_is_rejected_and_reported() {
         cluster_status.contains("m2 at 10.77.0.12") && cluster_status.contains(&boot),
         "{cluster_status}"
     );
+    let refusal = second.ok(&["! muster leave --yes 2>&1"]);
+    assert!(refusal.contains("another machine with this machine ID is up"), "{refusal}");
     let after = (first.ok(&["muster", "kv", "get", "/muster/schedule/web.service"]), processes(first));
     assert_eq!(after, before);
     assert!(status(first).contains("locked"), "the first still holds the lock");
