@@ -75,7 +75,7 @@ impl RunInput {
 }
 
 /// Starts a command on the selected machines by writing a run record to the store. Returns the ID of the new run.
-pub async fn create_run(client: &Client, args: &NewRun, warn: impl Fn(String)) -> Result<RunId, OpsError> {
+pub async fn create_run(client: &Client, args: &NewRun) -> Result<RunId, OpsError> {
     if args.max_away == Some(MaxUnavailable::Count(0)) {
         return Err(OpsError::Usage(
             "invalid --max-away 0: expected at least 1, or the command could never start".into(),
@@ -101,7 +101,7 @@ pub async fn create_run(client: &Client, args: &NewRun, warn: impl Fn(String)) -
             .map_err(|error| OpsError::Refused(format!("cannot generate a random run ID: {error}")))?,
     );
     if let Some(input) = &args.input {
-        self_selection_warning(&view, args, &machines).into_iter().for_each(warn);
+        self_selection_refusal(&view, args, &machines).map(OpsError::Refused).map_or(Ok(()), Err)?;
         input.deliver(&view, &id, |machine| machines.contains(machine)).await?;
     }
     let dir_options =
@@ -131,8 +131,8 @@ pub async fn create_run(client: &Client, args: &NewRun, warn: impl Fn(String)) -
     Ok(id)
 }
 
-/// Names the machines that get the input only because of metadata that they announce themselves.
-fn self_selection_warning(
+/// Names the machines that would get the input only because of metadata that they announce themselves.
+fn self_selection_refusal(
     view: &ClusterView,
     args: &NewRun,
     machines: &BTreeSet<MachineId>,
@@ -145,8 +145,8 @@ fn self_selection_warning(
     let names = abridged_list(unlabelled.map(|info| info.hostname.as_str()));
     (args.machines.is_empty() && !keys.is_empty() && !names.is_empty()).then(|| {
         format!(
-            "the input goes to {names} because of metadata that any machine can announce; for a secret input, use \
-             --machine or `muster machine label`"
+            "nothing was started: {names} would get the input because of metadata that any machine can announce; use \
+             --machine, or set it with `muster machine label`"
         )
     })
 }

@@ -122,8 +122,20 @@ fn run_continues_after_client_exits(lab: &Lab) {
 fn partitioned_machine_keeps_slot_until_done(lab: &Lab) {
     let one = lab.machine(1);
     let script = "touch /root/cut; sleep 20; touch /root/cut-done";
-    let name =
-        one.ok(&["muster", "run", "-m", "m2,m3", "--max-away", "1", "--detach", "--", "sh", "-c", script]);
+    let name = one.ok(&[
+        "muster",
+        "run",
+        "-m",
+        "m2,m3",
+        "--max-away",
+        "1",
+        "--keep-going",
+        "--detach",
+        "--",
+        "sh",
+        "-c",
+        script,
+    ]);
     let has = |machine: Machine<'_>, file: &str| machine.succeeds(&["test", "-e", file]);
     let begun = || [2, 3].into_iter().find(|number| has(lab.machine(*number), "/root/cut"));
     sample_until("the first machine to start", TIMEOUT, || begun().is_some());
@@ -259,6 +271,12 @@ fn input_arrives_without_being_stored(lab: &Lab) {
     assert_exit(&shell("echo | cat - /root/input | muster run -i -- true"), 1, &["exceeds 1 MiB"]);
     assert_exit(&shell("{ ! muster run -m m2 -- wc -c && wc -c; } </root/input"), 0, &["--stdin", "1048576"]);
     assert_exit(&shell("{ sleep 3; echo late; } | muster run -m m2 -- wc -c"), 1, &["--stdin"]);
+    lab.machine(3).write("/etc/muster/muster.toml.d/web.toml", "[agent]\nmetadata = { tier = \"web\" }\n");
+    lab.machine(3).ok(&["systemctl", "restart", "muster-agent"]);
+    wait_for("the refusal", TIMEOUT, || {
+        text(&shell("echo a | muster run -i --on tier=web -- true").stderr)
+            .contains("any machine can announce")
+    });
     assert_exit(&shell("echo wrong | muster run -i -m m2 -- grep ^marker"), 1, &["status 1"]);
     let again = "muster run attach --again $(muster run ls | grep marker | cut -c 1-8)";
     assert_exit(&shell(again), 64, &["send it again with --stdin"]);

@@ -150,8 +150,7 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
                 let input = stdin.then(|| read_input(&settings)).transpose()?;
                 let run =
                     NewRun { command, machines, on, max_away, budget, fail_fast, limit, as_user, input };
-                let run = ops::run::create_run(&client, &run, |warning| errln!("muster: warning: {warning}"))
-                    .await?;
+                let run = ops::run::create_run(&client, &run).await?;
 
                 if detach {
                     match context.output {
@@ -190,7 +189,7 @@ pub(crate) fn run_everywhere(arguments: &[&str], context: &Context) -> Result<()
     let client = Client::new(&settings)?;
     let command = ["/usr/bin/muster"].iter().chain(arguments).map(ToString::to_string).collect();
     block_on(async {
-        let run = ops::run::create_run(&client, &NewRun { command, ..NewRun::default() }, drop).await?;
+        let run = ops::run::create_run(&client, &NewRun { command, ..NewRun::default() }).await?;
         follow::follow_run(&client, &settings, &run, context.output).await
     })
 }
