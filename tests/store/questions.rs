@@ -15,7 +15,7 @@ use crate::common::store::Cluster;
 const VAULT: &str = "[Service]\nExecStart=/bin/true\nStateDirectory=vault\n";
 const TYPO: Option<(&str, &str)> =
     Some(("vault.service", "[Service]\nExecStart=/bin/true\nStateDirectory=valut\n"));
-const WEB: &str = "[Service]\nExecStart=/bin/true\n[X-Muster]\nHeartbeat=web\nSticky=no\nUpdate=replace\n";
+const WEB: &str = "[Service]\nExecStart=/bin/true\n[X-Muster]\nHeartbeat=web\n";
 const EMPTY_START: &str = "Start vault.service without its newest data?";
 const OUTAGE: &str = "Leave user.service without a serving copy?";
 
@@ -60,6 +60,7 @@ async fn prepare() -> Fixture {
     let edit = ChangeRequest::replacement(name("vault.service"), file, &unitfile::hash(&first));
     let plan = Plan::new(client, vec![edit], ChangeOrigin::default()).await.expect("a plan");
     plan.apply_one(client).await.expect("a second revision");
+    fixture.put("schedule/updates/vault.service", json!({"target": 2, "stable": 2, "phase": "done"})).await;
     fixture
         .put(
             "schedule/homes/vault.service",
@@ -68,16 +69,23 @@ async fn prepare() -> Fixture {
         .await;
     let user = "[Unit]\nRequires=free.service app@4.service\n[Service]\nExecStart=/bin/true\n";
     put_unit(client, "user.service", user, Launched, 1).await;
-    for (unit, active) in [("web-a.service", "active"), ("web-b.service", "failed")] {
+    for (unit, active) in [("web-a.service", "active"), ("web-b.service", "activating")] {
         put_unit(client, unit, WEB, Launched, 1).await;
         let placement = json!({"machine": "m1", "generation": 1, "request": 1, "reason": "", "since": since});
         let state = json!({"load": "loaded", "active": active, "sub": "", "hash": unitfile::hash(WEB), "generation": 1, "request": 1});
         fixture.put(&format!("schedule/{unit}"), placement).await;
         fixture.put(&format!("machines/m1/units/{unit}"), state).await;
     }
-    fixture.put("heartbeats/m1/web-a.service", json!({"service": "web", "since": since})).await;
+    fixture
+        .put(
+            "machines/m1/beats/web-a.service",
+            json!({"service": "web", "since": since, "ttl": 30, "source": "unit"}),
+        )
+        .await;
     fixture.put("settings/adopted/m1/cron.service", json!({"since": since, "budgets": ["db"]})).await;
-    fixture.put("reboot/default/members/m1", json!({"hostname": "m1", "can_patch": true})).await;
+    fixture
+        .put("reboot/default/members/m1", json!({"hostname": "m1", "strategy": "lock", "can_patch": true}))
+        .await;
     for line in ["reboot pause --reason incident", "patch schedule daily --soak 2h", "user add root:secret"] {
         let (succeeded, output) = fixture.run(&format!("muster {line}"), None);
         assert!(succeeded, "{line}: {output}");
@@ -88,7 +96,14 @@ async fn prepare() -> Fixture {
 #[tokio::test(flavor = "multi_thread")]
 async fn without_a_terminal_each_question_is_answered_no() {
     let (fixture, source) = (prepare().await, Cluster::start(1, &[]));
-    for line in ["kv set /a 1", "kv --api 3 put /a 1", "user add root:secret", "kv auth enable"] {
+    for line in [
+        "kv set /a 1",
+        "kv --api 3 put /a 1",
+        "user add root:secret",
+        "kv --api 3 user add root:secret",
+        "kv auth enable",
+        "-u root:secret kv --api 3 auth enable",
+    ] {
         source.nodes[0].muster(&Vec::from_iter(line.split(' ')));
     }
     let (store, backup) =

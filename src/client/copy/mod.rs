@@ -111,7 +111,12 @@ pub enum Exposure {
 
 fn without_credentials(settings: &ClientSettings) -> ClientSettings {
     let tls = ClientTls { identity: None, ..settings.tls.clone() };
-    ClientSettings { credentials: None, on_behalf_of: None, tls, ..settings.clone() }
+    let mut anonymous = ClientSettings { credentials: None, on_behalf_of: None, tls, ..settings.clone() };
+    for url in &mut anonymous.endpoints {
+        // Only a URL without a host refuses this.
+        let _ = url.set_password(None).and_then(|()| url.set_username(""));
+    }
+    anonymous
 }
 
 /// Returns whether `key` is one of the records of Muster's services, or a directory above them. No source needs to have them.
