@@ -83,7 +83,7 @@ fn other_clusters_are_refused(lab: &Lab, workstation: Machine<'_>) {
     );
     expect(workstation, "muster --config other init root@m4 && muster --config other machine ls", 0, &["m4"]);
     expect(workstation, "muster machine add root@m4", 1, &["root@m4: it belongs to another cluster"]);
-    shell(lab.machine(4), "muster leave --force");
+    shell(lab.machine(4), "muster leave --force --yes");
     expect(workstation, "muster machine add root@m4", 0, &["root@m4: joining"]);
     wait_for("four machines", TIMEOUT, || {
         run_as_ann(workstation, "muster machine ls").1.contains("10.77.0.14")

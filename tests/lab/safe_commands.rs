@@ -1,7 +1,7 @@
 //! Commands without flags, and without a terminal, on a cluster that a workstation has set up.
 
 use crate::common::TIMEOUT;
-use crate::common::lab::{Lab, Machine, wait_for};
+use crate::common::lab::{Lab, Machine, expect_success, wait_for};
 use crate::workstation::{boot, expect, run_as_ann, shell};
 
 const DB: &str = "[Service]\nExecStart=/bin/sleep infinity\nStateDirectory=db\n";
@@ -107,7 +107,7 @@ fn a_rollback_returns_once_a_copy_serves(lab: &Lab, workstation: Machine<'_>) {
 }
 
 fn a_deep_key_stops_no_placement(lab: &Lab, workstation: Machine<'_>) {
-    let directory = "/muster/heartbeats/$(cat /etc/machine-id)/deep";
+    let directory = "/muster/machines/$(cat /etc/machine-id)/beats/deep";
     shell(
         lab.machine(1),
         &format!(
@@ -125,7 +125,14 @@ fn a_deep_key_stops_no_placement(lab: &Lab, workstation: Machine<'_>) {
 
 fn a_certificate_in_use_is_a_problem_in_its_last_week(lab: &Lab, workstation: Machine<'_>) {
     let one = lab.machine(1);
-    shell(one, "cd; faketime -f -25d muster user cert shop; faketime -f -25d muster user cert unused");
+    let library = format!("/usr/lib/{}-linux-gnu/faketime/libfaketime.so.1", std::env::consts::ARCH);
+    expect_success(
+        one.command(&["cat >/root/faketime.so"]).stdin(std::fs::File::open(library).expect("libfaketime")),
+    );
+    shell(
+        one,
+        "cd; for user in shop unused; do LD_PRELOAD=/root/faketime.so FAKETIME=-25d DONT_FAKE_MONOTONIC=1 muster user cert $user; done",
+    );
     wait_for_status(workstation, "Healthy");
     shell(
         one,

@@ -204,7 +204,7 @@ fn new_machines_need_the_key(backups: &str) {
         })
     };
 
-    expect(one, "muster restore --yes without", 0, "these secrets: db, key;");
+    expect(one, "muster restore --yes without", 1, "these secrets: db, key;");
     wait_for("the unit without secrets", TIMEOUT, || {
         lab.machines().any(|it| it.succeeds(&["systemctl", "is-active", "plain"]))
     });

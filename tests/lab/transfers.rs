@@ -90,7 +90,7 @@ fn no_script_with_require_data_starts_a_unit_empty(lab: &Lab) {
         &format!("{command} --require-data"),
         "stock.service may start without its newest data",
     );
-    let result = sh(one, command);
+    let result = sh(one, &format!("{command} --yes"));
     assert!(
         result.contains("stock.service: /var/lib/stock was not copied")
             && result.contains("StateDirectory=stock"),

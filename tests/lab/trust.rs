@@ -483,7 +483,7 @@ fn forced_leave_asks_before_it_deletes_the_last_copy(survivor: &Machine<'_>, oth
 /// The leave would break the quorum, which is detected only after the drain.
 fn failed_leave_keeps_machine_schedulable(host: &Machine<'_>, other: &Machine<'_>) {
     other.ok(&["systemctl", "stop", "muster-store"]);
-    let left = host.run(&["muster", "leave", "--wait", "5s"]);
+    let left = host.run(&["muster", "leave", "--yes", "--wait", "5s"]);
     let output = String::from_utf8_lossy(&left.stderr).into_owned();
     assert!(!left.status.success() && output.contains("only 1 of 2 voters would be running"), "{output}");
     let machines = host.ok(&["muster", "machine", "ls"]);

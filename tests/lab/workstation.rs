@@ -239,7 +239,7 @@ fn long_the_first_machine_is_as_replaceable_as_the_others() {
     expect(workstation, "muster machine drain m1 && muster machine remove --yes m1", 0, &[": removed"]);
     expect(workstation, "muster backup one.backup && muster --config stale backup two.backup", 0, &[]);
     step!(a_rotation_waits_for_users_and_ends_with_its_command(&lab, workstation));
-    shell(lab.machine(1), "muster leave --force");
+    shell(lab.machine(1), "muster leave --force --yes");
     let refusal = expect(workstation, INIT, 1, &["muster machine add admin@m1"]);
     assert!(!refusal.contains("muster leave"), "{refusal}");
     expect(workstation, "muster --config stale machine add admin@m1", 0, &["admin@m1: joining"]);

@@ -158,7 +158,7 @@ fn values_survive_a_backup_only_with_the_key() {
     Store(Cluster::start(1, &[])).pipe(b"x", "secret set --yes db", 1, "secret_key_file");
 
     old.0.nodes[0].kill();
-    for (machine, expected) in [(&old, "Secret key: included"), (&new, "Secret key: not included")] {
+    for (machine, expected) in [(&old, "Secret key: included"), (&new, "without the key of the secrets")] {
         let mut command = Command::new(binary());
         command.env("MUSTER_STORE_SECRET_KEY_FILE", machine.0.directory().join("key"));
         command
@@ -166,7 +166,8 @@ fn values_survive_a_backup_only_with_the_key() {
             .arg(old.0.nodes[0].data_dir())
             .arg(machine.0.directory().join("offline"));
         let output = command.output().expect("muster runs");
-        assert!(String::from_utf8_lossy(&output.stdout).contains(expected), "{output:?}");
+        assert!(format!("{output:?}").contains(expected), "{output:?}");
+        assert_eq!(output.status.success(), std::ptr::eq(machine, &old));
     }
 }
 

@@ -280,6 +280,7 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let client = Client::new(&settings)?;
     block_on(async {
         let (store, no_dry_run) = ((&client, &settings), &DryRunArgs::default());
+        let change = async |verb, it: DisruptiveArgs| change_units(&client, verb, &it.args, it.consent).await;
         match args.command {
             UnitSubcommand::Adopt(args) => adopt::adopt_units(&client, args, context.output).await,
             UnitSubcommand::Release(args) => adopt::release_units(&client, args, context.output).await,
@@ -296,24 +297,18 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
                 offer_units(store, UnitCommand::Load, &args.units, false, no_dry_run, args.how, safeguards)
                     .await
             }
-            UnitSubcommand::Stop(it) => change_units(&client, UnitCommand::Stop, &it.args, it.consent).await,
-            UnitSubcommand::Restart(it) => {
-                change_units(&client, UnitCommand::Restart, &it.args, it.consent).await
-            }
+            UnitSubcommand::Stop(it) => change(UnitCommand::Stop, it).await,
+            UnitSubcommand::Restart(it) => change(UnitCommand::Restart, it).await,
+            UnitSubcommand::Unload(it) => change(UnitCommand::Unload, it).await,
+            UnitSubcommand::Destroy(it) => change(UnitCommand::Destroy, it).await,
             UnitSubcommand::Reload(args) => {
                 change_units(&client, UnitCommand::Reload, &args, Consent::default()).await
-            }
-            UnitSubcommand::Unload(it) => {
-                change_units(&client, UnitCommand::Unload, &it.args, it.consent).await
-            }
-            UnitSubcommand::Destroy(it) => {
-                change_units(&client, UnitCommand::Destroy, &it.args, it.consent).await
             }
             UnitSubcommand::Edit(args) => edit::edit(&client, &settings, &args).await,
             UnitSubcommand::Update(command) => update::run(store, command, context.output).await,
             UnitSubcommand::Scale(args) => {
-                let change = ChangeRequest::new(unit_name(&args.template)?, UnitCommand::Scale(args.count));
-                Changes::new([change], args.consent.into()).run(&client, &args.caution, args.how).await
+                let scale = ChangeRequest::new(unit_name(&args.template)?, UnitCommand::Scale(args.count));
+                Changes::new([scale], args.consent.into()).run(&client, &args.caution, args.how).await
             }
             UnitSubcommand::RunNow(args) => jobs::run_now(&client, &args, context.output).await,
             UnitSubcommand::Runs(args) => jobs::list_runs(&client, &args, context.output).await,
