@@ -229,10 +229,10 @@ fn pod_runs_with_its_containers_and_resolves_cluster_names(m2: Machine<'_>) {
     assert!(error.contains("front.service already runs the container front"), "{error}");
     m2.ok(&["podman create --name mine $(podman inspect --format '{{.ImageName}}' front)"]);
     m2.write(
-        "/root/pod/taken.container",
+        "/root/taken.container",
         "[Container]\nImage=localhost/none\nContainerName=mine\n[X-Fleet]\nMachineID=m2",
     );
-    let error = m2.ok(&["! muster unit start --wait=3m /root/pod/taken 2>&1"]);
+    let error = m2.ok(&["! muster unit start --wait=3m /root/taken 2>&1"]);
     assert!(error.contains("has its own container mine"), "{error}");
     m2.ok(&["muster unit destroy --wait=3m taken && podman rm mine"]);
     m2.ok(&["muster", "unit", "destroy", "--wait=3m", "twin", "back", "front", "shop.pod"]);

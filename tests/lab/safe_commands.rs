@@ -1,7 +1,7 @@
 //! Commands without flags, and without a terminal, on a cluster that a workstation has set up.
 
 use crate::common::TIMEOUT;
-use crate::common::lab::{Lab, Machine, expect_success, wait_for};
+use crate::common::lab::{Lab, Machine, wait_for};
 use crate::workstation::{boot, expect, run_as_ann, shell};
 
 const DB: &str = "[Service]\nExecStart=/bin/sleep infinity\nStateDirectory=db\n";
@@ -24,7 +24,6 @@ fn long_commands_without_flags_lose_nothing() {
     step!(a_unit_away_from_its_data_is_a_problem(&lab, workstation));
     step!(a_rollback_returns_once_a_copy_serves(&lab, workstation));
     step!(a_deep_key_stops_no_placement(&lab, workstation));
-    step!(a_certificate_in_use_is_a_problem_in_its_last_week(&lab, workstation));
     step!(a_machine_stays_unless_its_removal_is_confirmed(&lab, workstation));
 }
 
@@ -121,26 +120,6 @@ fn a_deep_key_stops_no_placement(lab: &Lab, workstation: Machine<'_>) {
     );
     expect(workstation, "muster unit start --wait 1m plain.service && muster heartbeat ls", 0, &["web"]);
     shell(lab.machine(1), &format!("muster kv rm -r {directory}"));
-}
-
-fn a_certificate_in_use_is_a_problem_in_its_last_week(lab: &Lab, workstation: Machine<'_>) {
-    let one = lab.machine(1);
-    let library = format!("/usr/lib/{}-linux-gnu/faketime/libfaketime.so.1", std::env::consts::ARCH);
-    expect_success(
-        one.command(&["cat >/root/faketime.so"]).stdin(std::fs::File::open(library).expect("libfaketime")),
-    );
-    shell(
-        one,
-        "cd; for user in shop unused; do LD_PRELOAD=/root/faketime.so FAKETIME=-25d DONT_FAKE_MONOTONIC=1 muster user cert $user; done",
-    );
-    wait_for_status(workstation, "Healthy");
-    shell(
-        one,
-        &format!("cd; curl -sfk --cert shop.crt --key shop.key https://{}:2390/metrics", one.address()),
-    );
-    wait_for_status(workstation, "the certificate of the user shop is in use");
-    shell(one, "cd; sleep 1; muster user cert shop");
-    wait_for_status(workstation, "Healthy");
 }
 
 fn a_machine_stays_unless_its_removal_is_confirmed(lab: &Lab, workstation: Machine<'_>) {

@@ -100,7 +100,7 @@ fn no_script_with_require_data_starts_a_unit_empty(lab: &Lab) {
         one,
         "cd /root/shop; mv stock.service depot.service; sed -i s/stock.service/depot.service/ till.service",
     );
-    let apply = "muster apply /root/shop --prune --require-data --dry-run";
+    let apply = "muster apply /root/shop --name shop --prune --require-data --dry-run";
     assert_fails(one, apply, "depot.service may start without its newest data");
     sh(
         one,

@@ -457,7 +457,7 @@ fn long_leave_moves_units_before_stopping_them() {
     let others: Vec<_> =
         [one, two, three].into_iter().filter(|machine| machine.name() != host.name()).collect();
 
-    let left = host.run(&["muster", "leave"]);
+    let left = host.run(&["muster", "leave", "--yes"]);
     let output = String::from_utf8_lossy(&left.stderr).into_owned();
     assert!(left.status.success(), "{output}");
     assert!(output.contains("roam@1.service: active (running) on "), "{output}");

@@ -413,6 +413,43 @@ async fn cluster_recovers_after_all_certificates_expired() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_users_certificate_is_a_problem_in_its_last_week_if_it_is_in_use() {
+    if !has_faketime() {
+        return common::skip("there is no libfaketime");
+    }
+    let mut cluster = EnrolledCluster::start(1, 1).await;
+    let key = |number| certificate::admission_record_key(&admission(number));
+    let stored = cluster.client(0).read_value(&key(0)).await.expect("a read").expect("a record").value;
+    // The certificate of root becomes a user's, because nothing renews it.
+    let mut record: AdmissionRecord = serde_json::from_str(&stored).expect("JSON");
+    record.machine = None;
+    for (number, name) in [(0, "root"), (1, "unused")] {
+        record.common_names = vec![name.into()];
+        let options = PutOptions { value: serde_json::to_string(&record).ok(), ..PutOptions::default() };
+        cluster.client(0).put(&key(number), &options).await.expect("a write");
+    }
+    let (directory, url) = (cluster.machines[0].directory.clone(), cluster.machines[0].url.clone());
+    let status = |clock| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_muster"));
+        command.args(["status", "--endpoints", url.as_str()]);
+        for (flag, file) in [("--cacert", EnrollmentFile::Authority), ("--cert", EnrollmentFile::Root)] {
+            command.arg(flag).arg(directory.path(file));
+        }
+        command.arg("--key").arg(directory.path(EnrollmentFile::Root).with_extension("key"));
+        set_clock(&mut command, clock);
+        String::from_utf8_lossy(&command.output().expect("muster runs").stdout).into_owned()
+    };
+    let early = status("+0d");
+    assert!(early.contains("Members") && !early.contains("is in use"), "{early}");
+    cluster.stop();
+    cluster.launch(Some("+25d"));
+    common::wait_for("the problem", TIMEOUT, || {
+        status("+25d").contains("the user root is in use and expires")
+    });
+    assert!(!status("+25d").contains("unused"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn expired_certificate_is_reported_and_renewable_in_grace_period() {
     if !has_faketime() {
         return common::skip("there is no libfaketime");
