@@ -14,7 +14,7 @@ use muster_format::VERSION_0_3;
 use muster_proto::{AuthStatusRequest, LeaseLeasesRequest};
 use muster_setup::remote::access::RequiredAccess;
 use muster_setup::restore::{MergedBackup, UploadObserver};
-use muster_store::{BackupSummary, KeyCounts, V3Counts};
+use muster_store::{BackupAccessControl, BackupSummary, KeyCounts, V3Counts};
 
 use super::super::backup::{
     ProgressLine, render_key_count, render_summary, render_v3_counts, verify_backup_file,
@@ -66,21 +66,7 @@ pub(super) fn run(
         if !consent.yes {
             confirm_restore(path, &summary, &mut merged, &client).await?;
         }
-        let has_v2_auth = match client.is_auth_enabled().await {
-            Err(ClientError::Malformed { attempt })
-                if matches!(attempt.kind, FailureKind::NoRoute { .. }) =>
-            {
-                false
-            }
-            answer => answer?,
-        };
-        let has_v3_auth = is_v3_protected(&settings).await;
-        let keeps_access = has_v2_auth && merged.keep_access_control(&client).await?;
-        if keeps_access {
-            errln!(
-                "muster: the cluster keeps its v2 users and roles, because those of the backup would open it"
-            );
-        }
+        let access = keep_access_control(&mut merged, summary.access, &client, &settings).await?;
         let index = merged.upload_and_commit(&client, &mut ProgressLine::new("sent")).await?;
         warn_of_lower_term(&merged, &summary, live.map(|(revision, _)| revision));
         if summary.required_version < VERSION_0_3
@@ -96,13 +82,7 @@ pub(super) fn run(
         } else {
             Ok(())
         };
-        if !keeps_access {
-            // A restore leaves access control on, whatever the backup says.
-            let mut access = summary.access;
-            access.is_v2_enabled |= has_v2_auth;
-            access.is_v3_enabled |= has_v3_auth;
-            warn_of_open_apis(access);
-        }
+        access.into_iter().for_each(warn_of_open_apis);
         Ok((index, secrets))
     })?;
     let counts = summary.counts;
@@ -131,6 +111,28 @@ pub(super) fn run(
 async fn read_v3_state(settings: &ClientSettings) -> Option<(i64, usize)> {
     let response = V3Client::new(settings).ok()?.call_idempotent(LeaseLeasesRequest {}).await.ok()?;
     Some((response.header?.revision, response.leases.len()))
+}
+
+/// Returns the access control after the restore, which leaves it on. Returns `None` if the cluster keeps its v2 users and roles.
+async fn keep_access_control(
+    merged: &mut MergedBackup<'_>,
+    mut access: BackupAccessControl,
+    client: &Client,
+    settings: &ClientSettings,
+) -> Result<Option<BackupAccessControl>, Failure> {
+    let has_v2_auth = match client.is_auth_enabled().await {
+        Err(ClientError::Malformed { attempt }) if matches!(attempt.kind, FailureKind::NoRoute { .. }) => {
+            false
+        }
+        answer => answer?,
+    };
+    if has_v2_auth && merged.keep_access_control(client).await? {
+        errln!("muster: the cluster keeps its v2 users and roles, because those of the backup would open it");
+        return Ok(None);
+    }
+    access.is_v2_enabled |= has_v2_auth;
+    access.is_v3_enabled |= is_v3_protected(settings).await;
+    Ok(Some(access))
 }
 
 async fn is_v3_protected(settings: &ClientSettings) -> bool {

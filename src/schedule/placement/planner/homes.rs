@@ -248,10 +248,8 @@ pub fn plan_homes(cluster: &ClusterState, placements: &NewPlacements<'_>) -> Vec
                 Home { not_copied_from: left.or(moved.not_copied_from.clone()), ..moved }
             }
             (None, Some(newer)) => {
-                let left = cluster
-                    .old_data
-                    .iter()
-                    .filter(|(id, report)| **id != newer.machine && report.contains_key(unit));
+                let reports = cluster.old_data.iter();
+                let left = reports.filter(|(id, units)| **id != newer.machine && units.contains_key(unit));
                 let earlier = left.map(|(id, _)| Home {
                     data: named_data(cluster, unit),
                     ..Home::new(id.clone(), hostname(cluster, id))
