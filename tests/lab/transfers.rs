@@ -243,10 +243,10 @@ fn a_drain_takes_volumes_along(lab: &Lab) {
     let (three, show_pid) = (lab.machine(3), "systemctl show -P MainPID notes");
     let pid = sh(one, show_pid);
     sh(three, "podman tag localhost/web:1 localhost/other; podman untag localhost/other localhost/web:1");
-    assert_fails(one, "muster unit move notes --to m3 --with-data", "cannot pull localhost/web:1");
+    assert_fails(one, "muster unit move notes --to m3 --yes", "cannot pull localhost/web:1");
     assert_eq!(sh(one, show_pid), pid);
     sh(three, "podman tag localhost/other localhost/web:1");
-    let output = sh(one, "muster machine drain m1 --with-data 2>&1");
+    let output = sh(one, "muster machine drain m1 --with-data --yes 2>&1");
     for expected in [
         "/srv/host is not copied",
         "notes.service: extra (",
