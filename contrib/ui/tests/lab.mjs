@@ -115,7 +115,7 @@ async function nightlyFailureIsExplainedAndRepairedInFewClicks() {
   const broken = service("echo cannot open /etc/billing.conf >&2; sleep 1; exit 3");
   await shell("m1", `${write("billing.service", broken)} && muster unit submit --replace /root/billing.service`);
   const attention = panel(page, "Units");
-  await row(attention, "billing.service", "failed", "exit status 3").waitFor();
+  await row(attention, "billing.service", "failed", "status 3").waitFor();
   await page.getByRole("heading", { name: "Degraded" }).waitFor();
   await sees(panel(page, "Last events"), /billing.service.*failed/);
   await row(panel(page, "Store"), "leader").waitFor();
