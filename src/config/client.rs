@@ -7,6 +7,7 @@ use serde::Deserialize;
 use url::Url;
 
 use muster_base::util::limited_read::{self, MAX_SMALL_FILE_BYTES};
+use muster_base::util::text::percent_decode;
 
 use super::declare::declare_settings;
 use super::lists::deserialize_string_list;
@@ -146,6 +147,20 @@ impl TryFrom<ClientFragment> for ClientSettings {
         let tls = fragment.tls.unwrap_or_default().try_into()?;
         let api = fragment.api.unwrap_or_default();
         Ok(Self { endpoints, api, request_timeout, credentials, on_behalf_of: None, tls, proxy: None })
+    }
+}
+
+impl ClientSettings {
+    /// Moves the user and password of the endpoints' URLs into `credentials`, unless that is set. gRPC takes none from a URL.
+    pub fn with_user_from_urls(mut self) -> Self {
+        for url in self.endpoints.iter_mut().filter(|url| !url.username().is_empty()) {
+            let [username, password] =
+                [url.username(), url.password().unwrap_or_default()].map(percent_decode);
+            self.credentials.get_or_insert(Credentials { username, password });
+            // Only a URL without a host refuses this.
+            let _ = url.set_password(None).and_then(|()| url.set_username(""));
+        }
+        self
     }
 }
 

@@ -111,12 +111,7 @@ pub enum Exposure {
 
 fn without_credentials(settings: &ClientSettings) -> ClientSettings {
     let tls = ClientTls { identity: None, ..settings.tls.clone() };
-    let mut anonymous = ClientSettings { credentials: None, on_behalf_of: None, tls, ..settings.clone() };
-    for url in &mut anonymous.endpoints {
-        // Only a URL without a host refuses this.
-        let _ = url.set_password(None).and_then(|()| url.set_username(""));
-    }
-    anonymous
+    ClientSettings { credentials: None, on_behalf_of: None, tls, ..settings.clone().with_user_from_urls() }
 }
 
 /// Returns whether `key` is one of the records of Muster's services, or a directory above them. No source needs to have them.

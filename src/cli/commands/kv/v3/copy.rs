@@ -3,13 +3,12 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use muster_base::util::text::percent_decode;
 use muster_client::V3Client;
 use muster_client::copy::{
     CopiedKeys, CopyError, CopyFindings, CopyOptions, Exposure, Pruner, RangeMirror, copy_range,
     exposure_of_range,
 };
-use muster_config::{ClientSettings, Credentials};
+use muster_config::ClientSettings;
 use muster_daemon::signals::ShutdownSignals;
 use muster_proto::Bytes;
 
@@ -57,7 +56,7 @@ pub(crate) struct KeyCopy<'a> {
 impl KeyCopy<'_> {
     pub(crate) async fn run(&self, prints_json: bool) -> Result<(), Failure> {
         let (source, range) =
-            (V3Client::new(&with_user_from_urls(self.source.clone()))?, prefix_range(self.prefix));
+            (V3Client::new(&self.source.clone().with_user_from_urls())?, prefix_range(self.prefix));
         if self.prunes && self.prefix.last().is_some_and(|last| !b"/:".contains(last)) {
             return Err(Failure::new(format!(
                 "as a v3 prefix, {0} also covers {0}-other; to prune, pass {0}/",
@@ -150,17 +149,6 @@ pub(crate) fn print_removed_count(findings: &CopyFindings) -> Result<(), Failure
         outln!("removed {} that the source lacks", count(findings.removed, "key"));
     }
     Ok(())
-}
-
-/// Takes `USER:PASSWORD@` out of the URLs and logs in with it, because the v3 API has no basic authentication.
-fn with_user_from_urls(mut settings: ClientSettings) -> ClientSettings {
-    for url in settings.endpoints.iter_mut().filter(|url| !url.username().is_empty()) {
-        let [username, password] = [url.username(), url.password().unwrap_or_default()].map(percent_decode);
-        settings.credentials.get_or_insert(Credentials { username, password });
-        // Only a URL without a host refuses this.
-        let _ = url.set_password(None).and_then(|()| url.set_username(""));
-    }
-    settings
 }
 
 pub(super) async fn make_mirror(args: &V3CommandArgs, context: &V3Context) -> Result<(), Failure> {
