@@ -6,17 +6,15 @@ use url::Url;
 
 use muster_base::clock::wall_time;
 use muster_client::{Client, ClientError};
-use muster_cluster::EnrolledMachines;
-use muster_cluster::Snapshot;
+use muster_cluster::{EnrolledMachines, Snapshot};
 use muster_config::Config;
 use muster_enrollment::certificates::{MACHINE_REMOVED_MESSAGE, indicates_machine_removed};
 use muster_enrollment::{
     EnrollmentDir, EnrollmentFile, GeneratedConfig, JoiningMemberConfig, MachineRole, has_unedited_config,
     insecure_client_settings, update_endpoints,
 };
-use muster_model::MACHINES_DIR;
-use muster_model::RecordTime;
 use muster_model::records::certificate::{CertificateRequests, JoinRequest, JoinResponse};
+use muster_model::{MACHINES_DIR, RecordTime};
 use muster_trust::authority::PrivateKey;
 use muster_trust::fingerprint::Fingerprint;
 use muster_trust::token::ParsedJoinToken;

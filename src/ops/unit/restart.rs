@@ -61,7 +61,9 @@ pub(super) async fn keep_replicas_in_template(
             };
         } else {
             questions.extend(has_same_file.then(|| format!("Exempt {unit} from the updates of {template}?")));
-            warnings.push(format!( "{unit} leaves its template, so updates of {template} skip it; `muster unit destroy {unit}` makes it a replica again"
+            warnings.push(format!(
+                "{unit} leaves its template, so updates of {template} skip it; `muster unit destroy {unit}` makes it a \
+                 replica again"
             ));
         }
     }

@@ -9,7 +9,6 @@ use muster_base::ids::UnitName;
 use muster_base::util::temp_dir::PrivateTempDir;
 use muster_model::unitfile::lint;
 use muster_model::unitfile::quadlet::{self, QuadletFiles};
-
 use muster_systemd::quadlet_generator::{self, GeneratorError};
 
 use crate::OpsError;

@@ -18,8 +18,7 @@ use crate::terminal::say::print_warning;
 use crate::{Failure, Format};
 
 /// Submits the local file of a unit if it has changed, and waits for the result. Otherwise it shows the latest update.
-/// `pull` makes a new revision in
-/// any case.
+/// `pull` makes a new revision in any case.
 pub(super) async fn update(
     (client, settings): (&Client, &ClientSettings),
     args: &UpdateArgs,
