@@ -155,11 +155,15 @@ fn upgrade(machine: Machine<'_>, packages: &[PathBuf]) {
         "/etc/systemd/system/muster-agent.service.d/slow.conf",
         "[Service]\nExecStartPre=/bin/sleep 20",
     );
+    let has_backup_timer = || machine.succeeds(&["systemctl", "is-active", "muster-backup.timer"]);
+    assert!(!has_backup_timer());
     install(machine, packages);
     let (name, version) = (machine.name(), env!("CARGO_PKG_VERSION"));
     wait_until(machine, &format!("muster machine status {name} | grep 'Muster: *{version}'"));
     wait_until(machine, &format!("muster member ls | grep ' {name} .* {CURRENT_VERSION}$'"));
     wait_until(machine, "! muster machine ls | grep agent");
+    assert!(has_backup_timer());
+    sh(machine, "systemctl start muster-backup; muster backup --verify /var/lib/muster-backup/*");
 }
 
 fn a_mixed_cluster_is_named(one: Machine<'_>) {
