@@ -21,7 +21,7 @@ fn all_obstacles_are_reported_before_any_change(lab: &Lab, workstation: Machine<
         "root@m2: port 2379 is in use",
         "root@m2: it has the same host name as root@m1",
         "root@m2: it cannot reach 10.77.0.11:2380",
-        "admin@m3: this user needs sudo",
+        "admin@m3: sudo needs a password",
         "ssh://m3:23: ssh: connect to host",
     ];
     expect(workstation, &format!("{INIT} ssh://m3:23"), 1, &obstacles);
@@ -94,6 +94,26 @@ fn other_clusters_are_refused(lab: &Lab, workstation: Machine<'_>) {
         0,
         &["ann@"],
     );
+}
+
+fn sudo_asks_for_its_password_once(lab: &Lab, workstation: Machine<'_>) {
+    const ADD: &str = "muster machine add admin@m3 admin@m4";
+    for server in [lab.machine(3), lab.machine(4)] {
+        shell(server, "echo 'admin:open sesame' | chpasswd; sed -i s/NOPASSWD:// /etc/sudoers.d/admin");
+    }
+    expect(workstation, ADD, 1, &["admin@m3: sudo needs a password, and there is no terminal"]);
+    let answers = "for word in wrong 'open sesame'; do until [ $(grep -c 'for sudo:' log) -gt $((n + 0)) ]; do sleep 0.1; done
+                   n=1; echo \"$word\"; done";
+    let output = expect(
+        workstation,
+        &format!(": >log; {{ {answers}; }} | script -qfec '{ADD}' log"),
+        0,
+        &["has joined already"],
+    );
+    assert_eq!(output.matches("password for sudo:").count(), 2);
+    for server in [lab.machine(3), lab.machine(4)] {
+        shell(server, "! journalctl | grep sesame; sed -i s/=/=NOPASSWD:/ /etc/sudoers.d/admin");
+    }
 }
 
 fn names_resolve_with_and_without_resolved(lab: &Lab, workstation: Machine<'_>) {
@@ -177,6 +197,7 @@ fn long_a_workstation_continues_a_setup_and_enters_units() {
     step!(other_systems_are_obstacles(&lab, workstation));
     step!(a_failed_setup_continues(&lab, workstation));
     step!(other_clusters_are_refused(&lab, workstation));
+    step!(sudo_asks_for_its_password_once(&lab, workstation));
     step!(names_resolve_with_and_without_resolved(&lab, workstation));
     step!(global_name_servers_stay_in_use(lab.machine(2)));
     step!(exec_enters_a_unit(&lab, workstation));

@@ -83,7 +83,7 @@ pub fn boot(servers: usize) -> Lab {
             &format!(
                 "useradd -m -s /bin/bash admin; echo 'admin ALL=NOPASSWD: ALL' >/etc/sudoers.d/admin
                  for home in ~root ~admin; do mkdir -p $home/.ssh; echo '{key}' >$home/.ssh/authorized_keys; done
-                 sed -i '1i echo Welcome' ~admin/.bashrc; systemctl enable --now ssh"
+                 sed -i '1i printf Welcome' ~admin/.bashrc; systemctl enable --now ssh"
             ),
         );
     }
@@ -308,7 +308,7 @@ fn form_released_cluster(lab: &Lab, workstation: Machine<'_>, released: &Path) {
     }
     shell(workstation, &format!("mv {} ~ann/old.deb", copy(workstation, package)));
     install_binary(workstation, released);
-    expect(workstation, INIT, 0, &["cannot reach port 2379"]);
+    expect(workstation, INIT, 0, &["through ssh"]);
     shell(lab.machine(4), &shell(lab.machine(1), "muster token create"));
     install_binary(workstation, Path::new(binary()));
     let (_directory, built) = build_packages("deb", &[]);
@@ -328,7 +328,7 @@ fn obstacles_keep_an_upgrade_from_beginning(lab: &Lab, workstation: Machine<'_>)
         workstation,
         "muster upgrade --package new.deb",
         1,
-        &["nothing was changed", "m3: admin@m3: this user needs sudo"],
+        &["nothing was changed", "m3: admin@m3: sudo needs a password"],
     );
     shell(lab.machine(3), "mv /root/admin /etc/sudoers.d/");
     expect(

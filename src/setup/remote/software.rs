@@ -10,6 +10,9 @@ use crate::{SetupError, usage};
 
 const OWN_BINARY: &str = "/proc/self/exe";
 
+/// By default, rpm 6 refuses a package without a signature. The user has named this file, as for `dnf install FILE`.
+const RPM_UPGRADE: &str = "rpm --define '_pkgverify_level digest' --upgrade --replacepkgs";
+
 /// Size of the part of a binary that is searched for the versions of the C library.
 const ELF_HEAD_BYTES: u64 = 1 << 20;
 
@@ -51,9 +54,9 @@ impl Software {
             Self::Package(PackageFormat::Deb, _) => {
                 r#"name=$(dpkg-deb -f "$file" Package) && { [ "$name" = muster ] || { echo "it is the package $name" >&2; exit 1; }; } && apt-get -q --yes --simulate --no-remove --no-install-recommends install "$file" >&2 && echo && echo "muster.version=$(dpkg-deb -f "$file" Version)""#
             }
-            Self::Package(PackageFormat::Rpm, _) => {
-                r#"rpm --upgrade --test --replacepkgs "$file" && rpm -qp --queryformat '\nmuster.version=%{VERSION}\n' "$file""#
-            }
+            Self::Package(PackageFormat::Rpm, _) => &format!(
+                r#"{RPM_UPGRADE} --test "$file" && rpm -qp --queryformat '\nmuster.version=%{{VERSION}}\n' "$file""#
+            ),
         };
         // Packages write a pre-release with a tilde.
         Ok(values(&self.upload_and_run(shell, script)?, "version")
@@ -69,7 +72,7 @@ impl Software {
             Self::Package(PackageFormat::Deb, _) => {
                 r#"DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1 apt-get -qq -o DPkg::Lock::Timeout=300 --reinstall --no-remove --no-install-recommends install "$file""#
             }
-            Self::Package(PackageFormat::Rpm, _) => r#"rpm --upgrade --replacepkgs "$file""#,
+            Self::Package(PackageFormat::Rpm, _) => &format!(r#"{RPM_UPGRADE} "$file""#),
         };
         // The output goes to a file, because a write to a lost connection would end the installation halfway.
         self.upload_and_run(
