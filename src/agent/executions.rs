@@ -35,7 +35,7 @@ const STORE_BACKOFF: Backoff = Backoff::new(RETRY_DELAY, Duration::from_secs(2))
 const PROGRAM_SEARCH_PATH: [&str; 6] =
     ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
 
-/// Directories that muster-agent.service cannot see (`ProtectHome=`, `PrivateTmp=`).
+/// Directories that muster-agent.service cannot see, or may not enter.
 const DIRS_HIDDEN_FROM_AGENT: [&str; 5] = ["/root/", "/home/", "/run/user/", "/tmp/", "/var/tmp/"];
 
 const MAX_LOGGED_COMMAND_CHARS: usize = 200;

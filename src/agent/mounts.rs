@@ -54,23 +54,28 @@ pub(crate) struct FileSystem {
     pub mount_point: PathBuf,
     /// The file system itself is read-only, and not merely this mount of it, as in a sandbox.
     pub is_read_only: bool,
+    /// The data lies on a disk or in the memory of this machine.
+    pub is_local: bool,
 }
 
-/// Returns the file system that holds `path`, which must be canonical.
-pub(crate) fn file_system_of(table: &[u8], path: &Path) -> Option<FileSystem> {
+pub(crate) fn file_systems(table: &[u8]) -> Vec<FileSystem> {
     let parse = |line: &[u8]| {
         let fields: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
-        let is_read_only = fields.last()?.split(|byte| *byte == b',').next() == Some(b"ro");
+        let [kind, source, options] = *fields.last_chunk()?;
         Some(FileSystem {
             device: fields.get(2)?.to_vec(),
             mount_point: unescape(fields.get(4)?),
-            is_read_only,
+            is_read_only: options.split(|byte| *byte == b',').next() == Some(b"ro"),
+            is_local: matches!(kind, b"zfs" | b"tmpfs")
+                || source.starts_with(b"/dev/") && source != b"/dev/fuse",
         })
     };
-    let above = table
-        .split(|byte| *byte == b'\n')
-        .filter_map(parse)
-        .filter(|mount| path.starts_with(&mount.mount_point));
+    table.split(|byte| *byte == b'\n').filter_map(parse).collect()
+}
+
+/// Returns the file system that holds `path`, which must be canonical.
+pub(crate) fn file_system_of<'a>(mounts: &'a [FileSystem], path: &Path) -> Option<&'a FileSystem> {
+    let above = mounts.iter().filter(|mount| path.starts_with(&mount.mount_point));
     // The last of equally long mount points covers the others.
     above.max_by_key(|mount| mount.mount_point.as_os_str().len())
 }
@@ -91,7 +96,10 @@ fn unescape(mut field: &[u8]) -> PathBuf {
 #[cfg(feature = "test-hooks")]
 pub fn fuzz_mount_table(input: &[u8]) {
     let directory = Path::new("/var/lib");
-    assert!(file_system_of(input, directory).is_none_or(|mount| directory.starts_with(mount.mount_point)));
+    assert!(
+        file_system_of(&file_systems(input), directory)
+            .is_none_or(|mount| directory.starts_with(&mount.mount_point))
+    );
     let mounts = Mounts::parse(input, directory);
     assert!(
         mounts.below.iter().all(|point| point.is_relative() && !mounts.parents().contains(point.as_path()))
@@ -105,7 +113,7 @@ mod tests {
     #[test]
     fn a_read_only_mount_is_no_read_only_file_system() {
         let table = b"1 0 0:31 / / ro - overlay composefs ro,redirect_dir=on\n2 1 8:4 /var /var ro - xfs /dev/sda4 rw,attr2\n";
-        let is_read_only = |path| file_system_of(table, Path::new(path)).unwrap().is_read_only;
+        let is_read_only = |path| file_system_of(&file_systems(table), Path::new(path)).unwrap().is_read_only;
         assert_eq!(["/", "/variant", "/var/lib"].map(is_read_only), [true, true, false]);
     }
 

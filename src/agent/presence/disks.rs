@@ -11,12 +11,24 @@ use tokio::task::JoinHandle;
 use muster_base::process;
 use muster_model::records::machine::{DiskResource, DiskShortage};
 
-use crate::mounts::file_system_of;
+use crate::mounts::{FileSystem, file_system_of, file_systems};
 
 /// podman reads only the first of these that exists (containers-storage.conf(5)).
 const STORAGE_CONFIG_PATHS: [&str; 2] =
     ["/etc/containers/storage.conf", "/usr/share/containers/storage.conf"];
 const DEFAULT_STORAGE_PATH: &str = "/var/lib/containers/storage";
+
+/// Directories with the mounts of the kernel, of logins and of single containers. Volumes are not among them.
+const FOREIGN_MOUNT_DIRS: [&str; 8] = [
+    "/dev",
+    "/proc",
+    "/sys",
+    "/run/credentials",
+    "/run/user",
+    "/var/lib/docker/containers",
+    "/var/lib/docker/zfs",
+    "/var/lib/kubelet",
+];
 
 /// Free bytes from which a large file system has enough space, unless they are less than 3 % of it.
 const AMPLE_BYTES: u64 = 10 << 30;
@@ -80,15 +92,30 @@ fn canonical(path: &Path) -> Option<PathBuf> {
     resolved.find(|result| !result.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound))?.ok()
 }
 
+/// Returns the mount points of the writable local file systems, each once. The root, `/var/lib` and podman's `storage` count
+/// wherever they lie.
+fn watched_mount_points<'a>(mounts: &'a [FileSystem], storage: &Path) -> Vec<&'a Path> {
+    let is_foreign = |point: &Path| {
+        FOREIGN_MOUNT_DIRS.iter().any(|directory| point.starts_with(directory))
+            || point.starts_with(storage) && point != storage && !point.starts_with(storage.join("volumes"))
+    };
+    let local = mounts.iter().filter(|mount| mount.is_local && !is_foreign(&mount.mount_point));
+    let mut others = Vec::from_iter(local.map(|mount| mount.mount_point.clone()));
+    others.sort_by_key(|point| point.as_os_str().len());
+    let mut devices = BTreeSet::new();
+    let paths = ["/".as_ref(), "/var/lib".as_ref(), storage].into_iter().filter_map(canonical).chain(others);
+    let mounts = paths.filter_map(|path| file_system_of(mounts, &path));
+    // An image, such as the root of Fedora CoreOS, is always full.
+    let writable = mounts.filter(|mount| !mount.is_read_only && devices.insert(&mount.device));
+    writable.map(|mount| mount.mount_point.as_path()).collect()
+}
+
 #[allow(clippy::useless_conversion, reason = "the counts have 32 bits on some systems")]
 fn measure(known: &[DiskShortage]) -> Vec<DiskShortage> {
-    let table = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
-    let (mut devices, mut shortages) = (BTreeSet::new(), Vec::new());
-    for path in [Path::new("/"), Path::new("/var/lib"), &podman_storage()].into_iter().filter_map(canonical) {
-        // An image, such as the root of Fedora CoreOS, is always full.
-        let mount = file_system_of(&table, &path)
-            .filter(|mount| !mount.is_read_only && devices.insert(mount.device.clone()));
-        let Some((mount, counts)) = mount.zip(statvfs(&path).ok()) else { continue };
+    let mounts = file_systems(&std::fs::read("/proc/self/mountinfo").unwrap_or_default());
+    let mut shortages = Vec::new();
+    for point in watched_mount_points(&mounts, &podman_storage()) {
+        let Ok(counts) = statvfs(point) else { continue };
         let bytes = |blocks| u64::from(blocks).saturating_mul(counts.fragment_size().into());
         let used_bytes = bytes(counts.blocks().saturating_sub(counts.blocks_free()));
         let used_inodes = counts.files().saturating_sub(counts.files_free());
@@ -96,7 +123,7 @@ fn measure(known: &[DiskShortage]) -> Vec<DiskShortage> {
             (DiskResource::Space, used_bytes, bytes(counts.blocks_available())),
             (DiskResource::Inodes, used_inodes.into(), counts.files_available().into()),
         ] {
-            let shortage = DiskShortage { mount_point: mount.mount_point.display().to_string(), resource };
+            let shortage = DiskShortage { mount_point: point.display().to_string(), resource };
             if has_shortage(resource, used, available, known.contains(&shortage)) {
                 shortages.push(shortage);
             }
@@ -134,5 +161,26 @@ mod tests {
         );
         assert!(has_shortage(50, 6, true) && !has_shortage(50, 7, true));
         assert!(!super::has_shortage(DiskResource::Inodes, 0, 0, false), "btrfs counts no inodes");
+    }
+
+    #[test]
+    fn every_writable_local_file_system_is_watched_once() {
+        let table = [
+            "8:1 / / rw - ext4 /dev/sda1 rw",
+            "8:2 /app /srv/data/app ro - xfs /dev/sdb rw",
+            "8:2 / /srv/data ro - xfs /dev/sdb rw",
+            "8:3 / /boot ro - ext2 /dev/sda2 rw",
+            "0:40 / /tank/mail rw - zfs tank/mail rw",
+            "0:41 / /tmp rw - tmpfs tmpfs rw",
+            "0:42 / /run/user/1000 rw - tmpfs tmpfs rw",
+            "0:43 / /mnt/shared rw - nfs4 files:/shared rw",
+            "0:44 / /etc/pve rw - fuse /dev/fuse rw",
+            "0:45 / /storage/overlay-containers/1/userdata/shm rw - tmpfs shm rw",
+            "7:0 / /snap/core/1 ro - squashfs /dev/loop0 ro",
+            "8:4 / /storage/volumes/db rw - ext4 /dev/sdc rw",
+        ];
+        let mounts = file_systems(table.map(|line| format!("1 0 {line}\n")).concat().as_bytes());
+        let expected = ["/", "/tmp", "/boot", "/srv/data", "/tank/mail", "/storage/volumes/db"];
+        assert_eq!(watched_mount_points(&mounts, Path::new("/storage")), expected.map(Path::new));
     }
 }

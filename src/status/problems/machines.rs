@@ -19,7 +19,7 @@ use super::problem::{Problem, ProblemKind, ProblemSubject};
 /// Time from the shutdown during which a reboot excuses its effects.
 const MAX_PLANNED_REBOOT_SECONDS: u64 = 10 * 60;
 /// An agent watches two resources of at most three file systems.
-const MAX_DISK_SHORTAGES: usize = 6;
+const MAX_DISK_SHORTAGES: usize = 32;
 
 /// Returns the record of a reboot that has reached its shutdown.
 fn started_reboot<'a>(view: &'a ClusterView, id: &'a MachineId) -> Option<&'a RebootRecord> {
