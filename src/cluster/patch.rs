@@ -83,6 +83,7 @@ impl PatchMember {
                 reason.unwrap_or("no patch driver").into()
             }
             PatchExclusion::Unresponsive => "no response; see the log of its muster-rebootd".into(),
+            PatchExclusion::Operator if order.is_partial => "not selected".into(),
             PatchExclusion::Operator => "by an operator".into(),
         }
     }

@@ -126,6 +126,11 @@ impl Changes {
 }
 
 impl Snapshot {
+    /// Invalid settings count as the defaults, and are a problem of their own.
+    pub fn monitor_settings(&self) -> HostMonitorSettings {
+        self.host_monitor.valid(&()).cloned().unwrap_or_default()
+    }
+
     /// Parses keys that the caller has read.
     pub fn from_files<'a>(files: impl IntoIterator<Item = (&'a String, &'a VersionedValue)>) -> Self {
         let mut snapshot = Self::default();

@@ -261,8 +261,15 @@ async fn lock_and_reboot(lock: &RebootLock, records: &RebootRecords, id: &Machin
     if let Some(other) = records.find_other_group_of_machine(id).await.map_err(|error| to_failure(&error))? {
         return Err(to_failure(&format!("this machine is in reboot group {other}; use -group {other}")));
     }
-    acquire_slot(lock, id).await?;
     let members = records.list_rebootd_infos().await.map_err(|error| to_failure(&error))?;
+    let mut host = members.get(id).map(|(member, _)| member.host.clone()).unwrap_or_default();
+    host.leave_out(
+        &muster_cluster::read_ignored_units(records.client()).await.map_err(|error| to_failure(&error))?,
+    );
+    if let Some(loss) = host.describe_loss() {
+        return Err(to_failure(&loss));
+    }
+    acquire_slot(lock, id).await?;
     let uses_rebootd = members.contains_key(id);
     if uses_rebootd {
         let now = RecordTime::new(wall_time());

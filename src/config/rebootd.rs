@@ -55,7 +55,7 @@ declare_settings! {
         metrics: Option<bool> = "false", "Serve reboot group and machine metrics at `/metrics` on `listen`";
         users_wait: Option<HumanDuration> = "0s", "How long to wait for logged-in users, who are warned by `wall`";
         jobs_wait: Option<HumanDuration> = "2h",
-            "How long one reboot waits in total for [watched jobs](cron-jobs.md#reboots)";
+            "How long one reboot waits in total for [watched jobs and timers](cron-jobs.md#reboots)";
         drain: Option<bool> = "true", "Whether units move away first";
         drain_timeout: Option<HumanDuration> = "5m", "Timeout of the drain";
         hooks: Option<PathBuf> = "/etc/muster",

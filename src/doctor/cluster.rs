@@ -20,6 +20,7 @@ use muster_model::REBOOT_DIR;
 use muster_model::journal::{JournalQuery, JournalSelector, STORE_TOPIC};
 use muster_model::records::patch::PATCH_DIR;
 use muster_model::records::reboot::{RebootGroup, RebootdInfo, parse_group_from_key, parse_rebootd_info_key};
+use muster_status::members::describe_address_change;
 use muster_status::problems::{Problem, abridge, reboot_request_command_line};
 use muster_status::report::fetch;
 use muster_status::report::health::{OverallHealth, assess_health};
@@ -37,6 +38,10 @@ const MAX_PROBED_AGENTS: usize = 64;
 const MAX_CLOCK_SKEW_SECONDS: i64 = 5;
 
 pub(super) async fn check_cluster(source: &impl SettingsSource) -> Vec<Finding> {
+    if let Some(old) = muster_setup::address::lost_member_address() {
+        let message = format!("this machine no longer has the address {old} of its store member");
+        return vec![Finding::failed(NETWORK_CHECK_NAME, message, "muster member update-address")];
+    }
     // Connect with the machine's certificate, which grants all reads needed here; the `root` user has a certificate only
     // on store members. Invalid settings were already reported by the configuration check.
     let Ok(settings) = source.machine_client_settings() else { return Vec::new() };
@@ -72,13 +77,7 @@ pub(super) async fn check_cluster(source: &impl SettingsSource) -> Vec<Finding> 
         }
     };
     let statuses = client.member_statuses().await.ok().flatten();
-    let mut findings = check_member_ports(&client, &members, source.is_workstation()).await;
-    findings.extend(statuses.iter().filter(|_| source.is_workstation()).flat_map(check_peer_reachability));
-    findings.extend(check_clocks(&client, &members).await);
-    if let Ok(view) = ClusterView::load_units(&client).await {
-        findings.extend(check_agent_ports(&client, &view).await);
-        findings.push(check_versions(&view, statuses));
-    }
+    let mut findings = check_machines(&client, members, statuses, source.is_workstation()).await;
     findings.extend(check_timeline_reach(&client).await);
     findings.extend(records::check_records(&client).await);
     findings.extend(Box::pin(placements::check_placements(&client)).await);
@@ -100,6 +99,31 @@ pub(super) async fn check_cluster(source: &impl SettingsSource) -> Vec<Finding> 
         Some(problems) if problems.is_empty() => vec![Finding::ok("cluster", "healthy")],
         Some(problems) => problem_findings(&problems),
     });
+    findings
+}
+
+/// Checks the ports, clocks and versions. A member whose address has changed is a problem of the cluster, and not probed.
+async fn check_machines(
+    client: &Client,
+    mut members: Vec<MemberInfo>,
+    statuses: Option<MemberStatuses>,
+    is_workstation: bool,
+) -> Vec<Finding> {
+    let view = ClusterView::load_units(client).await.ok();
+    members.retain(|member| {
+        let mut machines = view.iter().flat_map(|view| view.machines.values());
+        !machines
+            .any(|it| it.hostname == member.name && describe_address_change(&member.peer_urls, it).is_some())
+    });
+    let mut findings = check_member_ports(client, &members, is_workstation).await;
+    findings.extend(
+        statuses.iter().filter(|_| is_workstation).flat_map(|it| check_peer_reachability(it, &members)),
+    );
+    findings.extend(check_clocks(client, &members).await);
+    if let Some(view) = view {
+        findings.extend(check_agent_ports(client, &view).await);
+        findings.push(check_versions(&view, statuses));
+    }
     findings
 }
 
@@ -129,10 +153,14 @@ async fn probe_ports(client: &Client, targets: Vec<(String, Url)>, fix: &str) ->
 }
 
 /// Reports the peer ports that the answering member cannot reach.
-fn check_peer_reachability(statuses: &MemberStatuses) -> impl Iterator<Item = Finding> {
+fn check_peer_reachability(
+    statuses: &MemberStatuses,
+    probed: &[MemberInfo],
+) -> impl Iterator<Item = Finding> {
     let unreached = statuses
         .members
         .iter()
+        .filter(|status| probed.iter().any(|member| member.id == status.member.id))
         .filter(|status| status.reachability.is_some_and(|found| found != Reachability::Reachable));
     unreached.map(|MemberStatus { member, .. }| {
         let message =

@@ -158,7 +158,7 @@ pub fn write_workstation_config(
     .map(drop)
 }
 
-fn write_generated(directory: &EnrollmentDir, text: &str) -> Result<bool, EnrollmentError> {
+pub(super) fn write_generated(directory: &EnrollmentDir, text: &str) -> Result<bool, EnrollmentError> {
     has_unedited_config(directory)?;
     let text = format!("{CHECKSUM_LINE_PREFIX}{:08x}\n{text}", crc32fast::hash(text.as_bytes()));
     if directory.read(EnrollmentFile::Config)?.as_ref() == Some(&text) {

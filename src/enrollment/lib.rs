@@ -23,7 +23,7 @@ pub use config::{
 };
 pub use error::EnrollmentError;
 pub use files::{EnrollmentDir, EnrollmentFile};
-pub use members::update_endpoints;
+pub use members::{change_member_host, member_host, update_endpoints};
 pub use renewal::{LocalCertificate, renew, renew_with_local_ca};
 pub use rotation::{CaRotation, CertificateHolder, RotationProgress, RotationStatus};
 pub use sync::{fetch_ca_keys, fingerprint_strings, sync_certificates};

@@ -11,7 +11,7 @@ use muster_model::records::token::DEFAULT_STORE_MEMBER_COUNT;
 
 use super::config::{
     FirstMemberConfig, GeneratedConfig, JoiningMemberConfig, MachineRole, has_unedited_config,
-    is_store_loopback_only,
+    is_store_loopback_only, write_generated,
 };
 use super::{EnrollmentDir, EnrollmentError, EnrollmentFile};
 
@@ -26,6 +26,23 @@ struct ExistingStoreSection {
     name: String,
     advertise_client_urls: Vec<String>,
     initial_cluster_token: Option<String>,
+}
+
+/// Returns the host at which the generated configuration lets this machine's store node listen.
+pub fn member_host(directory: &EnrollmentDir) -> Result<Option<String>, EnrollmentError> {
+    has_unedited_config(directory)?;
+    let text = directory.read(EnrollmentFile::Config)?.unwrap_or_default();
+    let store = toml::from_str::<ExistingConfig>(&text).ok().and_then(|config| config.store);
+    Ok(store.and_then(|store| {
+        Some(GeneratedConfig::host_of_client_url(store.advertise_client_urls.first()?)?.into())
+    }))
+}
+
+/// Replaces the host `old` in all URLs of the generated configuration.
+pub fn change_member_host(directory: &EnrollmentDir, old: &str, new: &str) -> Result<bool, EnrollmentError> {
+    let text = directory.read(EnrollmentFile::Config)?.unwrap_or_default();
+    let (_checksum, settings) = text.split_once('\n').unwrap_or_default();
+    write_generated(directory, &settings.replace(&format!("https://{old}:"), &format!("https://{new}:")))
 }
 
 /// Writes the client URLs of the store's current members into the generated configuration file. Returns whether the file

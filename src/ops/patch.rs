@@ -6,8 +6,9 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use muster_base::clock::wall_time;
-use muster_base::ids::MachineId;
+use muster_base::ids::{MachineId, UnitName};
 use muster_client::Swap;
+use muster_cluster::ClusterView;
 use muster_cluster::patch::{PatchMember, PatchRecordError, PatchRecords, ROLE_ADVICE};
 use muster_model::records::budget::MaxUnavailable;
 use muster_model::records::patch::{
@@ -20,7 +21,11 @@ use muster_model::tree::VersionedValue;
 use muster_model::{Key, RecordTime};
 use muster_reboot::RebootError;
 use muster_reboot::lock::RebootLock;
+use muster_reboot::records::RebootRecords;
 use muster_schedule::budget;
+
+use crate::OpsError;
+use crate::run::select_machines;
 
 /// Options as an operator gives them. Missing ones are the defaults, or those of the plan that is started.
 #[derive(Clone, Debug, Default)]
@@ -30,7 +35,11 @@ pub struct RolloutOverrides {
     pub soak: Option<Duration>,
     pub canary: BTreeMap<String, String>,
     pub remove_old_kernels: bool,
+    pub allows_removals: bool,
     pub ignores_outdated: bool,
+    /// `None` selects the whole group.
+    pub machines: Option<BTreeSet<MachineId>>,
+    pub accepted_losses: BTreeSet<UnitName>,
 }
 
 impl RolloutOverrides {
@@ -50,6 +59,7 @@ impl RolloutOverrides {
             soak_seconds: self.soak.map_or(base.soak_seconds, |soak| soak.as_secs()),
             canary: if self.canary.is_empty() { base.canary } else { self.canary.clone() },
             remove_old_kernels: self.remove_old_kernels || base.remove_old_kernels,
+            allow_removals: self.allows_removals || base.allow_removals,
             adds_waves: base.adds_waves && self.waves.is_none(),
             reboots_outdated: base.reboots_outdated && !self.ignores_outdated,
         })
@@ -73,8 +83,8 @@ pub enum PatchError {
         "invalid waves: each size includes the earlier waves, so the sizes must grow from at least 1, as in 1,10%,100%"
     )]
     InvalidWaves,
-    #[error("plan {0} was made without --ignore-outdated; plan again with it")]
-    PlannedWithOutdated(u64),
+    #[error("plan {0} was made without {1}; plan again with it")]
+    PlannedWithout(u64, &'static str),
     #[error("the schedule has no future time")]
     NeverDue,
     #[error("{0}; a group has one rollout at a time; see `muster patch status`")]
@@ -131,7 +141,10 @@ fn plan_order(
                 return Err(PatchError::OtherUpdates(*number));
             }
             if overrides.ignores_outdated && order.options.reboots_outdated {
-                return Err(PatchError::PlannedWithOutdated(*number));
+                return Err(PatchError::PlannedWithout(*number, "--ignore-outdated"));
+            }
+            if overrides.allows_removals && !order.options.allow_removals {
+                return Err(PatchError::PlannedWithout(*number, "--allow-removals"));
             }
             Ok(RolloutOrder { desired: Desired::Running, options: overrides.apply(order.options)?, ..order })
         }
@@ -160,12 +173,18 @@ pub async fn change_rollout(
     change: &PatchChange,
 ) -> Result<RolloutOrder, PatchError> {
     let stored = records.read_rollout().await?;
-    let order = plan_order(&stored, change, wall_time())?;
+    let mut order = plan_order(&stored, change, wall_time())?;
     let mut unlocked = Vec::new();
     match change {
-        PatchChange::Plan(_) | PatchChange::Start(..) => {
-            let members = records.members(&order).await?;
+        PatchChange::Plan(overrides) | PatchChange::Start(overrides, _) => {
+            let mut members = records.members(&order).await?;
             members.values().try_for_each(require_not_installing)?;
+            if let Some(selected) = &overrides.machines {
+                order.skip = members.keys().filter(|id| !selected.contains(*id)).cloned().collect();
+                order.is_partial = !order.skip.is_empty();
+                members.retain(|id, _| selected.contains(id));
+            }
+            order.accepted_losses.clone_from(&overrides.accepted_losses);
             check_group(records, &order.options, &members).await?;
         }
         PatchChange::Resume(skip) => {
@@ -190,6 +209,25 @@ pub async fn change_rollout(
         RebootLock::new(records.client.clone(), &records.group).release(id).await?;
     }
     Ok(order)
+}
+
+/// Returns the machines of the group that `names` and the metadata `on` select, as for `muster run`.
+pub async fn select_in_group(
+    records: &PatchRecords,
+    names: &[String],
+    on: &[String],
+) -> Result<BTreeSet<MachineId>, OpsError> {
+    let view = ClusterView::load_all(&records.client).await?;
+    let mut selected = select_machines(&view, names, on)?;
+    let members =
+        RebootRecords::new(records.client.clone(), records.group.clone()).list_rebootd_infos().await;
+    let members = members.map_err(|error| OpsError::Refused(error.to_string()))?;
+    let outsider = selected.iter().find(|id| !members.contains_key(*id)).map(|id| view.machine_name(id));
+    selected.retain(|id| members.contains_key(id));
+    match outsider.filter(|_| !names.is_empty() || selected.is_empty()) {
+        Some(name) => Err(OpsError::Refused(format!("{name} is not in the reboot group {}", records.group))),
+        None => Ok(selected),
+    }
 }
 
 pub async fn set_schedule(

@@ -1,11 +1,14 @@
 //! Requests, cancels and pauses reboots. Each machine's rebootd carries out the requests in its own group.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::clock::wall_time;
 use muster_base::ids::MachineId;
+use muster_base::ids::UnitName;
 use muster_base::util::collect::CollectMap;
+use muster_base::util::text::abridged_list;
 use muster_client::Client;
+use muster_cluster::read_ignored_units;
 use muster_model::records::reboot::{
     RebootGroup, RebootPause, RebootPhase, RebootRequest, parse_group_from_key, parse_rebootd_info_key,
 };
@@ -39,13 +42,53 @@ pub async fn group_of_machine(client: &Client, id: &MachineId) -> Result<RebootG
 }
 
 /// Builds the request that a user makes, in contrast to FleetLock or a patch rollout.
-pub fn manual_request(reason: String, ignore_windows: bool) -> RebootRequest {
-    RebootRequest {
-        since: Some(RecordTime::new(wall_time())),
-        reason,
-        ignore_windows,
-        via_fleetlock: false,
-        patch: false,
+pub fn manual_request(
+    reason: String,
+    ignore_windows: bool,
+    accepted_losses: BTreeSet<UnitName>,
+) -> RebootRequest {
+    let since = Some(RecordTime::new(wall_time()));
+    RebootRequest { since, reason, ignore_windows, accepted_losses, ..RebootRequest::default() }
+}
+
+/// The services and containers that would not come back if some machines rebooted.
+pub struct RebootLosses {
+    pub by_machine: BTreeMap<MachineId, BTreeSet<UnitName>>,
+    /// One for the machines that would lose the same.
+    pub descriptions: Vec<String>,
+}
+
+impl RebootLosses {
+    pub async fn read(
+        client: &Client,
+        group: &RebootGroup,
+        is_selected: impl Fn(&MachineId) -> bool,
+    ) -> Result<Self, RebootError> {
+        let infos = RebootRecords::new(client.clone(), group.clone()).list_rebootd_infos().await?;
+        let ignored = read_ignored_units(client).await;
+        let ignored = ignored
+            .map_err(|cause| RebootError::Store { doing: "read the ignored units", cause: cause.into() })?;
+        let (mut by_machine, mut hostnames) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());
+        for (id, (mut info, _)) in infos.into_iter().filter(|(id, _)| is_selected(id)) {
+            info.host.leave_out(&ignored);
+            if let Some(loss) = info.host.describe_loss() {
+                hostnames.entry(loss).or_default().push(info.hostname);
+                by_machine.insert(id, info.host.unenabled_services);
+            }
+        }
+        let describe = |(loss, mut names): (String, Vec<String>)| {
+            names.sort();
+            format!("on {}, {loss}", abridged_list(names.iter().map(String::as_str)))
+        };
+        Ok(Self { by_machine, descriptions: hostnames.into_iter().map(describe).collect() })
+    }
+
+    pub fn questions(&self) -> impl Iterator<Item = String> {
+        self.descriptions.iter().map(|description| format!("{description}. Go on, and lose it?"))
+    }
+
+    pub fn of_machine(&self, id: &MachineId) -> BTreeSet<UnitName> {
+        self.by_machine.get(id).cloned().unwrap_or_default()
     }
 }
 

@@ -85,7 +85,7 @@ pub async fn create_run(client: &Client, args: &NewRun) -> Result<RunId, OpsErro
         return Err(OpsError::Usage("invalid --limit: expected at least 1s".into()));
     }
     let view = ClusterView::load(client).await?;
-    let machines = select_machines(&view, args)?;
+    let machines = select_machines(&view, &args.machines, &args.on)?;
     // Of an absent machine's metadata, only its labels are known.
     let filter = args.on.iter().map(|text| parse_metadata_pair(text)).collect::<Result<Vec<_>, _>>()?;
     let is_selected = |id: &&MachineId| {
@@ -151,15 +151,19 @@ fn self_selection_refusal(
     })
 }
 
-fn select_machines(view: &ClusterView, args: &NewRun) -> Result<BTreeSet<MachineId>, OpsError> {
-    let mut chosen: BTreeSet<MachineId> = match args.machines.as_slice() {
+pub(crate) fn select_machines(
+    view: &ClusterView,
+    names: &[String],
+    on: &[String],
+) -> Result<BTreeSet<MachineId>, OpsError> {
+    let mut chosen: BTreeSet<MachineId> = match names {
         [] => view.machines.keys().cloned().collect(),
         named => named
             .iter()
             .map(|name| view.find_machine(name).map_err(OpsError::Refused))
             .collect::<Result<_, _>>()?,
     };
-    for text in &args.on {
+    for text in on {
         let (key, value) = &parse_metadata_pair(text)?;
         let has = |id: &MachineId| {
             let settings = view.settings.get(id).cloned().unwrap_or_default();

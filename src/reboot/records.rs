@@ -67,6 +67,10 @@ impl RebootRecords {
         self.snapshot.as_deref()
     }
 
+    pub fn client(&self) -> &Client {
+        &self.client
+    }
+
     pub fn group(&self) -> &RebootGroup {
         &self.group
     }

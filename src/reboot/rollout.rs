@@ -24,7 +24,7 @@ use crate::RebootError;
 use crate::forecast::{PlannedReboot, RebootCandidate, forecast};
 use crate::member_probe::{member_ids_at_addresses, probe_voters};
 use crate::overview::RebootGroupStatus;
-use crate::policy::health;
+use crate::rebootd::quorum::check_departure;
 use crate::records::{RebootRecords, WithStoreIndex, raw_machine_infos};
 
 /// Reboot duration that the forecast assumes for a machine with no earlier reboot on record.
@@ -226,11 +226,13 @@ async fn reboots_blocked_by_quorum(
     if probed.iter().filter(|member| member.healthy).count() <= probed.len() / 2 {
         return Ok(RebootBlockers::new());
     }
-    let blocked = store_members.iter().filter_map(|(id, member_ids)| {
+    let mut blocked = RebootBlockers::new();
+    for (id, member_ids) in store_members {
         probed.iter_mut().for_each(|member| member.is_local = member_ids.contains(&member.id));
-        Some((id.clone(), health::check_quorum(&probed, &BTreeSet::new()).err()?))
-    });
-    Ok(blocked.collect_map())
+        let checked = check_departure(client, id, &probed, &BTreeSet::new()).await?;
+        blocked.extend(checked.err().map(|reason| (id.clone(), reason)));
+    }
+    Ok(blocked)
 }
 
 /// Returns the machines that have the last serving copy of a service whose other copies are broken, and cannot move it away.
@@ -282,7 +284,7 @@ async fn read_topology(
         candidate.runs_store_member = !member_ids.is_empty();
         store_members.insert(candidate.id.clone(), member_ids);
     }
-    // Let at least one member reboot. With fewer than three members, the forecast thus assumes `keep_quorum = false`.
+    // Let at least one member reboot. With two members, the forecast thus assumes `keep_quorum = false`.
     Ok(StoreTopology {
         max_members_down: (voters.len().saturating_sub(1) / 2).max(1),
         store_members,

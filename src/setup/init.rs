@@ -45,9 +45,7 @@ pub async fn create_cluster(setup: &MachineSetup) -> Result<(NewToken, bool), Se
     let changed = create_missing_files(setup, wall_time())?;
     let services = LocalServices::connect(setup.progress).await?;
     services.start(STORE_UNIT, changed).await?;
-    // The store always listens on loopback, even while it does not yet accept connections from other machines.
-    let endpoint = parse_urls(&[GeneratedConfig::client_url("127.0.0.1")])?;
-    let client = Client::new(&directory.client_settings(endpoint, Some(EnrollmentFile::Root)))?;
+    let client = local_root_client(directory)?;
     wait_for_store(&client).await?;
     enable_access_control(&client, setup).await?;
     write_initial_certificate_records(&client, setup, wall_time()).await?;
@@ -71,16 +69,21 @@ pub async fn create_cluster(setup: &MachineSetup) -> Result<(NewToken, bool), Se
     Ok((new_token, changed))
 }
 
-/// Fails if this machine is already configured with an address other than `advertised_host`. The address cannot simply
-/// be changed, because it also appears in certificates and in the member list.
+/// The store always listens on loopback, even while it does not yet accept connections from other machines.
+pub fn local_root_client(directory: &EnrollmentDir) -> Result<Client, SetupError> {
+    let endpoint = parse_urls(&[GeneratedConfig::client_url("127.0.0.1")])?;
+    Ok(Client::new(&directory.client_settings(endpoint, Some(EnrollmentFile::Root)))?)
+}
+
+/// Fails if this machine is already configured with an address other than `advertised_host`.
 pub fn require_unchanged_address(directory: &EnrollmentDir, advertised_host: &str) -> Result<(), SetupError> {
     let config = directory.read(EnrollmentFile::Config)?;
     if config.is_none_or(|text| text.contains(&GeneratedConfig::client_url(advertised_host))) {
         return Ok(());
     }
     Err(failed(format!(
-        "this machine is configured with an address other than {advertised_host} (see {}): run `muster leave` (with \
-         --force if this is the only machine), then `muster init --listen {advertised_host}`",
+        "this machine is configured with an address other than {advertised_host} (see {}): run `muster member \
+         update-address --listen {advertised_host}`",
         directory.path(EnrollmentFile::Config).display()
     )))
 }

@@ -33,6 +33,7 @@ pub struct JoinOutcome {
     /// Whether the machine has only now obtained its certificates.
     pub is_new: bool,
     pub has_store: bool,
+    pub is_read_replica: bool,
 }
 
 /// Enables the DNS names if `dns` says so, or else if this machine is new and another one has them.
@@ -56,11 +57,12 @@ pub async fn join_cluster(
     if is_new {
         report_namesakes(setup, token).await;
     }
+    let mut is_read_replica = false;
     if has_store {
         services.start(STORE_UNIT, is_new).await?;
         let endpoint = parse_urls(&[GeneratedConfig::client_url(advertised_host)])?;
         let client = Client::new(&directory.client_settings(endpoint, Some(EnrollmentFile::Root)))?;
-        promotion::promote_read_replicas(&client, &host.hostname, setup.progress).await?;
+        is_read_replica = !promotion::promote_read_replicas(&client, &host.hostname, setup.progress).await?;
         let members = client.members().await?;
         update_endpoints(directory, &members)?;
     }
@@ -69,7 +71,7 @@ pub async fn join_cluster(
         enable_dns(setup, token, dns.is_some()).await?;
     }
     services.start_daemons(is_new).await?;
-    Ok(JoinOutcome { is_new, has_store })
+    Ok(JoinOutcome { is_new, has_store, is_read_replica })
 }
 
 async fn enable_dns(

@@ -4,6 +4,7 @@
 //! These procedures combine the files of `enrollment` with the store and Muster's own services. Each can be repeated after a
 //! failure, and reports its steps through a [`Progress`] function.
 
+pub mod address;
 pub mod certificates;
 pub mod demo;
 pub mod host;

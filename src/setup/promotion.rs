@@ -15,11 +15,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Waits until the store's non-voting members have caught up with the leader, then promotes them to voters. Promotes
 /// none while the store has fewer than three members.
+///
+/// Returns false if the store has too few members for that.
 pub(crate) async fn promote_read_replicas(
     client: &Client,
     own_name: &str,
     progress: Progress,
-) -> Result<(), SetupError> {
+) -> Result<bool, SetupError> {
     let deadline = Instant::now() + CATCH_UP_TIMEOUT;
     let mut has_reported = false;
     loop {
@@ -39,13 +41,13 @@ pub(crate) async fn promote_read_replicas(
                     }
                 }
                 progress(&format!("the store has {voters} voting members"));
-                return Ok(());
+                return Ok(true);
             }
             PromotionStep::TooFewMembers => {
                 progress("this member is a read replica; it becomes a voter when a third member joins");
-                return Ok(());
+                return Ok(false);
             }
-            PromotionStep::Done => return Ok(()),
+            PromotionStep::Done => return Ok(true),
             PromotionStep::Wait if Instant::now() < deadline => {
                 if !std::mem::replace(&mut has_reported, true) {
                     progress("waiting for the new members to catch up");

@@ -1,10 +1,13 @@
 //! The health of the store's members, and of their quorum.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use serde::Serialize;
+use url::Url;
 
 use muster_client::{Client, ClientError, MemberInfo, MemberStatus, Reachability, ReportedMemberRole};
+use muster_model::records::machine::MachineInfo;
 use muster_model::records::reboot::RebootGroup;
 
 /// Time after which a linearizable read counts as failed. It is longer than an election.
@@ -46,6 +49,16 @@ impl From<&MemberStatus> for MemberRow {
 /// Returns the name to display. A member that has never started has only peer URLs.
 pub fn member_name(name: &str, peer_urls: &[String]) -> String {
     if name.is_empty() { peer_urls.join(",") } else { name.into() }
+}
+
+/// Says how the address of a member's `machine` has changed, if the machine has none of the addresses in `peer_urls`.
+pub fn describe_address_change(peer_urls: &[String], machine: &MachineInfo) -> Option<String> {
+    let address =
+        |url: &String| Url::parse(url).ok()?.host_str()?.trim_matches(['[', ']']).parse::<IpAddr>().ok();
+    let old = peer_urls.iter().map(address).collect::<Option<Vec<_>>>()?;
+    let is_current = |old: &IpAddr| old.is_loopback() || machine.addresses.contains(&old.to_string());
+    let (from, to) = (old.first()?, machine.addresses.first()?);
+    (!old.iter().any(is_current)).then(|| format!("its address has changed from {from} to {to}"))
 }
 
 /// Returns whether the store answers a linearizable read in time.

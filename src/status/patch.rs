@@ -8,6 +8,7 @@ use serde::Serialize;
 use muster_base::ids::{MachineId, UnitName};
 use muster_cluster::patch::{PatchMember, PatchRecordError, PatchRecords};
 use muster_model::RecordTime;
+use muster_model::records::host_containers::host_unit_label;
 use muster_model::records::patch::{
     MachinePatchState, PatchReport, PatchSchedule, RolloutProgress, RolloutStage,
 };
@@ -50,6 +51,8 @@ pub struct PatchMachineRow {
     pub platform: Option<String>,
     /// Packages whose update cannot be installed.
     pub kept_back: BTreeSet<String>,
+    /// Packages that an operator holds, although they have a security fix.
+    pub held_fixes: BTreeSet<String>,
     /// Why updates that were installed before the freeze are not in effect, until the machine is patched.
     pub reboot_reason: Option<String>,
     /// Services that run, and would not come back after a reboot.
@@ -163,6 +166,7 @@ fn machine_row(rollout: &RolloutProgress, id: MachineId, member: PatchMember) ->
         note,
         output: failure.map(|failure| failure.output.clone()).unwrap_or_default(),
         kept_back: member.report.as_ref().map(|report| report.kept_back.clone()).unwrap_or_default(),
+        held_fixes: member.report.as_ref().map(|report| report.held_fixes.clone()).unwrap_or_default(),
         updates: 0,
         security_updates: 0,
         security_packages: member
@@ -208,7 +212,7 @@ fn describe_step(rollout: &RolloutProgress, member: &PatchMember, wave: Option<u
         {
             ("frozen", "")
         }
-        MachinePatchState::Frozen if !report.kept_back.is_empty() || report.owes_reboot() => {
+        MachinePatchState::Frozen if report.describe_kept_back().is_some() || report.owes_reboot() => {
             ("not up to date", "")
         }
         MachinePatchState::Frozen
@@ -234,11 +238,10 @@ fn freeze_remarks(report: &PatchReport) -> Vec<String> {
     let broken = report
         .broken_units
         .iter()
-        .map(|unit| format!("{unit} was already broken, so the soak cannot judge it"));
-    let suspect = report
-        .suspect_units
-        .iter()
-        .map(|unit| format!("{unit} broke in an earlier rollout, and must recover with this one"));
+        .map(|unit| format!("{} was already broken, so the soak cannot judge it", host_unit_label(unit)));
+    let suspect = report.suspect_units.iter().map(|unit| {
+        format!("{} broke in an earlier rollout, and must recover with this one", host_unit_label(unit))
+    });
     let owed = report.reboot_owed_in.as_ref().map(|_| "an earlier rollout ended before its reboot".into());
     let pending = report.reboot_reason.as_ref().map(|reason| format!("needs a reboot: {reason}"));
     let reboot = owed.or(pending).filter(|_| report.state < MachinePatchState::Patched);

@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 
 use muster_base::ids::UnitName;
+use muster_model::records::host::BootRemedy;
+use muster_model::records::host_containers::HostContainer;
 use muster_model::records::unit_event::{REFUSED_START, describe_failure};
 
 use crate::UnitStatus;
@@ -12,7 +14,10 @@ pub struct HostUnit {
     /// Has the states, and the restarts and the failure of a service.
     pub status: UnitStatus,
     pub startup: Startup,
-    /// The active timer that starts the unit. Like `has_started`, it is read only for a unit that has failed or was named.
+    /// Set if `startup` is [`Startup::Manual`].
+    pub remedy: BootRemedy,
+    /// The active timer that starts the unit. Like `has_started`, it is read only for a unit that has failed, was named or
+    /// `is_timer_run`.
     pub timer: Option<UnitName>,
     /// The unit has been started since the boot.
     pub has_started: bool,
@@ -23,6 +28,12 @@ pub struct HostUnit {
     pub is_refused: bool,
     /// The programs that a login has left running, as with nohup or tmux.
     pub detached_programs: BTreeSet<String>,
+    /// The service is in the middle of a run of `timer`.
+    pub is_timer_run: bool,
+    /// What is wrong with a container, or with its engine.
+    pub container_fault: Option<String>,
+    /// The container has a health check, whose results systemd does not signal.
+    pub has_health_check: bool,
 }
 
 /// The mechanism that would start an active unit again after a reboot.
@@ -45,11 +56,15 @@ impl HostUnit {
         Self {
             status,
             startup: Startup::Incidental,
+            remedy: BootRemedy::default(),
             timer: None,
             has_started: false,
             is_missing: false,
             is_refused: false,
             detached_programs: BTreeSet::new(),
+            is_timer_run: false,
+            container_fault: None,
+            has_health_check: false,
         }
     }
 
@@ -57,8 +72,14 @@ impl HostUnit {
         &self.status.name
     }
 
+    pub fn is_container(&self) -> bool {
+        HostContainer::of_unit(self.name().as_str()).is_some()
+    }
+
     pub fn has_processes(&self) -> bool {
-        self.name().suffix() == "service" && self.status.active.is_running() && self.status.sub != "exited"
+        (self.name().suffix() == "service" || self.is_container())
+            && self.status.active.is_running()
+            && self.status.sub != "exited"
     }
 
     /// Returns whether the unit belongs to a login, and so ends with each session.
@@ -69,7 +90,9 @@ impl HostUnit {
 
     /// Says how the unit has failed, also if it is a service that waits for its restart.
     pub fn failure(&self) -> Option<String> {
-        if self.is_refused {
+        if self.is_container() {
+            return self.container_fault.clone();
+        } else if self.is_refused {
             return Some(
                 if self.status.load == "loaded" { REFUSED_START } else { "its unit file is invalid" }.into(),
             );

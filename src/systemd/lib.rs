@@ -3,6 +3,7 @@
 //! - [`Systemd`] starts, stops, links and watches units. It wraps the real manager ([`systemd1`]) or, in tests and
 //!   `muster demo`, [`fake`].
 //! - [`transient`] and `persistent_run` run commands as transient units.
+//! - [`containers`] reads the host's own containers of podman and Docker.
 //! - [`quadlet_generator`] converts podman's Quadlet files to services.
 //! - [`systemctl`] inspects and kills units without the bus.
 //!
@@ -11,6 +12,7 @@
 mod boot;
 mod bus;
 mod command;
+pub mod containers;
 pub mod fake;
 mod host_unit;
 pub mod install;

@@ -5,14 +5,17 @@
 //! child processes instead.
 
 use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures_util::StreamExt;
+use tokio::io::AsyncReadExt;
 use tokio::net::UnixStream;
 use zbus::wire::Variant;
 use zbus::{Connection, MatchRule, MessageStream, OwnedObjectPath};
 
 use muster_base::process;
+use muster_base::util::error_chain::format_error_chain;
 use muster_model::ActiveState;
 
 use super::bus::{BusObject, MANAGER, SYSTEMD_BUS_NAME, SystemdUnitRow, call_on_connection};
@@ -39,6 +42,24 @@ pub fn open_stream() -> std::io::Result<(UnixStream, OwnedFd)> {
     let (own, other) = std::os::unix::net::UnixStream::pair()?;
     own.set_nonblocking(true)?;
     Ok((UnixStream::from_std(own)?, other.into()))
+}
+
+/// Runs `command` through `run`, and returns up to `limit` bytes of its standard output.
+pub async fn capture_output<F: Future<Output = Result<TransientUnitOutcome, BusError>>>(
+    mut command: TransientCommand,
+    limit: u64,
+    run: impl FnOnce(TransientCommand) -> F,
+) -> Result<(TransientUnitOutcome, Vec<u8>), String> {
+    let (reader, output) = open_stream().map_err(|error| error.to_string())?;
+    command.options.streams = [None, Some(Arc::new(output)), None];
+    // The stream ends only when `command` is dropped too.
+    let run = async move { run(command).await.map_err(|error| format_error_chain(&error)) };
+    let read = async move {
+        let mut bytes = Vec::new();
+        reader.take(limit).read_to_end(&mut bytes).await.map_err(|error| error.to_string())?;
+        Ok(bytes)
+    };
+    tokio::try_join!(run, read)
 }
 
 /// Runs `command` and waits for it to exit. Dropping the future does not stop the command.

@@ -97,6 +97,10 @@ async fn reboot_in_each_group(root: &Client, client: &Client, sentinel: PathBuf)
     let waits = |all: &RebootGroupStatus| {
         all.machines.iter().any(|m| m.wait_reason.as_ref().is_some_and(|reason| reason.contains("quorum")))
     };
+    // The store's only voter waits for a machine with a lease.
+    let lease = model::lease_guard_key(&id("other"));
+    let put = muster_client::PutOptions { value: Some("{}".into()), ..Default::default() };
+    root.put(&lease, &put).await.expect("a lease");
     for (name, is_over) in [
         ("members", &waits as &dyn Fn(&RebootGroupStatus) -> bool),
         ("db", &none_pending),
@@ -125,6 +129,7 @@ async fn reboot_in_each_group(root: &Client, client: &Client, sentinel: PathBuf)
             () = over => {}
         }
     }
+    root.delete_if_present(&lease, false).await.expect("the lease");
 }
 
 fn rebootd_settings(group: &str, sentinel: Option<PathBuf>, keep_quorum: bool) -> RebootdSettings {

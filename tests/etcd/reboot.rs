@@ -187,6 +187,7 @@ async fn reboot_can_be_cancelled_during_final_quorum_check() {
     let holder =
         RebootRecord { triggers: vec![trigger_fingerprint()], ..reboot_in_phase(RebootPhase::Leaving) };
     records.put_reboot_record(&id, &holder).await.expect("a record");
+    lease_another_machine(&fixture).await;
     fixture.start_rebootd(RebootdSettings { keep_quorum: true, ..settings() });
     let seen = fixture.until("waiting", has_blocked_reboot).await;
     assert_eq!((seen.machines[0].phase.as_str(), seen.free_slots), ("leaving", 0));
@@ -311,15 +312,24 @@ async fn sentinel_file_triggers_reboot() {
     fixture.until_done(2).await;
 }
 
+/// Makes another machine depend on the fixture's store, which has a single voter.
+async fn lease_another_machine(fixture: &RebootFixture) {
+    let put = PutOptions { value: Some("{}".into()), ..PutOptions::default() };
+    fixture.records().client().put("/muster/guards/other", &put).await.expect("a lease");
+}
+
 #[tokio::test]
-async fn quorum_check_blocks_reboot_without_taking_lock() {
+async fn the_only_voter_reboots_unless_another_machine_would_stop_units() {
     let Some(mut fixture) = RebootFixture::start() else { return };
+    lease_another_machine(&fixture).await;
     fixture.start_rebootd(RebootdSettings { keep_quorum: true, ..settings() });
     fixture.request_reboot().await;
     let stays = fixture.until("stays", has_blocked_reboot).await;
     let reason = stays.machines[0].wait_reason.as_deref().expect("a reason");
-    assert!(reason.starts_with("the store would lose its quorum: 0 of 1"), "{reason}");
+    assert!(reason.contains("other would stop its OnPartition=stop units"), "{reason}");
     assert_eq!((stays.free_slots, fixture.machine.boots()), (1, 1));
+    fixture.records().client().delete_if_present("/muster/guards/other", false).await.expect("the lease");
+    fixture.until_done(2).await;
 }
 
 /// Waits until the reboot is blocked for the reason `wanted`, and asserts that the lock is free.

@@ -30,6 +30,7 @@ targets! {
     command_line: muster_model::fuzz::command_line, "commands of health checks and recovery actions";
     condition: muster_model::fuzz::condition, "conditions in unit files and of `muster wait`";
     config: muster_config::fuzz::config, "configuration files and variables";
+    container: muster_systemd::containers::fuzz_inspection, "what podman and Docker say about a container";
     dns_answer: muster_client::srv::fuzz::dns_answer, "SRV records";
     etcd_config: muster_compat::fuzz::config_file, "etcd's YAML configuration file";
     forwarded_for: muster_dashboard::fuzz::forwarded_for, "X-Forwarded-For headers of dashboard requests";

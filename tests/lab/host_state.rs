@@ -1,12 +1,13 @@
 //! Servers that Muster judges by their state, without adoption: other installers, roles, services that are not enabled, and failed units.
 
-use crate::common::lab::{Lab, Machine};
+use crate::common::TIMEOUT;
+use crate::common::lab::{Lab, Machine, wait_for};
 use crate::patching::{REPOSITORY_URL, Repository, assert_prints, muster, sh, wait_until_printed};
 
 const ROLL_OUT: &str = "patch start --soak 0s --wait";
-const INSTALL: &str = "[Install]\nWantedBy=multi-user.target";
+pub const INSTALL: &str = "[Install]\nWantedBy=multi-user.target";
 
-fn write_unit(machine: &Machine<'_>, name: &str, text: &str) {
+pub fn write_unit(machine: &Machine<'_>, name: &str, text: &str) {
     machine.write(&format!("/etc/systemd/system/{name}"), text);
 }
 
@@ -20,7 +21,7 @@ fn long_patching_sees_what_muster_has_not_installed() {
         sh(&machine, "systemctl restart muster-rebootd");
     }
     step!(an_update_by_hand_is_due_and_in_the_history(&lab, &repository));
-    step!(a_service_that_is_not_enabled_stops_the_rollout(&lab, &repository));
+    step!(a_service_that_is_not_enabled_is_not_lost(&lab, &repository));
     step!(a_source_that_is_gone_blocks_no_other(&lab, &repository));
     step!(triggers_do_not_bypass_the_waves(&lab));
 }
@@ -28,12 +29,18 @@ fn long_patching_sees_what_muster_has_not_installed() {
 fn triggers_do_not_bypass_the_waves(lab: &Lab) {
     let boots = || Vec::from_iter(lab.machines().map(|machine| machine.boot_id()));
     for machine in lab.machines() {
-        sh(&machine, "systemctl disable queue; systemctl start queue; touch /run/reboot-required");
+        let service = "[Service]\nWorkingDirectory=/run/works\nExecStart=sleep infinity";
+        write_unit(&machine, "volatile.service", &format!("{service}\n{INSTALL}"));
+        sh(&machine, "mkdir /run/works; touch /run/reboot-required; systemctl enable --now volatile");
     }
     let before = boots();
-    assert_prints(lab, ROLL_OUT, 2, &["not enabled"]);
+    assert_prints(lab, ROLL_OUT, 2, &["volatile.service has failed"]);
     lab.machine(1).write("/root/policy.toml", "strategy = 'lock'");
     sh(&lab.machine(1), "muster reboot policy set /root/policy.toml");
+    lab.machines().for_each(|machine| {
+        drop(sh(&machine, "systemctl disable volatile --no-reload; systemctl reset-failed"))
+    });
+    assert_prints(lab, "machine monitor --ignore volatile", 0, &[]);
     wait_until_printed(lab, "reboot status", "reboots this machine in its wave");
     assert_prints(lab, "patch cancel", 0, &[]);
     wait_until_printed(lab, "reboot status", "has stopped at a reboot for the updates of another installer");
@@ -61,7 +68,7 @@ fn an_update_by_hand_is_due_and_in_the_history(lab: &Lab, repository: &Repositor
     wait_until_printed(lab, "status", "Healthy");
 }
 
-fn a_service_that_is_not_enabled_stops_the_rollout(lab: &Lab, repository: &Repository) {
+fn a_service_that_is_not_enabled_is_not_lost(lab: &Lab, repository: &Repository) {
     const SLEEP: &str = "[Service]\nExecStart=/bin/sleep infinity";
     for machine in lab.machines() {
         write_unit(&machine, "queue.service", &format!("[Unit]\nWants=worker.service\n{SLEEP}\n{INSTALL}"));
@@ -113,19 +120,27 @@ fn a_service_that_is_not_enabled_stops_the_rollout(lab: &Lab, repository: &Repos
         "reboot plan",
         "reboot: part.service, queue.service, worker.service, worker.timer\n",
     );
-    assert_prints(lab, "machine monitor --ignore part,*.timer,noise", 0, &["is off"]);
+    assert_prints(lab, "machine monitor --ignore part,*.timer,noise", 0, &["is on"]);
     let warning = "not back after a reboot: queue.service, worker.service\n";
     wait_until_printed(lab, "reboot plan", warning);
     assert!(sh(&lab.machine(1), "muster doctor").contains(warning.trim_end()));
     repository.publish(&["app", "3", "touch /run/reboot-required"]);
     assert_prints(lab, "patch plan", 2, &[warning]);
-    assert_prints(lab, ROLL_OUT, 2, &["queue.service, worker.service are not enabled"]);
-    assert_prints(lab, "patch cancel", 0, &[]);
-    assert_prints(lab, "status", 1, &["queue.service is down on"]);
+    let command = "systemctl enable queue.service && systemctl add-wants multi-user.target worker.service";
+    for line in [ROLL_OUT, "reboot request --all"] {
+        assert_prints(
+            lab,
+            line,
+            1,
+            &["on m1, m2, m3, a reboot would lose queue.service, worker.service", command, "--yes"],
+        );
+    }
+    assert_prints(lab, "reboot request -m m2 --yes --wait", 0, &[]);
+    assert_prints(lab, "status", 1, &["queue.service is down on m2"]);
     lab.machines().for_each(|machine| drop(sh(&machine, "systemctl enable --now queue")));
     wait_until_printed(lab, "status", "Healthy");
+    wait_for("the reports", TIMEOUT, || !muster(lab, "reboot plan").1.contains("not enabled"));
     assert_prints(lab, ROLL_OUT, 0, &["is done"]);
-    assert!(!muster(lab, "reboot plan").1.contains("not enabled"));
 }
 
 fn a_source_that_is_gone_blocks_no_other(lab: &Lab, repository: &Repository) {
@@ -142,7 +157,7 @@ fn a_source_that_is_gone_blocks_no_other(lab: &Lab, repository: &Repository) {
 
 #[test]
 #[ignore = "takes minutes; tests/run --long runs it"]
-fn long_one_command_makes_failed_host_units_problems() {
+fn long_failed_host_units_are_problems() {
     let lab = Lab::up(1);
     let one = lab.machine(1);
     write_unit(
@@ -160,8 +175,11 @@ fn long_one_command_makes_failed_host_units_problems() {
         &one,
         "systemctl enable --now dump.timer; systemctl start dump || systemd-run --wait --unit noise false || true",
     );
-    assert_prints(&lab, "status", 0, &[]);
     let dump = "dump.service has failed its last run on m1: exit status 1";
+    wait_until_printed(&lab, "status", dump);
+    assert!(sh(&one, "muster init 2>&1").contains(dump));
+    assert_prints(&lab, "machine monitor --off", 0, &[]);
+    assert_prints(&lab, "status", 0, &[]);
     assert_prints(&lab, "machine monitor", 0, &[dump, "noise.service has failed on m1"]);
     assert_prints(&lab, "machine monitor --ignore noi*", 0, &["is on", dump]);
     assert!(!muster(&lab, "status").1.contains("noise"));

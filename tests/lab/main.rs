@@ -62,6 +62,7 @@ mod reboots;
 mod remote_setup;
 mod resources;
 mod restore;
+mod returning_services;
 mod roles;
 mod rollout;
 mod runs;

@@ -64,11 +64,11 @@ const APT_SETUP: &str = r#"
 fn apt_tells_security_updates_from_others_and_kept_from_held_ones() {
     let directory = apt_root(APT_SETUP);
     let (lib, new, held) = ("package lib 2 security", "package new 1", "note held: held");
-    let all = ["kept stuck", held, "package app 3 security", lib, new, "package tool 2"];
+    let all = ["held held", "kept stuck", held, "package app 3 security", lib, new, "package tool 2"];
     assert_eq!(freeze(&directory, "driver apt freeze"), all);
     let quiet = r#"echo 'quiet "2";' >root/etc/apt/apt.conf.d/quiet; driver apt freeze"#;
     assert_eq!(freeze(&directory, quiet), all);
-    let security = [held, "only security", "package app 2 security", lib, new];
+    let security = ["held held", held, "only security", "package app 2 security", lib, new];
     assert_eq!(freeze(&directory, "MUSTER_PATCH_SECURITY=1 driver apt freeze"), security);
     let install = "MUSTER_PATCH_SECURITY=1 driver apt install >&2; dpkg-query -Wf '${Version}' app lib tool";
     assert_eq!(run(&directory, install), (0, "221".into()));
@@ -77,7 +77,7 @@ fn apt_tells_security_updates_from_others_and_kept_from_held_ones() {
     let pin = r"printf 'Package: lib\nPin: version 1\nPin-Priority: 1001' >root/etc/apt/preferences; publish security lib 1";
     assert_eq!(
         freeze(&directory, &format!("{pin}; MUSTER_PATCH_SECURITY=1 driver apt freeze")),
-        [held, "only security"]
+        ["held held", held, "only security"]
     );
     let new_release = "rm root/etc/apt/preferences; publish main base-files 12; dpkg -i main/base-files_12.deb; publish main base-files 13";
     let (status, output) =
@@ -264,11 +264,71 @@ fn apt_skips_the_servers_of_proxmox_but_not_its_clients() {
         );
         let (status, output) = run(&directory, &script);
         assert_eq!((status, output.lines().count()), (0, 1), "{output}");
-        assert!(output.starts_with("skip ") && output.contains("dist-upgrade"), "{output}");
+        assert!(output.starts_with("skip ") && output.contains("--allow-removals"), "{output}");
+        let script =
+            format!("{}; MUSTER_PATCH_REMOVALS=1 driver apt freeze; dpkg -r {name} >&2", install(name));
+        assert!(freeze(&directory, &script).contains(&"package tool 2".into()));
     }
     // The removed servers have left their configuration files.
     let others = ["proxmox-backup-client", "proxmox-kernel-6.8"].map(install).join(";");
     assert!(freeze(&directory, &format!("{others}; driver apt freeze")).contains(&"package tool 2".into()));
+}
+
+#[test]
+fn apt_removes_only_what_the_freeze_has_shown() {
+    let directory = apt_root(APT_SETUP);
+    let allowed = |script: &str| format!("export MUSTER_PATCH_REMOVALS=1; {script}");
+    let lines = freeze(
+        &directory,
+        &allowed(
+            "publish main stuck 2 '' 'Breaks: user, late, muster' 'Priority: required'; driver apt freeze",
+        ),
+    );
+    assert!(
+        ["package stuck 2", "remove user"].iter().all(|line| lines.contains(&line.to_string())),
+        "{lines:?}"
+    );
+    let (status, output) =
+        run(&directory, &allowed("publish local late 1; dpkg -i local/late_1.deb; driver apt install 2>&1"));
+    assert!(status != 0 && output.contains("would also remove: late"), "{output}");
+    let muster = allowed(
+        "dpkg -P late >&2; publish local muster 1; dpkg -i local/muster_1.deb >&2; driver apt freeze",
+    );
+    assert_eq!(freeze(&directory, &muster), ["skip the updates would remove muster"]);
+    let install = "{ dpkg -P muster; driver apt freeze; driver apt install; } >&2; dpkg-query -Wf '${db:Status-Status} ' stuck user";
+    assert_eq!(run(&directory, &allowed(install)), (0, "installed config-files ".into()));
+}
+
+#[test]
+fn apt_skips_a_machine_with_a_half_configured_package_unless_an_update_replaces_that() {
+    let directory = apt_root(&format!("{APT_SETUP}; publish local old 1 false; ! dpkg -i local/old_1.deb"));
+    assert_eq!(
+        freeze(&directory, "driver apt freeze"),
+        ["skip not completely installed: old; run: dpkg --configure -a"]
+    );
+    let lines = freeze(&directory, "publish main old 2; driver apt freeze; driver apt install >&2");
+    assert!(lines.contains(&"package old 2".into()), "{lines:?}");
+}
+
+#[test]
+fn apt_tells_a_new_release_from_a_point_release() {
+    let directory = apt_root("publish security other 1");
+    for (old, new, is_new_release) in [
+        ("13ubuntu10", "13.6ubuntu2", true),
+        ("13ubuntu10", "13ubuntu10.3", false),
+        ("12.4+deb12u5", "12.4+deb12u11", false),
+        ("12.4+deb12u5", "13.8", true),
+    ] {
+        let script = format!(
+            "publish main base-files {old}; dpkg -i main/base-files_*; publish main base-files {new}; driver apt freeze 2>&1"
+        );
+        let (status, output) = run(&directory, &script);
+        assert_eq!(
+            (status != 0, output.contains("another release")),
+            (is_new_release, is_new_release),
+            "{output}"
+        );
+    }
 }
 
 /// Replays what dnf 4.24, 5.4 and, with two repositories, 4.23 have printed. `dnf.conf` is that of RHEL and its rebuilds.
@@ -288,6 +348,7 @@ if has repolist && ! has --verbose; then sed "s/^baseos/${BASE:-baseos}/" "$RECO
 ! has --installed || replay origins
 if [ "${FAULT:-}" = gone ] && ! has --disablerepo=vendor && [[ $options != *--repo=[!v]* ]]; then replay gone 1; fi
 if has repoquery; then
+    if [[ $options == *disable_excludes* ]]; then sed 's/[.]/ /' "$RECORDED/repoquery.txt"; echo ${HELD:+$HELD noarch}; exit; fi
     case $options in *repoid*) replay offers ;; *arch*) replay repoquery ;; *) replay base-updates ;; esac
 fi
 has upgrade || exit 0
@@ -359,6 +420,7 @@ fn the_output_of_dnf_4_and_5_is_understood() {
             "package tool.noarch 3-1",
         ];
         assert_eq!(freeze(&directory, &script), expected);
+        assert_eq!(freeze(&directory, &format!("HELD=ssl {script}"))[0], "held ssl");
         let (status, output) = run(&directory, &format!("MUSTER_PATCH_SECURITY=1 {script} 2>&1"));
         assert!(status != 0 && output.contains("has security advisories"), "{output}");
     }

@@ -339,11 +339,11 @@ fn settings_show_their_sources(lab: &Lab) {
 fn long_unattended_patching_is_as_careful_as_apt() {
     let lab = Lab::up_with_releases(2, "bookworm trixie");
     let repository = Repository::serve(&lab, &["app", "intel-microcode"]);
-    step!(blockers_are_named_at_once(&lab));
     for machine in lab.machines() {
-        machine.write("/etc/muster/muster.toml.d/test.toml", "[rebootd]\nkeep_quorum = false\nsettle = '0s'");
+        machine.write("/etc/muster/muster.toml.d/test.toml", "[rebootd]\nsettle = '0s'");
         sh(&machine, "systemctl restart muster-rebootd");
     }
+    step!(blockers_are_named_at_once(&lab));
     step!(a_new_codename_fails_the_freeze(&lab, &repository));
     step!(daemons_and_edited_files_outlast_an_installation(&lab, &repository));
     step!(a_deleted_progress_starts_nothing(&lab));
@@ -357,11 +357,13 @@ fn long_unattended_patching_is_as_careful_as_apt() {
 const ROLL_OUT: &str = "patch start --soak 0s --wait";
 
 fn blockers_are_named_at_once(lab: &Lab) {
-    let warning = "will wait: the store would lose its quorum";
-    assert_prints(lab, "reboot request --machine m1", 0, &[warning, "keep_quorum"]);
+    let warning = "will wait: reboots are paused";
+    assert_prints(lab, "reboot pause", 0, &[]);
+    assert_prints(lab, "reboot request --machine m1", 0, &[warning]);
     assert_prints(lab, "reboot cancel --all", 0, &[]);
     assert_prints(lab, "patch start", 0, &[warning]);
     assert_prints(lab, "patch watch", 0, &["0 patched"]);
+    assert_prints(lab, "reboot resume", 0, &[]);
 }
 
 fn a_new_codename_fails_the_freeze(lab: &Lab, repository: &Repository) {

@@ -52,36 +52,60 @@ fn an_update_of_another_installer_is_due_until_its_machine_has_rebooted() {
 }
 
 #[test]
-fn a_service_that_is_not_enabled_stops_the_rollout_and_is_a_problem_until_it_runs() {
+fn a_schedule_passes_over_a_machine_that_would_lose_a_service_until_an_operator_agrees() {
     check(async || {
-        (0..4).for_each(start_by_hand);
-        run(Operation::start_patching(5)).await;
-        until_stopped("m1: manual.service is not enabled").await;
-        resume(&[]).await;
-        wait(5).await;
-        until_stopped("m1: manual.service is not enabled").await;
-        assert_eq!(reboots(), [0, 1, 0, 0]);
-        run(Patch(PatchChange::Cancel)).await;
+        start_by_hand(1);
+        run(SchedulePatching("00:01 UTC", 5, UpdateKind::All)).await;
+        until_stage(RolloutStage::Done).await;
+        wait(10).await;
+        let problems = read_problems().await;
+        assert!(problems[0].text.contains("run `systemctl enable manual.service`"), "{problems:?}");
+        assert_eq!((reboots(), versions(), problems.len()), ([1, 0, 1, 1], [1, 0, 1, 1], 1));
+        let accepted_losses = ["manual.service".parse().expect("a name")].into();
+        run(Patch(PatchChange::Start(RolloutOverrides { accepted_losses, ..Operation::soak(5) }, None)))
+            .await;
+        until("the second rollout", |world| {
+            world.rollout().is_some_and(|it| it.order.number == 2 && it.stage == RolloutStage::Done)
+        })
+        .await;
         inject(1, PowerCut(seconds(20)));
         wait(40).await;
-        assert_eq!(problem_ids().await, ["unit/manual.service/m1"]);
+        assert_eq!((versions(), problem_ids().await), ([1; 4], vec!["unit/manual.service/m1".into()]));
         start_by_hand(1);
         assert_eq!(problem_ids().await, [""; 0]);
     });
 }
 
 #[test]
-fn with_monitoring_a_plain_reboot_reports_the_loss_of_a_service_unless_that_is_ignored() {
+fn a_plain_reboot_stops_at_the_first_machine_whose_service_does_not_return() {
+    check(async || {
+        run(Reboot(2)).await;
+        until("the reboot", |world| world.machines[2].boots > world.machines[3].boots).await;
+        packages(2, |host| host.is_service_down = true);
+        run(Reboot(3)).await;
+        wait(120).await;
+        let problems = read_problems().await;
+        assert!(
+            problems.iter().any(|it| it.text.contains("host.service ran before the reboot")),
+            "{problems:?}"
+        );
+        assert_eq!(reboots(), [0, 0, 1, 0]);
+        packages(2, |host| host.is_service_down = false);
+        wait(120).await;
+        assert_eq!((reboots(), problem_ids().await), ([0, 0, 1, 1], Vec::new()));
+    });
+}
+
+#[test]
+fn a_reboot_that_would_lose_a_service_waits_until_that_is_ignored() {
     check(async || {
         (0..4).for_each(start_by_hand);
         run(Reboot(3)).await;
         wait(60).await;
-        assert_eq!((reboots(), problem_ids().await), ([0, 0, 0, 1], Vec::new()));
-        run(Write(HOST_MONITOR_KEY, r#"{"enabled":true}"#.into())).await;
-        run(Reboot(2)).await;
-        wait(60).await;
-        assert_eq!(problem_ids().await, ["unit/manual.service/m2"]);
+        assert_eq!((reboots(), problem_ids().await.len()), ([0; 4], 1));
         run(Write(HOST_MONITOR_KEY, r#"{"enabled":false,"ignore":["man*"]}"#.into())).await;
+        wait(60).await;
+        assert_eq!(reboots(), [0, 0, 0, 1]);
         run(Operation::start_patching(5)).await;
         until_stage(RolloutStage::Soaking).await;
         set_failed(1, &["man-db.service"]);
@@ -151,6 +175,7 @@ fn failed_host_units_are_problems_only_while_monitoring_is_on_and_are_written_on
             let info = with(|world| world.store.text("/muster/machines/m2/info").map(String::from));
             info.expect("m2 is present")
         };
+        run(Write(HOST_MONITOR_KEY, r#"{"enabled":false}"#.into())).await;
         set_failed(2, &["dump.service", "noise.service"]);
         assert_eq!(problem_ids().await, [""; 0]);
         inject(3, PowerCut(seconds(30)));
@@ -180,15 +205,23 @@ fn after_a_cancelled_stop_a_schedule_reboots_no_further_machine_for_another_inst
         for number in 0..4 {
             let boot = boot_number(number);
             packages(number, |host| (host.offered, host.outdated_in_boot) = (0, boot));
-            start_by_hand(number);
         }
-        run(Operation::start_patching(5)).await;
-        until_stopped("m1: manual.service is not enabled").await;
+        run(Operation::start_patching(60)).await;
+        until_stage(RolloutStage::Soaking).await;
+        set_failed(1, &["man-db.service"]);
+        until_stopped("m1: man-db.service has failed").await;
         run(Patch(PatchChange::Cancel)).await;
         run(SchedulePatching("*:0/2 UTC", 5, UpdateKind::All)).await;
         until_stage(RolloutStage::Done).await;
         assert_eq!(reboots(), [0, 1, 0, 0]);
         assert!(with(|world| world.rollout().is_some_and(|rollout| rollout.holds_stopped_versions())));
+        until("the next freeze", |world| {
+            world.rollout().is_some_and(|it| it.stage == RolloutStage::Freezing)
+        })
+        .await;
+        let problems = read_problems().await;
+        assert!(problems.iter().any(|it| it.text.contains("holds back updates")), "{problems:?}");
+        until_stage(RolloutStage::Done).await;
         run(Write(HOST_MONITOR_KEY, r#"{"enabled":false,"ignore":["man*"]}"#.into())).await;
         let security = RolloutOverrides { updates: UpdateKind::Security, ..Operation::soak(5) };
         run(Patch(PatchChange::Start(security, None))).await;
@@ -210,5 +243,16 @@ fn a_freeze_waits_for_a_machine_in_a_coordinated_reboot() {
         run(Operation::start_patching(5)).await;
         until_stage(RolloutStage::Done).await;
         assert_eq!(versions(), [1; 4]);
+    });
+}
+
+#[test]
+fn a_rollout_of_one_machine_leaves_the_others_alone() {
+    check(async || {
+        let machines = Some(["m3".parse().expect("an id")].into());
+        run(Patch(PatchChange::Start(RolloutOverrides { machines, ..Operation::soak(5) }, None))).await;
+        until_stage(RolloutStage::Done).await;
+        assert_eq!((versions(), problem_ids().await), ([0, 0, 0, 1], Vec::new()));
+        assert!(with(|world| world.rollout().is_some_and(|rollout| !rollout.skips_machines())));
     });
 }

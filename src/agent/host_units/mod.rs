@@ -1,4 +1,4 @@
-//! Reports the host's own units that have failed, while `muster machine monitor` is on. It only reads from systemd, and its
+//! Reports the host's own units and containers that have failed, unless monitoring is off. It only reads from systemd, and its
 //! report reaches the store with the machine's info, only when it changes.
 
 mod tracker;
@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use tokio::sync::broadcast::{Receiver, error::RecvError};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use muster_base::clock::wall_time;
+use muster_base::ids::UnitName;
 use muster_base::process;
 use muster_base::util::collect::CollectMap;
 use muster_base::util::log_throttle::LogThrottle;
@@ -25,10 +26,11 @@ use muster_systemd::{BusError, Systemd, UnitChange};
 
 use crate::driver::DriverContext;
 use crate::units::state_file;
-use tracker::FaultTracker;
+use tracker::{FaultTracker, OpenRuns};
 
 /// Has the last report. systemd forgets a failure at a reboot, and a new agent must not register without the open ones.
 const FILE_NAME: &str = "host-units.json";
+const OPEN_RUNS_FILE_NAME: &str = "host-runs.json";
 /// Shortest time between two readings, each of which asks systemd about every service.
 const MIN_READ_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -38,7 +40,8 @@ pub(crate) fn spawn_monitor(
     state_directory: &Path,
 ) -> (watch::Receiver<Option<HostUnitReport>>, AbortOnDropHandle<!>) {
     let saved: Option<HostUnitReport> = state_file::load(state_directory, FILE_NAME).flatten();
-    let tracker = FaultTracker::new(saved.clone().unwrap_or_default().faults);
+    let open_runs = state_file::load(state_directory, OPEN_RUNS_FILE_NAME).unwrap_or_default();
+    let tracker = FaultTracker::new(saved.clone().unwrap_or_default().faults, open_runs);
     let (report, reports) = watch::channel(saved);
     let monitor = HostUnitMonitor {
         systemd: context.systemd.clone(),
@@ -65,6 +68,7 @@ impl HostUnitMonitor {
             match self.read_settings() {
                 Some((settings, index)) if settings.enabled => {
                     let mut changes = self.systemd.subscribe_to_changes();
+                    let mut run_ends = self.systemd.subscribe_to_changes();
                     let due = self.observe(&settings, index).await;
                     if due.is_ok() {
                         error_log.reset();
@@ -75,7 +79,9 @@ impl HostUnitMonitor {
                         }
                         Some(Instant::now())
                     });
-                    sleep(MIN_READ_INTERVAL).await;
+                    // A reboot that has waited for a run follows its end at once.
+                    let is_open_run = |unit: &UnitName| self.tracker.open_runs().contains_key(unit);
+                    let _ = timeout(MIN_READ_INTERVAL, wait_for_unit(&mut run_ends, is_open_run)).await;
                     tokio::select! {
                         () = self.settings.changed() => {}
                         () = wait_for_host_unit(&mut changes) => {}
@@ -84,7 +90,8 @@ impl HostUnitMonitor {
                 }
                 known => {
                     if known.is_some() {
-                        self.tracker = FaultTracker::default();
+                        let open_runs = std::mem::take(&mut self.tracker).open_runs().clone();
+                        self.save_open_runs(&open_runs);
                         self.publish(None);
                     }
                     self.settings.changed().await;
@@ -107,7 +114,8 @@ impl HostUnitMonitor {
         settings: &HostMonitorSettings,
         index: u64,
     ) -> Result<Option<Instant>, BusError> {
-        let known = self.tracker.faults().keys().map(ToString::to_string).collect();
+        let open_runs = self.tracker.open_runs().clone();
+        let known = self.tracker.faults().keys().chain(open_runs.keys()).map(ToString::to_string).collect();
         let units = self.systemd.host_units(&known).await?;
         let state = self.systemd.system_state().await?;
         // A shutdown stops every unit, and kills the slow ones.
@@ -127,8 +135,18 @@ impl HostUnitMonitor {
         let has_more = faults.len() > MAX_HOST_FAULTS;
         let faults = faults.into_iter().take(MAX_HOST_FAULTS).collect_map();
         self.publish(Some(HostUnitReport { settings_index: index, faults, has_more }));
+        self.save_open_runs(&open_runs);
         // No signal of a unit announces the end of the boot.
         Ok(if is_booting { Some(Instant::now()) } else { due })
+    }
+
+    fn save_open_runs(&self, saved: &OpenRuns) {
+        if self.tracker.open_runs() != saved
+            && let Err(error) =
+                state_file::save(&self.state_directory, OPEN_RUNS_FILE_NAME, self.tracker.open_runs())
+        {
+            tracing::warn!(%error, "cannot save the open runs of the host's timers; one that a reboot ends would be no problem");
+        }
     }
 
     fn publish(&self, report: Option<HostUnitReport>) {
@@ -147,6 +165,16 @@ async fn wait_for_host_unit(changes: &mut Receiver<UnitChange>) {
         match changes.recv().await {
             Ok(UnitChange::Unit(unit)) if host_services::is_ignored(unit.as_str()) => {}
             Ok(_) | Err(RecvError::Lagged(_)) => return,
+            Err(RecvError::Closed) => std::future::pending().await,
+        }
+    }
+}
+
+async fn wait_for_unit(changes: &mut Receiver<UnitChange>, is_awaited: impl Fn(&UnitName) -> bool) {
+    loop {
+        match changes.recv().await {
+            Ok(UnitChange::Unit(unit)) if is_awaited(&unit) => return,
+            Ok(_) | Err(RecvError::Lagged(_)) => {}
             Err(RecvError::Closed) => std::future::pending().await,
         }
     }

@@ -12,27 +12,40 @@ use muster_model::records::host::HostFault;
 use muster_model::records::unit_event::REFUSED_START;
 use muster_systemd::HostUnit;
 
+use crate::timer_runs::RUN_ENDED_BY_SHUTDOWN;
 use crate::units::crash_loop::{CrashLoopDetector, MIN_STABLE_TIME};
 
 /// Time after which a service that waits for its restart counts as broken even without a crash loop.
 const MAX_RESTART_WAIT: Duration = Duration::from_secs(30);
+/// A shorter run is not worth a write to the disk.
+const MIN_OPEN_RUN_AGE: Duration = Duration::from_secs(2);
+/// systemd signals neither the result of a container's health check nor the removal of a stopped container.
+const CONTAINER_POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
 pub(super) struct FaultTracker {
     faults: BTreeMap<UnitName, HostFault>,
     restarts: BTreeMap<UnitName, CrashLoopDetector>,
+    open_runs: OpenRuns,
 }
 
+/// The services that are in the middle of a run, each with its timer.
+pub(super) type OpenRuns = BTreeMap<UnitName, UnitName>;
+
 impl FaultTracker {
-    pub(super) fn new(faults: BTreeMap<UnitName, HostFault>) -> Self {
-        Self { faults, restarts: BTreeMap::new() }
+    pub(super) fn new(faults: BTreeMap<UnitName, HostFault>, open_runs: OpenRuns) -> Self {
+        Self { faults, restarts: BTreeMap::new(), open_runs }
+    }
+
+    pub(super) fn open_runs(&self) -> &OpenRuns {
+        &self.open_runs
     }
 
     pub(super) fn faults(&self) -> &BTreeMap<UnitName, HostFault> {
         &self.faults
     }
 
-    /// `units` must include those of [`Self::faults`]. Returns the time at which to observe again even without a change.
+    /// `units` must include those of [`Self::faults`] and [`Self::open_runs`]. Returns the time at which to observe again even without a change.
     pub(super) fn observe(
         &mut self,
         units: &[HostUnit],
@@ -44,7 +57,24 @@ impl FaultTracker {
         for unit in units {
             let mut restarts = before.restarts.remove(unit.name()).unwrap_or_default();
             due.extend(restarts.observe(&unit.status, now, wall_time));
-            let known = before.faults.remove(unit.name());
+            let ended_run = before.open_runs.remove(unit.name()).filter(|_| !unit.has_started);
+            let known = before.faults.remove(unit.name()).or(ended_run.map(|timer| HostFault {
+                is_restarting: false,
+                timer: Some(timer),
+                detail: RUN_ENDED_BY_SHUTDOWN.into(),
+                since: RecordTime::new(wall_time),
+            }));
+            if let Some(timer) = unit.timer.clone().filter(|_| unit.is_timer_run) {
+                match MIN_OPEN_RUN_AGE.checked_sub(state_age(unit, wall_time)).filter(|rest| !rest.is_zero())
+                {
+                    Some(rest) => due.push(now + rest),
+                    None => drop(self.open_runs.insert(unit.name().clone(), timer)),
+                }
+            }
+            due.extend(
+                (unit.has_health_check || unit.container_fault.is_some())
+                    .then(|| now + CONTAINER_POLL_INTERVAL),
+            );
             let is_looping = restarts.crash_loop().is_some();
             let time_to_verdict = time_to_verdict(unit, known.as_ref(), wall_time).filter(|_| !is_looping);
             due.extend(time_to_verdict.map(|time| now + time));
@@ -79,9 +109,11 @@ fn time_to_verdict(unit: &HostUnit, known: Option<&HostFault>, wall_time: Timest
         Some(known) if known.is_restarting && unit.has_processes() => MIN_STABLE_TIME,
         _ => return None,
     };
-    let age =
-        Duration::from_micros(wall_time.as_microsecond().cast_unsigned().abs_diff(unit.status.since_us));
-    needed.checked_sub(age).filter(|rest| !rest.is_zero())
+    needed.checked_sub(state_age(unit, wall_time)).filter(|rest| !rest.is_zero())
+}
+
+fn state_age(unit: &HostUnit, wall_time: Timestamp) -> Duration {
+    Duration::from_micros(wall_time.as_microsecond().cast_unsigned().abs_diff(unit.status.since_us))
 }
 
 /// Judges a unit that shows no failure now. Neither a new attempt nor a reboot proves that the unit is fine.
@@ -131,6 +163,7 @@ mod tests {
                 has_started: !has("rebooted"),
                 is_missing: has("enabled"),
                 is_refused: has("refused"),
+                is_timer_run: has("run"),
                 ..HostUnit::new(status)
             };
             tracker.observe(
@@ -185,5 +218,12 @@ mod tests {
         assert_eq!(restarts(&[(waiting, 4), ("active running 0 rebooted", 7)]), "...xxxxxxx.");
         assert_eq!(restarts(&[(up, 1), (waiting, 5), ("active running 1", 7)]), "....xxxxxxxx.");
         assert_eq!(restarts(&[(up, 1), ("active running 2", 1), ("active running 3", 7)]), "..xxxxxx.");
+    }
+
+    #[test]
+    fn a_run_that_a_reboot_has_ended_is_a_fault_until_the_next_one_succeeds() {
+        let (run, ended) = ("activating start timer run", "inactive dead timer");
+        let faults = faults(&[run, run, ended, run, run, "inactive dead timer rebooted", run, ended]);
+        assert_eq!(Vec::from_iter(faults.iter().map(|it| it.len().min(1))), [0, 0, 0, 0, 0, 1, 1, 0]);
     }
 }

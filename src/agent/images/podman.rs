@@ -1,14 +1,10 @@
 //! Lists containers and images, and removes images. podman runs as a transient service, because it cannot work in the agent's sandbox.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::io::AsyncReadExt;
-
 use muster_base::ids::UnitName;
-use muster_base::util::error_chain::format_error_chain;
 use muster_systemd::Systemd;
-use muster_systemd::transient::{TransientCommand, TransientUnitOutcome, open_stream};
+use muster_systemd::transient::{TransientCommand, TransientUnitOutcome, capture_output};
 
 use super::ledger::LocalImage;
 
@@ -46,18 +42,10 @@ pub(super) async fn remove_image(systemd: &Systemd, image: &LocalImage) -> Resul
 }
 
 async fn run(systemd: &Systemd, arguments: &[&str]) -> Result<Vec<u8>, String> {
-    let (reader, output) = open_stream().map_err(|error| error.to_string())?;
     let argv = ["/usr/bin/env", "podman"].iter().chain(arguments).map(ToString::to_string).collect();
-    let mut command = TransientCommand::new("images", argv, PODMAN_TIMEOUT);
-    command.options.streams = [None, Some(Arc::new(output)), None];
-    // The stream ends only when `command` is dropped too.
-    let run = async move { systemd.run_command(&command).await.map_err(|error| format_error_chain(&error)) };
-    let read = async move {
-        let mut bytes = Vec::new();
-        reader.take(MAX_OUTPUT_BYTES).read_to_end(&mut bytes).await.map_err(|error| error.to_string())?;
-        Ok(bytes)
-    };
-    match tokio::try_join!(run, read)? {
+    let command = TransientCommand::new("images", argv, PODMAN_TIMEOUT);
+    let run = |command| async move { systemd.run_command(&command).await };
+    match capture_output(command, MAX_OUTPUT_BYTES, run).await? {
         (TransientUnitOutcome::Exited(0), bytes) => Ok(bytes),
         (outcome, _) => Err(format!(
             "`podman {}` {outcome}; see `journalctl -u 'muster-run-images-*'`",

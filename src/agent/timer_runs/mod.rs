@@ -33,6 +33,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 const FILE_NAME: &str = "timer-runs.json";
 /// Time after which an open run is saved. Most runs of frequent timers so cost no flush.
 const SAVE_DELAY: Duration = Duration::from_secs(2);
+pub(crate) const RUN_ENDED_BY_SHUTDOWN: &str = "the machine went down before its end";
 
 type Timers = BTreeSet<UnitName>;
 
@@ -172,7 +173,7 @@ impl TimerRunRecorder {
                 delay = Some(SAVE_DELAY);
                 continue;
             }
-            let failure = Some("the machine went down before its end".into());
+            let failure = Some(RUN_ENDED_BY_SHUTDOWN.into());
             runs.insert(timer.clone(), TimerRun { service: service.clone(), ended: began, failure });
         }
         if runs != self.saved

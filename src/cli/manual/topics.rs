@@ -38,6 +38,7 @@ macro_rules! topics {
 const GUIDES: &[Topic] = topics! { "guides/", "":
     "tour",
     "production",
+    "one-server",
     "follow-a-key",
     "standby",
     "dead-man-switch",

@@ -1,4 +1,4 @@
-//! Warns of what would keep a requested reboot or installation waiting for ever, and of the services that it would lose.
+//! Warns of what would keep a requested reboot or installation waiting for ever, and of the programs that it would end.
 
 use std::collections::BTreeMap;
 
@@ -19,8 +19,8 @@ pub(crate) enum RequestedWork<'a> {
         machines: &'a [MachineId],
         ignores_windows: bool,
     },
-    /// Patching of the whole group, now or on a schedule.
-    Patching,
+    /// `None` for the whole group.
+    Patching(Option<&'a [MachineId]>),
 }
 
 /// A failed check does not fail the command.
@@ -30,13 +30,17 @@ pub(crate) async fn warn_of_obstacles(client: &Client, group: &RebootGroup, work
         let ignores_windows = matches!(work, RequestedWork::Reboots { ignores_windows: true, .. });
         let blocked = persistent_blockers(client, &records, ignores_windows).await?;
         let (mut infos, ignored) = (records.list_rebootd_infos().await?, read_ignored_units(client).await?);
-        infos.values_mut().for_each(|(info, _)| info.host.leave_out(&ignored));
+        for (info, _) in infos.values_mut() {
+            info.host.leave_out(&ignored);
+            // The commands ask about these.
+            info.host.unenabled_services.clear();
+        }
         let mut warnings =
             Vec::from_iter(blocked.iter().map(|(id, reason)| (id, format!(" will wait: {reason}"))));
         for (id, (info, _)) in &infos {
             warnings.extend(host_warnings(info, work).map(|warning| (id, format!(": {warning}"))));
         }
-        if let RequestedWork::Reboots { machines, .. } = work {
+        if let RequestedWork::Reboots { machines, .. } | RequestedWork::Patching(Some(machines)) = work {
             warnings.retain(|(id, _)| machines.contains(id));
         }
         if warnings.is_empty() {
@@ -59,7 +63,7 @@ pub(crate) async fn warn_of_obstacles(client: &Client, group: &RebootGroup, work
 }
 
 fn host_warnings(info: &RebootdInfo, work: RequestedWork<'_>) -> impl Iterator<Item = String> {
-    let installers = info.other_installers.iter().filter(move |_| matches!(work, RequestedWork::Patching));
+    let installers = info.other_installers.iter().filter(move |_| matches!(work, RequestedWork::Patching(_)));
     let installers =
         installers.map(|name| format!("{name} also installs updates, and bypasses the waves; switch it off"));
     info.host.describe_unenabled_services().into_iter().chain(installers)

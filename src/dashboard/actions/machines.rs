@@ -98,12 +98,15 @@ pub(crate) async fn prepare_reboot(
     let is_paused = status.pause_reason.is_some() || status.machine_pause_reasons.contains_key(&id);
     let is_pending = status.machines.iter().any(|it| it.machine == id && it.is_pending());
     let is_present = lookup.present_machine_ids().any(|present| *present == id);
+    let losses = reboot::RebootLosses::read(client, &group, |machine| *machine == id).await?;
+    let questions = losses.questions().collect();
     let line = format!("request a reboot of {} in group {group}: {reason}", lookup.display_name(&id));
     let mut change = PreparedChange::new(line, async move {
-        let request = reboot::manual_request(reason, ignore_windows);
+        let request = reboot::manual_request(reason, ignore_windows, losses.of_machine(&id));
         RebootRecords::new(client.clone(), group).put_request(&id, &request).await?;
         Ok(Vec::new())
     });
+    change.questions = questions;
     let windows = if ignore_windows { "regardless of" } else { "subject to" };
     change.lines.push(format!("it reboots once it holds the lock, {windows} its windows and blackout dates"));
     Ok(change

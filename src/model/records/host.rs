@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use muster_base::ids::UnitName;
+use muster_base::util::text::{abridged_list, shell_word};
 
+use super::host_containers::{HostContainer, host_unit_label};
 use crate::pattern::NamePattern;
 use crate::{Key, RecordTime};
 
@@ -16,15 +18,23 @@ pub const HOST_MONITOR_KEY: &str = "/muster/settings/cluster/monitor";
 pub const MAX_HOST_FAULTS: usize = 32;
 pub const MAX_IGNORE_PATTERNS: usize = 256;
 const MAX_PATTERN_BYTES: usize = 256;
+/// Limit on the units for which one message has the commands.
+const MAX_MENDED_UNITS: usize = 3;
 
 /// The value of [`HOST_MONITOR_KEY`].
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostMonitorSettings {
     /// Whether agents report the failed units of their hosts.
     pub enabled: bool,
     /// Patterns of the host units that are never a problem, also while monitoring is off.
     #[serde(default)]
     pub ignore: BTreeSet<String>,
+}
+
+impl Default for HostMonitorSettings {
+    fn default() -> Self {
+        Self { enabled: true, ignore: BTreeSet::new() }
+    }
 }
 
 impl HostMonitorSettings {
@@ -53,15 +63,24 @@ impl HostMonitorSettings {
 pub struct IgnoredUnits(Vec<NamePattern>);
 
 impl IgnoredUnits {
-    /// As in systemctl, a pattern may leave out `.service`.
+    /// A pattern may name a unit in full, or as [`short_name`] does.
     pub fn contains(&self, unit: &UnitName) -> bool {
-        let names = [Some(unit.as_str()), unit.as_str().strip_suffix(".service")];
-        self.0.iter().any(|pattern| names.iter().flatten().any(|name| pattern.matches(name)))
+        let names = [unit.as_str(), short_name(unit)];
+        self.0.iter().any(|pattern| names.iter().any(|name| pattern.matches(name)))
     }
 
     /// Like [`Self::contains`], for a service that `timer` may start. A timer stands for its service.
     pub fn contains_run(&self, unit: &UnitName, timer: Option<&UnitName>) -> bool {
         self.contains(unit) || timer.is_some_and(|timer| self.contains(timer))
+    }
+}
+
+/// Returns the name of a container, or that of a unit without `.service`, as systemctl takes it.
+fn short_name(unit: &UnitName) -> &str {
+    match HostContainer::of_unit(unit.as_str()) {
+        Some(HostContainer { engine, name: "" }) => engine.program(),
+        Some(container) => container.name,
+        None => unit.as_str().strip_suffix(".service").unwrap_or(unit.as_str()),
     }
 }
 
@@ -106,9 +125,12 @@ impl HostFault {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HostFindings {
-    /// Services, timers and sockets that are active, and that nothing would start after a reboot.
+    /// Services, timers, sockets and containers that are active, and that nothing would start after a reboot.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub unenabled_services: BTreeSet<UnitName>,
+    /// Those of `unenabled_services` for which [`BootRemedy::Enable`] is not enough.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub remedies: BTreeMap<UnitName, BootRemedy>,
     /// The programs that logins have left running, which no reboot brings back.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub detached_programs: BTreeSet<String>,
@@ -135,12 +157,60 @@ impl HostFindings {
 
     /// Returns a warning to follow a machine's name, if a reboot would lose any service.
     pub fn describe_unenabled_services(&self) -> Option<String> {
-        let programs =
-            Vec::from_iter(self.detached_programs.iter().map(|name| format!("{name} (left by a login)")));
-        let names =
-            self.unenabled_services.iter().map(UnitName::as_str).chain(programs.iter().map(String::as_str));
-        let names = muster_base::util::text::abridged_list(names);
+        let programs = self.detached_programs.iter().map(|name| format!("{name} (left by a login)"));
+        let units = self.unenabled_services.iter().map(|unit| host_unit_label(unit.as_str()));
+        let names = Vec::from_iter(units.chain(programs));
+        let names = abridged_list(names.iter().map(String::as_str));
         (!names.is_empty()).then(|| format!("not enabled, and so not back after a reboot: {names}"))
+    }
+
+    /// Names the services that keep the machine from rebooting, and both ways to end that.
+    pub fn describe_loss(&self) -> Option<String> {
+        let labels = Vec::from_iter(self.unenabled_services.iter().map(|it| host_unit_label(it.as_str())));
+        let first = || self.unenabled_services.iter().take(MAX_MENDED_UNITS);
+        let mut commands = Vec::new();
+        for step in first().flat_map(|it| self.remedies.get(it).copied().unwrap_or_default().commands(it)) {
+            commands.extend((!commands.contains(&step)).then_some(step));
+        }
+        (!labels.is_empty()).then(|| {
+            format!(
+                "a reboot would lose {}; run `{}` there, or `muster machine monitor --ignore {}`",
+                abridged_list(labels.iter().map(String::as_str)),
+                commands.join(" && "),
+                shell_word(&Vec::from_iter(first().map(short_name)).join(","))
+            )
+        })
+    }
+}
+
+/// What makes a unit of the host start at boot.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum BootRemedy {
+    /// The unit's file has no `[Install]` section that works.
+    AddWants,
+    /// The container lacks a restart policy that holds at boot.
+    SetPolicy,
+    /// For a container, this enables its engine's service.
+    #[default]
+    #[serde(other)]
+    Enable,
+}
+
+impl BootRemedy {
+    fn commands(self, unit: &UnitName) -> Vec<String> {
+        let name = shell_word(unit.as_str());
+        match (HostContainer::of_unit(unit.as_str()), self) {
+            (None, Self::AddWants) => vec![format!("systemctl add-wants multi-user.target {name}")],
+            (None, _) => vec![format!("systemctl enable {name}")],
+            (Some(container), _) => {
+                let policy = (self == Self::SetPolicy).then(|| container.command("update --restart=always"));
+                policy
+                    .into_iter()
+                    .chain([format!("systemctl enable {}", container.engine.boot_service())])
+                    .collect()
+            }
+        }
     }
 }
 
@@ -194,5 +264,24 @@ mod tests {
         for pattern in ["", "a[", "a b", &"a".repeat(MAX_PATTERN_BYTES + 1)] {
             assert!(HostMonitorSettings::check_pattern(pattern).is_err(), "{pattern}");
         }
+    }
+
+    #[test]
+    fn a_loss_names_one_command_for_services_and_containers() {
+        let findings: HostFindings = serde_json::from_value(serde_json::json!({
+            "unenabled_services": ["a.service", "podman:b.scope", "podman:c.scope"],
+            "remedies": {"a.service": "add-wants", "podman:c.scope": "set-policy"},
+        }))
+        .unwrap();
+        assert_eq!(
+            findings.describe_loss().unwrap(),
+            "a reboot would lose a.service, container b, container c; run `systemctl add-wants multi-user.target a.service && \
+             systemctl enable podman-restart.service && podman update --restart=always c` there, or \
+             `muster machine monitor --ignore a,b,c`"
+        );
+        let mut rest = findings;
+        let ignore = ["a", "b", "podman:c*"].map(String::from).into();
+        rest.leave_out(&HostMonitorSettings { ignore, ..Default::default() }.ignored_units());
+        assert_eq!(rest.describe_loss(), None);
     }
 }

@@ -8,6 +8,7 @@ pub mod expectation;
 pub mod health;
 pub mod heartbeat;
 pub mod host;
+pub mod host_containers;
 pub mod job;
 pub(super) mod key;
 pub mod machine;

@@ -8,7 +8,7 @@ use muster_client::GetOptions;
 use muster_cluster::Snapshot;
 use muster_model::assignments_dir;
 use muster_model::homes::transfer::{PROGRESS_DIR, TransferPhase};
-use muster_model::records::reboot::{BlockerKind, RebootBlocker, RebootPhase};
+use muster_model::records::reboot::{BlockerKind, RebootBlocker, RebootPhase, RebootRequest};
 use muster_model::records::run::{RunRecord, parse_run_assignment_key};
 
 use super::stuck::StuckMachineSearchScope;
@@ -20,7 +20,7 @@ use crate::policy::health;
 use crate::policy::lifecycle::RebootEvent;
 use crate::policy::method::{self, RebootScope};
 
-/// Time between two checks of a reboot that waits for the repair of a copy. Each reads the whole cluster.
+/// Time between two checks of a reboot that waits for a repair. Each reads the whole cluster, or all units of the host.
 pub(super) const REPAIR_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Why the reboot is blocked, and the delay until the next check.
@@ -66,6 +66,11 @@ impl<H: RebootHost> RebootCoordinator<H> {
         {
             return self.postpone_reboot(reboot, reason, BLOCKED_RETRY_DELAY).await.map(Some);
         }
+        if matches!(record_scope, StuckMachineSearchScope::AllMachines)
+            && let Some(loss) = Box::pin(self.check_for_loss(request.as_ref().map(|(it, _)| it))).await?
+        {
+            return self.postpone_reboot(reboot, loss, REPAIR_CHECK_INTERVAL).await.map(Some);
+        }
         // Refresh `ignore_windows`. If a `--now` request was cancelled and only a trigger remains, the reboot windows
         // apply again.
         reboot.record.ignore_windows = request.is_some_and(|(request, _)| request.ignore_windows);
@@ -88,8 +93,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
         Ok(Some(event))
     }
 
-    /// Returns a message if an update has gone wrong or has not been tried yet, or if the reboot would repeat a loss. That blocks
-    /// the reboots of triggers, but not those that an operator or a rollout requests.
+    /// Returns a message if an update has gone wrong or has not been tried yet. That blocks the reboots of triggers, but not
+    /// those that an operator or a rollout requests.
     pub(super) async fn describe_unfinished_update(&self) -> Result<Option<String>, RebootError> {
         let stop = match &self.installer {
             Some(installer) => installer.describe_hold().await?,
@@ -100,12 +105,24 @@ impl<H: RebootHost> RebootCoordinator<H> {
             None if self.context.host.has_unfinished_packages().await? => {
                 "dpkg has unfinished packages; see `dpkg --audit`".into()
             }
-            None => match self.host_observer.describe_repeated_loss().await? {
-                Some(loss) => loss,
-                None => return Ok(None),
-            },
+            None => return Ok(None),
         };
         Ok(Some(format!("{reason}. Only `muster reboot request` reboots it meanwhile")))
+    }
+
+    /// Returns a blocker if the reboot would lose a service to which `request` has not agreed. A patch rollout goes on without
+    /// such a machine.
+    async fn check_for_loss(
+        &self,
+        request: Option<&RebootRequest>,
+    ) -> Result<Option<RebootBlocker>, RebootError> {
+        let accepted = request.map(|request| request.accepted_losses.clone()).unwrap_or_default();
+        let Some(text) = self.host_observer.describe_loss(&accepted).await? else { return Ok(None) };
+        let installer = self.installer.as_ref().filter(|_| request.is_some_and(|request| request.patch));
+        Ok(Some(match installer {
+            Some(installer) if installer.pass_over(&text).await? => text.into(),
+            _ => RebootBlocker { kind: BlockerKind::Lasting, text },
+        }))
     }
 
     /// Checks the preconditions of a reboot before the reboot lock is taken. Also saves systemd's system state and the
@@ -113,7 +130,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     pub(super) async fn check_preconditions(
         &self,
         reboot: &mut ActiveReboot,
-        is_requested: bool,
+        request: Option<&RebootRequest>,
     ) -> Result<Result<(), BlockReasonAndDelay>, RebootError> {
         let retry_delay = self.context.settings().check_interval;
         let state = match self.context.host.system_state().await {
@@ -126,10 +143,15 @@ impl<H: RebootHost> RebootCoordinator<H> {
         if let Some(inhibitor) = self.describe_inhibitors().await? {
             return Ok(Err((inhibitor.into(), retry_delay)));
         }
+        if let Some(loss) = Box::pin(self.check_for_loss(request)).await? {
+            return Ok(Err((loss, REPAIR_CHECK_INTERVAL)));
+        }
         if let Some(job) = Box::pin(self.describe_awaited_job(reboot)).await? {
             return Ok(Err((job.into(), retry_delay)));
         }
-        if !is_requested && let Some(reason) = self.describe_unfinished_update().await? {
+        if request.is_none()
+            && let Some(reason) = self.describe_unfinished_update().await?
+        {
             return Ok(Err((reason.into(), BLOCKED_RETRY_DELAY)));
         }
         // Do not drain if the configured method is unavailable.

@@ -89,8 +89,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             return Ok(event);
         }
         // The hooks have stopped what they are meant to.
-        reboot.record.unenabled_services =
-            self.host_observer.unenabled_services(reboot.record.patch.is_some()).await?;
+        Box::pin(self.host_observer.note_running_services(&mut reboot.record)).await?;
         // New requests or triggers may have appeared during the drain.
         self.record_reboot_causes(reboot).await?;
         match reboot.record.patch {

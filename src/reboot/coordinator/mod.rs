@@ -339,6 +339,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
         // If this machine holds no slot of the reboot lock, no other machine is waiting for it.
         let has_slot = reboot.record.took_lock || reboot.record.external_lock;
         reboot.record.interrupted_units.retain(|_| has_slot && to > RebootPhase::Draining);
+        reboot.record.host_services.retain(|_| to > RebootPhase::Draining);
         if to < RebootPhase::Draining || matches!(event, RebootEvent::Withdrawn | RebootEvent::RebootSkipped)
         {
             // No reboot happened, so the triggers remain unhandled.

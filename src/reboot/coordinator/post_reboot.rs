@@ -30,26 +30,27 @@ impl<H: RebootHost> RebootCoordinator<H> {
         reboot: &mut ActiveReboot,
     ) -> Result<RebootEvent, RebootError> {
         let started_at = Instant::now();
-        let mut healthy_since = None;
+        let (mut healthy_since, mut has_tried_sockets) = (None, false);
         loop {
             // With `muster reboot unlock`, an operator has decided to go on without the interrupted units.
-            if !reboot.record.interrupted_units.is_empty()
-                && reboot
-                    .record
-                    .is_unlocked(self.context.lock.read().await?.semaphore.is_held_by(&self.context.id))
+            let record = &mut reboot.record;
+            if !(record.interrupted_units.is_empty() && record.host_services.is_empty())
+                && record.is_unlocked(self.context.lock.read().await?.semaphore.is_held_by(&self.context.id))
             {
-                reboot.record.interrupted_units.clear();
+                record.interrupted_units.clear();
+                record.host_services.clear();
             }
             match self.health.find_problem(&reboot.record).await? {
+                None if !std::mem::replace(&mut has_tried_sockets, true)
+                    && self.context.host.start_socket_services(&reboot.record.host_services).await? => {}
                 None => {
                     let healthy_for = healthy_since.get_or_insert_with(Instant::now).elapsed();
                     if healthy_for >= self.context.settings().settle_time {
                         let unenabled = host_findings::names(&reboot.record.unenabled_services);
-                        let lost =
-                            Box::pin(self.host_observer.note_losses(&unenabled, LossCause::NotEnabled))
-                                .await?;
+
+                        Box::pin(self.host_observer.note_losses(&unenabled, LossCause::NotEnabled)).await?;
                         if let Some(installer) = &self.installer {
-                            Box::pin(installer.confirm_health(&reboot.record, &lost)).await?;
+                            Box::pin(installer.confirm_health(&reboot.record)).await?;
                         }
                         return Ok(RebootEvent::Healthy);
                     }

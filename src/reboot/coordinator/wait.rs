@@ -176,8 +176,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
             if request.is_none() && self.triggers.due_trigger().await?.is_none() {
                 return Ok(RebootEvent::Withdrawn);
             }
-            let is_requested = request.is_some();
-            reboot.record.ignore_windows = request.is_some_and(|(request, _)| request.ignore_windows);
+            let request = request.as_ref().map(|(request, _)| request);
+            reboot.record.ignore_windows = request.is_some_and(|request| request.ignore_windows);
             if self.context.check_pause_and_window(&reboot.record).await?.is_err() {
                 self.release_lock_and_clear_flag(reboot).await?;
                 return Ok(RebootEvent::WindowClosed);
@@ -196,7 +196,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             if self.needs_lock() && self.wait_in_queue(reboot, index).await? {
                 continue;
             }
-            if let Err((blocker, delay)) = self.check_preconditions(reboot, is_requested).await? {
+            if let Err((blocker, delay)) = self.check_preconditions(reboot, request).await? {
                 reboot.queue.reset_free_slot_timer();
                 self.release_lock_and_clear_flag(reboot).await?;
                 self.set_wait_reason(reboot, blocker).await?;

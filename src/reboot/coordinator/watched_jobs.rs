@@ -1,4 +1,4 @@
-//! Holds up a reboot while the job of an expected heartbeat runs.
+//! Holds up a reboot while the job of an expected heartbeat or of a timer runs.
 
 use std::time::Duration;
 
@@ -39,18 +39,28 @@ impl<H: RebootHost> RebootCoordinator<H> {
         if wait.total >= settings.jobs_wait {
             return Ok(None);
         }
+        let Some(job) = self.describe_running_job().await? else { return Ok(None) };
+        wait.blocked_at = Some(Instant::now());
+        Ok(Some(format!(
+            "{job}; waiting up to {} (jobs_wait)",
+            humantime::format_duration(settings.jobs_wait)
+        )))
+    }
+
+    async fn describe_running_job(&self) -> Result<Option<String>, RebootError> {
         for job in self.context.host.watched_jobs() {
             if self.is_expected_to_end(&job).await? {
-                wait.blocked_at = Some(Instant::now());
                 let RunningJob { name, user, since } = job;
-                let limit = humantime::format_duration(settings.jobs_wait);
-                let user = user.name;
-                return Ok(Some(format!(
-                    "the job {name} of user {user} is running since {since}; waiting up to {limit} (jobs_wait)"
-                )));
+                return Ok(Some(format!("the job {name} of user {} is running since {since}", user.name)));
             }
         }
-        Ok(None)
+        let runs = self.context.host.timer_runs().await?;
+        if runs.is_empty() {
+            return Ok(None);
+        }
+        let ignored = self.context.ignored_units().await?;
+        let awaited = runs.iter().find(|(service, timer)| !ignored.contains_run(service, Some(timer)));
+        Ok(awaited.map(|(service, timer)| format!("{service} is in the middle of a run of {timer}")))
     }
 
     /// Keeps the slot while a job runs that has started during the drain. A frequent job would otherwise undo every drain.

@@ -310,8 +310,7 @@ impl<H: RebootHost> FleetLockGrants<H> {
                     since,
                     reason: FLEETLOCK_REBOOT_REASON.into(),
                     via_fleetlock: true,
-                    patch: false,
-                    ignore_windows: false,
+                    ..RebootRequest::default()
                 };
                 self.context
                     .records

@@ -16,10 +16,12 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use muster_base::clock::wall_time;
+use muster_base::ids::UnitName;
 use muster_base::util::process_exists;
 use muster_model::records::reboot::RebootMethod;
 use muster_model::watched_jobs::{RunningJob, WATCHED_JOBS_FILE, WatchedJobs};
-use muster_systemd::systemd1::host_services;
+use muster_systemd::containers::ContainerReader;
+use muster_systemd::systemd1::{host_services, on_demand};
 use muster_systemd::transient::{self, TransientCommand, TransientUnitOutcome};
 use muster_systemd::{self as systemd, BOOT_ID_PATH, Bus, HostUnit, login1, systemctl, systemd1};
 
@@ -80,6 +82,19 @@ pub trait RebootHost: Send + Sync {
         std::future::ready(Ok(String::new()))
     }
 
+    /// Returns the services that are in the middle of a run, each with its timer.
+    fn timer_runs(&self) -> impl Future<Output = Result<BTreeMap<UnitName, UnitName>, RebootError>> + Send {
+        std::future::ready(Ok(BTreeMap::new()))
+    }
+
+    /// See [`on_demand::start_socket_services`].
+    fn start_socket_services(
+        &self,
+        _services: &BTreeSet<UnitName>,
+    ) -> impl Future<Output = Result<bool, RebootError>> + Send {
+        std::future::ready(Ok(false))
+    }
+
     /// Returns the names of logged-in users.
     fn logged_in_users(&self) -> impl Future<Output = Result<BTreeSet<String>, RebootError>> + Send;
 
@@ -110,13 +125,14 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// The real machine, accessed through systemd and logind.
 pub struct SystemdRebootHost {
     bus: Bus,
+    containers: ContainerReader,
     agent_state_directory: Option<PathBuf>,
 }
 
 impl SystemdRebootHost {
     /// Creates the host interface. The connection to `bus` is opened on first use.
     pub fn new(bus: Bus) -> Self {
-        Self { bus, agent_state_directory: None }
+        Self { bus, containers: ContainerReader::default(), agent_state_directory: None }
     }
 
     /// Makes [`RebootHost::watched_jobs`] read the agent's file in `directory`.
@@ -164,11 +180,19 @@ impl RebootHost for SystemdRebootHost {
     }
 
     async fn host_units(&self, names: &BTreeSet<String>) -> Result<Vec<HostUnit>, RebootError> {
-        Ok(Box::pin(host_services::read(&self.bus, names)).await?)
+        Ok(Box::pin(host_services::read(&self.bus, &self.containers, names)).await?)
     }
 
     async fn host_units_fingerprint(&self) -> Result<String, RebootError> {
-        Ok(host_services::fingerprint(&self.bus).await?)
+        Ok(host_services::fingerprint(&self.bus, &self.containers).await?)
+    }
+
+    async fn timer_runs(&self) -> Result<BTreeMap<UnitName, UnitName>, RebootError> {
+        Ok(Box::pin(on_demand::read_timer_runs(&self.bus)).await?)
+    }
+
+    async fn start_socket_services(&self, services: &BTreeSet<UnitName>) -> Result<bool, RebootError> {
+        Ok(Box::pin(on_demand::start_socket_services(&self.bus, services)).await?)
     }
 
     async fn capabilities(&self) -> RebootCapabilities {

@@ -70,6 +70,7 @@ impl SystemdPatchHost {
             ],
             environment: [
                 ("MUSTER_PATCH_CANARY", call.is_canary),
+                ("MUSTER_PATCH_REMOVALS", call.allow_removals),
                 ("MUSTER_PATCH_REMOVE_KERNELS", call.remove_old_kernels),
                 ("MUSTER_PATCH_SECURITY", !call.updates.is_all()),
             ]

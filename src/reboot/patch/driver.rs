@@ -6,7 +6,7 @@ use futures_util::future::BoxFuture;
 use jiff::Timestamp;
 
 use muster_model::bounded;
-use muster_model::records::patch::{FrozenPackages, PatchReport, UpdateKind};
+use muster_model::records::patch::{FrozenPackages, PatchReport, REMOVED_VERSION, UpdateKind};
 
 use crate::RebootError;
 
@@ -45,6 +45,7 @@ pub struct DriverCall {
     pub updates: UpdateKind,
     pub is_canary: bool,
     pub remove_old_kernels: bool,
+    pub allow_removals: bool,
 }
 
 impl DriverCall {
@@ -58,6 +59,7 @@ impl DriverCall {
             updates: report.updates,
             is_canary: report.is_canary,
             remove_old_kernels: report.remove_old_kernels,
+            allow_removals: report.allow_removals,
         }
     }
 }
@@ -111,6 +113,7 @@ pub struct FreezeOutput {
     pub packages: FrozenPackages,
     pub security_packages: BTreeSet<String>,
     pub kept_back: BTreeSet<String>,
+    pub held_fixes: BTreeSet<String>,
     /// The sources that the freeze has gone on without, each with the reason.
     pub failed_sources: BTreeMap<String, String>,
 }
@@ -140,13 +143,15 @@ impl FreezeOutput {
                 }
                 ["only", "security"] => output.updates = UpdateKind::Security,
                 ["kept", name] => drop(output.kept_back.insert(name.to_string())),
+                ["held", name] => drop(output.held_fixes.insert(name.to_string())),
+                ["remove", name] => drop(output.packages.insert(name.to_string(), REMOVED_VERSION.into())),
                 ["package", name, version, mark @ ..] if matches!(mark, [] | ["security"]) => {
                     output.packages.insert(name.to_string(), version.to_string());
                     output.security_packages.extend(mark.first().map(|_| name.to_string()));
                 }
                 _ => {
                     return Err(format!(
-                        "the driver printed \"{line:.100}\": expected platform, repair, note, skip, only security, failed-source, kept NAME or package NAME VERSION"
+                        "the driver printed \"{line:.100}\": expected platform, repair, note, skip, only security, failed-source, kept NAME, held NAME, remove NAME or package NAME VERSION"
                     ));
                 }
             }

@@ -209,7 +209,7 @@ impl<H: RebootHost> PatchInstaller<H> {
                 (frozen.platform.clone(), frozen.repair.clone(), units.clone());
             (report.security_packages, report.kept_back) =
                 (frozen.security_packages.clone(), frozen.kept_back.clone());
-            report.failure = None;
+            (report.held_fixes, report.failure) = (frozen.held_fixes.clone(), None);
         };
         self.update(report, record_freeze).await
     }
@@ -236,6 +236,15 @@ impl<H: RebootHost> PatchInstaller<H> {
         Ok(self.records.read_rollout().await?.describe_hold(&self.context.id, &report, wall_time()))
     }
 
+    /// Asks the rollout to go on without this machine. Returns false if the installation has begun.
+    pub(crate) async fn pass_over(&self, reason: &str) -> Result<bool, RebootError> {
+        let report = self.report().await?;
+        if !report.has_begun_installation() {
+            self.update(&report, |report| report.unsupported = Some(reason.into())).await?;
+        }
+        Ok(!report.has_begun_installation())
+    }
+
     /// Returns whether the machine may drain for an installation. Notes the units that are unhealthy already.
     pub(crate) async fn prepare(&self) -> Result<bool, RebootError> {
         let report = self.report().await?;
@@ -260,7 +269,8 @@ impl<H: RebootHost> PatchInstaller<H> {
             let order = &rollout.order;
             tracing::info!(rollout = order.number, "installing the frozen updates");
             // The drain and the hooks have stopped what they are meant to.
-            let units = self.context.host.host_units(&BTreeSet::new()).await?;
+            let mut units = self.context.host.host_units(&BTreeSet::new()).await?;
+            units.retain(|unit| !order.accepted_losses.contains(unit.name()));
             let services = names(units.iter().filter(|unit| unit.has_processes()).map(HostUnit::name));
             let mut restarts = restart_counts(&units);
             restarts.retain(|_, count| *count >= MIN_CRASH_LOOP_RESTARTS);
@@ -316,19 +326,13 @@ impl<H: RebootHost> PatchInstaller<H> {
         Ok(BrokenUnits::read(&self.context, &report).await?.since(&report).describe_failure())
     }
 
-    /// Records that the machine has passed the health checks of `reboot`, after which the services `lost` are down because they
-    /// are not enabled. Call this before the lock is released.
-    pub(crate) async fn confirm_health(
-        &self,
-        reboot: &RebootRecord,
-        lost: &BTreeSet<String>,
-    ) -> Result<(), RebootError> {
+    /// Records that the machine has passed the health checks of `reboot`. Call this before the lock is released.
+    pub(crate) async fn confirm_health(&self, reboot: &RebootRecord) -> Result<(), RebootError> {
         let (report, boot_id) = (self.report().await?, Some(self.context.host.boot_id()?));
         match report.state {
             // A soft-reboot has interrupted the driver.
             MachinePatchState::Installing => self.complete_installation(&report).await.map(drop),
             MachinePatchState::Installed => {
-                let report = self.update(&report, |report| report.lost_services.extend(lost.clone())).await?;
                 let failed =
                     BrokenUnits::read(&self.context, &report).await?.since(&report).describe_failure();
                 let attempt = self.records.read_rollout().await?.current().map_or(0, |it| it.order.attempt);
@@ -356,6 +360,7 @@ pub(super) fn needs_request(rollout: &RolloutProgress, report: &PatchReport, id:
     let is_unfinished = (MachinePatchState::Frozen..MachinePatchState::Patched).contains(&report.state);
     report.belongs_to(&rollout.order)
         && is_unfinished
+        && report.unsupported.is_none()
         && report.failure_in(&rollout.order).is_none()
         && rollout.allows_installation(id)
 }

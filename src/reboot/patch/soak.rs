@@ -7,6 +7,7 @@ use tokio::time::{Instant, sleep};
 
 use muster_model as model;
 use muster_model::records::health::MIN_CRASH_LOOP_RESTARTS;
+use muster_model::records::host_containers::host_unit_label;
 use muster_model::records::patch::{PatchReport, RolloutProgress, RolloutStage};
 use muster_model::records::reboot::RebootPhase;
 
@@ -150,7 +151,10 @@ impl SoakMonitor {
                 && report.services_before.contains(&service)
                 && report.restarting_before.as_ref().is_some_and(|known| !known.contains(&service))
             {
-                return Ok(SoakCheck::Failed(format!("{service} keeps restarting after the installation")));
+                return Ok(SoakCheck::Failed(format!(
+                    "{} keeps restarting after the installation",
+                    host_unit_label(&service)
+                )));
             }
         }
         if let Some(argv) = &context.settings().health_command

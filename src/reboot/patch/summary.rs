@@ -8,7 +8,7 @@ use muster_base::ids::MachineId;
 use muster_base::util::collect::CollectMap;
 use muster_client::Client;
 use muster_cluster::patch::{PatchRecordError, PatchRecords};
-use muster_model::records::patch::{PatchSchedules, RolloutProgress};
+use muster_model::records::patch::{PatchSchedules, RolloutProgress, RolloutStage};
 use muster_model::records::reboot::{RebootGroup, RebootdInfo};
 
 use crate::RebootError;
@@ -67,7 +67,10 @@ pub(crate) async fn read_patch_summary(
 }
 
 fn summarize(rollout: &RolloutProgress, has_schedule: bool) -> Option<PatchSummary> {
-    if rollout.is_active() {
+    // A freeze does not show yet whether the hold has ended.
+    let is_held = has_schedule && rollout.holds_updates_back();
+    if rollout.is_active() && !(is_held && rollout.stage == RolloutStage::Freezing && rollout.stop.is_none())
+    {
         let stopped_by = rollout.stop.as_ref().and_then(|stop| stop.machine.clone());
         let attempt_rank = (rollout.order.number << u32::BITS) | u64::from(rollout.order.attempt);
         return Some(PatchSummary {
@@ -77,11 +80,10 @@ fn summarize(rollout: &RolloutProgress, has_schedule: bool) -> Option<PatchSumma
             attempt_rank,
         });
     }
-    let stop = rollout.open_stop().filter(|_| !rollout.stopped_versions.is_empty());
-    if !has_schedule || stop.is_none() && !rollout.holds_stopped_versions() {
+    if !is_held {
         return None;
     }
-    let cause = stop.map_or("a rollout has stopped", String::as_str);
+    let cause = rollout.open_stop().map_or("a rollout has stopped", String::as_str);
     let flag = if rollout.order.options.updates.is_all() { "" } else { " --security" };
     let text = format!(
         "the patch schedule holds back updates, because {cause}; `muster patch start{flag}` installs them"

@@ -4,9 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::UnitName;
 use muster_base::util::collect::CollectMap;
-use muster_base::util::text::abridged_list;
 use muster_cluster::{Health, StartStage};
-use muster_model::records::host::LossCause;
+use muster_model::records::host_containers::host_unit_label;
 use muster_model::records::patch::PatchReport;
 use muster_model::records::unit::UnitState;
 use muster_model::{self as model, MachineKey};
@@ -16,7 +15,7 @@ use crate::RebootError;
 use crate::host::RebootHost;
 use crate::rebootd::context::RebootdContext;
 use crate::rebootd::copies::{MachineCopies, sends_heartbeats};
-use crate::rebootd::host_findings::{is_down, names};
+use crate::rebootd::host_findings::names;
 
 /// Has none of the host units that `muster machine monitor --ignore` names.
 pub(super) struct BrokenUnits {
@@ -25,8 +24,6 @@ pub(super) struct BrokenUnits {
     pub unhealthy: BTreeSet<String>,
     /// Enabled services of the host that ran before the installation, and are down without having failed.
     pub stopped: BTreeSet<String>,
-    /// Services in [`PatchReport::lost_services`] that are still down.
-    pub lost: BTreeSet<String>,
     /// systemd's count of automatic restarts for each service of the host that runs.
     pub restarts: BTreeMap<String, u32>,
 }
@@ -37,8 +34,7 @@ impl BrokenUnits {
         report: &PatchReport,
     ) -> Result<Self, RebootError> {
         let id = &context.id;
-        let mut host_units =
-            context.host.host_units(&(&report.services_before | &report.lost_services)).await?;
+        let mut host_units = context.host.host_units(&report.services_before).await?;
         let ignored = context.ignored_units().await?;
         host_units.retain(|unit| !ignored.contains_run(unit.name(), unit.timer.as_ref()));
         let select = |is_selected: &dyn Fn(&HostUnit) -> bool| {
@@ -46,7 +42,6 @@ impl BrokenUnits {
         };
         let mut failed = select(&|unit| unit.failure().is_some());
         let stopped = &select(&|unit| unit.is_missing) & &report.services_before;
-        let lost = &select(&|unit| is_down(unit, LossCause::NotEnabled)) & &report.lost_services;
         let copies = MachineCopies::read(&context.client, id, |_| true).await?;
         let states = copies.snapshot.states.all_valid();
         failed.extend(states.filter(|(_, state)| has_failed(state)).map(|((unit, _), _)| unit.to_string()));
@@ -65,7 +60,7 @@ impl BrokenUnits {
             };
             unhealthy.extend(is_unhealthy.then(|| unit.to_string()));
         }
-        Ok(Self { failed, unhealthy, stopped, lost, restarts: restart_counts(&host_units) })
+        Ok(Self { failed, unhealthy, stopped, restarts: restart_counts(&host_units) })
     }
 
     /// Leaves out the units that were broken before the installation.
@@ -79,21 +74,16 @@ impl BrokenUnits {
 
     pub(crate) fn describe_failure(&self) -> Option<String> {
         let stopped = || {
-            self.stopped.first().map(|unit| format!("{unit} ran before the installation, and no longer does"))
+            self.stopped.first().map(|unit| {
+                format!("{} ran before the installation, and no longer does", host_unit_label(unit))
+            })
         };
-        let lost = || {
-            let names = abridged_list(self.lost.iter().map(String::as_str));
-            let verbs =
-                if self.lost.len() > 1 { "are not enabled, and have" } else { "is not enabled, and has" };
-            let advice = "use `systemctl enable --now` here and on the other machines";
-            (!self.lost.is_empty()).then(|| format!("{names} {verbs} not come back; {advice}"))
-        };
-        self.failed.first().map(|unit| describe_failed_unit(unit)).or_else(lost).or_else(stopped)
+        self.failed.first().map(|unit| describe_failed_unit(unit)).or_else(stopped)
     }
 }
 
 pub(super) fn describe_failed_unit(unit: &str) -> String {
-    format!("{unit} has failed after the installation")
+    format!("{} has failed after the installation", host_unit_label(unit))
 }
 
 /// Returns the unit's name if a key of this machine's registration reports a failure.

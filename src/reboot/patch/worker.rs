@@ -43,10 +43,11 @@ async fn act_until_change<H: RebootHost>(
     let (request, _) = context.records.read_request(&context.id).await?;
     let report = installer.report().await?;
     let rollout = stored.authorized(&report, wall_time());
-    let is_needed = rollout.as_ref().is_some_and(|rollout| needs_request(rollout, &report, &context.id));
-    match request {
-        None if is_needed => request_installation(installer, &report).await?,
-        Some((request, index)) if request.patch && !is_needed => {
+    let calling = rollout.as_ref().filter(|rollout| needs_request(rollout, &report, &context.id));
+    let is_needed = calling.is_some();
+    match (request, calling) {
+        (None, Some(rollout)) => request_installation(installer, rollout, &report).await?,
+        (Some((request, index)), None) if request.patch => {
             context.wait_until_machine_id_available().await?;
             context.records.remove_request(&context.id, Some(index)).await?;
         }
@@ -89,6 +90,7 @@ async fn act_until_change<H: RebootHost>(
 
 async fn request_installation<H: RebootHost>(
     installer: &PatchInstaller<H>,
+    rollout: &RolloutProgress,
     report: &PatchReport,
 ) -> Result<(), RebootError> {
     let PatchInstaller { context, records, .. } = installer;
@@ -96,7 +98,8 @@ async fn request_installation<H: RebootHost>(
     let units = launched_units(context).await?;
     installer.update(report, |report| report.units.extend(units.iter().cloned())).await?;
     let (since, reason) = (Some(RecordTime::new(wall_time())), format!("patch rollout {}", report.rollout));
-    let request = RebootRequest { since, reason, patch: true, ..RebootRequest::default() };
+    let accepted_losses = rollout.order.accepted_losses.clone();
+    let request = RebootRequest { since, reason, accepted_losses, patch: true, ..RebootRequest::default() };
     Ok(records.swap(&records.group.request_key(&context.id), None, &request).await.map(drop)?)
 }
 

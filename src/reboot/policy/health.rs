@@ -7,6 +7,10 @@ use muster_model::records::reboot::RebootRecord;
 
 use super::semaphore::RebootSemaphore;
 
+/// The ways to let a store with fewer than three voters reboot.
+pub const SMALL_STORE_ADVICE: &str =
+    "give the store three members, or set [rebootd] keep_quorum = false to reboot anyway";
+
 /// Result of probing a store member from this machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoreMemberHealth {
@@ -37,9 +41,9 @@ pub fn member_replacement_hint(name: &str) -> String {
 }
 
 /// Checks that the store keeps its quorum without this machine. `members` must list only the voters. Members in
-/// `rebooting` count as down even if they still respond.
+/// `rebooting` count as down even if they still respond. A single voter has no majority to keep.
 pub fn check_quorum(members: &[StoreMemberHealth], rebooting: &BTreeSet<String>) -> Result<(), String> {
-    if !members.iter().any(StoreMemberHealth::may_be_local) {
+    if members.len() == 1 || !members.iter().any(StoreMemberHealth::may_be_local) {
         return Ok(());
     }
     let majority = members.len() / 2 + 1;
@@ -54,7 +58,7 @@ pub fn check_quorum(members: &[StoreMemberHealth], rebooting: &BTreeSet<String>)
         .map(|m| m.name.as_str())
         .collect();
     let detail = match members.len() {
-        1 | 2 => "; set [rebootd] keep_quorum = false to reboot anyway".to_string(),
+        2 => format!("; {SMALL_STORE_ADVICE}"),
         _ if missing.is_empty() => String::new(),
         _ => format!(" ({} unreachable)", missing.join(", ")),
     };
@@ -174,8 +178,8 @@ mod tests {
     }
 
     #[test]
-    fn clusters_of_one_or_two_cannot_spare_a_member() {
-        assert!(check_quorum(&members(&["a+"]), &away(&[])).is_err());
+    fn one_voter_has_no_majority_to_keep_and_two_cannot_spare_one() {
+        assert!(check_quorum(&members(&["a+"]), &away(&[])).is_ok());
         assert!(check_quorum(&members(&["a+", "b+"]), &away(&[])).is_err());
     }
 

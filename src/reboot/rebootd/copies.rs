@@ -6,6 +6,8 @@ use muster_base::ids::{MachineId, UnitName};
 use muster_client::Client;
 use muster_cluster::{CopyGoal, CopyStatus, DownCause, Health, Snapshot, StartStage};
 use muster_model as model;
+use muster_model::options::conditions::CopySpecifiers;
+use muster_model::records::conditions::ConditionWait;
 use muster_model::records::heartbeat::heartbeat_key;
 use muster_model::records::unit::{AssignmentRecord, DesiredUnitState, PlacementRecord, UnitRecord};
 
@@ -89,6 +91,31 @@ pub(crate) async fn status_after_move(
     // An `OnPartition=stop` unit gets its assignment only after it has stopped on its old machine.
     let is_unassigned = copies.snapshot.assignments.row(&(unit.clone(), id)).is_none();
     Ok(copies.started.remove(unit).map(|(_, status)| status).or(is_unassigned.then_some(CopyStatus::UNKNOWN)))
+}
+
+/// Returns the condition that keeps the copy which ran on the machine `id` from starting again, there or elsewhere. A copy that
+/// `RunWhile=` has stopped is a standby, and has none.
+pub(crate) async fn unmet_start_condition(
+    client: &Client,
+    unit: &UnitName,
+    id: &MachineId,
+    hostname: &str,
+) -> Result<Option<ConditionWait>, RebootError> {
+    let state = match read_record::<PlacementRecord>(client, &model::placement_key(unit)).await? {
+        Some(placement) => placement.conditions.filter(|_| placement.job.is_none()),
+        None => read_record::<AssignmentRecord>(client, &model::unit_assignment_key(id, unit))
+            .await?
+            .and_then(|it| it.conditions),
+    };
+    let Some(wait) = state.filter(|state| state.stopped).and_then(|state| state.waits_for) else {
+        return Ok(None);
+    };
+    let record = read_unit_record(client, unit).await?.filter(|it| it.desired == DesiredUnitState::Launched);
+    let Some(options) = record.and_then(|record| record.options.conditions) else { return Ok(None) };
+    let (specifiers, unmet) =
+        (CopySpecifiers { unit, machine_id: id.as_str(), hostname }, wait.parse_condition());
+    let is_standby = options.run_while.iter().any(|condition| Some(condition.expand(&specifiers)) == unmet);
+    Ok((!is_standby).then_some(wait))
 }
 
 /// Returns whether a service is pending for another cause than an operator's cordon, drain or priorities.

@@ -8,7 +8,8 @@ use muster_base::clock::wall_time;
 use muster_base::ids::UnitName;
 use muster_base::util::log_throttle::LogThrottle;
 use muster_model::RecordTime;
-use muster_model::records::host::{HostFindings, LossCause, LostUnit, MAX_HOST_FAULTS};
+use muster_model::records::host::{BootRemedy, HostFindings, LossCause, LostUnit, MAX_HOST_FAULTS};
+use muster_model::records::reboot::RebootRecord;
 use muster_systemd::{HostUnit, Startup};
 
 use super::context::RebootdContext;
@@ -62,7 +63,9 @@ impl<H: RebootHost> HostObserver<H> {
             Vec::from_iter(published.lost_units.iter().filter(has_recovered).map(|(name, _)| name));
         let programs = units.iter().flat_map(|unit| unit.detached_programs.iter().cloned());
         let programs = BTreeSet::from_iter(BTreeSet::from_iter(programs).into_iter().take(MAX_HOST_FAULTS));
+        let remedies = choose_remedies(&units, &unenabled, published);
         if recovered.is_empty()
+            && remedies == published.remedies
             && programs == published.detached_programs
             && unenabled == published.unenabled_services
             && dependencies == published.cluster_dependencies
@@ -72,47 +75,56 @@ impl<H: RebootHost> HostObserver<H> {
         self.info
             .change_host_findings(|findings| {
                 (findings.cluster_dependencies, findings.unenabled_services) = (dependencies, unenabled);
-                findings.detached_programs = programs;
+                (findings.detached_programs, findings.remedies) = (programs, remedies);
                 findings.lost_units.retain(|name, _| !recovered.contains(&name));
             })
             .await
     }
 
-    /// Returns the services that run now, and that nothing would start after a reboot. Their loss is a problem only in
-    /// a patch rollout or with monitoring, because a plain reboot is also the way to end them.
-    pub(crate) async fn unenabled_services(
-        &self,
-        is_patching: bool,
-    ) -> Result<BTreeSet<UnitName>, RebootError> {
+    /// Notes in `record` which services run now. Losing one that nothing starts at boot is a problem only with monitoring.
+    pub(crate) async fn note_running_services(&self, record: &mut RebootRecord) -> Result<(), RebootError> {
         let monitor = muster_cluster::read_host_monitor(&self.context.client).await;
-        if !is_patching && !monitor.map_err(RebootError::store("read the settings of monitoring"))?.enabled {
-            return Ok(BTreeSet::new());
-        }
+        let monitor = monitor.map_err(RebootError::store("read the settings of monitoring"))?;
         let known = self.info.host_findings().await.unwrap_or_default();
-        Ok(classify_unenabled(&self.context.host.host_units(&BTreeSet::new()).await?, &known).1)
+        let units = self.context.host.host_units(&BTreeSet::new()).await?;
+        record.unenabled_services = classify_unenabled(&units, &known).1;
+        record.unenabled_services.retain(|_| monitor.enabled);
+        let ignored = monitor.ignored_units();
+        let lasting = units.iter().filter(|unit| {
+            unit.startup == Startup::Automatic
+                && unit.has_processes()
+                && !unit.is_timer_run
+                && !ignored.contains(unit.name())
+        });
+        record.host_services = lasting.map(|unit| unit.name().clone()).collect();
+        Ok(())
     }
 
-    /// Names a service that a reboot would lose here, and that one has lost on another machine of the group already.
-    pub(crate) async fn describe_repeated_loss(&self) -> Result<Option<String>, RebootError> {
-        let mut own = self.info.host_findings().await.unwrap_or_default();
-        if own.unenabled_services.is_empty() {
+    /// Says what a reboot would lose now, apart from the services `accepted`.
+    pub(crate) async fn describe_loss(
+        &self,
+        accepted: &BTreeSet<UnitName>,
+    ) -> Result<Option<String>, RebootError> {
+        let known = self.info.host_findings().await.unwrap_or_default();
+        let units = self.context.host.host_units(&BTreeSet::new()).await?;
+        let unenabled_services = &classify_unenabled(&units, &known).1 - accepted;
+        if unenabled_services.is_empty() {
             return Ok(None);
         }
-        own.leave_out(&self.context.ignored_units().await?);
-        Ok(self.context.records.list_rebootd_infos().await?.values().find_map(|(info, _)| {
-            let lost = own.unenabled_services.iter().find(|unit| info.host.lost_units.contains_key(*unit))?;
-            Some(format!("{lost} is not enabled, and is down on {} already", info.hostname))
-        }))
+        let remedies = choose_remedies(&units, &unenabled_services, &known);
+        let mut findings = HostFindings { unenabled_services, remedies, ..HostFindings::default() };
+        findings.leave_out(&self.context.ignored_units().await?);
+        Ok(findings.describe_loss())
     }
 
-    /// Records those of the units `suspects` as lost that are down, and returns them.
+    /// Records those of the units `suspects` as lost that are down.
     pub(crate) async fn note_losses(
         &self,
         suspects: &BTreeSet<String>,
         cause: LossCause,
-    ) -> Result<BTreeSet<String>, RebootError> {
+    ) -> Result<(), RebootError> {
         if suspects.is_empty() {
-            return Ok(BTreeSet::new());
+            return Ok(());
         }
         let mut units = self.context.host.host_units(suspects).await?;
         units.retain(|unit| suspects.contains(unit.name().as_str()) && is_down(unit, cause));
@@ -122,8 +134,7 @@ impl<H: RebootHost> HostObserver<H> {
                 findings.lost_units.entry(unit.name().clone()).or_insert(lost);
             }
         };
-        self.info.change_host_findings(add).await?;
-        Ok(names(units.iter().map(HostUnit::name)))
+        self.info.change_host_findings(add).await
     }
 
     pub(crate) async fn set_failed_sources(
@@ -157,8 +168,22 @@ fn classify_unenabled(units: &[HostUnit], known: &HostFindings) -> (BTreeSet<Uni
     (dependencies, others)
 }
 
+/// A unit that is between two processes keeps the remedy that is `known`.
+fn choose_remedies(
+    units: &[HostUnit],
+    unenabled: &BTreeSet<UnitName>,
+    known: &HostFindings,
+) -> BTreeMap<UnitName, BootRemedy> {
+    let remedies = units.iter().filter(|unit| unenabled.contains(unit.name())).filter_map(|unit| {
+        let is_current = unit.startup == Startup::Manual;
+        let remedy = if is_current { unit.remedy } else { *known.remedies.get(unit.name())? };
+        (remedy != BootRemedy::default()).then(|| (unit.name().clone(), remedy))
+    });
+    remedies.collect()
+}
+
 /// A unit that is starting or stopping has not shown yet that it has recovered.
-pub(crate) fn is_down(unit: &HostUnit, cause: LossCause) -> bool {
+fn is_down(unit: &HostUnit, cause: LossCause) -> bool {
     let active = &unit.status.active;
     match cause {
         _ if unit.is_removed() => false,

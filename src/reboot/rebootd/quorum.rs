@@ -5,10 +5,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use muster_base::ids::MachineId;
-use muster_client::MemberInfo;
+use muster_client::{Client, MemberInfo};
 use muster_model::records::reboot::{
     BlockerKind, RebootBlocker, RebootGroup, RebootPhase, RebootRecord, parse_reboot_record_key,
 };
+use muster_model::{LEASE_GUARDS_DIR, parse_lease_guard_key};
 
 use super::context::RebootdContext;
 use super::known_machines::KnownMachineCache;
@@ -45,8 +46,9 @@ impl<H: RebootHost> QuorumCheck<H> {
             return Ok(Ok(()));
         }
         let rebooting = self.rebooting_members(&self.context.id, counts_as_down).await?;
-        Ok(health::check_quorum(&voters, &rebooting)
-            .map_err(|text| RebootBlocker { kind: BlockerKind::Quorum, text }))
+        let kind = if voters.len() < 3 { BlockerKind::Lasting } else { BlockerKind::Quorum };
+        let checked = check_departure(&self.context.client, &self.context.id, &voters, &rebooting).await?;
+        Ok(checked.map_err(|text| RebootBlocker { kind, text }))
     }
 
     /// Checks that the store keeps its quorum if the remote machine `id` reboots.
@@ -62,7 +64,8 @@ impl<H: RebootHost> QuorumCheck<H> {
         for member in &mut probed {
             member.is_local = member_ids.contains(&member.id);
         }
-        Ok(health::check_quorum(&probed, &self.rebooting_members(id, |_, _, _| true).await?))
+        check_departure(&self.context.client, id, &probed, &self.rebooting_members(id, |_, _, _| true).await?)
+            .await
     }
 
     async fn probe_voters(&self) -> Result<Vec<StoreMemberHealth>, RebootError> {
@@ -132,4 +135,29 @@ impl<H: RebootHost> QuorumCheck<H> {
             self.context.client.members().await.map_err(RebootError::store("list the store members"))?;
         Ok(member_ids_at_addresses(&members, &addresses).await)
     }
+}
+
+/// Like [`health::check_quorum`]. The only voter, on the machine `id`, must also stay while another machine would stop units for
+/// want of the store.
+pub(crate) async fn check_departure(
+    client: &Client,
+    id: &MachineId,
+    voters: &[StoreMemberHealth],
+    rebooting: &BTreeSet<String>,
+) -> Result<Result<(), String>, RebootError> {
+    if matches!(voters, [only] if only.may_be_local()) {
+        let leases = client
+            .read_tree(LEASE_GUARDS_DIR)
+            .await
+            .map_err(RebootError::store("read the machines' leases"))?;
+        if let Some(other) =
+            leases.files.keys().filter_map(|key| parse_lease_guard_key(key)).find(|it| it != id)
+        {
+            return Ok(Err(format!(
+                "without the store's only voter, {other} would stop its OnPartition=stop units; {}",
+                health::SMALL_STORE_ADVICE
+            )));
+        }
+    }
+    Ok(health::check_quorum(voters, rebooting))
 }

@@ -287,6 +287,9 @@ fn judge_admitted(progress: &RolloutProgress, member: &PatchMember, age: Duratio
     }
     let phase = member.reboot.as_ref().map_or(RebootPhase::Idle, |reboot| reboot.phase);
     let is_untouched = !report.has_begun_installation() && phase < RebootPhase::Draining;
+    if is_untouched && report.unsupported.is_some() {
+        return Verdict::Exclude(PatchExclusion::NoDriver);
+    }
     if !member.is_present {
         return match report.state {
             _ if age < if phase >= RebootPhase::Leaving { REBOOT_TIMEOUT } else { ABSENCE_TIMEOUT } => {

@@ -15,7 +15,7 @@ use muster_model::records::patch::{
 };
 
 /// Limit on a reason, because all machines watch the progress.
-const MAX_REASON_BYTES: usize = 300;
+const MAX_REASON_BYTES: usize = 500;
 
 enum Outcome {
     UpToDate,
@@ -67,7 +67,9 @@ pub(super) fn update_missed(
 
 fn judge(progress: &RolloutProgress, id: &MachineId, member: &PatchMember, has_reports: bool) -> Outcome {
     let (order, is_cancelled) = (&progress.order, progress.stage == RolloutStage::Cancelled);
-    if let Some(cause) = progress.excluded.get(id) {
+    if order.is_partial && order.skip.contains(id) {
+        return Outcome::Open;
+    } else if let Some(cause) = progress.excluded.get(id) {
         return Outcome::Missed(format!("{}: {}", cause.state(), member.describe_exclusion(cause, order)));
     }
     let unfinished = || match progress.stage {

@@ -247,7 +247,7 @@ async fn read_candidates(
             packages: packages.remove(id)?,
             is_selected: options.selects_canary(&metadata),
             has_broken_units: !report.broken_units.is_empty(),
-            keeps_updates_back: !report.kept_back.is_empty(),
+            keeps_updates_back: report.describe_kept_back().is_some(),
             owes_reboot: report.owes_reboot(),
             runs_units: !report.units.is_empty(),
             has_adopted_units: adopted().next().is_some(),

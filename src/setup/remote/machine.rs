@@ -100,6 +100,13 @@ impl RemoteMachine {
         Ok(cluster)
     }
 
+    /// Describes the failed units of all hosts in this machine's cluster.
+    pub(super) fn host_problems(&self) -> Result<Vec<String>, SetupError> {
+        let report: serde_json::Value = self.shell.muster_json("machine monitor --show")?;
+        let problems = report["problems"].as_array().into_iter().flatten();
+        Ok(problems.filter_map(|problem| Some(problem["text"].as_str()?.into())).collect())
+    }
+
     /// Returns those of the `HOST:PORT` addresses that a firewall or a missing route hides from this machine. Nothing
     /// listens there yet, so a refused connection is a good sign. A machine without bash finds nothing.
     pub(super) fn blocked_addresses(&self, targets: &[(String, u16)]) -> Result<Vec<String>, SetupError> {

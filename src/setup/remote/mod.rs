@@ -29,6 +29,8 @@ use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 
+use muster_model::records::token::DEFAULT_STORE_MEMBER_COUNT;
+
 use crate::{Progress, SetupError, failed, usage};
 use access::ClusterAccess;
 use machine::{RemoteMachine, TokenDocument};
@@ -73,6 +75,8 @@ pub struct RemoteOutcome {
     pub config_file: Option<PathBuf>,
     /// Whether this computer reaches the store only through ssh.
     pub through_ssh: bool,
+    /// What has failed on the hosts already.
+    pub host_problems: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -82,6 +86,8 @@ pub struct MachineOutcome {
     pub id: String,
     pub address: Option<String>,
     pub store_member: bool,
+    /// The member has no vote until a third one joins.
+    pub read_replica: bool,
     /// Version of the Muster that the machine had before.
     pub installed_version: Option<String>,
 }
@@ -92,12 +98,16 @@ pub fn set_up(request: &RemoteRequest, mut workstation: Workstation) -> Result<R
     }
     request.listen.iter().try_for_each(|address| crate::host::url_host(address).map(drop))?;
     let software = Software::select(request.package)?;
-    let Survey { machines, is_member, preflight_errors } = survey::survey(request, &workstation, &software);
+    let Survey { machines, is_member, member_count, preflight_errors } =
+        survey::survey(request, &workstation, &software);
     if !preflight_errors.is_empty() {
         return Ok(RemoteOutcome { preflight_errors, ..RemoteOutcome::default() });
     }
-    let named = machines.iter().zip(is_member).skip(machines.len() - request.destinations.len());
-    let mut outcome = RemoteOutcome { machines: named.map(describe).collect(), ..RemoteOutcome::default() };
+    let described = machines.iter().zip(is_member).enumerate().map(|(position, (machine, is_member))| {
+        describe(machine, is_member, position > 0 && member_count < DEFAULT_STORE_MEMBER_COUNT)
+    });
+    let named = described.skip(machines.len() - request.destinations.len());
+    let mut outcome = RemoteOutcome { machines: named.collect(), ..RemoteOutcome::default() };
     if request.is_dry_run {
         return Ok(outcome);
     }
@@ -128,6 +138,10 @@ pub fn set_up(request: &RemoteRequest, mut workstation: Workstation) -> Result<R
             })?;
         }
     }
+    outcome.host_problems = steps.first.host_problems().unwrap_or_else(|error| {
+        (request.progress)(&format!("warning: cannot list the failed units of the hosts: {error}"));
+        Vec::new()
+    });
     if request.goal == RemoteGoal::Init {
         outcome.user = steps
             .run(steps.first, "granting access", || workstation.obtain_certificate(&steps.first.shell))?;
@@ -144,7 +158,7 @@ pub fn set_up(request: &RemoteRequest, mut workstation: Workstation) -> Result<R
     Ok(outcome)
 }
 
-fn describe((machine, store_member): (&RemoteMachine, bool)) -> MachineOutcome {
+fn describe(machine: &RemoteMachine, store_member: bool, lacks_vote: bool) -> MachineOutcome {
     let preflight::Candidate { label, facts, host } = machine.candidate.clone();
     MachineOutcome {
         destination: label,
@@ -152,6 +166,7 @@ fn describe((machine, store_member): (&RemoteMachine, bool)) -> MachineOutcome {
         id: facts.machine_id,
         address: host,
         store_member,
+        read_replica: store_member && lacks_vote,
         installed_version: facts.muster_version,
     }
 }

@@ -17,6 +17,8 @@ pub(super) struct Survey {
     pub machines: Vec<RemoteMachine>,
     /// Whether each of the machines is or becomes a store member.
     pub is_member: Vec<bool>,
+    /// Number of the store's members afterwards.
+    pub member_count: usize,
     pub preflight_errors: Vec<PreflightError>,
 }
 
@@ -79,7 +81,8 @@ pub(super) fn survey(request: &RemoteRequest, workstation: &Workstation, softwar
     preflight_errors.sort_by_key(|it| {
         request.destinations.iter().position(|destination| destination.to_string() == it.machine)
     });
-    Survey { machines, is_member, preflight_errors }
+    let member_count = members.len() + cluster.members.iter().filter(|(_, runs)| !runs).count();
+    Survey { machines, is_member, member_count, preflight_errors }
 }
 
 /// Tries the agents' port from the first machine to the others, and back from the second. A cluster works without it.

@@ -6,6 +6,7 @@ use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::text::shell_word;
 use muster_cluster::ClusterView;
 use muster_model::records::host::{HostFault, LossCause, LostUnit, MAX_HOST_FAULTS};
+use muster_model::records::host_containers::{HostContainer, host_unit_label};
 use muster_model::records::reboot::{
     RebootGroup, RebootdInfo, group_flag, parse_group_from_key, parse_rebootd_info_key,
 };
@@ -13,11 +14,13 @@ use muster_model::records::reboot::{
 use super::machines::{command_on, explain_command};
 use super::problem::{Problem, ProblemKind, ProblemSubject};
 
+const SHOW_VERBS: [&str; 2] = ["status", "logs --tail 50"];
+
 /// Returns the host units that have failed while monitoring is on, and those that a reboot or an update has left down. An adopted
 /// unit has the same problem id, and reports for itself.
 pub fn host_unit_problems(view: &ClusterView) -> Vec<Problem> {
-    let settings = view.snapshot.host_monitor.valid(&());
-    let ignored = settings.map(|settings| settings.ignored_units()).unwrap_or_default();
+    let settings = view.snapshot.monitor_settings();
+    let ignored = settings.ignored_units();
     let mut problems = BTreeMap::new();
     for (_, id, info) in rebootd_infos(view) {
         let lost =
@@ -27,7 +30,7 @@ pub fn host_unit_problems(view: &ClusterView) -> Vec<Problem> {
         }
     }
     let mut overflows = Vec::new();
-    for (id, info) in view.machines.iter().filter(|_| settings.is_some_and(|settings| settings.enabled)) {
+    for (id, info) in view.machines.iter().filter(|_| settings.enabled) {
         let Some(report) = &info.host_units else { continue };
         for (unit, fault) in report.faults.iter().take(MAX_HOST_FAULTS) {
             let is_timer_adopted = fault.timer.as_ref().is_some_and(|timer| is_adopted(view, id, timer));
@@ -103,16 +106,25 @@ fn fault_problem(
         HostFault { is_restarting: true, .. } => ProblemKind::UnitRestarting,
         _ => ProblemKind::UnitFailed,
     };
-    let text = format!("{unit} {} on {host}: {}", fault.predicate(), fault.detail);
+    let text =
+        format!("{} {} on {host}: {}", host_unit_label(unit.as_str()), fault.predicate(), fault.detail);
     let command = Some(explain_command(view, "unit", unit.as_str()))
-        .filter(|command| command.starts_with("muster why "))
-        .unwrap_or_else(|| command_on(host, &format!("systemctl status {}", shell_word(unit.as_str()))));
+        .filter(|command| {
+            command.starts_with("muster why ") && HostContainer::of_unit(unit.as_str()).is_none()
+        })
+        .unwrap_or_else(|| host_command(host, unit, SHOW_VERBS));
     Problem { since: Some(fault.since), ..unit_problem(id, unit, kind, text, command) }
 }
 
 fn lost_problem(id: &MachineId, host: &str, unit: &UnitName, lost: LostUnit) -> Problem {
-    let verb = if lost.cause == LossCause::NotEnabled { "enable --now" } else { "status" };
-    let text = format!("{unit} is down on {host}: {}", lost.cause.describe());
-    let command = command_on(host, &format!("systemctl {verb} {}", shell_word(unit.as_str())));
+    let verbs = if lost.cause == LossCause::NotEnabled { ["enable --now", "start"] } else { SHOW_VERBS };
+    let text = format!("{} is down on {host}: {}", host_unit_label(unit.as_str()), lost.cause.describe());
+    let command = host_command(host, unit, verbs);
     Problem { since: Some(lost.since), ..unit_problem(id, unit, ProblemKind::UnitFailed, text, command) }
+}
+
+/// The first of `verbs` is for systemctl, and the second for a container's engine.
+fn host_command(host: &str, unit: &UnitName, verbs: [&str; 2]) -> String {
+    let of_unit = || format!("systemctl {} {}", verbs[0], shell_word(unit.as_str()));
+    command_on(host, &HostContainer::of_unit(unit.as_str()).map_or_else(of_unit, |it| it.command(verbs[1])))
 }

@@ -94,7 +94,7 @@ fn machine_problem(
 
 /// Returns what keeps a reboot from starting until an operator acts. Like `wait_reason`, the text begins with a colon.
 fn lasting_obstacle(record: &RebootRecord, wait_reason: &str, is_lost: bool) -> Option<String> {
-    if record.blocker_kind == Some(BlockerKind::LastCopy) {
+    if matches!(record.blocker_kind, Some(BlockerKind::LastCopy | BlockerKind::Lasting)) {
         return Some(wait_reason.into());
     }
     let is_retrying = record.phase < RebootPhase::Leaving && !record.health_timed_out && !is_lost;

@@ -6,9 +6,9 @@ use muster_base::ids::MachineId;
 use muster_client::{MemberStatus, MemberStatuses, ReportedMemberRole};
 use muster_cluster::ClusterView;
 
-use super::machines::{host_name, is_rebooting};
+use super::machines::{command_on, host_name, is_rebooting};
 use super::problem::{Problem, ProblemKind, ProblemSeverity, ProblemSubject};
-use crate::members::MemberRow;
+use crate::members::{MemberRow, describe_address_change};
 
 const LIST_MEMBERS_COMMAND: &str = "muster member ls";
 
@@ -27,6 +27,7 @@ pub struct StoreHealth {
 pub struct MemberHealth {
     pub id: String,
     pub name: String,
+    pub peer_urls: Vec<String>,
     pub is_voter: bool,
     pub is_reachable: bool,
     /// The round trip to the member, if it exceeds the election timeout.
@@ -38,12 +39,13 @@ pub struct MemberHealth {
 impl StoreHealth {
     pub fn from_statuses(statuses: &MemberStatuses) -> Self {
         let member = |status: &MemberStatus| {
-            let MemberRow { id, name, healthy, .. } = status.into();
+            let MemberRow { id, name, peer_urls, healthy, .. } = status.into();
             let is_slow =
                 |round_trip: &u64| statuses.election_timeout_ms.is_some_and(|limit| *round_trip > limit);
             MemberHealth {
                 id,
                 name,
+                peer_urls,
                 is_voter: status.role == ReportedMemberRole::Voter,
                 is_reachable: healthy,
                 slow_round_trip_ms: status.round_trip_ms.filter(is_slow),
@@ -110,16 +112,19 @@ fn machine_of<'a>(member: &MemberHealth, view: &'a ClusterView, now: Timestamp) 
 
 fn member_problem(member: &MemberHealth, view: &ClusterView, now: Timestamp) -> Problem {
     let MemberHealth { id, name, .. } = member;
-    let (subject, text) =
-        (ProblemSubject::Member(name.clone()), format!("store member {name} is unreachable"));
-    let problem = Problem::new(
-        format!("member/{id}"),
-        ProblemKind::MemberUnreachable,
-        subject,
-        text,
-        LIST_MEMBERS_COMMAND,
-    );
-    match machine_of(member, view, now) {
+    let machine = machine_of(member, view, now);
+    let change = machine.and_then(|id| describe_address_change(&member.peer_urls, view.machines.get(id)?));
+    let (text, command) = match change {
+        Some(change) => (
+            format!("store member {name} is unreachable: {change}"),
+            command_on(name, "muster member update-address"),
+        ),
+        None => (format!("store member {name} is unreachable"), LIST_MEMBERS_COMMAND.into()),
+    };
+    let subject = ProblemSubject::Member(name.clone());
+    let problem =
+        Problem::new(format!("member/{id}"), ProblemKind::MemberUnreachable, subject, text, command);
+    match machine {
         Some(machine) => problem.caused_by_machine(machine, is_rebooting(view, machine, now)),
         None => problem,
     }

@@ -148,6 +148,7 @@ async fn fetch_member_reports(client: &Client) -> Result<(Vec<MemberReport>, Sto
         store.members.push(MemberHealth {
             id: report.id.clone(),
             name: member_name(&report.name, &report.peer_urls),
+            peer_urls: report.peer_urls.clone(),
             is_voter: status.map_or(is_listed_as_voter, |it| it.is_voter),
             // Without a quorum, even a member that answers is not healthy.
             is_reachable: report.healthy || !has_quorum && report.index.is_some(),

@@ -7,6 +7,7 @@ use muster_base::util::text::to_hex;
 use muster_model::records::unit_event::describe_exit;
 
 use super::{DbusServiceManager, unit_names};
+use crate::Bus;
 use crate::bus::{BusObject, SYSTEMD_BUS_NAME, SystemdUnitRow, UNIT_INTERFACE};
 use crate::{BusError, Invocation, TimerRepetition, UnitStatus};
 
@@ -132,7 +133,7 @@ impl DbusServiceManager {
             status.elapsed_us = if since_boot_us > 0 { elapsed_us } else { 0 };
             status.triggered_unit = target.parse().ok();
             if status.sub == "running" {
-                status.repetitions = self.read_repetitions(timer).await?;
+                status.repetitions = read_repetitions(&self.bus, timer).await?;
             }
         }
         if status.active.is_inactive() {
@@ -149,22 +150,6 @@ impl DbusServiceManager {
             interface: "org.freedesktop.systemd1.Timer",
         };
         Ok(!self.bus.property::<Vec<(String, u64, u64)>>(object, "TimersMonotonic").await?.is_empty())
-    }
-
-    async fn read_repetitions(&self, timer: BusObject<'_>) -> Result<Vec<TimerRepetition>, BusError> {
-        // Fields: the setting, its value, and a next time that is outdated while the timer's unit runs.
-        let calendars: Vec<(String, String, u64)> = self.bus.property(timer, "TimersCalendar").await?;
-        let spans: Vec<(String, u64, u64)> = self.bus.property(timer, "TimersMonotonic").await?;
-        let intervals = spans.into_iter().filter(|(setting, ..)| setting.starts_with("OnUnit"));
-        let intervals = intervals.map(|(setting, span_us, _)| {
-            let run = if setting.starts_with("OnUnitInactive") { MAX_UNTIMED_RUN } else { Duration::ZERO };
-            TimerRepetition::Interval(run + Duration::from_micros(span_us))
-        });
-        Ok(calendars
-            .into_iter()
-            .map(|(_, text, _)| TimerRepetition::Calendar(text))
-            .chain(intervals)
-            .collect())
     }
 
     async fn read_service(&self, service: BusObject<'_>, status: &mut UnitStatus) -> Result<(), BusError> {
@@ -232,4 +217,19 @@ impl DbusServiceManager {
             },
         ))
     }
+}
+
+pub(super) async fn read_repetitions(
+    bus: &Bus,
+    timer: BusObject<'_>,
+) -> Result<Vec<TimerRepetition>, BusError> {
+    // Fields: the setting, its value, and a next time that is outdated while the timer's unit runs.
+    let calendars: Vec<(String, String, u64)> = bus.property(timer, "TimersCalendar").await?;
+    let spans: Vec<(String, u64, u64)> = bus.property(timer, "TimersMonotonic").await?;
+    let intervals = spans.into_iter().filter(|(setting, ..)| setting.starts_with("OnUnit"));
+    let intervals = intervals.map(|(setting, span_us, _)| {
+        let run = if setting.starts_with("OnUnitInactive") { MAX_UNTIMED_RUN } else { Duration::ZERO };
+        TimerRepetition::Interval(run + Duration::from_micros(span_us))
+    });
+    Ok(calendars.into_iter().map(|(_, text, _)| TimerRepetition::Calendar(text)).chain(intervals).collect())
 }

@@ -6,15 +6,18 @@ use std::path::Path;
 
 use muster_base::ids::UnitName;
 use muster_base::util::collect::CollectMap;
+use muster_model::records::host::BootRemedy;
+use muster_model::records::host_containers::HostContainer;
 use muster_model::records::unit_event::describe_exit;
 
 use super::links::RUNTIME_UNIT_DIR;
+use super::on_demand::find_timer_runs;
 use super::refused_starts;
-use super::unit_rows::{ENABLED_UNITS_DIR, WORKING_UNIT_TYPES, list, object};
+use super::unit_rows::{ENABLED_UNITS_DIR, SERVICE_INTERFACE, WORKING_UNIT_TYPES, list, object};
 use crate::bus::{BusObject, MANAGER, SystemdUnitRow, UNIT_INTERFACE};
+use crate::containers::{ContainerReader, SCOPE_PATTERNS};
 use crate::{Bus, BusError, CLUSTER_DROP_IN_NAME, HostUnit, Startup, UnitStatus, transient};
 
-const SERVICE_INTERFACE: &str = "org.freedesktop.systemd1.Service";
 const MESSAGE_BUS: BusObject<'static> = BusObject {
     service: "org.freedesktop.DBus",
     path: "/org/freedesktop/DBus",
@@ -40,31 +43,53 @@ const LOGIN_HELPERS: [&str; 8] =
 const MAX_PROGRAM_NAME_BYTES: usize = 64;
 
 /// Returns the units that have failed or were refused their start, the services and their triggers that are not inactive, the
-/// logins that have left processes behind, and the units `names` in any state.
-pub async fn read(bus: &Bus, names: &BTreeSet<String>) -> Result<Vec<HostUnit>, BusError> {
+/// logins that have left processes behind, the host's containers, and the units `names` in any state.
+pub async fn read(
+    bus: &Bus,
+    containers: &ContainerReader,
+    names: &BTreeSet<String>,
+) -> Result<Vec<HostUnit>, BusError> {
     let mut rows = list_failed_and_active(bus).await?;
+    let mut units = Box::pin(containers.read(bus, &rows, names)).await?;
+    // The containers stand for their scopes.
+    rows.retain(|name, _| {
+        !SCOPE_PATTERNS
+            .iter()
+            .any(|it| name.starts_with(it.trim_end_matches("*.scope")) && name.ends_with(".scope"))
+    });
+    let mut timer_runs = find_timer_runs(bus, &rows).await?;
     let refused = refused_starts::find(bus, rows.values()).await?;
     let refused_names = BTreeSet::from_iter(refused.iter().map(|(name, ..)| name.clone()));
     rows.extend(refused.into_iter().filter(|(name, ..)| !is_ignored(name)).map(|row| (row.0.clone(), row)));
-    let missing = names.iter().filter(|name| !rows.contains_key(*name)).cloned().collect();
+    let missing = names
+        .iter()
+        .filter(|name| !rows.contains_key(*name) && HostContainer::of_unit(name).is_none())
+        .cloned()
+        .collect();
     rows.extend(list(bus, missing).await?.into_iter().map(|row| (row.0.clone(), row)));
     let activatable: BTreeSet<String> = bus.call(MESSAGE_BUS, "ListActivatableNames", &()).await?;
-    let mut units = Vec::new();
     for (name, row) in rows {
         let Some(unit) = name.parse().ok().filter(is_host_unit) else { continue };
         let is_refused = refused_names.contains(&name);
         let unit = read_unit(bus, unit, row, is_refused || names.contains(&name), &activatable).await?;
-        units.push(HostUnit { is_refused, ..unit });
+        let running_for = timer_runs.remove(unit.name());
+        units.push(HostUnit {
+            is_refused,
+            is_timer_run: running_for.is_some(),
+            timer: running_for.or(unit.timer),
+            ..unit
+        });
     }
     Ok(units)
 }
 
-/// Returns a value that changes when a service starts, stops or fails, or units are enabled or disabled. It costs far less
+/// Returns a value that changes when a service or container starts, stops or fails, or units are enabled or disabled. It costs far less
 /// than [`read`].
-pub async fn fingerprint(bus: &Bus) -> Result<String, BusError> {
+pub async fn fingerprint(bus: &Bus, containers: &ContainerReader) -> Result<String, BusError> {
     let reloaded_us: u64 = bus.property(MANAGER, "UnitsLoadTimestampMonotonic").await?;
     let rows = list_failed_and_active(bus).await?.into_values();
-    Ok(rows.fold(reloaded_us.to_string(), |text, (name, _, _, _, sub_state, ..)| text + &name + &sub_state))
+    let start = format!("{reloaded_us}{}", containers.fingerprint().await);
+    Ok(rows.fold(start, |text, (name, _, _, _, sub_state, ..)| text + &name + &sub_state))
 }
 
 /// Returns whether a change of this unit can never concern the host, by its name alone.
@@ -74,9 +99,10 @@ pub fn is_ignored(name: &str) -> bool {
     is_health_check || IGNORED_UNIT_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 
-async fn list_failed_and_active(bus: &Bus) -> Result<BTreeMap<String, SystemdUnitRow>, BusError> {
+pub(super) async fn list_failed_and_active(bus: &Bus) -> Result<BTreeMap<String, SystemdUnitRow>, BusError> {
     let mut rows: Vec<SystemdUnitRow> = bus.call(MANAGER, "ListUnitsFiltered", &vec!["failed"]).await?;
-    let patterns = Vec::from(WORKING_UNIT_TYPES.map(|suffix| format!("*.{suffix}")));
+    let mut patterns = Vec::from(WORKING_UNIT_TYPES.map(|suffix| format!("*.{suffix}")));
+    patterns.extend(SCOPE_PATTERNS.map(String::from));
     let filter = (vec!["active", "activating", "deactivating", "reloading"], patterns);
     rows.extend(bus.call::<_, Vec<SystemdUnitRow>>(MANAGER, "ListUnitsByPatterns", &filter).await?);
     // logind abandons the scope of a session that has ended, and systemd drops it with its last process.
@@ -110,6 +136,11 @@ async fn read_unit(
     }
     if WORKING_UNIT_TYPES.contains(&unit.name().suffix()) && unit.status.active.is_running() {
         unit.startup = read_startup(bus, &unit, row, activatable).await?;
+    }
+    if unit.startup == Startup::Manual
+        && bus.property::<String>(object(path, UNIT_INTERFACE), "UnitFileState").await? != "disabled"
+    {
+        unit.remedy = BootRemedy::AddWants;
     }
     if is_named || unit.failure().is_some() {
         let triggers = list(bus, bus.property(object(path, UNIT_INTERFACE), "TriggeredBy").await?).await?;
@@ -251,7 +282,7 @@ async fn is_connection(bus: &Bus, unit: &UnitName) -> Result<bool, BusError> {
 
 /// Returns whether the service starts at boot. Generators enable services at run time, as for Debian's PostgreSQL. A service
 /// that is not enabled itself, such as that of a Quadlet, starts if another unit pulls it in.
-pub(super) async fn is_enabled(bus: &Bus, path: &str) -> Result<bool, BusError> {
+pub(crate) async fn is_enabled(bus: &Bus, path: &str) -> Result<bool, BusError> {
     let unit = object(path, UNIT_INTERFACE);
     Ok(match bus.property::<String>(unit, "UnitFileState").await?.as_str() {
         "enabled" | "enabled-runtime" => true,

@@ -7,10 +7,11 @@ pub mod host_services;
 mod jobs;
 mod last_exits;
 mod links;
+pub mod on_demand;
 pub(super) mod path;
 mod refused_starts;
 pub(super) mod signals;
-mod unit_rows;
+pub(crate) mod unit_rows;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -36,6 +37,7 @@ use super::{
     Bus, BusError, HostUnit, JobQueuedCallback, JobResult, ServiceManager, ServiceNotifyState, Systemd,
     UNIT_CHANGE_CHANNEL_CAPACITY, UnitChange, UnitLookupResult, UnitStatus,
 };
+use crate::containers::ContainerReader;
 use aliases::UnitAliases;
 use jobs::JobTracker;
 use last_exits::LastExits;
@@ -45,6 +47,7 @@ use signals::{SystemdSignals, listen_for_signals};
 pub(super) struct DbusServiceManager {
     pub(super) bus: Bus,
     aliases: UnitAliases,
+    containers: ContainerReader,
     jobs: JobTracker,
     last_exits: LastExits,
     /// The D-Bus connection that receives systemd's signals. Jobs must be requested on this connection, or their results
@@ -81,6 +84,7 @@ pub async fn connect(bus: Bus) -> Result<Systemd, BusError> {
     Ok(Systemd::new(DbusServiceManager {
         bus,
         aliases,
+        containers: ContainerReader::default(),
         jobs,
         last_exits,
         subscribed_connection: subscribed,
@@ -478,7 +482,7 @@ impl ServiceManager for DbusServiceManager {
         &'a self,
         names: &'a BTreeSet<String>,
     ) -> BoxFuture<'a, Result<Vec<HostUnit>, BusError>> {
-        host_services::read(&self.bus, names).boxed()
+        host_services::read(&self.bus, &self.containers, names).boxed()
     }
 
     fn is_enabled<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Result<bool, BusError>> {

@@ -3,6 +3,7 @@
 use crate::bus::{BusObject, MANAGER, SYSTEMD_BUS_NAME, SystemdUnitRow};
 use crate::{Bus, BusError};
 
+pub(crate) const SERVICE_INTERFACE: &str = "org.freedesktop.systemd1.Service";
 /// Directory in which `systemctl enable` creates its links.
 pub(super) const ENABLED_UNITS_DIR: &str = "/etc/systemd/system";
 /// Types of the units that do a host's work, or start it.
@@ -10,11 +11,11 @@ pub(super) const WORKING_UNIT_TYPES: [&str; 4] = ["service", "socket", "timer", 
 
 /// Returns the rows of the units `names`, and loads those that are not loaded. Leaves out templates, for which systemd would
 /// refuse the whole call.
-pub(super) async fn list(bus: &Bus, mut names: Vec<String>) -> Result<Vec<SystemdUnitRow>, BusError> {
+pub(crate) async fn list(bus: &Bus, mut names: Vec<String>) -> Result<Vec<SystemdUnitRow>, BusError> {
     names.retain(|name| !name.contains("@."));
     if names.is_empty() { Ok(Vec::new()) } else { bus.call(MANAGER, "ListUnitsByNames", &names).await }
 }
 
-pub(super) fn object<'a>(path: &'a str, interface: &'a str) -> BusObject<'a> {
+pub(crate) fn object<'a>(path: &'a str, interface: &'a str) -> BusObject<'a> {
     BusObject { service: SYSTEMD_BUS_NAME, path, interface }
 }

@@ -117,7 +117,9 @@ fn shown_problems(change: &RecordChange, key: TimelineKey<'_>, record: &Value) -
         TimelineKey::Home(unit) if record["not_copied_from"].is_string() => {
             add(unit.into(), ["has moved without its data", "no longer misses its data"], "");
         }
-        TimelineKey::Reboot(id) if record["blocker_kind"] == "last-copy" => {
+        TimelineKey::Reboot(id)
+            if matches!(record["blocker_kind"].as_str(), Some("last-copy" | "lasting")) =>
+        {
             let subject = format!("the reboot of {}", change.hostname(id));
             add(subject, ["is blocked", "is no longer blocked"], str_or_empty(&record["waits_for"]));
         }

@@ -5,13 +5,15 @@
 //! succeeds, and `<!-- kill m3# -->` cuts a machine's power. Guides that share a lab clean up in hidden commands.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use super::{Action, JoinToken, Shell, differences, read_steps, reboot_hooks};
 use crate::common::TIMEOUT;
-use crate::common::lab::{Lab, REPORT_TIMEOUT, step, wait_for};
+use crate::common::lab::{Lab, REPORT_TIMEOUT, binary, step, wait_for};
 use crate::common::receiver::Receiver;
 use crate::patching::Repository;
+use crate::workstation::install_binary;
 
 /// Time after which a command counts as hung, or a query's result as final.
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(600);
@@ -35,6 +37,7 @@ const SERVICE_GUIDES: [&str; 12] = [
 const HOOKS_GUIDE: &str = "reboot-hooks";
 const MACHINE_GUIDES: [&str; 3] = ["production", "patch-and-reboot", "dead-machine"];
 const RESTORE_GUIDE: &str = "lost-cluster";
+const SINGLE_SERVER_GUIDE: &str = "one-server";
 
 fn is_query(command: &str) -> bool {
     let is_muster_query = [" status", " ls", " why ", " doctor"].iter().any(|word| command.contains(word));
@@ -92,7 +95,9 @@ fn follow_guides(lab: &Lab, names: &[&str]) {
 
 #[test]
 fn every_guide_is_followed_by_a_test() {
-    let mut followed = [&SERVICE_GUIDES[..], &MACHINE_GUIDES, &[HOOKS_GUIDE, RESTORE_GUIDE, "tour"]].concat();
+    let mut followed =
+        [&SERVICE_GUIDES[..], &MACHINE_GUIDES, &[HOOKS_GUIDE, RESTORE_GUIDE, SINGLE_SERVER_GUIDE, "tour"]]
+            .concat();
     followed.sort_unstable();
     let entries = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/contrib/doc/guides")).unwrap();
     let mut pages: Vec<_> =
@@ -123,6 +128,25 @@ fn long_guides_about_machines_work() {
     lab.machine(1).write("/root/backup.base64", &backup);
     lab.machine(1).ok(&["base64 -d /root/backup.base64 >/root/backup"]);
     follow_guides(&lab, &[RESTORE_GUIDE]);
+}
+
+#[test]
+#[ignore = "takes minutes; tests/run --long runs it"]
+fn long_the_guide_for_one_server_works() {
+    let lab = Lab::up_bare(1);
+    let (one, repository) = (lab.machine(1), Repository::serve(&lab, &["app"]));
+    let receiver = Receiver::start("10.77.0.1");
+    install_binary(one, Path::new(binary()));
+    one.ok(&["mv /usr/local/bin/muster /root/muster-linux-x86_64"]);
+    one.write("/etc/profile.d/topic.sh", &format!("URL={}", receiver.url("me")));
+    follow_guides(&lab, &[SINGLE_SERVER_GUIDE]);
+    one.ok(&["! $(cut -d ' ' -f 7- /etc/cron.d/nightly-dump)"]);
+    receiver.request("me", 1);
+    repository.publish(&["app", "2", "touch /run/reboot-required"]);
+    let boot = one.boot_id();
+    one.ok(&["muster patch start"]);
+    one.wait_until_booted(boot.as_deref());
+    wait_for("the rollout", STEP_TIMEOUT, || one.succeeds(&["muster patch status | grep 'done: 1 patched'"]));
 }
 
 /// Follows the guides that need a spare machine. Returns the cluster's daily backup in Base64.

@@ -25,6 +25,7 @@ use muster_setup::{MachineSetup, init, join, machine_id, require_root, resolver}
 use muster_trust::token::{ParsedJoinToken, TokenError};
 
 use super::install::offer_install_if_missing;
+use crate::commands::machine::monitor::report_host_problems;
 use crate::commands::unit::{DrainResult, drain};
 use crate::terminal::consent::Consent;
 use crate::terminal::say::print_progress;
@@ -70,6 +71,10 @@ impl Init {
         if self.machines.dns {
             print_progress(&resolver::enable(context.config())?);
         }
+        block_on(async {
+            report_host_problems(&init::local_root_client(&setup.directory)?).await;
+            Ok(())
+        })?;
         match context.output {
             Format::Json => jsonln!(new_token.to_json()),
             Format::Simple | Format::Extended => {
@@ -118,10 +123,14 @@ impl Join {
         require_root()?;
         let token = read_token(&self.token)?;
         let setup = prepare_machine(self.listen.as_deref())?;
-        let join::JoinOutcome { is_new, has_store } = block_on(async {
+        let join::JoinOutcome { is_new, has_store, is_read_replica } = block_on(async {
             Ok(join::join_cluster(&setup, &token, (self.dns || self.no_dns).then_some(self.dns)).await?)
         })?;
-        let role = if has_store { "a store member" } else { "a machine without a store node" };
+        let role = match (has_store, is_read_replica) {
+            (true, true) => "a read replica of the store",
+            (true, false) => "a store member",
+            (false, _) => "a machine without a store node",
+        };
         let outcome = if is_new {
             "has joined the cluster as"
         } else {

@@ -8,6 +8,7 @@ use muster_setup::remote::{
     Workstation,
 };
 
+use crate::commands::machine::monitor::print_host_problems;
 use crate::terminal::say::print_progress;
 use crate::terminal::table;
 use crate::{Context, Failure, Format};
@@ -91,7 +92,11 @@ impl RemoteArgs {
 
     fn print_outcome(&self, outcome: &RemoteOutcome, goal: &RemoteGoal) -> Result<(), Failure> {
         let row = |machine: &MachineOutcome| {
-            let store = if machine.store_member { "member" } else { "no" };
+            let store = match machine {
+                MachineOutcome { read_replica: true, .. } => "read replica",
+                MachineOutcome { store_member: true, .. } => "member",
+                _ => "no",
+            };
             vec![machine.hostname.clone(), machine.address.clone().unwrap_or_default(), store.into()]
         };
         out!(
@@ -101,6 +106,12 @@ impl RemoteArgs {
                 &Vec::from_iter(outcome.machines.iter().map(row))
             )
         );
+        if outcome.machines.iter().any(|machine| machine.read_replica) {
+            errln!(
+                "the read replica votes once a third machine joins; until then, the store is down whenever the first machine is"
+            );
+        }
+        print_host_problems(&outcome.host_problems);
         if *goal == RemoteGoal::Init && !self.dry_run {
             errln!("{}", super::BACKUP_NOTICE);
         }

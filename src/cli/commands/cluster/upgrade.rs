@@ -14,6 +14,7 @@ use muster_setup::remote::upgrade::{MachineUpgrade, TARGET_VERSION, Upgrade, Upg
 
 use super::remote::require_no_obstacles;
 use crate::commands::backup::back_up_cluster;
+use crate::commands::machine::monitor::report_host_problems;
 use crate::terminal::say::print_progress;
 use crate::terminal::table;
 use crate::{Context, Failure, Format};
@@ -81,7 +82,9 @@ impl Args {
             }
         }
         require_no_obstacles(&upgrade.obstacles)?;
-        result?;
+        if result?.is_some() {
+            runtime.block_on(report_host_problems(&client));
+        }
         require_all_reached(&upgrade.machines)
     }
 }

@@ -1,6 +1,6 @@
 //! `muster machine`.
 
-mod monitor;
+pub(super) mod monitor;
 mod remove;
 mod resources;
 mod set;

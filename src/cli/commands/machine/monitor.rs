@@ -21,11 +21,10 @@ use crate::{Failure, Format};
 const REPORT_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Make the failed units of all machines problems, without adopting them
+/// Choose which units and containers of the hosts count, and list those that have failed
 ///
-/// From then on `muster status` and the notifications report each unit of a host that has failed or keeps restarting, and
-/// each failed run of its timers. That includes machines that join later. Muster only reads the units' state. The command lists
-/// what has failed already.
+/// By default, `muster status` and the notifications report each unit or container of a host that has failed or keeps restarting,
+/// and each failed run of its timers. No reboot loses one that runs, or ends a run, unless it is ignored.
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "Without flags, the command switches monitoring on. --ignore and --unignore alone leave it on or off.\n\n\
@@ -38,7 +37,7 @@ pub(super) struct Args {
     /// Switch monitoring off; the ignored patterns stay
     #[arg(long)]
     off: bool,
-    /// Add patterns of units that are never a problem, such as 'fwupd*'; a timer stands for its service
+    /// Add patterns of units and containers that are never a problem and hold up no reboot, such as 'fwupd*'; a timer stands for its service
     #[arg(long, value_name = "PATTERN", value_delimiter = ',')]
     ignore: Vec<String>,
     /// Remove patterns that --ignore has added
@@ -60,7 +59,7 @@ pub(super) async fn run(client: &Client, args: Args, output: Format) -> Result<(
     if let Some(invalid) = view.snapshot.host_monitor.invalid(&()) {
         return Err(Failure::new(invalid));
     }
-    let settings = view.snapshot.host_monitor.valid(&()).cloned().unwrap_or_default();
+    let settings = view.snapshot.monitor_settings();
     let (mut problems, unreported) = (host_unit_problems(&view), unreported_machines(&view));
     sort_problems(&mut problems);
     if output == Format::Json {
@@ -99,6 +98,25 @@ pub(super) async fn run(client: &Client, args: Args, output: Format) -> Result<(
     Ok(())
 }
 
+/// Lists what has failed on the hosts, after a command that has succeeded in spite of that.
+pub(crate) async fn report_host_problems(client: &Client) {
+    match wait_for_reports(client).await {
+        Ok(view) => {
+            print_host_problems(&Vec::from_iter(host_unit_problems(&view).into_iter().map(|it| it.text)))
+        }
+        Err(failure) => {
+            errln!("muster: warning: cannot list the failed units of the hosts: {}", failure.message)
+        }
+    }
+}
+
+pub(crate) fn print_host_problems(texts: &[String]) {
+    if !texts.is_empty() {
+        errln!("`muster status` reports what has failed on the hosts:\n  {}", texts.join("\n  "));
+        errln!("Repair each, or run `muster machine monitor --ignore PATTERN`");
+    }
+}
+
 async fn wait_for_reports(client: &Client) -> Result<ClusterView, Failure> {
     let deadline = Instant::now() + REPORT_TIMEOUT;
     loop {
@@ -115,13 +133,14 @@ async fn wait_for_reports(client: &Client) -> Result<ClusterView, Failure> {
 
 /// Returns the machines that have not reported with the present settings, each with the reason.
 fn unreported_machines(view: &ClusterView) -> BTreeMap<MachineId, &'static str> {
-    let Some(settings) = view.snapshot.host_monitor.stored(&()).filter(|stored| stored.record.enabled) else {
+    if !view.snapshot.monitor_settings().enabled {
         return BTreeMap::new();
-    };
+    }
+    let index = view.snapshot.host_monitor.stored(&()).map_or(0, |stored| stored.index);
     let present = view.machines.iter().filter_map(|(id, info)| {
         let reason = match &info.host_units {
             _ if info.agent_stopped => "the agent is stopped",
-            Some(report) if report.settings_index == settings.index => return None,
+            Some(report) if report.settings_index == index => return None,
             _ => "the agent has not answered; see `journalctl -u muster-agent` there",
         };
         Some((id.clone(), reason))

@@ -21,7 +21,8 @@ pub(crate) struct RemoveMemberArgs {
 
 /// Change a member's peer URLs
 ///
-/// The other members use the new URLs from then on. Update the member's listen URLs and restart it.
+/// The other members use the new URLs from then on. Update the member's listen URLs and restart it. On a machine that
+/// `muster init` or `join` has set up, `update-address` does all of that.
 #[derive(clap::Args, Debug)]
 pub(crate) struct UpdateMemberArgs {
     /// Member ID or name

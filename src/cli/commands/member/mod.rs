@@ -1,6 +1,7 @@
 //! `muster member`: lists and changes the store's members.
 
 mod add;
+mod address;
 mod change;
 mod ls;
 mod restart;
@@ -37,6 +38,7 @@ enum MemberSubcommand {
     Remove(change::RemoveMemberArgs),
     /// Change a member's peer URLs
     Update(change::UpdateMemberArgs),
+    UpdateAddress(address::UpdateAddressArgs),
     /// Promote a read replica to a voter
     Promote(change::PromoteMemberArgs),
     /// Transfer leadership to another member
@@ -46,7 +48,9 @@ enum MemberSubcommand {
 
 pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
     let client = Client::new(&match args.verb {
-        MemberSubcommand::Ls | MemberSubcommand::Restart(_) => context.client_settings()?,
+        MemberSubcommand::Ls | MemberSubcommand::Restart(_) | MemberSubcommand::UpdateAddress(_) => {
+            context.client_settings()?
+        }
         _ => context.client_settings_for(RequiredAccess::Root)?,
     })?;
     let format = context.output;
@@ -56,6 +60,7 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             MemberSubcommand::Add(verb) => verb.run(&client, format).await,
             MemberSubcommand::Remove(verb) => verb.run(&client, format).await,
             MemberSubcommand::Update(verb) => verb.run(&client, format).await,
+            MemberSubcommand::UpdateAddress(verb) => verb.run(context).await,
             MemberSubcommand::Promote(verb) => verb.run(&client, format).await,
             MemberSubcommand::MoveLeader(verb) => verb.run(&client, format).await,
             MemberSubcommand::Restart(verb) => verb.run(client).await,

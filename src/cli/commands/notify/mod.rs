@@ -275,7 +275,7 @@ async fn check_patterns(client: &Client, patterns: &[String]) -> Vec<String> {
         view.snapshot.expectations.names().map(|name| ProblemSubject::Heartbeat(name.to_string()));
     let subjects = Vec::from_iter(units.cloned().map(ProblemSubject::Unit).chain(heartbeats));
     // With monitoring, a pattern may name any unit of any host.
-    let is_monitoring = view.snapshot.host_monitor.valid(&()).is_some_and(|settings| settings.enabled);
+    let is_monitoring = view.snapshot.monitor_settings().enabled;
     for pattern in patterns.iter().filter(|_| !is_monitoring) {
         if !subjects.iter().any(|subject| matches_units(subject, std::slice::from_ref(pattern))) {
             errln!("muster: warning: no unit or expected heartbeat matches {pattern}");

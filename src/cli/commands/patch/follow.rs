@@ -58,12 +58,10 @@ pub(super) async fn print_plan(records: &PatchRecords, number: u64, output: Form
     let (status, plan) = poll_until_at_rest(records, number, |_, _| Ok(())).await?;
     render::print_status(&status, output)?;
     let has_failed_sources = status.machines.iter().any(|row| !row.failed_sources.is_empty());
-    match (plan.stop, plan.waves.is_empty() && plan.kept_back.is_empty()) {
+    match (&plan.stop, plan.waves.is_empty() && plan.kept_back.is_empty()) {
         (Some(_), _) => Err(Failure::new("")),
         (None, false) => Err(Failure::with_code(UPDATES_FOUND_EXIT_STATUS, "")),
-        (None, true) if !plan.excluded.is_empty() => {
-            Err(Failure::new("the skipped machines may have updates"))
-        }
+        (None, true) if plan.skips_machines() => Err(Failure::new("the skipped machines may have updates")),
         (None, true) if plan.order.options.updates.is_all() && has_failed_sources => {
             Err(Failure::new("the sources that cannot be read may have updates"))
         }
@@ -106,5 +104,15 @@ pub(super) async fn watch_rollout(records: &PatchRecords, output: Format) -> Res
         err!("{}", render::format_failures(&status, &rollout));
         return Err(Failure::with_code(STOPPED_EXIT_STATUS, ""));
     }
-    if rollout.stage == RolloutStage::Cancelled { Err(Failure::new("")) } else { Ok(()) }
+    match rollout.stage {
+        RolloutStage::Cancelled => Err(Failure::new("")),
+        _ if rollout.skips_machines() || !rollout.kept_back.is_empty() => {
+            let command = render::command_line(records.group.as_str(), "status");
+            Err(Failure::with_code(
+                UPDATES_FOUND_EXIT_STATUS,
+                format!("not all machines are up to date; see `{command}`"),
+            ))
+        }
+        _ => Ok(()),
+    }
 }

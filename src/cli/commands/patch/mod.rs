@@ -10,6 +10,7 @@ use clap::Subcommand;
 use jiff::tz::TimeZone;
 use serde_json::json;
 
+use muster_base::ids::MachineId;
 use muster_base::util::collect::CollectMap;
 use muster_client::Client;
 use muster_cluster::MachineLookup;
@@ -20,8 +21,10 @@ use muster_model::records::patch::RolloutOptions;
 use muster_model::records::patch::{DesiredRolloutState, UpdateKind};
 use muster_model::time::calendar::CalendarSpec;
 use muster_ops::patch::{
-    PatchChange, PatchError, RolloutOverrides, change_rollout, replace_schedule, set_schedule,
+    PatchChange, PatchError, RolloutOverrides, change_rollout, replace_schedule, select_in_group,
+    set_schedule,
 };
+use muster_ops::reboot::RebootLosses;
 use muster_reboot::lock::RebootLock;
 use muster_status::patch::PatchStatus;
 
@@ -49,18 +52,13 @@ enum PatchSubcommand {
     /// Download the updates on all machines, and show the packages and waves; installs nothing
     ///
     /// Exit status: 0 no updates, 1 error or unknown because machines were skipped, 2 updates exist, even if they are kept back.
-    Plan(RolloutArgs),
-    /// Start a rollout
-    Start {
+    Plan {
         #[command(flatten)]
         options: RolloutArgs,
-        /// Install exactly what this plan has shown, by default with its options
-        #[arg(long, value_name = "NUMBER")]
-        if_plan: Option<u64>,
-        /// Show progress until the rollout ends or stops, like `watch`
-        #[arg(long)]
-        wait: bool,
+        #[command(flatten)]
+        selection: SelectionArgs,
     },
+    Start(StartArgs),
     /// Start a rollout at regular times
     Schedule {
         /// systemd calendar expression, such as "Tue 03:00", in this machine's time zone unless it names one
@@ -69,7 +67,7 @@ enum PatchSubcommand {
         #[command(flatten)]
         options: RolloutArgs,
         /// Remove the schedule; with --security, the one for security updates
-        #[arg(long, conflicts_with_all = ["calendar", "waves", "soak", "canary", "remove_old_kernels", "ignore_outdated"])]
+        #[arg(long, conflicts_with_all = ["calendar", "waves", "soak", "canary", "remove_old_kernels", "allow_removals", "ignore_outdated"])]
         remove: bool,
         #[command(flatten)]
         consent: Consent,
@@ -79,7 +77,7 @@ enum PatchSubcommand {
     History(history::Args),
     /// Show progress until the rollout ends or stops
     ///
-    /// Exit status: 0 done, 1 cancelled, 2 stopped. Waits while the store is unavailable.
+    /// Exit status: 0 done, 1 cancelled, 2 stopped, or done with updates kept back or machines skipped. Waits while the store is unavailable.
     Watch,
     /// Begin no further installation or reboot until `resume`
     Pause,
@@ -91,6 +89,43 @@ enum PatchSubcommand {
     },
     /// End the rollout; running installations finish
     Cancel,
+}
+
+/// Start a rollout
+#[derive(clap::Args, Debug)]
+struct StartArgs {
+    #[command(flatten)]
+    options: RolloutArgs,
+    #[command(flatten)]
+    selection: SelectionArgs,
+    /// Install exactly what this plan has shown, by default with its options
+    #[arg(long, value_name = "NUMBER", conflicts_with_all = ["machines", "on"])]
+    if_plan: Option<u64>,
+    /// Show progress until the rollout ends or stops, like `watch`
+    #[arg(long)]
+    wait: bool,
+    #[command(flatten)]
+    consent: Consent,
+}
+
+#[derive(clap::Args, Debug)]
+struct SelectionArgs {
+    /// Patch only this machine: host name, machine-id, or a prefix of either; repeatable
+    #[arg(short, long = "machine", value_name = "MACHINE", value_delimiter = ',')]
+    machines: Vec<String>,
+    /// Patch only the machines with this metadata; repeatable, all pairs must match
+    #[arg(long, value_name = "KEY=VALUE")]
+    on: Vec<String>,
+}
+
+impl SelectionArgs {
+    async fn apply(&self, options: RolloutArgs, records: &PatchRecords) -> Result<RolloutOverrides, Failure> {
+        let mut overrides = RolloutOverrides::from(options);
+        if !(self.machines.is_empty() && self.on.is_empty()) {
+            overrides.machines = Some(select_in_group(records, &self.machines, &self.on).await?);
+        }
+        Ok(overrides)
+    }
 }
 
 #[derive(clap::Args, Debug)]
@@ -110,6 +145,9 @@ struct RolloutArgs {
     /// Remove the kernels that apt considers unused; dnf does so by itself
     #[arg(long)]
     remove_old_kernels: bool,
+    /// Also install updates that must remove a package, as Proxmox needs; `plan` shows the removals
+    #[arg(long)]
+    allow_removals: bool,
     /// Leave out machines with nothing to install, even if the updates of another installer await a reboot
     #[arg(long)]
     ignore_outdated: bool,
@@ -127,7 +165,9 @@ impl From<RolloutArgs> for RolloutOverrides {
             soak: args.soak,
             canary: args.canary.into_iter().collect_map(),
             remove_old_kernels: args.remove_old_kernels,
+            allows_removals: args.allow_removals,
             ignores_outdated: args.ignore_outdated,
+            ..Self::default()
         }
     }
 }
@@ -153,26 +193,20 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             PatchSubcommand::History(args) => {
                 Box::pin(history::run(args, &client, &settings, has_group.then_some(&group), context)).await
             }
-            PatchSubcommand::Plan(options) => {
-                let order =
-                    change_rollout(records, &PatchChange::Plan(options.into())).await.map_err(to_failure)?;
+            PatchSubcommand::Plan { options, selection } => {
+                let change = PatchChange::Plan(selection.apply(options, records).await?);
+                let order = change_rollout(records, &change).await.map_err(to_failure)?;
                 follow::print_plan(records, order.number, output).await
             }
-            PatchSubcommand::Start { options, if_plan, wait } => {
-                apply_and_print(records, PatchChange::Start(options.into(), if_plan), "started", output)
-                    .await?;
-                warn_of_obstacles(&client, &group, RequestedWork::Patching).await;
-                if wait {
-                    return follow::watch_rollout(records, output).await;
-                }
-                errln!("Next: {}", render::command_line(group.as_str(), "watch"));
-                Ok(())
-            }
+            PatchSubcommand::Start(args) => Box::pin(start(records, args, output)).await,
             PatchSubcommand::Schedule { calendar, options, consent, .. } => {
                 let is_set = calendar.is_some();
                 change_schedule(records, calendar, options.into(), consent, output).await?;
                 if is_set {
-                    warn_of_obstacles(&client, &group, RequestedWork::Patching).await;
+                    warn_of_obstacles(&client, &group, RequestedWork::Patching(None)).await;
+                    for loss in RebootLosses::read(&client, &group, |_| true).await?.descriptions {
+                        errln!("muster: warning: {loss}. Until then, the schedule passes it over");
+                    }
                 }
                 Ok(())
             }
@@ -194,6 +228,27 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
             }
         }
     })
+}
+
+async fn start(records: &PatchRecords, args: StartArgs, output: Format) -> Result<(), Failure> {
+    let PatchRecords { client, group } = records;
+    let mut overrides = args.selection.apply(args.options, records).await?;
+    let plan = records.read_rollout().await?.order.filter(|order| Some(order.number) == args.if_plan);
+    let machines = overrides.machines.clone().map(Vec::from_iter);
+    let is_selected = |id: &MachineId| {
+        machines.as_ref().is_none_or(|it| it.contains(id))
+            && plan.as_ref().is_none_or(|it| !it.skip.contains(id))
+    };
+    let losses = RebootLosses::read(client, group, is_selected).await?;
+    args.consent.confirm(losses.questions())?;
+    overrides.accepted_losses = losses.by_machine.into_values().flatten().collect();
+    apply_and_print(records, PatchChange::Start(overrides, args.if_plan), "started", output).await?;
+    warn_of_obstacles(client, group, RequestedWork::Patching(machines.as_deref())).await;
+    if args.wait {
+        return follow::watch_rollout(records, output).await;
+    }
+    errln!("Next: {}", render::command_line(group.as_str(), "watch"));
+    Ok(())
 }
 
 async fn apply_and_print(

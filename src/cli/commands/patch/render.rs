@@ -6,7 +6,7 @@ use serde_json::json;
 
 use muster_base::clock::wall_time;
 use muster_model::RecordTime;
-use muster_model::records::patch::{PatchSchedule, RolloutOptions, RolloutProgress};
+use muster_model::records::patch::{PatchSchedule, REMOVED_VERSION, RolloutOptions, RolloutProgress};
 use muster_model::records::reboot::group_flag;
 use muster_status::patch::{PatchMachineRow, PatchStatus};
 
@@ -64,10 +64,13 @@ pub(super) fn print_status(status: &PatchStatus, output: Format) -> Result<(), F
     if !status.packages.is_empty() {
         // A package has a row for each platform.
         let (security, other): (Vec<_>, Vec<_>) =
-            status.packages.iter().partition(|package| package.is_security);
+            status.packages.iter().filter(|it| it.version != REMOVED_VERSION).partition(|it| it.is_security);
         let [security, other] =
             [security, other].map(|rows| BTreeSet::from_iter(rows.iter().map(|package| &package.name)).len());
         outln!("Updates: {security} security, {other} other");
+    }
+    if !rollout.order.options.allow_removals && status.machines.iter().any(|row| !row.kept_back.is_empty()) {
+        outln!("An update that must remove a package needs --allow-removals");
     }
     let mut remarks: BTreeMap<&String, Vec<&str>> = BTreeMap::new();
     for row in &status.machines {
@@ -119,9 +122,10 @@ pub(super) fn format_options(options: &RolloutOptions) -> String {
     let canary: String =
         options.canary.iter().map(|(key, value)| format!(", canary {key}={value}")).collect();
     let kernels = if options.remove_old_kernels { ", removing old kernels" } else { "" };
+    let removals = if options.allow_removals { ", allowing removals" } else { "" };
     let kind = if options.updates.is_all() { "" } else { "security updates, " };
     format!(
-        "{kind}waves {}, soak {}{canary}{kernels}",
+        "{kind}waves {}, soak {}{canary}{kernels}{removals}",
         waves.join(","),
         humantime::format_duration(options.soak())
     )

@@ -1,11 +1,12 @@
 //! `muster reboot request` and `cancel`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use muster_client::Client;
-use muster_model::records::reboot::RebootGroup;
+use muster_model::records::reboot::{RebootGroup, RebootRequest};
 use muster_ops::reboot::{
-    RebootCancellation, cancel_request, manual_request, patch_rollout_refusal, plan_cancellation,
+    RebootCancellation, RebootLosses, cancel_request, manual_request, patch_rollout_refusal,
+    plan_cancellation,
 };
 use muster_reboot::overview::{MachineRebootStatus, RebootGroupStatus};
 use muster_reboot::records::RebootRecords;
@@ -14,6 +15,7 @@ use super::SelectedMachines;
 use super::follow::GroupRebootWatcher;
 use super::retry::{MAX_ACCESS_DENIED_ERRORS, with_retries};
 use crate::terminal::blockers::{RequestedWork, warn_of_obstacles};
+use crate::terminal::consent::Consent;
 use crate::{Failure, Format};
 
 /// Request reboots; each machine reboots once it holds the lock.
@@ -37,6 +39,9 @@ pub(super) struct Args {
     /// Show progress until all machines have rebooted and are healthy; status 1 if a request is cancelled
     #[arg(long)]
     wait: bool,
+
+    #[command(flatten)]
+    consent: Consent,
 }
 
 /// Cancel requests; works until logind is asked to reboot.
@@ -71,11 +76,14 @@ pub(super) async fn request_reboots(
     // Check first, because the reboot may end this command.
     let machines = &Vec::from_iter(selected.machines.iter().cloned());
     warn_of_obstacles(&client, &group, RequestedWork::Reboots { machines, ignores_windows: args.now }).await;
-    let request = manual_request(args.reason, args.now);
+    let losses = RebootLosses::read(&client, &group, |id| machines.contains(id)).await?;
+    args.consent.confirm(losses.questions())?;
+    let request = manual_request(args.reason, args.now, BTreeSet::new());
     let reboot_watch =
         if args.wait { Some(GroupRebootWatcher::start(&client, &group, output).await?) } else { None };
     let mut request_indexes = BTreeMap::new();
     for id in &selected.machines {
+        let request = RebootRequest { accepted_losses: losses.of_machine(id), ..request.clone() };
         request_indexes.insert(id.clone(), records.put_request(id, &request).await?);
         match output {
             Format::Json => jsonln!(serde_json::json!({"machine": id, "requested": request})),

@@ -23,7 +23,7 @@ pub use order::{
 pub use progress::{
     MissedUpdates, PENDING_UPDATES, PatchExclusion, RolloutProgress, RolloutStage, RolloutStop,
 };
-pub use report::{FrozenPackages, MachinePatchState, PatchFailure, PatchReport};
+pub use report::{FrozenPackages, MachinePatchState, PatchFailure, PatchReport, REMOVED_VERSION};
 
 pub const PATCH_DIR: &str = "/muster/patch";
 

@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use muster_base::ids::MachineId;
+use muster_base::ids::{MachineId, UnitName};
 
 use crate::RecordTime;
 use crate::records::budget::MaxUnavailable;
@@ -48,6 +48,8 @@ pub struct RolloutOptions {
     pub canary: BTreeMap<String, String>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub remove_old_kernels: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allow_removals: bool,
     /// Waves are added to `waves` until each service has had its canary. Earlier releases did not store this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub adds_waves: bool,
@@ -65,6 +67,7 @@ impl Default for RolloutOptions {
             soak_seconds: 60 * 60,
             canary: BTreeMap::new(),
             remove_old_kernels: false,
+            allow_removals: false,
             adds_waves: true,
             reboots_outdated: true,
         }
@@ -107,6 +110,12 @@ pub struct RolloutOrder {
     /// The schedule has started the rollout.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub scheduled: bool,
+    /// The operator has selected some machines, and `skip` has the others.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_partial: bool,
+    /// The hosts' services that the operator has agreed to lose.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub accepted_losses: BTreeSet<UnitName>,
 }
 
 impl RolloutOrder {
@@ -119,6 +128,8 @@ impl RolloutOrder {
             skip: BTreeSet::new(),
             options,
             scheduled: false,
+            is_partial: false,
+            accepted_losses: BTreeSet::new(),
         }
     }
 }

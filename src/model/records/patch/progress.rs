@@ -32,7 +32,8 @@ pub enum RolloutStage {
 #[serde(tag = "cause", rename_all = "kebab-case")]
 pub enum PatchExclusion {
     Absent,
-    /// No driver has frozen the machine's updates. Its report has the reason, if a driver has run.
+    /// No driver has frozen the machine's updates, or the machine must not install them. Its report has the reason, if a driver
+    /// has run.
     NoDriver,
     Unresponsive,
     Operator,
@@ -97,10 +98,13 @@ pub struct RolloutProgress {
     /// them, until a rollout of all updates that an operator has started or resumed is done.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub stopped_versions: BTreeSet<String>,
+    /// The rollout before this one has left updates held back.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub follows_hold: bool,
     /// Later rollouts inherit each machine here until it is up to date.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missed: Vec<MissedUpdates>,
-    /// Machines whose package manager keeps updates back.
+    /// Machines whose package manager keeps updates back, or holds a security fix.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub kept_back: BTreeSet<MachineId>,
 }
@@ -129,6 +133,7 @@ impl RolloutProgress {
             kept_back: BTreeSet::new(),
             unresolved_stop,
             stopped_versions,
+            follows_hold: earlier.is_some_and(Self::holds_updates_back),
         }
     }
 
@@ -154,6 +159,7 @@ impl RolloutProgress {
     fn is_approved(&self) -> bool {
         self.stage == RolloutStage::Done
             && self.order.options.updates.is_all()
+            && !self.order.is_partial
             && !self.holds_stopped_versions()
             && (!self.order.scheduled || self.order.attempt > 0)
     }
@@ -165,11 +171,26 @@ impl RolloutProgress {
             .any(|it| matches!(it, PatchExclusion::Held { expected, .. } if expected.is_empty()))
     }
 
+    /// Returns whether a schedule holds back [`Self::stopped_versions`]. Only a complete freeze can show that this has ended.
+    pub fn holds_updates_back(&self) -> bool {
+        let is_undecided = self.is_plan()
+            || self.order.is_partial
+            || self.stage == RolloutStage::Freezing && self.order.scheduled;
+        let has_open_stop = !self.is_active() && self.open_stop().is_some();
+        self.holds_stopped_versions()
+            || !self.stopped_versions.is_empty() && (has_open_stop || is_undecided && self.follows_hold)
+    }
+
+    /// Returns whether a machine is left out although the operator has not said so.
+    pub fn skips_machines(&self) -> bool {
+        self.excluded.values().any(|cause| *cause != PatchExclusion::Operator)
+    }
+
     /// Returns [`Self::unresolved_stop`], unless this rollout has got past it.
     pub fn open_stop(&self) -> Option<&String> {
-        self.unresolved_stop
-            .as_ref()
-            .filter(|_| self.stage != RolloutStage::Done || self.holds_stopped_versions())
+        self.unresolved_stop.as_ref().filter(|_| {
+            self.stage != RolloutStage::Done || self.order.is_partial || self.holds_stopped_versions()
+        })
     }
 
     pub fn is_plan(&self) -> bool {
@@ -255,7 +276,11 @@ impl RolloutProgress {
                 format!(
                     "is done: {} patched, {} skipped or held{kept_back}",
                     self.admitted().count(),
-                    self.excluded.len()
+                    self.excluded.len().saturating_sub(if self.order.is_partial {
+                        self.order.skip.len()
+                    } else {
+                        0
+                    })
                 )
             }
             _ if self.order.desired == DesiredRolloutState::Paused => "is paused".into(),

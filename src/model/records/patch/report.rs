@@ -50,6 +50,8 @@ pub struct PatchReport {
     pub security_packages: BTreeSet<String>,
     /// Packages whose update the package manager cannot install. Those that the operator holds are not listed.
     pub kept_back: BTreeSet<String>,
+    /// Packages that the operator holds, although they have a security fix.
+    pub held_fixes: BTreeSet<String>,
     /// Release and architecture.
     pub platform: String,
     pub is_store_member: bool,
@@ -67,8 +69,6 @@ pub struct PatchReport {
     pub services: BTreeSet<String>,
     /// The host's services that ran just before the installation. The enabled ones must run afterwards.
     pub services_before: BTreeSet<String>,
-    /// Services that were not enabled, and have not come back after the installation or its reboot.
-    pub lost_services: BTreeSet<String>,
     /// Services that systemd had often restarted before the installation, or before that of an unfinished earlier rollout.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restarting_before: Option<BTreeSet<String>>,
@@ -85,10 +85,12 @@ pub struct PatchReport {
     pub broken_units: BTreeSet<String>,
     /// The driver's remarks on the freeze and the installation.
     pub notes: Vec<String>,
-    /// Why the driver cannot patch this machine.
+    /// Why the rollout must pass this machine over.
     pub unsupported: Option<String>,
     /// The order's option when the machine last began to freeze or install.
     pub remove_old_kernels: bool,
+    /// The order's option at the freeze.
+    pub allow_removals: bool,
     /// Whether later waves rely on this machine's installation.
     pub is_canary: bool,
     /// Human-readable reason why the soak time does not count at present.
@@ -129,6 +131,7 @@ impl PatchReport {
                 .clone()
                 .filter(|_| is_unfinished || self.has_gone_wrong()),
             remove_old_kernels: order.options.remove_old_kernels,
+            allow_removals: order.options.allow_removals,
             reboot_owed_in: owed_in.clone().filter(|owed_in| is_unfinished && owed_in == boot_id),
             suspect_units,
             broken_units,
@@ -172,8 +175,15 @@ impl PatchReport {
     }
 
     pub fn describe_kept_back(&self) -> Option<String> {
-        let names = Vec::from_iter(self.kept_back.iter().map(String::as_str)).join(" ");
-        (!names.is_empty()).then(|| format!("the package manager keeps back {names}"))
+        let causes = [
+            ("the package manager keeps back", &self.kept_back),
+            ("a hold keeps back the security fixes of", &self.held_fixes),
+        ];
+        let texts =
+            Vec::from_iter(causes.iter().filter(|(_, names)| !names.is_empty()).map(|(cause, names)| {
+                format!("{cause} {}", Vec::from_iter(names.iter().map(String::as_str)).join(" "))
+            }));
+        (!texts.is_empty()).then(|| texts.join("; "))
     }
 
     /// Returns the end of a sentence about an interrupted installation.
@@ -181,6 +191,9 @@ impl PatchReport {
         self.repair.as_ref().map(|command| format!("; run `{command}` there")).unwrap_or_default()
     }
 }
+
+/// Stands in [`FrozenPackages`] for the version of a package that the updates remove.
+pub const REMOVED_VERSION: &str = "(removed)";
 
 /// `packages/ID`: the version of each package that a machine would install, by name.
 pub type FrozenPackages = BTreeMap<String, String>;

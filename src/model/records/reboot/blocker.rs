@@ -9,6 +9,8 @@ pub enum BlockerKind {
     Budget,
     /// The machine has the last serving copy of a service whose other copies are broken.
     LastCopy,
+    /// Only an operator can end the wait, because the reboot would lose a service or the store.
+    Lasting,
     #[serde(other)]
     Other,
 }

@@ -130,6 +130,9 @@ pub struct RebootRecord {
     /// Services of the host that ran after the drain and the hooks, although nothing starts them at boot.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub unenabled_services: BTreeSet<UnitName>,
+    /// Services and containers of the host that ran after the drain and the hooks, and must run after the reboot.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub host_services: BTreeSet<UnitName>,
     /// Whether the machine failed to become healthy in time. No other machine in the group reboots until this one
     /// recovers.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -198,6 +201,7 @@ impl RebootRecord {
             leaves_discovery: false,
             interrupted_units: BTreeSet::new(),
             unenabled_services: BTreeSet::new(),
+            host_services: BTreeSet::new(),
             health_timed_out: false,
             checks_passed: false,
             pre_hooks_started: false,
@@ -306,6 +310,9 @@ pub struct RebootRequest {
     /// The machine installs a patch rollout's updates after its drain, and reboots only if they need it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub patch: bool,
+    /// The host's services that the user has agreed to lose.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub accepted_losses: BTreeSet<UnitName>,
 }
 
 bounded_records!(RebootRequest);
