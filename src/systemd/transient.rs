@@ -90,7 +90,8 @@ pub async fn running_units(bus: &Bus, purposes: &[&str]) -> Result<Vec<String>, 
     Ok(running.map(|(name, ..)| name).collect())
 }
 
-/// Returns systemd's `SystemState` as if Muster's transient units did not exist. A failed health check leaves its unit
+/// Returns systemd's `SystemState` as if the transient units of Muster and of podman's health checks did not exist.
+/// A failed health check leaves its unit
 /// failed until the result has been read, which makes the system `degraded` for a moment.
 pub async fn system_state_without_commands(bus: &Bus) -> Result<String, BusError> {
     let state = bus.system_state().await?;
@@ -98,7 +99,13 @@ pub async fn system_state_without_commands(bus: &Bus) -> Result<String, BusError
         return Ok(state);
     }
     let failed: Vec<SystemdUnitRow> = bus.call(MANAGER, "ListUnitsFiltered", &vec!["failed"]).await?;
-    Ok(if failed.iter().all(|(name, ..)| name.starts_with(UNIT_PREFIX)) { "running".into() } else { state })
+    let is_command = |name: &str| name.starts_with(UNIT_PREFIX) || is_podman_health_check(name);
+    Ok(if failed.iter().all(|(name, ..)| is_command(name)) { "running".into() } else { state })
+}
+
+/// podman names the unit of each health check after its container's id.
+pub(crate) fn is_podman_health_check(unit: &str) -> bool {
+    unit.get(..64).is_some_and(|id| id.bytes().all(|byte| byte.is_ascii_hexdigit()))
 }
 
 async fn run_and_unref_unit(

@@ -172,12 +172,16 @@ impl HostFindings {
         for step in first().flat_map(|it| self.remedies.get(it).copied().unwrap_or_default().commands(it)) {
             commands.extend((!commands.contains(&step)).then_some(step));
         }
+        let volatile = first().filter(|unit| self.remedies.get(*unit) == Some(&BootRemedy::Recreate));
+        let mut steps =
+            Vec::from_iter(volatile.map(|unit| format!("create {} again without --rm", short_name(unit))));
+        steps.extend((!commands.is_empty()).then(|| format!("run `{}`", commands.join(" && "))));
         (!labels.is_empty()).then(|| {
             format!(
-                "a reboot would lose {}; run `{}` there, or `muster machine monitor --ignore {}`",
+                "a reboot would lose {}; {} there, or `muster machine monitor --ignore {}`",
                 abridged_list(labels.iter().map(String::as_str)),
-                commands.join(" && "),
-                shell_word(&Vec::from_iter(first().map(short_name)).join(","))
+                steps.join(" and "),
+                Vec::from_iter(first().map(|unit| shell_word(short_name(unit)))).join(",")
             )
         })
     }
@@ -191,6 +195,10 @@ pub enum BootRemedy {
     AddWants,
     /// The container lacks a restart policy that holds at boot.
     SetPolicy,
+    /// As [`Self::SetPolicy`], but podman before 5.1 cannot change the policy of a container.
+    AddUnit,
+    /// The container is deleted when it stops, and no command can change that.
+    Recreate,
     /// For a container, this enables its engine's service.
     #[default]
     #[serde(other)]
@@ -203,6 +211,15 @@ impl BootRemedy {
         match (HostContainer::of_unit(unit.as_str()), self) {
             (None, Self::AddWants) => vec![format!("systemctl add-wants multi-user.target {name}")],
             (None, _) => vec![format!("systemctl enable {name}")],
+            (Some(_), Self::Recreate) => Vec::new(),
+            (Some(container), Self::AddUnit) => {
+                let unit = shell_word(&format!("container-{}.service", container.name));
+                let generate = container.command("generate systemd --name");
+                vec![
+                    format!("{generate} >/etc/systemd/system/{unit}"),
+                    format!("systemctl enable --now {unit}"),
+                ]
+            }
             (Some(container), _) => {
                 let policy = (self == Self::SetPolicy).then(|| container.command("update --restart=always"));
                 policy

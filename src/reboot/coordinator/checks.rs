@@ -143,11 +143,12 @@ impl<H: RebootHost> RebootCoordinator<H> {
         if let Some(inhibitor) = self.describe_inhibitors().await? {
             return Ok(Err((inhibitor.into(), retry_delay)));
         }
-        if let Some(loss) = Box::pin(self.check_for_loss(request)).await? {
-            return Ok(Err((loss, REPAIR_CHECK_INTERVAL)));
-        }
         if let Some(job) = Box::pin(self.describe_awaited_job(reboot)).await? {
             return Ok(Err((job.into(), retry_delay)));
+        }
+        // A job may run a container of its own.
+        if let Some(loss) = Box::pin(self.check_for_loss(request)).await? {
+            return Ok(Err((loss, REPAIR_CHECK_INTERVAL)));
         }
         if request.is_none()
             && let Some(reason) = self.describe_unfinished_update().await?

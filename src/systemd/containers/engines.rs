@@ -22,22 +22,25 @@ const MAX_ANSWER_BYTES: usize = 32 << 20;
 
 /// podman runs as a transient service, because it cannot work in a sandbox.
 pub(super) async fn inspect_podman(bus: &Bus) -> Result<Vec<Inspection>, String> {
-    const SCRIPT: &str = r#"command -v podman >/dev/null || exit 0; ids=$(podman ps --all --quiet) || exit
+    const SCRIPT: &str = r#"command -v podman >/dev/null || { echo false; exit; }; ids=$(podman ps --all --quiet) || exit
+        if podman update --help 2>&1 | grep -q -e --restart; then echo false; else echo true; fi
         echo "$ids" | xargs -r podman container inspect"#;
     let command =
         TransientCommand::new("containers", ["/bin/sh", "-c", SCRIPT].map(String::from).into(), TIMEOUT);
     let run = |command| async move { transient::run(bus, &command).await };
     match transient::capture_output(command, MAX_ANSWER_BYTES as u64, run).await? {
-        (TransientUnitOutcome::Exited(0), output) => {
-            // xargs runs podman several times for a long list, and not at all for an empty one.
-            let lists = serde_json::Deserializer::from_slice(&output).into_iter::<Vec<Inspection>>();
-            lists
-                .collect::<Result<Vec<_>, _>>()
-                .map(|lists| lists.concat())
-                .map_err(|error| error.to_string())
-        }
+        (TransientUnitOutcome::Exited(0), output) => parse_podman(&output).map_err(|error| error.to_string()),
         (outcome, _) => Err(format!("podman {outcome}")),
     }
+}
+
+fn parse_podman(output: &[u8]) -> serde_json::Result<Vec<Inspection>> {
+    let mut values = serde_json::Deserializer::from_slice(output);
+    let has_fixed_policies = bool::deserialize(&mut values)?;
+    // xargs runs podman several times for a long list, and not at all for an empty one.
+    let mut containers = values.into_iter::<Vec<Inspection>>().collect::<Result<Vec<_>, _>>()?.concat();
+    containers.iter_mut().for_each(|container| container.has_fixed_policy = has_fixed_policies);
+    Ok(containers)
 }
 
 #[derive(Deserialize)]

@@ -20,6 +20,7 @@ const STOP_STATUSES: [i32; 2] = [137, 143];
 #[serde(default, rename_all = "PascalCase")]
 pub(super) struct Inspection {
     name: String,
+    created: String,
     state: State,
     restart_count: u32,
     config: Config,
@@ -28,6 +29,9 @@ pub(super) struct Inspection {
     /// Only podman has this.
     #[serde(rename = "OCIConfigPath")]
     pub oci_config_path: Option<PathBuf>,
+    /// podman before 5.1 cannot change a restart policy.
+    #[serde(skip)]
+    pub has_fixed_policy: bool,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -57,6 +61,7 @@ struct Health {
 struct Config {
     labels: Option<BTreeMap<String, String>>,
     attach_stdout: bool,
+    cmd: Option<Vec<String>>,
     /// Only podman has this.
     create_command: Option<Vec<String>>,
 }
@@ -86,6 +91,7 @@ pub(super) struct BootFacts {
 
 /// The `ExecStart=` and `WorkingDirectory=` of a service.
 pub(super) struct ServiceCommand {
+    pub unit: String,
     pub line: String,
     pub directory: String,
 }
@@ -139,23 +145,37 @@ impl Inspection {
             None => word.strip_prefix('-').is_some_and(|flags| flags.contains('d')),
         };
         let is_attached = match &self.config.create_command {
-            Some(words) => words.iter().any(|word| word == "run") && !words.iter().any(is_detach),
+            Some(words) => {
+                let own =
+                    self.config.cmd.as_ref().and_then(|cmd| words.strip_suffix(&cmd[..])).unwrap_or(words);
+                own.iter().any(|word| word == "run") && !own.iter().any(is_detach)
+            }
             // Compose marks all its containers as attached.
             None => self.config.attach_stdout && self.label("com.docker.compose.oneoff") != Some("False"),
         };
         is_attached && matches!(self.policy(), "" | "no")
     }
 
-    /// Returns whether a service starts the container, by its name or by its Compose file.
-    pub(super) fn is_run_by(&self, engine: ContainerEngine, command: &ServiceCommand) -> bool {
-        let mut words = command.line.split([' ', '=', '"', '\'', ';']);
+    /// Returns whether a service's command runs or starts the container by its name.
+    pub(super) fn is_named_by(&self, engine: ContainerEngine, command: &ServiceCommand) -> bool {
+        command.line.split([';', '&', '|']).any(|step| {
+            let words = Vec::from_iter(step.split([' ', '=', '"', '\'']).filter(|word| !word.is_empty()));
+            let mut operands = words.iter().skip_while(|word| **word != "start").skip(1);
+            step.contains(engine.program())
+                && match words.contains(&"run") {
+                    true => words.array_windows().any(|pair| *pair == ["--name", self.name()]),
+                    false => operands.any(|word| *word == self.name()),
+                }
+        })
+    }
+
+    /// Returns whether a service's command starts the container's Compose project.
+    pub(super) fn is_composed_by(&self, command: &ServiceCommand) -> bool {
         let project = self.label("com.docker.compose.project.working_dir").map(Path::new);
         let is_in_project = |path: &str| project.is_some_and(|project| Path::new(path).starts_with(project));
-        let is_composed = command.line.contains("compose")
-            && (is_in_project(command.directory.trim_start_matches('!')) || words.clone().any(is_in_project));
-        let starts_one = words.clone().any(|word| matches!(word, "run" | "start"));
-        command.line.contains(engine.program())
-            && (is_composed || starts_one && words.any(|word| word == self.name()))
+        command.line.contains("compose")
+            && (is_in_project(command.directory.trim_start_matches('!'))
+                || command.line.split([' ', '=', '"', '\'', ';']).any(is_in_project))
     }
 
     /// Says how a container has ended in this boot, unless a user has stopped it or it has finished its work.
@@ -181,12 +201,14 @@ impl Inspection {
 
     fn startup(&self, engine: ContainerEngine, boot: &BootFacts) -> Startup {
         let started_us = microseconds(&self.state.started_at);
-        // Without a policy, only a unit or a script can have started it so early.
+        // Without a policy, only a unit or a script can have started it so early. One that has also created it, as cloud-init
+        // does, may never run again.
         let has_started_with_boot = !BOOT_POLICIES.contains(&self.policy())
+            && microseconds(&self.created) < boot.started_us
             && started_us > boot.started_us
             && (boot.finished_us == 0 || started_us < boot.finished_us);
-        if self.host_config.auto_remove && self.is_foreground() {
-            Startup::Transient
+        if self.host_config.auto_remove {
+            if self.is_foreground() { Startup::Transient } else { Startup::Manual }
         } else if boot.is_engine_enabled && self.has_boot_policy(engine, boot) || has_started_with_boot {
             Startup::Automatic
         } else {
@@ -218,14 +240,19 @@ impl Inspection {
             since_us: started_us.max(microseconds(&self.state.finished_at)),
             ..UnitStatus::not_found(HostContainer { engine, name }.unit()?)
         };
-        let has_policy = self.has_boot_policy(engine, boot);
+        let remedy = match () {
+            _ if self.host_config.auto_remove => BootRemedy::Recreate,
+            _ if self.has_boot_policy(engine, boot) => BootRemedy::Enable,
+            _ if self.has_fixed_policy => BootRemedy::AddUnit,
+            _ => BootRemedy::SetPolicy,
+        };
         Some(HostUnit {
             startup: if self.is_running() || is_restarting {
                 self.startup(engine, boot)
             } else {
                 Startup::Incidental
             },
-            remedy: if has_policy { BootRemedy::Enable } else { BootRemedy::SetPolicy },
+            remedy,
             has_started: started_us > boot.started_us,
             // A container without a policy may have finished its work.
             is_missing: active == "inactive"
@@ -258,12 +285,12 @@ mod tests {
     /// The fields of `ContainerInspect` in the Docker Engine API, with `changes` at JSON pointers.
     fn container(changes: &[(&str, Value)]) -> Inspection {
         let mut answer = json!({
-            "Name": "/web", "RestartCount": 0,
+            "Name": "/web", "RestartCount": 0, "Created": "2026-12-01T00:00:00Z",
             "State": {
                 "Status": "running", "OOMKilled": false, "ExitCode": 0, "Error": "", "Health": null, "StoppedByUser": false,
                 "StartedAt": "2027-01-02T10:00:00.123456789Z", "FinishedAt": "0001-01-01T00:00:00Z",
             },
-            "Config": {"AttachStdout": false, "Labels": null, "CreateCommand": null},
+            "Config": {"AttachStdout": false, "Labels": null, "CreateCommand": null, "Cmd": null},
             "HostConfig": {"AutoRemove": false, "RestartPolicy": {"Name": "no", "MaximumRetryCount": 0}},
         });
         changes.iter().for_each(|(pointer, value)| *answer.pointer_mut(pointer).unwrap() = value.clone());
@@ -306,8 +333,16 @@ mod tests {
         let startup = |changes: &[_]| container(changes).to_unit(Docker, &boot(true, "")).unwrap().startup;
         let removed = ("/HostConfig/AutoRemove", json!(true));
         assert_eq!(startup(&[removed.clone(), ("/Config/AttachStdout", json!(true))]), Startup::Transient);
-        assert_eq!(startup(&[removed]), Startup::Manual);
-        assert_eq!(startup(&[("/State/StartedAt", json!("2027-01-01T01:00:30+01:00"))]), Startup::Automatic);
+        assert_eq!(startup(&[removed.clone(), policy("always")]), Startup::Manual);
+        let dump =
+            ("/Config/CreateCommand", json!(["podman", "run", "--rm", "postgres", "pg_dump", "-d", "shop"]));
+        assert_eq!(
+            startup(&[removed, dump, ("/Config/Cmd", json!(["pg_dump", "-d", "shop"]))]),
+            Startup::Transient
+        );
+        let early = ("/State/StartedAt", json!("2027-01-01T01:00:30+01:00"));
+        assert_eq!(startup(std::slice::from_ref(&early)), Startup::Automatic);
+        assert_eq!(startup(&[early, ("/Created", json!("2027-01-01T00:00:29Z"))]), Startup::Manual);
     }
 
     #[test]
@@ -365,11 +400,14 @@ mod tests {
             ("docker compose up -d", "/srv/shop", true),
             ("docker-compose -f /srv/shop/compose.yml up", "", true),
             ("docker compose up", "/srv/shop2", false),
+            ("docker run --name app --env DB_HOST=web --network web app start web", "", false),
+            ("sh -c docker start db; docker logs web", "", false),
             ("docker logs -f web", "", false),
             ("docker run --name web2 nginx", "", false),
         ] {
-            let command = ServiceCommand { line: line.into(), directory: directory.into() };
-            assert_eq!(web.is_run_by(Docker, &command), expected, "{line}");
+            let command =
+                ServiceCommand { unit: String::new(), line: line.into(), directory: directory.into() };
+            assert_eq!(web.is_named_by(Docker, &command) || web.is_composed_by(&command), expected, "{line}");
         }
     }
 }

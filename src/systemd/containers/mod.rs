@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use muster_model::records::host_containers::{ContainerEngine, HostContainer};
 
 use crate::bus::{MANAGER, SystemdUnitRow};
-use crate::systemd1::host_services::is_enabled;
+use crate::systemd1::host_services::{is_enabled, is_host_unit};
 use crate::systemd1::unit_rows::{SERVICE_INTERFACE, list, object};
 use crate::{Bus, BusError, HostUnit, Startup, UnitStatus};
 #[cfg(feature = "test-hooks")]
@@ -159,22 +159,27 @@ async fn judge(
     if answer.containers.is_empty() {
         return Ok(units);
     }
-    let (facts, mut commands) = (read_boot_facts(bus, engine).await?, None);
+    let (facts, commands) = (read_boot_facts(bus, engine).await?, read_commands(bus, rows).await?);
     for container in &answer.containers {
-        let Some(unit) = container.to_unit(engine, &facts) else { continue };
-        let is_labelled = container.systemd_unit().is_some_and(|owner| rows.contains_key(owner));
-        if is_labelled || unit.status.active.is_inactive() && !names.contains(unit.name().as_str()) {
-            continue;
-        }
-        if unit.startup == Startup::Manual || unit.container_fault.is_some() {
-            if commands.is_none() {
-                commands = Some(read_commands(bus, rows).await?);
-            }
-            if commands.iter().flatten().any(|command| container.is_run_by(engine, command)) {
+        let Some(mut unit) = container.to_unit(engine, &facts) else { continue };
+        let find = |is_owner: &dyn Fn(&ServiceCommand) -> bool| {
+            rows.get(&commands.iter().find(|it| is_owner(it))?.unit)
+        };
+        let composer = find(&|command| container.is_composed_by(command));
+        let labelled = container.systemd_unit().and_then(|owner| rows.get(owner));
+        let owner = composer.or(labelled).or_else(|| find(&|command| container.is_named_by(engine, command)));
+        if let Some((name, _, _, _, sub_state, ..)) = owner {
+            // A oneshot service or Compose outlives the container, and so cannot stand for it.
+            let ends_with_container = sub_state != "exited" && composer.is_none();
+            if ends_with_container || !name.parse().is_ok_and(|name| is_host_unit(&name)) {
                 continue;
+            } else if unit.startup == Startup::Manual {
+                unit.startup = Startup::Automatic;
             }
         }
-        units.push(unit);
+        if !unit.status.active.is_inactive() || names.contains(unit.name().as_str()) {
+            units.push(unit);
+        }
     }
     Ok(units)
 }
@@ -205,12 +210,12 @@ async fn read_arguments(bus: &Bus, service_path: &str) -> Result<Vec<String>, Bu
 /// Returns what the services run, also those of the cluster.
 async fn read_commands(bus: &Bus, rows: &Rows) -> Result<Vec<ServiceCommand>, BusError> {
     let mut commands = Vec::new();
-    for (.., path, _, _, _) in rows.values().filter(|row| row.0.ends_with(".service")) {
+    for (unit, .., path, _, _, _) in rows.values().filter(|row| row.0.ends_with(".service")) {
         let line = read_arguments(bus, path.as_str()).await?.join(" ");
         if ContainerEngine::ALL.iter().any(|engine| line.contains(engine.program())) {
             let directory =
                 bus.property(object(path.as_str(), SERVICE_INTERFACE), "WorkingDirectory").await?;
-            commands.push(ServiceCommand { line, directory });
+            commands.push(ServiceCommand { unit: unit.clone(), line, directory });
         }
     }
     Ok(commands)

@@ -94,9 +94,8 @@ pub async fn fingerprint(bus: &Bus, containers: &ContainerReader) -> Result<Stri
 
 /// Returns whether a change of this unit can never concern the host, by its name alone.
 pub fn is_ignored(name: &str) -> bool {
-    // podman names the unit of each health check after its container's id.
-    let is_health_check = name.get(..64).is_some_and(|id| id.bytes().all(|byte| byte.is_ascii_hexdigit()));
-    is_health_check || IGNORED_UNIT_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+    transient::is_podman_health_check(name)
+        || IGNORED_UNIT_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 
 pub(super) async fn list_failed_and_active(bus: &Bus) -> Result<BTreeMap<String, SystemdUnitRow>, BusError> {
@@ -112,7 +111,7 @@ pub(super) async fn list_failed_and_active(bus: &Bus) -> Result<BTreeMap<String,
 }
 
 /// The agent adds its drop-in to every cluster unit. A socket's instances have that of their template.
-fn is_host_unit(unit: &UnitName) -> bool {
+pub(crate) fn is_host_unit(unit: &UnitName) -> bool {
     let drop_in = |name: &UnitName| format!("{RUNTIME_UNIT_DIR}/{name}.d/{CLUSTER_DROP_IN_NAME}");
     !unit.template().iter().chain([unit]).any(|name| Path::new(&drop_in(name)).exists())
 }

@@ -43,6 +43,7 @@ use jobs::JobTracker;
 use last_exits::LastExits;
 use links::RUNTIME_UNIT_DIR;
 use signals::{SystemdSignals, listen_for_signals};
+pub use unit_rows::active_units;
 
 pub(super) struct DbusServiceManager {
     pub(super) bus: Bus,
@@ -100,19 +101,6 @@ pub async fn version(bus: &Bus) -> Result<u32, BusError> {
     // Such as `252.39-1~deb12u2`, or `v257`.
     let digits = text.trim_start_matches('v').split(|digit: char| !digit.is_ascii_digit()).next();
     Ok(digits.and_then(|digits| digits.parse().ok()).unwrap_or_default())
-}
-
-/// Returns the names in `units` that are active. The names must be valid and may be aliases.
-///
-/// # Errors
-/// The bus or systemd cannot be reached.
-pub async fn active_units(bus: &Bus, units: &[&str]) -> Result<BTreeSet<String>, BusError> {
-    let rows: Vec<SystemdUnitRow> = bus.call(MANAGER, "ListUnitsByNames", &units).await?;
-    let active = units
-        .iter()
-        .zip(rows)
-        .filter(|(_, (_, _, _, state, ..))| ActiveState::from(state.as_str()).is_running());
-    Ok(active.map(|(name, _)| name.to_string()).collect())
 }
 
 /// Returns whether `unit` is being stopped in order to start it again.

@@ -42,15 +42,10 @@ pub(super) async fn find_timer_runs(
         };
         let service = object(row.6.as_str(), SERVICE_INTERFACE);
         // A timer may also start a daemon, some time after the boot.
-        let is_job = match bus.property::<String>(service, "Type").await?.as_str() {
-            "oneshot" => true,
-            "simple" | "exec" | "idle" => {
-                !read_repetitions(bus, timer_object).await?.is_empty()
-                    && bus.property::<String>(service, "Restart").await? != "always"
-                    && !is_enabled(bus, row.6.as_str()).await?
-            }
-            _ => false,
-        };
+        let is_job = bus.property::<String>(service, "Type").await? == "oneshot"
+            || !read_repetitions(bus, timer_object).await?.is_empty()
+                && bus.property::<String>(service, "Restart").await? != "always"
+                && !is_enabled(bus, row.6.as_str()).await?;
         runs.extend(name.parse().ok().zip(timer.parse().ok()).filter(|_| is_job));
     }
     Ok(runs)

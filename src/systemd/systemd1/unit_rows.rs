@@ -1,5 +1,9 @@
 //! The D-Bus calls that the readers of the host's units share.
 
+use std::collections::BTreeSet;
+
+use muster_model::ActiveState;
+
 use crate::bus::{BusObject, MANAGER, SYSTEMD_BUS_NAME, SystemdUnitRow};
 use crate::{Bus, BusError};
 
@@ -18,4 +22,17 @@ pub(crate) async fn list(bus: &Bus, mut names: Vec<String>) -> Result<Vec<System
 
 pub(crate) fn object<'a>(path: &'a str, interface: &'a str) -> BusObject<'a> {
     BusObject { service: SYSTEMD_BUS_NAME, path, interface }
+}
+
+/// Returns the names in `units` that are active. The names must be valid and may be aliases.
+///
+/// # Errors
+/// The bus or systemd cannot be reached.
+pub async fn active_units(bus: &Bus, units: &[&str]) -> Result<BTreeSet<String>, BusError> {
+    let rows: Vec<SystemdUnitRow> = bus.call(MANAGER, "ListUnitsByNames", &units).await?;
+    let active = units
+        .iter()
+        .zip(rows)
+        .filter(|(_, (_, _, _, state, ..))| ActiveState::from(state.as_str()).is_running());
+    Ok(active.map(|(name, _)| name.to_string()).collect())
 }
