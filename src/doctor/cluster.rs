@@ -20,6 +20,7 @@ use muster_model::REBOOT_DIR;
 use muster_model::journal::{JournalQuery, JournalSelector, STORE_TOPIC};
 use muster_model::records::patch::PATCH_DIR;
 use muster_model::records::reboot::{RebootGroup, RebootdInfo, parse_group_from_key, parse_rebootd_info_key};
+use muster_setup::address::{UPDATE_ADDRESS_COMMAND, describe_lost_address};
 use muster_status::members::describe_address_change;
 use muster_status::problems::{Problem, abridge, reboot_request_command_line};
 use muster_status::report::fetch;
@@ -38,9 +39,8 @@ const MAX_PROBED_AGENTS: usize = 64;
 const MAX_CLOCK_SKEW_SECONDS: i64 = 5;
 
 pub(super) async fn check_cluster(source: &impl SettingsSource) -> Vec<Finding> {
-    if let Some(old) = muster_setup::address::lost_member_address() {
-        let message = format!("this machine no longer has the address {old} of its store member");
-        return vec![Finding::failed(NETWORK_CHECK_NAME, message, "muster member update-address")];
+    if let Some(loss) = describe_lost_address() {
+        return vec![Finding::failed(NETWORK_CHECK_NAME, loss, UPDATE_ADDRESS_COMMAND)];
     }
     // Connect with the machine's certificate, which grants all reads needed here; the `root` user has a certificate only
     // on store members. Invalid settings were already reported by the configuration check.

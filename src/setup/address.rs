@@ -15,16 +15,18 @@ use muster_model::records::store_nodes::{STORE_NODES_KEY, StoreNodes};
 use crate::services::{LocalServices, STORE_UNIT};
 use crate::{MachineSetup, SetupError, failed, parse_urls, usage};
 
+pub const UPDATE_ADDRESS_COMMAND: &str = "muster member update-address";
+
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Returns the address of this machine's store member, if the machine no longer has it.
-pub fn lost_member_address() -> Option<IpAddr> {
+/// Says so if this machine no longer has the address of its store member. [`UPDATE_ADDRESS_COMMAND`] mends that.
+pub fn describe_lost_address() -> Option<String> {
     let host = member_host(&EnrollmentDir::system().ok()?).ok()??;
     let address: IpAddr = host.trim_matches(['[', ']']).parse().ok()?;
     let is_lost = UdpSocket::bind((address, 0))
         .is_err_and(|error| error.kind() == std::io::ErrorKind::AddrNotAvailable);
-    is_lost.then_some(address)
+    is_lost.then(|| format!("this machine no longer has the address {address} of its store member"))
 }
 
 /// Changes the configuration and the member list to `setup.advertised_host`, and restarts Muster's services. Returns the
@@ -45,7 +47,7 @@ pub async fn update_address(setup: &MachineSetup, known: &ClientSettings) -> Res
         while let Err(error) = register_peer_url(&client, &setup.host.id, &setup.host.hostname, &url).await {
             if Instant::now() >= deadline {
                 return Err(failed(format!(
-                    "cannot change the member list: {error}; run the same command again when the store has its quorum"
+                    "cannot change the member list: {error}; run the same command again when the store has its quorum, or name a running member with --endpoints"
                 )));
             }
             sleep(RETRY_DELAY).await;

@@ -62,6 +62,7 @@ fn long_what_ran_before_a_rollout_runs_after_it() {
     step!(containers_without_a_way_back_keep_their_machines_up(&lab, &repository));
     step!(a_rollout_brings_everything_back(&lab));
     step!(crashed_and_unhealthy_containers_are_problems(&lab));
+    step!(a_service_hides_only_the_container_that_it_ends_with(&lab));
     step!(a_broken_service_behind_a_socket_stops_the_rollout(&lab, &repository));
 }
 
@@ -104,6 +105,29 @@ fn crashed_and_unhealthy_containers_are_problems(lab: &Lab) {
     wait_until_printed(lab, "status", "Healthy");
 }
 
+fn a_service_hides_only_the_container_that_it_ends_with(lab: &Lab) {
+    let (one, options) = (lab.machine(1), "--init --network none localhost/web:1");
+    let client = format!(
+        "[Service]\nExecStart=podman run --rm --name client --env HOST=store {options} sleep infinity"
+    );
+    write_unit(&one, "client.service", &format!("{client}\n{INSTALL}"));
+    let starter = "[Service]\nType=oneshot\nRemainAfterExit=yes\nExecStart=podman start wiki";
+    write_unit(&one, "wiki.service", &format!("{starter}\n{INSTALL}"));
+    let script = format!(
+        "podman create --name wiki {options} sh -c 'until rm /go; do sleep 1; done 2>&-; exit 3'; systemctl enable --now client wiki
+         podman run -d --name store {options} sleep infinity"
+    );
+    sh(&one, &script);
+    wait_until_printed(lab, "reboot plan", "after a reboot: container store\n");
+    sh(&one, "podman exec wiki touch /go || true");
+    wait_until_printed(lab, "status", "container wiki has failed on m1: exit status 3");
+    sh(
+        &one,
+        "systemctl disable wiki client; podman rm --force store wiki client; systemctl stop wiki client; systemctl reset-failed",
+    );
+    wait_until_printed(lab, "status", "Healthy");
+}
+
 fn a_broken_service_behind_a_socket_stops_the_rollout(lab: &Lab, repository: &Repository) {
     repository.publish(&[
         "app",
@@ -122,7 +146,7 @@ fn long_reboots_stop_at_the_first_copy_that_cannot_start_again() {
     let unit =
         "[Service]\nExecStart=sleep infinity\n[X-Fleet]\nGlobal=true\n[X-Muster]\nWaitFor=key:/app/ready";
     lab.machine(1).write("/root/app.service", unit);
-    sh(&lab.machine(1), "muster role grant machine --read --path /app/ready");
+    sh(&lab.machine(1), "muster role grant machine --read --path '/app/ready*'");
     sh(
         &lab.machine(1),
         "muster kv set /app/ready yes; muster unit start /root/app.service; muster kv rm /app/ready",
@@ -138,27 +162,30 @@ fn long_reboots_stop_at_the_first_copy_that_cannot_start_again() {
     assert_prints(&lab, "kv set /app/ready yes", 0, &[]);
     assert_prints(&lab, "reboot watch", 0, &[]);
     assert_eq!(count_reboots(&lab, &before), 3);
-    step!(a_member_moves_to_its_new_address(&lab));
 }
 
-fn a_member_moves_to_its_new_address(lab: &Lab) {
-    let (two, boot) = (lab.machine(2), lab.machine(2).boot_id());
+#[test]
+#[ignore = "takes minutes; tests/run --long runs it"]
+fn long_the_first_member_moves_to_its_new_address() {
+    let lab = &Lab::up(3);
+    let (one, boot) = (lab.machine(1), lab.machine(1).boot_id());
+    wait_for("the other members", TIMEOUT, || one.succeeds(&["grep 10.77.0.13 /etc/muster/muster.toml"]));
     sh(
-        &two,
-        "sed -i s/10.77.0.12/10.77.0.22/ /etc/systemd/network/*.network; systemd-run --on-active=1 systemctl reboot",
+        &one,
+        "sed -i s/10.77.0.11/10.77.0.21/ /etc/systemd/neonerk/*.neonerk; systemd-run --on-active=1 systemctl reboot",
     );
-    two.wait_until_booted(boot.as_deref());
-    wait_until_printed(lab, "status", "its address has changed from 10.77.0.12 to 10.77.0.22");
-    for machine in [lab.machine(1), two] {
+    one.wait_until_booted(boot.as_deref());
+    wait_until_printed(lab, "status", "its address has changed from 10.77.0.11 to 10.77.0.21");
+    for machine in [lab.machine(2), one] {
         let findings = sh(&machine, "! muster doctor");
         assert!(
             findings.contains("muster member update-address") && !findings.contains("firewall"),
             "{findings}"
         );
     }
-    assert!(sh(&two, "muster member update-address").contains("from 10.77.0.12 to 10.77.0.22"));
+    assert!(sh(&one, "muster member update-address").contains("from 10.77.0.11 to 10.77.0.21"));
     wait_until_printed(lab, "status", "Healthy");
-    assert_prints(lab, "kv get /muster/certificates/members", 0, &["10.77.0.22"]);
+    assert_prints(lab, "kv get /muster/certificates/members", 0, &["10.77.0.21"]);
 }
 
 #[test]

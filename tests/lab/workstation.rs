@@ -376,7 +376,7 @@ fn an_upgrade_of_the_released_binary_continues_after_a_kill_at_each_step() {
     let before = processes();
     let calls = r#"while sleep 0.1; do curl -fsm 5 "$(muster heartbeat ls web -o env | cut -d'"' -f2 | xargs shuf -n1 -e)" || date '+FAILED at %T.%N'; echo; done >/root/calls 2>&1"#;
     client.write("/root/call", calls);
-    // The agent saves the members that have joined once a minute. Until then, commands on m1 depend on its own member.
+    // The released agent saves the members that have joined once a minute. Until then, commands on m1 depend on its own member.
     wait_for("m1 to know the other members", TIMEOUT, || {
         client.succeeds(&["muster config show client | grep -F 10.77.0.13"])
     });

@@ -3,24 +3,32 @@
 
 use std::time::Duration;
 
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use url::Url;
 
 use muster_base::util::error_chain::format_error_chain;
 use muster_client::{Client, MemberInfo};
 use muster_enrollment::{EnrollmentDir, EnrollmentError, EnrollmentFile, update_endpoints};
+use muster_model::records::store_nodes::STORE_NODES_KEY;
+use muster_model::records::token::DEFAULT_STORE_MEMBER_COUNT;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
+/// Interval for one [`POLL_INTERVAL`] after a machine has been admitted as one of the first members.
+const JOIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Keeps the store endpoints in this machine's generated configuration file up to date, until `stop` is cancelled. Does
 /// not change a file that was written manually or that belongs to another cluster. `configured` lists the endpoints with
 /// which the agent started.
 pub async fn track_members(client: Client, configured: Vec<Url>, stop: CancellationToken) {
     let directory = EnrollmentDir::system().ok();
-    let mut is_own_config = false;
+    let (mut is_own_config, mut is_small, mut joins_until) = (false, false, Instant::now());
+    let mut admissions = client.watch(STORE_NODES_KEY, false, None);
     loop {
         // Keep the endpoints while the store is unreachable.
         if let (Ok(members), Some(directory)) = (client.refresh_endpoints().await, &directory) {
+            is_small =
+                members.iter().filter(|it| !it.client_urls.is_empty()).count() < DEFAULT_STORE_MEMBER_COUNT;
             match save_endpoints(directory, &configured, &members, &mut is_own_config) {
                 Ok(true) => {
                     tracing::info!(
@@ -37,8 +45,13 @@ pub async fn track_members(client: Client, configured: Vec<Url>, stop: Cancellat
                 }
             }
         }
-        if stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_none() {
-            return;
+        let interval =
+            if is_small && Instant::now() < joins_until { JOIN_POLL_INTERVAL } else { POLL_INTERVAL };
+        // Until it knows another member, the first machine cannot do without its own.
+        tokio::select! {
+            () = stop.cancelled() => return,
+            () = sleep(interval) => {}
+            Ok(_) = admissions.next(), if is_small && is_own_config => joins_until = Instant::now() + POLL_INTERVAL,
         }
     }
 }

@@ -14,7 +14,7 @@ use muster_config::{ClientFragment, ClientSettings, ClientTls, StoreFragment, St
 use muster_daemon::dashboard::DashboardHandler;
 use muster_daemon::logging;
 use muster_dashboard::{Dashboard, DashboardOptions};
-use muster_setup::address::lost_member_address;
+use muster_setup::address::{UPDATE_ADDRESS_COMMAND, describe_lost_address};
 use muster_setup::store_node::{refuse_non_member_machine, refuse_root_on_service_data_dir};
 use muster_store::{self as store, ClientLimits, NodeRuntimes, StoreNodeError};
 use muster_systemd::{notify, watchdog};
@@ -143,9 +143,8 @@ fn node_failure(error: StoreNodeError) -> Failure {
         StoreNodeError::Removed { .. } => Failure::with_code(MEMBER_REMOVED_EXIT_STATUS, error),
         error if error.is_data_dir_mismatch() => Failure::with_code(WRONG_DATA_DIR_EXIT_STATUS, error),
         StoreNodeError::Listen { ref cause, .. } => {
-            let advice = lost_member_address().map(|old| {
-                format!("; this machine no longer has the address {old}: run `muster member update-address`")
-            });
+            let advice =
+                describe_lost_address().map(|loss| format!("; {loss}: run `{UPDATE_ADDRESS_COMMAND}`"));
             listen_failure("muster-store", cause.kind(), format!("{error}{}", advice.unwrap_or_default()))
         }
         error => Failure::new(error),

@@ -10,6 +10,7 @@ use muster_base::clock::wall_time;
 use muster_client::Client;
 use muster_config::{RebootdFragment, RebootdSettings};
 use muster_model::records::reboot::RebootGroup;
+use muster_setup::address::{UPDATE_ADDRESS_COMMAND, describe_lost_address};
 use muster_status::problems::summarize;
 use muster_status::report::health::{OverallHealth, assess_health};
 use muster_status::report::{StatusReport, fetch, live};
@@ -61,6 +62,9 @@ pub(crate) fn run(args: Args, context: &Context) -> Result<(), Failure> {
                         json!({ "health": health, "problems": [error], "problem_details": report.problems(wall_time()) })
                     );
                 }
+                let advice =
+                    describe_lost_address().map(|loss| format!("\n{loss}; run `{UPDATE_ADDRESS_COMMAND}`"));
+                let error = format!("{error}{}", advice.unwrap_or_default());
                 return Err(Failure {
                     fault: report.fault,
                     ..Failure::with_code(health.exit_status(), error)

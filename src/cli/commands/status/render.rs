@@ -239,9 +239,7 @@ fn render_members(reports: &[MemberReport], now: Timestamp, options: RenderOptio
     let mut text = StatusTable { title: "Members", columns, rows, full_listing_command: "muster member ls" }
         .render(options)?;
     if reports.len() == 2 {
-        text.push_str(
-            "  A store with two members may lose its quorum if one is unreachable; add a third member\n",
-        );
+        text.push_str("  A store with two members is down whenever a voter is; add a third member\n");
     }
     if reports.iter().all(|member| !member.healthy) {
         text.push_str("  If most members are lost for good, `muster help members` has the recovery\n");
