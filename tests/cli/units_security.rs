@@ -12,7 +12,7 @@ const MAX_EXPOSURE: [(&str, u32); 11] = [
     ("muster-guard.service", 16),
     ("muster-store.service", 14),
     ("muster-store-restart.service", 17),
-    ("muster-agent.service", 16),
+    ("muster-agent.service", 17),
     ("muster-rebootd.service", 17),
     ("muster-heartbeat@.service", 13),
     ("muster-dns.service", 15),

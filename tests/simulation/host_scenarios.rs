@@ -27,6 +27,11 @@ fn set_failed(number: usize, units: &[&str]) {
     with(|world| world.disconnect_bus(number));
 }
 
+fn reboot_record(number: usize) -> String {
+    let key = format!("/muster/reboot/default/holders/m{number}");
+    with(|world| world.store.text(&key).map(String::from)).expect("a reboot")
+}
+
 /// Returns the ids of the problems, once the machines have had time to report.
 async fn problem_ids() -> Vec<String> {
     wait(10).await;
@@ -84,11 +89,7 @@ fn a_plain_reboot_stops_at_the_first_machine_whose_service_does_not_return() {
         packages(2, |host| host.is_service_down = true);
         run(Reboot(3)).await;
         wait(120).await;
-        let problems = read_problems().await;
-        assert!(
-            problems.iter().any(|it| it.text.contains("host.service ran before the reboot")),
-            "{problems:?}"
-        );
+        assert!(reboot_record(2).contains("host.service ran before the reboot"), "{}", reboot_record(2));
         assert_eq!(reboots(), [0, 0, 1, 0]);
         packages(2, |host| host.is_service_down = false);
         wait(120).await;
@@ -102,7 +103,7 @@ fn a_reboot_that_would_lose_a_service_waits_until_that_is_ignored() {
         (0..4).for_each(start_by_hand);
         run(Reboot(3)).await;
         wait(60).await;
-        assert_eq!((reboots(), problem_ids().await.len()), ([0; 4], 1));
+        assert_eq!((reboots(), reboot_record(3).contains(r#""blocker_kind":"lasting""#)), ([0; 4], true));
         run(Write(HOST_MONITOR_KEY, r#"{"enabled":false,"ignore":["man*"]}"#.into())).await;
         wait(60).await;
         assert_eq!(reboots(), [0, 0, 0, 1]);

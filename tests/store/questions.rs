@@ -39,6 +39,8 @@ const TABLE: &[Row] = &[
     ("unit adopt", "-m m1 cron", None, "Drop the earlier --budget"),
     ("machine remove", "--force m1", None, "Remove m1"),
     ("reboot pause", "--reason brief --for 1h", None, "Shorten the present pause"),
+    ("reboot request", "-m m1", None, "a reboot would lose queue.service"),
+    ("patch start", "", None, "a reboot would lose queue.service"),
     ("patch schedule", "weekly", None, "Drop the earlier --soak"),
     ("secret set", "password", None, "where every client can read it?"),
     ("restore", "BACKUP", None, "Replace ALL keys"),
@@ -82,9 +84,13 @@ async fn prepare() -> Fixture {
             json!({"service": "web", "since": since, "ttl": 30, "source": "unit"}),
         )
         .await;
+    let host = json!({"unenabled_services": ["queue.service"]});
     fixture.put("settings/adopted/m1/cron.service", json!({"since": since, "budgets": ["db"]})).await;
     fixture
-        .put("reboot/default/members/m1", json!({"hostname": "m1", "strategy": "lock", "can_patch": true}))
+        .put(
+            "reboot/default/members/m1",
+            json!({"hostname": "m1", "strategy": "lock", "can_patch": true, "host": host}),
+        )
         .await;
     for line in ["reboot pause --reason incident", "patch schedule daily --soak 2h", "user add root:secret"] {
         let (succeeded, output) = fixture.run(&format!("muster {line}"), None);

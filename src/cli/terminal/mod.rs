@@ -7,6 +7,7 @@ pub(crate) mod blockers;
 pub(crate) mod brief;
 pub(crate) mod consent;
 pub(crate) mod csv;
+pub(crate) mod host_problems;
 pub mod password;
 pub(crate) mod screen;
 pub(crate) mod signals;

@@ -8,7 +8,6 @@ use std::sync::Mutex;
 use muster_base::util::text::shell_word;
 
 use super::facts::values;
-use super::preflight::THIS_COMPUTER;
 use super::ssh::{SshConnection, capture, successful_output};
 use crate::{Progress, SetupError, failed};
 
@@ -71,10 +70,10 @@ impl RootShell {
                 "sudo needs a password, and there is no terminal to ask on; use one, a user with sudo without a password, or root",
             ));
         }
-        let place = self.ssh.as_ref().map_or(THIS_COMPUTER.into(), |ssh| ssh.destination.to_string());
+        let place = self.ssh.as_ref().map(|ssh| format!("{}: ", ssh.destination)).unwrap_or_default();
         let mut known = KNOWN_PASSWORD.lock().expect("no holder panics");
         let typed = (0..MAX_PASSWORD_PROMPTS)
-            .map(|_| rpassword::prompt_password(format!("{place}: password for sudo: ")));
+            .map(|_| rpassword::prompt_password(format!("{place}password for sudo: ")));
         for password in known.clone().map(Ok).into_iter().chain(typed) {
             let password =
                 password.map_err(|error| failed(format!("cannot read the password for sudo: {error}")))?;
@@ -84,7 +83,7 @@ impl RootShell {
                     return Ok(());
                 }
                 Err(error) => progress(&format!(
-                    "{place}: {}",
+                    "{place}{}",
                     error.to_string().lines().last().unwrap_or_default().trim()
                 )),
             }

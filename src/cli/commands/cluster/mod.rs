@@ -25,9 +25,9 @@ use muster_setup::{MachineSetup, init, join, machine_id, require_root, resolver}
 use muster_trust::token::{ParsedJoinToken, TokenError};
 
 use super::install::offer_install_if_missing;
-use crate::commands::machine::monitor::report_host_problems;
 use crate::commands::unit::{DrainResult, drain};
 use crate::terminal::consent::Consent;
+use crate::terminal::host_problems::report_host_problems;
 use crate::terminal::say::print_progress;
 use crate::terminal::signals::SIGINT_STATUS;
 use crate::{Context, Failure, Format, block_on};

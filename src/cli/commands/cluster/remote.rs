@@ -8,7 +8,7 @@ use muster_setup::remote::{
     Workstation,
 };
 
-use crate::commands::machine::monitor::print_host_problems;
+use crate::terminal::host_problems::print_host_problems;
 use crate::terminal::say::print_progress;
 use crate::terminal::table;
 use crate::{Context, Failure, Format};

@@ -14,7 +14,7 @@ use muster_setup::remote::upgrade::{MachineUpgrade, TARGET_VERSION, Upgrade, Upg
 
 use super::remote::require_no_obstacles;
 use crate::commands::backup::back_up_cluster;
-use crate::commands::machine::monitor::report_host_problems;
+use crate::terminal::host_problems::report_host_problems;
 use crate::terminal::say::print_progress;
 use crate::terminal::table;
 use crate::{Context, Failure, Format};

@@ -1,6 +1,6 @@
 //! `muster machine`.
 
-pub(super) mod monitor;
+mod monitor;
 mod remove;
 mod resources;
 mod set;

@@ -274,11 +274,11 @@ async fn check_patterns(client: &Client, patterns: &[String]) -> Vec<String> {
     let heartbeats =
         view.snapshot.expectations.names().map(|name| ProblemSubject::Heartbeat(name.to_string()));
     let subjects = Vec::from_iter(units.cloned().map(ProblemSubject::Unit).chain(heartbeats));
-    // With monitoring, a pattern may name any unit of any host.
     let is_monitoring = view.snapshot.monitor_settings().enabled;
-    for pattern in patterns.iter().filter(|_| !is_monitoring) {
+    let rest = if is_monitoring { "; only a host's own unit or container can" } else { "" };
+    for pattern in patterns {
         if !subjects.iter().any(|subject| matches_units(subject, std::slice::from_ref(pattern))) {
-            errln!("muster: warning: no unit or expected heartbeat matches {pattern}");
+            errln!("muster: warning: no cluster unit or expected heartbeat matches {pattern}{rest}");
         }
     }
     let is_selected = |unit: &UnitName| matches_units(&ProblemSubject::Unit(unit.clone()), patterns);

@@ -69,6 +69,15 @@ pub(super) fn print_status(status: &PatchStatus, output: Format) -> Result<(), F
             [security, other].map(|rows| BTreeSet::from_iter(rows.iter().map(|package| &package.name)).len());
         outln!("Updates: {security} security, {other} other");
     }
+    print_remarks(status, rollout)?;
+    out!("{}{}", format_failures(status, rollout), format_unresolved_stop(rollout).unwrap_or_default());
+    if rollout.is_plan() && !rollout.waves.is_empty() {
+        outln!("\nNext: {} --if-plan {}", command_line(&status.group, "start"), rollout.order.number);
+    }
+    Ok(())
+}
+
+fn print_remarks(status: &PatchStatus, rollout: &RolloutProgress) -> Result<(), Failure> {
     if !rollout.order.options.allow_removals && status.machines.iter().any(|row| !row.kept_back.is_empty()) {
         outln!("An update that must remove a package needs --allow-removals");
     }
@@ -85,10 +94,6 @@ pub(super) fn print_status(status: &PatchStatus, output: Format) -> Result<(), F
             machine_name(row),
             row.other_installers.join(", ")
         );
-    }
-    out!("{}{}", format_failures(status, rollout), format_unresolved_stop(rollout).unwrap_or_default());
-    if rollout.is_plan() && !rollout.waves.is_empty() {
-        outln!("\nNext: {} --if-plan {}", command_line(&status.group, "start"), rollout.order.number);
     }
     Ok(())
 }
