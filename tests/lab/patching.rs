@@ -358,7 +358,7 @@ const ROLL_OUT: &str = "patch start --soak 0s --wait";
 
 fn blockers_are_named_at_once(lab: &Lab) {
     let warning = "will wait: reboots are paused";
-    assert_prints(lab, "reboot pause", 0, &[]);
+    assert_prints(lab, "reboot pause --reason test", 0, &[]);
     assert_prints(lab, "reboot request --machine m1", 0, &[warning]);
     assert_prints(lab, "reboot cancel --all", 0, &[]);
     assert_prints(lab, "patch start", 0, &[warning]);
@@ -457,7 +457,7 @@ fn a_driver_skips_its_machine(lab: &Lab) {
     two.write("/usr/local/bin/driver", "#!/bin/sh\necho skip this driver needs zypper");
     two.write("/etc/muster/muster.toml.d/driver.toml", "[rebootd]\npatch_driver = '/usr/local/bin/driver'");
     sh(&two, "chmod +x /usr/local/bin/driver; systemctl restart muster-rebootd");
-    assert_prints(lab, ROLL_OUT, 0, &["skipped: this driver needs zypper"]);
+    assert_prints(lab, ROLL_OUT, 2, &["skipped: this driver needs zypper"]);
     sh(&two, "rm /etc/muster/muster.toml.d/driver.toml; systemctl restart muster-rebootd");
 }
 

@@ -190,7 +190,9 @@ fn data_that_has_vanished(one: Machine<'_>) {
     one.ok(&["test ! -e /var/lib/private/db && mv /root/db /var/lib/private/db"]);
     wait_until_prints(one, "muster status", "Healthy\n");
     one.ok(&["muster unit destroy app && sed -i s/StateDirectory=db/StateDirectory=db2/ /root/db.service"]);
-    one.ok(&["echo UpdateHealthy=0 >>/root/db.service && muster unit start --replace /root/db.service"]);
+    one.ok(&[
+        "echo UpdateHealthy=0 >>/root/db.service && muster unit start --replace --yes /root/db.service",
+    ]);
     wait_until_prints(one, "muster unit data | grep '/var/lib/db '", "no longer names it");
     one.ok(&["muster unit forget db && systemctl is-active db"]);
     one.write(

@@ -172,7 +172,7 @@ fn long_the_first_member_moves_to_its_new_address() {
     wait_for("the other members", TIMEOUT, || one.succeeds(&["grep 10.77.0.13 /etc/muster/muster.toml"]));
     sh(
         &one,
-        "sed -i s/10.77.0.11/10.77.0.21/ /etc/systemd/neonerk/*.neonerk; systemd-run --on-active=1 systemctl reboot",
+        "sed -i s/10.77.0.11/10.77.0.21/ /etc/systemd/network/*.network; systemd-run --on-active=1 systemctl reboot",
     );
     one.wait_until_booted(boot.as_deref());
     wait_until_printed(lab, "status", "its address has changed from 10.77.0.11 to 10.77.0.21");

@@ -308,6 +308,8 @@ fn form_released_cluster(lab: &Lab, workstation: Machine<'_>, released: &Path) {
     }
     shell(workstation, &format!("mv {} ~ann/old.deb", copy(workstation, package)));
     install_binary(workstation, released);
+    // That release needs a final newline after the greeting.
+    lab.machines().take(3).for_each(|server| drop(shell(server, "sed -i '1s/printf/echo/' ~admin/.bashrc")));
     expect(workstation, INIT, 0, &["through ssh"]);
     shell(lab.machine(4), &shell(lab.machine(1), "muster token create"));
     install_binary(workstation, Path::new(binary()));

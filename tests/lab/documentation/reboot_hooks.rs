@@ -54,7 +54,9 @@ pub(super) fn check_effects(lab: &Lab, follow_guide: impl FnOnce()) {
 
 fn start_servers(lab: &Lab) {
     // Another guide's nginx may have HAProxy's port.
-    sh(&lab.machine(3), "systemctl stop nginx");
+    sh(&lab.machine(3), "systemctl stop nginx; systemctl enable haproxy");
+    // The image leaves it disabled, and an earlier guide has started it.
+    sh(&lab.machine(1), "systemctl stop ssh");
     for (number, role) in [(2, ""), (1, "replicaof 10.77.0.12 6379")] {
         let machine = lab.machine(number);
         machine.write("/usr/bin/hook-state", STATE_SCRIPT);
