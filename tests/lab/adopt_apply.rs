@@ -182,7 +182,7 @@ fn reboot_waits_for_budget_and_service(lab: &Lab) {
     wait_until_says(
         one,
         "muster -o json reboot status",
-        "adopted unit site.service is not healthy (inactive)",
+        "site.service ran before the reboot, and has not started",
     );
     assert_ne!(two.boot_id(), boot);
     two.ok(&["sh", "-c", "rm /root/hold && systemctl start site"]);

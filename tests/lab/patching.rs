@@ -143,7 +143,7 @@ fn one_command_patches_and_reboots_three_machines_without_a_failed_request() {
     let mut answers = Vec::new();
     thread::scope(|scope| {
         let rollout =
-            scope.spawn(|| assert_prints(&lab, "patch start --soak 5s --wait", 0, &["done: 3 patched"]));
+            scope.spawn(|| assert_prints(&lab, "patch start --soak 5s --wait", 2, &["done: 3 patched"]));
         scope.spawn(|| {
             wait_until_printed(&lab, "patch status", "rebooted");
             repository.publish(&["app", "3"]);

@@ -38,7 +38,7 @@ fn long_broken_services_are_problems_until_they_are_repaired() {
     step!(data_that_has_vanished(one));
     step!(a_reverted_update(one));
     one.ok(&["systemctl", "stop", "muster-rebootd"]);
-    one.ok(&["muster", "reboot", "request"]);
+    one.ok(&["muster", "reboot", "request", "--yes"]);
     wait_until_prints(one, "muster status", "its rebootd is not running");
     one.ok(&["muster", "reboot", "cancel"]);
     wait_until_prints(one, "muster status", "Healthy\n");
@@ -212,7 +212,7 @@ fn a_reverted_update(one: Machine<'_>) {
     start(one, "web@", SLEEP, "Replicas=1\nUpdateHealthy=2s\nUpdateDrain=0s");
     wait_until_prints(one, "muster heartbeat ls web", "alive");
     one.ok(&["sed", "-i", "s,sleep infinity,false,", "/root/web@.service"]);
-    one.ok(&["muster", "unit", "update", "/root/web@.service"]);
+    one.ok(&["muster", "unit", "update", "--no-block", "/root/web@.service"]);
     wait_until_prints(one, "muster status", "web@.service: update to revision 2 failed and was reverted");
     one.ok(&["muster", "unit", "rollback", "web@.service"]);
     wait_until_prints(one, "muster status", "Healthy\n");
