@@ -17,14 +17,13 @@ use tokio::time::Instant;
 use muster_model::records::host_containers::{ContainerEngine, HostContainer};
 
 use crate::bus::{MANAGER, SystemdUnitRow};
-use crate::systemd1::host_services::{is_enabled, is_host_unit};
+use crate::systemd1::host_rows::{SCOPE_PATTERNS, is_enabled, is_host_unit};
 use crate::systemd1::unit_rows::{SERVICE_INTERFACE, list, object};
 use crate::{Bus, BusError, HostUnit, Startup, UnitStatus};
 #[cfg(feature = "test-hooks")]
 pub use inspection::fuzz_inspection;
 use inspection::{BootFacts, Inspection, ServiceCommand};
 
-pub(crate) const SCOPE_PATTERNS: [&str; 2] = ["libpod-*.scope", "docker-*.scope"];
 const DOCKER_SERVICES: [&str; 2] = ["docker.service", "snap.docker.dockerd.service"];
 /// Age up to which an answer serves, if it can change without a sign.
 const MAX_ANSWER_AGE: Duration = Duration::from_secs(5);

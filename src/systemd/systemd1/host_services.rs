@@ -1,22 +1,21 @@
 //! Reads the units that belong to the host and not to the cluster: which have failed, which run, and whether those would run
 //! again after a boot. Patch rollouts, reboots and the monitoring of hosts all judge by this one reading.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::collections::BTreeSet;
 
 use muster_base::ids::UnitName;
-use muster_base::util::collect::CollectMap;
 use muster_model::records::host::BootRemedy;
 use muster_model::records::host_containers::HostContainer;
 use muster_model::records::unit_event::describe_exit;
 
-use super::links::RUNTIME_UNIT_DIR;
+pub use super::host_rows::is_ignored;
+use super::host_rows::{SCOPE_PATTERNS, is_enabled, is_host_unit, list_failed_and_active, pulling_units};
 use super::on_demand::find_timer_runs;
 use super::refused_starts;
 use super::unit_rows::{ENABLED_UNITS_DIR, SERVICE_INTERFACE, WORKING_UNIT_TYPES, list, object};
 use crate::bus::{BusObject, MANAGER, SystemdUnitRow, UNIT_INTERFACE};
-use crate::containers::{ContainerReader, SCOPE_PATTERNS};
-use crate::{Bus, BusError, CLUSTER_DROP_IN_NAME, HostUnit, Startup, UnitStatus, transient};
+use crate::containers::ContainerReader;
+use crate::{Bus, BusError, HostUnit, Startup, UnitStatus};
 
 const MESSAGE_BUS: BusObject<'static> = BusObject {
     service: "org.freedesktop.DBus",
@@ -27,8 +26,6 @@ const MESSAGE_BUS: BusObject<'static> = BusObject {
 const CLD_EXITED: i32 = 1;
 /// A service that was once found running, and now exits sooner than this, has given up rather than finished its work.
 const MIN_RUN_US: u64 = 5_000_000;
-/// Prefixes of Muster's own units whose failure says nothing about the machine: users' commands and lost leases.
-const IGNORED_UNIT_PREFIXES: [&str; 2] = [transient::UNIT_PREFIX, "muster-guard"];
 const BOOT_TARGETS: [&str; 6] = [
     "sysinit.target",
     "sockets.target",
@@ -90,30 +87,6 @@ pub async fn fingerprint(bus: &Bus, containers: &ContainerReader) -> Result<Stri
     let rows = list_failed_and_active(bus).await?.into_values();
     let start = format!("{reloaded_us}{}", containers.fingerprint().await);
     Ok(rows.fold(start, |text, (name, _, _, _, sub_state, ..)| text + &name + &sub_state))
-}
-
-/// Returns whether a change of this unit can never concern the host, by its name alone.
-pub fn is_ignored(name: &str) -> bool {
-    transient::is_podman_health_check(name)
-        || IGNORED_UNIT_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
-}
-
-pub(super) async fn list_failed_and_active(bus: &Bus) -> Result<BTreeMap<String, SystemdUnitRow>, BusError> {
-    let mut rows: Vec<SystemdUnitRow> = bus.call(MANAGER, "ListUnitsFiltered", &vec!["failed"]).await?;
-    let mut patterns = Vec::from(WORKING_UNIT_TYPES.map(|suffix| format!("*.{suffix}")));
-    patterns.extend(SCOPE_PATTERNS.map(String::from));
-    let filter = (vec!["active", "activating", "deactivating", "reloading"], patterns);
-    rows.extend(bus.call::<_, Vec<SystemdUnitRow>>(MANAGER, "ListUnitsByPatterns", &filter).await?);
-    // logind abandons the scope of a session that has ended, and systemd drops it with its last process.
-    let filter = (vec!["abandoned"], vec!["session-*.scope"]);
-    rows.extend(bus.call::<_, Vec<SystemdUnitRow>>(MANAGER, "ListUnitsByPatterns", &filter).await?);
-    Ok(rows.into_iter().filter(|(name, ..)| !is_ignored(name)).map(|row| (row.0.clone(), row)).collect_map())
-}
-
-/// The agent adds its drop-in to every cluster unit. A socket's instances have that of their template.
-pub(crate) fn is_host_unit(unit: &UnitName) -> bool {
-    let drop_in = |name: &UnitName| format!("{RUNTIME_UNIT_DIR}/{name}.d/{CLUSTER_DROP_IN_NAME}");
-    !unit.template().iter().chain([unit]).any(|name| Path::new(&drop_in(name)).exists())
 }
 
 async fn read_unit(
@@ -279,17 +252,6 @@ async fn is_connection(bus: &Bus, unit: &UnitName) -> Result<bool, BusError> {
     Ok(!bus.call::<_, Vec<SystemdUnitRow>>(MANAGER, "ListUnitsByPatterns", &filter).await?.is_empty())
 }
 
-/// Returns whether the service starts at boot. Generators enable services at run time, as for Debian's PostgreSQL. A service
-/// that is not enabled itself, such as that of a Quadlet, starts if another unit pulls it in.
-pub(crate) async fn is_enabled(bus: &Bus, path: &str) -> Result<bool, BusError> {
-    let unit = object(path, UNIT_INTERFACE);
-    Ok(match bus.property::<String>(unit, "UnitFileState").await?.as_str() {
-        "enabled" | "enabled-runtime" => true,
-        "generated" | "static" | "indirect" | "disabled" => !pulling_units(bus, path).await?.is_empty(),
-        _ => false,
-    })
-}
-
 pub(super) async fn starts_at_boot(bus: &Bus, path: &str) -> Result<bool, BusError> {
     Ok(is_enabled(bus, path).await?
         || !bus.property::<Vec<String>>(object(path, UNIT_INTERFACE), "TriggeredBy").await?.is_empty())
@@ -317,14 +279,6 @@ async fn is_wanted(bus: &Bus, path: &str) -> Result<bool, BusError> {
         }
     }
     Ok(false)
-}
-
-async fn pulling_units(bus: &Bus, path: &str) -> Result<Vec<String>, BusError> {
-    let mut names = Vec::new();
-    for property in ["WantedBy", "RequiredBy", "UpheldBy"] {
-        names.extend(bus.property::<Vec<String>>(object(path, UNIT_INTERFACE), property).await?);
-    }
-    Ok(names)
 }
 
 /// Returns whether the main process has exited by itself with status 0. A stop ends the active state before the process.

@@ -3,6 +3,7 @@
 mod aliases;
 mod dependents;
 mod details;
+pub(crate) mod host_rows;
 pub mod host_services;
 mod jobs;
 mod last_exits;
@@ -474,7 +475,7 @@ impl ServiceManager for DbusServiceManager {
     }
 
     fn is_enabled<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Result<bool, BusError>> {
-        async { host_services::is_enabled(&self.bus, self.load_unit(unit).await?.as_str()).await }.boxed()
+        async { host_rows::is_enabled(&self.bus, self.load_unit(unit).await?.as_str()).await }.boxed()
     }
 
     fn starts_at_boot<'a>(&'a self, unit: &'a UnitName) -> BoxFuture<'a, Result<bool, BusError>> {

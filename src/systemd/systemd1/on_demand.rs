@@ -9,7 +9,7 @@ use zbus::OwnedObjectPath;
 use muster_base::ids::UnitName;
 
 use super::details::read_repetitions;
-use super::host_services::{is_enabled, list_failed_and_active};
+use super::host_rows::{is_enabled, list_failed_and_active};
 use super::unit_rows::{SERVICE_INTERFACE, list, object};
 use crate::bus::{MANAGER, SystemdUnitRow, UNIT_INTERFACE};
 use crate::{Bus, BusError};
