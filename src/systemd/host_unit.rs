@@ -30,7 +30,7 @@ pub struct HostUnit {
     pub detached_programs: BTreeSet<String>,
     /// The service is in the middle of a run of `timer`.
     pub is_timer_run: bool,
-    /// What is wrong with a container, or with its engine.
+    /// Description of the failure of a container, or of its engine.
     pub container_fault: Option<String>,
     /// The container has a health check, whose results systemd does not signal.
     pub has_health_check: bool,

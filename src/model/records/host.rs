@@ -128,7 +128,7 @@ pub struct HostFindings {
     /// Services, timers, sockets and containers that are active, and that nothing would start after a reboot.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub unenabled_services: BTreeSet<UnitName>,
-    /// Those of `unenabled_services` for which [`BootRemedy::Enable`] is not enough.
+    /// The remedy for each of `unenabled_services` for which [`BootRemedy::Enable`] is not enough.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub remedies: BTreeMap<UnitName, BootRemedy>,
     /// The programs that logins have left running, which no reboot brings back.
@@ -187,7 +187,7 @@ impl HostFindings {
     }
 }
 
-/// What makes a unit of the host start at boot.
+/// The step that makes a unit of the host start at boot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum BootRemedy {

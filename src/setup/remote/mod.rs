@@ -75,7 +75,7 @@ pub struct RemoteOutcome {
     pub config_file: Option<PathBuf>,
     /// Whether this computer reaches the store only through ssh.
     pub through_ssh: bool,
-    /// What has failed on the hosts already.
+    /// Descriptions of the units that have failed on the hosts already.
     pub host_problems: Vec<String>,
 }
 

@@ -17,7 +17,7 @@ const STEP_LOCK_FILE: &str = "/run/muster-setup.lock";
 /// Separates a script's output from whatever a login shell prints before it.
 const OUTPUT_MARK: &str = "muster.output";
 
-/// What sudo and sudo-rs say if they need a password.
+/// Parts of the errors with which sudo and sudo-rs ask for a password.
 const PASSWORD_ERRORS: [&str; 2] = ["password is required", "authentication is required"];
 const MAX_PASSWORD_PROMPTS: usize = 3;
 

@@ -79,7 +79,7 @@ struct RestartPolicy {
     name: String,
 }
 
-/// What systemd knows about this boot, and about the service that starts an engine's containers.
+/// The times of this boot, and the state of the service that starts an engine's containers.
 #[derive(Default)]
 pub(super) struct BootFacts {
     pub started_us: u64,
