@@ -125,7 +125,7 @@ impl GroupTransfer {
         let refuse = |reason: &str| OpsError::Refused(format!("cannot move {unit} with its data: {reason}"));
         let first = first_sticky_unit(cluster, unit)
             .ok_or_else(|| refuse("it would not stay with the copy; set Sticky=yes in [X-Muster]"))?;
-        let source = home_of(cluster, first).ok_or_else(|| refuse("it has not run yet"))?;
+        let source = home_of(cluster, first).ok_or_else(|| refuse(&format!("{first} has not run yet")))?;
         let (from, to) = (distinct_name(cluster, source), hostname(cluster, target).to_string());
         let members = group_members(&cluster.units, first);
         let is_apart = |member: &&&UnitName| {
