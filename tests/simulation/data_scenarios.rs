@@ -1,8 +1,8 @@
 //! Scripted runs that could separate a sticky unit from its data. S10 checks each start.
 
-use crate::faults::CallFault;
 use crate::faults::Fault::{Freeze, Kill, Restart};
-use crate::operations::Operation::{Backup, Cordon, DeleteData, Restore, Unit};
+use crate::faults::{CallFault, Fault};
+use crate::operations::Operation::{Backup, Cordon, DeleteData, Drain, Reboot, Restore, Unit};
 use crate::operations::UnitOperation::{self as Do, Move, MoveWithData, Relocate, Rename};
 use crate::process::Role::Agent;
 use crate::scenarios::{check, launch};
@@ -266,5 +266,19 @@ fn a_former_name_needs_consent_to_start_without_the_location_of_its_other_name()
             wait(10).await;
         }
         change(ARCHIVE, Do::Relocate).await;
+    });
+}
+
+#[test]
+fn a_sticky_unit_that_is_updated_while_its_drained_home_reboots_returns() {
+    check(async || {
+        launch(&[LEDGER, CLERK]).await;
+        inject(1, Fault::DelayNextShutdown(seconds(40)));
+        inject(1, Kill(Agent, seconds(60)));
+        wait(3).await;
+        run(Reboot(1)).await;
+        wait(12).await;
+        change(LEDGER, Do::Update).await;
+        run(Drain(1, true)).await;
     });
 }

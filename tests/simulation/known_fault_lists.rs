@@ -1,4 +1,4 @@
-//! Checks that the two pages of known faults and the ignored scenarios agree.
+//! Checks that the two pages of known faults and their scenarios agree.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -58,18 +58,18 @@ fn the_users_page_has_every_severe_fault_and_no_unknown_one() {
 }
 
 #[test]
-fn rows_and_ignored_scenarios_name_each_other() {
+fn rows_and_scenarios_name_each_other() {
     let page = read(DEVELOPERS_PAGE);
     let source = SCENARIO_MODULES.map(|module| read(&format!("tests/simulation/{module}.rs"))).concat();
     let named = BTreeSet::from_iter(rows(&page).flat_map(|(id, cells)| {
         cells.split("scenario `").skip(1).filter_map(move |rest| Some((id, rest.split_once('`')?.0)))
     }));
-    let ignored = BTreeSet::from_iter(source.split("#[test]\n").skip(1).map(|test| {
-        let head = test.strip_prefix("#[ignore = \"known fault ").and_then(|rest| rest.split_once("()"));
-        head.and_then(|(head, _)| head.split_once("\"]\nfn ")).expect("each scenario is ignored with an id")
+    let (before, after) = (source.split("\n#[test]\n"), source.split("\n#[test]\n").skip(1));
+    let scenarios = BTreeSet::from_iter(before.zip(after).map(|(before, test)| {
+        let id = before.lines().last().and_then(|comment| ids_in(comment).next());
+        let head = test.strip_prefix("#[should_panic(expected = ").and_then(|rest| rest.split_once("]\nfn "));
+        id.zip(head.and_then(|(_, rest)| Some(rest.split_once("()")?.0))).expect("an id and a finding")
     }));
-    let unmatched = Vec::from_iter(named.symmetric_difference(&ignored));
+    let unmatched = Vec::from_iter(named.symmetric_difference(&scenarios));
     assert!(unmatched.is_empty(), "only a row or only a scenario has {unmatched:?}");
-    // `tests/run --long` runs the ignored tests with this prefix.
-    assert!(ignored.iter().all(|(_, name)| !name.starts_with("long_")));
 }

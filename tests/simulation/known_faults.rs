@@ -1,7 +1,7 @@
-//! Scenarios that fail because of a fault in `contrib/doc/development/known-faults.md`. Each is ignored with that fault's id.
+//! Scenarios that fail because of a fault in `contrib/doc/development/known-faults.md`.
 //!
-//! A comment names the finding, unless the scenario has an assertion of its own. Once a fault is mended, its scenario moves
-//! to the module of its feature.
+//! The comment of each begins with that fault's id, and `should_panic` names the finding. Once a fault is mended, its scenario
+//! moves to the module of its feature.
 
 use futures_util::future::join;
 use jiff::SignedDuration;
@@ -26,9 +26,9 @@ async fn until_triggered() {
     until("the triggers to fire", |world| world.faults.triggers.is_empty()).await;
 }
 
-/// S7: the generation falls.
+/// UNIT-3: the generation falls.
 #[test]
-#[ignore = "known fault UNIT-3"]
+#[should_panic(expected = ": S7: ")]
 fn a_late_placement_write_revives_the_placement_of_a_destroyed_unit() {
     check(async || {
         at_next("write /muster/schedule/quick", DelayRequest(seconds(9)));
@@ -41,9 +41,9 @@ fn a_late_placement_write_revives_the_placement_of_a_destroyed_unit() {
     });
 }
 
-/// S2: one command has become two requests.
+/// UNIT-17: one command has become two requests.
 #[test]
-#[ignore = "known fault UNIT-17"]
+#[should_panic(expected = ": S2: ")]
 fn a_late_write_of_a_command_revives_a_destroyed_unit() {
     check(async || {
         at_next("write /muster/units/quick", DelayRequest(seconds(9)));
@@ -53,9 +53,9 @@ fn a_late_write_of_a_command_revives_a_destroyed_unit() {
     });
 }
 
-/// A3: the only serving copy stops.
+/// UNIT-18
 #[test]
-#[ignore = "known fault UNIT-18"]
+#[should_panic(expected = "m1 has started the unit after its move")]
 fn a_returning_machine_starts_and_stops_a_unit_that_waits_elsewhere() {
     const READY: &str = "/muster/flags/ready";
     check(async || {
@@ -65,12 +65,15 @@ fn a_returning_machine_starts_and_stops_a_unit_that_waits_elsewhere() {
         wait(1).await;
         run(Remove(READY)).await;
         wait(30).await;
+        let has_started = with(|world| world.history.starts.contains_key(&name(PATIENT.unit)));
+        require!(!has_started, "m1 has started the unit after its move");
+        run(SetFlag(READY, 0, None)).await;
     });
 }
 
-/// L3: the budget still has the slot.
+/// STOP-5: the budget still has the slot.
 #[test]
-#[ignore = "known fault STOP-5"]
+#[should_panic(expected = ": L3: ")]
 fn a_move_keeps_its_slot_if_the_new_copy_is_stopped_by_hand() {
     check(async || {
         run(SetBudget(name(QUICK.unit), 1)).await;
@@ -83,8 +86,9 @@ fn a_move_keeps_its_slot_if_the_new_copy_is_stopped_by_hand() {
     });
 }
 
+/// STOP-6
 #[test]
-#[ignore = "known fault STOP-6"]
+#[should_panic(expected = "the victim has stopped and started again")]
 fn a_victim_stops_although_its_preemption_is_called_off() {
     check(async || {
         let file = "[Service]; ExecStart=/root/work hold; [X-Fleet]; MachineID=m1; \
@@ -99,9 +103,9 @@ fn a_victim_stops_although_its_preemption_is_called_off() {
     });
 }
 
-/// A5: the last serving copy stops.
+/// STOP-7: the last serving copy stops.
 #[test]
-#[ignore = "known fault STOP-7"]
+#[should_panic(expected = ": A5: ")]
 fn a_preempted_copy_stops_while_a_sibling_that_has_found_room_warms_up() {
     check(async || {
         launch(&[SMALL_PAIR]).await;
@@ -114,8 +118,9 @@ fn a_preempted_copy_stops_while_a_sibling_that_has_found_room_warms_up() {
     });
 }
 
+/// UPDATE-1
 #[test]
-#[ignore = "known fault UPDATE-1"]
+#[should_panic(expected = "the first copy keeps the broken file")]
 fn a_broken_update_of_a_global_unit_without_machines_is_never_reverted() {
     check(async || {
         for number in 0..3 {
@@ -132,8 +137,9 @@ fn a_broken_update_of_a_global_unit_without_machines_is_never_reverted() {
     });
 }
 
+/// UPDATE-4
 #[test]
-#[ignore = "known fault UPDATE-4"]
+#[should_panic(expected = "restart together")]
 fn sticky_replicas_restart_together_when_their_home_returns_after_an_update() {
     check(async || {
         let file = "[Service]; ExecStart=/root/work hold 2; \
@@ -151,9 +157,9 @@ fn sticky_replicas_restart_together_when_their_home_returns_after_an_update() {
     });
 }
 
-/// L3: the restart does not end.
+/// UPDATE-5: the restart does not end.
 #[test]
-#[ignore = "known fault UPDATE-5"]
+#[should_panic(expected = ": L3: ")]
 fn a_restart_in_steps_waits_for_a_replica_whose_drained_home_was_absent() {
     check(async || {
         let file = "[Service]; ExecStart=/root/work hold; \
@@ -169,9 +175,9 @@ fn a_restart_in_steps_waits_for_a_replica_whose_drained_home_was_absent() {
     });
 }
 
-/// L2: the machine has a unit without an assignment.
+/// DATA-2: the machine has a unit without an assignment.
 #[test]
-#[ignore = "known fault DATA-2"]
+#[should_panic(expected = ": L2: ")]
 fn a_drained_home_that_is_removed_and_joins_again_keeps_an_unassigned_unit() {
     check(async || {
         launch(&[SHARDS]).await;
@@ -181,9 +187,9 @@ fn a_drained_home_that_is_removed_and_joins_again_keeps_an_unassigned_unit() {
     });
 }
 
-/// L1: the dependent does not run.
+/// DATA-5: the dependent does not run.
 #[test]
-#[ignore = "known fault DATA-5"]
+#[should_panic(expected = ": L1: ")]
 fn a_dependent_stays_down_after_vanished_data_is_back() {
     check(async || {
         let file = "[Service]; ExecStart=/root/work hold 1; StateDirectory=vault; [X-Muster]; Sticky=yes";
@@ -199,9 +205,9 @@ fn a_dependent_stays_down_after_vanished_data_is_back() {
     });
 }
 
-/// L2: the machine has a unit without an assignment.
+/// DATA-6: the machine has a unit without an assignment.
 #[test]
-#[ignore = "known fault DATA-6"]
+#[should_panic(expected = ": L2: ")]
 fn a_home_that_is_drained_while_it_is_removed_keeps_an_unassigned_unit() {
     check(async || {
         launch(&[SHARDS]).await;
@@ -211,9 +217,12 @@ fn a_home_that_is_drained_while_it_is_removed_keeps_an_unassigned_unit() {
     });
 }
 
+/// MOVE-4
 #[test]
-#[ignore = "known fault MOVE-4"]
+#[should_panic(expected = "the teller runs on m2 without its data")]
 fn a_move_with_data_omits_a_location_that_appears_after_its_plan() {
+    // The first sticky unit of the group by name must have a home.
+    const TELLER: Workload = Workload { unit: "window.service", ..crate::workloads::TELLER };
     check(async || {
         launch(&[VAULT]).await;
         submit(Workload { operations: &[Do::Stop], ..TELLER }).await;
@@ -238,8 +247,9 @@ fn a_move_with_data_omits_a_location_that_appears_after_its_plan() {
     });
 }
 
+/// REBOOT-1
 #[test]
-#[ignore = "known fault REBOOT-1"]
+#[should_panic(expected = "the reboot only says")]
 fn a_reboot_waits_without_a_reason_for_a_move_whose_new_copy_is_preempted() {
     check(async || {
         let file = "[Service]; ExecStart=/root/work hold; Environment=WARM_UP=15; \
@@ -257,9 +267,9 @@ fn a_reboot_waits_without_a_reason_for_a_move_whose_new_copy_is_preempted() {
     });
 }
 
-/// S6: the reboot releases its slot before the unit runs again.
+/// REBOOT-2: the reboot releases its slot before the unit runs again.
 #[test]
-#[ignore = "known fault REBOOT-2"]
+#[should_panic(expected = ": S6: ")]
 fn the_reboot_of_a_home_that_has_just_joined_again_does_not_wait_for_its_unit() {
     check(async || {
         launch(&[ARCHIVE]).await;
@@ -267,13 +277,15 @@ fn the_reboot_of_a_home_that_has_just_joined_again_does_not_wait_for_its_unit() 
         run(Reboot(1)).await;
         // The reboot begins before the agent has reported the unit.
         at_next("m1/Agent write /muster/machines/m1/units/archive", DelayRequest(seconds(2)));
+        // After the boot, rebootd looks at the assignments before the scheduler has written this one.
+        at_next("write /muster/assignments/m1/archive", DelayRequest(seconds(2)));
         until_triggered().await;
     });
 }
 
-/// L1: the replica is not placed.
+/// REBOOT-5: the replica is not placed.
 #[test]
-#[ignore = "known fault REBOOT-5"]
+#[should_panic(expected = ": L1: ")]
 fn a_reboot_waits_for_a_preempted_replica_that_has_no_machine() {
     check(async || {
         run(Drain(2, true)).await;
@@ -285,9 +297,9 @@ fn a_reboot_waits_for_a_preempted_replica_that_has_no_machine() {
     });
 }
 
-/// A2: the second machine shuts down before the unit serves again.
+/// REBOOT-6: the second machine shuts down before the unit serves again.
 #[test]
-#[ignore = "known fault REBOOT-6"]
+#[should_panic(expected = ": A2: ")]
 fn the_reboot_after_a_cancelled_one_does_not_wait_for_the_moved_unit() {
     check(async || {
         let file = "[Service]; ExecStartPre=/root/work 20; ExecStart=/root/work hold 2; TimeoutStopSec=15; \
@@ -302,8 +314,9 @@ fn the_reboot_after_a_cancelled_one_does_not_wait_for_the_moved_unit() {
     });
 }
 
+/// REBOOT-8
 #[test]
-#[ignore = "known fault REBOOT-8"]
+#[should_panic(expected = "m1 is up, but m2 says")]
 fn a_voter_that_holds_the_reboot_lock_is_called_unreachable() {
     check_with(Setup { hook_time: seconds(40), ..usual() }, async || {
         run(SetRebootSlots(2)).await;
@@ -316,9 +329,9 @@ fn a_voter_that_holds_the_reboot_lock_is_called_unreachable() {
     });
 }
 
-/// S3: the run is recorded as failed.
+/// JOB-3: the run is recorded as failed.
 #[test]
-#[ignore = "known fault JOB-3"]
+#[should_panic(expected = ": S3: ")]
 fn a_good_run_is_recorded_with_the_error_of_its_first_attempt() {
     check(async || {
         let file =
@@ -354,23 +367,23 @@ async fn restart_at_the_time_of_the_first_start(earlier_clock_error: Option<i64>
     wait(10).await;
 }
 
-/// T2: the timeline lacks the second start.
+/// TIMELINE-1: the timeline lacks the second start.
 #[test]
-#[ignore = "known fault TIMELINE-1"]
+#[should_panic(expected = ": T2: ")]
 fn the_timeline_lacks_a_restart_during_which_the_clock_jumps_twice() {
     check(async || restart_at_the_time_of_the_first_start(Some(-43)).await);
 }
 
-/// T2: the timeline lacks the second start.
+/// TIMELINE-2: the timeline lacks the second start.
 #[test]
-#[ignore = "known fault TIMELINE-2"]
+#[should_panic(expected = ": T2: ")]
 fn the_timeline_lacks_a_start_that_has_the_wall_time_of_the_previous_one() {
     check(async || restart_at_the_time_of_the_first_start(None).await);
 }
 
-/// L1: the unit is not restarted.
+/// RESTORE-6: the unit is not restarted.
 #[test]
-#[ignore = "known fault RESTORE-6"]
+#[should_panic(expected = ": L1: ")]
 fn a_restart_after_a_restore_repeats_a_generation_and_is_skipped() {
     check(async || {
         launch(&[QUICK]).await;
@@ -385,9 +398,9 @@ fn a_restart_after_a_restore_repeats_a_generation_and_is_skipped() {
     });
 }
 
-/// L1: the unit does not run after the second restore.
+/// RESTORE-7: the unit does not run after the second restore.
 #[test]
-#[ignore = "known fault RESTORE-7"]
+#[should_panic(expected = ": L1: ")]
 fn a_backup_just_after_a_restore_has_a_unit_without_its_file() {
     check(async || {
         run(Backup).await;

@@ -3,16 +3,15 @@
 use crate::faults::Fault::*;
 use crate::operations::Operation::*;
 use crate::operations::UnitOperation as Do;
-use crate::process::Role::Agent;
 use crate::scenarios::{check, launch};
 use crate::script::*;
 use crate::systemd::name;
 use crate::workloads::*;
 use crate::world::seconds;
 
-/// L1: the dependent does not run.
+/// DATA-15: the dependent does not run.
 #[test]
-#[ignore = "known fault DATA-15"]
+#[should_panic(expected = ": L1: ")]
 fn a_dependent_whose_data_has_vanished_stays_down_after_its_dependency_crashes() {
     check(async || {
         // Only the teller has a location that can vanish.
@@ -22,9 +21,9 @@ fn a_dependent_whose_data_has_vanished_stays_down_after_its_dependency_crashes()
     });
 }
 
-/// S10: the machine has lost the location.
+/// DATA-17: the machine has lost the location.
 #[test]
-#[ignore = "known fault DATA-17"]
+#[should_panic(expected = ": S10: ")]
 fn a_former_name_that_is_forgotten_starts_on_its_deleted_location() {
     check(async || {
         launch(&[ARCHIVE]).await;
@@ -39,9 +38,9 @@ fn a_former_name_that_is_forgotten_starts_on_its_deleted_location() {
     });
 }
 
-/// S6: the reboot releases its slot before the replica runs again.
+/// REBOOT-12: the reboot releases its slot before the replica runs again.
 #[test]
-#[ignore = "known fault REBOOT-12"]
+#[should_panic(expected = ": S6: ")]
 fn the_reboot_of_a_home_that_was_removed_and_drained_does_not_wait_for_its_replicas() {
     check(async || {
         launch(&[SHARDS]).await;
@@ -50,21 +49,5 @@ fn the_reboot_of_a_home_that_was_removed_and_drained_does_not_wait_for_its_repli
         run(Drain(1, true)).await;
         wait(80).await;
         run(Reboot(1)).await;
-    });
-}
-
-/// S6: the reboot waits until it is unlocked, and the dependent does not run.
-#[test]
-#[ignore = "known fault DATA-21"]
-fn a_sticky_unit_that_is_updated_while_its_drained_home_reboots_stays_down() {
-    check(async || {
-        launch(&[LEDGER, CLERK]).await;
-        inject(1, DelayNextShutdown(seconds(40)));
-        inject(1, Kill(Agent, seconds(60)));
-        wait(3).await;
-        run(Reboot(1)).await;
-        wait(12).await;
-        change(LEDGER, Do::Update).await;
-        run(Drain(1, true)).await;
     });
 }

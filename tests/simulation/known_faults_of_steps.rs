@@ -11,9 +11,9 @@ use crate::systemd::{State, name};
 use crate::workloads::*;
 use crate::world::{Setup, millis, seconds};
 
-/// L1: the unit runs an outdated file.
+/// UNIT-15: the unit runs an outdated file.
 #[test]
-#[ignore = "known fault UNIT-15"]
+#[should_panic(expected = ": L1: ")]
 fn a_unit_that_its_dependent_starts_after_a_failed_reload_keeps_its_old_file() {
     check(async || {
         // This unit refers to the base, so systemd keeps the old file loaded while the base is stopped.
@@ -28,9 +28,9 @@ fn a_unit_that_its_dependent_starts_after_a_failed_reload_keeps_its_old_file() {
     });
 }
 
-/// L1: the unit is not restarted.
+/// UNIT-16: the unit is not restarted.
 #[test]
-#[ignore = "known fault UNIT-16"]
+#[should_panic(expected = ": L1: ")]
 fn a_restart_is_skipped_if_the_unit_returns_to_a_copy_whose_stop_has_failed() {
     check(async || {
         launch(&[QUICK]).await;
@@ -74,16 +74,16 @@ async fn change_key_twice_during_a_move_back(evacuation: Operation) {
     run(Drain(0, false)).await;
 }
 
-/// L1: the replica runs with outdated keys.
+/// STOP-9: the replica runs with outdated keys.
 #[test]
-#[ignore = "known fault STOP-9"]
+#[should_panic(expected = ": L1: ")]
 fn a_moving_replica_never_restarts_for_a_second_key_change_while_a_reboot_waits() {
     check_with(with_spare_machine(), async || change_key_twice_during_a_move_back(Reboot(2)).await);
 }
 
-/// L1: a copy runs on a machine that it should have left.
+/// UPDATE-16: a copy runs on a machine that it should have left.
 #[test]
-#[ignore = "known fault UPDATE-16"]
+#[should_panic(expected = ": L1: ")]
 fn a_moving_replica_keeps_both_copies_after_a_second_key_change_while_a_drain_waits() {
     check_with(with_spare_machine(), async || {
         change_key_twice_during_a_move_back(Drain(2, true)).await;
@@ -92,9 +92,9 @@ fn a_moving_replica_keeps_both_copies_after_a_second_key_change_while_a_drain_wa
     });
 }
 
-/// L3: the update does not end.
+/// UPDATE-17: the update does not end.
 #[test]
-#[ignore = "known fault UPDATE-17"]
+#[should_panic(expected = ": L3: ")]
 fn a_second_broken_update_never_fails_while_a_replica_waits_for_its_permit() {
     check(async || {
         run(SetBudget(name(WEB.unit), 1)).await;
@@ -112,9 +112,9 @@ fn a_second_broken_update_never_fails_while_a_replica_waits_for_its_permit() {
     });
 }
 
-/// S3: the service is recorded as finished.
+/// JOB-12: the service is recorded as finished.
 #[test]
-#[ignore = "known fault JOB-12"]
+#[should_panic(expected = ": S3: ")]
 fn a_timed_service_that_a_move_has_stopped_counts_as_finished_when_it_returns() {
     check(async || {
         let file = "[Service]; Type=oneshot; ExecStart=/root/work 30; TimeoutStopSec=2; [X-Muster]; OnPartition=stop";
@@ -128,9 +128,9 @@ fn a_timed_service_that_a_move_has_stopped_counts_as_finished_when_it_returns() 
     });
 }
 
-/// S6: the reboot releases its slot before the timer runs again.
+/// JOB-13: the reboot releases its slot before the timer runs again.
 #[test]
-#[ignore = "known fault JOB-13"]
+#[should_panic(expected = ": S6: ")]
 fn a_timer_fails_on_its_new_machine_until_the_old_one_has_stopped_its_service() {
     check_with(Setup { drains_before_reboot: false, ..usual() }, async || {
         let file = "[Service]; Type=oneshot; ExecStart=/root/work 1; TimeoutStopSec=60; [X-Muster]; OnPartition=stop";
@@ -142,9 +142,9 @@ fn a_timer_fails_on_its_new_machine_until_the_old_one_has_stopped_its_service() 
     });
 }
 
-/// S2: one command has become two requests.
+/// UNIT-19: one command has become two requests.
 #[test]
-#[ignore = "known fault UNIT-19"]
+#[should_panic(expected = ": S2: ")]
 fn a_submission_whose_reply_is_late_is_repeated_after_another_start() {
     check(async || {
         launch(&[ARCHIVE]).await;
