@@ -90,7 +90,7 @@ async fn implied_template(client: &Client, argument: &str) -> Result<Option<Unit
         return Ok(None);
     }
     let view = ClusterView::load(client).await?;
-    let is_taken = view.states.contains_key(&unit) || view.adoptions_of(&unit).next().is_some();
+    let is_taken = view.reported_by.contains_key(&unit) || view.adoptions_of(&unit).next().is_some();
     let exists =
         view.units.keys().any(|known| *known == template || known.template().as_ref() == Some(&template));
     Ok((exists && !is_taken).then_some(template))

@@ -7,10 +7,12 @@ use muster_base::util::collect::CollectMap;
 use muster_client::{Client, ClientError};
 use muster_model::REBOOT_DIR;
 use muster_model::records::certificate::{ADMISSIONS_DIR, REVOCATIONS_DIR};
+use muster_model::records::machine::MachineInfo;
 use muster_model::records::reboot::parse_rebootd_info_key;
 
 use super::feed::Directories;
 use super::snapshot::Snapshot;
+use super::table::Table;
 
 /// Machines that have received certificates from the cluster's CA.
 #[derive(Clone, Debug, Default)]
@@ -67,18 +69,16 @@ impl EnrolledMachines {
         self.revoked.contains_key(id) || !self.unrevoked.is_empty() && !self.unrevoked.contains_key(id)
     }
 
-    /// Returns the offline machines: those that have an unrevoked certificate but are not in `present`. Each ID maps to
-    /// the machine's host name, or to `None` if an online machine now uses that name.
-    pub fn absent_machines(
+    /// Returns the offline machines: those that have an unrevoked certificate or an invalid info record, but no valid one in
+    /// `infos`. Each ID maps to the machine's host name, or to `None` if an online machine now uses that name.
+    pub(crate) fn absent_machines(
         &self,
-        present: &BTreeSet<MachineId>,
-        name: impl Fn(&MachineId) -> Option<String>,
+        infos: &Table<MachineId, MachineInfo>,
     ) -> BTreeMap<MachineId, Option<String>> {
-        let used_names: BTreeSet<String> = present.iter().filter_map(name).collect();
-        let absent = self.unrevoked.iter().filter(|(id, _)| !present.contains(*id));
-        absent
-            .map(|(id, name)| (id.clone(), Some(name.clone()).filter(|name| !used_names.contains(name))))
-            .collect_map()
+        let used_names = BTreeSet::from_iter(infos.all_valid().map(|(_, info)| &info.hostname));
+        let name = |id| self.unrevoked.get(id).filter(|name| !used_names.contains(name)).cloned();
+        let absent = self.unrevoked.keys().chain(infos.names()).filter(|id| infos.valid(id).is_none());
+        absent.map(|id| (id.clone(), name(id))).collect_map()
     }
 }
 

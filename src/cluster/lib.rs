@@ -4,23 +4,31 @@
 //! - A record that cannot be parsed stays in its table as [`Invalid`], so that no reader mistakes it for a missing one.
 //! - [`Snapshot::load`] reads the store once. A [`SnapshotFeed`] keeps a snapshot current and reports the [`Changes`].
 //! - `units` adds what is implied but not stored: replicas, their versions, and the links between timers and services.
-//! - A [`ClusterView`] indexes a snapshot by unit and machine; [`view`] derives the states of updates, jobs and conditions.
+//! - A [`ClusterView`] is derived from a snapshot (`derive`), once (`load`) or after each change (`live`). [`view`] has its
+//!   lookups, and the states of updates, jobs and conditions.
 //! - [`CopyStatus`] says whether a unit is serving on a machine.
 //! - [`MachineLookup`] resolves machine names, and [`id_claim`] guards a machine id.
 //!
 //! A new kind of record needs a variant of [`RecordKey`] and an arm in [`Snapshot::set`].
 
 mod copy;
+mod derive;
 mod enrolled;
 mod feed;
+#[cfg(any(test, feature = "test-hooks"))]
+mod fixtures;
 pub mod id_claim;
 mod ignored_units;
+mod live;
+mod load;
 mod machine_lookup;
+mod machine_state;
 pub mod patch;
 #[cfg(any(test, feature = "test-hooks"))]
 pub mod random_writes;
 mod record_key;
 pub mod restore;
+mod secret_access;
 mod snapshot;
 mod table;
 mod units;
@@ -30,9 +38,13 @@ pub use copy::{CopyGoal, CopyStatus, DownCause, Health, Lag, PortState, StartSta
 pub use enrolled::EnrolledMachines;
 pub use feed::{Directories, Mirrors, SnapshotFeed};
 pub use ignored_units::{read_host_monitor, read_ignored_units};
+pub use live::{AwaitedUnitState, LiveClusterView, ViewUpdate};
+pub use load::ALL_RECORDS;
 pub use machine_lookup::MachineLookup;
+pub use machine_state::MachineState;
 pub use record_key::{RecordKey, reboot_groups};
+pub use secret_access::{SecretAccess, SecretObstacle, SecretRecords};
 pub use snapshot::{Changes, Snapshot, machine_infos};
 pub use table::{Invalid, Row, set_entry};
 pub use units::expand_units;
-pub use view::{ALL_RECORDS, AwaitedUnitState, ClusterView, LiveClusterView, ViewUpdate};
+pub use view::{ClusterView, CopyKey, UnitFailure};

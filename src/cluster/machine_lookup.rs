@@ -47,7 +47,7 @@ impl MachineLookup {
             *name = row.valid().map(|info| info.hostname.clone()).or(name.take());
         }
         let present = machines.all_valid().map(|(id, _)| id.clone()).collect();
-        for (id, hostname) in enrolled.absent_machines(&present, |id| known.get(id).cloned().flatten()) {
+        for (id, hostname) in enrolled.absent_machines(&machines) {
             let name = known.entry(id).or_default();
             *name = name.take().or(hostname);
         }
@@ -146,7 +146,8 @@ mod tests {
         let id = |text: &str| text.parse::<MachineId>().unwrap();
         let members = [(id("a"), "m1".into()), (id("b"), "m2".into()), (id("c"), "m1".into())].into();
         let enrolled = EnrolledMachines { unrevoked: members, ..EnrolledMachines::default() };
-        let absent = enrolled.absent_machines(&[id("a")].into(), |_| Some("m1".into()));
+        let info = ("/muster/machines/a/info", r#"{"id":"a","hostname":"m1","boot_id":"b"}"#);
+        let absent = enrolled.absent_machines(&crate::Snapshot::from_values([info]).machines);
         assert_eq!(absent, [(id("b"), Some("m2".into())), (id("c"), None)].into());
     }
 

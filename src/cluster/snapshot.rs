@@ -85,6 +85,8 @@ pub struct Snapshot {
     pub run_failure_notices: BTreeSet<(MachineId, RunId)>,
     /// Machines that hold a guard lease.
     pub lease_guards: BTreeSet<MachineId>,
+    /// Number of running units among the `states` of each machine.
+    pub active_unit_counts: BTreeMap<MachineId, usize>,
     /// Every invalid record by key, including the kinds that have no table.
     pub invalid: BTreeMap<String, Invalid>,
     /// Modified index of every key that was read.
@@ -158,6 +160,20 @@ impl Snapshot {
         Some(record)
     }
 
+    fn set_state(
+        &mut self,
+        copy: &(UnitName, MachineId),
+        key: &str,
+        file: Option<&VersionedValue>,
+    ) -> Option<Invalid> {
+        let running =
+            |all: &Self| usize::from(all.states.valid(copy).is_some_and(|it| it.active.is_running()));
+        let (before, invalid, after) = (running(self), self.states.set(copy, key, file), running(self));
+        let count = self.active_unit_counts.entry(copy.1.clone()).or_default();
+        *count = *count + after - before;
+        invalid
+    }
+
     /// Puts a record into its table. Returns why it is invalid, if it is.
     fn set_row(&mut self, record: &RecordKey, key: &str, file: Option<&VersionedValue>) -> Option<Invalid> {
         match record {
@@ -174,7 +190,7 @@ impl Snapshot {
             RecordKey::TransferReport(name) => self.transfer_reports.set(name, key, file),
             RecordKey::TransferNotice(id) => self.transfer_notices.set(id, key, file),
             RecordKey::TimerRun(name) => self.timer_runs.set(name, key, file),
-            RecordKey::State(copy) => self.states.set(copy, key, file),
+            RecordKey::State(copy) => self.set_state(copy, key, file),
             RecordKey::Assignment(copy) => self.assignments.set(copy, key, file),
             RecordKey::Withdrawal(id) => self.withdrawals.set(id, key, file),
             RecordKey::StopRequest(copy) => self.stop_requests.set(copy, key, file),

@@ -100,12 +100,12 @@ impl<K: Ord + Clone, V: Clone + DeserializeOwned + Send + Sync + 'static> Table<
         invalid
     }
 
-    /// Returns the row of an existing key, whether its record is valid or not.
     /// Replaces a record until its key changes in the store.
     pub fn replace(&mut self, name: &K, Stored { record, index }: Stored<V>) {
         self.0.insert(name.clone(), Arc::new(Row { index, record: Ok(record) }));
     }
 
+    /// Returns the row of an existing key, whether its record is valid or not.
     pub fn row(&self, name: &K) -> Option<&Row<V>> {
         self.0.get(name).map(downcast)
     }
@@ -147,16 +147,16 @@ impl<K: Ord + Clone, V: Clone + DeserializeOwned + Send + Sync + 'static> Table<
 }
 
 impl<V: 'static> Table<(UnitName, MachineId), V> {
-    pub fn of_unit<'a>(&'a self, unit: &'a UnitName) -> impl Iterator<Item = (&'a MachineId, &'a Row<V>)> {
-        let rows = self.0.range((unit.clone(), MachineId::lower_bound())..);
-        rows.take_while(move |((name, _), _)| name == unit).map(|((_, id), row)| (id, downcast(row)))
+    pub fn of_unit(&self, unit: &UnitName) -> impl Iterator<Item = (&MachineId, &Row<V>)> + use<'_, V> {
+        let (rows, unit) = (self.0.range((unit.clone(), MachineId::lower_bound())..), unit.clone());
+        rows.take_while(move |((name, _), _)| *name == unit).map(|((_, id), row)| (id, downcast(row)))
     }
 }
 
 impl<V: 'static> Table<(MachineId, String), V> {
-    pub fn of_machine<'a>(&'a self, id: &'a MachineId) -> impl Iterator<Item = &'a Row<V>> {
-        let rows = self.0.range((id.clone(), String::new())..);
-        rows.take_while(move |((other, _), _)| other == id).map(|(_, row)| downcast(row))
+    pub fn of_machine(&self, id: &MachineId) -> impl Iterator<Item = &Row<V>> + use<'_, V> {
+        let (rows, id) = (self.0.range((id.clone(), String::new())..), id.clone());
+        rows.take_while(move |((other, _), _)| *other == id).map(|(_, row)| downcast(row))
     }
 }
 

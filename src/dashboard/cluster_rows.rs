@@ -74,10 +74,9 @@ impl ClusterRowBuilder {
         }
         // A reboot decides whether a unit that runs without a placement has a problem.
         if !changes.reboots.is_empty() {
-            let unplaced = view
-                .placements
-                .iter()
-                .filter(|(unit, placement)| placement.machine.is_none() && view.states.contains_key(*unit));
+            let unplaced = view.placements.iter().filter(|(unit, placement)| {
+                placement.machine.is_none() && view.reported_by.contains_key(*unit)
+            });
             units.extend(unplaced.map(|(unit, _)| unit.clone()));
         }
         // A reboot makes problems planned, and a waiting unit takes its cause from another unit.

@@ -60,11 +60,11 @@ pub(crate) async fn show_unit(call: &ApiCall, client: &Client, account: &Account
     let name: UnitName = call.required_param("name")?;
     let view = ClusterView::load(client).await?;
     let record = view.units.get(&name);
-    let reported = view.states.get(&name).into_iter().flatten().map(|(id, state)| state_json(id, state));
+    let reported = view.states_of(&name).map(|(id, state)| state_json(id, state));
     let adopted =
         view.adoptions_of(&name).filter_map(|it| Some(state_json(&it.machine, &it.report.as_ref()?.state)));
     let states: Vec<Value> = reported.chain(adopted).collect();
-    if let Some(error) = view.parse_errors.get(&name).filter(|_| record.is_none()) {
+    if let Some(error) = view.snapshot.unit_error(&name).filter(|_| record.is_none()) {
         return Err(ApiError::conflict(format!("{name}: {error}")));
     }
     if record.is_none() && states.is_empty() && view.adoptions_of(&name).next().is_none() {

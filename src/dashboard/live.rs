@@ -142,8 +142,9 @@ async fn read_without_quorum(client: &Client) -> Option<Snapshot> {
 }
 
 fn complete_update(snapshot: Snapshot) -> ViewUpdate {
-    let (changes, mut view) = (snapshot.as_changes(), ClusterView { snapshot, ..ClusterView::default() });
-    ViewUpdate { affected_units: view.refresh(&changes), changes, view: view.into() }
+    let (changes, mut view) =
+        (snapshot.as_changes(), ClusterView { snapshot: snapshot.into(), ..ClusterView::default() });
+    ViewUpdate { affected_units: view.refresh(&changes).0, changes, view: view.into() }
 }
 
 async fn publish_cluster_tables(client: Client, mut live: LiveClusterView, publisher: Arc<TablePublisher>) {

@@ -180,7 +180,7 @@ pub(crate) fn machine_row(
     failing_units: usize,
     claimed: Option<ResourceAmounts>,
 ) -> MachineRow {
-    let (info, note) = (view.machines.get(id), machine_note(view, id));
+    let (info, note) = (view.machine_info(id), machine_note(view, id));
     let settings = view.settings.get(id).cloned().unwrap_or_default();
     let hostname = info.map(|info| &info.hostname).or_else(|| view.absent_machines.get(id)?.as_ref());
     MachineRow {
@@ -201,7 +201,7 @@ pub(crate) fn machine_row(
         addresses: info.map(|info| info.addresses.clone()).unwrap_or_default(),
         metadata: info.map(|info| effective_metadata(info, &settings)).unwrap_or_default(),
         version: info.map(|info| info.version.clone()),
-        active_units: view.active_unit_counts.get(id).copied().unwrap_or_default(),
+        active_units: view.snapshot.active_unit_counts.get(id).copied().unwrap_or_default(),
         failing_units,
         capacity: info.and_then(|info| info.resources.allocatable),
         claimed,

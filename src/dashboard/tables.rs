@@ -139,7 +139,7 @@ mod tests {
         changes: Changes,
     ) -> ClusterRows {
         let update =
-            ViewUpdate { affected_units: view.refresh(&changes), view: view.clone().into(), changes };
+            ViewUpdate { affected_units: view.refresh(&changes).0, view: view.clone().into(), changes };
         // Heartbeats alone yield no rows, unless the timer is due.
         let is_timer_due = !update.changes.heartbeats.is_empty();
         builder.changed_rows(update, is_timer_due).unwrap()
@@ -147,7 +147,11 @@ mod tests {
 
     fn all_rows(builder: &mut ClusterRowBuilder, snapshot: Snapshot) -> TableUpdate {
         let changes = snapshot.as_changes();
-        let rows = changed_rows(builder, &mut ClusterView { snapshot, ..Default::default() }, changes);
+        let rows = changed_rows(
+            builder,
+            &mut ClusterView { snapshot: snapshot.into(), ..Default::default() },
+            changes,
+        );
         TableUpdate::Cluster(Some(rows), HealthSummary::default())
     }
 
@@ -159,7 +163,7 @@ mod tests {
             let (mut files, mut builder) = Default::default();
             let (mut view, mut kept) = (ClusterView::default(), DashboardTables::default());
             for batch in batches {
-                let changes = apply_writes(&batch, &mut files, &mut view.snapshot);
+                let changes = apply_writes(&batch, &mut files, std::sync::Arc::make_mut(&mut view.snapshot));
                 kept.apply(TableUpdate::Cluster(Some(changed_rows(&mut builder, &mut view, changes)), Default::default()));
                 let (mut new, mut new_builder) = (DashboardTables::default(), ClusterRowBuilder::default());
                 new.apply(all_rows(&mut new_builder, Snapshot::from_files(&files)));
@@ -174,7 +178,7 @@ mod tests {
         let (mut builder, snapshot) = (Default::default(), unplaced(&[("a.service", ""), ("b.service", "")]));
         all_rows(&mut builder, snapshot.clone());
         let (mut view, mut changes) = (ClusterView::new(snapshot), Changes::default());
-        view.snapshot.apply("/muster/schedule/b.service", None, &mut changes);
+        std::sync::Arc::make_mut(&mut view.snapshot).apply("/muster/schedule/b.service", None, &mut changes);
         assert_eq!(
             Vec::from_iter(changed_rows(&mut builder, &mut view, changes).units.into_keys()),
             ["b.service/"]

@@ -111,7 +111,7 @@ async fn check_machines(
 ) -> Vec<Finding> {
     let view = ClusterView::load_units(client).await.ok();
     members.retain(|member| {
-        let mut machines = view.iter().flat_map(|view| view.machines.values());
+        let mut machines = view.iter().flat_map(|view| view.machine_infos().map(|(_, info)| info));
         !machines
             .any(|it| it.hostname == member.name && describe_address_change(&member.peer_urls, it).is_some())
     });
@@ -192,7 +192,8 @@ async fn check_agent_ports(client: &Client, view: &ClusterView) -> Vec<Finding> 
     let probe_target = |info: &muster_model::records::machine::MachineInfo| {
         Some((info.hostname.clone(), Url::parse(info.api_url.as_deref()?).ok()?))
     };
-    let targets = view.machines.values().filter_map(probe_target).take(MAX_PROBED_AGENTS).collect();
+    let targets =
+        view.machine_infos().map(|(_, info)| info).filter_map(probe_target).take(MAX_PROBED_AGENTS).collect();
     probe_ports(client, targets, "on that machine, run `systemctl status muster-agent` and check the firewall; until then, its logs can only be \
      read locally").await
 }
@@ -257,7 +258,7 @@ async fn check_timeline_reach(client: &Client) -> Option<Finding> {
 fn check_versions(view: &ClusterView, members: Option<MemberStatuses>) -> Finding {
     let own_version = env!("CARGO_PKG_VERSION");
     let mut others: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for info in view.machines.values().filter(|info| info.version != own_version) {
+    for info in view.machine_infos().map(|(_, info)| info).filter(|info| info.version != own_version) {
         others.entry(&info.version).or_default().push(&info.hostname);
     }
     let mut descriptions: Vec<String> =

@@ -17,7 +17,7 @@ pub fn select_machines(view: &ClusterView, expectation: &Expectation) -> BTreeSe
         expectation.metadata.iter().all(|(key, value)| metadata.get(key) == Some(value))
     };
     let settings = |id: &MachineId| view.settings.get(id).cloned().unwrap_or_default();
-    let present = view.machines.iter().filter(|(id, info)| matches(&effective_metadata(info, &settings(id))));
+    let present = view.machine_infos().filter(|(id, info)| matches(&effective_metadata(info, &settings(id))));
     let absent = view
         .absent_machines
         .keys()

@@ -152,13 +152,13 @@ pub(super) fn describe_lost_members(store: &StoreHealth, view: &ClusterView) -> 
     let sentences = store.members.iter().filter(|member| !member.is_reachable).map(|member| {
         let name = &member.name;
         let is_there = |id: &MachineId| {
-            id.as_str() == name || view.machines.get(id).is_some_and(|it| it.hostname == *name)
+            id.as_str() == name || view.machine_info(id).is_some_and(|it| it.hostname == *name)
         };
         let ran_there = view
-            .states
-            .iter()
-            .filter(|(_, states)| states.iter().any(|(id, state)| is_there(id) && state.active.is_running()));
-        match abridged_list(ran_there.map(|(unit, _)| unit.as_str())).as_str() {
+            .reported_by
+            .keys()
+            .filter(|unit| view.states_of(unit).any(|(id, state)| is_there(id) && state.active.is_running()));
+        match abridged_list(ran_there.map(|unit| unit.as_str())).as_str() {
             "" => format!("{name} does not answer."),
             units => format!("{name} does not answer; it ran {}.", shorten(units, MAX_DETAIL_BYTES)),
         }

@@ -64,11 +64,6 @@ pub fn require_valid_adoption(record: &AdoptionRecord) -> Result<(), OpsError> {
 }
 
 pub fn require_adoptable_name(view: &ClusterView, unit: &UnitName) -> Result<(), OpsError> {
-    let is_cluster_unit = |unit: &UnitName| {
-        view.units.contains_key(unit)
-            || view.states.contains_key(unit)
-            || view.parse_errors.contains_key(unit)
-    };
     let refusal = |reason: &str| format!("cannot adopt {unit}: {reason}");
     Err(if unit.is_template() {
         let example = unit.as_str().replace('@', "@main");
@@ -79,7 +74,7 @@ pub fn require_adoptable_name(view: &ClusterView, unit: &UnitName) -> Result<(),
         OpsError::Refused(refusal(
             "it is one of Muster's own units; `muster status` and `muster doctor` cover them",
         ))
-    } else if is_cluster_unit(unit) {
+    } else if view.is_cluster_unit(unit) {
         OpsError::Refused(refusal(&format!("it is a cluster unit already; run `muster unit status {unit}`")))
     } else {
         return Ok(());
@@ -94,7 +89,7 @@ pub fn resolve_machine_for_adoption(
 ) -> Result<MachineId, OpsError> {
     let id = view.find_machine(name).map_err(OpsError::Refused)?;
     let others = view.adopted.iter().filter(|it| it.machine == id && !units.contains(&it.unit)).count();
-    let reason = match view.machines.get(&id) {
+    let reason = match view.machine_info(&id) {
         Some(info) if info.agent_stopped => "its agent is stopped; start muster-agent there".into(),
         _ if others + units.len() > MAX_ADOPTED_UNITS_PER_MACHINE => {
             format!("a machine can have at most {MAX_ADOPTED_UNITS_PER_MACHINE} adopted units")
@@ -176,12 +171,8 @@ mod tests {
     fn view(info: &str) -> ClusterView {
         let machines = format!(r#"{{"m1":{{"id":"m1","hostname":"one","boot_id":"b"{info}}}}}"#);
         let units = r#"{"web.service":{"hash":"h","options":{},"desired":"inactive","generation":3}}"#;
-        ClusterView {
-            machines: serde_json::from_str(&machines).unwrap(),
-            units: serde_json::from_str(units).unwrap(),
-            absent_machines: [("m2".parse().unwrap(), Some("two".into()))].into(),
-            ..ClusterView::default()
-        }
+        let absent_machines = [("m2".parse().unwrap(), Some("two".into()))].into();
+        ClusterView { absent_machines, ..ClusterView::from_json(&machines, units, "{}", "{}") }
     }
 
     #[test]

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::UnitName;
 use muster_client::{Client, ClientError, Swap};
+use muster_cluster::ClusterView;
 use muster_model::records::budget::{self, Budget, MaxUnavailable};
 use muster_model::tree::VersionedValue;
-use muster_schedule::ClusterState;
 use muster_schedule::budget::{
     BudgetError, budget_members, budget_slots_for_stop, check_slots, may_be_serving, newly_covered_machines,
     parse_budget, read_budgets, read_cluster, with_slots_of_dependents,
@@ -71,7 +71,7 @@ pub async fn remove_budget(client: &Client, name: &str) -> Result<bool, ClientEr
 
 /// Explains why the running ones among `units` cannot stop at once even if all slots of `budgets` are free.
 pub(super) fn budget_excess(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     budgets: &[(String, Budget)],
     units: &[UnitName],
 ) -> Option<String> {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use muster_base::ids::UnitName;
 use muster_base::util::collect::CollectMap;
 use muster_client::{Client, ClientError};
-use muster_cluster::{Snapshot, expand_units};
+use muster_cluster::{ClusterView, Snapshot, expand_units};
 use muster_model::options::conditions::{
     ConditionOptions, ConditionSubject, CopySpecifiers, MAX_KEY_WATCHES, grant_command, watch_root,
 };
@@ -15,7 +15,6 @@ use muster_model::tree::DirectoryTree;
 use muster_model::{
     HEARTBEATS_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, UNITS_DIR, timer_services,
 };
-use muster_schedule::ClusterState;
 use muster_schedule::conditions::{ConditionFacts, KeyValues, ReportTrust};
 
 use super::error::OpsError;
@@ -120,8 +119,7 @@ fn required_subjects(unit: &UnitName, options: &ConditionOptions) -> impl Iterat
 
 /// The cluster as it would be with the submitted units.
 struct Outlook {
-    snapshot: Snapshot,
-    cluster: ClusterState,
+    cluster: ClusterView,
 }
 
 impl Outlook {
@@ -133,16 +131,11 @@ impl Outlook {
         // Replicas end up with their template's newest file.
         units.values_mut().for_each(|record| record.update = None);
         expand_units(&mut units, &BTreeMap::new(), &BTreeMap::new());
-        Ok(Self { cluster: ClusterState { units, ..ClusterState::new(&snapshot) }, snapshot })
+        Ok(Self { cluster: ClusterView { units, ..ClusterView::new(snapshot) } })
     }
 
     fn facts<'a>(&'a self, keys: &'a BTreeMap<String, Option<DirectoryTree>>) -> ConditionFacts<'a> {
-        ConditionFacts::new(
-            &self.cluster,
-            &self.snapshot,
-            ReportTrust::Complete,
-            KeyValues::default().with(keys),
-        )
+        ConditionFacts::new(&self.cluster, ReportTrust::Complete, KeyValues::default().with(keys))
     }
 
     fn check(&self, submitted: &SubmittedUnits<'_>) -> Result<Vec<String>, OpsError> {

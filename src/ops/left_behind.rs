@@ -7,10 +7,9 @@ use serde::Serialize;
 use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::text::abridged_list;
 use muster_client::{Client, PutOptions};
-use muster_cluster::EnrolledMachines;
+use muster_cluster::{ClusterView, EnrolledMachines};
 use muster_model::homes::{MoveRequest, move_key};
 use muster_model::options::local_data::overlaps;
-use muster_schedule::ClusterState;
 use muster_schedule::placement::planner::homes::{is_home_in_use, is_name_reused, named_data, unused_data};
 
 use super::OpsError;
@@ -66,7 +65,7 @@ pub async fn read(client: &Client) -> Result<Vec<ListedData>, OpsError> {
 }
 
 /// Lists the data of each unit, its home last. Data that another unit now uses is not left behind.
-pub fn list(cluster: &ClusterState) -> Vec<LeftData> {
+pub fn list(cluster: &ClusterView) -> Vec<LeftData> {
     let homes = cluster.homes.iter().filter(|(unit, _)| is_home_in_use(cluster, unit));
     let (mut all, mut in_use) = (recorded_data(cluster), BTreeSet::new());
     for (unit, home) in homes {
@@ -105,14 +104,14 @@ pub fn list(cluster: &ClusterState) -> Vec<LeftData> {
 }
 
 /// Returns the destroyed units whose newest data is on a machine.
-pub fn destroyed_units_on(cluster: &ClusterState, id: &MachineId) -> Vec<UnitName> {
+pub fn destroyed_units_on(cluster: &ClusterView, id: &MachineId) -> Vec<UnitName> {
     let at_home = units_at_home(cluster, id);
     let left = list(cluster).into_iter().filter(|left| left.machine == *id && left.is_home);
     left.map(|left| left.unit).filter(|unit| !at_home.contains(unit)).collect()
 }
 
 /// Returns the question to ask before the machine `id` leaves the cluster, if it has the only copy of some data.
-pub fn removal_question(cluster: &ClusterState, id: &MachineId, name: &str) -> Option<String> {
+pub fn removal_question(cluster: &ClusterView, id: &MachineId, name: &str) -> Option<String> {
     let uncopied = list(cluster).into_iter().filter(|left| left.machine == *id && left.is_uncopied);
     let mut units =
         BTreeSet::from_iter(uncopied.map(|left| left.unit).chain(destroyed_units_on(cluster, id)));
@@ -121,7 +120,7 @@ pub fn removal_question(cluster: &ClusterState, id: &MachineId, name: &str) -> O
     (!units.is_empty()).then(|| format!("Remove {name}, which has the data of {units}?"))
 }
 
-fn recorded_data(cluster: &ClusterState) -> Vec<LeftData> {
+fn recorded_data(cluster: &ClusterView) -> Vec<LeftData> {
     let of_all_units = cluster.homes.iter().flat_map(|(unit, home)| {
         let set_aside = home.set_aside.iter().map(|place| (place, true));
         let places =
@@ -156,7 +155,7 @@ pub async fn forget(
 }
 
 /// Forgets the data on a machine that has left the cluster, so that no new unit waits for it.
-pub async fn forget_machine(client: &Client, cluster: &ClusterState, id: &MachineId) -> Result<(), OpsError> {
+pub async fn forget_machine(client: &Client, cluster: &ClusterView, id: &MachineId) -> Result<(), OpsError> {
     for left in recorded_data(cluster).iter().filter(|left| left.machine == *id) {
         forget(client, &left.unit, id).await?;
     }

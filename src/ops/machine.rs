@@ -5,11 +5,10 @@ use std::collections::BTreeMap;
 use muster_base::clock::wall_time;
 use muster_base::ids::MachineId;
 use muster_client::{Client, ClientError, PutOptions, RecordError};
-use muster_cluster::Snapshot;
+use muster_cluster::{ClusterView, Snapshot};
 use muster_model::homes::transfer::{ORDERS_DIR, order_key};
 use muster_model::records::machine::{MachineInfo, MachineSettings};
 use muster_model::{self as model, Key, REBALANCE_REQUEST_KEY, RecordTime};
-use muster_schedule::ClusterState;
 
 use super::OpsError;
 
@@ -39,7 +38,7 @@ impl MachineChange {
     }
 
     /// Cordons or drains the machine in a copy of the cluster state.
-    pub fn simulate(&self, cluster: &mut ClusterState, id: &MachineId) {
+    pub fn simulate(&self, cluster: &mut ClusterView, id: &MachineId) {
         match (cluster.machines.get_mut(id), self) {
             (Some(machine), Self::Cordon(is_on)) => machine.cordon = *is_on,
             (Some(machine), Self::Drain(is_on)) => machine.drained = *is_on,

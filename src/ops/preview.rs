@@ -2,11 +2,11 @@
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::{Client, ClientError};
-use muster_cluster::{Directories, Snapshot};
+use muster_cluster::{ClusterView, Directories, Snapshot};
 use muster_model::homes::transfer::REPORTS_DIR;
 use muster_model::records::budget::BUDGETS_DIR;
 use muster_model::unitfile;
-use muster_schedule::{ClusterState, PlacementAction, budget, forecast};
+use muster_schedule::{PlacementAction, budget, forecast};
 
 const PLAN_ID_DIGITS: usize = 8;
 
@@ -23,7 +23,7 @@ pub struct PlanPreview {
 }
 
 impl PlanPreview {
-    pub fn new(cluster: &ClusterState, actions: &[PlacementAction]) -> Self {
+    pub fn new(cluster: &ClusterView, actions: &[PlacementAction]) -> Self {
         let name = |id: &MachineId| match cluster.machines.get(id) {
             Some(machine) => format!("{}/{}", machine.hostname, id.short()),
             None => id.short().into(),
@@ -64,22 +64,22 @@ impl PlanPreview {
 }
 
 /// Loads the cluster state that the scheduler plans with.
-pub async fn load_cluster(client: &Client) -> Result<ClusterState, ClientError> {
+pub async fn load_cluster(client: &Client) -> Result<ClusterView, ClientError> {
     let directories = Directories {
         // The budgets limit preemptions.
         required: &[budget::PLANNING_DIRS.required, &[BUDGETS_DIR]].concat(),
         // After a restore, only the machines' reports may tell where the newest data of a unit is.
         optional: &[budget::PLANNING_DIRS.optional, &[REPORTS_DIR]].concat(),
     };
-    let cluster = ClusterState::new(&Snapshot::load_permitted(client, directories).await?);
-    Ok(ClusterState { may_declare_dead: true, ..cluster })
+    let cluster = ClusterView::new(Snapshot::load_permitted(client, directories).await?);
+    Ok(ClusterView { may_declare_dead: true, ..cluster })
 }
 
 /// Returns the scheduler actions that would result from applying `change` to the cluster state. Omits actions that the
 /// scheduler would take without the change.
 pub fn actions_caused_by_change(
-    cluster: &ClusterState,
-    change: impl FnOnce(&mut ClusterState),
+    cluster: &ClusterView,
+    change: impl FnOnce(&mut ClusterView),
 ) -> Vec<PlacementAction> {
     let baseline = forecast(cluster);
     let mut cluster = cluster.clone();
@@ -94,29 +94,29 @@ pub fn plan_id(description: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use muster_cluster::MachineState;
     use muster_model::options::UnitOptions;
     use muster_model::records::unit::UnitRecord;
-    use muster_schedule::MachineState;
 
     use super::*;
 
-    fn compare(cluster: &ClusterState, change: impl FnOnce(&mut ClusterState)) -> PlanPreview {
+    fn compare(cluster: &ClusterView, change: impl FnOnce(&mut ClusterView)) -> PlanPreview {
         PlanPreview::new(cluster, &actions_caused_by_change(cluster, change))
     }
 
-    fn cluster() -> ClusterState {
+    fn cluster() -> ClusterView {
         let machine = |name: &str| {
             let machine = MachineState { hostname: name.into(), ..MachineState::default() };
             (name.parse::<MachineId>().unwrap(), machine)
         };
-        ClusterState {
+        ClusterView {
             machines: ["m1", "m2"].map(machine).into(),
             may_declare_dead: true,
-            ..ClusterState::default()
+            ..ClusterView::default()
         }
     }
 
-    fn add(cluster: &mut ClusterState, name: &str, options: UnitOptions) {
+    fn add(cluster: &mut ClusterView, name: &str, options: UnitOptions) {
         let text = r#"{"hash":"h","options":{},"desired":"launched","generation":1}"#;
         let record: UnitRecord = serde_json::from_str(text).unwrap();
         cluster.units.insert(name.parse().unwrap(), UnitRecord { options, ..record });

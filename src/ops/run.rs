@@ -59,10 +59,10 @@ impl RunInput {
         id: &RunId,
         is_selected: impl Fn(&MachineId) -> bool,
     ) -> Result<(), OpsError> {
-        let agents = &AgentClient::new(&self.settings, &view.machines, self.local_id.clone())?;
+        let agents = &AgentClient::new(&self.settings, view.machine_infos(), self.local_id.clone())?;
         let route = &format!("{RUN_INPUT_ROUTE}{id}");
         let deliveries =
-            view.machines.iter().filter(|(id, _)| is_selected(id)).map(|(machine, info)| async move {
+            view.machine_infos().filter(|(id, _)| is_selected(id)).map(|(machine, info)| async move {
                 agents.put(machine, route, self.bytes.clone()).await.map_err(|reason| {
                     OpsError::Refused(format!(
                         "nothing was started: cannot send the input to {}: {reason}",
@@ -141,7 +141,7 @@ fn self_selection_refusal(
     let is_labelled = |id: &MachineId| {
         keys.iter().any(|key| view.settings.get(id).is_some_and(|it| it.metadata.contains_key(key)))
     };
-    let unlabelled = machines.iter().filter(|id| !is_labelled(id)).filter_map(|id| view.machines.get(id));
+    let unlabelled = machines.iter().filter(|id| !is_labelled(id)).filter_map(|id| view.machine_info(id));
     let names = abridged_list(unlabelled.map(|info| info.hostname.as_str()));
     (args.machines.is_empty() && !keys.is_empty() && !names.is_empty()).then(|| {
         format!(
@@ -167,7 +167,7 @@ pub(crate) fn select_machines(
         let (key, value) = &parse_metadata_pair(text)?;
         let has = |id: &MachineId| {
             let settings = view.settings.get(id).cloned().unwrap_or_default();
-            view.machines.get(id).is_some_and(|info| {
+            view.machine_info(id).is_some_and(|info| {
                 effective_metadata(info, &settings).get(key).is_some_and(|has| has == value)
             })
         };

@@ -11,7 +11,6 @@ use muster_model::records::secret::{
 use muster_model::records::unit::{DesiredUnitState, UnitRecord};
 use muster_model::records::update::stable_version;
 use muster_model::{lookup, replicas};
-use muster_schedule::ClusterState;
 use muster_schedule::budget::{budget_slots_for_stop, read_budgets, reserve_slots};
 use muster_schedule::placement::planner::constraints::unmet_machine_constraint;
 
@@ -66,12 +65,10 @@ pub fn require_machines_for_units(
     name: &SecretName,
     selection: &SecretSelection,
 ) -> Result<(), OpsError> {
-    let cluster = ClusterState::new(&view.snapshot);
-    for (unit, record) in cluster.units_to_schedule().filter(|(_, it)| it.options.secrets.contains_key(name))
-    {
+    for (unit, record) in view.units_to_schedule().filter(|(_, it)| it.options.secrets.contains_key(name)) {
         let mut options = record.options.clone();
         options.secrets.remove(name);
-        let mut fitting = cluster
+        let mut fitting = view
             .machines
             .iter()
             .filter(|(id, it)| unmet_machine_constraint(&options, id, it).is_none())
@@ -175,8 +172,7 @@ fn plan_step(view: &ClusterView, unit: &UnitName, record: &UnitRecord, name: &Se
     let Some((status, request)) = status.zip(record.update.as_ref()) else {
         let should_run = record.desired == DesiredUnitState::Launched && !record.options.job.is_scheduled();
         let copies = replicas::copies(unit, Some(record), |it| view.is_stored(it));
-        let states =
-            copies.iter().filter_map(|copy| view.states.get(copy)).flat_map(|states| states.values());
+        let states = copies.iter().flat_map(|copy| view.states_of(copy)).map(|(_, state)| state);
         let healths = Vec::from_iter(states.map(Health::of_report));
         let has_finished =
             copies.iter().any(|copy| view.is_finished(copy)) || healths.contains(&Health::Finished);
@@ -223,7 +219,7 @@ pub async fn update_unit(
     interrupted.retain(|copy| !caller.ignores_budgets && view.machine_running_unit(copy).is_some());
     let budgets = if interrupted.is_empty() { Vec::new() } else { read_budgets(client).await? };
     if !budgets.is_empty() {
-        if let Some(excess) = budget_excess(&ClusterState::new(&view.snapshot), &budgets, &interrupted) {
+        if let Some(excess) = budget_excess(view, &budgets, &interrupted) {
             return Err(OpsError::refused(unit, format!("{excess}; use --force to override")));
         }
         reserve_slots(client, &budget_slots_for_stop(&interrupted, "muster secret set")).await?;

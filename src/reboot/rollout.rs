@@ -11,13 +11,14 @@ use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::collect::CollectMap;
 use muster_client::Client;
+use muster_cluster::ClusterView;
 use muster_model::records::budget::{BudgetMembers, MaxUnavailable};
 use muster_model::records::machine::MachineInfo;
 use muster_model::records::reboot::{RebootPhase, RebootdInfo};
 use muster_model::time::window;
 use muster_model::{MACHINES_DIR, RecordTime};
 use muster_schedule::budget::{BudgetError, ServiceGate};
-use muster_schedule::{ClusterState, PlacementAction, budget, plan};
+use muster_schedule::{PlacementAction, budget, plan};
 
 use super::blockers::{RebootBlockers, RebootGroupSnapshot};
 use crate::RebootError;
@@ -294,7 +295,7 @@ async fn read_topology(
 
 /// Simulates draining a machine for its reboot. Returns the units that move, each with its new machine. Also updates
 /// `cluster`, so that the next simulated reboot starts from the new placements.
-pub fn simulate_drain(cluster: &mut ClusterState, reboot: &PlannedReboot) -> Vec<(String, MachineId)> {
+pub fn simulate_drain(cluster: &mut ClusterView, reboot: &PlannedReboot) -> Vec<(String, MachineId)> {
     let Some(machine) = cluster.machines.get_mut(&reboot.id).filter(|_| reboot.downtime.is_some()) else {
         return Vec::new();
     };
@@ -318,7 +319,7 @@ pub fn simulate_drain(cluster: &mut ClusterState, reboot: &PlannedReboot) -> Vec
 }
 
 /// Returns the units that run on a machine and go down with it. Call this after [`simulate_drain`].
-pub fn units_that_stop(cluster: &ClusterState, reboot: &PlannedReboot) -> BTreeSet<UnitName> {
+pub fn units_that_stop(cluster: &ClusterView, reboot: &PlannedReboot) -> BTreeSet<UnitName> {
     let Some(id) = reboot.downtime.map(|_| &reboot.id) else { return BTreeSet::new() };
     // The old copy of a move hands over to its successor before the reboot.
     let is_leaving = |unit: &UnitName| {

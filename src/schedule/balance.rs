@@ -5,23 +5,23 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_cluster::ClusterView;
 use muster_model::records::unit::PlacementCause;
 use muster_model::records::unit::{DesiredUnitState, PartitionPolicy, UnitRecord};
 
-use super::cluster::ClusterState;
 use super::placement::planner::Planner;
 use super::placement::planner::constraints::unschedulable_reason;
 use super::placement::{PlacementAction, plan};
 
 /// Returns the next move that improves the balance, if any.
-pub fn next_move(cluster: &ClusterState) -> Option<PlacementAction> {
+pub fn next_move(cluster: &ClusterView) -> Option<PlacementAction> {
     Balancer::new(cluster).next_move()
 }
 
 /// Returns the next move of a unit back to its machine in `returns`. An earlier failure on that machine is no
 /// obstacle: after `patch resume`, the unit must show whether it still fails there.
 pub(super) fn next_return(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     returns: &BTreeMap<UnitName, MachineId>,
 ) -> Option<PlacementAction> {
     let Balancer { mut planner, movable_units, .. } = Balancer::new(cluster);
@@ -51,7 +51,7 @@ pub(super) fn next_return(
 /// Returns the value of [`PlacementRecord::returns_to`](muster_model::records::unit::PlacementRecord::returns_to) for a
 /// new placement of `unit` on `machine`. Only a replica that can move without harm returns: it has a check, and may overlap.
 pub(super) fn machine_to_return_to(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     unit: &UnitName,
     machine: Option<&MachineId>,
     cause: PlacementCause,
@@ -73,7 +73,7 @@ fn may_return(record: &UnitRecord) -> bool {
 /// Returns the moves that spread the replicas which reboots have pushed beside a sibling. Each goes to a machine that one
 /// of the siblings has left, once that is back and has at least two replicas fewer. In a rolling reboot, the replica that a
 /// machine lacks in the end need not be the one that it had.
-pub(super) fn returns_after_reboots(cluster: &ClusterState) -> Vec<PlacementAction> {
+pub(super) fn returns_after_reboots(cluster: &ClusterView) -> Vec<PlacementAction> {
     let mut pushed: BTreeMap<UnitName, Vec<(&UnitName, &MachineId, &MachineId)>> = BTreeMap::new();
     for (unit, placement) in &cluster.placements {
         if let (Some(left), Some(machine)) = (&placement.returns_to, &placement.machine) {
@@ -124,7 +124,7 @@ pub(super) fn returns_after_reboots(cluster: &ClusterState) -> Vec<PlacementActi
 /// Returns a unit that has left its machine in `returns` again because it failed there, with the reason. Only placements from
 /// the store index `since` on count.
 pub(super) fn failed_return(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     returns: &BTreeMap<UnitName, MachineId>,
     since: u64,
 ) -> Option<(UnitName, String)> {
@@ -136,7 +136,7 @@ pub(super) fn failed_return(
 }
 
 /// Simulates rebalancing to completion and returns the moves. Each unit moves at most once.
-pub fn plan_all_moves(cluster: &ClusterState) -> Vec<PlacementAction> {
+pub fn plan_all_moves(cluster: &ClusterView) -> Vec<PlacementAction> {
     let mut cluster = Cow::Borrowed(cluster);
     let mut moves = Vec::new();
     loop {
@@ -170,7 +170,7 @@ struct Balancer<'a> {
 }
 
 impl<'a> Balancer<'a> {
-    fn new(cluster: &'a ClusterState) -> Self {
+    fn new(cluster: &'a ClusterView) -> Self {
         let mut planner = Planner::new(cluster);
         planner.keep_valid_placements();
         planner.add_global_units();
@@ -255,12 +255,12 @@ impl<'a> Balancer<'a> {
 
 /// Returns the units that are starting, moving, or about to be rescheduled. Rebalancing waits until there are none.
 /// Units that no machine can run are left out.
-pub fn units_in_transition(cluster: &ClusterState) -> BTreeSet<UnitName> {
+pub fn units_in_transition(cluster: &ClusterView) -> BTreeSet<UnitName> {
     let planned = plan(cluster).into_iter().map(PlacementAction::into_unit);
     starting_or_moving_units(cluster).into_iter().chain(planned).collect()
 }
 
-pub(super) fn starting_or_moving_units(cluster: &ClusterState) -> Vec<UnitName> {
+pub(super) fn starting_or_moving_units(cluster: &ClusterView) -> Vec<UnitName> {
     let is_moving = |(unit, machines): &(&UnitName, &BTreeSet<MachineId>)| {
         let global = cluster.units.get(*unit).is_some_and(|record| record.options.global);
         let placed = cluster.placements.get(*unit).and_then(|placement| placement.machine.as_ref());
@@ -275,14 +275,14 @@ pub(super) fn starting_or_moving_units(cluster: &ClusterState) -> Vec<UnitName> 
 
 #[cfg(test)]
 mod tests {
+    use muster_cluster::MachineState;
     use muster_model::records::unit::{PlacementRecord, UnitRecord};
 
-    use super::super::cluster::MachineState;
     use super::*;
 
     /// Builds machines with the given numbers of running units.
-    fn cluster(loads: &[(&str, usize)]) -> ClusterState {
-        let mut cluster = ClusterState { may_declare_dead: true, ..ClusterState::default() };
+    fn cluster(loads: &[(&str, usize)]) -> ClusterView {
+        let mut cluster = ClusterView { may_declare_dead: true, ..ClusterView::default() };
         for (name, load) in loads {
             let id: MachineId = name.parse().unwrap();
             cluster
@@ -303,7 +303,7 @@ mod tests {
         cluster
     }
 
-    fn moves(cluster: &ClusterState) -> Vec<String> {
+    fn moves(cluster: &ClusterView) -> Vec<String> {
         let line = |action: PlacementAction| match action {
             PlacementAction::Place { unit, machine, .. } => format!("{unit} to {machine}"),
             other => panic!("{other:?}"),
@@ -338,7 +338,7 @@ mod tests {
         for record in uneven.units.values_mut() {
             record.options.affinity.set_option("Prefer", "disk=ssd:1").unwrap();
         }
-        let on = |uneven: &mut ClusterState, name: &str| {
+        let on = |uneven: &mut ClusterView, name: &str| {
             let machine = uneven.machines.get_mut(&name.parse().unwrap()).unwrap();
             machine.metadata.insert("disk".into(), "ssd".into());
         };

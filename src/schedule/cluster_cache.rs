@@ -1,10 +1,11 @@
 //! Keeps the cluster state current between scheduling rounds, and tells how much of it a round must plan.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::{Client, Mirror};
-use muster_cluster::{Directories, Mirrors, Snapshot, SnapshotFeed, set_entry};
+use muster_cluster::{ClusterView, Directories, Mirrors, Snapshot, SnapshotFeed, set_entry};
 use muster_model::homes::{parse_old_data_notice_key, transfer};
 use muster_model::records::budget::BUDGETS_DIR;
 use muster_model::records::patch::ReturnRequest;
@@ -16,7 +17,6 @@ use muster_model::{
     PLACEMENTS_DIR, REBALANCE_DIR, REBALANCE_REQUEST_KEY, REBOOT_DIR, UNITS_DIR,
 };
 
-use super::cluster::ClusterState;
 use super::engine::writer::ModifiedIndexByKey;
 use super::migration::is_outdated;
 
@@ -41,10 +41,9 @@ const MAX_INCREMENTAL_UNITS: usize = 100;
 
 /// The store's records as of the start of the current round.
 pub(super) struct ClusterCache {
-    pub snapshot: Snapshot,
-    /// The state derived from `snapshot`, plus the placements that this round has written.
-    pub cluster: ClusterState,
-    /// The indexes of `snapshot`, plus those of this round's writes. Every write is conditional on them.
+    /// Includes the placements and homes that this round has written.
+    pub cluster: ClusterView,
+    /// The indexes of the snapshot, plus those of this round's writes. Every write is conditional on them.
     pub modified_indexes: ModifiedIndexByKey,
     /// Progress of the `muster run` commands; `None` until it has loaded.
     pub runs: Option<BTreeMap<RunId, RunProgress>>,
@@ -69,10 +68,9 @@ pub(super) enum ChangeScope {
 
 impl ClusterCache {
     pub(crate) fn open(client: &Client) -> Self {
-        let (snapshot, cluster, modified_indexes) = Default::default();
+        let (cluster, modified_indexes) = Default::default();
         let feed = SnapshotFeed::open(client, DIRECTORIES);
         Self {
-            snapshot,
             cluster,
             modified_indexes,
             runs: None,
@@ -105,7 +103,7 @@ impl ClusterCache {
         if !self.align_mirrors() {
             return None;
         }
-        let changes = self.feed.update(&mut self.snapshot)?;
+        let changes = self.feed.update(Arc::make_mut(&mut self.cluster.snapshot))?;
         let touches = |directory: &str| {
             changes.has_reloaded
                 || changes
@@ -127,7 +125,8 @@ impl ClusterCache {
         }
         let (has_units_dir, index) = self.mirrors().get(UNITS_DIR).read(|tree| (tree.exists, tree.index))?;
         let index = self.mirrors().get(PLACEMENTS_DIR).read(|tree| tree.index.max(index))?;
-        let Snapshot { placements, updates, assignments, states, indexes, .. } = &self.snapshot;
+        let snapshot = self.cluster.snapshot.clone();
+        let Snapshot { units, placements, updates, assignments, states, indexes, .. } = &*snapshot;
         if !(has_units_dir
             || placements.is_empty() && updates.is_empty() && assignments.is_empty() && states.is_empty())
         {
@@ -138,20 +137,20 @@ impl ClusterCache {
             self.is_stale = true;
             return None;
         }
-        if self.snapshot.units.all_valid().any(|(_, record)| is_outdated(record)) {
+        if units.all_valid().any(|(_, record)| is_outdated(record)) {
             self.is_stale = true;
             return None;
         }
         let was_requested = std::mem::take(&mut self.needs_full_round);
         if std::mem::take(&mut self.is_stale) {
-            (self.cluster, self.modified_indexes) = (ClusterState::new(&self.snapshot), indexes.clone());
+            (self.cluster, self.modified_indexes) = (ClusterView::new(snapshot.clone()), indexes.clone());
             return Some((ChangeScope::Everything, index));
         }
         for key in &changes.keys {
             set_entry(&mut self.modified_indexes, key, indexes.get(key).copied());
         }
         let awaited = self.waits_for_heartbeats.then(|| self.cluster.heartbeat_facts(&changes));
-        let (units, have_machines_changed) = self.cluster.refresh(&self.snapshot, &changes);
+        let (units, have_machines_changed) = self.cluster.refresh(&changes);
         let needs_full_round = was_requested
             || have_machines_changed
             || awaited.is_some_and(|before| before != self.cluster.heartbeat_facts(&changes))
@@ -185,7 +184,7 @@ impl ClusterCache {
         }
         // Only a full round begins an update.
         let has_new_update = |unit: &UnitName| {
-            let requested = self.snapshot.units.valid(unit).and_then(|record| record.version_id());
+            let requested = self.cluster.snapshot.units.valid(unit).and_then(|record| record.version_id());
             requested.is_some() && self.cluster.updates.get(unit).map(|it| it.target) != requested
         };
         let affects_others =
@@ -211,8 +210,8 @@ impl ClusterCache {
     }
 
     /// Returns the machines that hold a reboot lock, or `None` until the locks and reboot records have loaded.
-    pub(crate) fn reboot_lock_holders(&self) -> Option<BTreeSet<MachineId>> {
-        let locks = self.snapshot.has_loaded(REBOOT_DIR).then(|| self.mirrors().get(LOCKSMITH_DIR))?;
+    pub(crate) fn reboot_lock_holders(&self, snapshot: &Snapshot) -> Option<BTreeSet<MachineId>> {
+        let locks = snapshot.has_loaded(REBOOT_DIR).then(|| self.mirrors().get(LOCKSMITH_DIR))?;
         locks.read(|tree| tree.files.values().flat_map(|file| reboot::lock_holders(&file.value)).collect())
     }
 }

@@ -1,6 +1,7 @@
 //! Watches the keys and heartbeats that conditions name, for the scheduler and for `muster wait`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::select_all;
@@ -8,13 +9,12 @@ use tokio::time::{Instant, sleep, timeout};
 
 use muster_base::util::collect::CollectMap;
 use muster_client::{ChangeFeed, ChangedMirrorKeys, Client, ClientError, GetOptions, Mirror};
-use muster_cluster::{Directories, Snapshot, SnapshotFeed};
+use muster_cluster::{ClusterView, Directories, SnapshotFeed};
 use muster_model::options::conditions::{Condition, ConditionSubject};
 use muster_model::records::conditions::WaitKind;
 use muster_model::tree::DirectoryTree;
 use muster_model::{HEARTBEATS_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, UNITS_DIR};
 
-use super::cluster::ClusterState;
 use super::conditions::{ConditionFacts, KeyValues, ReportTrust, Verdict};
 use super::first_seen::FirstSeenTracker;
 
@@ -66,8 +66,7 @@ impl ConditionSources {
     /// Calls `read` with the present facts. `fresh` takes precedence over the mirrors.
     pub(crate) fn with_facts<T>(
         &self,
-        cluster: &ClusterState,
-        snapshot: &Snapshot,
+        cluster: &ClusterView,
         trust: ReportTrust,
         fresh: &FreshKeys,
         read: impl FnOnce(&ConditionFacts<'_>) -> T,
@@ -79,7 +78,7 @@ impl ConditionSources {
             .map(|(path, (mirror, _))| (path.as_str(), mirror.lock()))
             .collect();
         let keys = KeyValues(locked.iter().map(|(path, guard)| (*path, guard.tree())).collect_map());
-        read(&ConditionFacts::new(cluster, snapshot, trust, keys.with(fresh)))
+        read(&ConditionFacts::new(cluster, trust, keys.with(fresh)))
     }
 }
 
@@ -90,8 +89,7 @@ pub struct ConditionWatch {
     sources: ConditionSources,
     /// `None` if all conditions are about keys.
     feed: Option<SnapshotFeed>,
-    snapshot: Snapshot,
-    cluster: ClusterState,
+    cluster: ClusterView,
     has_evaluated: bool,
     /// When the store last failed to answer in time.
     failed_at: Option<Instant>,
@@ -104,14 +102,12 @@ impl ConditionWatch {
         let needs_reports = conditions.iter().any(|it| !matches!(it.subject, ConditionSubject::Key { .. }));
         let feed = needs_reports
             .then(|| SnapshotFeed::open(client, Directories { required: UNIT_DIRS, optional: &[] }));
-        let (snapshot, cluster) = Default::default();
         Self {
             client: client.clone(),
             conditions,
             sources,
             feed,
-            snapshot,
-            cluster,
+            cluster: ClusterView::default(),
             has_evaluated: false,
             failed_at: None,
         }
@@ -173,8 +169,10 @@ impl ConditionWatch {
             fresh.insert(path.into(), Some(client.read_keys_at(path).await?));
         }
         if let Some(feed) = &mut self.feed {
-            let has_loaded =
-                feed.update(&mut self.snapshot).map(|it| self.cluster.refresh(&self.snapshot, &it)).is_some();
+            let has_loaded = feed
+                .update(Arc::make_mut(&mut self.cluster.snapshot))
+                .map(|it| self.cluster.refresh(&it))
+                .is_some();
             // Mirrors report neither an outage nor a denial. A read of a key that does not exist shows both cheaply.
             for directory in UNIT_DIRS.iter().filter(|it| !has_loaded || **it == HEARTBEATS_DIR) {
                 match client.get(&format!("{directory}/.probe"), &GetOptions::linearizable()).await {
@@ -192,7 +190,7 @@ impl ConditionWatch {
         let is_recovering =
             self.failed_at.is_some_and(|failed_at| failed_at.elapsed() < RECOVERY_TIME + PROBE_INTERVAL);
         let trust = if is_recovering { ReportTrust::Nothing } else { ReportTrust::Complete };
-        Ok(Some(self.sources.with_facts(&self.cluster, &self.snapshot, trust, &fresh, |facts| {
+        Ok(Some(self.sources.with_facts(&self.cluster, trust, &fresh, |facts| {
             self.conditions.iter().map(|condition| facts.evaluate(condition)).collect()
         })))
     }

@@ -7,13 +7,12 @@
 use std::collections::BTreeSet;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_cluster::ClusterView;
 use muster_model::records::unit::DesiredUnitState;
 use muster_model::unitfile::trigger::is_trigger_unit;
 
-use super::cluster::ClusterState;
-
 /// Returns the units that are in a group, have a `MachineOf=` or are named in one.
-pub(super) fn colocated_units(cluster: &ClusterState) -> BTreeSet<&UnitName> {
+pub(super) fn colocated_units(cluster: &ClusterView) -> BTreeSet<&UnitName> {
     let pairs = cluster
         .units_to_schedule()
         .flat_map(|(unit, record)| record.options.machine_of.iter().map(move |other| [unit, other]));
@@ -23,9 +22,7 @@ pub(super) fn colocated_units(cluster: &ClusterState) -> BTreeSet<&UnitName> {
 
 /// Returns the oneshot services that a machine reports as finished, but that the scheduler has not yet recorded as
 /// finished.
-pub(super) fn unrecorded_completions(
-    cluster: &ClusterState,
-) -> impl Iterator<Item = (&UnitName, &MachineId)> {
+pub(super) fn unrecorded_completions(cluster: &ClusterView) -> impl Iterator<Item = (&UnitName, &MachineId)> {
     cluster.finished.iter().filter_map(|(unit, (machine, request))| {
         let (record, placement) = (cluster.units.get(unit)?, cluster.placements.get(unit)?);
         let is_current = placement.machine.as_ref() == Some(machine) && record.generation == *request;
@@ -36,7 +33,7 @@ pub(super) fn unrecorded_completions(
 /// Returns whether an unfinished unit depends on the oneshot service `job` through `MachineOf=`. The dependency may be
 /// indirect, through other finished oneshot services. Only units with the desired state `launched` count, and timer,
 /// path and socket units never do.
-pub(super) fn has_unfinished_dependent(cluster: &ClusterState, job: &UnitName) -> bool {
+pub(super) fn has_unfinished_dependent(cluster: &ClusterView, job: &UnitName) -> bool {
     let (mut pending, mut seen) = (vec![job], BTreeSet::from([job]));
     while let Some(target) = pending.pop() {
         for (unit, record) in cluster.units_to_schedule() {

@@ -2,7 +2,8 @@
 
 use std::borrow::Cow;
 
-use super::cluster::ClusterState;
+use muster_cluster::ClusterView;
+
 use super::placement::records::placement_record;
 use super::placement::{PlacementAction, new_placements, plan};
 
@@ -11,7 +12,7 @@ const MAX_ROUNDS: usize = 64;
 
 /// Predicts the scheduler's actions by running [`plan`]. Also simulates the following rounds if they place units:
 /// those that have preempted others, and those that follow a moved unit.
-pub fn forecast(cluster: &ClusterState) -> Vec<PlacementAction> {
+pub fn forecast(cluster: &ClusterView) -> Vec<PlacementAction> {
     let (mut cluster, mut all) = (Cow::Borrowed(cluster), Vec::new());
     for _ in 0..MAX_ROUNDS {
         let actions = plan(&cluster);
@@ -31,7 +32,7 @@ pub fn forecast(cluster: &ClusterState) -> Vec<PlacementAction> {
     all
 }
 
-fn leaves_follower_behind(cluster: &ClusterState, actions: &[PlacementAction]) -> bool {
+fn leaves_follower_behind(cluster: &ClusterView, actions: &[PlacementAction]) -> bool {
     let moved = new_placements(actions);
     cluster.units_to_schedule().any(|(unit, record)| {
         record.options.machine_of.iter().any(|target| moved.contains_key(target))

@@ -5,7 +5,7 @@ use std::fmt::Debug;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use muster_cluster::Snapshot;
+use muster_cluster::{ClusterView, Snapshot};
 use muster_model::records::certificate::{
     ADMISSIONS_DIR, AdmissionRecord, AuthorityRecord, JoinRequest, REVOCATIONS_DIR, RenewRequest,
     RevocationRecord,
@@ -18,17 +18,16 @@ use muster_model::records::unit::{AssignmentRecord, PlacementRecord, UnitRecord,
 use muster_model::{MACHINE_SETTINGS_DIR, PLACEMENTS_DIR, UNITS_DIR};
 
 use super::assignments;
-use super::cluster::ClusterState;
 use super::placement::plan;
 
 /// Takes lines of the form `KEY VALUE`.
 pub fn record(input: &[u8]) {
     let input = String::from_utf8_lossy(input);
     let mut cluster =
-        ClusterState::new(&Snapshot::from_values(input.lines().filter_map(|line| line.split_once(' '))));
+        ClusterView::new(Snapshot::from_values(input.lines().filter_map(|line| line.split_once(' '))));
     cluster.may_declare_dead = input.len().is_multiple_of(2);
     plan(&cluster);
-    assignments::plan_assignments(&cluster);
+    assignments::plan_assignments(&cluster, &Default::default());
     for (key, value) in input.lines().filter_map(|line| line.split_once(' ')) {
         let directory = key.rsplit_once('/').map_or(key, |(directory, _)| directory);
         match directory {

@@ -2,7 +2,7 @@
 //!
 //! - [`engine`] holds a lease, so that one machine schedules at a time. It watches the store and writes the decisions,
 //!   on a thread of its own.
-//! - [`placement`] has [`plan()`], which computes placements from a [`ClusterState`] without I/O or clocks.
+//! - [`placement`] has [`plan()`], which computes placements from a [`muster_cluster::ClusterView`] without I/O or clocks.
 //! - [`conditions`] decides when placed units start, stop and restart according to keys, heartbeats and other units.
 //! - `assignments` turns placements into instructions for each machine.
 //! - [`budget`] limits deliberate disruptions, [`balance`] rebalances, and `runs` schedules `muster run` commands.
@@ -11,28 +11,23 @@
 mod assignments;
 pub mod balance;
 pub mod budget;
-mod cluster;
 mod cluster_cache;
 mod condition_watch;
 pub mod conditions;
-mod copies;
 mod engine;
 mod finished;
 pub mod first_seen;
 mod forecast;
 #[cfg(any(test, feature = "test-hooks"))]
 pub mod fuzz;
-mod machine_state;
 pub mod migration;
 mod patching;
 pub mod placement;
 mod reachability;
-mod secret_access;
-mod trial_failures;
+mod round;
 
 pub mod workloads;
 
-pub use cluster::{ClusterState, MachineState};
 pub use condition_watch::ConditionWatch;
 pub use engine::Scheduler;
 pub use engine::metrics::SchedulerMetrics;

@@ -4,12 +4,10 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use muster_cluster::Snapshot;
-
-use crate::cluster::ClusterState;
+use muster_cluster::{ClusterView, Snapshot};
 
 /// Returns a cluster in which `web@1` serves on m1 and `web@2` on m2. `changes` replace keys; `null` deletes one.
-pub(crate) fn cluster(changes: &[(&str, Value)]) -> ClusterState {
+pub(crate) fn cluster(changes: &[(&str, Value)]) -> ClusterView {
     let mut values = BTreeMap::new();
     for number in [1, 2] {
         let (id, unit) = (format!("m{number}"), format!("web@{number}.service"));
@@ -27,10 +25,10 @@ pub(crate) fn cluster(changes: &[(&str, Value)]) -> ClusterState {
     values.extend(changes.iter().map(|(key, value)| (key.to_string(), value.clone())));
     let present = values.iter().filter(|(_, value)| !value.is_null());
     let snapshot = Snapshot::from_values(present.map(|(key, value)| (format!("/muster/{key}"), value)));
-    ClusterState {
+    ClusterView {
         may_declare_dead: true,
         budgets: Some(snapshot.budgets.to_map()),
-        ..ClusterState::new(&snapshot)
+        ..ClusterView::new(snapshot)
     }
 }
 

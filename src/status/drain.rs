@@ -68,7 +68,7 @@ fn runs_only_on_demand(view: &ClusterView, unit: &UnitName) -> bool {
 }
 
 fn is_unit_running_on(view: &ClusterView, unit: &UnitName, machine: &MachineId) -> bool {
-    let state = view.states.get(unit).and_then(|states| states.get(machine));
+    let state = view.state(unit, machine);
     state.is_some_and(|state| !state.active.is_stopped())
 }
 
@@ -112,7 +112,7 @@ pub fn drain_state(view: &ClusterView, unit: &UnitName, machine: &MachineId) -> 
             DrainState::NotPlaced
         };
     }
-    let old_state = view.states.get(unit).and_then(|states| states.get(machine));
+    let old_state = view.state(unit, machine);
     if let Some((id, reason)) = view.placed_on(unit).and_then(|id| old_state?.failed_moves.get_key_value(id))
     {
         return DrainState::Pending(format!(
@@ -124,7 +124,7 @@ pub fn drain_state(view: &ClusterView, unit: &UnitName, machine: &MachineId) -> 
     if old.is_withdrawn && old.health.is_active() && view.placed_on(unit).is_some() {
         return DrainState::Pending("leaving service discovery on the drained machine".into());
     }
-    let new_state = view.placed_on(unit).and_then(|id| view.states.get(unit)?.get(id));
+    let new_state = view.placed_on(unit).and_then(|id| view.state(unit, id));
     let is_refused = new_state.is_some_and(|state| state.refused);
     match unit_operation_status(view, unit, AwaitedUnitState::Started(0)) {
         UnitOperationStatus::Reached(message)
@@ -167,17 +167,13 @@ mod tests {
     fn drain_state_follows_placement_and_unit_state() {
         let unit: UnitName = "a.service".parse().unwrap();
         let (m1, m2) = ("m1".parse().unwrap(), "m2".parse().unwrap());
-        let mut view = ClusterView {
-            machines: serde_json::from_str(r#"{"m2":{"id":"m2","hostname":"two","boot_id":"b"}}"#).unwrap(),
-            units: serde_json::from_str(
+        let place = |record: &str, state: &str| {
+            let view = ClusterView::from_json(
+                r#"{"m2":{"id":"m2","hostname":"two","boot_id":"b"}}"#,
                 r#"{"a.service":{"hash":"h","options":{},"desired":"launched","generation":3}}"#,
-            )
-            .unwrap(),
-            ..ClusterView::default()
-        };
-        let mut place = |record: &str, state: &str| {
-            view.placements = serde_json::from_str(&format!(r#"{{"a.service":{record}}}"#)).unwrap();
-            view.states = serde_json::from_str(&format!(r#"{{"a.service":{state}}}"#)).unwrap();
+                &format!(r#"{{"a.service":{record}}}"#),
+                &format!(r#"{{"a.service":{state}}}"#),
+            );
             (units_to_drain(&view, &m1).len(), drain_state(&view, &unit, &m1))
         };
         let on = |id: &MachineId| {

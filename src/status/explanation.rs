@@ -92,7 +92,7 @@ impl FullExplanation {
             }
             ProblemKind::UnitFailed | ProblemKind::UnitRestarting | ProblemKind::UnitUnhealthy => {
                 // The error of the agent is already in the problem's text.
-                let state = |id: &MachineId| view.states.get(unit)?.get(id);
+                let state = |id: &MachineId| view.state(unit, id);
                 let machine = problem
                     .machine
                     .clone()

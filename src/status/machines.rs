@@ -1,16 +1,14 @@
 //! Builds the NOTE column of `muster machine ls`, and sums the CPU and memory that units claim on each machine.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 
 use muster_base::ids::MachineId;
 use muster_base::util::collect::CollectMap;
-use muster_cluster::ClusterView;
-use muster_cluster::set_entry;
+use muster_cluster::{ClusterView, Row};
 use muster_model::options::resources::ResourceAmounts;
 use muster_model::records::machine::RefusedMachineRecord;
 use muster_schedule::placement::planner::claims;
-use muster_schedule::{ClusterState, MachineState};
 
 /// One way in which a machine differs from an ordinary online machine.
 #[derive(Clone, Copy, Debug)]
@@ -51,7 +49,7 @@ impl fmt::Display for MachineNote<'_> {
 }
 
 pub fn machine_notes<'a>(view: &'a ClusterView, id: &MachineId) -> Vec<MachineNote<'a>> {
-    let (info, settings) = (view.machines.get(id), view.settings.get(id));
+    let (info, settings) = (view.machine_info(id), view.settings.get(id));
     let flags = [
         (info.is_none(), MachineNote::Absent),
         (view.snapshot.machines.invalid(id).is_some(), MachineNote::InvalidInfo),
@@ -63,7 +61,7 @@ pub fn machine_notes<'a>(view: &'a ClusterView, id: &MachineId) -> Vec<MachineNo
         (info.is_some_and(|info| info.registering), MachineNote::AgentStarting),
     ];
     let notes = flags.into_iter().filter_map(|(is_set, note)| is_set.then_some(note));
-    let duplicates = machines_with_duplicate_id(view, id).iter().filter(|_| info.is_some());
+    let duplicates = machines_with_duplicate_id(view, id).into_iter().filter(|_| info.is_some());
     notes.chain(duplicates.map(MachineNote::DuplicateId)).collect()
 }
 
@@ -79,36 +77,15 @@ pub fn machine_needs_attention(view: &ClusterView, id: &MachineId) -> bool {
 }
 
 /// Returns the machines that could not register because their machine ID, `id`, was already in use.
-pub fn machines_with_duplicate_id<'a>(view: &'a ClusterView, id: &MachineId) -> &'a [RefusedMachineRecord] {
-    view.duplicate_machines.get(id).map(Vec::as_slice).unwrap_or_default()
+pub fn machines_with_duplicate_id<'a>(
+    view: &'a ClusterView,
+    id: &MachineId,
+) -> Vec<&'a RefusedMachineRecord> {
+    view.snapshot.refused_machines.of_machine(id).filter_map(Row::valid).collect()
 }
 
 /// Returns the total CPU and memory that units claim on each online machine, computed as in the scheduler.
 pub fn claimed_amounts(view: &ClusterView) -> BTreeMap<MachineId, ResourceAmounts> {
-    let claiming: Vec<_> =
-        view.units.iter().filter(|(_, it)| !it.options.resources.claim.is_zero()).collect();
-    let mut cluster = ClusterState::default();
-    // Copy only the units with claims, unless one is global: all machines and units decide where that one runs.
-    let units: BTreeSet<_> = if claiming.iter().any(|(_, record)| record.options.global) {
-        cluster.secrets = view.snapshot.secrets.to_map().into();
-        for (id, info) in &view.machines {
-            let settings = view.settings.get(id).cloned().unwrap_or_default();
-            cluster.machines.insert(id.clone(), MachineState::new(info, &settings, &cluster.secrets));
-        }
-        view.units.keys().collect()
-    } else {
-        let placed = view.placements.iter().filter(|(_, it)| !it.claim.is_zero()).map(|(unit, _)| unit);
-        claiming.iter().map(|(unit, _)| *unit).chain(placed).collect()
-    };
-    for unit in units {
-        set_entry(&mut cluster.units, unit, view.units.get(unit).cloned());
-        set_entry(&mut cluster.placements, unit, view.placements.get(unit).cloned());
-        set_entry(
-            &mut cluster.reported_by,
-            unit,
-            view.states.get(unit).map(|it| it.keys().cloned().collect()),
-        );
-    }
-    let claimed = claims::total_claims_per_machine(&cluster);
+    let claimed = claims::total_claims_per_machine(view);
     view.machines.keys().map(|id| (id.clone(), claimed.get(id).copied().unwrap_or_default())).collect_map()
 }

@@ -64,17 +64,15 @@ pub fn unit_operation_status(
         },
         AwaitedUnitState::Loaded(generation) => unit_load_status(view, unit, generation),
         AwaitedUnitState::Stopped(generation) => unit_stop_status(view, unit, generation),
-        AwaitedUnitState::Removed(label) => {
-            match view.states.get(unit).and_then(|states| states.iter().next()) {
-                Some((id, state)) => {
-                    Pending(format!("being removed from {}{}", view.machine_name(id), error_suffix(state)))
-                }
-                None => match view.assigned_machines.get(unit).and_then(|machines| machines.iter().next()) {
-                    Some(id) => Pending(pending_removal_message(view, unit, id)),
-                    None => Reached(label.into()),
-                },
+        AwaitedUnitState::Removed(label) => match view.states_of(unit).next() {
+            Some((id, state)) => {
+                Pending(format!("being removed from {}{}", view.machine_name(id), error_suffix(state)))
             }
-        }
+            None => match view.assigned_machines(unit).next() {
+                Some(id) => Pending(pending_removal_message(view, unit, id)),
+                None => Reached(label.into()),
+            },
+        },
     }
 }
 
@@ -91,7 +89,11 @@ fn combined_replica_status(
     let instances: BTreeSet<&UnitName> = match goal {
         _ if !template.is_template() => return None,
         AwaitedUnitState::Removed(_) => {
-            let remaining = view.states.keys().chain(view.assigned_machines.keys()).filter(is_instance);
+            let remaining = view
+                .reported_by
+                .keys()
+                .chain(view.snapshot.assignments.names().map(|(unit, _)| unit))
+                .filter(is_instance);
             remaining.filter(|unit| !view.units.contains_key(*unit)).collect()
         }
         _ => view.units.keys().filter(is_instance).filter(|unit| !view.is_stored(unit)).collect(),
@@ -263,7 +265,7 @@ fn unit_state_at_generation<'a>(
     if !view.machines.contains_key(id) {
         return Err(Pending(format!("placed on {name}, which is unreachable")));
     }
-    let Some(state) = view.states.get(unit).and_then(|states| states.get(id)) else {
+    let Some(state) = view.state(unit, id) else {
         if let Some(other) = view.machine_blocking_start(unit, id) {
             let other = view.machine_name(other);
             return Err(Pending(format!(
@@ -300,7 +302,7 @@ fn awaits_target(view: &ClusterView, unit: &UnitName, depth: usize) -> bool {
     let targets = record.options.machine_of.iter().filter_map(|target| view.units.get_key_value(target));
     targets.filter(|(_, it)| it.desired > DesiredUnitState::Inactive && depth > 0).any(|(target, it)| {
         match view.placements.get(target) {
-            None => !(target.is_template() || it.options.global && view.states.contains_key(target)),
+            None => !(target.is_template() || it.options.global && view.reported_by.contains_key(target)),
             Some(placement) if placement.machine.is_some() => placement.generation > own.generation,
             Some(placement) => {
                 placement.unit_generation < it.generation || awaits_target(view, target, depth - 1)
@@ -338,13 +340,8 @@ fn global_unit_start_status(view: &ClusterView, unit: &UnitName, generation: u64
     if let Some(record) = unplaced {
         return Blocked(record.reason.clone());
     }
-    let reports: Vec<_> = view
-        .states
-        .get(unit)
-        .into_iter()
-        .flatten()
-        .filter(|(_, state)| state.unit_generation >= generation)
-        .collect();
+    let reports: Vec<_> =
+        view.states_of(unit).filter(|(_, state)| state.unit_generation >= generation).collect();
     let on = |predicate: fn(&UnitState) -> bool| {
         let names = reports.iter().filter(|(_, state)| predicate(state)).map(|(id, _)| view.machine_name(id));
         Some(names.collect::<Vec<_>>().join(", ")).filter(|names| !names.is_empty())
@@ -378,9 +375,7 @@ fn global_unit_start_status(view: &ClusterView, unit: &UnitName, generation: u64
 }
 
 fn unit_stop_status(view: &ClusterView, unit: &UnitName, generation: u64) -> UnitOperationStatus {
-    let empty = Default::default();
-    let states = view.states.get(unit).unwrap_or(&empty);
-    let running = states.iter().find(|(_, state)| !state.active.is_stopped());
+    let running = view.states_of(unit).find(|(_, state)| !state.active.is_stopped());
     if let Some((id, state)) = running {
         return Pending(format!("{} ({}) on {}", state.active, state.sub, view.machine_name(id)));
     }
@@ -390,7 +385,7 @@ fn unit_stop_status(view: &ClusterView, unit: &UnitName, generation: u64) -> Uni
     let placed = view.placed_on(unit).filter(|id| view.machines.contains_key(*id));
     let global = view.units.get(unit).is_some_and(|record| record.options.global);
     match placed.filter(|_| !global) {
-        Some(id) if states.get(id).is_none_or(|state| state.unit_generation < generation) => {
+        Some(id) if view.state(unit, id).is_none_or(|state| state.unit_generation < generation) => {
             Pending(format!("waiting for {}", view.machine_name(id)))
         }
         _ => Reached("inactive".into()),
@@ -408,13 +403,8 @@ mod tests {
             value => format!("{{\"{name}\":{value}}}"),
         };
         let states = if state.is_empty() { String::new() } else { one("m1", state) };
-        ClusterView {
-            units: serde_json::from_str(&one("a.service", record)).unwrap(),
-            placements: serde_json::from_str(&one("a.service", placement)).unwrap(),
-            states: serde_json::from_str(&one("a.service", &states)).unwrap(),
-            machines: serde_json::from_str(&one("m1", machine)).unwrap(),
-            ..ClusterView::default()
-        }
+        let [units, placements, states] = [record, placement, &states].map(|value| one("a.service", value));
+        ClusterView::from_json(&one("m1", machine), &units, &placements, &states)
     }
 
     #[test]
@@ -515,11 +505,10 @@ mod tests {
             let global = LAUNCHED.replace("{}", r#"{"global":true}"#);
             let mut view = view(&global, "", "");
             let machine = r#"{"id":"m2","hostname":"two","boot_id":"b"}"#;
-            view.machines.insert("m2".parse().unwrap(), serde_json::from_str(machine).unwrap());
-            let states = [("m1", one), ("m2", two)].into_iter().filter(|(_, state)| !state.is_empty());
-            let states =
-                states.map(|(id, state)| (id.parse().unwrap(), serde_json::from_str(state).unwrap()));
-            view.states.insert(unit(), states.collect());
+            view.write("machines/m2/info", machine);
+            for (id, state) in [("m1", one), ("m2", two)].into_iter().filter(|(_, state)| !state.is_empty()) {
+                view.write(&format!("machines/{id}/units/a.service"), state);
+            }
             assert_eq!(view.name_conflict(&unit()), None, "it may be asked for again");
             unit_operation_status(&view, &unit(), AwaitedUnitState::Started(3))
         };
@@ -566,7 +555,7 @@ mod tests {
                 UnitState { error: problem, ..serde_json::from_str(&state("inactive", 7, 3)).unwrap() };
             view.units.insert(timer.clone(), serde_json::from_str(LAUNCHED).unwrap());
             view.placements.insert(timer.clone(), serde_json::from_str(PLACED).unwrap());
-            view.states.insert(timer.clone(), [("m1".parse().unwrap(), state)].into());
+            view.write("machines/m1/units/a.timer", serde_json::json!(state));
             unit_operation_status(&view, &timer, AwaitedUnitState::Started(3))
         };
         assert_eq!(at(LOADED, PLACED), Pending("waiting for a.service on one/m1".into()));

@@ -31,11 +31,11 @@ pub fn new_copies(
             continue;
         }
         let machines = match record.options.global {
-            true => Vec::from_iter(view.assigned_machines.get(&unit).into_iter().flatten()),
+            true => Vec::from_iter(view.assigned_machines(&unit)),
             false => Vec::from_iter(view.placed_on(&unit)),
         };
         for id in machines.into_iter().filter(|id| view.machines.contains_key(*id)) {
-            let [old, new] = [before, view].map(|view| view.states.get(&unit)?.get(id)?.main_pid);
+            let [old, new] = [before, view].map(|view| view.state(&unit, id)?.main_pid);
             let status = view.snapshot.copy_status(&unit, id, Some(record));
             let is_unchanged = old.is_some() && old == new && !status.lag.any();
             if !is_unchanged
@@ -51,7 +51,7 @@ pub fn new_copies(
 
 fn readiness(view: &ClusterView, unit: &UnitName, id: &MachineId) -> Readiness {
     let status = view.snapshot.copy_status(unit, id, view.units.get(unit));
-    let state = view.states.get(unit).and_then(|states| states.get(id));
+    let state = view.state(unit, id);
     let check =
         state.and_then(|state| state.failing_check.as_ref()).map(|check| format!(": {}", check.error));
     let error = state.filter(|state| !state.error.is_empty()).map(|state| format!(": {}", state.error));

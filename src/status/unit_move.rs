@@ -21,8 +21,7 @@ pub fn move_status(view: &ClusterView, unit: &UnitName, target: &MachineId) -> U
         return unit_operation_status(view, unit, AwaitedUnitState::Loaded(0));
     };
     let copy_on = |id| view.snapshot.copy_status(unit, id, Some(record));
-    let mut others =
-        view.states.get(unit).into_iter().flat_map(|states| states.keys()).filter(|id| *id != target);
+    let mut others = view.states_of(unit).map(|(id, _)| id).filter(|id| *id != target);
     let has_old_copy = others.any(|id| copy_on(id).health.is_active() && !copy_on(id).is_withdrawn);
     let trial = view.placements.get(unit).and_then(|placement| placement.trial.as_deref());
     let new = copy_on(target);

@@ -55,7 +55,7 @@ impl UnitRow {
 
     /// Whether this copy of the unit has a [problem](super::problems).
     pub fn needs_attention(&self, view: &ClusterView) -> bool {
-        self.problem.is_some() || self.state.is_none() && view.parse_errors.contains_key(&self.unit)
+        self.problem.is_some() || self.state.is_none() && view.snapshot.unit_error(&self.unit).is_some()
     }
 
     /// Returns systemd's state of the copy, unless Muster knows better. Only a healthy copy is `active`.
@@ -76,7 +76,7 @@ impl UnitRow {
 /// appear only if `all` is set or a machine reports their state.
 pub fn unit_rows(view: &ClusterView, all: bool) -> Vec<UnitRow> {
     let adopted = view.adopted.iter().map(|adopted| &adopted.unit);
-    let units = view.units.keys().chain(view.states.keys()).chain(view.parse_errors.keys()).chain(adopted);
+    let units = view.units.keys().chain(view.reported_by.keys()).chain(&view.unreadable_units).chain(adopted);
     rows_of_units(view, &units.cloned().collect(), all)
 }
 
@@ -85,7 +85,7 @@ pub fn rows_of_units(view: &ClusterView, units: &BTreeSet<UnitName>, all: bool) 
     let mut rows = Vec::new();
     for unit in units {
         let (before, record) = (rows.len(), view.units.get(unit));
-        let states = view.states.get(unit).into_iter().flatten();
+        let states = view.states_of(unit);
         rows.extend(states.map(|(id, state)| row_from_unit_state(view, unit, record, id, state)));
         let Some(record) = record else { continue };
         let placed = view.placed_on(unit);
@@ -102,8 +102,8 @@ pub fn rows_of_units(view: &ClusterView, units: &BTreeSet<UnitName>, all: bool) 
             rows.push(row_without_unit_state(view, unit, record));
         }
     }
-    for (unit, why) in view.parse_errors.iter().filter(|(unit, _)| units.contains(*unit)) {
-        let (unit, note) = (unit.clone(), why.clone());
+    for (unit, why) in units.iter().filter_map(|unit| Some((unit, view.snapshot.unit_error(unit)?))) {
+        let (unit, note) = (unit.clone(), why.to_string());
         rows.push(UnitRow {
             unit,
             desired: None,
@@ -119,7 +119,7 @@ pub fn rows_of_units(view: &ClusterView, units: &BTreeSet<UnitName>, all: bool) 
         unit: adopted.unit.clone(),
         desired: None,
         machine: Some(adopted.machine.clone()),
-        hostname: view.machines.get(&adopted.machine).map(|info| info.hostname.clone()),
+        hostname: view.machine_info(&adopted.machine).map(|info| info.hostname.clone()),
         state: adopted.report.as_ref().map(|report| report.state.clone()),
         note: adoption_note(view, adopted),
         adopted: true,
@@ -141,7 +141,7 @@ fn row_from_unit_state(
         unit: unit.clone(),
         desired: record.map(|record| record.desired),
         machine: Some(id.clone()),
-        hostname: view.machines.get(id).map(|info| info.hostname.clone()),
+        hostname: view.machine_info(id).map(|info| info.hostname.clone()),
         // systemd forgets a oneshot service that has finished, and the scheduler does not.
         state: Some(UnitState {
             finished: state.finished || state.active.is_inactive() && view.is_finished(unit),
@@ -186,7 +186,7 @@ fn explain_unit_state(
         return note;
     }
     let Some(record) = record else {
-        let is_lost = unit.template().is_some_and(|template| view.parse_errors.contains_key(&template));
+        let is_lost = unit.template().is_some_and(|template| view.snapshot.unit_error(&template).is_some());
         return if is_lost {
             "left unchanged: its template cannot be read"
         } else {
@@ -258,9 +258,7 @@ fn planned_stop_note(
 
 /// Returns a unit that runs on the machine and requires `unit`, so that systemd has started both.
 fn running_dependent<'a>(view: &'a ClusterView, unit: &UnitName, id: &MachineId) -> Option<&'a UnitName> {
-    let runs = |name: &&UnitName| {
-        view.states.get(*name).and_then(|it| it.get(id)).is_some_and(|it| it.active.is_running_or_starting())
-    };
+    let runs = |name: &&UnitName| view.state(name, id).is_some_and(|it| it.active.is_running_or_starting());
     view.units
         .iter()
         .filter(|(_, it)| it.options.ties.requires.contains(unit))
@@ -300,7 +298,7 @@ fn row_without_unit_state(view: &ClusterView, unit: &UnitName, record: &UnitReco
         None => pending_reason(view, unit),
     };
     let problem = copy_fault(view, unit, machine.as_ref(), wall_time()).map(|fault| fault.kind);
-    let hostname = machine.as_ref().and_then(|id| view.machines.get(id)).map(|info| info.hostname.clone());
+    let hostname = machine.as_ref().and_then(|id| view.machine_info(id)).map(|info| info.hostname.clone());
     UnitRow {
         unit: unit.clone(),
         desired: Some(record.desired),
@@ -323,7 +321,7 @@ fn pending_reason(view: &ClusterView, unit: &UnitName) -> String {
 
 /// Returns the NOTE cell of `muster unit ls` for an adopted unit.
 pub(crate) fn adoption_note(view: &ClusterView, adopted: &AdoptedUnit) -> String {
-    match (view.machines.get(&adopted.machine), adopted.unhealthy_reason()) {
+    match (view.machine_info(&adopted.machine), adopted.unhealthy_reason()) {
         (_, None) => "adopted".into(),
         (None, _) => "adopted; its machine is unreachable".into(),
         (_, Some(problem)) => format!("adopted; {problem}"),

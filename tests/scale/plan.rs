@@ -1,10 +1,11 @@
 //! CPU time of the scheduler's pure planning functions, without a store.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use muster_base::ids::{MachineId, UnitName};
-use muster_cluster::{Changes, Snapshot};
+use muster_cluster::{Changes, ClusterView, MachineState, Snapshot};
 use muster_model as model;
 use muster_model::options::resources::ResourceAmounts;
 use muster_model::records::unit::PlacementRecord;
@@ -14,7 +15,7 @@ use muster_schedule::conditions::{
     ConditionChanges, ConditionFacts, KeyValues, ReportTrust, plan_conditions,
 };
 use muster_schedule::placement::incremental::IncrementalPlanner;
-use muster_schedule::{ClusterState, MachineState, PlacementAction, plan};
+use muster_schedule::{PlacementAction, plan};
 
 use crate::counters::thread_cpu_time;
 use crate::machines::{hostname, machine_id};
@@ -29,7 +30,7 @@ const MAX_RUNS: usize = 9;
 const MAX_REPEAT_TIME: Duration = Duration::from_millis(500);
 
 pub fn measure(size: usize) {
-    let mut cluster = ClusterState { may_declare_dead: true, ..ClusterState::default() };
+    let mut cluster = ClusterView { may_declare_dead: true, ..ClusterView::default() };
     add_machines(&mut cluster, size);
     add_units(&mut cluster, size * UNITS_PER_MACHINE, "");
     report_median("from scratch", || assert_eq!(plan(&cluster).len(), cluster.units.len()));
@@ -67,7 +68,7 @@ fn claim_options(number: usize) -> String {
 
 fn measure_resources(size: usize) {
     let budgets = Some(BTreeMap::new());
-    let mut cluster = ClusterState { may_declare_dead: true, budgets, ..ClusterState::default() };
+    let mut cluster = ClusterView { may_declare_dead: true, budgets, ..ClusterView::default() };
     add_machines(&mut cluster, size);
     for number in 0..size * UNITS_PER_MACHINE {
         add_units(&mut cluster, 1, &claim_options(number));
@@ -88,13 +89,13 @@ fn measure_resources(size: usize) {
 }
 
 /// Every unit follows a key of its own, and one of the keys is set.
-fn measure_conditions(mut cluster: ClusterState) {
+fn measure_conditions(mut cluster: ClusterView) {
     let options = unit_record(0, "[X-Muster]\nRunWhile=!key:/muster/flags/%n\n").options;
     cluster.units.values_mut().for_each(|record| record.options.clone_from(&options));
-    let ((snapshot, mut timers), mut flags) = (Default::default(), DirectoryTree::default());
-    let mut steps = |cluster: &ClusterState, flags: &DirectoryTree, changes: Option<&ConditionChanges>| {
+    let (mut timers, mut flags) = (Default::default(), DirectoryTree::default());
+    let mut steps = |cluster: &ClusterView, flags: &DirectoryTree, changes: Option<&ConditionChanges>| {
         let keys = KeyValues([(model::FLAGS_DIR, Some(flags))].into());
-        let facts = ConditionFacts::new(cluster, &snapshot, ReportTrust::Complete, keys);
+        let facts = ConditionFacts::new(cluster, ReportTrust::Complete, keys);
         plan_conditions(
             &facts,
             &mut timers,
@@ -130,7 +131,7 @@ fn report_median(name: &'static str, mut work: impl FnMut()) {
     report(name, milliseconds(times[times.len() / 2]));
 }
 
-fn add_machines(cluster: &mut ClusterState, count: usize) {
+fn add_machines(cluster: &mut ClusterView, count: usize) {
     for number in (cluster.machines.len()..).take(count) {
         cluster.machines.insert(
             machine_id(number),
@@ -143,14 +144,14 @@ fn add_machines(cluster: &mut ClusterState, count: usize) {
     }
 }
 
-fn add_units(cluster: &mut ClusterState, count: usize, options: &str) {
+fn add_units(cluster: &mut ClusterView, count: usize, options: &str) {
     for number in (cluster.units.len()..).take(count) {
         cluster.units.insert(unit_name(number), unit_record(number, options));
     }
 }
 
 /// Records the planned placements and marks their units as running.
-fn apply(cluster: &mut ClusterState, actions: Vec<PlacementAction>) {
+fn apply(cluster: &mut ClusterView, actions: Vec<PlacementAction>) {
     for action in actions {
         let PlacementAction::Place { unit, machine, reason, .. } = action else { continue };
         let record = PlacementRecord {
@@ -180,7 +181,7 @@ fn apply(cluster: &mut ClusterState, actions: Vec<PlacementAction>) {
 }
 
 /// Returns the keys of the units, schedule and machines directories.
-fn stored_keys(cluster: &ClusterState) -> [BTreeMap<String, VersionedValue>; 3] {
+fn stored_keys(cluster: &ClusterView) -> [BTreeMap<String, VersionedValue>; 3] {
     let file = |value: String| VersionedValue { value, modified_index: 1 };
     fn text(record: &impl serde::Serialize) -> String {
         serde_json::to_string(record).expect("encode the record")
@@ -203,9 +204,8 @@ fn stored_keys(cluster: &ClusterState) -> [BTreeMap<String, VersionedValue>; 3] 
 }
 
 /// Measures the incremental path: parsing one new unit record and placing the unit.
-fn measure_one_more_unit(name: &'static str, cluster: &ClusterState, options: &str) {
-    let mut snapshot = Snapshot::from_files(stored_keys(cluster).iter().flatten());
-    let mut cached = ClusterState::new(&snapshot);
+fn measure_one_more_unit(name: &'static str, cluster: &ClusterView, options: &str) {
+    let mut cached = ClusterView::new(Snapshot::from_files(stored_keys(cluster).iter().flatten()));
     cached.may_declare_dead = true;
     let mut planner = IncrementalPlanner::new(&cached).expect("no action is pending");
     report_median(name, || {
@@ -213,8 +213,8 @@ fn measure_one_more_unit(name: &'static str, cluster: &ClusterState, options: &s
         let value =
             serde_json::to_string(&unit_record(cached.units.len(), options)).expect("encode the record");
         let (file, mut changes) = (VersionedValue { value, modified_index: 2 }, Changes::default());
-        snapshot.apply(&model::unit_record_key(&unit), Some(&file), &mut changes);
-        cached.refresh(&snapshot, &changes);
+        Arc::make_mut(&mut cached.snapshot).apply(&model::unit_record_key(&unit), Some(&file), &mut changes);
+        cached.refresh(&changes);
         let actions = planner.plan_changes(&cached, [&unit].into_iter()).expect("no full plan is needed");
         assert!(matches!(actions.as_slice(), [PlacementAction::Place { .. }]), "{actions:?}");
     });

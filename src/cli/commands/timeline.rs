@@ -203,7 +203,7 @@ impl WhyArgs {
         let reader = ExplanationReader::connect(client).await;
         let explain = async |subject: ExplanationSubject| {
             let local_id = this_machine::machine_id_or_local(None).ok();
-            let connect = |view: &ClusterView| AgentClient::new(settings, &view.machines, local_id);
+            let connect = |view: &ClusterView| AgentClient::new(settings, view.machine_infos(), local_id);
             Box::pin(FullExplanation::fetch(&reader, &subject, connect)).await
         };
         let machines = MachineLookup::load(reader.client(), []).await?;

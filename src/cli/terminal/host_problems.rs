@@ -43,7 +43,7 @@ pub(crate) async fn wait_for_reports(client: &Client) -> Result<ClusterView, Fai
         let view = ClusterView::load_all(client).await?;
         let is_awaited = |info: &MachineInfo| !info.agent_stopped;
         if Instant::now() >= deadline
-            || !unreported_machines(&view).keys().any(|id| view.machines.get(id).is_some_and(is_awaited))
+            || !unreported_machines(&view).keys().any(|id| view.machine_info(id).is_some_and(is_awaited))
         {
             return Ok(view);
         }
@@ -57,7 +57,7 @@ pub(crate) fn unreported_machines(view: &ClusterView) -> BTreeMap<MachineId, &'s
         return BTreeMap::new();
     }
     let index = view.snapshot.host_monitor.stored(&()).map_or(0, |stored| stored.index);
-    let present = view.machines.iter().filter_map(|(id, info)| {
+    let present = view.machine_infos().filter_map(|(id, info)| {
         let reason = match &info.host_units {
             _ if info.agent_stopped => "the agent is stopped",
             Some(report) if report.settings_index == index => return None,

@@ -71,13 +71,7 @@ pub fn waits_as_intended(view: &ClusterView, unit: &UnitName, id: &MachineId, de
             Providers::new(&view.units).of(&condition.subject)
         }
         Some(wait) => return wait.kind == WaitKind::Idle,
-        None => view
-            .states
-            .get(unit)
-            .and_then(|it| it.get(id))
-            .into_iter()
-            .flat_map(|it| &it.stopped_with)
-            .collect(),
+        None => view.state(unit, id).into_iter().flat_map(|it| &it.stopped_with).collect(),
     };
     let is_missing = |unit: &&UnitName| !unit.is_template() && view.machine_running_unit(unit).is_none();
     // Replicas share their conditions, and following all of them would take exponential time.
@@ -85,7 +79,7 @@ pub fn waits_as_intended(view: &ClusterView, unit: &UnitName, id: &MachineId, de
         awaited.into_iter().filter(is_missing).map(|it| (it.prefix(), it)).collect_map();
     !by_template.is_empty()
         && by_template.into_values().all(|unit| {
-            let machine = view.placed_on(unit).or_else(|| view.assigned_machines.get(unit)?.first());
+            let machine = view.placed_on(unit).or_else(|| view.assigned_machines(unit).next());
             machine.is_some_and(|id| waits_as_intended(view, unit, id, depth + 1))
         })
 }
@@ -99,7 +93,7 @@ pub fn wait_after_request(
 ) -> Option<(WaitKind, String)> {
     let (machines, place) = match view.units.get(unit)?.options.global {
         true => (
-            view.assigned_machines.get(unit)?.iter().filter(|id| view.machines.contains_key(*id)).collect(),
+            view.assigned_machines(unit).filter(|id| view.machines.contains_key(*id)).collect(),
             "every eligible machine".into(),
         ),
         false => view.placed_on(unit).map(|id| (vec![id], view.machine_name(id)))?,

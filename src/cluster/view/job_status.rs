@@ -33,7 +33,7 @@ pub fn has_job_failed(job: &JobState) -> bool {
 /// Returns whether `unit` is a healthy scheduled job. A job is healthy if it is running, or if it has not failed and is
 /// waiting for its next run on an online machine.
 pub fn is_healthy_job(view: &ClusterView, unit: &UnitName) -> bool {
-    let state = view.placed_on(unit).and_then(|id| view.states.get(unit)?.get(id));
+    let state = view.placed_on(unit).and_then(|id| view.state(unit, id));
     state.is_some_and(|state| state.error.is_empty())
         && job_state(view, unit)
             .is_some_and(|job| job.current.is_some() || job.schedule.is_some() && !has_job_failed(job))

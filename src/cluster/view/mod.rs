@@ -1,160 +1,170 @@
-//! The state of units and machines as `ops` and `status` look it up, derived from a [`Snapshot`].
+//! The one model of the cluster, and its lookups. `derive` fills it from a [`Snapshot`].
 //!
-//! The modules derive one aspect each: of a unit's conditions, job, placement, secrets or update.
+//! `scheduling` has the lookups of planners. The other modules derive one aspect each, for people: of a unit's conditions, job,
+//! placement, secrets or update.
 
 pub mod conditions;
 pub mod job_status;
 pub mod placement_notes;
+mod scheduling;
 pub mod secrets;
 pub mod update_status;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-
-use tokio::time::{Instant, timeout_at};
+use std::time::Duration;
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::collect::CollectMap;
-use muster_client::{Client, ClientError};
-use muster_model::homes::transfer::REPORTS_DIR;
+use muster_model::homes::transfer::{TransferOrder, TransferProgress};
+use muster_model::homes::{Home, OldDataReport};
 use muster_model::lookup::{self, KnownMachine};
-use muster_model::records::adoption::{ADOPTED_UNITS_DIR, AdoptedUnit};
-use muster_model::records::budget::BUDGETS_DIR;
-use muster_model::records::certificate::ADMISSIONS_DIR;
-use muster_model::records::expectation::EXPECTED_DIR;
-use muster_model::records::machine::{MachineInfo, MachineSettings, RefusedMachineRecord};
-use muster_model::records::notify::NOTIFY_DIR;
+use muster_model::records::adoption::AdoptedUnit;
+use muster_model::records::budget::Budget;
+use muster_model::records::machine::{MachineInfo, MachineSettings};
 use muster_model::records::unit::{
-    DesiredUnitState, PartitionPolicy, PlacementRecord, UnitRecord, UnitState,
+    AssignmentRecord, DesiredUnitState, FailedMoves, PartitionPolicy, PlacementRecord, UnitRecord, UnitState,
 };
 use muster_model::records::update::UpdateProgress;
-use muster_model::{
-    ASSIGNMENTS_DIR, CERTIFICATES_DIR, HEARTBEATS_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR,
-    REBOOT_DIR, REFUSED_MACHINES_DIR, REVOCATIONS_DIR, UNITS_DIR, timer_services,
-};
+use muster_model::stops::{StopPermit, StopRequest};
+use muster_model::withdrawal::{LastCopyWait, MachineWithdrawal};
 
-use crate::{Changes, Directories, EnrolledMachines, Mirrors, Snapshot, SnapshotFeed, set_entry};
+use crate::{CopyStatus, MachineState, SecretRecords, Snapshot};
 
-/// Every directory whose records count for the cluster's health. The results of runs and the package lists of patch
-/// rollouts are too large to read for every status.
-pub const ALL_RECORDS: Directories<'static> = Directories {
-    required: &[UNITS_DIR, PLACEMENTS_DIR, MACHINES_DIR, ASSIGNMENTS_DIR, MACHINE_SETTINGS_DIR],
-    optional: &[
-        REFUSED_MACHINES_DIR,
-        CERTIFICATES_DIR,
-        BUDGETS_DIR,
-        REBOOT_DIR,
-        HEARTBEATS_DIR,
-        EXPECTED_DIR,
-        NOTIFY_DIR,
-        REPORTS_DIR,
-    ],
-};
+/// A unit on a machine.
+pub type CopyKey = (UnitName, MachineId);
 
-/// The cluster's units and machines. Invalid records are only in `snapshot` and `parse_errors`.
+/// The cluster as the scheduler, the commands and the dashboard see it. A planner or a preview may change the derived fields,
+/// but never the snapshot.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterView {
-    /// The records as stored, from which all other fields are derived.
-    pub snapshot: Snapshot,
+    /// The records as stored, from which the other fields are derived.
+    pub snapshot: Arc<Snapshot>,
+    /// The registered machines. One without a valid info record counts as absent.
+    pub machines: BTreeMap<MachineId, MachineState>,
+    /// Machines that have joined the cluster but are not registered, with their host names if known.
+    pub absent_machines: BTreeMap<MachineId, Option<String>>,
+    /// Settings of present and absent machines; see [`Snapshot::effective_settings`].
+    pub settings: BTreeMap<MachineId, MachineSettings>,
     /// Unit records with replicas and timer links; see [`crate::expand_units`].
     pub units: BTreeMap<UnitName, UnitRecord>,
     /// Maps each service to the first loaded or started timer that starts it.
     pub timers_by_service: BTreeMap<UnitName, UnitName>,
-    /// Locally installed units that the cluster observes but never starts, stops or moves.
+    /// Adopted units, which the cluster only observes. They count in disruption budgets, but do not affect placement.
     pub adopted: Vec<AdoptedUnit>,
-    /// Placements chosen by the scheduler.
+    pub secrets: SecretRecords,
+    /// The current placements.
     pub placements: BTreeMap<UnitName, PlacementRecord>,
+    pub homes: BTreeMap<UnitName, Home>,
+    /// The old copies that each machine reports, without those that it has been told to forget.
+    pub old_data: BTreeMap<MachineId, OldDataReport>,
+    /// The moves with data whose target has begun to set aside what it has, by the unit in their key.
+    pub installing_transfers: BTreeSet<UnitName>,
+    /// The moves with data that have failed although their target has installed the copy, by the unit in their key.
+    pub abandoned_copies: BTreeMap<UnitName, TransferOrder>,
+    /// The machine to which a user has asked to move each unit.
+    pub moves: BTreeMap<UnitName, MachineId>,
+    /// The machine on which a user has asked to forget each unit's data.
+    pub data_to_forget: BTreeMap<UnitName, MachineId>,
+    /// The [active](TransferPhase::is_active) moves with data, by the unit in their key.
+    pub transfers: BTreeMap<UnitName, TransferProgress>,
     /// Progress of each template's latest update.
     pub updates: BTreeMap<UnitName, UpdateProgress>,
-    /// Machines that are currently registered in the cluster.
-    pub machines: BTreeMap<MachineId, MachineInfo>,
-    /// Machines that have joined the cluster but are currently offline, with their host names if known.
-    pub absent_machines: BTreeMap<MachineId, Option<String>>,
-    /// Settings of each machine, whether it is online or offline; see [`Snapshot::effective_settings`].
-    pub settings: BTreeMap<MachineId, MachineSettings>,
-    /// Unit states reported by the machines.
-    pub states: BTreeMap<UnitName, BTreeMap<MachineId, UnitState>>,
-    /// Number of active units on each machine.
-    pub active_unit_counts: BTreeMap<MachineId, usize>,
-    /// For each unit, the machines that it is assigned to. A machine stays listed until it confirms that it has removed
-    /// the unit.
-    pub assigned_machines: BTreeMap<UnitName, BTreeSet<MachineId>>,
-    /// Machines that were refused because another machine already uses their machine ID, keyed by that ID.
-    pub duplicate_machines: BTreeMap<MachineId, Vec<RefusedMachineRecord>>,
-    /// Units whose unit record or placement record cannot be parsed, each with the error message.
-    pub parse_errors: BTreeMap<UnitName, String>,
+    /// Units with an invalid record or placement. The scheduler leaves them unchanged.
+    pub unreadable_units: BTreeSet<UnitName>,
+    /// For each unit, the machines that report it as running. These can differ from the machine that the scheduler
+    /// chose.
+    pub running: BTreeMap<UnitName, BTreeSet<MachineId>>,
+    /// Units that are starting or about to start, each with its machine. A `oneshot` service counts as starting until it
+    /// exits.
+    pub starting: BTreeSet<(UnitName, MachineId)>,
+    /// The status of each copy that is placed or reported.
+    pub copies: BTreeMap<UnitName, BTreeMap<MachineId, CopyStatus>>,
+    /// The copies whose unit file differs from the assigned one.
+    pub outdated_files: BTreeSet<CopyKey>,
+    /// The service under which each copy is in service discovery, adopted and local units included.
+    pub services: BTreeMap<CopyKey, String>,
+    /// The agents' requests to stop a unit, each with its index.
+    pub stop_requests: BTreeMap<CopyKey, (u64, StopRequest)>,
+    /// The stored permits that name one of `stop_requests`.
+    pub stop_permits: BTreeMap<CopyKey, StopPermit>,
+    /// The units and copies of `stop_requests`.
+    pub asking: BTreeSet<CopyKey>,
+    /// The copies that have a permit to stop.
+    pub permitted: BTreeSet<CopyKey>,
+    /// Machines whose copies must leave service discovery for a reboot, with the id of the boot that ends.
+    pub leaving_discovery: BTreeMap<MachineId, String>,
+    pub withdrawals: BTreeMap<MachineId, MachineWithdrawal>,
+    /// Machines that are shutting down or installing updates.
+    pub shutting_down: BTreeSet<MachineId>,
+    /// The steps that the last round has refused, because they would stop the last serving copy of a service.
+    pub last_copy_waits: BTreeMap<UnitName, LastCopyWait>,
+    /// The `oneshot` services that have succeeded. Each value has the machine that ran the service and the generation of
+    /// the unit record at that time.
+    pub finished: BTreeMap<UnitName, (MachineId, u64)>,
+    /// For each scheduled job, the machine that it is placed on and the state that this machine reports. Jobs never
+    /// appear in `finished` or `failed`.
+    pub job_states: BTreeMap<UnitName, (MachineId, UnitState)>,
+    /// Units that have failed on the machine that the scheduler chose for them.
+    pub failed: BTreeMap<UnitName, UnitFailure>,
+    /// Units that their assigned machine refused to load. Each value has that machine and the reason that it gave.
+    pub refused: BTreeMap<UnitName, (MachineId, String)>,
+    /// Failed new copies of moving units, as reported by the machines that still run an old copy, or found in a trial.
+    pub failed_moves: BTreeMap<UnitName, FailedMoves>,
+    /// For each unit, the machines that report a state for it.
+    pub reported_by: BTreeMap<UnitName, BTreeSet<MachineId>>,
+    /// Machines whose reboot has reached the draining phase or a later one.
+    pub rebooting: BTreeSet<MachineId>,
+    /// Disruption budgets by name, which limit preemption. `None` if they are unknown; no unit is preempted then.
+    pub budgets: Option<BTreeMap<String, Budget>>,
+    /// Stored assignments; `None` for an invalid record.
+    pub assignments: BTreeMap<MachineId, BTreeMap<UnitName, Option<AssignmentRecord>>>,
+    /// Whether the scheduler may treat a machine without a registration as dead. This is false for a while after a store
+    /// outage, because healthy machines could not refresh their registrations during the outage.
+    pub may_declare_dead: bool,
+}
+
+/// A failure or a lost heartbeat of a unit, which occurred after the unit was last placed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UnitFailure {
+    pub machine: MachineId,
+    /// Generation number of the placement during which the unit failed.
+    pub generation: u64,
+    pub is_heartbeat_lost: bool,
+    /// Time from placement to failure. Approximate, because it compares two machines' clocks.
+    pub ran_for: Duration,
+    /// Time since the scheduler first saw the failure.
+    pub age: Duration,
 }
 
 impl ClusterView {
-    /// Loads a partial view: only unit records, online machines and unit states.
-    pub async fn load_units(client: &Client) -> Result<Self, ClientError> {
-        Ok(Self::new(Snapshot::load(client, &[UNITS_DIR, MACHINES_DIR]).await?))
+    pub fn machine_info(&self, id: &MachineId) -> Option<&MachineInfo> {
+        self.snapshot.machines.valid(id)
     }
 
-    pub async fn load(client: &Client) -> Result<Self, ClientError> {
-        let optional = &[REFUSED_MACHINES_DIR, ADMISSIONS_DIR, REVOCATIONS_DIR, REPORTS_DIR];
-        Ok(Self::new(Snapshot::load_permitted(client, Directories { optional, ..ALL_RECORDS }).await?))
+    pub fn machine_infos(&self) -> impl Iterator<Item = (&MachineId, &MachineInfo)> {
+        self.snapshot.machines.all_valid()
     }
 
-    /// Loads everything that the list of problems depends on.
-    pub async fn load_all(client: &Client) -> Result<Self, ClientError> {
-        Ok(Self::new(Snapshot::load_permitted(client, ALL_RECORDS).await?))
+    /// Returns the state that machine `id` reports for `unit`.
+    pub fn state(&self, unit: &UnitName, id: &MachineId) -> Option<&UnitState> {
+        self.snapshot.states.valid(&(unit.clone(), id.clone()))
     }
 
-    pub fn new(snapshot: Snapshot) -> Self {
-        let mut view = Self { snapshot, ..Self::default() };
-        view.refresh(&view.snapshot.as_changes());
-        view
+    pub fn states_of(&self, unit: &UnitName) -> impl Iterator<Item = (&MachineId, &UnitState)> + use<'_> {
+        self.snapshot.states.of_unit(unit).filter_map(|(id, row)| Some((id, row.valid()?)))
     }
 
-    /// Derives again what the `changes` of the view's snapshot affect. Returns the affected units.
-    pub fn refresh(&mut self, changes: &Changes) -> BTreeSet<UnitName> {
-        let units =
-            self.snapshot.refresh_units(changes, &mut self.units, &mut self.placements, &mut self.updates);
-        units.iter().for_each(|unit| self.refresh_unit(unit));
-        if !changes.definitions.is_empty() {
-            self.timers_by_service = timer_services::timers_by_service(&self.units);
-        }
-        if changes.concern_machines() {
-            self.refresh_machines(&changes.machines);
-        }
-        units
+    /// Returns the machines that `unit` is assigned to. A machine stays listed until it confirms that it has removed the unit.
+    pub fn assigned_machines(&self, unit: &UnitName) -> impl Iterator<Item = &MachineId> + use<'_> {
+        self.snapshot.assignments.of_unit(unit).map(|(id, _)| id)
     }
 
-    fn refresh_unit(&mut self, unit: &UnitName) {
-        let snapshot = &self.snapshot;
-        set_entry(&mut self.parse_errors, unit, snapshot.unit_error(unit).map(ToString::to_string));
-        let assigned: BTreeSet<_> = snapshot.assignments.of_unit(unit).map(|(id, _)| id.clone()).collect();
-        set_entry(&mut self.assigned_machines, unit, Some(assigned).filter(|it| !it.is_empty()));
-        let states =
-            snapshot.states.of_unit(unit).filter_map(|(id, row)| Some((id.clone(), row.valid()?.clone())));
-        let states: BTreeMap<_, _> = states.collect_map();
-        for (id, _) in states.iter().filter(|(_, state)| state.active.is_running()) {
-            *self.active_unit_counts.entry(id.clone()).or_default() += 1;
-        }
-        let before = set_entry(&mut self.states, unit, Some(states).filter(|it| !it.is_empty()));
-        for (id, _) in before.into_iter().flatten().filter(|(_, state)| state.active.is_running()) {
-            self.active_unit_counts.entry(id).and_modify(|count| *count -= 1);
-        }
-    }
-
-    fn refresh_machines(&mut self, changed: &BTreeSet<MachineId>) {
-        let snapshot = &self.snapshot;
-        for id in changed {
-            set_entry(&mut self.machines, id, snapshot.machines.valid(id).cloned());
-            set_entry(&mut self.settings, id, snapshot.effective_settings(id));
-            let refused: Vec<_> =
-                snapshot.refused_machines.of_machine(id).filter_map(|row| row.valid().cloned()).collect();
-            set_entry(&mut self.duplicate_machines, id, Some(refused).filter(|it| !it.is_empty()));
-        }
-        let present: BTreeSet<_> = self.machines.keys().cloned().collect();
-        let name = |id: &MachineId| self.machines.get(id).map(|info| info.hostname.clone());
-        self.absent_machines = EnrolledMachines::new(snapshot).absent_machines(&present, name);
-        // The scheduler treats a machine with an invalid info record as absent.
-        for id in snapshot.machines.names().filter(|id| !present.contains(*id)) {
-            self.absent_machines.entry(id.clone()).or_default();
-        }
-        self.adopted = snapshot.adopted_units();
+    /// Returns whether the store has a record or a state of the unit, even an invalid one.
+    pub fn is_cluster_unit(&self, unit: &UnitName) -> bool {
+        self.units.contains_key(unit)
+            || self.reported_by.contains_key(unit)
+            || self.unreadable_units.contains(unit)
     }
 
     /// Returns whether the unit has a record of its own. The replicas of a template do not.
@@ -186,7 +196,7 @@ impl ClusterView {
         for info in self.machines.values() {
             *count.entry(&info.hostname).or_default() += 1;
         }
-        let name = |(id, info): (&MachineId, &MachineInfo)| {
+        let name = |(id, info): (&MachineId, &MachineState)| {
             let is_unique = count[info.hostname.as_str()] == 1;
             (id.clone(), if is_unique { info.hostname.clone() } else { self.machine_name(id) })
         };
@@ -219,12 +229,11 @@ impl ClusterView {
     /// Returns an error message if every machine that reports on the unit has rejected its name. A machine rejects a
     /// name that is reserved or clashes with a locally installed unit. Global units are not checked.
     pub fn name_conflict(&self, unit: &UnitName) -> Option<String> {
-        let states = self.states.get(unit)?;
         let global = self.units.get(unit).is_some_and(|record| record.options.global);
-        if global || states.values().any(|state| !state.is_name_refused()) {
+        if global || self.states_of(unit).any(|(_, state)| !state.is_name_refused()) {
             return None;
         }
-        let (id, state) = states.iter().next()?;
+        let (id, state) = self.states_of(unit).next()?;
         Some(self.rejection_text(id, state))
     }
 
@@ -238,27 +247,19 @@ impl ClusterView {
 
     /// Returns an offline machine to which the unit is still assigned, and which may therefore still run it.
     pub fn absent_assigned_machine(&self, unit: &UnitName) -> Option<&MachineId> {
-        self.assigned_machines.get(unit)?.iter().find(|id| !self.machines.contains_key(*id))
+        self.assigned_machines(unit).find(|id| !self.machines.contains_key(*id))
     }
 
     /// Returns another machine that must stop the unit before machine `id` may start it. Applies only to units with
     /// `OnPartition=stop`.
     pub fn machine_blocking_start(&self, unit: &UnitName, id: &MachineId) -> Option<&MachineId> {
-        let record = self.units.get(unit).filter(|record| record.on_partition == PartitionPolicy::Stop);
-        record.and(self.assigned_machines.get(unit))?.iter().find(|other| *other != id)
-    }
-
-    /// Returns whether the unit has run to completion since it was last started or restarted.
-    pub fn is_finished(&self, unit: &UnitName) -> bool {
-        let generation = self.units.get(unit).map(|record| record.generation);
-        generation.is_some()
-            && self.placements.get(unit).is_some_and(|placement| placement.finished_generation == generation)
+        self.units.get(unit).filter(|record| record.on_partition == PartitionPolicy::Stop)?;
+        self.assigned_machines(unit).find(|other| *other != id)
     }
 
     /// Returns a machine on which the unit is running, if any.
     pub fn machine_running_unit(&self, unit: &UnitName) -> Option<&MachineId> {
-        let is_running = |(_, state): &(&MachineId, &UnitState)| state.active.is_running();
-        self.states.get(unit)?.iter().find(is_running).map(|(id, _)| id)
+        self.states_of(unit).find(|(_, state)| state.active.is_running()).map(|(id, _)| id)
     }
 
     pub fn adoptions_of<'a>(&'a self, unit: &'a UnitName) -> impl Iterator<Item = &'a AdoptedUnit> {
@@ -275,85 +276,6 @@ impl ClusterView {
     }
 }
 
-/// Keeps a [`ClusterView`] current through watches.
-pub struct LiveClusterView {
-    feed: SnapshotFeed,
-    view: Arc<ClusterView>,
-}
-
-/// The current view, and how it differs from the previous one.
-pub struct ViewUpdate {
-    pub view: Arc<ClusterView>,
-    pub changes: Changes,
-    pub affected_units: BTreeSet<UnitName>,
-}
-
-impl LiveClusterView {
-    /// Follows the units. The views omit machine settings, offline machines and machines with duplicate IDs.
-    pub fn open(client: &Client) -> Self {
-        let required = &[UNITS_DIR, PLACEMENTS_DIR, MACHINES_DIR, ASSIGNMENTS_DIR];
-        Self::with_directories(client, Directories { required, optional: &[ADOPTED_UNITS_DIR] })
-    }
-
-    pub fn with_directories(client: &Client, directories: Directories<'static>) -> Self {
-        Self { feed: SnapshotFeed::open(client, directories), view: Arc::default() }
-    }
-
-    pub fn mirrors(&self) -> &Mirrors {
-        &self.feed.mirrors
-    }
-
-    /// Waits until the view may have changed. Cancel-safe.
-    pub async fn changed(&mut self) {
-        self.feed.mirrors.changed().await;
-    }
-
-    /// Returns `None` while the store has not been read. Copies the whole view if the caller still holds the previous one.
-    pub fn update(&mut self) -> Option<ViewUpdate> {
-        let view = Arc::make_mut(&mut self.view);
-        let changes = self.feed.update(&mut view.snapshot)?;
-        Some(ViewUpdate { affected_units: view.refresh(&changes), changes, view: self.view.clone() })
-    }
-
-    pub fn view(&mut self) -> Option<Arc<ClusterView>> {
-        self.update().map(|update| update.view)
-    }
-
-    /// Calls `condition` with the current view and after each change, until it returns a value. Returns `None` at
-    /// `deadline`. Cancel-safe.
-    pub async fn wait_until<T>(
-        &mut self,
-        deadline: Instant,
-        mut condition: impl FnMut(&ClusterView) -> Option<T>,
-    ) -> Option<T> {
-        loop {
-            let result = self.view().and_then(|view| condition(&view));
-            // `timeout_at` alone would never expire while changes keep arriving.
-            if result.is_some() || Instant::now() >= deadline {
-                return result;
-            }
-            timeout_at(deadline, self.changed()).await.ok()?;
-        }
-    }
-}
-
-/// The unit state that a command waits for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AwaitedUnitState {
-    /// Wait until the unit is active. The number is the version (generation) of the unit's record that its machine must
-    /// have processed.
-    Started(u64),
-    /// Wait until the unit is loaded. The number is the version (generation) of the unit's record that its machine must
-    /// have processed.
-    Loaded(u64),
-    /// Wait until the unit is inactive. The number is the version (generation) of the unit's record that its machine
-    /// must have processed.
-    Stopped(u64),
-    /// Wait until the unit is removed from all machines. The string is the status to print afterwards, such as
-    /// `unloaded`.
-    Removed(&'static str),
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -362,11 +284,7 @@ mod tests {
         let record = format!(
             r#"{{"a.service":{{"hash":"h","options":{options},"desired":"launched","generation":3}}}}"#
         );
-        let view = ClusterView {
-            units: serde_json::from_str(&record).unwrap(),
-            states: serde_json::from_str(&format!("{{\"a.service\":{states}}}")).unwrap(),
-            ..ClusterView::default()
-        };
+        let view = ClusterView::from_json("{}", &record, "{}", &format!("{{\"a.service\":{states}}}"));
         view.name_conflict(&"a.service".parse().unwrap())
     }
 

@@ -110,7 +110,7 @@ pub fn is_selected(view: &ClusterView, selection: &SecretSelection, id: &Machine
 
 /// Returns the secrets that a machine may fetch or holds for its units. A store member can decrypt all.
 pub fn secrets_exposed_to(view: &ClusterView, id: &MachineId, is_member: bool) -> Vec<SecretName> {
-    let assigned = view.assigned_machines.iter().filter(|(_, machines)| machines.contains(id));
+    let assigned = view.assignments.get(id).into_iter().flatten();
     let held: BTreeSet<_> = assigned
         .filter_map(|(unit, _)| view.units.get(unit))
         .flat_map(|it| it.options.secrets.keys())

@@ -76,12 +76,11 @@ fn revision_of(record: &UnitRecord, hash: &str) -> Option<u64> {
 /// Returns an entry for each copy of `unit` that should be on a machine: `None` if the copy is pending, and else its state.
 fn copy_states<'a>(view: &'a ClusterView, unit: &UnitName) -> Vec<Option<Option<&'a UnitState>>> {
     let Some(record) = view.units.get(unit) else { return Vec::new() };
-    let state = |unit: &UnitName, id: &MachineId| view.states.get(unit)?.get(id);
     if record.options.global {
-        let machines = view.assigned_machines.get(unit).into_iter().flatten();
+        let machines = view.assigned_machines(unit);
         return machines
             .filter(|id| view.machines.contains_key(*id))
-            .map(|id| Some(state(unit, id)))
+            .map(|id| Some(view.state(unit, id)))
             .collect();
     }
     let names: Vec<UnitName> = match replicas::count(unit, record) {
@@ -89,7 +88,7 @@ fn copy_states<'a>(view: &'a ClusterView, unit: &UnitName) -> Vec<Option<Option<
         None => vec![unit.clone()],
     };
     let of_copy = |unit: &UnitName| match view.placed_on(unit) {
-        Some(id) => Some(state(unit, id)),
+        Some(id) => Some(view.state(unit, id)),
         None => (record.desired == DesiredUnitState::Inactive).then_some(None),
     };
     names.iter().map(of_copy).collect()
@@ -99,7 +98,7 @@ fn copy_states<'a>(view: &'a ClusterView, unit: &UnitName) -> Vec<Option<Option<
 fn broken_copy(view: &ClusterView, owner: &UnitName) -> Option<String> {
     let record = view.units.get(owner).filter(|it| it.desired == DesiredUnitState::Launched)?;
     replicas::copies(owner, Some(record), |it| view.is_stored(it)).iter().find_map(|unit| {
-        view.states.get(unit)?.iter().find_map(|(id, state)| {
+        view.states_of(unit).find_map(|(id, state)| {
             let status = view.snapshot.copy_status(unit, id, Some(view.units.get(unit)?));
             let is_waiting = condition_state(view, unit, id).is_some_and(|it| it.stopped);
             let health = match status.health {
@@ -123,11 +122,8 @@ pub fn outdated_pending_copy(view: &ClusterView, owner: &UnitName) -> Option<Str
     replicas::copies(owner, Some(record), |unit| view.is_stored(unit)).iter().find_map(|unit| {
         let pending = view.placements.get(unit).filter(|placement| placement.machine.is_none())?;
         let wanted = &view.units.get(unit)?.hash;
-        let (id, state) = view
-            .states
-            .get(unit)?
-            .iter()
-            .find(|(_, state)| state.active.is_running() && state.hash != *wanted)?;
+        let (id, state) =
+            view.states_of(unit).find(|(_, state)| state.active.is_running() && state.hash != *wanted)?;
         let (old, machine) =
             (revision_name(revision_of(record.latest(), &state.hash)), view.machine_name(id));
         Some(format!("{unit} still runs {old} on {machine}, because it is pending: {}", pending.reason))
@@ -176,10 +172,10 @@ impl UpdateStatus {
             unplaced: copies.iter().filter(|it| it.is_none()).count(),
             is_canary_missing: state == UpdateState::Canary
                 && !view
+                    .snapshot
                     .states
-                    .iter()
-                    .filter(|(unit, _)| unit.prefix() == template.prefix())
-                    .any(|(_, states)| states.values().any(is_updated)),
+                    .all_valid()
+                    .any(|((unit, _), state)| unit.prefix() == template.prefix() && is_updated(state)),
             outdated_copy: (state == UpdateState::Done)
                 .then(|| outdated_pending_copy(view, template))
                 .flatten(),

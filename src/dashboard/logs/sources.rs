@@ -81,9 +81,7 @@ async fn find_copies(
         .collect();
     // A machine that has left the cluster has taken its log with it.
     all.retain(|(_, id)| view.machines.contains_key(id) || view.absent_machines.contains_key(id));
-    for (name, states) in &view.states {
-        all.extend(states.keys().map(|id| (name.clone(), id.clone())));
-    }
+    all.extend(view.snapshot.states.names().cloned());
     all.extend(view.placements.iter().filter_map(|(name, it)| Some((name.clone(), it.machine.clone()?))));
     all.extend(view.adoptions_of(unit).map(|it| (it.unit.clone(), it.machine.clone())));
     let mut copies = BTreeMap::<_, BTreeSet<_>>::new();
@@ -121,7 +119,11 @@ impl LogSources {
             }
             (None, Some(unit)) => {
                 let view = ClusterView::load(client).await?;
-                (find_copies(client, &view, unit, since).await?, view.machines, view.absent_machines)
+                (
+                    find_copies(client, &view, unit, since).await?,
+                    view.snapshot.machines.to_map(),
+                    view.absent_machines,
+                )
             }
             (None, None) => return Err(ApiError::bad_request("expected the parameter unit or machine")),
         };

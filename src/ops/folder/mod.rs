@@ -11,7 +11,7 @@ use muster_cluster::ClusterView;
 use muster_cluster::view::placement_notes::placement_notes;
 use muster_cluster::view::secrets::changed_versions;
 use muster_schedule::budget::{BudgetError, budget_slots_for_stop, read_budgets, reserve_slots};
-use muster_schedule::{self as schedule, ClusterState, PlacementAction};
+use muster_schedule::{self as schedule, PlacementAction};
 
 use self::plan::{replicas_or_self, running_replicas_or_self, should_be_running, stored_record};
 use super::adoption::require_not_adopted;
@@ -37,7 +37,9 @@ pub async fn plan_folder(
     require_not_adopted(client, &units).await?;
     require_allowed_names(&units)?;
     for (unit, file) in &folder.files {
-        if let Some(error) = view.name_conflict(unit).or_else(|| view.parse_errors.get(unit).cloned()) {
+        if let Some(error) =
+            view.name_conflict(unit).or_else(|| view.snapshot.unit_error(unit).map(ToString::to_string))
+        {
             return Err(OpsError::Refused(error));
         }
         if let Some(service) = &file.parsed.record.options.job.service {
@@ -212,7 +214,7 @@ fn add_consequences(plan: &mut ApplyPlan, checked: &Plan) {
 }
 
 /// Adds notes about groups, and about units that could not be placed or would be preempted. `cluster` has the changes.
-fn add_placement_notes(plan: &mut ApplyPlan, cluster: &ClusterState) {
+fn add_placement_notes(plan: &mut ApplyPlan, cluster: &ClusterView) {
     let actions = schedule::forecast(cluster);
     for step in plan.steps.iter_mut().filter(|step| step.action != ApplyAction::Unchanged) {
         let note = actions.iter().find_map(|action| match action {

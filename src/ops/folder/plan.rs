@@ -366,7 +366,7 @@ fn update_note(
     } else if crate::is_updated_in_steps(unit, stored, record) {
         Some("rolling update")
     } else if is_activated && stored.desired != DesiredUnitState::Launched {
-        let mut states = view.states.get(unit).into_iter().flat_map(BTreeMap::values);
+        let mut states = view.states_of(unit).map(|(_, state)| state);
         states
             .any(|state| state.active.is_running_or_starting())
             .then_some("stops until it is activated again")
@@ -413,7 +413,7 @@ fn machine_with_inactive_copy<'a>(
     }
     replicas_or_self(view, unit).iter().filter(|unit| should_be_running(view, unit)).find_map(|unit| {
         let is_global = view.units.get(unit)?.options.global;
-        let (id, _) = view.states.get(unit)?.iter().find(|(id, state)| {
+        let (id, _) = view.states_of(unit).find(|(id, state)| {
             let is_expected = state.finished
                 || state.refused
                 || condition_state(view, unit, id).is_some_and(|it| it.stopped)
@@ -441,11 +441,11 @@ fn unchanged_unit_note(view: &ClusterView, unit: &UnitName) -> Option<String> {
         return Some(format!("update not complete ({}); see `muster unit status {unit}`", update.state));
     }
     let units = replicas_or_self(view, unit);
-    let mut states = units.iter().filter_map(|unit| view.states.get(unit)).flatten();
-    if let Some((id, _)) = states.clone().find(|(_, state)| state.unhealthy_check().is_some()) {
+    let states = || units.iter().flat_map(|unit| view.states_of(unit));
+    if let Some((id, _)) = states().find(|(_, state)| state.unhealthy_check().is_some()) {
         return Some(format!("unhealthy on {}; see `muster unit status {unit}`", view.machine_name(id)));
     }
-    let Some((id, _)) = states.find(|(_, state)| state.active.is_failed()) else {
+    let Some((id, _)) = states().find(|(_, state)| state.active.is_failed()) else {
         let id = machine_with_inactive_copy(view, unit, true)?;
         return Some(format!(
             "exited on {}; run `muster unit start {unit}` to repeat it",
@@ -601,11 +601,10 @@ mod tests {
         let changes_with = |unit: &str, machine: &str, fields: &str| {
             let mut view = applied(&files);
             let placement = r#"{"machine":"m1","generation":7,"reason":"","since":""}"#;
-            let state = format!(
-                r#"{{"{machine}":{{"load":"loaded","active":"inactive","sub":"dead","generation":7{fields}}}}}"#
-            );
+            let state =
+                format!(r#"{{"load":"loaded","active":"inactive","sub":"dead","generation":7{fields}}}"#);
             view.placements.insert(unit.parse().unwrap(), serde_json::from_str(placement).unwrap());
-            view.states.insert(unit.parse().unwrap(), serde_json::from_str(&state).unwrap());
+            view.write(&format!("machines/{machine}/units/{unit}"), state);
             changes(&plan(&files, &view, "prod"))
         };
         let stopped = r#","was_stopped":true"#;

@@ -3,14 +3,15 @@
 use std::collections::BTreeSet;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_cluster::ClusterView;
 use muster_model::groups::group_members;
-use muster_schedule::{ClusterState, PlacementAction, plan};
+use muster_schedule::{PlacementAction, plan};
 
 use super::transfer::first_sticky_unit;
 
 /// Chooses a machine for each sticky group on machine `id` as a drain would for other units, or says why there is none.
 /// Prefers the machines on which the group has left no data.
-pub fn drain_targets(cluster: &ClusterState, id: &MachineId) -> Vec<(UnitName, Result<MachineId, String>)> {
+pub fn drain_targets(cluster: &ClusterView, id: &MachineId) -> Vec<(UnitName, Result<MachineId, String>)> {
     let placed = cluster.placements.iter().filter(|(_, it)| it.machine.as_ref() == Some(id));
     let firsts: BTreeSet<&UnitName> =
         placed.filter_map(|(unit, _)| first_sticky_unit(cluster, unit)).collect();
@@ -47,7 +48,7 @@ pub fn drain_targets(cluster: &ClusterState, id: &MachineId) -> Vec<(UnitName, R
     targets
 }
 
-fn planned_machine(cluster: &ClusterState, unit: &UnitName) -> Result<MachineId, String> {
+fn planned_machine(cluster: &ClusterView, unit: &UnitName) -> Result<MachineId, String> {
     let outcome = plan(cluster).into_iter().find_map(|action| match action {
         PlacementAction::Place { unit: planned, machine, .. } if planned == *unit => Some(Ok(machine)),
         PlacementAction::Wait { unit: planned, reason, .. } if planned == *unit => Some(Err(reason)),
@@ -71,7 +72,7 @@ mod tests {
             ("units/db.service", record),
             ("schedule/homes/db.service", json!({"machine": "m1", "hostname": "one"})),
         ];
-        let cluster = ClusterState::new(&Snapshot::from_values(
+        let cluster = ClusterView::new(Snapshot::from_values(
             values.map(|(key, value)| (format!("/muster/{key}"), value)),
         ));
         std::assert_matches!(drain_targets(&cluster, &"m1".parse().unwrap())[..], [(_, Err(_))]);

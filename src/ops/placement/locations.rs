@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use muster_base::ids::UnitName;
 use muster_base::util::concurrent::run_concurrently;
 use muster_client::Client;
+use muster_cluster::ClusterView;
 use muster_model::homes::transfer::TransferOrder;
 use muster_model::options::local_data::{DataLocation, writable_locations};
 use muster_model::unitfile::{self, UnitFileEntry, specifiers::expand_location};
-use muster_schedule::ClusterState;
 
 use super::readers::{read_volumes, stray_reader_warning};
 use crate::{OpsError, read_stored_unit_file};
@@ -36,7 +36,7 @@ impl UncopiedPath {
     /// Returns the paths that an earlier command's `order` leaves behind.
     pub async fn of_order(
         client: &Client,
-        cluster: &ClusterState,
+        cluster: &ClusterView,
         order: &TransferOrder,
     ) -> Result<Vec<Self>, OpsError> {
         let units = order.units.keys().filter(|unit| cluster.units.contains_key(*unit));
@@ -57,7 +57,7 @@ impl UncopiedPath {
 /// `find` selects the locations of one file.
 pub(super) async fn read_locations<'a>(
     client: &Client,
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     units: impl Iterator<Item = &'a UnitName>,
     find: fn(&UnitName, &[UnitFileEntry]) -> BTreeSet<DataLocation>,
 ) -> Result<Vec<(&'a UnitName, DataLocation)>, OpsError> {
@@ -83,7 +83,7 @@ pub(super) async fn read_locations<'a>(
 /// Warns about those of `units` that read one of the `moved` locations, and stay behind.
 pub(super) async fn reader_warnings(
     client: &Client,
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     units: &[&UnitName],
     moved: &[DataLocation],
 ) -> Result<Vec<String>, OpsError> {

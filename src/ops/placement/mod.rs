@@ -11,14 +11,13 @@ use std::collections::BTreeSet;
 use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::text::abridged_list;
 use muster_client::{Client, PutOptions};
-use muster_cluster::EnrolledMachines;
+use muster_cluster::{ClusterView, EnrolledMachines};
 use muster_model::groups::{group_members, with_dependents};
 use muster_model::homes::verdict::{PlannedStart, judge_data};
 use muster_model::homes::{MoveRequest, move_key};
 use muster_model::records::unit::{DesiredUnitState, UnitRecord};
 use muster_model::replicas;
 use muster_model::withdrawal::{LastCopyWait, PlannedStepKind};
-use muster_schedule::ClusterState;
 use muster_schedule::budget::{BudgetError, PlannedStep, ServiceGate, budget_slots_for_stop, check_slots};
 use muster_schedule::placement::move_obstacle;
 use muster_schedule::placement::planner::homes::{
@@ -115,7 +114,7 @@ impl UnitMove {
         })
     }
 
-    pub fn simulate(&self, cluster: &mut ClusterState) {
+    pub fn simulate(&self, cluster: &mut ClusterView) {
         cluster.moves.insert(self.unit.clone(), self.target.clone());
     }
 
@@ -131,7 +130,7 @@ impl UnitMove {
 
 /// Returns the copies of other groups that the group of `unit` would find in one of `locations` on the machine `target`.
 fn foreign_copies(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     unit: &UnitName,
     target: &MachineId,
     locations: impl IntoIterator<Item = String>,
@@ -144,7 +143,7 @@ fn foreign_copies(
 }
 
 /// Names the units that would start a stopped sticky unit on its new machine, before its data is there.
-fn unwanted_start(cluster: &ClusterState, unit: &UnitName) -> Option<String> {
+fn unwanted_start(cluster: &ClusterView, unit: &UnitName) -> Option<String> {
     let record = cluster.units.get(unit).filter(|record| {
         record.options.is_sticky() && cluster.homes.contains_key(unit) && !cluster.running.contains_key(unit)
     })?;
@@ -160,7 +159,7 @@ format!("the dependents of the stopped {unit} would start it without its data; f
 }
 
 /// Says which data a sticky unit finds after a move without data.
-fn describe_new_home(cluster: &ClusterState, unit: &UnitName, target: &MachineId) -> String {
+fn describe_new_home(cluster: &ClusterView, unit: &UnitName, target: &MachineId) -> String {
     let mut places = cluster.homes.get(unit).into_iter().flat_map(|home| home.left_behind(false));
     let newest = home_of(cluster, unit).map(|home| distinct_name(cluster, home)).unwrap_or_default();
     let host = hostname(cluster, target);
@@ -181,7 +180,7 @@ fn describe_new_home(cluster: &ClusterState, unit: &UnitName, target: &MachineId
 /// Warns of the sticky `units` whose home Muster cannot reach, and therefore cannot stop.
 async fn old_copy_warnings<'a>(
     client: &Client,
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     units: impl Iterator<Item = &'a UnitName>,
 ) -> Result<Vec<String>, OpsError> {
     let homes = units.filter_map(|unit| Some((unit, home_of(cluster, unit)?)));
@@ -203,7 +202,7 @@ async fn old_copy_warnings<'a>(
 
 /// Returns the wait if moving `units` stops the last serving copy of a service whose other copies are broken.
 fn wait_for_repair<'a>(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     gate: &ServiceGate,
     units: impl IntoIterator<Item = &'a UnitName>,
 ) -> Option<LastCopyWait> {
@@ -215,7 +214,7 @@ fn wait_for_repair<'a>(
 
 /// Returns a question if an operator's move of `units` leaves a service without a serving copy.
 pub(super) fn outage_question<'a>(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     units: impl IntoIterator<Item = &'a UnitName>,
 ) -> Option<String> {
     let LastCopyWait { unit, service, awaited, state, .. } =
@@ -227,7 +226,7 @@ pub(super) fn outage_question<'a>(
 
 /// Returns what a move of `units` cannot promise to their clients.
 pub(super) fn limits_of_moves<'a>(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     units: impl IntoIterator<Item = &'a UnitName>,
 ) -> Option<String> {
     let is_abrupt = |unit: &&UnitName| {
@@ -243,12 +242,12 @@ pub(super) fn limits_of_moves<'a>(
 }
 
 /// Returns the units on a machine that a drain leaves there, because they stay with their data.
-pub fn sticky_units_on<'a>(cluster: &'a ClusterState, id: &'a MachineId) -> Vec<&'a UnitName> {
+pub fn sticky_units_on<'a>(cluster: &'a ClusterView, id: &'a MachineId) -> Vec<&'a UnitName> {
     units_on(cluster, id).filter(|unit| cluster.units[*unit].options.stays_with_data()).collect()
 }
 
 /// Returns the sticky units whose data is on a machine, including those that are unloaded or scaled away.
-pub fn units_at_home<'a>(cluster: &'a ClusterState, id: &'a MachineId) -> BTreeSet<&'a UnitName> {
+pub fn units_at_home<'a>(cluster: &'a ClusterView, id: &'a MachineId) -> BTreeSet<&'a UnitName> {
     let exists = |unit: &&UnitName| {
         is_home_in_use(cluster, unit)
             || !cluster.units.contains_key(*unit)
@@ -261,7 +260,7 @@ pub fn units_at_home<'a>(cluster: &'a ClusterState, id: &'a MachineId) -> BTreeS
 
 /// Names the units that a drain of machine `id` leaves there, those whose data it leaves there, and those that cannot move
 /// until another copy is repaired.
-pub fn drain_warnings(cluster: &ClusterState, id: &MachineId, moves_data: bool) -> Vec<String> {
+pub fn drain_warnings(cluster: &ClusterView, id: &MachineId, moves_data: bool) -> Vec<String> {
     let stays = |unit: &UnitName| {
         let data = if cluster.units[unit].options.is_sticky() { "its data" } else { "its group's data" };
         format!("{unit} stays with {data}; `muster unit move {unit} --to MACHINE` moves both")
@@ -284,7 +283,7 @@ pub fn drain_warnings(cluster: &ClusterState, id: &MachineId, moves_data: bool) 
 }
 
 /// Returns a warning for each unit that has moved off a machine without its data.
-pub fn uncopied_data_warnings(cluster: &ClusterState, id: &MachineId) -> Vec<String> {
+pub fn uncopied_data_warnings(cluster: &ClusterView, id: &MachineId) -> Vec<String> {
     let left = cluster.homes.iter().filter_map(|(unit, home)| {
         Some((unit, home.home_of_uncopied_data().filter(|old| old.machine == *id)?))
     });
@@ -297,7 +296,7 @@ pub fn uncopied_data_warnings(cluster: &ClusterState, id: &MachineId) -> Vec<Str
     .collect()
 }
 
-fn units_on<'a>(cluster: &'a ClusterState, id: &'a MachineId) -> impl Iterator<Item = &'a UnitName> {
+fn units_on<'a>(cluster: &'a ClusterView, id: &'a MachineId) -> impl Iterator<Item = &'a UnitName> {
     let is_here = move |unit: &&UnitName| {
         cluster.placements.get(*unit).is_some_and(|it| it.machine.as_ref() == Some(id))
     };
@@ -338,8 +337,7 @@ mod tests {
 
     #[test]
     fn a_replica_that_was_scaled_away_still_has_its_data_at_home() {
-        let (replica, mut cluster) =
-            ("shard@2.service".parse::<UnitName>().unwrap(), ClusterState::default());
+        let (replica, mut cluster) = ("shard@2.service".parse::<UnitName>().unwrap(), ClusterView::default());
         let [home, other] = ["m1", "m2"].map(|it| it.parse::<MachineId>().unwrap());
         cluster.homes.insert(replica.clone(), Home::new(home.clone(), "m1"));
         assert!(units_at_home(&cluster, &home).is_empty());
@@ -355,7 +353,7 @@ mod tests {
         for (of_db, of_app, is_refused) in
             [(Loaded, Launched, true), (Loaded, Loaded, false), (Launched, Launched, false)]
         {
-            let mut cluster = ClusterState::default();
+            let mut cluster = ClusterView::default();
             for (unit, desired, lines) in
                 [(&db, of_db, "[X-Muster]\nSticky=yes"), (&app, of_app, "[Unit]\nRequires=db.service")]
             {

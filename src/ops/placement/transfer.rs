@@ -10,7 +10,7 @@ use muster_base::ids::{MachineId, UnitName};
 use muster_base::process;
 use muster_base::util::collect::CollectMap;
 use muster_client::{AgentClient, Client, Swap};
-use muster_cluster::Snapshot;
+use muster_cluster::{ClusterView, Snapshot};
 use muster_model::groups::group_members;
 use muster_model::homes::transfer::{
     DataUsage, ORDERS_DIR, PROGRESS_DIR, SURVEY_ROUTE, TRANSFER_TTL_SECONDS, TransferOrder, TransferPhase,
@@ -21,7 +21,6 @@ use muster_model::options::resources::Resource;
 use muster_model::records::unit::DesiredUnitState;
 use muster_model::unitfile::specifiers::expand_location;
 use muster_model::{RecordTime, unitfile};
-use muster_schedule::ClusterState;
 use muster_schedule::placement::planner::homes::{distinct_name, home_of, hostname, named_data, unused_data};
 
 use super::locations::{UncopiedPath, read_locations, reader_warnings};
@@ -58,14 +57,14 @@ pub fn format_size(bytes: u64) -> String {
     Resource::Memory.format(bytes) + if bytes < 1024 { "B" } else { "" }
 }
 
-pub(super) fn first_sticky_unit<'a>(cluster: &'a ClusterState, unit: &'a UnitName) -> Option<&'a UnitName> {
+pub(super) fn first_sticky_unit<'a>(cluster: &'a ClusterView, unit: &'a UnitName) -> Option<&'a UnitName> {
     let is_sticky = |member: &&UnitName| cluster.units.get(*member).is_some_and(|it| it.options.is_sticky());
     group_members(&cluster.units, unit).into_iter().find(is_sticky)
 }
 
 /// Returns the units outside a group that one of the `machines` has or is to get.
 fn units_beside<'a>(
-    cluster: &'a ClusterState,
+    cluster: &'a ClusterView,
     members: &[&UnitName],
     machines: [&MachineId; 2],
 ) -> Vec<&'a UnitName> {
@@ -117,7 +116,7 @@ impl GroupTransfer {
     /// Writes nothing. `force` allows setting aside data on the target.
     pub async fn new(
         client: &Client,
-        cluster: &ClusterState,
+        cluster: &ClusterView,
         unit: &UnitName,
         target: &MachineId,
         force: bool,
@@ -178,7 +177,7 @@ impl GroupTransfer {
     }
 
     /// Fails if the copy would displace the present data of another unit, and notes the data that earlier moves have left.
-    fn check_recorded_data(&mut self, cluster: &ClusterState) -> Result<(), String> {
+    fn check_recorded_data(&mut self, cluster: &ClusterView) -> Result<(), String> {
         let Self { unit, order, to, details, .. } = self;
         let mut note = |text: String| {
             if !details.contains(&text) {
@@ -257,7 +256,7 @@ impl GroupTransfer {
     pub async fn measure(
         &mut self,
         client: &Client,
-        cluster: &ClusterState,
+        cluster: &ClusterView,
         agents: &AgentClient,
         claimed: &mut ClaimedSpace,
     ) -> Result<(), OpsError> {
@@ -446,7 +445,7 @@ impl GroupTransfer {
     }
 
     /// Returns the sticky units that leave data behind, or any other path if nothing of theirs is copied.
-    pub fn empty_starts(&self, cluster: &ClusterState) -> Vec<UnitName> {
+    pub fn empty_starts(&self, cluster: &ClusterView) -> Vec<UnitName> {
         let has_copy = |unit: &UnitName| {
             let mut own = self.locations.iter().filter(|(owner, _)| owner == unit);
             own.any(|(_, location)| self.order.data.iter().any(|copied| copied.contains(location)))
@@ -605,7 +604,7 @@ mod tests {
             ("ReadWritePaths=/var/lib/app/db", 0, false),
             ("", 0, false),
         ] {
-            let (mut transfer, mut cluster) = (transfer(&[], false), ClusterState::default());
+            let (mut transfer, mut cluster) = (transfer(&[], false), ClusterView::default());
             for (unit, lines) in
                 [("db", format!("{lines}\n[X-Muster]\nSticky=yes")), ("app", "StateDirectory=app".into())]
             {
@@ -640,7 +639,7 @@ mod tests {
 
     #[test]
     fn force_never_displaces_the_present_data_of_another_unit() {
-        let (mut cluster, other) = (ClusterState::default(), "other.service".parse::<UnitName>().unwrap());
+        let (mut cluster, other) = (ClusterView::default(), "other.service".parse::<UnitName>().unwrap());
         cluster.homes.insert(
             other.clone(),
             serde_json::from_value(json!({"machine": "m2", "hostname": "two", "data": ["a", "c"]})).unwrap(),
@@ -659,7 +658,7 @@ mod tests {
     #[test]
     fn a_move_back_names_the_data_that_was_never_copied() {
         let home = json!({"machine": "m1", "hostname": "one", "not_copied_from": "m2", "earlier": [{"machine": "m2", "hostname": "two"}]});
-        let mut cluster = ClusterState::default();
+        let mut cluster = ClusterView::default();
         cluster.homes.insert("db.service".parse().unwrap(), serde_json::from_value(home).unwrap());
         assert!(
             transfer(&["a"], false)

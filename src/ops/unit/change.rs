@@ -3,12 +3,11 @@
 use std::collections::BTreeSet;
 
 use muster_base::ids::UnitName;
-use muster_cluster::AwaitedUnitState;
+use muster_cluster::{AwaitedUnitState, ClusterView};
 use muster_model::options::MAX_REPLICAS;
 use muster_model::records::unit::DesiredUnitState::{Inactive, Launched, Loaded};
 use muster_model::records::unit::{UnitJobType, UnitRecord, UpdateRequest};
 use muster_model::{RecordTime, replicas};
-use muster_schedule::ClusterState;
 
 use super::history::add_revision;
 use super::records::UnitRecords;
@@ -273,7 +272,7 @@ fn request_restart(record: &mut UnitRecord, index: u64) {
 }
 
 /// Gives `cluster` the unit records that result from `effects`.
-pub(super) fn simulate_effects(effects: &[UnitEffect], cluster: &mut ClusterState) {
+pub(super) fn simulate_effects(effects: &[UnitEffect], cluster: &mut ClusterView) {
     for effect in effects {
         let ChangeRequest { unit, request, .. } = &effect.change;
         let mut record = effect.after.clone();

@@ -13,7 +13,7 @@ use crate::OpsError;
 
 /// Returns the record of the scheduled job `unit`, or an error that says what the unit is instead.
 pub fn require_job<'a>(view: &'a ClusterView, unit: &UnitName) -> Result<&'a UnitRecord, OpsError> {
-    if let Some(error) = view.parse_errors.get(unit) {
+    if let Some(error) = view.snapshot.unit_error(unit) {
         return Err(OpsError::Refused(format!("{unit}: {error}")));
     }
     let record = view.units.get(unit).ok_or_else(|| OpsError::UnknownUnit(unit.clone()))?;

@@ -5,7 +5,7 @@ use muster_cluster::ClusterView;
 use muster_cluster::view::job_status::job_state;
 use muster_cluster::view::placement_notes::placement_notes;
 use muster_model::records::unit::UnitRecord;
-use muster_schedule::{ClusterState, PlacementAction};
+use muster_schedule::PlacementAction;
 
 use super::change::{UnitCommand, UnitEffect, simulate_effects};
 use super::plan::Plan;
@@ -13,7 +13,7 @@ use crate::preview::{PlanPreview, actions_caused_by_change};
 
 impl Plan {
     /// Makes the changes in a copy of the cluster state.
-    pub fn simulate(&self, cluster: &mut ClusterState) {
+    pub fn simulate(&self, cluster: &mut ClusterView) {
         simulate_effects(&self.effects, cluster);
     }
 
@@ -22,7 +22,7 @@ impl Plan {
     pub fn preview(
         &self,
         view: &ClusterView,
-        cluster: &ClusterState,
+        cluster: &ClusterView,
         notes: &[(UnitName, String)],
     ) -> PlanPreview {
         let mut notes = notes.to_vec();
@@ -69,8 +69,7 @@ impl UnitEffect {
         };
         let mut lines = Vec::new();
         for unit in units {
-            let running =
-                view.states.get(unit).into_iter().flatten().filter(|(_, state)| !state.active.is_stopped());
+            let running = view.states_of(unit).filter(|(_, state)| !state.active.is_stopped());
             lines.extend(running.map(|(id, _)| format!("{unit}: {fate} on {}", view.machine_name(id))));
         }
         lines
@@ -132,13 +131,11 @@ mod tests {
         let line = |hash, active, actions: &[PlacementAction]| {
             let state = json!({"load": "loaded", "active": active, "sub": "", "generation": 1});
             let placement = json!({"machine": "m1", "generation": 1, "reason": "", "since": ""});
-            let view = ClusterView {
-                machines: from_value(json!({"m1": {"id": "m1", "hostname": "one", "boot_id": "b"}})).unwrap(),
-                units: from_value(json!({"a.service": record("old")})).unwrap(),
-                placements: from_value(json!({"a.service": placement})).unwrap(),
-                states: from_value(json!({"a.service": {"m1": state}})).unwrap(),
-                ..ClusterView::default()
-            };
+            let mut view = ClusterView::default();
+            view.write("machines/m1/info", json!({"id": "m1", "hostname": "one", "boot_id": "b"}));
+            view.write("units/a.service", record("old"));
+            view.write("schedule/a.service", placement);
+            view.write("machines/m1/units/a.service", state);
             start_line(&view, &unit, &from_value(record(hash)).unwrap(), actions)
         };
         assert_eq!(line("new", "active", &[]).unwrap(), "a.service: unit file replaced, restarted on one/m1");

@@ -3,17 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_cluster::{ClusterView, CopyKey};
 use muster_model::records::unit::{AssignmentRecord, DesiredUnitState};
 use muster_model::stops::StopReason;
 
 use super::{AssignmentChange, new_assignment};
-use crate::cluster::{ClusterState, CopyKey};
 
 type Assignment<'a> = ((&'a MachineId, &'a UnitName), AssignmentRecord);
 
 /// Returns the assignments that load the handlers of the `wanted` units beside them.
 pub(super) fn handler_assignments<'a>(
-    cluster: &'a ClusterState,
+    cluster: &'a ClusterView,
     wanted: &[Assignment<'a>],
 ) -> Vec<Assignment<'a>> {
     let mut assignments = Vec::new();
@@ -31,7 +31,7 @@ pub(super) fn handler_assignments<'a>(
 
 /// Removes the changes that would bring a unit to a machine before a unit that it requires. That one can be late, because it
 /// must first stop elsewhere or wait for room.
-pub(super) fn hold_back_dependents(cluster: &ClusterState, changes: &mut Vec<AssignmentChange>) {
+pub(super) fn hold_back_dependents(cluster: &ClusterView, changes: &mut Vec<AssignmentChange>) {
     let installs = |it: &AssignmentRecord| it.desired > DesiredUnitState::Inactive && it.moved_to.is_none();
     let is_there = |id: &MachineId, unit: &UnitName| cluster.assignment(id, unit).is_some_and(installs);
     let arrives = |change: &AssignmentChange| {
@@ -64,7 +64,7 @@ pub(super) fn hold_back_dependents(cluster: &ClusterState, changes: &mut Vec<Ass
 }
 
 /// Sets [`AssignmentRecord::drains_with`] in the `changes` that stop a unit, so that a sidecar outlasts the drain of its service.
-pub(super) fn tie_stops(cluster: &ClusterState, changes: &mut [AssignmentChange]) {
+pub(super) fn tie_stops(cluster: &ClusterView, changes: &mut [AssignmentChange]) {
     let is_stop = |change: &AssignmentChange| {
         let records = change.record.as_ref().zip(cluster.assignment(&change.machine, &change.unit));
         records.is_some_and(|(after, before)| after.stop_reason(before) == Some(StopReason::Removal))
@@ -92,7 +92,7 @@ pub(super) fn tie_stops(cluster: &ClusterState, changes: &mut [AssignmentChange]
 }
 
 /// Returns whether one of two units on a machine may need the other, so that they must stop together.
-fn are_tied(cluster: &ClusterState, one: &UnitName, other: &UnitName) -> bool {
+fn are_tied(cluster: &ClusterView, one: &UnitName, other: &UnitName) -> bool {
     match [one, other].map(|unit| cluster.units.get(unit).map(|record| &record.options)) {
         [Some(first), Some(second)] => {
             first.group.is_some() && first.group == second.group

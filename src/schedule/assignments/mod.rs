@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use muster_base::ids::{MachineId, UnitName};
-use muster_cluster::{DownCause, Health};
+use muster_cluster::{ClusterView, CopyKey, DownCause, Health};
 use muster_model::groups::group_members;
 use muster_model::options::UnitPatterns;
 use muster_model::records::conditions::ConditionState;
@@ -24,11 +24,11 @@ use muster_model::records::unit::{
 use muster_model::records::update::{GlobalCopy, is_surge_replica};
 use muster_model::unitfile::trigger::is_trigger_unit;
 
-use super::cluster::{ClusterState, CopyKey};
 use super::conditions::{ConditionStep, current_permit, gate_assignment};
 use super::placement::planner::claims::StartResourceCheck;
 use super::placement::planner::constraints::{global_unit_copies, unmet_machine_constraint};
 use super::placement::planner::homes::{awaits_home_on, home_of, moves_at};
+use super::round::Round;
 use super::workloads::jobs::assignment_for_scheduled_job;
 use dependencies::{handler_assignments, hold_back_dependents, tie_stops};
 use stale::{StaleAssignmentAction, stale_assignment_action};
@@ -66,20 +66,21 @@ pub(crate) struct AssignmentChanges {
 type DesiredAssignments<'a> = BTreeMap<(&'a MachineId, &'a UnitName), AssignmentRecord>;
 
 /// Returns the changes that bring all assignments up to date.
-pub(crate) fn plan_assignments(cluster: &ClusterState) -> AssignmentChanges {
-    let wanted = desired_assignments(cluster);
+pub(crate) fn plan_assignments(cluster: &ClusterView, round: &Round) -> AssignmentChanges {
+    let wanted = desired_assignments(cluster, round);
     let assigned =
         cluster.assignments.iter().flat_map(|(id, units)| units.keys().map(move |unit| (id, unit)));
     let reported =
         cluster.reported_by.iter().flat_map(|(unit, machines)| machines.iter().map(move |id| (id, unit)));
     let pairs = wanted.keys().copied().chain(assigned).chain(reported).collect();
-    diff_assignments(cluster, &wanted, pairs)
+    diff_assignments(cluster, round, &wanted, pairs)
 }
 
 /// Returns the changes that bring the assignments of `units` up to date. Returns `None` if other units may be affected,
 /// so that [`plan_assignments`] is needed.
 pub(crate) fn plan_assignments_for_units<'a>(
-    cluster: &'a ClusterState,
+    cluster: &'a ClusterView,
+    round: &Round,
     units: impl Iterator<Item = &'a UnitName>,
 ) -> Option<AssignmentChanges> {
     let (mut wanted, mut pairs) = (DesiredAssignments::new(), BTreeSet::new());
@@ -112,14 +113,15 @@ pub(crate) fn plan_assignments_for_units<'a>(
             pairs.insert((id, unit));
         }
     }
-    Some(diff_assignments(cluster, &wanted, pairs))
+    Some(diff_assignments(cluster, round, &wanted, pairs))
 }
 
 /// Compares the stored assignments with `wanted` and returns the necessary changes. Only the (machine, unit) pairs in
 /// `pairs` are compared. If a unit appears in `pairs`, it must be paired with every machine that should run it, has an
 /// assignment for it, or reports a state for it.
 fn diff_assignments(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
+    round: &Round,
     wanted: &DesiredAssignments<'_>,
     pairs: BTreeSet<(&MachineId, &UnitName)>,
 ) -> AssignmentChanges {
@@ -167,7 +169,7 @@ fn diff_assignments(
         });
         if is_start {
             for other in machines_by_unit[unit].iter().copied().filter(|other| *other != id) {
-                match stop_status(cluster, other, unit) {
+                match stop_status(cluster, round, other, unit) {
                     StopStatus::Stopped => {}
                     StopStatus::StoppedIf(proof) => evidence.push(proof),
                     StopStatus::MayRunFor(time) => {
@@ -187,7 +189,7 @@ fn diff_assignments(
 
 /// Adds to `record` how the agent must stop the unit.
 fn with_stop_rules(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     id: &MachineId,
     unit: &UnitName,
     record: AssignmentRecord,
@@ -200,7 +202,7 @@ fn with_stop_rules(
 
 /// Returns whether a stop on machine `id` must not wait for a permit or a drain.
 fn must_stop_at_once(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     id: &MachineId,
     unit: &UnitName,
     record: &AssignmentRecord,
@@ -209,7 +211,7 @@ fn must_stop_at_once(
 }
 
 /// Returns whether a unit that must not run twice has been started elsewhere, as after the loss of machine `id`.
-fn is_superseded(cluster: &ClusterState, id: &MachineId, unit: &UnitName) -> bool {
+fn is_superseded(cluster: &ClusterView, id: &MachineId, unit: &UnitName) -> bool {
     let is_exclusive = cluster.units.get(unit).is_some_and(|record| !record.may_overlap());
     is_exclusive
         && cluster
@@ -219,7 +221,7 @@ fn is_superseded(cluster: &ClusterState, id: &MachineId, unit: &UnitName) -> boo
 }
 
 /// A unit without `RunWhile=` also counts as stopped while it waits for its start, but an earlier process may still serve.
-fn is_stopped_by_run_while(cluster: &ClusterState, unit: &UnitName, record: &AssignmentRecord) -> bool {
+fn is_stopped_by_run_while(cluster: &ClusterView, unit: &UnitName, record: &AssignmentRecord) -> bool {
     let is_stopped = cluster.is_stopped_by_condition(unit)
         || record.conditions.as_ref().is_some_and(|state| state.stopped);
     let versions = || cluster.units.get(unit).into_iter().flat_map(UnitRecord::versions);
@@ -231,7 +233,7 @@ fn is_stopped_by_run_while(cluster: &ClusterState, unit: &UnitName, record: &Ass
 
 /// Returns whether `record` must not be written to machine `id` yet.
 fn must_wait(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     gate: &StartResourceCheck<'_>,
     unit: &UnitName,
     id: &MachineId,
@@ -245,7 +247,7 @@ fn must_wait(
 }
 
 /// Returns whether a placed unit that is new to machine `id` has yet to stop on another one that reports.
-fn is_running_elsewhere(cluster: &ClusterState, unit: &UnitName, id: &MachineId) -> bool {
+fn is_running_elsewhere(cluster: &ClusterView, unit: &UnitName, id: &MachineId) -> bool {
     let is_alive = |health: Health| {
         health.is_active()
             || matches!(
@@ -262,7 +264,7 @@ fn is_running_elsewhere(cluster: &ClusterState, unit: &UnitName, id: &MachineId)
 /// Returns whether `assignment` would run a file on a machine that the file's own options exclude. An update switches the
 /// file first, and only the next plan moves the unit.
 fn is_excluded_from(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     unit: &UnitName,
     id: &MachineId,
     assignment: &AssignmentRecord,
@@ -283,7 +285,7 @@ fn is_excluded_from(
 }
 
 /// Returns the assignments that follow from the placements and global units.
-fn desired_assignments(cluster: &ClusterState) -> DesiredAssignments<'_> {
+fn desired_assignments<'a>(cluster: &'a ClusterView, round: &Round) -> DesiredAssignments<'a> {
     // Sorting a list once is much faster than inserting its items into a map.
     let (mut wanted, mut has_globals) = (Vec::new(), false);
     let triggered = OnceCell::new();
@@ -306,7 +308,7 @@ fn desired_assignments(cluster: &ClusterState) -> DesiredAssignments<'_> {
     }
     if has_globals {
         for (id, unit) in global_unit_copies(cluster) {
-            wanted.extend(global_assignment(cluster, id, unit).map(|it| ((id, unit), it)));
+            wanted.extend(global_assignment(cluster, round, id, unit).map(|it| ((id, unit), it)));
         }
     }
     // The last assignment of a unit counts, so a handler's own placement takes precedence.
@@ -317,7 +319,7 @@ fn desired_assignments(cluster: &ClusterState) -> DesiredAssignments<'_> {
 /// timer, path or socket may activate ([`triggered_units`]); it is computed on first use.
 /// Returns `None` while a condition keeps the stored assignments as they are, or the unit's data is being copied.
 fn assignment_for_placement(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     unit: &UnitName,
     record: &UnitRecord,
     placement: &PlacementRecord,
@@ -364,7 +366,12 @@ fn assignment_for_placement(
 
 /// Builds the assignment of a global unit. Conditions give each copy its own state and generation, which the stored
 /// assignment holds.
-fn global_assignment(cluster: &ClusterState, id: &MachineId, unit: &UnitName) -> Option<AssignmentRecord> {
+fn global_assignment(
+    cluster: &ClusterView,
+    round: &Round,
+    id: &MachineId,
+    unit: &UnitName,
+) -> Option<AssignmentRecord> {
     let stored = cluster.assignment(id, unit);
     let copy = GlobalCopy::new(&cluster.units[unit], stored);
     // A request that has arrived since the step was planned voids its permit.
@@ -373,7 +380,8 @@ fn global_assignment(cluster: &ClusterState, id: &MachineId, unit: &UnitName) ->
             && stored.is_some_and(|it| it.generation < step.generation)
             && current_permit(step.state.as_ref(), copy.record, step.generation).is_some()
     };
-    if let Some(restart) = cluster.global_restarts.iter().find(is_due).filter(|_| !cluster.is_held(unit, id))
+    if let Some(restart) = round.global_restarts.iter().find(is_due)
+        && !round.held_copies.contains(&(unit.clone(), id.clone()))
     {
         return global_assignment_after_step(cluster, id, restart);
     }
@@ -390,7 +398,7 @@ fn global_assignment(cluster: &ClusterState, id: &MachineId, unit: &UnitName) ->
 }
 
 pub(super) fn global_assignment_after_step(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     id: &MachineId,
     step: &ConditionStep,
 ) -> Option<AssignmentRecord> {
@@ -410,7 +418,7 @@ fn new_global_assignment(GlobalCopy { record, generation, version }: GlobalCopy<
 /// Returns the units that a started timer, path or socket unit may activate. This is an estimate, because the scheduler
 /// does not read unit files. For `backup.timer`, the result has `backup.service` and all units that `MachineOf=` links
 /// to the timer.
-fn triggered_units(cluster: &ClusterState) -> BTreeSet<UnitName> {
+fn triggered_units(cluster: &ClusterView) -> BTreeSet<UnitName> {
     let is_launched_trigger = |unit: &UnitName| {
         is_trigger_unit(unit)
             && cluster.units.get(unit).is_some_and(|record| record.desired == DesiredUnitState::Launched)

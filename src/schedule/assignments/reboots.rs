@@ -3,15 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_cluster::{ClusterView, CopyKey};
 use muster_model::options::update_policy::DEFAULT_DRAIN_TIME;
 use muster_model::records::unit::AssignmentRecord;
 use muster_model::withdrawal::{MachineWithdrawal, PlannedStepKind};
 
 use crate::budget::ServiceGate;
-use crate::cluster::{ClusterState, CopyKey};
 
 /// Returns the services that have a copy in service discovery which `leaves` does not select.
-fn services_that_stay(cluster: &ClusterState, leaves: impl Fn(&CopyKey) -> bool) -> BTreeSet<&str> {
+fn services_that_stay(cluster: &ClusterView, leaves: impl Fn(&CopyKey) -> bool) -> BTreeSet<&str> {
     let stays = |copy: &CopyKey| {
         let (unit, id) = copy;
         let is_in_service = match cluster.copies.get(unit).and_then(|copies| copies.get(id)) {
@@ -28,7 +28,7 @@ fn services_that_stay(cluster: &ClusterState, leaves: impl Fn(&CopyKey) -> bool)
 /// another copy in service discovery, so a unit returns to it if that copy goes. A reboot passes the `gate` only once,
 /// because rebootd does not ask again.
 pub(crate) fn machine_withdrawals<'a>(
-    cluster: &'a ClusterState,
+    cluster: &'a ClusterView,
     gate: &mut ServiceGate,
 ) -> BTreeMap<&'a MachineId, MachineWithdrawal> {
     let mut planned: BTreeMap<&MachineId, MachineWithdrawal> = BTreeMap::new();

@@ -1,13 +1,12 @@
 //! Decides what becomes of an assignment on a machine where its unit is no longer placed.
 
 use muster_base::ids::{MachineId, UnitName};
-use muster_cluster::{DownCause, Health};
+use muster_cluster::{ClusterView, DownCause, Health};
 use muster_model::records::unit::{
     AssignmentRecord, DesiredUnitState, PartitionPolicy, UnitJobType, UnitRecord,
 };
 use muster_model::unitfile::trigger::is_trigger_unit;
 
-use crate::cluster::ClusterState;
 use crate::conditions::{awaits_conditions, is_stranded};
 use crate::placement::planner::claims;
 use crate::workloads::move_trials::way_back;
@@ -26,7 +25,7 @@ pub(super) enum StaleAssignmentAction {
 /// The unit must allow an overlap, and its desired state must be `launched`. A finished oneshot service also qualifies while it runs
 /// again, for example because its timer fired.
 fn may_run_during_move(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     (unit, from): (&UnitName, &MachineId),
     record: &UnitRecord,
     to: &MachineId,
@@ -41,7 +40,7 @@ fn may_run_during_move(
 
 /// Returns whether a unit starts on machine `to` without waiting for its copy on `id`, because that machine is or was absent.
 /// The old copy is then all that is left if the new one fails.
-fn could_not_stop_first(cluster: &ClusterState, (unit, id): (&UnitName, &MachineId), to: &MachineId) -> bool {
+fn could_not_stop_first(cluster: &ClusterView, (unit, id): (&UnitName, &MachineId), to: &MachineId) -> bool {
     let launched =
         |id| cluster.assignment(id, unit).filter(|assigned| assigned.desired == DesiredUnitState::Launched);
     launched(id).is_some_and(|old| {
@@ -53,7 +52,7 @@ fn could_not_stop_first(cluster: &ClusterState, (unit, id): (&UnitName, &Machine
 /// scheduler does not know which unit a timer activates. It therefore checks whether `MachineOf=` links `unit` to any
 /// timer, path or socket unit that runs on the machine.
 fn is_needed_for_activation(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     id: &MachineId,
     unit: &UnitName,
     assigned: Option<&AssignmentRecord>,
@@ -107,7 +106,7 @@ fn assignment_to_remove_unit(current: Option<&AssignmentRecord>) -> AssignmentRe
 
 /// Returns whether removing the copy of a unit that has no new machine yet causes no downtime.
 fn is_useless_while_pending(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     id: &MachineId,
     (unit, record): (&UnitName, &UnitRecord),
     assigned: Option<&AssignmentRecord>,
@@ -124,7 +123,7 @@ fn is_useless_while_pending(
 
 /// Decides whether to update, delete or keep a unit's assignment on a machine from which the unit must be removed.
 pub(super) fn stale_assignment_action(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     id: &MachineId,
     unit: &UnitName,
     assigned: Option<&AssignmentRecord>,

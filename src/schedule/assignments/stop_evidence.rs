@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_cluster::ClusterView;
 use muster_model::options::partition;
 use muster_model::records::unit::DesiredUnitState;
 
-use crate::cluster::ClusterState;
+use crate::round::Round;
 
 /// Evidence that a machine no longer runs a unit that it was instructed to stop.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,7 +29,12 @@ pub(super) enum StopStatus {
     MayRunFor(Option<Duration>),
 }
 
-pub(super) fn stop_status(cluster: &ClusterState, id: &MachineId, unit: &UnitName) -> StopStatus {
+pub(super) fn stop_status(
+    cluster: &ClusterView,
+    round: &Round,
+    id: &MachineId,
+    unit: &UnitName,
+) -> StopStatus {
     let assigned = cluster.assignments.get(id).and_then(|units| units.get(unit));
     let is_reported = cluster.reported_by.get(unit).is_some_and(|machines| machines.contains(id));
     let Some(assigned) = assigned else {
@@ -43,7 +49,7 @@ pub(super) fn stop_status(cluster: &ClusterState, id: &MachineId, unit: &UnitNam
     let limit = assigned.as_ref().and_then(|assigned| {
         Some(Duration::from_secs(assigned.max_stop_seconds()?) + partition::STOP_GRACE_PERIOD)
     });
-    match (limit, cluster.lease_missing_for.get(&(id.clone(), unit.clone()))) {
+    match (limit, round.lease_missing_for.get(&(id.clone(), unit.clone()))) {
         (Some(limit), Some(since)) if since >= &limit && is_revoked => {
             StopStatus::StoppedIf(StopEvidence::NoLeaseGuard(id.clone()))
         }

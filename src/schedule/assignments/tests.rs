@@ -1,11 +1,10 @@
 //! Tests of assignment planning.
 
-use muster_cluster::CopyStatus;
+use muster_cluster::{CopyStatus, MachineState};
 use muster_model::options::UnitOptions;
 use muster_model::records::unit::{PartitionPolicy, PlacementRecord, UnitJobType};
 
 use super::*;
-use crate::cluster::MachineState;
 
 fn unit(name: &str) -> UnitName {
     name.parse().unwrap()
@@ -16,9 +15,9 @@ fn id(name: &str) -> MachineId {
 }
 
 /// Machines m1 and m2 with a unit that is placed on one of them, or nowhere.
-fn cluster(desired: DesiredUnitState, on: Option<&str>) -> ClusterState {
+fn cluster(desired: DesiredUnitState, on: Option<&str>) -> ClusterView {
     let machine = |name: &str| (id(name), MachineState { hostname: name.into(), ..MachineState::default() });
-    let mut cluster = ClusterState { machines: ["m1", "m2"].map(machine).into(), ..ClusterState::default() };
+    let mut cluster = ClusterView { machines: ["m1", "m2"].map(machine).into(), ..ClusterView::default() };
     let record = UnitRecord {
         hash: "h".into(),
         options: UnitOptions::default(),
@@ -85,9 +84,11 @@ fn assignment_record(desired: DesiredUnitState, moved_to: Option<&str>) -> Assig
 }
 
 /// Applies the planned changes and returns them as (machine, assignment).
-fn apply(cluster: &mut ClusterState) -> Vec<(String, Option<AssignmentRecord>)> {
+fn apply(cluster: &mut ClusterView) -> Vec<(String, Option<AssignmentRecord>)> {
     let mut list = Vec::new();
-    for AssignmentChange { machine, unit, record, .. } in plan_assignments(cluster).to_write {
+    for AssignmentChange { machine, unit, record, .. } in
+        plan_assignments(cluster, &Default::default()).to_write
+    {
         list.push((machine.to_string(), record.clone()));
         let known = cluster.assignments.entry(machine).or_default();
         match record {
@@ -95,11 +96,11 @@ fn apply(cluster: &mut ClusterState) -> Vec<(String, Option<AssignmentRecord>)> 
             None => drop(known.remove(&unit)),
         }
     }
-    assert_eq!(plan_assignments(cluster).to_write, [], "a second plan has no changes");
+    assert_eq!(plan_assignments(cluster, &Default::default()).to_write, [], "a second plan has no changes");
     list
 }
 
-fn set_reported_by(cluster: &mut ClusterState, machines: &[&str]) {
+fn set_reported_by(cluster: &mut ClusterView, machines: &[&str]) {
     let machines = machines.iter().map(|name| id(name)).collect();
     cluster.reported_by.insert(unit("a.service"), machines);
 }
@@ -114,7 +115,7 @@ fn a_machine_gets_no_file_that_excludes_it() {
         let record = cluster.units.get_mut(&unit("a.service")).unwrap();
         record.options = UnitOptions::parse(&unit("a.service"), &format!("[X-Fleet]\n{line}")).unwrap();
         record.hash = "new".into();
-        assert_eq!(plan_assignments(&cluster).to_write.len(), writes, "{line}");
+        assert_eq!(plan_assignments(&cluster, &Default::default()).to_write.len(), writes, "{line}");
     }
 }
 
@@ -123,7 +124,7 @@ fn a_unit_that_must_not_run_twice_stops_at_once_after_its_start_elsewhere() {
     for (policy, asks) in [(PartitionPolicy::Keep, true), (PartitionPolicy::Stop, false)] {
         let (mut cluster, name) = (cluster(DesiredUnitState::Launched, Some("m2")), unit("a.service"));
         cluster.units.get_mut(&name).unwrap().on_partition = policy;
-        let stop = |cluster: &ClusterState| {
+        let stop = |cluster: &ClusterView| {
             with_stop_rules(cluster, &id("m1"), &name, assignment_record(DesiredUnitState::Inactive, None))
         };
         assert!(stop(&cluster).ask, "the new copy waits for the old one");
@@ -138,9 +139,9 @@ fn accept_template_is_assigned_with_its_socket() {
     let template =
         UnitRecord { desired: DesiredUnitState::Inactive, ..cluster.units[&unit("a.service")].clone() };
     cluster.units.insert(unit("b@.service"), template);
-    assert_eq!(plan_assignments(&cluster).to_write.len(), 1, "nobody needs it yet");
+    assert_eq!(plan_assignments(&cluster, &Default::default()).to_write.len(), 1, "nobody needs it yet");
     cluster.units.get_mut(&unit("a.service")).unwrap().service_template = Some(unit("b@.service"));
-    let changes = plan_assignments(&cluster).to_write;
+    let changes = plan_assignments(&cluster, &Default::default()).to_write;
     let of = |change: &AssignmentChange| {
         (change.unit.to_string(), change.record.as_ref().map(|record| record.desired))
     };
@@ -289,7 +290,7 @@ fn the_stop_of_a_global_unit_reaches_the_assignment_of_an_absent_machine() {
 }
 
 /// An `OnPartition=stop` unit that is assigned to the partitioned m1 and now placed on m2.
-fn partitioned_cluster() -> ClusterState {
+fn partitioned_cluster() -> ClusterView {
     let mut cluster = cluster(DesiredUnitState::Launched, Some("m1"));
     let record = cluster.units.get_mut(&unit("a.service")).unwrap();
     (record.on_partition, record.stop_seconds) = (PartitionPolicy::Stop, Some(20));
@@ -299,9 +300,15 @@ fn partitioned_cluster() -> ClusterState {
     cluster
 }
 
+/// Returns a round in which m1 has had no lease for `seconds`.
+fn without_lease(seconds: u64) -> Round {
+    let lease_missing_for = [((id("m1"), unit("a.service")), Duration::from_secs(seconds))].into();
+    Round { lease_missing_for, ..Round::default() }
+}
+
 /// Returns the longest remaining wait for m1 to stop the unit, in seconds, if it is known. Panics if the unit is not waiting.
-fn max_stop_wait(cluster: &ClusterState) -> Option<u64> {
-    let (machine, time) = &plan_assignments(cluster).waiting_for_stop[&unit("a.service")];
+fn max_stop_wait(cluster: &ClusterView, round: &Round) -> Option<u64> {
+    let (machine, time) = &plan_assignments(cluster, round).waiting_for_stop[&unit("a.service")];
     assert_eq!(*machine, id("m1"));
     time.map(|time| time.as_secs())
 }
@@ -309,17 +316,15 @@ fn max_stop_wait(cluster: &ClusterState) -> Option<u64> {
 #[test]
 fn guarded_unit_is_reassigned_only_after_its_stop_deadline() {
     let mut cluster = partitioned_cluster();
-    assert_eq!(max_stop_wait(&cluster), None, "it has a guard still");
+    assert_eq!(max_stop_wait(&cluster, &Round::default()), None, "it has a guard still");
     let inactive =
         AssignmentRecord { stop_seconds: Some(20), ..assignment_record(DesiredUnitState::Inactive, None) };
     assert_eq!(apply(&mut cluster), [("m1".into(), Some(inactive))]);
     for (seconds, left) in [(0, 25), (24, 1)] {
-        cluster.lease_missing_for.insert((id("m1"), unit("a.service")), Duration::from_secs(seconds));
-        assert_eq!(max_stop_wait(&cluster), Some(left));
-        assert_eq!(plan_assignments(&cluster).to_write, []);
+        assert_eq!(max_stop_wait(&cluster, &without_lease(seconds)), Some(left));
+        assert_eq!(plan_assignments(&cluster, &without_lease(seconds)).to_write, []);
     }
-    cluster.lease_missing_for.insert((id("m1"), unit("a.service")), Duration::from_secs(25));
-    let start = plan_assignments(&cluster).to_write.remove(0);
+    let start = plan_assignments(&cluster, &without_lease(25)).to_write.remove(0);
     assert_eq!((start.machine, start.stop_evidence), (id("m2"), vec![StopEvidence::NoLeaseGuard(id("m1"))]));
 }
 
@@ -331,7 +336,7 @@ fn guarded_unit_stops_before_it_moves() {
     let inactive =
         AssignmentRecord { stop_seconds: Some(20), ..assignment_record(DesiredUnitState::Inactive, None) };
     assert_eq!(apply(&mut cluster), [("m1".into(), Some(inactive))]);
-    assert_eq!(max_stop_wait(&cluster), None);
+    assert_eq!(max_stop_wait(&cluster, &Round::default()), None);
     set_reported_by(&mut cluster, &[]);
     let here =
         AssignmentRecord { stop_seconds: Some(20), ..assignment_record(DesiredUnitState::Launched, None) };
@@ -345,7 +350,7 @@ fn recreating_a_guarded_unit_does_not_shorten_the_wait() {
     (cluster.units, cluster.placements) = Default::default();
     apply(&mut cluster);
     (cluster.units, cluster.placements) = (again, placed);
-    assert_eq!(max_stop_wait(&cluster), None);
+    assert_eq!(max_stop_wait(&cluster, &Round::default()), None);
 }
 
 #[test]
@@ -358,8 +363,7 @@ fn update_during_a_partition_does_not_change_the_wait() {
     assert_eq!(apply(&mut cluster), []);
     cluster.placements.get_mut(&unit("a.service")).unwrap().machine = Some(id("m2"));
     apply(&mut cluster);
-    cluster.lease_missing_for.insert((id("m1"), unit("a.service")), Duration::from_secs(1000));
-    assert_eq!(max_stop_wait(&cluster), None, "it has no guard, and runs on");
+    assert_eq!(max_stop_wait(&cluster, &without_lease(1000)), None, "it has no guard, and runs on");
 }
 
 /// A partitioned machine stays registered for some seconds, and gets assignments that it never sees.
@@ -369,7 +373,7 @@ fn unacknowledged_update_does_not_shorten_the_wait() {
         [(PartitionPolicy::Stop, Some(160), Some(165)), (PartitionPolicy::Keep, None, None)]
     {
         let mut cluster = cluster(DesiredUnitState::Launched, Some("m1"));
-        let change = |cluster: &mut ClusterState, partition, stop_within, hash: &str| {
+        let change = |cluster: &mut ClusterView, partition, stop_within, hash: &str| {
             let record = cluster.units.get_mut(&unit("a.service")).unwrap();
             (record.on_partition, record.stop_seconds, record.hash) = (partition, stop_within, hash.into());
             record.generation += 1;
@@ -388,13 +392,12 @@ fn unacknowledged_update_does_not_shorten_the_wait() {
         cluster.machines.remove(&id("m1"));
         cluster.placements.get_mut(&unit("a.service")).unwrap().machine = Some(id("m2"));
         apply(&mut cluster);
-        cluster.lease_missing_for.insert((id("m1"), unit("a.service")), Duration::ZERO);
-        assert_eq!(max_stop_wait(&cluster), bound, "{partition:?}");
+        assert_eq!(max_stop_wait(&cluster, &without_lease(0)), bound, "{partition:?}");
     }
 }
 
 /// An `OnPartition=stop` unit that is assigned to m1, not reported yet, and now placed on m2.
-fn moved_before_first_report() -> ClusterState {
+fn moved_before_first_report() -> ClusterView {
     let mut cluster = partitioned_cluster();
     cluster.machines.insert(id("m1"), MachineState::default());
     cluster
@@ -417,10 +420,13 @@ fn an_unreported_guarded_assignment_is_revoked_first_and_deleted_only_with_a_pro
             record,
             stop_evidence: after,
         };
-        assert_eq!(plan_assignments(&cluster).to_write, [change(Some(revoked.clone()), vec![])]);
+        assert_eq!(
+            plan_assignments(&cluster, &Default::default()).to_write,
+            [change(Some(revoked.clone()), vec![])]
+        );
         cluster.assignments.insert(id("m1"), [(unit("a.service"), Some(revoked))].into());
         assert_eq!(
-            plan_assignments(&cluster).to_write[0],
+            plan_assignments(&cluster, &Default::default()).to_write[0],
             change(None, vec![StopEvidence::NoUnitState(id("m1"))])
         );
     }
@@ -431,7 +437,7 @@ fn a_guarded_unit_waits_for_a_machine_that_reports_it_without_an_assignment() {
     let mut cluster = moved_before_first_report();
     cluster.assignments.clear();
     set_reported_by(&mut cluster, &["m1"]);
-    assert_eq!(max_stop_wait(&cluster), None);
+    assert_eq!(max_stop_wait(&cluster, &Round::default()), None);
 }
 
 #[test]

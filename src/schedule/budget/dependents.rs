@@ -3,17 +3,16 @@
 use std::collections::BTreeSet;
 
 use muster_base::ids::UnitName;
+use muster_cluster::ClusterView;
 use muster_model::groups::with_dependents;
 use muster_model::records::budget::{
     Budget, BudgetMembers, BudgetSlot, DisruptionCause, copy_member_name, parse_copy_member_name,
 };
 
-use crate::cluster::ClusterState;
-
 /// Returns `slots`, followed by one for each serving member of the budget that stops with one of them. The dependents of a
 /// unit do not count if they alone exceed the budget, because no wait could make room for them.
 pub fn with_slots_of_dependents(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     budget: &Budget,
     covered: &BudgetMembers,
     slots: &[BudgetSlot],
@@ -42,7 +41,7 @@ pub fn with_slots_of_dependents(
 }
 
 /// Returns `member` and its dependents, by the names that they have in a budget.
-fn members_that_stop(cluster: &ClusterState, member: &str) -> Vec<String> {
+fn members_that_stop(cluster: &ClusterView, member: &str) -> Vec<String> {
     let is_global = |unit: &UnitName| cluster.units.get(unit).is_some_and(|record| record.options.global);
     let Some((unit, id)) = parse_copy_member_name(member) else {
         // Budgets refuse no order for all copies of a global unit.

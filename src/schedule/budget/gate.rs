@@ -6,14 +6,13 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::{MachineId, UnitName};
-use muster_cluster::PortState;
+use muster_cluster::{ClusterView, CopyKey, PortState};
 use muster_model::groups::with_dependents;
 use muster_model::records::budget::MaxUnavailable;
 use muster_model::stops::StopReason;
 use muster_model::withdrawal::{LastCopyWait, PlannedStepKind};
 
 use super::services::{CopyKind, CopyRole, ServiceCopy, ServiceName, Services};
-use crate::cluster::{ClusterState, CopyKey};
 use crate::placement::planner::homes::hostname;
 
 /// A step that takes copies out of service.
@@ -28,7 +27,7 @@ pub struct PlannedStep {
 impl PlannedStep {
     /// Returns a step, timed by Muster, that stops all copies of `units`. systemd stops the units that require them too.
     pub fn of_units<'a>(
-        cluster: &ClusterState,
+        cluster: &ClusterView,
         kind: PlannedStepKind,
         units: impl IntoIterator<Item = &'a UnitName>,
     ) -> Self {
@@ -64,7 +63,7 @@ pub(super) struct StoppingCopy<'a> {
 
 impl ServiceGate {
     /// Returns what `step` must wait for, if anything.
-    pub fn check(&self, cluster: &ClusterState, step: &PlannedStep) -> Option<LastCopyWait> {
+    pub fn check(&self, cluster: &ClusterView, step: &PlannedStep) -> Option<LastCopyWait> {
         let waits = step.copies.iter().filter_map(|key| {
             let (service, port) = self.services(cluster).of_serving_copy(key)?;
             self.stand_in(cluster, step, &StoppingCopy { key, service, port: *port, reason: None }).err()
@@ -73,7 +72,7 @@ impl ServiceGate {
     }
 
     /// Like [`Self::check`], and records the wait. The caller must [`commit`](Self::commit) the step if it takes it.
-    pub(crate) fn allows(&mut self, cluster: &ClusterState, step: &PlannedStep) -> bool {
+    pub(crate) fn allows(&mut self, cluster: &ClusterView, step: &PlannedStep) -> bool {
         let Some(wait) = self.check(cluster, step) else { return true };
         self.waits.insert(wait.unit.clone(), wait);
         false
@@ -93,19 +92,19 @@ impl ServiceGate {
     }
 
     /// Returns whether a step may wait for a heartbeat, so that each one needs another round.
-    pub(crate) fn has_waits(&self, cluster: &ClusterState) -> bool {
-        !self.waits.is_empty() || !cluster.held_copies.is_empty() || !cluster.leaving_discovery.is_empty()
+    pub(crate) fn has_waits(&self, cluster: &ClusterView) -> bool {
+        !self.waits.is_empty() || !cluster.leaving_discovery.is_empty()
     }
 
     /// Returns a step, timed by Muster, that stops everything on a machine.
-    pub fn machine_step(&self, cluster: &ClusterState, kind: PlannedStepKind, id: &MachineId) -> PlannedStep {
+    pub fn machine_step(&self, cluster: &ClusterView, kind: PlannedStepKind, id: &MachineId) -> PlannedStep {
         let serving = self.services(cluster).serving_copies().filter(|(_, on)| on == id);
         let others = cluster.copies.iter().filter(|(_, copies)| copies.contains_key(id));
         let copies = serving.cloned().chain(others.map(|(unit, _)| (unit.clone(), id.clone())));
         PlannedStep { kind, copies: copies.collect(), is_ordered: false }
     }
 
-    pub(super) fn services(&self, cluster: &ClusterState) -> &Services {
+    pub(super) fn services(&self, cluster: &ClusterView) -> &Services {
         self.services.get_or_init(|| Services::new(cluster))
     }
 
@@ -115,7 +114,7 @@ impl ServiceGate {
     /// only being planned also does not rely on a copy that is going to ask for a permit, so as not to hold that one up.
     pub(super) fn stand_in(
         &self,
-        cluster: &ClusterState,
+        cluster: &ClusterView,
         step: &PlannedStep,
         last: &StoppingCopy<'_>,
     ) -> Result<Option<CopyKey>, LastCopyWait> {
@@ -170,7 +169,7 @@ impl ServiceGate {
     /// broken replica is if `gets_repaired` selects it.
     pub(super) fn siblings_on_their_way(
         &self,
-        cluster: &ClusterState,
+        cluster: &ClusterView,
         service: &ServiceName,
         own: &CopyKey,
         gets_repaired: impl Fn(&UnitName) -> bool,
@@ -203,7 +202,7 @@ impl ServiceGate {
     /// Returns [`CopyRole::Stays`] if `copy` can stand in for `last`, and else why it cannot.
     fn role_beside(
         &self,
-        cluster: &ClusterState,
+        cluster: &ClusterView,
         copy: &ServiceCopy,
         last: &StoppingCopy<'_>,
     ) -> (CopyRole, &'static str) {
@@ -227,7 +226,7 @@ impl ServiceGate {
 }
 
 /// Returns whether a budget of 100% covers `unit`, by which an operator lifts the built-in one.
-fn accepts_outage(cluster: &ClusterState, unit: &UnitName) -> bool {
+fn accepts_outage(cluster: &ClusterView, unit: &UnitName) -> bool {
     let named = cluster.units.get(unit).map_or(&[][..], |record| &record.options.budgets);
     cluster.budgets.iter().flatten().any(|(name, budget)| {
         budget.max_unavailable == MaxUnavailable::Percent(100)
@@ -260,7 +259,7 @@ mod tests {
         json!({"machine": machine, "generation": 7, "reason": "", "since": ""})
     }
 
-    fn step_of(cluster: &ClusterState, unit: &str) -> PlannedStep {
+    fn step_of(cluster: &ClusterView, unit: &str) -> PlannedStep {
         PlannedStep::of_units(cluster, PlannedStepKind::Update, [&unit.parse().unwrap()])
     }
 

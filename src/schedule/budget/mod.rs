@@ -23,7 +23,7 @@ use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::collect::CollectMap;
 use muster_base::util::text::abridged_list;
 use muster_client::{Client, ClientError, RecordError, Swap};
-use muster_cluster::{Directories, Health, Snapshot, StartStage};
+use muster_cluster::{ClusterView, CopyKey, Directories, Health, Snapshot, StartStage};
 use muster_model::groups::group_members;
 use muster_model::records::budget::{
     BUDGETS_DIR, Budget, BudgetMembers, BudgetSlot, DisruptionCause, copy_member_name, parse_budget_key,
@@ -39,7 +39,6 @@ use muster_model::{
     RecordTime, UNITS_DIR,
 };
 
-use super::cluster::{ClusterState, CopyKey};
 use super::placement::planner::claims;
 
 pub use dependents::with_slots_of_dependents;
@@ -103,7 +102,7 @@ pub async fn read_budgets(client: &Client) -> Result<Vec<(String, Budget)>, Budg
 }
 
 /// Returns the units and machines that a budget covers, and which of them are down.
-pub fn budget_members(cluster: &ClusterState, name: &str, budget: &Budget) -> BudgetMembers {
+pub fn budget_members(cluster: &ClusterView, name: &str, budget: &Budget) -> BudgetMembers {
     let mut coverage = BudgetMembers::default();
     let patterns = budget.unit_patterns();
     let timer_services = LazyCell::new(|| services_with_running_timer(cluster));
@@ -158,7 +157,7 @@ pub fn budget_members(cluster: &ClusterState, name: &str, budget: &Budget) -> Bu
 /// Adds each copy of a started global unit as a member of its own.
 fn add_global_copies(
     coverage: &mut BudgetMembers,
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     unit: &UnitName,
     record: &UnitRecord,
 ) {
@@ -192,7 +191,7 @@ enum Availability {
 }
 
 /// Judges a started unit by the best of its copies.
-fn availability(cluster: &ClusterState, unit: &UnitName) -> Availability {
+fn availability(cluster: &ClusterView, unit: &UnitName) -> Availability {
     let Some(record) = cluster.units.get(unit).filter(|it| it.desired == DesiredUnitState::Launched) else {
         return Availability::Down;
     };
@@ -201,7 +200,7 @@ fn availability(cluster: &ClusterState, unit: &UnitName) -> Availability {
 }
 
 fn copy_availability(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     unit: &UnitName,
     record: &UnitRecord,
     id: &MachineId,
@@ -231,13 +230,13 @@ fn copy_availability(
 }
 
 /// Returns whether stopping a unit may take it out of service, and therefore needs room in its budgets.
-pub fn may_be_serving(cluster: &ClusterState, unit: &UnitName) -> bool {
+pub fn may_be_serving(cluster: &ClusterView, unit: &UnitName) -> bool {
     availability(cluster, unit) != Availability::Down
 }
 
 /// Returns whether a unit is idle on purpose: finished, a loaded job, stopped by a condition, or among `timer_services`.
 fn is_idle_on_purpose<'a>(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     unit: &UnitName,
     timer_services: &impl Deref<Target = BTreeSet<&'a UnitName>>,
 ) -> bool {
@@ -252,14 +251,14 @@ fn is_idle_on_purpose<'a>(
     }
 }
 
-fn services_with_running_timer(cluster: &ClusterState) -> BTreeSet<&UnitName> {
+fn services_with_running_timer(cluster: &ClusterView) -> BTreeSet<&UnitName> {
     let timers = timers_with_services(&cluster.units);
     let running = timers.filter(|(timer, _)| availability(cluster, timer) == Availability::Available);
     running.map(|(_, service)| service).collect()
 }
 
 /// Returns the machines that match a disruption budget but are not in its `known_machines` yet.
-pub fn newly_covered_machines(cluster: &ClusterState, budget: &Budget) -> Vec<MachineId> {
+pub fn newly_covered_machines(cluster: &ClusterView, budget: &Budget) -> Vec<MachineId> {
     let counted = cluster.machines.iter().filter(|(id, machine)| {
         budget.covers_machine(id, &machine.metadata) && !budget.known_machines.contains(*id)
     });
@@ -274,17 +273,17 @@ pub const PLANNING_DIRS: Directories<'static> = Directories {
 };
 
 /// Reads the current cluster state from the store, without budgets.
-pub async fn read_cluster(client: &Client) -> Result<ClusterState, ClientError> {
+pub async fn read_cluster(client: &Client) -> Result<ClusterView, ClientError> {
     let directories = Directories { optional: &[HEARTBEATS_DIR, ASSIGNMENTS_DIR], ..PLANNING_DIRS };
-    Ok(ClusterState::new(&Snapshot::load_permitted(client, directories).await?))
+    Ok(ClusterView::new(Snapshot::load_permitted(client, directories).await?))
 }
 
 /// Reads the state that a [`ServiceGate`] needs outside the scheduler, to warn or to explain.
-pub async fn read_cluster_for_gate(client: &Client) -> Result<ClusterState, ClientError> {
+pub async fn read_cluster_for_gate(client: &Client) -> Result<ClusterView, ClientError> {
     let directories =
         Directories { optional: &[HEARTBEATS_DIR, ASSIGNMENTS_DIR, BUDGETS_DIR], ..PLANNING_DIRS };
-    let cluster = ClusterState::new(&Snapshot::load_permitted(client, directories).await?);
-    Ok(ClusterState { may_declare_dead: true, ..cluster })
+    let cluster = ClusterView::new(Snapshot::load_permitted(client, directories).await?);
+    Ok(ClusterView { may_declare_dead: true, ..cluster })
 }
 
 /// Reserves `slots` in each disruption budget that covers the affected units or machines. If one budget refuses, undoes
@@ -322,7 +321,7 @@ pub async fn check_slots(client: &Client, slots: &[BudgetSlot]) -> Result<(), Bu
 
 /// Returns whether any of `budgets` needs a new slot.
 pub(crate) fn check_slots_in(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     budgets: impl IntoIterator<Item = (String, Budget)>,
     slots: &[BudgetSlot],
 ) -> Result<bool, BudgetError> {
@@ -366,7 +365,7 @@ pub async fn read_move_obstacles<'a>(
 
 /// Reserves `slots` in the in-memory `budget`. Returns whether the budget has changed.
 fn reserve_in_budget(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     name: &str,
     budget: &mut Budget,
     slots: &[BudgetSlot],
@@ -427,7 +426,7 @@ pub async fn remove_machine(client: &Client, id: &MachineId) -> Result<(), Budge
 struct LazyClusterState<'a> {
     /// Copy of all disruption budgets. It must be read from the store before `cluster`.
     budgets: &'a DirectoryTree,
-    cluster: OnceCell<ClusterState>,
+    cluster: OnceCell<ClusterView>,
 }
 
 impl LazyClusterState<'_> {

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use muster_base::ids::UnitName;
-use muster_cluster::Health;
+use muster_cluster::{ClusterView, CopyKey, Health};
 use muster_model::groups::group_members;
 use muster_model::records::budget::{BudgetSlot, DisruptionCause};
 use muster_model::records::unit::{DesiredUnitState, UnitJobType};
@@ -18,7 +18,6 @@ use muster_model::withdrawal::PlannedStepKind;
 use super::gate::{PlannedStep, ServiceGate, StoppingCopy};
 use super::services::ServiceName;
 use super::{budget_slot_for_copy, check_slots_in};
-use crate::cluster::{ClusterState, CopyKey};
 use crate::placement::planner::claims::is_preempted_on;
 
 /// The permits that count. Each does from its decision until its request is gone, whatever becomes of its write.
@@ -62,7 +61,7 @@ impl PermitLedger {
     }
 
     /// Drops the permits whose request is gone, takes over those of earlier schedulers, and marks the copies in `cluster`.
-    pub fn observe(&mut self, cluster: &mut ClusterState) {
+    pub fn observe(&mut self, cluster: &mut ClusterView) {
         self.permits.retain(|copy, permit| {
             cluster.stop_requests.get(copy).is_some_and(|(index, _)| *index == permit.request)
         });
@@ -73,7 +72,7 @@ impl PermitLedger {
     }
 
     /// Takes the open requests in the order of their indexes. Each refusal for lack of a stand-in goes into the `gate`.
-    pub fn propose(&self, cluster: &ClusterState, gate: &mut ServiceGate) -> Vec<PermitProposal> {
+    pub fn propose(&self, cluster: &ClusterView, gate: &mut ServiceGate) -> Vec<PermitProposal> {
         let mut open = Vec::from_iter(
             cluster.stop_requests.iter().filter(|(copy, _)| !self.permits.contains_key(*copy)),
         );
@@ -83,14 +82,14 @@ impl PermitLedger {
             .collect()
     }
 
-    pub fn grant(&mut self, cluster: &mut ClusterState, proposal: PermitProposal) {
+    pub fn grant(&mut self, cluster: &mut ClusterView, proposal: PermitProposal) {
         cluster.mark_permitted(&proposal.copy.1, &proposal.permit);
         self.permits.insert(proposal.copy, proposal.permit);
     }
 
     fn propose_one(
         &self,
-        cluster: &ClusterState,
+        cluster: &ClusterView,
         gate: &mut ServiceGate,
         copy: &CopyKey,
         index: u64,
@@ -146,7 +145,7 @@ impl PermitLedger {
     }
 }
 
-fn classify(cluster: &ClusterState, (unit, id): &CopyKey, reason: StopReason) -> StopClass {
+fn classify(cluster: &ClusterView, (unit, id): &CopyKey, reason: StopReason) -> StopClass {
     let Some(record) = cluster.units.get(unit) else {
         let is_surge = cluster.assignment(id, unit).is_some_and(|assigned| assigned.is_surge);
         let template = unit.template().and_then(|template| cluster.units.get(&template));
@@ -169,7 +168,7 @@ fn classify(cluster: &ClusterState, (unit, id): &CopyKey, reason: StopReason) ->
     }
 }
 
-fn step_kind(cluster: &ClusterState, (unit, id): &CopyKey, reason: StopReason) -> PlannedStepKind {
+fn step_kind(cluster: &ClusterView, (unit, id): &CopyKey, reason: StopReason) -> PlannedStepKind {
     match reason {
         StopReason::NewFile => PlannedStepKind::Update,
         StopReason::RestartOrder | StopReason::RestartTurn | StopReason::ChangedKeys => {
@@ -188,7 +187,7 @@ struct UpdateLimits {
 }
 
 /// Returns `None` unless `unit` is one of several copies that are updated or restarted in steps.
-fn update_limits(cluster: &ClusterState, unit: &UnitName) -> Option<UpdateLimits> {
+fn update_limits(cluster: &ClusterView, unit: &UnitName) -> Option<UpdateLimits> {
     let record = cluster.units.get(unit)?;
     let owner = unit.template().filter(|_| is_updated_replica(unit, record)).unwrap_or_else(|| unit.clone());
     let latest = cluster.units.get(&owner).unwrap_or(record).latest();
@@ -207,7 +206,7 @@ fn update_limits(cluster: &ClusterState, unit: &UnitName) -> Option<UpdateLimits
 /// Returns whether a step of an update would exceed its `MaxUnavailable=`, together with the siblings that are on their way.
 /// The update has counted them when it planned the step, but an old copy may meet its new file much later.
 fn exceeds_max_unavailable(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     gate: &ServiceGate,
     copy: &CopyKey,
     request: &StopRequest,
@@ -229,7 +228,7 @@ fn exceeds_max_unavailable(
     absent >= limits.max_unavailable.saturating_add(limits.max_surge).max(1) as usize
 }
 
-fn is_moved_by_order(cluster: &ClusterState, unit: &UnitName) -> bool {
+fn is_moved_by_order(cluster: &ClusterView, unit: &UnitName) -> bool {
     match cluster.transfer_of(unit) {
         Some(transfer) => !transfer.order.drain,
         None => cluster.placements.get(unit).is_some_and(|placement| placement.is_ordered),
@@ -237,7 +236,7 @@ fn is_moved_by_order(cluster: &ClusterState, unit: &UnitName) -> bool {
 }
 
 /// Returns whether a move of `unit` follows from `muster unit move` for it or for its group.
-pub(crate) fn has_move_request(cluster: &ClusterState, unit: &UnitName) -> bool {
+pub(crate) fn has_move_request(cluster: &ClusterView, unit: &UnitName) -> bool {
     !cluster.moves.is_empty()
         && (cluster.moves.contains_key(unit)
             || group_members(&cluster.units, unit)
@@ -247,7 +246,7 @@ pub(crate) fn has_move_request(cluster: &ClusterState, unit: &UnitName) -> bool 
 
 /// Returns whether clients can turn to a copy outside `step`, which no order is about to restart.
 fn has_other_listed_copy(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     gate: &ServiceGate,
     step: &PlannedStep,
     service: &ServiceName,
@@ -263,14 +262,14 @@ fn has_other_listed_copy(
 }
 
 /// Returns whether the unit runs on another machine, so that the stop of this copy costs its budgets nothing.
-fn stays_available(cluster: &ClusterState, (unit, id): &CopyKey, reason: StopReason) -> bool {
+fn stays_available(cluster: &ClusterView, (unit, id): &CopyKey, reason: StopReason) -> bool {
     let is_up = |placed| matches!(cluster.copy(unit, placed).health, Health::Serving { .. });
     reason == StopReason::Handover || cluster.placed_elsewhere(unit, id).is_some_and(is_up)
 }
 
 /// Returns the slots that the stop of `copy` needs and does not have, or `None` if the budgets have no room for them.
 fn missing_slots(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     (unit, id): &CopyKey,
     kind: PlannedStepKind,
 ) -> Option<Vec<BudgetSlot>> {

@@ -1,17 +1,17 @@
 //! Combines the gate with the planner, to tell whether a reboot would wait even after its machine's drain.
 
 use muster_base::ids::MachineId;
+use muster_cluster::ClusterView;
 use muster_model::records::unit::UnitRecord;
 use muster_model::withdrawal::{LastCopyWait, PlannedStepKind};
 
 use super::gate::ServiceGate;
-use crate::cluster::ClusterState;
 use crate::placement::{PlacementAction, plan};
 
 impl ServiceGate {
     /// Predicts what a reboot of machine `id` would have to wait for. With `drains`, the copies that can hand over to a
     /// successor elsewhere do not count.
-    pub fn reboot_wait(&self, cluster: &ClusterState, id: &MachineId, drains: bool) -> Option<LastCopyWait> {
+    pub fn reboot_wait(&self, cluster: &ClusterView, id: &MachineId, drains: bool) -> Option<LastCopyWait> {
         let mut step = self.machine_step(cluster, PlannedStepKind::Reboot, id);
         if drains && self.check(cluster, &step).is_some() {
             let mut draining = cluster.clone();

@@ -4,12 +4,10 @@ use std::collections::BTreeMap;
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::collect::CollectMap;
-use muster_cluster::{CopyStatus, DownCause, Health, PortState};
+use muster_cluster::{ClusterView, CopyKey, CopyStatus, DownCause, Health, PortState};
 use muster_model::records::adoption::AdoptedUnit;
 use muster_model::records::conditions::{ConditionState, WaitKind};
 use muster_model::records::unit::{DesiredUnitState, PartitionPolicy, UnitRecord};
-
-use crate::cluster::{ClusterState, CopyKey};
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ServiceName {
@@ -70,7 +68,7 @@ pub(super) struct Services {
 }
 
 impl Services {
-    pub(super) fn new(cluster: &ClusterState) -> Self {
+    pub(super) fn new(cluster: &ClusterView) -> Self {
         let mut services = Self::default();
         for (unit, record) in cluster.units_to_schedule() {
             let options = &record.options;
@@ -114,7 +112,7 @@ impl Services {
     }
 
     /// The service that a copy's heartbeat names takes precedence over the `configured` one, which an update may change.
-    fn add(&mut self, cluster: &ClusterState, configured: ServiceName, mut copy: ServiceCopy) {
+    fn add(&mut self, cluster: &ClusterView, configured: ServiceName, mut copy: ServiceCopy) {
         let key = copy.key();
         if copy.is_in_service && key.as_ref().is_some_and(|key| cluster.permitted.contains(key)) {
             (copy.is_in_service, copy.can_stand_in) = (false, false);
@@ -130,7 +128,7 @@ impl Services {
     }
 
     /// Adds the units of which Muster knows only a heartbeat, or that a reboot withholds it.
-    fn add_local_units(&mut self, cluster: &ClusterState) {
+    fn add_local_units(&mut self, cluster: &ClusterView) {
         let withheld = cluster.withdrawals.iter().flat_map(|(id, withdrawal)| {
             withdrawal.units.iter().map(move |(unit, service)| ((unit.clone(), id.clone()), service))
         });
@@ -162,7 +160,7 @@ impl Services {
 
 const REBOOTS: &str = "waits for the reboot of its machine";
 
-fn global_copies(cluster: &ClusterState, unit: &UnitName, record: &UnitRecord) -> Vec<ServiceCopy> {
+fn global_copies(cluster: &ClusterView, unit: &UnitName, record: &UnitRecord) -> Vec<ServiceCopy> {
     let copies = cluster.global_assignments(unit).filter_map(|(id, assignment)| {
         cluster_copy(cluster, (unit, record), id, assignment.conditions.as_deref())
     });
@@ -177,7 +175,7 @@ fn global_copies(cluster: &ClusterState, unit: &UnitName, record: &UnitRecord) -
     copies.chain(leaving.map(|copy| ServiceCopy { role: CopyRole::HandsOver, ..copy })).collect()
 }
 
-fn placed_copies(cluster: &ClusterState, unit: &UnitName, record: &UnitRecord) -> Vec<ServiceCopy> {
+fn placed_copies(cluster: &ClusterView, unit: &UnitName, record: &UnitRecord) -> Vec<ServiceCopy> {
     let unplaced = |role, state| ServiceCopy {
         unit: unit.clone(),
         machine: None,
@@ -234,7 +232,7 @@ fn placed_copies(cluster: &ClusterState, unit: &UnitName, record: &UnitRecord) -
 
 /// Returns whether a machine that may have room for `unit` will accept units again. A reboot that may itself have to wait for
 /// the unit does not count: one that waits at the gate, or whose machine has a sibling.
-fn may_get_room(cluster: &ClusterState, unit: &UnitName) -> bool {
+fn may_get_room(cluster: &ClusterView, unit: &UnitName) -> bool {
     let has_sibling = |id: &MachineId| {
         cluster
             .services
@@ -246,7 +244,7 @@ fn may_get_room(cluster: &ClusterState, unit: &UnitName) -> bool {
 }
 
 /// Returns whether the copy's assignment may stop it without a permit.
-fn may_stop_unasked(cluster: &ClusterState, unit: &UnitName, id: &MachineId) -> bool {
+fn may_stop_unasked(cluster: &ClusterView, unit: &UnitName, id: &MachineId) -> bool {
     // The return of a changed unit is itself a stop that waits for a permit.
     let has_returned =
         cluster.placements.get(unit).is_some_and(|placement| placement.machine.as_ref() == Some(id));
@@ -277,7 +275,7 @@ pub(super) fn is_copy_idle_on_purpose(
 
 /// Returns `None` if the copy rests.
 fn cluster_copy(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     (unit, record): (&UnitName, &UnitRecord),
     id: &MachineId,
     conditions: Option<&ConditionState>,
@@ -337,7 +335,7 @@ fn cluster_copy(
     })
 }
 
-fn adopted_copy(cluster: &ClusterState, adopted: &AdoptedUnit) -> ServiceCopy {
+fn adopted_copy(cluster: &ClusterView, adopted: &AdoptedUnit) -> ServiceCopy {
     let (unit, id) = (&adopted.unit, &adopted.machine);
     let is_in_service = adopted.is_healthy() && !cluster.is_going_down(id);
     let is_starting = match &adopted.report {

@@ -3,14 +3,13 @@
 use std::collections::BTreeSet;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_cluster::ClusterView;
 use muster_model::records::budget::{BudgetMembers, BudgetSlot, DisruptionCause};
 use muster_model::records::unit::DesiredUnitState;
 use muster_model::unitfile::trigger::is_trigger_unit;
 
-use crate::cluster::ClusterState;
-
 /// Returns the service of a timer, or the unit that another trigger follows.
-fn service_of<'a>(cluster: &'a ClusterState, trigger: &UnitName) -> Option<&'a UnitName> {
+fn service_of<'a>(cluster: &'a ClusterView, trigger: &UnitName) -> Option<&'a UnitName> {
     let options = &cluster.units.get(trigger).filter(|_| is_trigger_unit(trigger))?.options;
     let is_placed =
         |service: &&UnitName| cluster.units.get(*service).is_some_and(|record| !record.options.global);
@@ -18,7 +17,7 @@ fn service_of<'a>(cluster: &'a ClusterState, trigger: &UnitName) -> Option<&'a U
 }
 
 /// Returns a name that is the same for a service and its triggers. For any other unit, it is the unit's own.
-pub(super) fn trigger_set_name<'a>(cluster: &'a ClusterState, unit: &'a UnitName) -> &'a UnitName {
+pub(super) fn trigger_set_name<'a>(cluster: &'a ClusterView, unit: &'a UnitName) -> &'a UnitName {
     let idle = cluster.units.get(unit).filter(|record| record.desired == DesiredUnitState::Loaded);
     let followed =
         idle.and_then(|record| record.options.machine_of.iter().find(|other| is_trigger_unit(other)));
@@ -27,14 +26,14 @@ pub(super) fn trigger_set_name<'a>(cluster: &'a ClusterState, unit: &'a UnitName
 }
 
 /// Returns whether `unit` is a trigger whose service is already placed on `target`. It is of no use anywhere else.
-pub(super) fn joins_its_service(cluster: &ClusterState, unit: &UnitName, target: &MachineId) -> bool {
+pub(super) fn joins_its_service(cluster: &ClusterView, unit: &UnitName, target: &MachineId) -> bool {
     let placement = service_of(cluster, unit).and_then(|service| cluster.placements.get(service));
     placement.is_some_and(|placement| placement.machine.as_ref() == Some(target))
 }
 
 /// Leaves one slot in a budget for the move of a service and its triggers, because more might never fit.
 pub(super) fn share_slots_of_triggers(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     coverage: &BudgetMembers,
     slots: &[BudgetSlot],
 ) -> Vec<BudgetSlot> {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::collect::CollectMap;
+use muster_cluster::{ClusterView, CopyKey};
 use muster_model::RecordTime;
 use muster_model::records::budget::{
     Budget, BudgetMembers, BudgetSlot, DisruptionCause, parse_copy_member_name,
@@ -21,9 +22,9 @@ use super::{
     budget_members, has_move_request, is_idle_on_purpose, may_be_serving, newly_covered_machines,
     services_with_running_timer,
 };
-use crate::cluster::{ClusterState, CopyKey};
 use crate::placement::PlacementAction;
 use crate::placement::planner::claims::is_preempted_on;
+use crate::round::Round;
 use crate::workloads::runs::{self, RunBlocker, RunStep, RunsSnapshot};
 
 /// Time that a client has to stop a unit after reserving a slot in a disruption budget. After this time, the scheduler
@@ -49,7 +50,7 @@ pub(crate) struct BudgetUpdates {
 /// `slot_ages` has the age of each existing slot. `now` is the timestamp for new slots. `read_error` is set if some
 /// budgets could not be read; no slots are reserved in that case.
 pub(crate) fn update_budget_slots(
-    cluster: &ClusterState,
+    (cluster, round): (&ClusterView, &Round),
     budgets: &BTreeMap<String, Budget>,
     read_error: Option<&str>,
     actions: Vec<PlacementAction>,
@@ -57,7 +58,7 @@ pub(crate) fn update_budget_slots(
     slot_ages: &BTreeMap<(String, BudgetSlot), Duration>,
     now: RecordTime,
 ) -> BudgetUpdates {
-    let mut working = BudgetsWorkingCopy::new(cluster, budgets, runs, slot_ages);
+    let mut working = BudgetsWorkingCopy::new(cluster, round, budgets, runs, slot_ages);
     let mut updates = BudgetUpdates::default();
     let gate = &mut updates.gate;
     for id in cluster.machines.keys().filter(|id| runs.has_disruptive_run_on(id)) {
@@ -86,7 +87,7 @@ pub(crate) fn update_budget_slots(
     let running = LazyCell::new(|| running_by_machine(cluster));
 
     updates.run_steps =
-        runs::plan_steps(cluster, runs, |run, machine| match (&cluster.reboot_lock_holders, read_error) {
+        runs::plan_steps(cluster, runs, |run, machine| match (&round.reboot_lock_holders, read_error) {
             (None, _) => Err(RunBlocker::Temporary("the reboot records have not been loaded".into())),
             (_, Some(error)) => Err(RunBlocker::Temporary(error.into())),
             _ => {
@@ -117,7 +118,7 @@ pub(crate) fn update_budget_slots(
     updates
 }
 
-fn running_by_machine(cluster: &ClusterState) -> BTreeMap<&MachineId, Vec<&UnitName>> {
+fn running_by_machine(cluster: &ClusterView) -> BTreeMap<&MachineId, Vec<&UnitName>> {
     let mut by_machine: BTreeMap<&MachineId, Vec<&UnitName>> = BTreeMap::new();
     for (unit, machines) in &cluster.running {
         machines.iter().for_each(|id| by_machine.entry(id).or_default().push(unit));
@@ -127,7 +128,7 @@ fn running_by_machine(cluster: &ClusterState) -> BTreeMap<&MachineId, Vec<&UnitN
 
 /// Returns the step in which a batch of moves without overlap stops the old copies. Such a move begins only if its stop would
 /// get a permit now, because it could not be taken back as cheaply as it is postponed.
-fn planned_move(cluster: &ClusterState, batch: &[PlacementAction]) -> Option<PlannedStep> {
+fn planned_move(cluster: &ClusterView, batch: &[PlacementAction]) -> Option<PlannedStep> {
     let mut step: Option<PlannedStep> = None;
     for action in batch {
         let PlacementAction::Place { unit, machine, .. } = action else { continue };
@@ -144,7 +145,7 @@ fn planned_move(cluster: &ClusterState, batch: &[PlacementAction]) -> Option<Pla
 
 /// Splits `actions` into batches that are allowed or denied as a whole: the moves of one group, those of a service
 /// and its triggers, or any other action.
-fn batch_group_moves(cluster: &ClusterState, actions: Vec<PlacementAction>) -> Vec<Vec<PlacementAction>> {
+fn batch_group_moves(cluster: &ClusterView, actions: Vec<PlacementAction>) -> Vec<Vec<PlacementAction>> {
     let (mut batches, mut batch_of_group) = (Vec::<Vec<PlacementAction>>::new(), BTreeMap::new());
     for action in actions {
         let group = match &action {
@@ -173,7 +174,8 @@ impl BudgetsWorkingCopy {
     /// Creates a working copy of the disruption budgets. Releases the slots of disruptions that have ended, and updates
     /// the list of machines that each budget covers.
     fn new(
-        cluster: &ClusterState,
+        cluster: &ClusterView,
+        round: &Round,
         budgets: &BTreeMap<String, Budget>,
         runs: &RunsSnapshot,
         slot_ages: &BTreeMap<(String, BudgetSlot), Duration>,
@@ -182,7 +184,7 @@ impl BudgetsWorkingCopy {
         for (name, budget) in &mut updated {
             let is_releasable = |slot: &BudgetSlot| {
                 let time = slot_ages.get(&(name.clone(), slot.clone())).copied().unwrap_or_default();
-                can_release_slot(cluster, runs, slot, time)
+                can_release_slot(cluster, round, runs, slot, time)
             };
             budget.reserved_slots.retain(|slot| !is_releasable(slot));
             // Drop machines whose metadata no longer matches the budget.
@@ -204,7 +206,7 @@ impl BudgetsWorkingCopy {
     ///
     /// # Errors
     /// Returns a message that names the exhausted budget.
-    fn reserve(&mut self, cluster: &ClusterState, slots: &[BudgetSlot]) -> Result<BTreeSet<String>, String> {
+    fn reserve(&mut self, cluster: &ClusterView, slots: &[BudgetSlot]) -> Result<BTreeSet<String>, String> {
         let mut changed = BTreeMap::new();
         for (name, coverage) in &self.members {
             let Some(budget) = self.budgets.get(name) else { continue };
@@ -227,7 +229,7 @@ impl BudgetsWorkingCopy {
     /// slots alone exceed a budget's limit.
     fn reserve_for_run(
         &mut self,
-        cluster: &ClusterState,
+        cluster: &ClusterView,
         slots: &[BudgetSlot],
     ) -> Result<BTreeSet<String>, RunBlocker> {
         self.reserve(cluster, slots).map_err(|reason| {
@@ -254,7 +256,7 @@ impl BudgetsWorkingCopy {
 /// Returns the disruption budget slot that `action` must reserve. Only an action that moves, updates or preempts a
 /// serving unit on an online machine needs one.
 fn required_budget_slot(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     action: &PlacementAction,
     now: RecordTime,
 ) -> Option<BudgetSlot> {
@@ -293,7 +295,8 @@ fn required_budget_slot(
 /// command is released when that operation has ended. The slot for stopping a unit is released after
 /// [`STOP_GRACE_PERIOD`].
 fn can_release_slot(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
+    round: &Round,
     runs: &RunsSnapshot,
     slot: &BudgetSlot,
     slot_age: Duration,
@@ -302,7 +305,7 @@ fn can_release_slot(
         is_idle_on_purpose(cluster, unit, &LazyCell::new(|| services_with_running_timer(cluster)))
     };
     match slot.cause {
-        DisruptionCause::Reboot => cluster.reboot_lock_holders.as_ref().is_some_and(|locked| {
+        DisruptionCause::Reboot => round.reboot_lock_holders.as_ref().is_some_and(|locked| {
             slot.machine.as_ref().is_none_or(|id| !cluster.rebooting.contains(id) && !locked.contains(id))
         }),
         DisruptionCause::Move => {
@@ -347,7 +350,7 @@ fn can_release_slot(
 }
 
 /// Returns whether the step of a copy, or of one that it stops with, has been admitted and not been carried out.
-fn has_pending_step(cluster: &ClusterState, copy: &CopyKey) -> bool {
+fn has_pending_step(cluster: &ClusterView, copy: &CopyKey) -> bool {
     let is_pending = |(unit, id): &CopyKey| match cluster.units.get(unit) {
         Some(record) if record.options.global => {
             let status = cluster.copy(unit, id);
@@ -365,7 +368,7 @@ fn has_pending_step(cluster: &ClusterState, copy: &CopyKey) -> bool {
 
 /// Returns whether a unit is active as its placement says. From then on its own health decides whether it counts against
 /// a budget.
-fn has_arrived(cluster: &ClusterState, unit: &UnitName) -> bool {
+fn has_arrived(cluster: &ClusterView, unit: &UnitName) -> bool {
     let placed = cluster.placements.get(unit).and_then(|record| record.machine.as_ref());
     let status = placed.map(|id| cluster.copy(unit, id));
     let has_update = cluster.units.get(unit).is_some_and(|record| record.update.is_some());
@@ -378,10 +381,9 @@ fn has_arrived(cluster: &ClusterState, unit: &UnitName) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use muster_cluster::{Health, StartStage};
+    use muster_cluster::{Health, MachineState, StartStage};
 
     use super::*;
-    use crate::MachineState;
     use crate::plan;
 
     const SERVING: Health = Health::Serving { pid: None };
@@ -402,9 +404,17 @@ mod tests {
             cluster.set_only_copy(&unit("db2"), &id("m2"), Health::Unhealthy);
             cluster.machines.get_mut(&id("m1")).unwrap().drained = true;
             let (runs, slot_ages) = Default::default();
-            !update_budget_slots(&cluster, &budgets, None, plan(&cluster), &runs, &slot_ages, now())
-                .actions
-                .is_empty()
+            !update_budget_slots(
+                (&cluster, &round()),
+                &budgets,
+                None,
+                plan(&cluster),
+                &runs,
+                &slot_ages,
+                now(),
+            )
+            .actions
+            .is_empty()
         };
         for health in [SERVING, Health::Starting(StartStage::Unchecked), Health::Unknown] {
             assert!(!moves_beside_unhealthy_peer(health), "{health:?}");
@@ -421,19 +431,15 @@ mod tests {
             r#"{"what":"db1.service","by":"run","machine":"m1","since":"2030-01-01T00:00:00Z","reason":""}"#;
         let (slot, runs): (BudgetSlot, _) = (serde_json::from_str(slot).unwrap(), RunsSnapshot::default());
         cluster.copies.remove(&unit("db1"));
-        assert!(!can_release_slot(&cluster, &runs, &slot, Duration::ZERO));
+        assert!(!can_release_slot(&cluster, &round(), &runs, &slot, Duration::ZERO));
         let preempted = r#"{"machine":null,"generation":8,"reason":"","since":"","preempted":{"machine":"m1","by":"a.service"}}"#;
         cluster.placements.insert(unit("db1"), serde_json::from_str(preempted).unwrap());
-        assert!(can_release_slot(&cluster, &runs, &slot, Duration::ZERO));
+        assert!(can_release_slot(&cluster, &round(), &runs, &slot, Duration::ZERO));
     }
 
     /// Builds running units that share a budget with a limit of one.
-    fn cluster_with_budget(units: &[(&str, &str)]) -> (ClusterState, BTreeMap<String, Budget>) {
-        let mut cluster = ClusterState {
-            may_declare_dead: true,
-            reboot_lock_holders: Some(Default::default()),
-            ..ClusterState::default()
-        };
+    fn cluster_with_budget(units: &[(&str, &str)]) -> (ClusterView, BTreeMap<String, Budget>) {
+        let mut cluster = ClusterView { may_declare_dead: true, ..ClusterView::default() };
         for name in ["m1", "m2", "m3"] {
             let machine = MachineState { hostname: name.into(), ..MachineState::default() };
             cluster.machines.insert(id(name), machine);
@@ -463,7 +469,7 @@ mod tests {
         let (mut cluster, mut budgets) = cluster_with_budget(&[("db1", "m1"), ("db2", "m1"), ("web", "m1")]);
         cluster.machines.get_mut(&id("m1")).unwrap().drained = true;
         let updates = update_budget_slots(
-            &cluster,
+            (&cluster, &round()),
             &budgets,
             None,
             plan(&cluster),
@@ -478,7 +484,7 @@ mod tests {
         // While db1 is moving, no other unit moves.
         cluster.placements.get_mut(&unit("db1")).unwrap().machine = Some(id("m2"));
         let updates = update_budget_slots(
-            &cluster,
+            (&cluster, &round()),
             &budgets,
             None,
             plan(&cluster),
@@ -491,7 +497,7 @@ mod tests {
         // db1 now runs only on its new machine.
         cluster.set_only_copy(&unit("db1"), &id("m2"), SERVING);
         let updates = update_budget_slots(
-            &cluster,
+            (&cluster, &round()),
             &budgets,
             None,
             plan(&cluster),
@@ -509,7 +515,7 @@ mod tests {
         cluster.machines.remove(&id("m1"));
         cluster.running.clear();
         let updates = update_budget_slots(
-            &cluster,
+            (&cluster, &round()),
             &budgets,
             None,
             plan(&cluster),
@@ -534,10 +540,10 @@ mod tests {
             (slot(DisruptionCause::Stop, None), slot(DisruptionCause::Reboot, Some(id("m1"))));
         budgets.get_mut("db").unwrap().reserved_slots = vec![stop.clone(), reboot];
         cluster.rebooting.insert(id("m1"));
-        let updates = |cluster: &ClusterState, slot_ages| {
+        let updates = |cluster: &ClusterView, slot_ages| {
             let slot_ages = BTreeMap::from([(("db".to_string(), stop.clone()), slot_ages)]);
             update_budget_slots(
-                cluster,
+                (cluster, &round()),
                 &budgets,
                 None,
                 Vec::new(),
@@ -564,7 +570,7 @@ mod tests {
         cluster.running.remove(&unit("db2"));
         let (budgets, runs, slot_ages) = Default::default();
         let updates = update_budget_slots(
-            &cluster,
+            (&cluster, &round()),
             &budgets,
             Some("not loaded"),
             plan(&cluster),
@@ -581,7 +587,7 @@ mod tests {
         cluster.machines.get_mut(&id("m1")).unwrap().drained = true;
         cluster.placements.values_mut().for_each(|placement| placement.machine = None);
         let updates = update_budget_slots(
-            &cluster,
+            (&cluster, &round()),
             &budgets,
             None,
             plan(&cluster),
@@ -610,7 +616,7 @@ mod tests {
             let actions =
                 stepping.iter().map(|name| PlacementAction::Update { unit: unit(name), step }).collect();
             update_budget_slots(
-                &cluster,
+                (&cluster, &round()),
                 &budgets,
                 None,
                 actions,
@@ -627,7 +633,10 @@ mod tests {
         for is_withdrawn in [true, false] {
             cluster.copies.get_mut(&unit("side1")).unwrap().get_mut(&id("m1")).unwrap().is_withdrawn =
                 is_withdrawn;
-            assert_eq!(can_release_slot(&cluster, &Default::default(), slot, Duration::ZERO), !is_withdrawn);
+            assert_eq!(
+                can_release_slot(&cluster, &round(), &Default::default(), slot, Duration::ZERO),
+                !is_withdrawn
+            );
         }
     }
 
@@ -682,7 +691,9 @@ mod tests {
         cluster.expand_units();
         cluster.machines.get_mut(&id("m1")).unwrap().drained = true;
         let (runs, slot_ages) = Default::default();
-        update_budget_slots(&cluster, &budgets, None, plan(&cluster), &runs, &slot_ages, now()).actions.len()
+        update_budget_slots((&cluster, &round()), &budgets, None, plan(&cluster), &runs, &slot_ages, now())
+            .actions
+            .len()
     }
 
     #[test]
@@ -697,5 +708,9 @@ mod tests {
         ] {
             assert_eq!([0, 2].map(|limit| admitted_moves(&pair, "m1", limit)), [0, 2], "{pair:?}");
         }
+    }
+
+    fn round() -> Round {
+        Round { reboot_lock_holders: Some(BTreeSet::new()), ..Round::default() }
     }
 }

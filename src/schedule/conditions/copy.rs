@@ -1,13 +1,13 @@
 //! One copy of a unit with conditions.
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_cluster::{ClusterView, MachineState};
 use muster_model::options::conditions::CopySpecifiers;
 use muster_model::records::conditions::{ConditionState, StartPermit};
 use muster_model::records::unit::{DesiredUnitState, UnitRecord};
 use muster_model::records::update::GlobalCopy;
 
 use super::step::ConditionStep;
-use crate::cluster::{ClusterState, MachineState};
 
 /// A placed or pending unit, or a global unit on one machine.
 #[derive(Clone, Copy)]
@@ -29,7 +29,7 @@ pub(crate) fn restart_group(unit: &UnitName) -> &str {
 
 /// Returns the copies that have conditions or a state left over from some, in the order of their names.
 pub(super) fn copies_with_conditions(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     is_selected: impl Fn(&UnitName, &UnitRecord) -> bool,
 ) -> Vec<UnitCopy<'_>> {
     let (mut copies, mut placements) = (Vec::new(), cluster.placements.iter().peekable());

@@ -4,7 +4,7 @@ use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::{MachineId, UnitName};
-use muster_cluster::{CopyStatus, Health, Snapshot};
+use muster_cluster::{ClusterView, CopyStatus, Health};
 use muster_model::options::conditions::{
     Condition, ConditionOptions, ConditionSubject, CopySpecifiers, grant_command, unusable_value_reason,
 };
@@ -15,7 +15,6 @@ use muster_model::records::job::RunOutcome;
 use muster_model::records::unit::{DesiredUnitState, UnitRecord, UnitState};
 
 use super::keys::KeyValues;
-use crate::cluster::ClusterState;
 
 /// How far the stored unit states and heartbeats reflect the machines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,8 +40,7 @@ pub struct Verdict {
 type LiveHeartbeat<'a> = (&'a (HeartbeatName, MachineId), Option<&'a HeartbeatRecord>);
 
 pub struct ConditionFacts<'a> {
-    pub(super) cluster: &'a ClusterState,
-    snapshot: &'a Snapshot,
+    pub(super) cluster: &'a ClusterView,
     pub(super) trust: ReportTrust,
     keys: KeyValues<'a>,
     providers: OnceCell<Providers<'a>>,
@@ -52,14 +50,9 @@ pub struct ConditionFacts<'a> {
 }
 
 impl<'a> ConditionFacts<'a> {
-    pub fn new(
-        cluster: &'a ClusterState,
-        snapshot: &'a Snapshot,
-        trust: ReportTrust,
-        keys: KeyValues<'a>,
-    ) -> Self {
+    pub fn new(cluster: &'a ClusterView, trust: ReportTrust, keys: KeyValues<'a>) -> Self {
         let (providers, heartbeats, verdicts, digests) = Default::default();
-        Self { cluster, snapshot, trust, keys, providers, heartbeats, verdicts, digests }
+        Self { cluster, trust, keys, providers, heartbeats, verdicts, digests }
     }
 
     /// Evaluates a condition whose specifiers are expanded.
@@ -182,7 +175,7 @@ impl<'a> ConditionFacts<'a> {
     fn heartbeats_of(&self, alias: &str) -> &[LiveHeartbeat<'a>] {
         let by_alias = self.heartbeats.get_or_init(|| {
             let mut by_alias: BTreeMap<_, Vec<_>> = BTreeMap::new();
-            for beat @ ((name, _), record) in self.snapshot.all_heartbeats() {
+            for beat @ ((name, _), record) in self.cluster.snapshot.all_heartbeats() {
                 for alias in
                     heartbeat_aliases(name.as_str(), record.and_then(|it| it.service_info.service.as_deref()))
                 {
@@ -326,7 +319,7 @@ impl<'a> ConditionFacts<'a> {
     }
 
     pub(super) fn state(&self, unit: &UnitName, machine: &MachineId) -> Option<&'a UnitState> {
-        self.snapshot.states.valid(&(unit.clone(), machine.clone()))
+        self.cluster.snapshot.states.valid(&(unit.clone(), machine.clone()))
     }
 }
 

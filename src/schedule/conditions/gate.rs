@@ -1,6 +1,7 @@
 //! Applies the decisions about conditions to placements and assignments.
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_cluster::ClusterView;
 use muster_model::records::conditions::ConditionState;
 use muster_model::records::unit::{
     AssignmentRecord, DesiredUnitState, PlacementRecord, StartCause, UnitRecord,
@@ -8,7 +9,6 @@ use muster_model::records::unit::{
 
 use super::copy::current_permit;
 use super::step::ConditionStep;
-use crate::cluster::ClusterState;
 
 /// Returns whether a started unit may neither start with `generation` nor has to stop. Its assignments then stay as they
 /// are, so that an earlier copy keeps running.
@@ -21,7 +21,7 @@ fn is_undecided(record: &UnitRecord, state: Option<&ConditionState>, generation:
 }
 
 /// Returns whether the unit's next start has no permit yet, so that its present copy must stay.
-pub(crate) fn awaits_conditions(cluster: &ClusterState, unit: &UnitName, record: &UnitRecord) -> bool {
+pub(crate) fn awaits_conditions(cluster: &ClusterView, unit: &UnitName, record: &UnitRecord) -> bool {
     let placement =
         cluster.placements.get(unit).filter(|_| !record.options.global && !cluster.is_finished(unit));
     placement.is_some_and(|it| is_undecided(record, it.conditions.as_deref(), it.generation))
@@ -35,7 +35,7 @@ pub(crate) fn has_blocked_step(placement: &PlacementRecord) -> bool {
 /// Returns whether an unplaced unit is down on its old machine, whose new agent may not start it. Only a placed unit gets a
 /// new permit, so a reboot would wait for this assignment for ever.
 pub(crate) fn is_stranded(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     id: &MachineId,
     unit: &UnitName,
     assigned: Option<&AssignmentRecord>,

@@ -27,7 +27,7 @@ pub struct ConditionPlan {
     pub steps: Vec<ConditionStep>,
     /// Restarts, which wait for the budgets.
     pub restarts: Vec<ConditionStep>,
-    /// The value for `ClusterState::blocked_starts`.
+    /// The value for `Round::blocked_starts`.
     pub blocked_starts: BTreeMap<UnitName, (WaitKind, String)>,
     /// Time at which to plan again even if nothing changes.
     pub recheck_at: Option<Duration>,

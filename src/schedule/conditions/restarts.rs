@@ -122,11 +122,10 @@ fn restart_step(facts: &ConditionFacts<'_>, copy: &UnitCopy<'_>) -> Option<Condi
 mod tests {
     use serde_json::json;
 
-    use muster_cluster::Snapshot;
+    use muster_cluster::{ClusterView, Snapshot};
     use muster_model::tree::DirectoryTree;
 
     use super::*;
-    use crate::cluster::ClusterState;
     use crate::conditions::{copy::copies_with_conditions, keys::KeyValues};
 
     /// Returns the instances of `db@` that restart first. All four run, and the first `open_ports` of them accept clients.
@@ -149,9 +148,9 @@ mod tests {
                 (format!("/muster/machines/{id}/beats/{unit}"), heartbeat),
             ]
         }));
-        let (cluster, config) = (ClusterState::new(&snapshot), DirectoryTree::default());
+        let (cluster, config) = (ClusterView::new(snapshot), DirectoryTree::default());
         let keys = KeyValues([("/config", Some(&config))].into());
-        let facts = ConditionFacts::new(&cluster, &snapshot, ReportTrust::Complete, keys);
+        let facts = ConditionFacts::new(&cluster, ReportTrust::Complete, keys);
         let group = copies_with_conditions(&cluster, |_, _| true);
         let (steps, _) = plan_restarts(&facts, &mut ConditionTimers::default(), &group, Duration::ZERO);
         steps.iter().map(|step| step.unit.to_string()).collect()

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use muster_base::ids::UnitName;
+use muster_cluster::ClusterView;
 use muster_model::options::conditions::{ConditionOptions, CopySpecifiers};
 use muster_model::records::unit::UnitRecord;
 use muster_model::tree::is_at_or_below;
 
 use super::copy::restart_group;
 use super::gate::has_blocked_step;
-use crate::cluster::ClusterState;
 
 /// Number of changed keys above which comparing them with each unit does not pay.
 const MAX_COMPARED_KEYS: usize = 16;
@@ -18,6 +18,8 @@ const MAX_COMPARED_KEYS: usize = 16;
 #[derive(Default)]
 pub struct ConditionChanges {
     pub units: BTreeSet<UnitName>,
+    /// The global units for which the last plan had restarts.
+    pub restarting: BTreeSet<UnitName>,
     pub keys: BTreeSet<String>,
     /// Some unit or heartbeat has changed.
     pub has_reports: bool,
@@ -26,14 +28,16 @@ pub struct ConditionChanges {
 impl ConditionChanges {
     /// Returns a test for the units to plan. It accepts all jobs and restarting groups, so that every plan has the complete
     /// `blocked_starts` and `restarts`.
-    pub(super) fn selector(&self, cluster: &ClusterState) -> impl Fn(&UnitName, &UnitRecord) -> bool {
+    pub(super) fn selector<'a>(
+        &'a self,
+        cluster: &'a ClusterView,
+    ) -> impl Fn(&UnitName, &UnitRecord) -> bool {
         let pending = cluster.placements.iter().filter(|(_, placement)| {
             has_blocked_step(placement)
                 || placement.conditions.as_ref().is_some_and(|state| state.restart_pending)
         });
-        let global = cluster.global_restarts.iter().map(|step| &step.unit);
         let restarting: BTreeSet<&str> =
-            pending.map(|(unit, _)| unit).chain(global).map(restart_group).collect();
+            pending.map(|(unit, _)| unit).chain(&self.restarting).map(restart_group).collect();
         move |unit, UnitRecord { options, .. }| {
             self.units.contains(unit)
                 || options.job.is_scheduled()

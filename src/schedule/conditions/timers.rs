@@ -4,14 +4,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use muster_base::ids::{MachineId, UnitName};
-use muster_cluster::{DownCause, Health};
+use muster_cluster::{ClusterView, DownCause, Health};
 use muster_model::options::conditions::ConditionSubject;
 use muster_model::options::failure::FailureHistory;
 use muster_model::records::unit::DesiredUnitState;
 
 use super::copy::UnitCopy;
 use super::facts::{ConditionFacts, is_healthy};
-use crate::cluster::ClusterState;
 use crate::placement::planner::constraints::eviction_reason;
 
 /// A condition that keeps its value for this long does not flap.
@@ -89,7 +88,7 @@ impl ConditionTimers {
         }
     }
 
-    pub(super) fn forget_removed_units(&mut self, cluster: &ClusterState) {
+    pub(super) fn forget_removed_units(&mut self, cluster: &ClusterView) {
         if self.copies.len() > cluster.units.len() {
             self.copies.retain(|unit, _| cluster.units.contains_key(unit));
         }

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use muster_base::clock::wall_time;
 use muster_base::util::collect::CollectMap;
-use muster_cluster::Snapshot;
+use muster_cluster::{ClusterView, Snapshot};
 use muster_model::RecordTime;
 use muster_model::records::budget::{self, Budget, DisruptionCause};
 use muster_model::records::reboot;
@@ -15,7 +15,6 @@ use muster_model::{LOCKSMITH_DIR, REBOOT_DIR};
 
 use super::{ActiveScheduler, RETRY_DELAY};
 use crate::budget::{BudgetError, ServiceGate, updates};
-use crate::cluster::ClusterState;
 use crate::placement::PlacementAction;
 use crate::workloads::runs::{RunStep, RunWrite, RunWriteTarget, RunsSnapshot};
 
@@ -31,8 +30,7 @@ pub(super) struct BudgetApprovedActions {
 
 impl ActiveScheduler<'_> {
     /// Returns the valid budgets, and the error that hides others. With an error, the scheduler reserves no slots.
-    fn usable_budgets(&self) -> (BTreeMap<String, Budget>, Option<String>) {
-        let snapshot = &self.cache.snapshot;
+    fn usable_budgets(snapshot: &Snapshot) -> (BTreeMap<String, Budget>, Option<String>) {
         // Without the runs, the slots that they have reserved would look unused.
         if let Some(directory) =
             [RUNS_DIR, budget::BUDGETS_DIR].into_iter().find(|it| !snapshot.has_loaded(it))
@@ -47,8 +45,8 @@ impl ActiveScheduler<'_> {
     }
 
     /// Returns the state of all `muster run` commands. Reads the store's members if a command needs a quorum check.
-    pub(super) async fn read_runs(&self) -> RunsSnapshot {
-        let (Some(by_id), snapshot) = (self.cache.runs.clone(), &self.cache.snapshot) else {
+    pub(super) async fn read_runs(&self, snapshot: &Snapshot) -> RunsSnapshot {
+        let Some(by_id) = self.cache.runs.clone() else {
             return RunsSnapshot::default();
         };
         // An invalid assignment gets default values, so that it is not treated as missing.
@@ -98,11 +96,11 @@ impl ActiveScheduler<'_> {
     /// Reads the locks and reboot records before a reboot loses its slots, because their mirrors can lag behind that of
     /// the budgets. Adds the machines that are still rebooting to the lock holders. Returns false if a read fails.
     async fn confirm_ended_reboots(
-        &self,
-        cluster: &mut ClusterState,
+        &mut self,
+        cluster: &ClusterView,
         budgets: &BTreeMap<String, Budget>,
     ) -> bool {
-        let Some(holders) = &mut cluster.reboot_lock_holders else { return true };
+        let Some(holders) = &mut self.round.reboot_lock_holders else { return true };
         let slots = budgets.values().flat_map(|budget| &budget.reserved_slots);
         let mut machines =
             slots.filter(|slot| slot.cause == DisruptionCause::Reboot).flat_map(|slot| &slot.machine);
@@ -113,11 +111,11 @@ impl ActiveScheduler<'_> {
         let Ok((locks, records)) =
             tokio::try_join!(client.read_tree(LOCKSMITH_DIR), client.read_tree(REBOOT_DIR))
         else {
-            cluster.reboot_lock_holders = None;
+            self.round.reboot_lock_holders = None;
             return false;
         };
         holders.extend(locks.files.values().flat_map(|file| reboot::lock_holders(&file.value)));
-        holders.extend(ClusterState::new(&Snapshot::from_files(&records.files)).rebooting);
+        holders.extend(ClusterView::new(Snapshot::from_files(&records.files)).rebooting);
         true
     }
 
@@ -126,9 +124,9 @@ impl ActiveScheduler<'_> {
         &mut self,
         actions: Vec<PlacementAction>,
         runs: &RunsSnapshot,
-        cluster: &mut ClusterState,
+        cluster: &ClusterView,
     ) -> BudgetApprovedActions {
-        let (budgets, error) = &self.usable_budgets();
+        let (budgets, error) = &Self::usable_budgets(&cluster.snapshot);
         self.budget_error.take_if(|logged| error.as_ref() != Some(&*logged));
         let are_reboots_known = self.confirm_ended_reboots(cluster, budgets).await;
         let named = |(name, budget): (&String, &Budget)| {
@@ -139,8 +137,15 @@ impl ActiveScheduler<'_> {
             .update(budgets.iter().flat_map(named).collect(), self.scheduler.epoch.elapsed());
         let now = RecordTime::new(wall_time());
         let planned = actions.len();
-        let updates =
-            updates::update_budget_slots(cluster, budgets, error.as_deref(), actions, runs, &slot_ages, now);
+        let updates = updates::update_budget_slots(
+            (cluster, &self.round),
+            budgets,
+            error.as_deref(),
+            actions,
+            runs,
+            &slot_ages,
+            now,
+        );
         if updates.actions.len() < planned && self.budget_error != *error {
             tracing::warn!(
                 error = error.as_deref(),

@@ -9,6 +9,7 @@ use tokio::time::{Instant, timeout};
 use muster_base::clock::wall_time;
 use muster_base::util::collect::CollectMap;
 use muster_client::{Client, ClientError};
+use muster_cluster::ClusterView;
 use muster_model::journal::JournalQuery;
 use muster_model::options::conditions::{MAX_KEY_WATCHES, watch_root};
 use muster_model::records::unit::UnitRecord;
@@ -16,7 +17,6 @@ use muster_model::{self as model, HEARTBEATS_DIR, RecordTime};
 
 use super::writer::SchedulerWriter;
 use crate::assignments::global_assignment_after_step;
-use crate::cluster::ClusterState;
 use crate::cluster_cache::{ChangeScope, ClusterCache};
 use crate::condition_watch::{ConditionSources, FreshKeys};
 use crate::conditions::{
@@ -26,6 +26,7 @@ use crate::conditions::{
 use crate::placement::PlacementAction;
 use crate::placement::records::log_condition_change;
 use crate::reachability::StoreReachability;
+use crate::round::Round;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Number of keys that one round reads singly. For more, it reads their watched directories.
@@ -74,6 +75,7 @@ impl ConditionStage {
     pub(crate) async fn run(
         &mut self,
         cache: &mut ClusterCache,
+        round: &mut Round,
         writer: &mut SchedulerWriter,
         may_declare_dead: bool,
     ) -> bool {
@@ -83,11 +85,11 @@ impl ConditionStage {
         let has_same_trust = std::mem::replace(&mut self.trust, trust) == trust;
         let has_new_heartbeats = std::mem::take(&mut cache.has_new_heartbeats);
         let changes = self.take_changes(has_new_heartbeats).filter(|_| has_same_trust && !is_due);
-        let mut plan = self.plan(cache, &FreshKeys::new(), changes.as_ref());
-        if let Err(error) = self.confirm(&mut plan, cache, &writer.client).await {
+        let mut plan = self.plan(cache, round, &FreshKeys::new(), changes);
+        if let Err(error) = self.confirm(&mut plan, cache, round, &writer.client).await {
             tracing::debug!(%error, "cannot confirm the keys of conditions; retrying");
             // The mirrors may be what lets a job run, so only a later round may lift a block.
-            plan.blocked_starts.extend(cache.cluster.blocked_starts.clone());
+            plan.blocked_starts.extend(round.blocked_starts.clone());
             (plan.steps, plan.restarts) = Default::default();
             self.recheck_by(Instant::now() + RETRY_DELAY);
         }
@@ -96,12 +98,10 @@ impl ConditionStage {
         }));
         let (global, placed): (Vec<_>, Vec<_>) =
             plan.restarts.into_iter().partition(|it| it.global_on.is_some());
-        let cluster = &mut cache.cluster;
         let affects_round = placed != self.restarts
-            || global != cluster.global_restarts
-            || plan.blocked_starts != cluster.blocked_starts;
-        (self.restarts, cluster.global_restarts, cluster.blocked_starts) =
-            (placed, global, plan.blocked_starts);
+            || global != round.global_restarts
+            || plan.blocked_starts != round.blocked_starts;
+        (self.restarts, round.global_restarts, round.blocked_starts) = (placed, global, plan.blocked_starts);
         if affects_round {
             cache.request_full_round();
         }
@@ -123,7 +123,7 @@ impl ConditionStage {
     }
 
     /// Appends the restarts that conditions call for, except in groups that `actions` already changes.
-    pub(crate) fn add_restarts(&self, cluster: &ClusterState, actions: &mut Vec<PlacementAction>) {
+    pub(crate) fn add_restarts(&self, cluster: &ClusterView, actions: &mut Vec<PlacementAction>) {
         if self.restarts.is_empty() {
             return;
         }
@@ -186,7 +186,7 @@ impl ConditionStage {
         roots.extend(options.flat_map(|it| it.key_paths()).map(watch_root));
         // Concurrent submissions and the old versions of replicas can exceed the limit that `submit` enforces.
         self.sources.watch_keys(client, &roots.into_iter().take(2 * MAX_KEY_WATCHES).collect());
-        let has_heartbeats = cache.snapshot.has_loaded(HEARTBEATS_DIR);
+        let has_heartbeats = cache.cluster.snapshot.has_loaded(HEARTBEATS_DIR);
         let is_new = self.began.elapsed() < self.presence_ttl;
         if is_new {
             self.recheck_by(self.began + self.presence_ttl);
@@ -202,14 +202,17 @@ impl ConditionStage {
     fn plan(
         &mut self,
         cache: &ClusterCache,
+        round: &Round,
         fresh: &FreshKeys,
-        changes: Option<&ConditionChanges>,
+        changes: Option<ConditionChanges>,
     ) -> ConditionPlan {
-        let plan = self.sources.with_facts(&cache.cluster, &cache.snapshot, self.trust, fresh, |facts| {
+        let restarting = round.global_restarts.iter().map(|step| step.unit.clone()).collect();
+        let changes = changes.map(|changes| ConditionChanges { restarting, ..changes });
+        let plan = self.sources.with_facts(&cache.cluster, self.trust, fresh, |facts| {
             plan_conditions(
                 facts,
                 &mut self.timers,
-                changes,
+                changes.as_ref(),
                 self.began.elapsed(),
                 RecordTime::new(wall_time()),
             )
@@ -226,6 +229,7 @@ impl ConditionStage {
         &mut self,
         plan: &mut ConditionPlan,
         cache: &ClusterCache,
+        round: &Round,
         client: &Client,
     ) -> Result<(), ClientError> {
         let steps = || plan.steps.iter().chain(&plan.restarts);
@@ -245,7 +249,7 @@ impl ConditionStage {
         let fresh = paths.into_iter().map(String::from).zip(trees).collect_map();
         let changes =
             ConditionChanges { units: steps().map(|it| it.unit.clone()).collect(), ..Default::default() };
-        let mut confirmed = self.plan(cache, &fresh, Some(&changes));
+        let mut confirmed = self.plan(cache, round, &fresh, Some(changes));
         if confirmed.steps.len() < plan.steps.len() {
             self.recheck_by(Instant::now() + RETRY_DELAY);
         }
@@ -256,7 +260,7 @@ impl ConditionStage {
 }
 
 /// Returns whether `step` restarts a global copy in its turn. Only a full round reserves its budget slots.
-fn restarts_global_copy(cluster: &ClusterState, step: &ConditionStep) -> bool {
+fn restarts_global_copy(cluster: &ClusterView, step: &ConditionStep) -> bool {
     let has_steps = cluster.units.get(&step.unit).is_some_and(|record| record.update.is_some());
     let id = step.global_on.as_ref().filter(|_| has_steps);
     let change = id.and_then(|id| {
@@ -271,7 +275,7 @@ fn restarts_global_copy(cluster: &ClusterState, step: &ConditionStep) -> bool {
 
 /// Returns whether `step` lets a placed copy restart that has gone on serving during its wait. Other steps may have come to
 /// rely on that copy, so the restart must be admitted again.
-fn resumes_blocked_restart(cluster: &ClusterState, step: &ConditionStep) -> bool {
+fn resumes_blocked_restart(cluster: &ClusterView, step: &ConditionStep) -> bool {
     let Some(placement) = cluster.placements.get(&step.unit).filter(|placement| has_blocked_step(placement))
     else {
         return false;
@@ -282,7 +286,7 @@ fn resumes_blocked_restart(cluster: &ClusterState, step: &ConditionStep) -> bool
         && status.is_some_and(|status| status.is_in_service() && status.lag.placement)
 }
 
-fn write_for(cluster: &ClusterState, step: &ConditionStep, since: &str) -> Option<(String, Option<String>)> {
+fn write_for(cluster: &ClusterView, step: &ConditionStep, since: &str) -> Option<(String, Option<String>)> {
     let unit = &step.unit;
     let (key, value) = match &step.global_on {
         Some(id) => (

@@ -1,12 +1,11 @@
 //! Writes the homes of sticky units, tells machines of their old copies, and deletes the move requests that have been handled.
 
 use muster_base::ids::UnitName;
-use muster_cluster::set_entry;
+use muster_cluster::{ClusterView, set_entry};
 use muster_model::REBALANCE_DIR;
 use muster_model::homes::{Home, home_key, move_key, old_data_notice_key};
 
 use super::ActiveScheduler;
-use crate::cluster::ClusterState;
 use crate::placement::planner::homes::plan_homes;
 use crate::placement::planner::old_data::old_data_notices;
 use crate::placement::{PlacementAction, new_placements};
@@ -16,7 +15,7 @@ impl ActiveScheduler<'_> {
     /// home is derived from.
     pub(super) async fn write_homes(
         &mut self,
-        cluster: &mut ClusterState,
+        cluster: &mut ClusterView,
         actions: &[PlacementAction],
     ) -> bool {
         let (changes, mut writes) = (plan_homes(cluster, &new_placements(actions)), Vec::new());
@@ -39,14 +38,14 @@ impl ActiveScheduler<'_> {
 
     async fn write_old_data_notices(
         &mut self,
-        cluster: &ClusterState,
+        cluster: &ClusterView,
         changes: &[(UnitName, Option<Home>)],
     ) -> bool {
-        let snapshot = &self.cache.snapshot;
+        let snapshot = &cluster.snapshot;
         if !snapshot.has_loaded(REBALANCE_DIR) {
             return true;
         }
-        let notices = old_data_notices(cluster, snapshot, changes);
+        let notices = old_data_notices(cluster, changes);
         let ended = snapshot.old_data_notices.names().filter(|id| !notices.contains_key(*id));
         let changed =
             notices.iter().filter(|(id, notice)| snapshot.old_data_notices.valid(id) != Some(notice));

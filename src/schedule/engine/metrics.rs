@@ -8,7 +8,8 @@ use prometheus::{
     exponential_buckets,
 };
 
-use crate::cluster::ClusterState;
+use muster_cluster::ClusterView;
+
 use crate::placement::PlacementAction;
 
 /// Prometheus metrics of the scheduler. The gauges are set only while this machine is the active scheduler.
@@ -96,14 +97,14 @@ impl SchedulerMetrics {
     }
 
     /// Counts an action. `cluster` is the state before the action.
-    pub(crate) fn record_action(&self, cluster: &ClusterState, action: &PlacementAction) {
+    pub(crate) fn record_action(&self, cluster: &ClusterView, action: &PlacementAction) {
         // The move itself has been counted.
         if !matches!(action, PlacementAction::EndTrial { .. }) {
             self.decisions.with_label_values(&[reason_label(cluster, action)]).inc();
         }
     }
 
-    pub(crate) fn update_gauges(&self, cluster: &ClusterState) {
+    pub(crate) fn update_gauges(&self, cluster: &ClusterView) {
         let count = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
         self.machines.set(count(cluster.machines.len()));
         let placed = |is_placed: bool| {
@@ -121,7 +122,7 @@ impl SchedulerMetrics {
 }
 
 /// Returns the value of the `reason` label for an action.
-fn reason_label(cluster: &ClusterState, action: &PlacementAction) -> &'static str {
+fn reason_label(cluster: &ClusterView, action: &PlacementAction) -> &'static str {
     let unit = match action {
         PlacementAction::Place { unit, .. } => unit,
         PlacementAction::Retry { .. } => return "failure",
@@ -147,14 +148,15 @@ fn reason_label(cluster: &ClusterState, action: &PlacementAction) -> &'static st
 
 #[cfg(test)]
 mod tests {
+    use muster_cluster::MachineState;
+
     use super::*;
-    use crate::MachineState;
 
     #[test]
     fn the_manual_lists_the_metrics() {
         let registry = Registry::new();
         let metrics = SchedulerMetrics::new(&registry).unwrap();
-        metrics.update_gauges(&ClusterState::default());
+        metrics.update_gauges(&ClusterView::default());
         metrics.decisions.with_label_values(&["new"]).inc();
         let text = prometheus::TextEncoder::new().encode_to_string(&registry.gather()).unwrap();
         muster_base::manual::assert_metrics_table("The scheduler", &text);
@@ -162,7 +164,7 @@ mod tests {
 
     #[test]
     fn reason_label_reflects_the_previous_machine() {
-        let mut cluster = ClusterState::default();
+        let mut cluster = ClusterView::default();
         let place = PlacementAction::Place {
             unit: "a.service".parse().unwrap(),
             machine: "m2".parse().unwrap(),

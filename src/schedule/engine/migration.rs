@@ -1,5 +1,7 @@
 //! Migrates the unit records that an earlier parser has derived, before any round plans with them.
 
+use std::sync::Arc;
+
 use tokio::time::Instant;
 
 use muster_model::options::PARSER_VERSION;
@@ -13,7 +15,7 @@ impl ActiveScheduler<'_> {
     /// With access control, a machine may not write unit records, and the agents of the members do so instead. The scheduler
     /// does not wait for them: its cache gets the migrated records in any case.
     pub(super) async fn migrate_records(&mut self) -> Option<Instant> {
-        let (client, outdated) = (&self.scheduler.client, outdated_records(&self.cache.snapshot));
+        let (client, outdated) = (&self.scheduler.client, outdated_records(&self.cache.cluster.snapshot));
         if outdated.is_empty() {
             return None;
         }
@@ -38,7 +40,7 @@ impl ActiveScheduler<'_> {
             for options in previous.map(|version| &mut version.options).chain([&mut record.options]) {
                 options.parser = options.parser.max(PARSER_VERSION);
             }
-            self.cache.snapshot.units.replace(&unit.name, unit.stored);
+            Arc::make_mut(&mut self.cache.cluster.snapshot).units.replace(&unit.name, unit.stored);
         }
         Some(Instant::now())
     }

@@ -31,6 +31,7 @@ use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::Client;
 use muster_cluster::id_claim::MachineIdClaim;
+use muster_cluster::{ClusterView, UnitFailure};
 use muster_model::records::budget::BudgetSlot;
 
 use muster_model as model;
@@ -39,7 +40,6 @@ use muster_model::records::unit::PlacementRecord;
 use super::StoreReachability;
 use super::assignments;
 
-use super::cluster::{ClusterState, UnitFailure};
 use super::cluster_cache::{ChangeScope, ClusterCache};
 
 use super::first_seen::FirstSeenTracker;
@@ -48,6 +48,7 @@ use super::placement::incremental::{IncrementalPlanner, units_with_isolated_step
 use super::placement::planner::homes::handled_moves;
 use super::placement::records::{add_job_steps, add_trial_ends, log_placement, placement_record};
 use super::placement::{PlacementAction, new_placements, plan};
+use super::round::Round;
 use super::workloads::move_trials::TrialTimers;
 use super::workloads::retry;
 use budgets::BudgetApprovedActions;
@@ -131,6 +132,7 @@ struct ActiveScheduler<'a> {
     scheduler: &'a Scheduler,
     writer: SchedulerWriter,
     cache: ClusterCache,
+    round: Round,
     /// Fast planner for changes that affect only a few units. It is `None` until all placements are up to date.
     incremental_planner: Option<IncrementalPlanner>,
     /// Time at which all units must be planned again even if nothing changes.
@@ -173,6 +175,7 @@ impl<'a> ActiveScheduler<'a> {
                 min_generation: 0,
             },
             cache,
+            round: Round::default(),
             incremental_planner: None,
             next_full_plan_at: None,
             next_update_check_at: None,
@@ -231,7 +234,7 @@ impl<'a> ActiveScheduler<'a> {
         };
         let is_unchanged =
             scope == ChangeScope::Nothing && may_declare_dead == self.cache.cluster.may_declare_dead;
-        let mut cluster = ClusterState { may_declare_dead, ..std::mem::take(&mut self.cache.cluster) };
+        let mut cluster = ClusterView { may_declare_dead, ..std::mem::take(&mut self.cache.cluster) };
         let needs_full_round = Box::pin(self.answer_stop_requests(&mut cluster)).await;
         let is_unchanged = is_unchanged && !needs_full_round;
         let planner = self
@@ -261,7 +264,14 @@ impl<'a> ActiveScheduler<'a> {
             return None;
         };
         self.conditions.note_changes(&scope);
-        if !Box::pin(self.conditions.run(&mut self.cache, &mut self.writer, may_declare_dead)).await {
+        if !Box::pin(self.conditions.run(
+            &mut self.cache,
+            &mut self.round,
+            &mut self.writer,
+            may_declare_dead,
+        ))
+        .await
+        {
             return Some((scope, index));
         }
         let (more, index) = self.cache.refresh()?;
@@ -275,14 +285,15 @@ impl<'a> ActiveScheduler<'a> {
         &mut self,
         mut planner: IncrementalPlanner,
         changed: &BTreeSet<UnitName>,
-        cluster: &mut ClusterState,
+        cluster: &mut ClusterView,
         index: u64,
     ) -> bool {
         let began = Instant::now();
         let Some(actions) = planner.plan_changes(cluster, changed.iter()) else { return false };
         self.scheduler.metrics.record_plan_time(began.elapsed());
         let placed = self.write_placements(actions, cluster, index).await;
-        let Some(changes) = assignments::plan_assignments_for_units(cluster, changed.iter()) else {
+        let Some(changes) = assignments::plan_assignments_for_units(cluster, &self.round, changed.iter())
+        else {
             return false;
         };
         let (assigned, next) = self.write_assignments(changes).await;
@@ -301,17 +312,16 @@ impl<'a> ActiveScheduler<'a> {
     /// again, which is no later than `recheck_at`.
     async fn schedule_all_units(
         &mut self,
-        cluster: &mut ClusterState,
+        cluster: &mut ClusterView,
         index: u64,
         recheck_at: Option<Instant>,
     ) -> Option<Instant> {
         self.next_update_check_at = None;
-        if !self.cache.snapshot.has_loaded(model::LEASE_GUARDS_DIR) {
+        if !cluster.snapshot.has_loaded(model::LEASE_GUARDS_DIR) {
             return recheck_at;
         }
         let (client, indexes) = (&self.scheduler.client, &self.cache.modified_indexes);
-        let are_leases_known =
-            self.missing_leases.update(client, cluster, &self.cache.snapshot.lease_guards, indexes).await;
+        let are_leases_known = self.missing_leases.update(client, cluster, &mut self.round, indexes).await;
         let (began, metrics) = (Instant::now(), &self.scheduler.metrics);
         self.add_timers_and_locks(cluster);
         metrics.update_gauges(cluster);
@@ -321,11 +331,12 @@ impl<'a> ActiveScheduler<'a> {
         metrics.record_plan_time(began.elapsed());
         let mut global_steps = Vec::new();
         self.next_update_check_at = self.advance_updates(cluster, &mut actions, &mut global_steps).await;
-        self.delete_unused_image_digests().await;
+        self.delete_unused_image_digests(cluster).await;
         self.conditions.add_restarts(cluster, &mut actions);
-        let jobs_at = add_job_steps(cluster, &mut actions, wall_time()).map(|wait| Instant::now() + wait);
+        let jobs_at =
+            add_job_steps(cluster, &self.round, &mut actions, wall_time()).map(|wait| Instant::now() + wait);
         let trials_at = self.end_trials(cluster, &mut actions);
-        let runs = self.read_runs().await;
+        let runs = self.read_runs(&cluster.snapshot).await;
         let stepped = units_with_isolated_step(cluster, &actions);
         let has_only_steps = stepped.len() == actions.len() && global_steps.is_empty();
         let BudgetApprovedActions { actions, steps, recheck_at: slots, mut gate } =
@@ -338,9 +349,9 @@ impl<'a> ActiveScheduler<'a> {
             && transfers.is_written
             && self.delete_move_requests(&moved).await;
         let placed = self.hold_global_restarts(cluster).await && placed && has_written_steps;
-        let changes = assignments::plan_assignments(cluster);
-        let has_waits = gate.has_waits(cluster) || transfers.is_busy;
-        let budgets = &self.cache.snapshot.budgets;
+        let changes = assignments::plan_assignments(cluster, &self.round);
+        let has_waits = gate.has_waits(cluster) || !self.round.held_copies.is_empty() || transfers.is_busy;
+        let budgets = &cluster.snapshot.budgets;
         let has_slots = budgets.all_valid().any(|(_, budget)| !budget.reserved_slots.is_empty());
         let has_only_steps = has_only_steps && changes.to_write.iter().all(|it| stepped.contains(&it.unit));
         let is_idle = !self.wants_balance() && runs.all_finished() && steps.is_empty();
@@ -367,7 +378,7 @@ impl<'a> ActiveScheduler<'a> {
         next.into_iter().chain(jobs_at).chain(trials_at).min()
     }
 
-    fn end_trials(&mut self, cluster: &ClusterState, actions: &mut Vec<PlacementAction>) -> Option<Instant> {
+    fn end_trials(&mut self, cluster: &ClusterView, actions: &mut Vec<PlacementAction>) -> Option<Instant> {
         let wait = add_trial_ends(cluster, actions, &mut self.trial_timers, self.scheduler.epoch.elapsed())?;
         Some(Instant::now() + wait)
     }
@@ -376,7 +387,7 @@ impl<'a> ActiveScheduler<'a> {
     async fn write_placements(
         &mut self,
         actions: Vec<PlacementAction>,
-        cluster: &mut ClusterState,
+        cluster: &mut ClusterView,
         index: u64,
     ) -> bool {
         let lease = self.writer.lease.borrow().map_or(0, |lease| lease.index);
@@ -421,10 +432,10 @@ impl<'a> ActiveScheduler<'a> {
         }
     }
 
-    /// Adds to `cluster` how old each unit failure is, and which machines hold reboot locks.
-    fn add_timers_and_locks(&mut self, cluster: &mut ClusterState) {
+    /// Notes how old each unit failure is, and which machines hold reboot locks.
+    fn add_timers_and_locks(&mut self, cluster: &mut ClusterView) {
         for unit in cluster.unreadable_units.difference(&self.logged_unreadable_units) {
-            if let Some(error) = self.cache.snapshot.unit_error(unit) {
+            if let Some(error) = cluster.snapshot.unit_error(unit) {
                 tracing::error!(%unit, %error, "invalid unit record or placement; the unit is left unchanged");
             }
         }
@@ -435,12 +446,12 @@ impl<'a> ActiveScheduler<'a> {
         for ((unit, _), age) in failed {
             cluster.failed.entry(unit).and_modify(|failure: &mut UnitFailure| failure.age = age);
         }
-        cluster.reboot_lock_holders = self.cache.reboot_lock_holders();
+        self.round.reboot_lock_holders = self.cache.reboot_lock_holders(&cluster.snapshot);
     }
 }
 
 /// Returns when the backoff of a failed unit ends next. A retry that is due has been planned, or waits for a change.
-fn next_retry_at(cluster: &ClusterState) -> Option<Instant> {
+fn next_retry_at(cluster: &ClusterView) -> Option<Instant> {
     let backoff = retry::failed_unit_retries(cluster)
         .map(|retry| retry.backoff)
         .filter(|backoff| !backoff.is_zero())

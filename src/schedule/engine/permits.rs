@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use muster_base::ids::UnitName;
 use muster_client::Client;
-use muster_cluster::Snapshot;
+use muster_cluster::{ClusterView, CopyKey, Snapshot};
 use muster_model::records::heartbeat::{heartbeat_key, machine_heartbeat_key};
 use muster_model::stops::stop_permit_key;
 use muster_model::withdrawal::LastCopyWait;
@@ -16,7 +16,6 @@ use muster_model::{HEARTBEATS_DIR, REBOOT_DIR};
 use super::stop_evidence::MAX_CONCURRENT_READS;
 use super::{ActiveScheduler, RETRY_DELAY};
 use crate::budget::{PermitLedger, PermitProposal, ServiceGate, reserve_slots};
-use crate::cluster::{ClusterState, CopyKey};
 use crate::workloads::runs::RunsSnapshot;
 
 /// The state about permits that the scheduler keeps from acquiring its lease until losing it.
@@ -36,7 +35,7 @@ impl PermitStage {
 
 impl ActiveScheduler<'_> {
     /// Gives and deletes permits. Returns whether the outcome needs a round that plans all units.
-    pub(super) async fn answer_stop_requests(&mut self, cluster: &mut ClusterState) -> bool {
+    pub(super) async fn answer_stop_requests(&mut self, cluster: &mut ClusterView) -> bool {
         self.permits.ledger.observe(cluster);
         let mut gate = ServiceGate::default();
         if !cluster.stop_requests.is_empty() {
@@ -51,7 +50,7 @@ impl ActiveScheduler<'_> {
                 .for_each(|id| gate.commit_machine(id));
         }
         let mut proposals = self.permits.ledger.propose(cluster, &mut gate);
-        let (client, snapshot, proposed) = (&self.scheduler.client, &self.cache.snapshot, proposals.len());
+        let (client, snapshot, proposed) = (&self.scheduler.client, &cluster.snapshot, proposals.len());
         let knows_stand_ins = snapshot.has_loaded(HEARTBEATS_DIR) && snapshot.has_loaded(REBOOT_DIR);
         let confirmed = confirm_stand_ins(client, snapshot, &proposals).await;
         proposals.retain(|proposal| {
@@ -69,14 +68,14 @@ impl ActiveScheduler<'_> {
             tracing::info!(%unit, %machine, drains = proposal.permit.drains, "permitted the stop of a serving copy");
             self.permits.ledger.grant(cluster, proposal);
         }
-        is_complete &= self.write_permits().await;
+        is_complete &= self.write_permits(&cluster.snapshot).await;
         self.permits.retry_at = (!is_complete).then(|| Instant::now() + RETRY_DELAY);
         std::mem::replace(&mut self.permits.waits, gate.waits) != self.permits.waits
     }
 
     /// Makes the store have the permits of the ledger. Returns whether all writes succeeded.
-    async fn write_permits(&mut self) -> bool {
-        let (stop_permits, permits) = (&self.cache.snapshot.stop_permits, self.permits.ledger.permits());
+    async fn write_permits(&mut self, snapshot: &Snapshot) -> bool {
+        let (stop_permits, permits) = (&snapshot.stop_permits, self.permits.ledger.permits());
         let key = |(unit, id): &CopyKey| stop_permit_key(id, unit);
         let new = permits.iter().filter(|(copy, permit)| stop_permits.valid(copy) != Some(permit));
         let ended = stop_permits.names().filter(|copy| !permits.contains_key(*copy));

@@ -5,22 +5,22 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_cluster::ClusterView;
 use muster_model::records::patch::ReturnRequest;
 use muster_model::{REBALANCE_REQUEST_KEY, REBOOT_DIR};
 
 use super::{ActiveScheduler, RETRY_DELAY};
 use crate::balance;
-use crate::cluster::ClusterState;
 use crate::placement::PlacementAction;
 
 impl ActiveScheduler<'_> {
     /// Adds moves if `actions` is empty. Returns the time at which to check again.
     pub(super) async fn add_rebalancing(
         &mut self,
-        cluster: &ClusterState,
+        cluster: &ClusterView,
         actions: &mut Vec<PlacementAction>,
     ) -> Option<Instant> {
-        let knows_machines = cluster.may_declare_dead && self.cache.snapshot.has_loaded(REBOOT_DIR);
+        let knows_machines = cluster.may_declare_dead && cluster.snapshot.has_loaded(REBOOT_DIR);
         // A patch rollout returns the units of its waves itself, to see whether they work there.
         if actions.is_empty() && knows_machines && !self.cache.is_rebalance_requested() {
             *actions = balance::returns_after_reboots(cluster);
@@ -41,7 +41,7 @@ impl ActiveScheduler<'_> {
     /// rebalancing is requested or due, and no unit is currently starting or moving.
     async fn next_rebalance_move(
         &mut self,
-        cluster: &ClusterState,
+        cluster: &ClusterView,
     ) -> (Option<PlacementAction>, Option<Instant>) {
         let is_requested = self.cache.is_rebalance_requested();
         let delay = if is_requested { Some(Duration::ZERO) } else { self.scheduler.rebalance_interval };

@@ -9,6 +9,7 @@ use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::collect::CollectMap;
 use muster_base::util::log_throttle::LogThrottle;
 use muster_client::Client;
+use muster_cluster::ClusterView;
 use muster_model as model;
 use muster_model::records::machine::MachineInfo;
 use muster_model::records::unit::{AssignmentRecord, DesiredUnitState};
@@ -16,7 +17,7 @@ use muster_model::tree::DirectoryTree;
 
 use super::writer::ModifiedIndexByKey;
 use crate::assignments::{AssignmentChange, StopEvidence};
-use crate::cluster::ClusterState;
+use crate::round::Round;
 
 pub(super) const MAX_CONCURRENT_READS: usize = 16;
 
@@ -28,17 +29,19 @@ pub(super) const MAX_CONCURRENT_READS: usize = 16;
 pub(crate) struct MissingLeases(BTreeMap<(MachineId, UnitName, Option<u64>), Instant>);
 
 impl MissingLeases {
-    /// Sets `cluster.lease_missing_for`. `leased` has the machines with a lease according to the mirror. Returns false if
-    /// a read has failed or contradicts the mirror, so that the call must be repeated.
+    /// Sets `round.lease_missing_for`. Returns false if a read has failed or contradicts the mirror, so that the call must be
+    /// repeated.
     pub(crate) async fn update(
         &mut self,
         client: &Client,
-        cluster: &mut ClusterState,
-        leased: &BTreeSet<MachineId>,
+        cluster: &ClusterView,
+        round: &mut Round,
         indexes: &ModifiedIndexByKey,
     ) -> bool {
         let mut revoked = BTreeSet::new();
-        for (id, units) in cluster.assignments.iter().filter(|(id, _)| !leased.contains(*id)) {
+        for (id, units) in
+            cluster.assignments.iter().filter(|(id, _)| !cluster.snapshot.lease_guards.contains(*id))
+        {
             let is_revoked =
                 |it: &AssignmentRecord| it.stop_seconds.is_some() && it.desired == DesiredUnitState::Inactive;
             for (unit, _) in units.iter().filter(|(_, it)| it.as_ref().is_some_and(is_revoked)) {
@@ -56,7 +59,7 @@ impl MissingLeases {
         let confirmed =
             revoked.into_iter().filter(|(id, ..)| is_missing(&trees[&model::lease_guard_key(id)]));
         self.0.extend(confirmed.map(|key| (key, Instant::now())));
-        cluster.lease_missing_for = self
+        round.lease_missing_for = self
             .0
             .iter()
             .map(|((id, unit, _), since)| ((id.clone(), unit.clone()), since.elapsed()))

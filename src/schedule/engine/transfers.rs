@@ -1,5 +1,6 @@
 //! Writes the progress of the moves that take a group's data along, and the notices that wake their machines.
 
+use muster_cluster::ClusterView;
 use muster_model::REBALANCE_DIR;
 use muster_model::homes::transfer::{
     TransferOrder, TransferPhase, TransferProgress, notice_key, progress_key,
@@ -12,7 +13,6 @@ use crate::budget::{
     BudgetError, PlannedStep, ServiceGate, budget_slots_for_stop, check_slots_in, may_be_serving,
     reserve_slots,
 };
-use crate::cluster::ClusterState;
 use crate::workloads::transfers::plan_transfers;
 
 pub(super) struct TransferRound {
@@ -25,10 +25,10 @@ impl ActiveScheduler<'_> {
     /// The new phases take effect in the next round, which reads them from the store.
     pub(super) async fn advance_transfers(
         &mut self,
-        cluster: &ClusterState,
+        cluster: &ClusterView,
         gate: &mut ServiceGate,
     ) -> TransferRound {
-        let snapshot = &self.cache.snapshot;
+        let snapshot = &cluster.snapshot;
         if !snapshot.has_loaded(REBALANCE_DIR) {
             return TransferRound { is_written: true, is_busy: !cluster.transfers.is_empty() };
         }
@@ -40,7 +40,7 @@ impl ActiveScheduler<'_> {
             let budgets = cluster.budgets.clone().into_iter().flatten();
             Some(check_slots_in(cluster, budgets, &budget_slots(cluster, order)).err()?.wait_reason())
         };
-        let plan = plan_transfers(cluster, snapshot, exhausted_budget);
+        let plan = plan_transfers(cluster, exhausted_budget);
         let ended = snapshot.transfer_notices.names().filter(|id| !plan.notices.contains_key(*id));
         let changed = plan.notices.iter().filter(|(id, it)| snapshot.transfer_notices.valid(id) != Some(it));
         let mut writes: Vec<_> =
@@ -80,14 +80,14 @@ impl ActiveScheduler<'_> {
     }
 }
 
-fn planned_step(cluster: &ClusterState, order: &TransferOrder) -> PlannedStep {
+fn planned_step(cluster: &ClusterView, order: &TransferOrder) -> PlannedStep {
     PlannedStep {
         is_ordered: !order.drain,
         ..PlannedStep::of_units(cluster, PlannedStepKind::Move, order.units.keys())
     }
 }
 
-fn budget_slots(cluster: &ClusterState, order: &TransferOrder) -> Vec<BudgetSlot> {
+fn budget_slots(cluster: &ClusterView, order: &TransferOrder) -> Vec<BudgetSlot> {
     let serving = order.units.keys().filter(|unit| may_be_serving(cluster, unit));
     let as_move =
         |slot| BudgetSlot { cause: DisruptionCause::Move, machine: Some(order.from.clone()), ..slot };

@@ -7,6 +7,7 @@ use tokio::time::Instant;
 
 use muster_base::ids::UnitName;
 use muster_client::GetOptions;
+use muster_cluster::ClusterView;
 use muster_model::images::{self, IMAGES_DIR};
 use muster_model::records::update::{UpdateProgress, progress_key};
 use muster_model::withdrawal::PlannedStepKind;
@@ -15,7 +16,6 @@ use muster_model::{HEARTBEATS_DIR, unit_assignment_key, unit_record_key};
 use super::ActiveScheduler;
 use super::withdrawals::Admission;
 
-use crate::cluster::ClusterState;
 use crate::placement::PlacementAction;
 use crate::placement::incremental::units_with_isolated_step;
 use crate::workloads::updates::{self, GlobalStep, ReplicaTimers, UpdatePlan};
@@ -39,7 +39,7 @@ pub(super) struct RunningUpdates {
 impl ActiveScheduler<'_> {
     /// Checks the updates without planning all units, and leaves to a full round the steps that may affect others.
     /// `quiet_index` is the store index of `cluster`, if this round has had nothing else to write.
-    pub(super) async fn check_updates(&mut self, cluster: &mut ClusterState, quiet_index: Option<u64>) {
+    pub(super) async fn check_updates(&mut self, cluster: &mut ClusterView, quiet_index: Option<u64>) {
         let (mut steps, mut global_steps) = (Vec::new(), Vec::new());
         self.next_update_check_at = self.advance_updates(cluster, &mut steps, &mut global_steps).await;
         let is_isolated = self.incremental_planner.is_some()
@@ -60,10 +60,10 @@ impl ActiveScheduler<'_> {
     async fn write_isolated_steps(
         &mut self,
         steps: Vec<PlacementAction>,
-        cluster: &mut ClusterState,
+        cluster: &mut ClusterView,
         index: u64,
     ) -> bool {
-        let (count, runs) = (steps.len(), self.read_runs().await);
+        let (count, runs) = (steps.len(), self.read_runs(&cluster.snapshot).await);
         let approved = self.update_budget_slots(steps, &runs, cluster).await;
         let is_complete = approved.actions.len() == count && approved.recheck_at.is_none();
         let is_written = self.write_placements(approved.actions, cluster, index).await;
@@ -76,21 +76,21 @@ impl ActiveScheduler<'_> {
     /// Adds the next steps of updates to `actions` and `global_steps`, and writes their progress. Returns the time of the next check.
     pub(super) async fn advance_updates(
         &mut self,
-        cluster: &ClusterState,
+        cluster: &ClusterView,
         actions: &mut Vec<PlacementAction>,
         global_steps: &mut Vec<GlobalStep>,
     ) -> Option<Instant> {
         let is_unfinished = !updates::unfinished_updates(cluster).is_empty();
         let retry_at = Some(Instant::now() + POLL_INTERVAL);
         // Pause updates after a store outage, because healthy replicas may then lack states and heartbeats.
-        if !is_unfinished || !cluster.may_declare_dead || !self.cache.snapshot.has_loaded(HEARTBEATS_DIR) {
+        if !is_unfinished || !cluster.may_declare_dead || !cluster.snapshot.has_loaded(HEARTBEATS_DIR) {
             self.updates = RunningUpdates::default();
             if is_unfinished {
                 return retry_at;
             }
         }
         let now = self.scheduler.epoch.elapsed();
-        let plan = updates::plan_updates(cluster, &self.cache.snapshot, &mut self.updates.timers, now);
+        let plan = updates::plan_updates(cluster, &self.round, &mut self.updates.timers, now);
         match &plan.timed_out {
             Some(template) if !self.may_fail_by_timeout(template).await => return retry_at,
             _ => self.updates.quorum_confirmed_at = None,
@@ -118,12 +118,7 @@ impl ActiveScheduler<'_> {
 
     /// Writes the steps that are admitted, and returns whether all writes succeeded. The cache keeps the old indexes until
     /// its next refresh, so the rest of this round cannot overwrite a step with an assignment that was derived before it.
-    pub(super) async fn write_global_steps(
-        &mut self,
-        cluster: &ClusterState,
-
-        steps: Vec<GlobalStep>,
-    ) -> bool {
+    pub(super) async fn write_global_steps(&mut self, cluster: &ClusterView, steps: Vec<GlobalStep>) -> bool {
         let (mut indexes, mut writes) = (BTreeMap::new(), Vec::new());
         for GlobalStep { copy, step, assignment } in steps {
             // An update is polled, so it also asks again after an undecided admission.
@@ -140,12 +135,10 @@ impl ActiveScheduler<'_> {
     }
 
     /// Deletes the recorded image digests of destroyed units. Users may not write them.
-    pub(super) async fn delete_unused_image_digests(&mut self) {
+    pub(super) async fn delete_unused_image_digests(&mut self, cluster: &ClusterView) {
         let indexes = &mut self.cache.modified_indexes;
         let keys = indexes.range(IMAGES_DIR.to_string()..).map(|(key, _)| key);
-        let is_unused = |key: &&String| {
-            images::parse_key(key).is_some_and(|unit| self.cache.snapshot.units.row(&unit).is_none())
-        };
+        let is_unused = |key: &&String| images::parse_key(key).is_some_and(|unit| !cluster.is_stored(&unit));
         let unused = keys.take_while(|key| key.starts_with(IMAGES_DIR)).filter(is_unused);
         let deletions: Vec<_> = unused.map(|key| (key.clone(), None)).collect();
         if !deletions.is_empty() {

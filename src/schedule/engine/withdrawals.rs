@@ -1,5 +1,6 @@
 //! Admits the steps that change no placement, those of global copies and reboots, and writes what waits at the gate.
 
+use muster_cluster::{ClusterView, CopyKey};
 use muster_model::REBOOT_DIR;
 use std::collections::BTreeSet;
 
@@ -8,7 +9,6 @@ use muster_model::withdrawal::{PlannedStepKind, last_copy_wait_key, withdrawal_k
 use super::ActiveScheduler;
 use crate::assignments::machine_withdrawals;
 use crate::budget::{BudgetError, ServiceGate, budget_slot_for_copy, check_slots_in, reserve_slots};
-use crate::cluster::{ClusterState, CopyKey};
 
 /// The outcome of asking the budgets for a step of one global copy.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -24,7 +24,7 @@ impl ActiveScheduler<'_> {
     /// Reserves the budget slots of a step that restarts one global copy.
     pub(super) async fn admit_global_step(
         &self,
-        cluster: &ClusterState,
+        cluster: &ClusterView,
         (unit, id): &CopyKey,
         kind: PlannedStepKind,
     ) -> Admission {
@@ -45,27 +45,27 @@ impl ActiveScheduler<'_> {
         }
     }
 
-    /// Sets [`ClusterState::held_copies`]. Returns whether all copies could be decided.
-    pub(super) async fn hold_global_restarts(&self, cluster: &mut ClusterState) -> bool {
+    /// Sets `Round::held_copies`. Returns whether all copies could be decided.
+    pub(super) async fn hold_global_restarts(&mut self, cluster: &ClusterView) -> bool {
         let (mut held, mut is_decided) = (BTreeSet::new(), true);
-        for restart in &cluster.global_restarts {
+        for restart in &self.round.global_restarts {
             let Some(copy) = restart.global_on.clone().map(|id| (restart.unit.clone(), id)) else { continue };
             let admission = self.admit_global_step(cluster, &copy, PlannedStepKind::Restart).await;
             is_decided &= admission != Admission::Undecided;
             held.extend((admission != Admission::Granted).then_some(copy));
         }
-        cluster.held_copies = held;
+        self.round.held_copies = held;
         is_decided
     }
 
     /// Admits the reboots that ask for it, and records what each refused step waits for. Returns whether all writes succeeded.
     pub(super) async fn write_withdrawals_and_waits(
         &mut self,
-        cluster: &ClusterState,
+        cluster: &ClusterView,
         gate: &mut ServiceGate,
     ) -> bool {
         gate.forget_services();
-        let snapshot = &self.cache.snapshot;
+        let snapshot = &cluster.snapshot;
         let has_ended =
             |id: &&_| snapshot.has_loaded(REBOOT_DIR) && !cluster.leaving_discovery.contains_key(*id);
         let mut writes = Vec::from_iter(

@@ -7,12 +7,12 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_cluster::ClusterView;
 use muster_model::options::resources::{ResourceAmounts, ResourceOptions};
 use muster_model::options::{UnitOptions, UnitPatterns};
 use muster_model::records::unit::DesiredUnitState;
 use muster_model::records::unit::PlacementCause;
 
-use crate::cluster::ClusterState;
 use crate::placement::PlacementAction;
 use crate::placement::planner::claims::{self, FreeResources};
 use crate::placement::planner::constraints::{self, UnitConstraints, UnitsOnMachine};
@@ -99,7 +99,7 @@ fn is_unconstrained(options: &UnitOptions) -> bool {
 /// Returns the units for which `actions` has a step of an update that can make no room for another unit. The incremental
 /// planner can take over right after such a step. Call it before the steps are applied to `cluster`.
 pub(crate) fn units_with_isolated_step(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     actions: &[PlacementAction],
 ) -> BTreeSet<UnitName> {
     let is_isolated = |options: &UnitOptions| is_unconstrained(options) && options.resources.claim.is_zero();
@@ -113,7 +113,7 @@ pub(crate) fn units_with_isolated_step(
 impl IncrementalPlanner {
     /// Creates an incremental planner. All placements in `cluster` must be up to date. Returns `None` if a delayed
     /// action is pending, such as the retry of a failed unit, because only the full planner handles those.
-    pub fn new(cluster: &ClusterState) -> Option<Self> {
+    pub fn new(cluster: &ClusterView) -> Option<Self> {
         if !cluster.may_declare_dead || retry::all_retries(cluster).next().is_some() {
             return None;
         }
@@ -181,7 +181,7 @@ impl IncrementalPlanner {
 
     /// Adds the CPU and memory claims of all units to the planner. Returns `None` if a preemption is in progress or a
     /// pending unit has `Preempt=yes`, because only the full planner handles preemption.
-    fn try_add_resource_claims(mut self, cluster: &ClusterState) -> Option<Self> {
+    fn try_add_resource_claims(mut self, cluster: &ClusterView) -> Option<Self> {
         for (unit, record) in cluster.units_to_schedule().filter(|(_, record)| !record.options.global) {
             let resources = &record.options.resources;
             if resources.requires_free_resources() && !self.placed.contains_key(unit) {
@@ -206,7 +206,7 @@ impl IncrementalPlanner {
     /// Returns the actions for the `changed` units, or `None` if a full plan is needed.
     pub fn plan_changes<'a>(
         &mut self,
-        cluster: &ClusterState,
+        cluster: &ClusterView,
         changed: impl Iterator<Item = &'a UnitName> + Clone,
     ) -> Option<Vec<PlacementAction>> {
         if !changed.clone().all(|unit| self.can_plan_in_isolation(cluster, unit)) {
@@ -254,7 +254,7 @@ impl IncrementalPlanner {
     /// Returns the machine that the full planner would choose for a unit without constraints, and the machine's load.
     fn least_loaded_machine(
         &self,
-        cluster: &ClusterState,
+        cluster: &ClusterView,
         resources: &ResourceOptions,
     ) -> Option<&(usize, MachineId)> {
         let mut machines = self.machines_by_load.iter().filter(|(_, id)| {
@@ -292,7 +292,7 @@ impl IncrementalPlanner {
 
     /// Returns whether the changed `unit` can be planned without examining other units. Returns false if the change may
     /// affect other units, or if the unit has to move.
-    fn can_plan_in_isolation(&self, cluster: &ClusterState, unit: &UnitName) -> bool {
+    fn can_plan_in_isolation(&self, cluster: &ClusterView, unit: &UnitName) -> bool {
         let is_simple = cluster.units.get(unit).is_none_or(|record| is_unconstrained(&record.options));
         let concerns_others = self.constrained_units.contains(unit)
             || self.conflict_patterns.iter().any(|patterns| patterns.matches(unit))
@@ -336,7 +336,7 @@ impl IncrementalPlanner {
     }
 
     /// Updates the machine loads to match the unit's current placement.
-    fn sync_placement(&mut self, cluster: &ClusterState, unit: &UnitName) {
+    fn sync_placement(&mut self, cluster: &ClusterView, unit: &UnitName) {
         let is_wanted =
             cluster.units.get(unit).is_some_and(|record| record.desired > DesiredUnitState::Inactive);
         let current =
@@ -368,16 +368,18 @@ impl IncrementalPlanner {
 
 #[cfg(test)]
 mod tests {
+    use muster_cluster::MachineState;
+
     use super::*;
-    use crate::{MachineState, plan};
+    use crate::plan;
 
     fn unit(name: &str) -> UnitName {
         name.parse().unwrap()
     }
 
     /// Two machines, the first of which has a unit.
-    fn cluster() -> ClusterState {
-        let mut cluster = ClusterState { may_declare_dead: true, ..ClusterState::default() };
+    fn cluster() -> ClusterView {
+        let mut cluster = ClusterView { may_declare_dead: true, ..ClusterView::default() };
         for name in ["m1", "m2"] {
             cluster.machines.insert(
                 name.parse().unwrap(),
@@ -389,12 +391,12 @@ mod tests {
         cluster
     }
 
-    fn add_launched_unit(cluster: &mut ClusterState, name: &str, options: &str) {
+    fn add_launched_unit(cluster: &mut ClusterView, name: &str, options: &str) {
         let record = format!(r#"{{"hash":"h","options":{options},"desired":"launched","generation":1}}"#);
         cluster.units.insert(unit(name), serde_json::from_str(&record).unwrap());
     }
 
-    fn place(cluster: &mut ClusterState, name: &str, machine: &str) {
+    fn place(cluster: &mut ClusterView, name: &str, machine: &str) {
         let record =
             format!(r#"{{"machine":"{machine}","generation":7,"reason":"","since":"","request":1}}"#);
         cluster.placements.insert(unit(name), serde_json::from_str(&record).unwrap());

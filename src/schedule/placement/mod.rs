@@ -16,11 +16,11 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_cluster::ClusterView;
 use muster_model::options::failure::FailureHistory;
 use muster_model::options::resources::ResourceAmounts;
 use muster_model::records::unit::{DesiredUnitState, PlacementCause, Preemption};
 
-use crate::cluster::ClusterState;
 use crate::conditions::ConditionStep;
 use crate::finished;
 use crate::workloads::jobs::JobStep;
@@ -110,7 +110,7 @@ pub(crate) fn new_placements(actions: &[PlacementAction]) -> NewPlacements<'_> {
 }
 
 /// Explains why `unit` and its group cannot move to the registered machine `target`, if they cannot.
-pub fn move_obstacle(cluster: &ClusterState, unit: &UnitName, target: &MachineId) -> Option<String> {
+pub fn move_obstacle(cluster: &ClusterView, unit: &UnitName, target: &MachineId) -> Option<String> {
     let mut planner = Planner::new(cluster);
     planner.keep_valid_placements();
     planner.add_global_units();
@@ -118,7 +118,7 @@ pub fn move_obstacle(cluster: &ClusterState, unit: &UnitName, target: &MachineId
 }
 
 /// Returns the actions that bring the placements up to date.
-pub fn plan(cluster: &ClusterState) -> Vec<PlacementAction> {
+pub fn plan(cluster: &ClusterView) -> Vec<PlacementAction> {
     let mut planner = Planner::new(cluster);
     let mut unplaced = planner.keep_valid_placements();
     planner.add_global_units();
@@ -182,7 +182,7 @@ fn plan_claim_updates(planner: &Planner<'_>, actions: &[PlacementAction]) -> Vec
 
 /// Returns actions that delete the placement records of units that no longer need to be scheduled. Also deletes the
 /// record of a global unit once some machine can run it, because that record only explains why the unit is pending.
-fn plan_placement_deletions(cluster: &ClusterState, planner: &Planner<'_>) -> Vec<PlacementAction> {
+fn plan_placement_deletions(cluster: &ClusterView, planner: &Planner<'_>) -> Vec<PlacementAction> {
     let needed = |unit: &UnitName| match planner.find_unit_by_name(unit) {
         Some(planned) if planned.record.options.global => planned.machines.is_empty(),
         Some(_) => true,

@@ -5,33 +5,35 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_cluster::ClusterView;
 use muster_model::options::resources::ResourceAmounts;
 use muster_model::records::conditions::ConditionState;
 use muster_model::records::unit::{PlacementCause, PlacementRecord, Preemption};
 
 use crate::budget::has_move_request;
-use crate::cluster::ClusterState;
 use crate::finished::has_unfinished_dependent;
 use crate::placement::PlacementAction;
+use crate::round::Round;
 use crate::workloads::{jobs, move_trials, updates};
 use crate::{balance, conditions};
 
 /// Appends the next steps of scheduled jobs to `actions`. Call this before `actions` is written to the store. Returns
 /// the time after which the jobs must be planned again.
 pub(crate) fn add_job_steps(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
+    round: &Round,
     actions: &mut Vec<PlacementAction>,
     now: Timestamp,
 ) -> Option<Duration> {
     let replanned = actions.iter().cloned().map(PlacementAction::into_unit).collect();
-    let plan = jobs::plan_jobs(cluster, &replanned, now);
+    let plan = jobs::plan_jobs(cluster, round, &replanned, now);
     actions.extend(plan.steps.into_iter().map(|(unit, step)| PlacementAction::Job { unit, step }));
     plan.recheck_after
 }
 
 /// Appends the ends of trials to `actions`. Returns the time until the next one is due. `now` is monotonic.
 pub(crate) fn add_trial_ends(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     actions: &mut Vec<PlacementAction>,
     timers: &mut move_trials::TrialTimers,
     now: Duration,
@@ -45,7 +47,7 @@ pub(crate) fn add_trial_ends(
 /// Returns the placement record that results from `action`; `None` deletes the placement.
 pub(crate) fn placement_record(
     action: PlacementAction,
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     generation: u64,
     since: &str,
 ) -> (UnitName, Option<PlacementRecord>) {
@@ -114,7 +116,7 @@ pub(crate) fn placement_record(
 
 /// Returns the present placement of a unit after a `change` that restarts nothing.
 fn amended(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     unit: UnitName,
     change: impl FnOnce(&mut PlacementRecord),
 ) -> (UnitName, Option<PlacementRecord>) {
@@ -127,7 +129,7 @@ fn amended(
 
 /// A finished unit starts again only after a failure, or to prepare a new machine for units that name it in `MachineOf=`.
 fn stays_finished(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     unit: &UnitName,
     machine: Option<&MachineId>,
     is_restart: bool,
@@ -138,7 +140,7 @@ fn stays_finished(
 
 /// Returns the CPU and memory claim to record when the unit is placed on `machine`.
 fn claim_for_placement(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     unit: &UnitName,
     machine: Option<&MachineId>,
 ) -> Option<ResourceAmounts> {
@@ -152,7 +154,7 @@ fn claim_for_placement(
 /// Returns the unit's stored preemption record if that record must be copied into the new placement. This is the case
 /// while the preempted unit is still pending, or may still be running on its old machine.
 fn ongoing_preemption(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     unit: &UnitName,
     machine: Option<&MachineId>,
 ) -> Option<Preemption> {

@@ -6,10 +6,9 @@
 use std::time::Duration;
 
 use muster_base::ids::{MachineId, UnitName};
-use muster_cluster::Health;
+use muster_cluster::{ClusterView, Health};
 use muster_model::records::unit::MoveTrial;
 
-use crate::cluster::ClusterState;
 use crate::first_seen::FirstSeenTracker;
 use crate::placement::planner::constraints::eviction_reason;
 
@@ -18,7 +17,7 @@ pub(crate) type TrialTimers = FirstSeenTracker<(UnitName, u64, Option<u32>)>;
 
 /// Returns the trial for a new placement of `unit` on `machine`. An old copy that does not work is nothing to return to.
 pub(crate) fn next_trial(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     unit: &UnitName,
     machine: &MachineId,
 ) -> Option<Box<MoveTrial>> {
@@ -32,7 +31,7 @@ pub(crate) fn next_trial(
 }
 
 /// Returns the machine to which a unit on trial can return.
-pub(crate) fn way_back<'a>(cluster: &'a ClusterState, unit: &UnitName) -> Option<&'a MachineId> {
+pub(crate) fn way_back<'a>(cluster: &'a ClusterView, unit: &UnitName) -> Option<&'a MachineId> {
     let from = &cluster.trial(unit)?.from;
     let can_start = cluster.machines.get(from).is_some_and(|machine| !machine.agent_stopped);
     (can_start && !cluster.shutting_down.contains(from)).then_some(from)
@@ -40,7 +39,7 @@ pub(crate) fn way_back<'a>(cluster: &'a ClusterState, unit: &UnitName) -> Option
 
 /// Returns the units whose trial has ended, and the time until the next one does. `now` is monotonic.
 pub(crate) fn ended_trials(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     timers: &mut TrialTimers,
     now: Duration,
 ) -> (Vec<UnitName>, Option<Duration>) {

@@ -4,10 +4,9 @@
 use std::time::Duration;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_cluster::ClusterView;
 use muster_model::options::failure::{self, FailureHistory, OnFailure, OnHeartbeatLost};
 use muster_model::records::unit::DesiredUnitState;
-
-use crate::cluster::ClusterState;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct UnitRetry<'a> {
@@ -31,12 +30,12 @@ pub(crate) struct UnitRetry<'a> {
     pub backoff: Duration,
 }
 
-pub(crate) fn all_retries(cluster: &ClusterState) -> impl Iterator<Item = UnitRetry<'_>> {
+pub(crate) fn all_retries(cluster: &ClusterView) -> impl Iterator<Item = UnitRetry<'_>> {
     failed_unit_retries(cluster).chain(refused_unit_retries(cluster)).chain(failed_move_retries(cluster))
 }
 
 /// Returns the retries of failed units, including those still in backoff.
-pub(crate) fn failed_unit_retries(cluster: &ClusterState) -> impl Iterator<Item = UnitRetry<'_>> {
+pub(crate) fn failed_unit_retries(cluster: &ClusterView) -> impl Iterator<Item = UnitRetry<'_>> {
     cluster.failed.iter().filter_map(|(unit, failure)| {
         let (record, placement) = (cluster.units.get(unit)?, cluster.placements.get(unit)?);
         // If the unit failed on its new machine and still runs on its old one, prefer to move it back.
@@ -84,7 +83,7 @@ pub(crate) fn failed_unit_retries(cluster: &ClusterState) -> impl Iterator<Item 
 
 /// Returns a retry for each unit that its machine has refused to load. The retry moves the unit to another machine if
 /// possible.
-fn refused_unit_retries(cluster: &ClusterState) -> impl Iterator<Item = UnitRetry<'_>> {
+fn refused_unit_retries(cluster: &ClusterView) -> impl Iterator<Item = UnitRetry<'_>> {
     cluster.refused.iter().filter_map(|(unit, (from, _))| {
         let (record, placement) = (cluster.units.get(unit)?, cluster.placements.get(unit)?);
         let failures = placement.failures.with_failure_on(record.generation, from);
@@ -105,7 +104,7 @@ fn refused_unit_retries(cluster: &ClusterState) -> impl Iterator<Item = UnitRetr
 
 /// Returns a retry for each moving unit whose new copy crashes or stays unhealthy. If no other machine is left, that copy
 /// is not restarted, because it may only be slow.
-fn failed_move_retries(cluster: &ClusterState) -> impl Iterator<Item = UnitRetry<'_>> {
+fn failed_move_retries(cluster: &ClusterView) -> impl Iterator<Item = UnitRetry<'_>> {
     cluster.failed_moves.iter().filter_map(|(unit, tried)| {
         let (record, placement) = (cluster.units.get(unit)?, cluster.placements.get(unit)?);
         let failed_on = placement.machine.as_ref().filter(|id| tried.contains_key(*id))?;
@@ -130,11 +129,11 @@ fn failed_move_retries(cluster: &ClusterState) -> impl Iterator<Item = UnitRetry
 mod tests {
     use std::collections::BTreeSet;
 
+    use muster_cluster::{MachineState, UnitFailure};
     use muster_model::options::UnitOptions;
     use muster_model::records::unit::{PlacementRecord, UnitRecord};
 
     use super::*;
-    use crate::cluster::{MachineState, UnitFailure};
     use crate::placement::{PlacementAction, plan};
 
     fn id(name: &str) -> MachineId {
@@ -146,7 +145,7 @@ mod tests {
     }
 
     /// A unit that has failed on `m1` a second ago, and machines `m1`, `m2` and `m3`.
-    fn cluster(on_failure: OnFailure, before: FailureHistory) -> ClusterState {
+    fn cluster(on_failure: OnFailure, before: FailureHistory) -> ClusterView {
         let options = UnitOptions { on_failure, failure_limit: Some(3), ..UnitOptions::default() };
         let record =
             serde_json::json!({"hash": "h", "options": options, "desired": "launched", "generation": 4});
@@ -165,18 +164,18 @@ mod tests {
         };
         let machine =
             |name: &str| (id(name), MachineState { hostname: name.into(), ..MachineState::default() });
-        ClusterState {
+        ClusterView {
             may_declare_dead: true,
             machines: ["m1", "m2", "m3"].map(machine).into(),
             units: [(unit(), record)].into(),
             placements: [(unit(), placement)].into(),
             failed: [(unit(), failure)].into(),
-            ..ClusterState::default()
+            ..ClusterView::default()
         }
     }
 
     /// Returns the machine and attempt number of the planned retry.
-    fn planned_retry(cluster: &ClusterState) -> Option<(String, u32)> {
+    fn planned_retry(cluster: &ClusterView) -> Option<(String, u32)> {
         match plan(cluster).pop()? {
             PlacementAction::Retry { machine, failures, .. } => Some((machine.to_string(), failures.count)),
             other => panic!("{other:?}"),

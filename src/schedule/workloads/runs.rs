@@ -9,11 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use url::{Host, Url};
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_cluster::ClusterView;
 use muster_model::RecordTime;
 use muster_model::records::budget::{Budget, BudgetSlot, DisruptionCause, record_key};
 use muster_model::records::run::{ExecutionOutcome, ExecutionRecord, RunAssignment, RunId, RunProgress};
-
-use crate::cluster::ClusterState;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RunsSnapshot {
@@ -171,7 +170,7 @@ pub(crate) fn required_budget_slots(
 /// Returns the next steps of all `muster run` commands. Calls `reserve` to reserve the disruption budget slots for each
 /// machine. Each step comes with the names of the budgets that must be written before the step is applied.
 pub(crate) fn plan_steps(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     runs: &RunsSnapshot,
     mut reserve: impl FnMut(&RunId, &MachineId) -> Result<BTreeSet<String>, RunBlocker>,
 ) -> Vec<(RunStep, BTreeSet<String>)> {
@@ -242,7 +241,7 @@ pub(crate) fn plan_steps(
 }
 
 /// Keeps a failure notice for each present machine until it has recorded that it skips the run.
-fn failure_notice_steps(cluster: &ClusterState, runs: &RunsSnapshot) -> Vec<RunStep> {
+fn failure_notice_steps(cluster: &ClusterView, runs: &RunsSnapshot) -> Vec<RunStep> {
     let mut needed = BTreeSet::new();
     for (id, progress) in &runs.by_id {
         let present = progress.machines_to_skip().filter(|machine| cluster.machines.contains_key(*machine));
@@ -270,7 +269,7 @@ fn unbudgeted(step: RunStep) -> (RunStep, BTreeSet<String>) {
 
 /// Plans the next steps of a `muster run` command for the machines on which it is already assigned or running.
 fn steps_for_assigned_machines(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     runs: &RunsSnapshot,
     id: &RunId,
     progress: &RunProgress,
@@ -318,7 +317,7 @@ struct QuorumCheck<'a> {
 }
 
 impl<'a> QuorumCheck<'a> {
-    fn new(cluster: &'a ClusterState, runs: &'a RunsSnapshot) -> Self {
+    fn new(cluster: &'a ClusterView, runs: &'a RunsSnapshot) -> Self {
         let unavailable = cluster
             .machines
             .keys()
@@ -367,11 +366,11 @@ fn url_matches_machine(url: &str, hostname: &str, addresses: &[String]) -> bool 
 
 #[cfg(test)]
 mod tests {
+    use muster_cluster::MachineState;
     use muster_model::records::budget::MaxUnavailable;
     use muster_model::records::run::RunRecord;
 
     use super::*;
-    use crate::MachineState;
 
     fn id(name: &str) -> MachineId {
         name.parse().unwrap()
@@ -382,8 +381,8 @@ mod tests {
     }
 
     /// Four machines, the first three with a member of the store, and a run on all of them.
-    fn cluster_with_run(is_disruptive: bool) -> (ClusterState, RunsSnapshot, RunId) {
-        let mut cluster = ClusterState { may_declare_dead: true, ..ClusterState::default() };
+    fn cluster_with_run(is_disruptive: bool) -> (ClusterView, RunsSnapshot, RunId) {
+        let mut cluster = ClusterView { may_declare_dead: true, ..ClusterView::default() };
         for name in ["m1", "m2", "m3", "m4"] {
             let machine = MachineState {
                 hostname: name.into(),
@@ -436,7 +435,7 @@ mod tests {
         }
     }
 
-    fn all_steps(cluster: &ClusterState, runs: &RunsSnapshot) -> Vec<RunStep> {
+    fn all_steps(cluster: &ClusterView, runs: &RunsSnapshot) -> Vec<RunStep> {
         plan_steps(cluster, runs, |_, _| Ok(BTreeSet::new())).into_iter().map(|(step, _)| step).collect()
     }
 

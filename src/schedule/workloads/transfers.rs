@@ -7,13 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::collect::CollectMap;
-use muster_cluster::Snapshot;
+use muster_cluster::ClusterView;
 use muster_model::groups::group_members;
 use muster_model::homes::transfer::{
     CALLED_OFF, TransferNotice, TransferOrder, TransferPhase, TransferProgress, TransferStage,
 };
 
-use crate::cluster::ClusterState;
 use crate::placement::move_obstacle;
 use crate::placement::planner::homes::{has_arrived, home_of, hostname};
 
@@ -28,7 +27,7 @@ pub(crate) struct TransferPlan {
 
 /// An order with the stages that its two machines report.
 struct Transfer<'a> {
-    cluster: &'a ClusterState,
+    cluster: &'a ClusterView,
     unit: &'a UnitName,
     order: &'a TransferOrder,
     source: Option<&'a TransferStage>,
@@ -42,11 +41,10 @@ type Step = (TransferPhase, String);
 
 /// `exhausted_budget` says why the budgets, the built-in one included, do not allow an order now, if they do not.
 pub(crate) fn plan_transfers(
-    cluster: &ClusterState,
-    snapshot: &Snapshot,
+    cluster: &ClusterView,
     mut exhausted_budget: impl FnMut(&TransferOrder) -> Option<String>,
 ) -> TransferPlan {
-    let mut plan = TransferPlan::default();
+    let (mut plan, snapshot) = (TransferPlan::default(), &cluster.snapshot);
     let mut orders: Vec<_> = snapshot.transfer_orders.all_valid().collect();
     orders.sort_by_key(|(unit, order)| (order.since, *unit));
     for (unit, progress) in snapshot.transfers.all_valid() {
@@ -81,11 +79,10 @@ pub(crate) fn plan_transfers(
             TransferPhase::Waiting if cluster.transfers.contains_key(unit) => continue,
             TransferPhase::Waiting => {
                 // A group that has to wait anyway takes no turn.
-                let awaited =
-                    transfer.awaited_job(snapshot).or_else(|| exhausted_budget(order)).or_else(|| {
-                        let first = *turns.entry(&order.from).or_insert(unit);
-                        (first != unit).then(|| format!("the move of {first}"))
-                    });
+                let awaited = transfer.awaited_job().or_else(|| exhausted_budget(order)).or_else(|| {
+                    let first = *turns.entry(&order.from).or_insert(unit);
+                    (first != unit).then(|| format!("the move of {first}"))
+                });
                 has_turn = awaited.is_none();
                 Some(transfer.step_from_waiting(awaited))
             }
@@ -104,7 +101,7 @@ pub(crate) fn plan_transfers(
     plan
 }
 
-fn has_new_home(cluster: &ClusterState, progress: &TransferProgress) -> bool {
+fn has_new_home(cluster: &ClusterView, progress: &TransferProgress) -> bool {
     let mut homes = progress.order.units.keys().filter_map(|unit| cluster.homes.get(unit));
     has_arrived(cluster, progress) && homes.all(|home| home.machine == progress.order.to)
 }
@@ -114,12 +111,9 @@ impl Transfer<'_> {
         [(&self.order.from, self.source), (&self.order.to, self.target)]
     }
 
-    fn awaited_job(&self, snapshot: &Snapshot) -> Option<String> {
+    fn awaited_job(&self) -> Option<String> {
         let has_begun_early = |unit: &UnitName| {
-            let began = snapshot
-                .states
-                .valid(&(unit.clone(), self.order.from.clone()))
-                .and_then(|state| state.since.parse().ok());
+            let began = self.cluster.state(unit, &self.order.from).and_then(|state| state.since.parse().ok());
             began.is_some_and(|began| self.order.since.age_seconds(began) < MAX_TIMER_RUN_DELAY_SECONDS)
         };
         let is_mid_run = |unit: &&UnitName| {

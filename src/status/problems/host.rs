@@ -30,7 +30,7 @@ pub fn host_unit_problems(view: &ClusterView) -> Vec<Problem> {
         }
     }
     let mut overflows = Vec::new();
-    for (id, info) in view.machines.iter().filter(|_| settings.enabled) {
+    for (id, info) in view.machine_infos().filter(|_| settings.enabled) {
         let Some(report) = &info.host_units else { continue };
         for (unit, fault) in report.faults.iter().take(MAX_HOST_FAULTS) {
             let is_timer_adopted = fault.timer.as_ref().is_some_and(|timer| is_adopted(view, id, timer));

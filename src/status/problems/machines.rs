@@ -57,12 +57,12 @@ pub(crate) fn is_rebooting(view: &ClusterView, id: &MachineId, now: Timestamp) -
 
 /// Returns the machine's host name, or its short id if the name is unknown.
 pub(super) fn host_name<'a>(view: &'a ClusterView, id: &'a MachineId) -> &'a str {
-    let present = view.machines.get(id).map(|info| info.hostname.as_str());
+    let present = view.machine_info(id).map(|info| info.hostname.as_str());
     present.or_else(|| view.absent_machines.get(id)?.as_deref()).unwrap_or(id.short())
 }
 
 pub(super) fn machine_problems(view: &ClusterView, now: Timestamp) -> Vec<Problem> {
-    let stopped = view.machines.iter().filter(|(_, info)| info.agent_stopped).map(|(id, _)| id);
+    let stopped = view.machine_infos().filter(|(_, info)| info.agent_stopped).map(|(id, _)| id);
     let mut problems: Vec<_> =
         view.absent_machines.keys().chain(stopped).map(|id| presence_problem(view, id, now)).collect();
     if let Some(problem) = no_machines_problem(view) {
@@ -71,8 +71,10 @@ pub(super) fn machine_problems(view: &ClusterView, now: Timestamp) -> Vec<Proble
             _ => problem,
         });
     }
-    for (id, refused) in view.duplicate_machines.iter().filter(|(id, _)| view.machines.contains_key(*id)) {
-        let Some(first) = refused.first() else { continue };
+    for id in view.machines.keys() {
+        let Some(first) = view.snapshot.refused_machines.of_machine(id).find_map(|row| row.valid()) else {
+            continue;
+        };
         let text = format!(
             "{} was refused because it has the same machine-id as {}",
             first.hostname,
@@ -86,7 +88,7 @@ pub(super) fn machine_problems(view: &ClusterView, now: Timestamp) -> Vec<Proble
     }
     problems.extend(certificate_problems(view, now));
     problems.extend(backup_problems(view));
-    for (id, info) in &view.machines {
+    for (id, info) in view.machine_infos() {
         problems.extend(
             info.disk_shortages
                 .iter()

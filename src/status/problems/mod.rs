@@ -51,7 +51,7 @@ pub fn list_problems(sources: &ProblemSources<'_>, now: Timestamp) -> Vec<Proble
     let mut problems = cluster_problems(sources, now);
     if let Some(view) = sources.view {
         let adopted = view.adopted.iter().map(|adopted| &adopted.unit);
-        let units: BTreeSet<_> = view.units.keys().chain(view.states.keys()).chain(adopted).collect();
+        let units: BTreeSet<_> = view.units.keys().chain(view.reported_by.keys()).chain(adopted).collect();
         problems.extend(units.into_iter().flat_map(|unit| unit_problems(view, unit, now)));
     }
     sort_problems(&mut problems);
@@ -111,11 +111,11 @@ fn record_problems(view: &ClusterView) -> Vec<Problem> {
             ..Problem::new(id, ProblemKind::InvalidRecord, subject, text, "")
         }
     });
-    let unknown = (view.units.is_empty() && !view.states.is_empty()).then(|| {
+    let unknown = (view.units.is_empty() && !view.reported_by.is_empty()).then(|| {
         let text = format!(
             "machines report {} units that are not in the store, possibly because an older backup was restored; \
              these units keep running until any unit is submitted, and then stop",
-            view.states.len()
+            view.reported_by.len()
         );
         Problem::new("unknown-units", ProblemKind::UnknownUnits, ProblemSubject::Cluster, text, "muster unit ls")
     });

@@ -113,7 +113,7 @@ fn machine_of<'a>(member: &MemberHealth, view: &'a ClusterView, now: Timestamp) 
 fn member_problem(member: &MemberHealth, view: &ClusterView, now: Timestamp) -> Problem {
     let MemberHealth { id, name, .. } = member;
     let machine = machine_of(member, view, now);
-    let change = machine.and_then(|id| describe_address_change(&member.peer_urls, view.machines.get(id)?));
+    let change = machine.and_then(|id| describe_address_change(&member.peer_urls, view.machine_info(id)?));
     let (text, command) = match change {
         Some(change) => (
             format!("store member {name} is unreachable: {change}"),

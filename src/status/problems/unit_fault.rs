@@ -59,7 +59,7 @@ pub(crate) fn copy_fault(
         timer_run_fault(view, timer, only_on).filter(|_| is_judged)
     };
     present_fault(view, unit, machine, now)
-        .or_else(|| address_fault(view.states.get(unit)?.get(machine?)?))
+        .or_else(|| address_fault(view.state(unit, machine?)?))
         .or_else(failed_run)
         .or_else(|| unplaced_fault(view, unit, machine?))
 }
@@ -73,7 +73,7 @@ fn unplaced_fault(view: &ClusterView, unit: &UnitName, id: &MachineId) -> Option
         .units
         .get(unit)
         .filter(|record| record.desired == DesiredUnitState::Launched && !record.options.global)?;
-    let state = view.states.get(unit)?.get(id).filter(|state| state.active.is_running())?;
+    let state = view.state(unit, id).filter(|state| state.active.is_running())?;
     let is_outdated = state.hash != record.hash;
     if copying_note(view, unit).is_some() || !is_outdated && waits_for_end_of_drain(view, placement, id) {
         return None;
@@ -118,7 +118,7 @@ fn present_fault(
     now: Timestamp,
 ) -> Option<UnitFault> {
     let record = view.units.get(unit);
-    let state = machine.and_then(|id| view.states.get(unit)?.get(id));
+    let state = machine.and_then(|id| view.state(unit, id));
     let should_run = record.is_some_and(|it| it.desired == DesiredUnitState::Launched)
         && !unit.is_template()
         && !view.is_finished(unit);
@@ -221,7 +221,7 @@ pub(crate) fn health_note(
 
 /// Finds the faults of a copy that systemd reports as running or starting.
 fn health_fault(view: &ClusterView, unit: &UnitName, id: &MachineId, now: Timestamp) -> Option<UnitFault> {
-    let state = view.states.get(unit)?.get(id).filter(|state| !state.active.is_stopped())?;
+    let state = view.state(unit, id).filter(|state| !state.active.is_stopped())?;
     if let Some(crashes) = &state.crash_loop {
         return fault(ProblemKind::UnitRestarting, crashes.to_string(), Some(crashes.since));
     }
@@ -322,14 +322,14 @@ fn pending_fault(view: &ClusterView, unit: &UnitName, machine: Option<&MachineId
             (format!("it is not known to have stopped on {}", host_name(view, other)), since)
         }
         (None, Some(placement)) if !placement.reason.is_empty() => {
-            let lost = view.assigned_machines.get(unit).into_iter().flatten().filter(|id| !is_present(id));
+            let lost = view.assigned_machines(unit).filter(|id| !is_present(id));
             let name = |text: String, id: &MachineId| {
                 text.replace(&format!("machine {} ", id.short()), &format!("{} ", host_name(view, id)))
             };
             (lost.fold(placement.reason.clone(), name), since)
         }
         _ if view.machines.is_empty() => ("no machine is present".into(), None),
-        _ if view.assigned_machines.get(unit).is_some_and(|machines| machines.iter().any(is_present)) => {
+        _ if view.assigned_machines(unit).any(is_present) => {
             return None;
         }
         _ if view.units.get(unit)?.options.global => ("no eligible machine has it".into(), None),

@@ -39,10 +39,9 @@ fn own_problems<'a>(
     now: Timestamp,
 ) -> impl Iterator<Item = Problem> + 'a {
     let placed = view.placed_on(unit);
-    let is_assigned = |id: &MachineId| view.assigned_machines.get(unit).is_some_and(|all| all.contains(id));
+    let is_assigned = |id: &MachineId| view.assignments.get(id).is_some_and(|units| units.contains_key(unit));
     // Any machine can report any unit. What it was not given is its own problem, and hides none of the unit's.
-    let reporting =
-        view.states.get(unit).into_iter().flat_map(|it| it.keys()).filter(|id| Some(*id) != placed);
+    let reporting = view.states_of(unit).map(|(id, _)| id).filter(|id| Some(*id) != placed);
     let (others, strays): (Vec<_>, Vec<_>) = reporting.partition(|id| is_assigned(id));
     let current = (placed.is_some() || others.is_empty()).then_some(placed);
     let problem = move |machine, is_per_machine| {
@@ -102,7 +101,7 @@ fn describe_fault(
     let place = machine.map(|id| format!(" on {}", host_name(view, id))).unwrap_or_default();
     let why = explain_command(view, "unit", unit.as_str());
     let is_running =
-        machine.and_then(|id| view.states.get(unit)?.get(id)).is_some_and(|state| state.active.is_running());
+        machine.and_then(|id| view.state(unit, id)).is_some_and(|state| state.active.is_running());
     let [logs, runs] =
         ["logs", "runs"].map(|verb| format!("muster unit {verb} {}", shell_word(unit.as_str())));
     let (text, command) = match kind {
@@ -178,7 +177,7 @@ fn unit_with_lost_home<'a>(view: &'a ClusterView, unit: &'a UnitName) -> Option<
 
 /// Returns the dependencies with which systemd has stopped a unit.
 fn stopped_with<'a>(view: &'a ClusterView, unit: &UnitName, machine: Option<&MachineId>) -> &'a [UnitName] {
-    machine.and_then(|id| view.states.get(unit)?.get(id)).map_or(&[], |state| &state.stopped_with)
+    machine.and_then(|id| view.state(unit, id)).map_or(&[], |state| &state.stopped_with)
 }
 
 fn add_cause(view: &ClusterView, unit: &UnitName, problem: Problem, now: Timestamp) -> Problem {
@@ -197,9 +196,7 @@ fn add_cause(view: &ClusterView, unit: &UnitName, problem: Problem, now: Timesta
         };
     }
     let is_stopped = |id: &MachineId| {
-        view.states
-            .get(unit)
-            .and_then(|it| it.get(id))
+        view.state(unit, id)
             .is_some_and(|state| state.active.is_inactive() && is_planned_stop(view, id, Some(state), now))
     };
     let has_ended = problem.kind == ProblemKind::UnitFailed
@@ -220,7 +217,7 @@ fn is_planned_stop(view: &ClusterView, id: &MachineId, state: Option<&UnitState>
         let health = Health::of_report(state);
         health.has_failed() || health == Health::Unhealthy || state.crash_loop.is_some()
     };
-    let has_agent = view.machines.get(id).is_some_and(|info| !info.agent_stopped);
+    let has_agent = view.machine_info(id).is_some_and(|info| !info.agent_stopped);
     has_planned_downtime(view, id, now) && !(has_agent && state.is_some_and(is_broken))
 }
 

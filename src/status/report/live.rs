@@ -114,7 +114,7 @@ impl<'a> StatusWatcher<'a> {
     /// Any start or stop may resolve an existing warning. A new warning can arise only when the agent on a store member
     /// starts.
     fn invalidate_ca_warnings(&mut self, view: &ClusterView) {
-        let running = view.machines.iter().filter(|(_, info)| !info.agent_stopped);
+        let running = view.machine_infos().filter(|(_, info)| !info.agent_stopped);
         let online: BTreeSet<MachineId> = running.map(|(id, _)| id.clone()).collect();
         if online == self.running_agents {
             return;

@@ -156,7 +156,7 @@ pub fn member_reports(
 
 pub fn machines_to_json(view: &ClusterView) -> Vec<serde_json::Value> {
     let claimed = claimed_amounts(view);
-    let present = view.machines.iter().map(|(id, info)| present_machine_json(view, id, info, &claimed));
+    let present = view.machine_infos().map(|(id, info)| present_machine_json(view, id, info, &claimed));
     present.chain(view.absent_machines.keys().map(|id| absent_machine_json(view, id))).collect()
 }
 
@@ -177,7 +177,7 @@ pub fn present_machine_json(
     document["present"] = json!(true);
     document["metadata"] = json!(machine::effective_metadata(info, &settings));
     document["settings"] = json!(settings);
-    document["units"] = json!(view.active_unit_counts.get(id).unwrap_or(&0));
+    document["units"] = json!(view.snapshot.active_unit_counts.get(id).unwrap_or(&0));
     document["claimed"] = json!(claimed.get(id));
     document["refused"] = json!(machines_with_duplicate_id(view, id));
     document

@@ -5,10 +5,9 @@ use std::collections::{BTreeMap, HashMap};
 
 use serde_json::{Value, json};
 
-use muster_cluster::Snapshot;
+use muster_cluster::{ClusterView, Snapshot};
 use muster_model::stops::StopPermit;
 use muster_model::tree::VersionedValue;
-use muster_schedule::ClusterState;
 use muster_schedule::budget::{PermitLedger, PermitProposal, ServiceGate};
 
 use super::Cluster;
@@ -82,7 +81,7 @@ impl Scheduler {
                 || !cluster.has(ConfirmStandIn)
             {
                 self.unwritten[number_of(&proposal.copy.1)] = Some(proposal.permit.clone());
-                self.ledger.grant(&mut ClusterState::default(), proposal);
+                self.ledger.grant(&mut ClusterView::default(), proposal);
             }
         }
     }
@@ -137,8 +136,8 @@ fn propose((machines, mirror, ledger): &DecisionInput) -> Decision {
             .iter()
             .for_each(|permit| put(format!("assignments/{id}/permits/{root}"), 1, json!(permit)));
     }
-    let derived = ClusterState::new(&Snapshot::from_files(&files));
-    let mut cluster = ClusterState { may_declare_dead: true, budgets: Some(BTreeMap::new()), ..derived };
+    let derived = ClusterView::new(Snapshot::from_files(&files));
+    let mut cluster = ClusterView { may_declare_dead: true, budgets: Some(BTreeMap::new()), ..derived };
     let mut ledger = ledger.clone();
     ledger.observe(&mut cluster);
     let proposals = ledger.propose(&cluster, &mut ServiceGate::default());

@@ -10,13 +10,13 @@ use muster_base::process;
 use muster_base::util::limited_read;
 use muster_base::util::text::abridged_list;
 use muster_client::Client;
+use muster_cluster::ClusterView;
 use muster_config::AgentFragment;
 use muster_daemon::signals::ShutdownSignals;
 use muster_enrollment::EnrollmentDir;
 use muster_ops::left_behind;
 use muster_ops::machine::set_machine_leaving;
 use muster_ops::placement::units_at_home;
-use muster_schedule::ClusterState;
 use muster_schedule::budget::read_cluster;
 use muster_setup::host::{LocalMachine, require_local_address};
 use muster_setup::leave::{self, Departure, LeaveOptions};
@@ -243,7 +243,7 @@ impl Leave {
         let id = &departure.host.id;
         let mut signals = ShutdownSignals::listen()?;
         let cluster = match departure.is_already_removed() {
-            true => ClusterState::default(),
+            true => ClusterView::default(),
             false => departure.ignore_error_if_forced(read_cluster(store).await)?.unwrap_or_default(),
         };
         if departure.should_drain() && !self.force {
@@ -273,7 +273,7 @@ impl Leave {
     }
 }
 
-fn require_no_sticky_unit(cluster: &ClusterState, id: &MachineId) -> Result<(), Failure> {
+fn require_no_sticky_unit(cluster: &ClusterView, id: &MachineId) -> Result<(), Failure> {
     let units = abridged_list(units_at_home(cluster, id).into_iter().map(UnitName::as_str));
     if units.is_empty() {
         return Ok(());

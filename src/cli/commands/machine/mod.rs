@@ -179,7 +179,7 @@ async fn list_machines(client: &Client, settings: &ClientSettings, format: Forma
 fn wide_rows(view: &ClusterView, usage: &MachineUsage) -> Vec<Vec<String>> {
     let claimed = claimed_amounts(view);
     let rows = machine_rows(view, true).into_iter().map(|(id, mut row)| {
-        if let Some(info) = view.machines.get(id) {
+        if let Some(info) = view.machine_info(id) {
             let used = usage.get(id).and_then(|usage| usage.as_ref().ok());
             row.extend([info.resources.allocatable.as_ref(), claimed.get(id), used].map(format_amounts));
         }
@@ -193,10 +193,12 @@ pub(crate) const COLUMNS: [&str; 7] =
 
 /// Adds a last column with the versions while they differ.
 fn render_machine_table(view: &ClusterView) -> String {
-    let is_mixed = view.machines.values().map(|info| &info.version).collect::<BTreeSet<_>>().len() > 1;
+    let is_mixed =
+        view.machine_infos().map(|(_, info)| info).map(|info| &info.version).collect::<BTreeSet<_>>().len()
+            > 1;
     let header = Vec::from_iter(COLUMNS.into_iter().chain(is_mixed.then_some("VERSION")));
     let rows = machine_rows(view, false).into_iter().map(|(id, mut row)| {
-        row.extend(view.machines.get(id).filter(|_| is_mixed).map(|info| info.version.clone()));
+        row.extend(view.machine_info(id).filter(|_| is_mixed).map(|info| info.version.clone()));
         row
     });
     table::render(&header, &rows.collect::<Vec<_>>())
@@ -205,7 +207,7 @@ fn render_machine_table(view: &ClusterView) -> String {
 /// Returns the table rows of `muster machine ls`, one per machine. If `extended` is set, the rows also show resources,
 /// version and boot ID.
 pub(crate) fn machine_rows(view: &ClusterView, extended: bool) -> Vec<(&MachineId, Vec<String>)> {
-    let present = view.machines.iter().map(|(id, info)| (id, present_machine_row(view, id, info, extended)));
+    let present = view.machine_infos().map(|(id, info)| (id, present_machine_row(view, id, info, extended)));
     let absent = view
         .absent_machines
         .iter()
@@ -258,7 +260,7 @@ fn present_machine_row(
 }
 
 fn active_unit_count(view: &ClusterView, id: &MachineId) -> usize {
-    view.active_unit_counts.get(id).copied().unwrap_or(0)
+    view.snapshot.active_unit_counts.get(id).copied().unwrap_or(0)
 }
 
 #[cfg(test)]
@@ -271,11 +273,9 @@ mod tests {
         let info = r#"{"id":"abcd","hostname":"m1","boot_id":"one"}"#;
         let note =
             r#"{"hostname":"m2","addresses":["10.0.0.2"],"boot_id":"two","since":"2026-01-31T12:00:00Z"}"#;
-        let view = ClusterView {
-            machines: serde_json::from_str(&format!("{{\"abcd\":{info}}}")).unwrap(),
-            duplicate_machines: serde_json::from_str(&format!("{{\"abcd\":[{note}]}}")).unwrap(),
-            ..ClusterView::default()
-        };
+        let mut view = ClusterView::default();
+        view.write("machines/abcd/info", info);
+        view.write("refused/abcd/two", note);
         assert!(render_machine_table(&view).ends_with(
             "m2 at 10.0.0.2 (boot two) has the same machine-id and was refused at 2026-01-31T12:00:00Z\n"
         ));
@@ -290,11 +290,7 @@ mod tests {
         let unit = format!(
             r#"{{"a.service":{{"hash":"h","options":{options},"desired":"launched","generation":1}}}}"#
         );
-        let view = ClusterView {
-            machines: serde_json::from_str(&format!("{{\"abcd\":{info}}}")).unwrap(),
-            units: serde_json::from_str(&unit).unwrap(),
-            ..ClusterView::default()
-        };
+        let view = ClusterView::from_json(&format!("{{\"abcd\":{info}}}"), &unit, "{}", "{}");
         assert_eq!(wide_rows(&view, &MachineUsage::new())[0][11..], ["unknown", "0.25 CPU, 0B", "unknown"]);
     }
 

@@ -17,7 +17,6 @@ use muster_ops::left_behind;
 use muster_ops::placement::{uncopied_data_warnings, units_at_home};
 use muster_ops::preview::load_cluster;
 use muster_ops::removal::{delete_machine, has_successor, revoked_machines, store_member_record};
-use muster_schedule::ClusterState;
 
 use super::set::{DrainArgs, drain_machine};
 use crate::Failure;
@@ -96,7 +95,7 @@ pub(super) async fn remove_machine(
 }
 
 /// Names the data that a removed machine has had. `cluster` is from before the removal.
-fn print_lost_data(cluster: &ClusterState, id: &MachineId, name: &str) -> Result<(), Failure> {
+fn print_lost_data(cluster: &ClusterView, id: &MachineId, name: &str) -> Result<(), Failure> {
     let is_up = cluster.machines.contains_key(id);
     for unit in units_at_home(cluster, id) {
         let first = if is_up { "it may still run there, so stop it and copy its data" } else { "restore it" };
@@ -134,7 +133,7 @@ async fn find_other_machine(
     text: &str,
 ) -> Result<(MachineId, String), Failure> {
     // A restored cluster knows its former machines only by their assignments.
-    let former = view.assigned_machines.values().flatten().map(|id| (id.clone(), None));
+    let former = view.assignments.keys().map(|id| (id.clone(), None));
     let homes =
         view.snapshot.homes.all_valid().map(|(_, home)| (home.machine.clone(), Some(home.hostname.clone())));
     let former = former.chain(homes);
@@ -166,7 +165,7 @@ async fn find_other_machine(
 
 /// Warns that the machine is up, and asks how to go on. Fails if the user cancels.
 fn wants_drain_first(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     id: &MachineId,
     name: &str,
     consent: Consent,

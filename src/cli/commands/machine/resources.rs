@@ -30,7 +30,8 @@ pub(super) async fn fetch_usage(
     view: &ClusterView,
     ids: impl Iterator<Item = &MachineId>,
 ) -> MachineUsage {
-    let agents = AgentClient::new(settings, &view.machines, this_machine::machine_id_or_local(None).ok());
+    let agents =
+        AgentClient::new(settings, view.machine_infos(), this_machine::machine_id_or_local(None).ok());
     let deadline = Instant::now() + USAGE_TIMEOUT;
     let request = async |id: &MachineId| {
         let agents = agents.as_ref().map_err(ToString::to_string)?;

@@ -7,12 +7,12 @@ use tokio::time::Instant;
 
 use muster_base::ids::MachineId;
 use muster_client::Client;
+use muster_cluster::ClusterView;
 use muster_config::ClientSettings;
 use muster_ops::MachineChange;
 use muster_ops::machine::is_metadata_key;
 use muster_ops::placement::{drain_warnings, sticky_units_on};
 use muster_ops::preview::{PlanPreview, actions_caused_by_change, load_cluster};
-use muster_schedule::ClusterState;
 
 use super::resolve_machines;
 use crate::Failure;
@@ -99,7 +99,7 @@ pub(super) async fn drain_machine(
         )));
     }
     transfers.confirm(&cluster, &args.caution, DataArgs { require_data: args.require_data }, args.consent)?;
-    let plan = |cluster: &ClusterState| {
+    let plan = |cluster: &ClusterView| {
         let actions = actions_caused_by_change(cluster, |cluster| change.simulate(cluster, &id));
         transfers.add_to_plan(PlanPreview::new(cluster, &actions))
     };

@@ -34,7 +34,7 @@ pub(super) async fn print_machine_status(
     if format == Format::Json {
         let all: Vec<_> = machines
             .iter()
-            .map(|(id, _)| match view.machines.get(id) {
+            .map(|(id, _)| match view.machine_info(id) {
                 Some(info) => {
                     let mut document = present_machine_json(&view, id, info, &claimed);
                     document["used"] = json!(usage.get(id).and_then(|usage| usage.as_ref().ok()));
@@ -73,7 +73,7 @@ fn format_status(
         |label: &str, text: String| lines.push(format!("  {label:<11}{}", strip_controls(&text)));
     add_line("Machine-id:", format!(" {id}"));
     let settings = view.settings.get(id).cloned().unwrap_or_default();
-    match view.machines.get(id) {
+    match view.machine_info(id) {
         None => add_line("State:", " unreachable".into()),
         Some(info) => {
             let state = match (info.leaving, info.agent_stopped, info.registering) {

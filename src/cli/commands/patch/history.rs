@@ -93,7 +93,7 @@ impl Args {
     ) -> Result<BTreeMap<MachineId, String>, Failure> {
         let absent =
             view.absent_machines.iter().map(|(id, name)| (id, name.as_deref().unwrap_or(id.short())));
-        let present = view.machines.iter().map(|(id, info)| (id, info.hostname.as_str()));
+        let present = view.machine_infos().map(|(id, info)| (id, info.hostname.as_str()));
         let mut machines =
             absent.chain(present).map(|(id, name)| (id.clone(), name.to_string())).collect_map();
         if let Some(group) = group {
@@ -126,7 +126,7 @@ pub(super) async fn run(
     let query = args.query().map_err(Failure::usage)?;
     let view = ClusterView::load(client).await?;
     let local_id = this_machine::machine_id_or_local(None).ok();
-    let agents = AgentClient::with_read_timeout(settings, &view.machines, local_id, ANSWER_TIMEOUT)?;
+    let agents = AgentClient::with_read_timeout(settings, view.machine_infos(), local_id, ANSWER_TIMEOUT)?;
     let ask = async |(machine, hostname): (MachineId, String)| {
         let answer = match view.machines.contains_key(&machine) {
             true => read_history(&agents, &machine, &query).await,

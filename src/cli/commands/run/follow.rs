@@ -38,7 +38,7 @@ pub(super) async fn follow_run(
     let first = ops::run::read_progress(client, id).await?;
     let view = ClusterView::load(client).await?;
     let local_id = this_machine::machine_id_or_local(None).ok();
-    let agents = AgentClient::new(settings, &view.machines, local_id)?;
+    let agents = AgentClient::new(settings, view.machine_infos(), local_id)?;
     let query = LogQuery { units: vec![id.unit_name()], ..LogQuery::default() };
     let mut printer = RunPrinter {
         journal_followers: JournalFollowers::new(agents.clone(), query, BTreeMap::new(), false),

@@ -60,13 +60,14 @@ impl ExecArgs {
             return Err(Failure::new(format!("{unit} is not in the cluster; run `muster unit ls`")));
         }
         if unit.is_template() {
-            let replicas = view.states.keys().filter(|replica| replica.template().as_ref() == Some(unit));
+            let replicas =
+                view.reported_by.keys().filter(|replica| replica.template().as_ref() == Some(unit));
             return Err(Failure::usage(format!(
                 "name one replica of {unit}: {}",
                 abridged_list(replicas.map(UnitName::as_str))
             )));
         }
-        let copies = Vec::from_iter(view.states.get(unit).into_iter().flat_map(|states| states.keys()));
+        let copies = Vec::from_iter(view.states_of(unit).map(|(id, _)| id));
         let machine = match &self.machine {
             Some(name) => Some(view.find_machine(name).map_err(Failure::new)?),
             None if view.units[unit].options.global && copies.len() > 1 => {

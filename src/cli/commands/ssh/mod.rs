@@ -150,7 +150,7 @@ fn resolve_target(view: &ClusterView, target: &str) -> Result<MachineId, Failure
 
 /// Returns the host of the machine's agent API, or else its first address.
 fn ssh_address(view: &ClusterView, machine: &MachineId) -> Option<String> {
-    let info = view.machines.get(machine)?;
+    let info = view.machine_info(machine)?;
     let api = info.api_url.as_deref().and_then(|text| Url::parse(text).ok());
     let host = api.and_then(|url| Some(url.host_str()?.trim_matches(['[', ']']).to_string()));
     host.or_else(|| info.addresses.first().cloned()).filter(|host| is_safe_ssh_host(host))

@@ -271,7 +271,7 @@ fn format_remaining_validity(expiry: i64, now: Timestamp) -> String {
 /// machine list.
 fn machine_lookup(report: &StatusReport) -> MachineLookup {
     match &report.cluster {
-        ReportPart::Read(cluster) => MachineLookup::from_present_machines(&cluster.view.machines),
+        ReportPart::Read(cluster) => MachineLookup::from_present_machines(cluster.view.machine_infos()),
         ReportPart::Missing { .. } => MachineLookup::default(),
     }
 }
@@ -388,17 +388,17 @@ mod tests {
                 r#""u{number}.service":{{"0001":{{"load":"loaded","active":"{active}","sub":"x","result":"exit-code","hash":"h","generation":1,"request":1}}}}"#
             )
         };
-        fn of<T: serde::de::DeserializeOwned>(count: usize, text: impl Fn(usize) -> String) -> T {
-            let all: Vec<String> = (1..=count).map(text).collect();
-            serde_json::from_str(&format!("{{{}}}", all.join(","))).unwrap()
+        fn of(count: usize, text: impl Fn(usize) -> String) -> String {
+            format!("{{{}}}", Vec::from_iter((1..=count).map(text)).join(","))
         }
         let view = ClusterView {
-            machines: of(machines, machine),
-            units: of(units, unit),
-            placements: of(units, place),
-            states: of(units, state),
             absent_machines: [("9999".parse().unwrap(), Some("gone".into()))].into(),
-            ..ClusterView::default()
+            ..ClusterView::from_json(
+                &of(machines, machine),
+                &of(units, unit),
+                &of(units, place),
+                &of(units, state),
+            )
         };
         MachinesAndUnits {
             machines: vec![],

@@ -1,6 +1,5 @@
 //! Waits until the units that have a new file pass their health checks, or have at least survived their start.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until};
@@ -50,7 +49,7 @@ pub(super) async fn wait_for_new_copies(
     }
     let is_judged = |(unit, new): &&(&UnitName, &UnitRecord)| {
         let accepts_clients = |copy: &UnitName| {
-            let mut machines = before.states.get(copy).into_iter().flat_map(BTreeMap::keys);
+            let mut machines = before.states_of(copy).map(|(id, _)| id);
             machines.all(|id| {
                 let status = before.snapshot.copy_status(copy, id, before.units.get(copy));
                 status.port == PortState::Open && status.health.is_serving()
@@ -87,9 +86,8 @@ async fn require_no_early_exit(
     sleep(EARLY_EXIT_TIME).await;
     let view = ClusterView::load(client).await?;
     let failed = copies(&view).into_iter().filter_map(|(copy, _)| {
-        let state = view.states.get(&copy.0)?.get(&copy.1)?;
-        let restarts_before =
-            before.states.get(&copy.0).and_then(|states| states.get(&copy.1)).map(|old| old.restarts);
+        let state = view.state(&copy.0, &copy.1)?;
+        let restarts_before = before.state(&copy.0, &copy.1).map(|old| old.restarts);
         let has_crashed = state.restarts > 0 && restarts_before != Some(state.restarts);
         let text = format!("has exited right after its start on {}", view.machine_name(&copy.1));
         (has_crashed || Health::of_report(state).has_failed()).then_some((copy, Readiness::Failed(text)))
@@ -152,7 +150,7 @@ async fn wait_for_first_checks(
         }
     }
     let fails_check = |((unit, id), readiness): &((UnitName, MachineId), Readiness)| {
-        let state = view.states.get(unit).and_then(|states| states.get(id));
+        let state = view.state(unit, id);
         unready_text(readiness).is_some() && state.is_some_and(|state| state.failing_check.is_some())
     };
     let advice = copies.iter().any(fails_check).then_some(NO_BLOCK_ADVICE);
@@ -178,8 +176,11 @@ async fn report_failures(
         let label = if matches!(readiness, Readiness::Failed(_)) { "" } else { "timed out: " };
         let mut message = format!("{label}{} {text}", copy.0);
         if failures.len() < MAX_LOG_EXCERPTS {
-            let agents =
-                AgentClient::new(settings, &view.machines, this_machine::machine_id_or_local(None).ok())?;
+            let agents = AgentClient::new(
+                settings,
+                view.machine_infos(),
+                this_machine::machine_id_or_local(None).ok(),
+            )?;
             message += &format!("; {}", read_last_lines(&agents, view, copy, None).await);
         }
         failures.push(Failure::new(message));

@@ -135,13 +135,7 @@ mod tests {
 
     fn view(units: &str, schedule: &str, states: &str) -> ClusterView {
         let machine = r#"{"id":"m1","hostname":"one","boot_id":"b"}"#;
-        ClusterView {
-            units: serde_json::from_str(units).unwrap(),
-            placements: serde_json::from_str(schedule).unwrap(),
-            states: serde_json::from_str(states).unwrap(),
-            machines: serde_json::from_str(&format!("{{\"m1\":{machine}}}")).unwrap(),
-            ..ClusterView::default()
-        }
+        ClusterView::from_json(&format!("{{\"m1\":{machine}}}"), units, schedule, states)
     }
 
     const LAUNCHED: &str = r#"{"a.service":{"hash":"h","options":{},"desired":"launched","generation":3}}"#;

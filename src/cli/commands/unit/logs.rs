@@ -83,7 +83,7 @@ pub(super) async fn print_logs(
     let printer = EntryPrinter::new(&view, format);
     let selected = select_machines(&view, &args.machines)?;
     let local_id = this_machine::machine_id_or_local(None).ok();
-    let agents = AgentClient::new(settings, &view.machines, local_id)?;
+    let agents = AgentClient::new(settings, view.machine_infos(), local_id)?;
 
     let (queried, without_api): (Vec<MachineId>, Vec<MachineId>) =
         selected.iter().cloned().partition(|machine| agents.has_address(machine));
@@ -183,10 +183,10 @@ async fn follow_logs(
             }
         };
         let api_urls = |view: &ClusterView| {
-            view.machines.iter().map(|(id, info)| (id.clone(), info.api_url.clone())).collect::<Vec<_>>()
+            view.machine_infos().map(|(id, info)| (id.clone(), info.api_url.clone())).collect::<Vec<_>>()
         };
         if api_urls(&changed) != api_urls(&view) {
-            let agents = AgentClient::new(settings, &changed.machines, local_id.clone())?;
+            let agents = AgentClient::new(settings, changed.machine_infos(), local_id.clone())?;
             followers.set_agent_client(agents);
         }
         view = ClusterView {
@@ -220,7 +220,7 @@ fn build_query(args: &Args, units: Vec<UnitName>) -> Result<LogQuery, Failure> {
 fn expand_template_instances(view: &ClusterView, named: &[UnitName]) -> Vec<UnitName> {
     let mut all = BTreeSet::new();
     for unit in named {
-        let known = view.units.keys().chain(view.states.keys());
+        let known = view.units.keys().chain(view.reported_by.keys());
         all.extend(
             known
                 .filter(|instance| unit.is_template() && instance.template().as_ref() == Some(unit))
@@ -232,9 +232,7 @@ fn expand_template_instances(view: &ClusterView, named: &[UnitName]) -> Vec<Unit
 }
 
 fn is_cluster_unit(view: &ClusterView, unit: &UnitName) -> bool {
-    view.units.contains_key(unit)
-        || view.states.contains_key(unit)
-        || view.adoptions_of(unit).next().is_some()
+    view.is_cluster_unit(unit) || view.adoptions_of(unit).next().is_some()
 }
 
 /// Resolves machine names to IDs. Returns all online machines if `named` is empty.
@@ -251,8 +249,8 @@ fn machines_hosting_units(view: &ClusterView, units: &[UnitName]) -> BTreeSet<Ma
     for unit in units {
         all.extend(view.placed_on(unit).cloned());
         all.extend(view.adoptions_of(unit).map(|adopted| adopted.machine.clone()));
-        all.extend(view.states.get(unit).into_iter().flat_map(|states| states.keys().cloned()));
-        all.extend(view.assigned_machines.get(unit).into_iter().flatten().cloned());
+        all.extend(view.states_of(unit).map(|(id, _)| id.clone()));
+        all.extend(view.assigned_machines(unit).cloned());
     }
     all.retain(|machine| view.machines.contains_key(machine));
     all

@@ -1,8 +1,9 @@
 //! `--dry-run` and `--if-plan`.
 
 use muster_client::Client;
+use muster_cluster::ClusterView;
 use muster_ops::preview::{PlanPreview, load_cluster};
-use muster_schedule::{ClusterState, PlacementAction};
+use muster_schedule::PlacementAction;
 
 use crate::context::OutputFlag;
 use crate::{Failure, Format};
@@ -43,7 +44,7 @@ impl DryRunArgs {
     pub(crate) async fn should_apply_plan(
         &self,
         client: &Client,
-        plan: impl FnOnce(&ClusterState) -> Vec<PlacementAction>,
+        plan: impl FnOnce(&ClusterView) -> Vec<PlacementAction>,
     ) -> Result<bool, Failure> {
         self.print_or_verify_plan(client, |cluster| PlanPreview::new(cluster, &plan(cluster))).await
     }
@@ -59,7 +60,7 @@ impl DryRunArgs {
     pub(crate) async fn print_or_verify_plan(
         &self,
         client: &Client,
-        preview: impl FnOnce(&ClusterState) -> PlanPreview,
+        preview: impl FnOnce(&ClusterView) -> PlanPreview,
     ) -> Result<bool, Failure> {
         if !self.needs_plan() {
             return Ok(true);

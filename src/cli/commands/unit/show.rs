@@ -64,7 +64,7 @@ pub(super) async fn print_unit_status(
     let units = names::resolve_units(client, arguments).await?;
     let view = ClusterView::load_all(client).await?;
     let (named, unknown): (Vec<UnitName>, Vec<UnitName>) =
-        units.into_iter().partition(|unit| is_cluster_unit(&view, unit) || is_adopted_only(&view, unit));
+        units.into_iter().partition(|unit| view.is_cluster_unit(unit) || is_adopted_only(&view, unit));
     let unknown = unknown.iter().map(|unit| OpsError::UnknownUnit(unit.clone()).into()).collect();
     // Show a template together with its replicas.
     let with_replicas = |unit: UnitName| {
@@ -114,10 +114,10 @@ async fn fetch_systemd_status(
     units: &[UnitName],
 ) -> Result<SystemdStatusTexts, Failure> {
     let local_id = this_machine::machine_id_or_local(None).ok();
-    let agents = AgentClient::new(settings, &view.machines, local_id)?;
+    let agents = AgentClient::new(settings, view.machine_infos(), local_id)?;
     let mut units_by_machine: BTreeMap<&MachineId, Vec<UnitName>> = BTreeMap::new();
     for unit in units {
-        let machines = view.states.get(unit).into_iter().flat_map(|states| states.keys());
+        let machines = view.states_of(unit).map(|(id, _)| id);
         let machines = machines.chain(view.adoptions_of(unit).map(|adopted| &adopted.machine));
         for machine in machines.filter(|machine| agents.has_address(machine)) {
             units_by_machine.entry(machine).or_default().push(unit.clone());
@@ -206,19 +206,15 @@ fn is_active(view: &ClusterView, unit: &UnitName) -> bool {
     if is_adopted_only(view, unit) {
         return view.adoptions_of(unit).all(|adopted| adopted.is_healthy());
     }
-    let states = || view.states.get(unit).into_iter().flat_map(|states| states.values());
+    let states = || view.states_of(unit).map(|(_, state)| state);
     let is_down = |kind| matches!(kind, ProblemKind::UnitUnhealthy | ProblemKind::UnitRestarting);
     !unit_problems(view, unit, wall_time()).iter().any(|problem| is_down(problem.kind))
         && states().any(|state| state.active.is_running())
         && states().all(|state| !state.active.is_failed())
 }
 
-fn is_cluster_unit(view: &ClusterView, unit: &UnitName) -> bool {
-    view.units.contains_key(unit) || view.states.contains_key(unit) || view.parse_errors.contains_key(unit)
-}
-
 fn is_adopted_only(view: &ClusterView, unit: &UnitName) -> bool {
-    !is_cluster_unit(view, unit) && view.adoptions_of(unit).next().is_some()
+    !view.is_cluster_unit(unit) && view.adoptions_of(unit).next().is_some()
 }
 
 fn format_adopted_status(view: &ClusterView, unit: &UnitName, systemd_texts: &SystemdStatusTexts) -> String {
@@ -255,8 +251,8 @@ fn unit_status_json(view: &ClusterView, unit: &UnitName) -> serde_json::Value {
         "schedule": view.placements.get(unit),
         "home": view.snapshot.homes.valid(unit),
         "move": view.snapshot.transfer_of(unit),
-        "states": view.states.get(unit),
-        "error": view.parse_errors.get(unit),
+        "states": Some(BTreeMap::from_iter(view.states_of(unit))).filter(|states| !states.is_empty()),
+        "error": view.snapshot.unit_error(unit).map(ToString::to_string),
         "problems": unit_problems(view, unit, wall_time()),
         "adopted": view.adoptions_of(unit).map(adopt::to_json).collect::<Vec<_>>(),
     })
@@ -269,8 +265,8 @@ fn format_status(view: &ClusterView, unit: &UnitName, systemd_texts: &SystemdSta
     let mut lines = vec![unit.to_string()];
     let mut add_line =
         |name: &str, text: String| lines.push(format!("  {name:<10}{}", strip_controls(&text)));
-    if let Some(error) = view.parse_errors.get(unit) {
-        add_line("Error:", error.clone());
+    if let Some(error) = view.snapshot.unit_error(unit) {
+        add_line("Error:", error.to_string());
     }
     let problems = problem_lines(view, unit);
     problems.iter().for_each(|(name, text)| add_line(name, text.clone()));
@@ -315,7 +311,7 @@ fn format_status(view: &ClusterView, unit: &UnitName, systemd_texts: &SystemdSta
     update_status::status_lines(view, unit).into_iter().for_each(|(name, text)| add_line(name, text));
     job_status::status_lines(view, unit).into_iter().for_each(|(name, text)| add_line(name, text));
     let mut status_texts = Vec::new();
-    for (id, state) in view.states.get(unit).into_iter().flatten() {
+    for (id, state) in view.states_of(unit) {
         add_line("Machine:", format!("{}: {}", view.machine_name(id), format_state(state)));
         condition_state(view, unit, id).into_iter().for_each(|it| add_line("Follows:", it.to_string()));
         state.drift.iter().for_each(|drift| add_line("Drift:", drift.clone()));
@@ -341,7 +337,7 @@ fn failure_history(
     placement: &PlacementRecord,
 ) -> FailureHistory {
     let recorded = placement.failures.clone();
-    let state = |id: &MachineId| view.states.get(unit)?.get(id);
+    let state = |id: &MachineId| view.state(unit, id);
     let is_last = |state: &UnitState| state.active.is_failed() && state.generation == placement.generation;
     match placement.machine.as_ref().filter(|id| state(id).is_some_and(is_last)) {
         Some(id) => recorded.with_failure_on(record.generation, id),

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::text::abridged_list;
+use muster_cluster::ClusterView;
 use muster_cluster::view::placement_notes::describe_split_group;
 use muster_model::groups::group_members;
 use muster_model::homes::Home;
@@ -15,7 +16,7 @@ use muster_model::replicas;
 use muster_model::unitfile::quadlet::data_volume_prefix;
 use muster_model::unitfile::specifiers::expand_location;
 use muster_schedule::placement::planner::homes::{hostname, is_home_in_use, named_data, only_machine};
-use muster_schedule::{ClusterState, PlacementAction, forecast};
+use muster_schedule::{PlacementAction, forecast};
 
 use super::{Consequences, is_removal};
 use crate::left_behind::{self, LeftData};
@@ -23,8 +24,8 @@ use crate::unit::change::{UnitCommand, UnitEffect, simulate_effects};
 
 /// The cluster before and after a plan.
 struct PlanOutcome<'a> {
-    before: &'a ClusterState,
-    after: &'a ClusterState,
+    before: &'a ClusterView,
+    after: &'a ClusterView,
     actions: Vec<PlacementAction>,
     /// The owners of recorded data that the plan removes or retires, and those that are gone already.
     removed: Vec<&'a UnitName>,
@@ -35,7 +36,7 @@ struct PlanOutcome<'a> {
 impl Consequences {
     pub(super) fn add_data_notes(
         &mut self,
-        cluster: &ClusterState,
+        cluster: &ClusterView,
         effects: &[UnitEffect],
         retired: &[UnitName],
     ) {
@@ -70,7 +71,7 @@ impl Consequences {
             PlanOutcome { before: cluster, after: &after, actions, removed, destroyed_earlier, left_behind };
         for effect in effects.iter().filter(|effect| may_change_data(effect)) {
             let copies = replicas::copies(&effect.change.unit, effect.after.as_ref(), |_| false);
-            let split = |state: &ClusterState, unit| describe_split_group(&state.units, &cluster.homes, unit);
+            let split = |state: &ClusterView, unit| describe_split_group(&state.units, &cluster.homes, unit);
             let mut joined = copies.iter().filter(|unit| split(cluster, *unit).is_none());
             self.split_group =
                 self.split_group.take().or_else(|| joined.find_map(|unit| split(&after, unit)));
@@ -172,7 +173,7 @@ impl Consequences {
         }
     }
 
-    fn add_destroyed(&mut self, cluster: &ClusterState, owner: &UnitName) {
+    fn add_destroyed(&mut self, cluster: &ClusterView, owner: &UnitName) {
         for (unit, home) in homes_of(cluster, owner) {
             let text = if cluster.machines.contains_key(&home.machine) {
                 format!(
@@ -189,7 +190,7 @@ impl Consequences {
         }
     }
 
-    fn add_new_file(&mut self, cluster: &ClusterState, effect: &UnitEffect) {
+    fn add_new_file(&mut self, cluster: &ClusterView, effect: &UnitEffect) {
         let Some((owner, record)) = effect.new_record() else { return };
         let locations =
             |unit| BTreeSet::from_iter(record.options.data.iter().map(|it| expand_location(unit, it)));
@@ -233,7 +234,7 @@ impl Consequences {
     }
 
     /// Notes the units that may move once the plan has removed the sticky unit that requires them.
-    pub(super) fn add_released_units(&mut self, cluster: &ClusterState, effects: &[UnitEffect]) {
+    pub(super) fn add_released_units(&mut self, cluster: &ClusterView, effects: &[UnitEffect]) {
         let removed = BTreeSet::from_iter(
             effects.iter().filter(|effect| is_removal(effect)).flat_map(|effect| &effect.copies),
         );
@@ -308,7 +309,7 @@ impl PlanOutcome<'_> {
 }
 
 /// Returns whether `copy` has moved on from the home of `unit`, as it does after a rename.
-fn has_left_home(cluster: &ClusterState, unit: &UnitName, copy: &RecordedCopy<'_>) -> bool {
+fn has_left_home(cluster: &ClusterView, unit: &UnitName, copy: &RecordedCopy<'_>) -> bool {
     let is_own_home =
         |place: &Home| cluster.homes.get(unit).is_some_and(|home| home.machine == place.machine);
     copy.place.earlier.iter().any(|place| is_own_home(place) && place.has_current(&copy.location))
@@ -316,7 +317,7 @@ fn has_left_home(cluster: &ClusterState, unit: &UnitName, copy: &RecordedCopy<'_
 
 /// Words a start of `unit` on `machine` that does not find `missed` in `location`.
 fn describe_missed(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     (unit, location): (&UnitName, &str),
     machine: Option<&MachineId>,
     missed: &RecordedCopy<'_>,
@@ -364,7 +365,7 @@ pub(super) fn may_change_group(effect: &UnitEffect) -> bool {
 
 /// Returns the homes of a unit, or of a template's replicas.
 fn homes_of<'a>(
-    cluster: &'a ClusterState,
+    cluster: &'a ClusterView,
     owner: &'a UnitName,
 ) -> impl Iterator<Item = (&'a UnitName, &'a Home)> {
     cluster.homes.iter().filter(move |(unit, _)| *unit == owner || unit.template().as_ref() == Some(owner))

@@ -10,12 +10,11 @@ use muster_base::util::collect::CollectMap;
 use muster_base::util::text::abridged_list;
 use muster_client::Client;
 use muster_cluster::view::placement_notes::split_networks;
-use muster_cluster::{Directories, Snapshot};
+use muster_cluster::{ClusterView, Directories, Snapshot};
 use muster_model::groups::with_dependents;
 use muster_model::homes::MOVES_DIR;
 use muster_model::records::unit::{DesiredUnitState, UnitRecord};
 use muster_model::withdrawal::PlannedStepKind;
-use muster_schedule::ClusterState;
 use muster_schedule::budget::{PlannedStep, ServiceGate, read_cluster_for_gate};
 
 use self::data::{drops_location, may_change_data, may_change_group};
@@ -116,7 +115,7 @@ impl Consequences {
                     ..Self::default()
                 });
             }
-            cluster => ClusterState { moves, ..cluster? },
+            cluster => ClusterView { moves, ..cluster? },
         };
         // Only the machines' reports may know the home to which a former name returns.
         if effects
@@ -132,7 +131,7 @@ impl Consequences {
         self.notes.iter().map(|(unit, text)| format!("{unit}: {text}"))
     }
 
-    fn new(cluster: &ClusterState, effects: &[UnitEffect], caller: &ChangeOrigin) -> Self {
+    fn new(cluster: &ClusterView, effects: &[UnitEffect], caller: &ChangeOrigin) -> Self {
         let mut found = Self::default();
         found.add_data_notes(cluster, effects, &caller.retired);
         found.add_broken_dependents(cluster, effects, caller);
@@ -144,7 +143,7 @@ impl Consequences {
         found
     }
 
-    fn add_outages(&mut self, cluster: &ClusterState, effects: &[UnitEffect]) {
+    fn add_outages(&mut self, cluster: &ClusterView, effects: &[UnitEffect]) {
         let gate = ServiceGate::default();
         let step = PlannedStep::of_units(
             cluster,
@@ -190,7 +189,7 @@ impl Consequences {
     }
 
     /// Notes the services whose copies all stop because they depend on a unit that restarts.
-    fn add_outages_of_dependents(&mut self, cluster: &ClusterState, effects: &[UnitEffect]) {
+    fn add_outages_of_dependents(&mut self, cluster: &ClusterView, effects: &[UnitEffect]) {
         for effect in effects.iter().filter(|effect| restarts_at_once(effect)) {
             let owner = &effect.change.unit;
             let instances = cluster
@@ -215,7 +214,7 @@ impl Consequences {
     }
 
     /// Asks before a container joins a network whose other containers may run on other machines.
-    fn add_split_networks(&mut self, cluster: &ClusterState, effects: &[UnitEffect]) {
+    fn add_split_networks(&mut self, cluster: &ClusterView, effects: &[UnitEffect]) {
         let joining = Vec::from_iter(effects.iter().filter(|effect| new_networks(effect).next().is_some()));
         if joining.is_empty() || cluster.machines.len() < 2 {
             return;
@@ -236,7 +235,7 @@ impl Consequences {
     }
 
     /// Notes the services that lose all their copies to another heartbeat name.
-    fn add_abandoned_services(&mut self, cluster: &ClusterState, effects: &[UnitEffect]) {
+    fn add_abandoned_services(&mut self, cluster: &ClusterView, effects: &[UnitEffect]) {
         for (effect, service) in
             effects.iter().filter_map(|effect| Some((effect, abandoned_service(effect)?)))
         {
@@ -253,7 +252,7 @@ impl Consequences {
     /// Notes the started units that require one which the plan takes off its machine, directly or through others.
     fn add_broken_dependents(
         &mut self,
-        cluster: &ClusterState,
+        cluster: &ClusterView,
         effects: &[UnitEffect],
         caller: &ChangeOrigin,
     ) {
@@ -298,7 +297,7 @@ impl Consequences {
 async fn read_requested_moves(client: &Client) -> Result<Option<BTreeMap<UnitName, MachineId>>, OpsError> {
     let snapshot =
         Snapshot::load_permitted(client, Directories { required: &[], optional: &[MOVES_DIR] }).await?;
-    Ok(snapshot.has_loaded(MOVES_DIR).then(|| ClusterState::new(&snapshot).moves))
+    Ok(snapshot.has_loaded(MOVES_DIR).then(|| ClusterView::new(snapshot).moves))
 }
 
 /// Returns the copies that a change stops or restarts at once.
@@ -338,8 +337,8 @@ fn is_removal(effect: &UnitEffect) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use muster_cluster::MachineState;
     use muster_model::homes::Home;
-    use muster_schedule::MachineState;
 
     use super::*;
     use crate::{ChangeRequest, parse_unit};
@@ -359,8 +358,8 @@ mod tests {
     }
 
     /// Returns a cluster with these started units, in which `db` has its data on m2.
-    fn cluster(units: &[(&str, &str)]) -> ClusterState {
-        let mut cluster = ClusterState::default();
+    fn cluster(units: &[(&str, &str)]) -> ClusterView {
+        let mut cluster = ClusterView::default();
         for (unit, text) in units {
             let mut record = parse_unit(&name(unit), text.to_string()).unwrap().record;
             record.desired = DesiredUnitState::Launched;
@@ -376,11 +375,11 @@ mod tests {
         ChangeOrigin { retired: units.into(), ..ChangeOrigin::default() }
     }
 
-    fn questions(cluster: &ClusterState, effects: &[UnitEffect]) -> Vec<String> {
+    fn questions(cluster: &ClusterView, effects: &[UnitEffect]) -> Vec<String> {
         Consequences::new(cluster, effects, &retiring([])).questions().collect()
     }
 
-    fn notes(cluster: &ClusterState, effects: &[UnitEffect]) -> Vec<String> {
+    fn notes(cluster: &ClusterView, effects: &[UnitEffect]) -> Vec<String> {
         let found = Consequences::new(cluster, effects, &retiring([]));
         found
             .notes
@@ -489,7 +488,7 @@ mod tests {
     fn a_new_heartbeat_name_is_noted_if_it_leaves_a_service_without_copies() {
         let file = |heartbeat: &str| format!("[Service]\nExecStart=/a\n[X-Muster]\nHeartbeat={heartbeat}\n");
         let mut cluster = cluster(&[("web", &file("yes"))]);
-        let is_noted = |cluster: &ClusterState, heartbeat: &str| {
+        let is_noted = |cluster: &ClusterView, heartbeat: &str| {
             let found = notes(cluster, &[effect("web", Some(&file("yes")), Some(&file(heartbeat)))]);
             found.iter().any(|note| note.contains("the service web will find no copy"))
         };
@@ -541,7 +540,7 @@ mod tests {
         cluster.homes.get_mut(&name("db")).unwrap().data.insert("muster-db_current".into());
         let placement = serde_json::json!({"machine": "m2", "generation": 1, "reason": "", "since": ""});
         cluster.placements.insert(name("db"), serde_json::from_value(placement).unwrap());
-        let judge = |cluster: &ClusterState, file: &str| {
+        let judge = |cluster: &ClusterView, file: &str| {
             let mut change = effect("db", Some(&current), Some(file));
             change.after.as_mut().unwrap().desired = DesiredUnitState::Launched;
             Consequences::new(cluster, &[change], &retiring([]))

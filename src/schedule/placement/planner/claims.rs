@@ -8,11 +8,11 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_cluster::ClusterView;
 use muster_model::options::resources::{Resource, ResourceAmounts};
 use muster_model::records::unit::{AssignmentRecord, DesiredUnitState, PlacementRecord};
 
 use super::constraints::global_unit_copies;
-use crate::cluster::ClusterState;
 
 /// Unclaimed CPU and memory of a machine. An amount is negative if the machine is over-committed.
 #[derive(Clone, Copy, Debug)]
@@ -41,7 +41,7 @@ impl FreeResources {
 /// Returns the machines on which the unit still occupies CPU and memory, namely those that report a state for it. Omits
 /// the machine on which the unit was preempted, because those resources already count as free.
 pub(crate) fn machines_occupied_by<'a>(
-    cluster: &'a ClusterState,
+    cluster: &'a ClusterView,
     unit: &UnitName,
     placement: &'a PlacementRecord,
 ) -> impl Iterator<Item = &'a MachineId> + use<'a> {
@@ -50,7 +50,7 @@ pub(crate) fn machines_occupied_by<'a>(
 }
 
 /// Returns the CPU and memory that a non-global unit claims on each machine.
-pub(crate) fn claims_of_unit(cluster: &ClusterState, unit: &UnitName) -> Vec<(MachineId, ResourceAmounts)> {
+pub(crate) fn claims_of_unit(cluster: &ClusterView, unit: &UnitName) -> Vec<(MachineId, ResourceAmounts)> {
     let record = cluster
         .units
         .get(unit)
@@ -64,14 +64,14 @@ pub(crate) fn claims_of_unit(cluster: &ClusterState, unit: &UnitName) -> Vec<(Ma
 }
 
 /// Returns the units whose file or placement has a claim. Most units have none, so this saves looking up each of them.
-pub(crate) fn claiming_units(cluster: &ClusterState) -> BTreeSet<&UnitName> {
+pub(crate) fn claiming_units(cluster: &ClusterView) -> BTreeSet<&UnitName> {
     let by_file = cluster.units.iter().filter(|(_, record)| !record.options.resources.claim.is_zero());
     let by_placement = cluster.placements.iter().filter(|(_, placement)| !placement.claim.is_zero());
     by_file.map(|(unit, _)| unit).chain(by_placement.map(|(unit, _)| unit)).collect()
 }
 
 /// Returns the sum of the claims on each machine, including those of global units. Omits machines without claims.
-pub fn total_claims_per_machine(cluster: &ClusterState) -> BTreeMap<MachineId, ResourceAmounts> {
+pub fn total_claims_per_machine(cluster: &ClusterView) -> BTreeMap<MachineId, ResourceAmounts> {
     let claiming = claiming_units(cluster);
     let mut claims: Vec<_> = claiming.iter().flat_map(|unit| claims_of_unit(cluster, unit)).collect();
     if claiming.iter().any(|unit| cluster.units.get(*unit).is_some_and(|record| record.options.global)) {
@@ -87,13 +87,13 @@ pub fn total_claims_per_machine(cluster: &ClusterState) -> BTreeMap<MachineId, R
 }
 
 /// Returns whether the unit has been preempted on machine `id`, and must therefore stop there.
-pub(crate) fn is_preempted_on(cluster: &ClusterState, unit: &UnitName, id: &MachineId) -> bool {
+pub(crate) fn is_preempted_on(cluster: &ClusterView, unit: &UnitName, id: &MachineId) -> bool {
     let preemption = cluster.placements.get(unit).and_then(|placement| placement.preempted.as_ref());
     preemption.is_some_and(|preemption| preemption.machine == *id)
 }
 
 /// Returns the machines on which a preempted unit is still assigned or reported.
-pub(crate) fn machines_with_preempted_unit(cluster: &ClusterState) -> BTreeSet<&MachineId> {
+pub(crate) fn machines_with_preempted_unit(cluster: &ClusterView) -> BTreeSet<&MachineId> {
     let machines = cluster.placements.iter().filter_map(|(unit, placement)| {
         let id = &placement.preempted.as_ref()?.machine;
         let assigned = cluster.assignments.get(id).and_then(|units| units.get(unit)?.as_ref());
@@ -105,12 +105,12 @@ pub(crate) fn machines_with_preempted_unit(cluster: &ClusterState) -> BTreeSet<&
 
 /// Delays assignments that would start a unit before the CPU and memory that it claims are free.
 pub(crate) struct StartResourceCheck<'a> {
-    cluster: &'a ClusterState,
+    cluster: &'a ClusterView,
     machines_with_preempted_unit: OnceCell<BTreeSet<&'a MachineId>>,
 }
 
 impl<'a> StartResourceCheck<'a> {
-    pub(crate) fn new(cluster: &'a ClusterState) -> Self {
+    pub(crate) fn new(cluster: &'a ClusterView) -> Self {
         Self { cluster, machines_with_preempted_unit: OnceCell::new() }
     }
 
@@ -149,7 +149,7 @@ impl<'a> StartResourceCheck<'a> {
 }
 
 /// Returns whether machine `id` has been told to load or run the unit file with this hash.
-pub(crate) fn is_assigned(cluster: &ClusterState, id: &MachineId, unit: &UnitName, hash: &str) -> bool {
+pub(crate) fn is_assigned(cluster: &ClusterView, id: &MachineId, unit: &UnitName, hash: &str) -> bool {
     let assigned = cluster.assignments.get(id).and_then(|units| units.get(unit)?.as_ref());
     assigned.is_some_and(|assigned| assigned.hash == hash && assigned.desired > DesiredUnitState::Inactive)
 }

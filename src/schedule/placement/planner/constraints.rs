@@ -3,12 +3,10 @@
 use std::collections::BTreeMap;
 
 use muster_base::ids::{MachineId, SecretName, UnitName};
+use muster_cluster::{ClusterView, MachineState, SecretObstacle};
 use muster_model::lookup;
 use muster_model::options::resources::Resource;
 use muster_model::options::{UnitOptions, UnitPatterns};
-
-use crate::cluster::{ClusterState, MachineState};
-use crate::secret_access::SecretObstacle;
 
 /// A unit's options with their patterns compiled.
 #[derive(Clone, Debug)]
@@ -165,7 +163,7 @@ pub fn global_units_on<'a>(
 }
 
 /// Returns a (machine, unit) pair for each copy of a global unit that should run, given the current placements.
-pub(crate) fn global_unit_copies(cluster: &ClusterState) -> Vec<(&MachineId, &UnitName)> {
+pub(crate) fn global_unit_copies(cluster: &ClusterView) -> Vec<(&MachineId, &UnitName)> {
     let rules: Vec<_> = cluster
         .units_to_schedule()
         .map(|(unit, record)| (unit, UnitConstraints::new(&record.options)))

@@ -2,12 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use muster_cluster::{ClusterView, MachineState, SecretObstacle};
 use muster_model::records::secret::lost_key_message;
 use muster_model::records::unit::{PlacementCause, Preemption};
 
 use super::constraints::UnmetConstraint;
-use crate::cluster::{ClusterState, MachineState};
-use crate::secret_access::SecretObstacle;
 
 /// Maximum number of machines that an explanation lists by name. Further machines are only counted, as in "and 5 more".
 pub(super) const MAX_LISTED_MACHINES: usize = 8;
@@ -140,7 +139,7 @@ pub(crate) fn eviction_message(machine: &MachineState, constraint: &UnmetConstra
     describe_constraint(constraint, &[&machine.hostname], 1, false).1
 }
 
-pub(crate) fn preemption_message(cluster: &ClusterState, Preemption { machine, by }: &Preemption) -> String {
+pub(crate) fn preemption_message(cluster: &ClusterView, Preemption { machine, by }: &Preemption) -> String {
     let hostname = cluster.machines.get(machine).map_or(machine.short(), |state| &state.hostname);
     format!("preempted on {hostname} by {by}")
 }

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_cluster::ClusterView;
 use muster_model::groups::group_members;
 use muster_model::homes::transfer::{TransferPhase, TransferProgress};
 use muster_model::homes::{Home, NewerHome};
@@ -17,19 +18,18 @@ use muster_model::records::update::stable_version;
 use muster_model::unitfile::specifiers::expand_location;
 
 use super::constraints::unmet_machine_constraint;
-use crate::cluster::ClusterState;
 
 /// The machine that each unit is about to be placed on.
 pub type NewPlacements<'a> = BTreeMap<&'a UnitName, &'a MachineId>;
 
 /// Returns the machine that has a sticky unit's newest data.
-pub fn home_of<'a>(cluster: &'a ClusterState, unit: &UnitName) -> Option<&'a MachineId> {
+pub fn home_of<'a>(cluster: &'a ClusterView, unit: &UnitName) -> Option<&'a MachineId> {
     let copied = cluster.transfer_of(unit).filter(|it| it.phase == TransferPhase::Starting);
     copied.map(|it| &it.order.to).or_else(|| settled_home_of(cluster, unit))
 }
 
 /// Returns the home that the machines remember, if the store lacks it, as after a restore or in a new cluster.
-fn remembered_home<'a>(cluster: &'a ClusterState, unit: &UnitName) -> Option<&'a NewerHome> {
+fn remembered_home<'a>(cluster: &'a ClusterView, unit: &UnitName) -> Option<&'a NewerHome> {
     let reported_by =
         |id: &MachineId, moves: u64| cluster.old_data.get(id)?.get(unit).filter(|newer| newer.moves > moves);
     let first = match cluster.homes.get(unit) {
@@ -48,7 +48,7 @@ pub(super) fn count_moves(home: &Home) -> u64 {
 }
 
 /// Returns the home that a unit has after an operator has moved it to machine `id`.
-fn home_after_move(cluster: &ClusterState, unit: &UnitName, id: &MachineId) -> NewerHome {
+fn home_after_move(cluster: &ClusterView, unit: &UnitName, id: &MachineId) -> NewerHome {
     let recorded = cluster.homes.get(unit).map_or(0, count_moves);
     // A restored record may count fewer moves than the machines remember. They may also have heard of this move already.
     let remembered = cluster.old_data.values().filter_map(|report| report.get(unit));
@@ -58,21 +58,21 @@ fn home_after_move(cluster: &ClusterState, unit: &UnitName, id: &MachineId) -> N
 }
 
 /// Returns the home that a sticky unit has after a move with data, once its target may start it and until that is recorded.
-pub(super) fn home_after_transfer(cluster: &ClusterState, unit: &UnitName) -> Option<NewerHome> {
+pub(super) fn home_after_transfer(cluster: &ClusterView, unit: &UnitName) -> Option<NewerHome> {
     let to =
         &cluster.transfer_of(unit).filter(|transfer| transfer.phase == TransferPhase::Starting)?.order.to;
     (cluster.homes.get(unit)?.machine != *to).then(|| home_after_move(cluster, unit, to))
 }
 
 /// Returns [`AssignmentRecord::moves`](muster_model::records::unit::AssignmentRecord::moves) for a sticky unit on machine `id`.
-pub(crate) fn moves_at(cluster: &ClusterState, unit: &UnitName, id: &MachineId) -> u64 {
+pub(crate) fn moves_at(cluster: &ClusterView, unit: &UnitName, id: &MachineId) -> u64 {
     let recorded = cluster.homes.get(unit).map(|home| (home.machine.clone(), home.moves));
     let newest = home_after_transfer(cluster, unit).map(|newer| (newer.machine, newer.moves)).or(recorded);
     newest.filter(|(home, _)| home == id).map_or(0, |(_, moves)| moves)
 }
 
 /// Returns the recorded home of a sticky unit, or else a machine on which it may have written data.
-fn settled_home_of<'a>(cluster: &'a ClusterState, unit: &UnitName) -> Option<&'a MachineId> {
+fn settled_home_of<'a>(cluster: &'a ClusterView, unit: &UnitName) -> Option<&'a MachineId> {
     let recorded = cluster.homes.get(unit).map(|home| &home.machine);
     if let Some(id) = remembered_home(cluster, unit).map(|newer| &newer.machine).or(recorded) {
         return Some(id);
@@ -92,7 +92,7 @@ fn settled_home_of<'a>(cluster: &'a ClusterState, unit: &UnitName) -> Option<&'a
 /// Returns the only machine on which a unit may run, if there is one: its own home, or that of a destroyed unit which it
 /// requires. It has stayed with that unit's data, and may have its own there.
 pub(super) fn required_machine<'a>(
-    cluster: &'a ClusterState,
+    cluster: &'a ClusterView,
     unit: &UnitName,
     options: &UnitOptions,
 ) -> Option<&'a MachineId> {
@@ -102,7 +102,7 @@ pub(super) fn required_machine<'a>(
 }
 
 /// Returns the machine that a unit is certain to get, because its group or its options allow no other.
-pub fn only_machine<'a>(cluster: &'a ClusterState, unit: &'a UnitName) -> Option<&'a MachineId> {
+pub fn only_machine<'a>(cluster: &'a ClusterView, unit: &'a UnitName) -> Option<&'a MachineId> {
     let members = group_members(&cluster.units, unit).into_iter();
     let mut members =
         Vec::from_iter(members.filter_map(|member| Some((member, &cluster.units.get(member)?.options))));
@@ -128,30 +128,30 @@ pub fn only_machine<'a>(cluster: &'a ClusterState, unit: &'a UnitName) -> Option
     })
 }
 
-fn exists(cluster: &ClusterState, unit: &UnitName) -> bool {
+fn exists(cluster: &ClusterView, unit: &UnitName) -> bool {
     cluster.units.contains_key(unit) || cluster.unreadable_units.contains(unit)
 }
 
 /// Returns whether a unit uses the data that is recorded under its name. Otherwise that data is left behind, as it is if a
 /// unit without data has taken the name.
-pub fn is_home_in_use(cluster: &ClusterState, unit: &UnitName) -> bool {
+pub fn is_home_in_use(cluster: &ClusterView, unit: &UnitName) -> bool {
     exists(cluster, unit) && !(cluster.homes.contains_key(unit) && is_free_to_move(cluster, unit))
 }
 
 /// Returns whether a unit exists that is not sticky, and would not be after the revert of its update either.
-fn is_free_to_move(cluster: &ClusterState, unit: &UnitName) -> bool {
+fn is_free_to_move(cluster: &ClusterView, unit: &UnitName) -> bool {
     cluster.units.get(unit).is_some_and(|record| !record.options.is_sticky())
         && !may_revert_to_sticky(cluster, unit)
 }
 
 /// Returns the locations that the present file of a unit names.
-pub fn named_data(cluster: &ClusterState, unit: &UnitName) -> BTreeSet<String> {
+pub fn named_data(cluster: &ClusterView, unit: &UnitName) -> BTreeSet<String> {
     let locations = cluster.units.get(unit).into_iter().flat_map(|record| &record.options.data);
     locations.map(|location| expand_location(unit, location)).collect()
 }
 
 /// Returns the locations on a unit's home that only earlier files of the unit or its group have named.
-pub fn unused_data(cluster: &ClusterState, unit: &UnitName) -> BTreeSet<String> {
+pub fn unused_data(cluster: &ClusterView, unit: &UnitName) -> BTreeSet<String> {
     let Some((record, home)) = cluster.units.get(unit).zip(cluster.homes.get(unit)) else {
         return BTreeSet::new();
     };
@@ -170,7 +170,7 @@ pub fn unused_data(cluster: &ClusterState, unit: &UnitName) -> BTreeSet<String> 
 }
 
 /// Returns a machine's host name, which a home remembers while the machine is not registered.
-pub fn hostname<'a>(cluster: &'a ClusterState, id: &'a MachineId) -> &'a str {
+pub fn hostname<'a>(cluster: &'a ClusterView, id: &'a MachineId) -> &'a str {
     let mut places = cluster.homes.values().flat_map(|home| home.left_behind(false).chain(&home.set_aside));
     let remembered = || places.find(|place| place.machine == *id).map(|place| &place.hostname);
     cluster
@@ -182,25 +182,25 @@ pub fn hostname<'a>(cluster: &'a ClusterState, id: &'a MachineId) -> &'a str {
 }
 
 /// Returns whether a machine is gone, and another one has its name now.
-pub fn is_name_reused(cluster: &ClusterState, id: &MachineId) -> bool {
+pub fn is_name_reused(cluster: &ClusterView, id: &MachineId) -> bool {
     let name = hostname(cluster, id);
     !cluster.machines.contains_key(id) && cluster.machines.values().any(|machine| machine.hostname == name)
 }
 
 /// Like [`hostname`], but tells such a machine from its successor.
-pub fn distinct_name(cluster: &ClusterState, id: &MachineId) -> String {
+pub fn distinct_name(cluster: &ClusterView, id: &MachineId) -> String {
     let name = hostname(cluster, id);
     if is_name_reused(cluster, id) { format!("the former {name}/{}", id.short()) } else { name.into() }
 }
 
 /// Returns the requests to move a unit, without those that wait for the end of a move with data.
-pub(crate) fn requested_moves(cluster: &ClusterState) -> impl Iterator<Item = (&UnitName, &MachineId)> {
+pub(crate) fn requested_moves(cluster: &ClusterView) -> impl Iterator<Item = (&UnitName, &MachineId)> {
     cluster.moves.iter().filter(|(unit, _)| cluster.transfer_of(unit).is_none())
 }
 
 /// Returns whether the target of a move with data becomes the group's home: each unit is healthy there or need not run, or
 /// a user wants the group elsewhere.
-pub(crate) fn has_arrived(cluster: &ClusterState, transfer: &TransferProgress) -> bool {
+pub(crate) fn has_arrived(cluster: &ClusterView, transfer: &TransferProgress) -> bool {
     let (units, target) = (&transfer.order.units, &transfer.order.to);
     let is_there = |unit: &UnitName| {
         let (copy, desired) = (cluster.copy(unit, target), cluster.units.get(unit).map(|it| it.desired));
@@ -217,7 +217,7 @@ pub(crate) fn has_arrived(cluster: &ClusterState, transfer: &TransferProgress) -
 }
 
 /// Returns the homes to write before `placements`; `None` deletes a home.
-pub fn plan_homes(cluster: &ClusterState, placements: &NewPlacements<'_>) -> Vec<(UnitName, Option<Home>)> {
+pub fn plan_homes(cluster: &ClusterView, placements: &NewPlacements<'_>) -> Vec<(UnitName, Option<Home>)> {
     let mut moved = NewPlacements::new();
     for (unit, target) in requested_moves(cluster) {
         let is_moved = |member: &&UnitName| placements.get(member) == Some(&target);
@@ -288,7 +288,7 @@ pub fn plan_homes(cluster: &ClusterState, placements: &NewPlacements<'_>) -> Vec
 }
 
 /// Moves the homes of the groups that have arrived with their data.
-fn record_arrivals<'a>(cluster: &'a ClusterState, changes: &mut BTreeMap<&'a UnitName, Option<Home>>) {
+fn record_arrivals<'a>(cluster: &'a ClusterView, changes: &mut BTreeMap<&'a UnitName, Option<Home>>) {
     for (first, transfer) in cluster.transfers.iter().filter(|(_, it)| has_arrived(cluster, it)) {
         let order = &transfer.order;
         let homes = order.units.keys().filter_map(|unit| cluster.homes.get_key_value(unit));
@@ -309,7 +309,7 @@ fn record_arrivals<'a>(cluster: &'a ClusterState, changes: &mut BTreeMap<&'a Uni
 
 /// Returns the new homes of destroyed units whose data another unit has taken along, as after a rename. A unit of the old
 /// name, such as one from a backup, would otherwise start on the old copy.
-fn homes_that_follow_their_data(cluster: &ClusterState) -> impl Iterator<Item = (&UnitName, Home)> {
+fn homes_that_follow_their_data(cluster: &ClusterView) -> impl Iterator<Item = (&UnitName, Home)> {
     let orders = cluster.transfers.values().filter(|transfer| has_arrived(cluster, transfer));
     orders.map(|transfer| &transfer.order).flat_map(move |order| {
         let movers = move || order.units.keys().filter_map(move |unit| cluster.homes.get(unit));
@@ -332,7 +332,7 @@ fn homes_that_follow_their_data(cluster: &ClusterState) -> impl Iterator<Item = 
 
 /// Returns whether a sticky unit that is no longer wanted has no home yet, although it may have run on machine `id`. An agent
 /// can die before it reports a start, so the order to start counts. The assignment must stay until the home is written.
-pub(crate) fn awaits_home_on(cluster: &ClusterState, unit: &UnitName, id: &MachineId) -> bool {
+pub(crate) fn awaits_home_on(cluster: &ClusterView, unit: &UnitName, id: &MachineId) -> bool {
     let Some(assigned) = cluster.assignment(id, unit).filter(|assigned| assigned.moves.is_some()) else {
         return false;
     };
@@ -369,7 +369,7 @@ pub(crate) fn awaits_home_on(cluster: &ClusterState, unit: &UnitName, id: &Machi
 }
 
 /// Returns the homes of the sticky units that were stopped, unloaded, destroyed or scaled away before they had one.
-fn homes_of_removed_units(cluster: &ClusterState) -> impl Iterator<Item = (&UnitName, Home)> {
+fn homes_of_removed_units(cluster: &ClusterView) -> impl Iterator<Item = (&UnitName, Home)> {
     let copies = cluster.assignments.iter().flat_map(|(id, units)| {
         let sticky = units
             .iter()
@@ -388,7 +388,7 @@ fn homes_of_removed_units(cluster: &ClusterState) -> impl Iterator<Item = (&Unit
 
 /// Adds to the homes what moves with data leave on their targets: the data that `--force` has set aside, and the copy of a
 /// move that has failed after all.
-fn record_data_on_targets<'a>(cluster: &'a ClusterState, changes: &mut BTreeMap<&'a UnitName, Option<Home>>) {
+fn record_data_on_targets<'a>(cluster: &'a ClusterView, changes: &mut BTreeMap<&'a UnitName, Option<Home>>) {
     let place = |id: &MachineId, data| Home { data, ..Home::new(id.clone(), hostname(cluster, id)) };
     for (first, transfer) in
         cluster.transfers.iter().filter(|(unit, _)| cluster.installing_transfers.contains(*unit))
@@ -413,7 +413,7 @@ fn record_data_on_targets<'a>(cluster: &'a ClusterState, changes: &mut BTreeMap<
 }
 
 /// Returns whether the last healthy file of a unit in an update is sticky.
-fn may_revert_to_sticky(cluster: &ClusterState, unit: &UnitName) -> bool {
+fn may_revert_to_sticky(cluster: &ClusterView, unit: &UnitName) -> bool {
     std::iter::once(unit.clone()).chain(unit.template()).any(|owner| {
         cluster.units.get(&owner).and_then(|record| record.latest().update.as_deref()).is_some_and(
             |request| {
@@ -425,7 +425,7 @@ fn may_revert_to_sticky(cluster: &ClusterState, unit: &UnitName) -> bool {
 }
 
 /// Removes from the homes what users have asked to forget, and the homes of units that have given up their data.
-fn forget_data<'a>(cluster: &'a ClusterState, changes: &mut BTreeMap<&'a UnitName, Option<Home>>) {
+fn forget_data<'a>(cluster: &'a ClusterView, changes: &mut BTreeMap<&'a UnitName, Option<Home>>) {
     for (unit, home) in &cluster.homes {
         let is_forgotten = |place: &Home| cluster.data_to_forget.get(unit) == Some(&place.machine);
         let unused = if is_forgotten(home) { unused_data(cluster, unit) } else { BTreeSet::new() };
@@ -454,7 +454,7 @@ fn forget_data<'a>(cluster: &'a ClusterState, changes: &mut BTreeMap<&'a UnitNam
 }
 
 /// Returns the units whose request is fulfilled or impossible, given all `placements` that the planner wants.
-pub fn handled_moves(cluster: &ClusterState, placements: &NewPlacements<'_>) -> Vec<UnitName> {
+pub fn handled_moves(cluster: &ClusterView, placements: &NewPlacements<'_>) -> Vec<UnitName> {
     let is_handled = |(unit, target): &(&UnitName, &MachineId)| {
         group_members(&cluster.units, unit).iter().all(|member| placements.get(member) != Some(target))
     };

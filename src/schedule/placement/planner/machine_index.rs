@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 
 use muster_base::ids::{MachineId, SecretName};
+use muster_cluster::{MachineState, SecretObstacle};
 use muster_model::lookup;
 
 use super::machine_set::MachineSet;
-use crate::cluster::MachineState;
 use crate::placement::planner::constraints::{self, UnmetConstraint};
-use crate::secret_access::SecretObstacle;
 
 #[derive(Default)]
 pub(crate) struct MachineIndex<'a> {

@@ -3,22 +3,20 @@
 use std::collections::BTreeMap;
 
 use muster_base::ids::{MachineId, UnitName};
-use muster_cluster::Snapshot;
+use muster_cluster::ClusterView;
 use muster_model::homes::{Home, NewerHome, OldDataNotice};
 
 use super::homes::{count_moves, home_after_transfer};
-use crate::cluster::ClusterState;
 
 /// Returns what each machine has yet to remember or forget about its old copies. `changes` are those of
 /// [`plan_homes`](super::homes::plan_homes).
 pub(crate) fn old_data_notices(
-    cluster: &ClusterState,
-    snapshot: &Snapshot,
+    cluster: &ClusterView,
     changes: &[(UnitName, Option<Home>)],
 ) -> BTreeMap<MachineId, OldDataNotice> {
     let mut notices: BTreeMap<MachineId, OldDataNotice> = BTreeMap::new();
     let changed: BTreeMap<_, _> = changes.iter().map(|(unit, home)| (unit, home.as_ref())).collect();
-    for (id, report) in snapshot.old_data_reports.all_valid() {
+    for (id, report) in cluster.snapshot.old_data_reports.all_valid() {
         let is_forgotten = |unit: &&UnitName| {
             changed.get(*unit) == Some(&None)
                 || cluster.data_to_forget.get(*unit) == Some(id)

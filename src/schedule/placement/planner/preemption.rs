@@ -9,13 +9,13 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::UnitName;
+use muster_cluster::ClusterView;
 use muster_model::options::resources::{Resource, ResourceAmounts};
 use muster_model::records::unit::DesiredUnitState;
 
 use super::machine_set::MachineSet;
 use super::state::{PlannedUnit, Planner};
 use crate::budget::budget_members;
-use crate::cluster::ClusterState;
 use crate::finished;
 
 /// Maximum number of units that may preempt others in one plan. The limit bounds the planning time, because each search
@@ -234,7 +234,7 @@ fn replica_template(unit: &PlannedUnit<'_>) -> Option<UnitName> {
     unit.record.update.as_ref().and_then(|_| unit.name.template())
 }
 
-fn budget_allowances(cluster: &ClusterState) -> Vec<BudgetAllowance<'_>> {
+fn budget_allowances(cluster: &ClusterView) -> Vec<BudgetAllowance<'_>> {
     let mut allowances = Vec::new();
     for (name, budget) in cluster.budgets.iter().flatten() {
         let covered = budget_members(cluster, name, budget);

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use muster_cluster::MachineState;
 use muster_model::options::resources::{Resource, ResourceAmounts};
 
 use super::machine_set::MachineSet;
-use crate::cluster::MachineState;
 use crate::placement::planner::claims::FreeResources;
 
 pub(super) struct FreeResourceIndex {

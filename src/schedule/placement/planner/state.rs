@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_cluster::ClusterView;
 use muster_model::options::expand_specifiers;
 use muster_model::options::ports::HostPorts;
 use muster_model::options::resources::ResourceAmounts;
@@ -12,13 +13,12 @@ use super::machine_index::MachineIndex;
 use super::machine_set::{CountChange, MachineSet, PerMachineCounts};
 use super::patterns::PatternIndex;
 use super::room_index::FreeResourceIndex;
-use crate::cluster::ClusterState;
 use crate::placement::planner::{claims, homes};
 
 /// Working state of the scheduler while it computes placements. Its methods identify units and machines by their index
 /// in sorted order.
 pub(crate) struct Planner<'a> {
-    pub cluster: &'a ClusterState,
+    pub cluster: &'a ClusterView,
     pub machines: MachineIndex<'a>,
     /// The units to schedule, sorted by name. Other fields and methods refer to a unit by its index in this list.
     pub units: Vec<PlannedUnit<'a>>,
@@ -100,7 +100,7 @@ fn checked_port(unit: &UnitName, record: &UnitRecord) -> Option<u16> {
 }
 
 /// Returns the other port that a replica will take in its step of an update with extra replicas.
-fn next_checked_port(cluster: &ClusterState, unit: &PlannedUnit<'_>) -> Option<u16> {
+fn next_checked_port(cluster: &ClusterView, unit: &PlannedUnit<'_>) -> Option<u16> {
     let template = unit.record.update.as_ref().and_then(|_| unit.name.template())?;
     cluster.updates.get(&template).filter(|update| update.surge > 0)?;
     checked_port(unit.name, cluster.units.get(&template)?.latest())
@@ -120,7 +120,7 @@ pub(super) struct InstanceCounts<'a> {
 
 impl<'a> Planner<'a> {
     /// Creates a planner in which no unit is placed.
-    pub(crate) fn new(cluster: &'a ClusterState) -> Self {
+    pub(crate) fn new(cluster: &'a ClusterView) -> Self {
         let (mut units, mut templates, mut template_numbers) = (Vec::new(), Vec::new(), BTreeMap::new());
         let machines = MachineIndex::new(&cluster.machines);
         let (mut groups, mut group_numbers) = (Vec::<Vec<usize>>::new(), BTreeMap::new());

@@ -2,16 +2,17 @@
 
 use serde_json::{Value, json};
 
+use muster_cluster::{ClusterView, MachineState};
 use muster_model::options::resources::ResourceAmounts;
 
 use super::rules::RULE_EVALUATIONS;
 use crate::placement::records::placement_record;
-use crate::{ClusterState, MachineState, PlacementAction, balance, plan};
+use crate::{PlacementAction, balance, plan};
 
 const MACHINES: usize = 100;
 const UNITS: usize = 500;
 
-fn add_machines(cluster: &mut ClusterState, numbers: std::ops::Range<usize>) {
+fn add_machines(cluster: &mut ClusterView, numbers: std::ops::Range<usize>) {
     for number in numbers {
         let (hostname, metadata) =
             (format!("m{number}"), [("rack".into(), format!("r{}", number % 5))].into());
@@ -23,8 +24,8 @@ fn add_machines(cluster: &mut ClusterState, numbers: std::ops::Range<usize>) {
     }
 }
 
-fn cluster(options: impl Fn(usize) -> Value) -> ClusterState {
-    let mut cluster = ClusterState { may_declare_dead: true, ..ClusterState::default() };
+fn cluster(options: impl Fn(usize) -> Value) -> ClusterView {
+    let mut cluster = ClusterView { may_declare_dead: true, ..ClusterView::default() };
     add_machines(&mut cluster, 0..MACHINES);
     for number in 0..UNITS {
         let record = json!({"hash": "h", "options": options(number), "desired": "launched", "generation": 1});
@@ -36,7 +37,7 @@ fn cluster(options: impl Fn(usize) -> Value) -> ClusterState {
     cluster
 }
 
-fn running_cluster() -> ClusterState {
+fn running_cluster() -> ClusterView {
     let mut cluster = cluster(|_| json!({}));
     for action in plan(&cluster) {
         let (unit, record) = placement_record(action, &cluster, 1, "");
@@ -92,7 +93,7 @@ fn units_with_the_same_obstacles_share_one_explanation() {
 fn replicas_that_cannot_preempt_search_the_machines_once() {
     let resources = json!({"claim": {"cpu_millis": 2000}, "enforced": true, "preempt": true});
     let cluster =
-        ClusterState { budgets: Some(Default::default()), ..cluster(|_| json!({"resources": resources})) };
+        ClusterView { budgets: Some(Default::default()), ..cluster(|_| json!({"resources": resources})) };
     assert_eq!(
         count_waits(&within_evaluations(3 * UNITS + MACHINES, || plan(&cluster))),
         UNITS - 2 * MACHINES

@@ -11,14 +11,14 @@ const WEB: &str = "[Unit]; Requires=db.service";
 const STICKY: &str = "[X-Muster]; Sticky=yes";
 
 /// Starts a unit whose file has `; ` for a line break.
-fn start(cluster: &mut ClusterState, name: &str, text: &str) {
+fn start(cluster: &mut ClusterView, name: &str, text: &str) {
     let options = UnitOptions::parse(&unit(name), &text.replace("; ", "\n")).unwrap();
     cluster.units.insert(unit(name), launched(options));
     cluster.expand_units();
 }
 
 /// Schedules as the engine does, and lets the placed units run. Returns where each unit is, or why it waits.
-fn settle(cluster: &mut ClusterState) -> Vec<String> {
+fn settle(cluster: &mut ClusterView) -> Vec<String> {
     for _ in 0..10 {
         let actions = plan(cluster);
         let placements = new_placements(&actions);
@@ -43,11 +43,11 @@ fn settle(cluster: &mut ClusterState) -> Vec<String> {
     cluster.placements.iter().map(line).collect()
 }
 
-fn state<'a>(cluster: &'a mut ClusterState, name: &str) -> &'a mut MachineState {
+fn state<'a>(cluster: &'a mut ClusterView, name: &str) -> &'a mut MachineState {
     cluster.machines.get_mut(&machine(name)).unwrap()
 }
 
-fn running_on_m1(db: &str) -> ClusterState {
+fn running_on_m1(db: &str) -> ClusterView {
     let mut cluster = cluster(&["m1", "m2", "m3"]);
     start(&mut cluster, "db.service", db);
     start(&mut cluster, "web.service", WEB);
@@ -145,7 +145,10 @@ fn the_old_copy_of_a_sticky_unit_does_not_wait_for_the_new_one() {
         cluster.moves.insert(unit("db.service"), machine("m2"));
         settle(&mut cluster);
         cluster.reported_by.insert(unit("db.service"), [machine("m1")].into());
-        let old = plan_assignments(&cluster).to_write.into_iter().find(|it| it.machine == machine("m1"));
+        let old = plan_assignments(&cluster, &Default::default())
+            .to_write
+            .into_iter()
+            .find(|it| it.machine == machine("m1"));
         assert_eq!(old.unwrap().record.unwrap().desired, old_state, "{db}");
     }
 }
@@ -304,7 +307,10 @@ fn a_handler_is_loaded_wherever_a_unit_names_it() {
         start(&mut cluster, name, "[Unit]; OnFailure=mail@%n.service");
     }
     settle(&mut cluster);
-    let changes = plan_assignments(&cluster).to_write.into_iter().filter(|it| it.unit.is_template());
+    let changes = plan_assignments(&cluster, &Default::default())
+        .to_write
+        .into_iter()
+        .filter(|it| it.unit.is_template());
     let loaded: Vec<_> = changes.map(|it| (it.machine, it.record.unwrap().desired)).collect();
     assert_eq!(loaded, ["m1", "m2"].map(|it| (machine(it), DesiredUnitState::Loaded)));
 }

@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use muster_cluster::MachineState;
 use muster_model::options::{UnitOptions, UnitPatterns};
 use muster_model::records::unit::{
     DesiredUnitState, PartitionPolicy, PlacementRecord, UnitJobType, UnitRecord,
 };
 
 use super::*;
-use crate::cluster::MachineState;
 use crate::placement::incremental::IncrementalPlanner;
 use crate::placement::planner::constraints;
 use crate::placement::records::placement_record;
@@ -86,15 +86,15 @@ fn placed(on: &str, generation: u64) -> PlacementRecord {
 }
 
 /// Builds a cluster without units, in which absent machines count as dead.
-fn cluster(machines: &[&str]) -> ClusterState {
+fn cluster(machines: &[&str]) -> ClusterView {
     let machines = machines
         .iter()
         .map(|name| (machine(name), MachineState { hostname: name.to_string(), ..MachineState::default() }));
-    ClusterState { machines: machines.collect(), may_declare_dead: true, ..ClusterState::default() }
+    ClusterView { machines: machines.collect(), may_declare_dead: true, ..ClusterView::default() }
 }
 
 /// Applies a plan as the engine would.
-fn apply(cluster: &mut ClusterState, actions: &[PlacementAction], index: u64) {
+fn apply(cluster: &mut ClusterView, actions: &[PlacementAction], index: u64) {
     for action in actions {
         match placement_record(action.clone(), cluster, index, "") {
             (unit, Some(record)) => cluster.placements.insert(unit, record),
@@ -320,7 +320,7 @@ fn with_affinity(lines: &[(&str, &str)]) -> UnitOptions {
 }
 
 /// Machines in racks: m1 and m2 in the first, m3 in the second, m4 in none.
-fn racks() -> ClusterState {
+fn racks() -> ClusterView {
     let mut cluster = cluster(&["m1", "m2", "m3", "m4"]);
     for (name, rack) in [("m1", "a"), ("m2", "a"), ("m3", "b")] {
         cluster.machines.get_mut(&machine(name)).unwrap().metadata.insert("rack".into(), rack.into());
@@ -328,7 +328,7 @@ fn racks() -> ClusterState {
     cluster
 }
 
-fn instances(cluster: &mut ClusterState, count: usize, options: &UnitOptions) {
+fn instances(cluster: &mut ClusterView, count: usize, options: &UnitOptions) {
     for number in 1..=count {
         cluster.units.insert(unit(&format!("web@{number}.service")), launched(options.clone()));
     }
@@ -413,7 +413,7 @@ fn finished_unit_is_not_placed_again_until_a_new_request() {
 
 #[test]
 fn a_finished_job_moves_with_its_timer_and_stays_finished() {
-    let events: [fn(&mut ClusterState); 3] = [
+    let events: [fn(&mut ClusterView); 3] = [
         |cluster| drop(cluster.machines.remove(&machine("m1"))),
         |cluster| cluster.machines.get_mut(&machine("m1")).unwrap().drained = true,
         |cluster| cluster.machines.get_mut(&machine("m1")).unwrap().will_reboot = true,
@@ -469,7 +469,7 @@ fn a_unit_avoids_a_machine_that_has_refused_it() {
 #[test]
 fn placements_state_their_cause_and_the_cordons_that_they_wait_for() {
     let cause_after = |change: fn(&mut MachineState)| {
-        let mut cluster = ClusterState { may_declare_dead: true, ..ClusterState::default() };
+        let mut cluster = ClusterView { may_declare_dead: true, ..ClusterView::default() };
         cluster.machines = ["m1", "m2"].map(|name| (name.parse().unwrap(), MachineState::default())).into();
         let record = r#"{"hash":"a","options":{},"desired":"launched","generation":1}"#;
         cluster.units.insert("a.service".parse().unwrap(), serde_json::from_str(record).unwrap());

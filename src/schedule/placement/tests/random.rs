@@ -67,7 +67,7 @@ prop_compose! {
         present in prop::collection::btree_map(0..MACHINES.len(), (any::<bool>(), prop::bool::weighted(0.3), any::<bool>(), 0..7u64), 0..=MACHINES.len()),
         schedule in prop::collection::btree_map(0..UNITS.len(), (0..=MACHINES.len(), 1..5u64), 0..UNITS.len()),
         may_declare_dead in any::<bool>(),
-    ) -> ClusterState {
+    ) -> ClusterView {
         let mut all = cluster(&[]);
         all.may_declare_dead = may_declare_dead;
         all.budgets = Some(BTreeMap::new());
@@ -102,7 +102,7 @@ prop_compose! {
 }
 
 /// Plans and applies until there is nothing left to do.
-pub(super) fn settled(mut cluster: ClusterState) -> ClusterState {
+pub(super) fn settled(mut cluster: ClusterView) -> ClusterView {
     for round in 0..20 {
         let actions = plan(&cluster);
         if actions.is_empty() {
@@ -113,7 +113,7 @@ pub(super) fn settled(mut cluster: ClusterState) -> ClusterState {
     panic!("the plan does not converge: {:?}", plan(&cluster));
 }
 
-fn units_placed_on<'a>(cluster: &'a ClusterState, id: &MachineId) -> Vec<&'a UnitName> {
+fn units_placed_on<'a>(cluster: &'a ClusterView, id: &MachineId) -> Vec<&'a UnitName> {
     let here = cluster.placements.iter().filter(|(_, record)| record.machine.as_ref() == Some(id));
     here.map(|(unit, _)| unit).collect()
 }
@@ -159,7 +159,7 @@ proptest! {
 
     #[test]
     fn no_unit_that_requires_room_is_placed_beyond_the_capacity(cluster in some_cluster()) {
-        let cluster = settled(ClusterState { reported_by: BTreeMap::new(), ..cluster });
+        let cluster = settled(ClusterView { reported_by: BTreeMap::new(), ..cluster });
         let mut after = cluster.clone();
         for (number, memory_bytes) in [3, 1, 2, 1, 2].into_iter().enumerate() {
             let claim = ResourceAmounts { cpu_millis: number as u64 % 2, memory_bytes };
@@ -238,7 +238,7 @@ proptest! {
         cluster in some_cluster(),
         changes in prop::collection::vec((0..UNITS.len(), some_options(), 0..4usize), 1..12),
     ) {
-        let mut cluster = settled(ClusterState { may_declare_dead: true, ..cluster });
+        let mut cluster = settled(ClusterView { may_declare_dead: true, ..cluster });
         let mut incremental = IncrementalPlanner::new(&cluster);
         for (round, (name, options, change_kind)) in changes.into_iter().enumerate() {
             let changed = unit(UNITS[name]);
@@ -268,7 +268,7 @@ proptest! {
 
     #[test]
     fn absent_machines_keep_their_units_until_declared_dead(cluster in some_cluster()) {
-        let cluster = ClusterState { may_declare_dead: false, ..cluster };
+        let cluster = ClusterView { may_declare_dead: false, ..cluster };
         for action in plan(&cluster) {
             let (PlacementAction::Place { unit, .. } | PlacementAction::Wait { unit, .. }) = &action else { continue };
             let had = cluster.placements.get(unit).and_then(|entry| entry.machine.as_ref());

@@ -10,8 +10,8 @@ use crate::budget::updates;
 use crate::{balance, forecast};
 
 /// Builds machines m1, m2, … with the given GiB of allocatable memory. 0 stands for an agent that announces nothing.
-fn machines(sizes: &[u64]) -> ClusterState {
-    let mut all = ClusterState { budgets: Some(BTreeMap::new()), ..cluster(&[]) };
+fn machines(sizes: &[u64]) -> ClusterView {
+    let mut all = ClusterView { budgets: Some(BTreeMap::new()), ..cluster(&[]) };
     for (number, size) in (1..).zip(sizes) {
         let hostname = format!("m{number}");
         let allocatable =
@@ -27,16 +27,16 @@ fn service(name: &str) -> UnitName {
 }
 
 /// Submits or replaces a unit. `lines` follow `[X-Muster]`, separated by blanks.
-fn submit(cluster: &mut ClusterState, name: &str, lines: &str) {
+fn submit(cluster: &mut ClusterView, name: &str, lines: &str) {
     let text = format!("[X-Muster]\n{}", lines.replace(' ', "\n"));
     let options = UnitOptions::parse(&service(name), &text).unwrap();
     cluster.units.insert(service(name), UnitRecord { hash: text, ..launched(options) });
 }
 
 /// Writes placements until the plan is empty, and then the assignments. Machines do not react.
-fn schedule(cluster: &mut ClusterState) {
+fn schedule(cluster: &mut ClusterView) {
     *cluster = random::settled(cluster.clone());
-    for change in plan_assignments(cluster).to_write {
+    for change in plan_assignments(cluster, &Default::default()).to_write {
         let units = cluster.assignments.entry(change.machine).or_default();
         match change.record {
             Some(record) => units.insert(change.unit, Some(record)),
@@ -46,7 +46,7 @@ fn schedule(cluster: &mut ClusterState) {
 }
 
 /// Lets every machine carry out its assignments.
-fn run_agents(cluster: &mut ClusterState) {
+fn run_agents(cluster: &mut ClusterView) {
     cluster.running.clear();
     for (id, units) in &cluster.assignments {
         for (unit, assigned) in units {
@@ -65,23 +65,23 @@ fn run_agents(cluster: &mut ClusterState) {
         cluster.running.iter().map(|(unit, machines)| (unit.clone(), copies(machines))).collect();
 }
 
-fn start(cluster: &mut ClusterState, name: &str, lines: &str) {
+fn start(cluster: &mut ClusterView, name: &str, lines: &str) {
     submit(cluster, name, lines);
     schedule(cluster);
     run_agents(cluster);
 }
 
 /// Returns the unit's machine, or the reason why it has none.
-fn location(cluster: &ClusterState, name: &str) -> String {
+fn location(cluster: &ClusterView, name: &str) -> String {
     let placement = &cluster.placements[&service(name)];
     placement.machine.as_ref().map_or(placement.reason.clone(), ToString::to_string)
 }
 
-fn assigned(cluster: &ClusterState, id: &str, name: &str) -> Option<DesiredUnitState> {
+fn assigned(cluster: &ClusterView, id: &str, name: &str) -> Option<DesiredUnitState> {
     Some(cluster.assignments[&machine(id)].get(&service(name))?.as_ref()?.desired)
 }
 
-fn limit_unavailable(cluster: &mut ClusterState, pattern: &str, count: usize) {
+fn limit_unavailable(cluster: &mut ClusterView, pattern: &str, count: usize) {
     let budget = format!(r#"{{"units":["{pattern}"],"max_unavailable":{count}}}"#);
     cluster.budgets = Some([("b".into(), serde_json::from_str(&budget).unwrap())].into());
 }
@@ -153,7 +153,7 @@ fn a_grown_claim_must_fit_before_the_new_file_runs() {
     start(&mut all, "a", "Memory=3G");
     assert_eq!((location(&all, "a"), all.placements[&service("a")].generation), ("m1".into(), generation));
     submit(&mut all, "a", "Memory=5G");
-    assert_eq!(plan_assignments(&all).to_write, [], "the claim has not been admitted");
+    assert_eq!(plan_assignments(&all, &Default::default()).to_write, [], "the claim has not been admitted");
     let assignments = all.assignments.clone();
     start(&mut all, "b", "Memory=2G");
     assert!(
@@ -237,7 +237,15 @@ fn preemption_stays_within_the_budgets() {
         .for_each(|name| submit(&mut all, name, "Memory=4G Priority=9 Preempt=yes"));
     let (budgets, now) = (all.budgets.clone().unwrap(), RecordTime::new(jiff::Timestamp::UNIX_EPOCH));
     let (runs, ages) = Default::default();
-    let updates = updates::update_budget_slots(&all, &budgets, None, plan(&all), &runs, &ages, now);
+    let updates = updates::update_budget_slots(
+        (&all, &Default::default()),
+        &budgets,
+        None,
+        plan(&all),
+        &runs,
+        &ages,
+        now,
+    );
     assert_eq!(updates.budgets["b"].reserved_slots[0].unit_or_machine, "web1.service");
     schedule(&mut all);
     assert_eq!(["db1", "web2", "db2"].map(|name| location(&all, name)), ["m1", "m2", "m3"]);
@@ -268,7 +276,7 @@ fn an_update_that_raises_the_priority_preempts_no_old_replica() {
 
 #[test]
 fn a_grown_claim_of_a_job_is_checked_after_the_run() {
-    let submit_job = |all: &mut ClusterState, lines: &str| {
+    let submit_job = |all: &mut ClusterView, lines: &str| {
         submit(all, "a", lines);
         all.units.get_mut(&service("a")).unwrap().options.job.schedule = vec!["hourly".into()];
     };
@@ -281,7 +289,7 @@ fn a_grown_claim_of_a_job_is_checked_after_the_run() {
     submit_job(&mut all, "Memory=5G");
     assert_eq!(plan(&all), []);
     all.placements.get_mut(&service("a")).unwrap().job = None;
-    assert_eq!(plan_assignments(&all).to_write, [], "the claim has not been admitted");
+    assert_eq!(plan_assignments(&all, &Default::default()).to_write, [], "the claim has not been admitted");
     schedule(&mut all);
     assert!(location(&all, "a").ends_with("(its larger claim does not fit on m1)"));
 }

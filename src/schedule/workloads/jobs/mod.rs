@@ -10,6 +10,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_cluster::ClusterView;
 use muster_model::RecordTime;
 use muster_model::options::failure::FailureHistory;
 use muster_model::records::job::{
@@ -21,8 +22,8 @@ use muster_model::records::unit::{
     UnitRecord, UnitState,
 };
 
-use crate::cluster::ClusterState;
 use crate::placement::planner::constraints;
+use crate::round::Round;
 
 /// Longest time between two checks of the jobs. It bounds how late a run is after the wall clock has jumped.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(30);
@@ -58,7 +59,12 @@ pub(crate) struct JobPlan {
 }
 
 /// Plans the next step of each job. Skips the units in `replanned`, whose placements change in this round.
-pub(crate) fn plan_jobs(cluster: &ClusterState, replanned: &BTreeSet<UnitName>, now: Timestamp) -> JobPlan {
+pub(crate) fn plan_jobs(
+    cluster: &ClusterView,
+    round: &Round,
+    replanned: &BTreeSet<UnitName>,
+    now: Timestamp,
+) -> JobPlan {
     let mut plan = JobPlan::default();
     for (unit, placement) in &cluster.placements {
         let Some(record) = cluster.units.get(unit) else { continue };
@@ -73,7 +79,7 @@ pub(crate) fn plan_jobs(cluster: &ClusterState, replanned: &BTreeSet<UnitName>, 
             plan.steps.push((unit.clone(), JobStep::Clear));
             continue;
         }
-        let job = JobPlanner { cluster, unit, record, placement, now }.next_state();
+        let job = JobPlanner { cluster, round, unit, record, placement, now }.next_state();
         plan.recheck_after = plan.recheck_after.into_iter().chain(time_to_next_check(&job, now)).min();
         if placement.job.as_ref() != Some(&job) {
             let starts = job.current.is_some() && current_run(placement).is_none();
@@ -143,7 +149,8 @@ fn time_to_next_check(job: &JobState, now: Timestamp) -> Option<Duration> {
 
 /// One job, with everything that its next step depends on.
 struct JobPlanner<'a> {
-    cluster: &'a ClusterState,
+    cluster: &'a ClusterView,
+    round: &'a Round,
     unit: &'a UnitName,
     record: &'a UnitRecord,
     placement: &'a PlacementRecord,
@@ -201,7 +208,7 @@ impl JobPlanner<'_> {
             && is_idle(state)
             && is_alone
             && stays
-            && !self.cluster.blocked_starts.contains_key(self.unit))
+            && !self.round.blocked_starts.contains_key(self.unit))
         .then_some((id, &machine.hostname))
     }
 
@@ -265,11 +272,8 @@ impl JobPlanner<'_> {
         }
         if self.placement.generation != run.generation {
             let is_absent = !self.cluster.machines.contains_key(&run.start.machine);
-            let reason = self
-                .cluster
-                .blocked_starts
-                .get(self.unit)
-                .map_or(&self.placement.reason, |(_, reason)| reason);
+            let reason =
+                self.round.blocked_starts.get(self.unit).map_or(&self.placement.reason, |(_, reason)| reason);
             let problem = if is_absent { "its machine was lost" } else { reason };
             return Some(ended(RunOutcome::Interrupted, problem));
         }

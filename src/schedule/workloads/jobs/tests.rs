@@ -44,11 +44,11 @@ impl Simulation {
         simulation
     }
 
-    fn cluster(&self) -> ClusterState {
+    fn cluster(&self) -> ClusterView {
         let snapshot = Snapshot::from_values(&self.store);
         assert_eq!(snapshot.invalid, BTreeMap::new());
-        let cluster = ClusterState::new(&snapshot);
-        ClusterState { may_declare_dead: true, ..cluster }
+        let cluster = ClusterView::new(snapshot);
+        ClusterView { may_declare_dead: true, ..cluster }
     }
 
     fn write(&mut self, key: String, value: Option<impl serde::Serialize>) {
@@ -64,12 +64,12 @@ impl Simulation {
         for _ in 0..10 {
             let (cluster, before) = (self.cluster(), self.index);
             let mut actions = plan(&cluster);
-            add_job_steps(&cluster, &mut actions, self.now);
+            add_job_steps(&cluster, &Default::default(), &mut actions, self.now);
             for action in actions {
                 let (unit, record) = placement_record(action, &cluster, before, "");
                 self.write(model::placement_key(&unit), record);
             }
-            for change in plan_assignments(&self.cluster()).to_write {
+            for change in plan_assignments(&self.cluster(), &Default::default()).to_write {
                 self.write(model::unit_assignment_key(&change.machine, &change.unit), change.record);
             }
             if self.index == before {
@@ -136,7 +136,10 @@ fn job_runs_at_its_time_and_records_the_result() {
     let idle = sim.index;
     sim.advance_to("12:59:59");
     assert_eq!((sim.index, sim.is_launched("m1")), (idle, false), "an idle job causes no writes");
-    assert_eq!(add_job_steps(&sim.cluster(), &mut Vec::new(), sim.now), Some(Duration::from_secs(1)));
+    assert_eq!(
+        add_job_steps(&sim.cluster(), &Default::default(), &mut Vec::new(), sim.now),
+        Some(Duration::from_secs(1))
+    );
     sim.advance_to("13:00:00");
     assert!(sim.is_launched("m1"));
     sim.advance_to("13:05:00");

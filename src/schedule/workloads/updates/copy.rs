@@ -1,12 +1,11 @@
 //! The stored records of each copy that an update or restart covers.
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_cluster::ClusterView;
 use muster_model::records::conditions::ConditionState;
 use muster_model::records::unit::{DesiredUnitState, PlacedVersion, PlacementRecord, UnitRecord};
 use muster_model::records::update::{GlobalCopy, ReplicaCounts, is_updated_replica};
 use muster_model::replicas;
-
-use crate::cluster::ClusterState;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct CopyId {
@@ -28,7 +27,7 @@ pub(super) struct StoredCopy<'a> {
 
 impl<'a> StoredCopy<'a> {
     /// Returns the copies of `unit`, which has an update. A global unit has none on an absent machine.
-    pub(crate) fn all(cluster: &'a ClusterState, unit: &UnitName) -> Vec<Self> {
+    pub(crate) fn all(cluster: &'a ClusterView, unit: &UnitName) -> Vec<Self> {
         let record = &cluster.units[unit];
         if record.options.global {
             return cluster.machines.keys().filter_map(|id| Self::global(cluster, unit, id)).collect();
@@ -41,7 +40,7 @@ impl<'a> StoredCopy<'a> {
         copies.filter(|copy| is_updated_replica(&copy.id.unit, copy.record)).collect()
     }
 
-    pub(crate) fn placed(cluster: &'a ClusterState, unit: &UnitName) -> Option<Self> {
+    pub(crate) fn placed(cluster: &'a ClusterView, unit: &UnitName) -> Option<Self> {
         let record = cluster.units.get(unit).filter(|_| !cluster.unreadable_units.contains(unit))?;
         let (request, placement) = (record.update.as_deref()?, cluster.placements.get(unit));
         // A new replica starts after the latest restart was requested.
@@ -57,7 +56,7 @@ impl<'a> StoredCopy<'a> {
         })
     }
 
-    pub(crate) fn global(cluster: &'a ClusterState, unit: &UnitName, id: &MachineId) -> Option<Self> {
+    pub(crate) fn global(cluster: &'a ClusterView, unit: &UnitName, id: &MachineId) -> Option<Self> {
         let (id, assignments) = cluster.assignments.get_key_value(id)?;
         let assigned =
             assignments.get(unit)?.as_ref().filter(|it| it.desired > DesiredUnitState::Inactive)?;

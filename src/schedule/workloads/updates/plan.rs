@@ -4,8 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use muster_base::ids::UnitName;
-use muster_cluster::Snapshot;
-
+use muster_cluster::{ClusterView, CopyKey};
 use muster_model::records::unit::{AssignmentRecord, DesiredUnitState, UnitRecord, UpdateRequest};
 use muster_model::records::update::{self, ReplicaCounts, RestartProgress, UpdatePhase, UpdateProgress};
 use muster_model::replicas;
@@ -16,9 +15,9 @@ use super::restart::plan_restart;
 use super::rollout::UnitUpdate;
 use super::step::{UpdateStep, apply_global_step};
 use crate::budget::{budget_slot_for_copy, budget_slots_for_stop, check_slots_in};
-use crate::cluster::{ClusterState, CopyKey};
 use crate::placement::PlacementAction;
 use crate::placement::planner::constraints::unmet_machine_constraint;
+use crate::round::Round;
 
 #[derive(Debug, Default)]
 pub(crate) struct UpdatePlan {
@@ -52,7 +51,7 @@ impl UpdatePlan {
         actions.extend(steps.map(|(unit, step)| PlacementAction::Update { unit, step }));
     }
 
-    fn record_steps(&mut self, cluster: &ClusterState, steps: ReplicaSteps) {
+    fn record_steps(&mut self, cluster: &ClusterView, steps: ReplicaSteps) {
         for (CopyId { unit, global_on }, step) in steps {
             match global_on {
                 None => self.steps.push((unit, step)),
@@ -70,7 +69,7 @@ impl UpdatePlan {
 }
 
 /// Returns the units and templates whose latest update or restart still needs the scheduler.
-pub(crate) fn unfinished_updates(cluster: &ClusterState) -> Vec<&UnitName> {
+pub(crate) fn unfinished_updates(cluster: &ClusterView) -> Vec<&UnitName> {
     let is_unfinished = |unit: &UnitName, record: &UnitRecord| {
         let Some(request) = &record.latest().update else { return false };
         if update::is_updated_replica(unit, record) || cluster.unreadable_units.contains(unit) {
@@ -94,10 +93,10 @@ pub(crate) fn unfinished_updates(cluster: &ClusterState) -> Vec<&UnitName> {
     cluster.units.iter().filter(|(unit, record)| is_unfinished(unit, record)).map(|(unit, _)| unit).collect()
 }
 
-/// Plans the next steps of all updates. `cluster` must be derived from `snapshot`.
+/// Plans the next steps of all updates.
 pub(crate) fn plan_updates(
-    cluster: &ClusterState,
-    snapshot: &Snapshot,
+    cluster: &ClusterView,
+    round: &Round,
     timers: &mut BTreeMap<(UnitName, u64), ReplicaTimers>,
     now: Duration,
 ) -> UpdatePlan {
@@ -118,14 +117,14 @@ pub(crate) fn plan_updates(
         };
         let mut reports = Vec::new();
         for copy in StoredCopy::all(cluster, unit) {
-            let state =
-                copy.machine.and_then(|id| snapshot.states.valid(&(copy.id.unit.clone(), id.clone())));
+            let state = copy.machine.and_then(|id| cluster.state(&copy.id.unit, id));
             reports.push((copy, state));
         }
         // Each request, such as a start after a stop, restarts the timers.
         let key = (unit.clone(), record.generation);
         let mut own_timers = earlier_timers.remove(&key).unwrap_or_default();
-        let replicas = own_timers.evaluate_replicas(cluster, &request.policy, progress, &reports, now);
+        let mut replicas = own_timers.evaluate_replicas(cluster, &request.policy, progress, &reports, now);
+        replicas.iter_mut().for_each(|it| it.update_blocker = round.blocked_starts.get(&it.id.unit).cloned());
         timers.insert(key, own_timers);
         let (mut next, steps) = plan_unit(cluster, unit, request, progress, &replicas);
         if let Some(reason) = describe_refusal(cluster, &replicas, &steps) {
@@ -156,7 +155,7 @@ pub(crate) fn plan_updates(
 }
 
 /// Describes the copy or the budget for which `steps` must wait.
-fn describe_refusal(cluster: &ClusterState, replicas: &[Replica], steps: &ReplicaSteps) -> Option<String> {
+fn describe_refusal(cluster: &ClusterView, replicas: &[Replica], steps: &ReplicaSteps) -> Option<String> {
     if let Some(reason) = replicas.iter().find_map(|replica| replica.awaited_stand_in.clone()) {
         return Some(reason);
     }
@@ -177,7 +176,7 @@ fn failures(progress: &UpdateProgress) -> [&str; 2] {
 
 /// Plans the next steps of a unit's update, or of its restart while the update has ended or waits for a user.
 fn plan_unit(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     unit: &UnitName,
     request: &UpdateRequest,
     progress: &UpdateProgress,
@@ -230,7 +229,7 @@ fn plan_unit(
     (next, steps)
 }
 
-fn has_leaving_replica(cluster: &ClusterState, template: &UnitName) -> bool {
+fn has_leaving_replica(cluster: &ClusterView, template: &UnitName) -> bool {
     let instances =
         cluster.copies.range(template..).take_while(|(unit, _)| unit.prefix() == template.prefix());
     let mut removed = instances
@@ -240,7 +239,7 @@ fn has_leaving_replica(cluster: &ClusterState, template: &UnitName) -> bool {
 
 /// See [`UnitUpdate::missing_for_surge`]. A sidecar without `Replicas=` follows the extra replicas.
 fn missing_for_surge(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     record: &UnitRecord,
     request: &UpdateRequest,
     counts: ReplicaCounts,
@@ -256,7 +255,7 @@ fn missing_for_surge(
 
 /// Returns the initial progress record of a newly requested update. `before` is the previous update's record.
 fn initial_update_progress(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     unit: &UnitName,
     request: &UpdateRequest,
     before: Option<&UpdateProgress>,

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use muster_base::ids::{MachineId, UnitName};
-use muster_cluster::{CopyStatus, DownCause, Health, PortState, StartStage};
+use muster_cluster::{ClusterView, CopyStatus, DownCause, Health, PortState, StartStage};
 use muster_model::options::UnitOptions;
 use muster_model::options::update_policy::UpdatePolicy;
 use muster_model::records::conditions::WaitKind;
@@ -13,7 +13,6 @@ use muster_model::records::update::{UpdatePhase, UpdateProgress};
 
 use super::copy::{CopyId, StoredCopy};
 use super::step::UpdateStep;
-use crate::cluster::ClusterState;
 use crate::first_seen::FirstSeenTracker;
 use crate::placement::planner::constraints::{unmet_machine_constraint, unschedulable_reason};
 
@@ -145,7 +144,7 @@ impl ReplicaTimers {
     /// Returns the state of the replicas in `reports`, in the same order. `now` is monotonic.
     pub(super) fn evaluate_replicas(
         &mut self,
-        cluster: &ClusterState,
+        cluster: &ClusterView,
         policy: &UpdatePolicy,
         progress: &UpdateProgress,
         reports: &[(StoredCopy<'_>, Option<&UnitState>)],
@@ -221,7 +220,7 @@ pub(super) fn min_available(count: usize, stranded: &[&Replica], max_unavailable
 }
 
 impl Replica {
-    fn new(cluster: &ClusterState, copy: &StoredCopy<'_>, state: Option<&UnitState>) -> Self {
+    fn new(cluster: &ClusterView, copy: &StoredCopy<'_>, state: Option<&UnitState>) -> Self {
         let (CopyId { unit, global_on }, record) = (&copy.id, copy.record);
         let status = copy.machine.map_or(CopyStatus::UNKNOWN, |id| cluster.copy(unit, id));
         let wait = copy.conditions.and_then(|it| it.waits_for.as_ref());
@@ -262,7 +261,7 @@ impl Replica {
             is_confirmed: state.is_some() && !status.lag.placement,
             is_stopped_by_condition,
             wait: wait.map(|it| (it.kind, it.reason.clone())),
-            update_blocker: cluster.blocked_starts.get(unit).cloned(),
+            update_blocker: None,
             health,
             is_warming_up: status.health == Health::Starting(StartStage::WarmingUp),
             failing_check: state
@@ -332,14 +331,14 @@ impl Replica {
     }
 }
 
-fn awaited_stand_in(cluster: &ClusterState, unit: &UnitName, id: &MachineId) -> Option<String> {
+fn awaited_stand_in(cluster: &ClusterView, unit: &UnitName, id: &MachineId) -> Option<String> {
     let (_, request) = cluster.stop_requests.get(&(unit.clone(), id.clone()))?;
     let mut waiting =
         request.copies.keys().filter(|copy| !cluster.permitted.contains(&((*copy).clone(), id.clone())));
     Some(waiting.find_map(|copy| cluster.last_copy_waits.get(copy))?.reason())
 }
 
-fn gains_machine(cluster: &ClusterState, unit: &UnitName, present: &UnitOptions) -> bool {
+fn gains_machine(cluster: &ClusterView, unit: &UnitName, present: &UnitOptions) -> bool {
     let template = unit.template().and_then(|template| cluster.units.get(&template));
     template.is_some_and(|template| {
         cluster.machines.iter().any(|(id, machine)| {
@@ -351,7 +350,7 @@ fn gains_machine(cluster: &ClusterState, unit: &UnitName, present: &UnitOptions)
 
 /// Returns the health of a copy that passes its checks. A closed port counts only if the newest file is to blame for it.
 fn health_of_port(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     progress: &UpdateProgress,
     (copy, state): (&StoredCopy<'_>, &UnitState),
     reports: &[(StoredCopy<'_>, Option<&UnitState>)],

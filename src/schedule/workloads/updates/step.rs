@@ -3,11 +3,10 @@
 use std::fmt;
 
 use muster_base::ids::{MachineId, UnitName};
+use muster_cluster::ClusterView;
 use muster_model::records::unit::{AssignmentRecord, PlacedVersion, PlacementRecord, StartCause};
 
 use super::copy::StoredCopy;
-
-use crate::cluster::ClusterState;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UpdateStep {
@@ -47,7 +46,7 @@ impl fmt::Display for UpdateStep {
 /// Returns the replica's placement record after `step`. If the step restarts the replica, the record gets the new
 /// `generation` and the timestamp `since`.
 pub(crate) fn apply_step(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     unit: &UnitName,
     step: UpdateStep,
     generation: u64,
@@ -64,7 +63,7 @@ pub(crate) fn apply_step(
 
 /// Returns a global unit's assignment on machine `id` after `step`. The next round derives the rest from its version.
 pub(super) fn apply_global_step(
-    cluster: &ClusterState,
+    cluster: &ClusterView,
     unit: &UnitName,
     id: &MachineId,
     step: UpdateStep,
@@ -74,6 +73,6 @@ pub(super) fn apply_global_step(
 }
 
 /// Returns the version to record in a new placement of `unit`.
-pub(crate) fn current_version(cluster: &ClusterState, unit: &UnitName) -> Option<PlacedVersion> {
+pub(crate) fn current_version(cluster: &ClusterView, unit: &UnitName) -> Option<PlacedVersion> {
     StoredCopy::placed(cluster, unit).map(|copy| copy.version)
 }

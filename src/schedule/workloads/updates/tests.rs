@@ -20,7 +20,6 @@ use muster_model::{self as model, RecordTime};
 use super::{ReplicaTimers, plan_updates, unfinished_updates};
 use crate::assignments::plan_assignments;
 use crate::budget::updates::update_budget_slots;
-use crate::cluster::ClusterState;
 
 use crate::placement::records::placement_record;
 use crate::workloads::runs::RunsSnapshot;
@@ -179,8 +178,8 @@ impl Simulation {
         Snapshot::from_files(files.iter().chain(&self.schedule))
     }
 
-    fn cluster(&self) -> ClusterState {
-        ClusterState { may_declare_dead: true, ..ClusterState::new(&self.snapshot()) }
+    fn cluster(&self) -> ClusterView {
+        ClusterView { may_declare_dead: true, ..ClusterView::new(self.snapshot()) }
     }
 
     fn write(&mut self, key: String, value: Option<impl serde::Serialize>) {
@@ -191,18 +190,26 @@ impl Simulation {
     }
 
     fn run_scheduler(&mut self) {
-        let (mut cluster, snapshot) = (self.cluster(), self.snapshot());
+        let mut cluster = self.cluster();
         cluster.budgets = Some(self.budgets.clone().into_iter().collect());
 
-        let updates = plan_updates(&cluster, &snapshot, &mut self.timers, Duration::from_secs(self.round));
+        let updates =
+            plan_updates(&cluster, &Default::default(), &mut self.timers, Duration::from_secs(self.round));
         let mut actions = plan(&cluster);
         updates.add_steps_to(&mut actions);
         for (template, progress) in updates.progress {
             self.write(progress_key(&template), progress);
         }
         let (runs, now) = (RunsSnapshot::default(), RecordTime::new(jiff::Timestamp::MIN));
-        let allowed =
-            update_budget_slots(&cluster, &self.budgets, None, actions, &runs, &BTreeMap::new(), now);
+        let allowed = update_budget_slots(
+            (&cluster, &Default::default()),
+            &self.budgets,
+            None,
+            actions,
+            &runs,
+            &BTreeMap::new(),
+            now,
+        );
         self.budgets.extend(allowed.budgets);
         for action in allowed.actions.into_iter().map(|(action, _)| action).collect::<Vec<PlacementAction>>()
         {
@@ -213,7 +220,7 @@ impl Simulation {
 
     fn run_agents(&mut self) {
         let before = std::mem::take(&mut self.copies);
-        for change in plan_assignments(&self.cluster()).to_write {
+        for change in plan_assignments(&self.cluster(), &Default::default()).to_write {
             let (key, Some(assigned)) = ((change.machine, change.unit), change.record) else { continue };
             let kept = before.get(&key).filter(|copy| copy.hash == assigned.hash).cloned();
             if let Some(old) = before.get(&key).filter(|_| kept.is_none()) {

@@ -87,7 +87,7 @@ impl<'a> Upgrade<'a> {
         let package = request.package.map(|path| Software::select(Some(path))).transpose()?;
         let view = ClusterView::load_all(&request.client).await?;
         let present =
-            view.machines.iter().map(|(id, info)| (id, Some(&info.hostname), Some(info.version.clone())));
+            view.machine_infos().map(|(id, info)| (id, Some(&info.hostname), Some(info.version.clone())));
         let absent = view.absent_machines.iter().map(|(id, hostname)| (id, hostname.as_ref(), None));
         let mut machines =
             Vec::from_iter(present.chain(absent).map(|(id, hostname, installed_version)| MachineUpgrade {
@@ -209,7 +209,7 @@ impl<'a> Upgrade<'a> {
             return Err(reason + &members.unwrap_or_default());
         }
         let view = ClusterView::load(&self.request.client).await.map_err(|error| error.to_string())?;
-        match view.machines.get(id) {
+        match view.machine_info(id) {
             Some(info) if info.version == TARGET_VERSION && !info.registering && !info.agent_stopped => {
                 self.require_healthy_members().await
             }

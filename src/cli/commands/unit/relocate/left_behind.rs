@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use muster_client::Client;
+use muster_cluster::ClusterView;
 use muster_loader::unit_name;
 use muster_ops::left_behind::{self, LeftData, ListedData, MachinePresence};
 use muster_ops::preview::load_cluster;
-use muster_schedule::ClusterState;
 use muster_schedule::placement::planner::homes::distinct_name;
 
 use super::super::wait::{DEFAULT_TIMEOUT, no_scheduler_hint};
@@ -69,7 +69,7 @@ pub(in super::super) async fn list(client: &Client, format: Format) -> Result<()
 
 pub(in super::super) async fn forget(client: &Client, args: &ForgetArgs) -> Result<(), Failure> {
     let unit = unit_name(&args.unit)?;
-    let select = |cluster: &ClusterState| {
+    let select = |cluster: &ClusterView| {
         let mut all = left_behind::list(cluster);
         all.retain(|left| left.unit == unit || left.unit.template().as_ref() == Some(&unit));
         all

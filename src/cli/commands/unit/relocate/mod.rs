@@ -19,7 +19,6 @@ use muster_model::options::UnitOptions;
 use muster_ops::placement::UnitMove;
 use muster_ops::placement::transfer::{GroupTransfer, dismiss_failed_move, open_order};
 use muster_ops::preview::{PlanPreview, actions_caused_by_change, load_cluster};
-use muster_schedule::ClusterState;
 use muster_schedule::placement::planner::homes::hostname;
 use muster_status::progress::UnitOperationStatus;
 use muster_status::unit_move::move_status;
@@ -96,7 +95,7 @@ pub(super) async fn move_unit(
     for warning in change.warnings.iter().chain(change.questions.iter().filter(|_| args.caution.dry_run)) {
         errln!("muster: warning: {warning}");
     }
-    let plan = |cluster: &ClusterState| {
+    let plan = |cluster: &ClusterView| {
         let mut plan =
             PlanPreview::new(cluster, &actions_caused_by_change(cluster, |it| change.simulate(it)));
         plan.lines.extend(change.calls_off.then(|| format!("{unit}: its move with data ends")));
@@ -217,7 +216,7 @@ async fn move_with_data(
 }
 
 /// Fails if the group of `unit` has come to its home without its data.
-fn require_data_at_home(cluster: &ClusterState, unit: &UnitName) -> Result<(), Failure> {
+fn require_data_at_home(cluster: &ClusterView, unit: &UnitName) -> Result<(), Failure> {
     let mut homes =
         group_members(&cluster.units, unit).into_iter().filter_map(|member| cluster.homes.get(member));
     match homes.find_map(|home| Some((&home.hostname, &home.home_of_uncopied_data()?.hostname))) {

@@ -20,7 +20,6 @@ use muster_ops::placement::transfer::{
     ClaimedSpace, GroupTransfer, MEASUREMENT_TIMEOUT, format_size, open_order,
 };
 use muster_ops::preview::PlanPreview;
-use muster_schedule::ClusterState;
 use muster_status::problems::{ProblemKind, unit_problems};
 
 use super::super::DryRunArgs;
@@ -50,14 +49,14 @@ pub(crate) struct Transfers {
 async fn agents(client: &Client, settings: &ClientSettings) -> Result<AgentClient, Failure> {
     let (view, local_id) =
         (ClusterView::load_units(client).await?, this_machine::machine_id_or_local(None).ok());
-    Ok(AgentClient::with_read_timeout(settings, &view.machines, local_id, MEASUREMENT_TIMEOUT)?)
+    Ok(AgentClient::with_read_timeout(settings, view.machine_infos(), local_id, MEASUREMENT_TIMEOUT)?)
 }
 
 impl Transfers {
     pub(super) async fn join(
         &mut self,
         client: &Client,
-        cluster: &ClusterState,
+        cluster: &ClusterView,
         (unit, order): (UnitName, TransferOrder),
     ) -> Result<(), Failure> {
         let uncopied = UncopiedPath::of_order(client, cluster, &order).await?;
@@ -67,7 +66,7 @@ impl Transfers {
     pub(super) async fn of_group(
         client: &Client,
         settings: &ClientSettings,
-        cluster: &ClusterState,
+        cluster: &ClusterView,
         mut transfer: GroupTransfer,
     ) -> Result<Self, Failure> {
         transfer.measure(client, cluster, &agents(client, settings).await?, &mut ClaimedSpace::new()).await?;
@@ -78,7 +77,7 @@ impl Transfers {
     pub(crate) async fn of_drain(
         client: &Client,
         settings: &ClientSettings,
-        cluster: &ClusterState,
+        cluster: &ClusterView,
         id: &MachineId,
     ) -> Result<Self, Failure> {
         let (agents, mut claimed, mut all) =
@@ -120,7 +119,7 @@ impl Transfers {
     /// Prints the details, and asks before a unit starts without its data. A dry run has them in its plan.
     pub(crate) fn confirm(
         &self,
-        cluster: &ClusterState,
+        cluster: &ClusterView,
         caution: &DryRunArgs,
         data: DataArgs,
         consent: Consent,

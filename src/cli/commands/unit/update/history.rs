@@ -67,7 +67,7 @@ pub(super) async fn print_history(
     let (view, revisions) = (ClusterView::load(client).await?, ops::revisions(&record));
     let is_own = |it: &UnitName| it == unit || it.template().as_ref() == Some(unit);
     let states =
-        || view.states.iter().filter(|(unit, _)| is_own(unit)).flat_map(|(_, states)| states.values());
+        || view.snapshot.states.all_valid().filter(|((unit, _), _)| is_own(unit)).map(|(_, state)| state);
     let row = |revision: &UnitRevision| {
         let UnitRevision { revision: number, hash, .. } = revision;
         let is_latest = !revisions.iter().any(|it| it.hash == *hash && it.revision > *number);

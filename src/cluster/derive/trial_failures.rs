@@ -1,7 +1,8 @@
 //! Tells from its machine's report whether the new copy of a [`MoveTrial`] has failed.
 
-use muster_cluster::{DownCause, Health};
 use muster_model::records::unit::{FailedMoves, MoveTrial, PlacementRecord, UnitState};
+
+use crate::{DownCause, Health};
 
 /// Returns the machines on which the move has failed, while the unit tries one. `state` is the report of that machine.
 pub(crate) fn failures(

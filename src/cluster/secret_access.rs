@@ -6,7 +6,7 @@ use std::sync::Arc;
 use muster_base::ids::{MachineId, SecretName};
 use muster_model::records::secret::SecretRecord;
 
-pub(crate) type SecretRecords = Arc<BTreeMap<SecretName, SecretRecord>>;
+pub type SecretRecords = Arc<BTreeMap<SecretName, SecretRecord>>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SecretAccess {
