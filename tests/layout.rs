@@ -18,6 +18,7 @@ use std::process::Command;
 const PURE_MODULES: &[&str] = &[
     "cluster/copy",
     "cluster/derive/",
+    "cluster/health_timer",
     "cluster/machine_state",
     "cluster/record_key",
     "cluster/restore/classes",

@@ -6,7 +6,7 @@
 //! - `units` adds what is implied but not stored: replicas, their versions, and the links between timers and services.
 //! - A [`ClusterView`] is derived from a snapshot (`derive`), once (`load`) or after each change (`live`). [`view`] has its
 //!   lookups, and the states of updates, jobs and conditions.
-//! - [`CopyStatus`] says whether a unit is serving on a machine.
+//! - [`CopyStatus`] says whether a unit is serving on a machine, and a [`HealthTimer`] for how long.
 //! - [`MachineLookup`] resolves machine names, and [`id_claim`] guards a machine id.
 //!
 //! A new kind of record needs a variant of [`RecordKey`] and an arm in [`Snapshot::set`].
@@ -17,6 +17,7 @@ mod enrolled;
 mod feed;
 #[cfg(any(test, feature = "test-hooks"))]
 mod fixtures;
+mod health_timer;
 pub mod id_claim;
 mod ignored_units;
 mod live;
@@ -37,6 +38,7 @@ pub mod view;
 pub use copy::{CopyGoal, CopyStatus, DownCause, Health, Lag, PortState, StartStage};
 pub use enrolled::EnrolledMachines;
 pub use feed::{Directories, Mirrors, SnapshotFeed};
+pub use health_timer::HealthTimer;
 pub use ignored_units::{read_host_monitor, read_ignored_units};
 pub use live::{AwaitedUnitState, LiveClusterView, ViewUpdate};
 pub use load::ALL_RECORDS;

@@ -11,9 +11,9 @@ use super::declarations::UPDATE_OPTIONS;
 use super::{MUSTER_SECTION, UnitOptions};
 use crate::unitfile::{self, UnitFileEntry, UnitFileError};
 
-const DEFAULT_MIN_HEALTHY_TIME: Duration = Duration::from_secs(30);
-/// Default time for which a copy must stay healthy if its file has already proved itself on another copy.
-const DEFAULT_PROVEN_HEALTHY_TIME: Duration = Duration::from_secs(3);
+const DEFAULT_FIRST_HEALTHY_TIME: Duration = Duration::from_secs(30);
+/// Time for which a new copy must stay healthy, unless it is the first to test a new file or `UpdateHealthy=` is set.
+pub const DEFAULT_HEALTHY_TIME: Duration = Duration::from_secs(3);
 pub const DEFAULT_DRAIN_TIME: Duration = Duration::from_secs(5);
 /// Default time that a replica gets to pull its image, start and become healthy.
 const DEFAULT_START_TIMEOUT: Duration = Duration::from_secs(600);
@@ -229,12 +229,12 @@ impl UpdatePolicy {
 
     /// Returns how long the first replica with a new file must stay healthy before it counts as successfully updated.
     pub fn min_healthy_time(&self) -> Duration {
-        self.configured_healthy_time().unwrap_or(DEFAULT_MIN_HEALTHY_TIME)
+        self.configured_healthy_time().unwrap_or(DEFAULT_FIRST_HEALTHY_TIME)
     }
 
     /// Returns that time for each later replica, and for a restarted one.
     pub fn later_healthy_time(&self) -> Duration {
-        self.configured_healthy_time().unwrap_or(DEFAULT_PROVEN_HEALTHY_TIME)
+        self.configured_healthy_time().unwrap_or(DEFAULT_HEALTHY_TIME)
     }
 
     /// Returns `UpdateHealthy=` if the unit file sets it.

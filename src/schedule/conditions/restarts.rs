@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use muster_cluster::{CopyStatus, PortState};
+use muster_model::options::update_policy::DEFAULT_HEALTHY_TIME;
 use muster_model::records::conditions::ConditionState;
 use muster_model::records::unit::DesiredUnitState;
 
@@ -11,8 +12,6 @@ use super::facts::{ConditionFacts, ReportTrust, is_healthy, is_working};
 use super::step::ConditionStep;
 use super::timers::ConditionTimers;
 
-/// Time for which a restarted copy must stay healthy before the next one restarts, unless `UpdateHealthy=` is set.
-const DEFAULT_HEALTHY_TIME: Duration = Duration::from_secs(3);
 /// One in this many copies of a global unit restarts at a time.
 const GLOBAL_COPIES_PER_RESTART: usize = 10;
 
@@ -90,12 +89,10 @@ fn available_at(
     let awaits_next_restart = is_restart_pending(copy) && status.has_error && is_working(status);
     let is_healthy = copy.is_finished || is_healthy(status) || awaits_next_restart;
     let main_pid = facts.state(copy.unit, id).and_then(|state| state.main_pid);
-    let configured = copy.record.options.update.as_ref().and_then(|policy| policy.configured_healthy_time());
-    let healthy_time = configured.unwrap_or(DEFAULT_HEALTHY_TIME);
+    let policy = copy.record.options.update.as_ref();
+    let healthy_time = policy.map_or(DEFAULT_HEALTHY_TIME, |policy| policy.later_healthy_time());
     timers.with_copy(copy, |timers| {
-        let unchanged = timers.healthy_since.filter(|(_, pid)| *pid == main_pid);
-        timers.healthy_since = is_healthy.then(|| unchanged.unwrap_or((now, main_pid)));
-        let (since, _) = timers.healthy_since?;
+        let since = now - timers.health.observe(is_healthy, main_pid, now)?;
         Some(match is_restart_pending(copy) {
             true => timers.started_at.map_or(now, |started_at| started_at + healthy_time),
             false => since + healthy_time,

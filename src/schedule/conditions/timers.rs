@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use muster_base::ids::{MachineId, UnitName};
-use muster_cluster::{ClusterView, DownCause, Health};
+use muster_cluster::{ClusterView, DownCause, Health, HealthTimer};
 use muster_model::options::conditions::ConditionSubject;
 use muster_model::options::failure::FailureHistory;
 use muster_model::records::unit::DesiredUnitState;
@@ -32,8 +32,8 @@ pub struct ConditionTimers {
 pub(super) struct CopyTimers {
     /// Time since which each `RunWhile=`, by position, has been false.
     pub false_since: BTreeMap<usize, Duration>,
-    /// Time since which the copy has been healthy with this main process, during a restart of its group.
-    pub healthy_since: Option<(Duration, Option<u32>)>,
+    /// Runs only during a restart of the copy's group.
+    pub health: HealthTimer,
     /// The last start that this scheduler has seen.
     pub started_at: Option<Duration>,
     /// Time since which a new standby has let its primary go first.
@@ -60,7 +60,7 @@ impl CopyTimers {
             if self.earliest_start() + STABLE_TIME < now {
                 self.flaps = 0;
             }
-            (self.started_at, self.healthy_since, self.yielding_since) = (Some(now), None, None);
+            (self.started_at, self.health, self.yielding_since) = (Some(now), HealthTimer::default(), None);
         }
     }
 
