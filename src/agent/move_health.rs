@@ -2,12 +2,10 @@
 
 use std::time::Duration;
 
-use muster_cluster::{CopyStatus, DownCause, Health, PortState, StartStage};
-use muster_model::options::update_policy::UpdatePolicy;
+use muster_cluster::{CopyStatus, DownCause, Health, HealthTimer, PortState, StartStage};
+use muster_model::options::update_policy::{DEFAULT_HEALTHY_TIME, UpdatePolicy};
 
-/// Time for which a new copy must stay healthy. systemd reports a simple service as active even if it exits at once.
-const MIN_HEALTHY_TIME: Duration = Duration::from_secs(3);
-/// Replaces [`MIN_HEALTHY_TIME`] for a copy that has already crashed.
+/// Time for which a new copy that has already crashed must stay healthy.
 const MIN_HEALTHY_TIME_AFTER_CRASH: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,7 +29,7 @@ pub(super) struct MoveProgress {
     /// everywhere still arrives.
     earlier_failures: u32,
     started_at: Option<Duration>,
-    ready_since: Option<Duration>,
+    ready: HealthTimer,
     main_pid: Option<u32>,
     has_crashed: bool,
 }
@@ -74,13 +72,10 @@ impl MoveProgress {
             Health::Unhealthy | Health::Starting(StartStage::WarmingUp) => health.is_active(),
             _ => health.is_serving() && !loses_clients,
         };
-        if is_ready && !has_new_process {
-            let minimum = if self.has_crashed { MIN_HEALTHY_TIME_AFTER_CRASH } else { MIN_HEALTHY_TIME };
-            let required = policy.configured_healthy_time().unwrap_or_default().max(minimum);
-            let is_verified = now >= *self.ready_since.get_or_insert(now) + required;
-            return is_verified.then_some(MoveVerdict::Complete);
+        if let Some(time) = self.ready.observe(is_ready && !has_new_process, None, now) {
+            let minimum = if self.has_crashed { MIN_HEALTHY_TIME_AFTER_CRASH } else { DEFAULT_HEALTHY_TIME };
+            return (time >= policy.later_healthy_time().max(minimum)).then_some(MoveVerdict::Complete);
         }
-        self.ready_since = None;
         // A oneshot service that is finishing its run here need not start on the new machine.
         let failure = self.failure(policy, now).filter(|_| old.health.is_active())?;
         match new.status.port {

@@ -3,17 +3,17 @@
 //! The placement has a [`MoveTrial`] until the new copy has stayed up. A failure counts as a failed move: the unit tries
 //! another machine, and at last returns to the one that it has left.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use muster_base::ids::{MachineId, UnitName};
-use muster_cluster::{ClusterView, Health};
+use muster_cluster::{ClusterView, Health, HealthTimer};
 use muster_model::records::unit::MoveTrial;
 
-use crate::first_seen::FirstSeenTracker;
 use crate::placement::planner::constraints::eviction_reason;
 
-/// The serving copies on trial, each with the generation of its placement and its process.
-pub(crate) type TrialTimers = FirstSeenTracker<(UnitName, u64, Option<u32>)>;
+/// The serving copies on trial, each with the generation of its placement.
+pub(crate) type TrialTimers = BTreeMap<(UnitName, u64), HealthTimer>;
 
 /// Returns the trial for a new placement of `unit` on `machine`. An old copy that does not work is nothing to return to.
 pub(crate) fn next_trial(
@@ -43,7 +43,7 @@ pub(crate) fn ended_trials(
     timers: &mut TrialTimers,
     now: Duration,
 ) -> (Vec<UnitName>, Option<Duration>) {
-    let (mut ended, mut serving) = (Vec::new(), Vec::new());
+    let (mut ended, mut waits, earlier) = (Vec::new(), Vec::new(), std::mem::take(timers));
     for (unit, placement) in cluster.placements.iter().filter(|(_, placement)| placement.trial.is_some()) {
         let Some(id) = &placement.machine else { continue };
         let copy = cluster.copy(unit, id);
@@ -57,17 +57,16 @@ pub(crate) fn ended_trials(
                 ended.push(unit.clone())
             }
             (_, Health::Serving { pid }) if !copy.lag.any() && cluster.move_failure(unit, id).is_none() => {
-                serving.push((unit.clone(), placement.generation, pid))
+                let key = (unit.clone(), placement.generation);
+                let timer = earlier.get(&key).copied().unwrap_or_default();
+                let time = timers.entry(key).or_insert(timer).observe(true, pid, now).unwrap_or_default();
+                let policy = cluster.units[unit].options.update.as_deref().cloned().unwrap_or_default();
+                match policy.later_healthy_time().saturating_sub(time) {
+                    Duration::ZERO => ended.push(unit.clone()),
+                    left => waits.push(left),
+                }
             }
             _ => {}
-        }
-    }
-    let mut waits = Vec::new();
-    for ((unit, ..), age) in timers.update(serving.into_iter().collect(), now) {
-        let policy = cluster.units[&unit].options.update.as_deref().cloned().unwrap_or_default();
-        match policy.later_healthy_time().checked_sub(age).filter(|left| !left.is_zero()) {
-            Some(left) => waits.push(left),
-            None => ended.push(unit),
         }
     }
     (ended, waits.into_iter().min())
