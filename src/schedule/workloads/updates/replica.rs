@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use muster_base::ids::{MachineId, UnitName};
-use muster_cluster::{ClusterView, CopyStatus, DownCause, Health, PortState, StartStage};
+use muster_cluster::{ClusterView, CopyStatus, DownCause, Health, HealthTimer, PortState, StartStage};
 use muster_model::options::UnitOptions;
 use muster_model::options::update_policy::UpdatePolicy;
 use muster_model::records::conditions::WaitKind;
@@ -16,8 +16,7 @@ use super::step::UpdateStep;
 use crate::first_seen::FirstSeenTracker;
 use crate::placement::planner::constraints::{unmet_machine_constraint, unschedulable_reason};
 
-/// Time for which a reverted replica must stay healthy, unless `UpdateHealthy=` is shorter. systemd reports a simple
-/// service as active even if it exits at once.
+/// Time for which a reverted replica must stay healthy, unless `UpdateHealthy=` is shorter.
 const REVERT_HEALTHY_TIME: Duration = Duration::from_secs(5);
 
 /// Time after which an update or restart goes on without a replica that has no machine.
@@ -109,7 +108,6 @@ pub(super) struct Replica {
 /// A replica condition whose duration the scheduler measures during an update.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum TimedReplicaCondition {
-    Healthy { main_pid: Option<u32> },
     Unhealthy,
     Unverified,
     WithoutMachine,
@@ -121,6 +119,8 @@ type TimerKey = (CopyId, u64, TimedReplicaCondition);
 /// The timers of one unit's replicas.
 #[derive(Debug, Default)]
 pub(crate) struct ReplicaTimers {
+    /// By replica and the generation of its placement.
+    health: BTreeMap<(CopyId, u64), HealthTimer>,
     conditions: FirstSeenTracker<TimerKey>,
     deadlines: FirstSeenTracker<TimerKey>,
     /// The count of restarts that each replica first reported for its placement.
@@ -150,7 +150,7 @@ impl ReplicaTimers {
         reports: &[(StoredCopy<'_>, Option<&UnitState>)],
         now: Duration,
     ) -> Vec<Replica> {
-        use TimedReplicaCondition::{Healthy, Unhealthy, Unverified, WithoutMachine};
+        use TimedReplicaCondition::{Unhealthy, Unverified, WithoutMachine};
         // A new reason for being pending raises the generation, and must not restart the timers.
         let key = |copy: &StoredCopy<'_>, condition| {
             let generation = if copy.machine.is_some() { copy.generation } else { copy.version.id };
@@ -166,31 +166,31 @@ impl ReplicaTimers {
                 replica.health = health_of_port(cluster, progress, (copy, state), reports);
             }
             replica.has_crashed = state.is_some_and(|state| self.has_crashed(&replica, state));
-            let healthy = Healthy { main_pid: state.and_then(|state| state.main_pid) };
+            let timer = self.health.entry((copy.id.clone(), copy.generation)).or_default();
+            let is_healthy = replica.health == ReplicaHealth::Healthy;
+            let healthy_for = timer.observe(is_healthy, state.and_then(|state| state.main_pid), now);
             let current = [
-                (healthy, replica.health == ReplicaHealth::Healthy),
                 (Unhealthy, matches!(replica.health, ReplicaHealth::Unhealthy(_))),
                 (WithoutMachine, !replica.has_machine),
             ];
             conditions.extend(current.into_iter().filter(|(_, holds)| *holds).map(|(it, _)| key(copy, it)));
-            replicas.push((replica, copy, healthy));
+            replicas.push((replica, copy, healthy_for));
         }
         let ages = self.conditions.update(conditions, now);
         let limits =
             |copy: &StoredCopy<'_>| policy.with_start_period(copy.record.options.start_period_seconds);
-        self.is_file_proven |= replicas.iter().any(|(replica, copy, healthy)| {
-            replica.version == progress.target
-                && ages.get(&key(copy, *healthy)) >= Some(&policy.min_healthy_time())
+        self.is_file_proven |= replicas.iter().any(|(replica, _, healthy_for)| {
+            replica.version == progress.target && *healthy_for >= Some(policy.min_healthy_time())
         });
         let is_first =
             !self.is_file_proven && matches!(progress.phase, UpdatePhase::Running | UpdatePhase::Canary);
         let healthy_time = if is_first { policy.min_healthy_time() } else { policy.later_healthy_time() };
-        for (replica, copy, healthy) in &mut replicas {
+        for (replica, copy, healthy_for) in &mut replicas {
             let lasted = |condition, time| ages.get(&key(copy, condition)).is_some_and(|age| *age >= time);
             replica.exceeded_limit =
                 Some(limits(copy).unhealthy_timeout()).filter(|it| lasted(Unhealthy, *it));
-            (replica.healthy_time, replica.is_verified) = (healthy_time, lasted(*healthy, healthy_time));
-            replica.has_stayed_up = lasted(*healthy, policy.min_healthy_time().min(REVERT_HEALTHY_TIME));
+            (replica.healthy_time, replica.is_verified) = (healthy_time, *healthy_for >= Some(healthy_time));
+            replica.has_stayed_up = *healthy_for >= Some(policy.min_healthy_time().min(REVERT_HEALTHY_TIME));
             replica.is_stranded = lasted(WithoutMachine, STRANDED_TIMEOUT);
         }
         let unverified = replicas.iter().filter(|(replica, copy, _)| {
