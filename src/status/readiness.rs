@@ -1,4 +1,4 @@
-//! Tells whether the new copies of a started unit have passed their first health check.
+//! Tells whether the new copies of a started unit have passed their first health check, or have survived their start.
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_cluster::view::conditions::condition_state;
@@ -42,11 +42,26 @@ pub fn new_copies(
                 && !status.is_skipped
                 && condition_state(view, &unit, id).is_none_or(|state| state.waits_for.is_none())
             {
-                copies.push(((unit.clone(), id.clone()), readiness(view, &unit, id)));
+                let readiness = match record.options.has_health_check {
+                    true => readiness(view, &unit, id),
+                    false => survival(before, view, &unit, id),
+                };
+                copies.push(((unit.clone(), id.clone()), readiness));
             }
         }
     }
     copies
+}
+
+fn survival(before: &ClusterView, view: &ClusterView, unit: &UnitName, id: &MachineId) -> Readiness {
+    let restarts_before = before.state(unit, id).map(|state| state.restarts);
+    let has_exited = view.state(unit, id).is_some_and(|state| {
+        state.restarts > 0 && restarts_before != Some(state.restarts) || Health::of_report(state).has_failed()
+    });
+    match has_exited {
+        true => Readiness::Failed(format!("has exited right after its start on {}", view.machine_name(id))),
+        false => Readiness::Ready { pid: None },
+    }
 }
 
 fn readiness(view: &ClusterView, unit: &UnitName, id: &MachineId) -> Readiness {

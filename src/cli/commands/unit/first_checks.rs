@@ -1,13 +1,15 @@
 //! Waits until the units that have a new file pass their health checks, or have at least survived their start.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::{AgentClient, Client};
-use muster_cluster::{ALL_RECORDS, ClusterView, Health, LiveClusterView, PortState};
+use muster_cluster::{ALL_RECORDS, ClusterView, HealthTimer, LiveClusterView, PortState};
 use muster_config::ClientSettings;
+use muster_model::options::update_policy::DEFAULT_HEALTHY_TIME;
 use muster_model::records::unit::UnitRecord;
 use muster_model::replicas;
 use muster_ops::is_updated_in_steps;
@@ -19,10 +21,6 @@ use crate::commands::unit::wait::{DEFAULT_TIMEOUT, interrupted};
 use crate::commands::unit::{WaitArgs, combine_failures};
 use crate::terminal::status_lines::StatusLines;
 use crate::terminal::this_machine;
-
-/// Time for which a process must go on after its first passing check. Another program that holds the unit's port can
-/// pass that check too, while the unit is about to fail.
-const MIN_HEALTHY_TIME: Duration = Duration::from_secs(3);
 
 /// Time after which a service without a check has had its chance to fail.
 const EARLY_EXIT_TIME: Duration = Duration::from_secs(1);
@@ -59,40 +57,8 @@ pub(super) async fn wait_for_new_copies(
         stored.is_some_and(|stored| is_updated_in_steps(unit, stored, new))
             && replicas::copies(unit, before.units.get(*unit), |_| false).iter().all(accepts_clients)
     };
-    let [checked, unchecked] = [true, false].map(|has_check| {
-        let units = changed.iter().filter(|it| it.1.options.has_health_check == has_check && !is_judged(it));
-        Vec::from_iter(units.map(|(unit, _)| (*unit).clone()))
-    });
-    wait_for_first_checks(client, settings, checked, before, wait_args).await?;
-    require_no_early_exit(client, settings, &unchecked, before, wait_args).await
-}
-
-/// Fails if a new process of `units` fails at once. systemd calls a simple service active before it runs its program.
-async fn require_no_early_exit(
-    client: &Client,
-    settings: &ClientSettings,
-    units: &[UnitName],
-    before: &ClusterView,
-    wait_args: WaitArgs,
-) -> Result<(), Failure> {
-    if wait_args.no_block || units.is_empty() {
-        return Ok(());
-    }
-    let copies =
-        |view: &ClusterView| Vec::from_iter(units.iter().flat_map(|unit| new_copies(before, view, unit)));
-    if copies(&ClusterView::load(client).await?).is_empty() {
-        return Ok(());
-    }
-    sleep(EARLY_EXIT_TIME).await;
-    let view = ClusterView::load(client).await?;
-    let failed = copies(&view).into_iter().filter_map(|(copy, _)| {
-        let state = view.state(&copy.0, &copy.1)?;
-        let restarts_before = before.state(&copy.0, &copy.1).map(|old| old.restarts);
-        let has_crashed = state.restarts > 0 && restarts_before != Some(state.restarts);
-        let text = format!("has exited right after its start on {}", view.machine_name(&copy.1));
-        (has_crashed || Health::of_report(state).has_failed()).then_some((copy, Readiness::Failed(text)))
-    });
-    report_failures(settings, &view, failed.collect(), None).await
+    let units = changed.iter().filter(|it| !is_judged(it)).map(|(unit, _)| (*unit).clone());
+    wait_for_first_checks(client, settings, units.collect(), before, wait_args).await
 }
 
 /// Does nothing with `--no-block`. Without `--wait`, a longer start period extends the default timeout.
@@ -108,27 +74,38 @@ async fn wait_for_first_checks(
     }
     let (mut live, mut lines) = (LiveClusterView::with_directories(client, ALL_RECORDS), StatusLines::new());
     let deadline = Instant::now() + wait_args.wait.unwrap_or(DEFAULT_TIMEOUT);
-    let (mut copies, mut changed_at) = (ReadinessByCopy::new(), Instant::now());
-    let view = loop {
+    let (began, mut timers) = (Instant::now(), BTreeMap::<_, HealthTimer>::new());
+    let has_check = |view: &ClusterView, unit: &UnitName| {
+        view.units.get(unit).is_some_and(|it| it.options.has_health_check)
+    };
+    let (view, copies) = loop {
         let (view, now) = (live.view(), Instant::now());
         let mut wake = Some(deadline).filter(|deadline| *deadline > now);
         if let Some(view) = view {
-            let judged: ReadinessByCopy =
-                units.iter().flat_map(|unit| new_copies(before, &view, unit)).collect();
-            if judged != copies {
-                (copies, changed_at) = (judged, now);
-            }
+            let copies =
+                ReadinessByCopy::from_iter(units.iter().flat_map(|unit| new_copies(before, &view, unit)));
+            // Another program that holds the unit's port can pass its check too, while the unit is about to fail.
+            let time_left = copies.iter().filter_map(|(copy, readiness)| {
+                let pid = if let Readiness::Ready { pid } = readiness { Some(*pid) } else { None };
+                let time = timers.entry(copy.clone()).or_default().observe(
+                    pid.is_some(),
+                    pid.flatten(),
+                    now - began,
+                )?;
+                Some(
+                    if has_check(&view, &copy.0) { DEFAULT_HEALTHY_TIME } else { EARLY_EXIT_TIME }
+                        .saturating_sub(time),
+                )
+            });
+            let time_left = time_left.max().unwrap_or_default();
             let any =
                 |is_such: fn(&Readiness) -> bool| copies.iter().any(|(_, readiness)| is_such(readiness));
             let is_undecided = any(|copy| matches!(copy, Readiness::WarmingUp(_) | Readiness::Pending(_)));
             let may_overrun = wait_args.wait.is_none() && any(|copy| matches!(copy, Readiness::WarmingUp(_)));
-            if !is_undecided
-                && any(|copy| matches!(copy, Readiness::Ready { .. }))
-                && now < changed_at + MIN_HEALTHY_TIME
-            {
-                wake = Some(changed_at + MIN_HEALTHY_TIME);
+            if !is_undecided && !time_left.is_zero() {
+                wake = Some(now + time_left);
             } else if !is_undecided || wake.is_none() && !may_overrun {
-                break view;
+                break (view, copies);
             }
             lines.show(
                 copies.iter().filter_map(|((unit, _), copy)| Some(format!("{unit} {}", unready_text(copy)?))),
@@ -143,7 +120,7 @@ async fn wait_for_first_checks(
         }
     };
     lines.clear();
-    for unit in &units {
+    for unit in units.iter().filter(|unit| has_check(&view, unit)) {
         let own = new_copies(before, &view, unit);
         if !own.is_empty() && own.iter().all(|(_, copy)| unready_text(copy).is_none()) {
             outln!("{unit}: healthy");

@@ -10,12 +10,13 @@ use tokio::time::{Instant, timeout_at};
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::{Client, Mirror};
-use muster_cluster::{ClusterView, Health, MachineLookup};
+use muster_cluster::{ClusterView, HealthTimer, MachineLookup};
 use muster_config::ClientSettings;
 use muster_loader::unit_name;
 use muster_model::REBALANCE_DIR;
 use muster_model::groups::group_members;
 use muster_model::options::UnitOptions;
+use muster_model::options::update_policy::DEFAULT_HEALTHY_TIME;
 use muster_ops::placement::UnitMove;
 use muster_ops::placement::transfer::{GroupTransfer, dismiss_failed_move, open_order};
 use muster_ops::preview::{PlanPreview, actions_caused_by_change, load_cluster};
@@ -28,7 +29,7 @@ use super::wait::{DEFAULT_TIMEOUT, no_scheduler_hint, wait_for_units};
 use super::{DryRunArgs, WaitArgs};
 use crate::Failure;
 use crate::terminal::consent::Consent;
-use transfer::{CRASH_WATCH_TIME, REFRESH_INTERVAL, Transfers};
+use transfer::{REFRESH_INTERVAL, Transfers};
 
 /// Move a unit and its group to another machine
 ///
@@ -132,22 +133,19 @@ fn configured_warm_up_time(options: &UnitOptions) -> Duration {
 }
 
 /// Waits until `units` are healthy on `target`. A copy without a predecessor has no other judge, so this also waits until
-/// each process has lasted [`CRASH_WATCH_TIME`].
+/// each process has lasted [`DEFAULT_HEALTHY_TIME`].
 async fn wait_for_arrival(
     client: &Client,
     units: Vec<UnitName>,
     target: &MachineId,
     wait: Option<Duration>,
 ) -> Result<(), Failure> {
-    let mut first_seen = BTreeMap::new();
+    let (began, mut timers) = (Instant::now(), BTreeMap::<_, HealthTimer>::new());
     let status_of = |view: &ClusterView, unit: &UnitName| {
-        let is_new_process = match view.snapshot.copy_status(unit, target, view.units.get(unit)).health {
-            Health::Serving { pid: Some(pid) } => {
-                first_seen.entry((unit.clone(), pid)).or_insert_with(Instant::now).elapsed()
-                    < CRASH_WATCH_TIME
-            }
-            _ => false,
-        };
+        let pid = view.state(unit, target).and_then(|state| state.main_pid);
+        let has_process = pid.is_some() && view.copy(unit, target).health.is_serving();
+        let time = timers.entry(unit.clone()).or_default().observe(has_process, pid, began.elapsed());
+        let is_new_process = time.is_some_and(|time| time < DEFAULT_HEALTHY_TIME);
         match move_status(view, unit, target) {
             UnitOperationStatus::Reached(text) if is_new_process => {
                 UnitOperationStatus::Pending(format!("{text}; its process has only just started"))

@@ -12,6 +12,7 @@ use muster_config::ClientSettings;
 use muster_model::homes::transfer::{
     CALLED_OFF, TransferOrder, TransferPhase, TransferStage, order_key, report_key,
 };
+use muster_model::options::update_policy::DEFAULT_HEALTHY_TIME;
 use muster_model::records::unit::DesiredUnitState;
 use muster_ops::empty_start_question;
 use muster_ops::placement::drain_targets::drain_targets;
@@ -31,7 +32,6 @@ use crate::{Failure, Format};
 
 /// Default limit on each phase other than the copy, which takes as long as the data needs.
 const PHASE_TIMEOUT: Duration = Duration::from_secs(300);
-pub(super) const CRASH_WATCH_TIME: Duration = Duration::from_secs(3);
 pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Time between two lines about the bytes that have been copied.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(4);
@@ -252,7 +252,7 @@ impl TransferWatch<'_> {
                 health.has_failed().then(|| format!("{unit} {}", health.description()))
             })
         };
-        match live.wait_until(Instant::now() + CRASH_WATCH_TIME, crash).await {
+        match live.wait_until(Instant::now() + DEFAULT_HEALTHY_TIME, crash).await {
             Some(crash) => Err(format!("{crash} after its move to {to}; {}", self.way_back(from))),
             None => self.print_result(from, to).map_err(|failure| failure.message),
         }
