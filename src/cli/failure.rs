@@ -15,7 +15,7 @@ use muster_heartbeat::wrapper::WrapperError;
 use muster_lock::{LockSessionError, RunError};
 use muster_ops::OpsError;
 use muster_reboot::RebootError;
-use muster_schedule::budget::BudgetError;
+use muster_schedule::disruption::BudgetError;
 use muster_setup::SetupError;
 use muster_store::backup::file::BackupFileError;
 

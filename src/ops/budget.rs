@@ -7,7 +7,7 @@ use muster_client::{Client, ClientError, Swap};
 use muster_cluster::ClusterView;
 use muster_model::records::budget::{self, Budget, MaxUnavailable};
 use muster_model::tree::VersionedValue;
-use muster_schedule::budget::{
+use muster_schedule::disruption::{
     BudgetError, budget_members, budget_slots_for_stop, check_slots, may_be_serving, newly_covered_machines,
     parse_budget, read_budgets, read_cluster, with_slots_of_dependents,
 };

@@ -4,7 +4,7 @@ use muster_base::ids::UnitName;
 use muster_client::{ClientError, RecordError};
 use muster_model::ParseRecordError;
 use muster_model::unitfile::UnitFileError;
-use muster_schedule::budget::BudgetError;
+use muster_schedule::disruption::BudgetError;
 
 #[derive(Debug, thiserror::Error)]
 pub enum OpsError {

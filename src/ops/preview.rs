@@ -6,7 +6,7 @@ use muster_cluster::{ClusterView, Directories, Snapshot};
 use muster_model::homes::transfer::REPORTS_DIR;
 use muster_model::records::budget::BUDGETS_DIR;
 use muster_model::unitfile;
-use muster_schedule::{PlacementAction, budget, forecast};
+use muster_schedule::{PlacementAction, disruption, forecast};
 
 const PLAN_ID_DIGITS: usize = 8;
 
@@ -67,9 +67,9 @@ impl PlanPreview {
 pub async fn load_cluster(client: &Client) -> Result<ClusterView, ClientError> {
     let directories = Directories {
         // The budgets limit preemptions.
-        required: &[budget::PLANNING_DIRS.required, &[BUDGETS_DIR]].concat(),
+        required: &[disruption::PLANNING_DIRS.required, &[BUDGETS_DIR]].concat(),
         // After a restore, only the machines' reports may tell where the newest data of a unit is.
-        optional: &[budget::PLANNING_DIRS.optional, &[REPORTS_DIR]].concat(),
+        optional: &[disruption::PLANNING_DIRS.optional, &[REPORTS_DIR]].concat(),
     };
     let cluster = ClusterView::new(Snapshot::load_permitted(client, directories).await?);
     Ok(ClusterView { may_declare_dead: true, ..cluster })

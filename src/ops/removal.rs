@@ -21,7 +21,7 @@ use muster_model::{
     builtin_roles,
 };
 use muster_reboot::cleanup;
-use muster_schedule::budget;
+use muster_schedule::disruption;
 
 use super::OpsError;
 use super::adoption::release_adopted_units;
@@ -69,7 +69,7 @@ pub async fn delete_machine(
     ignore_not_found(client.remove_role(&builtin_roles::machine_user_name(id)).await)?;
     client.delete_if_present(&model::machine_dir(id), true).await?;
     cleanup::remove_machine(client, id).await.map_err(|error| OpsError::Refused(error.to_string()))?;
-    budget::remove_machine(client, id).await?;
+    disruption::remove_machine(client, id).await?;
     release_adopted_units(client, id).await?;
     wait_for_guarded_units_to_stop(client, id, name, notify).await?;
     client.delete_if_present(&model::assignments_dir(id), true).await?;

@@ -18,7 +18,7 @@ use muster_model::records::machine::effective_metadata;
 use muster_model::records::run::{RUN_INPUT_ROUTE, RUN_TTL_SECONDS, RunId, RunProgress, RunRecord};
 use muster_model::tree::DirectoryTree;
 use muster_model::{Key, RecordTime, machine_info_key};
-use muster_schedule::budget as books;
+use muster_schedule::disruption;
 
 use super::OpsError;
 use super::machine::parse_metadata_pair;
@@ -192,11 +192,13 @@ async fn require_budget_covers_machines(
     if !budget::is_name(name) {
         return Err(unknown());
     }
-    let budget =
-        books::parse_budget(name, &client.read_value(&budget::record_key(name)).await?.ok_or_else(unknown)?)?;
-    let cluster = books::read_cluster(client).await?;
+    let budget = disruption::parse_budget(
+        name,
+        &client.read_value(&budget::record_key(name)).await?.ok_or_else(unknown)?,
+    )?;
+    let cluster = disruption::read_cluster(client).await?;
     let budget::BudgetMembers { members: counted, by_machine: adopted, .. } =
-        books::budget_members(&cluster, name, &budget);
+        disruption::budget_members(&cluster, name, &budget);
     let runs_there = |unit: &String| {
         let unit = unit.parse().ok();
         let hosts = unit.and_then(|unit| cluster.running.get(&unit));

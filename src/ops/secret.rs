@@ -11,7 +11,7 @@ use muster_model::records::secret::{
 use muster_model::records::unit::{DesiredUnitState, UnitRecord};
 use muster_model::records::update::stable_version;
 use muster_model::{lookup, replicas};
-use muster_schedule::budget::{budget_slots_for_stop, read_budgets, reserve_slots};
+use muster_schedule::disruption::{budget_slots_for_stop, read_budgets, reserve_slots};
 use muster_schedule::placement::planner::constraints::unmet_machine_constraint;
 
 use super::budget::budget_excess;

@@ -17,8 +17,8 @@ use muster_model::records::machine::MachineInfo;
 use muster_model::records::reboot::{RebootPhase, RebootdInfo};
 use muster_model::time::window;
 use muster_model::{MACHINES_DIR, RecordTime};
-use muster_schedule::budget::{BudgetError, ServiceGate};
-use muster_schedule::{PlacementAction, budget, plan};
+use muster_schedule::disruption::{BudgetError, ServiceGate};
+use muster_schedule::{PlacementAction, disruption, plan};
 
 use super::blockers::{RebootBlockers, RebootGroupSnapshot};
 use crate::RebootError;
@@ -136,7 +136,7 @@ pub async fn persistent_blockers(
 
 /// Returns the machines whose reboot a budget with the limit 0 forbids, with the reason.
 async fn suspending_budgets(client: &Client) -> Result<RebootBlockers, RebootError> {
-    let mut budgets = match budget::read_budgets(client).await {
+    let mut budgets = match disruption::read_budgets(client).await {
         Err(BudgetError::Store(cause)) => {
             return Err(RebootError::store("read the budgets")(cause));
         }
@@ -148,9 +148,9 @@ async fn suspending_budgets(client: &Client) -> Result<RebootBlockers, RebootErr
     if budgets.is_empty() {
         return Ok(blocked);
     }
-    let cluster = budget::read_cluster(client).await.map_err(RebootError::store("read the units"))?;
+    let cluster = disruption::read_cluster(client).await.map_err(RebootError::store("read the units"))?;
     for (name, budget) in budgets {
-        let BudgetMembers { members, by_machine, .. } = budget::budget_members(&cluster, &name, &budget);
+        let BudgetMembers { members, by_machine, .. } = disruption::budget_members(&cluster, &name, &budget);
         let is_covered =
             |id: &&MachineId| members.contains(id.as_str()) || by_machine.contains_key(id.as_str());
         let of_units =
@@ -241,7 +241,7 @@ async fn reboots_blocked_by_last_copy(
     client: &Client,
     candidates: &[RebootCandidate],
 ) -> Result<RebootBlockers, RebootError> {
-    let cluster = match budget::read_cluster_for_gate(client).await {
+    let cluster = match disruption::read_cluster_for_gate(client).await {
         // The user's rights cover only reboots.
         Err(error) if error.is_denied() => return Ok(RebootBlockers::new()),
         cluster => cluster.map_err(RebootError::store("read the copies of the services"))?,

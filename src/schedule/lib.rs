@@ -5,15 +5,15 @@
 //! - [`placement`] has [`plan()`], which computes placements from a [`muster_cluster::ClusterView`] without I/O or clocks.
 //! - [`conditions`] decides when placed units start, stop and restart according to keys, heartbeats and other units.
 //! - `assignments` turns placements into instructions for each machine.
-//! - [`budget`] limits deliberate disruptions, [`balance`] rebalances, and `runs` schedules `muster run` commands.
+//! - [`disruption`] limits deliberate disruptions, [`balance`] rebalances, and `runs` schedules `muster run` commands.
 //! - [`updates`] gives replicas a new unit file in steps, and [`jobs`] starts units on a schedule.
 
 mod assignments;
 pub mod balance;
-pub mod budget;
 mod cluster_cache;
 mod condition_watch;
 pub mod conditions;
+pub mod disruption;
 mod engine;
 mod finished;
 pub mod first_seen;

@@ -19,7 +19,7 @@ use muster_model as model;
 use muster_model::records::machine::MachineInfo;
 use muster_ops as ops;
 use muster_reboot::cleanup;
-use muster_schedule::budget;
+use muster_schedule::disruption;
 
 use super::host::LocalMachine;
 use super::services::{BACKUP_TIMER, DAEMON_UNITS, LocalServices, NOTIFY_UNIT, STORE_UNIT};
@@ -358,7 +358,7 @@ async fn deregister_machine(
     let cannot =
         |what: &str, error: &dyn Display| failed(format!("cannot delete this machine's {what}: {error}"));
     cleanup::remove_machine(store, id).await.map_err(|error| cannot("reboot records", &error))?;
-    budget::remove_machine(store, id).await.map_err(|error| cannot("entries in budgets", &error))?;
+    disruption::remove_machine(store, id).await.map_err(|error| cannot("entries in budgets", &error))?;
     ops::release_adopted_units(store, id).await.map_err(|error| cannot("adoptions", &error))?;
     revoke_certificates(store, progress).await
 }

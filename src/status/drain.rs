@@ -11,7 +11,7 @@ use muster_client::Client;
 use muster_cluster::view::job_status::job_state;
 use muster_cluster::{AwaitedUnitState, ClusterView};
 use muster_model::records::unit::{DesiredUnitState, PlacementRecord};
-use muster_schedule::budget::read_move_obstacles;
+use muster_schedule::disruption::read_move_obstacles;
 
 use super::progress::{UnitOperationStatus, unit_operation_status};
 

@@ -9,7 +9,7 @@ use muster_cluster::MachineLookup;
 use muster_model::records::budget::{BudgetSlot, DisruptionCause, MaxUnavailable};
 use muster_ops as ops;
 use muster_ops::machine::parse_metadata_pair;
-use muster_schedule::budget as budget_store;
+use muster_schedule::disruption;
 
 use crate::arguments::parse_unit_patterns;
 use crate::terminal::table;
@@ -86,12 +86,12 @@ async fn set_budget(client: &Client, args: SetBudgetArgs) -> Result<(), Failure>
 }
 
 async fn list_budgets(client: &Client, output: Format) -> Result<(), Failure> {
-    let all = budget_store::read_budgets(client).await?;
-    let cluster = budget_store::read_cluster(client).await?;
+    let all = disruption::read_budgets(client).await?;
+    let cluster = disruption::read_cluster(client).await?;
     let machines = MachineLookup::load(client, []).await?;
     let (mut rows, mut documents) = (Vec::new(), Vec::new());
     for (name, budget) in all {
-        let membership = budget_store::budget_members(&cluster, &name, &budget);
+        let membership = disruption::budget_members(&cluster, &name, &budget);
         let unavailable = budget.unavailable_members(&membership);
         documents.push(json!({
             "name": name, "budget": budget, "members": membership.members, "down": membership.down, "away": unavailable,

@@ -10,7 +10,7 @@ use muster_client::Client;
 use muster_cluster::ClusterView;
 use muster_cluster::view::placement_notes::placement_notes;
 use muster_cluster::view::secrets::changed_versions;
-use muster_schedule::budget::{BudgetError, budget_slots_for_stop, read_budgets, reserve_slots};
+use muster_schedule::disruption::{BudgetError, budget_slots_for_stop, read_budgets, reserve_slots};
 use muster_schedule::{self as schedule, PlacementAction};
 
 use self::plan::{replicas_or_self, running_replicas_or_self, should_be_running, stored_record};

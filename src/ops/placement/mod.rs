@@ -18,7 +18,9 @@ use muster_model::homes::{MoveRequest, move_key};
 use muster_model::records::unit::{DesiredUnitState, UnitRecord};
 use muster_model::replicas;
 use muster_model::withdrawal::{LastCopyWait, PlannedStepKind};
-use muster_schedule::budget::{BudgetError, PlannedStep, ServiceGate, budget_slots_for_stop, check_slots};
+use muster_schedule::disruption::{
+    BudgetError, PlannedStep, ServiceGate, budget_slots_for_stop, check_slots,
+};
 use muster_schedule::placement::move_obstacle;
 use muster_schedule::placement::planner::homes::{
     distinct_name, home_of, hostname, is_home_in_use, named_data,

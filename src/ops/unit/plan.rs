@@ -9,7 +9,7 @@ use muster_base::util::concurrent::run_concurrently;
 use muster_client::Client;
 use muster_model::records::budget::BudgetSlot;
 use muster_model::records::unit::DesiredUnitState;
-use muster_schedule::budget::{budget_slots_for_stop, check_slots, reserve_slots};
+use muster_schedule::disruption::{budget_slots_for_stop, check_slots, reserve_slots};
 
 use super::admission::{ChangeOrigin, admit, admit_file};
 use super::change::{ChangeRequest, UnitEffect, WriteContext};

@@ -6,7 +6,7 @@ use muster_model::options::update_policy::UpdateStrategy;
 use muster_model::records::budget::Budget;
 use muster_model::records::unit::{DesiredUnitState, PlacementRecord, UnitRecord, UnitState};
 use muster_model::{self as model, Key};
-use muster_schedule::budget::read_budgets;
+use muster_schedule::disruption::read_budgets;
 
 use super::change::{ChangeRequest, Replaces, UnitCommand};
 use super::records::UnitRecords;

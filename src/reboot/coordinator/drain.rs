@@ -11,7 +11,7 @@ use muster_client::GetOptions;
 use muster_model as model;
 use muster_model::records::reboot::{BlockerKind, PatchStep, RebootBlocker, RebootPhase, RebootRecord};
 use muster_model::records::unit::{AssignmentRecord, DesiredUnitState, PlacementRecord, UnitState};
-use muster_schedule::budget;
+use muster_schedule::disruption;
 
 use super::checks::REPAIR_CHECK_INTERVAL;
 use super::stuck::StuckMachineSearchScope;
@@ -137,8 +137,8 @@ impl<H: RebootHost> RebootCoordinator<H> {
     /// Returns an event if the reboot is aborted.
     async fn move_units_away(&self, reboot: &mut ActiveReboot) -> Result<Option<RebootEvent>, RebootError> {
         // Move nothing for a reboot that a unit which stays would block.
-        let slots = budget::budget_slots_for_stop(&self.note_serving_units(reboot).await?, "");
-        if let Err(error) = budget::check_slots(&self.context.client, &slots).await {
+        let slots = disruption::budget_slots_for_stop(&self.note_serving_units(reboot).await?, "");
+        if let Err(error) = disruption::check_slots(&self.context.client, &slots).await {
             return self.wait_for_budget(reboot, &error).await.map(Some);
         }
         let Some(timeout) = self.context.settings().drain_timeout else { return Ok(None) };
@@ -169,7 +169,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
             }
             if last_obstacle_check.elapsed() >= OBSTACLE_CHECK_INTERVAL {
                 last_obstacle_check = Instant::now();
-                let obstacles = budget::read_move_obstacles(&self.context.client, &remaining).await;
+                let obstacles = disruption::read_move_obstacles(&self.context.client, &remaining).await;
                 let first = obstacles.ok().and_then(|obstacles| obstacles.into_values().next());
                 if first.is_some()
                     && let Some(blocker) = self.read_wait_for_repair().await?
@@ -201,16 +201,18 @@ impl<H: RebootHost> RebootCoordinator<H> {
         let slots = Vec::from_iter(
             subjects.into_iter().map(|it| self.context.budget_slot(it, &reboot.record.reason)),
         );
-        let Err(reason) = budget::reserve_slots(&self.context.client, &slots).await else { return Ok(None) };
+        let Err(reason) = disruption::reserve_slots(&self.context.client, &slots).await else {
+            return Ok(None);
+        };
         self.wait_for_budget(reboot, &reason).await.map(Some)
     }
 
     async fn wait_for_budget(
         &self,
         reboot: &mut ActiveReboot,
-        error: &budget::BudgetError,
+        error: &disruption::BudgetError,
     ) -> Result<RebootEvent, RebootError> {
-        let is_store_error = matches!(error, budget::BudgetError::Store(_));
+        let is_store_error = matches!(error, disruption::BudgetError::Store(_));
         let kind = if is_store_error { BlockerKind::Other } else { BlockerKind::Budget };
         self.postpone_reboot(reboot, RebootBlocker { kind, text: error.wait_reason() }, BUDGET_RETRY_DELAY)
             .await

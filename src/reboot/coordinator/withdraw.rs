@@ -9,7 +9,7 @@ use muster_base::ids::UnitName;
 use muster_cluster::{CopyStatus, Health, Snapshot};
 use muster_model::records::reboot::{BlockerKind, RebootBlocker};
 use muster_model::withdrawal::{DrainTimer, HEARTBEAT_REMOVAL_TIMEOUT, LastCopyWait};
-use muster_schedule::budget::{ServiceGate, read_cluster_for_gate};
+use muster_schedule::disruption::{ServiceGate, read_cluster_for_gate};
 
 use super::checks::REPAIR_CHECK_INTERVAL;
 use super::stuck::StuckMachineSearchScope;

@@ -14,7 +14,7 @@ use muster_model::RecordTime;
 use muster_model::records::budget::BudgetSlot;
 use muster_model::records::machine::zincati_id;
 use muster_model::records::reboot::{RebootPhase, RebootRecord, RebootRequest};
-use muster_schedule::budget;
+use muster_schedule::disruption;
 
 use crate::fleetlock::{FleetLockClient, FleetLockError};
 use crate::host::RebootHost;
@@ -145,7 +145,7 @@ impl<H: RebootHost> FleetLockGrants<H> {
             machine: Some(id.clone()),
             ..self.context.budget_slot(id.to_string(), FLEETLOCK_REBOOT_REASON)
         };
-        budget::reserve_slots(&self.context.client, &[slot])
+        disruption::reserve_slots(&self.context.client, &[slot])
             .await
             .map_err(|error| FleetLockError::locked(error.to_string()))?;
         Ok(())

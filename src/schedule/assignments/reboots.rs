@@ -8,7 +8,7 @@ use muster_model::options::update_policy::DEFAULT_DRAIN_TIME;
 use muster_model::records::unit::AssignmentRecord;
 use muster_model::withdrawal::{MachineWithdrawal, PlannedStepKind};
 
-use crate::budget::ServiceGate;
+use crate::disruption::ServiceGate;
 
 /// Returns the services that have a copy in service discovery which `leaves` does not select.
 fn services_that_stay(cluster: &ClusterView, leaves: impl Fn(&CopyKey) -> bool) -> BTreeSet<&str> {

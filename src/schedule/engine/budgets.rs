@@ -14,7 +14,7 @@ use muster_model::records::run::RUNS_DIR;
 use muster_model::{LOCKSMITH_DIR, REBOOT_DIR};
 
 use super::{ActiveScheduler, RETRY_DELAY};
-use crate::budget::{BudgetError, ServiceGate, updates};
+use crate::disruption::{BudgetError, ServiceGate, admission};
 use crate::placement::PlacementAction;
 use crate::workloads::runs::{RunStep, RunWrite, RunWriteTarget, RunsSnapshot};
 
@@ -137,7 +137,7 @@ impl ActiveScheduler<'_> {
             .update(budgets.iter().flat_map(named).collect(), self.scheduler.epoch.elapsed());
         let now = RecordTime::new(wall_time());
         let planned = actions.len();
-        let updates = updates::update_budget_slots(
+        let updates = admission::update_budget_slots(
             (cluster, &self.round),
             budgets,
             error.as_deref(),
@@ -167,7 +167,7 @@ impl ActiveScheduler<'_> {
         let actions = updates.actions.into_iter().filter(|(_, needed)| is_reserved(needed));
         let stops = slot_ages.iter().filter(|((_, slot), _)| slot.cause == DisruptionCause::Stop);
         let left = stops
-            .map(|(_, time)| updates::STOP_GRACE_PERIOD.saturating_sub(*time))
+            .map(|(_, time)| admission::STOP_GRACE_PERIOD.saturating_sub(*time))
             .filter(|left| !left.is_zero());
         let recheck_at = left.min().map(|left| Instant::now() + left).into_iter().chain(retry).min();
         let steps = updates.run_steps.into_iter().filter(|(_, needed)| is_reserved(needed));

@@ -15,7 +15,7 @@ use muster_model::{HEARTBEATS_DIR, REBOOT_DIR};
 
 use super::stop_evidence::MAX_CONCURRENT_READS;
 use super::{ActiveScheduler, RETRY_DELAY};
-use crate::budget::{PermitLedger, PermitProposal, ServiceGate, reserve_slots};
+use crate::disruption::{PermitLedger, PermitProposal, ServiceGate, reserve_slots};
 use crate::workloads::runs::RunsSnapshot;
 
 /// The state about permits that the scheduler keeps from acquiring its lease until losing it.

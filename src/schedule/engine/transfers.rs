@@ -5,12 +5,12 @@ use muster_model::REBALANCE_DIR;
 use muster_model::homes::transfer::{
     TransferOrder, TransferPhase, TransferProgress, notice_key, progress_key,
 };
-use muster_model::records::budget::{BudgetSlot, DisruptionCause};
+use muster_model::records::budget::BudgetSlot;
 use muster_model::withdrawal::PlannedStepKind;
 
 use super::ActiveScheduler;
-use crate::budget::{
-    BudgetError, PlannedStep, ServiceGate, budget_slots_for_stop, check_slots_in, may_be_serving,
+use crate::disruption::{
+    BudgetError, PlannedStep, ServiceGate, budget_slot_for_copy, check_slots_in, may_be_serving,
     reserve_slots,
 };
 use crate::workloads::transfers::plan_transfers;
@@ -89,7 +89,5 @@ fn planned_step(cluster: &ClusterView, order: &TransferOrder) -> PlannedStep {
 
 fn budget_slots(cluster: &ClusterView, order: &TransferOrder) -> Vec<BudgetSlot> {
     let serving = order.units.keys().filter(|unit| may_be_serving(cluster, unit));
-    let as_move =
-        |slot| BudgetSlot { cause: DisruptionCause::Move, machine: Some(order.from.clone()), ..slot };
-    budget_slots_for_stop(serving, "moved with its data").into_iter().map(as_move).collect()
+    serving.map(|unit| budget_slot_for_copy(cluster, unit, &order.from, "moved with its data")).collect()
 }

@@ -8,7 +8,7 @@ use muster_model::withdrawal::{PlannedStepKind, last_copy_wait_key, withdrawal_k
 
 use super::ActiveScheduler;
 use crate::assignments::machine_withdrawals;
-use crate::budget::{BudgetError, ServiceGate, budget_slot_for_copy, check_slots_in, reserve_slots};
+use crate::disruption::{BudgetError, ServiceGate, budget_slot_for_copy, check_slots_in, reserve_slots};
 
 /// The outcome of asking the budgets for a step of one global copy.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -33,7 +33,7 @@ impl ActiveScheduler<'_> {
             return Admission::Granted;
         }
         let Some(budgets) = cluster.budgets.clone() else { return Admission::Refused };
-        let slots = [budget_slot_for_copy(unit, id, &kind.to_string())];
+        let slots = [budget_slot_for_copy(cluster, unit, id, &kind.to_string())];
         let reserved = match check_slots_in(cluster, budgets, &slots) {
             Ok(true) => reserve_slots(&self.scheduler.client, &slots).await,
             checked => checked.map(drop),

@@ -27,7 +27,7 @@ use muster_model::{REBALANCE_REQUEST_KEY, RecordTime};
 
 use self::decide::{RolloutInputs, RolloutTimers};
 use self::waves::WaveCandidate;
-use super::budget;
+use super::disruption;
 
 const MIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A round reads three records per machine, so larger groups are polled less often.
@@ -230,7 +230,7 @@ async fn read_candidates(
     members: &BTreeMap<MachineId, PatchMember>,
 ) -> Result<Vec<WaveCandidate>, PatchRecordError> {
     let mut packages = records.packages().await?;
-    let cluster = budget::read_cluster(&records.client).await?;
+    let cluster = disruption::read_cluster(&records.client).await?;
     let candidate = |(id, member): (&MachineId, &PatchMember)| {
         let report = member.report.as_ref()?;
         let adopted = || {

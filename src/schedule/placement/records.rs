@@ -10,7 +10,7 @@ use muster_model::options::resources::ResourceAmounts;
 use muster_model::records::conditions::ConditionState;
 use muster_model::records::unit::{PlacementCause, PlacementRecord, Preemption};
 
-use crate::budget::has_move_request;
+use crate::disruption::has_move_request;
 use crate::finished::has_unfinished_dependent;
 use crate::placement::PlacementAction;
 use crate::round::Round;

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use muster_cluster::{ClusterView, Snapshot};
 use muster_model::stops::StopPermit;
 use muster_model::tree::VersionedValue;
-use muster_schedule::budget::{PermitLedger, PermitProposal, ServiceGate};
+use muster_schedule::disruption::{PermitLedger, PermitProposal, ServiceGate};
 
 use super::Cluster;
 use super::Precaution::*;

@@ -17,7 +17,7 @@ use muster_enrollment::EnrollmentDir;
 use muster_ops::left_behind;
 use muster_ops::machine::set_machine_leaving;
 use muster_ops::placement::units_at_home;
-use muster_schedule::budget::read_cluster;
+use muster_schedule::disruption::read_cluster;
 use muster_setup::host::{LocalMachine, require_local_address};
 use muster_setup::leave::{self, Departure, LeaveOptions};
 use muster_setup::remote::RemoteGoal;

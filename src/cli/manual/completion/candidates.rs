@@ -19,7 +19,7 @@ use muster_model::records::expectation::{EXPECTED_DIR, parse_expectation_key};
 use muster_model::records::notify::{CHANNELS_DIR, MUTES_DIR};
 use muster_model::records::secret::SECRETS_DIR;
 use muster_model::{self as model, UNITS_DIR};
-use muster_schedule::budget;
+use muster_schedule::disruption;
 
 use crate::{Cli, Context, Failure, GlobalArgs, block_on};
 
@@ -154,7 +154,7 @@ async fn fetch_secret_names(client: &Client) -> Result<Vec<String>, Failure> {
 }
 
 async fn fetch_budget_names(client: &Client) -> Result<Vec<String>, Failure> {
-    Ok(budget::budget_names(&client.read_tree(BUDGETS_DIR).await?))
+    Ok(disruption::budget_names(&client.read_tree(BUDGETS_DIR).await?))
 }
 
 /// Completes the last component of a key path.

@@ -15,7 +15,7 @@ use muster_model::groups::with_dependents;
 use muster_model::homes::MOVES_DIR;
 use muster_model::records::unit::{DesiredUnitState, UnitRecord};
 use muster_model::withdrawal::PlannedStepKind;
-use muster_schedule::budget::{PlannedStep, ServiceGate, read_cluster_for_gate};
+use muster_schedule::disruption::{PlannedStep, ServiceGate, read_cluster_for_gate};
 
 use self::data::{drops_location, may_change_data, may_change_group};
 use super::admission::ChangeOrigin;

@@ -15,7 +15,7 @@ use muster_model::records::unit::DesiredUnitState;
 
 use super::machine_set::MachineSet;
 use super::state::{PlannedUnit, Planner};
-use crate::budget::budget_members;
+use crate::disruption::budget_members;
 use crate::finished;
 
 /// Maximum number of units that may preempt others in one plan. The limit bounds the planning time, because each search

@@ -6,7 +6,7 @@ use muster_model::options::resources::ResourceAmounts;
 
 use super::*;
 use crate::assignments::plan_assignments;
-use crate::budget::updates;
+use crate::disruption::admission;
 use crate::{balance, forecast};
 
 /// Builds machines m1, m2, … with the given GiB of allocatable memory. 0 stands for an agent that announces nothing.
@@ -237,7 +237,7 @@ fn preemption_stays_within_the_budgets() {
         .for_each(|name| submit(&mut all, name, "Memory=4G Priority=9 Preempt=yes"));
     let (budgets, now) = (all.budgets.clone().unwrap(), RecordTime::new(jiff::Timestamp::UNIX_EPOCH));
     let (runs, ages) = Default::default();
-    let updates = updates::update_budget_slots(
+    let updates = admission::update_budget_slots(
         (&all, &Default::default()),
         &budgets,
         None,

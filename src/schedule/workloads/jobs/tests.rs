@@ -10,7 +10,7 @@ use muster_model::{self as model, ASSIGNMENTS_DIR, MACHINES_DIR, UNITS_DIR};
 
 use super::*;
 use crate::assignments::plan_assignments;
-use crate::budget::budget_members;
+use crate::disruption::budget_members;
 use crate::placement::plan;
 use crate::placement::records::{add_job_steps, placement_record};
 

@@ -14,7 +14,7 @@ use super::replica::{Replica, ReplicaSteps, ReplicaTimers};
 use super::restart::plan_restart;
 use super::rollout::UnitUpdate;
 use super::step::{UpdateStep, apply_global_step};
-use crate::budget::{budget_slot_for_copy, budget_slots_for_stop, check_slots_in};
+use crate::disruption::{budget_slot_for_copy, budget_slots_for_stop, check_slots_in};
 use crate::placement::PlacementAction;
 use crate::placement::planner::constraints::unmet_machine_constraint;
 use crate::round::Round;
@@ -163,9 +163,10 @@ fn describe_refusal(cluster: &ClusterView, replicas: &[Replica], steps: &Replica
     let (CopyId { unit, global_on }, _) = steps
         .first()
         .filter(|(_, step)| step.restarts() && !replicas.iter().any(|replica| replica.is_stopping))?;
-    let slots = global_on
-        .as_ref()
-        .map_or_else(|| budget_slots_for_stop([unit], ""), |id| vec![budget_slot_for_copy(unit, id, "")]);
+    let slots = global_on.as_ref().map_or_else(
+        || budget_slots_for_stop([unit], ""),
+        |id| vec![budget_slot_for_copy(cluster, unit, id, "")],
+    );
     let refusal = check_slots_in(cluster, cluster.budgets.clone()?, &slots).err()?;
     Some(format!("room in {refusal}"))
 }

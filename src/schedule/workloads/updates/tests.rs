@@ -19,7 +19,7 @@ use muster_model::{self as model, RecordTime};
 
 use super::{ReplicaTimers, plan_updates, unfinished_updates};
 use crate::assignments::plan_assignments;
-use crate::budget::updates::update_budget_slots;
+use crate::disruption::admission::update_budget_slots;
 
 use crate::placement::records::placement_record;
 use crate::workloads::runs::RunsSnapshot;

@@ -5,7 +5,7 @@ use muster_cluster::ClusterView;
 use muster_model::records::unit::UnitRecord;
 use muster_model::withdrawal::{LastCopyWait, PlannedStepKind};
 
-use super::gate::ServiceGate;
+use super::last_copy::ServiceGate;
 use crate::placement::{PlacementAction, plan};
 
 impl ServiceGate {

@@ -15,9 +15,9 @@ use muster_model::replicas;
 use muster_model::stops::{StopPermit, StopReason, StopRequest};
 use muster_model::withdrawal::PlannedStepKind;
 
-use super::gate::{PlannedStep, ServiceGate, StoppingCopy};
+use super::last_copy::{PlannedStep, ServiceGate, StoppingCopy};
 use super::services::ServiceName;
-use super::{budget_slot_for_copy, check_slots_in};
+use super::slots::{budget_slot_for_copy, check_slots_in};
 use crate::placement::planner::claims::is_preempted_on;
 
 /// The permits that count. Each does from its decision until its request is gone, whatever becomes of its write.
@@ -273,10 +273,7 @@ fn missing_slots(
     (unit, id): &CopyKey,
     kind: PlannedStepKind,
 ) -> Option<Vec<BudgetSlot>> {
-    let mut slot = budget_slot_for_copy(unit, id, &kind.to_string());
-    if cluster.units.get(unit).is_none_or(|record| !record.options.global) {
-        slot.unit_or_machine = unit.to_string();
-    }
+    let mut slot = budget_slot_for_copy(cluster, unit, id, &kind.to_string());
     // A preempted unit may never run again, so its slot expires.
     if kind == PlannedStepKind::Preemption {
         slot.cause = DisruptionCause::Stop;

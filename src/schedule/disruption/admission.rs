@@ -15,13 +15,12 @@ use muster_model::records::budget::{
 use muster_model::records::unit::{DesiredUnitState, UnitRecord};
 use muster_model::withdrawal::PlannedStepKind;
 
-use super::dependents::with_slots_of_dependents;
-use super::gate::{PlannedStep, ServiceGate};
-use super::triggers::{joins_its_service, share_slots_of_triggers, trigger_set_name};
-use super::{
-    budget_members, has_move_request, is_idle_on_purpose, may_be_serving, newly_covered_machines,
-    services_with_running_timer,
+use super::last_copy::{PlannedStep, ServiceGate};
+use super::members::{
+    budget_members, is_idle_on_purpose, may_be_serving, newly_covered_machines, services_with_running_timer,
 };
+use super::permits::has_move_request;
+use super::slots::{joins_its_service, reserve_for_members, trigger_set_name};
 use crate::placement::PlacementAction;
 use crate::placement::planner::claims::is_preempted_on;
 use crate::round::Round;
@@ -208,15 +207,11 @@ impl BudgetsWorkingCopy {
     /// Returns a message that names the exhausted budget.
     fn reserve(&mut self, cluster: &ClusterView, slots: &[BudgetSlot]) -> Result<BTreeSet<String>, String> {
         let mut changed = BTreeMap::new();
-        for (name, coverage) in &self.members {
-            let Some(budget) = self.budgets.get(name) else { continue };
-            let shared = share_slots_of_triggers(cluster, coverage, slots);
-            let slots = &with_slots_of_dependents(cluster, budget, coverage, &shared);
-            if slots.iter().all(|slot| coverage.members_disrupted_by(slot).is_empty()) {
-                continue;
-            }
+        for (name, budget) in self.budgets.iter().filter(|_| !slots.is_empty()) {
             let mut updated = budget.clone();
-            if updated.reserve_slots(coverage, slots).map_err(|reason| format!("budget {name}: {reason}"))? {
+            if reserve_for_members(cluster, name, &mut updated, &self.members[name], slots)
+                .map_err(|it| it.to_string())?
+            {
                 changed.insert(name.clone(), updated);
             }
         }
@@ -658,12 +653,12 @@ mod tests {
                 cluster.units.get_mut(&unit(name)).unwrap().options.ties.requires.push(unit(other));
             }
             cluster.expand_units();
-            let stop = crate::budget::budget_slots_for_stop([&unit("a")], "").remove(0);
+            let stop = crate::disruption::budget_slots_for_stop([&unit("a")], "").remove(0);
             let slots = Vec::from_iter(
                 stopped.iter().map(|member| BudgetSlot { unit_or_machine: member.clone(), ..stop.clone() }),
             );
             assert_eq!(
-                crate::budget::check_slots_in(&cluster, budgets, &slots).is_ok(),
+                crate::disruption::check_slots_in(&cluster, budgets, &slots).is_ok(),
                 is_allowed,
                 "{required:?} {stopped:?}"
             );
