@@ -42,6 +42,7 @@ const PURE_MODULES: &[&str] = &[
     "schedule/patching/waves",
     "schedule/assignments/",
     "schedule/disruption/members",
+    "schedule/disruption/pace",
     "schedule/disruption/permits",
     "schedule/disruption/last_copy",
     "schedule/disruption/services",

@@ -11,6 +11,7 @@ use super::copy::UnitCopy;
 use super::facts::{ConditionFacts, ReportTrust, is_healthy, is_working};
 use super::step::ConditionStep;
 use super::timers::ConditionTimers;
+use crate::disruption::{Availability, pace::Pace};
 
 /// One in this many copies of a global unit restarts at a time.
 const GLOBAL_COPIES_PER_RESTART: usize = 10;
@@ -48,20 +49,17 @@ pub(super) fn plan_restarts(
         .collect();
     // After those with a closed port, the copy that started longest ago goes first, so that frequent changes starve none.
     copies.sort_by_key(|(copy, _)| (has_open_port(copy), timers.with_copy(copy, |it| it.started_at)));
-    let mut unavailable = copies.iter().filter(|(_, at)| at.is_none_or(|at| at > now)).count();
-    let mut steps = Vec::new();
+    let available = copies.iter().filter(|(_, at)| at.is_some_and(|at| at <= now)).count();
+    let (mut pace, mut steps) = (Pace { free_turns: usize::MAX, available, min_available: 0 }, Vec::new());
     for (copy, available_at) in copies.iter().filter(|(copy, _)| is_restart_pending(copy)) {
-        let is_counted = available_at.is_none_or(|at| at > now);
-        let has_room = unavailable - usize::from(is_counted) < max_unavailable(copy, copies.len());
-        // A copy can be serving before its machine has confirmed the latest placement.
-        let is_down =
-            available_at.is_none() && (refuses_clients(copy) || !status_of(copy).is_some_and(is_working));
-        if (has_room || is_down)
-            && let Some(step) = restart_step(facts, copy)
-        {
-            unavailable += usize::from(!is_counted);
-            steps.push(step);
-        }
+        let availability = match available_at {
+            Some(at) if *at <= now => Availability::Available,
+            // A copy can be serving before its machine has confirmed the latest placement.
+            None if refuses_clients(copy) || !status_of(copy).is_some_and(is_working) => Availability::Down,
+            _ => Availability::Unconfirmed,
+        };
+        pace.min_available = copies.len() - max_unavailable(copy, copies.len());
+        steps.extend(restart_step(facts, copy).filter(|_| pace.take_turn(availability)));
     }
     (steps, copies.iter().filter_map(|(_, at)| at.filter(|at| *at > now)).min())
 }

@@ -45,7 +45,7 @@ pub struct ServiceGate {
     /// Computed on first use, because most rounds have no step to check.
     services: OnceCell<Services>,
     /// The copies that the steps of this round stop.
-    leaving: BTreeSet<CopyKey>,
+    pub(super) leaving: BTreeSet<CopyKey>,
     /// Machines on which a command of `muster run` or a reboot of this round may stop any copy.
     busy_machines: BTreeSet<MachineId>,
     /// The steps that this round has refused, apart from reboots and runs, by the unit of the last serving copy.
@@ -163,40 +163,6 @@ impl ServiceGate {
             state: if place.is_empty() { format!("(it {state})") } else { format!("{place}which {state}") },
             is_broken: role == CopyRole::Broken,
         })
-    }
-
-    /// Returns how many other replicas or global copies of the unit of `own` do not serve, but are expected to. A
-    /// broken replica is if `gets_repaired` selects it.
-    pub(super) fn siblings_on_their_way(
-        &self,
-        cluster: &ClusterView,
-        service: &ServiceName,
-        own: &CopyKey,
-        gets_repaired: impl Fn(&UnitName) -> bool,
-    ) -> usize {
-        let (mut awaited, mut serving) = (BTreeSet::new(), BTreeSet::new());
-        for copy in self.services(cluster).copies(service) {
-            let is_sibling = match copy.kind {
-                CopyKind::Placed => copy.unit != own.0 && copy.unit.prefix() == own.0.prefix(),
-                CopyKind::Global => copy.unit == own.0 && copy.machine.as_ref() != Some(&own.1),
-                CopyKind::Observed => false,
-            };
-            let member = (&copy.unit, copy.machine.as_ref().filter(|_| copy.kind == CopyKind::Global));
-            let is_awaited = match copy.role {
-                CopyRole::Broken => {
-                    copy.kind == CopyKind::Placed
-                        && copy.machine.as_ref().is_some_and(|id| cluster.machines.contains_key(id))
-                        && gets_repaired(&copy.unit)
-                }
-                role => role == CopyRole::OnItsWay,
-            };
-            match copy.key().is_some_and(|key| self.leaving.contains(&key)) {
-                _ if !is_sibling => {}
-                false if copy.can_stand_in => drop(serving.insert(member)),
-                is_leaving => awaited.extend((is_leaving || is_awaited).then_some(member)),
-            }
-        }
-        awaited.difference(&serving).count()
     }
 
     /// Returns [`CopyRole::Stays`] if `copy` can stand in for `last`, and else why it cannot.

@@ -10,12 +10,11 @@ use muster_cluster::{ClusterView, CopyKey, Health};
 use muster_model::groups::group_members;
 use muster_model::records::budget::{BudgetSlot, DisruptionCause};
 use muster_model::records::unit::{DesiredUnitState, UnitJobType};
-use muster_model::records::update::{UpdatePhase, is_updated_replica};
-use muster_model::replicas;
 use muster_model::stops::{StopPermit, StopReason, StopRequest};
 use muster_model::withdrawal::PlannedStepKind;
 
 use super::last_copy::{PlannedStep, ServiceGate, StoppingCopy};
+use super::pace::{exceeds_max_unavailable, update_policy};
 use super::services::ServiceName;
 use super::slots::{budget_slot_for_copy, check_slots_in};
 use crate::placement::planner::claims::is_preempted_on;
@@ -157,7 +156,8 @@ fn classify(cluster: &ClusterView, (unit, id): &CopyKey, reason: StopReason) -> 
         StopReason::RestartOrder => StopClass::Order,
         StopReason::NewFile if record.update.is_none() && record.options.update.is_none() => StopClass::Order,
         StopReason::NewFile | StopReason::RestartTurn
-            if update_limits(cluster, unit).is_some_and(|limits| limits.max_unavailable >= limits.copies) =>
+            if update_policy(cluster, unit)
+                .is_some_and(|(policy, copies)| policy.max_unavailable(copies) >= copies) =>
         {
             StopClass::AllAtOnce
         }
@@ -178,54 +178,6 @@ fn step_kind(cluster: &ClusterView, (unit, id): &CopyKey, reason: StopReason) ->
         StopReason::Removal if !cluster.units.contains_key(unit) => PlannedStepKind::Update,
         StopReason::Removal | StopReason::Handover => PlannedStepKind::Move,
     }
-}
-
-struct UpdateLimits {
-    copies: u32,
-    max_unavailable: u32,
-    max_surge: u32,
-}
-
-/// Returns `None` unless `unit` is one of several copies that are updated or restarted in steps.
-fn update_limits(cluster: &ClusterView, unit: &UnitName) -> Option<UpdateLimits> {
-    let record = cluster.units.get(unit)?;
-    let owner = unit.template().filter(|_| is_updated_replica(unit, record)).unwrap_or_else(|| unit.clone());
-    let latest = cluster.units.get(&owner).unwrap_or(record).latest();
-    let copies = match record.options.global {
-        true => cluster.global_assignments(unit).count().try_into().unwrap_or(u32::MAX),
-        false => replicas::count(&owner, latest).unwrap_or(1),
-    };
-    let policy = &latest.update.as_ref().filter(|_| copies > 1)?.policy;
-    Some(UpdateLimits {
-        copies,
-        max_unavailable: policy.max_unavailable(copies),
-        max_surge: policy.max_surge(copies),
-    })
-}
-
-/// Returns whether a step of an update would exceed its `MaxUnavailable=`, together with the siblings that are on their way.
-/// The update has counted them when it planned the step, but an old copy may meet its new file much later.
-fn exceeds_max_unavailable(
-    cluster: &ClusterView,
-    gate: &ServiceGate,
-    copy: &CopyKey,
-    request: &StopRequest,
-) -> bool {
-    let is_step = matches!(request.reason, StopReason::NewFile | StopReason::RestartTurn);
-    let service = request.copies.get(&copy.0).filter(|_| is_step);
-    let Some((service, limits)) =
-        service.and_then(|service| Some((service, update_limits(cluster, &copy.0)?)))
-    else {
-        return false;
-    };
-    // A rollout gives a broken replica its turn, or fails for it. A return leaves one that has the stable file as it is.
-    let progress = copy.0.template().and_then(|template| cluster.updates.get(&template));
-    let is_rollout = progress.is_some_and(|progress| progress.phase == UpdatePhase::Running);
-    let hash_of = |unit: &UnitName| cluster.units.get(unit).map(|record| &record.hash);
-    let gets_repaired = |sibling: &UnitName| is_rollout || hash_of(sibling) != hash_of(&copy.0);
-    let absent =
-        gate.siblings_on_their_way(cluster, &ServiceName::Heartbeat(service.clone()), copy, gets_repaired);
-    absent >= limits.max_unavailable.saturating_add(limits.max_surge).max(1) as usize
 }
 
 fn is_moved_by_order(cluster: &ClusterView, unit: &UnitName) -> bool {

@@ -13,6 +13,7 @@ use muster_model::records::update::{UpdatePhase, UpdateProgress};
 
 use super::copy::{CopyId, StoredCopy};
 use super::step::UpdateStep;
+use crate::disruption::{Availability, pace::Pace};
 use crate::first_seen::FirstSeenTracker;
 use crate::placement::planner::constraints::{unmet_machine_constraint, unschedulable_reason};
 
@@ -287,6 +288,14 @@ impl Replica {
     /// from getting its turn, which may repair it.
     pub(crate) fn uses_turn(&self) -> bool {
         !self.is_verified && !self.awaits_permit
+    }
+
+    /// Budgets count a replica as down until its machine has handled the latest request, and would not protect it.
+    pub(crate) fn take_turn(&self, pace: &mut Pace, is_available: bool) -> bool {
+        match is_available {
+            true => self.has_latest_request && pace.take_turn(Availability::Available),
+            false => pace.take_turn(Availability::Down),
+        }
     }
 
     /// Describes the wait for a replica that is not available, such as "web@1.service, which is starting".

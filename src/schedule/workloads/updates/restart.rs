@@ -6,6 +6,7 @@ use muster_model::records::update::RestartProgress;
 
 use super::replica::{Replica, ReplicaHealth, ReplicaSteps, min_available};
 use super::step::UpdateStep;
+use crate::disruption::pace::{Pace, update_turns};
 
 /// Returns the progress of the restart in `request`, and its next steps. `stored` is the progress so far.
 pub(super) fn plan_restart(
@@ -35,31 +36,22 @@ pub(super) fn plan_restart(
         progress.failure = failure.unwrap_or_default();
         return (progress, ReplicaSteps::new());
     }
-    let limit = request.policy.max_unavailable(all.len().try_into().unwrap_or(u32::MAX)).max(1) as usize;
+    let limit = update_turns(&request.policy, all.len().try_into().unwrap_or(u32::MAX), 0);
     let is_changing = |it: &Replica| it.restart >= id && it.uses_turn();
-    let mut free_turns = limit.saturating_sub(replicas.iter().filter(|it| is_changing(it)).count());
-    let needed = min_available(should_run.len(), &stranded, limit);
-    let mut available = replicas.iter().filter(|it| is_available(it)).count();
-    replicas.sort_by_key(|it| (is_available(it), !is_changing(it)));
-    let mut step_for = |replica: &Replica| {
-        if replica.restart >= id {
-            return None;
-        }
-        // Budgets count a replica as down until its machine has handled the latest request, and would not protect it.
-        let must_stay = is_available(replica) && (available <= needed || !replica.has_latest_request);
-        if free_turns == 0 || must_stay || !replica.has_machine {
-            return None;
-        }
-        free_turns -= 1;
-        available -= usize::from(is_available(replica));
-        Some(UpdateStep::Restart(id))
+    let mut pace = Pace {
+        free_turns: limit.saturating_sub(replicas.iter().filter(|it| is_changing(it)).count()),
+        available: replicas.iter().filter(|it| is_available(it)).count(),
+        min_available: min_available(should_run.len(), &stranded, limit),
     };
-    let steps: Vec<_> = replicas.iter().filter_map(|it| Some((*it, step_for(it)?))).collect();
+    replicas.sort_by_key(|it| (is_available(it), !is_changing(it)));
+    let is_next =
+        |it: &&&Replica| it.restart < id && it.has_machine && it.take_turn(&mut pace, is_available(it));
+    let steps = Vec::from_iter(replicas.iter().filter(is_next));
     let awaited = replicas.iter().copied().find(|it| !is_available(it));
     progress.waiting_for = match (awaited, steps.first()) {
         (Some(it), _) if is_changing(it) => it.describe_wait(),
-        (_, Some((it, _))) => format!("the restart of {} to begin, if budgets allow", it.name),
+        (_, Some(it)) => format!("the restart of {} to begin, if budgets allow", it.name),
         _ => awaited.or(stranded.first().copied()).map_or("the scheduler".into(), |it| it.describe_wait()),
     };
-    (progress, steps.into_iter().map(|(it, step)| (it.id.clone(), step)).collect())
+    (progress, steps.into_iter().map(|it| (it.id.clone(), UpdateStep::Restart(id))).collect())
 }

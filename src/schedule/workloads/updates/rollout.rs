@@ -12,6 +12,7 @@ use muster_model::records::update::{FailedCopy, ReplicaCounts, UpdatePhase, Upda
 
 use super::replica::{Replica, ReplicaHealth, ReplicaSteps, min_available};
 use super::step::UpdateStep;
+use crate::disruption::pace::{Pace, update_turns};
 
 /// One unit's update and the state of its replicas.
 pub(super) struct UnitUpdate<'a> {
@@ -33,13 +34,6 @@ pub(super) struct UnitUpdate<'a> {
     pub extra: &'a [Replica],
     /// Whether a replica that has been removed still runs.
     pub has_leaving_replica: bool,
-}
-
-/// Limits on how many replicas may begin to change their version now.
-struct VersionSwitchLimits {
-    /// Number of replicas that must remain available.
-    min_available: usize,
-    max_new_steps: usize,
 }
 
 fn failed_copy(replica: &Replica) -> Option<FailedCopy> {
@@ -212,11 +206,11 @@ impl UnitUpdate<'_> {
             if is_canary_healthy || keeps_waiting { UpdatePhase::Canary } else { UpdatePhase::Running };
 
         let is_changing = |it: &&Replica| it.version == target && it.uses_turn();
-        let step_size = (policy.max_unavailable(count) + max_surge).max(1) as usize;
-        let max_new_steps = match (self.request.paused, is_canary) {
+        let free_turns = match (self.request.paused, is_canary) {
             (true, _) => 0,
             (_, true) => usize::from(!self.has_canary()),
-            _ => step_size.saturating_sub(self.updatable_replicas().filter(is_changing).count()),
+            _ => update_turns(policy, count, max_surge)
+                .saturating_sub(self.updatable_replicas().filter(is_changing).count()),
         };
         let is_in_place = self.lacks_room_for_surge() || self.missing_for_surge.is_some();
         let max_unavailable = policy.max_unavailable(count).max(is_in_place.into()) as usize;
@@ -234,11 +228,7 @@ impl UnitUpdate<'_> {
             .updatable_replicas()
             .filter(|it| it.has_machine || it.gains_machine || !any_has_machine)
             .filter(|replica| !(has_earlier_canary && is_stable(replica) && self.is_available(replica)));
-        let steps = self.plan_version_switches(
-            target,
-            replicas,
-            VersionSwitchLimits { min_available, max_new_steps },
-        );
+        let steps = self.plan_version_switches(target, replicas, free_turns, min_available);
         next.waiting_for = match next.phase {
             UpdatePhase::Canary => "muster unit resume".into(),
             _ if self.request.paused => "muster unit resume".into(),
@@ -352,7 +342,7 @@ impl UnitUpdate<'_> {
         }
         let is_settled = |it: &Replica| it.version == stable;
         if !self.regular.iter().all(is_settled) {
-            let max_unavailable = self.policy().max_unavailable(count).max(1) as usize;
+            let max_unavailable = update_turns(self.policy(), count, 0);
             // Do not wait for replicas that fail even with the stable version, because they may never recover.
             let broken = self
                 .regular
@@ -362,11 +352,9 @@ impl UnitUpdate<'_> {
                 })
                 .count();
             let is_paused = self.request.paused && next.phase == UpdatePhase::Done;
-            let limits = VersionSwitchLimits {
-                min_available: self.regular.len().saturating_sub(max_unavailable + broken),
-                max_new_steps: if is_paused { 0 } else { usize::MAX },
-            };
-            let steps = self.plan_version_switches(stable, self.regular.iter(), limits);
+            let min_available = self.regular.len().saturating_sub(max_unavailable + broken);
+            let turns = if is_paused { 0 } else { usize::MAX };
+            let steps = self.plan_version_switches(stable, self.regular.iter(), turns, min_available);
             next.waiting_for = self.describe_wait_reason(stable, &steps);
             return steps;
         }
@@ -411,10 +399,12 @@ impl UnitUpdate<'_> {
         &self,
         version: u64,
         replicas: impl Iterator<Item = &'a Replica>,
-        mut limits: VersionSwitchLimits,
+        free_turns: usize,
+        min_available: usize,
     ) -> ReplicaSteps {
         let hash = self.hash_of(version);
-        let mut available = self.all_replicas().filter(|replica| self.is_available(replica)).count();
+        let available = self.all_replicas().filter(|replica| self.is_available(replica)).count();
+        let mut pace = Pace { free_turns, available, min_available };
         let mut replicas: Vec<&Replica> = replicas.filter(|replica| replica.is_placed).collect();
         replicas.sort_by_key(|replica| (self.is_available(replica), !replica.refuses_clients));
         let awaits_user = self.request.paused || self.awaits_promotion();
@@ -433,19 +423,7 @@ impl UnitUpdate<'_> {
             if version == self.request.id && replica.update_blocker.is_some() && replica.wait.is_none() {
                 return None;
             }
-            let is_available = self.is_available(replica);
-            // Do not stop a replica before its machine has handled the latest request. Until then, disruption budgets
-            // count the replica as already unavailable and would not protect it.
-            let is_unprotected = is_available && !replica.has_latest_request;
-            if limits.max_new_steps == 0
-                || is_unprotected
-                || is_available && available <= limits.min_available
-            {
-                return None;
-            }
-            limits.max_new_steps -= 1;
-            available -= usize::from(is_available);
-            Some(restart)
+            replica.take_turn(&mut pace, self.is_available(replica)).then_some(restart)
         };
         replicas.into_iter().filter_map(|replica| Some((replica.id.clone(), step_for(replica)?))).collect()
     }
