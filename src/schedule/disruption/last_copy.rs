@@ -1,4 +1,4 @@
-//! The budget that every service with two or more copies has: one copy keeps serving. Does no I/O.
+//! The budget that every service with two or more copies has: one copy keeps serving.
 //!
 //! This budget needs no slots, because the scheduler gives all permits and admits all reboots. Planners also ask the
 //! [`ServiceGate`], so that they begin no step that would have to wait.
@@ -9,7 +9,6 @@ use muster_base::ids::{MachineId, UnitName};
 use muster_cluster::{ClusterView, CopyKey, PortState};
 use muster_model::groups::with_dependents;
 use muster_model::records::budget::MaxUnavailable;
-use muster_model::stops::StopReason;
 use muster_model::withdrawal::{LastCopyWait, PlannedStepKind};
 
 use super::services::{CopyKind, CopyRole, ServiceCopy, ServiceName, Services};
@@ -56,9 +55,15 @@ pub struct ServiceGate {
 pub(super) struct StoppingCopy<'a> {
     pub key: &'a CopyKey,
     pub service: &'a ServiceName,
-    pub port: PortState,
-    /// The reason in the agent's request, or `None` if the step is only being planned.
-    pub reason: Option<StopReason>,
+    /// The copy stops because its successor on another machine serves.
+    pub hands_over: bool,
+}
+
+impl StoppingCopy<'_> {
+    /// The copies of a placed unit count as one, and a successor may be unable to start until this copy has stopped.
+    pub(super) fn can_wait_for(&self, other: &ServiceCopy) -> bool {
+        other.unit != self.key.0 || other.kind != CopyKind::Placed || self.hands_over
+    }
 }
 
 impl ServiceGate {
@@ -66,7 +71,9 @@ impl ServiceGate {
     pub fn check(&self, cluster: &ClusterView, step: &PlannedStep) -> Option<LastCopyWait> {
         let waits = step.copies.iter().filter_map(|key| {
             let (service, port) = self.services(cluster).of_serving_copy(key)?;
-            self.stand_in(cluster, step, &StoppingCopy { key, service, port: *port, reason: None }).err()
+            // Do not rely on a copy that is going to ask for a permit, so as not to hold that one up.
+            let role_of = |copy: &ServiceCopy| self.role_beside(copy, copy.role == CopyRole::Stays, *port);
+            self.stand_in(cluster, step, &StoppingCopy { key, service, hands_over: false }, role_of).err()
         });
         waits.min_by_key(|wait| !wait.is_broken)
     }
@@ -109,14 +116,12 @@ impl ServiceGate {
     }
 
     /// Returns the copy that keeps the service of `last` serving during `step`, or `None` if the step needs none.
-    ///
-    /// A stand-in serves, accepts clients if `last` does, has no permit, and its machine has no admitted reboot. A step that is
-    /// only being planned also does not rely on a copy that is going to ask for a permit, so as not to hold that one up.
     pub(super) fn stand_in(
         &self,
         cluster: &ClusterView,
         step: &PlannedStep,
         last: &StoppingCopy<'_>,
+        role_of: impl Fn(&ServiceCopy) -> (CopyRole, &'static str),
     ) -> Result<Option<CopyKey>, LastCopyWait> {
         let (service, waits_for_repair) = match last.service {
             ServiceName::Heartbeat(service) => (service.clone(), !step.is_ordered),
@@ -126,25 +131,13 @@ impl ServiceGate {
             ServiceName::Template(_) => return Ok(None),
         };
         let copies = self.services(cluster).copies(last.service);
-        let others =
-            || copies.iter().filter(|copy| !copy.key().is_some_and(|key| step.copies.contains(&key)));
-        let role_now = |copy: &ServiceCopy| self.role_beside(cluster, copy, last);
-        if let Some(stand_in) = others().find(|copy| role_now(copy).0 == CopyRole::Stays) {
+        let others = copies.iter().filter(|copy| !copy.key().is_some_and(|key| step.copies.contains(&key)));
+        let find = |role| others.clone().find(|copy| role_of(copy).0 == role);
+        if let Some(stand_in) = find(CopyRole::Stays) {
             return Ok(stand_in.key());
         }
-        // The copies of a placed unit count as one, and a successor may be unable to start until `last` has stopped.
-        let is_awaitable = |copy: &&ServiceCopy| {
-            copy.unit != last.key.0
-                || copy.kind != CopyKind::Placed
-                || last.reason == Some(StopReason::Handover)
-        };
         let is_second_copy =
-            |copy: &ServiceCopy| is_awaitable(&copy) && copy.key().as_ref() != Some(last.key);
-        let find = |role| {
-            others()
-                .filter(|copy| last.reason.is_none() || is_awaitable(copy))
-                .find(|copy| role_now(copy).0 == role)
-        };
+            |copy: &ServiceCopy| last.can_wait_for(copy) && copy.key().as_ref() != Some(last.key);
         let awaited =
             find(CopyRole::OnItsWay).or_else(|| find(CopyRole::Broken).filter(|_| waits_for_repair));
         let Some(awaited) =
@@ -154,7 +147,7 @@ impl ServiceGate {
         };
         let place =
             awaited.machine.as_ref().map(|id| format!("on {}, ", hostname(cluster, id))).unwrap_or_default();
-        let (role, state) = role_now(awaited);
+        let (role, state) = role_of(awaited);
         Err(LastCopyWait {
             step: step.kind,
             service,
@@ -165,15 +158,13 @@ impl ServiceGate {
         })
     }
 
-    /// Returns [`CopyRole::Stays`] if `copy` can stand in for `last`, and else why it cannot.
-    fn role_beside(
+    /// Returns [`CopyRole::Stays`] if `copy` can stand in for one whose port is `last_port`, and else why it cannot.
+    pub(super) fn role_beside(
         &self,
-        cluster: &ClusterView,
         copy: &ServiceCopy,
-        last: &StoppingCopy<'_>,
+        is_candidate: bool,
+        last_port: PortState,
     ) -> (CopyRole, &'static str) {
-        let is_candidate =
-            if last.reason.is_some() { copy.can_stand_in } else { copy.role == CopyRole::Stays };
         let Some(key) = copy.key().filter(|_| is_candidate) else {
             return (if copy.role == CopyRole::Stays { CopyRole::OnItsWay } else { copy.role }, copy.state);
         };
@@ -181,10 +172,7 @@ impl ServiceGate {
             _ if self.busy_machines.contains(&key.1) || self.leaving.contains(&key) => {
                 (CopyRole::OnItsWay, "is in a planned step")
             }
-            _ if last.reason.is_some() && !cluster.services.contains_key(&key) => {
-                (CopyRole::OnItsWay, "is not in service discovery")
-            }
-            port if port.can_replace(last.port) => (CopyRole::Stays, copy.state),
+            port if port.can_replace(last_port) => (CopyRole::Stays, copy.state),
             port @ PortState::Refusing => (CopyRole::Broken, port.description()),
             port => (CopyRole::OnItsWay, port.description()),
         }

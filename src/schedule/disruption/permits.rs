@@ -15,7 +15,7 @@ use muster_model::withdrawal::PlannedStepKind;
 
 use super::last_copy::{PlannedStep, ServiceGate, StoppingCopy};
 use super::pace::{exceeds_max_unavailable, update_policy};
-use super::services::ServiceName;
+use super::services::{CopyRole, ServiceCopy, ServiceName};
 use super::slots::{budget_slot_for_copy, check_slots_in};
 use crate::placement::planner::claims::is_preempted_on;
 
@@ -100,15 +100,13 @@ impl PermitLedger {
         let step = PlannedStep { kind, copies, is_ordered: class == StopClass::OrderedMove };
         let (mut stand_ins, mut waits, mut has_clients_elsewhere) = (Vec::new(), Vec::new(), false);
         for (key, service) in step.copies.iter().zip(request.copies.values()) {
-            let (service, port) =
-                (&ServiceName::Heartbeat(service.clone()), cluster.copy(&key.0, &key.1).port);
+            let service = &ServiceName::Heartbeat(service.clone());
             has_clients_elsewhere |= has_other_listed_copy(cluster, gate, &step, service);
             if matches!(class, StopClass::Planned | StopClass::OrderedMove) {
-                match gate.stand_in(
-                    cluster,
-                    &step,
-                    &StoppingCopy { key, service, port, reason: Some(request.reason) },
-                ) {
+                let last = StoppingCopy { key, service, hands_over: request.reason == StopReason::Handover };
+                match gate
+                    .stand_in(cluster, &step, &last, |other| role_for_permit(cluster, gate, &last, other))
+                {
                     Ok(stand_in) => stand_ins.extend(stand_in),
                     Err(wait) => waits.push(wait),
                 }
@@ -142,6 +140,21 @@ impl PermitLedger {
             is_order: class == StopClass::Order,
         })
     }
+}
+
+/// A stand-in is in service discovery, and cannot leave it without a permit of its own.
+fn role_for_permit(
+    cluster: &ClusterView,
+    gate: &ServiceGate,
+    last: &StoppingCopy<'_>,
+    other: &ServiceCopy,
+) -> (CopyRole, &'static str) {
+    let is_listed = other.key().is_some_and(|key| cluster.services.contains_key(&key));
+    let (role, state) = match other.can_stand_in && !is_listed {
+        true => (CopyRole::OnItsWay, "is not in service discovery"),
+        false => gate.role_beside(other, other.can_stand_in, cluster.copy(&last.key.0, &last.key.1).port),
+    };
+    (if role == CopyRole::Stays || last.can_wait_for(other) { role } else { CopyRole::HandsOver }, state)
 }
 
 fn classify(cluster: &ClusterView, (unit, id): &CopyKey, reason: StopReason) -> StopClass {
