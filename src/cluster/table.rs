@@ -6,6 +6,7 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use muster_base::ids::{MachineId, UnitName};
@@ -138,6 +139,20 @@ impl<K: Ord + Clone, V: Clone + DeserializeOwned + Send + Sync + 'static> Table<
 
     pub fn all_valid(&self) -> impl Iterator<Item = (&K, &V)> {
         self.rows().filter_map(|(name, row)| Some((name, row.valid()?)))
+    }
+
+    /// Returns the keys and values that make the store have exactly the `wanted` records; `None` deletes a key.
+    pub fn writes_for(
+        &self,
+        wanted: &BTreeMap<K, V>,
+        key: impl Fn(&K) -> String,
+    ) -> Vec<(String, Option<String>)>
+    where
+        V: PartialEq + Serialize,
+    {
+        let changed = wanted.iter().filter(|(name, record)| self.valid(name) != Some(record));
+        let ended = self.names().filter(|name| !wanted.contains_key(name)).map(|name| (key(name), None));
+        changed.map(|(name, record)| (key(name), serde_json::to_string(record).ok())).chain(ended).collect()
     }
 
     /// Returns copies of the valid records.

@@ -256,7 +256,7 @@ impl<'a> Balancer<'a> {
 /// Returns the units that are starting, moving, or about to be rescheduled. Rebalancing waits until there are none.
 /// Units that no machine can run are left out.
 pub fn units_in_transition(cluster: &ClusterView) -> BTreeSet<UnitName> {
-    let planned = plan(cluster).into_iter().map(PlacementAction::into_unit);
+    let planned = plan(cluster).into_iter().map(|action| action.unit().clone());
     starting_or_moving_units(cluster).into_iter().chain(planned).collect()
 }
 

@@ -456,7 +456,7 @@ mod tests {
     }
 
     fn names(updates: &BudgetUpdates) -> Vec<String> {
-        updates.actions.iter().map(|(action, _)| action.clone().into_unit().to_string()).collect()
+        updates.actions.iter().map(|(action, _)| action.unit().to_string()).collect()
     }
 
     #[test]

@@ -30,9 +30,6 @@ impl ActiveScheduler<'_> {
         }
         // Assign sockets first, because systemd refuses a socket whose service is already running.
         let (sockets, rest) = writes.into_iter().partition(|(key, _)| key.ends_with(".socket"));
-        let read_indexes = &mut self.cache.modified_indexes;
-        let mut written = self.writer.write_if_unchanged(read_indexes, sockets).await;
-        written.extend(self.writer.write_if_unchanged(read_indexes, rest).await);
-        (all_ok && written.into_iter().all(|written| written), next)
+        (all_ok & self.write_all(sockets).await & self.write_all(rest).await, next)
     }
 }

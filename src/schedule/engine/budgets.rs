@@ -86,11 +86,9 @@ impl ActiveScheduler<'_> {
                 RunWriteTarget::Budgets => budgets.push((key, value)),
             }
         }
-        let mut written = Vec::new();
-        for writes in [assignment_writes, record_writes, budgets] {
-            written.extend(self.writer.write_if_unchanged(&mut self.cache.modified_indexes, writes).await);
-        }
-        written.into_iter().all(|written| written)
+        self.write_all(assignment_writes).await
+            & self.write_all(record_writes).await
+            & self.write_all(budgets).await
     }
 
     /// Reads the locks and reboot records before a reboot loses its slots, because their mirrors can lag behind that of

@@ -127,8 +127,7 @@ impl ConditionStage {
         if self.restarts.is_empty() {
             return;
         }
-        let planned: Vec<_> = actions.iter().cloned().map(PlacementAction::into_unit).collect();
-        let busy: BTreeSet<_> = planned.iter().map(restart_group).collect();
+        let busy: BTreeSet<_> = actions.iter().map(|action| restart_group(action.unit())).collect();
         let is_current = |step: &&ConditionStep| {
             !busy.contains(restart_group(&step.unit))
                 && (cluster.placements.get(&step.unit).is_some_and(|it| it.generation < step.generation)
@@ -138,7 +137,7 @@ impl ConditionStage {
             unit: step.unit.clone(),
             step: Box::new(step.clone()),
         };
-        actions.extend(self.restarts.iter().filter(is_current).map(action));
+        actions.extend(Vec::from_iter(self.restarts.iter().filter(is_current).map(action)));
     }
 
     /// Must be called with the result of every refresh of the cache.

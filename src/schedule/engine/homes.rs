@@ -3,7 +3,7 @@
 use muster_base::ids::UnitName;
 use muster_cluster::{ClusterView, set_entry};
 use muster_model::REBALANCE_DIR;
-use muster_model::homes::{Home, home_key, move_key, old_data_notice_key};
+use muster_model::homes::{home_key, move_key, old_data_notice_key};
 
 use super::ActiveScheduler;
 use crate::placement::planner::homes::plan_homes;
@@ -20,8 +20,14 @@ impl ActiveScheduler<'_> {
     ) -> bool {
         let (changes, mut writes) = (plan_homes(cluster, &new_placements(actions)), Vec::new());
         // A machine that still reports a forgotten home would bring it back.
-        if !self.write_old_data_notices(cluster, &changes).await {
-            return false;
+        if cluster.snapshot.has_loaded(REBALANCE_DIR) {
+            let notices = old_data_notices(cluster, &changes);
+            if !self
+                .write_all(cluster.snapshot.old_data_notices.writes_for(&notices, old_data_notice_key))
+                .await
+            {
+                return false;
+            }
         }
         for (unit, home) in &changes {
             let machine = home.as_ref().map(|home| home.machine.as_str());
@@ -34,25 +40,6 @@ impl ActiveScheduler<'_> {
             set_entry(&mut cluster.homes, &unit, home);
         }
         is_written
-    }
-
-    async fn write_old_data_notices(
-        &mut self,
-        cluster: &ClusterView,
-        changes: &[(UnitName, Option<Home>)],
-    ) -> bool {
-        let snapshot = &cluster.snapshot;
-        if !snapshot.has_loaded(REBALANCE_DIR) {
-            return true;
-        }
-        let notices = old_data_notices(cluster, changes);
-        let ended = snapshot.old_data_notices.names().filter(|id| !notices.contains_key(*id));
-        let changed =
-            notices.iter().filter(|(id, notice)| snapshot.old_data_notices.valid(id) != Some(notice));
-        let writes =
-            changed.map(|(id, notice)| (old_data_notice_key(id), serde_json::to_string(notice).ok()));
-        let writes = writes.chain(ended.map(|id| (old_data_notice_key(id), None))).collect();
-        self.write_all(writes).await
     }
 
     pub(super) async fn delete_move_requests(&mut self, units: &[UnitName]) -> bool {

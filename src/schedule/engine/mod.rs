@@ -6,6 +6,7 @@
 mod assignment_writes;
 mod budgets;
 mod conditions;
+mod full_round;
 mod homes;
 pub(super) mod lease;
 pub(super) mod metrics;
@@ -30,8 +31,8 @@ use tokio_util::sync::CancellationToken;
 use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::Client;
+use muster_cluster::ClusterView;
 use muster_cluster::id_claim::MachineIdClaim;
-use muster_cluster::{ClusterView, UnitFailure};
 use muster_model::records::budget::BudgetSlot;
 
 use muster_model as model;
@@ -44,14 +45,11 @@ use super::cluster_cache::{ChangeScope, ClusterCache};
 
 use super::first_seen::FirstSeenTracker;
 use super::patching;
-use super::placement::incremental::{IncrementalPlanner, units_with_isolated_step};
-use super::placement::planner::homes::handled_moves;
-use super::placement::records::{add_job_steps, add_trial_ends, log_placement, placement_record};
-use super::placement::{PlacementAction, new_placements, plan};
+use super::placement::PlacementAction;
+use super::placement::incremental::IncrementalPlanner;
+use super::placement::records::{log_placement, placement_record};
 use super::round::Round;
 use super::workloads::move_trials::TrialTimers;
-use super::workloads::retry;
-use budgets::BudgetApprovedActions;
 use lease::{HeldLease, LeaseReceiver, wait_for_lease_loss};
 use metrics::SchedulerMetrics;
 use thread::run_on_own_thread;
@@ -63,9 +61,6 @@ const MIN_SCHEDULING_DELAY: Duration = Duration::from_millis(5);
 const MAX_SCHEDULING_DELAY: Duration = Duration::from_millis(100);
 /// Delay before planning again after a failed write.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Interval at which the scheduler reads the store's member list during a `muster run` with `--max-away` or `--budget`.
-/// The list is needed to check that the command does not endanger the quorum.
-const MEMBER_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum time for which the scheduler plans only the changed units. After this time, it plans all units again.
 const FULL_PLAN_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -308,81 +303,6 @@ impl<'a> ActiveScheduler<'a> {
         true
     }
 
-    /// Plans all units and `muster run` commands, and writes the results to the store. Returns the time at which to plan
-    /// again, which is no later than `recheck_at`.
-    async fn schedule_all_units(
-        &mut self,
-        cluster: &mut ClusterView,
-        index: u64,
-        recheck_at: Option<Instant>,
-    ) -> Option<Instant> {
-        self.next_update_check_at = None;
-        if !cluster.snapshot.has_loaded(model::LEASE_GUARDS_DIR) {
-            return recheck_at;
-        }
-        let (client, indexes) = (&self.scheduler.client, &self.cache.modified_indexes);
-        let are_leases_known = self.missing_leases.update(client, cluster, &mut self.round, indexes).await;
-        let (began, metrics) = (Instant::now(), &self.scheduler.metrics);
-        self.add_timers_and_locks(cluster);
-        metrics.update_gauges(cluster);
-        let mut actions = plan(cluster);
-        let moved = handled_moves(cluster, &new_placements(&actions));
-        let rebalance_at = self.add_rebalancing(cluster, &mut actions).await;
-        metrics.record_plan_time(began.elapsed());
-        let mut global_steps = Vec::new();
-        self.next_update_check_at = self.advance_updates(cluster, &mut actions, &mut global_steps).await;
-        self.delete_unused_image_digests(cluster).await;
-        self.conditions.add_restarts(cluster, &mut actions);
-        let jobs_at =
-            add_job_steps(cluster, &self.round, &mut actions, wall_time()).map(|wait| Instant::now() + wait);
-        let trials_at = self.end_trials(cluster, &mut actions);
-        let runs = self.read_runs(&cluster.snapshot).await;
-        let stepped = units_with_isolated_step(cluster, &actions);
-        let has_only_steps = stepped.len() == actions.len() && global_steps.is_empty();
-        let BudgetApprovedActions { actions, steps, recheck_at: slots, mut gate } =
-            self.update_budget_slots(actions, &runs, cluster).await;
-        let has_written_steps = self.write_global_steps(cluster, global_steps).await;
-        // A request to move a unit calls off its transfer, so the request must outlast that write.
-        let transfers = self.advance_transfers(cluster, &mut gate).await;
-        let placed = self.write_homes(cluster, &actions).await
-            && self.write_placements(actions, cluster, index).await
-            && transfers.is_written
-            && self.delete_move_requests(&moved).await;
-        let placed = self.hold_global_restarts(cluster).await && placed && has_written_steps;
-        let changes = assignments::plan_assignments(cluster, &self.round);
-        let has_waits = gate.has_waits(cluster) || !self.round.held_copies.is_empty() || transfers.is_busy;
-        let budgets = &cluster.snapshot.budgets;
-        let has_slots = budgets.all_valid().any(|(_, budget)| !budget.reserved_slots.is_empty());
-        let has_only_steps = has_only_steps && changes.to_write.iter().all(|it| stepped.contains(&it.unit));
-        let is_idle = !self.wants_balance() && runs.all_finished() && steps.is_empty();
-        let is_settled = has_only_steps && is_idle && !has_waits && !has_slots;
-        let has_budgets = !budgets.is_empty();
-        self.cache.waits_for_heartbeats = has_waits || !runs.all_finished();
-        let (assigned, next) = self.write_assignments(changes).await;
-        let assigned = self.write_withdrawals_and_waits(cluster, &mut gate).await && assigned;
-        let steps_written = self.write_run_steps(steps).await;
-        let is_complete = placed && assigned && steps_written && are_leases_known;
-        let retry = (!is_complete).then(|| Instant::now() + RETRY_DELAY);
-        if !is_complete {
-            self.cache.invalidate();
-        }
-        // Poll the store's member list, because it cannot be watched.
-        let members = runs.needs_store_members().then(|| Instant::now() + MEMBER_POLL_INTERVAL);
-
-        let due_times = [recheck_at, retry, next, next_retry_at(cluster), rebalance_at, slots, members];
-        let next = due_times.into_iter().flatten().min();
-        self.incremental_planner =
-            if is_settled && next.is_none() { IncrementalPlanner::new(cluster) } else { None };
-        self.cache.waits_for_heartbeats |= has_budgets && self.incremental_planner.is_none();
-        // Add the next due time of scheduled jobs last. Any time in `next` disables the incremental planner.
-        next.into_iter().chain(jobs_at).chain(trials_at).min()
-    }
-
-    fn end_trials(&mut self, cluster: &ClusterView, actions: &mut Vec<PlacementAction>) -> Option<Instant> {
-        let wait = add_trial_ends(cluster, actions, &mut self.trial_timers, self.scheduler.epoch.elapsed())?;
-        Some(Instant::now() + wait)
-    }
-
     /// Writes placements to the store and to `cluster`. Returns whether all writes succeeded.
     async fn write_placements(
         &mut self,
@@ -431,32 +351,6 @@ impl<'a> ActiveScheduler<'a> {
             None => (false, Some(Instant::now() + RETRY_DELAY)),
         }
     }
-
-    /// Notes how old each unit failure is, and which machines hold reboot locks.
-    fn add_timers_and_locks(&mut self, cluster: &mut ClusterView) {
-        for unit in cluster.unreadable_units.difference(&self.logged_unreadable_units) {
-            if let Some(error) = cluster.snapshot.unit_error(unit) {
-                tracing::error!(%unit, %error, "invalid unit record or placement; the unit is left unchanged");
-            }
-        }
-        self.logged_unreadable_units.clone_from(&cluster.unreadable_units);
-        let now = self.scheduler.epoch.elapsed();
-        let failed = cluster.failed.iter().map(|(unit, failure)| (unit.clone(), failure.generation));
-        let failed = self.failure_ages.update(failed.collect(), now);
-        for ((unit, _), age) in failed {
-            cluster.failed.entry(unit).and_modify(|failure: &mut UnitFailure| failure.age = age);
-        }
-        self.round.reboot_lock_holders = self.cache.reboot_lock_holders(&cluster.snapshot);
-    }
-}
-
-/// Returns when the backoff of a failed unit ends next. A retry that is due has been planned, or waits for a change.
-fn next_retry_at(cluster: &ClusterView) -> Option<Instant> {
-    let backoff = retry::failed_unit_retries(cluster)
-        .map(|retry| retry.backoff)
-        .filter(|backoff| !backoff.is_zero())
-        .min()?;
-    Some(Instant::now() + backoff.max(MIN_SCHEDULING_DELAY))
 }
 
 #[cfg(test)]

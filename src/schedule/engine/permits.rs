@@ -68,19 +68,13 @@ impl ActiveScheduler<'_> {
             tracing::info!(%unit, %machine, drains = proposal.permit.drains, "permitted the stop of a serving copy");
             self.permits.ledger.grant(cluster, proposal);
         }
-        is_complete &= self.write_permits(&cluster.snapshot).await;
+        let writes = cluster
+            .snapshot
+            .stop_permits
+            .writes_for(self.permits.ledger.permits(), |(unit, id)| stop_permit_key(id, unit));
+        is_complete &= self.write_all(writes).await;
         self.permits.retry_at = (!is_complete).then(|| Instant::now() + RETRY_DELAY);
         std::mem::replace(&mut self.permits.waits, gate.waits) != self.permits.waits
-    }
-
-    /// Makes the store have the permits of the ledger. Returns whether all writes succeeded.
-    async fn write_permits(&mut self, snapshot: &Snapshot) -> bool {
-        let (stop_permits, permits) = (&snapshot.stop_permits, self.permits.ledger.permits());
-        let key = |(unit, id): &CopyKey| stop_permit_key(id, unit);
-        let new = permits.iter().filter(|(copy, permit)| stop_permits.valid(copy) != Some(permit));
-        let ended = stop_permits.names().filter(|copy| !permits.contains_key(*copy));
-        let writes = new.map(|(copy, permit)| (key(copy), serde_json::to_string(permit).ok()));
-        self.write_all(writes.chain(ended.map(|copy| (key(copy), None))).collect()).await
     }
 }
 

@@ -91,8 +91,7 @@ impl ActiveScheduler<'_> {
     /// Replaces the request, or deletes it, which tells the waiting client that rebalancing has ended. Returns the time at which
     /// to try again, if the write has failed.
     async fn answer_rebalance_request(&mut self, value: Option<String>) -> Option<Instant> {
-        let write = vec![(REBALANCE_REQUEST_KEY.into(), value)];
-        let written = self.writer.write_if_unchanged(&mut self.cache.modified_indexes, write).await;
-        written.contains(&false).then(|| Instant::now() + RETRY_DELAY)
+        (!self.write_all(vec![(REBALANCE_REQUEST_KEY.into(), value)]).await)
+            .then(|| Instant::now() + RETRY_DELAY)
     }
 }

@@ -41,11 +41,7 @@ impl ActiveScheduler<'_> {
             Some(check_slots_in(cluster, budgets, &budget_slots(cluster, order)).err()?.wait_reason())
         };
         let plan = plan_transfers(cluster, exhausted_budget);
-        let ended = snapshot.transfer_notices.names().filter(|id| !plan.notices.contains_key(*id));
-        let changed = plan.notices.iter().filter(|(id, it)| snapshot.transfer_notices.valid(id) != Some(it));
-        let mut writes: Vec<_> =
-            changed.map(|(id, it)| (notice_key(id), serde_json::to_string(it).ok())).collect();
-        writes.extend(ended.map(|id| (notice_key(id), None)));
+        let mut writes = snapshot.transfer_notices.writes_for(&plan.notices, notice_key);
         let mut is_written = true;
         for (unit, mut progress) in plan.progress {
             if let Some(next) = progress.as_mut().filter(|it| it.phase == TransferPhase::Copying) {

@@ -16,8 +16,8 @@ use muster_model::{HEARTBEATS_DIR, unit_assignment_key, unit_record_key};
 use super::ActiveScheduler;
 use super::withdrawals::Admission;
 
-use crate::placement::PlacementAction;
 use crate::placement::incremental::units_with_isolated_step;
+use crate::placement::{PlacementAction, add_for_other_units};
 use crate::workloads::updates::{self, GlobalStep, ReplicaTimers, UpdatePlan};
 
 /// Time between two checks of an update's heartbeats and timers.
@@ -95,8 +95,8 @@ impl ActiveScheduler<'_> {
             Some(template) if !self.may_fail_by_timeout(template).await => return retry_at,
             _ => self.updates.quorum_confirmed_at = None,
         }
-        plan.add_steps_to(actions);
-        let UpdatePlan { progress, global_steps: planned, is_advancing, .. } = plan;
+        let UpdatePlan { progress, steps, global_steps: planned, is_advancing, .. } = plan;
+        add_for_other_units(actions, steps);
         global_steps.extend(planned);
         let write = |(template, progress): (&UnitName, &Option<UpdateProgress>)| {
             (progress_key(template), progress.as_ref().and_then(|it| serde_json::to_string(it).ok()))
@@ -136,14 +136,10 @@ impl ActiveScheduler<'_> {
 
     /// Deletes the recorded image digests of destroyed units. Users may not write them.
     pub(super) async fn delete_unused_image_digests(&mut self, cluster: &ClusterView) {
-        let indexes = &mut self.cache.modified_indexes;
-        let keys = indexes.range(IMAGES_DIR.to_string()..).map(|(key, _)| key);
+        let keys = self.cache.modified_indexes.range(IMAGES_DIR.to_string()..).map(|(key, _)| key);
         let is_unused = |key: &&String| images::parse_key(key).is_some_and(|unit| !cluster.is_stored(&unit));
         let unused = keys.take_while(|key| key.starts_with(IMAGES_DIR)).filter(is_unused);
-        let deletions: Vec<_> = unused.map(|key| (key.clone(), None)).collect();
-        if !deletions.is_empty() {
-            self.writer.write_if_unchanged(indexes, deletions).await;
-        }
+        self.write_all(unused.map(|key| (key.clone(), None)).collect()).await;
     }
 
     /// Returns whether the store has had a quorum long enough for a healthy replica to report. If it has none, the timers

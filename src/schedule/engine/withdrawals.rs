@@ -77,14 +77,12 @@ impl ActiveScheduler<'_> {
             }
         }
         gate.waits.extend(self.permits.waits.clone());
-        let ended = snapshot.last_copy_waits.names().filter(|unit| !gate.waits.contains_key(*unit));
-        writes.extend(ended.map(|unit| (last_copy_wait_key(unit), None)));
         for (unit, wait) in
             gate.waits.iter().filter(|(unit, wait)| cluster.last_copy_waits.get(*unit) != Some(wait))
         {
             tracing::info!(%unit, step = %wait.step, awaited = %wait.awaited, "a planned step waits for another copy of its service");
-            writes.push((last_copy_wait_key(unit), serde_json::to_string(wait).ok()));
         }
+        writes.extend(snapshot.last_copy_waits.writes_for(&gate.waits, last_copy_wait_key));
         self.write_all(writes).await
     }
 }

@@ -84,7 +84,7 @@ impl PlacementAction {
         matches!(self, Self::Preempt { .. })
     }
 
-    pub fn into_unit(self) -> UnitName {
+    pub fn unit(&self) -> &UnitName {
         match self {
             Self::Place { unit, .. }
             | Self::Retry { unit, .. }
@@ -99,6 +99,14 @@ impl PlacementAction {
             | Self::Forget { unit } => unit,
         }
     }
+}
+
+/// Appends `more`, except for the units that `actions` already changes.
+pub(crate) fn add_for_other_units(actions: &mut Vec<PlacementAction>, mut more: Vec<PlacementAction>) {
+    let planned = LazyCell::new(|| BTreeSet::from_iter(actions.iter().map(PlacementAction::unit)));
+    more.retain(|action| !planned.contains(action.unit()));
+    drop(planned);
+    actions.append(&mut more);
 }
 
 pub(crate) fn new_placements(actions: &[PlacementAction]) -> NewPlacements<'_> {
@@ -151,7 +159,7 @@ pub fn plan(cluster: &ClusterView) -> Vec<PlacementAction> {
         let followers = followers.unwrap_or_default();
         if !followers.is_empty() {
             let moved = new_placements(&followers);
-            actions.retain(|action| !moved.contains_key(&action.clone().into_unit()));
+            actions.retain(|action| !moved.contains_key(action.unit()));
         }
         actions.extend(retry.into_iter().chain(followers));
     }
@@ -169,7 +177,7 @@ pub fn plan(cluster: &ClusterView) -> Vec<PlacementAction> {
 /// placement.
 fn plan_claim_updates(planner: &Planner<'_>, actions: &[PlacementAction]) -> Vec<PlacementAction> {
     let written: LazyCell<BTreeSet<UnitName>, _> =
-        LazyCell::new(|| actions.iter().cloned().map(PlacementAction::into_unit).collect());
+        LazyCell::new(|| actions.iter().map(PlacementAction::unit).cloned().collect());
     let resized = planner.units.iter().filter(|unit| {
         unit.stored.is_some_and(|stored| stored.claim != unit.claim())
             && unit.stays_on_same_machine()

@@ -25,23 +25,10 @@ pub(crate) fn add_job_steps(
     actions: &mut Vec<PlacementAction>,
     now: Timestamp,
 ) -> Option<Duration> {
-    let replanned = actions.iter().cloned().map(PlacementAction::into_unit).collect();
+    let replanned = actions.iter().map(PlacementAction::unit).cloned().collect();
     let plan = jobs::plan_jobs(cluster, round, &replanned, now);
     actions.extend(plan.steps.into_iter().map(|(unit, step)| PlacementAction::Job { unit, step }));
     plan.recheck_after
-}
-
-/// Appends the ends of trials to `actions`. Returns the time until the next one is due. `now` is monotonic.
-pub(crate) fn add_trial_ends(
-    cluster: &ClusterView,
-    actions: &mut Vec<PlacementAction>,
-    timers: &mut move_trials::TrialTimers,
-    now: Duration,
-) -> Option<Duration> {
-    let (mut ended, wait) = move_trials::ended_trials(cluster, timers, now);
-    ended.retain(|unit| actions.iter().all(|action| action.clone().into_unit() != *unit));
-    actions.extend(ended.into_iter().map(|unit| PlacementAction::EndTrial { unit }));
-    wait
 }
 
 /// Returns the placement record that results from `action`; `None` deletes the placement.

@@ -1,6 +1,6 @@
 //! Finds the unfinished updates and restarts, and collects their next steps.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use muster_base::ids::UnitName;
@@ -23,7 +23,7 @@ use crate::round::Round;
 pub(crate) struct UpdatePlan {
     /// Changed progress records by unit; `None` deletes one.
     pub progress: BTreeMap<UnitName, Option<UpdateProgress>>,
-    steps: Vec<(UnitName, UpdateStep)>,
+    pub steps: Vec<PlacementAction>,
     pub global_steps: Vec<GlobalStep>,
     /// At least one update is neither finished nor waiting for a user.
     pub is_advancing: bool,
@@ -41,20 +41,10 @@ pub(crate) struct GlobalStep {
 }
 
 impl UpdatePlan {
-    /// Appends this plan's update steps to `actions`. Skips a replica if `actions` already has an action for it.
-    pub(crate) fn add_steps_to(&self, actions: &mut Vec<PlacementAction>) {
-        if self.steps.is_empty() {
-            return;
-        }
-        let planned: BTreeSet<UnitName> = actions.iter().cloned().map(PlacementAction::into_unit).collect();
-        let steps = self.steps.iter().filter(|(unit, _)| !planned.contains(unit)).cloned();
-        actions.extend(steps.map(|(unit, step)| PlacementAction::Update { unit, step }));
-    }
-
     fn record_steps(&mut self, cluster: &ClusterView, steps: ReplicaSteps) {
         for (CopyId { unit, global_on }, step) in steps {
             match global_on {
-                None => self.steps.push((unit, step)),
+                None => self.steps.push(PlacementAction::Update { unit, step }),
                 Some(id) => {
                     let assignment = apply_global_step(cluster, &unit, &id, step);
                     self.global_steps.extend(assignment.map(|assignment| GlobalStep {

@@ -196,7 +196,7 @@ impl Simulation {
         let updates =
             plan_updates(&cluster, &Default::default(), &mut self.timers, Duration::from_secs(self.round));
         let mut actions = plan(&cluster);
-        updates.add_steps_to(&mut actions);
+        crate::placement::add_for_other_units(&mut actions, updates.steps.clone());
         for (template, progress) in updates.progress {
             self.write(progress_key(&template), progress);
         }
