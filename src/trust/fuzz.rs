@@ -10,7 +10,7 @@ use muster_base::ids::AdmissionId;
 
 use super::Certificate;
 use super::authority::{CertificateAuthority, CertificateSubject, PrivateKey, SigningRequest};
-use super::token::{ParsedJoinToken, encode_base32};
+use super::token::{BASE32, ParsedJoinToken};
 
 pub use super::tls::fuzz::{certificate, revocation_list};
 
@@ -54,7 +54,7 @@ fn der_element(tag: u8, content: &[u8]) -> Vec<u8> {
 pub fn token(input: &[u8]) {
     let text = match std::str::from_utf8(input) {
         Ok(text) if text.is_ascii() => text.to_string(),
-        _ => format!("muster1_{}", encode_base32(&[input, &crc32fast::hash(input).to_be_bytes()].concat())),
+        _ => format!("muster1_{}", BASE32.encode(&[input, &crc32fast::hash(input).to_be_bytes()].concat())),
     };
     let Ok(token) = text.parse::<ParsedJoinToken>() else { return };
     assert!((1..=super::token::MAX_TOKEN_ADDRESSES).contains(&token.addresses().len()));

@@ -6,7 +6,9 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
+use std::sync::LazyLock;
 
+use data_encoding::{Encoding, Specification};
 use sha2::{Digest, Sha256};
 
 use muster_base::util::text::to_hex;
@@ -27,7 +29,12 @@ const MAX_HOSTNAME_BYTES: usize = 253;
 const MAX_TOKEN_BYTES: usize = 3 << 10;
 
 /// Crockford's base32 alphabet, which avoids look-alike characters.
-const BASE32_ALPHABET: &[u8; 32] = b"0123456789abcdefghjkmnpqrstvwxyz";
+const BASE32_ALPHABET: &str = "0123456789abcdefghjkmnpqrstvwxyz";
+
+pub(super) static BASE32: LazyLock<Encoding> = LazyLock::new(|| {
+    let specification = Specification { symbols: BASE32_ALPHABET.into(), ..Specification::new() };
+    specification.encoding().expect("the alphabet has 32 symbols")
+});
 
 const SECRET_BYTES: usize = 16;
 
@@ -94,12 +101,12 @@ impl JoinSecret {
 
     /// Returns the secret in base32, as sent in a join request.
     pub fn reveal(&self) -> String {
-        encode_base32(&self.0)
+        BASE32.encode(&self.0)
     }
 
     /// Parses the output of [`JoinSecret::reveal`].
     pub fn from_base32(text: &str) -> Option<Self> {
-        let bytes = decode_base32(text)?;
+        let bytes = BASE32.decode(text.as_bytes()).ok()?;
         bytes.try_into().ok().map(Self)
     }
 }
@@ -176,7 +183,7 @@ impl ParsedJoinToken {
             bytes.extend(port.to_be_bytes());
         }
         bytes.extend(crc32fast::hash(&bytes).to_be_bytes());
-        format!("{TOKEN_PREFIX}{}", encode_base32(&bytes))
+        format!("{TOKEN_PREFIX}{}", BASE32.encode(&bytes))
     }
 }
 
@@ -196,7 +203,7 @@ impl FromStr for ParsedJoinToken {
             let newer = number.is_some_and(|(number, _)| number.parse::<u16>().is_ok());
             return Err(if newer { TokenError::UnsupportedVersion } else { TokenError::NotAToken });
         };
-        let bytes = decode_base32(digits).ok_or(TokenError::Damaged)?;
+        let bytes = BASE32.decode(digits.as_bytes()).map_err(|_| TokenError::Damaged)?;
         let (content, checksum) = bytes.split_last_chunk::<4>().ok_or(TokenError::Damaged)?;
         if crc32fast::hash(content) != u32::from_be_bytes(*checksum) {
             return Err(TokenError::Damaged);
@@ -239,41 +246,6 @@ fn parse_host(bytes: &[u8]) -> Option<(TokenHost, &[u8])> {
     }
 }
 
-/// Encodes `bytes` in base32, padding the last character with zero bits.
-pub(super) fn encode_base32(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(bytes.len() * 8 / 5 + 1);
-    let (mut buffer, mut bits) = (0_u32, 0);
-    for byte in bytes {
-        (buffer, bits) = (buffer << 8 | u32::from(*byte), bits + 8);
-        while bits >= 5 {
-            bits -= 5;
-            text.push(char::from(BASE32_ALPHABET[(buffer >> bits & 31) as usize]));
-        }
-        buffer &= 31;
-    }
-    if bits > 0 {
-        text.push(char::from(BASE32_ALPHABET[(buffer << (5 - bits) & 31) as usize]));
-    }
-    text
-}
-
-/// Decodes base32, accepting only the canonical form that [`encode_base32`] produces.
-fn decode_base32(text: &str) -> Option<Vec<u8>> {
-    let mut bytes = Vec::with_capacity(text.len() * 5 / 8);
-    let (mut buffer, mut bits) = (0_u32, 0);
-    for letter in text.bytes() {
-        let digit = BASE32_ALPHABET.iter().position(|digit| *digit == letter)?;
-        (buffer, bits) = (buffer << 5 | u32::try_from(digit).ok()?, bits + 5);
-        if bits >= 8 {
-            bits -= 8;
-            bytes.push(u8::try_from(buffer >> bits & 255).ok()?);
-        }
-        buffer &= 255;
-    }
-    // The padding must be fewer than five bits, all zero.
-    (bits < 5 && buffer & ((1 << bits) - 1) == 0).then_some(bytes)
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -314,9 +286,9 @@ mod tests {
             let token = token(&["10.0.0.1"]);
             let mut normalized = token.reveal().into_bytes();
             let place = TOKEN_PREFIX.len() + at % (normalized.len() - TOKEN_PREFIX.len());
-            let before = std::mem::replace(&mut normalized[place], BASE32_ALPHABET[digit]);
+            let before = std::mem::replace(&mut normalized[place], BASE32_ALPHABET.as_bytes()[digit]);
             let read = String::from_utf8(normalized).unwrap().parse::<ParsedJoinToken>();
-            prop_assert_eq!(read, if before == BASE32_ALPHABET[digit] { Ok(token) } else { Err(TokenError::Damaged) });
+            prop_assert_eq!(read, if before == BASE32_ALPHABET.as_bytes()[digit] { Ok(token) } else { Err(TokenError::Damaged) });
         }
 
         #[test]
@@ -329,7 +301,7 @@ mod tests {
         #[test]
         fn arbitrary_payload_is_rejected_or_round_trips(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
             let content = [&bytes[..], &crc32fast::hash(&bytes).to_be_bytes()].concat();
-            if let Ok(token) = format!("{TOKEN_PREFIX}{}", encode_base32(&content)).parse::<ParsedJoinToken>() {
+            if let Ok(token) = format!("{TOKEN_PREFIX}{}", BASE32.encode(&content)).parse::<ParsedJoinToken>() {
                 prop_assert_eq!(token.reveal().parse(), Ok(token));
             }
         }
@@ -368,5 +340,11 @@ mod tests {
         let shown = format!("{token:?} {:?}", token.secret);
         assert!(!shown.contains(&token.secret.reveal()) && !shown.contains("9, 9"), "{shown}");
         assert_ne!(token.secret.hash(), token.secret.reveal());
+    }
+
+    #[test]
+    fn the_format_is_that_of_earlier_releases() {
+        let text = "muster1_0w3ge1r70w3ge1r70w3ge1r70w3ge1r70w3ge1r70w3ge1r70w3gj289144gj289144gj289144gj00a000022ab4fypq78";
+        assert_eq!(token(&["10.0.0.1"]).reveal(), text);
     }
 }

@@ -18,7 +18,7 @@ pub fn holds_private_key(value: &[u8]) -> bool {
 }
 
 pub fn to_hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    data_encoding::HEXLOWER.encode(bytes)
 }
 
 /// Decodes `%XX` escapes. Keeps an invalid escape as it is, and replaces invalid UTF-8.

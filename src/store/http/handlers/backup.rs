@@ -185,14 +185,7 @@ fn parse_decimal(text: Option<&str>, field_name: &str) -> Result<u64, Box<Respon
 
 /// Parses 64 hexadecimal digits.
 fn parse_digest(text: &str) -> Option<Digest> {
-    let mut digest = Digest::default();
-    if text.len() != 2 * digest.len() || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-        return None;
-    }
-    for (byte, at) in digest.iter_mut().zip((0..).step_by(2)) {
-        *byte = u8::from_str_radix(&text[at..at + 2], 16).ok()?;
-    }
-    Some(digest)
+    data_encoding::HEXLOWER_PERMISSIVE.decode(text.as_bytes()).ok()?.try_into().ok()
 }
 
 fn bad_request(reason: &str) -> Box<Response> {
