@@ -8,7 +8,7 @@ use std::time::Duration;
 use nix::sys::signal::Signal;
 use tokio::time::{Instant, sleep};
 
-use muster_base::util::temp_dir::PrivateTempDir;
+use muster_base::util::private_temp_dir;
 use muster_client::{Client, GetOptions};
 use muster_config::{ClientFragment, ClientSettings};
 use muster_daemon::signals::ShutdownSignals;
@@ -58,7 +58,7 @@ pub(crate) fn run(args: Args) -> Result<(), Failure> {
     if args.node {
         return Ok(nodes::exec_node(&args.command)?);
     }
-    let directory = PrivateTempDir::new()?;
+    let directory = private_temp_dir()?;
     block_on(async {
         let started_at = Instant::now();
         let mut signals = ShutdownSignals::listen_with_hup_and_quit()?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::process::Command;
 
 use muster_base::ids::UnitName;
-use muster_base::util::temp_dir::PrivateTempDir;
+use muster_base::util::private_temp_dir;
 use muster_model::unitfile::lint;
 use muster_model::unitfile::quadlet::{self, QuadletFiles};
 use muster_systemd::quadlet_generator::{self, GeneratorError};
@@ -53,9 +53,13 @@ async fn verify_quadlet(unit: &UnitName, files: &QuadletFiles) -> Result<Option<
 }
 
 async fn analyze_unit_files(texts: &[(UnitName, String)]) -> Result<Vec<String>, OpsError> {
-    let refused = |error: std::io::Error| OpsError::Refused(error.to_string());
-    let folder = PrivateTempDir::new().map_err(refused)?;
-    let files = texts.iter().map(|(unit, text)| folder.write(unit.as_str(), text));
+    let refused =
+        |error: std::io::Error| OpsError::Refused(format!("cannot write the unit files to verify: {error}"));
+    let folder = private_temp_dir().map_err(refused)?;
+    let files = texts.iter().map(|(unit, text)| {
+        let path = folder.path().join(unit.as_str());
+        std::fs::write(&path, text).map(|()| path)
+    });
     let files: Vec<_> = files.collect::<Result<_, _>>().map_err(refused)?;
     let mut analyze = Command::new("systemd-analyze");
     analyze.args(["verify", "--man=no"]).args(&files);

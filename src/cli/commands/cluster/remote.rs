@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use muster_base::util::temp_dir::PrivateTempDir;
+use muster_base::util::private_temp_dir;
 use muster_setup::remote::{
     self, MachineOutcome, PreflightError, RemoteGoal, RemoteOutcome, RemoteRequest, SshDestination,
     Workstation,
@@ -70,7 +70,7 @@ impl RemoteArgs {
             ));
         }
         let workstation = Workstation::new(context.access_directory.clone(), &context.section()?)?;
-        let sockets = PrivateTempDir::new()?;
+        let sockets = private_temp_dir()?;
         let request = RemoteRequest {
             goal,
             destinations: &self.destinations,

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use serde_json::json;
 
 use muster_base::clock::wall_time;
-use muster_base::util::temp_dir::PrivateTempDir;
+use muster_base::util::private_temp_dir;
 use muster_client::Client;
 use muster_ops::read_behaviour_changes;
 use muster_setup::remote::access::AccessDirectory;
@@ -44,7 +44,7 @@ impl Args {
                  [USER@]HOST...` with all machines, a store member first; that changes none of them",
             ));
         };
-        let sockets = PrivateTempDir::new()?;
+        let sockets = private_temp_dir()?;
         let client = Client::new(&context.client_settings()?)?;
         let request = UpgradeRequest {
             client: client.clone(),

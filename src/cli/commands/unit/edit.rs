@@ -4,7 +4,7 @@ use std::env;
 use std::process::Command;
 
 use muster_base::util::limited_read;
-use muster_base::util::temp_dir::PrivateTempDir;
+use muster_base::util::private_temp_dir;
 use muster_client::Client;
 use muster_config::ClientSettings;
 use muster_loader::{unit_name, verify_unit_texts};
@@ -35,8 +35,9 @@ pub(super) async fn edit(
     let stored = ops::read_record(client, &unit).await?;
     let record = stored.ok_or_else(|| OpsError::UnknownUnit(unit.clone()))?.record;
     let before = secret_versions::unpin(&ops::read_stored_unit_file(client, &unit, &record.hash).await?);
-    let directory = PrivateTempDir::new()?;
-    let path = directory.write(unit.as_str(), &before)?;
+    let directory = private_temp_dir()?;
+    let path = directory.path().join(unit.as_str());
+    std::fs::write(&path, &before)?;
     let text = loop {
         run_editor(&path)?;
         let read = limited_read::text_file(&path, MAX_TEXT_BYTES);
@@ -67,8 +68,8 @@ pub(super) async fn edit(
     replacement.wait(client, settings, wait_args).await
 }
 
-fn keep_edit(directory: PrivateTempDir, path: &std::path::Path, failure: Failure) -> Failure {
-    std::mem::forget(directory);
+fn keep_edit(directory: tempfile::TempDir, path: &std::path::Path, failure: Failure) -> Failure {
+    drop(directory.keep());
     Failure::with_code(failure.code, format!("{}; your edit is kept in {}", failure.message, path.display()))
 }
 
