@@ -1,4 +1,6 @@
 //! Signs and verifies JSON Web Tokens (RFC 7519) with one configured algorithm and key.
+//!
+//! The signatures are those of rustls's provider. The crate jsonwebtoken lacks ES512, which etcd accepts, and cannot use ring.
 
 use std::path::Path;
 
@@ -37,11 +39,6 @@ const KEY_PAIR_SIGNING_METHODS: [(&str, SignatureScheme, Option<usize>); 10] = [
     ("ES512", SignatureScheme::ECDSA_NISTP521_SHA512, Some(66)),
     ("EdDSA", SignatureScheme::ED25519, None),
 ];
-
-const DER_INTEGER: u8 = 0x02;
-const DER_SEQUENCE: u8 = 0x30;
-/// First byte of a DER length from 128 to 255. The length itself follows in the next byte.
-const DER_LONG_LENGTH_PREFIX: u8 = 0x81;
 
 pub struct JwtKeys {
     method: String,
@@ -163,32 +160,16 @@ fn public_key_from_spki(info: &[u8]) -> Option<Vec<u8>> {
 
 /// Converts an ECDSA signature from DER to JWT's format: `r` and `s`, each `size` bytes long (RFC 7518, 3.4).
 fn ecdsa_signature_from_der(der: &[u8], size: usize) -> Option<Vec<u8>> {
-    let mut rest = der.get(if *der.get(1)? == DER_LONG_LENGTH_PREFIX { 3 } else { 2 }..)?;
-    let mut numbers = Vec::with_capacity(2 * size);
-    while let [DER_INTEGER, length, after @ ..] = rest {
-        let (number, next) = after.split_at_checked(usize::from(*length))?;
-        let number = &number[number.len().saturating_sub(size)..];
-        numbers.resize(numbers.len() + size - number.len(), 0);
-        numbers.extend_from_slice(number);
-        rest = next;
-    }
-    Some(numbers)
+    let read = |reader: yasna::BERReader| reader.collect_sequence_of(|it| Ok(it.read_bigint_bytes()?.0));
+    let padded = |number: &Vec<u8>| [&vec![0; size], &number[..]].concat().split_off(number.len());
+    Some(yasna::parse_der(der, read).ok()?.iter().flat_map(padded).collect())
 }
 
 fn ecdsa_signature_to_der(numbers: &[u8], size: usize) -> Option<Vec<u8>> {
-    if numbers.len() != 2 * size {
-        return None;
-    }
-    let mut content = Vec::new();
-    for number in numbers.chunks(size) {
-        let number = &number[number.iter().position(|byte| *byte != 0)?..];
-        let sign: &[u8] = if number[0] >= 0x80 { &[0] } else { &[] };
-        content.extend([DER_INTEGER, u8::try_from(sign.len() + number.len()).ok()?]);
-        content.extend(sign.iter().chain(number));
-    }
-    let length = u8::try_from(content.len()).ok()?;
-    let long_form: &[u8] = if length >= 0x80 { &[DER_LONG_LENGTH_PREFIX] } else { &[] };
-    Some([&[DER_SEQUENCE], long_form, &[length], &content].concat())
+    let write = |writer: &mut yasna::DERWriterSeq| {
+        numbers.chunks(size).for_each(|number| writer.next().write_bigint_bytes(number, true));
+    };
+    (numbers.len() == 2 * size).then(|| yasna::construct_der(|writer| writer.write_sequence(write)))
 }
 
 pub fn hmac_sha256(key: &[u8], message: &[u8]) -> Vec<u8> {
