@@ -28,29 +28,8 @@ pub fn percent_decode(text: &str) -> String {
 
 /// Strips escape sequences (ECMA-48) and all control characters except tabs from a line.
 pub fn strip_controls(line: &str) -> String {
-    let mut plain = String::new();
-    let mut characters = line.chars();
-    while let Some(character) = characters.next() {
-        match character {
-            '\u{1b}' => {
-                let rest = characters.as_str();
-                if rest.starts_with('[') {
-                    characters.next();
-                    // A CSI sequence ends with the first character from `@` to `~`.
-                    let _ = characters.find(|character| ('@'..='~').contains(character));
-                } else if rest.starts_with([']', 'P', '^', '_']) {
-                    // A control string, such as a window title, ends at the next BEL or ESC.
-                    let _ = characters.find(|character| ['\u{7}', '\u{1b}'].contains(character));
-                    characters =
-                        characters.as_str().strip_prefix('\\').unwrap_or(characters.as_str()).chars();
-                }
-            }
-            '\t' => plain.push(character),
-            _ if character.is_control() => {}
-            _ => plain.push(character),
-        }
-    }
-    plain
+    let characters = anstream::adapter::strip_str(line).flat_map(str::chars);
+    characters.filter(|character| *character == '\t' || !character.is_control()).collect()
 }
 
 /// Applies [`strip_controls`] to each line and keeps the line feeds.
@@ -85,5 +64,16 @@ mod tests {
     #[test]
     fn an_unterminated_sequence_does_not_hide_later_lines() {
         assert_eq!(strip_controls_per_line("a\x1b]0;title\n\tb\r\x08\u{9b}\n"), "a\n\tb\n");
+    }
+
+    #[test]
+    fn sequences_are_stripped_next_to_any_character() {
+        for start in ["\x1b", "\x1b[", "\x1b[1;", "\x1b]0;", "\x1bP", "\x1b("] {
+            for character in ('\0'..'\u{800}').chain(['\u{271c}', '\u{1f71c}']) {
+                let plain = strip_controls(&format!("é{start}{character}\x1b\\\x1b[0m✓"));
+                assert!(plain.starts_with('é') && plain.ends_with('✓'), "{plain:?}");
+                assert!(plain.chars().all(|it| it == '\t' || !it.is_control()), "{plain:?}");
+            }
+        }
     }
 }
