@@ -1,16 +1,15 @@
 //! Prometheus gauges. They are updated only at scrape time.
 
+use prometheus::process_collector::ProcessCollector;
 use prometheus::{Encoder, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder};
 
 use muster_config::EtcdVersion;
 use muster_raft::metrics::{new_gauge, register_metric};
 
-use super::process::ProcessMetrics;
 use crate::Store;
 
 #[derive(Debug)]
 pub(crate) struct StoreGauges {
-    process: ProcessMetrics,
     has_leader: IntGauge,
     is_leader: IntGauge,
     is_learner: IntGauge,
@@ -40,13 +39,13 @@ pub(crate) struct StoreGauges {
 impl StoreGauges {
     /// Registers the store's gauges and the process metrics.
     pub(crate) fn new(r: &Registry) -> prometheus::Result<Self> {
+        r.register(Box::new(ProcessCollector::for_self()))?;
         let matched = Opts::new(
             "muster_raft_matched_index",
             "Highest log index replicated to each member. Reported only by the leader.",
         );
         let gauge = |name, help| new_gauge(r, name, help);
         Ok(Self {
-            process: ProcessMetrics::new(r)?,
             has_leader: gauge("etcd_server_has_leader", "1 if a leader is known.")?,
             is_leader: gauge("etcd_server_is_leader", "1 if this member is the leader.")?,
             is_learner: gauge("etcd_server_is_learner", "1 if this member is a learner.")?,
@@ -90,7 +89,6 @@ impl StoreGauges {
     pub(crate) fn scrape(&self, store: &Store) -> Result<Vec<u8>, String> {
         self.update_raft_gauges(store).map_err(|error| error.to_string())?;
         self.update_keyspace_gauges(store);
-        self.process.update().map_err(|error| error.to_string())?;
         let (open, limit) = store.limits().connection_count_and_limit();
         set_gauge(&self.connections, open as u64);
         set_gauge(&self.connections_limit, limit as u64);

@@ -3,5 +3,4 @@
 pub(crate) mod counters;
 pub(crate) mod gauges;
 pub(crate) mod http;
-pub(crate) mod process;
 pub(crate) mod v3;
