@@ -11,8 +11,6 @@ mod files;
 #[cfg(any(test, feature = "test-hooks"))]
 pub(crate) mod fuzz;
 mod handshakes;
-#[cfg(feature = "aws-lc")]
-mod kernel_entropy;
 mod material;
 mod origin;
 mod provider;

@@ -27,8 +27,6 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
             expect(deprecated, reason = "ring has no post-quantum key exchange")
         )]
         let mut provider = library::default_provider();
-        #[cfg(feature = "aws-lc")]
-        super::kernel_entropy::install(&mut provider);
         let rank =
             |suite: &SupportedCipherSuite| CIPHER_SUITES.iter().position(|(_, id)| *id == suite.suite());
         provider.cipher_suites.sort_by_key(|suite| rank(suite).unwrap_or(CIPHER_SUITES.len()));
@@ -170,5 +168,11 @@ mod tests {
         for (name, _) in CIPHER_SUITES {
             assert!(find_cipher_suite(name).is_ok(), "{name}");
         }
+    }
+
+    #[cfg(feature = "aws-lc")]
+    #[test]
+    fn the_first_key_exchange_resists_quantum_computers() {
+        assert_eq!(provider().kx_groups[0].name(), rustls::NamedGroup::X25519MLKEM768);
     }
 }
