@@ -5,6 +5,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use muster_base::ids::UNIT_SUFFIXES;
+use muster_base::util::text::strip_bom;
 use muster_model::nearest::most_similar_word;
 use muster_model::options::credentials::CredentialOptions;
 use muster_ops::OpsError;
@@ -211,7 +212,7 @@ fn begins_like_unit_file(path: &Path) -> bool {
         return false;
     }
     let text = String::from_utf8_lossy(&start);
-    let mut lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
+    let mut lines = strip_bom(&text).lines().map(str::trim);
     let first = lines.find(|line| !line.is_empty() && !line.starts_with(['#', ';']));
     let header = first.and_then(|line| line.strip_prefix('[')?.strip_suffix(']'));
     header.is_some_and(|name| name.starts_with(char::is_uppercase))

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use muster_base::ids::UnitName;
 use muster_base::util::limited_read;
+use muster_base::util::text::strip_bom;
 use muster_model::options::credentials::{
     CredentialOptions, LocalPath, MAX_CREDENTIAL_BYTES, MAX_TEXT_BYTES, attach_files, relative_volume_paths,
 };
@@ -227,7 +228,7 @@ fn check_linked_file(path: &Path, folder: &Path, text: &str) -> Result<(), Strin
 
 /// Gives a pod without settings its default name, because only a section with settings marks a text as a pod.
 fn name_empty_pod(text: &mut String, file: &str) -> Result<(), String> {
-    if !text.lines().any(|line| line.trim_start_matches('\u{feff}').trim() == "[Pod]") {
+    if !text.lines().any(|line| strip_bom(line).trim() == "[Pod]") {
         return Err("the file has no [Pod] section; section names are case-sensitive".into());
     }
     if matches!(QuadletFiles::parse(text), Ok(None)) {

@@ -17,6 +17,13 @@ pub fn holds_private_key(value: &[u8]) -> bool {
             })
 }
 
+pub const BYTE_ORDER_MARK: &str = "\u{feff}";
+
+/// Removes the byte order mark that some editors put at the start of a file.
+pub fn strip_bom(text: &str) -> &str {
+    text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text)
+}
+
 pub fn to_hex(bytes: &[u8]) -> String {
     data_encoding::HEXLOWER.encode(bytes)
 }

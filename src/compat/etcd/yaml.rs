@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use saphyr_parser::{Event, Parser, ScalarStyle, StrInput};
 
+use muster_base::util::text::strip_bom;
+
 const MAX_DEPTH: usize = 8;
 
 /// Limit on the values that aliases copy. Aliases of aliases grow exponentially.
@@ -21,7 +23,7 @@ type ValuesByPath = BTreeMap<Vec<String>, YamlValue>;
 
 /// Returns the values in `text`, with their keys in lower case. An error begins with the line number.
 pub(super) fn flatten(text: &str) -> Result<ValuesByPath, String> {
-    let parser = Parser::new_from_str(text.trim_start_matches('\u{feff}'));
+    let parser = Parser::new_from_str(strip_bom(text));
     let mut reader = YamlReader { parser, line: 1, anchors: BTreeMap::new(), aliased_values: 0 };
     reader.read_documents().map_err(|reason| format!("{}: {reason}", reader.line))
 }

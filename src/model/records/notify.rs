@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use url::Url;
 
 use muster_base::ids::{MachineId, SecretName};
+use muster_base::util::text::strip_bom;
 
 use super::heartbeat::HeartbeatName;
 use super::secret::CHANNEL_SECRET_PREFIX;
@@ -228,8 +229,7 @@ impl ChannelUrl {
             return Err(format!("the URL is longer than {MAX_URL_BYTES} bytes"));
         }
         let text = str::from_utf8(bytes).ok().filter(|text| !text.contains('\0'));
-        let text =
-            text.ok_or("the URL is not in UTF-8; convert the file")?.trim_start_matches('\u{feff}').trim();
+        let text = strip_bom(text.ok_or("the URL is not in UTF-8; convert the file")?).trim();
         let has_scheme = |schemes: [&str; 2]| {
             text.split_once("://").is_some_and(|(scheme, rest)| {
                 schemes.contains(&scheme.to_lowercase().as_str()) && !rest.starts_with('/')

@@ -9,6 +9,7 @@
 //! Text="no newline follows this"
 //! ```
 
+use muster_base::util::text::BYTE_ORDER_MARK;
 use std::collections::BTreeMap;
 
 use super::sections::{append_section, remove_sections};
@@ -97,7 +98,7 @@ fn escape(bytes: &[u8]) -> String {
             match c {
                 '\\' => text.push_str(r"\\"),
                 '\r' => text.push_str(r"\r"),
-                _ if c.is_control() && c != '\t' || c == super::BYTE_ORDER_MARK || is_noncharacter(c) => {
+                _ if c.is_control() && c != '\t' || BYTE_ORDER_MARK.contains(c) || is_noncharacter(c) => {
                     text.extend(c.encode_utf8(&mut [0; 4]).as_bytes().iter().map(hex));
                 }
                 _ => text.push(c),

@@ -1,7 +1,8 @@
 //! Drop-ins (systemd.unit(5), podman-systemd.unit(5)). They are appended to the unit's text, so that the scheduler, the
 //! checks and the machines all see their settings.
 
-use super::BYTE_ORDER_MARK;
+use muster_base::util::text::strip_bom;
+
 use crate::unitfile::{self, quadlet};
 
 pub const DROP_IN_SUFFIX: &str = ".conf";
@@ -42,7 +43,7 @@ pub fn append(text: &mut String, name: &str, drop_in: &str) -> Result<(), String
     if unitfile::parse(drop_in).map_err(|error| format!("{name}: {error}"))?.is_empty() {
         return Ok(());
     }
-    let lines = drop_in.trim_start_matches(BYTE_ORDER_MARK).lines().map(|line| format!("{line}\n"));
+    let lines = strip_bom(drop_in).lines().map(|line| format!("{line}\n"));
     let block = format!("{MARKER}{}\n{}", name.escape_debug(), lines.collect::<String>());
     if !text.contains(&block) {
         // An empty line ends a line continuation.

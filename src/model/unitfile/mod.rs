@@ -25,12 +25,10 @@ use std::time::Duration;
 use sha1::{Digest, Sha1};
 
 use muster_base::ids::UnitName;
-use muster_base::util::text::to_hex;
+use muster_base::util::text::{strip_bom, to_hex};
 
 /// The longest line that systemd reads, in bytes (LONG_LINE_MAX in its src/basic/fileio.h).
 const MAX_LINE_BYTES: usize = 1 << 20;
-
-const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// One assignment in a unit file.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -183,7 +181,7 @@ pub fn decode(bytes: &[u8]) -> Result<String, String> {
 /// A line is not valid in systemd's unit file syntax.
 pub fn parse(text: &str) -> Result<Vec<UnitFileEntry>, UnitFileError> {
     // systemd skips the byte order mark that some editors add.
-    let text = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text);
+    let text = strip_bom(text);
     for (number, line) in text.lines().enumerate() {
         let line_number = number + 1;
         if line.len() > MAX_LINE_BYTES {

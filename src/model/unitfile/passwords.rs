@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use muster_base::util::text::{holds_private_key, shell_word};
+use muster_base::util::text::{holds_private_key, shell_word, strip_bom};
 
 use crate::options::credentials::CredentialOptions;
 use crate::unitfile::{self, UnitFileEntry, UnitFileError};
@@ -56,7 +56,7 @@ pub fn password_warnings(text: &str) -> Vec<String> {
     let mut warnings = Vec::new();
     let files = CredentialOptions::of_unit_file(text).unwrap_or_default().files;
     let texts = files.values().filter_map(|content| str::from_utf8(content).ok());
-    let lines = texts.flat_map(|text| text.trim_start_matches('\u{feff}').lines());
+    let lines = texts.flat_map(|text| strip_bom(text).lines());
     let assignments =
         values("Environment").chain(values("PodmanArgs")).flat_map(str::split_whitespace).chain(lines);
     let names: BTreeSet<&str> = assignments.filter_map(password_variable).collect();

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use super::{BYTE_ORDER_MARK, has_line_continuation, is_comment};
+use muster_base::util::text::strip_bom;
+
+use super::{has_line_continuation, is_comment};
 
 /// Returns the lines of a unit file with their line endings, each with the name of the section that it opens, if any.
 pub(super) fn lines_with_section_names(text: &str) -> impl Iterator<Item = (&str, Option<&str>)> {
     lines_with_continuation_flags(text).map(|(line, is_continuation)| {
-        let header = line.trim_start_matches(BYTE_ORDER_MARK).trim().strip_prefix('[');
+        let header = strip_bom(line).trim().strip_prefix('[');
         (line, header.and_then(|rest| rest.strip_suffix(']')).filter(|_| !is_continuation))
     })
 }
@@ -17,7 +19,7 @@ fn lines_with_continuation_flags(text: &str) -> impl Iterator<Item = (&str, bool
     let mut is_continued = false;
     text.split_inclusive('\n').map(move |line| {
         let is_continuation = is_continued;
-        if !is_comment(line.trim_start_matches(BYTE_ORDER_MARK).trim_start()) {
+        if !is_comment(strip_bom(line).trim_start()) {
             is_continued = has_line_continuation(line.trim_end_matches(['\r', '\n']));
         }
         (line, is_continuation)

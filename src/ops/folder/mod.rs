@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 use muster_base::ids::UnitName;
 use muster_base::util::concurrent::run_concurrently;
+use muster_base::util::text::strip_bom;
 use muster_client::Client;
 use muster_cluster::ClusterView;
 use muster_cluster::view::placement_notes::placement_notes;
@@ -190,7 +191,7 @@ async fn units_equal_after_normalizing(
             Err(OpsError::Corrupt(_)) => continue,
             text => text?,
         };
-        let [stored, local] = [&text, &local].map(|text| text.trim_start_matches('\u{feff}').lines());
+        let [stored, local] = [&text, &local].map(|text| strip_bom(text).lines());
         if stored.eq(local) {
             same.insert(unit.clone());
         }

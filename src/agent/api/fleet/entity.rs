@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use muster_base::ids::MachineId;
+use muster_base::util::text::strip_bom;
 use muster_model::unitfile::has_line_continuation;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,7 +69,7 @@ pub struct FleetApiMachine {
 pub fn parse_options(text: &str) -> Vec<UnitOption> {
     let mut options = Vec::new();
     let mut section = String::new();
-    let mut lines = text.trim_start_matches('\u{feff}').lines();
+    let mut lines = strip_bom(text).lines();
     while let Some(line) = lines.next() {
         let trimmed = line.trim_start();
         if is_comment(trimmed) {

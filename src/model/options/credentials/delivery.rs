@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 
 use muster_base::ids::SecretName;
+use muster_base::util::text::BYTE_ORDER_MARK;
 
 use super::container::MountTarget;
 use super::sandbox::SANDBOX_CREDENTIALS_DIR;
@@ -65,7 +66,11 @@ impl CredentialOptions {
         }
         for (index, text) in self.environment_files.iter().map(content).enumerate() {
             // A byte order mark would become part of the first variable's name.
-            add(format!("environment/{index}"), text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(text), 0o400);
+            add(
+                format!("environment/{index}"),
+                text.strip_prefix(BYTE_ORDER_MARK.as_bytes()).unwrap_or(text),
+                0o400,
+            );
         }
         for (index, (source, mount)) in self.mounts.iter().enumerate() {
             let default_mode = if self.is_script(source) { 0o555 } else { 0o444 };

@@ -17,6 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use muster_base::ids::SecretName;
+use muster_base::util::text::strip_bom;
 
 use crate::unitfile::attached_files::{AttachedFiles, is_noncharacter};
 use container::MountTarget;
@@ -51,7 +52,7 @@ pub struct SecretShape {
 /// Returns the number of the first line that has several words where a variable's name belongs, such as `export A=1`.
 fn find_stray_line(content: &[u8]) -> Option<usize> {
     let text = str::from_utf8(content).ok().filter(|text| text.contains('='))?;
-    let mut lines = (1..).zip(text.trim_start_matches('\u{feff}').lines().map(str::trim));
+    let mut lines = (1..).zip(strip_bom(text).lines().map(str::trim));
     while let Some((number, line)) = lines.find(|(_, line)| !line.starts_with(['#', ';'])) {
         let (name, value) = line.split_once('=').unwrap_or((line, ""));
         if name.split_whitespace().count() > 1 {

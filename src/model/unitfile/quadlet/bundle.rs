@@ -6,6 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use muster_base::util::text::strip_bom;
+
 use super::{CONTAINER_SUFFIX, POD_SUFFIX};
 use crate::options::expand_specifiers;
 use crate::unitfile::sections::{append_section, lines_with_section_names};
@@ -225,7 +227,7 @@ fn rename_sections(text: &str, new_name: impl Fn(&str) -> Option<String>) -> Str
         Some(name) => format!("[{name}]\n"),
         None => format!("{}\n", line.lines().next().unwrap_or_default()),
     };
-    lines_with_section_names(text.trim_start_matches('\u{feff}')).map(rename).collect()
+    lines_with_section_names(strip_bom(text)).map(rename).collect()
 }
 
 /// Splits a section name such as `data.volume/Volume` into the file name and the section in that file.
