@@ -14,9 +14,10 @@ use tokio_util::sync::CancellationToken;
 use muster_base::clock::wall_time;
 use muster_base::ids::MachineId;
 use muster_base::process;
+use muster_base::util::backoff::Backoff;
 use muster_base::util::collect::CollectMap;
 use muster_base::util::error_chain::format_error_chain;
-use muster_client::{Backoff, Client, DeleteOptions, GetOptions, Mirror, PutOptions};
+use muster_client::{Client, DeleteOptions, GetOptions, Mirror, PutOptions};
 use muster_cluster::id_claim::MachineIdClaim;
 use muster_model::RecordTime;
 use muster_model::records::run::{

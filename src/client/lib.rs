@@ -33,7 +33,6 @@ pub use api::members::EarlyExpiryRisk;
 pub use api::one_off::send_json_request;
 pub use api::record::{RecordError, Swap};
 pub use api::{mail, probe, prometheus, webhook};
-pub use endpoints::backoff::{Backoff, jitter};
 pub use endpoints::srv;
 pub use error::{ClientError, EtcdError, FailedAttempt, FailureKind, StoreFault};
 pub use grpc::{V3Client, V3ClientError, V3Watch};

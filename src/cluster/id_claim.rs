@@ -8,8 +8,9 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use muster_base::ids::MachineId;
+use muster_base::util::backoff::Backoff;
 use muster_base::util::log_throttle::LogThrottle;
-use muster_client::{Backoff, Client, ClientError, GetOptions, KeyNode, Mirror, PutOptions};
+use muster_client::{Client, ClientError, GetOptions, KeyNode, Mirror, PutOptions};
 use muster_config::ClientApi;
 use muster_model as model;
 use muster_model::duplicate_id::{DuplicateIdDetector, MachineIdOwner, RegistrationSample, machine_id_owner};

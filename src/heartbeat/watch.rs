@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use muster_base::util::backoff::Backoff;
 use muster_base::util::log_throttle::LogThrottle;
-use muster_client::{Backoff, Client, ClientError, KeyNode};
+use muster_client::{Client, ClientError, KeyNode};
 use muster_model::records::heartbeat::{HeartbeatName, HeartbeatRecord, ServiceInfo, parse_heartbeat_key};
 use muster_model::{HEARTBEATS_DIR, MACHINES_DIR};
 

@@ -26,8 +26,9 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout};
 
+use muster_base::util::backoff::Backoff;
 use muster_base::util::log_throttle::LogThrottle;
-use muster_client::{Backoff, Client, ClientError, DeleteOptions, GetOptions, PutOptions};
+use muster_client::{Client, ClientError, DeleteOptions, GetOptions, PutOptions};
 use muster_model::{self as model, LOCKS_DIR};
 
 use queue::{LockQueueEntry, LockQueuePosition, LockTicket, queue_position};

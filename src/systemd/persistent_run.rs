@@ -7,11 +7,11 @@ use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 use nix::sys::memfd::{MFdFlags, memfd_create};
-use tokio::time::sleep;
 use zbus::OwnedObjectPath;
 use zbus::wire::Variant;
 
 use muster_base::ids::UnitName;
+use muster_base::util::backoff::Backoff;
 use muster_model::ActiveState;
 
 use super::bus::{BusObject, MANAGER, SYSTEMD_BUS_NAME, UNIT_INTERFACE, call_on_connection};
@@ -75,7 +75,7 @@ pub(crate) async fn wait_for_exit(
     bus: &Bus,
     unit: &UnitName,
 ) -> Result<Option<TransientUnitOutcome>, BusError> {
-    let mut delay = MIN_POLL_INTERVAL;
+    let mut backoff = Backoff::new(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
     loop {
         let connection = bus.connection().await?;
         let found = call_on_connection(&connection, MANAGER, "GetUnit", "GetUnit", &unit.as_str()).await;
@@ -101,8 +101,7 @@ pub(crate) async fn wait_for_exit(
         if !(is_in_transition || active.is_inactive() && has_queued_job().await?) {
             return transient::read_outcome(bus, &connection, unit.as_str()).await.map(Some);
         }
-        sleep(delay).await;
-        delay = (delay * 2).min(MAX_POLL_INTERVAL);
+        backoff.wait().await;
     }
 }
 

@@ -10,9 +10,10 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 
 use muster_base::ids::MachineId;
+use muster_base::util::backoff::Backoff;
 use muster_base::util::error_chain::format_error_chain;
 use muster_base::util::log_throttle::LogThrottle;
-use muster_client::{Backoff, Client, ClientError};
+use muster_client::{Client, ClientError};
 use muster_config::{ClientSettings, ListenUrlWithTls, ListenerKind};
 use muster_daemon::http::{HttpServer, HttpServerError};
 

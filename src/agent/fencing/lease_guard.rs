@@ -11,7 +11,8 @@ use tokio_util::sync::CancellationToken;
 
 use muster_base::clock::wall_time;
 use muster_base::ids::MachineId;
-use muster_client::{Backoff, Client, ClientError, PutOptions};
+use muster_base::util::backoff::Backoff;
+use muster_client::{Client, ClientError, PutOptions};
 use muster_model as model;
 use muster_model::options::partition::{LEASE_REFRESH_INTERVAL, LEASE_TTL, WATCHDOG_TIMEOUT};
 use muster_systemd::notify;

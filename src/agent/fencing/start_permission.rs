@@ -6,7 +6,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use muster_base::ids::{MachineId, UnitName};
-use muster_client::{Backoff, Client, ClientError, DeleteOptions, GetOptions, Mirror, PutOptions};
+use muster_base::util::backoff::Backoff;
+use muster_client::{Client, ClientError, DeleteOptions, GetOptions, Mirror, PutOptions};
 use muster_cluster::id_claim::MachineIdClaim;
 use muster_model as model;
 use muster_model::options::partition::WATCHDOG_TIMEOUT;

@@ -20,10 +20,11 @@ use tokio::time::{Instant, timeout};
 
 use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
+use muster_base::util::backoff::Backoff;
 use muster_base::util::collect::CollectMap;
 use muster_base::util::error_chain::format_error_chain;
 use muster_base::util::log_throttle::LogThrottle;
-use muster_client::{Backoff, Client, Mirror};
+use muster_client::{Client, Mirror};
 use muster_cluster::id_claim::MachineIdClaim;
 use muster_config::AgentSettings;
 use muster_heartbeat::probe::HealthMonitor;

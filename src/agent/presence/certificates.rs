@@ -7,9 +7,10 @@ use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 use muster_base::clock::wall_time;
+use muster_base::util::backoff::Backoff;
 use muster_base::util::error_chain::format_error_chain;
 use muster_base::util::log_throttle::LogThrottle;
-use muster_client::{Backoff, Client, ClientError, KeyWatch};
+use muster_client::{Client, ClientError, KeyWatch};
 use muster_enrollment::{
     EnrollmentDir, EnrollmentError, EnrollmentFile, LocalCertificate, sync_certificates,
 };

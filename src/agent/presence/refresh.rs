@@ -6,8 +6,9 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 use muster_base::clock::until_next_refresh;
+use muster_base::util::backoff::Backoff;
 use muster_base::util::log_throttle::LogThrottle;
-use muster_client::{Backoff, Client, ClientError, PutOptions};
+use muster_client::{Client, ClientError, PutOptions};
 use muster_cluster::id_claim;
 use muster_model::duplicate_id::MachineIdOwner;
 use muster_model::records::machine::MachineInfo;

@@ -1,6 +1,7 @@
 //! Small tools that know nothing of the cluster.
 
 pub mod atomic_file;
+pub mod backoff;
 pub mod collect;
 pub mod concurrent;
 pub mod duration;

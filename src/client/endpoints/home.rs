@@ -6,8 +6,8 @@ use std::net::IpAddr;
 use url::{Host, Url};
 
 use muster_base::process::source_address_for;
+use muster_base::util::backoff::random_below;
 
-use super::backoff::random_below;
 use crate::Client;
 use crate::response::MemberInfo;
 

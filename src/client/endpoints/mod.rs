@@ -1,6 +1,5 @@
 //! Endpoint selection: SRV discovery, failover and backoff.
 
-pub(crate) mod backoff;
 pub(crate) mod failover;
 mod home;
 mod list;

@@ -13,10 +13,10 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use muster_base::process;
+use muster_base::util::backoff::Backoff;
 use muster_model::tree::{DirectoryTree, KeyChange, KeyState, VersionedValue};
 
 use crate::backend::TtlRequirement;
-use crate::endpoints::backoff::Backoff;
 use crate::{Client, ClientError, GetOptions, KeyNode, KeyResponse, WatchEvent};
 
 /// Time for which a watch without events must stay open before the retry backoff is reset. Without this delay, a server

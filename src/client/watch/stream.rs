@@ -12,6 +12,7 @@
 //!   and none arrived for [`POLL_RENEWAL_INTERVAL`]. The old poll is closed only after the new poll is accepted, which
 //!   proves that the server and the network were still working.
 
+use muster_base::util::backoff::{Backoff, jitter};
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::time::Duration;
@@ -22,7 +23,6 @@ use tokio::time::{Instant, sleep};
 use url::Url;
 
 use crate::Client;
-use crate::endpoints::backoff::{Backoff, jitter};
 use crate::error::{ClientError, EVENT_INDEX_CLEARED, EtcdError, FailureKind};
 use crate::options::GetOptions;
 use crate::request::{EndpointRequest, HttpReply, RequestFailure, parse_numeric_header};

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use muster_client::{Backoff, PutOptions};
+use muster_base::util::backoff::Backoff;
+use muster_client::PutOptions;
 
 use super::wait::{POLLS_BETWEEN_OFFLINE_CHECKS, QUEUED_STATUS_TEXT, QueuePredecessor};
 use super::{ActiveReboot, RebootCoordinator};

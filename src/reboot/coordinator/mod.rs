@@ -26,7 +26,8 @@ use tokio::time::Instant;
 
 use muster_base::clock::wall_time;
 use muster_base::ids::MachineId;
-use muster_client::{Client, jitter};
+use muster_base::util::backoff::jitter;
+use muster_client::Client;
 use muster_cluster::id_claim;
 use muster_config::{ConfigError, RebootdFragment, RebootdSettings};
 use muster_model::RecordTime;

@@ -5,11 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::Notify;
-use tokio::time::sleep;
 
 use muster_base::clock::wall_time;
 use muster_base::ids::MachineId;
-use muster_client::jitter;
+use muster_base::util::backoff::Backoff;
 use muster_cluster::patch::{PatchRecordError, PatchRecords};
 use muster_model::Key;
 use muster_model::records::health::MIN_CRASH_LOOP_RESTARTS;
@@ -149,9 +148,10 @@ impl<H: RebootHost> PatchInstaller<H> {
                 if !order.scheduled {
                     break;
                 }
-                let backoff =
-                    MIN_FREEZE_RETRY_DELAY.saturating_mul(2_u32.saturating_pow(report.freeze_retries));
-                sleep(jitter(backoff.min(MAX_FREEZE_RETRY_DELAY))).await;
+                Backoff::new(MIN_FREEZE_RETRY_DELAY, MAX_FREEZE_RETRY_DELAY)
+                    .after(report.freeze_retries)
+                    .wait()
+                    .await;
                 let retries = report.freeze_retries.saturating_add(1);
                 report = self.update(&report, |report| report.freeze_retries = retries).await?;
             }

@@ -5,8 +5,8 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use muster_base::clock::wall_time;
+use muster_base::util::backoff::jitter;
 use muster_base::util::log_throttle::LogThrottle;
-use muster_client::jitter;
 use muster_model::RecordTime;
 use muster_model::records::patch::{MachinePatchState, PatchReport, RolloutProgress, RolloutStage};
 use muster_model::records::reboot::RebootRequest;

@@ -8,8 +8,9 @@ use tokio::time::Instant;
 
 use muster_base::clock::wall_time;
 use muster_base::ids::MachineId;
+use muster_base::util::backoff::jitter;
 use muster_base::util::collect::CollectMap;
-use muster_client::{Client, ClientError, GetOptions, KeyWatch, jitter, prometheus};
+use muster_client::{Client, ClientError, GetOptions, KeyWatch, prometheus};
 use muster_cluster::id_claim;
 use muster_config::{RebootdFragment, RebootdSettings};
 use muster_model::duplicate_id::MachineIdOwner;

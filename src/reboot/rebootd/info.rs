@@ -7,7 +7,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use muster_base::clock::wall_time;
-use muster_client::jitter;
+use muster_base::util::backoff::jitter;
 use muster_config::RebootStrategy;
 use muster_model::RecordTime;
 use muster_model::records::host::HostFindings;

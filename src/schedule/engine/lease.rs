@@ -12,7 +12,8 @@ use tokio_util::sync::CancellationToken;
 
 use muster_base::clock::{until_next_refresh, wall_time};
 use muster_base::ids::MachineId;
-use muster_client::{Backoff, Client, ClientError, DeleteOptions, GetOptions, KeyNode, PutOptions};
+use muster_base::util::backoff::Backoff;
+use muster_client::{Client, ClientError, DeleteOptions, GetOptions, KeyNode, PutOptions};
 use muster_model::SCHEDULER_LEASE_KEY;
 use muster_model::records::machine::SchedulerLease;
 

@@ -5,11 +5,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use muster_base::ids::MachineId;
 use muster_base::process;
+use muster_base::util::backoff::Backoff;
 use muster_client::AgentClient;
 
 use super::{JournalEntry, JournalReadError, JournalResponse, LogQuery};
@@ -21,7 +22,7 @@ const CHANNEL_CAPACITY: usize = 256;
 /// moves, this delay catches its last log lines on the old machine.
 const UNFOLLOW_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-/// Initial delay before reconnecting to an agent. The delay doubles up to `MAX_RETRY_DELAY`.
+/// Delays before reconnecting to an agent.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(250);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 
@@ -155,7 +156,7 @@ async fn follow_machine(
     query: LogQuery,
     sender: mpsc::Sender<FollowEvent>,
 ) {
-    let (mut delay, mut last_error) = (MIN_RETRY_DELAY, String::new());
+    let (mut backoff, mut last_error) = (Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY), String::new());
     loop {
         let mut has_entries = false;
         let result = match stream_entries(&shared, &machine, &query, &sender, &mut has_entries).await {
@@ -174,8 +175,10 @@ async fn follow_machine(
         if result.is_err() || sender.is_closed() {
             return;
         }
-        delay = if has_entries { MIN_RETRY_DELAY } else { (delay * 2).min(MAX_RETRY_DELAY) };
-        sleep(delay).await;
+        if has_entries {
+            backoff.reset();
+        }
+        backoff.wait().await;
     }
 }
 

@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use muster_client::Backoff;
+use muster_base::util::backoff::Backoff;
 use muster_keyspace::{Command, Key, WriteContent};
 use muster_model::erasure::{ERASURE_REQUESTS_DIR, ErasureReport, Erasures};
 

@@ -6,7 +6,6 @@
 use std::collections::BTreeSet;
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use futures_util::{FutureExt, StreamExt, stream};
 use tokio::sync::{broadcast, watch};
@@ -14,6 +13,7 @@ use zbus::{Connection, MatchRule, MessageStream, OwnedObjectPath};
 
 use muster_base::ids::UnitName;
 use muster_base::process;
+use muster_base::util::backoff::Backoff;
 
 use super::aliases::UnitAliases;
 use super::jobs::JobTracker;
@@ -23,9 +23,6 @@ use crate::bus::{MANAGER, SYSTEMD_BUS_NAME, call_on_connection};
 use crate::{Bus, BusError, JobResult, UNIT_CHANGE_CHANNEL_CAPACITY, UnitChange};
 
 const PROPERTIES_INTERFACE: &str = "org.freedesktop.DBus.Properties";
-
-const MIN_RECONNECT_DELAY: Duration = Duration::from_millis(100);
-const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(5);
 
 /// A D-Bus connection with its streams of systemd signals. The streams are opened before any request is sent, so that no
 /// signal is missed.
@@ -99,14 +96,13 @@ pub(super) async fn listen_for_signals(
         jobs.handle_connection_loss();
         // systemd releases all `RefUnit` references of a client when that client disconnects.
         referenced.lock().expect("unit references lock poisoned").clear();
-        let mut delay = MIN_RECONNECT_DELAY;
+        let mut backoff = Backoff::default();
         signals = loop {
             match SystemdSignals::subscribe(&bus, signals.last_exits.clone()).await {
                 Ok(signals) => break signals,
                 Err(error) => tracing::debug!(%error, "cannot reconnect to systemd; retrying"),
             }
-            tokio::time::sleep(delay).await;
-            delay = (delay * 2).min(MAX_RECONNECT_DELAY);
+            backoff.wait().await;
         };
         tracing::info!("connected to the system bus again");
         connection_sender.send_replace(Some(signals.connection.clone()));

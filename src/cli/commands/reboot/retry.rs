@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use muster_base::util::backoff::Backoff;
 use muster_base::util::log_throttle::LogThrottle;
-use muster_client::Backoff;
 use muster_reboot::RebootError;
 
 use crate::Failure;

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use muster_base::process;
+use muster_base::util::backoff::Backoff;
 use muster_proto::{Event, RangeRequest, WatchCreateRequest, WatchOperation, WatchRequest, WatchResponse};
 
 use super::V3Backend;
@@ -15,7 +16,6 @@ use super::events::to_v2_events;
 use super::path::KeyPath;
 use super::state::revision_to_index;
 use crate::backend::{BackendFuture, BackendWatch};
-use crate::endpoints::backoff::Backoff;
 use crate::error::{ClientError, EVENT_INDEX_CLEARED, EtcdError};
 use crate::grpc::V3Stream;
 use crate::response::WatchEvent;

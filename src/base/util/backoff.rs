@@ -27,6 +27,11 @@ impl Backoff {
         Self::new(INITIAL_DELAY, max_delay)
     }
 
+    /// Continues after `failures` that were counted elsewhere.
+    pub const fn after(self, failures: u32) -> Self {
+        Self { failures, ..self }
+    }
+
     /// Returns a backoff for retrying a failed TTL refresh, so that the key survives a store outage of `ttl / 2`.
     ///
     /// A refresh is due after `ttl / 3`. If the outage begins just then, the key has `ttl / 6` left when the outage
@@ -74,8 +79,8 @@ pub fn jitter(full: Duration) -> Duration {
     full / 2 + full.mul_f64(random_below(1000) as f64 / 2000.0)
 }
 
-pub(super) fn random_below(limit: usize) -> usize {
-    muster_base::process::random_u64() as usize % limit
+pub fn random_below(limit: usize) -> usize {
+    crate::process::random_u64() as usize % limit
 }
 
 #[cfg(test)]
