@@ -29,19 +29,42 @@ pub const ALL_RECORDS: Directories<'static> = Directories {
     ],
 };
 
+/// The directories from which placements are planned. If a user may not read the heartbeats that have a TTL of their own,
+/// their units count as unconfirmed. Without the budgets, no unit is preempted. After a restore, only the machines' reports
+/// may tell where the newest data of a unit is.
+const PLANNING_RECORDS: Directories<'static> = Directories {
+    required: &[UNITS_DIR, PLACEMENTS_DIR, MACHINES_DIR, MACHINE_SETTINGS_DIR, REBOOT_DIR],
+    optional: &[HEARTBEATS_DIR, ASSIGNMENTS_DIR, BUDGETS_DIR, REPORTS_DIR],
+};
+
+const LISTED_RECORDS: Directories<'static> = Directories {
+    optional: &[REFUSED_MACHINES_DIR, ADMISSIONS_DIR, REVOCATIONS_DIR, REPORTS_DIR],
+    ..ALL_RECORDS
+};
+
 impl ClusterView {
+    /// Reads `directories`. [`Snapshot::has_loaded`] tells which of the optional ones the view has.
+    pub async fn load_from(client: &Client, directories: Directories<'_>) -> Result<Self, ClientError> {
+        Ok(Self { may_declare_dead: true, ..Self::new(Snapshot::load_permitted(client, directories).await?) })
+    }
+
+    /// Loads the units and machines, without heartbeats, reboots and budgets.
+    pub async fn load(client: &Client) -> Result<Self, ClientError> {
+        Self::load_from(client, LISTED_RECORDS).await
+    }
+
+    /// Loads everything that the list of problems depends on, which includes what planners need.
+    pub async fn load_all(client: &Client) -> Result<Self, ClientError> {
+        Self::load_from(client, ALL_RECORDS).await
+    }
+
+    /// Loads what planners need. That takes fewer rights than [`Self::load`].
+    pub async fn load_for_planning(client: &Client) -> Result<Self, ClientError> {
+        Self::load_from(client, PLANNING_RECORDS).await
+    }
+
     /// Loads a partial view: only unit records, online machines and unit states.
     pub async fn load_units(client: &Client) -> Result<Self, ClientError> {
-        Ok(Self::new(Snapshot::load(client, &[UNITS_DIR, MACHINES_DIR]).await?))
-    }
-
-    pub async fn load(client: &Client) -> Result<Self, ClientError> {
-        let optional = &[REFUSED_MACHINES_DIR, ADMISSIONS_DIR, REVOCATIONS_DIR, REPORTS_DIR];
-        Ok(Self::new(Snapshot::load_permitted(client, Directories { optional, ..ALL_RECORDS }).await?))
-    }
-
-    /// Loads everything that the list of problems depends on.
-    pub async fn load_all(client: &Client) -> Result<Self, ClientError> {
-        Ok(Self::new(Snapshot::load_permitted(client, ALL_RECORDS).await?))
+        Self::load_from(client, Directories { required: &[UNITS_DIR, MACHINES_DIR], optional: &[] }).await
     }
 }

@@ -27,7 +27,6 @@ use muster_model::{self as model, CLUSTER_NAME_KEY, replicas};
 use muster_ops as ops;
 use muster_reboot::records::RebootRecords;
 use muster_reboot::rollout::{RebootForecast, simulate_drain, units_that_stop};
-use muster_schedule::disruption;
 use muster_status::patch::PatchStatus;
 
 use super::account::Account;
@@ -235,8 +234,7 @@ pub(crate) async fn show_reboot_plan(call: &ApiCall, client: &Client) -> ApiResu
     if reboots.is_empty() {
         return json_response(json!({ "turns": [] }));
     }
-    let mut cluster = disruption::read_cluster(client).await?;
-    cluster.may_declare_dead = true;
+    let mut cluster = ClusterView::load_for_planning(client).await?;
     let simulate = move || {
         let turns = reboots.iter().enumerate().map(|(position, reboot)| {
             let simulated = (position < MAX_SIMULATED_DRAINS)

@@ -8,8 +8,8 @@ use muster_cluster::ClusterView;
 use muster_model::records::budget::{self, Budget, MaxUnavailable};
 use muster_model::tree::VersionedValue;
 use muster_schedule::disruption::{
-    BudgetError, budget_members, budget_slots_for_stop, check_slots, may_be_serving, newly_covered_machines,
-    parse_budget, read_budgets, read_cluster, with_slots_of_dependents,
+    BudgetError, budget_members, budget_slots_for_stop, check_slots_in, may_be_serving,
+    newly_covered_machines, parse_budget, read_budgets, with_slots_of_dependents,
 };
 
 use super::OpsError;
@@ -47,7 +47,7 @@ pub async fn set_budget(
             }
             after.reserved_slots = before.reserved_slots;
         }
-        let cluster = read_cluster(client).await?;
+        let cluster = ClusterView::load_for_planning(client).await?;
         after.known_machines.extend(newly_covered_machines(&cluster, &after));
         Ok((Swap::record(&after), budget_members(&cluster, name, &after).members.len()))
     };
@@ -94,7 +94,7 @@ pub(super) async fn check_global_stops(client: &Client, units: &[&UnitName]) -> 
     if budgets.is_empty() {
         return Ok(());
     }
-    let cluster = match read_cluster(client).await {
+    let cluster = match ClusterView::load_for_planning(client).await {
         Err(error) if error.is_denied() => return Ok(()),
         cluster => cluster?,
     };
@@ -122,12 +122,12 @@ pub(super) async fn check_interruption(
         if budgets.is_empty() {
             return Ok(None);
         }
-        let cluster = read_cluster(client).await?;
+        let cluster = ClusterView::load_for_planning(client).await?;
         if let Some(excess) = budget_excess(&cluster, &budgets, units) {
             return Ok(Some(excess));
         }
         let slots = budget_slots_for_stop(units.iter().filter(|it| may_be_serving(&cluster, it)), "");
-        check_slots(client, &slots).await.map(|()| None)
+        check_slots_in(&cluster, budgets, &slots).map(|_| None)
     };
     match check.await {
         Ok(excess) => excess.map(OpsError::OverBudget).map_or(Ok(None), Err),

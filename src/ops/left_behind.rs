@@ -15,7 +15,6 @@ use muster_schedule::placement::planner::homes::{is_home_in_use, is_name_reused,
 use super::OpsError;
 use super::placement::transfer::dismiss_failed_move;
 use super::placement::units_at_home;
-use super::preview::load_cluster;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct LeftData {
@@ -53,7 +52,8 @@ pub struct ListedData {
 
 /// Returns the entries of [`list`], each with the state of its machine.
 pub async fn read(client: &Client) -> Result<Vec<ListedData>, OpsError> {
-    let (cluster, enrolled) = (load_cluster(client).await?, EnrolledMachines::load(client).await?);
+    let (cluster, enrolled) =
+        (ClusterView::load_for_planning(client).await?, EnrolledMachines::load(client).await?);
     let presence = |left: &LeftData| match cluster.machines.contains_key(&left.machine) {
         true => MachinePresence::Present,
         false if enrolled.is_locked_out(&left.machine) || is_name_reused(&cluster, &left.machine) => {

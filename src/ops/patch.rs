@@ -22,7 +22,6 @@ use muster_model::{Key, RecordTime};
 use muster_reboot::RebootError;
 use muster_reboot::lock::RebootLock;
 use muster_reboot::records::RebootRecords;
-use muster_schedule::disruption;
 
 use crate::OpsError;
 use crate::run::select_machines;
@@ -323,7 +322,7 @@ async fn check_group(
         return Err(PatchError::NoMachines(records.group.clone()));
     }
     if !options.canary.is_empty() {
-        let machines = disruption::read_cluster(client).await.map_err(PatchRecordError::from)?.machines;
+        let machines = ClusterView::load_for_planning(client).await.map_err(PatchRecordError::from)?.machines;
         if !able.into_iter().filter_map(|id| machines.get(id)).any(|it| options.selects_canary(&it.metadata))
         {
             return Err(PatchError::NoCanary);

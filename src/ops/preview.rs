@@ -1,12 +1,9 @@
 //! Dry runs: applies a change to a copy of the cluster state and runs the scheduler's planner on that copy.
 
 use muster_base::ids::{MachineId, UnitName};
-use muster_client::{Client, ClientError};
-use muster_cluster::{ClusterView, Directories, Snapshot};
-use muster_model::homes::transfer::REPORTS_DIR;
-use muster_model::records::budget::BUDGETS_DIR;
+use muster_cluster::ClusterView;
 use muster_model::unitfile;
-use muster_schedule::{PlacementAction, disruption, forecast};
+use muster_schedule::{PlacementAction, forecast};
 
 const PLAN_ID_DIGITS: usize = 8;
 
@@ -61,18 +58,6 @@ impl PlanPreview {
     pub fn id(&self) -> String {
         plan_id(&(self.lines.join("\n") + &self.file_hashes.concat()))
     }
-}
-
-/// Loads the cluster state that the scheduler plans with.
-pub async fn load_cluster(client: &Client) -> Result<ClusterView, ClientError> {
-    let directories = Directories {
-        // The budgets limit preemptions.
-        required: &[disruption::PLANNING_DIRS.required, &[BUDGETS_DIR]].concat(),
-        // After a restore, only the machines' reports may tell where the newest data of a unit is.
-        optional: &[disruption::PLANNING_DIRS.optional, &[REPORTS_DIR]].concat(),
-    };
-    let cluster = ClusterView::new(Snapshot::load_permitted(client, directories).await?);
-    Ok(ClusterView { may_declare_dead: true, ..cluster })
 }
 
 /// Returns the scheduler actions that would result from applying `change` to the cluster state. Omits actions that the

@@ -196,7 +196,7 @@ async fn require_budget_covers_machines(
         name,
         &client.read_value(&budget::record_key(name)).await?.ok_or_else(unknown)?,
     )?;
-    let cluster = disruption::read_cluster(client).await?;
+    let cluster = ClusterView::load_for_planning(client).await?;
     let budget::BudgetMembers { members: counted, by_machine: adopted, .. } =
         disruption::budget_members(&cluster, name, &budget);
     let runs_there = |unit: &String| {

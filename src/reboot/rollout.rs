@@ -148,7 +148,8 @@ async fn suspending_budgets(client: &Client) -> Result<RebootBlockers, RebootErr
     if budgets.is_empty() {
         return Ok(blocked);
     }
-    let cluster = disruption::read_cluster(client).await.map_err(RebootError::store("read the units"))?;
+    let cluster =
+        ClusterView::load_for_planning(client).await.map_err(RebootError::store("read the units"))?;
     for (name, budget) in budgets {
         let BudgetMembers { members, by_machine, .. } = disruption::budget_members(&cluster, &name, &budget);
         let is_covered =
@@ -241,7 +242,7 @@ async fn reboots_blocked_by_last_copy(
     client: &Client,
     candidates: &[RebootCandidate],
 ) -> Result<RebootBlockers, RebootError> {
-    let cluster = match disruption::read_cluster_for_gate(client).await {
+    let cluster = match ClusterView::load_for_planning(client).await {
         // The user's rights cover only reboots.
         Err(error) if error.is_denied() => return Ok(RebootBlockers::new()),
         cluster => cluster.map_err(RebootError::store("read the copies of the services"))?,

@@ -4,6 +4,7 @@ use std::cell::Cell;
 
 use serde_json::{Value, json};
 
+use muster_cluster::ClusterView;
 use muster_model::homes::{Home, home_key};
 use muster_model::records::unit::PlacementRecord;
 use muster_model::records::update::UpdatePhase;
@@ -119,7 +120,7 @@ fn the_data_of_a_destroyed_unit_stays_listed_when_a_unit_without_data_takes_its_
         submit_on(2, &[Workload { file: WORKER.file, ..VAULT }]).await;
         wait(10).await;
         require!(with(|world| machines(world, VAULT)) == [2], "the old data has bound the new unit");
-        let read = async { muster_ops::preview::load_cluster(&crate::services::client(None)).await };
+        let read = async { ClusterView::load_for_planning(&crate::services::client(None)).await };
         let cluster = Process::new(None, Operator).enter(read).await.expect("a store");
         let left = muster_ops::left_behind::list(&cluster);
         require!(left.iter().any(|left| left.data.contains("/var/lib/vault")), "the list is {left:?}");

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use muster_base::ids::UnitName;
 use muster_client::{Client, DeleteOptions, PutOptions};
+use muster_cluster::ClusterView;
 use muster_cluster::patch::PatchRecords;
 use muster_config::RebootPolicy;
 use muster_model::records::patch::UpdateKind;
@@ -297,7 +298,7 @@ async fn remove_machine(client: &Client, number: usize) -> Result<(), ops::OpsEr
         is_idle.then(|| world.inject(number, Fault::Partition(REMOVAL_TIMEOUT + seconds(10)))).is_some()
     });
     let remove = async {
-        let cluster = ops::preview::load_cluster(client).await?;
+        let cluster = ClusterView::load_for_planning(client).await?;
         ops::removal::delete_machine(client, &id(number), "", |_| {}).await?;
         ops::left_behind::forget_machine(client, &cluster, &id(number)).await
     };

@@ -4,9 +4,9 @@ use tokio::time::sleep;
 
 use muster_base::ids::UnitName;
 use muster_client::Client;
+use muster_cluster::ClusterView;
 use muster_ops::placement::UnitMove;
 use muster_ops::placement::transfer::GroupTransfer;
-use muster_ops::preview::load_cluster;
 use muster_ops::{
     self as ops, ChangeOrigin, ChangeRequest, OpsError, Plan, Replaces, UnitCommand, left_behind,
 };
@@ -120,7 +120,8 @@ async fn move_without_data(client: &Client, unit: &UnitName, number: usize) -> R
 
 async fn move_with_data(client: &Client, unit: &UnitName, number: usize) -> Result<(), OpsError> {
     let mut transfer =
-        GroupTransfer::new(client, &load_cluster(client).await?, unit, &id(number), true).await?;
+        GroupTransfer::new(client, &ClusterView::load_for_planning(client).await?, unit, &id(number), true)
+            .await?;
     let named = transfer.order.data.clone();
     if !with(|world| world.measure_data(&mut transfer.order)) {
         return Err(OpsError::Refused("the data has vanished, or there is none".into()));
@@ -133,7 +134,7 @@ async fn move_with_data(client: &Client, unit: &UnitName, number: usize) -> Resu
 }
 
 async fn forget(client: &Client, unit: &UnitName) -> Result<(), OpsError> {
-    let all = left_behind::list(&load_cluster(client).await?);
+    let all = left_behind::list(&ClusterView::load_for_planning(client).await?);
     for left in all.iter().filter(|left| left.unit == *unit || left.unit.template().as_ref() == Some(unit)) {
         let (key, _) = left_behind::forget(client, &left.unit, &left.machine).await?;
         while with(|world| world.store.text(&key).is_some()) {

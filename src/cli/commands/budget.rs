@@ -5,6 +5,7 @@ use serde_json::json;
 
 use muster_base::clock::wall_time;
 use muster_client::Client;
+use muster_cluster::ClusterView;
 use muster_cluster::MachineLookup;
 use muster_model::records::budget::{BudgetSlot, DisruptionCause, MaxUnavailable};
 use muster_ops as ops;
@@ -87,7 +88,7 @@ async fn set_budget(client: &Client, args: SetBudgetArgs) -> Result<(), Failure>
 
 async fn list_budgets(client: &Client, output: Format) -> Result<(), Failure> {
     let all = disruption::read_budgets(client).await?;
-    let cluster = disruption::read_cluster(client).await?;
+    let cluster = ClusterView::load_for_planning(client).await?;
     let machines = MachineLookup::load(client, []).await?;
     let (mut rows, mut documents) = (Vec::new(), Vec::new());
     for (name, budget) in all {

@@ -6,7 +6,7 @@ use muster_model::machine_settings_key;
 use muster_model::records::reboot::RebootGroup;
 use muster_ops::MachineChange;
 use muster_ops::placement::drain_warnings;
-use muster_ops::preview::{PlanPreview, actions_caused_by_change, load_cluster};
+use muster_ops::preview::{PlanPreview, actions_caused_by_change};
 use muster_ops::reboot::{self, RebootCancellation};
 use muster_reboot::lock::RebootLock;
 use muster_reboot::overview::RebootGroupStatus;
@@ -24,7 +24,7 @@ pub(crate) async fn prepare_settings_change(
     change: MachineChange,
 ) -> Result<PreparedChange<'_>, ApiError> {
     context.account.require_write_access(&machine_settings_key(&id)).await?;
-    let view = ClusterView::load(context.client).await?;
+    let view = ClusterView::load_all(context.client).await?;
     if !view.machines.contains_key(&id)
         && !view.absent_machines.contains_key(&id)
         && !view.settings.contains_key(&id)
@@ -44,14 +44,13 @@ pub(crate) async fn prepare_settings_change(
         MachineChange::Drain(false) => format!("undrain {name}"),
         MachineChange::Metadata(_) => format!("change the metadata of {name}"),
     };
-    let cluster = load_cluster(context.client).await?;
     let warnings = match change {
-        MachineChange::Drain(true) => drain_warnings(&cluster, &id, false),
+        MachineChange::Drain(true) => drain_warnings(&view, &id, false),
         _ => Vec::new(),
     };
     let simulate = move || {
-        let actions = actions_caused_by_change(&cluster, |cluster| change.simulate(cluster, &id));
-        (PlanPreview::new(&cluster, &actions), change, id)
+        let actions = actions_caused_by_change(&view, |cluster| change.simulate(cluster, &id));
+        (PlanPreview::new(&view, &actions), change, id)
     };
     let (preview, change, id) = context.dashboard.run_blocking(simulate).await?;
     let apply = async move { Ok(change.apply(context.client, &id).await.map(|_| Vec::new())?) };

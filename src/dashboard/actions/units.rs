@@ -3,7 +3,6 @@
 use muster_base::ids::UnitName;
 use muster_cluster::ClusterView;
 use muster_model::unit_record_key;
-use muster_ops::preview::load_cluster;
 use muster_ops::{
     self as ops, ChangeOrigin, ChangeRequest, Plan, Replaces, UnitCommand, UnitEffect, UpdateChange,
     UpdateCommand,
@@ -96,12 +95,11 @@ async fn prepare<'a>(
     let effect = &plan.effects[0];
     let Some(headline) = headline(effect, source) else { return Ok(PreparedChange::default()) };
     let warnings = [plan.check_budgets(client).await?, plan.warnings.clone()].concat();
-    let (view, cluster) = tokio::try_join!(ClusterView::load(client), load_cluster(client))?;
+    let view = ClusterView::load_all(client).await?;
     let (running, restarts_all) =
         (effect.describe_running_copies(&view), effect.restarts_several_copies(&view));
     let (notes, questions) = (plan.condition_notes(client).await?, plan.questions.clone());
-    let (preview, plan) =
-        context.dashboard.run_blocking(move || (plan.preview(&view, &cluster, &notes), plan)).await?;
+    let (preview, plan) = context.dashboard.run_blocking(move || (plan.preview(&view, &notes), plan)).await?;
     let mut change =
         PreparedChange::new(headline, async move { Ok(plan.apply_one(client).await.map(|_| Vec::new())?) });
     change.questions = questions;

@@ -18,7 +18,6 @@ use self::plan::{replicas_or_self, running_replicas_or_self, should_be_running, 
 use super::adoption::require_not_adopted;
 use super::budget::budget_excess;
 use super::conditions::dependency_depths;
-use super::preview::load_cluster;
 use super::unit::admission::{ChangeOrigin, FORMER_JOB_NOTE, require_allowed_names, require_one_schedule};
 use super::unit::plan::Plan;
 use super::unit::records::edit_record;
@@ -77,7 +76,7 @@ pub async fn check_folder_plan(
     };
     let caller = ChangeOrigin { retired: plan.orphans.clone(), ..caller };
     let checked = Plan::all_or_nothing(client, plan.changes().filter_map(outcome).collect(), caller).await?;
-    let mut cluster = load_cluster(client).await?;
+    let mut cluster = view.clone();
     let refuse_excess = |action: &str, units: &[UnitName]| {
         let refusal = |excess| format!("cannot {action}: {excess}; use --force to override");
         budget_excess(&cluster, &budgets, units).map(refusal).map(OpsError::Refused).map_or(Ok(()), Err)

@@ -26,7 +26,6 @@ use muster_schedule::placement::planner::homes::{
     distinct_name, home_of, hostname, is_home_in_use, named_data,
 };
 
-use super::preview::load_cluster;
 use super::{OpsError, read_record};
 
 /// A move that the scheduler could make now.
@@ -56,7 +55,7 @@ impl UnitMove {
         target: &MachineId,
         with_data: bool,
     ) -> Result<Self, OpsError> {
-        let cluster = load_cluster(client).await?;
+        let cluster = ClusterView::load_for_planning(client).await?;
         let record = cluster.units.get(unit).ok_or_else(|| OpsError::UnknownUnit(unit.clone()))?;
         let is_instance = |it: &&UnitName| it.template().as_ref() == Some(unit);
         let is_placed = |it: &&UnitName| cluster.units.get(*it).is_some_and(|it| !it.options.global);

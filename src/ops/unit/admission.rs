@@ -23,7 +23,6 @@ use super::pinning::{find_revision, text_with_stored_versions};
 use super::records::UnitRecords;
 use crate::conditions::check_conditions;
 use crate::placement::readers::{read_volumes, stray_reader_warning};
-use crate::preview::load_cluster;
 use crate::{OpsError, ParsedUnit, read_record, read_stored_unit_file};
 
 pub(crate) const FORMER_JOB_NOTE: &str = "no longer has Schedule=, so it starts now";
@@ -190,7 +189,7 @@ async fn surge_warning(client: &Client, effect: &UnitEffect) -> Option<String> {
         return None;
     }
     // A failed read only loses the warning.
-    let mut cluster = load_cluster(client).await.ok()?;
+    let mut cluster = ClusterView::load_for_planning(client).await.ok()?;
     let extra = replicas::instance_names(template, count + 1).last()?;
     cluster.units.entry(extra.clone()).or_insert_with(|| UnitRecord { update: None, ..record.clone() });
     // The update has no progress yet. A pending replica is kept from its siblings' ports as an extra one is.

@@ -19,12 +19,7 @@ impl Plan {
 
     /// Returns the units that would start in place, and the placements that would change.
     /// `notes` come from [`Self::condition_notes`].
-    pub fn preview(
-        &self,
-        view: &ClusterView,
-        cluster: &ClusterView,
-        notes: &[(UnitName, String)],
-    ) -> PlanPreview {
+    pub fn preview(&self, cluster: &ClusterView, notes: &[(UnitName, String)]) -> PlanPreview {
         let mut notes = notes.to_vec();
         let actions = actions_caused_by_change(cluster, |cluster| {
             self.simulate(cluster);
@@ -42,7 +37,7 @@ impl Plan {
             let is_started_too =
                 |it: &&UnitName| *it != unit && !effect.was_started() && !effect.surplus.contains(it);
             let units = [unit].into_iter().chain(effect.copies.iter().filter(is_started_too));
-            lines.extend(units.filter_map(|unit| start_line(view, unit, record, &actions)));
+            lines.extend(units.filter_map(|unit| start_line(cluster, unit, record, &actions)));
         }
         let mut preview = PlanPreview::new(cluster, &actions);
         preview.lines.splice(0..0, lines);

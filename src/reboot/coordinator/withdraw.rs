@@ -6,10 +6,11 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use muster_base::ids::UnitName;
+use muster_cluster::ClusterView;
 use muster_cluster::{CopyStatus, Health, Snapshot};
 use muster_model::records::reboot::{BlockerKind, RebootBlocker};
 use muster_model::withdrawal::{DrainTimer, HEARTBEAT_REMOVAL_TIMEOUT, LastCopyWait};
-use muster_schedule::disruption::{ServiceGate, read_cluster_for_gate};
+use muster_schedule::disruption::ServiceGate;
 
 use super::checks::REPAIR_CHECK_INTERVAL;
 use super::stuck::StuckMachineSearchScope;
@@ -49,7 +50,7 @@ impl<H: RebootHost> RebootCoordinator<H> {
     }
 
     async fn read_last_copy_wait(&self, drains: bool) -> Result<Option<LastCopyWait>, RebootError> {
-        let cluster = Box::pin(read_cluster_for_gate(&self.context.client)).await;
+        let cluster = Box::pin(ClusterView::load_for_planning(&self.context.client)).await;
         let cluster = cluster.map_err(RebootError::store("read the copies of this machine's services"))?;
         Ok(ServiceGate::default().reboot_wait(&cluster, &self.context.id, drains))
     }

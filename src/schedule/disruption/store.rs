@@ -7,16 +7,12 @@ use tokio::sync::OnceCell;
 
 use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::collect::CollectMap;
-use muster_client::{Client, ClientError, Swap};
-use muster_cluster::{ClusterView, Directories, Snapshot};
+use muster_client::{Client, Swap};
+use muster_cluster::ClusterView;
 use muster_model::groups::group_members;
 use muster_model::records::budget::{BUDGETS_DIR, Budget, BudgetSlot, parse_budget_key, record_key};
 use muster_model::tree::{DirectoryTree, VersionedValue};
 use muster_model::withdrawal::LastCopyWait;
-use muster_model::{
-    ASSIGNMENTS_DIR, HEARTBEATS_DIR, MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, REBOOT_DIR,
-    UNITS_DIR,
-};
 
 use super::slots::{BudgetError, budget_slots_for_stop, check_slots_in, reserve_in_budget};
 
@@ -29,27 +25,6 @@ pub async fn read_budgets(client: &Client) -> Result<Vec<(String, Budget)>, Budg
     let files = client.read_tree(BUDGETS_DIR).await?.files;
     let files = files.iter().filter_map(|(key, file)| Some((parse_budget_key(key)?, file)));
     files.map(|(name, file)| Ok((name.into(), parse_budget(name, file)?))).collect()
-}
-
-/// The directories from which placements are planned, except for the budgets. If a user may not read the heartbeats that
-/// have a TTL of their own, their units count as unconfirmed.
-pub const PLANNING_DIRS: Directories<'static> = Directories {
-    required: &[UNITS_DIR, PLACEMENTS_DIR, MACHINES_DIR, MACHINE_SETTINGS_DIR, REBOOT_DIR],
-    optional: &[HEARTBEATS_DIR],
-};
-
-/// Reads the current cluster state from the store, without budgets.
-pub async fn read_cluster(client: &Client) -> Result<ClusterView, ClientError> {
-    let directories = Directories { optional: &[HEARTBEATS_DIR, ASSIGNMENTS_DIR], ..PLANNING_DIRS };
-    Ok(ClusterView::new(Snapshot::load_permitted(client, directories).await?))
-}
-
-/// Reads the state that a [`ServiceGate`] needs outside the scheduler, to warn or to explain.
-pub async fn read_cluster_for_gate(client: &Client) -> Result<ClusterView, ClientError> {
-    let directories =
-        Directories { optional: &[HEARTBEATS_DIR, ASSIGNMENTS_DIR, BUDGETS_DIR], ..PLANNING_DIRS };
-    let cluster = ClusterView::new(Snapshot::load_permitted(client, directories).await?);
-    Ok(ClusterView { may_declare_dead: true, ..cluster })
 }
 
 /// Reserves `slots` in each disruption budget that covers the affected units or machines. If one budget refuses, undoes
@@ -82,7 +57,7 @@ pub async fn check_slots(client: &Client, slots: &[BudgetSlot]) -> Result<(), Bu
     if budgets.is_empty() {
         return Ok(());
     }
-    check_slots_in(&read_cluster(client).await?, budgets, slots).map(drop)
+    check_slots_in(&ClusterView::load_for_planning(client).await?, budgets, slots).map(drop)
 }
 
 /// Reads what keeps the scheduler from moving each of `units`: a budget, or another copy that must serve first.
@@ -90,7 +65,7 @@ pub async fn read_move_obstacles<'a>(
     client: &Client,
     units: impl IntoIterator<Item = &'a UnitName>,
 ) -> Result<BTreeMap<UnitName, String>, BudgetError> {
-    let (budgets, cluster) = (read_budgets(client).await, read_cluster(client).await?);
+    let (budgets, cluster) = (read_budgets(client).await, ClusterView::load_for_planning(client).await?);
     let budgets = match budgets {
         Err(error @ BudgetError::Unreadable { .. }) => {
             return Ok(units.into_iter().map(|unit| (unit.clone(), error.to_string())).collect_map());
@@ -174,7 +149,7 @@ fn update_budget<'a>(
                     } else {
                         &fresh
                     };
-                    let cluster = cell.get_or_try_init(|| read_cluster(client)).await?;
+                    let cluster = cell.get_or_try_init(|| ClusterView::load_for_planning(client)).await?;
                     reserve_in_budget(cluster, name, &mut budget, slots)?
                 }
                 BudgetChange::Release => {

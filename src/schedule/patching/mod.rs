@@ -17,6 +17,7 @@ use muster_base::clock::wall_time;
 use muster_base::ids::MachineId;
 use muster_base::util::log_throttle::LogThrottle;
 use muster_client::Client;
+use muster_cluster::ClusterView;
 use muster_cluster::patch::{PatchMember, PatchRecordError, PatchRecords, child_names};
 use muster_model::records::patch::{
     DesiredRolloutState, PATCH_DIR, PatchSchedule, ReturnRequest, RolloutOptions, RolloutOrder,
@@ -27,7 +28,6 @@ use muster_model::{REBALANCE_REQUEST_KEY, RecordTime};
 
 use self::decide::{RolloutInputs, RolloutTimers};
 use self::waves::WaveCandidate;
-use super::disruption;
 
 const MIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A round reads three records per machine, so larger groups are polled less often.
@@ -230,7 +230,7 @@ async fn read_candidates(
     members: &BTreeMap<MachineId, PatchMember>,
 ) -> Result<Vec<WaveCandidate>, PatchRecordError> {
     let mut packages = records.packages().await?;
-    let cluster = disruption::read_cluster(&records.client).await?;
+    let cluster = ClusterView::load_for_planning(&records.client).await?;
     let candidate = |(id, member): (&MachineId, &PatchMember)| {
         let report = member.report.as_ref()?;
         let adopted = || {

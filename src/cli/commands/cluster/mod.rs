@@ -17,7 +17,6 @@ use muster_enrollment::EnrollmentDir;
 use muster_ops::left_behind;
 use muster_ops::machine::set_machine_leaving;
 use muster_ops::placement::units_at_home;
-use muster_schedule::disruption::read_cluster;
 use muster_setup::host::{LocalMachine, require_local_address};
 use muster_setup::leave::{self, Departure, LeaveOptions};
 use muster_setup::remote::RemoteGoal;
@@ -244,7 +243,9 @@ impl Leave {
         let mut signals = ShutdownSignals::listen()?;
         let cluster = match departure.is_already_removed() {
             true => ClusterView::default(),
-            false => departure.ignore_error_if_forced(read_cluster(store).await)?.unwrap_or_default(),
+            false => departure
+                .ignore_error_if_forced(ClusterView::load_for_planning(store).await)?
+                .unwrap_or_default(),
         };
         if departure.should_drain() && !self.force {
             require_no_sticky_unit(&cluster, id)?;

@@ -15,7 +15,6 @@ use muster_model::records::secret::CHANNEL_SECRET_PREFIX;
 use muster_model::records::store_nodes::StoreNodeEntry;
 use muster_ops::left_behind;
 use muster_ops::placement::{uncopied_data_warnings, units_at_home};
-use muster_ops::preview::load_cluster;
 use muster_ops::removal::{delete_machine, has_successor, revoked_machines, store_member_record};
 
 use super::set::{DrainArgs, drain_machine};
@@ -33,13 +32,13 @@ pub(super) async fn remove_machine(
     force: bool,
     consent: Consent,
 ) -> Result<MachineId, Failure> {
-    let view = ClusterView::load(client).await?;
-    let mut cluster = load_cluster(client).await?;
+    let view = ClusterView::load_all(client).await?;
+    let mut cluster = view.clone();
     let (id, name) = find_other_machine(client, &view, text).await?;
     let is_up = cluster.machines.contains_key(&id);
     if is_up && wants_drain_first(&cluster, &id, &name, consent)? {
         drain_machine(client, settings, &DrainArgs::with_data(&id)).await?;
-        cluster = load_cluster(client).await?;
+        cluster = ClusterView::load_all(client).await?;
     }
     consent.confirm(left_behind::removal_question(&cluster, &id, &name))?;
     // Remove the store member before revoking its certificates. The removal may need that member's vote for a quorum,

@@ -12,7 +12,7 @@ use muster_config::ClientSettings;
 use muster_ops::MachineChange;
 use muster_ops::machine::is_metadata_key;
 use muster_ops::placement::{drain_warnings, sticky_units_on};
-use muster_ops::preview::{PlanPreview, actions_caused_by_change, load_cluster};
+use muster_ops::preview::{PlanPreview, actions_caused_by_change};
 
 use super::resolve_machines;
 use crate::Failure;
@@ -84,7 +84,7 @@ pub(super) async fn drain_machine(
     let found = resolve_machines(client, std::slice::from_ref(&args.machine)).await?;
     let Some((id, name)) = found.into_iter().next() else { return Ok(()) };
     let change = MachineChange::Drain(true);
-    let cluster = load_cluster(client).await?;
+    let cluster = ClusterView::load_for_planning(client).await?;
     for warning in drain_warnings(&cluster, &id, args.with_data) {
         errln!("muster: warning: {warning}");
     }

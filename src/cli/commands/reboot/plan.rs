@@ -9,12 +9,12 @@ use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::collect::CollectMap;
 use muster_client::Client;
+use muster_cluster::ClusterView;
 use muster_model::records::host::HostFindings;
 use muster_model::records::reboot::{RebootGroup, RebootdInfo};
 use muster_reboot::overview::RebootGroupStatus;
 use muster_reboot::records::RebootRecords;
 use muster_reboot::rollout::{RebootForecast, simulate_drain, units_that_stop};
-use muster_schedule::disruption;
 
 use super::load_machine_lookup;
 use super::render::{self, format_local_time};
@@ -46,8 +46,7 @@ pub(super) async fn print_plan(
         RebootForecast::read(&client, &RebootRecords::new(client.clone(), group.clone()), args.all, until)
             .await?;
     let losing = losing_hosts(&client, &rebootd_infos).await?;
-    let mut cluster = disruption::read_cluster(&client).await?;
-    cluster.may_declare_dead = true;
+    let mut cluster = ClusterView::load_for_planning(&client).await?;
     let simulate = |reboot| (simulate_drain(&mut cluster, reboot), units_that_stop(&cluster, reboot));
     let (moves, stops): (Vec<_>, Vec<_>) = reboots.iter().map(simulate).unzip();
     let lookup = load_machine_lookup(&client, &overview).await?;

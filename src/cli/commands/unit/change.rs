@@ -307,9 +307,8 @@ impl Changes {
         print_warnings(client, &plan).await.map_err(abort)?;
         safeguards.check_data(&plan)?;
         if dry_run.needs_plan() {
-            let view = ClusterView::load(client).await?;
             let notes = plan.condition_notes(client).await?;
-            if !dry_run.print_or_verify_plan(client, |cluster| plan.preview(&view, cluster, &notes)).await? {
+            if !dry_run.print_or_verify_plan(client, |cluster| plan.preview(cluster, &notes)).await? {
                 return Ok(());
             }
         }

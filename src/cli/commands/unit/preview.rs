@@ -2,7 +2,7 @@
 
 use muster_client::Client;
 use muster_cluster::ClusterView;
-use muster_ops::preview::{PlanPreview, load_cluster};
+use muster_ops::preview::PlanPreview;
 use muster_schedule::PlacementAction;
 
 use crate::context::OutputFlag;
@@ -65,7 +65,7 @@ impl DryRunArgs {
         if !self.needs_plan() {
             return Ok(true);
         }
-        let preview = preview(&load_cluster(client).await?);
+        let preview = preview(&ClusterView::load_all(client).await?);
         let plan_id = preview.id();
         if !self.dry_run {
             return self.require_plan(&plan_id).map(|()| true);

@@ -10,7 +10,6 @@ use muster_client::{Client, Mirror};
 use muster_cluster::{ClusterView, LiveClusterView};
 use muster_model::{REBALANCE_DIR, REBALANCE_REQUEST_KEY};
 use muster_ops::machine::request_rebalance;
-use muster_ops::preview::load_cluster;
 use muster_schedule::balance::{plan_all_moves, units_in_transition};
 
 use super::wait::DEFAULT_TIMEOUT;
@@ -60,7 +59,7 @@ pub(super) async fn rebalance(
             () = live.changed() => {}
             () = request.changed() => {}
             () = sleep_until(deadline) => {
-                let pending = units_in_transition(&load_cluster(client).await?);
+                let pending = units_in_transition(&ClusterView::load_for_planning(client).await?);
                 let pending: Vec<&str> = pending.iter().map(UnitName::as_str).collect();
                 let pending = if pending.is_empty() { "the next move".into() } else { pending.join(", ") };
                 return Err(Failure::new(format!(

@@ -15,7 +15,7 @@ use muster_model::groups::with_dependents;
 use muster_model::homes::MOVES_DIR;
 use muster_model::records::unit::{DesiredUnitState, UnitRecord};
 use muster_model::withdrawal::PlannedStepKind;
-use muster_schedule::disruption::{PlannedStep, ServiceGate, read_cluster_for_gate};
+use muster_schedule::disruption::{PlannedStep, ServiceGate};
 
 use self::data::{drops_location, may_change_data, may_change_group};
 use super::admission::ChangeOrigin;
@@ -102,7 +102,7 @@ impl Consequences {
         if moves.is_empty() && !effects.iter().any(matters) {
             return Ok(Self::default());
         }
-        let mut cluster = match read_cluster_for_gate(client).await {
+        let cluster = match ClusterView::load_for_planning(client).await {
             // The user's rights cover only some units.
             Err(error) if error.is_denied() => {
                 return Ok(Self {
@@ -117,13 +117,6 @@ impl Consequences {
             }
             cluster => ClusterView { moves, ..cluster? },
         };
-        // Only the machines' reports may know the home to which a former name returns.
-        if effects
-            .iter()
-            .any(|it| it.before.is_none() && it.after.as_ref().is_some_and(|new| new.options.is_sticky()))
-        {
-            cluster.old_data = crate::preview::load_cluster(client).await?.old_data;
-        }
         Ok(Self { is_data_unchecked, ..Self::new(&cluster, effects, caller) })
     }
 

@@ -145,7 +145,7 @@ async fn build_plan(
     let name = args.name.clone().map_or_else(|| default_folder_name(&args.directory), Ok)?;
     // With a name of its own, a recursive apply is safe from a `--prune` that lacks `--recursive`.
     let name = if args.recursive { format!("{name}/**") } else { name };
-    let view = ClusterView::load(client).await?;
+    let view = ClusterView::load_all(client).await?;
     let mut plan = plan_folder(client, folder, &name, &view, args.prune).await?;
     if plan.is_folder_unfamiliar && args.name.is_none() {
         let (name, others) = (name.trim_end_matches("/**"), [plan.pruned_units(), plan.orphans].concat());

@@ -6,7 +6,6 @@ use muster_client::Client;
 use muster_cluster::ClusterView;
 use muster_loader::unit_name;
 use muster_ops::left_behind::{self, LeftData, ListedData, MachinePresence};
-use muster_ops::preview::load_cluster;
 use muster_schedule::placement::planner::homes::distinct_name;
 
 use super::super::wait::{DEFAULT_TIMEOUT, no_scheduler_hint};
@@ -74,7 +73,7 @@ pub(in super::super) async fn forget(client: &Client, args: &ForgetArgs) -> Resu
         all.retain(|left| left.unit == unit || left.unit.template().as_ref() == Some(&unit));
         all
     };
-    let cluster = load_cluster(client).await?;
+    let cluster = ClusterView::load_for_planning(client).await?;
     let wanted = select(&cluster);
     if wanted.is_empty() {
         return Err(Failure::new(format!("{unit} has left no data behind; see `muster unit data`")));
@@ -85,7 +84,7 @@ pub(in super::super) async fn forget(client: &Client, args: &ForgetArgs) -> Resu
             return Err(Failure::new(format!("{}: timed out{}", left.unit, no_scheduler_hint(client).await)));
         }
     }
-    if !select(&load_cluster(client).await?).is_empty() {
+    if !select(&ClusterView::load_for_planning(client).await?).is_empty() {
         return Err(Failure::new(format!("the scheduler has not forgotten the data of {unit}")));
     }
     let places = wanted.iter().map(|left| (&left.unit, distinct_name(&cluster, &left.machine)));

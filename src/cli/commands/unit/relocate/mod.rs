@@ -19,7 +19,7 @@ use muster_model::options::UnitOptions;
 use muster_model::options::update_policy::DEFAULT_HEALTHY_TIME;
 use muster_ops::placement::UnitMove;
 use muster_ops::placement::transfer::{GroupTransfer, dismiss_failed_move, open_order};
-use muster_ops::preview::{PlanPreview, actions_caused_by_change, load_cluster};
+use muster_ops::preview::{PlanPreview, actions_caused_by_change};
 use muster_schedule::placement::planner::homes::hostname;
 use muster_status::progress::UnitOperationStatus;
 use muster_status::unit_move::move_status;
@@ -87,7 +87,7 @@ pub(super) async fn move_unit(
     let (name, change) = (machines.display_name(&target), UnitMove::new(client, &unit, &target).await?);
     if change.units.is_empty() && !change.calls_off && !args.caution.needs_plan() {
         if !args.without_data {
-            require_data_at_home(&load_cluster(client).await?, &unit)?;
+            require_data_at_home(&ClusterView::load_for_planning(client).await?, &unit)?;
         }
         dismiss_failed_move(client, &unit, None).await?;
         outln!("{unit}: already on {name}");
@@ -164,7 +164,7 @@ async fn move_with_data(
     target: &MachineId,
     args: &MoveArgs,
 ) -> Result<(), Failure> {
-    let cluster = load_cluster(client).await?;
+    let cluster = ClusterView::load_for_planning(client).await?;
     let transfers = match open_order(client, unit).await? {
         Some((first, order)) if order.to == *target => {
             let mut transfers = Transfers::default();
