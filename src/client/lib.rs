@@ -258,8 +258,17 @@ impl Client {
     /// Reads all keys below `directory` and their values, with a recursive quorum read. A missing directory gives an
     /// empty result.
     pub async fn read_tree(&self, directory: &str) -> Result<DirectoryTree, ClientError> {
+        self.read_tree_containing(directory, Vec::new()).await
+    }
+
+    /// Like [`Self::read_tree`], but the result may lack the keys that [`GetOptions::contains`] does not select.
+    pub async fn read_tree_containing(
+        &self,
+        directory: &str,
+        contains: Vec<String>,
+    ) -> Result<DirectoryTree, ClientError> {
         let options =
-            GetOptions { recursive: true, quorum: Some(!self.allows_stale_trees), ..GetOptions::default() };
+            GetOptions { recursive: true, sorted: false, quorum: Some(!self.allows_stale_trees), contains };
         match self.backend().read(directory, &options, TtlRequirement::Unused).await {
             Ok(response) => Ok(watch::tree_from_response(&response)),
             Err(error) if error.is_not_found() => Ok(DirectoryTree::default()),

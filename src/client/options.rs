@@ -3,6 +3,8 @@
 
 use url::form_urlencoded::Serializer;
 
+use muster_model::tree::MAX_CONTAINS_BYTES;
+
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GetOptions {
     pub recursive: bool,
@@ -10,6 +12,9 @@ pub struct GetOptions {
     /// `Some(true)` requests a linearizable read, and `Some(false)` allows a stale local read. `None` leaves the choice
     /// to the server.
     pub quorum: Option<bool>,
+    /// If not empty, the store may leave out the files whose key and value contain none of these texts, which must have no
+    /// spaces. Only Muster's v2 API does so, and only for texts of [`MAX_CONTAINS_BYTES`] in all.
+    pub contains: Vec<String>,
 }
 
 impl GetOptions {
@@ -19,6 +24,10 @@ impl GetOptions {
 
     pub(super) fn query_string(&self) -> String {
         let mut query = Serializer::new(String::new());
+        let contains = self.contains.join(" ");
+        let is_usable =
+            !self.contains.iter().any(String::is_empty) && (1..=MAX_CONTAINS_BYTES).contains(&contains.len());
+        append_optional(&mut query, "contains", is_usable.then_some(contains));
         match self.quorum {
             // Like etcd's client, send all three parameters together.
             Some(quorum) => {
@@ -168,7 +177,17 @@ mod tests {
     fn quorum_is_sent_only_when_it_was_asked_for() {
         assert_eq!(GetOptions::default().query_string(), "");
         assert_eq!(GetOptions::linearizable().query_string(), "quorum=true&recursive=false&sorted=false");
-        let all = GetOptions { recursive: true, sorted: true, quorum: Some(false) };
+        let all = GetOptions { recursive: true, sorted: true, quorum: Some(false), ..GetOptions::default() };
         assert_eq!(all.query_string(), "quorum=false&recursive=true&sorted=true");
+    }
+
+    #[test]
+    fn texts_that_a_store_cannot_take_select_everything() {
+        let query = |texts: &[&str]| {
+            GetOptions { contains: texts.iter().map(|it| it.to_string()).collect(), ..GetOptions::default() }
+                .query_string()
+        };
+        assert_eq!(query(&["/info", "a&b"]), "contains=%2Finfo+a%26b");
+        assert_eq!([query(&["a", ""]), query(&["a", &"b".repeat(MAX_CONTAINS_BYTES)])], ["", ""]);
     }
 }

@@ -130,7 +130,7 @@ pub(super) fn build_heartbeat_list(
 /// Reads a store directory recursively. Returns the directory, or `None` if it is missing, together with the current
 /// store index.
 async fn read_directory(client: &Client, directory: &str) -> Result<(Option<KeyNode>, u64), HeartbeatError> {
-    let options = GetOptions { recursive: true, sorted: true, quorum: Some(true) };
+    let options = GetOptions { recursive: true, sorted: true, ..GetOptions::linearizable() };
     match client.get(directory, &options).await {
         Ok(response) => Ok((Some(response.node), response.index)),
         Err(error) if error.is_not_found() => Ok((None, error.etcd_error().map_or(0, |api| api.index))),

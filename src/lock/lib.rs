@@ -261,7 +261,7 @@ impl HeldLock for LockSession {
 
 /// Returns a lock's holders and waiters in queue order, and the store index.
 pub async fn read_queue(client: &Client, directory: &str) -> Result<(Vec<LockQueueEntry>, u64), ClientError> {
-    let options = GetOptions { recursive: true, sorted: true, quorum: Some(true) };
+    let options = GetOptions { recursive: true, sorted: true, ..GetOptions::linearizable() };
     let (nodes, index) = match client.get(directory, &options).await {
         Ok(response) => (response.node.nodes, response.index),
         Err(error) if error.is_not_found() => (Vec::new(), error.etcd_error().map_or(0, |api| api.index)),

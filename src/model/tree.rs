@@ -5,6 +5,9 @@
 
 use std::collections::BTreeMap;
 
+/// Maximum length of a listing's parameter `contains`, whose texts are separated by spaces.
+pub const MAX_CONTAINS_BYTES: usize = 2048;
+
 /// Local copy of the keys and values below a store directory, as last seen.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DirectoryTree {

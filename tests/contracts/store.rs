@@ -107,7 +107,7 @@ async fn directories_are_listed_and_ordered_keys_sort_by_creation(client: &Clien
     assert!(first.node.key < second.node.key && first.action == "create");
     assert_eq!(second.node.ttl, Some(100));
 
-    let all = GetOptions { recursive: true, sorted: true, quorum: Some(true) };
+    let all = GetOptions { recursive: true, sorted: true, ..GetOptions::linearizable() };
     let tree = client.get("/d", &all).await.expect("the tree").node;
     assert!(tree.dir && tree.value.is_none());
     assert_eq!(tree.nodes.iter().map(|node| node.key.as_str()).collect::<Vec<_>>(), ["/d/queue", "/d/sub"]);

@@ -287,7 +287,11 @@ impl Connection {
 
 fn read(world: &mut World, request: &KeyRequest) -> Result<Vec<u8>, CommandError> {
     let clock = world.store.clock_nanos();
-    let mut listing = world.store.keyspace.start_listing(&request.key, request.params.recursive, clock)?;
+    let mut listing = world
+        .store
+        .keyspace
+        .start_listing(&request.key, request.params.recursive, clock)?
+        .containing(&request.params.contains);
     let mut body = Vec::new();
     while !listing.is_finished() {
         body.extend(listing.next_chunk(4096));

@@ -47,7 +47,7 @@ fn refresh(ttl: u64) -> PutOptions {
 }
 
 fn everything() -> GetOptions {
-    GetOptions { recursive: true, sorted: true, quorum: Some(true) }
+    GetOptions { recursive: true, sorted: true, ..GetOptions::linearizable() }
 }
 
 fn raw_put(key: &str, lease: i64) -> PutRequest {

@@ -82,7 +82,8 @@ pub async fn write_tree(
 /// Returns the nodes at and below `root`, apart from Muster's records, with each directory before its contents.
 pub async fn list_tree(client: &Client, root: &str, prunes: bool) -> Result<Vec<KeyNode>, CopyError> {
     let mut nodes = Vec::new();
-    match client.get(root, &GetOptions { recursive: true, sorted: true, quorum: Some(true) }).await {
+    match client.get(root, &GetOptions { recursive: true, sorted: true, ..GetOptions::linearizable() }).await
+    {
         // A user who may only write sees none.
         Err(error) if error.is_not_found() || error.is_denied() && !prunes => {}
         outcome => {

@@ -93,6 +93,7 @@ fn get_options_from_flags(args: &EtcdctlArgs) -> GetOptions {
         recursive: args.bool_flag("recursive"),
         sorted: args.bool_flag("sort"),
         quorum: Some(args.bool_flag("quorum")),
+        contains: Vec::new(),
     }
 }
 

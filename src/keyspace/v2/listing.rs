@@ -1,8 +1,11 @@
 //! Renders the JSON response to a GET request in chunks. Between chunks the renderer holds only a cursor and a snapshot
 //! of the key tree. The snapshot shares unchanged nodes with the live tree.
 
+use std::collections::VecDeque;
 use std::mem;
 use std::sync::Arc;
+
+use aho_corasick::{AhoCorasick, AhoCorasickKind};
 
 use super::json;
 use crate::{KeyTree, TreeNode};
@@ -10,6 +13,9 @@ use crate::{KeyTree, TreeNode};
 /// Maximum number of tree nodes visited while rendering one chunk of a directory listing. Hidden keys count too,
 /// although they are not listed.
 const MAX_NODES_PER_CHUNK: usize = 4096;
+
+/// Number of searched bytes that count as one more node.
+const SEARCHED_BYTES_PER_NODE: usize = 1024;
 
 /// Maximum number of bytes of a large value that are JSON-escaped at a time. The escaped output can be six times as
 /// long.
@@ -53,6 +59,29 @@ struct RenderState {
     is_first_child: bool,
     /// Whether the `nodes` array of the requested directory has been opened.
     has_nodes_array: bool,
+    filter: Option<Box<ListingFilter>>,
+}
+
+/// Selects the files whose key or value contains one of some texts, and the directories above them.
+#[derive(Debug)]
+struct ListingFilter {
+    texts: AhoCorasick,
+    /// The directories around the cursor that have no selected file yet, outermost first.
+    unselected: Vec<Arc<TreeNode>>,
+    /// The selected nodes that have not been written yet.
+    selected: VecDeque<Arc<TreeNode>>,
+}
+
+impl ListingFilter {
+    /// Takes the next node in tree order.
+    fn visit(&mut self, node: &Arc<TreeNode>) {
+        while self.unselected.pop_if(|directory| !node.key.is_below(directory.key.as_bytes())).is_some() {}
+        if node.is_dir() {
+            self.unselected.push(node.clone());
+        } else if self.texts.is_match(node.key.as_bytes()) || self.texts.is_match(node.value()) {
+            self.selected.extend(self.unselected.drain(..).chain([node.clone()]));
+        }
+    }
 }
 
 impl ListingRenderer {
@@ -71,8 +100,24 @@ impl ListingRenderer {
             open_directories: Vec::new(),
             is_first_child: true,
             has_nodes_array: false,
+            filter: None,
         };
         Self { tree, state }
+    }
+
+    /// Leaves out the files below the requested directory whose key and value contain none of `texts`, and the directories
+    /// that are then empty. Without texts, it leaves out nothing.
+    ///
+    /// # Panics
+    /// If the texts have gigabytes.
+    pub fn containing(mut self, texts: &[Vec<u8>]) -> Self {
+        self.state.filter = (!texts.is_empty()).then(|| {
+            // A DFA would take hundreds of bytes for each byte that a client sends.
+            let texts = AhoCorasick::builder().kind(Some(AhoCorasickKind::ContiguousNFA)).build(texts);
+            let texts = texts.expect("the texts of a request are short");
+            Box::new(ListingFilter { texts, unselected: Vec::new(), selected: VecDeque::new() })
+        });
+        self
     }
 
     pub fn is_finished(&self) -> bool {
@@ -170,22 +215,25 @@ impl RenderState {
         let mut following =
             tree.nodes_after(path, start.as_ref().is_some_and(|(_, skip_subtree)| *skip_subtree));
         while out.len() < limit && *node_budget > 0 && matches!(self.stage, RenderStage::Nodes) {
+            if let Some(node) = self.filter.as_mut().and_then(|filter| filter.selected.pop_front()) {
+                self.write_child(&node, out, limit);
+                continue;
+            }
             let Some(node) = following.next().filter(|node| node.key.is_below(dir)) else {
                 self.write_end(out);
                 return;
             };
             *node_budget -= 1;
             let path = node.key.as_bytes();
-            while self
-                .open_directories
-                .last()
-                .is_some_and(|ancestor| !node.key.is_below(ancestor.key.as_bytes()))
-            {
-                self.close_directory(out);
-            }
             let hidden = node.key.is_hidden_from(parent(path));
-            if !hidden {
-                self.write_child(node, out, limit);
+            match &mut self.filter {
+                _ if hidden => {}
+                None => self.write_child(node, out, limit),
+                Some(filter) => {
+                    filter.visit(node);
+                    let searched = path.len() + node.value().len();
+                    *node_budget = node_budget.saturating_sub(searched / SEARCHED_BYTES_PER_NODE);
+                }
             }
             let skip_subtree = node.is_dir() && (hidden || !self.recursive);
             cursor = Some((node, skip_subtree));
@@ -199,6 +247,10 @@ impl RenderState {
     /// Writes one entry of the directory listing. In a recursive listing, a subdirectory's JSON object is left unclosed
     /// so that its children can follow.
     fn write_child(&mut self, node: &Arc<TreeNode>, out: &mut Vec<u8>, limit: usize) {
+        while self.open_directories.last().is_some_and(|ancestor| !node.key.is_below(ancestor.key.as_bytes()))
+        {
+            self.close_directory(out);
+        }
         out.extend_from_slice(if self.is_first_child { b",\"nodes\":[{" } else { b",{" });
         self.is_first_child = false;
         self.has_nodes_array |= self.open_directories.is_empty();
@@ -445,5 +497,46 @@ mod tests {
         assert_eq!(keyspace.overwritten_bytes() - before, counted, "the listing retains no later writes");
         drop(listing);
         assert!(kept() <= 10 * 5000, "only the history retains nodes");
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
+
+        #[test]
+        fn a_filtered_listing_has_the_matching_files_and_their_directories(
+            writes in prop::collection::vec((path(), value(), prop::bool::weighted(0.2), prop::option::weighted(0.2, 1..9u64)), 0..40),
+            size in prop_oneof![1..40usize, Just(500), Just(usize::MAX)],
+            samples in prop::collection::vec(any::<(prop::sample::Index, prop::sample::Index, bool)>(), 1..3),
+        ) {
+            let keyspace = keyspace(writes);
+            let all = nodes(&keyspace);
+            prop_assume!(!all.is_empty());
+            let texts = Vec::from_iter(samples.iter().map(|(node, start, is_value)| {
+                let node = node.get(&all);
+                let text = if *is_value && !node.value().is_empty() { node.value() } else { node.key.as_bytes() };
+                text[start.index(text.len())..].to_vec()
+            }));
+            let has_text = |bytes: &[u8]| texts.iter().any(|text| bytes.windows(text.len()).any(|it| it == text));
+            let is_selected = |node: &TreeNode| {
+                !node.is_dir() && !node.key.is_hidden_from(b"") && (has_text(node.key.as_bytes()) || has_text(node.value()))
+            };
+            let mut kept = all.clone();
+            kept.retain(|node| is_selected(node) || all.iter().any(|it| is_selected(it) && it.key.is_below(node.key.as_bytes())));
+            let listing = keyspace.start_listing(&Key::root(), true, CLOCK_NANOS).unwrap().containing(&texts);
+            let ours = String::from_utf8(collect_chunks(listing, size)).unwrap();
+            prop_assert_eq!(ours, String::from_utf8(reference_listing(&kept, &Key::root(), true)).unwrap());
+        }
+    }
+
+    #[test]
+    fn searched_bytes_count_towards_the_chunk_limit() {
+        let value = vec![b'x'; MAX_NODES_PER_CHUNK * SEARCHED_BYTES_PER_NODE];
+        let keyspace = keyspace(["/d/a", "/d/b"].map(|path| (path.into(), value.clone(), false, None)));
+        let mut listing =
+            keyspace.start_listing(&key("/d"), true, CLOCK_NANOS).unwrap().containing(&[b"none".into()]);
+        assert_eq!(
+            std::iter::from_fn(|| (!listing.is_finished()).then(|| listing.next_chunk(1 << 20))).count(),
+            3
+        );
     }
 }

@@ -27,7 +27,8 @@ struct ListingSnapshot {
 }
 
 impl Store {
-    /// Reads a key's value, or a directory with its children (all descendants if `recursive`).
+    /// Reads a key's value, or a directory with its children (all descendants if `recursive`). For `contains`, see
+    /// [`ListingRenderer::containing`].
     ///
     /// # Errors
     /// `Refused` if the key does not exist, `TimedOut` if `consistency` cannot be met, or `Busy` if too many large
@@ -36,6 +37,7 @@ impl Store {
         &self,
         key: &Key,
         recursive: bool,
+        contains: &[Vec<u8>],
         consistency: Consistency,
     ) -> Result<GetResponse, StoreError> {
         self.wait_for_consistency(consistency).await?;
@@ -43,8 +45,10 @@ impl Store {
         loop {
             let snapshot = self.snapshot_listing(key, recursive);
             let (raft_term, _) = self.node.term_and_last_index();
-            let result = snapshot
-                .map(|mut snapshot| (snapshot.listing.next_chunk(MAX_SMALL_RESPONSE_BYTES), snapshot));
+            let result = snapshot.map(|mut snapshot| {
+                snapshot.listing = snapshot.listing.containing(contains);
+                (snapshot.listing.next_chunk(MAX_SMALL_RESPONSE_BYTES), snapshot)
+            });
             let is_large = result.as_ref().is_ok_and(|(_, snapshot)| !snapshot.listing.is_finished());
             if is_large && permit.is_none() {
                 permit = self.limits.try_reserve_response_memory();

@@ -83,7 +83,7 @@ impl CopyKeysArgs {
     ) -> Result<(), Failure> {
         let source_settings = self.source_settings(settings)?;
         let source = Client::new(&source_settings).map_err(|error| output.report_store_error(error))?;
-        let options = GetOptions { recursive: true, sorted: true, quorum: Some(true) };
+        let options = GetOptions { recursive: true, sorted: true, ..GetOptions::linearizable() };
         let present = list_tree(client, &self.key, self.prune).await;
         let response = match source.get(&self.key, &options).await {
             Err(ClientError::Malformed { attempt })

@@ -80,8 +80,12 @@ pub(super) struct ListKeysArgs {
 
 impl ListKeysArgs {
     pub(crate) async fn run(self, client: &Client, output: &KvOutput) -> Result<(), Failure> {
-        let options =
-            GetOptions { recursive: self.recursive, sorted: self.sort, quorum: self.freshness.quorum };
+        let options = GetOptions {
+            recursive: self.recursive,
+            sorted: self.sort,
+            quorum: self.freshness.quorum,
+            ..GetOptions::default()
+        };
         list_keys(&self.key, &options, self.mark_directories, client, output).await
     }
 }

@@ -43,6 +43,7 @@ fields! {
     STREAM = "stream", "Keeps the watch open after the first event.";
     BURST = "burst", "Muster extension: the watch also returns all queued events.";
     IDLE_TIMEOUT = "idleTimeout", "Muster extension: seconds without an event after which a long poll ends.";
+    CONTAINS = "contains", "Muster extension: a listing has only the files with one of these words in key or value.";
     TO = "to", "Target of a leadership transfer.";
     FORCE = "force", "Removes a member even if the quorum is lost.";
     SIZE = "size", "How many members a cluster will have.";

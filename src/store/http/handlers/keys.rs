@@ -149,7 +149,7 @@ async fn get_key(
     api.store.wait_for_consistency(consistency).await?;
     // Users or roles may have changed while this node caught up with the leader.
     access.recheck_if_changed().await?;
-    let found = api.store.get(key, params.recursive, Consistency::Local).await;
+    let found = api.store.get(key, params.recursive, &params.contains, Consistency::Local).await;
     // Users and roles may have changed again while the read waited for response memory.
     access.recheck_if_changed().await?;
     let found = found?;

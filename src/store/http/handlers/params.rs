@@ -5,6 +5,7 @@ use std::time::Duration;
 use warp::http::Method;
 
 use muster_keyspace::Ttl;
+use muster_model::tree::MAX_CONTAINS_BYTES;
 
 use crate::WatchMode;
 use crate::http::go_compat::form::{FormField, RequestForm};
@@ -39,6 +40,8 @@ pub struct KeyRequestParams {
     pub burst: bool,
     /// Time without an event after which a long poll ends with an `idle` event.
     pub idle_timeout: Option<Duration>,
+    /// If not empty, a listing has only the files whose key or value contains one of these texts.
+    pub contains: Vec<Vec<u8>>,
 }
 
 impl KeyRequestParams {
@@ -103,6 +106,7 @@ impl KeyRequestParams {
             idle_timeout: Some(index(FormField::IDLE_TIMEOUT)?)
                 .filter(|seconds| *seconds > 0 && !stream)
                 .map(Duration::from_secs),
+            contains: parse_contains(form)?,
         })
     }
 
@@ -113,6 +117,14 @@ impl KeyRequestParams {
             (false, false) => WatchMode::One,
         }
     }
+}
+
+fn parse_contains(form: &RequestForm) -> Result<Vec<Vec<u8>>, KeysApiError> {
+    let texts = form.get(FormField::CONTAINS).unwrap_or_default();
+    if texts.len() > MAX_CONTAINS_BYTES {
+        return Err(KeysApiError::new(209, format!("\"contains\" has more than {MAX_CONTAINS_BYTES} bytes")));
+    }
+    Ok(texts.split(|byte| *byte == b' ').filter(|text| !text.is_empty()).map(Vec::from).collect())
 }
 
 /// Parses a field like Go's `strconv.ParseBool`. Returns `Ok(None)` if the field is absent.
