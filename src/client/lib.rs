@@ -270,7 +270,7 @@ impl Client {
         let options =
             GetOptions { recursive: true, sorted: false, quorum: Some(!self.allows_stale_trees), contains };
         match self.backend().read(directory, &options, TtlRequirement::Unused).await {
-            Ok(response) => Ok(watch::tree_from_response(&response)),
+            Ok(response) => Ok(watch::tree_from_response(response)),
             Err(error) if error.is_not_found() => Ok(DirectoryTree::default()),
             Err(error) => Err(error),
         }

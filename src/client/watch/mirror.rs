@@ -3,7 +3,7 @@
 //! While the store is unreachable, the copy keeps its last state. A missing directory is distinct from an empty one, so
 //! that callers do not mistake lost data for an empty desired state.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
@@ -244,7 +244,7 @@ async fn mirror_directory(client: Client, shared: Arc<MirrorState>) {
 async fn read_directory(client: &Client, dir: &str) -> Result<DirectoryTree, ClientError> {
     let options = GetOptions { recursive: true, ..GetOptions::linearizable() };
     match client.backend().read(dir, &options, TtlRequirement::Unused).await {
-        Ok(response) => Ok(tree_from_response(&response)),
+        Ok(response) => Ok(tree_from_response(response)),
         Err(error) if error.is_not_found() => {
             let index = error.etcd_error().map_or(0, |api| api.index);
             Ok(DirectoryTree { index, ..DirectoryTree::default() })
@@ -269,18 +269,16 @@ async fn apply_events(client: &Client, shared: &MirrorState, after: u64) -> (boo
 }
 
 /// Flattens the response to a recursive read into a map from keys to values. Directories get no entry.
-pub(crate) fn tree_from_response(answer: &KeyResponse) -> DirectoryTree {
-    let mut tree = DirectoryTree { exists: answer.node.dir, files: BTreeMap::new(), index: answer.index };
-    let mut open = vec![&answer.node];
+pub(crate) fn tree_from_response(answer: KeyResponse) -> DirectoryTree {
+    let (exists, mut open, mut files) = (answer.node.dir, vec![answer.node], Vec::new());
     while let Some(node) = open.pop() {
-        open.extend(&node.nodes);
+        open.extend(node.nodes.into_iter().rev());
         if !node.dir {
-            let value = node.value.clone().unwrap_or_default();
-            tree.files
-                .insert(node.key.clone(), VersionedValue { value, modified_index: node.modified_index });
+            let value = node.value.unwrap_or_default();
+            files.push((node.key, VersionedValue { value, modified_index: node.modified_index }));
         }
     }
-    tree
+    DirectoryTree { exists, files: files.into_iter().collect(), index: answer.index }
 }
 
 fn to_key_change<'a>(action: &str, node: &'a KeyNode) -> KeyChange<'a> {
