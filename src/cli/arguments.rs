@@ -2,7 +2,7 @@
 
 use muster_base::ids::UnitName;
 use muster_client::Client;
-use muster_cluster::ClusterView;
+use muster_cluster::{ClusterView, Scope};
 use muster_loader::unit_name;
 use muster_model::options::UnitPatterns;
 use muster_ops as ops;
@@ -89,7 +89,7 @@ async fn implied_template(client: &Client, argument: &str) -> Result<Option<Unit
     if unit_name(argument)? != unit || ops::is_cluster_unit(client, &unit).await? {
         return Ok(None);
     }
-    let view = ClusterView::load(client).await?;
+    let view = ClusterView::load_scope(client, Scope::units([&unit, &template])).await?;
     let is_taken = view.reported_by.contains_key(&unit) || view.adoptions_of(&unit).next().is_some();
     let exists =
         view.units.keys().any(|known| *known == template || known.template().as_ref() == Some(&template));

@@ -10,7 +10,7 @@ use muster_model::records::certificate::{ADMISSIONS_DIR, REVOCATIONS_DIR};
 use muster_model::records::machine::MachineInfo;
 use muster_model::records::reboot::parse_rebootd_info_key;
 
-use super::feed::Directories;
+use super::read::Directories;
 use super::snapshot::Snapshot;
 use super::table::Table;
 

@@ -1,60 +1,15 @@
-//! Fills a [`Snapshot`] from the store: once, or continuously through watches.
+//! Keeps a [`Snapshot`] current through watches.
 
 use std::collections::BTreeSet;
 
-use futures_util::future::{BoxFuture, select_all, try_join_all};
+use futures_util::future::select_all;
 
-use muster_client::{ChangeFeed, ChangedMirrorKeys, Client, ClientError, KeyResponse, Mirror};
+use muster_client::{ChangeFeed, ChangedMirrorKeys, Client, KeyResponse, Mirror};
 use muster_config::ClientApi;
-use muster_model::tree::{DirectoryTree, is_at_or_below};
+use muster_model::tree::is_at_or_below;
 
+use super::read::Directories;
 use super::snapshot::{Changes, Snapshot};
-
-/// The store directories that a reader wants in its snapshot. They must not overlap.
-#[derive(Clone, Copy, Debug)]
-pub struct Directories<'a> {
-    pub required: &'a [&'a str],
-    /// Directories that are left out if the user may not read them. A [`SnapshotFeed`] does not wait for them.
-    pub optional: &'a [&'a str],
-}
-
-impl Snapshot {
-    /// Reads directories concurrently. Each read is linearizable, but together they are not atomic.
-    pub async fn load(client: &Client, required: &[&str]) -> Result<Self, ClientError> {
-        Self::load_permitted(client, Directories { required, optional: &[] }).await
-    }
-
-    pub fn load_permitted<'a>(
-        client: &'a Client,
-        directories: Directories<'a>,
-    ) -> BoxFuture<'a, Result<Self, ClientError>> {
-        Box::pin(async move {
-            let names = [directories.required, directories.optional].concat();
-            let reads: Vec<_> = names
-                .iter()
-                .map(|name| read_directory(client, name, directories.optional.contains(name)))
-                .collect();
-            let trees = try_join_all(reads).await?;
-            let loaded = names.iter().zip(&trees).filter(|(_, tree)| tree.is_some());
-            Ok(Self {
-                api: client.api(),
-                loaded_directories: loaded.map(|(name, _)| name.to_string()).collect(),
-                ..Self::from_files(trees.iter().flatten().flat_map(|tree| &tree.files))
-            })
-        })
-    }
-}
-
-async fn read_directory(
-    client: &Client,
-    name: &str,
-    is_optional: bool,
-) -> Result<Option<DirectoryTree>, ClientError> {
-    match client.read_tree(name).await {
-        Err(error) if is_optional && error.is_denied() => Ok(None),
-        tree => tree.map(Some),
-    }
-}
 
 /// The unparsed copies of a feed's directories. Clones share the data, but each is notified of changes separately.
 #[derive(Clone)]

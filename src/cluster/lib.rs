@@ -2,7 +2,8 @@
 //!
 //! - A [`Snapshot`] is a set of [`Table`]s, one per kind of record. It parses a key once per change.
 //! - A record that cannot be parsed stays in its table as [`Invalid`], so that no reader mistakes it for a missing one.
-//! - [`Snapshot::load`] reads the store once. A [`SnapshotFeed`] keeps a snapshot current and reports the [`Changes`].
+//! - [`Snapshot::load`] reads the store once (`read`), wholly or for the units of a [`Scope`]. A [`SnapshotFeed`] keeps a
+//!   snapshot current and reports the [`Changes`].
 //! - `units` adds what is implied but not stored: replicas, their versions, and the links between timers and services.
 //! - A [`ClusterView`] is derived from a snapshot (`derive`), once (`load`) or after each change (`live`). [`view`] has its
 //!   lookups, and the states of updates, jobs and conditions.
@@ -27,8 +28,10 @@ mod machine_state;
 pub mod patch;
 #[cfg(any(test, feature = "test-hooks"))]
 pub mod random_writes;
+mod read;
 mod record_key;
 pub mod restore;
+mod scope;
 mod secret_access;
 mod snapshot;
 mod table;
@@ -37,14 +40,16 @@ pub mod view;
 
 pub use copy::{CopyGoal, CopyStatus, DownCause, Health, Lag, PortState, StartStage};
 pub use enrolled::EnrolledMachines;
-pub use feed::{Directories, Mirrors, SnapshotFeed};
+pub use feed::{Mirrors, SnapshotFeed};
 pub use health_timer::HealthTimer;
 pub use ignored_units::{read_host_monitor, read_ignored_units};
 pub use live::{AwaitedUnitState, LiveClusterView, ViewUpdate};
-pub use load::ALL_RECORDS;
+pub use load::{ALL_RECORDS, PLANNING_RECORDS};
 pub use machine_lookup::MachineLookup;
 pub use machine_state::MachineState;
+pub use read::{Directories, StoredRecords, read_machine_infos};
 pub use record_key::{RecordKey, reboot_groups};
+pub use scope::{Scope, text_of_pattern};
 pub use secret_access::{SecretAccess, SecretObstacle, SecretRecords};
 pub use snapshot::{Changes, Snapshot, machine_infos};
 pub use table::{Invalid, Row, set_entry};

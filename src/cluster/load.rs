@@ -11,7 +11,7 @@ use muster_model::{
     REBOOT_DIR, REFUSED_MACHINES_DIR, REVOCATIONS_DIR, UNITS_DIR,
 };
 
-use crate::{ClusterView, Directories, Snapshot};
+use crate::{ClusterView, Directories, Scope, Snapshot};
 
 /// Every directory whose records count for the cluster's health. The results of runs and the package lists of patch
 /// rollouts are too large to read for every status.
@@ -32,7 +32,7 @@ pub const ALL_RECORDS: Directories<'static> = Directories {
 /// The directories from which placements are planned. If a user may not read the heartbeats that have a TTL of their own,
 /// their units count as unconfirmed. Without the budgets, no unit is preempted. After a restore, only the machines' reports
 /// may tell where the newest data of a unit is.
-const PLANNING_RECORDS: Directories<'static> = Directories {
+pub const PLANNING_RECORDS: Directories<'static> = Directories {
     required: &[UNITS_DIR, PLACEMENTS_DIR, MACHINES_DIR, MACHINE_SETTINGS_DIR, REBOOT_DIR],
     optional: &[HEARTBEATS_DIR, ASSIGNMENTS_DIR, BUDGETS_DIR, REPORTS_DIR],
 };
@@ -44,27 +44,40 @@ const LISTED_RECORDS: Directories<'static> = Directories {
 
 impl ClusterView {
     /// Reads `directories`. [`Snapshot::has_loaded`] tells which of the optional ones the view has.
-    pub async fn load_from(client: &Client, directories: Directories<'_>) -> Result<Self, ClientError> {
-        Ok(Self { may_declare_dead: true, ..Self::new(Snapshot::load_permitted(client, directories).await?) })
+    pub async fn load_from(
+        client: &Client,
+        directories: Directories<'_>,
+        scope: Scope,
+    ) -> Result<Self, ClientError> {
+        Ok(Self {
+            may_declare_dead: true,
+            ..Self::new(Snapshot::load_scope(client, directories, scope).await?)
+        })
     }
 
     /// Loads the units and machines, without heartbeats, reboots and budgets.
     pub async fn load(client: &Client) -> Result<Self, ClientError> {
-        Self::load_from(client, LISTED_RECORDS).await
+        Self::load_scope(client, Scope::Everything).await
+    }
+
+    /// Like [`Self::load`], for some units.
+    pub async fn load_scope(client: &Client, scope: Scope) -> Result<Self, ClientError> {
+        Self::load_from(client, LISTED_RECORDS, scope).await
     }
 
     /// Loads everything that the list of problems depends on, which includes what planners need.
     pub async fn load_all(client: &Client) -> Result<Self, ClientError> {
-        Self::load_from(client, ALL_RECORDS).await
+        Self::load_from(client, ALL_RECORDS, Scope::Everything).await
     }
 
     /// Loads what planners need. That takes fewer rights than [`Self::load`].
     pub async fn load_for_planning(client: &Client) -> Result<Self, ClientError> {
-        Self::load_from(client, PLANNING_RECORDS).await
+        Self::load_from(client, PLANNING_RECORDS, Scope::Everything).await
     }
 
     /// Loads a partial view: only unit records, online machines and unit states.
-    pub async fn load_units(client: &Client) -> Result<Self, ClientError> {
-        Self::load_from(client, Directories { required: &[UNITS_DIR, MACHINES_DIR], optional: &[] }).await
+    pub async fn load_units(client: &Client, scope: Scope) -> Result<Self, ClientError> {
+        Self::load_from(client, Directories { required: &[UNITS_DIR, MACHINES_DIR], optional: &[] }, scope)
+            .await
     }
 }

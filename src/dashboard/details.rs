@@ -11,7 +11,7 @@ use muster_cluster::patch::{PatchRecordError, PatchRecords};
 use muster_cluster::view::job_status::{is_job, job_state, next_run_text, result_text, run_cause_text};
 use muster_cluster::view::secrets::secret_rows;
 use muster_cluster::view::update_status::UpdateStatus;
-use muster_cluster::{ClusterView, Directories, Snapshot};
+use muster_cluster::{ClusterView, Directories, Scope, Snapshot};
 use muster_heartbeat::expected::expectation_statuses;
 use muster_heartbeat::list::{HeartbeatStatus, list_heartbeats};
 use muster_model::records::certificate::{
@@ -57,7 +57,7 @@ fn state_json(machine: &MachineId, state: &UnitState) -> Value {
 
 pub(crate) async fn show_unit(call: &ApiCall, client: &Client, account: &Account) -> ApiResult {
     let name: UnitName = call.required_param("name")?;
-    let view = ClusterView::load(client).await?;
+    let view = ClusterView::load_scope(client, Scope::units([&name])).await?;
     let record = view.units.get(&name);
     let reported = view.states_of(&name).map(|(id, state)| state_json(id, state));
     let adopted =
@@ -186,7 +186,7 @@ pub(crate) async fn show_cluster_name(call: &ApiCall) -> ApiResult {
 }
 
 pub(crate) async fn list_secrets(client: &Client) -> ApiResult {
-    json_response(secret_rows(&ClusterView::load(client).await?))
+    json_response(secret_rows(&ClusterView::load_scope(client, Scope::users_of_secrets()).await?))
 }
 
 fn heartbeat_json(beat: &HeartbeatStatus) -> Value {

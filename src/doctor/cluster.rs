@@ -11,8 +11,8 @@ use url::Url;
 use muster_base::clock::wall_time;
 use muster_base::util::duration::format_duration;
 use muster_client::{Client, MemberInfo, MemberStatus, MemberStatuses, Reachability};
-use muster_cluster::ClusterView;
 use muster_cluster::patch::child_names;
+use muster_cluster::{ClusterView, Scope};
 use muster_enrollment::certificates::{indicates_machine_removed, is_rejected_by_members};
 use muster_format::CURRENT_VERSION;
 use muster_heartbeat::expected::{ExpectationStatus, read_statuses};
@@ -109,7 +109,7 @@ async fn check_machines(
     statuses: Option<MemberStatuses>,
     is_workstation: bool,
 ) -> Vec<Finding> {
-    let view = ClusterView::load_units(client).await.ok();
+    let view = ClusterView::load_units(client, Scope::Everything).await.ok();
     members.retain(|member| {
         let mut machines = view.iter().flat_map(|view| view.machine_infos().map(|(_, info)| info));
         !machines

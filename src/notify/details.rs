@@ -12,7 +12,7 @@ use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::collect::CollectMap;
 use muster_base::util::text::abridged_list;
 use muster_client::{AgentClient, Client};
-use muster_cluster::{ClusterView, EnrolledMachines};
+use muster_cluster::{ClusterView, EnrolledMachines, Scope};
 use muster_config::ClientSettings;
 use muster_model::records::machine::MachineInfo;
 use muster_model::{CLUSTER_NAME_KEY, Key, RecordTime, machine_info_key};
@@ -117,7 +117,8 @@ async fn describe_cause(client: &Client, problem: &Problem) -> Option<String> {
     match &problem.subject {
         ProblemSubject::Store => {
             let client = client.with_stale_reads().with_timeout(LOST_MEMBERS_TIMEOUT);
-            let (members, view) = tokio::join!(client.member_statuses(), ClusterView::load_units(&client));
+            let (members, view) =
+                tokio::join!(client.member_statuses(), ClusterView::load_units(&client, Scope::Everything));
             describe_lost_members(&StoreHealth::from_statuses(&members.ok()??), &view.unwrap_or_default())
         }
         ProblemSubject::Machine(id) => {

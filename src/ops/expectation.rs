@@ -11,7 +11,7 @@ use muster_base::ids::MachineId;
 use muster_base::util::random;
 use muster_client::{Client, RecordError};
 use muster_cluster::patch::child_names;
-use muster_cluster::{ClusterView, MachineLookup};
+use muster_cluster::{ClusterView, MachineLookup, Scope};
 use muster_config::ClientApi;
 use muster_heartbeat::receipts::restart_timer;
 use muster_heartbeat::selection::{admit_machines, select_machines};
@@ -161,7 +161,7 @@ async fn find_machines(
     expectation: &Expectation,
 ) -> Result<BTreeSet<MachineId>, OpsError> {
     if !expectation.metadata.is_empty() {
-        let machines = select_machines(&ClusterView::load(client).await?, expectation);
+        let machines = select_machines(&ClusterView::load_scope(client, Scope::MACHINES).await?, expectation);
         let text = "no machine matches; run `muster machine ls` to list machines and their metadata";
         return if machines.is_empty() { Err(OpsError::Refused(text.into())) } else { Ok(machines) };
     }

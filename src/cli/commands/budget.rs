@@ -5,8 +5,8 @@ use serde_json::json;
 
 use muster_base::clock::wall_time;
 use muster_client::Client;
-use muster_cluster::ClusterView;
 use muster_cluster::MachineLookup;
+use muster_cluster::{ClusterView, PLANNING_RECORDS, Scope};
 use muster_model::records::budget::{BudgetSlot, DisruptionCause, MaxUnavailable};
 use muster_ops as ops;
 use muster_ops::machine::parse_metadata_pair;
@@ -88,8 +88,13 @@ async fn set_budget(client: &Client, args: SetBudgetArgs) -> Result<(), Failure>
 
 async fn list_budgets(client: &Client, output: Format) -> Result<(), Failure> {
     let all = disruption::read_budgets(client).await?;
-    let cluster = ClusterView::load_for_planning(client).await?;
-    let machines = MachineLookup::load(client, []).await?;
+    let (cluster, machines) = match all.is_empty() {
+        true => Default::default(),
+        false => {
+            let cluster = ClusterView::load_from(client, PLANNING_RECORDS, Scope::members_of_budgets(&all));
+            tokio::try_join!(cluster, MachineLookup::load(client, []))?
+        }
+    };
     let (mut rows, mut documents) = (Vec::new(), Vec::new());
     for (name, budget) in all {
         let membership = disruption::budget_members(&cluster, &name, &budget);

@@ -1,7 +1,7 @@
 //! Actions on machines and reboots.
 
 use muster_base::ids::MachineId;
-use muster_cluster::{ClusterView, MachineLookup};
+use muster_cluster::{ClusterView, MachineLookup, Scope};
 use muster_model::machine_settings_key;
 use muster_model::records::reboot::RebootGroup;
 use muster_ops::MachineChange;
@@ -186,7 +186,7 @@ pub(crate) async fn prepare_lock_release(
     let holder = status.machines.into_iter().find(|it| it.machine == id && it.holds_lock);
     let holder =
         holder.ok_or_else(|| ApiError::conflict(format!("machine {} does not hold the lock", id.short())))?;
-    let name = ClusterView::load(client).await?.machine_name(&id);
+    let name = ClusterView::load_scope(client, Scope::MACHINES).await?.machine_name(&id);
     let is_absent = !holder.present;
     let change = PreparedChange::new(
         format!("free the slot of {name} in the reboot lock of group {group}"),

@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::collect::CollectMap;
 use muster_client::{AgentClient, Client};
-use muster_cluster::ClusterView;
+use muster_cluster::{ClusterView, Scope};
 use muster_model::builtin_roles::parse_machine_or_store_user;
 use muster_model::unit_record_key;
 use muster_ops as ops;
@@ -118,7 +118,7 @@ impl LogSources {
                 ([(id, BTreeSet::from_iter(named_units.clone()))].collect_map(), machines, BTreeMap::new())
             }
             (None, Some(unit)) => {
-                let view = ClusterView::load(client).await?;
+                let view = ClusterView::load_scope(client, Scope::units([unit])).await?;
                 (
                     find_copies(client, &view, unit, since).await?,
                     view.snapshot.machines.to_map(),

@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 use muster_base::ids::UnitName;
 use muster_client::{Client, EarlyExpiryRisk};
 use muster_cluster::view::placement_notes::describe_tied_replicas;
-use muster_cluster::{ClusterView, MachineLookup, Snapshot, expand_units};
+use muster_cluster::{
+    ClusterView, MachineLookup, Scope, Snapshot, expand_units, machine_infos, read_machine_infos,
+};
 use muster_model::options::credentials::{credential_warnings, podman_secret_names};
 use muster_model::options::heartbeat;
 use muster_model::records::secret;
@@ -121,13 +123,12 @@ async fn require_heartbeat_support(client: &Client, unit: &UnitName, text: &str)
     let Some(line) = heartbeat::line_for_last_release(&unitfile::parse(text).unwrap_or_default()) else {
         return Ok(());
     };
-    let snapshot = match Snapshot::load(client, &[model::MACHINES_DIR]).await {
+    let machines = match read_machine_infos(client).await {
         // The user's rights cover only some units.
         Err(error) if error.is_denied() => return Ok(()),
-        snapshot => snapshot?,
+        tree => machine_infos(&tree?.files),
     };
-    let Some((_, old)) = snapshot.machines.all_valid().find(|(_, info)| info.version.starts_with("0.4."))
-    else {
+    let Some((_, old)) = machines.all_valid().find(|(_, info)| info.version.starts_with("0.4.")) else {
         return Ok(());
     };
     let reason = format!(
@@ -267,7 +268,7 @@ fn require_replicated_sidecar_target(
 
 /// Fails if the machines have refused one of `units`, because a unit of theirs has that name.
 async fn require_no_name_conflict(client: &Client, units: &[UnitName]) -> Result<(), OpsError> {
-    let view = match ClusterView::load_units(client).await {
+    let view = match ClusterView::load_units(client, Scope::units(units)).await {
         // The user's rights cover only some units. Agents still refuse the name.
         Err(error) if error.is_denied() => return Ok(()),
         view => view?,

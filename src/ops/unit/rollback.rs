@@ -2,8 +2,8 @@
 
 use muster_base::ids::UnitName;
 use muster_client::Client;
-use muster_cluster::ClusterView;
 use muster_cluster::view::update_status::{UpdateState, UpdateStatus};
+use muster_cluster::{ClusterView, Scope};
 use muster_model::options::update_policy::UpdateStrategy;
 use muster_model::records::unit::UnitRecord;
 
@@ -22,7 +22,8 @@ pub async fn rollback_change(
     let number = match to {
         Some(number) => number,
         None => {
-            let status = UpdateStatus::latest(&ClusterView::load(client).await?, unit);
+            let status =
+                UpdateStatus::latest(&ClusterView::load_scope(client, Scope::units([unit])).await?, unit);
             let stable = status.filter(|it| it.state != UpdateState::Done).and_then(|it| it.stable_revision);
             last_healthy_revision(unit, &record, stable)?
         }

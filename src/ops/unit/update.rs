@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use muster_base::ids::UnitName;
 use muster_client::Client;
 use muster_cluster::view::update_status::{UpdateState, UpdateStatus};
-use muster_cluster::{ClusterView, Snapshot};
+use muster_cluster::{ClusterView, Scope, Snapshot};
 use muster_model::options::UnitOptions;
 use muster_model::records::unit::{DesiredUnitState, UnitJobType, UnitRecord, UnitVersion, UpdateRequest};
 use muster_model::records::update::{UpdateProgress, stable_version};
@@ -182,7 +182,7 @@ pub async fn read_update_status(
     client: &Client,
     template: &UnitName,
 ) -> Result<Option<UpdateStatus>, OpsError> {
-    Ok(UpdateStatus::latest(&ClusterView::load(client).await?, template))
+    Ok(UpdateStatus::latest(&ClusterView::load_scope(client, Scope::units([template])).await?, template))
 }
 
 /// Returns the record of a unit that is to be updated. Fails for a replica, which is updated with its template.

@@ -10,8 +10,8 @@ use serde_json::json;
 use muster_base::clock::wall_time;
 use muster_base::ids::SecretName;
 use muster_client::Client;
-use muster_cluster::ClusterView;
 use muster_cluster::view::secrets::{SecretRow, SecretUser, secret_rows};
+use muster_cluster::{ClusterView, Scope};
 use muster_model::records::secret::lost_key_message;
 use muster_ops as ops;
 
@@ -87,7 +87,7 @@ async fn print_value(
 }
 
 async fn list(client: &Client, format: Format) -> Result<(), Failure> {
-    let view = ClusterView::load(client).await?;
+    let view = ClusterView::load_scope(client, Scope::users_of_secrets()).await?;
     let rows = secret_rows(&view);
     if rows.is_empty()
         && let Some(reason) = client.secrets_unsupported_reason().await

@@ -11,7 +11,7 @@ use muster_client::Client;
 use muster_cluster::view::job_status::{
     job_state, next_run_text, result_text, run_cause_text, run_machine_name,
 };
-use muster_cluster::{ClusterView, LiveClusterView};
+use muster_cluster::{ClusterView, LiveClusterView, Scope};
 use muster_loader::unit_name;
 use muster_model::records::job::{FinishedRun, JobState, RunOutcome, RunStartInfo};
 use muster_ops::Plan;
@@ -58,7 +58,8 @@ pub(super) async fn list_runs(
     args: &ListJobRunsArgs,
     format: Format,
 ) -> Result<(), Failure> {
-    let (unit, view) = (unit_name(&shown_unit(client, &args.unit).await?)?, ClusterView::load(client).await?);
+    let unit = unit_name(&shown_unit(client, &args.unit).await?)?;
+    let view = ClusterView::load_scope(client, Scope::units([&unit])).await?;
     let record = require_job(&view, &unit)?;
     let job = job_state(&view, &unit).cloned().unwrap_or_default();
     if format == Format::Json {

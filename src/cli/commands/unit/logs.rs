@@ -7,7 +7,7 @@ use jiff::tz::TimeZone;
 use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::{AgentClient, Client};
-use muster_cluster::{ClusterView, LiveClusterView};
+use muster_cluster::{ClusterView, LiveClusterView, Scope};
 use muster_config::ClientSettings;
 use muster_ops::OpsError;
 use muster_status::logs::{
@@ -77,8 +77,8 @@ pub(super) async fn print_logs(
     args: &Args,
     format: Format,
 ) -> Result<(), Failure> {
-    let view = ClusterView::load(client).await?;
     let named = names::resolve_units(client, &shown_units(client, &args.units).await?).await?;
+    let view = ClusterView::load_scope(client, Scope::units(&named)).await?;
     let query = build_query(args, expand_template_instances(&view, &named))?;
     let printer = EntryPrinter::new(&view, format);
     let selected = select_machines(&view, &args.machines)?;

@@ -2,6 +2,7 @@
 
 use muster_base::ids::UnitName;
 use muster_client::Client;
+use muster_cluster::text_of_pattern;
 use muster_loader::unit_name;
 use muster_model::options::UnitPatterns;
 use muster_model::{self as model, UNITS_DIR};
@@ -17,7 +18,8 @@ pub(super) async fn resolve_units(client: &Client, arguments: &[String]) -> Resu
     if !arguments.iter().any(|argument| is_pattern(argument)) {
         return unit_names(arguments);
     }
-    let all = client.read_tree(UNITS_DIR).await?;
+    let texts = arguments.iter().filter(|it| is_pattern(it)).map(|it| text_of_pattern(it));
+    let all = client.read_tree_containing(UNITS_DIR, texts.collect()).await?;
     let all: Vec<UnitName> = all.files.keys().filter_map(|key| model::parse_unit_key(key)).collect();
     let mut resolved: Vec<UnitName> = Vec::new();
     for argument in arguments {

@@ -8,10 +8,10 @@ use serde_json::json;
 use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::{AgentClient, Client};
-use muster_cluster::ClusterView;
 use muster_cluster::view::conditions::condition_state;
 use muster_cluster::view::placement_notes::{describe_group, describe_transfer};
 use muster_cluster::view::{job_status, update_status};
+use muster_cluster::{ALL_RECORDS, ClusterView, Scope};
 use muster_config::ClientSettings;
 use muster_model::options::failure::FailureHistory;
 use muster_model::records::unit::{
@@ -62,7 +62,7 @@ pub(super) async fn print_unit_status(
     format: Format,
 ) -> Result<(), Failure> {
     let units = names::resolve_units(client, arguments).await?;
-    let view = ClusterView::load_all(client).await?;
+    let view = ClusterView::load_from(client, ALL_RECORDS, Scope::units(&units)).await?;
     let (named, unknown): (Vec<UnitName>, Vec<UnitName>) =
         units.into_iter().partition(|unit| view.is_cluster_unit(unit) || is_adopted_only(&view, unit));
     let unknown = unknown.iter().map(|unit| OpsError::UnknownUnit(unit.clone()).into()).collect();

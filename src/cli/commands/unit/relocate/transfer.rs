@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
 use muster_client::{AgentClient, Client};
-use muster_cluster::{ClusterView, LiveClusterView};
+use muster_cluster::{ClusterView, LiveClusterView, Scope};
 use muster_config::ClientSettings;
 use muster_model::homes::transfer::{
     CALLED_OFF, TransferOrder, TransferPhase, TransferStage, order_key, report_key,
@@ -47,8 +47,10 @@ pub(crate) struct Transfers {
 }
 
 async fn agents(client: &Client, settings: &ClientSettings) -> Result<AgentClient, Failure> {
-    let (view, local_id) =
-        (ClusterView::load_units(client).await?, this_machine::machine_id_or_local(None).ok());
+    let (view, local_id) = (
+        ClusterView::load_units(client, Scope::Everything).await?,
+        this_machine::machine_id_or_local(None).ok(),
+    );
     Ok(AgentClient::with_read_timeout(settings, view.machine_infos(), local_id, MEASUREMENT_TIMEOUT)?)
 }
 

@@ -6,8 +6,8 @@ use serde::Serialize;
 
 use muster_base::ids::{SecretName, UnitName};
 use muster_client::Client;
-use muster_cluster::ClusterView;
 use muster_cluster::view::update_status::{UpdateState, UpdateStatus};
+use muster_cluster::{ClusterView, Scope};
 use muster_config::ClientSettings;
 use muster_loader::unit_name;
 use muster_model::records::unit::UnitRevision;
@@ -64,7 +64,8 @@ pub(super) async fn print_history(
     if let Some(number) = revision {
         return say::print_data(&ops::read_revision(client, unit, &record, number).await?);
     }
-    let (view, revisions) = (ClusterView::load(client).await?, ops::revisions(&record));
+    let (view, revisions) =
+        (ClusterView::load_scope(client, Scope::units([unit])).await?, ops::revisions(&record));
     let is_own = |it: &UnitName| it == unit || it.template().as_ref() == Some(unit);
     let states =
         || view.snapshot.states.all_valid().filter(|((unit, _), _)| is_own(unit)).map(|(_, state)| state);
