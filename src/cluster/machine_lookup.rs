@@ -1,16 +1,18 @@
 //! Resolves machine names in arguments, and formats machine IDs for display.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use muster_base::ids::MachineId;
 use muster_base::util::collect::CollectMap;
 use muster_client::{Client, ClientError};
 use muster_model::lookup::{self, KnownMachine, MachineLookupError};
 use muster_model::records::machine::MachineInfo;
-use muster_model::{self as model, MACHINE_SETTINGS_DIR, MACHINES_DIR};
+use muster_model::{MACHINE_SETTINGS_DIR, MACHINES_DIR};
 
 use super::enrolled::EnrolledMachines;
-use super::snapshot::machine_infos;
+use super::read::Directories;
+use super::scope::Scope;
+use super::snapshot::Snapshot;
 
 /// Number of hexadecimal digits in a standard machine ID (machine-id(5)). Manually configured IDs may have other
 /// lengths.
@@ -30,31 +32,34 @@ impl MachineLookup {
         client: &Client,
         others: impl IntoIterator<Item = (MachineId, Option<String>)>,
     ) -> Result<Self, ClientError> {
-        let mut known: BTreeMap<MachineId, Option<String>> = others.into_iter().collect_map();
-        let (settings, machines, enrolled) = tokio::try_join!(
-            client.read_tree(MACHINE_SETTINGS_DIR),
-            client.read_tree(MACHINES_DIR),
+        let directories = Directories { required: &[MACHINE_SETTINGS_DIR, MACHINES_DIR], optional: &[] };
+        let (snapshot, enrolled) = tokio::try_join!(
+            Snapshot::load_scope(client, directories, Scope::MACHINES),
             Box::pin(EnrolledMachines::load_with_fallback(client))
         )?;
-        for key in settings.files.keys() {
-            if let Some(id) = model::parse_machine_settings_key(key) {
-                known.entry(id).or_default();
-            }
-        }
-        let machines = machine_infos(&machines.files);
+        Ok(Self::new(&snapshot, &enrolled, others))
+    }
+
+    pub fn new(
+        snapshot: &Snapshot,
+        enrolled: &EnrolledMachines,
+        others: impl IntoIterator<Item = (MachineId, Option<String>)>,
+    ) -> Self {
+        let settings = snapshot.settings.names().map(|id| (id.clone(), None));
+        let (mut known, machines) = (settings.chain(others).collect_map(), &snapshot.machines);
         for (id, row) in machines.rows() {
             let name = known.entry(id.clone()).or_default();
             *name = row.valid().map(|info| info.hostname.clone()).or(name.take());
         }
         let present = machines.all_valid().map(|(id, _)| id.clone()).collect();
-        for (id, hostname) in enrolled.absent_machines(&machines) {
+        for (id, hostname) in enrolled.absent_machines(machines) {
             let name = known.entry(id).or_default();
             *name = name.take().or(hostname);
         }
-        Ok(Self {
+        Self {
             known_machines: known.into_iter().map(|(id, hostname)| KnownMachine { id, hostname }).collect(),
             present_machines: present,
-        })
+        }
     }
 
     /// Builds the table of machine IDs and host names from online machines that the caller has already loaded.
@@ -126,7 +131,8 @@ impl MachineLookup {
     /// Replaces the known machine IDs in `sentence` with their display names.
     pub fn replace_ids_with_names(&self, sentence: &str) -> String {
         let named = self.known_machines.iter().filter(|machine| {
-            machine.hostname.is_some() && machine.id.as_str().len() == MACHINE_ID_HEX_DIGITS
+            let id = machine.id.as_str();
+            machine.hostname.is_some() && id.len() == MACHINE_ID_HEX_DIGITS && sentence.contains(id)
         });
         named.fold(sentence.to_string(), |text, machine| {
             text.replace(machine.id.as_str(), &lookup::display_name(machine))

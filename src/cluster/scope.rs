@@ -27,6 +27,8 @@ pub enum Scope {
     Everything,
     /// The units with one of these texts in their name or record.
     Mentioning(BTreeSet<String>),
+    /// No units and no machines, but the heartbeats and expectations whose names begin with this text.
+    Heartbeats(String),
 }
 
 impl Scope {
@@ -43,6 +45,12 @@ impl Scope {
         let template = name.split_once('@').map(|(prefix, _)| searchable(&format!("{prefix}@.")));
         Self::MACHINES
             .with(template.into_iter().chain([searchable(name.strip_suffix(".service").unwrap_or(name))]))
+    }
+
+    /// The heartbeats and expectations of the service or instance `name`, or all.
+    pub fn heartbeats(name: Option<&str>) -> Self {
+        let short = name.unwrap_or_default().trim_end_matches(".service").trim_end_matches('@');
+        Self::Heartbeats(if searchable(short) == short { short.into() } else { String::new() })
     }
 
     pub fn users_of_secrets() -> Self {
@@ -81,6 +89,9 @@ impl Scope {
         match self {
             Self::Mentioning(texts) if DIRECTORIES_OF_UNITS.contains(&directory) => {
                 texts.iter().cloned().chain([MACHINE_INFO.into()]).collect()
+            }
+            Self::Heartbeats(start) if DIRECTORIES_OF_UNITS.contains(&directory) => {
+                ["beats", "expected", ".receipts"].map(|parent| format!("{parent}/{start}")).into()
             }
             _ => Vec::new(),
         }

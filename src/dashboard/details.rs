@@ -198,7 +198,8 @@ pub(crate) async fn show_heartbeats(client: &Client) -> ApiResult {
     // A narrowed role may allow no expectations.
     let directories =
         Directories { required: &[model::HEARTBEATS_DIR, model::MACHINES_DIR], optional: &[EXPECTED_DIR] };
-    let statuses = expectation_statuses(&Snapshot::load_permitted(client, directories).await?);
+    let statuses =
+        expectation_statuses(&Snapshot::load_scope(client, directories, Scope::heartbeats(None)).await?);
     let live = list_heartbeats(client, None).await.map_err(ApiError::unavailable)?.heartbeats;
     let expected = statuses.into_iter().map(|it| {
         json!({

@@ -8,7 +8,7 @@ use serde::Serialize;
 use muster_base::ids::MachineId;
 use muster_base::util::collect::CollectMap;
 use muster_client::{Client, ClientError};
-use muster_cluster::{Directories, Snapshot};
+use muster_cluster::{Directories, Scope, Snapshot};
 use muster_model::providers::heartbeat_aliases;
 use muster_model::records::expectation::{
     EXPECTED_DIR, Expectation, Interruption, OverdueMark, Receipt, ReceiptSource,
@@ -24,12 +24,13 @@ pub async fn read_statuses(
     client: &Client,
     name: Option<&str>,
 ) -> Result<Vec<ExpectationStatus>, ClientError> {
+    let scope = Scope::heartbeats(name);
     let only_expectations = Directories { required: &[], optional: &[EXPECTED_DIR] };
-    if Snapshot::load_permitted(client, only_expectations).await?.expectations.is_empty() {
+    if Snapshot::load_scope(client, only_expectations, scope.clone()).await?.expectations.is_empty() {
         return Ok(Vec::new());
     }
-    let mut statuses =
-        expectation_statuses(&Snapshot::load(client, &[EXPECTED_DIR, HEARTBEATS_DIR, MACHINES_DIR]).await?);
+    let directories = Directories { required: &[EXPECTED_DIR, HEARTBEATS_DIR, MACHINES_DIR], optional: &[] };
+    let mut statuses = expectation_statuses(&Snapshot::load_scope(client, directories, scope).await?);
     statuses.retain(|status| name.is_none_or(|name| status.name.matches_service(name)));
     Ok(statuses)
 }

@@ -75,8 +75,9 @@ pub struct HeartbeatList {
 /// Returns the heartbeats that match `name`, or all for `None`.
 pub async fn list_heartbeats(client: &Client, name: Option<&str>) -> Result<HeartbeatList, HeartbeatError> {
     // A heartbeat that moves between the directories during these reads may appear twice.
-    let (heartbeats, heartbeats_index) = read_directory(client, HEARTBEATS_DIR).await?;
-    let (machines, index) = read_directory(client, MACHINES_DIR).await?;
+    let (heartbeats, heartbeats_index) = read_directory(client, HEARTBEATS_DIR, Vec::new()).await?;
+    let (machines, index) =
+        read_directory(client, MACHINES_DIR, vec!["/beats/".into(), "/info".into()]).await?;
     let mut found = BTreeMap::new();
     let mut infos = BTreeMap::new();
     for node in heartbeats.iter().chain(&machines) {
@@ -129,8 +130,12 @@ pub(super) fn build_heartbeat_list(
 
 /// Reads a store directory recursively. Returns the directory, or `None` if it is missing, together with the current
 /// store index.
-async fn read_directory(client: &Client, directory: &str) -> Result<(Option<KeyNode>, u64), HeartbeatError> {
-    let options = GetOptions { recursive: true, sorted: true, ..GetOptions::linearizable() };
+async fn read_directory(
+    client: &Client,
+    directory: &str,
+    contains: Vec<String>,
+) -> Result<(Option<KeyNode>, u64), HeartbeatError> {
+    let options = GetOptions { recursive: true, sorted: true, quorum: Some(true), contains };
     match client.get(directory, &options).await {
         Ok(response) => Ok((Some(response.node), response.index)),
         Err(error) if error.is_not_found() => Ok((None, error.etcd_error().map_or(0, |api| api.index))),

@@ -11,12 +11,12 @@ use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::collect::CollectMap;
 use muster_client::Client;
-use muster_cluster::ClusterView;
+use muster_cluster::{ClusterView, read_machine_infos};
+use muster_model::RecordTime;
 use muster_model::records::budget::{BudgetMembers, MaxUnavailable};
 use muster_model::records::machine::MachineInfo;
 use muster_model::records::reboot::{RebootPhase, RebootdInfo};
 use muster_model::time::window;
-use muster_model::{MACHINES_DIR, RecordTime};
 use muster_schedule::disruption::{BudgetError, ServiceGate};
 use muster_schedule::{PlacementAction, disruption, plan};
 
@@ -267,10 +267,7 @@ async fn read_topology(
     let machines = match records.snapshot() {
         Some(snapshot) => snapshot.machines.clone(),
         None => raw_machine_infos(
-            &client
-                .read_tree(MACHINES_DIR)
-                .await
-                .map_err(RebootError::store("read the machine addresses"))?,
+            &read_machine_infos(client).await.map_err(RebootError::store("read the machine addresses"))?,
         ),
     };
     for candidate in candidates {

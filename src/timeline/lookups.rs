@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use muster_base::util::collect::CollectMap;
 use muster_client::{Client, ClientError, GetOptions, JournalError};
+use muster_cluster::read_machine_infos;
 use muster_model::MACHINES_DIR;
 use muster_model::journal::{
     JournalChange, JournalEntry, JournalKeyChange, JournalPosition, JournalQuery, TimelineKey,
@@ -140,17 +141,6 @@ pub(super) fn parse_hostname(info: &str) -> Option<String> {
     parse_record(info)["hostname"].as_str().map(String::from)
 }
 
-/// Reads a store directory. Returns an empty tree instead of an error if access is denied.
-pub(super) async fn read_tree_if_allowed(
-    client: &Client,
-    directory: &str,
-) -> Result<DirectoryTree, ClientError> {
-    match client.read_tree(directory).await {
-        Err(error) if error.is_denied() => Ok(DirectoryTree::default()),
-        result => result,
-    }
-}
-
 /// Adds the host names of the machines in `events` to `names`.
 async fn look_up_hostnames(
     client: &Client,
@@ -160,7 +150,11 @@ async fn look_up_hostnames(
     let mut unknown: BTreeSet<&String> =
         machine_ids_in(events).filter(|id| !names.contains_key(*id)).collect();
     if unknown.len() > MAX_LOOKUPS {
-        for (key, file) in read_tree_if_allowed(&client.with_stale_reads(), MACHINES_DIR).await?.files {
+        let infos = match read_machine_infos(&client.with_stale_reads()).await {
+            Err(error) if error.is_denied() => DirectoryTree::default(),
+            tree => tree?,
+        };
+        for (key, file) in infos.files {
             if let Some(TimelineKey::MachineInfo(id)) = TimelineKey::parse(&key) {
                 names.extend(parse_hostname(&file.value).map(|name| (id.to_string(), name)));
             }

@@ -17,11 +17,12 @@ use muster_cli::Failure;
 use muster_cli::terminal::this_machine;
 use muster_client::{AgentClient, Client, GetOptions, send_json_request};
 use muster_cluster::machine_infos;
+use muster_cluster::read_machine_infos;
 use muster_config::{ClientFragment, ClientSettings, ClientTls, ClientTlsFragment, Config};
 use muster_daemon::http::HttpPeer;
 use muster_model::ActiveState;
 use muster_model::records::unit::PlacementRecord;
-use muster_model::{self as model, MACHINES_DIR};
+use muster_model::{self as model};
 
 use super::args::FleetctlArgs;
 
@@ -211,7 +212,7 @@ impl FleetClient {
     /// fleet server instead of the store.
     pub(super) async fn agent_client(&self) -> Option<AgentClient> {
         let Self::Local(local) = self else { return None };
-        let machines = local.client.read_tree(MACHINES_DIR).await.ok()?;
+        let machines = read_machine_infos(&local.client).await.ok()?;
         let infos = machine_infos(&machines.files).to_map();
         AgentClient::new(&local.settings, &infos, this_machine::machine_id_or_local(None).ok()).ok()
     }

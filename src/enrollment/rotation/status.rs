@@ -7,14 +7,14 @@ use jiff::Timestamp;
 
 use muster_base::ids::{AdmissionId, MachineId};
 use muster_client::Client;
-use muster_cluster::{Snapshot, machine_infos};
+use muster_cluster::{Snapshot, machine_infos, read_machine_infos};
+use muster_model::builtin_roles;
 use muster_model::lookup::{self, KnownMachine};
 use muster_model::records::certificate::{
     self, ADMISSIONS_DIR, AdmissionRecord, AuthorityRecord, CA_RECORD_KEY, CaFingerprints,
     REVOCATION_REASON_NOT_ROTATED, REVOCATION_REASON_REMOVED, REVOCATIONS_DIR, RevocationRecord,
     RotationStage,
 };
-use muster_model::{MACHINES_DIR, builtin_roles};
 use muster_trust::fingerprint::Fingerprint;
 
 use crate::EnrollmentError;
@@ -63,7 +63,7 @@ impl RotationStatus {
             Snapshot::load(client, &[ADMISSIONS_DIR, REVOCATIONS_DIR]).await?;
         let revoked = revocations.to_map();
         let valid = admissions.to_map().into_iter().filter(|(id, _)| !revoked.contains_key(id)).collect();
-        let machines = machine_infos(&client.read_tree(MACHINES_DIR).await?.files);
+        let machines = machine_infos(&read_machine_infos(client).await?.files);
         let present =
             machines.all_valid().filter(|(_, info)| !info.agent_stopped).map(|(id, _)| id.clone()).collect();
         let may_have_ca_key = |revoked: &&RevocationRecord| {

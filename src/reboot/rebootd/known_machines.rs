@@ -9,9 +9,10 @@ use tokio::time::Instant;
 
 use muster_base::ids::MachineId;
 use muster_cluster::machine_infos;
+use muster_cluster::read_machine_infos;
+use muster_model::REBOOT_DIR;
 use muster_model::records::machine::{MachineInfo, zincati_id};
 use muster_model::records::reboot::parse_rebootd_info_key;
-use muster_model::{MACHINES_DIR, REBOOT_DIR};
 
 use super::context::RebootdContext;
 use crate::RebootError;
@@ -58,7 +59,7 @@ impl<H: RebootHost> KnownMachineCache<H> {
         cache.add_machine(&self.context.id);
         let store_error = RebootError::store("list the machines");
         let (machines, reboots) = tokio::try_join!(
-            self.context.client.read_tree(MACHINES_DIR),
+            read_machine_infos(&self.context.client),
             self.context.client.read_tree(REBOOT_DIR)
         )
         .map_err(store_error)?;

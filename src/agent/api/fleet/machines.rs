@@ -7,7 +7,8 @@ use serde_json::Value;
 
 use muster_base::ids::MachineId;
 use muster_client::Client;
-use muster_model::{self as model, MACHINE_SETTINGS_DIR, MACHINES_DIR};
+use muster_cluster::read_machine_infos;
+use muster_model::{self as model, MACHINE_SETTINGS_DIR};
 use muster_ops::MachineChange;
 use muster_ops::machine::is_metadata_key;
 
@@ -36,7 +37,7 @@ type MetadataChanges = BTreeMap<MachineId, BTreeMap<String, Option<String>>>;
 pub(crate) async fn patch_metadata(client: &Client, body: &[u8]) -> Result<(), AgentApiError> {
     let changes = parse_patch(body)?;
     let (machines, settings) =
-        tokio::try_join!(client.read_tree(MACHINES_DIR), client.read_tree(MACHINE_SETTINGS_DIR))?;
+        tokio::try_join!(read_machine_infos(client), client.read_tree(MACHINE_SETTINGS_DIR))?;
     for id in changes.keys() {
         let is_registered = machines.files.contains_key(&model::machine_info_key(id));
         if !is_registered && !settings.files.contains_key(&model::machine_settings_key(id)) {

@@ -7,7 +7,7 @@ use serde::Serialize;
 use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::collect::CollectMap;
 use muster_client::Client;
-use muster_cluster::{Scope, Snapshot, expand_units, machine_infos};
+use muster_cluster::{Snapshot, expand_units, machine_infos, read_machine_infos};
 use muster_model::records::machine::effective_metadata;
 use muster_model::records::unit::{self, DesiredUnitState, UnitRecord};
 use muster_model::unitfile::image;
@@ -65,7 +65,7 @@ fn to_fleet_unit(snapshot: &Snapshot, records: &UnitRecords, name: &UnitName, te
 
 /// Returns all units, sorted by name.
 pub(crate) async fn list_units(client: &Client) -> Result<SortedJsonItems, AgentApiError> {
-    let (snapshot, records) = load_units(client, Scope::Everything).await?;
+    let (snapshot, records) = load_units(client).await?;
     let texts = fetch_unit_files(client, &records).await?;
     let unit = |(name, record): (&UnitName, &UnitRecord)| {
         let text = texts.get(&record.hash).map(String::as_str).unwrap_or_default();
@@ -90,7 +90,7 @@ pub(crate) async fn get_unit(
             (snapshot, UnitRecords::from([(name.clone(), stored.record)]))
         }
         None if name.template().is_none() => return Ok(None),
-        _ => load_units(client, Scope::Everything).await?,
+        _ => load_units(client).await?,
     };
     let Some(record) = records.get(name) else { return Ok(None) };
     let text = ops::read_stored_unit_file(client, name, &record.hash).await?;
@@ -124,7 +124,7 @@ pub(crate) async fn get_unit_state(
 /// Returns the registered machines, sorted by id.
 pub(crate) async fn list_machines(client: &Client) -> Result<SortedJsonItems, AgentApiError> {
     let (machines, snapshot) =
-        tokio::try_join!(client.read_tree(MACHINES_DIR), Snapshot::load(client, &[MACHINE_SETTINGS_DIR]))?;
+        tokio::try_join!(read_machine_infos(client), Snapshot::load(client, &[MACHINE_SETTINGS_DIR]))?;
     let infos = machine_infos(&machines.files);
     let machines = infos.all_valid().map(|(id, info)| {
         let metadata = effective_metadata(info, &snapshot.effective_settings(id).unwrap_or_default());

@@ -4,7 +4,7 @@ use jiff::Timestamp;
 
 use muster_base::clock::wall_time;
 use muster_client::Client;
-use muster_cluster::{ClusterView, MachineLookup};
+use muster_cluster::{ALL_RECORDS, ClusterView, MachineLookup, Scope};
 use muster_config::{DnsFragment, DnsSettings};
 use muster_heartbeat::export;
 use muster_heartbeat::list::{HeartbeatStatus, list_heartbeats};
@@ -49,7 +49,7 @@ async fn list(args: Args, context: &Context) -> Result<(), Failure> {
     }
     // A machine without a running agent is known from its certificate or its rebootd, to users who may read those.
     if heartbeats.iter().any(|it| it.hostname.is_none())
-        && let Ok(view) = ClusterView::load_all(&client).await
+        && let Ok(view) = ClusterView::load_from(&client, ALL_RECORDS, Scope::MACHINES).await
     {
         for heartbeat in heartbeats.iter_mut().filter(|it| it.hostname.is_none()) {
             heartbeat.hostname = view.absent_machines.get(&heartbeat.machine).cloned().flatten();

@@ -12,7 +12,7 @@ use muster_base::clock::wall_time;
 use muster_base::ids::MachineId;
 use muster_base::util::collect::CollectMap;
 use muster_client::{AgentClient, Client};
-use muster_cluster::{ClusterView, MachineLookup};
+use muster_cluster::{ClusterView, MachineLookup, Scope};
 use muster_config::ClientSettings;
 use muster_model::bounded::{self, Bounded};
 use muster_model::package_history::{
@@ -124,7 +124,7 @@ pub(super) async fn run(
     context: &Context,
 ) -> Result<(), Failure> {
     let query = args.query().map_err(Failure::usage)?;
-    let view = ClusterView::load(client).await?;
+    let view = ClusterView::load_scope(client, Scope::MACHINES).await?;
     let local_id = this_machine::machine_id_or_local(None).ok();
     let agents = AgentClient::with_read_timeout(settings, view.machine_infos(), local_id, ANSWER_TIMEOUT)?;
     let ask = async |(machine, hostname): (MachineId, String)| {

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use muster_base::ids::MachineId;
 use muster_client::{AgentClient, Client, Mirror};
-use muster_cluster::ClusterView;
+use muster_cluster::{ClusterView, Scope};
 use muster_config::ClientSettings;
 use muster_model::records::run::{ExecutionOutcome, ExecutionRecord, RunId, RunProgress};
 use muster_model::tree::DirectoryTree;
@@ -36,7 +36,7 @@ pub(super) async fn follow_run(
         "muster: the run continues; follow it with `muster run attach {id}` or stop it with `muster run stop {id}`"
     ))?;
     let first = ops::run::read_progress(client, id).await?;
-    let view = ClusterView::load(client).await?;
+    let view = ClusterView::load_scope(client, Scope::MACHINES).await?;
     let local_id = this_machine::machine_id_or_local(None).ok();
     let agents = AgentClient::new(settings, view.machine_infos(), local_id)?;
     let query = LogQuery { units: vec![id.unit_name()], ..LogQuery::default() };

@@ -48,7 +48,7 @@ pub(crate) struct Transfers {
 
 async fn agents(client: &Client, settings: &ClientSettings) -> Result<AgentClient, Failure> {
     let (view, local_id) = (
-        ClusterView::load_units(client, Scope::Everything).await?,
+        ClusterView::load_units(client, Scope::MACHINES).await?,
         this_machine::machine_id_or_local(None).ok(),
     );
     Ok(AgentClient::with_read_timeout(settings, view.machine_infos(), local_id, MEASUREMENT_TIMEOUT)?)
