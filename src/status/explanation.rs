@@ -9,9 +9,9 @@ use muster_base::clock::wall_time;
 use muster_base::ids::{MachineId, UnitName};
 use muster_base::util::text::shell_word;
 use muster_client::{AgentClient, Client, ClientError};
-use muster_cluster::ClusterView;
 use muster_cluster::view::job_status::job_state;
 use muster_cluster::view::update_status::{UpdateState, UpdateStatus};
+use muster_cluster::{ALL_RECORDS, ClusterView, Directories, Scope, StoredRecords};
 use muster_model::records::update::FailedCopy;
 use muster_timeline::{
     self as timeline, EventKind, Explanation, ExplanationReader, ExplanationSubject, State, TimelineError,
@@ -44,29 +44,43 @@ impl From<Explanation> for FullExplanation {
     }
 }
 
+/// The present records, read once for all subjects that a name may mean.
+pub struct PresentRecords {
+    stored: StoredRecords,
+    /// Lacks what the user may not read.
+    pub view: ClusterView,
+}
+
+impl PresentRecords {
+    /// The problems of a machine need [`Scope::Everything`].
+    pub async fn read(client: &Client, scope: Scope) -> Result<Self, ClientError> {
+        let optional = &[ALL_RECORDS.required, ALL_RECORDS.optional].concat();
+        let stored = StoredRecords::read(client, Directories { required: &[], optional }, scope).await?;
+        Ok(Self { view: ClusterView::new(stored.parse()), stored })
+    }
+}
+
 impl FullExplanation {
     /// `connect` returns a client for the agents of the view's machines.
     pub async fn fetch(
         reader: &ExplanationReader,
+        PresentRecords { stored, view }: &PresentRecords,
         subject: &ExplanationSubject,
         connect: impl FnOnce(&ClusterView) -> Result<AgentClient, ClientError>,
     ) -> Result<Self, TimelineError> {
-        let mut explanation = Self::from(reader.explain(subject).await?);
-        let view = match ClusterView::load_all(reader.client()).await {
-            Err(error) if error.is_denied() => {
-                explanation
-                    .history
-                    .notes
-                    .push("problems are not shown, because you may not read all records".into());
-                return Ok(explanation);
-            }
-            view => view?,
-        };
-        explanation.history.notes.extend(waiting_update_note(&view, subject));
-        let sources = ProblemSources { view: Some(&view), store: &StoreHealth::default(), reboots: &[] };
+        let mut explanation = Self::from(reader.explain(subject, stored).await?);
+        if !ALL_RECORDS.required.iter().all(|directory| view.snapshot.has_loaded(directory)) {
+            explanation
+                .history
+                .notes
+                .push("problems are not shown, because you may not read all records".into());
+            return Ok(explanation);
+        }
+        explanation.history.notes.extend(waiting_update_note(view, subject));
+        let sources = ProblemSources { view: Some(view), store: &StoreHealth::default(), reboots: &[] };
         explanation.problems = list_problems(&sources, wall_time());
         let host_problems =
-            BTreeSet::from_iter(host_unit_problems(&view).into_iter().map(|problem| problem.id));
+            BTreeSet::from_iter(host_unit_problems(view).into_iter().map(|problem| problem.id));
         explanation
             .problems
             .retain(|problem| is_about(problem, subject, host_problems.contains(&problem.id)));
@@ -81,7 +95,7 @@ impl FullExplanation {
                 problem.machine.clone().map(|id| ((unit.clone(), id), None))
             }
             ProblemKind::UpdateFailed => {
-                explanation.history.notes.extend(revert_note(&view, unit));
+                explanation.history.notes.extend(revert_note(view, unit));
                 match view.updates.get(unit).and_then(|progress| progress.failed_copy.clone()) {
                     Some(FailedCopy { unit: copy, machine }) => {
                         let failed_at = time_of_update_failure(reader.client(), unit).await?;
@@ -100,12 +114,12 @@ impl FullExplanation {
                 machine.map(|id| ((unit.clone(), id), None))
             }
             ProblemKind::JobFailed => {
-                machine_with_withheld_run(&view, unit).map(|id| ((unit.clone(), id), None))
+                machine_with_withheld_run(view, unit).map(|id| ((unit.clone(), id), None))
             }
             _ => None,
         };
         if let Some((copy, until)) = source {
-            explanation.log = Some(read_last_lines(&connect(&view)?, &view, copy, until).await);
+            explanation.log = Some(read_last_lines(&connect(view)?, view, copy, until).await);
         }
         Ok(explanation)
     }

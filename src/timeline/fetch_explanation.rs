@@ -3,28 +3,26 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
 use jiff::Timestamp;
-use serde_json::Value;
+use serde::Deserialize;
 
 use muster_base::util::collect::CollectMap;
 use muster_client::{Client, GetOptions, JournalError};
-use muster_cluster::Snapshot;
+use muster_cluster::{Directories, Scope, Snapshot, StoredRecords};
 use muster_model::journal::{
     JournalChange, JournalEntry, JournalKeyChange, JournalQuery, JournalSelector, STORE_TOPIC, TimelineKey,
     journal_topics_for_key, journal_topics_for_unit, machine_topic,
 };
 use muster_model::options::conditions::Condition;
 use muster_model::providers::Providers;
+use muster_model::tree::VersionedValue;
 use muster_model::withdrawal::{LAST_COPY_WAITS_DIR, LastCopyWait};
 use muster_model::{MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, SCHEDULER_LEASE_KEY, UNITS_DIR};
 
 use super::event::{Cause, EventKind, Explanation, ExplanationSubject};
 use super::explain::{explain, is_template_of};
 use super::interpret::{JournalInterpreter, describe_key_change, hostname_or_id};
-use super::lookups::{
-    key_change_of, look_up_context, machine_ids_in, parse_hostname, read_last_changes, read_tree_if_allowed,
-};
+use super::lookups::{key_change_of, look_up_context, machine_ids_in, parse_hostname, read_last_changes};
 
 /// Maximum number of journal entries per query when `muster why` explains a unit or machine.
 const MAX_EXPLANATION_ENTRIES: usize = 5000;
@@ -47,6 +45,16 @@ pub struct ExplanationReader {
     has_quorum: bool,
 }
 
+impl ExplanationSubject {
+    /// Returns the units whose records [`ExplanationReader::explain`] needs.
+    fn scope(&self) -> Scope {
+        match self {
+            Self::Unit(name) | Self::Heartbeat(name) => Scope::name(name),
+            Self::Machine(_) => Scope::MACHINES,
+        }
+    }
+}
+
 impl ExplanationReader {
     pub async fn connect(client: &Client) -> Self {
         let options = GetOptions::linearizable();
@@ -63,8 +71,13 @@ impl ExplanationReader {
         &self.client
     }
 
-    pub async fn explain(&self, subject: &ExplanationSubject) -> Result<Explanation, JournalError> {
-        let mut explanation = Box::pin(explain_with_conditions(&self.client, subject)).await?;
+    /// `records` must have the subject in their scope. The directories that they lack are ignored.
+    pub async fn explain(
+        &self,
+        subject: &ExplanationSubject,
+        records: &StoredRecords,
+    ) -> Result<Explanation, JournalError> {
+        let mut explanation = Box::pin(explain_with_conditions(&self.client, subject, records)).await?;
         if !self.has_quorum {
             let note = "no quorum of the store answers, so this is the last known state; run `muster status`";
             explanation.notes.insert(0, note.into());
@@ -78,16 +91,22 @@ pub async fn fetch_explanation(
     client: &Client,
     subject: &ExplanationSubject,
 ) -> Result<Explanation, JournalError> {
-    ExplanationReader::connect(client).await.explain(subject).await
+    let reader = ExplanationReader::connect(client).await;
+    let directories = Directories { required: &[], optional: &UNIT_AND_MACHINE_DIRS };
+    reader.explain(subject, &StoredRecords::read(reader.client(), directories, subject.scope()).await?).await
 }
 
 /// Explains `subject`, and then the key or the units that it waits for.
 async fn explain_with_conditions(
     client: &Client,
     subject: &ExplanationSubject,
+    stored: &StoredRecords,
 ) -> Result<Explanation, JournalError> {
-    let records = Box::pin(read_records_as_entries(client)).await?;
-    let (mut explanation, mut awaited) = explain_one(client, subject, &records).await?;
+    let listed =
+        Vec::from_iter(UNIT_AND_MACHINE_DIRS.into_iter().filter(|name| stored.directory(name).is_some()));
+    let files = listed.iter().filter_map(|name| stored.directory(name)).flatten();
+    let records = Vec::from_iter(files.map(|(key, file)| record_as_entry(key, file)));
+    let (mut explanation, mut awaited) = explain_one(client, subject, &records, &listed).await?;
     // After the reason for a wait, a time would read as that of the key or heartbeat.
     explanation.since.take_if(|_| awaited.is_some());
     if let Some(key) = awaited.as_ref().and_then(Condition::key_path) {
@@ -96,7 +115,8 @@ async fn explain_with_conditions(
     }
     for depth in 0..MAX_AWAITED_UNITS {
         let Some(unit) = awaited.and_then(|condition| provider_of(&condition, &records)) else { break };
-        let (of_provider, next) = explain_one(client, &ExplanationSubject::Unit(unit), &records).await?;
+        let (of_provider, next) =
+            explain_one(client, &ExplanationSubject::Unit(unit), &records, &listed).await?;
         // The summary already names the wait.
         explanation.causes.retain(|_| depth > 0 || of_provider.causes.is_empty());
         explanation.causes.extend(of_provider.causes);
@@ -143,6 +163,7 @@ async fn explain_one(
     client: &Client,
     subject: &ExplanationSubject,
     records: &[JournalEntry],
+    listed: &[&str],
 ) -> Result<(Explanation, Option<Condition>), JournalError> {
     let read = |topics: Vec<String>| async move {
         let selector = JournalSelector::Topics(topics);
@@ -176,7 +197,7 @@ async fn explain_one(
             add_records_missing_from_journal(&mut entries, records, &topics, page.begins_at);
         }
     }
-    reconstruct_gap_changes(&mut entries, records);
+    reconstruct_gap_changes(&mut entries, records, listed);
     look_up_context(client, &mut interpreter, &mut entries).await?;
     let events: Vec<_> = entries.iter().flat_map(|entry| interpreter.events_of(entry)).collect();
     let name = match subject {
@@ -212,19 +233,18 @@ fn related_machines(known: &JournalInterpreter, entries: &[JournalEntry]) -> BTr
     machines
 }
 
-/// Reads the current unit and machine records, and wraps each in a synthetic `set` journal entry. The entry's time is
-/// taken from the record's `since` field, if there is one.
-async fn read_records_as_entries(client: &Client) -> Result<Vec<JournalEntry>, JournalError> {
-    let trees =
-        try_join_all(UNIT_AND_MACHINE_DIRS.map(|directory| read_tree_if_allowed(client, directory))).await?;
-    let entries = trees.into_iter().flat_map(|tree| tree.files).map(|(key, file)| {
-        let record: Value = serde_json::from_str(&file.value).unwrap_or_default();
-        let time = record["since"].as_str().and_then(|since| since.parse().ok()).unwrap_or(Timestamp::MIN);
-        let change =
-            JournalKeyChange { action: "set".into(), key, value: Some(file.value), ..Default::default() };
-        JournalEntry { index: file.modified_index, time, user: None, change: JournalChange::Key(change) }
-    });
-    Ok(entries.collect())
+/// Wraps a current record in a synthetic `set` journal entry. The entry's time is taken from the record's `since` field, if
+/// there is one.
+fn record_as_entry(key: &str, file: &VersionedValue) -> JournalEntry {
+    #[derive(Deserialize)]
+    struct Dated {
+        since: String,
+    }
+    let since = serde_json::from_str::<Dated>(&file.value).ok();
+    let time = since.and_then(|it| it.since.parse().ok()).unwrap_or(Timestamp::MIN);
+    let value = Some(file.value.clone());
+    let change = JournalKeyChange { action: "set".into(), key: key.into(), value, ..Default::default() };
+    JournalEntry { index: file.modified_index, time, user: None, change: JournalChange::Key(change) }
 }
 
 /// Adds synthetic entries from `records` for keys that have not changed since the journal began, then sorts `entries`.
@@ -257,8 +277,12 @@ fn add_records_missing_from_journal(
 
 /// Reconstructs the changes that were lost in the journal's last gap, and inserts them into `entries`. A change was
 /// lost if a key's current value in `records` differs from its last value before the gap. `entries` must be sorted,
-/// oldest first.
-pub(super) fn reconstruct_gap_changes(entries: &mut Vec<JournalEntry>, records: &[JournalEntry]) {
+/// oldest first. `listed` are the directories that the user may read.
+pub(super) fn reconstruct_gap_changes(
+    entries: &mut Vec<JournalEntry>,
+    records: &[JournalEntry],
+    listed: &[&str],
+) {
     let is_gap = |entry: &JournalEntry| matches!(entry.change, JournalChange::Gap { .. });
     let Some(gap) = entries.iter().rposition(is_gap) else { return };
     let mut last_values: BTreeMap<&str, Option<&String>> = BTreeMap::new();
@@ -275,11 +299,6 @@ pub(super) fn reconstruct_gap_changes(entries: &mut Vec<JournalEntry>, records: 
     }
     let present: BTreeMap<&str, &JournalEntry> =
         records.iter().filter_map(|record| Some((key_change_of(record)?.key.as_str(), record))).collect_map();
-    // Skip directories without records: they may only look empty because the user cannot read them.
-    let listed: Vec<&str> = UNIT_AND_MACHINE_DIRS
-        .into_iter()
-        .filter(|dir| present.keys().any(|key| key.starts_with(*dir)))
-        .collect();
     let mut missed = Vec::new();
     for (key, old) in last_values {
         let record = present.get(key).copied();

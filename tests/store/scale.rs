@@ -8,7 +8,7 @@ use muster_client::Client;
 use muster_config::{ClientFragment, ClientSettings};
 
 use crate::common::http;
-use crate::common::store::Cluster;
+use crate::common::store::{Cluster, Node};
 
 #[path = "../scale/machines.rs"]
 #[allow(dead_code)]
@@ -21,6 +21,24 @@ use machines::{Machines, Services};
 use workload::{submit_units, wait_for_machines, wait_for_units};
 
 const STEP_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The listing from which a command takes the state of one unit has none of the other units, and the answers are those of
+/// the commands that read everything.
+fn require_reads_of_one_unit(node: &Node) {
+    let listing =
+        |query: &str| node.request("GET", &format!("/v2/keys/muster/machines?recursive=true{query}"), None);
+    let (all, one) = (listing("").text(), listing("&contains=web%407.service+%2Finfo").text());
+    assert_eq!([&all, &one].map(|text| text.matches("/units/").count()), [200, 1]);
+    assert_eq!(one.matches("/info\"").count(), 20);
+    assert_eq!(listing(&format!("&contains={}", "x".repeat(2049))).json()["errorCode"], 209);
+
+    let status = |units: &str| -> Vec<serde_json::Value> {
+        serde_json::from_str(&node.muster(&["-o", "json", "unit", "status", units])).expect("JSON")
+    };
+    let (all, one) = (status("*"), status("web@7"));
+    assert!(all.len() == 200 && one.len() == 1 && all.contains(&one[0]), "{one:?}");
+    assert!(node.muster(&["why", "web@7"]).contains("web@7.service runs on"));
+}
 
 #[test]
 fn an_idle_cluster_writes_only_refreshes_and_units_of_lost_machines_restart() {
@@ -50,6 +68,8 @@ fn an_idle_cluster_writes_only_refreshes_and_units_of_lost_machines_restart() {
         // In 10 s, each machine refreshes its presence three times and the scheduler renews its lease six times.
         let expected = (20.0 * 3.0 + 6.0) / 10.0;
         assert!(rate < expected * 1.5, "{rate} writes per second");
+
+        require_reads_of_one_unit(&cluster.nodes[0]);
 
         machines.power_off(4);
         timeout(STEP_TIMEOUT, wait_for_machines(&client, 16)).await.expect("the lost machines expire");

@@ -8,12 +8,12 @@ use jiff::tz::TimeZone;
 
 use muster_base::clock::wall_time;
 use muster_client::{AgentClient, Client};
-use muster_cluster::{ClusterView, MachineLookup};
+use muster_cluster::{ClusterView, EnrolledMachines, MachineLookup, Scope};
 use muster_config::ClientSettings;
-use muster_heartbeat::expected::{ExpectationState, ExpectationStatus, read_statuses};
+use muster_heartbeat::expected::{ExpectationState, ExpectationStatus, expectation_statuses};
 use muster_loader::unit_name;
 use muster_model::records::heartbeat::HeartbeatName;
-use muster_status::explanation::FullExplanation;
+use muster_status::explanation::{FullExplanation, PresentRecords};
 use muster_status::logs::parse_time;
 use muster_timeline::{
     self as timeline, Cause, EventKind, Explanation, ExplanationReader, ExplanationSubject, MAX_EVENTS,
@@ -201,21 +201,25 @@ impl WhyArgs {
     /// first, then for a unit, and last for a prefix of a machine name or ID.
     async fn explain(&self, client: &Client, settings: &ClientSettings) -> Result<FullExplanation, Failure> {
         let reader = ExplanationReader::connect(client).await;
-        let explain = async |subject: ExplanationSubject| {
+        let explain = async |records: &PresentRecords, subject: ExplanationSubject| {
             let local_id = this_machine::machine_id_or_local(None).ok();
             let connect = |view: &ClusterView| AgentClient::new(settings, view.machine_infos(), local_id);
-            Box::pin(FullExplanation::fetch(&reader, &subject, connect)).await
+            Box::pin(FullExplanation::fetch(&reader, records, &subject, connect)).await
         };
-        let machines = MachineLookup::load(reader.client(), []).await?;
+        // The name may be that of a Quadlet file.
+        let stem = unit_name(&self.name).map_or_else(|_| self.name.clone(), |unit| unit.to_string());
+        let records = PresentRecords::read(reader.client(), Scope::name(&stem)).await?;
+        let snapshot = &records.view.snapshot;
+        let machines = MachineLookup::new(snapshot, &EnrolledMachines::new(snapshot), []);
         let is_machine = machines.names_and_ids().any(|name| name == self.name);
         if !is_machine {
-            let mut statuses = read_statuses(reader.client(), Some(&self.name)).await.unwrap_or_default();
+            let mut statuses = expectation_statuses(snapshot);
             let name = self.name.parse::<HeartbeatName>().ok().map(|name| name.canonical());
             let expected = statuses.extract_if(.., |it| Some(&it.name) == name.as_ref()).next();
             for unit in
                 [&self.name, &format!("{}@", self.name)].into_iter().filter_map(|name| unit_name(name).ok())
             {
-                let mut explanation = explain(ExplanationSubject::Unit(unit.to_string())).await?;
+                let mut explanation = explain(&records, ExplanationSubject::Unit(unit.to_string())).await?;
                 if explanation.history.state.is_some() {
                     explanation
                         .history
@@ -232,7 +236,8 @@ impl WhyArgs {
             true => Failure::from(error),
             false => Failure::new(format!("no unit is named {}, and {error}", self.name)),
         })?;
-        let explanation = explain(ExplanationSubject::Machine(id.to_string())).await?;
+        let records = PresentRecords::read(reader.client(), Scope::Everything).await?;
+        let explanation = explain(&records, ExplanationSubject::Machine(id.to_string())).await?;
         if explanation.history.state.is_some() {
             Ok(explanation)
         } else {

@@ -288,7 +288,7 @@ fn changes_within_a_gap_come_from_the_present_records() {
     let records: Vec<JournalEntry> = scenario.entries.iter().filter(is_present).cloned().collect();
     scenario.entries.truncate(recorded);
     scenario.push("", JournalChange::Gap { after_index: recorded as u64, reason: "a snapshot".into() });
-    reconstruct_gap_changes(&mut scenario.entries, &records);
+    reconstruct_gap_changes(&mut scenario.entries, &records, &[muster_model::ROOT]);
     let answer = scenario.explain_lines(WEB);
     assert_eq!(answer[0], "web.service is failed on m2");
     assert!(answer.last().unwrap().contains("may be incomplete"), "{answer:?}");
