@@ -11,15 +11,14 @@ use url::Url;
 use muster_base::clock::wall_time;
 use muster_base::util::duration::format_duration;
 use muster_client::{Client, MemberInfo, MemberStatus, MemberStatuses, Reachability};
-use muster_cluster::patch::child_names;
-use muster_cluster::{ClusterView, Scope};
+use muster_cluster::{ClusterView, Snapshot};
 use muster_enrollment::certificates::{indicates_machine_removed, is_rejected_by_members};
 use muster_format::CURRENT_VERSION;
-use muster_heartbeat::expected::{ExpectationStatus, read_statuses};
+use muster_heartbeat::expected::{ExpectationStatus, expectation_statuses};
 use muster_model::REBOOT_DIR;
 use muster_model::journal::{JournalQuery, JournalSelector, STORE_TOPIC};
 use muster_model::records::patch::PATCH_DIR;
-use muster_model::records::reboot::{RebootGroup, RebootdInfo, parse_group_from_key, parse_rebootd_info_key};
+use muster_model::records::reboot::{RebootGroup, parse_group_from_key, parse_rebootd_info_key};
 use muster_setup::address::{UPDATE_ADDRESS_COMMAND, describe_lost_address};
 use muster_status::members::describe_address_change;
 use muster_status::problems::{Problem, abridge, reboot_request_command_line};
@@ -76,20 +75,42 @@ pub(super) async fn check_cluster(source: &impl SettingsSource) -> Vec<Finding> 
             )];
         }
     };
+    check_with_store(source, client, members).await
+}
+
+async fn check_with_store(
+    source: &impl SettingsSource,
+    client: Client,
+    members: Vec<MemberInfo>,
+) -> Vec<Finding> {
     let statuses = client.member_statuses().await.ok().flatten();
-    let mut findings = check_machines(&client, members, statuses, source.is_workstation()).await;
-    findings.extend(check_timeline_reach(&client).await);
-    findings.extend(records::check_records(&client).await);
-    findings.extend(Box::pin(placements::check_placements(&client)).await);
-    findings.extend(check_rebootd_reports(&client).await);
-    findings.extend(check_expected_heartbeats(&client).await);
     let user_client = source.client_settings().ok().and_then(|settings| Client::new(&settings).ok());
+    // A machine may read less than its operator, and an operator with a narrow role less than a machine.
+    let view = match &user_client {
+        Some(user_client) => records::read_all_records(user_client).await.ok(),
+        None => None,
+    };
+    let is_users_view = view.is_some();
+    let view = match view {
+        Some(view) => Ok(view),
+        None => records::read_all_records(&client).await,
+    };
+    let mut findings =
+        check_machines(&client, view.as_ref().ok(), members, statuses, source.is_workstation()).await;
+    findings.extend(check_timeline_reach(&client).await);
+    findings.extend(records::check_records(view.as_ref()));
+    if let Ok(view) = &view {
+        findings.extend(placements::check_placements(view));
+        findings.extend(check_rebootd_reports(&view.snapshot));
+        findings.extend(check_expected_heartbeats(&view.snapshot));
+    }
+    let mut view = view.ok();
     let problems = match &user_client {
-        Some(user_client) => fetch_problems(user_client).await,
+        Some(user_client) => fetch_problems(user_client, view.take_if(|_| is_users_view)).await,
         None => None,
     };
     if problems.is_none() {
-        findings.extend(problem_findings(&Box::pin(fetch_problems(&client)).await.unwrap_or_default()));
+        findings.extend(problem_findings(&Box::pin(fetch_problems(&client, view)).await.unwrap_or_default()));
     }
     findings.extend(match problems {
         None => vec![Finding::unknown(
@@ -105,11 +126,11 @@ pub(super) async fn check_cluster(source: &impl SettingsSource) -> Vec<Finding> 
 /// Checks the ports, clocks and versions. A member whose address has changed is a problem of the cluster, and not probed.
 async fn check_machines(
     client: &Client,
+    view: Option<&ClusterView>,
     mut members: Vec<MemberInfo>,
     statuses: Option<MemberStatuses>,
     is_workstation: bool,
 ) -> Vec<Finding> {
-    let view = ClusterView::load_units(client, Scope::Everything).await.ok();
     members.retain(|member| {
         let mut machines = view.iter().flat_map(|view| view.machine_infos().map(|(_, info)| info));
         !machines
@@ -121,8 +142,8 @@ async fn check_machines(
     );
     findings.extend(check_clocks(client, &members).await);
     if let Some(view) = view {
-        findings.extend(check_agent_ports(client, &view).await);
-        findings.push(check_versions(&view, statuses));
+        findings.extend(check_agent_ports(client, view).await);
+        findings.push(check_versions(view, statuses));
     }
     findings
 }
@@ -279,23 +300,20 @@ fn check_versions(view: &ClusterView, members: Option<MemberStatuses>) -> Findin
 }
 
 /// Finds needed reboots without a request, ignored hooks, other installers and services that are not enabled, in all reboot groups.
-async fn check_rebootd_reports(client: &Client) -> Vec<Finding> {
-    let records = match client.read_tree(REBOOT_DIR).await {
-        Ok(tree) => tree.files,
-        Err(error) => return vec![Finding::unknown("reboot", format!("not checked: {error}"))],
-    };
-    // A narrowed role may deny this read.
-    let (patched_groups, _) = child_names(client, PATCH_DIR).await.unwrap_or_default();
-    // If this read fails, the findings only name more services.
-    let ignored = muster_cluster::read_ignored_units(client).await.unwrap_or_default();
+fn check_rebootd_reports(snapshot: &Snapshot) -> Vec<Finding> {
+    if !snapshot.has_loaded(REBOOT_DIR) {
+        return vec![Finding::unknown("reboot", format!("not checked: you may not read {REBOOT_DIR}"))];
+    }
+    let ignored = snapshot.monitor_settings().ignored_units();
     let mut findings = Vec::new();
-    for (key, file) in &records {
-        let Some((id, group)) = parse_rebootd_info_key(key).zip(parse_group_from_key(key)) else { continue };
-        let Ok(mut member) = serde_json::from_str::<RebootdInfo>(&file.value) else { continue };
+    for (key, mut member) in snapshot.rebootd_infos.to_map() {
+        let Some((id, group)) = parse_rebootd_info_key(&key).zip(parse_group_from_key(&key)) else {
+            continue;
+        };
         member.host.leave_out(&ignored);
         let name = format!("{}/{}", member.hostname, id.short());
         if let Some(required) =
-            member.required_reboot.filter(|_| !records.contains_key(&group.request_key(&id)))
+            member.required_reboot.filter(|_| !snapshot.indexes.contains_key(&group.request_key(&id)))
         {
             let message = format!("{name} needs a reboot: {}", required.reason);
             findings.push(Finding::failed(
@@ -317,31 +335,32 @@ async fn check_rebootd_reports(client: &Client) -> Vec<Finding> {
         }
         for installer in member.other_installers {
             let message = format!("{name} gets updates from {installer}, which bypasses `muster patch`");
-            findings.push(match patched_groups.contains(&group.key_component()) {
-                true => Finding::failed("patch", message, "switch it off"),
-                false => Finding::ok("patch", message),
-            });
+            findings.push(
+                match snapshot.keys_below(&format!("{PATCH_DIR}/{}", group.key_component())).next().is_some()
+                {
+                    true => Finding::failed("patch", message, "switch it off"),
+                    false => Finding::ok("patch", message),
+                },
+            );
         }
     }
     findings
 }
 
-/// Returns the cluster's problems, or `None` if access is denied.
-pub(crate) async fn fetch_problems(client: &Client) -> Option<Vec<Problem>> {
-    let report = fetch::fetch_report(client, &RebootGroup::default()).await;
+/// Returns the cluster's problems, or `None` if access is denied. `view` saves reading the records again.
+async fn fetch_problems(client: &Client, view: Option<ClusterView>) -> Option<Vec<Problem>> {
+    let report = fetch::complete_report(client, &RebootGroup::default(), view).await;
     let (health, problems) = assess_health(&report, wall_time());
     (health != OverallHealth::Refused && !report.is_access_denied).then_some(problems)
 }
 
 /// Warns of jobs that run on more machines than are expected.
-async fn check_expected_heartbeats(client: &Client) -> Vec<Finding> {
-    const CHECK_NAME: &str = "heartbeats";
-    match read_statuses(client, None).await {
-        Ok(statuses) => {
-            let warning =
-                |status: &ExpectationStatus| Some(format!("{}: {}", status.name, status.surplus_warning()?));
-            statuses.iter().filter_map(warning).map(|text| Finding::warning(CHECK_NAME, text)).collect()
-        }
-        Err(error) => vec![Finding::unknown(CHECK_NAME, error.to_string())],
-    }
+fn check_expected_heartbeats(snapshot: &Snapshot) -> Vec<Finding> {
+    let warning =
+        |status: &ExpectationStatus| Some(format!("{}: {}", status.name, status.surplus_warning()?));
+    expectation_statuses(snapshot)
+        .iter()
+        .filter_map(warning)
+        .map(|text| Finding::warning("heartbeats", text))
+        .collect()
 }

@@ -1,6 +1,5 @@
 //! Warns about services that the loss of one machine would hurt more than expected.
 
-use muster_client::Client;
 use muster_cluster::ClusterView;
 use muster_cluster::view::placement_notes::templates_on_one_machine;
 
@@ -9,12 +8,8 @@ use super::Finding;
 const CHECK_NAME: &str = "units";
 const MAX_REPORTED_UNITS: usize = 20;
 
-pub(super) async fn check_placements(client: &Client) -> Vec<Finding> {
-    let view = match ClusterView::load(client).await {
-        Ok(view) => view,
-        Err(error) => return vec![Finding::unknown(CHECK_NAME, error.to_string())],
-    };
-    let mut warnings = Vec::from_iter(templates_on_one_machine(&view).into_iter().map(|(template, id)| {
+pub(super) fn check_placements(view: &ClusterView) -> Vec<Finding> {
+    let mut warnings = Vec::from_iter(templates_on_one_machine(view).into_iter().map(|(template, id)| {
         let (machine, prefix) = (view.machine_name(id), template.prefix());
         format!("all replicas of {template} run on {machine}; run `muster unit move {prefix}@2 --to MACHINE`")
     }));

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use muster_base::util::collect::CollectMap;
 use muster_base::util::text::shell_word;
 use muster_base::util::text::strip_controls;
-use muster_client::Client;
-use muster_cluster::{ALL_RECORDS, Directories, RecordKey, Snapshot};
+use muster_client::{Client, ClientError};
+use muster_cluster::{ALL_RECORDS, ClusterView, Directories, RecordKey, Scope, Snapshot};
 use muster_model::homes::{HOMES_DIR, MOVES_DIR, transfer};
 use muster_model::records::adoption::ADOPTED_UNITS_DIR;
 use muster_model::records::budget::BUDGETS_DIR;
@@ -40,11 +40,15 @@ const RECORD_CHECK_NAME: &str = "records";
 
 const MAX_REPORTED_KEYS: usize = 8;
 
-pub(super) async fn check_records(client: &Client) -> Vec<Finding> {
-    let required = &[ALL_RECORDS.required, &[REBALANCE_DIR, LEASE_GUARDS_DIR]].concat();
-    let optional = &[ALL_RECORDS.optional, &[PATCH_DIR, RUNS_DIR]].concat();
-    let invalid = match Snapshot::load_permitted(client, Directories { required, optional }).await {
-        Ok(snapshot) => invalid_keys(&snapshot),
+/// Reads the records for all checks.
+pub(super) async fn read_all_records(client: &Client) -> Result<ClusterView, ClientError> {
+    let optional = &[ALL_RECORDS.optional, &[REBALANCE_DIR, LEASE_GUARDS_DIR, PATCH_DIR, RUNS_DIR]].concat();
+    ClusterView::load_from(client, Directories { optional, ..ALL_RECORDS }, Scope::Everything).await
+}
+
+pub(super) fn check_records(view: Result<&ClusterView, &ClientError>) -> Vec<Finding> {
+    let invalid = match view {
+        Ok(view) => invalid_keys(&view.snapshot),
         Err(error) => return vec![Finding::unknown(RECORD_CHECK_NAME, error.to_string())],
     };
     if invalid.is_empty() {

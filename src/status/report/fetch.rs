@@ -33,9 +33,23 @@ const MAX_UNCHECKED_GROUPS: usize = 8;
 
 /// Fetches the status report. If one part cannot be read, the report contains the error in its place.
 pub fn fetch_report<'a>(client: &'a Client, group: &'a RebootGroup) -> BoxFuture<'a, StatusReport> {
+    complete_report(client, group, None)
+}
+
+/// Like [`fetch_report`], for a caller that may have read [`ALL_RECORDS`](muster_cluster::ALL_RECORDS) into a `view`.
+pub fn complete_report<'a>(
+    client: &'a Client,
+    group: &'a RebootGroup,
+    view: Option<ClusterView>,
+) -> BoxFuture<'a, StatusReport> {
     Box::pin(async move {
         let client = &client.with_few_connections();
-        let cluster = async { Ok(MachinesAndUnits::new(ClusterView::load_all(client).await?)) };
+        let cluster = async {
+            Ok(MachinesAndUnits::new(match view {
+                Some(view) => view,
+                None => ClusterView::load_all(client).await?,
+            }))
+        };
         let heartbeats = async { list_heartbeats(client, None).await.map(|listing| listing.heartbeats) };
         let reboots = async {
             let store_error = |cause: ClientError| RebootError::Store {
