@@ -26,7 +26,7 @@ use muster_model::unitfile::secret_versions::unpin;
 use muster_model::{self as model, CLUSTER_NAME_KEY, replicas};
 use muster_ops as ops;
 use muster_reboot::records::RebootRecords;
-use muster_reboot::rollout::{RebootForecast, simulate_drain, units_that_stop};
+use muster_reboot::rollout::{RebootForecast, simulate_drains};
 use muster_status::patch::PatchStatus;
 
 use super::account::Account;
@@ -35,9 +35,6 @@ use super::{ApiCall, ApiResult, json_response};
 
 /// How far the reboot plan looks ahead, as in `muster reboot plan`.
 const REBOOT_PLAN_LOOKAHEAD: Duration = Duration::from_secs(7 * 86_400);
-/// Number of upcoming reboots for which the dashboard shows the units that would move. Each such reboot needs a
-/// simulated scheduling round over the whole cluster.
-const MAX_SIMULATED_DRAINS: usize = 10;
 const MAX_CLUSTER_NAME_CHARS: usize = 64;
 
 fn state_json(machine: &MachineId, state: &UnitState) -> Value {
@@ -235,14 +232,10 @@ pub(crate) async fn show_reboot_plan(call: &ApiCall, client: &Client) -> ApiResu
     if reboots.is_empty() {
         return json_response(json!({ "turns": [] }));
     }
-    let mut cluster = ClusterView::load_for_planning(client).await?;
+    let cluster = ClusterView::load_for_planning(client).await?;
     let simulate = move || {
-        let turns = reboots.iter().enumerate().map(|(position, reboot)| {
-            let simulated = (position < MAX_SIMULATED_DRAINS)
-                .then(|| (simulate_drain(&mut cluster, reboot), units_that_stop(&cluster, reboot)));
-            let (moves, stops) = simulated.unwrap_or_default();
-            reboot.to_json(&moves, &stops, &blocked)
-        });
+        let drains = simulate_drains(cluster, &reboots);
+        let turns = reboots.iter().zip(&drains).map(|(reboot, drain)| reboot.to_json(drain, &blocked));
         turns.collect::<Vec<_>>()
     };
     json_response(json!({ "turns": call.dashboard.run_blocking(simulate).await? }))

@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use muster_base::clock::wall_time;
-use muster_base::ids::{MachineId, UnitName};
+use muster_base::ids::MachineId;
 use muster_base::util::collect::CollectMap;
 use muster_client::Client;
 use muster_cluster::{ClusterView, read_machine_infos};
@@ -17,8 +17,9 @@ use muster_model::records::budget::{BudgetMembers, MaxUnavailable};
 use muster_model::records::machine::MachineInfo;
 use muster_model::records::reboot::{RebootPhase, RebootdInfo};
 use muster_model::time::window;
+use muster_schedule::disruption;
 use muster_schedule::disruption::{BudgetError, ServiceGate};
-use muster_schedule::{PlacementAction, disruption, plan};
+use muster_schedule::placement::drains::{DrainForecast, forecast_drains};
 
 use super::blockers::{RebootBlockers, RebootGroupSnapshot};
 use crate::RebootError;
@@ -291,57 +292,16 @@ async fn read_topology(
     })
 }
 
-/// Simulates draining a machine for its reboot. Returns the units that move, each with its new machine. Also updates
-/// `cluster`, so that the next simulated reboot starts from the new placements.
-pub fn simulate_drain(cluster: &mut ClusterView, reboot: &PlannedReboot) -> Vec<(String, MachineId)> {
-    let Some(machine) = cluster.machines.get_mut(&reboot.id).filter(|_| reboot.downtime.is_some()) else {
-        return Vec::new();
-    };
-    machine.will_reboot = true;
-    let mut moves = Vec::new();
-    for action in plan(cluster) {
-        let PlacementAction::Place { unit, machine, .. } = action else { continue };
-        if let Some(placement) = cluster.placements.get_mut(&unit)
-            && placement.machine.as_ref() == Some(&reboot.id)
-        {
-            placement.machine = Some(machine.clone());
-            cluster.running.insert(unit.clone(), [machine.clone()].into());
-            cluster.reported_by.remove(&unit);
-            moves.push((unit.to_string(), machine));
-        }
-    }
-    if let Some(machine) = cluster.machines.get_mut(&reboot.id) {
-        (machine.will_reboot, machine.will_shut_down) = (false, false);
-    }
-    moves
-}
-
-/// Returns the units that run on a machine and go down with it. Call this after [`simulate_drain`].
-pub fn units_that_stop(cluster: &ClusterView, reboot: &PlannedReboot) -> BTreeSet<UnitName> {
-    let Some(id) = reboot.downtime.map(|_| &reboot.id) else { return BTreeSet::new() };
-    // The old copy of a move hands over to its successor before the reboot.
-    let is_leaving = |unit: &UnitName| {
-        cluster
-            .placements
-            .get(unit)
-            .and_then(|placement| placement.machine.as_ref())
-            .is_some_and(|to| to != id)
-    };
-    let running = cluster.running.iter().filter(|(_, machines)| machines.contains(id)).map(|(unit, _)| unit);
-    let running = running.filter(|unit| !is_leaving(unit));
-    let adopted =
-        cluster.adopted.iter().filter(|adopted| adopted.machine == *id).map(|adopted| &adopted.unit);
-    running.chain(adopted).cloned().collect()
+/// Returns what each of `reboots` does to the units. One that has no time does nothing.
+pub fn simulate_drains(cluster: ClusterView, reboots: &[PlannedReboot]) -> Vec<DrainForecast> {
+    let due = Vec::from_iter(reboots.iter().filter(|it| it.downtime.is_some()).map(|it| &it.id));
+    let mut drains = forecast_drains(cluster, &due).into_iter();
+    reboots.iter().map(|it| it.downtime.and_then(|_| drains.next()).unwrap_or_default()).collect()
 }
 
 impl PlannedReboot {
     /// Returns the turn as `muster reboot plan` and the dashboard show it.
-    pub fn to_json(
-        &self,
-        moves: &[(String, MachineId)],
-        stops: &BTreeSet<UnitName>,
-        blocked: &RebootBlockers,
-    ) -> Value {
+    pub fn to_json(&self, DrainForecast { moves, stops }: &DrainForecast, blocked: &RebootBlockers) -> Value {
         let (from, to) = self.downtime.map(|(from, to)| (RecordTime::new(from), RecordTime::new(to))).unzip();
         let blocked_by = blocked.get(&self.id);
         json!({ "machine": self.id, "from": from, "to": to, "moves": moves, "stops": stops, "blocked_by": blocked_by })

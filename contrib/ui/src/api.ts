@@ -233,9 +233,8 @@ export interface RebootPlan {
     /** Null if the reboot is blocked or more than a week away. */
     from: Time | null;
     to: Time | null;
-    /** Empty after the first ten turns. */
     moves: [unit: string, to: MachineId][];
-    /** The units that go down with the machine. Empty after the first ten turns. */
+    /** The units that go down with the machine. */
     stops: string[];
     blocked_by: string | null;
   }[];

@@ -5,7 +5,9 @@
 //! A unit that fits nowhere preempts others if it may, or else waits, with a recorded reason.
 //!
 //! [`planner`] has the rules, [`incremental`] is the fast path, and `records` turns the actions into stored records.
+//! [`drains`] forecasts reboots.
 
+pub mod drains;
 pub mod incremental;
 pub mod planner;
 pub(crate) mod records;

@@ -14,7 +14,7 @@ use muster_model::records::host::HostFindings;
 use muster_model::records::reboot::{RebootGroup, RebootdInfo};
 use muster_reboot::overview::RebootGroupStatus;
 use muster_reboot::records::RebootRecords;
-use muster_reboot::rollout::{RebootForecast, simulate_drain, units_that_stop};
+use muster_reboot::rollout::{RebootForecast, simulate_drains};
 
 use super::load_machine_lookup;
 use super::render::{self, format_local_time};
@@ -46,17 +46,17 @@ pub(super) async fn print_plan(
         RebootForecast::read(&client, &RebootRecords::new(client.clone(), group.clone()), args.all, until)
             .await?;
     let losing = losing_hosts(&client, &rebootd_infos).await?;
-    let mut cluster = ClusterView::load_for_planning(&client).await?;
-    let simulate = |reboot| (simulate_drain(&mut cluster, reboot), units_that_stop(&cluster, reboot));
-    let (moves, stops): (Vec<_>, Vec<_>) = reboots.iter().map(simulate).unzip();
+    let drains = match reboots.is_empty() {
+        true => Vec::new(),
+        false => simulate_drains(ClusterView::load_for_planning(&client).await?, &reboots),
+    };
     let lookup = load_machine_lookup(&client, &overview).await?;
     let name = |id: &MachineId| {
         let hostname = rebootd_infos.get(id).map(|(info, _)| format!("{}/{}", info.hostname, id.short()));
         hostname.unwrap_or_else(|| lookup.display_name(id))
     };
     if output == Format::Json {
-        let effects = reboots.iter().zip(moves.iter().zip(&stops));
-        let documents = effects.map(|(reboot, (moves, stops))| reboot.to_json(moves, stops, &blocked));
+        let documents = reboots.iter().zip(&drains).map(|(reboot, drain)| reboot.to_json(drain, &blocked));
         let unenabled = losing.iter().map(|(id, host)| (id, &host.unenabled_services)).collect_map();
         jsonln!(json!({
             "group": group.as_str(),
@@ -76,8 +76,9 @@ pub(super) async fn print_plan(
         }
         return print_unenabled_services(&losing, name);
     }
-    let rows = reboots.iter().zip(&moves).map(|(reboot, moves)| {
-        let moves: Vec<String> = moves.iter().map(|(unit, to)| format!("{unit} to {}", name(to))).collect();
+    let rows = reboots.iter().zip(&drains).map(|(reboot, drain)| {
+        let moves: Vec<String> =
+            drain.moves.iter().map(|(unit, to)| format!("{unit} to {}", name(to))).collect();
         let downtime = reboot.downtime.map(|(from, to)| [format_local_time(from), format_local_time(to)]);
         let no_time = if blocked.contains_key(&reboot.id) { "blocked" } else { "beyond --until" };
         let [from, to] = downtime.unwrap_or([no_time.into(), String::new()]);
@@ -87,8 +88,8 @@ pub(super) async fn print_plan(
         "{}",
         table::render(&["MACHINE", "START", "EXPECTED END", "UNITS THAT MOVE"], &rows.collect::<Vec<_>>())
     );
-    for (reboot, stops) in reboots.iter().zip(&stops).filter(|(_, stops)| !stops.is_empty()) {
-        let units = Vec::from_iter(stops.iter().map(UnitName::as_str)).join(", ");
+    for (reboot, drain) in reboots.iter().zip(&drains).filter(|(_, drain)| !drain.stops.is_empty()) {
+        let units = Vec::from_iter(drain.stops.iter().map(UnitName::as_str)).join(", ");
         outln!("down while {} reboots: {units}", name(&reboot.id));
     }
     for (id, reason) in &blocked {

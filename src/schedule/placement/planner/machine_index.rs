@@ -42,10 +42,7 @@ impl<'a> MachineIndex<'a> {
             if machine.has_quadlet {
                 index.with_quadlet.insert(number);
             }
-            match constraints::unschedulable_reason(machine) {
-                Some(reason) => index.unschedulable.entry(reason).or_default().insert(number),
-                None => index.schedulable.insert(number),
-            }
+            index.classify(number);
             for (key, value) in &machine.metadata {
                 let values = index.by_metadata.entry(key).or_default();
                 values.with_key.insert(number);
@@ -54,6 +51,20 @@ impl<'a> MachineIndex<'a> {
             index.by_short_hostname.entry(short_hostname(&machine.hostname)).or_default().push(number);
         }
         index
+    }
+
+    fn classify(&mut self, number: usize) {
+        match constraints::unschedulable_reason(self.states[number]) {
+            Some(reason) => self.unschedulable.entry(reason).or_default().insert(number),
+            None => self.schedulable.insert(number),
+        }
+    }
+
+    /// Gives a machine a state that differs only in whether it accepts units.
+    pub(crate) fn replace_state(&mut self, number: usize, state: &'a MachineState) {
+        self.states[number] = state;
+        self.unschedulable.values_mut().chain([&mut self.schedulable]).for_each(|set| set.remove(number));
+        self.classify(number);
     }
 
     pub(crate) fn index_of(&self, id: &MachineId) -> Option<usize> {

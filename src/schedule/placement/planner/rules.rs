@@ -85,16 +85,26 @@ impl<'a> Planner<'a> {
                 }
             }
         }
+        unplaced.extend(self.keep_or_evict(placed));
+        unplaced
+    }
+
+    /// Puts unplaced units on the machines that they had, each given with the generation of that placement. Returns those
+    /// that may not stay.
+    pub(crate) fn keep_or_evict(&mut self, mut placed: Vec<(u64, usize, &'a MachineId)>) -> UnplacedUnits {
+        let (cluster, mut unplaced) = (self.cluster, UnplacedUnits::new());
         placed.sort();
         // Evaluate `MachineOf=` against the current placements. If its target moves now, the dependent unit follows in
         // the next round.
         for (_, unit, id) in &placed {
             self.record_placement(*unit, id);
         }
-        let colocated = std::cell::LazyCell::new(|| finished::colocated_units(cluster));
+        let colocated = || finished::colocated_units(cluster).into_iter().cloned().collect();
         for (_, unit, id) in placed {
             let name = self.units[unit].name;
-            let may_move = |_: &Eviction| !cluster.is_finished(name) || colocated.contains(name);
+            let may_move = |_: &Eviction| {
+                !cluster.is_finished(name) || self.colocated.get_or_init(colocated).contains(name)
+            };
             if let Some(eviction) = self.find_eviction(unit, id).filter(may_move) {
                 unplaced.insert(unit, Some(eviction));
             } else if let Some(machine) = self.units[unit].machines.first() {

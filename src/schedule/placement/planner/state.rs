@@ -1,5 +1,6 @@
 //! Tentative placements, and the per-machine counts that follow from them.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_base::ids::{MachineId, UnitName};
@@ -35,6 +36,8 @@ pub(crate) struct Planner<'a> {
     pub(super) conflicts: PatternIndex,
     pub(super) replaces: PatternIndex,
     templates: Vec<InstanceCounts<'a>>,
+    /// See [`colocated_units`](crate::finished::colocated_units).
+    pub(super) colocated: OnceCell<BTreeSet<UnitName>>,
 }
 
 pub(crate) struct PlannedUnit<'a> {
@@ -183,6 +186,7 @@ impl<'a> Planner<'a> {
             units,
             groups,
             templates,
+            colocated: OnceCell::new(),
         }
     }
 

@@ -13,6 +13,7 @@ use crate::placement::incremental::IncrementalPlanner;
 use crate::placement::planner::constraints;
 use crate::placement::records::placement_record;
 
+mod drains;
 mod groups;
 mod random;
 mod resources;
