@@ -1,11 +1,12 @@
 //! Renders templates, such as load balancer configurations, from the state of service discovery.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::Arc;
 
 use minijinja::syntax::SyntaxConfig;
 use minijinja::value::{Enumerator, Object, Serde};
-use minijinja::{Environment, UndefinedBehavior, Value, context};
+use minijinja::{Environment, ErrorKind, UndefinedBehavior, Value, context};
 use serde::Serialize;
 
 use muster_base::ids::MachineId;
@@ -15,6 +16,12 @@ use super::discovery::Discovery;
 use super::list::{CLOSED, HeartbeatStatus, is_ip_or_hostname};
 use super::mirror::live_statuses;
 use super::silent::SilentCopy;
+
+/// Limit on the instructions of one rendering. A line for each of 10,000 instances takes about a hundredth of it.
+const MAX_STEPS: u64 = 20_000_000;
+/// Limit on nested loops and blocks. A call of a macro counts several times.
+const MAX_DEPTH: usize = 100;
+const MAX_OUTPUT_BYTES: usize = 64 << 20;
 
 /// A service instance as exposed to templates.
 #[derive(Serialize)]
@@ -50,6 +57,8 @@ fn template_environment() -> Result<Environment<'static>, String> {
     environment.set_syntax(syntax.map_err(|error| error.to_string())?);
     // Make misspelled variables an error.
     environment.set_undefined_behavior(UndefinedBehavior::SemiStrict);
+    environment.set_fuel(Some(MAX_STEPS));
+    environment.set_recursion_limit(MAX_DEPTH);
     Ok(environment)
 }
 
@@ -86,7 +95,29 @@ fn render_instances(
         instances.push(value);
     }
     let context = context! { services => Value::from_object(ServiceInstances(services)), instances };
-    environment.render_str(template, context).map_err(|error| format!("{error:#}"))
+    let mut output = LimitedOutput(Vec::new());
+    let template = environment.template_from_str(template).map_err(|error| format!("{error:#}"))?;
+    template.render_captured_to(context, &mut output).map_err(|error| match error.kind() {
+        ErrorKind::OutOfFuel => {
+            format!("the template takes more than {MAX_STEPS} steps; look for nested loops")
+        }
+        ErrorKind::WriteFailure => format!("the output has more than {} MiB", MAX_OUTPUT_BYTES >> 20),
+        _ => format!("{error:#}"),
+    })?;
+    String::from_utf8(output.0).map_err(|error| error.to_string())
+}
+
+struct LimitedOutput(Vec<u8>);
+
+impl io::Write for LimitedOutput {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let fits = self.0.len() + bytes.len() <= MAX_OUTPUT_BYTES;
+        if fits { self.0.write(bytes) } else { Err(io::ErrorKind::FileTooLarge.into()) }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 impl<'a> ServiceInstance<'a> {
@@ -207,5 +238,17 @@ mod tests {
         );
         // Errors that depend on the instances only show during rendering.
         assert_eq!(check_template("{{ services.web[0].address }}"), Ok(()));
+    }
+
+    #[test]
+    fn a_template_is_limited_in_time_output_and_depth() {
+        for (template, expected) in [
+            ("{% for a in range(99999) %}{% for b in range(99999) %}{% endfor %}{% endfor %}", "steps"),
+            ("{% set line = 'x' * 1000000 %}{% for a in range(99999) %}{{ line }}{% endfor %}", "64 MiB"),
+            ("{% macro again() %}{{ again() }}{% endmacro %}{{ again() }}", "recursion limit"),
+        ] {
+            let error = render_instances(template, &[], &[]).unwrap_err();
+            assert!(error.contains(expected), "{error}");
+        }
     }
 }
