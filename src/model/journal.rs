@@ -16,6 +16,9 @@ pub const JOURNAL_PATH: &str = "/muster/v1/journal";
 /// Maximum number of entries in one [`JournalPage`].
 pub const MAX_PAGE_ENTRIES: usize = 2000;
 
+/// Maximum number of topics in one [`JournalQuery`].
+pub const MAX_TOPICS: usize = 64;
+
 /// Maximum of [`JournalQuery::wait_seconds`].
 pub const MAX_WAIT_SECONDS: u64 = 60;
 

@@ -25,6 +25,7 @@ mod pattern;
 pub mod providers;
 pub mod records;
 pub mod replicas;
+pub mod routine;
 pub mod stops;
 pub mod time;
 pub mod timer_services;

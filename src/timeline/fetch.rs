@@ -1,20 +1,23 @@
 //! Reads and follows the timeline through a client.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use muster_client::{Client, JournalError};
 use muster_model::journal::{
     CLUSTER_TOPIC, JournalEntry, JournalPosition, JournalQuery, JournalSelector, MAX_PAGE_ENTRIES,
-    journal_topics_for_unit, machine_topic, machine_units_topic,
+    MAX_TOPICS, journal_topics_for_unit, machine_topic, machine_units_topic,
 };
+use muster_model::routine::WITHOUT_ROUTINE;
 
-use super::event::{EventKind, MAX_EVENTS, Timeline, TimelineEvent, TimelineQuery};
+use super::event::{EventKind, MAX_EVENTS, Severity, Timeline, TimelineEvent, TimelineQuery};
 use super::explain::is_template_of;
 use super::fold::fold_repeats;
 use super::interpret::JournalInterpreter;
-use super::lookups::look_up_context;
+use super::lookups::{key_change_of, look_up_context, sort_without_repeats};
 
-/// Maximum number of journal entries that one timeline is made from.
+/// Number of journal entries that are kept as context for others. Of any further ones, only as many are kept, and only if
+/// they yield a selected event.
 const MAX_JOURNAL_ENTRIES: usize = 5 * MAX_EVENTS;
 
 const LONG_POLL_SECONDS: u64 = 30;
@@ -71,16 +74,25 @@ pub async fn fetch(client: &Client, query: &TimelineQuery) -> Result<Timeline, J
     // Request more entries than `limit`, because many journal entries yield no event.
     let page_limit = (limit * 4 + 16).min(MAX_PAGE_ENTRIES);
     let mut request = JournalQuery { newest_first: true, limit: page_limit, ..query.to_journal_query() };
+    let skips_routine = query.severity > Some(Severity::Info);
+    if skips_routine && let JournalSelector::Topics(topics) = &mut request.selector {
+        topics.push(WITHOUT_ROUTINE.into());
+    }
     let mut page = client.read_journal(&request).await?;
     let (position, journal_since) = (page.head, page.begins_at);
     let (mut entries, mut found) = (Vec::new(), 0);
     let is_cut_short = loop {
         page.entries.reverse();
-        found += query.apply_fold(query.events_of(&mut JournalInterpreter::default(), &page.entries)).len();
+        let events = query.events_of(&mut JournalInterpreter::default(), &page.entries);
+        if entries.len() >= MAX_JOURNAL_ENTRIES {
+            let selected = BTreeSet::from_iter(events.iter().map(|event| event.index));
+            page.entries.retain(|entry| selected.contains(&entry.index));
+        }
+        found += query.apply_fold(events).len();
         entries.extend(page.entries.drain(..).rev());
         request.limit = (request.limit * 2).min(MAX_PAGE_ENTRIES);
         match page.next {
-            Some(next) if found <= limit && entries.len() < MAX_JOURNAL_ENTRIES => {
+            Some(next) if found <= limit && entries.len() < 2 * MAX_JOURNAL_ENTRIES => {
                 request.continue_from(next)
             }
             next => break next.is_some(),
@@ -88,6 +100,9 @@ pub async fn fetch(client: &Client, query: &TimelineQuery) -> Result<Timeline, J
         page = client.read_journal(&request).await?;
     };
     entries.reverse();
+    if skips_routine {
+        add_routine_entries(client, &mut entries, position, query).await?;
+    }
     let mut interpreter = JournalInterpreter::default();
     look_up_context(client, &mut interpreter, &mut entries).await?;
     let mut events = query.apply_fold(query.events_of(&mut interpreter, &entries));
@@ -100,6 +115,42 @@ pub async fn fetch(client: &Client, query: &TimelineQuery) -> Result<Timeline, J
         index: position.index,
         position,
     })
+}
+
+/// Returns the topics of the units whose warnings depend on routine entries, and the store index from which they do.
+pub(super) fn units_that_need_routine(entries: &[JournalEntry]) -> (BTreeSet<String>, Option<u64>) {
+    let mut interpreter = JournalInterpreter::default();
+    let mut losses = Vec::from_iter(entries.iter().flat_map(|entry| interpreter.events_of(entry)));
+    losses.retain(|event| matches!(event.kind, EventKind::UnitLost | EventKind::HeartbeatLost));
+    let topics =
+        losses.iter().filter_map(|event| journal_topics_for_unit(event.unit.as_ref()?).into_iter().next());
+    (topics.collect(), losses.first().map(|event| event.index))
+}
+
+/// Adds the routine entries that tell whether two copies ran at once, and whether a heartbeat was back between two losses.
+async fn add_routine_entries(
+    client: &Client,
+    entries: &mut Vec<JournalEntry>,
+    head: JournalPosition,
+    query: &TimelineQuery,
+) -> Result<(), JournalError> {
+    let (topics, first) = units_that_need_routine(entries);
+    let mut room = MAX_JOURNAL_ENTRIES;
+    for topics in Vec::from_iter(topics).chunks(MAX_TOPICS) {
+        let request = JournalQuery {
+            after: first.map(JournalPosition::at),
+            before: Some(JournalPosition::at(head.index + 1)),
+            until: query.until,
+            limit: room.max(1),
+            ..JournalQuery::new(JournalSelector::Topics(topics.into()))
+        };
+        let mut found = client.read_journal_pages(&request).await?.entries;
+        room = room.saturating_sub(found.len());
+        found.retain(|entry| key_change_of(entry).is_some());
+        entries.append(&mut found);
+    }
+    sort_without_repeats(entries);
+    Ok(())
 }
 
 /// Delivers new timeline events by long-polling the store's journal.

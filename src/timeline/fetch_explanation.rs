@@ -22,7 +22,9 @@ use muster_model::{MACHINE_SETTINGS_DIR, MACHINES_DIR, PLACEMENTS_DIR, SCHEDULER
 use super::event::{Cause, EventKind, Explanation, ExplanationSubject};
 use super::explain::{explain, is_template_of};
 use super::interpret::{JournalInterpreter, describe_key_change, hostname_or_id};
-use super::lookups::{key_change_of, look_up_context, machine_ids_in, parse_hostname, read_last_changes};
+use super::lookups::{
+    key_change_of, look_up_context, machine_ids_in, parse_hostname, read_last_changes, sort_without_repeats,
+};
 
 /// Maximum number of journal entries per query when `muster why` explains a unit or machine.
 const MAX_EXPLANATION_ENTRIES: usize = 5000;
@@ -271,8 +273,7 @@ fn add_records_missing_from_journal(
         later = record.time;
     }
     entries.append(&mut missing);
-    entries.sort_by_key(|entry| (entry.index, entry.change.is_local()));
-    entries.dedup_by(|later, earlier| later.index == earlier.index && !later.change.is_local());
+    sort_without_repeats(entries);
 }
 
 /// Reconstructs the changes that were lost in the journal's last gap, and inserts them into `entries`. A change was

@@ -43,6 +43,12 @@ pub(super) fn key_change_of(entry: &JournalEntry) -> Option<&JournalKeyChange> {
     if let JournalChange::Key(change) = &entry.change { Some(change) } else { None }
 }
 
+/// Sorts the answers of several queries, oldest first.
+pub(super) fn sort_without_repeats(entries: &mut Vec<JournalEntry>) {
+    entries.sort_by_key(|entry| (entry.index, entry.change.is_local()));
+    entries.dedup_by(|later, earlier| later.index == earlier.index && !later.change.is_local());
+}
+
 /// Returns the last changes at or below `key` before the store index `before`, newest first; none if access is denied.
 pub(super) async fn read_last_changes(
     client: &Client,

@@ -122,6 +122,51 @@ fn problems_that_time_causes_are_in_the_timeline() {
 }
 
 #[test]
+fn a_search_for_warnings_skips_routine_and_finds_the_same() {
+    let cluster = Cluster::start(1, &[]);
+    let node = &cluster.nodes[0];
+    let report = |machine: &str, unit: &str, fields: &str| {
+        let state = format!(r#"{{"load":"loaded","sub":"x","generation":1,{fields}}}"#);
+        put(node, &format!("/muster/machines/{machine}/units/{unit}.service"), &state)
+    };
+    let place = |machine: &str| {
+        put(
+            node,
+            "/muster/schedule/web.service",
+            &format!(r#"{{"machine":"{machine}","generation":1,"since":""}}"#),
+        )
+    };
+    let running = |pid: u32| format!(r#""active":"active","result":"success","main_pid":{pid}"#);
+    report("m1", "db", r#""active":"failed","result":"exit-code""#);
+    place("m1");
+    report("m1", "web", &running(1));
+    // Only routine entries show that these copies ran at once, and that the heartbeat was back between its losses.
+    node.request("DELETE", "/v2/keys/muster/machines/m1?recursive=true", None);
+    place("m2");
+    report("m2", "web", &running(2));
+    report("m1", "web", &running(1));
+    for lost in ["2027-01-01T00:00:00Z", "2027-01-02T00:00:00Z"] {
+        report("m2", "app", &format!(r#"{},"lost":"{lost}""#, running(3)));
+        report("m2", "app", r#""active":"inactive""#);
+        report("m2", "app", &running(4));
+    }
+    let last = (10..400).map(|pid| report("m2", "busy", &running(pid))).max().expect("an index");
+    let entries = |topics: &str| {
+        let page = node.request("GET", &format!("/muster/v1/journal?{topics}"), None).json();
+        page["entries"].as_array().expect("entries").clone()
+    };
+    wait_for("the last entry", TIMEOUT, || entries("topic=cluster").iter().any(|it| it["index"] == last));
+    assert!(entries("topic=cluster&topic=-routine").len() < 10);
+
+    let all = printed(node, "-o json timeline -n 1000");
+    let warnings = Vec::from_iter(all.lines().filter(|line| !line.contains(r#""severity":"info""#)));
+    assert_eq!(Vec::from_iter(printed(node, "-o json timeline --severity warning").lines()), warnings);
+    let count = |kind: &str| warnings.iter().filter(|line| line.contains(kind)).count();
+    assert_eq!(["unit_duplicated", "heartbeat_lost"].map(count), [1, 2], "{warnings:#?}");
+    assert!(warnings[0].contains("db.service"), "{warnings:#?}");
+}
+
+#[test]
 fn a_directory_exists_from_its_first_key_until_its_removal() {
     let cluster = Cluster::start(1, &[]);
     let node = &cluster.nodes[0];

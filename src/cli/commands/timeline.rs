@@ -115,7 +115,10 @@ impl TimelineArgs {
             let fold = !self.no_fold && context.output != Format::Json;
             let query = TimelineQuery { since, until, unit, machine, severity: self.severity, fold, limit };
             let past = timeline::fetch(&client, &query).await?;
-            if past.truncated && self.lines.is_none() && !self.follow {
+            if past.truncated
+                && self.lines.is_none_or(|lines| past.events.len() < lines as usize)
+                && !self.follow
+            {
                 errln!(
                     "muster: showing the last {} events; use --since and --until for others",
                     past.events.len()

@@ -13,6 +13,7 @@ use muster_model::journal::{
     JournalChange, JournalEntry, JournalKeyChange, JournalPage, JournalPosition, JournalQuery,
     JournalSelector, MAX_PAGE_ENTRIES,
 };
+use muster_model::routine::{WITHOUT_ROUTINE, is_routine};
 
 use super::bloom;
 use super::entry::{StoredChange, StoredEntry, StoredEntryBody, StoredNodeContent, timestamp_from_millis};
@@ -281,6 +282,11 @@ fn filter_entry_for_client(
     with_previous_value(part, &change, |change| Some(JournalChange::Key(describe_change(change))))
 }
 
+fn is_routine_change(change: &StoredChange) -> bool {
+    let is_routine = |key| is_routine(key, change.action.as_str(), change.node.value());
+    change.removed.is_empty() && str::from_utf8(change.key).is_ok_and(is_routine)
+}
+
 pub(crate) fn read_page(
     view: &JournalView,
     query: &JournalQuery,
@@ -290,8 +296,15 @@ pub(crate) fn read_page(
         JournalSelector::Key { key, recursive } => (SearchTarget::Key(key.as_bytes()), *recursive),
         JournalSelector::Topics(topics) => (SearchTarget::Topics(topics), false),
     };
+    let skips_routine =
+        matches!(target, SearchTarget::Topics(topics) if topics.iter().any(|it| it == WITHOUT_ROUTINE));
     let (mut entries, mut bytes) = (Vec::new(), 0);
     let next = search(view, &target, query, |part, entry| {
+        if skips_routine
+            && matches!(&entry.body, StoredEntryBody::Change(change) if is_routine_change(change))
+        {
+            return Ok(ControlFlow::Continue(()));
+        }
         let (index, time, user) = (entry.position.index, timestamp_from_millis(entry.time), entry.user);
         if let Some(change) = filter_entry_for_client(part, entry, (&target, recursive), rights)? {
             if let JournalChange::Key(it) = &change {

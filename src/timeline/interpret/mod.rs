@@ -22,6 +22,7 @@ use serde_json::Value;
 use muster_model::bounded;
 use muster_model::builtin_roles::{MACHINE_USER_PREFIX, STORE_USER_PREFIX};
 use muster_model::journal::{JournalChange, JournalEntry, JournalKeyChange, MemberObservation, TimelineKey};
+use muster_model::routine::is_routine;
 
 use super::event::{EventKind, Severity, State, TimelineEvent};
 use change::{RecordChange, str_or_empty};
@@ -100,6 +101,13 @@ impl JournalInterpreter {
             }
             self.unit_states.note_event(event);
             self.refine_with_machine_history(event);
+            debug_assert!(
+                event.severity == Severity::Info
+                    || event.kind == EventKind::UnitDuplicated
+                    || !is_routine_entry(entry),
+                "a search for warnings would miss: {}",
+                event.text
+            );
         }
         events
     }
@@ -268,6 +276,12 @@ impl JournalInterpreter {
             event.state = self.restricted.get(id).copied().or(event.state);
         }
     }
+}
+
+pub(super) fn is_routine_entry(entry: &JournalEntry) -> bool {
+    let JournalChange::Key(change) = &entry.change else { return false };
+    change.removed.is_empty()
+        && is_routine(&change.key, &change.action, change.value.as_deref().map(str::as_bytes))
 }
 
 /// Returns the event for a record that has no event kind of its own, such as a budget. Ignores the record's expiry, and

@@ -9,7 +9,7 @@ use warp::reply::Response;
 
 use muster_keyspace::Key;
 use muster_model::UNITS_DIR;
-use muster_model::journal::{JournalPage, JournalQuery, JournalSelector, MAX_WAIT_SECONDS};
+use muster_model::journal::{JournalPage, JournalQuery, JournalSelector, MAX_TOPICS, MAX_WAIT_SECONDS};
 
 use crate::http::HandlerContext;
 use crate::http::authorization::{self, Authorization};
@@ -18,8 +18,6 @@ use crate::http::response::{json, message_response, method_not_allowed};
 use crate::journal::{Journal, JournalReadError, JournalReadPermissions};
 use crate::limits::MAX_SMALL_RESPONSE_BYTES;
 use crate::{Consistency, ResourcePermit};
-
-const MAX_TOPICS: usize = 64;
 
 /// Maximum time that a journal read waits for this node to catch up with the leader. After that, the read returns the
 /// local entries, which may be stale.
