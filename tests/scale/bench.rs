@@ -9,6 +9,7 @@
 #[path = "../common/certs.rs"]
 #[allow(dead_code)]
 mod certs;
+mod commands;
 mod counters;
 mod machines;
 mod plan;
@@ -60,6 +61,9 @@ struct Args {
     /// Set for the process that runs the scheduling agent.
     #[arg(long, hide = true)]
     scheduler: bool,
+    /// Set for the process that runs one measured command.
+    #[arg(long, hide = true)]
+    measure: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
@@ -72,6 +76,7 @@ enum Scenario {
     Heartbeats,
     Dns,
     Viewers,
+    Commands,
     Idle,
     Outage,
 }
@@ -91,6 +96,8 @@ fn main() -> ExitCode {
     store::USES_TLS.store(!args.no_tls, Ordering::Relaxed);
     if args.scheduler {
         machines::runtime().block_on(scheduler::run());
+    } else if let Some(line) = &args.measure {
+        commands::print_cost(line);
     } else if let Some((scenario, size)) = args.child.zip(args.child_size) {
         run_scenario(scenario, size, &args);
     } else if !run_all(&args) {
@@ -172,6 +179,7 @@ fn run_scenario(scenario: Scenario, size: usize, args: &Args) {
             Scenario::Heartbeats => scenarios::heartbeats(size).await,
             Scenario::Dns => scenarios::dns(size).await,
             Scenario::Viewers => scenarios::viewers(size).await,
+            Scenario::Commands => scenarios::commands(size, std::env::var("MUSTER_BIN_BEFORE").ok()).await,
             Scenario::Idle => scenarios::idle(size, args.idle).await,
             Scenario::Outage => scenarios::outage(size, args.outage).await,
         }

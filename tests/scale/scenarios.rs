@@ -15,6 +15,7 @@ use muster_model::{
 };
 use muster_reboot::lock::RebootLock;
 
+use crate::commands;
 use crate::counters::{
     accepted_connections, connection_attempts, cpu_seconds, disk_bytes, network_bytes, resident_bytes,
     wakeups,
@@ -24,7 +25,7 @@ use crate::probes::{DNS_ADDRESS, LatencyProbe};
 use crate::progress::{begin_step, megabytes, milliseconds, observe, report, seconds, timed};
 use crate::scheduler::Scheduler;
 use crate::store::{
-    MEMBERS, Process, Store, client_command, client_settings, client_url, dashboard_stream_command,
+    MEMBERS, Process, Store, binary, client_command, client_settings, client_url, dashboard_stream_command,
     run_client,
 };
 use crate::workload::{
@@ -204,6 +205,15 @@ async fn forecast_reboots(client: &Client) {
     })
     .await;
     timed("muster reboot plan", async { run_client(&["reboot", "plan"]) }).await;
+}
+
+pub async fn commands(size: usize, other_binary: Option<String>) {
+    let cluster = Cluster::with_units(size.min(commands::RUNNING_MACHINES), Services::AgentAndRebootd).await;
+    commands::add_subjects();
+    let mut records = cluster.store.client.read_tree(muster_model::ROOT).await.expect("read the records");
+    drop(cluster);
+    commands::multiply(&mut records, size);
+    commands::measure(&records, &Vec::from_iter([binary()].into_iter().chain(other_binary))).await;
 }
 
 pub async fn updates(size: usize) {

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{LazyLock, Mutex};
 use std::time::Duration;
 
 use url::Url;
@@ -59,8 +60,16 @@ pub fn member_client(member: usize) -> Client {
     Client::new(&settings).expect("create a client").with_attempt_timeout(REQUEST_TIMEOUT)
 }
 
-fn binary() -> String {
-    std::env::var("MUSTER_BIN").expect("contrib/scale sets MUSTER_BIN")
+static BINARY: LazyLock<Mutex<String>> =
+    LazyLock::new(|| Mutex::new(std::env::var("MUSTER_BIN").expect("contrib/scale sets MUSTER_BIN")));
+
+pub fn binary() -> String {
+    BINARY.lock().expect("binary lock poisoned").clone()
+}
+
+/// Makes later members and commands run `path`.
+pub fn select_binary(path: &str) {
+    *BINARY.lock().expect("binary lock poisoned") = path.into();
 }
 
 /// Returns a command that ignores this computer's configuration and logs to `muster.log`.
@@ -86,10 +95,15 @@ pub fn run_client(args: &[&str]) {
 
 /// Returns a command that prints the event stream of a dashboard page on the first member.
 pub fn dashboard_stream_command() -> Command {
+    dashboard_command("stream")
+}
+
+/// Returns a command that prints the answer to a route of the dashboard's API.
+pub fn dashboard_command(route: &str) -> Command {
     let mut command = Command::new("curl");
     command.args(["--silent", "--show-error", "--fail", "--no-buffer", "--noproxy", "*"]);
     command.args(["--cacert", CA_FILE, "--cert", CERT_FILE, "--key", KEY_FILE]);
-    command.arg(format!("{}ui/api/stream", client_url(0)));
+    command.arg(format!("{}ui/api/{route}", client_url(0)));
     command
 }
 
@@ -131,6 +145,15 @@ impl Store {
         );
         std::fs::write("client.toml", config).expect("write the client configuration");
         std::fs::write("store.toml", "").expect("write the store configuration");
+        Self::start_empty().await
+    }
+
+    /// Starts members without data. Any earlier ones must have ended.
+    pub async fn start_empty() -> Self {
+        for name in MEMBERS.map(|member| format!("n{member}")).iter().filter(|name| Path::new(name).exists())
+        {
+            std::fs::remove_dir_all(name).expect("remove a data directory");
+        }
         let mut store = Self { members: Vec::new(), client: member_client(0) };
         store.start_members().await;
         store

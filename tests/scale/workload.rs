@@ -61,10 +61,13 @@ pub async fn submit_units(client: &Client, numbers: Range<usize>, options: &str)
         let record = serde_json::to_string(&unit_record(number, options)).expect("encode the record");
         WriteOp::Put(model::unit_record_key(&unit_name(number)), put_value(record))
     };
-    let writes: Vec<WriteOp> = numbers.map(write).collect();
+    write_in_batches(client, numbers.map(write).collect()).await;
+}
+
+pub async fn write_in_batches(client: &Client, writes: Vec<WriteOp>) {
     for batch in writes.chunks(WRITES_PER_REQUEST) {
         for result in client.write_all(batch).await {
-            result.expect("write the unit record");
+            result.expect("write a record");
         }
     }
 }
