@@ -13,12 +13,14 @@ use muster_model::journal::{
     JournalChange, JournalEntry, JournalKeyChange, JournalPage, JournalPosition, JournalQuery,
     JournalSelector, MAX_PAGE_ENTRIES,
 };
-use muster_model::routine::{WITHOUT_ROUTINE, is_routine};
+use muster_model::routine::WITHOUT_ROUTINE;
 
 use super::bloom;
 use super::entry::{StoredChange, StoredEntry, StoredEntryBody, StoredNodeContent, timestamp_from_millis};
 use super::part::JournalPart;
-use super::segment::{GAP_TOPIC, decode_chunk_list, topics_of};
+use super::segment::{
+    GAP_TOPIC, NOTABLE_TOPIC, ROUTINE_TOPIC, decode_chunk_list, is_routine_entry, topics_of,
+};
 use super::view::JournalView;
 
 /// Time limit for one journal search. At the limit, the search returns partial results and a position to resume from.
@@ -80,6 +82,10 @@ pub(crate) enum SearchTarget<'a> {
 }
 
 impl SearchTarget<'_> {
+    fn skips_routine(&self) -> bool {
+        matches!(self, Self::Topics(topics) if topics.iter().any(|it| it == WITHOUT_ROUTINE))
+    }
+
     /// Returns the segments in `range` that may contain a match, each with a bitmap of the chunks to read.
     pub(crate) fn candidate_chunks(
         &self,
@@ -92,6 +98,15 @@ impl SearchTarget<'_> {
                 for topic in topics.iter().map(String::as_str).chain([GAP_TOPIC]) {
                     for (segment, chunks) in part.segments_with_topic(topic, range.clone())? {
                         *found.entry(segment).or_default() |= chunks;
+                    }
+                }
+                if self.skips_routine() {
+                    let notable =
+                        BTreeMap::from_iter(part.segments_with_topic(NOTABLE_TOPIC, range.clone())?);
+                    for (segment, _) in part.segments_with_topic(ROUTINE_TOPIC, range)? {
+                        found
+                            .entry(segment)
+                            .and_modify(|chunks| *chunks &= notable.get(&segment).unwrap_or(&0));
                     }
                 }
             }
@@ -282,11 +297,6 @@ fn filter_entry_for_client(
     with_previous_value(part, &change, |change| Some(JournalChange::Key(describe_change(change))))
 }
 
-fn is_routine_change(change: &StoredChange) -> bool {
-    let is_routine = |key| is_routine(key, change.action.as_str(), change.node.value());
-    change.removed.is_empty() && str::from_utf8(change.key).is_ok_and(is_routine)
-}
-
 pub(crate) fn read_page(
     view: &JournalView,
     query: &JournalQuery,
@@ -296,13 +306,10 @@ pub(crate) fn read_page(
         JournalSelector::Key { key, recursive } => (SearchTarget::Key(key.as_bytes()), *recursive),
         JournalSelector::Topics(topics) => (SearchTarget::Topics(topics), false),
     };
-    let skips_routine =
-        matches!(target, SearchTarget::Topics(topics) if topics.iter().any(|it| it == WITHOUT_ROUTINE));
+    let skips_routine = target.skips_routine();
     let (mut entries, mut bytes) = (Vec::new(), 0);
     let next = search(view, &target, query, |part, entry| {
-        if skips_routine
-            && matches!(&entry.body, StoredEntryBody::Change(change) if is_routine_change(change))
-        {
+        if skips_routine && is_routine_entry(&entry) {
             return Ok(ControlFlow::Continue(()));
         }
         let (index, time, user) = (entry.position.index, timestamp_from_millis(entry.time), entry.user);

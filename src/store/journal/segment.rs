@@ -9,6 +9,7 @@ use flate2::bufread::DeflateDecoder;
 use flate2::write::DeflateEncoder;
 
 use muster_model::journal::{CLUSTER_TOPIC, JournalPosition, STORE_TOPIC, journal_topics_for_key};
+use muster_model::routine::is_routine;
 use muster_model::{LOCKSMITH_DIR, ROOT};
 
 use super::bloom;
@@ -36,6 +37,10 @@ const TARGET_SEGMENT_BYTES: usize = 256 << 10;
 /// Search topic under which gap entries (records of missing changes) are indexed. Every search by topic also looks up
 /// this topic, so that it finds the gaps.
 pub(crate) const GAP_TOPIC: &str = "gap";
+
+/// Search topics that divide the entries with other topics by [`is_routine`]. The segments of release 0.4 have neither.
+pub(crate) const ROUTINE_TOPIC: &str = "routine";
+pub(crate) const NOTABLE_TOPIC: &str = "notable";
 
 /// Positions and time range of one journal segment. After a restart, writing resumes from the newest summary.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -136,6 +141,12 @@ pub(crate) fn topics_of(entry: &StoredEntry) -> Vec<String> {
     }
 }
 
+pub(crate) fn is_routine_entry(entry: &StoredEntry) -> bool {
+    let StoredEntryBody::Change(change) = &entry.body else { return false };
+    let is_routine = |key| is_routine(key, change.action.as_str(), change.node.value());
+    change.removed.is_empty() && str::from_utf8(change.key).is_ok_and(is_routine)
+}
+
 /// A journal segment that is being built in memory: chunks of entries and their search indexes.
 #[derive(Debug)]
 pub(crate) struct Segment {
@@ -202,7 +213,11 @@ impl Segment {
             summary.complete_after = entry.position.index;
             self.hashes.push(bloom::GAP_MARKER_HASH);
         }
-        for topic in topics_of(entry).into_iter().chain(is_gap.then(|| GAP_TOPIC.into())) {
+        let mut topics = topics_of(entry);
+        if !topics.is_empty() {
+            topics.push(if is_routine_entry(entry) { ROUTINE_TOPIC } else { NOTABLE_TOPIC }.into());
+        }
+        for topic in topics.into_iter().chain(is_gap.then(|| GAP_TOPIC.into())) {
             *self.topics.entry(topic).or_default() |= 1 << self.chunks.len();
         }
         if let StoredEntryBody::Change(change) = &entry.body {
