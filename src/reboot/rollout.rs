@@ -41,6 +41,8 @@ pub struct RebootForecast {
     pub blocked: RebootBlockers,
     /// Machines in the forecast that have no agent registered in the store.
     pub absent_machines: BTreeSet<MachineId>,
+    /// The cluster, if the forecast had to read it.
+    pub cluster: Option<ClusterView>,
 }
 
 impl RebootForecast {
@@ -87,6 +89,7 @@ impl RebootForecast {
                 now,
             };
             let (mut blocked, slots) = snapshot.find_blocked_reboots(&candidates);
+            let mut cluster = None;
             // rebootd checks the quorum and the services only for requested reboots, so check them here for `--all`. Skip the
             // checks during a reboot, when a member and some copies are expected to be down.
             if all && !candidates.iter().any(|it| it.holds_slot && !blocked.contains_key(&it.id)) {
@@ -95,14 +98,28 @@ impl RebootForecast {
                         blocked.entry(id).or_insert(reason);
                     }
                 }
-                for (id, reason) in reboots_blocked_by_last_copy(client, &candidates).await? {
+                cluster = match ClusterView::load_for_planning(client).await {
+                    // The user's rights cover only reboots.
+                    Err(error) if error.is_denied() => None,
+                    cluster => Some(cluster.map_err(RebootError::store("read the copies of the services"))?),
+                };
+                for (id, reason) in
+                    cluster.iter().flat_map(|it| reboots_blocked_by_last_copy(it, &candidates))
+                {
                     blocked.entry(id).or_insert(reason);
                 }
             }
             candidates.retain(|candidate| !blocked.contains_key(&candidate.id));
             let mut reboots = forecast(&candidates, slots, max_members_down, now, until);
             reboots.extend(blocked.keys().map(|id| PlannedReboot { id: id.clone(), downtime: None }));
-            Ok(Self { group_status: overview, rebootd_infos, reboots, blocked, absent_machines: absent })
+            Ok(Self {
+                group_status: overview,
+                rebootd_infos,
+                reboots,
+                blocked,
+                absent_machines: absent,
+                cluster,
+            })
         })
     }
 }
@@ -239,21 +256,13 @@ async fn reboots_blocked_by_quorum(
 }
 
 /// Returns the machines that have the last serving copy of a service whose other copies are broken, and cannot move it away.
-async fn reboots_blocked_by_last_copy(
-    client: &Client,
-    candidates: &[RebootCandidate],
-) -> Result<RebootBlockers, RebootError> {
-    let cluster = match ClusterView::load_for_planning(client).await {
-        // The user's rights cover only reboots.
-        Err(error) if error.is_denied() => return Ok(RebootBlockers::new()),
-        cluster => cluster.map_err(RebootError::store("read the copies of the services"))?,
-    };
+fn reboots_blocked_by_last_copy(cluster: &ClusterView, candidates: &[RebootCandidate]) -> RebootBlockers {
     let gate = ServiceGate::default();
     let blocked = candidates.iter().filter_map(|RebootCandidate { id, .. }| {
-        let wait = gate.reboot_wait(&cluster, id, true).filter(|wait| wait.is_broken)?;
+        let wait = gate.reboot_wait(cluster, id, true).filter(|wait| wait.is_broken)?;
         Some((id.clone(), format!("waiting for {}", wait.reason())))
     });
-    Ok(blocked.collect_map())
+    blocked.collect_map()
 }
 
 /// Determines which of the machines in `candidates` run a voting store member and which are offline. Also sets

@@ -43,6 +43,8 @@ impl PlannedStep {
 pub struct ServiceGate {
     /// Computed on first use, because most rounds have no step to check.
     services: OnceCell<Services>,
+    /// The units that have a copy on each machine, computed likewise.
+    units_by_machine: OnceCell<BTreeMap<MachineId, Vec<UnitName>>>,
     /// The copies that the steps of this round stop.
     pub(super) leaving: BTreeSet<CopyKey>,
     /// Machines on which a command of `muster run` or a reboot of this round may stop any copy.
@@ -105,9 +107,17 @@ impl ServiceGate {
 
     /// Returns a step, timed by Muster, that stops everything on a machine.
     pub fn machine_step(&self, cluster: &ClusterView, kind: PlannedStepKind, id: &MachineId) -> PlannedStep {
-        let serving = self.services(cluster).serving_copies().filter(|(_, on)| on == id);
-        let others = cluster.copies.iter().filter(|(_, copies)| copies.contains_key(id));
-        let copies = serving.cloned().chain(others.map(|(unit, _)| (unit.clone(), id.clone())));
+        let units_by_machine = self.units_by_machine.get_or_init(|| {
+            let serving = self.services(cluster).serving_copies().map(|(unit, id)| (unit, id));
+            let others =
+                cluster.copies.iter().flat_map(|(unit, copies)| copies.keys().map(move |id| (unit, id)));
+            let mut units = BTreeMap::<_, Vec<_>>::new();
+            serving
+                .chain(others)
+                .for_each(|(unit, id)| units.entry(id.clone()).or_default().push(unit.clone()));
+            units
+        });
+        let copies = units_by_machine.get(id).into_iter().flatten().map(|unit| (unit.clone(), id.clone()));
         PlannedStep { kind, copies: copies.collect(), is_ordered: false }
     }
 

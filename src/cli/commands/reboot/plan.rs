@@ -42,13 +42,20 @@ pub(super) async fn print_plan(
     output: Format,
 ) -> Result<(), Failure> {
     let until = wall_time().checked_add(args.until).map_err(Failure::usage)?;
-    let RebootForecast { group_status: overview, rebootd_infos, reboots, blocked, absent_machines: absent } =
-        RebootForecast::read(&client, &RebootRecords::new(client.clone(), group.clone()), args.all, until)
-            .await?;
+    let RebootForecast {
+        group_status: overview,
+        rebootd_infos,
+        reboots,
+        blocked,
+        absent_machines: absent,
+        cluster,
+    } = RebootForecast::read(&client, &RebootRecords::new(client.clone(), group.clone()), args.all, until)
+        .await?;
     let losing = losing_hosts(&client, &rebootd_infos).await?;
-    let drains = match reboots.is_empty() {
-        true => Vec::new(),
-        false => simulate_drains(ClusterView::load_for_planning(&client).await?, &reboots),
+    let drains = match cluster {
+        _ if reboots.is_empty() => Vec::new(),
+        Some(cluster) => simulate_drains(cluster, &reboots),
+        None => simulate_drains(ClusterView::load_for_planning(&client).await?, &reboots),
     };
     let lookup = load_machine_lookup(&client, &overview).await?;
     let name = |id: &MachineId| {
