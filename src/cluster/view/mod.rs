@@ -160,10 +160,10 @@ impl ClusterView {
         self.snapshot.assignments.of_unit(unit).map(|(id, _)| id)
     }
 
-    /// Returns whether the store has a record or a state of the unit, even an invalid one.
+    /// Returns whether the store has a valid state of the unit, or any record.
     pub fn is_cluster_unit(&self, unit: &UnitName) -> bool {
         self.units.contains_key(unit)
-            || self.reported_by.contains_key(unit)
+            || self.states_of(unit).next().is_some()
             || self.unreadable_units.contains(unit)
     }
 
