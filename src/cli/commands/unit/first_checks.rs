@@ -87,15 +87,10 @@ async fn wait_for_first_checks(
             // Another program that holds the unit's port can pass its check too, while the unit is about to fail.
             let time_left = copies.iter().filter_map(|(copy, readiness)| {
                 let pid = if let Readiness::Ready { pid } = readiness { Some(*pid) } else { None };
-                let time = timers.entry(copy.clone()).or_default().observe(
-                    pid.is_some(),
-                    pid.flatten(),
-                    now - began,
-                )?;
-                Some(
-                    if has_check(&view, &copy.0) { DEFAULT_HEALTHY_TIME } else { EARLY_EXIT_TIME }
-                        .saturating_sub(time),
-                )
+                let timer = timers.entry(copy.clone()).or_default();
+                let time = timer.observe(pid.is_some(), pid.flatten(), now - began)?;
+                let needed = if has_check(&view, &copy.0) { DEFAULT_HEALTHY_TIME } else { EARLY_EXIT_TIME };
+                Some(needed.saturating_sub(time))
             });
             let time_left = time_left.max().unwrap_or_default();
             let any =
