@@ -7,7 +7,7 @@ use muster_cluster::{ClusterView, MachineState};
 
 use super::planner::{Planner, Preemptor};
 
-/// What the reboot of one machine does to its units.
+/// The effect of one machine's reboot on its units.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DrainForecast {
     /// The units that move away, each with its new machine.
