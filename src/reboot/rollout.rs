@@ -70,10 +70,10 @@ impl RebootForecast {
                     || !overview.machine_pause_reasons.contains_key(&it.id)
                     || overview.machine_pause_ends.contains_key(&it.id)
             });
-            let StoreTopology { max_members_down, store_members, absent_machines: absent } =
+            let StoreTopology { max_members_down, store_members, absent_machines } =
                 read_topology(client, records, &mut candidates).await?;
             let holders = records.list_reboot_records().await?;
-            let mut down = absent.clone();
+            let mut down = absent_machines.clone();
             // A machine that runs no agent is never registered. Count it as down only if its reboot record shows that it has
             // begun to shut down.
             down.retain(|id| {
@@ -112,14 +112,7 @@ impl RebootForecast {
             candidates.retain(|candidate| !blocked.contains_key(&candidate.id));
             let mut reboots = forecast(&candidates, slots, max_members_down, now, until);
             reboots.extend(blocked.keys().map(|id| PlannedReboot { id: id.clone(), downtime: None }));
-            Ok(Self {
-                group_status: overview,
-                rebootd_infos,
-                reboots,
-                blocked,
-                absent_machines: absent,
-                cluster,
-            })
+            Ok(Self { group_status: overview, rebootd_infos, reboots, blocked, absent_machines, cluster })
         })
     }
 }

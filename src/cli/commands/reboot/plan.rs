@@ -42,15 +42,9 @@ pub(super) async fn print_plan(
     output: Format,
 ) -> Result<(), Failure> {
     let until = wall_time().checked_add(args.until).map_err(Failure::usage)?;
-    let RebootForecast {
-        group_status: overview,
-        rebootd_infos,
-        reboots,
-        blocked,
-        absent_machines: absent,
-        cluster,
-    } = RebootForecast::read(&client, &RebootRecords::new(client.clone(), group.clone()), args.all, until)
-        .await?;
+    let records = RebootRecords::new(client.clone(), group.clone());
+    let RebootForecast { group_status: overview, rebootd_infos, reboots, blocked, absent_machines, cluster } =
+        RebootForecast::read(&client, &records, args.all, until).await?;
     let losing = losing_hosts(&client, &rebootd_infos).await?;
     let drains = match cluster {
         _ if reboots.is_empty() => Vec::new(),
@@ -102,7 +96,7 @@ pub(super) async fn print_plan(
     for (id, reason) in &blocked {
         outln!("{} is blocked: {}", name(id), lookup.replace_ids_with_names(reason));
     }
-    for id in absent.iter().filter(|id| !blocked.contains_key(*id)) {
+    for id in absent_machines.iter().filter(|id| !blocked.contains_key(*id)) {
         outln!("{} {}", name(id), describe_absence(rebootd_infos.get(id).map(|(info, _)| info)));
     }
     print_unenabled_services(&losing, name)
